@@ -109,13 +109,15 @@ fn every_command_is_read_whole_and_written_so_that_the_released_version_reads_it
 
 #[test]
 fn what_later_formats_added_is_read_whole_and_needs_no_newer_one() {
-    for (format, commands) in [(2, 10), (3, 12), (4, 8), (5, 5)] {
+    for (format, commands) in [(2, 10), (3, 12), (4, 8), (5, 5), (6, 13)] {
         let text = read_golden_text(&format!("../v{format}/commands.txt"));
         for line in text.lines() {
             let (name, rest) = line.split_once(' ').unwrap();
             let (bytes, json) = parse_encoded_line(rest);
             let command = Command::decode(&bytes).unwrap_or_else(|e| panic!("{name}: {e}"));
-            assert_preserved_in_format(format, &json, &command.encode(), &[], name);
+            // A command that only gained an annotation keeps its earlier format.
+            assert!(bytes[0] <= format, "{name}");
+            assert_preserved_in_format(bytes[0], &json, &command.encode(), &[], name);
         }
         assert_eq!(text.lines().count(), commands);
         let (bytes, json) = parse_encoded_line(&self::read_golden_text(&format!("../v{format}/state.txt")));

@@ -21,7 +21,7 @@ use std::sync::LazyLock;
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
 /// The newest replication format that this release can read.
-pub const NEWEST_FORMAT: u8 = 6;
+pub const NEWEST_FORMAT: u8 = 7;
 /// The replication format of the first release. A node whose heartbeats name no format is assumed
 /// to use this one.
 pub const FIRST_FORMAT: u8 = 1;
@@ -59,6 +59,7 @@ pub(super) static COMMAND_FORMATS: LazyLock<EarlierFormats> = LazyLock::new(|| {
         FormatKeys::parse(include_str!("../../formats/v3-command-keys.txt")),
         FormatKeys::parse(include_str!("../../formats/v4-command-keys.txt")),
         FormatKeys::parse(include_str!("../../formats/v5-command-keys.txt")),
+        FormatKeys::parse(include_str!("../../formats/v6-command-keys.txt")),
     ])
 });
 /// The keys and keywords that the state may contain in each earlier replication format.
@@ -69,6 +70,7 @@ pub(super) static STATE_FORMATS: LazyLock<EarlierFormats> = LazyLock::new(|| {
         FormatKeys::parse(include_str!("../../formats/v3-state-keys.txt")),
         FormatKeys::parse(include_str!("../../formats/v4-state-keys.txt")),
         FormatKeys::parse(include_str!("../../formats/v5-state-keys.txt")),
+        FormatKeys::parse(include_str!("../../formats/v6-state-keys.txt")),
     ])
 });
 

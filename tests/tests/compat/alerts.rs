@@ -71,6 +71,8 @@ fn flush_alerts(bed: &TestBed, alerts: &Receiver<Value>, marker: &str, seen: &mu
 
 /// In the first stage, a 0.4.0 node sends the alerts and reads the warnings of upgraded nodes. In
 /// the second, an upgraded node sends the alerts and reads those that 0.4.0 stored.
+///
+/// CI does not build 0.4.0, so run this test with `make upgrade-test`.
 #[test]
 fn rolling_upgrade_from_0_4_0_neither_resolves_nor_repeats_an_alert() {
     let Some(old) = release_binary_for_format("5") else { return };

@@ -25,7 +25,7 @@ fn upgrade_hands_over_the_vip_and_waits_until_the_restarted_node_has_caught_up()
     assert!(at(&bed.other_balancer(&owner)) < at(&owner) && at(&owner) < at("wit"), "{plan}");
 
     // `upgrade --check` warns only about settings that the previous release cannot read. That
-    // release can read `vips`.
+    // release can read revoked certificates and `expected_backends`, but not `track`.
     assert!(!plan.contains("downgrade is not possible"), "{plan}");
     let check_plan = |bed: &TestBed| {
         wait_for("the upgrade check to pass", CONDITION_TIMEOUT, || {
@@ -34,28 +34,22 @@ fn upgrade_hands_over_the_vip_and_waits_until_the_restarted_node_has_caught_up()
         })
         .unwrap()
     };
-    for (setting, obstacle) in [
-        (format!("vips = [\"{}\", \"{}\"]", vip(0), vip(1)), None),
-        ("expected_backends = 1".to_owned(), Some("is in the active configuration")),
-        (String::new(), Some("stays in the history")),
+    bed.cluster.cli_ok("lb1", &["certificate", "revoke", "--serial", "0a"]).unwrap();
+    let lab = &bed.cluster.lab;
+    let mut service = standard::standard_service(lab, "extra", vip(0), 8081, "tcp", "nat", BACKEND_HTTP_PORT);
+    service.extra_toml = "expected_backends = 1".to_owned();
+    let document = tolerant_web_document(lab).with_service(with_tolerant_checks(service)).to_toml();
+    for (group_setting, obstacle) in [
+        ("", None),
+        ("track = [{ type = \"icmp\" }]\n", Some("is in the active configuration")),
+        ("", Some("stays in the history")),
     ] {
-        let lab = &bed.cluster.lab;
-        let mut service =
-            standard::standard_service(lab, "extra", vip(0), 8081, "tcp", "nat", BACKEND_HTTP_PORT);
-        service.extra_toml = setting;
-        bed.cluster
-            .apply("lb1", &tolerant_web_document(lab).with_service(with_tolerant_checks(service)))
-            .unwrap();
+        let text = document.replacen("[[group]]\n", &format!("[[group]]\n{group_setting}"), 1);
+        bed.cluster.try_apply("lb1", &text).unwrap().require_success("apply").unwrap();
         let plan = check_plan(&bed);
         assert_eq!(plan.contains("downgrade is not possible"), obstacle.is_some(), "{plan}");
-        assert!(
-            obstacle.is_none_or(|text| plan.contains("expected_backends") && plan.contains(text)),
-            "{plan}"
-        );
+        assert!(obstacle.is_none_or(|text| plan.contains("groups[].track") && plan.contains(text)), "{plan}");
     }
-    bed.cluster.cli_ok("lb1", &["certificate", "revoke", "--serial", "0a"]).unwrap();
-    let plan = check_plan(&bed);
-    assert!(plan.contains("cannot read the list of revoked certificates"), "{plan}");
     bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
 
     let load = RequestLoop::start(bed.client(), http_address(0), Duration::from_millis(5), RESPONSE_TIMEOUT);
