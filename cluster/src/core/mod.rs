@@ -18,7 +18,8 @@
 //! In each round, the Raft thread calls the `handle_*` methods and `request`, then
 //! [`RaftCore::poll_output`] until it returns `None`, then [`RaftCore::next_deadline`]. After a
 //! wake-up or a deadline it calls [`RaftCore::handle_timeout`]. It should wake the heartbeat thread
-//! after each call, because new grants and releases wait in `LeaseCore` until that thread runs.
+//! after each round that changed anything, because new grants and releases wait in `LeaseCore`
+//! until that thread runs.
 //!
 //! # Role in the safety argument
 //!
@@ -41,6 +42,7 @@
 //! | `replica`, `disk` | the local log, the state that results from it, and pending writes |
 //! | `campaign`, `election`, `votes` | when to campaign, and which votes to grant |
 //! | `leadership` | the leader's own proposals and its followers' progress |
+//! | `raft_heartbeats` | which followers need a Raft heartbeat |
 //! | `transfer`, `write_trial` | leadership transfer |
 //! | `membership` | admitting, promoting and removing nodes |
 //! | `requests` | client requests that wait for their result |
@@ -58,6 +60,7 @@ mod leadership;
 mod membership;
 mod pair_status;
 mod raft_core;
+mod raft_heartbeats;
 mod replica;
 mod requests;
 mod solo;
