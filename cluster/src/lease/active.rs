@@ -148,6 +148,11 @@ impl ActiveGroups {
         self.pending_groups.pop_first()
     }
 
+    /// Returns whether `next_pending_group` would return a group.
+    pub(super) fn has_pending_group(&self) -> bool {
+        !self.pending_groups.is_empty()
+    }
+
     /// Updates the phase and each group's deadlines after time has passed or an input has changed.
     pub(super) fn refresh(&mut self, inputs: &ForwardingInputs, timing: &Timing, now: Instant) {
         if SafetyRule::ActiveContact.is_disabled() && self.leader_contact_until.is_some() {

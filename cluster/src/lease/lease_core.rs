@@ -238,6 +238,19 @@ impl LeaseCore {
         }
     }
 
+    /// Returns whether [`LeaseCore::poll_output`] has work to do.
+    pub(crate) fn has_output(&self) -> bool {
+        self.active_groups.has_pending_group()
+            || !self.outbox.queue.is_empty()
+            || self.outbox.ending_lease
+            || self.peers.iter().any(|p| p.heartbeat_due || p.reply_due)
+    }
+
+    /// Returns whether this leader has suspended grants for a leadership transfer.
+    pub(crate) fn has_suspended_grants(&self) -> bool {
+        self.leader_state.as_ref().is_some_and(|l| l.transfer_target.is_some())
+    }
+
     /// Returns whether the end of a lease is waiting to be written to the data path. The caller
     /// must then poll the outputs before it reads more datagrams.
     pub fn has_urgent_output(&self) -> bool {

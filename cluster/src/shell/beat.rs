@@ -9,7 +9,7 @@ use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use crossbeam_channel::Sender;
@@ -118,7 +118,9 @@ impl HeartbeatThread {
                 PollFd::new(second, PollFlags::POLLIN),
             ];
             // A signal or a spurious wake-up is harmless: the next iteration checks what is due.
-            if ppoll(&mut fds, Some(TimeSpec::from_duration(wait)), None).is_ok_and(|n| n > 0) {
+            if ppoll(&mut fds, Some(TimeSpec::from_duration(wait)), None).is_ok()
+                && fds[1].revents().is_none_or(|events| !events.is_empty())
+            {
                 let _ = self.waker.0.read();
             }
         }
@@ -159,17 +161,28 @@ impl HeartbeatThread {
         }
         lease_core.record_task_progress(crate::time::Instant(self.runtime_alive_at.load(Ordering::Relaxed)));
         lease_core.handle_timeout(now);
-        self.process_outputs(&mut lease_core);
-        if let Some(time) = lease_core.take_pause_duration() {
+        let (pause, deadline) = (lease_core.take_pause_duration(), lease_core.next_deadline());
+        self.process_outputs(lease_core);
+        if let Some(time) = pause {
             self.stall_counters.record_clock_pause(time);
             let _ = self.events.try_send(Event::MachinePaused(time));
         }
-        lease_core.next_deadline()
+        deadline
     }
 
-    fn process_outputs(&self, lease_core: &mut LeaseCore) {
+    /// Executes the queued outputs and releases the lock. The Raft thread is woken last, because it
+    /// needs the same lock and would only go back to sleep.
+    fn process_outputs(&self, mut lease_core: MutexGuard<'_, LeaseCore>) {
+        let mut wake_raft_thread = false;
         while let Some(output) = lease_core.poll_output() {
-            self.process_output(output);
+            match output {
+                Output::WakeRaftThread => wake_raft_thread = true,
+                output => self.process_output(output),
+            }
+        }
+        drop(lease_core);
+        if wake_raft_thread {
+            self.process_output(Output::WakeRaftThread);
         }
     }
 
@@ -207,7 +220,7 @@ impl HeartbeatThread {
                     if lease_core.has_urgent_output() {
                         // Revoke the lease now: the queued datagrams may take more than a
                         // millisecond to read, especially after this machine was paused.
-                        self.process_outputs(&mut lease_core);
+                        self.process_outputs(lease_core);
                     }
                 }
                 Err(e) => tracing::debug!(%source, "failed to decode an authenticated heartbeat: {e}"),

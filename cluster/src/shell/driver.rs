@@ -7,9 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, RecvTimeoutError};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Select};
 use komainu_proto::diagnostics::Warning;
 use prost_raft::Message as _;
+use raft::eraftpb::{Message, MessageType};
 use tokio::sync::{oneshot, watch};
 
 use super::beat::{Waker, receiver_aad};
@@ -93,9 +94,21 @@ impl RaftThread {
         raise_thread_priority();
         let mut stop_at = None;
         let mut stepping_down: Option<(Instant, Vec<oneshot::Sender<()>>)> = None;
+        // Whether anything other than timers and Raft heartbeats has been handled since the
+        // heartbeat thread was last woken.
+        let mut was_active = true;
         loop {
-            self.process_outputs();
-            self.waker.wake();
+            was_active |= self.process_outputs();
+            let (has_output, has_suspended_grants) = {
+                let lease_core = self.core.lease_core();
+                let lease_core = lock(&lease_core);
+                (lease_core.has_output(), lease_core.has_suspended_grants())
+            };
+            if was_active || has_output || has_suspended_grants {
+                self.waker.wake();
+            }
+            // A timer may resume the grants, which queues no output but needs a prompt renewal.
+            was_active = has_suspended_grants;
             self.publish_view();
             let must_end = lock(&self.core.lease_core()).exit_reason();
             if let Some(why) = must_end {
@@ -118,11 +131,12 @@ impl RaftThread {
                 deadline = deadline.min(self.next_observation_at);
             }
             let wait = deadline.duration_since(clock::monotonic_now()).min(MAX_SLEEP);
-            match self.events.recv_timeout(wait) {
+            match receive_event(&self.events, wait) {
                 Ok(event) => {
                     for event in std::iter::once(event)
                         .chain(self.events.clone().try_iter().take(MAX_EVENTS_PER_BATCH))
                     {
+                        was_active |= !is_periodic(&event);
                         let event = match event {
                             Event::StepDown(answer) => {
                                 let until =
@@ -242,8 +256,11 @@ impl RaftThread {
         observations.into_values().for_each(|observation| lease_core.set_observation(observation));
     }
 
-    fn process_outputs(&mut self) {
+    /// Executes the queued outputs. Returns whether any of them was not a Raft heartbeat.
+    fn process_outputs(&mut self) -> bool {
+        let mut was_active = false;
         while let Some(output) = self.core.poll_output() {
+            was_active |= !matches!(&output, Output::Send { message, .. } if is_raft_heartbeat(message));
             match output {
                 Output::Send { to, address, transport: via, message } => {
                     if matches!(via, RaftTransport::Datagram | RaftTransport::Both) {
@@ -289,6 +306,7 @@ impl RaftThread {
                 }
             }
         }
+        was_active
     }
 
     /// Handles a failed write. The write is never reported as persisted, so no vote or
@@ -337,4 +355,26 @@ impl RaftThread {
         }
         self.logged_warnings = notices;
     }
+}
+
+/// Waits for the next event. Unlike [`Receiver::recv_timeout`], which first spins and yields the
+/// CPU several times, this puts the thread to sleep immediately.
+fn receive_event(events: &Receiver<Event>, timeout: Duration) -> Result<Event, RecvTimeoutError> {
+    let mut select = Select::new();
+    select.recv(events);
+    let operation = select.select_timeout(timeout).map_err(|_| RecvTimeoutError::Timeout)?;
+    operation.recv(events).map_err(|_| RecvTimeoutError::Disconnected)
+}
+
+/// Returns whether an idle cluster produces this event in every heartbeat interval.
+fn is_periodic(event: &Event) -> bool {
+    match event {
+        Event::Wakeup => true,
+        Event::RaftMessage(message) => is_raft_heartbeat(message),
+        _ => false,
+    }
+}
+
+fn is_raft_heartbeat(message: &Message) -> bool {
+    matches!(message.get_msg_type(), MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse)
 }
