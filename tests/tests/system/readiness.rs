@@ -46,6 +46,7 @@ macro_rules! covering_subset {
 covering_subset! {
     group_leaves_an_owner_that_cannot_reach_the_backends: Pair Nat Ipv4 BackendPathDrops Owner,
     group_leaves_an_owner_whose_routing_daemon_hangs: RoutedRacks Http Ipv6 RoutingHung Owner,
+    group_leaves_an_owner_whose_tracked_program_hangs: Routed Local Ipv6 ProgramHung Owner,
     group_returns_from_a_node_that_exports_the_wrong_table: Routed Nat Ipv4 WrongTable Standby,
     group_returns_from_a_node_whose_owner_hook_fails: Cloud Nat Ipv4 HookFails Standby,
     active_balancer_withdraws_if_it_cannot_reach_the_backends: ActiveRacks Dsr Ipv6 BackendPathDrops Standby,

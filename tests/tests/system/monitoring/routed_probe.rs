@@ -69,8 +69,8 @@ fn routed_vip_without_a_route_on_the_router_is_reported_as_failing() {
     }
     wait_until_all_probes_succeed(&bed);
 
-    // No client can reach a VIP on the inside network.
-    let misplaced = addr::inside_addresses(addr::FIRST_SNAT_HOST_NUMBER)[0];
+    // No client can reach a VIP on the cluster network.
+    let misplaced = addr::cluster_addresses(addr::FIRST_SNAT_HOST_NUMBER)[0];
     let group = Group { name: "misplaced".to_owned(), vips: vec![misplaced], ..Group::default() };
     bed.cluster.apply("lb1", &document(&bed.cluster.lab).with_group(group)).unwrap();
     let is_named = |s: &Status| s.has_warning_about("vip_outside_network", &misplaced.to_string());

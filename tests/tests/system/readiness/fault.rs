@@ -26,6 +26,8 @@ impl ReadinessFixture {
                 self.signal_proxies(node, Signal::SIGKILL);
             }
             Fault::ProxyHung => self.signal_proxies(node, Signal::SIGSTOP),
+            Fault::ProgramDead => _ = self.tracked_programs[node].sigkill(),
+            Fault::ProgramHung => self.tracked_programs[node].signal(Signal::SIGSTOP),
             Fault::RoutingDead => _ = self.bird_processes[node].sigkill(),
             Fault::RoutingHung => self.bird_processes[node].signal(Signal::SIGSTOP),
             Fault::SessionDown => {
@@ -61,6 +63,8 @@ impl ReadinessFixture {
             Fault::DaemonKilled => self.test_bed.cluster.start(node).unwrap(),
             Fault::DaemonHung => cluster.signal(node, Signal::SIGCONT),
             Fault::ProxyDead => write_script(&self.host_file_path(node, "sbin/haproxy"), WORKING_HAPROXY),
+            Fault::ProgramDead => self.start_tracked_program(node),
+            Fault::ProgramHung => self.tracked_programs[node].signal(Signal::SIGCONT),
             Fault::RoutingDead | Fault::RoutingHung | Fault::SessionDown | Fault::WrongTable => {
                 self.start_bird(node)
             }

@@ -32,7 +32,13 @@ dimension! {
 }
 
 dimension! {
-    Mode { Nat, Dsr, Http, }
+    Mode {
+        Nat,
+        Dsr,
+        Http,
+        /// The group has no service. It delivers to nginx on its owner, and tracks that program.
+        Local,
+    }
 }
 
 dimension! {
@@ -50,6 +56,9 @@ dimension! {
         /// HAProxy is killed and cannot be started again.
         ProxyDead,
         ProxyHung,
+        /// The tracked program is killed.
+        ProgramDead,
+        ProgramHung,
         RoutingDead,
         RoutingHung,
         /// Only the BGP session of the scenario's address family is down.
@@ -140,13 +149,18 @@ impl Scenario {
     fn is_valid_combination(&self) -> bool {
         let fault_applies = match self.fault {
             Fault::ProxyDead | Fault::ProxyHung => self.mode == Mode::Http,
-            Fault::TableFlushed | Fault::HostDeviceDown => self.layout.uses_bgp(),
+            Fault::ProgramDead | Fault::ProgramHung => self.mode == Mode::Local,
+            // A local program needs no backend network, but a balancer without a link steps down.
+            Fault::BackendLinkDown => self.mode != Mode::Local || self.fault_location != Location::Both,
+            Fault::BackendPathDrops => self.mode != Mode::Local,
+            Fault::TableFlushed => self.layout.uses_bgp(),
+            Fault::HostDeviceDown => self.layout.uses_bgp() || self.mode == Mode::Local,
             Fault::HookFails => self.layout == Layout::Cloud,
             Fault::Removed => self.fault_location != Location::Both,
             fault => !fault.is_in_routing_daemon() || self.layout.uses_bgp(),
         };
-        // An `all_active` group cannot have services in mode `nat`.
-        fault_applies && !(self.layout.is_all_active() && self.mode == Mode::Nat)
+        // An `all_active` group can have neither services in mode `nat` nor local delivery.
+        fault_applies && !(self.layout.is_all_active() && matches!(self.mode, Mode::Nat | Mode::Local))
     }
 
     /// Returns whether any balancer could serve clients despite the fault.

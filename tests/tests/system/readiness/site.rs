@@ -26,6 +26,7 @@ use komainu_tests::site::proxy_pids;
 use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, bird};
 
 use super::matrix::{DeadlineMode, Family, Fault, Layout, Mode, Scenario};
+use crate::floating_ip::programs::{WILDCARDS, start_nginx};
 
 pub const BALANCERS: [&str; 2] = ["lb1", "lb2"];
 const BACKENDS: [&str; 2] = ["bi1", "bi2"];
@@ -44,6 +45,8 @@ pub const WORKING_HAPROXY: &str = "#!/bin/sh\nexec /usr/sbin/haproxy.real \"$@\"
 /// A running cluster that serves one HTTP service to a client behind a router.
 pub struct ReadinessFixture {
     pub bird_processes: BTreeMap<String, Process>,
+    /// nginx on each balancer, in mode [`Mode::Local`].
+    pub tracked_programs: BTreeMap<String, Process>,
     _vip_servers: Vec<Server>,
     pub test_bed: TestBed,
     pub layout: Layout,
@@ -146,6 +149,7 @@ impl ReadinessFixture {
         let _vip_servers = BACKENDS.into_iter().map(serve_vip).collect();
         let mut site = ReadinessFixture {
             bird_processes: BTreeMap::new(),
+            tracked_programs: BTreeMap::new(),
             _vip_servers,
             test_bed: bed,
             layout,
@@ -188,11 +192,37 @@ impl ReadinessFixture {
             extra_toml: format!("{announce}{all_active}{group_keys}"),
             ..Group::default()
         };
-        let (mode, port) = match mode {
-            Mode::Nat => ("nat", BACKEND_HTTP_PORT),
-            Mode::Dsr => ("dsr", HTTP_PORT),
-            Mode::Http => ("http", BACKEND_HTTP_PORT),
-        };
+        match mode {
+            Mode::Nat => self.start_with_service(group, "nat", BACKEND_HTTP_PORT, check_keys),
+            Mode::Dsr => self.start_with_service(group, "dsr", HTTP_PORT, check_keys),
+            Mode::Http => self.start_with_service(group, "http", BACKEND_HTTP_PORT, check_keys),
+            Mode::Local => self.start_with_local_delivery(group, check_keys),
+        }
+        self.wait_until_served();
+        let is_ready =
+            |s: &Status| !s.has_warning("node_not_ready") && !s.has_warning("standby_cannot_announce");
+        for node in BALANCERS {
+            self.test_bed
+                .cluster
+                .wait_for_status(node, "both balancers to be ready", CONDITION_TIMEOUT, is_ready)
+                .unwrap();
+            if mode == Mode::Http {
+                let runs =
+                    || (!proxy_pids(&self.test_bed, node).is_empty()).then_some(()).ok_or_else(String::new);
+                wait_for("the proxy to start", CONDITION_TIMEOUT, runs).unwrap();
+            }
+            if self.layout.is_all_active() {
+                wait_for("the route", CONDITION_TIMEOUT, || {
+                    self.has_route(node).then_some(()).ok_or_else(String::new)
+                })
+                .unwrap();
+            }
+        }
+    }
+
+    /// Starts the cluster with one service in `mode`, whose backends listen on `port`.
+    fn start_with_service(&mut self, group: Group, mode: &'static str, port: u16, check_keys: &str) {
+        let family = usize::from(self.vip.is_ipv6());
         let backends = BACKENDS.into_iter().zip(addr::FIRST_BACKEND_HOST_NUMBER..);
         let service = Service {
             name: "web".to_owned(),
@@ -210,26 +240,24 @@ impl ReadinessFixture {
                 .collect(),
         };
         self.test_bed.form_cluster(|_| Document::default().with_group(group).with_service(service));
-        self.wait_until_served();
-        let is_ready =
-            |s: &Status| !s.has_warning("node_not_ready") && !s.has_warning("standby_cannot_announce");
-        for node in BALANCERS {
-            self.test_bed
-                .cluster
-                .wait_for_status(node, "both balancers to be ready", CONDITION_TIMEOUT, is_ready)
-                .unwrap();
-            if mode == "http" {
-                let runs =
-                    || (!proxy_pids(&self.test_bed, node).is_empty()).then_some(()).ok_or_else(String::new);
-                wait_for("the proxy to start", CONDITION_TIMEOUT, runs).unwrap();
-            }
-            if self.layout.is_all_active() {
-                wait_for("the route", CONDITION_TIMEOUT, || {
-                    self.has_route(node).then_some(()).ok_or_else(String::new)
-                })
-                .unwrap();
-            }
-        }
+    }
+
+    /// Starts the cluster with a group that delivers to nginx on its owner.
+    fn start_with_local_delivery(&mut self, mut group: Group, check_keys: &str) {
+        BALANCERS.into_iter().for_each(|node| self.start_tracked_program(node));
+        group.extra_toml +=
+            &format!("local = true\n[[group.track]]\ntype = \"http\"\nport = {HTTP_PORT}\n{check_keys}");
+        let cluster = &mut self.test_bed.cluster;
+        cluster.start_all().unwrap();
+        cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+        cluster.apply("lb1", &Document::default().with_group(group)).unwrap();
+        self.test_bed.wait_for_owner();
+    }
+
+    /// Starts the program that a group in mode [`Mode::Local`] tracks.
+    pub fn start_tracked_program(&mut self, node: &str) {
+        let nginx = start_nginx(&self.test_bed.cluster.lab, node, &WILDCARDS);
+        self.tracked_programs.insert(node.to_owned(), nginx);
     }
 
     /// Returns the path of one of a host's files in the lab's directory.

@@ -1,0 +1,45 @@
+//! Floating IPs for programs on the balancers: local delivery, tracking and fencing.
+//!
+//! By default each scenario runs on one data path. `make floating-ip-test` runs every scenario on
+//! every data path, measures the failover time, and compares Komainu with keepalived.
+
+mod delivery;
+mod fencing;
+mod fixture;
+mod gateway;
+mod manual;
+mod measurements;
+pub(crate) mod programs;
+mod services;
+
+use komainu_packet::lane::DataPathKind;
+use komainu_tests::with_data_path;
+
+/// Generates one test for each scenario and data path.
+macro_rules! scenarios {
+    ($($module:ident::$name:ident: $default:ident = $kind:ident, $($other:ident = $other_kind:ident),+;)+) => {
+        $(mod $name {
+            use super::{DataPathKind, with_data_path};
+
+            #[test]
+            fn $default() {
+                with_data_path(DataPathKind::$kind, super::$module::$name);
+            }
+
+            $(#[test]
+            #[ignore = "long: make floating-ip-test"]
+            fn $other() {
+                with_data_path(DataPathKind::$other_kind, super::$module::$name);
+            })+
+        })+
+    };
+}
+
+// The first data path of each scenario runs by default.
+scenarios! {
+    delivery::vip_follows_programs_that_bind_to_it: xdp = Xdp, tc = Tc, af_packet = AfPacket;
+    delivery::wildcard_programs_receive_only_the_configured_ports: af_packet = AfPacket, tc = Tc, xdp = Xdp;
+    fencing::node_without_a_lease_is_fenced: tc = Tc, af_packet = AfPacket, xdp = Xdp;
+    services::services_share_a_vip_with_local_delivery: tc = Tc, af_packet = AfPacket, xdp = Xdp;
+    gateway::nat_gateway_and_inside_vips_fail_over: af_packet = AfPacket, tc = Tc, xdp = Xdp;
+}

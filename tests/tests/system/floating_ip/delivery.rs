@@ -1,0 +1,163 @@
+//! Local delivery to nginx and dnsmasq, tracking, and the choice of ports.
+
+use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::thread::sleep;
+use std::time::Duration;
+
+use komainu_lab::cluster::{CONDITION_TIMEOUT, Status, wait_for};
+use komainu_lab::standard::{ECHO_PORT, HTTP_PORT};
+use komainu_lab::topology::SERVICE_SEGMENT;
+use komainu_lab::traffic::http::{download, upload};
+use komainu_lab::traffic::ping::ping;
+use komainu_lab::traffic::server::{ListenSpec, Server};
+use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, udp_echo_address, vip};
+use nix::sys::signal::Signal;
+
+use super::fixture::{
+    ATTEMPT_TIMEOUT, BALANCERS, SILENCE_TIMEOUT, apply_group, new_stopped, own_address, start_programs,
+    start_with_local_delivery, tracking_keys, vips, wait_for_address_holder, wait_for_http,
+    wait_until_healthy, wait_until_served,
+};
+use super::programs::{DNS_PORT, LOOPBACKS, WILDCARDS, resolve_over_udp, start_nginx};
+use crate::traffic::assert_fragmented_datagrams_are_answered;
+
+/// Check settings under which a short stall of the test machine moves nothing.
+const TOLERANT_CHECK: &str = "interval_ms = 400, timeout_ms = 400, rise = 1, fall = 5";
+/// Twice the detection time of [`TOLERANT_CHECK`].
+const OBSERVATION_TIME: Duration = Duration::from_secs(4);
+const TRANSFER_PORT: u16 = 8000;
+const METRICS_PORT: u16 = 7802;
+const CONSOLE_PORT: u16 = 7803;
+
+pub fn vip_follows_programs_that_bind_to_it() {
+    let mut bed = new_stopped(MachineUsage::MostlyIdle);
+    let owner = start_with_local_delivery(&mut bed);
+    let standby = bed.other_balancer(&owner);
+    // The tracked checks connect to the loopback address.
+    let addresses = [vip(0), vip(1), LOOPBACKS[0]];
+    let programs = start_programs(&bed, &addresses);
+    assert_all_hosts_are_served(&bed, &owner);
+    assert_large_packets_arrive(&bed, &owner);
+    apply_group(&bed, &tracking_keys(TOLERANT_CHECK));
+    wait_until_healthy(&bed);
+
+    // If the program fails everywhere, the VIP stays, and the other program remains reachable.
+    let epoch = || bed.cluster.status("wit").unwrap().group(GROUP_NAME).unwrap().epoch;
+    let first_epoch = epoch();
+    programs[&standby].nginx.sigkill();
+    let is_reported = |status: &Status| status.has_warning("node_not_ready");
+    bed.cluster
+        .wait_for_status("wit", "a warning about the standby", CONDITION_TIMEOUT, is_reported)
+        .unwrap();
+    programs[&owner].nginx.sigkill();
+    sleep(OBSERVATION_TIME);
+    assert_eq!(epoch(), first_epoch, "{}", bed.cluster.cli_ok("wit", &["events"]).unwrap().stdout);
+    vips().into_iter().for_each(|ip| wait_for_dns_over_udp(&bed, ip));
+
+    // The VIP moves to the only balancer on which the program works.
+    let _nginx = start_nginx(&bed.cluster.lab, &standby, &addresses);
+    assert_eq!(bed.wait_for_owner_other_than(&owner), standby);
+    assert_all_hosts_are_served(&bed, &standby);
+}
+
+pub fn wildcard_programs_receive_only_the_configured_ports() {
+    let mut bed = new_stopped(MachineUsage::MostlyIdle);
+    for node in BALANCERS {
+        let metrics = format!("[metrics]\nlisten = \"[::]:{METRICS_PORT}\"\n");
+        bed.cluster.append_node_config(node, &metrics).unwrap();
+        let console = format!("[console]\nlisten = \"0.0.0.0:{CONSOLE_PORT}\"\n");
+        bed.cluster.append_node_config(node, &console).unwrap();
+    }
+    let programs = start_programs(&bed, &WILDCARDS);
+    let first_owner = start_with_local_delivery(&mut bed);
+    apply_group(&bed, &tracking_keys(TOLERANT_CHECK));
+    assert_all_hosts_are_served(&bed, &first_owner);
+    wait_until_healthy(&bed);
+
+    // The kernel of a hung program still accepts its connections and datagrams.
+    programs[&first_owner].dnsmasq.signal(Signal::SIGSTOP);
+    let owner = bed.wait_for_owner_other_than(&first_owner);
+    assert_all_hosts_are_served(&bed, &owner);
+    programs[&first_owner].dnsmasq.signal(Signal::SIGCONT);
+
+    for (ip, port) in [(vip(0), CONSOLE_PORT), (vip(0), METRICS_PORT), (vip(1), METRICS_PORT)] {
+        assert_closed_only_on_the_vip(&bed, &owner, ip, port);
+    }
+
+    // Only a single port publishes one of Komainu's own ports. A range does not.
+    apply_group(&bed, "local_ports = [\"udp/53\", \"tcp/79-81\", \"tcp/7802\", \"tcp/7803-7810\"]");
+    for ip in vips() {
+        wait_for_port(&bed, SocketAddr::new(ip, METRICS_PORT), true);
+        wait_for_port(&bed, SocketAddr::new(ip, DNS_PORT), false);
+        wait_for_http(&bed, "client", SocketAddr::new(ip, HTTP_PORT), "/", &owner);
+        wait_for_dns_over_udp(&bed, ip);
+        wait_for_ping(&bed, ip);
+        assert_closed_only_on_the_vip(&bed, &owner, ip, DNS_PORT);
+    }
+    assert_closed_only_on_the_vip(&bed, &owner, vip(0), CONSOLE_PORT);
+
+    // Without local delivery, the VIP answers ping and nothing else.
+    apply_group(&bed, "");
+    wait_for_address_holder(&bed, None, &vips());
+    for ip in vips() {
+        wait_for_ping(&bed, ip);
+        assert_closed_only_on_the_vip(&bed, &owner, ip, HTTP_PORT);
+        let response = bed.client().run(|| resolve_over_udp(ip, "off", SILENCE_TIMEOUT));
+        assert!(response.is_err(), "dnsmasq still answers at {ip}");
+    }
+}
+
+/// Asserts that only `owner` has the VIPs, and that its programs serve a client and both balancers.
+fn assert_all_hosts_are_served(bed: &TestBed, owner: &str) {
+    wait_for_address_holder(bed, Some(owner), &vips());
+    for client in ["client", "lb1", "lb2"] {
+        wait_until_served(bed, client, owner, &vips());
+    }
+}
+
+/// Asserts that fragmented datagrams and bulk TCP transfers arrive intact in both directions.
+fn assert_large_packets_arrive(bed: &TestBed, owner: &str) {
+    for (family, ip) in vips().into_iter().enumerate() {
+        let transfers = SocketAddr::new(ip, TRANSFER_PORT);
+        let listens = [ListenSpec::UdpEcho(SocketAddr::new(ip, ECHO_PORT)), ListenSpec::Http(transfers)];
+        let _server = Server::start(bed.host(owner), owner, &listens).unwrap();
+        assert_fragmented_datagrams_are_answered(bed.client(), udp_echo_address(family), 4);
+        bed.client().run(|| download(transfers, 4 << 20, RESPONSE_TIMEOUT)).unwrap();
+        bed.client().run(|| upload(transfers, 4 << 20, RESPONSE_TIMEOUT)).unwrap();
+    }
+}
+
+/// Asserts that a TCP port is open on the owner's own address, but not on the VIP `ip`.
+fn assert_closed_only_on_the_vip(bed: &TestBed, owner: &str, ip: IpAddr, port: u16) {
+    wait_for_port(bed, SocketAddr::new(own_address(bed.host(owner), SERVICE_SEGMENT, ip), port), true);
+    let target = SocketAddr::new(ip, port);
+    let connection = bed.client().run(|| TcpStream::connect_timeout(&target, SILENCE_TIMEOUT));
+    assert!(connection.is_err(), "{target} accepts connections");
+}
+
+fn wait_for_port(bed: &TestBed, target: SocketAddr, is_open: bool) {
+    let timeout = if is_open { ATTEMPT_TIMEOUT } else { SILENCE_TIMEOUT };
+    wait_for(
+        &format!("{target} to be {}", if is_open { "open" } else { "closed" }),
+        CONDITION_TIMEOUT,
+        || {
+            let connection = bed.client().run(|| TcpStream::connect_timeout(&target, timeout));
+            if connection.is_ok() == is_open { Ok(()) } else { Err(format!("{connection:?}")) }
+        },
+    )
+    .unwrap();
+}
+
+fn wait_for_dns_over_udp(bed: &TestBed, ip: IpAddr) {
+    wait_for(&format!("a DNS response from {ip}"), CONDITION_TIMEOUT, || {
+        bed.client().run(|| resolve_over_udp(ip, "any", ATTEMPT_TIMEOUT)).map_err(|e| e.to_string())
+    })
+    .unwrap();
+}
+
+fn wait_for_ping(bed: &TestBed, ip: IpAddr) {
+    wait_for(&format!("an echo reply from {ip}"), CONDITION_TIMEOUT, || {
+        bed.client().run(|| ping(ip, 1, 56, ATTEMPT_TIMEOUT)).map_err(|e| e.to_string())
+    })
+    .unwrap();
+}

@@ -1,0 +1,213 @@
+//! A node without a lease answers no ARP or neighbour discovery for a VIP, delivers nothing to it,
+//! and sends nothing from it.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::time::{Duration, Instant};
+
+use komainu_lab::Host;
+use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::standard::HTTP_PORT;
+use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, addr};
+use komainu_lab::traffic::http::get;
+use komainu_tests::bench::paths::load_nftables_rules;
+use komainu_tests::{MachineUsage, TestBed};
+use nix::sys::signal::Signal;
+
+use super::fixture::{
+    BALANCERS, SILENCE_TIMEOUT, new_stopped, own_address, start_programs, start_with_local_delivery, vips,
+    wait_for_address_holder, wait_until_healthy, wait_until_served,
+};
+use super::programs::WILDCARDS;
+
+/// The host that has a static neighbour entry for the VIP, which points to the node under test.
+const STALE_CLIENT: &str = "watch";
+/// A host number that no host has. A datagram to it causes an ARP request or a solicitation.
+const UNUSED_HOST_NUMBER: u8 = 77;
+/// A socket counts as drained once it has received nothing for this long.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
+/// The datagrams that do not involve the VIP. They show that the others had time to arrive.
+const UNFENCED_PATHS: [&str; 2] = ["from the own address", "to the own address"];
+/// The datagrams that only a node with a lease may send or receive.
+const FENCED_PATHS: [&str; 4] = [
+    "from a socket on the VIP",
+    "through source NAT",
+    "to the VIP from a client",
+    "to the VIP from the node",
+];
+
+#[derive(Clone, Copy, Debug)]
+pub enum Fault {
+    Killed,
+    KilledWithMonitor,
+    Paused,
+    Partitioned,
+}
+
+impl Fault {
+    pub const ALL: [Fault; 4] = [Fault::Paused, Fault::Killed, Fault::Partitioned, Fault::KilledWithMonitor];
+
+    pub fn inject(self, bed: &mut TestBed, node: &str) {
+        match self {
+            Fault::Killed => _ = bed.cluster.sigkill(node),
+            Fault::KilledWithMonitor => _ = bed.cluster.kill_without_death_notice(node),
+            Fault::Paused => bed.cluster.signal(node, Signal::SIGSTOP),
+            Fault::Partitioned => bed.cluster.lab.block_port(node, CLUSTER_SEGMENT).unwrap(),
+        }
+    }
+
+    fn repair(self, bed: &mut TestBed, node: &str) {
+        match self {
+            Fault::Killed | Fault::KilledWithMonitor => bed.cluster.start(node).unwrap(),
+            Fault::Paused => bed.cluster.signal(node, Signal::SIGCONT),
+            Fault::Partitioned => bed.cluster.lab.unblock_port(node, CLUSTER_SEGMENT).unwrap(),
+        }
+        bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    }
+}
+
+pub fn node_without_a_lease_is_fenced() {
+    let mut bed = new_stopped(MachineUsage::MostlyIdle);
+    let _programs = start_programs(&bed, &WILDCARDS);
+    BALANCERS.into_iter().for_each(|node| translate_cluster_addresses(bed.host(node)));
+    let first_owner = start_with_local_delivery(&mut bed);
+    let standby = bed.other_balancer(&first_owner);
+    for ip in vips() {
+        FenceProbe::open(&bed, &standby, ip).assert_fenced(&bed, "as the standby");
+    }
+
+    for fault in Fault::ALL {
+        wait_until_healthy(&bed);
+        let old = bed.wait_for_owner();
+        let new = bed.other_balancer(&old);
+        // The sockets and their connection tracking entries date from before the fault.
+        let probes = vips().map(|ip| FenceProbe::open(&bed, &old, ip));
+        probes.iter().for_each(FenceProbe::wait_until_all_paths_work);
+
+        let injected = Instant::now();
+        fault.inject(&mut bed, &old);
+        let takeover = wait_for(&format!("{fault:?}: {new} to take over"), CONDITION_TIMEOUT, || {
+            bed.vip_claims().first_claim_since(&new, injected).map(|c| c.received_at).ok_or_else(String::new)
+        })
+        .unwrap();
+        probes.iter().for_each(|probe| probe.assert_fenced(&bed, &format!("{fault:?}")));
+        wait_until_served(&bed, "client", &new, &vips());
+        assert!(bed.count_claims_during(25) > 0, "{fault:?}: no node answers for the VIPs");
+        let claims = bed.vip_claims();
+        assert_eq!(
+            claims.count_claims_since(&old, takeover),
+            0,
+            "{fault:?}: {old} claimed a VIP after the takeover, last in {:?}",
+            claims.last_claim_by_host(&old)
+        );
+
+        fault.repair(&mut bed, &old);
+        let owner = bed.wait_for_owner();
+        wait_for_address_holder(&bed, Some(&owner), &vips());
+        wait_until_served(&bed, &old, &owner, &vips());
+    }
+}
+
+/// Adds a source NAT to the VIPs for packets that leave the service interface with one of the
+/// node's addresses on the cluster network.
+fn translate_cluster_addresses(node: &Host) {
+    let interface = &node.interface_on(SERVICE_SEGMENT).name;
+    for (family, ip) in ["ip", "ip6"].into_iter().zip(vips()) {
+        let source = own_address(node, CLUSTER_SEGMENT, ip);
+        let rules = format!(
+            "table {family} outgoing {{\nchain out {{\ntype nat hook postrouting priority srcnat;\n\
+             {family} saddr {source} oifname \"{interface}\" snat to {ip}\n}}\n}}\n"
+        );
+        load_nftables_rules(node, &rules).unwrap();
+    }
+}
+
+/// Sockets that send datagrams to and from one VIP on one node. Each datagram names its path.
+struct FenceProbe {
+    node: String,
+    vip: IpAddr,
+    /// For each datagram: the name of its path, its socket and its destination.
+    senders: Vec<(&'static str, UdpSocket, SocketAddr)>,
+    client_receiver: UdpSocket,
+    node_receiver: UdpSocket,
+}
+
+impl FenceProbe {
+    fn open(bed: &TestBed, name: &str, vip: IpAddr) -> FenceProbe {
+        let (node, client, stale) = (bed.host(name), bed.client(), bed.host(STALE_CLIENT));
+        let family = usize::from(vip.is_ipv6());
+        let address = |host: &Host| own_address(host, SERVICE_SEGMENT, vip);
+        let mac = |host: &Host| host.interface_on(SERVICE_SEGMENT).mac;
+        // With these entries, no path depends on ARP or neighbour discovery.
+        stale.set_neighbour(SERVICE_SEGMENT, vip, mac(node)).unwrap();
+        node.set_neighbour(SERVICE_SEGMENT, address(client), mac(client)).unwrap();
+
+        let bind = |host: &Host, ip: IpAddr| {
+            let socket = host.run(|| UdpSocket::bind((ip, 0))).unwrap();
+            socket.set_read_timeout(Some(DRAIN_TIMEOUT)).unwrap();
+            socket
+        };
+        let (client_receiver, node_receiver) = (bind(client, address(client)), bind(node, WILDCARDS[family]));
+        let to_client = client_receiver.local_addr().unwrap();
+        let to_node = |ip: IpAddr| SocketAddr::new(ip, node_receiver.local_addr().unwrap().port());
+        let to_unused = SocketAddr::new(addr::service_addresses(UNUSED_HOST_NUMBER)[family], 9);
+        let senders = vec![
+            ("to an unresolved neighbour", bind(node, vip), to_unused),
+            (FENCED_PATHS[0], bind(node, vip), to_client),
+            (FENCED_PATHS[1], bind(node, own_address(node, CLUSTER_SEGMENT, vip)), to_client),
+            (FENCED_PATHS[2], bind(stale, address(stale)), to_node(vip)),
+            (FENCED_PATHS[3], bind(node, address(node)), to_node(vip)),
+            (UNFENCED_PATHS[0], bind(node, address(node)), to_client),
+            (UNFENCED_PATHS[1], bind(stale, address(stale)), to_node(address(node))),
+        ];
+        FenceProbe { node: name.to_owned(), vip, senders, client_receiver, node_receiver }
+    }
+
+    /// Sends datagrams on all paths until each of `awaited` has delivered one. Returns the paths
+    /// that delivered any. `round` tells these datagrams from earlier ones.
+    fn send_until_received(&self, round: &str, awaited: &[&str]) -> BTreeSet<String> {
+        let mut arrived = BTreeSet::new();
+        let what = format!("datagrams {awaited:?} for {} on {}", self.vip, self.node);
+        wait_for(&what, CONDITION_TIMEOUT, || {
+            for (path, socket, destination) in &self.senders {
+                // The kernel may report a fenced datagram as an error.
+                let _ = socket.send_to(format!("{round}{path}").as_bytes(), destination);
+            }
+            let mut buffer = [0; 128];
+            for receiver in [&self.client_receiver, &self.node_receiver] {
+                while let Ok((length, source)) = receiver.recv_from(&mut buffer) {
+                    let text = String::from_utf8_lossy(&buffer[..length]);
+                    let Some(path) = text.strip_prefix(round) else { continue };
+                    if FENCED_PATHS[..2].contains(&path) {
+                        assert_eq!(source.ip(), self.vip, "the datagram {path} has the wrong source");
+                    }
+                    arrived.insert(path.to_owned());
+                }
+            }
+            let is_complete = awaited.iter().all(|path| arrived.contains(*path));
+            if is_complete { Ok(()) } else { Err(format!("{arrived:?} arrived")) }
+        })
+        .unwrap();
+        arrived
+    }
+
+    fn wait_until_all_paths_work(&self) {
+        self.send_until_received("open: ", &FENCED_PATHS);
+    }
+
+    fn assert_fenced(&self, bed: &TestBed, when: &str) {
+        let mut leaks = self.send_until_received("fenced: ", &UNFENCED_PATHS);
+        leaks.retain(|path| !UNFENCED_PATHS.contains(&path.as_str()));
+        assert!(leaks.is_empty(), "{when}: {} passed datagrams for {}: {leaks:?}", self.node, self.vip);
+
+        let target = SocketAddr::new(self.vip, HTTP_PORT);
+        for client in [STALE_CLIENT, self.node.as_str()] {
+            let response = bed.host(client).run(|| get(target, "/", SILENCE_TIMEOUT));
+            assert!(
+                !response.is_ok_and(|response| response.backend == self.node),
+                "{when}: nginx on {} answered {client} at {target}",
+                self.node
+            );
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! A cluster whose balancers run nginx and dnsmasq behind a floating IP, and shared assertions.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::process::Command;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use komainu_lab::cluster::document::Group;
+use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, Status, wait_for};
+use komainu_lab::standard::HTTP_PORT;
+use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
+use komainu_lab::traffic::http::get;
+use komainu_lab::{Host, Process};
+use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, vip};
+
+use super::programs::{log_path, resolve_over_tcp, resolve_over_udp, start_dnsmasq, start_nginx};
+
+pub const BALANCERS: [&str; 2] = ["lb1", "lb2"];
+/// How long a client waits in one attempt that is repeated until it succeeds.
+pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a client waits for a response that must not arrive.
+pub const SILENCE_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// A function that resolves a label through the DNS server at an address.
+type Resolver = fn(IpAddr, &str, Duration) -> io::Result<IpAddr>;
+
+/// The programs of one balancer.
+pub struct Programs {
+    pub nginx: Process,
+    pub dnsmasq: Process,
+}
+
+/// Creates a test bed without backends, and starts no node.
+pub fn new_stopped(machine: MachineUsage) -> TestBed {
+    TestBed::new_stopped(machine, StandardTopology { service_backends: 0, ..StandardTopology::default() })
+}
+
+/// Starts all nodes, and waits until they have formed a cluster.
+pub fn start_nodes(bed: &mut TestBed) {
+    bed.cluster.start_all().unwrap();
+    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+}
+
+/// Returns the IPv4 and the IPv6 VIP.
+pub fn vips() -> [IpAddr; 2] {
+    [vip(0), vip(1)]
+}
+
+/// Applies a configuration that has only a group with both VIPs and the extra TOML lines `keys`.
+pub fn apply_group(bed: &TestBed, keys: &str) {
+    let group = Group {
+        name: GROUP_NAME.to_owned(),
+        vips: vips().to_vec(),
+        extra_toml: keys.to_owned(),
+        ..Group::default()
+    };
+    bed.cluster.apply("lb1", &Document::default().with_group(group)).unwrap();
+}
+
+/// Returns the keys of a group that delivers locally, and tracks nginx and dnsmasq with the extra
+/// check keys `timing`.
+pub fn tracking_keys(timing: &str) -> String {
+    format!(
+        "local = true\ntrack = [\n{{ name = \"nginx\", type = \"http\", port = 80, {timing} }},\n\
+         {{ name = \"dnsmasq\", type = \"dns\", port = 53, host = \"example.com\", {timing} }},\n]"
+    )
+}
+
+/// Starts the nodes, turns on local delivery, and waits until programs can bind to the VIPs on both
+/// balancers. Returns the owner.
+pub fn start_with_local_delivery(bed: &mut TestBed) -> String {
+    start_nodes(bed);
+    apply_group(bed, "local = true");
+    for node in BALANCERS {
+        for ip in vips() {
+            let bind =
+                || bed.host(node).run(|| std::net::UdpSocket::bind((ip, 0))).map_err(|e| e.to_string());
+            wait_for(&format!("{node} to allow binding to {ip}"), CONDITION_TIMEOUT, bind).unwrap();
+        }
+    }
+    bed.wait_for_owner()
+}
+
+/// Starts nginx and dnsmasq on `addresses` on both balancers.
+pub fn start_programs(bed: &TestBed, addresses: &[IpAddr]) -> BTreeMap<String, Programs> {
+    let lab = &bed.cluster.lab;
+    let start = |node: &str| {
+        let (nginx, dnsmasq) = (start_nginx(lab, node, addresses), start_dnsmasq(lab, node, addresses));
+        (node.to_owned(), Programs { nginx, dnsmasq })
+    };
+    BALANCERS.into_iter().map(start).collect()
+}
+
+/// Returns the address of `host` on `segment` that has the same family as `peer`.
+pub fn own_address(host: &Host, segment: &str, peer: IpAddr) -> IpAddr {
+    if peer.is_ipv4() { host.ipv4_address(segment) } else { host.ipv6_address(segment) }
+}
+
+/// Waits until an HTTP request from `client` to `target` is answered by the server `expected`.
+/// Returns the body of the response.
+pub fn wait_for_http(bed: &TestBed, client: &str, target: SocketAddr, path: &str, expected: &str) -> String {
+    wait_for(&format!("{expected} to answer {client} at {target}"), CONDITION_TIMEOUT, || {
+        match bed.host(client).run(|| get(target, path, ATTEMPT_TIMEOUT)) {
+            Ok(response) if response.status == 200 && response.backend == expected => {
+                Ok(String::from_utf8_lossy(&response.body).into_owned())
+            }
+            other => Err(format!("{other:?}")),
+        }
+    })
+    .unwrap()
+}
+
+/// Waits until nginx and dnsmasq on `owner` answer `client` at each of `addresses`, over TCP and
+/// UDP, and have logged the client's address.
+pub fn wait_until_served(bed: &TestBed, client: &str, owner: &str, addresses: &[IpAddr]) {
+    static REQUEST_NUMBER: AtomicU32 = AtomicU32::new(0);
+    let new_label = || format!("request{}x", REQUEST_NUMBER.fetch_add(1, Ordering::Relaxed));
+    let host = bed.host(client);
+    let owner_address = bed.host(owner).ipv4_address(SERVICE_SEGMENT);
+    for &ip in addresses {
+        // On the owner, the kernel may choose the VIP itself as the source address.
+        let source =
+            if client == owner { String::new() } else { own_address(host, SERVICE_SEGMENT, ip).to_string() };
+        let label = new_label();
+        wait_for_http(bed, client, SocketAddr::new(ip, HTTP_PORT), &format!("/{label}"), owner);
+        wait_for_log_entry(bed, owner, "nginx", &format!("{source} {ip} /{label}"));
+
+        let resolvers: [(&str, Resolver); 2] = [("UDP", resolve_over_udp), ("TCP", resolve_over_tcp)];
+        for (protocol, resolve) in resolvers {
+            let label = new_label();
+            let what = format!("dnsmasq on {owner} to answer {client} at {ip} over {protocol}");
+            wait_for(&what, CONDITION_TIMEOUT, || match host.run(|| resolve(ip, &label, ATTEMPT_TIMEOUT)) {
+                Ok(address) if address == owner_address => Ok(()),
+                other => Err(format!("{other:?}")),
+            })
+            .unwrap();
+            wait_for_log_entry(bed, owner, "dnsmasq", &format!("{label}.example.com from {source}"));
+        }
+    }
+}
+
+fn wait_for_log_entry(bed: &TestBed, node: &str, program: &str, text: &str) {
+    wait_for(&format!("{program} on {node} to log \"{text}\""), CONDITION_TIMEOUT, || {
+        let log = fs::read_to_string(log_path(&bed.cluster.lab, node, program)).unwrap();
+        if log.contains(text) { Ok(()) } else { Err(log) }
+    })
+    .unwrap();
+}
+
+/// Waits until `ip address` shows all of `addresses` on `holder`, and none of them on any other
+/// balancer.
+pub fn wait_for_address_holder(bed: &TestBed, holder: Option<&str>, addresses: &[IpAddr]) {
+    for node in BALANCERS {
+        let expected = holder == Some(node);
+        wait_for(
+            &format!("the presence of {addresses:?} on {node} to be {expected}"),
+            CONDITION_TIMEOUT,
+            || {
+                let output = bed.host(node).run(|| Command::new("ip").arg("address").output()).unwrap();
+                let text = String::from_utf8(output.stdout).unwrap();
+                let is_expected = |ip: &IpAddr| text.contains(&format!(" {ip}/")) == expected;
+                if addresses.iter().all(is_expected) { Ok(()) } else { Err(text) }
+            },
+        )
+        .unwrap();
+    }
+}
+
+/// Waits until both balancers are eligible and ready, and the cluster is healthy.
+pub fn wait_until_healthy(bed: &TestBed) {
+    let is_healthy = |status: &Status| {
+        let mut balancers = status.cluster.members.iter().filter(|m| m.name != "wit");
+        balancers.all(|m| m.fit == Some(true))
+            && !status.has_warning("node_not_ready")
+            && status.health.state == "healthy"
+    };
+    bed.cluster.wait_for_status("wit", "a healthy cluster", CONDITION_TIMEOUT, is_healthy).unwrap();
+}
+
+/// Moves the group to `node`. The switchover is rejected until that node is ready.
+pub fn switch_over(bed: &TestBed, node: &str) {
+    wait_for(&format!("a switchover to {node}"), CONDITION_TIMEOUT, || {
+        bed.cluster.cli_ok("wit", &["switchover", GROUP_NAME, "--to", node]).map_err(|e| e.to_string())
+    })
+    .unwrap();
+    assert_eq!(bed.wait_for_owner_other_than(&bed.other_balancer(node)), node);
+}

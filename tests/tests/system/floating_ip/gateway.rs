@@ -1,0 +1,141 @@
+//! VIPs on several interfaces: a NAT gateway, and a balanced service in an inside network.
+
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+
+use komainu_lab::Lab;
+use komainu_lab::cluster::document::{Group, Service};
+use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::standard::{self, BACKEND_HTTP_PORT, HTTP_PORT};
+use komainu_lab::topology::{INSIDE_SEGMENT, REMOTE_SEGMENT, StandardTopology, Topology, addr};
+use komainu_lab::traffic::server::{ListenSpec, Server};
+use komainu_tests::bench::paths::load_nftables_rules;
+use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, with_tolerant_checks};
+use nix::sys::signal::Signal;
+
+use super::fixture::{
+    ATTEMPT_TIMEOUT, BALANCERS, own_address, vips, wait_for_address_holder, wait_for_http, wait_until_healthy,
+};
+use super::programs::WILDCARDS;
+
+/// The gateway addresses of the hosts on the inside network.
+const INSIDE_VIPS: [IpAddr; 2] = addr::inside_addresses(addr::FIRST_VIP_HOST_NUMBER);
+/// The VIPs of a balanced service for clients on the inside network. They are in a second group,
+/// which has no local delivery.
+const INTERNAL_SERVICE_VIPS: [IpAddr; 2] = addr::inside_addresses(addr::FIRST_VIP_HOST_NUMBER + 1);
+
+/// Returns a topology in which the balancers route between the inside network and the host `far`.
+pub fn gateway_topology() -> Topology {
+    let mut topology = StandardTopology {
+        service_backends: 0,
+        inside_backends: 2,
+        has_remote_client: true,
+        ..StandardTopology::default()
+    }
+    .topology();
+    for node in BALANCERS {
+        topology.host_mut(node).ip_forwarding = true;
+    }
+    topology
+}
+
+pub fn nat_gateway_and_inside_vips_fail_over() {
+    let mut bed = TestBed::new_stopped(MachineUsage::MostlyIdle, gateway_topology());
+    let _servers = BALANCERS.map(|node| {
+        for (family, network, ip) in [("ip", "10.20.0.0/24", vips()[0]), ("ip6", "fd00:20::/64", vips()[1])] {
+            let rules = format!(
+                "table {family} gateway {{\nchain out {{\ntype nat hook postrouting priority srcnat;\n\
+                 {family} saddr {network} oifname \"eth0\" snat to {ip}\n}}\n}}\n"
+            );
+            load_nftables_rules(bed.host(node), &rules).unwrap();
+        }
+        let listen = ListenSpec::Http(SocketAddr::new(WILDCARDS[1], HTTP_PORT));
+        Server::start(bed.host(node), node, &[listen]).unwrap()
+    });
+    let first_owner = bed.form_cluster(document);
+    wait_for_address_holder(&bed, Some(&first_owner), &[vips(), INSIDE_VIPS].concat());
+    assert_site_is_served(&bed, &first_owner);
+    wait_until_healthy(&bed);
+    let status = bed.cluster.status("wit").unwrap();
+    assert!(!status.has_warning("vip_outside_network"), "{:?}", status.notices);
+
+    // A fault on the inside network also moves the outside VIPs.
+    bed.cluster.lab.unplug_cable(&first_owner, INSIDE_SEGMENT).unwrap();
+    let second_owner = bed.wait_for_owner_other_than(&first_owner);
+    wait_for_address_holder(&bed, Some(&second_owner), &[vips(), INSIDE_VIPS].concat());
+    assert_site_is_served(&bed, &second_owner);
+    bed.cluster.lab.plug_cable(&first_owner, INSIDE_SEGMENT).unwrap();
+    wait_until_healthy(&bed);
+
+    // The kernel of a paused node keeps its addresses and could keep routing.
+    bed.cluster.signal(&second_owner, Signal::SIGSTOP);
+    assert_site_is_served(&bed, &first_owner);
+    bed.cluster.signal(&second_owner, Signal::SIGCONT);
+}
+
+fn document(lab: &Lab) -> Document {
+    let gateway = Group {
+        name: GROUP_NAME.to_owned(),
+        vips: vips().to_vec(),
+        inside_vips: INSIDE_VIPS.to_vec(),
+        extra_toml: "local = true".to_owned(),
+        ..Group::default()
+    };
+    let internal = Group {
+        name: "internal".to_owned(),
+        vips: INTERNAL_SERVICE_VIPS.to_vec(),
+        snat: addr::inside_addresses(addr::FIRST_SNAT_HOST_NUMBER).to_vec(),
+        ..Group::default()
+    };
+    let mut document = Document::default().with_group(gateway).with_group(internal);
+    for (name, ip) in ["intranet", "intranet6"].into_iter().zip(INTERNAL_SERVICE_VIPS) {
+        let backend = SocketAddr::new(own_address(lab.host("bi2"), INSIDE_SEGMENT, ip), BACKEND_HTTP_PORT);
+        document = document.with_service(with_tolerant_checks(Service {
+            group: "internal".to_owned(),
+            backends: vec![("bi2".to_owned(), backend)],
+            ..standard::standard_service(lab, name, ip, HTTP_PORT, "tcp", "nat", BACKEND_HTTP_PORT)
+        }));
+    }
+    document
+}
+
+/// Asserts that `owner` has the gateway's addresses on both networks and translates outgoing
+/// traffic, and that the internal service works.
+fn assert_site_is_served(bed: &TestBed, owner: &str) {
+    for (family, outside) in vips().into_iter().enumerate() {
+        wait_for_http(bed, "far", SocketAddr::new(outside, HTTP_PORT), "/", owner);
+        wait_for_http(bed, "bi1", SocketAddr::new(INSIDE_VIPS[family], HTTP_PORT), "/", owner);
+        assert_outgoing_traffic_comes_from(bed, outside);
+        wait_for_http(bed, "bi1", SocketAddr::new(INTERNAL_SERVICE_VIPS[family], HTTP_PORT), "/", "bi2");
+    }
+}
+
+/// Asserts that TCP and UDP from an inside host reach `far` with the source address `outside`, and
+/// that the replies return.
+pub fn assert_outgoing_traffic_comes_from(bed: &TestBed, outside: IpAddr) {
+    let far = bed.host("far");
+    let target = SocketAddr::new(own_address(far, REMOTE_SEGMENT, outside), HTTP_PORT);
+    let _server = Server::start(far, "far", &[ListenSpec::Http(target)]).unwrap();
+    let body = wait_for_http(bed, "bi1", target, "/whoami", "far");
+    let peer: SocketAddr = body.split_whitespace().nth(1).unwrap().parse().unwrap();
+    assert_eq!(peer.ip(), outside);
+
+    let [inner, outer] = ["bi1", "far"].map(|host| {
+        let wildcard = WILDCARDS[usize::from(outside.is_ipv6())];
+        let socket = bed.host(host).run(|| UdpSocket::bind((wildcard, 0))).unwrap();
+        socket.set_read_timeout(Some(ATTEMPT_TIMEOUT)).unwrap();
+        socket
+    });
+    let destination = SocketAddr::new(target.ip(), outer.local_addr().unwrap().port());
+    let exchange = || -> std::io::Result<SocketAddr> {
+        let mut buffer = [0; 16];
+        inner.send_to(b"request", destination)?;
+        let (_, source) = outer.recv_from(&mut buffer)?;
+        outer.send_to(b"reply", source)?;
+        inner.recv(&mut buffer)?;
+        Ok(source)
+    };
+    let source = wait_for("a UDP reply through the gateway", CONDITION_TIMEOUT, || {
+        exchange().map_err(|e| e.to_string())
+    });
+    assert_eq!(source.unwrap().ip(), outside);
+}

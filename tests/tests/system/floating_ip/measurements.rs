@@ -1,0 +1,160 @@
+//! Measures how fast a VIP follows its program, and how long a fault leaves it with two owners.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use komainu_lab::Lab;
+use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT};
+use komainu_lab::watch::VipMonitor;
+use komainu_tests::chaos::contender::ProductUnderTest;
+use komainu_tests::chaos::keepalived::{AdvertInterval, KeepalivedPair};
+use komainu_tests::{MachineUsage, RunPermit, VIP_PROBE_INTERVAL, configured_data_path, vip};
+use nix::sys::signal::Signal;
+
+use super::fencing::Fault;
+use super::fixture::{
+    apply_group, new_stopped, start_programs, start_with_local_delivery, tracking_keys, vips,
+    wait_until_healthy, wait_until_served,
+};
+use super::programs::WILDCARDS;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(300);
+const CHECK_TIMEOUT: Duration = Duration::from_millis(200);
+const CHECK_FALL: u32 = 3;
+/// The time that a move may take after the check has detected the failure.
+const MOVE_TIME: Duration = Duration::from_millis(500);
+/// The time after which the signals of a new check are certain on both balancers.
+const SETTLING_TIME: Duration = Duration::from_secs(5);
+/// How long each fault lasts in the comparison with keepalived.
+const FAULT_DURATION: Duration = Duration::from_secs(5);
+
+fn vip_moves_within_the_detection_time_plus_half_a_second() {
+    for signal in [Signal::SIGKILL, Signal::SIGSTOP] {
+        let mut bed = new_stopped(MachineUsage::Exclusive);
+        let programs = start_programs(&bed, &WILDCARDS);
+        start_with_local_delivery(&mut bed);
+        let (interval, timeout) = (CHECK_INTERVAL.as_millis(), CHECK_TIMEOUT.as_millis());
+        let timing = format!("interval_ms = {interval}, timeout_ms = {timeout}, fall = {CHECK_FALL}");
+        apply_group(&bed, &tracking_keys(&timing));
+        sleep(SETTLING_TIME);
+        wait_until_healthy(&bed);
+        let owner = bed.wait_for_owner();
+        let standby = bed.other_balancer(&owner);
+
+        // A check of a dead program fails at once, and a check of a hung program times out.
+        let (program, last_check) = match signal {
+            Signal::SIGKILL => (&programs[&owner].nginx, Duration::ZERO),
+            _ => (&programs[&owner].dnsmasq, CHECK_TIMEOUT),
+        };
+        let stopped = Instant::now();
+        program.signal(signal);
+        let moved = vips().map(|ip| {
+            wait_for(&format!("{standby} to claim {ip}"), CONDITION_TIMEOUT, || {
+                let mut claims = bed.vip_claims().claims.into_iter();
+                let claim = claims.find(|c| c.host == standby && c.vip == ip && c.received_at >= stopped);
+                claim.map(|c| c.received_at - stopped).ok_or_else(String::new)
+            })
+            .unwrap()
+        });
+        let detection = CHECK_INTERVAL * CHECK_FALL + last_check;
+        println!(
+            "{}: {signal} to {}: the VIPs moved after {moved:.0?}; the detection time is {detection:?}",
+            configured_data_path().unwrap_or_default(),
+            program.name()
+        );
+        assert!(moved.iter().all(|time| *time <= detection + MOVE_TIME), "{moved:?}");
+        wait_until_served(&bed, "client", &standby, &vips());
+    }
+}
+
+fn vip_never_has_two_owners_unlike_with_keepalived() {
+    for fault in Fault::ALL {
+        let (komainu, keepalived) = (komainu_overlap(fault), keepalived_overlap(fault));
+        println!(
+            "{}: {fault:?} for {FAULT_DURATION:?}: two owners for {komainu:.1?} with Komainu, \
+             and for {keepalived:.1?} with keepalived",
+            configured_data_path().unwrap_or_default()
+        );
+        assert_eq!(komainu, Duration::ZERO, "{fault:?}");
+    }
+}
+
+fn komainu_overlap(fault: Fault) -> Duration {
+    let mut bed = new_stopped(MachineUsage::Exclusive);
+    start_with_local_delivery(&mut bed);
+    wait_until_healthy(&bed);
+    let owner = bed.wait_for_owner();
+    let monitor = start_monitor(&bed.cluster.lab);
+    match fault {
+        Fault::Partitioned => partition_from_peers(&bed.cluster.lab, &owner),
+        _ => fault.inject(&mut bed, &owner),
+    }
+    measure_overlap(monitor, &owner)
+}
+
+fn keepalived_overlap(fault: Fault) -> Duration {
+    let _permit = RunPermit::acquire(MachineUsage::Exclusive);
+    let mut pair = KeepalivedPair::start(AdvertInterval(100)).unwrap();
+    let master = pair.settle().unwrap();
+    let monitor = start_monitor(pair.lab());
+    match fault {
+        // keepalived's parent process would restart a VRRP process that was killed alone.
+        Fault::Killed | Fault::KilledWithMonitor => _ = pair.kill(&master),
+        Fault::Paused => pair.pause(&master),
+        Fault::Partitioned => partition_from_peers(pair.lab(), &master),
+    }
+    measure_overlap(monitor, &master)
+}
+
+/// Cuts a balancer off from the other nodes on every network. Clients can still reach it.
+fn partition_from_peers(lab: &Lab, node: &str) {
+    lab.block_port(node, CLUSTER_SEGMENT).unwrap();
+    lab.partition("lb1", "lb2", SERVICE_SEGMENT).unwrap();
+}
+
+/// Starts sending ARP requests for the IPv4 VIP from a host on the service network.
+fn start_monitor(lab: &Lab) -> VipMonitor {
+    let monitor = VipMonitor::start(lab, &[vip(0)], VIP_PROBE_INTERVAL).unwrap();
+    assert!(monitor.wait_for_probes(25, CONDITION_TIMEOUT), "the VIP monitor sends no probes");
+    monitor
+}
+
+/// Waits for [`FAULT_DURATION`], and returns the time from the first ARP message of the new owner
+/// to the last ARP message of `old_owner`.
+fn measure_overlap(monitor: VipMonitor, old_owner: &str) -> Duration {
+    sleep(FAULT_DURATION);
+    let log = monitor.stop();
+    let takeover = log.claims.iter().find(|c| c.host != old_owner).expect("the standby did not take over");
+    let last = log.last_claim_by_host(old_owner).expect("the owner never answered");
+    last.received_at.saturating_duration_since(takeover.received_at)
+}
+
+/// Generates the ignored tests for one data path.
+macro_rules! on_data_path {
+    ($module:ident, $kind:ident) => {
+        mod $module {
+            use komainu_packet::lane::DataPathKind;
+            use komainu_tests::with_data_path;
+
+            #[test]
+            #[ignore = "measures time: make floating-ip-test"]
+            fn vip_moves_within_the_detection_time_plus_half_a_second() {
+                with_data_path(
+                    DataPathKind::$kind,
+                    super::vip_moves_within_the_detection_time_plus_half_a_second,
+                );
+            }
+
+            #[test]
+            #[ignore = "needs keepalived: make floating-ip-test"]
+            fn vip_never_has_two_owners_unlike_with_keepalived() {
+                with_data_path(DataPathKind::$kind, super::vip_never_has_two_owners_unlike_with_keepalived);
+            }
+        }
+    };
+}
+
+on_data_path!(af_packet, AfPacket);
+on_data_path!(tc, Tc);
+on_data_path!(xdp, Xdp);

@@ -1,0 +1,95 @@
+//! Balanced services on a VIP with and without local delivery, clients on the owner, and backends on
+//! the loopback address.
+
+use std::net::SocketAddr;
+
+use komainu_lab::Lab;
+use komainu_lab::cluster::document::{Group, Service};
+use komainu_lab::cluster::{CONDITION_TIMEOUT, Document};
+use komainu_lab::standard::{self, BACKEND_HTTP_PORT, HTTP_PORT};
+use komainu_lab::topology::StandardTopology;
+use komainu_lab::traffic::server::{ListenSpec, Server};
+use komainu_tests::{MachineUsage, TestBed, vip, with_tolerant_checks};
+
+use super::fixture::{BALANCERS, switch_over, vips, wait_for_address_holder, wait_for_http};
+use super::programs::{LOOPBACKS, WILDCARDS};
+
+/// For each service: its port, its mode, whether its backend is the loopback address, and the
+/// address families in which it exists.
+const SERVICES: [(u16, &str, bool, &[usize]); 5] = [
+    (8081, "nat", false, &[0, 1]),
+    (8082, "http", false, &[0, 1]),
+    (8083, "nat", true, &[0]),
+    (8084, "http", true, &[0, 1]),
+    (8085, "tcp", true, &[0, 1]),
+];
+
+pub fn services_share_a_vip_with_local_delivery() {
+    let topology = StandardTopology { service_backends: 1, ..StandardTopology::default() };
+    let mut bed = TestBed::new_stopped(MachineUsage::Shared, topology);
+    let _servers = BALANCERS.map(|node| {
+        let loopback = LOOPBACKS.map(|ip| ListenSpec::Http(SocketAddr::new(ip, BACKEND_HTTP_PORT)));
+        // An IPv6 wildcard socket also accepts IPv4. The services must win over these sockets.
+        let wildcard = [HTTP_PORT, SERVICES[0].0, SERVICES[1].0]
+            .map(|port| ListenSpec::Http(SocketAddr::new(WILDCARDS[1], port)));
+        [
+            Server::start(bed.host(node), &format!("{node}-loopback"), &loopback).unwrap(),
+            Server::start(bed.host(node), node, &wildcard).unwrap(),
+        ]
+    });
+    let first_owner = bed.form_cluster(|lab| document(lab, ""));
+    assert_services_are_reachable(&bed, &first_owner);
+
+    bed.cluster.apply("lb1", &document(&bed.cluster.lab, "local = true")).unwrap();
+    assert_services_and_local_port_are_reachable(&bed, &first_owner);
+
+    let owner = bed.other_balancer(&first_owner);
+    switch_over(&bed, &owner);
+    assert_services_and_local_port_are_reachable(&bed, &owner);
+
+    bed.cluster.apply("lb1", &document(&bed.cluster.lab, "")).unwrap();
+    wait_for_address_holder(&bed, None, &vips());
+    assert_services_are_reachable(&bed, &owner);
+}
+
+fn document(lab: &Lab, group_keys: &str) -> Document {
+    let group = Group { extra_toml: group_keys.to_owned(), ..standard::web_group(lab) };
+    let mut document = Document::default().with_group(group);
+    for (port, mode, is_loopback, families) in SERVICES {
+        for &family in families {
+            let name = format!("{mode}-{port}-{family}");
+            let mut service =
+                standard::standard_service(lab, &name, vip(family), port, "tcp", mode, BACKEND_HTTP_PORT);
+            if is_loopback {
+                let backend = ("here".to_owned(), SocketAddr::new(LOOPBACKS[family], BACKEND_HTTP_PORT));
+                service = Service { backends: vec![backend], ..service };
+            }
+            document = document.with_service(with_tolerant_checks(service));
+        }
+    }
+    document
+}
+
+/// Asserts that a client and both balancers reach every service. A loopback backend must be the one
+/// on `owner`.
+fn assert_services_are_reachable(bed: &TestBed, owner: &str) {
+    bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
+    for client in ["client", "lb1", "lb2"] {
+        for (port, _, is_loopback, families) in SERVICES {
+            let expected = if is_loopback { format!("{owner}-loopback") } else { "be1".to_owned() };
+            for &family in families {
+                wait_for_http(bed, client, SocketAddr::new(vip(family), port), "/", &expected);
+            }
+        }
+    }
+}
+
+fn assert_services_and_local_port_are_reachable(bed: &TestBed, owner: &str) {
+    wait_for_address_holder(bed, Some(owner), &vips());
+    for client in ["client", "lb1", "lb2"] {
+        for ip in vips() {
+            wait_for_http(bed, client, SocketAddr::new(ip, HTTP_PORT), "/", owner);
+        }
+    }
+    assert_services_are_reachable(bed, owner);
+}
