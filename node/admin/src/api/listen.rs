@@ -6,6 +6,7 @@
 pub(super) mod admission;
 mod heap;
 pub(super) mod protobuf;
+mod request_thread;
 
 use std::net::SocketAddr;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
@@ -26,7 +27,7 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic_health::ServingStatus;
 
-use self::admission::{Admission, LARGE_BODY_LEN};
+use self::admission::{Admission, LARGE_BODY_LEN, LargeRequestThreads};
 use super::context::Context;
 use super::rest;
 use super::service::{AdminService, wait_for_shutdown};
@@ -88,6 +89,7 @@ pub struct Listeners {
     socket: UnixListener,
     socket_file: SocketFile,
     tls_listener: PendingListener<Option<TlsListener>>,
+    threads: LargeRequestThreads,
 }
 
 impl Listeners {
@@ -104,9 +106,10 @@ impl Listeners {
         };
         let admin = config.admin.clone();
         let remote = missing.open("admin", move || admin.as_ref().map(open).transpose())?;
+        let threads = LargeRequestThreads::start()?;
         let path = config.admin_socket_path();
         let socket = open_socket(&path).await?;
-        Ok(Listeners { socket, socket_file: SocketFile(path), tls_listener: remote })
+        Ok(Listeners { socket, socket_file: SocketFile(path), tls_listener: remote, threads })
     }
 
     /// Serves requests until `stop` becomes true or its sender is dropped.
@@ -114,14 +117,15 @@ impl Listeners {
     /// # Errors
     /// Fails if a listener fails.
     pub async fn serve(self, context: Context, stop: watch::Receiver<bool>) -> Result<(), ServeError> {
-        let Listeners { socket, socket_file: _file, tls_listener: remote } = self;
-        serve(socket, remote, context, stop).await
+        let Listeners { socket, socket_file: _file, tls_listener: remote, threads } = self;
+        serve(socket, remote, threads, context, stop).await
     }
 }
 
 async fn serve(
     socket: UnixListener,
     remote: PendingListener<Option<TlsListener>>,
+    threads: LargeRequestThreads,
     context: Context,
     stop: watch::Receiver<bool>,
 ) -> Result<(), ServeError> {
@@ -130,7 +134,7 @@ async fn serve(
     health.set_service_status(SERVICE_NAME, ServingStatus::Serving).await;
     let view = context.cluster.view();
     heap::unmap_large_allocations();
-    let admission = Arc::new(Admission::new(view.borrow().node.name.clone()));
+    let admission = Arc::new(Admission::new(view.borrow().node.name.clone(), threads));
     let admin = AdminServer::new(AdminService::new(context, stop.clone()))
         .max_decoding_message_size(MAX_REQUEST_LEN)
         .max_encoding_message_size(MAX_MESSAGE_LEN);

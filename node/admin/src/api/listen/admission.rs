@@ -5,8 +5,10 @@
 //! 1. The caller's role is checked. The body of a denied request is discarded as it arrives.
 //! 2. The body is read, up to [`MAX_REQUEST_LEN`]. Each role may have one large request in
 //!    progress, so a viewer's slow upload does not delay an operator.
-//! 3. The objects and values in the body are counted. Large bodies are parsed one at a time, on a
-//!    thread outside the async runtime, which also carries the Raft traffic.
+//! 3. The objects and values in the body are counted. Large bodies are parsed one at a time.
+//!
+//! Large requests are parsed and handled on two threads of their own ([`LargeRequestThreads`]). This
+//! bounds their memory use, and keeps them off the async runtime, which carries the Raft traffic.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +28,7 @@ use tokio::time::timeout;
 use tokio_stream::StreamExt;
 use tonic::Status;
 
+use super::request_thread::RequestThread;
 use super::{heap, protobuf};
 use crate::api::roles;
 use crate::identity;
@@ -85,6 +88,27 @@ impl Drop for UploadSlot {
     }
 }
 
+/// The threads for large requests. Parsing has a separate thread, because it can take a second and
+/// would otherwise use up the timeouts of another role's call.
+pub struct LargeRequestThreads {
+    parser: RequestThread,
+    calls: RequestThread,
+}
+
+impl LargeRequestThreads {
+    /// Starts the threads. Call this early: glibc creates only eight malloc arenas per CPU, and a
+    /// thread that starts later shares the arena, and its lock, with another thread.
+    ///
+    /// # Errors
+    /// Fails if the operating system cannot create a thread.
+    pub fn start() -> std::io::Result<LargeRequestThreads> {
+        Ok(LargeRequestThreads {
+            parser: RequestThread::start("komainu-parse")?,
+            calls: RequestThread::start("komainu-call")?,
+        })
+    }
+}
+
 /// The admission control state of one node, which limits concurrent large API requests on all of
 /// its listeners.
 pub struct Admission {
@@ -92,19 +116,19 @@ pub struct Admission {
     viewer_upload_semaphore: Arc<Semaphore>,
     operator_upload_semaphore: Arc<Semaphore>,
     admin_upload_semaphore: Arc<Semaphore>,
-    parser_semaphore: Arc<Semaphore>,
+    threads: LargeRequestThreads,
 }
 
 impl Admission {
     /// Creates the admission control state for the node called `node_name`.
-    pub fn new(node_name: String) -> Admission {
+    pub fn new(node_name: String, threads: LargeRequestThreads) -> Admission {
         let slot = || Arc::new(Semaphore::new(1));
         Admission {
             node_name,
             viewer_upload_semaphore: slot(),
             operator_upload_semaphore: slot(),
             admin_upload_semaphore: slot(),
-            parser_semaphore: slot(),
+            threads,
         }
     }
 
@@ -144,7 +168,7 @@ impl Admission {
         Err(BodyError::TooLarge)
     }
 
-    /// Runs `parse` on a request body. Large bodies are parsed one at a time on a blocking thread.
+    /// Runs `parse` on a request body. Large bodies are parsed one at a time on the parser thread.
     ///
     /// # Errors
     /// Returns the error of `parse`.
@@ -161,15 +185,26 @@ impl Admission {
         if slot.0.is_none() {
             return Ok((parse(bytes)?, slot));
         }
-        let permit = self.parser_semaphore.clone().acquire_owned().await;
-        // The thread holds both permits, because it keeps running if the client disconnects.
-        let parsed = tokio::task::spawn_blocking(move || {
-            let _permit = permit;
+        // The thread holds the slot, because parsing continues if the client disconnects.
+        let parsed = self.threads.parser.run(async move {
             let parsed = parse(bytes)?;
             heap::release_free_memory();
-            Ok((parsed, slot))
+            Ok::<_, E>((parsed, slot))
         });
-        parsed.await.map_err(|error| Status::internal(error.to_string()))?
+        parsed.await?
+    }
+
+    /// Runs the API call of the request that holds `slot`. A large request runs on the thread for
+    /// calls.
+    ///
+    /// # Errors
+    /// Returns `INTERNAL` if the call panicked.
+    pub async fn run_call<F>(&self, slot: &UploadSlot, call: F) -> Result<F::Output, Status>
+    where
+        F: Future + Send + 'static,
+        F::Output: Send + 'static,
+    {
+        if slot.0.is_none() { Ok(call.await) } else { self.threads.calls.run(call).await }
     }
 }
 
@@ -216,7 +251,10 @@ pub async fn admit_grpc(State(admission): State<Arc<Admission>>, request: Reques
         admission.parse_body(upload, check).await
     };
     match checked.await {
-        Ok((body, _slot)) => next.run(Request::from_parts(parts, Body::from(body))).await,
+        Ok((body, slot)) => {
+            let call = next.run(Request::from_parts(parts, Body::from(body)));
+            admission.run_call(&slot, call).await.unwrap_or_else(|status| status.into_http())
+        }
         Err(status) => status.into_http(),
     }
 }
@@ -233,7 +271,7 @@ mod tests {
 
     #[tokio::test]
     async fn large_request_delays_only_large_requests_of_the_same_role() {
-        let admission = Admission::new("lb1".to_owned());
+        let admission = Admission::new("lb1".to_owned(), LargeRequestThreads::start().unwrap());
         let body = |len| Body::from(vec![0; len]);
         let first = admission.read_body(UserRole::Viewer, body(LARGE_BODY_LEN + 1)).await.unwrap();
         admission.read_body(UserRole::Viewer, body(LARGE_BODY_LEN)).await.unwrap();

@@ -1,8 +1,9 @@
 //! Returns the memory of large requests to the operating system.
 //!
-//! glibc keeps freed memory in one arena per thread. Large requests run on different threads, so
-//! without these calls their peak memory use adds up, even though only one request is parsed at a
-//! time.
+//! glibc keeps freed memory in one arena per thread, and returns it with `madvise(MADV_DONTNEED)`.
+//! That call fails for locked memory, and the daemon normally locks all of its memory. The daemon
+//! can then return only the allocations that glibc has mapped separately, so large requests run on
+//! fixed threads ([`super::request_thread`]).
 
 #[cfg(target_env = "gnu")]
 #[allow(unsafe_code, reason = "glibc's allocator can only be tuned through its C interface")]
@@ -30,7 +31,8 @@ pub fn unmap_large_allocations() {
     }
 }
 
-/// Returns the free pages of all glibc malloc arenas to the operating system.
+/// Returns the free pages of all glibc malloc arenas to the operating system, unless the memory is
+/// locked.
 pub fn release_free_memory() {
     #[cfg(target_env = "gnu")]
     glibc::malloc_trim(0);

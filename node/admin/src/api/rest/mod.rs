@@ -121,7 +121,7 @@ async fn serve_call(
         Method::GET => CallRequest::from_query(&kind, &uri),
         _ => CallRequest::from_body(&kind, &uri, &headers, body),
     };
-    let (CallRequest { encoded, is_follow: follows, line_numbers: lines }, _slot) =
+    let (CallRequest { encoded, is_follow: follows, line_numbers: lines }, slot) =
         admission.parse_body(upload, parse).await?;
 
     // The request extensions hold the connection details that identify the caller.
@@ -133,8 +133,9 @@ async fn serve_call(
         Some(lines) => ErrorResponse::from(status).with_line_numbers(lines),
         None => ErrorResponse::from(status),
     };
-    let messages =
-        grpc.server_streaming(request, path, DynamicCodec(call.output())).await.map_err(with_lines)?;
+    let codec = DynamicCodec(call.output());
+    let invocation = async move { grpc.server_streaming(request, path, codec).await };
+    let messages = admission.run_call(&slot, invocation).await?.map_err(with_lines)?;
     let mut messages = messages.into_inner();
     if call.is_server_streaming() {
         return Ok(if wants_json && !follows {
