@@ -2,14 +2,20 @@
 //! do.
 
 use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::Arc;
 
 use komainu_lab::cluster::{CONDITION_TIMEOUT, CliOutput, wait_for};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{MachineUsage, TestBed, vip};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::Value;
 
 /// The exit status of curl when `--max-time` expires.
@@ -92,6 +98,28 @@ impl AdminSite {
         .unwrap();
     }
 
+    /// Opens a connection to lb1 with the certificate of `user`, and sends one request over it.
+    fn open_connection(&self, user: &str) -> TlsConnection {
+        let mut roots = RootCertStore::empty();
+        roots.add(CertificateDer::from_pem_file(self.path("server-ca.pem")).unwrap()).unwrap();
+        let certificate = CertificateDer::from_pem_file(self.path(&format!("{user}.crt"))).unwrap();
+        let key = PrivateKeyDer::from_pem_file(self.path(&format!("{user}.key"))).unwrap();
+        let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(roots)
+            .with_client_auth_cert(vec![certificate], key)
+            .unwrap();
+        let address = self.test_bed.host("lb1").ipv4_address(SERVICE_SEGMENT);
+        let socket = self.test_bed.client().run(move || TcpStream::connect((address, 7801)).unwrap());
+        socket.set_read_timeout(Some(CONDITION_TIMEOUT)).unwrap();
+        socket.set_nodelay(true).unwrap();
+        let session = ClientConnection::new(Arc::new(config), address.into()).unwrap();
+        let mut connection = StreamOwned::new(session, socket);
+        assert!(serves_request(&mut connection), "{user} failed to connect");
+        connection
+    }
+
     /// Opens event streams of `user` to lb2, and checks that `action` makes the node close them.
     fn expect_streams_closed_by(&self, user: &str, action: impl FnOnce()) {
         let (client, tls) = (self.test_bed.client(), &self.tls_dir);
@@ -132,6 +160,14 @@ impl AdminSite {
     }
 }
 
+type TlsConnection = StreamOwned<ClientConnection, TcpStream>;
+
+/// Returns whether the node responds to a request on an open connection.
+fn serves_request(connection: &mut TlsConnection) -> bool {
+    connection.write_all(b"GET /v1/Version HTTP/1.1\r\nhost: lb1\r\n\r\n").is_ok()
+        && BufReader::new(connection).lines().map_while(Result::ok).any(|line| line.starts_with('{'))
+}
+
 type NamedCheck = (&'static str, fn(&mut AdminSite));
 
 /// Runs several test cases on one cluster and reports all that fail.
@@ -159,7 +195,16 @@ fn roles_limit_what_callers_see_and_change() {
         ("removed protection", check_removed_protection),
         ("hidden tokens", check_hidden_tokens),
         ("pending custom rules", check_pending_custom_rules),
+        ("connection limit", check_connection_limit),
     ]);
+}
+
+fn check_connection_limit(site: &mut AdminSite) {
+    let mut admin = site.open_connection("admin");
+    let mut viewers: Vec<TlsConnection> = (0..=128).map(|_| site.open_connection("viewer")).collect();
+    assert!(!serves_request(&mut viewers[0]), "the oldest of 129 connections is still open");
+    assert!(serves_request(&mut viewers[1]), "a connection within the limit was closed");
+    assert!(serves_request(&mut admin), "a viewer displaced an admin");
 }
 
 fn check_lifetime(site: &mut AdminSite) {

@@ -7,7 +7,7 @@
 mod connection;
 mod trust;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -35,6 +35,9 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of concurrent handshakes, which bounds the memory that unauthenticated
 /// clients can use. At the limit, a new client aborts the oldest handshake.
 const MAX_HANDSHAKES: usize = 64;
+/// The maximum number of authenticated connections for each role. At the limit, a new connection
+/// closes the oldest connection of the same role, so dead connections cannot lock clients out.
+const MAX_CONNECTIONS_PER_ROLE: usize = 128;
 /// The delay after `accept` fails. The usual cause is a lack of file descriptors, so an immediate
 /// retry would fail too.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -106,6 +109,7 @@ async fn accept_clients(
     let mut handshakes = JoinSet::new();
     let mut log = ClientLog::default();
     let limit = ConnectionLimit::new(MAX_HANDSHAKES, HANDSHAKE_TIMEOUT);
+    let mut limit_by_role = BTreeMap::new();
     loop {
         tokio::select! {
             () = accepted.closed() => return,
@@ -123,7 +127,11 @@ async fn accept_clients(
             Some(done) = handshakes.join_next() => match done {
                 Ok((peer, Ok((stream, client)))) => {
                     log.log_accepted(peer, &client);
-                    let connection = AdminConnection::new(stream, client, settings.clone(), view.clone());
+                    let slot = limit_by_role
+                        .entry(client.role)
+                        .or_insert_with(|| ConnectionLimit::new(MAX_CONNECTIONS_PER_ROLE, Duration::MAX))
+                        .allocate_slot();
+                    let connection = AdminConnection::new(stream, client, slot, settings.clone(), view.clone());
                     if accepted.send(Ok(connection)).await.is_err() {
                         return;
                     }

@@ -1,4 +1,5 @@
-//! An admin connection that fails as soon as its client certificate is no longer trusted.
+//! An admin connection that fails as soon as its client certificate is no longer trusted, or newer
+//! connections have displaced it.
 
 use std::io;
 use std::pin::Pin;
@@ -6,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use komainu_cluster::connections::ConnectionSlot;
 use komainu_cluster::shell::ClusterView;
 use rustls::CertificateError;
 use rustls::pki_types::CertificateDer;
@@ -17,6 +19,7 @@ use tokio_rustls::server::TlsStream;
 use tonic::transport::server::{Connected, TcpConnectInfo, TlsConnectInfo};
 use tracing::warn;
 
+use super::MAX_CONNECTIONS_PER_ROLE;
 use super::trust::TlsSettings;
 use crate::audit::AUDIT_LOG_TARGET;
 use crate::identity::CertificateIdentity;
@@ -30,7 +33,8 @@ const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// ends streams and idle connections too, and no further request is read after it.
 pub struct AdminConnection {
     stream: TlsStream<TcpStream>,
-    /// Completes when the certificate is no longer trusted. It is `None` from then on.
+    /// Completes when the certificate is no longer trusted, or the connection has lost its slot. It
+    /// is `None` from then on.
     trust_lost: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
@@ -38,12 +42,16 @@ impl AdminConnection {
     pub(super) fn new(
         stream: TlsStream<TcpStream>,
         client: CertificateIdentity,
+        slot: ConnectionSlot,
         settings: watch::Receiver<TlsSettings>,
         view: watch::Receiver<Arc<ClusterView>>,
     ) -> Self {
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         let distrusted = async move {
-            let reason = wait_until_distrusted(&client, &chain, settings, view).await;
+            let reason = tokio::select! {
+                reason = wait_until_distrusted(&client, &chain, settings, view) => reason,
+                () = slot => format!("the role {} has {MAX_CONNECTIONS_PER_ROLE} newer connections", client.role),
+            };
             let name = client.common_name.unwrap_or_default();
             warn!(target: AUDIT_LOG_TARGET, name, serial = client.serial, reason, "remote administration: closed a connection");
         };
@@ -56,7 +64,7 @@ impl AdminConnection {
             return Ok(());
         }
         self.trust_lost = None;
-        Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the client certificate is no longer trusted"))
+        Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the node closed the connection"))
     }
 }
 
