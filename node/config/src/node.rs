@@ -3,6 +3,7 @@
 mod acme;
 mod console;
 mod health;
+mod hooks;
 mod owner_hook;
 mod routing;
 
@@ -25,6 +26,7 @@ use crate::mistake::ConfigError;
 use crate::reader::{Keyword, TomlSection, TomlSource};
 pub use acme::Acme;
 pub use console::Console;
+pub use hooks::GroupHooks;
 pub use owner_hook::OwnerHook;
 pub use routing::{Routing, RoutingDaemon};
 
@@ -117,6 +119,8 @@ pub struct NodeConfig {
     pub inside_interfaces: Vec<String>,
     /// The script that moves addresses to their owner on networks that ignore gratuitous ARP.
     pub owner_hook: Option<OwnerHook>,
+    /// The scripts that run when this node gains or loses a VIP group.
+    pub hooks: Option<GroupHooks>,
     /// Settings for announcing VIPs through a routing daemon.
     pub routing: Routing,
     /// The cluster network and the peers. `None` on a single node.
@@ -262,6 +266,7 @@ impl NodeConfig {
             let inside_interfaces = read_inside_interfaces(root, role, service.as_ref());
             let cluster = read_cluster_network(root, id, check_files);
             let owner_hook = owner_hook::read_owner_hook(root, role);
+            let hooks = hooks::read_hooks(root, role);
             let routing = routing::read_routing_config(root, role);
             check_routed_pair(root, service.as_ref(), cluster.as_ref());
             let timing = read_timing(root);
@@ -282,6 +287,7 @@ impl NodeConfig {
                 service_network: service,
                 inside_interfaces,
                 owner_hook,
+                hooks,
                 routing: routing?,
                 cluster,
                 timing: timing?,

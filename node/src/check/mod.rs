@@ -7,6 +7,7 @@
 //! | [`cloud`] | detects the cloud provider |
 //! | [`claim`] | keeps two daemons from using one interface |
 //! | [`document`] | validates a cluster configuration offline |
+//! | `hooks` | checks the scripts that run when a group moves |
 //! | `machine` | checks the clock, priority, resource limits and routing |
 //! | `places` | checks directories and listen addresses |
 //! | `proxy` | checks HAProxy, for services in mode `http` |
@@ -18,6 +19,7 @@ pub mod cloud;
 pub mod document;
 pub mod report;
 
+mod hooks;
 mod machine;
 mod places;
 mod proxy;
@@ -118,6 +120,7 @@ fn run_checks(config: &NodeConfig, asker: CheckCaller, unit: Option<&SystemdUnit
             findings.extend(claim::check_unclaimed(&data_path_interfaces(config)));
         }
     }
+    findings.extend(hooks::check_hooks(config, asker, unit));
     check_two_node_setup(config, &mut findings);
     findings.extend(config.timing.slew_warning().map(|caution| {
         Finding::warn(

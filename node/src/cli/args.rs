@@ -106,9 +106,12 @@ pub enum Command {
         #[arg(long)]
         routes: Option<i32>,
     },
+    /// Run the gain and loss hooks. The daemon starts this process; do not run it manually
+    #[command(hide = true)]
+    HookRunner,
     /// Detach the eBPF programs that a terminated daemon left behind
     #[command(
-        after_help = "The systemd unit runs this command after the daemon exits. It first waits for `lease_ms`, because the programs may keep forwarding until then. It fails while the daemon is running."
+        after_help = "The systemd unit runs this command after the daemon exits. It first waits for `lease_ms`, because the programs may keep forwarding until then. It also runs the loss hooks that the daemon left undone. It fails while the daemon is running."
     )]
     Cleanup {
         /// Path of the node file

@@ -14,7 +14,7 @@ use super::{
     local, machine, manual, past, service, status, suggest, upgrade, usage, user,
 };
 use crate::cli::setup;
-use crate::daemon::monitor;
+use crate::daemon::{hooks, monitor};
 
 /// Parses the command line, runs the command, and returns its exit status.
 pub fn main() -> ExitCode {
@@ -39,6 +39,7 @@ fn dispatch(cli: Cli) -> Result<ExitCode, CliError> {
         Command::Monitor { process, liveness_lock, listen, leases, routes } => {
             Ok(monitor::run(process, liveness_lock, listen, leases, routes))
         }
+        Command::HookRunner => Ok(hooks::run()),
         Command::Check { file: Some(document), .. } => local::check_document(&output, &document),
         Command::Check { config, file: None } => {
             let mut has_http = false;
@@ -141,6 +142,7 @@ async fn run_remote_command(client: &mut Client, output: &Output, command: Comma
         | Command::Upgrade { .. }
         | Command::Run { .. }
         | Command::Monitor { .. }
+        | Command::HookRunner
         | Command::Check { .. }
         | Command::Cleanup { .. }
         | Command::Demo

@@ -68,6 +68,7 @@ pub fn check_document(output: &Output, file: &Path) -> Result<ExitCode, CliError
 
 /// Detaches the eBPF programs that terminated daemons left on any interface. It first waits for one
 /// lease duration, because these programs may keep forwarding while another node takes over.
+/// It then runs the loss hooks that the daemon left undone.
 ///
 /// # Errors
 /// The daemon is running, or a system call fails.
@@ -93,6 +94,8 @@ pub fn detach_leftover_programs(output: &Output, file: &Path) -> Result<(), CliE
         // If the interface no longer exists, its routes are already gone.
         let _ = ProxyRoutes::new(&service.interface).and_then(|mut routes| routes.remove_all());
     }
+    daemon::hooks::run_leftover_hooks(&config)
+        .map_err(|error| CliError::new(format!("failed to run the loss hooks: {error}")))?;
     output.print_json_or_text(&json!({ "removed": removed }), || match removed {
         0 => "nothing to clean up\n".to_owned(),
         1 => "removed 1 eBPF program from its interface\n".to_owned(),

@@ -38,6 +38,8 @@ use komainu_system::host;
 use komainu_system::logging;
 use tokio::runtime::Handle;
 
+use super::hooks::HookSupervisor;
+
 /// The sources of the node's status, shared by the admin API and the metrics endpoint.
 pub(super) struct NodeStatus {
     pub(super) cluster: ClusterHandle,
@@ -54,6 +56,7 @@ pub(super) struct NodeStatus {
     pub(super) cluster_secret: Option<ClusterKey>,
     /// Returns a warning if the monitor process is not running.
     pub(super) monitor_warning: Box<dyn Fn() -> Option<Warning> + Send + Sync>,
+    pub(super) hook_supervisor: Option<Arc<HookSupervisor>>,
     /// In a two-node cluster, whether this node has reached its peer over the service network.
     pub(super) peer_contact: pair::PeerSeenFlag,
     pub(super) started_at: Instant,
@@ -82,6 +85,7 @@ impl NodeStatus {
             .chain(logging::dropped_lines_warning())
             .collect();
         warnings.extend(self.data_path_warning.iter().cloned().chain(self.unavailable_listeners.warnings()));
+        warnings.extend(self.hook_supervisor.iter().flat_map(|hooks| hooks.warnings()));
         warnings.extend(low_space_warning(&self.config.data_dir));
         let state = &view.state;
         warnings.extend(certificate::expiry_warnings(state, self.cluster_secret.as_ref()));

@@ -3,6 +3,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
+//! | [`hooks`] | the process that runs scripts when this node gains or loses a group |
 //! | [`monitor`] | the process that reports the daemon's death to the other nodes |
 //! | `error` | fatal errors |
 //! | `node` | starts, connects and stops the components |
@@ -17,12 +18,13 @@
 //! every start.
 //!
 //! **Shutdown.** On SIGTERM or SIGINT the node hands over its groups and exits within
-//! [`STOP_TIMEOUT`]. A second signal makes it exit at once. SIGHUP does nothing, because only the
-//! cluster configuration can change without a restart.
+//! [`STOP_TIMEOUT`], plus the time that its loss hooks take. A second signal makes it exit at once.
+//! SIGHUP does nothing, because only the cluster configuration can change without a restart.
 //!
 //! **Panics.** A panic aborts the process. A crash causes a failover, whereas a half-working node
 //! would cause an outage.
 
+pub mod hooks;
 pub mod monitor;
 
 mod error;
@@ -120,10 +122,7 @@ async fn run_node(config: NodeConfig, choice: Option<DataPathChoice>) -> Result<
     systemd::notify_stopping();
     let limit = STOP_TIMEOUT + config.owner_hook.as_ref().map_or(Duration::ZERO, |_| ADDRESS_MOVE_TIMEOUT);
     tokio::select! {
-        () = node.stop() => {}
-        () = tokio::time::sleep(limit) => {
-            tracing::warn!("failed to hand over this node's VIP groups and shut down within {} s; exiting anyway", limit.as_secs());
-        }
+        () = stop_node(&mut node, &config, limit) => {}
         name = signals.wait_for_stop() => {
             tracing::warn!(signal = name, "received a second signal; exiting immediately");
             return Ok(ExitCode::FAILURE);
@@ -133,6 +132,27 @@ async fn run_node(config: NodeConfig, choice: Option<DataPathChoice>) -> Result<
     match ended {
         None => Ok(ExitCode::SUCCESS),
         Some(error) => Err(error),
+    }
+}
+
+/// Hands over the node's groups and stops its components within `limit`, and then waits for the
+/// loss hooks.
+async fn stop_node(node: &mut Node, config: &NodeConfig, limit: Duration) {
+    let supervisor = node.hook_supervisor();
+    if let Some(supervisor) = &supervisor {
+        supervisor.begin_shutdown();
+    }
+    if tokio::time::timeout(limit, node.stop()).await.is_err() {
+        tracing::warn!(
+            "failed to hand over this node's VIP groups and shut down within {} s; exiting anyway",
+            limit.as_secs()
+        );
+    }
+    let (Some(supervisor), Some(settings)) = (supervisor, &config.hooks) else { return };
+    let limit = hooks::max_finish_time(settings);
+    systemd::extend_stop_timeout(limit);
+    if tokio::time::timeout(limit, supervisor.finish()).await.is_err() {
+        tracing::warn!("the loss hooks did not finish within {} s; exiting anyway", limit.as_secs());
     }
 }
 

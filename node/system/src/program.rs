@@ -29,6 +29,13 @@ const CHILD_OOM_SCORE_ADJ: &str = "500";
 /// The nice value of programs that run often, such as health check scripts.
 const SCRIPT_NICENESS: i32 = 5;
 
+/// What happens to the background children of a program that exits within its time limit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Children {
+    Kill,
+    Keep,
+}
+
 /// Kills a program's process group when dropped.
 pub struct ProcessGroupGuard(Pid);
 
@@ -66,7 +73,26 @@ impl Drop for ProcessGroupGuard {
 pub async fn run(program: &Path, args: &[&str], env: &[(&str, &str)], limit: Duration) -> Result<(), String> {
     let mut command = Command::new(program);
     command.args(args).envs(env.iter().copied());
-    run_to_completion(program, command, OUTPUT_TAIL_LEN, limit).await.map(drop)
+    run_to_completion(program, command, OUTPUT_TAIL_LEN, limit, Children::Kill).await.map(drop)
+}
+
+/// Runs `program` like [`run`], but leaves its background children running if it exits within
+/// `limit`. The program itself is killed if the thread that started it exits.
+///
+/// # Errors
+/// Fails like [`run`].
+pub async fn run_keeping_children(
+    program: &Path,
+    args: &[&str],
+    env: &[(&str, &str)],
+    limit: Duration,
+) -> Result<(), String> {
+    let mut command = Command::new(program);
+    command.args(args).envs(env.iter().copied());
+    let die_with_parent = || nix::sys::prctl::set_pdeathsig(Signal::SIGKILL).map_err(io::Error::from);
+    // SAFETY: between fork and exec the closure only calls prctl(2), and it does not allocate.
+    unsafe { command.pre_exec(die_with_parent) };
+    run_to_completion(program, command, OUTPUT_TAIL_LEN, limit, Children::Keep).await.map(drop)
 }
 
 /// Runs `program` like [`run`] and returns its standard output. If `user` is given, the program
@@ -85,7 +111,7 @@ pub async fn read_output(
     if let Some((user, group)) = user {
         command.uid(user).gid(group);
     }
-    let output_tail = run_to_completion(program, command, MAX_OUTPUT_LEN, limit).await?;
+    let output_tail = run_to_completion(program, command, MAX_OUTPUT_LEN, limit, Children::Kill).await?;
     if output_tail.len() > MAX_OUTPUT_LEN {
         return Err(format!("{} printed more than {} KB", program.display(), MAX_OUTPUT_LEN / 1024));
     }
@@ -99,16 +125,17 @@ async fn run_to_completion(
     mut command: Command,
     kept: usize,
     limit: Duration,
+    children: Children,
 ) -> Result<Vec<u8>, String> {
     let name = program.display();
     command.current_dir("/").process_group(0);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(|error| describe_spawn_error(program, &error))?;
-    let _group = ProcessGroupGuard::for_child(&child);
+    let group = ProcessGroupGuard::for_child(&child);
     let (mut output_tail, mut error_tail) = (Vec::new(), Vec::new());
-    let output = child.stdout.take().zip(child.stderr.take());
+    let mut output = child.stdout.take().zip(child.stderr.take());
     let read_output = async {
-        if let Some((stdout, stderr)) = output {
+        if let Some((stdout, stderr)) = &mut output {
             tokio::join!(
                 read_tail(stdout, &mut output_tail, kept),
                 read_tail(stderr, &mut error_tail, OUTPUT_TAIL_LEN)
@@ -130,6 +157,14 @@ async fn run_to_completion(
         status
     };
     let ended = tokio::time::timeout(limit, work).await;
+    if children == Children::Keep && ended.is_ok() {
+        std::mem::forget(group);
+        // Keep reading, because a background child would die of SIGPIPE when it prints.
+        if let Some((stdout, stderr)) = output {
+            tokio::spawn(discard_output(stdout));
+            tokio::spawn(discard_output(stderr));
+        }
+    }
     let last_output = last_line(&error_tail).or_else(|| last_line(&output_tail));
     let last_output = last_output.map(|line| format!(": {line}")).unwrap_or_default();
     match ended {
@@ -170,6 +205,10 @@ async fn read_tail(mut from: impl AsyncRead + Unpin, kept: &mut Vec<u8>, len: us
             kept.drain(..kept.len() - len - 1);
         }
     }
+}
+
+async fn discard_output(mut from: impl AsyncRead + Unpin) {
+    let _ = tokio::io::copy(&mut from, &mut tokio::io::sink()).await;
 }
 
 /// Returns the last non-empty line, with control characters replaced by spaces.
@@ -220,6 +259,21 @@ mod tests {
         assert!(script_output("yes | head -c 300000").await.unwrap_err().contains("more than"));
         assert!(script_output("yes | head -c 3000000").await.unwrap_err().contains("more than"));
         assert!(script_output("echo a; exit 1").await.is_err());
+    }
+
+    #[tokio::test]
+    async fn kept_background_child_survives_and_may_print() {
+        let dir = tempfile::tempdir().unwrap();
+        let text =
+            "cd \"$0\"; (until [ -e go ] || [ ! -d \"$0\" ]; do sleep 0.02; done; echo late && touch done) &";
+        let (args, limit) = (["-c", text, dir.path().to_str().unwrap()], Duration::from_secs(30));
+        assert_eq!(run_keeping_children(Path::new("/bin/sh"), &args, &[], limit).await, Ok(()));
+        fs::write(dir.path().join("go"), "").unwrap();
+        let begun = Instant::now();
+        while !dir.path().join("done").exists() {
+            assert!(begun.elapsed() < limit, "the background child did not survive");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
     }
 
     #[tokio::test]

@@ -165,6 +165,17 @@ const ERROR_CASES: &[ErrorCase] = &[
         "absolute",
         "/",
     ),
+    ("[timing]", "[hooks]\n[timing]", 15, "hooks.on_gain", "", "missing", "on_loss"),
+    ("[timing]", "[hooks]\non_loss = \"down\"\n[timing]", 16, "hooks.on_loss", "\"down\"", "absolute", "/"),
+    (
+        "[timing]",
+        "[hooks]\non_gain = \"/up\"\ntimeout_ms = 10\n[timing]",
+        17,
+        "hooks.timeout_ms",
+        "10",
+        "out of range",
+        "1000 to 900000",
+    ),
     ("[timing]", "[owner_hook]\n[timing]", 15, "owner_hook.program", "", "missing", "add program"),
     (
         "[timing]",

@@ -1,0 +1,78 @@
+//! Checks the scripts of `[hooks]`.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use komainu_config::NodeConfig;
+
+use super::unit::{PathAccess, SystemdUnit};
+use super::{CheckCaller, Finding, FindingLevel};
+
+/// Checks that the daemon can execute each hook. An unusable hook fails `komainu check`, but is
+/// only a warning at startup, because a node without its hooks can still serve its groups.
+pub(super) fn check_hooks(
+    config: &NodeConfig,
+    caller: CheckCaller,
+    unit: Option<&SystemdUnit>,
+) -> Vec<Finding> {
+    let Some(hooks) = &config.hooks else { return Vec::new() };
+    let scripts = [("hooks.on_gain", &hooks.on_gain), ("hooks.on_loss", &hooks.on_loss)];
+    let findings = scripts.into_iter().filter_map(|(key, path)| {
+        let path = path.as_deref()?;
+        let hidden = unit.and_then(|unit| unit.check_access(key, path, PathAccess::Read));
+        let mut finding = hidden.unwrap_or_else(|| check_script(key, path));
+        if caller == CheckCaller::Daemon && finding.level == FindingLevel::Fail {
+            finding.level = FindingLevel::Warn;
+        }
+        Some(finding)
+    });
+    findings.collect()
+}
+
+fn check_script(key: &str, path: &Path) -> Finding {
+    let shown = path.display();
+    match path.metadata() {
+        Err(error) => Finding::fail(
+            key,
+            format!("failed to access {shown}: {error}"),
+            "give the path of a script, without arguments",
+        ),
+        Ok(file) if !file.is_file() || file.mode() & 0o111 == 0 => {
+            Finding::fail(key, format!("{shown} is not an executable file"), "make it executable (chmod 755)")
+        }
+        Ok(file) if file.mode() & 0o002 != 0 => Finding::warn(
+            key,
+            format!("every user may change {shown}, which runs with the daemon's privileges"),
+            "remove the write permission (chmod 755)",
+        ),
+        Ok(_) => Finding::ok(key, format!("{shown} is executable")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, Permissions};
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[test]
+    fn unusable_hook_fails_the_check_but_not_the_startup() {
+        let dir = tempfile::tempdir().unwrap();
+        let script = dir.path().join("gain");
+        let text = format!(
+            "id = 1\nname = \"lb1\"\nrole = \"balancer\"\n[service]\ninterface = \"eth0\"\n[hooks]\non_gain = {script:?}\n"
+        );
+        let config = NodeConfig::parse("node.toml", &text).unwrap();
+        let level = |caller| check_hooks(&config, caller, None)[0].level;
+        assert_eq!(level(CheckCaller::Operator), FindingLevel::Fail);
+        assert_eq!(level(CheckCaller::Daemon), FindingLevel::Warn);
+        fs::write(&script, "#!/bin/sh\n").unwrap();
+        for (mode, expected) in
+            [(0o644, FindingLevel::Fail), (0o777, FindingLevel::Warn), (0o755, FindingLevel::Ok)]
+        {
+            fs::set_permissions(&script, Permissions::from_mode(mode)).unwrap();
+            assert_eq!(level(CheckCaller::Operator), expected, "{mode:o}");
+        }
+    }
+}

@@ -1,0 +1,31 @@
+//! Runs the scripts of `[hooks]` when this node gains or loses a VIP group.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `supervisor` | starts the hook runner, and answers its requests on behalf of the daemon |
+//! | `runner` | the hook runner, which is the process that executes the scripts |
+//! | `protocol` | the messages between the two processes |
+//! | `schedule` | decides which hook is due |
+//! | `record` | stores the groups whose loss hook has yet to run |
+//!
+//! **A separate process.** The hook runner is the same binary, run with the hidden command
+//! `hook-runner`. It polls the daemon for the ownership of each group, so no hook can delay a
+//! lease. It also keeps working when the daemon does not: it runs the loss hooks when the daemon
+//! stops responding or exits. The monitor process is not used for this, because it has real-time
+//! priority and does not exist on a single node.
+//!
+//! **Order.** A lock on the record admits one runner at a time, so the hooks of a restarted daemon
+//! wait for those of its predecessor.
+//!
+//! **Recovery.** A power failure ends the runner too, and so does systemd when the daemon crashes.
+//! The record then names the groups that were never given up. `komainu cleanup` or the next runner
+//! runs their loss hooks, whichever comes first.
+
+mod protocol;
+mod record;
+mod runner;
+mod schedule;
+mod supervisor;
+
+pub use runner::{run, run_leftover_hooks};
+pub(super) use supervisor::{HookSupervisor, max_finish_time};

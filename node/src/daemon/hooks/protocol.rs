@@ -1,0 +1,98 @@
+//! The messages between the daemon and its hook runner, as lines of JSON on a socket pair.
+//!
+//! The daemon first sends [`RunnerSettings`]. The runner then repeatedly sends its list of
+//! [`HookFailure`]s, to which the daemon replies with an [`OwnershipReport`].
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use komainu_config::NodeConfig;
+use komainu_config::node::GroupHooks;
+use serde::{Deserialize, Serialize};
+
+/// The part of the node file that the runner needs. The runner does not read the file itself,
+/// because the file may have changed since the daemon started.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct RunnerSettings {
+    pub(super) on_gain: Option<PathBuf>,
+    pub(super) on_loss: Option<PathBuf>,
+    pub(super) timeout: Duration,
+    pub(super) lease_duration: Duration,
+    pub(super) data_dir: PathBuf,
+    pub(super) log_format: String,
+    pub(super) log_filter: String,
+}
+
+impl RunnerSettings {
+    pub(super) fn new(config: &NodeConfig, hooks: &GroupHooks) -> RunnerSettings {
+        RunnerSettings {
+            on_gain: hooks.on_gain.clone(),
+            on_loss: hooks.on_loss.clone(),
+            timeout: hooks.timeout,
+            lease_duration: config.timing.lease_duration,
+            data_dir: config.data_dir.clone(),
+            log_format: config.log.format.to_string(),
+            log_filter: config.log.filter.clone(),
+        }
+    }
+}
+
+/// A VIP group in one epoch, as a hook sees it. The record stores this type, so a new field needs a
+/// default value.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct HookGroup {
+    pub(super) id: u32,
+    pub(super) name: String,
+    pub(super) epoch: u64,
+    pub(super) vips: Vec<IpAddr>,
+    pub(super) inside_vips: Vec<IpAddr>,
+    pub(super) snat: Vec<IpAddr>,
+}
+
+/// This node's relation to a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Ownership {
+    /// This node is the owner and has a valid lease.
+    Leased,
+    /// This node is the owner as far as it knows, but has no valid lease.
+    Unleased,
+    /// The group has no owner.
+    Unassigned,
+    /// Another node is the owner.
+    Standby,
+}
+
+/// The daemon's progress towards its exit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum DaemonPhase {
+    #[default]
+    Running,
+    /// The daemon is handing over its groups.
+    Stopping,
+    /// The daemon serves no group any more, and waits for the runner to exit.
+    Stopped,
+}
+
+/// The daemon's reply to the runner.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct OwnershipReport {
+    pub(super) phase: DaemonPhase,
+    pub(super) groups: Vec<(HookGroup, Ownership)>,
+}
+
+/// The failure of the latest hook of a group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct HookFailure {
+    pub(super) group: String,
+    /// `gain` or `loss`.
+    pub(super) event: String,
+    pub(super) reason: String,
+}
+
+/// Encodes a message, including its line terminator.
+pub(super) fn encode_line(message: &impl Serialize) -> std::io::Result<Vec<u8>> {
+    let mut line = serde_json::to_vec(message)?;
+    line.push(b'\n');
+    Ok(line)
+}

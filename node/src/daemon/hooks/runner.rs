@@ -1,0 +1,223 @@
+//! The hook runner, which polls the daemon and executes the scripts.
+
+use std::fs::File;
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::AsFd;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use komainu_config::NodeConfig;
+use komainu_config::node::Log;
+use komainu_system::{logging, program};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::net::UnixStream;
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, MissedTickBehavior};
+
+use super::max_finish_time;
+use super::protocol::{DaemonPhase, OwnershipReport, RunnerSettings, encode_line};
+use super::record::GainRecord;
+use super::schedule::{HookReason, HookRun, HookSchedule, MAX_UNLEASED_POLLS, POLL_INTERVAL};
+
+type DaemonLines = Lines<BufReader<OwnedReadHalf>>;
+
+/// Runs hooks until the daemon has exited or stopped and the last loss hook has finished. Standard
+/// input is the socket that leads to the daemon.
+pub fn run() -> ExitCode {
+    let result = block_on(serve_daemon());
+    if let Err(error) = &result {
+        logging::print_error(&format!("komainu: the hook runner failed: {error}\n"));
+    }
+    logging::flush();
+    if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Runs the loss hooks that a terminated daemon left undone. If its hook runner is still alive,
+/// this waits for the runner instead.
+///
+/// # Errors
+/// Fails if the runner does not exit. The failure of a hook is only logged.
+pub fn run_leftover_hooks(config: &NodeConfig) -> io::Result<()> {
+    let Some(hooks) = &config.hooks else { return Ok(()) };
+    if GainRecord::new(&config.data_dir).groups().is_empty() {
+        return Ok(());
+    }
+    logging::start(&config.log);
+    let result = block_on(async {
+        let deadline = Instant::now() + max_finish_time(hooks);
+        HookRunner::start(RunnerSettings::new(config, hooks), Some(deadline)).await?.finish().await;
+        Ok(())
+    });
+    logging::flush();
+    result
+}
+
+/// Uses a single thread, because a hook is killed when the thread that started it exits.
+fn block_on(work: impl Future<Output = io::Result<()>>) -> io::Result<()> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work)
+}
+
+async fn serve_daemon() -> io::Result<()> {
+    // These signals are meant for the daemon. They are caught instead of ignored, because a hook
+    // would inherit an ignored signal. The handlers stay installed after the streams are dropped.
+    for kind in [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()] {
+        drop(signal(kind)?);
+    }
+    let socket = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    socket.set_nonblocking(true)?;
+    let (reader, writer) = UnixStream::from_std(socket)?.into_split();
+    let mut lines = BufReader::new(reader).lines();
+    let Some(line) = lines.next_line().await? else { return Ok(()) };
+    let settings: RunnerSettings = serde_json::from_str(&line)?;
+    let format = settings.log_format.parse().map_err(|_| io::Error::other("invalid log format"))?;
+    logging::start(&Log { format, filter: settings.log_filter.clone() });
+    let mut runner = HookRunner::start(settings, None).await?;
+    let reason = runner.follow_daemon(lines, writer).await;
+    runner.schedule.lose_all(reason);
+    runner.finish().await;
+    Ok(())
+}
+
+struct HookRunner {
+    settings: RunnerSettings,
+    schedule: HookSchedule,
+    runs: JoinSet<(HookRun, Result<(), String>)>,
+    _record_lock: Option<File>,
+}
+
+impl HookRunner {
+    /// Waits for an earlier runner to exit, and schedules the loss hooks that it left undone.
+    async fn start(settings: RunnerSettings, deadline: Option<Instant>) -> io::Result<HookRunner> {
+        let record = GainRecord::new(&settings.data_dir);
+        let lock = loop {
+            match record.try_lock() {
+                Ok(Some(lock)) => break Some(lock),
+                Ok(None) if deadline.is_some_and(|deadline| Instant::now() >= deadline) => {
+                    return Err(io::Error::other("another process is still running this node's hooks"));
+                }
+                Ok(None) => tokio::time::sleep(POLL_INTERVAL).await,
+                Err(error) => {
+                    tracing::warn!("failed to open the directory hooks in data_dir: {error}");
+                    break None;
+                }
+            }
+        };
+        let schedule = HookSchedule::new(record.groups());
+        Ok(HookRunner { settings, schedule, runs: JoinSet::new(), _record_lock: lock })
+    }
+
+    /// Runs hooks while the daemon lives, and returns the reason for losing the remaining groups.
+    async fn follow_daemon(&mut self, mut lines: DaemonLines, mut writer: OwnedWriteHalf) -> HookReason {
+        let max_silence = self.settings.lease_duration + POLL_INTERVAL * MAX_UNLEASED_POLLS;
+        let mut ticks = tokio::time::interval(POLL_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // How long the current request has been waiting. It is counted in ticks, so that a pause of
+        // this process is not mistaken for a pause of the daemon.
+        let mut waited: Option<Duration> = None;
+        loop {
+            self.start_due_runs();
+            tokio::select! {
+                line = lines.next_line() => {
+                    let line = line.ok().flatten().unwrap_or_default();
+                    let Ok(report) = serde_json::from_str::<OwnershipReport>(&line) else {
+                        return HookReason::Crash;
+                    };
+                    if report.phase == DaemonPhase::Stopped {
+                        return HookReason::Stop;
+                    }
+                    // A late reply may describe the time before the daemon was paused.
+                    if waited.take().is_some_and(|time| time < max_silence) {
+                        self.schedule.update(report);
+                    }
+                }
+                Some(Ok((run, result))) = self.runs.join_next() => self.schedule.record_result(run, result),
+                _ = ticks.tick() => {
+                    if let Some(time) = &mut waited {
+                        *time += POLL_INTERVAL;
+                        if *time >= max_silence {
+                            self.schedule.lose_all(HookReason::Expired);
+                        }
+                    } else if let Ok(request) = encode_line(&self.schedule.failures()) {
+                        // If the daemon has exited, the next read reports it.
+                        let _ = writer.write_all(&request).await;
+                        waited = Some(Duration::ZERO);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Runs the remaining hooks.
+    async fn finish(mut self) {
+        self.start_due_runs();
+        while let Some(Ok((run, result))) = self.runs.join_next().await {
+            self.schedule.record_result(run, result);
+            self.start_due_runs();
+        }
+    }
+
+    fn start_due_runs(&mut self) {
+        for run in self.schedule.start_due_runs() {
+            let settings = self.settings.clone();
+            self.runs.spawn(async move {
+                let result = run_and_record(&settings, &run).await;
+                (run, result)
+            });
+        }
+    }
+}
+
+/// Runs a hook. The record lists the group from before its gain hook until after its loss hook.
+async fn run_and_record(settings: &RunnerSettings, run: &HookRun) -> Result<(), String> {
+    let is_gain = run.reason == HookReason::Acquired;
+    let update_record = || {
+        let (record, group) = (GainRecord::new(&settings.data_dir), run.group.clone());
+        tokio::task::spawn_blocking(move || {
+            if let Err(error) = if is_gain { record.add(&group) } else { record.remove(&group) } {
+                tracing::warn!(
+                    group = group.name,
+                    "failed to update the directory hooks in data_dir: {error}"
+                );
+            }
+        })
+    };
+    if is_gain {
+        let _ = update_record().await;
+    }
+    let result = run_script(settings, run).await;
+    if !is_gain {
+        let _ = update_record().await;
+    }
+    result
+}
+
+async fn run_script(settings: &RunnerSettings, run: &HookRun) -> Result<(), String> {
+    let script = if run.reason == HookReason::Acquired { &settings.on_gain } else { &settings.on_loss };
+    let Some(script) = script else { return Ok(()) };
+    let list = |addresses: &[IpAddr]| {
+        let texts: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
+        texts.join(" ")
+    };
+    let (event, reason, group) = (run.reason.event(), run.reason.as_str(), run.group.name.as_str());
+    let (epoch, vips) = (run.group.epoch.to_string(), list(&run.group.vips));
+    let (inside_vips, snat) = (list(&run.group.inside_vips), list(&run.group.snat));
+    let env = [
+        ("KOMAINU_EVENT", event),
+        ("KOMAINU_REASON", reason),
+        ("KOMAINU_GROUP", group),
+        ("KOMAINU_EPOCH", epoch.as_str()),
+        ("KOMAINU_VIPS", vips.as_str()),
+        ("KOMAINU_INSIDE_VIPS", inside_vips.as_str()),
+        ("KOMAINU_SNAT", snat.as_str()),
+    ];
+    tracing::info!(group, epoch = run.group.epoch, reason, "running the {event} hook");
+    let args = [event, group, epoch.as_str()];
+    let result = program::run_keeping_children(script, &args, &env, settings.timeout).await;
+    if let Err(error) = &result {
+        tracing::warn!(group, epoch = run.group.epoch, "the {event} hook failed: {error}");
+    }
+    result
+}

@@ -1,0 +1,281 @@
+//! Decides which hook is due. It runs nothing itself and reads no clock.
+//!
+//! Each group runs one hook at a time. A loss cancels a gain that has not started, so at most one
+//! loss and one gain wait behind the running hook.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::protocol::{DaemonPhase, HookFailure, HookGroup, Ownership, OwnershipReport};
+
+/// The interval at which the runner requests a report.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The number of consecutive polls without a lease (one second) after which a group counts as lost
+/// although no other owner is known. An owner that is only without a lease during an election
+/// therefore does not restart its services.
+pub(super) const MAX_UNLEASED_POLLS: u32 = 20;
+
+/// The reason for running a hook.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum HookReason {
+    /// This node has acquired the lease. All other reasons belong to the loss hook.
+    Acquired,
+    Moved,
+    Expired,
+    Removed,
+    Stop,
+    Crash,
+    /// The daemon has started, and another node owns the group.
+    Start,
+}
+
+impl HookReason {
+    /// Returns the value of `KOMAINU_REASON`.
+    pub(super) fn as_str(self) -> &'static str {
+        match self {
+            HookReason::Acquired => "acquired",
+            HookReason::Moved => "moved",
+            HookReason::Expired => "expired",
+            HookReason::Removed => "removed",
+            HookReason::Stop => "stop",
+            HookReason::Crash => "crash",
+            HookReason::Start => "start",
+        }
+    }
+
+    /// Returns the value of `KOMAINU_EVENT`.
+    pub(super) fn event(self) -> &'static str {
+        if self == HookReason::Acquired { "gain" } else { "loss" }
+    }
+}
+
+/// One run of a hook.
+#[derive(Clone, Debug)]
+pub(super) struct HookRun {
+    pub(super) group: HookGroup,
+    pub(super) reason: HookReason,
+}
+
+#[derive(Default)]
+struct GroupSchedule {
+    /// The group as it was when this node gained it. `None` if this node does not own it.
+    owned: Option<HookGroup>,
+    /// Whether the gain hook for `owned` has yet to start.
+    is_gain_due: bool,
+    due_loss: Option<HookRun>,
+    running: Option<HookReason>,
+    has_run: bool,
+    unleased_polls: u32,
+    failure: Option<HookFailure>,
+}
+
+impl GroupSchedule {
+    fn lose(&mut self, reason: HookReason) {
+        let has_gain_started = !std::mem::take(&mut self.is_gain_due);
+        if let Some(group) = self.owned.take().filter(|_| has_gain_started) {
+            self.due_loss = Some(HookRun { group, reason });
+        }
+    }
+
+    fn update(&mut self, group: HookGroup, ownership: Ownership, moved: HookReason) {
+        let is_assigned = matches!(ownership, Ownership::Leased | Ownership::Unleased);
+        if !is_assigned || self.owned.as_ref().is_some_and(|owned| owned.epoch != group.epoch) {
+            self.lose(moved);
+        }
+        self.unleased_polls =
+            if ownership == Ownership::Unleased { self.unleased_polls.saturating_add(1) } else { 0 };
+        match ownership {
+            Ownership::Leased if self.owned.is_none() => {
+                self.owned = Some(group);
+                self.is_gain_due = true;
+            }
+            Ownership::Unleased if self.unleased_polls >= MAX_UNLEASED_POLLS => {
+                self.lose(HookReason::Expired);
+            }
+            Ownership::Standby if !self.has_run && self.due_loss.is_none() => {
+                self.due_loss = Some(HookRun { group, reason: HookReason::Start });
+            }
+            _ => {}
+        }
+    }
+
+    fn start_next_run(&mut self, may_gain: bool) -> Option<HookRun> {
+        if self.running.is_some() {
+            return None;
+        }
+        let run = match self.due_loss.take() {
+            Some(loss) => loss,
+            None if self.is_gain_due && may_gain && self.unleased_polls == 0 => {
+                self.is_gain_due = false;
+                HookRun { group: self.owned.clone()?, reason: HookReason::Acquired }
+            }
+            None => return None,
+        };
+        self.running = Some(run.reason);
+        self.has_run = true;
+        Some(run)
+    }
+
+    fn is_recovering(&self) -> bool {
+        self.running == Some(HookReason::Crash)
+            || self.due_loss.as_ref().is_some_and(|loss| loss.reason == HookReason::Crash)
+    }
+}
+
+/// The hooks that are due or running, by group ID.
+#[derive(Default)]
+pub(super) struct HookSchedule {
+    groups: BTreeMap<u32, GroupSchedule>,
+}
+
+impl HookSchedule {
+    /// Creates a schedule that starts with the loss hooks of the groups that an earlier process
+    /// never gave up. No gain hook starts before all of them have finished.
+    pub(super) fn new(leftover: Vec<HookGroup>) -> HookSchedule {
+        let mut schedule = HookSchedule::default();
+        for group in leftover {
+            let entry = schedule.groups.entry(group.id).or_default();
+            entry.due_loss = Some(HookRun { group, reason: HookReason::Crash });
+        }
+        schedule
+    }
+
+    /// Updates the schedule with the result of one poll.
+    pub(super) fn update(&mut self, report: OwnershipReport) {
+        let moved = match report.phase {
+            DaemonPhase::Running => HookReason::Moved,
+            DaemonPhase::Stopping => HookReason::Stop,
+            DaemonPhase::Stopped => return self.lose_all(HookReason::Stop),
+        };
+        let configured: BTreeSet<u32> = report.groups.iter().map(|(group, _)| group.id).collect();
+        self.groups.retain(|id, entry| {
+            if configured.contains(id) {
+                return true;
+            }
+            entry.lose(HookReason::Removed);
+            entry.running.is_some() || entry.due_loss.is_some()
+        });
+        for (group, ownership) in report.groups {
+            self.groups.entry(group.id).or_default().update(group, ownership, moved);
+        }
+    }
+
+    /// Schedules the loss hook of every group that this node owns.
+    pub(super) fn lose_all(&mut self, reason: HookReason) {
+        self.groups.values_mut().for_each(|entry| entry.lose(reason));
+    }
+
+    /// Returns the hooks to start now. The caller passes each to [`HookSchedule::record_result`]
+    /// when it has finished.
+    pub(super) fn start_due_runs(&mut self) -> Vec<HookRun> {
+        let may_gain = !self.groups.values().any(GroupSchedule::is_recovering);
+        self.groups.values_mut().filter_map(|entry| entry.start_next_run(may_gain)).collect()
+    }
+
+    /// Records that a hook has finished.
+    pub(super) fn record_result(&mut self, run: HookRun, result: Result<(), String>) {
+        let Some(entry) = self.groups.get_mut(&run.group.id) else { return };
+        entry.running = None;
+        let event = run.reason.event().to_owned();
+        entry.failure = result.err().map(|reason| HookFailure { group: run.group.name, event, reason });
+    }
+
+    /// Returns a failure for each group whose latest hook has failed.
+    pub(super) fn failures(&self) -> Vec<HookFailure> {
+        self.groups.values().filter_map(|entry| entry.failure.clone()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Ownership::{Leased, Standby, Unassigned, Unleased};
+    use super::*;
+
+    fn group(id: u32, epoch: u64) -> HookGroup {
+        HookGroup { id, name: format!("g{id}"), epoch, ..HookGroup::default() }
+    }
+
+    fn report(schedule: &mut HookSchedule, epoch: u64, ownership: Ownership) {
+        let groups = vec![(group(1, epoch), ownership)];
+        schedule.update(OwnershipReport { phase: DaemonPhase::Running, groups });
+    }
+
+    /// Lets all due hooks succeed, and lists the reason and epoch of each in the order of starting.
+    fn run_all(schedule: &mut HookSchedule) -> String {
+        let mut started = Vec::new();
+        loop {
+            let runs = schedule.start_due_runs();
+            if runs.is_empty() {
+                return started.join(", ");
+            }
+            for run in runs {
+                started.push(format!("{} {}", run.reason.as_str(), run.group.epoch));
+                schedule.record_result(run, Ok(()));
+            }
+        }
+    }
+
+    #[test]
+    fn standby_runs_the_loss_hook_once_at_startup() {
+        let mut schedule = HookSchedule::default();
+        for (epoch, ownership, expected) in [(0, Unassigned, ""), (1, Standby, "start 1"), (2, Standby, "")] {
+            report(&mut schedule, epoch, ownership);
+            assert_eq!(run_all(&mut schedule), expected);
+        }
+    }
+
+    #[test]
+    fn hooks_alternate_and_a_loss_has_the_epoch_of_its_gain() {
+        let mut schedule = HookSchedule::default();
+        for (epoch, ownership, expected) in [
+            (1, Unleased, ""),
+            (1, Leased, "acquired 1"),
+            (1, Leased, ""),
+            (3, Leased, "moved 1, acquired 3"),
+            (4, Standby, "moved 3"),
+            (5, Leased, "acquired 5"),
+        ] {
+            report(&mut schedule, epoch, ownership);
+            assert_eq!(run_all(&mut schedule), expected);
+        }
+        schedule.update(OwnershipReport { phase: DaemonPhase::Running, groups: Vec::new() });
+        assert_eq!(run_all(&mut schedule), "removed 5");
+    }
+
+    #[test]
+    fn moves_during_a_slow_hook_leave_one_loss_and_one_gain() {
+        let mut schedule = HookSchedule::default();
+        report(&mut schedule, 1, Leased);
+        let slow = schedule.start_due_runs().remove(0);
+        for epoch in 2..=1001 {
+            report(&mut schedule, epoch, if epoch % 2 == 0 { Standby } else { Leased });
+            assert!(schedule.start_due_runs().is_empty());
+        }
+        schedule.record_result(slow, Err("timed out".to_owned()));
+        assert_eq!(schedule.failures()[0].event, "gain");
+        assert_eq!(run_all(&mut schedule), "moved 1, acquired 1001");
+        assert!(schedule.failures().is_empty());
+    }
+
+    #[test]
+    fn only_a_long_gap_between_leases_is_a_loss() {
+        let mut schedule = HookSchedule::default();
+        report(&mut schedule, 1, Leased);
+        assert_eq!(run_all(&mut schedule), "acquired 1");
+        for (polls, expected) in [(MAX_UNLEASED_POLLS - 1, ""), (MAX_UNLEASED_POLLS, "expired 1, acquired 1")]
+        {
+            (0..polls).for_each(|_| report(&mut schedule, 1, Unleased));
+            report(&mut schedule, 1, Leased);
+            assert_eq!(run_all(&mut schedule), expected);
+        }
+    }
+
+    #[test]
+    fn leftover_loss_precedes_the_gain_of_any_group() {
+        let mut schedule = HookSchedule::new(vec![group(2, 7)]);
+        report(&mut schedule, 1, Leased);
+        assert_eq!(run_all(&mut schedule), "crash 7, acquired 1");
+        schedule.update(OwnershipReport { phase: DaemonPhase::Stopped, groups: vec![(group(1, 1), Leased)] });
+        assert_eq!(run_all(&mut schedule), "stop 1");
+    }
+}

@@ -1,0 +1,179 @@
+//! Starts and restarts the hook runner, and answers its requests on behalf of the daemon.
+
+use std::io::{self, BufRead, BufReader, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, ExitStatus, Stdio};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use komainu_cluster::shell::ClusterHandle;
+use komainu_cluster::state::GroupState;
+use komainu_config::NodeConfig;
+use komainu_config::node::GroupHooks;
+use komainu_packet::time::BootTime;
+use komainu_proto::diagnostics::Warning;
+use komainu_system::lane_state::DataPathState;
+use tokio::sync::watch;
+
+use super::protocol::{
+    DaemonPhase, HookFailure, HookGroup, Ownership, OwnershipReport, RunnerSettings, encode_line,
+};
+
+/// The delay before restarting the hook runner.
+const RESTART_DELAY: Duration = Duration::from_secs(2);
+/// The time that the runner may need in addition to the timeouts of its hooks.
+const FINISH_MARGIN: Duration = Duration::from_secs(5);
+
+/// Returns the longest time that the runner needs to finish: a running gain hook and then the loss
+/// hook may both time out.
+pub(in crate::daemon) fn max_finish_time(hooks: &GroupHooks) -> Duration {
+    hooks.timeout * 2 + FINISH_MARGIN
+}
+
+/// A handle to the hook runner and to the thread that serves it.
+pub(in crate::daemon) struct HookSupervisor {
+    state: Mutex<SupervisorState>,
+    /// Becomes true when the last runner has exited.
+    is_finished: watch::Sender<bool>,
+    node_name: String,
+    settings: RunnerSettings,
+    cluster: ClusterHandle,
+    data_path: Arc<DataPathState>,
+}
+
+#[derive(Default)]
+struct SupervisorState {
+    phase: DaemonPhase,
+    warnings: Vec<Warning>,
+}
+
+impl HookSupervisor {
+    /// Starts the hook runner. Returns `None` if the node file has no `[hooks]` table.
+    ///
+    /// # Errors
+    /// Fails if the thread cannot be created. A runner that fails to start causes a warning.
+    pub(in crate::daemon) fn start(
+        config: &NodeConfig,
+        cluster: &ClusterHandle,
+        data_path: &Arc<DataPathState>,
+    ) -> io::Result<Option<Arc<HookSupervisor>>> {
+        let Some(hooks) = &config.hooks else { return Ok(None) };
+        let supervisor = Arc::new(HookSupervisor {
+            state: Mutex::default(),
+            is_finished: watch::Sender::new(false),
+            node_name: config.name.clone(),
+            settings: RunnerSettings::new(config, hooks),
+            cluster: cluster.clone(),
+            data_path: data_path.clone(),
+        });
+        let shared = supervisor.clone();
+        std::thread::Builder::new().name("komainu-hooks".to_owned()).spawn(move || shared.supervise())?;
+        Ok(Some(supervisor))
+    }
+
+    /// Returns the warnings about failed hooks, or about a runner that is not running.
+    pub(in crate::daemon) fn warnings(&self) -> Vec<Warning> {
+        self.lock().warnings.clone()
+    }
+
+    /// Marks the losses from now on as caused by a shutdown.
+    pub(in crate::daemon) fn begin_shutdown(&self) {
+        self.lock().phase = DaemonPhase::Stopping;
+    }
+
+    /// Has the runner run the loss hooks of all remaining groups, and waits for it to exit.
+    pub(in crate::daemon) async fn finish(&self) {
+        self.lock().phase = DaemonPhase::Stopped;
+        let mut is_finished = self.is_finished.subscribe();
+        // Waiting cannot fail, because `self` holds the sender.
+        let _ = is_finished.wait_for(|is_finished| *is_finished).await;
+    }
+
+    fn lock(&self) -> MutexGuard<'_, SupervisorState> {
+        self.state.lock().expect("a panic aborts the process, so no lock is poisoned")
+    }
+
+    fn phase(&self) -> DaemonPhase {
+        self.lock().phase
+    }
+
+    fn supervise(&self) {
+        loop {
+            let reason = self.run_runner_once().map_or_else(|e| e.to_string(), |status| status.to_string());
+            if self.phase() == DaemonPhase::Stopped {
+                break;
+            }
+            let warning = Warning::HooksUnavailable { node: self.node_name.clone(), reason };
+            tracing::warn!("{warning}");
+            self.lock().warnings = vec![warning];
+            std::thread::sleep(RESTART_DELAY);
+        }
+        self.is_finished.send_replace(true);
+    }
+
+    /// Starts a runner, and serves it until it exits.
+    fn run_runner_once(&self) -> io::Result<ExitStatus> {
+        let (socket, runner_socket) = UnixStream::pair()?;
+        // The command is a temporary, so this process closes the runner's end of the socket at once.
+        let mut child = Command::new("/proc/self/exe")
+            .arg0("komainu")
+            .arg("hook-runner")
+            .stdin(OwnedFd::from(runner_socket))
+            .stdout(Stdio::null())
+            // Programs such as systemctl would otherwise send notifications in the daemon's name.
+            .env_remove("NOTIFY_SOCKET")
+            // Signals to the daemon's process group must not reach the runner.
+            .process_group(0)
+            .spawn()?;
+        // After an error, closing the socket makes the runner exit.
+        let _ = self.answer_requests(&socket);
+        drop(socket);
+        child.wait()
+    }
+
+    fn answer_requests(&self, mut socket: &UnixStream) -> io::Result<()> {
+        socket.write_all(&encode_line(&self.settings)?)?;
+        for line in BufReader::new(socket).lines() {
+            let failures: Vec<HookFailure> = serde_json::from_str(&line?)?;
+            let warnings = failures.into_iter().map(|HookFailure { group, event, reason }| {
+                Warning::HookFailed { group, node: self.node_name.clone(), event, reason }
+            });
+            self.lock().warnings = warnings.collect();
+            socket.write_all(&encode_line(&self.report())?)?;
+        }
+        Ok(())
+    }
+
+    fn report(&self) -> OwnershipReport {
+        let (view, now) = (self.cluster.current_view(), BootTime::now());
+        let forwarding = self.data_path.leases();
+        // The view may briefly attribute a new owner's lease to the former owner, and the data path
+        // forwards for a while after a handover. A lease therefore counts only if both have it.
+        let is_leased = |group: &GroupState| {
+            view.leases.iter().any(|lease| lease.group == group.id)
+                && forwarding.iter().any(|lease| {
+                    lease.group == group.id && lease.epoch == group.epoch && now < lease.forward_until
+                })
+        };
+        let groups = view.state.groups.iter().map(|group| {
+            let ownership = match group.owner {
+                None => Ownership::Unassigned,
+                Some(owner) if owner != view.node.id => Ownership::Standby,
+                Some(_) if is_leased(group.as_ref()) => Ownership::Leased,
+                Some(_) => Ownership::Unleased,
+            };
+            let hook_group = HookGroup {
+                id: group.id.0,
+                name: group.config.name.clone(),
+                epoch: group.epoch,
+                vips: group.config.vips.clone(),
+                inside_vips: group.config.inside_vips.clone(),
+                snat: group.config.snat.clone(),
+            };
+            (hook_group, ownership)
+        });
+        OwnershipReport { groups: groups.collect(), phase: self.phase() }
+    }
+}
