@@ -16,6 +16,7 @@ mod handover;
 pub mod lease;
 mod lock;
 mod node_identity;
+pub mod own_ports;
 pub mod ownership;
 pub mod pair;
 pub mod raft;

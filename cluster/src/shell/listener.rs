@@ -14,6 +14,7 @@ use tokio_stream::Stream;
 use tonic::transport::server::Connected;
 
 use crate::connections::{ConnectionLimit, ConnectionSlot};
+use crate::own_ports::OwnPortGuard;
 
 /// Maximum number of concurrent unauthenticated connections. This is more than the nodes of a
 /// cluster open at once, and a small share of the process's file descriptors.
@@ -40,14 +41,16 @@ impl AuthenticatedFlag {
 /// A stream of accepted connections.
 pub(super) struct IncomingConnections {
     listener: TcpListener,
+    guard: OwnPortGuard,
     limit: ConnectionLimit,
     accept_backoff: Option<Pin<Box<tokio::time::Sleep>>>,
 }
 
 impl IncomingConnections {
-    pub(super) fn new(listener: TcpListener) -> IncomingConnections {
+    pub(super) fn new(listener: TcpListener, guard: OwnPortGuard) -> IncomingConnections {
         IncomingConnections {
             listener,
+            guard,
             limit: ConnectionLimit::new(MAX_UNAUTHENTICATED_CONNECTIONS, AUTHENTICATION_TIMEOUT),
             accept_backoff: None,
         }
@@ -64,6 +67,7 @@ impl Stream for IncomingConnections {
                 self.accept_backoff = None;
             }
             match ready!(self.listener.poll_accept(context)) {
+                Ok((stream, _)) if !self.guard.allows(&stream) => {}
                 Ok((stream, _)) => {
                     // `TCP_NODELAY` only affects latency, so a failure is harmless.
                     let _ = stream.set_nodelay(true);

@@ -35,6 +35,7 @@ use crate::api::{HealthObservation, SelfHealth, SharedDataPath};
 use crate::core::{Config, RaftCore, Request, RequestError};
 use crate::lease::LeaseCore;
 use crate::lock::lock;
+use crate::own_ports::OwnPortGuard;
 use crate::pair::ProbeResult;
 use crate::readiness::Readiness;
 use crate::seal::{KeyError, MessageCipher};
@@ -155,13 +156,14 @@ fn start_with_store_and_sockets(
     let server = PeerServer::new(service)
         .max_decoding_message_size(MAX_REQUEST_LEN)
         .max_encoding_message_size(MAX_REQUEST_LEN);
+    let incoming = IncomingConnections::new(listener, OwnPortGuard::new(view_receiver.clone()));
     let server = runtime.spawn(async move {
         let ended = tonic::transport::Server::builder()
             .max_concurrent_streams(MAX_CONCURRENT_CALLS)
             .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEP_ALIVE_INTERVAL))
             .add_routes(settings.extra_grpc_routes.add_service(server))
-            .serve_with_incoming_shutdown(IncomingConnections::new(listener), async move {
+            .serve_with_incoming_shutdown(incoming, async move {
                 // An error means that the handle was dropped, which also stops the server.
                 let _ = closed.changed().await;
             });

@@ -72,6 +72,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Router, http::HeaderMap};
 use komainu_admin::api::Context;
+use komainu_cluster::own_ports::OwnPortGuard;
 use komainu_config::NodeConfig;
 use komainu_system::priority::lower_thread_priority;
 use tokio::runtime::Handle;
@@ -120,6 +121,7 @@ impl Console {
     /// # Errors
     /// The thread cannot be created.
     pub fn start(self, context: Context, stop: watch::Receiver<bool>) -> std::io::Result<()> {
+        let guard = OwnPortGuard::new(context.cluster.view());
         let site = Arc::new(ConsoleState {
             api: ApiClient::new(context, stop.clone(), Handle::current()),
             sessions: Sessions::default(),
@@ -145,7 +147,7 @@ impl Console {
             };
             runtime.block_on(async {
                 tokio::select! {
-                    () = self.listener.serve(routes(site.clone())) => {}
+                    () = self.listener.serve(routes(site.clone()), guard) => {}
                     () = site.sample_counters() => {}
                     () = komainu_admin::api::service::wait_for_shutdown(stop) => {}
                 }

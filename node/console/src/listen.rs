@@ -11,6 +11,7 @@ use hyper::server::conn::http1;
 use hyper::service::Service;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use komainu_cluster::own_ports::OwnPortGuard;
 use nix::sys::resource::{Resource, getrlimit};
 use rustls::ServerConfig;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -68,7 +69,7 @@ impl Listener {
     }
 
     /// Serves `pages` until the future is dropped, which also closes all connections.
-    pub(super) async fn serve(self, pages: Router) {
+    pub(super) async fn serve(self, pages: Router, guard: OwnPortGuard) {
         let listener = match TcpListener::from_std(self.listener) {
             Ok(listener) => listener,
             Err(error) => {
@@ -87,6 +88,7 @@ impl Listener {
                 Some(_) = connections.join_next() => continue,
             };
             match accepted {
+                Ok((stream, _)) if !guard.allows(&stream) => {}
                 Ok((stream, peer)) => {
                     // Over the limit, close the connection at once so that the client does not
                     // wait.

@@ -39,6 +39,7 @@ use axum::http::header::{ACCEPT, CONTENT_TYPE, VARY};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use komainu_cluster::own_ports::OwnPortGuard;
 use komainu_cluster::shell::{ClusterView, LeaseView};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
@@ -68,8 +69,12 @@ pub trait MetricsSource: Send + Sync + 'static {
 ///
 /// # Errors
 /// Fails if the listener fails.
-pub async fn serve(listener: TcpListener, source: Arc<dyn MetricsSource>) -> std::io::Result<()> {
-    server::serve(listener, router(source), Limits::default()).await
+pub async fn serve(
+    listener: TcpListener,
+    source: Arc<dyn MetricsSource>,
+    guard: OwnPortGuard,
+) -> std::io::Result<()> {
+    server::serve(listener, router(source), Limits::default(), move |stream| guard.allows(stream)).await
 }
 
 /// Binds the metrics listener.

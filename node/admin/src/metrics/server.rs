@@ -12,7 +12,7 @@ use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use komainu_cluster::connections::ConnectionLimit;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 /// The limits on client connections.
@@ -45,8 +45,14 @@ const MAX_HEADER_BYTES: usize = 16 * 1024;
 /// The delay after `accept` fails, for example because no file descriptor is left.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Serves `pages` until the future is dropped, which also closes all connections.
-pub(super) async fn serve(listener: TcpListener, pages: Router, limits: Limits) -> io::Result<()> {
+/// Serves `pages` until the future is dropped, which also closes all connections. A connection
+/// for which `is_allowed` returns false is closed at once.
+pub(super) async fn serve(
+    listener: TcpListener,
+    pages: Router,
+    limits: Limits,
+    is_allowed: impl Fn(&TcpStream) -> bool,
+) -> io::Result<()> {
     let mut connections = JoinSet::new();
     let limit = ConnectionLimit::new(limits.max_connections, limits.max_connection_lifetime);
     loop {
@@ -55,7 +61,8 @@ pub(super) async fn serve(listener: TcpListener, pages: Router, limits: Limits) 
             Some(_) = connections.join_next() => continue,
         };
         let stream = match accepted {
-            Ok((stream, _)) => stream,
+            Ok((stream, _)) if is_allowed(&stream) => stream,
+            Ok(_) => continue,
             Err(error) => {
                 tracing::debug!(%error, "failed to accept a connection on the metrics listener");
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;

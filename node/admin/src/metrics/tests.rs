@@ -572,7 +572,7 @@ async fn silent_clients_are_in_nobodys_way_for_long() {
     let listener = listen(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
     let address = listener.local_addr().unwrap();
     let source = Arc::new(FakeMetricsSource(Mutex::new(vec![])));
-    tokio::spawn(server::serve(listener, router(source), limits));
+    tokio::spawn(server::serve(listener, router(source), limits, |_| true));
     let mut silent = Vec::new();
     for i in 0..2 * limits.max_connections {
         let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
