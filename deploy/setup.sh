@@ -17,6 +17,7 @@
 #   deploy/setup.sh vm        run the tests in virtual machines
 #   deploy/setup.sh appliance test the VM image
 #   deploy/setup.sh bench     run the benchmarks, including nftables and HAProxy for comparison
+#   deploy/setup.sh vm-bench  run the comparison with IPVS in a virtual machine
 #   deploy/setup.sh chaos     run the chaos tests, including keepalived for comparison
 set -eu
 cd "$(dirname "$0")/.."
@@ -36,8 +37,9 @@ case "${1:-build}" in
     vm) want="build root test vm" ;;
     appliance) want="build root test deb image vm" ;;
     bench) want="build root test bench" ;;
+    vm-bench) want="build root test bench vm" ;;
     chaos) want="build root test chaos" ;;
-    *) echo "setup.sh: invalid mode \"$1\": expected one of build, deb, image, demo, lint, test, http, ansible, recipes, clients, service, vm, appliance, bench, chaos" >&2; exit 2 ;;
+    *) echo "setup.sh: invalid mode \"$1\": expected one of build, deb, image, demo, lint, test, http, ansible, recipes, clients, service, vm, appliance, bench, vm-bench, chaos" >&2; exit 2 ;;
 esac
 
 # Prints the requirements of a group, one per line:
@@ -125,6 +127,8 @@ TXT
         bench) cat <<'TXT'
 nft|nftables|a baseline for the benchmarks
 haproxy|haproxy|a baseline for the benchmarks
+ipvsadm|ipvsadm|configures IPVS, a baseline for the benchmarks
+ethtool|ethtool|gives a veth device one queue per CPU
 wrk|wrk|generates HTTP load
 ab|apache2-utils|generates HTTP load with one connection per request
 TXT

@@ -13,6 +13,7 @@
 #define IDENTIFICATION (ETH_LEN + 4)
 #define PROTOCOL (ETH_LEN + 9)
 #define SOURCE (ETH_LEN + 12)
+#define DESTINATION (ETH_LEN + 16)
 #define TCP (ETH_LEN + 20)
 #define PORTS TCP
 #define SEQUENCE (TCP + 4)
@@ -45,6 +46,10 @@ const volatile u32 flows;
 const volatile u16 service;
 // Whether the backends' replies pass through the balancer. Set before loading.
 const volatile u32 answered = 1;
+// Whether the balancer replaces the VIP with a backend's address. Set before loading.
+const volatile u32 translated;
+// Whether frames circulate on two CPUs, each with its own half of the flows. Set before loading.
+const volatile u32 two_cpus;
 
 enum order {
     // Drop all received frames.
@@ -64,7 +69,8 @@ struct {
     TYPE(value, u32);
 } order SEC(".maps");
 
-// Counter 0: all received frames. Counter 1: ACKs that complete a handshake.
+// Counter 0: ACKs of established connections. Counter 1: ACKs that complete a handshake. Both count
+// only segments that have reached a backend.
 struct {
     UINT(type, BPF_MAP_TYPE_PERCPU_ARRAY);
     UINT(max_entries, 2);
@@ -72,10 +78,35 @@ struct {
     TYPE(value, u64);
 } counted SEC(".maps");
 
-// State of the random number generator.
-u64 drawn = 1;
-// Number of connections started, and number of connections that a proxy has forwarded.
+// The generator's state on each CPU.
+struct {
+    // State of the random number generator.
+    u64 drawn;
+    // Number of connections started.
+    u64 begun;
+    // Keeps the states of the two CPUs in different cache lines.
+    u64 padding[30];
+} states[2] = {{.drawn = 1}, {.drawn = 2}};
+// Number of connections started to a proxy, and number of connections that it has forwarded.
 u64 begun, passed_on;
+
+// Returns the index of this CPU's state, which is also the lowest bit of its flow numbers.
+INLINE u32 state_index(void)
+{
+    u32 index = two_cpus ? cpu_id() : 0;
+
+    OPAQUE(index);
+    return index & 1;
+}
+
+// Returns whether a frame is a client's ACK in the form in which a backend must receive it.
+INLINE int is_forwarded_ack(const unsigned char *data)
+{
+    // The VIP differs from the backends' addresses in its lower half.
+    u32 has_new_address = *(u16 *)(data + DESTINATION + 2) != (u16) template.words[4];
+
+    return data[PROTOCOL] == 6 && data[FLAGS] == ACK && *(u16 *)(data + PORTS + 2) == swap16(service) && has_new_address == translated;
+}
 
 INLINE void count(u32 which)
 {
@@ -132,10 +163,13 @@ INLINE int send(unsigned char *data, u16 port, u16 address, u32 flags)
     return XDP_TX;
 }
 
-// Sends the SYN of the next connection.
-INLINE int send_next_syn(unsigned char *data)
+// Sends the SYN of the next connection. Connections that stay open (`resets` is 0) are numbered by
+// one counter, so that none is left out.
+INLINE int send_next_syn(unsigned char *data, u32 resets)
 {
-    u32 flow = __sync_fetch_and_add(&begun, 1) % flows;
+    u32 index = resets ? state_index() : 0;
+    u64 number = __sync_fetch_and_add(&states[index].begun, 1);
+    u32 flow = (resets && two_cpus ? number << 1 | index : number) % flows;
 
     return send(data, PORT_OF(flow), ADDRESS_OF(flow), SYN);
 }
@@ -169,7 +203,7 @@ static __attribute__((noinline)) int advance_handshake(struct xdp_md *ctx, u32 r
     if (data + FRAME > end)
         return XDP_DROP;
     if (data[PROTOCOL] != 6)
-        return send_next_syn(data);
+        return send_next_syn(data, resets);
     port = ~*(u16 *)(data + HEADERS);
     address = ~*(u16 *)(data + HEADERS + 2);
     switch (data[FLAGS]) {
@@ -181,10 +215,11 @@ static __attribute__((noinline)) int advance_handshake(struct xdp_md *ctx, u32 r
     case SYN | ACK:
         return send(data, port, address, ACK);
     case ACK:
-        count(1);
-        return resets ? send(data, port, address, RST | ACK) : send_next_syn(data);
+        if (is_forwarded_ack(data))
+            count(1);
+        return resets ? send(data, port, address, RST | ACK) : send_next_syn(data, resets);
     default:
-        return send_next_syn(data);
+        return send_next_syn(data, resets);
     }
 }
 
@@ -194,18 +229,22 @@ int ends(struct xdp_md *ctx)
 {
     unsigned char *data = (void *)(long)ctx->data;
     unsigned char *end = (void *)(long)ctx->data_end;
-    u32 zero = 0, flow;
+    u32 zero = 0, flow, index;
     u32 *what = map_lookup(&order, &zero);
 
     if (!what || *what == NOTHING || data + FRAME > end)
         return XDP_DROP;
-    count(0);
     if (*what != PACKETS)
         return advance_handshake(ctx, *what == CONNECTIONS);
+    if (is_forwarded_ack(data))
+        count(0);
     // Use the upper bits of a linear congruential generator (Knuth, The Art of Computer
-    // Programming, volume 2, 3.3.4, MMIX). It needs no locking, because it runs on one CPU only.
-    drawn = drawn * 6364136223846793005ull + 1442695040888963407ull;
-    flow = (drawn >> 33) * flows >> 31;
+    // Programming, volume 2, 3.3.4, MMIX). It needs no locking, because each CPU has its own.
+    index = state_index();
+    states[index].drawn = states[index].drawn * 6364136223846793005ull + 1442695040888963407ull;
+    flow = (states[index].drawn >> 33) * flows >> 31;
+    if (two_cpus)
+        flow = (flow & ~1u) | index;
     return send(data, PORT_OF(flow), ADDRESS_OF(flow), ACK);
 }
 

@@ -29,7 +29,8 @@ use komainu_packet::plan::{
 };
 use komainu_packet::time::BootTime;
 
-const GROUP_ID: u32 = 1;
+/// ID of the only VIP group.
+pub const GROUP_ID: u32 = 1;
 /// Port of the service and of its backends.
 const PORT: u16 = 80;
 const BALANCER_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 2);
@@ -57,6 +58,8 @@ pub struct TestDataPath {
     /// Whether the eBPF flow table grows automatically, rather than step by step under the test's
     /// control.
     grows_automatically: bool,
+    /// Whether flow events stay in the ring buffer until they are applied explicitly.
+    defers_flow_events: bool,
 }
 
 /// The flags of a TCP segment. For a UDP service they are ignored.
@@ -175,6 +178,7 @@ impl TestDataPath {
             punted_frames: 0,
             ebpf_frame_count: 0,
             grows_automatically: true,
+            defers_flow_events: false,
         }
     }
 
@@ -216,11 +220,23 @@ impl TestDataPath {
         }
     }
 
-    fn apply_flow_events(&mut self) {
-        if let Some((kernel, _, events)) = &mut self.kernel {
-            events.apply_to(&mut self.engine, BootTime::now());
-            self.grows_automatically.then(|| kernel.maps().grow_flow_table());
-        }
+    /// Returns the user-space engine.
+    pub fn engine_mut(&mut self) -> &mut Engine {
+        &mut self.engine
+    }
+
+    /// From now on, leaves flow events in the ring buffer until a frame is passed to user space or
+    /// [`TestDataPath::apply_flow_events`] is called.
+    pub fn defer_flow_events(&mut self) {
+        self.defers_flow_events = true;
+    }
+
+    /// Applies the pending flow events to the engine and returns their number.
+    pub fn apply_flow_events(&mut self) -> usize {
+        let Some((kernel, _, events)) = &mut self.kernel else { return 0 };
+        let count = events.apply_to(&mut self.engine, BootTime::now());
+        self.grows_automatically.then(|| kernel.maps().grow_flow_table());
+        count
     }
 
     /// Returns the sum of all backends' new flow counters.
@@ -311,11 +327,14 @@ impl TestDataPath {
     /// Processes a frame and returns it as forwarded, or `None` if it is not forwarded.
     fn process_frame(&mut self, frame: &[u8]) -> Option<Vec<u8>> {
         if let Some((kernel, _, events)) = &mut self.kernel {
-            let now = BootTime::now();
-            events.renew_grants(&mut self.engine, now);
+            if !self.defers_flow_events {
+                events.renew_grants(&mut self.engine, BootTime::now());
+            }
             let ran = kernel.test_run(frame, None, 1).unwrap();
             // Apply the flow events before the next frame, as the real data path does.
-            events.apply_to(&mut self.engine, BootTime::now());
+            if !self.defers_flow_events || ran.frame == frame {
+                events.apply_to(&mut self.engine, BootTime::now());
+            }
             self.grows_automatically.then(|| kernel.maps().grow_flow_table());
             self.ebpf_frame_count += 1;
             if self.ebpf_frame_count.is_multiple_of(1000) {

@@ -4,6 +4,7 @@
 use std::fs::File;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -110,9 +111,16 @@ impl Metric {
 
 /// Pins the calling thread, and the threads that it starts later, to CPU 0.
 pub(super) fn pin_to_first_cpu() -> Result<()> {
-    let mut one = CpuSet::new();
-    one.set(0)?;
-    Ok(sched_setaffinity(Pid::from_raw(0), &one)?)
+    pin_to_cpus(0..1)
+}
+
+/// Pins the calling thread, and the threads that it starts later, to `cpus`.
+pub(super) fn pin_to_cpus(cpus: Range<usize>) -> Result<()> {
+    let mut set = CpuSet::new();
+    for cpu in cpus {
+        set.set(cpu)?;
+    }
+    Ok(sched_setaffinity(Pid::from_raw(0), &set)?)
 }
 
 /// The direction of a bulk transfer, and whether both ends share one CPU.

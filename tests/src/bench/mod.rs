@@ -4,6 +4,9 @@
 //! | module | contents |
 //! |---|---|
 //! | [`answers`] | per-packet cost of the eBPF program on the return path |
+//! | [`baselines`] | nftables and IPVS configurations to compare with |
+//! | [`engine_thread`] | the maximum rates of the single engine thread |
+//! | [`idle`] | CPU time and memory of idle daemons |
 //! | [`conntrack`] | raising the kernel's connection tracking limit |
 //! | [`memory`] | memory used by flows |
 //! | [`paths`] | the test network and the paths through it |
@@ -14,8 +17,11 @@
 //! | [`wire`] | packets per second from an in-kernel traffic generator |
 
 pub mod answers;
+pub mod baselines;
 pub mod conntrack;
+pub mod engine_thread;
 pub mod flood;
+pub mod idle;
 pub mod measure;
 pub mod memory;
 pub mod paths;

@@ -160,6 +160,15 @@ Benchmarks:
   itself, whereas the endpoints do most of the work in `tcp_connections`. With `tc` and `xdp`, the
   thread that receives full NAT flow events runs on the other CPU. `haproxy_tcp` uses both CPUs.
   `tc_nat_persistent` is `tc_nat` with source IP persistence, for up to 128 client addresses.
+- `nftables_flowtable`, `ipvs_nat`, `ipvs_dr` in the `wire_*` benchmarks: nftables DNAT with a
+  flowtable, and IPVS in NAT mode and with direct routing. They are skipped if the kernel lacks them.
+- `scaling_packets`, `scaling_connections`: `wire_packets` and `wire_connections` on one CPU and on
+  two, without a rate limit for new flows. Komainu's threads share the CPUs that forward.
+- `engine_thread`: the work for about 200 000 `nat` connections that only the engine thread does,
+  per second of its CPU time: applying flow events, listing flows for a standby (`sync_export`),
+  storing them on the standby (`sync_apply`), and expiring them.
+- `idle`: CPU time and resident memory of each daemon and its monitor process, in a cluster with one
+  service, three backends and no traffic.
 - `syn_flood_ns`: like `program_ns` for 10 000 established connections, without and with equally
   many SYNs from 4 million clients, alternating in batches of 1 000.
 - `syn_flood_memory`: additional memory used by 2 million SYNs, each from a different client. In

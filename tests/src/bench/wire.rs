@@ -6,14 +6,14 @@
 //! the data path is never offered more than it can handle, and the kernel only needs to support
 //! XDP. Generating frames with `BPF_PROG_TEST_RUN` (`BPF_F_TEST_XDP_LIVE_FRAMES`) instead would
 //! cost as much as forwarding them, and not every kernel allows it. The kernel processes all frames
-//! on the CPU that sent the initial ones.
+//! on the CPU that sent the initial ones. To use two CPUs, the veth pair gets one queue for each.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::num::NonZeroU8;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use aya::maps::{Array, PerCpuArray};
 use aya::programs::{SchedClassifier, TcAttachType, Xdp, XdpMode, tc};
 use aya::{Ebpf, EbpfLoader};
@@ -25,9 +25,9 @@ use komainu_packet::plan::{Mode, Persistence, Protocol};
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::UdpGsoSegment;
 
+use super::baselines;
 use super::conntrack::RaisedConntrackLimit;
-use super::measure::pin_to_first_cpu;
-use super::paths::load_nftables_rules;
+use super::measure::pin_to_cpus;
 use crate::lane;
 
 static EBPF_OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/wire.o"));
@@ -75,6 +75,25 @@ const HAPROXY_OPTIONS: &str = "    option nolinger\n    retries 0\n    timeout c
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Timeout for establishing all connections.
 const CONNECT_ALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// A `new_flows_per_second` that no data path reaches.
+const UNLIMITED_NEW_FLOWS: u32 = 100_000_000;
+
+/// The CPUs that a benchmark uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CpuLayout {
+    /// CPU 0 forwards the frames. With new connections, Komainu's threads may use any CPU.
+    Standard,
+    /// CPU 0 forwards the frames and runs Komainu's threads. New flows have no rate limit.
+    OneCpu,
+    /// CPUs 0 and 1 forward the frames and run Komainu's threads. New flows have no rate limit.
+    TwoCpus,
+}
+
+impl CpuLayout {
+    fn forwarding_cpu_count(self) -> usize {
+        if self == CpuLayout::TwoCpus { 2 } else { 1 }
+    }
+}
 
 /// The traffic that the XDP program generates. It mirrors `enum order` in `wire.c`.
 #[derive(Clone, Copy, Debug)]
@@ -93,7 +112,7 @@ pub enum TrafficLoad {
     /// New connections, each consisting of a handshake and a reset. For Komainu, all connections of
     /// a run are distinct. For nftables, addresses and ports are reused to stay below the
     /// machine-wide conntrack limit. Conntrack still creates a new entry each time, because the
-    /// previous connection was reset.
+    /// previous connection was reset. The same applies to IPVS.
     Connections,
 }
 
@@ -101,7 +120,7 @@ impl TrafficLoad {
     fn flow_count(self, path: Forwarder) -> u32 {
         match self {
             TrafficLoad::Established(flows) => flows,
-            TrafficLoad::Connections if path == Forwarder::Nftables => 1 << 17,
+            TrafficLoad::Connections if path.is_kernel_balancer() => 1 << 17,
             TrafficLoad::Connections => 1 << 22,
         }
     }
@@ -117,6 +136,12 @@ pub enum Forwarder {
     TcReflector,
     /// nftables DNAT.
     Nftables,
+    /// nftables DNAT, with established connections in a flowtable.
+    Flowtable,
+    /// IPVS in NAT mode, which corresponds to `nat-transparent`.
+    IpvsNat,
+    /// IPVS with direct routing, which corresponds to `dsr`.
+    IpvsDirect,
     /// HAProxy, running on all CPUs of the machine.
     Haproxy,
     /// A Komainu data path in the given forwarding mode.
@@ -138,6 +163,12 @@ impl Forwarder {
                 vec![Forwarder::Nftables, Forwarder::Haproxy, Forwarder::PersistentNat]
             }
         };
+        // With many connections, a flowtable would slow nftables down by filling the conntrack hash
+        // table, which all namespaces share.
+        if !matches!(load, TrafficLoad::Established(flows) if flows > MAX_SINGLE_BACKEND_FLOWS) {
+            paths.push(Forwarder::Flowtable);
+        }
+        paths.extend([Forwarder::IpvsNat, Forwarder::IpvsDirect]);
         for kind in [DataPathKind::AfPacket, DataPathKind::Tc, DataPathKind::Xdp] {
             // The user-space engine would take minutes to establish this many flows.
             if kind == DataPathKind::AfPacket && matches!(load, TrafficLoad::Established(1_000_000..)) {
@@ -150,8 +181,37 @@ impl Forwarder {
         paths
     }
 
-    /// Returns the implementations to compare with: the reflector at the same hook, nftables and
-    /// HAProxy. Persistence is compared with the same data path without persistence.
+    /// Returns the implementations that are measured on one CPU and on two. The first shows how well
+    /// the machine itself scales.
+    pub fn all_for_scaling(load: TrafficLoad) -> Vec<Forwarder> {
+        let mut paths = match load {
+            TrafficLoad::Established(_) => vec![Forwarder::XdpReflector],
+            TrafficLoad::Connections => vec![Forwarder::Nftables],
+        };
+        for kind in [DataPathKind::Tc, DataPathKind::Xdp] {
+            paths.extend([Mode::Dsr, Mode::Nat].map(|mode| Forwarder::Komainu(kind, mode)));
+        }
+        paths
+    }
+
+    /// Returns the reason why this machine cannot measure an optional implementation, or `None` if it
+    /// can.
+    ///
+    /// # Errors
+    /// Fails if the network namespaces for the check cannot be created.
+    pub fn reason_to_skip(self) -> Result<Option<String>> {
+        let check: fn(&Host) -> Result<()> = match self {
+            Forwarder::Flowtable => baselines::check_flowtable,
+            Forwarder::IpvsNat | Forwarder::IpvsDirect => baselines::check_ipvs,
+            _ => return Ok(None),
+        };
+        let lab = Lab::build(&topology())?;
+        Ok(check(lab.host("lb")).err().map(|error| format!("{error:#}")))
+    }
+
+    /// Returns the implementations to compare with: the reflector at the same hook, nftables, HAProxy
+    /// and, for Komainu, the flowtable and the corresponding IPVS mode. Persistence is compared with
+    /// the same data path without persistence.
     pub fn compared_forwarders(self) -> Vec<Forwarder> {
         let floor = match self {
             Forwarder::Komainu(DataPathKind::Xdp, _) => Some(Forwarder::XdpReflector),
@@ -160,12 +220,29 @@ impl Forwarder {
             _ => None,
         };
         let others = [Forwarder::Nftables, Forwarder::Haproxy].into_iter().filter(|peer| *peer != self);
-        floor.into_iter().chain(others).collect()
+        let in_kernel = match self {
+            Forwarder::Komainu(_, Mode::Dsr) => vec![Forwarder::Flowtable, Forwarder::IpvsDirect],
+            Forwarder::Komainu(..) => vec![Forwarder::Flowtable, Forwarder::IpvsNat],
+            _ => Vec::new(),
+        };
+        floor.into_iter().chain(others).chain(in_kernel).collect()
+    }
+
+    fn is_kernel_balancer(self) -> bool {
+        matches!(
+            self,
+            Forwarder::Nftables | Forwarder::Flowtable | Forwarder::IpvsNat | Forwarder::IpvsDirect
+        )
+    }
+
+    /// Returns whether the VIP is replaced with a backend's address.
+    fn translates_destination(self) -> bool {
+        !self.uses_direct_server_return() && !matches!(self, Forwarder::XdpReflector | Forwarder::TcReflector)
     }
 
     /// Returns whether replies bypass the balancer (direct server return).
     fn uses_direct_server_return(self) -> bool {
-        matches!(self, Forwarder::Komainu(_, Mode::Dsr))
+        matches!(self, Forwarder::Komainu(_, Mode::Dsr) | Forwarder::IpvsDirect)
     }
 
     /// Returns the name used in the results.
@@ -174,6 +251,9 @@ impl Forwarder {
             Forwarder::XdpReflector => "xdp_tx_reflector".to_owned(),
             Forwarder::TcReflector => "tc_reflector".to_owned(),
             Forwarder::Nftables => super::paths::NFTABLES_DNAT_PATH.to_owned(),
+            Forwarder::Flowtable => "nftables_flowtable".to_owned(),
+            Forwarder::IpvsNat => "ipvs_nat".to_owned(),
+            Forwarder::IpvsDirect => "ipvs_dr".to_owned(),
             Forwarder::Haproxy => super::paths::HAPROXY_TCP_PATH.to_owned(),
             Forwarder::PersistentNat => "tc_nat_persistent".to_owned(),
             Forwarder::Komainu(kind, mode) => {
@@ -196,7 +276,9 @@ pub struct WireBench {
     programs: Ebpf,
     data_path: Option<SharedPacketDataPath>,
     _conntrack_limit: Option<RaisedConntrackLimit>,
+    forwarder: Forwarder,
     load: TrafficLoad,
+    layout: CpuLayout,
     /// Whether the connections for the packet benchmark have been established.
     connections_established: bool,
 }
@@ -206,9 +288,13 @@ impl WireBench {
     ///
     /// # Errors
     /// Fails if privileges or tools are missing, or the kernel rejects a request.
-    pub fn build(path: Forwarder, load: TrafficLoad) -> Result<WireBench> {
+    pub fn build(path: Forwarder, load: TrafficLoad, layout: CpuLayout) -> Result<WireBench> {
         let lab = Lab::build(&topology()).context("failed to create the network namespaces")?;
         let (ends, balancer) = (lab.host("ends"), lab.host("lb"));
+        if layout == CpuLayout::TwoCpus {
+            add_queue_per_cpu(ends)?;
+            add_queue_per_cpu(balancer)?;
+        }
         let backends = match load {
             TrafficLoad::Established(..=MAX_SINGLE_BACKEND_FLOWS) => vec![BACKEND_ADDRESS],
             _ => (0..BACKEND_COUNT).map(|n| Ipv4Addr::new(192, 0, 2, 11 + n).into()).collect(),
@@ -228,6 +314,8 @@ impl WireBench {
             .override_global("flows", &load.flow_count(path), true)
             .override_global("service", &PORT, true)
             .override_global("answered", &u32::from(!path.uses_direct_server_return()), true)
+            .override_global("translated", &u32::from(path.translates_destination()), true)
+            .override_global("two_cpus", &u32::from(layout == CpuLayout::TwoCpus), true)
             .load(EBPF_OBJECT)
             .context("failed to load the traffic generator's eBPF object")?;
         attach_xdp(&mut programs, if path == Forwarder::Haproxy { "ends_of_proxy" } else { "ends" }, ends)?;
@@ -242,10 +330,14 @@ impl WireBench {
             let data_path = balancer.run(|| -> Result<SharedPacketDataPath> {
                 // The data path's threads inherit the pinning. With new full NAT connections they
                 // are busy enough to need a second CPU.
-                if load != TrafficLoad::Connections {
-                    pin_to_first_cpu()?;
+                if load != TrafficLoad::Connections || layout != CpuLayout::Standard {
+                    pin_to_cpus(0..layout.forwarding_cpu_count())?;
                 }
-                komainu_packet::lane::start_with_kind(kind, AfPacketConfig::new("eth0", None))
+                let mut config = AfPacketConfig::new("eth0", None);
+                if layout != CpuLayout::Standard {
+                    config.new_flows_per_second = UNLIMITED_NEW_FLOWS;
+                }
+                komainu_packet::lane::start_with_kind(kind, config)
                     .with_context(|| format!("failed to start the {} data path", kind.as_str()))
             })?;
             let mut plan = lane::plan_without_services(1, &[VIP.into()], &[], &[SNAT_ADDRESS]);
@@ -285,31 +377,22 @@ impl WireBench {
                 attach_tc(&mut programs, "reflect_above", balancer)?;
                 None
             }
-            Forwarder::Nftables => {
+            Forwarder::Nftables | Forwarder::Flowtable => {
                 attach_xdp(&mut programs, "pass", balancer)?;
-                balancer.set_sysctl("ipv4/ip_forward", "1")?;
-                for key in ["all", "eth0"] {
-                    balancer.set_sysctl(&format!("ipv4/conf/{key}/send_redirects"), "0")?;
+                baselines::configure_dnat(balancer, (VIP, PORT).into(), &backends)?;
+                if path == Forwarder::Flowtable {
+                    baselines::configure_flowtable(balancer)?;
                 }
-                // Conntrack stores the selected backend, so only a connection's first packet looks
-                // up this map.
-                let choices: Vec<_> =
-                    backends.iter().enumerate().map(|(i, backend)| format!("{i} : {backend}")).collect();
-                load_nftables_rules(
-                    balancer,
-                    &format!(
-                        "add table ip bench\n\
-                         add chain ip bench pre {{ type nat hook prerouting priority dstnat; }}\n\
-                         add rule ip bench pre ip daddr {VIP} tcp dport {PORT} \
-                         dnat to jhash ip saddr . tcp sport mod {} map {{ {} }}\n",
-                        choices.len(),
-                        choices.join(", ")
-                    ),
-                )?;
-                if let TrafficLoad::Established(flows) = load {
-                    // Leave headroom for connections in the machine's other namespaces.
-                    conntrack_limit = RaisedConntrackLimit::raise_to(flows + flows / 16)?;
-                }
+                // Leave headroom for connections in the machine's other namespaces.
+                let flows = load.flow_count(path);
+                conntrack_limit = RaisedConntrackLimit::raise_to(flows + flows / 16)?;
+                None
+            }
+            Forwarder::IpvsNat | Forwarder::IpvsDirect => {
+                attach_xdp(&mut programs, "pass", balancer)?;
+                balancer.add_address(SEGMENT_NAME, VIP.into(), 32)?;
+                let method = if path == Forwarder::IpvsNat { "-m" } else { "-g" };
+                baselines::configure_ipvs(balancer, (VIP, PORT).into(), &backends, method)?;
                 None
             }
             Forwarder::Komainu(kind, mode) => Some(start_komainu(&mut programs, kind, mode, None)?),
@@ -328,7 +411,9 @@ impl WireBench {
             programs,
             data_path: lane,
             _conntrack_limit: conntrack_limit,
+            forwarder: path,
             load,
+            layout,
             connections_established: false,
         })
     }
@@ -337,7 +422,7 @@ impl WireBench {
     /// connections per second.
     ///
     /// # Errors
-    /// Fails if nothing is forwarded.
+    /// Fails if nothing is forwarded, or if the frames do not take the path that is to be measured.
     pub fn measure_rate(&mut self, time: Duration) -> Result<f64> {
         let (order, which) = match self.load {
             TrafficLoad::Established(flows) => {
@@ -360,11 +445,32 @@ impl WireBench {
             }
             TrafficLoad::Connections => (GeneratorMode::Connections, 1),
         };
+        let routed_before = self.flowtable_misses()?;
         let (received, took) = self.circulate_frames_until(order, which, |_, took| took >= time)?;
         if received == 0 {
             bail!("the data path forwarded nothing;{}", self.format_drop_counters());
         }
+        let routed = self.flowtable_misses()? - routed_before;
+        ensure!(routed <= received / 10, "{routed} of {received} packets missed the flowtable");
+        if self.layout == CpuLayout::TwoCpus {
+            let counts = self.read_counters(which)?;
+            ensure!(
+                counts.iter().take(2).all(|count| *count > 0),
+                "only one CPU forwarded frames: {counts:?}"
+            );
+        }
         Ok(received as f64 / took.as_secs_f64())
+    }
+
+    /// Returns the number of packets that were routed without the flowtable, or 0 unless established
+    /// connections in a flowtable are being measured.
+    fn flowtable_misses(&self) -> Result<u64> {
+        match (self.forwarder, self.load) {
+            (Forwarder::Flowtable, TrafficLoad::Established(_)) => {
+                baselines::routed_packet_count(self.lab.host("lb"))
+            }
+            _ => Ok(0),
+        }
     }
 
     /// Circulates frames until `done` returns true. `done` receives the increase of the XDP
@@ -376,21 +482,28 @@ impl WireBench {
         done: impl Fn(u64, Duration) -> bool,
     ) -> Result<(u64, Duration)> {
         self.set_generator_mode(order)?;
-        self.inject_initial_frames()?;
-        let (start, before) = (Instant::now(), self.read_counter(which)?);
-        let mut last = 0;
+        let cpus = self.layout.forwarding_cpu_count();
+        for cpu in 0..cpus {
+            self.inject_initial_frames(cpu)?;
+        }
+        let (start, mut last) = (Instant::now(), self.read_counters(which)?);
+        let before: u64 = last.iter().sum();
         let result = loop {
             thread::sleep(POLL_INTERVAL);
-            let (received, took) = (self.read_counter(which)? - before, start.elapsed());
+            let counts = self.read_counters(which)?;
+            let (received, took) = (counts.iter().sum::<u64>() - before, start.elapsed());
             if done(received, took) {
                 break (received, took);
             }
             // Inject new frames if circulation has stopped. A data path may drop some frames, and a
-            // proxy may drop all of them.
-            if received == last {
-                self.inject_initial_frames()?;
+            // proxy may drop all of them. A single queue can be processed on any CPU.
+            for (cpu, (count, previous)) in counts.iter().zip(&last).enumerate().take(cpus) {
+                let has_stopped = if cpus == 1 { counts == last } else { count == previous };
+                if has_stopped {
+                    self.inject_initial_frames(cpu)?;
+                }
             }
-            last = received;
+            last = counts;
         };
         self.set_generator_mode(GeneratorMode::Nothing)?;
         // Let the frames still in flight arrive.
@@ -403,15 +516,16 @@ impl WireBench {
         Ok(Array::try_from(map)?.set(0, order as u32, 0)?)
     }
 
-    fn read_counter(&self, which: u32) -> Result<u64> {
+    /// Returns the value of the XDP program's counter `which` on each CPU.
+    fn read_counters(&self, which: u32) -> Result<Vec<u64>> {
         let map = self.programs.map("counted").context("the eBPF object has no map called counted")?;
-        Ok(PerCpuArray::<_, u64>::try_from(map)?.get(&which, 0)?.iter().sum())
+        Ok(PerCpuArray::<_, u64>::try_from(map)?.get(&which, 0)?.to_vec())
     }
 
-    /// Injects frames to start the circulation. Their content does not matter.
-    fn inject_initial_frames(&self) -> Result<()> {
+    /// Injects frames to start the circulation on `cpu`. Their content does not matter.
+    fn inject_initial_frames(&self, cpu: usize) -> Result<()> {
         self.lab.host("lb").run(|| {
-            pin_to_first_cpu()?;
+            pin_to_cpus(cpu..cpu + 1)?;
             let socket = UdpSocket::bind((BALANCER_ADDRESS, 0))?;
             // Send many datagrams per call (udp(7), UDP_SEGMENT), because after each call the
             // kernel spends milliseconds on the frames already circulating.
@@ -426,8 +540,8 @@ impl WireBench {
         })
     }
 
-    /// Formats the data path's drop counters for an error message.
-    fn format_drop_counters(&self) -> String {
+    /// Formats the data path's drop counters. The result is empty if nothing was dropped.
+    pub fn format_drop_counters(&self) -> String {
         let Some(lane) = &self.data_path else { return String::new() };
         let drops = lane.counters().drops;
         drops.iter().filter(|(_, n)| *n > 0).map(|(reason, n)| format!(" {reason}: {n}")).collect()
@@ -440,6 +554,17 @@ impl Drop for WireBench {
             lane.stop();
         }
     }
+}
+
+/// Gives the host's veth device two queues, and makes CPUs 0 and 1 send on one each. A frame then
+/// stays on its CPU, as with receive-side scaling on a NIC.
+fn add_queue_per_cpu(host: &Host) -> Result<()> {
+    // The files of a network namespace appear only in a sysfs that was mounted inside it.
+    let script = "ethtool --set-channels eth0 rx 2 tx 2
+        unshare -m sh -ec 'mount -t sysfs sysfs /sys
+            echo 1 >/sys/class/net/eth0/queues/tx-0/xps_cpus
+            echo 2 >/sys/class/net/eth0/queues/tx-1/xps_cpus'";
+    baselines::run_script(host, script).context("failed to give the veth device one queue per CPU")
 }
 
 fn attach_xdp(programs: &mut Ebpf, name: &str, host: &Host) -> Result<()> {

@@ -2,35 +2,39 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use komainu_lab::cluster::find_test_binary;
 use komainu_lab::{Host, Lab, StandardTopology};
 use komainu_packet::lane::DataPathKind;
 use komainu_packet::lane::af_packet::{AfPacketConfig, DEFAULT_RING_SLOTS};
 use komainu_tests::bench::measure::Metric;
 use komainu_tests::bench::paths::{BenchNetwork, large_plan};
 use komainu_tests::bench::report::{self, BenchResult};
-use komainu_tests::bench::wire::{Forwarder, TrafficLoad, WireBench};
-use komainu_tests::bench::{answers, flood, memory, program};
+use komainu_tests::bench::wire::{CpuLayout, Forwarder, TrafficLoad, WireBench};
+use komainu_tests::bench::{answers, engine_thread, flood, idle, memory, program};
 use komainu_tests::lane::{self, LeaseRenewer};
 
 const USAGE: &str = "usage: bench [--quick] [--docs] [--only METRIC[/PATH],…] [--runs N] [--ms N] [--slots N]
-  --quick   take 2 minutes instead of 15: use 3 runs of 250 ms instead of 5 runs of 1 s, and skip
+             [--baseline FILE]
+  --quick   take 3 minutes instead of 20: use 3 runs of 250 ms instead of 5 runs of 1 s, and skip
             the slowest benchmarks (flow_memory, tcp_bulk_back, wire_packets_200k, wire_packets_1m)
   --docs    also write target/bench/benchmarks.md, which explains each result
   --only    run only these metrics and write no files: program_ns, syn_flood_ns, flow_memory,
-            cpu_at_rest, tcp_bulk, tcp_bulk_one_processor, tcp_bulk_back, udp_packets,
-            tcp_connections, wire_packets, wire_packets_200k, wire_packets_1m, wire_connections;
+            cpu_at_rest, idle, engine_thread, tcp_bulk, tcp_bulk_one_processor, tcp_bulk_back,
+            udp_packets, tcp_connections, wire_packets, wire_packets_200k, wire_packets_1m,
+            wire_connections, scaling_packets, scaling_connections;
             for tcp_bulk and the metrics after it, METRIC/PATH selects a single result
   --runs    number of rounds; noisy metrics get more: 2N+1 for tcp_bulk… and wire_connections,
             4N+1 for syn_flood_ns, and 10N+1 shorter ones for wire_packets…
   --ms      duration of one run in milliseconds
-  --slots   number of slots in each of the data path's receive rings";
+  --slots   number of slots in each of the data path's receive rings
+  --baseline  another komainu binary, which the metric idle measures at the same time";
 /// The slow benchmarks that `--quick` skips.
 const SLOW_METRICS: [&str; 5] = [
     memory::METRIC_PREFIX,
@@ -53,6 +57,11 @@ const WIRE_BENCHMARKS: [(&str, TrafficLoad, &str, f64); 4] = [
     ("wire_packets_1m", TrafficLoad::Established(1_000_000), "Mpps", 1e6),
     ("wire_connections", TrafficLoad::Connections, "connections/s", 1.0),
 ];
+/// The benchmarks that compare two CPUs with one, in the form of [`WIRE_BENCHMARKS`].
+const SCALING_BENCHMARKS: [(&str, TrafficLoad, &str, f64); 2] = [
+    ("scaling_packets", TrafficLoad::Established(10_000), "Mpps", 1e6),
+    ("scaling_connections", TrafficLoad::Connections, "connections/s", 1.0),
+];
 /// Number of rounds per run for each data path in the `wire_packets` benchmarks.
 const PACKET_ROUNDS_PER_RUN: usize = 10;
 /// Number of rounds per run for `wire_connections`. They are fewer and longer, because a proxy
@@ -70,6 +79,7 @@ struct Options {
     /// The benchmarks selected by `--only`. Empty means all.
     selected_benchmarks: Vec<String>,
     ring_slots: usize,
+    baseline_binary: Option<PathBuf>,
 }
 
 impl Options {
@@ -142,6 +152,15 @@ fn run(options: &Options) -> Result<()> {
         print_progress("measuring forwarding plan changes and idle CPU time");
         lines.extend(measure_without_traffic(options)?);
     }
+    if options.is_metric_selected(idle::METRIC_PREFIX) {
+        print_progress("measuring the CPU time and memory of idle daemons");
+        let (binary, baseline) = (find_test_binary()?, options.baseline_binary.as_deref());
+        lines.extend(idle::measure_idle_daemons(&binary, baseline, options.runs, IDLE_DURATION)?);
+    }
+    if options.is_metric_selected(engine_thread::METRIC_PREFIX) {
+        print_progress("measuring the engine thread's maximum rates");
+        lines.extend(engine_thread::measure_engine_thread(options.runs)?);
+    }
     if Metric::ALL.iter().any(|m| options.is_metric_selected(m.name())) {
         let stage = BenchNetwork::build(options.ring_slots)?;
         lines.extend(measure_end_to_end(&stage, options)?);
@@ -162,6 +181,12 @@ fn run(options: &Options) -> Result<()> {
             lines.extend(measure_with_xdp_generator(options, metric, load, unit, one)?);
         }
     }
+    for (metric, load, unit, one) in SCALING_BENCHMARKS {
+        if options.is_metric_selected(metric) {
+            print_progress(metric);
+            lines.extend(measure_scaling(options, metric, load, unit, one)?);
+        }
+    }
     print!("{}", report::markdown_table(&lines));
     if options.selected_benchmarks.is_empty() {
         report::write_json(&lines, Path::new("target/bench/results.json"))?;
@@ -175,7 +200,7 @@ fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Prints progress to stderr, because a full run takes about 15 minutes.
+/// Prints progress to stderr, because a full run takes about 20 minutes.
 fn print_progress(what: &str) {
     eprintln!("bench: {what}");
 }
@@ -274,27 +299,22 @@ fn measure_with_xdp_generator(
 ) -> Result<Vec<BenchResult>> {
     let full = |name: &str| format!("{metric}/{name}");
     let wanted = |path: &Forwarder| options.is_path_selected(metric, &path.name());
-    let mut wires = Vec::new();
+    let (mut paths, mut wires) = (Vec::new(), Vec::new());
     for path in Forwarder::all_supporting(load).into_iter().filter(wanted) {
-        wires.push((path, WireBench::build(path, load).with_context(|| full(&path.name()))?, Vec::new()));
-    }
-    // Use many short rounds. Background load changes within seconds, and short rounds spread it
-    // evenly over all paths.
-    let turns =
-        if load == TrafficLoad::Connections { CONNECTION_ROUNDS_PER_RUN } else { PACKET_ROUNDS_PER_RUN };
-    let (rounds, time) = (turns * options.runs + 1, options.round_duration / turns as u32);
-    for round in 1..=rounds {
-        if round % turns == 1 {
-            print_progress(&format!("{metric}, round {round} of {rounds}"));
+        let name = full(&path.name());
+        if let Some(reason) = path.reason_to_skip()? {
+            println!("skipping {name}, which \"make vm-bench\" can measure: {reason}");
+            continue;
         }
-        for (path, wire, values) in &mut wires {
-            let rate = wire.measure_rate(time).with_context(|| full(&path.name()))?;
-            values.push(rate / one);
-        }
+        let wire = WireBench::build(path, load, CpuLayout::Standard).with_context(|| name.clone())?;
+        paths.push(path);
+        wires.push((name, wire));
     }
-    let values = |name: &str| wires.iter().find(|(path, ..)| path.name() == name).map(|(.., values)| values);
+    let rates = measure_in_turns(options, metric, load, one, &mut wires)?;
+    let values =
+        |name: &str| paths.iter().zip(&rates).find(|(path, _)| path.name() == name).map(|(_, values)| values);
     let mut lines = Vec::new();
-    for (path, _, ours) in &wires {
+    for (path, ours) in paths.iter().zip(&rates) {
         let mut peers: Vec<_> = path.compared_forwarders().into_iter().map(Forwarder::name).collect();
         peers.retain(|peer| values(peer).is_some());
         if peers.is_empty() {
@@ -306,6 +326,65 @@ fn measure_with_xdp_generator(
         }
     }
     Ok(lines)
+}
+
+/// Measures each data path on one CPU and on two.
+fn measure_scaling(
+    options: &Options,
+    metric: &str,
+    load: TrafficLoad,
+    unit: &'static str,
+    one: f64,
+) -> Result<Vec<BenchResult>> {
+    let mut lines = Vec::new();
+    if thread::available_parallelism()?.get() < 2 {
+        println!("skipping {metric}: it needs two CPUs");
+        return Ok(lines);
+    }
+    let wanted = |path: &Forwarder| options.is_path_selected(metric, &path.name());
+    for path in Forwarder::all_for_scaling(load).into_iter().filter(wanted) {
+        let prefix = format!("{metric}/{}", path.name());
+        let (single, double) = (format!("{prefix}/one_cpu"), format!("{prefix}/two_cpus"));
+        let mut wires = Vec::new();
+        for (name, layout) in [(&single, CpuLayout::OneCpu), (&double, CpuLayout::TwoCpus)] {
+            wires.push((name.clone(), WireBench::build(path, load, layout).with_context(|| name.clone())?));
+        }
+        let rates = measure_in_turns(options, &prefix, load, one, &mut wires)?;
+        lines.push(BenchResult::new(single.clone(), unit, &rates[0], None));
+        lines.push(BenchResult::new(double, unit, &rates[1], Some((single, rates[0].as_slice()))));
+    }
+    Ok(lines)
+}
+
+/// Measures the named set-ups alternately. Returns their rates in each round, divided by `one`.
+fn measure_in_turns(
+    options: &Options,
+    metric: &str,
+    load: TrafficLoad,
+    one: f64,
+    wires: &mut [(String, WireBench)],
+) -> Result<Vec<Vec<f64>>> {
+    // Use many short rounds. Background load changes within seconds, and short rounds spread it
+    // evenly over all paths.
+    let turns =
+        if load == TrafficLoad::Connections { CONNECTION_ROUNDS_PER_RUN } else { PACKET_ROUNDS_PER_RUN };
+    let (rounds, time) = (turns * options.runs + 1, options.round_duration / turns as u32);
+    let mut rates = vec![Vec::new(); wires.len()];
+    for round in 1..=rounds {
+        if round % turns == 1 {
+            print_progress(&format!("{metric}, round {round} of {rounds}"));
+        }
+        for ((name, wire), values) in wires.iter_mut().zip(&mut rates) {
+            values.push(wire.measure_rate(time).with_context(|| name.clone())? / one);
+        }
+    }
+    for (name, wire) in wires.iter() {
+        let drops = wire.format_drop_counters();
+        if !drops.is_empty() {
+            println!("{name} dropped frames:{drops}");
+        }
+    }
+    Ok(rates)
 }
 
 /// Returns the CPU time that the data path's idle threads use, in milliseconds per second.
@@ -325,6 +404,7 @@ fn options() -> Result<Options> {
         quick: false,
         selected_benchmarks: vec![],
         ring_slots: DEFAULT_RING_SLOTS,
+        baseline_binary: None,
     };
     let mut args = std::env::args().skip(1);
     while let Some(arg) = args.next() {
@@ -341,6 +421,7 @@ fn options() -> Result<Options> {
             "--runs" => options.runs = value()?.parse()?,
             "--ms" => options.round_duration = Duration::from_millis(value()?.parse()?),
             "--slots" => options.ring_slots = value()?.parse()?,
+            "--baseline" => options.baseline_binary = Some(value()?.into()),
             _ => bail!("unknown option {arg}\n{USAGE}"),
         }
     }

@@ -12,7 +12,7 @@ use komainu_tests::vm::kernel::Kernel;
 use komainu_tests::vm::machine::Accelerator;
 use komainu_tests::vm::report::Report;
 use komainu_tests::vm::round::{BinaryVersion, RoundRunner};
-use komainu_tests::vm::speed;
+use komainu_tests::vm::{bench, speed};
 
 const USAGE: &str = "usage: vm [option VALUE]…   (lists are comma-separated, defaults are in brackets)
   --lanes LIST        data paths of the balancers [af_packet,tc,xdp]
@@ -26,6 +26,7 @@ const USAGE: &str = "usage: vm [option VALUE]…   (lists are comma-separated, d
   --binary FILE       use this komainu binary on every node
   --before FILE       also measure this earlier binary for comparison; its results cannot fail the run
   --speed SECONDS     instead of running the cases, measure throughput for this long per mode
+  --bench FILE        instead of running the cases, compare with IPVS by running this bench binary in a VM
   --json              print the report as JSON to stdout; progress goes to stderr
   --list              list the cases and exit
 Exit status: 0 if all cases passed, 1 if any failed or could not be run, 2 for invalid usage.";
@@ -50,6 +51,7 @@ struct Options {
     binary: Option<PathBuf>,
     baseline_binary: Option<PathBuf>,
     throughput_duration: Option<Duration>,
+    bench_binary: Option<PathBuf>,
     json: bool,
 }
 
@@ -74,13 +76,19 @@ fn main() -> ExitCode {
 
 fn run(options: &Options) -> Result<bool> {
     komainu_lab::clean_up_on_signals();
+    let directory = Path::new(DIRECTORY);
+    let kernel = Kernel::fetch_debian(directory)?;
+    let accelerator = Accelerator::detect(&kernel.image);
+    if let Some(binary) = &options.bench_binary {
+        let results = bench::run_in_vm(binary, &kernel, accelerator, options.rounds)?;
+        print!("{results}");
+        std::fs::write(directory.join("bench.md"), results)?;
+        return Ok(true);
+    }
     let binary = match &options.binary {
         Some(binary) => binary.clone(),
         None => find_test_binary()?,
     };
-    let directory = Path::new(DIRECTORY);
-    let kernel = Kernel::fetch_debian(directory)?;
-    let accelerator = Accelerator::detect(&kernel.image);
     let lease_ms = options.lease_ms.unwrap_or(match accelerator {
         Accelerator::Kvm => DEFAULT_LEASE.as_millis() as u64,
         Accelerator::Emulation => EMULATED_LEASE_MS,
@@ -182,6 +190,7 @@ fn options() -> Result<Option<Options>> {
         binary: None,
         baseline_binary: None,
         throughput_duration: None,
+        bench_binary: None,
         json: false,
     };
     let mut args = std::env::args().skip(1);
@@ -210,6 +219,7 @@ fn options() -> Result<Option<Options>> {
                 options.throughput_duration =
                     Some(Duration::from_secs(parse_number_option(&arg, &value()?, 1..=600)?))
             }
+            "--bench" => options.bench_binary = Some(parse_file_option(&arg, &value()?)?),
             "--json" => options.json = true,
             "--list" => {
                 for case in VmCase::ALL {

@@ -1,6 +1,7 @@
 //! Builds a VM's initramfs: kernel modules, busybox, the binary under test, and an init script that
 //! runs the start script on the VM's disk.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -34,6 +35,19 @@ pub fn build(
     at: &str,
     scratch: &Path,
 ) -> Result<Vec<u8>> {
+    build_with_programs(kernel, extra_modules, &[(binary, at)], scratch)
+}
+
+/// Like [`build`], but with several binaries, each with its path in the VM.
+///
+/// # Errors
+/// Fails if a required file is missing.
+pub fn build_with_programs(
+    kernel: &Kernel,
+    extra_modules: &[&str],
+    programs: &[(&Path, &str)],
+    scratch: &Path,
+) -> Result<Vec<u8>> {
     let read = |path: &Path| fs::read(path).with_context(|| format!("failed to read {}", path.display()));
     let mut archive = Archive::default();
     for directory in MOUNT_POINTS {
@@ -48,12 +62,16 @@ pub fn build(
     {
         archive.add_file(&format!("modules/{number:02}-{}.ko", module.name), 0o644, &module.content);
     }
-    // Strip the debug symbols, which make up half of a debug build and are not needed in the VM.
-    let stripped = scratch.join("stripped");
-    run_tool(Command::new("strip").arg("--strip-debug").arg("-o").arg(&stripped).arg(binary))?;
-    archive.add_file(at, 0o755, &read(&stripped)?);
-    fs::remove_file(&stripped)?;
-    for library in shared_libraries(binary)? {
+    let mut libraries = BTreeSet::new();
+    for &(binary, at) in programs {
+        // Strip the debug symbols, which make up half of a debug build and are not needed in the VM.
+        let stripped = scratch.join("stripped");
+        run_tool(Command::new("strip").arg("--strip-debug").arg("-o").arg(&stripped).arg(binary))?;
+        archive.add_file(at, 0o755, &read(&stripped)?);
+        fs::remove_file(&stripped)?;
+        libraries.extend(shared_libraries(binary)?);
+    }
+    for library in libraries {
         archive.add_file(&library, 0o755, &read(Path::new(&library))?);
     }
     Ok(archive.finish())

@@ -17,7 +17,7 @@ const QEMU_BINARY: &str = "qemu-system-x86_64";
 const MINIMAL_VM_ARGS: [&str; 6] = ["-nodefaults", "-no-user-config", "-display", "none", "-machine", "q35"];
 /// Timeout in seconds for the trial boot under KVM, which normally takes about 1 s.
 const TRIAL_BOOT_SECONDS: &str = "5";
-/// VM memory size, the same as in `deploy/image/komainu.ovf`.
+/// Default VM memory size, the same as in `deploy/image/komainu.ovf`.
 const MEMORY_MIB: u32 = 1024;
 /// Nice value of the QEMU processes.
 const QEMU_NICENESS: &str = "-15";
@@ -104,6 +104,8 @@ pub struct VirtualMachine {
     interfaces: Vec<VmInterface>,
     files: VmFiles,
     accelerator: Accelerator,
+    cpu_count: u32,
+    memory_mib: u32,
     running_qemu: Option<(Process, QmpConnection)>,
 }
 
@@ -118,8 +120,15 @@ impl VirtualMachine {
             interfaces: create_tap_bridges(host)?,
             files: parts,
             accelerator,
+            cpu_count: 1,
+            memory_mib: MEMORY_MIB,
             running_qemu: None,
         })
+    }
+
+    /// Sets the number of CPUs and the memory size for the VM's next start.
+    pub fn set_size(&mut self, cpu_count: u32, memory_mib: u32) {
+        (self.cpu_count, self.memory_mib) = (cpu_count, memory_mib);
     }
 
     /// Starts the VM. Does nothing if it is already running.
@@ -150,15 +159,22 @@ impl VirtualMachine {
     fn qemu_command(&self, socket: &Path) -> Command {
         // Start QEMU in its own session, so that it gets its own scheduler autogroup.
         let mut command = Command::new("setsid");
-        command
-            .arg(QEMU_BINARY)
-            .args(MINIMAL_VM_ARGS)
-            .args(self.accelerator.qemu_arguments())
-            .args(["-m", &MEMORY_MIB.to_string()]);
+        command.arg(QEMU_BINARY).args(MINIMAL_VM_ARGS).args(self.accelerator.qemu_arguments()).args([
+            "-smp",
+            &self.cpu_count.to_string(),
+            "-m",
+            &self.memory_mib.to_string(),
+        ]);
         if let Some((kernel, initramfs)) = &self.files.kernel {
             command.arg("-kernel").arg(kernel).arg("-initrd").arg(initramfs);
             // Do not reboot after a kernel panic, so that the console log ends with the reason.
-            command.args(["-append", "console=ttyS0 loglevel=4 panic=0"]);
+            let mut arguments = "console=ttyS0 loglevel=4 panic=0".to_owned();
+            if self.cpu_count > 1 {
+                // The kernel may distrust the TSCs of several emulated CPUs, and would then read an
+                // emulated timer device for every timestamp.
+                arguments += " tsc=reliable";
+            }
+            command.args(["-append", &arguments]);
         }
         for Disk { file, format } in &self.files.disks {
             // `cache=unsafe` loses nothing here, because the host's page cache outlives QEMU.

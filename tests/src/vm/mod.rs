@@ -18,8 +18,10 @@
 //! | [`wire`] | records the packets that a VM forwards for a VIP |
 //! | [`case`], [`round`], [`report`] | define the faults, measure their effect and report the results |
 //! | [`speed`] | measures the throughput of a data path in a VM |
+//! | [`bench`](mod@bench) | compares Komainu with IPVS inside one VM |
 
 pub mod appliance;
+pub mod bench;
 pub mod case;
 pub mod cluster;
 pub mod cpio;
