@@ -10,6 +10,8 @@
 //! installed at once. Other updates are batched when they arrive in quick succession
 //! ([`PAUSE_FACTOR`]).
 
+pub mod proxy_reachability;
+
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -28,6 +30,7 @@ use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{GroupId, NodeId};
 use komainu_system::lane_state::DataPathState;
 
+use self::proxy_reachability::UnreachableProxies;
 use crate::flow_sync::FlowSync;
 use crate::planner::{self, PlanOutcome};
 use crate::routing;
@@ -55,6 +58,8 @@ pub struct DataPathAdapter {
     vip_routes: OnceLock<VipRoutes>,
     /// The groups whose addresses the network has not yet moved to the new owner.
     moving_groups: ArcSwap<Vec<GroupId>>,
+    /// The other balancers' proxies that are left out of this node's forwarding plan.
+    unreachable_proxies: ArcSwap<UnreachableProxies>,
 }
 
 impl DataPathAdapter {
@@ -66,6 +71,7 @@ impl DataPathAdapter {
             proxy_network: OnceLock::new(),
             vip_routes: OnceLock::new(),
             moving_groups: ArcSwap::default(),
+            unreachable_proxies: ArcSwap::default(),
         }
     }
 
@@ -337,7 +343,8 @@ impl InstallWorker {
                 proxy.sync_with_state(&state);
             }
             let began = Instant::now();
-            let PlanOutcome { plan, omitted_services: omitted } = planner::build_plan(&state);
+            let PlanOutcome { mut plan, omitted_services: omitted } = planner::build_plan(&state);
+            self.data_path.unreachable_proxies.load().exclude_from(&mut plan, &state);
             let (planned, is_large) = (began.elapsed(), plan.services.len() >= MIN_SERVICES_FOR_PAUSE);
             let result = self.install(plan, index);
             if let (Ok(()), Some(routes)) = (&result, self.data_path.vip_routes.get()) {

@@ -1,0 +1,213 @@
+//! Keeps connections away from proxies that this balancer cannot reach.
+//!
+//! The data path sends a connection to another balancer's proxy directly over the service network.
+//! Balancers that announce their VIPs as routes may be in separate networks. Each balancer therefore
+//! probes the other proxies' addresses with ARP or neighbour discovery, and leaves the proxies that
+//! do not reply out of its own forwarding plan.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use komainu_cluster::shell::ClusterHandle;
+use komainu_cluster::state::{ServiceState, State};
+use komainu_packet::lane::LinkInfo;
+use komainu_packet::plan::{BackendPlan, Plan};
+use komainu_packet::segment::SegmentProbe;
+use komainu_proto::domain::{Announce, NodeId, Role};
+use komainu_proto::http::proxy_address;
+use komainu_view::naming::node_name;
+
+use super::{DataPathAdapter, PlanInstaller};
+
+/// The interval at which this node looks for newly started proxies, which it probes at once.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The interval between two probes of the same proxies.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a probe waits for replies. The request is sent four times during this period.
+const PROBE_TIME: Duration = Duration::from_millis(400);
+/// The number of consecutive probes that a proxy must miss if it has ever replied. Excluding a proxy
+/// breaks the connections to it, so a short interruption must not be enough.
+const MAX_MISSED_PROBES: u32 = 3;
+
+/// The proxies that this node cannot reach.
+#[derive(Debug, Default)]
+pub(super) struct UnreachableProxies {
+    /// This node, or `None` while no proxy has been found unreachable.
+    own_node: Option<NodeId>,
+    nodes: BTreeSet<NodeId>,
+}
+
+impl UnreachableProxies {
+    /// Removes the unreachable proxies from the Maglev tables of the listeners in `plan`.
+    pub(super) fn exclude_from(&self, plan: &mut Plan, state: &State) {
+        let Some(own_node) = self.own_node else { return };
+        let listeners: BTreeMap<u32, &ServiceState> = routed_listeners(state).map(|l| (l.id.0, l)).collect();
+        for service in &mut plan.services {
+            let Some(listener) = listeners.get(&service.id) else { continue };
+            let address_of = |node: NodeId| listener_proxy_address(listener, node);
+            let unreachable: Vec<IpAddr> = self.nodes.iter().map(|node| address_of(*node)).collect();
+            let own = address_of(own_node);
+            exclude_from_table(&mut service.backends, own, &unreachable, |b| &mut b.weight);
+            exclude_from_table(&mut service.backends, own, &unreachable, |b| &mut b.base_weight);
+        }
+    }
+}
+
+/// Clears the weights of the unreachable proxies in one Maglev table. If that empties the table,
+/// this node's own proxy takes their place.
+fn exclude_from_table(
+    proxies: &mut [BackendPlan],
+    own: IpAddr,
+    unreachable: &[IpAddr],
+    weight: fn(&mut BackendPlan) -> &mut u32,
+) {
+    let (mut excluded, mut remaining) = (0, 0);
+    for proxy in proxies.iter_mut() {
+        if unreachable.contains(&proxy.address) {
+            excluded += std::mem::take(weight(proxy));
+        } else {
+            remaining += *weight(proxy);
+        }
+    }
+    if excluded > 0
+        && remaining == 0
+        && let Some(proxy) = proxies.iter_mut().find(|proxy| proxy.address == own && proxy.alive)
+    {
+        *weight(proxy) = 1;
+    }
+}
+
+/// Returns the listeners of the groups that are announced as routes. The balancers of any other
+/// group share a network.
+fn routed_listeners(state: &State) -> impl Iterator<Item = &ServiceState> {
+    let listeners = state.listeners.iter().map(Arc::as_ref);
+    listeners.filter(move |l| state.group(l.group).is_some_and(|g| g.config.announce == Announce::Route))
+}
+
+fn listener_proxy_address(listener: &ServiceState, node: NodeId) -> IpAddr {
+    proxy_address(node, listener.group, listener.config.vip.is_ipv4())
+}
+
+/// The number of consecutive probes that each proxy has missed.
+#[derive(Debug, Default)]
+struct ProbeHistory(BTreeMap<NodeId, u32>);
+
+impl ProbeHistory {
+    /// Records the result of a probe. A proxy that has never replied is unreachable after its first
+    /// missed probe.
+    fn record(&mut self, node: NodeId, has_replied: bool) {
+        let missed = self.0.entry(node).or_insert(MAX_MISSED_PROBES);
+        *missed = if has_replied { 0 } else { (*missed + 1).min(MAX_MISSED_PROBES) };
+    }
+
+    fn unreachable_nodes(&self) -> BTreeSet<NodeId> {
+        self.0.iter().filter(|(_, missed)| **missed == MAX_MISSED_PROBES).map(|(node, _)| *node).collect()
+    }
+}
+
+/// Returns the addresses that reply on a link, or `None` if the link cannot be probed.
+fn probe_link(link: &LinkInfo, addresses: Vec<IpAddr>) -> Option<BTreeSet<IpAddr>> {
+    let own = link.mac.filter(|_| link.up)?;
+    match SegmentProbe::open(&link.name).and_then(|probe| probe.resolve(own, addresses, PROBE_TIME)) {
+        Ok(found) => Some(found.into_keys().collect()),
+        Err(error) => {
+            tracing::debug!(interface = link.name, %error, "failed to probe the other balancers' proxies");
+            None
+        }
+    }
+}
+
+/// Probes the other balancers' proxies, and has a new forwarding plan installed whenever the result
+/// changes. Never returns, and is cancel-safe.
+pub async fn run(data_path: Arc<DataPathAdapter>, installer: Arc<PlanInstaller>, cluster: ClusterHandle) {
+    let mut history = ProbeHistory::default();
+    let mut last_probe: Option<(Instant, Vec<NodeId>)> = None;
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let view = cluster.view().borrow().clone();
+        let (state, me) = (&view.state, view.node.id);
+        // One listener is enough, because all proxy addresses are on the same network.
+        let Some(listener) = routed_listeners(state).next() else { continue };
+        let peers =
+            view.members.iter().filter(|m| m.alive && m.node.role == Role::Balancer && m.node.id != me);
+        let targets: Vec<(NodeId, IpAddr)> =
+            peers.map(|m| (m.node.id, listener_proxy_address(listener, m.node.id))).collect();
+        let is_recent = last_probe
+            .as_ref()
+            .is_some_and(|(at, proxies)| at.elapsed() < PROBE_INTERVAL && *proxies == state.proxies);
+        if targets.is_empty() || is_recent {
+            continue;
+        }
+        last_probe = Some((Instant::now(), state.proxies.clone()));
+        let Some(link) = data_path.data_path().links().into_iter().next() else { continue };
+        let addresses: Vec<IpAddr> = targets.iter().map(|(_, address)| *address).collect();
+        let probing = tokio::task::spawn_blocking(move || probe_link(&link, addresses));
+        let Ok(Some(replied)) = probing.await else { continue };
+
+        let before = history.unreachable_nodes();
+        history.0.retain(|node, _| state.member(*node).is_some());
+        for (node, address) in targets {
+            // A balancer whose proxy does not serve yet may not have added the proxy's address.
+            if replied.contains(&address) || state.proxies.contains(&node) {
+                history.record(node, replied.contains(&address));
+            }
+        }
+        let nodes = history.unreachable_nodes();
+        if nodes != before {
+            let names: Vec<String> = nodes.iter().map(|node| node_name(&view, *node)).collect();
+            tracing::info!(unreachable = ?names, "the set of proxies that this node can reach has changed");
+            data_path.unreachable_proxies.store(Arc::new(UnreachableProxies { own_node: Some(me), nodes }));
+            let newest = cluster.view().borrow().state.clone();
+            installer.submit(newest);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn address(node: u8) -> IpAddr {
+        [240, 1, 0, node].into()
+    }
+
+    /// Returns the weights that node 1 gives the proxies of the nodes 1, 2 and 3.
+    fn local_weights(weights: [u32; 3], unreachable: &[u8], is_own_alive: bool) -> Vec<u32> {
+        let proxy = |(node, weight): (u8, u32)| BackendPlan {
+            id: node.into(),
+            name: format!("lb{node}"),
+            address: address(node),
+            port: 1024,
+            weight,
+            base_weight: weight,
+            alive: node != 1 || is_own_alive,
+            removed: false,
+        };
+        let mut proxies: Vec<BackendPlan> = (1..=3).zip(weights).map(proxy).collect();
+        let unreachable: Vec<IpAddr> = unreachable.iter().copied().map(address).collect();
+        exclude_from_table(&mut proxies, address(1), &unreachable, |b| &mut b.weight);
+        proxies.iter().map(|proxy| proxy.weight).collect()
+    }
+
+    #[test]
+    fn own_proxy_replaces_unreachable_proxies_only_if_no_other_remains() {
+        assert_eq!(local_weights([1, 1, 1], &[], true), [1, 1, 1]);
+        assert_eq!(local_weights([1, 1, 1], &[2, 3], true), [1, 0, 0]);
+        assert_eq!(local_weights([0, 1, 1], &[2], true), [0, 0, 1]);
+        assert_eq!(local_weights([0, 1, 0], &[2], true), [1, 0, 0]);
+        assert_eq!(local_weights([0, 1, 0], &[2], false), [0, 0, 0]);
+        assert_eq!(local_weights([0, 0, 0], &[2], true), [0, 0, 0]);
+    }
+
+    #[test]
+    fn proxy_that_has_replied_may_miss_two_probes() {
+        let mut history = ProbeHistory::default();
+        let unreachable = [false, true, false, false, false, true].map(|has_replied| {
+            history.record(NodeId(2), has_replied);
+            history.unreachable_nodes().contains(&NodeId(2))
+        });
+        assert_eq!(unreachable, [true, false, false, false, true, false]);
+    }
+}
