@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use komainu_cluster::state::State;
+use komainu_cluster::state::{ConfigProblem, State};
 use komainu_proto::cluster::{NeighboursQuery, node_answer::Answer, node_query::Query};
 use komainu_proto::diagnostics::{ChangeWarning, FieldWarning};
 use komainu_proto::domain::{Document, NodeId, Role};
@@ -13,6 +13,7 @@ use komainu_runtime::networks::{self, LocalSubnets};
 
 use super::context::Context;
 use super::query::query_node;
+use super::separate_subnets;
 
 /// How long to wait for the ARP and neighbour probes. After a timeout, the configuration is
 /// validated without their result.
@@ -25,6 +26,8 @@ pub(super) struct AddressConflicts {
     pub(super) in_use: Vec<(IpAddr, String)>,
     /// Warnings about addresses that may be in use or unreachable.
     pub(super) warnings: Vec<FieldWarning>,
+    /// Settings that cannot work because the balancers are in separate subnets.
+    pub(super) subnet_problems: Vec<ConfigProblem>,
 }
 
 /// Probes the networks for the new addresses in `document`. A witness delegates the probes to a
@@ -34,7 +37,11 @@ pub(super) async fn find_conflicts(
     state: &State,
     document: &Document,
 ) -> AddressConflicts {
-    let mut conflicts = probe_new_addresses(context, state, document).await;
+    let (probed, subnet_problems) = tokio::join!(
+        probe_new_addresses(context, state, document),
+        separate_subnets::new_problems(context, state, document)
+    );
+    let mut conflicts = AddressConflicts { subnet_problems, ..probed };
     if let Some(lane) = &context.data_path {
         let own = LocalSubnets::from_links(lane.links());
         conflicts.in_use.extend(networks::non_unicast_addresses(document, &own));

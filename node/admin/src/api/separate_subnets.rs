@@ -1,0 +1,238 @@
+//! Rejects settings that cannot work because the balancers are in separate subnets.
+//!
+//! The replicated state machine does not know the balancers' subnets, so this check runs before a
+//! change is proposed. A problem that the active configuration already has does not block a change.
+
+use std::collections::HashSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use komainu_cluster::state::{ConfigProblem, State};
+use komainu_packet::lane::LinkInfo;
+use komainu_proto::cluster::{SubnetsAnswer, SubnetsQuery, node_answer::Answer, node_query::Query};
+use komainu_proto::domain::{Announce, Document, Mode, Role};
+use komainu_runtime::planner::same_prefix;
+
+use super::context::Context;
+use super::query::query_node;
+
+/// How long to wait for a balancer's subnets. After a timeout, the configuration is validated
+/// without them.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum number of problems that are reported.
+const MAX_PROBLEMS: usize = 100;
+
+/// The address of an interface with its prefix length.
+type Subnet = (IpAddr, u8);
+
+/// The subnets of one balancer.
+struct Balancer {
+    name: String,
+    service_subnets: Vec<Subnet>,
+    /// The subnets on which the balancer serves inside VIPs.
+    gateway_subnets: Vec<Subnet>,
+    /// Whether the network delivers any address to the balancer (`fabric = "routed"`).
+    has_routed_fabric: bool,
+}
+
+impl Balancer {
+    fn from_answer(name: String, answer: &SubnetsAnswer) -> Balancer {
+        let parse = |text: &String| -> Option<Subnet> {
+            let (address, len) = text.split_once('/')?;
+            Some((address.parse().ok()?, len.parse().ok()?))
+        };
+        Balancer {
+            name,
+            service_subnets: answer.service.iter().filter_map(parse).collect(),
+            gateway_subnets: answer.gateway.iter().filter_map(parse).collect(),
+            has_routed_fabric: answer.routed_fabric,
+        }
+    }
+}
+
+/// Returns the response to another node's query for this node's subnets. The first link is the
+/// service interface. Link-local and host addresses are omitted, because they identify no subnet.
+pub(super) fn subnets_response(links: &[LinkInfo], routed_fabric: bool) -> SubnetsAnswer {
+    let identifies_subnet = |(address, len): &&Subnet| match address {
+        IpAddr::V4(v4) => !v4.is_link_local() && *len < 32,
+        IpAddr::V6(v6) => !v6.is_unicast_link_local() && *len < 128,
+    };
+    let subnets_of = |links: &[LinkInfo]| -> Vec<String> {
+        let subnets = links.iter().flat_map(|link| &link.addresses).filter(identifies_subnet);
+        subnets.map(|(address, len)| format!("{address}/{len}")).collect()
+    };
+    let (service, inside) = links.split_at(links.len().min(1));
+    let gateway = subnets_of(if inside.is_empty() { service } else { inside });
+    SubnetsAnswer { service: subnets_of(service), gateway, routed_fabric }
+}
+
+/// Returns the problems that `document` would add to the active configuration.
+pub(super) async fn new_problems(
+    context: &Context,
+    state: &State,
+    document: &Document,
+) -> Vec<ConfigProblem> {
+    let view = context.cluster.current_view();
+    let members = || state.members.iter().map(|m| &m.node).filter(|node| node.role == Role::Balancer);
+    let balancer_count = members().count();
+    if balancer_count < 2 {
+        return Vec::new();
+    }
+    let mut queries = tokio::task::JoinSet::new();
+    for node in members().filter(|node| view.members.iter().any(|m| m.node.id == node.id && m.alive)) {
+        let (context, id, name) = (context.clone(), node.id, node.name.clone());
+        queries.spawn(async move {
+            let query = query_node(&context, id, Query::Subnets(SubnetsQuery {}));
+            match tokio::time::timeout(QUERY_TIMEOUT, query).await {
+                Ok(Ok(Answer::Subnets(answer))) => Some(Balancer::from_answer(name, &answer)),
+                // Releases up to 0.5.0 do not support this query.
+                _ => None,
+            }
+        });
+    }
+    let mut balancers: Vec<Balancer> = queries.join_all().await.into_iter().flatten().collect();
+    balancers.sort_by(|a, b| a.name.cmp(&b.name));
+    let mut problems = find_problems(document, &balancers, balancer_count);
+    if !problems.is_empty() {
+        let active = find_problems(&state.document(), &balancers, balancer_count);
+        let known: HashSet<(&String, &String)> = active.iter().map(|p| (&p.value, &p.reason)).collect();
+        problems.retain(|p| !known.contains(&(&p.value, &p.reason)));
+        problems.truncate(MAX_PROBLEMS);
+    }
+    problems
+}
+
+/// Returns whether `address` is in one of the subnets, or `None` if there is no subnet of its
+/// address family.
+fn contains<'a>(subnets: impl IntoIterator<Item = &'a Subnet>, address: IpAddr) -> Option<bool> {
+    let of_family = subnets.into_iter().filter(|(own, _)| own.is_ipv4() == address.is_ipv4());
+    of_family.map(|(own, len)| same_prefix(*own, address, *len)).max()
+}
+
+/// Returns the names of the balancers for which `has_address` is true, and of those for which it is
+/// false.
+fn split_balancers(
+    balancers: &[Balancer],
+    has_address: impl Fn(&Balancer) -> Option<bool>,
+) -> (Vec<&str>, Vec<&str>) {
+    let (mut inside, mut outside) = (Vec::new(), Vec::new());
+    for balancer in balancers {
+        match has_address(balancer) {
+            Some(true) => inside.push(balancer.name.as_str()),
+            Some(false) => outside.push(balancer.name.as_str()),
+            None => {}
+        }
+    }
+    (inside, outside)
+}
+
+/// Returns all problems of a configuration. `balancers` has the subnets of some of the cluster's
+/// `balancer_count` balancers.
+fn find_problems(document: &Document, balancers: &[Balancer], balancer_count: usize) -> Vec<ConfigProblem> {
+    let mut problems = Vec::new();
+    let mut reject = |path: String, value: IpAddr, reason: String, action: &str| {
+        problems.push(ConfigProblem { path, value: value.to_string(), reason, action: action.to_owned() });
+    };
+    let has_routed_fabric = balancers.iter().any(|b| b.has_routed_fabric);
+    for (i, group) in document.groups.iter().enumerate().filter(|_| !has_routed_fabric) {
+        let path = format!("group[{i}] \"{}\"", group.name);
+        if group.announce == Announce::Arp {
+            for (j, &vip) in group.vips.iter().enumerate() {
+                let (inside, outside) = split_balancers(balancers, |b| contains(&b.service_subnets, vip));
+                if inside.len() == 1 && outside.len() + 1 == balancer_count {
+                    let reason = format!(
+                        "only {} is in this VIP's subnet, so no other balancer can announce the VIP by ARP or neighbour discovery",
+                        inside[0]
+                    );
+                    let action = "set announce = \"route\", or put the balancers into one subnet";
+                    reject(format!("{path}.vips[{j}]"), vip, reason, action);
+                }
+            }
+        } else if document.services.iter().any(|s| s.group == group.name && s.mode == Mode::NatTransparent) {
+            for (j, &vip) in group.inside_vips.iter().enumerate() {
+                let (inside, outside) = split_balancers(balancers, |b| contains(&b.gateway_subnets, vip));
+                if !inside.is_empty() && !outside.is_empty() {
+                    let reason = format!(
+                        "in mode nat-transparent every balancer must be in the subnet of the backends' gateway, which is not the case for {}",
+                        outside.join(", ")
+                    );
+                    let action = "connect all balancers to that subnet, or use mode nat, tunnel, http or tcp";
+                    reject(format!("{path}.inside_vips[{j}]"), vip, reason, action);
+                }
+            }
+        }
+    }
+    for (i, service) in document.services.iter().enumerate().filter(|(_, s)| s.mode == Mode::Dsr) {
+        if !document.groups.iter().any(|g| g.name == service.group && g.announce == Announce::Route) {
+            continue;
+        }
+        for (j, backend) in service.backends.iter().enumerate() {
+            for &address in backend.all_addresses() {
+                let (_, outside) = split_balancers(balancers, |b| {
+                    contains(b.service_subnets.iter().chain(&b.gateway_subnets), address)
+                });
+                if !outside.is_empty() {
+                    let path = format!(
+                        "service[{i}] \"{}\".backend[{j}] \"{}\".address",
+                        service.name, backend.name
+                    );
+                    let reason = format!(
+                        "in mode dsr a backend must share a subnet with every balancer, which is not the case for {}",
+                        outside.join(", ")
+                    );
+                    reject(path, address, reason, "use mode tunnel, which works across routers");
+                }
+            }
+        }
+    }
+    problems
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn balancer(name: &str, service: &str, inside: &str) -> Balancer {
+        let link = |subnet: &str| LinkInfo {
+            name: "eth0".to_owned(),
+            up: true,
+            mac: None,
+            addresses: vec![(subnet.parse().unwrap(), 24), ("fe80::1".parse().unwrap(), 64)],
+        };
+        Balancer::from_answer(name.to_owned(), &subnets_response(&[link(service), link(inside)], false))
+    }
+
+    /// Returns the addresses that are rejected in a cluster of two balancers.
+    fn rejected_addresses(announce: &str, mode: &str, balancers: &[Balancer]) -> Vec<String> {
+        let text = format!(
+            "[[group]]\nname = \"web\"\nvips = [\"192.0.2.100\"]\ninside_vips = [\"10.1.0.100\"]\n\
+             announce = \"{announce}\"\n[[service]]\nname = \"web\"\ngroup = \"web\"\nvip = \"192.0.2.100\"\n\
+             port = 80\nmode = \"{mode}\"\n[[service.backend]]\nname = \"be1\"\naddress = \"10.1.0.11\"\nport = 80\n"
+        );
+        let document = komainu_config::document::parse("services.toml", &text).unwrap().document;
+        find_problems(&document, balancers, 2).into_iter().map(|problem| problem.value).collect()
+    }
+
+    #[test]
+    fn settings_that_need_a_common_subnet_are_rejected_only_without_one() {
+        let with_second = |service: &str, inside: &str| {
+            [balancer("lb1", "192.0.2.2", "10.1.0.2"), balancer("lb2", service, inside)]
+        };
+        let together = with_second("192.0.2.3", "10.1.0.3");
+        let shared_inside = with_second("198.51.100.3", "10.1.0.3");
+        let mut apart = with_second("198.51.100.3", "10.2.0.3");
+        for (announce, mode, address) in [
+            ("arp", "nat", "192.0.2.100"),
+            ("route", "nat-transparent", "10.1.0.100"),
+            ("route", "dsr", "10.1.0.11"),
+        ] {
+            assert_eq!(rejected_addresses(announce, mode, &apart), [address]);
+            assert!(rejected_addresses(announce, mode, &together).is_empty(), "{mode}");
+            assert!(rejected_addresses(announce, mode, &apart[..1]).is_empty(), "{mode}");
+            assert_eq!(rejected_addresses(announce, mode, &shared_inside).is_empty(), announce == "route");
+        }
+        assert!(rejected_addresses("route", "nat", &apart).is_empty());
+        apart[0].has_routed_fabric = true;
+        assert!(rejected_addresses("arp", "nat", &apart).is_empty());
+    }
+}

@@ -1,0 +1,55 @@
+//! Balancers in separate subnets. The fault matrix covers the modes that work there.
+
+use std::net::{IpAddr, Ipv6Addr};
+
+use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::topology::{RouteSpec, SERVICE_SEGMENT, StandardTopology, Topology, addr, dual_stack_link};
+use komainu_tests::bird::ROUTED_VIPS;
+use komainu_tests::{MachineUsage, TestBed};
+
+/// Returns the addresses of a host number in the second balancer's rack.
+fn second_rack_addresses(host: u8) -> [IpAddr; 2] {
+    [[10, 30, 0, host].into(), Ipv6Addr::new(0xfd00, 0x30, 0, 0, 0, 0, 0, host.into()).into()]
+}
+
+#[test]
+fn apply_rejects_settings_that_need_a_common_subnet() {
+    let mut topology: Topology =
+        StandardTopology { has_remote_client: true, ..StandardTopology::default() }.into();
+    let gateway = second_rack_addresses(addr::ROUTER_HOST_NUMBER);
+    topology.host_mut("router").links[0]
+        .addresses
+        .extend(dual_stack_link(SERVICE_SEGMENT, 0, gateway).addresses);
+    let second = topology.host_mut("lb2");
+    second.links[0] = dual_stack_link(SERVICE_SEGMENT, 0, second_rack_addresses(addr::node_host_number(2)));
+    second.routes = gateway.map(RouteSpec::default_via).to_vec();
+    let mut bed = TestBed::new_stopped(MachineUsage::MostlyIdle, topology);
+    bed.cluster.start_all().unwrap();
+    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+
+    let backend = bed.host("be1").ipv4_address(SERVICE_SEGMENT);
+    let dry_run = |node: &str, vip: IpAddr, announce: &str, mode: &str| {
+        let file = bed.cluster.lab.dir().join("racks.toml");
+        let text = format!(
+            "[[group]]\nname = \"web\"\nvips = [\"{vip}\"]\nannounce = \"{announce}\"\n\
+             [[service]]\nname = \"web\"\ngroup = \"web\"\nvip = \"{vip}\"\nport = 80\nmode = \"{mode}\"\n\
+             [[service.backend]]\nname = \"be1\"\naddress = \"{backend}\"\nport = 80\n"
+        );
+        std::fs::write(&file, text).unwrap();
+        bed.cluster.cli(node, &["apply", "--dry-run", "-f", file.to_str().unwrap()]).unwrap()
+    };
+    let on_link_vip = addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER)[0];
+    for (node, vip, announce, reason) in [
+        ("wit", on_link_vip, "arp", "only lb1 is in this VIP's subnet"),
+        ("lb1", ROUTED_VIPS[0], "route", "which is not the case for lb2"),
+    ] {
+        // A balancer that responds too late is left out of the check.
+        wait_for("the configuration to be rejected", CONDITION_TIMEOUT, || {
+            let output = dry_run(node, vip, announce, "dsr");
+            let is_rejected = !output.status.success() && output.stderr.contains(reason);
+            is_rejected.then_some(()).ok_or_else(|| format!("{output:?}"))
+        })
+        .unwrap();
+    }
+    dry_run("lb1", ROUTED_VIPS[0], "route", "tcp").require_success("apply").unwrap();
+}
