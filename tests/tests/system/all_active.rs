@@ -1,7 +1,10 @@
 //! Active-active groups behind an ECMP router. No connection may break when a balancer joins or
 //! leaves, even right after a change of backends.
 
+mod racks;
+
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::process::Command;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
@@ -43,10 +46,15 @@ struct EcmpSite {
 
 /// Returns a configuration in which each service has `servers` backends.
 fn document(bed: &TestBed, servers: usize) -> Document {
+    document_with_vips(bed, servers, &ROUTED_VIPS)
+}
+
+/// Like [`document`], but the group has only the given VIPs. The services use the first one.
+fn document_with_vips(bed: &TestBed, servers: usize, vips: &[IpAddr]) -> Document {
     let lab = &bed.cluster.lab;
     let extra = "announce = \"route\"\nall_active = true".to_owned();
     let group =
-        Group { vips: ROUTED_VIPS.to_vec(), snat: Vec::new(), extra_toml: extra, ..standard::web_group(lab) };
+        Group { vips: vips.to_vec(), snat: Vec::new(), extra_toml: extra, ..standard::web_group(lab) };
     SERVICES.iter().fold(Document::default().with_group(group), |document, (name, mode, port, _)| {
         let is_tunnel = *mode == "tunnel";
         let own_port = if is_tunnel { *port } else { ECHO_PORT };
@@ -256,6 +264,24 @@ impl EcmpSite {
         }
     }
 
+    /// Kills a balancer, removes a VIP, and restarts the balancer at once. The balancer must
+    /// announce the remaining VIP again.
+    fn restart_after_vip_removal(&mut self, is_owner: bool) {
+        let (victim, survivor) = (self.pick_balancer(is_owner), self.pick_balancer(!is_owner));
+        let count = self.test_bed.cluster.running_nodes().len();
+        self.test_bed.cluster.apply(&survivor, &document(&self.test_bed, 4)).unwrap();
+        self.test_bed.cluster.sigkill(&victim);
+        let reduced = document_with_vips(&self.test_bed, 4, &ROUTED_VIPS[..1]);
+        // The killed balancer may have been the Raft leader.
+        wait_for("the VIP to be removed", CONDITION_TIMEOUT, || {
+            self.test_bed.cluster.apply(&survivor, &reduced).map_err(|error| error.to_string())
+        })
+        .unwrap();
+        self.test_bed.cluster.start(&victim).unwrap();
+        self.test_bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+        self.wait_for_active_balancers(count);
+    }
+
     /// Adds the lab's last balancer to the cluster.
     fn join_last_balancer(&mut self) {
         let names = self.test_bed.cluster.node_names();
@@ -278,6 +304,11 @@ fn connections_survive_balancers_joining_and_leaving() {
         let owner = site.pick_balancer(true);
         site.test_bed.cluster.sigkill(&owner);
     });
+    for is_owner in [false, true] {
+        site.check_connections_during("a balancer restarts after missing the removal of a VIP", |site| {
+            site.restart_after_vip_removal(is_owner)
+        });
+    }
     site.check_connections_during("a fourth balancer joins", EcmpSite::join_last_balancer);
     site.check_connections_during("a balancer is stopped", |site| {
         let other = site.pick_balancer(false);
