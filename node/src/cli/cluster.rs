@@ -136,7 +136,7 @@ pub async fn run_node_command(
                 };
                 format!(
                     "on {} (a {role}), within {} minutes:\n\n    sudo komainu setup --join {}{replace}\n",
-                    invited.address,
+                    if invited.address.is_empty() { "the new machine" } else { invited.address.as_str() },
                     invited.valid_ms / 60_000,
                     invited.code
                 )

@@ -144,6 +144,24 @@ fn witness_can_be_added_later_with_a_join_code() {
     assert!(witness["role"] == "witness" && witness["voter"] == true, "{members}");
 }
 
+#[test]
+fn join_code_alone_adds_a_node_that_the_cluster_does_not_know() {
+    let (mut bed, interface, balancer) = set_up_first_machine(&[("--peer", "lb2")]);
+    run_setup(&bed, "lb2", "lb2", &["--join", &balancer, "--interface", &interface])
+        .require_success("setup")
+        .unwrap();
+    bed.cluster.start("lb2").unwrap();
+    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+
+    let code = create_join_code(&bed, "3", "witness");
+    run_setup(&bed, "wit", "wit", &["--join", &code]).require_success("setup").unwrap();
+    bed.cluster.start("wit").unwrap();
+    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    let members: serde_json::Value = bed.cluster.cli_json("lb2", &["node", "list"]).unwrap();
+    let witness = members.as_array().unwrap().iter().find(|m| m["name"] == "wit").unwrap();
+    assert!(witness["role"] == "witness" && witness["voter"] == true, "{members}");
+}
+
 /// Fetches a page over HTTPS. The server must present a certificate for `address` from the CA in
 /// `authority`.
 fn https_get(address: SocketAddr, authority: &Path, path: &str) -> String {

@@ -20,6 +20,7 @@ use komainu_config::node::is_node_name;
 use komainu_proto::cluster::invitation_server::Invitation;
 use komainu_proto::cluster::{AcceptRequest, AcceptResponse, NodeRecord, Sealed};
 use komainu_proto::domain::{NodeId, Role};
+use komainu_view::naming::former_name;
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 use tracing::{info, warn};
@@ -47,7 +48,8 @@ pub struct Invitations {
 struct PendingInvitation {
     code: JoinCode,
     role: Role,
-    address: SocketAddr,
+    /// The node's cluster address, or `None` if the joining machine chooses it.
+    address: Option<SocketAddr>,
     /// The admin who requested the join code.
     requested_by: String,
     expires_at: Instant,
@@ -60,8 +62,8 @@ struct PendingInvitation {
 pub struct CreatedJoinCode {
     /// The join code as the operator copies it.
     pub code: String,
-    /// The address of the machine that may join.
-    pub address: SocketAddr,
+    /// The address of the machine that may join. It is empty if the machine chooses its address.
+    pub address: String,
     /// The name of the unreachable member that the code can replace. It is empty if the node is not
     /// a member yet.
     pub replaced_member: String,
@@ -103,13 +105,11 @@ impl Invitations {
         }
         // A node that is waiting to join keeps the role that `node join` gave it.
         let (role, address) = match (find_joining_node(&view, id), member) {
-            (Some(node), _) => (node.role, node.address),
-            (None, Some(member)) => (role, member.node.address),
+            (Some(node), _) => (node.role, Some(node.address)),
+            (None, Some(member)) => (role, Some(member.node.address)),
             (None, None) => {
-                return Err(format!(
-                    "node {} is not a peer in this node's node.toml, and has not been added to the cluster; first run: komainu node join {} NAME IP:PORT",
-                    id.0, id.0
-                ));
+                check_unused_id(id, &view)?;
+                (role, None)
             }
         };
         let mut secret = [0; KEY_LEN];
@@ -132,6 +132,7 @@ impl Invitations {
             expires_at: until,
             bound_node_name: None,
         });
+        let address = address.map(|address| address.to_string()).unwrap_or_default();
         Ok(CreatedJoinCode { code: code.to_string(), address, replaced_member: replaces, role })
     }
 
@@ -161,13 +162,21 @@ impl Invitations {
         let cluster = self.cluster.get().ok_or("the inviting node is still starting; try again")?;
         let view =
             if request.replace { replace::view_with_leader(cluster).await } else { cluster.current_view() };
-        let invited = replace::invited_identity(live.code.node_id, live.role, live.address);
+        let address = match live.address {
+            Some(address) => address,
+            None => proposed_address(live.code.node_id, request, &view)?,
+        };
+        let invited = replace::invited_identity(live.code.node_id, live.role, address);
         if !request.replace {
             check_name(live.code.node_id, request, &view)?;
+            let node = NodeIdentity { name: request.name.clone(), ..invited };
             if !request.dry_run {
                 self.bind_code(&live.code, &request.name)?;
+                if live.address.is_none() {
+                    replace::allow_join(cluster, node.clone(), &live.requested_by).await?;
+                }
             }
-            return Ok(NodeIdentity { name: request.name.clone(), ..invited });
+            return Ok(node);
         }
         let place = replace::plan_replacement(&view, &invited, &request.name)?;
         if !request.dry_run {
@@ -261,6 +270,39 @@ pub fn timing_table(timing: Timing) -> String {
 /// yet.
 fn find_joining_node(view: &ClusterView, id: NodeId) -> Option<&NodeIdentity> {
     view.state.joining.iter().map(|joining| &joining.node).find(|node| node.id == id)
+}
+
+/// Checks that a node that the cluster does not know may get the ID `id`.
+fn check_unused_id(id: NodeId, view: &ClusterView) -> Result<(), String> {
+    if id.0 == 0 || id.0 > u64::from(u16::MAX) {
+        return Err(format!("invalid node ID {}; expected a number from 1 to 65535", id.0));
+    }
+    match former_name(&view.state, id) {
+        Some(former) => Err(format!(
+            "{} was the ID of the removed node {former}, which might start again; give the new machine an ID that no node has had",
+            id.0
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Returns the cluster address that the joining machine proposes for node `id`.
+fn proposed_address(id: NodeId, request: &AcceptRequest, view: &ClusterView) -> Result<SocketAddr, String> {
+    let is_unicast = |at: &SocketAddr| !at.ip().is_unspecified() && !at.ip().is_multicast() && at.port() != 0;
+    let Some(address) = request.address.parse::<SocketAddr>().ok().filter(is_unicast) else {
+        return Err(format!(
+            "the address of node {} is unknown; run this again with --listen and komainu 0.6.0 or later, or first run on the inviting node: komainu node join {} NAME IP:PORT",
+            id.0, id.0
+        ));
+    };
+    if let Some(group) = view.state.groups.iter().find(|g| g.addresses().any(|a| a == address.ip())) {
+        return Err(format!(
+            "{} belongs to group {}, so it moves to another node in a failover; give the machine's own address with --listen",
+            address.ip(),
+            group.config.name
+        ));
+    }
+    Ok(address)
 }
 
 /// Checks that the joining machine may use the requested name for node `id`.

@@ -103,7 +103,15 @@ pub(super) async fn replace_node(
         gone.map_err(|_| "the old node is being removed; run the same command again in a moment".to_owned())?
             .map_err(|_| "the inviting node is stopping".to_owned())?;
     }
-    let node = place.new_node.clone();
+    allow_join(cluster, place.new_node.clone(), who).await
+}
+
+/// Allows a node to join as soon as it connects.
+///
+/// # Errors
+/// Returns a message if the cluster rejects the node or has no quorum.
+pub(super) async fn allow_join(cluster: &ClusterHandle, node: NodeIdentity, who: &str) -> Result<(), String> {
+    let mut view = cluster.view();
     let known = |view: &ClusterView| {
         view.state
             .joining

@@ -1,5 +1,6 @@
 //! The request that a joining machine sends to the node that issued its join code.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use komainu_admin::invitation::code::JoinCode;
@@ -34,12 +35,14 @@ pub enum JoinAction {
 }
 
 /// Requests the settings for this machine, as node `name`, from the node that issued `code`.
+/// The machine gets the cluster address `address` unless the cluster already knows the node.
 ///
 /// # Errors
 /// The issuing node is unreachable, no longer knows the code, or rejects the request.
 pub async fn request_join_settings(
     code: &JoinCode,
     name: &str,
+    address: Option<SocketAddr>,
     action: JoinAction,
 ) -> Result<AcceptResponse, CliError> {
     let inviter = code.inviter_address;
@@ -57,6 +60,7 @@ pub async fn request_join_settings(
         wall_ms: wall_ms().cast_signed(),
         replace: matches!(action, JoinAction::PreviewReplacement | JoinAction::Replace),
         dry_run: matches!(action, JoinAction::Preview | JoinAction::PreviewReplacement),
+        address: address.map(|address| address.to_string()).unwrap_or_default(),
     };
     // The failed node is removed first, which may require a leader election.
     let timeout = if action == JoinAction::Replace { REPLACE_TIMEOUT } else { REQUEST_TIMEOUT };

@@ -127,7 +127,7 @@ pub async fn run(output: &Output, args: SetupArgs) -> Result<(), CliError> {
         // All local checks have passed, so it is now safe to remove the failed node.
         output
             .print_progress(&format!("removing {dead} from the cluster and replacing it with this machine"));
-        let answer = request_join_settings(&parse_join_code(code)?, dead, JoinAction::Replace).await?;
+        let answer = request_join_settings(&parse_join_code(code)?, dead, None, JoinAction::Replace).await?;
         plan.file.id = answer.node.map_or(plan.file.id, |node| NodeId(node.id));
     }
     let written = write_setup_files(output, &args.config, &plan, args.join.is_none())?;
@@ -317,16 +317,21 @@ async fn plan_joining_node(
     code: &str,
 ) -> Result<SetupPlan, CliError> {
     let code = parse_join_code(code)?;
-    if args.listen.is_some() {
-        output.print_progress(
-            "warning: --listen is ignored with --join, because the join code determines the address",
-        );
-    }
+    let proposed = match &args.listen {
+        Some(text) => {
+            let PeerAddress(address) = text
+                .parse::<PeerAddress>()
+                .map_err(|wrong| CliError::new(format!("--listen: {text} {wrong}")))?;
+            Some(address)
+        }
+        None => local_address_towards(&code.inviter_address.to_string())
+            .map(|ip| SocketAddr::new(ip, code.inviter_address.port())),
+    };
     let (name, action) = match &args.replace {
         Some(dead) => (dead.clone(), JoinAction::PreviewReplacement),
         None => (choose_node_name(args, machine, prompt_mode)?, JoinAction::Preview),
     };
-    let mut answer = request_join_settings(&code, &name, action).await?;
+    let mut answer = request_join_settings(&code, &name, proposed, action).await?;
     let invalid_response = |what: &str| {
         CliError::new(format!(
             "{}: the response contains no valid {what}; check that both machines run the same version of komainu",
@@ -336,8 +341,12 @@ async fn plan_joining_node(
     let node = answer.node.clone().ok_or_else(|| invalid_response("node"))?;
     let role: Role = node.role.parse().map_err(|_| invalid_response("role"))?;
     let listen: SocketAddr = node.address.parse().map_err(|_| invalid_response("address"))?;
+    if args.listen.is_some() && proposed != Some(listen) {
+        output.print_progress("warning: --listen is ignored, because the join code determines the address");
+    }
     machine.check_has_address(listen.ip()).map_err(|wrong| {
         CliError::new(match &args.replace {
+            None if proposed == Some(listen) => format!("--listen: {wrong}"),
             None => format!("--join: this code is for another machine: {wrong}; use it there"),
             Some(dead) => format!(
                 "--replace: the replacement for {dead} must have the same address: {wrong}; configure {} and run this command again",
@@ -348,7 +357,7 @@ async fn plan_joining_node(
     // Redeem the join code only after the address check, so that running setup on the wrong machine
     // does not use the code up.
     if action == JoinAction::Preview {
-        answer = request_join_settings(&code, &name, JoinAction::Join).await?;
+        answer = request_join_settings(&code, &name, proposed, JoinAction::Join).await?;
     }
     let peers = answer.peers.iter().map(|p| {
         let role = p.role.parse().unwrap_or(Role::Balancer);
