@@ -468,8 +468,8 @@ impl FlowExchange {
         let status = self.peers.iter().map(|(&node, link)| PeerStatus {
             node,
             is_reachable: link.is_reachable(now),
-            caught_up: link.sender.is_in_sync(),
-            lag: link.sender.lag(),
+            caught_up: link.sender.is_in_sync() && !link.has_restarted(),
+            lag: link.sender.lag().filter(|_| !link.has_restarted()),
             full_sync_count: link.sender.full_sync_count,
             retransmit_count: link.sender.retransmit_count,
         });
@@ -505,6 +505,12 @@ impl PeerLink {
     fn schedule_handshake(&mut self, now: Instant) {
         let earliest = self.report_sent_at.map_or(now, |at| at.saturating_add(HANDSHAKE_INTERVAL));
         self.next_report_at = self.next_report_at.min(earliest.max(now));
+    }
+
+    /// Returns whether the peer's latest report came from a process that has not completed the
+    /// handshake. That process has none of the flows that its predecessor acknowledged.
+    fn has_restarted(&self) -> bool {
+        self.claimed_session != self.session
     }
 
     fn is_reachable(&self, now: Instant) -> bool {

@@ -539,6 +539,25 @@ fn restarted_standby_is_in_sync_only_after_full_sync() {
 }
 
 #[test]
+fn restarted_standby_is_not_caught_up_during_its_handshake() {
+    // The handshake is delayed only if the previous process reported recently, so try many restart
+    // times.
+    for later in 0..50 {
+        let mut w = World::new(6, 2);
+        w.make_owner(0, 1);
+        w.add_flow(0, 1, 1);
+        w.run_for_ms(1500 + 20 * later);
+        assert!(w.peer_status(0, 2).caught_up);
+        w.start_node(1);
+        for _ in 0..1500 {
+            w.run_for_ms(1);
+            assert!(!w.peer_status(0, 2).caught_up || w.tables_match(), "restart {later}");
+        }
+        assert!(w.peer_status(0, 2).caught_up);
+    }
+}
+
+#[test]
 fn dead_standby_does_not_block_barriers() {
     let mut w = World::new(7, 2);
     w.make_owner(0, 1);
