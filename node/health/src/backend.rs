@@ -102,6 +102,19 @@ impl CheckedBackend {
         }
     }
 
+    /// Handles the news that the group's owner has seen the backend recover. If this node still
+    /// counts towards `rise`, it withdraws its result until a check fails again. Otherwise that
+    /// outdated result would mark the backend down as soon as this node became the owner.
+    pub(super) fn handle_recovery_on_owner(&mut self, report: &HealthCallback) {
+        if self.status.health == Health::Down {
+            self.has_reported = false;
+            let reason = "the owner has seen the backend recover".to_owned();
+            let observation =
+                HealthObservation { backend: self.status.backend, health: Health::Unknown, reason };
+            report(&self.status.name, observation);
+        }
+    }
+
     /// Marks a backend that has no health check as up.
     pub(super) fn mark_up_without_check(&mut self, report: &HealthCallback) {
         self.status.health = Health::Up;
@@ -156,5 +169,40 @@ impl CheckedBackend {
     fn report_health(&self, report: &HealthCallback) {
         let CheckStatus { backend, name, health, reason, .. } = &self.status;
         report(name, HealthObservation { backend: *backend, health: *health, reason: reason.clone() });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use super::*;
+
+    #[test]
+    fn outdated_failure_is_withdrawn_until_a_check_fails_again() {
+        use Health::{Down, Unknown, Up};
+        use Outcome::{Failed, Passed};
+
+        for (later_results, expected) in [
+            (&[Passed][..], &[Down, Unknown][..]),
+            (&[Passed, Passed][..], &[Down, Unknown, Up][..]),
+            (&[Failed][..], &[Down, Unknown, Down][..]),
+        ] {
+            let reported = Arc::new(Mutex::new(Vec::<Health>::new()));
+            let log = reported.clone();
+            let report: HealthCallback =
+                Arc::new(move |_: &str, seen: HealthObservation| log.lock().unwrap().push(seen.health));
+            let record = |backend: &mut CheckedBackend, outcome: Outcome| {
+                let result = CheckResult { outcome, reason: String::new() };
+                backend.record_result(&result, Duration::ZERO, true, &report);
+            };
+            let mut backend = CheckedBackend::new(BackendId(1), "web/be1", (2, 1), Up);
+            record(&mut backend, Failed);
+            backend.handle_recovery_on_owner(&report);
+            for outcome in later_results {
+                record(&mut backend, *outcome);
+            }
+            assert_eq!(reported.lock().unwrap().as_slice(), expected);
+        }
     }
 }
