@@ -340,7 +340,10 @@ async fn wait_for_drain(
             && let DrainProgress::InProgress(flows) = &now
         {
             let left = flows.map_or_else(
-                || "the number of flows is unknown because the owner does not respond".to_owned(),
+                || {
+                    "the number of flows is unknown because a balancer or its proxy does not respond"
+                        .to_owned()
+                },
                 |n| format!("{} left", format_count(n, "flow")),
             );
             output.print_progress(&format!("{name}: draining, {left}"));

@@ -85,6 +85,8 @@ struct ProcessRegistry {
     newest_socket: Option<PathBuf>,
     /// The number of times that the newest HAProxy process has been replaced.
     replacement_count: u64,
+    /// The Raft log index of the state from which the newest HAProxy process has its backends.
+    applied_index: u64,
     /// The totals of all processes that have exited, for backends that still exist.
     exited_process_totals: BTreeMap<ServerKey, BackendStatistics>,
 }
@@ -136,6 +138,17 @@ impl ProxyStatistics {
         known.newest_socket = newest.map(Path::to_owned);
         known.replacement_count += 1;
         result
+    }
+
+    /// Records that the newest HAProxy process has the backends of the state at Raft log index
+    /// `index`.
+    pub(super) fn set_applied_index(&self, index: u64) {
+        lock(&self.registry).applied_index = index;
+    }
+
+    /// Returns the Raft log index up to which HAProxy has applied the changes of backends.
+    pub fn applied_index(&self) -> u64 {
+        lock(&self.registry).applied_index
     }
 
     /// Records that the newest HAProxy process has died.

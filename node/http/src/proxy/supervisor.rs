@@ -429,6 +429,7 @@ impl SupervisorThread {
                 && running.update_servers(&desired.servers)
         });
         if up_to_date {
+            self.statistics.set_applied_index(state.index);
             self.starting_proxy = None;
             self.clear_error();
         } else if result.is_ok() && self.retry_at.is_none_or(|at| Instant::now() >= at) {
@@ -454,6 +455,7 @@ impl SupervisorThread {
                 "failed to update the backends in the proxy, so it is being reloaded: {error}"
             ));
         }
+        self.statistics.set_applied_index(state.index);
         result
     }
 

@@ -1,0 +1,42 @@
+//! Decides whether the balancers' counters prove that a drain in a proxied service has finished.
+
+use komainu_cluster::shell::ClusterView;
+use komainu_cluster::state::{BackendState, ServiceState};
+use komainu_proto::cluster::CountersAnswer;
+use komainu_proto::domain::{AdminState, NodeId};
+
+/// Returns whether a draining backend appears idle although a proxy may still send it requests.
+/// `is_idle` tells whether the counters show no connection to a backend, and `response_of` returns
+/// a balancer's counters.
+pub(super) fn has_unconfirmed_drain<'a>(
+    service: &ServiceState,
+    view: &ClusterView,
+    is_idle: impl Fn(&BackendState) -> bool,
+    response_of: impl Fn(NodeId) -> Option<&'a CountersAnswer>,
+) -> bool {
+    let draining = service.configured_backends().filter(|b| b.admin == AdminState::Draining);
+    let newest_drain = draining.filter(|b| is_idle(b)).filter_map(|b| Some(b.drain?.started_index)).max();
+    let Some(index) = newest_drain.filter(|_| service.config.mode.is_proxied()) else { return false };
+    let mut proxies = view.members.iter().filter(|m| m.alive && view.state.proxies.contains(&m.node.id));
+    proxies.any(|m| !has_applied(response_of(m.node.id), index))
+}
+
+/// Returns whether a balancer's proxy has applied the change at log index `index`. Releases up to
+/// 0.5.0 do not report the progress of their proxy, so any response from them counts.
+fn has_applied(response: Option<&CountersAnswer>, index: u64) -> bool {
+    response.is_some_and(|response| response.proxy_applied_index.is_none_or(|applied| applied >= index))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn proxy_that_lags_or_does_not_respond_has_not_applied_a_drain() {
+        let response = |proxy_applied_index| CountersAnswer { proxy_applied_index, ..Default::default() };
+        assert!(!has_applied(None, 7));
+        assert!(!has_applied(Some(&response(Some(6))), 7));
+        assert!(has_applied(Some(&response(Some(7))), 7));
+        assert!(has_applied(Some(&response(None)), 7));
+    }
+}
