@@ -12,7 +12,7 @@ pub use crate::http::Http;
 pub use crate::ids::{BackendId, GroupId, NodeId, ServiceId};
 use crate::keys::{declare, says_nothing};
 use crate::network::Network;
-pub use crate::ports::Ports;
+pub use crate::ports::{LocalPort, Ports};
 pub use crate::vocabulary::{
     AdminState, Announce, BackendProtocol, BackendTls, CheckType, DeadBackend, Encapsulation, Health, Mode,
     Protocol, ReplicationRole, Role, Scheduler, TlsProfile, UdpFlows, UnknownWord, UserRole, is_blank,
@@ -50,8 +50,25 @@ group_keys!(declare {
         name: String = String::new();
         /// The addresses that clients connect to.
         vips: Vec<IpAddr> = Vec::new();
+        /// The health checks that every balancer runs against itself. The group moves to a balancer
+        /// on which fewer of them fail.
+        #[serde(default, skip_serializing_if = "says_nothing")]
+        track: Vec<TrackedCheck> = Vec::new();
     }
 });
+
+/// A health check of a group, which every balancer runs against itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrackedCheck {
+    /// The configured name. See [`TrackedCheck::effective_name`].
+    #[serde(default, skip_serializing_if = "says_nothing")]
+    pub name: Option<String>,
+    /// The address to check, or `None` for 127.0.0.1.
+    #[serde(default, skip_serializing_if = "says_nothing")]
+    pub address: Option<IpAddr>,
+    /// The type, port, interval and thresholds of the check.
+    pub check: HealthCheck,
+}
 
 service_keys!(declare {
     /// A virtual service: a VIP, protocol and port with a forwarding mode, a scheduler, a health
@@ -114,6 +131,39 @@ backend_keys!(declare {
         admin: Option<AdminState> = None;
     }
 });
+
+impl Group {
+    /// Returns whether any traffic to the group's VIPs goes to the owner's own network stack.
+    pub fn delivers_locally(&self) -> bool {
+        self.local || !self.local_ports.is_empty()
+    }
+
+    /// Returns the tracked check with this [effective name](TrackedCheck::effective_name).
+    pub fn tracked_check_named(&self, name: &str) -> Option<&TrackedCheck> {
+        self.track.iter().find(|tracked| tracked.effective_name() == name)
+    }
+}
+
+impl TrackedCheck {
+    /// Returns the address and port to check. The port is 0 if the check has none.
+    pub fn endpoint(&self) -> SocketAddr {
+        SocketAddr::new(self.address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)), self.check.port.unwrap_or(0))
+    }
+
+    /// Returns the name that identifies the check within its group. Without a configured name, it
+    /// consists of the type and the target, such as `dns/53` or `script/check-nginx`.
+    pub fn effective_name(&self) -> String {
+        let kind = self.check.kind;
+        match (&self.name, &self.check.script, self.address, self.check.port) {
+            (Some(name), ..) => name.clone(),
+            (None, Some(script), ..) => format!("{kind}/{script}"),
+            (None, None, Some(address), Some(port)) => format!("{kind}/{}", SocketAddr::new(address, port)),
+            (None, None, Some(address), None) => format!("{kind}/{address}"),
+            (None, None, None, Some(port)) => format!("{kind}/{port}"),
+            (None, None, None, None) => kind.to_string(),
+        }
+    }
+}
 
 impl Service {
     /// Returns all VIPs of the service.

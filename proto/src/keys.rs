@@ -66,6 +66,18 @@ macro_rules! group_keys {
             /// routers send clients to another site (anycast).
             #[serde(default, skip_serializing_if = "says_nothing")]
             withdraw_when_down: bool;
+            /// Local delivery (floating IP)
+            ///
+            /// Traffic to the VIPs that no service takes goes to the programs on the owner itself.
+            /// Only an admin can turn this on.
+            #[serde(default, skip_serializing_if = "says_nothing")]
+            local: bool;
+            /// Local ports
+            ///
+            /// These ports of the VIPs go to the programs on the owner itself, for example
+            /// `tcp/80`, `udp/53` or `tcp/8000-8100`. Only an admin can add a port.
+            #[serde(default, skip_serializing_if = "says_nothing")]
+            local_ports: Vec<$crate::ports::LocalPort>;
         }
     };
 }

@@ -11,7 +11,7 @@
 //! - [`keys`]: the declarations of the simple configuration keys.
 //! - [`login`]: the users for HTTP basic authentication.
 //! - [`network`]: IP networks in CIDR notation.
-//! - [`ports`]: the ports and port ranges of virtual services.
+//! - [`ports`]: the ports and port ranges of virtual services and of local delivery.
 //! - [`refusal`]: the structured reasons for a rejected call, carried in a gRPC status.
 //! - [`shown`]: the formatting of configuration values in diffs.
 //! - [`text`]: the decoding of text files as editors and shells save them.

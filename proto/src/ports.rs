@@ -1,9 +1,11 @@
-//! Ports and port ranges of services.
+//! Ports and port ranges of services and of local delivery.
 
 use std::fmt;
 use std::str::FromStr;
 
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Serialize, Serializer};
+
+use crate::vocabulary::Protocol;
 
 /// A port or an inclusive port range, written as `80`, `10000-20000` or `all`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -92,6 +94,62 @@ impl Serialize for Ports {
     }
 }
 
+/// A port or port range that is delivered to the owner's own network stack, written as `tcp/80` or
+/// `udp/8000-8100`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct LocalPort {
+    /// The transport protocol.
+    pub protocol: Protocol,
+    /// The first port of the range, or the only port.
+    pub first: u16,
+    /// The last port of the range. It is never less than `first`.
+    pub last: u16,
+}
+
+impl LocalPort {
+    /// Returns the ports without the protocol.
+    pub fn ports(self) -> Ports {
+        Ports { first: self.first, last: self.last }
+    }
+}
+
+impl fmt::Display for LocalPort {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.protocol, self.ports())
+    }
+}
+
+impl FromStr for LocalPort {
+    type Err = PortsError;
+
+    fn from_str(text: &str) -> Result<LocalPort, PortsError> {
+        let invalid = |reason: &str| PortsError {
+            reason: reason.to_owned(),
+            action: "write a protocol and a port, such as \"tcp/80\", \"udp/53\" or \"tcp/8000-8100\""
+                .to_owned(),
+        };
+        let (protocol, ports) = text.split_once('/').ok_or_else(|| invalid("names no protocol"))?;
+        let protocol: Protocol = protocol.parse().map_err(|_| invalid("does not begin with tcp/ or udp/"))?;
+        let Ports { first, last } = ports.parse::<Ports>().map_err(|error| invalid(&error.reason))?;
+        Ok(LocalPort { protocol, first, last })
+    }
+}
+
+impl TryFrom<String> for LocalPort {
+    type Error = PortsError;
+
+    fn try_from(text: String) -> Result<LocalPort, PortsError> {
+        text.parse()
+    }
+}
+
+impl From<LocalPort> for String {
+    fn from(port: LocalPort) -> String {
+        port.to_string()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -134,6 +192,18 @@ mod tests {
                 (overlap, within),
                 "{a} {b}"
             );
+        }
+    }
+
+    #[test]
+    fn local_ports_need_a_protocol_and_round_trip_through_text() {
+        for text in ["tcp/80", "udp/53", "tcp/8000-8100", "udp/all"] {
+            assert_eq!(text.parse::<LocalPort>().unwrap().to_string(), text);
+        }
+        assert_eq!("UDP/7-9".parse(), Ok(LocalPort { protocol: Protocol::Udp, first: 7, last: 9 }));
+        for text in ["", "53", "53/udp", "sctp/9", "tcp/", "tcp/0", "tcp/9-7", "tcp/65536"] {
+            let error = text.parse::<LocalPort>().unwrap_err();
+            assert!(error.action.contains("udp/53"), "{text}: {error}");
         }
     }
 }

@@ -7,7 +7,7 @@ use komainu_proto::domain::{GroupId, NodeId};
 
 use super::Candidate;
 use crate::lease::{GroupOwnership, LeaseCore};
-use crate::readiness::{COMPARISON_DELAY, GroupReadiness, Signal, Signals};
+use crate::readiness::{GroupReadiness, Signal, Signals};
 use crate::rules::SafetyRule;
 use crate::state::{GroupState, State};
 use crate::time::Instant;
@@ -70,8 +70,8 @@ impl RatedCandidate {
 
 impl ReadinessSelection {
     /// Returns the candidates without those for which a clearly better candidate exists. The owner
-    /// is removed only after [`COMPARISON_DELAY`]. A `drained` node is added if it is clearly
-    /// better than all `candidates`.
+    /// is removed only after its [comparison delay](GroupReadiness::comparison_delay). A `drained`
+    /// node is added if it is clearly better than all `candidates`.
     pub(super) fn best_candidates(
         &mut self,
         group: &GroupState,
@@ -145,7 +145,7 @@ impl ReadinessSelection {
             }
             (_, Some((better, own))) => {
                 let since = known.map_or(now, |known| known.since);
-                let is_displaced = now.duration_since(since) >= COMPARISON_DELAY;
+                let is_displaced = now.duration_since(since) >= own.comparison_delay(&better);
                 OutperformedOwner {
                     epoch: group.epoch,
                     since,

@@ -13,6 +13,8 @@
 //! other, and a fault that all nodes share cancels out. A signal passes through doubt in both
 //! directions, so nodes that notice the same event at different times do not appear to differ.
 //!
+//! Each of a group's tracked checks counts like one service.
+//!
 //! The signals of a whole node (membership, data path, links and gateway) are compared first and
 //! without these counts, because every release understands them ([`crate::director`]).
 //!
@@ -37,6 +39,10 @@ pub use withdrawal::RouteWithdrawal;
 /// How long another node must be clearly better before a group moves or a node withdraws its
 /// routes. This covers the time that nodes need to measure and report the same event.
 pub const COMPARISON_DELAY: Duration = Duration::from_millis(500);
+/// The comparison delay if a tracked check makes the difference. It can be shorter, because `fall`
+/// has already confirmed the failure, and the other balancers repeat their checks as soon as they
+/// hear of it.
+const TRACK_COMPARISON_DELAY: Duration = Duration::from_millis(200);
 
 /// A node's readiness for all groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -88,6 +94,14 @@ impl GroupReadiness {
     pub fn signals_worse_than(&self, better: &GroupReadiness) -> Signals {
         let own = self.failing_signals.without(better.unready_signals);
         if own.is_empty() { self.failing_signals } else { own }
+    }
+
+    /// Returns how long `better` must be clearly better before this node loses the group.
+    pub fn comparison_delay(&self, better: &GroupReadiness) -> Duration {
+        match self.signals_worse_than(better).contains(Signal::Track) {
+            true => TRACK_COMPARISON_DELAY,
+            false => COMPARISON_DELAY,
+        }
     }
 }
 
@@ -161,5 +175,20 @@ mod tests {
         let worse = GroupReadiness { failing_signals: both, ..readiness_with_counts(2, 2) };
         assert_eq!(worse.signals_worse_than(&better).iter().collect::<Vec<_>>(), [Signal::Proxy]);
         assert_eq!(GroupReadiness { failing_signals: shared, ..worse }.signals_worse_than(&better), shared);
+    }
+
+    #[test]
+    fn comparison_is_faster_only_if_a_tracked_check_makes_the_difference() {
+        let failing = |signals: &[Signal]| {
+            let (set, count): (Signals, u32) = (signals.iter().copied().collect(), signals.len() as u32);
+            GroupReadiness {
+                failing_signals: set,
+                unready_signals: set,
+                ..readiness_with_counts(count, count)
+            }
+        };
+        let (track, both) = (failing(&[Signal::Track]), failing(&[Signal::Track, Signal::Proxy]));
+        assert_eq!(track.comparison_delay(&failing(&[])), TRACK_COMPARISON_DELAY);
+        assert_eq!(both.comparison_delay(&track), COMPARISON_DELAY);
     }
 }

@@ -26,11 +26,13 @@ pub enum Signal {
     RouteIpv6 = 8,
     /// The owner hook moves the addresses to this node.
     OwnerHook = 9,
+    /// The group's tracked checks pass on this node.
+    Track = 10,
 }
 
 impl Signal {
     /// All readiness signals.
-    pub const ALL: [Signal; 10] = [
+    pub const ALL: [Signal; 11] = [
         Signal::Membership,
         Signal::DataPath,
         Signal::Links,
@@ -41,6 +43,7 @@ impl Signal {
         Signal::RouteIpv4,
         Signal::RouteIpv6,
         Signal::OwnerHook,
+        Signal::Track,
     ];
 
     /// Returns the name used in JSON and metrics.
@@ -56,6 +59,7 @@ impl Signal {
             Signal::RouteIpv4 => "route_ipv4",
             Signal::RouteIpv6 => "route_ipv6",
             Signal::OwnerHook => "owner_hook",
+            Signal::Track => "track",
         }
     }
 
@@ -72,6 +76,7 @@ impl Signal {
             Signal::RouteIpv4 => "IPv4 routes cannot be announced",
             Signal::RouteIpv6 => "IPv6 routes cannot be announced",
             Signal::OwnerHook => "the owner hook fails",
+            Signal::Track => "a tracked check fails",
         }
     }
 }

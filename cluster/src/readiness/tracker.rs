@@ -12,6 +12,9 @@
 //! which grows with each further loss. This limits the moves that an intermittent fault causes. It
 //! also covers signals that only an owner can measure, because a standby knows nothing about them
 //! except how its last attempt ended.
+//!
+//! [`Signal::Track`] has no recovery time, because `rise` and `fall` are its hysteresis. Its
+//! backoff is the same as that of the other signals.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -155,7 +158,8 @@ impl SignalHistory {
         {
             self.last_failure = Some((now, measured));
         }
-        let recovering = self.recent_failure(now).map_or(0, |last| last.failing_services);
+        let recovering = self.recent_failure(now).filter(|last| last.signal != Signal::Track);
+        let recovering = recovering.map_or(0, |last| last.failing_services);
         let backing_off = self.backoff.filter(|b| now < b.until).map_or(0, |b| b.failed_services);
         let unready =
             (measured.failing_services + measured.uncertain_services).max(recovering).max(backing_off);
@@ -269,5 +273,17 @@ mod tests {
         update_tracker(&mut tracker, ServingRole::Serving, &[Measurement::failing(Signal::Backends, 1)], 0);
         update_tracker(&mut tracker, ServingRole::Serving, &[], 5);
         assert_eq!(update_tracker(&mut tracker, ServingRole::Standby, &[], 6), (0, 0));
+    }
+
+    #[test]
+    fn tracked_check_has_a_backoff_but_no_recovery_time() {
+        let failure = Measurement::failing(Signal::Track, 1);
+        let mut tracker = GroupTracker::default();
+        assert_eq!(update_tracker(&mut tracker, ServingRole::Standby, &[failure], 0), (1, 1));
+        assert_eq!(update_tracker(&mut tracker, ServingRole::Standby, &[], 1), (0, 0));
+        let mut s = 2;
+        let lengths =
+            [(); 2].map(|()| measure_backoff_secs(&mut tracker, ServingRole::Serving, failure, &mut s));
+        assert_eq!(lengths, [10, 40]);
     }
 }

@@ -472,6 +472,7 @@ impl Change {
         match self {
             Change::Apply { document, .. } => relaxed::newest_relaxed_setting(&document.services),
             Change::ServiceAdd { service } => relaxed::newest_relaxed_setting(std::slice::from_ref(service)),
+            Change::BackendAdd { backend, .. } => relaxed::relaxed_backend_setting(backend),
             _ => None,
         }
     }

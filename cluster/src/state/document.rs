@@ -357,16 +357,12 @@ pub(super) fn diff_document(state: &State, document: &Document) -> Vec<DiffLine>
     for group in &document.groups {
         let path = format!("group \"{}\"", group.name);
         match old_groups.get(group.name.as_str()) {
-            None => out.add_line(path, None, Some(join_with_commas(group_addresses(group)))),
+            None => out.add_line(path, None, Some(group_summary(group))),
             Some(old) => diff_group(&mut out, &path, old, group),
         }
     }
     for group in old.groups.iter().filter(|o| document.groups.iter().all(|g| g.name != o.name)) {
-        out.add_line(
-            format!("group \"{}\"", group.name),
-            Some(join_with_commas(group_addresses(group))),
-            None,
-        );
+        out.add_line(format!("group \"{}\"", group.name), Some(group_summary(group)), None);
     }
     let old_services: BTreeMap<&str, &Service> = old.services.iter().map(|s| (s.name.as_str(), s)).collect();
     for service in &document.services {
@@ -454,6 +450,28 @@ macro_rules! diff_keys {
 fn diff_group(out: &mut DiffBuilder, path: &str, old: &Group, new: &Group) {
     out.compare_key(path, "vips", &old.vips, &new.vips);
     group_keys!(diff_keys { out, path, old, new });
+    out.compare_field(path, "track", tracked_check_names(old), tracked_check_names(new));
+    for tracked in &new.track {
+        let name = tracked.effective_name();
+        let Some(before) = old.tracked_check_named(&name) else { continue };
+        let path = format!("{path}.track \"{name}\"");
+        out.compare_key(&path, "name", &before.name, &tracked.name);
+        out.compare_key(&path, "address", &before.address, &tracked.address);
+        diff_health_check(out, &path, &before.check, &tracked.check);
+    }
+}
+
+fn diff_health_check(
+    out: &mut DiffBuilder,
+    path: &str,
+    old: &domain::HealthCheck,
+    new: &domain::HealthCheck,
+) {
+    out.compare_field(path, "type", old.kind, new.kind);
+    out.compare_key(path, "port", &old.port, &new.port);
+    let statuses = |h: &domain::HealthCheck| format!("{}-{}", h.expect_status.0, h.expect_status.1);
+    out.compare_field(path, "expect_status", statuses(old), statuses(new));
+    health_keys!(diff_keys { out, path, old, new });
 }
 
 fn diff_service(out: &mut DiffBuilder, path: &str, old: &Service, new: &Service) {
@@ -464,12 +482,7 @@ fn diff_service(out: &mut DiffBuilder, path: &str, old: &Service, new: &Service)
     out.compare_field(path, "mode", old.mode, new.mode);
     out.compare_field(path, "scheduler", old.scheduler, new.scheduler);
     service_keys!(diff_keys { out, path, old, new });
-    let (path_h, a, b) = (format!("{path}.health"), &old.health, &new.health);
-    out.compare_field(&path_h, "type", a.kind, b.kind);
-    out.compare_key(&path_h, "port", &a.port, &b.port);
-    let statuses = |h: &domain::HealthCheck| format!("{}-{}", h.expect_status.0, h.expect_status.1);
-    out.compare_field(&path_h, "expect_status", statuses(a), statuses(b));
-    health_keys!(diff_keys { out, &path_h, a, b });
+    diff_health_check(out, &format!("{path}.health"), &old.health, &new.health);
     let defaults = Http::default();
     let (a, b) = (old.http.as_ref().unwrap_or(&defaults), new.http.as_ref().unwrap_or(&defaults));
     http_keys!(diff_keys { out, &format!("{path}.{}", new.mode.proxy_table()), a, b });
@@ -501,6 +514,30 @@ fn diff_service(out: &mut DiffBuilder, path: &str, old: &Service, new: &Service)
     let names = |s: &Service| join_with_commas(s.backends.iter().map(|b| b.name.clone()));
     if out.0.len() == lines_before {
         out.compare_field(path, "backends", names(old), names(new));
+    }
+}
+
+fn group_summary(group: &Group) -> String {
+    let mut summary = join_with_commas(group_addresses(group));
+    if group.local {
+        summary += "; local";
+    }
+    if !group.local_ports.is_empty() {
+        summary += &format!("; local ports {}", group.local_ports.shown());
+    }
+    if !group.track.is_empty() {
+        summary += &format!("; tracks {}", tracked_check_names(group));
+    }
+    summary
+}
+
+fn tracked_check_names(group: &Group) -> String {
+    match group.track.is_empty() {
+        true => "none".to_owned(),
+        // The brackets distinguish a check that is named "none" from an empty list.
+        false => {
+            format!("[{}]", join_with_commas(group.track.iter().map(domain::TrackedCheck::effective_name)))
+        }
     }
 }
 

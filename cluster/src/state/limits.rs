@@ -7,6 +7,10 @@ pub const MAX_GROUPS: usize = 64;
 /// The maximum number of addresses (VIPs, inside VIPs and SNAT addresses) in a group. Each is
 /// announced separately during a failover.
 pub const MAX_GROUP_ADDRESSES: usize = 256;
+/// The maximum number of entries in a group's `local_ports`.
+pub const MAX_LOCAL_PORTS: usize = 64;
+/// The maximum number of tracked checks in a group.
+pub const MAX_TRACKED_CHECKS: usize = 8;
 /// The maximum number of services. The data path's tables are sized for this number.
 pub const MAX_SERVICES: usize = 4096;
 /// The maximum number of backends in a service. Maglev tables are sized for this number.

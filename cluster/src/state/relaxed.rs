@@ -5,7 +5,10 @@
 //! need the newest format. A new key usually ensures that ([`super::formats`]), but the rules in
 //! this module have no new key.
 
-use komainu_proto::domain::{Http, Service};
+use komainu_proto::domain::{Backend, Http, Service};
+
+/// The replication format of the first release that accepts backends with a loopback address.
+const LOOPBACK_BACKEND_FORMAT: u8 = 7;
 
 /// A setting that earlier releases reject, and that is valid now because a validation rule was
 /// relaxed.
@@ -20,7 +23,9 @@ pub(super) struct RelaxedSetting {
 /// Returns a setting in `services` that earlier releases reject. If there are several, returns the
 /// setting that needs the newest format.
 pub(super) fn newest_relaxed_setting(services: &[Service]) -> Option<RelaxedSetting> {
-    let (since, path) = if services.iter().any(filters_forwarded_family) {
+    let (since, path) = if services.iter().any(has_loopback_backend) {
+        (LOOPBACK_BACKEND_FORMAT, "services[].backends[].address with a loopback address")
+    } else if services.iter().any(filters_forwarded_family) {
         (6, "services[].allow or deny with an address family that no VIP has")
     } else if services.iter().any(|s| !s.mode.is_proxied() && !s.vips.is_empty()) {
         (5, "services[].vips outside mode http")
@@ -30,6 +35,24 @@ pub(super) fn newest_relaxed_setting(services: &[Service]) -> Option<RelaxedSett
         return None;
     };
     Some(RelaxedSetting { since_format: since, path })
+}
+
+/// Returns the setting of a new backend that earlier releases reject.
+pub(super) fn relaxed_backend_setting(backend: &Backend) -> Option<RelaxedSetting> {
+    let is_loopback = backend.addresses.iter().chain([&backend.address]).any(|address| address.is_loopback());
+    is_loopback.then_some(RelaxedSetting {
+        since_format: LOOPBACK_BACKEND_FORMAT,
+        path: "backend.address with a loopback address",
+    })
+}
+
+/// Returns whether the service forwards to a loopback address. Earlier releases do not validate a
+/// backend's second address unless the service has a VIP in that address family.
+fn has_loopback_backend(service: &Service) -> bool {
+    service.backends.iter().any(|backend| {
+        backend.address.is_loopback()
+            || backend.addresses.iter().any(|at| at.is_loopback() && service.has_vip_in_family_of(*at))
+    })
 }
 
 /// Returns whether `allow` or `deny` names clients that can only reach the service through a

@@ -32,12 +32,16 @@ macro_rules! ranges {
 mod backends;
 mod groups;
 mod http;
+mod local;
 mod logins;
 mod services;
 mod tcp;
 
 use super::change::ConfigProblem;
-use super::limits::{MAX_BACKENDS, MAX_BACKENDS_TOTAL, MAX_GROUP_ADDRESSES, MAX_GROUPS, MAX_SERVICES};
+use super::limits::{
+    MAX_BACKENDS, MAX_BACKENDS_TOTAL, MAX_GROUP_ADDRESSES, MAX_GROUPS, MAX_LOCAL_PORTS, MAX_SERVICES,
+    MAX_TRACKED_CHECKS,
+};
 use super::model::State;
 use super::renamed::group_addresses;
 
@@ -152,6 +156,8 @@ pub fn validate(
         Validator::check_tcp_services,
         Validator::check_shared_transparent_backends,
         Validator::check_port_ranges,
+        Validator::check_local_delivery,
+        Validator::check_tracked_checks,
     ];
     for check in checks {
         check(&mut v);
@@ -198,6 +204,16 @@ fn check_count_limits(document: &Document) -> Vec<ConfigProblem> {
             new_problem(group_path(i, group), count, reason, "spread them over several groups")
         })
     });
+    let group_lists = document.groups.iter().enumerate().flat_map(|(i, group)| {
+        let lists = [
+            ("local_ports", group.local_ports.len(), MAX_LOCAL_PORTS, "use port ranges, or local = true"),
+            ("track", group.track.len(), MAX_TRACKED_CHECKS, "combine several checks in one script"),
+        ];
+        lists.into_iter().filter(|(_, count, most, _)| count > most).map(move |(key, count, most, action)| {
+            let reason = format!("the list can have at most {most} entries");
+            new_problem(format!("{}.{key}", group_path(i, group)), count, reason, action)
+        })
+    });
     let services = document.services.iter().enumerate().flat_map(|(i, service)| {
         let lists = [
             ("backend", service.backends.len(), MAX_BACKENDS, "backends"),
@@ -215,7 +231,7 @@ fn check_count_limits(document: &Document) -> Vec<ConfigProblem> {
             )
         })
     });
-    totals.chain(groups).chain(services).take(MAX_PROBLEMS).collect()
+    totals.chain(groups).chain(group_lists).chain(services).take(MAX_PROBLEMS).collect()
 }
 
 /// Expands each service with several VIPs into one service per VIP. Also returns the original index

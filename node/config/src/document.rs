@@ -11,7 +11,8 @@ use komainu_proto::convert::size;
 use komainu_proto::domain::{
     AdminState, Announce, Backend, BackendProtocol, BackendTls, CheckType, DEFAULT_TCP_IDLE_MS,
     DEFAULT_UDP_IDLE_MS, DEFAULT_WEIGHT, DeadBackend, Document, Encapsulation, Group, HealthCheck, Http,
-    Mode, Ports, Protocol, ReplicationRole, Scheduler, Service, TlsProfile, UdpFlows,
+    LocalPort, Mode, Ports, Protocol, ReplicationRole, Scheduler, Service, TlsProfile, TrackedCheck,
+    UdpFlows,
 };
 use komainu_proto::keys::TCP_KEYS;
 use komainu_proto::login::Login;
@@ -137,7 +138,16 @@ fn read_tables<T>(
 fn read_group(mut section: TomlSection<'_>) -> Option<Group> {
     let name: Option<String> = section.read_required("name", "add name = \"…\"");
     let vips: Option<Vec<IpAddr>> = section.read_required("vips", "add vips = [\"…\"]");
-    group_keys!(read { section => Group { name: name?, vips: vips? } })
+    let track = read_tables(&mut section, "track", read_tracked_check);
+    group_keys!(read { section => Group { name: name?, vips: vips?, track: track? } })
+}
+
+/// Reads a `[[group.track]]`, which has the keys of `[service.health]`, a name and an address.
+fn read_tracked_check(mut section: TomlSection<'_>) -> Option<TrackedCheck> {
+    let name: Option<Option<String>> = section.read_if_present("name");
+    let address: Option<Option<IpAddr>> = section.read_if_present("address");
+    let check = read_health_check(section, "use 1 to 65535");
+    Some(TrackedCheck { name: name?, address: address?, check: check? })
 }
 
 macro_rules! words {
@@ -194,6 +204,15 @@ impl FromToml for Ports {
     }
 }
 
+impl FromToml for LocalPort {
+    fn from_toml(value: &DeValue<'_>, field: &str, note: &mut ErrorCallback<'_>) -> Option<Self> {
+        // A number gets the error that shows the syntax, because quotes alone would not correct it.
+        let text =
+            if value.is_integer() { format_value(value) } else { String::from_toml(value, field, note)? };
+        text.parse().map_err(|e: PortsError| note(field, format_value(value), e.reason, e.action)).ok()
+    }
+}
+
 fn read_service(mut section: TomlSection<'_>) -> Option<Service> {
     let name: Option<String> = section.read_required("name", "add name = \"…\"");
     let group: Option<String> = section.read_required("group", "add group = \"…\", the name of a [[group]]");
@@ -220,7 +239,7 @@ fn read_service(mut section: TomlSection<'_>) -> Option<Service> {
     );
     let scheduler = section.read_or_default("scheduler", Scheduler::usual(mode.unwrap_or(Mode::Nat)));
     let health = match section.section("health") {
-        Some(section) => read_health_check(section),
+        Some(section) => read_health_check(section, "use 1 to 65535, or omit it to check the backend's port"),
         None => Some(HealthCheck::default_for(protocol.unwrap_or(Protocol::Tcp))),
     };
     let backends =
@@ -267,17 +286,13 @@ fn read_proxy_settings(service: &mut TomlSection<'_>, mode: Option<Mode>) -> Opt
 }
 
 /// Reads `[service.health]`. For backward compatibility, `type` defaults to a TCP check even in a
-/// UDP service.
-fn read_health_check(mut section: TomlSection<'_>) -> Option<HealthCheck> {
+/// UDP service. `port_advice` is the suggested fix for port 0.
+fn read_health_check(mut section: TomlSection<'_>, port_advice: &str) -> Option<HealthCheck> {
     let usual = HealthCheck::default();
     let kind = section.read_or_default("type", usual.kind);
     let own_port: Option<Option<u16>> = section.read_or_default("port", None);
     if own_port == Some(Some(0)) {
-        section.reject_value(
-            "port",
-            "is not a port",
-            "use 1 to 65535, or omit it to check the backend's port",
-        );
+        section.reject_value("port", "is not a port", port_advice);
     }
     let expect_status = read_expect_status(&mut section, usual.expect_status);
     health_keys!(read { section => HealthCheck {
@@ -383,7 +398,7 @@ pub fn to_toml(document: &Document) -> String {
         return "group = []\nservice = []\n".to_owned();
     }
     let mut root = Table::new();
-    let groups: Vec<Value> = document.groups.iter().map(|group| to_toml_table(group).into()).collect();
+    let groups: Vec<Value> = document.groups.iter().map(|group| group_table(group).into()).collect();
     let services: Vec<Value> =
         document.services.iter().map(|service| service_table(service).into()).collect();
     for (key, tables) in [("group", groups), ("service", services)] {
@@ -392,6 +407,29 @@ pub fn to_toml(document: &Document) -> String {
         }
     }
     toml::to_string_pretty(&root).expect("a table with string keys")
+}
+
+fn group_table(group: &Group) -> Table {
+    let mut table = to_toml_table(&Group { track: Vec::new(), ..group.clone() });
+    if !group.track.is_empty() {
+        let checks: Vec<Table> = group.track.iter().map(tracked_check_table).collect();
+        table.insert("track".to_owned(), checks.into());
+    }
+    table
+}
+
+/// Returns the table of a tracked check. It omits the keys that have their default values, so that
+/// a check fits on one line.
+fn tracked_check_table(tracked: &TrackedCheck) -> Table {
+    let mut table = Table::new();
+    table.extend(tracked.name.as_deref().map(|name| ("name".to_owned(), Value::from(name))));
+    table.insert("type".to_owned(), tracked.check.kind.as_str().into());
+    table.extend(tracked.address.map(|address| ("address".to_owned(), Value::from(address.to_string()))));
+    let defaults = to_toml_table(&HealthCheck { kind: tracked.check.kind, ..HealthCheck::default() });
+    table.extend(
+        to_toml_table(&tracked.check).into_iter().filter(|(key, value)| defaults.get(key) != Some(value)),
+    );
+    table
 }
 
 fn service_table(service: &Service) -> Table {

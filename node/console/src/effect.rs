@@ -3,7 +3,9 @@
 use std::net::IpAddr;
 
 use komainu_admin::api::{errors, machine};
-use komainu_proto::admin::{ApplyRequest, ChangeResponse, RestoreRequest, ServiceStatus, StatusResponse};
+use komainu_proto::admin::{
+    ApplyRequest, ChangeResponse, GroupStatus, RestoreRequest, ServiceStatus, StatusResponse,
+};
 use komainu_proto::domain::{AdminState, Mode, Role};
 use komainu_proto::refusal;
 use komainu_view::render::{pluralize, time};
@@ -41,6 +43,14 @@ pub(super) struct TrafficShare {
     pub(super) name: String,
     pub(super) now: String,
     pub(super) then: String,
+}
+
+/// Describes what happens to open connections when `groups` move to another balancer.
+fn describe_moved_connections<'g>(groups: impl IntoIterator<Item = &'g GroupStatus>) -> &'static str {
+    match groups.into_iter().any(|group| group.local || !group.local_ports.is_empty()) {
+        true => "Connections to programs on the current owner end, so their clients must reconnect.",
+        false => "Open connections are kept.",
+    }
 }
 
 impl ActionEffect {
@@ -272,7 +282,11 @@ impl ActionEffect {
                 _ => format!("Switch {name} over from {owner} to another node?"),
             },
             lines: vec![
-                format!("The group's VIPs ({}) move. Open connections are kept.", group.vips.join(", ")),
+                format!(
+                    "The group's VIPs ({}) move. {}",
+                    group.vips.join(", "),
+                    describe_moved_connections([group])
+                ),
                 "The group stays on the new owner even if another node is preferred.".to_owned(),
             ],
             button: "Switch over",
@@ -309,6 +323,7 @@ impl ActionEffect {
             });
         }
         let owned = status.groups.iter().filter(|g| g.owner.as_deref() == Some(name));
+        let connections = describe_moved_connections(owned.clone());
         let owned: Vec<&str> = owned.map(|g| g.name.as_str()).collect();
         let line = match owned.is_empty() {
             true => {
@@ -316,9 +331,7 @@ impl ActionEffect {
             }
             false => {
                 let groups = owned.join(", ");
-                format!(
-                    "The balancer's VIP groups ({groups}) move to another balancer. Open connections are kept."
-                )
+                format!("The balancer's VIP groups ({groups}) move to another balancer. {connections}")
             }
         };
         let others = members().any(|m| {

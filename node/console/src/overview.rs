@@ -15,7 +15,7 @@ use komainu_proto::admin::{self as wire, BackendStatus, ServiceStatus, ServiceTr
 use komainu_proto::domain::{self, AdminState, Health, Mode, Role, Scheduler};
 use komainu_view::health::{self, HealthState};
 use komainu_view::render::keywords;
-use komainu_view::render::status::{format_endpoint, format_service_endpoints};
+use komainu_view::render::status::{describe_local_delivery, format_endpoint, format_service_endpoints};
 use komainu_view::render::{format_count, pluralize, time};
 
 use crate::certificates::CertificateRow;
@@ -74,6 +74,35 @@ struct GroupRow {
     owner: Option<String>,
     standby: String,
     can_move: bool,
+    /// A description of the group's local delivery, if it has any.
+    local: Option<String>,
+    tracked_checks: Vec<TrackedCheckRow>,
+}
+
+/// The state of a tracked check on one balancer.
+struct TrackedCheckRow {
+    name: String,
+    node: String,
+    class: &'static str,
+    state: &'static str,
+    reason: String,
+}
+
+impl TrackedCheckRow {
+    fn new(check: &wire::TrackedCheckStatus) -> TrackedCheckRow {
+        let (class, state) = match Health::from_wire(check.health) {
+            Ok(Health::Up) => ("good", "up"),
+            Ok(Health::Down) => ("bad", "down"),
+            _ => ("wait", "unknown"),
+        };
+        TrackedCheckRow {
+            name: check.name.clone(),
+            node: check.node.clone(),
+            class,
+            state,
+            reason: check.reason.clone(),
+        }
+    }
 }
 
 struct NodeRow {
@@ -178,6 +207,8 @@ impl OverviewFragment {
                 owner: group.owner.clone(),
                 standby,
                 can_move: visitor.is_operator() && ready.is_some(),
+                local: describe_local_delivery(group),
+                tracked_checks: group.tracked_checks.iter().map(TrackedCheckRow::new).collect(),
             }
         });
         let nodes = cluster.members.iter().map(|member| {

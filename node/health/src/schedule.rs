@@ -184,8 +184,8 @@ struct CheckTask {
 #[derive(Default)]
 struct Subscribers {
     backends: Mutex<HashMap<BackendId, Arc<Mutex<CheckedBackend>>>>,
-    /// Triggers an immediate check when a backend is added.
-    backend_added: Notify,
+    /// Triggers an immediate check, for example when a backend is added.
+    check_requested: Notify,
 }
 
 /// The state that all check tasks share.
@@ -310,7 +310,7 @@ impl HealthChecker {
                     });
                     lock(&known.subscribers.backends).insert(id, backend.clone());
                     if known.task.is_some() {
-                        known.subscribers.backend_added.notify_one();
+                        known.subscribers.check_requested.notify_one();
                     }
                 }
             }
@@ -385,6 +385,15 @@ impl HealthChecker {
         lock(&self.registry).backends.get(&backend).map(|(_, backend)| lock(backend).streak)
     }
 
+    /// Runs the next check of a backend now, instead of at the end of its interval.
+    pub fn check_now(&self, backend: BackendId) {
+        let registry = lock(&self.registry);
+        let check = registry.backends.get(&backend).and_then(|(target, _)| target.shared_check());
+        if let Some(running) = check.and_then(|check| registry.checks.get(&check)) {
+            running.subscribers.check_requested.notify_one();
+        }
+    }
+
     /// Runs the check of `target` once, without affecting any health state. Returns `None` if the
     /// target has no health check.
     pub async fn check_once(&self, target: &CheckTarget) -> Option<CheckResult> {
@@ -448,7 +457,7 @@ async fn run_check_task(
         };
         tokio::select! {
             () = due => {}
-            () = subscribers.backend_added.notified() => {}
+            () = subscribers.check_requested.notified() => {}
         }
         let _in_flight = common.in_flight_permits.acquire().await.expect("the semaphore is never closed");
         if !is_suspect {

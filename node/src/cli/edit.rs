@@ -20,12 +20,35 @@ use super::output::Output;
 /// The name is taken, the preferred node is a witness, the cluster rejects the group, or the
 /// configuration changes concurrently.
 pub async fn add_group(client: &Client, output: &Output, args: GroupAddArgs) -> Result<(), CliError> {
-    let GroupAddArgs { name, vips, snat, inside_vips, prefer, preempt, announce, all_active, options } = args;
+    let GroupAddArgs {
+        name,
+        vips,
+        snat,
+        inside_vips,
+        prefer,
+        preempt,
+        announce,
+        all_active,
+        local,
+        local_ports,
+        options,
+    } = args;
     if let Some(prefer) = &prefer {
         check_preferred_node(client, prefer).await?;
     }
-    let group =
-        Group { name, vips, snat, inside_vips, prefer, preempt, announce, all_active, ..Group::default() };
+    let group = Group {
+        name,
+        vips,
+        snat,
+        inside_vips,
+        prefer,
+        preempt,
+        announce,
+        all_active,
+        local,
+        local_ports,
+        ..Group::default()
+    };
     edit_and_apply(client, output, options, |current| {
         if current.groups.iter().any(|existing| existing.name == group.name) {
             return Err(CliError::new(format!(

@@ -15,17 +15,22 @@ pub use komainu_packet::netlink::has_strict_rp_filter;
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{Document, Mode, Service};
 
+/// The beginning of the name of the device through which the data path reaches this machine.
+const HOST_DEVICE_PREFIX: &str = "kmhost";
+
 /// Returns all addresses of this machine, each with the name of its interface.
 pub fn local_addresses() -> Vec<(String, IpAddr)> {
     let interfaces = pnet::datalink::interfaces().into_iter();
     interfaces.flat_map(|i| i.ips.into_iter().map(move |net| (i.name.clone(), net.ip()))).collect()
 }
 
-/// Returns a warning for each group address that is also configured on this machine.
+/// Returns a warning for each group address that is also configured on this machine. The data
+/// path's own device does not count, because local delivery puts the VIPs there.
 pub fn address_conflicts(state: &State, own: &[(String, IpAddr)]) -> Vec<Warning> {
     let of_groups = state.groups.iter().flat_map(|g| g.addresses().map(move |address| (g, address)));
     let clash = of_groups.filter_map(|(group, address)| {
-        let (interface, _) = own.iter().find(|(_, own)| *own == address)?;
+        let (interface, _) =
+            own.iter().find(|(name, own)| *own == address && !name.starts_with(HOST_DEVICE_PREFIX))?;
         Some(Warning::AddressOnInterface {
             address: address.to_string(),
             group: group.config.name.clone(),

@@ -119,9 +119,46 @@ impl TryFrom<&wire::Document> for domain::Document {
 
 group_keys!(convert {
     Group,
-    to_message(group) { name: group.name.clone(), vips: addresses_to_strings(&group.vips) }
-    from_message(group) { name: group.name.clone(), vips: parse_addresses("vips", &group.vips)? }
+    to_message(group) {
+        name: group.name.clone(),
+        vips: addresses_to_strings(&group.vips),
+        track: group.track.iter().map(Into::into).collect()
+    }
+    from_message(group) {
+        name: group.name.clone(),
+        vips: parse_addresses("vips", &group.vips)?,
+        track: tracked_checks(group)?
+    }
 });
+
+impl From<&domain::TrackedCheck> for wire::TrackedCheck {
+    fn from(tracked: &domain::TrackedCheck) -> Self {
+        wire::TrackedCheck {
+            name: tracked.name.clone(),
+            address: tracked.address.map(|address| address.to_string()),
+            check: Some((&tracked.check).into()),
+        }
+    }
+}
+
+impl TryFrom<&wire::TrackedCheck> for domain::TrackedCheck {
+    type Error = ConvertError;
+
+    fn try_from(tracked: &wire::TrackedCheck) -> Result<Self, ConvertError> {
+        Ok(domain::TrackedCheck {
+            name: tracked.name.clone(),
+            address: tracked.address.as_deref().map(|text| parse_address("address", text)).transpose()?,
+            check: tracked.check.as_ref().map(domain::HealthCheck::try_from).transpose()?.unwrap_or_default(),
+        })
+    }
+}
+
+fn tracked_checks(group: &wire::Group) -> Result<Vec<domain::TrackedCheck>, ConvertError> {
+    let converted = group.track.iter().enumerate().map(|(i, tracked)| {
+        domain::TrackedCheck::try_from(tracked).map_err(|e| e.with_parent_field(&format!("track[{i}]")))
+    });
+    converted.collect()
+}
 
 service_keys!(convert {
     Service,
@@ -261,11 +298,30 @@ mod tests {
             any::<bool>(),
             proptest::option::of(any::<u32>()),
             select(Announce::ALL),
-            any::<bool>(),
+            (any::<bool>(), proptest::collection::vec(any_check(), 0..3)),
         )
             .prop_map(
-                |(name, vips, inside_vips, snat, prefer, preempt, preempt_delay_ms, announce, all_active)| {
+                |(
+                    name,
+                    vips,
+                    inside_vips,
+                    snat,
+                    prefer,
+                    preempt,
+                    preempt_delay_ms,
+                    announce,
+                    (all_active, checks),
+                )| {
+                    let tracked = |check| domain::TrackedCheck {
+                        name: prefer.clone(),
+                        address: snat.first().copied(),
+                        check,
+                    };
+                    let track = checks.into_iter().map(tracked).collect();
                     domain::Group {
+                        track,
+                        local: all_active,
+                        local_ports: vec!["udp/53".parse().unwrap(), "tcp/8000-8100".parse().unwrap()],
                         name,
                         vips,
                         inside_vips,

@@ -6,6 +6,7 @@ use super::ConvertError;
 use crate::login::Login;
 use crate::network::{Network, NetworkError};
 use crate::password::Password;
+use crate::ports::{LocalPort, PortsError};
 
 /// Converts the value of a key to and from its protobuf type `W`.
 pub(super) trait WireValue<W>: Sized {
@@ -71,6 +72,19 @@ impl WireValue<Vec<String>> for Vec<Network> {
             text.parse().map_err(wrong)
         };
         wire.iter().map(network).collect()
+    }
+}
+
+impl WireValue<Vec<String>> for Vec<LocalPort> {
+    fn to_message(&self) -> Vec<String> {
+        self.iter().map(ToString::to_string).collect()
+    }
+
+    fn from_message(wire: &Vec<String>, key: &'static str, _: Self) -> Result<Self, ConvertError> {
+        let port = |text: &String| {
+            text.parse::<LocalPort>().map_err(|e: PortsError| ConvertError::new(key, text, e.to_string()))
+        };
+        wire.iter().map(port).collect()
     }
 }
 

@@ -124,3 +124,19 @@ fn applying_out_of_order_ends_the_process() {
     let mut state = State { index: 4, ..State::default() };
     state.advance_index(4);
 }
+
+#[test]
+fn changes_to_local_delivery_and_tracked_checks_have_lines() {
+    let mut m = TestStateMachine::with_backends_up();
+    let mut d = document();
+    d.groups[0].local_ports.push("udp/53".parse().unwrap());
+    d.groups[0].track.push(Default::default());
+    d.groups[0].track[0].check.port = Some(53);
+    assert_eq!(
+        diff_lines(&m, &d),
+        ["~ group \"web\".local_ports:  -> udp/53", "~ group \"web\".track: none -> [tcp/53]"]
+    );
+    m.apply_document(d.clone());
+    d.groups[0].track[0].check.fall = 5;
+    assert_eq!(diff_lines(&m, &d), ["~ group \"web\".track \"tcp/53\".fall: 3 -> 5"]);
+}

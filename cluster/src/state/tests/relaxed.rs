@@ -84,3 +84,29 @@ fn client_lists_for_the_other_family_behind_a_trusted_proxy_need_format_6() {
         assert_eq!(required_format(change), 6);
     }
 }
+
+#[test]
+fn loopback_backends_and_local_delivery_need_format_7() {
+    let mut d = document();
+    d.services[0].backends[0].address = ip("127.0.0.1");
+    let add_backend =
+        Change::BackendAdd { service: "web".to_owned(), backend: d.services[0].backends[0].clone() };
+    for change in [apply_document_change(&d), add_service_change(&d.services[0]), add_backend] {
+        assert!(change.first_unsupported_setting(6).is_some_and(|path| path.contains("loopback")));
+        assert_eq!(required_format(change), 7);
+    }
+    let mut m = TestStateMachine::new();
+    m.apply_document(d);
+    assert_eq!(m.state.encode()[0], 7);
+
+    let edits: [fn(&mut Group); 3] = [
+        |group| group.local = true,
+        |group| group.local_ports.push("udp/53".parse().unwrap()),
+        |group| group.track.push(Default::default()),
+    ];
+    for edit in edits {
+        let mut d = document();
+        edit(&mut d.groups[0]);
+        assert_eq!(required_format(apply_document_change(&d)), 7);
+    }
+}

@@ -1,5 +1,7 @@
 //! Tests that each validation rule rejects exactly the offending field.
 
+use komainu_proto::domain::TrackedCheck;
+
 use super::*;
 
 /// Modifies the valid configuration, and expects exactly one problem with this path and text.
@@ -377,4 +379,88 @@ fn all_problems_are_reported_together() {
     let problems = TestStateMachine::new().validation_errors(&d);
     // The service's VIP is no longer in its group, which adds one more problem.
     assert_eq!(problems.len(), 5, "{problems:#?}");
+}
+
+#[test]
+fn local_delivery_is_rejected_where_it_cannot_work() {
+    let mut valid = document();
+    valid.groups[0].local_ports = vec!["tcp/80".parse().unwrap()];
+    assert_eq!(validate(&valid, &ValidationContext::default()), Ok(vec![]), "other VIPs deliver the port");
+    let ports_path = format!("{GROUP_PATH}.local_ports");
+    assert_single_problem(
+        |d| {
+            d.groups[0].vips.truncate(1);
+            d.groups[0].inside_vips.clear();
+            d.groups[0].local_ports = ["udp/80", "tcp/70-90", "tcp/80"].map(|p| p.parse().unwrap()).to_vec();
+        },
+        &format!("{ports_path}[2]"),
+        "service \"web\" takes this port",
+    );
+    let repeated = |count| vec!["udp/53".parse().unwrap(); count];
+    assert_single_problem(|d| d.groups[0].local_ports = repeated(2), &format!("{ports_path}[1]"), "twice");
+    assert_single_problem(|d| d.groups[0].local_ports = repeated(65), &ports_path, "at most 64");
+    assert_single_problem(
+        |d| {
+            d.services.clear();
+            (d.groups[0].local, d.groups[0].all_active, d.groups[0].announce) = (true, true, Announce::Route);
+        },
+        &format!("{GROUP_PATH}.all_active"),
+        "one owner",
+    );
+    assert_single_problem(
+        |d| (d.groups[0].local, d.services[0].mode, d.services[0].port) = (true, Mode::Dsr, 8080),
+        &format!("{WEB_SERVICE_PATH}.mode"),
+        "has local delivery",
+    );
+}
+
+#[test]
+fn invalid_tracked_checks_are_rejected() {
+    let valid = TrackedCheck {
+        check: HealthCheck { port: Some(80), ..HealthCheck::default() },
+        ..TrackedCheck::default()
+    };
+    type Edit = fn(&mut TrackedCheck);
+    let cases: [(Edit, &str, &str); 6] = [
+        (|t| t.name = Some("a b".to_owned()), "name", "not a valid name"),
+        (|t| t.address = Some(ip("192.0.2.100")), "address", "VIP of this group"),
+        (|t| t.check.port = None, "port", "needs a port"),
+        (|t| t.check.kind = CheckType::None, "type", "never fails"),
+        (|t| t.check.fall = 0, "fall", "out of range"),
+        (|t| t.check.kind = CheckType::Script, "script", "needs this key"),
+    ];
+    for (edit, key, text) in cases {
+        let mut tracked = valid.clone();
+        edit(&mut tracked);
+        assert_single_problem(
+            |d| d.groups[0].track = vec![tracked],
+            &format!("{GROUP_PATH}.track[0].{key}"),
+            text,
+        );
+    }
+    let path = format!("{GROUP_PATH}.track");
+    assert_single_problem(
+        |d| d.groups[0].track = vec![valid.clone(); 2],
+        &format!("{path}[1].name"),
+        "same name",
+    );
+    assert_single_problem(|d| d.groups[0].track = vec![valid.clone(); 9], &path, "at most 8");
+}
+
+#[test]
+fn loopback_backends_need_a_suitable_mode_and_no_dns_name() {
+    for (mode, address) in [(Mode::Nat, "127.0.0.2"), (Mode::Http, "127.0.0.1"), (Mode::Tcp, "::1")] {
+        let mut d = document();
+        (d.services[0].mode, d.services[0].backends[0].address) = (mode, ip(address));
+        assert_eq!(validate(&d, &ValidationContext::default()).err(), None, "{mode}");
+    }
+    let path = format!("{BACKEND_PATH}.address");
+    let with_loopback = |mode: Mode, dns_name: Option<String>| {
+        move |d: &mut Document| {
+            d.services[0].mode = mode;
+            d.services[0].backends[0] = Backend { address: ip("127.0.0.1"), dns_name, ..backend("be1", 1) };
+        }
+    };
+    assert_single_problem(with_loopback(Mode::NatTransparent, None), &path, "cannot forward");
+    assert_single_problem(with_loopback(Mode::Nat, Some("localhost".to_owned())), &path, "DNS name");
 }

@@ -30,7 +30,7 @@ impl Validator<'_> {
                     "set a DNS name, or remove the key",
                 );
             }
-            self.check_unicast_address(&format!("{path}.address"), backend.address);
+            self.check_backend_address(&format!("{path}.address"), service, backend);
             self.check_backend_addresses(&path, service, backend);
             self.check_backend_port(&format!("{path}.port"), service, backend);
             if let Some(first) = servers.insert((backend.address, backend.port), &backend.name) {
@@ -70,6 +70,25 @@ impl Validator<'_> {
             if service.mode == Mode::Dsr {
                 self.check_dsr_backend(&path, service, backend);
             }
+        }
+    }
+
+    /// Checks the address of a backend. A loopback address means the balancer that forwards.
+    fn check_backend_address(&mut self, path: &str, service: &Service, backend: &Backend) {
+        let (address, mode) = (backend.address, service.mode);
+        if !address.is_loopback() {
+            return self.check_unicast_address(path, address);
+        }
+        // DNS must not be able to expose the programs that listen only on a loopback address.
+        if backend.dns_name.is_some() {
+            let reason = "it is a loopback address, which a DNS name must not resolve to";
+            self.reject(path, address, reason, "write the address instead of the name");
+        } else if mode == Mode::Nat && address.is_ipv6() {
+            let reason = "mode nat cannot forward to the IPv6 loopback address";
+            self.reject(path, address, reason, "use mode tcp or http, or local_ports in the group");
+        } else if mode != Mode::Nat && !mode.is_proxied() {
+            let reason = format!("mode {mode} cannot forward to a loopback address");
+            self.reject(path, address, reason, "use mode nat, tcp or http, or local_ports in the group");
         }
     }
 

@@ -1,7 +1,7 @@
 //! Validates the keys of send/expect, database, LDAP and script health checks.
 
 use komainu_proto::check_steps::{CheckStep, TemplatePart};
-use komainu_proto::domain::{CheckType, HealthCheck, Service};
+use komainu_proto::domain::{CheckType, HealthCheck};
 
 use super::request::FieldError;
 use super::{Validator, quoted};
@@ -19,11 +19,9 @@ const MAX_ARGS: usize = 32;
 const MAX_SCRIPT_NAME_LEN: usize = 255;
 
 impl Validator<'_> {
-    /// Validates the health check of `service`, whose field path is `path`.
-    pub(super) fn check_protocol_settings(&mut self, path: &str, service: &Service) {
-        for FieldError { field, value, reason, suggested_action: action } in
-            find_protocol_errors(&service.health)
-        {
+    /// Validates the health check whose field path is `path`.
+    pub(super) fn check_protocol_settings(&mut self, path: &str, check: &HealthCheck) {
+        for FieldError { field, value, reason, suggested_action: action } in find_protocol_errors(check) {
             self.reject(&format!("{path}.{field}"), value, reason, action);
         }
     }
@@ -48,7 +46,7 @@ fn find_protocol_errors(check: &HealthCheck) -> Vec<FieldError> {
         }
     }
     if check.password.as_ref().is_some_and(|password| password.is_redacted()) {
-        let reason = "the password is hidden, and this service has no stored password to keep";
+        let reason = "the password is hidden, and this check has no stored password to keep";
         errors.add("password", reason, "enter the password");
     }
     match check.kind {

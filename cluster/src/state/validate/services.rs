@@ -52,9 +52,9 @@ impl Validator<'_> {
             }
             service_keys!(ranges { self, &path, service });
             self.check_client_acls(&path, service);
-            self.check_health(&format!("{path}.health"), service);
+            self.check_health(&format!("{path}.health"), &service.health);
             self.check_backends(&path, service);
-            self.check_protocol_settings(&format!("{path}.health"), service);
+            self.check_protocol_settings(&format!("{path}.health"), &service.health);
             self.check_connection_settings(&path, service);
             self.check_pool_settings(&path, service);
         }
@@ -195,8 +195,8 @@ impl Validator<'_> {
         }
     }
 
-    fn check_health(&mut self, path: &str, service: &Service) {
-        let h: &HealthCheck = &service.health;
+    /// Checks the port, the timing and the HTTP keys of a health check.
+    pub(super) fn check_health(&mut self, path: &str, h: &HealthCheck) {
         if h.port == Some(0) {
             self.check_port(&format!("{path}.port"), 0);
         }

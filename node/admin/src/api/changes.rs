@@ -106,6 +106,7 @@ pub async fn apply(
     let state = context.state();
     logins::restore_passwords(&mut document, &state);
     tokens::restore_secrets(&mut document.services, &state)
+        .and_then(|()| tokens::restore_tracked_secrets(&mut document.groups, &state))
         .map_err(|problem| errors::invalid_config(vec![problem]))?;
     client_ca::enable_per_host_ca(&mut document);
     server_names::resolve_backend_names(&state, &mut document).await.map_err(errors::invalid_config)?;

@@ -13,6 +13,7 @@ use komainu_packet::lane::SharedPacketDataPath;
 use komainu_proto::admin::NodeShowResponse;
 use komainu_proto::diagnostics::Warning;
 use komainu_runtime::owner_hook::AddressMoveTracker;
+use komainu_runtime::readiness::TrackedChecks;
 use komainu_runtime::vip_probe::VipProbes;
 use tonic::Status;
 
@@ -58,6 +59,8 @@ pub struct Context {
     pub address_delivery: Arc<AddressMoveTracker>,
     /// This node's health checker, or `None` on a witness.
     pub health_checker: Option<Arc<HealthChecker>>,
+    /// The tracked checks that this node runs, or `None` on a witness.
+    pub tracked_checks: Option<Arc<TrackedChecks>>,
     /// The invitations, which provide the join codes for new nodes.
     pub invitations: Arc<Invitations>,
     /// The source of the daemon's warnings, which `Status` shows with those of the cluster layer.

@@ -6,13 +6,14 @@ use komainu_cluster::state::{Change, Rejection, State};
 use komainu_proto::domain::{Service, UserRole};
 use tonic::Status;
 
-use super::{errors, history, roles};
+use super::{errors, exposure, history, roles};
 use crate::identity::Caller;
 
 /// The custom HAProxy rules of each service that has any, by service name.
 type RulesByService<'a> = BTreeMap<&'a str, &'a [String]>;
 
-/// Checks that the caller's role allows the effect that `change` has on custom HAProxy rules.
+/// Checks that the caller's role allows the effect that `change` has on custom HAProxy rules, and
+/// on the programs that the balancers publish ([`exposure::authorize`]).
 ///
 /// # Errors
 /// Returns `PERMISSION_DENIED` if a caller other than an admin would add, change or remove a rule,
@@ -23,6 +24,7 @@ pub fn authorize(state: &State, change: &Change, caller: &Caller) -> Result<(), 
     if caller.role == UserRole::Admin {
         return Ok(());
     }
+    exposure::authorize(state, change, caller)?;
     let active = active_rules(state);
     let requested = match change {
         Change::Apply { document, .. } => rules_by_service(&document.services),
@@ -68,8 +70,9 @@ pub fn authorize(state: &State, change: &Change, caller: &Caller) -> Result<(), 
 
 /// Returns the `if_revision` for a replacement of the whole configuration.
 ///
-/// While custom HAProxy rules exist, an operator's change is conditional on the revision in
-/// `state`. Otherwise it could undo a change that an admin makes to the rules in the meantime.
+/// While custom HAProxy rules, local delivery or loopback backends exist, an operator's change is
+/// conditional on the revision in `state`. Otherwise it could undo a change that an admin makes to
+/// them in the meantime.
 ///
 /// # Errors
 /// Fails if an operator's condition names a revision that is newer than `state`, because the rules
@@ -85,7 +88,7 @@ pub fn revision_precondition(
             Err(errors::from_rejection(Rejection::Revision { expected, actual: state.revision }))
         }
         Some(_) => Ok(requested),
-        None => Ok((!active_rules(state).is_empty()).then_some(state.revision)),
+        None => Ok((!active_rules(state).is_empty() || exposure::is_active(state)).then_some(state.revision)),
     }
 }
 

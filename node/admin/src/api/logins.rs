@@ -1,4 +1,4 @@
-//! Hides the password hashes in a service's `users` and the password of its health check from
+//! Hides the password hashes in a service's `users` and the passwords of health checks from
 //! viewers and from all console pages. Applying a configuration with hidden values keeps the stored
 //! passwords.
 
@@ -8,7 +8,9 @@ use komainu_proto::password::Password;
 
 /// Replaces every password and password hash with a placeholder.
 pub fn hide_passwords(document: &mut Document) {
-    for password in document.services.iter_mut().filter_map(|s| s.health.password.as_mut()) {
+    let tracked = document.groups.iter_mut().flat_map(|group| &mut group.track).map(|t| &mut t.check);
+    let checks = document.services.iter_mut().map(|service| &mut service.health).chain(tracked);
+    for password in checks.filter_map(|check| check.password.as_mut()) {
         *password = Password::redacted();
     }
     for login in document.services.iter_mut().filter_map(|s| s.http.as_mut()).flat_map(|http| &mut http.users)
@@ -17,8 +19,22 @@ pub fn hide_passwords(document: &mut Document) {
     }
 }
 
-/// Replaces each password placeholder with the stored value for the same service and user name.
+/// Replaces each password placeholder with the stored value for the same service and user name, or
+/// for the same group and tracked check.
 pub fn restore_passwords(document: &mut Document, state: &State) {
+    for group in &mut document.groups {
+        let Some(active) = state.groups.iter().find(|active| active.config.name == group.name) else {
+            continue;
+        };
+        for tracked in &mut group.track {
+            if tracked.check.password.as_ref().is_some_and(Password::is_redacted)
+                && let Some(known) = active.config.tracked_check_named(&tracked.effective_name())
+                && known.check.password.is_some()
+            {
+                tracked.check.password.clone_from(&known.check.password);
+            }
+        }
+    }
     for service in &mut document.services {
         if service.health.password.as_ref().is_some_and(Password::is_redacted)
             && let Some(password) =

@@ -9,7 +9,7 @@
 //! | [`listen`], [`tls_listener`] | Open the sockets, and authenticate remote clients. |
 //! | [`service`], [`retry_after`] | Serve the calls as gRPC and as JSON. |
 //! | [`context`], [`errors`] | Provide the calls' dependencies, and convert errors to gRPC statuses. |
-//! | [`roles`], `custom_rules` | Decide what each role may do. |
+//! | [`roles`], `custom_rules`, `exposure` | Decide what each role may do. |
 //! | [`logins`], [`tokens`] | Hide password hashes and tokens from viewers. |
 //! | [`changes`], `history` | Validate and propose changes, and look up revisions. |
 //! | `address_in_use`, `site_size` | Check new addresses and the size of a configuration. |
@@ -31,6 +31,7 @@ mod check_trial;
 pub mod context;
 mod custom_rules;
 pub mod errors;
+mod exposure;
 mod flows;
 mod history;
 pub mod listen;

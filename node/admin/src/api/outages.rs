@@ -141,7 +141,9 @@ fn observe_outages(context: &Context, view: &ClusterView) -> Vec<(OutageEvidence
     if view.leader.is_some() {
         let of_services =
             warnings::service_warnings(view).into_iter().chain(context.vip_probes.warnings(view));
-        let critical = of_services.filter(|warning| warning.severity() == Severity::Critical);
+        let of_tracked_checks = context.tracked_checks.iter().flat_map(|checks| checks.warnings(view));
+        let critical =
+            of_services.chain(of_tracked_checks).filter(|warning| warning.severity() == Severity::Critical);
         observed.extend(critical.map(|warning| (OutageEvidence::Direct, warning)));
     }
     observed

@@ -20,7 +20,7 @@ use komainu_proto::cluster::{
     AnnounceAnswer, AnnounceQuery, BackendCounters, CountersAnswer, CountersQuery, FlowEntry, FlowFollower,
     FlowsAnswer, FlowsQuery, GroupLease, MovesQuery, NeighboursAnswer, NeighboursQuery, NodeAnswer,
     NodeQuery, NoticesAnswer, NoticesQuery, RecordAnswer, RecordQuery, ServiceAnswer, TraceAnswer,
-    TraceQuery, node_answer::Answer, node_query::Query,
+    TraceQuery, TrackedCheckAnswer, node_answer::Answer, node_query::Query,
 };
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::NodeId;
@@ -120,7 +120,9 @@ impl QueryHandler for NodeQueries {
                     &*self.vip_probes,
                     &*self.address_delivery,
                 );
-                handle_data_path_query(self.data_path.as_ref(), known, self.cluster.get(), query)
+                let answer =
+                    handle_data_path_query(self.data_path.as_ref(), known, self.cluster.get(), query);
+                with_tracked_checks(answer, self.context.get())
             }
             Ok(NodeQuery { query: None }) => {
                 Answer::Refused("the node's release does not support this query; upgrade the node".to_owned())
@@ -197,6 +199,23 @@ fn handle_node_query(context: &Context, query: &Query) -> Answer {
     }
 }
 
+/// Adds the states of this node's tracked checks to the response to a counters query.
+fn with_tracked_checks(mut answer: Answer, context: Option<&Context>) -> Answer {
+    if let Answer::Counters(counters) = &mut answer
+        && let Some(context) = context
+        && let Some(checks) = &context.tracked_checks
+    {
+        let results = checks.results(&context.state()).into_iter().map(|result| TrackedCheckAnswer {
+            group: result.group.0,
+            name: result.name,
+            health: result.health.to_wire(),
+            reason: result.reason,
+        });
+        counters.tracked_checks = results.collect();
+    }
+    answer
+}
+
 fn handle_data_path_query(
     lane: Option<&SharedPacketDataPath>,
     (followers, counted, vip_probes, delivery): (
@@ -241,6 +260,7 @@ fn handle_data_path_query(
                 answer_notices,
                 answer_warnings,
                 turned_away: no_backend_packet_count(&counted_by_lane),
+                tracked_checks: Vec::new(),
             })
         }
         Query::Flows(FlowsQuery { service, backend, limit }) => {
@@ -388,7 +408,8 @@ pub async fn query_node(context: &Context, node: NodeId, query: Query) -> Result
             }
             query => {
                 let known = (&followers, &*counted, &*vip_probes, &*delivery);
-                handle_data_path_query(lane.as_ref(), known, Some(&cluster), query)
+                let answer = handle_data_path_query(lane.as_ref(), known, Some(&cluster), query);
+                with_tracked_checks(answer, Some(&context))
             }
         };
         tokio::task::spawn_blocking(run_query)

@@ -79,7 +79,7 @@ impl AdminService {
         Ok(caller)
     }
 
-    /// Proposes a change that may affect custom HAProxy rules.
+    /// Proposes a change that may affect settings which only an admin may change.
     async fn propose_service_change(
         &self,
         change: Change,
@@ -211,7 +211,7 @@ impl Admin for AdminService {
         &self,
         request: Request<BackendAddRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
-        let who = self.authorize(&request, "BackendAdd")?.name;
+        let caller = self.authorize(&request, "BackendAdd")?;
         let BackendAddRequest { service, backend } = request.into_inner();
         let backend = backend.ok_or_else(|| {
             errors::invalid_argument("backend", "", "is missing", "send the backend to add")
@@ -221,7 +221,7 @@ impl Admin for AdminService {
                 error.with_parent_field(&format!("service[{service}].backend[{}]", backend.name)),
             )
         })?;
-        self.propose_change(Change::BackendAdd { service, backend }, &who).await
+        self.propose_service_change(Change::BackendAdd { service, backend }, &caller).await
     }
 
     async fn backend_remove(

@@ -6,25 +6,33 @@
 //! before it proposes the change.
 
 use komainu_cluster::state::{
-    ConfigProblem, MAX_GROUP_ADDRESSES, MAX_GROUPS, State, ValidationContext, validate,
+    ConfigProblem, MAX_GROUP_ADDRESSES, MAX_GROUPS, MAX_LOCAL_PORTS, MAX_TRACKED_CHECKS, State,
+    ValidationContext, validate,
 };
 use komainu_proto::admin;
 use komainu_proto::convert::size::{MAX_EXPANDED_LEN, expanded_len};
 use komainu_proto::domain::Document;
+use prost::Message as _;
 
 /// The number of services that a configuration may grow to.
 const MAX_SITE_SERVICES: usize = 2048;
 /// The total number of backends that a configuration may grow to.
 const MAX_SITE_BACKENDS: usize = 20_480;
 
-/// Rejects a configuration with more groups or group addresses than validation allows. Call this
-/// before any work that is done for each address, such as probing the network.
+/// Rejects a configuration with more groups, group addresses, local ports or tracked checks than
+/// validation allows. Call this before any work that is done for each of them, such as probing
+/// the network.
 ///
 /// # Errors
 /// Returns the errors of [`validate`], which checks these limits first.
 pub fn check_address_counts(document: &Document) -> Result<(), Vec<ConfigProblem>> {
     let mut counts = document.groups.iter().map(|g| g.vips.len() + g.inside_vips.len() + g.snat.len());
-    if document.groups.len() > MAX_GROUPS || counts.any(|count| count > MAX_GROUP_ADDRESSES) {
+    let has_long_list = document
+        .groups
+        .iter()
+        .any(|g| g.local_ports.len() > MAX_LOCAL_PORTS || g.track.len() > MAX_TRACKED_CHECKS);
+    if document.groups.len() > MAX_GROUPS || has_long_list || counts.any(|count| count > MAX_GROUP_ADDRESSES)
+    {
         validate(document, &ValidationContext::default())?;
     }
     Ok(())
@@ -65,18 +73,20 @@ fn oversized_settings(state: &State, document: &Document) -> Option<ConfigProble
         path: "service".to_owned(),
         value: format!("{len} bytes"),
         reason: format!(
-            "the settings of all services may total at most {} MiB, counting each service once for each of its VIPs",
+            "the settings of all services and tracked checks may total at most {} MiB, counting each service once for each of its VIPs",
             MAX_EXPANDED_LEN >> 20
         ),
         action: "use fewer VIPs per service, shorter values, or several clusters".to_owned(),
     })
 }
 
-/// Returns the size in bytes of all services, counted once for each VIP. Backends are excluded,
-/// because their number has its own limit.
+/// Returns the size in bytes of all services, counted once for each VIP, and of all tracked checks.
+/// Backends are excluded, because their number has its own limit.
 fn settings_len(document: &Document) -> usize {
     let services = document.services.iter().map(|s| admin::Service { backends: Vec::new(), ..s.into() });
-    services.map(|service| expanded_len(&service)).sum()
+    let checks = document.groups.iter().flat_map(|group| &group.track);
+    let checks = checks.map(|tracked| admin::TrackedCheck::from(tracked).encoded_len());
+    services.map(|service| expanded_len(&service)).chain(checks).sum()
 }
 
 #[cfg(test)]

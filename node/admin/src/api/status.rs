@@ -11,7 +11,7 @@ use komainu_packet::engine::Port;
 use komainu_packet::lane::LinkInfo;
 use komainu_proto::admin::{
     BackendStatus, ClusterStatus, FailingSignals, GroupStatus, HttpCounters, Member, NamedCount,
-    NodeInterface, NodeStatus, PendingConfirm, ServiceStatus, StatusResponse,
+    NodeInterface, NodeStatus, PendingConfirm, ServiceStatus, StatusResponse, TrackedCheckStatus,
 };
 use komainu_proto::cluster::{
     BackendCounters, CountersAnswer, CountersQuery, ServiceAnswer, node_answer::Answer, node_query::Query,
@@ -120,11 +120,11 @@ fn latest_check_results(context: &Context) -> LatestCheckResults {
     checked.filter(|c| c.passed_count + c.failed_count > 0).map(|c| (c.backend, c.reason)).collect()
 }
 
-/// Queries the counters and leases of the group owners, and of all balancers if there are services.
-/// Nodes that do not respond are omitted.
+/// Queries the counters and leases of the group owners, and of all balancers if there are services
+/// or tracked checks. Nodes that do not respond are omitted.
 async fn query_owners(context: &Context, view: &ClusterView, local_only: bool) -> OwnerCounters {
     let mut owners: Vec<NodeId> = view.state.groups.iter().filter_map(|g| g.owner).collect();
-    if !view.state.services.is_empty() {
+    if !view.state.services.is_empty() || view.state.groups.iter().any(|g| !g.config.track.is_empty()) {
         // The standby runs the end-to-end probes, and a former owner's proxy may still have
         // connections.
         owners.extend(view.members.iter().filter(|m| m.node.role == Role::Balancer).map(|m| m.node.id));
@@ -304,6 +304,9 @@ fn group_status(group: &GroupState, view: &ClusterView, owners: &OwnerCounters) 
         owner: owner.map(|owner| node_name(view, owner)),
         epoch: group.epoch,
         failing_signals: failing_signals(group, view),
+        local: group.config.local,
+        local_ports: group.config.local_ports.iter().map(ToString::to_string).collect(),
+        tracked_checks: tracked_checks(group, view, owners),
         lease_left_ms,
         standby_lag_flows: standby_lag(group, view, counters),
         standby_caught_up: standby_caught_up(group, view, counters),
@@ -312,6 +315,25 @@ fn group_status(group: &GroupState, view: &ClusterView, owners: &OwnerCounters) 
             false => Vec::new(),
         },
     }
+}
+
+/// Returns the state of each of the group's tracked checks on each balancer.
+fn tracked_checks(group: &GroupState, view: &ClusterView, owners: &OwnerCounters) -> Vec<TrackedCheckStatus> {
+    let mut all = Vec::new();
+    for name in group.config.track.iter().map(|tracked| tracked.effective_name()) {
+        for member in view.members.iter().filter(|m| m.raft_id.is_some() && m.node.role == Role::Balancer) {
+            let reported = owners.get(&member.node.id).and_then(|counters| {
+                counters.response.tracked_checks.iter().find(|c| c.group == group.id.0 && c.name == name)
+            });
+            all.push(TrackedCheckStatus {
+                name: name.clone(),
+                node: member.node.name.clone(),
+                health: reported.map_or(Health::Unknown.to_wire(), |c| c.health),
+                reason: reported.map_or("no result from this node", |c| c.reason.as_str()).to_owned(),
+            });
+        }
+    }
+    all
 }
 
 fn failing_signals(group: &GroupState, view: &ClusterView) -> Vec<FailingSignals> {

@@ -189,6 +189,7 @@ impl TestCluster {
             vip_probes: Default::default(),
             address_delivery: Default::default(),
             health_checker: None,
+            tracked_checks: None,
             invitations: Invitations::new(config.clone()),
             warning_source: Arc::new(|| vec![komainu_proto::diagnostics::Warning::LogLinesLost { lines: 3 }]),
             node_details_fn: node::local_details,

@@ -2,13 +2,14 @@
 //!
 //! An export for a viewer has the placeholder `(hidden)` in place of each such value. When that
 //! export is applied or used in a dry run, the placeholders are replaced with the active values of
-//! the same service. Password hashes are handled in the same way by [`super::logins`].
+//! the same service or tracked check. Password hashes are handled in the same way by
+//! [`super::logins`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use komainu_cluster::state::{ConfigProblem, DiffLine, State};
 use komainu_proto::diagnostics::FieldWarning;
-use komainu_proto::domain::{Document, Service};
+use komainu_proto::domain::{Document, Group, HealthCheck, Service};
 
 /// The placeholder for a hidden value.
 const HIDDEN_PLACEHOLDER: &str = "(hidden)";
@@ -97,13 +98,25 @@ fn is_placeholder(value: &str) -> bool {
 
 /// Replaces every sensitive value with a placeholder.
 pub fn hide_secrets(document: &mut Document) {
-    for service in &mut document.services {
-        for key in &SENSITIVE_KEYS {
-            let values = (key.values)(service);
-            let masked = key.mask_values(values);
-            values.clone_from_slice(&masked);
-        }
+    document.services.iter_mut().for_each(hide_service_secrets);
+    for tracked in document.groups.iter_mut().flat_map(|group| &mut group.track) {
+        let mut service = service_with_check(tracked.check.clone());
+        hide_service_secrets(&mut service);
+        tracked.check = service.health;
     }
+}
+
+fn hide_service_secrets(service: &mut Service) {
+    for key in &SENSITIVE_KEYS {
+        let values = (key.values)(service);
+        let masked = key.mask_values(values);
+        values.clone_from_slice(&masked);
+    }
+}
+
+/// Wraps a tracked check in a service, so that the `health` entries of [`SENSITIVE_KEYS`] apply.
+fn service_with_check(health: HealthCheck) -> Service {
+    Service { health, ..Service::default() }
 }
 
 /// Replaces each `(hidden)` placeholder with the real value from the applied service of the same
@@ -117,32 +130,78 @@ pub fn restore_secrets(services: &mut [Service], state: &State) -> Result<(), Co
         if !SENSITIVE_KEYS.iter().any(|key| (key.values)(service).iter().any(|v| is_placeholder(v))) {
             continue;
         }
-        let name = service.name.clone();
-        let mut active = state.service_named(&name).map(|s| s.config.clone()).unwrap_or_default();
-        for key in &SENSITIVE_KEYS {
-            let active = &*(key.values)(&mut active);
-            let masked = key.mask_values(active);
-            for value in (key.values)(service).iter_mut().filter(|v| is_placeholder(v) && !active.contains(v))
-            {
-                let Some(at) = masked.iter().position(|placeholder| placeholder == value) else {
-                    return Err(ConfigProblem {
-                        path: format!("service[{i}] \"{name}\".{}", key.path),
-                        value: HIDDEN_PLACEHOLDER.to_owned(),
-                        reason: "this placeholder from a viewer's export matches no active value".to_owned(),
-                        action: "write the real value, or export the configuration as an operator".to_owned(),
-                    });
-                };
-                value.clone_from(&active[at]);
-            }
+        let active = state.service_named(&service.name).map(|s| s.config.clone()).unwrap_or_default();
+        if let Err(key) = restore_service_secrets(service, active) {
+            return Err(unknown_placeholder_problem(format!("service[{i}] \"{}\".{key}", service.name)));
         }
     }
     Ok(())
 }
 
+/// Works like [`restore_secrets`] for the tracked checks of `groups`.
+///
+/// # Errors
+/// Returns the first placeholder that stands for no active value.
+pub fn restore_tracked_secrets(groups: &mut [Group], state: &State) -> Result<(), ConfigProblem> {
+    for (i, group) in groups.iter_mut().enumerate() {
+        let active_group = state.groups.iter().find(|active| active.config.name == group.name);
+        for (j, tracked) in group.track.iter_mut().enumerate() {
+            let active = active_group.and_then(|g| g.config.tracked_check_named(&tracked.effective_name()));
+            let active = service_with_check(active.map(|known| known.check.clone()).unwrap_or_default());
+            let mut service = service_with_check(tracked.check.clone());
+            if let Err(key) = restore_service_secrets(&mut service, active) {
+                let key = key.trim_start_matches("health.");
+                return Err(unknown_placeholder_problem(format!(
+                    "group[{i}] \"{}\".track[{j}].{key}",
+                    group.name
+                )));
+            }
+            tracked.check = service.health;
+        }
+    }
+    Ok(())
+}
+
+/// Replaces the placeholders in `service` with the values of `active`. The error is the path of a
+/// key whose placeholder matches no value.
+fn restore_service_secrets(service: &mut Service, mut active: Service) -> Result<(), &'static str> {
+    for key in &SENSITIVE_KEYS {
+        let active = &*(key.values)(&mut active);
+        let masked = key.mask_values(active);
+        for value in (key.values)(service).iter_mut().filter(|v| is_placeholder(v) && !active.contains(v)) {
+            let at = masked.iter().position(|placeholder| placeholder == value).ok_or(key.path)?;
+            value.clone_from(&active[at]);
+        }
+    }
+    Ok(())
+}
+
+fn unknown_placeholder_problem(path: String) -> ConfigProblem {
+    ConfigProblem {
+        path,
+        value: HIDDEN_PLACEHOLDER.to_owned(),
+        reason: "this placeholder from a viewer's export matches no active value".to_owned(),
+        action: "write the real value, or export the configuration as an operator".to_owned(),
+    }
+}
+
+/// Returns whether `path` names a sensitive key of a tracked check, such as
+/// `group[0] "web".track[1].headers[0]`.
+fn is_sensitive_tracked_key(path: &str) -> bool {
+    let name = path.rsplit('.').next().and_then(|key| key.split('[').next());
+    path.starts_with("group")
+        && path.contains(".track")
+        && SENSITIVE_KEYS
+            .iter()
+            .any(|key| key.path.strip_prefix("health.").is_some_and(|key| Some(key) == name))
+}
+
 /// Hides the old and new values of sensitive keys in a list of differences.
 pub fn hide_in_diff(lines: &mut [DiffLine]) {
-    for line in lines.iter_mut().filter(|line| SENSITIVE_KEYS.iter().any(|key| line.path.ends_with(key.path)))
-    {
+    let is_sensitive = |path: &str| {
+        is_sensitive_tracked_key(path) || SENSITIVE_KEYS.iter().any(|key| path.ends_with(key.path))
+    };
+    for line in lines.iter_mut().filter(|line| is_sensitive(&line.path)) {
         for value in [&mut line.from, &mut line.to].into_iter().flatten() {
             if !matches!(value.as_str(), "" | "none") {
                 HIDDEN_PLACEHOLDER.clone_into(value);
@@ -166,7 +225,9 @@ pub fn hide_in_warnings(warnings: &mut [FieldWarning]) {
 }
 
 fn hide_value(path: &str, value: &mut String) {
-    if !value.is_empty() && SENSITIVE_KEYS.iter().any(|key| path.contains(key.path)) {
+    let is_sensitive =
+        is_sensitive_tracked_key(path) || SENSITIVE_KEYS.iter().any(|key| path.contains(key.path));
+    if !value.is_empty() && is_sensitive {
         HIDDEN_PLACEHOLDER.clone_into(value);
     }
 }
@@ -236,5 +297,35 @@ mod tests {
 
         headers(&mut document).push("X-Other: (hidden)".to_owned());
         assert!(restore_secrets(&mut document.services, &state).unwrap_err().path.ends_with("match_headers"));
+    }
+
+    #[test]
+    fn secrets_of_tracked_checks_are_hidden_and_restored() {
+        let text = r#"
+            [[group]]
+            name = "web"
+            vips = ["192.0.2.100"]
+            track = [
+                { type = "http", port = 80, path = "/up?secret1", headers = ["X-Key: secret2"] },
+                { type = "redis", port = 6379, password = "secret3" },
+            ]
+        "#;
+        let original = document::parse("services.toml", text).unwrap().document;
+        let mut state = State::default();
+        let change = Change::Apply { document: original.clone(), if_revision: None, confirm_within_ms: None };
+        state.apply(1, &Command::from_leader(0, change)).unwrap();
+
+        let mut shown = original.clone();
+        hide_secrets(&mut shown);
+        crate::api::logins::hide_passwords(&mut shown);
+        assert!(!document::to_toml(&shown).contains("secret"));
+        restore_tracked_secrets(&mut shown.groups, &state).unwrap();
+        crate::api::logins::restore_passwords(&mut shown, &state);
+        assert_eq!(shown, original);
+
+        let changed = document::parse("services.toml", &text.replace("secret", "other")).unwrap().document;
+        let mut lines = state.check_document(&changed).unwrap().lines;
+        hide_in_diff(&mut lines);
+        assert!(lines.len() == 3 && !format!("{lines:?}").contains("secret"), "{lines:?}");
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use komainu_proto::domain::{Document, Service};
+use komainu_proto::domain::{Document, Group, Service, TrackedCheck};
 use komainu_proto::login::Login;
 use komainu_proto::password::Password;
 use toml::{Table, Value};
@@ -115,9 +115,7 @@ pub fn diff_documents(old: &Document, new: &Document) -> Vec<ConfigChange> {
         let object = ConfigObject::Group(name.to_owned());
         match (before, after) {
             (Some(before), Some(after)) if before == after => {}
-            (Some(before), Some(after)) => {
-                found.compare_keys(&object, "", &group_table(before), &group_table(after));
-            }
+            (Some(before), Some(after)) => found.compare_groups(&object, before, after),
             _ => found.push_added_or_removed(object, after.is_some()),
         }
     }
@@ -188,6 +186,27 @@ impl ChangeList {
     fn push_added_or_removed(&mut self, object: ConfigObject, added: bool) {
         let kind = if added { ChangeKind::Added } else { ChangeKind::Removed };
         self.0.push(ConfigChange { object, kind });
+    }
+
+    fn compare_groups(&mut self, object: &ConfigObject, old: &Group, new: &Group) {
+        // Returns the group's table with only the names in `track`, and each check's table by name.
+        let split = |group: &Group| {
+            let mut table = group_table(group);
+            let names: Vec<String> = group.track.iter().map(TrackedCheck::effective_name).collect();
+            let checks: BTreeMap<String, Table> =
+                names.iter().cloned().zip(take_tables(&mut table, "track")).collect();
+            if !names.is_empty() {
+                table.insert("track".to_owned(), names.into());
+            }
+            (table, checks)
+        };
+        let ((before, old_checks), (after, new_checks)) = (split(old), split(new));
+        self.compare_keys(object, "", &before, &after);
+        for (name, after) in &new_checks {
+            if let Some(before) = old_checks.get(name) {
+                self.compare_keys(object, &format!("track.{name}."), before, after);
+            }
+        }
     }
 
     fn compare_services(&mut self, old: &Service, new: &Service) {
@@ -266,7 +285,7 @@ fn pair_by_name<'a, T>(
 /// Formats the value of `key` on one line of bounded length.
 fn display_value(key: &str, value: Option<&Value>) -> String {
     let Some(value) = value else { return "not set".to_owned() };
-    if key == "health.password" {
+    if key.ends_with(".password") {
         return Password::redacted().expose_secret().to_owned();
     }
     let text = format_on_one_line(value, key == "http.users");

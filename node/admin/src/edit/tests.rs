@@ -223,3 +223,18 @@ fn only_a_witness_is_rejected_as_the_preferred_node() {
         r#""wit" is a witness, which cannot own a group; choose a balancer: lb1, lb2"#
     );
 }
+
+#[test]
+fn tracked_checks_are_exported_on_one_line_and_compared_without_their_passwords() {
+    let text = r#"[[group]]
+name = "cache"
+vips = ["192.0.2.100"]
+local = true
+track = [{ type = "redis", port = 6379, password = "first" }]
+"#;
+    let read = |text: &str| document::parse("services.toml", text).unwrap().document;
+    assert_eq!(to_compact_toml(&read(text)), text);
+    let changes = diff_documents(&read(text), &read(&text.replace("first", "second")));
+    assert_eq!(summarize(&changes), "changed group cache (track.redis/6379.password)");
+    assert!(!changes[0].to_string().contains("first"), "{changes:?}");
+}

@@ -146,6 +146,26 @@ fn add_group_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
         "Epoch of the VIP group, which increases with every change of owner.",
     );
     add_family(epoch, state.groups.iter().map(|g| (vec![g.config.name.clone()], g.epoch as f64)), into);
+    let local = MetricDefinition::gauge(
+        "komainu_group_local",
+        &["group"],
+        "1 if the VIP group delivers traffic to programs on its owner.",
+    );
+    let groups =
+        state.groups.iter().map(|g| (vec![g.config.name.clone()], bool_value(g.config.delivers_locally())));
+    add_family(local, groups, into);
+    let tracked = MetricDefinition::gauge(
+        "komainu_tracked_check_up",
+        &["group", "check"],
+        "1 if the tracked check is up on this node, and 0 if it is down. Absent while its state is unknown.",
+    );
+    let checks = s.tracked_checks.iter().filter(|c| c.health != Health::Unknown).filter_map(|c| {
+        Some((
+            vec![state.group(c.group)?.config.name.clone(), c.name.clone()],
+            bool_value(c.health == Health::Up),
+        ))
+    });
+    add_family(tracked, checks, into);
     let lease = MetricDefinition::gauge(
         "komainu_lease_left",
         &["group"],

@@ -7,6 +7,7 @@ use komainu_health::backend::CheckStatus;
 use komainu_http::proxy::counts::BackendStatisticsEntry;
 use komainu_packet::lane::{Counters, LinkInfo};
 use komainu_runtime::owner_hook::schedule::MoveProgress;
+use komainu_runtime::readiness::TrackedCheckResult;
 use komainu_runtime::vip_probe::ServiceProbeResult;
 
 use super::sharing::FlowSyncSnapshot;
@@ -24,6 +25,8 @@ pub struct Snapshot {
     pub data_path: Option<DataPathSnapshot>,
     /// The results of this node's health checks.
     pub health_checks: Vec<CheckStatus>,
+    /// The states of the groups' tracked checks on this node.
+    pub tracked_checks: Vec<TrackedCheckResult>,
     /// The results of the end-to-end probes that this node runs.
     pub probe_results: Vec<ServiceProbeResult>,
     /// The progress of the owner hook, the script that moves the addresses of this node's VIP

@@ -230,9 +230,15 @@ prop_compose! {
     fn any_group()(name in any_name(), vips in any_addresses(), inside_vips in any_addresses(), snat in any_addresses(),
         prefer in proptest::option::of(any_name()), preempt in any::<bool>(),
         preempt_delay_ms in proptest::option::of(any::<u32>()), announce in select(Announce::ALL),
-        all_active in any::<bool>()) -> Group
+        all_active in any::<bool>(), checks in proptest::collection::vec(any_health(), 0..3)) -> Group
     {
-        Group { name, vips, inside_vips, snat, prefer, preempt, preempt_delay_ms, announce, all_active, withdraw_when_down: preempt }
+        let tracked = |check| TrackedCheck { name: prefer.clone(), address: snat.get(1).copied(), check };
+        let track = checks.into_iter().map(tracked).collect();
+        let local_ports = vec!["udp/53".parse().unwrap(), "tcp/8000-8100".parse().unwrap()];
+        Group {
+            name, vips, inside_vips, snat, prefer, preempt, preempt_delay_ms, announce, all_active,
+            withdraw_when_down: preempt, local: preempt, local_ports, track,
+        }
     }
 }
 
@@ -394,5 +400,30 @@ fn manual_lists_every_keyword() {
         let missing: Vec<&str> =
             words.split(" | ").filter(|word| !row.contains(&format!("`{word}`"))).collect();
         assert!(missing.is_empty(), "docs/configuration.md lacks {missing:?} in the row {key}");
+    }
+}
+
+#[test]
+fn floating_ip_is_read_in_both_notations_and_its_errors_show_the_syntax() {
+    let group = "[[group]]\nname = \"dns\"\nvips = [\"192.0.2.53\"]\nlocal = true\n";
+    let read = |keys: &str| parse("s.toml", &format!("{group}{keys}")).map(|parsed| parsed.document);
+    let document = read("track = [{ type = \"dns\", port = 53 }]").unwrap();
+    assert_eq!(validate(&document, &ValidationContext::default()), Ok(vec![]));
+    let tracked = &document.groups[0].track[0];
+    assert_eq!(tracked.effective_name(), "dns/53");
+    assert_eq!(tracked.endpoint().to_string(), "127.0.0.1:53");
+    assert_eq!(read("[[group.track]]\ntype = \"dns\"\nport = 53").unwrap(), document);
+
+    for (keys, field, fix) in [
+        ("local_ports = [53]", "group[0].local_ports[0]", "udp/53"),
+        ("local_ports = [\"tcp/80\", \"53\"]", "group[0].local_ports[1]", "udp/53"),
+        ("track = [{ port = 80, adress = \"::1\" }]", "group[0].track[0].adress", "did you mean \"address\""),
+        ("[group.track]\nport = 80", "group[0].track", "[[group.track]]"),
+    ] {
+        let errors = read(keys).unwrap_err().mistakes;
+        assert!(
+            matches!(&errors[..], [error] if error.field == field && error.suggested_fix.contains(fix)),
+            "{keys}: {errors:?}"
+        );
     }
 }

@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 
 use komainu_proto::domain::{
     AdminState, Announce, Backend, BackendProtocol, BackendTls, CheckType, DeadBackend, Encapsulation, Group,
-    Mode, Protocol, ReplicationRole, Scheduler, Service, TlsProfile, UdpFlows,
+    LocalPort, Mode, Protocol, ReplicationRole, Scheduler, Service, TlsProfile, UdpFlows,
 };
 use komainu_proto::keys::TCP_KEYS;
 use komainu_proto::login::Login;
@@ -278,7 +278,7 @@ inputs! {
     InputKind::Checkbox => bool;
     InputKind::Number => u16, u32, u64;
     InputKind::Text => String, Password;
-    InputKind::WordList => Vec<IpAddr>, Vec<Network>;
+    InputKind::WordList => Vec<IpAddr>, Vec<LocalPort>, Vec<Network>;
     InputKind::LineList => Vec<String>, Vec<Login>;
     InputKind::Select(Self::CHOICES) =>
         Announce, BackendProtocol, BackendTls, DeadBackend, Encapsulation, ReplicationRole, TlsProfile, UdpFlows;
@@ -321,8 +321,14 @@ fn group_fields() -> Vec<FormField> {
         "The IPv4 and IPv6 addresses that clients connect to. No machine may have them on an interface.";
     let mut fields = vec![name_field(), FormField::new("vips", "VIPs", InputKind::WordList, vips).required()];
     fields.extend(group_keys!(declared_fields { "" }));
+    let track = "Health checks that every balancer runs against itself. The group moves to a balancer on which \
+                 they pass. Enter one per line, such as `{ type = \"http\", port = 80, path = \"/healthz\" }`.";
+    fields.push(FormField::new("track", "Tracked checks", InputKind::TableList, track));
     for field in &mut fields {
-        if !matches!(field.name.as_str(), "name" | "vips" | "snat" | "prefer") {
+        if !matches!(
+            field.name.as_str(),
+            "name" | "vips" | "snat" | "prefer" | "local" | "local_ports" | "track"
+        ) {
             field.section = FormSection::Advanced;
         }
     }

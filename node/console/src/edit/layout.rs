@@ -96,7 +96,10 @@ impl FieldView {
             control: match field.input {
                 InputKind::Checkbox => "checkbox",
                 InputKind::Select(_) => "select",
-                InputKind::Multiline | InputKind::LineList | InputKind::BackendList => "textarea",
+                InputKind::Multiline
+                | InputKind::LineList
+                | InputKind::BackendList
+                | InputKind::TableList => "textarea",
                 InputKind::Number | InputKind::Text | InputKind::WordList | InputKind::StatusRange => "input",
             },
             options,

@@ -20,6 +20,8 @@ name = "front"
 vips = ["192.0.2.100", "2001:db8::64"]
 snat = ["192.0.2.101", "2001:db8::65"]
 preempt_delay_ms = 0
+local_ports = ["udp/53"]
+track = [{ port = 25, steps = ["send \"a\\\\b\"\r\n\u0001", "expect 250"] }]
 
 [[service]]
 name = "shop"
@@ -236,6 +238,9 @@ fn invalid_input_is_reported_at_its_field() {
         (ItemKind::Service, "shop", "backend", "app1 10.0.0.11:http"),
         (ItemKind::Service, "range", "snat", "192.0.2.300"),
         (ItemKind::Group, "front", "vips", "192.0.2.300"),
+        (ItemKind::Group, "front", "local_ports", "53"),
+        (ItemKind::Group, "front", "track", "tcp 80"),
+        (ItemKind::Group, "front", "track", "{ type = \"smtp\", port = 25 }"),
         (ItemKind::Backend, "app1", "weight", "-1"),
     ] {
         let errors = edit_and_save(&edge_case_document(), &edited_item(kind, name, "shop"), &[(field, text)])
@@ -374,4 +379,14 @@ fn every_recipe_of_the_manual_has_a_template() {
         }
     }
     assert!(services >= 24, "found only {services} services in the manual");
+}
+
+#[test]
+fn adding_a_tracked_check_keeps_the_other_checks_exactly() {
+    let (document, front) = (edge_case_document(), edited_item(ItemKind::Group, "front", ""));
+    let shown = front.values(&front.to_toml_table(&document).unwrap());
+    let typed = format!("{}\r\n{{ type = \"dns\", port = 53 }},", shown.get("track"));
+    let saved = edit_and_save(&document, &front, &[("track", typed.as_str())]).unwrap();
+    assert_eq!(saved.groups[0].track[0], document.groups[0].track[0]);
+    assert_eq!(saved.groups[0].track[1].effective_name(), "dns/53");
 }

@@ -11,6 +11,9 @@ use toml::{Table, Value};
 
 use crate::form::split_words;
 
+/// The maximum length in bytes of a list of tables. Parsing TOML needs many times as much memory.
+const MAX_TABLE_LIST_LEN: usize = 256 << 10;
+
 /// The input control of a field, and the syntax of its text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum InputKind {
@@ -29,6 +32,8 @@ pub(super) enum InputKind {
     StatusRange,
     /// The backends of a service, one per line.
     BackendList,
+    /// A list with one inline TOML table per line.
+    TableList,
 }
 
 /// Returns a group as the table that `komainu export` writes.
@@ -99,12 +104,13 @@ pub(super) fn text(input: InputKind, value: &Value) -> String {
     let Value::Array(list) = value else { return scalar_text(value) };
     let mut entries: Vec<String> = match input {
         InputKind::BackendList => tables_in_array(Some(value)).iter().map(format_backend_line).collect(),
+        InputKind::TableList => list.iter().map(format_inline).collect(),
         _ => list.iter().map(scalar_text).collect(),
     };
     match input {
         // Escape CR and LF to keep each entry on one line. Health check steps interpret these
         // escapes as the original characters.
-        InputKind::LineList | InputKind::BackendList => {
+        InputKind::LineList | InputKind::BackendList | InputKind::TableList => {
             entries.iter_mut().for_each(|entry| *entry = entry.replace('\r', "\\r").replace('\n', "\\n"));
             entries.join("\n")
         }
@@ -131,7 +137,9 @@ pub(super) fn is_same_text(input: InputKind, a: &str, b: &str) -> bool {
     let normalise = |text: &str| {
         let text = text.replace("\r\n", "\n").replace('\r', "\n").replace('\0', "\u{fffd}");
         match input {
-            InputKind::Multiline | InputKind::LineList | InputKind::BackendList => text,
+            InputKind::Multiline | InputKind::LineList | InputKind::BackendList | InputKind::TableList => {
+                text
+            }
             _ => text.replace('\n', ""),
         }
     };
@@ -171,7 +179,44 @@ pub(super) fn parse_field_text(
             let before = tables_in_array(before);
             lines().map(|line| parse_backend(line, &before)).collect::<Result<Vec<_>, _>>()?.into()
         }
+        InputKind::TableList if trimmed.len() > MAX_TABLE_LIST_LEN => {
+            return Err(format!("The text is longer than {} KiB.", MAX_TABLE_LIST_LEN >> 10));
+        }
+        InputKind::TableList => lines().zip(1..).map(parse_table_line).collect::<Result<Vec<_>, _>>()?.into(),
     }))
+}
+
+/// Formats a value as TOML on one line. The TOML library would write a string that has line breaks
+/// on several lines.
+fn format_inline(value: &Value) -> String {
+    match value {
+        Value::String(text) => {
+            let escaped = text.chars().map(|c| match c {
+                '"' | '\\' | '\n' | '\r' | '\t' => c.escape_default().to_string(),
+                c if c.is_control() => format!("\\u{:04X}", u32::from(c)),
+                c => c.to_string(),
+            });
+            format!("\"{}\"", escaped.collect::<String>())
+        }
+        Value::Array(items) => {
+            format!("[{}]", items.iter().map(format_inline).collect::<Vec<_>>().join(", "))
+        }
+        Value::Table(table) => {
+            let keys: Vec<String> =
+                table.iter().map(|(key, value)| format!("{key} = {}", format_inline(value))).collect();
+            format!("{{ {} }}", keys.join(", "))
+        }
+        other => other.to_string(),
+    }
+}
+
+/// Parses one entry of a list of tables. The error does not quote the line, which may have a
+/// password.
+fn parse_table_line((line, number): (&str, usize)) -> Result<Value, String> {
+    let parsed = format!("entry = {}", line.trim_end_matches(',')).parse::<Table>();
+    parsed.ok().and_then(|mut root| root.remove("entry")).filter(Value::is_table).ok_or_else(|| {
+        format!("Invalid entry {number}: expected a table such as {{ type = \"tcp\", port = 80 }}.")
+    })
 }
 
 /// Returns an integer if the text is one. Other text stays a string for the configuration parser to

@@ -112,6 +112,10 @@ impl IcmpRateLimits {
 
     /// Records an ICMP port unreachable error for `address`.
     pub(super) fn record_port_unreachable(&self, address: SocketAddr, permit: CheckPermit) {
+        // Linux does not rate limit ICMP errors on the loopback interface.
+        if address.ip().is_loopback() {
+            return;
+        }
         let now = Instant::now();
         let mut hosts = self.hosts.lock().unwrap_or_else(PoisonError::into_inner);
         // Forget hosts that have sent no recent error.
@@ -258,5 +262,12 @@ mod tests {
             b.rate_limits.acquire_permit(([192, 0, 2, 1], 7).into(), INTERVAL),
             CheckPermit::Unreserved
         );
+    }
+
+    #[tokio::test]
+    async fn closed_loopback_port_does_not_delay_the_next_check() {
+        let (limits, address) = (IcmpRateLimits::default(), SocketAddr::from(([127, 0, 0, 1], 53)));
+        limits.record_port_unreachable(address, CheckPermit::Unreserved);
+        assert_eq!(limits.acquire_permit(address, INTERVAL), CheckPermit::Unreserved);
     }
 }

@@ -3,12 +3,15 @@
 
 mod backends;
 mod signals;
+mod tracked;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use komainu_cluster::readiness::{GroupReadiness, GroupTracker, Readiness, RouteWithdrawal, ServingRole};
+use komainu_cluster::readiness::{
+    GroupReadiness, GroupTracker, Readiness, RouteWithdrawal, ServingRole, Signal,
+};
 use komainu_cluster::shell::{ClusterHandle, ClusterView};
 use komainu_cluster::state::GroupState;
 use komainu_cluster::time::Instant;
@@ -16,6 +19,7 @@ use komainu_packet::time::BootTime;
 use komainu_proto::domain::GroupId;
 
 pub use self::signals::ReadinessSources;
+pub use self::tracked::{TrackedCheckResult, TrackedChecks};
 use crate::networks::LocalSubnets;
 
 /// The interval between measurements of this node's readiness.
@@ -31,6 +35,8 @@ const MAX_PAUSE: Duration = Duration::from_millis(400);
 struct GroupReadinessState {
     tracker: GroupTracker,
     route_withdrawal: RouteWithdrawal,
+    /// The latest result of [`peers_with_track_problems`].
+    peer_track_problems: Vec<GroupReadiness>,
 }
 
 /// Reports this node's readiness whenever it changes, and withdraws the routes of `all_active`
@@ -41,6 +47,7 @@ pub async fn run(sources: ReadinessSources, cluster: ClusterHandle) {
     loop {
         let (view, began) = (cluster.view().borrow().clone(), BootTime::now());
         let subnets = LocalSubnets::from_links(sources.data_path.data_path().links());
+        sources.tracked_checks.update_from_state(&view.state);
         histories.retain(|id, _| view.state.group(*id).is_some());
         let mut readiness = Readiness { revision: view.state.revision, unready_groups: BTreeMap::new() };
         for group in &view.state.groups {
@@ -60,7 +67,9 @@ pub async fn run(sources: ReadinessSources, cluster: ClusterHandle) {
             cluster.set_readiness(Arc::clone(reported.insert(Arc::new(readiness))));
         }
         let pause = BootTime::now().since(began) * PAUSE_FACTOR;
-        tokio::time::sleep(pause.clamp(MEASURE_INTERVAL, MAX_PAUSE)).await;
+        // A change of a tracked check ends the pause, so that the group moves without this delay.
+        let health_change = sources.tracked_checks.wait_for_health_change();
+        let _ = tokio::time::timeout(pause.clamp(MEASURE_INTERVAL, MAX_PAUSE), health_change).await;
     }
 }
 
@@ -85,6 +94,11 @@ impl GroupReadinessState {
             (true, false) => ServingRole::Serving,
             (true, true) => ServingRole::ServingAfterSwitchover,
         };
+        let peer_track_problems = peers_with_track_problems(view, group.id);
+        if peer_track_problems != self.peer_track_problems {
+            self.peer_track_problems = peer_track_problems;
+            sources.tracked_checks.repeat_checks(group);
+        }
         let mut readiness = self.tracker.update(tenure, &sources.measure(view, group, subnets), now);
         if group.config.all_active {
             let others = peer_balancer_readiness(view, group.id);
@@ -101,6 +115,14 @@ fn peer_balancer_readiness(view: &ClusterView, group: GroupId) -> Vec<Option<Gro
     let staying = others.filter(|m| !view.state.drained.contains(&m.node.id));
     let reports = staying.filter_map(|m| m.health.as_ref().filter(|h| h.is_eligible())?.readiness.as_deref());
     reports.map(|readiness| readiness.for_group(group, view.state.revision)).collect()
+}
+
+/// Returns the readiness of the other balancers on which a tracked check of the group fails or is
+/// uncertain.
+fn peers_with_track_problems(view: &ClusterView, group: GroupId) -> Vec<GroupReadiness> {
+    let others = view.members.iter().filter(|m| m.node.id != view.node.id);
+    let reports = others.filter_map(|m| view.readiness(m.node.id, group));
+    reports.filter(|readiness| readiness.unready_signals.contains(Signal::Track)).collect()
 }
 
 fn log_change(group: &GroupState, before: &GroupReadiness, now: &GroupReadiness) {

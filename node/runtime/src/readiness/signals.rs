@@ -1,5 +1,5 @@
-//! Measures the readiness signals of one VIP group: backends, proxy, owner hook, routes and
-//! network.
+//! Measures the readiness signals of one VIP group: backends, tracked checks, proxy, owner hook,
+//! routes and network.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +12,7 @@ use komainu_http::proxy::ProxySupervisor;
 use komainu_proto::domain::Announce;
 
 use super::backends::{BackendReachability, service_reachability};
+use super::tracked::TrackedChecks;
 use crate::installer::DataPathAdapter;
 use crate::networks::LocalSubnets;
 use crate::owner_hook::AddressMoveTracker;
@@ -32,6 +33,8 @@ pub struct ReadinessSources {
     pub data_path: Arc<DataPathAdapter>,
     /// The health checks of the backends.
     pub health_checker: Arc<HealthChecker>,
+    /// The tracked checks of the groups.
+    pub tracked_checks: Arc<TrackedChecks>,
     /// The supervisor of the proxy.
     pub proxy_supervisor: Arc<ProxySupervisor>,
     /// The status of the routing daemon.
@@ -50,7 +53,7 @@ impl ReadinessSources {
     ) -> Vec<Measurement> {
         let services: Vec<&ServiceState> =
             view.state.services.iter().filter(|s| s.group == group.id).map(Arc::as_ref).collect();
-        let mut measurements = vec![self.measure_backends(&services)];
+        let mut measurements = vec![self.measure_backends(&services), self.tracked_checks.measure(group)];
         measurements.extend(self.measure_proxy(view, &services));
         measurements.extend(self.measure_owner_hook(group, &services));
         if group.config.announce == Announce::Route {

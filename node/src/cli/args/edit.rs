@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use komainu_admin::edit::{KeyEdit, service_key_names};
 use komainu_config::duration::parse_duration;
-use komainu_proto::domain::Announce;
+use komainu_proto::domain::{Announce, LocalPort};
 use komainu_view::names::{self, NameKind};
 
 use super::value::{parse_ip, parse_keyword};
@@ -62,6 +62,13 @@ pub struct GroupAddArgs {
     /// Let all eligible balancers forward at once (active/active). This requires --announce route
     #[arg(long)]
     pub all_active: bool,
+    /// Deliver the traffic that no service takes to programs on the owner itself (floating IP)
+    #[arg(long)]
+    pub local: bool,
+    /// Port to deliver to programs on the owner itself, such as tcp/80, udp/53 or tcp/8000-8100.
+    /// Repeat the option for several ports
+    #[arg(long = "local-port", value_name = "PROTOCOL/PORT", value_parser = parse_local_port)]
+    pub local_ports: Vec<LocalPort>,
     /// How the change is applied.
     #[command(flatten)]
     pub options: ChangeOptions,
@@ -93,6 +100,10 @@ pub struct ServiceUnsetArgs {
     /// How the change is applied.
     #[command(flatten)]
     pub options: ChangeOptions,
+}
+
+fn parse_local_port(text: &str) -> Result<LocalPort, String> {
+    text.parse::<LocalPort>().map_err(|error| error.to_string())
 }
 
 fn parse_key_value(text: &str) -> Result<KeyEdit, String> {

@@ -102,15 +102,23 @@ pub fn format_status(status: &wire::StatusResponse, selection: &ServiceSelection
     if let Some(cluster) = &status.cluster {
         append_table(&mut out, &member_table(&cluster.members));
     }
-    let (groups, all) =
-        selection.visible_rows(&status.groups, |g| g.owner.is_none() || g.standby_caught_up == Some(false));
+    let (groups, all) = selection.visible_rows(&status.groups, |g| {
+        let has_failed_check = g.tracked_checks.iter().any(|check| health_keyword(check.health) == "down");
+        g.owner.is_none() || g.standby_caught_up == Some(false) || has_failed_check
+    });
     append_table(&mut out, &self::group_table(&groups));
     if let Some(all) = all {
+        let has_checks = groups.iter().any(|group| !group.tracked_checks.is_empty());
+        let failed_checks = if has_checks { ", or with a failed tracked check" } else { "" };
         append_line(
             &mut out,
-            format_args!("\n{all} VIP groups, {} without an owner or a synchronised standby", groups.len()),
+            format_args!(
+                "\n{all} VIP groups, {} without an owner or a synchronised standby{failed_checks}",
+                groups.len()
+            ),
         );
     }
+    append_table(&mut out, &tracked_check_table(&groups));
     let (certificates, all) =
         selection.visible_rows(&status.certificates, |c| c.stands_in || !c.order_error.is_empty());
     append_table(&mut out, &self::certificate_table(certificates));
@@ -134,12 +142,18 @@ pub fn format_status(status: &wire::StatusResponse, selection: &ServiceSelection
 
 /// Returns the numbers of services, backends and groups, and the recent traffic, in one line.
 fn format_totals(status: &wire::StatusResponse) -> String {
+    let owned = status.groups.iter().filter(|g| g.owner.is_some()).count();
+    let local = status.groups.iter().filter(|g| describe_local_delivery(g).is_some()).count();
+    let local = if local > 0 { format!(", {local} with local delivery") } else { String::new() };
+    let groups = format!("{owned} of {} owned{local}", format_count(status.groups.len() as u64, "VIP group"));
     if status.services.is_empty() {
+        if !local.is_empty() {
+            return groups;
+        }
         return "There are no services yet. Create them with `komainu apply -f services.toml`.".to_owned();
     }
     let backends = || status.services.iter().flat_map(|s| &s.backends);
     let up = backends().filter(|b| health_keyword(b.health) == "up").count();
-    let owned = status.groups.iter().filter(|g| g.owner.is_some()).count();
     let last_hour = || status.services.iter().filter_map(|s| s.last_hour.as_ref());
     let errors: u64 = last_hour().map(|hour| hour.errors).sum();
     let traffic = last_hour().next().map(|_| {
@@ -152,10 +166,9 @@ fn format_totals(status: &wire::StatusResponse) -> String {
         format!("; in the last hour {}{errors}", format_count(connections, "new connection"))
     });
     format!(
-        "{}, {up} of {} up, {owned} of {} owned{}",
+        "{}, {up} of {} up, {groups}{}",
         format_count(status.services.len() as u64, "service"),
         format_count(backends().count() as u64, "backend"),
-        format_count(status.groups.len() as u64, "VIP group"),
         traffic.unwrap_or_default()
     )
 }
@@ -199,8 +212,37 @@ fn group_table(groups: &[&wire::GroupStatus]) -> Table {
             group.epoch.to_string(),
             format_duration(group.lease_left_ms),
             group.standby_lag_flows.to_string(),
-            group.vips.join(" "),
+            match describe_local_delivery(group) {
+                Some(local) => format!("{} ({local})", group.vips.join(" ")),
+                None => group.vips.join(" "),
+            },
         ]);
+    }
+    table
+}
+
+/// Describes a group's local delivery as `local` or `local: tcp/80, udp/53`. Returns `None` if the
+/// group has none.
+pub fn describe_local_delivery(group: &wire::GroupStatus) -> Option<String> {
+    match (group.local, group.local_ports.is_empty()) {
+        (true, _) => Some("local".to_owned()),
+        (false, false) => Some(format!("local: {}", group.local_ports.join(", "))),
+        (false, true) => None,
+    }
+}
+
+fn tracked_check_table(groups: &[&wire::GroupStatus]) -> Table {
+    let mut table = Table::new(["TRACKED CHECK", "GROUP", "NODE", "HEALTH", "LAST CHECK"]);
+    for group in groups {
+        for check in &group.tracked_checks {
+            table.row([
+                check.name.clone(),
+                group.name.clone(),
+                check.node.clone(),
+                health_keyword(check.health).to_owned(),
+                check.reason.clone(),
+            ]);
+        }
     }
     table
 }
@@ -435,5 +477,30 @@ mod tests {
         assert_eq!(shown(Health::Up, 1), "up (was down 1 time in 24 h)");
         assert_eq!(shown(Health::Down, 1), "down for 5 m");
         assert_eq!(shown(Health::Down, 3), "down for 5 m (3 times in 24 h)");
+    }
+
+    #[test]
+    fn group_with_local_delivery_needs_no_service() {
+        let check = wire::TrackedCheckStatus {
+            name: "dns/53".to_owned(),
+            node: "lb2".to_owned(),
+            health: Health::Down.to_wire(),
+            reason: "port unreachable".to_owned(),
+        };
+        let group = wire::GroupStatus {
+            name: "dns".to_owned(),
+            vips: vec!["192.0.2.53".to_owned()],
+            owner: Some("lb1".to_owned()),
+            local_ports: vec!["udp/53".to_owned()],
+            tracked_checks: vec![check],
+            ..Default::default()
+        };
+        let status = wire::StatusResponse { groups: vec![group], ..Default::default() };
+        assert_eq!(format_totals(&status), "1 of 1 VIP group owned, 1 with local delivery");
+        let groups = [&status.groups[0]];
+        assert!(group_table(&groups).to_string().contains("192.0.2.53 (local: udp/53)"));
+        let checks = tracked_check_table(&groups).to_string();
+        let row: Vec<&str> = checks.lines().nth(1).unwrap().split_whitespace().collect();
+        assert_eq!(row, ["dns/53", "dns", "lb2", "down", "port", "unreachable"]);
     }
 }

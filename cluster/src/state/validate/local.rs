@@ -1,0 +1,117 @@
+//! Validates local delivery and the tracked checks of VIP groups.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use komainu_proto::domain::{CheckType, Group, LocalPort, Mode, Service, TrackedCheck};
+
+use super::{Validator, group_path, quoted};
+
+impl Validator<'_> {
+    /// Checks the groups with `local` or `local_ports`.
+    pub(super) fn check_local_delivery(&mut self) {
+        let document = self.document;
+        for (i, group) in document.groups.iter().enumerate().filter(|(_, group)| group.delivers_locally()) {
+            let path = group_path(i, group);
+            if group.all_active {
+                let reason = "local delivery needs one owner of the VIPs, and all_active has several";
+                let action = "remove all_active, or remove local and local_ports";
+                self.reject(&format!("{path}.all_active"), true, reason, action);
+            }
+            let mut services = Vec::new();
+            for (j, service) in document.services.iter().enumerate().filter(|(_, s)| s.group == group.name) {
+                services.push(service);
+                if matches!(service.mode, Mode::Dsr | Mode::Tunnel) {
+                    let reason = format!(
+                        "group {} has local delivery, and in mode {} the backends also have the VIP",
+                        quoted(&group.name),
+                        service.mode
+                    );
+                    let action = "use another mode, or put the service into a group without local delivery";
+                    self.reject(&format!("{}.mode", self.service_path(j)), service.mode, reason, action);
+                }
+            }
+            let mut listed = BTreeSet::new();
+            for (j, &port) in group.local_ports.iter().enumerate() {
+                let path = format!("{path}.local_ports[{j}]");
+                if !listed.insert(port) {
+                    self.reject(&path, port, "the port is listed twice", "remove the duplicate");
+                } else if let Some(service) = service_hiding_port(group, &services, port) {
+                    let reason = format!(
+                        "service {} takes this port, so nothing would be delivered locally",
+                        quoted(&service.name)
+                    );
+                    self.reject(&path, port, reason, "remove the port from the list, or remove the service");
+                }
+            }
+        }
+    }
+
+    /// Checks the `track` list of every group.
+    pub(super) fn check_tracked_checks(&mut self) {
+        let document = self.document;
+        for (i, group) in document.groups.iter().enumerate() {
+            let mut names = BTreeMap::new();
+            for (j, tracked) in group.track.iter().enumerate() {
+                let path = format!("{}.track[{j}]", group_path(i, group));
+                self.check_tracked_check(&path, group, tracked);
+                let name = tracked.effective_name();
+                if let Some(first) = names.insert(name.clone(), j) {
+                    let reason = format!("track[{first}] has the same name");
+                    self.reject(
+                        &format!("{path}.name"),
+                        quoted(&name),
+                        reason,
+                        "give each check its own name",
+                    );
+                }
+            }
+        }
+    }
+
+    fn check_tracked_check(&mut self, path: &str, group: &Group, tracked: &TrackedCheck) {
+        if let Some(name) = &tracked.name {
+            self.check_name(&format!("{path}.name"), name);
+        }
+        if let Some(address) = tracked.address.filter(|address| !address.is_loopback()) {
+            let path = format!("{path}.address");
+            self.check_unicast_address(&path, address);
+            if group.vips.contains(&address) || group.inside_vips.contains(&address) {
+                let reason = "it is a VIP of this group, so every balancer would check the owner";
+                let action = "remove this key, and let the program also listen on 127.0.0.1";
+                self.reject(&path, address, reason, action);
+            }
+        }
+        let check = &tracked.check;
+        if check.kind == CheckType::None {
+            let reason = "a check of this type never fails";
+            self.reject(&format!("{path}.type"), check.kind, reason, "use another type, or remove the check");
+        } else if check.port.is_none() && check.kind.has_port() && check.kind != CheckType::Script {
+            let reason = format!("a tracked check of type {} needs a port", check.kind);
+            self.reject(&format!("{path}.port"), "", reason, "add the port on which the program listens");
+        }
+        self.check_health(path, check);
+        self.check_protocol_settings(path, check);
+    }
+}
+
+/// Returns a service that takes the single port `port`, if services take it on every VIP of `group`.
+fn service_hiding_port<'s>(group: &Group, services: &[&'s Service], port: LocalPort) -> Option<&'s Service> {
+    if port.first != port.last {
+        return None;
+    }
+    let takes_port = |service: &&'s Service| {
+        let redirect_port = service.http.as_ref().and_then(|http| http.redirect_from);
+        service.protocol == port.protocol
+            && (port.ports().is_within(service.ports()) || redirect_port == Some(port.first))
+    };
+    let on_port: Vec<&'s Service> = services.iter().copied().filter(takes_port).collect();
+    // Outside the proxy modes, each VIP of a service has its own copy of the service.
+    let vips_of = |service: &'s Service| match service.mode.is_proxied() {
+        true => service.addresses(),
+        false => std::slice::from_ref(&service.vip),
+    };
+    let taken: BTreeSet<&IpAddr> = on_port.iter().copied().flat_map(vips_of).collect();
+    let is_hidden = group.vips.iter().chain(&group.inside_vips).all(|vip| taken.contains(vip));
+    on_port.first().copied().filter(|_| is_hidden)
+}

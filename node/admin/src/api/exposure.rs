@@ -1,0 +1,178 @@
+//! Restricts to admins the changes that publish programs on the balancers themselves.
+//!
+//! Local delivery publishes the programs that listen on the wildcard address, and a loopback backend
+//! publishes a program that listens only on a loopback address. An operator may remove both.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use komainu_cluster::state::{Change, State};
+use komainu_proto::domain::{Document, LocalPort, Ports, Protocol, Service, UserRole};
+use komainu_proto::refusal::truncate_text;
+use tonic::Status;
+
+use super::roles;
+use crate::identity::Caller;
+
+/// A setting that publishes programs on the balancers, with the name of its group or service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Exposure<'d> {
+    /// A group has `local = true`.
+    AllPorts(&'d str),
+    /// A group has this entry in `local_ports`.
+    LocalPort(&'d str, LocalPort),
+    /// A group with local delivery has this VIP.
+    LocalVip(&'d str, IpAddr),
+    /// A service has a backend with this loopback address and port.
+    LoopbackBackend(&'d str, IpAddr, u16),
+    /// A service with a loopback backend has this VIP.
+    ServiceVip(&'d str, IpAddr),
+    /// A service with a loopback backend has this protocol, these ports and this health check port.
+    ServicePorts(&'d str, Protocol, Ports, Option<u16>),
+}
+
+impl Exposure<'_> {
+    fn describe(self) -> String {
+        match self {
+            Exposure::AllPorts(group) | Exposure::LocalPort(group, _) | Exposure::LocalVip(group, _) => {
+                format!("local delivery in group \"{}\"", truncate_text(group))
+            }
+            Exposure::LoopbackBackend(service, ..)
+            | Exposure::ServiceVip(service, _)
+            | Exposure::ServicePorts(service, ..) => {
+                format!("a loopback backend of service \"{}\"", truncate_text(service))
+            }
+        }
+    }
+}
+
+/// Checks that only an admin publishes more of the balancers' programs than before.
+///
+/// A change that names an unknown revision passes here, because `custom_rules` rejects it.
+///
+/// # Errors
+/// Returns `PERMISSION_DENIED` if another caller would add or change local delivery or a loopback
+/// backend, would confirm a revision that did so, or would roll back its removal.
+pub fn authorize(state: &State, change: &Change, caller: &Caller) -> Result<(), Status> {
+    if caller.role == UserRole::Admin {
+        return Ok(());
+    }
+    let active = state.document();
+    let previous = state.pending.as_ref().map(|pending| &pending.previous);
+    let added = match change {
+        Change::Apply { document, .. } => first_new_exposure(&active, document),
+        Change::Restore { revision } => {
+            state.revision(*revision).and_then(|older| first_new_exposure(&active, &older.document))
+        }
+        Change::Confirm { .. } => previous.and_then(|previous| first_new_exposure(previous, &active)),
+        Change::Rollback { .. } => previous.and_then(|previous| first_new_exposure(&active, previous)),
+        Change::ServiceAdd { service } => service_exposures(service).first().map(|found| found.describe()),
+        Change::BackendAdd { service, backend } => {
+            let loopback = backend.addresses.iter().chain([&backend.address]).find(|at| at.is_loopback());
+            loopback.map(|address| Exposure::LoopbackBackend(service, *address, backend.port).describe())
+        }
+        _ => None,
+    };
+    let Some(added) = added else { return Ok(()) };
+    roles::require_role(caller, UserRole::Admin).map_err(|status| {
+        Status::permission_denied(format!(
+            "the change adds or changes {added}, which publishes programs on the balancers: {}",
+            status.message()
+        ))
+    })
+}
+
+/// Returns whether the active configuration publishes programs on the balancers.
+pub fn is_active(state: &State) -> bool {
+    !exposures(&state.document()).is_empty()
+}
+
+/// Describes the first setting that publishes programs in `after` but not in `before`.
+fn first_new_exposure(before: &Document, after: &Document) -> Option<String> {
+    let known = exposures(before);
+    exposures(after).into_iter().find(|found| !known.contains(found)).map(Exposure::describe)
+}
+
+fn exposures(document: &Document) -> BTreeSet<Exposure<'_>> {
+    let mut found: BTreeSet<Exposure<'_>> = document.services.iter().flat_map(service_exposures).collect();
+    for group in document.groups.iter().filter(|group| group.delivers_locally()) {
+        let name = group.name.as_str();
+        found.extend(group.local.then_some(Exposure::AllPorts(name)));
+        found.extend(group.local_ports.iter().map(|port| Exposure::LocalPort(name, *port)));
+        found.extend(group.vips.iter().chain(&group.inside_vips).map(|vip| Exposure::LocalVip(name, *vip)));
+    }
+    found
+}
+
+fn service_exposures(service: &Service) -> Vec<Exposure<'_>> {
+    let name = service.name.as_str();
+    let mut found = Vec::new();
+    for backend in &service.backends {
+        let loopback = backend.addresses.iter().chain([&backend.address]).filter(|at| at.is_loopback());
+        found.extend(loopback.map(|address| Exposure::LoopbackBackend(name, *address, backend.port)));
+    }
+    if !found.is_empty() {
+        found.extend(service.addresses().iter().map(|vip| Exposure::ServiceVip(name, *vip)));
+        found.push(Exposure::ServicePorts(name, service.protocol, service.ports(), service.health.port));
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use komainu_cluster::state::Command;
+    use komainu_config::document;
+
+    use super::*;
+
+    const CONFIG: &str = r#"
+        [[group]]
+        name = "web"
+        vips = ["192.0.2.100"]
+        local_ports = ["udp/53"]
+        [[service]]
+        name = "app"
+        group = "web"
+        vip = "192.0.2.100"
+        port = 80
+        mode = "http"
+        backend = [{ name = "here", address = "127.0.0.1", port = 8080 }]
+    "#;
+
+    #[test]
+    fn operator_may_reduce_but_not_extend_what_is_published() {
+        let active = document::parse("services.toml", CONFIG).unwrap().document;
+        let apply = |document| Change::Apply { document, if_revision: None, confirm_within_ms: None };
+        let mut state = State::default();
+        state.apply(1, &Command::from_leader(0, apply(active.clone()))).unwrap();
+        let is_allowed = |change: &Change, role| {
+            authorize(&state, change, &Caller { name: "anna".to_owned(), role }).is_ok()
+        };
+        type Edit = fn(&mut Document);
+        let edits: [(Edit, bool); 9] = [
+            (|d| d.services[0].backends[0].weight = 5, true),
+            (|d| d.services[0].backends.clear(), true),
+            (|d| d.groups[0].local_ports.clear(), true),
+            (|d| d.groups[0].track.push(Default::default()), true),
+            (|d| d.groups[0].local = true, false),
+            (|d| d.groups[0].local_ports[0].last = 54, false),
+            (|d| d.groups[0].vips.push([192, 0, 2, 101].into()), false),
+            (|d| d.services[0].backends[0].port = 6379, false),
+            (|d| d.services[0].health.port = Some(6379), false),
+        ];
+        for (i, (edit, expected)) in edits.into_iter().enumerate() {
+            let mut document = active.clone();
+            edit(&mut document);
+            let change = apply(document);
+            assert_eq!(is_allowed(&change, UserRole::Operator), expected, "edit {i}");
+            assert!(is_allowed(&change, UserRole::Admin), "edit {i}");
+        }
+        let service = &active.services[0];
+        for change in [
+            Change::BackendAdd { service: "other".to_owned(), backend: service.backends[0].clone() },
+            Change::ServiceAdd { service: Box::new(service.clone()) },
+        ] {
+            assert!(!is_allowed(&change, UserRole::Operator), "{change:?}");
+        }
+    }
+}

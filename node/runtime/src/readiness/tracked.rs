@@ -1,0 +1,261 @@
+//! Runs the tracked checks of all groups against this node. They are the readiness signal `track`.
+//!
+//! `rise` and `fall` decide the health state of a check. A check is uncertain before it has a health
+//! state, and while its latest result contradicts that state. When a program fails or recovers on
+//! all balancers, each of them therefore reports doubt before the first one changes its state, and
+//! none appears to be clearly better.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use komainu_cluster::api::HealthObservation;
+use komainu_cluster::readiness::{Measurement, Signal};
+use komainu_cluster::shell::ClusterView;
+use komainu_cluster::state::{GroupState, State};
+use komainu_health::schedule::{CheckTarget, HealthChecker, Probe};
+use komainu_proto::diagnostics::Warning;
+use komainu_proto::domain::{BackendId, GroupId, Health};
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+
+/// The tracked checks that this node runs.
+pub struct TrackedChecks {
+    checker: HealthChecker,
+    registry: Mutex<TrackedCheckRegistry>,
+    health_changed: Arc<Notify>,
+}
+
+#[derive(Default)]
+struct TrackedCheckRegistry {
+    /// The groups from which the running checks were derived.
+    groups: Vec<Arc<GroupState>>,
+    /// The health checker's ID for each check, by group and name.
+    ids: BTreeMap<(GroupId, String), BackendId>,
+    last_id: u32,
+}
+
+/// The state of one tracked check on this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TrackedCheckResult {
+    /// The group that the check belongs to.
+    pub group: GroupId,
+    /// The name of the check.
+    pub name: String,
+    /// The health state after applying `rise` and `fall`.
+    pub health: Health,
+    /// Whether the check has no health state yet, or its latest result contradicts that state.
+    pub is_uncertain: bool,
+    /// The description of the latest result.
+    pub reason: String,
+}
+
+impl TrackedChecks {
+    /// Creates an instance that runs no checks yet. It must be called within the tokio runtime.
+    pub fn new(probe: Arc<dyn Probe>) -> TrackedChecks {
+        let health_changed = Arc::new(Notify::new());
+        let notify = health_changed.clone();
+        let report = Arc::new(move |check: &str, seen: HealthObservation| {
+            if seen.health == Health::Down {
+                tracing::warn!(check, health = %seen.health, reason = seen.reason, "tracked check result");
+            } else {
+                tracing::info!(check, health = %seen.health, reason = seen.reason, "tracked check result");
+            }
+            notify.notify_one();
+        });
+        let checker = HealthChecker::new(Handle::current(), probe, report, rand::random());
+        TrackedChecks { checker, registry: Mutex::default(), health_changed }
+    }
+
+    /// Starts and stops checks to match `state`. A check keeps its health state as long as its name
+    /// and its endpoint stay the same.
+    pub(super) fn update_from_state(&self, state: &State) {
+        let mut registry = self.lock_registry();
+        if registry.groups.iter().map(Arc::as_ptr).eq(state.groups.iter().map(Arc::as_ptr)) {
+            return;
+        }
+        registry.groups.clone_from(&state.groups);
+        let previous = std::mem::take(&mut registry.ids);
+        let mut targets = Vec::new();
+        for group in &state.groups {
+            for tracked in &group.config.track {
+                let key = (group.id, tracked.effective_name());
+                let id = previous.get(&key).copied().unwrap_or_else(|| {
+                    registry.last_id = registry.last_id.wrapping_add(1);
+                    BackendId(registry.last_id)
+                });
+                targets.push(CheckTarget {
+                    backend: id,
+                    name: format!("{}/{}", group.config.name, key.1),
+                    address: tracked.endpoint(),
+                    tunnel: None,
+                    proxy_protocol: false,
+                    check: tracked.check.clone(),
+                    initial_health: Health::Unknown,
+                    is_decided_by_peer: false,
+                });
+                registry.ids.insert(key, id);
+            }
+        }
+        self.checker.set_targets(targets);
+    }
+
+    /// Stops all checks.
+    pub fn stop(&self) {
+        self.update_from_state(&State::default());
+    }
+
+    /// Waits until the health state of a check changes. Cancel-safe.
+    pub(super) async fn wait_for_health_change(&self) {
+        self.health_changed.notified().await;
+    }
+
+    /// Returns the state of every tracked check in `state`.
+    pub fn results(&self, state: &State) -> Vec<TrackedCheckResult> {
+        state.groups.iter().flat_map(|group| self.group_results(group)).collect()
+    }
+
+    fn group_results(&self, group: &GroupState) -> Vec<TrackedCheckResult> {
+        let results = group.config.track.iter().map(|tracked| {
+            let name = tracked.effective_name();
+            let id = self.id_of(group.id, &name);
+            let streak = id.and_then(|id| self.checker.streak(id)).unwrap_or_default();
+            let (health, reason) = match id.and_then(|id| self.checker.status(id)) {
+                Some(status) => (status.health, status.reason),
+                None => (Health::Unknown, "not checked yet".to_owned()),
+            };
+            let is_uncertain = match health {
+                Health::Up => streak.consecutive_failures > 0,
+                Health::Down => streak.consecutive_passes > 0,
+                Health::Unknown => true,
+            };
+            TrackedCheckResult { group: group.id, name, health, is_uncertain, reason }
+        });
+        results.collect()
+    }
+
+    /// Measures the readiness signal `track`, in which each check counts once.
+    pub(super) fn measure(&self, group: &GroupState) -> Measurement {
+        let mut measured = Measurement::failing(Signal::Track, 0);
+        for result in self.group_results(group) {
+            if result.is_uncertain {
+                measured.uncertain_services += 1;
+            } else if result.health == Health::Down {
+                measured.failing_services += 1;
+            }
+        }
+        measured
+    }
+
+    /// Runs a group's checks now, because another balancer has seen a change that may also affect
+    /// this node. Uncertain checks keep their interval, so that `rise` and `fall` take their usual
+    /// time.
+    pub(super) fn repeat_checks(&self, group: &GroupState) {
+        for result in self.group_results(group).iter().filter(|result| !result.is_uncertain) {
+            if let Some(id) = self.id_of(group.id, &result.name) {
+                self.checker.check_now(id);
+            }
+        }
+    }
+
+    /// Returns a warning for each check that is down on this node. The warning is critical if this
+    /// node serves the check's group.
+    pub fn warnings(&self, view: &ClusterView) -> Vec<Warning> {
+        let mut warnings = Vec::new();
+        for group in &view.state.groups {
+            for result in self.group_results(group).into_iter().filter(|r| r.health == Health::Down) {
+                let is_serving = view.forwarding_nodes(group).contains(&view.node.id);
+                let reason = match result.is_uncertain {
+                    true => "it passes again, but has not reached `rise` yet".to_owned(),
+                    false => result.reason,
+                };
+                let (group, check, node) = (group.config.name.clone(), result.name, view.node.name.clone());
+                warnings.push(match is_serving {
+                    true => Warning::TrackedCheckFailedOnOwner { group, check, node, reason },
+                    false => Warning::TrackedCheckFailed { group, check, node, reason },
+                });
+            }
+        }
+        warnings
+    }
+
+    fn id_of(&self, group: GroupId, name: &str) -> Option<BackendId> {
+        self.lock_registry().ids.get(&(group, name.to_owned())).copied()
+    }
+
+    fn lock_registry(&self) -> MutexGuard<'_, TrackedCheckRegistry> {
+        self.registry.lock().expect("a panic aborts the process, so no lock is poisoned")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::Pin;
+    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::time::Duration;
+
+    use komainu_cluster::state::{Change, Command};
+    use komainu_config::document;
+    use komainu_health::probe::CheckResult;
+    use komainu_health::schedule::SharedCheck;
+
+    use super::*;
+
+    /// A program on port 53 that can be stopped. All other ports always pass.
+    struct StoppableProgram(AtomicBool);
+
+    impl Probe for StoppableProgram {
+        fn check<'a>(
+            &'a self,
+            check: &'a SharedCheck,
+        ) -> Pin<Box<dyn Future<Output = CheckResult> + Send + 'a>> {
+            Box::pin(std::future::ready(match check.address.port() != 53 || self.0.load(Ordering::SeqCst) {
+                true => CheckResult::passed("connected"),
+                false => CheckResult::failed("connection refused"),
+            }))
+        }
+    }
+
+    async fn wait_for_counts(checks: &TrackedChecks, group: &GroupState, failing: u32, uncertain: u32) {
+        let expected =
+            Measurement { uncertain_services: uncertain, ..Measurement::failing(Signal::Track, failing) };
+        let reached = async {
+            while checks.measure(group) != expected {
+                tokio::time::sleep(Duration::from_millis(2)).await;
+            }
+        };
+        let outcome = tokio::time::timeout(Duration::from_secs(30), reached).await;
+        assert!(outcome.is_ok(), "expected {expected:?}, found {:?}", checks.measure(group));
+    }
+
+    #[tokio::test]
+    async fn each_check_counts_separately_and_passes_through_doubt() {
+        // With the longest interval, only the first check and the requested checks run.
+        let text = r#"
+            [[group]]
+            name = "dns"
+            vips = ["192.0.2.53"]
+            track = [{ port = 53, fall = 1, interval_ms = 3600000 }, { port = 80, interval_ms = 3600000 }]
+        "#;
+        let document = document::parse("services.toml", text).unwrap().document;
+        let mut state = State::default();
+        let change = Change::Apply { document, if_revision: None, confirm_within_ms: None };
+        state.apply(1, &Command::from_leader(0, change)).unwrap();
+        let group = &state.groups[0];
+        let program = Arc::new(StoppableProgram(AtomicBool::new(true)));
+        let checks = TrackedChecks::new(program.clone());
+
+        checks.update_from_state(&state);
+        assert_eq!(checks.measure(group), Measurement::uncertain(Signal::Track, 2));
+        wait_for_counts(&checks, group, 0, 0).await;
+
+        program.0.store(false, Ordering::SeqCst);
+        checks.repeat_checks(group);
+        wait_for_counts(&checks, group, 1, 0).await;
+        assert_eq!(checks.results(&state)[0].reason, "connection refused");
+
+        program.0.store(true, Ordering::SeqCst);
+        checks.repeat_checks(group);
+        wait_for_counts(&checks, group, 0, 1).await;
+        assert_eq!(checks.results(&state)[0].health, Health::Down, "one pass is below `rise`");
+    }
+}
