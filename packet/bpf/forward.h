@@ -173,7 +173,7 @@ INLINE int forward_hashed(context *ctx, int v6, struct shared *c, struct cpu *me
     u64 hop = READ_ONCE(b->hop);
     const struct port *out = port_of(c, HOP_PORT(hop));
     struct size size = wire_size(ctx, p);
-    int verdict = check_egress(in, hop, out, size.largest, routed, 0);
+    int verdict = check_egress(in, hop, out, size.largest + b->mtu_reduction, routed, 0);
     if (unlikely(verdict))
         return verdict;
 
@@ -203,7 +203,7 @@ INLINE int forward_cached(context *ctx, int v6, struct shared *c, struct cpu *me
     u64 hop = READ_ONCE(b->hop);
     const struct port *out = port_of(c, HOP_PORT(hop));
     struct size size = wire_size(ctx, p);
-    int verdict = check_egress(in, hop, out, size.largest, routed, 0);
+    int verdict = check_egress(in, hop, out, size.largest + b->mtu_reduction, routed, 0);
     if (unlikely(verdict))
         return verdict;
     struct end src = {}, dst = {.address = (const u32 *)b->address, .port = b->port};
@@ -259,7 +259,7 @@ INLINE int forward_tracked(context *ctx, int v6, struct shared *c, struct cpu *m
     u64 hop = READ_ONCE(b->hop);
     const struct port *out = port_of(c, HOP_PORT(hop));
     struct size size = wire_size(ctx, p);
-    int verdict = check_egress(in, hop, out, size.largest, routed, f && action);
+    int verdict = check_egress(in, hop, out, size.largest + b->mtu_reduction, routed, f && action);
     if (unlikely(verdict))
         return verdict;
 
@@ -460,7 +460,7 @@ INLINE int forward_range_tracked(context *ctx, int v6, struct shared *c, struct 
     u64 hop = READ_ONCE(b->hop);
     const struct port *out = port_of(c, HOP_PORT(hop));
     struct size size = wire_size(ctx, p);
-    int verdict = check_egress(in, hop, out, size.largest, routed, changes);
+    int verdict = check_egress(in, hop, out, size.largest + b->mtu_reduction, routed, changes);
     if (verdict)
         return verdict;
 

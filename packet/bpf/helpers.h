@@ -54,6 +54,7 @@ static long (*const xdp_adjust_head)(struct xdp_md *ctx, int delta) = (void *)BP
 static long (*const xdp_adjust_tail)(struct xdp_md *ctx, int delta) = (void *)BPF_FUNC_xdp_adjust_tail;
 static u64 (*const xdp_buff_len)(struct xdp_md *ctx) = (void *)BPF_FUNC_xdp_get_buff_len;
 #else
+static long (*const clone_redirect)(struct __sk_buff *skb, u32 ifindex, u64 flags) = (void *)BPF_FUNC_clone_redirect;
 static long (*const skb_pull)(struct __sk_buff *skb, u32 len) = (void *)BPF_FUNC_skb_pull_data;
 static long (*const skb_change_head)(struct __sk_buff *skb, u32 len, u64 flags) = (void *)BPF_FUNC_skb_change_head;
 static long (*const skb_adjust_room)(struct __sk_buff *skb, int delta, u32 mode, u64 flags) = (void *)BPF_FUNC_skb_adjust_room;

@@ -30,6 +30,7 @@
  */
 #include "answer.h"
 #include "forward.h"
+#include "local.h"
 
 #define ETHERTYPE_IPV4 0x0800
 #define ETHERTYPE_ARP 0x0806
@@ -70,13 +71,15 @@ static __attribute__((noinline)) int handle_unusual(context *ctx, u32 in, u32 v6
     case PARSED_ICMP:
         if (owned)
             return punt(in, PUNT_ICMP);
+        if (to_us && is_local_address(p.dst))
+            return pass_icmp_to_host(ctx, c, in, v6);
         /* This may be an ICMP error about a nat-transparent flow. Any router on the path can send
          * one, so the source address does not identify the flow. */
         if (to_us && c->flags & (v6 ? CONFIG_TRANSPARENT_V6 : CONFIG_TRANSPARENT_V4) && is_remote_unicast(c, v6, p.dst))
             return punt(in, PUNT_ICMP);
         return VERDICT_PASS;
     default:
-        if (!owned && !(to_us && find_vip(plan, p.src, 0, 0, KIND_BACKEND) && is_remote_unicast(c, v6, p.dst)))
+        if (!owned && !(to_us && find_vip(plan, p.src, 0, 0, KIND_BACKEND) && is_remote_unicast(c, v6, p.dst) && !is_local_address(p.dst)))
             return VERDICT_PASS;
         return punt(in, parsed == PARSED_FRAGMENT ? PUNT_FRAGMENT : PUNT_OPTIONS);
     }
@@ -213,6 +216,8 @@ INLINE u32 needed_header_len(struct __sk_buff *ctx)
         return ip + TCP_LEN;
     case PROTO_UDP:
         return ip + UDP_LEN;
+    case PROTO_ICMP:
+        return ND_FRAME;
     default:
         return v6 ? ND_FRAME : ip;
     }

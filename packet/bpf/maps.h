@@ -113,7 +113,7 @@ struct {
     TYPE(value, u64);
 } neighbours SEC(".maps");
 
-/* The host's own IP addresses. */
+/* The host's own IP addresses on the interfaces of the data path. */
 struct {
     UINT(type, BPF_MAP_TYPE_HASH);
     UINT(max_entries, 1);
@@ -121,6 +121,15 @@ struct {
     UINT(key_size, 16);
     UINT(value_size, sizeof(u32));
 } host SEC(".maps");
+
+/* The host's own IP addresses on all interfaces, including those of the HTTP proxy. */
+struct {
+    UINT(type, BPF_MAP_TYPE_HASH);
+    UINT(max_entries, 1);
+    UINT(map_flags, BPF_F_NO_PREALLOC);
+    UINT(key_size, 16);
+    UINT(value_size, sizeof(u32));
+} local SEC(".maps");
 
 /* Counters and the cached clock reading, indexed by CPU. */
 struct {

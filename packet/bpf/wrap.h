@@ -46,6 +46,8 @@ INLINE int add_outer_headers(context *ctx, const int v6, const int gue, const u3
     if ((void *)(inner + ip_len + 4) > (void *)(long)ctx->data_end)
         return 0;
     u32 first = *(u32 *)inner, client = *(u32 *)(inner + (v6 ? 20 : 12)), ports = *(u32 *)(inner + ip_len);
+    /* Routers use this hash of the flow to keep the flow on one ECMP path. */
+    u32 hash = swap32(client ^ ports) * 0x9e3779b1;
     u32 size = len + (v6 ? IPV6_LEN + swap16(*(u16 *)(inner + 4)) : swap16(*(u16 *)(inner + 2)));
     if (!insert_header_space(ctx, v6, gue, len))
         return 0;
@@ -56,8 +58,8 @@ INLINE int add_outer_headers(context *ctx, const int v6, const int gue, const u3
     u8 payload = v6 ? PROTO_IPV6 : PROTO_IPIP, protocol = gue ? PROTO_UDP : payload;
     u32 *words = (u32 *)ip;
     if (v6) {
-        /* Copy the version and traffic class of the inner packet, but not its flow label. */
-        words[0] = first & swap32(0xfff00000);
+        /* Copy the version and traffic class of the inner packet. The flow label is never 0. */
+        words[0] = (first & swap32(0xfff00000)) | swap32(0x80000 | hash >> 13);
         words[1] = swap32((size - IPV6_LEN) << 16 | (u32)protocol << 8 | OUTER_TTL);
         copy_words(words + 2, src);
         copy_words(words + 6, dst);
@@ -75,9 +77,8 @@ INLINE int add_outer_headers(context *ctx, const int v6, const int gue, const u3
         *(u16 *)(ip + 10) = (u16)~sum_fold(sum);
     }
     if (gue) {
-        /* The source port is a hash of the flow, which keeps the flow on one ECMP path. The UDP
-         * checksum is 0, because the inner packet has its own checksum. */
-        u16 port = 0xc000 | (u16)((swap32(client ^ ports) * 0x9e3779b1) >> 18);
+        /* The UDP checksum is 0, because the inner packet has its own checksum. */
+        u16 port = 0xc000 | (u16)(hash >> 18);
         words = (u32 *)(ip + ip_len);
         words[0] = swap32((u32)port << 16 | GUE_PORT);
         words[1] = swap32((size - ip_len) << 16);

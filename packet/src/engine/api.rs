@@ -1,5 +1,6 @@
 //! The engine's public interface, which the data paths call.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::address::{AddressConflict, OwnedAddress};
@@ -73,6 +74,7 @@ impl Engine {
         self.pipeline.flows.states.swap_tables(&self.tables, &tables, now);
         self.pipeline.invalidate_snat_cache();
         self.pipeline.connection_closer.on_plan_change(&self.pipeline.flows, &tables, now);
+        self.pipeline.tunnel_paths.on_plan_change(&tables);
         self.tables = tables;
     }
 
@@ -176,6 +178,7 @@ impl Engine {
     /// Removes flows whose idle timeout has expired. The work per call is bounded, so call it again
     /// until [`Engine::next_deadline`] is later than `now`.
     pub fn tick(&mut self, now: BootTime) {
+        self.pipeline.tunnel_paths.expire(now);
         let mut budget = MAX_WORK_PER_TICK;
         let flows = &mut self.pipeline.flows;
         flows.persistence.set_time(now);
@@ -195,7 +198,8 @@ impl Engine {
     /// Returns when [`Engine::tick`] should be called next, or `None` if nothing can expire.
     pub fn next_deadline(&self) -> Option<BootTime> {
         let flows = &self.pipeline.flows;
-        [flows.table.next_deadline(), flows.persistence.next_deadline()].into_iter().flatten().min()
+        let path_mtu = self.pipeline.tunnel_paths.next_deadline();
+        [flows.table.next_deadline(), flows.persistence.next_deadline(), path_mtu].into_iter().flatten().min()
     }
 
     /// Returns the counters accumulated since the engine was created.
@@ -273,6 +277,18 @@ impl Engine {
             .service(self.pipeline.flows.states.service_state_number(index))
             .tracked_flows
             > 0
+    }
+
+    /// Returns whether a router has reported a reduced MTU for the tunnel to any backend.
+    pub fn has_narrow_tunnels(&self) -> bool {
+        self.pipeline.tunnel_paths.has_narrow_paths()
+    }
+
+    /// Returns by how many bytes the MTU of the tunnel's path to `backend` is smaller than the MTU
+    /// of its egress port.
+    pub fn tunnel_mtu_reduction(&self, backend: IpAddr, port: Port) -> u32 {
+        let link_mtu = self.port_config(port).map_or(0, |config| config.mtu);
+        link_mtu - self.pipeline.tunnel_paths.path_mtu(backend, link_mtu)
     }
 
     /// Returns one more than the highest backend state number allocated so far.

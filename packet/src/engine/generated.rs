@@ -1,5 +1,5 @@
 //! Builds the TCP segments that the engine sends to one end of a connection on behalf of the other
-//! end.
+//! end, and queues them together with relayed ICMP errors.
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
@@ -111,6 +111,30 @@ impl GeneratedFrames {
         if self.frames.len() < MAX_GENERATED_FRAMES {
             self.frames.extend(build_frame(cx, ports, path, header));
         }
+    }
+
+    /// Queues an IP packet for `to`. Returns `None` if the queue is full or there is no route.
+    pub(super) fn push_packet(
+        &mut self,
+        cx: &FrameContext<'_>,
+        ports: &Ports,
+        to: IpAddr,
+        packet: &[u8],
+        lease_condition: LeaseCondition,
+    ) -> Option<()> {
+        if self.frames.len() >= MAX_GENERATED_FRAMES {
+            return None;
+        }
+        let egress = ports.egress_for_generated_frame(cx.next_hops, to)?;
+        let macs = (egress.mac.unwrap_or_default(), ports.get(egress.port)?.mac);
+        let ethertype = if to.is_ipv6() { EtherType::IPV6 } else { EtherType::IPV4 };
+        self.frames.push_back(GeneratedFrame {
+            bytes: [&macs.0[..], &macs.1[..], &ethertype.0.to_be_bytes()[..], packet].concat(),
+            port: egress.port,
+            unresolved_next_hop: egress.mac.is_none().then_some(egress.next_hop),
+            lease_condition,
+        });
+        Some(())
     }
 }
 

@@ -46,6 +46,7 @@ pub(crate) mod sources;
 mod state;
 mod teardown;
 mod traffic;
+mod tunnel_mtu;
 pub(crate) mod wrapped;
 
 #[cfg(test)]

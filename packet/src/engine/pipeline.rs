@@ -34,6 +34,7 @@ use super::size::{WireSize, check_offload};
 use super::snat::SnatAllocator;
 use super::snat_port::is_lower_port;
 use super::teardown::{ConnectionCloser, ConnectionEnd};
+use super::tunnel_mtu::TunnelPaths;
 use super::wrapped::{EncapsulationBuffer, OuterHeaders};
 use crate::checksum::{ChecksumDelta, L4ChecksumState};
 use crate::drops::Reason;
@@ -54,6 +55,7 @@ pub(crate) struct Pipeline {
     fragments: FragmentCache,
     pub(super) reply_builder: ReplyBuilder,
     pub(super) encapsulation_buffer: EncapsulationBuffer,
+    pub(super) tunnel_paths: TunnelPaths,
     pub(super) neighbour_responder: NeighbourResponder,
     pub(super) counters: EngineCounters,
     pub(super) connection_closer: ConnectionCloser,
@@ -69,6 +71,7 @@ impl Pipeline {
             ports: Ports::new(config.service_port, config.inside_ports),
             reply_builder: ReplyBuilder::new(),
             encapsulation_buffer: EncapsulationBuffer::default(),
+            tunnel_paths: TunnelPaths::new(),
             neighbour_responder: NeighbourResponder::new(),
             counters: EngineCounters::default(),
             connection_closer: ConnectionCloser::new(),
@@ -290,10 +293,11 @@ impl Pipeline {
         }
         let from = port.source_address(ip.is_v6()).ok_or(Reason::NoRoute)?;
         let macs = (egress.mac.unwrap_or_default(), port.mac);
-        self.encapsulation_buffer.encapsulate(
+        self.encapsulation_buffer.encapsulate_within(
             frame,
             ip,
             &OuterHeaders { encapsulation, tunnel_endpoints: (from, to), macs },
+            self.tunnel_paths.path_mtu(to, egress.mtu) as usize,
         );
         let next_hop = egress.mac.is_none().then_some(egress.next_hop);
         if next_hop.is_some() {
@@ -357,7 +361,7 @@ impl Pipeline {
             return Err(Reason::OffLink.into());
         }
         let size = WireSize::from_frame(frame, ip);
-        let mtu = inner_mtu(egress, encapsulation, ip);
+        let mtu = self.tunnel_paths.max_packet_len(frame.bytes, ip, (encapsulation, backend.address), egress);
         if size.largest_packet > mtu {
             return Err(NotForwarded::SendIcmpError(
                 required_lease,
@@ -689,7 +693,8 @@ impl Pipeline {
                     return Err(Reason::OffLink.into());
                 }
                 let size = WireSize::from_frame(frame, ip);
-                if size.largest_packet > inner_mtu(egress, encapsulation, ip) {
+                let mtu = self.tunnel_paths.max_packet_len(frame.bytes, ip, (encapsulation, towards), egress);
+                if size.largest_packet > mtu {
                     return Err(Reason::TooBig.into());
                 }
                 let end = |address: Option<IpAddr>| address.map(|a| (a, 0));
@@ -760,6 +765,7 @@ impl Pipeline {
                 Ok(None) => return Err(not_matched(Reason::IcmpUnsupported)),
                 Err(malformed) => return Err(not_matched(malformed.into())),
             };
+            self.observe_tunnel_error(cx, frame.bytes, ip, &quoted);
             return self.forward_icmp_error(cx, frame, d, ip, &quoted);
         }
         let echo = if ip.is_v6() { icmpv6::TYPE_ECHO_REQUEST } else { icmpv4::TYPE_ECHO_REQUEST };
@@ -838,13 +844,14 @@ impl Pipeline {
         {
             return Err(Reason::OffLink.into());
         }
-        if WireSize::from_frame(frame, ip).largest_packet > inner_mtu(egress, delivery.encapsulation, ip) {
+        let to = (delivery.encapsulation, delivery.route_destination);
+        let mtu = self.tunnel_paths.max_packet_len(frame.bytes, ip, to, egress);
+        if WireSize::from_frame(frame, ip).largest_packet > mtu {
             return Err(Reason::TooBig.into());
         }
         if delivery.decrements_ttl {
             delivery.rewrite(frame.bytes, ip, quoted);
         }
-        let to = (delivery.encapsulation, delivery.route_destination);
         let verdict = self.send_to(frame, ip, to, egress, delivery.lease_condition)?;
         self.counters.count_event(Event::IcmpErrorForwarded);
         Ok(verdict)
@@ -915,11 +922,6 @@ impl Pipeline {
         self.counters.count_event(Event::IcmpErrorSent);
         Verdict::Reply { port: cx.ingress_port, lease_condition: required_lease }
     }
-}
-
-/// Returns the size of the largest packet that fits the egress MTU after encapsulation.
-fn inner_mtu(egress: Egress, encapsulation: Option<Encapsulation>, ip: &IpInfo) -> usize {
-    (egress.mtu as usize).saturating_sub(encapsulation.map_or(0, |e| e.overhead(ip.is_v6())))
 }
 
 /// Addresses a packet back to its sender by swapping its IP and MAC addresses, and resets its TTL.

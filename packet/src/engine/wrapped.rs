@@ -9,7 +9,7 @@ use super::frame::{FrameMut, Gso};
 use crate::checksum::{Sum, udp_wire_checksum};
 use crate::wire::ethernet::Mac;
 use crate::wire::tunnel::Encapsulation;
-use crate::wire::{IpInfo, Transport, bytes, ipv4, ipv6, proto, udp};
+use crate::wire::{IpInfo, Transport, bytes, fragment, ipv4, ipv6, proto, udp};
 
 /// When a GSO frame is segmented, only the last segment keeps the TCP flags FIN and PSH, and only
 /// the first segment keeps CWR.
@@ -35,6 +35,8 @@ pub(crate) struct OuterHeaders {
 pub(crate) struct EncapsulationBuffer {
     frames: Vec<u8>,
     frame_end_offsets: Vec<usize>,
+    /// The identification of the most recent outer IPv6 packet that was fragmented.
+    last_fragment_id: u32,
 }
 
 impl EncapsulationBuffer {
@@ -47,12 +49,25 @@ impl EncapsulationBuffer {
 
     /// Segments `frame` if necessary and encapsulates each packet. VLAN tags are preserved.
     pub(crate) fn encapsulate(&mut self, frame: &FrameMut<'_>, ip: &IpInfo, outer: &OuterHeaders) {
+        self.encapsulate_within(frame, ip, outer, usize::MAX);
+    }
+
+    /// Like [`EncapsulationBuffer::encapsulate`], but fragments packets that would exceed `mtu`.
+    /// The caller must have checked that they may be fragmented.
+    pub(crate) fn encapsulate_within(
+        &mut self,
+        frame: &FrameMut<'_>,
+        ip: &IpInfo,
+        outer: &OuterHeaders,
+        mtu: usize,
+    ) {
         self.frames.clear();
         self.frame_end_offsets.clear();
         let link = bytes::clamped_slice(frame.bytes, 12, ip.l3_offset);
         let (headers, payload, segment) = split_headers(frame, ip);
         for n in 0..payload.len().div_ceil(segment).max(1) {
             let part = bytes::clamped_slice(payload, n * segment, (n + 1) * segment);
+            let start = self.frames.len();
             self.frames.extend_from_slice(&outer.macs.0);
             self.frames.extend_from_slice(&outer.macs.1);
             self.frames.extend_from_slice(link);
@@ -72,7 +87,39 @@ impl EncapsulationBuffer {
             if frame.offload.needs_csum || payload.len() > segment {
                 fill_checksum(packet, ip);
             }
-            self.frame_end_offsets.push(self.frames.len());
+            if self.frames.len() - start - ip.l3_offset > mtu {
+                let oversized = self.frames.split_off(start);
+                self.append_fragments(&oversized, ip, outer, mtu);
+            } else {
+                self.frame_end_offsets.push(self.frames.len());
+            }
+        }
+    }
+
+    /// Appends the encapsulated frame `oversized` in fragments. In IPv4 the inner packet is
+    /// fragmented (RFC 2003 §5.1). In IPv6 only a packet's source may fragment it, so the outer
+    /// packet is fragmented (RFC 2473 §7.1).
+    fn append_fragments(&mut self, oversized: &[u8], ip: &IpInfo, outer: &OuterHeaders, mtu: usize) {
+        let link = bytes::clamped_slice(oversized, 0, ip.l3_offset);
+        let packet = bytes::clamped_slice(oversized, ip.l3_offset, usize::MAX);
+        let (frames, ends) = (&mut self.frames, &mut self.frame_end_offsets);
+        let append = |headers: &[u8], data: &[u8]| {
+            frames.extend_from_slice(link);
+            if !ip.is_v6() {
+                let len = headers.len() + data.len();
+                outer.encapsulation.append_headers(outer.tunnel_endpoints, ip, len, frames);
+            }
+            frames.extend_from_slice(headers);
+            frames.extend_from_slice(data);
+            ends.push(frames.len());
+        };
+        if ip.is_v6() {
+            self.last_fragment_id = self.last_fragment_id.wrapping_add(1);
+            fragment::split_ipv6(packet, mtu, self.last_fragment_id, append);
+        } else {
+            let overhead = outer.encapsulation.overhead(false);
+            let inner = bytes::clamped_slice(packet, overhead, usize::MAX);
+            fragment::split_ipv4(inner, mtu.saturating_sub(overhead), append);
         }
     }
 }

@@ -30,6 +30,7 @@ pub mod arp;
 pub mod bytes;
 pub mod dissect;
 pub mod ethernet;
+pub mod fragment;
 pub mod icmp;
 pub mod ip;
 pub mod ipv4;

@@ -68,6 +68,14 @@ impl QuotedPacket {
             _ => Ok(None),
         }
     }
+
+    /// Parses the packet in `frame[l3..end]`, such as the inner packet of a quoted tunnel packet.
+    ///
+    /// # Errors
+    /// The same as for [`QuotedPacket::parse`].
+    pub fn parse_at(frame: &[u8], l3: usize, end: usize, v6: bool) -> Result<QuotedPacket, Malformed> {
+        if v6 { parse_quoted_v6(frame, l3, end) } else { parse_quoted_v4(frame, l3, end) }
+    }
 }
 
 fn parse_quoted_v4(frame: &[u8], l3: usize, end: usize) -> Result<QuotedPacket, Malformed> {

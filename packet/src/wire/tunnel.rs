@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use etherparse::UdpHeader;
 
-use super::{IpInfo, ip, ipv4, ipv6, proto, udp};
+use super::{Fragment, IpInfo, bytes, ip, ipv4, ipv6, proto, udp};
 
 /// The IANA-assigned UDP port on which backends receive GUE.
 pub const GUE_PORT: u16 = 6080;
@@ -38,6 +38,7 @@ impl Encapsulation {
         let inner = if ip.is_v6() { proto::IPV6 } else { proto::IPIP };
         let outer =
             |protocol| ip::Header { traffic_class: ip.traffic_class, ..ip::Header::new(src, dst, protocol) };
+        let (start, hash) = (into.len(), flow_hash(ip));
         match self {
             Encapsulation::Ipip => outer(inner).append(len, into),
             Encapsulation::Gue => {
@@ -46,7 +47,7 @@ impl Encapsulation {
                 // The outer checksum is omitted because the inner packet has its own (RFC 6935 for
                 // IPv6).
                 let udp = UdpHeader {
-                    source_port: source_port(ip),
+                    source_port: 0xc000 | (hash >> 18) as u16,
                     destination_port: GUE_PORT,
                     length: udp_len as u16,
                     checksum: 0,
@@ -55,16 +56,22 @@ impl Encapsulation {
                 into.extend_from_slice(&[0, inner, 0, 0]);
             }
         }
+        if ip.is_v6() {
+            // The flow label is never 0, which would mean "no label" (RFC 6438 §3).
+            let first_word = bytes::read_u32(into, start);
+            bytes::put_u32(into, start, first_word | 0x8_0000 | (hash >> 13));
+        }
     }
 }
 
-/// Derives the outer UDP source port from the inner flow, so that all packets of a flow take the
-/// same path.
-fn source_port(ip: &IpInfo) -> u16 {
+/// Hashes the inner flow for the outer UDP source port and IPv6 flow label, so that all packets of
+/// a flow take the same path. Later fragments have no ports, so a first fragment's are ignored.
+fn flow_hash(ip: &IpInfo) -> u32 {
     let client = match ip.src {
         IpAddr::V4(a) => a.to_bits(),
         IpAddr::V6(a) => a.to_bits() as u32,
     };
-    let ports = ip.ports().map_or(0, |(src, dst)| u32::from(src) << 16 | u32::from(dst));
-    0xc000 | ((client ^ ports).wrapping_mul(0x9e37_79b1) >> 18) as u16
+    let ports = ip.ports().filter(|_| ip.fragment == Fragment::Unfragmented);
+    let ports = ports.map_or(0, |(src, dst)| u32::from(src) << 16 | u32::from(dst));
+    (client ^ ports).wrapping_mul(0x9e37_79b1)
 }

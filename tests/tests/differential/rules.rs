@@ -39,6 +39,21 @@ pub struct PuntContext<'a> {
     pub schedules_per_datagram: bool,
 }
 
+/// Returns whether the engine had to fragment a packet for a tunnel. `sent` is the first frame that
+/// the engine produced from an untagged, unfragmented packet.
+pub fn is_fragmented_for_tunnel(verdict: Verdict, sent: &[u8]) -> bool {
+    if !matches!(verdict, Verdict::Encapsulated { .. }) {
+        return false;
+    }
+    match (sent[14] >> 4, sent[14 + 9]) {
+        // The outer IPv6 packet has a fragment header.
+        (6, _) => sent[14 + 6] == 44,
+        // The inner IPv4 packet has the flag "more fragments", in IPIP or else in GUE.
+        (_, 4) => sent[14 + 20 + 6] & 0x20 != 0,
+        _ => sent[14 + 32 + 6] & 0x20 != 0,
+    }
+}
+
 /// Returns whether the eBPF program was allowed to pass the frame to user space for the given
 /// reason.
 pub fn may_punt(up: Punt, facts: &PuntContext<'_>) -> bool {

@@ -343,7 +343,9 @@ impl Simulation {
                         let facts =
                             facts_before.to_punt_context(&frame.bytes, verdict, &counted_before, &after);
                         assert!(
-                            rules::may_punt(up, &facts),
+                            rules::may_punt(up, &facts)
+                                || matches!(up, Punt::TooBig)
+                                    && rules::is_fragmented_for_tunnel(verdict, &expected),
                             "the frame was punted unnecessarily: {}",
                             what()
                         );

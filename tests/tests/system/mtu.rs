@@ -8,16 +8,19 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use komainu_lab::cluster::Document;
-use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
+use komainu_lab::cluster::document::Group;
+use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::standard::{self, BACKEND_HTTP_PORT, HTTP_PORT};
 use komainu_lab::topology::{
-    HostSpec, INSIDE_SEGMENT, REMOTE_SEGMENT, RouteSpec, SERVICE_SEGMENT, StandardTopology, Topology, addr,
-    dual_stack_link,
+    CLUSTER_SEGMENT, HostSpec, INSIDE_SEGMENT, REMOTE_SEGMENT, RouteSpec, SERVICE_SEGMENT, StandardTopology,
+    Topology, addr, dual_stack_link,
 };
-use komainu_lab::traffic::http::{download, upload};
+use komainu_lab::traffic::http::{download, get, upload};
+use komainu_lab::traffic::ping::ping;
 use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_lab::{Host, Lab};
-use komainu_tests::{MachineUsage, TestBed, vip, with_tolerant_checks};
+use komainu_tests::bird::ROUTED_VIPS;
+use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_checks};
 
 use super::traffic::{MODES, ports_for_mode, start_all_modes_cluster, wait_for_backends};
 
@@ -30,16 +33,21 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Returns how many ICMP "fragmentation needed" or "packet too big" errors the kernel of `host` has
 /// sent.
 fn count_icmp_too_big_sent(host: &Host, family: usize) -> u64 {
+    count_icmp_too_big(host, family, "Out")
+}
+
+/// Returns the kernel's count of these errors in the `direction` `In` or `Out`.
+fn count_icmp_too_big(host: &Host, family: usize, direction: &str) -> u64 {
     let read = |path: &str| host.run(|| std::fs::read_to_string(path)).unwrap();
     if family == 1 {
         let text = read("/proc/thread-self/net/snmp6");
-        let line = text.lines().find_map(|l| l.strip_prefix("Icmp6OutPktTooBigs")).unwrap();
+        let line = text.lines().find_map(|l| l.strip_prefix(&format!("Icmp6{direction}PktTooBigs"))).unwrap();
         return line.trim().parse().unwrap();
     }
     let text = read("/proc/thread-self/net/snmp");
     let mut lines = text.lines().filter(|l| l.starts_with("Icmp:"));
     let (names, values) = (lines.next().unwrap(), lines.next().unwrap());
-    let column = names.split(' ').position(|n| n == "OutDestUnreachs").unwrap();
+    let column = names.split(' ').position(|n| n == format!("{direction}DestUnreachs")).unwrap();
     values.split(' ').nth(column).unwrap().parse().unwrap()
 }
 
@@ -208,7 +216,66 @@ fn balancer_reports_its_own_smaller_mtu_to_the_client() {
     }
 }
 
+fn icmp_reaches_the_proxy_of_another_active_balancer() {
+    let topology =
+        StandardTopology { service_backends: 1, has_remote_client: true, ..StandardTopology::default() };
+    let mut bed = TestBed::new_stopped(MachineUsage::Shared, topology);
+    for node in ["lb1", "lb2"] {
+        bed.cluster.append_node_config(node, "[routing]\ndaemon = \"other\"\n").unwrap();
+    }
+    bed.form_cluster(|lab| {
+        let extra_toml = "announce = \"route\"\nall_active = true".to_owned();
+        let group =
+            Group { vips: ROUTED_VIPS.to_vec(), snat: Vec::new(), extra_toml, ..standard::web_group(lab) };
+        let service = |name, vip| {
+            with_tolerant_checks(standard::standard_service(
+                lab,
+                name,
+                vip,
+                HTTP_PORT,
+                "tcp",
+                "http",
+                BACKEND_HTTP_PORT,
+            ))
+        };
+        let document = Document::default().with_group(group);
+        document.with_service(service("web", ROUTED_VIPS[0])).with_service(service("web6", ROUTED_VIPS[1]))
+    });
+    let (router, lb1, lb2, far) = (bed.host("router"), bed.host("lb1"), bed.host("lb2"), bed.host("far"));
+    router.set_mtu(REMOTE_SEGMENT, SMALL_MTU).unwrap();
+    // The router sends everything to lb1, which passes half of the connections to the proxy of lb2.
+    let next_hops = [lb1.ipv4_address(SERVICE_SEGMENT), lb1.ipv6_address(SERVICE_SEGMENT)];
+    let other_addresses = [lb1.ipv4_address(CLUSTER_SEGMENT), lb1.ipv6_address(CLUSTER_SEGMENT)];
+    for (family, host_prefix_len) in [(0, 32), (1, 128)] {
+        for to in [ROUTED_VIPS[family], other_addresses[family]] {
+            router
+                .add_route(RouteSpec { destination: (to, host_prefix_len), via: next_hops[family] })
+                .unwrap();
+        }
+        let at = SocketAddr::new(ROUTED_VIPS[family], HTTP_PORT);
+        wait_for("ten responses in a row", CONDITION_TIMEOUT, || {
+            (0..10).try_for_each(|_| match far.run(|| get(at, "/", RESPONSE_TIMEOUT)) {
+                Ok(response) if response.status == 200 => Ok(()),
+                Ok(response) => Err(format!("status {}", response.status)),
+                Err(error) => Err(error.to_string()),
+            })
+        })
+        .unwrap();
+        let before = count_icmp_too_big(lb2, family, "In");
+        wait_for("a download from the proxy of lb2", CONDITION_TIMEOUT, || {
+            far.run(|| download(at, 128 << 10, TRANSFER_TIMEOUT))
+                .unwrap_or_else(|e| panic!("from {at} over the small MTU link: {e}"));
+            let has_error = count_icmp_too_big(lb2, family, "In") > before;
+            has_error.then_some(()).ok_or_else(|| "lb2 has received no ICMP error".to_owned())
+        })
+        .unwrap();
+        // Like the proxy's address, this address is not on an interface of the data path.
+        router.run(|| ping(other_addresses[family], 1, 56, RESPONSE_TIMEOUT)).unwrap();
+    }
+}
+
 komainu_tests::system_on_every_lane!(
+    icmp_reaches_the_proxy_of_another_active_balancer,
     path_mtu_towards_the_client_is_discovered_in_every_mode,
     path_mtu_towards_the_backend_is_discovered_in_both_nat_modes,
     balancer_reports_its_own_smaller_mtu_to_the_client,

@@ -17,6 +17,7 @@ use komainu_tests::tunnel_end::TunnelEndpoint;
 use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_checks};
 
 mod linux;
+mod path_mtu;
 
 /// One backend is behind the router, and one is on the VIP's segment.
 const BACKENDS: [(&str, &str); 2] = [("far", REMOTE_SEGMENT), ("be1", SERVICE_SEGMENT)];

@@ -16,6 +16,7 @@ mod robust;
 mod share;
 mod teardown;
 mod tunnel;
+mod tunnel_mtu;
 mod world;
 
 use world::*;

@@ -9,7 +9,7 @@ use crate::neighbour::NextHop;
 use crate::plan::*;
 use crate::wire::tunnel::GUE_PORT;
 
-const ENCAPSULATIONS: [Encapsulation; 2] = [Encapsulation::Ipip, Encapsulation::Gue];
+pub(super) const ENCAPSULATIONS: [Encapsulation; 2] = [Encapsulation::Ipip, Encapsulation::Gue];
 
 fn node_with_tunnel_service(encapsulation: Encapsulation, v6: bool, protocol: Protocol) -> TestNode {
     let mut service = service_plan(Mode::Tunnel(encapsulation), v6, protocol, 3);
@@ -18,7 +18,7 @@ fn node_with_tunnel_service(encapsulation: Encapsulation, v6: bool, protocol: Pr
 }
 
 /// Processes a frame and returns the resulting frames with their tunnel headers removed.
-fn process_and_decapsulate(
+pub(super) fn process_and_decapsulate(
     world: &mut TestNode,
     frame: &mut [u8],
     offload: OffloadMetadata,
@@ -34,7 +34,7 @@ fn process_and_decapsulate(
 }
 
 /// Verifies the tunnel headers and returns the frame without them.
-fn decapsulate(frame: &[u8], kind: Encapsulation) -> Vec<u8> {
+pub(super) fn decapsulate(frame: &[u8], kind: Encapsulation) -> Vec<u8> {
     assert_eq!(frame[6..12], INSIDE_MAC);
     let v6 = frame[12..14] == [0x86, 0xdd];
     let n = u32::from(frame[5]);

@@ -4,7 +4,7 @@
 //!
 //! | Writer | Data |
 //! |---|---|
-//! | user space | `shared` (except `misdirected` in the leases), `places`, `slots`, `filters`, `routes`, `neighbours`, `host`, `grants` |
+//! | user space | `shared` (except `misdirected` in the leases), `places`, `slots`, `filters`, `routes`, `neighbours`, `host`, `local`, `grants` |
 //! | the eBPF program | `cpus`, `seen`, `news`, and `last_seen` of flows |
 //! | both | `pool` and `names` |
 //!
@@ -288,7 +288,9 @@ plain! {
         /// whose `snat_lists_line` equals `snat_lists_owner`.
         sources: u32,
         snat_lists_owner: u32,
-        reserved1: u32,
+        /// The number of bytes by which the MTU of the tunnel's path to this backend is smaller
+        /// than the MTU of the egress interface.
+        mtu_reduction: u32,
         /// The outer source address of packets that are encapsulated for this backend
         /// ([`Hop::wrapped`]).
         tunnel_source: [u8; 16],

@@ -71,6 +71,7 @@ pub struct BpfMaps {
     routes: OwnedFd,
     neighbours: OwnedFd,
     host_addresses: OwnedFd,
+    local_addresses: OwnedFd,
     config: Arc<MappedArray<Config>>,
     backends: MappedArray<BackendCell>,
     services: MappedArray<ServiceCell>,
@@ -131,6 +132,7 @@ impl BpfMaps {
             routes: take("routes")?,
             neighbours: take("neighbours")?,
             host_addresses: take("host")?,
+            local_addresses: take("local")?,
             config,
             backends: mmap_array_at(&shared, abi::BACKENDS_OFFSET, abi::BACKENDS)?,
             services: mmap_array_at(&shared, abi::SERVICES_OFFSET, abi::SERVICES)?,
@@ -310,6 +312,13 @@ impl BpfMaps {
     pub fn set_backend_hop(&self, number: u32, hop: Hop) {
         if let Some(word) = self.backends.word_at(number, std::mem::offset_of!(BackendCell, hop)) {
             word.store(hop.word(), Ordering::Release);
+        }
+    }
+
+    /// Writes [`BackendCell::mtu_reduction`] of a backend.
+    pub fn set_backend_mtu_reduction(&self, number: u32, mtu_reduction: u32) {
+        if let Some(cell) = self.backends.read(number).filter(|cell| cell.mtu_reduction != mtu_reduction) {
+            self.backends.write(number, &BackendCell { mtu_reduction, ..cell });
         }
     }
 
@@ -535,7 +544,7 @@ impl BpfMaps {
         sys::delete_map_entry(self.neighbours.as_fd(), &key)
     }
 
-    /// Replaces the set of the host's own addresses.
+    /// Replaces the set of the host's own addresses on the interfaces of the data path.
     ///
     /// # Errors
     /// A bpf(2) call failed, with `E2BIG` if there are more than 4096 addresses.
@@ -550,19 +559,32 @@ impl BpfMaps {
         // every address.
         publish([u64::MAX; abi::HOST_WORDS]);
         let new: std::collections::HashSet<[u8; 16]> = addresses.into_iter().map(abi::wide).collect();
+        Self::replace_addresses(&self.host_addresses, &new)?;
+        publish(summary::host_bloom_filter(new.iter()));
+        Ok(())
+    }
+
+    /// Replaces the set of the host's own addresses on all interfaces.
+    ///
+    /// # Errors
+    /// The map could not be written, or it is full.
+    pub fn set_local_addresses(&self, addresses: impl IntoIterator<Item = IpAddr>) -> io::Result<()> {
+        Self::replace_addresses(&self.local_addresses, &addresses.into_iter().map(abi::wide).collect())
+    }
+
+    fn replace_addresses(map: &OwnedFd, new: &std::collections::HashSet<[u8; 16]>) -> io::Result<()> {
         let mut old = Vec::new();
         let mut at: Option<[u8; 16]> = None;
-        while let Some(key) = sys::next_key(self.host_addresses.as_fd(), at.as_ref())? {
+        while let Some(key) = sys::next_key(map.as_fd(), at.as_ref())? {
             old.push(key);
             at = Some(key);
         }
         for key in old.iter().filter(|key| !new.contains(*key)) {
-            sys::delete_map_entry(self.host_addresses.as_fd(), key)?;
+            sys::delete_map_entry(map.as_fd(), key)?;
         }
-        for key in &new {
-            sys::update_map_entry(self.host_addresses.as_fd(), key, &1u32, 0)?;
+        for key in new {
+            sys::update_map_entry(map.as_fd(), key, &1u32, 0)?;
         }
-        publish(summary::host_bloom_filter(new.iter()));
         Ok(())
     }
 

@@ -2,6 +2,7 @@
 //! the eBPF program's counters. It runs on the engine thread.
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -74,6 +75,10 @@ pub struct FastPathSync {
     /// Whether the forwarding plan must be written again, because interface addresses or backend
     /// networks that it depends on have changed.
     plan_outdated: bool,
+    /// Whether a backend in the BPF maps may have a reduced MTU.
+    has_narrow_tunnels: bool,
+    /// The host's addresses from which the BPF map `local` was last written.
+    local_addresses: Arc<Vec<(u32, IpAddr, u8)>>,
     backend_refresh_cursor: usize,
     stale_neighbour_cursor: usize,
     last_reply_frame_count: u64,
@@ -114,6 +119,8 @@ impl FastPathSync {
             snapshot: None,
             backend_generations: HashMap::new(),
             plan_outdated: false,
+            has_narrow_tunnels: false,
+            local_addresses: Arc::default(),
             backend_refresh_cursor: 0,
             stale_neighbour_cursor: 0,
             last_reply_frame_count: 0,
@@ -172,6 +179,33 @@ impl FastPathSync {
         }
     }
 
+    /// Copies the path MTUs that the engine has learned, so that the eBPF program punts the packets
+    /// that do not fit into their tunnel.
+    fn write_tunnel_mtus(&mut self, engine: &Engine) {
+        let had_narrow_tunnels = std::mem::replace(&mut self.has_narrow_tunnels, engine.has_narrow_tunnels());
+        if !had_narrow_tunnels && !self.has_narrow_tunnels {
+            return;
+        }
+        for (number, to, hop) in &self.backends {
+            let reduction = match hop {
+                Hop::Wrapped { port, .. } => engine.tunnel_mtu_reduction(to.address, *port),
+                _ => 0,
+            };
+            self.maps.set_backend_mtu_reduction(*number, reduction);
+        }
+    }
+
+    fn write_local_addresses(&mut self, snapshot: &netlink::NetworkSnapshot) {
+        if self.local_addresses == snapshot.addresses {
+            return;
+        }
+        self.local_addresses = Arc::clone(&snapshot.addresses);
+        let addresses = snapshot.addresses.iter().map(|(_, address, _)| *address);
+        if let Err(error) = self.maps.set_local_addresses(addresses) {
+            tracing::warn!(%error, "failed to write the host's addresses to the BPF maps");
+        }
+    }
+
     fn write_plan(&mut self, engine: &Engine, hops: &NextHopResolver) -> Result<(), super::error::EbpfError> {
         let snapshot = PlanSnapshot::from_engine(engine);
         // Reset the counters of numbers that now belong to different backends. The eBPF program
@@ -198,6 +232,7 @@ impl FastPathSync {
         self.snapshot = Some(snapshot);
         self.backend_refresh_cursor = 0;
         self.plan_outdated = false;
+        self.write_tunnel_mtus(engine);
         Ok(())
     }
 
@@ -315,6 +350,7 @@ impl EbpfFastPath for FastPathSync {
     }
 
     fn hops_changed(&mut self, engine: &Engine, hops: &NextHopResolver, _now: BootTime) {
+        self.write_local_addresses(hops.snapshot());
         let port_of = |index: u32| Port::ALL.into_iter().find(|p| hops.ifindex(*p) == Some(index));
         if let Err(error) = self.fib.update(hops.snapshot(), port_of) {
             tracing::warn!(%error, "failed to write the kernel's routes to the BPF maps");
@@ -343,6 +379,7 @@ impl EbpfFastPath for FastPathSync {
         {
             tracing::warn!(%error, "failed to update the BPF maps after an address change");
         }
+        self.write_tunnel_mtus(engine);
         self.refresh_neighbours(hops);
         let parts = self.backends.len().div_ceil(BACKENDS_PER_BATCH).max(1) as u32;
         self.next_maintenance_at = now.plus(NEIGHBOUR_REFRESH_INTERVAL / parts);

@@ -57,6 +57,7 @@ impl LoadedEbpfProgram {
             .map_max_entries("routes", sizes.max_routes)
             .map_max_entries("neighbours", sizes.max_neighbours)
             .map_max_entries("host", MAX_HOST_ADDRESSES)
+            .map_max_entries("local", MAX_HOST_ADDRESSES)
             .load(object)
             .map_err(|e| refused(format_error_chain(&e)))?;
         let maps = Arc::new(BpfMaps::new(&mut ebpf, sizes, cpus)?);

@@ -39,6 +39,6 @@ pub(crate) const MAX_MAGLEV_BLOCKS: u32 = 2048;
 /// forwarding plan needs two to four cells for each service, address and `nat-transparent` backend.
 pub(crate) const MAX_VIP_BLOCKS: u32 = 1024;
 
-/// Maximum number of the host's own addresses in the BPF map `host`. Beyond that, replies to the
-/// host take the slow path.
+/// Maximum number of the host's own addresses in each of the BPF maps `host` and `local`. Beyond
+/// that, replies to the host take the slow path.
 pub(crate) const MAX_HOST_ADDRESSES: u32 = 4096;

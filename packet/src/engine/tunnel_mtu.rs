@@ -1,0 +1,267 @@
+//! Path MTU discovery for the tunnels to backends (RFC 2003 §4.1 and §5.1, RFC 2473 §7 and §8).
+//!
+//! A router reports an oversized tunnel packet to the balancer's own address. The engine then
+//! records the MTU of the path to that backend, and relays the error to the client. The record is
+//! needed because an IPv4 router may quote too little to identify the client, and because some
+//! packets must be fragmented instead. The kernel's path MTU cache does not help, because the
+//! kernel ignores errors that match none of its sockets or tunnel devices.
+//!
+//! ICMP errors can be forged. An error must therefore quote a packet that this node could have
+//! sent, and can lower a backend's MTU only to [`MIN_PATH_MTU`] and only for [`PATH_MTU_LIFETIME`].
+
+use std::collections::{HashMap, HashSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use etherparse::{icmpv4, icmpv6};
+
+use super::context::FrameContext;
+use super::counters::Event;
+use super::frame::{LeaseCondition, LeasePermission};
+use super::icmp::checksum_ok;
+use super::limit::TokenBucket;
+use super::pipeline::Pipeline;
+use super::ports::Egress;
+use crate::plan::{Encapsulation, Protocol};
+use crate::tables::ForwardingTables;
+use crate::time::BootTime;
+use crate::wire::fragment::has_dont_fragment;
+use crate::wire::icmp::IcmpErrorKind;
+use crate::wire::tunnel::GUE_PORT;
+use crate::wire::{IpInfo, QuotedPacket, bytes, ipv4, ipv6, proto};
+
+/// The MTU of every IPv6 link is at least this large, so IPv6 hosts ignore a smaller path MTU (RFC
+/// 8201 §4).
+const IPV6_MIN_MTU: u32 = 1280;
+/// An IPv4 error with a smaller MTU than this is ignored.
+const IPV4_MIN_MTU: u32 = 576;
+/// The smallest path MTU that is recorded for a backend, because it applies to all clients.
+const MIN_PATH_MTU: u32 = 1280;
+/// How long a path MTU is kept before larger packets are tried again (RFC 1191 §6.3).
+const PATH_MTU_LIFETIME: Duration = Duration::from_secs(600);
+/// Maximum number of errors per second that are relayed to clients.
+const RELAYED_ERRORS_PER_SECOND: u32 = 1000;
+
+/// The path MTUs of the backends in `tunnel` mode. There is at most one entry per backend.
+#[derive(Debug)]
+pub(crate) struct TunnelPaths {
+    /// The backend address and encapsulation of each tunnel in the forwarding plan.
+    tunnels: HashSet<(IpAddr, Encapsulation)>,
+    /// The MTU and its expiry time, for each path that is narrower than its first link.
+    narrow_paths: HashMap<IpAddr, (u32, BootTime)>,
+    /// No entry expires before this time.
+    next_expiry: Option<BootTime>,
+    relay_limiter: TokenBucket,
+}
+
+impl TunnelPaths {
+    pub(super) fn new() -> TunnelPaths {
+        TunnelPaths {
+            tunnels: HashSet::new(),
+            narrow_paths: HashMap::new(),
+            next_expiry: None,
+            relay_limiter: TokenBucket::new(RELAYED_ERRORS_PER_SECOND),
+        }
+    }
+
+    /// Updates the set of tunnels, and forgets the paths to removed backends.
+    pub(super) fn on_plan_change(&mut self, tables: &ForwardingTables) {
+        self.tunnels.clear();
+        for service in tables.services() {
+            if let Some(encapsulation) = service.mode.encapsulation() {
+                self.tunnels.extend(service.backends.iter().map(|b| (b.address, encapsulation)));
+            }
+        }
+        let tunnels = &self.tunnels;
+        self.narrow_paths.retain(|backend, _| {
+            [Encapsulation::Ipip, Encapsulation::Gue].iter().any(|kind| tunnels.contains(&(*backend, *kind)))
+        });
+    }
+
+    /// Returns when [`TunnelPaths::expire`] should be called next, if at all.
+    pub(super) fn next_deadline(&self) -> Option<BootTime> {
+        self.next_expiry
+    }
+
+    /// Removes the expired path MTUs.
+    pub(super) fn expire(&mut self, now: BootTime) {
+        if self.next_expiry.is_some_and(|at| at <= now) {
+            self.narrow_paths.retain(|_, (_, expires_at)| *expires_at > now);
+            self.next_expiry = self.narrow_paths.values().map(|(_, expires_at)| *expires_at).min();
+        }
+    }
+
+    /// Returns whether the path to any backend is narrower than its first link.
+    pub(super) fn has_narrow_paths(&self) -> bool {
+        !self.narrow_paths.is_empty()
+    }
+
+    /// Returns the MTU of the path to `backend`, whose first link has the MTU `link_mtu`.
+    pub(super) fn path_mtu(&self, backend: IpAddr, link_mtu: u32) -> u32 {
+        self.narrow_paths.get(&backend).map_or(link_mtu, |(mtu, _)| link_mtu.min(*mtu))
+    }
+
+    /// Returns the size up to which the packet in `frame` can be sent to `to`, in a tunnel if
+    /// `encapsulation` is set.
+    #[inline]
+    pub(super) fn max_packet_len(
+        &self,
+        frame: &[u8],
+        ip: &IpInfo,
+        (encapsulation, to): (Option<Encapsulation>, IpAddr),
+        egress: Egress,
+    ) -> usize {
+        match encapsulation {
+            None => egress.mtu as usize,
+            Some(kind) => max_inner_len(frame, ip.l3_offset, ip.is_v6(), kind, self.path_mtu(to, egress.mtu)),
+        }
+    }
+
+    fn lower_path_mtu(&mut self, backend: IpAddr, mtu: u32, link_mtu: u32, now: BootTime) {
+        let mtu = mtu.max(MIN_PATH_MTU);
+        if mtu < self.path_mtu(backend, link_mtu) {
+            let expires_at = now.plus(PATH_MTU_LIFETIME);
+            self.narrow_paths.insert(backend, (mtu, expires_at));
+            self.next_expiry = self.next_expiry.or(Some(expires_at));
+        }
+    }
+}
+
+/// Returns the size up to which a tunnel accepts the packet at offset `l3` of `frame`. An accepted
+/// packet that does not fit into `mtu` after encapsulation is fragmented.
+fn max_inner_len(frame: &[u8], l3: usize, v6: bool, encapsulation: Encapsulation, mtu: u32) -> usize {
+    let fitting = (mtu as usize).saturating_sub(encapsulation.overhead(v6));
+    if v6 {
+        fitting.max(IPV6_MIN_MTU as usize)
+    } else if has_dont_fragment(frame, l3) {
+        fitting
+    } else {
+        usize::MAX
+    }
+}
+
+/// A "fragmentation needed" or "packet too big" error about an encapsulated packet.
+#[derive(Clone, Copy, Debug)]
+struct TunnelError {
+    backend: IpAddr,
+    encapsulation: Encapsulation,
+    mtu: u32,
+    /// Offset of the client's packet in the frame. The quote may end before this offset.
+    inner_offset: usize,
+}
+
+impl TunnelError {
+    fn parse(frame: &[u8], ip: &IpInfo, outer: &QuotedPacket) -> Option<TunnelError> {
+        let v6 = ip.is_v6();
+        let (kind, code) = (bytes::read_u8(frame, ip.l4_offset), bytes::read_u8(frame, ip.l4_offset + 1));
+        let (mtu, min_mtu) = match (v6, kind, code) {
+            (true, icmpv6::TYPE_PACKET_TOO_BIG, _) => {
+                (bytes::read_u32(frame, ip.l4_offset + 4), IPV6_MIN_MTU)
+            }
+            (false, icmpv4::TYPE_DEST_UNREACH, icmpv4::CODE_DST_UNREACH_NEED_FRAG) => {
+                (u32::from(bytes::read_u16(frame, ip.l4_offset + 6)), IPV4_MIN_MTU)
+            }
+            _ => return None,
+        };
+        let encapsulation = match (v6, outer.proto, outer.ports) {
+            (false, proto::IPIP, _) | (true, proto::IPV6, _) => Encapsulation::Ipip,
+            (_, proto::UDP, Some((_, GUE_PORT))) => Encapsulation::Gue,
+            _ => return None,
+        };
+        let inner_offset = outer.l4_offset + encapsulation.overhead(v6) - ip_header_len(v6);
+        let is_plausible = outer.src == ip.dst
+            && mtu >= min_mtu
+            && stated_packet_len(frame, outer.l3_offset, v6) > mtu as usize
+            && checksum_ok(frame, ip);
+        is_plausible.then_some(TunnelError { backend: outer.dst, encapsulation, mtu, inner_offset })
+    }
+}
+
+fn ip_header_len(v6: bool) -> usize {
+    if v6 { ipv6::HEADER_LEN } else { ipv4::MIN_HEADER_LEN }
+}
+
+/// Returns the length that the header of a quoted packet states.
+fn stated_packet_len(frame: &[u8], l3: usize, v6: bool) -> usize {
+    if v6 {
+        ipv6::HEADER_LEN + usize::from(bytes::read_u16(frame, l3 + 4))
+    } else {
+        usize::from(bytes::read_u16(frame, l3 + 2))
+    }
+}
+
+/// Returns the destination address of a quoted packet.
+fn quoted_destination(frame: &[u8], l3: usize, v6: bool) -> IpAddr {
+    if v6 {
+        IpAddr::from(bytes::read_array::<16>(frame, l3 + 24))
+    } else {
+        IpAddr::from(bytes::read_array::<4>(frame, l3 + 16))
+    }
+}
+
+impl Pipeline {
+    /// Acts on an ICMP error if it reports that a tunnel packet was too big. The frame is not
+    /// modified, and still belongs to the kernel.
+    pub(super) fn observe_tunnel_error(
+        &mut self,
+        cx: &FrameContext<'_>,
+        frame: &[u8],
+        ip: &IpInfo,
+        outer: &QuotedPacket,
+    ) {
+        let v6 = ip.is_v6();
+        let Some(error) = TunnelError::parse(frame, ip, outer) else { return };
+        if !self.tunnel_paths.tunnels.contains(&(error.backend, error.encapsulation)) {
+            return;
+        }
+        let Some(egress) = self.ports.egress_for_generated_frame(cx.next_hops, error.backend) else { return };
+        if self.ports.get(egress.port).and_then(|port| port.source_address(v6)) != Some(outer.src) {
+            return;
+        }
+        // Only an IPv4 router may omit the inner header from its quote (RFC 792, RFC 4443 §3.2).
+        let is_for_vip = if outer.end_offset >= error.inner_offset + ip_header_len(v6) {
+            cx.tables.address_roles(quoted_destination(frame, error.inner_offset, v6)).is_some()
+        } else {
+            !v6
+        };
+        if is_for_vip {
+            self.tunnel_paths.lower_path_mtu(error.backend, error.mtu, egress.mtu, cx.now);
+            if self.relay_tunnel_error(cx, frame, outer, error).is_some() {
+                self.counters.count_event(Event::IcmpErrorSent);
+            }
+        }
+    }
+
+    /// Queues an error for the client whose packet is quoted. Returns `None` if no error is sent.
+    fn relay_tunnel_error(
+        &mut self,
+        cx: &FrameContext<'_>,
+        frame: &[u8],
+        outer: &QuotedPacket,
+        error: TunnelError,
+    ) -> Option<()> {
+        let (v6, l3) = (outer.is_v6(), error.inner_offset);
+        let inner = QuotedPacket::parse_at(frame, l3, outer.end_offset, v6).ok()?;
+        let index = cx.tables.find_service(inner.dst, inner.ports?.1, Protocol::from_number(inner.proto)?)?;
+        let service = &cx.tables.services()[usize::from(index)];
+        let lease = LeaseCondition { group: service.group_id, permission: LeasePermission::Forward };
+        let mtu = max_inner_len(frame, l3, v6, error.encapsulation, error.mtu);
+        let must_relay = stated_packet_len(frame, l3, v6) > mtu
+            && service.mode.encapsulation() == Some(error.encapsulation)
+            && service.backends.iter().any(|backend| backend.address == error.backend)
+            && self.ports.is_remote_unicast(inner.src)
+            && lease.is_satisfied(cx.leases, cx.now);
+        if !must_relay || !self.tunnel_paths.relay_limiter.try_take(cx.now) {
+            return None;
+        }
+        let mut packet = Vec::new();
+        let quote = bytes::clamped_slice(frame, l3, inner.end_offset);
+        IcmpErrorKind::PacketTooBig { mtu: mtu as u32 }.append_packet(
+            inner.dst,
+            inner.src,
+            quote,
+            &mut packet,
+        );
+        self.connection_closer.generated_frames.push_packet(cx, &self.ports, inner.src, &packet, lease)
+    }
+}
