@@ -14,7 +14,8 @@
 //! | [`routing`] | monitors the routing daemon that announces VIPs |
 //! | [`server_names`] | resolves backends that are configured by DNS name |
 //! | [`neighbours`] | detects other machines that use a group's address |
-//! | [`misdirected`] | repeats announcements for neighbours that missed a failover |
+//! | [`misdirected`] | reacts to traffic that still arrives after a failover |
+//! | [`uplinks`] | detects uplinks that the data path does not use |
 //! | [`networks`] | warns about group addresses that may be unreachable |
 
 pub mod flow_sync;
@@ -30,4 +31,5 @@ pub mod readiness;
 pub mod routing;
 pub mod self_health;
 pub mod server_names;
+pub mod uplinks;
 pub mod vip_probe;

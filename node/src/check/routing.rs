@@ -1,7 +1,9 @@
-//! Checks the routing daemon, which announces routed VIPs.
+//! Checks the routing daemon, which announces routed VIPs, and the uplinks to the routers.
 
+use komainu_config::NodeConfig;
 use komainu_config::node::Routing;
-use komainu_runtime::routing::speaker::{self, RoutingSessions};
+use komainu_runtime::routing::speaker::{self, DaemonClient, RoutingSessions};
+use komainu_runtime::uplinks::{UnlistedUplink, find_unlisted_uplinks};
 
 use super::Finding;
 
@@ -45,4 +47,28 @@ pub(super) fn check_routing_daemon(routing: &Routing) -> Option<Finding> {
             format!("{text}; only groups with announce = \"route\" need a routing daemon"),
         ),
     })
+}
+
+/// Names the interfaces that lead to a router but are not used by the data path. Returns nothing on
+/// a machine without a routing daemon.
+pub(super) fn check_uplinks(config: &NodeConfig) -> Vec<Finding> {
+    if config.routing.daemon.is_none() && DaemonClient::detect(&config.routing).is_none() {
+        return Vec::new();
+    }
+    let listed: Vec<String> = super::data_path_interfaces(config).into_iter().map(str::to_owned).collect();
+    let finding = |uplink: UnlistedUplink| {
+        let subject = format!("interface {}", uplink.interface);
+        let text = format!(
+            "has {} but is not a data path interface, so any traffic for VIPs that arrives on it is lost",
+            uplink.evidence
+        );
+        if uplink.probably_receives_traffic() {
+            let action =
+                format!("if {} is an uplink, list it under [inside] (see routed.md)", uplink.interface);
+            Finding::warn(subject, text, action)
+        } else {
+            Finding::ok(subject, text)
+        }
+    };
+    find_unlisted_uplinks(&listed).unwrap_or_default().into_iter().map(finding).collect()
 }

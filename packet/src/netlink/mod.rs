@@ -205,6 +205,17 @@ pub fn read_snapshot_once() -> io::Result<NetworkSnapshot> {
     })
 }
 
+/// Reads the default routes of the main table. For a multipath route, a path through an interface
+/// for which `prefer` is true is selected.
+///
+/// # Errors
+/// A netlink socket could not be opened, or the dump failed.
+pub fn read_default_routes(prefer: impl Fn(u32) -> bool) -> io::Result<Vec<Route>> {
+    let mut routes = RequestSocket::new()?.routes(prefer)?;
+    routes.retain(|route| route.prefix_len == 0);
+    Ok(routes)
+}
+
 struct NetlinkThread {
     shared: Arc<NetlinkThreadShared>,
     notification_socket: Socket,

@@ -18,6 +18,8 @@ use komainu_tests::bird::{self, ROUTED_VIPS};
 use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed};
 use nix::sys::signal::Signal;
 
+mod lost_traffic;
+
 /// The maximum number of datagrams that may be lost to scheduling delays in a planned switchover.
 const MAX_LOST_DATAGRAMS: u64 = 2;
 /// Limit for the outage after the owner dies, on an overloaded machine.

@@ -1,0 +1,251 @@
+//! Detects uplinks that are not interfaces of the data path.
+//!
+//! A router with a BGP session on such an uplink sends traffic for routed VIPs to it. The data path
+//! never sees that traffic, so the traffic is lost without any counter.
+
+use std::fmt;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use komainu_cluster::shell::ClusterHandle;
+use komainu_packet::netlink::{self, NetworkSnapshot, Route, RouteTarget};
+use komainu_proto::diagnostics::Warning;
+use komainu_proto::domain::Announce;
+
+use crate::planner::same_prefix;
+
+const BGP_PORT: u16 = 179;
+/// The state `ESTABLISHED` in `/proc/net/tcp`.
+const TCP_ESTABLISHED: &str = "01";
+/// The shortest and the longest interval between two scans.
+const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(120);
+/// The interval is this many times as long as the last scan took, because a scan reads all TCP
+/// sockets and routes of the machine.
+const SCAN_INTERVAL_FACTOR: u32 = 100;
+
+/// A sign that an interface leads to a router. The strongest sign sorts first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum UplinkEvidence {
+    /// A BGP session with this directly connected neighbour.
+    BgpSession(IpAddr),
+    /// A default route with the same metric as a default route of the data path.
+    EqualCostDefaultRoute,
+    /// Any other default route, as a management interface often has.
+    DefaultRoute,
+}
+
+impl fmt::Display for UplinkEvidence {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            UplinkEvidence::BgpSession(peer) => write!(f, "a BGP session with {peer}"),
+            UplinkEvidence::EqualCostDefaultRoute => f.write_str("an equal-cost default route"),
+            UplinkEvidence::DefaultRoute => f.write_str("a default route"),
+        }
+    }
+}
+
+/// An Ethernet interface that leads to a router, but that the data path does not use.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UnlistedUplink {
+    /// The interface name.
+    pub interface: String,
+    /// The strongest sign that the interface is an uplink.
+    pub evidence: UplinkEvidence,
+}
+
+impl UnlistedUplink {
+    /// Returns whether a router probably sends traffic for routed VIPs to this interface.
+    pub fn probably_receives_traffic(&self) -> bool {
+        self.evidence != UplinkEvidence::DefaultRoute
+    }
+}
+
+/// Returns this machine's uplinks that are not among the data path's interfaces `listed`. This
+/// function blocks.
+///
+/// # Errors
+/// Fails if the kernel's interfaces or routes cannot be read.
+pub fn find_unlisted_uplinks(listed: &[String]) -> io::Result<Vec<UnlistedUplink>> {
+    let snapshot = netlink::read_snapshot_once()?;
+    let listed: Vec<u32> = listed.iter().filter_map(|name| Some(snapshot.link(name)?.index)).collect();
+    // Each call returns one path of a multipath route.
+    let mut defaults = netlink::read_default_routes(|index| listed.contains(&index))?;
+    defaults.extend(netlink::read_default_routes(|index| !listed.contains(&index))?);
+    Ok(unlisted_uplinks(&snapshot, &listed, &defaults, &read_bgp_sessions()))
+}
+
+/// `sessions` holds the local and the remote address of each BGP session.
+fn unlisted_uplinks(
+    snapshot: &NetworkSnapshot,
+    listed: &[u32],
+    defaults: &[Route],
+    sessions: &[(IpAddr, IpAddr)],
+) -> Vec<UnlistedUplink> {
+    let is_session_on = |index: u32, (local, peer): (IpAddr, IpAddr)| {
+        snapshot.addresses_of(index).into_iter().any(|(own, len)| own == local && same_prefix(own, peer, len))
+    };
+    let defaults_on = |index: u32| {
+        defaults
+            .iter()
+            .filter(move |r| matches!(r.via, RouteTarget::Gateway { ifindex, .. } if ifindex == index))
+    };
+    let has_equal_cost = |route: &Route| {
+        let mut of_data_path = listed.iter().flat_map(|index| defaults_on(*index));
+        of_data_path.any(|other| (other.network, other.metric) == (route.network, route.metric))
+    };
+    let mut uplinks = Vec::new();
+    for link in snapshot.links.iter().filter(|link| link.is_ethernet && !listed.contains(&link.index)) {
+        // Several VLAN interfaces can have the same link-local address.
+        let by_session = sessions
+            .iter()
+            .filter(|s| is_session_on(link.index, **s) && !listed.iter().any(|i| is_session_on(*i, **s)))
+            .map(|(_, peer)| UplinkEvidence::BgpSession(*peer));
+        let by_route = defaults_on(link.index).map(|route| match has_equal_cost(route) {
+            true => UplinkEvidence::EqualCostDefaultRoute,
+            false => UplinkEvidence::DefaultRoute,
+        });
+        if let Some(evidence) = by_session.chain(by_route).min() {
+            uplinks.push(UnlistedUplink { interface: link.name.clone(), evidence });
+        }
+    }
+    uplinks
+}
+
+/// Returns the established BGP sessions of any routing daemon, from the kernel's list of sockets.
+fn read_bgp_sessions() -> Vec<(IpAddr, IpAddr)> {
+    // The second file is missing if IPv6 is disabled.
+    let files = ["tcp", "tcp6"].map(|name| File::open(format!("/proc/thread-self/net/{name}")));
+    let lines =
+        files.into_iter().flatten().flat_map(|file| BufReader::new(file).lines().map_while(Result::ok));
+    lines.filter_map(|line| parse_bgp_session(&line)).collect()
+}
+
+/// Parses a line of `/proc/net/tcp` or `/proc/net/tcp6`, if it describes a BGP session.
+fn parse_bgp_session(line: &str) -> Option<(IpAddr, IpAddr)> {
+    let mut columns = line.split_whitespace().skip(1);
+    let (local, peer) = (parse_socket_address(columns.next()?)?, parse_socket_address(columns.next()?)?);
+    let is_bgp = columns.next()? == TCP_ESTABLISHED && [local.port(), peer.port()].contains(&BGP_PORT);
+    is_bgp.then_some((local.ip(), peer.ip()))
+}
+
+/// Parses an address that consists of hexadecimal 32-bit words in host byte order, and a port.
+fn parse_socket_address(text: &str) -> Option<SocketAddr> {
+    let (address, port) = text.split_once(':')?;
+    let mut octets = Vec::with_capacity(16);
+    for at in (0..address.len()).step_by(8) {
+        octets.extend(u32::from_str_radix(address.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
+    }
+    let address = match <[u8; 4]>::try_from(octets.as_slice()) {
+        Ok(v4) => IpAddr::from(v4),
+        Err(_) => IpAddr::from(<[u8; 16]>::try_from(octets.as_slice()).ok()?).to_canonical(),
+    };
+    Some(SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?))
+}
+
+/// Holds the warnings about unlisted uplinks.
+#[derive(Debug, Default)]
+pub struct UplinkMonitor(Mutex<Vec<Warning>>);
+
+impl UplinkMonitor {
+    /// Returns the warnings from the latest scan.
+    pub fn warnings(&self) -> Vec<Warning> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Scans the machine periodically while a group is announced as routes. `listed` holds the data
+    /// path's interfaces.
+    pub async fn run(self: Arc<Self>, listed: Vec<String>, cluster: ClusterHandle) {
+        loop {
+            let view = cluster.view().borrow().clone();
+            let began = Instant::now();
+            let mut uplinks = Vec::new();
+            if view.state.groups.iter().any(|group| group.config.announce == Announce::Route) {
+                let listed = listed.clone();
+                match tokio::task::spawn_blocking(move || find_unlisted_uplinks(&listed)).await {
+                    Ok(Ok(found)) => uplinks = found,
+                    Ok(Err(error)) => tracing::debug!(%error, "failed to look for unlisted uplinks"),
+                    // The runtime is shutting down.
+                    Err(_) => {}
+                }
+            }
+            let warnings: Vec<Warning> = uplinks
+                .into_iter()
+                .filter(UnlistedUplink::probably_receives_traffic)
+                .map(|uplink| Warning::UplinkNotListed {
+                    node: view.node.name.clone(),
+                    interface: uplink.interface,
+                    reason: uplink.evidence.to_string(),
+                })
+                .collect();
+            *self.0.lock().unwrap_or_else(PoisonError::into_inner) = warnings;
+            let interval = began.elapsed() * SCAN_INTERVAL_FACTOR;
+            tokio::time::sleep(interval.clamp(MIN_SCAN_INTERVAL, MAX_SCAN_INTERVAL)).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use komainu_packet::netlink::{Link, XdpState};
+
+    use super::*;
+
+    fn ip(text: &str) -> IpAddr {
+        text.parse().unwrap()
+    }
+
+    /// Returns the evidence against `eth2` on a machine whose data path uses only `eth1`.
+    fn evidence(defaults: &[(u32, u32)], sessions: &[(&str, &str)]) -> Option<UplinkEvidence> {
+        let link = |index| Link {
+            index,
+            name: format!("eth{index}"),
+            mac: None,
+            is_ethernet: true,
+            admin_up: true,
+            carrier: true,
+            mtu: 1500,
+            gro_max_len: 0,
+            xdp: XdpState::None,
+        };
+        let snapshot = NetworkSnapshot {
+            links: Arc::new(vec![link(1), link(2)]),
+            addresses: Arc::new(vec![(1, ip("192.0.2.2"), 24), (2, ip("198.51.100.2"), 24)]),
+            ..NetworkSnapshot::default()
+        };
+        let route = |&(ifindex, metric): &(u32, u32)| {
+            let via = RouteTarget::Gateway { ifindex, address: ip("fe80::1") };
+            Route { network: ip("0.0.0.0"), prefix_len: 0, metric, via }
+        };
+        let defaults: Vec<Route> = defaults.iter().map(route).collect();
+        let sessions: Vec<_> = sessions.iter().map(|(local, peer)| (ip(local), ip(peer))).collect();
+        let uplinks = unlisted_uplinks(&snapshot, &[1], &defaults, &sessions);
+        assert!(uplinks.iter().all(|uplink| uplink.interface == "eth2"), "{uplinks:?}");
+        uplinks.first().map(|uplink| uplink.evidence)
+    }
+
+    #[test]
+    fn direct_bgp_session_or_default_route_reveals_an_uplink() {
+        assert_eq!(evidence(&[(1, 10)], &[("192.0.2.2", "192.0.2.1")]), None);
+        assert_eq!(evidence(&[(1, 10)], &[("198.51.100.2", "203.0.113.1")]), None, "a multihop session");
+        assert_eq!(evidence(&[(1, 10), (2, 20)], &[]), Some(UplinkEvidence::DefaultRoute));
+        assert_eq!(evidence(&[(1, 10), (2, 10)], &[]), Some(UplinkEvidence::EqualCostDefaultRoute));
+        assert_eq!(
+            evidence(&[(2, 20)], &[("198.51.100.2", "198.51.100.1")]),
+            Some(UplinkEvidence::BgpSession(ip("198.51.100.1")))
+        );
+    }
+
+    #[test]
+    fn only_established_sockets_on_the_bgp_port_are_sessions() {
+        let v4 = |port, state| parse_bgp_session(&format!("  3: 020200C0:9C40 010200C0:{port} {state} 0:0"));
+        assert_eq!(v4("00B3", "01"), Some((ip("192.0.2.2"), ip("192.0.2.1"))));
+        assert_eq!((v4("00B3", "02"), v4("0050", "01")), (None, None));
+        let v6 = "0: B80D0120000000000000000002000000:00B3 B80D0120000000000000000001000000:9C40 01 0:0";
+        assert_eq!(parse_bgp_session(v6), Some((ip("2001:db8::2"), ip("2001:db8::1"))));
+        assert_eq!(parse_bgp_session("  sl  local_address rem_address   st tx_queue"), None);
+    }
+}

@@ -1,0 +1,68 @@
+//! Traffic for a routed VIP that arrives where no data path forwards it must cause a warning.
+
+use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::process::Command;
+
+use komainu_lab::Host;
+use komainu_lab::cluster::{CONDITION_TIMEOUT, Status, wait_for};
+use komainu_lab::standard::ECHO_PORT;
+use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
+use komainu_tests::bird::ROUTED_VIPS;
+use komainu_tests::{GROUP_NAME, MachineUsage, TestBed};
+
+const BGP_PORT: u16 = 179;
+
+fn replace_route(host: &Host, route: &str) {
+    let mut ip = Command::new("ip");
+    ip.args(["route", "replace"]).args(route.split(' '));
+    assert!(host.run(|| ip.status()).unwrap().success(), "{route}");
+}
+
+/// Asserts that `check` and `status` name the node's cluster interface as an uplink, for `reason`.
+fn assert_uplink_is_reported(bed: &TestBed, node: &str, reason: &str) {
+    let interface = &bed.host(node).interface_on(CLUSTER_SEGMENT).name;
+    let names_it = |text: &str| text.contains(interface.as_str()) && text.contains(reason);
+    let file = bed.cluster.node_file_path(node).display().to_string();
+    let checked = bed.cluster.cli_offline(node, &["check", "-c", &file]).unwrap();
+    assert!(checked.stdout.lines().any(|line| line.contains("warn") && names_it(line)), "{checked:?}");
+    let is_reported = |s: &Status| s.warning("uplink_not_listed").is_some_and(|w| names_it(&w.text));
+    bed.cluster.wait_for_status("wit", reason, 2 * CONDITION_TIMEOUT, is_reported).unwrap();
+}
+
+#[test]
+fn redirected_client_and_unlisted_uplink_are_reported() {
+    let topology =
+        StandardTopology { service_backends: 1, has_remote_client: true, ..StandardTopology::default() };
+    let mut bed = TestBed::new_stopped(MachineUsage::Shared, topology);
+    for node in ["lb1", "lb2"] {
+        bed.cluster.append_node_config(node, "[routing]\ndaemon = \"other\"\n").unwrap();
+    }
+    let former = bed.form_cluster(super::document);
+    let status = bed.cluster.status("wit").unwrap();
+    assert!(!status.has_warning("uplink_not_listed") && !status.has_warning("traffic_misdirected"));
+
+    // This host route is what a client keeps after an ICMP redirect.
+    let next_hop = bed.host(&former).ipv4_address(SERVICE_SEGMENT);
+    replace_route(bed.client(), &format!("{} via {next_hop}", ROUTED_VIPS[0]));
+    bed.cluster.cli_ok("lb1", &["switchover", GROUP_NAME]).unwrap();
+    bed.wait_for_owner_other_than(&former);
+    let socket = bed.client().run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
+    let text = wait_for("a warning about misdirected traffic", 2 * CONDITION_TIMEOUT, || {
+        socket.send_to(b"request", (ROUTED_VIPS[0], ECHO_PORT)).unwrap();
+        let status = bed.cluster.status("wit").map_err(|e| e.to_string())?;
+        let warning = status.warning("traffic_misdirected");
+        warning.map(|w| w.text.clone()).ok_or_else(|| format!("{:?}", status.notices))
+    })
+    .unwrap();
+    assert!(text.contains(&former), "{text}");
+
+    // The witness stands in for a second router.
+    let router = bed.host("wit").ipv4_address(CLUSTER_SEGMENT);
+    let listener = bed.host("wit").run(|| TcpListener::bind((router, BGP_PORT))).unwrap();
+    let session = bed.host("lb1").run(|| TcpStream::connect((router, BGP_PORT))).unwrap();
+    assert_uplink_is_reported(&bed, "lb1", &format!("a BGP session with {router}"));
+    drop((session, listener));
+    let first_router = bed.host("router").ipv4_address(SERVICE_SEGMENT);
+    replace_route(bed.host("lb1"), &format!("default nexthop via {first_router} nexthop via {router}"));
+    assert_uplink_is_reported(&bed, "lb1", "an equal-cost default route");
+}
