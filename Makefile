@@ -21,7 +21,7 @@ FUZZ_TARGETS ?= $(basename $(notdir $(wildcard tests/fuzz/fuzz_targets/*.rs)))
 DESTDIR ?=
 BINARY ?= target/release/komainu
 
-.PHONY: help setup demo build install deb image test test-rest test-all test-fast test-lanes console-test http-test recipes-test api-clients limits-test ansible-test service-test vm-test appliance-test upgrade-test lint deny bench http-bench size chaos fault-matrix soak sim differential fuzz lines clean
+.PHONY: help setup demo build install deb image test test-rest test-all test-fast test-lanes console-test http-test recipes-test floating-ip-test api-clients limits-test ansible-test service-test vm-test appliance-test upgrade-test lint deny bench vm-bench http-bench size chaos fault-matrix soak sim differential fuzz lines clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 22
@@ -104,6 +104,11 @@ recipes-test: ## run the manual's recipes against real database, mail and DNS se
 	cargo build --workspace --bins --tests
 	cargo test --workspace --test system -- --include-ignored --nocapture --test-threads 1 recipes:: protocol_checks:: backend_pools::
 
+floating-ip-test: ## test floating IPs for local programs on every data path, and compare them with keepalived (needs root or sudo)
+	@deploy/setup.sh chaos
+	cargo build --workspace --bins --tests
+	cargo test --workspace --test system -- --include-ignored --nocapture --test-threads 1 floating_ip::
+
 api-clients: ## generate Go and Python clients from the OpenAPI description and run them against a cluster (needs root or sudo)
 	@deploy/setup.sh clients
 	python3 -m venv target/api-clients
@@ -161,10 +166,15 @@ lint: ## check formatting, run clippy, and run cargo-deny if it is installed
 deny: ## check licences, sources and known vulnerabilities (needs cargo-deny and its advisory database)
 	cargo deny check
 
-bench: ## compare throughput with kernel forwarding and write target/bench/results.json; QUICK=1 takes two minutes
+bench: ## compare throughput with kernel forwarding and write target/bench/results.json; QUICK=1 takes three minutes; ARGS='--only idle --baseline PATH'
 	@deploy/setup.sh bench
-	cargo build --release --package komainu-tests --bin bench
+	cargo build --release --package komainu-node --package komainu-tests --bin komainu --bin bench
 	$(AS_ROOT) target/release/bench $(if $(QUICK),--quick) $(ARGS)
+
+vm-bench: ## compare throughput with IPVS and an nftables flowtable inside a QEMU VM and write target/vm/bench.md; ARGS='--rounds 5'
+	@deploy/setup.sh vm-bench
+	cargo build --release --package komainu-node --package komainu-tests --bin bench --bin vm
+	$(AS_ROOT) target/release/vm --bench target/release/bench --rounds 3 $(ARGS)
 
 http-bench: ## compare HTTPS through the VIP with plain HAProxy; test 1000 open connections and 1000 host names; ARGS='--rounds 5 --only speed'
 	@deploy/setup.sh bench

@@ -278,6 +278,11 @@ impl HealthChecker {
             let backend = match running.backends.remove(&id) {
                 Some((before, backend)) if before.has_same_check(&target) => {
                     lock(&backend).rename(&target.name);
+                    let has_recovered =
+                        before.initial_health == Health::Down && target.initial_health == Health::Up;
+                    if has_recovered && target.is_decided_by_peer {
+                        lock(&backend).handle_recovery_on_owner(&self.shared.on_health_change);
+                    }
                     running.backends.insert(id, (target, backend));
                     continue;
                 }

@@ -64,6 +64,7 @@ pub fn check_node_file(path: &Path, has_http: bool) -> Report {
             if config.service_network.is_some() {
                 report.findings.push(proxy::check_haproxy(unit.as_ref(), has_http));
                 report.findings.extend(routing::check_routing_daemon(&config.routing));
+                report.findings.extend(routing::check_uplinks(&config));
             }
             report
         }

@@ -638,7 +638,7 @@ pub enum NodeCommand {
         after_help = "The code expires after 30 minutes, when the queried node restarts, or when that node issues another code for the same ID."
     )]
     Invite {
-        /// ID or name of the node, as `node list` shows them
+        /// An unused ID for a new node, or the ID or name of a node that `node list` shows
         #[arg(value_name = "NODE", value_parser = parse_node_name, add = names::completion_candidates(NameKind::Nodes))]
         name: String,
         /// Role of the node: balancer | witness [default: the role that the node was set up with,

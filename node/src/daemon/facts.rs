@@ -24,13 +24,16 @@ use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::Role;
 use komainu_runtime::flow_sync::FlowSync;
 use komainu_runtime::installer::{DataPathAdapter, InstallStatus};
+use komainu_runtime::misdirected::MisdirectedTraffic;
 use komainu_runtime::neighbours;
 use komainu_runtime::networks;
 use komainu_runtime::owner_hook::AddressMoveTracker;
 use komainu_runtime::pair;
 use komainu_runtime::planner;
+use komainu_runtime::readiness::TrackedChecks;
 use komainu_runtime::routing::speaker::RoutingMonitor;
 use komainu_runtime::server_names::BackendResolver;
+use komainu_runtime::uplinks::UplinkMonitor;
 use komainu_runtime::vip_probe::VipProbes;
 use komainu_system::awaited::UnavailableListeners;
 use komainu_system::disk::low_space_warning;
@@ -68,10 +71,13 @@ pub(super) struct DataPathStatus {
     pub(super) proxy: Arc<ProxySupervisor>,
     pub(super) proxy_statistics: Arc<ProxyStatistics>,
     pub(super) health_checker: Arc<HealthChecker>,
+    pub(super) tracked_checks: Arc<TrackedChecks>,
     pub(super) vip_probes: Arc<VipProbes>,
     pub(super) backend_resolver: Arc<BackendResolver>,
     pub(super) address_delivery: Arc<AddressMoveTracker>,
     pub(super) routing_monitor: Arc<RoutingMonitor>,
+    pub(super) misdirected_traffic: Arc<MisdirectedTraffic>,
+    pub(super) uplink_monitor: Arc<UplinkMonitor>,
     pub(super) install_status: Arc<Mutex<InstallStatus>>,
 }
 
@@ -95,6 +101,7 @@ impl NodeStatus {
             warnings.extend(lock(&d.install_status).warnings());
             let own: Vec<_> = d.adapter.data_path().links().into_iter().map(|l| l.addresses).collect();
             warnings.extend(planner::non_adjacent_dsr_backends(&view.state, &own.concat()));
+            warnings.extend(d.tracked_checks.warnings(&view));
             warnings.extend(d.vip_probes.warnings(&view));
             warnings.extend(d.backend_resolver.warnings());
             warnings
@@ -138,6 +145,8 @@ impl NodeStatus {
                 }
             }));
             warnings.extend(d.routing_monitor.warnings());
+            warnings.extend(d.misdirected_traffic.warnings());
+            warnings.extend(d.uplink_monitor.warnings());
             if !d.address_delivery.is_routed() {
                 let networks = networks::LocalSubnets::from_links(d.adapter.data_path().links());
                 let counters = || d.adapter.data_path().counters().backends;
@@ -245,6 +254,11 @@ impl metrics::MetricsSource for NodeStatus {
             .filter(|c| certificate::expires_soon(c, self.cluster_secret.as_ref(), now));
         let ending = ending.map(|c| c.name.clone()).collect();
         Snapshot {
+            tracked_checks: self
+                .data_path
+                .as_ref()
+                .map(|d| d.tracked_checks.results(&view.state))
+                .unwrap_or_default(),
             warnings: warnings::local_warnings(&view, self.warnings()),
             // A snapshot is taken on a blocking thread of the runtime.
             peer_warnings: Handle::current().block_on(warnings::query_peer_warnings(&self.cluster, &view)),

@@ -22,6 +22,7 @@ use komainu_admin::metrics;
 use komainu_admin::record::HistoryStore;
 use komainu_cluster::api::{NodeIdentity, SelfHealth, SharedDataPath};
 use komainu_cluster::core::Peer;
+use komainu_cluster::own_ports::OwnPortGuard;
 use komainu_cluster::seal::ClusterKey;
 use komainu_cluster::shell::{self, ClusterHandle, ClusterView, Settings};
 use komainu_cluster::store;
@@ -39,15 +40,16 @@ use komainu_proto::cluster::invitation_server::InvitationServer;
 use komainu_proto::diagnostics::Warning;
 use komainu_runtime::flow_sync::FlowSync;
 use komainu_runtime::followed_services::HealthCheckedServices;
-use komainu_runtime::installer::{DataPathAdapter, InstallStatus, PlanInstaller};
+use komainu_runtime::installer::{DataPathAdapter, InstallStatus, PlanInstaller, proxy_reachability};
 use komainu_runtime::misdirected;
 use komainu_runtime::owner_hook::{self, AddressMoveTracker};
 use komainu_runtime::pair;
-use komainu_runtime::readiness::{self, ReadinessSources};
+use komainu_runtime::readiness::{self, ReadinessSources, TrackedChecks};
 use komainu_runtime::routing::speaker::RoutingMonitor;
 use komainu_runtime::self_health;
 use komainu_runtime::self_health::{CheckFailureFilter, ConnectivityArbiter, GatewayReachability};
 use komainu_runtime::server_names::BackendResolver;
+use komainu_runtime::uplinks::UplinkMonitor;
 use komainu_runtime::vip_probe::{self, VipProbes};
 use komainu_system::awaited::UnavailableListeners;
 use komainu_view::build;
@@ -58,6 +60,7 @@ use tonic::service::Routes;
 
 use super::error::RunError;
 use super::facts::{DataPathStatus, NodeStatus};
+use super::hooks::HookSupervisor;
 use super::standstill;
 use super::systemd;
 use crate::check::data_path_config;
@@ -79,6 +82,7 @@ pub(super) struct Node {
     tasks: JoinSet<RunError>,
     /// Reports the death of this process to the other nodes.
     monitor: Option<Monitor>,
+    hook_supervisor: Option<Arc<HookSupervisor>>,
     history_recorder: Arc<HistoryStore>,
 }
 
@@ -87,6 +91,7 @@ struct RunningDataPath {
     proxy: Arc<ProxySupervisor>,
     adapter: Arc<DataPathAdapter>,
     health_checker: Arc<HealthChecker>,
+    tracked_checks: Arc<TrackedChecks>,
     plan_installer: Arc<PlanInstaller>,
 }
 
@@ -137,6 +142,8 @@ impl Node {
         let server_names = Arc::new(BackendResolver::default());
         let delivery = Arc::new(AddressMoveTracker::new(config));
         let speaker = Arc::new(RoutingMonitor::default());
+        let misdirected_traffic = Arc::new(misdirected::MisdirectedTraffic::default());
+        let uplink_monitor = Arc::new(UplinkMonitor::default());
         let queries = NodeQueries::new(
             lane.clone(),
             sync_progress.clone(),
@@ -185,6 +192,13 @@ impl Node {
             }
             None => None,
         };
+        let hook_supervisor = match &data_path {
+            Some(d) => HookSupervisor::start(config, &cluster, d.adapter.state()).map_err(|source| {
+                let context = "failed to start the thread that supervises the hooks".to_owned();
+                RunError::System { context, source }
+            })?,
+            None => None,
+        };
         let facts = Arc::new(NodeStatus {
             cluster: cluster.clone(),
             data_path: data_path.as_ref().map(|d| DataPathStatus {
@@ -192,10 +206,13 @@ impl Node {
                 proxy: d.proxy.clone(),
                 proxy_statistics: proxy_stats.clone(),
                 health_checker: d.health_checker.clone(),
+                tracked_checks: d.tracked_checks.clone(),
                 vip_probes: vip_probes.clone(),
                 backend_resolver: server_names.clone(),
                 address_delivery: delivery.clone(),
                 routing_monitor: speaker.clone(),
+                misdirected_traffic: misdirected_traffic.clone(),
+                uplink_monitor: uplink_monitor.clone(),
                 install_status: install,
             }),
             self_health: self_health.clone(),
@@ -211,6 +228,7 @@ impl Node {
                     Box::new(move || Some(missing.clone()))
                 }
             },
+            hook_supervisor: hook_supervisor.clone(),
             peer_contact: contact.clone(),
             started_at: started,
         });
@@ -231,6 +249,7 @@ impl Node {
             vip_probes: vip_probes.clone(),
             address_delivery: delivery.clone(),
             health_checker: data_path.as_ref().map(|d| d.health_checker.clone()),
+            tracked_checks: data_path.as_ref().map(|d| d.tracked_checks.clone()),
             invitations,
             warning_source: collect_warnings,
             node_details_fn: own_details,
@@ -273,7 +292,8 @@ impl Node {
             });
         }
         if let Some(d) = data_path.as_ref().filter(|_| !delivery.is_routed()) {
-            let watching = misdirected::run(d.adapter.data_path().clone(), cluster.clone());
+            let watching =
+                misdirected::run(d.adapter.data_path().clone(), cluster.clone(), misdirected_traffic);
             tasks.spawn(async move {
                 watching.await;
                 RunError::ComponentStopped("the task that repeats address announcements")
@@ -291,6 +311,14 @@ impl Node {
                 RunError::ComponentStopped("the task that tracks VIP moves by the owner hook")
             });
         }
+        if let Some(service) = &config.service_network {
+            let listed = [&service.interface].into_iter().chain(&config.inside_interfaces).cloned().collect();
+            let scanning = uplink_monitor.run(listed, cluster.clone());
+            tasks.spawn(async move {
+                scanning.await;
+                RunError::ComponentStopped("the task that looks for unlisted uplinks")
+            });
+        }
         let reporting = komainu_admin::alerting::run_alert_sender(context.clone());
         tasks.spawn(async move {
             reporting.await;
@@ -302,10 +330,11 @@ impl Node {
                 Err(error) => error.into(),
             }
         });
+        let guard = OwnPortGuard::new(cluster.view());
         tasks.spawn(async move {
             match metrics_listener.await {
                 Some(listener) => {
-                    let _ = metrics::serve(listener, facts).await;
+                    let _ = metrics::serve(listener, facts, guard).await;
                     RunError::ComponentStopped("the metrics endpoint")
                 }
                 None => std::future::pending().await,
@@ -331,10 +360,17 @@ impl Node {
             let sources = ReadinessSources {
                 data_path: d.adapter.clone(),
                 health_checker: d.health_checker.clone(),
+                tracked_checks: d.tracked_checks.clone(),
                 proxy_supervisor: d.proxy.clone(),
                 routing_monitor: speaker.clone(),
                 address_moves: delivery,
             };
+            let probing_proxies =
+                proxy_reachability::run(d.adapter.clone(), d.plan_installer.clone(), cluster.clone());
+            tasks.spawn(async move {
+                probing_proxies.await;
+                RunError::ComponentStopped("the task that probes the other balancers' proxies")
+            });
             let measuring = readiness::run(sources, cluster.clone());
             tasks.spawn(async move {
                 measuring.await;
@@ -390,8 +426,14 @@ impl Node {
             admin_task: Some(admin),
             tasks,
             monitor,
+            hook_supervisor,
             history_recorder: record,
         })
+    }
+
+    /// Returns the supervisor of the gain and loss hooks, if the node has any.
+    pub(super) fn hook_supervisor(&self) -> Option<Arc<HookSupervisor>> {
+        self.hook_supervisor.clone()
     }
 
     /// Waits until a component stops unexpectedly. Cancel-safe.
@@ -452,6 +494,7 @@ impl Node {
             // These calls block while they join threads.
             let _ = tokio::task::spawn_blocking(move || {
                 d.health_checker.set_targets(Vec::new());
+                d.tracked_checks.stop();
                 d.proxy.stop();
                 drop(d.plan_installer);
                 if let Some(flow_sync) = d.adapter.flow_sync() {
@@ -571,11 +614,15 @@ fn start_data_path(
             .with_script_dir(config.script_dir.clone())
             .with_tunnels(path.data_path().clone()),
     );
+    // Tracked checks have their own limit on running scripts, so that the scripts of backends cannot
+    // delay a failover.
+    let tracked_probe = NetworkProber::clone(&probe).with_script_dir(config.script_dir.clone());
     let checker = Arc::new(HealthChecker::new(Handle::current(), probe, report, rand::random()));
     Ok(RunningDataPath {
         proxy: Arc::new(proxy),
         adapter: path,
         health_checker: checker,
+        tracked_checks: Arc::new(TrackedChecks::new(Arc::new(tracked_probe))),
         plan_installer: Arc::new(installer),
     })
 }

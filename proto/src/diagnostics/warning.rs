@@ -295,6 +295,16 @@ catalogue! {
         GroupWithoutOwner "group_without_owner" Critical [group] { group: String }
             => format!("Group {group} has no owner, so its VIPs do not respond.");
 
+        /// A tracked check is down on the node that serves its group.
+        TrackedCheckFailedOnOwner "tracked_check_failed_on_owner" Critical [group, check, node] { group: String, check: String, node: String, reason: String }
+            => format!("Tracked check {check} of group {group} fails on its owner {node}: {reason}."),
+            "Repair the program. The group moves only to a balancer that is clearly more ready.";
+
+        /// A tracked check is down on a standby.
+        TrackedCheckFailed "tracked_check_failed" Warning [group, check, node] { group: String, check: String, node: String, reason: String }
+            => format!("Tracked check {check} of group {group} fails on the standby {node}: {reason}."),
+            "Repair the program, so that this node can take over.";
+
         /// Every backend fails its health check.
         AllBackendsDown "all_backends_down" Critical [service, vip] { service: String, vip: String }
             => format!("All backends of service {} are down.", describe_service_at_vip(service, vip));
@@ -492,6 +502,18 @@ catalogue! {
             => format!("Node {node} could not announce the VIPs of {groups} to any router if it took over: \
                  {reason}.");
 
+        /// A client follows an ICMP redirect to a former owner, or a router has a stale route.
+        TrafficMisdirected "traffic_misdirected" Warning [node, group] { node: String, group: String }
+            => format!("Node {node} keeps receiving traffic for group {group} and drops it, because it is \
+                 not active for that group."),
+            "Disable ICMP redirects on the router, and check its routes to the VIPs (see routed.md).";
+
+        /// An interface leads to a router, but the node file does not list it.
+        UplinkNotListed "uplink_not_listed" Warning [node, interface] { node: String, interface: String, reason: String }
+            => format!("Interface {interface} of node {node} has {reason} but is not a data path interface, \
+                 so any traffic for VIPs that arrives on it is lost."),
+            "If it is an uplink, list it under [inside] and restart the node (see routed.md).";
+
         /// The routing daemon reads the wrong table, or its export filter rejects the VIP.
         VipNotExported "vip_not_exported" Warning [node, vip] { node: String, daemon: String, vip: String, group: String, table: u64 }
             => format!("{daemon} on {node} does not announce {vip} of group {group} to any router."),
@@ -518,6 +540,16 @@ catalogue! {
             => format!("The owner hook can no longer confirm that the addresses of group {group} are at {node}: \
                  {reason} (failure {failures} in a row)."),
             "The hook is retried.";
+
+        /// The latest gain or loss hook of a group has failed or timed out.
+        HookFailed "hook_failed" Warning [node, group] { node: String, group: String, event: String, reason: String }
+            => format!("The {event} hook for group {group} failed on {node}: {reason}."),
+            "The hook is not retried. Correct the script, and check the programs that it starts or stops.";
+
+        /// The process that runs the gain and loss hooks has exited or cannot start.
+        HooksUnavailable "hooks_unavailable" Warning [node] { node: String, reason: String }
+            => format!("The process that runs the gain and loss hooks on {node} is not running: {reason}."),
+            "The daemon restarts it.";
 
         // HTTP proxy and certificates
 

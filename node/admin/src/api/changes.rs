@@ -249,6 +249,7 @@ fn validate_locally(
     validate(document, &known)?;
     let mut problems = host::local_backend_errors(document, &balancer_addresses(context));
     problems.extend(patterns::pattern_errors(document));
+    problems.extend(conflicts.subnet_problems.iter().cloned());
 
     if problems.is_empty() { Ok(()) } else { Err(problems) }
 }

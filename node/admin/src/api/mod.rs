@@ -13,6 +13,8 @@
 //! | [`logins`], [`tokens`] | Hide password hashes and tokens from viewers. |
 //! | [`changes`], `history` | Validate and propose changes, and look up revisions. |
 //! | `address_in_use`, `site_size` | Check new addresses and the size of a configuration. |
+//! | `separate_subnets` | Reject settings that need balancers in a common subnet. |
+//! | `drains` | Decide whether every proxy has applied a drain. |
 //! | `losses`, `protection`, [`no_backend`], `check_trial` | Warn about the effects of a change. |
 //! | [`status`], `at_vips`, [`ownership`], [`warnings`], `maintenance` | Build the response to `Status`. |
 //! | [`node`], [`machine`], `flows`, [`query`] | Report on nodes, backend machines and connections. |
@@ -30,6 +32,7 @@ pub mod changes;
 mod check_trial;
 pub mod context;
 mod custom_rules;
+mod drains;
 pub mod errors;
 mod exposure;
 mod flows;
@@ -53,6 +56,7 @@ mod revocations;
 pub mod roles;
 mod secrets;
 pub mod service;
+mod separate_subnets;
 mod site_size;
 pub mod status;
 pub mod tls_listener;

@@ -8,6 +8,7 @@ use komainu_cluster::shell::{ClusterView, wall_ms};
 use komainu_cluster::state::{Event, State};
 use komainu_proto::cluster::{OutagesQuery, node_answer::Answer, node_query::Query};
 use komainu_proto::diagnostics::{EventData, Severity, Warning};
+use komainu_proto::domain::Role;
 use tokio::time::MissedTickBehavior;
 
 use super::context::Context;
@@ -26,6 +27,9 @@ const SAVE_INTERVAL_MS: u64 = 300_000;
 /// The maximum time between the return of the quorum and the ownership event that confirms that a
 /// VIP group had no owner.
 const CONFIRMATION_WINDOW_MS: u64 = 10_000;
+/// How far the Raft leader's wall clock may be behind this node's. An ownership event that is older
+/// than the end of an outage by more than this shows that the other nodes had a quorum.
+const MAX_CLOCK_SKEW_MS: u64 = 2_000;
 /// How long to wait for the outages of another node.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -49,9 +53,26 @@ struct OutageTracker {
     ongoing: BTreeMap<(OutageEvidence, &'static str, String), (Outage, u64)>,
     /// Outages that have ended, but count only if a change of owner confirms them.
     unconfirmed: Vec<Outage>,
+    /// The Raft term in which this node last knew a leader.
+    last_leader_term: u64,
+    /// Whether this node knew no leader at the previous poll.
+    has_lost_leader: bool,
 }
 
 impl OutageTracker {
+    /// Records the term of the Raft leader, if this node knows one. If the leader returns in the same
+    /// term and all balancers are alive, only this node was cut off. A change of owner that follows,
+    /// such as a failback to this node, must then not confirm an outage.
+    fn observe_leader(&mut self, term: Option<u64>, are_balancers_alive: bool) {
+        let had_lost_leader = std::mem::replace(&mut self.has_lost_leader, term.is_none());
+        let Some(term) = term else { return };
+        if had_lost_leader && term == self.last_leader_term && are_balancers_alive {
+            self.ongoing.retain(|(evidence, ..), _| *evidence != OutageEvidence::OwnerUnreachable);
+            self.unconfirmed.clear();
+        }
+        self.last_leader_term = term;
+    }
+
     /// Updates the ongoing outages from the latest warnings, and returns the outages that must be
     /// written to disk.
     fn update(
@@ -85,15 +106,14 @@ impl OutageTracker {
         for ((evidence, ..), (outage, _)) in ended {
             match evidence {
                 _ if outage.until_ms.saturating_sub(outage.at_ms) < MIN_OUTAGE_MS / 2 => {}
-                OutageEvidence::OwnerUnreachable => {
-                    self.unconfirmed.push(Outage { until_ms: now_ms, ..outage })
-                }
+                OutageEvidence::OwnerUnreachable => self.unconfirmed.push(outage),
                 _ => to_save.push(Outage { until_ms: now_ms, ..outage }),
             }
         }
         self.unconfirmed.retain(|outage| match next_owner_event(state, outage) {
             Some(event) => {
-                if event.wall_ms.abs_diff(outage.until_ms) <= CONFIRMATION_WINDOW_MS {
+                let earliest_ms = outage.until_ms.saturating_sub(MAX_CLOCK_SKEW_MS);
+                if (earliest_ms..=outage.until_ms + CONFIRMATION_WINDOW_MS).contains(&event.wall_ms) {
                     to_save.push(Outage { until_ms: event.wall_ms, ..outage.clone() });
                 }
                 false
@@ -157,6 +177,8 @@ pub(super) async fn record_outages(context: &Context) {
     loop {
         ticks.tick().await;
         let view = context.cluster.current_view();
+        let are_balancers_alive = view.members.iter().all(|m| m.alive || m.node.role != Role::Balancer);
+        tracker.observe_leader(view.leader.is_some().then_some(view.term), are_balancers_alive);
         let to_save = tracker.update(observe_outages(context, &view), &view.state, wall_ms());
         if !to_save.is_empty() {
             context.history.queue_lines(to_save.into_iter().map(HistoryLine::Outage).collect());
@@ -186,4 +208,49 @@ pub(super) async fn collect_cluster_outages(context: &Context) -> Vec<Outage> {
             _ => None,
         });
     of_peers.chain(context.history.client_outages()).collect()
+}
+
+#[cfg(test)]
+mod isolation_tests {
+    use komainu_cluster::api::NodeIdentity;
+    use komainu_cluster::state::{Change, Command, Member};
+    use komainu_proto::domain::NodeId;
+
+    use super::*;
+
+    /// Simulates a node that reaches neither the leader of term 1 nor the owner from 10 s to 30 s.
+    /// The group is assigned at `assigned_ms`. Returns the number of recorded outages.
+    fn count_outages(term_afterwards: u64, assigned_ms: u64) -> usize {
+        let address = ([198, 51, 100, 1], 7800).into();
+        let node = NodeIdentity { id: NodeId(1), name: "lb1".to_owned(), role: Role::Balancer, address };
+        let text = "[[group]]\nname = \"web\"\nvips = [\"192.0.2.100\"]\n";
+        let document = komainu_config::document::parse("services.toml", text).unwrap().document;
+        let mut state = State::default();
+        let join = Change::MemberPut { member: Member { raft_id: 1, node, voter: true } };
+        state.apply(1, &Command::from_leader(0, join)).unwrap();
+        let apply = Change::Apply { document, if_revision: None, confirm_within_ms: None };
+        state.apply(2, &Command::from_leader(0, apply)).unwrap();
+
+        let mut tracker = OutageTracker::default();
+        tracker.observe_leader(Some(1), true);
+        for now_ms in [10_000, 30_000] {
+            let warning = Warning::GroupWithoutOwner { group: "web".to_owned() };
+            tracker.observe_leader(None, false);
+            assert!(
+                tracker.update(vec![(OutageEvidence::OwnerUnreachable, warning)], &state, now_ms).is_empty()
+            );
+        }
+        let (group, epoch) = (state.groups[0].id, state.groups[0].epoch + 1);
+        let assign = Change::Assign { group, node: NodeId(1), epoch };
+        state.apply(3, &Command::from_leader(assigned_ms, assign)).unwrap();
+        tracker.observe_leader(Some(term_afterwards), true);
+        tracker.update(Vec::new(), &state, 31_000).len()
+    }
+
+    #[test]
+    fn isolated_node_records_an_outage_only_if_the_quorum_was_lost() {
+        assert_eq!(count_outages(2, 30_500), 1, "a new leader replaced the owner");
+        assert_eq!(count_outages(1, 30_500), 0, "the group failed back to the returning node");
+        assert_eq!(count_outages(2, 24_000), 0, "the other nodes moved the group in the meantime");
+    }
 }

@@ -232,6 +232,9 @@ fn handle_data_path_query(
     };
     match query {
         Query::Counters(CountersQuery {}) => {
+            // Read the index first, so that the counters include every request that the proxy sent
+            // before it applied those changes.
+            let proxy_applied_index = Some(counted.applied_index());
             let counted_by_lane = lane.counters();
             let mut backends: Vec<_> =
                 counted_by_lane.backends.iter().map(backend_counters_to_wire).collect();
@@ -259,6 +262,7 @@ fn handle_data_path_query(
                     .collect(),
                 answer_notices,
                 answer_warnings,
+                proxy_applied_index,
                 turned_away: no_backend_packet_count(&counted_by_lane),
                 tracked_checks: Vec::new(),
             })
@@ -271,6 +275,9 @@ fn handle_data_path_query(
         Query::Announce(AnnounceQuery { groups }) => {
             groups.iter().for_each(|group| lane.announce_once_more(*group));
             Answer::Announce(AnnounceAnswer {})
+        }
+        Query::Subnets(_) => {
+            Answer::Subnets(super::separate_subnets::subnets_response(&lane.links(), delivery.is_routed()))
         }
         Query::Persistence(query) => Answer::Persistence(counted.persistence().changes_since(&query)),
         Query::Moves(MovesQuery {}) => match delivery.moves_response() {

@@ -23,6 +23,7 @@ use komainu_view::{build, health};
 use super::at_vips;
 use super::certificates;
 use super::context::Context;
+use super::drains::has_unconfirmed_drain;
 use super::ownership::{effective_owner, known_lease_left_ms};
 use super::query::{query_node, saturating_millis};
 use super::warnings;
@@ -414,6 +415,12 @@ fn service_status(
         };
         at_vips::merge_backend_status(at((service, backend)), further.map(at).collect())
     };
+    let is_drain_unconfirmed = has_unconfirmed_drain(
+        service,
+        view,
+        |backend| of(service, backend.id).is_none_or(|counted| counted.active == 0),
+        |node| owners.get(&node).map(|counters| &counters.response),
+    );
     let (answered, answer) = probe_result(vips, owners);
     ServiceStatus {
         name: config.name.clone(),
@@ -427,7 +434,7 @@ fn service_status(
         group: config.group.clone(),
         scheduler: config.scheduler.to_wire(),
         in_transition: vips.iter().any(|s| s.transition.is_some()),
-        counters_known: counters.is_some(),
+        counters_known: counters.is_some() && !is_drain_unconfirmed,
         on_backups: vips.iter().any(|s| s.is_using_backups()),
         http: of(service, BackendId(PROXY_BACKEND_ID))
             .filter(|_| config.mode == Mode::Http)

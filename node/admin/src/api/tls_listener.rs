@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use komainu_cluster::connections::{ConnectionLimit, ConnectionSlot};
+use komainu_cluster::own_ports::OwnPortGuard;
 use komainu_cluster::shell::ClusterView;
 use komainu_config::node::RemoteAdmin;
 use rustls::CertificateError;
@@ -106,6 +107,7 @@ async fn accept_clients(
     view: watch::Receiver<Arc<ClusterView>>,
     accepted: mpsc::Sender<io::Result<AdminConnection>>,
 ) {
+    let guard = OwnPortGuard::new(view.clone());
     let mut handshakes = JoinSet::new();
     let mut log = ClientLog::default();
     let limit = ConnectionLimit::new(MAX_HANDSHAKES, HANDSHAKE_TIMEOUT);
@@ -114,6 +116,7 @@ async fn accept_clients(
         tokio::select! {
             () = accepted.closed() => return,
             next = listener.accept() => match next {
+                Ok((stream, _)) if !guard.allows(&stream) => {}
                 Ok((stream, peer)) => {
                     let acceptor = TlsAcceptor::from(settings.borrow().config.clone());
                     let slot = limit.allocate_slot();

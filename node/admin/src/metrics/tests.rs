@@ -223,6 +223,13 @@ fn full_snapshot() -> Snapshot {
             last_duration: Duration::from_millis(2),
             total_duration: Duration::from_millis(1500),
         }],
+        tracked_checks: vec![komainu_runtime::readiness::TrackedCheckResult {
+            group,
+            name: "dns/53".to_owned(),
+            health: Health::Down,
+            is_uncertain: false,
+            reason: "port unreachable".to_owned(),
+        }],
         probe_results: vec![ServiceProbeResult {
             service: service.id,
             is_responding: Some(true),
@@ -254,6 +261,8 @@ fn values_come_out_where_they_belong() {
         r#"komainu_drops_total{reason="no_service"} 7"#,
         r#"komainu_drops_total{reason="no_lease"} 0"#,
         r#"komainu_group_owner{group="web",node="lb1"} 1"#,
+        r#"komainu_group_local{group="web"} 0"#,
+        r#"komainu_tracked_check_up{group="web",check="dns/53"} 0"#,
         r#"komainu_lease_left_seconds{group="web"} 0.061"#,
         r#"komainu_group_addresses_here{group="web"} 0"#,
         r#"komainu_member_since_beat_seconds{node="lb2"} 0.004"#,

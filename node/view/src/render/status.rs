@@ -286,7 +286,8 @@ pub fn format_service_with_settings(service: &wire::ServiceStatus, settings: &[(
         name => format!(", active backend {name}"),
     };
     let transition = if service.in_transition { ", in transition" } else { "" };
-    let unknown = if service.counters_known { "" } else { ", counters unknown (the owner does not respond)" };
+    let unknown =
+        if service.counters_known { "" } else { ", counters unknown (a balancer does not respond)" };
     append_line(
         &mut out,
         format_args!(

@@ -108,6 +108,11 @@ impl FilterSpec {
             }
             p.accept_if_address_in(14 + 16, &v4.0);
             p.accept_if_address_in(14 + 12, &v4.1);
+            // "Fragmentation needed" (type 3, code 4) about a tunnel is addressed to the host.
+            p.load(LoadWidth::Byte, 14 + 9);
+            p.skip_unless_equal(u32::from(PROTOCOL_ICMP), 3);
+            p.load(LoadWidth::HalfWord, 14 + 20);
+            p.ret_if_equal(0x0304, ACCEPT);
         });
         p.emit_ethertype_section(u32::from(ETHERTYPE_IPV6), |p| {
             p.load(LoadWidth::Byte, 14 + 6);
@@ -124,6 +129,11 @@ impl FilterSpec {
             }
             p.accept_if_address_in(14 + 24, &v6.0);
             p.accept_if_address_in(14 + 8, &v6.1);
+            // "Packet too big" (type 2) about a tunnel is addressed to the host.
+            p.load(LoadWidth::Byte, 14 + 6);
+            p.skip_unless_equal(u32::from(PROTOCOL_ICMPV6), 3);
+            p.load(LoadWidth::Byte, 14 + 40);
+            p.ret_if_equal(2, ACCEPT);
         });
         p.ret(DROP);
         p.0
@@ -425,6 +435,17 @@ pub(super) mod tests {
         assert_eq!(run_classic_bpf(&p, &ipv6_frame("2001:db8:1::5", "2001:db8::77", 6, 0), 0, None), ACCEPT);
         assert_eq!(run_classic_bpf(&p, &ipv6_frame("2001:db8:1::6", "2001:db8::77", 6, 0), 0, None), DROP);
         assert_eq!(run_classic_bpf(&p, &ipv6_frame("2001:db8:1::6", "2001:db8::77", 58, 2), 0, None), ACCEPT);
+    }
+
+    #[test]
+    fn filter_accepts_too_big_errors_for_any_address() {
+        let p = make_filter_spec(&["192.0.2.9", "2001:db8::9"], &[]).to_bpf_program(false);
+        for (code, verdict) in [(4, ACCEPT), (3, DROP)] {
+            let mut error = ipv4_frame([10, 0, 0, 1], [10, 0, 0, 2], PROTOCOL_ICMP);
+            error[34..36].copy_from_slice(&[3, code]);
+            assert_eq!(run_classic_bpf(&p, &error, 0, None), verdict);
+        }
+        assert_eq!(run_classic_bpf(&p, &ipv6_frame("fd00::1", "fd00::2", 58, 2), 0, None), ACCEPT);
     }
 
     #[test]
