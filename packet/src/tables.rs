@@ -322,7 +322,10 @@ impl ForwardingTables {
         let mut cells = HashMap::new();
         for group in &plan.groups {
             if let Some(other) = cells.insert(group.id as usize % MAX_GROUPS, group) {
-                let reason = format!("the ID maps to the same lease cell as group \"{}\"", other.name);
+                let reason = format!(
+                    "the group ID maps to the same lease cell (slot in the lease table) as the ID of group \"{}\"",
+                    other.name
+                );
                 return Err(plan_error(&format!("group \"{}\" id", group.name), group.id, reason));
             }
             tables.add_group(group)?;
@@ -333,7 +336,7 @@ impl ForwardingTables {
         let mut ids = HashMap::new();
         for service in plan.services {
             if let Some(other) = ids.insert(service.id, service.name.clone()) {
-                let reason = format!("the ID is already used by \"{other}\"");
+                let reason = format!("the ID is already used by service \"{other}\"");
                 return Err(plan_error(&format!("service \"{}\" id", service.name), service.id, reason));
             }
             tables.add_service(service, &groups, &old)?;
@@ -444,7 +447,7 @@ impl ForwardingTables {
                 return Err(plan_error(
                     &what,
                     address,
-                    "the address already belongs to another group".to_owned(),
+                    "the address already belongs to another VIP group".to_owned(),
                 ));
             }
             mark(owned);
@@ -480,7 +483,7 @@ impl ForwardingTables {
             return Err(plan_error(
                 &format!("{name} last port"),
                 last,
-                format!("expected a port above the first port {}", plan.port),
+                format!("expected the last port of the range to be above the first port {}", plan.port),
             ));
         }
         if plan.backends.len() > MAX_BACKENDS {
@@ -496,7 +499,7 @@ impl ForwardingTables {
         if plan.mode == Mode::Nat && snat.is_empty() {
             let family = if plan.vip.is_ipv4() { "IPv4" } else { "IPv6" };
             let reason =
-                format!("group \"{}\" has no {family} address in snat, which this mode requires", group.name);
+                format!("group \"{}\" has no {family} address in snat, which mode nat requires", group.name);
             return Err(plan_error(&format!("{name} mode"), "nat", reason));
         }
         let index = self.services.len() as u16;
@@ -593,7 +596,11 @@ impl ForwardingTables {
         for backend in &plan.backends {
             if let Some(other) = ids.insert(backend.id, &backend.name) {
                 let what = format!("{name} backend \"{}\" id", backend.name);
-                return Err(plan_error(&what, backend.id, format!("the ID is already used by \"{other}\"")));
+                return Err(plan_error(
+                    &what,
+                    backend.id,
+                    format!("the ID is already used by backend \"{other}\""),
+                ));
             }
         }
         let (mut usable, mut unusable) = (Vec::with_capacity(plan.backends.len()), Vec::new());
@@ -617,7 +624,7 @@ impl ForwardingTables {
             return Err(plan_error(&format!("{name} port"), 0, "expected a port from 1 to 65535".to_owned()));
         }
         if !keeps_client_port && plan.last_port.is_some() && plan.mode != Mode::Nat {
-            let reason = "expected 0, because only mode nat can map a port range to a single backend port";
+            let reason = "expected backend port 0 (keep the client's destination port), because only mode nat can map a port range to a single backend port";
             return Err(plan_error(&format!("{name} port"), backend.port, reason.to_owned()));
         }
         if backend.address.is_ipv4() != plan.vip.is_ipv4() {
@@ -629,8 +636,10 @@ impl ForwardingTables {
             return Err(plan_error(&format!("{name} address"), backend.address, reason));
         }
         if !plan.mode.rewrites_addresses() && !keeps_client_port && backend.port != plan.port {
-            let reason =
-                format!("expected the service port {}, because this mode does not rewrite ports", plan.port);
+            let reason = format!(
+                "expected the service port {}, because the service's mode does not rewrite ports",
+                plan.port
+            );
             return Err(plan_error(&format!("{name} port"), backend.port, reason));
         }
         Ok(())
@@ -657,7 +666,7 @@ impl ForwardingTables {
                 let other =
                     self.services.get(usize::from(other)).map_or(plan.name.as_str(), |s| s.name.as_str());
                 let reason = format!(
-                    "the backend's responses cannot be distinguished from its responses for the nat-transparent service \"{other}\""
+                    "the nat-transparent service \"{other}\" uses the same backend address and port, so responses for the two services cannot be distinguished"
                 );
                 let what = format!("{name} backend \"{}\" address and port", backend.name);
                 return Err(plan_error(&what, backend.address, reason));
@@ -691,17 +700,18 @@ impl ForwardingTables {
             plan_error(
                 &format!("service \"{}\" ports", of.name),
                 ports,
-                format!("{reason} \"{}\"", with.name),
+                format!("{reason} (\"{}\")", with.name),
             )
         };
         for (at, ranges) in vips {
             let ranges = PortRanges::new(ranges, |_, _| true);
-            let crossing = "the range equals or partly overlaps the port range of service";
+            let crossing = "the port range equals or partly overlaps the port range of another service";
             self.vip_port_ranges.insert(at, ranges.map_err(|(a, b)| conflict(a, b, crossing))?);
         }
         // On one VIP, a smaller range takes the requests for its ports from a larger range, and
         // therefore also the responses.
-        let ambiguous = "a backend's responses cannot be distinguished from its responses for service";
+        let ambiguous =
+            "responses cannot be distinguished, because a backend uses the same ports for another service";
         let is_gone = |(of, backend): (u16, u16)| service(of).backends[usize::from(backend)].removed;
         for (at, ranges) in backends {
             let same_vip = |a: (u16, u16), b: (u16, u16)| service(a.0).vip == service(b.0).vip;

@@ -101,8 +101,12 @@ pub(crate) fn trace_flow(
             (backend, format!("the flow is tracked on {} ({})", name(backend), flow.state().as_str()))
         }
         None if service.protocol == Protocol::Udp => {
-            let why = if service.tracks_all_flows { "starts a new flow" } else { "is forwarded by its hash" };
-            (slot.current_backend, format!("the flow is not tracked, so the next datagram {why}"))
+            let why = if service.tracks_all_flows {
+                "the next datagram starts a new flow"
+            } else {
+                "the flow hash selects the backend of the next datagram"
+            };
+            (slot.current_backend, format!("the flow is not tracked, so {why}"))
         }
         None if slot.in_transition() => {
             let backend = slot.base_backend.or(slot.current_backend);
@@ -142,11 +146,11 @@ pub(crate) fn trace_flow(
             format!("{reason}; source IP persistence sends the client's new flows to {}", name(persistent));
     } else if !hashed {
         let how = if service.scheduler == Scheduler::LeastConn {
-            "with the fewest connections"
+            "a new flow goes to the backend with the fewest connections"
         } else {
-            "that is next in round-robin order"
+            "a new flow goes to the next backend in round-robin order"
         };
-        reason = format!("{reason}; a new flow goes to the backend {how}");
+        reason = format!("{reason}; {how}");
     }
     Some(FlowTrace {
         existing_flow_backend: id(existing),
@@ -169,14 +173,16 @@ fn apply_dead_backend_policy(
         return (Some(backend), None);
     }
     match service.dead_backend_policy {
-        DeadBackendPolicy::Keep => {
-            (Some(backend), Some("that backend is dead, but the flow stays on it (dead_backend = keep)"))
-        }
-        DeadBackendPolicy::Rehash => {
-            (new, Some("that backend is dead, so the flow moves to another one (dead_backend = rehash)"))
-        }
+        DeadBackendPolicy::Keep => (
+            Some(backend),
+            Some("the flow's backend is dead, but the flow stays on it (dead_backend = keep)"),
+        ),
+        DeadBackendPolicy::Rehash => (
+            new,
+            Some("the flow's backend is dead, so the flow moves to another backend (dead_backend = rehash)"),
+        ),
         DeadBackendPolicy::Reset => {
-            (None, Some("that backend is dead, so the flow is reset (dead_backend = reset)"))
+            (None, Some("the flow's backend is dead, so the flow is reset (dead_backend = reset)"))
         }
     }
 }

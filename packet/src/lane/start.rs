@@ -75,7 +75,7 @@ pub fn start_with_fallback(
         tracing::warn!(
             lane = choice.kind.as_str(),
             reason,
-            "failed to start this data path; falling back to the next best one"
+            "failed to start the selected data path; falling back to the next best data path"
         );
         choice = choice.fall_back(reason);
     }

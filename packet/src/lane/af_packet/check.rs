@@ -28,7 +28,7 @@ pub fn run_preflight_checks(config: &AfPacketConfig) -> Vec<PreflightFinding> {
         } else if config.inside_interfaces[..i].contains(name) {
             "the interface is listed twice under [inside]: list each interface once"
         } else if i >= Port::MAX_INSIDE {
-            "too many inside interfaces are configured: remove this one"
+            "too many inside interfaces are configured: remove this interface from [inside]"
         } else {
             continue;
         };
@@ -76,20 +76,20 @@ fn check_capabilities(findings: &mut Vec<PreflightFinding>) {
         findings.push(PreflightFinding::new(
             Severity::Warn,
             None,
-            "failed to read the process's capabilities from /proc/self/status",
+            "failed to read the process's capabilities from /proc/thread-self/status",
         ));
         return;
     };
     for (bit, name, what) in [
-        (CAP_NET_RAW, "CAP_NET_RAW", "open packet sockets"),
-        (CAP_NET_ADMIN, "CAP_NET_ADMIN", "resolve neighbours and enlarge socket buffers"),
+        (CAP_NET_RAW, "CAP_NET_RAW", "the data path cannot open packet sockets"),
+        (CAP_NET_ADMIN, "CAP_NET_ADMIN", "the data path cannot resolve neighbours or enlarge socket buffers"),
     ] {
         if bits & (1 << bit) == 0 {
             findings.push(PreflightFinding::new(
                 Severity::Fatal,
                 None,
                 format!(
-                    "{name} is missing, and is needed to {what}: run as root, or add \
+                    "{name} is missing, so {what}: run as root, or add \
                      AmbientCapabilities={name} to the systemd unit"
                 ),
             ));

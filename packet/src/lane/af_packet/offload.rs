@@ -51,7 +51,7 @@ impl OffloadSettings {
             None => "unknown",
         };
         format!(
-            "gro {}, gso {}, tso {}, tx-checksum {}, lro {}",
+            "offloads: gro {}, gso {}, tso {}, tx-checksum {}, lro {}",
             word(self.gro),
             word(self.gso),
             word(self.tso),

@@ -136,7 +136,7 @@ impl RxRing {
     pub fn header_and_frame_mut(&mut self, slot: &RingSlot) -> (&mut [u8; VNET_HDR_LEN], &mut [u8]) {
         assert!(
             slot.frame_offset >= VNET_HDR_LEN && slot.frame_offset + slot.len <= self.mapping.len(),
-            "a slot's frame must lie within the receive ring"
+            "a received frame must lie within the memory of the receive ring"
         );
         // SAFETY: the assertion checked that both are inside the mapping, and they do not overlap.
         // The slot belongs to us until `release_slots`, and `&mut self` ensures that there are no

@@ -704,7 +704,7 @@ impl HostDelivery<'_> {
             Err(DeliveryError::LeaseExpired) => engine.count_drop(Reason::LeaseEnded),
             Err(DeliveryError::NotHostAddress) => engine.count_drop(Reason::NoRoute),
             Err(DeliveryError::Rejected(error)) => {
-                tracing::debug!(%error, "failed to deliver a frame to this machine");
+                tracing::debug!(%error, "failed to deliver a frame to the local network stack through the TUN device");
                 engine.count_drop(Reason::Send);
             }
         }

@@ -62,7 +62,9 @@ impl HostStackGuard {
         let program = build_guard_program(filter_spec, &own);
         if program.len() > libc::BPF_MAXINSNS as usize {
             self.detach_filters();
-            return Err("there are too many addresses for the tc filter that prevents this".to_owned());
+            return Err(
+                "there are too many addresses for the tc filter that prevents duplicate packets".to_owned()
+            );
         }
         for index in &interfaces {
             let program = traffic_control::FilterProgram::ClassicBpf(&program);
@@ -70,8 +72,8 @@ impl HostStackGuard {
                 self.attached_ifindexes.clone_from(&interfaces);
                 self.detach_filters();
                 return Err(format!(
-                    "the kernel rejected the tc filter that prevents this (it needs the module \
-                 cls_bpf): {error}"
+                    "the kernel rejected the tc filter that prevents duplicate packets (the filter \
+                     needs the module cls_bpf): {error}"
                 ));
             }
         }

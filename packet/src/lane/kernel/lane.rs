@@ -98,7 +98,7 @@ impl EbpfDataPath {
             let cache = FlowMirror::new(Arc::clone(kernel.maps()));
             let events = kernel.take_flow_events().ok_or_else(|| DataPathError::SystemCall {
                 doing: "failed to receive flow events from the eBPF program".to_owned(),
-                source: std::io::Error::other("the ring buffer already has a consumer"),
+                source: std::io::Error::other("the flow event ring buffer already has a consumer"),
             })?;
             let kernel = FastPathSync::new(kernel, events, names, taps, links, published, net.clone());
             Ok(FastPathParts {
@@ -109,7 +109,7 @@ impl EbpfDataPath {
         })?;
         let maps = loaded.ok_or_else(|| DataPathError::SystemCall {
             doing: "failed to load the eBPF program".to_owned(),
-            source: std::io::Error::other("the data path started without loading it"),
+            source: std::io::Error::other("the data path started without loading the eBPF program"),
         })?;
         Ok(EbpfDataPath { hook, slow_path, attach_mode: mode, maps })
     }

@@ -205,7 +205,7 @@ impl BpfMaps {
 
     fn set_flags(&self, mask: u32, flags: u32) {
         const AT: usize = std::mem::offset_of!(Config, flags);
-        const { assert!(AT.is_multiple_of(8), "flags must be aligned to a word") };
+        const { assert!(AT.is_multiple_of(8), "Config::flags must be aligned to 8 bytes") };
         if let Some(word) = self.config.word_at(0, AT) {
             let change = |word: u64| Some(word & !u64::from(mask) | u64::from(flags));
             // The update cannot fail, because the closure always returns `Some`.

@@ -269,7 +269,10 @@ unsafe impl<T> Sync for MappedArray<T> {}
 
 impl<T: Plain> MappedArray<T> {
     const WORDS_PER_ENTRY: usize = {
-        assert!(size_of::<T>().is_multiple_of(8), "the entry size must be a multiple of 8 bytes");
+        assert!(
+            size_of::<T>().is_multiple_of(8),
+            "the entry size of a memory-mapped BPF array must be a multiple of 8 bytes"
+        );
         size_of::<T>() / 8
     };
 

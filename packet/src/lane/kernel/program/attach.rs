@@ -123,7 +123,7 @@ impl Drop for AttachedProgram {
 /// removed together with that device, and therefore when the process exits.
 #[derive(Debug)]
 pub struct AttachedHostProgram(
-    #[expect(dead_code, reason = "dropping the link detaches the program")] Option<BpfLink>,
+    #[expect(dead_code, reason = "dropping the BPF link detaches the eBPF program")] Option<BpfLink>,
 );
 
 impl AttachedHostProgram {

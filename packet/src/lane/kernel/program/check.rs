@@ -281,7 +281,7 @@ pub(crate) fn run_ebpf_preflight_checks(
         .collect();
     if !missing.is_empty() {
         let message = format!(
-            "{} missing, so the eBPF program cannot be loaded: run as root, give the systemd unit \
+            "the eBPF program cannot be loaded without {}: run as root, give the systemd unit \
              these capabilities, or set lane = \"af_packet\"",
             missing.join(" and ")
         );

@@ -16,7 +16,10 @@ const SOCKET_NAME_PREFIX: &str = "komainu/";
 
 /// This process's exclusive claim on an interface. Dropping it releases the claim.
 #[derive(Debug)]
-pub struct InterfaceClaim(#[expect(dead_code, reason = "the open socket holds the name")] UnixDatagram);
+pub struct InterfaceClaim(
+    #[expect(dead_code, reason = "the socket is kept open only to reserve its abstract address")]
+    UnixDatagram,
+);
 
 impl InterfaceClaim {
     /// Claims an interface in the calling thread's network namespace.

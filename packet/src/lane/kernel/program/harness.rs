@@ -49,8 +49,9 @@ impl IdleAttachment {
         // Use a separate thread, because unshare(2) moves the calling thread into the new
         // namespace.
         let attached = std::thread::scope(|scope| scope.spawn(attach).join());
-        attached
-            .unwrap_or_else(|_| Err(io::Error::other("the thread that attaches the helper program panicked")))
+        attached.unwrap_or_else(|_| {
+            Err(io::Error::other("the thread that attaches the test harness's eBPF program panicked"))
+        })
     }
 }
 
@@ -79,7 +80,7 @@ impl Harness {
         ) {
             Ok(listed) => Some(listed),
             Err(error) => {
-                tracing::debug!(%error, "failed to attach the helper program to an idle interface: test runs will be slower");
+                tracing::debug!(%error, "failed to attach the test harness's eBPF program to an idle interface: test runs will be slower");
                 None
             }
         };
@@ -94,7 +95,7 @@ impl Harness {
         let program = self
             .ebpf
             .program(name)
-            .ok_or_else(|| io::Error::other(format!("the harness has no program named {name}")))?;
+            .ok_or_else(|| io::Error::other(format!("the test harness has no eBPF program named {name}")))?;
         program.fd().map(AsFd::as_fd).map_err(io::Error::other)
     }
 
