@@ -62,21 +62,27 @@ pub struct ScaleTest {
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct ScaleResults {
     /// Number of backends added, ten per service.
-    pub servers: u32,
+    #[serde(rename = "servers")]
+    pub backend_count: u32,
     /// CPU time of `komainu check -f`, in milliseconds.
-    pub read_ms: u64,
+    #[serde(rename = "read_ms")]
+    pub config_check_cpu_ms: u64,
     /// CPU time of `komainu apply`, in milliseconds.
     pub apply_ms: u64,
     /// Milliseconds from `apply` until all new backends are up.
-    pub up_ms: u64,
+    #[serde(rename = "up_ms")]
+    pub all_backends_up_ms: u64,
     /// Longest outage of an existing service between `apply` and all backends being up, in
     /// milliseconds.
-    pub silent_ms: u64,
+    #[serde(rename = "silent_ms")]
+    pub longest_outage_ms: u64,
     /// Number of times the VIP changed its owner during that period.
-    pub moved: u64,
+    #[serde(rename = "moved")]
+    pub owner_changes: u64,
     /// Milliseconds for which requests failed after a backend died, with all new backends
     /// configured.
-    pub dead_ms: u64,
+    #[serde(rename = "dead_ms")]
+    pub backend_failover_ms: u64,
     /// CPU time of `komainu status`, in milliseconds.
     pub status_ms: u64,
     /// CPU time of `komainu export`, in milliseconds.
@@ -114,8 +120,8 @@ impl ScaleTest {
         };
         let epoch_before = epoch(&bed)?;
 
-        let mut figures = ScaleResults { servers: self.backend_count, ..ScaleResults::default() };
-        figures.read_ms = child_cpu_ms(|| run_cli(&bed, &owner, &["check", "-f", &file]))?;
+        let mut figures = ScaleResults { backend_count: self.backend_count, ..ScaleResults::default() };
+        figures.config_check_cpu_ms = child_cpu_ms(|| run_cli(&bed, &owner, &["check", "-f", &file]))?;
         let stream = bed.start_udp_stream();
         let begun = Instant::now();
         figures.apply_ms = child_cpu_ms(|| run_cli(&bed, &owner, &["apply", "-f", &file]))?;
@@ -133,15 +139,15 @@ impl ScaleTest {
                 rest => Err(format!("{rest} backends are not up")),
             }
         });
-        figures.up_ms = begun.elapsed().as_millis() as u64;
+        figures.all_backends_up_ms = begun.elapsed().as_millis() as u64;
         let report = stream.stop();
-        figures.silent_ms = report.longest_gap().as_millis() as u64;
-        figures.moved = epoch(&bed)?.saturating_sub(epoch_before);
+        figures.longest_outage_ms = report.longest_gap().as_millis() as u64;
+        figures.owner_changes = epoch(&bed)?.saturating_sub(epoch_before);
         up?;
 
         figures.status_ms = child_cpu_ms(|| run_cli(&bed, &owner, &["status"]))?;
         figures.export_ms = child_cpu_ms(|| run_cli(&bed, &owner, &["export"]))?;
-        figures.dead_ms = measure_backend_failure(&mut bed)?.as_millis() as u64;
+        figures.backend_failover_ms = measure_backend_failure(&mut bed)?.as_millis() as u64;
         drop((hogs, listener_guard));
         Ok(figures)
     }

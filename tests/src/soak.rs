@@ -74,34 +74,43 @@ pub struct IntervalResult {
     /// The ownership epoch at the end of the measurement interval.
     pub epoch: u64,
     /// Number of datagrams sent, at one per millisecond.
-    pub sent: u64,
+    #[serde(rename = "sent")]
+    pub datagrams_sent: u64,
     /// Number of unanswered datagrams.
-    pub lost: u64,
+    #[serde(rename = "lost")]
+    pub datagrams_lost: u64,
     /// Longest time without an answered datagram, in ms.
     pub gap_ms: u64,
     /// Number of TCP connections attempted, at one per 10 ms.
-    pub begun: u64,
+    #[serde(rename = "begun")]
+    pub tcp_attempts: u64,
     /// Number of TCP connections that failed.
     pub failed: u64,
     /// A description of the simulated operator change, and its duration in milliseconds.
-    pub operator: (String, u64),
+    #[serde(rename = "operator")]
+    pub operator_change: (String, u64),
     /// Resource usage by node.
-    pub taken: BTreeMap<String, ResourceUsage>,
+    #[serde(rename = "taken")]
+    pub resource_usage: BTreeMap<String, ResourceUsage>,
 }
 
 /// The results of a whole run.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct SoakReport {
     /// The data path that was in use.
-    pub lane: String,
+    #[serde(rename = "lane")]
+    pub data_path: String,
     /// The results of all measurement intervals.
-    pub laps: Vec<IntervalResult>,
+    #[serde(rename = "laps")]
+    pub intervals: Vec<IntervalResult>,
     /// Number of long-lived connections.
     pub connections: usize,
     /// Number of long-lived connections that did not survive to the end.
-    pub broken: usize,
+    #[serde(rename = "broken")]
+    pub broken_connections: usize,
     /// Descriptions of failed checks.
-    pub wrong: Vec<String>,
+    #[serde(rename = "wrong")]
+    pub failed_checks: Vec<String>,
 }
 
 impl SoakTest {
@@ -112,19 +121,20 @@ impl SoakTest {
     pub fn run(&self, report_lap: impl Fn(u32, &IntervalResult)) -> Result<SoakReport> {
         let mut cluster = KomainuCluster::start(&self.setup)?;
         let owner = cluster.settle()?;
-        cluster.calm(&owner);
+        cluster.wait_until_stable(&owner);
         let client = cluster.lab().host("client").clone();
         let mut crowds = Vec::new();
-        for target in cluster.targets() {
+        for target in cluster.service_targets() {
             let pool =
                 ConnectionPool::start(&client, target.address, self.connections_per_mode, EXCHANGE_INTERVAL)?;
             pool.fill(CONNECT_ALL_TIMEOUT)
                 .with_context(|| format!("failed to open the connections in mode {}", target.mode))?;
             crowds.push((target.mode, pool));
         }
-        let target = cluster.targets().remove(0).address;
+        let target = cluster.service_targets().remove(0).address;
         let epoch = owner_epoch(&mut cluster, &owner)?;
-        let mut report = SoakReport { lane: cluster.lane().unwrap_or_default(), ..SoakReport::default() };
+        let mut report =
+            SoakReport { data_path: cluster.data_path_name().unwrap_or_default(), ..SoakReport::default() };
         let hogs = self.start_cpu_hogs(&cluster)?;
         for number in 0..self.interval_count {
             let begun = Instant::now();
@@ -133,7 +143,7 @@ impl SoakTest {
             thread::sleep(OPERATOR_CHANGE_DELAY);
             let at = Instant::now();
             let what = make_operator_change(&mut cluster, &owner, number).unwrap_or_else(|e| {
-                report.wrong.push(format!("lap {number}: {e:#}"));
+                report.failed_checks.push(format!("lap {number}: {e:#}"));
                 format!("{e:#}")
             });
             let operator = (what, at.elapsed().as_millis() as u64);
@@ -144,25 +154,25 @@ impl SoakTest {
             let lap = IntervalResult {
                 owner: group.owner.clone().unwrap_or_default(),
                 epoch: group.epoch,
-                sent: stream.sent,
-                lost: stream.lost(),
+                datagrams_sent: stream.sent,
+                datagrams_lost: stream.lost(),
                 gap_ms: stream.longest_gap().as_millis() as u64,
-                begun: churned.attempted,
+                tcp_attempts: churned.attempted,
                 failed: churned.failed,
-                operator,
-                taken: measure_resource_usage(&mut cluster)?,
+                operator_change: operator,
+                resource_usage: measure_resource_usage(&mut cluster)?,
             };
             report_lap(number + 1, &lap);
-            report.laps.push(lap);
+            report.intervals.push(lap);
         }
         drop(hogs);
         for (mode, pool) in &crowds {
             let liveness = pool.check_liveness(LIVENESS_TIMEOUT);
             report.connections += self.connections_per_mode;
-            report.broken += liveness.broken + liveness.unresponsive;
+            report.broken_connections += liveness.broken + liveness.unresponsive;
             if liveness.broken + liveness.unresponsive > 0 {
                 let (broken, silent) = (liveness.broken, liveness.unresponsive);
-                report.wrong.push(format!(
+                report.failed_checks.push(format!(
                     "{mode}: {broken} connections broke and {silent} did not respond: {:?}",
                     liveness.failure_reasons
                 ));
@@ -189,10 +199,10 @@ impl SoakTest {
 
 impl SoakReport {
     fn check_limits(&mut self, owner: &str, epoch: u64) {
-        for (number, lap) in self.laps.iter().enumerate() {
+        for (number, lap) in self.intervals.iter().enumerate() {
             if (lap.owner.as_str(), lap.epoch) != (owner, epoch) {
                 let (now, then) = (&lap.owner, lap.epoch);
-                self.wrong.push(format!(
+                self.failed_checks.push(format!(
                     "lap {}: {now} is the owner in epoch {then}, expected {owner} in epoch \
                      {epoch}",
                     number + 1
@@ -200,32 +210,33 @@ impl SoakReport {
                 break;
             }
         }
-        if self.laps.iter().any(|lap| lap.failed > 0) {
-            let failed: u64 = self.laps.iter().map(|lap| lap.failed).sum();
-            self.wrong.push(format!("{failed} new TCP connections failed"));
+        if self.intervals.iter().any(|lap| lap.failed > 0) {
+            let failed: u64 = self.intervals.iter().map(|lap| lap.failed).sum();
+            self.failed_checks.push(format!("{failed} new TCP connections failed"));
         }
-        let (Some(early), Some(late)) = (self.laps.get(self.laps.len() / 3), self.laps.last()) else {
+        let (Some(early), Some(late)) = (self.intervals.get(self.intervals.len() / 3), self.intervals.last())
+        else {
             return;
         };
-        for (node, before) in &early.taken {
-            let Some(after) = late.taken.get(node) else { continue };
+        for (node, before) in &early.resource_usage {
+            let Some(after) = late.resource_usage.get(node) else { continue };
             let more = |what: &str, before: u64, after: u64, slack: u64| {
                 (after > before + before / 4 + slack)
                     .then(|| format!("{node}: {what} grew from {before} to {after}"))
             };
-            self.wrong.extend(more(
+            self.failed_checks.extend(more(
                 "resident memory (KiB)",
                 before.resident_kib,
                 after.resident_kib,
                 MEMORY_SLACK_KIB,
             ));
-            self.wrong.extend(more(
+            self.failed_checks.extend(more(
                 "open descriptors",
                 before.descriptors,
                 after.descriptors,
                 FILE_DESCRIPTOR_SLACK,
             ));
-            self.wrong.extend(more("threads", before.threads, after.threads, FILE_DESCRIPTOR_SLACK));
+            self.failed_checks.extend(more("threads", before.threads, after.threads, FILE_DESCRIPTOR_SLACK));
         }
     }
 }
@@ -288,15 +299,15 @@ mod tests {
         IntervalResult {
             owner: owner.to_owned(),
             epoch,
-            taken: [("lb1".to_owned(), taken)].into(),
+            resource_usage: [("lb1".to_owned(), taken)].into(),
             ..IntervalResult::default()
         }
     }
 
     fn limit_violations(laps: Vec<IntervalResult>) -> Vec<String> {
-        let mut report = SoakReport { laps, ..SoakReport::default() };
+        let mut report = SoakReport { intervals: laps, ..SoakReport::default() };
         report.check_limits("lb1", 3);
-        report.wrong
+        report.failed_checks
     }
 
     #[test]

@@ -500,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn owner_change_and_later_return_are_not_an_overlap() {
+    fn failover_and_later_failback_are_not_split_brain() {
         assert_eq!(claim_log_from(&[(0, "a"), (5, "a"), (6, "b"), (10, "b")]).total_overlap_ms(), 0);
         assert_eq!(claim_log_from(&[(0, "a"), (5, "b"), (205, "b"), (300, "a")]).total_overlap_ms(), 0);
     }
@@ -509,7 +509,7 @@ mod tests {
     /// monitor process notified the other nodes. The VIP's quick return to the previous owner was
     /// reported as a 50 ms overlap.
     #[test]
-    fn announced_quick_return_is_not_an_overlap() {
+    fn announced_quick_failback_is_not_split_brain() {
         let claims: Vec<(u64, &str)> = [(0, "a"), (4, "a")]
             .into_iter()
             .chain((6..50).step_by(4).map(|ms| (ms, "b")))
@@ -536,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn alternating_claims_count_as_an_overlap() {
+    fn hosts_claiming_a_vip_in_turn_count_as_split_brain() {
         let both =
             claim_log_from(&[(0, "a"), (5, "a"), (6, "b"), (10, "a"), (11, "b"), (15, "a"), (16, "b")]);
         assert_eq!(both.overlaps().len(), 4);
@@ -545,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn claim_periods_may_overlap_and_worst_overlap_is_per_vip() {
+    fn ownership_periods_may_overlap_and_split_brain_is_measured_per_vip() {
         let both = claim_log_from(&[(0, "a"), (5, "a"), (6, "b"), (10, "a"), (11, "b"), (200, "b")]);
         let ms = |t: Instant| (t - both.started_at).as_millis();
         let vip = both.claims[0].vip;
@@ -564,7 +564,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_are_read_from_frames() {
+    fn vip_claims_are_parsed_from_arp_frames() {
         let request = arp_request([2; 6], Ipv4Addr::new(192, 0, 2, 9), Ipv4Addr::new(192, 0, 2, 100));
         assert_eq!(request.len(), 42);
         assert_eq!(parse_claim(&request), Some(("192.0.2.9".parse().unwrap(), [2; 6], ClaimKind::ArpSender)));

@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ratio_is_computed_per_round() {
+    fn ratio_to_the_compared_result_is_computed_per_round() {
         // The machine was twice as fast in the second round, which must not affect the ratio.
         let line =
             BenchResult::new("x".into(), "u", &[5.0, 10.0, 5.0], Some(("y".into(), &[10.0, 20.0, 10.0])));

@@ -128,7 +128,7 @@ fn run(options: &Options) -> Result<bool> {
             let (lane, rounds) = runner.run(&mut bench, &mut log)?;
             let entry = CaseResult::new(*case, &subject, lane, &rounds, options.check_outage_limits);
             println!("{} | {:.0} s", entry.summary_line(), begun.elapsed().as_secs_f64());
-            for wrong in &entry.wrong {
+            for wrong in &entry.failed_checks {
                 println!("  FAILED: {wrong}");
             }
             if entry.passed() {
@@ -208,7 +208,7 @@ impl CaseRunner<'_> {
         };
         *bench = bench.take().filter(|s| s.requirements == needs);
         if let Some(used) = bench
-            && let Err(e) = used.product.renew()
+            && let Err(e) = used.product.revert_changes()
         {
             eprintln!(
                 "{} on {}: failed to reset the lab, building a new one: {e:#}",
@@ -232,7 +232,7 @@ impl CaseRunner<'_> {
                     }
                 },
             };
-            lane = on.product.lane().or(lane);
+            lane = on.product.data_path_name().or(lane);
             let round = on.clients.run_round(on.product.as_mut(), case, rounds.len());
             let line = serde_json::json!({
                 "case": case.name(), "subject": subject.name, "cluster": subject.cluster_type.map(ClusterType::name),

@@ -56,13 +56,13 @@ fn run() -> Result<()> {
             .run()?;
         println!(
             "{:>7} | {:>4} | {:>5} | {:>6} | {:>6} | {:>5} | {:>8} | {:>6} | {:>6}",
-            f.servers,
-            f.read_ms,
+            f.backend_count,
+            f.config_check_cpu_ms,
             f.apply_ms,
-            f.up_ms,
-            f.silent_ms,
-            f.moved,
-            f.dead_ms,
+            f.all_backends_up_ms,
+            f.longest_outage_ms,
+            f.owner_changes,
+            f.backend_failover_ms,
             f.status_ms,
             f.export_ms
         );

@@ -38,28 +38,28 @@ fn run(soak: &SoakTest) -> Result<bool> {
     let report = soak.run(print_interval_result)?;
     fs::create_dir_all(DIRECTORY)?;
     fs::write(format!("{DIRECTORY}/results.json"), serde_json::to_string_pretty(&report)?)?;
-    for wrong in &report.wrong {
+    for wrong in &report.failed_checks {
         println!("FAILED: {wrong}");
     }
-    let sum = |of: fn(&IntervalResult) -> u64| report.laps.iter().map(of).sum::<u64>();
+    let sum = |of: fn(&IntervalResult) -> u64| report.intervals.iter().map(of).sum::<u64>();
     println!(
         "soak: {} min on {}: {} of {} datagrams lost, {} of {} new and {} of {} long-lived TCP connections failed; {}",
-        report.laps.len(),
-        report.lane,
-        sum(|l| l.lost),
-        sum(|l| l.sent),
+        report.intervals.len(),
+        report.data_path,
+        sum(|l| l.datagrams_lost),
+        sum(|l| l.datagrams_sent),
         sum(|l| l.failed),
-        sum(|l| l.begun),
-        report.broken,
+        sum(|l| l.tcp_attempts),
+        report.broken_connections,
         report.connections,
-        if report.wrong.is_empty() { "passed" } else { "FAILED" },
+        if report.failed_checks.is_empty() { "passed" } else { "FAILED" },
     );
-    Ok(report.wrong.is_empty())
+    Ok(report.failed_checks.is_empty())
 }
 
 fn print_interval_result(number: u32, lap: &IntervalResult) {
     let taken: Vec<String> = lap
-        .taken
+        .resource_usage
         .iter()
         .map(|(node, t)| format!("{node} {} KiB {} fds {} threads", t.resident_kib, t.descriptors, t.threads))
         .collect();
@@ -68,13 +68,13 @@ fn print_interval_result(number: u32, lap: &IntervalResult) {
          {} ({} ms); {}",
         lap.owner,
         lap.epoch,
-        lap.lost,
-        lap.sent,
+        lap.datagrams_lost,
+        lap.datagrams_sent,
         lap.gap_ms,
         lap.failed,
-        lap.begun,
-        lap.operator.0,
-        lap.operator.1,
+        lap.tcp_attempts,
+        lap.operator_change.0,
+        lap.operator_change.1,
         taken.join(", ")
     );
 }

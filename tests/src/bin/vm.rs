@@ -95,12 +95,12 @@ fn run(options: &Options) -> Result<bool> {
     });
     let mut report = Report {
         binary: binary.display().to_string(),
-        before: options.baseline_binary.as_ref().map(|path| path.display().to_string()),
+        baseline_binary: options.baseline_binary.as_ref().map(|path| path.display().to_string()),
         kernel: match &options.image_dir {
             Some(image) => format!("from the image in {}", image.display()),
             None => kernel.image.file_name().unwrap_or_default().to_string_lossy().into_owned(),
         },
-        machines: accelerator.as_str(),
+        accelerator: accelerator.as_str(),
         lease_ms,
         rounds: Vec::new(),
         passed: 0,
@@ -112,7 +112,7 @@ fn run(options: &Options) -> Result<bool> {
         lease_duration: Duration::from_millis(lease_ms),
     };
     let mut builds = vec![(BinaryVersion::Tested, binary)];
-    builds.extend(options.baseline_binary.iter().map(|path| (BinaryVersion::Before, path.clone())));
+    builds.extend(options.baseline_binary.iter().map(|path| (BinaryVersion::Baseline, path.clone())));
     for lane in &options.lanes {
         for (build, binary) in &builds {
             let setup = VmClusterSetup {
@@ -150,14 +150,14 @@ fn run(options: &Options) -> Result<bool> {
                     let round = runner.run_round(&mut cluster, *build, lane, *case, number);
                     let (held, gap) = (round.connections.iter().all(|c| c.broken == 0), round.gap_ms);
                     eprintln!("  longest gap {gap} ms; all connections survived: {held}");
-                    for wrong in &round.wrong {
+                    for wrong in &round.failed_checks {
                         eprintln!("  FAILED: {wrong}");
                     }
                     report.add_round(round);
                 }
             }
             let prefix =
-                if *build == BinaryVersion::Before { format!("before-{lane}") } else { lane.clone() };
+                if *build == BinaryVersion::Baseline { format!("before-{lane}") } else { lane.clone() };
             cluster.save_consoles(directory, &prefix)?;
         }
     }

@@ -26,10 +26,10 @@ pub trait ProductUnderTest {
 
     /// Returns the addresses for which only one node may answer at a time. The first is the VIP
     /// that clients use.
-    fn addresses(&self) -> Vec<IpAddr>;
+    fn exclusive_addresses(&self) -> Vec<IpAddr>;
 
     /// Returns the services for clients. Datagrams and new connections are sent to the first.
-    fn targets(&self) -> Vec<ServiceTarget>;
+    fn service_targets(&self) -> Vec<ServiceTarget>;
 
     /// Starts any stopped nodes, waits until the cluster is healthy, and returns the owner's name.
     ///
@@ -38,13 +38,13 @@ pub trait ProductUnderTest {
     fn settle(&mut self) -> Result<String>;
 
     /// Waits, with a timeout, until earlier backend changes and flow synchronisation have finished.
-    fn calm(&mut self, owner: &str);
+    fn wait_until_stable(&mut self, owner: &str);
 
     /// Kills a node's process with SIGKILL. Returns the time just before the signal.
     fn kill(&mut self, node: &str) -> Instant;
 
     /// Like `kill`, but prevents the node from notifying its peers that it has died.
-    fn kill_silently(&mut self, node: &str) -> Instant {
+    fn kill_without_notice(&mut self, node: &str) -> Instant {
         self.kill(node)
     }
 
@@ -64,13 +64,13 @@ pub trait ProductUnderTest {
     ///
     /// # Errors
     /// Fails if the node cannot be started.
-    fn boot(&mut self, node: &str) -> Result<()>;
+    fn start_node(&mut self, node: &str) -> Result<()>;
 
     /// Removes a dead node's state from its host's kernel, as a power failure would.
     ///
     /// # Errors
     /// Fails if the state cannot be removed.
-    fn forget(&mut self, node: &str) -> Result<()>;
+    fn clear_kernel_state(&mut self, node: &str) -> Result<()>;
 
     /// Returns the minimum duration of a fault that makes this product react.
     fn reaction_time(&self) -> Duration;
@@ -85,12 +85,12 @@ pub trait ProductUnderTest {
     ///
     /// # Errors
     /// Fails if the changes cannot be reverted.
-    fn renew(&mut self) -> Result<()> {
+    fn revert_changes(&mut self) -> Result<()> {
         Ok(())
     }
 
     /// Returns the name of the data path in use, or `None` if the product has only one.
-    fn lane(&self) -> Option<String> {
+    fn data_path_name(&self) -> Option<String> {
         None
     }
 
@@ -103,7 +103,7 @@ pub trait ProductUnderTest {
 
     /// Returns spare backends that can be added to the configuration, as `SERVICE/NAME` and
     /// address.
-    fn spares(&self) -> Vec<(String, SocketAddr)> {
+    fn spare_backends(&self) -> Vec<(String, SocketAddr)> {
         Vec::new()
     }
 

@@ -161,14 +161,14 @@ impl CaseRun<'_> {
     fn kill_and_restart(&mut self, node: &str) -> Result<()> {
         self.injected_at = self.product.kill(node);
         self.hold_fault(DOWN_TIME)?;
-        self.product.boot(node)
+        self.product.start_node(node)
     }
 
     /// Drains one backend of each service, adds another, and then kills `node`. Half of the
     /// connections are opened before the change and half after it.
     fn kill_in_transition(&mut self, node: &str) -> Result<()> {
         let cli_node = self.cli_node();
-        let spares = self.product.spares();
+        let spares = self.product.spare_backends();
         let cluster = komainu_cluster(self.product)?;
         let drained: Vec<String> = cluster
             .status(&cli_node)?
@@ -233,13 +233,13 @@ impl CaseRun<'_> {
         for segment in &segments {
             self.product.lab().unplug_cable(node, segment)?;
         }
-        self.product.kill_silently(node);
+        self.product.kill_without_notice(node);
         self.hold_fault(DOWN_TIME)?;
-        self.product.forget(node)?;
+        self.product.clear_kernel_state(node)?;
         for segment in &segments {
             self.product.lab().plug_cable(node, segment)?;
         }
-        self.product.boot(node)
+        self.product.start_node(node)
     }
 
     fn pause_process(&mut self, node: &str, time: Duration) -> Result<()> {
@@ -322,7 +322,7 @@ impl CaseRun<'_> {
         }
         std::thread::sleep(Duration::from_millis(500));
         for node in &nodes {
-            self.product.boot(node)?;
+            self.product.start_node(node)?;
         }
         self.wait_until_served()
     }
@@ -337,7 +337,7 @@ impl CaseRun<'_> {
         self.injected_at = Instant::now();
         for node in &nodes {
             self.product.end(node)?;
-            self.product.boot(node)?;
+            self.product.start_node(node)?;
             self.product.settle()?;
         }
         self.wait_until_served()
@@ -398,7 +398,7 @@ impl CaseRun<'_> {
             Some(status) if status.signal() == Some(Signal::SIGKILL as i32) => {
                 self.notes.push(format!("the OOM killer killed {node}"));
                 self.product.kill(node);
-                self.product.boot(node)
+                self.product.start_node(node)
             }
             Some(status) => bail!("{node} exited unexpectedly: {status}"),
         }
@@ -462,7 +462,7 @@ impl CaseRun<'_> {
             Err(_) => bail!("the thread that ran apply panicked"),
         };
         self.hold_fault(DOWN_TIME)?;
-        self.product.boot(&leader)?;
+        self.product.start_node(&leader)?;
         self.product.settle()?;
         let cluster = komainu_cluster(self.product)?;
         let documents = wait_for_same_config(cluster)?;
@@ -492,7 +492,7 @@ impl CaseRun<'_> {
         result?;
         // After a failed write, a node stops using its store until it is restarted.
         self.product.kill(node);
-        self.product.boot(node)?;
+        self.product.start_node(node)?;
         self.product.settle()?;
         wait_for_same_config(komainu_cluster(self.product)?).map(drop)
     }
@@ -541,7 +541,7 @@ impl CaseRun<'_> {
         if changed == 0 {
             bail!("found no data to corrupt in {}", dir.display());
         }
-        self.product.boot(node)
+        self.product.start_node(node)
     }
 
     fn document(&self, port: Option<u16>) -> Result<Document> {
@@ -549,7 +549,7 @@ impl CaseRun<'_> {
     }
 
     fn vip(&self) -> IpAddr {
-        self.product.addresses()[0]
+        self.product.exclusive_addresses()[0]
     }
 }
 

@@ -110,7 +110,7 @@ impl KeepalivedPair {
             pair.configure_node(name, priority, &lines)?;
         }
         for (name, _) in NODE_PRIORITIES {
-            pair.boot(name)?;
+            pair.start_node(name)?;
         }
         pair.settle()?;
         Ok(pair)
@@ -262,11 +262,11 @@ impl ProductUnderTest for KeepalivedPair {
         NODE_PRIORITIES.iter().map(|(name, _)| (*name).to_owned()).collect()
     }
 
-    fn addresses(&self) -> Vec<IpAddr> {
+    fn exclusive_addresses(&self) -> Vec<IpAddr> {
         vip_and_snat_addresses().to_vec()
     }
 
-    fn targets(&self) -> Vec<ServiceTarget> {
+    fn service_targets(&self) -> Vec<ServiceTarget> {
         vec![ServiceTarget {
             mode: "nat".to_owned(),
             address: (vip_and_snat_addresses()[0], NAT_PORT).into(),
@@ -275,7 +275,7 @@ impl ProductUnderTest for KeepalivedPair {
 
     fn settle(&mut self) -> Result<String> {
         for (name, _) in NODE_PRIORITIES {
-            self.boot(name)?;
+            self.start_node(name)?;
         }
         // Identify the master by its ARP replies. Wait a full takeover interval, so that a newly
         // started backup has received advertisements.
@@ -297,7 +297,7 @@ impl ProductUnderTest for KeepalivedPair {
         Ok(owner)
     }
 
-    fn calm(&mut self, owner: &str) {
+    fn wait_until_stable(&mut self, owner: &str) {
         // Request a resync, because conntrackd may have sent its initial request before the link
         // was up.
         for (node, _) in NODE_PRIORITIES.iter().filter(|(node, _)| *node != owner) {
@@ -332,7 +332,7 @@ impl ProductUnderTest for KeepalivedPair {
         Ok(())
     }
 
-    fn boot(&mut self, node: &str) -> Result<()> {
+    fn start_node(&mut self, node: &str) -> Result<()> {
         let dir = self.node(node).dir.clone();
         let file = |what: &str| dir.join(what).display().to_string();
         if self.node(node).conntrackd_process.is_none() {
@@ -366,7 +366,7 @@ impl ProductUnderTest for KeepalivedPair {
         Ok(())
     }
 
-    fn forget(&mut self, node: &str) -> Result<()> {
+    fn clear_kernel_state(&mut self, node: &str) -> Result<()> {
         if let Some(process) = self.node_mut(node).conntrackd_process.take() {
             process.sigkill();
         }

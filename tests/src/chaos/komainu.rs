@@ -214,13 +214,13 @@ impl ProductUnderTest for KomainuCluster {
         self.cluster.node_names()
     }
 
-    fn addresses(&self) -> Vec<IpAddr> {
+    fn exclusive_addresses(&self) -> Vec<IpAddr> {
         let mut all = addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER).to_vec();
         all.extend(addr::service_addresses(addr::FIRST_SNAT_HOST_NUMBER));
         all
     }
 
-    fn targets(&self) -> Vec<ServiceTarget> {
+    fn service_targets(&self) -> Vec<ServiceTarget> {
         let vip = addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER)[0];
         self.modes
             .iter()
@@ -241,7 +241,7 @@ impl ProductUnderTest for KomainuCluster {
         Ok(owner)
     }
 
-    fn calm(&mut self, owner: &str) {
+    fn wait_until_stable(&mut self, owner: &str) {
         // Ignore a timeout. On a busy machine, a health check may fail at any time and start a new
         // Maglev table transition.
         let _ = self.cluster.wait_for_status(
@@ -256,7 +256,7 @@ impl ProductUnderTest for KomainuCluster {
         self.cluster.sigkill(node)
     }
 
-    fn kill_silently(&mut self, node: &str) -> Instant {
+    fn kill_without_notice(&mut self, node: &str) -> Instant {
         self.cluster.kill_without_death_notice(node)
     }
 
@@ -276,11 +276,11 @@ impl ProductUnderTest for KomainuCluster {
         Ok(())
     }
 
-    fn boot(&mut self, node: &str) -> Result<()> {
+    fn start_node(&mut self, node: &str) -> Result<()> {
         Ok(self.cluster.start(node)?)
     }
 
-    fn forget(&mut self, _: &str) -> Result<()> {
+    fn clear_kernel_state(&mut self, _: &str) -> Result<()> {
         // Komainu leaves no connection state in the kernel that needs removing.
         Ok(())
     }
@@ -293,7 +293,7 @@ impl ProductUnderTest for KomainuCluster {
         self.cluster_type == ClusterType::PairWithSafetyPolicy
     }
 
-    fn renew(&mut self) -> Result<()> {
+    fn revert_changes(&mut self) -> Result<()> {
         self.cluster.apply("lb1", &self.document_without_spares(None))?;
         // The applied configuration omits the administrative state, so drained backends stay
         // drained. Enable them explicitly.
@@ -306,7 +306,7 @@ impl ProductUnderTest for KomainuCluster {
         Ok(())
     }
 
-    fn lane(&self) -> Option<String> {
+    fn data_path_name(&self) -> Option<String> {
         self.cluster.status("lb1").ok().map(|s| s.node.lane)
     }
 
@@ -318,7 +318,7 @@ impl ProductUnderTest for KomainuCluster {
         Some(self.document_without_spares(port))
     }
 
-    fn spares(&self) -> Vec<(String, SocketAddr)> {
+    fn spare_backends(&self) -> Vec<(String, SocketAddr)> {
         let of = |s: &Service| {
             let (name, at) = s.backends.iter().find(|(name, _)| is_spare_backend(name))?;
             Some((format!("{}/{name}", s.name), *at))

@@ -98,7 +98,7 @@ fn write_case_section(t: &mut String, case: ChaosCase, entries: &[CaseResult]) {
         let _ = writeln!(t, "{}", format_table_row(e));
     }
     for e in of_case.iter().filter(|e| !e.passed()) {
-        let _ = writeln!(t, "\n**Failed, {}:** {}.", setup_label(e), e.wrong.join("; "));
+        let _ = writeln!(t, "\n**Failed, {}:** {}.", setup_label(e), e.failed_checks.join("; "));
     }
     let missing = setups_without_result(case, &of_case);
     if !missing.is_empty() {
@@ -108,14 +108,16 @@ fn write_case_section(t: &mut String, case: ChaosCase, entries: &[CaseResult]) {
 
 /// Returns the applicable configurations that have no result for this case.
 fn setups_without_result(case: ChaosCase, of_case: &[&CaseResult]) -> Vec<String> {
-    let plain =
-        |e: &&&CaseResult| e.profile.as_deref().is_none_or(|p| p == "default") && e.node_extra.is_empty();
+    let plain = |e: &&&CaseResult| {
+        e.timing_profile.as_deref().is_none_or(|p| p == "default") && e.extra_node_config.is_empty()
+    };
     let results_for_type =
         |cluster_type| of_case.iter().filter(plain).filter(move |e| e.cluster_type() == Some(cluster_type));
     let mut missing = Vec::new();
     for lane in DATA_PATHS.into_iter().filter(|_| case.applies_to_cluster(ClusterType::PairWithWitness)) {
-        let on =
-            |e: &&CaseResult| [&e.lane, &e.lane_in_force].into_iter().any(|l| l.as_deref() == Some(lane));
+        let on = |e: &&CaseResult| {
+            [&e.configured_data_path, &e.active_data_path].into_iter().any(|l| l.as_deref() == Some(lane))
+        };
         if !results_for_type(ClusterType::PairWithWitness).any(on) {
             missing.push(format!("three voters on `{lane}`"));
         }
@@ -128,7 +130,7 @@ fn setups_without_result(case: ChaosCase, of_case: &[&CaseResult]) -> Vec<String
         }
     }
     for advert in AdvertInterval::ALL.into_iter().filter(|_| case.applies_to_keepalived()) {
-        if !of_case.iter().any(|e| e.peer == Some(advert.label())) {
+        if !of_case.iter().any(|e| e.keepalived_label == Some(advert.label())) {
             missing.push(keepalived_label(&advert.label()));
         }
     }
@@ -137,9 +139,12 @@ fn setups_without_result(case: ChaosCase, of_case: &[&CaseResult]) -> Vec<String
 
 fn format_table_row(e: &CaseResult) -> String {
     let d = |d: Distribution| format!("{} / {} / {}", d.median, d.p95, d.max);
-    let broken: Vec<String> =
-        e.by_mode.iter().map(|m| format!("{} of {} `{}`", m.broken, m.established, m.mode)).collect();
-    let after = match e.two_owners_after_ms {
+    let broken: Vec<String> = e
+        .connections_by_mode
+        .iter()
+        .map(|m| format!("{} of {} `{}`", m.broken, m.established, m.mode))
+        .collect();
+    let after = match e.two_owners_after_repair_ms {
         0 => String::new(),
         ms => format!(" ({ms})"),
     };
@@ -153,7 +158,7 @@ fn format_table_row(e: &CaseResult) -> String {
         e.lost_per_round.max,
         d(e.tcp_gap_ms),
         e.tcp_errors,
-        e.tcp_begun,
+        e.tcp_attempts,
         broken.join("<br>"),
         e.two_owners_ms,
         e.commit
@@ -161,21 +166,21 @@ fn format_table_row(e: &CaseResult) -> String {
 }
 
 fn setup_label(e: &CaseResult) -> String {
-    let (Some(lane), Some(cluster_type)) = (&e.lane, e.cluster_type()) else {
+    let (Some(lane), Some(cluster_type)) = (&e.configured_data_path, e.cluster_type()) else {
         return keepalived_label(e.subject_name());
     };
     let mut setup_label = format!("Komainu, {}, `{lane}`", cluster_type_label(cluster_type));
-    if let Some(chosen) = e.lane_in_force.as_ref().filter(|l| *l != lane) {
+    if let Some(chosen) = e.active_data_path.as_ref().filter(|l| *l != lane) {
         let _ = write!(setup_label, " (here `{chosen}`)");
     }
-    if let Some(profile) = e.profile.as_ref().filter(|p| *p != "default") {
+    if let Some(profile) = e.timing_profile.as_ref().filter(|p| *p != "default") {
         let _ = write!(setup_label, ", `{profile}`");
     }
-    if e.build.as_deref() == Some("debug") {
+    if e.build_profile.as_deref() == Some("debug") {
         setup_label.push_str(" (debug build)");
     }
-    if !e.node_extra.is_empty() {
-        let _ = write!(setup_label, " (`{}`)", e.node_extra.trim().replace('\n', " "));
+    if !e.extra_node_config.is_empty() {
+        let _ = write!(setup_label, " (`{}`)", e.extra_node_config.trim().replace('\n', " "));
     }
     setup_label
 }
@@ -204,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn page_lists_missing_measurements() {
+    fn results_page_lists_missing_measurements() {
         let subject = TestSubject {
             name: "auto".to_owned(),
             cluster_type: Some(ClusterType::PairWithWitness),

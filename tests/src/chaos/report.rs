@@ -72,23 +72,29 @@ pub struct CaseResult {
     /// Name of the case.
     pub case: String,
     /// The configured data path, or `None` for keepalived.
-    pub lane: Option<String>,
-    /// The data path that was in use. It differs from `lane` only for `auto`.
-    pub lane_in_force: Option<String>,
+    #[serde(rename = "lane")]
+    pub configured_data_path: Option<String>,
+    /// The data path that was in use. It differs from the configured one only for `auto`.
+    #[serde(rename = "lane_in_force")]
+    pub active_data_path: Option<String>,
     /// The label of the keepalived setup, or `None` for Komainu.
-    pub peer: Option<String>,
+    #[serde(rename = "peer")]
+    pub keepalived_label: Option<String>,
     /// The cluster type ([`ClusterType::name`]), or `None` for keepalived.
     pub cluster: Option<String>,
     /// Number of voters, or `None` for keepalived.
     pub voters: Option<usize>,
     /// The timing profile, `default` or `fast`, or `None` for keepalived.
-    pub profile: Option<String>,
+    #[serde(rename = "profile")]
+    pub timing_profile: Option<String>,
     /// `release` or `debug`, or `None` for keepalived.
-    pub build: Option<String>,
+    #[serde(rename = "build")]
+    pub build_profile: Option<String>,
     /// The commit that was measured, with `+changes` if there were uncommitted changes.
     pub commit: String,
     /// Extra TOML added to the node configuration files. Empty if there was none.
-    pub node_extra: String,
+    #[serde(rename = "node_extra")]
+    pub extra_node_config: String,
     /// Number of rounds.
     pub rounds: usize,
     /// Longest outage per round, for a client that sends one datagram per millisecond.
@@ -100,7 +106,8 @@ pub struct CaseResult {
     /// Longest time per round without a successful new TCP connection.
     pub tcp_gap_ms: Distribution,
     /// New TCP connections attempted, over all rounds.
-    pub tcp_begun: u64,
+    #[serde(rename = "tcp_begun")]
+    pub tcp_attempts: u64,
     /// New TCP connections that failed.
     pub tcp_errors: u64,
     /// Long-lived TCP connections that broke, over all rounds and modes.
@@ -108,17 +115,20 @@ pub struct CaseResult {
     /// Long-lived TCP connections established before the faults.
     pub connections: usize,
     /// Established and broken long-lived connections per forwarding mode.
-    pub by_mode: Vec<ConnectionTotals>,
+    #[serde(rename = "by_mode")]
+    pub connections_by_mode: Vec<ConnectionTotals>,
     /// Longest time in a round in which two hosts answered for one address.
     pub two_owners_ms: u64,
     /// Longest time for which two hosts kept answering for one address after the repair of a
     /// network fault began.
-    pub two_owners_after_ms: u64,
+    #[serde(rename = "two_owners_after_ms")]
+    pub two_owners_after_repair_ms: u64,
     /// Mean duration of a round, excluding the time to build the lab. Older results lack this
     /// field.
     pub seconds_per_round: Option<f64>,
     /// Descriptions of failed checks. Empty if the case passed.
-    pub wrong: Vec<String>,
+    #[serde(rename = "wrong")]
+    pub failed_checks: Vec<String>,
 }
 
 /// The Komainu or keepalived configuration that a chaos case ran on.
@@ -165,34 +175,39 @@ impl CaseResult {
         }
         let mut entry = CaseResult {
             case: case.name().to_owned(),
-            lane: ours.then(|| subject.name.clone()),
-            lane_in_force: lane,
-            peer: (!ours).then(|| subject.name.clone()),
+            configured_data_path: ours.then(|| subject.name.clone()),
+            active_data_path: lane,
+            keepalived_label: (!ours).then(|| subject.name.clone()),
             cluster: subject.cluster_type.map(|s| s.name().to_owned()),
             voters: subject.cluster_type.map(ClusterType::voter_count),
-            profile: ours.then(|| subject.timing_profile.clone()),
-            build: ours.then(|| subject.build_profile.clone()),
+            timing_profile: ours.then(|| subject.timing_profile.clone()),
+            build_profile: ours.then(|| subject.build_profile.clone()),
             commit: subject.commit.clone(),
-            node_extra: subject.extra_node_config.clone(),
+            extra_node_config: subject.extra_node_config.clone(),
             rounds: rounds.len(),
             gap_ms: Distribution::from_values(rounds.iter().map(|r| r.gap_ms)),
             first_gap_ms: Some(Distribution::from_values(rounds.iter().map(|r| r.first_gap_ms))),
             lost_per_round: Distribution::from_values(rounds.iter().map(|r| r.lost)).into(),
             tcp_gap_ms: Distribution::from_values(rounds.iter().map(|r| r.tcp_gap_ms)),
-            tcp_begun: rounds.iter().map(|r| r.tcp_begun).sum(),
+            tcp_attempts: rounds.iter().map(|r| r.tcp_attempts).sum(),
             tcp_errors: rounds.iter().map(|r| r.tcp_failed).sum(),
             connections_broken: by_mode.iter().map(|m| m.broken).sum(),
             connections: by_mode.iter().map(|m| m.established).sum(),
-            by_mode,
+            connections_by_mode: by_mode,
             two_owners_ms: rounds.iter().map(|r| r.two_owners_ms).max().unwrap_or_default(),
-            two_owners_after_ms: rounds.iter().map(|r| r.two_owners_after_ms).max().unwrap_or_default(),
+            two_owners_after_repair_ms: rounds
+                .iter()
+                .map(|r| r.two_owners_after_ms)
+                .max()
+                .unwrap_or_default(),
             seconds_per_round: Some(
-                rounds.iter().map(|r| r.took.total().as_secs_f64()).sum::<f64>() / rounds.len().max(1) as f64,
+                rounds.iter().map(|r| r.phase_durations.total().as_secs_f64()).sum::<f64>()
+                    / rounds.len().max(1) as f64,
             ),
-            wrong: Vec::new(),
+            failed_checks: Vec::new(),
         };
         for (number, round) in rounds.iter().enumerate() {
-            entry.wrong.extend(round.wrong.iter().map(|w| format!("round {}: {w}", number + 1)));
+            entry.failed_checks.extend(round.wrong.iter().map(|w| format!("round {}: {w}", number + 1)));
         }
         if let Some(shape) = subject.cluster_type {
             entry.check_limits(case, shape, timed);
@@ -204,18 +219,18 @@ impl CaseResult {
         let bounds = case.pass_criteria(shape);
         match bounds.split_brain_limit {
             None if self.two_owners_ms > 0 => {
-                self.wrong.push(format!("two owners for {} ms", self.two_owners_ms));
+                self.failed_checks.push(format!("two owners for {} ms", self.two_owners_ms));
             }
-            Some(end) if u128::from(self.two_owners_after_ms) > end.as_millis() => {
-                let after = self.two_owners_after_ms;
-                self.wrong
+            Some(end) if u128::from(self.two_owners_after_repair_ms) > end.as_millis() => {
+                let after = self.two_owners_after_repair_ms;
+                self.failed_checks
                     .push(format!("two owners remained for {after} ms after the partition was repaired"));
             }
             _ => {}
         }
-        for mode in &self.by_mode {
+        for mode in &self.connections_by_mode {
             if bounds.connections_must_survive && mode.broken > 0 {
-                self.wrong.push(format!(
+                self.failed_checks.push(format!(
                     "{} of {} connections in mode {} broke",
                     mode.broken, mode.established, mode.mode
                 ));
@@ -225,13 +240,15 @@ impl CaseResult {
             bound.is_some_and(|b| timed && u128::from(value) > b.as_millis())
         };
         if over(self.gap_ms.median, bounds.median_outage_limit) {
-            self.wrong.push(format!("the median outage of {} ms exceeds the limit", self.gap_ms.median));
+            self.failed_checks
+                .push(format!("the median outage of {} ms exceeds the limit", self.gap_ms.median));
         }
         if over(self.gap_ms.max, bounds.max_outage_limit) {
-            self.wrong.push(format!("the longest outage of {} ms exceeds the limit", self.gap_ms.max));
+            self.failed_checks
+                .push(format!("the longest outage of {} ms exceeds the limit", self.gap_ms.max));
         }
         if timed && bounds.median_loss_limit.is_some_and(|b| self.lost_per_round.median > b) {
-            self.wrong.push(format!(
+            self.failed_checks.push(format!(
                 "the median loss of {} datagrams exceeds the limit",
                 self.lost_per_round.median
             ));
@@ -240,12 +257,12 @@ impl CaseResult {
 
     /// Returns whether all checks passed.
     pub fn passed(&self) -> bool {
-        self.wrong.is_empty()
+        self.failed_checks.is_empty()
     }
 
     /// Returns the name of the data path or keepalived setup that the case ran on.
     pub fn subject_name(&self) -> &str {
-        self.lane.as_deref().or(self.peer.as_deref()).unwrap_or("?")
+        self.configured_data_path.as_deref().or(self.keepalived_label.as_deref()).unwrap_or("?")
     }
 
     /// Returns the cluster type, or `None` for keepalived.
@@ -256,20 +273,26 @@ impl CaseResult {
     /// Returns whether this is the result for `case` on `subject`.
     pub fn matches(&self, case: ChaosCase, subject: &TestSubject) -> bool {
         // A result for `auto` also counts for the data path that it selected.
-        let names =
-            [self.lane_in_force.as_deref().filter(|_| self.peer.is_none()), Some(self.subject_name())];
+        let names = [
+            self.active_data_path.as_deref().filter(|_| self.keepalived_label.is_none()),
+            Some(self.subject_name()),
+        ];
         self.case == case.name()
             && names.contains(&Some(&subject.name))
             && self.cluster_type() == subject.cluster_type
-            && self.profile.as_ref().is_none_or(|p| *p == subject.timing_profile)
-            && self.node_extra == subject.extra_node_config
+            && self.timing_profile.as_ref().is_none_or(|p| *p == subject.timing_profile)
+            && self.extra_node_config == subject.extra_node_config
     }
 
     fn sort_key(&self) -> impl Ord + use<> {
         let case = ChaosCase::from_name(&self.case).and_then(|c| ChaosCase::ALL.iter().position(|x| *x == c));
-        let who =
-            (self.peer.is_some(), self.cluster_type(), self.profile.clone(), self.subject_name().to_owned());
-        (case, who, self.node_extra.clone())
+        let who = (
+            self.keepalived_label.is_some(),
+            self.cluster_type(),
+            self.timing_profile.clone(),
+            self.subject_name().to_owned(),
+        );
+        (case, who, self.extra_node_config.clone())
     }
 
     /// Formats the result as one line for the terminal.
@@ -279,7 +302,7 @@ impl CaseResult {
             self.case,
             self.subject_name(),
             self.cluster.as_deref().unwrap_or_default(),
-            self.profile.as_deref().unwrap_or_default(),
+            self.timing_profile.as_deref().unwrap_or_default(),
             self.rounds,
             self.seconds_per_round.unwrap_or_default(),
             self.gap_ms.median,
@@ -295,7 +318,7 @@ impl CaseResult {
             self.connections_broken,
             self.connections,
             self.two_owners_ms,
-            self.two_owners_after_ms
+            self.two_owners_after_repair_ms
         )
     }
 }
@@ -363,7 +386,8 @@ mod tests {
     const THREE_VOTERS: Option<ClusterType> = Some(ClusterType::PairWithWitness);
 
     fn sample_round(gap_ms: u64, two_owners_ms: u64, broken: usize) -> RoundResult {
-        let pool = ConnectionPoolResult { mode: "dsr".into(), established: 10, broken, reasons: Vec::new() };
+        let pool =
+            ConnectionPoolResult { mode: "dsr".into(), established: 10, broken, failure_reasons: Vec::new() };
         RoundResult { gap_ms, two_owners_ms, crowds: vec![pool], ..RoundResult::default() }
     }
 
@@ -411,7 +435,7 @@ mod tests {
             (ChaosCase::OwnerCannotSend, ClusterType::Pair, 0, false),
         ] {
             let entry = checked_result(case, Some(shape), &[split(after)], true);
-            assert_eq!(entry.passed(), passes, "{case:?} {shape:?} {:?}", entry.wrong);
+            assert_eq!(entry.passed(), passes, "{case:?} {shape:?} {:?}", entry.failed_checks);
         }
     }
 

@@ -48,7 +48,8 @@ pub struct ConnectionPoolResult {
     /// Number of connections that closed or stopped responding after the fault.
     pub broken: usize,
     /// Error messages of the first failures.
-    pub reasons: Vec<String>,
+    #[serde(rename = "reasons")]
+    pub failure_reasons: Vec<String>,
 }
 
 /// A period in which one host answered for the VIP, in milliseconds since the fault.
@@ -68,7 +69,8 @@ pub struct Outage {
     /// Send time of the last answered datagram before the gap, in milliseconds since the fault.
     pub from_ms: i64,
     /// Milliseconds until the next answered datagram was sent.
-    pub ms: u64,
+    #[serde(rename = "ms")]
+    pub duration_ms: u64,
     /// Number of datagrams lost.
     pub lost: u64,
 }
@@ -77,19 +79,23 @@ pub struct Outage {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PhaseDurations {
     /// Time spent waiting for a healthy cluster and starting the clients.
-    pub before: u64,
+    #[serde(rename = "before")]
+    pub preparation_ms: u64,
     /// Time spent running the case, until clients were served again.
-    pub play: u64,
+    #[serde(rename = "play")]
+    pub fault_ms: u64,
     /// Time spent waiting for the cluster to recover fully.
-    pub settle: u64,
+    #[serde(rename = "settle")]
+    pub recovery_ms: u64,
     /// Time spent checking the connections and waiting for late replies.
-    pub after: u64,
+    #[serde(rename = "after")]
+    pub final_checks_ms: u64,
 }
 
 impl PhaseDurations {
     /// Returns the duration of the whole round.
     pub fn total(&self) -> Duration {
-        Duration::from_millis(self.before + self.play + self.settle + self.after)
+        Duration::from_millis(self.preparation_ms + self.fault_ms + self.recovery_ms + self.final_checks_ms)
     }
 }
 
@@ -99,7 +105,8 @@ pub struct RoundResult {
     /// The owner before and after the round.
     pub owners: [String; 2],
     /// Whether the owner was also the Raft leader. `None` for keepalived.
-    pub owner_led: Option<bool>,
+    #[serde(rename = "owner_led")]
+    pub owner_was_leader: Option<bool>,
     /// Longest outage from the fault to the end of the round, for a client that sends one datagram
     /// per millisecond.
     pub gap_ms: u64,
@@ -113,7 +120,8 @@ pub struct RoundResult {
     /// Longest time without a successful new TCP connection.
     pub tcp_gap_ms: u64,
     /// New TCP connections attempted.
-    pub tcp_begun: u64,
+    #[serde(rename = "tcp_begun")]
+    pub tcp_attempts: u64,
     /// New TCP connections that failed.
     pub tcp_failed: u64,
     /// Error messages of the first failed connections.
@@ -125,7 +133,8 @@ pub struct RoundResult {
     /// How long two hosts kept answering for one address after the repair of a network fault began.
     pub two_owners_after_ms: u64,
     /// Which node answered for the VIP, and when.
-    pub wire: Vec<OwnershipPeriod>,
+    #[serde(rename = "wire")]
+    pub ownership_periods: Vec<OwnershipPeriod>,
     /// The final owner's drop counters by reason, if the product reports them.
     pub drops: BTreeMap<String, u64>,
     /// Descriptions of failed checks.
@@ -133,7 +142,8 @@ pub struct RoundResult {
     /// Other observations, which do not fail the case.
     pub notes: Vec<String>,
     /// Duration of the round's phases.
-    pub took: PhaseDurations,
+    #[serde(rename = "took")]
+    pub phase_durations: PhaseDurations,
 }
 
 /// The long-lived client connections, which are kept between rounds.
@@ -152,7 +162,7 @@ impl LongLivedClients {
         let client = product.lab().host("client");
         let mut crowds = Vec::new();
         if size > 0 {
-            for target in product.targets() {
+            for target in product.service_targets() {
                 crowds.push((
                     target.mode,
                     ConnectionPool::start(client, target.address, size, EXCHANGE_INTERVAL)?,
@@ -192,24 +202,24 @@ impl LongLivedClients {
         if case.changes_backends() {
             // The backends that these connections used in the previous round may be removed.
             self.connection_pools.iter().for_each(|(_, pool)| pool.close_all());
-            product.renew()?;
+            product.revert_changes()?;
         }
-        product.calm(&owner);
-        let addresses = product.addresses();
+        product.wait_until_stable(&owner);
+        let addresses = product.exclusive_addresses();
         let vip = addresses[0];
         let watch = VipMonitor::start(product.lab(), &addresses, VIP_PROBE_INTERVAL)?;
         for (mode, pool) in &self.connection_pools {
             pool.fill(CONNECT_ALL_TIMEOUT)
                 .with_context(|| format!("failed to open the connections in mode {mode}"))?;
         }
-        let target = product.targets().remove(0).address;
+        let target = product.service_targets().remove(0).address;
         let client = product.lab().host("client").clone();
         let stream = UdpStream::start(&client, target, StreamSpec::default())?;
         if !stream.wait_for_replies(WARM_UP_DATAGRAMS, CONDITION_TIMEOUT) {
             bail!("the client received no replies before the fault: {:?}", stream.report());
         }
         let churn = ChurnClient::start(&client, target, NEW_CONNECTION_INTERVAL, NEW_CONNECTION_TIMEOUT)?;
-        round.owner_led = match product.cluster() {
+        round.owner_was_leader = match product.cluster() {
             Some(cluster) => {
                 let status = cluster.status(&owner)?;
                 Some(status.cluster.leader == Some(status.node.id))
@@ -230,9 +240,9 @@ impl LongLivedClients {
             failures: Vec::new(),
             notes: Vec::new(),
         };
-        round.took.before = lap();
+        round.phase_durations.preparation_ms = lap();
         let finished = run.run(case);
-        round.took.play = lap();
+        round.phase_durations.fault_ms = lap();
         let (at, healed) = (run.injected_at, run.repair_started_at);
         round.wrong.append(&mut run.failures);
         round.notes.append(&mut run.notes);
@@ -242,7 +252,7 @@ impl LongLivedClients {
             run.wait_until_served()?;
             run.product.settle().context("the cluster did not recover after the fault was repaired")
         });
-        round.took.settle = lap();
+        round.phase_durations.recovery_ms = lap();
         if let (Ok(after), Some(cluster)) = (&repaired, product.cluster()) {
             round.drops = cluster.status(after)?.drops.into_iter().filter(|(_, n)| *n > 0).collect();
         }
@@ -264,7 +274,7 @@ impl LongLivedClients {
                 mode: mode.clone(),
                 established: self.pool_size,
                 broken,
-                reasons,
+                failure_reasons: reasons,
             });
         }
         let churned = churn.stop();
@@ -277,15 +287,15 @@ impl LongLivedClients {
         round.lost = stream.lost_between(at, Instant::now());
         round.gaps = longest_outages(&stream, at);
         round.tcp_gap_ms = churned.longest_gap.as_millis() as u64;
-        (round.tcp_begun, round.tcp_failed) = (churned.attempted, churned.failed);
+        (round.tcp_attempts, round.tcp_failed) = (churned.attempted, churned.failed);
         round.tcp_failures = churned.failures;
         round.two_owners_ms = wire.worst_vip_overlap_ms();
         let last = wire.overlaps().iter().map(|o| o.ended_at).max();
         round.two_owners_after_ms = last
             .zip(healed)
             .map_or(0, |(last, healed)| last.saturating_duration_since(healed).as_millis() as u64);
-        round.wire = ownership_periods(&wire, vip, at);
-        round.took.after = lap();
+        round.ownership_periods = ownership_periods(&wire, vip, at);
+        round.phase_durations.final_checks_ms = lap();
         repaired.map(drop)
     }
 }
@@ -308,7 +318,7 @@ fn longest_outages(stream: &StreamReport, at: Instant) -> Vec<Outage> {
     gaps.sort_by_key(|g| g.started_at);
     let ms = gaps.iter().map(|g| Outage {
         from_ms: signed_ms_between(at, g.started_at),
-        ms: g.duration.as_millis() as u64,
+        duration_ms: g.duration.as_millis() as u64,
         lost: g.lost,
     });
     ms.collect()

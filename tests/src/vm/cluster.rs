@@ -423,7 +423,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timing_scales_the_default_profile() {
+    fn heartbeat_and_election_timeouts_scale_with_the_lease() {
         assert_eq!(
             timing_config_section(80),
             "[timing]\nbeat_ms = 20\nlease_ms = 80\nelection_ms = [120, 180]\n"

@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dependencies_are_read_from_a_modules_information() {
+    fn kernel_module_dependencies_are_parsed_from_modinfo() {
         let module = b"\x7fELF..license=GPL\0depends=virtio_ring,crc32c-generic\0name=x\0";
         assert_eq!(module_dependencies(module), ["virtio_ring", "crc32c_generic"]);
         assert!(module_dependencies(b"license=GPL\0depends=\0name=x\0").is_empty());

@@ -13,11 +13,13 @@ pub struct Report {
     pub binary: String,
     /// An earlier binary, measured for comparison. Its rounds count neither as passed nor as
     /// failed.
-    pub before: Option<String>,
+    #[serde(rename = "before")]
+    pub baseline_binary: Option<String>,
     /// The VMs' kernel.
     pub kernel: String,
     /// How the VMs were run: `KVM` or `emulation`.
-    pub machines: &'static str,
+    #[serde(rename = "machines")]
+    pub accelerator: &'static str,
     /// Lease duration in milliseconds. It bounds how long a resumed VM can keep using an expired
     /// lease, because the VM's clock was paused too.
     pub lease_ms: u64,
@@ -32,8 +34,8 @@ pub struct Report {
 impl Report {
     /// Adds a round.
     pub fn add_round(&mut self, round: RoundResult) {
-        match (round.build, round.wrong.is_empty()) {
-            (BinaryVersion::Before, _) => {}
+        match (round.binary_version, round.failed_checks.is_empty()) {
+            (BinaryVersion::Baseline, _) => {}
             (BinaryVersion::Tested, true) => self.passed += 1,
             (BinaryVersion::Tested, false) => self.failed += 1,
         }
@@ -50,9 +52,9 @@ impl Report {
         let mut text = format!(
             "{}{}; lease {} ms; {}; kernel {}\n\n{:<25} {:<6} {:>9}  {:>32}  {:>18}  {:>9}  connections held\n{:<25} {:<6} {:>9}  {:>7} {:>13} {:>10}  {:>18}  {:>9}\n",
             self.binary,
-            self.before.as_ref().map_or(String::new(), |before| format!(" (before: {before})")),
+            self.baseline_binary.as_ref().map_or(String::new(), |before| format!(" (before: {before})")),
             self.lease_ms,
-            self.machines,
+            self.accelerator,
             self.kernel,
             "",
             "",
@@ -71,7 +73,7 @@ impl Report {
         );
         for r in &self.rounds {
             let ms = |ms: Option<u64>| ms.map_or("-".to_owned(), |ms| format!("{ms} ms"));
-            let last = match (r.stale.last_ms, r.stale.last_leases) {
+            let last = match (r.stale_traffic.last_frame_ms, r.stale_traffic.last_frame_in_leases) {
                 (Some(ms), Some(leases)) => format!("{ms:.1} ms ({leases:.2} L)"),
                 _ => "-".to_owned(),
             };
@@ -86,21 +88,21 @@ impl Report {
                 round_label(r),
                 r.owner,
                 ms(r.takeover_ms),
-                r.stale.answers,
-                r.stale.announcements,
-                r.stale.forwarded,
+                r.stale_traffic.neighbour_replies,
+                r.stale_traffic.announcements,
+                r.stale_traffic.forwarded,
                 last,
                 ms(Some(r.gap_ms)),
                 held.join(", "),
-                match r.corrected_ms {
-                    _ if r.moved_again => "; the owner changed again".to_owned(),
+                match r.reannounced_after_ms {
+                    _ if r.owner_changed_again => "; the owner changed again".to_owned(),
                     Some(ms) => format!("; announced again {ms} ms after the last stale reply"),
                     None => String::new(),
                 },
             );
         }
         for r in &self.rounds {
-            for wrong in &r.wrong {
+            for wrong in &r.failed_checks {
                 let _ = write!(text, "\n{}: {wrong}", round_label(r));
             }
         }
@@ -109,6 +111,6 @@ impl Report {
 }
 
 fn round_label(round: &RoundResult) -> String {
-    let build = if round.build == BinaryVersion::Before { "before: " } else { "" };
-    format!("{build}{} {} {}", round.lane, round.case, round.round)
+    let build = if round.binary_version == BinaryVersion::Baseline { "before: " } else { "" };
+    format!("{build}{} {} {}", round.data_path, round.case, round.round)
 }

@@ -43,16 +43,19 @@ const STALE_ARP_CLIENT: &str = "watch";
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct StaleTraffic {
     /// Number of replies to ARP requests and neighbour solicitations.
-    pub answers: usize,
+    #[serde(rename = "answers")]
+    pub neighbour_replies: usize,
     /// Number of gratuitous ARP frames and unsolicited neighbour advertisements.
     pub announcements: usize,
     /// Number of forwarded client and backend packets.
     pub forwarded: usize,
     /// Time from the resume command to the last stale frame, in milliseconds on the host's clock.
     /// `None` if there was no stale frame.
-    pub last_ms: Option<f64>,
-    /// `last_ms` as a multiple of the lease duration.
-    pub last_leases: Option<f64>,
+    #[serde(rename = "last_ms")]
+    pub last_frame_ms: Option<f64>,
+    /// `last_frame_ms` as a multiple of the lease duration.
+    #[serde(rename = "last_leases")]
+    pub last_frame_in_leases: Option<f64>,
     /// Details of the first stale frames.
     pub frames: Vec<StaleFrame>,
 }
@@ -63,7 +66,8 @@ pub struct StaleFrame {
     /// Milliseconds since the resume command.
     pub at_ms: f64,
     /// `answer`, `announcement` or `forwarded`.
-    pub what: &'static str,
+    #[serde(rename = "what")]
+    pub kind: &'static str,
     /// The group's address that the frame refers to.
     pub address: IpAddr,
 }
@@ -76,16 +80,19 @@ pub enum BinaryVersion {
     #[default]
     Tested,
     /// An earlier binary, measured for comparison.
-    Before,
+    #[serde(rename = "before")]
+    Baseline,
 }
 
 /// The results of one round.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct RoundResult {
     /// Which binary the nodes ran.
-    pub build: BinaryVersion,
+    #[serde(rename = "build")]
+    pub binary_version: BinaryVersion,
     /// The balancers' data path.
-    pub lane: String,
+    #[serde(rename = "lane")]
+    pub data_path: String,
     /// Name of the case.
     pub case: &'static str,
     /// Round number, starting at 1.
@@ -97,14 +104,17 @@ pub struct RoundResult {
     /// Time from the fault until the old owner's VM resumed, in ms.
     pub resumed_ms: u64,
     /// The stale frames that the old owner sent after it resumed.
-    pub stale: StaleTraffic,
+    #[serde(rename = "stale")]
+    pub stale_traffic: StaleTraffic,
     /// Milliseconds from the last stale reply until the new owner announced the address again.
     /// During that time, a client that received the stale reply sends to the wrong node. `None` if
     /// there was no stale reply or no announcement.
-    pub corrected_ms: Option<u64>,
+    #[serde(rename = "corrected_ms")]
+    pub reannounced_after_ms: Option<u64>,
     /// Whether the owner changed again afterwards. The old owner's frames may then be legitimate,
     /// so only [`RoundResult::two_owners_ms`] is checked.
-    pub moved_again: bool,
+    #[serde(rename = "moved_again")]
+    pub owner_changed_again: bool,
     /// Time in which two nodes claimed one address, in ms.
     pub two_owners_ms: u64,
     /// Longest outage in milliseconds, for a client that sends one datagram per millisecond. The
@@ -115,9 +125,11 @@ pub struct RoundResult {
     /// Connections that were open before the fault.
     pub connections: Vec<ConnectionPoolResult>,
     /// The periods in which each host answered for the VIP, in milliseconds since the fault.
-    pub answered: Vec<OwnershipPeriod>,
+    #[serde(rename = "answered")]
+    pub ownership_periods: Vec<OwnershipPeriod>,
     /// Descriptions of failed checks.
-    pub wrong: Vec<String>,
+    #[serde(rename = "wrong")]
+    pub failed_checks: Vec<String>,
 }
 
 /// The parameters for running rounds.
@@ -139,7 +151,7 @@ struct EventTimes {
 }
 
 impl RoundRunner {
-    /// Runs one round of `case`. Any error is added to [`RoundResult::wrong`].
+    /// Runs one round of `case`. Any error is added to [`RoundResult::failed_checks`].
     pub fn run_round(
         &self,
         cluster: &mut VmCluster,
@@ -149,10 +161,15 @@ impl RoundRunner {
         number: u32,
     ) -> RoundResult {
         let lane = lane.to_owned();
-        let mut round =
-            RoundResult { build, lane, case: case.name(), round: number, ..RoundResult::default() };
+        let mut round = RoundResult {
+            binary_version: build,
+            data_path: lane,
+            case: case.name(),
+            round: number,
+            ..RoundResult::default()
+        };
         if let Err(e) = self.run_and_measure(cluster, case, &mut round) {
-            round.wrong.push(format!("{e:#}"));
+            round.failed_checks.push(format!("{e:#}"));
         }
         round
     }
@@ -203,7 +220,7 @@ impl RoundRunner {
         let epoch = current_epoch(cluster)?;
         sleep(OBSERVATION_TIME);
         let whole = cluster.wait_until_healthy().context("the cluster did not recover after the fault");
-        round.moved_again = whole.is_err() || self::current_epoch(cluster)? != epoch;
+        round.owner_changed_again = whole.is_err() || self::current_epoch(cluster)? != epoch;
         drop(stale_stream);
 
         for (mode, pool) in &crowds {
@@ -213,7 +230,7 @@ impl RoundRunner {
                 mode: mode.clone(),
                 established: self.connections_per_mode,
                 broken,
-                reasons: liveness.failure_reasons,
+                failure_reasons: liveness.failure_reasons,
             };
             round.connections.push(result);
         }
@@ -222,7 +239,7 @@ impl RoundRunner {
         round.lost = stream.lost_between(times.fault_at, Instant::now());
         let wire = watch.stop();
         round.two_owners_ms = wire.worst_vip_overlap_ms();
-        round.answered = ownership_periods(&wire, target.ip(), times.fault_at);
+        round.ownership_periods = ownership_periods(&wire, target.ip(), times.fault_at);
         // Frames before the takeover are legitimate, because the old owner still owned the
         // addresses.
         let since = times.resumed_at.max(times.takeover_at);
@@ -230,8 +247,8 @@ impl RoundRunner {
         // not claim the addresses.
         let grace = if case == VmCase::Upgrade { GRACE_PERIOD } else { Duration::ZERO };
         let forwarded = recorder.packets_sent_since(&owner, since + grace);
-        round.stale = StaleTraffic::new(&wire, &forwarded, &owner, since, self.lease_duration);
-        round.corrected_ms = round.stale.last_reply_at(since).and_then(|last| {
+        round.stale_traffic = StaleTraffic::new(&wire, &forwarded, &owner, since, self.lease_duration);
+        round.reannounced_after_ms = round.stale_traffic.last_reply_at(since).and_then(|last| {
             let again = wire
                 .announcements(other_balancer(&owner), target.ip())
                 .into_iter()
@@ -306,32 +323,39 @@ impl StaleTraffic {
         let mut frames: Vec<StaleFrame> = claims
             .map(|c| {
                 let what = if c.kind == ClaimKind::Answer { "answer" } else { "announcement" };
-                StaleFrame { at_ms: ms(c.received_at), what, address: c.vip }
+                StaleFrame { at_ms: ms(c.received_at), kind: what, address: c.vip }
             })
             .collect();
         frames.extend(forwarded.iter().map(|f| StaleFrame {
             at_ms: ms(f.captured_at),
-            what: "forwarded",
+            kind: "forwarded",
             address: f.group_address,
         }));
         frames.sort_by(|a, b| a.at_ms.total_cmp(&b.at_ms));
-        let of = |what: &str| frames.iter().filter(|f| f.what == what).count();
+        let of = |what: &str| frames.iter().filter(|f| f.kind == what).count();
         let last_ms = frames.last().map(|f| f.at_ms);
         let (answers, announcements, forwarded) = (of("answer"), of("announcement"), of("forwarded"));
         let last_leases = last_ms.map(|ms| ms / (lease.as_secs_f64() * 1e3));
         frames.truncate(MAX_LISTED_FRAMES);
-        StaleTraffic { answers, announcements, forwarded, last_ms, last_leases, frames }
+        StaleTraffic {
+            neighbour_replies: answers,
+            announcements,
+            forwarded,
+            last_frame_ms: last_ms,
+            last_frame_in_leases: last_leases,
+            frames,
+        }
     }
 
     /// Returns the time of the last stale reply. `resumed` is when the VM resumed.
     fn last_reply_at(&self, resumed: Instant) -> Option<Instant> {
-        let last = self.frames.iter().rfind(|frame| frame.what == "answer")?;
+        let last = self.frames.iter().rfind(|frame| frame.kind == "answer")?;
         Some(resumed + Duration::from_secs_f64(last.at_ms / 1e3))
     }
 
     /// Returns the number of stale frames.
     pub fn frame_count(&self) -> usize {
-        self.answers + self.announcements + self.forwarded
+        self.neighbour_replies + self.announcements + self.forwarded
     }
 }
 
@@ -341,30 +365,35 @@ impl RoundResult {
     /// that it reads, and frames queued in its interface are processed before that.
     fn check_limits(&mut self, unnoticed: Duration) {
         let unnoticed_ms = unnoticed.as_secs_f64() * 1e3;
-        if let (false, Some(last)) = (self.moved_again, self.stale.last_ms)
+        if let (false, Some(last)) = (self.owner_changed_again, self.stale_traffic.last_frame_ms)
             && last > unnoticed_ms
         {
-            let frames = self.stale.frame_count();
-            self.wrong.push(format!(
+            let frames = self.stale_traffic.frame_count();
+            self.failed_checks.push(format!(
                 "{} sent {frames} stale frames for the group's addresses after it resumed, the \
                  last after {last:.1} ms",
                 self.owner
             ));
         }
-        if !self.moved_again && self.stale.answers > 0 && self.corrected_ms.is_none() {
-            let answers = self.stale.answers;
-            self.wrong.push(format!(
+        if !self.owner_changed_again
+            && self.stale_traffic.neighbour_replies > 0
+            && self.reannounced_after_ms.is_none()
+        {
+            let answers = self.stale_traffic.neighbour_replies;
+            self.failed_checks.push(format!(
                 "the new owner sent no announcement after {} stale replies from {}",
                 answers, self.owner
             ));
         }
         if self.two_owners_ms as f64 > unnoticed_ms {
-            self.wrong.push(format!("two nodes claimed one address for {} ms", self.two_owners_ms));
+            self.failed_checks.push(format!("two nodes claimed one address for {} ms", self.two_owners_ms));
         }
         for pool in self.connections.iter().filter(|c| c.broken > 0) {
             let (mode, broken, all) = (&pool.mode, pool.broken, pool.established);
-            self.wrong
-                .push(format!("{broken} of {all} connections in mode {mode} broke: {:?}", pool.reasons));
+            self.failed_checks.push(format!(
+                "{broken} of {all} connections in mode {mode} broke: {:?}",
+                pool.failure_reasons
+            ));
         }
     }
 }
@@ -398,22 +427,27 @@ mod tests {
         let forwarded =
             [ForwardedPacket { captured_at: after(40), sender: "lb1".to_owned(), group_address: VIP }];
         let stale = StaleTraffic::new(&wire, &forwarded, "lb1", resumed, Duration::from_millis(80));
-        assert_eq!((stale.answers, stale.announcements, stale.forwarded, stale.frame_count()), (1, 1, 1, 3));
-        assert_eq!((stale.last_ms, stale.last_leases), (Some(60.0), Some(0.75)));
-        let order: Vec<_> = stale.frames.iter().map(|f| f.what).collect();
+        assert_eq!(
+            (stale.neighbour_replies, stale.announcements, stale.forwarded, stale.frame_count()),
+            (1, 1, 1, 3)
+        );
+        assert_eq!((stale.last_frame_ms, stale.last_frame_in_leases), (Some(60.0), Some(0.75)));
+        let order: Vec<_> = stale.frames.iter().map(|f| f.kind).collect();
         assert_eq!(order, ["answer", "forwarded", "announcement"]);
 
         assert_eq!(stale.last_reply_at(resumed), Some(after(2)));
-        let mut round = RoundResult { stale, corrected_ms: Some(40), ..RoundResult::default() };
+        let mut round =
+            RoundResult { stale_traffic: stale, reannounced_after_ms: Some(40), ..RoundResult::default() };
         round.check_limits(Duration::from_millis(60));
-        assert!(round.wrong.is_empty(), "{:?}", round.wrong);
+        assert!(round.failed_checks.is_empty(), "{:?}", round.failed_checks);
         round.check_limits(Duration::from_millis(59));
-        assert_eq!(round.wrong.len(), 1, "{:?}", round.wrong);
-        let mut misled = RoundResult { wrong: Vec::new(), corrected_ms: None, ..round.clone() };
+        assert_eq!(round.failed_checks.len(), 1, "{:?}", round.failed_checks);
+        let mut misled =
+            RoundResult { failed_checks: Vec::new(), reannounced_after_ms: None, ..round.clone() };
         misled.check_limits(Duration::from_millis(60));
-        assert_eq!(misled.wrong.len(), 1, "{:?}", misled.wrong);
-        let mut rightful = RoundResult { wrong: Vec::new(), moved_again: true, ..round };
+        assert_eq!(misled.failed_checks.len(), 1, "{:?}", misled.failed_checks);
+        let mut rightful = RoundResult { failed_checks: Vec::new(), owner_changed_again: true, ..round };
         rightful.check_limits(Duration::ZERO);
-        assert!(rightful.wrong.is_empty(), "{:?}", rightful.wrong);
+        assert!(rightful.failed_checks.is_empty(), "{:?}", rightful.failed_checks);
     }
 }

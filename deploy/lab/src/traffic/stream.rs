@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn gap_spans_from_the_last_reply_to_the_next() {
+    fn loss_gap_lasts_from_one_reply_to_the_next() {
         let state = stream_state(&[1, 0, 0, 2, 1, 0, 1]);
         let report = StreamReport::new(&state, 7);
         assert_eq!((report.sent, report.answered, report.lost()), (7, 4, 3));
