@@ -109,7 +109,7 @@ impl CertificateAuthority {
         let der = CertificateDer::from_pem_slice(pair.certificate.as_bytes()).ok();
         if der.and_then(|der| common_name(&der)).as_deref() != Some(CA_COMMON_NAME) {
             return Err(
-                "contains a CA that Komainu did not create; issue certificates with that CA's own tool, or use another directory"
+                "the CA was not created by Komainu; issue certificates with that CA's own tool, or use another directory"
                     .to_owned(),
             );
         }

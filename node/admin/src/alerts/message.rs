@@ -74,7 +74,8 @@ impl Message {
             more: report.omitted_count,
             health: health.map(komainu_view::json::to_cli_json),
         };
-        let json = serde_json::to_string(&body).expect("all map keys are strings");
+        let json = serde_json::to_string(&body)
+            .expect("the webhook payload serialises to JSON, because all its map keys are strings");
         let text = format!("{text}\n\n-- \nSent by node {node} of the cluster {}.\n", members.join(", "));
         Message { json, lines, omitted_count: report.omitted_count, subject, text }
     }

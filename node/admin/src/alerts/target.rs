@@ -83,7 +83,7 @@ impl ReceiverSettings {
     pub(super) fn destination(&self) -> Result<Destination, String> {
         let url = "url: expected https://HOST/PATH, smtp://HOST or smtps://HOST";
         if self.url.len() > MAX_URL_LEN {
-            return Err(format!("url: must not be longer than {MAX_URL_LEN} bytes"));
+            return Err(format!("url: the URL must not be longer than {MAX_URL_LEN} bytes"));
         }
         let (given, plain) = match self.url.split_once("+http") {
             Some((word, _)) if word.bytes().all(|b| b.is_ascii_alphabetic() || b == b'-') => {
@@ -98,7 +98,7 @@ impl ReceiverSettings {
         };
         if authority.as_str().contains('@') {
             return Err(
-                "url: must not contain credentials; use --user, and enter the password at the prompt"
+                "url: the URL must not contain credentials; use --user, and enter the password at the prompt"
                     .to_owned(),
             );
         }
@@ -112,7 +112,7 @@ impl ReceiverSettings {
             "http" | "https" => {
                 if !self.from.is_empty() || !self.to.is_empty() {
                     return Err(
-                        "from, to: apply only to e-mail (smtp://…); omit them for a webhook".to_owned()
+                        "from, to: a sender and recipients apply only to e-mail (smtp://…); omit them for a webhook".to_owned()
                     );
                 }
                 if scheme == "http" && !is_local {
@@ -133,10 +133,15 @@ impl ReceiverSettings {
                     Encryption::Plaintext => 25,
                 };
                 if self.to.is_empty() || self.from.is_empty() {
-                    return Err("from, to: both are required for e-mail".to_owned());
+                    return Err(
+                        "from, to: the sender or the recipient is missing; both are required for e-mail"
+                            .to_owned(),
+                    );
                 }
                 if self.to.len() > MAX_RECIPIENTS {
-                    return Err(format!("to: more than {MAX_RECIPIENTS} recipients; use a mailing list"));
+                    return Err(format!(
+                        "to: the e-mail has more than {MAX_RECIPIENTS} recipients; use a mailing list"
+                    ));
                 }
                 let to = self.to.iter().map(|text| parse_mailbox("to", text)).collect::<Result<_, _>>()?;
                 let port = uri.port_u16().unwrap_or(default_port);

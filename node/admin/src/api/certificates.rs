@@ -44,7 +44,7 @@ pub async fn validate_and_encrypt(
     let pem = inspected.pem.clone();
     let proxy_check = tokio::task::spawn_blocking(move || proxy::check::certificate_error(&pem)).await;
     if let Ok(Some(reason)) = proxy_check {
-        return Err(reject(format!("HAProxy on this node rejects it: {reason}")));
+        return Err(reject(format!("HAProxy on this node rejects the certificate: {reason}")));
     }
     let sealed = certificate::encrypt_certificate(secret, name, &inspected);
     let certificate = sealed.map_err(|error| Status::internal(error.to_string()))?;

@@ -98,7 +98,7 @@ pub async fn apply(
             "document",
             "",
             "is missing",
-            "send the configuration; an empty one removes all groups and services",
+            "include the cluster configuration in the request; an empty configuration removes all groups and services",
         )
     })?;
     let mut document = Document::try_from(&document).map_err(errors::from_convert_error)?;

@@ -62,8 +62,10 @@ pub(super) async fn try_changed_checks(
         return warnings;
     }
     if changed.len() > MAX_TRIAL_SERVICES {
-        let reason =
-            format!("only the first {MAX_TRIAL_SERVICES} of {} changed services are tried", changed.len());
+        let reason = format!(
+            "only the first {MAX_TRIAL_SERVICES} of {} changed services get a trial health check",
+            changed.len()
+        );
         warnings.push(not_tried_warning(&reason));
     }
     let mut by_owner: BTreeMap<NodeId, Document> = BTreeMap::new();

@@ -87,7 +87,7 @@ impl Context {
     /// # Errors
     /// Fails if this node has no cluster key. The error message starts with `missing_key_message`.
     pub fn encryption_key(&self, missing_key_message: &str) -> Result<&ClusterKey, Status> {
-        let how = "add [cluster] with secret_file to its node file (`komainu keygen -o FILE` generates the key file)";
+        let how = "add [cluster] with secret_file to the node file (`komainu keygen -o FILE` generates the key file)";
         self.secret
             .as_ref()
             .ok_or_else(|| Status::failed_precondition(format!("{missing_key_message}; {how}")))

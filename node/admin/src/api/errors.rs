@@ -100,7 +100,7 @@ fn problem_to_wire(problem: state::ConfigProblem) -> Problem {
 
 /// Returns the status for a request that has more than `limit` of `entries`, such as "values".
 pub fn too_many_entries(limit: usize, entries: &str) -> Status {
-    let reason = format!("is too large: the limit is {limit} {entries}");
+    let reason = format!("the request is too large: the limit is {limit} {entries}");
     invalid_argument("request", "", &reason, "send a smaller configuration, or use several clusters")
 }
 

@@ -76,7 +76,7 @@ pub fn authorize(state: &State, change: &Change, caller: &Caller) -> Result<(), 
     let Some(added) = added else { return Ok(()) };
     roles::require_role(caller, UserRole::Admin).map_err(|status| {
         Status::permission_denied(format!(
-            "the change adds or changes {added}, which publishes programs on the balancers: {}",
+            "the change adds or changes {added}, which exposes programs that run on the balancers to clients: {}",
             status.message()
         ))
     })

@@ -26,7 +26,7 @@ pub(super) async fn list(context: &Context, request: FlowsRequest) -> Result<Vec
         return Err(errors::invalid_argument(
             "limit",
             limit,
-            "is out of range",
+            "the number of flows to list is out of range",
             &format!("use a value from 1 to {MAX_FLOWS}"),
         ));
     }
@@ -94,14 +94,15 @@ pub(super) async fn trace(context: &Context, request: TraceRequest) -> Result<Tr
         errors::invalid_argument(
             "from",
             &from,
-            "is not an address with a port",
+            "expected the client's IP address and port",
             "use a value such as 198.51.100.7:40000",
         )
     })?;
     let view = context.cluster.current_view();
     let vips = data_path_services(&view.state, &service)?;
     let Some(&found) = vips.iter().find(|s| s.config.vip.is_ipv4() == client.is_ipv4()) else {
-        let reason = format!("is not in the same address family as the VIP {}", vips[0].config.vip);
+        let reason =
+            format!("the client address is not in the same address family as the VIP {}", vips[0].config.vip);
         return Err(errors::invalid_argument(
             "from",
             &from,
@@ -115,7 +116,12 @@ pub(super) async fn trace(context: &Context, request: TraceRequest) -> Result<Tr
         Some((_, Ok(port))) if Ports::new(port, None).is_within(ports) => port,
         Some((port, _)) => {
             let action = format!("use one of the service's ports: {ports}");
-            return Err(errors::invalid_argument("port", port, "is not a port of this service", &action));
+            return Err(errors::invalid_argument(
+                "port",
+                port,
+                "the service does not listen on this port",
+                &action,
+            ));
         }
     };
     let owner = view.state.group(found.group).and_then(|group| group.owner).unwrap_or(view.node.id);
@@ -174,7 +180,7 @@ fn describe_proxy_decision(service: &ServiceState, client: IpAddr) -> String {
     }
     match no_backend::unavailable_reason(service) {
         Some(why) => format!("the proxy has no backend available for this service: {why}"),
-        None => format!("the proxy on that balancer chooses a backend for each {unit}"),
+        None => format!("the balancer's proxy chooses a backend for each {unit}"),
     }
 }
 

@@ -202,7 +202,7 @@ async fn serve(
 async fn open_socket(path: &Path) -> Result<UnixListener, ServeError> {
     let wrong = |reason: String| ServeError::Socket { path: path.to_owned(), reason };
     let Some(dir) = path.parent() else {
-        return Err(wrong("the path has no parent directory; set run_dir".to_owned()));
+        return Err(wrong("the admin socket's path has no parent directory; set run_dir".to_owned()));
     };
     std::fs::create_dir_all(dir).map_err(|error| {
         wrong(format!(
@@ -212,7 +212,9 @@ async fn open_socket(path: &Path) -> Result<UnixListener, ServeError> {
     })?;
     match std::fs::symlink_metadata(path) {
         Ok(found) if !found.file_type().is_socket() => {
-            return Err(wrong("exists and is not a socket; remove it, or set another run_dir".to_owned()));
+            return Err(wrong(
+                "the file exists and is not a socket; remove the file, or set another run_dir".to_owned(),
+            ));
         }
         Ok(_) if tokio::net::UnixStream::connect(path).await.is_ok() => {
             return Err(wrong(
@@ -234,7 +236,10 @@ async fn open_socket(path: &Path) -> Result<UnixListener, ServeError> {
         Ok(listener)
     };
     bind().map_err(|error: std::io::Error| {
-        wrong(format!("failed to listen: {error}; check that this user can write to {}", dir.display()))
+        wrong(format!(
+            "failed to listen on the admin socket: {error}; check that this user can write to {}",
+            dir.display()
+        ))
     })
 }
 

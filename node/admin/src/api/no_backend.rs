@@ -35,7 +35,7 @@ pub fn unavailable_reason(service: &ServiceState) -> Option<String> {
 /// Returns the reason why an additional VIP cannot be served: no backend has an address of the
 /// VIP's address family.
 fn describe_missing_family(vip: IpAddr) -> String {
-    format!("none of its backends has an {} address", if vip.is_ipv4() { "IPv4" } else { "IPv6" })
+    format!("none of the service's backends has an {} address", if vip.is_ipv4() { "IPv4" } else { "IPv6" })
 }
 
 /// Returns whether the service only redirects, in which case the proxy responds and no backend is

@@ -105,7 +105,7 @@ pub async fn set_account(
         return Err(errors::invalid_argument(
             "email",
             wrong,
-            "is not an e-mail address",
+            "the ACME contact is not an e-mail address",
             "write name@example.com",
         ));
     }
@@ -158,7 +158,7 @@ fn normalize_hosts(hosts: &[String]) -> Result<Vec<String>, Status> {
         };
         let name = host.strip_prefix("*.").unwrap_or(&host);
         if host.len() > MAX_HOST_LEN || !name.split('.').all(label) {
-            let action = "give a name like www.example.com, without scheme, port and path";
+            let action = "use a host name such as www.example.com, without a scheme, port or path";
             return reject(&host, "is not a host name", action);
         }
         if !all.contains(&host) {
@@ -176,7 +176,8 @@ fn check_profile(profile: String) -> Result<String, Status> {
     if profile.len() <= MAX_PROFILE_LEN && profile.bytes().all(|b| b.is_ascii_graphic()) {
         return Ok(profile);
     }
-    let reason = format!("expected at most {MAX_PROFILE_LEN} ASCII characters without spaces");
+    let reason =
+        format!("expected an ACME profile name of at most {MAX_PROFILE_LEN} ASCII characters without spaces");
     Err(errors::invalid_argument(
         "profile",
         profile.escape_debug(),

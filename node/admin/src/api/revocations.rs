@@ -33,12 +33,13 @@ pub async fn revoke(
     let Some(serial) = identity::parse_serial(&serial).filter(|serial| serial.len() <= MAX_SERIAL_DIGITS)
     else {
         let reason = format!("expected 1 to {MAX_SERIAL_DIGITS} hexadecimal digits");
-        let action = "use the output of `openssl x509 -noout -serial -in FILE`";
+        let action = "use the serial number printed by `openssl x509 -noout -serial -in FILE`";
         return Err(errors::invalid_argument("serial", serial.escape_debug(), &reason, action));
     };
     for (field, text) in [("issuer", &issuer), ("name", &name)] {
         if text.len() > MAX_NAME_LEN || text.contains(char::is_control) {
-            let reason = format!("expected at most {MAX_NAME_LEN} bytes without control characters");
+            let reason =
+                format!("expected a name of at most {MAX_NAME_LEN} bytes without control characters");
             return Err(errors::invalid_argument(
                 field,
                 "",

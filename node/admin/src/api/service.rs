@@ -188,7 +188,12 @@ impl Admin for AdminService {
     ) -> Result<Response<ChangeResponse>, Status> {
         let caller = self.authorize(&request, "ServiceAdd")?;
         let service = request.into_inner().service.ok_or_else(|| {
-            errors::invalid_argument("service", "", "is missing", "send the service to add")
+            errors::invalid_argument(
+                "service",
+                "",
+                "is missing",
+                "the request must include the service to add",
+            )
         })?;
         let mut service = domain::Service::try_from(&service).map_err(|error| {
             errors::from_convert_error(error.with_parent_field(&format!("service[{}]", service.name)))
@@ -214,7 +219,12 @@ impl Admin for AdminService {
         let caller = self.authorize(&request, "BackendAdd")?;
         let BackendAddRequest { service, backend } = request.into_inner();
         let backend = backend.ok_or_else(|| {
-            errors::invalid_argument("backend", "", "is missing", "send the backend to add")
+            errors::invalid_argument(
+                "backend",
+                "",
+                "is missing",
+                "the request must include the backend to add",
+            )
         })?;
         let backend = domain::Backend::try_from(&backend).map_err(|error| {
             errors::from_convert_error(
@@ -397,12 +407,17 @@ impl Admin for AdminService {
             errors::invalid_argument(
                 "address",
                 &address,
-                "is not an address with a port",
+                "expected the node's IP address and port",
                 "write e.g. 192.0.2.4:7800",
             )
         })?;
         if !(1..=65535).contains(&id) {
-            return Err(errors::invalid_argument("id", id, "is not a node id", "give 1..=65535"));
+            return Err(errors::invalid_argument(
+                "id",
+                id,
+                "is not a node id",
+                "use a number from 1 to 65535",
+            ));
         }
         if !is_node_name(&name) {
             let action = "use the name from the node's node.toml: letters, digits, '-', '_' or '.'";
@@ -413,14 +428,16 @@ impl Admin for AdminService {
             return Err(errors::invalid_argument(
                 "address",
                 address,
-                "is not a unicast address with a port",
+                "the node's address is not a unicast address with a port",
                 action,
             ));
         }
         let state = self.context.state();
         if let Some(group) = state.groups.iter().find(|g| g.addresses().any(|a| a == address.ip())) {
-            let reason =
-                format!("belongs to group {}, so it moves to another node in a failover", group.config.name);
+            let reason = format!(
+                "the address belongs to group {}, so it moves to another node in a failover",
+                group.config.name
+            );
             return Err(errors::invalid_argument(
                 "address",
                 address,
@@ -430,7 +447,7 @@ impl Admin for AdminService {
         }
         if let Some(former) = former_name(&self.context.state(), NodeId(id)).filter(|former| *former != name)
         {
-            let reason = format!("was the ID of the removed node {former}, which might start again");
+            let reason = format!("this ID belonged to the removed node {former}, which might start again");
             return Err(errors::invalid_argument(
                 "id",
                 id,
@@ -508,7 +525,12 @@ impl Admin for AdminService {
         let node = node::find_node(&view, &name)?;
         if view.state.member(node).is_none_or(|m| m.node.role != domain::Role::Balancer) {
             let action = "see `komainu node list`";
-            return Err(errors::invalid_argument("node", name, "is not a balancer in this cluster", action));
+            return Err(errors::invalid_argument(
+                "node",
+                name,
+                "the node is not a balancer in this cluster",
+                action,
+            ));
         }
         let outcome =
             self.context.cluster.drain(node, drained, &who).await.map_err(errors::from_propose_error)?;
@@ -745,7 +767,7 @@ fn switchover_target(
             let node = node::find_node(view, name)?;
             match ineligibility(node) {
                 Some(reason) => Err(Status::failed_precondition(format!(
-                    "switchover: {reason}; repair it, or name another node"
+                    "switchover: {reason}; repair that node, or name another node"
                 ))),
                 None => Ok(Some(node)),
             }

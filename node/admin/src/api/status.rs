@@ -330,7 +330,9 @@ fn tracked_checks(group: &GroupState, view: &ClusterView, owners: &OwnerCounters
                 name: name.clone(),
                 node: member.node.name.clone(),
                 health: reported.map_or(Health::Unknown.to_wire(), |c| c.health),
-                reason: reported.map_or("no result from this node", |c| c.reason.as_str()).to_owned(),
+                reason: reported
+                    .map_or("the node has reported no result for this check", |c| c.reason.as_str())
+                    .to_owned(),
             });
         }
     }

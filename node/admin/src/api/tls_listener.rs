@@ -76,7 +76,7 @@ impl TlsListener {
         };
         let listener = listen().map_err(|error: io::Error| {
             format!(
-                "failed to listen: {error}; check that the address belongs to this machine and is not in use"
+                "failed to listen for remote administration: {error}; check that the address belongs to this machine and is not in use"
             )
         })?;
         Ok(TlsListener { listener, remote_config: remote.clone(), files })
@@ -191,7 +191,9 @@ fn describe_tls_error(error: &rustls::Error) -> String {
             other => format!("the client's certificate is invalid: {other:?}"),
         },
         rustls::Error::InvalidMessage(_) => "the client did not use TLS".to_owned(),
-        rustls::Error::AlertReceived(alert) => format!("the client rejected this node: {alert:?}"),
+        rustls::Error::AlertReceived(alert) => {
+            format!("the client rejected this node with the TLS alert {alert:?}")
+        }
         other => other.to_string(),
     }
 }

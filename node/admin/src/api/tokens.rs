@@ -180,7 +180,7 @@ fn unknown_placeholder_problem(path: String) -> ConfigProblem {
     ConfigProblem {
         path,
         value: HIDDEN_PLACEHOLDER.to_owned(),
-        reason: "this placeholder from a viewer's export matches no active value".to_owned(),
+        reason: "this placeholder for a hidden value matches no value in the active configuration".to_owned(),
         action: "write the real value, or export the configuration as an operator".to_owned(),
     }
 }

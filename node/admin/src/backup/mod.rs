@@ -212,14 +212,15 @@ fn absolute_path(path: &Path) -> Result<PathBuf, String> {
 
 fn read_saved_file(path: &Path) -> Result<SavedFile, String> {
     let wrong = |what: String| format!("{}: {what}", path.display());
-    let found = fs::metadata(path).map_err(|error| wrong(format!("failed to read: {error}; run as root")))?;
+    let found = fs::metadata(path)
+        .map_err(|error| wrong(format!("failed to read the file: {error}; run as root")))?;
     if found.len() > MAX_FILE_LEN {
         return Err(wrong(format!(
-            "has more than {MAX_FILE_LEN} bytes, which is too large for a secret or certificate"
+            "the file has more than {MAX_FILE_LEN} bytes, which is too large for a secret or certificate"
         )));
     }
     let text = fs::read_to_string(path).map_err(|error| {
-        wrong(format!("failed to read: {error}; run as root, and check that the file is UTF-8 text"))
+        wrong(format!("failed to read the file: {error}; run as root, and check that the file is UTF-8 text"))
     })?;
     Ok(SavedFile { path: path.to_owned(), mode: found.permissions().mode() & 0o777, text })
 }

@@ -45,8 +45,10 @@ pub fn encrypt(plain: &[u8], passphrase: &str) -> Result<Vec<u8>, String> {
 pub fn decrypt(file: &[u8], passphrase: &str) -> Result<Vec<u8>, String> {
     let Some(rest) = file.strip_prefix(HEADER.as_slice()) else {
         return Err(match file.starts_with(&HEADER[..HEADER.len() - 2]) {
-            true => "was created by a newer version of Komainu; open it with that version".to_owned(),
-            false => "is not a backup; expected a file from `komainu backup create`".to_owned(),
+            true => {
+                "the backup was created by a newer version of Komainu; open it with that version".to_owned()
+            }
+            false => "the file is not a backup; expected a file from `komainu backup create`".to_owned(),
         });
     };
     let cut = || "is truncated; use another copy".to_owned();

@@ -139,7 +139,8 @@ impl Secrets {
     /// # Errors
     /// Fails if the system provides no random numbers.
     pub fn encrypt(&self, secret: &ClusterKey) -> Result<Vec<u8>, KeyError> {
-        let json = serde_json::to_vec(self).expect("it has no map keys but strings and writes to memory");
+        let json = serde_json::to_vec(self)
+            .expect("the secrets serialise to JSON, because all their map keys are strings");
         secret.encrypt_stored_secret(ENCRYPTION_PURPOSE, &json)
     }
 

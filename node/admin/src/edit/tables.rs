@@ -9,7 +9,7 @@ use toml::{Table, Value};
 
 /// Parses the text of a full export.
 pub fn parse_export(text: &str) -> Table {
-    text.parse().expect("an export is valid TOML")
+    text.parse().expect("an exported configuration is valid TOML")
 }
 
 /// Removes the list of tables `[[key]]` from `parent` and returns it.

@@ -20,7 +20,7 @@ static CROCKFORD_BASE32: LazyLock<Encoding> = LazyLock::new(|| {
     specification.symbols.push_str("0123456789ABCDEFGHJKMNPQRSTVWXYZ");
     specification.translate.from.push_str("OIL");
     specification.translate.to.push_str("011");
-    specification.encoding().expect("the alphabet has 32 distinct symbols")
+    specification.encoding().expect("the Base32 alphabet has 32 distinct symbols")
 });
 const VERSION: u8 = 1;
 /// The flag in the first byte that marks an IPv6 address.
@@ -104,7 +104,9 @@ impl FromStr for JoinCode {
             return Err(INVALID_CODE_MESSAGE);
         }
         if first & !IPV6_FLAG != VERSION {
-            return Err("was created by a newer version of Komainu; install the same version here first");
+            return Err(
+                "the join code was created by a newer version of Komainu; install the same version here first",
+            );
         }
         let address_len = if first & IPV6_FLAG == 0 { 4 } else { 16 };
         if rest.len() != address_len + 4 + KEY_LEN {

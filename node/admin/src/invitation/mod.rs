@@ -291,7 +291,7 @@ fn proposed_address(id: NodeId, request: &AcceptRequest, view: &ClusterView) -> 
     let is_unicast = |at: &SocketAddr| !at.ip().is_unspecified() && !at.ip().is_multicast() && at.port() != 0;
     let Some(address) = request.address.parse::<SocketAddr>().ok().filter(is_unicast) else {
         return Err(format!(
-            "the address of node {} is unknown; run this again with --listen and komainu 0.6.0 or later, or first run on the inviting node: komainu node join {} NAME IP:PORT",
+            "the address of node {} is unknown; run the command again with --listen and komainu 0.6.0 or later, or first run on the inviting node: komainu node join {} NAME IP:PORT",
             id.0, id.0
         ));
     };
@@ -312,7 +312,7 @@ fn check_name(id: NodeId, request: &AcceptRequest, view: &ClusterView) -> Result
     }
     if let Some(node) = find_joining_node(view, id).filter(|node| node.name != request.name) {
         return Err(format!(
-            "node {} was admitted as {}; run this again with --name {}",
+            "node {} was admitted as {}; run the command again with --name {}",
             id.0, node.name, node.name
         ));
     }

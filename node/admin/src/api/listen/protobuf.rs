@@ -56,7 +56,7 @@ impl EntryCount {
             return Err(errors::too_many_entries(MAX_OBJECTS, "objects"));
         }
         if depth > MAX_DEPTH {
-            return Err(malformed_request_error("it is nested too deeply"));
+            return Err(malformed_request_error("the request's fields are nested too deeply"));
         }
         while !rest.is_empty() {
             self.values += 1;

@@ -10,7 +10,7 @@ use tonic::Status;
 /// The descriptor of the admin service.
 pub static SERVICE_DESCRIPTOR: LazyLock<ServiceDescriptor> = LazyLock::new(|| {
     let service = komainu_view::json::PROTO_DESCRIPTORS.get_service_by_name(SERVICE_NAME);
-    service.expect("the descriptor set is built in and has the service")
+    service.expect("the built-in protobuf descriptors include the admin service")
 });
 
 /// Returns the protobuf descriptor of the API method `name`.

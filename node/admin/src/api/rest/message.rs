@@ -57,7 +57,9 @@ pub fn message_from_json(
         message.set_field(&field, value);
     }
     match required_fields(kind).find(|name| fields.get(name).is_none_or(Json::is_null)) {
-        Some(name) => Err(ConvertError::new(&name, "", "is missing; it has no default")),
+        Some(name) => {
+            Err(ConvertError::new(&name, "", "is missing; this field is required and has no default"))
+        }
         None => Ok(message),
     }
 }

@@ -141,7 +141,8 @@ impl IntoResponse for ErrorResponse {
             detail: self.detail(),
             problems: problems.collect(),
         };
-        let mut text = serde_json::to_vec(&body).expect("strings and numbers always serialise");
+        let mut text = serde_json::to_vec(&body)
+            .expect("an error response of strings and numbers always serialises to JSON");
         text.push(b'\n');
         (self.http_status, [(header::CONTENT_TYPE, "application/problem+json")], text).into_response()
     }
