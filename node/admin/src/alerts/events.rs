@@ -66,7 +66,7 @@ pub(super) fn event_alerts(events: &[&Event], reported: u64, scope: &EventScope)
     }
     for down in replay.failures_after_maintenance(reported) {
         let change = describe_health_change(down).map(|text| (down, text));
-        changes.entry((AlertKind::Server, down.subject.as_str())).or_default().extend(change);
+        changes.entry((AlertKind::HealthChange, down.subject.as_str())).or_default().extend(change);
     }
     changes.retain(|_, changes| changes.iter().all(|(event, _)| scope.should_alert_on(event)));
     changes.into_iter().filter_map(|((kind, _), changes)| summarise_changes(kind, &changes)).collect()
@@ -158,7 +158,8 @@ impl<'e> EventReplay<'e> {
                 let is_move = before.map_or(*epoch != 1, |before| before != node);
                 let is_planned = before.is_some_and(|before| self.in_maintenance.contains(before));
                 let raises_alert = is_move && !is_planned && event.index > reported;
-                return raises_alert.then(|| (AlertKind::Owner, describe_owner_change(event, before, node)));
+                return raises_alert
+                    .then(|| (AlertKind::OwnerChange, describe_owner_change(event, before, node)));
             }
             EventData::BackendDown { .. } | EventData::ProxyDown { .. } => {
                 let is_planned = self.in_maintenance.contains(node_or_backend_name(subject));
@@ -181,7 +182,7 @@ impl<'e> EventReplay<'e> {
         if is_planned || event.index <= reported {
             return None;
         }
-        Some((AlertKind::Server, describe_health_change(event)?))
+        Some((AlertKind::HealthChange, describe_health_change(event)?))
     }
 
     /// Returns the failures that continue although their maintenance has ended, if it ended after

@@ -40,7 +40,8 @@ struct WebhookPayload<'a> {
     at_unix_ms: u64,
     alerts: &'a [Alert],
     /// The number of alerts that did not fit into `alerts`.
-    more: usize,
+    #[serde(rename = "more")]
+    omitted_count: usize,
     /// The overall health of the cluster. A test message has none.
     #[serde(skip_serializing_if = "Option::is_none")]
     health: Option<komainu_view::json::MessageJson<'static>>,
@@ -71,7 +72,7 @@ impl Message {
             members,
             at_unix_ms,
             alerts,
-            more: report.omitted_count,
+            omitted_count: report.omitted_count,
             health: health.map(komainu_view::json::to_cli_json),
         };
         let json = serde_json::to_string(&body)

@@ -42,11 +42,14 @@ pub(crate) struct ActiveWarning {
 #[serde(rename_all = "lowercase")]
 pub(crate) enum AlertKind {
     /// A warning of `komainu status`.
-    Notice,
+    #[serde(rename = "notice")]
+    Warning,
     /// A group has moved to another owner.
-    Owner,
+    #[serde(rename = "owner")]
+    OwnerChange,
     /// A backend or proxy has gone down or come back up.
-    Server,
+    #[serde(rename = "server")]
+    HealthChange,
     /// A test message.
     Test,
 }
@@ -67,7 +70,8 @@ pub(crate) struct Alert {
     /// The subject of the warning or event, which identifies the alert together with `code`. For a
     /// warning, `subject` cannot serve this purpose, because released versions list the reporting
     /// nodes there.
-    pub(crate) about: String,
+    #[serde(rename = "about")]
+    pub(crate) source_subject: String,
     /// The values that appear in the alert's text, as a JSON object keyed by name.
     pub(crate) details: serde_json::Value,
 }
@@ -82,38 +86,39 @@ impl Alert {
             text,
             code: "test".to_owned(),
             severity: Severity::Info.to_string(),
-            about: String::new(),
+            source_subject: String::new(),
             details: details_json(Vec::new()),
         }
     }
 
     fn from_active_warning(active_warning: &ActiveWarning) -> Alert {
-        let Warning { code, severity, subject: about, text, details, .. } = active_warning.warning.clone();
+        let Warning { code, severity, subject: source_subject, text, details, .. } =
+            active_warning.warning.clone();
         let subject = active_warning.nodes.iter().cloned().collect::<Vec<_>>().join(", ");
         let text = if subject.is_empty() { text } else { format!("{subject}: {text}") };
         Alert {
-            kind: AlertKind::Notice,
+            kind: AlertKind::Warning,
             state: "begun",
             subject,
             text,
             code,
             severity,
-            about,
+            source_subject,
             details: details_json(details),
         }
     }
 
     fn resolved(alert: &ActiveAlert) -> Alert {
-        let ActiveAlert { code, subject: about, severity, summary } = alert.clone();
+        let ActiveAlert { code, subject: source_subject, severity, summary } = alert.clone();
         let (text, details) = (format!("Resolved: {summary}"), details_json(Vec::new()));
         Alert {
-            kind: AlertKind::Notice,
+            kind: AlertKind::Warning,
             state: "over",
             subject: String::new(),
             text,
             code,
             severity,
-            about,
+            source_subject,
             details,
         }
     }
@@ -137,7 +142,7 @@ impl Alert {
             text,
             code: event.data.code().to_owned(),
             severity: event.data.severity().to_string(),
-            about: event.subject.clone(),
+            source_subject: event.subject.clone(),
             details: details_json(event.data.wire_details()),
         }
     }

@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unavailable_means_that_nothing_was_changed() {
+    fn grpc_unavailable_is_returned_only_if_nothing_was_changed() {
         let disk = |begun| {
             from_propose_error(ProposeError::StoreFailed {
                 why: "node lb1: disk full".to_owned(),

@@ -140,7 +140,7 @@ mod tests {
     "#;
 
     #[test]
-    fn operator_may_reduce_but_not_extend_what_is_published() {
+    fn operator_may_reduce_but_not_extend_exposure_of_local_programs() {
         let active = document::parse("services.toml", CONFIG).unwrap().document;
         let apply = |document| Change::Apply { document, if_revision: None, confirm_within_ms: None };
         let mut state = State::default();

@@ -195,7 +195,7 @@ mod tests {
 
     /// Regression test: a scheduler change moved open connections without a warning.
     #[test]
-    fn a_scheduler_that_moves_open_connections_is_warned_of() {
+    fn scheduler_change_that_moves_open_connections_causes_a_warning() {
         let document = |mode, scheduler| {
             let vip = IpAddr::from([192, 0, 2, 100]);
             let group = Group {

@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_events_that_are_not_on_record_are_new() {
+    fn already_recorded_events_are_skipped() {
         let event = |index: u64| {
             Arc::new(Event::new(
                 index,

@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn growth_is_limited_but_the_applied_size_stays_valid() {
+    fn configuration_above_the_size_limit_stays_valid_but_cannot_grow() {
         let mut state = State::default();
         assert_eq!(
             size_limit_problems(

@@ -268,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn placeholders_identify_their_values_after_the_list_is_edited() {
+    fn hidden_values_are_restored_after_their_list_is_edited() {
         let text = r#"
             [[group]]
             name = "web"

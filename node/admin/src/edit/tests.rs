@@ -155,7 +155,7 @@ fn errors_name_the_key_and_suggest_a_similar_one() {
 }
 
 #[test]
-fn summary_names_services_and_keys_and_is_bounded() {
+fn change_summary_names_services_and_keys_and_has_a_bounded_length() {
     let site = parse(SITE_TOML);
     let mut new = edit(&site, "shop", &["health.path=/fail", "http.hosts=a.example.com"]).unwrap();
     new.services[0].backends.pop();
@@ -182,7 +182,7 @@ fn summary_names_services_and_keys_and_is_bounded() {
 }
 
 #[test]
-fn check_and_tls_are_described_on_one_line() {
+fn health_check_and_tls_settings_are_described_on_one_line() {
     let site =
         edit(&parse(SITE_TOML), "shop", &["health.interval_ms=1500", "http.redirect_from=80"]).unwrap();
     let shop = &site.services[0];
@@ -194,7 +194,7 @@ fn check_and_tls_are_described_on_one_line() {
 }
 
 #[test]
-fn changes_name_the_keys_of_mode_tcp() {
+fn diff_names_the_changed_keys_of_a_tcp_mode_service() {
     let old = edit(&parse(SITE_TOML), "shop", &["mode=tcp", "http", "tcp.retries=1"]).unwrap();
     let new = edit(&old, "shop", &["tcp.retries=2"]).unwrap();
     assert_eq!(change_lines(&old, &new), [r#"~ service "shop".tcp.retries: 1 -> 2"#]);

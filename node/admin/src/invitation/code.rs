@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_character_is_noticed() {
+    fn join_code_with_a_wrong_character_is_rejected() {
         let text = code("192.0.2.1:7800").to_string();
         for at in 0..text.len() {
             for other in ["7", "X", ""] {

@@ -250,7 +250,7 @@ fn full_snapshot() -> Snapshot {
 }
 
 #[test]
-fn values_come_out_where_they_belong() {
+fn snapshot_values_are_exported_with_the_right_metric_names_and_labels() {
     let page = encode(full_snapshot(), ExpositionFormat::OpenMetrics).unwrap();
     for line in [
         r#"komainu_backend_packets_total{service="web",backend="be1"} 5"#,
@@ -282,7 +282,7 @@ fn values_come_out_where_they_belong() {
 }
 
 #[test]
-fn a_witness_exports_no_data_path() {
+fn witness_exports_no_data_path_metrics() {
     let page =
         encode(Snapshot { data_path: None, ..full_snapshot() }, ExpositionFormat::OpenMetrics).unwrap();
     for name in ["komainu_drops", "komainu_backend_packets", "komainu_flows", "komainu_installed_index"] {
@@ -292,7 +292,7 @@ fn a_witness_exports_no_data_path() {
 }
 
 #[test]
-fn the_page_and_the_exporter_agree() {
+fn documented_metrics_match_the_exported_metrics() {
     let exported: BTreeMap<String, BTreeSet<String>> = families::all_metrics(&full_snapshot())
         .iter()
         .map(|f| (f.definition.full_name(), f.definition.labels.iter().map(|l| (*l).to_owned()).collect()))
@@ -359,7 +359,7 @@ impl MetricsSource for FakeLeaseSource {
 }
 
 #[tokio::test]
-async fn only_the_owner_under_a_valid_lease_says_so() {
+async fn owner_endpoint_returns_200_only_on_the_owner_with_a_valid_lease() {
     for (node, left_ms, path, answer) in [
         (1, 61, "/owner/web", "200 "),
         (1, 0, "/owner/web", "503 "),
@@ -442,7 +442,7 @@ fn every_label_of_the_alert_rules_and_the_dashboard_exists() {
 
 /// `promtool` must accept the alerting rules, and each dashboard expression as a recording rule.
 #[test]
-fn promtool_takes_the_rules_and_every_expression_of_the_dashboard() {
+fn promtool_accepts_the_alert_rules_and_dashboard_expressions() {
     if std::process::Command::new("promtool").arg("--version").output().is_err() {
         println!("not checked by promtool: it is in Debian's package prometheus");
         return;
@@ -474,7 +474,7 @@ fn promtool_takes_the_rules_and_every_expression_of_the_dashboard() {
 
 /// The dashboard has the fields that Grafana needs to import it, and its panel IDs are unique.
 #[test]
-fn the_dashboard_is_one() {
+fn grafana_dashboard_is_well_formed() {
     let dashboard = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/grafana/komainu.json"));
     let dashboard: serde_json::Value = serde_json::from_str(dashboard).unwrap();
     assert_eq!((&dashboard["uid"], dashboard["schemaVersion"].is_u64()), (&"komainu".into(), true));
@@ -496,7 +496,7 @@ fn the_dashboard_is_one() {
 }
 
 #[test]
-fn a_witness_says_nothing_of_a_fitness_that_it_can_not_have() {
+fn witness_exports_no_eligibility_metric() {
     let mut witness = full_snapshot();
     let fit = |s: &Snapshot| {
         encode(s.clone(), ExpositionFormat::PrometheusText).unwrap().contains("komainu_node_fit")
@@ -507,7 +507,7 @@ fn a_witness_says_nothing_of_a_fitness_that_it_can_not_have() {
 }
 
 #[test]
-fn what_is_told_twice_is_one_series() {
+fn samples_with_the_same_labels_are_summed_into_one_series() {
     let mut snapshot = full_snapshot();
     let drops = &mut snapshot.data_path.as_mut().unwrap().counters.drops;
     drops.push(("no_service", 5));
@@ -519,7 +519,7 @@ fn what_is_told_twice_is_one_series() {
 }
 
 #[test]
-fn both_forms_have_the_same_series() {
+fn prometheus_text_and_openmetrics_have_the_same_series() {
     let series = |form| -> Vec<String> {
         let page = encode(full_snapshot(), form).unwrap();
         page.lines().filter(|l| !l.starts_with('#')).map(str::to_owned).collect()
@@ -548,7 +548,7 @@ async fn get_with_headers(address: SocketAddr, path: &str, headers: &str) -> Str
 }
 
 #[tokio::test]
-async fn pages_answer() {
+async fn metrics_health_and_readiness_endpoints_respond() {
     let source = Arc::new(FakeMetricsSource(Mutex::new(vec![])));
     let listener = listen(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
     let address = listener.local_addr().unwrap();
@@ -575,7 +575,7 @@ async fn pages_answer() {
 
 /// A new client gets a response even while idle clients occupy all allowed connections.
 #[tokio::test]
-async fn silent_clients_are_in_nobodys_way_for_long() {
+async fn idle_connections_are_closed_and_do_not_block_new_clients() {
     let limits =
         Limits { max_connections: 3, header_timeout: Duration::from_millis(200), ..Limits::default() };
     let listener = listen(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();

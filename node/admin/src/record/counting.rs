@@ -56,7 +56,7 @@ impl TrafficAccumulator {
         if self.current_slot.at_ms == 0 {
             self.current_slot.at_ms = begin;
         }
-        self.current_slot.seen_ms += elapsed;
+        self.current_slot.sampled_ms += elapsed;
         let names: HashMap<u32, &str> =
             view.state.services.iter().map(|s| (s.id.0, s.config.name.as_str())).collect();
         for (node, answer) in answers {
@@ -74,7 +74,7 @@ impl TrafficAccumulator {
         for member in view.members.iter().filter(|m| m.raft_id.is_some() && !m.alive && elapsed > 0) {
             let silent =
                 member.since_last_heartbeat.map_or(elapsed, |silent| elapsed.min(saturating_millis(silent)));
-            *self.current_slot.silent.entry(member.node.name.clone()).or_default() += silent;
+            *self.current_slot.unreachable_ms_by_node.entry(member.node.name.clone()).or_default() += silent;
         }
         self.current_slot.owners = owners;
         let next = TimeSlot { at_ms: begin, ..TimeSlot::default() };
@@ -128,7 +128,7 @@ impl TrafficAccumulator {
         };
         // A counter that decreased was reset by a restart, so its whole value is new.
         let since = |now: u64, before: u64| now.checked_sub(before).unwrap_or(now);
-        self.current_slot.turned_away += since(answer.turned_away, turned_away);
+        self.current_slot.no_backend_drops += since(answer.turned_away, turned_away);
         let mut sums: BTreeMap<&str, TrafficTotals> = BTreeMap::new();
         for (backend, now) in &now {
             let Some(name) = names.get(&backend.0) else { continue };
@@ -172,7 +172,7 @@ mod tests {
             counting.add_counter_deltas(NodeId(node), &answer, &names);
             (
                 counting.current_slot.services.get("web").map_or(0, |web| web.0),
-                counting.current_slot.turned_away,
+                counting.current_slot.no_backend_drops,
             )
         };
         assert_eq!(count(1, 7, &[(1, 100), (2, 50)]), (0, 0), "the first sample is only the baseline");

@@ -177,10 +177,10 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_read_by_time_even_after_a_torn_write() {
+    fn history_is_read_by_time_range_even_after_a_torn_write() {
         let dir = tempfile::tempdir().unwrap();
         let files = DailyFiles::new(dir.path().join("record"));
-        let slot = HistoryLine::Slot(TimeSlot { at_ms: NOW_MS, seen_ms: 1, ..TimeSlot::default() });
+        let slot = HistoryLine::Slot(TimeSlot { at_ms: NOW_MS, sampled_ms: 1, ..TimeSlot::default() });
         let lines =
             [event(1, NOW_MS - 30 * DAY_MS), event(2, NOW_MS - DAY_MS), event(3, NOW_MS), slot.clone()];
         files.append_lines(&lines, NOW_MS).unwrap();

@@ -124,7 +124,7 @@ impl HistoryStore {
     /// Writes the current time slot and the ongoing outages to disk before the daemon exits. Waits
     /// briefly for the disk.
     pub fn close(&self) {
-        let slot = Some(self.current_slot()).filter(|slot| slot.seen_ms > 0).map(HistoryLine::Slot);
+        let slot = Some(self.current_slot()).filter(|slot| slot.sampled_ms > 0).map(HistoryLine::Slot);
         let ongoing = std::mem::take(&mut lock_recent_history(&self.recent).ongoing_outages);
         let outages =
             ongoing.into_iter().map(|outage| HistoryLine::Outage(Outage { ongoing: false, ..outage }));

@@ -34,16 +34,17 @@ pub struct TimeSlot {
     /// The start of the time slot in Unix milliseconds, a multiple of [`SLOT_DURATION_MS`].
     pub at_ms: u64,
     /// The number of milliseconds in the time slot during which this node was collecting samples.
-    pub seen_ms: u64,
+    #[serde(rename = "seen_ms")]
+    pub sampled_ms: u64,
     /// The owner of each VIP group at the end of the time slot.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub owners: BTreeMap<String, String>,
     /// How many milliseconds each node was unreachable.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub silent: BTreeMap<String, u64>,
+    #[serde(rename = "silent", default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub unreachable_ms_by_node: BTreeMap<String, u64>,
     /// Client packets that were dropped or reset because no backend was available.
-    #[serde(default)]
-    pub turned_away: u64,
+    #[serde(rename = "turned_away", default)]
+    pub no_backend_drops: u64,
     /// The totals of each service that had traffic or failed its probes.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub services: BTreeMap<String, TrafficTotals>,
@@ -79,11 +80,11 @@ impl TimeSlot {
     /// Adds the totals that the same node recorded later in the same time slot, for example after a
     /// restart.
     pub fn merge(&mut self, other: TimeSlot) {
-        self.seen_ms += other.seen_ms;
+        self.sampled_ms += other.sampled_ms;
         self.owners = other.owners;
-        self.turned_away += other.turned_away;
-        for (node, ms) in other.silent {
-            *self.silent.entry(node).or_default() += ms;
+        self.no_backend_drops += other.no_backend_drops;
+        for (node, ms) in other.unreachable_ms_by_node {
+            *self.unreachable_ms_by_node.entry(node).or_default() += ms;
         }
         for (service, traffic) in other.services {
             self.services.entry(service).or_default().add(traffic);
@@ -124,7 +125,7 @@ pub fn parse_lines_filtered(text: &str, slots: &Range<u64>, with_counts: bool) -
             Some(at_ms) if is_slot && !with_counts => {
                 lines.push(HistoryLine::Slot(TimeSlot {
                     at_ms,
-                    seen_ms: SLOT_DURATION_MS,
+                    sampled_ms: SLOT_DURATION_MS,
                     ..TimeSlot::default()
                 }));
             }
@@ -188,7 +189,8 @@ mod tests {
 
     #[test]
     fn damaged_and_unknown_lines_are_skipped() {
-        let slot = TimeSlot { at_ms: SLOT_DURATION_MS, seen_ms: 7, turned_away: 3, ..TimeSlot::default() };
+        let slot =
+            TimeSlot { at_ms: SLOT_DURATION_MS, sampled_ms: 7, no_backend_drops: 3, ..TimeSlot::default() };
         let text = HistoryLine::Slot(slot.clone()).to_text();
         let all = format!("{text}{{\"slot\":{{\"at_\n{{\"later\":{{}}}}\n\0\0\0\n{text}");
         assert_eq!(
@@ -201,7 +203,7 @@ mod tests {
         assert!(
             matches!(
                 &times[..],
-                [HistoryLine::Slot(TimeSlot { at_ms: SLOT_DURATION_MS, turned_away: 0, .. })]
+                [HistoryLine::Slot(TimeSlot { at_ms: SLOT_DURATION_MS, no_backend_drops: 0, .. })]
             ),
             "{times:?}"
         );

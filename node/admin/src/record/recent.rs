@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn last_hour_includes_the_current_slot() {
+    fn traffic_of_the_last_hour_includes_the_current_time_slot() {
         let mut recent = RecentHistory::default();
         let slot = |at: u64| {
             let services = [("web".to_owned(), TrafficTotals(1, 10, 0, 0))].into();

@@ -70,7 +70,7 @@ impl ReportBuilder {
                     }
                 }
                 HistoryLine::Outage(outage) => self.observed_outages.push(outage),
-                HistoryLine::Slot(slot) if slot.seen_ms * 10 >= SLOT_DURATION_MS * 9 => {
+                HistoryLine::Slot(slot) if slot.sampled_ms * 10 >= SLOT_DURATION_MS * 9 => {
                     self.add_time_slot(slot)
                 }
                 HistoryLine::Slot(slot) => match self.slot_fragments.get_mut(&slot.at_ms) {
@@ -101,17 +101,17 @@ impl ReportBuilder {
         if slot.at_ms >= self.until_ms || self.counted_slots.contains(&slot.at_ms) {
             return;
         }
-        if slot.seen_ms * 2 >= SLOT_DURATION_MS {
+        if slot.sampled_ms * 2 >= SLOT_DURATION_MS {
             self.add_slot_to_totals(slot);
-        } else if self.partial_slots.get(&slot.at_ms).is_none_or(|known| known.seen_ms < slot.seen_ms) {
+        } else if self.partial_slots.get(&slot.at_ms).is_none_or(|known| known.sampled_ms < slot.sampled_ms) {
             self.partial_slots.insert(slot.at_ms, slot);
         }
     }
 
     fn add_slot_to_totals(&mut self, slot: TimeSlot) {
         self.counted_slots.insert(slot.at_ms);
-        self.no_backend_drops += slot.turned_away;
-        for (node, ms) in slot.silent {
+        self.no_backend_drops += slot.no_backend_drops;
+        for (node, ms) in slot.unreachable_ms_by_node {
             *self.unreachable_ms_by_node.entry(node).or_default() += ms;
         }
         for (service, traffic) in slot.services {
@@ -421,12 +421,12 @@ mod tests {
         HistoryLine::Event(Event::new(index, MIDNIGHT_MS + index * 60_000, who, kind, subject, data))
     }
 
-    fn slot_line(at: u64, seen_ms: u64, errors: u64) -> HistoryLine {
+    fn slot_line(at: u64, sampled_ms: u64, errors: u64) -> HistoryLine {
         let services = [("web".to_owned(), TrafficTotals(100, 1000, errors, 0))].into();
         let owners = [("web".to_owned(), "lb1".to_owned())].into();
         HistoryLine::Slot(TimeSlot {
             at_ms: MIDNIGHT_MS + at * SLOT_DURATION_MS,
-            seen_ms,
+            sampled_ms,
             owners,
             services,
             ..TimeSlot::default()
@@ -455,7 +455,7 @@ mod tests {
         // The node restarted and recorded a second part of the same time slot.
         builder.add([slot_line(3, 1000, 5)]);
         builder.finish_node();
-        assert_eq!(builder.partial_slots.values().map(|slot| slot.seen_ms).collect::<Vec<_>>(), [2000]);
+        assert_eq!(builder.partial_slots.values().map(|slot| slot.sampled_ms).collect::<Vec<_>>(), [2000]);
         assert_eq!(
             builder.uncovered_periods(),
             [(MIDNIGHT_MS + 3 * SLOT_DURATION_MS, MIDNIGHT_MS + 12 * SLOT_DURATION_MS)]

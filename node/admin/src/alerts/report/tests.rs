@@ -45,7 +45,11 @@ impl Simulation {
                 self.reporter.mark_sent(&report, now);
                 sent.push((
                     second,
-                    report.alerts.iter().map(|i| format!("{} {} {}", i.state, i.code, i.about)).collect(),
+                    report
+                        .alerts
+                        .iter()
+                        .map(|i| format!("{} {} {}", i.state, i.code, i.source_subject))
+                        .collect(),
                 ));
             }
         }
@@ -82,7 +86,7 @@ fn changed_details_do_not_repeat_an_alert() {
 }
 
 #[test]
-fn alert_that_0_4_0_reported_stays_active_and_keeps_its_sentence() {
+fn alert_reported_by_version_0_4_0_stays_active_and_keeps_its_text() {
     let mut sim = Simulation::new();
     let sentence =
         "certificate web ends in 14 days; `komainu certificate add web …` puts its successor in its place";

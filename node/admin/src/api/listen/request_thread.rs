@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn waiting_work_does_not_block_the_thread_and_is_cancelled_with_its_caller() {
+    async fn pending_job_does_not_block_the_thread_and_is_cancelled_with_its_caller() {
         let thread = RequestThread::start("request-test").unwrap();
         let (started, has_started) = oneshot::channel();
         let (held, released) = oneshot::channel::<()>();

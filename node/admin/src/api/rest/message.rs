@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn request_is_read_with_its_descriptor() {
+    fn json_request_is_parsed_with_its_protobuf_descriptor() {
         for admin in ["draining", "Draining", "ADMIN_STATE_DRAINING"] {
             let given =
                 json!({ "address": "192.0.2.11", "admin": admin, "drain_deadline_ms": "5", "service": null });
@@ -223,7 +223,7 @@ mod tests {
 
     /// Iterates over the protobuf descriptors, so new API messages are covered automatically.
     #[test]
-    fn every_message_has_a_json_form() {
+    fn every_protobuf_message_has_a_json_representation() {
         let messages = SERVICE_DESCRIPTOR.parent_pool().all_messages();
         for message in messages.filter(|message| message.package_name() == SERVICE_DESCRIPTOR.package_name())
         {
