@@ -54,7 +54,7 @@ fn host_link_and_process_faults_never_cause_two_owners() {
 }
 
 #[test]
-fn pair_has_two_owners_only_during_a_full_partition() {
+fn two_node_cluster_has_two_owners_only_during_a_full_partition() {
     run_cases(
         ClusterType::Pair,
         "tc",

@@ -77,7 +77,7 @@ fn hosts_on_a_segment_reach_each_other_over_ipv4_and_ipv6() {
 }
 
 #[test]
-fn cut_separates_only_the_two_given_hosts() {
+fn partition_separates_only_the_two_given_hosts() {
     let lab = Lab::build(&StandardTopology::default().topology()).unwrap();
     lab.partition("lb1", "lb2", CLUSTER_SEGMENT).unwrap();
     for family in [host_ipv4, host_ipv6] {
@@ -92,7 +92,7 @@ fn cut_separates_only_the_two_given_hosts() {
 }
 
 #[test]
-fn one_way_cut_blocks_only_one_direction() {
+fn one_way_partition_blocks_only_one_direction() {
     let lab = Lab::build(&StandardTopology::default().topology()).unwrap();
     // Resolve neighbours before the cut, because resolution needs both directions.
     assert!(
@@ -218,7 +218,7 @@ fn server_restarts_while_a_child_process_holds_its_sockets() {
 }
 
 #[test]
-fn wire_watch_detects_vip_owners_and_backends_do_not_claim_the_vip() {
+fn vip_monitor_detects_owners_and_backends_do_not_claim_the_vip() {
     let lab = Lab::build(&StandardTopology::default().topology()).unwrap();
     let vips = addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER);
     let watch = VipMonitor::start(&lab, &vips, Duration::from_millis(2)).unwrap();

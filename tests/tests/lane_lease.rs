@@ -193,7 +193,7 @@ fn arp_and_nd_for_the_vip_are_answered_only_with_a_lease(kind: DataPathKind) {
 
 /// When a daemon dies, its monitor process stops the eBPF program's ARP and neighbour discovery
 /// replies with `ArpNdpSuppressor`, and then notifies the other nodes.
-fn silenced_program_stops_answering_arp_and_nd_but_keeps_forwarding(kind: DataPathKind) {
+fn ebpf_program_keeps_forwarding_while_arp_and_nd_replies_are_suppressed(kind: DataPathKind) {
     let lab = lab();
     let lane = lane::start_data_path(&lab, "lb1", kind, AfPacketConfig::new("eth0", None)).unwrap();
     lane.install(plan()).unwrap();
@@ -290,6 +290,6 @@ komainu_tests::on_every_lane!(
     forwarding_stops_when_the_lease_expires,
     vips_are_announced_immediately_and_repeatedly_but_only_with_a_lease,
     arp_and_nd_for_the_vip_are_answered_only_with_a_lease,
-    silenced_program_stops_answering_arp_and_nd_but_keeps_forwarding,
+    ebpf_program_keeps_forwarding_while_arp_and_nd_replies_are_suppressed,
     paused_process_forwards_no_queued_frames_when_it_resumes,
 );

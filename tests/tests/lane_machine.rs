@@ -105,7 +105,7 @@ fn run_ip_command(lab: &Lab, host: &str, args: &str) {
 }
 
 #[test]
-fn correctly_configured_host_passes_the_check() {
+fn correctly_configured_host_passes_the_preflight_checks() {
     let lab = lab();
     assert_eq!(preflight_errors(&lab, &default_config()), Vec::<String>::new());
 }
@@ -256,7 +256,7 @@ fn tc_program_attaches_as_a_filter_on_kernels_without_tcx() {
 }
 
 #[test]
-fn check_warns_about_the_peer_requirements_of_xdp_on_a_veth() {
+fn preflight_check_warns_that_xdp_on_a_veth_needs_settings_on_its_peer() {
     let lab = lab();
     let found = lab.host("lb1").run(|| {
         komainu_packet::lane::run_preflight_checks(DataPathKind::Xdp, &default_config(), TrialLoad::Load)

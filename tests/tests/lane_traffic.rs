@@ -222,7 +222,7 @@ fn tcp_transfer_of_100_mib_arrives_intact_in_every_mode_and_family(kind: DataPat
 /// Regression test: the tc program made the kernel copy every IPv4 super-frame (GSO packet),
 /// because it always pulled as many bytes as the longest headers that it can parse.
 #[test]
-fn tc_program_does_not_copy_super_frames() {
+fn tc_program_does_not_copy_gso_packets() {
     let fixture = TrafficFixture::build(DataPathKind::Tc);
     for mode in MODES {
         let (host, at) = backend_listen_address(mode, 0);
@@ -421,7 +421,7 @@ fn first_datagram_of_a_new_client_is_answered(kind: DataPathKind) {
     }
 }
 
-fn removed_service_stops_forwarding_before_install_returns(kind: DataPathKind) {
+fn removed_service_stops_forwarding_as_soon_as_the_change_is_installed(kind: DataPathKind) {
     let fixture = TrafficFixture::build(kind);
     let (host, at) = backend_listen_address(Mode::Nat, 0);
     let server = fixture
@@ -540,5 +540,5 @@ komainu_tests::on_every_lane!(
     tcp_transfer_of_100_mib_arrives_intact_in_every_mode_and_family,
     full_nat_connections_are_opened_and_closed_in_the_kernel,
     first_datagram_of_a_new_client_is_answered,
-    removed_service_stops_forwarding_before_install_returns,
+    removed_service_stops_forwarding_as_soon_as_the_change_is_installed,
 );

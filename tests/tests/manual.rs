@@ -81,7 +81,7 @@ fn relative_links_and_anchors_resolve() {
 }
 
 #[test]
-fn pages_named_outside_the_manual_exist() {
+fn manual_pages_referenced_from_other_files_exist() {
     let mut results = CheckResults::default();
     for path in list_files(&repository_root()).into_iter().filter(|path| !is_markdown(path)) {
         // Skip binary files, such as images, which cannot refer to pages of the manual.
@@ -95,7 +95,7 @@ fn pages_named_outside_the_manual_exist() {
 }
 
 #[test]
-fn toml_examples_pass_check() {
+fn toml_examples_in_the_manual_are_valid() {
     let dir = tempfile::tempdir().unwrap();
     let mut results = CheckResults::default();
     for page in markdown_pages() {

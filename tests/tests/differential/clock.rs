@@ -148,7 +148,7 @@ fn lease_expires_at_the_exact_nanosecond() {
 /// A paused machine resumes with a stale clock reading, and its tick counter advances only some
 /// time later.
 #[test]
-fn stale_clock_reading_forwards_a_bounded_number_of_frames_after_a_pause() {
+fn resumed_machine_forwards_only_a_few_frames_on_an_expired_lease() {
     // Each CPU caches its own clock reading, so pin this thread to one CPU.
     let mine = sched_getaffinity(Pid::from_raw(0)).unwrap();
     let mut one = CpuSet::new();

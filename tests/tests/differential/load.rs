@@ -12,7 +12,7 @@ use komainu_packet::lane::kernel::program::{Hook, LoadedEbpfProgram, MapCapaciti
 use crate::rng::Rng;
 
 #[test]
-fn both_programs_load_and_pass_frames_without_a_plan() {
+fn xdp_and_tc_programs_load_and_pass_frames_while_unconfigured() {
     for (hook, passes) in [(Hook::Xdp, 2), (Hook::Tc, u32::MAX)] {
         let kernel =
             LoadedEbpfProgram::load(hook, MapCapacities::default()).unwrap_or_else(|e| panic!("{e}"));

@@ -55,12 +55,12 @@ const FRAMES_PER_SCENARIO: u64 = 400;
 const FRAMES_PER_PLAN: u64 = 100;
 
 #[test]
-fn xdp_program_matches_the_engine() {
+fn xdp_program_matches_the_user_space_engine() {
     run(Hook::Xdp);
 }
 
 #[test]
-fn tc_program_matches_the_engine() {
+fn tc_program_matches_the_user_space_engine() {
     run(Hook::Tc);
 }
 

@@ -56,7 +56,7 @@ fn source_address_and_port(segment: &[u8]) -> (&[u8], &[u8]) {
 }
 
 #[test]
-fn ordinary_tcp_connection_is_never_punted() {
+fn ordinary_tcp_connection_never_reaches_user_space() {
     for hook in HOOKS {
         let mut path = tcp_data_path(hook, 3, 1 << 14);
         for flow in 0..2000 {
@@ -304,7 +304,7 @@ fn closed_connections_are_evicted_from_a_full_table() {
 }
 
 #[test]
-fn ordinary_udp_exchange_is_never_punted() {
+fn ordinary_udp_exchange_never_reaches_user_space() {
     for hook in HOOKS {
         let mut path = udp_data_path(hook, 3, 1 << 14);
         for flow in 0..2000 {

@@ -772,7 +772,7 @@ fn is_hidden_by_socket_filter(frame: &[u8]) -> bool {
 }
 
 #[test]
-fn program_configuration_reads_back_as_written() {
+fn ebpf_configuration_reads_back_as_written() {
     let kernel = LoadedEbpfProgram::load(Hook::Xdp, MapCapacities::default()).unwrap();
     kernel.maps().set_port(Port::Inside, INSIDE_MAC, 7, 1400, 9);
     kernel.maps().set_all_nat_flows_mirrored(true);

@@ -55,7 +55,7 @@ fn dead_backend_gets_no_requests_until_it_recovers() {
 /// Regression test: an owner whose standard error was a full pipe kept using stale health states,
 /// and sent half of all connections to a dead backend.
 #[test]
-fn owner_with_a_blocked_log_still_applies_health_changes() {
+fn owner_applies_health_changes_while_its_log_output_is_blocked() {
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
     // Either balancer may become the owner. Each FIFO is opened for reading and writing so that
     // opening it does not block.

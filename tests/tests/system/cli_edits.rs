@@ -43,7 +43,7 @@ fn wait_until_served(bed: &TestBed, port: u16) {
 }
 
 #[test]
-fn empty_cluster_gets_a_working_site_from_small_edits() {
+fn cli_commands_alone_configure_a_working_service_on_an_empty_cluster() {
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
     bed.cluster.start_all().unwrap();
     bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
@@ -71,7 +71,7 @@ fn empty_cluster_gets_a_working_site_from_small_edits() {
 }
 
 #[test]
-fn services_are_edited_and_inspected_by_key() {
+fn cli_edits_and_shows_individual_service_settings() {
     let bed = TestBed::start_web_cluster(MachineUsage::Shared);
     let checks: [(&str, CheckFn); 8] = [
         ("set and unset", set_and_unset_change_only_the_named_keys),

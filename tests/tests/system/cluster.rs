@@ -194,7 +194,7 @@ impl Drop for SmallDisk {
 /// Regression test: a single node with a full disk reported that a majority of nodes was
 /// unreachable, and `check` advised granting write permission.
 #[test]
-fn full_disk_is_reported_by_the_failed_command_and_by_check() {
+fn full_disk_is_reported_by_the_failed_command_and_by_komainu_check() {
     let alone = StandardTopology { balancers: 1, has_witness: false, ..StandardTopology::default() };
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, alone);
     let disk = SmallDisk::mount(bed.cluster.data_dir_path("lb1"));

@@ -58,7 +58,7 @@ const INVALID_SERVICES: &[(&str, ServiceEdit, &[&str])] = &[
 /// Regression test: two sorry pages of equal length were treated as identical, so `apply` ignored
 /// the change.
 #[test]
-fn text_change_of_equal_length_is_applied() {
+fn changed_sorry_page_is_applied_even_if_its_length_is_the_same() {
     let bed = TestBed::start_web_cluster(MachineUsage::Shared);
     let page = |text: &str| {
         toml_with_extra_service(&bed.cluster.lab, |s| {
@@ -81,7 +81,7 @@ fn text_change_of_equal_length_is_applied() {
 /// Regression test: the data path rejected the second configuration ("mode dsr rewrites no port")
 /// and kept using the first.
 #[test]
-fn mode_and_ports_change_in_one_step() {
+fn forwarding_mode_and_ports_can_change_in_one_apply() {
     let document = |lab: &Lab, (port, mode, backend_port)| {
         let service = standard::standard_service(lab, "web", vip(0), port, "tcp", mode, backend_port);
         Document::default().with_group(standard::web_group(lab)).with_service(service)
@@ -315,7 +315,7 @@ fn rejected_commands_exit_with_1_and_usage_errors_with_2() {
 }
 
 #[test]
-fn invalid_node_file_is_rejected_by_check_and_by_run() {
+fn check_and_run_commands_reject_an_invalid_node_file() {
     let _permit = RunPermit::acquire(MachineUsage::Shared);
     let lab = Lab::build(&StandardTopology { service_backends: 0, ..StandardTopology::default() }.topology())
         .unwrap();

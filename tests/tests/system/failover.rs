@@ -109,7 +109,7 @@ fn owner_killed_with_sigkill_is_replaced_within_300_ms() {
 /// Without its monitor process, the dead owner cannot notify the other nodes. They start an
 /// election only after their promises not to vote for another node have expired.
 #[test]
-fn owner_killed_together_with_its_monitor_is_replaced_within_300_ms() {
+fn owner_killed_with_its_monitor_process_is_replaced_within_300_ms() {
     let mut bed = TestBed::start_web_cluster(MachineUsage::Exclusive);
     assert_median_within_300_ms(&measure_outages_after_kills(&mut bed, Cluster::kill_without_death_notice));
     for node in ["lb1", "lb2", "wit"] {

@@ -172,7 +172,7 @@ fn serve_job(mut stream: TcpStream) {
 /// Regression test: the response to `printf job | nc -N VIP PORT` was dropped without a reset,
 /// because half-closed connections expired after 20 s. Other connections open and close while the
 /// jobs are pending.
-fn half_closed_connections_stay_tracked_and_snat_ports_outlast_time_wait() {
+fn half_closed_connections_stay_tracked_and_snat_ports_are_not_reused_in_time_wait() {
     let port = |mode: &str, i: usize| if mode == "dsr" { JOB_SERVER_PORT } else { 9100 + i as u16 };
     let document = |lab: &Lab| {
         let mut short = standard::standard_service(
@@ -403,7 +403,7 @@ fn inside_vip_has_the_router_flag_in_every_neighbour_advertisement() {
 /// A shop that serves ports 80 and 443 needs each client on the same backend for both, because the
 /// session is stored there.
 #[test]
-fn source_ip_shared_selects_the_same_backend_in_all_services() {
+fn shared_source_ip_hash_selects_the_same_backend_in_all_services() {
     let bed = TestBed::start(MachineUsage::Shared, StandardTopology::default(), |lab| {
         let mut document = web_document(lab);
         for service in document.services_mut() {
@@ -458,7 +458,7 @@ fn drain_finishes_despite_a_continuous_udp_flow() {
 
 komainu_tests::system_on_every_lane!(
     each_backend_sees_the_snat_address_of_its_own_network,
-    half_closed_connections_stay_tracked_and_snat_ports_outlast_time_wait,
+    half_closed_connections_stay_tracked_and_snat_ports_are_not_reused_in_time_wait,
     clients_are_refused_immediately_when_no_backend_is_up,
     inside_vip_has_the_router_flag_in_every_neighbour_advertisement,
 );

@@ -96,7 +96,7 @@ fn assert_hooks_alternate(log: &str) {
 }
 
 #[test]
-fn hooks_follow_the_group_through_switchover_pause_crash_and_stop() {
+fn gain_and_loss_hooks_run_on_switchover_pause_crash_and_shutdown() {
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
     BALANCERS.iter().for_each(|node| install_hooks(&bed, node));
     let first = bed.form_cluster(web_document);

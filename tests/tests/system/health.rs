@@ -13,7 +13,7 @@ use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, vip, web_document};
 /// Checks four closed ports on one host. Its kernel sends only one ICMP port unreachable per
 /// second, so the other probes get no reply.
 #[test]
-fn closed_udp_ports_of_one_host_are_down_and_stay_down() {
+fn backends_on_closed_udp_ports_of_one_host_are_marked_down_and_stay_down() {
     let bed = TestBed::start_web_cluster(MachineUsage::MostlyIdle);
     let server = bed.host("be1").ipv4_address(SERVICE_SEGMENT);
     // Restore the kernel's default ICMP rate limit, which the lab disables.

@@ -44,7 +44,7 @@ fn with_cluster_on_data_path(lane: DataPathKind, test: impl FnOnce(&mut TestBed)
 const KERNEL_DATA_PATHS: [DataPathKind; 2] = [DataPathKind::Tc, DataPathKind::Xdp];
 
 #[test]
-fn status_and_check_report_the_data_path_and_why_it_was_chosen() {
+fn status_and_check_commands_explain_the_choice_of_data_path() {
     for (lane, mode) in
         [(DataPathKind::AfPacket, "ring+vnet_hdr"), (DataPathKind::Tc, "tcx"), (DataPathKind::Xdp, "native")]
     {
@@ -182,7 +182,7 @@ fn tc_program_forwards_local_proxy_traffic_without_user_space() {
 /// Regression test: an XDP program left by a crash stayed attached without a lease, and hid all VIP
 /// traffic from the `af_packet` data path that was started next.
 #[test]
-fn different_data_path_removes_the_program_left_by_a_crash() {
+fn restart_on_another_data_path_removes_the_ebpf_program_left_by_a_crash() {
     with_cluster_on_data_path(DataPathKind::Xdp, |bed| {
         for name in ["lb1", "lb2"] {
             let file = bed.cluster.node_file_path(name).to_owned();
@@ -201,7 +201,7 @@ fn different_data_path_removes_the_program_left_by_a_crash() {
 }
 
 #[test]
-fn graceful_shutdown_leaves_no_pins_or_devices() {
+fn graceful_shutdown_leaves_no_bpf_pins_or_network_devices() {
     for lane in KERNEL_DATA_PATHS {
         with_cluster_on_data_path(lane, |bed| {
             let owner = bed.wait_for_owner();
@@ -218,7 +218,7 @@ fn graceful_shutdown_leaves_no_pins_or_devices() {
 }
 
 #[test]
-fn killed_owner_stops_forwarding_with_its_lease_and_cleanup_removes_its_program() {
+fn ebpf_program_of_a_killed_owner_stops_at_lease_expiry_and_cleanup_removes_it() {
     for lane in KERNEL_DATA_PATHS {
         with_cluster_on_data_path(lane, |bed| {
             let owner = bed.wait_for_owner();
@@ -340,7 +340,7 @@ fn second_daemon_cannot_use_the_interface_of_a_running_daemon() {
 }
 
 #[test]
-fn restart_replaces_the_program_left_by_a_crash() {
+fn restart_replaces_the_ebpf_program_left_by_a_crash() {
     for lane in KERNEL_DATA_PATHS {
         with_cluster_on_data_path(lane, |bed| {
             for _ in 0..2 {

@@ -67,7 +67,7 @@ fn wait_for_vip_claim(bed: &TestBed, node: &str, since: Instant) -> Instant {
     .unwrap()
 }
 
-fn death_notice_from_the_leader_ends_the_vote_promise() {
+fn death_notice_from_the_leader_allows_an_immediate_election() {
     let (mut bed, owner) = start_with_long_leases();
     let other = bed.other_balancer(&owner);
     let pid = wait_for_monitor(&bed, &owner);
@@ -131,7 +131,7 @@ fn death_notice_is_sent_before_the_kernel_has_freed_the_process() {
 
 /// If the dead owner was not the Raft leader, the leader reassigns its VIP group immediately.
 #[test]
-fn death_notice_from_a_follower_moves_its_group_immediately() {
+fn death_notice_from_a_follower_moves_its_vips_immediately() {
     let (mut bed, owner) = start_with_long_leases();
     let other = bed.other_balancer(&owner);
     bed.cluster.cli_ok("wit", &["switchover", GROUP_NAME]).unwrap();
@@ -232,7 +232,7 @@ fn killed_monitor_process_is_restarted() {
 /// A machine that loses power cannot notify the other nodes. Only then do they wait until their
 /// promises not to vote for another node have expired.
 #[test]
-fn failover_without_a_death_notice_waits_for_the_vote_promise() {
+fn failover_without_a_death_notice_waits_until_voters_may_vote_again() {
     let (mut bed, owner) = start_with_long_leases();
     let other = bed.other_balancer(&owner);
     wait_for_monitor(&bed, &owner);
@@ -245,6 +245,6 @@ fn failover_without_a_death_notice_waits_for_the_vote_promise() {
 }
 
 komainu_tests::system_on_every_lane!(
-    death_notice_from_the_leader_ends_the_vote_promise,
+    death_notice_from_the_leader_allows_an_immediate_election,
     death_notice_is_sent_before_the_kernel_has_freed_the_process,
 );

@@ -102,7 +102,7 @@ fn survivor_enters_standalone_mode_and_leaves_it_when_its_peer_returns() {
 /// Regression test: a survivor was restarted with a future witness in its node file. It then waited
 /// indefinitely for the result of the VIP probe, which only pairs ran.
 #[test]
-fn survivor_with_a_third_node_in_its_file_leads_again_after_a_restart() {
+fn restarted_survivor_becomes_leader_although_its_config_lists_a_third_node() {
     let mut bed = start_pair("availability");
     let owner = bed.wait_for_owner();
     let other = bed.other_balancer(&owner);
@@ -282,7 +282,7 @@ fn split_brain_ends_within_a_second_and_no_change_is_lost() {
 }
 
 #[test]
-fn survivor_under_the_safety_policy_serves_only_after_node_force() {
+fn survivor_under_the_safety_policy_serves_only_after_the_force_command() {
     let mut bed = start_pair("safety");
     // After a graceful shutdown of either node, the other can safely enter standalone mode.
     for stops_owner in [true, false] {

@@ -55,7 +55,7 @@ fn start_proxy_protocol_server(lab: &CheckLab) {
 }
 
 #[test]
-fn steps_redis_and_script_checks_work_in_every_mode() {
+fn send_expect_redis_and_script_health_checks_work_in_every_mode() {
     let mut lab = CheckLab::start();
     start_redis(&mut lab, PRIMARY_PORT, "");
     start_redis(&mut lab, REPLICA_PORT, &format!("replicaof 127.0.0.1 {PRIMARY_PORT}"));

@@ -41,7 +41,7 @@ fn url(name: &str) -> String {
 }
 
 #[test]
-fn connection_limit_queue_retries_and_sorry_page_work() {
+fn proxy_limits_queues_and_retries_requests_and_serves_the_sorry_page() {
     const HOSTS: [&str; 4] = ["slow.example", "moved.example", "flaky.example", "hurried.example"];
     let document = |lab: &Lab| {
         let page = "sorry_page = '''<h1>Back \"soon\"\n%[src]</h1>\n'''\naccess_log = true";

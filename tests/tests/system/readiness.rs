@@ -47,8 +47,8 @@ covering_subset! {
     group_leaves_an_owner_that_cannot_reach_the_backends: Pair Nat Ipv4 BackendPathDrops Owner,
     group_leaves_an_owner_whose_routing_daemon_hangs: RoutedRacks Http Ipv6 RoutingHung Owner,
     group_leaves_an_owner_whose_tracked_program_hangs: Routed Local Ipv6 ProgramHung Owner,
-    group_returns_from_a_node_that_exports_the_wrong_table: Routed Nat Ipv4 WrongTable Standby,
-    group_returns_from_a_node_whose_owner_hook_fails: Cloud Nat Ipv4 HookFails Standby,
+    group_fails_back_from_a_node_that_exports_the_wrong_routing_table: Routed Nat Ipv4 WrongTable Standby,
+    group_fails_back_from_a_node_whose_owner_hook_fails: Cloud Nat Ipv4 HookFails Standby,
     active_balancer_withdraws_if_it_cannot_reach_the_backends: ActiveRacks Dsr Ipv6 BackendPathDrops Standby,
     active_balancers_in_racks_use_their_own_proxies: ActiveRacks Http Ipv4 TableFlushed Standby,
     removed_active_balancer_stops_announcing: Active Dsr Ipv4 Removed Standby,
@@ -78,7 +78,7 @@ fn fault_matrix() {
 }
 
 #[test]
-fn flapping_or_partly_unreachable_backend_moves_nothing() {
+fn flapping_or_partly_unreachable_backend_causes_no_failover() {
     let site = ReadinessFixture::start_with_fast_checks(Layout::Witness, "", 3);
     let (cluster, owner) = (&site.test_bed.cluster, site.test_bed.wait_for_owner());
     let epoch = || cluster.status("wit").unwrap().group(GROUP_NAME).unwrap().epoch;

@@ -101,7 +101,7 @@ fn history_survives_a_restart_of_every_daemon() {
 /// Regression test: the report gave a restart as the reason for the ownership change. After each
 /// ownership change it also counted the balancers' own probes as clients.
 #[test]
-fn drained_balancer_hands_over_unless_it_is_the_last_one() {
+fn drained_balancer_hands_over_its_vips_unless_it_is_the_last_balancer() {
     let bed = start_tolerant_cluster(MachineUsage::MostlyIdle);
     let report = || -> Value { bed.cluster.cli_json("lb1", &["report", "--service", "web"]).unwrap() };
     let connections = |report: &Value| report["services"][0]["traffic"]["connections"].as_u64().unwrap_or(0);
@@ -157,7 +157,7 @@ fn bash_completions(bed: &TestBed, words: &str) -> String {
 }
 
 #[test]
-fn machine_show_node_show_and_shell_completion_work() {
+fn cli_shows_machines_and_nodes_and_completes_in_the_shell() {
     let mut bed = TestBed::start_web_cluster(MachineUsage::MostlyIdle);
     let address = bed.host("be1").ipv4_address(SERVICE_SEGMENT).to_string();
     let machine =

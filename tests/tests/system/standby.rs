@@ -202,7 +202,7 @@ pub fn metric_value(bed: &TestBed, node: &str, series: &str) -> u64 {
 /// Without backend changes, `dsr` and `nat-transparent` synchronise no flows. `nat` sends a few
 /// bytes per flow.
 #[test]
-fn only_flows_that_cannot_be_derived_from_the_tables_are_synchronised() {
+fn only_flows_that_hashing_cannot_reproduce_are_synchronised() {
     let mut bed = stopped_bed_with_metrics();
     let owner = bed.form_cluster(|lab| {
         let mut document = document(lab, true);

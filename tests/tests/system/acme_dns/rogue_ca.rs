@@ -115,7 +115,7 @@ fn assert_order_fails_with(bed: &TestBed, name: &str, options: &[&str], expected
 }
 
 #[test]
-fn dns_command_gets_only_ordered_hosts_and_the_ca_gets_the_profile() {
+fn dns_command_runs_only_for_requested_hosts_and_the_order_names_the_acme_profile() {
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
     let (command, calls) = (bed.cluster.lab.dir().join("dns"), bed.cluster.lab.dir().join("calls"));
     write_executable(

@@ -192,7 +192,7 @@ fn pools_follow_dns_without_breaking_connections() {
 
 #[test]
 #[ignore = "long: make recipes-test"]
-fn partial_responses_break_no_connection_for_minutes_and_over_a_failover() {
+fn connections_survive_minutes_of_partial_dns_responses_and_a_failover() {
     let mut site = DnsFixture::start();
     let mut sessions = site.fill_pools();
     let started = Instant::now();

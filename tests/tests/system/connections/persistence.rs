@@ -185,7 +185,7 @@ fn no_client_moves_when_backends_change_or_the_owner_fails() {
 komainu_tests::system_on_every_lane!(no_client_moves_when_backends_change_or_the_owner_fails);
 
 #[test]
-fn settings_that_cannot_work_are_rejected_with_an_alternative() {
+fn unsupported_persistence_settings_are_rejected_with_an_alternative() {
     let bed = TestBed::start_web_cluster(MachineUsage::Shared);
     let lab = &bed.cluster.lab;
     let all_active = "announce = \"route\"\nall_active = true";

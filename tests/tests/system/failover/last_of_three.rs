@@ -27,7 +27,7 @@ fn assert_idle_connections_are_limited(bed: &TestBed, from: &str, node: &str) {
 /// was valid in the first release. Idle connections to the peer port were never closed. After the
 /// loss of two machines, `node force` refused to run because the cluster was not a pair.
 #[test]
-fn last_of_three_nodes_serves_after_node_force() {
+fn sole_survivor_of_three_nodes_serves_after_the_force_command() {
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
     for node in bed.cluster.node_names() {
         bed.cluster.append_node_config(&node, "[timing]\nlease_ms = 110\n").unwrap();

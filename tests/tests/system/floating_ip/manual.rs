@@ -21,7 +21,7 @@ const TRACKING_HEADING: &str = "## A floating IP for a local program";
 const GATEWAY_HEADING: &str = "## A gateway with `vrrp_sync_group`";
 
 #[test]
-fn examples_for_dns_track_script_notify_and_sync_group_work() {
+fn documented_floating_ip_and_keepalived_migration_examples_work() {
     let mut bed = TestBed::new_stopped(MachineUsage::MostlyIdle, gateway_topology());
     // Check scripts run as `nobody`, who cannot enter the lab's directory.
     let scripts = tempfile::tempdir().unwrap();

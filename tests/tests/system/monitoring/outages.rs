@@ -106,7 +106,7 @@ fn wait_for_ownerless_periods(bed: &TestBed, expected: usize) {
 }
 
 #[test]
-fn time_without_an_owner_is_recorded_without_a_quorum() {
+fn vip_outage_is_recorded_even_without_a_quorum() {
     let mut bed = TestBed::start_web_cluster(MachineUsage::Shared);
     // The majority keeps serving, so the isolated node must not record an outage.
     let standby = bed.other_balancer(&bed.wait_for_owner());

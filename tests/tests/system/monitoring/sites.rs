@@ -37,7 +37,7 @@ fn document(lab: &Lab) -> Document {
 }
 
 #[test]
-fn health_follows_http_responses_and_risky_changes_are_tried_first() {
+fn overall_health_reflects_http_errors_and_risky_changes_are_checked_first() {
     // The number of backends that fail every request except the health check.
     let broken = Arc::new(AtomicUsize::new(0));
     let start_backends = |bed: &mut TestBed| {

@@ -84,7 +84,7 @@ fn assert_fails_with(result: Result<(), String>, expected: &str) {
 }
 
 #[test]
-fn azure_hooks_of_all_groups_update_the_table_one_at_a_time() {
+fn azure_hooks_of_all_groups_update_the_route_table_one_at_a_time() {
     with_account(3, 1, |account| {
         account.cloud.delay_calls_from("lb1", Duration::from_millis(900));
         let hooks = ["g0", "g1", "g2"].map(|group| account.hook_command("azure", group).spawn().unwrap());
@@ -154,7 +154,7 @@ fn hooks_report_the_error_text_of_the_provider() {
 }
 
 #[test]
-fn hetzner_hook_reads_every_page() {
+fn hetzner_hook_reads_every_page_of_the_floating_ip_list() {
     with_account(1, 51, |account| {
         account.cloud.assign_addresses("g0", "lb1");
         assert_eq!(run_hook(&mut account.hook_command("hetzner", "g0")), Ok(()));
@@ -162,7 +162,7 @@ fn hetzner_hook_reads_every_page() {
 }
 
 #[test]
-fn hetzner_hooks_share_one_list_for_periodic_checks_but_not_for_a_takeover() {
+fn hetzner_hooks_cache_the_floating_ip_list_except_during_a_takeover() {
     with_account(30, 1, |account| {
         let groups: Vec<String> = (0..30).map(|g| format!("g{g}")).collect();
         let run_all = || {

@@ -452,7 +452,7 @@ fn collect_failures(port: u16, version: HttpVersion, rng: &mut Rng) -> Vec<Strin
 }
 
 #[test]
-fn no_spelling_of_a_request_bypasses_a_login_or_forges_an_identity() {
+fn no_obfuscated_request_bypasses_authentication_or_forges_an_identity() {
     let seed = std::env::var("KOMAINU_SEED").map_or(1, |seed| seed.parse().unwrap());
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
     let _servers = start_web_servers(&bed);

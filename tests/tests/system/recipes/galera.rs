@@ -24,7 +24,7 @@ const TRANSACTIONS_PER_PHASE: usize = 50;
 
 #[test]
 #[ignore = "long: make recipes-test"]
-fn only_one_node_takes_connections_and_checks_abort_none() {
+fn one_galera_node_gets_all_connections_and_health_checks_cause_no_aborted_connects() {
     let mut lab = RecipeLab::new();
     let [_, create_users, server_settings] = &code_blocks(MANUAL_SECTION)[..] else {
         panic!("expected the service, the SQL statements and the server settings");

@@ -20,7 +20,7 @@ const SERVER_ADDRESS_SQL: &str = "SELECT host(inet_server_addr())";
 
 #[test]
 #[ignore = "long: make recipes-test"]
-fn locks_are_released_and_clients_follow_the_primary() {
+fn database_locks_are_released_and_clients_follow_the_new_primary() {
     let mut lab = RecipeLab::new();
     let _etcd = lab.start_script("client", "etcd.sh", &[]);
     let etcd = lab.address("client").to_string();

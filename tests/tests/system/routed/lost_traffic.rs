@@ -30,7 +30,7 @@ fn assert_uplink_is_reported(bed: &TestBed, node: &str, reason: &str) {
 }
 
 #[test]
-fn redirected_client_and_unlisted_uplink_are_reported() {
+fn traffic_to_a_former_owner_and_an_unconfigured_uplink_raise_warnings() {
     let topology =
         StandardTopology { service_backends: 1, has_remote_client: true, ..StandardTopology::default() };
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, topology);

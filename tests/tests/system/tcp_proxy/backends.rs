@@ -39,7 +39,7 @@ fn services(lab: &Lab) -> Vec<Service> {
 }
 
 #[test]
-fn connections_follow_the_state_of_their_backend() {
+fn proxied_connections_are_kept_or_closed_according_to_backend_state() {
     Fixture::start(services).run_cases(&[
         ("backend down", both_ends_are_closed_when_the_backend_goes_down),
         ("drain", drained_backend_keeps_its_connections_until_it_is_disabled),

@@ -58,7 +58,7 @@ fn services(lab: &Lab) -> Vec<Service> {
 }
 
 #[test]
-fn tcp_services_apply_their_settings() {
+fn tcp_proxy_applies_tls_proxy_protocol_limit_and_timeout_settings() {
     Fixture::start(services).run_cases(&[
         ("PROXY header", proxy_header_names_the_client_and_the_vip),
         ("incoming PROXY header", incoming_proxy_header_decides_address_and_access),
