@@ -104,7 +104,7 @@ fn explain_invalid_ip(text: &str) -> ReasonAndFix {
     let is_label = |c: char| c.is_alphanumeric() || matches!(c, '-' | '_' | '.');
     if text.chars().all(is_label) && text.chars().any(char::is_alphabetic) {
         let action = format!(
-            "write its IP address (`getent ahosts {text}` shows it): only a backend's address may be a host name"
+            "write the host's IP address (`getent ahosts {text}` shows it): only a backend's address may be a host name"
         );
         return but("is a host name", action);
     }
@@ -123,12 +123,12 @@ fn explain_invalid_ipv4(text: &str) -> ReasonAndFix {
     let reason = |why: String| format!("is not an IP address: {why}");
     if parts.len() != 4 {
         let action = "an IPv4 address has four numbers, e.g. \"192.0.2.1\"".to_owned();
-        return (reason(format!("it has {} of four numbers", parts.len())), action);
+        return (reason(format!("it has {} dot-separated parts instead of four", parts.len())), action);
     }
     match numbers {
         Some(numbers) if numbers.iter().all(|&n| n <= 255) => {
             let plain = numbers.iter().map(u64::to_string).collect::<Vec<_>>().join(".");
-            let why = "a number has a leading 0, which some programs read as octal".to_owned();
+            let why = "an octet has a leading 0, which some programs read as octal".to_owned();
             (reason(why), format!("write \"{plain}\""))
         }
         Some(numbers) => {
@@ -136,13 +136,13 @@ fn explain_invalid_ipv4(text: &str) -> ReasonAndFix {
             (reason(format!("{high} is more than 255")), "correct that number".to_owned())
         }
         None => {
-            (reason("a number is missing or far too long".to_owned()), "write e.g. \"192.0.2.1\"".to_owned())
+            (reason("an octet is missing or far too long".to_owned()), "write e.g. \"192.0.2.1\"".to_owned())
         }
     }
 }
 
 fn explain_invalid_socket(text: &str, port: u16) -> ReasonAndFix {
-    let what = "is not an address with a port";
+    let what = "the value is not an address with a port";
     if let Ok(address) = text.parse::<IpAddr>() {
         let example = SocketAddr::new(address, port);
         return (format!("{what}: the port is missing"), format!("write e.g. \"{example}\""));
@@ -199,7 +199,7 @@ mod tests {
             ("192.0.2.011", "octal", "write \"192.0.2.11\""),
             ("192.0.2.0/24", "prefix length", "write \"192.0.2.0\""),
             ("192.0.2.300", "300 is more than 255", "correct"),
-            ("192.0.2", "3 of four numbers", "192.0.2.1"),
+            ("192.0.2", "3 dot-separated parts instead of four", "192.0.2.1"),
             ("192.0.2.", "missing", "192.0.2.1"),
             ("[2001:db8::1]", "brackets", "write \"2001:db8::1\""),
             ("fe80::1%eth0", "zone", "without %eth0"),

@@ -239,7 +239,9 @@ fn read_service(mut section: TomlSection<'_>) -> Option<Service> {
     );
     let scheduler = section.read_or_default("scheduler", Scheduler::usual(mode.unwrap_or(Mode::Nat)));
     let health = match section.section("health") {
-        Some(section) => read_health_check(section, "use 1 to 65535, or omit it to check the backend's port"),
+        Some(section) => {
+            read_health_check(section, "use 1 to 65535, or omit the key to check the backend's port")
+        }
         None => Some(HealthCheck::default_for(protocol.unwrap_or(Protocol::Tcp))),
     };
     let backends =
@@ -270,7 +272,7 @@ fn read_proxy_settings(service: &mut TomlSection<'_>, mode: Option<Mode>) -> Opt
             Some(_) => format!("rename the table to [service.{table}], or set mode = \"{other}\""),
             None => format!("set mode = \"{other}\", or remove this table"),
         };
-        service.reject_value(other, format!("is valid only in mode \"{other}\""), action);
+        service.reject_value(other, format!("this table is valid only in mode \"{other}\""), action);
     }
     let written = service.has(table);
     let Some(mut section) = service.section(table) else { return (!written).then_some(None) };
@@ -476,7 +478,7 @@ fn to_toml_table(of: &impl Serialize) -> Table {
 }
 
 fn to_toml_value(of: &impl Serialize) -> Value {
-    Value::try_from(of).expect("plain values and lists of them")
+    Value::try_from(of).expect("the configuration has only values that TOML can represent")
 }
 
 fn rename_key(table: &mut Table, from: &str, to: &str) {

@@ -85,15 +85,18 @@ pub fn parse_pem(bytes: &[u8], kind: &'static str, file: &impl Display) -> Resul
     }
     Err(match blocks.first() {
         _ if blocks.iter().any(|block| block.has_label_suffix(kind)) => FileError::new(
-            "is protected by a passphrase, which Komainu cannot prompt for",
+            "the private key is protected by a passphrase, which Komainu cannot prompt for",
             format!("remove the passphrase: openssl pkey -in {file} -out NEW"),
         ),
         Some(block) if block.has_label_suffix("PKCS7") => pkcs7_error("", file),
         Some(block) => FileError::new(
-            format!("contains a PEM {} but no {kind}", block.label()),
+            format!("the file contains a PEM {} but no {kind}", block.label()),
             "check whether the certificate and key files are swapped",
         ),
-        None => FileError::new(format!("contains no PEM {kind}"), "give a PEM file that contains one"),
+        None => FileError::new(
+            format!("the file contains no PEM {kind}"),
+            format!("give a PEM file that contains a {kind}"),
+        ),
     })
 }
 
@@ -119,23 +122,23 @@ fn block_from_der(der: &[u8], kind: &'static str, file: &impl Display) -> Result
     let begins = |what: &[u8]| (2..=6).any(|at| der.get(at..).is_some_and(|rest| rest.starts_with(what)));
     if begins(PFX_VERSION) {
         let action = format!(
-            "convert it to PEM: openssl pkcs12 -in {file} -nodes -out NEW (add -legacy if OpenSSL reports an unsupported algorithm), then use NEW"
+            "convert the file to PEM: openssl pkcs12 -in {file} -nodes -out NEW (add -legacy if OpenSSL reports an unsupported algorithm), then use NEW"
         );
-        return Err(FileError::new("is a PKCS #12 file (.pfx, .p12) with certificate and key", action));
+        return Err(FileError::new("this is a PKCS #12 file (.pfx, .p12) with certificate and key", action));
     }
     if begins(SIGNED_DATA_OID) {
         return Err(pkcs7_error("-inform der ", file));
     }
     let command = if kind == CERTIFICATE_LABEL { "x509" } else { "pkey" };
     Err(FileError::new(
-        format!("is binary and contains no readable {kind}"),
-        format!("convert it to PEM: openssl {command} -inform der -in {file} -out NEW"),
+        format!("the file is binary and contains no readable {kind}"),
+        format!("convert the file to PEM: openssl {command} -inform der -in {file} -out NEW"),
     ))
 }
 
 fn pkcs7_error(form: &str, file: &impl Display) -> FileError {
-    let action = format!("convert it to PEM: openssl pkcs7 {form}-in {file} -print_certs -out NEW");
-    FileError::new("is a PKCS #7 file (.p7b), which contains certificates but no key", action)
+    let action = format!("convert the file to PEM: openssl pkcs7 {form}-in {file} -print_certs -out NEW");
+    FileError::new("this is a PKCS #7 file (.p7b), which contains certificates but no key", action)
 }
 
 /// Reads the required path `key`. If `check_files` is set, also checks that the file contains an

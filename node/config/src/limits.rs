@@ -28,7 +28,7 @@ const MAX_TOML_TOKENS: usize = 1_500_000;
 pub(crate) fn check_toml_len(text: &str) -> Result<(), String> {
     if text.len() > MAX_TOML_LEN {
         return Err(format!(
-            "is too large: {} bytes, and the limit is {} MiB",
+            "the configuration is too large: {} bytes, and the limit is {} MiB",
             text.len(),
             MAX_TOML_LEN >> 20
         ));
@@ -58,7 +58,7 @@ pub(crate) fn check_toml_entries(text: &str) -> Result<(), String> {
         } else {
             continue;
         };
-        return Err(format!("is too large: the limit is {limit} {what}"));
+        return Err(format!("the configuration is too large: the limit is {limit} {what}"));
     }
     Ok(())
 }

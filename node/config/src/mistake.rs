@@ -62,9 +62,9 @@ impl ConfigError {
         let not_text = error.get_ref().and_then(|inner| inner.downcast_ref::<TextDecodeError>());
         let (line, action) = match (error.kind(), not_text) {
             (_, Some(TextDecodeError::InvalidUtf8Byte { line, .. })) => {
-                (Some(*line), "save the file as UTF-8, or replace that character")
+                (Some(*line), "save the file as UTF-8, or replace the invalid character")
             }
-            (std::io::ErrorKind::NotFound, _) => (None, "give the right path with -c or -f"),
+            (std::io::ErrorKind::NotFound, _) => (None, "give the path of an existing file with -c or -f"),
             (std::io::ErrorKind::PermissionDenied, _) => (None, "run the command as a user with read access"),
             (std::io::ErrorKind::IsADirectory, _) => (None, "give the path of a file, not a directory"),
             _ => (None, "give a TOML file"),

@@ -31,7 +31,7 @@ pub fn find_missing_delimiter(text: &str, at: usize) -> Option<MissingDelimiter>
     if bracket == '[' && begins_value && last.ends_with(['}', '"', '\'']) {
         return Some(MissingDelimiter {
             line: number + 1,
-            reason: "is missing a comma before the next list element".to_owned(),
+            reason: "the line is missing a comma before the next list element".to_owned(),
             suggested_fix: "add a comma at the end of the line".to_owned(),
             causes_later_errors: false,
         });
@@ -46,7 +46,7 @@ pub fn find_missing_delimiter(text: &str, at: usize) -> Option<MissingDelimiter>
     let is_next = bracket == '{' && here.starts_with('{');
     ((is_key && !table_continues) || is_header || is_next).then(|| MissingDelimiter {
         line: opened,
-        reason: format!("has an unclosed {bracket}"),
+        reason: format!("the line has an unclosed {bracket}"),
         suggested_fix: format!("add {closing} after the last value"),
         causes_later_errors: true,
     })
@@ -108,7 +108,7 @@ fn explain_table_entry(item: &str) -> Option<SyntaxExplanation> {
         return Some(SyntaxExplanation {
             key: key.to_owned(),
             value: Some(value.to_owned()),
-            reason: "has no comma after it".to_owned(),
+            reason: "the value has no comma after it".to_owned(),
             suggested_fix: format!("write {key} = {value}, {next}"),
             may_quote_line: true,
         });

@@ -251,8 +251,8 @@ impl NodeConfig {
     fn parse_and_check(file: &str, text: &str, check_files: bool) -> Result<Self, ConfigError> {
         let read = TomlSource::new(file, text).read(|root| {
             if root.has("group") || root.is_list("service") {
-                let reason = "contains a cluster configuration, but a node file is expected";
-                let action = "use it with `komainu check -f` or `komainu apply -f`; this command expects the file with this node's id, name and role";
+                let reason = "the file contains a cluster configuration, but a node file is expected";
+                let action = "use this file with `komainu check -f` or `komainu apply -f`; this command expects the file with this node's id, name and role";
                 root.reject_wrong_file(reason, action);
                 return None;
             }
@@ -333,10 +333,15 @@ fn read_node_name(root: &mut TomlSection<'_>) -> Option<String> {
 }
 
 fn read_interface(section: &mut TomlSection<'_>) -> Option<String> {
-    let name: String = section.read_required("interface", "add interface = \"…\" (`ip link` lists them)")?;
+    let name: String =
+        section.read_required("interface", "add interface = \"…\" (`ip link` lists the interfaces)")?;
     let is_valid = is_interface_name(&name);
     if !is_valid {
-        section.reject_value("interface", "is not the name of an interface", interface_name_advice());
+        section.reject_value(
+            "interface",
+            "the value is not the name of an interface",
+            interface_name_advice(),
+        );
     }
     is_valid.then_some(name)
 }
@@ -371,7 +376,7 @@ fn read_service_network(root: &mut TomlSection<'_>, role: Option<Role>) -> Optio
     if gateway.is_some_and(|g| g.is_unspecified() || g.is_multicast() || g.is_loopback()) {
         section.reject_value(
             "gateway",
-            "can't be the address of a gateway",
+            "the value can't be the address of a gateway",
             "give the router's address on this network",
         );
     }
@@ -415,7 +420,7 @@ fn read_inside_interfaces(
         if one.as_ref().is_some_and(is_service) {
             section.reject_value(
                 "interface",
-                "is already the service interface",
+                "this interface is already the service interface",
                 "name a second interface, or remove [inside]",
             );
         }
@@ -427,8 +432,8 @@ fn read_inside_interfaces(
         let _: Option<String> = section.read_optional("interface");
         section.reject_value(
             "interface",
-            "cannot be combined with interfaces",
-            "list all interfaces in interfaces, and remove this key",
+            "the keys `interface` and `interfaces` cannot be combined",
+            "list all interfaces under `interfaces`, and remove the key `interface`",
         );
     }
     let Some(names) = several else {
@@ -438,16 +443,19 @@ fn read_inside_interfaces(
     let wrong = |reason: String, action: &str| section.reject_value("interfaces", reason, action);
     for (i, name) in names.iter().enumerate().take(MAX_ERRORS) {
         if !is_interface_name(name) {
-            wrong(format!("has {name:?}, which is not the name of an interface"), &interface_name_advice());
+            wrong(
+                format!("the list has {name:?}, which is not the name of an interface"),
+                &interface_name_advice(),
+            );
         } else if is_service(name) {
-            wrong(format!("has {name:?}, which is already the service interface"), "leave it out");
+            wrong(format!("the list has {name:?}, which is already the service interface"), "leave it out");
         } else if names[..i].contains(name) {
-            wrong(format!("has {name:?} twice"), "name each interface once");
+            wrong(format!("the list has {name:?} twice"), "name each interface once");
         }
     }
     if names.len() > Port::MAX_INSIDE {
         let action = format!("list at most {}", Port::MAX_INSIDE);
-        wrong(format!("has {} interfaces", names.len()), &action);
+        wrong(format!("the list has {} interfaces", names.len()), &action);
     }
     if names.is_empty() {
         wrong("lists no interface".to_owned(), "add an interface, or remove [inside]");
@@ -474,7 +482,7 @@ fn read_cluster_network(
         let id = read_node_id(&mut peer, "id");
         let address: Option<SocketAddr> = peer.read_required("address", "add address = \"IP:7800\"");
         if id.is_some() && id == own_id {
-            peer.reject_value("id", "is this node's own id", "list only the other nodes");
+            peer.reject_value("id", "is this node's own id", "list only the other nodes as peers");
         }
         if id.is_some_and(|id| peers.iter().any(|p| p.id == id)) {
             peer.reject_value("id", "is listed twice", "give every node its own id");
@@ -496,7 +504,7 @@ fn read_cluster_network(
     if section.has("peer") && !section.has("secret_file") {
         section.record_missing_key(
             "secret_file",
-            "set it to the secret that all nodes share: create the file with `komainu keygen -o FILE` and copy it to every node",
+            "set secret_file to the path of the secret that all nodes share: create the file with `komainu keygen -o FILE` and copy it to every node",
         );
     }
     if let (true, Some(file)) = (check_files, &secret_file)
@@ -522,8 +530,7 @@ fn check_routed_pair(
         && allows_standalone
         && let Some(section) = root.section("service")
     {
-        let reason =
-            "needs a witness: on a routed network, a balancer cannot tell whether its peer has failed";
+        let reason = "a two-node cluster needs a witness: on a routed network, a balancer cannot tell whether its peer has failed";
         let action = "add the witness as [[cluster.peer]], or pair = \"safety\" to [cluster]";
         section.reject_value("fabric", reason, action);
     }
@@ -533,9 +540,9 @@ fn check_routed_pair(
 fn check_node_address(section: &TomlSection<'_>, key: &str, address: SocketAddr) {
     if address.ip().is_unspecified() || address.ip().is_multicast() {
         let action = "use the address at which the other nodes can reach this node";
-        section.reject_value(key, "is not a unicast address", action);
+        section.reject_value(key, "the address is not a unicast address", action);
     } else if address.port() == 0 {
-        section.reject_value(key, "has port 0", "give a port, e.g. 7800");
+        section.reject_value(key, "the address has port 0", "give a port, e.g. 7800");
     }
 }
 
@@ -602,7 +609,7 @@ fn read_remote_admin(root: &mut TomlSection<'_>, check_files: bool) -> Option<Re
     let listen: Option<SocketAddr> = section
         .read_required("listen", "add listen = \"IP:7801\", or remove [admin] to use only the local socket");
     if listen.is_some_and(|l| l.port() == 0) {
-        section.reject_value("listen", "has port 0", "give a port, e.g. 7801");
+        section.reject_value("listen", "the address has port 0", "give a port, e.g. 7801");
     }
     let cert_file = read_pem_path(&mut section, "cert_file", tls, check_files, files::CERTIFICATE_LABEL);
     let key_file = read_pem_path(&mut section, "key_file", tls, check_files, files::PRIVATE_KEY_LABEL);
@@ -622,7 +629,7 @@ fn read_metrics_address(root: &mut TomlSection<'_>) -> Option<SocketAddr> {
     let listen: Option<SocketAddr> =
         section.read_required("listen", "add listen = \"127.0.0.1:7802\", or remove [metrics]");
     if listen.is_some_and(|l| l.port() == 0) {
-        section.reject_value("listen", "has port 0", "give a port, e.g. 7802");
+        section.reject_value("listen", "the address has port 0", "give a port, e.g. 7802");
     }
     section.reject_unknown_keys();
     listen
@@ -683,7 +690,7 @@ fn check_listener_conflicts(
                 && clash(*address, *taken)
                 && let Some(section) = root.section(name)
             {
-                let reason = format!("is already used by {other}.listen ({taken})");
+                let reason = format!("the address is already used by {other}.listen ({taken})");
                 section.reject_value("listen", reason, "give each listener its own port");
             }
         }

@@ -100,7 +100,7 @@ impl<'a> TomlSource<'a> {
                 field: String::new(),
                 value: None,
                 reason: format!("stopped after {MAX_ERRORS} errors"),
-                suggested_fix: "fix these and try again".to_owned(),
+                suggested_fix: "fix the errors above and try again".to_owned(),
             });
         }
         match value {
@@ -108,7 +108,7 @@ impl<'a> TomlSource<'a> {
                 Ok(ParsedFile { value, field_lines: self.field_lines.into_inner() })
             }
             _ => {
-                assert!(!mistakes.is_empty(), "a reader that gives no value has noted why");
+                assert!(!mistakes.is_empty(), "a parser that returns no value must have recorded an error");
                 Err(ConfigError { mistakes })
             }
         }
@@ -214,7 +214,8 @@ impl<'a> TomlSource<'a> {
                         && line.is_some_and(|line| secrets::line_may_hold_secret(&self.text, line)) =>
                 {
                     explained.push(line);
-                    let reason = "is not valid TOML (the line is not shown because it may contain a secret)";
+                    let reason =
+                        "the line is not valid TOML (it is not shown because it may contain a secret)";
                     let action = "write key = \"value\", or key = [\"value\", \"value\"] for a list";
                     self.record_error(error.span(), "", None, reason.to_owned(), action.to_owned());
                 }
@@ -367,7 +368,7 @@ impl<'a> TomlSection<'a> {
         let field = self.field_path(key);
         let DeValue::Array(array) = value.get_ref() else {
             let action = format!("write it as [[{}]]", strip_indexes(&field));
-            let reason = "is not a list of tables".to_owned();
+            let reason = "the value is not a list of tables".to_owned();
             self.source.record_error(
                 Some(value.span()),
                 &field,
@@ -378,7 +379,7 @@ impl<'a> TomlSection<'a> {
             return Vec::new();
         };
         if array.len() > MAX_OBJECTS {
-            let reason = format!("has {} entries, and the limit is {MAX_OBJECTS}", array.len());
+            let reason = format!("the list has {} entries, and the limit is {MAX_OBJECTS}", array.len());
             self.source.record_error(
                 Some(value.span()),
                 &field,
@@ -597,7 +598,7 @@ impl FromToml for bool {
             DeValue::Boolean(b) => Some(*b),
             other => {
                 let action = "write true or false, without quotes".to_owned();
-                note(field, format_value(other), "is neither true nor false".to_owned(), action);
+                note(field, format_value(other), "the value is neither true nor false".to_owned(), action);
                 None
             }
         }
@@ -608,8 +609,8 @@ macro_rules! integers {
     ($($t:ty),+) => { $(impl FromToml for $t {
         fn from_toml(value: &DeValue<'_>, field: &str, note: &mut ErrorCallback<'_>) -> Option<Self> {
             let DeValue::Integer(integer) = value else {
-                let action = "write it as a whole number, without quotes".to_owned();
-                note(field, format_value(value), "is not a whole number".to_owned(), action);
+                let action = "write the value as a whole number, without quotes".to_owned();
+                note(field, format_value(value), "the value is not a whole number".to_owned(), action);
                 return None;
             };
             let number = <$t>::from_str_radix(integer.as_str(), integer.radix()).ok();
@@ -631,7 +632,7 @@ impl FromToml for PathBuf {
             note(
                 field,
                 format_value(value),
-                "is not an absolute path".to_owned(),
+                "the value is not an absolute path".to_owned(),
                 "start it with /".to_owned(),
             );
             None

@@ -7,12 +7,16 @@ use crate::smart_quotes::describe_ascii_lookalike;
 
 /// Prefixes that identify other file formats, each with an error message and a suggested fix.
 const OTHER_FORMATS: &[(&str, &str, &str)] = &[
-    ("-----BEGIN ", "is a certificate or a key", "give a TOML file"),
-    ("komainu-key-", "is a cluster secret", "set cluster.secret_file in the node file to its path"),
-    ("{", "is JSON", "give a TOML file, as written by `komainu export` without --json"),
-    ("<", "is a web page or XML", "give a TOML file"),
-    ("#!", "is a script", "give a TOML file"),
-    ("---", "is YAML", "give a TOML file"),
+    ("-----BEGIN ", "the file is a certificate or a key", "give a TOML file"),
+    (
+        "komainu-key-",
+        "the file is a cluster secret",
+        "set cluster.secret_file in the node file to the path of this file",
+    ),
+    ("{", "the file is JSON", "give a TOML file, as written by `komainu export` without --json"),
+    ("<", "the file is a web page or XML", "give a TOML file"),
+    ("#!", "the file is a script", "give a TOML file"),
+    ("---", "the file is YAML", "give a TOML file"),
 ];
 
 /// The maximum length in bytes of a line that an error message quotes. A longer line may be a whole
@@ -142,8 +146,12 @@ fn explain_value(key: &str, value: &str) -> Option<(&'static str, String)> {
     }
     match value.to_ascii_lowercase().as_str() {
         _ if matches!(value, "true" | "false") => return None,
-        "yes" | "on" | "true" => return Some(("is neither true nor false", format!("write {key} = true"))),
-        "no" | "off" | "false" => return Some(("is neither true nor false", format!("write {key} = false"))),
+        "yes" | "on" | "true" => {
+            return Some(("the value is neither true nor false", format!("write {key} = true")));
+        }
+        "no" | "off" | "false" => {
+            return Some(("the value is neither true nor false", format!("write {key} = false")));
+        }
         _ => {}
     }
     if let Some(list) = value.strip_prefix('[') {
@@ -172,7 +180,7 @@ fn explain_value(key: &str, value: &str) -> Option<(&'static str, String)> {
             let inner = &value[1..value.len() - 1];
             let action = format!("write {key} = '{inner}': backslashes are literal in single quotes");
             return (!inner.contains('\''))
-                .then_some(("has a backslash in double quotes, which begins an escape", action));
+                .then_some(("the value has a backslash in double quotes, which begins an escape", action));
         }
         return (!ends).then(|| ("is an unterminated string", format!("add the closing {quote}")));
     }
@@ -298,9 +306,9 @@ mod tests {
     fn other_file_formats_are_recognised() {
         assert_eq!(
             detect_other_format("\n-----BEGIN CERTIFICATE-----").unwrap().0,
-            "is a certificate or a key"
+            "the file is a certificate or a key"
         );
-        assert_eq!(detect_other_format("{\"a\": 1}").unwrap().0, "is JSON");
+        assert_eq!(detect_other_format("{\"a\": 1}").unwrap().0, "the file is JSON");
         assert_eq!(detect_other_format("# {\n[[group]]"), None);
     }
 

@@ -37,13 +37,15 @@ fn check_script(key: &str, path: &Path) -> Finding {
             format!("failed to access {shown}: {error}"),
             "give the path of a script, without arguments",
         ),
-        Ok(file) if !file.is_file() || file.mode() & 0o111 == 0 => {
-            Finding::fail(key, format!("{shown} is not an executable file"), "make it executable (chmod 755)")
-        }
+        Ok(file) if !file.is_file() || file.mode() & 0o111 == 0 => Finding::fail(
+            key,
+            format!("{shown} is not an executable file"),
+            "make the script executable (chmod 755)",
+        ),
         Ok(file) if file.mode() & 0o002 != 0 => Finding::warn(
             key,
             format!("every user may change {shown}, which runs with the daemon's privileges"),
-            "remove the write permission (chmod 755)",
+            "remove the write permission for other users (chmod 755)",
         ),
         Ok(_) => Finding::ok(key, format!("{shown} is executable")),
     }

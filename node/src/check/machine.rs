@@ -39,7 +39,7 @@ pub(super) fn check_clock(findings: &mut Vec<Finding>) {
         true => Finding::warn(
             "clock",
             format!("clock source {source} is slow, and the clock is read for every packet"),
-            "choose a faster one from /sys/devices/system/clocksource/clocksource0/available_clocksource",
+            "choose a faster clock source from /sys/devices/system/clocksource/clocksource0/available_clocksource",
         ),
     });
 }

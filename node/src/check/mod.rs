@@ -183,7 +183,7 @@ fn check_network(config: &NodeConfig, findings: &mut Vec<Finding>) {
         let program = hook.script_path.display();
         let runs = hook.script_path.metadata().is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0);
         findings.push(match runs {
-            true => Finding::ok("owner hook", format!("{program} moves addresses to their owner")),
+            true => Finding::ok("owner hook", format!("{program} moves the VIPs to the node that owns them")),
             false => {
                 let text = format!(
                     "{program} is not an executable file, so addresses will not \
@@ -199,10 +199,12 @@ fn check_network(config: &NodeConfig, findings: &mut Vec<Finding>) {
     let subject = format!("interface {}", service.interface);
     let action = "set fabric = \"routed\" in [service], and see clouds.md for how to move addresses";
     if let Some(cloud) = Cloud::detect_for_interface(&service.interface) {
-        let text = format!("is on a cloud network ({cloud}), where plain ARP cannot move an address");
+        let text =
+            format!("the interface is on a cloud network ({cloud}), where plain ARP cannot move an address");
         findings.push(Finding::warn(subject, text, action));
     } else if machine::has_only_host_addresses(&service.interface) {
-        let text = "has only /32 addresses, so it has no neighbours and ARP cannot move an address";
+        let text =
+            "the interface has only /32 addresses, so it has no neighbours and ARP cannot move an address";
         findings.push(Finding::warn(subject, text, action));
     }
 }
@@ -213,14 +215,14 @@ fn check_two_node_setup(config: &NodeConfig, findings: &mut Vec<Finding>) {
     let Some(cluster) = config.cluster.as_ref().filter(|_| pair::is_pair(config)) else { return };
     let text = match (cluster.pair_policy, pair::gateway_to_probe(config, None)) {
         (Pair::Safety, _) => {
-            "safety: if the peer is unreachable, this node waits for `komainu node force`".to_owned()
+            "safety mode: if the peer is unreachable, this node waits for `komainu node force`".to_owned()
         }
         (Pair::Availability, Some(gateway)) => format!(
-            "availability: if the peer is unreachable on every path, this node enters standalone \
+            "availability mode: if the peer is unreachable on every path, this node enters standalone \
              mode, provided that the gateway {gateway} responds and no other host claims a VIP"
         ),
         (Pair::Availability, None) => {
-            let text = "availability, but without a gateway this node cannot tell a dead peer \
+            let text = "availability mode is set, but without a gateway this node cannot tell a dead peer \
              from a local network failure: if the peer is unreachable, it waits for `komainu node force`";
             findings.push(Finding::warn("pair", text, "set gateway under [service] to the router's address"));
             return;

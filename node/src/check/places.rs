@@ -71,7 +71,11 @@ pub(super) fn check_directories(
     {
         let (at, store_owner, own) = (config.data_dir.display(), store_owner.0, config.id.0);
         let text = format!("the store in {at} belongs to node {store_owner}, but this is node {own}");
-        findings.push(Finding::fail("data_dir", text, "use another directory, or correct the id"));
+        findings.push(Finding::fail(
+            "data_dir",
+            text,
+            "use another data_dir, or correct the id in the node file",
+        ));
     }
     findings.push(match check_dir("run_dir", &config.run_dir) {
         Ok(_) => Finding::ok("run_dir", format!("{} is writable", config.run_dir.display())),
@@ -157,12 +161,14 @@ pub(super) fn check_listeners(
         findings.push(match asker {
             CheckCaller::Operator => Finding::ok(
                 "listeners",
-                format!("not checked, because a daemon is already running (on {socket})"),
+                format!(
+                    "the listen addresses were not checked, because a daemon is already running (on {socket})"
+                ),
             ),
             CheckCaller::Daemon => Finding::fail(
                 "run_dir",
                 format!("another komainu is running here and listens on {socket}"),
-                "stop it first, or give this daemon its own run_dir",
+                "stop the other daemon first, or give this daemon its own run_dir",
             ),
         });
         return;
@@ -209,7 +215,7 @@ fn check_listener(
                     "stop the process that uses the port (find it with `ss -lpn`), or choose another port"
                 }
                 io::ErrorKind::AddrNotAvailable => {
-                    "add that address to this machine, or use one of its addresses (see `ip address`)"
+                    "add the listen address to this machine, or use one of its addresses (see `ip address`)"
                 }
                 io::ErrorKind::PermissionDenied => {
                     "choose a port of 1024 or higher, or give the service CAP_NET_BIND_SERVICE"

@@ -27,7 +27,9 @@ pub(super) fn check_haproxy(unit: Option<&SystemdUnit>, needed: bool) -> Finding
     {
         Ok(version) => match confinement::unavailable_reason().filter(|_| needed) {
             Some(reason) => Finding::warn(FINDING_SUBJECT, format!("{version}; {reason}"), ""),
-            None => Finding::ok(FINDING_SUBJECT, format!("{version}, for services in mode \"http\"")),
+            None => {
+                Finding::ok(FINDING_SUBJECT, format!("{version} is available for services in mode \"http\""))
+            }
         },
         Err((text, action)) if needed => Finding::warn(
             FINDING_SUBJECT,

@@ -25,11 +25,11 @@ pub(super) fn check_routing_daemon(routing: &Routing) -> Option<Finding> {
         }
         Ok(RoutingSessions { down, .. }) if down.is_empty() => (
             format!("{daemon} has no BGP or OSPF neighbour configured"),
-            "add a router to its configuration (see routed.md)",
+            "add a router to the routing daemon's configuration (see routed.md)",
         ),
         Ok(RoutingSessions { down, .. }) => {
             let text = format!("{daemon} has no session with a router ({})", down.join("; "));
-            (text, "check its configuration and the router's (see routed.md)")
+            (text, "check the configuration of the routing daemon and of the router (see routed.md)")
         }
         Err(why) => (why, "start the routing daemon, or remove [routing] from the node file"),
     };
@@ -59,7 +59,7 @@ pub(super) fn check_uplinks(config: &NodeConfig) -> Vec<Finding> {
     let finding = |uplink: UnlistedUplink| {
         let subject = format!("interface {}", uplink.interface);
         let text = format!(
-            "has {} but is not a data path interface, so any traffic for VIPs that arrives on it is lost",
+            "the interface has {} but is not a data path interface, so any traffic for VIPs that arrives on it is lost",
             uplink.evidence
         );
         if uplink.probably_receives_traffic() {

@@ -159,7 +159,10 @@ impl SystemdUnit {
     /// Checks the unit itself, and that it lets the daemon read the files that it needs.
     pub(super) fn check_unit(&self, config: &NodeConfig, findings: &mut Vec<Finding>) {
         let file = self.unit_file.display();
-        findings.push(Finding::ok("service", format!("checked with the privileges of {UNIT_NAME} ({file})")));
+        findings.push(Finding::ok(
+            "service",
+            format!("this machine was checked with the privileges of {UNIT_NAME} ({file})"),
+        ));
         if self.needs_daemon_reload {
             let text = format!("{file} has changed since systemd read it");
             findings.push(Finding::warn("service", text, "run `systemctl daemon-reload`"));

@@ -283,7 +283,7 @@ async fn restore(
     for (id, role, name) in other_nodes(&config, &backup.members) {
         match setup::request_join_code(&mut client, id.0, Some(role)).await {
             Ok(invited) => output.print_progress(&format!(
-                "on {} (a {role}), within {}: sudo komainu setup --name {name} --join {}",
+                "run on {} (a {role}), within {}: sudo komainu setup --name {name} --join {}",
                 invited.address,
                 format_duration(invited.valid_ms),
                 invited.code

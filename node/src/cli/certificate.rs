@@ -31,7 +31,7 @@ pub fn run(output: &Output, command: CertificateCommand) -> Result<(), CliError>
         CertificateCommand::Client { name, role, days, dir } => {
             (CertificatePurpose::Client(*role), name, &[][..], Some(*days), dir)
         }
-        _ => unreachable!("the other subcommands are sent to a node"),
+        _ => unreachable!("only `certificate node` and `certificate client` run without a daemon"),
     };
     authority::check_name(name).map_err(CliError::new)?;
     for address in addresses {
@@ -112,7 +112,7 @@ fn write_file(path: &Path, text: &str, mode: u32) -> Result<(), CliError> {
 }
 
 fn file_exists_error(path: &Path) -> CliError {
-    CliError::new(format!("{}: already exists; remove it first to replace it", path.display()))
+    CliError::new(format!("{}: the file already exists; remove it first to replace it", path.display()))
 }
 
 fn write_error(path: &Path, error: &io::Error) -> CliError {

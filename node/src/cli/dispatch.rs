@@ -149,6 +149,8 @@ async fn run_remote_command(client: &mut Client, output: &Output, command: Comma
         | Command::Keygen { .. }
         | Command::Setup(_)
         | Command::Completions { .. }
-        | Command::Manual { .. } => unreachable!("this command is dispatched before the client connects"),
+        | Command::Manual { .. } => {
+            unreachable!("local commands are handled before the CLI connects to a node")
+        }
     }
 }

@@ -108,7 +108,7 @@ pub async fn run(client: &mut Client, output: &Output, command: CertificateComma
             })
         }
         CertificateCommand::Node { .. } | CertificateCommand::Client { .. } => {
-            unreachable!("these subcommands run without a node")
+            unreachable!("`certificate node` and `certificate client` are handled locally, without a daemon")
         }
     }
 }
@@ -209,7 +209,7 @@ async fn run_account_command(client: &Client, output: &Output, args: AccountArgs
     };
     output.print_json_or_text(&account, || match account.directory.as_str() {
         "" => {
-            "there is no account; create one at Let's Encrypt with `komainu certificate account --agree-terms`\n"
+            "there is no account at an ACME CA; create one at Let's Encrypt with `komainu certificate account --agree-terms`\n"
                 .to_owned()
         }
         directory => {

@@ -46,7 +46,7 @@ const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
                 "komainu backend drain 192.0.2.11 --wait",
                 "Drain a backend machine, and wait until its connections have closed.",
             ),
-            ("komainu report --since 22:00", "Summarise the time since 22:00."),
+            ("komainu report --since 22:00", "Summarise traffic and events since 22:00."),
         ],
     ),
     (
@@ -110,10 +110,10 @@ const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
         "group add",
         &[(
             "komainu group add web --vip 192.0.2.100 --snat 192.0.2.101",
-            "Add a group for services in mode nat.",
+            "Add a VIP group for services in mode nat.",
         )],
     ),
-    ("history", &[("komainu history 12", "Show the keys that revision 12 changed.")]),
+    ("history", &[("komainu history 12", "Show the configuration keys that revision 12 changed.")]),
     (
         "service set",
         &[

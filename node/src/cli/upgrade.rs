@@ -344,7 +344,7 @@ async fn wait_until_rejoined(
         if is_new {
             match upgrade_blockers(&state).into_iter().next() {
                 None if had_proxy && !is_proxy_ready(&state, own) => {
-                    last = "its HAProxy process is not ready yet".to_owned();
+                    last = "the node's HAProxy process is not ready yet".to_owned();
                 }
                 None => return Ok(state),
                 Some(obstacle) => last = obstacle,

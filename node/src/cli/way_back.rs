@@ -18,14 +18,14 @@ pub async fn downgrade_blocker(client: &Client) -> Result<Option<String>, CliErr
         let (_, document) = document::fetch_revision(client, Some(entry.revision)).await?;
         let Some(place) = Command::first_new_setting(document) else { continue };
         let until = match newer {
-            0 => "is in the active configuration".to_owned(),
+            0 => "the setting is in the active configuration".to_owned(),
             _ => format!(
-                "is in revision {} and stays in the history for {} more configuration changes",
+                "the setting is in revision {} and stays in the history for {} more configuration changes",
                 entry.revision,
                 MAX_HISTORY_REVISIONS.saturating_sub(newer)
             ),
         };
-        return Ok(Some(format!("the previous release cannot read {place}, which {until}")));
+        return Ok(Some(format!("the previous release cannot read {place}: {until}")));
     }
     Ok(None)
 }

@@ -316,7 +316,7 @@ impl Node {
             let scanning = uplink_monitor.run(listed, cluster.clone());
             tasks.spawn(async move {
                 scanning.await;
-                RunError::ComponentStopped("the task that looks for unlisted uplinks")
+                RunError::ComponentStopped("the task that looks for uplinks missing from the node file")
             });
         }
         let reporting = komainu_admin::alerting::run_alert_sender(context.clone());

@@ -39,7 +39,7 @@ fn certificates_are_added_replaced_and_removed_and_no_page_has_a_key() {
         alice.post_multipart("/certificates", &[&fields[..], more].concat())
     };
     for (sent, message) in [
-        (&[("chain", "text")][..], "certificate: contains no PEM CERTIFICATE"),
+        (&[("chain", "text")][..], "certificate: the file contains no PEM CERTIFICATE"),
         (&[("chain_file", chain)], "no PRIVATE KEY"),
         (&[("chain_file", chain), ("chain", chain)], "either a file or text"),
         (&[("chain_file", chain), ("key", other_key)], "the key belongs to another certificate"),

@@ -109,7 +109,7 @@ const ERROR_CASES: &[ErrorCase] = &[
     ("mode = \"nat\"", "", 7, "service[0].mode", "", "missing", "add mode"),
     ("type = \"http\"", "type = \"ftp\"", 14, "service[0].health.type", "\"ftp\"", "not a valid value", ""),
     ("path = \"/healthz\"", "rise = 1.5", 15, "service[0].health.rise", "1.5", "whole number", ""),
-    ("path = \"/healthz\"", "port = 0", 15, "service[0].health.port", "0", "not a port", "omit it"),
+    ("path = \"/healthz\"", "port = 0", 15, "service[0].health.port", "0", "not a port", "omit the key"),
     (
         "path = \"/healthz\"",
         "expect_status = [200]",

@@ -21,7 +21,7 @@ pub(super) fn read_console_config(root: &mut TomlSection<'_>, check_files: bool)
     let listen: Option<SocketAddr> =
         section.read_required("listen", "add listen = \"IP:7803\", or remove [console]");
     if listen.is_some_and(|l| l.port() == 0) {
-        section.reject_value("listen", "has port 0", "give a port, e.g. 7803");
+        section.reject_value("listen", "the address has port 0", "give a port, e.g. 7803");
     }
     let both = "set both cert_file and key_file, or neither to use a self-signed certificate";
     let certificate = if section.has("cert_file") || section.has("key_file") {

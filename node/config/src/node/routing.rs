@@ -54,11 +54,11 @@ pub(super) fn read_routing_config(root: &mut TomlSection<'_>, role: Option<Role>
     let table = section.read_or_default("table", u16::from(DEFAULT_ROUTING_TABLE));
     if table.is_some_and(|table| !ROUTING_TABLE_RANGE.contains(&table)) {
         let action = format!(
-            "use an unused table from {} to {}",
+            "use an unused routing table number from {} to {}",
             ROUTING_TABLE_RANGE.start(),
             ROUTING_TABLE_RANGE.end()
         );
-        section.reject_value("table", "is not a table that a routing daemon can read", action);
+        section.reject_value("table", "the value is not a table that a routing daemon can read", action);
     }
     let daemon: Option<Option<Keyword<RoutingDaemon>>> = section.read_if_present("daemon");
     let socket: Option<Option<PathBuf>> = section.read_if_present("socket");

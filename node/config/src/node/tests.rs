@@ -275,8 +275,8 @@ const ERROR_CASES: &[ErrorCase] = &[
         8,
         "inside.interface",
         "\"eth1\"",
-        "combined with interfaces",
-        "remove this key",
+        "cannot be combined",
+        "remove the key `interface`",
     ),
     (
         "\"192.0.2.1:7800\"",

@@ -34,7 +34,7 @@ impl FromStr for ConsoleAddress {
         }
         let wrong = || {
             format!(
-                "is not a valid address; expected e.g. 192.0.2.1 or 192.0.2.1:{CONSOLE_PORT}, or none to disable the console"
+                "the value is not a valid address; expected e.g. 192.0.2.1 or 192.0.2.1:{CONSOLE_PORT}, or none to disable the console"
             )
         };
         if let Ok(ip) = text.trim_matches(['[', ']']).parse() {

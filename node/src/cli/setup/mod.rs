@@ -73,12 +73,12 @@ impl FromStr for PeerAddress {
         });
         match address {
             Ok(a) if a.ip().is_unspecified() || a.ip().is_multicast() || a.port() == 0 => Err(
-                "is not a unicast address; expected the address at which the other nodes reach the machine"
+                "the value is not a unicast address; expected the address at which the other nodes reach the machine"
                     .to_owned(),
             ),
             Ok(address) => Ok(PeerAddress(address)),
             Err(_) => {
-                Err(format!("is not a valid address; expected e.g. 192.0.2.2 or 192.0.2.2:{DEFAULT_PORT}"))
+                Err(format!("the value is not a valid address; expected e.g. 192.0.2.2 or 192.0.2.2:{DEFAULT_PORT}"))
             }
         }
     }

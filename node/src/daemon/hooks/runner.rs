@@ -100,7 +100,7 @@ impl HookRunner {
                 }
                 Ok(None) => tokio::time::sleep(POLL_INTERVAL).await,
                 Err(error) => {
-                    tracing::warn!("failed to open the directory hooks in data_dir: {error}");
+                    tracing::warn!("failed to open the hook state directory (data_dir/hooks): {error}");
                     break None;
                 }
             }
@@ -179,7 +179,7 @@ async fn run_and_record(settings: &RunnerSettings, run: &HookRun) -> Result<(), 
             if let Err(error) = if is_gain { record.add(&group) } else { record.remove(&group) } {
                 tracing::warn!(
                     group = group.name,
-                    "failed to update the directory hooks in data_dir: {error}"
+                    "failed to update the hook state directory (data_dir/hooks): {error}"
                 );
             }
         })

@@ -186,7 +186,7 @@ impl SupervisorShared {
             if line == READY_LINE {
                 let mut state = self.lock();
                 let pid = state.child.as_ref().map_or(0, Child::id);
-                tracing::info!(pid, "the monitor process is ready");
+                tracing::info!(pid, "the monitor process is ready to detect a daemon crash");
                 state.not_running_warning = None;
             } else {
                 last = line;
