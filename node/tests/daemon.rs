@@ -442,7 +442,7 @@ fn first_of_three_nodes_reports_the_missing_nodes() {
 
 /// Runs the two commands that the manual gives for setting up remote administration.
 #[test]
-fn two_commands_set_up_remote_administration() {
+fn node_and_client_certificates_enable_remote_administration() {
     let fixture = DaemonFixture::new();
     let dir = fixture.path("tls");
     let dir = dir.to_str().unwrap();

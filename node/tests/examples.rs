@@ -74,7 +74,7 @@ const DOCUMENT_WITH_UNKNOWN_KEYS: &str = "zzzzzz = 1\n[[group]]\nzzzzzz = 1\n[[s
      [[service.backend]]\nzzzzzz = 1\n";
 
 #[test]
-fn every_key_that_is_read_is_documented() {
+fn every_accepted_configuration_key_is_documented() {
     let node = NodeConfig::parse("node.toml", NODE_WITH_UNKNOWN_KEYS).unwrap_err().mistakes;
     let document = document::parse("services.toml", DOCUMENT_WITH_UNKNOWN_KEYS).unwrap_err().mistakes;
     let lists: Vec<&str> = node

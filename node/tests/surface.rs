@@ -77,7 +77,7 @@ fn assert_released_entries_kept(list: &str, is: BTreeSet<String>) {
 }
 
 #[test]
-fn commands_and_options_stay() {
+fn released_commands_and_options_still_exist() {
     let mut command = komainu_node::cli::args::Cli::command();
     command.build();
     let mut lines = BTreeSet::new();
@@ -163,7 +163,7 @@ fn every_key_of_a_cluster_document_is_read() {
 
 /// Other tests check that `docs/configuration.md` matches the parsers of both files.
 #[test]
-fn keys_of_both_files_stay() {
+fn released_node_and_cluster_configuration_keys_still_exist() {
     let page = std::fs::read_to_string(golden_dir().join("../../docs/configuration.md")).unwrap();
     let (mut table, mut lines) = ("", BTreeSet::new());
     for line in page.lines() {
@@ -228,7 +228,7 @@ fn released_configurations_keep_their_meaning() {
 /// Reads the metric names from `docs/metrics.md`. Another test checks that the exporter matches
 /// that page.
 #[test]
-fn metrics_stay() {
+fn released_metrics_still_exist() {
     let page = std::fs::read_to_string(golden_dir().join("../../docs/metrics.md")).unwrap();
     let mut lines = BTreeSet::new();
     for row in page.lines().filter(|l| l.starts_with("| `komainu_")) {
@@ -241,7 +241,7 @@ fn metrics_stay() {
 }
 
 #[test]
-fn fields_of_json_stay() {
+fn released_json_output_fields_still_exist() {
     let mut lines = BTreeSet::new();
     for (command, value) in sample_outputs() {
         collect_json_fields(&value, &mut lines, &format!("{command} "));
@@ -376,7 +376,7 @@ fn sample_outputs() -> Vec<(&'static str, Value)> {
 
 /// Covers both APIs: earlier clients use the admin API, and earlier nodes use the cluster API.
 #[test]
-fn messages_fields_and_numbers_stay() {
+fn released_protobuf_messages_and_field_numbers_are_unchanged() {
     let set = FileDescriptorSet::decode(komainu_proto::FILE_DESCRIPTOR_SET).unwrap();
     let mut lines = BTreeSet::new();
     for file in set.file.iter().filter(|f| f.package().starts_with("komainu.")) {

@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endless_file_is_rejected_at_the_size_limit() {
+    fn reading_an_infinite_file_fails_at_the_size_limit() {
         let error = read_text(Path::new("/dev/zero")).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::FileTooLarge);
         assert!(read_bounded(&b"\xff\x80"[..]).is_err());

@@ -206,7 +206,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn explanations_never_panic(text in "[\\[\\]{}a-z=\"', .:0-9#\\\\\nä]{0,60}", at in 0_usize..6) {
+        fn explaining_inline_table_errors_never_panics(text in "[\\[\\]{}a-z=\"', .:0-9#\\\\\nä]{0,60}", at in 0_usize..6) {
             let _ = (explain_nested_error(&text), find_missing_delimiter(&text, at));
         }
     }

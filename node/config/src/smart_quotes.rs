@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn strings_and_comments_are_unchanged() {
+    fn normalisation_leaves_strings_and_comments_unchanged() {
         for text in [
             "name = \"“quoted”\u{a0}x\" # and “so\u{a0}on”\r\nport = 80\r\n",
             "a = '“'\nb = \"a\\\"“\"",

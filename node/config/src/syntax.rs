@@ -314,7 +314,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn explanations_never_panic(line in "[\\[\\]a-z=\"', .:0-9#“ä]{0,40}") {
+        fn explaining_syntax_errors_never_panics(line in "[\\[\\]a-z=\"', .:0-9#“ä]{0,40}") {
             let _ = explain_syntax_error(&line);
         }
     }

@@ -126,7 +126,7 @@ fn balancer_config(fixture: &CheckFixture) -> NodeConfig {
 }
 
 #[test]
-fn text_and_json_output_agree() {
+fn check_report_has_the_same_findings_as_text_and_json() {
     let report = Report {
         data_path_choice: None,
         findings: vec![Finding::ok("clock", "runs"), Finding::fail("data_dir", "is full", "make room")],

@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn current_unit_grants_the_access_that_the_daemon_needs() {
+    fn current_systemd_unit_grants_the_access_that_the_daemon_needs() {
         let unit = sample_unit(false);
         assert_eq!(unit.node_file, Path::new("/etc/komainu/node.toml"));
         assert!(unit.may_open_tun && !unit.has_start_limit && !unit.needs_daemon_reload);
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn older_unit_blocks_the_ebpf_data_paths() {
+    fn older_systemd_unit_blocks_the_ebpf_data_paths() {
         let unit = sample_unit(true);
         assert_eq!(unit.access_to(Path::new(BPFFS_PATH)), PathAccess::Read);
         assert!(!unit.may_open_tun && unit.has_start_limit);

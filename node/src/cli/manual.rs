@@ -245,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_page_has_the_standard_sections_and_examples_parse() {
+    fn every_man_page_has_the_standard_sections_and_valid_examples() {
         let mut all = BTreeMap::new();
         render_all_pages(|name, page| {
             all.insert(name.to_owned(), page.to_owned());

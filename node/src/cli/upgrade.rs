@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_failover_prerequisites_are_obstacles() {
+    fn upgrade_is_blocked_while_failover_is_not_possible() {
         let found = |change: fn(&mut StatusResponse)| {
             let mut state = sample_status("lb1");
             change(&mut state);

@@ -288,7 +288,7 @@ fn backend_that_another_user_removed_is_not_added_again() {
 }
 
 #[test]
-fn health_check_test_in_a_form_uses_the_typed_backends() {
+fn testing_a_health_check_probes_the_backends_entered_in_the_form() {
     let node = Node::start();
     node.add_user("alice", "operator");
     let alice = node.logged_in_browser("alice");

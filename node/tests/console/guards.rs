@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use crate::node::{Node, PASSWORD};
 
 #[test]
-fn unknown_clients_and_other_sites_change_nothing() {
+fn unauthenticated_and_cross_site_requests_change_nothing() {
     let node = Node::start();
     node.add_user("alice", "admin");
     let alice = node.logged_in_browser("alice");

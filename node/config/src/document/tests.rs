@@ -34,7 +34,7 @@ weight = 0
 "#;
 
 #[test]
-fn defaults_are_filled_in() {
+fn omitted_keys_get_their_default_values() {
     let document = parse("s.toml", VALID_FILE).unwrap().document;
     let service = &document.services[0];
     assert_eq!(service.protocol, Protocol::Tcp);

@@ -65,7 +65,7 @@ fn a_balancer_has_up_to_seven_inside_networks() {
 }
 
 #[test]
-fn minimal_witness_file_has_three_keys() {
+fn witness_node_file_needs_only_three_keys() {
     let config: NodeConfig = "id = 3\nname = \"w\"\nrole = \"witness\"\n".parse().unwrap();
     assert_eq!((config.service_network, config.cluster, config.admin), (None, None, None));
     assert_eq!(config.data_dir, Path::new("/var/lib/komainu"));

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn group_is_recorded_until_it_is_removed() {
+    fn acquired_group_stays_recorded_on_disk_until_it_is_removed() {
         let dir = tempfile::tempdir().unwrap();
         let record = GainRecord::new(dir.path());
         assert!(record.groups().is_empty());

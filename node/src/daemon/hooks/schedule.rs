@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn hooks_alternate_and_a_loss_has_the_epoch_of_its_gain() {
+    fn gain_and_loss_hooks_alternate_and_each_pair_shares_an_epoch() {
         let mut schedule = HookSchedule::default();
         for (epoch, ownership, expected) in [
             (1, Unleased, ""),
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn moves_during_a_slow_hook_leave_one_loss_and_one_gain() {
+    fn failovers_during_a_slow_hook_queue_only_one_loss_hook_and_one_gain_hook() {
         let mut schedule = HookSchedule::default();
         report(&mut schedule, 1, Leased);
         let slow = schedule.start_due_runs().remove(0);
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_long_gap_between_leases_is_a_loss() {
+    fn loss_hook_runs_only_after_a_long_gap_between_leases() {
         let mut schedule = HookSchedule::default();
         report(&mut schedule, 1, Leased);
         assert_eq!(run_all(&mut schedule), "acquired 1");
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn leftover_loss_precedes_the_gain_of_any_group() {
+    fn loss_hooks_left_by_a_crash_run_before_any_gain_hook() {
         let mut schedule = HookSchedule::new(vec![group(2, 7)]);
         report(&mut schedule, 1, Leased);
         assert_eq!(run_all(&mut schedule), "crash 7, acquired 1");

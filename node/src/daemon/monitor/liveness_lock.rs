@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waiter_returns_when_the_holder_exits() {
+    fn waiting_for_the_lock_ends_when_its_holder_exits() {
         let lock = Arc::new(LivenessLock::new().unwrap());
         let other = LivenessLock::open(lock.fd.try_clone().unwrap()).unwrap();
         let (end, ended) = channel::<()>();
