@@ -657,14 +657,16 @@ pub const LOG_FILTER_ADVICE: &str = "write a level (off, error, warn, info, debu
 /// module. A typo would silence the log, so such a word must name a Komainu module.
 pub fn log_filter_error(filter: &str) -> Option<String> {
     if let Err(error) = tracing_subscriber::EnvFilter::builder().parse(filter) {
-        return Some(format!("is not a filter ({error})"));
+        return Some(format!("the value is not a log filter ({error})"));
     }
     let is_our_crate = |name: &str| KOMAINU_CRATES.contains(&name) || name.starts_with("komainu_node_");
     let ours = |word: &str| word.split("::").next().is_some_and(is_our_crate);
     let mut alone = filter.split(',').filter(|part| !part.is_empty() && !part.contains(['=', '[']));
     let wrong =
         alone.find(|word| word.parse::<tracing::level_filters::LevelFilter>().is_err() && !ours(word));
-    wrong.map(|word| format!("is not a filter (\"{word}\" is neither a level nor a module of komainu)"))
+    wrong.map(|word| {
+        format!("the value is not a log filter (\"{word}\" is neither a level nor a module of komainu)")
+    })
 }
 
 /// Rejects TCP listeners whose addresses conflict.

@@ -372,7 +372,7 @@ const ERROR_CASES: &[ErrorCase] = &[
         "own port",
     ),
     ("\"json\"", "\"jsn\"", 27, "log.format", "\"jsn\"", "not a valid value", "did you mean \"json\"?"),
-    ("filter = \"info\"", "filter = \"a=b=c\"", 28, "log.filter", "\"a=b=c\"", "not a filter", "e.g."),
+    ("filter = \"info\"", "filter = \"a=b=c\"", 28, "log.filter", "\"a=b=c\"", "not a log filter", "e.g."),
     // Regression test: a misspelled level was treated as a module name, so nothing was logged.
     (
         "filter = \"info\"",
