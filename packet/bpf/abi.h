@@ -26,21 +26,21 @@
 #define SNAT_WORDS 4
 /* Size of the flow event ring buffer `news`. It holds about 58,000 events. */
 #define FLOW_EVENT_BYTES (1 << 22)
-#define ALL_FILTER_LINES (FILTERS * FILTER_LINES)
-#define BLOCK_CELLS (BLOCK_FLOWS + BLOCK_LINES)
+#define ALL_FILTER_LINES (MAX_FLOW_FILTERS * LINES_PER_FLOW_FILTER)
+#define BLOCK_CELLS (FLOWS_PER_BLOCK + CACHE_LINES_PER_BLOCK)
 
-/* Fields of `config.plan`, packed by plan_word() in abi.rs. A packet reads the word once, so it
- * never mixes data from two forwarding plans. */
+/* Fields of `config.plan`, packed by encode_plan_location() in abi.rs. A packet reads the word
+ * once, so it never mixes data from two forwarding plans. */
 #define PLAN_SHIFT(word) (63 & (u32)(word))
 #define PLAN_FIRST(word) ((u32)(word) >> 6)
 #define PLAN_SEED(word) ((u32)((word) >> 32))
 
-/* Fields of `config.index`, packed by index_word() in abi.rs. */
+/* Fields of `config.index`, packed by encode_flow_index_state() in abi.rs. */
 #define INDEX_ENTRY(word) (1 & (u32)(word))
 #define INDEX_SHIFT(word) ((u32)(word) >> 8 & 31)
 #define INDEX_NEXT_SHIFT(word) ((u32)(word) >> 16 & 31)
 
-/* Fields of `config.lines`, packed by lines_word() in abi.rs. */
+/* Fields of `config.lines`, packed by encode_flow_cache_size() in abi.rs. */
 #define LINES_COUNT(word) ((u32)(word))
 #define LINES_GENERATION(word) ((u32)((word) >> 32))
 
@@ -69,7 +69,8 @@
 #define SHORTCUT_TAG_SHIFT 17
 /* Value of a flow cache line's `until` while a CPU is clearing that line. */
 #define SHORTCUTS_BUSY 1
-_Static_assert(BACKENDS == 1 << SHORTCUT_PROBES_SHIFT && SERVICE_TAGS == 1 << (SHORTCUT_KEY_SHIFT - SHORTCUT_TAG_SHIFT), "parts of a shortcut");
+_Static_assert(BACKENDS == 1 << SHORTCUT_PROBES_SHIFT && SERVICE_TAG_COUNT == 1 << (CACHE_ENTRY_KEY_SHIFT - SHORTCUT_TAG_SHIFT),
+               "parts of a shortcut");
 
 /* All fixed-size data that packets need. It is a single array entry because every map lookup costs
  * about ten dependent instructions. The parts start at the offsets *_OFFSET of abi.rs, which are
@@ -79,15 +80,15 @@ struct shared {
     u8 rest[LEASES_OFFSET - sizeof(struct config)];
     /* The monitor process also maps the leases into its memory, to stop ARP and neighbour discovery
      * replies if the daemon dies (silencer.rs). */
-    struct lease leases[LEASES];
-    struct service services[SERVICES];
+    struct lease leases[LEASE_ARRAY_LEN];
+    struct service services[SERVICE_ARRAY_LEN];
     struct backend backends[BACKENDS];
 };
 
 /* Per-CPU counters and state. Each CPU writes only its own entry, so it needs no atomics. */
 struct cpu {
     struct tally;
-    u8 rest[TRAFFIC_OFFSET - sizeof(struct tally)];
+    u8 rest[BACKEND_COUNTERS_OFFSET - sizeof(struct tally)];
     struct traffic backends[BACKENDS];
 };
 

@@ -33,7 +33,7 @@ INLINE int is_own_mac(struct shared *c, u64 mac)
     if (!mac)
         return 0;
 #pragma unroll
-    for (int i = 0; i < PORTS; i++)
+    for (int i = 0; i < MAX_INTERFACES; i++)
         if (mac == c->ports[i].mac)
             return 1;
     return 0;
@@ -71,13 +71,13 @@ static __attribute__((noinline)) int answer_arp(context *ctx, u32 in)
     u32 target[4] = {0, 0, swap32(0xffff), *(u32 *)(arp + 24)};
     if ((operation != 1 && operation != 2) || is_own_mac(c, sender))
         return VERDICT_PASS;
-    struct vip_entry *owned = from[3] ? find_vip(plan, from, 0, 0, KIND_OWNED) : 0;
+    struct vip_entry *owned = from[3] ? find_vip(plan, from, 0, 0, KEY_KIND_OWNED_ADDRESS) : 0;
     if (owned) {
         /* Another host claims one of our addresses. If this node has no lease, that host is the
          * legitimate owner. Otherwise the engine handles the address conflict. */
         return is_leased(c, me, owned->group, 1) ? punt(in, PUNT_CLAIM) : VERDICT_PASS;
     }
-    owned = operation == 1 ? find_vip(plan, target, 0, 0, KIND_OWNED) : 0;
+    owned = operation == 1 ? find_vip(plan, target, 0, 0, KEY_KIND_OWNED_ADDRESS) : 0;
     if (!owned || (owned->port != PORT_ANY && owned->port != in))
         return VERDICT_PASS;
     if (!is_leased(c, me, owned->group, 1))
@@ -133,7 +133,7 @@ static __attribute__((noinline)) int answer_nd(context *ctx, u32 in)
     /* Pass the message on if its target address is truncated or IPv4-mapped. */
     if (len < IPV6_LEN + 24 || is_mapped(target))
         return VERDICT_PASS;
-    struct vip_entry *owned = find_vip(plan, target, 0, 0, KIND_OWNED);
+    struct vip_entry *owned = find_vip(plan, target, 0, 0, KEY_KIND_OWNED_ADDRESS);
     if (!owned)
         return VERDICT_PASS;
     /* If this node has no lease, the advertisement comes from the current owner. The host's stack
@@ -169,7 +169,7 @@ static __attribute__((noinline)) int answer_nd(context *ctx, u32 in)
     /* Set the flags Solicited and Override, plus Router if backends use the address as their
      * gateway. */
     *(u32 *)nd = swap32(ND_ADVERTISEMENT << 24);
-    *(u32 *)(nd + 4) = owned->flags & ENTRY_INSIDE ? swap32(0xe0000000) : swap32(0x60000000);
+    *(u32 *)(nd + 4) = owned->flags & ENTRY_IS_INSIDE_VIP ? swap32(0xe0000000) : swap32(0x60000000);
     *(u16 *)(nd + 24) = swap16(0x0201);
     *(u32 *)(nd + 26) = (u32)own;
     *(u16 *)(nd + 30) = (u16)(own >> 32);

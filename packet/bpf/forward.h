@@ -41,7 +41,7 @@ INLINE const struct packet *packet_in_memory(int v6, const struct packet *p, str
  * space. */
 INLINE int drop_misdirected(struct shared *c, u32 group)
 {
-    WRITE_ONCE(c->leases[group % LEASES].misdirected, 1);
+    WRITE_ONCE(c->leases[group % LEASE_ARRAY_LEN].misdirected, 1);
     return drop(DROP_NO_LEASE);
 }
 
@@ -94,7 +94,7 @@ INLINE int send_to_backend(context *ctx, struct shared *c, struct cpu *me, u32 i
 
 /* Returns the service field of a flow key for a service with a port range: the service number, with
  * the client's destination port in the upper half. */
-INLINE u32 service_word(const struct vip_entry *r, u16 port)
+INLINE u32 encode_service_and_port(const struct vip_entry *r, u16 port)
 {
     return r->service | (u32)port << 16;
 }
@@ -109,13 +109,13 @@ INLINE u16 backend_port(const struct backend *b, u16 port, const int ranged)
 INLINE int backend_accepts_flow(const struct backend *b, const struct vip_entry *r)
 {
     u8 flags = READ_ONCE(b->flags);
-    return flags & BACKEND_IN_PLAN && (flags & BACKEND_ALIVE || r->flags & ENTRY_KEEP);
+    return flags & BACKEND_IN_PLAN && (flags & BACKEND_ALIVE || r->flags & ENTRY_KEEPS_DEAD_BACKEND);
 }
 
 /* Returns the verdict for a packet whose service has no usable backend. */
 INLINE int no_backend_verdict(u32 in, const struct vip_entry *r)
 {
-    return r->flags & ENTRY_REJECTS ? punt(in, PUNT_DEAD_BACKEND) : drop(DROP_NO_BACKEND);
+    return r->flags & ENTRY_REJECTS_IF_NO_BACKEND ? punt(in, PUNT_DEAD_BACKEND) : drop(DROP_NO_BACKEND);
 }
 
 /* Forwards a client's packet to a service that selects backends by hash. Such a service tracks only
@@ -126,14 +126,14 @@ INLINE int forward_hashed(context *ctx, int v6, struct shared *c, struct cpu *me
     u32 hash = hash_flow(HASH_SEED, v6, p->src, p->src_port, p->dst, p->dst_port, p->protocol), number;
     struct flow *f = 0;
     if (likely(p->protocol == PROTO_TCP)) {
-        /* The mask is only for the verifier: user space sets ENTRY_PUNT if the number of the
-         * service or of one of its backends is out of range. */
-        struct service *s = &c->services[r->service & (SERVICES - 1)];
+        /* The mask is only for the verifier: user space sets ENTRY_USES_SLOW_PATH if the number of
+         * the service or of one of its backends is out of range. */
+        struct service *s = &c->services[r->service & (SERVICE_ARRAY_LEN - 1)];
         u32 flags = READ_ONCE(s->flags);
         if (unlikely(flags & SERVICE_HAS_TRACKED_FLOWS) && may_be_tracked(s, hash)) {
             struct packet copy;
             f = ranged ? known : find_flow(c, packet_in_memory(v6, p, &copy), r->service);
-            if (!f && !(flags & SERVICE_FLOWS_COMPLETE))
+            if (!f && !(flags & SERVICE_ALL_FLOWS_MIRRORED))
                 return punt(in, PUNT_FLOW);
         }
     }
@@ -149,23 +149,23 @@ INLINE int forward_hashed(context *ctx, int v6, struct shared *c, struct cpu *me
         if (!backend_accepts_flow(b, r))
             return punt(in, PUNT_DEAD_BACKEND);
     } else {
-        if (unlikely(r->flags & ENTRY_SOURCE_IP))
+        if (unlikely(r->flags & ENTRY_HASHES_SOURCE_IP))
             hash = hash_client(HASH_SEED, v6, p->src);
         u32 slot = find_slot(r->current, r->current_size, hash);
         /* If the backend of the Maglev slot has changed, the user-space engine selects the backend
          * for TCP packets. UDP always follows the current Maglev table. */
-        if (unlikely(slot & SLOT_MOVED) && p->protocol == PROTO_TCP) {
+        if (unlikely(slot & SLOT_BACKEND_CHANGED) && p->protocol == PROTO_TCP) {
             u32 base = find_slot(r->base, r->base_size, hash);
-            if ((base ^ slot) & SLOT_NUMBER)
+            if ((base ^ slot) & SLOT_BACKEND_NUMBER_MASK)
                 return punt(in, PUNT_FLOW);
         }
-        if (unlikely(!(slot & SLOT_ALIVE))) {
+        if (unlikely(!(slot & SLOT_BACKEND_ALIVE))) {
             /* For an existing connection the engine applies the dead-backend policy. */
-            if (slot & SLOT_NUMBER && p->protocol == PROTO_TCP && !is_syn(p))
+            if (slot & SLOT_BACKEND_NUMBER_MASK && p->protocol == PROTO_TCP && !is_syn(p))
                 return punt(in, PUNT_DEAD_BACKEND);
             return no_backend_verdict(in, r);
         }
-        number = (slot & SLOT_NUMBER) - 1;
+        number = (slot & SLOT_BACKEND_NUMBER_MASK) - 1;
     }
     OPAQUE(number);
     struct backend *b = &c->backends[number & (BACKENDS - 1)];
@@ -241,14 +241,14 @@ INLINE int forward_tracked(context *ctx, int v6, struct shared *c, struct cpu *m
         action = ACTION_CREATE;
     }
     if (action == ACTION_CREATE || action == ACTION_REOPEN) {
-        u32 hash = r->flags & ENTRY_SOURCE_IP ? hash_client(HASH_SEED, v6, p->src)
-                                              : hash_flow(HASH_SEED, v6, p->src, p->src_port, p->dst, p->dst_port, p->protocol);
+        u32 hash = r->flags & ENTRY_HASHES_SOURCE_IP ? hash_client(HASH_SEED, v6, p->src)
+                                                     : hash_flow(HASH_SEED, v6, p->src, p->src_port, p->dst, p->dst_port, p->protocol);
         u32 slot = find_slot(r->current, r->current_size, hash);
-        if (f && (!(r->flags & ENTRY_CREATES_FLOWS) || !(slot & SLOT_ALIVE) || (slot & SLOT_NUMBER) != number + 1))
+        if (f && (!(r->flags & ENTRY_CREATES_FLOWS) || !(slot & SLOT_BACKEND_ALIVE) || (slot & SLOT_BACKEND_NUMBER_MASK) != number + 1))
             return punt(in, PUNT_SEGMENT);
-        if (unlikely(!(slot & SLOT_ALIVE)))
+        if (unlikely(!(slot & SLOT_BACKEND_ALIVE)))
             return no_backend_verdict(in, r);
-        number = (slot & SLOT_NUMBER) - 1;
+        number = (slot & SLOT_BACKEND_NUMBER_MASK) - 1;
     }
     struct backend *b = backend_at(c, number);
     if (unlikely(!b))
@@ -299,11 +299,11 @@ INLINE int forward_request(context *ctx, int v6, struct shared *c, struct cpu *m
     u64 until = lease_until(c, r->group, 0), now = time_for_lease_check(c, me, until);
     if (unlikely(now >= until))
         return drop_misdirected(c, r->group);
-    if (unlikely(r->flags & ENTRY_PUNT))
+    if (unlikely(r->flags & ENTRY_USES_SLOW_PATH))
         return punt(in, PUNT_ROOM);
     if (r->mode != MODE_DSR && unlikely(p->ttl <= 1))
         return punt(in, PUNT_TTL);
-    if (r->flags & ENTRY_TRACKS_ALL) {
+    if (r->flags & ENTRY_TRACKS_ALL_FLOWS) {
         if (is_plain(p) && likely(r->service_tag)) {
             u64 shortcut = find_shortcut(c, shortcut_key(c, v6, p->src, p->src_port, r->service_tag), now);
             if (likely(shortcut))
@@ -396,7 +396,7 @@ INLINE int forward_transparent_reply(context *ctx, int v6, struct shared *c, str
     u64 until = lease_until(c, r->group, 0), now = time_for_lease_check(c, me, until);
     if (unlikely(now >= until))
         return drop_misdirected(c, r->group);
-    if (unlikely(r->flags & ENTRY_PUNT))
+    if (unlikely(r->flags & ENTRY_USES_SLOW_PATH))
         return punt(in, PUNT_ROOM);
     struct service *s = service_at(c, r->service);
     if (!s)
@@ -412,7 +412,7 @@ INLINE int forward_transparent_reply(context *ctx, int v6, struct shared *c, str
             if (!(f->flags & FLOW_STEADY))
                 return punt(in, PUNT_UNSTEADY);
             last_seen = &f->last_seen;
-        } else if (!(flags & SERVICE_FLOWS_COMPLETE)) {
+        } else if (!(flags & SERVICE_ALL_FLOWS_MIRRORED)) {
             return punt(in, PUNT_FLOW);
         }
     }
@@ -488,18 +488,18 @@ INLINE int forward_range(context *ctx, int v6, struct shared *c, struct cpu *me,
     u64 until = lease_until(c, r->group, 0), now = time_for_lease_check(c, me, until);
     if (now >= until)
         return drop_misdirected(c, r->group);
-    if (r->flags & ENTRY_PUNT)
+    if (r->flags & ENTRY_USES_SLOW_PATH)
         return punt(in, PUNT_ROOM);
     if (r->mode != MODE_DSR && p->ttl <= 1)
         return punt(in, PUNT_TTL);
-    return r->flags & ENTRY_TRACKS_ALL ? forward_range_tracked(ctx, v6, c, me, in, p, r, f, now)
-                                       : forward_hashed(ctx, v6, c, me, in, p, r, now, 1, f);
+    return r->flags & ENTRY_TRACKS_ALL_FLOWS ? forward_range_tracked(ctx, v6, c, me, in, p, r, f, now)
+                                             : forward_hashed(ctx, v6, c, me, in, p, r, now, 1, f);
 }
 
 /* Handles a packet that matched no single-port service in the VIP table: either a packet to a VIP,
  * or a packet from a `nat-transparent` backend. `r` is the entry of the matching port range and `f`
  * the tracked flow; both may be null. `how` holds the ingress port in its low byte and the kind of
- * range (KIND_RANGE or KIND_REPLY_RANGE) above it. */
+ * range (KEY_KIND_VIP_PORT_RANGE or KEY_KIND_BACKEND_PORT_RANGE) above it. */
 __attribute__((noinline)) int handle_range(context *ctx, const struct packet *p, const struct vip_entry *r, struct flow *f, u32 how)
 {
     u32 zero = 0, in = how & 0xff;
@@ -508,7 +508,7 @@ __attribute__((noinline)) int handle_range(context *ctx, const struct packet *p,
     if (!p || !c || !me)
         return VERDICT_PASS;
     const int v6 = !is_mapped(p->dst);
-    if (how >> 8 == KIND_REPLY_RANGE) {
+    if (how >> 8 == KEY_KIND_BACKEND_PORT_RANGE) {
         /* Copy the address to the stack. Before Linux 6.2 the verifier does not accept a global
          * function's pointer argument as a map key. */
         u32 client[4];
@@ -520,8 +520,8 @@ __attribute__((noinline)) int handle_range(context *ctx, const struct packet *p,
     }
     if (r)
         return v6 ? forward_range(ctx, 1, c, me, in, p, r, f) : forward_range(ctx, 0, c, me, in, p, r, f);
-    struct vip_entry *owned = find_vip(READ_ONCE(c->plan), p->dst, 0, 0, KIND_OWNED);
-    if (!owned || owned->flags & ENTRY_PUNT)
+    struct vip_entry *owned = find_vip(READ_ONCE(c->plan), p->dst, 0, 0, KEY_KIND_OWNED_ADDRESS);
+    if (!owned || owned->flags & ENTRY_USES_SLOW_PATH)
         return punt(in, PUNT_ROOM);
     return drop(is_leased(c, me, owned->group, 0) ? DROP_NO_SERVICE : DROP_NO_LEASE);
 }

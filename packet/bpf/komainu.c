@@ -60,7 +60,7 @@ static __attribute__((noinline)) int handle_unusual(context *ctx, u32 in, u32 v6
             return NO_VERDICT;
     }
     u64 plan = READ_ONCE(c->plan);
-    struct vip_entry *owned = find_vip(plan, p.dst, 0, 0, KIND_OWNED);
+    struct vip_entry *owned = find_vip(plan, p.dst, 0, 0, KEY_KIND_OWNED_ADDRESS);
     switch (parsed) {
     case PARSED_MALFORMED:
         return owned && to_us ? punt(in, PUNT_MALFORMED) : VERDICT_PASS;
@@ -79,7 +79,8 @@ static __attribute__((noinline)) int handle_unusual(context *ctx, u32 in, u32 v6
             return punt(in, PUNT_ICMP);
         return VERDICT_PASS;
     default:
-        if (!owned && !(to_us && find_vip(plan, p.src, 0, 0, KIND_BACKEND) && is_remote_unicast(c, v6, p.dst) && !is_local_address(p.dst)))
+        if (!owned &&
+            !(to_us && find_vip(plan, p.src, 0, 0, KEY_KIND_BACKEND_ADDRESS) && is_remote_unicast(c, v6, p.dst) && !is_local_address(p.dst)))
             return VERDICT_PASS;
         return punt(in, parsed == PARSED_FRAGMENT ? PUNT_FRAGMENT : PUNT_OPTIONS);
     }
@@ -94,7 +95,8 @@ INLINE int handle_ranges(context *ctx, const struct packet *p, u64 plan, u32 how
     struct vip_entry *r = find_range_entry(plan, p, how >> 8);
     struct flow *f = 0;
     if (c && r)
-        f = how >> 8 == KIND_RANGE ? find_flow(c, p, service_word(r, p->dst_port)) : find_flow_to_client(c, p, service_word(r, p->src_port));
+        f = how >> 8 == KEY_KIND_VIP_PORT_RANGE ? find_flow(c, p, encode_service_and_port(r, p->dst_port))
+                                                : find_flow_to_client(c, p, encode_service_and_port(r, p->src_port));
     return handle_range(ctx, p, r, f, how);
 }
 
@@ -108,31 +110,31 @@ INLINE int handle_plain(context *ctx, int v6, struct shared *c, struct cpu *me, 
     if (v6 && is_mapped(p.dst))
         return VERDICT_PASS;
     u64 plan = READ_ONCE(c->plan);
-    struct vip_entry *r = find_vip(plan, p.dst, p.dst_port, p.protocol, KIND_SERVICE);
+    struct vip_entry *r = find_vip(plan, p.dst, p.dst_port, p.protocol, KEY_KIND_SERVICE);
     if (likely(r))
         return forward_request(ctx, v6, c, me, in, &p, r);
     struct packet copy;
     const struct packet *q = packet_in_memory(v6, &p, &copy);
     /* Keeps the compiler from spilling the unpacked fields of `plan` to the stack. */
     OPAQUE(plan);
-    r = find_vip(plan, q->dst, 0, 0, KIND_OWNED);
-    u32 kind = KIND_RANGE;
+    r = find_vip(plan, q->dst, 0, 0, KEY_KIND_OWNED_ADDRESS);
+    u32 kind = KEY_KIND_VIP_PORT_RANGE;
     if (r) {
-        if (r->flags & ENTRY_SNAT)
+        if (r->flags & ENTRY_IS_SNAT_ADDRESS)
             return handle_snat_reply(ctx, v6, c, me, in, q, r->group);
-        if (!(r->flags & ENTRY_RANGES)) {
+        if (!(r->flags & ENTRY_HAS_PORT_RANGES)) {
             u32 begins = q->protocol == PROTO_UDP || is_syn(q);
             return is_leased(c, me, r->group, 0) ? handle_closed_port(in, begins) : drop(DROP_NO_LEASE);
         }
     } else {
         if (v6 && is_mapped(q->src))
             return VERDICT_PASS;
-        r = find_vip(plan, q->src, q->src_port, q->protocol, KIND_REPLY);
+        r = find_vip(plan, q->src, q->src_port, q->protocol, KEY_KIND_BACKEND_REPLY);
         if (r && is_remote_unicast(c, v6, q->dst))
             return forward_transparent_reply(ctx, v6, c, me, in, q, r, 0, 0);
-        if (r || !(c->flags & CONFIG_RANGES))
+        if (r || !(c->flags & CONFIG_HAS_TRANSPARENT_RANGES))
             return VERDICT_PASS;
-        kind = KIND_REPLY_RANGE;
+        kind = KEY_KIND_BACKEND_PORT_RANGE;
     }
     return handle_ranges(ctx, q, plan, kind << 8 | in);
 }
@@ -143,13 +145,13 @@ INLINE u32 find_extra_inside_port(struct shared *c, u32 ifindex)
 {
     u32 in = 0;
 #pragma unroll
-    for (u32 i = PORT_INSIDE + 1; i < PORTS; i++) {
+    for (u32 i = PORT_INSIDE + 1; i < MAX_INTERFACES; i++) {
         /* All bits are set if the two interface indexes are equal. */
         u64 mask = ((u64)(ifindex ^ c->ports[i].ifindex) - 1) >> 32;
         OPAQUE(mask);
         in |= (u32)mask & i;
     }
-    return in & (PORTS - 1);
+    return in & (MAX_INTERFACES - 1);
 }
 
 INLINE int handle(context *ctx, u32 ifindex)

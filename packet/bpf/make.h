@@ -36,11 +36,11 @@ INLINE u32 next_state_word(u32 word, u32 progress)
 }
 
 /* Submits a flow event to the ring buffer, and wakes the user-space engine if it has requested a
- * wake-up. The preceding compare-and-swap was a full barrier, so this read of CONFIG_WAKE does not
- * miss an engine thread that has just gone to sleep. */
+ * wake-up. The preceding compare-and-swap was a full barrier, so this read of
+ * CONFIG_WAKE_ON_FLOW_EVENT does not miss an engine thread that has just gone to sleep. */
 INLINE void submit_flow_event(struct shared *c, struct flow_event *n)
 {
-    ring_submit(n, READ_ONCE(c->flags) & CONFIG_WAKE ? BPF_RB_FORCE_WAKEUP : BPF_RB_NO_WAKEUP);
+    ring_submit(n, READ_ONCE(c->flags) & CONFIG_WAKE_ON_FLOW_EVENT ? BPF_RB_FORCE_WAKEUP : BPF_RB_NO_WAKEUP);
 }
 
 /* Reserves ring buffer space for the event of a new flow. Returns null if this CPU's quota of new
@@ -95,7 +95,7 @@ __attribute__((noinline)) u64 begin_flow(const struct packet *p, const struct vi
     struct backend *b = backend_at(c, backend);
     if (!p || !r || !c || !me || !b || !g || !has_grant(g, me))
         return 0;
-    u32 number = READ_ONCE(g->cells[me->taken % GRANT_CELLS]), at = 0;
+    u32 number = READ_ONCE(g->cells[me->taken % MAX_RESERVED_CELLS_PER_CPU]), at = 0;
     struct flow *f = flow_at(number);
     const u32 *snat = first_snat_candidate(!is_mapped(p->src), p, r, b, &at);
     if (!f || !snat)

@@ -17,7 +17,7 @@ struct {
 
 struct places_block {
     UINT(type, BPF_MAP_TYPE_ARRAY);
-    UINT(max_entries, VIP_BLOCK_CELLS);
+    UINT(max_entries, VIP_CELLS_PER_BLOCK);
     UINT(map_flags, BPF_F_MMAPABLE);
     /* Inner BPF maps declare sizes instead of types, because the loader sees a type behind a nested
      * pointer only as a forward declaration. */
@@ -38,7 +38,7 @@ struct {
 
 struct slots_block {
     UINT(type, BPF_MAP_TYPE_ARRAY);
-    UINT(max_entries, MAGLEV_BLOCK_LINES);
+    UINT(max_entries, MAGLEV_LINES_PER_BLOCK);
     UINT(map_flags, BPF_F_MMAPABLE);
     UINT(key_size, sizeof(u32));
     UINT(value_size, sizeof(struct slot_line));
@@ -195,12 +195,12 @@ struct {
 
 INLINE struct vip_cell *vip_cell_at(u32 first, u32 at)
 {
-    return CELL(places, VIP_BLOCK_SHIFT, first, at);
+    return CELL(places, VIP_CELLS_PER_BLOCK_LOG2, first, at);
 }
 
 INLINE struct slot_line *slots_at(u32 first, u32 at)
 {
-    return CELL(slots, MAGLEV_BLOCK_SHIFT, first, at);
+    return CELL(slots, MAGLEV_LINES_PER_BLOCK_LOG2, first, at);
 }
 
 /* The next two functions return a backend or service by its number, or null if the number is out of
@@ -212,7 +212,7 @@ INLINE struct backend *backend_at(struct shared *c, u32 number)
 
 INLINE struct service *service_at(struct shared *c, u32 number)
 {
-    return c ? ENTRY(c->services, number, SERVICES) : 0;
+    return c ? ENTRY(c->services, number, SERVICE_ARRAY_LEN) : 0;
 }
 
 #endif

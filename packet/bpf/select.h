@@ -16,14 +16,14 @@
  * forwarding.
  *
  * User space writes the lease cell concurrently and without a lock (LeaseTable::set in
- * `src/lease.rs`). Groups whose numbers are equal modulo LEASES share a cell. The writer zeroes
- * both deadlines before it changes the group, and this function reads the group before and after
- * the deadline, so it does not return another group's deadline. The lease is read again for every
- * packet, so a revocation takes effect with the next packet.
+ * `src/lease.rs`). Groups whose numbers are equal modulo LEASE_ARRAY_LEN share a cell. The writer
+ * zeroes both deadlines before it changes the group, and this function reads the group before and
+ * after the deadline, so it does not return another group's deadline. The lease is read again for
+ * every packet, so a revocation takes effect with the next packet.
  */
 INLINE u64 lease_until(struct shared *c, u32 group, int answer)
 {
-    struct lease *l = &c->leases[group % LEASES];
+    struct lease *l = &c->leases[group % LEASE_ARRAY_LEN];
     if (unlikely(READ_ONCE(l->group) != (u64)group + 1))
         return 0;
     u64 until = answer ? READ_ONCE(l->answer_until) : READ_ONCE(l->forward_until);
@@ -49,7 +49,7 @@ INLINE int vip_cell_matches(const struct vip_cell *cell, u64 first, u64 second, 
 __attribute__((noinline)) u32 probe_vip_table(u64 plan, u64 first, u64 second, u32 last)
 {
     u32 table = PLAN_FIRST(plan), at = hash_vip(PLAN_SEED(plan), PLAN_SHIFT(plan), first, second, last);
-    for (u32 i = 1; i < VIP_PROBES; i++) {
+    for (u32 i = 1; i < MAX_VIP_TABLE_PROBES; i++) {
         struct vip_cell *cell = vip_cell_at(table, at + i);
         if (unlikely(!cell || !cell->used))
             return 0;
@@ -73,7 +73,7 @@ INLINE struct vip_entry *find_vip(u64 plan, const u32 *address, u16 port, u8 pro
         return &cell->entry;
     /* Most misses end here without probing, for example when a reply is first looked up as a packet
      * to a service. */
-    u32 further = cell->used & CELL_DISPLACES ? probe_vip_table(plan, first, second, last) : 0;
+    u32 further = cell->used & VIP_CELL_HAS_COLLISION ? probe_vip_table(plan, first, second, last) : 0;
     cell = further ? vip_cell_at(table, at + further) : 0;
     return cell ? &cell->entry : 0;
 }
@@ -105,29 +105,31 @@ INLINE u32 search_ranges(u64 plan, const u32 *address, u16 port, u8 protocol, u8
     return 0;
 }
 
-/* Returns the index + 1 of the range that contains the packet's destination port (KIND_RANGE) or
- * source port (KIND_REPLY_RANGE), or 0 if there is none. */
+/* Returns the index + 1 of the range that contains the packet's destination port
+ * (KEY_KIND_VIP_PORT_RANGE) or source port (KEY_KIND_BACKEND_PORT_RANGE), or 0 if there is none. */
 __attribute__((noinline)) u32 find_range(u64 plan, const struct packet *p, u32 kind)
 {
     if (!p)
         return 0;
-    return kind == KIND_RANGE ? search_ranges(plan, p->dst, p->dst_port, p->protocol, KIND_RANGE, find_vip(plan, p->dst, 0, 0, KIND_OWNED))
-                              : search_ranges(plan, p->src, p->src_port, p->protocol, KIND_REPLY_RANGE, find_vip(plan, p->src, 0, 0, KIND_BACKEND));
+    return kind == KEY_KIND_VIP_PORT_RANGE
+               ? search_ranges(plan, p->dst, p->dst_port, p->protocol, KEY_KIND_VIP_PORT_RANGE, find_vip(plan, p->dst, 0, 0, KEY_KIND_OWNED_ADDRESS))
+               : search_ranges(plan, p->src, p->src_port, p->protocol, KEY_KIND_BACKEND_PORT_RANGE,
+                               find_vip(plan, p->src, 0, 0, KEY_KIND_BACKEND_ADDRESS));
 }
 
 /* Returns the VIP table entry of the port range that find_range() finds, or null. */
 static __attribute__((noinline)) struct vip_entry *find_range_entry(u64 plan, const struct packet *p, u32 kind)
 {
     u32 place = find_range(plan, p, kind);
-    return place ? find_vip(plan, kind == KIND_RANGE ? p->dst : p->src, swap16((u16)(place - 1)), p->protocol, (u8)kind) : 0;
+    return place ? find_vip(plan, kind == KEY_KIND_VIP_PORT_RANGE ? p->dst : p->src, swap16((u16)(place - 1)), p->protocol, (u8)kind) : 0;
 }
 
 /* Returns the contents of the Maglev table slot that a hash selects. */
 INLINE u32 find_slot(u32 table, u32 size, u32 hash)
 {
     u32 slot = hash_scale(hash, size);
-    struct slot_line *line = slots_at(table, slot / SLOTS_PER_LINE);
-    return line ? line->slots[slot % SLOTS_PER_LINE] : 0;
+    struct slot_line *line = slots_at(table, slot / MAGLEV_SLOTS_PER_LINE);
+    return line ? line->slots[slot % MAGLEV_SLOTS_PER_LINE] : 0;
 }
 
 /* Returns whether a packet is "plain": a UDP datagram, or a TCP segment that is not a FIN, an RST
@@ -150,7 +152,7 @@ INLINE int may_be_tracked(const struct service *s, u32 hash)
     u32 filter = READ_ONCE(s->filter);
     if (!filter)
         return 1;
-    u32 number = (filter - 1) * FILTER_LINES + (hash >> 25);
+    u32 number = (filter - 1) * LINES_PER_FLOW_FILTER + (hash >> 25);
     struct filter_line *line = map_lookup(&filters, &number);
     return !line || READ_ONCE(line->bits[hash >> 22 & 7]) >> (hash >> 16 & 63) & 1;
 }
@@ -180,11 +182,11 @@ __attribute__((noinline)) int rotate_estimate_windows(u32 number, u64 now)
     if (here > s->window) {
         u64 *fresh = (u64 *)s->registers[here & 1], *other = (u64 *)s->registers[~here & 1];
 #pragma unroll
-        for (int i = 0; i < REGISTERS / 8; i++)
+        for (int i = 0; i < HYPERLOGLOG_REGISTERS / 8; i++)
             fresh[i] = 0;
         if (here > s->window + 1) {
 #pragma unroll
-            for (int i = 0; i < REGISTERS / 8; i++)
+            for (int i = 0; i < HYPERLOGLOG_REGISTERS / 8; i++)
                 other[i] = 0;
         }
         WRITE_ONCE(s->window, here);
@@ -226,7 +228,7 @@ INLINE u64 fib_default(struct shared *c, int v6, const u32 *address)
     const struct paths *paths = &c->paths[v6];
     u64 at = v6 ? join_words(address[0], address[1]) >> 1 : swap32(address[3]), inside = 0;
 #pragma unroll
-    for (int i = 0; i < NETWORKS; i++)
+    for (int i = 0; i < MAX_SUMMARY_NETWORKS; i++)
         /* All operands have at most 63 bits, so the sign bit is set exactly if the prefix
          * matches. */
         inside |= ((at & paths->networks[i].mask) ^ paths->networks[i].prefix) - 1;

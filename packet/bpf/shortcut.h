@@ -53,7 +53,7 @@ struct shortcut_key {
 
 /* An odd multiplier that spreads consecutive addresses and ports over the flow cache's lines. It is
  * the fractional part of the square root of 5. */
-#define KEY_MIX 0x3c6ef372fe94f82b
+#define CACHE_KEY_MULTIPLIER 0x3c6ef372fe94f82b
 
 INLINE struct shortcut_key shortcut_key(struct shared *c, int v6, const u32 *client, u16 port, u32 service_tag)
 {
@@ -64,19 +64,19 @@ INLINE struct shortcut_key shortcut_key(struct shared *c, int v6, const u32 *cli
         key = (s[0] * client[0] + s[1] * client[1] + s[2] * client[2] + s[3] * client[3] + s[4] * port) >> 32 << 16;
         u64 more = (s[5] * client[0] + s[6] * client[1] + s[7] * client[2] + s[8] * client[3] + s[9] * port) >> 32;
         key |= more & 0xffff;
-        service_tag ^= more >> 16 & (SERVICE_TAGS - 1);
+        service_tag ^= more >> 16 & (SERVICE_TAG_COUNT - 1);
     }
     /* The multiplication is a bijection on the upper 48 bits, because the multiplier is odd. */
-    key = (key << 16) * KEY_MIX;
-    return (struct shortcut_key){(u32)(key >> 32), key << (SHORTCUT_KEY_SHIFT - 16) | (u64)service_tag << SHORTCUT_TAG_SHIFT};
+    key = (key << 16) * CACHE_KEY_MULTIPLIER;
+    return (struct shortcut_key){(u32)(key >> 32), key << (CACHE_ENTRY_KEY_SHIFT - 16) | (u64)service_tag << SHORTCUT_TAG_SHIFT};
 }
 
 /* Returns the flow cache line for a hash. `lines` is the value of `config.lines`. */
 INLINE struct shortcut_line *shortcut_line_for(u64 lines, u32 hash)
 {
-    u32 line = hash_scale(hash, LINES_COUNT(lines)), at = line >> BLOCK_LINES_SHIFT;
+    u32 line = hash_scale(hash, LINES_COUNT(lines)), at = line >> CACHE_LINES_PER_BLOCK_LOG2;
     void *block = map_lookup(&pool, &at);
-    at = BLOCK_FLOWS + (line & (BLOCK_LINES - 1));
+    at = FLOWS_PER_BLOCK + (line & (CACHE_LINES_PER_BLOCK - 1));
     return block ? map_lookup(block, &at) : 0;
 }
 
@@ -84,7 +84,7 @@ INLINE struct shortcut_line *shortcut_line_for(u64 lines, u32 hash)
  * the cache was last resized. */
 INLINE int is_shortcut_line_valid(u64 until, u64 lines, u64 now)
 {
-    return now < until && !((until ^ LINES_GENERATION(lines)) & UNTIL_GENERATION_MASK);
+    return now < until && !((until ^ LINES_GENERATION(lines)) & CACHE_GENERATION_MASK);
 }
 
 /* Looks up a flow cache entry and returns 0 on a miss. The comparison is branchless, like
@@ -97,7 +97,7 @@ INLINE u64 find_shortcut(struct shared *c, struct shortcut_key key, u64 now)
         return 0;
     u64 found = 0;
 #pragma unroll
-    for (int i = 0; i < LINE_SHORTCUTS; i++) {
+    for (int i = 0; i < CACHE_ENTRIES_PER_LINE; i++) {
         u64 shortcut = READ_ONCE(line->shortcuts[i]);
         /* The sign bit is set if the key and the service tag match. */
         u64 mask = ((shortcut ^ key.shortcut) >> SHORTCUT_TAG_SHIFT) - 1;
@@ -121,10 +121,10 @@ __attribute__((noinline)) int remove_shortcut(struct flow *f)
     if (!line)
         return 0;
 #pragma unroll
-    for (int i = 0; i < LINE_SHORTCUTS; i++) {
+    for (int i = 0; i < CACHE_ENTRIES_PER_LINE; i++) {
         /* This can race with an insertion and remove another flow's new cache entry. That flow's
          * next cache miss adds the entry again. */
-        if (!((READ_ONCE(line->shortcuts[i]) ^ key.shortcut) >> SHORTCUT_KEY_SHIFT))
+        if (!((READ_ONCE(line->shortcuts[i]) ^ key.shortcut) >> CACHE_ENTRY_KEY_SHIFT))
             WRITE_ONCE(line->shortcuts[i], 0);
     }
     return 0;
@@ -150,25 +150,25 @@ INLINE u64 write_shortcut(struct shortcut_line *line, u64 lines, struct shortcut
             return 0;
         WRITE_ONCE(line->shortcuts[0], shortcut);
 #pragma unroll
-        for (int i = 1; i < LINE_SHORTCUTS; i++)
+        for (int i = 1; i < CACHE_ENTRIES_PER_LINE; i++)
             WRITE_ONCE(line->shortcuts[i], 0);
-        u64 length = (1ULL << tick) - 1, phase = key.hash * INDEX_MIX & length;
-        until = ((((now + phase) | length) - phase) & ~(u64)UNTIL_GENERATION_MASK) | LINES_GENERATION(lines) | 1;
+        u64 length = (1ULL << tick) - 1, phase = key.hash * INDEX_HASH_MULTIPLIER & length;
+        until = ((((now + phase) | length) - phase) & ~(u64)CACHE_GENERATION_MASK) | LINES_GENERATION(lines) | 1;
         __sync_lock_test_and_set(&line->until, until);
         return until;
     }
-    u32 at = LINE_SHORTCUTS;
+    u32 at = CACHE_ENTRIES_PER_LINE;
 #pragma unroll
-    for (u32 i = 0; i < LINE_SHORTCUTS; i++) {
+    for (u32 i = 0; i < CACHE_ENTRIES_PER_LINE; i++) {
         u64 there = READ_ONCE(line->shortcuts[i]);
-        if (!there && at == LINE_SHORTCUTS)
+        if (!there && at == CACHE_ENTRIES_PER_LINE)
             at = i;
         /* Another CPU has just added the same flow cache entry. */
         if (there && !((there ^ key.shortcut) >> SHORTCUT_TAG_SHIFT))
             return until;
     }
     OPAQUE(at);
-    if (at >= LINE_SHORTCUTS || __sync_val_compare_and_swap(&line->shortcuts[at], 0, shortcut))
+    if (at >= CACHE_ENTRIES_PER_LINE || __sync_val_compare_and_swap(&line->shortcuts[at], 0, shortcut))
         return 0;
     return until;
 }

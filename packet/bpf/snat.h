@@ -33,12 +33,12 @@ INLINE const u32 *first_snat_candidate(int v6, const struct packet *p, const str
     *port = first % SNAT_PORT_COUNT;
     if (unlikely(b->snat_lists_owner != r->snat_lists_line))
         return 0;
-    struct slot_line *line = slots_at(b->sources, slot / SLOTS_PER_LINE);
+    struct slot_line *line = slots_at(b->sources, slot / MAGLEV_SLOTS_PER_LINE);
     if (!line)
         return 0;
-    slot %= SLOTS_PER_LINE;
+    slot %= MAGLEV_SLOTS_PER_LINE;
     OPAQUE(slot);
-    return &line->slots[slot & (SLOTS_PER_LINE - SNAT_WORDS)];
+    return &line->slots[slot & (MAGLEV_SLOTS_PER_LINE - SNAT_WORDS)];
 }
 
 /* Offset of the i-th candidate port from the first one (quadratic probing). */

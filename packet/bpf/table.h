@@ -48,11 +48,11 @@ INLINE u32 slot_cell(u64 slot)
 
 /* Multiplier of the final mixing step. Without that step, about one secret in a hundred would map
  * consecutive ports to only a few lines of the flow index. */
-#define INDEX_MIX 0x9e3779b97f4a7c15
+#define INDEX_HASH_MULTIPLIER 0x9e3779b97f4a7c15
 
 INLINE u32 mix_sum(u64 sum)
 {
-    return (u32)((sum ^ sum >> 32) * INDEX_MIX >> 32);
+    return (u32)((sum ^ sum >> 32) * INDEX_HASH_MULTIPLIER >> 32);
 }
 
 /* Multilinear hashing (Lemire and Kaser, "Strongly universal string hashing is fast", 2014, §3). An
@@ -74,11 +74,11 @@ INLINE u32 hash_reply_tuple(struct shared *c, const u32 *backend, const u32 *sna
 
 INLINE struct flow *flow_at(u32 number)
 {
-    u32 at = number >> BLOCK_SHIFT;
+    u32 at = number >> FLOWS_PER_BLOCK_LOG2;
     void *block = map_lookup(&pool, &at);
     if (!block)
         return 0;
-    at = number & (BLOCK_FLOWS - 1);
+    at = number & (FLOWS_PER_BLOCK - 1);
     return map_lookup(block, &at);
 }
 
@@ -120,7 +120,7 @@ INLINE u64 find_slot_with_hash(const struct line *line, u32 hash)
 {
     u64 found = 0;
 #pragma unroll
-    for (int i = 0; i < LINE_SLOTS; i++) {
+    for (int i = 0; i < INDEX_SLOTS_PER_LINE; i++) {
         u64 slot = READ_ONCE(line->slots[i]);
         /* All bits are set if the hashes are equal. */
         u64 mask = (u64)((s64)((slot >> 32 ^ hash) - 1) >> 63);
@@ -146,7 +146,7 @@ INLINE struct index_ref index_at(u64 word, u32 larger)
 }
 
 /* The flow index that receives new tuples: 0 for the active index, 1 for the larger one. */
-#define INDEX_FOR_INSERT(word) (INDEX_INSERTS_MOVED & (word) ? 1 : 0)
+#define INDEX_FOR_INSERT(word) (INDEX_INSERT_INTO_LARGER & (word) ? 1 : 0)
 
 /* Returns the line of the flow index that is `probe` lines after the line that the hash selects. */
 INLINE struct line *line_at(struct index_ref in, u32 hash, u32 probe)
@@ -167,14 +167,14 @@ __attribute__((noinline)) u64 find_in_index(u64 word, u32 larger, const struct t
         return 0;
     struct index_ref in = index_at(word, larger & 1);
     u32 behind = 0;
-    for (u32 i = 0; i < INDEX_PROBES; i++) {
+    for (u32 i = 0; i < MAX_FLOW_INDEX_PROBES; i++) {
         OPAQUE(i);
         struct line *line = line_at(in, n->hash, i);
         if (!line)
             return 0;
         if (!i)
             behind = READ_ONCE(line->displaced) != 0;
-        for (u32 j = 0; j < LINE_SLOTS; j++) {
+        for (u32 j = 0; j < INDEX_SLOTS_PER_LINE; j++) {
             OPAQUE(j);
             u64 slot = READ_ONCE(line->slots[j]);
             if (!(u32)slot || SLOT_HASH(slot) != n->hash || slot_cell(slot) == but)
@@ -198,7 +198,7 @@ __attribute__((noinline)) int swap_index_slot(u64 word, u32 larger, u64 from, u6
     struct line *home = line_at(in, hash, 0);
     if (!home)
         return 0;
-    for (u32 i = 0; i < INDEX_PROBES; i++) {
+    for (u32 i = 0; i < MAX_FLOW_INDEX_PROBES; i++) {
         OPAQUE(i);
         struct line *line = line_at(in, hash, i);
         if (!line)
@@ -207,7 +207,7 @@ __attribute__((noinline)) int swap_index_slot(u64 word, u32 larger, u64 from, u6
          * the home line and miss the slot. */
         if (i && to)
             __sync_fetch_and_add(&home->displaced, 1);
-        for (u32 j = 0; j < LINE_SLOTS; j++) {
+        for (u32 j = 0; j < INDEX_SLOTS_PER_LINE; j++) {
             OPAQUE(j);
             if (READ_ONCE(line->slots[j]) != from || __sync_val_compare_and_swap(&line->slots[j], from, to) != from)
                 continue;

@@ -85,7 +85,7 @@ INLINE struct traffic *traffic_of(struct cpu *me, u32 number)
 INLINE const struct port *port_of(struct shared *c, u32 number)
 {
     OPAQUE(number);
-    return &c->ports[number & (PORTS - 1)];
+    return &c->ports[number & (MAX_INTERFACES - 1)];
 }
 
 /* drop() and punt() are global functions, so the verifier checks them once instead of at each of
@@ -93,7 +93,7 @@ INLINE const struct port *port_of(struct shared *c, u32 number)
 __attribute__((noinline)) int drop(u32 reason)
 {
     struct cpu *me = this_cpu();
-    if (me && reason < TALLY_DROPS)
+    if (me && reason < MAX_DROP_COUNTERS)
         me->drops[reason]++;
     return VERDICT_DROP;
 }
@@ -101,7 +101,7 @@ __attribute__((noinline)) int drop(u32 reason)
 __attribute__((noinline)) int punt(u32 in, u32 why)
 {
     struct cpu *me = this_cpu();
-    if (me && why < TALLY_PUNTS)
+    if (me && why < MAX_PUNT_COUNTERS)
         me->punts[why]++;
 #ifdef KOMAINU_XDP
     /* The engine's packet socket receives every frame that XDP passes. OPAQUE keeps the compiler

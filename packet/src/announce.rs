@@ -497,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn many_addresses_are_paced() {
+    fn announcements_of_many_addresses_are_paced() {
         let mut announcer = Announcer::new(DEFAULT_REFRESH_INTERVAL);
         announcer.start_group(1, (0..300).map(test_ipv4), time_at_ms(0));
         let sent = run_schedule_until(&mut announcer, 1000);
@@ -506,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_bounded() {
+    fn number_of_announced_addresses_is_limited() {
         let mut announcer = Announcer::new(DEFAULT_REFRESH_INTERVAL);
         let many = MAX_ADDRESSES as u32 + 5;
         assert_eq!(announcer.start_group(1, (0..many).map(test_ipv4), time_at_ms(0)), 5);
@@ -543,7 +543,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_address_is_announced_twice_within_the_repeat_time(
+        fn no_address_is_announced_twice_within_the_minimum_interval(
             claims in proptest::collection::vec((0u64..20_000, 0u32..4), 0..200),
         ) {
             let mut announcer = Announcer::new(DEFAULT_REFRESH_INTERVAL);

@@ -268,7 +268,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn sum_equals_its_definition(data in proptest::collection::vec(any::<u8>(), 0..300)) {
+        fn ones_complement_sum_matches_the_reference_implementation(data in proptest::collection::vec(any::<u8>(), 0..300)) {
             prop_assert_eq!(Sum::ZERO.add_bytes(&data).fold(), reference_sum(&data));
         }
 
@@ -290,7 +290,7 @@ mod tests {
         }
 
         #[test]
-        fn bytes_delta_equals_a_recomputation(
+        fn incremental_update_for_changed_bytes_equals_a_recomputed_checksum(
             old in proptest::collection::vec(any::<u8>(), 20), new in proptest::collection::vec(any::<u8>(), 20),
         ) {
             let whole = |part: &[u8]| Sum::ZERO.add_u16(1).add_bytes(part).checksum();

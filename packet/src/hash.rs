@@ -229,7 +229,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn scale_is_bounded_and_monotonic(a in any::<u32>(), b in any::<u32>(), size in 1u32..200_000) {
+        fn scaling_a_hash_to_a_range_is_bounded_and_monotonic(a in any::<u32>(), b in any::<u32>(), size in 1u32..200_000) {
             prop_assert!(scale_to_range(a, size) < size);
             prop_assert!(a > b || scale_to_range(a, size) <= scale_to_range(b, size));
         }

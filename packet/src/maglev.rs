@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_table_is_filled() {
+    fn largest_maglev_table_has_no_empty_slots() {
         let members = members_with_weights(vec![1; MAX_BACKENDS]);
         let table = Maglev::new(7, &members);
         assert_eq!(table.slots_per_member(MAX_BACKENDS).iter().sum::<u32>(), table.size());
@@ -308,7 +308,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(48))]
 
         #[test]
-        fn shares_follow_weights(weights in proptest::collection::vec(0u32..=100, 1..60), seed in any::<u32>()) {
+        fn slot_counts_are_proportional_to_backend_weights(weights in proptest::collection::vec(0u32..=100, 1..60), seed in any::<u32>()) {
             let members = members_with_weights(weights.clone());
             let table = Maglev::new(seed, &members);
             let sum: u32 = weights.iter().sum();
@@ -352,7 +352,7 @@ mod tests {
         }
 
         #[test]
-        fn no_input_panics(
+        fn maglev_table_does_not_panic_on_arbitrary_input(
             size in any::<u32>(), ids in proptest::collection::vec((0u32..20, any::<u32>()), 0..20), hash in any::<u32>(),
         ) {
             let members: Vec<Member> = ids.into_iter().map(|(id, weight)| Member { id, weight }).collect();

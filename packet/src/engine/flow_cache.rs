@@ -8,12 +8,12 @@ pub trait FlowCache: Send {
     /// Adds a newly tracked flow. `hash` is the hash of the flow's 5-tuple, whichever scheduler the
     /// service uses. This is called before the engine returns its verdict on the packet that
     /// created the flow.
-    fn remember(&mut self, flow: &Flow, hash: u32);
+    fn insert_flow(&mut self, flow: &Flow, hash: u32);
 
     /// Updates a flow that entered or left a steady state, in which ordinary packets do not change
     /// it ([`Flow::is_in_steady_state`]). For an offloaded flow, every state change is reported.
     /// This is called before the engine returns its verdict on the packet that caused the change.
-    fn change(&mut self, flow: &Flow);
+    fn update_flow(&mut self, flow: &Flow);
 
     /// Returns whether the eBPF program tracks this flow's state itself. The program holds every
     /// offloaded flow, whether or not it is steady.
@@ -23,37 +23,37 @@ pub trait FlowCache: Send {
 
     /// Reserves a SNAT binding for a flow that is about to be tracked. This is called only for SNAT
     /// ports in the range from which the eBPF program also allocates.
-    fn reserve(&mut self, _name: &BackendKey) -> SnatReservation {
+    fn reserve_snat_binding(&mut self, _name: &BackendKey) -> SnatReservation {
         SnatReservation::Reserved
     }
 
     /// Releases a reserved SNAT binding.
-    fn release(&mut self, _name: &BackendKey) {}
+    fn release_snat_binding(&mut self, _name: &BackendKey) {}
 
     /// Reports that the engine now tracks a flow that the eBPF program created and already holds.
-    fn made(&mut self, flow: &Flow, hash: u32) {
-        self.remember(flow, hash);
+    fn on_offloaded_flow_tracked(&mut self, flow: &Flow, hash: u32) {
+        self.insert_flow(flow, hash);
     }
 
     /// Reports that the engine removed a flow because the eBPF program created a new flow with the
     /// same keys. The new flow must stay in the cache.
-    fn replaced(&mut self, flow: &Flow, hash: u32) {
-        self.forget(flow, hash);
+    fn on_flow_replaced(&mut self, flow: &Flow, hash: u32) {
+        self.remove_flow(flow, hash);
     }
 
     /// Reports that the engine cannot track a flow that the eBPF program created.
-    fn refuse(&mut self, _key: &FlowKey, _backend: &BackendKey) {}
+    fn reject_offloaded_flow(&mut self, _key: &FlowKey, _backend: &BackendKey) {}
 
     /// Removes a flow that is no longer tracked.
-    fn forget(&mut self, flow: &Flow, hash: u32);
+    fn remove_flow(&mut self, flow: &Flow, hash: u32);
 
     /// Returns when the eBPF program last forwarded a packet of this flow, if it has forwarded any.
     fn last_seen(&self, flow: &Flow) -> Option<BootTime>;
 
     /// Sets whether the service with state number `service` has any tracked flows. `true` is
-    /// reported before the first [`FlowCache::remember`] for the service, and `false` after the
-    /// last [`FlowCache::forget`].
-    fn consult(&mut self, service: u32, consult: bool);
+    /// reported before the first [`FlowCache::insert_flow`] for the service, and `false` after the
+    /// last [`FlowCache::remove_flow`].
+    fn set_has_tracked_flows(&mut self, service: u32, consult: bool);
 }
 
 /// Result of reserving a SNAT binding.

@@ -161,7 +161,7 @@ impl FlowEventApplier<'_> {
 
     fn reject_flow(&mut self, event: &FlowEvent, backend_side: &BackendKey) {
         if let Some(cache) = &mut self.flows.cache {
-            cache.refuse(&event.key, backend_side);
+            cache.reject_offloaded_flow(&event.key, backend_side);
         }
     }
 

@@ -95,7 +95,7 @@ impl FlowTracker {
     pub(super) fn begin_reset(&mut self, id: FlowId, now: BootTime) {
         let state_change = self.table.begin_reset(id, now);
         if let Some(cache) = &mut self.cache {
-            cache.change(self.table.get(id));
+            cache.update_flow(self.table.get(id));
         }
         self.record_state_change(id, &state_change);
     }
@@ -107,7 +107,7 @@ impl FlowTracker {
         {
             let flow = self.table.get(id);
             if state_change.changes_steady_state() || cache.is_offloaded(flow) {
-                cache.change(flow);
+                cache.update_flow(flow);
             }
         }
     }
@@ -147,10 +147,10 @@ impl FlowTracker {
         self.half_open_count += u32::from(is_half_open(flow));
         if let Some(cache) = &mut self.cache {
             if self.states.service(flow.service()).tracked_flows == 1 {
-                cache.consult(flow.service(), true);
+                cache.set_has_tracked_flows(flow.service(), true);
             }
             let hash = self.states.flow_hash(flow);
-            if made { cache.made(flow, hash) } else { cache.remember(flow, hash) }
+            if made { cache.on_offloaded_flow_tracked(flow, hash) } else { cache.insert_flow(flow, hash) }
         }
     }
 
@@ -206,12 +206,12 @@ impl FlowTracker {
         if let Some(cache) = &mut self.cache {
             let hash = self.states.flow_hash(flow);
             if replaced {
-                cache.replaced(flow, hash)
+                cache.on_flow_replaced(flow, hash)
             } else {
-                cache.forget(flow, hash)
+                cache.remove_flow(flow, hash)
             }
             if self.states.service(flow.service()).tracked_flows == 0 {
-                cache.consult(flow.service(), false);
+                cache.set_has_tracked_flows(flow.service(), false);
             }
         }
     }

@@ -225,7 +225,7 @@ impl FlowAdopter<'_> {
         let flows = &mut *self.flows;
         let shared = backend_side.filter(|bound| is_lower_port(bound.snat_port));
         if let (Some(bound), Some(cache)) = (&shared, &mut flows.cache) {
-            match cache.reserve(bound) {
+            match cache.reserve_snat_binding(bound) {
                 SnatReservation::Reserved => {}
                 // The eBPF program has just assigned this SNAT address and port to another flow.
                 SnatReservation::AlreadyInUse => return AdoptionResult::Rejected,
@@ -237,7 +237,7 @@ impl FlowAdopter<'_> {
             Ok(Some(inserted)) => inserted,
             refused => {
                 if let (Some(bound), Some(cache)) = (&shared, &mut flows.cache) {
-                    cache.release(bound);
+                    cache.release_snat_binding(bound);
                 }
                 return if refused.is_ok() { AdoptionResult::Rejected } else { AdoptionResult::TableFull };
             }

@@ -117,7 +117,12 @@ impl SnatAllocator {
                 if serves(&candidate) || flows.table.find_by_backend_key(&candidate).is_some() {
                     continue;
                 }
-                match flows.cache.as_mut().filter(|_| shared).map(|cache| cache.reserve(&candidate)) {
+                match flows
+                    .cache
+                    .as_mut()
+                    .filter(|_| shared)
+                    .map(|cache| cache.reserve_snat_binding(&candidate))
+                {
                     None | Some(SnatReservation::Reserved) => return Ok(candidate),
                     Some(SnatReservation::AlreadyInUse) => {}
                     Some(SnatReservation::NoCapacity) => break,
@@ -135,7 +140,9 @@ impl SnatAllocator {
                 flows.remove_flow(id);
                 engine_counters.count_event(Event::FlowEvicted);
                 let shared = flows.cache.as_mut().filter(|_| is_lower_port(candidate.snat_port));
-                if shared.is_none_or(|cache| cache.reserve(&candidate) == SnatReservation::Reserved) {
+                if shared
+                    .is_none_or(|cache| cache.reserve_snat_binding(&candidate) == SnatReservation::Reserved)
+                {
                     return Ok(candidate);
                 }
             }

@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn flow_is_assured_once_its_peer_has_responded() {
+    fn flow_is_confirmed_once_its_peer_has_responded() {
         assert!(
             !state_after_segments(SegmentKind::Syn, true, &[(SegmentKind::OtherTcp, ToBackend); 3])
                 .is_confirmed,

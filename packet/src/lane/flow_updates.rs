@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn consumer_waiting_for_exceptions_ignores_other_updates() {
+    fn consumer_waiting_for_urgent_updates_ignores_other_updates() {
         let exception = FlowUpdate::TrackedUrgent(FlowRecord {
             key: FlowKey { service: 1, port: 0, client: ([192, 0, 2, 1], 3).into() },
             backend: 1,

@@ -313,7 +313,7 @@ mod tests {
     const OTHER_MAC: Mac = [2, 0, 0, 0, 0, 7];
 
     #[test]
-    fn replies_claim_an_address_and_probes_do_not() {
+    fn replies_count_as_address_claims_but_probes_do_not() {
         let v4 = std::net::Ipv4Addr::new(192, 0, 2, 100);
         let v6: Ipv6Addr = "2001:db8::100".parse().unwrap();
         for address in [IpAddr::V4(v4), IpAddr::V6(v6)] {

@@ -212,7 +212,7 @@ fn previous_table_becomes_the_base_table_after_a_change() {
 /// A client that uses HTTP on one port and HTTPS on another must reach the backend that holds its
 /// session.
 #[test]
-fn services_with_the_same_backend_addresses_share_a_table_with_by_address() {
+fn services_with_the_same_backends_share_a_maglev_table_keyed_by_address() {
     let of = |id: u32, port: u16, by_address| {
         let backends = [14, 12, 13, 11].iter().zip(0..);
         let backend = |(host, n): (&u32, u32)| BackendPlan {

@@ -43,7 +43,7 @@ fn solicitation_frame(target: IpAddr, src: &str, dst: Option<IpAddr>, dst_mac: O
 }
 
 #[test]
-fn an_arp_request_is_answered_on_its_port_under_the_lease() {
+fn arp_request_is_answered_on_its_interface_while_the_lease_is_held() {
     let mut world = new_test_node();
     for dst in [[0xff; 6], OWN_MAC] {
         let frame = arp_request_frame(vip(false), Some("192.0.2.9"), dst);

@@ -36,7 +36,7 @@ fn ack_frame(port: u16) -> Vec<u8> {
 const CLIENT_PORTS: std::ops::Range<u16> = 10_000..10_200;
 
 #[test]
-fn settled_service_spreads_flows_without_tracking_them() {
+fn service_with_unchanged_backends_spreads_flows_without_tracking_them() {
     let mut world = node_with_service(|_| {});
     let mut served = HashMap::new();
     for port in CLIENT_PORTS {
@@ -548,7 +548,7 @@ fn syn_after_a_reset_starts_a_new_flow() {
 }
 
 #[test]
-fn a_node_that_takes_over_rebuilds_the_same_bindings() {
+fn a_node_that_takes_over_rebuilds_the_same_snat_bindings() {
     for v6 in IS_V6_CASES {
         let service = service_plan(Mode::Nat, v6, Protocol::Tcp, 4);
         let (mut owner, mut standby) = (TestNode::new(vec![service.clone()]), TestNode::new(vec![service]));

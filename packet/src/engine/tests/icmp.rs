@@ -224,7 +224,7 @@ fn icmp_error_without_a_matching_flow_is_not_forwarded() {
 }
 
 #[test]
-fn an_echo_request_to_the_vip_is_answered_under_the_lease() {
+fn echo_request_to_the_vip_is_answered_while_the_lease_is_held() {
     for v6 in IS_V6_CASES {
         let mut world = TestNode::new(vec![service_plan(Mode::Dsr, v6, Protocol::Tcp, 1)]);
         let data: Vec<u8> = (0..57).collect();

@@ -174,7 +174,7 @@ fn frames_for_other_destinations_are_left_to_the_kernel() {
 /// The engine rejects packets as a host would, so clients fail immediately and traceroute shows the
 /// final hop.
 #[test]
-fn a_port_without_a_service_is_closed() {
+fn vip_port_without_a_service_behaves_like_a_closed_port() {
     for v6 in IS_V6_CASES {
         let mut world = TestNode::new(vec![service_plan(Mode::Dsr, v6, Protocol::Tcp, 1)]);
         let mut port = client_request(Protocol::Tcp, v6);
@@ -318,7 +318,7 @@ fn frame_addresses(frame: &[u8], v6: bool) -> (std::net::IpAddr, std::net::IpAdd
 }
 
 #[test]
-fn a_vlan_tag_stays_on_its_port() {
+fn vlan_tag_is_kept_only_on_the_ingress_interface() {
     let mut world = TestNode::new(vec![service_plan(Mode::Dsr, false, Protocol::Tcp, 1)]);
     let untagged = client_request(Protocol::Tcp, false).build();
     let mut frame = untagged[..12].to_vec();

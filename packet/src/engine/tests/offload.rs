@@ -23,11 +23,11 @@ struct CacheContents {
 struct MockCache(Arc<Mutex<CacheContents>>);
 
 impl FlowCache for MockCache {
-    fn remember(&mut self, flow: &Flow, _hash: u32) {
-        self.change(flow);
+    fn insert_flow(&mut self, flow: &Flow, _hash: u32) {
+        self.update_flow(flow);
     }
 
-    fn change(&mut self, flow: &Flow) {
+    fn update_flow(&mut self, flow: &Flow) {
         let mut contents = self.0.lock().unwrap();
         assert!(
             contents.services_with_lookups.contains(&flow.service()),
@@ -41,7 +41,7 @@ impl FlowCache for MockCache {
         );
     }
 
-    fn forget(&mut self, flow: &Flow, _hash: u32) {
+    fn remove_flow(&mut self, flow: &Flow, _hash: u32) {
         let mut contents = self.0.lock().unwrap();
         assert!(contents.flows.remove(&flow.key()).is_some(), "only cached flows may be removed");
     }
@@ -50,7 +50,7 @@ impl FlowCache for MockCache {
         self.0.lock().unwrap().flows[&flow.key()].1
     }
 
-    fn consult(&mut self, service: u32, consult: bool) {
+    fn set_has_tracked_flows(&mut self, service: u32, consult: bool) {
         let mut contents = self.0.lock().unwrap();
         let changed = if consult {
             contents.services_with_lookups.insert(service)
@@ -87,7 +87,7 @@ fn open_with_handshake(world: &mut TestNode, port: u16) -> u16 {
 }
 
 #[test]
-fn flow_is_steady_between_its_handshake_and_its_reset() {
+fn flow_is_in_steady_state_between_its_handshake_and_its_reset() {
     let (mut world, cache) = node_with_mock_cache(vec![service_plan(Mode::Nat, false, Protocol::Tcp, 1)]);
     let snat = open_with_handshake(&mut world, 4000);
     let steady = || cache.0.lock().unwrap().flows.values().filter(|(steady, _)| *steady).count();
@@ -99,7 +99,7 @@ fn flow_is_steady_between_its_handshake_and_its_reset() {
 }
 
 #[test]
-fn syn_flood_creates_no_steady_flows() {
+fn syn_flood_creates_no_steady_state_flows() {
     let (mut world, cache) = node_with_mock_cache(vec![service_plan(Mode::Nat, false, Protocol::Tcp, 1)]);
     for port in 1000..2000 {
         world.send(&client_request_from_port(Protocol::Tcp, false, port).flags(SYN).build()).expect_sent();

@@ -26,18 +26,18 @@ struct CacheContents {
 struct MockProgram(Arc<Mutex<CacheContents>>);
 
 impl FlowCache for MockProgram {
-    fn remember(&mut self, flow: &Flow, _hash: u32) {
-        self.change(flow);
+    fn insert_flow(&mut self, flow: &Flow, _hash: u32) {
+        self.update_flow(flow);
     }
 
-    fn change(&mut self, flow: &Flow) {
+    fn update_flow(&mut self, flow: &Flow) {
         if self.is_offloaded(flow) {
             let state = (flow.state_bits(), flow.state_version());
             self.0.lock().unwrap().snat_bindings.insert(flow.backend_key().unwrap(), Some(state));
         }
     }
 
-    fn forget(&mut self, flow: &Flow, _hash: u32) {
+    fn remove_flow(&mut self, flow: &Flow, _hash: u32) {
         if self.is_offloaded(flow) {
             assert!(self.0.lock().unwrap().snat_bindings.remove(&flow.backend_key().unwrap()).is_some());
         }
@@ -47,14 +47,14 @@ impl FlowCache for MockProgram {
         None
     }
 
-    fn consult(&mut self, _service: u32, _consult: bool) {}
+    fn set_has_tracked_flows(&mut self, _service: u32, _consult: bool) {}
 
     fn is_offloaded(&self, flow: &Flow) -> bool {
         flow.snat_protocol_and_port()
             .is_some_and(|(protocol, port)| protocol == 6 && port < FIRST_UPPER_SNAT_PORT)
     }
 
-    fn reserve(&mut self, name: &BackendKey) -> SnatReservation {
+    fn reserve_snat_binding(&mut self, name: &BackendKey) -> SnatReservation {
         let bound = &mut self.0.lock().unwrap().snat_bindings;
         if bound.contains_key(name) {
             return SnatReservation::AlreadyInUse;
@@ -63,20 +63,20 @@ impl FlowCache for MockProgram {
         SnatReservation::Reserved
     }
 
-    fn release(&mut self, name: &BackendKey) {
+    fn release_snat_binding(&mut self, name: &BackendKey) {
         self.0.lock().unwrap().snat_bindings.remove(name);
     }
 
-    fn made(&mut self, flow: &Flow, _hash: u32) {
+    fn on_offloaded_flow_tracked(&mut self, flow: &Flow, _hash: u32) {
         assert!(
             self.0.lock().unwrap().snat_bindings.contains_key(&flow.backend_key().unwrap()),
             "the program must already hold a flow that it created"
         );
     }
 
-    fn replaced(&mut self, _flow: &Flow, _hash: u32) {}
+    fn on_flow_replaced(&mut self, _flow: &Flow, _hash: u32) {}
 
-    fn refuse(&mut self, _key: &FlowKey, backend: &BackendKey) {
+    fn reject_offloaded_flow(&mut self, _key: &FlowKey, backend: &BackendKey) {
         let mut contents = self.0.lock().unwrap();
         contents.rejected_count += 1;
         contents.snat_bindings.remove(backend);

@@ -107,7 +107,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn arbitrary_frames_have_one_verdict_each(
+    fn arbitrary_frames_are_each_counted_exactly_once(
         frames in prop::collection::vec(
             (prop_oneof![4 => corrupted_frame(), 2 => random_payload_frame(), 2 => arbitrary_icmp_error(), 1 => prop::collection::vec(any::<u8>(), 0..120)],
              prop_oneof![3 => Just(OffloadMetadata::default()), 1 => arbitrary_offload()],

@@ -80,7 +80,7 @@ fn service_in_transition(mode: Mode) -> ServicePlan {
 }
 
 #[test]
-fn flows_of_slots_in_transition_outlive_their_owner_in_every_mode() {
+fn flows_survive_a_failover_during_a_maglev_table_change_in_every_mode() {
     for mode in [Mode::Dsr, Mode::NatTransparent, Mode::Nat] {
         let (mut owner, outbox, mut standby) = owner_and_standby(vec![service_in_transition(mode)]);
         let paths: HashMap<u16, _> =
@@ -118,7 +118,7 @@ fn syn_flood_is_not_synchronised() {
 /// Flows that a new owner would send to another backend are synchronised early, but at a limited
 /// rate.
 #[test]
-fn syn_flood_during_a_transition_is_synchronised_at_a_limited_rate() {
+fn syn_flood_during_a_maglev_table_change_is_synchronised_at_a_limited_rate() {
     for mode in [Mode::Dsr, Mode::NatTransparent, Mode::Nat] {
         let (mut owner, outbox, mut standby) = owner_and_standby(vec![service_in_transition(mode)]);
         for port in 2000..20_000 {
@@ -145,7 +145,7 @@ fn syn_flood_during_a_transition_is_synchronised_at_a_limited_rate() {
 /// synchronised on its first packet. `make chaos CASES=kill-owner-in-transition` covers the same
 /// case end to end.
 #[test]
-fn flow_in_transition_is_synchronised_on_its_first_packet() {
+fn flow_of_a_reassigned_maglev_slot_is_synchronised_on_its_first_packet() {
     for mode in [Mode::Dsr, Mode::NatTransparent, Mode::Nat] {
         let (mut owner, outbox, mut standby) = owner_and_standby(vec![service_in_transition(mode)]);
         let mut paths = Vec::new();
@@ -188,7 +188,7 @@ fn new_owner_accepts_handshake_completion_from_the_old_owner() {
 /// Some flows use a backend that the Maglev tables alone would not select. A new owner needs to
 /// know these flows, so their updates are sent with priority.
 #[test]
-fn flows_that_do_not_follow_from_the_tables_are_sent_as_exceptions() {
+fn flows_that_deviate_from_the_maglev_table_are_synchronised_urgently() {
     let mut in_turn = service_plan(Mode::Dsr, false, Protocol::Tcp, 3);
     in_turn.scheduler = Scheduler::RoundRobin;
     let settled = service_plan(Mode::Nat, false, Protocol::Tcp, 3);

@@ -76,7 +76,7 @@ fn set_backend_alive(node: &mut TestNode, service: &ServicePlan, alive: bool) {
 }
 
 #[test]
-fn response_to_a_prompt_resets_both_ends() {
+fn response_to_a_teardown_probe_resets_client_and_backend() {
     for (mode, v6) in MODES.into_iter().flat_map(|mode| IS_V6_CASES.map(|v6| (mode, v6))) {
         let service = tracking_service(mode, v6);
         let mut node = TestNode::new(vec![service.clone()]);
@@ -141,7 +141,7 @@ fn returning_backend_is_reset_and_its_old_connection_stays_closed() {
 }
 
 #[test]
-fn closing_is_paced_and_ends_without_any_response() {
+fn connection_teardown_is_paced_and_ends_without_any_response() {
     let service = tracking_service(Mode::Nat, false);
     let mut node = TestNode::new(vec![service.clone()]);
     for port in 1..=2000 {
@@ -173,7 +173,7 @@ fn only_the_owner_closes_connections() {
 }
 
 #[test]
-fn closing_continues_after_a_short_loss_of_the_lease() {
+fn connection_teardown_continues_after_a_short_loss_of_the_lease() {
     let service = tracking_service(Mode::Nat, false);
     let mut node = TestNode::new(vec![service.clone()]);
     let (_, backend) = open_connection(&mut node, Mode::Nat, false, 40_000);
@@ -186,7 +186,7 @@ fn closing_continues_after_a_short_loss_of_the_lease() {
 }
 
 #[test]
-fn other_policies_and_half_open_connections_get_no_prompts() {
+fn teardown_probes_skip_half_open_connections_and_other_policies() {
     for dead_backend in [DeadBackendPolicy::Keep, DeadBackendPolicy::Rehash, DeadBackendPolicy::Reset] {
         let service = ServicePlan { dead_backend_policy: dead_backend, ..tracking_service(Mode::Nat, false) };
         let mut node = TestNode::new(vec![service.clone()]);
@@ -217,7 +217,7 @@ fn segment_of_an_untracked_connection_resets_its_backend() {
 }
 
 #[test]
-fn answered_udp_flow_frees_its_snat_port_unless_flows_are_tracked_on_purpose() {
+fn answered_udp_flow_frees_its_snat_port_unless_track_udp_is_set() {
     for (track_udp, left) in [(false, 1), (true, 2)] {
         let mut node = TestNode::new(vec![ServicePlan {
             track_udp,

@@ -50,7 +50,7 @@ fn expire_all(table: &mut FlowTable, now: BootTime) -> Vec<Flow> {
 }
 
 #[test]
-fn an_entry_stays_within_its_budget_of_memory() {
+fn flow_entry_stays_within_its_memory_budget() {
     assert!(size_of::<Option<Flow>>() <= 112, "{}", size_of::<Option<Flow>>());
 }
 
@@ -168,7 +168,7 @@ fn idle_timeout_of_one_day_is_honoured() {
 }
 
 #[test]
-fn expiry_does_no_more_than_its_budget() {
+fn flow_expiry_stops_at_its_work_limit() {
     let mut table = FlowTable::new(200, 1);
     for n in 0..200 {
         table.insert(test_new_flow(n, SegmentKind::Syn, false), BootTime(0)).unwrap();

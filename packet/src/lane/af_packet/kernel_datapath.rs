@@ -49,7 +49,7 @@ pub trait EbpfFastPath: Send {
     fn wake_fd(&self) -> Option<BorrowedFd<'_>>;
 
     /// Called when the kernel's routes or neighbours have changed.
-    fn hops_changed(&mut self, engine: &Engine, hops: &NextHopResolver, now: BootTime);
+    fn on_next_hops_changed(&mut self, engine: &Engine, hops: &NextHopResolver, now: BootTime);
 
     /// Performs the periodic maintenance that is due.
     fn run_maintenance(&mut self, engine: &mut Engine, hops: &NextHopResolver, now: BootTime);

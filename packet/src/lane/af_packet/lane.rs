@@ -267,7 +267,7 @@ fn build_engine_thread(
     if let Some(kernel) = &mut kernel {
         // Write the routes and neighbours now. If an earlier process already resolved the
         // neighbours, the kernel may not report a change for a long time.
-        kernel.hops_changed(&engine, &hops, BootTime::now());
+        kernel.on_next_hops_changed(&engine, &hops, BootTime::now());
     }
     shared.iteration_started_at.store(BootTime::now().0, Ordering::Relaxed);
     let ports = Port::all_for_inside_networks(config.inside_interfaces.len());

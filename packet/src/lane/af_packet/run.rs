@@ -352,7 +352,7 @@ impl EngineThread {
                     self.reattach_at = Some(now.plus(REOPEN_INTERVAL));
                 }
             }
-            fast_path.hops_changed(&self.engine, &self.next_hops, now);
+            fast_path.on_next_hops_changed(&self.engine, &self.next_hops, now);
         }
         if changed {
             self.announcements.reassign_ports(self.engine.owned_addresses(), now);

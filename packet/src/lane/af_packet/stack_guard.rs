@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn guard_drops_only_data_path_traffic() {
+    fn host_stack_filter_drops_only_data_path_traffic() {
         let mut plan = plan();
         let mut six = plan.services[0].clone();
         six.backends.truncate(1);

@@ -76,71 +76,72 @@ macro_rules! plain {
 }
 
 /// Maximum number of interfaces: the service interface plus the inside interfaces.
-pub const PORTS: usize = 8;
-const _: () = assert!(PORTS == Port::COUNT);
+pub const MAX_INTERFACES: usize = 8;
+const _: () = assert!(MAX_INTERFACES == Port::COUNT);
 /// The number of entries in the lease array, one for each VIP group.
-pub const LEASES: u32 = 256;
-const _: () = assert!(LEASES as usize == MAX_GROUPS);
+pub const LEASE_ARRAY_LEN: u32 = 256;
+const _: () = assert!(LEASE_ARRAY_LEN as usize == MAX_GROUPS);
 /// Capacity of the backend array. Traffic of backends with higher numbers takes the slow path.
 pub const BACKENDS: u32 = 1 << 14;
 /// Capacity of the service array: the active services, plus the same number again for removed
 /// services that flows still refer to.
-pub const SERVICES: u32 = 8192;
-const _: () = assert!(SERVICES as usize == 2 * MAX_SERVICES);
+pub const SERVICE_ARRAY_LEN: u32 = 8192;
+const _: () = assert!(SERVICE_ARRAY_LEN as usize == 2 * MAX_SERVICES);
 /// The number of Maglev slots in a [`SlotLine`], which fills one cache line.
-pub const SLOTS_PER_LINE: usize = 16;
+pub const MAGLEV_SLOTS_PER_LINE: usize = 16;
 /// The number of flow filters, which are bitmaps of the hashes of tracked flows. A service that
 /// tracks only some of its flows uses one filter.
-pub const FILTERS: u32 = 256;
+pub const MAX_FLOW_FILTERS: u32 = 256;
 /// Number of [`FilterLine`]s in one flow filter.
-pub const FILTER_LINES: u32 = 128;
+pub const LINES_PER_FLOW_FILTER: u32 = 128;
 /// The maximum number of hash table cells that a lookup of a [`VipKey`] examines.
-pub const VIP_PROBES: u32 = 16;
+pub const MAX_VIP_TABLE_PROBES: u32 = 16;
 /// Flag in [`VipCell::used`]: the cell contains an entry.
-pub const CELL_USED: u32 = 1;
+pub const VIP_CELL_USED: u32 = 1;
 /// Flag in [`VipCell::used`]: another key that hashes to this cell is stored in a later cell.
-pub const CELL_DISPLACES: u32 = 2;
+pub const VIP_CELL_HAS_COLLISION: u32 = 2;
 /// The maximum number of networks with more specific routes that a [`RouteSummary`] can list.
-pub const NETWORKS: usize = 7;
+pub const MAX_SUMMARY_NETWORKS: usize = 7;
 /// Number of words in the Bloom filter [`Config::host`].
-pub const HOST_WORDS: usize = 8;
+pub const HOST_BLOOM_FILTER_WORDS: usize = 8;
 /// The number of secret keys for hashing flow tuples.
-pub const INDEX_SECRETS: usize = 11;
-pub const BLOCK_SHIFT: u32 = 16;
+pub const FLOW_HASH_KEY_COUNT: usize = 11;
+pub const FLOWS_PER_BLOCK_LOG2: u32 = 16;
 /// The number of flows that one memory block of the eBPF flow table can store.
-pub const BLOCK_FLOWS: u32 = 1 << BLOCK_SHIFT;
-pub const BLOCK_LINES_SHIFT: u32 = 14;
+pub const FLOWS_PER_BLOCK: u32 = 1 << FLOWS_PER_BLOCK_LOG2;
+pub const CACHE_LINES_PER_BLOCK_LOG2: u32 = 14;
 /// Number of flow cache lines in one memory block of the eBPF flow table. They follow the flow
 /// cells.
-pub const BLOCK_LINES: u32 = 1 << BLOCK_LINES_SHIFT;
+pub const CACHE_LINES_PER_BLOCK: u32 = 1 << CACHE_LINES_PER_BLOCK_LOG2;
 /// Number of flow cache entries in a [`ShortcutLine`].
-pub const LINE_SHORTCUTS: usize = 7;
-/// The bits of [`ShortcutLine::until`] that hold the cache generation (`age` in [`lines_word`]).
-pub const UNTIL_GENERATION_MASK: u64 = 0x1e;
+pub const CACHE_ENTRIES_PER_LINE: usize = 7;
+/// The bits of [`ShortcutLine::until`] that hold the cache generation (`age` in
+/// [`encode_flow_cache_size`]).
+pub const CACHE_GENERATION_MASK: u64 = 0x1e;
 /// Position of the key's lowest bit in a flow cache entry.
-pub const SHORTCUT_KEY_SHIFT: u32 = 27;
+pub const CACHE_ENTRY_KEY_SHIFT: u32 = 27;
 /// Number of service tags in flow cache entries, including 0, which means "no tag".
-pub const SERVICE_TAGS: u32 = 1 << 10;
+pub const SERVICE_TAG_COUNT: u32 = 1 << 10;
 /// Number of slots in a [`Line`] of the flow index.
-pub const LINE_SLOTS: usize = 7;
+pub const INDEX_SLOTS_PER_LINE: usize = 7;
 /// The number of flow index lines that may hold a tuple: the line that its hash selects, and the
 /// following ones.
-pub const INDEX_PROBES: u32 = 8;
+pub const MAX_FLOW_INDEX_PROBES: u32 = 8;
 /// The maximum number of flow table cells that user space reserves for one CPU at a time. It equals
 /// the limit of half-open flows.
-pub const GRANT_CELLS: usize = 8192;
+pub const MAX_RESERVED_CELLS_PER_CPU: usize = 8192;
 /// Number of HyperLogLog registers in each window of [`Seen`].
-pub const REGISTERS: usize = 256;
-pub const TALLY_EVENTS: usize = 16;
-pub const TALLY_DROPS: usize = 48;
-pub const TALLY_PUNTS: usize = 32;
-const _: () = assert!(Event::ALL.len() <= TALLY_EVENTS && Reason::ALL.len() <= TALLY_DROPS);
-pub const VIP_BLOCK_SHIFT: u32 = 10;
+pub const HYPERLOGLOG_REGISTERS: usize = 256;
+pub const MAX_EVENT_COUNTERS: usize = 16;
+pub const MAX_DROP_COUNTERS: usize = 48;
+pub const MAX_PUNT_COUNTERS: usize = 32;
+const _: () = assert!(Event::ALL.len() <= MAX_EVENT_COUNTERS && Reason::ALL.len() <= MAX_DROP_COUNTERS);
+pub const VIP_CELLS_PER_BLOCK_LOG2: u32 = 10;
 /// The number of VIP table cells in one memory block of the BPF map `places`.
-pub const VIP_BLOCK_CELLS: u32 = 1 << VIP_BLOCK_SHIFT;
-pub const MAGLEV_BLOCK_SHIFT: u32 = 12;
+pub const VIP_CELLS_PER_BLOCK: u32 = 1 << VIP_CELLS_PER_BLOCK_LOG2;
+pub const MAGLEV_LINES_PER_BLOCK_LOG2: u32 = 12;
 /// The number of cache lines of Maglev slots in one memory block of the BPF map `slots`.
-pub const MAGLEV_BLOCK_LINES: u32 = 1 << MAGLEV_BLOCK_SHIFT;
+pub const MAGLEV_LINES_PER_BLOCK: u32 = 1 << MAGLEV_LINES_PER_BLOCK_LOG2;
 
 plain! {
     /// A network interface of the data path.
@@ -168,13 +169,13 @@ plain! {
         /// `routes`.
         default_hop: u64,
         reserved: u64,
-        networks: [Network; NETWORKS],
+        networks: [Network; MAX_SUMMARY_NETWORKS],
     }
     /// Global settings of the eBPF program, at the start of `struct shared`.
     Config as config: 832 {
         /// The interfaces, indexed by [`Port`]. Most machines use only the first two, which share a
         /// cache line.
-        ports: [PortCell; PORTS],
+        ports: [PortCell; MAX_INTERFACES],
         reserved2: [u64; 8],
         /// A combination of the `CONFIG_*` flags.
         flags: u32,
@@ -185,11 +186,11 @@ plain! {
         /// Maximum age of a cached clock reading. If it is 0, the eBPF program reads the clock for
         /// every packet (see `clock.h`).
         slack: u64,
-        /// The active forwarding plan, encoded by [`plan_word`].
+        /// The active forwarding plan, encoded by [`encode_plan_location`].
         plan: u64,
-        /// The state of the flow index, encoded by [`index_word`].
+        /// The state of the flow index, encoded by [`encode_flow_index_state`].
         index: u64,
-        /// The size and generation of the flow cache, encoded by [`lines_word`].
+        /// The size and generation of the flow cache, encoded by [`encode_flow_cache_size`].
         lines: u64,
         /// Minimum age of a flow before it gets a flow cache entry.
         shortcut_delay: u64,
@@ -197,12 +198,12 @@ plain! {
         /// tick.
         refusals: u64,
         /// Secret keys for hashing flow tuples.
-        secrets: [u64; INDEX_SECRETS],
+        secrets: [u64; FLOW_HASH_KEY_COUNT],
         reserved1: [u64; 5],
         /// The route summaries for IPv4 and IPv6, in that order.
         paths: [RouteSummary; 2],
         /// A Bloom filter of the host's own addresses.
-        host: [u64; HOST_WORDS],
+        host: [u64; HOST_BLOOM_FILTER_WORDS],
     }
     /// A key in a forwarding plan's VIP table.
     VipKey as vip_key: 20 {
@@ -252,8 +253,8 @@ plain! {
         /// ([`BackendCell::sources`]), and each address occupies four slots.
         snat_count: u32,
         snat_lists_line: u32,
-        /// The service's tag in flow cache entries, below [`SERVICE_TAGS`]. If it is 0, the service
-        /// does not use the flow cache.
+        /// The service's tag in flow cache entries, below [`SERVICE_TAG_COUNT`]. If it is 0, the
+        /// service does not use the flow cache.
         service_tag: u32,
         /// Base-2 logarithm of the maximum lifetime of a flow cache entry in nanoseconds.
         tick: u32,
@@ -269,7 +270,7 @@ plain! {
     /// One cache line of Maglev table slots.
     SlotLine as slot_line: 64 {
         /// Each Maglev slot is encoded as described by the `SLOT_*` constants.
-        slots: [u32; SLOTS_PER_LINE],
+        slots: [u32; MAGLEV_SLOTS_PER_LINE],
     }
     BackendCell as backend: 64 {
         /// The next hop to the backend, as a [`Hop::word`].
@@ -292,7 +293,7 @@ plain! {
         /// than the MTU of the egress interface.
         mtu_reduction: u32,
         /// The outer source address of packets that are encapsulated for this backend
-        /// ([`Hop::wrapped`]).
+        /// ([`Hop::with_encapsulation`]).
         tunnel_source: [u8; 16],
     }
     ServiceCell as service: 64 {
@@ -325,7 +326,7 @@ plain! {
     /// The client tuple of a flow.
     FlowKey as flow_key: 24 {
         client: [u8; 16],
-        /// The service, encoded by [`service_word`].
+        /// The service, encoded by [`encode_service_and_port`].
         service: u32,
         client_port: [u8; 2],
         reserved: u16,
@@ -345,8 +346,8 @@ plain! {
         snat_port: [u8; 2],
         snat: [u8; 16],
         client: [u8; 16],
-        /// The service, encoded by [`service_word`]. [`NOBODY`] means that the cell only reserves a
-        /// reply tuple for a flow that is being inserted.
+        /// The service, encoded by [`encode_service_and_port`]. [`NOBODY`] means that the cell only
+        /// reserves a reply tuple for a flow that is being inserted.
         service: u32,
         client_port: [u8; 2],
         /// The IP protocol. It is set only for flows with a SNAT port.
@@ -363,16 +364,16 @@ plain! {
         displaced: u64,
         /// Each slot holds a tuple's hash in the upper half and the flow's cell number + 1 in the
         /// lower half. A free slot is 0.
-        slots: [u64; LINE_SLOTS],
+        slots: [u64; INDEX_SLOTS_PER_LINE],
     }
     /// One line of the flow cache (`shortcut.h`).
     ShortcutLine as shortcut_line: 64 {
-        /// The line's expiry time. The bits [`UNTIL_GENERATION_MASK`] hold the cache generation
-        /// from [`lines_word`].
+        /// The line's expiry time. The bits [`CACHE_GENERATION_MASK`] hold the cache generation
+        /// from [`encode_flow_cache_size`].
         until: u64,
         /// Each entry holds the rest of a flow's key, the service tag, the index of the SNAT port,
         /// and the backend number. A free entry is 0.
-        shortcuts: [u64; LINE_SHORTCUTS],
+        shortcuts: [u64; CACHE_ENTRIES_PER_LINE],
     }
     /// A key in the longest-prefix-match map `routes`.
     RouteKey as route_key: 20 {
@@ -404,7 +405,7 @@ plain! {
         window: u64,
         /// The current window's registers are at index `window & 1`, and the previous window's at
         /// the other index.
-        registers: [[u8; REGISTERS]; 2],
+        registers: [[u8; HYPERLOGLOG_REGISTERS]; 2],
     }
     /// A CPU's cached clock reading. See `clock.h`.
     Clock as clock: 64 {
@@ -423,11 +424,11 @@ plain! {
     Tally as tally: 1024 {
         clock: Clock,
         /// Event counters, in the order of [`Event::ALL`].
-        events: [u64; TALLY_EVENTS],
+        events: [u64; MAX_EVENT_COUNTERS],
         /// Drop counters, in the order of [`Reason::ALL`].
-        drops: [u64; TALLY_DROPS],
+        drops: [u64; MAX_DROP_COUNTERS],
         /// Counters of the frames that were passed to user space, in the order of [`Punt::ALL`].
-        punts: [u64; TALLY_PUNTS],
+        punts: [u64; MAX_PUNT_COUNTERS],
         /// The number of flows that this CPU has created or reopened.
         made: u64,
         /// The number of reserved flow table cells that this CPU has used. Reopening a flow uses no
@@ -443,10 +444,10 @@ plain! {
     Grant as grant: 32832 {
         most: u64,
         /// The number of flow table cells that have been granted to the CPU so far. Cell n is
-        /// stored at index n modulo [`GRANT_CELLS`].
+        /// stored at index n modulo [`MAX_RESERVED_CELLS_PER_CPU`].
         given: u64,
         reserved: [u64; 6],
-        cells: [u32; GRANT_CELLS],
+        cells: [u32; MAX_RESERVED_CELLS_PER_CPU],
     }
     /// An entry of the ring buffer `news`: the eBPF program has created a flow or changed its
     /// state.
@@ -467,12 +468,12 @@ plain! {
 
 /// Byte offsets of the leases, services and backends in `struct shared`.
 pub const LEASES_OFFSET: usize = 4096;
-pub const SERVICES_OFFSET: usize = LEASES_OFFSET + LEASES as usize * size_of::<LeaseCell>();
-pub const BACKENDS_OFFSET: usize = SERVICES_OFFSET + SERVICES as usize * size_of::<ServiceCell>();
+pub const SERVICES_OFFSET: usize = LEASES_OFFSET + LEASE_ARRAY_LEN as usize * size_of::<LeaseCell>();
+pub const BACKENDS_OFFSET: usize = SERVICES_OFFSET + SERVICE_ARRAY_LEN as usize * size_of::<ServiceCell>();
 /// Offset of the backends' counters in `struct cpu`, after its [`Tally`].
-pub const TRAFFIC_OFFSET: usize = 4096;
+pub const BACKEND_COUNTERS_OFFSET: usize = 4096;
 /// Size of `struct cpu`.
-pub const CPU_SIZE: usize = TRAFFIC_OFFSET + BACKENDS as usize * size_of::<Traffic>();
+pub const PER_CPU_DATA_SIZE: usize = BACKEND_COUNTERS_OFFSET + BACKENDS as usize * size_of::<Traffic>();
 
 /// Describes the packets that a benchmark generates. Mirrors `struct bench` in
 /// `packet/bpf/harness.c`.
@@ -504,62 +505,62 @@ pub const CONFIG_TRANSPARENT_V4: u32 = 2;
 /// Flag in [`Config::flags`]: the forwarding plan has IPv6 services in mode `nat-transparent`.
 pub const CONFIG_TRANSPARENT_V6: u32 = 4;
 /// Flag in [`Config::flags`]: the forwarding plan has `nat-transparent` services with a port range.
-pub const CONFIG_RANGES: u32 = 8;
+pub const CONFIG_HAS_TRANSPARENT_RANGES: u32 = 8;
 /// Flag in [`Config::flags`]: the engine thread is asleep, so the next flow event must wake it.
-pub const CONFIG_WAKE: u32 = 16;
+pub const CONFIG_WAKE_ON_FLOW_EVENT: u32 = 16;
 
 /// [`VipKey::kind`] for the VIP, port and protocol of a service.
-pub const KIND_SERVICE: u8 = 0;
+pub const KEY_KIND_SERVICE: u8 = 0;
 /// [`VipKey::kind`] for an address for which the group's owner answers ARP and neighbour discovery.
-pub const KIND_OWNED: u8 = 1;
+pub const KEY_KIND_OWNED_ADDRESS: u8 = 1;
 /// [`VipKey::kind`] for the address, port and protocol of a `nat-transparent` backend.
-pub const KIND_REPLY: u8 = 2;
+pub const KEY_KIND_BACKEND_REPLY: u8 = 2;
 /// [`VipKey::kind`] for just the address of a `nat-transparent` backend.
-pub const KIND_BACKEND: u8 = 3;
+pub const KEY_KIND_BACKEND_ADDRESS: u8 = 3;
 /// [`VipKey::kind`] for a port range on a VIP.
-pub const KIND_RANGE: u8 = 4;
+pub const KEY_KIND_VIP_PORT_RANGE: u8 = 4;
 /// [`VipKey::kind`] for a port range on a `nat-transparent` backend.
-pub const KIND_REPLY_RANGE: u8 = 5;
+pub const KEY_KIND_BACKEND_PORT_RANGE: u8 = 5;
 
 pub const MODE_DSR: u8 = 0;
 pub const MODE_NAT: u8 = 1;
 pub const MODE_NAT_TRANSPARENT: u8 = 2;
 
 /// Flag in [`VipEntry::flags`]: the backend of a new flow is selected by a hash.
-pub const ENTRY_HASHED: u16 = 0x0001;
+pub const ENTRY_SELECTS_BY_HASH: u16 = 0x0001;
 /// The hash that selects the backend covers only the client's address.
-pub const ENTRY_SOURCE_IP: u16 = 0x0002;
+pub const ENTRY_HASHES_SOURCE_IP: u16 = 0x0002;
 /// The service tracks every flow.
-pub const ENTRY_TRACKS_ALL: u16 = 0x0004;
+pub const ENTRY_TRACKS_ALL_FLOWS: u16 = 0x0004;
 /// The service's dead-backend policy is `keep`.
-pub const ENTRY_KEEP: u16 = 0x0008;
+pub const ENTRY_KEEPS_DEAD_BACKEND: u16 = 0x0008;
 /// All packets that match this VIP table entry take the slow path.
-pub const ENTRY_PUNT: u16 = 0x0010;
+pub const ENTRY_USES_SLOW_PATH: u16 = 0x0010;
 /// The eBPF program creates the service's new full-NAT flows itself (`make.h`).
 pub const ENTRY_CREATES_FLOWS: u16 = 0x0020;
 /// If no backend is up, clients get a rejection instead of having their packets dropped.
-pub const ENTRY_REJECTS: u16 = 0x0040;
+pub const ENTRY_REJECTS_IF_NO_BACKEND: u16 = 0x0040;
 /// The address is a VIP that clients connect to.
-pub const ENTRY_VIP: u16 = 0x0100;
+pub const ENTRY_IS_VIP: u16 = 0x0100;
 /// The address is an inside VIP, which backends use as their gateway.
-pub const ENTRY_INSIDE: u16 = 0x0200;
+pub const ENTRY_IS_INSIDE_VIP: u16 = 0x0200;
 /// The address is a SNAT address for full NAT.
-pub const ENTRY_SNAT: u16 = 0x0400;
+pub const ENTRY_IS_SNAT_ADDRESS: u16 = 0x0400;
 /// The address has services with port ranges. `current_size` is the number of TCP ranges and
 /// `base_size` the number of UDP ranges.
-pub const ENTRY_RANGES: u16 = 0x0800;
+pub const ENTRY_HAS_PORT_RANGES: u16 = 0x0800;
 /// [`VipEntry::port`] of an address for which ARP and neighbour discovery are answered on every
 /// interface.
 pub const PORT_ANY: u8 = 0xff;
 
 /// Mask for the backend number + 1 in a Maglev slot. The value 0 means that the slot has no
 /// backend.
-pub const SLOT_NUMBER: u32 = 0x00ffffff;
+pub const SLOT_BACKEND_NUMBER_MASK: u32 = 0x00ffffff;
 /// Flag in a Maglev slot: the backend accepts new flows.
-pub const SLOT_ALIVE: u32 = 0x40000000;
+pub const SLOT_BACKEND_ALIVE: u32 = 0x40000000;
 /// Flag in a slot of the current Maglev table: the base table may select a different backend for
 /// the same hash.
-pub const SLOT_MOVED: u32 = 0x80000000;
+pub const SLOT_BACKEND_CHANGED: u32 = 0x80000000;
 
 /// Flag in [`BackendCell::flags`]: the backend is part of the active forwarding plan.
 pub const BACKEND_IN_PLAN: u8 = 0x01;
@@ -573,7 +574,7 @@ pub const SERVICE_IN_PLAN: u32 = 1;
 pub const SERVICE_HAS_TRACKED_FLOWS: u32 = 2;
 /// Flag in [`ServiceCell::flags`]: the eBPF flow table contains all of the service's tracked flows,
 /// so a flow that is not found there is untracked.
-pub const SERVICE_FLOWS_COMPLETE: u32 = 4;
+pub const SERVICE_ALL_FLOWS_MIRRORED: u32 = 4;
 
 /// Flag in [`FlowCell::flags`]: the flow is in a steady state. A packet without SYN, FIN or RST in
 /// either direction changes only `last_seen`.
@@ -600,7 +601,7 @@ pub const ABANDONED_CELL: u64 = 0x10000ffffffff;
 /// Flag in [`Config::index`]: a second, larger flow index exists and must be searched too.
 pub const INDEX_GROWING: u64 = 2;
 /// Flag in [`Config::index`]: new tuples are inserted into the larger flow index.
-pub const INDEX_INSERTS_MOVED: u64 = 4;
+pub const INDEX_INSERT_INTO_LARGER: u64 = 4;
 
 /// Converts an address to the 16-byte form that the BPF maps use.
 pub fn wide(address: IpAddr) -> [u8; 16] {
@@ -611,13 +612,13 @@ pub fn wide(address: IpAddr) -> [u8; 16] {
 }
 
 /// Converts an address from the 16-byte form. This is the inverse of [`wide`].
-pub fn narrow(octets: [u8; 16]) -> IpAddr {
+pub fn decode_address(octets: [u8; 16]) -> IpAddr {
     Ipv6Addr::from(octets).to_canonical()
 }
 
 /// Encodes the service field of a flow key. `number` is the service's number, below 65536. `port`
 /// is the client's destination port if the service has a port range, and otherwise 0.
-pub fn service_word(number: u32, port: u16) -> u32 {
+pub fn encode_service_and_port(number: u32, port: u16) -> u32 {
     number | u32::from(port.to_be()) << 16
 }
 
@@ -629,7 +630,7 @@ pub fn mac_word(mac: Mac) -> u64 {
 
 /// Encodes [`Config::plan`]. `shift` turns a hash into a cell offset in the forwarding plan's VIP
 /// table, `first` is the table's first cell, and `seed` is the hash seed.
-pub fn plan_word(shift: u32, first: u32, seed: u32) -> u64 {
+pub fn encode_plan_location(shift: u32, first: u32, seed: u32) -> u64 {
     u64::from(shift) | u64::from(first) << 6 | u64::from(seed) << 32
 }
 
@@ -640,16 +641,16 @@ pub const NO_PLAN: u64 = 63 | ((1 << 26) - 1) << 6;
 /// Encodes [`Config::index`]. `entry` is the active entry of the BPF map `names`, and `shift` turns
 /// a hash into a line number of that index. While the table grows, `next` holds the shift of the
 /// larger index and whether new tuples are inserted there.
-pub fn index_word(entry: u32, shift: u32, next: Option<(u32, bool)>) -> u64 {
+pub fn encode_flow_index_state(entry: u32, shift: u32, next: Option<(u32, bool)>) -> u64 {
     let next = next.map_or(0, |(shift, moves)| {
-        u64::from(shift) << 16 | INDEX_GROWING | if moves { INDEX_INSERTS_MOVED } else { 0 }
+        u64::from(shift) << 16 | INDEX_GROWING | if moves { INDEX_INSERT_INTO_LARGER } else { 0 }
     });
     u64::from(entry) | u64::from(shift) << 8 | next
 }
 
 /// Encodes [`Config::lines`]. `lines` is the number of flow cache lines, and `age` is a generation
 /// number that is incremented by every resize.
-pub fn lines_word(lines: u32, age: u32) -> u64 {
+pub fn encode_flow_cache_size(lines: u32, age: u32) -> u64 {
     u64::from(age & 15) << 33 | u64::from(lines)
 }
 
@@ -676,7 +677,7 @@ pub enum Hop {
         port: Port,
     },
     /// Like `Known`, but for a backend in another network segment, whose packets are encapsulated.
-    Wrapped {
+    Encapsulated {
         /// The egress interface.
         port: Port,
         /// The next hop's MAC address.
@@ -707,7 +708,7 @@ impl Hop {
             }
             // The backend is marked as on-link, because the eBPF program treats the packet as in
             // mode `dsr`.
-            Hop::Wrapped { port, mac, overhead } => {
+            Hop::Encapsulated { port, mac, overhead } => {
                 (mac, port as u8 | ((overhead / 4) << Self::OVERHEAD_SHIFT), Self::KNOWN | Self::ON_LINK)
             }
             Hop::OnLink { port } => ([0; 6], port as u8, Self::ON_LINK),
@@ -718,7 +719,7 @@ impl Hop {
 
     /// Converts the result of a next-hop lookup for `destination`. `to_host` says whether the eBPF
     /// program can deliver frames to the local HTTP proxy itself.
-    pub fn of(destination: IpAddr, lookup: crate::neighbour::NextHop, to_host: bool) -> Hop {
+    pub fn from_next_hop(destination: IpAddr, lookup: crate::neighbour::NextHop, to_host: bool) -> Hop {
         use crate::neighbour::NextHop;
         match lookup {
             NextHop::LocalHost if to_host && is_proxy_address(destination) => Hop::Host,
@@ -731,9 +732,9 @@ impl Hop {
     }
 
     /// Returns this next hop for packets that are encapsulated with `overhead` bytes of headers.
-    pub fn wrapped(self, overhead: usize) -> Hop {
+    pub fn with_encapsulation(self, overhead: usize) -> Hop {
         match self {
-            Hop::Known { port, mac, .. } => Hop::Wrapped { port, mac, overhead: overhead as u8 },
+            Hop::Known { port, mac, .. } => Hop::Encapsulated { port, mac, overhead: overhead as u8 },
             other => other,
         }
     }
@@ -743,7 +744,7 @@ impl From<&flow::FlowKey> for FlowKey {
     fn from(key: &flow::FlowKey) -> FlowKey {
         FlowKey {
             client: wide(key.client.ip()),
-            service: service_word(key.service, key.port),
+            service: encode_service_and_port(key.service, key.port),
             client_port: key.client.port().to_be_bytes(),
             reserved: 0,
         }
@@ -755,7 +756,7 @@ impl From<&FlowKey> for flow::FlowKey {
         flow::FlowKey {
             service: key.service & 0xffff,
             port: u16::from_be((key.service >> 16) as u16),
-            client: SocketAddr::new(narrow(key.client), u16::from_be_bytes(key.client_port)),
+            client: SocketAddr::new(decode_address(key.client), u16::from_be_bytes(key.client_port)),
         }
     }
 }
@@ -779,7 +780,7 @@ macro_rules! punts {
             }
 
             /// Returns the name of the event counter for this reason.
-            pub fn event(self) -> &'static str {
+            pub fn counter_name(self) -> &'static str {
                 match self { $(Punt::$variant => concat!("up_", $word)),+ }
             }
         }
@@ -828,4 +829,4 @@ punts! {
     /// The destination port has no service. The engine rejects the packet.
     Closed = "closed",
 }
-const _: () = assert!(Punt::ALL.len() <= TALLY_PUNTS);
+const _: () = assert!(Punt::ALL.len() <= MAX_PUNT_COUNTERS);

@@ -111,10 +111,11 @@ impl BpfMaps {
         };
         config.write(0, &initial_config);
         let own = take("cpus")?;
-        let tally = MappedArray::with_stride(own.as_fd(), 0, abi::CPU_SIZE, cpus);
+        let tally = MappedArray::with_stride(own.as_fd(), 0, abi::PER_CPU_DATA_SIZE, cpus);
         let tally = Arc::new(tally.map_err(EbpfError::map_access(MMAP_OPERATION))?);
-        let traffic = (0..cpus as usize)
-            .map(|cpu| mmap_array_at(&own, cpu * abi::CPU_SIZE + abi::TRAFFIC_OFFSET, abi::BACKENDS));
+        let traffic = (0..cpus as usize).map(|cpu| {
+            mmap_array_at(&own, cpu * abi::PER_CPU_DATA_SIZE + abi::BACKEND_COUNTERS_OFFSET, abi::BACKENDS)
+        });
         let flows = FlowTable::new(
             take("pool")?,
             take("names")?,
@@ -135,9 +136,9 @@ impl BpfMaps {
             local_addresses: take("local")?,
             config,
             backends: mmap_array_at(&shared, abi::BACKENDS_OFFSET, abi::BACKENDS)?,
-            services: mmap_array_at(&shared, abi::SERVICES_OFFSET, abi::SERVICES)?,
-            flow_filters: mmap_array(&take("filters")?, abi::FILTERS * abi::FILTER_LINES)?,
-            leases: mmap_array_at(&shared, abi::LEASES_OFFSET, abi::LEASES)?,
+            services: mmap_array_at(&shared, abi::SERVICES_OFFSET, abi::SERVICE_ARRAY_LEN)?,
+            flow_filters: mmap_array(&take("filters")?, abi::MAX_FLOW_FILTERS * abi::LINES_PER_FLOW_FILTER)?,
+            leases: mmap_array_at(&shared, abi::LEASES_OFFSET, abi::LEASE_ARRAY_LEN)?,
             shared_map_fd: shared,
             backend_traffic: traffic.collect::<Result<_, _>>()?,
             untracked_flow_estimates: mmap_array(&take("seen")?, abi::BACKENDS)?,
@@ -175,7 +176,7 @@ impl BpfMaps {
         const AT: usize = std::mem::offset_of!(Config, flags);
         const { assert!(std::mem::offset_of!(Config, host_device) == AT + 4, "host_device must follow flags") };
         let to_host = self.config.word_at(0, AT).is_some_and(|word| word.load(Ordering::Relaxed) >> 32 != 0);
-        Hop::of(address, next_hop, to_host)
+        Hop::from_next_hop(address, next_hop, to_host)
     }
 
     fn write_port(&self, port: Port, cell: PortCell) {
@@ -197,7 +198,7 @@ impl BpfMaps {
         let flags = [
             (v4, abi::CONFIG_TRANSPARENT_V4),
             (v6, abi::CONFIG_TRANSPARENT_V6),
-            (ranges, abi::CONFIG_RANGES),
+            (ranges, abi::CONFIG_HAS_TRANSPARENT_RANGES),
         ];
         let mask = flags.iter().fold(0, |all, (_, flag)| all | flag);
         self.set_flags(mask, flags.iter().filter(|(on, _)| *on).fold(0, |all, (_, flag)| all | flag));
@@ -215,7 +216,7 @@ impl BpfMaps {
 
     /// Sets whether the next flow event wakes the engine thread.
     pub(super) fn set_wake_on_flow_event(&self, wake: bool) {
-        self.set_flags(abi::CONFIG_WAKE, if wake { abi::CONFIG_WAKE } else { 0 });
+        self.set_flags(abi::CONFIG_WAKE_ON_FLOW_EVENT, if wake { abi::CONFIG_WAKE_ON_FLOW_EVENT } else { 0 });
     }
 
     /// Allows a CPU to create `more` flows beyond the `acknowledged` ones that the engine has
@@ -231,9 +232,14 @@ impl BpfMaps {
 
     /// Returns the allocators for VIP tables and for Maglev tables. Only one pair may be in use.
     pub(super) fn table_arenas(&self) -> (Arena<VipCell>, Arena<SlotLine>) {
-        let places = Arena::new(Arc::clone(&self.vip_tables), "places", MAX_VIP_BLOCKS, abi::VIP_BLOCK_CELLS);
-        let slots =
-            Arena::new(Arc::clone(&self.maglev_slots), "slots", MAX_MAGLEV_BLOCKS, abi::MAGLEV_BLOCK_LINES);
+        let places =
+            Arena::new(Arc::clone(&self.vip_tables), "places", MAX_VIP_BLOCKS, abi::VIP_CELLS_PER_BLOCK);
+        let slots = Arena::new(
+            Arc::clone(&self.maglev_slots),
+            "slots",
+            MAX_MAGLEV_BLOCKS,
+            abi::MAGLEV_LINES_PER_BLOCK,
+        );
         (places, slots)
     }
 
@@ -326,7 +332,7 @@ impl BpfMaps {
     /// if its number is out of range.
     pub fn set_service(&self, number: u32, cell: &ServiceCell) -> bool {
         let Some(before) = self.services.read(number) else { return false };
-        let memory = before.flags & (abi::SERVICE_HAS_TRACKED_FLOWS | abi::SERVICE_FLOWS_COMPLETE);
+        let memory = before.flags & (abi::SERVICE_HAS_TRACKED_FLOWS | abi::SERVICE_ALL_FLOWS_MIRRORED);
         let cell = ServiceCell { flags: cell.flags | memory, filter: before.filter, ..*cell };
         self.services.write(number, &cell)
     }
@@ -338,12 +344,12 @@ impl BpfMaps {
     /// Sets how the eBPF program looks up a service's flows.
     pub fn set_flow_lookup(&self, service: u32, memory: FlowLookup) {
         let Some(mut cell) = self.services.read(service) else { return };
-        cell.flags &= !(abi::SERVICE_HAS_TRACKED_FLOWS | abi::SERVICE_FLOWS_COMPLETE);
+        cell.flags &= !(abi::SERVICE_HAS_TRACKED_FLOWS | abi::SERVICE_ALL_FLOWS_MIRRORED);
         let (consult, conclusive, filter) = match memory {
             FlowLookup::Disabled => (0, 0, None),
             FlowLookup::Enabled { all_flows_mirrored: conclusive, filter_id: filter } => (
                 abi::SERVICE_HAS_TRACKED_FLOWS,
-                if conclusive { abi::SERVICE_FLOWS_COMPLETE } else { 0 },
+                if conclusive { abi::SERVICE_ALL_FLOWS_MIRRORED } else { 0 },
                 filter,
             ),
         };
@@ -355,9 +361,9 @@ impl BpfMaps {
     /// Sets or clears the bit for `hash` in a flow filter. Packets whose bit is clear need no flow
     /// lookup.
     pub fn set_flow_filter_bit(&self, filter: u32, hash: u32, is_tracked: bool) {
-        let line = filter * abi::FILTER_LINES + (hash >> 25);
+        let line = filter * abi::LINES_PER_FLOW_FILTER + (hash >> 25);
         let word = self.flow_filters.word_at(line, (hash >> 22 & 7) as usize * 8);
-        let Some(word) = word.filter(|_| filter < abi::FILTERS) else { return };
+        let Some(word) = word.filter(|_| filter < abi::MAX_FLOW_FILTERS) else { return };
         let bit = 1 << (hash >> 16 & 63);
         if is_tracked {
             word.fetch_or(bit, Ordering::SeqCst);
@@ -368,8 +374,8 @@ impl BpfMaps {
 
     /// Returns the upper 16 bits of all hashes that are set in a flow filter.
     pub fn flow_filter_hashes(&self, filter: u32) -> Vec<u16> {
-        let lines = (0..abi::FILTER_LINES)
-            .filter_map(|line| self.flow_filters.read(filter * abi::FILTER_LINES + line));
+        let lines = (0..abi::LINES_PER_FLOW_FILTER)
+            .filter_map(|line| self.flow_filters.read(filter * abi::LINES_PER_FLOW_FILTER + line));
         let words = lines.flat_map(|line| line.bits);
         let bits = words.flat_map(|word| (0..64).map(move |bit| word >> bit & 1 == 1));
         (0..=u16::MAX).zip(bits).filter(|(_, set)| *set).map(|(hash, _)| hash).collect()
@@ -377,8 +383,8 @@ impl BpfMaps {
 
     /// Clears all bits of a flow filter.
     pub fn clear_flow_filter(&self, filter: u32) {
-        for line in 0..abi::FILTER_LINES {
-            self.flow_filters.write(filter * abi::FILTER_LINES + line, &FilterLine::zeroed());
+        for line in 0..abi::LINES_PER_FLOW_FILTER {
+            self.flow_filters.write(filter * abi::LINES_PER_FLOW_FILTER + line, &FilterLine::zeroed());
         }
     }
 
@@ -549,7 +555,7 @@ impl BpfMaps {
     /// # Errors
     /// A bpf(2) call failed, with `E2BIG` if there are more than 4096 addresses.
     pub fn set_host_addresses(&self, addresses: impl IntoIterator<Item = IpAddr>) -> io::Result<()> {
-        let publish = |bits: [u64; abi::HOST_WORDS]| {
+        let publish = |bits: [u64; abi::HOST_BLOOM_FILTER_WORDS]| {
             (HOST_FILTER_OFFSET..)
                 .step_by(8)
                 .zip(bits)
@@ -557,7 +563,7 @@ impl BpfMaps {
         };
         // Set all bits of the Bloom filter during the update, so that the eBPF program looks up
         // every address.
-        publish([u64::MAX; abi::HOST_WORDS]);
+        publish([u64::MAX; abi::HOST_BLOOM_FILTER_WORDS]);
         let new: std::collections::HashSet<[u8; 16]> = addresses.into_iter().map(abi::wide).collect();
         Self::replace_addresses(&self.host_addresses, &new)?;
         publish(summary::host_bloom_filter(new.iter()));

@@ -28,7 +28,7 @@ impl ArpNdpSuppressor {
     /// The descriptor cannot be mapped.
     pub fn new(leases: &OwnedFd) -> io::Result<ArpNdpSuppressor> {
         Ok(ArpNdpSuppressor {
-            leases: MappedArray::at_offset(leases.as_fd(), abi::LEASES_OFFSET, abi::LEASES)?,
+            leases: MappedArray::at_offset(leases.as_fd(), abi::LEASES_OFFSET, abi::LEASE_ARRAY_LEN)?,
         })
     }
 

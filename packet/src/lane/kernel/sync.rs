@@ -188,7 +188,7 @@ impl FastPathSync {
         }
         for (number, to, hop) in &self.backends {
             let reduction = match hop {
-                Hop::Wrapped { port, .. } => engine.tunnel_mtu_reduction(to.address, *port),
+                Hop::Encapsulated { port, .. } => engine.tunnel_mtu_reduction(to.address, *port),
                 _ => 0,
             };
             self.maps.set_backend_mtu_reduction(*number, reduction);
@@ -349,7 +349,7 @@ impl EbpfFastPath for FastPathSync {
         self.flow_events.wake_fd()
     }
 
-    fn hops_changed(&mut self, engine: &Engine, hops: &NextHopResolver, _now: BootTime) {
+    fn on_next_hops_changed(&mut self, engine: &Engine, hops: &NextHopResolver, _now: BootTime) {
         self.write_local_addresses(hops.snapshot());
         let port_of = |index: u32| Port::ALL.into_iter().find(|p| hops.ifindex(*p) == Some(index));
         if let Err(error) = self.fib.update(hops.snapshot(), port_of) {
@@ -420,7 +420,9 @@ impl EbpfFastPath for FastPathSync {
         for (counter, event) in counters.events.iter_mut().zip(Event::ALL) {
             counter.1 += tally.event_count(*event);
         }
-        counters.events.extend(abi::Punt::ALL.iter().map(|punt| (punt.event(), tally.punt_count(*punt))));
+        counters
+            .events
+            .extend(abi::Punt::ALL.iter().map(|punt| (punt.counter_name(), tally.punt_count(*punt))));
         counters
     }
 }

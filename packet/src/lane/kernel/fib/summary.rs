@@ -3,7 +3,9 @@
 
 use std::net::IpAddr;
 
-use crate::lane::kernel::abi::{HOST_WORDS, Hop, NETWORKS, Network, Plain, RouteSummary};
+use crate::lane::kernel::abi::{
+    HOST_BLOOM_FILTER_WORDS, Hop, MAX_SUMMARY_NETWORKS, Network, Plain, RouteSummary,
+};
 
 /// One address family's default next hop, and the networks that have their own routes.
 #[derive(Debug, Default)]
@@ -34,13 +36,13 @@ pub(crate) fn summarize_routes<'a>(
         let within = |a: &Network, b: &Network| a.mask & b.mask == b.mask && a.prefix & b.mask == b.prefix;
         if summary.networks.iter().all(|known| !within(&network, known)) {
             summary.networks.retain(|known| !within(known, &network));
-            if summary.networks.len() <= NETWORKS {
+            if summary.networks.len() <= MAX_SUMMARY_NETWORKS {
                 summary.networks.push(network);
             }
         }
     }
     summaries.map(|summary| {
-        let mut networks = [Network { mask: 0, prefix: 1 }; NETWORKS];
+        let mut networks = [Network { mask: 0, prefix: 1 }; MAX_SUMMARY_NETWORKS];
         match (summary.default_hop, networks.get_mut(..summary.networks.len())) {
             (Some(hop), Some(room)) => {
                 room.copy_from_slice(&summary.networks);
@@ -61,8 +63,10 @@ fn address_match_bits(address: IpAddr) -> (u64, u32) {
 
 /// Builds the Bloom filter [`Config::host`](abi::Config::host) for these addresses. The hash must
 /// match `hash_host` in `packet/bpf/hash.h`.
-pub(crate) fn host_bloom_filter<'a>(addresses: impl Iterator<Item = &'a [u8; 16]>) -> [u64; HOST_WORDS] {
-    let mut bits = [0; HOST_WORDS];
+pub(crate) fn host_bloom_filter<'a>(
+    addresses: impl Iterator<Item = &'a [u8; 16]>,
+) -> [u64; HOST_BLOOM_FILTER_WORDS] {
+    let mut bits = [0; HOST_BLOOM_FILTER_WORDS];
     for address in addresses {
         let words = u128::from_le_bytes(*address);
         let (first, second) = (words as u64, (words >> 64) as u64);

@@ -56,7 +56,11 @@ impl FlowMirror {
     /// Creates the writer that copies tracked flows into the eBPF flow table. It must be the only
     /// user-space writer of flows in `maps`.
     pub fn new(maps: Arc<BpfMaps>) -> FlowMirror {
-        FlowMirror { maps, services: HashMap::new(), free_filters: (0..abi::FILTERS).rev().collect() }
+        FlowMirror {
+            maps,
+            services: HashMap::new(),
+            free_filters: (0..abi::MAX_FLOW_FILTERS).rev().collect(),
+        }
     }
 
     /// Adds a flow to its service's filter. The filter is created with the service's first flow, so
@@ -151,14 +155,14 @@ fn is_mirrored(flow: &Flow) -> bool {
 }
 
 impl FlowCache for FlowMirror {
-    fn remember(&mut self, flow: &Flow, hash: u32) {
+    fn insert_flow(&mut self, flow: &Flow, hash: u32) {
         self.add_to_filter(flow, hash);
         if is_mirrored(flow) {
-            self.change(flow);
+            self.update_flow(flow);
         }
     }
 
-    fn change(&mut self, flow: &Flow) {
+    fn update_flow(&mut self, flow: &Flow) {
         if let Err(error) = self.write_flow(flow) {
             tracing::debug!(%error, "failed to write a flow to the eBPF flow table");
             // The table may still contain the flow's previous state.
@@ -171,7 +175,7 @@ impl FlowCache for FlowMirror {
         }
     }
 
-    fn forget(&mut self, flow: &Flow, hash: u32) {
+    fn remove_flow(&mut self, flow: &Flow, hash: u32) {
         if is_mirrored(flow) {
             self.erase_flow(flow);
         }
@@ -182,7 +186,7 @@ impl FlowCache for FlowMirror {
         is_offloaded(flow)
     }
 
-    fn reserve(&mut self, reply_tuple: &BackendKey) -> SnatReservation {
+    fn reserve_snat_binding(&mut self, reply_tuple: &BackendKey) -> SnatReservation {
         // A packet that matches a reserved SNAT port finds no complete flow, and is passed to user
         // space.
         match self.maps.reserve_reply_tuple(reply_tuple) {
@@ -195,19 +199,19 @@ impl FlowCache for FlowMirror {
         }
     }
 
-    fn release(&mut self, reply_tuple: &BackendKey) {
+    fn release_snat_binding(&mut self, reply_tuple: &BackendKey) {
         self.maps.release_reply_tuple(reply_tuple);
     }
 
-    fn made(&mut self, flow: &Flow, hash: u32) {
+    fn on_offloaded_flow_tracked(&mut self, flow: &Flow, hash: u32) {
         self.add_to_filter(flow, hash);
     }
 
-    fn replaced(&mut self, flow: &Flow, hash: u32) {
+    fn on_flow_replaced(&mut self, flow: &Flow, hash: u32) {
         self.remove_from_filter(flow, hash);
     }
 
-    fn refuse(&mut self, key: &FlowKey, backend: &BackendKey) {
+    fn reject_offloaded_flow(&mut self, key: &FlowKey, backend: &BackendKey) {
         self.maps.remove_flow(&abi::FlowKey::from(key), Some(backend));
     }
 
@@ -215,7 +219,7 @@ impl FlowCache for FlowMirror {
         self.maps.flow(&abi::FlowKey::from(&flow.key())).map(|there| BootTime(there.last_seen))
     }
 
-    fn consult(&mut self, service: u32, consult: bool) {
+    fn set_has_tracked_flows(&mut self, service: u32, consult: bool) {
         let before = if consult {
             self.services
                 .insert(service, TrackedService { all_flows_mirrored: true, filter: None, flow_count: 0 })

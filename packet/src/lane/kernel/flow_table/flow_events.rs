@@ -190,7 +190,7 @@ fn decode_flow_event(event: &abi::FlowEvent) -> FlowEvent {
     FlowEvent {
         key: (&event.flow).into(),
         backend: event.backend,
-        snat: (abi::narrow(event.snat), u16::from_be_bytes(event.snat_port)),
+        snat: (abi::decode_address(event.snat), u16::from_be_bytes(event.snat_port)),
         is_new_flow: event.kind == abi::FLOW_EVENT_OPENED,
         state_bits: event.progress,
         state_version: event.flags >> abi::FLOW_VERSION_SHIFT,
@@ -203,7 +203,7 @@ mod tests {
     /// A CPU that is briefly the only one to create flows must not get half of all flow table
     /// cells, which would leave none for the others.
     #[test]
-    fn cpu_that_creates_few_flows_gets_a_small_share() {
+    fn cpu_that_creates_few_flows_gets_a_small_share_of_the_flow_table() {
         let shares =
             |recent_flows: &[u64]| super::per_cpu_capacity_shares(8000, recent_flows).collect::<Vec<_>>();
         assert_eq!(shares(&[0, 3, 0, 0]), [1000, 1003, 1000, 1000]);

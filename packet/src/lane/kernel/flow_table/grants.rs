@@ -9,7 +9,7 @@ use std::mem::offset_of;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::table::{FlowTable, GrantAccounting};
-use crate::lane::kernel::abi::{GRANT_CELLS, Grant, Tally};
+use crate::lane::kernel::abi::{Grant, MAX_RESERVED_CELLS_PER_CPU, Tally};
 
 impl FlowTable {
     /// Returns the number of flow table cells that are reserved for CPUs but not used yet.
@@ -75,7 +75,7 @@ impl FlowTable {
         let taken = self.reclaim_abandoned_cells(cpu, seen);
         let most = acknowledged + more;
         let made = self.cpu_counter(cpu, offset_of!(Tally, made));
-        let to = taken + most.saturating_sub(made).min(GRANT_CELLS as u64);
+        let to = taken + most.saturating_sub(made).min(MAX_RESERVED_CELLS_PER_CPU as u64);
         let mut at = given.load(Ordering::Relaxed);
         if at < to {
             let mut inner = self.lock_state();
@@ -119,7 +119,7 @@ impl FlowTable {
     /// Returns the word that holds the n-th cell number of a CPU's grant, and the number's bit
     /// offset in that word.
     pub(crate) fn granted_cell_word(&self, cpu: u32, n: u64) -> (Option<&AtomicU64>, usize) {
-        let place = offset_of!(Grant, cells) + 4 * (n % GRANT_CELLS as u64) as usize;
+        let place = offset_of!(Grant, cells) + 4 * (n % MAX_RESERVED_CELLS_PER_CPU as u64) as usize;
         (self.cell_grants.word_at(cpu, place), place % 8 * 8)
     }
 }

@@ -25,7 +25,7 @@ use super::background::{join, spawn};
 use super::index::FlowIndex;
 use super::stage::{GrowthAllocation, GrowthStage, GrowthStatus};
 use super::table::{FlowTable, FlowTableState, table_full_error};
-use crate::lane::kernel::abi::GRANT_CELLS;
+use crate::lane::kernel::abi::MAX_RESERVED_CELLS_PER_CPU;
 use crate::lane::kernel::sys::insert_inner_map;
 use crate::time::BootTime;
 
@@ -36,7 +36,7 @@ const GROWTH_FACTOR: u32 = 2;
 const INDEX_LINES_COPIED_PER_STEP: u32 = 512;
 /// The free capacity that the flow table should keep. The eBPF program can create this many flows
 /// before user space renews its quota.
-const MIN_FREE_CAPACITY: u32 = GRANT_CELLS as u32;
+const MIN_FREE_CAPACITY: u32 = MAX_RESERVED_CELLS_PER_CPU as u32;
 
 /// The delay after a failed attempt to grow the flow table.
 const GROWTH_RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -5,7 +5,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::lane::kernel::abi::{INDEX_PROBES, LINE_SLOTS, Line};
+use crate::lane::kernel::abi::{INDEX_SLOTS_PER_LINE, Line, MAX_FLOW_INDEX_PROBES};
 use crate::lane::kernel::sys::{self, MappedArray};
 
 #[derive(Debug)]
@@ -21,7 +21,7 @@ impl FlowIndex {
     /// Creates an index for `flows` flows. With two tuples each, they fill at most four of the
     /// seven slots of an average line.
     pub(crate) fn new(flows: u32) -> io::Result<FlowIndex> {
-        let lines = (flows / 2).clamp(INDEX_PROBES, 1 << 30).next_power_of_two();
+        let lines = (flows / 2).clamp(MAX_FLOW_INDEX_PROBES, 1 << 30).next_power_of_two();
         let map = FlowIndex::create_map(lines)?;
         Ok(FlowIndex {
             buckets: MappedArray::new(map.as_fd(), lines)?,
@@ -59,8 +59,8 @@ impl FlowIndex {
     /// Returns the cell numbers of the flows that have a tuple with this hash.
     pub(crate) fn cells_with_hash(&self, hash: u32) -> impl Iterator<Item = u32> {
         let displaced = self.bucket_words(hash, 0).first().is_some_and(|n| n.load(Ordering::SeqCst) != 0);
-        let lines =
-            (0..if displaced { INDEX_PROBES } else { 1 }).map(move |probe| self.bucket_words(hash, probe));
+        let lines = (0..if displaced { MAX_FLOW_INDEX_PROBES } else { 1 })
+            .map(move |probe| self.bucket_words(hash, probe));
         let slots = lines.flat_map(|line| line.iter().skip(1)).map(|slot| slot.load(Ordering::SeqCst));
         slots.filter(move |slot| *slot as u32 != 0 && (slot >> 32) as u32 == hash).map(|slot| slot as u32 - 1)
     }
@@ -70,7 +70,7 @@ impl FlowIndex {
     pub(crate) fn insert_slot(&self, slot: u64) -> bool {
         let hash = (slot >> 32) as u32;
         let home = &self.bucket_words(hash, 0)[0];
-        for probe in 0..INDEX_PROBES {
+        for probe in 0..MAX_FLOW_INDEX_PROBES {
             // Increment the displaced count before the insertion, so that a concurrent search
             // cannot stop at the home line and miss the slot.
             if probe > 0 {
@@ -92,7 +92,7 @@ impl FlowIndex {
     /// is not in the index.
     pub(crate) fn remove_slot(&self, slot: u64) -> bool {
         let hash = (slot >> 32) as u32;
-        for probe in 0..INDEX_PROBES {
+        for probe in 0..MAX_FLOW_INDEX_PROBES {
             let exchange =
                 |at: &AtomicU64| at.compare_exchange(slot, 0, Ordering::SeqCst, Ordering::SeqCst).is_ok();
             if self.bucket_words(hash, probe).iter().skip(1).any(exchange) {
@@ -105,8 +105,8 @@ impl FlowIndex {
         false
     }
 
-    pub(crate) fn bucket_slots(&self, line: u32) -> [u64; LINE_SLOTS] {
-        self.buckets.read(line).map_or([0; LINE_SLOTS], |line| line.slots)
+    pub(crate) fn bucket_slots(&self, line: u32) -> [u64; INDEX_SLOTS_PER_LINE] {
+        self.buckets.read(line).map_or([0; INDEX_SLOTS_PER_LINE], |line| line.slots)
     }
 }
 

@@ -4,15 +4,17 @@
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
-use crate::lane::kernel::abi::{BLOCK_FLOWS, BLOCK_LINES, FlowCell, GRANT_CELLS, ShortcutLine};
+use crate::lane::kernel::abi::{
+    CACHE_LINES_PER_BLOCK, FLOWS_PER_BLOCK, FlowCell, MAX_RESERVED_CELLS_PER_CPU, ShortcutLine,
+};
 use crate::lane::kernel::sys::{self, MappedArray, insert_inner_map};
 
 /// Returns the number of blocks needed for `flows` flows. It includes spare cells, because some
 /// cells are waiting for an RCU grace period and some are reserved for a CPU but unused.
 pub(crate) fn blocks_needed(flows: u32) -> u32 {
-    let cells = u64::from(flows) + u64::from(flows / 4) + 2 * GRANT_CELLS as u64;
+    let cells = u64::from(flows) + u64::from(flows / 4) + 2 * MAX_RESERVED_CELLS_PER_CPU as u64;
     // A slot of the flow index has 32 bits for the cell's number + 1.
-    cells.min(u64::from(u32::MAX - 1)).div_ceil(u64::from(BLOCK_FLOWS)) as u32
+    cells.min(u64::from(u32::MAX - 1)).div_ceil(u64::from(FLOWS_PER_BLOCK)) as u32
 }
 
 /// The maps of maps through which the eBPF program finds the flow table's memory blocks and
@@ -33,13 +35,13 @@ pub(crate) struct FlowPoolBlock {
 
 impl FlowPoolBlock {
     fn new() -> io::Result<FlowPoolBlock> {
-        const FLOW_CACHE_OFFSET: usize = BLOCK_FLOWS as usize * size_of::<FlowCell>();
+        const FLOW_CACHE_OFFSET: usize = FLOWS_PER_BLOCK as usize * size_of::<FlowCell>();
         const { assert!(size_of::<ShortcutLine>() == size_of::<FlowCell>()) };
-        let cells = BLOCK_FLOWS + BLOCK_LINES;
+        let cells = FLOWS_PER_BLOCK + CACHE_LINES_PER_BLOCK;
         let map = sys::create_map::<u32, FlowCell>("pool", sys::TYPE_ARRAY, cells, sys::FLAG_MMAPABLE)?;
         Ok(FlowPoolBlock {
-            cells: MappedArray::new(map.as_fd(), BLOCK_FLOWS)?,
-            flow_cache_lines: MappedArray::at_offset(map.as_fd(), FLOW_CACHE_OFFSET, BLOCK_LINES)?,
+            cells: MappedArray::new(map.as_fd(), FLOWS_PER_BLOCK)?,
+            flow_cache_lines: MappedArray::at_offset(map.as_fd(), FLOW_CACHE_OFFSET, CACHE_LINES_PER_BLOCK)?,
             map_fd: map,
         })
     }

@@ -6,12 +6,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::table::{FlowTable, FlowTableState, address_to_le_words};
 use crate::lane::kernel::abi::{
-    self, BLOCK_LINES, FlowCell, INDEX_SECRETS, NOBODY, Plain, SHORTCUT_KEY_SHIFT, ShortcutLine,
+    self, CACHE_ENTRY_KEY_SHIFT, CACHE_LINES_PER_BLOCK, FLOW_HASH_KEY_COUNT, FlowCell, NOBODY, Plain,
+    ShortcutLine,
 };
 use crate::time::BootTime;
 
-/// Must match `KEY_MIX` in `packet/bpf/shortcut.h`.
-const KEY_MIX: u64 = 0x3c6e_f372_fe94_f82b;
+/// Must match `CACHE_KEY_MULTIPLIER` in `packet/bpf/shortcut.h`.
+const CACHE_KEY_MULTIPLIER: u64 = 0x3c6e_f372_fe94_f82b;
 
 impl FlowTable {
     /// Resizes the flow cache to suit its occupancy. Returns whether the size changed.
@@ -38,11 +39,15 @@ impl FlowTableState {
     /// Returns the number of valid flow cache entries in the given cache lines, and the number of
     /// lines examined.
     fn count_valid_cache_entries(&self, lines: impl Iterator<Item = u32>, now: BootTime) -> (usize, usize) {
-        let age = abi::lines_word(0, self.flow_cache_size.generation) >> 32;
-        let line =
-            |at: u32| self.blocks.get((at / BLOCK_LINES) as usize)?.flow_cache_lines.read(at % BLOCK_LINES);
+        let age = abi::encode_flow_cache_size(0, self.flow_cache_size.generation) >> 32;
+        let line = |at: u32| {
+            self.blocks
+                .get((at / CACHE_LINES_PER_BLOCK) as usize)?
+                .flow_cache_lines
+                .read(at % CACHE_LINES_PER_BLOCK)
+        };
         let taken = lines.filter_map(line).map(|line| {
-            let counts = now.0 < line.until && (line.until ^ age) & abi::UNTIL_GENERATION_MASK == 0;
+            let counts = now.0 < line.until && (line.until ^ age) & abi::CACHE_GENERATION_MASK == 0;
             if counts { line.shortcuts.iter().filter(|shortcut| **shortcut != 0).count() } else { 0 }
         });
         taken.fold((0, 0), |(taken, lines), more| (taken + more, lines + 1))
@@ -56,9 +61,10 @@ impl FlowTableState {
         }
         let (hash, key) = flow_cache_key(&self.hash_secrets, flow);
         let line = crate::hash::scale_to_range(hash, self.flow_cache_size.line_count);
-        let block = self.blocks.get((line / BLOCK_LINES) as usize);
-        let line = block.and_then(|block| block.flow_cache_lines.entry_words(line % BLOCK_LINES));
-        let is_of_flow = |shortcut: &&AtomicU64| shortcut.load(Ordering::SeqCst) >> SHORTCUT_KEY_SHIFT == key;
+        let block = self.blocks.get((line / CACHE_LINES_PER_BLOCK) as usize);
+        let line = block.and_then(|block| block.flow_cache_lines.entry_words(line % CACHE_LINES_PER_BLOCK));
+        let is_of_flow =
+            |shortcut: &&AtomicU64| shortcut.load(Ordering::SeqCst) >> CACHE_ENTRY_KEY_SHIFT == key;
         for shortcut in line.unwrap_or(&[]).iter().skip(1).filter(is_of_flow) {
             // This can race with an insertion and remove another flow's new entry. The eBPF program
             // adds that entry again on the flow's next cache miss.
@@ -78,7 +84,7 @@ impl FlowTableState {
 
 /// Returns the hash that selects a flow's cache line, and the key bits of its entry. Mirrors
 /// `shortcut_key()` in the eBPF program, without the service tag.
-fn flow_cache_key(secrets: &[u64; INDEX_SECRETS], flow: &FlowCell) -> (u32, u64) {
+fn flow_cache_key(secrets: &[u64; FLOW_HASH_KEY_COUNT], flow: &FlowCell) -> (u32, u64) {
     let client = address_to_le_words(flow.client);
     let port = u32::from(u16::from_le_bytes(flow.client_port));
     let sum = |secrets: &[u64]| {
@@ -90,6 +96,6 @@ fn flow_cache_key(secrets: &[u64; INDEX_SECRETS], flow: &FlowCell) -> (u32, u64)
     } else {
         sum(&secrets[..5]) << 16 | sum(&secrets[5..10]) & 0xffff
     };
-    let key = (key << 16).wrapping_mul(KEY_MIX);
-    ((key >> 32) as u32, key << (SHORTCUT_KEY_SHIFT - 16) >> SHORTCUT_KEY_SHIFT)
+    let key = (key << 16).wrapping_mul(CACHE_KEY_MULTIPLIER);
+    ((key >> 32) as u32, key << (CACHE_ENTRY_KEY_SHIFT - 16) >> CACHE_ENTRY_KEY_SHIFT)
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::lane::kernel::abi::{BLOCK_LINES, SHORTCUT_KEY_SHIFT};
+use crate::lane::kernel::abi::{CACHE_ENTRY_KEY_SHIFT, CACHE_LINES_PER_BLOCK};
 use crate::time::BootTime;
 
 /// The lifetime of a flow cache line is the service's idle timeout divided by this. A flow can
@@ -22,7 +22,7 @@ pub(crate) fn cache_lifetime_log2(idle: Duration) -> u32 {
 
 /// The minimum number of lines in the flow cache. The line number has to encode the key bits that
 /// an entry does not store.
-pub(crate) const MIN_CACHE_LINES: u32 = 1 << (48 + SHORTCUT_KEY_SHIFT - 64);
+pub(crate) const MIN_CACHE_LINES: u32 = 1 << (48 + CACHE_ENTRY_KEY_SHIFT - 64);
 
 /// The number of lines that are sampled to estimate how full the flow cache is. Sampling takes at
 /// most tens of microseconds.
@@ -74,7 +74,7 @@ impl FlowCacheSize {
             return false;
         }
         let count = (f64::from(self.line_count) * mean / TARGET_ENTRIES_PER_LINE) as u32;
-        let count = count.min(blocks.saturating_mul(BLOCK_LINES)).max(MIN_CACHE_LINES);
+        let count = count.min(blocks.saturating_mul(CACHE_LINES_PER_BLOCK)).max(MIN_CACHE_LINES);
         let changes = count != self.line_count;
         if changes {
             *self = FlowCacheSize {
@@ -117,7 +117,7 @@ mod tests {
                 let sample = lines.sample_lines(now).count();
                 assert!((1..=2 * OCCUPANCY_SAMPLE_LINES as usize).contains(&sample), "{sample} of {lines:?}");
                 lines.resize_for_occupancy((taken * sample as f64) as usize, sample, blocks, now);
-                assert!(lines.line_count <= blocks * BLOCK_LINES);
+                assert!(lines.line_count <= blocks * CACHE_LINES_PER_BLOCK);
             }
             lines.generation - age
         };

@@ -39,15 +39,15 @@ use super::shortcut_lines::FlowCacheSize;
 use super::stage::{GrowthAllocation, GrowthStage};
 use crate::flow::BackendKey;
 use crate::lane::kernel::abi::{
-    self, ABANDONED_CELL, BLOCK_FLOWS, Config, FlowCell, FlowKey, Grant, INDEX_SECRETS, Line, NOBODY, Plain,
-    Tally,
+    self, ABANDONED_CELL, Config, FLOW_HASH_KEY_COUNT, FLOWS_PER_BLOCK, FlowCell, FlowKey, Grant, Line,
+    NOBODY, Plain, Tally,
 };
 use crate::lane::kernel::program::sizes::MapCapacities;
 use crate::lane::kernel::sys::{MappedArray, insert_inner_map};
 use crate::time::BootTime;
 
-/// Must match `INDEX_MIX` in `packet/bpf/table.h`.
-pub(crate) const INDEX_MIX: u64 = 0x9e37_79b9_7f4a_7c15;
+/// Must match `INDEX_HASH_MULTIPLIER` in `packet/bpf/table.h`.
+pub(crate) const INDEX_HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 const STATE_WORD_INDEX: usize = 1;
 const SERVICE_WORD_INDEX: usize = offset_of!(FlowCell, service) / 8;
 const _: () = assert!(offset_of!(FlowCell, backend) == 8 && offset_of!(FlowCell, service).is_multiple_of(8));
@@ -62,7 +62,7 @@ pub(crate) struct FlowTable {
     pub(crate) cell_grants: MappedArray<Grant>,
     /// For each CPU, how many of its reserved cells and new flows user space has processed.
     pub(crate) grant_accounting: Vec<GrantAccounting>,
-    hash_secrets: [u64; INDEX_SECRETS],
+    hash_secrets: [u64; FLOW_HASH_KEY_COUNT],
     /// The maximum capacity in flows.
     pub(crate) max_capacity: u32,
 }
@@ -86,17 +86,17 @@ pub(crate) struct FlowTableState {
     pub(crate) free_cells: Vec<u32>,
     pub(crate) deferred_free: DeferredFreeList,
     pub(crate) flow_cache_size: FlowCacheSize,
-    pub(crate) hash_secrets: [u64; INDEX_SECRETS],
+    pub(crate) hash_secrets: [u64; FLOW_HASH_KEY_COUNT],
 }
 
 impl FlowTableState {
     fn read_cell(&self, number: u32) -> Option<FlowCell> {
-        self.blocks.get((number / BLOCK_FLOWS) as usize)?.cells.read(number % BLOCK_FLOWS)
+        self.blocks.get((number / FLOWS_PER_BLOCK) as usize)?.cells.read(number % FLOWS_PER_BLOCK)
     }
 
     pub(crate) fn cell_words(&self, number: u32) -> &[AtomicU64] {
-        let block = self.blocks.get((number / BLOCK_FLOWS) as usize);
-        block.and_then(|block| block.cells.entry_words(number % BLOCK_FLOWS)).unwrap_or(&[])
+        let block = self.blocks.get((number / FLOWS_PER_BLOCK) as usize);
+        block.and_then(|block| block.cells.entry_words(number % FLOWS_PER_BLOCK)).unwrap_or(&[])
     }
 
     /// Returns the index that receives new tuples and, while the table is growing, the other index.
@@ -148,7 +148,7 @@ impl FlowTableState {
     }
 
     pub(crate) fn cell_count(&self) -> u32 {
-        (self.blocks.len() as u32).saturating_mul(BLOCK_FLOWS)
+        (self.blocks.len() as u32).saturating_mul(FLOWS_PER_BLOCK)
     }
 
     /// Returns the number of cells that hold a flow or are reserved for a CPU.
@@ -287,13 +287,16 @@ impl FlowTable {
         };
         if let Some(word) = self.config.word_at(0, offset_of!(Config, index)) {
             word.store(
-                abi::index_word(inner.active_index_position, inner.index.hash_shift, next),
+                abi::encode_flow_index_state(inner.active_index_position, inner.index.hash_shift, next),
                 Ordering::SeqCst,
             );
         }
         if let Some(word) = self.config.word_at(0, offset_of!(Config, lines)) {
             word.store(
-                abi::lines_word(inner.flow_cache_size.line_count, inner.flow_cache_size.generation),
+                abi::encode_flow_cache_size(
+                    inner.flow_cache_size.line_count,
+                    inner.flow_cache_size.generation,
+                ),
                 Ordering::SeqCst,
             );
         }
@@ -546,13 +549,13 @@ pub(crate) fn address_to_le_words(address: [u8; 16]) -> [u32; 4] {
 }
 
 /// Hashes a tuple. Mirrors `hash_client_tuple` and `hash_reply_tuple` in the eBPF program.
-fn multilinear_hash(secrets: &[u64; INDEX_SECRETS], words: impl IntoIterator<Item = u32>) -> u32 {
+fn multilinear_hash(secrets: &[u64; FLOW_HASH_KEY_COUNT], words: impl IntoIterator<Item = u32>) -> u32 {
     let [start, secrets @ ..] = secrets;
     let sum = secrets
         .iter()
         .zip(words)
         .fold(*start, |sum, (secret, word)| sum.wrapping_add(secret.wrapping_mul(u64::from(word))));
-    ((sum ^ sum >> 32).wrapping_mul(INDEX_MIX) >> 32) as u32
+    ((sum ^ sum >> 32).wrapping_mul(INDEX_HASH_MULTIPLIER) >> 32) as u32
 }
 
 pub(crate) fn table_full_error() -> io::Error {
@@ -577,14 +580,14 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use super::*;
-    use crate::lane::kernel::abi::INDEX_PROBES;
+    use crate::lane::kernel::abi::MAX_FLOW_INDEX_PROBES;
     use crate::lane::kernel::program::hook::Hook;
     use crate::lane::kernel::program::loader::LoadedEbpfProgram;
 
     /// Without the final mixing step, about one secret in eighty mapped all ports of an address to
     /// so few index lines that flows could not be inserted.
     #[test]
-    fn tuples_that_differ_only_in_port_spread_over_all_lines() {
+    fn tuples_that_differ_only_in_port_spread_over_all_index_buckets() {
         const INDEX_BUCKETS: usize = 1 << 14;
         // Use fixed secrets, because about one random secret in ten thousand fails by pure chance.
         // The generator is SplitMix64 (Steele, Lea and Flood, 2014).
@@ -604,7 +607,8 @@ mod tests {
                 filled[hash as usize >> (32 - 14)] += 1;
             }
             // An index line has 2.9 tuples on average, and a probe sequence has 56 slots.
-            let fullest = filled.windows(INDEX_PROBES as usize).map(|lines| lines.iter().sum::<u32>()).max();
+            let fullest =
+                filled.windows(MAX_FLOW_INDEX_PROBES as usize).map(|lines| lines.iter().sum::<u32>()).max();
             assert!(fullest < Some(56), "{fullest:?}, {secrets:x?}");
         }
     }

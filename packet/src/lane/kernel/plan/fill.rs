@@ -25,7 +25,7 @@ use crate::engine::{Engine, FIRST_UPPER_SNAT_PORT, OwnedAddress, SNAT_PORT_MIN};
 use crate::flow::CLOSED_TIMEOUT;
 use crate::hash;
 use crate::lane::kernel::abi::{
-    self, BackendCell, Hop, Plain, SLOTS_PER_LINE, ServiceCell, SlotLine, VipCell, VipEntry, VipKey,
+    self, BackendCell, Hop, MAGLEV_SLOTS_PER_LINE, Plain, ServiceCell, SlotLine, VipCell, VipEntry, VipKey,
 };
 use crate::lane::kernel::error::EbpfError;
 use crate::lane::kernel::maps::BpfMaps;
@@ -93,7 +93,7 @@ impl PlanSnapshot {
         };
         let v6 = to.address.is_ipv6();
         match self.networks.source_address(port, v6) {
-            Some(source) => (hop.wrapped(encapsulation.overhead(v6)), Some(source)),
+            Some(source) => (hop.with_encapsulation(encapsulation.overhead(v6)), Some(source)),
             // Without a tunnel source address, pass the packets to user space. The engine drops
             // them and counts the reason.
             None => (Hop::Unknown, None),
@@ -308,7 +308,7 @@ impl PlanWriter {
         let all = snapshot.tables.services().iter().zip(&snapshot.service_and_backend_numbers);
         for (index, (service, (number, numbers))) in (0..).zip(all) {
             let number = *number;
-            let fits = number < abi::SERVICES && numbers.iter().all(|&n| n < abi::BACKENDS);
+            let fits = number < abi::SERVICE_ARRAY_LEN && numbers.iter().all(|&n| n < abi::BACKENDS);
             let sources = snapshot.snat_pool(service, hops);
             let (service_tag, tick) = if fits {
                 self.service_tags.tag_for_service(number, service, numbers, &sources)
@@ -360,7 +360,7 @@ impl PlanWriter {
                 entries.push((service_key(service), record));
             } else {
                 let ranges = snapshot.tables.vip_port_ranges(service.vip, service.protocol);
-                let key = VipKey { kind: abi::KIND_RANGE, ..service_key(service) };
+                let key = VipKey { kind: abi::KEY_KIND_VIP_PORT_RANGE, ..service_key(service) };
                 entries.extend(port_range_entries(ranges, service, index, (key, record)));
             }
             if service.mode == Mode::NatTransparent {
@@ -397,17 +397,18 @@ impl PlanWriter {
     ) -> Result<Option<InstalledTables>, EbpfError> {
         let (current, base) = (service.current_table(), service.base_table());
         let slot = |maglev: &Maglev, i: u32| {
-            maglev
-                .backend_in_slot(i)
-                .and_then(|b| backends.get(usize::from(b)))
-                .map_or(0, |&(number, alive)| {
-                    (number + 1) & abi::SLOT_NUMBER | if alive { abi::SLOT_ALIVE } else { 0 }
-                })
+            maglev.backend_in_slot(i).and_then(|b| backends.get(usize::from(b))).map_or(
+                0,
+                |&(number, alive)| {
+                    (number + 1) & abi::SLOT_BACKEND_NUMBER_MASK
+                        | if alive { abi::SLOT_BACKEND_ALIVE } else { 0 }
+                },
+            )
         };
         let maglev = current.maglev();
         let current_slots = (0..maglev.size()).map(|i| {
             let moved = base.is_some_and(|base| slot_backend_changed(maglev, base.maglev(), i));
-            slot(maglev, i) | if moved { abi::SLOT_MOVED } else { 0 }
+            slot(maglev, i) | if moved { abi::SLOT_BACKEND_CHANGED } else { 0 }
         });
         let mut tables: Vec<Vec<u32>> = vec![current_slots.collect()];
         tables.extend(base.map(|base| (0..base.maglev().size()).map(|i| slot(base.maglev(), i)).collect()));
@@ -443,7 +444,7 @@ impl PlanWriter {
     /// Writes a Maglev table or SNAT address lists into unused memory. Returns `None` if it does
     /// not fit.
     fn write_table(&mut self, slots: &[u32]) -> Result<Option<CellRange>, EbpfError> {
-        let lines = slots.chunks(SLOTS_PER_LINE);
+        let lines = slots.chunks(MAGLEV_SLOTS_PER_LINE);
         let run = self.maglev_arena.allocate(lines.len() as u32);
         let Some(run) = run.map_err(EbpfError::map_access("allocate memory for a Maglev table"))? else {
             return Ok(None);
@@ -476,7 +477,7 @@ impl PlanWriter {
         }
         // The previous VIP table stays intact for packets that the eBPF program is already
         // processing.
-        self.maps.switch_plan(abi::plan_word(layout.hash_shift, run.start, layout.seed));
+        self.maps.switch_plan(abi::encode_plan_location(layout.hash_shift, run.start, layout.seed));
         Ok(run)
     }
 }
@@ -520,7 +521,7 @@ fn service_key(service: &Service) -> VipKey {
         address: abi::wide(service.vip),
         port: service.port.to_be_bytes(),
         protocol: service.protocol.number(),
-        kind: abi::KIND_SERVICE,
+        kind: abi::KEY_KIND_SERVICE,
     }
 }
 
@@ -546,13 +547,13 @@ fn port_range_entries<T: Copy + PartialEq>(
 fn service_entry(service: &Service, number: u32, tables: Option<&InstalledTables>) -> VipEntry {
     let mut flags = 0;
     let mut set = |flag: u16, on: bool| flags |= if on { flag } else { 0 };
-    set(abi::ENTRY_HASHED, service.scheduler.is_hash_based());
-    set(abi::ENTRY_SOURCE_IP, service.scheduler == Scheduler::SourceIp);
-    set(abi::ENTRY_TRACKS_ALL, service.tracks_all_flows);
-    set(abi::ENTRY_KEEP, service.dead_backend_policy == DeadBackendPolicy::Keep);
-    set(abi::ENTRY_REJECTS, service.dead_backend_policy == DeadBackendPolicy::Reset);
+    set(abi::ENTRY_SELECTS_BY_HASH, service.scheduler.is_hash_based());
+    set(abi::ENTRY_HASHES_SOURCE_IP, service.scheduler == Scheduler::SourceIp);
+    set(abi::ENTRY_TRACKS_ALL_FLOWS, service.tracks_all_flows);
+    set(abi::ENTRY_KEEPS_DEAD_BACKEND, service.dead_backend_policy == DeadBackendPolicy::Keep);
+    set(abi::ENTRY_REJECTS_IF_NO_BACKEND, service.dead_backend_policy == DeadBackendPolicy::Reset);
     // Only the engine can schedule each datagram in round-robin order.
-    set(abi::ENTRY_PUNT, tables.is_none() || service.scheduler == Scheduler::PerDatagram);
+    set(abi::ENTRY_USES_SLOW_PATH, tables.is_none() || service.scheduler == Scheduler::PerDatagram);
     let sources = tables.map_or(&[][..], |t| &t.snat_pool.address_lists[0]);
     set(abi::ENTRY_CREATES_FLOWS, !sources.is_empty());
     let base = tables.and_then(|t| Some((t.base_table_range?.start, t.base_table.as_ref()?.maglev().size())));
@@ -618,13 +619,13 @@ fn add_reply_entries(
             address: abi::wide(backend.address),
             port: backend.port.to_be_bytes(),
             protocol: service.protocol.number(),
-            kind: abi::KIND_REPLY,
+            kind: abi::KEY_KIND_BACKEND_REPLY,
         };
         let record = VipEntry {
             group: service.group_id,
             service: number,
             backend: n,
-            flags: if fits { 0 } else { abi::ENTRY_PUNT },
+            flags: if fits { 0 } else { abi::ENTRY_USES_SLOW_PATH },
             mode: abi::MODE_NAT_TRANSPARENT,
             vip: abi::wide(service.vip),
             vip_port: service.port.to_be_bytes(),
@@ -637,12 +638,12 @@ fn add_reply_entries(
             entries.extend((of == Some((index, place))).then_some((answer, record)));
         } else {
             let ranges = tables.backend_port_ranges(backend.address, service.protocol);
-            let key = VipKey { kind: abi::KIND_REPLY_RANGE, ..answer };
+            let key = VipKey { kind: abi::KEY_KIND_BACKEND_PORT_RANGE, ..answer };
             entries.extend(port_range_entries(ranges, service, (index, place), (key, record)));
         }
         // Backends can share an address. A later entry then replaces an earlier one with the same
         // key.
-        let host = VipKey { port: [0; 2], protocol: 0, kind: abi::KIND_BACKEND, ..answer };
+        let host = VipKey { port: [0; 2], protocol: 0, kind: abi::KEY_KIND_BACKEND_ADDRESS, ..answer };
         let ranges = |protocol| tables.backend_port_ranges(backend.address, protocol).len() as u32;
         let (current_size, base_size) = (ranges(Protocol::Tcp), ranges(Protocol::Udp));
         entries.push((
@@ -655,19 +656,24 @@ fn add_reply_entries(
 fn owned_address_entry(tables: &ForwardingTables, owned: &OwnedAddress) -> (VipKey, VipEntry) {
     let mut flags = 0;
     if let Some(o) = tables.address_roles(owned.address) {
-        flags |= if o.is_vip { abi::ENTRY_VIP } else { 0 };
-        flags |= if o.is_inside_vip { abi::ENTRY_INSIDE } else { 0 };
-        flags |= if o.is_snat { abi::ENTRY_SNAT } else { 0 };
+        flags |= if o.is_vip { abi::ENTRY_IS_VIP } else { 0 };
+        flags |= if o.is_inside_vip { abi::ENTRY_IS_INSIDE_VIP } else { 0 };
+        flags |= if o.is_snat { abi::ENTRY_IS_SNAT_ADDRESS } else { 0 };
     }
     let ranges = |protocol| tables.vip_port_ranges(owned.address, protocol).len() as u32;
     let (current_size, base_size) = (ranges(Protocol::Tcp), ranges(Protocol::Udp));
     if current_size + base_size > 0 {
         // If the address is also a SNAT address, a packet that matches no service may be a reply,
         // which the engine handles.
-        let up = if flags & abi::ENTRY_SNAT == 0 { 0 } else { abi::ENTRY_PUNT };
-        flags = flags & !abi::ENTRY_SNAT | abi::ENTRY_RANGES | up;
+        let up = if flags & abi::ENTRY_IS_SNAT_ADDRESS == 0 { 0 } else { abi::ENTRY_USES_SLOW_PATH };
+        flags = flags & !abi::ENTRY_IS_SNAT_ADDRESS | abi::ENTRY_HAS_PORT_RANGES | up;
     }
-    let key = VipKey { address: abi::wide(owned.address), port: [0; 2], protocol: 0, kind: abi::KIND_OWNED };
+    let key = VipKey {
+        address: abi::wide(owned.address),
+        port: [0; 2],
+        protocol: 0,
+        kind: abi::KEY_KIND_OWNED_ADDRESS,
+    };
     let port = owned.port.map_or(abi::PORT_ANY, |port| port as u8);
     (key, VipEntry { group: owned.group, flags, port, current_size, base_size, ..VipEntry::zeroed() })
 }

@@ -3,7 +3,7 @@
 use std::collections::{HashMap, VecDeque};
 
 use super::snat_sources::SnatPool;
-use crate::lane::kernel::abi::SERVICE_TAGS;
+use crate::lane::kernel::abi::SERVICE_TAG_COUNT;
 use crate::lane::kernel::flow_table::shortcut_lines::{MAX_CACHE_ENTRY_AGE, cache_lifetime_log2};
 use crate::plan::Mode;
 use crate::tables::Service;
@@ -49,7 +49,7 @@ impl ServiceTags {
     pub(crate) fn new() -> ServiceTags {
         ServiceTags {
             by_service: HashMap::new(),
-            free_tags: (1..SERVICE_TAGS).map(|service_tag| (BootTime(0), service_tag)).collect(),
+            free_tags: (1..SERVICE_TAG_COUNT).map(|service_tag| (BootTime(0), service_tag)).collect(),
         }
     }
 
@@ -133,24 +133,25 @@ mod tests {
         let none = SnatPool { address_lists: vec![[].into()], list_index_by_backend: [].into() };
         let settings = || (Mode::Dsr, SnatAssignment::new(&none, &[]), 30);
         let mut service_tags = ServiceTags::new();
-        let mut given: Vec<u32> =
-            (1..SERVICE_TAGS).map(|n| service_tags.tag_for_settings(n, settings(), BootTime(0))).collect();
+        let mut given: Vec<u32> = (1..SERVICE_TAG_COUNT)
+            .map(|n| service_tags.tag_for_settings(n, settings(), BootTime(0)))
+            .collect();
         given.sort_unstable();
-        assert!(given.iter().copied().eq(1..SERVICE_TAGS));
+        assert!(given.iter().copied().eq(1..SERVICE_TAG_COUNT));
         assert_eq!(
-            service_tags.tag_for_settings(SERVICE_TAGS, settings(), BootTime(0)),
+            service_tags.tag_for_settings(SERVICE_TAG_COUNT, settings(), BootTime(0)),
             0,
             "all tags must be in use"
         );
         service_tags.retain(|service| service != 7);
         assert_eq!(
-            service_tags.tag_for_settings(SERVICE_TAGS, settings(), BootTime::now()),
+            service_tags.tag_for_settings(SERVICE_TAG_COUNT, settings(), BootTime::now()),
             0,
             "a freed tag must not be reused before its cache entries have expired"
         );
         assert_ne!(
             service_tags.tag_for_settings(
-                SERVICE_TAGS,
+                SERVICE_TAG_COUNT,
                 settings(),
                 BootTime::now().plus(MAX_CACHE_ENTRY_AGE)
             ),

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::lane::kernel::abi::{self, SLOTS_PER_LINE};
+use crate::lane::kernel::abi::{self, MAGLEV_SLOTS_PER_LINE};
 
 /// The SNAT addresses for a service's flows that the eBPF program creates.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ impl SnatPool {
             .iter()
             .map(|list| list.iter().flat_map(|a| address_words(*a)).collect::<Vec<u32>>());
         let lines = lists.flat_map(|mut list| {
-            list.resize(list.len().next_multiple_of(SLOTS_PER_LINE), 0);
+            list.resize(list.len().next_multiple_of(MAGLEV_SLOTS_PER_LINE), 0);
             list
         });
         lines.collect()
@@ -37,7 +37,7 @@ impl SnatPool {
     /// Returns the offset of a backend's SNAT address list, in cache lines.
     pub(super) fn list_line_offset(&self, backend: usize) -> u32 {
         self.list_index_by_backend[backend]
-            * (self.addresses_per_list() * WORDS_PER_SNAT_ADDRESS).div_ceil(SLOTS_PER_LINE) as u32
+            * (self.addresses_per_list() * WORDS_PER_SNAT_ADDRESS).div_ceil(MAGLEV_SLOTS_PER_LINE) as u32
     }
 }
 

@@ -1,7 +1,9 @@
 //! Builds a forwarding plan's VIP table: a hash table with linear probing, which the eBPF program
 //! searches (`find_vip` in `packet/bpf/select.h`).
 
-use crate::lane::kernel::abi::{CELL_DISPLACES, CELL_USED, Plain, VIP_PROBES, VipCell, VipEntry, VipKey};
+use crate::lane::kernel::abi::{
+    MAX_VIP_TABLE_PROBES, Plain, VIP_CELL_HAS_COLLISION, VIP_CELL_USED, VipCell, VipEntry, VipKey,
+};
 
 /// Number of seeds to try before the table size is doubled. In a table that is at most half full,
 /// the first seed nearly always works.
@@ -35,13 +37,13 @@ impl VipTableLayout {
     fn try_with_seed(entries: &[(VipKey, VipEntry)], bits: u32, seed: u32) -> Option<VipTableLayout> {
         let shift = 64 - bits;
         // Add extra cells at the end, so that probing never wraps around.
-        let mut cells = vec![VipCell::zeroed(); (1 << bits) + VIP_PROBES as usize];
+        let mut cells = vec![VipCell::zeroed(); (1 << bits) + MAX_VIP_TABLE_PROBES as usize];
         for &(key, entry) in entries {
             let first = home_cell_index(seed, shift, &key);
-            let cell = (first..first + VIP_PROBES).find(|at| cells[*at as usize].used == 0)?;
-            cells[cell as usize] = VipCell { key, entry, used: CELL_USED, ..VipCell::zeroed() };
+            let cell = (first..first + MAX_VIP_TABLE_PROBES).find(|at| cells[*at as usize].used == 0)?;
+            cells[cell as usize] = VipCell { key, entry, used: VIP_CELL_USED, ..VipCell::zeroed() };
             if cell != first {
-                cells[first as usize].used |= CELL_DISPLACES;
+                cells[first as usize].used |= VIP_CELL_HAS_COLLISION;
             }
         }
         Some(VipTableLayout { seed, hash_shift: shift, cells })
@@ -68,7 +70,9 @@ mod tests {
     use std::net::{Ipv4Addr, Ipv6Addr};
 
     use super::*;
-    use crate::lane::kernel::abi::{KIND_BACKEND, KIND_REPLY, KIND_SERVICE, Plain, wide};
+    use crate::lane::kernel::abi::{
+        KEY_KIND_BACKEND_ADDRESS, KEY_KIND_BACKEND_REPLY, KEY_KIND_SERVICE, Plain, wide,
+    };
 
     fn make_entries(n: u32) -> Vec<(VipKey, VipEntry)> {
         let entries = (0..n).map(|i| {
@@ -77,7 +81,8 @@ mod tests {
                 1 => wide(Ipv4Addr::from_bits(0x0a01_0000 + (i << 8)).into()),
                 _ => wide(Ipv6Addr::from_bits((0xfd00 << 112) + u128::from(i)).into()),
             };
-            let kind = [KIND_SERVICE, KIND_REPLY, KIND_BACKEND][(i / 3 % 3) as usize];
+            let kind =
+                [KEY_KIND_SERVICE, KEY_KIND_BACKEND_REPLY, KEY_KIND_BACKEND_ADDRESS][(i / 3 % 3) as usize];
             let port = (80 + (i / 9 % 8) as u16).to_be_bytes();
             (VipKey { address, port, protocol: 6, kind }, VipEntry { service: i, ..VipEntry::zeroed() })
         });
@@ -87,7 +92,11 @@ mod tests {
     /// Searches the table in the same way as the eBPF program.
     fn find_vip_entry(layout: &VipTableLayout, key: &VipKey) -> Option<(u32, u32)> {
         let first = home_cell_index(layout.seed, layout.hash_shift, key);
-        let probes = if layout.cells[first as usize].used & CELL_DISPLACES == 0 { 1 } else { VIP_PROBES };
+        let probes = if layout.cells[first as usize].used & VIP_CELL_HAS_COLLISION == 0 {
+            1
+        } else {
+            MAX_VIP_TABLE_PROBES
+        };
         for probe in 0..probes {
             let cell = &layout.cells[(first + probe) as usize];
             if cell.used == 0 {
