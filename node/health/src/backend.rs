@@ -96,7 +96,7 @@ impl CheckedBackend {
         self.rise_fall = RiseFall::new(rise, fall, kept);
         if kept != self.status.health {
             self.status.health = kept;
-            self.status.reason = "not checked yet at its new address".to_owned();
+            self.status.reason = "the backend has not been checked yet at its new address".to_owned();
             self.has_reported = true;
             self.report_health(report);
         }
@@ -108,7 +108,7 @@ impl CheckedBackend {
     pub(super) fn handle_recovery_on_owner(&mut self, report: &HealthCallback) {
         if self.status.health == Health::Down {
             self.has_reported = false;
-            let reason = "the owner has seen the backend recover".to_owned();
+            let reason = "the health check on the VIP owner has seen the backend recover".to_owned();
             let observation =
                 HealthObservation { backend: self.status.backend, health: Health::Unknown, reason };
             report(&self.status.name, observation);

@@ -24,7 +24,7 @@ pub fn pattern_errors(document: &Document) -> Vec<ConfigProblem> {
                 path: format!("{path}.{key}"),
                 value,
                 reason: format!("invalid regular expression: {reason}"),
-                action: format!("correct the expression, or use {plain} for plain text"),
+                action: format!("correct the regular expression, or use {plain} for plain text"),
             });
         };
         if let Some(pattern) = &check.expect_body_regex

@@ -100,8 +100,8 @@ pub async fn run(lane: SharedPacketDataPath, cluster: ClusterHandle, status: Arc
             tracing::debug!(
                 ?groups,
                 owner = owner.0,
-                "neighbours still send to this node; \
-             requesting a new announcement from the owner"
+                "neighbours still send VIP traffic to this node; \
+             requesting a new ARP or NDP announcement from the VIP owner"
             );
             let request = NodeQuery { query: Some(Query::Announce(AnnounceQuery { groups })) };
             // If the owner is unreachable or runs an earlier release, the request is repeated for

@@ -403,7 +403,7 @@ pub fn standalone_mode_risks(view: &ClusterView, orphaned: &str) -> Vec<String> 
     if let Some(address) = view.pair_status.last_probe.and_then(|s| s.claimed_address) {
         risks.push(format!(
             "another host responded for {address} a moment ago, so that address \
-         appears to have an owner"
+         appears to be in use"
         ));
     }
     risks

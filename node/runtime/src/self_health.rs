@@ -340,7 +340,8 @@ impl GatewayCheck {
     /// Returns a description of the failure if no address responds.
     async fn run(&mut self, addresses: &[IpAddr], service: &LinkInfo) -> Result<String, String> {
         let known = self.last_responder.filter(|a| addresses.contains(a));
-        let address = known.or(addresses.first().copied()).ok_or("there is no address to probe")?;
+        let address =
+            known.or(addresses.first().copied()).ok_or("there is no gateway or backend address to probe")?;
         let check =
             HealthCheck { kind: CheckType::Icmp, timeout_ms: GATEWAY_TIMEOUT_MS, ..HealthCheck::default() };
         let probe = self.probe.clone();

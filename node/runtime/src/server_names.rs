@@ -142,10 +142,10 @@ async fn assign_addresses(
                     let stays = existing.is_some_and(is_working) && found.iter().any(is_compatible);
                     let listed = choose_address(found, |at| is_compatible(at) && free(at), &wanted);
                     let address = kept(is_compatible).filter(|_| stays).or(listed);
-                    (address, "the name has no address that this service can use")
+                    (address, "the DNS name has no address that this service can use")
                 }
                 Some(Err(why)) => (wanted.iter().copied().find(is_compatible), why.as_str()),
-                None => (wanted.iter().copied().find(is_compatible), "the lookup did not complete"),
+                None => (wanted.iter().copied().find(is_compatible), "the DNS lookup did not complete"),
             };
             let is_usable = |address: &IpAddr| can_forward_to(service, *address);
             let (address, why) = chosen(&is_usable);
@@ -167,8 +167,10 @@ async fn assign_addresses(
                 None => problems.push(ConfigProblem {
                     path: format!("{path}.backend \"{}\".address", backend.name),
                     value: name.clone(),
-                    reason: format!("cannot be resolved to a backend address on this node: {why}"),
-                    action: "correct the name, or use an IP address".to_owned(),
+                    reason: format!(
+                        "the DNS name cannot be resolved to a backend address on this node: {why}"
+                    ),
+                    action: "correct the DNS name, or use an IP address".to_owned(),
                 }),
             }
         }

@@ -167,7 +167,9 @@ impl UplinkMonitor {
                 let listed = listed.clone();
                 match tokio::task::spawn_blocking(move || find_unlisted_uplinks(&listed)).await {
                     Ok(Ok(found)) => uplinks = found,
-                    Ok(Err(error)) => tracing::debug!(%error, "failed to look for unlisted uplinks"),
+                    Ok(Err(error)) => {
+                        tracing::debug!(%error, "failed to scan for uplink interfaces that the node file does not list")
+                    }
                     // The runtime is shutting down.
                     Err(_) => {}
                 }

@@ -53,7 +53,10 @@ pub fn local_backend_errors(document: &Document, balancers: &[(IpAddr, String)])
             problems.push(ConfigProblem {
                 path: format!("service[{i}] \"{}\".backend[{k}] \"{}\".address", service.name, backend.name),
                 value: address.to_string(),
-                reason: format!("is an address of balancer {node}, and {}", unsupported_mode_reason(service)),
+                reason: format!(
+                    "the backend has an address of balancer {node}, and {}",
+                    unsupported_mode_reason(service)
+                ),
                 action: "use mode \"nat\", which supports backends on balancers".to_owned(),
             });
         }

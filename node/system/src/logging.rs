@@ -166,7 +166,10 @@ pub fn dropped_lines_warning() -> Option<Warning> {
 }
 
 fn report_dropped(lines: u64) {
-    tracing::warn!(lines, "lines of this log are missing here because its reader was too slow");
+    tracing::warn!(
+        lines,
+        "lines of this log are missing here because the process that reads the log was too slow"
+    );
 }
 
 /// A writer that queues one event, which `tracing` writes in a single call. If a level is set, each

@@ -178,9 +178,9 @@ async fn run_to_completion(
 fn describe_spawn_error(program: &Path, error: &io::Error) -> String {
     let advice = match error.kind() {
         io::ErrorKind::NotFound => "no such file, or the interpreter in its #! line is missing",
-        io::ErrorKind::PermissionDenied => "permission denied; make it executable with chmod 755",
+        io::ErrorKind::PermissionDenied => "permission denied; make the file executable with chmod 755",
         _ if error.raw_os_error() == Some(nix::libc::ENOEXEC) => {
-            "its first line must name an interpreter, such as #!/bin/sh"
+            "the script's first line must name an interpreter, such as #!/bin/sh"
         }
         _ => return format!("failed to start {}: {error}", program.display()),
     };

@@ -129,8 +129,9 @@ impl<'a> BodyExpectation<'a> {
     /// # Errors
     /// Returns a message with the unmet expectation and the start of the body.
     pub(super) fn check_body(&self, content: &[u8]) -> Result<(), String> {
-        let lacks =
-            |what: String| Err(format!("the body {what}; it starts with \"{}\"", escaped_prefix(content)));
+        let lacks = |what: String| {
+            Err(format!("the response body {what}; it starts with \"{}\"", escaped_prefix(content)))
+        };
         if let Some(text) = self.text
             && !contains_bytes(content, text.as_bytes())
         {
@@ -163,7 +164,7 @@ pub fn pattern_error(pattern: &str) -> Option<String> {
 fn compile_pattern(pattern: &str) -> Result<Regex, String> {
     RegexBuilder::new(pattern).size_limit(MAX_PATTERN_SIZE).build().map_err(|error| match error {
         regex::Error::CompiledTooBig(_) => {
-            "the expression needs too much memory: use smaller repetition counts".to_owned()
+            "the regular expression needs too much memory: use smaller repetition counts".to_owned()
         }
         // The last line of a regex error holds the reason. The earlier lines mark the position.
         other => {
@@ -250,11 +251,13 @@ mod tests {
         assert!(BodyExpectation::from_check(&check(None, None), &patterns).unwrap().is_none());
         assert_eq!(check_body(&check(Some("ok"), None), b"all ok\n"), Ok(()));
         let reason = check_body(&check(Some("ok"), None), b"\n maintenance\x00").unwrap_err();
-        assert_eq!(reason, "the body does not contain \"ok\"; it starts with \"maintenance\\x00\"");
+        assert_eq!(reason, "the response body does not contain \"ok\"; it starts with \"maintenance\\x00\"");
         let json = check(None, Some(r#""status"\s*:\s*"(ok|degraded)""#));
         assert_eq!(check_body(&json, b"{\"status\": \"degraded\"}"), Ok(()));
         assert!(
-            check_body(&json, b"{\"status\": \"down\"}").unwrap_err().starts_with("the body does not match")
+            check_body(&json, b"{\"status\": \"down\"}")
+                .unwrap_err()
+                .starts_with("the response body does not match")
         );
         assert!(
             check_body(&check(Some("a"), Some("b")), b"a").is_err(),

@@ -89,7 +89,7 @@ async fn tcp_steps_match_across_segments_and_name_the_failed_step() {
     let dialogue = ["send-hex 00ff", "expect ready", r"expect-regex ^\xfe.*\r\n", r"send ${user}\r\n"];
     let dialogue = with_login(check_with_steps(CheckType::Tcp, &dialogue));
     let (result, request) = run_with_response(&dialogue, b"\xfe\xff ready\r\n").await;
-    assert_result(&result, true, "passed all steps in ");
+    assert_result(&result, true, "passed all send/expect steps in ");
     assert_eq!(request, b"\0\xffme\r\n");
     let (result, _) = run_with_response(&dialogue, b"busy\r\n").await;
     assert_result(&result, false, r#"connection closed while waiting for steps[1]; received "busy\r\n""#);
@@ -118,7 +118,7 @@ async fn udp_steps_skip_other_datagrams_up_to_a_limit() {
     let dialogue =
         check_with_steps(CheckType::Udp, &["send ping", "expect pong", r"expect-regex ^pong\x01$"]);
     for (others, last, timeout_ms, passed, reason) in [
-        (3, "pong\x01", 30_000, true, "passed all steps"),
+        (3, "pong\x01", 30_000, true, "passed all send/expect steps"),
         (
             100,
             "pong\x01",

@@ -52,7 +52,7 @@ async fn read_greeting(
             return Err(format!("incomplete greeting: \"{quoted_line}\""));
         }
         if rejects_client(&line) {
-            return Err(format!("greeted with \"{quoted_line}\", which rejects clients"));
+            return Err(format!("the server greeted with \"{quoted_line}\", which rejects clients"));
         }
         if reply_code(&line).is_some() && line[3] == b'-' {
             continue;
@@ -65,7 +65,7 @@ async fn read_greeting(
         }
         return Ok(format!("greeted with \"{quoted_line}\" in {took}"));
     }
-    Err(format!("the greeting is longer than {MAX_LINES} lines"))
+    Err(format!("the server's greeting is longer than {MAX_LINES} lines"))
 }
 
 /// Returns the code of an SMTP, FTP or NNTP reply: `220 ready`, or `220-ready` if more lines follow

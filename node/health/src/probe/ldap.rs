@@ -41,9 +41,9 @@ pub(super) async fn probe(session: &mut CheckSession<'_>) -> Result<String, Stri
     match parse_result(&response[header_len..]).ok_or("invalid bind response")? {
         (BIND_RESPONSE, 0, _) if user.is_empty() => Ok("bound anonymously".to_owned()),
         (BIND_RESPONSE, 0, _) => Ok("bound".to_owned()),
-        (_, code, []) => Err(format!("bind failed with result {code}{}", explain_result(code))),
+        (_, code, []) => Err(format!("LDAP bind failed with result {code}{}", explain_result(code))),
         (_, code, text) => Err(format!(
-            "bind failed with result {code}{}: {}",
+            "LDAP bind failed with result {code}{}: {}",
             explain_result(code),
             quote_response(check, text)
         )),

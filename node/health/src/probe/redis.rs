@@ -26,7 +26,9 @@ pub(super) async fn probe(session: &mut CheckSession<'_>) -> Result<String, Stri
     let info = run_command(session, &["INFO", "replication"]).await?;
     let info = String::from_utf8_lossy(&info);
     let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-    let role = field("role").ok_or("INFO replication reports no role: remove the key role")?;
+    let role = field("role").ok_or(
+        "the Redis command INFO replication reports no role: remove the setting `role` from the health check",
+    )?;
     let reason = require_role(check, role != "master")?;
     // A replica has no data until its first synchronisation. It keeps its data if the primary
     // fails.
@@ -60,7 +62,9 @@ async fn run_command(session: &mut CheckSession<'_>, words: &[&str]) -> Result<V
     let text = line[1..].trim_ascii_end();
     match kind {
         b'+' => Ok(text.to_vec()),
-        b'-' if text.starts_with(b"NOAUTH") => Err("the server requires a password: set password".to_owned()),
+        b'-' if text.starts_with(b"NOAUTH") => {
+            Err("the server requires a password: set password in the health check".to_owned())
+        }
         b'-' => Err(format!("{name} failed: {}", quote_response(session.check, text))),
         _ => {
             let len = str::from_utf8(text).ok().and_then(|digits| digits.parse().ok());

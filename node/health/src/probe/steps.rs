@@ -64,7 +64,8 @@ pub(super) async fn run_over_tcp(
             }
         }
     }
-    Ok(if check.steps.is_empty() { "completed the TLS handshake" } else { "passed all steps" }.to_owned())
+    Ok(if check.steps.is_empty() { "completed the TLS handshake" } else { "passed all send/expect steps" }
+        .to_owned())
 }
 
 /// Runs the steps over UDP. Each send step is one datagram.
@@ -117,7 +118,7 @@ pub(super) async fn run_over_udp(
             datagram.drain(..previous_len);
         }
     }
-    Ok(format!("passed all steps in {}", Elapsed::since(started)))
+    Ok(format!("passed all send/expect steps in {}", Elapsed::since(started)))
 }
 
 /// Returns the reason why the pattern of an `expect-regex` step cannot be compiled.

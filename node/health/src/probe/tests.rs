@@ -213,7 +213,9 @@ async fn http_check_sends_a_custom_request_and_verifies_the_body() {
     let missing = run_check(address, &expecting("all well")).await;
     assert!(!missing.has_passed(), "{missing:?}");
     assert!(
-        missing.reason.starts_with("the body does not contain \"all well\"; it starts with \"POST /rpc"),
+        missing
+            .reason
+            .starts_with("the response body does not contain \"all well\"; it starts with \"POST /rpc"),
         "{missing:?}"
     );
     let pattern = |text: &str| HealthCheck { expect_body_regex: Some(text.to_owned()), ..own.clone() };
@@ -227,7 +229,9 @@ async fn a_body_is_read_up_to_its_limit() {
     let long = [&b"HTTP/1.1 200 OK\r\n\r\n"[..], &vec![b'x'; body::MAX_BODY_BYTES], b"late"].concat();
     let (address, _rx) = http_server(LOOPBACK_ADDRESSES[0], long.leak()).await;
     let late = HealthCheck { expect_body: Some("late".to_owned()), ..check_of_type(CheckType::Http) };
-    assert!(run_check(address, &late).await.reason.starts_with("the body does not contain \"late\""));
+    assert!(
+        run_check(address, &late).await.reason.starts_with("the response body does not contain \"late\"")
+    );
     let in_time = HealthCheck { expect_body: Some("xxx".to_owned()), ..check_of_type(CheckType::Http) };
     assert_passed(&run_check(address, &in_time).await, "200 OK in ");
 }

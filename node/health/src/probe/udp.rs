@@ -33,12 +33,12 @@ pub(super) async fn probe(
     match permit {
         CheckPermit::Skip { was_closed: true } => {
             return CheckResult::failed(
-                "port unreachable; the next check waits for the host's ICMP rate limit",
+                "port unreachable; the next UDP check is delayed because the backend host rate-limits its ICMP errors",
             );
         }
         CheckPermit::Skip { was_closed: false } => {
             return CheckResult::inconclusive(
-                "check skipped: other closed ports have used up the host's ICMP rate limit",
+                "UDP check skipped: checks of other closed ports have used up the backend host's ICMP rate limit",
             );
         }
         CheckPermit::Unreserved | CheckPermit::Reserved => {}
@@ -77,7 +77,7 @@ pub(super) async fn probe(
             }
         }
         Err(_) => CheckResult::inconclusive(
-            "no response, but other closed ports may have used up the host's ICMP rate limit",
+            "no response, but the UDP port may still be closed: checks of other closed ports may have used up the backend host's ICMP rate limit",
         ),
     }
 }

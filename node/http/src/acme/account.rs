@@ -68,9 +68,9 @@ pub async fn create(settings: &AcmeAccountRequest, secret: &ClusterKey) -> Resul
     };
     let https = AcmeHttpClient::new(&settings.ca_certificates)?;
     let request = Request::get(url).body(Empty::<Bytes>::new());
-    let answer = https.send(request.map_err(|error| format!("{url}: is not a URL: {error}"))?).await?;
+    let answer = https.send(request.map_err(|error| format!("{url} is not a URL: {error}"))?).await?;
     let directory: Directory = serde_json::from_slice(answer.body()).map_err(|_| {
-        format!("{url}: is not the directory of an ACME server; see the CA's documentation for the URL, which usually ends with /directory")
+        format!("{url} is not the directory of an ACME server; see the CA's documentation for the URL, which usually ends with /directory")
     })?;
     if let Some(terms) = directory.meta.terms_of_service.as_ref().filter(|_| !settings.terms_agreed) {
         return Err(format!("the CA's terms of service are at {terms}; accept them with --agree-terms"));
@@ -87,7 +87,7 @@ pub async fn create(settings: &AcmeAccountRequest, secret: &ClusterKey) -> Resul
         (true, false) => None,
         (false, _) => {
             let key = URL_SAFE_NO_PAD.decode(key.trim().trim_end_matches('=')).map_err(
-                |_| "the external account's key is not base64url; copy it exactly as the CA provides it",
+                |_| "the key for ACME external account binding is not base64url; copy it exactly as the CA provides it",
             )?;
             Some(ExternalAccountKey::new(id.clone(), &key))
         }
@@ -149,7 +149,7 @@ pub async fn load_account(
     let https = AcmeHttpClient::new(&account.roots)?;
     let plain = decrypt_credentials(account, secret);
     let credentials = plain.and_then(|plain| serde_json::from_str(&plain).ok()).ok_or(
-        "this node's secret does not decrypt the account's key; create a new account with `komainu certificate account`",
+        "this node's cluster secret does not decrypt the ACME account's key; create a new account with `komainu certificate account`",
     )?;
     let builder = Account::builder_with_http(Box::new(https.clone()));
     let opened = builder.from_credentials(credentials).await.map_err(|error| describe_error(&error))?;
@@ -161,7 +161,9 @@ pub async fn load_account(
 pub fn describe_error(error: &instant_acme::Error) -> String {
     let text = match error {
         instant_acme::Error::Api(problem) => describe_problem(problem),
-        instant_acme::Error::Timeout(_) => "the CA did not finish within a minute".to_owned(),
+        instant_acme::Error::Timeout(_) => {
+            "the CA did not finish processing the ACME order within a minute".to_owned()
+        }
         instant_acme::Error::Json(error) => {
             format!("invalid ACME response from the CA ({error}); check the directory URL")
         }

@@ -379,7 +379,7 @@ impl AcmeOrderAttempt<'_> {
             tracing::info!(
                 certificate = self.order.name,
                 why,
-                "failed to record the handover of the ACME order"
+                "failed to record the handover of the ACME order to another balancer"
             );
         }
     }

@@ -44,7 +44,9 @@ async fn run_dns_command(
     record: &TxtRecord,
 ) -> Result<(), String> {
     if !is_challenge_for(hosts, record) {
-        return Err("the record is not a valid challenge for a host of this order".to_owned());
+        return Err(
+            "the TXT record is not a valid dns-01 challenge for any host of this ACME order".to_owned()
+        );
     }
     program::run(command, &[action, &record.name, &record.value], &[], COMMAND_TIMEOUT).await
 }

@@ -150,7 +150,7 @@ pub fn order_warnings(state: &State, now_ms: u64) -> Vec<Warning> {
     let warning = |order: &Arc<CertificateOrder>| {
         let mut why = describe_order_problem(state, order, now_ms);
         if why.is_empty() && order.next_ms.saturating_add(OVERDUE_WARNING_MS) < now_ms {
-            why = "no balancer has completed the order for an hour; see their logs".to_owned();
+            why = "no balancer has completed the ACME order for an hour; see the balancers' logs".to_owned();
         }
         if why.is_empty() {
             return None;
@@ -164,7 +164,7 @@ pub fn order_warnings(state: &State, now_ms: u64) -> Vec<Warning> {
             (false, left) => format!("The previous certificate expires in {}.", format_duration(left)),
         };
         let next = if order.next_ms > now_ms {
-            format!("The next attempt is at {}. ", format_timestamp(order.next_ms))
+            format!("The next attempt to order the certificate is at {}. ", format_timestamp(order.next_ms))
         } else {
             String::new()
         };

@@ -63,7 +63,7 @@ impl AcmeHttpClient {
         let (Some("https"), Some(server)) = (head.uri.scheme_str(), head.uri.authority().cloned()) else {
             return Err(format!("invalid URL \"{}\": it must begin with https://", head.uri));
         };
-        let body = body.collect().await.map_err(|_| "failed to build the request")?.to_bytes();
+        let body = body.collect().await.map_err(|_| "failed to build the ACME request")?.to_bytes();
         let sent =
             self.client.send(Request::from_parts(head, body), REQUEST_TIMEOUT, Some(MAX_RESPONSE_BYTES));
         let response = sent.await.map_err(|error| {

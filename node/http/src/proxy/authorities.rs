@@ -54,7 +54,7 @@ pub fn crl_issuer_warnings(document: &Document) -> Vec<FieldWarning> {
 
 fn check_certificates(text: &str) -> Result<(), String> {
     if chain::read_certificates(text)?.is_empty() {
-        Err("the text contains no certificate".to_owned())
+        Err("the PEM text contains no certificate".to_owned())
     } else {
         Ok(())
     }
@@ -65,7 +65,7 @@ fn check_crls(text: &str) -> Result<(), String> {
     if ders.iter().any(|der| x509_parser::parse_x509_crl(der).is_err()) {
         return Err("a CRL is damaged".to_owned());
     }
-    if ders.is_empty() { Err("the text contains no CRL".to_owned()) } else { Ok(()) }
+    if ders.is_empty() { Err("the PEM text contains no CRL".to_owned()) } else { Ok(()) }
 }
 
 fn parse_crls_to_der(text: &str) -> Result<Vec<Vec<u8>>, String> {

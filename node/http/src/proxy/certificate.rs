@@ -88,7 +88,7 @@ pub fn inspect(chain: &str, key: &str, now_ms: u64) -> Result<InspectedCertifica
     }
     if let Some((certificate, what)) = parsed.iter().find_map(|c| Some((c, describe_weakness(c)?))) {
         return Err(format!(
-            "the certificate of \"{}\" {what}, which clients and HAProxy reject: request a new certificate (a root certificate can be omitted)",
+            "the certificate of \"{}\" is too weak ({what}), so clients and HAProxy reject it: request a new certificate (a root certificate can be omitted)",
             certificate.subject()
         ));
     }
@@ -108,7 +108,7 @@ pub fn inspect(chain: &str, key: &str, now_ms: u64) -> Result<InspectedCertifica
     if pem.len() > MAX_PEM_LEN {
         let (len, most) = (pem.len() >> 10, MAX_PEM_LEN >> 10);
         return Err(format!(
-            "the chain and key have {len} KB, and the limit is {most} KB: remove unneeded certificates"
+            "the certificate chain and key take {len} KB, and the limit is {most} KB: remove unneeded certificates"
         ));
     }
     Ok(InspectedCertificate { hosts, not_after_ms: ends, issuer: issuer_name(own), warnings, pem })
@@ -120,11 +120,11 @@ fn describe_weakness(certificate: &X509Certificate<'_>) -> Option<&'static str> 
     let signature = certificate.signature_algorithm.algorithm.to_id_string();
     // The signature of a self-signed certificate is never verified.
     if certificate.issuer() != certificate.subject() && WEAK_SIGNATURES.contains(&signature.as_str()) {
-        return Some("is signed with SHA-1 or MD5");
+        return Some("the signature uses SHA-1 or MD5");
     }
     match certificate.public_key().parsed() {
         Ok(PublicKey::RSA(key)) if key.key_size() < MIN_RSA_BITS => {
-            Some("has an RSA key of less than 2048 bits")
+            Some("the RSA key has less than 2048 bits")
         }
         _ => None,
     }

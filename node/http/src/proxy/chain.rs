@@ -138,9 +138,9 @@ fn read_private_keys(text: &str) -> Result<Vec<PrivateKeyDer<'static>>, String> 
         .partition(|block| block.is_encrypted());
     if plain.is_empty() {
         let why = match encrypted.is_empty() {
-            true => "the text contains no key; use an unencrypted PEM key",
+            true => "the PEM text contains no key; use an unencrypted PEM key",
             false => {
-                "it is protected by a passphrase; remove the passphrase with openssl pkey -in FILE -out NEW"
+                "the key is protected by a passphrase; remove the passphrase with openssl pkey -in FILE -out NEW"
             }
         };
         return Err(format!("failed to read the key: {why}"));

@@ -72,7 +72,7 @@ pub fn set_certificate(socket: &Path, file: &str, pem: &str) -> io::Result<()> {
     // An empty line would end the payload that follows `<<`.
     let pem: String = pem.lines().filter(|line| !line.trim().is_empty()).flat_map(|l| [l, "\n"]).collect();
     if pem.len() > MAX_PEM_LEN {
-        return Err(io::Error::other("the certificate is too long for the run-time API"));
+        return Err(io::Error::other("the certificate is too long for HAProxy's runtime API"));
     }
     for command in [format!("set ssl cert {file} <<\n{pem}"), format!("commit ssl cert {file}")] {
         let response = query(socket, &command)?;

@@ -63,7 +63,7 @@ impl ProxyFiles {
             let is_rsa = pem.as_deref().is_some_and(certificate::is_rsa);
             let file = match (rejected, pem) {
                 (Some((_, why)), _) => Err(format!("HAProxy rejects it ({why})")),
-                (None, None) => Err("this node's cluster secret cannot decrypt it".to_owned()),
+                (None, None) => Err("this node's cluster secret cannot decrypt the certificate".to_owned()),
                 (None, Some(pem)) => Ok(process::memory_file("komainu-certificate", &pem).map_err(failed)?),
             };
             given.push(CertificateFile { certificate: certificate.clone(), is_rsa, file });

@@ -170,7 +170,9 @@ fn repair_routes(kernel: &mut ProxyRoutes, routes: &ReplyRoutes) -> io::Result<(
         missing |= kernel.restore_missing(address, group.0, answers)?;
     }
     if missing {
-        tracing::warn!("restored addresses, rules or routes of the proxy that another program had removed");
+        tracing::warn!(
+            "another program removed IP addresses, routing rules or routes that the proxy needs; they have been restored"
+        );
     }
     Ok(())
 }

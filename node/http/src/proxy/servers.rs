@@ -228,13 +228,17 @@ impl RuntimeServers {
         }
         let removed = self.all_servers.keys().filter(|name| !wanted.contains_key(*name)).count();
         if removed > MAX_REMOVED_SERVERS {
-            return Err(io::Error::other(format!("the process still holds {removed} removed backends")));
+            return Err(io::Error::other(format!(
+                "the running HAProxy process still holds {removed} backends that were removed from the configuration"
+            )));
         }
         let has_moved = |(name, known): (&(String, String), &HaproxyServer)| {
             wanted.get(name).is_some_and(|server| server.ring_id != known.ring_id)
         };
         if self.all_servers.iter().any(has_moved) {
-            return Err(io::Error::other("a backend has a new position on the hash ring"));
+            return Err(io::Error::other(
+                "a backend's position on HAProxy's consistent hash ring has changed",
+            ));
         }
         let new: HaproxyServers = wanted
             .iter()

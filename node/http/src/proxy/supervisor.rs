@@ -341,7 +341,7 @@ impl SupervisorThread {
                 }
             }
             Ok(Some(status)) => format!("exited ({status})"),
-            Err(error) => format!("could not be waited for ({error})"),
+            Err(error) => format!("has an unknown process state (waitpid failed: {error})"),
         };
         tracing::error!("the proxy {ended}: restarting it");
         let mut crash_log = self.crashes.lock().unwrap_or_else(PoisonError::into_inner);

@@ -31,7 +31,7 @@ pub fn installed_version() -> Result<String, ProblemAndRemedy> {
         return Ok(format!("HAProxy {version}"));
     }
     let (major, minor) = MIN_VERSION;
-    let text = format!("HAProxy {version} is too old ({major}.{minor} or later)");
+    let text = format!("HAProxy {version} is too old ({major}.{minor} or later is required)");
     Err((text, "install HAProxy from Debian 12 or later, or from haproxy.debian.net"))
 }
 

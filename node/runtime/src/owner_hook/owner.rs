@@ -58,7 +58,11 @@ fn log_result(owned: &OwnedGroup, result: &Result<(), String>) {
     let (group, epoch) = (&owned.name, owned.epoch);
     match result {
         Ok(()) => {
-            tracing::debug!(group, epoch, "the owner hook confirmed that the addresses are on this node")
+            tracing::debug!(
+                group,
+                epoch,
+                "the owner hook confirmed that the VIP group's addresses are assigned to this node"
+            )
         }
         Err(reason) => tracing::warn!(group, epoch, reason, "the owner hook failed"),
     }

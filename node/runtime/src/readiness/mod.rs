@@ -129,9 +129,9 @@ fn log_change(group: &GroupState, before: &GroupReadiness, now: &GroupReadiness)
     let group = group.config.name.as_str();
     if now.failing_signals != before.failing_signals {
         match now.failing_signals.is_empty() {
-            true => tracing::info!(group, "this node is ready to serve the group again"),
+            true => tracing::info!(group, "this node is ready to serve the VIP group again"),
             false => {
-                tracing::warn!(group, reason = %now.failing_signals, "this node is not ready to serve the group")
+                tracing::warn!(group, reason = %now.failing_signals, "this node is not ready to serve the VIP group")
             }
         }
     }

@@ -162,7 +162,7 @@ async fn look_up_srv(
         }
     }
     if let Some((target, reason)) = failed.first().filter(|_| targets.is_empty()) {
-        return Err(format!("failed to resolve its target {target}: {reason}"));
+        return Err(format!("failed to resolve the SRV target {target}: {reason}"));
     }
     targets.extend(failed.into_iter().filter_map(|(target, _)| {
         let addresses = known_targets.get(&target)?.clone();

@@ -80,7 +80,7 @@ fn desired_pool_records(
     if let Some((endpoint, reason)) = selection.rejected.first_key_value() {
         let address = if endpoint.port() == 0 { endpoint.ip().to_string() } else { endpoint.to_string() };
         if selection.rejected.len() >= found {
-            return Err(format!("it has no usable address ({address}: {reason})"));
+            return Err(format!("the DNS name has no usable address ({address}: {reason})"));
         }
         let (service, name, reason) = (service_name.clone(), name.clone(), reason.clone());
         findings.warnings.insert(Warning::BackendPoolAddressUnusable { service, name, address, reason });

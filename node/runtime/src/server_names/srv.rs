@@ -62,7 +62,7 @@ async fn query_name_servers(servers: &[SocketAddr], name: &str) -> io::Result<Sr
         let timed_out = |_| Err(io::Error::from(io::ErrorKind::TimedOut));
         match tokio::time::timeout(SERVER_TIMEOUT, query(*server, name)).await.unwrap_or_else(timed_out) {
             Ok(response) if response.records.is_empty() => {
-                return Err(io::Error::other("the name has no SRV records"));
+                return Err(io::Error::other("the DNS name has no SRV records"));
             }
             Ok(response) => return Ok(response),
             Err(error) => failure = io::Error::other(format!("the query to {} failed: {error}", server.ip())),
@@ -94,7 +94,7 @@ async fn query(server: SocketAddr, name: &str) -> io::Result<SrvResponse> {
         len = usize::from(stream.read_u16().await?);
         stream.read_exact(&mut buffer[..len]).await?;
         if !is_response_to(id, &buffer[..len]) {
-            return Err(io::Error::other("the response belongs to another query"));
+            return Err(io::Error::other("the DNS response belongs to another query"));
         }
     }
     parse_response(&buffer[..len])
@@ -126,10 +126,10 @@ fn has_flag(message: &[u8], flag: PacketFlag) -> bool {
 
 /// Parses a response. It has no records if the name does not exist.
 fn parse_response(message: &[u8]) -> io::Result<SrvResponse> {
-    let packet = Packet::parse(message).map_err(|_| io::Error::other("the response is invalid"))?;
+    let packet = Packet::parse(message).map_err(|_| io::Error::other("the DNS response is invalid"))?;
     match packet.rcode() {
         RCODE::NoError | RCODE::NameError => {}
-        code => return Err(io::Error::other(format!("the response has the code {code:?}"))),
+        code => return Err(io::Error::other(format!("the DNS response has the error code {code:?}"))),
     }
     let text = |name: &Name<'_>| name.to_string().to_ascii_lowercase();
     let mut response = SrvResponse::default();

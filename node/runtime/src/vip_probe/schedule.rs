@@ -259,7 +259,7 @@ impl ProbeSchedule {
             let (answered, reason) = match known {
                 ProbeStatus::NotProbed(why) => (None, format!("not probed: {why}")),
                 ProbeStatus::VipUnclaimed => {
-                    (None, "no host on the probing node's network responds for the VIP".to_owned())
+                    (None, "no host on the probing node's network responds to ARP or neighbour discovery for the VIP".to_owned())
                 }
                 ProbeStatus::Probed(ProbeVerdict::Unknown) => (None, "not known yet".to_owned()),
                 ProbeStatus::Probed(ProbeVerdict::Responding) => (Some(true), "answered".to_owned()),

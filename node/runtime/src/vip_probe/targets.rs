@@ -134,7 +134,7 @@ fn build_spec(
         return Err("no backend is known to be up");
     }
     if side == ProbePath::Host && place.lacks_host_port {
-        return Err("the owner cannot connect to its own VIPs, and there is no standby");
+        return Err("the active node cannot connect to its own VIPs, and there is no standby to probe them");
     }
     if !config.allows_client(from) && !config.mode.is_proxied() {
         return Err("the service's access rules deny the probing node's address");
@@ -148,15 +148,21 @@ fn build_spec(
     match (config.mode, side) {
         (Mode::Nat, _) => {}
         (Mode::Http | Mode::Tcp, ProbePath::Network) if is_owner_proxy_ready(state, group.owner) => {}
-        (Mode::Http | Mode::Tcp, ProbePath::Network) => return Err("the owner's HTTP proxy is not serving"),
+        (Mode::Http | Mode::Tcp, ProbePath::Network) => {
+            return Err("the VIP owner's HTTP proxy is not serving");
+        }
         (Mode::Dsr | Mode::Tunnel, ProbePath::Host) if place.has_strict_rp_filter => {
-            return Err("the reverse path filter is strict, and there is no standby");
+            return Err(
+                "strict rp_filter keeps the active node from probing its own VIP, and there is no standby",
+            );
         }
         (Mode::Tunnel, _) => {}
         (Mode::Dsr, _) if serving().all(|b| shares(b.config.address)) => {}
         (Mode::NatTransparent, ProbePath::Network) if !serving().any(|b| shares(b.config.address)) => {}
         (Mode::Http | Mode::Tcp | Mode::NatTransparent, ProbePath::Host) => {
-            return Err("this mode can be probed only from a standby, and there is none");
+            return Err(
+                "a service in this forwarding mode can be probed only from a standby, and there is none",
+            );
         }
         _ => return Err("replies to the probing node would take a different path than replies to clients"),
     }
@@ -167,7 +173,9 @@ fn build_spec(
         Protocol::Udp if config.health.kind == CheckType::Dns && own_port(config.health.port) => {
             Some(config.health.host.clone())
         }
-        Protocol::Udp => return Err("UDP backends are not required to reply"),
+        Protocol::Udp => {
+            return Err("UDP backends are not required to reply, so a probe would prove nothing");
+        }
     };
     Ok(ProbeSpec {
         destination: SocketAddr::new(config.vip, port),

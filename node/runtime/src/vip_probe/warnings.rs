@@ -140,7 +140,7 @@ fn failure_advice(service: &ServiceState, group: &GroupState, owner: &str, failu
                 .to_owned()
         }
         (Mode::Nat, _) => format!(
-            "Replies must reach {}, which has to be a free address in a network that balancers \
+            "The backends' replies must reach the SNAT address {}, which has to be a free address in a network that balancers \
              and backends share. \
              Also check the firewalls.",
             of_family(&group.config.snat)

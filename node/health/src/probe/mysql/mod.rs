@@ -81,7 +81,9 @@ pub(super) async fn probe(session: &mut CheckSession<'_>) -> Result<String, Stri
     match check.role {
         None => Ok("ran a query".to_owned()),
         Some(_) => {
-            let read_only = variables.get("read_only").ok_or("the server does not report read_only")?;
+            let read_only = variables
+                .get("read_only")
+                .ok_or("the MySQL server does not report the variable read_only")?;
             require_role(check, differs("read_only", "OFF"))
                 .map_err(|reason| format!("{reason} (read_only is {read_only})"))
         }
@@ -136,7 +138,7 @@ impl MysqlClient<'_, '_> {
         login.resize(32, 0);
         if check.tls {
             if !offers_tls {
-                return Err("the server does not offer TLS: give it a certificate, or remove tls".to_owned());
+                return Err("the server does not offer TLS: give it a certificate, or remove tls from the health check".to_owned());
             }
             self.write_packet(&login).await?;
             self.session.start_tls().await?;

@@ -58,8 +58,9 @@ impl AuthPlugin {
 ///
 /// The scheme is RSAES-OAEP with SHA-1 (RFC 8017 §7.1.1), which `ring` does not provide.
 pub(super) fn encrypt_password(password: &[u8], nonce: &[u8], public_key: &[u8]) -> Result<Vec<u8>, String> {
-    let (modulus, exponent) =
-        parse_public_key(public_key).ok_or("the server sent no usable RSA key: set tls = true")?;
+    let (modulus, exponent) = parse_public_key(public_key).ok_or(
+        "the server sent no usable RSA key to encrypt the password: set tls = true in the health check",
+    )?;
     let key_len = modulus.bits().div_ceil(8) as usize;
     let padding_len = key_len
         .checked_sub(password.len() + 2 * SHA1_OUTPUT_LEN + 2)

@@ -40,7 +40,7 @@ pub(super) async fn probe(session: &mut CheckSession<'_>, keys: &ScramKeyCache) 
         session.send(&SSL_REQUEST).await?;
         match session.peek::<1>().await? {
             [b'S'] => session.start_tls().await?,
-            [b'N'] => return Err("the server does not offer TLS: enable ssl, or remove tls".to_owned()),
+            [b'N'] => return Err("the server does not offer TLS: enable ssl in PostgreSQL, or remove tls from the health check".to_owned()),
             _ => return Err(session.wrong_protocol_reason("PostgreSQL")),
         }
     }
@@ -53,7 +53,10 @@ pub(super) async fn probe(session: &mut CheckSession<'_>, keys: &ScramKeyCache) 
         match (password, check.role) {
             ("", None) => return Ok("prompted for a password".to_owned()),
             ("", Some(_)) => {
-                return Err("the server requires a password to report its role: set password".to_owned());
+                return Err(
+                    "the server requires a password to report its role: set password in the health check"
+                        .to_owned(),
+                );
             }
             _ => authenticate(session, method, &challenge, keys).await?,
         }

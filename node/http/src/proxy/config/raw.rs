@@ -65,7 +65,7 @@ pub fn custom_line_errors(document: &Document) -> Vec<ConfigProblem> {
         path: format!("service[{service}] \"{}\".http.haproxy[{line}]", document.services[service].name),
         value: format!("{:?}", lines[service][line]),
         reason,
-        action: "correct or remove this line".to_owned(),
+        action: "correct or remove this line of custom HAProxy configuration".to_owned(),
     };
     match invalid_lines(&lines) {
         Ok(invalid) => invalid.into_iter().map(problem).collect(),

@@ -207,7 +207,10 @@ impl SupervisorThread {
         let found = check::rejected_certificates(files).unwrap_or_default();
         for (certificate, reason) in &found {
             let name = &certificate.name;
-            tracing::warn!(name, "starting the proxy without a certificate that HAProxy rejects: {reason}");
+            tracing::warn!(
+                name,
+                "HAProxy rejects a certificate, so the proxy starts without that certificate: {reason}"
+            );
         }
         let any = !found.is_empty();
         self.rejected_certificates.extend(found);

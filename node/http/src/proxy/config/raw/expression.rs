@@ -105,7 +105,7 @@ pub fn check_expression(text: &str) -> Result<(), String> {
 /// Validates an ACL test (an expression, flags and patterns), and returns its words for HAProxy.
 pub fn translate_acl_test(words: &[String]) -> Result<Vec<String>, String> {
     let [expression, patterns @ ..] = words else {
-        return Err("expected an expression to test".to_owned());
+        return Err("expected a sample expression for the ACL to test".to_owned());
     };
     check_fetch_and_converters(expression, |name| {
         let with_suffix = |(fetch, method)| FETCHES.contains(&fetch) && MATCH_METHODS.contains(&method);

@@ -93,7 +93,7 @@ pub fn translate_rule(words: &[String], acls: &BTreeSet<&str>) -> Result<Vec<Str
         ("acl", []) => Err("expected a name and an expression after acl".to_owned()),
         // All remaining words are names of algorithms or media types.
         ("compression", [setting, ..]) if matches!(setting.as_str(), "algo" | "type") => Ok(words.to_vec()),
-        ("compression", _) => Err("expected algo or type after compression".to_owned()),
+        ("compression", _) => Err("expected `algo` or `type` after `compression`".to_owned()),
         ("http-error", _) => match consume_options(rest, REPLY_OPTIONS)? {
             [] => Ok(words.to_vec()),
             [word, ..] => Err(unexpected_word_error(word, "the end of the line")),
@@ -107,7 +107,9 @@ pub fn translate_rule(words: &[String], acls: &BTreeSet<&str>) -> Result<Vec<Str
                     output.push(first.clone());
                     output.extend(translate_condition(condition, acls)?);
                 }
-                [word, ..] => return Err(unexpected_word_error(word, "if, unless or the end of the line")),
+                [word, ..] => {
+                    return Err(unexpected_word_error(word, "`if`, `unless` or the end of the line"));
+                }
             }
             Ok(output)
         }
@@ -197,7 +199,9 @@ fn starts_condition(word: &str) -> bool {
 
 fn unexpected_word_error(word: &str, expected: &str) -> String {
     match FILE_OPTIONS.contains(&word) {
-        true => format!("{word} would read a file on the balancer: give the text itself with string"),
+        true => format!(
+            "{word} would read a file on the balancer: give the content inline with the `string` option"
+        ),
         false => format!("unexpected {word:?}: expected {expected}"),
     }
 }
@@ -207,7 +211,7 @@ fn check_header_name(name: &str) -> Result<(), String> {
         return Err(format!("invalid header name {name:?}"));
     }
     match FRAMING_HEADERS.iter().any(|own| name.eq_ignore_ascii_case(own)) {
-        true => Err(format!("{name} controls message framing, so only the proxy may set it")),
+        true => Err(format!("the header {name} controls message framing, so only the proxy may set it")),
         false => Ok(()),
     }
 }
