@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn outdated_failure_is_withdrawn_until_a_check_fails_again() {
+    fn standby_withdraws_its_down_report_when_the_owner_sees_a_recovery() {
         use Health::{Down, Unknown, Up};
         use Outcome::{Failed, Passed};
 

@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_returned_once() {
+    fn health_state_change_is_reported_only_once() {
         let mut c = RiseFall::new(1, 1, Health::Unknown);
         assert_eq!(c.record(true), Some(Health::Up));
         assert_eq!(c.record(true), None);
@@ -112,14 +112,14 @@ mod tests {
     }
 
     #[test]
-    fn limits_of_zero_count_as_one() {
+    fn rise_and_fall_of_zero_count_as_one() {
         assert_eq!(health_states(RiseFall::new(0, 0, Health::Up), "-+"), "du");
     }
 
     proptest! {
         /// Compares the counter with a model that inspects the whole history of results.
         #[test]
-        fn counter_agrees_with_the_model(rise in 1u32..5, fall in 1u32..5, results in proptest::collection::vec(any::<bool>(), 0..60)) {
+        fn rise_fall_counter_matches_a_reference_model(rise in 1u32..5, fall in 1u32..5, results in proptest::collection::vec(any::<bool>(), 0..60)) {
             let mut counter = RiseFall::new(rise, fall, Health::Unknown);
             let mut model = Health::Unknown;
             for n in 1..=results.len() {

@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_packets_that_keep_arriving_in_one_epoch_are_persistent() {
+    fn misdirected_traffic_is_persistent_only_if_it_continues_within_one_epoch() {
         let (start, group) = (Instant::now(), GroupId(1));
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut arrivals = PacketArrivals::default();

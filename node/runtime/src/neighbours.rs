@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn only_addresses_that_no_group_has_are_new() {
+    fn address_counts_as_new_only_if_no_vip_group_has_it() {
         let text = DOCUMENT.replace("100\"]", "100\", \"192.0.2.7\"]\nsnat = [\"192.0.2.8\"]");
         let document = document::parse("services.toml", &text).unwrap().document;
         assert_eq!(

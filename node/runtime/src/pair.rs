@@ -490,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_node_warns_with_the_reason() {
+    fn node_without_its_peer_warns_why_it_does_not_take_over() {
         let gateway = Ok(IpAddr::from([192, 0, 2, 254]));
         let shown = |policy, probe, arbiter| {
             pair_warnings(&view_without_peer(policy, probe), arbiter, &[])

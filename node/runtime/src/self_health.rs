@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn unconfigured_arbiter_counts_only_while_another_node_reaches_its_own() {
+    fn fallback_probe_failure_counts_only_while_another_nodes_probe_succeeds() {
         for arbiter in
             [ConnectivityArbiter::DefaultGateway(GATEWAY), ConnectivityArbiter::Backends(vec![GATEWAY])]
         {
@@ -493,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_checks_count_with_a_link_down_only_if_no_node_has_all_links() {
+    fn node_with_a_link_down_ignores_failed_checks_unless_all_nodes_have_one_down() {
         let with = |eth0, eth1| {
             assess_health(
                 &[link_info("eth0", eth0), link_info("eth1", eth1)],

@@ -231,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kept_lines_have_no_priority_or_timestamp() {
+    fn recent_log_lines_are_stored_without_priority_or_timestamp() {
         for line in
             [" INFO komainu: fit", "<6> INFO komainu: fit", "2026-11-23T02:00:00.123456Z  INFO komainu: fit"]
         {

@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_limited_but_one_long_message_passes() {
+    fn queue_enforces_its_byte_limit_but_accepts_a_single_oversized_message() {
         let (read, reading) = channel::<()>();
         let outbox = Outbox::start(
             "test",

@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_are_joined() {
+    fn chunked_body_is_decoded() {
         let whole = b"4\r\nsta\n\r\n5;x=y\r\ntus: \r\n2\r\nok\r\n0\r\n\r\n";
         let (content, ended) = Framing::Chunked.decode_body(whole);
         assert_eq!((&*content, ended), (&b"sta\ntus: ok"[..], true));

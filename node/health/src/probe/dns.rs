@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_response_to_the_query_counts() {
+    fn only_a_dns_response_that_matches_the_query_is_accepted() {
         let mut r = [0u8; 12];
         assert_eq!(response_code(&r, 0), None, "a query");
         r[2] = 0x80;

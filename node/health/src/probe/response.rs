@@ -202,7 +202,7 @@ mod tests {
     proptest! {
         /// Parsing never panics, and gives the same result for a response that arrives in pieces.
         #[test]
-        fn pieces_give_the_same_result_as_the_whole(
+        fn response_parses_the_same_in_pieces_as_in_one_read(
             before in proptest::collection::vec(any::<u8>(), 0..6),
             response in prop::sample::select(vec![
                 &b"HTTP/1.1 200 OK\r\nA: b\r\n\r\nhi"[..],

@@ -99,7 +99,7 @@ async fn sleep_ms(ms: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_fresh_backend_is_up_well_within_an_interval() {
+async fn new_backend_is_up_before_one_check_interval_has_passed() {
     let fixture = Fixture::new();
     fixture.checker.set_targets(vec![check_target(1), check_target(2)]);
     sleep_ms(100).await;
@@ -268,7 +268,7 @@ async fn first_checks_run_before_second_checks() {
 /// If another node decides the backends' health, this node spreads its first checks over a longer
 /// time.
 #[tokio::test(start_paused = true)]
-async fn first_checks_are_slower_if_another_node_decides() {
+async fn first_checks_are_spread_over_more_time_on_a_non_owner() {
     let fixture = Fixture::new();
     let elsewhere = |id| CheckTarget { is_decided_by_peer: true, ..check_target(id) };
     fixture.checker.set_targets((1..=10_000).map(elsewhere).chain([check_target(10_001)]).collect());
@@ -308,7 +308,7 @@ async fn an_unchanged_backend_is_not_disturbed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_address_is_unknown_until_checked() {
+async fn backend_health_is_unknown_after_an_address_change_until_checked() {
     let fixture = Fixture::new();
     fixture.checker.set_targets(vec![check_target(1)]);
     sleep_ms(100).await;
@@ -341,7 +341,7 @@ async fn changed_check_settings_keep_the_health_state() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn initial_health_state_is_confirmed_or_changed_after_fall() {
+async fn inherited_health_state_is_confirmed_or_changes_after_fall_failures() {
     let fixture = Fixture::new();
     fixture.set_down(&[2]);
     let seeded = |id| CheckTarget { initial_health: Health::Up, ..check_target(id) };

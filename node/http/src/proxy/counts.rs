@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn replaced_process_is_given_up_after_a_long_stall_or_a_lost_session() {
+    fn old_haproxy_process_is_abandoned_if_its_runtime_api_stalls_or_closes() {
         for (is_lost, limit) in [(false, MAX_STALL), (true, EXIT_GRACE)] {
             let (stream, peer) = UnixStream::pair().unwrap();
             stream.set_read_timeout(Some(Duration::from_millis(10))).unwrap();

@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn replacement_is_enabled_first_except_with_active_backup() {
+    fn new_server_is_enabled_before_the_old_is_disabled_except_with_active_backup() {
         let server =
             |last, weight| HaproxyServer { address: ([10, 0, 0, last], 80).into(), ring_id: None, weight };
         let named = |name: &str, server| (("a".to_owned(), name.to_owned()), server);

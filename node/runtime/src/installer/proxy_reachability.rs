@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn own_proxy_replaces_unreachable_proxies_only_if_no_other_remains() {
+    fn local_proxy_is_the_fallback_only_if_all_other_proxies_are_unreachable() {
         assert_eq!(local_weights([1, 1, 1], &[], true), [1, 1, 1]);
         assert_eq!(local_weights([1, 1, 1], &[2, 3], true), [1, 0, 0]);
         assert_eq!(local_weights([0, 1, 1], &[2], true), [0, 0, 1]);

@@ -125,7 +125,7 @@ impl InstallerFixture {
 }
 
 #[test]
-fn leases_and_announcements_pass_unchanged() {
+fn adapter_passes_leases_and_announcements_to_the_data_path() {
     let fixture = InstallerFixture::new();
     let lease = LeaseUpdate {
         epoch: 7,
@@ -234,7 +234,7 @@ fn rejected_plan_keeps_the_index_and_is_retried() {
 }
 
 #[test]
-fn older_state_is_ignored() {
+fn installer_ignores_an_older_cluster_state() {
     let mut fixture = InstallerFixture::new();
     fixture.apply_groups(&["a"]);
     let old = Arc::new(fixture.state.clone());

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn move_ends_on_a_current_confirmation_or_an_owner_without_a_hook() {
+    fn address_move_completes_when_the_new_owner_confirms_it_or_has_no_hook() {
         let moved = |epoch, here| {
             let moves = vec![GroupMove { group: 1, epoch, here }];
             Some(Answer::Moves(MovesAnswer { moves }))

@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn warning_lasts_until_the_move_is_confirmed() {
+    fn warning_lasts_until_the_owner_hook_confirms_the_address_move() {
         let owned =
             OwnedGroup { group: GroupId(1), epoch: 3, name: "web".to_owned(), vips: vec![], snat: vec![] };
         let mut schedule = OwnerHookSchedule::new(Duration::from_secs(30));

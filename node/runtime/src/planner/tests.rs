@@ -143,7 +143,7 @@ fn a_draining_backend_keeps_its_flows_and_takes_no_new_ones() {
 }
 
 #[test]
-fn a_dead_backend_is_in_the_base_table_but_not_alive() {
+fn down_backend_stays_in_the_base_hash_table_and_is_marked_dead() {
     let mut world = TestState::with_all_backends_up();
     let ids = world.backend_ids();
     world.set_health(&[(ids[0], Health::Down)]);
@@ -157,7 +157,7 @@ fn a_dead_backend_is_in_the_base_table_but_not_alive() {
 }
 
 #[test]
-fn weights_change_the_current_table_only() {
+fn weight_change_affects_the_current_hash_table_but_not_the_base_table() {
     let mut world = TestState::with_all_backends_up();
     for (weight, expected) in [(5, "be1 5/1, be2 1/1, be3 1/1"), (0, "be1 0/1, be2 1/1, be3 1/1")] {
         world.apply_change(Change::BackendWeight {
@@ -170,7 +170,7 @@ fn weights_change_the_current_table_only() {
 }
 
 #[test]
-fn an_added_backend_waits_for_its_check_and_a_removed_one_stays_in_the_base() {
+fn added_backend_waits_for_its_check_and_removed_backend_stays_in_the_base_table() {
     let mut world = TestState::with_all_backends_up();
     world.apply_change(Change::BackendAdd { service: "web".to_owned(), backend: test_backend(4) });
     assert_eq!(world.format_backends(), "be1 1/1, be2 1/1, be3 1/1, be4 0/0");

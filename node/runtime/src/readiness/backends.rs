@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn path_is_broken_only_if_every_backend_keeps_failing() {
+    fn backends_are_unreachable_only_if_all_of_them_keep_failing() {
         for (backends, fall, expected) in [
             (&[][..], 3, Reachable),
             (&[""], 3, Uncertain),

@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_check_counts_separately_and_passes_through_doubt() {
+    async fn tracked_checks_count_separately_and_are_uncertain_until_they_reach_rise() {
         // With the longest interval, only the first check and the requested checks run.
         let text = r#"
             [[group]]

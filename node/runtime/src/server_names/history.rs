@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn address_is_gone_after_three_rounds_in_a_row() {
+    fn address_counts_as_removed_after_three_dns_lookup_rounds_without_it() {
         let mut name = SimulatedDnsName::new();
         for _ in 0..3 {
             assert!(!name.is_gone_after(1, &[1, 2, 3]));
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn many_different_responses_prove_that_an_address_is_gone() {
+    fn address_counts_as_removed_when_many_different_dns_responses_lack_it() {
         let mut name = SimulatedDnsName::with_rotating_records();
         let rounds = (0..100).position(|round| name.is_gone_after(1, &[2, 3 + round % 2]));
         assert_eq!(rounds, Some(39));

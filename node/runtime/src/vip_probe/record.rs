@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn verdict_requires_several_consecutive_failures() {
+    fn vip_is_reported_unresponsive_only_after_consecutive_probe_failures() {
         let partly = |id| ProbeVerdict::SomeBackendsFail(vec![BackendId(id)], ProbeFailure::TimedOut);
         for (results, verdict) in [
             ("", ProbeVerdict::Unknown),

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_reach_beyond_their_request_are_rejected() {
+    fn custom_lines_with_effects_outside_their_request_are_rejected() {
         for line in [
             "http-request return status 200 content-type text/plain file /etc/passwd",
             "http-request return status 200 content-type text/plain 'lf-file' /etc/passwd",
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn useful_lines_are_accepted_and_requoted() {
+    fn allowed_custom_lines_are_accepted_and_requoted() {
         let lines = [
             "acl static path_end .css .js .png",
             "http-response set-header Cache-Control \"public, max-age=3600\" if static !{ status 404 }",

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_services_that_share_requests_with_a_login_are_affected() {
+    fn only_services_that_share_a_host_with_authentication_are_selected() {
         for (protected, open, port, affected) in [
             ("a.example/admin", "a.example/", 80, true),
             ("a.example/admin", "*.example/", 80, true),

@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_receives_every_entry_once_and_the_echo_changes_nothing() {
+    fn stick_table_entries_reach_a_peer_once_and_do_not_loop_back() {
         let (owner, standby, count) = (test_store(), test_store(), MAX_ENTRIES_PER_RESPONSE + 10);
         owner.merge(
             SERVICE,
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn most_recent_activity_decides_the_server() {
+    fn merged_sticky_entry_keeps_the_most_recently_used_server() {
         let (client, open_connection) = client_entry(1, 3, 0);
         let open_connection = (client, StickyClientEntry { active_until: None, ..open_connection });
         for entries in [
