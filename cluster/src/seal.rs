@@ -126,7 +126,7 @@ impl ClusterKey {
         };
         let hex = line.strip_prefix(KEY_PREFIX).ok_or("expected the key to start with \"komainu-key-1:\"")?;
         if hex.len() != 2 * KEY_LEN || !hex.bytes().all(|b| b.is_ascii_hexdigit()) {
-            return Err("expected 64 hexadecimal digits after the prefix");
+            return Err("expected the key to have 64 hexadecimal digits after its prefix");
         }
         let mut key = [0; KEY_LEN];
         for (byte, pair) in key.iter_mut().zip(hex.as_bytes().chunks_exact(2)) {
@@ -180,7 +180,7 @@ impl ClusterKey {
         fill_random(&mut nonce)?;
         let sealed = XChaCha20Poly1305::new(&self.0.into())
             .encrypt(XNonce::from_slice(&nonce), Payload { msg: plain, aad: &stored_secret_aad(what) })
-            .expect("a stored secret is far shorter than 256 GiB");
+            .expect("encryption fails only above 256 GiB, and a stored secret is far shorter");
         Ok([&nonce[..], &sealed].concat())
     }
 
@@ -312,7 +312,7 @@ impl MessageCipher {
         let sealed = self
             .cipher
             .encrypt(XNonce::from_slice(&out[2..HEADER_LEN]), Payload { msg: plain, aad: &aad })
-            .expect("a message is far shorter than 256 GiB");
+            .expect("encryption fails only above 256 GiB, and a message is far shorter");
         out.extend_from_slice(&sealed);
         out
     }

@@ -130,14 +130,14 @@ impl Timing {
             return Err(TimingError {
                 field: "drift_ppm",
                 value: self.drift_ppm.to_string(),
-                reason: "must be less than 500000, which is a clock drift of 50 %".to_owned(),
+                reason: "the clock drift allowance must be less than 500000 ppm, which is 50 %".to_owned(),
             });
         }
         if self.heartbeat_interval < MIN_HEARTBEAT_INTERVAL {
             return reject(
                 "beat_ms",
                 self.heartbeat_interval,
-                format!("must be at least {} ms", MIN_HEARTBEAT_INTERVAL.as_millis()),
+                format!("the heartbeat interval must be at least {} ms", MIN_HEARTBEAT_INTERVAL.as_millis()),
             );
         }
         let shortest = self.heartbeat_interval * MIN_HEARTBEATS_PER_LEASE;
@@ -146,7 +146,7 @@ impl Timing {
                 "lease_ms",
                 self.lease_duration,
                 format!(
-                    "must be at least {MIN_HEARTBEATS_PER_LEASE} heartbeat intervals ({} ms), or a single lost heartbeat interrupts the owner's traffic",
+                    "the lease duration must be at least {MIN_HEARTBEATS_PER_LEASE} heartbeat intervals ({} ms), or a single lost heartbeat interrupts the owner's traffic",
                     shortest.as_secs_f64() * 1e3
                 ),
             );
@@ -159,7 +159,7 @@ impl Timing {
                 "election_ms",
                 self.election_max,
                 format!(
-                    "the maximum must be at least {} ms, one heartbeat interval above the minimum, or elections can keep ending in a split vote",
+                    "the maximum election timeout must be at least {} ms, one heartbeat interval above the minimum, or elections can keep ending in a split vote",
                     (self.election_min + self.heartbeat_interval).as_secs_f64() * 1e3
                 ),
             );
@@ -168,7 +168,7 @@ impl Timing {
             return reject(
                 "election_ms",
                 self.election_max,
-                format!("must be at most {} s", MAX_ELECTION_TIMEOUT.as_secs()),
+                format!("the election timeout must be at most {} s", MAX_ELECTION_TIMEOUT.as_secs()),
             );
         }
         Ok(())

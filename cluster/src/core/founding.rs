@@ -87,14 +87,14 @@ pub(super) fn create_cluster(replica: &mut Replica) {
     let mut state = State::default();
     state
         .apply(FIRST_SNAPSHOT.0, &Command::from_leader(replica.now.wall_ms, Change::MemberPut { member }))
-        .expect("an empty state should accept its first member");
+        .expect("an empty cluster state should accept its first member");
     replica.state = Arc::new(state);
     replica.conf_state = ConfState { voters: vec![replica.raft_id.0], ..ConfState::default() };
     replica.hard_state =
         HardState { term: FIRST_SNAPSHOT.1, vote: raft::INVALID_ID, commit: FIRST_SNAPSHOT.0 };
     let (snapshot, log) = replica.first_snapshot(FIRST_SNAPSHOT.1);
-    replica.raft =
-        new_raft(replica.raft_id, log, FIRST_SNAPSHOT.0).expect("a log with only a snapshot should be valid");
+    replica.raft = new_raft(replica.raft_id, log, FIRST_SNAPSHOT.0)
+        .expect("a Raft log that contains only a snapshot should be valid");
     replica.persist_first_snapshot(snapshot);
     replica.lock_lease_core().set_cluster_id(replica.cluster_id);
 }

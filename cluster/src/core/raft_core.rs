@@ -139,7 +139,7 @@ impl RaftCore {
         let (raft, disk) = (&self.replica.raft.raft, &self.replica.pending_writes);
         let log = &raft.raft_log;
         let own = format!(
-            "{}: last {} committed {} persisted {} applied {}, writes {} of {}; ",
+            "Raft node {}: last log index {}, committed {}, persisted {}, applied {}; {} of {} disk writes are complete; ",
             self.replica.raft_id,
             log.last_index(),
             log.committed,
@@ -444,7 +444,7 @@ impl RaftCore {
             assert!(
                 message.get_msg_type() != MessageType::MsgTimeoutNow
                     || self.transfer.may_send_timeout_now(&message),
-                "MsgTimeoutNow must not be sent before the leader has retired"
+                "MsgTimeoutNow must not be sent before the leader has stopped granting leases"
             );
             self.replica.send(message);
         }

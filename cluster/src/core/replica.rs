@@ -261,7 +261,7 @@ impl Replica {
         self.set_conf_state(meta.get_conf_state().clone());
         assert!(
             data.state.index <= meta.index,
-            "the state in the snapshot is ahead of the snapshot's log index"
+            "the Raft snapshot is inconsistent: its cluster state is newer than its log index"
         );
         let mut state = data.state;
         if state.index < meta.index {
@@ -397,7 +397,7 @@ impl Replica {
     /// Switches to a new Raft id and a new log that is applied up to `applied`.
     pub(super) fn restart_with_log(&mut self, me: RaftId, log: Log, applied: u64) {
         self.last_restored_index = log.last_entry_index();
-        self.raft = new_raft(me, log, applied).expect("a log without entries should be valid");
+        self.raft = new_raft(me, log, applied).expect("a Raft log without entries should be valid");
         self.raft_id = me;
         self.reconfigured_at = self.now.monotonic;
         self.pending_writes.reset();

@@ -416,7 +416,7 @@ impl PeerTable {
         let lacking: Vec<String> = lacking.collect();
         (!lacking.is_empty()).then(|| {
             format!(
-                "{what}: not every member is known to support this: {}; upgrade first (this node runs {}), or remove \
+                "{what}: not every member of the cluster is known to support this setting or command; support is missing on {}; upgrade first (this node runs {}), or remove \
                  a member that no longer exists with `komainu node leave`",
                 lacking.join(", "),
                 own.version

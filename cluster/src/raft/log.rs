@@ -82,7 +82,11 @@ impl Log {
                 let Some(old) = self.entries.pop_back() else { break };
                 self.total_bytes -= entry_size(&old);
             }
-            assert_eq!(self.last_entry_index() + 1, e.index, "the log has no gaps");
+            assert_eq!(
+                self.last_entry_index() + 1,
+                e.index,
+                "Raft log entries must have consecutive indexes"
+            );
             self.total_bytes += entry_size(&e);
             self.entries.push_back(e);
         }

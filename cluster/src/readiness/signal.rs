@@ -125,7 +125,7 @@ impl fmt::Display for Signals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut texts: Vec<&str> = self.iter().map(Signal::describe).collect();
         if !self.without(self.iter().collect()).is_empty() {
-            texts.push("a readiness check fails that only a newer release can describe");
+            texts.push("an unknown readiness check, added in a newer release, is failing");
         }
         f.write_str(&texts.join("; "))
     }

@@ -67,7 +67,11 @@ impl State {
     /// # Panics
     /// Panics if `index` does not increase.
     pub fn advance_index(&mut self, index: u64) {
-        assert!(index > self.index, "log entry {index} applied after {}", self.index);
+        assert!(
+            index > self.index,
+            "Raft log entries are out of order: log entry {index} applied after {}",
+            self.index
+        );
         self.index = index;
     }
 

@@ -71,8 +71,9 @@ impl Command {
     /// (see [`super::formats`]).
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![formats::FIRST_FORMAT];
-        serde_json::to_writer(&mut out, self)
-            .expect("a command has only string map keys, and writing to memory cannot fail");
+        serde_json::to_writer(&mut out, self).expect(
+            "serialising a command to JSON in memory cannot fail, because all its map keys are strings",
+        );
         let least =
             self.change.relaxed_setting().map_or(formats::FIRST_FORMAT, |setting| setting.since_format);
         out[0] = formats::COMMAND_FORMATS.lowest_format_for(&out[1..]).max(least);

@@ -331,7 +331,7 @@ fn without_admin_states(service: &Service) -> Service {
 
 fn next_group_id(ids: &mut IdCounters, shares_cell: impl Fn(u32) -> bool) -> GroupId {
     loop {
-        ids.group = ids.group.checked_add(1).expect("fewer than 2^32 groups in a cluster's life");
+        ids.group = ids.group.checked_add(1).expect("a cluster should never allocate 2^32 group IDs");
         if !shares_cell(ids.group) {
             return GroupId(ids.group);
         }
@@ -339,12 +339,12 @@ fn next_group_id(ids: &mut IdCounters, shares_cell: impl Fn(u32) -> bool) -> Gro
 }
 
 pub(super) fn next_service_id(ids: &mut IdCounters) -> ServiceId {
-    ids.service = ids.service.checked_add(1).expect("fewer than 2^32 services in a cluster's life");
+    ids.service = ids.service.checked_add(1).expect("a cluster should never allocate 2^32 service IDs");
     ServiceId(ids.service)
 }
 
 fn next_backend_id(ids: &mut IdCounters) -> BackendId {
-    ids.backend = ids.backend.checked_add(1).expect("fewer than 2^32 backends in a cluster's life");
+    ids.backend = ids.backend.checked_add(1).expect("a cluster should never allocate 2^32 backend IDs");
     BackendId(ids.backend)
 }
 

@@ -27,7 +27,8 @@ impl Change {
         for (field, name) in self.names_to_check() {
             if name.len() > MAX_NAME_LEN {
                 let start = &name[..name.floor_char_boundary(MAX_NAME_LEN)];
-                let reason = format!("has {} bytes, but a name can have at most {MAX_NAME_LEN}", name.len());
+                let reason =
+                    format!("the name has {} bytes, but a name can have at most {MAX_NAME_LEN}", name.len());
                 return Err(Rejection::Value {
                     field: field.to_owned(), value: format!("{start}…"), reason
                 });
@@ -52,7 +53,7 @@ impl Change {
         if len <= MAX_CHANGE_LEN || matches!(self, Change::Apply { .. }) {
             return Ok(());
         }
-        let reason = format!("exceeds the limit of {} MiB for one change", MAX_CHANGE_LEN >> 20);
+        let reason = format!("the request exceeds the limit of {} MiB for one change", MAX_CHANGE_LEN >> 20);
         Err(Rejection::Value { field: "change".to_owned(), value: format!("{} MiB", len >> 20), reason })
     }
 
@@ -91,7 +92,7 @@ impl AcmeAccount {
             return Ok(());
         }
         let reason = format!(
-            "exceeds the limit of {} KB for an ACME account; give fewer CA certificates",
+            "the ACME account exceeds the size limit of {} KB; give fewer CA certificates",
             MAX_ACCOUNT_LEN >> 10
         );
         Err(Rejection::Value { field: "account".to_owned(), value: format!("{} KB", len >> 10), reason })

@@ -31,7 +31,7 @@ pub const FIRST_FORMAT: u8 = 1;
 pub enum DecodeError {
     /// A newer version wrote the data.
     #[error(
-        "it has format {format} and this version ({}) reads up to {known}: upgrade this node; nothing was changed",
+        "the data has format {format}, but this version of komainu ({}) only reads formats up to {known}: upgrade this node; nothing was changed",
         env!("CARGO_PKG_VERSION")
     )]
     UnsupportedFormat {
@@ -41,7 +41,7 @@ pub enum DecodeError {
         known: u8,
     },
     /// The data is damaged.
-    #[error("it is damaged: {0}")]
+    #[error("the encoded cluster data is damaged: {0}")]
     Damaged(String),
 }
 
@@ -112,7 +112,7 @@ pub(crate) fn strip_format_byte(data: &[u8]) -> Result<&[u8], DecodeError> {
     match data.split_first() {
         Some((FIRST_FORMAT..=NEWEST_FORMAT, json)) => Ok(json),
         Some((&format, _)) => Err(DecodeError::UnsupportedFormat { format, known: NEWEST_FORMAT }),
-        None => Err(DecodeError::Damaged("it is empty".to_owned())),
+        None => Err(DecodeError::Damaged("the format byte is missing".to_owned())),
     }
 }
 

@@ -30,7 +30,10 @@ pub(super) fn newest_relaxed_setting(services: &[Service]) -> Option<RelaxedSett
     } else if services.iter().any(|s| !s.mode.is_proxied() && !s.vips.is_empty()) {
         (5, "services[].vips outside mode http")
     } else if has_client_ca_for_other_hosts(services) {
-        (5, "services[].http.client_ca without hosts, beside services with another")
+        (
+            5,
+            "services[].http.client_ca in a service without hosts, if another service on the port has a different client_ca",
+        )
     } else {
         return None;
     };

@@ -11,7 +11,7 @@ impl State {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![formats::FIRST_FORMAT];
         serde_json::to_writer(&mut out, self)
-            .expect("a state has only string map keys, and writing to memory cannot fail");
+            .expect("serialising the cluster state to JSON in memory cannot fail, because all its map keys are strings");
         // The history includes the active configuration.
         let documents =
             self.history.iter().map(|r| &r.document).chain(self.pending.iter().map(|p| &p.previous));

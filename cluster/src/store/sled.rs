@@ -131,7 +131,7 @@ pub fn open(data_dir: &Path) -> Result<OpenedStore, StoreError> {
         return Err(StoreError::Directory { path: data_dir.to_owned(), reason });
     }
     let path = (1..).map(|n| data_dir.join(format!("store.bad-{n}"))).find(|p| !p.exists());
-    let path = path.expect("some directory name store.bad-N is unused");
+    let path = path.expect("an unbounded search should find an unused directory name store.bad-N");
     let failed = |doing, e: io::Error| io_error(data_dir, doing, &e);
     fs::rename(&dir, &path).map_err(|e| failed("failed to move the corrupt store aside", e))?;
     sync_dir(data_dir).map_err(|e| failed("failed to move the corrupt store aside", e))?;
