@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn send_steps_produce_their_bytes() {
+    fn health_check_send_steps_render_the_expected_bytes() {
         for (step, bytes) in [
             ("send PING\r\n", &b"PING\r\n"[..]),
             (r"send PING\r\n", b"PING\r\n"),

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::http::Http;
 pub use crate::ids::{BackendId, GroupId, NodeId, ServiceId};
-use crate::keys::{declare, says_nothing};
+use crate::keys::{declare, is_default};
 use crate::network::Network;
 pub use crate::ports::{LocalPort, Ports};
 pub use crate::vocabulary::{
@@ -52,7 +52,7 @@ group_keys!(declare {
         vips: Vec<IpAddr> = Vec::new();
         /// The health checks that every balancer runs against itself. The group moves to a balancer
         /// on which fewer of them fail.
-        #[serde(default, skip_serializing_if = "says_nothing")]
+        #[serde(default, skip_serializing_if = "is_default")]
         track: Vec<TrackedCheck> = Vec::new();
     }
 });
@@ -61,10 +61,10 @@ group_keys!(declare {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrackedCheck {
     /// The configured name. See [`TrackedCheck::effective_name`].
-    #[serde(default, skip_serializing_if = "says_nothing")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub name: Option<String>,
     /// The address to check, or `None` for 127.0.0.1.
-    #[serde(default, skip_serializing_if = "says_nothing")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub address: Option<IpAddr>,
     /// The type, port, interval and thresholds of the check.
     pub check: HealthCheck,
@@ -84,7 +84,7 @@ service_keys!(declare {
         /// The port of the service, from 1 to 65535. For a port range, this is the first port.
         port: u16 = 0;
         /// The last port of a port range that starts at `port`, or `None` for a single port.
-        #[serde(default, skip_serializing_if = "says_nothing")]
+        #[serde(default, skip_serializing_if = "is_default")]
         last_port: Option<u16> = None;
         /// The transport protocol.
         protocol: Protocol = Protocol::Tcp;

@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::http_keys;
 use crate::ids::{GroupId, NodeId};
-use crate::keys::{declare, says_nothing};
+use crate::keys::{declare, is_default};
 use crate::network::Network;
 use crate::vocabulary::{BackendProtocol, BackendTls};
 
 http_keys!(declare {
-    each [serde(skip_serializing_if = "says_nothing")]
+    each [serde(skip_serializing_if = "is_default")]
     /// The routing and proxy settings of a service. Services with the same VIP and port share one
     /// listener, which selects a service by the host and path of each request. A service in mode
     /// `tcp` uses only the [`TCP_KEYS`](crate::keys::TCP_KEYS).

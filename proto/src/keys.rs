@@ -11,7 +11,7 @@
 //! second is its help text. The console adds the range and the default itself.
 //!
 //! A new key needs an entry here, a field in `document.proto`, a row in the manual, and an
-//! implementation. Give it `#[serde(default, skip_serializing_if = "says_nothing")]`, so that
+//! implementation. Give it `#[serde(default, skip_serializing_if = "is_default")]`, so that
 //! earlier releases can read every configuration that does not use it.
 //!
 //! Names of types and defaults are resolved where a table is expanded, so the caller must import
@@ -47,36 +47,36 @@ macro_rules! group_keys {
             ///
             /// How long the preferred node must be eligible before it takes the group back.
             /// Default: 2000.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             preempt_delay_ms in 0..=86_400_000: Option<u32>;
             /// VIP announcement
             ///
             /// How the network learns which balancer has the VIPs.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             announce: Announce;
             /// Active/active
             ///
             /// All eligible balancers forward at once. This requires the announcement `route` and
             /// excludes mode `nat`.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             all_active: bool;
             /// Withdraw the route without backends
             ///
             /// The routes of the group are withdrawn while all of its backends are down, so that
             /// routers send clients to another site (anycast).
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             withdraw_when_down: bool;
             /// Local delivery (floating IP)
             ///
             /// Traffic to the VIPs that no service takes goes to the programs on the owner itself.
             /// Only an admin can turn this on.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             local: bool;
             /// Local ports
             ///
             /// These ports of the VIPs go to the programs on the owner itself, for example
             /// `tcp/80`, `udp/53` or `tcp/8000-8100`. Only an admin can add a port.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             local_ports: Vec<$crate::ports::LocalPort>;
         }
     };
@@ -91,12 +91,12 @@ macro_rules! service_keys {
             ///
             /// For a service on several addresses, such as IPv4 and IPv6. The list must include the
             /// main VIP.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             vips: Vec<::std::net::IpAddr>;
             /// Encapsulation
             ///
             /// How packets to the backends are encapsulated in mode `tunnel`.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             encapsulation: Option<Encapsulation>;
             /// Connections to a failed backend
             ///
@@ -118,70 +118,70 @@ macro_rules! service_keys {
             ///
             /// Only these networks may connect, for example `10.0.0.0/8`. If the list is empty, all
             /// clients that are not denied may connect.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             allow: Vec<Network>;
             /// Denied client networks
             ///
             /// These networks may not connect. If both lists match a client, the most specific
             /// network decides.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             deny: Vec<Network>;
             /// Rate limit
             ///
             /// New connections per second for each client on each balancer. Mode `http` counts
             /// requests. By default there is no limit.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             client_rate in 1..=1_000_000: Option<u32>;
             /// Slow start
             ///
             /// Time in which a returning backend ramps up to its full weight. By default it gets
             /// its full weight at once.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             slow_start_ms in 1_000..=3_600_000: Option<u32>;
             /// Failback
             ///
             /// With the scheduler `active_backup`, an earlier backend becomes active again when it
             /// returns.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             failback: bool;
             /// Source IP persistence
             ///
             /// A client stays on its backend until this time after its last connection. By default
             /// there is no persistence.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             persistence_ms in 1_000..=86_400_000: Option<u32>;
             /// Persistence prefix length (IPv4)
             ///
             /// IPv4 clients that share a prefix of this length share a backend. Default: 32.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             persistence_prefix in 1..=32: Option<u32>;
             /// Persistence prefix length (IPv6)
             ///
             /// IPv6 clients that share a prefix of this length share a backend. Default: 128.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             persistence_prefix6 in 1..=128: Option<u32>;
             /// Track all connections
             ///
             /// Modes that need no connection table also track every connection, so that idle
             /// connections to a failed backend can be closed.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             track_connections: bool;
             /// Expected backends
             ///
             /// The service counts as healthy while this many backends are up. By default all of
             /// them are expected.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             expected_backends in 1..=1_000: Option<u32>;
             /// Backends from DNS
             ///
             /// Backends are added and removed as this name changes. Use `name:port` for A and AAAA
             /// records, or `_service._tcp.name` for SRV records.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             backend_dns: Option<String>;
             /// Most backends from DNS
             ///
             /// The largest number of backends that DNS can add. Default: 64.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             backend_dns_max in 1..=1_000: Option<u32>;
         }
     };
@@ -199,17 +199,17 @@ macro_rules! backend_keys {
             /// Backup backend
             ///
             /// The backend gets new connections only while no other backend is available.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             backup: bool;
             /// DNS name
             ///
             /// The backend's address follows this name when its DNS record changes.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             dns_name: Option<String>;
             /// All addresses of the backend
             ///
             /// For a dual-stack service: one address per family, including the main address.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             addresses: Vec<::std::net::IpAddr>;
         }
     };
@@ -236,28 +236,28 @@ macro_rules! health_keys {
             /// Check method
             ///
             /// The HTTP method of the request. Default: GET.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             method: Option<String>;
             /// Check headers
             ///
             /// Additional request headers as `Name: value`. Their values are hidden from
             /// viewers.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             headers: Vec<String>;
             /// Check body
             ///
             /// The body of the request.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             body: Option<String>;
             /// Expected text
             ///
             /// Text that the response body must contain.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             expect_body: Option<String>;
             /// Expected pattern
             ///
             /// A regular expression that the response body must match.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             expect_body_regex: Option<String>;
             /// Check interval
             ///
@@ -279,44 +279,44 @@ macro_rules! health_keys {
             ///
             /// The dialogue of a `tcp` or `udp` check. Each step begins with `send`, `send-hex`,
             /// `expect`, `expect-hex` or `expect-regex`.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             steps: Vec<String>;
             /// Check over TLS
             ///
             /// The check encrypts its connection with TLS.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             tls: bool;
             /// Check user
             ///
             /// The user name with which the check logs in.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             user: Option<String>;
             /// Check password
             ///
             /// The password with which the check logs in. Viewers cannot read it, and the value
             /// `(hidden)` keeps the current password.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             password: Option<$crate::password::Password>;
             /// Check database
             ///
             /// The database to which a `mysql` or `postgresql` check connects.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             database: Option<String>;
             /// Required replication role
             ///
             /// The check passes only on a backend with this role. By default any role passes.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             role: Option<$crate::vocabulary::ReplicationRole>;
             /// Check script
             ///
             /// The name of a file in the directory `script_dir` of the node file. The check passes
             /// if it exits with status 0.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             script: Option<String>;
             /// Script arguments
             ///
             /// The arguments of the check script.
-            #[serde(default, skip_serializing_if = "says_nothing")]
+            #[serde(default, skip_serializing_if = "is_default")]
             args: Vec<String>;
         }
     };
@@ -535,6 +535,6 @@ macro_rules! declare {
 pub(crate) use declare;
 
 /// Returns whether a value is the default of its type, in which case it is not serialised.
-pub(crate) fn says_nothing<T: Default + PartialEq>(value: &T) -> bool {
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

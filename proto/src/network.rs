@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_network_gets_advice() {
+    fn error_for_an_invalid_network_suggests_a_fix() {
         for (text, word) in [
             ("10.0.0.1/8", "10.0.0.0/8"),
             ("10.0.0.0/33", "0 to 32"),

@@ -33,13 +33,13 @@ const SWITCHOVER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Template)]
 #[template(path = "act.html")]
 struct ActionPreviewPage {
-    frame: PageLayout,
+    layout: PageLayout,
     effect: ActionEffect,
     /// The fields of the original request, which the page submits again.
     fields: Vec<(String, String)>,
     /// The version of the data that the preview is based on. See [`preview_data_version`].
     revision: String,
-    back: String,
+    back_url: String,
     /// The errors to show, such as a conflict with another user's change.
     errors: Vec<String>,
     /// The role that the action needs, if the user does not have it.
@@ -121,17 +121,17 @@ async fn render_preview(
     let status = site.api.status().await?;
     let revision = preview_data_version(site, act).await?.unwrap_or_default();
     let effect = ActionEffect::for_action(site, visitor, act, &status).await?;
-    let frame = site.frame(visitor, "act").await;
+    let layout = site.page_layout(visitor, "act").await;
     let missing_role = Some(act.required_role()).filter(|role| visitor.role < *role);
     let mut fields: Vec<(String, String)> = fields.0.clone().into_iter().collect();
     fields.retain(|(name, _)| !["csrf", "revision"].contains(&name.as_str()));
     fields.sort_unstable();
     Ok(page::html(&ActionPreviewPage {
-        frame,
+        layout,
         effect,
         fields,
         revision,
-        back: act.result_url(),
+        back_url: act.result_url(),
         errors,
         missing_role,
     }))

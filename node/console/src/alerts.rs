@@ -21,17 +21,17 @@ use crate::site::ConsoleState;
 #[derive(Template)]
 #[template(path = "alerts.html")]
 struct AlertsPage {
-    frame: PageLayout,
+    layout: PageLayout,
     receivers: Vec<AlertReceiver>,
     /// The results of a test alert: each receiver's name, and its error or an empty string.
-    results: Vec<(String, String)>,
+    test_results: Vec<(String, String)>,
     /// Whether the user may add and remove alert receivers.
     is_admin: bool,
     errors: Vec<String>,
     /// The values that the user typed.
     form: FormFields,
     /// The alert receiver that the user chose to replace.
-    replaced: Option<AlertReceiver>,
+    receiver_to_replace: Option<AlertReceiver>,
 }
 
 pub(super) async fn show_page(
@@ -125,12 +125,12 @@ async fn render_page(
     let receivers = call!(site, visitor, alert_list, AlertListRequest {}).await?.receivers;
     let replaced = receivers.iter().find(|r| r.name == form.get("replace")).cloned();
     Ok(page::html(&AlertsPage {
-        frame: site.frame(visitor, "alerts").await,
+        layout: site.page_layout(visitor, "alerts").await,
         receivers,
-        results,
+        test_results: results,
         is_admin: visitor.role >= UserRole::Admin,
         errors,
         form,
-        replaced,
+        receiver_to_replace: replaced,
     }))
 }

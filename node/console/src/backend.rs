@@ -23,18 +23,18 @@ use crate::site::ConsoleState;
 #[derive(Template)]
 #[template(path = "backend.html")]
 struct BackendPage {
-    frame: PageLayout,
+    layout: PageLayout,
     service: String,
     backend: String,
     weight: u32,
-    admin: &'static str,
+    admin_state: &'static str,
     /// The hidden fields that identify the backend in the forms that set its state.
-    target: [(&'static str, String); 2],
+    hidden_fields: [(&'static str, String); 2],
     /// The backend's address if other backends share it, otherwise empty.
     machine: String,
     /// The service's `backend_dns`, if the backend was discovered through it.
     pool_name: Option<String>,
-    live: AutoRefreshPart,
+    live_fragment: AutoRefreshPart,
     graphs: String,
 }
 
@@ -45,25 +45,25 @@ struct BackendStatusFragment {
     /// The backend's IP address without the port.
     address: String,
     weight: u32,
-    new: String,
+    new_connections: String,
     packets: String,
     /// A summary of the HTTP responses. It is empty unless the service is in mode `http`.
-    answers: String,
+    response_summary: String,
     /// The unit of traffic: "connections" or "requests".
-    open: &'static str,
+    traffic_unit: &'static str,
     drained: bool,
     /// The names of the backends that use the same machine and are not drained yet.
     needed_by: String,
-    check: String,
+    last_check_result: String,
     /// The health state as a label: "Up" or "Down".
     health: &'static str,
-    since: String,
+    health_history: String,
 }
 
 #[derive(Template)]
 #[template(path = "add.html")]
 struct AddBackendPage {
-    frame: PageLayout,
+    layout: PageLayout,
     service: String,
     /// An example of an address with a port.
     example: String,
@@ -77,9 +77,9 @@ pub(super) async fn show_page(
     let status = site.api.status().await?;
     let (service, backend) = find::backend(&status, fields.get("service"), fields.get("backend"))?;
     let names = [("service", service.name.as_str()), ("backend", backend.name.as_str())];
-    let live =
+    let live_fragment =
         AutoRefreshPart::render("/server", &names, &BackendStatusFragment::new(&status, service, backend))?;
-    if let Some(part) = live.poll_response(&fields) {
+    if let Some(part) = live_fragment.poll_response(&fields) {
         return Ok(part);
     }
     let there = status.services.iter().flat_map(|s| &s.backends).filter(|b| b.address == backend.address);
@@ -87,16 +87,16 @@ pub(super) async fn show_page(
     let graphs = graphs::render_graphs(&site, service, &backend.name, fields.get("span") == "day")?;
     let pool_name = site.api.state().service_named(&service.name).and_then(|s| s.config.backend_dns.clone());
     Ok(page::html(&BackendPage {
-        frame: site.frame(&visitor, "server").await,
+        layout: site.page_layout(&visitor, "server").await,
         graphs,
         service: service.name.clone(),
         backend: backend.name.clone(),
         weight: backend.weight,
-        admin: AdminState::from_wire(backend.admin).map_or("", AdminState::as_str),
-        target: names.map(|(name, value)| (name, value.to_owned())),
+        admin_state: AdminState::from_wire(backend.admin).map_or("", AdminState::as_str),
+        hidden_fields: names.map(|(name, value)| (name, value.to_owned())),
         machine,
         pool_name: pool_name.filter(|_| backend.discovered),
-        live,
+        live_fragment,
     }))
 }
 
@@ -110,8 +110,8 @@ pub(super) async fn show_add_form(
     let service = find::service(&status, fields.get("service"))?;
     let port = service.backends.last().map_or(service.port, |b| b.port);
     let example = format_endpoint("10.0.0.14", port);
-    let frame = site.frame(&visitor, "server").await;
-    Ok(page::html(&AddBackendPage { frame, service: service.name.clone(), example }))
+    let layout = site.page_layout(&visitor, "server").await;
+    Ok(page::html(&AddBackendPage { layout, service: service.name.clone(), example }))
 }
 
 /// Summarises a backend's HTTP responses by status class, response time and queue length.
@@ -168,15 +168,15 @@ impl BackendStatusFragment {
             backend: BackendRow::new(service, backend, share),
             address: backend.address.clone(),
             weight: backend.weight,
-            new: count(backend.new_flows),
+            new_connections: count(backend.new_flows),
             packets: count(backend.packets),
-            answers: backend.http.as_ref().map(summarize_http_responses).unwrap_or_default(),
-            open: if backend.http.is_some() { "requests" } else { "connections" },
+            response_summary: backend.http.as_ref().map(summarize_http_responses).unwrap_or_default(),
+            traffic_unit: if backend.http.is_some() { "requests" } else { "connections" },
             drained: draining && backend.flows == 0 && service.counters_known,
             needed_by: machine::join_names(&needed_by.unwrap_or_default()),
-            check: backend.reason.clone(),
+            last_check_result: backend.reason.clone(),
             health: if backend.health == Health::Down.to_wire() { "Down" } else { "Up" },
-            since: describe_health_history(backend),
+            health_history: describe_health_history(backend),
         }
     }
 }

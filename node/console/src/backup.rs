@@ -25,7 +25,7 @@ use crate::site::ConsoleState;
 #[derive(Template)]
 #[template(path = "backup.html")]
 struct BackupPage {
-    frame: PageLayout,
+    layout: PageLayout,
     is_admin: bool,
     errors: Vec<String>,
 }
@@ -91,6 +91,6 @@ async fn create_backup(
 }
 
 async fn render_page(site: &ConsoleState, visitor: &LoggedInUser, errors: Vec<String>) -> Response {
-    let frame = site.frame(visitor, "backup").await;
-    page::html(&BackupPage { frame, is_admin: visitor.role >= UserRole::Admin, errors })
+    let layout = site.page_layout(visitor, "backup").await;
+    page::html(&BackupPage { layout, is_admin: visitor.role >= UserRole::Admin, errors })
 }

@@ -37,8 +37,8 @@ pub(super) struct CertificateRow {
     /// The CSS class of the badge that shows `state`.
     pub(super) class: &'static str,
     pub(super) state: &'static str,
-    pub(super) ends: String,
-    pub(super) next: String,
+    pub(super) expires_at: String,
+    pub(super) next_renewal: String,
     pub(super) error: String,
     /// The key's algorithm and size. The overview page does not show it.
     pub(super) key: String,
@@ -48,9 +48,9 @@ pub(super) struct CertificateRow {
 #[derive(Template)]
 #[template(path = "certificates.html")]
 struct CertificatesPage {
-    frame: PageLayout,
+    layout: PageLayout,
     certificates: Vec<CertificateRow>,
-    missing: Vec<HostsWithoutCertificate>,
+    uncovered_hosts: Vec<HostsWithoutCertificate>,
     account: CertificateAccountResponse,
     errors: Vec<String>,
     /// The certificate name that the user typed.
@@ -62,7 +62,7 @@ struct CertificatesPage {
 #[derive(Template)]
 #[template(path = "certificate.html")]
 struct CertificatePage {
-    frame: PageLayout,
+    layout: PageLayout,
     certificate: CertificateRow,
     name: String,
 }
@@ -82,8 +82,8 @@ impl CertificateRow {
             issuer: c.issuer.clone(),
             class,
             state,
-            ends: if c.stands_in { String::new() } else { format_time_to_minute(c.not_after_unix_ms) },
-            next: c.next_order_unix_ms.map_or_else(|| "manual".to_owned(), format_time_to_minute),
+            expires_at: if c.stands_in { String::new() } else { format_time_to_minute(c.not_after_unix_ms) },
+            next_renewal: c.next_order_unix_ms.map_or_else(|| "manual".to_owned(), format_time_to_minute),
             error: c.order_error.clone(),
             key: c.key.clone(),
             services: c.services.clone(),
@@ -121,8 +121,8 @@ pub(super) async fn show_certificate(
     let found = certificates.iter().find(|c| c.name == name).ok_or_else(|| {
         errors::not_found("certificate", &name, certificates.iter().map(|c| c.name.as_str()))
     })?;
-    let frame = site.frame(&visitor, "certificates").await;
-    Ok(page::html(&CertificatePage { frame, certificate: CertificateRow::detailed(found), name }))
+    let layout = site.page_layout(&visitor, "certificates").await;
+    Ok(page::html(&CertificatePage { layout, certificate: CertificateRow::detailed(found), name }))
 }
 
 async fn render_page(
@@ -133,9 +133,9 @@ async fn render_page(
 ) -> Result<Response, ErrorPage> {
     let listed = call!(site, visitor, certificate_list, CertificateListRequest {}).await?;
     Ok(page::html(&CertificatesPage {
-        frame: site.frame(visitor, "certificates").await,
+        layout: site.page_layout(visitor, "certificates").await,
         certificates: listed.certificates.iter().map(CertificateRow::detailed).collect(),
-        missing: listed.missing,
+        uncovered_hosts: listed.missing,
         account: call!(site, visitor, certificate_account, CertificateAccountRequest {}).await?,
         errors,
         name: fields.get("name").to_owned(),

@@ -50,7 +50,7 @@ pub(super) struct CheckOutcome {
 #[derive(Template)]
 #[template(path = "check_test.html")]
 struct CheckTestPage {
-    frame: PageLayout,
+    layout: PageLayout,
     service: String,
     backend: String,
     check: String,
@@ -68,8 +68,8 @@ pub(super) async fn submit_check_test(
     let check_outcomes = test_backends(&site, &posted.user, &service, only, None).await?;
     let state = site.api.state();
     let check = state.service_named(&service).map(|s| describe_check(&s.config.health)).unwrap_or_default();
-    let frame = site.frame(&posted.user, "service").await;
-    Ok(page::html(&CheckTestPage { frame, service, backend, check, check_outcomes }))
+    let layout = site.page_layout(&posted.user, "service").await;
+    Ok(page::html(&CheckTestPage { layout, service, backend, check, check_outcomes }))
 }
 
 /// Checks one backend of a service, or its first [`MAX_TESTED_BACKENDS`] backends, from this node.

@@ -59,8 +59,8 @@ impl ConfirmTimeout {
 #[derive(Template)]
 #[template(path = "confirm.html")]
 struct ConfirmPage {
-    frame: PageLayout,
-    live: AutoRefreshPart,
+    layout: PageLayout,
+    live_fragment: AutoRefreshPart,
 }
 
 #[derive(Template)]
@@ -108,7 +108,7 @@ pub(super) async fn show_page(
         let config = state.service_named(&service.name).map(|service| &service.config);
         overview::ServiceView::new(service, config, MAX_BACKENDS)
     });
-    let live = PendingChangeFragment {
+    let live_fragment = PendingChangeFragment {
         pending,
         current: state.revision(state.revision).map(|current| (current.revision, current.how.clone())),
         services: services.collect(),
@@ -121,13 +121,13 @@ pub(super) async fn show_page(
             .collect(),
         is_operator: false,
     };
-    let live = AutoRefreshPart::render("/confirm", &[], &live)?.with_poll_interval(1);
-    if let Some(part) = live.poll_response(&fields) {
+    let live_fragment = AutoRefreshPart::render("/confirm", &[], &live_fragment)?.with_poll_interval(1);
+    if let Some(part) = live_fragment.poll_response(&fields) {
         return Ok(part);
     }
     // The auto-refreshing part of this page already shows the pending change's banner.
-    let frame = PageLayout { pending: None, ..site.frame(&visitor, "confirm").await };
-    Ok(page::html(&ConfirmPage { frame, live }))
+    let layout = PageLayout { pending_banner: None, ..site.page_layout(&visitor, "confirm").await };
+    Ok(page::html(&ConfirmPage { layout, live_fragment }))
 }
 
 /// Refreshes the banner that other pages show while a change waits for confirmation.

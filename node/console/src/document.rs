@@ -26,13 +26,13 @@ use crate::site::ConsoleState;
 #[derive(Template)]
 #[template(path = "document.html")]
 struct EditorPage {
-    frame: PageLayout,
+    layout: PageLayout,
     text: String,
     /// The revision that the text is based on, or that its diff was computed against.
-    base: u64,
+    base_revision: u64,
     too_long: bool,
     errors: Vec<String>,
-    others: Option<ConcurrentChanges>,
+    concurrent_changes: Option<ConcurrentChanges>,
     change: Option<ReviewedChange>,
     timeout: ConfirmTimeout,
 }
@@ -59,7 +59,7 @@ struct ReviewedChange {
 /// The contents of the editor's form.
 struct SubmittedText {
     text: String,
-    base: u64,
+    base_revision: u64,
     timeout: ConfirmTimeout,
 }
 
@@ -75,7 +75,7 @@ impl SubmittedText {
         }
         Ok(SubmittedText {
             text,
-            base: fields.get("base").parse().unwrap_or(0),
+            base_revision: fields.get("base").parse().unwrap_or(0),
             timeout: ConfirmTimeout::from_form(fields),
         })
     }
@@ -83,15 +83,15 @@ impl SubmittedText {
 
 impl EditorPage {
     async fn new(site: &ConsoleState, visitor: &LoggedInUser, submitted: SubmittedText) -> EditorPage {
-        let SubmittedText { text, base, timeout } = submitted;
-        let frame = site.frame(visitor, "document").await;
+        let SubmittedText { text, base_revision, timeout } = submitted;
+        let layout = site.page_layout(visitor, "document").await;
         EditorPage {
-            frame,
+            layout,
             text,
-            base,
+            base_revision,
             too_long: false,
             errors: Vec::new(),
-            others: None,
+            concurrent_changes: None,
             change: None,
             timeout,
         }
@@ -108,7 +108,7 @@ pub(super) async fn show_editor(
     let text = if too_long { String::new() } else { text };
     let initial = SubmittedText {
         text,
-        base: export.revision,
+        base_revision: export.revision,
         timeout: ConfirmTimeout::from_form(&FormFields::default()),
     };
     Ok(page::html(&EditorPage { too_long, ..EditorPage::new(&site, &visitor, initial).await }))
@@ -136,7 +136,7 @@ pub(super) async fn apply(
     let request = ApplyRequest {
         document: Some(Document::from(&parsed.document)),
         dry_run: false,
-        if_revision: Some(submitted.base),
+        if_revision: Some(submitted.base_revision),
         confirm_within_ms: submitted.timeout.as_millis(),
     };
     match call!(site, posted.user, apply, request).await {
@@ -167,11 +167,11 @@ async fn render_review(
         }
     };
     let active = site.export_config(visitor, None).await?;
-    if active.revision != page.base {
-        page.others = Some(concurrent_changes(site, visitor, page.base, &active).await?);
+    if active.revision != page.base_revision {
+        page.concurrent_changes = Some(concurrent_changes(site, visitor, page.base_revision, &active).await?);
         errors.clear();
     }
-    page.base = active.revision;
+    page.base_revision = active.revision;
     let request = ApplyRequest {
         document: Some(Document::from(&parsed.document)),
         dry_run: true,
@@ -195,7 +195,7 @@ async fn render_review(
         Err(_) => {}
     }
     page.errors = errors;
-    let status = if page.others.is_some() { StatusCode::CONFLICT } else { StatusCode::OK };
+    let status = if page.concurrent_changes.is_some() { StatusCode::CONFLICT } else { StatusCode::OK };
     Ok((status, page::html(&page)).into_response())
 }
 

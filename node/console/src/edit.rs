@@ -60,21 +60,21 @@ const MAX_LIST_ENTRIES: usize = 10_000;
 #[derive(Template)]
 #[template(path = "recipes.html")]
 struct ServiceTemplatesPage {
-    frame: PageLayout,
+    layout: PageLayout,
     categories: &'static [(&'static str, &'static [ServiceTemplate])],
 }
 
 #[derive(Template)]
 #[template(path = "edit.html")]
 struct FormPage {
-    frame: PageLayout,
+    layout: PageLayout,
     title: String,
     description: &'static str,
     url: String,
-    back: String,
+    back_url: String,
     kind: &'static str,
     /// The revision that the form's values are based on.
-    base: u64,
+    base_revision: u64,
     can_remove: bool,
     can_test: bool,
     sections: Vec<SectionView>,
@@ -89,16 +89,16 @@ struct FormPage {
 #[derive(Template)]
 #[template(path = "edit_review.html")]
 struct ReviewPage {
-    frame: PageLayout,
+    layout: PageLayout,
     title: String,
     url: String,
-    base: u64,
-    removes: bool,
+    base_revision: u64,
+    is_removal: bool,
     /// The form's values, to be submitted again.
     values: Vec<(&'static str, String)>,
     diff: Vec<String>,
     /// The main settings of a new service as labels and values. The diff does not list them.
-    facts: Vec<(&'static str, String)>,
+    settings_summary: Vec<(&'static str, String)>,
     warnings: Vec<FieldError>,
     certificate: Vec<String>,
     timeout: ConfirmTimeout,
@@ -137,7 +137,7 @@ pub(super) async fn show_form(
         let Some(recipe) = request.recipe else {
             let categories = recipes::TEMPLATE_CATEGORIES;
             return Ok(page::html(&ServiceTemplatesPage {
-                frame: site.frame(&visitor, "edit").await,
+                layout: site.page_layout(&visitor, "edit").await,
                 categories,
             }));
         };
@@ -406,7 +406,7 @@ impl<'r> FormRequest<'r> {
             |error: &FieldError| item.kind.field(&error.field).map_or("", |field| field.label.as_str());
         let errors = errors.into_iter().map(|error| (label(&error), error)).collect();
         let page = FormPage {
-            frame: self.console.frame(self.user, "edit").await,
+            layout: self.console.page_layout(self.user, "edit").await,
             title: self.title(),
             description: match item.kind {
                 ItemKind::Group => {
@@ -415,12 +415,12 @@ impl<'r> FormRequest<'r> {
                 _ => self.recipe.map_or("", |recipe| recipe.description),
             },
             url: self.url(),
-            back: match item.service.as_str() {
+            back_url: match item.service.as_str() {
                 "" => "/".to_owned(),
                 service => format!("/service?{}", encode_query(&[("service", service)])),
             },
             kind: item.kind.as_str(),
-            base: self.revision,
+            base_revision: self.revision,
             can_remove: !item.is_new(),
             can_test: !item.is_new() && item.kind == ItemKind::Service,
             sections,
@@ -457,17 +457,17 @@ impl<'r> FormRequest<'r> {
             .collect();
         let certificate = order.map(|order| order.describe(&self.console.api.state())).unwrap_or_default();
         let page = ReviewPage {
-            frame: self.console.frame(self.user, "edit").await,
+            layout: self.console.page_layout(self.user, "edit").await,
             title: match removes {
                 true => format!("Remove the {} {}?", self.item.kind.as_str(), self.item.name),
                 false => "Review the change".to_owned(),
             },
             url: self.url(),
-            base: self.revision,
-            removes,
+            base_revision: self.revision,
+            is_removal: removes,
             values,
             diff: change.diff,
-            facts: new_service.map(settings::summarize_settings).unwrap_or_default(),
+            settings_summary: new_service.map(settings::summarize_settings).unwrap_or_default(),
             warnings,
             certificate,
             timeout: ConfirmTimeout::from_form(&self.values),

@@ -41,8 +41,8 @@ pub(super) struct ActionEffect {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct TrafficShare {
     pub(super) name: String,
-    pub(super) now: String,
-    pub(super) then: String,
+    pub(super) current_share: String,
+    pub(super) new_share: String,
 }
 
 /// Describes what happens to open connections when `groups` move to another balancer.
@@ -357,7 +357,7 @@ impl ActionEffect {
         let rows = now.backends.iter().zip(&before).map(|(b, now)| {
             let at = then.backends.iter().position(|other| other.name == b.name);
             let then = at.map_or_else(|| "removed".to_owned(), |at| format_percent(after[at]));
-            TrafficShare { name: b.name.clone(), now: format_percent(*now), then }
+            TrafficShare { name: b.name.clone(), current_share: format_percent(*now), new_share: then }
         });
         let rows: Vec<TrafficShare> = rows.collect();
         let mut warnings = Vec::new();
@@ -367,7 +367,7 @@ impl ActionEffect {
                 now.name
             ));
         }
-        let changes = rows.iter().any(|row| row.now != row.then);
+        let changes = rows.iter().any(|row| row.current_share != row.new_share);
         ActionEffect { shares: if changes { rows } else { Vec::new() }, warnings, ..ActionEffect::default() }
     }
 
@@ -452,7 +452,7 @@ mod tests {
         }
         assert!(!effect.closes_connections && effect.warnings.is_empty());
         let rows: Vec<(&str, &str)> =
-            effect.shares.iter().map(|s| (s.now.as_str(), s.then.as_str())).collect();
+            effect.shares.iter().map(|s| (s.current_share.as_str(), s.new_share.as_str())).collect();
         assert_eq!(rows, [("50 %", "0 %"), ("50 %", "100 %")]);
 
         let mut alone = service(1);

@@ -24,7 +24,7 @@ impl ConsoleState {
 
     /// Returns the data for a page's header, menu and banners. `menu_entry` names the current entry
     /// of the menu.
-    pub(super) async fn frame(&self, visitor: &LoggedInUser, menu_entry: &'static str) -> PageLayout {
+    pub(super) async fn page_layout(&self, visitor: &LoggedInUser, menu_entry: &'static str) -> PageLayout {
         let pending = self.pending_banner(visitor).await.map(|banner| banner.to_string());
         PageLayout {
             node: self.api.node_name(),
@@ -33,8 +33,8 @@ impl ConsoleState {
             role: visitor.role.as_str(),
             is_operator: visitor.is_operator(),
             csrf: visitor.csrf.clone(),
-            notice: self.sessions.take_flash_message(&visitor.session_token),
-            pending,
+            flash_message: self.sessions.take_flash_message(&visitor.session_token),
+            pending_banner: pending,
         }
     }
 }

@@ -19,8 +19,8 @@ use crate::site::ConsoleState;
 #[template(path = "graphs.html")]
 struct GraphsTemplate {
     /// The URL query that shows the same page with the graphs of the last hour.
-    hour: String,
-    day: bool,
+    last_hour_query: String,
+    shows_last_day: bool,
     graphs: Vec<Graph>,
 }
 
@@ -28,7 +28,7 @@ struct GraphsTemplate {
 pub(super) struct Graph {
     pub(super) title: &'static str,
     /// The SVG and the latest value, if there are enough samples.
-    pub(super) drawn: Option<(String, String)>,
+    pub(super) svg_and_latest_value: Option<(String, String)>,
 }
 
 /// Returns only the graphs, for a page that refreshes them.
@@ -73,11 +73,12 @@ pub(super) fn render_graphs(
     let of_requests = service.mode == Mode::Http.to_wire();
     let shown = if of_requests { REQUEST_GRAPHS } else { CONNECTION_GRAPHS };
     let drawn = |what| site.graphs.render_svg((&service.name, backend), what, day);
-    let graphs = shown.iter().map(|&(title, what)| Graph { title, drawn: drawn(what) }).collect();
+    let graphs =
+        shown.iter().map(|&(title, what)| Graph { title, svg_and_latest_value: drawn(what) }).collect();
     let mut hour = vec![("service", service.name.as_str())];
     if !backend.is_empty() {
         hour.push(("backend", backend));
     }
-    let part = GraphsTemplate { hour: encode_query(&hour), day, graphs };
+    let part = GraphsTemplate { last_hour_query: encode_query(&hour), shows_last_day: day, graphs };
     part.render().map_err(|error| Status::internal(error.to_string()))
 }

@@ -35,7 +35,7 @@ const CONTEXT_LINES: usize = 3;
 #[derive(Template)]
 #[template(path = "history.html")]
 struct HistoryPage {
-    frame: PageLayout,
+    layout: PageLayout,
     entries: Vec<RevisionEntry>,
     events: Vec<EventRow>,
 }
@@ -43,10 +43,10 @@ struct HistoryPage {
 #[derive(Template)]
 #[template(path = "revision.html")]
 struct RevisionPage {
-    frame: PageLayout,
+    layout: PageLayout,
     entry: RevisionEntry,
     /// The previous revision, if it is still in the history.
-    before: Option<u64>,
+    previous_revision: Option<u64>,
     /// The changed settings, one per line.
     diff: Vec<String>,
     lines: Vec<DiffLine>,
@@ -57,17 +57,17 @@ struct RevisionPage {
 #[derive(Clone, Debug)]
 pub(super) struct RevisionEntry {
     pub(super) revision: u64,
-    pub(super) at: String,
-    pub(super) who: String,
+    pub(super) created_at: String,
+    pub(super) author: String,
     /// The operation that created the revision, such as `apply`.
-    pub(super) what: String,
+    pub(super) operation: String,
     /// A summary of the changed settings.
     pub(super) summary: String,
 }
 
 struct EventRow {
-    at: String,
-    who: String,
+    time: String,
+    actor: String,
     subject: String,
     text: String,
 }
@@ -99,13 +99,13 @@ pub(super) async fn show_page(
     };
     let events = site.api.call(visitor.api_caller(), request, call).await?;
     let events = events.into_iter().map(|event| EventRow {
-        at: format_time_to_second(event.at_unix_ms),
-        who: event.who,
+        time: format_time_to_second(event.at_unix_ms),
+        actor: event.who,
         subject: event.subject,
         text: if event.why.is_empty() { event.text } else { format!("{}: {}", event.text, event.why) },
     });
     Ok(page::html(&HistoryPage {
-        frame: site.frame(&visitor, "history").await,
+        layout: site.page_layout(&visitor, "history").await,
         entries,
         events: events.collect(),
     }))
@@ -146,8 +146,15 @@ pub(super) async fn show_revision(
         .map(|(old, new)| edit::diff_documents(&old, &new));
     let diff = changed.iter().flatten().take(MAX_DIFF_LINES).map(ToString::to_string).collect();
     let lines = diff_texts(old_text, new_text).await;
-    let frame = site.frame(&visitor, "history").await;
-    Ok(page::html(&RevisionPage { frame, entry, before, diff, lines, is_active: number == state.revision }))
+    let layout = site.page_layout(&visitor, "history").await;
+    Ok(page::html(&RevisionPage {
+        layout,
+        entry,
+        previous_revision: before,
+        diff,
+        lines,
+        is_active: number == state.revision,
+    }))
 }
 
 /// Returns the revisions whose numbers are in `range`, newest first.
@@ -161,11 +168,11 @@ pub(super) async fn list_revisions(
     let state = site.api.state();
     let entry = move |entry: komainu_proto::admin::HistoryEntry| RevisionEntry {
         revision: entry.revision,
-        at: format_time_to_second(entry.at_unix_ms),
-        who: entry.who,
+        created_at: format_time_to_second(entry.at_unix_ms),
+        author: entry.who,
         summary: changes_in_revision(&state, entry.revision)
             .map_or_else(|| entry.what.clone(), |changes| edit::summarize(&changes)),
-        what: entry.what,
+        operation: entry.what,
     };
     // Comparing large configurations takes time, and must not block other pages.
     let entries =

@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn guessing_at_many_names_locks_the_address() {
+    fn failed_logins_for_many_user_names_lock_out_the_client_address() {
         let (lockout, now) = (LoginLockout::default(), Instant::now());
         let address = |last| IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, last]);
         let guesses =

@@ -27,9 +27,9 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 #[template(path = "login.html")]
 struct LoginPage {
     node: String,
-    next: String,
+    redirect_path: String,
     name: String,
-    wrong: Option<String>,
+    error: Option<String>,
     no_users: bool,
 }
 
@@ -38,7 +38,7 @@ impl LoginPage {
         let no_users = site.api.state().users.is_empty();
         LoginPage {
             node: site.api.node_name(),
-            next: safe_redirect_path(next).to_owned(),
+            redirect_path: safe_redirect_path(next).to_owned(),
             no_users,
             ..LoginPage::default()
         }
@@ -74,7 +74,7 @@ pub(super) async fn log_in(
     let password = fields.get_untrimmed("password").to_owned();
     let refuse = |status: StatusCode, wrong: String| {
         let page =
-            LoginPage { name: name.clone(), wrong: Some(wrong), ..LoginPage::new(&site, fields.get("next")) };
+            LoginPage { name: name.clone(), error: Some(wrong), ..LoginPage::new(&site, fields.get("next")) };
         (status, page::html(&page)).into_response()
     };
     let locked = |left: Duration| {

@@ -22,13 +22,13 @@ use crate::site::ConsoleState;
 #[derive(Template)]
 #[template(path = "machine.html")]
 struct MachinePage {
-    frame: PageLayout,
+    layout: PageLayout,
     address: String,
     /// The administrative state of the machine's backends. It is empty if their states differ.
-    admin: &'static str,
+    admin_state: &'static str,
     /// The hidden field that identifies the machine in the forms that set its state.
-    target: [(&'static str, String); 1],
-    live: AutoRefreshPart,
+    hidden_fields: [(&'static str, String); 1],
+    live_fragment: AutoRefreshPart,
 }
 
 #[derive(Template)]
@@ -36,7 +36,7 @@ struct MachinePage {
 struct MachineStatusFragment {
     can_be_stopped: bool,
     /// The number of open connections and requests on all of the machine's backends.
-    open: String,
+    open_connections: String,
     needed_by: String,
     /// Each backend with the name of its service.
     backends: Vec<(String, BackendRow)>,
@@ -50,12 +50,12 @@ pub(super) async fn show_page(
     let at = action::parse_machine_address(&fields)?;
     let address = at.to_string();
     let status = site.api.status().await?;
-    let live = AutoRefreshPart::render(
+    let live_fragment = AutoRefreshPart::render(
         "/machine",
         &[("address", &address)],
         &MachineStatusFragment::new(&status, at)?,
     )?;
-    if let Some(part) = live.poll_response(&fields) {
+    if let Some(part) = live_fragment.poll_response(&fields) {
         return Ok(part);
     }
     let there = status.services.iter().flat_map(|s| &s.backends).filter(|b| machine::has_address(b, at));
@@ -65,8 +65,14 @@ pub(super) async fn show_page(
         [one] => AdminState::from_wire(one).map_or("", AdminState::as_str),
         _ => "",
     };
-    let frame = site.frame(&visitor, "machine").await;
-    Ok(page::html(&MachinePage { frame, admin, target: [("address", address.clone())], address, live }))
+    let layout = site.page_layout(&visitor, "machine").await;
+    Ok(page::html(&MachinePage {
+        layout,
+        admin_state: admin,
+        hidden_fields: [("address", address.clone())],
+        address,
+        live_fragment,
+    }))
 }
 
 impl MachineStatusFragment {
@@ -83,7 +89,7 @@ impl MachineStatusFragment {
         });
         Ok(MachineStatusFragment {
             can_be_stopped: machine.can_be_stopped,
-            open: count(machine.flows),
+            open_connections: count(machine.flows),
             needed_by: machine::join_names(&machine.needed_by),
             backends: backends.collect(),
         })

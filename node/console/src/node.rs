@@ -24,11 +24,11 @@ const REFRESH_INTERVAL_S: u32 = 10;
 #[derive(Template)]
 #[template(path = "node.html")]
 struct NodePage {
-    frame: PageLayout,
+    layout: PageLayout,
     name: String,
     balancer: bool,
     drained: bool,
-    live: AutoRefreshPart,
+    live_fragment: AutoRefreshPart,
 }
 
 #[derive(Template)]
@@ -36,14 +36,14 @@ struct NodePage {
 struct NodeStatusFragment {
     name: String,
     /// The reason why the node did not respond. It is empty if the node responded.
-    no_answer: String,
+    unreachable_reason: String,
     balancer: bool,
     drained: bool,
-    owns: String,
-    lacks: Vec<String>,
-    notices: Vec<String>,
+    owned_groups: String,
+    readiness_problems: Vec<String>,
+    warnings: Vec<String>,
     /// Details of the node as labels and values.
-    facts: Vec<(&'static str, String)>,
+    details: Vec<(&'static str, String)>,
     networks: Vec<NetworkRow>,
     /// The time and text of each log message, newest first.
     log: Vec<(String, String)>,
@@ -53,7 +53,7 @@ struct NodeStatusFragment {
 
 struct NetworkRow {
     interface: String,
-    about: String,
+    description: String,
     received: String,
     sent: String,
     packet_errors: String,
@@ -66,15 +66,16 @@ pub(super) async fn show_page(
 ) -> Result<Response, ErrorPage> {
     let name = fields.get("name").to_owned();
     let shown = call!(site, visitor, node_show, NodeShowRequest { node: name.clone() }).await?;
-    let live = NodeStatusFragment::new(shown, visitor.is_operator());
-    let (name, balancer, drained) = (live.name.clone(), live.balancer, live.drained);
-    let live =
-        AutoRefreshPart::render("/node", &[("name", &name)], &live)?.with_poll_interval(REFRESH_INTERVAL_S);
-    if let Some(part) = live.poll_response(&fields) {
+    let live_fragment = NodeStatusFragment::new(shown, visitor.is_operator());
+    let (name, balancer, drained) =
+        (live_fragment.name.clone(), live_fragment.balancer, live_fragment.drained);
+    let live_fragment = AutoRefreshPart::render("/node", &[("name", &name)], &live_fragment)?
+        .with_poll_interval(REFRESH_INTERVAL_S);
+    if let Some(part) = live_fragment.poll_response(&fields) {
         return Ok(part);
     }
-    let frame = site.frame(&visitor, "node").await;
-    Ok(page::html(&NodePage { frame, name, balancer, drained, live }))
+    let layout = site.page_layout(&visitor, "node").await;
+    Ok(page::html(&NodePage { layout, name, balancer, drained, live_fragment }))
 }
 
 impl NodeStatusFragment {
@@ -131,7 +132,7 @@ impl NodeStatusFragment {
             };
             NetworkRow {
                 interface: counted.interface,
-                about: about.join(", "),
+                description: about.join(", "),
                 received: both(counted.received_bits_per_second, counted.received_bytes),
                 sent: both(counted.sent_bits_per_second, counted.sent_bytes),
                 packet_errors: format!(
@@ -145,11 +146,11 @@ impl NodeStatusFragment {
             drained: member.drained,
             balancer: member.role == Role::Balancer.to_wire(),
             name: member.name,
-            no_answer,
-            owns: owns.join(", "),
-            lacks,
-            notices,
-            facts,
+            unreachable_reason: no_answer,
+            owned_groups: owns.join(", "),
+            readiness_problems: lacks,
+            warnings: notices,
+            details: facts,
             networks: networks.collect(),
             log: log
                 .into_iter()

@@ -41,9 +41,9 @@ const CERTIFICATE_MISSING: &str = "certificate_missing";
 #[derive(Template)]
 #[template(path = "overview.html")]
 struct OverviewPage {
-    frame: PageLayout,
+    layout: PageLayout,
     filter: String,
-    live: AutoRefreshPart,
+    live_fragment: AutoRefreshPart,
 }
 
 /// The part of the page that refreshes automatically.
@@ -65,7 +65,7 @@ struct OverviewFragment {
     certificates: Vec<CertificateRow>,
     more_certificates: usize,
     filter: String,
-    more: usize,
+    more_services: usize,
 }
 
 struct GroupRow {
@@ -73,9 +73,9 @@ struct GroupRow {
     vips: Vec<String>,
     owner: Option<String>,
     standby: String,
-    can_move: bool,
+    can_switch_over: bool,
     /// A description of the group's local delivery, if it has any.
-    local: Option<String>,
+    local_delivery: Option<String>,
     tracked_checks: Vec<TrackedCheckRow>,
 }
 
@@ -110,26 +110,26 @@ struct NodeRow {
     role: &'static str,
     class: &'static str,
     state: String,
-    leads: bool,
+    is_leader: bool,
 }
 
 /// A service with its backends, formatted for display.
 pub(super) struct ServiceView {
     pub(super) name: String,
     pub(super) endpoint: String,
-    pub(super) about: String,
+    pub(super) description: String,
     /// The TLS setting, host names and paths of a proxied service.
     pub(super) routing: String,
     /// A description of the health check.
     pub(super) check: String,
     /// A summary of the service's traffic in the last hour.
-    pub(super) hour: String,
-    pub(super) failed: bool,
+    pub(super) last_hour_summary: String,
+    pub(super) has_errors: bool,
     /// The heading of the column with the open connections or requests.
-    pub(super) open: &'static str,
+    pub(super) connections_heading: &'static str,
     pub(super) backends: Vec<BackendRow>,
     /// The number of backends that are not shown.
-    pub(super) more: usize,
+    pub(super) more_backends: usize,
 }
 
 /// One row of a backend table.
@@ -143,7 +143,7 @@ pub(super) struct BackendRow {
     pub(super) connections: String,
     pub(super) share: String,
     /// The name and label of the action that the row offers.
-    pub(super) next: (&'static str, &'static str),
+    pub(super) offered_action: (&'static str, &'static str),
 }
 
 pub(super) async fn show_page(
@@ -153,15 +153,15 @@ pub(super) async fn show_page(
 ) -> Result<Response, ErrorPage> {
     let filter = fields.get("find").to_owned();
     let status = site.api.status().await?;
-    let live = OverviewFragment::new(&status, &site.api.state(), &visitor, &filter);
-    let live = AutoRefreshPart::render("/", &[("find", &filter)], &live)?;
-    if let Some(part) = live.poll_response(&fields) {
+    let live_fragment = OverviewFragment::new(&status, &site.api.state(), &visitor, &filter);
+    let live_fragment = AutoRefreshPart::render("/", &[("find", &filter)], &live_fragment)?;
+    if let Some(part) = live_fragment.poll_response(&fields) {
         return Ok(part);
     }
-    let mut frame = site.frame(&visitor, "overview").await;
+    let mut layout = site.page_layout(&visitor, "overview").await;
     // The auto-refreshing part of this page already shows the pending change's banner.
-    frame.pending = None;
-    Ok(page::html(&OverviewPage { frame, filter, live }))
+    layout.pending_banner = None;
+    Ok(page::html(&OverviewPage { layout, filter, live_fragment }))
 }
 
 impl OverviewFragment {
@@ -206,8 +206,8 @@ impl OverviewFragment {
                 vips: group.vips.clone(),
                 owner: group.owner.clone(),
                 standby,
-                can_move: visitor.is_operator() && ready.is_some(),
-                local: describe_local_delivery(group),
+                can_switch_over: visitor.is_operator() && ready.is_some(),
+                local_delivery: describe_local_delivery(group),
                 tracked_checks: group.tracked_checks.iter().map(TrackedCheckRow::new).collect(),
             }
         });
@@ -226,7 +226,7 @@ impl OverviewFragment {
                 role: keywords::role_keyword(member.role),
                 class,
                 state,
-                leads,
+                is_leader: leads,
             }
         });
         let found = |service: &&ServiceStatus| {
@@ -273,7 +273,7 @@ impl OverviewFragment {
             certificates,
             more_certificates,
             filter: filter.to_owned(),
-            more,
+            more_services: more,
         }
     }
 }
@@ -297,7 +297,7 @@ impl ServiceView {
         ServiceView {
             name: service.name.clone(),
             endpoint: format_service_endpoints(service),
-            about: format!(
+            description: format!(
                 "{}, mode {}, group {}",
                 keywords::protocol_keyword(service.protocol),
                 keywords::mode_keyword(service.mode),
@@ -305,15 +305,22 @@ impl ServiceView {
             ),
             routing: config.map(settings::describe_routing).unwrap_or_default(),
             check: config.map(settings::describe_health_check).unwrap_or_default(),
-            hour: service
+            last_hour_summary: service
                 .last_hour
                 .as_ref()
                 .map(|hour| summarize_traffic(hour, service.mode))
                 .unwrap_or_default(),
-            failed: service.last_hour.as_ref().is_some_and(|hour| hour.errors > 0 || hour.unanswered_ms > 0),
-            open: if service.mode == Mode::Http.to_wire() { "Requests in progress" } else { "Connections" },
+            has_errors: service
+                .last_hour
+                .as_ref()
+                .is_some_and(|hour| hour.errors > 0 || hour.unanswered_ms > 0),
+            connections_heading: if service.mode == Mode::Http.to_wire() {
+                "Requests in progress"
+            } else {
+                "Connections"
+            },
             backends,
-            more,
+            more_backends: more,
         }
     }
 }
@@ -400,7 +407,11 @@ impl BackendRow {
             detail,
             connections: if service.counters_known { count(backend.flows) } else { "?".to_owned() },
             share: format_percent(share),
-            next: if admin == AdminState::Enabled { ("drain", "Drain") } else { ("enable", "Enable") },
+            offered_action: if admin == AdminState::Enabled {
+                ("drain", "Drain")
+            } else {
+                ("enable", "Enable")
+            },
         }
     }
 }
@@ -498,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn active_backend_has_the_whole_share() {
+    fn active_backend_of_an_active_backup_service_gets_all_traffic() {
         let up = |name| backend(name, AdminState::Enabled, Health::Up);
         let mut service = status_with_backends(vec![up("db1"), BackendStatus { active: true, ..up("db2") }])
             .services

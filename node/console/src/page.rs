@@ -120,9 +120,9 @@ pub(super) struct PageLayout {
     pub(super) role: &'static str,
     pub(super) is_operator: bool,
     pub(super) csrf: String,
-    pub(super) notice: Option<String>,
+    pub(super) flash_message: Option<String>,
     /// The HTML of the banner for a change that waits for confirmation.
-    pub(super) pending: Option<String>,
+    pub(super) pending_banner: Option<String>,
 }
 
 /// Renders a template as an HTML response.
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn each_node_finds_its_own_cookie() {
+    fn session_cookie_is_selected_by_its_per_node_name() {
         let headers = header_map(&[("cookie", "a=b; __Host-komainu-1=one; __Host-komainu-2=two")]);
         assert_eq!(cookie_value(&headers, "__Host-komainu-2"), Some("two"));
         assert_eq!(cookie_value(&headers, "__Host-komainu-3"), None);

@@ -40,16 +40,16 @@ const MAX_LISTED_OUTAGES: usize = 10;
 #[derive(Template)]
 #[template(path = "report.html")]
 struct ReportPage {
-    frame: PageLayout,
+    layout: PageLayout,
     /// The service that the report is limited to. It is empty for all services.
     service: String,
     from: String,
     until: String,
     /// The links that choose a period: the URL query, the label, and whether it is the current one.
-    lengths: Vec<(String, &'static str, bool)>,
+    period_choices: Vec<(String, &'static str, bool)>,
     /// The URL query of the report for the preceding period.
-    earlier: String,
-    later: Option<String>,
+    previous_period_query: String,
+    next_period_query: Option<String>,
     class: &'static str,
     summary: String,
     details: Vec<String>,
@@ -67,18 +67,18 @@ struct OwnerRow {
     owner: String,
     from: String,
     until: String,
-    why: String,
+    reason: String,
 }
 
 struct OutageRow {
     backend: String,
     /// The URL query of the backend's page. It is empty if there is no such page.
     url: String,
-    times: String,
-    down: String,
+    outage_count: String,
+    downtime: String,
     reason: String,
     /// For each outage, the URL query of the report for the surrounding hour, and a description.
-    spans: Vec<(String, String)>,
+    period_links: Vec<(String, String)>,
 }
 
 struct ServiceRow {
@@ -86,13 +86,13 @@ struct ServiceRow {
     /// The URL query of the report for this service only.
     url: String,
     traffic: String,
-    failed: bool,
+    has_errors: bool,
 }
 
 struct ChangeRow {
-    at: String,
-    who: String,
-    what: String,
+    time: String,
+    author: String,
+    description: String,
 }
 
 /// The period that a report covers, and the service that it is limited to, if any.
@@ -135,13 +135,13 @@ pub(super) async fn show_page(
     let report = call!(site, visitor, report, request).await?;
     let status = site.api.status().await?;
     let mode = |name: &str| status.services.iter().find(|s| s.name == name).map_or(0, |s| s.mode);
-    let frame = site.frame(&visitor, "history").await;
-    Ok(page::html(&ReportPage::new(frame, report, window, now, mode)))
+    let layout = site.page_layout(&visitor, "history").await;
+    Ok(page::html(&ReportPage::new(layout, report, window, now, mode)))
 }
 
 impl ReportPage {
     fn new(
-        frame: PageLayout,
+        layout: PageLayout,
         report: ReportResponse,
         window: ReportPeriod<'_>,
         now: u64,
@@ -220,31 +220,36 @@ impl ReportPage {
             owner: if o.owner.is_empty() { "no owner".to_owned() } else { o.owner },
             from: format_time_to_second(o.from_unix_ms),
             until: o.until_unix_ms.map_or_else(|| "now".to_owned(), format_time_to_second),
-            why: o.why,
+            reason: o.why,
         };
         let outage = |o: komainu_proto::admin::ServerOutage| OutageRow {
             url: o.server.split_once('/').map_or_else(String::new, |(service, backend)| {
                 encode_query(&[("service", service), ("backend", backend)])
             }),
             backend: o.server,
-            times: format_count(o.times.into(), "time"),
-            down: format_duration(o.down_ms),
+            outage_count: format_count(o.times.into(), "time"),
+            downtime: format_duration(o.down_ms),
             reason: o.reason,
-            spans: o.spans.iter().rev().map(|s| (around(s.from_unix_ms), format_time_span(s))).collect(),
+            period_links: o
+                .spans
+                .iter()
+                .rev()
+                .map(|s| (around(s.from_unix_ms), format_time_span(s)))
+                .collect(),
         };
         let served = |s: komainu_proto::admin::ServiceReport| {
             let counts = s.traffic.unwrap_or_default();
             ServiceRow {
                 url: ReportPeriod { service: &s.service, ..window }.url_query(),
                 traffic: summarize_traffic(&counts, mode(&s.service)),
-                failed: counts.errors > 0 || counts.unanswered_ms > 0,
+                has_errors: counts.errors > 0 || counts.unanswered_ms > 0,
                 name: s.service,
             }
         };
         let change = |event: komainu_proto::admin::Event| ChangeRow {
-            at: format_time_to_second(event.at_unix_ms),
-            who: event.who,
-            what: if event.subject.is_empty() {
+            time: format_time_to_second(event.at_unix_ms),
+            author: event.who,
+            description: if event.subject.is_empty() {
                 event.text
             } else {
                 format!("{}: {}", event.subject, event.text)
@@ -255,13 +260,13 @@ impl ReportPage {
         };
         let later = ReportPeriod { until_ms: (window.until_ms + window.hours * HOUR_MS).min(now), ..window };
         ReportPage {
-            frame,
+            layout,
             service: window.service.to_owned(),
             from: format_time_to_minute(window.since_ms()),
             until: format_time_to_minute(window.until_ms),
-            lengths: PERIOD_CHOICES.into_iter().map(length).collect(),
-            earlier: ReportPeriod { until_ms: window.since_ms(), ..window }.url_query(),
-            later: (window.until_ms + 60_000 < now).then(|| later.url_query()),
+            period_choices: PERIOD_CHOICES.into_iter().map(length).collect(),
+            previous_period_query: ReportPeriod { until_ms: window.since_ms(), ..window }.url_query(),
+            next_period_query: (window.until_ms + 60_000 < now).then(|| later.url_query()),
             class,
             summary: summary.to_owned(),
             details,
@@ -298,7 +303,7 @@ fn render_period_graphs(points: &[TrafficPoint], window: ReportPeriod<'_>, mode:
                 *slot = Some(value(traffic) / seconds);
             }
         }
-        Graph { title, drawn: graph::render_values_as_svg(&values, what) }
+        Graph { title, svg_and_latest_value: graph::render_values_as_svg(&values, what) }
     };
     let of_requests = mode == Mode::Http.to_wire();
     let mut all = vec![

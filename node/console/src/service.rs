@@ -22,13 +22,13 @@ const MAX_BACKENDS: usize = 500;
 #[derive(Template)]
 #[template(path = "service.html")]
 struct ServicePage {
-    frame: PageLayout,
+    layout: PageLayout,
     name: String,
     endpoint: String,
-    about: String,
+    description: String,
     /// The main settings as labels and values.
-    facts: Vec<(&'static str, String)>,
-    live: AutoRefreshPart,
+    settings_summary: Vec<(&'static str, String)>,
+    live_fragment: AutoRefreshPart,
     graphs: String,
 }
 
@@ -45,13 +45,13 @@ struct ServiceStatusFragment {
 /// The request statistics of one backend.
 struct RequestStatistics {
     backend: String,
-    all: String,
-    waiting: String,
+    total: String,
+    queued: String,
     /// The number of responses in each status class, 1xx to 5xx.
-    answers: [(&'static str, String); 5],
+    responses_by_class: [(&'static str, String); 5],
     /// Whether any response had a 5xx status.
-    failed: bool,
-    time: String,
+    has_5xx: bool,
+    response_time: String,
 }
 
 pub(super) async fn show_page(
@@ -63,25 +63,34 @@ pub(super) async fn show_page(
     // Bookmarks from earlier releases use the parameter `name`.
     let name = if fields.get("service").is_empty() { fields.get("name") } else { fields.get("service") };
     let service = find::service(&status, name)?;
-    let live = ServiceStatusFragment {
+    let live_fragment = ServiceStatusFragment {
         service: overview::ServiceView::new(service, None, MAX_BACKENDS),
         is_operator: visitor.is_operator(),
         requests: collect_request_statistics(service),
     };
-    let live = AutoRefreshPart::render("/service", &[("service", name)], &live)?;
-    if let Some(part) = live.poll_response(&fields) {
+    let live_fragment = AutoRefreshPart::render("/service", &[("service", name)], &live_fragment)?;
+    if let Some(part) = live_fragment.poll_response(&fields) {
         return Ok(part);
     }
     let graphs = graphs::render_graphs(&site, service, "", fields.get("span") == "day")?;
-    let overview::ServiceView { name, endpoint, about, .. } = overview::ServiceView::new(service, None, 0);
+    let overview::ServiceView { name, endpoint, description, .. } =
+        overview::ServiceView::new(service, None, 0);
     let facts = site
         .api
         .state()
         .service_named(&name)
         .map(|s| settings::summarize_settings(&s.config))
         .unwrap_or_default();
-    let frame = site.frame(&visitor, "service").await;
-    Ok(page::html(&ServicePage { frame, name, endpoint, about, facts, live, graphs }))
+    let layout = site.page_layout(&visitor, "service").await;
+    Ok(page::html(&ServicePage {
+        layout,
+        name,
+        endpoint,
+        description,
+        settings_summary: facts,
+        live_fragment,
+        graphs,
+    }))
 }
 
 /// Returns the statistics of each backend, followed by the responses that the proxy generated.
@@ -100,17 +109,17 @@ impl RequestStatistics {
     fn new(backend: &str, all: u64, http: &HttpCounters) -> RequestStatistics {
         RequestStatistics {
             backend: backend.to_owned(),
-            all: count(all),
-            waiting: count(http.queued),
-            answers: [
+            total: count(all),
+            queued: count(http.queued),
+            responses_by_class: [
                 ("1xx", count(http.answers_1xx)),
                 ("2xx", count(http.answers_2xx)),
                 ("3xx", count(http.answers_3xx)),
                 ("4xx", count(http.answers_4xx)),
                 ("5xx", count(http.answers_5xx)),
             ],
-            failed: http.answers_5xx > 0,
-            time: format!("{} ms", count(http.response_ms)),
+            has_5xx: http.answers_5xx > 0,
+            response_time: format!("{} ms", count(http.response_ms)),
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::site::ConsoleState;
 #[derive(Template)]
 #[template(path = "users.html")]
 struct UsersPage {
-    frame: PageLayout,
+    layout: PageLayout,
     /// Each user's name and role.
     users: Vec<(String, &'static str)>,
     roles: &'static [UserRole],
@@ -100,7 +100,7 @@ async fn render_page(
 ) -> Result<Response, ErrorPage> {
     let users = site.users(visitor).await?;
     Ok(page::html(&UsersPage {
-        frame: site.frame(visitor, "users").await,
+        layout: site.page_layout(visitor, "users").await,
         users,
         roles: UserRole::ALL,
         is_admin: visitor.role >= UserRole::Admin,

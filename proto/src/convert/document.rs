@@ -526,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn weight_zero_stays_zero() {
+    fn explicit_weight_zero_is_not_replaced_by_the_default() {
         let mut wire = service();
         wire.backends[0].weight = Some(0);
         assert_eq!(domain::Service::try_from(&wire).unwrap().backends[0].weight, 0);

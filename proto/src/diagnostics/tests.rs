@@ -16,7 +16,7 @@ fn sample_field_value(code: &str, field: &str) -> &'static str {
 }
 
 #[test]
-fn every_event_survives_its_legacy_sentence() {
+fn events_round_trip_through_the_legacy_text_format() {
     for code in include_str!("legacy/events.txt").lines().filter_map(|line| line.split(' ').next()) {
         let event = EventData::from_texts(code, |field| sample_field_value(code, field)).unwrap();
         let subject = if code.starts_with("proxy") { "proxy on lb1" } else { "web" };
@@ -25,7 +25,7 @@ fn every_event_survives_its_legacy_sentence() {
 }
 
 #[test]
-fn every_warning_survives_its_legacy_sentence() {
+fn warnings_round_trip_through_the_legacy_text_format() {
     for code in include_str!("legacy/warnings.txt").lines().filter_map(|line| line.split(' ').next()) {
         let warning = Warning::from_texts(code, |field| sample_field_value(code, field)).unwrap();
         assert_eq!(legacy::parse_warning(&legacy::format_warning(&warning.to_wire())), warning);
@@ -33,7 +33,7 @@ fn every_warning_survives_its_legacy_sentence() {
 }
 
 #[test]
-fn sentences_of_0_4_0_are_read_and_written_exactly() {
+fn message_texts_of_release_0_4_0_are_parsed_and_formatted_exactly() {
     let joined = EventData::NodeJoined {
         role: Role::Balancer,
         address: "[fd00::1]:7800".into(),

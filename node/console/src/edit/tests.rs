@@ -135,7 +135,7 @@ fn every_configuration_key_has_a_form_field() {
 }
 
 #[test]
-fn mode_tcp_shows_exactly_the_keys_of_its_table() {
+fn form_for_mode_tcp_shows_exactly_the_tcp_settings() {
     let values = FormFields(
         [("mode", "tcp"), ("http.tls", "yes")]
             .into_iter()
