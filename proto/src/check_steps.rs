@@ -33,10 +33,10 @@ pub enum TemplatePart {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StepError {
     /// The first word is not a keyword.
-    #[error("the step does not begin with a known keyword")]
+    #[error("the health check step does not begin with a known keyword")]
     UnknownKeyword,
     /// Nothing follows the keyword.
-    #[error("the step has no value")]
+    #[error("the health check step has no value")]
     MissingValue,
     /// The value of a hexadecimal step is malformed.
     #[error("invalid hexadecimal bytes")]
@@ -54,7 +54,7 @@ impl StepError {
     pub fn suggested_fix(self) -> &'static str {
         match self {
             StepError::UnknownKeyword => {
-                "begin it with send, send-hex, expect, expect-hex or expect-regex, followed by a space"
+                "begin the step with send, send-hex, expect, expect-hex or expect-regex, followed by a space"
             }
             StepError::MissingValue => "add a space and a value, as in \"expect +PONG\"",
             StepError::InvalidHex => "write two digits for each byte, as in \"send-hex 00 ff\"",

@@ -71,7 +71,10 @@ impl FromStr for Network {
             Some(len) => {
                 let len = len.parse::<u8>().ok().filter(|len| *len <= most);
                 len.ok_or_else(|| {
-                    wrong("has an invalid prefix length", format!("the prefix length must be 0 to {most}"))
+                    wrong(
+                        "the network has an invalid prefix length",
+                        format!("the prefix length must be 0 to {most}"),
+                    )
                 })?
             }
         };

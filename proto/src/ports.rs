@@ -79,7 +79,7 @@ impl FromStr for Ports {
         match (port(first), port(last)) {
             (Some(first), Some(last)) if first <= last => Ok(Ports { first, last }),
             (Some(_), Some(_)) => Err(wrong("ends before it begins")),
-            _ => Err(wrong("is not a port or a range of ports")),
+            _ => Err(wrong("the value is not a port or a range of ports")),
         }
     }
 }
@@ -130,7 +130,8 @@ impl FromStr for LocalPort {
                 .to_owned(),
         };
         let (protocol, ports) = text.split_once('/').ok_or_else(|| invalid("names no protocol"))?;
-        let protocol: Protocol = protocol.parse().map_err(|_| invalid("does not begin with tcp/ or udp/"))?;
+        let protocol: Protocol =
+            protocol.parse().map_err(|_| invalid("the value does not begin with tcp/ or udp/"))?;
         let Ports { first, last } = ports.parse::<Ports>().map_err(|error| invalid(&error.reason))?;
         Ok(LocalPort { protocol, first, last })
     }

@@ -70,7 +70,7 @@ fn fit_into_trailer(problems: Vec<Problem>) -> Vec<Problem> {
     }
     if first.len() < count {
         let more = count - first.len();
-        let (field, reason) = ("further errors".to_owned(), format!("there are at least {more} more"));
+        let (field, reason) = ("further errors".to_owned(), format!("there are at least {more} more errors"));
         let action = "fix these first".to_owned();
         first.push(Problem { field, value: String::new(), reason, action });
     }

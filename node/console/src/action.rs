@@ -58,7 +58,7 @@ impl Action {
     /// A field is missing or invalid.
     pub(super) fn from_form(fields: &FormFields) -> Result<Action, Status> {
         let text = |name: &'static str| match fields.get(name) {
-            "" => Err(errors::invalid_argument(name, "", "is missing", "go back and fill it in")),
+            "" => Err(errors::invalid_argument(name, "", "is missing", "go back and fill in the field")),
             text => Ok(text.to_owned()),
         };
         let number = |name: &'static str| {

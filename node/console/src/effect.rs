@@ -341,7 +341,7 @@ impl ActionEffect {
                 && m.fit == Some(true)
                 && !m.drained
         });
-        let alone = "No other balancer can take over now. This one keeps forwarding until another can.";
+        let alone = "No other balancer can take over now. This balancer keeps forwarding until another can.";
         Ok(ActionEffect {
             title: format!("Drain {name}?"),
             lines: vec![line],

@@ -42,7 +42,7 @@ pub(super) fn editable_backend<'s>(
 ) -> Result<(&'s ServiceStatus, &'s BackendStatus), ErrorPage> {
     let (service, found) = backend(status, service_name, name)?;
     if found.discovered {
-        let action = "change its DNS record, or drain or disable it";
+        let action = "change the DNS record, or drain or disable the backend";
         return Err(errors::invalid_argument("backend", name, "comes from DNS", action).into());
     }
     Ok((service, found))

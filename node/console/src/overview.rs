@@ -362,9 +362,10 @@ impl BackendRow {
             (AdminState::Disabled, _) => ("off", "disabled", format!("by an operator{down}")),
             (AdminState::Draining, _) => {
                 let (state, detail) = match backend.drain_left_ms {
-                    Some(left) => {
-                        ("draining", format!("will be disabled in {}", time::format_duration(left)))
-                    }
+                    Some(left) => (
+                        "draining",
+                        format!("the backend will be disabled in {}", time::format_duration(left)),
+                    ),
                     None if backend.flows == 0 && service.counters_known => {
                         ("drained", "no open connections".to_owned())
                     }
@@ -373,7 +374,7 @@ impl BackendRow {
                 ("drain", state, detail + &down)
             }
             (AdminState::Enabled, _) if backend.withdrawn => {
-                ("drain", "draining", "no longer in DNS: gets no new connections".to_owned())
+                ("drain", "draining", "no longer in DNS: the backend gets no new connections".to_owned())
             }
             (AdminState::Enabled, Health::Down) if backend.down_is_expected => {
                 ("off", "down", format!("as expected: {}", backend.reason))
@@ -383,7 +384,7 @@ impl BackendRow {
             }
             (AdminState::Enabled, Health::Unknown) => ("wait", "not checked yet", String::new()),
             (AdminState::Enabled, Health::Up) if backend.weight == 0 => {
-                ("off", "up", "weight 0: gets no new connections".to_owned())
+                ("off", "up", "weight 0: the backend gets no new connections".to_owned())
             }
             (AdminState::Enabled, Health::Up) if is_active_backup(service) => {
                 ("good", "up", if backend.active { "active" } else { "standby" }.to_owned())

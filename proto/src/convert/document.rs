@@ -35,7 +35,7 @@ macro_rules! impl_enum_conversions {
             fn try_from(value: wire::$name) -> Result<Self, ConvertError> {
                 match value {
                     wire::$name::Unspecified => None::<Self>$(.or(Some(domain::$name::$absent)))?.ok_or_else(|| {
-                        let action = format!("is missing: use one of {}", domain::$name::words());
+                        let action = format!("the value is missing: use one of {}", domain::$name::words());
                         ConvertError::new($field, "", action)
                     }),
                     $(wire::$name::$variant => Ok(domain::$name::$variant)),+
@@ -51,7 +51,7 @@ macro_rules! impl_enum_conversions {
             /// has no default.
             pub fn from_wire(number: i32) -> Result<Self, ConvertError> {
                 wire::$name::try_from(number)
-                    .map_err(|_| ConvertError::new($field, number, "is not known to this version"))?
+                    .map_err(|_| ConvertError::new($field, number, "the value is not known to this version"))?
                     .try_into()
             }
 
@@ -252,7 +252,11 @@ fn proxy_settings(service: &wire::Service) -> Result<Option<domain::Http>, Conve
         _ => (&service.http, &service.tcp, "tcp"),
     };
     if other.is_some() {
-        return Err(ConvertError::new(other_name, "", format!("is valid only in mode {other_name}")));
+        return Err(ConvertError::new(
+            other_name,
+            "",
+            format!("this table is valid only in mode {other_name}"),
+        ));
     }
     let settings = settings.as_ref().map(domain::Http::try_from).transpose();
     settings.map_err(|error| error.with_parent_field(mode.proxy_table()))
@@ -261,9 +265,8 @@ fn proxy_settings(service: &wire::Service) -> Result<Option<domain::Http>, Conve
 fn convert_http_status(field: &str, number: Option<u32>, default: u16) -> Result<u16, ConvertError> {
     match number {
         None => Ok(default),
-        Some(number) => {
-            u16::try_from(number).map_err(|_| ConvertError::new(field, number, "is not an HTTP status"))
-        }
+        Some(number) => u16::try_from(number)
+            .map_err(|_| ConvertError::new(field, number, "the value is not an HTTP status")),
     }
 }
 

@@ -150,12 +150,12 @@ pub(super) fn parse_addresses(field: &str, texts: &[String]) -> Result<Vec<IpAdd
 }
 
 pub(super) fn parse_address(field: &str, text: &str) -> Result<IpAddr, ConvertError> {
-    text.parse().map_err(|_| ConvertError::new(field, text, "is not an IPv4 or IPv6 address"))
+    text.parse().map_err(|_| ConvertError::new(field, text, "the value is not an IPv4 or IPv6 address"))
 }
 
 pub(super) fn convert_port(field: &str, number: u32) -> Result<u16, ConvertError> {
     u16::try_from(number)
         .ok()
         .filter(|&port| port != 0)
-        .ok_or_else(|| ConvertError::new(field, number, "is not a port: use 1 to 65535"))
+        .ok_or_else(|| ConvertError::new(field, number, "the value is not a port: use 1 to 65535"))
 }

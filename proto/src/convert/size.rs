@@ -32,7 +32,10 @@ pub fn expanded_len(service: &wire::Service) -> usize {
 /// Fails if they exceed [`MAX_EXPANDED_LEN`], or if a name is far too long.
 pub fn check_size_limits(services: &[wire::Service]) -> Result<(), ConvertError> {
     if let Some(i) = services.iter().position(|service| service.name.len() > MAX_SERVICE_NAME_LEN) {
-        let reason = format!("is too long ({} bytes); use at most 63 characters", services[i].name.len());
+        let reason = format!(
+            "the service name is too long ({} bytes); use at most 63 characters",
+            services[i].name.len()
+        );
         return Err(ConvertError::new(format!("service[{i}].name"), "", reason));
     }
     let len = services.iter().map(expanded_len).fold(0, usize::saturating_add);

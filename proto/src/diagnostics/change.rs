@@ -59,19 +59,19 @@ catalogue! {
 
         /// `preempt_delay_ms` is set without `preempt`.
         PreemptDelayUnused "preempt_delay_unused" Warning [group] { group: String }
-            => "it has no effect without preempt",
-            "add preempt = true, or leave it out";
+            => "preempt_delay_ms has no effect without preempt",
+            "add preempt = true, or remove preempt_delay_ms";
 
         /// `expected_backends` exceeds the number of backends.
         ExpectedBackendsTooHigh "expected_backends_too_high" Warning [service]
             { service: String, expected: u64, backends: u64 }
-            => format!("the service has at most {backends}, so it will never count as healthy"),
-            "lower it, or add backends";
+            => format!("the service has at most {backends} backend{}, so it will never count as healthy", if *backends == 1 { "" } else { "s" }),
+            "lower expected_backends, or add backends";
 
         /// An `active_backup` service keeps its connections to a failed backend.
         FormerActiveBackendKept "former_active_backend_kept" Warning [service] { service: String }
             => "connections stay on the former active backend, so two backends can be in use at once",
-            "leave it out if only one backend may be written to";
+            "remove this setting if only one backend may accept writes";
 
         /// An entry of `paths` contains `*`, which is matched literally.
         PathWildcardLiteral "path_wildcard_literal" Warning [service, path] { service: String, path: String }
@@ -104,14 +104,14 @@ catalogue! {
 
         /// A VIP is outside the networks of the service interface.
         VipNotLocal "vip_not_local" Warning [address] { address: String, networks: String }
-            => format!("is outside the networks of the service interface ({networks}), so clients may not \
+            => format!("the VIP is outside the networks of the service interface ({networks}), so clients may not \
                 reach it"),
             "use a free address in that network, or give your router a route to the VIP through the \
                 balancers";
 
         /// An `snat` address is outside the networks of the balancer.
         SnatNotLocal "snat_not_local" Warning [address] { address: String, networks: String }
-            => format!("is outside the balancer's networks ({networks}), so replies from backends may not \
+            => format!("the SNAT address is outside the balancer's networks ({networks}), so replies from backends may not \
                 reach it"),
             "use a free address in a network that balancers and backends share";
 
@@ -143,33 +143,33 @@ catalogue! {
 
         /// The change removes more than 20 access control settings.
         MoreProtectionRemoved "more_protection_removed" Warning [] { count: u64 }
-            => format!("protection is removed in {count} more places"),
+            => format!("access protection is removed in {count} more settings"),
             "review the list of differences";
 
         /// A new VIP, port, protocol or mode closes open connections.
         ServiceEndpointChanged "service_endpoint_changed" Warning [service] { service: String, key: String }
             => format!("changing {key} closes the service's open connections"),
-            format!("to keep them, add a second service with the new {key}, and remove {service} when its \
+            format!("to keep the open connections, add a second service with the new {key}, and remove {service} when its \
                 clients have moved");
 
         /// The new scheduler sends open connections to other backends.
         SchedulerChanged "scheduler_changed" Warning [service] { service: String }
             => "changing the scheduler sends most open connections to other backends, which reset them",
-            format!("to keep them, add a service with the new scheduler on another VIP or port, and \
+            format!("to keep the open connections, add a service with the new scheduler on another VIP or port, and \
                 remove {service} when its clients have moved");
 
         /// A new address or port of a backend closes its open connections.
         BackendsMoved "backends_moved" Warning [service]
             { service: String, backends: String, first_backend: String }
             => format!("changing the address or port of {backends} closes the open connections to it"),
-            format!("to keep them, add the new backend under another name, run `komainu backend drain \
+            format!("to keep the open connections, add the new backend under another name, run `komainu backend drain \
                 {service}/{first_backend} --wait`, and then remove the old one");
 
         /// Removing an enabled backend closes its open connections.
         BackendsRemoved "backends_removed" Warning [service]
             { service: String, backends: String, first_backend: String }
             => format!("removing {backends} closes the open connections to it"),
-            format!("to keep them, run `komainu backend drain {service}/{first_backend} --wait` first");
+            format!("to keep the open connections, run `komainu backend drain {service}/{first_backend} --wait` first");
 
         /// Removing an address from `snat` or `inside_vips` closes open connections.
         SourceAddressesRemoved "source_addresses_removed" Warning [group, key]
@@ -217,7 +217,7 @@ catalogue! {
         /// A restored backend was draining or disabled when it was removed.
         BackendRestoredInactive "backend_restored_inactive" Info [backend]
             { backend: String, state: AdminState }
-            => format!("is restored as {state}, which was its state when it was removed"),
+            => format!("the backend is restored as {state}, which was its state when it was removed"),
             format!("run `komainu backend enable {backend}` to send it traffic");
 
         // Changes to certificates
@@ -227,11 +227,11 @@ catalogue! {
             { service: String, host: String, hosts: u64 }
             => format!("no certificate covers this host, so clients will reject the connection (hosts \
                 without a certificate: {hosts})"),
-            "add one with `komainu certificate add NAME CHAIN.pem KEY.pem`";
+            "add a certificate with `komainu certificate add NAME CHAIN.pem KEY.pem`";
 
         /// The upload would replace a certificate that a service presents to its clients.
         CertificateInUse "certificate_in_use" Warning [certificate] { certificate: String, services: String }
-            => format!("is in use by {services}, and replacing it cannot be undone");
+            => format!("the certificate is in use by {services}, and replacing it cannot be undone");
 
         /// A host of a service would no longer have a certificate.
         CertificateHostsLost "certificate_hosts_lost" Warning [certificate]
@@ -240,13 +240,13 @@ catalogue! {
 
         /// The upload would end automatic renewal with ACME.
         CertificateRenewalEnds "certificate_renewal_ends" Warning [certificate] { certificate: String }
-            => "would no longer be renewed automatically";
+            => "the certificate would no longer be renewed automatically";
 
         /// The proxies cannot serve the ACME challenge yet.
         CertificateOrderWaiting "certificate_order_waiting" Warning [certificate]
             { certificate: String, reason: String }
             => reason,
-            "the order starts as soon as this is fixed";
+            "the certificate order starts as soon as this problem is fixed";
 
         /// The uploaded certificate is not valid yet.
         UploadNotYetValid "upload_not_yet_valid" Warning [] { not_before: String }

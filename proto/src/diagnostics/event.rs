@@ -17,7 +17,7 @@ fn count_of_changes(count: u64) -> String {
 }
 
 fn describe_voting_status(is_voter: bool) -> &'static str {
-    if is_voter { "voting" } else { "not voting until it has caught up" }
+    if is_voter { "voting" } else { "not voting until its Raft log has caught up" }
 }
 
 fn name_or_none(name: &str) -> &str {
@@ -50,7 +50,7 @@ catalogue! {
         /// A node discarded the changes that it made during a split brain, and saved them in a
         /// file.
         ChangesSetAside "changes_set_aside" Warning [] { file: String }
-            => format!("saved the changes made there while the pair was split in {file}");
+            => format!("the configuration changes that this node made during the split brain were saved in {file}");
 
         /// A backend was enabled, drained or disabled.
         BackendAdminChanged "backend_admin_changed" Info [] { previous: AdminState, state: AdminState, deadline_s: u64 }
@@ -104,7 +104,7 @@ catalogue! {
 
         /// A node was admitted and is expected to join.
         JoinRequested "join_requested" Info [] { role: Role, address: String }
-            => format!("invited to join as {role} at {address}");
+            => format!("the node was invited to join as {role} at {address}");
 
         /// An admitted node was removed before it had joined the cluster.
         JoinCancelled "join_cancelled" Info [] {}
@@ -112,7 +112,7 @@ catalogue! {
 
         /// A node became a member.
         NodeJoined "node_joined" Info [] { role: Role, address: String, voter: bool, raft_id: HexId }
-            => format!("joined as {role} at {address}, {} (Raft ID {raft_id})", describe_voting_status(*voter));
+            => format!("the node joined as {role} at {address}, {} (Raft ID {raft_id})", describe_voting_status(*voter));
 
         /// A member's role, address or vote changed.
         NodeChanged "node_changed" Info [] { role: Role, address: String, voter: bool }
@@ -120,15 +120,15 @@ catalogue! {
 
         /// An operator requested the removal of a node.
         LeaveRequested "leave_requested" Info [] {}
-            => "removal from the cluster requested";
+            => "the node's removal from the cluster was requested";
 
         /// A node is no longer a member.
         NodeLeft "node_left" Info [] { raft_id: HexId }
-            => format!("left the cluster (Raft ID {raft_id})");
+            => format!("the node left the cluster (Raft ID {raft_id})");
 
         /// A balancer was drained.
         NodeDrained "node_drained" Info [] {}
-            => "drained: it forwards only if no other balancer can";
+            => "drained: the node forwards traffic only if no other balancer can";
 
         /// A drained balancer was enabled.
         NodeEnabled "node_enabled" Info [] {}
@@ -136,7 +136,7 @@ catalogue! {
 
         /// A node entered standalone mode, in which it serves without a quorum.
         StandaloneStarted "standalone_started" Warning [] { term: u64, forced: bool }
-            => format!("entered standalone mode in term {term}: {}", if *forced { "forced by an operator" } else { "its peer is unreachable or has stopped" });
+            => format!("the node entered standalone mode in term {term}: {}", if *forced { "forced by an operator" } else { "the peer node is unreachable or has stopped" });
 
         /// The peer of a standalone node returned.
         StandaloneEnded "standalone_ended" Info [] { peer: String }

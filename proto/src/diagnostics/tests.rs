@@ -68,8 +68,8 @@ fn change_warning_is_sent_as_text_and_as_data() {
     let data = ChangeWarning::ExpectedBackendsTooHigh { service: "web".into(), expected: 3, backends: 2 };
     let warning = FieldWarning::new("service[0].expected_backends", 3, data);
     let problem = warning.to_problem();
-    assert_eq!(problem.reason, "the service has at most 2, so it will never count as healthy");
-    assert_eq!(problem.action, "lower it, or add backends");
+    assert_eq!(problem.reason, "the service has at most 2 backends, so it will never count as healthy");
+    assert_eq!(problem.action, "lower expected_backends, or add backends");
     let wire = warning.to_wire();
     assert_eq!((wire.code.as_str(), wire.subject.as_str()), ("expected_backends_too_high", "web"));
     assert_eq!(wire.level(), Severity::Warning);

@@ -35,7 +35,7 @@ catalogue! {
         QuorumLost "quorum_lost" Critical [] { unreachable: u64, voters: u64 }
             => format!("The cluster has no leader, because {unreachable} of its {voters} nodes are \
                  unreachable."),
-            "Until you start them, the VIPs go down when their leases expire, and the configuration \
+            "Until you start the unreachable nodes, the VIPs go down when their leases expire, and the configuration \
              cannot be changed.";
 
         /// No heartbeats arrive from a member.
@@ -45,18 +45,18 @@ catalogue! {
         /// A node sends heartbeats but was never admitted, or was removed.
         NodeNotMember "node_not_member" Warning [node] { node: String, command: String }
             => format!("Node {node} is running but is not a member of the cluster."),
-            format!("Admit it with `{command}`, or stop it if it has left for good.");
+            format!("Admit the node with `{command}`, or stop it if it has left for good.");
 
         /// The node file lists a peer that is neither running nor a member.
         ConfiguredPeerMissing "configured_peer_missing" Warning [node] { node: String, address: String }
             => format!("Node {node} ({address}) is listed in this node's file, but is unreachable and not a \
                  member."),
-            "Start it, or remove it from the file if it has left.";
+            "Start that node, or remove it from the node file if it has left the cluster.";
 
         /// This node receives heartbeats from a cluster that has not admitted it.
         NotAdmitted "not_admitted" Warning [] { command: String }
             => "This node is not a member yet.",
-            format!("Run `{command}` on a member to admit it.");
+            format!("Run `{command}` on a cluster member to admit this node.");
 
         /// The node was removed but its daemon still runs.
         NodeRemoved "node_removed" Warning [] { command: String }
@@ -82,13 +82,13 @@ catalogue! {
         MixedReleases "mixed_releases" Info [node] { node: String, version: String, format: u64, own_version: String, own_format: u64 }
             => format!("Node {node} runs an earlier release ({version}, format {format}; this node: \
                  {own_version}, format {own_format})."),
-            "Settings that it does not support are rejected until you upgrade it.";
+            "Settings that the older node does not support are rejected until you upgrade it.";
 
         /// The peer's address in the node file is wrong, or a firewall blocks one direction.
         OneWayHeartbeats "one_way_heartbeats" Warning [node] { node: String, sent_to: String, listens_on: String }
             => format!("Node {node} sends heartbeats but receives none from this node, which sends them to \
                  {sent_to}, while {node} listens on {listens_on}."),
-            "Correct its address in this node's file, or allow UDP and TCP to that address.";
+            "Correct the peer's address in this node's file, or allow UDP and TCP to that address.";
 
         /// Two nodes have different `[timing]` tables.
         TimingMismatch "timing_mismatch" Warning [node] { node_id: u64, node: String, differences: String }
@@ -111,7 +111,7 @@ catalogue! {
         /// A peer's `data_dir` holds the state of a different cluster.
         ForeignCluster "foreign_cluster" Warning [node_id] { node_id: u64 }
             => format!("Node {node_id} belongs to another cluster."),
-            "To make it join this cluster, stop it, move its data_dir aside, and start it again.";
+            "To make that node join this cluster, stop it, move its data_dir aside, and start it again.";
 
         /// This node's `data_dir` holds the state of a different cluster than its peers have.
         ForeignClusterNoQuorum "foreign_cluster_no_quorum" Warning [node_id] { node_id: u64 }
@@ -135,19 +135,19 @@ catalogue! {
         /// A peer's node file has this node's `id`.
         PeerUsesOwnId "peer_uses_own_id" Warning [address] { address: String, node_id: u64 }
             => format!("The node at {address} uses this node's ID, {node_id}."),
-            "Give one of the two a different id in its node file, and an empty data_dir.";
+            "Give one of the two nodes a different id in its node file, and an empty data_dir.";
 
         /// This machine is a clone of a running node.
         NodeSuperseded "node_superseded" Warning [node_id] { node_id: u64 }
             => format!("Another machine runs as node {node_id} and the cluster uses that machine, so this one \
                  neither votes nor owns a group."),
-            "Stop one of the two, or give it a different id and an empty data_dir.";
+            "Stop one of the two machines, or give it a different id and an empty data_dir.";
 
         /// A peer was cloned, and both copies run.
         DuplicateNodeId "duplicate_node_id" Warning [node_id] { node_id: u64, address: String, ignored_address: String }
             => format!("Two machines run as node {node_id}: the one at {address} is used, and the one at \
                  {ignored_address} is ignored."),
-            "Stop one of them, or give it a different id and an empty data_dir.";
+            "Stop one of the two machines, or give it a different id and an empty data_dir.";
 
         /// A machine's monotonic clock is unreliable.
         ClockJumps "clock_jumps" Warning [node_id] { node_id: u64 }
@@ -167,20 +167,20 @@ catalogue! {
         StandaloneConflict "standalone_conflict" Warning [address] { address: String, term: u64 }
             => format!("This node was in standalone mode (term {term}), and another host now responds for \
                  {address}, so this node waits."),
-            "If that host is its peer, repair the cluster network between the two.";
+            "If that host is this node's peer, repair the cluster network between the two nodes.";
 
         /// A pair without a witness has no gateway to probe, so it cannot tell which node is
         /// partitioned.
         NoArbiter "no_arbiter" Warning [] { reason: String }
             => format!("pair = \"availability\" has no arbiter: {reason}."),
-            "Until it has one, this node waits for an operator when its peer is unreachable, as with \
+            "Until the pair has a gateway to use as its arbiter, this node waits for an operator when its peer is unreachable, as with \
              \"safety\".";
 
         /// This node is the last one running.
         AllVotersUnreachable "all_voters_unreachable" Warning [nodes] { nodes: String }
             => format!("No other voting node is reachable ({nodes}). Without a majority, no VIP group \
                         can be served or changed."),
-            "Bring them back. If they are lost for good, make sure that they are switched off, run \
+            "Bring the unreachable nodes back. If they are lost for good, make sure that they are switched off, run \
              `komainu node force` here, and invite new machines.";
 
         /// A pair with the `safety` policy, or without an arbiter, lost one node.
@@ -207,7 +207,7 @@ catalogue! {
         /// discarded this node's changes.
         ChangesSetAside "changes_set_aside" Warning [file] { file: String }
             => format!("Changes made here while the cluster continued without this node were saved in {file}."),
-            format!("Apply them with `komainu apply -f {file}`, and remove the file when you no longer need \
+            format!("Apply the saved changes with `komainu apply -f {file}`, and remove the file when you no longer need \
                  it.");
 
         // Storage and the machine
@@ -225,7 +225,7 @@ catalogue! {
         /// A Raft store that was replaced earlier is still on the disk.
         OldStoreKept "old_store_kept" Warning [path] { path: String }
             => format!("An earlier copy of this node's cluster state was moved to {path}."),
-            "Remove it when you no longer need it.";
+            "Remove the old copy of the cluster state when you no longer need it.";
 
         /// The machine was reverted to a snapshot.
         StoreOutdated "store_outdated" Warning [] { node_id: u64 }
@@ -238,7 +238,7 @@ catalogue! {
         VoteNotMoved "vote_not_moved" Warning [node] { node: String }
             => format!("Node {node} is back with a new data_dir and cannot vote yet, because the \
                         cluster still counts its former data_dir as a voter."),
-            "Until the vote has moved, the cluster may not survive another failure.";
+            "Until that node can vote again, the cluster may not survive another failure.";
 
         /// The file system of `data_dir` has less than 5 % and less than 1 GiB free.
         DiskNearlyFull "disk_nearly_full" Warning [path] { path: String, free_mb: u64 }
@@ -248,12 +248,12 @@ catalogue! {
         /// The disk of `data_dir` stalls.
         WarningsUnavailable "warnings_unavailable" Warning [] { timeout_ms: u64 }
             => format!("This node failed to collect its own warnings within {timeout_ms} ms."),
-            "Check whether the disk of its data_dir responds.";
+            "Check whether the disk that holds this node's data_dir responds.";
 
         /// A peer sends heartbeats but does not respond to queries in time.
         PeerWarningsUnavailable "peer_warnings_unavailable" Warning [node] { node: String }
             => format!("Node {node} did not report its warnings, so this list may be incomplete."),
-            "Check its load, and that the firewall allows TCP to its cluster address.";
+            "Check that node's load, and that the firewall allows TCP to its cluster address.";
 
         /// The daemon may not raise its priority.
         NoRealtimePriority "no_realtime_priority" Warning [] { reason: String }
@@ -276,7 +276,7 @@ catalogue! {
         /// The reader of the daemon's standard error is blocked.
         LogLinesLost "log_lines_lost" Warning [] { lines: u64 }
             => format!("This node's log is not being read, and {lines} lines have been lost."),
-            "Check where its standard error leads, such as a stopped terminal or a full pipe.";
+            "Check whether the daemon's standard error goes to a stopped terminal or a full pipe.";
 
         /// The port of the admin API, the console or the metrics is in use, or its certificate
         /// cannot be read.
@@ -298,12 +298,12 @@ catalogue! {
         /// A tracked check is down on the node that serves its group.
         TrackedCheckFailedOnOwner "tracked_check_failed_on_owner" Critical [group, check, node] { group: String, check: String, node: String, reason: String }
             => format!("Tracked check {check} of group {group} fails on its owner {node}: {reason}."),
-            "Repair the program. The group moves only to a balancer that is clearly more ready.";
+            "Repair the program that the check monitors. The VIP group fails over only to a balancer that is clearly more ready.";
 
         /// A tracked check is down on a standby.
         TrackedCheckFailed "tracked_check_failed" Warning [group, check, node] { group: String, check: String, node: String, reason: String }
             => format!("Tracked check {check} of group {group} fails on the standby {node}: {reason}."),
-            "Repair the program, so that this node can take over.";
+            "Repair the program that the check monitors, so that the standby can take over.";
 
         /// Every backend fails its health check.
         AllBackendsDown "all_backends_down" Critical [service, vip] { service: String, vip: String }
@@ -319,19 +319,19 @@ catalogue! {
 
         /// Fewer backends are up than `expected_backends` requires.
         TooFewBackends "too_few_backends" Warning [service, vip] { service: String, vip: String, missing: u64, expected: u64 }
-            => format!("Service {} lacks {missing} of its {expected} expected backend(s).", describe_service_at_vip(service, vip));
+            => format!("Service {} lacks {missing} of its {expected} expected backends.", describe_service_at_vip(service, vip));
 
         /// Nearly all recent HTTP responses of a service have a status from 500 to 599.
         ServiceReturnsErrors "service_returns_errors" Critical [service] { service: String, errors: u64 }
             => format!("Clients of service {service} get server errors (5xx) for nearly all requests, {errors} so \
                  far."),
-            format!("Run `komainu service show {service}` to see whether the backends or the proxy send them.");
+            format!("Run `komainu service show {service}` to see whether the backends or the proxy send the errors.");
 
         /// Nearly all recent HTTP responses of one backend have a status from 500 to 599.
         BackendReturnsErrors "backend_returns_errors" Warning [backend] { backend: String, errors: u64 }
             => format!("Backend {backend} passes its health check, but sends server errors (5xx) for nearly all \
                  requests, {errors} so far."),
-            "Repair or drain it, and use a health check that tests the application.";
+            "Repair or drain the backend, and use a health check that tests the application.";
 
         /// Nearly all recent connections to a service in mode `tcp` reached no backend.
         ServiceConnectionsFail "service_connections_fail" Critical [service] { service: String, errors: u64 }
@@ -342,13 +342,13 @@ catalogue! {
         BackendConnectionsFail "backend_connections_fail" Warning [backend] { backend: String, errors: u64 }
             => format!("Backend {backend} passes its health check, but nearly all of the proxy's attempts to \
                  connect to it fail, {errors} so far."),
-            "Repair or drain it, and use a health check that connects as the proxy does.";
+            "Repair or drain the backend, and use a health check that connects as the proxy does.";
 
         /// The proxy cannot load a custom HAProxy line of the service.
         ServiceSuspended "service_suspended" Critical [service] { service: String }
             => format!("Service {service} rejects all requests, because one of its custom HAProxy lines is \
                  invalid."),
-            "The node's log names the line. Correct or remove it.";
+            "The node's log names the invalid HAProxy line. Correct or remove that line.";
 
         /// The proxy is down on every reachable balancer.
         NoProxyAvailable "no_proxy_available" Critical [] {}
@@ -358,7 +358,7 @@ catalogue! {
         VipNotFound "vip_not_found" Critical [vip] { vip: String, node: String, owner: String, services: String }
             => format!("Clients may get no response from {services}: {node} finds no host on the service \
                  network that responds for {vip}, although {owner} owns it."),
-            "Check that the switch ports of both lead to the same network.";
+            "Check that the switch ports of both nodes lead to the same network.";
 
         /// Test connections through the VIP fail. Usually the return path, a firewall or the
         /// backend port is wrong.
@@ -395,7 +395,7 @@ catalogue! {
 
         /// A backend's DNS name has a new address, but the cluster rejected the change.
         BackendMoveFailed "backend_move_failed" Warning [name, address] { name: String, address: String, new_address: String, reason: String }
-            => format!("Backends at {address} cannot follow {name} to {new_address} yet: {reason}.");
+            => format!("Backends at {address} cannot yet move to {new_address}, the new address of {name}: {reason}.");
 
         /// The DNS lookup of a service's `backend_dns` fails.
         BackendPoolUnresolved "backend_pool_unresolved" Warning [service] { service: String, name: String, reason: String }
@@ -403,7 +403,7 @@ catalogue! {
 
         /// `backend_dns` has more addresses than `backend_dns_max` allows.
         BackendPoolFull "backend_pool_full" Warning [service] { service: String, name: String, limit: u64 }
-            => format!("Service {service} uses only {limit} of the addresses of {name}."),
+            => format!("Service {service} uses only {limit} of the addresses of the DNS name {name}."),
             "Raise backend_dns_max.";
 
         /// `backend_dns` has an address that cannot be a backend of the service.
@@ -422,18 +422,18 @@ catalogue! {
         AddressOnInterface "address_on_interface" Warning [address] { address: String, group: String, interface: String }
             => format!("{address} of group {group} is also configured on this machine's interface {interface}, \
                  so clients may reach the machine itself."),
-            "Remove it from the interface (`ip address del`) or from the group.";
+            "Remove the address from the interface (`ip address del`) or from the group.";
 
         /// A group uses the network or broadcast address of its subnet.
         AddressNotUnicast "address_not_unicast" Warning [address] { address: String, group: String, reason: String }
-            => format!("{address} of group {group} {reason}, so it cannot be reached."),
+            => format!("Address {address} of group {group} {reason}, so it cannot be reached."),
             "Choose another address.";
 
         /// The VIP is mistyped, or the router has no route to it.
         VipOutsideNetwork "vip_outside_network" Warning [vip] { vip: String, group: String, networks: String }
             => format!("VIP {vip} of group {group} is outside the networks of the service interface \
                  ({networks}), and no client has connected to it."),
-            "Correct it, or give your router a route to it through the balancers.";
+            "Correct the VIP, or give your router a route to it through the balancers.";
 
         /// Backends cannot send their replies to the `snat` address.
         SnatOutsideNetwork "snat_outside_network" Warning [address] { address: String, group: String, networks: String }
@@ -445,7 +445,7 @@ catalogue! {
         InsideVipOutsideNetwork "inside_vip_outside_network" Warning [vip] { vip: String, group: String }
             => format!("Inside VIP {vip} of group {group} is outside the networks of all inside interfaces of \
                  this node."),
-            "Give the interface that leads to its backends an address in that network.";
+            "Give the interface that leads to the backends an address in the inside VIP's network.";
 
         /// Strict reverse path filtering drops direct replies to the balancer itself.
         StrictRpFilter "strict_rp_filter" Warning [interface] { interface: String }
@@ -464,8 +464,8 @@ catalogue! {
         /// The preferred data path could not be started.
         SlowerDataPath "slower_data_path" Warning [] { data_path: String, preferred: String, reason: String }
             => format!("The data path is {data_path} instead of the faster {preferred}: {reason}."),
-            format!("Restart this node after you have fixed that, or set lane = \"{data_path}\" under \
-                 [service] to accept it.");
+            format!("Fix the cause and restart this node, or set lane = \"{data_path}\" under \
+                 [service] to accept the slower data path.");
 
         /// The internal device between the data path and the kernel could not be created.
         HostPortUnavailable "host_port_unavailable" Warning [] { reason: String }
@@ -512,12 +512,12 @@ catalogue! {
         UplinkNotListed "uplink_not_listed" Warning [node, interface] { node: String, interface: String, reason: String }
             => format!("Interface {interface} of node {node} has {reason} but is not a data path interface, \
                  so any traffic for VIPs that arrives on it is lost."),
-            "If it is an uplink, list it under [inside] and restart the node (see routed.md).";
+            "If the interface is an uplink, list it under [inside] and restart the node (see routed.md).";
 
         /// The routing daemon reads the wrong table, or its export filter rejects the VIP.
         VipNotExported "vip_not_exported" Warning [node, vip] { node: String, daemon: String, vip: String, group: String, table: u64 }
             => format!("{daemon} on {node} does not announce {vip} of group {group} to any router."),
-            format!("It must import kernel routing table {table} and export those routes (see routed.md).");
+            format!("The routing daemon must import kernel routing table {table} and export those routes (see routed.md).");
 
         /// The owner hook is moving the addresses after a failover or switchover.
         AddressesMoving "addresses_moving" Info [group] { group: String, node: String, seconds: u64 }
@@ -527,7 +527,7 @@ catalogue! {
         OwnerHookSlow "owner_hook_slow" Warning [group] { group: String, node: String, seconds: u64 }
             => format!("The addresses of group {group} have not arrived at {node} after {seconds} s: the owner \
                  hook is still running."),
-            "If the former owner is alive, it forwards until they arrive.";
+            "If the former owner is alive, it forwards traffic until the addresses have moved.";
 
         /// The owner hook exits with an error.
         OwnerHookFailed "owner_hook_failed" Warning [group] { group: String, node: String, seconds: u64, reason: String, failures: u64 }
@@ -549,7 +549,7 @@ catalogue! {
         /// The process that runs the gain and loss hooks has exited or cannot start.
         HooksUnavailable "hooks_unavailable" Warning [node] { node: String, reason: String }
             => format!("The process that runs the gain and loss hooks on {node} is not running: {reason}."),
-            "The daemon restarts it.";
+            "The daemon restarts the hook process.";
 
         // HTTP proxy and certificates
 
@@ -564,29 +564,29 @@ catalogue! {
 
         /// HAProxy crashed or stopped responding.
         ProxyRestarted "proxy_restarted" Warning [] { restarts: u64, reason: String }
-            => format!("The proxy was restarted {restarts} time(s) in the last hour; the last process \
-                 {reason}."),
-            "See `journalctl -u komainu` for its messages.";
+            => format!("The proxy was restarted {restarts} time{} in the last hour; the last process \
+                 {reason}.", if *restarts == 1 { "" } else { "s" }),
+            "See `journalctl -u komainu` for the proxy's messages.";
 
         /// A certificate that you uploaded expires soon.
         CertificateExpiring "certificate_expiring" Warning [certificate] { certificate: String, days: u64 }
-            => format!("Certificate {certificate} expires in {days} day(s)."),
-            format!("Replace it with `komainu certificate add {certificate} …`.");
+            => format!("Certificate {certificate} expires in {days} day{}.", if *days == 1 { "" } else { "s" }),
+            format!("Replace the certificate with `komainu certificate add {certificate} …`.");
 
         /// A certificate that you uploaded has expired.
         CertificateExpired "certificate_expired" Warning [certificate] { certificate: String }
             => format!("Certificate {certificate} has expired, and clients reject it."),
-            format!("Replace it with `komainu certificate add {certificate} …`.");
+            format!("Replace the certificate with `komainu certificate add {certificate} …`.");
 
         /// A TLS service has a host name that no certificate covers.
         CertificateMissing "certificate_missing" Warning [service] { service: String, hosts: String }
             => format!("No certificate of service {service} is valid for {hosts}."),
-            "Add one with `komainu certificate add` or `komainu certificate order`.";
+            "Add a certificate with `komainu certificate add` or `komainu certificate order`.";
 
         /// HAProxy rejects the certificate, or its key cannot be decrypted.
         CertificateNotLoaded "certificate_not_loaded" Warning [certificate] { certificate: String, reason: String }
             => format!("Certificate {certificate} is not served: {reason}."),
-            format!("Replace it with `komainu certificate add {certificate} …`.");
+            format!("Replace the certificate with `komainu certificate add {certificate} …`.");
 
         /// The ACME order or renewal fails.
         CertificateOrderFailed "certificate_order_failed" Warning [certificate] { certificate: String, reason: String, outlook: String }

@@ -80,9 +80,11 @@ impl PlannedCertificateOrder {
         }
         lines.push(format!("The certificate {name} is ordered for {}.", hosts.join(", ")));
         if state.certificates.iter().any(|certificate| certificate.name == *name) {
-            lines.push(format!("When it is issued, it replaces the existing certificate {name}."));
+            lines.push(format!(
+                "When the new certificate is issued, it replaces the existing certificate {name}."
+            ));
         } else {
-            lines.push("Browsers show a certificate warning until it is issued.".to_owned());
+            lines.push("Browsers show a certificate warning until the certificate is issued.".to_owned());
         }
         lines.push("Rolling back the change does not remove the certificate.".to_owned());
         lines

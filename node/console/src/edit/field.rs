@@ -336,7 +336,7 @@ fn group_fields() -> Vec<FormField> {
 }
 
 fn backend_fields() -> Vec<FormField> {
-    let port = "Leave it empty in a service on a port range to keep each packet's port.";
+    let port = "If the service has a port range, leave the port empty to keep each packet's port.";
     let admin = "By default the backend keeps its current state.";
     let mut fields = vec![
         name_field(),
@@ -367,7 +367,7 @@ fn service_fields() -> Vec<FormField> {
     let backends = "Enter one backend per line: an optional name, the address and port, and an optional weight. The \
                     address can be a DNS name. Separate the two addresses of a dual-stack backend with a comma. \
                     The list can be empty if the backends come from DNS.";
-    let status = "One status, or a range of statuses, that counts as success.";
+    let status = "One HTTP status, or a range of statuses, that counts as success.";
     let mut fields = vec![
         name_field(),
         FormField::new("vip", "VIP", Text, vip).required(),
@@ -393,7 +393,12 @@ fn service_fields() -> Vec<FormField> {
     fields.extend(
         [
             FormField::new("acme.order", "Order a certificate with ACME", Checkbox, order),
-            FormField::new("acme.directory", "ACME directory URL", Text, "Leave it empty for Let's Encrypt."),
+            FormField::new(
+                "acme.directory",
+                "ACME directory URL",
+                Text,
+                "Leave the URL empty to use Let's Encrypt.",
+            ),
             FormField::new("acme.emails", "Contact e-mail address", WordList, emails),
             FormField::new("acme.roots", "CA certificate of the ACME server", Multiline, roots),
             FormField::new("acme.terms", "I agree to the CA's terms of service", Checkbox, terms),

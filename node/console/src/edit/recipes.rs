@@ -159,7 +159,7 @@ pub(super) const LAYER4_TEMPLATES: &[ServiceTemplate] = &[
     ServiceTemplate {
         id: "ldap",
         title: "LDAP",
-        description: "Balances directory servers on port 389.",
+        description: "Balances LDAP servers on port 389.",
         base: TCP_PRESET,
         values: &[("port", "389")],
         examples: &[("backend", "dc1 10.0.0.11:389")],
@@ -167,7 +167,7 @@ pub(super) const LAYER4_TEMPLATES: &[ServiceTemplate] = &[
     ServiceTemplate {
         id: "kubernetes",
         title: "Kubernetes API servers",
-        description: "Balances the control plane, and checks /readyz. Add it before you run kubeadm init.",
+        description: "Balances the Kubernetes control plane, and checks /readyz. Add it before you run kubeadm init.",
         base: TCP_PRESET,
         values: &[
             ("port", "6443"),
@@ -241,7 +241,7 @@ pub(super) const LAYER4_TEMPLATES: &[ServiceTemplate] = &[
     ServiceTemplate {
         id: "dns-tcp",
         title: "DNS over TCP",
-        description: "Serves the queries whose responses are too large for UDP.",
+        description: "Serves the DNS queries whose responses are too large for UDP.",
         base: TCP_PRESET,
         values: &[("port", "53"), ("health.type", "dns")],
         examples: DNS_EXAMPLES,
@@ -278,7 +278,7 @@ const DATABASE_AND_MAIL_TEMPLATES: &[ServiceTemplate] = &[
     ServiceTemplate {
         id: "patroni",
         title: "Patroni primary",
-        description: "Follows the PostgreSQL primary. List all members of the Patroni cluster.",
+        description: "Sends all connections to the current PostgreSQL primary. List all members of the Patroni cluster.",
         base: PATRONI_PRESET,
         values: &[("port", "5432"), ("expected_backends", "1"), ("health.path", "/primary")],
         examples: &[("backend", "pg1 10.0.0.21:5432")],

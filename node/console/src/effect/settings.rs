@@ -89,15 +89,15 @@ impl ActionEffect {
             ));
             if let Some(before) = before.filter(|before| !before.stands_in) {
                 lines.push(format!(
-                    "It replaces a certificate that expires on {}.",
+                    "The new certificate replaces one that expires on {}.",
                     ends(before.not_after_ms)
                 ));
             }
             lines.push(match services.as_str() {
-                "" => "No service will use it yet, because none has these hosts or another certificate is preferred."
+                "" => "No service will use the certificate yet, because none has its hosts or another certificate is preferred."
                     .to_owned(),
                 services => format!(
-                    "These services start to use it at once: {services}. Open connections are kept."
+                    "These services start to use the certificate at once: {services}. Open connections are kept."
                 ),
             });
         } else {
@@ -155,13 +155,13 @@ impl ActionEffect {
         lines.push(
             match state.certificates.iter().any(|c| c.name == name && !c.stands_in) {
                 true => "The current certificate is used until the new one is issued.",
-                false => "Until it is issued, hosts without another certificate use a self-signed one.",
+                false => "Until the certificate is issued, hosts without another certificate use a self-signed one.",
             }
             .to_owned(),
         );
         let order = CertificateOrder { name: name.to_owned(), hosts, dns, ..CertificateOrder::default() };
         let warnings = due::missing_prerequisite(state, &order)
-            .map(|lacks| format!("The order cannot start yet: {lacks}"));
+            .map(|lacks| format!("The certificate order cannot start yet: {lacks}"));
         let title = format!("Order the certificate {name}?");
         Ok(ActionEffect {
             title,
