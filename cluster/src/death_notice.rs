@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn reader_of_the_shared_memory_gets_the_newest_notice() {
+    fn reader_of_the_shared_memory_gets_the_newest_death_notice() {
         let memory = DeathNoticeMemory::new().unwrap();
         let reader = map_as_reader(&memory);
         assert!(reader.read().is_empty());
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn interrupted_write_leaves_the_previous_notice_intact() {
+    fn interrupted_write_leaves_the_previous_death_notice_intact() {
         let memory = DeathNoticeMemory::new().unwrap();
         memory.publish(&test_datagrams(2, 1));
         // Simulate a writer that dies while it fills the other buffer.
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_notice_is_ignored() {
+    fn damaged_death_notice_is_ignored() {
         let memory = DeathNoticeMemory::new().unwrap();
         memory.publish(&test_datagrams(2, 1));
         let flip = |at: usize| {
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn oversized_notice_withdraws_the_previous_one() {
+    fn oversized_death_notice_revokes_the_previous_one() {
         let memory = DeathNoticeMemory::new().unwrap();
         memory.publish(&test_datagrams(1, 1));
         assert!(!memory.publish(&test_datagrams(2 * MAX_PEERS, 1)));

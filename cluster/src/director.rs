@@ -651,8 +651,9 @@ fn choose_synced_standby(
     load: &BTreeMap<NodeId, usize>,
 ) -> Option<NodeId> {
     let switchover = group.wanted.as_ref();
-    let is_wanted =
-        |node: NodeId| switchover.is_none_or(|w| w.node.is_none_or(|n| n == node) && w.not != Some(node));
+    let is_wanted = |node: NodeId| {
+        switchover.is_none_or(|w| w.node.is_none_or(|n| n == node) && w.excluded_node != Some(node))
+    };
     let ready =
         candidates.iter().filter(|c| c.has_recent_tables && synced.contains(&c.node) && is_wanted(c.node));
     ready.map(|c| c.node).min_by_key(|node| (load.get(node).copied().unwrap_or(0), *node))
@@ -676,7 +677,7 @@ fn choose_owner(
         return Some(node);
     }
     // A switchover without a target excludes one node, unless that node is the only candidate.
-    let not = wanted.filter(|w| w.node.is_none()).and_then(|w| w.not);
+    let not = wanted.filter(|w| w.node.is_none()).and_then(|w| w.excluded_node);
     let owner = group.owner.filter(|o| find_eligible(*o).is_some());
     if let Some(c) = prefer.filter(|n| Some(*n) != not).and_then(ready)
         && (owner.is_none() || (group.config.preempt && c.is_stable && wanted.is_none()))
@@ -753,17 +754,17 @@ mod tests {
         let mut unsteady = eligible_candidates(&[1, 2]);
         unsteady[1].is_stable = false;
         assert_eq!(chosen_owner(&g, Some(2), &unsteady), Some(1));
-        g.wanted = Some(SwitchoverTarget { node: Some(NodeId(1)), not: None, index: 1 });
+        g.wanted = Some(SwitchoverTarget { node: Some(NodeId(1)), excluded_node: None, index: 1 });
         assert_eq!(chosen_owner(&g, Some(2), &eligible_candidates(&[1, 2])), Some(1));
     }
 
     #[test]
     fn switchover_overrides_the_preferred_node() {
         let mut g = test_group(Some(1));
-        g.wanted = Some(SwitchoverTarget { node: Some(NodeId(2)), not: None, index: 1 });
+        g.wanted = Some(SwitchoverTarget { node: Some(NodeId(2)), excluded_node: None, index: 1 });
         assert_eq!(chosen_owner(&g, Some(1), &eligible_candidates(&[1, 2])), Some(2));
         assert_eq!(chosen_owner(&g, Some(1), &eligible_candidates(&[1])), Some(1));
-        g.wanted = Some(SwitchoverTarget { node: None, not: Some(NodeId(1)), index: 1 });
+        g.wanted = Some(SwitchoverTarget { node: None, excluded_node: Some(NodeId(1)), index: 1 });
         assert_eq!(chosen_owner(&g, Some(1), &eligible_candidates(&[1, 2, 3])), Some(2));
         assert_eq!(chosen_owner(&g, Some(1), &eligible_candidates(&[1])), Some(1));
     }

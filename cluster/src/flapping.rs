@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn the_delay_doubles_with_each_loss_and_shrinks_with_time() {
+    fn preempt_delay_doubles_with_each_ownership_loss_and_decays_over_time() {
         for (delay_ms, delays) in [
             (None, [2, 2, 4, 8, 16]),
             (Some(30_000), [30, 30, 60, 120, 240]),
@@ -171,12 +171,12 @@ mod tests {
     }
 
     #[test]
-    fn switchovers_and_losses_of_other_nodes_do_not_count() {
+    fn switchovers_and_failures_of_other_nodes_do_not_raise_the_preempt_delay() {
         let mut b = Fixture::new(None);
         b.set_owner(1, at_secs(0));
         for s in 0..4 {
             std::sync::Arc::make_mut(&mut b.state.groups[0]).wanted =
-                Some(SwitchoverTarget { node: Some(NodeId(2)), not: None, index: 1 });
+                Some(SwitchoverTarget { node: Some(NodeId(2)), excluded_node: None, index: 1 });
             b.set_owner(2, at_secs(s));
             std::sync::Arc::make_mut(&mut b.state.groups[0]).wanted = None;
             b.set_owner(1, at_secs(s));

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn solo_terms_rise_and_never_collide() {
+    fn standalone_raft_terms_increase_and_never_collide() {
         for term in 0..50 {
             let (a, b) = (standalone_term(term, 0, 2), standalone_term(term, 1, 2));
             assert!(a > term && a <= term + 2 && a.is_multiple_of(2), "{term} {a}");

@@ -393,7 +393,7 @@ mod tests {
         /// With any settings that cause no warning, a lease expires before a voter may vote for
         /// another node, for any two clocks within the drift bound.
         #[test]
-        fn valid_timing_keeps_the_lease_inside_the_promise(
+        fn valid_timing_ends_the_lease_before_voters_may_vote_again(
             beat in 2u64..100, lease in 1u64..500, min in 1u64..500, spread in 0u64..500, drift_ppm in 0u32..200_000,
         ) {
             let t = Timing {
@@ -413,7 +413,7 @@ mod tests {
         /// A duration that was shortened for another node's clock ends before the original duration
         /// does, in real time.
         #[test]
-        fn duration_converted_for_another_clock_expires_first(left in 0u64..10_000_000_000, drift_ppm in 0u32..200_000) {
+        fn duration_shortened_for_clock_drift_expires_before_the_original(left in 0u64..10_000_000_000, drift_ppm in 0u32..200_000) {
             let t = Timing { drift_ppm, ..Timing::default() };
             let rho = f64::from(drift_ppm) / 1e6;
             let theirs = t.shorten_for_drift(Duration::from_nanos(left)).as_nanos() as f64 / (1.0 - rho);

@@ -93,7 +93,7 @@ fn assert_preserved_in_format(format: u8, old: &Value, bytes: &[u8], ignored_key
 }
 
 #[test]
-fn every_command_is_read_whole_and_written_so_that_the_released_version_reads_it() {
+fn format_1_commands_round_trip_without_losing_fields() {
     let text = read_golden_text("commands.txt");
     let mut kinds = 0;
     for line in text.lines() {
@@ -108,7 +108,7 @@ fn every_command_is_read_whole_and_written_so_that_the_released_version_reads_it
 }
 
 #[test]
-fn what_later_formats_added_is_read_whole_and_needs_no_newer_one() {
+fn commands_and_states_of_later_formats_round_trip_in_their_own_format() {
     for (format, commands) in [(2, 10), (3, 12), (4, 8), (5, 5), (6, 13)] {
         let text = read_golden_text(&format!("../v{format}/commands.txt"));
         for line in text.lines() {
@@ -130,7 +130,7 @@ fn what_later_formats_added_is_read_whole_and_needs_no_newer_one() {
 /// The lists in `cluster/formats` define the replication formats, so they must equal the lists that
 /// the releases generated.
 #[test]
-fn key_lists_of_the_formats_equal_those_of_the_releases() {
+fn format_key_lists_match_the_golden_key_lists() {
     for format in formats::FIRST_FORMAT..formats::NEWEST_FORMAT {
         for kind in ["command", "state"] {
             let path = format!("{}/formats/v{format}-{kind}-keys.txt", env!("CARGO_MANIFEST_DIR"));
@@ -146,7 +146,7 @@ fn key_lists_of_the_formats_equal_those_of_the_releases() {
 /// Each release needs its own version number. Otherwise neither `komainu upgrade` nor the reader of
 /// a bug report could tell two builds apart.
 #[test]
-fn every_release_has_a_version_and_a_format_of_its_own() {
+fn version_and_format_are_newer_than_the_last_release() {
     let number = |text: &str| text.split('.').map(|part| part.parse().unwrap()).collect::<Vec<u32>>();
     let text = read_golden_text("../releases.txt");
     let last = text.lines().last().unwrap();
@@ -182,7 +182,7 @@ fn store_directory() -> tempfile::TempDir {
 const REWORDABLE_FIELDS: [&str; 5] = ["reason", "action", "how", "lines", "warnings"];
 
 #[test]
-fn a_store_opens_with_all_that_was_in_it() {
+fn golden_store_opens_and_replays_without_data_loss() {
     let dir = store_directory();
     let mut opened = store::open(dir.path()).unwrap();
     assert_eq!(opened.set_aside_stores, []);
@@ -232,11 +232,11 @@ fn a_store_opens_with_all_that_was_in_it() {
 }
 
 #[test]
-fn the_state_of_a_node_that_went_on_alone_is_read_whole() {
+fn golden_standalone_state_decodes_without_losing_fields() {
     let (bytes, json) = parse_encoded_line(&read_golden_text("state_of_one_alone.txt"));
     let state = State::decode(&bytes).unwrap();
     let solo = state.solo.as_ref().unwrap();
-    assert_eq!((state.timeline, solo.term, solo.node, solo.touched), (8, 8, NodeId(1), true));
+    assert_eq!((state.timeline, solo.term, solo.node, solo.has_operator_changes), (8, 8, NodeId(1), true));
     assert_fields_preserved(&json, &state.encode(), &[], "the state");
 }
 
@@ -261,7 +261,7 @@ fn golden_datagram(name: &str) -> Vec<u8> {
 }
 
 #[test]
-fn a_leaders_beat_says_the_same() {
+fn golden_leader_heartbeat_decodes_unchanged() {
     let beat = Heartbeat::decode(&golden_datagram("beat_of_a_leader")).unwrap();
     assert_eq!(
         (beat.from, beat.cluster_id, beat.instance_id),
@@ -297,7 +297,7 @@ fn a_leaders_beat_says_the_same() {
 }
 
 #[test]
-fn the_others_beats_say_the_same() {
+fn golden_follower_and_witness_heartbeats_decode_unchanged() {
     let beat = Heartbeat::decode(&golden_datagram("beat_of_a_follower")).unwrap();
     assert!(beat.is_reply && beat.stepping_down && !beat.is_leader && !beat.health.is_eligible());
     let echo = beat.ack.unwrap();
@@ -316,7 +316,7 @@ fn the_others_beats_say_the_same() {
 }
 
 #[test]
-fn votes_appends_and_death_notices_say_the_same() {
+fn golden_raft_messages_and_death_notices_decode_unchanged() {
     use prost_raft::Message as _;
     let message = |name| Message::decode(golden_datagram(name).as_slice()).unwrap();
     for (name, kind) in [
@@ -344,7 +344,7 @@ fn votes_appends_and_death_notices_say_the_same() {
 /// A standby must be able to synchronise flows from an owner that runs the other release. Otherwise
 /// connections break during an upgrade.
 #[test]
-fn flows_for_the_standby_say_the_same() {
+fn golden_flow_sync_datagrams_decode_unchanged() {
     let all: Vec<DataDatagram> = golden_datagrams()
         .iter()
         .filter(|d| d.1 == MessageKind::Flows)
@@ -383,7 +383,7 @@ fn read_golden_calls(file: &str) -> Vec<(String, Vec<u8>)> {
 }
 
 #[test]
-fn questions_and_answers_between_nodes_say_the_same() {
+fn golden_peer_requests_and_responses_decode_unchanged() {
     use cluster::answer::Answer as A;
     use cluster::question::Question as Q;
     let mut seen = Vec::new();
@@ -415,7 +415,7 @@ fn questions_and_answers_between_nodes_say_the_same() {
 }
 
 #[test]
-fn calls_of_the_admin_api_say_the_same() {
+fn golden_admin_api_messages_decode_unchanged() {
     let calls = read_golden_calls("admin_calls.txt");
     let bytes = |name| calls.iter().find(|c| c.0 == name).unwrap().1.as_slice();
     let status = admin::StatusResponse::decode(bytes("StatusResponse")).unwrap();

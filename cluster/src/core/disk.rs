@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn ready_without_a_write_completes_with_the_previous_write() {
+    fn raft_ready_batch_without_a_write_completes_with_the_previous_write() {
         let mut d = PendingWrites::default();
         assert!(d.register_empty_ready(1));
         d.register_write(2, false);

@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn timeouts_are_within_their_range_and_witnesses_are_later() {
+    fn election_timeouts_are_in_range_and_longer_on_witnesses() {
         let t = Timing::default();
         for seed in 0..1000 {
             let deadline = |role| ElectionTimer::new(t, role, seed, at_ms(0)).deadline(None);

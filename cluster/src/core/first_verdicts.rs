@@ -191,7 +191,7 @@ mod tests {
     /// Regression test: a service whose backends came up in two commands started with a Maglev
     /// table transition, so a third of its flows were known only to the owner.
     #[test]
-    fn first_batch_starts_no_transition_and_later_results_are_not_held() {
+    fn initial_health_batch_starts_no_weight_transition_and_later_results_are_not_delayed() {
         let mut state = test_state();
         let ids: Vec<BackendId> = state.services[0].backends.iter().map(|b| b.id).collect();
         let up = |id: BackendId| HealthUpdate { backend: id, health: Health::Up, reason: String::new() };

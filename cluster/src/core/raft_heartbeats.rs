@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_process_that_stays_up_to_date_gets_fewer_heartbeats() {
+    fn only_a_follower_that_stays_up_to_date_gets_fewer_raft_heartbeats() {
         let mut schedule = RaftHeartbeatSchedule::default();
         assert_eq!(count_heartbeats(&mut schedule, None, 100), 100);
         // The follower catches up, falls behind for one tick, and then restarts.

@@ -223,7 +223,7 @@ impl StandaloneTracker {
         // After a restart, the end of the log may contain acknowledged changes that are not applied
         // yet.
         let state = replica.state_with_unapplied();
-        let base = state.solo.as_ref().filter(|s| s.touched).map(|solo| solo.revision);
+        let base = state.solo.as_ref().filter(|s| s.has_operator_changes).map(|solo| solo.revision);
         if base.is_none() && !others_may_have_changes {
             return Some(StandaloneTransition::Rejoin);
         }

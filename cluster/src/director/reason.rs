@@ -32,7 +32,8 @@ impl OwnershipDirector {
             let alive = peer.as_ref().is_some_and(|p| p.alive && p.follows_leader);
             (alive, peer.as_ref().is_some_and(|p| p.stepping_down), peer.map(|p| p.health))
         };
-        let wanted = group.wanted.as_ref().is_some_and(|w| w.node == target || w.not == Some(owner));
+        let wanted =
+            group.wanted.as_ref().is_some_and(|w| w.node == target || w.excluded_node == Some(owner));
         let prefers = |to: NodeId| group.config.preempt && group.config.prefer.as_deref() == Some(&name(to));
         let owner_name = name(owner);
         if let Some(signals) = self.readiness_selection.replacement_reason(group) {

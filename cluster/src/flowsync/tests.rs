@@ -598,7 +598,7 @@ fn lagging_peer_gets_a_full_sync() {
 }
 
 #[test]
-fn barrier_waits_for_earlier_changes() {
+fn sync_barrier_waits_for_earlier_flow_changes() {
     let mut w = World::new(9, 2);
     w.make_owner(0, 1);
     w.run_for_ms(100);

@@ -568,7 +568,7 @@ pub(super) mod tests {
 
     proptest! {
         #[test]
-        fn data_round_trips(changes in prop::collection::vec(any_change(), 0..200), number in 0u64..2) {
+        fn flow_datagram_round_trips_through_encoding(changes in prop::collection::vec(any_change(), 0..200), number in 0u64..2) {
             let scope = [GroupOwnership { group: GroupId(1), epoch: 400 }, GroupOwnership { group: GroupId(300), epoch: 2 }];
             let (bytes, written) = encode_datagram(&scope, number, &changes);
             prop_assert!(bytes.len() <= MAX_PLAINTEXT_LEN);
@@ -581,7 +581,7 @@ pub(super) mod tests {
         }
 
         #[test]
-        fn report_round_trips(from: u16, to: [u8; 16], generation: u64, applied: u64, arrived: u64) {
+        fn ack_report_round_trips_through_encoding(from: u16, to: [u8; 16], generation: u64, applied: u64, arrived: u64) {
             let to = (to != [0; 16]).then_some(SessionId(to));
             let report = AckReport { from: NodeId(from.into()), receiver_session: to, generation, applied_count: applied, received_bitmap: arrived };
             prop_assert_eq!(AckReport::decode(&report.encode()), Ok(report));

@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_during_the_wait_do_not_delay_forwarding() {
+    fn config_changes_while_waiting_for_tables_do_not_delay_forwarding() {
         let mut a = waiting_groups();
         assert_eq!(
             run_with_leader(&mut a, ForwardingInputs { installed_index: 4, ..READY_INPUTS }, 0, 200),

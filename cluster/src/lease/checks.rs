@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn differing_result_is_reported_once_and_cleared_by_the_health_state() {
+    fn check_result_is_reported_once_and_cleared_when_the_replicated_health_matches() {
         let mut c = HealthCheckResults::default();
         let saw = |health| HealthObservation { backend: BackendId(1), health, reason: String::new() };
         assert!(!c.record_result(saw(Health::Down)), "an unknown backend must not count as differing");
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn differing_results_are_returned_round_robin() {
+    fn check_results_that_differ_from_replicated_health_are_returned_round_robin() {
         let mut c = HealthCheckResults::default();
         c.apply_replicated_states((1..=5).map(|id| (BackendId(id), Some(Health::Up))).collect());
         for id in [4, 2, 5, 1, 3] {

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn node_may_vote_only_after_all_promises_expire() {
+    fn node_may_vote_only_after_its_promises_not_to_vote_expire() {
         let mut f = FollowerState::new(3, at_ms(0));
         assert_eq!(f.may_vote_at(PROMISE_DURATION), at_ms(120));
         f.is_only_node = true;
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn death_notice_cancels_the_promise_only_if_grants_have_expired() {
+    fn leader_death_allows_early_voting_only_if_its_lease_grants_have_expired() {
         for (granted_until, free_at) in [(at_ms(499), at_ms(120)), (at_ms(500), at_ms(620))] {
             let mut f = FollowerState::new(3, at_ms(0));
             f.leader_heartbeat_at = Some(at_ms(500));

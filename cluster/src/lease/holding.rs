@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_needs_assignment_grant_and_tables() {
+    fn lease_requires_an_assignment_a_grant_and_installed_tables() {
         for (assigned, granted, installed, active) in [
             (true, true, true, true),
             (false, true, true, false),
@@ -479,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn renewal_neither_announces_nor_shortens_the_lease() {
+    fn lease_renewal_neither_announces_the_vips_nor_shortens_the_lease() {
         let mut h = answering_node();
         h.record_grant(ownership_at_epoch(1), at_ms(100));
         assert_eq!(refresh_outputs(&mut h, at_ms(20)), [lease_output(1, 100, 100)]);
@@ -500,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn release_is_final_for_its_epoch() {
+    fn released_lease_cannot_be_regained_in_the_same_epoch() {
         let mut h = answering_node();
         h.release(ownership_at_epoch(1));
         assert_eq!(refresh_outputs(&mut h, at_ms(20)), [lease_output(1, 0, 80)]);

@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_retired_leader_grants_to_its_successor_only() {
+    fn leader_grants_leases_only_to_its_successor_during_a_transfer() {
         let mut l = LeaderState::new(1, at_ms(100), vec![test_raft_id(1)]);
         l.committed_successor = Some(NodeId(2));
         l.transfer_target = None;

@@ -197,7 +197,7 @@ mod tests {
     /// Regression test: a machine from before a restore was switched on, and its warning advised
     /// emptying the nodes that were serving traffic.
     #[test]
-    fn node_without_a_working_cluster_is_advised_to_join_the_other() {
+    fn node_without_a_working_cluster_is_advised_to_join_its_peers_cluster() {
         let mut s = RejectedPeers::default();
         let here = |s: &RejectedPeers, standing| {
             s.warnings(LOCAL_NODE, &Timing::default(), standing, Instant(0))[0].code() != "foreign_cluster"

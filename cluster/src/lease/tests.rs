@@ -144,7 +144,7 @@ fn node_does_not_vote_right_after_a_leader_heartbeat() {
 }
 
 #[test]
-fn follower_heartbeat_creates_no_promise() {
+fn follower_heartbeat_does_not_block_voting() {
     let mut p = test_node(1);
     receive_heartbeat(&mut p, heartbeat_from(2, at_ms(500)), at_ms(501));
     assert!(p.may_vote(at_ms(501)));
@@ -152,7 +152,7 @@ fn follower_heartbeat_creates_no_promise() {
 }
 
 #[test]
-fn after_a_promise_lower_terms_are_neither_accepted_nor_acknowledged() {
+fn heartbeats_of_terms_below_the_promised_term_are_neither_accepted_nor_acknowledged() {
     let mut p = test_node(1);
     receive_heartbeat(&mut p, leader_heartbeat(2, 3, at_ms(500)), at_ms(501));
     p.raise_min_term(4);
@@ -169,7 +169,7 @@ fn after_a_promise_lower_terms_are_neither_accepted_nor_acknowledged() {
 }
 
 #[test]
-fn delayed_heartbeat_does_not_extend_the_promise() {
+fn delayed_heartbeat_does_not_extend_the_no_vote_period() {
     let mut p = test_node(1);
     receive_heartbeat(&mut p, leader_heartbeat(2, 3, at_ms(500)), at_ms(501));
     let old = leader_heartbeat(2, 3, at_ms(400));
@@ -510,7 +510,7 @@ fn group_of_the_leader_is_free_only_after_its_data_path_drops_the_lease() {
 // Tests of leadership transfer.
 
 #[test]
-fn leader_retires_only_after_all_other_grants_expire() {
+fn leader_transfers_leadership_only_after_grants_to_other_nodes_expire() {
     let mut p = leader_node();
     assign_group(&mut p, 2, 1);
     receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(302), 1, 4, at_ms(300)), at_ms(303));
@@ -530,7 +530,7 @@ fn leader_retires_only_after_all_other_grants_expire() {
 /// Regression test: a leadership transfer that outlasted the lease, or whose only datagram was
 /// lost, left the groups without an owner.
 #[test]
-fn retired_leader_keeps_granting_only_to_its_successor() {
+fn outgoing_leader_keeps_granting_leases_only_to_its_successor() {
     let mut p = leader_node();
     assign_group(&mut p, 2, 1);
     assert!(p.commit_to_successor(NodeId(2), at_ms(304)));
@@ -662,7 +662,7 @@ fn heartbeat_that_affects_ownership_wakes_the_raft_thread() {
 /// When two standalone nodes meet, the lower timeline ends immediately, but only after the other
 /// node has proved that it receives this node's heartbeats.
 #[test]
-fn echo_from_a_higher_timeline_ends_leases_before_the_next_heartbeat() {
+fn reply_from_a_node_on_a_higher_timeline_ends_leases_before_the_next_heartbeat() {
     let mut p = test_node(1);
     p.set_timeline(8);
     p.set_assignments([(GROUP, Assignment { owner: Some(NodeId(1)), epoch: 1, log_index: 5 })].into(), 5);
@@ -719,7 +719,7 @@ fn follower_node() -> LeaseCore {
 }
 
 #[test]
-fn death_of_a_leader_without_grants_cancels_the_promise() {
+fn death_of_a_leader_without_lease_grants_allows_voting_immediately() {
     let mut p = follower_node();
     assert!(p.handle_death_notice(death_notice_from(2, 102, Instant(0)), at_ms(503)));
     assert!(p.may_vote(at_ms(503)) && p.promise_expires_at() <= at_ms(503));
@@ -738,7 +738,7 @@ fn death_of_a_leader_without_grants_cancels_the_promise() {
 }
 
 #[test]
-fn promise_to_a_dead_leader_holds_while_its_grants_may_be_valid() {
+fn voting_stays_blocked_while_a_dead_leaders_lease_grants_may_be_valid() {
     for granted_until in [at_ms(500), at_ms(580)] {
         let mut p = follower_node();
         assert!(p.handle_death_notice(death_notice_from(2, 102, granted_until), at_ms(503)));

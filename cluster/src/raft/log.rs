@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_conflicting_tail_is_replaced() {
+    fn append_replaces_conflicting_log_entries() {
         let mut log = test_log(5);
         log.append([test_entry(3, 2)]);
         assert_eq!(log.last_entry_index(), 3);

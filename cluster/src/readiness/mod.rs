@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn node_is_clearly_better_only_if_no_doubt_explains_the_difference() {
+    fn node_ranks_as_more_ready_only_if_uncertain_checks_cannot_explain_the_difference() {
         for (what, better, worse, expected) in [
             ("only the other node fails", readiness_with_counts(0, 0), readiness_with_counts(1, 1), true),
             (
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn node_that_lost_a_comparison_cannot_take_the_group_back() {
+    fn less_ready_node_cannot_take_the_group_back() {
         let all = || {
             (0..4)
                 .flat_map(|unready| (0..=unready).map(move |failing| readiness_with_counts(failing, unready)))
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_of_another_revision_are_not_returned() {
+    fn readiness_for_another_config_revision_is_ignored() {
         let readiness = Readiness {
             revision: 4,
             unready_groups: BTreeMap::from([(GroupId(1), readiness_with_counts(1, 1))]),
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn shortfall_omits_signals_that_both_nodes_share() {
+    fn readiness_comparison_omits_failures_that_both_nodes_share() {
         let (shared, both): (Signals, Signals) = (
             [Signal::Backends].into_iter().collect(),
             [Signal::Backends, Signal::Proxy].into_iter().collect(),
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn comparison_is_faster_only_if_a_tracked_check_makes_the_difference() {
+    fn readiness_failover_is_faster_only_if_a_tracked_check_makes_the_difference() {
         let failing = |signals: &[Signal]| {
             let (set, count): (Signals, u32) = (signals.iter().copied().collect(), signals.len() as u32);
             GroupReadiness {

@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn signals_add_up_and_stay_in_doubt_while_they_recover() {
+    fn readiness_failures_add_up_and_stay_uncertain_during_recovery() {
         let both = [Measurement::failing(Signal::Backends, 2), Measurement::uncertain(Signal::Proxy, 1)];
         let mut standby = GroupTracker::default();
         assert_eq!(update_tracker(&mut standby, ServingRole::Standby, &both, 0), (2, 3));
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn backoff_grows_with_each_loss_until_a_switchover_or_a_quiet_hour() {
+    fn backoff_grows_with_each_ownership_loss_and_resets_after_a_switchover_or_an_hour() {
         let backends = Measurement::failing(Signal::Backends, 1);
         let hook = Measurement { owner_only: true, ..Measurement::failing(Signal::OwnerHook, 1) };
         for (failure, expected) in [(backends, [10, 40, 160, 300, 300]), (hook, [60, 240, 960, 3600, 3600])] {

@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn balancer_withdraws_only_while_a_better_one_announces() {
+    fn balancer_withdraws_its_routes_only_while_a_more_ready_one_announces_them() {
         let (ready, in_doubt, failing) =
             (readiness_with_counts(0, 0), readiness_with_counts(0, 1), readiness_with_counts(1, 1));
         let withdrawn = GroupReadiness { routes_withdrawn: true, ..ready };

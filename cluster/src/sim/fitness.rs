@@ -145,7 +145,7 @@ fn drained_balancer_takes_over_while_its_peer_has_no_gateway() {
 /// A node whose table installer hangs still sends heartbeats and renews its leases. Without stall
 /// detection, it would keep its groups forever.
 #[test]
-fn owner_with_hung_installer_loses_its_group() {
+fn owner_with_hung_table_installer_loses_its_group() {
     for seed in 0..10 {
         let mut w = form_cluster(seed, &PAIR_AND_WITNESS, 1).unwrap();
         w.run_for(3 * SECOND).unwrap();

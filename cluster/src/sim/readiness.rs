@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn backend_that_flaps_for_all_nodes_moves_nothing() {
+    fn backend_that_flaps_for_all_nodes_causes_no_failover() {
         for seed in 0..5 {
             let (mut w, mut paths, _) = form_pair_with_witness(seed);
             for broken in [&[1, 2][..], &[]].into_iter().cycle().take(12) {
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn fault_that_follows_the_owner_causes_few_moves() {
+    fn fault_that_affects_every_new_owner_causes_few_failovers() {
         let (mut w, mut paths, _) = form_pair_with_witness(3);
         let mut moves = 0;
         for _ in 0..30 {

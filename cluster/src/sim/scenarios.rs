@@ -550,7 +550,7 @@ fn stopping_the_owner_on_a_busy_machine_loses_no_datagram() {
 
 /// A switchover also loses no traffic when an fsync takes longer than the grace period.
 #[test]
-fn a_switchover_waits_for_a_slow_disk_without_loss() {
+fn switchover_waits_for_a_slow_disk_without_losing_traffic() {
     for seed in 0..10 {
         let mut w = form_test_cluster(seed, &PAIR_AND_WITNESS, 1);
         let (owner, leader) = (w.owner(GROUP).unwrap(), w.leader().unwrap());
@@ -600,7 +600,7 @@ fn single_node_owns_its_group_without_peers() {
 }
 
 #[test]
-fn a_majority_forms_the_cluster_and_the_rest_joins() {
+fn majority_forms_the_cluster_and_remaining_nodes_join_later() {
     let mut w = World::new(5, &PAIR_AND_WITNESS, Timing::default());
     w.start_node(3).unwrap();
     w.run_for(2_000 * MS).unwrap();

@@ -452,7 +452,7 @@ impl State {
         }
         let not = if to.is_none() { owner } else { None };
         Arc::make_mut(&mut self.groups[at]).wanted =
-            Some(SwitchoverTarget { node: to, not, index: self.index });
+            Some(SwitchoverTarget { node: to, excluded_node: not, index: self.index });
         self.record_event(command, EventKind::Owner, name, data);
         Ok(self.build_outcome(true))
     }
@@ -515,7 +515,9 @@ impl State {
                 Some(SwitchoverTarget { node: Some(wanted), .. }) if wanted != node => None,
                 // A switchover without a target node is now complete. Keep the request, so that the
                 // group stays on its new owner.
-                Some(w) if w.not != Some(node) => Some(SwitchoverTarget { node: Some(node), not: None, ..w }),
+                Some(w) if w.excluded_node != Some(node) => {
+                    Some(SwitchoverTarget { node: Some(node), excluded_node: None, ..w })
+                }
                 _ => None,
             };
         }

@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_says_which_format_it_lacks() {
+    fn decode_error_names_the_unsupported_format_version() {
         let error = Command::decode(&[NEWEST_FORMAT + 1, b'{', b'}']).unwrap_err().to_string();
         assert!(error.contains(&format!("format {}", NEWEST_FORMAT + 1)), "{error}");
         assert!(error.contains(&format!("up to {NEWEST_FORMAT}")), "{error}");

@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_follow_the_owner_and_older_ones_stay() {
+    fn new_connections_go_to_the_owners_proxy_and_existing_ones_stay() {
         let mut state = State::default();
         for id in [1, 2] {
             apply_change(&mut state, Change::MemberPut { member: test_member(id) });
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn listeners_of_one_group_have_ports_of_their_own() {
+    fn listeners_of_one_group_get_distinct_proxy_ports() {
         let mut state = State::default();
         apply_change(&mut state, Change::MemberPut { member: test_member(1) });
         let other = Service { port: 8443, ..http_service("b", "b.example") };

@@ -129,8 +129,8 @@ pub struct StandalonePeriod {
     /// have this revision.
     pub revision: u64,
     /// Whether an operator has made any change while the node was in standalone mode.
-    #[serde(default)]
-    pub touched: bool,
+    #[serde(default, rename = "touched")]
+    pub has_operator_changes: bool,
 }
 
 /// A VIP group with its ownership.
@@ -156,11 +156,13 @@ pub struct GroupState {
 /// An operator's request to move a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SwitchoverTarget {
-    /// The requested owner. `None` means any eligible balancer except [`SwitchoverTarget::not`].
+    /// The requested owner. `None` means any eligible balancer except
+    /// [`SwitchoverTarget::excluded_node`].
     pub node: Option<NodeId>,
     /// The node that the group must leave. If the request named no target, this is the owner at the
     /// time of the request.
-    pub not: Option<NodeId>,
+    #[serde(rename = "not")]
+    pub excluded_node: Option<NodeId>,
     /// The log index of the request.
     pub index: u64,
 }

@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_that_is_replaced_ends_at_a_slash() {
+    fn rewritten_path_prefix_matches_only_whole_segments() {
         let begins = |paths: &[&str], backend_path: Option<&str>| {
             let paths = paths.iter().map(|path| (*path).to_owned()).collect();
             let http = Http { paths, backend_path: backend_path.map(str::to_owned), ..Http::default() };

@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn full_list_rejects_further_revocations() {
+    fn full_revocation_list_rejects_further_certificates() {
         let mut state = State::default();
         state.apply(1, &revoke("A", "")).unwrap();
         state.revoked_certificates = vec![state.revoked_certificates[0].clone(); MAX_REVOKED_CERTIFICATES];

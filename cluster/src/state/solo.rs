@@ -27,7 +27,7 @@ impl State {
             since_ms: wall_ms,
             who: truncate_reason(who).to_owned(),
             revision: self.revision,
-            touched: false,
+            has_operator_changes: false,
         });
         let name = me.node.name.clone();
         self.members.retain(|m| m.node.id != node);
@@ -58,7 +58,7 @@ impl State {
     /// Updates the standalone state after a change has been applied.
     pub(super) fn update_standalone_state(&mut self, command: &Command, changed: bool) {
         let Some(solo) = &mut self.solo else { return };
-        solo.touched |= changed && is_operator_change(&command.change);
+        solo.has_operator_changes |= changed && is_operator_change(&command.change);
         let node = solo.node;
         let Change::MemberPut { member } = &command.change else { return };
         if member.node.id == node {
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn timeline_starts_with_one_voter_no_other_owners_and_higher_counters() {
+    fn standalone_mode_starts_with_one_voter_no_other_owners_and_higher_counters() {
         let mut state = two_node_state();
         state.enter_standalone(8, member(1, 0x2_0001, true), CLUSTER_ACTOR, 77);
         assert_eq!((state.timeline, state.index), (8, 8 << 32));
@@ -151,18 +151,18 @@ mod tests {
     }
 
     #[test]
-    fn only_operator_changes_mark_the_timeline_as_touched() {
+    fn only_operator_changes_mark_the_standalone_period_as_modified() {
         let mut state = two_node_state();
         state.enter_standalone(9, member(2, 0x2_0002, true), "operator", 77);
         let group = state.groups[0].id;
         let epoch = state.groups[0].epoch + 1;
         let assign = Change::Assign { group, node: NodeId(2), epoch };
         state.apply(state.index + 1, &Command::from_leader(0, assign)).unwrap();
-        assert!(!state.solo.as_ref().unwrap().touched);
+        assert!(!state.solo.as_ref().unwrap().has_operator_changes);
         let mut document = crate::state::tests::document();
         document.services.pop();
         let apply = Change::Apply { document, if_revision: None, confirm_within_ms: None };
         state.apply(state.index + 1, &Command::from_leader(0, apply)).unwrap();
-        assert!(state.solo.as_ref().unwrap().touched);
+        assert!(state.solo.as_ref().unwrap().has_operator_changes);
     }
 }

@@ -154,7 +154,7 @@ fn large_entries_leave_no_blob_files() {
 /// Another node's store must be recognisable without starting a daemon. A store from an earlier
 /// build gets the file `node`, which names its creator, at the next start.
 #[test]
-fn creator_is_readable_while_the_store_is_open() {
+fn creator_node_id_is_readable_while_the_store_is_open() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut store = open(dir.path()).expect("opens").store;
     assert_eq!(creator_node_id(dir.path()), None);

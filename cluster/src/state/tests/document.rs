@@ -8,7 +8,7 @@ fn diff_lines(m: &TestStateMachine, d: &Document) -> Vec<String> {
 }
 
 #[test]
-fn a_difference_names_object_and_field() {
+fn config_diff_names_the_object_and_field() {
     let m = TestStateMachine::with_backends_up();
     assert_eq!(diff_lines(&m, &document()), [""; 0]);
     let mut d = document();
@@ -35,7 +35,7 @@ fn a_difference_names_object_and_field() {
 }
 
 #[test]
-fn every_difference_has_a_line() {
+fn config_diff_has_a_line_for_every_changed_field() {
     // Every difference must produce a line, because an empty diff makes `apply` skip the change.
     let edits: [fn(&mut Document); 29] = [
         |d| d.groups[0].preempt_delay_ms = Some(2000),
@@ -120,13 +120,13 @@ fn data_in_a_newer_format_is_rejected() {
 
 #[test]
 #[should_panic(expected = "log entry 4 applied after 4")]
-fn applying_out_of_order_ends_the_process() {
+fn applying_log_entries_out_of_order_panics() {
     let mut state = State { index: 4, ..State::default() };
     state.advance_index(4);
 }
 
 #[test]
-fn changes_to_local_delivery_and_tracked_checks_have_lines() {
+fn config_diff_shows_local_delivery_and_tracked_checks() {
     let mut m = TestStateMachine::with_backends_up();
     let mut d = document();
     d.groups[0].local_ports.push("udp/53".parse().unwrap());

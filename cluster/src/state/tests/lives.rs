@@ -22,7 +22,7 @@ fn backend_takes_flows_only_after_its_first_health_result() {
 }
 
 #[test]
-fn without_a_check_backends_are_up() {
+fn backends_without_a_health_check_are_up() {
     let mut m = TestStateMachine::new();
     let mut d = document();
     d.services[0].health.kind = CheckType::None;
@@ -35,7 +35,7 @@ fn without_a_check_backends_are_up() {
 }
 
 #[test]
-fn scheduler_that_renumbers_backends_opens_a_transition() {
+fn scheduler_change_that_rekeys_the_maglev_table_starts_a_weight_transition() {
     let mut m = TestStateMachine::with_backends_up();
     let schedule = |m: &mut TestStateMachine, scheduler| {
         let mut d = document();
@@ -54,7 +54,7 @@ fn scheduler_that_renumbers_backends_opens_a_transition() {
 }
 
 #[test]
-fn changes_open_a_transition_extend_it_and_settling_ends_it() {
+fn weight_changes_start_and_extend_a_transition_until_it_is_finished() {
     let mut m = TestStateMachine::with_backends_up();
     m.set_health("be1", Health::Down);
     assert_eq!(m.weights(), [("be1", 0, 1), ("be2", 1, 1), ("be3", 1, 1)]);
@@ -84,7 +84,7 @@ fn changes_open_a_transition_extend_it_and_settling_ends_it() {
 }
 
 #[test]
-fn a_removed_backend_stays_in_the_base_table_until_the_service_settles() {
+fn removed_backend_stays_in_the_old_maglev_table_until_the_weight_transition_ends() {
     let mut m = TestStateMachine::with_backends_up();
     let be2 = m.backend("be2").id;
     m.apply_ok(Change::BackendRemove { service: "web".into(), backend: "be2".into() });
@@ -120,7 +120,7 @@ fn address_change_creates_a_new_backend_with_the_same_admin_state() {
 }
 
 #[test]
-fn untracked_udp_flows_need_no_transition() {
+fn untracked_udp_flows_need_no_weight_transition() {
     let mut m = TestStateMachine::new();
     let mut d = document();
     d.services[0].protocol = Protocol::Udp;
@@ -133,7 +133,7 @@ fn untracked_udp_flows_need_no_transition() {
 }
 
 #[test]
-fn a_drain_keeps_flows_and_ends_disabled_at_its_deadline() {
+fn draining_backend_keeps_its_flows_and_is_disabled_at_the_deadline() {
     let mut m = TestStateMachine::with_backends_up();
     let drain = |deadline_ms| Change::BackendAdmin {
         service: "web".into(),
@@ -168,7 +168,7 @@ fn a_drain_keeps_flows_and_ends_disabled_at_its_deadline() {
 }
 
 #[test]
-fn deadlines_have_limits_and_only_drains_have_them() {
+fn deadline_must_be_in_range_and_is_accepted_only_for_a_drain() {
     let mut m = TestStateMachine::with_backends_up();
     let admin = |admin, deadline_ms| Change::BackendAdmin {
         service: "web".into(),
@@ -215,7 +215,7 @@ fn unknown_names_are_rejected_with_a_list_of_existing_ones() {
 }
 
 #[test]
-fn an_apply_can_be_conditional_and_every_revision_restored() {
+fn apply_honours_if_revision_and_earlier_revisions_can_be_restored() {
     let mut m = TestStateMachine::with_backends_up();
     let mut d = document();
     d.services[0].port = 81;
@@ -263,7 +263,7 @@ fn rollback_restores_the_configuration_and_admin_states() {
 }
 
 #[test]
-fn ownership_moves_by_epochs() {
+fn assignment_or_release_with_a_wrong_epoch_is_rejected() {
     let mut m = TestStateMachine::with_backends_up();
     let id = m.state.groups[0].id;
     let owner = |m: &TestStateMachine| (m.state.groups[0].owner.map(|n| n.0), m.state.groups[0].epoch);
@@ -286,11 +286,12 @@ fn ownership_moves_by_epochs() {
 }
 
 #[test]
-fn a_switchover_holds_until_the_group_has_to_go_elsewhere() {
+fn switchover_target_is_kept_until_the_group_moves_to_another_node() {
     let mut m = TestStateMachine::with_backends_up();
     m.assign_owner("web", 1);
-    let wanted =
-        |m: &TestStateMachine| m.state.groups[0].wanted.map(|w| (w.node.map(|n| n.0), w.not.map(|n| n.0)));
+    let wanted = |m: &TestStateMachine| {
+        m.state.groups[0].wanted.map(|w| (w.node.map(|n| n.0), w.excluded_node.map(|n| n.0)))
+    };
     let to = |node: Option<u64>| Change::Switchover { group: "web".into(), to: node.map(NodeId) };
     assert!(matches!(m.expect_rejection(to(Some(3))), Rejection::Unknown { .. }));
     m.apply_ok(to(None));
@@ -306,7 +307,7 @@ fn a_switchover_holds_until_the_group_has_to_go_elsewhere() {
 
 /// Regression test: a switchover to the current owner recorded an event although nothing changed.
 #[test]
-fn a_switchover_to_the_owner_changes_nothing_unless_it_makes_it_stay() {
+fn switchover_to_the_current_owner_only_cancels_a_pending_move_or_preemption() {
     let mut m = TestStateMachine::with_backends_up();
     m.assign_owner("web", 1);
     let to = |node: u64| Change::Switchover { group: "web".into(), to: Some(NodeId(node)) };
@@ -328,7 +329,7 @@ fn a_switchover_to_the_owner_changes_nothing_unless_it_makes_it_stay() {
 }
 
 #[test]
-fn balancers_are_drained_and_witnesses_are_not() {
+fn balancers_can_be_drained_but_witnesses_cannot() {
     let mut m = TestStateMachine::with_backends_up();
     let drain = |node: u64, drained| Change::NodeDrain { node: NodeId(node), drained };
     assert!(m.apply_ok(drain(2, true)).changed && !m.apply_ok(drain(2, true)).changed);
@@ -401,7 +402,7 @@ fn a_renamed_group_keeps_its_owner_and_a_renamed_service_its_flows() {
 }
 
 #[test]
-fn existing_groups_never_share_a_lease_cell() {
+fn existing_groups_never_share_a_lease_table_slot() {
     let mut m = TestStateMachine::new();
     m.apply_document(Document { groups: vec![group("first", 1)], services: vec![] });
     for i in 0..300u16 {
@@ -460,7 +461,7 @@ fn members_are_added_changed_and_removed() {
 }
 
 #[test]
-fn an_unknown_preference_is_a_warning() {
+fn unknown_preferred_node_causes_a_warning() {
     let mut m = TestStateMachine::new();
     let mut d = document();
     d.groups[0].prefer = Some("lb9".to_owned());
@@ -536,7 +537,7 @@ fn timers_run_on_the_monotonic_clock_and_on_the_wall_clock_only_across_a_restart
 }
 
 #[test]
-fn an_unconfirmed_apply_becomes_due() {
+fn unconfirmed_apply_is_due_for_rollback_after_its_timeout() {
     let mut m = TestStateMachine::new();
     m.apply_ok(Change::Apply { document: document(), if_revision: None, confirm_within_ms: Some(30_000) });
     let mut timers = Timers::new();

@@ -32,7 +32,7 @@ fn order_progress_change(order: &CertificateOrder, issued: Option<Certificate>) 
 }
 
 #[test]
-fn only_one_node_runs_an_order_and_another_can_resume_it() {
+fn only_one_node_runs_an_acme_order_and_another_can_resume_it() {
     let mut m = TestStateMachine::with_backends_up();
     let refusal = m.expect_rejection(order_change("shop"));
     assert!(refusal.to_string().contains("komainu certificate account"), "{refusal}");
@@ -85,7 +85,7 @@ fn replacing_or_removing_a_certificate_cancels_its_order() {
 /// The leader must not replicate ACME orders while a node runs a release that does not support
 /// them. That release can still read a state that has no orders.
 #[test]
-fn orders_need_a_newer_format() {
+fn acme_orders_need_a_newer_replication_format() {
     let mut m = TestStateMachine::with_backends_up();
     assert_eq!(m.state.encode()[0], formats::FIRST_FORMAT);
     let seen = CertificateOrder {
@@ -108,7 +108,7 @@ fn orders_need_a_newer_format() {
 }
 
 #[test]
-fn only_the_profile_needs_format_6() {
+fn acme_order_needs_format_6_only_with_a_profile() {
     let format = |order: CertificateOrder| {
         let mut state = State::default();
         state.orders.push(order.clone().into());

@@ -138,7 +138,7 @@ fn conversion_between_configured_backends_and_a_pool_keeps_them_running() {
 }
 
 #[test]
-fn full_pool_keeps_its_backends_and_limits_the_withdrawn_ones() {
+fn full_dns_pool_keeps_its_backends_and_limits_those_that_left_dns() {
     let mut m = TestStateMachine::with_pool(&[5, 6], |s| s.backend_dns_max = Some(2));
     assert!(m.state.select_pool_records(m.web_service(), &pool_records(&[1, 5, 6])).is_full);
     m.apply_dns_records(pool_records(&[1, 5, 6]));

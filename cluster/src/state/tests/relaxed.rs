@@ -34,7 +34,7 @@ fn several_vips_outside_mode_http_need_format_5() {
 }
 
 #[test]
-fn a_client_ca_for_all_other_hosts_needs_format_5_only_beside_another() {
+fn default_client_ca_needs_format_5_only_if_the_port_has_a_different_one() {
     let site = |name: &str, port, http| Service {
         mode: Mode::Http,
         http: Some(http),
@@ -72,7 +72,7 @@ fn a_client_ca_for_all_other_hosts_needs_format_5_only_beside_another() {
 }
 
 #[test]
-fn client_lists_for_the_other_family_behind_a_trusted_proxy_need_format_6() {
+fn acls_for_another_address_family_behind_a_trusted_proxy_need_format_6() {
     let mut d = document();
     let http = Http { forwarded_from: vec!["198.51.100.0/24".parse().unwrap()], ..Http::default() };
     (d.services[0].mode, d.services[0].http) = (Mode::Http, Some(http));

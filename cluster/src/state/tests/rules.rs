@@ -209,7 +209,7 @@ fn invalid_backends_are_rejected() {
 }
 
 #[test]
-fn dsr_backends_must_be_on_the_segment_that_the_node_knows() {
+fn dsr_backends_must_be_in_a_local_subnet_of_the_node() {
     let mut d = document();
     d.services[0].mode = Mode::Dsr;
     for (i, b) in d.services[0].backends.iter_mut().enumerate() {

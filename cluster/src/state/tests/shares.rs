@@ -69,7 +69,7 @@ fn recovered_backend_gains_weight_in_steps() {
 }
 
 #[test]
-fn a_slow_start_ends_with_the_backend_or_the_setting() {
+fn slow_start_ends_when_the_backend_becomes_unusable_or_the_setting_is_removed() {
     let mut m = state_machine_with_service(|web| web.slow_start_ms = Some(30_000));
     m.set_health("be1", Health::Down);
     m.set_health("be1", Health::Up);
@@ -92,7 +92,7 @@ fn a_slow_start_ends_with_the_backend_or_the_setting() {
 
 /// A command needs the newer replication format only if it uses one of the new settings.
 #[test]
-fn backups_and_slow_starts_wait_until_every_member_reads_them() {
+fn backup_backends_and_slow_start_need_a_newer_replication_format() {
     let format = |change: fn(&mut Service)| {
         let mut document = document();
         change(&mut document.services[0]);

@@ -45,7 +45,7 @@ fn user_changes_produce_events_with_their_author() {
 }
 
 #[test]
-fn names_and_numbers_of_users_are_bounded() {
+fn user_names_and_user_count_are_limited() {
     let mut m = TestStateMachine::new();
     for name in ["", "-a", "a b", "é", "<b>", &"x".repeat(65)] {
         let refusal = m.expect_rejection(add_user_change(name, UserRole::Viewer));
@@ -69,7 +69,7 @@ fn password_hash_is_never_printed() {
 /// A node of the first release would stop if it received a command or state that contains console
 /// users.
 #[test]
-fn users_need_a_newer_reader_and_a_cluster_without_users_does_not() {
+fn state_needs_a_newer_format_only_if_it_has_users() {
     let mut m = TestStateMachine::with_backends_up();
     assert_eq!(m.state.encode()[0], formats::FIRST_FORMAT);
     let command = Command::from_leader(0, add_user_change("alice", UserRole::Admin)).encode();

@@ -82,7 +82,7 @@ fn each_vip_uses_the_healthy_backends_of_its_address_family() {
 }
 
 #[test]
-fn a_drain_with_a_deadline_ends_at_all_vips_by_one_change() {
+fn drain_deadline_expires_on_all_vips_with_one_command() {
     let mut m = TestStateMachine::new();
     m.apply_document(dual_stack_document());
     m.mark_all_backends_up();
