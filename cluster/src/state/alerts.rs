@@ -14,7 +14,7 @@ impl Receiver {
         if self.sealed.len() <= MAX_SETTINGS_LEN {
             return Ok(());
         }
-        let reason = "the settings are too large; give fewer CA certificates".to_owned();
+        let reason = "the alert receiver's settings are too large; give fewer CA certificates".to_owned();
         Err(Rejection::Value { field: "receiver".to_owned(), value: self.name.clone(), reason })
     }
 }
@@ -40,7 +40,7 @@ impl State {
         });
         let at = alerts.receivers.binary_search_by(|r| r.name.cmp(&receiver.name));
         if at.is_err() && alerts.receivers.len() >= MAX_RECEIVERS {
-            return reject(format!("there are {MAX_RECEIVERS} already; remove one first"));
+            return reject(format!("there are {MAX_RECEIVERS} alert receivers already; remove one first"));
         }
         receiver.check_size()?;
         match at {

@@ -443,7 +443,7 @@ impl State {
                 return Err(Rejection::Value {
                     field: "group".to_owned(),
                     value: name.to_owned(),
-                    reason: "there is no other balancer to move it to; join one first".to_owned(),
+                    reason: "there is no other balancer to move the group to; join one first".to_owned(),
                 });
             }
         };
@@ -534,7 +534,9 @@ impl State {
             return Err(Rejection::Value {
                 field: "verdicts".to_owned(),
                 value: verdicts.len().to_string(),
-                reason: format!("more than {MAX_HEALTH_UPDATES} in one command; send several"),
+                reason: format!(
+                    "the command has more than {MAX_HEALTH_UPDATES} health updates; send several commands"
+                ),
             });
         }
         let by_id: BTreeMap<BackendId, &HealthUpdate> = verdicts.iter().map(|v| (v.backend, v)).collect();
@@ -797,7 +799,8 @@ impl State {
         Err(Rejection::Value {
             field: "backend".to_owned(),
             value: format!("{service}/{backend}"),
-            reason: "it comes from backend_dns; change its DNS record, or drain or disable it".to_owned(),
+            reason: "the backend comes from backend_dns; change its DNS record, or drain or disable it"
+                .to_owned(),
         })
     }
 

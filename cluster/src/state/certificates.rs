@@ -53,7 +53,7 @@ impl State {
             Err(Rejection::Value { field: "certificate".to_owned(), value: name.clone(), reason })
         };
         if at.is_err() && self.certificates.len() >= MAX_CERTIFICATES {
-            return reject(format!("there are {MAX_CERTIFICATES} already; remove one first"));
+            return reject(format!("there are {MAX_CERTIFICATES} certificates already; remove one first"));
         }
         certificate.check_size()?;
         let certificate = Arc::new(certificate.clone());

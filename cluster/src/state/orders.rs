@@ -57,11 +57,11 @@ impl State {
         };
         if self.account.is_none() {
             return reject(
-                "there is no account to order it with; create one with `komainu certificate account`",
+                "there is no ACME account to order the certificate with; create one with `komainu certificate account`",
             );
         }
         if !(1..=MAX_ORDER_HOSTS).contains(&hosts.len()) {
-            return reject("it needs 1 to 100 hosts; order several certificates");
+            return reject("a certificate order needs 1 to 100 hosts; order several certificates");
         }
         let at = self.orders.binary_search_by(|order| order.name.cmp(name));
         let known = at

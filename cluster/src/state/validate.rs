@@ -163,7 +163,7 @@ pub fn validate(
         check(&mut v);
         if v.is_at_problem_limit() {
             let reason = format!("validation stopped after {MAX_PROBLEMS} errors");
-            v.problems.push(new_problem("configuration", "", reason, "fix these and try again"));
+            v.problems.push(new_problem("configuration", "", reason, "fix the errors above and try again"));
             break;
         }
     }
@@ -201,7 +201,7 @@ fn check_count_limits(document: &Document) -> Vec<ConfigProblem> {
         let count = group_addresses(group).count();
         (count > MAX_GROUP_ADDRESSES).then(|| {
             let reason = format!("vips, inside_vips and snat together can be at most {MAX_GROUP_ADDRESSES}");
-            new_problem(group_path(i, group), count, reason, "spread them over several groups")
+            new_problem(group_path(i, group), count, reason, "spread the addresses over several groups")
         })
     });
     let group_lists = document.groups.iter().enumerate().flat_map(|(i, group)| {
@@ -340,7 +340,7 @@ impl Validator<'_> {
     fn check_range<T: NumericValue>(&mut self, path: &str, key: &str, value: &T, range: RangeInclusive<u64>) {
         if let Some(number) = value.number().filter(|number| !range.contains(number)) {
             let action = format!("use {} to {}", range.start(), range.end());
-            self.reject(&format!("{path}.{key}"), number, "it is out of range", action);
+            self.reject(&format!("{path}.{key}"), number, "the value is out of range", action);
         }
     }
 

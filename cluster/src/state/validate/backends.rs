@@ -40,14 +40,14 @@ impl Validator<'_> {
                     &path,
                     server,
                     reason,
-                    "remove one of the two; to send a backend more traffic, raise its weight",
+                    "remove one of the two backends; to send a backend more traffic, raise its weight",
                 );
             }
             // The proxy opens its own connections to backends, so the address families may differ
             // in the proxy modes.
             if !service.mode.is_proxied() && backend.address.is_ipv4() != service.vip.is_ipv4() {
                 let reason = format!(
-                    "it is {} and the VIP {} is {}",
+                    "the backend address is {} and the VIP {} is {}",
                     address_family_name(backend.address),
                     service.vip,
                     address_family_name(service.vip)
@@ -81,7 +81,7 @@ impl Validator<'_> {
         }
         // DNS must not be able to expose the programs that listen only on a loopback address.
         if backend.dns_name.is_some() {
-            let reason = "it is a loopback address, which a DNS name must not resolve to";
+            let reason = "the address is a loopback address, which a DNS name must not resolve to";
             self.reject(path, address, reason, "write the address instead of the name");
         } else if mode == Mode::Nat && address.is_ipv6() {
             let reason = "mode nat cannot forward to the IPv6 loopback address";
@@ -98,7 +98,12 @@ impl Validator<'_> {
         let all = &backend.addresses;
         if !backend.all_addresses().contains(&backend.address) {
             let reason = "the backend's address is missing from addresses";
-            self.reject(&path, backend.address, reason, "add it, or leave address out");
+            self.reject(
+                &path,
+                backend.address,
+                reason,
+                "add the address to addresses, or remove the key address",
+            );
         }
         let same_family = |at: usize| all[..at].iter().any(|other| other.is_ipv4() == all[at].is_ipv4());
         if let Some(at) = (0..all.len()).find(|at| same_family(*at)) {
@@ -120,7 +125,7 @@ impl Validator<'_> {
             let (mode, port) = (service.mode, service.port);
             let reason =
                 format!("in mode {mode} the port is not rewritten, so it must be the service's ({port})");
-            self.reject(&format!("{path}.port"), backend.port, reason, "use that port, or mode nat");
+            self.reject(&format!("{path}.port"), backend.port, reason, "use the service's port, or mode nat");
         }
     }
 

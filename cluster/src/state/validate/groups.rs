@@ -108,7 +108,7 @@ impl Validator<'_> {
                     path,
                     address,
                     reason,
-                    "remove it from that group and apply, then add it to this group and apply again",
+                    "remove the address from that group and apply, then add it to this group and apply again",
                 );
             }
         }

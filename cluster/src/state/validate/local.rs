@@ -77,7 +77,7 @@ impl Validator<'_> {
             let path = format!("{path}.address");
             self.check_unicast_address(&path, address);
             if group.vips.contains(&address) || group.inside_vips.contains(&address) {
-                let reason = "it is a VIP of this group, so every balancer would check the owner";
+                let reason = "the address is a VIP of this group, so every balancer would check the owner";
                 let action = "remove this key, and let the program also listen on 127.0.0.1";
                 self.reject(&path, address, reason, action);
             }

@@ -23,7 +23,7 @@ impl Validator<'_> {
             None => {
                 if let Some(limit) = service.backend_dns_max {
                     let (reason, action) =
-                        ("it has no effect without backend_dns", "add backend_dns, or leave it out");
+                        ("this key has no effect without backend_dns", "add backend_dns, or leave it out");
                     self.reject(&format!("{path}.backend_dns_max"), limit, reason, action);
                 }
             }
@@ -44,7 +44,7 @@ impl Validator<'_> {
     fn check_active_backup(&mut self, path: &str, service: &Service) {
         if service.scheduler != Scheduler::ActiveBackup {
             if service.failback {
-                let reason = "it applies only to the scheduler active_backup";
+                let reason = "this key applies only to the scheduler active_backup";
                 let action = "add scheduler = \"active_backup\", or leave it out";
                 self.reject(&format!("{path}.failback"), true, reason, action);
             }
@@ -83,7 +83,7 @@ impl Validator<'_> {
                 let own = service.port;
                 let reason =
                     format!("in mode {mode} the port is not rewritten, so it must be the service's ({own})");
-                Some((reason, "use that port, or mode nat"))
+                Some((reason, "use the service's port, or mode nat"))
             }
             Ok(_) => None,
         };

@@ -92,7 +92,7 @@ impl Validator<'_> {
                 &format!("{path}.deny[{i}]"),
                 network,
                 "the network is also in allow",
-                "remove it from one of the lists",
+                "remove the network from allow or from deny",
             );
         }
     }
@@ -105,7 +105,7 @@ impl Validator<'_> {
                 &path,
                 service.vip,
                 "the service's vip is missing from vips",
-                "add it, or leave vip out",
+                "add the address to vips, or remove the key vip",
             );
         }
         let mut known = BTreeSet::new();
@@ -149,7 +149,8 @@ impl Validator<'_> {
                 return;
             }
             let vips: Vec<_> = group.vips.iter().map(IpAddr::to_string).collect();
-            let reason = format!("it is not a VIP of group \"{}\" ({})", group.name, vips.join(", "));
+            let reason =
+                format!("the address is not a VIP of group \"{}\" ({})", group.name, vips.join(", "));
             let field = if service.vips.is_empty() { "vip" } else { "vips" };
             self.reject(
                 &format!("{path}.{field}"),
@@ -202,8 +203,13 @@ impl Validator<'_> {
         }
         health_keys!(ranges { self, path, h });
         if h.timeout_ms > h.interval_ms {
-            let reason = format!("it is longer than interval_ms ({})", h.interval_ms);
-            self.reject(&format!("{path}.timeout_ms"), h.timeout_ms, reason, "make it at most the interval");
+            let reason = format!("the timeout is longer than interval_ms ({})", h.interval_ms);
+            self.reject(
+                &format!("{path}.timeout_ms"),
+                h.timeout_ms,
+                reason,
+                "set the timeout to at most the interval",
+            );
         }
         let is_invalid_text =
             |text: &str| text.len() > MAX_CHECK_TEXT_LEN || !text.chars().all(|c| c.is_ascii_graphic());
@@ -211,13 +217,13 @@ impl Validator<'_> {
             let action = format!(
                 "start it with / and use at most {MAX_CHECK_TEXT_LEN} printable ASCII characters, without spaces"
             );
-            self.reject(&format!("{path}.path"), quoted(&h.path), "it is not a request path", action);
+            self.reject(&format!("{path}.path"), quoted(&h.path), "the value is not a request path", action);
         }
         if let Some(host) = &h.host
             && (host.is_empty() || is_invalid_text(host))
         {
             let action = "give a host name, or leave it out to use the backend's address";
-            self.reject(&format!("{path}.host"), quoted(host), "it is not a host name", action);
+            self.reject(&format!("{path}.host"), quoted(host), "the value is not a host name", action);
         }
         for request::FieldError { field, value, reason, suggested_action: action } in
             request::find_http_errors(h, quoted)
@@ -226,7 +232,7 @@ impl Validator<'_> {
         }
         let (low, high) = h.expect_status;
         if !(100..=599).contains(&low) || !(100..=599).contains(&high) || low > high {
-            let reason = "it is not a range of HTTP statuses";
+            let reason = "the value is not a range of HTTP statuses";
             self.reject(
                 &format!("{path}.expect_status"),
                 format!("{low}-{high}"),
