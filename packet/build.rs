@@ -15,16 +15,20 @@ fn main() {
     let out = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
     let abi = fs::read_to_string(ABI_SOURCE_PATH).expect("failed to read abi.rs");
     fs::write(out.join("layout.h"), translate_abi_to_c(&abi)).expect("failed to write layout.h to OUT_DIR");
-    for hook in ["xdp", "tc", "harness"] {
+    for hook in ["xdp", "tc", "harness", "fence"] {
         compile_bpf_program(hook, &out.join(format!("{hook}.o")));
     }
 }
 
 /// Compiles the eBPF program for a hook. The value `harness` selects the helper programs for tests
-/// and benchmarks.
+/// and benchmarks, and `fence` the programs that guard local delivery.
 fn compile_bpf_program(hook: &str, to: &Path) {
     let clang = env::var("CLANG").unwrap_or_else(|_| "clang".to_owned());
-    let source = if hook == "harness" { "bpf/harness.c" } else { "bpf/komainu.c" };
+    let source = match hook {
+        "harness" => "bpf/harness.c",
+        "fence" => "bpf/fence.c",
+        _ => "bpf/komainu.c",
+    };
     let mut command = Command::new(&clang);
     command.args(["-target", "bpf", "-mcpu=v3", "-O3", "-g", "-Wall", "-Wextra", "-Werror"]);
     // Allow a structure to embed another one anonymously, so that the embedded fields can be

@@ -523,7 +523,9 @@ __attribute__((noinline)) int handle_range(context *ctx, const struct packet *p,
     struct vip_entry *owned = find_vip(READ_ONCE(c->plan), p->dst, 0, 0, KEY_KIND_OWNED_ADDRESS);
     if (!owned || owned->flags & ENTRY_USES_SLOW_PATH)
         return punt(in, PUNT_ROOM);
-    return drop(is_leased(c, me, owned->group, 0) ? DROP_NO_SERVICE : DROP_NO_LEASE);
+    if (!is_leased(c, me, owned->group, 0))
+        return drop(DROP_NO_LEASE);
+    return owned->flags & ENTRY_HAS_LOCAL_DELIVERY ? VERDICT_PASS : drop(DROP_NO_SERVICE);
 }
 
 /* Forwards a full-NAT reply whose flow `f` belongs to a service with a port range. The caller has

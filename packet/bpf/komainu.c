@@ -9,7 +9,8 @@
  *          ├─ ARP or neighbour solicitation for our address ── answer.h ────▶ send, punt
  *          ├─ TCP, UDP ─┬─ to a service ────────────────────── forward.h ───▶ send, punt, drop
  *          │            ├─ to a SNAT address ───────────────── forward.h ───▶ send, punt, drop
- *          │            └─ from a nat-transparent backend ──── forward.h ───▶ send, punt, drop
+ *          │            ├─ from a nat-transparent backend ──── forward.h ───▶ send, punt, drop
+ *          │            └─ to a VIP with local delivery ────── fence.c ─────▶ pass, drop
  *          ├─ our traffic with fragments, options, ICMP or bad headers ─────▶ punt
  *          └─ anything else ────────────────────────────────────────────────▶ pass, drop
  *
@@ -40,6 +41,20 @@
  * either XDP or tc. */
 #define NO_VERDICT 0
 
+/* Passes a frame to both the engine and the host's stack. It is for an address with local delivery,
+ * and only the engine can tell whether it belongs to a service. */
+INLINE int punt_and_pass(context *ctx, struct shared *c, u32 in, u32 why)
+{
+    punt(in, why);
+#ifdef KOMAINU_XDP
+    (void)ctx;
+    (void)c;
+#else
+    clone_redirect(ctx, port_of(c, in)->punt_device, BPF_F_INGRESS);
+#endif
+    return VERDICT_PASS;
+}
+
 /* Handles IP packets other than ordinary TCP and UDP, and link-layer multicast. Returns NO_VERDICT
  * for neighbour discovery. The caller handles that itself, because a nested call would exceed the
  * stack limit. */
@@ -61,6 +76,11 @@ static __attribute__((noinline)) int handle_unusual(context *ctx, u32 in, u32 v6
     }
     u64 plan = READ_ONCE(c->plan);
     struct vip_entry *owned = find_vip(plan, p.dst, 0, 0, KEY_KIND_OWNED_ADDRESS);
+    if (owned && owned->flags & ENTRY_HAS_LOCAL_DELIVERY && to_us && parsed != PARSED_MALFORMED) {
+        if (parsed == PARSED_OTHER)
+            return VERDICT_PASS;
+        return punt_and_pass(ctx, c, in, parsed == PARSED_ICMP ? PUNT_ICMP : parsed == PARSED_FRAGMENT ? PUNT_FRAGMENT : PUNT_OPTIONS);
+    }
     switch (parsed) {
     case PARSED_MALFORMED:
         return owned && to_us ? punt(in, PUNT_MALFORMED) : VERDICT_PASS;
@@ -124,7 +144,9 @@ INLINE int handle_plain(context *ctx, int v6, struct shared *c, struct cpu *me, 
             return handle_snat_reply(ctx, v6, c, me, in, q, r->group);
         if (!(r->flags & ENTRY_HAS_PORT_RANGES)) {
             u32 begins = q->protocol == PROTO_UDP || is_syn(q);
-            return is_leased(c, me, r->group, 0) ? handle_closed_port(in, begins) : drop(DROP_NO_LEASE);
+            if (!is_leased(c, me, r->group, 0))
+                return drop(DROP_NO_LEASE);
+            return r->flags & ENTRY_HAS_LOCAL_DELIVERY ? VERDICT_PASS : handle_closed_port(in, begins);
         }
     } else {
         if (v6 && is_mapped(q->src))
@@ -254,7 +276,8 @@ int komainu_host(struct __sk_buff *ctx)
     struct shared *c = map_lookup(&shared, &zero);
     const u8 *ip = (void *)(long)ctx->data, *end = (void *)(long)ctx->data_end;
     u16 type = ctx->protocol;
-    if (!c)
+    /* The engine handles replies to clients on this host, which come from the fence. */
+    if (!c || ctx->mark == LOOPBACK_MARK)
         return VERDICT_PASS;
     /* The source must be a proxy address, as defined in src/netlink/proxy_address.rs. */
     if (type == swap16(ETHERTYPE_IPV4)) {

@@ -52,6 +52,37 @@ pub struct GroupPlan {
     /// Whether the group is active-active. If so, several nodes forward for it at once and each
     /// needs the others' tracked flows.
     pub all_active: bool,
+    /// The traffic that goes to the owner's own network stack, if any.
+    pub local_delivery: Option<LocalDelivery>,
+}
+
+impl GroupPlan {
+    /// Returns the addresses that have local delivery. A SNAT address never has it.
+    pub fn local_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let all = self.local_delivery.iter().flat_map(|_| self.vips.iter().chain(&self.inside_vips));
+        all.filter(|address| !self.snat_addresses.contains(address)).copied()
+    }
+}
+
+/// The traffic to a group's VIPs that the owner's own network stack receives, unless a service
+/// takes it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LocalDelivery {
+    /// Whether all ports and protocols are delivered.
+    pub everything: bool,
+    /// The ports that are delivered.
+    pub ports: Vec<PortRange>,
+}
+
+/// Consecutive TCP or UDP ports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PortRange {
+    /// The protocol of the ports.
+    pub protocol: Protocol,
+    /// The first port.
+    pub first: u16,
+    /// The last port.
+    pub last: u16,
 }
 
 /// Layer-4 protocol.

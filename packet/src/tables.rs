@@ -67,6 +67,8 @@ pub struct AddressRoles {
     pub is_inside_vip: bool,
     /// Whether the address is a SNAT address.
     pub is_snat: bool,
+    /// Whether the host's network stack receives the packets that no service takes.
+    pub is_local: bool,
 }
 
 /// A virtual service.
@@ -408,6 +410,11 @@ impl ForwardingTables {
         self.owned_addresses.get(&address)
     }
 
+    /// Returns whether `address` has local delivery.
+    pub fn is_local_address(&self, address: IpAddr) -> bool {
+        self.address_roles(address).is_some_and(|roles| roles.is_local)
+    }
+
     /// Iterates over the addresses of all VIP groups.
     pub fn addresses(&self) -> impl Iterator<Item = (IpAddr, &AddressRoles)> {
         self.owned_addresses.iter().map(|(&address, owned)| (address, owned))
@@ -421,6 +428,8 @@ impl ForwardingTables {
         }
         self.add_addresses(group, "vips", &group.vips, |o| o.is_vip = true)?;
         self.add_addresses(group, "inside_vips", &group.inside_vips, |o| o.is_inside_vip = true)?;
+        let local: Vec<IpAddr> = group.local_addresses().collect();
+        self.add_addresses(group, "vips", &local, |o| o.is_local = true)?;
         self.add_addresses(group, "snat", &group.snat_addresses, |o| o.is_snat = true)
     }
 
@@ -440,8 +449,13 @@ impl ForwardingTables {
                     "expected a unicast address that is not a loopback address".to_owned(),
                 ));
             }
-            let nothing =
-                AddressRoles { group_id: group.id, is_vip: false, is_inside_vip: false, is_snat: false };
+            let nothing = AddressRoles {
+                group_id: group.id,
+                is_vip: false,
+                is_inside_vip: false,
+                is_snat: false,
+                is_local: false,
+            };
             let owned = self.owned_addresses.entry(address).or_insert(nothing);
             if owned.group_id != group.id {
                 return Err(plan_error(
@@ -770,7 +784,10 @@ impl AddressRoles {
         let mut all = inside();
         match (all.next(), all.next()) {
             (None, _) => Some(Port::Service),
-            _ if self.is_vip => Some(Port::Service),
+            _ if self.is_vip && prefix(&Port::Service).is_some() => Some(Port::Service),
+            _ if self.is_vip => {
+                inside().filter(|port| prefix(port).is_some()).max_by_key(prefix).or(Some(Port::Service))
+            }
             // With a single inside interface, use it even while it has no address.
             (Some(only), None) if self.is_inside_vip => Some(only),
             _ if self.is_inside_vip => inside().filter(|port| prefix(port).is_some()).max_by_key(prefix),

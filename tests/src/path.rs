@@ -440,6 +440,7 @@ fn build_plan(
         inside_vips: vec![],
         snat_addresses: (0..sources).map(|n| Ipv4Addr::new(a, b, c, first + n).into()).collect(),
         all_active: false,
+        local_delivery: None,
     };
     let service = ServicePlan {
         id: 1,

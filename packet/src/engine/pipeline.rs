@@ -6,7 +6,8 @@
 //!        ├─ later fragment ──────────────────────────────────────▶ forward_later_fragment
 //!        ├─ TCP, UDP ─┬─ to a service ───────────────────────────▶ forward_request
 //!        │            ├─ to a SNAT address ──────────────────────▶ forward_nat_response
-//!        │            └─ from a nat-transparent backend ─────────▶ forward_transparent_response
+//!        │            ├─ from a nat-transparent backend ─────────▶ forward_transparent_response
+//!        │            └─ to a VIP with local delivery ───────────▶ NotOurs
 //!        ├─ ICMP ─┬─ echo request to an owned address ───────────▶ handle_echo_request
 //!        │        └─ error about a load-balanced flow ───────────▶ forward_icmp_error
 //!        └─ anything else: dropped if sent to an owned address, otherwise NotOurs
@@ -39,6 +40,7 @@ use super::wrapped::{EncapsulationBuffer, OuterHeaders};
 use crate::checksum::{ChecksumDelta, L4ChecksumState};
 use crate::drops::Reason;
 use crate::flow::{BackendKey, Direction, FlowId, FlowKey, NewFlow, SegmentKind};
+use crate::netlink::is_proxy_address;
 use crate::plan::{Encapsulation, Mode, Protocol};
 use crate::tables::Service;
 use crate::wire::{
@@ -163,14 +165,18 @@ impl Pipeline {
                 self.handle_tcp_udp(cx, frame, d, ip, Protocol::Udp, (src_port, dst_port), SegmentKind::Udp)
             }
             Transport::Icmp { icmp_type: kind, .. } | Transport::Icmpv6 { icmp_type: kind, .. } => {
-                self.handle_icmp(cx, frame, d, ip, kind)
+                self.handle_icmp(cx, frame, d, ip, kind).map_err(|stop| leave_to_host(cx, ip, stop))
             }
-            Transport::None => self.forward_later_fragment(cx, frame, d, ip),
-            Transport::Other => Err(if cx.tables.address_roles(ip.dst).is_some() {
-                Reason::Protocol.into()
-            } else {
-                NotForwarded::NotOurs
-            }),
+            Transport::None => {
+                self.forward_later_fragment(cx, frame, d, ip).map_err(|stop| leave_to_host(cx, ip, stop))
+            }
+            Transport::Other => {
+                Err(if cx.tables.address_roles(ip.dst).is_some_and(|roles| !roles.is_local) {
+                    Reason::Protocol.into()
+                } else {
+                    NotForwarded::NotOurs
+                })
+            }
         }
     }
 
@@ -199,11 +205,17 @@ impl Pipeline {
         if let Some(service) = t.find_service(ip.dst, dst_port, protocol) {
             return self.forward_request(cx, frame, d, ip, service, (src_port, dst_port), segment);
         }
-        if let Some(owned) = t.address_roles(ip.dst) {
+        // A frame from the host has the same source and destination MAC address.
+        let is_from_own_proxy = || d.src == d.dst && is_proxy_address(ip.src);
+        if let Some(owned) = t.address_roles(ip.dst).filter(|owned| !(owned.is_local && is_from_own_proxy()))
+        {
             if owned.is_snat {
                 return self.forward_nat_response(cx, frame, d, ip, protocol, segment);
             }
             let required_lease = cx.may_forward(owned.group_id)?;
+            if owned.is_local {
+                return Err(NotForwarded::NotOurs);
+            }
             // On a VIP with port-range services, other ports are not reported as closed, because
             // the range may be about to change.
             let has_ranges = [Protocol::Tcp, Protocol::Udp]
@@ -218,7 +230,7 @@ impl Pipeline {
             });
         }
         match t.transparent_backend(ip.src, src_port, protocol) {
-            Some((service, backend)) if self.ports.is_remote_unicast(ip.dst) => {
+            Some((service, backend)) if self.ports.is_remote_unicast(ip.dst) || is_from_own_proxy() => {
                 self.forward_transparent_response(cx, frame, d, ip, service, backend, segment)
             }
             _ => Err(NotForwarded::NotOurs),
@@ -617,6 +629,10 @@ impl Pipeline {
         if ip.ttl <= 1 {
             return Err(NotForwarded::SendIcmpError(required_lease, router, IcmpError::TtlExceeded));
         }
+        // A forged source address must not open a way to programs that listen only on loopback.
+        if client.is_loopback() {
+            return Err(Reason::NoRoute.into());
+        }
         let egress = self.ports.look_up_egress(cx, d, client)?;
         let size = WireSize::from_frame(frame, ip);
         if size.largest_packet > egress.mtu as usize {
@@ -770,6 +786,7 @@ impl Pipeline {
         }
         let echo = if ip.is_v6() { icmpv6::TYPE_ECHO_REQUEST } else { icmpv4::TYPE_ECHO_REQUEST };
         match owned {
+            Some(owned) if owned.is_local => Err(NotForwarded::NotOurs),
             Some(owned) if kind == echo => {
                 let required_lease = cx.may_forward(owned.group_id)?;
                 self.handle_echo_request(cx, frame, d, ip, required_lease)
@@ -921,6 +938,15 @@ impl Pipeline {
         }
         self.counters.count_event(Event::IcmpErrorSent);
         Verdict::Reply { port: cx.ingress_port, lease_condition: required_lease }
+    }
+}
+
+/// Does not count an ICMP message or a fragment as dropped if it is for an address with local
+/// delivery, because the host's network stack receives it too.
+fn leave_to_host(cx: &FrameContext<'_>, ip: &IpInfo, stop: NotForwarded) -> NotForwarded {
+    match stop {
+        NotForwarded::Drop(_) if cx.tables.is_local_address(ip.dst) => NotForwarded::NotOurs,
+        stop => stop,
     }
 }
 

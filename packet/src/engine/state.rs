@@ -474,6 +474,7 @@ mod tests {
             inside_vips: vec![],
             snat_addresses: vec![],
             all_active: false,
+            local_delivery: None,
         };
         let backend = |&(id, host): &(u32, u8)| BackendPlan {
             id,

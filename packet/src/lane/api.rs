@@ -125,6 +125,12 @@ pub trait PacketDataPath: Send + Sync {
         None
     }
 
+    /// Returns the reason why the groups with local delivery cannot be served, or `None` if they
+    /// can or there are none.
+    fn local_delivery_failure(&self) -> Option<String> {
+        None
+    }
+
     /// Returns a warning with advice if the kernel forwards a second copy of the data path's
     /// packets.
     fn forwarded_twice(&self) -> Option<DoubleForwarding> {
@@ -150,7 +156,7 @@ pub trait PacketDataPath: Send + Sync {
 
     /// Returns the BPF map that contains the leases, so that the monitor process can stop ARP/ND
     /// replies after this process has died ([`super::kernel::ArpNdpSuppressor`]). Returns `None` if
-    /// the data path dies with the process.
+    /// no eBPF program can read the leases.
     fn leases(&self) -> Option<&OwnedFd> {
         None
     }

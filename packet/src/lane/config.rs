@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::af_packet::ring;
 use crate::announce::DEFAULT_REFRESH_INTERVAL;
 use crate::engine::{DEFAULT_MAX_FLOWS, DEFAULT_NEW_FLOWS_PER_SECOND};
+use crate::plan::Protocol;
 use crate::port::Port;
 
 /// Default number of receive ring slots per interface, which take 34 MB. At 200,000 frames per
@@ -35,6 +36,8 @@ pub struct AfPacketConfig {
     /// Whether to attach at the tc hook with a `clsact` filter even if the kernel supports tcx
     /// links. Tests use this to cover older kernels.
     pub force_clsact_filter: bool,
+    /// The ports on which the daemon listens on every address. Local delivery leaves them out.
+    pub own_ports: Vec<(Protocol, u16)>,
 }
 
 impl AfPacketConfig {
@@ -49,6 +52,7 @@ impl AfPacketConfig {
             allow_missing_interfaces: false,
             announce_interval: DEFAULT_REFRESH_INTERVAL,
             force_clsact_filter: false,
+            own_ports: Vec::new(),
         }
     }
 

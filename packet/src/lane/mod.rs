@@ -7,6 +7,7 @@
 pub mod af_packet;
 mod api;
 mod config;
+mod fence;
 mod finding;
 mod flow_updates;
 mod host;
@@ -20,6 +21,7 @@ pub use self::api::{
     DataPathError, DataPathKind, FlowSynchronisation, LinkInfo, MAX_FLOW_UPDATES_PER_BATCH, PacketDataPath,
     SharedPacketDataPath,
 };
+pub use self::fence::remove_fence;
 pub use self::flow_updates::{FlowUpdateReceiver, WakeCondition};
 pub use self::host::checks::{HEALTH_CHECK_FWMARK as CHECK_MARK, TunnelTarget, TunnelledChecks};
 pub use self::host::trial::probe_proxy_reachability;

@@ -8,7 +8,9 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST};
-use netlink_packet_route::address::{AddressAttribute, AddressMessage, AddressScope};
+use netlink_packet_route::address::{
+    AddressAttribute, AddressFlags, AddressMessage, AddressScope, CacheInfo,
+};
 use netlink_packet_route::link::{
     AfSpecInet, AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InetDevConf, LinkAttribute, LinkMessage,
 };
@@ -50,7 +52,8 @@ impl HostRoutes {
         Ok(HostRoutes { socket: RequestSocket::new()?, ifindex: index })
     }
 
-    /// Configures the device to accept packets from any source. Call this before the device is up.
+    /// Configures the device to accept packets from any source, including the host's own addresses,
+    /// and for backends at loopback addresses. Only the engine writes to the device. Call this before the device is up.
     ///
     /// During a handover, this host still receives packets through the device after the route back
     /// to their senders has moved to the network. A loose reverse path filter accepts them, but
@@ -59,7 +62,10 @@ impl HostRoutes {
     /// # Errors
     /// Returns the first setting that the kernel rejects. The other settings are still applied.
     pub fn prepare_device(&mut self) -> io::Result<()> {
-        let loose = self.set_loose_rp_filter(self.ifindex);
+        let mut conf = InetDevConf::default();
+        (conf.rp_filter, conf.accept_local, conf.route_localnet) = (RP_FILTER_LOOSE, 1, 1);
+        let loose =
+            self.set_link_af_spec(self.ifindex, AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(conf)]));
         let silent = AfSpecInet6::AddrGenMode(In6AddrGenMode::None);
         loose
             .and(self.add_device_address())
@@ -84,6 +90,57 @@ impl HostRoutes {
         message.attributes.push(AddressAttribute::Local(DEVICE_ADDRESS.into()));
         let create = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
         self.socket.request(RouteNetlinkMessage::NewAddress(message), create)
+    }
+
+    /// Assigns a VIP to the device, unless the device already has it. The kernel never selects the
+    /// address as a source address by itself.
+    ///
+    /// # Errors
+    /// The kernel rejects the request.
+    pub fn add_local_address(&mut self, address: IpAddr) -> io::Result<()> {
+        let create = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
+        let message = RouteNetlinkMessage::NewAddress(self.local_address_message(address));
+        match self.socket.request(message, create) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Removes a VIP from the device, if the device has it.
+    ///
+    /// # Errors
+    /// The kernel rejects the request.
+    pub fn remove_local_address(&mut self, address: IpAddr) -> io::Result<()> {
+        let message = RouteNetlinkMessage::DelAddress(self.local_address_message(address));
+        match self.socket.request(message, NLM_F_REQUEST | NLM_F_ACK) {
+            Err(error)
+                if matches!(error.raw_os_error(), Some(libc::EADDRNOTAVAIL | libc::ENODEV | libc::ENXIO)) =>
+            {
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
+    fn local_address_message(&self, address: IpAddr) -> AddressMessage {
+        let mut message = AddressMessage::default();
+        message.header.index = self.ifindex;
+        message.attributes.push(AddressAttribute::Local(address));
+        let header = &mut message.header;
+        if address.is_ipv4() {
+            (header.family, header.prefix_len, header.scope) = (AddressFamily::Inet, 32, AddressScope::Host);
+        } else {
+            (header.family, header.prefix_len) = (AddressFamily::Inet6, 128);
+            // An IPv6 address has no host scope, but a deprecated address is avoided as a source
+            // (RFC 6724 §5, rule 3).
+            let mut lifetimes = CacheInfo::default();
+            (lifetimes.ifa_preferred, lifetimes.ifa_valid) = (0, u32::MAX);
+            message.attributes.push(AddressAttribute::CacheInfo(lifetimes));
+            message
+                .attributes
+                .push(AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::Noprefixroute));
+        }
+        message
     }
 
     /// Assigns the point-to-point address `own` with the peer `peer` to the device. The address

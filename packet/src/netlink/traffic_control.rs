@@ -1,7 +1,7 @@
 //! Attaches BPF programs at the tc hook without a link, as direct-action filters of the `clsact`
 //! qdisc (tc-bpf(8)). This is used for the eBPF program on kernels without tcx links (before Linux
 //! 6.6), and on all kernels for the classic BPF filter that hides forwarded frames from the host's
-//! network stack.
+//! network stack, and for the fence.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -18,6 +18,8 @@ use super::wire::RequestSocket;
 const FILTER_NAME: &str = "komainu";
 /// Our filter runs first. A filter with this priority and handle is considered ours.
 const FILTER_PRIORITY: u32 = 1;
+/// The fence runs directly after it.
+const FENCE_PRIORITY: u32 = 2;
 const FILTER_HANDLE: u16 = 0x6b6d;
 
 /// `TCA_BPF_OPS_LEN` and `TCA_BPF_OPS` (linux/pkt_cls.h).
@@ -48,14 +50,38 @@ pub enum Direction {
 /// # Errors
 /// The kernel rejects the qdisc or the filter.
 pub fn attach(ifindex: u32, program: FilterProgram<'_>, direction: Direction) -> io::Result<()> {
+    attach_with_priority(ifindex, program, direction, FILTER_PRIORITY)
+}
+
+/// Like [`attach`], but for a program of the fence, which has a filter of its own.
+///
+/// # Errors
+/// The kernel rejects the qdisc or the filter.
+pub fn attach_fence(ifindex: u32, program: BorrowedFd<'_>, direction: Direction) -> io::Result<()> {
+    attach_with_priority(ifindex, FilterProgram::Ebpf(program), direction, FENCE_PRIORITY)
+}
+
+fn attach_with_priority(
+    ifindex: u32,
+    program: FilterProgram<'_>,
+    direction: Direction,
+    priority: u32,
+) -> io::Result<()> {
     let mut kernel = RequestSocket::new()?;
     let mut qdisc = TcMessage::with_index(ifindex as i32);
     qdisc.header.parent = TcHandle::CLSACT;
     qdisc.header.handle = TcHandle { major: 0xffff, minor: 0 };
     qdisc.attributes.push(TcAttribute::Kind("clsact".to_owned()));
     let create = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
-    match kernel.request(RouteNetlinkMessage::NewQueueDiscipline(qdisc), create) {
+    match kernel.request(RouteNetlinkMessage::NewQueueDiscipline(qdisc.clone()), create) {
         Err(e) if e.raw_os_error() != Some(libc::EEXIST) => return Err(e),
+        // The older qdisc `ingress` has the same handle, and would run an egress filter on received
+        // frames. A request to change the qdisc fails if its kind differs.
+        Err(_) if direction == Direction::Egress => kernel
+            .request(RouteNetlinkMessage::NewQueueDiscipline(qdisc), NLM_F_REQUEST | NLM_F_ACK)
+            .map_err(|_| {
+                io::Error::other("the interface has the qdisc \"ingress\": replace it with \"clsact\"")
+            })?,
         // An existing `clsact` qdisc is reused, whether we or another program created it.
         _ => {}
     }
@@ -79,7 +105,7 @@ pub fn attach(ifindex: u32, program: FilterProgram<'_>, direction: Direction) ->
     };
     options.push(TcFilterBpfOption::Flags(TcBpfFlags::DirectAction));
     let options = options.into_iter().map(TcOption::Bpf).collect();
-    let mut filter = filter_message(ifindex, direction);
+    let mut filter = filter_message(ifindex, direction, priority);
     filter.attributes = vec![TcAttribute::Kind(TcFilterBpf::KIND.to_owned()), TcAttribute::Options(options)];
     let replace = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
     kernel.request(RouteNetlinkMessage::NewTrafficFilter(filter), replace)
@@ -91,19 +117,28 @@ pub fn attach(ifindex: u32, program: FilterProgram<'_>, direction: Direction) ->
 /// # Errors
 /// The filter does not exist, or the kernel rejects the request.
 pub fn detach(ifindex: u32) -> io::Result<()> {
-    RequestSocket::new()?.request(
-        RouteNetlinkMessage::DelTrafficFilter(filter_message(ifindex, Direction::Ingress)),
-        NLM_F_REQUEST | NLM_F_ACK,
-    )
+    delete_filter(filter_message(ifindex, Direction::Ingress, FILTER_PRIORITY))
 }
 
-fn filter_message(ifindex: u32, direction: Direction) -> TcMessage {
+/// Removes a filter of the fence.
+///
+/// # Errors
+/// The filter does not exist, or the kernel rejects the request.
+pub fn detach_fence(ifindex: u32, direction: Direction) -> io::Result<()> {
+    delete_filter(filter_message(ifindex, direction, FENCE_PRIORITY))
+}
+
+fn delete_filter(filter: TcMessage) -> io::Result<()> {
+    RequestSocket::new()?.request(RouteNetlinkMessage::DelTrafficFilter(filter), NLM_F_REQUEST | NLM_F_ACK)
+}
+
+fn filter_message(ifindex: u32, direction: Direction, priority: u32) -> TcMessage {
     let minor = if direction == Direction::Ingress { TcHandle::MIN_INGRESS } else { TcHandle::MIN_EGRESS };
     let mut filter = TcMessage::with_index(ifindex as i32);
     filter.header.parent = TcHandle { major: 0xffff, minor };
     filter.header.handle = TcHandle { major: 0, minor: FILTER_HANDLE };
     // Protocol ETH_P_ALL in network byte order.
-    filter.header.info = FILTER_PRIORITY << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
+    filter.header.info = priority << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
     filter.attributes.push(TcAttribute::Kind(TcFilterBpf::KIND.to_owned()));
     filter
 }

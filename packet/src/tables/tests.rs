@@ -13,6 +13,7 @@ fn group(id: u32) -> GroupPlan {
         inside_vips: vec![ip("10.0.0.1")],
         snat_addresses: vec![ip("192.0.2.101")],
         all_active: false,
+        local_delivery: None,
     }
 }
 

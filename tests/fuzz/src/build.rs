@@ -131,6 +131,7 @@ pub fn build_plan(revision: u64, services: &[ServiceSpec]) -> Plan {
             .flat_map(|n| both_families(AddressRole::Snat(second, n)))
             .collect(),
         all_active: second,
+        local_delivery: None,
     };
     Plan {
         revision,

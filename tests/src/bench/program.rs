@@ -481,6 +481,7 @@ fn build_plan(mode: Mode, v6: bool, in_transition: bool) -> Plan {
         inside_vips: vec![],
         snat_addresses: vec![snat_address(v6)],
         all_active: false,
+        local_delivery: None,
     };
     let backend = |n| BackendPlan {
         id: n,

@@ -138,6 +138,7 @@ pub fn plan_with_services(services: Vec<ServicePlan>) -> Plan {
         inside_vips: vec![inside_vip(false), inside_vip(true)],
         snat_addresses: vec![snat_address(false), snat_address(true)],
         all_active: false,
+        local_delivery: None,
     };
     Plan { revision: 1, groups: vec![group], services }
 }

@@ -23,6 +23,8 @@ pub struct FilterSpec {
     accepts_frames: bool,
     /// The accepted destination addresses: VIPs, inside VIPs and SNAT addresses.
     destinations: BTreeSet<IpAddr>,
+    /// The addresses with local delivery, whose packets the host's network stack must see.
+    local_addresses: BTreeSet<IpAddr>,
     /// The accepted source addresses: backends whose replies to clients are routed through this
     /// node.
     sources: BTreeSet<IpAddr>,
@@ -48,9 +50,14 @@ impl FilterSpec {
     pub fn for_plan(plan: &Plan) -> FilterSpec {
         let mut filter_spec = FilterSpec { accepts_frames: !plan.groups.is_empty(), ..FilterSpec::default() };
         for group in &plan.groups {
-            filter_spec
-                .destinations
-                .extend(group.vips.iter().chain(&group.inside_vips).chain(&group.snat_addresses));
+            filter_spec.local_addresses.extend(group.local_addresses());
+            // The engine needs no IP packets for an address that only has local delivery.
+            let is_needed = |address: &&IpAddr| {
+                !filter_spec.local_addresses.contains(address)
+                    || plan.services.iter().any(|s| s.vip == **address)
+            };
+            let all = group.vips.iter().chain(&group.inside_vips).chain(&group.snat_addresses);
+            filter_spec.destinations.extend(all.filter(is_needed));
         }
         for service in plan.services.iter().filter(|s| s.mode == Mode::NatTransparent) {
             let ports = (service.port, service.last_port.unwrap_or(service.port));
@@ -69,6 +76,7 @@ impl FilterSpec {
         FilterSpec {
             accepts_frames: self.accepts_frames || other.accepts_frames,
             destinations: self.destinations.union(&other.destinations).copied().collect(),
+            local_addresses: self.local_addresses.union(&other.local_addresses).copied().collect(),
             sources: self.sources.union(&other.sources).copied().collect(),
             backend_replies: self.backend_replies.union(&other.backend_replies).copied().collect(),
         }
@@ -77,6 +85,11 @@ impl FilterSpec {
     /// Returns the addresses that the data path receives traffic for.
     pub(super) fn destinations(&self) -> impl Iterator<Item = IpAddr> + '_ {
         self.destinations.iter().copied()
+    }
+
+    /// Returns the addresses with local delivery.
+    pub(super) fn local_addresses(&self) -> impl Iterator<Item = IpAddr> + '_ {
+        self.local_addresses.iter().copied()
     }
 
     /// Generates the classic BPF filter. Set `via_punt_device` for the TAP device that delivers
@@ -472,6 +485,7 @@ pub(super) mod tests {
                 .collect(),
             snat_addresses: vec![],
             all_active: false,
+            local_delivery: None,
         };
         let p = FilterSpec::for_plan(&Plan { revision: 1, groups: vec![group], services: vec![] })
             .to_bpf_program(false);

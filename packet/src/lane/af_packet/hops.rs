@@ -101,7 +101,8 @@ impl NextHopResolver {
     }
 
     fn resolve_uncached(&self, inner: &mut ResolverCache, destination: IpAddr) -> NextHop {
-        if self.snapshot.is_host_address(destination) {
+        if self.snapshot.is_host_address(destination) || (destination.is_ipv4() && destination.is_loopback())
+        {
             return if self.can_deliver_to_host { NextHop::LocalHost } else { NextHop::NoRoute };
         }
         match self.snapshot.next_hop(destination) {

@@ -2,7 +2,8 @@
 
 use std::hash::{BuildHasher, Hasher};
 use std::net::IpAddr;
-use std::sync::atomic::Ordering;
+use std::os::fd::OwnedFd;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -31,6 +32,7 @@ use crate::flow::{FlowFilter, FlowInfo, FlowKey, FlowTrace};
 use crate::lane::api::DoubleForwarding;
 use crate::lane::api::{DataPathError, DataPathKind, FlowSynchronisation, LinkInfo, PacketDataPath};
 use crate::lane::config::AfPacketConfig;
+use crate::lane::fence::{Fence, LeaseMap};
 use crate::lane::finding::{PreflightFinding, Severity};
 use crate::lane::flow_updates::FlowUpdateReceiver;
 use crate::lane::host::checks::{TunnelledCheckSender, TunnelledChecks};
@@ -72,6 +74,10 @@ pub struct AfPacketDataPath {
     flow_updates: FlowUpdateReceiver,
     /// The routes from local processes into the data path, or the reason why they are unavailable.
     local_routes: Result<LocalRoutes, String>,
+    /// The BPF map that contains the leases, if the kernel allows one.
+    lease_map_fd: Option<OwnedFd>,
+    /// Whether the newest forwarding plan has a group with local delivery.
+    needs_local_delivery: AtomicBool,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -86,7 +92,7 @@ impl AfPacketDataPath {
     /// # Errors
     /// A preflight check or a system call failed.
     pub fn start(config: AfPacketConfig) -> Result<AfPacketDataPath, DataPathError> {
-        Self::start_with_fast_path(config, |_| Ok(FastPathParts::default()))
+        Self::start_with_fast_path(config, |_| Ok(FastPathParts::without_program()))
     }
 
     /// Like [`AfPacketDataPath::start`], but as the slow path behind an eBPF program. `kernel` sets
@@ -128,10 +134,11 @@ impl AfPacketDataPath {
         let net = watch.handle();
         let wake = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)
             .map_err(|e| system("failed to create an eventfd")(e.into()))?;
-        let FastPathParts { leases, fast_path: kernel, flow_mirror: cache } = kernel(&net)?;
+        let FastPathParts { leases, lease_map, fast_path: kernel, flow_mirror: cache } = kernel(&net)?;
         let shared = Arc::new(EngineThreadShared::new(wake, leases));
         let (commands, receiver) = bounded(MAX_QUEUED_COMMANDS);
-        let (port, host) = match create_host_port(&config, &shared, &net) {
+        let lease_map_fd = lease_map.as_ref().ok().and_then(|fd| fd.try_clone().ok());
+        let (port, host) = match create_host_port(&config, &shared, &net, lease_map) {
             Ok((port, routes)) => (Some(port), Ok(routes)),
             Err(error) => {
                 tracing::warn!(%error, "failed to set up the TUN device for local traffic: backends and clients on this machine \
@@ -157,6 +164,8 @@ impl AfPacketDataPath {
             unrouted_counter: UnroutedPacketCounter::new(),
             flow_updates: updates,
             local_routes: host,
+            lease_map_fd,
+            needs_local_delivery: AtomicBool::new(false),
             thread: Mutex::new(Some(thread)),
         })
     }
@@ -170,14 +179,30 @@ impl AfPacketDataPath {
 }
 
 /// The additional components that the data path uses when it runs behind an eBPF program.
-#[derive(Default)]
 pub(crate) struct FastPathParts {
     /// The lease table, which the eBPF program reads too.
     pub leases: Arc<LeaseTable>,
+    /// The BPF map that contains the lease table, or the reason why there is none.
+    pub lease_map: Result<OwnedFd, String>,
     /// The eBPF fast path.
     pub fast_path: Option<Box<dyn EbpfFastPath>>,
     /// The writer that mirrors tracked flows into the eBPF program's flow table.
     pub flow_mirror: Option<Box<dyn FlowCache>>,
+}
+
+impl FastPathParts {
+    /// Returns the parts of the plain `af_packet` data path. Its leases are in a BPF map if possible,
+    /// because local delivery needs that.
+    fn without_program() -> FastPathParts {
+        let created = LeaseMap::new().and_then(|map| Ok((map.fd().try_clone()?, map)));
+        let (leases, lease_map) = match created {
+            Ok((fd, map)) => (LeaseTable::with_shared_cells(Arc::new(map)), Ok(fd)),
+            Err(error) => {
+                (LeaseTable::new(), Err(format!("failed to create a BPF map, which needs CAP_BPF: {error}")))
+            }
+        };
+        FastPathParts { leases: Arc::new(leases), lease_map, fast_path: None, flow_mirror: None }
+    }
 }
 
 /// Creates the TUN device to the host itself and starts the thread that manages its routes.
@@ -185,14 +210,16 @@ fn create_host_port(
     config: &AfPacketConfig,
     shared: &EngineThreadShared,
     net: &netlink::NetlinkHandle,
+    lease_map: Result<OwnedFd, String>,
 ) -> std::io::Result<(HostPort, LocalRoutes)> {
     let mtu = net.snapshot().link(&config.service_interface).map_or(1500, |link| link.mtu);
-    let port = HostPort::new(mtu)?;
+    let port = HostPort::new(mtu, |device| Fence::new(config, lease_map, device))?;
     let (device, name) = port.ifindex_and_name();
     tracing::debug!(device = name, "created the TUN device for traffic to and from this machine");
     let interfaces = config.interfaces().map(str::to_owned).collect();
     let routes = LocalRoutes::start(
         device,
+        Arc::clone(&port.local_addresses),
         &config.service_interface,
         interfaces,
         Arc::clone(&shared.leases),
@@ -309,8 +336,14 @@ impl PacketDataPath for AfPacketDataPath {
         "ring+vnet_hdr".to_owned()
     }
 
-    fn install(&self, plan: Plan) -> Result<(), DataPathError> {
+    fn install(&self, mut plan: Plan) -> Result<(), DataPathError> {
         let mut tables = lock_ignoring_poison(&self.tables);
+        let is_needed = plan.groups.iter().any(|group| group.local_delivery.is_some());
+        self.needs_local_delivery.store(is_needed, Ordering::Relaxed);
+        match &self.local_routes {
+            Ok(host) => host.local_addresses().prepare(&mut plan, &self.netlink.snapshot()),
+            Err(_) => plan.groups.iter_mut().for_each(|group| group.local_delivery = None),
+        }
         let revision = plan.revision;
         let filter_spec = FilterSpec::for_plan(&plan);
         let gateway_addresses = plan.groups.iter().flat_map(|g| g.inside_vips.iter().copied()).collect();
@@ -438,6 +471,17 @@ impl PacketDataPath for AfPacketDataPath {
 
     fn without_host(&self) -> Option<String> {
         self.local_routes.as_ref().err().cloned()
+    }
+
+    fn local_delivery_failure(&self) -> Option<String> {
+        match &self.local_routes {
+            Ok(host) => host.local_addresses().failure(),
+            Err(reason) => self.needs_local_delivery.load(Ordering::Relaxed).then(|| reason.clone()),
+        }
+    }
+
+    fn leases(&self) -> Option<&OwnedFd> {
+        self.lease_map_fd.as_ref()
     }
 
     fn forwarded_twice(&self) -> Option<DoubleForwarding> {

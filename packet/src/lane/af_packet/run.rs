@@ -515,6 +515,7 @@ impl EngineThread {
         let own = own_mac(&self.engine, Port::Service).unwrap_or_default();
         let mut taken = 0;
         let now = BootTime::now();
+        let reaches_proxy = self.host_port.as_ref().is_some_and(|host| host.local_addresses.reaches_proxy());
         // Move the buffer out of `self` to satisfy the borrow checker. It is put back below.
         let mut buffer = std::mem::take(&mut self.host_frame);
         while taken < MAX_BATCH_FRAMES {
@@ -530,7 +531,7 @@ impl EngineThread {
             self.apply_flow_events(now);
             let (head, bytes) = buffer.header_and_frame_mut();
             if let Some((answer, lease_condition)) =
-                reject_local_transparent_client(self.engine.tables(), bytes)
+                reject_local_transparent_client(self.engine.tables(), bytes, reaches_proxy)
             {
                 let to = HostDelivery {
                     host_port: &mut self.host_port,
@@ -696,7 +697,7 @@ impl HostDelivery<'_> {
     pub(super) fn deliver(self, frame: &[u8], head: &[u8; VNET_HDR_LEN], lease_condition: LeaseCondition) {
         let HostDelivery { host_port: host, engine, next_hops: hops } = self;
         let delivered = match host {
-            Some(host) => host.deliver(frame, head, lease_condition, engine.leases(), hops),
+            Some(host) => host.deliver(frame, head, lease_condition, engine, hops),
             None => Err(DeliveryError::NotHostAddress),
         };
         match delivered {

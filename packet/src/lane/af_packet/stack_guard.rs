@@ -52,7 +52,12 @@ impl HostStackGuard {
         snapshot: &NetworkSnapshot,
         interfaces: Vec<u32>,
     ) -> Result<(), String> {
-        let own: Vec<IpAddr> = snapshot.addresses.iter().map(|(_, address, _)| *address).collect();
+        // The fence, which runs after this filter, judges the packets for addresses with local
+        // delivery.
+        let assigned = snapshot.addresses.iter().map(|(_, address, _)| *address);
+        let mut own: Vec<IpAddr> = assigned.chain(filter_spec.local_addresses()).collect();
+        own.sort_unstable();
+        own.dedup();
         if self.attached_ifindexes == interfaces
             && self.filter_inputs.0 == *filter_spec
             && self.filter_inputs.1 == own

@@ -6,11 +6,13 @@
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::Arc;
 
-use crate::engine::LeaseCondition;
+use super::local_addresses::LocalAddresses;
+use crate::engine::{Engine, LeaseCondition};
+use crate::lane::fence::Fence;
 use crate::lane::tun::TunTapDevice;
 use crate::lane::virtio_net::{self, VNET_HDR_LEN};
-use crate::lease::LeaseTable;
 use crate::neighbour::{NextHop, NextHopLookup};
 use crate::netlink::HostRoutes;
 use crate::time::BootTime;
@@ -47,6 +49,8 @@ pub struct HostPort {
     device: TunTapDevice,
     /// The frame counters.
     pub counters: HostFrameCounters,
+    /// The VIPs that are assigned to the device.
+    pub(crate) local_addresses: Arc<LocalAddresses>,
 }
 
 /// A buffer for one frame from the host, large enough for the longest packet.
@@ -77,11 +81,12 @@ pub enum DeliveryError {
 
 impl HostPort {
     /// Creates the device in the caller's network namespace, without any routes to it.
+    /// `make_fence` gets the device's index.
     ///
     /// # Errors
     /// `/dev/net/tun` is missing, or the kernel rejects the request (`EPERM` without
     /// `CAP_NET_ADMIN`).
-    pub fn new(mtu: u32) -> io::Result<HostPort> {
+    pub(crate) fn new(mtu: u32, make_fence: impl FnOnce(u32) -> Fence) -> io::Result<HostPort> {
         let device =
             TunTapDevice::new(DEVICE_NAME_TEMPLATE, libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR)?;
         device
@@ -93,7 +98,8 @@ impl HostPort {
         }
         device.set_mtu(mtu as i32)?;
         device.bring_up()?;
-        Ok(HostPort { device, counters: HostFrameCounters::default() })
+        let local_addresses = Arc::new(LocalAddresses::new(make_fence(device.index)));
+        Ok(HostPort { device, counters: HostFrameCounters::default(), local_addresses })
     }
 
     /// Returns the device's interface index and name.
@@ -145,14 +151,17 @@ impl HostPort {
         frame: &[u8],
         head: &[u8; VNET_HDR_LEN],
         lease_condition: LeaseCondition,
-        leases: &LeaseTable,
+        engine: &Engine,
         hops: &dyn NextHopLookup,
     ) -> Result<(), DeliveryError> {
+        let (from, to) = ip_addresses(frame).ok_or(DeliveryError::NotHostAddress)?;
         // Deliver only packets for the host's own addresses. The kernel might forward any others.
-        if !destination_ip(frame).is_some_and(|to| hops.lookup(to) == NextHop::LocalHost) {
+        // A loopback address can only be a backend in mode `nat`.
+        let is_from_snat = || engine.tables().address_roles(from).is_some_and(|roles| roles.is_snat);
+        if hops.lookup(to) != NextHop::LocalHost || (to.is_loopback() && !is_from_snat()) {
             return Err(DeliveryError::NotHostAddress);
         }
-        if !lease_condition.is_satisfied(leases, BootTime::now()) {
+        if !lease_condition.is_satisfied(engine.leases(), BootTime::now()) {
             return Err(DeliveryError::LeaseExpired);
         }
         let mut head = *head;
@@ -190,11 +199,13 @@ fn shift_vnet_offsets(head: &mut [u8; VNET_HDR_LEN], by: impl Fn(u16) -> u16) {
     }
 }
 
-/// Returns the destination IP address of an untagged frame.
-fn destination_ip(frame: &[u8]) -> Option<IpAddr> {
+/// Returns the source and destination IP address of an untagged frame.
+fn ip_addresses(frame: &[u8]) -> Option<(IpAddr, IpAddr)> {
+    let v4 = |at: usize| IpAddr::from(bytes::read_array::<4>(frame, ETHERNET_HEADER_LEN + at));
+    let v6 = |at: usize| IpAddr::from(bytes::read_array::<16>(frame, ETHERNET_HEADER_LEN + at));
     match ethernet::EtherType(bytes::read_u16(frame, 12)) {
-        ethernet::EtherType::IPV4 => Some(bytes::read_array::<4>(frame, ETHERNET_HEADER_LEN + 16).into()),
-        ethernet::EtherType::IPV6 => Some(bytes::read_array::<16>(frame, ETHERNET_HEADER_LEN + 24).into()),
+        ethernet::EtherType::IPV4 => Some((v4(12), v4(16))),
+        ethernet::EtherType::IPV6 => Some((v6(8), v6(24))),
         _ => None,
     }
 }

@@ -14,12 +14,16 @@
 //! address ([`NextHop::LocalHost`](crate::neighbour::NextHop::LocalHost)). A frame to that address
 //! is always delivered to the host and never transmitted.
 //!
+//! A VIP with local delivery is an address of the device instead ([`local_addresses`]). Its packets
+//! use the real interfaces, and do not pass through the engine.
+//!
 //! GSO frames and partial checksums are preserved in both directions. The eBPF program punts this
 //! traffic to the engine (`up_neighbour`), except that the `tc` program handles the traffic of the
 //! local HTTP proxy itself.
 
 pub mod checks;
 pub mod device;
+pub(crate) mod local_addresses;
 pub mod refuse;
 pub mod routes;
 pub mod trial;

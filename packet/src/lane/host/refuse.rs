@@ -1,6 +1,7 @@
 //! Rejects connections from local processes to services that cannot serve them.
 
 use crate::engine::{LeaseCondition, LeasePermission};
+use crate::netlink::is_proxy_address;
 use crate::plan::{Mode, Protocol};
 use crate::tables::ForwardingTables;
 use crate::wire::{self, DissectedFrame, IpInfo, NetworkLayer, bytes, icmp};
@@ -9,9 +10,13 @@ use crate::wire::{self, DissectedFrame, IpInfo, NetworkLayer, bytes, icmp};
 /// Such a connection cannot work, because the backend would respond directly to the host's address,
 /// where the kernel has no matching connection. The error makes connect(2) fail immediately instead
 /// of timing out.
+///
+/// The data path treats a proxied service as `nat-transparent` too. `reaches_proxy` says whether the
+/// fence passes the local proxy's replies to the engine, in which case such a connection works.
 pub fn reject_local_transparent_client(
     tables: &ForwardingTables,
     frame: &[u8],
+    reaches_proxy: bool,
 ) -> Option<(Vec<u8>, LeaseCondition)> {
     let Ok(DissectedFrame { network_layer: NetworkLayer::Ip(ip), .. }) = wire::dissect(frame) else {
         return None;
@@ -19,7 +24,8 @@ pub fn reject_local_transparent_client(
     let (_, port) = ip.ports()?;
     let index = tables.find_service(ip.dst, port, Protocol::from_number(ip.proto)?)?;
     let service = &tables.services()[usize::from(index)];
-    if service.mode != Mode::NatTransparent {
+    let is_proxied = service.backends.iter().all(|backend| is_proxy_address(backend.address));
+    if service.mode != Mode::NatTransparent || (is_proxied && reaches_proxy) {
         return None;
     }
     let lease_condition = LeaseCondition { group: service.group_id, permission: LeasePermission::Forward };

@@ -16,9 +16,10 @@ use std::thread::{JoinHandle, Thread};
 use std::time::Duration;
 
 use super::checks::HEALTH_CHECK_FWMARK;
+use super::local_addresses::LocalAddresses;
 use crate::lease::LeaseTable;
 use crate::netlink::{self, HostRoutes, NetworkSnapshot};
-use crate::tables::ForwardingTables;
+use crate::tables::{AddressRoles, ForwardingTables};
 use crate::time::BootTime;
 
 /// Maximum interval between two reconciliations of the routes.
@@ -38,10 +39,11 @@ pub struct LocalRoutes {
     join_handle: Mutex<Option<JoinHandle<()>>>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct RouteThreadShared {
-    /// The addresses of the active forwarding plan, each with the ID of its VIP group.
-    group_addresses: Mutex<Arc<Vec<(u32, IpAddr)>>>,
+    /// The addresses of the active forwarding plan.
+    group_addresses: Mutex<Arc<Vec<(IpAddr, AddressRoles)>>>,
+    local_addresses: Arc<LocalAddresses>,
     /// Whether the forwarding plan has backends whose health checks go through tunnels.
     has_tunnelled_checks: AtomicBool,
     stop_requested: AtomicBool,
@@ -68,14 +70,20 @@ impl LocalRoutes {
     ///
     /// # Errors
     /// The netlink socket or the thread could not be created.
-    pub fn start(
+    pub(crate) fn start(
         device: u32,
+        local_addresses: Arc<LocalAddresses>,
         service: &str,
         interfaces: Vec<String>,
         leases: Arc<LeaseTable>,
         net: netlink::NetlinkHandle,
     ) -> std::io::Result<LocalRoutes> {
-        let shared = Arc::new(RouteThreadShared::default());
+        let shared = Arc::new(RouteThreadShared {
+            group_addresses: Mutex::default(),
+            local_addresses,
+            has_tunnelled_checks: AtomicBool::new(false),
+            stop_requested: AtomicBool::new(false),
+        });
         let worker = RouteThread {
             shared: Arc::clone(&shared),
             leases,
@@ -101,9 +109,14 @@ impl LocalRoutes {
         self.tun_ifindex
     }
 
+    /// Returns the addresses with local delivery, which the thread assigns instead of routing them.
+    pub(crate) fn local_addresses(&self) -> &LocalAddresses {
+        &self.shared.local_addresses
+    }
+
     /// Updates the addresses of the VIP groups from newly installed forwarding tables.
     pub fn set_tables(&self, tables: &ForwardingTables) {
-        let addresses = tables.addresses().map(|(address, owned)| (owned.group_id, address)).collect();
+        let addresses = tables.addresses().map(|(address, owned)| (address, *owned)).collect();
         *self.shared.group_addresses.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(addresses);
         let tunnels = tables.services().iter().any(|service| service.mode.encapsulation().is_some());
         self.shared.has_tunnelled_checks.store(tunnels, Ordering::SeqCst);
@@ -135,6 +148,9 @@ impl Drop for LocalRoutes {
 
 impl RouteThread {
     fn run(mut self) {
+        // After a failover, clients of local programs wait for this thread. If the priority cannot
+        // be raised, the engine thread has already logged it.
+        let _ = crate::thread::raise_thread_priority();
         let mut addresses = Arc::default();
         let mut groups = Arc::default();
         let mut rewrite_at = BootTime(0);
@@ -162,12 +178,15 @@ impl RouteThread {
                 tracing::warn!(%error, "failed to route health checks through tunnels: backends in mode \"tunnel\" will be \
                  reported as down");
             }
+            let is_owned = |group: u32| self.leases.get(group).may_reply_to_arp(now);
+            self.shared.local_addresses.reconcile(&mut self.host_routes, &snapshot, is_owned, rewrite_all);
             let next = self.reconcile(&known, &snapshot, rewrite_all, now);
             std::thread::park_timeout(next);
         }
         for address in std::mem::take(&mut self.installed_routes) {
             let _ = self.host_routes.remove(address);
         }
+        self.shared.local_addresses.remove_all(&mut self.host_routes);
     }
 
     /// Routes tunnelled health checks into the TUN device, and switches strict reverse path filters
@@ -192,19 +211,22 @@ impl RouteThread {
     /// written again too. Returns the time until the next reconciliation.
     fn reconcile(
         &mut self,
-        groups: &[(u32, IpAddr)],
+        groups: &[(IpAddr, AddressRoles)],
         snapshot: &NetworkSnapshot,
         rewrite_all: bool,
         now: BootTime,
     ) -> Duration {
         let mut next = MAX_RECONCILE_INTERVAL;
         let mut gone = std::mem::take(&mut self.installed_routes);
-        for &(group, address) in groups {
-            let lease = self.leases.get(group);
+        for &(address, roles) in groups {
+            let lease = self.leases.get(roles.group_id);
             if !lease.may_reply_to_arp(now) {
                 continue;
             }
             next = next.min(lease.arp_reply_until.since(now).max(MIN_RECONCILE_INTERVAL));
+            if roles.is_local {
+                continue;
+            }
             let is_installed = gone.remove(&address);
             if is_installed && !rewrite_all {
                 self.installed_routes.insert(address);
@@ -215,7 +237,7 @@ impl RouteThread {
                 gone.extend(is_installed.then_some(address));
                 continue;
             }
-            let is_group = |own: IpAddr| groups.iter().any(|(_, address)| *address == own);
+            let is_group = |own: IpAddr| groups.iter().any(|(address, _)| *address == own);
             let source = snapshot.source_address_for(address, &self.service_interface, is_group);
             if let Err(error) = self.host_routes.add(address, source)
                 && !std::mem::replace(&mut self.warning_logged, true)

@@ -470,6 +470,8 @@ plain! {
 pub const LEASES_OFFSET: usize = 4096;
 pub const SERVICES_OFFSET: usize = LEASES_OFFSET + LEASE_ARRAY_LEN as usize * size_of::<LeaseCell>();
 pub const BACKENDS_OFFSET: usize = SERVICES_OFFSET + SERVICE_ARRAY_LEN as usize * size_of::<ServiceCell>();
+/// Size of `struct shared`.
+pub const SHARED_SIZE: usize = BACKENDS_OFFSET + BACKENDS as usize * size_of::<BackendCell>();
 /// Offset of the backends' counters in `struct cpu`, after its [`Tally`].
 pub const BACKEND_COUNTERS_OFFSET: usize = 4096;
 /// Size of `struct cpu`.
@@ -549,6 +551,39 @@ pub const ENTRY_IS_SNAT_ADDRESS: u16 = 0x0400;
 /// The address has services with port ranges. `current_size` is the number of TCP ranges and
 /// `base_size` the number of UDP ranges.
 pub const ENTRY_HAS_PORT_RANGES: u16 = 0x0800;
+/// The host's network stack receives the packets for this address that no service takes.
+pub const ENTRY_HAS_LOCAL_DELIVERY: u16 = 0x1000;
+
+/// The maximum number of addresses with local delivery.
+pub const FENCE_ADDRESSES: u32 = 1024;
+/// The number of words in a set with one bit for each TCP port and then for each UDP port.
+pub const FENCE_PORT_WORDS: usize = 2048;
+/// The firewall mark of packets that the fence sends from the loopback interface to the engine.
+pub const LOOPBACK_MARK: u32 = 0x6b6d6c6f;
+
+plain! {
+    /// The settings of the fence (`packet/bpf/fence.c`).
+    FenceSettings as fence_settings: 296 {
+        /// The index of the TUN device to the engine.
+        host_device: u32,
+        reserved: u32,
+        /// The indexes of the data path's interfaces, or 0.
+        interfaces: [u32; 8],
+        /// For each lease cell, 1 if the host may have the group's addresses.
+        is_assigned: [u8; 256],
+    }
+
+    /// The fence's rules for one address with local delivery.
+    FencedVip as fenced_vip: 32776 {
+        group: u32,
+        /// 1 if protocols other than TCP, UDP and ICMP are delivered.
+        other_protocols: u32,
+        /// The ports that are delivered to the host.
+        delivered: [u64; FENCE_PORT_WORDS],
+        /// The ports of load-balanced services.
+        balanced: [u64; FENCE_PORT_WORDS],
+    }
+}
 /// [`VipEntry::port`] of an address for which ARP and neighbour discovery are answered on every
 /// interface.
 pub const PORT_ANY: u8 = 0xff;

@@ -103,6 +103,7 @@ impl EbpfDataPath {
             let kernel = FastPathSync::new(kernel, events, names, taps, links, published, net.clone());
             Ok(FastPathParts {
                 leases: Arc::new(leases),
+                lease_map: maps.leases_fd().try_clone().map_err(|error| error.to_string()),
                 fast_path: Some(Box::new(kernel)),
                 flow_mirror: Some(Box::new(cache)),
             })
@@ -173,6 +174,10 @@ impl PacketDataPath for EbpfDataPath {
 
     fn without_host(&self) -> Option<String> {
         self.slow_path.without_host()
+    }
+
+    fn local_delivery_failure(&self) -> Option<String> {
+        self.slow_path.local_delivery_failure()
     }
 
     fn forwarded_twice(&self) -> Option<DoubleForwarding> {

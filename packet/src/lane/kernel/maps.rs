@@ -677,7 +677,7 @@ fn mmap_array_at<T: Plain>(map: &OwnedFd, at: usize, entries: u32) -> Result<Map
 }
 
 /// Duplicates the file descriptor of a loaded map.
-pub(super) fn duplicate_map_fd(map: &Map) -> io::Result<OwnedFd> {
+pub(crate) fn duplicate_map_fd(map: &Map) -> io::Result<OwnedFd> {
     let data = match map {
         Map::Array(data)
         | Map::HashMap(data)

@@ -16,7 +16,7 @@
 //! [`plan::PlanWriter`]; attach the program.
 
 pub mod abi;
-mod error;
+pub(super) mod error;
 mod fib;
 pub mod flow_table;
 pub(super) mod lane;

@@ -399,7 +399,7 @@ impl<T> Drop for MappedArray<T> {
 /// Inserts a map into a map of maps. The kernel returns only after all eBPF program runs that
 /// started earlier have finished (`maybe_wait_bpf_programs`), so this call also waits for an RCU
 /// grace period.
-pub(super) fn insert_inner_map(outer: &OwnedFd, at: u32, map: &OwnedFd) -> io::Result<()> {
+pub(crate) fn insert_inner_map(outer: &OwnedFd, at: u32, map: &OwnedFd) -> io::Result<()> {
     let fd: RawFd = map.as_raw_fd();
     update_map_entry(outer.as_fd(), &at, &fd, 0)
 }

@@ -659,6 +659,7 @@ fn owned_address_entry(tables: &ForwardingTables, owned: &OwnedAddress) -> (VipK
         flags |= if o.is_vip { abi::ENTRY_IS_VIP } else { 0 };
         flags |= if o.is_inside_vip { abi::ENTRY_IS_INSIDE_VIP } else { 0 };
         flags |= if o.is_snat { abi::ENTRY_IS_SNAT_ADDRESS } else { 0 };
+        flags |= if o.is_local { abi::ENTRY_HAS_LOCAL_DELIVERY } else { 0 };
     }
     let ranges = |protocol| tables.vip_port_ranges(owned.address, protocol).len() as u32;
     let (current_size, base_size) = (ranges(Protocol::Tcp), ranges(Protocol::Udp));

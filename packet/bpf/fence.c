@@ -1,0 +1,261 @@
+/* SPDX-License-Identifier: GPL-2.0 OR MIT OR Apache-2.0 */
+/*
+ * The fence: tc programs that allow the host's own network stack to use a VIP only while this node
+ * holds the lease. They run on all three data paths, behind the main program if there is one, and
+ * stay attached when the daemon is paused or dead (`src/lane/fence`).
+ *
+ * The fence uses the lease's deadline for ARP replies, which never overlaps with that of another
+ * node. There is therefore no grace period in a switchover.
+ *
+ * The programs also run on interfaces without Ethernet headers, so they read packets relative to
+ * the network header.
+ */
+#include "abi.h"
+
+#define PASS (-1)
+#define DROP 2
+
+#define ETHERTYPE_IPV4 0x0800
+#define ETHERTYPE_ARP 0x0806
+#define ETHERTYPE_IPV6 0x86dd
+
+#define IP_ICMP 1
+#define IP_TCP 6
+#define IP_UDP 17
+#define IP_ICMPV6 58
+#define IPV6_HOP_BY_HOP 0
+#define IPV6_ROUTING 43
+#define IPV6_FRAGMENT 44
+#define IPV6_DESTINATION 60
+/* Packets with more IPv6 extension headers than this are dropped. */
+#define MAX_EXTENSION_HEADERS 6
+
+static long (*const load_bytes)(const void *skb, u32 at, void *to, u32 len, u32 base) = (void *)BPF_FUNC_skb_load_bytes_relative;
+
+struct {
+    UINT(type, BPF_MAP_TYPE_ARRAY);
+    UINT(max_entries, 1);
+    TYPE(key, u32);
+    TYPE(value, struct fence_settings);
+} settings SEC(".maps");
+
+struct {
+    UINT(type, BPF_MAP_TYPE_HASH);
+    UINT(max_entries, FENCE_ADDRESSES);
+    UINT(map_flags, BPF_F_NO_PREALLOC);
+    UINT(key_size, 16);
+    UINT(value_size, sizeof(struct fenced_vip));
+} fenced_vips SEC(".maps");
+
+struct lease_map {
+    UINT(type, BPF_MAP_TYPE_ARRAY);
+    UINT(max_entries, 1);
+    UINT(map_flags, BPF_F_MMAPABLE);
+    UINT(key_size, sizeof(u32));
+    UINT(value_size, sizeof(struct shared));
+};
+
+/* Holds the map that contains the data path's leases. */
+struct {
+    UINT(type, BPF_MAP_TYPE_ARRAY_OF_MAPS);
+    UINT(max_entries, 1);
+    UINT(key_size, sizeof(u32));
+    INNER(values, struct lease_map);
+} lease_maps SEC(".maps");
+
+enum address_role { SOURCE, DESTINATION };
+
+/* What the fence knows about a packet's transport layer. */
+enum transport_kind {
+    /* The headers are truncated or too many. */
+    UNREADABLE,
+    /* TCP or UDP, with ports. */
+    WITH_PORTS,
+    /* ICMP, or a fragment other than the first, which the kernel delivers only with the first. */
+    ALWAYS_ALLOWED,
+    OTHER_PROTOCOL,
+};
+
+struct transport {
+    u32 protocol;
+    u16 ports[2];
+};
+
+INLINE int load(struct __sk_buff *ctx, u32 at, void *to, u32 len)
+{
+    return load_bytes(ctx, at, to, len, BPF_HDR_START_NET) == 0;
+}
+
+/* Reads an IP packet's source or destination address. Returns 0 for any other frame. */
+INLINE int load_address(struct __sk_buff *ctx, enum address_role role, u32 *address)
+{
+    if (ctx->protocol == swap16(ETHERTYPE_IPV6))
+        return load(ctx, role == SOURCE ? 8 : 24, address, 16);
+    address[0] = address[1] = 0;
+    address[2] = swap32(0xffff);
+    return ctx->protocol == swap16(ETHERTYPE_IPV4) && load(ctx, role == SOURCE ? 12 : 16, address + 3, 4);
+}
+
+INLINE enum transport_kind load_transport(struct __sk_buff *ctx, struct transport *t)
+{
+    u8 header[10] = {};
+    u32 at, protocol;
+    if (!load(ctx, 0, header, sizeof(header)))
+        return UNREADABLE;
+    if (ctx->protocol == swap16(ETHERTYPE_IPV4)) {
+        if (header[6] & 0x1f || header[7])
+            return ALWAYS_ALLOWED;
+        at = (header[0] & 0x0f) * 4;
+        protocol = header[9];
+    } else {
+        at = 40;
+        protocol = header[6];
+        for (int seen = 0; protocol == IPV6_HOP_BY_HOP || protocol == IPV6_ROUTING || protocol == IPV6_FRAGMENT || protocol == IPV6_DESTINATION;
+             seen++) {
+            if (seen == MAX_EXTENSION_HEADERS || !load(ctx, at, header, 4))
+                return UNREADABLE;
+            if (protocol == IPV6_FRAGMENT && (header[2] || header[3] & 0xf8))
+                return ALWAYS_ALLOWED;
+            at += protocol == IPV6_FRAGMENT ? 8 : 8 + header[1] * 8;
+            protocol = header[0];
+        }
+    }
+    if (protocol == IP_ICMP || protocol == IP_ICMPV6)
+        return ALWAYS_ALLOWED;
+    if (protocol != IP_TCP && protocol != IP_UDP)
+        return OTHER_PROTOCOL;
+    t->protocol = protocol;
+    return load(ctx, at, t->ports, sizeof(t->ports)) ? WITH_PORTS : UNREADABLE;
+}
+
+/* Returns whether the packet's source or destination port is in a bit set of `struct fenced_vip`. */
+INLINE int has_port(const u64 *set, const struct transport *t, enum address_role role)
+{
+    u32 bit = (t->protocol == IP_UDP) << 16 | swap16(t->ports[role]);
+    u32 word = bit / 64;
+    OPAQUE(word);
+    return set[word & (FENCE_PORT_WORDS - 1)] >> bit % 64 & 1;
+}
+
+/* Reads the lease in the same way as lease_until() in select.h. */
+INLINE int holds_lease(u32 group)
+{
+    u32 zero = 0;
+    void *map = map_lookup(&lease_maps, &zero);
+    struct shared *c = map ? map_lookup(map, &zero) : 0;
+    if (!c)
+        return 0;
+    struct lease *l = &c->leases[group % LEASE_ARRAY_LEN];
+    if (READ_ONCE(l->group) != (u64)group + 1)
+        return 0;
+    u64 until = READ_ONCE(l->answer_until);
+    return READ_ONCE(l->group) == (u64)group + 1 && boot_ns() < until;
+}
+
+INLINE const struct fence_settings *get_settings(void)
+{
+    u32 zero = 0;
+    return map_lookup(&settings, &zero);
+}
+
+INLINE int is_data_path_interface(const struct fence_settings *s, u32 ifindex)
+{
+    for (int i = 0; i < MAX_INTERFACES; i++)
+        if (s->interfaces[i] == ifindex)
+            return 1;
+    return 0;
+}
+
+/* Decides whether the host may receive a packet for a VIP. */
+SEC("classifier")
+int fence_ingress(struct __sk_buff *ctx)
+{
+    u32 address[4];
+    /* A frame with a VLAN tag is judged on the VLAN interface. */
+    if ((ctx->vlan_present && ctx->vlan_tci & 0x0fff) || !load_address(ctx, DESTINATION, address))
+        return PASS;
+    const struct fenced_vip *vip = map_lookup(&fenced_vips, address);
+    const struct fence_settings *s = get_settings();
+    if (!vip || !s)
+        return PASS;
+    /* A host without the address routes such packets to the owner, for example those of its
+     * containers. It never routes what arrives on an interface of the data path. */
+    if (!s->is_assigned[vip->group % LEASE_ARRAY_LEN])
+        return is_data_path_interface(s, ctx->ifindex) ? DROP : PASS;
+    if (!holds_lease(vip->group))
+        return DROP;
+    struct transport t = {};
+    switch (load_transport(ctx, &t)) {
+    case WITH_PORTS:
+        return has_port(vip->delivered, &t, DESTINATION) ? PASS : DROP;
+    case ALWAYS_ALLOWED:
+        return PASS;
+    case OTHER_PROTOCOL:
+        return vip->other_protocols ? PASS : DROP;
+    default:
+        return DROP;
+    }
+}
+
+/* Decides whether the host may send a packet or an ARP message from a VIP. This hook comes after
+ * source NAT. */
+SEC("classifier")
+int fence_egress(struct __sk_buff *ctx)
+{
+    u32 address[4] = {0, 0, swap32(0xffff), 0};
+    int is_arp = ctx->protocol == swap16(ETHERTYPE_ARP);
+    if (is_arp ? !load(ctx, 14, address + 3, 4) : !load_address(ctx, SOURCE, address))
+        return PASS;
+    const struct fenced_vip *vip = map_lookup(&fenced_vips, address);
+    const struct fence_settings *s = get_settings();
+    if (!vip || !s || holds_lease(vip->group))
+        return PASS;
+    if (is_arp)
+        return DROP;
+    /* The host may route the owner's replies to its containers. */
+    if (ctx->ingress_ifindex && !is_data_path_interface(s, ctx->ifindex))
+        return PASS;
+    /* The data path checks the lease for the replies of load-balanced services itself, and still
+     * forwards them in the grace period. It receives them, unlike a packet of a local program. */
+    struct transport t = {};
+    return ctx->ingress_ifindex && load_transport(ctx, &t) == WITH_PORTS && has_port(vip->balanced, &t, SOURCE) ? PASS : DROP;
+}
+
+/* Mirrors `src/netlink/proxy_address.rs`. */
+INLINE int is_proxy_address(const u32 *address)
+{
+    if (!address[0] && !address[1] && address[2] == swap32(0xffff))
+        return (address[3] & 0xff) == 240;
+    return address[0] == swap32(0xfd6b6f6d) && (address[1] & 0xffff) == swap16(0x6169);
+}
+
+INLINE int send_to_engine(struct __sk_buff *ctx, const struct fence_settings *s)
+{
+    ctx->mark = LOOPBACK_MARK;
+    return redirect(s->host_device, 0);
+}
+
+/* Runs on the egress of the loopback interface, which carries the packets of local clients to a VIP
+ * that the host has, and the proxy's replies to local clients. Those that need address translation
+ * go to the engine, and the others are fenced. */
+SEC("classifier")
+int fence_loopback(struct __sk_buff *ctx)
+{
+    u32 source[4], destination[4];
+    const struct fence_settings *s = get_settings();
+    if (!s || !load_address(ctx, SOURCE, source) || !load_address(ctx, DESTINATION, destination))
+        return PASS;
+    if (is_proxy_address(source) && !is_proxy_address(destination))
+        return send_to_engine(ctx, s);
+    const struct fenced_vip *vip = map_lookup(&fenced_vips, destination);
+    if (!vip) {
+        vip = map_lookup(&fenced_vips, source);
+        return !vip || holds_lease(vip->group) ? PASS : DROP;
+    }
+    struct transport t = {};
+    if (load_transport(ctx, &t) == WITH_PORTS && has_port(vip->balanced, &t, DESTINATION))
+        return send_to_engine(ctx, s);
+    return holds_lease(vip->group) ? PASS : DROP;
+}
+
+char LICENSE[] SEC("license") = "Dual MIT/GPL";

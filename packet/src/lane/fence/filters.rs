@@ -1,0 +1,136 @@
+//! Attaches the fence's programs to the host's interfaces.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use super::program::{EntryPoint, FenceProgram};
+use crate::lane::kernel::abi::FenceSettings;
+use crate::netlink::traffic_control::{self, Direction};
+use crate::netlink::{self, NetworkSnapshot};
+
+/// The index of the loopback interface in every network namespace.
+const LOOPBACK_IFINDEX: u32 = 1;
+
+/// The interfaces that need the fence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Scope {
+    Nowhere,
+    Loopback,
+    /// Every interface through which the host can exchange IP packets. Linux accepts packets, and
+    /// answers ARP, for any of its addresses on any interface.
+    Everywhere,
+}
+
+/// The attached filters.
+#[derive(Debug, Default)]
+pub(super) struct Filters {
+    attached: BTreeSet<(u32, EntryPoint)>,
+    /// The optional filters that the kernel has rejected, each of which is logged once.
+    rejected: BTreeSet<(u32, EntryPoint)>,
+    /// Whether the filters of an earlier process have been replaced or removed.
+    has_cleaned_up: bool,
+}
+
+impl Filters {
+    /// Attaches the filters that `scope` needs and detaches all others.
+    pub(super) fn update(
+        &mut self,
+        program: Option<&FenceProgram>,
+        scope: Scope,
+        snapshot: &NetworkSnapshot,
+        settings: &FenceSettings,
+        reattach: bool,
+    ) -> io::Result<()> {
+        let wanted = wanted_filters(scope, snapshot, settings);
+        let mut unwanted: Vec<(u32, Direction)> =
+            self.attached.difference(&wanted).map(|(index, entry)| (*index, direction(*entry))).collect();
+        if !std::mem::replace(&mut self.has_cleaned_up, true) {
+            let is_wanted =
+                |hook: &(u32, Direction)| wanted.iter().any(|(i, e)| (*i, direction(*e)) == *hook);
+            unwanted.extend(all_hooks(snapshot).filter(|hook| !is_wanted(hook)));
+        }
+        for (index, direction) in unwanted {
+            // This fails if the filter or its interface is already gone.
+            let _ = traffic_control::detach_fence(index, direction);
+        }
+        self.attached.retain(|filter| wanted.contains(filter));
+        self.rejected.retain(|filter| wanted.contains(filter));
+        let Some(program) = program else { return Ok(()) };
+        let mut result = Ok(());
+        for filter @ (index, entry_point) in wanted {
+            if self.attached.contains(&filter) && !reattach {
+                continue;
+            }
+            let Err(error) =
+                traffic_control::attach_fence(index, program.fd(entry_point)?, direction(entry_point))
+            else {
+                self.attached.insert(filter);
+                continue;
+            };
+            self.attached.remove(&filter);
+            let link = snapshot.links.iter().find(|link| link.index == index);
+            let interface = link.map_or("", |link| &link.name);
+            if index == LOOPBACK_IFINDEX || settings.interfaces.contains(&index) {
+                result = Err(io::Error::other(format!(
+                    "failed to attach a tc filter to \"{interface}\": {error}"
+                )));
+            } else if self.rejected.insert(filter) {
+                tracing::warn!(interface, %error, "failed to attach a tc filter: local delivery is not fenced on this interface");
+            }
+        }
+        result
+    }
+
+    pub(super) fn is_on_loopback(&self) -> bool {
+        self.attached.contains(&(LOOPBACK_IFINDEX, EntryPoint::Loopback))
+    }
+
+    pub(super) fn detach_all(&mut self) {
+        for (index, entry_point) in std::mem::take(&mut self.attached) {
+            let _ = traffic_control::detach_fence(index, direction(entry_point));
+        }
+    }
+}
+
+/// Removes the fence that a crashed daemon left on the interfaces. Returns the number of removed
+/// filters.
+///
+/// # Errors
+/// The interfaces could not be listed.
+pub fn remove_all() -> io::Result<usize> {
+    let snapshot = netlink::read_snapshot_once()?;
+    Ok(all_hooks(&snapshot).filter(|(index, to)| traffic_control::detach_fence(*index, *to).is_ok()).count())
+}
+
+fn all_hooks(snapshot: &NetworkSnapshot) -> impl Iterator<Item = (u32, Direction)> {
+    snapshot.links.iter().flat_map(|link| [(link.index, Direction::Ingress), (link.index, Direction::Egress)])
+}
+
+fn wanted_filters(
+    scope: Scope,
+    snapshot: &NetworkSnapshot,
+    settings: &FenceSettings,
+) -> BTreeSet<(u32, EntryPoint)> {
+    let mut wanted = BTreeSet::new();
+    if scope != Scope::Nowhere {
+        wanted.insert((LOOPBACK_IFINDEX, EntryPoint::Loopback));
+    }
+    if scope == Scope::Everywhere {
+        // Bridge ports and the host's ends of containers' links have only link-local addresses.
+        // Their IP traffic passes through an interface that has an address of its own.
+        let with_address =
+            snapshot.addresses.iter().filter(|(_, address, _)| snapshot.is_host_address(*address));
+        let interfaces = with_address.map(|(index, ..)| *index).chain(settings.interfaces);
+        for index in interfaces.filter(|index| ![0, LOOPBACK_IFINDEX, settings.host_device].contains(index)) {
+            wanted.extend([(index, EntryPoint::Ingress), (index, EntryPoint::Egress)]);
+        }
+    }
+    wanted
+}
+
+fn direction(entry_point: EntryPoint) -> Direction {
+    match entry_point {
+        EntryPoint::Ingress => Direction::Ingress,
+        EntryPoint::Egress | EntryPoint::Loopback => Direction::Egress,
+    }
+}

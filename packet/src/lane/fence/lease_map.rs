@@ -1,0 +1,48 @@
+//! The leases of the `af_packet` data path, in a BPF map that the fence can read.
+
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+
+use crate::lane::kernel::abi::{self, LeaseCell, Plain};
+use crate::lane::kernel::sys::{self, MappedArray};
+use crate::lease::{LeaseCellWords, SharedLeaseCells};
+
+/// Stands for `struct shared`, to give the map its value size. No value of this type is created.
+#[derive(Clone, Copy)]
+#[repr(transparent)]
+struct SharedBytes([u8; abi::SHARED_SIZE]);
+
+// SAFETY: an array of bytes has no padding and no invalid bit patterns.
+unsafe impl Plain for SharedBytes {}
+
+/// A map with the layout of the eBPF data paths' map `shared`, of which only the leases are used.
+/// The fence and the monitor process can therefore treat all data paths alike.
+#[derive(Debug)]
+pub(crate) struct LeaseMap {
+    fd: OwnedFd,
+    leases: MappedArray<LeaseCell>,
+}
+
+impl LeaseMap {
+    /// Creates the map, in which no group has a lease.
+    ///
+    /// # Errors
+    /// The kernel does not let this process create BPF maps.
+    pub(crate) fn new() -> io::Result<LeaseMap> {
+        let fd = sys::create_map::<u32, SharedBytes>("leases", sys::TYPE_ARRAY, 1, sys::FLAG_MMAPABLE)?;
+        let leases = MappedArray::at_offset(fd.as_fd(), abi::LEASES_OFFSET, abi::LEASE_ARRAY_LEN)?;
+        Ok(LeaseMap { fd, leases })
+    }
+
+    /// Returns the descriptor of the map.
+    pub(crate) fn fd(&self) -> &OwnedFd {
+        &self.fd
+    }
+}
+
+impl SharedLeaseCells for LeaseMap {
+    fn cell(&self, index: usize) -> &LeaseCellWords {
+        let words = self.leases.entry_words(index as u32).and_then(|words| words.as_array());
+        words.expect("the lease map must have one `LeaseCell` of the right size for each group")
+    }
+}

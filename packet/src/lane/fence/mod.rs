@@ -1,0 +1,195 @@
+//! Local delivery: the host's own network stack uses a VIP, but only while this node holds the
+//! lease.
+//!
+//! The owner assigns the VIP to its TUN device ([`super::host::routes`]), and the data path leaves
+//! the packets that no service takes to the kernel. The kernel knows nothing about leases, so the
+//! *fence* (`packet/bpf/fence.c`) checks the lease for each packet to or from the VIP. It is
+//! attached as `clsact` filters, which outlive the daemon. A VIP is never assigned unless the fence
+//! knows it.
+//!
+//! The fence's loopback program also passes the proxy's replies to local clients to the engine, so
+//! it is loaded for proxied services too.
+
+mod filters;
+mod lease_map;
+mod ports;
+mod program;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::OwnedFd;
+
+pub use self::filters::remove_all as remove_fence;
+use self::filters::{Filters, Scope};
+pub(crate) use self::lease_map::LeaseMap;
+use self::ports::AddressPolicy;
+use self::program::FenceProgram;
+use super::config::AfPacketConfig;
+use super::kernel::abi::{self, FenceSettings, Plain};
+use crate::netlink::{NetworkSnapshot, is_proxy_address};
+use crate::plan::{Plan, Protocol};
+
+/// The sysctls that let a program bind to a VIP on a node that does not have it.
+const NONLOCAL_BIND_SYSCTLS: [&str; 2] = ["net/ipv4/ip_nonlocal_bind", "net/ipv6/ip_nonlocal_bind"];
+
+/// The fence of one data path. The eBPF programs are loaded when a forwarding plan first needs
+/// them.
+#[derive(Debug)]
+pub(crate) struct Fence {
+    /// The BPF map that contains the leases, or the reason why there is none.
+    lease_map: Result<OwnedFd, String>,
+    data_path_interfaces: Vec<String>,
+    own_ports: Vec<(Protocol, u16)>,
+    program: Option<FenceProgram>,
+    filters: Filters,
+    scope: Scope,
+    /// The addresses in the program's map.
+    policies: BTreeMap<IpAddr, AddressPolicy>,
+    settings: FenceSettings,
+    /// Whether the last attempt to attach the required filters succeeded.
+    is_complete: bool,
+}
+
+impl Fence {
+    /// Creates the fence without loading anything. `host_device` is the index of the TUN device.
+    pub(crate) fn new(
+        config: &AfPacketConfig,
+        lease_map: Result<OwnedFd, String>,
+        host_device: u32,
+    ) -> Fence {
+        Fence {
+            lease_map,
+            data_path_interfaces: config.interfaces().map(str::to_owned).collect(),
+            own_ports: config.own_ports.clone(),
+            program: None,
+            filters: Filters::default(),
+            scope: Scope::Nowhere,
+            policies: BTreeMap::new(),
+            settings: FenceSettings { host_device, ..FenceSettings::zeroed() },
+            is_complete: false,
+        }
+    }
+
+    /// Starts to guard the local addresses of `plan`. Addresses of earlier plans stay guarded until
+    /// [`Fence::release_unused`], because the host may still have them.
+    ///
+    /// # Errors
+    /// The programs could not be loaded or attached.
+    pub(crate) fn guard(&mut self, plan: &Plan, snapshot: &NetworkSnapshot) -> io::Result<()> {
+        let policies = ports::address_policies(plan, &self.own_ports);
+        let has_proxy = plan.services.iter().flat_map(|s| &s.backends).any(|b| is_proxy_address(b.address));
+        if policies.len() > abi::FENCE_ADDRESSES as usize {
+            return Err(io::Error::other(format!(
+                "{} addresses have local delivery, and the limit is {}",
+                policies.len(),
+                abi::FENCE_ADDRESSES
+            )));
+        }
+        let was_everywhere = self.scope == Scope::Everywhere;
+        self.scope = match (policies.is_empty(), has_proxy) {
+            (false, _) => Scope::Everywhere,
+            (true, true) => Scope::Loopback,
+            (true, false) => Scope::Nowhere,
+        };
+        if self.scope != Scope::Nowhere && self.program.is_none() {
+            let leases = self.lease_map.as_ref().map_err(|reason| io::Error::other(reason.clone()))?;
+            self.program = Some(FenceProgram::load(leases)?);
+        }
+        for (address, policy) in policies {
+            if let Some(program) = &self.program
+                && self.policies.get(&address) != Some(&policy)
+            {
+                program.set_address(address, &policy.to_map_value())?;
+                self.policies.insert(address, policy);
+            }
+        }
+        if self.scope == Scope::Everywhere && !was_everywhere {
+            allow_nonlocal_bind();
+        }
+        self.follow_interfaces(snapshot, false)
+    }
+
+    /// Stops guarding the addresses that are not in `in_use`.
+    pub(crate) fn release_unused(&mut self, in_use: impl Fn(IpAddr) -> bool) {
+        let Some(program) = &self.program else { return };
+        self.policies.retain(|address, _| in_use(*address) || program.remove_address(*address).is_err());
+    }
+
+    /// Attaches the programs to the interfaces that need them, and detaches them from the others.
+    /// With `reattach`, it also restores filters that another program has removed.
+    ///
+    /// # Errors
+    /// An interface of the data path or the loopback interface has no fence.
+    pub(crate) fn follow_interfaces(&mut self, snapshot: &NetworkSnapshot, reattach: bool) -> io::Result<()> {
+        let mut interfaces = [0; abi::MAX_INTERFACES as usize];
+        for (index, name) in interfaces.iter_mut().zip(&self.data_path_interfaces) {
+            *index = snapshot.link(name).map_or(0, |link| link.index);
+        }
+        self.settings.interfaces = interfaces;
+        self.write_settings()?;
+        let scope = if self.policies.is_empty() { self.scope } else { Scope::Everywhere };
+        let result = self.filters.update(self.program.as_ref(), scope, snapshot, &self.settings, reattach);
+        self.is_complete = result.is_ok();
+        result
+    }
+
+    /// Tells the fence which groups have their addresses on this host. Call this before an address
+    /// is assigned, and after it has been removed.
+    ///
+    /// # Errors
+    /// The map could not be written.
+    pub(crate) fn set_assigned_groups(&mut self, groups: &BTreeSet<u32>) -> io::Result<()> {
+        let mut is_assigned = [0; abi::LEASE_ARRAY_LEN as usize];
+        for group in groups {
+            is_assigned[(group % abi::LEASE_ARRAY_LEN) as usize] = 1;
+        }
+        if is_assigned == self.settings.is_assigned {
+            return Ok(());
+        }
+        let before = std::mem::replace(&mut self.settings.is_assigned, is_assigned);
+        self.write_settings().inspect_err(|_| self.settings.is_assigned = before)
+    }
+
+    /// Returns whether the programs are attached to all interfaces that must have them.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.is_complete
+    }
+
+    /// Returns whether the programs are attached to the loopback interface.
+    pub(crate) fn is_on_loopback(&self) -> bool {
+        self.filters.is_on_loopback()
+    }
+
+    /// Detaches the programs. Call this only after all addresses have been removed from the host.
+    pub(crate) fn remove(&mut self) {
+        self.scope = Scope::Nowhere;
+        self.policies.clear();
+        self.filters.detach_all();
+    }
+
+    fn write_settings(&self) -> io::Result<()> {
+        self.program.as_ref().map_or(Ok(()), |program| program.set_settings(&self.settings))
+    }
+}
+
+/// Lets programs bind to addresses that the host does not have.
+fn allow_nonlocal_bind() {
+    for sysctl in NONLOCAL_BIND_SYSCTLS {
+        let path = format!("/proc/sys/{sysctl}");
+        // The file is missing if IPv6 is disabled.
+        if std::fs::read_to_string(&path).is_ok_and(|value| value.trim() == "0") {
+            let name = sysctl.replace('/', ".");
+            match std::fs::write(&path, "1") {
+                Ok(()) => {
+                    tracing::info!("set {name} to 1, so that programs can bind to a VIP on the standby")
+                }
+                Err(error) => tracing::warn!(
+                    %error,
+                    "failed to set {name} to 1, so programs cannot bind to a VIP on the standby: set it in \
+                     /etc/sysctl.d"
+                ),
+            }
+        }
+    }
+}
