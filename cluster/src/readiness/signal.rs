@@ -14,7 +14,7 @@ pub enum Signal {
     Links = 2,
     /// The gateway of the service network responds.
     Gateway = 3,
-    /// The VIPs that are announced by ARP are in a subnet of the service interface.
+    /// The VIPs that are announced by ARP are in a subnet of an interface of the data path.
     Network = 4,
     /// Each service has a backend that passes this node's health checks.
     Backends = 5,
@@ -28,11 +28,13 @@ pub enum Signal {
     OwnerHook = 9,
     /// The group's tracked checks pass on this node.
     Track = 10,
+    /// The node can deliver the group's VIPs to its own programs.
+    LocalDelivery = 11,
 }
 
 impl Signal {
     /// All readiness signals.
-    pub const ALL: [Signal; 11] = [
+    pub const ALL: [Signal; 12] = [
         Signal::Membership,
         Signal::DataPath,
         Signal::Links,
@@ -44,6 +46,7 @@ impl Signal {
         Signal::RouteIpv6,
         Signal::OwnerHook,
         Signal::Track,
+        Signal::LocalDelivery,
     ];
 
     /// Returns the name used in JSON and metrics.
@@ -60,6 +63,7 @@ impl Signal {
             Signal::RouteIpv6 => "route_ipv6",
             Signal::OwnerHook => "owner_hook",
             Signal::Track => "track",
+            Signal::LocalDelivery => "local_delivery",
         }
     }
 
@@ -70,13 +74,14 @@ impl Signal {
             Signal::DataPath => "the data path is not forwarding",
             Signal::Links => "an interface has no link",
             Signal::Gateway => "the gateway does not respond",
-            Signal::Network => "a VIP is outside the networks of the service interface",
+            Signal::Network => "a VIP is outside the networks of the node's interfaces",
             Signal::Backends => "no backend of a service is reachable",
             Signal::Proxy => "the proxy is not running",
             Signal::RouteIpv4 => "IPv4 routes cannot be announced",
             Signal::RouteIpv6 => "IPv6 routes cannot be announced",
             Signal::OwnerHook => "the owner hook fails",
             Signal::Track => "a tracked check fails",
+            Signal::LocalDelivery => "the VIPs cannot be delivered to local programs",
         }
     }
 }

@@ -47,9 +47,16 @@ impl LocalSubnets {
         own
     }
 
-    /// Returns whether `address` is known to be outside the subnets of the service interface.
-    pub fn is_outside_service_network(&self, address: IpAddr) -> bool {
-        LocalSubnets::subnets_if_outside(&self.service_subnets, address).is_some()
+    /// Returns whether `vip` is known to be outside the subnets of all interfaces of the data path.
+    pub fn is_outside(&self, vip: IpAddr) -> bool {
+        self.subnets_if_vip_is_outside(vip).is_some()
+    }
+
+    /// If `vip` is outside all subnets, returns the subnets of its family as text. A VIP that is in
+    /// no inside network belongs to the service network, whose subnet may be unknown.
+    fn subnets_if_vip_is_outside(&self, vip: IpAddr) -> Option<String> {
+        LocalSubnets::subnets_if_outside(&self.service_subnets, vip)
+            .and_then(|_| LocalSubnets::subnets_if_outside(&self.all_subnets, vip))
     }
 
     /// If `address` is outside all subnets of its family in `among`, returns these subnets as text.
@@ -123,7 +130,7 @@ pub fn non_unicast_addresses(document: &Document, own: &LocalSubnets) -> Vec<(Ip
 pub fn outside_subnet_warnings(document: &Document, own: &LocalSubnets) -> Vec<FieldWarning> {
     let warning = |(path, is_vip, address): (String, bool, IpAddr)| {
         let data = if is_vip {
-            let networks = LocalSubnets::subnets_if_outside(&own.service_subnets, address)?;
+            let networks = own.subnets_if_vip_is_outside(address)?;
             ChangeWarning::VipNotLocal { address: address.to_string(), networks }
         } else {
             let networks = LocalSubnets::subnets_if_outside(&own.all_subnets, address)?;
@@ -166,9 +173,10 @@ pub fn status_warnings(
         if group.config.announce == Announce::Route {
             continue;
         }
-        for vip in &group.config.vips {
-            if let Some(known) = LocalSubnets::subnets_if_outside(&own.service_subnets, *vip)
-                .filter(|_| sum(Some(*vip), |c| c.new_flows) == 0)
+        // The connections of local programs are not counted, so their warning would never end.
+        for vip in group.config.vips.iter().filter(|_| !group.config.delivers_locally()) {
+            if let Some(known) =
+                own.subnets_if_vip_is_outside(*vip).filter(|_| sum(Some(*vip), |c| c.new_flows) == 0)
             {
                 warnings.push(Warning::VipOutsideNetwork {
                     vip: vip.to_string(),

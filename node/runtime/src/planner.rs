@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use komainu_cluster::state::{BackendState, GroupState, ServiceState, State};
 use komainu_packet::plan::{
-    BackendPlan, ClientRule, DeadBackendPolicy, Encapsulation, GroupPlan, Mode, Persistence, Plan, Protocol,
-    Scheduler, ServicePlan,
+    BackendPlan, ClientRule, DeadBackendPolicy, Encapsulation, GroupPlan, LocalDelivery, Mode, Persistence,
+    Plan, PortRange, Protocol, Scheduler, ServicePlan,
 };
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain;
@@ -89,6 +89,21 @@ fn group_plan(group: &GroupState) -> GroupPlan {
         inside_vips: config.inside_vips.clone(),
         snat_addresses: config.snat.clone(),
         all_active: config.all_active,
+        local_delivery: config.delivers_locally().then(|| LocalDelivery {
+            everything: config.local,
+            ports: config.local_ports.iter().map(port_range).collect(),
+        }),
+    }
+}
+
+fn port_range(port: &domain::LocalPort) -> PortRange {
+    PortRange { protocol: plan_protocol(port.protocol), first: port.first, last: port.last }
+}
+
+fn plan_protocol(protocol: domain::Protocol) -> Protocol {
+    match protocol {
+        domain::Protocol::Tcp => Protocol::Tcp,
+        domain::Protocol::Udp => Protocol::Udp,
     }
 }
 
@@ -101,10 +116,7 @@ fn service_plan(service: &ServiceState, mode: Mode) -> ServicePlan {
         vip: config.vip,
         port: config.port,
         last_port: config.last_port,
-        protocol: match config.protocol {
-            domain::Protocol::Tcp => Protocol::Tcp,
-            domain::Protocol::Udp => Protocol::Udp,
-        },
+        protocol: plan_protocol(config.protocol),
         mode,
         scheduler: match config.scheduler {
             _ if balances_per_datagram(config) => Scheduler::PerDatagram,

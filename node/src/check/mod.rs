@@ -26,6 +26,7 @@ mod proxy;
 mod routing;
 mod unit;
 
+use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -33,6 +34,7 @@ use komainu_cluster::store;
 use komainu_packet::lane::af_packet::{AfPacketConfig, Severity};
 use komainu_packet::lane::kernel::{self, DataPathChoice, TrialLoad};
 use komainu_packet::lane::{self, DataPathKind};
+use komainu_packet::plan::Protocol;
 use komainu_proto::diagnostics::Warning;
 
 use komainu_config::node::{Fabric, LaneChoice, Pair};
@@ -145,7 +147,18 @@ pub fn data_path_config(config: &NodeConfig) -> Option<AfPacketConfig> {
     let mut lane = AfPacketConfig::new(service.interface.clone(), config.inside_interfaces.clone());
     lane.allow_missing_interfaces = store::creator_node_id(&config.data_dir).is_some();
     lane.announce_interval = service.announce_interval;
+    lane.own_ports = wildcard_ports(config);
     Some(lane)
+}
+
+/// Returns the ports on which the daemon would also listen on a VIP that the host has. The cluster
+/// ports are not among them, because their address is never a wildcard.
+fn wildcard_ports(config: &NodeConfig) -> Vec<(Protocol, u16)> {
+    let admin = config.admin.as_ref().map(|admin| admin.listen);
+    let console = config.console.as_ref().map(|console| console.listen);
+    let listeners = [admin, console, config.metrics].into_iter().flatten();
+    let is_wildcard = |address: &SocketAddr| address.ip().to_canonical().is_unspecified();
+    listeners.filter(is_wildcard).map(|address| (Protocol::Tcp, address.port())).collect()
 }
 
 /// Returns whether a daemon is listening on this node file's admin socket.

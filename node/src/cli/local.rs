@@ -80,7 +80,7 @@ pub fn detach_leftover_programs(output: &Output, file: &Path) -> Result<(), CliE
             file.display()
         )));
     }
-    let removed = match kernel::has_abandoned_programs() {
+    let mut removed = match kernel::has_abandoned_programs() {
         // A witness may run without permission to inspect eBPF programs.
         Err(_) if config.service_network.is_none() => 0,
         found => {
@@ -93,6 +93,11 @@ pub fn detach_leftover_programs(output: &Output, file: &Path) -> Result<(), CliE
     if let Some(service) = &config.service_network {
         // If the interface no longer exists, its routes are already gone.
         let _ = ProxyRoutes::new(&service.interface).and_then(|mut routes| routes.remove_all());
+        // systemd restarts a daemon that has failed, and its VIPs must stay fenced until then.
+        if !std::env::var("SERVICE_RESULT").is_ok_and(|result| result != "success") {
+            let failed = |error| CliError::new(format!("failed to list the network interfaces: {error}"));
+            removed += komainu_packet::lane::remove_fence().map_err(failed)?;
+        }
     }
     daemon::hooks::run_leftover_hooks(&config)
         .map_err(|error| CliError::new(format!("failed to run the loss hooks: {error}")))?;

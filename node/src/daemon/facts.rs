@@ -129,6 +129,7 @@ impl NodeStatus {
                     capacity: abi::BACKENDS.into(),
                 });
             }
+            warnings.extend(local_delivery_warnings(&view, lane.local_delivery_failure()));
             warnings.extend(lane.without_host().map(|reason| Warning::HostPortUnavailable { reason }));
             warnings.extend(
                 lane.forwarded_twice().map(|found| Warning::PacketsForwardedTwice {
@@ -301,6 +302,18 @@ impl metrics::MetricsSource for NodeStatus {
 
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().expect("a panic aborts the process, so no lock is poisoned")
+}
+
+/// Returns the warnings for a node whose local delivery fails for this reason.
+fn local_delivery_warnings(view: &ClusterView, failure: Option<String>) -> Vec<Warning> {
+    let Some(reason) = failure else { return Vec::new() };
+    let owned =
+        view.state.groups.iter().filter(|g| g.owner == Some(view.node.id) && g.config.delivers_locally());
+    let outages = owned.map(|group| Warning::LocalDeliveryFailedOnOwner {
+        group: group.config.name.clone(),
+        reason: reason.clone(),
+    });
+    outages.chain([Warning::LocalDeliveryUnavailable { reason: reason.clone() }]).collect()
 }
 
 #[cfg(test)]

@@ -471,6 +471,14 @@ catalogue! {
         HostPortUnavailable "host_port_unavailable" Warning [] { reason: String }
             => format!("Backends and clients on this machine cannot be reached through its VIPs: {reason}.");
 
+        /// The eBPF programs that enforce the lease for local delivery could not be set up.
+        LocalDeliveryUnavailable "local_delivery_unavailable" Warning [] { reason: String }
+            => format!("This node cannot deliver VIPs to its own programs: {reason}.");
+
+        /// The node that owns a group with local delivery cannot deliver its VIPs.
+        LocalDeliveryFailedOnOwner "local_delivery_failed_on_owner" Critical [group] { group: String, reason: String }
+            => format!("The VIPs of group {group} do not reach the programs on its owner: {reason}.");
+
         /// The configuration exceeds a limit of the data path, or memory is short.
         TablesRejected "tables_rejected" Warning [] { index: u64, reason: String }
             => format!("The data path rejected new forwarding tables (cluster state update {index}) \

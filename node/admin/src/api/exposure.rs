@@ -1,9 +1,11 @@
 //! Restricts to admins the changes that publish programs on the balancers themselves.
 //!
 //! Local delivery publishes the programs that listen on the wildcard address, and a loopback backend
-//! publishes a program that listens only on a loopback address. An operator may remove both.
+//! publishes a program that listens only on a loopback address. A tracked check can send data
+//! to such a program. An operator may remove all three.
 
 use std::collections::BTreeSet;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 
 use komainu_cluster::state::{Change, State};
@@ -23,6 +25,8 @@ enum Exposure<'d> {
     LocalPort(&'d str, LocalPort),
     /// A group with local delivery has this VIP.
     LocalVip(&'d str, IpAddr),
+    /// A group has a tracked check with this hash.
+    TrackedCheck(&'d str, u64),
     /// A service has a backend with this loopback address and port.
     LoopbackBackend(&'d str, IpAddr, u16),
     /// A service with a loopback backend has this VIP.
@@ -36,6 +40,9 @@ impl Exposure<'_> {
         match self {
             Exposure::AllPorts(group) | Exposure::LocalPort(group, _) | Exposure::LocalVip(group, _) => {
                 format!("local delivery in group \"{}\"", truncate_text(group))
+            }
+            Exposure::TrackedCheck(group, _) => {
+                format!("a tracked check of group \"{}\"", truncate_text(group))
             }
             Exposure::LoopbackBackend(service, ..)
             | Exposure::ServiceVip(service, _)
@@ -76,7 +83,7 @@ pub fn authorize(state: &State, change: &Change, caller: &Caller) -> Result<(), 
     let Some(added) = added else { return Ok(()) };
     roles::require_role(caller, UserRole::Admin).map_err(|status| {
         Status::permission_denied(format!(
-            "the change adds or changes {added}, which exposes programs that run on the balancers to clients: {}",
+            "the change adds or changes {added}, which gives access to programs on the balancers: {}",
             status.message()
         ))
     })
@@ -95,6 +102,10 @@ fn first_new_exposure(before: &Document, after: &Document) -> Option<String> {
 
 fn exposures(document: &Document) -> BTreeSet<Exposure<'_>> {
     let mut found: BTreeSet<Exposure<'_>> = document.services.iter().flat_map(service_exposures).collect();
+    for group in &document.groups {
+        let hash = |check| BuildHasherDefault::<DefaultHasher>::default().hash_one(check);
+        found.extend(group.track.iter().map(|check| Exposure::TrackedCheck(&group.name, hash(check))));
+    }
     for group in document.groups.iter().filter(|group| group.delivers_locally()) {
         let name = group.name.as_str();
         found.extend(group.local.then_some(Exposure::AllPorts(name)));
@@ -153,7 +164,7 @@ mod tests {
             (|d| d.services[0].backends[0].weight = 5, true),
             (|d| d.services[0].backends.clear(), true),
             (|d| d.groups[0].local_ports.clear(), true),
-            (|d| d.groups[0].track.push(Default::default()), true),
+            (|d| d.groups[0].track.push(Default::default()), false),
             (|d| d.groups[0].local = true, false),
             (|d| d.groups[0].local_ports[0].last = 54, false),
             (|d| d.groups[0].vips.push([192, 0, 2, 101].into()), false),

@@ -1,5 +1,5 @@
 //! Measures the readiness signals of one VIP group: backends, tracked checks, proxy, owner hook,
-//! routes and network.
+//! routes, network and local delivery.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,6 +53,11 @@ impl ReadinessSources {
     ) -> Vec<Measurement> {
         let services: Vec<&ServiceState> =
             view.state.services.iter().filter(|s| s.group == group.id).map(Arc::as_ref).collect();
+        // Each tracked check stands for one program, and there is at least one.
+        let local_programs = match group.config.delivers_locally() {
+            true => group.config.track.len().max(1) as u32,
+            false => 0,
+        };
         let mut measurements = vec![self.measure_backends(&services), self.tracked_checks.measure(group)];
         measurements.extend(self.measure_proxy(view, &services));
         measurements.extend(self.measure_owner_hook(group, &services));
@@ -61,9 +66,13 @@ impl ReadinessSources {
                 [true, false].into_iter().filter_map(|ipv4| self.measure_route(view, group, &services, ipv4)),
             );
         } else if !self.address_moves.is_routed() {
-            let outside =
-                count_affected_services(&services, |s| subnets.is_outside_service_network(s.config.vip));
+            let is_local_vip_outside = group.config.vips.iter().any(|vip| subnets.is_outside(*vip));
+            let outside = count_affected_services(&services, |s| subnets.is_outside(s.config.vip))
+                + if is_local_vip_outside { local_programs } else { 0 };
             measurements.push(Measurement::failing(Signal::Network, outside));
+        }
+        if local_programs > 0 && self.data_path.data_path().local_delivery_failure().is_some() {
+            measurements.push(Measurement::failing(Signal::LocalDelivery, local_programs));
         }
         measurements
     }
