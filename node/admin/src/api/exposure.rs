@@ -9,7 +9,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 
 use komainu_cluster::state::{Change, State};
-use komainu_proto::domain::{Document, LocalPort, Ports, Protocol, Service, UserRole};
+use komainu_proto::domain::{Document, LocalPort, Ports, Protocol, Service, TrackedCheck, UserRole};
 use komainu_proto::refusal::truncate_text;
 use tonic::Status;
 
@@ -103,7 +103,8 @@ fn first_new_exposure(before: &Document, after: &Document) -> Option<String> {
 fn exposures(document: &Document) -> BTreeSet<Exposure<'_>> {
     let mut found: BTreeSet<Exposure<'_>> = document.services.iter().flat_map(service_exposures).collect();
     for group in &document.groups {
-        let hash = |check| BuildHasherDefault::<DefaultHasher>::default().hash_one(check);
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        let hash = |tracked: &TrackedCheck| hasher.hash_one((tracked.address, &tracked.check));
         found.extend(group.track.iter().map(|check| Exposure::TrackedCheck(&group.name, hash(check))));
     }
     for group in document.groups.iter().filter(|group| group.delivers_locally()) {

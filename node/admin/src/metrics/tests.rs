@@ -102,6 +102,10 @@ fn state() -> State {
 }
 
 /// Returns a snapshot in which every metric has a value.
+fn port_guard() -> OwnPortGuard {
+    OwnPortGuard::new(tokio::sync::watch::channel(Arc::new(full_snapshot().view)).1)
+}
+
 fn full_snapshot() -> Snapshot {
     let state = state();
     let (group, service) = (state.groups[0].id, &state.services[0]);
@@ -368,7 +372,11 @@ async fn owner_endpoint_returns_200_only_on_the_owner_with_a_valid_lease() {
     ] {
         let listener = listen(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
         let address = listener.local_addr().unwrap();
-        tokio::spawn(serve(listener, Arc::new(FakeLeaseSource(node, Duration::from_millis(left_ms)))));
+        tokio::spawn(serve(
+            listener,
+            Arc::new(FakeLeaseSource(node, Duration::from_millis(left_ms))),
+            port_guard(),
+        ));
         let page = get_page(address, path).await;
         assert!(page.starts_with(&format!("HTTP/1.1 {answer}")), "{node} {left_ms} {path}: {page}");
     }
@@ -552,7 +560,7 @@ async fn metrics_health_and_readiness_endpoints_respond() {
     let source = Arc::new(FakeMetricsSource(Mutex::new(vec![])));
     let listener = listen(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
     let address = listener.local_addr().unwrap();
-    tokio::spawn(serve(listener, source.clone()));
+    tokio::spawn(serve(listener, source.clone(), port_guard()));
     let metrics = get_page(address, "/metrics").await;
     assert!(
         metrics.starts_with("HTTP/1.1 200 ")
