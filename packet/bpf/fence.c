@@ -19,6 +19,8 @@
 #define ETHERTYPE_ARP 0x0806
 #define ETHERTYPE_IPV6 0x86dd
 
+#define FAMILY_PACKET 17
+
 #define IP_ICMP 1
 #define IP_TCP 6
 #define IP_UDP 17
@@ -216,9 +218,12 @@ int fence_egress(struct __sk_buff *ctx)
     if (ctx->ingress_ifindex && !is_data_path_interface(s, ctx->ifindex))
         return PASS;
     /* The data path checks the lease for the replies of load-balanced services itself, and still
-     * forwards them in the grace period. It receives them, unlike a packet of a local program. */
+     * forwards them in the grace period. It redirects them or sends them through a packet socket. */
+    const struct bpf_sock *sender = ctx->sk;
+    if (!ctx->ingress_ifindex && !(sender && sender->family == FAMILY_PACKET))
+        return DROP;
     struct transport t = {};
-    return ctx->ingress_ifindex && load_transport(ctx, &t) == WITH_PORTS && has_port(vip->balanced, &t, SOURCE) ? PASS : DROP;
+    return load_transport(ctx, &t) == WITH_PORTS && has_port(vip->balanced, &t, SOURCE) ? PASS : DROP;
 }
 
 /* Mirrors `src/netlink/proxy_address.rs`. */

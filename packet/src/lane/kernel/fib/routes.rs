@@ -105,7 +105,8 @@ impl FibWriter {
 
         let mut neighbours = HashMap::new();
         for (&(index, address), entry) in snapshot.neighbours.iter() {
-            if let Some(port) = port_of(index) {
+            // A former standby still has an entry for a VIP that is now its own address.
+            if let Some(port) = port_of(index).filter(|_| !snapshot.is_host_address(address)) {
                 neighbours.insert((port, address), entry.mac);
             }
         }
