@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 /// The source files and directories of the binary, relative to this crate.
-const SOURCES: [&str; 18] = [
+const SOURCE_PATHS: [&str; 18] = [
     "../Cargo.lock",
     "../Cargo.toml",
     "../cluster/formats",
@@ -30,11 +30,11 @@ const SOURCES: [&str; 18] = [
 
 fn main() -> io::Result<()> {
     let mut files = Vec::new();
-    for source in SOURCES {
+    for source in SOURCE_PATHS {
         collect_source_files(Path::new(source), &mut files)?;
     }
     files.sort();
-    let mut hash = Fnv::default();
+    let mut hash = FnvHasher::default();
     for file in files {
         // Watch individual files, so that changing a test does not rebuild this crate. A new file
         // is still detected, because an existing file must change to refer to it.
@@ -58,15 +58,15 @@ fn collect_source_files(path: &Path, into: &mut Vec<PathBuf>) -> io::Result<()> 
 }
 
 /// A 64-bit FNV-1a hash. It identifies builds and is not cryptographically secure.
-struct Fnv(u64);
+struct FnvHasher(u64);
 
-impl Default for Fnv {
+impl Default for FnvHasher {
     fn default() -> Self {
-        Fnv(0xcbf2_9ce4_8422_2325)
+        FnvHasher(0xcbf2_9ce4_8422_2325)
     }
 }
 
-impl Fnv {
+impl FnvHasher {
     fn add(&mut self, bytes: &[u8]) {
         // The length prefix separates the end of one file from the name of the next.
         for byte in bytes.len().to_le_bytes().iter().chain(bytes) {

@@ -12,7 +12,7 @@ cd "$(dirname "$0")/.."
 mapfile -t core < <(grep -v '^#' tests/core.txt)
 # Test programs that belong to the core. Any other program belongs to the rest.
 core_programs=(golden surface examples manual)
-# System tests mostly wait, so they get many threads. tests/src/machine.rs limits the real load.
+# System tests mostly wait, so they get many threads. tests/src/test_scheduler.rs limits the real load.
 system=(cargo test --workspace --test system -- --test-threads 12 --exact)
 status=0
 

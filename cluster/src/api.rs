@@ -16,7 +16,7 @@ pub struct LeaseUpdate {
     /// The ownership epoch of the group.
     pub epoch: u64,
     /// The node may answer ARP/ND and announce the VIPs until this time.
-    pub answer_until: Instant,
+    pub answer_arp_until: Instant,
     /// The node may forward traffic until this time.
     pub forward_until: Instant,
     /// The node may advertise routes to the group's VIPs until this time. The routes remain while
@@ -43,7 +43,7 @@ pub trait DataPath: Send + Sync {
     /// Returns the nodes that have all tracked connections of this node's groups, except for
     /// changes in flight. A graceful handover goes to one of them. `None` means that this data path
     /// does not synchronise flows, so any node qualifies.
-    fn followers(&self) -> Option<Vec<NodeId>> {
+    fn flow_followers(&self) -> Option<Vec<NodeId>> {
         None
     }
     /// Returns the VIP groups whose tracked connections this node has received in full, each with
@@ -60,7 +60,7 @@ pub trait DataPath: Send + Sync {
     /// Returns the groups whose addresses the network has not yet moved to the new owner. The
     /// previous owner keeps forwarding for them. The list is empty if addresses move by ARP/ND
     /// announcement.
-    fn moving(&self) -> Vec<GroupId> {
+    fn moving_groups(&self) -> Vec<GroupId> {
         Vec::new()
     }
 }
@@ -73,7 +73,7 @@ pub struct SelfHealth {
     /// Whether the gateway of the service network responds. `None` if no gateway is configured.
     pub gateway_reachable: Option<bool>,
     /// Whether the data path is forwarding.
-    pub forwarding: bool,
+    pub is_forwarding: bool,
     /// The reason why the node cannot own a VIP group, as shown in the status. Empty if the node is
     /// eligible.
     pub ineligible_reason: String,
@@ -94,13 +94,13 @@ impl SelfHealth {
     /// Returns whether the node can serve its groups: its links are up and it forwards. Its gateway
     /// may be unreachable.
     pub fn can_serve(&self) -> bool {
-        self.links_up && self.forwarding
+        self.links_up && self.is_forwarding
     }
 
     /// Returns whether clients can reach the node's groups, even if links to some backends are
     /// down.
     pub fn can_serve_partially(&self) -> bool {
-        (self.links_up || self.service_link_up) && self.forwarding
+        (self.links_up || self.service_link_up) && self.is_forwarding
     }
 }
 

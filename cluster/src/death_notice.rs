@@ -9,7 +9,7 @@
 //! has exited, and a notice with a wrong checksum is ignored.
 //!
 //! The reader needs no key, because the datagrams are already encrypted
-//! ([`crate::seal::MessageKind::DeathNotice`]).
+//! ([`crate::encryption::MessageKind::DeathNotice`]).
 
 use std::fmt;
 use std::io;
@@ -24,8 +24,8 @@ use nix::sys::mman::{MapFlags, ProtFlags, mmap, munmap};
 use nix::sys::stat::fstat;
 use nix::unistd::ftruncate;
 
+use crate::encryption::ENCRYPTION_OVERHEAD;
 use crate::lease::{DEATH_NOTICE_MAX_BYTES, MAX_PEERS};
-use crate::seal::ENCRYPTION_OVERHEAD;
 
 /// Delays in milliseconds between retransmissions of a death notice. Datagrams can be lost, and a
 /// receiver may be busy. The first delays are short because failover waits for the notice, and the

@@ -80,7 +80,7 @@ pub struct OwnershipDirector {
     last_proposals: BTreeMap<GroupId, (Proposal, Instant)>,
     /// For each node, the time at which the leader last proposed to free the addresses that are
     /// still reserved for that node.
-    free_proposed_at: BTreeMap<NodeId, Instant>,
+    address_release_proposed_at: BTreeMap<NodeId, Instant>,
     /// The applied log index, sampled once per second over the last few seconds.
     applied_index_history: VecDeque<(Instant, u64)>,
     /// The owner and epoch of each group when last checked. They have been unchanged since
@@ -455,7 +455,7 @@ impl OwnershipDirector {
             Some(node) => Some(node),
             None => choose_owner(group, prefer, candidates, load, followers.as_deref()),
         };
-        if lost && synced.is_empty() && self.may_discover_standby(state, candidates, lease_core, now) {
+        if lost && synced.is_empty() && self.synced_standby_may_appear(state, candidates, lease_core, now) {
             return None;
         }
         let drained = group.owner.is_some_and(|owner| state.drained.contains(&owner));
@@ -542,7 +542,7 @@ impl OwnershipDirector {
 
     /// Returns whether a balancer that has the group's flows may still appear. Just after an
     /// election, the first heartbeats of the other nodes are still arriving.
-    fn may_discover_standby(
+    fn synced_standby_may_appear(
         &self,
         state: &State,
         candidates: &[Candidate],
@@ -614,9 +614,12 @@ impl OwnershipDirector {
             };
             let some = state.held.iter().any(|h| h.node == node && h.index <= up_to_index);
             if some
-                && self.free_proposed_at.get(&node).is_none_or(|at| now.duration_since(*at) >= RETRY_INTERVAL)
+                && self
+                    .address_release_proposed_at
+                    .get(&node)
+                    .is_none_or(|at| now.duration_since(*at) >= RETRY_INTERVAL)
             {
-                self.free_proposed_at.insert(node, now);
+                self.address_release_proposed_at.insert(node, now);
                 out.push(Change::Free { node, up_to_index });
             }
         }

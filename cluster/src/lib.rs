@@ -10,6 +10,7 @@ pub mod connections;
 pub mod core;
 pub mod death_notice;
 pub mod director;
+pub mod encryption;
 pub mod flapping;
 pub mod flowsync;
 mod handover;
@@ -22,7 +23,6 @@ pub mod pair;
 pub mod raft;
 pub mod readiness;
 pub mod rules;
-pub mod seal;
 pub mod shell;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;

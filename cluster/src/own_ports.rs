@@ -30,7 +30,7 @@ impl OwnPortGuard {
         // These calls fail only if the connection is already closed.
         let (Ok(peer), Ok(local)) = (stream.peer_addr(), stream.local_addr()) else { return false };
         let state = self.0.borrow().state.clone();
-        let is_accident = is_published_by_accident(&state, peer.ip().to_canonical(), local);
+        let is_accident = is_unintended_snat_connection(&state, peer.ip().to_canonical(), local);
         if is_accident {
             tracing::debug!(%peer, %local, "closed a connection that a service forwarded to a port of the daemon");
         }
@@ -39,7 +39,7 @@ impl OwnPortGuard {
 }
 
 /// Returns whether `peer` is a SNAT address, and no service of its group names `local` as a backend.
-fn is_published_by_accident(state: &State, peer: IpAddr, local: SocketAddr) -> bool {
+fn is_unintended_snat_connection(state: &State, peer: IpAddr, local: SocketAddr) -> bool {
     let Some(group) = state.groups.iter().find(|group| group.config.snat.contains(&peer)) else {
         return false;
     };

@@ -10,12 +10,12 @@ const INDEX_BITS: u32 = 32;
 const EPOCH_BITS: u32 = 12;
 
 /// Returns the log index at which a timeline starts.
-pub(crate) fn first_index(timeline: u64) -> u64 {
+pub(crate) fn timeline_start_index(timeline: u64) -> u64 {
     timeline << INDEX_BITS
 }
 
 /// Returns the number from which a timeline counts its epochs. All epochs of the timeline are
 /// greater than this number.
-pub(crate) fn first_epoch(timeline: u64) -> u64 {
+pub(crate) fn timeline_start_epoch(timeline: u64) -> u64 {
     timeline << EPOCH_BITS
 }

@@ -9,10 +9,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use komainu_cluster::encryption::{ClusterKey, MessageCipher, MessageKind};
 use komainu_cluster::flowsync::{AckReport, Change as FlowChange, DataDatagram};
 use komainu_cluster::lease::{DeathNotice, Heartbeat};
 use komainu_cluster::raft::{RaftId, SnapshotData};
-use komainu_cluster::seal::{ClusterKey, MessageCipher, MessageKind};
 use komainu_cluster::state::{Command, State, formats};
 use komainu_cluster::store::{self, Store};
 use komainu_cluster::time::Instant;
@@ -305,7 +305,7 @@ fn golden_follower_and_witness_heartbeats_decode_unchanged() {
         (echo.instance_id, echo.sent_at, echo.term),
         (0x1111_2222_3333_4444, Instant(77_000_000_123), 9)
     );
-    assert_eq!(beat.other_timeline_echo, Some(echo));
+    assert_eq!(beat.other_timeline_ack, Some(echo));
     assert_eq!((beat.released_groups[0].group, beat.released_groups[0].epoch), (GroupId(2), 6));
     assert_eq!((beat.synced_groups, beat.flow_followers), (vec![GroupId(1), GroupId(3)], None));
     let empty = Heartbeat::decode(&golden_datagram("beat_of_an_empty_store")).unwrap();

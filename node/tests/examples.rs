@@ -119,7 +119,7 @@ fn systemd_unit_runs_documented_commands() {
         let (_, line) = line.split_once('=').unwrap();
         let verb = line.split_whitespace().nth(1).unwrap();
         assert!(CLI_DOCS.contains(&format!("`komainu {verb} -c")), "{line}");
-        assert!(line.ends_with(komainu_config::node::DEFAULT_FILE), "{line}");
+        assert!(line.ends_with(komainu_config::node::DEFAULT_NODE_FILE_PATH), "{line}");
     }
     assert!(SYSTEMD_UNIT.contains("Type=notify"));
 }

@@ -23,10 +23,10 @@ use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
 use serde_json::Value;
 
 /// Set this environment variable to `add` to record new entries as released.
-const RECORD_ENV_VAR: &str = "KOMAINU_SURFACE";
+const UPDATE_GOLDEN_ENV_VAR: &str = "KOMAINU_SURFACE";
 
 /// Released command-line options whose definition has changed in a backward-compatible way.
-const RELAXED_ENTRIES: [&str; 4] = [
+const COMPATIBLY_CHANGED_OPTIONS: [&str; 4] = [
     // The default role is still `balancer`, except for a node that is known to be a witness.
     "komainu node invite --role VALUE default=balancer",
     // The file may now also be given as a positional argument.
@@ -46,7 +46,7 @@ fn golden_dir() -> PathBuf {
 /// `is`.
 fn assert_released_entries_kept(list: &str, is: BTreeSet<String>) {
     let path = golden_dir().join("surface").join(list);
-    let adds = std::env::var(RECORD_ENV_VAR).is_ok_and(|v| v == "add");
+    let adds = std::env::var(UPDATE_GOLDEN_ENV_VAR).is_ok_and(|v| v == "add");
     let text = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
         adds || !text.trim().is_empty(),
@@ -54,7 +54,7 @@ fn assert_released_entries_kept(list: &str, is: BTreeSet<String>) {
     );
     let released: BTreeSet<String> = text.lines().map(str::to_owned).collect();
     let gone = released.difference(&is).map(String::as_str);
-    let gone: Vec<&str> = gone.filter(|line| !RELAXED_ENTRIES.contains(line)).collect();
+    let gone: Vec<&str> = gone.filter(|line| !COMPATIBLY_CHANGED_OPTIONS.contains(line)).collect();
     assert!(
         gone.is_empty(),
         "these released names were removed, or their type or number changed (tests/golden/surface/{list}):\n  {}\n\
@@ -70,7 +70,7 @@ fn assert_released_entries_kept(list: &str, is: BTreeSet<String>) {
         std::fs::write(&path, all.join("\n") + "\n").unwrap();
     } else {
         println!(
-            "not released yet (at the next release, {RECORD_ENV_VAR}=add adds these lines to {list}):\n  {}",
+            "not released yet (at the next release, {UPDATE_GOLDEN_ENV_VAR}=add adds these lines to {list}):\n  {}",
             new.join("\n  ")
         );
     }
@@ -129,7 +129,7 @@ fn every_key_of_a_node_file_is_read() {
     let service = node.service_network.unwrap();
     assert_eq!((service.data_path, service.gateway), (LaneChoice::Tc, Some("192.0.2.1".parse().unwrap())));
     let cluster = node.cluster.unwrap();
-    assert_eq!((cluster.pair_policy, cluster.peers[0].id.0), (Pair::Safety, 8));
+    assert_eq!((cluster.two_node_policy, cluster.peers[0].id.0), (Pair::Safety, 8));
     let ms = Duration::from_millis;
     assert_eq!(
         (node.timing.heartbeat_interval, node.timing.lease_duration, node.timing.handover_grace),

@@ -79,7 +79,7 @@ struct shared {
     struct config;
     u8 rest[LEASES_OFFSET - sizeof(struct config)];
     /* The monitor process also maps the leases into its memory, to stop ARP and neighbour discovery
-     * replies if the daemon dies (silencer.rs). */
+     * replies if the daemon dies (arp_ndp_suppressor.rs). */
     struct lease leases[LEASE_ARRAY_LEN];
     struct service services[SERVICE_ARRAY_LEN];
     struct backend backends[BACKENDS];

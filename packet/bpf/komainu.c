@@ -19,7 +19,7 @@
  * Where to find the safety arguments:
  * - No frame is forwarded or answered without a valid lease: lease_until() in select.h, and
  *   clock.h.
- * - Every packet sees exactly one forwarding plan: `src/lane/kernel/plan/fill.rs`.
+ * - Every packet sees exactly one forwarding plan: `src/lane/kernel/plan/writer.rs`.
  * - CPUs and user space share the flow table without locks: table.h, make.h, shortcut.h, and
  *   `src/lane/kernel/flow_table/table.rs`.
  *

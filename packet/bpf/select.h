@@ -1,7 +1,7 @@
 /* SPDX-License-Identifier: GPL-2.0 OR MIT OR Apache-2.0 */
 /*
  * Lease checks, backend selection, next-hop lookup, and the estimate of untracked flows. Mirrors
- * the stateless parts of `src/engine/select.rs` and `src/engine/sketch.rs`.
+ * the stateless parts of `src/engine/select.rs` and `src/engine/flow_estimator.rs`.
  */
 #ifndef KOMAINU_SELECT_H
 #define KOMAINU_SELECT_H

@@ -19,7 +19,7 @@
  *   the entry and then checks the flow again. At least one of the two sees the other's write and
  *   removes the entry.
  * - A line expires after at most 1/32 of the service's idle timeout (but see the bounds in
- *   shortcut_lines.rs). Cache hits do not update the flow. Instead, adding an entry sets the flow's
+ *   cache_size.rs). Cache hits do not update the flow. Instead, adding an entry sets the flow's
  *   `last_seen` to the line's expiry time, so no flow expires early and only one packet per period
  *   writes to it. The expiry times of different lines are staggered.
  */
@@ -45,7 +45,7 @@ INLINE int is_settled(u32 word)
 }
 
 /* A flow's key in the flow cache: the hash that selects the cache line, and the upper bits of the
- * cache entry. flow_table/shortcut.rs computes the same values. */
+ * cache entry. flow_table/cache_entries.rs computes the same values. */
 struct shortcut_key {
     u32 hash;
     u64 shortcut;

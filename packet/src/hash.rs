@@ -31,7 +31,7 @@ const FINALIZER_MULTIPLIERS: [u64; 2] = [0xff51_afd7_ed55_8ccd, 0xc4ce_b9fe_1a85
 
 /// A flow's SNAT hash increases by this value from one backend ID to the next. It is 2^32 divided
 /// by the golden ratio.
-const BACKEND_HASH_STEP: u32 = 0x9e37_79b1;
+const SNAT_HASH_STEP_PER_BACKEND: u32 = 0x9e37_79b1;
 
 /// Hashes a flow's 5-tuple: client address and port, VIP and port, and IANA protocol number.
 pub fn hash_flow(seed: u32, client: IpAddr, client_port: u16, vip: IpAddr, port: u16, proto: u8) -> u32 {
@@ -66,7 +66,7 @@ pub fn hash_for_snat(seed: u32, client: IpAddr, client_port: u16, service: u32, 
             hash_words(&[c[0], c[1], c[2], c[3], port, service], seed)
         }
     };
-    hash.wrapping_add(backend.wrapping_mul(BACKEND_HASH_STEP))
+    hash.wrapping_add(backend.wrapping_mul(SNAT_HASH_STEP_PER_BACKEND))
 }
 
 /// Maps `hash` to an index in `0..size`. Multiplication distributes as evenly as a remainder and

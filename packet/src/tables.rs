@@ -270,7 +270,7 @@ impl Service {
 
     /// Returns whether the Maglev tables alone may select the wrong backend for some flows, because
     /// the service is in transition, its scheduler is stateful or it has persistence.
-    pub(crate) fn has_off_hash_flows(&self) -> bool {
+    pub(crate) fn may_deviate_from_maglev(&self) -> bool {
         self.base_table.is_some() || !self.scheduler.is_hash_based() || self.persistence.is_some()
     }
 

@@ -12,8 +12,8 @@
 //! - [`login`]: the users for HTTP basic authentication.
 //! - [`network`]: IP networks in CIDR notation.
 //! - [`ports`]: the ports and port ranges of virtual services and of local delivery.
-//! - [`refusal`]: the structured reasons for a rejected call, carried in a gRPC status.
-//! - [`shown`]: the formatting of configuration values in diffs.
+//! - [`error_details`]: the structured reasons for a rejected call, carried in a gRPC status.
+//! - [`diff_display`]: the formatting of configuration values in diffs.
 //! - [`text`]: the decoding of text files as editors and shells save them.
 //! - [`vocabulary`]: the declarations of the configuration keywords.
 
@@ -22,7 +22,9 @@
 pub mod check_steps;
 pub mod convert;
 pub mod diagnostics;
+pub mod diff_display;
 pub mod domain;
+pub mod error_details;
 pub mod http;
 pub mod ids;
 pub mod keys;
@@ -30,8 +32,6 @@ pub mod login;
 pub mod network;
 pub mod password;
 pub mod ports;
-pub mod refusal;
-pub mod shown;
 pub mod text;
 pub mod vocabulary;
 

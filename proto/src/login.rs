@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::shown::DiffDisplay;
+use crate::diff_display::DiffDisplay;
 
 /// The placeholder that replaces a hash for readers who may not see it.
 pub(crate) const REDACTED_PLACEHOLDER: &str = "(hidden)";
@@ -56,7 +56,7 @@ impl fmt::Debug for Login {
 }
 
 impl DiffDisplay for Login {
-    fn shown(&self) -> String {
+    fn to_diff_text(&self) -> String {
         self.name().to_owned()
     }
 }
@@ -69,7 +69,7 @@ mod tests {
     fn hash_is_never_printed() {
         for text in ["anna:$6$salt$hash", "$6$salt$hash", "anna:a:$6$salt$hash"] {
             let login = Login::new(text.to_owned());
-            let all = format!("{login:?} {} {}", login.shown(), login.redacted().expose_secret());
+            let all = format!("{login:?} {} {}", login.to_diff_text(), login.redacted().expose_secret());
             assert!(!all.contains('$') && login.redacted().is_redacted() && !login.is_redacted(), "{all}");
         }
     }

@@ -4,8 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::diff_display::DiffDisplay;
 use crate::login::REDACTED_PLACEHOLDER;
-use crate::shown::DiffDisplay;
 
 /// A password in plain text, which logs and diffs never print.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -41,7 +41,7 @@ impl fmt::Debug for Password {
 }
 
 impl DiffDisplay for Password {
-    fn shown(&self) -> String {
+    fn to_diff_text(&self) -> String {
         REDACTED_PLACEHOLDER.to_owned()
     }
 }

@@ -36,8 +36,8 @@ macro_rules! words {
             fn fmt(&self, f: &mut ::std::fmt::Formatter<'_>) -> ::std::fmt::Result { f.write_str(self.as_str()) }
         }
 
-        impl $crate::shown::DiffDisplay for $name {
-            fn shown(&self) -> String { self.as_str().to_owned() }
+        impl $crate::diff_display::DiffDisplay for $name {
+            fn to_diff_text(&self) -> String { self.as_str().to_owned() }
         }
 
         impl ::std::str::FromStr for $name {

@@ -15,7 +15,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-use crate::site::CA_FILE;
+use crate::http_service::CA_FILE;
 use crate::{GROUP_NAME, RESPONSE_TIMEOUT, TestBed, vip};
 
 /// Size in bytes of each response on a long-lived connection.
@@ -133,7 +133,7 @@ impl Download {
 /// Holds `count` connections to `host`, plus one download, through two switchovers. After each
 /// switchover a request is sent on every connection, including those opened since the previous one.
 /// Returns a description of each failure.
-pub fn hold_through_switchovers(bed: &TestBed, host: &str, count: usize) -> Vec<String> {
+pub fn check_connections_survive_switchovers(bed: &TestBed, host: &str, count: usize) -> Vec<String> {
     let config = tls_config_with_ca(&bed.cluster.lab.dir().join(CA_FILE));
     let open = || bed.client().run(|| HttpsConnection::open(host, &config, RESPONSE_TIMEOUT)).unwrap();
     let ask = |connection: &mut HttpsConnection| connection.get_and_verify(RESPONSE_LENGTH, |_| true);
@@ -148,7 +148,7 @@ pub fn hold_through_switchovers(bed: &TestBed, host: &str, count: usize) -> Vec<
 
     let (mut broken, mut owner) = (Vec::new(), bed.wait_for_owner());
     for _ in 0..2 {
-        bed.cluster.cli_ok("wit", &["switchover", GROUP_NAME]).unwrap();
+        bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME]).unwrap();
         owner = bed.wait_for_owner_other_than(&owner);
         for _ in 0..2 {
             broken.extend(held.iter_mut().filter_map(|held| ask(held).err()).map(|e| e.to_string()));

@@ -11,18 +11,18 @@ pub mod acme;
 pub mod bench;
 pub mod bird;
 pub mod chaos;
+pub mod data_path;
 pub mod grpc;
+pub mod http_service;
 pub mod https;
-pub mod lane;
-mod machine;
+pub mod offline_data_path;
 pub mod openmetrics;
-pub mod path;
 pub mod pki;
 pub mod service;
-pub mod site;
 pub mod size;
 pub mod soak;
-pub mod tunnel_end;
+mod test_scheduler;
+pub mod tunnel_endpoint;
 pub mod vm;
 pub mod websocket;
 
@@ -39,11 +39,11 @@ use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology, Topology, addr};
 use komainu_lab::traffic::http::{RequestCounts, send_requests};
 use komainu_lab::traffic::server::Server;
 use komainu_lab::traffic::stream::{StreamSpec, UdpStream};
-use komainu_lab::watch::{ClaimLog, VipMonitor};
+use komainu_lab::vip_monitor::{ClaimLog, VipMonitor};
 use komainu_lab::{Host, Lab};
 use komainu_packet::lane::DataPathKind;
 
-pub use self::machine::{MachineUsage, RunPermit};
+pub use self::test_scheduler::{MachineUsage, RunPermit};
 
 /// Interval between the ARP and neighbour discovery probes that the VIP monitor sends for each VIP.
 pub const VIP_PROBE_INTERVAL: Duration = Duration::from_millis(4);

@@ -50,11 +50,11 @@ impl CertificateAuthority {
     /// which is an IP address or a host name.
     pub fn issue(&self, name: &str, subject: &str) -> IssuedCertificate {
         // The year 4096 is rcgen's default expiry.
-        self.issue_until(name, subject, 4096)
+        self.issue_with_expiry_year(name, subject, 4096)
     }
 
     /// Issues a certificate that expires at the start of `year`.
-    pub fn issue_until(&self, name: &str, subject: &str, year: i32) -> IssuedCertificate {
+    pub fn issue_with_expiry_year(&self, name: &str, subject: &str, year: i32) -> IssuedCertificate {
         self.issue_with_validity(name, subject, None, rcgen::date_time_ymd(year, 1, 1))
     }
 

@@ -209,7 +209,7 @@ fn measure_backend_failure(bed: &mut TestBed) -> Result<Duration> {
 }
 
 fn run_cli(bed: &TestBed, node: &str, args: &[&str]) -> Result<CliOutput> {
-    Ok(bed.cluster.cli_ok(node, args)?)
+    Ok(bed.cluster.cli_expect_success(node, args)?)
 }
 
 /// Returns the CPU time in milliseconds of the child processes that `run` waits for.

@@ -14,7 +14,7 @@ use anyhow::{Context, Result, bail};
 use komainu_lab::Process;
 use komainu_lab::cluster::CONDITION_TIMEOUT;
 use komainu_lab::traffic::churn::ChurnClient;
-use komainu_lab::traffic::crowd::ConnectionPool;
+use komainu_lab::traffic::connection_pool::ConnectionPool;
 use komainu_lab::traffic::stream::{StreamSpec, UdpStream};
 use serde::Serialize;
 
@@ -120,7 +120,7 @@ impl SoakTest {
     /// Fails if the cluster does not form or stops responding.
     pub fn run(&self, report_lap: impl Fn(u32, &IntervalResult)) -> Result<SoakReport> {
         let mut cluster = KomainuCluster::start(&self.setup)?;
-        let owner = cluster.settle()?;
+        let owner = cluster.wait_until_healthy()?;
         cluster.wait_until_stable(&owner);
         let client = cluster.lab().host("client").clone();
         let mut crowds = Vec::new();
@@ -149,7 +149,7 @@ impl SoakTest {
             let operator = (what, at.elapsed().as_millis() as u64);
             thread::sleep(MEASUREMENT_INTERVAL.saturating_sub(begun.elapsed()));
             let (churned, stream) = (churn.stop(), stream.stop());
-            let status = cluster_of(&mut cluster)?.status(&owner)?;
+            let status = require_cluster(&mut cluster)?.status(&owner)?;
             let group = status.group(GROUP_NAME).context("the group is missing from the status")?;
             let lap = IntervalResult {
                 owner: group.owner.clone().unwrap_or_default(),
@@ -241,12 +241,12 @@ impl SoakReport {
     }
 }
 
-fn cluster_of(komainu: &mut KomainuCluster) -> Result<&mut komainu_lab::cluster::Cluster> {
+fn require_cluster(komainu: &mut KomainuCluster) -> Result<&mut komainu_lab::cluster::Cluster> {
     komainu.cluster().context("the soak test needs a Komainu cluster")
 }
 
 fn owner_epoch(komainu: &mut KomainuCluster, owner: &str) -> Result<u64> {
-    let status = cluster_of(komainu)?.status(owner)?;
+    let status = require_cluster(komainu)?.status(owner)?;
     Ok(status.group(GROUP_NAME).context("the group is missing from the status")?.epoch)
 }
 
@@ -255,7 +255,7 @@ fn owner_epoch(komainu: &mut KomainuCluster, owner: &str) -> Result<u64> {
 fn make_operator_change(komainu: &mut KomainuCluster, owner: &str, number: u32) -> Result<String> {
     let port = (number % 4 == 2).then_some(EXTRA_SERVICE_PORT);
     let document = komainu.document(port).context("the soak test needs a Komainu configuration")?;
-    let cluster = cluster_of(komainu)?;
+    let cluster = require_cluster(komainu)?;
     let command: &[&str] = match number % 4 {
         0 => &["backend", "drain", DRAINED_BACKEND],
         1 => &["backend", "enable", DRAINED_BACKEND],
@@ -265,13 +265,13 @@ fn make_operator_change(komainu: &mut KomainuCluster, owner: &str, number: u32) 
             return Ok(if which == 2 { "add a service" } else { "remove a service" }.to_owned());
         }
     };
-    cluster.cli_ok(owner, command)?;
+    cluster.cli_expect_success(owner, command)?;
     Ok(command.join(" "))
 }
 
 /// Returns the resource usage of each node's process.
 fn measure_resource_usage(komainu: &mut KomainuCluster) -> Result<BTreeMap<String, ResourceUsage>> {
-    let cluster = cluster_of(komainu)?;
+    let cluster = require_cluster(komainu)?;
     let mut all = BTreeMap::new();
     for name in cluster.node_names() {
         let pid = cluster.process(&name).pid();

@@ -9,11 +9,11 @@ use komainu_tests::chaos::komainu::{ClusterSetup, KomainuCluster};
 use komainu_tests::chaos::{ChaosCase, ClusterType, LongLivedClients, ProductUnderTest};
 
 /// Number of long-lived connections per forwarding mode.
-const CONNECTIONS: usize = 60;
+const CONNECTIONS_PER_MODE: usize = 60;
 
 /// Runs each fault case once on one cluster. Fails if two nodes own the VIP for longer than the
 /// case allows, or if a connection breaks.
-fn run_cases(shape: ClusterType, lane: &str, cases: &[ChaosCase]) {
+fn run_fault_cases(shape: ClusterType, lane: &str, cases: &[ChaosCase]) {
     komainu_lab::clean_up_on_signals();
     let setup = ClusterSetup {
         binary: find_test_binary().unwrap(),
@@ -26,11 +26,11 @@ fn run_cases(shape: ClusterType, lane: &str, cases: &[ChaosCase]) {
         preload: None,
     };
     let mut side = KomainuCluster::start(&setup).unwrap();
-    let measure = LongLivedClients::new(&side, CONNECTIONS).unwrap();
+    let measure = LongLivedClients::new(&side, CONNECTIONS_PER_MODE).unwrap();
     for case in cases {
         let round = measure.run_round(&mut side, *case, 0);
         println!("{}: gap {} ms, {round:?}", case.name(), round.gap_ms);
-        let logs = || side.last_words();
+        let logs = || side.log_tails();
         assert!(round.wrong.is_empty(), "{}: {:#?}\n{}", case.name(), round, logs());
         match case.pass_criteria(shape).split_brain_limit {
             None => assert_eq!(round.two_owners_ms, 0, "{}: {:#?}\n{}", case.name(), round, logs()),
@@ -46,7 +46,7 @@ fn run_cases(shape: ClusterType, lane: &str, cases: &[ChaosCase]) {
 
 #[test]
 fn host_link_and_process_faults_never_cause_two_owners() {
-    run_cases(
+    run_fault_cases(
         ClusterType::PairWithWitness,
         "af_packet",
         &[ChaosCase::KillOwner, ChaosCase::PowerOff, ChaosCase::Pause1S, ChaosCase::OwnerPartitioned],
@@ -55,7 +55,7 @@ fn host_link_and_process_faults_never_cause_two_owners() {
 
 #[test]
 fn two_node_cluster_has_two_owners_only_during_a_full_partition() {
-    run_cases(
+    run_fault_cases(
         ClusterType::Pair,
         "tc",
         &[ChaosCase::PowerOff, ChaosCase::OwnerCannotSend, ChaosCase::OwnerPartitioned],

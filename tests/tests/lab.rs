@@ -15,7 +15,7 @@ use komainu_lab::traffic::http;
 use komainu_lab::traffic::pinger::Pingers;
 use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_lab::traffic::stream::{StreamSpec, UdpStream};
-use komainu_lab::watch::VipMonitor;
+use komainu_lab::vip_monitor::VipMonitor;
 use komainu_lab::{Lab, StandardTopology, addr};
 
 const TIMEOUT: Duration = Duration::from_secs(20);

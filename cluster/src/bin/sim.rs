@@ -1,7 +1,7 @@
-//! The simulator binary that `make sim` runs. See `komainu_cluster::sim::program`.
+//! The simulator binary that `make sim` runs. See `komainu_cluster::sim::cli`.
 
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    ExitCode::from(komainu_cluster::sim::program::main(std::env::args().skip(1)))
+    ExitCode::from(komainu_cluster::sim::cli::main(std::env::args().skip(1)))
 }

@@ -129,12 +129,12 @@ pub enum Output {
     StateChanged,
     /// Starts or stops probing the service network repeatedly. Pass each result to
     /// [`super::RaftCore::handle_probe`].
-    ProbeSegment {
+    ProbeServiceNetwork {
         /// `true` starts probing and `false` stops it.
         enabled: bool,
     },
     /// Saves to disk the configuration changes that this node is about to discard. Call
-    /// [`super::RaftCore::handle_orphans_saved`] afterwards. This node holds no leases in the
+    /// [`super::RaftCore::handle_orphaned_changes_saved`] afterwards. This node holds no leases in the
     /// meantime.
     OrphanedChanges(Box<OrphanedChanges>),
 }

@@ -8,7 +8,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::election::ElectionTimer;
 use super::replica::Replica;
-use super::solo::StandaloneTracker;
+use super::standalone::StandaloneTracker;
 use super::votes::VoteTracker;
 use crate::lease::LeaseCore;
 use crate::lock::lock;
@@ -16,7 +16,7 @@ use crate::time::Instant;
 
 /// The context with which the `raft` crate marks vote requests that result from a leadership
 /// transfer.
-const CAMPAIGN_TRANSFER: &[u8] = b"CampaignTransfer";
+const TRANSFER_VOTE_CONTEXT: &[u8] = b"CampaignTransfer";
 
 /// This node's election timer and pending vote requests.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ impl Campaign {
         Some(
             self.election_timer
                 .deadline(lease_core.leader_heartbeat_at())
-                .max(lease_core.promise_expires_at()),
+                .max(lease_core.no_vote_period_ends_at()),
         )
     }
 
@@ -69,7 +69,7 @@ impl Campaign {
         // Safety (transfer rule): a transfer may bypass the promise, because the old leader has
         // ensured that only this candidate can hold a grant.
         let transfer =
-            message.context == CAMPAIGN_TRANSFER && message.get_msg_type() == MessageType::MsgRequestVote;
+            message.context == TRANSFER_VOTE_CONTEXT && message.get_msg_type() == MessageType::MsgRequestVote;
         if !transfer && !lease_core.may_vote(now) {
             return;
         }

@@ -31,7 +31,7 @@ pub(super) struct PendingWrites {
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct UnblockedWork {
     /// The number of the newest `raft::Ready` batch that is now on disk.
-    pub(super) ready_number: Option<u64>,
+    pub(super) raft_ready_number: Option<u64>,
     /// The Raft messages that were waiting for the write and may now be sent.
     pub(super) messages: Vec<Message>,
 }
@@ -55,7 +55,7 @@ impl PendingWrites {
 
     /// Registers a `raft::Ready` batch that needs no disk write. Returns `true` if it is complete
     /// immediately, because no earlier write is pending.
-    pub(super) fn register_empty_ready(&mut self, ready: u64) -> bool {
+    pub(super) fn register_batch_without_write(&mut self, ready: u64) -> bool {
         match self.in_flight.back_mut() {
             Some(last) => {
                 last.1 = ready;
@@ -118,7 +118,7 @@ impl PendingWrites {
         while let Some(&(_, ready)) =
             self.in_flight.front().filter(|(write, _)| *write <= self.last_persisted_seq)
         {
-            freed.ready_number = freed.ready_number.max(Some(ready).filter(|r| *r > 0));
+            freed.raft_ready_number = freed.raft_ready_number.max(Some(ready).filter(|r| *r > 0));
             self.in_flight.pop_front();
         }
         let (out, held) = std::mem::take(&mut self.held_messages)
@@ -149,11 +149,11 @@ mod tests {
         assert_eq!(d.hold_until_persisted(vec![test_message(2)]), []);
         assert_eq!(
             d.mark_persisted(1),
-            UnblockedWork { ready_number: Some(7), messages: vec![test_message(1)] }
+            UnblockedWork { raft_ready_number: Some(7), messages: vec![test_message(1)] }
         );
         assert_eq!(
             d.mark_persisted(2),
-            UnblockedWork { ready_number: Some(8), messages: vec![test_message(2)] }
+            UnblockedWork { raft_ready_number: Some(8), messages: vec![test_message(2)] }
         );
     }
 
@@ -195,10 +195,10 @@ mod tests {
     #[test]
     fn raft_ready_batch_without_a_write_completes_with_the_previous_write() {
         let mut d = PendingWrites::default();
-        assert!(d.register_empty_ready(1));
+        assert!(d.register_batch_without_write(1));
         d.register_write(2, false);
-        assert!(!d.register_empty_ready(3));
-        assert_eq!(d.mark_persisted(1).ready_number, Some(3));
-        assert!(d.register_empty_ready(4));
+        assert!(!d.register_batch_without_write(3));
+        assert_eq!(d.mark_persisted(1).raft_ready_number, Some(3));
+        assert!(d.register_batch_without_write(4));
     }
 }

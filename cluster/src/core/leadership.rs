@@ -24,7 +24,7 @@ pub(super) struct Leadership {
     pub(super) leader_since: Instant,
     /// The index of the first log entry of this Raft term. Once it is applied, all entries of
     /// earlier terms are applied too.
-    pub(super) first_index: u64,
+    pub(super) term_start_index: u64,
     pub(super) next_tick_at: Instant,
     /// For each follower that is installing a snapshot, the time at which the leader started
     /// waiting for it.
@@ -40,7 +40,7 @@ impl Leadership {
         Leadership {
             last_role_and_term: (StateRole::Follower, 0),
             leader_since: now,
-            first_index: 0,
+            term_start_index: 0,
             next_tick_at: now,
             snapshot_started_at: BTreeMap::new(),
             pending_proposals: VecDeque::new(),
@@ -70,7 +70,7 @@ impl Leadership {
     pub(super) fn begin_term(&mut self, first_index: u64, beat: Duration, now: Instant) {
         self.leader_since = now;
         self.next_tick_at = now.saturating_add(beat);
-        self.first_index = first_index;
+        self.term_start_index = first_index;
         self.pending_proposals.clear();
         self.raft_heartbeats = RaftHeartbeatSchedule::default();
     }

@@ -37,7 +37,7 @@ impl Membership {
         // Safety (membership rule): wait until the previous change is applied and any lease based
         // on the previous voters has expired.
         if replica.raft.raft.has_pending_conf()
-            || replica.state.index < leadership.first_index
+            || replica.state.index < leadership.term_start_index
             || replica.voters_changed_recently()
         {
             return;

@@ -43,19 +43,21 @@
 //! | `campaign`, `election`, `votes` | when to campaign, and which votes to grant |
 //! | `leadership` | the leader's own proposals and its followers' progress |
 //! | `raft_heartbeats` | which followers need a Raft heartbeat |
-//! | `transfer`, `write_trial` | leadership transfer |
+//! | `transfer`, `disk_latency` | leadership transfer |
 //! | `membership` | admitting, promoting and removing nodes |
 //! | `requests` | client requests that wait for their result |
-//! | `verdicts`, `first_verdicts` | the replicated health states of backends |
-//! | `founding` | bootstrapping a new cluster |
-//! | `solo`, `pair_status` | entering and leaving standalone mode |
+//! | `health_states`, `initial_health` | the replicated health states of backends |
+//! | `bootstrap` | bootstrapping a new cluster |
+//! | `standalone`, `pair_status` | entering and leaving standalone mode |
 
 mod api;
+mod bootstrap;
 mod campaign;
 mod disk;
+mod disk_latency;
 mod election;
-mod first_verdicts;
-mod founding;
+mod health_states;
+mod initial_health;
 mod leadership;
 mod membership;
 mod pair_status;
@@ -63,11 +65,9 @@ mod raft_core;
 mod raft_heartbeats;
 mod replica;
 mod requests;
-mod solo;
+mod standalone;
 mod transfer;
-mod verdicts;
 mod votes;
-mod write_trial;
 
 pub use crate::config::{Config, Peer};
 pub use api::{ClockReading, Output, RaftTransport, Request, RequestError, RequestTicket};

@@ -11,17 +11,17 @@ use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Message, MessageType
 use raft::{SnapshotStatus, StateRole};
 
 use super::api::{ClockReading, Output, Request, RequestError, RequestTicket};
+use super::bootstrap::{self, FounderElection};
 use super::campaign::Campaign;
 use super::election::ElectionTimer;
-use super::founding::{self, FounderElection};
+use super::health_states::{self, HealthStateTracker};
 use super::leadership::Leadership;
 use super::membership::Membership;
 use super::pair_status::PairStatus;
 use super::replica::{Replica, StartError, decode_command};
 use super::requests::PendingRequests;
-use super::solo::{self, StandaloneTracker, StandaloneTransition};
+use super::standalone::{self, StandaloneTracker, StandaloneTransition};
 use super::transfer::LeadershipTransfer;
-use super::verdicts::{self, HealthStateTracker};
 use super::votes::VoteTracker;
 use crate::config::Config;
 use crate::director::{Decision, OwnershipDirector};
@@ -268,7 +268,7 @@ impl RaftCore {
         if voted {
             self.campaign.handle_vote_persisted(replica);
         }
-        if let Some(ready) = freed.ready_number {
+        if let Some(ready) = freed.raft_ready_number {
             replica.raft.on_persist_ready(ready);
             replica.report_applied();
         }
@@ -337,7 +337,7 @@ impl RaftCore {
         self.run_until_idle();
     }
 
-    /// Processes a result of the service network probe that [`Output::ProbeSegment`] started.
+    /// Processes a result of the service network probe that [`Output::ProbeServiceNetwork`] started.
     pub fn handle_probe(&mut self, probe: ProbeResult, now: ClockReading) {
         self.replica.now = now;
         self.standalone.record_probe(probe);
@@ -346,7 +346,7 @@ impl RaftCore {
     }
 
     /// Records whether the changes from [`Output::OrphanedChanges`] were saved to disk.
-    pub fn handle_orphans_saved(&mut self, kept: bool, now: ClockReading) {
+    pub fn handle_orphaned_changes_saved(&mut self, kept: bool, now: ClockReading) {
         self.replica.now = now;
         if !kept {
             return self.standalone.record_save_failure(now.monotonic);
@@ -385,7 +385,7 @@ impl RaftCore {
     /// heartbeats.
     pub fn force_standalone(&mut self, who: &str, now: ClockReading) -> Result<CommandOutcome, RequestError> {
         self.replica.now = now;
-        solo::check_force_allowed(&self.replica)?;
+        standalone::check_force_allowed(&self.replica)?;
         self.enter_standalone(who);
         let (index, revision) = (self.replica.state.index, self.replica.state.revision);
         self.run_until_idle();
@@ -414,7 +414,8 @@ impl RaftCore {
                 campaign.unwrap_or(replica.now.monotonic.saturating_add(replica.config.timing.election_max));
             self.campaign.votes.resend_at().map_or(campaign, |at| campaign.min(at))
         };
-        let next = solo::next_standalone_check_at(replica, lease_core).map_or(next, |due| next.min(due));
+        let next =
+            standalone::next_standalone_check_at(replica, lease_core).map_or(next, |due| next.min(due));
         self.next_timer_at.map_or(next, |due| next.min(due))
     }
 }
@@ -529,7 +530,7 @@ impl RaftCore {
         self.send_messages(immediate_messages);
         if write.seq > 0 {
             self.replica.outputs.push_back(Output::Persist(write));
-        } else if self.replica.pending_writes.register_empty_ready(number) {
+        } else if self.replica.pending_writes.register_batch_without_write(number) {
             self.replica.raft.on_persist_ready(number);
         }
         let later = self.replica.pending_writes.hold_until_persisted(later);
@@ -571,7 +572,7 @@ impl RaftCore {
                 }
                 EntryType::EntryNormal => {
                     let command = decode_command(&entry.data, entry.index);
-                    needs_full_update |= touches_more_than_ownership(&command);
+                    needs_full_update |= may_change_health_or_members(&command);
                     state.apply(entry.index, &command)
                 }
                 EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
@@ -590,7 +591,7 @@ impl RaftCore {
         self.update_lease_core(needs_full_update || members_changed);
         // Safety (epoch rule): once the first entry of this term is applied, no older entry can
         // still change an owner, so the leader may start granting.
-        let may_grant = self.is_leader() && self.replica.state.index >= self.leadership.first_index;
+        let may_grant = self.is_leader() && self.replica.state.index >= self.leadership.term_start_index;
         if may_grant {
             let now = self.replica.now.monotonic;
             self.replica.lock_lease_core().enable_grants(now);
@@ -714,7 +715,7 @@ impl RaftCore {
         // a response before sending more.
         self.run_leader_tasks();
         let raft = &mut self.replica.raft.raft;
-        if raft.raft_log.last_index() > self.leadership.first_index {
+        if raft.raft_log.last_index() > self.leadership.term_start_index {
             raft.msgs.retain(|m| m.get_msg_type() != MessageType::MsgAppend);
             for (_, progress) in raft.mut_prs().iter_mut() {
                 progress.paused = false;
@@ -790,7 +791,7 @@ impl RaftCore {
             return;
         }
         let mut seen =
-            verdicts::collect_observations(&replica.state, &replica.lock_lease_core(), replica.raft_id);
+            health_states::collect_observations(&replica.state, &replica.lock_lease_core(), replica.raft_id);
         self.health_states
             .hold_back_failures(&mut seen, &self.director.suspect_health_checks(&replica.state, now));
         let index = replica.raft.raft.raft_log.last_index() + 1;
@@ -832,8 +833,8 @@ impl RaftCore {
 /// store to rejoin another node.
 impl RaftCore {
     fn bootstrap_cluster(&mut self) {
-        founding::create_cluster(&mut self.replica);
-        self.leadership.last_role_and_term = (StateRole::Follower, founding::FIRST_SNAPSHOT.1);
+        bootstrap::create_cluster(&mut self.replica);
+        self.leadership.last_role_and_term = (StateRole::Follower, bootstrap::FIRST_SNAPSHOT.1);
         self.campaign.election_timer.reset(self.replica.now.monotonic);
         self.update_lease_core(true);
         self.replica.outputs.push_back(Output::StateChanged);
@@ -848,7 +849,7 @@ impl RaftCore {
     }
 
     fn enter_standalone(&mut self, who: &str) {
-        let (timeline, me) = solo::start_timeline_in_state(&mut self.replica, who);
+        let (timeline, me) = standalone::start_timeline_in_state(&mut self.replica, who);
         let (snapshot, log) = self.replica.first_snapshot(timeline - 1);
         self.restart_with_log(me, log, self.replica.state.index);
         let number = self.replica.persist_first_snapshot(snapshot);
@@ -897,7 +898,7 @@ impl RaftCore {
         self.timers = Timers::new();
         self.health_states.clear_applied();
         let number = self.replica.pending_writes.register_write(0, true);
-        self.standalone = StandaloneTracker::after_yielding(number);
+        self.standalone = StandaloneTracker::after_discarding_log(number);
         self.replica.outputs.push_back(Output::Persist(StoreWrite {
             seq: number,
             erase_store: true,
@@ -927,7 +928,7 @@ impl RaftCore {
 }
 
 /// Returns whether a command may have changed health states or members.
-fn touches_more_than_ownership(command: &Command) -> bool {
+fn may_change_health_or_members(command: &Command) -> bool {
     !matches!(
         command.change,
         Change::Assign { .. }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 /// The number of ticks for which a follower must be up to date before its Raft heartbeats are
 /// reduced. A follower that has restarted or tried to campaign learns the leader in this time.
-const SETTLE_TICKS: u64 = 25;
+const UP_TO_DATE_TICKS_BEFORE_IDLE: u64 = 25;
 /// The number of ticks between two Raft heartbeats to a follower that stays up to date.
 const IDLE_INTERVAL_TICKS: u64 = 10;
 
@@ -33,9 +33,9 @@ impl RaftHeartbeatSchedule {
 
     /// Returns whether the follower gets a Raft heartbeat in the current tick.
     pub(super) fn is_due(&self, raft_id: u64) -> bool {
-        self.up_to_date
-            .get(&raft_id)
-            .is_none_or(|&(_, ticks)| ticks <= SETTLE_TICKS || ticks.is_multiple_of(IDLE_INTERVAL_TICKS))
+        self.up_to_date.get(&raft_id).is_none_or(|&(_, ticks)| {
+            ticks <= UP_TO_DATE_TICKS_BEFORE_IDLE || ticks.is_multiple_of(IDLE_INTERVAL_TICKS)
+        })
     }
 }
 
@@ -62,7 +62,10 @@ mod tests {
         assert_eq!(count_heartbeats(&mut schedule, None, 100), 100);
         // The follower catches up, falls behind for one tick, and then restarts.
         for (instance_id, falls_behind) in [(7, true), (7, false), (8, false)] {
-            assert_eq!(count_heartbeats(&mut schedule, Some(instance_id), SETTLE_TICKS), SETTLE_TICKS);
+            assert_eq!(
+                count_heartbeats(&mut schedule, Some(instance_id), UP_TO_DATE_TICKS_BEFORE_IDLE),
+                UP_TO_DATE_TICKS_BEFORE_IDLE
+            );
             assert_eq!(count_heartbeats(&mut schedule, Some(instance_id), 10 * IDLE_INTERVAL_TICKS), 10);
             if falls_behind {
                 assert_eq!(count_heartbeats(&mut schedule, None, 1), 1);

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use komainu_proto::domain::NodeId;
 use raft::eraftpb::{Message, MessageType};
 
+use super::disk_latency::{DiskLatencyProbe, DiskProbeOutcome};
 use super::leadership::Leadership;
 use super::replica::Replica;
-use super::write_trial::{DiskLatencyProbe, DiskProbeOutcome};
 use crate::director::OwnershipDirector;
 use crate::lock::lock;
 use crate::ownership::GroupOwnership;
@@ -96,7 +96,7 @@ impl LeadershipTransfer {
     fn begin(&mut self, replica: &mut Replica, leadership: &Leadership, director: &mut OwnershipDirector) {
         let now = replica.now.monotonic;
         let me = replica.raft_id.node();
-        if replica.state.index < leadership.first_index
+        if replica.state.index < leadership.term_start_index
             || replica.raft.raft.has_pending_conf()
             || replica.voters_changed_recently()
         {
@@ -129,7 +129,7 @@ impl LeadershipTransfer {
     }
 
     /// Returns whether the voters' disks are fast enough for a leadership transfer. See
-    /// [`super::write_trial`].
+    /// [`super::disk_latency`].
     fn disks_are_fast_enough(
         &mut self,
         replica: &mut Replica,

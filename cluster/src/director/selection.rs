@@ -7,7 +7,7 @@ use komainu_proto::domain::{GroupId, NodeId};
 
 use super::Candidate;
 use crate::lease::{GroupOwnership, LeaseCore};
-use crate::readiness::{GroupReadiness, Signal, Signals};
+use crate::readiness::{GroupReadiness, ReadinessSignal, ReadinessSignals};
 use crate::rules::SafetyRule;
 use crate::state::{GroupState, State};
 use crate::time::Instant;
@@ -32,7 +32,7 @@ pub(super) struct ReadinessSelection {
 struct OutperformedOwner {
     epoch: u64,
     since: Instant,
-    failing_signals: Signals,
+    failing_signals: ReadinessSignals,
     /// Whether the difference in readiness has lasted long enough to move the group.
     must_be_replaced: bool,
 }
@@ -145,7 +145,7 @@ impl ReadinessSelection {
             }
             (_, Some((better, own))) => {
                 let since = known.map_or(now, |known| known.since);
-                let is_displaced = now.duration_since(since) >= own.comparison_delay(&better);
+                let is_displaced = now.duration_since(since) >= own.failover_delay(&better);
                 OutperformedOwner {
                     epoch: group.epoch,
                     since,
@@ -167,7 +167,8 @@ impl ReadinessSelection {
         now: Instant,
     ) {
         let known = self.suspect_health_checks.remove(&group.id).filter(|(epoch, _)| *epoch == group.epoch);
-        let own = owner.and_then(|o| o.readiness).filter(|r| r.unready_signals.contains(Signal::Backends));
+        let own =
+            owner.and_then(|o| o.readiness).filter(|r| r.unready_signals.contains(ReadinessSignal::Backends));
         let mut all = rated.iter().filter_map(|c| c.readiness);
         if own.is_some_and(|own| all.any(|other| !own.is_as_ready_as(&other))) {
             self.suspect_health_checks.insert(group.id, known.unwrap_or((group.epoch, now)));
@@ -176,7 +177,7 @@ impl ReadinessSelection {
 
     /// Returns the readiness signals that fail on the group's owner, if the owner is being replaced
     /// because of them.
-    pub(super) fn replacement_reason(&self, group: &GroupState) -> Option<Signals> {
+    pub(super) fn replacement_reason(&self, group: &GroupState) -> Option<ReadinessSignals> {
         self.outperformed_owners.get(&group.id).filter(|o| o.must_be_replaced).map(|o| o.failing_signals)
     }
 

@@ -10,9 +10,9 @@ use super::limits::{HANDSHAKE_INTERVAL, PEER_TIMEOUT, REPORT_INTERVAL};
 use super::receiving::FlowReceiver;
 use super::sending::FlowSender;
 use super::wire::{AckReport, DataDatagram};
+use crate::encryption::{MessageKind, SessionId};
 use crate::ownership::GroupOwnership;
 use crate::rules::SafetyRule;
-use crate::seal::{MessageKind, SessionId};
 use crate::time::Instant;
 
 /// Maximum number of peers, equal to the maximum number of cluster members.
@@ -39,7 +39,7 @@ pub struct FlowExchange {
     /// The Raft log index of the installed forwarding tables. Flow changes from peers are
     /// interpreted with these tables.
     installed_index: u64,
-    next_generation_mark: u32,
+    next_generation_tag: u32,
     /// The highest generation number of the sync stream to any peer that has been removed. A peer
     /// that rejoins may still remember that generation, so new generations start above it.
     last_generation: u64,
@@ -68,7 +68,7 @@ struct PeerLink {
     receiver: FlowReceiver,
     /// The groups whose full sync completes when the current batch of received changes has been
     /// applied.
-    completing_groups: Vec<GroupOwnership>,
+    groups_finishing_full_sync: Vec<GroupOwnership>,
 }
 
 /// A datagram to encrypt and send.
@@ -104,7 +104,7 @@ pub struct ReceivedChanges {
     pub peer: NodeId,
     /// A non-zero tag that identifies the generation of the sync stream. The data path stores it
     /// with each flow, so that it can find stale flows after a full sync.
-    pub generation_mark: u32,
+    pub generation_tag: u32,
     /// The steps to apply, in order.
     pub steps: Vec<SyncStep>,
     /// The groups whose changes must be ignored, because another peer sends their flows under a
@@ -157,7 +157,7 @@ impl FlowExchange {
             all_active_groups: BTreeSet::new(),
             table_index: 0,
             installed_index: 0,
-            next_generation_mark: 1,
+            next_generation_tag: 1,
             last_generation: 0,
             newest_epochs: BTreeMap::new(),
             synced_groups: BTreeMap::new(),
@@ -182,7 +182,7 @@ impl FlowExchange {
                 report_sent_at: None,
                 sender: FlowSender::starting_after_generation(self.last_generation),
                 receiver: FlowReceiver::default(),
-                completing_groups: Vec::new(),
+                groups_finishing_full_sync: Vec::new(),
             });
         }
     }
@@ -329,7 +329,7 @@ impl FlowExchange {
         &mut self,
         blocked: impl Fn(&[GroupOwnership]) -> bool,
     ) -> Option<ReceivedChanges> {
-        let (installed, next_mark) = (self.installed_index, &mut self.next_generation_mark);
+        let (installed, next_mark) = (self.installed_index, &mut self.next_generation_tag);
         let all_forward =
             |group: &GroupId| self.all_active_groups.contains(group) && !SafetyRule::FlowsOfAll.is_disabled();
         for (&peer, link) in &mut self.peers {
@@ -359,7 +359,7 @@ impl FlowExchange {
             };
             let mut stale: Vec<GroupId> = scope.iter().filter(is_stale).map(|o| o.group).collect();
             let mut steps = Vec::new();
-            link.completing_groups.clear();
+            link.groups_finishing_full_sync.clear();
             if !data.changes.is_empty() {
                 steps.push(SyncStep::ApplyChanges(data.changes.clone()));
             }
@@ -368,7 +368,7 @@ impl FlowExchange {
                 // other balancers, and they expire on their own.
                 let groups = scope.iter().map(|o| o.group).filter(|g| !stale.contains(g) && !all_forward(g));
                 steps.push(SyncStep::RemoveStaleFlows(groups.collect()));
-                link.completing_groups =
+                link.groups_finishing_full_sync =
                     scope.iter().filter(|o| !stale.contains(&o.group)).copied().collect();
             }
             // After a graceful handover, the previous owner keeps forwarding during its grace
@@ -376,7 +376,7 @@ impl FlowExchange {
             // node, so its changes are accepted. A data path that holds a lease adds such flows and
             // ignores removals.
             stale.retain(|group| !self.owned_groups.iter().any(|o| o.group == *group));
-            return Some(ReceivedChanges { peer, generation_mark: mark, steps, stale_groups: stale });
+            return Some(ReceivedChanges { peer, generation_tag: mark, steps, stale_groups: stale });
         }
         None
     }
@@ -385,7 +385,7 @@ impl FlowExchange {
     pub fn mark_changes_applied(&mut self, peer: NodeId, now: Instant) {
         if let Some(link) = self.peers.get_mut(&peer) {
             link.receiver.mark_applied(now);
-            for o in link.completing_groups.drain(..) {
+            for o in link.groups_finishing_full_sync.drain(..) {
                 let epoch = self.synced_groups.entry(o.group).or_insert(o.epoch);
                 *epoch = (*epoch).max(o.epoch);
             }

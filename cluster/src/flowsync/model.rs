@@ -90,17 +90,17 @@ impl SimFlowTable {
                         }
                         match change {
                             Change::Upsert(record) if owns(group) => match self.get(&record.key) {
-                                Some(known) if known == record => self.insert(*record, work.generation_mark),
+                                Some(known) if known == record => self.insert(*record, work.generation_tag),
                                 Some(_) => {}
                                 None if record
                                     .snat_binding()
                                     .is_some_and(|b| self.by_binding.contains_key(&b)) => {}
                                 None => {
-                                    self.insert(*record, work.generation_mark);
+                                    self.insert(*record, work.generation_tag);
                                     self.unsent_changes.push(*change);
                                 }
                             },
-                            Change::Upsert(record) => self.insert(*record, work.generation_mark),
+                            Change::Upsert(record) => self.insert(*record, work.generation_tag),
                             Change::Remove(_) | Change::RemoveByBinding(_) if owns(group) => {}
                             Change::Remove(name) => _ = self.remove(name),
                             Change::RemoveByBinding(binding) => {
@@ -114,7 +114,7 @@ impl SimFlowTable {
                 SyncStep::RemoveStaleFlows(groups) => {
                     let stale = self.slots.iter().flatten().filter(|(record, mark)| {
                         let group = group_of(record.key.service);
-                        *mark != work.generation_mark && groups.contains(&group) && !owns(group)
+                        *mark != work.generation_tag && groups.contains(&group) && !owns(group)
                     });
                     let stale: Vec<FlowSyncKey> = stale.map(|(record, _)| record.key).collect();
                     stale.iter().for_each(|name| _ = self.remove(name));

@@ -15,7 +15,7 @@ pub(super) struct FlowReceiver {
     generation: u64,
     groups: Vec<GroupOwnership>,
     /// The tag with which the data path marks the flows that it receives in this generation.
-    generation_mark: u32,
+    generation_tag: u32,
     /// The sequence number of the next datagram to apply.
     next_seq: u64,
     reorder_buffer: BTreeMap<u64, DataDatagram>,
@@ -56,15 +56,15 @@ impl FlowReceiver {
     ) -> Option<(&DataDatagram, u32, &[GroupOwnership])> {
         let data = self.reorder_buffer.get(&self.next_seq).filter(|data| data.table_index <= installed)?;
         if let Some(scope) = &data.groups {
-            if self.generation_mark == 0 {
-                self.generation_mark = mark();
+            if self.generation_tag == 0 {
+                self.generation_tag = mark();
             }
             self.groups.clone_from(scope);
         }
         if blocked(&self.groups) {
             return None;
         }
-        Some((data, self.generation_mark, &self.groups))
+        Some((data, self.generation_tag, &self.groups))
     }
 
     /// Records that the datagram returned by [`FlowReceiver::next_datagram`] has been applied.

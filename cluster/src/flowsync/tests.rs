@@ -10,7 +10,7 @@ use rand::{Rng, SeedableRng};
 
 use super::model::SimFlowTable;
 use super::*;
-use crate::seal::{ENCRYPTION_OVERHEAD, MessageKind, SessionId};
+use crate::encryption::{ENCRYPTION_OVERHEAD, MessageKind, SessionId};
 use crate::time::Instant;
 
 const MS: u64 = 1_000_000;
@@ -146,7 +146,7 @@ impl World {
             node.exchange.queue_dump_batch(&dump, flows, next);
         }
         while let Some(work) = node.exchange.poll_received_changes(|_| false) {
-            assert_ne!(work.generation_mark, 0);
+            assert_ne!(work.generation_tag, 0);
             assert!(work.steps.iter().all(
                 |s| !matches!(s, SyncStep::RemoveStaleFlows(groups) if groups.iter().any(|g| *g != GROUP))
             ));

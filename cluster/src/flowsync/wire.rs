@@ -38,8 +38,8 @@ use komainu_proto::domain::{BackendId, GroupId, NodeId, ServiceId};
 
 use super::flow::{Change, FlowSyncKey, FlowSyncRecord, SnatBinding};
 use super::limits::MAX_PLAINTEXT_LEN;
+use crate::encryption::SessionId;
 use crate::ownership::GroupOwnership;
-use crate::seal::SessionId;
 
 const VERSION: u8 = 3;
 const FLAG_FIRST_DATAGRAM: u8 = 1;
@@ -55,21 +55,21 @@ const MAX_GROUPS_PER_DATAGRAM: usize = crate::state::MAX_GROUPS;
 const MAX_CHANGE_LEN: usize = 3 + 1 + 5 + 17 + 2 + 5 + 1 + 17 + 2;
 /// The byte that announces a destination port before a flow change. This flag combination is
 /// otherwise unused, because the removal of a SNAT flow has no client field.
-const PORT_PREFIX_MARKER: u8 = flag::FLOW_REMOVED | flag::SNAT | flag::SAME_CLIENT;
+const PORT_PREFIX_MARKER: u8 = flag::FLOW_REMOVED | flag::HAS_SNAT | flag::SAME_CLIENT;
 
 /// The flags of an encoded change.
 mod flag {
-    /// The flow was removed. The fields after the client port are omitted; with [`SNAT`], the
+    /// The flow was removed. The fields after the client port are omitted; with [`HAS_SNAT`], the
     /// client and flow state fields are omitted instead.
     pub const FLOW_REMOVED: u8 = 1;
     pub const SAME_SERVICE: u8 = 1 << 1;
     pub const SAME_CLIENT: u8 = 1 << 2;
     pub const SAME_BACKEND: u8 = 1 << 3;
     pub const SAME_FLOW_STATE: u8 = 1 << 4;
-    pub const SNAT: u8 = 1 << 5;
+    pub const HAS_SNAT: u8 = 1 << 5;
     pub const SAME_SNAT: u8 = 1 << 6;
     /// The addresses in this change are IPv6.
-    pub const V6: u8 = 1 << 7;
+    pub const IS_IPV6: u8 = 1 << 7;
 }
 
 /// The reason why a datagram cannot be decoded.
@@ -242,11 +242,11 @@ impl DatagramWriter {
             Change::Remove(name) => (*name, None),
             Change::RemoveByBinding(binding) => {
                 let flags = flag::FLOW_REMOVED
-                    | flag::SNAT
+                    | flag::HAS_SNAT
                     | same(c.service == Some(binding.service), flag::SAME_SERVICE)
                     | same(c.backend == Some(binding.backend), flag::SAME_BACKEND)
                     | same(c.snat == Some(binding.snat.ip()), flag::SAME_SNAT)
-                    | same(binding.snat.is_ipv6(), flag::V6);
+                    | same(binding.snat.is_ipv6(), flag::IS_IPV6);
                 self.put_binding(flags, binding);
                 self.previous_fields.update_from(change);
                 return;
@@ -254,14 +254,14 @@ impl DatagramWriter {
         };
         let mut flags = same(c.service == Some(name.service), flag::SAME_SERVICE)
             | same(c.client == Some(name.client.ip()), flag::SAME_CLIENT)
-            | same(name.client.is_ipv6(), flag::V6);
+            | same(name.client.is_ipv6(), flag::IS_IPV6);
         match record {
             None => flags |= flag::FLOW_REMOVED,
             Some(r) => {
                 flags |= same(c.backend == Some(r.backend), flag::SAME_BACKEND)
                     | same(c.flow_state == Some(r.flow_state), flag::SAME_FLOW_STATE);
                 if let Some(snat) = r.snat {
-                    flags |= flag::SNAT | same(c.snat == Some(snat.ip()), flag::SAME_SNAT);
+                    flags |= flag::HAS_SNAT | same(c.snat == Some(snat.ip()), flag::SAME_SNAT);
                 }
             }
         }
@@ -462,8 +462,8 @@ impl<'a> DatagramReader<'a> {
             (true, Some(service)) => service,
             (true, None) => return Err(WireError::InvalidField("service")),
         };
-        let v6 = has(flag::V6);
-        let change = if has(flag::FLOW_REMOVED) && has(flag::SNAT) {
+        let v6 = has(flag::IS_IPV6);
+        let change = if has(flag::FLOW_REMOVED) && has(flag::HAS_SNAT) {
             if has(flag::SAME_CLIENT) || has(flag::SAME_FLOW_STATE) {
                 return Err(WireError::InvalidField("flags"));
             }
@@ -486,7 +486,7 @@ impl<'a> DatagramReader<'a> {
                     (true, Some(progress)) => progress,
                     (true, None) => return Err(WireError::InvalidField("progress")),
                 };
-                let snat = match has(flag::SNAT) {
+                let snat = match has(flag::HAS_SNAT) {
                     true => Some(self.read_snat(has(flag::SAME_SNAT), v6, context)?),
                     false => None,
                 };
@@ -624,7 +624,7 @@ pub(super) mod tests {
                 flows += 1;
             }
             // Add the encryption overhead and the UDP and IPv6 headers.
-            let bytes = writer.finish(false, false).len() + crate::seal::ENCRYPTION_OVERHEAD + 8 + 40;
+            let bytes = writer.finish(false, false).len() + crate::encryption::ENCRYPTION_OVERHEAD + 8 + 40;
             let each = bytes as f64 / f64::from(flows);
             println!("{snat}: {each} bytes");
             assert!(each < most, "{snat}: {each}");

@@ -27,9 +27,9 @@ use std::time::Duration;
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::NodeId;
 
-use super::beat::{Heartbeat, ReceiverRecord};
+use super::heartbeat::{Heartbeat, ReceiverRecord};
 use super::limits::{MAX_PEERS, WARNING_LIFETIME};
-use super::own::LocalNode;
+use super::local_node::LocalNode;
 use super::peers::PeerTable;
 use crate::raft::RaftId;
 use crate::time::Instant;

@@ -9,21 +9,21 @@ use std::time::Duration;
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{BackendId, GroupId, Health, NodeId};
 
-use super::active::{ActiveGroups, ForwardingInputs};
-use super::beat::{ContactDeadline, Heartbeat, HeartbeatAck, MAX_OBSERVATIONS, ReceiverRecord};
-use super::checks::HealthCheckResults;
-use super::following::{FollowerState, LeaderProcess};
-use super::holding::{Assignment, HeldGroups};
+use super::all_active::{AllActiveGroups, ForwardingInputs};
+use super::death_notice::{DeathNotice, OwnDeathNotice, PreparedDeathNotice};
+use super::follower::{FollowerState, LeaderProcess};
+use super::health_results::HealthCheckResults;
+use super::heartbeat::{ContactDeadline, Heartbeat, HeartbeatAck, MAX_OBSERVATIONS, ReceiverRecord};
+use super::held_groups::{Assignment, HeldGroups};
 use super::identity_conflicts::IdentityConflicts;
-use super::leading::LeaderState;
+use super::leader::LeaderState;
 use super::limits::{acknowledgement_timeout, unreachable_after};
 use super::liveness::Liveness;
-use super::notice::{DeathNotice, OwnDeathNotice, PreparedDeathNotice};
+use super::local_node::LocalNode;
 use super::output::{Outbox, Output};
-use super::own::LocalNode;
 use super::pause::PauseDetector;
 use super::peers::{Peer, PeerTable, PeerView};
-use super::rejected_peers::{ClusterStanding, DecryptFailure, RejectedPeers};
+use super::rejected_peers::{DecryptFailure, LocalClusterStatus, RejectedPeers};
 use super::timeline::{TimelineReaction, Timelines};
 use crate::api::{HealthObservation, LeaseUpdate, SelfHealth};
 use crate::config::Config;
@@ -68,7 +68,7 @@ pub struct LeaseCore {
     /// The voters in the Raft configuration that this node has applied.
     voters: Vec<RaftId>,
     held_groups: HeldGroups,
-    active_groups: ActiveGroups,
+    active_groups: AllActiveGroups,
     peers: PeerTable,
     rejected_peers: RejectedPeers,
     timelines: Timelines,
@@ -103,7 +103,7 @@ impl LeaseCore {
             leader_state: None,
             voters: Vec::new(),
             held_groups: HeldGroups::new(config.identity.id, timing.handover_grace, stored_through),
-            active_groups: ActiveGroups::default(),
+            active_groups: AllActiveGroups::default(),
             peers,
             rejected_peers: RejectedPeers::default(),
             timelines: Timelines::default(),
@@ -242,7 +242,7 @@ impl LeaseCore {
     pub(crate) fn has_output(&self) -> bool {
         self.active_groups.has_pending_group()
             || !self.outbox.queue.is_empty()
-            || self.outbox.ending_lease
+            || self.outbox.last_output_ends_lease
             || self.peers.iter().any(|p| p.heartbeat_due || p.reply_due)
     }
 
@@ -500,11 +500,11 @@ impl LeaseCore {
     /// Safety (promise rule): this is false as long as a leader lease may depend on this node's
     /// acknowledgements, and while the node may have forgotten earlier promises.
     pub fn may_vote(&self, now: Instant) -> bool {
-        now >= self.promise_expires_at() && self.yield_target().is_none() && !self.is_barred_from_voting()
+        now >= self.no_vote_period_ends_at() && self.yield_target().is_none() && !self.is_barred_from_voting()
     }
 
     /// Returns the earliest time at which [`LeaseCore::may_vote`] can be true.
-    pub fn promise_expires_at(&self) -> Instant {
+    pub fn no_vote_period_ends_at(&self) -> Instant {
         self.follower_state.may_vote_at(self.timing.election_min).max(self.lease_expires_at())
     }
 
@@ -533,7 +533,7 @@ impl LeaseCore {
             // Reject further grants from earlier leaders, including this node. Their heartbeats may
             // still be queued in the network card.
             self.raise_min_term(term);
-            self.held_groups.stop_answering(self.now, &mut self.outbox.queue);
+            self.held_groups.stop_answering_arp(self.now, &mut self.outbox.queue);
         }
     }
 
@@ -641,7 +641,7 @@ impl LeaseCore {
         }
         // This node's own data path may still have a lease, including one from the term before a
         // leadership transfer.
-        if self.held_groups.answers_for_group(o.group, now) || !self.outbox.all_leases_written() {
+        if self.held_groups.answers_arp_for_group(o.group, now) || !self.outbox.all_leases_written() {
             return false;
         }
         l.last_grant(o.group).is_none_or(|g| {
@@ -910,9 +910,9 @@ impl LeaseCore {
     /// Returns warnings about problems that an operator must resolve.
     pub fn warnings(&self) -> Vec<Warning> {
         let standing = match self.leader() {
-            None => ClusterStanding::NoLeader,
-            Some(_) if self.voters == [self.local_node.raft_id] => ClusterStanding::OnlyVoter,
-            Some(_) => ClusterStanding::HasLeader,
+            None => LocalClusterStatus::NoLeader,
+            Some(_) if self.voters == [self.local_node.raft_id] => LocalClusterStatus::OnlyVoter,
+            Some(_) => LocalClusterStatus::HasLeader,
         };
         let mut notices =
             self.rejected_peers.warnings(self.local_node.identity.id, &self.timing, standing, self.now);
@@ -996,10 +996,11 @@ impl LeaseCore {
         }
         // A former owner that was paused may have answered for its addresses until it detected the
         // pause. Announce the addresses again once it has stopped answering.
-        let answers_still = |h: &(GroupOwnership, _)| self.held_groups.answers_for_group(h.0.group, self.now);
+        let answers_still =
+            |h: &(GroupOwnership, _)| self.held_groups.answers_arp_for_group(h.0.group, self.now);
         if peer.resumed_after_gap && !held.iter().any(answers_still) {
             peer.resumed_after_gap = false;
-            self.held_groups.announce_taken_from(node, self.now, &mut self.outbox.queue);
+            self.held_groups.announce_groups_taken_from(node, self.now, &mut self.outbox.queue);
         }
         // Safety (promise rule): a heartbeat is acknowledged only together with a renewed promise,
         // and only if its term is not outdated.
@@ -1136,7 +1137,7 @@ impl LeaseCore {
     /// Processes a heartbeat from a node of this cluster whose log history (timeline) has diverged
     /// in standalone mode.
     fn handle_other_timeline(&mut self, node: NodeId, beat: &Heartbeat) {
-        let echoes_this_process = beat.other_timeline_echo.is_some_and(|m| {
+        let echoes_this_process = beat.other_timeline_ack.is_some_and(|m| {
             m.instance_id == self.local_node.instance_id
                 && (self.follower_state.started_at..=self.now).contains(&m.sent_at)
         });
@@ -1177,7 +1178,7 @@ impl LeaseCore {
             contact_deadline: granted.contact_deadline,
             grants: granted.grants,
             release_requests: granted.release_requests,
-            other_timeline_echo: self.timelines.echo_for(to),
+            other_timeline_ack: self.timelines.ack_for(to),
             receiver_record: self.receiver_record_for(to),
             ..self.base_heartbeat()
         };
@@ -1257,7 +1258,7 @@ impl LeaseCore {
             // space for grants.
             synced_groups: self.synced_groups().filter(|_| !leads).collect(),
             timeline: self.timelines.own_timeline,
-            other_timeline_echo: None,
+            other_timeline_ack: None,
             max_format_version: formats::NEWEST_FORMAT,
             write_count: self.identity_conflicts.write_count(),
             receiver_record: None,
@@ -1297,7 +1298,7 @@ impl LeaseCore {
                 // regular one arrives. After a stall, their heartbeats were answered before this
                 // leader had regained its lease, so those replies carried no grant.
                 let soon = self.next_heartbeat_at.saturating_add(self.timing.heartbeat_interval / 2).min(end);
-                for p in self.peers.iter_mut().filter(|p| p.contact_sent_until < soon) {
+                for p in self.peers.iter_mut().filter(|p| p.sent_contact_deadline < soon) {
                     p.reply_due |= l.has_contact(p, &self.timing, now);
                 }
             }
@@ -1333,7 +1334,7 @@ impl LeaseCore {
             stepping_down: self.local_node.stepping_down
                 || self.is_removed()
                 || !self.peers.is_member(self.local_node.identity.id),
-            others_forward: active.iter().any(|beat| {
+            other_balancer_is_forwarding: active.iter().any(|beat| {
                 beat.health.is_eligible() && !beat.stepping_down && !drained.contains(&beat.from.node())
             }),
             has_flows: active.iter().all(|beat| has(beat.from.node())),
@@ -1387,7 +1388,7 @@ impl LeaseCore {
                 self.follower_state.own_lease_expires_at.max(l.lease_expires_at);
             l.restart_lease(self.now);
         }
-        self.peers.iter_mut().for_each(|p| p.contact_sent_until = Instant::default());
+        self.peers.iter_mut().for_each(|p| p.sent_contact_deadline = Instant::default());
         self.held_groups.end_leases(self.now, &mut self.outbox.queue);
         self.active_groups.stop_forwarding();
         self.refresh_active_groups();

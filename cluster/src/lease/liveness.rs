@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use komainu_proto::domain::Role;
 
-use super::own::LocalNode;
+use super::local_node::LocalNode;
 use super::peers::PeerTable;
 use crate::api::SelfHealth;
 use crate::readiness::Readiness;
@@ -178,7 +178,7 @@ impl Liveness {
     pub(super) fn update_health(&mut self, applied: u64, others_form_quorum: bool, now: Instant) -> bool {
         let mut health = self.reported_health.clone();
         if let Some(what) = self.stalled_component(applied, others_form_quorum, now) {
-            health.forwarding = false;
+            health.is_forwarding = false;
             let before = if health.ineligible_reason.is_empty() { "" } else { "; " };
             health.ineligible_reason = format!("{}{before}{what}", health.ineligible_reason);
         }

@@ -99,34 +99,34 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `own` | the data about this node that every heartbeat carries |
+//! | `local_node` | the data about this node that every heartbeat carries |
 //! | `peers` | the other nodes and their latest heartbeats |
-//! | `following` | the leader that this node follows, and this node's promises |
-//! | `leading` | the leader lease and the grants made under it |
-//! | `holding` | the groups that the data path may answer for, and their leases |
-//! | `active` | forwarding for `all_active` groups |
-//! | `checks` | local health check results that differ from the replicated health states |
+//! | `follower` | the leader that this node follows, and this node's promises |
+//! | `leader` | the leader lease and the grants made under it |
+//! | `held_groups` | the groups that the data path may answer for, and their leases |
+//! | `all_active` | forwarding for `all_active` groups |
+//! | `health_results` | local health check results that differ from the replicated health states |
 //! | `liveness` | detection of stalled threads and of a failed store |
 //! | `pause` | detection of a machine that was paused together with its clock |
 //! | `identity_conflicts` | detection of cloned nodes and of nodes restored to an earlier state |
 //! | `rejected_peers` | nodes whose heartbeats are rejected, and the reasons |
 //! | `timeline` | heartbeats from nodes that diverged in standalone mode |
-//! | `notice` | the death notice that is sent when this process exits |
+//! | `death_notice` | the death notice that is sent when this process exits |
 //! | `output` | the actions that the heartbeat thread executes |
 
-pub(crate) mod active;
-mod beat;
-mod checks;
-mod following;
-mod holding;
+pub(crate) mod all_active;
+mod death_notice;
+mod follower;
+mod health_results;
+mod heartbeat;
+mod held_groups;
 mod identity_conflicts;
-mod leading;
+mod leader;
 mod lease_core;
 mod limits;
 mod liveness;
-mod notice;
+mod local_node;
 mod output;
-mod own;
 mod pause;
 mod peers;
 mod rejected_peers;
@@ -135,14 +135,14 @@ mod tests;
 mod timeline;
 
 pub use crate::ownership::GroupOwnership;
-pub use beat::{
+pub use death_notice::{DEATH_NOTICE_MAX_BYTES, DeathNotice, PreparedDeathNotice};
+pub use heartbeat::{
     ContactDeadline, HEARTBEAT_MAX_BYTES, Heartbeat, HeartbeatAck, HeartbeatError, MAX_GROUPS_PER_LIST,
     MAX_OBSERVATIONS, ReceiverRecord,
 };
-pub use holding::Assignment;
+pub use held_groups::Assignment;
 pub use lease_core::{IgnoreReason, LeaseCore};
 pub use limits::MAX_PEERS;
-pub use notice::{DEATH_NOTICE_MAX_BYTES, DeathNotice, PreparedDeathNotice};
 pub use output::Output;
 pub use peers::PeerView;
 pub use rejected_peers::DecryptFailure;

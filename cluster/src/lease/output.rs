@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 
 use komainu_proto::domain::{GroupId, NodeId};
 
-use super::beat::Heartbeat;
-use super::notice::PreparedDeathNotice;
+use super::death_notice::PreparedDeathNotice;
+use super::heartbeat::Heartbeat;
 use crate::api::LeaseUpdate;
 use crate::time::Instant;
 
@@ -50,7 +50,7 @@ pub(super) struct Outbox {
     wakeup_queued: bool,
     /// Whether the most recently polled output terminates a lease. The data path may still have
     /// that lease until the next poll.
-    pub(super) ending_lease: bool,
+    pub(super) last_output_ends_lease: bool,
 }
 
 impl Outbox {
@@ -64,14 +64,16 @@ impl Outbox {
 
     /// Returns the next output. The caller must have executed the previous one.
     pub(super) fn next_output(&mut self, now: Instant) -> Option<Output> {
-        if std::mem::take(&mut self.ending_lease) && self.all_leases_written() {
+        if std::mem::take(&mut self.last_output_ends_lease) && self.all_leases_written() {
             // The data path has now dropped the released lease. The Raft thread may be waiting for
             // this before it reassigns the group.
             self.wake_raft_thread();
         }
         let next = self.queue.pop_front()?;
         match &next {
-            Output::SetLease { lease, .. } if lease.answer_until <= now => self.ending_lease = true,
+            Output::SetLease { lease, .. } if lease.answer_arp_until <= now => {
+                self.last_output_ends_lease = true
+            }
             Output::WakeRaftThread => self.wakeup_queued = false,
             _ => {}
         }
@@ -81,12 +83,14 @@ impl Outbox {
     /// Returns whether no lease update is queued and no lease termination is still being written to
     /// the data path.
     pub(super) fn all_leases_written(&self) -> bool {
-        !self.ending_lease && !self.queue.iter().any(|o| matches!(o, Output::SetLease { .. }))
+        !self.last_output_ends_lease && !self.queue.iter().any(|o| matches!(o, Output::SetLease { .. }))
     }
 
     /// Returns whether the queue contains an update that ends a lease in the data path.
     pub(super) fn has_urgent_output(&self, now: Instant) -> bool {
-        self.queue.iter().any(|o| matches!(o, Output::SetLease { lease, .. } if lease.answer_until <= now))
+        self.queue
+            .iter()
+            .any(|o| matches!(o, Output::SetLease { lease, .. } if lease.answer_arp_until <= now))
     }
 }
 

@@ -59,7 +59,7 @@ use std::time::Duration;
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::NodeId;
 
-use super::beat::Heartbeat;
+use super::heartbeat::Heartbeat;
 use super::limits::MAX_PEERS;
 use crate::rules::SafetyRule;
 use crate::time::Instant;
@@ -68,8 +68,8 @@ use crate::timing::Timing;
 /// Size of the token bucket that limits how many pauses one peer's clock may indicate in a row. One
 /// token is added per [`TOKEN_REFILL_INTERVAL`]. Each detected pause interrupts the leases for a
 /// round trip, so a faulty clock can interrupt them for less than 0.1 % of the time.
-const MAX_PAUSE_TOKENS: u32 = 60;
-/// Interval at which a token is added to the bucket of size [`MAX_PAUSE_TOKENS`].
+const PAUSE_RATE_LIMIT_BURST: u32 = 60;
+/// Interval at which a token is added to the bucket of size [`PAUSE_RATE_LIMIT_BURST`].
 const TOKEN_REFILL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of earlier processes per node whose clock offsets are remembered.
@@ -97,9 +97,9 @@ struct PeerClock {
     /// The upper bound on the clock offset from before the last detected pause. It is kept until
     /// the length of that pause is measured.
     offset_before_pause: Option<ClockOffset>,
-    tokens: u32,
+    rate_limit_tokens: u32,
     /// The time at which the token bucket was last refilled.
-    refilled_at: Instant,
+    tokens_refilled_at: Instant,
 }
 
 /// Detects pauses of this machine by comparing its clock with the peers' clocks.
@@ -121,8 +121,8 @@ impl PeerClock {
             max_offset: None,
             former_process_offsets: Vec::new(),
             offset_before_pause: None,
-            tokens: MAX_PAUSE_TOKENS,
-            refilled_at: now,
+            rate_limit_tokens: PAUSE_RATE_LIMIT_BURST,
+            tokens_refilled_at: now,
         }
     }
 
@@ -131,15 +131,15 @@ impl PeerClock {
         self.max_offset.map(|known| widen_by_drift(known, now, timing))
     }
 
-    fn take_token(&mut self, now: Instant) -> bool {
-        let earned = now.duration_since(self.refilled_at).as_secs() / TOKEN_REFILL_INTERVAL.as_secs();
+    fn take_rate_limit_token(&mut self, now: Instant) -> bool {
+        let earned = now.duration_since(self.tokens_refilled_at).as_secs() / TOKEN_REFILL_INTERVAL.as_secs();
         if earned > 0 {
-            self.tokens =
-                MAX_PAUSE_TOKENS.min(self.tokens.saturating_add(u32::try_from(earned).unwrap_or(u32::MAX)));
-            self.refilled_at = now;
+            self.rate_limit_tokens = PAUSE_RATE_LIMIT_BURST
+                .min(self.rate_limit_tokens.saturating_add(u32::try_from(earned).unwrap_or(u32::MAX)));
+            self.tokens_refilled_at = now;
         }
-        let any = self.tokens > 0;
-        self.tokens = self.tokens.saturating_sub(1);
+        let any = self.rate_limit_tokens > 0;
+        self.rate_limit_tokens = self.rate_limit_tokens.saturating_sub(1);
         any
     }
 }
@@ -180,7 +180,7 @@ impl PauseDetector {
         let answered = [
             beat.ack.and_then(|e| own_stamp(e.instance_id, e.sent_at)),
             beat.contact_deadline.and_then(|c| own_stamp(c.instance_id, c.base_time)),
-            beat.other_timeline_echo.and_then(|m| own_stamp(m.instance_id, m.sent_at)),
+            beat.other_timeline_ack.and_then(|m| own_stamp(m.instance_id, m.sent_at)),
         ];
         let node = beat.from.node();
         if self.clocks.len() >= MAX_PEERS && !self.clocks.contains_key(&node) {
@@ -204,7 +204,7 @@ impl PauseDetector {
         let tolerated = pause_threshold(timing).as_nanos() as ClockOffset;
         let paused =
             clock.offset_upper_bound(now, timing).is_some_and(|bound| min_offset > bound + tolerated)
-                && clock.take_token(now);
+                && clock.take_rate_limit_token(now);
         if paused {
             let before = clock.max_offset.map(|(offset, _)| offset);
             self.record_pause(now);
@@ -242,7 +242,7 @@ impl PauseDetector {
     /// Returns a warning for each peer whose clock indicates pauses more often than real pauses can
     /// explain.
     pub(super) fn clock_jump_warnings(&self) -> impl Iterator<Item = Warning> + '_ {
-        let spent = self.clocks.iter().filter(|(_, c)| c.tokens == 0);
+        let spent = self.clocks.iter().filter(|(_, c)| c.rate_limit_tokens == 0);
         spent.map(|(node, _)| Warning::ClockJumps { node_id: node.0 })
     }
 }

@@ -8,9 +8,9 @@ use std::time::Duration;
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{BackendId, GroupId, NodeId, Role};
 
-use super::beat::{ContactDeadline, Heartbeat, HeartbeatAck};
+use super::heartbeat::{ContactDeadline, Heartbeat, HeartbeatAck};
 use super::limits::MAX_PEERS;
-use super::own::LocalNode;
+use super::local_node::LocalNode;
 use crate::api::{NodeIdentity, SelfHealth};
 use crate::ownership::GroupOwnership;
 use crate::raft::RaftId;
@@ -81,7 +81,7 @@ pub(super) struct Peer {
     pub(super) reply_due: bool,
     /// The local time at which the newest contact deadline that this node sent to the peer expires.
     /// Only a leader uses this field.
-    pub(super) contact_sent_until: Instant,
+    pub(super) sent_contact_deadline: Instant,
     /// Whether the peer's process has resumed sending heartbeats after a gap. It may have announced
     /// addresses in the meantime, so this stays set until their owner has announced them again.
     pub(super) resumed_after_gap: bool,
@@ -118,7 +118,7 @@ impl Peer {
             ack_to_send: None,
             heartbeat_due: false,
             reply_due: false,
-            contact_sent_until: Instant::default(),
+            sent_contact_deadline: Instant::default(),
             resumed_after_gap: false,
             last_reported_backend: BackendId(0),
             dead_instances: VecDeque::new(),

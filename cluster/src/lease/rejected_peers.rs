@@ -29,7 +29,7 @@ pub enum DecryptFailure {
 /// The state of this node's own cluster. When two clusters meet, the warning advises keeping the
 /// one that works.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ClusterStanding {
+pub(super) enum LocalClusterStatus {
     /// This node neither leads nor follows a leader.
     NoLeader,
     /// This node is the only voter.
@@ -113,7 +113,7 @@ impl RejectedPeers {
         &self,
         me: NodeId,
         timing: &Timing,
-        standing: ClusterStanding,
+        standing: LocalClusterStatus,
         now: Instant,
     ) -> Vec<Warning> {
         let is_recent = |id: &NodeId| {
@@ -130,8 +130,8 @@ impl RejectedPeers {
             });
         let foreign = self.in_other_cluster.iter().filter(|(id, _)| is_recent(id));
         let foreign = foreign.map(|(id, (_, is_serving))| match (standing, is_serving) {
-            (ClusterStanding::NoLeader, _) => Warning::ForeignClusterNoQuorum { node_id: id.0 },
-            (ClusterStanding::OnlyVoter, true) => Warning::ForeignClusterFoundedAlone { node_id: id.0 },
+            (LocalClusterStatus::NoLeader, _) => Warning::ForeignClusterNoQuorum { node_id: id.0 },
+            (LocalClusterStatus::OnlyVoter, true) => Warning::ForeignClusterFoundedAlone { node_id: id.0 },
             _ => Warning::ForeignCluster { node_id: id.0 },
         });
         let undecryptable =
@@ -166,7 +166,7 @@ mod tests {
         let mut s = RejectedPeers::default();
         let (timing, foreign) = (Timing::default(), RaftId::new(NodeId(2), 1));
         let count_warnings =
-            |s: &RejectedPeers, at| s.warnings(LOCAL_NODE, &timing, ClusterStanding::HasLeader, at).len();
+            |s: &RejectedPeers, at| s.warnings(LOCAL_NODE, &timing, LocalClusterStatus::HasLeader, at).len();
         s.record_other_cluster(foreign, false, Instant(0));
         assert!(
             s.must_ignore_raft_messages(foreign, true)
@@ -186,7 +186,7 @@ mod tests {
         let other = Timing { heartbeat_interval: timing.heartbeat_interval * 2, ..timing };
         s.record_timing_mismatch(NodeId(3), "n3", other, Instant(5));
         assert!(
-            s.warnings(LOCAL_NODE, &timing, ClusterStanding::HasLeader, Instant(5))[0]
+            s.warnings(LOCAL_NODE, &timing, LocalClusterStatus::HasLeader, Instant(5))[0]
                 .to_string()
                 .contains("beat_ms is 20 here and 40 there")
         );
@@ -204,13 +204,13 @@ mod tests {
         };
         s.record_other_cluster(RaftId::new(NodeId(2), 1), true, Instant(0));
         assert!(
-            here(&s, ClusterStanding::NoLeader)
-                && here(&s, ClusterStanding::OnlyVoter)
-                && !here(&s, ClusterStanding::HasLeader)
+            here(&s, LocalClusterStatus::NoLeader)
+                && here(&s, LocalClusterStatus::OnlyVoter)
+                && !here(&s, LocalClusterStatus::HasLeader)
         );
         s.record_other_cluster(RaftId::new(NodeId(2), 1), false, Instant(0));
         assert!(
-            here(&s, ClusterStanding::NoLeader) && !here(&s, ClusterStanding::OnlyVoter),
+            here(&s, LocalClusterStatus::NoLeader) && !here(&s, LocalClusterStatus::OnlyVoter),
             "an idle foreign cluster must not be preferred"
         );
     }

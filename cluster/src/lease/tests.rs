@@ -56,7 +56,7 @@ pub(super) fn test_node(n: u64) -> LeaseCore {
         pair_policy: crate::pair::PairPolicy::Safety,
     };
     let mut p = LeaseCore::new(&config, test_raft_id(n), 1, 3, 0, at_ms(0));
-    p.set_self_health(SelfHealth { links_up: true, forwarding: true, ..SelfHealth::default() });
+    p.set_self_health(SelfHealth { links_up: true, is_forwarding: true, ..SelfHealth::default() });
     p
 }
 
@@ -119,7 +119,7 @@ pub(super) fn leader_node() -> LeaseCore {
 }
 
 fn answers_for_any_group(p: &LeaseCore, now: Instant) -> bool {
-    p.leases().any(|(_, l)| l.answer_until > now)
+    p.leases().any(|(_, l)| l.answer_arp_until > now)
 }
 
 // Tests of the promise not to vote for another leader.
@@ -129,7 +129,7 @@ fn node_does_not_vote_right_after_startup() {
     let mut p = test_node(1);
     assert!(!p.may_vote(at_ms(119)));
     assert!(p.may_vote(at_ms(120)));
-    assert_eq!(p.promise_expires_at(), at_ms(120));
+    assert_eq!(p.no_vote_period_ends_at(), at_ms(120));
     p.set_only_node(true);
     assert!(p.may_vote(at_ms(0)));
 }
@@ -140,7 +140,7 @@ fn node_does_not_vote_right_after_a_leader_heartbeat() {
     receive_heartbeat(&mut p, leader_heartbeat(2, 3, at_ms(500)), at_ms(501));
     assert!(!p.may_vote(at_ms(620)));
     assert!(p.may_vote(at_ms(621)));
-    assert_eq!(p.promise_expires_at(), at_ms(621));
+    assert_eq!(p.no_vote_period_ends_at(), at_ms(621));
 }
 
 #[test]
@@ -469,7 +469,7 @@ fn owner_stops_answering_before_it_reports_a_release() {
     );
     let out = drain_outputs(&mut p);
     let lease = out.iter().position(
-        |o| matches!(o, Output::SetLease { lease, .. } if lease.answer_until == Instant::default()),
+        |o| matches!(o, Output::SetLease { lease, .. } if lease.answer_arp_until == Instant::default()),
     );
     let released = out.iter().position(|o| matches!(o, Output::SendHeartbeat { heartbeat: beat, .. } if beat.released_groups == [OWNERSHIP_EPOCH_1]));
     assert!(
@@ -499,7 +499,7 @@ fn group_of_the_leader_is_free_only_after_its_data_path_drops_the_lease() {
     p.revoke_group(OWNERSHIP_EPOCH_1, at_ms(304));
     assert!(!p.can_reassign(OWNERSHIP_EPOCH_1, at_ms(304)), "the data path still has the lease");
     assert!(matches!(p.poll_output(), Some(Output::WakeRaftThread | Output::SetLease { .. })));
-    while !p.outbox.ending_lease {
+    while !p.outbox.last_output_ends_lease {
         p.poll_output();
     }
     assert!(!p.can_reassign(OWNERSHIP_EPOCH_1, at_ms(304)), "the end of the lease is still being written");
@@ -552,7 +552,7 @@ fn outgoing_leader_keeps_granting_leases_only_to_its_successor() {
     assert!(
         !drain_outputs(&mut p)
             .iter()
-            .any(|o| matches!(o, Output::SetLease { lease, .. } if lease.answer_until > at_ms(360)))
+            .any(|o| matches!(o, Output::SetLease { lease, .. } if lease.answer_arp_until > at_ms(360)))
     );
 }
 
@@ -672,7 +672,7 @@ fn reply_from_a_node_on_a_higher_timeline_ends_leases_before_the_next_heartbeat(
     drain_outputs(&mut p);
     assert!(p.holds_any_lease(at_ms(2)));
     let mut meet = |timeline, met, ms| {
-        let other = Heartbeat { timeline, other_timeline_echo: met, ..heartbeat_from(2, at_ms(ms)) };
+        let other = Heartbeat { timeline, other_timeline_ack: met, ..heartbeat_from(2, at_ms(ms)) };
         assert_eq!(
             p.handle_heartbeat(node_address(2), other, at_ms(ms + 1)),
             Err(IgnoreReason::OtherTimeline)
@@ -684,7 +684,7 @@ fn reply_from_a_node_on_a_higher_timeline_ends_leases_before_the_next_heartbeat(
     let (out, yields, holds) = meet(3, None, 10);
     assert!(out.contains(&Output::Announce { group: GROUP }) && yields.is_none() && holds);
     assert_eq!(
-        heartbeat_sent_to(&out, 2).unwrap().other_timeline_echo.map(|e| (e.instance_id, e.sent_at)),
+        heartbeat_sent_to(&out, 2).unwrap().other_timeline_ack.map(|e| (e.instance_id, e.sent_at)),
         Some((102, at_ms(10)))
     );
     // A heartbeat from a higher timeline may be an old datagram, or a reply to another process.
@@ -722,7 +722,7 @@ fn follower_node() -> LeaseCore {
 fn death_of_a_leader_without_lease_grants_allows_voting_immediately() {
     let mut p = follower_node();
     assert!(p.handle_death_notice(death_notice_from(2, 102, Instant(0)), at_ms(503)));
-    assert!(p.may_vote(at_ms(503)) && p.promise_expires_at() <= at_ms(503));
+    assert!(p.may_vote(at_ms(503)) && p.no_vote_period_ends_at() <= at_ms(503));
     assert_eq!((p.leader(), p.leader_died_at()), (None, Some(at_ms(503))));
     assert!(!p.peer(NodeId(2)).expect("the peer should be known").alive);
     // Late heartbeats from the dead leader do not renew the promise.
@@ -743,7 +743,7 @@ fn voting_stays_blocked_while_a_dead_leaders_lease_grants_may_be_valid() {
         let mut p = follower_node();
         assert!(p.handle_death_notice(death_notice_from(2, 102, granted_until), at_ms(503)));
         assert!(!p.may_vote(at_ms(620)) && p.may_vote(at_ms(621)));
-        assert_eq!(p.promise_expires_at(), at_ms(621));
+        assert_eq!(p.no_vote_period_ends_at(), at_ms(621));
         // The death is still recorded, so the election starts as soon as the promise expires.
         assert!(p.leader_died_at().is_some());
     }

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use komainu_proto::domain::NodeId;
 
-use super::beat::{Heartbeat, HeartbeatAck};
+use super::heartbeat::{Heartbeat, HeartbeatAck};
 use super::limits::MAX_PEERS;
 use crate::time::Instant;
 
@@ -32,7 +32,7 @@ pub(super) struct Timelines {
 #[derive(Clone, Copy, Debug)]
 struct OtherTimelineHeartbeat {
     timeline: u64,
-    echo: HeartbeatAck,
+    ack: HeartbeatAck,
     received_at: Instant,
 }
 
@@ -53,8 +53,8 @@ pub(super) enum TimelineReaction {
 
 impl Timelines {
     /// Returns the echo of the newest heartbeat from `node`, if that node is on another timeline.
-    pub(super) fn echo_for(&self, node: NodeId) -> Option<HeartbeatAck> {
-        self.other_heartbeats.get(&node).map(|m| m.echo)
+    pub(super) fn ack_for(&self, node: NodeId) -> Option<HeartbeatAck> {
+        self.other_heartbeats.get(&node).map(|m| m.ack)
     }
 
     /// Returns when the newest heartbeat of `node` arrived, if that node is on another timeline.
@@ -87,7 +87,7 @@ impl Timelines {
     ) -> Option<TimelineReaction> {
         let node = beat.from.node();
         let before = self.other_heartbeats.get(&node).copied();
-        if before.is_some_and(|m| m.echo.instance_id == beat.instance_id && beat.sent_at <= m.echo.sent_at) {
+        if before.is_some_and(|m| m.ack.instance_id == beat.instance_id && beat.sent_at <= m.ack.sent_at) {
             return None;
         }
         let echo = HeartbeatAck { instance_id: beat.instance_id, sent_at: beat.sent_at, term: beat.term };
@@ -95,9 +95,9 @@ impl Timelines {
             self.other_heartbeats.pop_first();
         }
         self.other_heartbeats
-            .insert(node, OtherTimelineHeartbeat { timeline: beat.timeline, echo, received_at: now });
+            .insert(node, OtherTimelineHeartbeat { timeline: beat.timeline, ack: echo, received_at: now });
         let is_new =
-            before.is_none_or(|m| m.timeline != beat.timeline || m.echo.instance_id != beat.instance_id);
+            before.is_none_or(|m| m.timeline != beat.timeline || m.ack.instance_id != beat.instance_id);
         Some(match (beat.timeline > self.own_timeline, is_new) {
             (true, _) if echoes_this_process && self.start_yielding(node, beat.timeline) => {
                 TimelineReaction::StartYielding

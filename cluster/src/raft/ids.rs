@@ -6,7 +6,7 @@ use komainu_proto::domain::NodeId;
 
 /// Number of low bits of a Raft ID that hold the node ID (1..=65535). The other bits hold the
 /// incarnation.
-const NODE_BITS: u32 = 16;
+const NODE_ID_BITS: u32 = 16;
 
 /// The ID of a Raft peer: a node ID plus the incarnation of its store. A node that lost its store
 /// also lost its votes, so it must never vote under the old ID and rejoins with a new incarnation.
@@ -17,19 +17,19 @@ impl RaftId {
     /// Builds the Raft ID of `node`. `incarnation` is a random number of which 48 bits are used; 0
     /// is replaced by 1.
     pub fn new(node: NodeId, incarnation: u64) -> RaftId {
-        let incarnation = (incarnation & (u64::MAX >> NODE_BITS)).max(1);
-        RaftId(incarnation << NODE_BITS | node.0 & ((1 << NODE_BITS) - 1))
+        let incarnation = (incarnation & (u64::MAX >> NODE_ID_BITS)).max(1);
+        RaftId(incarnation << NODE_ID_BITS | node.0 & ((1 << NODE_ID_BITS) - 1))
     }
 
     /// Returns the node ID.
     pub fn node(self) -> NodeId {
-        NodeId(self.0 & ((1 << NODE_BITS) - 1))
+        NodeId(self.0 & ((1 << NODE_ID_BITS) - 1))
     }
 }
 
 impl fmt::Display for RaftId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{:x}", self.node().0, self.0 >> NODE_BITS)
+        write!(f, "{}:{:x}", self.node().0, self.0 >> NODE_ID_BITS)
     }
 }
 

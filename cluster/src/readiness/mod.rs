@@ -1,7 +1,7 @@
 //! Readiness: how well each balancer could serve each VIP group, and the comparison between
 //! balancers. `docs/failover.md` describes it for users.
 //!
-//! A node measures named [`Signal`]s. For each group it counts the services that each signal
+//! A node measures named [`ReadinessSignal`]s. For each group it counts the services that each signal
 //! affects, and sends two sums in its heartbeats ([`GroupReadiness`]):
 //!
 //! - `failing_services` counts the services that the node certainly cannot serve.
@@ -19,7 +19,7 @@
 //! without these counts, because every release understands them ([`crate::director`]).
 //!
 //! Readiness only influences which node the leader selects. It plays no part in the safety argument
-//! of [`crate::lease`]. To add a signal, add it to [`Signal`] and pass its [`Measurement`] to the
+//! of [`crate::lease`]. To add a signal, add it to [`ReadinessSignal`] and pass its [`Measurement`] to the
 //! tracker. Earlier releases ignore its name and still compare the counts.
 
 mod signal;
@@ -32,17 +32,17 @@ use std::time::Duration;
 
 use komainu_proto::domain::GroupId;
 
-pub use signal::{Signal, Signals};
+pub use signal::{ReadinessSignal, ReadinessSignals};
 pub use tracker::{GroupTracker, Measurement, ServingRole};
 pub use withdrawal::RouteWithdrawal;
 
 /// How long another node must be clearly better before a group moves or a node withdraws its
 /// routes. This covers the time that nodes need to measure and report the same event.
-pub const COMPARISON_DELAY: Duration = Duration::from_millis(500);
+pub const READINESS_FAILOVER_DELAY: Duration = Duration::from_millis(500);
 /// The comparison delay if a tracked check makes the difference. It can be shorter, because `fall`
 /// has already confirmed the failure, and the other balancers repeat their checks as soon as they
 /// hear of it.
-const TRACK_COMPARISON_DELAY: Duration = Duration::from_millis(200);
+const TRACKED_CHECK_FAILOVER_DELAY: Duration = Duration::from_millis(200);
 
 /// A node's readiness for all groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -70,9 +70,9 @@ pub struct GroupReadiness {
     /// over all signals.
     pub unready_services: u32,
     /// The readiness signals that contribute to `failing_services`.
-    pub failing_signals: Signals,
+    pub failing_signals: ReadinessSignals,
     /// The readiness signals that contribute to `unready_services`.
-    pub unready_signals: Signals,
+    pub unready_signals: ReadinessSignals,
     /// Whether the node has withdrawn its routes for this `all_active` group.
     pub routes_withdrawn: bool,
 }
@@ -91,16 +91,16 @@ impl GroupReadiness {
     }
 
     /// Returns the signals that explain why `better` is clearly better than this node.
-    pub fn signals_worse_than(&self, better: &GroupReadiness) -> Signals {
+    pub fn signals_worse_than(&self, better: &GroupReadiness) -> ReadinessSignals {
         let own = self.failing_signals.without(better.unready_signals);
         if own.is_empty() { self.failing_signals } else { own }
     }
 
     /// Returns how long `better` must be clearly better before this node loses the group.
-    pub fn comparison_delay(&self, better: &GroupReadiness) -> Duration {
-        match self.signals_worse_than(better).contains(Signal::Track) {
-            true => TRACK_COMPARISON_DELAY,
-            false => COMPARISON_DELAY,
+    pub fn failover_delay(&self, better: &GroupReadiness) -> Duration {
+        match self.signals_worse_than(better).contains(ReadinessSignal::Track) {
+            true => TRACKED_CHECK_FAILOVER_DELAY,
+            false => READINESS_FAILOVER_DELAY,
         }
     }
 }
@@ -167,28 +167,30 @@ mod tests {
 
     #[test]
     fn readiness_comparison_omits_failures_that_both_nodes_share() {
-        let (shared, both): (Signals, Signals) = (
-            [Signal::Backends].into_iter().collect(),
-            [Signal::Backends, Signal::Proxy].into_iter().collect(),
+        let (shared, both): (ReadinessSignals, ReadinessSignals) = (
+            [ReadinessSignal::Backends].into_iter().collect(),
+            [ReadinessSignal::Backends, ReadinessSignal::Proxy].into_iter().collect(),
         );
         let better = GroupReadiness { unready_signals: shared, ..readiness_with_counts(1, 1) };
         let worse = GroupReadiness { failing_signals: both, ..readiness_with_counts(2, 2) };
-        assert_eq!(worse.signals_worse_than(&better).iter().collect::<Vec<_>>(), [Signal::Proxy]);
+        assert_eq!(worse.signals_worse_than(&better).iter().collect::<Vec<_>>(), [ReadinessSignal::Proxy]);
         assert_eq!(GroupReadiness { failing_signals: shared, ..worse }.signals_worse_than(&better), shared);
     }
 
     #[test]
     fn readiness_failover_is_faster_only_if_a_tracked_check_makes_the_difference() {
-        let failing = |signals: &[Signal]| {
-            let (set, count): (Signals, u32) = (signals.iter().copied().collect(), signals.len() as u32);
+        let failing = |signals: &[ReadinessSignal]| {
+            let (set, count): (ReadinessSignals, u32) =
+                (signals.iter().copied().collect(), signals.len() as u32);
             GroupReadiness {
                 failing_signals: set,
                 unready_signals: set,
                 ..readiness_with_counts(count, count)
             }
         };
-        let (track, both) = (failing(&[Signal::Track]), failing(&[Signal::Track, Signal::Proxy]));
-        assert_eq!(track.comparison_delay(&failing(&[])), TRACK_COMPARISON_DELAY);
-        assert_eq!(both.comparison_delay(&track), COMPARISON_DELAY);
+        let (track, both) =
+            (failing(&[ReadinessSignal::Track]), failing(&[ReadinessSignal::Track, ReadinessSignal::Proxy]));
+        assert_eq!(track.failover_delay(&failing(&[])), TRACKED_CHECK_FAILOVER_DELAY);
+        assert_eq!(both.failover_delay(&track), READINESS_FAILOVER_DELAY);
     }
 }

@@ -5,7 +5,7 @@ use std::fmt;
 /// A condition that a node needs to serve a group. The numbers are bit positions in heartbeats and
 /// must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Signal {
+pub enum ReadinessSignal {
     /// The node is a member of the cluster.
     Membership = 0,
     /// The data path forwards, and its tables are up to date.
@@ -32,103 +32,103 @@ pub enum Signal {
     LocalDelivery = 11,
 }
 
-impl Signal {
+impl ReadinessSignal {
     /// All readiness signals.
-    pub const ALL: [Signal; 12] = [
-        Signal::Membership,
-        Signal::DataPath,
-        Signal::Links,
-        Signal::Gateway,
-        Signal::Network,
-        Signal::Backends,
-        Signal::Proxy,
-        Signal::RouteIpv4,
-        Signal::RouteIpv6,
-        Signal::OwnerHook,
-        Signal::Track,
-        Signal::LocalDelivery,
+    pub const ALL: [ReadinessSignal; 12] = [
+        ReadinessSignal::Membership,
+        ReadinessSignal::DataPath,
+        ReadinessSignal::Links,
+        ReadinessSignal::Gateway,
+        ReadinessSignal::Network,
+        ReadinessSignal::Backends,
+        ReadinessSignal::Proxy,
+        ReadinessSignal::RouteIpv4,
+        ReadinessSignal::RouteIpv6,
+        ReadinessSignal::OwnerHook,
+        ReadinessSignal::Track,
+        ReadinessSignal::LocalDelivery,
     ];
 
     /// Returns the name used in JSON and metrics.
     pub fn as_str(self) -> &'static str {
         match self {
-            Signal::Membership => "membership",
-            Signal::DataPath => "data_path",
-            Signal::Links => "links",
-            Signal::Gateway => "gateway",
-            Signal::Network => "network",
-            Signal::Backends => "backends",
-            Signal::Proxy => "proxy",
-            Signal::RouteIpv4 => "route_ipv4",
-            Signal::RouteIpv6 => "route_ipv6",
-            Signal::OwnerHook => "owner_hook",
-            Signal::Track => "track",
-            Signal::LocalDelivery => "local_delivery",
+            ReadinessSignal::Membership => "membership",
+            ReadinessSignal::DataPath => "data_path",
+            ReadinessSignal::Links => "links",
+            ReadinessSignal::Gateway => "gateway",
+            ReadinessSignal::Network => "network",
+            ReadinessSignal::Backends => "backends",
+            ReadinessSignal::Proxy => "proxy",
+            ReadinessSignal::RouteIpv4 => "route_ipv4",
+            ReadinessSignal::RouteIpv6 => "route_ipv6",
+            ReadinessSignal::OwnerHook => "owner_hook",
+            ReadinessSignal::Track => "track",
+            ReadinessSignal::LocalDelivery => "local_delivery",
         }
     }
 
     /// Describes the failure of this signal.
     pub fn describe(self) -> &'static str {
         match self {
-            Signal::Membership => "the node is not a member of the cluster",
-            Signal::DataPath => "the data path is not forwarding",
-            Signal::Links => "an interface has no link",
-            Signal::Gateway => "the gateway does not respond",
-            Signal::Network => "a VIP is outside the networks of the node's interfaces",
-            Signal::Backends => "no backend of a service is reachable",
-            Signal::Proxy => "the proxy is not running",
-            Signal::RouteIpv4 => "IPv4 routes cannot be announced",
-            Signal::RouteIpv6 => "IPv6 routes cannot be announced",
-            Signal::OwnerHook => "the owner hook fails",
-            Signal::Track => "a tracked check fails",
-            Signal::LocalDelivery => "the VIPs cannot be delivered to local programs",
+            ReadinessSignal::Membership => "the node is not a member of the cluster",
+            ReadinessSignal::DataPath => "the data path is not forwarding",
+            ReadinessSignal::Links => "an interface has no link",
+            ReadinessSignal::Gateway => "the gateway does not respond",
+            ReadinessSignal::Network => "a VIP is outside the networks of the node's interfaces",
+            ReadinessSignal::Backends => "no backend of a service is reachable",
+            ReadinessSignal::Proxy => "the proxy is not running",
+            ReadinessSignal::RouteIpv4 => "IPv4 routes cannot be announced",
+            ReadinessSignal::RouteIpv6 => "IPv6 routes cannot be announced",
+            ReadinessSignal::OwnerHook => "the owner hook fails",
+            ReadinessSignal::Track => "a tracked check fails",
+            ReadinessSignal::LocalDelivery => "the VIPs cannot be delivered to local programs",
         }
     }
 }
 
 /// A set of readiness signals, stored as a bit mask.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Signals(pub(super) u32);
+pub struct ReadinessSignals(pub(super) u32);
 
-impl Signals {
+impl ReadinessSignals {
     /// Returns whether the set is empty.
     pub fn is_empty(self) -> bool {
         self.0 == 0
     }
 
     /// Returns whether the set contains `signal`.
-    pub fn contains(self, signal: Signal) -> bool {
+    pub fn contains(self, signal: ReadinessSignal) -> bool {
         self.0 & (1 << signal as u32) != 0
     }
 
     /// Adds `signal` to the set.
-    pub fn insert(&mut self, signal: Signal) {
+    pub fn insert(&mut self, signal: ReadinessSignal) {
         self.0 |= 1 << signal as u32;
     }
 
     /// Returns the signals that are not in `other`.
-    pub fn without(self, other: Signals) -> Signals {
-        Signals(self.0 & !other.0)
+    pub fn without(self, other: ReadinessSignals) -> ReadinessSignals {
+        ReadinessSignals(self.0 & !other.0)
     }
 
     /// Returns the signals that this release knows.
-    pub fn iter(self) -> impl Iterator<Item = Signal> {
-        Signal::ALL.into_iter().filter(move |signal| self.contains(*signal))
+    pub fn iter(self) -> impl Iterator<Item = ReadinessSignal> {
+        ReadinessSignal::ALL.into_iter().filter(move |signal| self.contains(*signal))
     }
 }
 
-impl FromIterator<Signal> for Signals {
-    fn from_iter<I: IntoIterator<Item = Signal>>(signals: I) -> Signals {
-        let mut set = Signals::default();
+impl FromIterator<ReadinessSignal> for ReadinessSignals {
+    fn from_iter<I: IntoIterator<Item = ReadinessSignal>>(signals: I) -> ReadinessSignals {
+        let mut set = ReadinessSignals::default();
         signals.into_iter().for_each(|signal| set.insert(signal));
         set
     }
 }
 
 /// Describes the failure of each signal.
-impl fmt::Display for Signals {
+impl fmt::Display for ReadinessSignals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut texts: Vec<&str> = self.iter().map(Signal::describe).collect();
+        let mut texts: Vec<&str> = self.iter().map(ReadinessSignal::describe).collect();
         if !self.without(self.iter().collect()).is_empty() {
             texts.push("an unknown readiness check, added in a newer release, is failing");
         }

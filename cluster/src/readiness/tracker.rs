@@ -13,13 +13,13 @@
 //! also covers signals that only an owner can measure, because a standby knows nothing about them
 //! except how its last attempt ended.
 //!
-//! [`Signal::Track`] has no recovery time, because `rise` and `fall` are its hysteresis. Its
+//! [`ReadinessSignal::Track`] has no recovery time, because `rise` and `fall` are its hysteresis. Its
 //! backoff is the same as that of the other signals.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{GroupReadiness, Signal};
+use super::{GroupReadiness, ReadinessSignal};
 use crate::time::Instant;
 
 /// How long a readiness signal counts as uncertain after it has stopped failing. After an outage on
@@ -39,7 +39,7 @@ const LOSS_HISTORY_TTL: Duration = Duration::from_secs(3600);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Measurement {
     /// The signal that was measured.
-    pub signal: Signal,
+    pub signal: ReadinessSignal,
     /// The number of services for which the signal fails.
     pub failing_services: u32,
     /// The number of further services for which the result is not known yet.
@@ -47,24 +47,24 @@ pub struct Measurement {
     /// How long the signal may fail before a node that serves the group reports it as failing.
     pub grace_period: Duration,
     /// Whether the failure can only be seen while the node serves the group.
-    pub owner_only: bool,
+    pub visible_only_to_owner: bool,
 }
 
 impl Measurement {
     /// Returns a measurement of a signal that fails for `services` services, without a grace
     /// period.
-    pub fn failing(signal: Signal, services: u32) -> Measurement {
+    pub fn failing(signal: ReadinessSignal, services: u32) -> Measurement {
         Measurement {
             signal,
             failing_services: services,
             uncertain_services: 0,
             grace_period: Duration::ZERO,
-            owner_only: false,
+            visible_only_to_owner: false,
         }
     }
 
     /// Returns a measurement of a signal whose result is not known for `services` services.
-    pub fn uncertain(signal: Signal, services: u32) -> Measurement {
+    pub fn uncertain(signal: ReadinessSignal, services: u32) -> Measurement {
         Measurement { uncertain_services: services, ..Measurement::failing(signal, 0) }
     }
 }
@@ -84,12 +84,12 @@ pub enum ServingRole {
 #[derive(Debug, Default)]
 pub struct GroupTracker {
     was_serving: bool,
-    signals: BTreeMap<Signal, SignalHistory>,
+    signals: BTreeMap<ReadinessSignal, SignalHistory>,
 }
 
 #[derive(Debug, Default)]
 struct SignalHistory {
-    /// The start of the current failure, and the value of its [`Measurement::owner_only`].
+    /// The start of the current failure, and the value of its [`Measurement::visible_only_to_owner`].
     failing_since: Option<(Instant, bool)>,
     /// The latest measurement that was reported as failing, and its time.
     last_failure: Option<(Instant, Measurement)>,
@@ -145,9 +145,10 @@ impl GroupTracker {
 impl SignalHistory {
     /// Records a measurement, and returns the numbers of failing and of unready services.
     fn record(&mut self, measured: Measurement, is_serving: bool, now: Instant) -> (u32, u32) {
-        let ongoing = self.failing_since.filter(|(_, owner_only)| *owner_only == measured.owner_only);
+        let ongoing =
+            self.failing_since.filter(|(_, owner_only)| *owner_only == measured.visible_only_to_owner);
         self.failing_since =
-            (measured.failing_services > 0).then(|| ongoing.unwrap_or((now, measured.owner_only)));
+            (measured.failing_services > 0).then(|| ongoing.unwrap_or((now, measured.visible_only_to_owner)));
         let is_failing = self
             .failing_since
             .is_some_and(|(since, _)| !is_serving || now.duration_since(since) >= measured.grace_period);
@@ -158,7 +159,7 @@ impl SignalHistory {
         {
             self.last_failure = Some((now, measured));
         }
-        let recovering = self.recent_failure(now).filter(|last| last.signal != Signal::Track);
+        let recovering = self.recent_failure(now).filter(|last| last.signal != ReadinessSignal::Track);
         let recovering = recovering.map_or(0, |last| last.failing_services);
         let backing_off = self.backoff.filter(|b| now < b.until).map_or(0, |b| b.failed_services);
         let unready =
@@ -175,7 +176,8 @@ impl SignalHistory {
     /// Starts a backoff if this signal was failing when the node lost the group.
     fn start_backoff(&mut self, now: Instant) {
         let Some(failure) = self.recent_failure(now) else { return };
-        let (first, longest) = if failure.owner_only { OWNER_ONLY_BACKOFF_RANGE } else { BACKOFF_RANGE };
+        let (first, longest) =
+            if failure.visible_only_to_owner { OWNER_ONLY_BACKOFF_RANGE } else { BACKOFF_RANGE };
         let previous = self.backoff.filter(|b| now.duration_since(b.until) < LOSS_HISTORY_TTL);
         let length = previous.map_or(first, |b| (b.duration * BACKOFF_FACTOR).clamp(first, longest));
         self.backoff = Some(Backoff {
@@ -206,8 +208,10 @@ mod tests {
 
     #[test]
     fn owner_has_a_grace_period_and_a_standby_has_none() {
-        let broken =
-            [Measurement { grace_period: GRACE_PERIOD, ..Measurement::failing(Signal::RouteIpv4, 2) }];
+        let broken = [Measurement {
+            grace_period: GRACE_PERIOD,
+            ..Measurement::failing(ReadinessSignal::RouteIpv4, 2)
+        }];
         let mut owner = GroupTracker::default();
         assert_eq!(update_tracker(&mut owner, ServingRole::Serving, &broken, 0), (0, 2));
         assert_eq!(
@@ -223,7 +227,10 @@ mod tests {
 
     #[test]
     fn readiness_failures_add_up_and_stay_uncertain_during_recovery() {
-        let both = [Measurement::failing(Signal::Backends, 2), Measurement::uncertain(Signal::Proxy, 1)];
+        let both = [
+            Measurement::failing(ReadinessSignal::Backends, 2),
+            Measurement::uncertain(ReadinessSignal::Proxy, 1),
+        ];
         let mut standby = GroupTracker::default();
         assert_eq!(update_tracker(&mut standby, ServingRole::Standby, &both, 0), (2, 3));
         assert_eq!(update_tracker(&mut standby, ServingRole::Standby, &[], 2), (0, 2));
@@ -248,8 +255,11 @@ mod tests {
 
     #[test]
     fn backoff_grows_with_each_ownership_loss_and_resets_after_a_switchover_or_an_hour() {
-        let backends = Measurement::failing(Signal::Backends, 1);
-        let hook = Measurement { owner_only: true, ..Measurement::failing(Signal::OwnerHook, 1) };
+        let backends = Measurement::failing(ReadinessSignal::Backends, 1);
+        let hook = Measurement {
+            visible_only_to_owner: true,
+            ..Measurement::failing(ReadinessSignal::OwnerHook, 1)
+        };
         for (failure, expected) in [(backends, [10, 40, 160, 300, 300]), (hook, [60, 240, 960, 3600, 3600])] {
             let (mut tracker, mut s) = (GroupTracker::default(), 0);
             let lengths =
@@ -270,14 +280,19 @@ mod tests {
     #[test]
     fn losing_a_group_without_a_failure_starts_no_backoff() {
         let mut tracker = GroupTracker::default();
-        update_tracker(&mut tracker, ServingRole::Serving, &[Measurement::failing(Signal::Backends, 1)], 0);
+        update_tracker(
+            &mut tracker,
+            ServingRole::Serving,
+            &[Measurement::failing(ReadinessSignal::Backends, 1)],
+            0,
+        );
         update_tracker(&mut tracker, ServingRole::Serving, &[], 5);
         assert_eq!(update_tracker(&mut tracker, ServingRole::Standby, &[], 6), (0, 0));
     }
 
     #[test]
     fn tracked_check_has_a_backoff_but_no_recovery_time() {
-        let failure = Measurement::failing(Signal::Track, 1);
+        let failure = Measurement::failing(ReadinessSignal::Track, 1);
         let mut tracker = GroupTracker::default();
         assert_eq!(update_tracker(&mut tracker, ServingRole::Standby, &[failure], 0), (1, 1));
         assert_eq!(update_tracker(&mut tracker, ServingRole::Standby, &[], 1), (0, 0));

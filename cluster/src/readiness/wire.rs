@@ -3,7 +3,7 @@
 use komainu_proto::cluster as wire;
 use komainu_proto::domain::GroupId;
 
-use super::{GroupReadiness, Readiness, Signals};
+use super::{GroupReadiness, Readiness, ReadinessSignals};
 use crate::state::MAX_GROUPS;
 
 impl Readiness {
@@ -30,8 +30,8 @@ impl Readiness {
                 // The comparison is a strict order only if `unready_services` includes
                 // `failing_services`.
                 unready_services: failing.max(*w.unready.get(at)?),
-                failing_signals: Signals(*w.failing_signals.get(at)?),
-                unready_signals: Signals(*w.unready_signals.get(at)?),
+                failing_signals: ReadinessSignals(*w.failing_signals.get(at)?),
+                unready_signals: ReadinessSignals(*w.unready_signals.get(at)?),
                 routes_withdrawn: *w.withdrawn.get(at)?,
             };
             Some((GroupId(*id), group))

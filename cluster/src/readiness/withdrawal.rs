@@ -3,7 +3,7 @@
 //! Each balancer decides for itself. The best one never withdraws, because no node is clearly
 //! better than it. A balancer that has withdrawn keeps forwarding the packets that still reach it.
 
-use super::{COMPARISON_DELAY, GroupReadiness};
+use super::{GroupReadiness, READINESS_FAILOVER_DELAY};
 use crate::time::Instant;
 
 /// The state of one balancer's routes for one `all_active` group.
@@ -39,7 +39,7 @@ impl RouteWithdrawal {
             let is_worse = announcing.any(|other| other.is_clearly_better_than(own));
             self.worse_since = is_worse.then(|| self.worse_since.unwrap_or(now));
             self.is_withdrawn =
-                self.worse_since.is_some_and(|since| now.duration_since(since) >= COMPARISON_DELAY);
+                self.worse_since.is_some_and(|since| now.duration_since(since) >= READINESS_FAILOVER_DELAY);
         }
         self.is_withdrawn
     }

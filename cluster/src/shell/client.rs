@@ -10,8 +10,8 @@ use komainu_proto::cluster::{GreetRequest, Sealed};
 use komainu_proto::domain::NodeId;
 use tonic::transport::{Channel, Endpoint};
 
+use crate::encryption::{MessageCipher, MessageKind};
 use crate::lock::lock;
-use crate::seal::{MessageCipher, MessageKind};
 use crate::state::MAX_MEMBERS;
 
 /// Timeout for establishing a connection.

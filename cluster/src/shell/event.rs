@@ -24,7 +24,7 @@ pub(super) enum Event {
     RaftMessage(Box<Message>),
     /// A request for the local Raft core, with its reply channel.
     Request(Request, oneshot::Sender<Result<CommandOutcome, RequestError>>),
-    /// New health check results are queued; see [`super::observed`].
+    /// New health check results are queued; see [`super::observation_queue`].
     HealthResultsQueued,
     /// This node's eligibility to own a group was updated.
     SelfHealth(SelfHealth),

@@ -71,7 +71,7 @@ pub enum QueryError {
 
 /// The operations that [`ClusterHandle`] needs from the running cluster layer. Tests can provide a
 /// mock implementation.
-pub(crate) trait ClusterBackend: Send + Sync {
+pub(crate) trait ClusterOperations: Send + Sync {
     /// Submits a request to the local Raft core.
     fn request(&self, request: Request, answer: oneshot::Sender<Result<CommandOutcome, RequestError>>);
     /// Forwards a request to another node's Raft core.
@@ -112,7 +112,7 @@ pub(crate) trait ClusterBackend: Send + Sync {
 /// A handle to this node's cluster layer. All clones refer to the same instance.
 #[derive(Clone)]
 pub struct ClusterHandle {
-    backend: Arc<dyn ClusterBackend>,
+    operations: Arc<dyn ClusterOperations>,
     view: watch::Receiver<Arc<ClusterView>>,
     session: u64,
     next_sequence: Arc<AtomicU64>,
@@ -127,11 +127,11 @@ impl std::fmt::Debug for ClusterHandle {
 impl ClusterHandle {
     /// Creates a handle. `session` is a random number that identifies this process in proposal IDs.
     pub(crate) fn new(
-        backend: Arc<dyn ClusterBackend>,
+        backend: Arc<dyn ClusterOperations>,
         view: watch::Receiver<Arc<ClusterView>>,
         session: u64,
     ) -> Self {
-        ClusterHandle { backend, view, session, next_sequence: Arc::new(AtomicU64::new(0)) }
+        ClusterHandle { operations: backend, view, session, next_sequence: Arc::new(AtomicU64::new(0)) }
     }
 
     /// Proposes a change to the current leader. The proposal is retried across leader changes and
@@ -146,7 +146,7 @@ impl ClusterHandle {
         change.check_names_and_sizes()?;
         let sequence = self.next_sequence.fetch_add(1, Ordering::Relaxed);
         let id = Some(ProposalId { session: self.session, sequence });
-        let command = Command { id, who: who.to_owned(), wall_ms: self.backend.wall_ms(), change };
+        let command = Command { id, who: who.to_owned(), wall_ms: self.operations.wall_ms(), change };
         let len = command.encode().len();
         command.change.check_len(len)?;
         if len > MAX_COMMAND_LEN {
@@ -214,7 +214,7 @@ impl ClusterHandle {
         let deadline = Instant::now() + PROPOSE_TIMEOUT;
         loop {
             let (answer, result) = oneshot::channel();
-            self.backend.force_standalone(who, answer);
+            self.operations.force_standalone(who, answer);
             match result.await.unwrap_or(Err(RequestError::OutcomeUnknown)) {
                 Ok(outcome) => return Ok(outcome),
                 Err(RequestError::Busy) if Instant::now() + RETRY_DELAY < deadline => {
@@ -230,12 +230,12 @@ impl ClusterHandle {
     /// that time the caller must probe the service network repeatedly and report each result to
     /// [`ClusterHandle::report_probe`].
     pub fn probe_needed(&self) -> watch::Receiver<bool> {
-        self.backend.probe_needed()
+        self.operations.probe_needed()
     }
 
     /// Reports the result of a probe of the service network.
     pub fn report_probe(&self, probe: ProbeResult) {
-        self.backend.report_probe(probe);
+        self.operations.report_probe(probe);
     }
 
     /// Returns a channel with this node's view of the cluster. The view is updated when the state,
@@ -247,29 +247,29 @@ impl ClusterHandle {
 
     /// Returns this node's view of the cluster, with all durations calculated for the current time.
     pub fn current_view(&self) -> ClusterView {
-        self.backend.current_view()
+        self.operations.current_view()
     }
 
     /// Reports this node's health check results. The caller may pass all results or only the
     /// changed ones.
     pub fn report_observations(&self, observations: Vec<HealthObservation>) {
-        self.backend.report_observations(observations);
+        self.operations.report_observations(observations);
     }
 
     /// Reports this node's eligibility to own a group.
     pub fn set_self_health(&self, health: SelfHealth) {
-        self.backend.set_self_health(health);
+        self.operations.set_self_health(health);
     }
 
     /// Reports this node's readiness for each group.
     pub fn set_readiness(&self, readiness: Arc<Readiness>) {
-        self.backend.set_readiness(readiness);
+        self.operations.set_readiness(readiness);
     }
 
     /// Reports that [`crate::api::DataPath::installed_index`] has increased. Without this call, the
     /// increase is noticed within one heartbeat interval.
     pub fn notify_tables_installed(&self) {
-        self.backend.notify_tables_installed();
+        self.operations.notify_tables_installed();
     }
 
     /// Sends a query to the [`super::QueryHandler`] of any node, including this one.
@@ -277,7 +277,7 @@ impl ClusterHandle {
     /// # Errors
     /// Fails if the node does not exist or does not respond.
     pub async fn query(&self, node: NodeId, request: Bytes) -> Result<Bytes, QueryError> {
-        match tokio::time::timeout(QUERY_TIMEOUT, self.backend.query(node, request)).await {
+        match tokio::time::timeout(QUERY_TIMEOUT, self.operations.query(node, request)).await {
             Ok(answer) => answer,
             Err(_) => {
                 let reason = format!("no response within {} s", QUERY_TIMEOUT.as_secs());
@@ -294,7 +294,7 @@ impl ClusterHandle {
     /// the latest.
     pub async fn step_down(&self) {
         let (answer, done) = oneshot::channel();
-        self.backend.step_down(answer);
+        self.operations.step_down(answer);
         // An error means that the cluster layer has already stopped.
         let _ = done.await;
     }
@@ -302,7 +302,7 @@ impl ClusterHandle {
     /// Hands over this node's groups and leadership, then stops. Returns when the threads have
     /// exited. Calling it again has no effect.
     pub async fn shutdown(&self) {
-        self.backend.shutdown().await;
+        self.operations.shutdown().await;
     }
 
     async fn request(&self, request: Request) -> Result<CommandOutcome, ProposeError> {
@@ -314,7 +314,7 @@ impl ClusterHandle {
             let attempt = async {
                 match leader {
                     None => self.request_locally(request.clone()).await,
-                    Some(node) => self.backend.forward(node, request.clone()).await,
+                    Some(node) => self.operations.forward(node, request.clone()).await,
                 }
             };
             let answer = match tokio::time::timeout_at(deadline, attempt).await {
@@ -388,7 +388,7 @@ impl ClusterHandle {
 
     async fn request_locally(&self, request: Request) -> Result<CommandOutcome, RequestError> {
         let (answer, result) = oneshot::channel();
-        self.backend.request(request, answer);
+        self.operations.request(request, answer);
         result.await.unwrap_or(Err(RequestError::OutcomeUnknown))
     }
 }
@@ -409,9 +409,9 @@ mod tests {
     type ScriptedResponses = Mutex<VecDeque<Result<CommandOutcome, RequestError>>>;
 
     /// A mock backend that returns scripted results for both local and forwarded requests.
-    struct MockBackend(ScriptedResponses);
+    struct MockClusterOperations(ScriptedResponses);
 
-    impl ClusterBackend for MockBackend {
+    impl ClusterOperations for MockClusterOperations {
         fn request(&self, _: Request, answer: oneshot::Sender<Result<CommandOutcome, RequestError>>) {
             let next =
                 self.0.lock().unwrap().pop_front().expect("the mock has a scripted result for every request");
@@ -509,7 +509,8 @@ mod tests {
     /// had no such member, so the operator was told that the removal was impossible.
     #[tokio::test(start_paused = true)]
     async fn leave_succeeds_if_the_leader_exits_before_replying() {
-        let script = MockBackend(Mutex::new([Err(RequestError::OutcomeUnknown), no_such_node()].into()));
+        let script =
+            MockClusterOperations(Mutex::new([Err(RequestError::OutcomeUnknown), no_such_node()].into()));
         let (views, known) = watch::channel(view_with_members(&[1, 2, 3]));
         let handle = ClusterHandle::new(Arc::new(script), known, 1);
         let leave = tokio::spawn(async move { handle.leave(NodeId(3), "somebody").await });
@@ -522,7 +523,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn leave_fails_for_a_node_that_was_never_a_member() {
-        let script = MockBackend(Mutex::new([no_such_node()].into()));
+        let script = MockClusterOperations(Mutex::new([no_such_node()].into()));
         let (_tell, known) = watch::channel(view_with_members(&[1, 2]));
         let handle = ClusterHandle::new(Arc::new(script), known, 1);
         let refused = handle.leave(NodeId(3), "somebody").await;

@@ -10,15 +10,15 @@
 //! A panic in one of the three threads aborts the process, because a crash causes a failover while
 //! a partly working node causes an outage.
 
-mod beat;
 mod client;
 mod clock;
-mod driver;
+mod critical_threads;
 mod event;
-mod guard;
 mod handle;
+mod heartbeat_thread;
 mod listener;
-mod observed;
+mod observation_queue;
+mod raft_thread;
 mod server;
 mod settings;
 mod stalls;
@@ -35,7 +35,7 @@ mod wire;
 mod writer;
 
 pub use clock::wall_ms;
-pub use guard::enable_realtime_scheduling;
+pub use critical_threads::enable_realtime_scheduling;
 pub use handle::{ClusterHandle, ProposeError, QueryError};
 pub use settings::{PairSettings, QueryHandler, SecondPath, Settings, StartError};
 pub use stalls::StallStats;

@@ -16,8 +16,8 @@ use super::listener::AuthenticatedFlag;
 use super::settings::QueryHandler;
 use super::wire::{self, PeerRequest};
 use crate::core::RequestError;
+use crate::encryption::{DecryptError, MessageCipher, MessageKind, ReplayGuard, SessionId};
 use crate::lock::lock;
-use crate::seal::{DecryptError, MessageCipher, MessageKind, ReplayGuard, SessionId};
 
 /// Maximum size of a Raft message: several times the snapshot of the largest state that the
 /// configuration limits allow.

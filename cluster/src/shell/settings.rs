@@ -12,8 +12,8 @@ use tonic::service::Routes;
 use crate::api::NodeIdentity;
 use crate::core::Peer;
 use crate::death_notice::DeathNoticeMemory;
+use crate::encryption::{ClusterKey, KeyError};
 use crate::pair::{OrphanedChanges, PairPolicy};
-use crate::seal::{ClusterKey, KeyError};
 use crate::store::StoreError;
 use crate::timing::{Timing, TimingError};
 
@@ -82,7 +82,7 @@ pub trait SecondPath: Send + Sync {
     /// Receives the next datagram, if any, and returns its length and source MAC address.
     fn receive(&self, buffer: &mut [u8]) -> Option<(usize, [u8; 6])>;
     /// Reports that an authentic datagram of this cluster came from this MAC address.
-    fn heard(&self, station: [u8; 6]);
+    fn record_peer_mac(&self, station: [u8; 6]);
 }
 
 /// Handles queries from other nodes about this node's data path (counters, flows, traces).

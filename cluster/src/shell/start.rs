@@ -16,14 +16,14 @@ use komainu_proto::domain::NodeId;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 
-use super::beat::{HeartbeatThread, Waker};
 use super::client::{Client, MAX_REQUEST_LEN};
 use super::clock;
-use super::driver::RaftThread;
 use super::event::{Event, MAX_QUEUED_EVENTS};
-use super::handle::{ClusterBackend, ClusterHandle, QueryError};
+use super::handle::{ClusterHandle, ClusterOperations, QueryError};
+use super::heartbeat_thread::{HeartbeatThread, Waker};
 use super::listener::IncomingConnections;
-use super::observed::ObservationQueue;
+use super::observation_queue::ObservationQueue;
+use super::raft_thread::RaftThread;
 use super::server::PeerService;
 use super::settings::{QueryHandler, Settings, StartError};
 use super::streams::RaftStreams;
@@ -33,12 +33,12 @@ use super::wire::{self, PeerRequest};
 use super::writer::StoreWriter;
 use crate::api::{HealthObservation, SelfHealth, SharedDataPath};
 use crate::core::{Config, RaftCore, Request, RequestError};
+use crate::encryption::{KeyError, MessageCipher};
 use crate::lease::LeaseCore;
 use crate::lock::lock;
 use crate::own_ports::OwnPortGuard;
 use crate::pair::ProbeResult;
 use crate::readiness::Readiness;
-use crate::seal::{KeyError, MessageCipher};
 use crate::state::CommandOutcome;
 use crate::store::{self, Store};
 
@@ -315,7 +315,7 @@ impl RunningCluster {
     }
 }
 
-impl ClusterBackend for RunningCluster {
+impl ClusterOperations for RunningCluster {
     fn request(&self, request: Request, answer: oneshot::Sender<Result<CommandOutcome, RequestError>>) {
         if let Err(TrySendError::Full(Event::Request(_, answer))) =
             self.events.try_send(Event::Request(request, answer))

@@ -21,7 +21,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::client::{Connection, connect, describe_peer};
 use super::event::Event;
-use crate::seal::{ClusterKey, MessageCipher, MessageKind};
+use crate::encryption::{ClusterKey, MessageCipher, MessageKind};
 
 /// Capacity of the queue for one peer. Raft itself has at most 64 messages with entries in flight.
 const MAX_QUEUED_MESSAGES: usize = 256;

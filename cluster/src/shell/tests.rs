@@ -19,7 +19,7 @@ use komainu_proto::domain::{
 use super::*;
 use crate::api::{DataPath, LeaseUpdate, NodeIdentity, SelfHealth, SharedDataPath};
 use crate::core::Peer;
-use crate::seal::ClusterKey;
+use crate::encryption::ClusterKey;
 use crate::state::{Change, Rejection, State};
 use crate::timing::Timing;
 
@@ -48,7 +48,7 @@ impl DataPath for MockDataPath {
 impl MockDataPath {
     fn answers_for_any_group(&self) -> bool {
         let now = clock::monotonic_now();
-        self.leases.lock().expect("no panic").values().any(|l| now < l.answer_until)
+        self.leases.lock().expect("no panic").values().any(|l| now < l.answer_arp_until)
     }
 }
 
@@ -123,7 +123,7 @@ impl Cluster {
         let lane = Arc::new(MockDataPath::default());
         let data_path = (self.role(id) == Role::Balancer).then(|| lane.clone() as SharedDataPath);
         let handle = start(self.settings(id), data_path, Arc::new(EchoHandler)).expect("starts");
-        handle.set_self_health(SelfHealth { links_up: true, forwarding: true, ..SelfHealth::default() });
+        handle.set_self_health(SelfHealth { links_up: true, is_forwarding: true, ..SelfHealth::default() });
         let mut view = handle.view();
         let (installing, reports) = (lane.clone(), handle.clone());
         let installer = tokio::spawn(async move {

@@ -21,7 +21,7 @@ use super::server::PeerService;
 use super::streams::RaftStreams;
 use super::wire::{self, PeerRequest};
 use super::*;
-use crate::seal::{ClusterKey, MessageCipher, MessageKind};
+use crate::encryption::{ClusterKey, MessageCipher, MessageKind};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 

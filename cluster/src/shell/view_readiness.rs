@@ -3,7 +3,7 @@
 use komainu_proto::domain::{GroupId, NodeId, Role};
 
 use super::view::{ClusterView, MemberView};
-use crate::readiness::{GroupReadiness, Signal, Signals};
+use crate::readiness::{GroupReadiness, ReadinessSignal, ReadinessSignals};
 use crate::state::GroupState;
 
 impl ClusterView {
@@ -15,17 +15,20 @@ impl ClusterView {
 
     /// Returns every readiness signal that fails on a live balancer for a group, including signals
     /// that fail on all balancers.
-    pub fn failing_signals(&self, node: NodeId, group: GroupId) -> Signals {
+    pub fn failing_signals(&self, node: NodeId, group: GroupId) -> ReadinessSignals {
         let mut signals = self.readiness(node, group).map(|r| r.failing_signals).unwrap_or_default();
         let Some(member) = self.live_member(node).filter(|m| m.node.role == Role::Balancer) else {
             return signals;
         };
         let health = member.health.as_ref();
         for (signal, fails) in [
-            (Signal::Membership, member.raft_id.is_none() || (node == self.node.id && self.raft_id == 0)),
-            (Signal::DataPath, health.is_some_and(|h| !h.forwarding)),
-            (Signal::Links, health.is_some_and(|h| !h.links_up)),
-            (Signal::Gateway, health.is_some_and(|h| h.gateway_reachable == Some(false))),
+            (
+                ReadinessSignal::Membership,
+                member.raft_id.is_none() || (node == self.node.id && self.raft_id == 0),
+            ),
+            (ReadinessSignal::DataPath, health.is_some_and(|h| !h.is_forwarding)),
+            (ReadinessSignal::Links, health.is_some_and(|h| !h.links_up)),
+            (ReadinessSignal::Gateway, health.is_some_and(|h| h.gateway_reachable == Some(false))),
         ] {
             if fails {
                 signals.insert(signal);
@@ -36,18 +39,18 @@ impl ClusterView {
 
     /// Returns the failing readiness signals of a node if another eligible balancer is clearly
     /// better for the group.
-    pub fn signals_worse_than_peers(&self, node: NodeId, group: GroupId) -> Option<Signals> {
+    pub fn signals_worse_than_peers(&self, node: NodeId, group: GroupId) -> Option<ReadinessSignals> {
         let mut others = self.members.iter().filter(|m| m.raft_id.is_some());
         others.find_map(|other| self.signals_worse_than(node, other.node.id, group))
     }
 
     /// Returns the failing readiness signals of node `to` if the group's owner is clearly better.
     /// The leader does not execute a switchover to such a node.
-    pub fn signals_blocking_switchover(&self, group: &GroupState, to: NodeId) -> Option<Signals> {
+    pub fn signals_blocking_switchover(&self, group: &GroupState, to: NodeId) -> Option<ReadinessSignals> {
         self.signals_worse_than(to, group.owner?, group.id)
     }
 
-    fn signals_worse_than(&self, node: NodeId, other: NodeId, group: GroupId) -> Option<Signals> {
+    fn signals_worse_than(&self, node: NodeId, other: NodeId, group: GroupId) -> Option<ReadinessSignals> {
         let is_eligible = self.live_member(other)?.health.as_ref()?.is_eligible();
         let (own, other) = (self.readiness(node, group)?, self.readiness(other, group)?);
         (is_eligible && other.is_clearly_better_than(&own)).then(|| own.signals_worse_than(&other))

@@ -6,8 +6,8 @@ use std::thread::{self, JoinHandle};
 
 use crossbeam_channel::{Receiver, Sender};
 
+use super::critical_threads::{AbortOnPanic, raise_thread_priority};
 use super::event::Event;
-use super::guard::{AbortOnPanic, raise_thread_priority};
 use crate::raft::StoreWrite;
 use crate::store::{Store, StoreError};
 

@@ -11,7 +11,7 @@ use super::time::SimTime;
 use crate::raft::RaftId;
 use crate::state::State;
 use crate::time::Instant;
-use crate::timeline::first_epoch;
+use crate::timeline::timeline_start_epoch;
 
 /// Number of recent states that are kept for comparison with slower nodes.
 const MAX_STATES: usize = 512;
@@ -30,7 +30,7 @@ pub struct InvariantChecker {
     /// The revision and author of every acknowledged change.
     acknowledged_changes: Vec<(u64, String)>,
     /// The authors of the changes that a node saved to disk before it discarded its log history.
-    orphaned_authors: BTreeSet<String>,
+    orphaned_change_authors: BTreeSet<String>,
 }
 
 impl InvariantChecker {
@@ -45,7 +45,7 @@ impl InvariantChecker {
     ) -> Result<(), String> {
         let groups: BTreeSet<GroupId> = machines.values().flat_map(|m| m.leases.keys().copied()).collect();
         for group in groups {
-            let timeline = |epoch: u64| epoch / first_epoch(1);
+            let timeline = |epoch: u64| epoch / timeline_start_epoch(1);
             let holders: Vec<(NodeId, u64)> = machines
                 .values()
                 .filter(|m| !m.has_undetected_pause(t))
@@ -126,7 +126,7 @@ impl InvariantChecker {
 
     /// Records that the changes of these authors were saved as orphaned.
     pub fn record_orphaned_changes(&mut self, who: impl Iterator<Item = String>) {
-        self.orphaned_authors.extend(who);
+        self.orphaned_change_authors.extend(who);
     }
 
     /// Returns the number of acknowledged changes.
@@ -141,7 +141,7 @@ impl InvariantChecker {
         for (revision, who) in self.acknowledged_changes.iter().filter(|(revision, _)| *revision >= first) {
             match state.revision(*revision) {
                 Some(r) if r.who == *who => {}
-                _ if self.orphaned_authors.contains(who) => {}
+                _ if self.orphaned_change_authors.contains(who) => {}
                 found => {
                     return Err(format!(
                         "revision {revision} was acknowledged to {who}, but its author in the state is {:?}",

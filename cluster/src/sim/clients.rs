@@ -15,11 +15,11 @@ use super::machine::Machine;
 use super::random::Random;
 use super::time::{MS, SimTime};
 use super::world::World;
+use crate::encryption::{MessageKind, SessionId};
 use crate::flowsync::{
     Change, FlowSyncKey, FlowSyncRecord, OutgoingDatagram, ReceivedChanges, SyncStep, Urgency,
 };
 use crate::ownership::GroupOwnership;
-use crate::seal::{MessageKind, SessionId};
 
 /// Maximum interval between two checks of the leases and flow tables.
 const CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(50);
@@ -270,7 +270,7 @@ impl World {
         let copies = if r.chance_ppm(w.duplicate_ppm) { 2 } else { 1 };
         let delays: Vec<SimTime> = (0..copies)
             .map(|_| {
-                let longest = if r.chance_ppm(w.late_ppm) { w.max_late_delay } else { w.delay };
+                let longest = if r.chance_ppm(w.late_datagram_ppm) { w.max_late_delay } else { w.delay };
                 r.between(longest / 5, longest)
             })
             .collect();

@@ -12,13 +12,13 @@ pub struct SimConditions {
     /// The maximum normal network delay in nanoseconds.
     pub delay: SimTime,
     /// The share of datagrams that are delayed by up to `max_late_delay`, in ppm.
-    pub late_ppm: u32,
+    pub late_datagram_ppm: u32,
     /// The maximum delay of a late datagram in nanoseconds.
     pub max_late_delay: SimTime,
     /// The maximum normal fsync duration in nanoseconds.
-    pub fsync: SimTime,
+    pub fsync_duration: SimTime,
     /// The share of fsyncs that take up to `max_slow_fsync`, in ppm.
-    pub slow_ppm: u32,
+    pub slow_fsync_ppm: u32,
     /// The maximum duration of a slow fsync in nanoseconds.
     pub max_slow_fsync: SimTime,
 }
@@ -29,10 +29,10 @@ impl SimConditions {
         loss_ppm: 0,
         duplicate_ppm: 0,
         delay: MS / 2,
-        late_ppm: 0,
+        late_datagram_ppm: 0,
         max_late_delay: MS,
-        fsync: 2 * MS,
-        slow_ppm: 0,
+        fsync_duration: 2 * MS,
+        slow_fsync_ppm: 0,
         max_slow_fsync: MS,
     };
 }

@@ -62,7 +62,7 @@ pub(super) enum Event {
         node: u64,
         generation: u64,
     },
-    OrphansSaved {
+    OrphanedChangesSaved {
         node: u64,
         generation: u64,
         authors: Vec<String>,

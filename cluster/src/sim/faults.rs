@@ -26,7 +26,7 @@ const PAIR_RECOVERY_LIMIT: SimTime = 12_000 * MS;
 const FLOW_SYNC_LIMIT: SimTime = 6_000 * MS;
 /// One in this many simulation runs encodes its heartbeats to bytes; the others pass them as
 /// structs. A test verifies that encoding does not change a run.
-const ENCODED_RUN_PERIOD: u64 = 8;
+const RUNS_PER_HEARTBEAT_ENCODING_RUN: u64 = 8;
 /// One in this many runs ends with a fault that only the readiness comparison between balancers
 /// detects.
 const READINESS_RUN_PERIOD: u64 = 256;
@@ -93,7 +93,7 @@ pub(super) fn build_world(plan: &Plan, verbose: bool) -> World {
     let mut w = World::new(plan.world_seed, &plan.roles, plan.timing_profile.timing());
     w.verbose = verbose;
     w.all_active = plan.all_active;
-    w.encode_heartbeats = verbose || plan.seed.is_multiple_of(ENCODED_RUN_PERIOD);
+    w.encode_heartbeats = verbose || plan.seed.is_multiple_of(RUNS_PER_HEARTBEAT_ENCODING_RUN);
     if let Some(policy) = plan.pair_policy {
         w.configure_pair(policy);
     }
@@ -452,8 +452,8 @@ fn check_recovery(w: &mut World, plan: &Plan) -> Result<(), Violation> {
 mod tests {
     use std::sync::Mutex;
 
+    use super::super::cli::for_each_seed;
     use super::super::event::MAX_BACKLOG_DATAGRAMS;
-    use super::super::program::for_each_seed;
     use super::*;
     use crate::rules::SafetyRule;
 

@@ -7,12 +7,12 @@ use komainu_proto::domain::{BackendId, GroupId, NodeId, ServiceId};
 
 use super::random::Random;
 use super::time::SimTime;
+use crate::encryption::{MessageKind, SessionId};
 use crate::flowsync::model::SimFlowTable;
 use crate::flowsync::{
     AckReport, DataDatagram, FlowExchange, FlowSyncKey, FlowSyncRecord, data_aad, report_aad,
 };
 use crate::ownership::GroupOwnership;
-use crate::seal::{MessageKind, SessionId};
 use crate::time::Instant;
 
 /// The flow synchronisation state of one process.

@@ -74,7 +74,7 @@ impl World {
         if turn == 0 {
             // Do not revoke the leases of a newer process.
             if machine.generation == dead.generation && !SafetyRule::SilenceFirst.is_disabled() {
-                machine.leases.values_mut().for_each(|lease| lease.answer_until = Default::default());
+                machine.leases.values_mut().for_each(|lease| lease.answer_arp_until = Default::default());
             }
             self.log(node, || "stops answering; its monitor sends the death notice".to_owned());
         }

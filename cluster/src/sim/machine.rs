@@ -109,7 +109,7 @@ pub struct Process {
     pub pending_writes: VecDeque<(StoreWrite, SimTime)>,
     /// The log index of the last cluster state for which the installation of forwarding tables was
     /// scheduled.
-    pub planned_index: u64,
+    pub scheduled_table_index: u64,
     /// The log index of the last cluster state that the simulator inspected.
     pub applied_index: u64,
     /// The values last written to the transcript: whether the node leads, its term and its voters.
@@ -224,7 +224,7 @@ impl Machine {
         let lease_core = core.lease_core();
         lease_core.lock().expect("no panic").set_self_health(crate::api::SelfHealth {
             links_up: self.is_eligible,
-            forwarding: true,
+            is_forwarding: true,
             ..Default::default()
         });
         self.pause_evidence = PauseEvidence::default();
@@ -234,7 +234,7 @@ impl Machine {
             lease_core,
             flow_sync: None,
             pending_writes: VecDeque::new(),
-            planned_index: 0,
+            scheduled_table_index: 0,
             applied_index: 0,
             logged_role: (false, 0, Vec::new()),
         });
@@ -273,6 +273,6 @@ impl Machine {
         if self.halted_since.is_some() {
             return None;
         }
-        (lease.answer_until > self.clock_at(t)).then_some(lease.epoch)
+        (lease.answer_arp_until > self.clock_at(t)).then_some(lease.epoch)
     }
 }

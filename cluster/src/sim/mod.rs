@@ -7,14 +7,15 @@
 //! invariants are checked after every event ([`check`]), and once the faults stop, the cluster must
 //! recover within a deadline.
 
-mod active;
+mod all_active;
 pub mod check;
+pub mod cli;
 mod clients;
 pub mod conditions;
+#[cfg(test)]
+mod eligibility;
 pub mod event;
 pub mod faults;
-#[cfg(test)]
-mod fitness;
 pub mod flow_sync;
 mod lifecycle;
 pub mod machine;
@@ -23,7 +24,6 @@ mod pair_plan;
 pub mod pairs;
 mod pause_evidence;
 pub mod plan;
-pub mod program;
 mod random;
 mod readiness;
 #[cfg(test)]

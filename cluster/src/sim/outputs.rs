@@ -74,7 +74,11 @@ impl World {
                 let source = node_address(node);
                 let arrival = match self.encode_heartbeats {
                     true => IncomingMessage::Heartbeat(source, beat.encode().0, t),
-                    false => IncomingMessage::DecodedHeartbeat(source, Arc::new(as_decoded(*beat)), t),
+                    false => IncomingMessage::DecodedHeartbeat(
+                        source,
+                        Arc::new(simulate_encoding_round_trip(*beat)),
+                        t,
+                    ),
                 };
                 let len = if let IncomingMessage::Heartbeat(_, data, _) = &arrival { data.len() } else { 0 };
                 self.heartbeat_stats = (self.heartbeat_stats.0 + 1, self.heartbeat_stats.1 + len as u64);
@@ -118,7 +122,11 @@ impl World {
             }
             Output::Persist(write) => {
                 let w = self.conditions;
-                let duration = if self.random.chance_ppm(w.slow_ppm) { w.max_slow_fsync } else { w.fsync };
+                let duration = if self.random.chance_ppm(w.slow_fsync_ppm) {
+                    w.max_slow_fsync
+                } else {
+                    w.fsync_duration
+                };
                 let duration = self.random.between(duration / 10, duration);
                 let machine = self.machine(node);
                 let duration = machine.slow_fsync.unwrap_or(duration);
@@ -151,13 +159,13 @@ impl World {
                 }
                 Ok(())
             }
-            Output::ProbeSegment { enabled: on } => {
+            Output::ProbeServiceNetwork { enabled: on } => {
                 self.set_probing(node, on);
                 Ok(())
             }
             Output::OrphanedChanges(orphaned) => {
                 let who = orphaned.changes.iter().map(|r| r.who.clone()).collect();
-                self.save_orphans(node, who);
+                self.save_orphaned_changes(node, who);
                 Ok(())
             }
             Output::StateChanged => {
@@ -169,8 +177,8 @@ impl World {
                 let index = state.index;
                 let before = std::mem::replace(&mut p.applied_index, index);
                 machine.standalone = state.solo.is_some();
-                if index > p.planned_index && machine.identity.role == Role::Balancer {
-                    p.planned_index = index;
+                if index > p.scheduled_table_index && machine.identity.role == Role::Balancer {
+                    p.scheduled_table_index = index;
                     self.schedule_event(
                         t + duration,
                         Event::TablesInstalled { node, generation, log_index: index },
@@ -238,13 +246,13 @@ impl World {
     /// Returns a random network delay.
     pub(super) fn random_network_delay(&mut self) -> SimTime {
         let w = self.conditions;
-        let longest = if self.random.chance_ppm(w.late_ppm) { w.max_late_delay } else { w.delay };
+        let longest = if self.random.chance_ppm(w.late_datagram_ppm) { w.max_late_delay } else { w.delay };
         self.random.between(longest / 5, longest)
     }
 }
 
 /// Returns the heartbeat as it would be after encoding and decoding, without the cost of doing so.
-fn as_decoded(mut beat: lease::Heartbeat) -> lease::Heartbeat {
+fn simulate_encoding_round_trip(mut beat: lease::Heartbeat) -> lease::Heartbeat {
     for (_, left) in &mut beat.held_leases {
         *left = Duration::from_millis(left.as_millis() as u64);
     }

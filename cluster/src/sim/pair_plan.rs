@@ -59,10 +59,10 @@ impl Plan {
             loss_ppm: some(r, 150_000) as u32,
             duplicate_ppm: some(r, 100_000) as u32,
             delay: r.between(MS / 10, 3 * MS),
-            late_ppm: some(r, 30_000) as u32,
+            late_datagram_ppm: some(r, 30_000) as u32,
             max_late_delay: r.between(10 * MS, 400 * MS),
-            fsync: r.between(MS, 15 * MS),
-            slow_ppm: some(r, 30_000) as u32,
+            fsync_duration: r.between(MS, 15 * MS),
+            slow_fsync_ppm: some(r, 30_000) as u32,
             max_slow_fsync: r.between(20 * MS, 300 * MS),
         };
         let most_drift = r.below(MAX_DRIFT_PPM as u64 + 1) as i64;

@@ -58,7 +58,7 @@ impl World {
 
     /// Checks the lease invariant, allowing two owners in a partitioned pair.
     pub(super) fn check_leases(&mut self) -> Result<(), String> {
-        let split = self.service_network.is_second_path && self.may_both_answer();
+        let split = self.service_network.is_second_path && self.is_split_brain_allowed();
         let t = self.now;
         let World { checker, machines, .. } = self;
         checker.check_leases(machines, t, split)
@@ -80,7 +80,7 @@ impl World {
         }
     }
 
-    fn may_both_answer(&mut self) -> bool {
+    fn is_split_brain_allowed(&mut self) -> bool {
         if self.machines.values().any(|m| m.pair_policy != PairPolicy::Availability) {
             return false;
         }
@@ -183,14 +183,17 @@ impl World {
         self.process_node_outputs(node)
     }
 
-    pub(super) fn save_orphans(&mut self, node: u64, who: Vec<String>) {
+    pub(super) fn save_orphaned_changes(&mut self, node: u64, who: Vec<String>) {
         let duration = self.random.between(MS, 10 * MS);
         let generation = self.machine(node).generation;
         self.log(node, || format!("saves the orphaned changes of {who:?}"));
-        self.schedule_event(self.now + duration, Event::OrphansSaved { node, generation, authors: who });
+        self.schedule_event(
+            self.now + duration,
+            Event::OrphanedChangesSaved { node, generation, authors: who },
+        );
     }
 
-    pub(super) fn handle_orphans_saved(
+    pub(super) fn handle_orphaned_changes_saved(
         &mut self,
         node: u64,
         generation: u64,
@@ -203,12 +206,12 @@ impl World {
         }
         if machine.paused_until > t {
             let until = machine.paused_until;
-            self.schedule_event(until + 1, Event::OrphansSaved { node, generation, authors: who });
+            self.schedule_event(until + 1, Event::OrphanedChangesSaved { node, generation, authors: who });
             return Ok(());
         }
         let now = machine.now(t);
         let Some(p) = &mut machine.process else { return Ok(()) };
-        p.core.handle_orphans_saved(true, now);
+        p.core.handle_orphaned_changes_saved(true, now);
         self.checker.record_orphaned_changes(who.into_iter());
         self.process_node_outputs(node)
     }
@@ -242,8 +245,8 @@ pub fn pair_can_lose_a_disk(w: &World) -> bool {
 mod tests {
     use std::sync::Mutex;
 
+    use super::super::cli::for_each_seed;
     use super::super::plan::FIRST_PAIR_SEED;
-    use super::super::program::for_each_seed;
     use super::*;
     use crate::core::Request;
     use crate::timing::Timing;

@@ -256,10 +256,10 @@ impl Plan {
             loss_ppm: some(r, 200_000) as u32,
             duplicate_ppm: some(r, 100_000) as u32,
             delay: r.between(MS / 10, 3 * MS),
-            late_ppm: some(r, 50_000) as u32,
+            late_datagram_ppm: some(r, 50_000) as u32,
             max_late_delay: r.between(10 * MS, 1_000 * MS),
-            fsync: r.between(MS, 15 * MS),
-            slow_ppm: some(r, 50_000) as u32,
+            fsync_duration: r.between(MS, 15 * MS),
+            slow_fsync_ppm: some(r, 50_000) as u32,
             max_slow_fsync: r.between(20 * MS, 500 * MS),
         };
         let most_drift = r.below(MAX_DRIFT_PPM as u64 + 1) as i64;

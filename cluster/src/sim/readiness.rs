@@ -9,7 +9,7 @@ use komainu_proto::domain::{GroupId, Role};
 
 use super::time::{MS, SimTime};
 use super::world::World;
-use crate::readiness::{GroupTracker, Measurement, Readiness, ServingRole, Signal};
+use crate::readiness::{GroupTracker, Measurement, Readiness, ReadinessSignal, ServingRole};
 
 /// The group that the faults affect.
 const GROUP: GroupId = GroupId(1);
@@ -42,10 +42,10 @@ impl BackendPath {
     fn measure(&self, t: SimTime) -> Measurement {
         match self.state_changes.iter().rev().find(|(at, _)| at + self.detection_delay <= t) {
             Some((at, _)) if t < at + self.detection_delay + UNCERTAIN_PERIOD => {
-                Measurement::uncertain(Signal::Backends, 1)
+                Measurement::uncertain(ReadinessSignal::Backends, 1)
             }
-            Some((_, true)) => Measurement::failing(Signal::Backends, 1),
-            _ => Measurement::failing(Signal::Backends, 0),
+            Some((_, true)) => Measurement::failing(ReadinessSignal::Backends, 1),
+            _ => Measurement::failing(ReadinessSignal::Backends, 0),
         }
     }
 }

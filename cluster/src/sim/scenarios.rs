@@ -536,9 +536,9 @@ fn stopping_the_owner_on_a_busy_machine_loses_no_datagram() {
         let owner = w.owner(GROUP).unwrap();
         w.conditions = SimConditions {
             delay: 4 * MS,
-            fsync: 15 * MS,
+            fsync_duration: 15 * MS,
             loss_ppm: 10_000,
-            late_ppm: 50_000,
+            late_datagram_ppm: 50_000,
             max_late_delay: 12 * MS,
             ..SimConditions::HEALTHY
         };
@@ -554,7 +554,7 @@ fn switchover_waits_for_a_slow_disk_without_losing_traffic() {
     for seed in 0..10 {
         let mut w = form_test_cluster(seed, &PAIR_AND_WITNESS, 1);
         let (owner, leader) = (w.owner(GROUP).unwrap(), w.leader().unwrap());
-        w.conditions = SimConditions { fsync: 1_500 * MS, ..SimConditions::HEALTHY };
+        w.conditions = SimConditions { fsync_duration: 1_500 * MS, ..SimConditions::HEALTHY };
         w.switchover(leader, "g0", None).unwrap();
         for _ in 0..60_000 {
             w.run_for(MS / 10).unwrap();

@@ -63,7 +63,7 @@ impl Machine {
         let stamps = [
             beat.ack.map(|e| (e.instance_id, e.sent_at)),
             beat.contact_deadline.map(|c| (c.instance_id, c.base_time)),
-            beat.other_timeline_echo.map(|m| (m.instance_id, m.sent_at)),
+            beat.other_timeline_ack.map(|m| (m.instance_id, m.sent_at)),
         ];
         let since = self.pause_evidence.valid_since;
         for (_, stamp) in stamps.into_iter().flatten().filter(|(i, stamp)| *i == me && *stamp >= since) {

@@ -124,7 +124,7 @@ impl World {
     pub fn restart_transcript(&mut self) {
         self.transcript.clear();
         self.transcript_start = self.now;
-        self.conditions = SimConditions { delay: 1, fsync: 1, ..SimConditions::HEALTHY };
+        self.conditions = SimConditions { delay: 1, fsync_duration: 1, ..SimConditions::HEALTHY };
     }
 
     /// Runs until the simulated time `until`, or until `done` returns true after an event.
@@ -276,7 +276,7 @@ impl World {
         machine.is_eligible = is_eligible;
         if let Some(p) = &machine.process {
             let health =
-                crate::api::SelfHealth { links_up: is_eligible, forwarding: true, ..Default::default() };
+                crate::api::SelfHealth { links_up: is_eligible, is_forwarding: true, ..Default::default() };
             p.lease_core.lock().expect("no panic").set_self_health(health);
         }
         self.process_node_outputs(node)
@@ -355,8 +355,8 @@ impl World {
             }
             Event::ClientAction => self.run_client_action(),
             Event::Probe { node, generation } => self.step_probe(node, generation),
-            Event::OrphansSaved { node, generation, authors: who } => {
-                self.handle_orphans_saved(node, generation, who)
+            Event::OrphanedChangesSaved { node, generation, authors: who } => {
+                self.handle_orphaned_changes_saved(node, generation, who)
             }
             Event::MonitorStep { node, dead_process: dead, step: turn } => {
                 self.run_monitor(node, dead, turn);

@@ -17,7 +17,7 @@ use super::events::{EventKind, truncate_reason};
 use super::limits::{MAX_HEALTH_UPDATES, MAX_MEMBERS, MAX_PROPOSAL_RESULTS};
 use super::member::{Member, PendingJoin, PendingRemoval};
 use super::model::{Drain, PendingConfirm, ProposalResult, ServiceState, State, SwitchoverTarget};
-use super::relaxed;
+use super::relaxed_rules;
 
 /// The allowed range of `confirm_within`, the time to confirm a configuration change. A person
 /// needs at least a second, and an hour covers a maintenance window.
@@ -265,9 +265,9 @@ impl State {
     /// so this release must reject it too.
     fn check_relaxed_rules(&self, service: &domain::Service) -> Result<(), Rejection> {
         let mut services = self.document().services;
-        let before = relaxed::has_client_ca_for_other_hosts(&services);
+        let before = relaxed_rules::has_client_ca_for_other_hosts(&services);
         services.push(service.clone());
-        if before || !relaxed::has_client_ca_for_other_hosts(&services) {
+        if before || !relaxed_rules::has_client_ca_for_other_hosts(&services) {
             return Ok(());
         }
         Err(Rejection::Value {

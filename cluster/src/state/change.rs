@@ -19,7 +19,7 @@ use super::member::Member;
 use super::order::{AcmeAccount, CertificateOrder};
 use super::pool::PoolRecord;
 use super::receiver::{Receiver, ReportedAlerts};
-use super::relaxed;
+use super::relaxed_rules;
 use super::user::PasswordHash;
 use crate::node_identity::NodeIdentity;
 
@@ -344,7 +344,7 @@ pub enum Change {
         /// rejected if the weights have changed again since then.
         changed_index: u64,
     },
-    /// Makes each [`super::HeldAddress`] of a node available to other groups, after the node has
+    /// Makes each [`super::ReservedAddress`] of a node available to other groups, after the node has
     /// installed forwarding tables without the address or its last lease has expired.
     Free {
         /// The node that held the addresses.
@@ -469,11 +469,13 @@ impl Change {
 
     /// Returns a setting in this change that is only valid under a [relaxed](super::relaxed)
     /// validation rule. If there are several, returns the one that needs the newest format.
-    fn relaxed_setting(&self) -> Option<relaxed::RelaxedSetting> {
+    fn relaxed_setting(&self) -> Option<relaxed_rules::RelaxedSetting> {
         match self {
-            Change::Apply { document, .. } => relaxed::newest_relaxed_setting(&document.services),
-            Change::ServiceAdd { service } => relaxed::newest_relaxed_setting(std::slice::from_ref(service)),
-            Change::BackendAdd { backend, .. } => relaxed::relaxed_backend_setting(backend),
+            Change::Apply { document, .. } => relaxed_rules::newest_relaxed_setting(&document.services),
+            Change::ServiceAdd { service } => {
+                relaxed_rules::newest_relaxed_setting(std::slice::from_ref(service))
+            }
+            Change::BackendAdd { backend, .. } => relaxed_rules::relaxed_backend_setting(backend),
             _ => None,
         }
     }

@@ -8,26 +8,26 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use komainu_proto::diagnostics::EventData;
+use komainu_proto::diff_display::DiffDisplay;
 use komainu_proto::domain::{
     self, AdminState, Backend, BackendId, Document, Group, GroupId, Health, Http, Ports, Protocol, Service,
     ServiceId,
 };
-use komainu_proto::shown::DiffDisplay;
 use komainu_proto::{backend_keys, group_keys, health_keys, http_keys, service_keys};
 
 use super::active_backup::BackendRole;
 use super::change::{Command, CommandOutcome, ConfigDiff, ConfigProblem, DiffLine, Rejection};
 use super::events::{EventKind, truncate_reason};
 use super::limits::{MAX_HISTORY_ITEMS, MAX_HISTORY_REVISIONS};
-use super::model::{BackendState, GroupState, HeldAddress, IdCounters, Revision, ServiceState, State};
+use super::model::{BackendState, GroupState, IdCounters, ReservedAddress, Revision, ServiceState, State};
 use super::pool::DnsWithdrawal;
-use super::renamed::{group_addresses, renamed_groups};
+use super::renamed_groups::{group_addresses, renamed_groups};
 use super::slow_start::convert_weight_unit;
 use super::validate::{ValidationContext, validate};
 
 /// The size of the data path's lease table, which is indexed by group ID modulo this number. No two
 /// existing groups may map to the same index.
-const LEASE_CELL_COUNT: u32 = 256;
+const LEASE_TABLE_SLOTS: u32 = 256;
 
 impl State {
     /// Validates a configuration and returns what it would change, without applying it.
@@ -86,7 +86,7 @@ impl State {
                 Some(group) => Arc::new(GroupState { config: config.clone(), ..GroupState::clone(group) }),
                 None => {
                     let id = next_group_id(&mut self.ids, |id| {
-                        let cell = |g: &Arc<GroupState>| g.id.0 % LEASE_CELL_COUNT == id % LEASE_CELL_COUNT;
+                        let cell = |g: &Arc<GroupState>| g.id.0 % LEASE_TABLE_SLOTS == id % LEASE_TABLE_SLOTS;
                         old.iter().any(cell) || self.groups.iter().any(cell)
                     });
                     Arc::new(GroupState {
@@ -107,7 +107,7 @@ impl State {
             let kept: BTreeSet<IpAddr> =
                 self.group(group.id).map(|g| g.addresses().collect()).unwrap_or_default();
             let left = group.addresses().filter(|a| !kept.contains(a));
-            self.held.extend(left.map(|address| HeldAddress { address, node, index }));
+            self.held.extend(left.map(|address| ReservedAddress { address, node, index }));
         }
         // An address that left a group is no longer reserved for its previous owner once it is in a
         // group that the same node owns.
@@ -421,7 +421,8 @@ impl DiffBuilder {
         if from == to {
             return;
         }
-        let (from, mut to) = (escape_control_chars(&from.shown()), escape_control_chars(&to.shown()));
+        let (from, mut to) =
+            (escape_control_chars(&from.to_diff_text()), escape_control_chars(&to.to_diff_text()));
         if from == to {
             to += " (changed)";
         }
@@ -523,7 +524,7 @@ fn group_summary(group: &Group) -> String {
         summary += "; local";
     }
     if !group.local_ports.is_empty() {
-        summary += &format!("; local ports {}", group.local_ports.shown());
+        summary += &format!("; local ports {}", group.local_ports.to_diff_text());
     }
     if !group.track.is_empty() {
         summary += &format!("; tracks {}", tracked_check_names(group));

@@ -11,7 +11,7 @@
 //! itself generated. A new field of a command, service or backend only needs
 //! `#[serde(default, skip_serializing_if = "…")]` with a default that preserves the old behaviour.
 //! The newer format is then needed only when the field is used. A configuration that is only valid
-//! under a relaxed rule needs it too ([`super::relaxed`]). To start a new format, add the lists for
+//! under a relaxed rule needs it too ([`super::relaxed_rules`]). To start a new format, add the lists for
 //! the current one and increment [`NEWEST_FORMAT`].
 
 use std::collections::BTreeMap;

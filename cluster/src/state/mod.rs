@@ -30,7 +30,7 @@
 //!
 //! # Addresses that move between groups
 //!
-//! An address that leaves a group with an owner becomes a [`HeldAddress`], because the owner may
+//! An address that leaves a group with an owner becomes a [`ReservedAddress`], because the owner may
 //! still answer for it until the owner has installed the new forwarding tables or its lease has
 //! expired. No other group can take the address until the leader proposes [`Change::Free`]. Moving
 //! an address therefore takes two applies, and two nodes never answer for it at once.
@@ -43,8 +43,7 @@ mod certificates;
 mod change;
 mod document;
 mod events;
-mod expected;
-mod form;
+mod failed_backends;
 pub mod formats;
 mod limits;
 mod listeners;
@@ -55,12 +54,13 @@ mod orders;
 pub mod paths;
 mod pool;
 mod receiver;
-mod relaxed;
-mod renamed;
+mod relaxed_rules;
+mod renamed_groups;
 mod revocations;
+mod size_checks;
 mod slow_start;
 mod snapshot;
-mod solo;
+mod standalone;
 #[cfg(test)]
 pub(crate) mod tests;
 mod timers;
@@ -85,7 +85,7 @@ pub use limits::{
 };
 pub use member::{Member, PendingJoin, PendingRemoval};
 pub use model::{
-    BackendState, Drain, GroupState, HeldAddress, PendingConfirm, Revision, RevokedCertificate,
+    BackendState, Drain, GroupState, PendingConfirm, ReservedAddress, Revision, RevokedCertificate,
     SLOW_START_SHARES, ServiceState, SlowStart, StandalonePeriod, State, SwitchoverTarget, WeightTransition,
 };
 pub use order::{AcmeAccount, CertificateOrder, Http01Response, OrderAttempt, TxtRecord};

@@ -50,7 +50,7 @@ pub struct State {
     pub drained: Vec<NodeId>,
     /// The addresses that have left a VIP group and that the group's owner may still answer for.
     #[serde(default)]
-    pub held: Vec<HeldAddress>,
+    pub held: Vec<ReservedAddress>,
     /// The configuration revisions, oldest first. The last one is active. [`super::MAX_HISTORY_REVISIONS`]
     /// and [`super::MAX_HISTORY_ITEMS`] limit the size.
     pub history: VecDeque<Arc<Revision>>,
@@ -279,7 +279,7 @@ pub struct WeightTransition {
 
 /// An address that has left a VIP group and that the group's owner may still answer for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeldAddress {
+pub struct ReservedAddress {
     pub address: IpAddr,
     /// The node that may still answer for the address.
     pub node: NodeId,

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::name::{PoolName, PoolNameError};
 pub use self::select::PoolSelection;
-use self::select::TakenBackends;
+use self::select::UsedNamesAndEndpoints;
 use super::change::{Command, CommandOutcome, Rejection};
 use super::document::put_backends;
 use super::events::EventKind;
@@ -69,7 +69,7 @@ pub struct DnsWithdrawal {
 }
 
 /// The backends that a service has discovered through DNS, by endpoint.
-pub(super) type Pool = BTreeMap<SocketAddr, DiscoveredBackend>;
+pub(super) type DnsBackendPool = BTreeMap<SocketAddr, DiscoveredBackend>;
 
 /// Returns the largest number of backends that DNS can add to a service.
 pub fn pool_limit(service: &Service) -> usize {
@@ -108,7 +108,7 @@ impl ServiceState {
         self.pool().into_values().filter(|d| d.withdrawn.is_none()).map(|d| d.record).collect()
     }
 
-    pub(super) fn pool(&self) -> Pool {
+    pub(super) fn pool(&self) -> DnsBackendPool {
         self.configured_backends().filter_map(|b| b.discovery).map(|d| (d.record.endpoint, d)).collect()
     }
 
@@ -118,9 +118,9 @@ impl ServiceState {
     /// If `config` introduces `backend_dns`, the configured backends that it removes become
     /// discovered backends. They serve until DNS replaces them, so that the conversion closes no
     /// connection.
-    pub(super) fn pool_for_config(&self, config: &Service, now: DnsWithdrawal) -> Pool {
+    pub(super) fn pool_for_config(&self, config: &Service, now: DnsWithdrawal) -> DnsBackendPool {
         if config.backend_dns.is_none() {
-            return Pool::new();
+            return DnsBackendPool::new();
         }
         let mut pool = self.pool();
         if self.config.backend_dns.is_none() {
@@ -131,14 +131,19 @@ impl ServiceState {
                 pool.insert(endpoint, DiscoveredBackend { record, withdrawn: (*weight == 0).then_some(now) });
             }
         }
-        let mut taken = TakenBackends::from_service(config);
+        let mut taken = UsedNamesAndEndpoints::from_service(config);
         pool.retain(|endpoint, _| taken.insert(config, *endpoint));
         pool
     }
 
     /// Sets the service's configuration and backends. The backends from `config` come first,
     /// followed by the discovered backends in `pool`.
-    pub(super) fn put_backends_and_pool(&mut self, config: &Service, pool: &Pool, ids: &mut IdCounters) {
+    pub(super) fn put_backends_and_pool(
+        &mut self,
+        config: &Service,
+        pool: &DnsBackendPool,
+        ids: &mut IdCounters,
+    ) {
         let mut discovered: Vec<DiscoveredBackend> = pool.values().copied().collect();
         discovered.sort_by_key(|d| d.record.priority);
         let in_dns = || discovered.iter().filter(|d| d.withdrawn.is_none()).map(|d| d.record);
@@ -256,7 +261,7 @@ impl State {
 
     /// Sets the discovered backends for every VIP of the service at index `first`. Returns whether
     /// they have changed.
-    fn put_pool(&mut self, command: &Command, first: usize, mut pool: Pool) -> bool {
+    fn put_pool(&mut self, command: &Command, first: usize, mut pool: DnsBackendPool) -> bool {
         let service = self.services[first].clone();
         let capacity = MAX_BACKENDS.saturating_sub(service.to_config(false).backends.len());
         drop_oldest_withdrawn(&mut pool, capacity.min(2 * pool_limit(&service.config)));
@@ -283,7 +288,7 @@ impl State {
 }
 
 /// Removes backends that have left DNS, oldest first, until `pool` has at most `limit` backends.
-fn drop_oldest_withdrawn(pool: &mut Pool, limit: usize) {
+fn drop_oldest_withdrawn(pool: &mut DnsBackendPool, limit: usize) {
     let mut withdrawn: Vec<_> = pool.iter().filter_map(|(at, d)| Some((d.withdrawn?, *at))).collect();
     withdrawn.sort_unstable();
     for (_, endpoint) in withdrawn.into_iter().take(pool.len().saturating_sub(limit)) {
@@ -291,10 +296,11 @@ fn drop_oldest_withdrawn(pool: &mut Pool, limit: usize) {
     }
 }
 
-fn describe_pool_change(before: &Pool, after: &Pool) -> EventData {
-    let in_dns =
-        |pool: &Pool, at: &SocketAddr| pool.get(at).filter(|d| d.withdrawn.is_none()).map(|d| d.record);
-    let list = |pool: &Pool, is_listed: &dyn Fn(&SocketAddr) -> bool| {
+fn describe_pool_change(before: &DnsBackendPool, after: &DnsBackendPool) -> EventData {
+    let in_dns = |pool: &DnsBackendPool, at: &SocketAddr| {
+        pool.get(at).filter(|d| d.withdrawn.is_none()).map(|d| d.record)
+    };
+    let list = |pool: &DnsBackendPool, is_listed: &dyn Fn(&SocketAddr) -> bool| {
         let show = |at: &SocketAddr| if at.port() == 0 { at.ip().to_string() } else { at.to_string() };
         let all: Vec<String> = pool.keys().filter(|at| is_listed(at)).map(show).collect();
         match all.len().saturating_sub(MAX_LISTED_ENDPOINTS) {

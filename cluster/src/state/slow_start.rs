@@ -16,7 +16,7 @@
 //! multiplied by [`SLOW_START_SHARES`]. A table depends only on the ratio of the weights.
 
 use super::model::{BackendState, SLOW_START_SHARES, ServiceState, SlowStart};
-use super::transition::Weights;
+use super::transition::BackendWeights;
 
 impl ServiceState {
     /// Returns the value of [`ServiceState::weight`] that corresponds to a configured weight of 1.
@@ -45,7 +45,7 @@ impl ServiceState {
 
     /// Starts the slow start of backends that have become eligible since `before`, and cancels it
     /// for backends that are no longer eligible.
-    pub(super) fn begin_slow_starts(&mut self, before: &Weights, index: u64, wall_ms: u64) {
+    pub(super) fn begin_slow_starts(&mut self, before: &BackendWeights, index: u64, wall_ms: u64) {
         if self.config.slow_start_ms.is_none() {
             self.backends.iter_mut().for_each(|b| b.slow_start = None);
             return;
@@ -83,7 +83,7 @@ impl ServiceState {
 
 /// Rescales backend weights from the weight unit `from` to the unit `to`. The weights stay
 /// unchanged if the results would not be integers.
-pub(super) fn convert_weight_unit(weights: Weights, from: u32, to: u32) -> Weights {
+pub(super) fn convert_weight_unit(weights: BackendWeights, from: u32, to: u32) -> BackendWeights {
     if from == to || weights.values().any(|w| !(w * to).is_multiple_of(from)) {
         return weights;
     }

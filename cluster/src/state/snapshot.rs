@@ -3,7 +3,7 @@
 
 use super::formats::{self, DecodeError};
 use super::model::{IdCounters, State};
-use super::relaxed;
+use super::relaxed_rules;
 
 impl State {
     /// Encodes the state deterministically. The first byte is the lowest replication format that
@@ -15,7 +15,8 @@ impl State {
         // The history includes the active configuration.
         let documents =
             self.history.iter().map(|r| &r.document).chain(self.pending.iter().map(|p| &p.previous));
-        let settings = documents.filter_map(|document| relaxed::newest_relaxed_setting(&document.services));
+        let settings =
+            documents.filter_map(|document| relaxed_rules::newest_relaxed_setting(&document.services));
         let least = settings.map(|setting| setting.since_format).max().unwrap_or(formats::FIRST_FORMAT);
         out[0] = formats::STATE_FORMATS.lowest_format_for(&out[1..]).max(least);
         out

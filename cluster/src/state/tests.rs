@@ -2,15 +2,15 @@
 
 mod active_backup;
 mod alerts;
+mod backup_and_slow_start;
 mod document;
-mod lives;
+mod lifecycle;
 mod orders;
 mod pools;
 mod properties;
-mod relaxed;
-mod rules;
-mod shares;
+mod relaxed_rules;
 mod users;
+mod validation;
 mod vips;
 
 use std::net::IpAddr;

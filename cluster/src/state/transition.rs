@@ -9,16 +9,16 @@ use super::model::{ServiceState, WeightTransition};
 
 /// The effective weights of the backends that can take new flows. Backends with weight 0 are left
 /// out.
-pub(super) type Weights = BTreeMap<BackendId, u32>;
+pub(super) type BackendWeights = BTreeMap<BackendId, u32>;
 
 impl ServiceState {
-    pub(super) fn eligible_weights(&self) -> Weights {
+    pub(super) fn eligible_weights(&self) -> BackendWeights {
         self.backends.iter().map(|b| (b.id, self.weight(b))).filter(|&(_, weight)| weight > 0).collect()
     }
 
     /// Starts or extends the weight transition if the weights differ from `before`. Call this after
     /// every change that may affect which backends are eligible.
-    pub(super) fn update_transition(&mut self, before: &Weights, index: u64, wall_ms: u64) {
+    pub(super) fn update_transition(&mut self, before: &BackendWeights, index: u64, wall_ms: u64) {
         self.update_table_transition(before, false, index, wall_ms);
     }
 
@@ -26,7 +26,7 @@ impl ServiceState {
     /// [`ServiceState::tables_keyed_by_address`] has changed for the current table.
     pub(super) fn update_table_transition(
         &mut self,
-        before: &Weights,
+        before: &BackendWeights,
         renumbered: bool,
         index: u64,
         wall_ms: u64,

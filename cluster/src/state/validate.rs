@@ -43,7 +43,7 @@ use super::limits::{
     MAX_TRACKED_CHECKS,
 };
 use super::model::State;
-use super::renamed::group_addresses;
+use super::renamed_groups::group_addresses;
 
 /// The maximum number of networks in a service's `allow` and `deny` lists together. The forwarding
 /// engine does one lookup per distinct prefix length.

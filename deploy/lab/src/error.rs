@@ -11,13 +11,13 @@ pub enum LabError {
         "failed to {doing}: permission denied. The lab creates network namespaces, which \
          requires CAP_SYS_ADMIN, CAP_NET_ADMIN and CAP_NET_RAW: run it as root"
     )]
-    Privilege {
+    MissingPrivileges {
         /// The operation that failed.
         doing: String,
     },
     /// A system call failed.
     #[error("failed to {doing}: {source}")]
-    System {
+    SystemCall {
         /// The operation that failed.
         doing: String,
         /// The error from the operating system.
@@ -43,7 +43,7 @@ pub enum LabError {
     },
     /// The topology is inconsistent.
     #[error("invalid topology: {0}")]
-    Topology(String),
+    InvalidTopology(String),
     /// A condition did not become true in time.
     #[error("timed out after {waited:?} waiting for {what}; last seen: {last}")]
     Timeout {
@@ -71,7 +71,7 @@ pub enum LabError {
     },
     /// A `komainu` command failed.
     #[error("`{command}` failed with {status}: {stderr}")]
-    Command {
+    CommandFailed {
         /// The command line.
         command: String,
         /// The command's exit status.
@@ -98,14 +98,14 @@ pub enum LabError {
 }
 
 impl LabError {
-    /// Wraps an operating system error. A permission error becomes [`LabError::Privilege`], whose
+    /// Wraps an operating system error. A permission error becomes [`LabError::MissingPrivileges`], whose
     /// message lists the required capabilities.
     pub fn system(doing: impl Into<String>, source: std::io::Error) -> LabError {
         let doing = doing.into();
         if source.kind() == std::io::ErrorKind::PermissionDenied {
-            LabError::Privilege { doing }
+            LabError::MissingPrivileges { doing }
         } else {
-            LabError::System { doing, source }
+            LabError::SystemCall { doing, source }
         }
     }
 
@@ -122,7 +122,7 @@ impl LabError {
         let doing = doing.into();
         move |source| match &source {
             rtnetlink::Error::NetlinkError(m) if m.to_io().kind() == std::io::ErrorKind::PermissionDenied => {
-                LabError::Privilege { doing }
+                LabError::MissingPrivileges { doing }
             }
             _ => LabError::Netlink { doing, source },
         }

@@ -336,7 +336,9 @@ impl Drop for Lab {
 
 fn check_names(topology: &Topology) -> Result<()> {
     let long = |what: &str, name: &str, most: usize| {
-        Err(LabError::Topology(format!("{what} name \"{name}\" is empty or longer than {most} characters")))
+        Err(LabError::InvalidTopology(format!(
+            "{what} name \"{name}\" is empty or longer than {most} characters"
+        )))
     };
     for segment in &topology.segments {
         if segment.is_empty() || segment.len() > MAX_SEGMENT_NAME_LEN {
@@ -349,7 +351,7 @@ fn check_names(topology: &Topology) -> Result<()> {
             return long("host", &host.name, MAX_HOST_NAME_LEN);
         }
         if !seen.insert(&host.name) {
-            return Err(LabError::Topology(format!("duplicate host name \"{}\"", host.name)));
+            return Err(LabError::InvalidTopology(format!("duplicate host name \"{}\"", host.name)));
         }
         for link in &host.links {
             if !topology.segments.contains(&link.segment) && !topology.direct_cables.contains(&link.segment) {
@@ -367,7 +369,7 @@ fn check_names(topology: &Topology) -> Result<()> {
         }
         let ends = topology.hosts.iter().flat_map(|h| &h.links).filter(|l| l.segment == *cable).count();
         if ends != 2 || topology.segments.contains(cable) {
-            return Err(LabError::Topology(format!(
+            return Err(LabError::InvalidTopology(format!(
                 "cable \"{cable}\" has {ends} ends: a cable must connect exactly two hosts and \
                  must not share its name with a segment"
             )));

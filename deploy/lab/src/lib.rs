@@ -7,7 +7,7 @@
 //!   host.
 //! - [`Lab::partition`], [`Lab::unplug_cable`], [`Process::signal`] and similar methods inject faults.
 //! - [`traffic`] provides real servers and clients that record their results.
-//! - [`watch`] records which host answers for a VIP.
+//! - [`vip_monitor`] records which host answers for a VIP.
 //! - [`cluster`] runs the real binary in the lab and controls it through its CLI.
 //! - [`demo`] implements `komainu demo`.
 //!
@@ -30,7 +30,7 @@ pub mod standard;
 pub mod tap;
 pub mod topology;
 pub mod traffic;
-pub mod watch;
+pub mod vip_monitor;
 mod workdir;
 
 pub use error::{LabError, Result};

@@ -267,7 +267,7 @@ fn route_message(to: IpAddr, prefix: u8, via: IpAddr) -> Result<RouteMessage> {
             .destination_prefix(to, prefix)
             .gateway(via)
             .build()),
-        _ => Err(LabError::Topology(format!("the route to {to} via {via} mixes address families"))),
+        _ => Err(LabError::InvalidTopology(format!("the route to {to} via {via} mixes address families"))),
     }
 }
 

@@ -77,7 +77,7 @@ impl WorkDir {
         &self.path
     }
 
-    /// Makes dropping rename the directory to [`kept_path`] instead of removing it.
+    /// Makes dropping rename the directory to [`preserved_dir_path`] instead of removing it.
     pub(crate) fn keep_on_drop(&self) {
         self.keep_on_drop.store(true, Ordering::Relaxed);
     }
@@ -87,7 +87,7 @@ impl Drop for WorkDir {
     fn drop(&mut self) {
         if self.keep_on_drop.load(Ordering::Relaxed) {
             // Rename the directory so that the next lab does not remove it as a leftover.
-            let _ = std::fs::rename(&self.path, kept_path(&self.path));
+            let _ = std::fs::rename(&self.path, preserved_dir_path(&self.path));
         } else {
             let _ = std::fs::remove_dir_all(&self.path);
         }
@@ -95,7 +95,7 @@ impl Drop for WorkDir {
 }
 
 /// Returns the path to which a kept directory is renamed.
-pub(crate) fn kept_path(path: &Path) -> PathBuf {
+pub(crate) fn preserved_dir_path(path: &Path) -> PathBuf {
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     path.with_file_name(format!("komainu-failed-{}", name.trim_start_matches(DIR_PREFIX)))
 }

@@ -13,8 +13,8 @@ use komainu_proto::domain::{NodeId, Role};
 use komainu_view::health;
 use tokio::time::MissedTickBehavior;
 
-use crate::alerts::events::EventScope;
-use crate::alerts::report::{ActiveWarning, Reporter};
+use crate::alerts::events::AlertEventFilter;
+use crate::alerts::report::{ActiveWarning, AlertBatcher};
 use crate::alerts::{Message, deliver_to_all, member_names};
 use crate::api::maintenance::Maintenance;
 use crate::api::query::query_node;
@@ -29,7 +29,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 pub async fn run_alert_sender(context: Context) {
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut reporter: Option<Reporter> = None;
+    let mut reporter: Option<AlertBatcher> = None;
     let mut last_warnings = BTreeMap::new();
     loop {
         ticks.tick().await;
@@ -38,10 +38,10 @@ pub async fn run_alert_sender(context: Context) {
             reporter = None;
             continue;
         };
-        let reporter = reporter.get_or_insert_with(|| Reporter::new(alerts.reported.clone()));
+        let reporter = reporter.get_or_insert_with(|| AlertBatcher::new(alerts.reported.clone()));
         let active_warnings = active_warnings(&context, &view, &mut last_warnings).await;
         let events: Vec<&Event> = view.state.events.iter().map(AsRef::as_ref).collect();
-        let scope = EventScope::from_state(&view.state);
+        let scope = AlertEventFilter::from_state(&view.state);
         let Some(report) = reporter.poll(Instant::now(), &active_warnings, &events, &scope) else {
             continue;
         };
@@ -101,7 +101,7 @@ async fn active_warnings(
             let active_warning = all
                 .entry(key(warning))
                 .or_insert_with(|| ActiveWarning { warning: warning.clone(), nodes: BTreeSet::new() });
-            active_warning.nodes.insert(komainu_view::naming::node_name(view, *node));
+            active_warning.nodes.insert(komainu_view::node_names::node_name(view, *node));
         }
     }
     let maintenance = Maintenance::from_view(view);

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use komainu_config::mistake::closest_match;
-use komainu_proto::refusal;
+use komainu_config::error::closest_match;
+use komainu_proto::error_details;
 
 /// The maximum number of valid names that an error message lists.
 pub const MAX_LISTED_NAMES: usize = 10;
@@ -14,7 +14,7 @@ const MAX_COMPARED_LEN: usize = 256;
 /// Returns the error message for a name that does not exist. `kind` is the type of object, such as
 /// "service".
 pub fn unknown_name_message<'a>(kind: &str, name: &str, known: impl IntoIterator<Item = &'a str>) -> String {
-    format!("{kind} \"{}\": does not exist; {}", refusal::truncate_text(name), name_hint(name, known))
+    format!("{kind} \"{}\": does not exist; {}", error_details::truncate_text(name), name_hint(name, known))
 }
 
 /// Returns advice for the unknown `name`, such as `did you mean "web"? Valid names: api, web`.

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use komainu_proto::domain::is_blank;
 
 /// The maximum length in bytes of an invalid address that is analysed and quoted.
-const MAX_EXPLAINED_LEN: usize = 512;
+const MAX_DIAGNOSED_ADDRESS_LEN: usize = 512;
 
 /// The reason why an address is invalid, and a suggested fix.
 pub type ReasonAndFix = (String, String);
@@ -55,7 +55,7 @@ fn explain_invalid_ip(text: &str) -> ReasonAndFix {
     if text.is_empty() {
         return ("is not an IP address: it is empty".to_owned(), "write an IPv4 or IPv6 address".to_owned());
     }
-    if text.len() > MAX_EXPLAINED_LEN {
+    if text.len() > MAX_DIAGNOSED_ADDRESS_LEN {
         return (
             "is not an IP address: it is too long".to_owned(),
             "write an IPv4 or IPv6 address".to_owned(),

@@ -25,7 +25,7 @@ use toml::de::DeValue;
 use toml::{Table, Value};
 
 use crate::address;
-use crate::mistake::ConfigError;
+use crate::error::ConfigError;
 use crate::reader::{self, ErrorCallback, FromToml, TomlSection, TomlSource, format_value};
 
 /// The maximum length in bytes of a valid host name in UTF-8: 253 characters of four bytes each.
@@ -49,7 +49,7 @@ impl FieldLines {
     /// contain names (`service[0] "web".port`). If the file omits the field, returns the line of
     /// the closest enclosing table.
     pub fn line_of_field(&self, field: &str) -> Option<usize> {
-        let mut path = strip_names_from_path(field);
+        let mut path = strip_names_from_field_path(field);
         loop {
             if let Some(line) = self.0.get(&path) {
                 return Some(*line);
@@ -60,7 +60,7 @@ impl FieldLines {
 }
 
 /// Removes the names from a field path: `service[0] "web".port` becomes `service[0].port`.
-fn strip_names_from_path(field: &str) -> String {
+fn strip_names_from_field_path(field: &str) -> String {
     let mut path = String::with_capacity(field.len());
     let mut quoted = false;
     for c in field.chars() {
@@ -88,7 +88,7 @@ pub fn parse(file: &str, text: &str) -> Result<ParsedDocument, ConfigError> {
                 "is a node file, not a cluster configuration"
             };
             let action = "use a node file with `komainu check -c` or `komainu run -c`; this command expects a file with only [[group]] and [[service]] tables";
-            root.reject_wrong_file(reason, action);
+            root.reject_wrong_file_type(reason, action);
             return None;
         }
         // Applying a truncated or unrelated file must not remove all services.
@@ -279,7 +279,7 @@ fn read_proxy_settings(service: &mut TomlSection<'_>, mode: Option<Mode>) -> Opt
     if is_tcp {
         // The keys of mode `http` are still read, so that validation can tell the user what to use
         // instead.
-        section.suggest_only(&TCP_KEYS);
+        section.limit_key_suggestions(&TCP_KEYS);
     }
     let http: Option<Http> = http_keys!(read { section => Http {} });
     http.map(|http| {

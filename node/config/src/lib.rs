@@ -3,7 +3,7 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | [`mistake`] | Configuration errors: location, value, reason and suggested fix |
+//! | [`error`] | Configuration errors: location, value, reason and suggested fix |
 //! | [`limits`] | Size limits for configurations and API requests |
 //! | [`reader`] | Reads a TOML table key by key and collects the errors |
 //! | [`node`] | The validated node file |
@@ -12,7 +12,7 @@
 //! | [`document`] | Converts the cluster configuration from and to TOML |
 //! | [`address`] | Parses addresses, with specific advice for common errors |
 //! | [`syntax`] | Explains TOML syntax errors |
-//! | `nested` | Explains syntax errors in arrays and inline tables |
+//! | `inline_syntax` | Explains syntax errors in arrays and inline tables |
 //! | `secrets` | Keeps passwords and tokens out of error messages |
 //! | [`smart_quotes`] | Normalises typographic quotes and unusual spaces |
 //!
@@ -22,10 +22,10 @@
 pub mod address;
 pub mod document;
 pub mod duration;
+pub mod error;
 pub mod files;
+mod inline_syntax;
 pub mod limits;
-pub mod mistake;
-mod nested;
 pub mod node;
 pub mod pem;
 pub mod reader;
@@ -33,5 +33,5 @@ mod secrets;
 pub mod smart_quotes;
 pub mod syntax;
 
-pub use mistake::{ConfigError, FieldError};
+pub use error::{ConfigError, FieldError};
 pub use node::NodeConfig;

@@ -10,16 +10,16 @@ pub const MAX_REQUEST_LEN: usize = 16 << 20;
 /// The maximum size in bytes of a TOML text, in UTF-8.
 pub const MAX_TOML_LEN: usize = 8 << 20;
 /// The maximum number of values in a request. In TOML, keys count as values too.
-pub const MAX_VALUES: usize = 500_000;
+pub const MAX_TOML_KEYS_AND_VALUES: usize = 500_000;
 /// The maximum number of JSON objects or protobuf messages in a request, and of the tables in one
 /// TOML array. Each one can take about 1 KB of memory even if it is empty.
-pub const MAX_OBJECTS: usize = 32_768;
+pub const MAX_TABLES_PER_ARRAY: usize = 32_768;
 /// The maximum number of errors that are reported for one file.
 pub const MAX_ERRORS: usize = 100;
 
 /// The maximum number of `[`, `{` and `.` in TOML, outside strings and comments. Each can create a
 /// table or an array.
-const MAX_TOML_CONTAINERS: usize = 125_000;
+const MAX_TOML_TABLES_AND_ARRAYS: usize = 125_000;
 /// The maximum number of TOML tokens, including whitespace, newlines and comments. The parser
 /// keeps 48 bytes for each.
 const MAX_TOML_TOKENS: usize = 1_500_000;
@@ -49,10 +49,10 @@ pub(crate) fn check_toml_entries(text: &str) -> Result<(), String> {
             | TokenKind::MlLiteralString => values += 1,
             _ => {}
         }
-        let (limit, what) = if values > MAX_VALUES {
-            (MAX_VALUES, "keys and values")
-        } else if containers > MAX_TOML_CONTAINERS {
-            (MAX_TOML_CONTAINERS, "opening brackets and dots")
+        let (limit, what) = if values > MAX_TOML_KEYS_AND_VALUES {
+            (MAX_TOML_KEYS_AND_VALUES, "keys and values")
+        } else if containers > MAX_TOML_TABLES_AND_ARRAYS {
+            (MAX_TOML_TABLES_AND_ARRAYS, "opening brackets and dots")
         } else if tokens > MAX_TOML_TOKENS {
             (MAX_TOML_TOKENS, "tokens")
         } else {

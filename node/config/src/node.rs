@@ -12,7 +12,7 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use komainu_cluster::seal::ClusterKey;
+use komainu_cluster::encryption::ClusterKey;
 use komainu_cluster::store;
 use komainu_cluster::timing::{Profile, Timing};
 use komainu_packet::announce::DEFAULT_REFRESH_INTERVAL;
@@ -20,9 +20,9 @@ use komainu_packet::engine::Port;
 use komainu_proto::domain::{NodeId, Role, same_word};
 use komainu_proto::words;
 
+use crate::error::ConfigError;
 use crate::files::{self, read_pem_path};
 use crate::limits::MAX_ERRORS;
-use crate::mistake::ConfigError;
 use crate::reader::{Keyword, TomlSection, TomlSource};
 pub use acme::Acme;
 pub use console::Console;
@@ -31,7 +31,7 @@ pub use owner_hook::OwnerHook;
 pub use routing::{Routing, RoutingDaemon};
 
 /// The default path of the node file.
-pub const DEFAULT_FILE: &str = "/etc/komainu/node.toml";
+pub const DEFAULT_NODE_FILE_PATH: &str = "/etc/komainu/node.toml";
 /// The default `data_dir`.
 const DEFAULT_DATA_DIR: &str = "/var/lib/komainu";
 /// The default `run_dir`.
@@ -134,7 +134,7 @@ pub struct NodeConfig {
     /// Settings for ACME challenges.
     pub acme: Acme,
     /// The directory of health check scripts. If it is not set, script checks do not run.
-    pub script_dir: Option<PathBuf>,
+    pub health_script_dir: Option<PathBuf>,
     /// The listen address of the metrics and health endpoints.
     pub metrics: Option<SocketAddr>,
     /// Logging settings.
@@ -162,7 +162,7 @@ pub struct ClusterNetwork {
     /// This node's address for gRPC between nodes (TCP) and for heartbeats (UDP).
     pub listen: SocketAddr,
     /// How a pair without a witness behaves when its nodes lose contact.
-    pub pair_policy: Pair,
+    pub two_node_policy: Pair,
     /// The file with the shared secret that encrypts messages between nodes. Always present if
     /// there are peers.
     pub secret_file: Option<PathBuf>,
@@ -253,7 +253,7 @@ impl NodeConfig {
             if root.has("group") || root.is_list("service") {
                 let reason = "the file contains a cluster configuration, but a node file is expected";
                 let action = "use this file with `komainu check -f` or `komainu apply -f`; this command expects the file with this node's id, name and role";
-                root.reject_wrong_file(reason, action);
+                root.reject_wrong_file_type(reason, action);
                 return None;
             }
             let id = read_node_id(root, "id");
@@ -268,7 +268,7 @@ impl NodeConfig {
             let owner_hook = owner_hook::read_owner_hook(root, role);
             let hooks = hooks::read_hooks(root, role);
             let routing = routing::read_routing_config(root, role);
-            check_routed_pair(root, service.as_ref(), cluster.as_ref());
+            reject_standalone_if_routed(root, service.as_ref(), cluster.as_ref());
             let timing = read_timing(root);
             let admin = read_remote_admin(root, check_files);
             let console = console::read_console_config(root, check_files);
@@ -294,7 +294,7 @@ impl NodeConfig {
                 admin,
                 console,
                 acme,
-                script_dir,
+                health_script_dir: script_dir,
                 metrics,
                 log: log?,
             })
@@ -513,19 +513,19 @@ fn read_cluster_network(
         section.reject_value("secret_file", error.to_string(), "");
     }
     section.reject_unknown_keys();
-    Some(ClusterNetwork { listen: listen?, pair_policy: pair?, secret_file, peers })
+    Some(ClusterNetwork { listen: listen?, two_node_policy: pair?, secret_file, peers })
 }
 
 /// Rejects standalone mode on a routed network, where a node cannot distinguish a failed peer from
 /// a partitioned one.
-fn check_routed_pair(
+fn reject_standalone_if_routed(
     root: &mut TomlSection<'_>,
     service: Option<&ServiceNetwork>,
     cluster: Option<&ClusterNetwork>,
 ) {
     let is_routed = service.is_some_and(|s| s.fabric == Fabric::Routed);
     let allows_standalone =
-        cluster.is_some_and(|c| c.peers.len() == 1 && c.pair_policy == Pair::Availability);
+        cluster.is_some_and(|c| c.peers.len() == 1 && c.two_node_policy == Pair::Availability);
     if is_routed
         && allows_standalone
         && let Some(section) = root.section("service")

@@ -12,24 +12,24 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use komainu_proto::domain::UnknownWord;
-use komainu_proto::refusal::truncate_text;
+use komainu_proto::error_details::truncate_text;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use crate::address;
-use crate::limits::{self, MAX_ERRORS, MAX_OBJECTS};
-use crate::mistake::{ConfigError, FieldError, closest_match};
-use crate::nested;
+use crate::error::{ConfigError, FieldError, closest_match};
+use crate::inline_syntax;
+use crate::limits::{self, MAX_ERRORS, MAX_TABLES_PER_ARRAY};
 use crate::secrets;
 use crate::smart_quotes;
 use crate::syntax;
 
 /// The maximum number of lines whose syntax errors are explained. Each explanation scans the text
 /// from the start.
-const MAX_EXPLAINED_LINES: usize = 20;
+const MAX_SYNTAX_ERROR_LINES: usize = 20;
 /// The number of bytes at the start of a file that are searched for multiple syntax errors. Beyond
 /// them, only the first error is reported, because the parser can produce an error for every byte.
-const SYNTAX_SCAN_LEN: usize = 64 << 10;
+const MAX_SYNTAX_SCAN_BYTES: usize = 64 << 10;
 
 /// A TOML file that is being read, with the errors found so far.
 pub struct TomlSource<'a> {
@@ -39,10 +39,10 @@ pub struct TomlSource<'a> {
     /// The byte offset of each newline.
     line_ends: Vec<u32>,
     /// The error message if the text exceeds a size limit. `text` is then empty.
-    exceeded_limit: Option<String>,
+    size_limit_error: Option<String>,
     errors: RefCell<Vec<FieldError>>,
     /// Whether this is the wrong kind of file, in which case further errors are not recorded.
-    is_wrong_file: Cell<bool>,
+    is_wrong_file_type: Cell<bool>,
     /// The line number of each field that was read, by field path.
     field_lines: RefCell<BTreeMap<String, usize>>,
 }
@@ -61,9 +61,9 @@ impl<'a> TomlSource<'a> {
             file,
             line_ends: text.match_indices('\n').map(|(at, _)| at as u32).collect(),
             text,
-            exceeded_limit,
+            size_limit_error: exceeded_limit,
             errors: RefCell::default(),
-            is_wrong_file: Cell::new(false),
+            is_wrong_file_type: Cell::new(false),
             field_lines: RefCell::default(),
         }
     }
@@ -85,7 +85,7 @@ impl<'a> TomlSource<'a> {
                 path: String::new(),
                 span: 0..0,
                 known_keys: Vec::new(),
-                suggested: None,
+                suggested_keys: None,
             };
             value = read(&mut section);
             section.reject_unknown_keys();
@@ -116,12 +116,12 @@ impl<'a> TomlSource<'a> {
 
     /// Returns the top-level table, or records why the text cannot be parsed.
     fn parse(&self) -> Option<Spanned<DeTable<'_>>> {
-        if let Some(reason) = &self.exceeded_limit {
+        if let Some(reason) = &self.size_limit_error {
             let action = "check that this is the right file, or split the services across several clusters";
             self.record_error(None, "", None, reason.clone(), action.to_owned());
             return None;
         }
-        if self.text.len() <= SYNTAX_SCAN_LEN {
+        if self.text.len() <= MAX_SYNTAX_SCAN_BYTES {
             let (root, errors) = DeTable::parse_recoverable(&self.text);
             self.record_syntax_errors(&errors);
             return errors.is_empty().then_some(root);
@@ -131,11 +131,11 @@ impl<'a> TomlSource<'a> {
             Err(error) => error,
         };
         // Truncating the text causes false syntax errors in its last line, so ignore that line.
-        let sample = &self.text[..self.text.floor_char_boundary(SYNTAX_SCAN_LEN)];
+        let sample = &self.text[..self.text.floor_char_boundary(MAX_SYNTAX_SCAN_BYTES)];
         let last_line = sample.trim_end().rfind('\n').unwrap_or(0);
         let (_, mut errors) = DeTable::parse_recoverable(sample);
         errors.retain(|error| error.span().is_some_and(|span| span.start < last_line));
-        if errors.len() <= MAX_EXPLAINED_LINES {
+        if errors.len() <= MAX_SYNTAX_ERROR_LINES {
             errors = vec![first_error];
         }
         self.record_syntax_errors(&errors);
@@ -153,7 +153,7 @@ impl<'a> TomlSource<'a> {
         if errors.is_empty() {
             return;
         }
-        if let Some((what, action)) = syntax::detect_other_format(&self.text) {
+        if let Some((what, action)) = syntax::detect_non_toml_format(&self.text) {
             return self.record_error(None, "", None, what.to_owned(), action.to_owned());
         }
         let mut explained = Vec::new();
@@ -166,7 +166,7 @@ impl<'a> TomlSource<'a> {
                 continue;
             }
             examined += 1;
-            if explained.len() >= MAX_EXPLAINED_LINES || examined > MAX_ERRORS {
+            if explained.len() >= MAX_SYNTAX_ERROR_LINES || examined > MAX_ERRORS {
                 let reason = "this line and later lines are not valid TOML".to_owned();
                 return self.record_error_at_line(
                     line,
@@ -196,7 +196,8 @@ impl<'a> TomlSource<'a> {
                 }
                 continue;
             }
-            if let Some(found) = line.and_then(|line| nested::find_missing_delimiter(&self.text, line)) {
+            if let Some(found) = line.and_then(|line| inline_syntax::find_missing_delimiter(&self.text, line))
+            {
                 if !explained.contains(&Some(found.line)) {
                     explained.push(Some(found.line));
                     self.record_error_at_line(Some(found.line), "", None, found.reason, found.suggested_fix);
@@ -208,7 +209,7 @@ impl<'a> TomlSource<'a> {
                 continue;
             }
             let text = line.and_then(|line| self.text.lines().nth(line - 1)).unwrap_or_default();
-            match nested::explain_nested_error(text) {
+            match inline_syntax::explain_nested_error(text) {
                 Some(found)
                     if found.may_quote_line
                         && line.is_some_and(|line| secrets::line_may_hold_secret(&self.text, line)) =>
@@ -260,7 +261,7 @@ impl<'a> TomlSource<'a> {
         reason: String,
         action: String,
     ) {
-        if self.is_wrong_file.get() || self.has_max_errors() {
+        if self.is_wrong_file_type.get() || self.has_max_errors() {
             return;
         }
         self.errors.borrow_mut().push(FieldError {
@@ -291,7 +292,7 @@ pub struct TomlSection<'a> {
     span: Range<usize>,
     known_keys: Vec<&'static str>,
     /// The keys that are suggested for an unknown key. `None` stands for all known keys.
-    suggested: Option<&'static [&'static str]>,
+    suggested_keys: Option<&'static [&'static str]>,
 }
 
 impl<'a> TomlSection<'a> {
@@ -378,8 +379,9 @@ impl<'a> TomlSection<'a> {
             );
             return Vec::new();
         };
-        if array.len() > MAX_OBJECTS {
-            let reason = format!("the list has {} entries, and the limit is {MAX_OBJECTS}", array.len());
+        if array.len() > MAX_TABLES_PER_ARRAY {
+            let reason =
+                format!("the list has {} entries, and the limit is {MAX_TABLES_PER_ARRAY}", array.len());
             self.source.record_error(
                 Some(value.span()),
                 &field,
@@ -442,10 +444,10 @@ impl<'a> TomlSection<'a> {
     }
 
     /// Records that this is the wrong kind of file, and suppresses all other errors.
-    pub fn reject_wrong_file(&self, reason: &str, action: &str) {
+    pub fn reject_wrong_file_type(&self, reason: &str, action: &str) {
         self.source.errors.borrow_mut().clear();
         self.source.record_error(None, "", None, reason.to_owned(), action.to_owned());
-        self.source.is_wrong_file.set(true);
+        self.source.is_wrong_file_type.set(true);
     }
 
     /// Returns whether the value of `key` is an array, such as `[[key]]`.
@@ -480,13 +482,13 @@ impl<'a> TomlSection<'a> {
     }
 
     /// Limits the suggestions for an unknown key to `keys`.
-    pub fn suggest_only(&mut self, keys: &'static [&'static str]) {
-        self.suggested = Some(keys);
+    pub fn limit_key_suggestions(&mut self, keys: &'static [&'static str]) {
+        self.suggested_keys = Some(keys);
     }
 
     /// Reports every key that has not been read as unknown.
     pub fn reject_unknown_keys(&mut self) {
-        let suggested = self.suggested.unwrap_or(self.known_keys.as_slice());
+        let suggested = self.suggested_keys.unwrap_or(self.known_keys.as_slice());
         for (key, value) in self.table.iter().take_while(|_| !self.source.has_max_errors()) {
             let name: &str = key.get_ref();
             if self.known_keys.contains(&name) {
@@ -522,7 +524,7 @@ impl<'a> TomlSection<'a> {
 
     fn child_section(&self, table: &'a DeTable<'a>, path: String, span: Range<usize>) -> TomlSection<'a> {
         self.source.field_lines.borrow_mut().insert(path.clone(), self.source.line_of_span(&span));
-        TomlSection { source: self.source, table, path, span, known_keys: Vec::new(), suggested: None }
+        TomlSection { source: self.source, table, path, span, known_keys: Vec::new(), suggested_keys: None }
     }
 
     fn mark_key_known(&mut self, key: &'static str) {

@@ -1,7 +1,7 @@
 //! Detects secrets in a configuration file. Error messages must not quote them, because messages
 //! end up in terminals, CI output and logs.
 
-use crate::nested;
+use crate::inline_syntax;
 
 /// The keys whose values may contain a password, a password hash or a token.
 const SECRET_KEYS: [&str; 10] = [
@@ -17,7 +17,7 @@ const SECRET_KEYS: [&str; 10] = [
     "haproxy",
 ];
 /// Substrings which indicate that a key holds a secret, even if the key is misspelled or unknown.
-const SECRET_HINTS: [&str; 9] =
+const SECRET_INDICATOR_WORDS: [&str; 9] =
     ["user", "pass", "login", "auth", "token", "secret", "header", "body", "haproxy"];
 
 /// Returns whether the value of `field`, such as `service[0].http.users[1]`, may be a secret.
@@ -31,7 +31,7 @@ pub fn may_hold_secret(text: &str) -> bool {
     // These keys are common and hold a path, a boolean or a pattern.
     let text = text.to_ascii_lowercase().replace("secret_file", "").replace("passthrough", "");
     let text = text.replace("expect_body", "");
-    SECRET_HINTS.iter().any(|hint| text.contains(hint))
+    SECRET_INDICATOR_WORDS.iter().any(|hint| text.contains(hint))
 }
 
 /// Returns whether line `number` (starting at 1) may hold a secret, judging by the line itself and
@@ -41,7 +41,7 @@ pub fn line_may_hold_secret(text: &str, number: usize) -> bool {
     let Some((line, before)) = lines.split_last() else { return false };
     let code: Vec<&str> = before.iter().map(|line| crate::syntax::strip_comment(line)).collect();
     let mut openers: Vec<usize> =
-        nested::unclosed_brackets(&code).into_iter().map(|(number, _)| number).collect();
+        inline_syntax::unclosed_brackets(&code).into_iter().map(|(number, _)| number).collect();
     openers.dedup();
     may_hold_secret(crate::syntax::strip_comment(line))
         || openers.iter().any(|number| may_hold_secret(code[number - 1]))

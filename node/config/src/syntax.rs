@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use crate::smart_quotes::describe_ascii_lookalike;
 
 /// Prefixes that identify other file formats, each with an error message and a suggested fix.
-const OTHER_FORMATS: &[(&str, &str, &str)] = &[
+const NON_TOML_FORMATS: &[(&str, &str, &str)] = &[
     ("-----BEGIN ", "the file is a certificate or a key", "give a TOML file"),
     (
         "komainu-key-",
@@ -29,9 +29,12 @@ const RESTORE_NEWLINES_ADVICE: &str =
     "put each key on its own line (curl preserves newlines with --data-binary, but not with -d)";
 
 /// Returns the error message and the suggested fix if `text` is in a known format other than TOML.
-pub fn detect_other_format(text: &str) -> Option<(&'static str, &'static str)> {
+pub fn detect_non_toml_format(text: &str) -> Option<(&'static str, &'static str)> {
     let text = text.trim_start();
-    OTHER_FORMATS.iter().find(|(begin, ..)| text.starts_with(begin)).map(|(_, what, action)| (*what, *action))
+    NON_TOML_FORMATS
+        .iter()
+        .find(|(begin, ..)| text.starts_with(begin))
+        .map(|(_, what, action)| (*what, *action))
 }
 
 /// Checks whether the error at line `at` is caused by a repeated table `[name]` that should be
@@ -118,7 +121,7 @@ pub fn explain_syntax_error(line: &str) -> Option<SyntaxExplanation> {
     match line.split_once('=') {
         Some((key, value)) => {
             let (key, value) = (key.trim(), value.trim());
-            let (reason, action) = explain_value(key, value)?;
+            let (reason, action) = explain_invalid_value(key, value)?;
             explained(key, (!value.is_empty()).then_some(value), reason, action)
         }
         None => {
@@ -136,7 +139,7 @@ pub fn explain_syntax_error(line: &str) -> Option<SyntaxExplanation> {
 }
 
 /// Returns the reason and the suggested fix if the text after the `=` is invalid.
-fn explain_value(key: &str, value: &str) -> Option<(&'static str, String)> {
+fn explain_invalid_value(key: &str, value: &str) -> Option<(&'static str, String)> {
     const UNQUOTED_REASON: &str = "is not in quotes";
     if value.is_empty() {
         return Some((
@@ -305,11 +308,11 @@ mod tests {
     #[test]
     fn other_file_formats_are_recognised() {
         assert_eq!(
-            detect_other_format("\n-----BEGIN CERTIFICATE-----").unwrap().0,
+            detect_non_toml_format("\n-----BEGIN CERTIFICATE-----").unwrap().0,
             "the file is a certificate or a key"
         );
-        assert_eq!(detect_other_format("{\"a\": 1}").unwrap().0, "the file is JSON");
-        assert_eq!(detect_other_format("# {\n[[group]]"), None);
+        assert_eq!(detect_non_toml_format("{\"a\": 1}").unwrap().0, "the file is JSON");
+        assert_eq!(detect_non_toml_format("# {\n[[group]]"), None);
     }
 
     proptest! {

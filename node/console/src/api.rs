@@ -12,7 +12,7 @@ use komainu_admin::api::Context;
 use komainu_admin::api::certificates::{self, ValidatedCertificate};
 use komainu_admin::api::service::AdminService;
 use komainu_admin::identity::Caller;
-use komainu_cluster::seal::ClusterKey;
+use komainu_cluster::encryption::ClusterKey;
 use komainu_cluster::state::{State, User};
 use komainu_proto::admin::{CertificateAddRequest, StatusRequest, StatusResponse};
 use komainu_proto::domain::UserRole;

@@ -5,20 +5,20 @@ use std::sync::Arc;
 use askama::Template;
 use axum::extract::State;
 use axum::response::Response;
-use komainu_admin::api::machine;
+use komainu_admin::api::backend_machines;
 use komainu_proto::admin::{BackendStatus, HttpCounters, ServiceStatus, StatusResponse};
 use komainu_proto::domain::{AdminState, Health};
 use komainu_view::render::format_count;
 use komainu_view::render::status::format_endpoint;
 use komainu_view::render::time::format_duration;
 
+use crate::auto_refresh::AutoRefreshPart;
+use crate::console_state::ConsoleState;
 use crate::find;
 use crate::form::FormFields;
 use crate::graphs;
-use crate::live::AutoRefreshPart;
 use crate::overview::{self, BackendRow};
-use crate::page::{self, ErrorPage, LoggedInUser, PageLayout, count, format_time_to_minute};
-use crate::site::ConsoleState;
+use crate::page::{self, ErrorPage, LoggedInUser, PageLayout, format_grouped_digits, format_time_to_minute};
 
 #[derive(Template)]
 #[template(path = "backend.html")]
@@ -123,7 +123,10 @@ fn summarize_http_responses(http: &HttpCounters) -> String {
         ("4xx", http.answers_4xx),
         ("5xx", http.answers_5xx),
     ];
-    let some = counts.iter().filter(|(_, n)| *n > 0).map(|(status, n)| format!("{status} {}", count(*n)));
+    let some = counts
+        .iter()
+        .filter(|(_, n)| *n > 0)
+        .map(|(status, n)| format!("{status} {}", format_grouped_digits(*n)));
     let some: Vec<String> = some.collect();
     if some.is_empty() {
         return "none yet".to_owned();
@@ -160,20 +163,20 @@ impl BackendStatusFragment {
         backend: &BackendStatus,
     ) -> BackendStatusFragment {
         let at = service.backends.iter().position(|b| b.name == backend.name).unwrap_or_default();
-        let share = overview::shares(service).get(at).copied().unwrap_or_default();
+        let share = overview::backend_traffic_shares(service).get(at).copied().unwrap_or_default();
         let needed_by =
-            backend.address.parse().map(|address| machine::backends_using_machine(status, address));
+            backend.address.parse().map(|address| backend_machines::backends_using_machine(status, address));
         let draining = backend.admin == AdminState::Draining.to_wire();
         BackendStatusFragment {
             backend: BackendRow::new(service, backend, share),
             address: backend.address.clone(),
             weight: backend.weight,
-            new_connections: count(backend.new_flows),
-            packets: count(backend.packets),
+            new_connections: format_grouped_digits(backend.new_flows),
+            packets: format_grouped_digits(backend.packets),
             response_summary: backend.http.as_ref().map(summarize_http_responses).unwrap_or_default(),
             traffic_unit: if backend.http.is_some() { "requests" } else { "connections" },
             drained: draining && backend.flows == 0 && service.counters_known,
-            needed_by: machine::join_names(&needed_by.unwrap_or_default()),
+            needed_by: backend_machines::join_names(&needed_by.unwrap_or_default()),
             last_check_result: backend.reason.clone(),
             health: if backend.health == Health::Down.to_wire() { "Down" } else { "Up" },
             health_history: describe_health_history(backend),

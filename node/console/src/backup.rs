@@ -16,11 +16,11 @@ use komainu_proto::domain::UserRole;
 use tonic::Status;
 
 use crate::api::call;
+use crate::console_state::ConsoleState;
 use crate::form::{FormFields, PostedForm};
 use crate::listen::PeerAddress;
 use crate::login;
 use crate::page::{self, LoggedInUser, PageLayout, format_time_to_minute};
-use crate::site::ConsoleState;
 
 #[derive(Template)]
 #[template(path = "backup.html")]

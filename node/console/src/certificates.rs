@@ -21,9 +21,9 @@ use komainu_proto::admin::{
 use tonic::Status;
 
 use crate::api::call;
+use crate::console_state::ConsoleState;
 use crate::form::{FormFields, FormFiles, PostedForm, split_words};
 use crate::page::{self, ErrorPage, LoggedInUser, PageLayout, encode_query, format_time_to_minute};
-use crate::site::ConsoleState;
 use crate::uploads::UPLOAD_LIFETIME;
 
 /// The placeholder for an uploaded file's name in commands that error messages suggest.

@@ -20,14 +20,14 @@ use komainu_health::probe::{CheckResult, NetworkProber, Outcome};
 use komainu_health::schedule::{CheckTarget, HealthChecker};
 use komainu_proto::domain::{Document, Service};
 use komainu_proto::password::Password;
-use komainu_runtime::followed_services::check_target;
-use komainu_runtime::server_names;
+use komainu_runtime::backend_dns;
+use komainu_runtime::health_targets::check_target;
 use tokio::runtime::Handle;
 use tonic::Status;
 
+use crate::console_state::ConsoleState;
 use crate::form::PostedForm;
 use crate::page::{self, ErrorPage, LoggedInUser, PageLayout};
-use crate::site::ConsoleState;
 
 /// The maximum number of backend addresses that one run of the *Test* button probes.
 const MAX_TESTED_BACKENDS: usize = 16;
@@ -95,7 +95,7 @@ pub(super) async fn test_backends(
     let _permit = site.check_test_permit.try_acquire().map_err(busy)?;
 
     let mut resolved = Document { groups: Vec::new(), services: edited.cloned().into_iter().collect() };
-    server_names::resolve_backend_names(&state, &mut resolved).await.map_err(errors::invalid_config)?;
+    backend_dns::resolve_backend_names(&state, &mut resolved).await.map_err(errors::invalid_config)?;
     let targets = check_targets(&state, service, backend, resolved.services.first());
     if targets.is_empty() {
         let missing = if backend.is_some() { "no such backend" } else { "no backends" };
@@ -185,7 +185,7 @@ async fn health_checker(site: &ConsoleState) -> Result<Arc<HealthChecker>, Statu
     // Creating a health check prober reads the system's CA certificates from disk.
     let probe =
         tokio::task::spawn_blocking(NetworkProber::new).await.map_err(|e| Status::internal(e.to_string()))?;
-    let probe = Arc::new(probe.with_script_dir(site.config.script_dir.clone()));
+    let probe = Arc::new(probe.with_script_dir(site.config.health_script_dir.clone()));
     let ignore_health = Arc::new(|_: &str, _: HealthObservation| {});
     Ok(Arc::new(HealthChecker::new(Handle::current(), probe, ignore_health, 0)))
 }

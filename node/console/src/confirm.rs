@@ -8,14 +8,14 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Redirect, Response};
 use komainu_proto::admin::ChangeResponse;
 
+use crate::auto_refresh::AutoRefreshPart;
 use crate::certificates::CertificateRow;
+use crate::console_state::ConsoleState;
 use crate::form::FormFields;
-use crate::frame::live_banner;
-use crate::live::AutoRefreshPart;
 use crate::overview;
 use crate::page::{self, ErrorPage, LoggedInUser, PageLayout};
+use crate::page_layout::auto_refresh_banner;
 use crate::pending::PendingChange;
-use crate::site::ConsoleState;
 
 /// The maximum number of changed services that the page shows.
 const MAX_SERVICES: usize = 20;
@@ -136,7 +136,9 @@ pub(super) async fn refresh_banner(
     visitor: LoggedInUser,
     fields: FormFields,
 ) -> Result<Response, ErrorPage> {
-    let part =
-        site.pending_banner(&visitor).await.unwrap_or_else(|| live_banner(NO_PENDING_CHANGE_HTML.to_owned()));
+    let part = site
+        .pending_banner(&visitor)
+        .await
+        .unwrap_or_else(|| auto_refresh_banner(NO_PENDING_CHANGE_HTML.to_owned()));
     Ok(part.poll_response(&fields).unwrap_or_else(|| Redirect::to("/confirm").into_response()))
 }

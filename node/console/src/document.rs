@@ -12,16 +12,16 @@ use axum::response::{IntoResponse, Response};
 use komainu_admin::edit::to_compact_toml;
 use komainu_config::document::{self, ParsedDocument};
 use komainu_proto::admin::{ApplyRequest, Document, ExportResponse, Problem};
-use komainu_proto::refusal;
+use komainu_proto::error_details;
 use tonic::Status;
 
 use crate::api::call;
+use crate::auto_refresh::checksum;
 use crate::confirm::{self, ConfirmTimeout};
+use crate::console_state::ConsoleState;
 use crate::form::{FormFields, MAX_EDITOR_TEXT_BYTES, PostedForm};
 use crate::history::{self, DiffLine, RevisionEntry, editor_text};
-use crate::live::checksum;
 use crate::page::{self, ErrorPage, LoggedInUser, PageLayout};
-use crate::site::ConsoleState;
 
 #[derive(Template)]
 #[template(path = "document.html")]
@@ -223,7 +223,7 @@ async fn concurrent_changes(
 
 /// Returns the validation errors of a rejected configuration, each with its line number.
 fn errors_with_lines(status: &Status, parsed: &ParsedDocument) -> Vec<String> {
-    let problems = refusal::problems_from_status(status);
+    let problems = error_details::problems_from_status(status);
     if problems.is_empty() {
         page::error_lines(status)
     } else {
@@ -232,7 +232,7 @@ fn errors_with_lines(status: &Status, parsed: &ParsedDocument) -> Vec<String> {
 }
 
 fn format_error_with_line(problem: &Problem, parsed: &ParsedDocument) -> String {
-    let text = refusal::format_problem(problem);
+    let text = error_details::format_problem(problem);
     parsed
         .field_lines
         .line_of_field(&problem.field)

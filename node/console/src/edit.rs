@@ -11,7 +11,7 @@
 //! | [`draft`] | Conversion between forms and configurations |
 //! | [`errors`] | Assignment of validation errors to fields |
 //! | [`layout`] | The sections of the page |
-//! | [`recipes`] | Templates for new services |
+//! | [`service_templates`] | Templates for new services |
 //! | [`acme`] | The certificate that is ordered with a service |
 
 mod acme;
@@ -19,7 +19,7 @@ mod draft;
 mod errors;
 mod field;
 mod layout;
-mod recipes;
+mod service_templates;
 #[cfg(test)]
 mod tests;
 mod value;
@@ -31,27 +31,27 @@ use askama::Template;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use komainu_admin::api::logins;
+use komainu_admin::api::password_masking;
 use komainu_admin::edit::check_preferred_node;
 use komainu_proto::admin::{self as wire, ApplyRequest, ChangeResponse};
 use komainu_proto::domain::{AdminState, Document, Role};
-use komainu_proto::refusal;
+use komainu_proto::error_details;
 use tonic::Status;
 
 use crate::api::call;
 use crate::check_test::{self, CheckOutcome};
 use crate::confirm::{self, ConfirmTimeout};
+use crate::console_state::ConsoleState;
 use crate::form::{FormFields, PostedForm};
 use crate::history::{self, RevisionEntry};
 use crate::page::{self, ErrorPage, LoggedInUser, PageLayout, encode_query};
 use crate::settings;
-use crate::site::ConsoleState;
 use acme::PlannedCertificateOrder;
 use draft::{ConfigDraft, EditedItem};
 use errors::FieldError;
 use field::ItemKind;
 use layout::SectionView;
-use recipes::ServiceTemplate;
+use service_templates::ServiceTemplate;
 
 /// The maximum number of words in a form field that holds a list. This bounds the memory for
 /// parsing a form.
@@ -118,11 +118,11 @@ struct FormRequest<'r> {
     console: &'r ConsoleState,
     user: &'r LoggedInUser,
     item: EditedItem,
-    recipe: Option<&'static ServiceTemplate>,
+    service_template: Option<&'static ServiceTemplate>,
     revision: u64,
     document: Document,
     values: FormFields,
-    concurrent: Option<ConcurrentChanges>,
+    concurrent_changes: Option<ConcurrentChanges>,
 }
 
 /// Shows the form for a group, service or backend. A new service starts with a choice of templates.
@@ -134,8 +134,8 @@ pub(super) async fn show_form(
 ) -> Result<Response, ErrorPage> {
     let mut request = FormRequest::new(&site, &visitor, &kind, &url_fields).await?;
     if request.item.kind == ItemKind::Service && request.item.is_new() {
-        let Some(recipe) = request.recipe else {
-            let categories = recipes::TEMPLATE_CATEGORIES;
+        let Some(recipe) = request.service_template else {
+            let categories = service_templates::TEMPLATE_CATEGORIES;
             return Ok(page::html(&ServiceTemplatesPage {
                 layout: site.page_layout(&visitor, "edit").await,
                 categories,
@@ -148,7 +148,7 @@ pub(super) async fn show_form(
     } else {
         request.values = request.item.values(&request.item.to_toml_table(&request.document)?);
     }
-    Ok(request.form(Vec::new(), Vec::new()).await)
+    Ok(request.render_form(Vec::new(), Vec::new()).await)
 }
 
 /// Handles a submitted form. The field `step` is `review`, `apply`, `edit` (back to the form) or
@@ -165,30 +165,32 @@ pub(super) async fn submit_form(
     request.merge_concurrent_changes(&before).await?;
     let step = posted.fields.get("step");
     if step == "edit" {
-        return Ok(request.form(Vec::new(), Vec::new()).await);
+        return Ok(request.render_form(Vec::new(), Vec::new()).await);
     }
     let (draft, order) = match posted.fields.has("remove") {
         true => (request.item.remove_from_document(request.document.clone())?, None),
         false => match request.build_draft(&before) {
             Ok(read) => read,
-            Err(errors) => return Ok(request.form(errors, Vec::new()).await),
+            Err(errors) => return Ok(request.render_form(errors, Vec::new()).await),
         },
     };
     let change = match request.dry_run(&draft, order.as_ref()).await {
         Ok(change) => change,
-        Err(errors) => return Ok(request.form(errors, Vec::new()).await),
+        Err(errors) => return Ok(request.render_form(errors, Vec::new()).await),
     };
     Ok(match step {
         "test" => {
             let edited = draft.document.services.iter().find(|s| s.name == request.values.get("name"));
             match check_test::test_backends(&site, &posted.user, &request.item.name, None, edited).await {
-                Ok(outcomes) => request.form(Vec::new(), outcomes).await,
-                Err(status) => request.form(vec![FieldError::new("", status.message())], Vec::new()).await,
+                Ok(outcomes) => request.render_form(Vec::new(), outcomes).await,
+                Err(status) => {
+                    request.render_form(vec![FieldError::new("", status.message())], Vec::new()).await
+                }
             }
         }
-        "apply" if request.concurrent.is_none() => match request.apply(&draft, order).await {
+        "apply" if request.concurrent_changes.is_none() => match request.apply(&draft, order).await {
             Ok(response) => response,
-            Err(errors) => request.form(errors, Vec::new()).await,
+            Err(errors) => request.render_form(errors, Vec::new()).await,
         },
         _ => request.render_review(&draft, order.as_ref(), change).await,
     })
@@ -211,12 +213,12 @@ impl<'r> FormRequest<'r> {
             console: site,
             user: visitor,
             item: EditedItem { kind, name, service },
-            recipe: ServiceTemplate::find_by_id(url_fields.get("template"))
+            service_template: ServiceTemplate::find_by_id(url_fields.get("template"))
                 .filter(|_| kind == ItemKind::Service),
             revision,
             document,
             values: FormFields::default(),
-            concurrent: None,
+            concurrent_changes: None,
         })
     }
 
@@ -233,7 +235,7 @@ impl<'r> FormRequest<'r> {
             .map(|base| self.item.merge_concurrent_changes(&mut self.values, &base, current))
             .unwrap_or_default();
         let entries = history::list_revisions(self.console, self.user, base.saturating_add(1)..).await?;
-        self.concurrent = Some(ConcurrentChanges { entries, conflicts });
+        self.concurrent_changes = Some(ConcurrentChanges { entries, conflicts });
         Ok(())
     }
 
@@ -257,14 +259,15 @@ impl<'r> FormRequest<'r> {
             )]);
         }
         let fields = self.item.kind.fields().iter();
-        let required = fields.filter(|field| self.recipe.is_some_and(|recipe| recipe.requires(&field.name)));
+        let required = fields
+            .filter(|field| self.service_template.is_some_and(|recipe| recipe.requires_field(&field.name)));
         let missing =
             required.filter(|field| field.visible_when.is_met(&self.values) && !self.values.has(&field.name));
         let mut errors: Vec<FieldError> =
             missing.map(|field| FieldError::new(&field.name, "This field is required.")).collect();
         let has_target =
             ["backend", "backend_dns", "http.redirect_to"].iter().any(|name| self.values.has(name));
-        if self.recipe.is_some() && !has_target {
+        if self.service_template.is_some() && !has_target {
             errors.push(FieldError::new(
                 "backend",
                 "Enter at least one backend, or fill in Backends from DNS.",
@@ -331,7 +334,7 @@ impl<'r> FormRequest<'r> {
         {
             let new_name =
                 std::mem::replace(&mut draft.document.services[index].name, self.item.name.clone());
-            logins::restore_passwords(&mut draft.document, &self.console.api.state());
+            password_masking::restore_passwords(&mut draft.document, &self.console.api.state());
             draft.document.services[index].name = new_name;
         }
         draft
@@ -391,7 +394,7 @@ impl<'r> FormRequest<'r> {
         call!(self.console, self.user, apply, request).await
     }
 
-    async fn form(&self, errors: Vec<FieldError>, check_outcomes: Vec<CheckOutcome>) -> Response {
+    async fn render_form(&self, errors: Vec<FieldError>, check_outcomes: Vec<CheckOutcome>) -> Response {
         let (item, state) = (&self.item, self.console.api.state());
         let status = if errors.is_empty() { StatusCode::OK } else { StatusCode::UNPROCESSABLE_ENTITY };
         let vips =
@@ -400,8 +403,13 @@ impl<'r> FormRequest<'r> {
         let members = cluster.iter().flat_map(|status| &status.cluster).flat_map(|cluster| &cluster.members);
         let balancers =
             members.filter(|m| m.role == Role::Balancer.to_wire()).map(|m| m.name.clone()).collect();
-        let sections =
-            layout::sections(item.kind, &self.values, &errors, self.recipe, state.account.is_some());
+        let sections = layout::sections(
+            item.kind,
+            &self.values,
+            &errors,
+            self.service_template,
+            state.account.is_some(),
+        );
         let label =
             |error: &FieldError| item.kind.field(&error.field).map_or("", |field| field.label.as_str());
         let errors = errors.into_iter().map(|error| (label(&error), error)).collect();
@@ -412,7 +420,7 @@ impl<'r> FormRequest<'r> {
                 ItemKind::Group => {
                     "The addresses of a VIP group are on one balancer at a time, and fail over together."
                 }
-                _ => self.recipe.map_or("", |recipe| recipe.description),
+                _ => self.service_template.map_or("", |recipe| recipe.description),
             },
             url: self.url(),
             back_url: match item.service.as_str() {
@@ -426,7 +434,7 @@ impl<'r> FormRequest<'r> {
             sections,
             errors,
             suggestions: [("vip", vips), ("prefer", balancers)],
-            concurrent: self.concurrent.clone(),
+            concurrent: self.concurrent_changes.clone(),
             check_outcomes,
         };
         (status, page::html(&page)).into_response()
@@ -471,9 +479,9 @@ impl<'r> FormRequest<'r> {
             warnings,
             certificate,
             timeout: ConfirmTimeout::from_form(&self.values),
-            concurrent: self.concurrent.clone(),
+            concurrent: self.concurrent_changes.clone(),
         };
-        let status = if self.concurrent.is_some() { StatusCode::CONFLICT } else { StatusCode::OK };
+        let status = if self.concurrent_changes.is_some() { StatusCode::CONFLICT } else { StatusCode::OK };
         (status, page::html(&page)).into_response()
     }
 
@@ -482,7 +490,7 @@ impl<'r> FormRequest<'r> {
         match (kind, name.as_str()) {
             (ItemKind::Group, "") => "Add a VIP group".to_owned(),
             (ItemKind::Service, "") => {
-                format!("Add a service: {}", self.recipe.map_or("", |recipe| recipe.title))
+                format!("Add a service: {}", self.service_template.map_or("", |recipe| recipe.title))
             }
             (ItemKind::Backend, "") => format!("Add a backend to {service}"),
             (ItemKind::Backend, name) => format!("Settings of the backend {service}/{name}"),
@@ -497,14 +505,14 @@ impl<'r> FormRequest<'r> {
         if self.item.kind == ItemKind::Backend {
             fields.push(("service", &self.item.service));
         }
-        fields.extend(self.recipe.map(|recipe| ("template", recipe.id)));
+        fields.extend(self.service_template.map(|recipe| ("template", recipe.id)));
         format!("/edit/{kind}?{}", encode_query(&fields))
     }
 }
 
 /// Converts the cluster's validation errors for an edited configuration to form errors.
 fn to_field_errors(status: &Status, draft: &ConfigDraft) -> Vec<FieldError> {
-    let problems = refusal::problems_from_status(status);
+    let problems = error_details::problems_from_status(status);
     if problems.is_empty() {
         return vec![FieldError::new("", status.message())];
     }

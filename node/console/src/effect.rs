@@ -2,21 +2,21 @@
 
 use std::net::IpAddr;
 
-use komainu_admin::api::{errors, machine};
+use komainu_admin::api::{backend_machines, errors};
 use komainu_proto::admin::{
     ApplyRequest, ChangeResponse, GroupStatus, RestoreRequest, ServiceStatus, StatusResponse,
 };
 use komainu_proto::domain::{AdminState, Mode, Role};
-use komainu_proto::refusal;
+use komainu_proto::error_details;
 use komainu_view::render::{pluralize, time};
 use tonic::Status;
 
 use crate::action::{self, Action};
 use crate::api::call;
+use crate::console_state::ConsoleState;
 use crate::find;
-use crate::overview::{format_percent, shares};
-use crate::page::{ErrorPage, LoggedInUser, count};
-use crate::site::ConsoleState;
+use crate::overview::{backend_traffic_shares, format_percent};
+use crate::page::{ErrorPage, LoggedInUser, format_grouped_digits};
 
 /// The contents of an action's preview page.
 #[derive(Debug, Default)]
@@ -211,7 +211,9 @@ impl ActionEffect {
                 let mut line = match (service.counters_known, flows) {
                     (true, 0) => format!("The backend has no open {one}s."),
                     (true, 1) => format!("The backend keeps its open {one}."),
-                    (true, flows) => format!("The backend keeps its {} open {one}s.", count(flows)),
+                    (true, flows) => {
+                        format!("The backend keeps its {} open {one}s.", format_grouped_digits(flows))
+                    }
                     (false, _) => format!("The backend keeps its open {one}s."),
                 };
                 line += &format!(" New {one}s go to the other backends.");
@@ -242,7 +244,7 @@ impl ActionEffect {
     ) -> Result<ActionEffect, ErrorPage> {
         let mut whole = ActionEffect::default();
         for service in &status.services {
-            for backend in service.backends.iter().filter(|b| machine::has_address(b, address)) {
+            for backend in service.backends.iter().filter(|b| backend_machines::has_address(b, address)) {
                 let one = ActionEffect::for_backend_state(service, &backend.name, admin, deadline_ms);
                 let name = format!("{}/{}", service.name, backend.name);
                 whole.lines.extend(one.lines.iter().map(|line| format!("{name}: {line}")));
@@ -299,7 +301,7 @@ impl ActionEffect {
         } else if group.standby_lag_flows > 0 {
             effect.warnings.push(format!(
                 "The standby is still missing {} {}. The switchover waits a few seconds for it to catch up.",
-                count(group.standby_lag_flows),
+                format_grouped_digits(group.standby_lag_flows),
                 pluralize(group.standby_lag_flows, "flow")
             ));
         }
@@ -353,7 +355,7 @@ impl ActionEffect {
 
     /// Compares the backends' shares before and after a change, and warns if no backend remains.
     fn from_traffic_shares(now: &ServiceStatus, then: &ServiceStatus) -> ActionEffect {
-        let (before, after) = (shares(now), shares(then));
+        let (before, after) = (backend_traffic_shares(now), backend_traffic_shares(then));
         let rows = now.backends.iter().zip(&before).map(|(b, now)| {
             let at = then.backends.iter().position(|other| other.name == b.name);
             let then = at.map_or_else(|| "removed".to_owned(), |at| format_percent(after[at]));
@@ -374,7 +376,7 @@ impl ActionEffect {
     /// Adds the diff and the warnings of a dry run.
     fn with_dry_run(mut self, change: ChangeResponse) -> ActionEffect {
         self.diff = change.diff;
-        for warning in change.warnings.iter().map(refusal::format_problem) {
+        for warning in change.warnings.iter().map(error_details::format_problem) {
             if !self.warnings.contains(&warning) {
                 self.warnings.push(warning);
             }
@@ -396,7 +398,7 @@ fn describe_closed_connections(service: &ServiceStatus, flows: u64) -> String {
         (true, 1) => format!("The backend's open {one} is closed at once. Drain it first to avoid this."),
         (true, n) => format!(
             "The backend's {} open {one}s are closed at once. Drain it first to avoid this.",
-            count(n)
+            format_grouped_digits(n)
         ),
         (false, _) => format!("The backend's open {one}s are closed at once. Drain it first to avoid this."),
     }

@@ -18,8 +18,8 @@ use komainu_proto::domain::UserRole;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_stream::StreamExt;
 
+use crate::console_state::ConsoleState;
 use crate::page::{self, LoggedInUser};
-use crate::site::ConsoleState;
 
 /// The maximum body size in bytes of a form that has no limit of its own.
 pub(super) const MAX_SMALL_FORM_BYTES: usize = 16 << 10;

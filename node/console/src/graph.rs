@@ -52,9 +52,9 @@ pub(super) struct TimeSeriesStore(Mutex<HashMap<(String, String), TimeSeries>>);
 #[derive(Debug, Default)]
 struct TimeSeries {
     /// The time and the counters of the previous sample.
-    last: Option<(Instant, TrafficCounters)>,
-    hour: VecDeque<GraphPoint>,
-    day: VecDeque<GraphPoint>,
+    previous_sample: Option<(Instant, TrafficCounters)>,
+    last_hour_points: VecDeque<GraphPoint>,
+    last_day_points: VecDeque<GraphPoint>,
     /// The number of samples since the latest point of the day graph.
     samples_since_day_point: usize,
 }
@@ -62,11 +62,11 @@ struct TimeSeries {
 /// The counters of one backend, or the sum for several.
 #[derive(Clone, Copy, Debug, Default)]
 struct TrafficCounters {
-    open: u64,
-    new: u64,
+    open_connections: u64,
+    new_connections: u64,
     bytes: u64,
     errors: u64,
-    waiting: u64,
+    queued_requests: u64,
     response_time_ms: f32,
 }
 
@@ -74,17 +74,17 @@ impl TrafficCounters {
     fn from_backends(backends: &[BackendStatus]) -> TrafficCounters {
         let mut all = TrafficCounters::default();
         for backend in backends {
-            all.open += backend.flows;
-            all.new += backend.new_flows;
+            all.open_connections += backend.flows;
+            all.new_connections += backend.new_flows;
             all.bytes += backend.bytes.saturating_add(backend.return_bytes);
             if let Some(http) = &backend.http {
                 all.errors += http.answers_5xx;
-                all.waiting += http.queued;
+                all.queued_requests += http.queued;
                 // Weight each backend's response time by its number of requests.
                 all.response_time_ms += http.response_ms as f32 * backend.new_flows as f32;
             }
         }
-        all.response_time_ms /= all.new.max(1) as f32;
+        all.response_time_ms /= all.new_connections.max(1) as f32;
         all
     }
 }
@@ -98,13 +98,13 @@ impl TimeSeriesStore {
         let own = |service: &ServiceStatus, backend: &str, mut totals: TrafficCounters| {
             // Responses that the proxy generated count for the service, but for no backend.
             for http in service.http.iter().filter(|_| backend.is_empty()) {
-                totals.new += http.answers_1xx
+                totals.new_connections += http.answers_1xx
                     + http.answers_2xx
                     + http.answers_3xx
                     + http.answers_4xx
                     + http.answers_5xx;
                 totals.errors += http.answers_5xx;
-                totals.waiting += http.queued;
+                totals.queued_requests += http.queued;
             }
             totals
         };
@@ -135,7 +135,11 @@ impl TimeSeriesStore {
     ) -> Option<(String, String)> {
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let kept = all.get(&(service.to_owned(), backend.to_owned()))?;
-        let (points, most) = if day { (&kept.day, POINTS_PER_DAY) } else { (&kept.hour, SAMPLES_PER_HOUR) };
+        let (points, most) = if day {
+            (&kept.last_day_points, POINTS_PER_DAY)
+        } else {
+            (&kept.last_hour_points, SAMPLES_PER_HOUR)
+        };
         let known = points.iter().map(|point| Some(point[what as usize]).filter(|value| !value.is_nan()));
         // Pad on the left, so that the latest point is at the right edge.
         let missing = std::iter::repeat_n(None, most - points.len().min(most));
@@ -156,33 +160,33 @@ pub(super) fn render_values_as_svg(values: &[Option<f32>], what: GraphMetric) ->
 
 impl TimeSeries {
     fn record_sample(&mut self, totals: Option<TrafficCounters>, now: Instant) {
-        let point = match (self.last, totals) {
+        let point = match (self.previous_sample, totals) {
             // Counters restart from zero when the group's owner changes.
             (Some((then, before)), Some(totals))
-                if totals.new >= before.new
+                if totals.new_connections >= before.new_connections
                     && totals.bytes >= before.bytes
                     && totals.errors >= before.errors =>
             {
                 let seconds = now.saturating_duration_since(then).as_secs_f32().max(0.001);
                 let rate = |now: u64, before: u64| (now - before) as f32 / seconds;
                 [
-                    totals.open as f32,
-                    rate(totals.new, before.new),
+                    totals.open_connections as f32,
+                    rate(totals.new_connections, before.new_connections),
                     rate(totals.bytes, before.bytes) * 8.0,
                     rate(totals.errors, before.errors),
                     totals.response_time_ms,
-                    totals.waiting as f32,
+                    totals.queued_requests as f32,
                 ]
             }
             _ => UNKNOWN_POINT,
         };
-        self.last = totals.map(|totals| (now, totals));
-        push_bounded(&mut self.hour, point, SAMPLES_PER_HOUR);
+        self.previous_sample = totals.map(|totals| (now, totals));
+        push_bounded(&mut self.last_hour_points, point, SAMPLES_PER_HOUR);
         self.samples_since_day_point += 1;
         if self.samples_since_day_point == SAMPLES_PER_DAY_POINT {
             self.samples_since_day_point = 0;
             let newest: Vec<GraphPoint> = self
-                .hour
+                .last_hour_points
                 .iter()
                 .rev()
                 .take(SAMPLES_PER_DAY_POINT)
@@ -191,7 +195,7 @@ impl TimeSeries {
                 .collect();
             // Without known samples the mean is 0/0, which is NaN as required.
             let mean = |i: usize| newest.iter().map(|point| point[i]).sum::<f32>() / newest.len() as f32;
-            push_bounded(&mut self.day, std::array::from_fn(mean), POINTS_PER_DAY);
+            push_bounded(&mut self.last_day_points, std::array::from_fn(mean), POINTS_PER_DAY);
         }
     }
 }
@@ -359,7 +363,7 @@ mod tests {
         let kept = graphs.0.lock().unwrap();
         let web = &kept[&("web".to_owned(), String::new())];
         assert_eq!(
-            (web.hour.len(), web.day.len()),
+            (web.last_hour_points.len(), web.last_day_points.len()),
             (SAMPLES_PER_HOUR, SAMPLES_PER_HOUR / SAMPLES_PER_DAY_POINT + 1)
         );
         drop(kept);

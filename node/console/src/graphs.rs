@@ -9,11 +9,11 @@ use komainu_proto::admin::ServiceStatus;
 use komainu_proto::domain::Mode;
 use tonic::Status;
 
+use crate::console_state::ConsoleState;
 use crate::find;
 use crate::form::FormFields;
 use crate::graph::GraphMetric;
 use crate::page::{ErrorPage, LoggedInUser, encode_query};
-use crate::site::ConsoleState;
 
 #[derive(Template)]
 #[template(path = "graphs.html")]

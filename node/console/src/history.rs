@@ -9,7 +9,7 @@ use askama::Template;
 use axum::extract::{Path, State};
 use axum::response::Response;
 use komainu_admin::api::service::AdminService;
-use komainu_admin::api::{errors, logins, tokens};
+use komainu_admin::api::{errors, password_masking, token_masking};
 use komainu_admin::edit;
 use komainu_cluster::state::State as ClusterState;
 use komainu_proto::admin::admin_server::Admin;
@@ -20,8 +20,8 @@ use tokio_stream::StreamExt;
 use tonic::Status;
 
 use crate::api::call;
+use crate::console_state::ConsoleState;
 use crate::page::{self, ErrorPage, LoggedInUser, PageLayout, format_time_to_second};
-use crate::site::ConsoleState;
 
 /// The maximum number of events that the page shows, newest first.
 const MAX_EVENTS: usize = 200;
@@ -137,7 +137,7 @@ pub(super) async fn show_revision(
         let mut document =
             if number == 0 { domain::Document::default() } else { state.revision(number)?.document.clone() };
         if !visitor.is_operator() {
-            tokens::hide_secrets(&mut document);
+            token_masking::hide_secrets(&mut document);
         }
         Some(document)
     };
@@ -227,7 +227,7 @@ pub(super) fn editor_text(export: &ExportResponse) -> Result<String, Status> {
 fn document_from_export(export: &ExportResponse) -> Result<domain::Document, Status> {
     let mut document = domain::Document::try_from(&export.document.clone().unwrap_or_default())
         .map_err(|error| Status::internal(error.to_string()))?;
-    logins::hide_passwords(&mut document);
+    password_masking::hide_passwords(&mut document);
     Ok(document)
 }
 

@@ -8,14 +8,14 @@
 //! | Module | Contents |
 //! |---|---|
 //! | [`listen`], [`certificate`] | TLS, connection limits, and the console's own certificate |
-//! | [`api`], [`site`] | Calls to the admin API, and the state that all pages share |
+//! | [`api`], [`console_state`] | Calls to the admin API, and the state that all pages share |
 //! | [`session`], [`lockout`], [`login`] | Sessions, lockout after failed logins, login and logout |
-//! | [`page`], [`frame`], [`form`], [`live`] | Error pages, page frame, form reading, auto-refresh |
+//! | [`page`], [`page_layout`], [`form`], [`auto_refresh`] | Error pages, page frame, form reading, auto-refresh |
 //! | [`overview`], [`service`], [`backend`] | Status of the cluster, a service and a backend |
 //! | [`machine`], [`node`] | Status of a backend machine and of a node |
 //! | [`settings`], [`find`] | Summaries of a service's settings; lookup by name |
 //! | [`graph`], [`graphs`] | Time series of the last hour and day, and their graphs |
-//! | [`act`], [`action`], [`effect`] | Routine actions such as a drain, each with a preview |
+//! | [`action_page`], [`action`], [`effect`] | Routine actions such as a drain, each with a preview |
 //! | [`edit`], [`document`] | The configuration as forms and as TOML |
 //! | [`pending`], [`confirm`] | A change that waits for confirmation, and its page |
 //! | [`check_test`] | Running a health check on demand |
@@ -26,39 +26,39 @@
 //! HTML templates are in `templates/`, and static files are in `static/`. `htmx.min.js` is
 //! [htmx](https://htmx.org) 2.0.11, under the licence in the same directory.
 
-mod act;
 mod action;
+mod action_page;
 mod alerts;
 mod api;
+mod auto_refresh;
 mod backend;
 mod backup;
 mod certificate;
 mod certificates;
 mod check_test;
 mod confirm;
+mod console_state;
 mod document;
 mod edit;
 mod effect;
 mod find;
 mod form;
-mod frame;
 mod graph;
 mod graphs;
 mod history;
 mod listen;
-mod live;
 mod lockout;
 mod login;
 mod machine;
 mod node;
 mod overview;
 mod page;
+mod page_layout;
 mod pending;
 mod report;
 mod service;
 mod session;
 mod settings;
-mod site;
 mod uploads;
 mod users;
 
@@ -79,11 +79,11 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use api::ApiClient;
+use console_state::ConsoleState;
 use graph::TimeSeriesStore;
 use listen::Listener;
 use lockout::LoginLockout;
 use session::Sessions;
-use site::ConsoleState;
 use uploads::Uploads;
 
 /// The name of the console's threads. A panic on one of them does not abort the daemon.
@@ -172,7 +172,7 @@ fn routes(site: Arc<ConsoleState>) -> Router {
         .route("/machine", get(machine::show_page))
         .route("/node", get(node::show_page))
         .route("/add", get(backend::show_add_form))
-        .route("/act", get(act::preview_action).post(act::perform_action))
+        .route("/act", get(action_page::preview_action).post(action_page::perform_action))
         .route("/edit/{kind}", get(edit::show_form).post(edit::submit_form))
         .route("/document", get(document::show_editor).post(document::preview_changes))
         .route("/document/apply", post(document::apply))

@@ -174,7 +174,7 @@ struct ConnectionCounts(Arc<Mutex<HashMap<IpAddr, usize>>>);
 
 /// Counts one connection against the limits until it is dropped.
 struct ConnectionPermit {
-    open: ConnectionCounts,
+    connection_counts: ConnectionCounts,
     peer: IpAddr,
 }
 
@@ -187,13 +187,13 @@ impl ConnectionCounts {
             return None;
         }
         open.insert(peer, of_peer + 1);
-        Some(ConnectionPermit { open: self.clone(), peer })
+        Some(ConnectionPermit { connection_counts: self.clone(), peer })
     }
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut open = self.open.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.connection_counts.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(number) = open.get_mut(&self.peer) {
             *number -= 1;
             if *number == 0 {

@@ -28,7 +28,7 @@ pub(super) struct LoginLockout(Mutex<HashMap<LockoutKey, FailedLogins>>);
 #[derive(Clone, Copy, Debug)]
 struct FailedLogins {
     count: u32,
-    last: Instant,
+    last_failure_at: Instant,
 }
 
 impl LoginLockout {
@@ -40,7 +40,7 @@ impl LoginLockout {
             .filter_map(|(key, most)| {
                 let failures = failures.get(key).filter(|failures| failures.count >= *most)?;
                 LOCKOUT_TIME
-                    .checked_sub(now.saturating_duration_since(failures.last))
+                    .checked_sub(now.saturating_duration_since(failures.last_failure_at))
                     .filter(|left| !left.is_zero())
             })
             .max()
@@ -50,21 +50,21 @@ impl LoginLockout {
     pub(super) fn record_failure(&self, name: &str, address: IpAddr, now: Instant) -> bool {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if all.len() >= MAX_FAILED_LOGIN_ENTRIES {
-            all.retain(|_, failures| now.saturating_duration_since(failures.last) < LOCKOUT_TIME);
+            all.retain(|_, failures| now.saturating_duration_since(failures.last_failure_at) < LOCKOUT_TIME);
         }
         if all.len() >= MAX_FAILED_LOGIN_ENTRIES {
-            let mut times: Vec<Instant> = all.values().map(|failures| failures.last).collect();
+            let mut times: Vec<Instant> = all.values().map(|failures| failures.last_failure_at).collect();
             times.sort_unstable();
             let middle = times[times.len() / 2];
-            all.retain(|_, failures| failures.last > middle);
+            all.retain(|_, failures| failures.last_failure_at > middle);
         }
         let mut is_locked = false;
         for (key, most) in keys_with_limits(name, address) {
-            let failures = all.entry(key).or_insert(FailedLogins { count: 0, last: now });
-            if now.saturating_duration_since(failures.last) >= LOCKOUT_TIME {
+            let failures = all.entry(key).or_insert(FailedLogins { count: 0, last_failure_at: now });
+            if now.saturating_duration_since(failures.last_failure_at) >= LOCKOUT_TIME {
                 failures.count = 0;
             }
-            *failures = FailedLogins { count: failures.count + 1, last: now };
+            *failures = FailedLogins { count: failures.count + 1, last_failure_at: now };
             is_locked |= failures.count >= most;
         }
         is_locked

@@ -15,10 +15,10 @@ use komainu_view::render::time;
 use tonic::Status;
 use tracing::{info, warn};
 
+use crate::console_state::ConsoleState;
 use crate::form::{self, FormFields, PostedForm};
 use crate::listen::PeerAddress;
 use crate::page::{self, LoggedInUser};
-use crate::site::ConsoleState;
 
 /// The maximum time that a login waits for other password checks to finish.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -7,17 +7,17 @@ use std::sync::Arc;
 use askama::Template;
 use axum::extract::State;
 use axum::response::Response;
-use komainu_admin::api::machine;
+use komainu_admin::api::backend_machines;
 use komainu_proto::admin::{MachineListRequest, StatusResponse};
 use komainu_proto::domain::AdminState;
 use tonic::Status;
 
 use crate::action;
+use crate::auto_refresh::AutoRefreshPart;
+use crate::console_state::ConsoleState;
 use crate::form::FormFields;
-use crate::live::AutoRefreshPart;
-use crate::overview::{BackendRow, shares};
-use crate::page::{self, ErrorPage, LoggedInUser, PageLayout, count};
-use crate::site::ConsoleState;
+use crate::overview::{BackendRow, backend_traffic_shares};
+use crate::page::{self, ErrorPage, LoggedInUser, PageLayout, format_grouped_digits};
 
 #[derive(Template)]
 #[template(path = "machine.html")]
@@ -58,7 +58,8 @@ pub(super) async fn show_page(
     if let Some(part) = live_fragment.poll_response(&fields) {
         return Ok(part);
     }
-    let there = status.services.iter().flat_map(|s| &s.backends).filter(|b| machine::has_address(b, at));
+    let there =
+        status.services.iter().flat_map(|s| &s.backends).filter(|b| backend_machines::has_address(b, at));
     let mut states: Vec<i32> = there.map(|b| b.admin).collect();
     states.dedup();
     let admin = match states[..] {
@@ -78,19 +79,19 @@ pub(super) async fn show_page(
 impl MachineStatusFragment {
     fn new(status: &StatusResponse, address: IpAddr) -> Result<MachineStatusFragment, Status> {
         let request = MachineListRequest { address: Some(address.to_string()) };
-        let machine = machine::list(status, request)?.machines.pop().unwrap_or_default();
+        let machine = backend_machines::list(status, request)?.machines.pop().unwrap_or_default();
         let backends = status.services.iter().flat_map(|service| {
             let there = service
                 .backends
                 .iter()
-                .zip(shares(service))
-                .filter(|(b, _)| machine::has_address(b, address));
+                .zip(backend_traffic_shares(service))
+                .filter(|(b, _)| backend_machines::has_address(b, address));
             there.map(|(b, share)| (service.name.clone(), BackendRow::new(service, b, share)))
         });
         Ok(MachineStatusFragment {
             can_be_stopped: machine.can_be_stopped,
-            open_connections: count(machine.flows),
-            needed_by: machine::join_names(&machine.needed_by),
+            open_connections: format_grouped_digits(machine.flows),
+            needed_by: backend_machines::join_names(&machine.needed_by),
             backends: backends.collect(),
         })
     }

@@ -11,11 +11,13 @@ use komainu_view::render::keywords;
 use komainu_view::render::time::format_duration;
 
 use crate::api::call;
+use crate::auto_refresh::AutoRefreshPart;
+use crate::console_state::ConsoleState;
 use crate::form::FormFields;
 use crate::graph::format_with_si_prefix;
-use crate::live::AutoRefreshPart;
-use crate::page::{self, ErrorPage, LoggedInUser, PageLayout, count, format_bytes, format_time_to_second};
-use crate::site::ConsoleState;
+use crate::page::{
+    self, ErrorPage, LoggedInUser, PageLayout, format_bytes, format_grouped_digits, format_time_to_second,
+};
 
 /// The refresh interval in seconds. It is long because the node measures its traffic for each
 /// request.
@@ -137,8 +139,8 @@ impl NodeStatusFragment {
                 sent: both(counted.sent_bits_per_second, counted.sent_bytes),
                 packet_errors: format!(
                     "{} errors, {} dropped",
-                    count(counted.errors),
-                    count(counted.dropped)
+                    format_grouped_digits(counted.errors),
+                    format_grouped_digits(counted.dropped)
                 ),
             }
         });

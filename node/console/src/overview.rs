@@ -18,13 +18,13 @@ use komainu_view::render::keywords;
 use komainu_view::render::status::{describe_local_delivery, format_endpoint, format_service_endpoints};
 use komainu_view::render::{format_count, pluralize, time};
 
+use crate::auto_refresh::AutoRefreshPart;
 use crate::certificates::CertificateRow;
+use crate::console_state::ConsoleState;
 use crate::form::FormFields;
-use crate::live::AutoRefreshPart;
-use crate::page::{self, ErrorPage, LoggedInUser, PageLayout, count, format_bytes};
+use crate::page::{self, ErrorPage, LoggedInUser, PageLayout, format_bytes, format_grouped_digits};
 use crate::pending::PendingChange;
 use crate::settings;
-use crate::site::ConsoleState;
 
 /// The maximum number of services that the page shows. Services with problems come first.
 const MAX_SERVICES: usize = 60;
@@ -194,7 +194,12 @@ impl OverviewFragment {
             let standby = match (ready, standbys.first()) {
                 (Some(ready), _) if group.standby_lag_flows > 0 => {
                     let lag = group.standby_lag_flows;
-                    format!("{}, catching up ({} {} behind)", ready.name, count(lag), pluralize(lag, "flow"))
+                    format!(
+                        "{}, catching up ({} {} behind)",
+                        ready.name,
+                        format_grouped_digits(lag),
+                        pluralize(lag, "flow")
+                    )
                 }
                 (Some(ready), _) => ready.name.clone(),
                 (None, Some(other)) if other.alive => format!("none, because {} is ineligible", other.name),
@@ -282,7 +287,7 @@ impl ServiceView {
     /// Formats a service with at most `most` backends, those with problems first. If `config` is
     /// `None`, the summary of the service's settings is empty.
     pub(super) fn new(service: &ServiceStatus, config: Option<&domain::Service>, most: usize) -> ServiceView {
-        let shares = shares(service);
+        let shares = backend_traffic_shares(service);
         let mut backends: Vec<BackendRow> = service
             .backends
             .iter()
@@ -329,9 +334,10 @@ impl ServiceView {
 /// service's forwarding mode.
 pub(super) fn summarize_traffic(traffic: &ServiceTraffic, mode: i32) -> String {
     let one = if mode == Mode::Http.to_wire() { "request" } else { "connection" };
-    let mut text = format!("{} {}", count(traffic.connections), pluralize(traffic.connections, one));
+    let mut text =
+        format!("{} {}", format_grouped_digits(traffic.connections), pluralize(traffic.connections, one));
     if traffic.errors > 0 {
-        let _ = write!(text, ", {} with an error (5xx)", count(traffic.errors));
+        let _ = write!(text, ", {} with an error (5xx)", format_grouped_digits(traffic.errors));
     }
     let _ = write!(text, ", {}", format_bytes(traffic.bytes));
     if traffic.unanswered_ms > 0 {
@@ -406,7 +412,11 @@ impl BackendRow {
             class,
             state,
             detail,
-            connections: if service.counters_known { count(backend.flows) } else { "?".to_owned() },
+            connections: if service.counters_known {
+                format_grouped_digits(backend.flows)
+            } else {
+                "?".to_owned()
+            },
             share: format_percent(share),
             offered_action: if admin == AdminState::Enabled {
                 ("drain", "Drain")
@@ -422,7 +432,7 @@ fn is_active_backup(service: &ServiceStatus) -> bool {
 }
 
 /// Returns each backend's share of the new connections, from 0 to 1.
-pub(super) fn shares(service: &ServiceStatus) -> Vec<f64> {
+pub(super) fn backend_traffic_shares(service: &ServiceStatus) -> Vec<f64> {
     if is_active_backup(service) {
         return service.backends.iter().map(|b| if b.active { 1.0 } else { 0.0 }).collect();
     }
@@ -453,7 +463,7 @@ pub(super) fn format_percent(share: f64) -> String {
 /// all services.
 fn needs_attention(service: &ServiceStatus) -> bool {
     service.answered == Some(false)
-        || shares(service).iter().all(|share| *share == 0.0)
+        || backend_traffic_shares(service).iter().all(|share| *share == 0.0)
         || health::failed_backends(service).next().is_some()
 }
 
@@ -505,7 +515,7 @@ mod tests {
         for (health, expected) in [(Health::Up, [1.0, 0.0]), (Health::Down, [0.0, 1.0])] {
             let status =
                 status_with_backends(vec![backend("be1", AdminState::Enabled, health), backup.clone()]);
-            assert_eq!(shares(&status.services[0]), expected);
+            assert_eq!(backend_traffic_shares(&status.services[0]), expected);
         }
     }
 
@@ -516,7 +526,7 @@ mod tests {
             .services
             .remove(0);
         service.scheduler = Scheduler::ActiveBackup.to_wire();
-        assert_eq!(shares(&service), [0.0, 1.0]);
+        assert_eq!(backend_traffic_shares(&service), [0.0, 1.0]);
         assert_eq!(BackendRow::new(&service, &service.backends[0], 0.0).detail, "standby");
     }
 

@@ -11,12 +11,12 @@ use axum::response::{Html, IntoResponse, Redirect, Response};
 use komainu_admin::identity::Caller;
 
 use komainu_proto::domain::UserRole;
-use komainu_proto::refusal;
+use komainu_proto::error_details;
 use komainu_view::render::time;
 use tonic::{Code, Status};
 
+use crate::console_state::ConsoleState;
 use crate::graph;
-use crate::site::ConsoleState;
 
 /// The logged-in user who made a request.
 #[derive(Clone, Debug)]
@@ -185,11 +185,11 @@ impl IntoResponse for ErrorPage {
 
 /// Returns one line for each problem that a failed call reports.
 pub(super) fn error_lines(status: &Status) -> Vec<String> {
-    let problems = refusal::problems_from_status(status);
+    let problems = error_details::problems_from_status(status);
     if problems.is_empty() {
         return status.message().lines().map(str::to_owned).collect();
     }
-    problems.iter().map(refusal::format_problem).collect()
+    problems.iter().map(error_details::format_problem).collect()
 }
 
 /// Formats a time in UTC, to the second.
@@ -204,7 +204,7 @@ pub(super) fn format_time_to_minute(unix_ms: u64) -> String {
 }
 
 /// Formats a number with its digits in groups of three.
-pub(super) fn count(number: u64) -> String {
+pub(super) fn format_grouped_digits(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::with_capacity(digits.len() * 4 / 3);
     for (i, digit) in digits.chars().enumerate() {
@@ -256,7 +256,7 @@ mod tests {
     #[test]
     fn digits_are_grouped_in_threes() {
         assert_eq!(
-            [0, 999, 1000, 1_234_567].map(count),
+            [0, 999, 1000, 1_234_567].map(format_grouped_digits),
             ["0", "999", "1\u{202f}000", "1\u{202f}234\u{202f}567"]
         );
     }

@@ -14,7 +14,7 @@ use komainu_view::render::time;
 /// The maximum number of failures that the banner lists.
 const MAX_LISTED_FAILURES: usize = 5;
 /// The time that is allowed for starting new health checks and for replicating their results.
-const CHECK_MARGIN_MS: u64 = 2_000;
+const HEALTH_CHECK_MARGIN_MS: u64 = 2_000;
 
 /// The banner with the countdown and the buttons *Confirm* and *Roll back*.
 #[derive(Clone, Debug, Template)]
@@ -97,7 +97,7 @@ fn detection_time_ms(previous: &Document, current: &Document) -> u64 {
         let check = &service.health;
         // The first check starts at once, and jitter lengthens each interval by up to 10%.
         let intervals_ms = u64::from(check.fall.saturating_sub(1)) * u64::from(check.interval_ms) * 11 / 10;
-        intervals_ms + u64::from(check.timeout_ms) + CHECK_MARGIN_MS
+        intervals_ms + u64::from(check.timeout_ms) + HEALTH_CHECK_MARGIN_MS
     });
     times.max().unwrap_or(0)
 }
@@ -158,7 +158,7 @@ mod tests {
 
     use super::*;
 
-    const SITE: &str = r#"
+    const SITE_CONFIG: &str = r#"
         [[group]]
         name = "web"
         vips = ["192.0.2.100"]
@@ -172,13 +172,13 @@ mod tests {
         backend = [{ name = "be1", address = "192.0.2.11", port = 8080, weight = 1 }]
     "#;
 
-    /// Returns the banner `elapsed_ms` after `from` was replaced with `to` in [`SITE`]. The backend
+    /// Returns the banner `elapsed_ms` after `from` was replaced with `to` in [`SITE_CONFIG`]. The backend
     /// is still up.
-    fn banner_after(from: &str, to: &str, elapsed_ms: u64) -> String {
-        const WITHIN_MS: u64 = 120_000;
+    fn banner_after_change(from: &str, to: &str, elapsed_ms: u64) -> String {
+        const CONFIRM_TIMEOUT_MS: u64 = 120_000;
         let mut state = State::default();
         for (index, text, confirm_within_ms) in
-            [(1, SITE.to_owned(), None), (2, SITE.replace(from, to), Some(WITHIN_MS))]
+            [(1, SITE_CONFIG.to_owned(), None), (2, SITE_CONFIG.replace(from, to), Some(CONFIRM_TIMEOUT_MS))]
         {
             let document = document::parse("services.toml", &text).unwrap().document;
             let change = Change::Apply { document, if_revision: None, confirm_within_ms };
@@ -192,8 +192,11 @@ mod tests {
         };
         let service =
             ServiceStatus { name: "shop".to_owned(), backends: vec![backend], ..ServiceStatus::default() };
-        let timer =
-            PendingConfirm { revision: state.revision, left_ms: WITHIN_MS - elapsed_ms, rollback_to: 1 };
+        let timer = PendingConfirm {
+            revision: state.revision,
+            left_ms: CONFIRM_TIMEOUT_MS - elapsed_ms,
+            rollback_to: 1,
+        };
         let cluster = ClusterStatus { pending_confirm: Some(timer), ..ClusterStatus::default() };
         let status =
             StatusResponse { cluster: Some(cluster), services: vec![service], ..StatusResponse::default() };
@@ -202,15 +205,15 @@ mod tests {
 
     #[test]
     fn banner_reports_running_checks_until_a_changed_check_can_have_failed() {
-        const RUNNING: &str = "are still running";
-        const NOT_FAILING: &str = "No changed service is failing.";
+        const CHECKS_RUNNING_TEXT: &str = "are still running";
+        const NO_FAILURES_TEXT: &str = "No changed service is failing.";
         for (from, to, elapsed_ms, expected) in [
-            ("/healthz", "/missing", 9_000, RUNNING),
-            ("/healthz", "/missing", 12_000, NOT_FAILING),
-            ("192.0.2.11", "192.0.2.12", 9_000, RUNNING),
-            ("weight = 1", "weight = 2", 0, NOT_FAILING),
+            ("/healthz", "/missing", 9_000, CHECKS_RUNNING_TEXT),
+            ("/healthz", "/missing", 12_000, NO_FAILURES_TEXT),
+            ("192.0.2.11", "192.0.2.12", 9_000, CHECKS_RUNNING_TEXT),
+            ("weight = 1", "weight = 2", 0, NO_FAILURES_TEXT),
         ] {
-            let banner = banner_after(from, to, elapsed_ms);
+            let banner = banner_after_change(from, to, elapsed_ms);
             assert!(banner.contains(expected), "{to} after {elapsed_ms} ms: {banner}");
         }
     }

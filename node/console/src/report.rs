@@ -14,15 +14,15 @@ use komainu_view::render::time::format_duration;
 use komainu_view::render::{format_count, pluralize};
 
 use crate::api::call;
+use crate::console_state::ConsoleState;
 use crate::form::FormFields;
 use crate::graph::{self, GraphMetric};
 use crate::graphs::Graph;
 use crate::overview::summarize_traffic;
 use crate::page::{
-    self, ErrorPage, LoggedInUser, PageLayout, count, encode_query, format_time_to_minute,
+    self, ErrorPage, LoggedInUser, PageLayout, encode_query, format_grouped_digits, format_time_to_minute,
     format_time_to_second,
 };
-use crate::site::ConsoleState;
 
 const HOUR_MS: u64 = 3_600_000;
 /// The period that one [`TrafficPoint`] covers.
@@ -184,7 +184,11 @@ impl ReportPage {
             details.push(format!("{} had an outage", format_count(out, "backend")));
         }
         if errors > 0 {
-            details.push(format!("{} {} got an error (5xx)", count(errors), pluralize(errors, "request")));
+            details.push(format!(
+                "{} {} got an error (5xx)",
+                format_grouped_digits(errors),
+                pluralize(errors, "request")
+            ));
         }
         if turned_away > 0 {
             details.push(format!(

@@ -7,14 +7,14 @@ use axum::extract::State;
 use axum::response::Response;
 use komainu_proto::admin::{BackendStatus, HttpCounters, ServiceStatus};
 
+use crate::auto_refresh::AutoRefreshPart;
+use crate::console_state::ConsoleState;
 use crate::find;
 use crate::form::FormFields;
 use crate::graphs;
-use crate::live::AutoRefreshPart;
 use crate::overview;
-use crate::page::{self, ErrorPage, LoggedInUser, PageLayout, count};
+use crate::page::{self, ErrorPage, LoggedInUser, PageLayout, format_grouped_digits};
 use crate::settings;
-use crate::site::ConsoleState;
 
 /// The maximum number of backends that the page shows. Backends with problems come first.
 const MAX_BACKENDS: usize = 500;
@@ -109,17 +109,17 @@ impl RequestStatistics {
     fn new(backend: &str, all: u64, http: &HttpCounters) -> RequestStatistics {
         RequestStatistics {
             backend: backend.to_owned(),
-            total: count(all),
-            queued: count(http.queued),
+            total: format_grouped_digits(all),
+            queued: format_grouped_digits(http.queued),
             responses_by_class: [
-                ("1xx", count(http.answers_1xx)),
-                ("2xx", count(http.answers_2xx)),
-                ("3xx", count(http.answers_3xx)),
-                ("4xx", count(http.answers_4xx)),
-                ("5xx", count(http.answers_5xx)),
+                ("1xx", format_grouped_digits(http.answers_1xx)),
+                ("2xx", format_grouped_digits(http.answers_2xx)),
+                ("3xx", format_grouped_digits(http.answers_3xx)),
+                ("4xx", format_grouped_digits(http.answers_4xx)),
+                ("5xx", format_grouped_digits(http.answers_5xx)),
             ],
             has_5xx: http.answers_5xx > 0,
-            response_time: format!("{} ms", count(http.response_ms)),
+            response_time: format!("{} ms", format_grouped_digits(http.response_ms)),
         }
     }
 }

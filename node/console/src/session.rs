@@ -25,7 +25,7 @@ pub(super) struct Session {
     created_at: Instant,
     last_used_at: Instant,
     /// A flash message that is shown once at the top of the next page.
-    notice: Option<String>,
+    flash_message: Option<String>,
 }
 
 /// All sessions by token.
@@ -42,7 +42,7 @@ impl Sessions {
             csrf,
             created_at: now,
             last_used_at: now,
-            notice: None,
+            flash_message: None,
         };
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if all.len() >= MAX_SESSIONS {
@@ -82,13 +82,13 @@ impl Sessions {
     /// Sets the flash message that the next page shows.
     pub(super) fn set_flash_message(&self, token: &str, notice: String) {
         if let Some(session) = self.0.lock().unwrap_or_else(PoisonError::into_inner).get_mut(token) {
-            session.notice = Some(notice);
+            session.flash_message = Some(notice);
         }
     }
 
     /// Returns and clears the session's flash message.
     pub(super) fn take_flash_message(&self, token: &str) -> Option<String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get_mut(token)?.notice.take()
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).get_mut(token)?.flash_message.take()
     }
 }
 

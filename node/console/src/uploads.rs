@@ -24,7 +24,7 @@ struct Upload {
     id: String,
     /// The token of the session that made the upload.
     session_token: String,
-    at: Instant,
+    uploaded_at: Instant,
     certificate: ValidatedCertificate,
 }
 
@@ -41,7 +41,7 @@ impl Uploads {
         all.push_back(Upload {
             id: id.clone(),
             session_token: session.to_owned(),
-            at: now,
+            uploaded_at: now,
             certificate: validated,
         });
         if all.len() > MAX_UPLOADS {
@@ -53,7 +53,7 @@ impl Uploads {
     /// Returns an upload if it belongs to this session and has not expired.
     pub(super) fn find(&self, session: &str, id: &str, now: Instant) -> Option<ValidatedCertificate> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|upload| now.saturating_duration_since(upload.at) < UPLOAD_LIFETIME);
+        all.retain(|upload| now.saturating_duration_since(upload.uploaded_at) < UPLOAD_LIFETIME);
         all.iter()
             .find(|upload| upload.id == id && upload.session_token == session)
             .map(|u| u.certificate.clone())

@@ -13,9 +13,9 @@ use komainu_proto::domain::UserRole;
 use tonic::Status;
 
 use crate::api::call;
+use crate::console_state::ConsoleState;
 use crate::form::{FormFields, PostedForm};
 use crate::page::{self, ErrorPage, LoggedInUser, PageLayout};
-use crate::site::ConsoleState;
 
 #[derive(Template)]
 #[template(path = "users.html")]

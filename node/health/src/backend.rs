@@ -37,7 +37,7 @@ pub struct CheckStatus {
 /// The latest consecutive results of a backend's check on this node. Unlike the health state, it
 /// includes failures that do not count towards `fall`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Streak {
+pub struct CheckResultStreak {
     /// The number of checks that have passed since the last failure.
     pub consecutive_passes: u32,
     /// The number of checks that have failed since the last success.
@@ -52,7 +52,7 @@ pub(super) struct CheckedBackend {
     /// Whether this node has reported a health state based on its own results.
     has_reported: bool,
     status: CheckStatus,
-    pub(super) streak: Streak,
+    pub(super) streak: CheckResultStreak,
 }
 
 impl CheckedBackend {
@@ -62,7 +62,7 @@ impl CheckedBackend {
         CheckedBackend {
             rise_fall: RiseFall::new(rise, fall, initial),
             has_reported: false,
-            streak: Streak::default(),
+            streak: CheckResultStreak::default(),
             status: CheckStatus {
                 backend,
                 name: name.to_owned(),
@@ -140,7 +140,7 @@ impl CheckedBackend {
         match result.outcome {
             Outcome::Passed => {
                 self.status.passed_count += 1;
-                self.streak = Streak {
+                self.streak = CheckResultStreak {
                     consecutive_passes: self.streak.consecutive_passes.saturating_add(1),
                     consecutive_failures: 0,
                     ..self.streak
@@ -148,7 +148,7 @@ impl CheckedBackend {
             }
             Outcome::Failed => {
                 self.status.failed_count += 1;
-                self.streak = Streak {
+                self.streak = CheckResultStreak {
                     consecutive_passes: 0,
                     consecutive_failures: self.streak.consecutive_failures.saturating_add(1),
                     has_ever_failed: true,

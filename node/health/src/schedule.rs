@@ -15,7 +15,7 @@
 //! **Overload.** At most [`MAX_CHECK_RATE_PER_CPU`] checks start per second and CPU, and at most
 //! [`MAX_ACTIVE_CHECKS`] are active at once. Other checks wait, so intervals grow but no backend
 //! appears slow. A backend whose latest result contradicts its health state skips the queue
-//! ([`MAX_SUSPECT_CHECKS`]), and its next checks run early to make up for the delay. A dead backend
+//! ([`MAX_CONFIRMATION_CHECKS`]), and its next checks run early to make up for the delay. A dead backend
 //! is therefore detected as quickly as in a small installation.
 //!
 //! **Local network failures.** While an interface of the data path has no link, and for
@@ -39,7 +39,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-pub use crate::backend::{HealthCallback, Streak};
+pub use crate::backend::{CheckResultStreak, HealthCallback};
 
 use crate::backend::{CheckStatus, CheckedBackend};
 use crate::probe::{CheckResult, NetworkProber, Outcome};
@@ -52,7 +52,7 @@ pub const MAX_CHECK_RATE_PER_CPU: u32 = 2500;
 pub const MAX_ACTIVE_CHECKS: usize = 256;
 /// The number of checks that may run in addition to [`MAX_ACTIVE_CHECKS`], reserved for backends
 /// whose latest result contradicts their health state.
-const MAX_SUSPECT_CHECKS: usize = 64;
+const MAX_CONFIRMATION_CHECKS: usize = 64;
 /// The time after which a check without a response stops counting as active. It then uses only one
 /// or two file descriptors.
 const CHECK_IDLE_THRESHOLD: Duration = Duration::from_millis(20);
@@ -99,7 +99,7 @@ pub struct CheckTarget {
     /// other node to mark the backend down.
     pub initial_health: Health,
     /// Whether another node, the owner of the backend's group, decides the backend's health.
-    pub is_decided_by_peer: bool,
+    pub is_owned_by_other_node: bool,
 }
 
 impl CheckTarget {
@@ -174,7 +174,7 @@ struct CheckRegistry {
 
 /// A running check with the backends that use it.
 struct CheckTask {
-    subscribers: Arc<Subscribers>,
+    subscribers: Arc<CheckSubscribers>,
     /// The task that runs the check. It is `None` until [`HealthChecker::change_targets`] has
     /// registered all new backends.
     task: Option<AbortHandle>,
@@ -182,7 +182,7 @@ struct CheckTask {
 
 /// The backends that receive the results of a check.
 #[derive(Default)]
-struct Subscribers {
+struct CheckSubscribers {
     backends: Mutex<HashMap<BackendId, Arc<Mutex<CheckedBackend>>>>,
     /// Triggers an immediate check, for example when a backend is added.
     check_requested: Notify,
@@ -193,8 +193,8 @@ struct SharedTaskState {
     probe: Arc<dyn Probe>,
     on_health_change: HealthCallback,
     in_flight_permits: Semaphore,
-    active_permits: Semaphore,
-    suspect_permits: Semaphore,
+    active_check_permits: Semaphore,
+    confirmation_check_permits: Semaphore,
     check_rate_limiter: CheckRateLimiter,
     /// Failures count only for checks that started at or after this time. If it is `None`, no
     /// failure counts.
@@ -248,8 +248,8 @@ impl HealthChecker {
             probe,
             on_health_change: report,
             in_flight_permits: Semaphore::new(max_in_flight()),
-            active_permits: Semaphore::new(MAX_ACTIVE_CHECKS),
-            suspect_permits: Semaphore::new(MAX_SUSPECT_CHECKS),
+            active_check_permits: Semaphore::new(MAX_ACTIVE_CHECKS),
+            confirmation_check_permits: Semaphore::new(MAX_CONFIRMATION_CHECKS),
             check_rate_limiter: CheckRateLimiter::new(),
             count_failures_from: Mutex::new(Some(Instant::now())),
         });
@@ -280,7 +280,7 @@ impl HealthChecker {
                     lock(&backend).rename(&target.name);
                     let has_recovered =
                         before.initial_health == Health::Down && target.initial_health == Health::Up;
-                    if has_recovered && target.is_decided_by_peer {
+                    if has_recovered && target.is_owned_by_other_node {
                         lock(&backend).handle_recovery_on_owner(&self.shared.on_health_change);
                     }
                     running.backends.insert(id, (target, backend));
@@ -309,7 +309,7 @@ impl HealthChecker {
                 None => lock(&backend).mark_up_without_check(&self.shared.on_health_change),
                 Some(check) => {
                     let known = running.checks.entry(check).or_insert_with_key(|check| {
-                        let new = if target.is_decided_by_peer { &mut elsewhere } else { &mut new };
+                        let new = if target.is_owned_by_other_node { &mut elsewhere } else { &mut new };
                         new.push((check.clone(), id));
                         CheckTask { subscribers: Arc::default(), task: None }
                     });
@@ -386,7 +386,7 @@ impl HealthChecker {
     }
 
     /// Returns the latest consecutive results of a backend, or `None` if it is not being checked.
-    pub fn streak(&self, backend: BackendId) -> Option<Streak> {
+    pub fn streak(&self, backend: BackendId) -> Option<CheckResultStreak> {
         lock(&self.registry).backends.get(&backend).map(|(_, backend)| lock(backend).streak)
     }
 
@@ -438,7 +438,7 @@ fn max_in_flight() -> usize {
 async fn run_check_task(
     common: Arc<SharedTaskState>,
     check: SharedCheck,
-    subscribers: Arc<Subscribers>,
+    subscribers: Arc<CheckSubscribers>,
     first: Duration,
     begins: watch::Sender<()>,
     mut rng: StdRng,
@@ -468,7 +468,8 @@ async fn run_check_task(
         if !is_suspect {
             tokio::time::sleep_until(common.check_rate_limiter.reserve_start_time()).await;
         }
-        let permits = if is_suspect { &common.suspect_permits } else { &common.active_permits };
+        let permits =
+            if is_suspect { &common.confirmation_check_permits } else { &common.active_check_permits };
         let permit = permits.acquire().await.expect("the semaphore is never closed");
         let is_first = begins.take().map(|begins| first_round = Some(begins.subscribe())).is_some();
         let began = Instant::now();

@@ -8,7 +8,7 @@
 //! The Raft log index links leases and tables: a group's owner gets its lease only when its tables
 //! are at least as new as the log entry that assigned the group. Tables that a lease needs are
 //! installed at once. Other updates are batched when they arrive in quick succession
-//! ([`PAUSE_FACTOR`]).
+//! ([`IDLE_TO_INSTALL_TIME_RATIO`]).
 
 pub mod proxy_reachability;
 
@@ -28,7 +28,7 @@ use komainu_packet::time::BootTime;
 use komainu_packet::vip_routes::VipRoutes;
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{GroupId, NodeId};
-use komainu_system::lane_state::DataPathState;
+use komainu_system::data_path_state::DataPathState;
 
 use self::proxy_reachability::UnreachableProxies;
 use crate::flow_sync::FlowSync;
@@ -40,12 +40,12 @@ use crate::routing;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after installing forwarding tables is this multiple of the time that the installation
 /// took. A stream of changes therefore uses at most a quarter of a CPU.
-const PAUSE_FACTOR: u32 = 3;
+const IDLE_TO_INSTALL_TIME_RATIO: u32 = 3;
 /// With fewer services than this, table installations are never delayed. They take only a few
 /// milliseconds, and clients are rejected until new backends are in the tables.
-const MIN_SERVICES_FOR_PAUSE: usize = 200;
+const MIN_SERVICES_TO_THROTTLE: usize = 200;
 /// The longest pause between two installations of forwarding tables.
-const MAX_PAUSE: Duration = Duration::from_millis(300);
+const MAX_PAUSE_BETWEEN_INSTALLS: Duration = Duration::from_millis(300);
 
 /// Implements the cluster layer's [`DataPath`] interface on top of the data path.
 pub struct DataPathAdapter {
@@ -129,7 +129,7 @@ impl DataPath for DataPathAdapter {
         let route_until = BootTime(lease.route_until.0);
         let lease = Lease {
             epoch: lease.epoch,
-            arp_reply_until: BootTime(lease.answer_until.0),
+            arp_reply_until: BootTime(lease.answer_arp_until.0),
             forward_until: BootTime(lease.forward_until.0),
         };
         self.state.set_lease(group, lease);
@@ -146,7 +146,7 @@ impl DataPath for DataPathAdapter {
         self.state.installed_log_index()
     }
 
-    fn followers(&self) -> Option<Vec<NodeId>> {
+    fn flow_followers(&self) -> Option<Vec<NodeId>> {
         self.flow_sync().map(FlowSync::synced_standbys)
     }
 
@@ -155,10 +155,10 @@ impl DataPath for DataPathAdapter {
     }
 
     fn flow_sources(&self) -> Option<Vec<NodeId>> {
-        self.flow_sync().map(FlowSync::synced_sources)
+        self.flow_sync().map(FlowSync::synced_source_nodes)
     }
 
-    fn moving(&self) -> Vec<GroupId> {
+    fn moving_groups(&self) -> Vec<GroupId> {
         self.moving_groups.load().to_vec()
     }
 }
@@ -202,7 +202,7 @@ struct InstallerInbox {
 
 #[derive(Default)]
 struct InboxState {
-    newest: Option<Arc<State>>,
+    newest_cluster_state: Option<Arc<State>>,
     stop: bool,
     status: InstallStatus,
 }
@@ -236,8 +236,8 @@ impl PlanInstaller {
     /// the data path.
     pub fn submit(&self, state: Arc<State>) {
         let mut inbox_state = self.inbox.lock();
-        if inbox_state.newest.as_ref().is_none_or(|waiting| waiting.index < state.index) {
-            inbox_state.newest = Some(state);
+        if inbox_state.newest_cluster_state.as_ref().is_none_or(|waiting| waiting.index < state.index) {
+            inbox_state.newest_cluster_state = Some(state);
             self.inbox.changed.notify_one();
         }
     }
@@ -281,12 +281,12 @@ impl InstallerInbox {
             }
             let pause = paused_until.saturating_duration_since(Instant::now());
             if let Some(state) = inbox_state
-                .newest
+                .newest_cluster_state
                 .take_if(|state| pause.is_zero() || lease_needs_newer_tables(state, installed))
             {
                 return Some(state);
             }
-            if inbox_state.newest.is_some() {
+            if inbox_state.newest_cluster_state.is_some() {
                 let woken = self.changed.wait_timeout(inbox_state, pause);
                 inbox_state = woken.expect("the installer's lock is not poisoned").0;
                 continue;
@@ -302,7 +302,7 @@ impl InstallerInbox {
                         .wait_timeout(inbox_state, RETRY_INTERVAL)
                         .expect("the installer's lock is not poisoned");
                     inbox_state = woken;
-                    if waited.timed_out() && inbox_state.newest.is_none() && !inbox_state.stop {
+                    if waited.timed_out() && inbox_state.newest_cluster_state.is_none() && !inbox_state.stop {
                         return Some(state.clone());
                     }
                 }
@@ -345,7 +345,7 @@ impl InstallWorker {
             let began = Instant::now();
             let PlanOutcome { mut plan, omitted_services: omitted } = planner::build_plan(&state);
             self.data_path.unreachable_proxies.load().exclude_from(&mut plan, &state);
-            let (planned, is_large) = (began.elapsed(), plan.services.len() >= MIN_SERVICES_FOR_PAUSE);
+            let (planned, is_large) = (began.elapsed(), plan.services.len() >= MIN_SERVICES_TO_THROTTLE);
             let result = self.install(plan, index);
             if let (Ok(()), Some(routes)) = (&result, self.data_path.vip_routes.get()) {
                 routes.set_groups(routing::route_announced_groups(&state));
@@ -359,9 +359,9 @@ impl InstallWorker {
                 self.data_path.state.set_installed_log_index(index);
                 (self.on_installed)();
             }
-            self.publish(status);
+            self.publish_status(status);
             let pause = if is_large {
-                ((planned + self.install_time) * PAUSE_FACTOR).min(MAX_PAUSE)
+                ((planned + self.install_time) * IDLE_TO_INSTALL_TIME_RATIO).min(MAX_PAUSE_BETWEEN_INSTALLS)
             } else {
                 Duration::ZERO
             };
@@ -397,7 +397,7 @@ impl InstallWorker {
         Ok(())
     }
 
-    fn publish(&self, status: InstallStatus) {
+    fn publish_status(&self, status: InstallStatus) {
         let mut inbox_state = self.inbox.lock();
         // The same rejection at a later log index does not count as a change.
         let changed = inbox_state.status.omitted_services != status.omitted_services

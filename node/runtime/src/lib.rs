@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`planner`] | derives the forwarding plan from the replicated state |
 //! | [`installer`] | installs each new forwarding plan, and passes leases to the data path |
-//! | [`followed_services`] | derives the health check targets |
+//! | [`health_targets`] | derives the health check targets |
 //! | [`flow_sync`] | synchronises tracked connections with the other balancers |
 //! | [`self_health`] | decides whether this node is eligible to own a group |
 //! | [`readiness`] | measures how well this node could serve each group |
@@ -12,16 +12,17 @@
 //! | [`owner_hook`] | has a cloud provider move a group's addresses to its owner |
 //! | [`vip_probe`] | tests each service by connecting to its VIP |
 //! | [`routing`] | monitors the routing daemon that announces VIPs |
-//! | [`server_names`] | resolves backends that are configured by DNS name |
+//! | [`backend_dns`] | resolves backends that are configured by DNS name |
 //! | [`neighbours`] | detects other machines that use a group's address |
-//! | [`misdirected`] | reacts to traffic that still arrives after a failover |
+//! | [`misdirected_traffic`] | reacts to traffic that still arrives after a failover |
 //! | [`uplinks`] | detects uplinks that the data path does not use |
 //! | [`networks`] | warns about group addresses that may be unreachable |
 
+pub mod backend_dns;
 pub mod flow_sync;
-pub mod followed_services;
+pub mod health_targets;
 pub mod installer;
-pub mod misdirected;
+pub mod misdirected_traffic;
 pub mod neighbours;
 pub mod networks;
 pub mod owner_hook;
@@ -30,6 +31,5 @@ pub mod planner;
 pub mod readiness;
 pub mod routing;
 pub mod self_health;
-pub mod server_names;
 pub mod uplinks;
 pub mod vip_probe;

@@ -20,7 +20,7 @@ use komainu_proto::domain::Document;
 
 /// How long a probe for duplicate addresses waits for replies. Hosts reply within milliseconds, but
 /// the request is sent four times in case a host is asleep.
-const PROBE_TIME: Duration = Duration::from_millis(400);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// A machine that replies to ARP or neighbour discovery for an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,7 +55,7 @@ pub fn probe_addresses(lane: &SharedPacketDataPath, addresses: &[IpAddr]) -> Vec
 fn probe_link(link: &LinkInfo, addresses: &[IpAddr], gateways: &[IpAddr]) -> Vec<Neighbour> {
     let Some(own) = link.mac else { return Vec::new() };
     let probed = addresses.iter().chain(gateways).copied();
-    let found = match SegmentProbe::open(&link.name).and_then(|s| s.resolve(own, probed, PROBE_TIME)) {
+    let found = match SegmentProbe::open(&link.name).and_then(|s| s.resolve(own, probed, PROBE_TIMEOUT)) {
         Ok(found) => found,
         Err(error) => {
             tracing::debug!(interface = link.name, %error, "failed to probe for duplicate addresses");

@@ -55,12 +55,12 @@ impl LocalSubnets {
     /// If `vip` is outside all subnets, returns the subnets of its family as text. A VIP that is in
     /// no inside network belongs to the service network, whose subnet may be unknown.
     fn subnets_if_vip_is_outside(&self, vip: IpAddr) -> Option<String> {
-        LocalSubnets::subnets_if_outside(&self.service_subnets, vip)
-            .and_then(|_| LocalSubnets::subnets_if_outside(&self.all_subnets, vip))
+        LocalSubnets::list_subnets_if_none_contains(&self.service_subnets, vip)
+            .and_then(|_| LocalSubnets::list_subnets_if_none_contains(&self.all_subnets, vip))
     }
 
     /// If `address` is outside all subnets of its family in `among`, returns these subnets as text.
-    fn subnets_if_outside(among: &InterfaceAddresses, address: IpAddr) -> Option<String> {
+    fn list_subnets_if_none_contains(among: &InterfaceAddresses, address: IpAddr) -> Option<String> {
         let mut family = among.iter().filter(|(own, _)| own.is_ipv4() == address.is_ipv4()).peekable();
         // If the interface has no address of this family, its subnet is unknown.
         family.peek()?;
@@ -133,7 +133,7 @@ pub fn outside_subnet_warnings(document: &Document, own: &LocalSubnets) -> Vec<F
             let networks = own.subnets_if_vip_is_outside(address)?;
             ChangeWarning::VipNotLocal { address: address.to_string(), networks }
         } else {
-            let networks = LocalSubnets::subnets_if_outside(&own.all_subnets, address)?;
+            let networks = LocalSubnets::list_subnets_if_none_contains(&own.all_subnets, address)?;
             ChangeWarning::SnatNotLocal { address: address.to_string(), networks }
         };
         Some(FieldWarning::new(path, address, data))
@@ -186,7 +186,7 @@ pub fn status_warnings(
             }
         }
         for snat in &group.config.snat {
-            if let Some(known) = LocalSubnets::subnets_if_outside(&own.all_subnets, *snat)
+            if let Some(known) = LocalSubnets::list_subnets_if_none_contains(&own.all_subnets, *snat)
                 .filter(|_| sum(None, |c| c.return_packets) == 0)
             {
                 warnings.push(Warning::SnatOutsideNetwork {

@@ -23,7 +23,7 @@ use komainu_packet::segment::{SegmentProbe, SegmentProbeResult, SegmentSocket};
 use komainu_packet::time::BootTime;
 use komainu_proto::diagnostics::{EventData, Warning};
 use komainu_proto::domain::{Announce, NodeId, Role};
-use komainu_view::naming::node_name;
+use komainu_view::node_names::node_name;
 
 /// The subdirectory of `data_dir` in which discarded changes are saved.
 const ORPHANED_CHANGES_DIR: &str = "aside";
@@ -79,11 +79,11 @@ pub fn pair_settings(config: &NodeConfig, contact: &PeerSeenFlag) -> io::Result<
     else {
         return Ok(settings);
     };
-    let policy = match cluster.pair_policy {
+    let policy = match cluster.two_node_policy {
         Pair::Availability => PairPolicy::Availability,
         Pair::Safety => PairPolicy::Safety,
     };
-    let second = Arc::new(ServiceNetworkPath(SegmentSocket::open(&service.interface)?, contact.clone()));
+    let second = Arc::new(ServiceNetworkChannel(SegmentSocket::open(&service.interface)?, contact.clone()));
     Ok(PairSettings { policy, second_path: Some(second), ..settings })
 }
 
@@ -119,9 +119,9 @@ pub fn arbiter_address(
     gateway_to_probe(config, Some(lane)).ok_or("set gateway under [service] in the node file")
 }
 
-struct ServiceNetworkPath(SegmentSocket, PeerSeenFlag);
+struct ServiceNetworkChannel(SegmentSocket, PeerSeenFlag);
 
-impl SecondPath for ServiceNetworkPath {
+impl SecondPath for ServiceNetworkChannel {
     fn fd(&self) -> BorrowedFd<'_> {
         self.0.fd()
     }
@@ -134,7 +134,7 @@ impl SecondPath for ServiceNetworkPath {
         self.0.receive(buffer)
     }
 
-    fn heard(&self, station: [u8; 6]) {
+    fn record_peer_mac(&self, station: [u8; 6]) {
         self.0.record_peer(station);
         self.1.0.store(true, Ordering::Relaxed);
     }

@@ -190,7 +190,7 @@ pub async fn monitor_node_health(
             ticks.tick().await;
             let now = assess_health(
                 &lane.links(),
-                lane.forwarding(),
+                lane.check_forwarding(),
                 &reachability.status(),
                 announce_failure(),
                 &others_reach,
@@ -230,7 +230,7 @@ fn assess_health(
     SelfHealth {
         links_up: down.is_empty(),
         gateway_reachable: gateway,
-        forwarding: works,
+        is_forwarding: works,
         ineligible_reason: reasons.join("; "),
         // The service interface is the data path's first link.
         service_link_up: links.first().is_some_and(|l| l.up),

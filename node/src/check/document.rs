@@ -8,7 +8,7 @@ use komainu_config::document::{self, FieldLines};
 use komainu_http::client_ca;
 use komainu_proto::diagnostics::ChangeWarning;
 use komainu_proto::domain::Document;
-use komainu_runtime::server_names;
+use komainu_runtime::backend_dns;
 use komainu_view::render::format_count;
 
 use super::{Finding, Report, proxy};
@@ -24,7 +24,7 @@ pub fn check(name: &str, text: &str) -> Report {
             .map(|f| Finding { subject: FINDING_SUBJECT.to_owned(), ..f })
             .collect(),
         Ok(mut parsed) => {
-            server_names::assign_placeholder_addresses(&mut parsed.document);
+            backend_dns::assign_placeholder_addresses(&mut parsed.document);
             client_ca::enable_per_host_ca(&mut parsed.document);
             validation_findings(name, &parsed.document, &parsed.field_lines)
         }

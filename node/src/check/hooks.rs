@@ -5,7 +5,7 @@ use std::path::Path;
 
 use komainu_config::NodeConfig;
 
-use super::unit::{PathAccess, SystemdUnit};
+use super::systemd_unit::{PathAccess, SystemdUnit};
 use super::{CheckCaller, Finding, FindingLevel};
 
 /// Checks that the daemon can execute each hook. An unusable hook fails `komainu check`, but is
@@ -16,7 +16,7 @@ pub(super) fn check_hooks(
     unit: Option<&SystemdUnit>,
 ) -> Vec<Finding> {
     let Some(hooks) = &config.hooks else { return Vec::new() };
-    let scripts = [("hooks.on_gain", &hooks.on_gain), ("hooks.on_loss", &hooks.on_loss)];
+    let scripts = [("hooks.on_gain", &hooks.on_gain_script), ("hooks.on_loss", &hooks.on_loss_script)];
     let findings = scripts.into_iter().filter_map(|(key, path)| {
         let path = path.as_deref()?;
         let hidden = unit.and_then(|unit| unit.check_access(key, path, PathAccess::Read));

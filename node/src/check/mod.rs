@@ -5,26 +5,26 @@
 //! |---|---|
 //! | [`report`] | findings and their output |
 //! | [`cloud`] | detects the cloud provider |
-//! | [`claim`] | keeps two daemons from using one interface |
+//! | [`interface_lock`] | keeps two daemons from using one interface |
 //! | [`document`] | validates a cluster configuration offline |
 //! | `hooks` | checks the scripts that run when a group moves |
 //! | `machine` | checks the clock, priority, resource limits and routing |
-//! | `places` | checks directories and listen addresses |
+//! | `dirs_and_listeners` | checks directories and listen addresses |
 //! | `proxy` | checks HAProxy, for services in mode `http` |
 //! | `routing` | checks the routing daemon, for routed VIPs |
-//! | `unit` | applies the restrictions of the systemd unit |
+//! | `systemd_unit` | applies the restrictions of the systemd unit |
 
-pub mod claim;
 pub mod cloud;
 pub mod document;
+pub mod interface_lock;
 pub mod report;
 
+mod dirs_and_listeners;
 mod hooks;
 mod machine;
-mod places;
 mod proxy;
 mod routing;
-mod unit;
+mod systemd_unit;
 
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
@@ -44,7 +44,7 @@ pub use report::{CheckCaller, Finding, FindingLevel, Report};
 pub use routing::FINDING_SUBJECT as ROUTING_DAEMON;
 
 use cloud::Cloud;
-use unit::SystemdUnit;
+use systemd_unit::SystemdUnit;
 
 /// Returns a warning if a faster data path than the chosen one would suit this machine.
 pub fn slow_data_path_warning(choice: &komainu_packet::lane::kernel::DataPathChoice) -> Option<Warning> {
@@ -87,8 +87,8 @@ pub fn check_machine(config: &NodeConfig, asker: CheckCaller) -> Report {
 /// directories.
 pub fn setup_blockers(config: &NodeConfig) -> Vec<Finding> {
     let mut findings = Vec::new();
-    places::check_directories(config, None, &mut findings);
-    places::check_listeners(config, false, CheckCaller::Operator, &mut findings);
+    dirs_and_listeners::check_directories(config, None, &mut findings);
+    dirs_and_listeners::check_listeners(config, false, CheckCaller::Operator, &mut findings);
     findings.retain(|finding| finding.level == FindingLevel::Fail);
     findings
 }
@@ -100,7 +100,7 @@ fn run_checks(config: &NodeConfig, asker: CheckCaller, unit: Option<&SystemdUnit
     if let Some(unit) = unit {
         unit.check_unit(config, &mut findings);
     }
-    let running = places::daemon_is_running(config);
+    let running = dirs_and_listeners::daemon_is_running(config);
     let trial = match asker {
         CheckCaller::Operator => TrialLoad::Load,
         CheckCaller::Daemon => TrialLoad::Skip,
@@ -120,7 +120,7 @@ fn run_checks(config: &NodeConfig, asker: CheckCaller, unit: Option<&SystemdUnit
         check_network(config, &mut findings);
         // A daemon that already runs with this node file is expected to hold its interfaces.
         if !running {
-            findings.extend(claim::check_unclaimed(&data_path_interfaces(config)));
+            findings.extend(interface_lock::check_interfaces_not_in_use(&data_path_interfaces(config)));
         }
     }
     findings.extend(hooks::check_hooks(config, asker, unit));
@@ -136,8 +136,8 @@ fn run_checks(config: &NodeConfig, asker: CheckCaller, unit: Option<&SystemdUnit
     machine::check_realtime_priority(&mut findings);
     machine::check_memory_lock(&mut findings);
     machine::check_open_files(&mut findings);
-    places::check_directories(config, unit, &mut findings);
-    places::check_listeners(config, running, asker, &mut findings);
+    dirs_and_listeners::check_directories(config, unit, &mut findings);
+    dirs_and_listeners::check_listeners(config, running, asker, &mut findings);
     Report { findings, data_path_choice: choice }
 }
 
@@ -163,7 +163,7 @@ fn wildcard_ports(config: &NodeConfig) -> Vec<(Protocol, u16)> {
 
 /// Returns whether a daemon is listening on this node file's admin socket.
 pub fn daemon_is_running(config: &NodeConfig) -> bool {
-    places::daemon_is_running(config)
+    dirs_and_listeners::daemon_is_running(config)
 }
 
 /// Returns the data path's interfaces. A witness has none.
@@ -215,7 +215,7 @@ fn check_network(config: &NodeConfig, findings: &mut Vec<Finding>) {
         let text =
             format!("the interface is on a cloud network ({cloud}), where plain ARP cannot move an address");
         findings.push(Finding::warn(subject, text, action));
-    } else if machine::has_only_host_addresses(&service.interface) {
+    } else if machine::has_only_host_prefixes(&service.interface) {
         let text =
             "the interface has only /32 addresses, so it has no neighbours and ARP cannot move an address";
         findings.push(Finding::warn(subject, text, action));
@@ -226,7 +226,7 @@ fn check_network(config: &NodeConfig, findings: &mut Vec<Finding>) {
 /// gateway.
 fn check_two_node_setup(config: &NodeConfig, findings: &mut Vec<Finding>) {
     let Some(cluster) = config.cluster.as_ref().filter(|_| pair::is_pair(config)) else { return };
-    let text = match (cluster.pair_policy, pair::gateway_to_probe(config, None)) {
+    let text = match (cluster.two_node_policy, pair::gateway_to_probe(config, None)) {
         (Pair::Safety, _) => {
             "safety mode: if the peer is unreachable, this node waits for `komainu node force`".to_owned()
         }

@@ -9,7 +9,7 @@ use komainu_packet::lane::probe_proxy_reachability;
 use komainu_proto::domain::Document;
 
 use super::Finding;
-use super::unit::SystemdUnit;
+use super::systemd_unit::SystemdUnit;
 
 const FINDING_SUBJECT: &str = "haproxy";
 /// `CAP_KILL`, `CAP_SETGID` and `CAP_SETUID` (capabilities(7)), which root needs to start HAProxy

@@ -47,12 +47,17 @@ pub struct Finding {
     /// A description of the result.
     pub text: String,
     /// The remedy. It is empty if none is needed or `text` includes it.
-    pub action: String,
+    pub suggested_fix: String,
 }
 
 impl Finding {
     pub(super) fn ok(subject: impl Into<String>, text: impl Into<String>) -> Finding {
-        Finding { level: FindingLevel::Ok, subject: subject.into(), text: text.into(), action: String::new() }
+        Finding {
+            level: FindingLevel::Ok,
+            subject: subject.into(),
+            text: text.into(),
+            suggested_fix: String::new(),
+        }
     }
 
     pub(super) fn warn(
@@ -64,7 +69,7 @@ impl Finding {
             level: FindingLevel::Warn,
             subject: subject.into(),
             text: text.into(),
-            action: action.into(),
+            suggested_fix: action.into(),
         }
     }
 
@@ -77,7 +82,7 @@ impl Finding {
             level: FindingLevel::Fail,
             subject: subject.into(),
             text: text.into(),
-            action: action.into(),
+            suggested_fix: action.into(),
         }
     }
 }
@@ -86,8 +91,8 @@ impl Finding {
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.subject, self.text)?;
-        if !self.action.is_empty() {
-            write!(f, "; {}", self.action)?;
+        if !self.suggested_fix.is_empty() {
+            write!(f, "; {}", self.suggested_fix)?;
         }
         Ok(())
     }

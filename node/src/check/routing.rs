@@ -2,7 +2,7 @@
 
 use komainu_config::NodeConfig;
 use komainu_config::node::Routing;
-use komainu_runtime::routing::speaker::{self, DaemonClient, RoutingSessions};
+use komainu_runtime::routing::monitor::{self, DaemonClient, RoutingSessions};
 use komainu_runtime::uplinks::{UnlistedUplink, find_unlisted_uplinks};
 
 use super::Finding;
@@ -13,7 +13,7 @@ pub const FINDING_SUBJECT: &str = "routing daemon";
 /// Checks the configured or detected routing daemon. A problem is a warning only if the node file
 /// names the daemon.
 pub(super) fn check_routing_daemon(routing: &Routing) -> Option<Finding> {
-    let (daemon, sessions) = speaker::query_sessions_blocking(routing)?;
+    let (daemon, sessions) = monitor::query_sessions_blocking(routing)?;
     let (text, action) = match sessions {
         Ok(RoutingSessions { established: up, .. }) if !up.is_empty() => {
             let text = format!(

@@ -71,7 +71,7 @@ fn port_in_use_is_reported() {
             .any(|f| f.level == FindingLevel::Fail && f.text.contains("(UDP)"))
     );
     assert!(findings_with_subject(&report, "metrics.listen")[0].text.contains("failed to listen on"));
-    assert!(!findings_with_subject(&report, "metrics.listen")[0].action.is_empty());
+    assert!(!findings_with_subject(&report, "metrics.listen")[0].suggested_fix.is_empty());
 }
 
 #[test]
@@ -81,7 +81,10 @@ fn non_local_listen_address_is_reported() {
         &fixture.witness_config("[metrics]\nlisten = \"203.0.113.1:7802\"\n"),
         CheckCaller::Operator,
     );
-    assert!(findings_with_subject(&report, "metrics.listen")[0].action.contains("ip address"), "{report}");
+    assert!(
+        findings_with_subject(&report, "metrics.listen")[0].suggested_fix.contains("ip address"),
+        "{report}"
+    );
 }
 
 #[test]

@@ -9,11 +9,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
-use komainu_config::node::DEFAULT_FILE;
+use komainu_config::node::DEFAULT_NODE_FILE_PATH;
 use komainu_proto::domain::{
     CheckType, DeadBackend, Encapsulation, Mode, Ports, Protocol, Role, Scheduler, UserRole,
 };
-use komainu_view::names::{self, NameKind};
+use komainu_view::completion::{self, NameKind};
 use komainu_view::render::selection::ServiceSelection;
 
 pub use self::certificate::{AccountArgs, CertificateCommand};
@@ -73,13 +73,13 @@ pub enum Command {
     /// Run the daemon in the foreground
     Run {
         /// Path of the node file
-        #[arg(short, long, value_name = "FILE", default_value = DEFAULT_FILE)]
+        #[arg(short, long, value_name = "FILE", default_value = DEFAULT_NODE_FILE_PATH)]
         config: PathBuf,
     },
     /// Check the node file and this machine, or a configuration file
     Check {
         /// Path of the node file
-        #[arg(short, long, value_name = "FILE", default_value = DEFAULT_FILE)]
+        #[arg(short, long, value_name = "FILE", default_value = DEFAULT_NODE_FILE_PATH)]
         config: PathBuf,
         /// Validate this cluster configuration instead, or - for standard input. No node is
         /// contacted; use `apply --dry-run` for the checks that need the cluster
@@ -115,7 +115,7 @@ pub enum Command {
     )]
     Cleanup {
         /// Path of the node file
-        #[arg(short, long, value_name = "FILE", default_value = DEFAULT_FILE)]
+        #[arg(short, long, value_name = "FILE", default_value = DEFAULT_NODE_FILE_PATH)]
         config: PathBuf,
     },
     /// Set up this machine as a node and start it
@@ -231,10 +231,10 @@ pub enum Command {
     )]
     Switchover {
         /// Name of the group
-        #[arg(add = names::completion_candidates(NameKind::Groups))]
+        #[arg(add = completion::completion_candidates(NameKind::Groups))]
         group: String,
         /// Name of the new owner [default: any other eligible balancer]
-        #[arg(long, value_name = "NODE", add = names::completion_candidates(NameKind::Nodes))]
+        #[arg(long, value_name = "NODE", add = completion::completion_candidates(NameKind::Nodes))]
         to: Option<String>,
         /// Maximum time to wait for the new owner
         #[arg(long, value_parser = parse_duration, default_value = "15s", value_name = "TIME")]
@@ -252,7 +252,7 @@ pub enum Command {
     /// List tracked connections
     Flows {
         /// List only the connections of this service
-        #[arg(long, value_name = "S", add = names::completion_candidates(NameKind::Services))]
+        #[arg(long, value_name = "S", add = completion::completion_candidates(NameKind::Services))]
         service: Option<String>,
         /// List only the connections to this backend
         #[arg(long, value_name = "B")]
@@ -264,7 +264,7 @@ pub enum Command {
     /// Show which backend a client's connection reaches, and why
     Trace {
         /// Name of the service
-        #[arg(long, value_name = "S", add = names::completion_candidates(NameKind::Services))]
+        #[arg(long, value_name = "S", add = completion::completion_candidates(NameKind::Services))]
         service: String,
         /// Client's address and port
         #[arg(long, value_name = "IP:PORT", value_parser = parse_client_address)]
@@ -303,7 +303,7 @@ pub enum Command {
         #[arg(long, value_name = "TIME", value_parser = parse_time_argument)]
         until: Option<TimeArgument>,
         /// Report only on this service, and show its traffic over time
-        #[arg(long, value_name = "S", add = names::completion_candidates(NameKind::Services))]
+        #[arg(long, value_name = "S", add = completion::completion_candidates(NameKind::Services))]
         service: Option<String>,
         /// Show all rows of every table
         #[arg(long)]
@@ -347,7 +347,7 @@ pub enum BackupCommand {
         /// File to write
         file: PathBuf,
         /// Path of the node file
-        #[arg(short, long, value_name = "FILE", default_value = DEFAULT_FILE)]
+        #[arg(short, long, value_name = "FILE", default_value = DEFAULT_NODE_FILE_PATH)]
         config: PathBuf,
         /// File whose first line is the passphrase [default: prompt at the terminal]
         #[arg(long, value_name = "FILE")]
@@ -425,7 +425,7 @@ pub struct SetupArgs {
     #[arg(long)]
     pub no_start: bool,
     /// Path of the node file to write; the cluster secret is stored beside it
-    #[arg(short, long, value_name = "FILE", default_value = DEFAULT_FILE)]
+    #[arg(short, long, value_name = "FILE", default_value = DEFAULT_NODE_FILE_PATH)]
     pub config: PathBuf,
     /// Directory for the replicated state [default: /var/lib/komainu]
     #[arg(long, value_name = "DIR")]
@@ -443,7 +443,7 @@ pub enum ServiceCommand {
     /// Show a virtual service with its settings, backends and counters
     Show {
         /// Name of the service
-        #[arg(add = names::completion_candidates(NameKind::Services))]
+        #[arg(add = completion::completion_candidates(NameKind::Services))]
         service: String,
     },
     /// Add a virtual service
@@ -457,7 +457,7 @@ pub enum ServiceCommand {
     /// Remove a virtual service
     Remove {
         /// Name of the service
-        #[arg(add = names::completion_candidates(NameKind::Services))]
+        #[arg(add = completion::completion_candidates(NameKind::Services))]
         service: String,
         /// Skip the confirmation prompt. Warnings are still printed
         #[arg(short, long)]
@@ -471,7 +471,7 @@ pub struct ServiceAddArgs {
     /// Name of the service
     pub service: String,
     /// Group that the VIP belongs to
-    #[arg(long, add = names::completion_candidates(NameKind::Groups))]
+    #[arg(long, add = completion::completion_candidates(NameKind::Groups))]
     pub group: String,
     /// Virtual IP address from the group. Repeat the option for several addresses
     #[arg(long = "vip", value_name = "VIP", value_parser = parse_ip, required = true)]
@@ -513,7 +513,7 @@ pub enum BackendCommand {
     /// List backends
     List {
         /// List only the backends of this service
-        #[arg(add = names::completion_candidates(NameKind::Services))]
+        #[arg(add = completion::completion_candidates(NameKind::Services))]
         service: Option<String>,
     },
     /// Add a backend
@@ -534,7 +534,7 @@ pub enum BackendCommand {
     /// Remove a backend at once. Drain it first to let its connections finish
     Remove {
         /// The backend, as SERVICE/BACKEND
-        #[arg(add = names::completion_candidates(NameKind::Backends))]
+        #[arg(add = completion::completion_candidates(NameKind::Backends))]
         backend: BackendName,
         /// Skip the confirmation prompt. Warnings are still printed
         #[arg(short, long)]
@@ -543,13 +543,13 @@ pub enum BackendCommand {
     /// Return a drained or disabled backend to service
     Enable {
         /// A backend as SERVICE/BACKEND, or an IP address to select that machine in all services
-        #[arg(value_name = "BACKEND", add = names::completion_candidates(NameKind::BackendsAndMachines))]
+        #[arg(value_name = "BACKEND", add = completion::completion_candidates(NameKind::BackendsAndMachines))]
         selector: BackendSelector,
     },
     /// Stop all traffic to a backend at once, including open connections
     Disable {
         /// A backend as SERVICE/BACKEND, or an IP address to select that machine in all services
-        #[arg(value_name = "BACKEND", add = names::completion_candidates(NameKind::BackendsAndMachines))]
+        #[arg(value_name = "BACKEND", add = completion::completion_candidates(NameKind::BackendsAndMachines))]
         selector: BackendSelector,
         /// Skip the confirmation prompt. Warnings are still printed
         #[arg(short, long)]
@@ -559,7 +559,7 @@ pub enum BackendCommand {
     /// and failovers
     Drain {
         /// A backend as SERVICE/BACKEND, or an IP address to select that machine in all services
-        #[arg(value_name = "BACKEND", add = names::completion_candidates(NameKind::BackendsAndMachines))]
+        #[arg(value_name = "BACKEND", add = completion::completion_candidates(NameKind::BackendsAndMachines))]
         selector: BackendSelector,
         /// Disable the backend after this time
         #[arg(long, value_parser = parse_duration, value_name = "TIME")]
@@ -574,7 +574,7 @@ pub enum BackendCommand {
     /// Change a backend's weight
     Weight {
         /// The backend, as SERVICE/BACKEND
-        #[arg(add = names::completion_candidates(NameKind::Backends))]
+        #[arg(add = completion::completion_candidates(NameKind::Backends))]
         backend: BackendName,
         /// Relative share of new connections, 0 to 1000. A backend with weight 0 gets none
         weight: u32,
@@ -592,7 +592,7 @@ pub enum MachineCommand {
     )]
     Show {
         /// IP address of the machine
-        #[arg(value_parser = parse_ip, add = names::completion_candidates(NameKind::Machines))]
+        #[arg(value_parser = parse_ip, add = completion::completion_candidates(NameKind::Machines))]
         address: IpAddr,
     },
 }
@@ -608,7 +608,7 @@ pub enum NodeCommand {
     /// Show any node's version, resources, traffic, problems and recent log lines
     Show {
         /// Name or ID of the node [default: the queried node]
-        #[arg(value_name = "NODE", value_parser = parse_node_name, add = names::completion_candidates(NameKind::Nodes))]
+        #[arg(value_name = "NODE", value_parser = parse_node_name, add = completion::completion_candidates(NameKind::Nodes))]
         name: Option<String>,
         /// Number of log lines to show
         #[arg(long, value_name = "N", default_value_t = 10)]
@@ -639,7 +639,7 @@ pub enum NodeCommand {
     )]
     Invite {
         /// An unused ID for a new node, or the ID or name of a node that `node list` shows
-        #[arg(value_name = "NODE", value_parser = parse_node_name, add = names::completion_candidates(NameKind::Nodes))]
+        #[arg(value_name = "NODE", value_parser = parse_node_name, add = completion::completion_candidates(NameKind::Nodes))]
         name: String,
         /// Role of the node: balancer | witness [default: the role that the node was set up with,
         /// or else balancer]
@@ -650,7 +650,7 @@ pub enum NodeCommand {
     Leave {
         /// Name or ID of the node
         // This field cannot be named `node`, which is the clap ID of the global option.
-        #[arg(value_name = "NODE", add = names::completion_candidates(NameKind::Nodes))]
+        #[arg(value_name = "NODE", add = completion::completion_candidates(NameKind::Nodes))]
         name: String,
         /// Skip the confirmation prompt. Warnings are still printed
         #[arg(short, long)]
@@ -660,13 +660,13 @@ pub enum NodeCommand {
     /// Open connections continue
     Drain {
         /// Name of the node
-        #[arg(value_name = "NODE", value_parser = parse_node_name, add = names::completion_candidates(NameKind::Nodes))]
+        #[arg(value_name = "NODE", value_parser = parse_node_name, add = completion::completion_candidates(NameKind::Nodes))]
         name: String,
     },
     /// Return a drained balancer to service
     Enable {
         /// Name of the node
-        #[arg(value_name = "NODE", value_parser = parse_node_name, add = names::completion_candidates(NameKind::Nodes))]
+        #[arg(value_name = "NODE", value_parser = parse_node_name, add = completion::completion_candidates(NameKind::Nodes))]
         name: String,
     },
     /// Make the queried node continue without a quorum (standalone mode) when its peers are
@@ -695,13 +695,13 @@ pub enum UserCommand {
     /// Set a new password, and log the user out of all sessions
     Password {
         /// Name of the user
-        #[arg(add = names::completion_candidates(NameKind::Users))]
+        #[arg(add = completion::completion_candidates(NameKind::Users))]
         name: String,
     },
     /// Change the role of a user
     Role {
         /// Name of the user
-        #[arg(add = names::completion_candidates(NameKind::Users))]
+        #[arg(add = completion::completion_candidates(NameKind::Users))]
         name: String,
         /// New role: viewer | operator | admin
         #[arg(value_parser = parse_keyword::<UserRole>)]
@@ -710,7 +710,7 @@ pub enum UserCommand {
     /// Remove a user, and log them out of all sessions
     Remove {
         /// Name of the user
-        #[arg(add = names::completion_candidates(NameKind::Users))]
+        #[arg(add = completion::completion_candidates(NameKind::Users))]
         name: String,
     },
 }
@@ -746,13 +746,13 @@ pub enum AlertCommand {
     /// Send a test alert. The exit status is 1 if a delivery fails
     Test {
         /// Receiver to test [default: all receivers]
-        #[arg(add = names::completion_candidates(NameKind::Receivers))]
+        #[arg(add = completion::completion_candidates(NameKind::Receivers))]
         name: Option<String>,
     },
     /// Remove a receiver
     Remove {
         /// Name of the receiver
-        #[arg(add = names::completion_candidates(NameKind::Receivers))]
+        #[arg(add = completion::completion_candidates(NameKind::Receivers))]
         name: String,
     },
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use komainu_admin::api::machine;
+use komainu_admin::api::backend_machines;
 use komainu_cluster::state::Change;
 use komainu_proto::admin::{
     Backend, BackendAddRequest, BackendRemoveRequest, BackendSetAdminRequest, BackendSetWeightRequest,
@@ -20,12 +20,12 @@ use super::confirm;
 use super::connect::Client;
 use super::document;
 use super::output::Output;
-use super::release;
 use super::status::{self, POLL_INTERVAL};
+use super::version_compatibility;
 
 /// Number of consecutive polls that must find no flow before a drain is complete. One poll can miss
 /// a flow that moves between two counters.
-const EMPTY_POLLS_REQUIRED: u32 = 2;
+const ZERO_FLOW_POLLS_UNTIL_DRAINED: u32 = 2;
 
 /// Runs a `komainu backend` subcommand.
 ///
@@ -61,7 +61,7 @@ pub async fn run(client: &mut Client, output: &Output, command: BackendCommand) 
             }
             let request =
                 BackendAddRequest { service: backend.service.clone(), backend: Some(Backend::from(&new)) };
-            release::ensure_change_supported(
+            version_compatibility::ensure_change_supported(
                 client,
                 &Change::BackendAdd { service: backend.service, backend: new },
             )
@@ -165,7 +165,7 @@ async fn set_admin_state(
         BackendSelector::Machine(address) => {
             let change =
                 Change::MachineAdmin { address: *address, admin: state, deadline_ms: drain_deadline_ms };
-            release::ensure_change_supported(client, &change).await?;
+            version_compatibility::ensure_change_supported(client, &change).await?;
             BackendSetAdminRequest { address: Some(address.to_string()), ..request }
         }
     };
@@ -305,22 +305,22 @@ fn drain_progress(state: &StatusResponse, selector: &BackendSelector) -> Result<
 
 /// Returns the backends that still need the drained machine, and a line that says whether the
 /// machine can be stopped.
-fn machine_stop_advice(state: &StatusResponse, selector: &BackendSelector) -> (Vec<String>, String) {
+fn format_safe_to_stop_advice(state: &StatusResponse, selector: &BackendSelector) -> (Vec<String>, String) {
     let machines: BTreeSet<IpAddr> =
         find_selected_backends(state, selector).iter().filter_map(|(_, b)| b.address.parse().ok()).collect();
     let Some(address) = machines.first() else { return (Vec::new(), String::new()) };
-    let needed_by = machine::backends_using_machine(state, *address);
+    let needed_by = backend_machines::backends_using_machine(state, *address);
     let text = match needed_by.as_slice() {
         [] => format!("no service needs {address} any more: the machine can be stopped\n"),
         others => format!(
             "{address} is still needed by {}; before you stop it, run `komainu backend drain {address} --wait`\n",
-            machine::join_names(others)
+            backend_machines::join_names(others)
         ),
     };
     (needed_by, text)
 }
 
-/// Waits until a drain has finished. Returns [`CliError::ConnectionsClosed`] if the deadline closed
+/// Waits until a drain has finished. Returns [`CliError::DrainDeadlineExceeded`] if the deadline closed
 /// connections. The wait survives a failover, because the drain is replicated and any node can
 /// report it.
 async fn wait_for_drain(
@@ -350,7 +350,7 @@ async fn wait_for_drain(
         }
         empty_polls = if now == DrainProgress::InProgress(Some(0)) { empty_polls + 1 } else { 0 };
         let done = match &now {
-            DrainProgress::InProgress(flows) if empty_polls < EMPTY_POLLS_REQUIRED => {
+            DrainProgress::InProgress(flows) if empty_polls < ZERO_FLOW_POLLS_UNTIL_DRAINED => {
                 left_before = flows.unwrap_or(left_before);
                 None
             }
@@ -363,7 +363,7 @@ async fn wait_for_drain(
             }
         };
         if let Some((left, expired)) = done {
-            let (needed_by, release) = machine_stop_advice(&state, name);
+            let (needed_by, release) = format_safe_to_stop_advice(&state, name);
             let value = serde_json::json!({
                 "backend": name.to_string(), "flows_left": left, "deadline_passed": expired, "machine_needed_by": needed_by
             });
@@ -374,7 +374,7 @@ async fn wait_for_drain(
                 ),
                 false => format!("{name}: drained\n{release}"),
             })?;
-            return if left > 0 { Err(CliError::ConnectionsClosed) } else { Ok(()) };
+            return if left > 0 { Err(CliError::DrainDeadlineExceeded) } else { Ok(()) };
         }
         shown = Some(now);
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -7,10 +7,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use komainu_admin::alerts::target::ReceiverSettings;
+use komainu_admin::alerts::receiver_settings::ReceiverSettings;
 use komainu_admin::backup::secrets::{SavedUser, Secrets};
-use komainu_admin::backup::{self, Backup, SavedFile, SavedMember, sealed};
-use komainu_cluster::seal::ClusterKey;
+use komainu_admin::backup::{self, Backup, SavedFile, SavedMember, encryption};
+use komainu_cluster::encryption::ClusterKey;
 use komainu_config::pem::{self, CERTIFICATE_LABEL, PRIVATE_KEY_LABEL};
 use komainu_config::{NodeConfig, document, files};
 use komainu_proto::admin::{
@@ -155,11 +155,11 @@ async fn fetch_secrets(client: &Client, output: &Output, config: &NodeConfig) ->
 }
 
 fn is_backup(file: &Path) -> bool {
-    let mut start = [0; sealed::HEADER.len()];
+    let mut start = [0; encryption::HEADER.len()];
     // Read only regular files, because reading a pipe or a device may block forever.
     let is_file = fs::metadata(file).is_ok_and(|about| about.is_file());
     let read = is_file && fs::File::open(file).and_then(|mut file| file.read_exact(&mut start)).is_ok();
-    read && start == *sealed::HEADER
+    read && start == *encryption::HEADER
 }
 
 /// Replaces a file atomically. The old content stays until the new content is on disk.
@@ -184,7 +184,7 @@ fn read_backup(file: &Path, passphrase: &str) -> Result<Backup, CliError> {
     let mut sealed = Vec::new();
     let read = fs::File::open(file).and_then(|f| f.take(MAX_BACKUP_LEN).read_to_end(&mut sealed));
     read.map_err(|error| wrong(format!("failed to read the file: {error}")))?;
-    let plain = sealed::decrypt(&sealed, passphrase).map_err(wrong)?;
+    let plain = encryption::decrypt(&sealed, passphrase).map_err(wrong)?;
     serde_json::from_slice(&plain).map_err(|error| {
         wrong(format!("this version cannot read the backup: {error}; upgrade komainu on this machine"))
     })
@@ -334,12 +334,12 @@ async fn restore_cluster_state(
     timeout: Duration,
 ) -> Result<u64, CliError> {
     let mut quorum_wait =
-        QuorumWait { deadline: tokio::time::Instant::now() + timeout, is_message_printed: false };
+        QuorumWait { deadline: tokio::time::Instant::now() + timeout, has_printed_wait_message: false };
     restore_revocations(client, output, backup, &mut quorum_wait).await?;
     restore_certificates(client, output, backup, &mut quorum_wait).await?;
     restore_acme_orders(client, output, backup, &mut quorum_wait).await?;
     let revision = apply_document(client, output, backup, &mut quorum_wait).await?;
-    restore_receivers(client, output, backup, &mut quorum_wait).await?;
+    restore_alert_receivers(client, output, backup, &mut quorum_wait).await?;
     for user in &backup.users {
         let Some(password_hash) = user.password_hash.clone() else {
             output.print_progress(&format!(
@@ -372,7 +372,7 @@ async fn restore_cluster_state(
 /// Retries requests while the new cluster has no quorum.
 struct QuorumWait {
     deadline: tokio::time::Instant,
-    is_message_printed: bool,
+    has_printed_wait_message: bool,
 }
 
 impl QuorumWait {
@@ -390,7 +390,7 @@ impl QuorumWait {
                 status.message()
             )));
         }
-        if !std::mem::replace(&mut self.is_message_printed, true) {
+        if !std::mem::replace(&mut self.has_printed_wait_message, true) {
             output.print_progress("waiting for the other nodes; the backup is applied as soon as a majority is running. To set up a missing node, run: komainu node invite ID");
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
@@ -497,7 +497,7 @@ async fn restore_revocations(
     Ok(())
 }
 
-async fn restore_receivers(
+async fn restore_alert_receivers(
     client: &mut Client,
     output: &Output,
     backup: &Backup,

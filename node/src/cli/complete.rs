@@ -9,9 +9,9 @@ use std::time::Duration;
 use clap::CommandFactory;
 use clap_complete::CompleteEnv;
 use clap_complete::env::Shells;
-use komainu_admin::api::machine;
+use komainu_admin::api::backend_machines;
 use komainu_proto::admin::{AlertListRequest, StatusRequest, StatusResponse, UserListRequest};
-use komainu_view::names::{self, NameKind};
+use komainu_view::completion::{self, NameKind};
 use komainu_view::render::format_count;
 use komainu_view::render::keywords::health_keyword;
 
@@ -26,7 +26,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// If the shell is requesting completions, prints them and exits the process.
 pub fn complete_if_requested() {
-    names::set_lookup(look_up_names);
+    completion::set_lookup(look_up_names);
     CompleteEnv::with_factory(Cli::command).var(COMPLETION_VARIABLE).complete();
 }
 
@@ -93,7 +93,7 @@ fn names_in_status(names: NameKind, status: &StatusResponse) -> Vec<(String, Str
             .collect(),
         NameKind::Machines => {
             let text = |backends: usize| format_count(backends as u64, "backend");
-            machine::group_by_machine(status)
+            backend_machines::group_by_machine(status)
                 .into_iter()
                 .map(|m| (m.address, text(m.backends.len())))
                 .collect()

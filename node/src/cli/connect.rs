@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use komainu_config::node::{DEFAULT_FILE, DEFAULT_RUN_DIR, SOCKET_NAME};
+use komainu_config::node::{DEFAULT_NODE_FILE_PATH, DEFAULT_RUN_DIR, SOCKET_NAME};
 use komainu_config::{files, smart_quotes};
 use komainu_proto::MAX_MESSAGE_LEN;
 use komainu_proto::admin::admin_client::AdminClient;
@@ -40,7 +40,7 @@ impl Client {
     pub async fn connect(args: &ClientArgs) -> Result<Self, CliError> {
         let target = match &args.node {
             Some(address) => parse_node_address(address)?,
-            None => NodeAddress::Unix(local_socket_path(Path::new(DEFAULT_FILE))),
+            None => NodeAddress::Unix(local_socket_path(Path::new(DEFAULT_NODE_FILE_PATH))),
         };
         let (address, endpoint) = match &target {
             NodeAddress::Unix(path) => {

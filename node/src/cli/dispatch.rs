@@ -10,8 +10,8 @@ use super::connect::Client;
 use super::error::CliError;
 use super::output::Output;
 use super::{
-    alert, backend, backup, certificate, cluster, complete, document, edit, help, history, http_certificate,
-    local, machine, manual, past, service, status, suggest, upgrade, usage, user,
+    alert, backend, backup, certificate, cluster, complete, document, edit, events_and_report, help, history,
+    http_certificate, local, machine, manual, service, status, suggest, upgrade, usage, user,
 };
 use crate::cli::setup;
 use crate::daemon::{hooks, monitor};
@@ -131,10 +131,10 @@ async fn run_remote_command(client: &mut Client, output: &Output, command: Comma
             status::trace_connection(client, output, service, from, port).await
         }
         Command::Events { follow, since, until, newest } => {
-            past::list_events(client, output, follow, (since, until), newest).await
+            events_and_report::list_events(client, output, follow, (since, until), newest).await
         }
         Command::Report { since, until, service, all } => {
-            past::print_report(client, output, (since, until), service, all).await
+            events_and_report::print_report(client, output, (since, until), service, all).await
         }
         Command::Version => status::print_versions(client, output).await,
         Command::Apply(_)

@@ -6,7 +6,7 @@ use komainu_proto::admin::{
     ApplyRequest, ChangeResponse, ConfirmRequest, Document, ExportRequest, ExportResponse, Problem,
     RestoreRequest, RollbackRequest,
 };
-use komainu_proto::{domain, refusal};
+use komainu_proto::{domain, error_details};
 use komainu_view::json;
 use komainu_view::render::time;
 use tonic::{Code, Response};
@@ -16,7 +16,7 @@ use super::args::{ApplyArgs, ChangeOptions, ClientArgs};
 use super::confirm;
 use super::connect::Client;
 use super::output::Output;
-use super::release;
+use super::version_compatibility;
 
 /// Applies a configuration file. Syntax errors are reported before any node is contacted.
 ///
@@ -33,8 +33,8 @@ pub async fn apply(node: &ClientArgs, output: &Output, args: ApplyArgs) -> Resul
     let client = Client::connect(node).await?;
     // The node reports problems by field. Only the client can map a field to a line of the file.
     let describe = |problem: &Problem| match parsed.field_lines.line_of_field(&problem.field) {
-        Some(line) => format!("{name}:{line}: {}", refusal::format_problem(problem)),
-        None => format!("{name}: {}", refusal::format_problem(problem)),
+        Some(line) => format!("{name}:{line}: {}", error_details::format_problem(problem)),
+        None => format!("{name}: {}", error_details::format_problem(problem)),
     };
     let submission = ConfigSubmission { document: &parsed.document, options: args.options, is_edit: false };
     submit(&client, output, submission, describe).await
@@ -62,7 +62,7 @@ pub async fn submit(
     ConfigSubmission { document, options, is_edit }: ConfigSubmission<'_>,
     describe: impl Fn(&Problem) -> String,
 ) -> Result<(), CliError> {
-    release::ensure_document_supported(client, document).await?;
+    version_compatibility::ensure_document_supported(client, document).await?;
     let mut request = ApplyRequest {
         document: Some(Document::from(document)),
         dry_run: options.dry_run,
@@ -75,7 +75,7 @@ pub async fn submit(
             Ok(response) => return Ok(response.into_inner()),
             Err(status) => status,
         };
-        let problems = refusal::problems_from_status(&status);
+        let problems = error_details::problems_from_status(&status);
         if !problems.is_empty() {
             return Err(CliError::Failed(problems.iter().map(&describe).collect()));
         }
@@ -148,7 +148,7 @@ async fn fetch_export(client: &Client, revision: Option<u64>) -> Result<ExportRe
 /// Prints the warnings about an accepted change.
 pub fn print_warnings(output: &Output, warnings: &[Problem]) {
     for warning in warnings {
-        output.print_progress(&format!("warning: {}", refusal::format_problem(warning)));
+        output.print_progress(&format!("warning: {}", error_details::format_problem(warning)));
     }
 }
 
@@ -214,7 +214,7 @@ pub async fn restore(
         if effect.costs_clients {
             confirm::prompt_if_warnings(
                 output,
-                &effect.warnings.iter().map(refusal::format_problem).collect::<Vec<_>>(),
+                &effect.warnings.iter().map(error_details::format_problem).collect::<Vec<_>>(),
             )?;
             request.if_revision.get_or_insert(effect.revision);
         }

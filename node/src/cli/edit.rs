@@ -6,7 +6,7 @@
 use komainu_admin::edit::{self, KeyEdit};
 use komainu_proto::admin::{Problem, StatusRequest};
 use komainu_proto::domain::{Document, Group, Role};
-use komainu_proto::refusal;
+use komainu_proto::error_details;
 
 use super::CliError;
 use super::args::{ChangeOptions, GroupAddArgs};
@@ -121,5 +121,5 @@ fn describe_problem(problem: &Problem) -> String {
         rest = after;
     }
     field.push_str(rest);
-    refusal::format_problem(&Problem { field, ..problem.clone() })
+    error_details::format_problem(&Problem { field, ..problem.clone() })
 }

@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::process::ExitCode;
 
-use komainu_proto::refusal;
+use komainu_proto::error_details;
 
 use super::printable::escape_control_chars;
 
@@ -19,10 +19,10 @@ pub enum CliError {
     StdoutClosed,
     /// A drain reached its deadline and closed connections. The result is already on standard
     /// output.
-    ConnectionsClosed,
+    DrainDeadlineExceeded,
 }
 
-/// The exit status for [`CliError::ConnectionsClosed`].
+/// The exit status for [`CliError::DrainDeadlineExceeded`].
 const CONNECTIONS_CLOSED_EXIT_CODE: u8 = 3;
 
 impl CliError {
@@ -35,7 +35,7 @@ impl CliError {
     pub fn report(self) -> ExitCode {
         match self {
             CliError::StdoutClosed => ExitCode::SUCCESS,
-            CliError::ConnectionsClosed => ExitCode::from(CONNECTIONS_CLOSED_EXIT_CODE),
+            CliError::DrainDeadlineExceeded => ExitCode::from(CONNECTIONS_CLOSED_EXIT_CODE),
             CliError::NotFound(line) => CliError::new(line).report(),
             CliError::Failed(lines) => {
                 let mut stderr = std::io::stderr().lock();
@@ -51,13 +51,13 @@ impl CliError {
 
 impl From<tonic::Status> for CliError {
     fn from(status: tonic::Status) -> Self {
-        let problems = refusal::problems_from_status(&status);
+        let problems = error_details::problems_from_status(&status);
         if problems.is_empty() && status.code() == tonic::Code::NotFound {
             CliError::NotFound(format_grpc_status(&status))
         } else if problems.is_empty() {
             CliError::new(format_grpc_status(&status))
         } else {
-            CliError::Failed(problems.iter().map(refusal::format_problem).collect())
+            CliError::Failed(problems.iter().map(error_details::format_problem).collect())
         }
     }
 }

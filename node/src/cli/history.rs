@@ -128,12 +128,12 @@ fn change_json(change: &ConfigChange) -> serde_json::Value {
     let (group, backend) = match &change.object {
         ConfigObject::Group(name) => (Some(name), None),
         ConfigObject::Backend { name, .. } => (None, Some(name)),
-        ConfigObject::Service(_) | ConfigObject::Order => (None, None),
+        ConfigObject::Service(_) | ConfigObject::ListOrder => (None, None),
     };
     let (kind, key, from, to) = match &change.kind {
         ChangeKind::Added => ("added", None, None, None),
         ChangeKind::Removed => ("removed", None, None, None),
-        ChangeKind::Key { key, old_value: from, new_value: to } => {
+        ChangeKind::KeyChanged { key, old_value: from, new_value: to } => {
             ("changed", Some(key), Some(from), Some(to))
         }
     };

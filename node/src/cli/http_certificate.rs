@@ -11,7 +11,7 @@ use komainu_proto::admin::{
     CertificateListRequest, CertificateOrderRequest, CertificateRemoveRequest, ChangeResponse,
     HostsWithoutCertificate, VersionRequest,
 };
-use komainu_proto::refusal;
+use komainu_proto::error_details;
 use komainu_view::json;
 use komainu_view::render::table::Table;
 use komainu_view::render::time::format_timestamp;
@@ -26,7 +26,7 @@ use super::document::print_warnings;
 use super::output::Output;
 
 /// The first version of the cluster's data format that supports ACME profiles.
-const FIRST_FORMAT_WITH_PROFILES: u32 = 6;
+const MIN_FORMAT_FOR_ACME_PROFILES: u32 = 6;
 
 /// The ACME account as `--json` prints it.
 #[derive(Debug, Serialize)]
@@ -136,14 +136,14 @@ async fn confirm_replacement(
     change.diff.iter().for_each(|line| output.print_progress(line));
     confirm::prompt_if_warnings(
         output,
-        &change.warnings.iter().map(refusal::format_problem).collect::<Vec<_>>(),
+        &change.warnings.iter().map(error_details::format_problem).collect::<Vec<_>>(),
     )
 }
 
 /// Fails if the node runs a release that would silently ignore the profile.
 async fn check_profile_support(client: &Client) -> Result<(), CliError> {
     let node = client.call(client.admin.clone().version(VersionRequest {})).await?;
-    if node.format >= FIRST_FORMAT_WITH_PROFILES {
+    if node.format >= MIN_FORMAT_FOR_ACME_PROFILES {
         return Ok(());
     }
     Err(CliError::new(format!(

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-use komainu_cluster::seal::{ClusterKey, KeyError};
+use komainu_cluster::encryption::{ClusterKey, KeyError};
 use komainu_config::NodeConfig;
 use komainu_config::node::LogFormat;
 use komainu_packet::lane::kernel;
@@ -99,7 +99,7 @@ pub fn detach_leftover_programs(output: &Output, file: &Path) -> Result<(), CliE
             removed += komainu_packet::lane::remove_fence().map_err(failed)?;
         }
     }
-    daemon::hooks::run_leftover_hooks(&config)
+    daemon::hooks::run_pending_loss_hooks(&config)
         .map_err(|error| CliError::new(format!("failed to run the loss hooks: {error}")))?;
     output.print_json_or_text(&json!({ "removed": removed }), || match removed {
         0 => "nothing to clean up\n".to_owned(),

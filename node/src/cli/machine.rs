@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use komainu_admin::api::machine;
+use komainu_admin::api::backend_machines;
 use komainu_proto::admin::{Machine, MachineListRequest};
 use komainu_view::json;
 use komainu_view::render::status as text;
@@ -45,7 +45,7 @@ fn format_machine_list(machines: &[Machine]) -> String {
             up.to_string(),
             machine.flows.to_string(),
             if machine.can_be_stopped { "yes" } else { "no" }.to_owned(),
-            machine::join_names(&machine.needed_by),
+            backend_machines::join_names(&machine.needed_by),
         ]);
     }
     table.to_string()
@@ -57,7 +57,7 @@ fn format_machine_details(machine: &Machine) -> String {
         [] => format!("{address} can be stopped: no service needs it"),
         needed_by => format!(
             "{address} is needed by {}; before you stop it, run `komainu backend drain {address} --wait`",
-            machine::join_names(needed_by)
+            backend_machines::join_names(needed_by)
         ),
     };
     let mut table = text::backend_table();

@@ -10,7 +10,7 @@
 //! | `confirm` | The prompt before a change that disrupts clients. |
 //! | [`usage`], `suggest` | Suggestions for invalid command lines and for misspelt names. |
 //! | [`complete`], [`manual`] | Tab completion and manual pages. |
-//! | [`release`] | Rejects settings that the queried node's release does not support. |
+//! | [`version_compatibility`] | Rejects settings that the queried node's release does not support. |
 //! | [`document`] | `apply`, `confirm`, `rollback`, `export`, `restore` |
 //! | [`history`] | `history` |
 //! | [`service_view`] | `service list`, `service show` |
@@ -18,9 +18,9 @@
 //! | [`service`], [`backend`], [`machine`], [`user`], [`alert`], [`backup`], [`setup`] | The commands with these names. |
 //! | [`cluster`] | `switchover`, `node` |
 //! | [`status`] | `status`, `flows`, `trace`, `version` |
-//! | [`past`] | `events`, `report` |
+//! | [`events_and_report`] | `events`, `report` |
 //! | [`local`] | `run`, `check`, `cleanup`, `demo`, `keygen`, `completions` |
-//! | [`upgrade`], `way_back` | `upgrade`, and the check whether a downgrade is still possible. |
+//! | [`upgrade`], `downgrade` | `upgrade`, and the check whether a downgrade is still possible. |
 //! | [`certificate`] | Certificates for remote administration. |
 //! | [`http_certificate`] | Certificates for services in mode `http`. |
 //!
@@ -39,8 +39,10 @@ mod confirm;
 pub mod connect;
 pub mod dispatch;
 pub mod document;
+mod downgrade;
 pub mod edit;
 pub mod error;
+pub mod events_and_report;
 pub mod help;
 pub mod history;
 pub mod http_certificate;
@@ -48,9 +50,7 @@ pub mod local;
 pub mod machine;
 pub mod manual;
 pub mod output;
-pub mod past;
 mod printable;
-pub mod release;
 pub mod service;
 pub mod service_view;
 pub mod setup;
@@ -59,6 +59,6 @@ mod suggest;
 pub mod upgrade;
 pub mod usage;
 pub mod user;
-mod way_back;
+pub mod version_compatibility;
 
 pub use error::CliError;

@@ -16,9 +16,9 @@ use super::connect::Client;
 use super::document;
 use super::edit;
 use super::output::Output;
-use super::release;
 use super::service_view;
 use super::status;
+use super::version_compatibility;
 
 /// Runs a `komainu service` subcommand.
 ///
@@ -39,7 +39,11 @@ pub async fn run(client: &mut Client, output: &Output, command: ServiceCommand) 
         ServiceCommand::Add(args) => {
             let new = new_service(args)?;
             let service = Some(Service::from(&new));
-            release::ensure_change_supported(client, &Change::ServiceAdd { service: Box::new(new) }).await?;
+            version_compatibility::ensure_change_supported(
+                client,
+                &Change::ServiceAdd { service: Box::new(new) },
+            )
+            .await?;
             document::print_change_result(
                 output,
                 client.call(admin.service_add(ServiceAddRequest { service })).await?,

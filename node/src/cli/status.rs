@@ -13,7 +13,7 @@ use komainu_proto::admin::{
 use komainu_view::build::{self, VERSION};
 use komainu_view::json;
 use komainu_view::render::keywords;
-use komainu_view::render::plugin::{PluginState, plugin_output};
+use komainu_view::render::nagios::{PluginState, plugin_output};
 use komainu_view::render::selection::ServiceSelection;
 use komainu_view::render::table::Table;
 use komainu_view::render::{status as text, time};

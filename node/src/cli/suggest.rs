@@ -5,7 +5,7 @@
 //! also works with a daemon of an earlier release, which makes no suggestions at all.
 
 use komainu_admin::name_hint::unknown_name_message;
-use komainu_view::names::NameKind;
+use komainu_view::completion::NameKind;
 
 use super::CliError;
 use super::args::{

@@ -14,9 +14,9 @@ use super::CliError;
 use super::args::ClientArgs;
 use super::cluster::hand_over_group;
 use super::connect::Client;
+use super::downgrade;
 use super::output::Output;
 use super::status::{self, POLL_INTERVAL};
-use super::way_back;
 use crate::cli::setup::service;
 
 /// The plan for a rolling upgrade. `komainu upgrade --check --json` prints it.
@@ -62,7 +62,7 @@ impl UpgradePlan {
             obstacles: upgrade_blockers(state),
             way_back_closed: None,
         };
-        plan.obstacles.extend(plan.next_step().and_then(|next| last_proxy_blocker(state, &next.node)));
+        plan.obstacles.extend(plan.next_step().and_then(|next| check_other_proxy_running(state, &next.node)));
         plan
     }
 
@@ -162,7 +162,7 @@ fn upgrade_blockers(state: &StatusResponse) -> Vec<String> {
 
 /// Returns a reason to postpone the upgrade if services in mode `http` would have no proxy while
 /// `node` restarts. Returns `None` if the queried node does not report the state of the proxies.
-fn last_proxy_blocker(state: &StatusResponse, node: &str) -> Option<String> {
+fn check_other_proxy_running(state: &StatusResponse, node: &str) -> Option<String> {
     let members = state.cluster.iter().flat_map(|cluster| &cluster.members).filter(|m| is_current_member(m));
     let proxies = members.filter_map(|m| Some((m.name.as_str(), m.proxy_serves?)));
     let (own, others): (Vec<_>, Vec<_>) = proxies.partition(|(name, _)| *name == node);
@@ -180,7 +180,7 @@ fn last_proxy_blocker(state: &StatusResponse, node: &str) -> Option<String> {
 /// The cluster is not ready for an upgrade.
 async fn show_upgrade_plan(client: &mut Client, output: &Output) -> Result<(), CliError> {
     let mut plan = UpgradePlan::from_status(&status::fetch(client).await?);
-    plan.way_back_closed = way_back::downgrade_blocker(client).await?;
+    plan.way_back_closed = downgrade::downgrade_blocker(client).await?;
     output.print_json_or_text(&plan, || plan.to_text())?;
     if plan.obstacles.is_empty() { Ok(()) } else { Err(CliError::Failed(plan.obstacles)) }
 }
@@ -206,7 +206,7 @@ pub async fn run(
     let started = Instant::now();
     let own = before.node.as_ref().map(|node| node.name.clone()).unwrap_or_default();
     let mut found = upgrade_blockers(&before);
-    found.extend(last_proxy_blocker(&before, &own));
+    found.extend(check_other_proxy_running(&before, &own));
     if !found.is_empty() {
         let advice =
             "nothing was done: another node must be able to take over; fix these problems first".to_owned();

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser};
-use komainu_view::render::plugin::PluginState;
+use komainu_view::render::nagios::PluginState;
 
 use super::args::Cli;
 

@@ -24,7 +24,7 @@ pub enum RunError {
     Cluster(#[from] komainu_cluster::shell::StartError),
     /// The cluster secret could not be read.
     #[error("cluster.secret_file: {0}")]
-    Secret(#[from] komainu_cluster::seal::KeyError),
+    Secret(#[from] komainu_cluster::encryption::KeyError),
     /// The admin API failed to start or to keep running.
     #[error(transparent)]
     Admin(#[from] komainu_admin::api::ServeError),

@@ -7,10 +7,10 @@
 //! | [`monitor`] | the process that reports the daemon's death to the other nodes |
 //! | `error` | fatal errors |
 //! | `node` | starts, connects and stops the components |
-//! | `facts` | collects warnings, metrics, readiness and the status line |
+//! | `node_status` | collects warnings, metrics, readiness and the status line |
 //! | `systemd` | the notifications and watchdog for systemd |
 //! | `notify` | sends sd_notify(3) messages without blocking |
-//! | `standstill` | aborts the process if its async runtime stalls |
+//! | `stall_detector` | aborts the process if its async runtime stalls |
 //!
 //! **Startup.** The daemon runs [`check::check_machine`] first, and then starts the sockets, the
 //! data path, the cluster layer and the health checks, in that order. A failure is reported and
@@ -28,10 +28,10 @@ pub mod hooks;
 pub mod monitor;
 
 mod error;
-mod facts;
 mod node;
+mod node_status;
 mod notify;
-mod standstill;
+mod stall_detector;
 mod systemd;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
@@ -49,7 +49,7 @@ use komainu_view::build;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::check::claim::ClaimedInterfaces;
+use crate::check::interface_lock::ClaimedInterfaces;
 use crate::check::{self, CheckCaller, FindingLevel};
 pub use error::RunError;
 use node::Node;

@@ -22,8 +22,8 @@ use komainu_admin::metrics;
 use komainu_admin::record::HistoryStore;
 use komainu_cluster::api::{NodeIdentity, SelfHealth, SharedDataPath};
 use komainu_cluster::core::Peer;
+use komainu_cluster::encryption::ClusterKey;
 use komainu_cluster::own_ports::OwnPortGuard;
-use komainu_cluster::seal::ClusterKey;
 use komainu_cluster::shell::{self, ClusterHandle, ClusterView, Settings};
 use komainu_cluster::store;
 use komainu_config::NodeConfig;
@@ -38,20 +38,20 @@ use komainu_packet::time::BootTime;
 use komainu_packet::vip_routes::{RouteDeadline, VipRoutes};
 use komainu_proto::cluster::invitation_server::InvitationServer;
 use komainu_proto::diagnostics::Warning;
+use komainu_runtime::backend_dns::BackendResolver;
 use komainu_runtime::flow_sync::FlowSync;
-use komainu_runtime::followed_services::HealthCheckedServices;
+use komainu_runtime::health_targets::HealthCheckedServices;
 use komainu_runtime::installer::{DataPathAdapter, InstallStatus, PlanInstaller, proxy_reachability};
-use komainu_runtime::misdirected;
+use komainu_runtime::misdirected_traffic;
 use komainu_runtime::owner_hook::{self, AddressMoveTracker};
 use komainu_runtime::pair;
 use komainu_runtime::readiness::{self, ReadinessSources, TrackedChecks};
-use komainu_runtime::routing::speaker::RoutingMonitor;
+use komainu_runtime::routing::monitor::RoutingMonitor;
 use komainu_runtime::self_health;
 use komainu_runtime::self_health::{CheckFailureFilter, ConnectivityArbiter, GatewayReachability};
-use komainu_runtime::server_names::BackendResolver;
 use komainu_runtime::uplinks::UplinkMonitor;
 use komainu_runtime::vip_probe::{self, VipProbes};
-use komainu_system::awaited::UnavailableListeners;
+use komainu_system::listener_retry::UnavailableListeners;
 use komainu_view::build;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -59,9 +59,9 @@ use tokio::task::{JoinHandle, JoinSet};
 use tonic::service::Routes;
 
 use super::error::RunError;
-use super::facts::{DataPathStatus, NodeStatus};
 use super::hooks::HookSupervisor;
-use super::standstill;
+use super::node_status::{DataPathStatus, NodeStatus};
+use super::stall_detector;
 use super::systemd;
 use crate::check::data_path_config;
 use crate::daemon::monitor::Monitor;
@@ -92,7 +92,7 @@ struct RunningDataPath {
     adapter: Arc<DataPathAdapter>,
     health_checker: Arc<HealthChecker>,
     tracked_checks: Arc<TrackedChecks>,
-    plan_installer: Arc<PlanInstaller>,
+    table_installer: Arc<PlanInstaller>,
 }
 
 impl Node {
@@ -119,7 +119,7 @@ impl Node {
                 let (lane, choice) = lane::start_with_fallback(choice, &settings)?;
                 tracing::info!(
                     lane = lane.kind().as_str(),
-                    mode = lane.mode(),
+                    mode = lane.attach_mode(),
                     why = choice.reason,
                     "data path started"
                 );
@@ -142,7 +142,7 @@ impl Node {
         let server_names = Arc::new(BackendResolver::default());
         let delivery = Arc::new(AddressMoveTracker::new(config));
         let speaker = Arc::new(RoutingMonitor::default());
-        let misdirected_traffic = Arc::new(misdirected::MisdirectedTraffic::default());
+        let misdirected_traffic = Arc::new(misdirected_traffic::MisdirectedTraffic::default());
         let uplink_monitor = Arc::new(UplinkMonitor::default());
         let queries = NodeQueries::new(
             lane.clone(),
@@ -157,7 +157,7 @@ impl Node {
         // cannot encrypt stored data.
         let named = config.cluster.as_ref().is_some_and(|c| c.secret_file.is_some());
         let persistent_secret = named.then(|| secret.clone());
-        let deadline = path.as_ref().map(|path| start_routes(config, path)).transpose()?;
+        let deadline = path.as_ref().map(|path| start_route_announcements(config, path)).transpose()?;
         let monitor = start_monitor(config, lane.as_ref(), deadline);
         settings.death_notice = monitor.as_ref().ok().and_then(|m| Some(m.as_ref()?.death_notice()));
         let cluster_data_path = path.clone().map(|path| path as SharedDataPath);
@@ -165,7 +165,7 @@ impl Node {
         settings.extra_grpc_routes = Routes::new(InvitationServer::new(JoinService(invitations.clone())));
         let cluster = shell::start(settings, cluster_data_path, queries.clone())?;
         queries.attach_cluster(cluster.clone());
-        standstill::start_stall_detector(cluster.clone()).map_err(|source| RunError::System {
+        stall_detector::start_stall_detector(cluster.clone()).map_err(|source| RunError::System {
             context: "failed to start the thread that detects a stalled daemon".to_owned(),
             source,
         })?;
@@ -209,11 +209,11 @@ impl Node {
                 tracked_checks: d.tracked_checks.clone(),
                 vip_probes: vip_probes.clone(),
                 backend_resolver: server_names.clone(),
-                address_delivery: delivery.clone(),
+                address_move_tracker: delivery.clone(),
                 routing_monitor: speaker.clone(),
                 misdirected_traffic: misdirected_traffic.clone(),
                 uplink_monitor: uplink_monitor.clone(),
-                install_status: install,
+                table_install_status: install,
             }),
             self_health: self_health.clone(),
             data_path_warning,
@@ -229,7 +229,7 @@ impl Node {
                 }
             },
             hook_supervisor: hook_supervisor.clone(),
-            peer_contact: contact.clone(),
+            has_reached_peer: contact.clone(),
             started_at: started,
         });
 
@@ -241,13 +241,13 @@ impl Node {
         let context = Context {
             cluster: cluster.clone(),
             data_path: lane,
-            data_path_reason: lane_reason.into(),
+            data_path_choice_reason: lane_reason.into(),
             secret: persistent_secret.clone(),
             data_dir: config.data_dir.clone(),
             flow_sync_progress: sync_progress,
             proxy_statistics: proxy_stats,
             vip_probes: vip_probes.clone(),
-            address_delivery: delivery.clone(),
+            address_move_tracker: delivery.clone(),
             health_checker: data_path.as_ref().map(|d| d.health_checker.clone()),
             tracked_checks: data_path.as_ref().map(|d| d.tracked_checks.clone()),
             invitations,
@@ -282,7 +282,7 @@ impl Node {
             let (lane, interface) = (d.adapter.data_path().clone(), service.interface.clone());
             let probing = vip_probe::run(
                 vip_probes,
-                komainu_admin::api::query::probe_context(&context),
+                komainu_admin::api::query::vip_probe_context(&context),
                 lane,
                 interface,
             );
@@ -293,7 +293,7 @@ impl Node {
         }
         if let Some(d) = data_path.as_ref().filter(|_| !delivery.is_routed()) {
             let watching =
-                misdirected::run(d.adapter.data_path().clone(), cluster.clone(), misdirected_traffic);
+                misdirected_traffic::run(d.adapter.data_path().clone(), cluster.clone(), misdirected_traffic);
             tasks.spawn(async move {
                 watching.await;
                 RunError::ComponentStopped("the task that repeats address announcements")
@@ -305,7 +305,7 @@ impl Node {
                 running.await;
                 RunError::ComponentStopped("the owner hook task")
             });
-            let following = owner_hook::former::run(d.adapter.clone(), cluster.clone());
+            let following = owner_hook::former_owner::run(d.adapter.clone(), cluster.clone());
             tasks.spawn(async move {
                 following.await;
                 RunError::ComponentStopped("the task that tracks VIP moves by the owner hook")
@@ -366,7 +366,7 @@ impl Node {
                 address_moves: delivery,
             };
             let probing_proxies =
-                proxy_reachability::run(d.adapter.clone(), d.plan_installer.clone(), cluster.clone());
+                proxy_reachability::run(d.adapter.clone(), d.table_installer.clone(), cluster.clone());
             tasks.spawn(async move {
                 probing_proxies.await;
                 RunError::ComponentStopped("the task that probes the other balancers' proxies")
@@ -409,7 +409,7 @@ impl Node {
         }
         tasks.spawn(follow_cluster_state(
             cluster.view(),
-            data_path.as_ref().map(|d| (d.plan_installer.clone(), d.health_checker.clone())),
+            data_path.as_ref().map(|d| (d.table_installer.clone(), d.health_checker.clone())),
         ));
         let watched = cluster.clone();
         tasks.spawn(async move {
@@ -496,7 +496,7 @@ impl Node {
                 d.health_checker.set_targets(Vec::new());
                 d.tracked_checks.stop();
                 d.proxy.stop();
-                drop(d.plan_installer);
+                drop(d.table_installer);
                 if let Some(flow_sync) = d.adapter.flow_sync() {
                     flow_sync.stop();
                 }
@@ -523,7 +523,7 @@ fn start_monitor(
     deadline: Option<Arc<RouteDeadline>>,
 ) -> Result<Option<Monitor>, Warning> {
     let Some(cluster) = &config.cluster else { return Ok(None) };
-    let leases = lane.and_then(|lane| lane.leases());
+    let leases = lane.and_then(|lane| lane.lease_map_fd());
     Monitor::start(cluster.listen.ip(), leases, deadline).map(Some).map_err(|error| {
         let missing = Warning::NoMonitorProcess { reason: error.to_string() };
         tracing::warn!("{missing}");
@@ -533,12 +533,15 @@ fn start_monitor(
 
 /// Starts the thread that installs the routes of routed VIPs. Returns the shared deadline after
 /// which the routes must be withdrawn.
-fn start_routes(config: &NodeConfig, path: &DataPathAdapter) -> Result<Arc<RouteDeadline>, RunError> {
+fn start_route_announcements(
+    config: &NodeConfig,
+    path: &DataPathAdapter,
+) -> Result<Arc<RouteDeadline>, RunError> {
     let refused =
         |source| RunError::System { context: "failed to start announcing VIPs as routes".to_owned(), source };
     let deadline = Arc::new(RouteDeadline::new(config.routing.table).map_err(refused)?);
     let lane = path.data_path();
-    let device = lane.host_device().ok_or_else(|| lane.without_host().unwrap_or_default());
+    let device = lane.tun_ifindex().ok_or_else(|| lane.local_traffic_error().unwrap_or_default());
     path.set_vip_routes(VipRoutes::start(deadline.clone(), device).map_err(refused)?);
     Ok(deadline)
 }
@@ -611,19 +614,19 @@ fn start_data_path(
     });
     let probe = Arc::new(
         NetworkProber::new()
-            .with_script_dir(config.script_dir.clone())
+            .with_script_dir(config.health_script_dir.clone())
             .with_tunnels(path.data_path().clone()),
     );
     // Tracked checks have their own limit on running scripts, so that the scripts of backends cannot
     // delay a failover.
-    let tracked_probe = NetworkProber::clone(&probe).with_script_dir(config.script_dir.clone());
+    let tracked_probe = NetworkProber::clone(&probe).with_script_dir(config.health_script_dir.clone());
     let checker = Arc::new(HealthChecker::new(Handle::current(), probe, report, rand::random()));
     Ok(RunningDataPath {
         proxy: Arc::new(proxy),
         adapter: path,
         health_checker: checker,
         tracked_checks: Arc::new(TrackedChecks::new(Arc::new(tracked_probe))),
-        plan_installer: Arc::new(installer),
+        table_installer: Arc::new(installer),
     })
 }
 

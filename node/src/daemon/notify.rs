@@ -7,7 +7,7 @@ use std::io;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use komainu_system::outbox::{Outbox, QueueLimits};
+use komainu_system::output_queue::{Outbox, QueueLimits};
 use sd_notify::NotifyState;
 
 /// The capacity of the notification queue. It only needs to hold a state change, a status line and
@@ -16,11 +16,11 @@ const QUEUE_LIMITS: QueueLimits = QueueLimits { messages: 16, bytes: 64 << 10 };
 /// How long the exiting process waits for systemd to read the queued messages.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 
-static OUTBOX: OnceLock<Option<Outbox>> = OnceLock::new();
+static NOTIFICATION_QUEUE: OnceLock<Option<Outbox>> = OnceLock::new();
 
 /// Queues `state` for sending, in call order. Never blocks.
 pub(super) fn send(state: &[NotifyState<'_>]) {
-    let outbox = OUTBOX.get_or_init(|| {
+    let outbox = NOTIFICATION_QUEUE.get_or_init(|| {
         std::env::var_os("NOTIFY_SOCKET")?;
         match Outbox::start("komainu-notify", QUEUE_LIMITS, send_to_systemd, |_| {}) {
             Ok(outbox) => Some(outbox),
@@ -38,7 +38,7 @@ pub(super) fn send(state: &[NotifyState<'_>]) {
 
 /// Waits a bounded time for the queued messages to be sent. Call this before the process exits.
 pub(super) fn flush() {
-    if let Some(Some(outbox)) = OUTBOX.get() {
+    if let Some(Some(outbox)) = NOTIFICATION_QUEUE.get() {
         outbox.flush(FLUSH_TIMEOUT, FLUSH_TIMEOUT);
     }
 }

@@ -26,7 +26,7 @@ use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-use crate::outbox::{Outbox, QueueLimits};
+use crate::output_queue::{Outbox, QueueLimits};
 
 /// The environment variable that overrides the log filter.
 pub const FILTER_ENV_VAR: &str = "KOMAINU_LOG";

@@ -31,7 +31,7 @@ const SCRIPT_NICENESS: i32 = 5;
 
 /// What happens to the background children of a program that exits within its time limit.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Children {
+enum ChildProcessPolicy {
     Kill,
     Keep,
 }
@@ -73,7 +73,7 @@ impl Drop for ProcessGroupGuard {
 pub async fn run(program: &Path, args: &[&str], env: &[(&str, &str)], limit: Duration) -> Result<(), String> {
     let mut command = Command::new(program);
     command.args(args).envs(env.iter().copied());
-    run_to_completion(program, command, OUTPUT_TAIL_LEN, limit, Children::Kill).await.map(drop)
+    run_to_completion(program, command, OUTPUT_TAIL_LEN, limit, ChildProcessPolicy::Kill).await.map(drop)
 }
 
 /// Runs `program` like [`run`], but leaves its background children running if it exits within
@@ -92,7 +92,7 @@ pub async fn run_keeping_children(
     let die_with_parent = || nix::sys::prctl::set_pdeathsig(Signal::SIGKILL).map_err(io::Error::from);
     // SAFETY: between fork and exec the closure only calls prctl(2), and it does not allocate.
     unsafe { command.pre_exec(die_with_parent) };
-    run_to_completion(program, command, OUTPUT_TAIL_LEN, limit, Children::Keep).await.map(drop)
+    run_to_completion(program, command, OUTPUT_TAIL_LEN, limit, ChildProcessPolicy::Keep).await.map(drop)
 }
 
 /// Runs `program` like [`run`] and returns its standard output. If `user` is given, the program
@@ -111,7 +111,8 @@ pub async fn read_output(
     if let Some((user, group)) = user {
         command.uid(user).gid(group);
     }
-    let output_tail = run_to_completion(program, command, MAX_OUTPUT_LEN, limit, Children::Kill).await?;
+    let output_tail =
+        run_to_completion(program, command, MAX_OUTPUT_LEN, limit, ChildProcessPolicy::Kill).await?;
     if output_tail.len() > MAX_OUTPUT_LEN {
         return Err(format!("{} printed more than {} KB", program.display(), MAX_OUTPUT_LEN / 1024));
     }
@@ -125,7 +126,7 @@ async fn run_to_completion(
     mut command: Command,
     kept: usize,
     limit: Duration,
-    children: Children,
+    children: ChildProcessPolicy,
 ) -> Result<Vec<u8>, String> {
     let name = program.display();
     command.current_dir("/").process_group(0);
@@ -157,7 +158,7 @@ async fn run_to_completion(
         status
     };
     let ended = tokio::time::timeout(limit, work).await;
-    if children == Children::Keep && ended.is_ok() {
+    if children == ChildProcessPolicy::Keep && ended.is_ok() {
         std::mem::forget(group);
         // Keep reading, because a background child would die of SIGPIPE when it prints.
         if let Some((stdout, stderr)) = output {

@@ -3,13 +3,13 @@
 //! `make console-test` runs a real browser.
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 
-mod acts;
+mod actions;
 mod alerts;
 mod certificates;
 mod document;
 mod forms;
-mod guards;
 mod maintenance;
 mod node;
 mod pages;
+mod request_security;
 mod users;

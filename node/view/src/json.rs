@@ -16,7 +16,7 @@ use std::sync::LazyLock;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use komainu_proto::FILE_DESCRIPTOR_SET;
-use komainu_proto::convert::words::word as document_word;
+use komainu_proto::convert::keywords::word as document_word;
 use prost::Name;
 use prost_reflect::{
     DescriptorPool, DynamicMessage, EnumValueDescriptor, FieldDescriptor, Kind, ReflectMessage, Value,

@@ -1,9 +1,9 @@
 //! Presentation of cluster data: node names, the build version, and API responses as text and JSON.
 
 pub mod build;
+pub mod completion;
 pub mod health;
 pub mod json;
-pub mod names;
-pub mod naming;
+pub mod node_names;
 mod nouns;
 pub mod render;

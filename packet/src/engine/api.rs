@@ -8,14 +8,14 @@ use super::config::EngineConfig;
 use super::context::FrameContext;
 use super::counters::Event;
 use super::flow_cache::FlowCache;
-use super::flow_update::{AdoptionCounts, FlowOutbox, FlowRecord, FlowUpdate};
+use super::flow_sync::{self, SyncedFlowImporter};
+use super::flow_update::{FlowImportCounts, FlowOutbox, FlowRecord, FlowUpdate};
 use super::frame::{FrameMut, Verdict};
-use super::generated::GeneratedFrame;
+use super::generated_frames::GeneratedFrame;
 use super::offloaded::{FlowEvent, FlowEventApplier};
 use super::pipeline::Pipeline;
 use super::report;
-use super::sharing::{self, FlowAdopter};
-use super::sources::InterfaceNetworks;
+use super::snat_sources::InterfaceNetworks;
 use super::state::StateRegistry;
 use super::traffic::OffloadedTraffic;
 use crate::counters::Counters;
@@ -280,8 +280,8 @@ impl Engine {
     }
 
     /// Returns whether a router has reported a reduced MTU for the tunnel to any backend.
-    pub fn has_narrow_tunnels(&self) -> bool {
-        self.pipeline.tunnel_paths.has_narrow_paths()
+    pub fn has_reduced_tunnel_mtus(&self) -> bool {
+        self.pipeline.tunnel_paths.has_reduced_path_mtus()
     }
 
     /// Returns by how many bytes the MTU of the tunnel's path to `backend` is smaller than the MTU
@@ -351,7 +351,7 @@ impl Engine {
     /// `into`, scanning a bounded part of the tables from position `from`. Returns the position to
     /// continue at, or `None` at the end.
     pub fn export_flows(&self, groups: &[u32], from: usize, into: &mut Vec<FlowRecord>) -> Option<usize> {
-        sharing::export_flows(&self.pipeline.flows, &self.tables, groups, from, into)
+        flow_sync::export_flows(&self.pipeline.flows, &self.tables, groups, from, into)
     }
 
     /// Applies flow updates from another node. `current_round` identifies the synchronisation round
@@ -362,8 +362,8 @@ impl Engine {
         updates: &[FlowUpdate],
         current_round: u32,
         now: BootTime,
-    ) -> AdoptionCounts {
-        self.flow_adopter(now).adopt_flow_updates(updates, current_round, now)
+    ) -> FlowImportCounts {
+        self.synced_flow_importer(now).adopt_flow_updates(updates, current_round, now)
     }
 
     /// Removes the flows of `groups` that were not received in the synchronisation round
@@ -377,12 +377,12 @@ impl Engine {
         from: usize,
         now: BootTime,
     ) -> Option<usize> {
-        self.flow_adopter(now).sweep_stale_flows(groups, current_round, from, now)
+        self.synced_flow_importer(now).sweep_stale_flows(groups, current_round, from, now)
     }
 
-    fn flow_adopter(&mut self, now: BootTime) -> FlowAdopter<'_> {
+    fn synced_flow_importer(&mut self, now: BootTime) -> SyncedFlowImporter<'_> {
         self.pipeline.flows.persistence.set_time(now);
-        FlowAdopter {
+        SyncedFlowImporter {
             flows: &mut self.pipeline.flows,
             tables: &self.tables,
             leases: &self.leases,

@@ -62,11 +62,12 @@ impl NeighbourResponder {
             return self.record_conflict(cx, owned.group_id, claimed.into(), message.sender_mac);
         }
         let target = IpAddr::from(message.target_ip);
-        let (Some(reply), Some(owned)) = (message.reply(own), owned_on_ingress_port(cx, ports, target))
+        let (Some(reply), Some(owned)) =
+            (message.reply(own), find_owned_address_on_ingress(cx, ports, target))
         else {
             return Err(NotForwarded::NotOurs);
         };
-        let required_lease = cx.may_answer(owned.group_id)?;
+        let required_lease = cx.may_respond(owned.group_id)?;
         if !ethernet::is_unicast(message.sender_mac) {
             return Err(Reason::BadField.into());
         }
@@ -76,7 +77,7 @@ impl NeighbourResponder {
 
     /// Answers a neighbour solicitation for an owned address, or records an address conflict.
     #[allow(clippy::too_many_arguments)]
-    pub(crate) fn handle_discovery(
+    pub(crate) fn handle_neighbour_discovery(
         &mut self,
         cx: &FrameContext<'_>,
         ports: &Ports,
@@ -96,7 +97,7 @@ impl NeighbourResponder {
                 // Without the lease, another node answers for the address. The kernel must see that
                 // node's advertisement, because the host's own packets are sent there.
                 let is_advertisement = message.first() == Some(&icmpv6::TYPE_NEIGHBOR_ADVERTISEMENT);
-                let ours = owned.is_some_and(|o| !is_advertisement || cx.may_answer(o.group_id).is_ok());
+                let ours = owned.is_some_and(|o| !is_advertisement || cx.may_respond(o.group_id).is_ok());
                 return Err(if ours { malformed.into() } else { NotForwarded::NotOurs });
             }
         };
@@ -115,8 +116,9 @@ impl NeighbourResponder {
                 }
             }
             ndp::NdpMessage::Solicitation { target, source_mac } => {
-                let owned = owned_on_ingress_port(cx, ports, target.into()).ok_or(NotForwarded::NotOurs)?;
-                let required_lease = cx.may_answer(owned.group_id)?;
+                let owned =
+                    find_owned_address_on_ingress(cx, ports, target.into()).ok_or(NotForwarded::NotOurs)?;
+                let required_lease = cx.may_respond(owned.group_id)?;
                 // Backends use an inside VIP as their router. The router flag must match the
                 // announcements, because a host deletes its routes through a neighbour that clears
                 // the flag (RFC 4861 §7.2.5).
@@ -145,7 +147,7 @@ impl NeighbourResponder {
         address: IpAddr,
         mac: Mac,
     ) -> Result<(Event, Verdict), NotForwarded> {
-        if cx.may_answer(group).is_err() {
+        if cx.may_respond(group).is_err() {
             return Err(NotForwarded::NotOurs);
         }
         let known = self.conflicts.iter().any(|c| c.address == address);
@@ -157,7 +159,7 @@ impl NeighbourResponder {
 }
 
 /// Looks up `address` if this node answers for it on the port that the frame arrived on.
-fn owned_on_ingress_port<'a>(
+fn find_owned_address_on_ingress<'a>(
     cx: &FrameContext<'a>,
     ports: &Ports,
     address: IpAddr,

@@ -31,7 +31,7 @@ impl FrameContext<'_> {
         Err(NotForwarded::Drop(Reason::NoLease))
     }
 
-    pub(crate) fn may_answer(&self, group: u32) -> Result<LeaseCondition, NotForwarded> {
+    pub(crate) fn may_respond(&self, group: u32) -> Result<LeaseCondition, NotForwarded> {
         let required_lease = LeaseCondition { group, permission: LeasePermission::Respond };
         if required_lease.is_satisfied(self.leases, self.now) {
             Ok(required_lease)

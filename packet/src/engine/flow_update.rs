@@ -69,7 +69,7 @@ impl FlowUpdate {
     /// Returns the update that announces `flow` as tracked.
     pub(super) fn for_tracked_flow(states: &StateRegistry, flow: &Flow) -> FlowUpdate {
         let record = FlowRecord::from_flow(states, flow);
-        match states.service(flow.service()).has_exceptions {
+        match states.service(flow.service()).may_deviate_from_maglev {
             true => FlowUpdate::TrackedUrgent(record),
             false => FlowUpdate::Tracked(record),
         }
@@ -109,7 +109,7 @@ pub trait FlowOutbox: Send {
 
 /// Counts the results of applying another node's flow updates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct AdoptionCounts {
+pub struct FlowImportCounts {
     /// Number of updates that were applied.
     pub applied: u32,
     /// Number of updates that were rejected, because this node owns the group and its own flows

@@ -66,9 +66,9 @@ const MIN_SYN_SENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// unanswered flows do not block the eBPF program from creating new ones. This follows pf's
 /// adaptive timeouts (`adaptive.start` in pf.conf(5)).
 pub(super) fn syn_sent_timeout(half_open: u32) -> Duration {
-    const SHORTENING_THRESHOLD: u32 = MAX_HALF_OPEN / 2;
-    let left = MAX_HALF_OPEN.saturating_sub(half_open).min(SHORTENING_THRESHOLD);
-    (SYN_SENT_TIMEOUT * left / SHORTENING_THRESHOLD).max(MIN_SYN_SENT_TIMEOUT)
+    const ADAPTIVE_TIMEOUT_THRESHOLD: u32 = MAX_HALF_OPEN / 2;
+    let left = MAX_HALF_OPEN.saturating_sub(half_open).min(ADAPTIVE_TIMEOUT_THRESHOLD);
+    (SYN_SENT_TIMEOUT * left / ADAPTIVE_TIMEOUT_THRESHOLD).max(MIN_SYN_SENT_TIMEOUT)
 }
 
 pub(super) fn has_lower_snat_port(flow: &Flow) -> bool {

@@ -16,9 +16,9 @@
 use std::net::{IpAddr, SocketAddr};
 
 use super::context::{FrameContext, NotForwarded};
+use super::flow_tracker::FlowTracker;
 use super::frame::LeaseCondition;
 use super::ports::Ports;
-use super::remembered_flows::FlowTracker;
 use super::rewrite::{self, NewEndpoints};
 use crate::checksum::{ChecksumDelta, L4ChecksumState};
 use crate::drops::Reason;

@@ -14,8 +14,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::counters::EngineCounters;
+use super::flow_tracker::FlowTracker;
 use super::half_open::{MAX_HALF_OPEN, syn_sent_timeout};
-use super::remembered_flows::FlowTracker;
 use crate::flow::{BackendKey, FlowId, FlowKey, NewFlow, SegmentKind, State};
 use crate::plan::Protocol;
 use crate::tables::ForwardingTables;

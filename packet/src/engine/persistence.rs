@@ -11,8 +11,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::num::NonZeroU8;
 use std::time::Duration;
 
+use super::flow_tracker::FlowTracker;
 use super::flow_update::FlowRecord;
-use super::remembered_flows::FlowTracker;
 use super::state::StateRegistry;
 use crate::flow::{Flow, FlowId, FlowKey, State, StateChange};
 use crate::plan::Protocol;
@@ -75,7 +75,7 @@ struct ClientEntry {
 }
 
 impl ClientEntry {
-    fn to_record(self) -> FlowRecord {
+    fn to_sync_record(self) -> FlowRecord {
         let client = SocketAddr::new(self.key.network, self.key.prefix_len.get().into());
         FlowRecord {
             key: FlowKey { service: self.key.service, port: 0, client },
@@ -146,25 +146,30 @@ impl PersistenceTable {
     }
 
     /// Returns the persistence entries in the slots `from..to`, as records for another node.
-    pub(super) fn records(&self, from: usize, to: usize) -> impl Iterator<Item = FlowRecord> {
+    pub(super) fn sync_records(&self, from: usize, to: usize) -> impl Iterator<Item = FlowRecord> {
         let slots = self.slots.get(from..to.min(self.slots.len())).unwrap_or_default();
-        slots.iter().flatten().map(|entry| entry.to_record())
+        slots.iter().flatten().map(|entry| entry.to_sync_record())
     }
 
     /// Returns the persistence entry of the flow's client as a record, if the entry and the flow
     /// have different backends.
-    pub(super) fn record_if_backend_differs(
+    pub(super) fn sync_record_if_backend_differs(
         &self,
         states: &StateRegistry,
         flow: &Flow,
     ) -> Option<FlowRecord> {
         let entry = self.get(&ClientKey::for_flow(states, flow)?)?;
-        (entry.backend != states.backend_id(flow.backend)).then(|| entry.to_record())
+        (entry.backend != states.backend_id(flow.backend)).then(|| entry.to_sync_record())
     }
 
     /// Stores a persistence entry that was received from another node. An existing entry changes
     /// its backend only with `reassign`. Returns whether the entry was stored.
-    pub(super) fn adopt_record(&mut self, service: &Service, record: &FlowRecord, reassign: bool) -> bool {
+    pub(super) fn import_sync_record(
+        &mut self,
+        service: &Service,
+        record: &FlowRecord,
+        reassign: bool,
+    ) -> bool {
         let Some(settings) = &service.persistence else { return false };
         if record.key.client.port() != u16::from(settings.prefix_len.get()) {
             return false;
@@ -303,7 +308,7 @@ pub(super) fn persistent_backend(
     if backend.weight > 0 {
         return Some(place);
     }
-    // A continuous UDP flow must leave a draining backend (`StateRegistry::must_leave_backend`), so
+    // A continuous UDP flow must leave a draining backend (`StateRegistry::must_leave_draining_backend`), so
     // persistence must not send it back.
     let draining_since = flows.states.backend(flows.states.backend_state_number(index, place)).draining_since;
     let must_leave = service.protocol == Protocol::Udp

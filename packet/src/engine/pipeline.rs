@@ -21,22 +21,22 @@ use super::arp_nd::NeighbourResponder;
 use super::config::EngineConfig;
 use super::context::{FrameContext, IcmpError, NotForwarded};
 use super::counters::{EngineCounters, Event};
+use super::encapsulation::{EncapsulationBuffer, OuterHeaders};
+use super::flow_tracker::FlowTracker;
 use super::fragments::{FragmentCache, FragmentRoute};
 use super::frame::{FrameMut, LeaseCondition, Verdict};
 use super::half_open::syn_sent_timeout;
 use super::icmp;
 use super::persistence::persistent_backend;
 use super::ports::{Egress, Ports};
-use super::remembered_flows::FlowTracker;
 use super::replies::ReplyBuilder;
 use super::rewrite::{self, Endpoint, NewEndpoints};
 use super::select::{BackendSelection, BackendSelector, FlowTracking, SelectionError};
-use super::size::{WireSize, check_offload};
 use super::snat::SnatAllocator;
 use super::snat_port::is_lower_port;
 use super::teardown::{ConnectionCloser, ConnectionEnd};
 use super::tunnel_mtu::TunnelPaths;
-use super::wrapped::{EncapsulationBuffer, OuterHeaders};
+use super::wire_size::{WireSize, check_offload};
 use crate::checksum::{ChecksumDelta, L4ChecksumState};
 use crate::drops::Reason;
 use crate::flow::{BackendKey, Direction, FlowId, FlowKey, NewFlow, SegmentKind};
@@ -148,8 +148,15 @@ impl Pipeline {
             && crate::wire::ndp::is_ndp_type(kind)
         {
             let (ports, replies) = (&self.ports, &mut self.reply_builder);
-            let answered =
-                self.neighbour_responder.handle_discovery(cx, ports, replies, frame.bytes, d, ip, own);
+            let answered = self.neighbour_responder.handle_neighbour_discovery(
+                cx,
+                ports,
+                replies,
+                frame.bytes,
+                d,
+                ip,
+                own,
+            );
             return self.count_event(answered);
         }
         if is_multicast {

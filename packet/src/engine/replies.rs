@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use super::context::{FrameContext, IcmpError, NotForwarded};
 use super::frame::FrameMut;
-use super::limit::TokenBucket;
+use super::token_bucket::TokenBucket;
 use crate::drops::Reason;
 use crate::wire::ethernet::Mac;
 use crate::wire::icmp::IcmpErrorKind;

@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
+use super::flow_tracker::FlowTracker;
 use super::persistence::persistent_backend;
-use super::remembered_flows::FlowTracker;
 use crate::flow::{FlowFilter, FlowInfo, FlowKey, FlowTrace};
 use crate::plan::{DeadBackendPolicy, Mode, Protocol, Scheduler};
 use crate::tables::{ForwardingTables, Service};

@@ -2,8 +2,8 @@
 //! `docs/internals/engine.md`.
 
 use super::client_rate::ClientRates;
+use super::flow_tracker::FlowTracker;
 use super::persistence::persistent_backend;
-use super::remembered_flows::FlowTracker;
 use crate::drops::Reason;
 use crate::flow::{Direction, FlowId, FlowKey, SegmentKind, State};
 use crate::plan::{DeadBackendPolicy, Protocol, Scheduler};
@@ -219,7 +219,14 @@ fn select_for_new_flow(
     let backend = backend.ok_or(no_backend_error(service))?;
     let must_track = !service.is_per_datagram() && (service.tracks_all_flows || slot.in_transition());
     let flow_tracking = if must_track { FlowTracking::Required } else { FlowTracking::NotNeeded };
-    Ok(new_selection(flows, index, backend, relax_udp_tracking(service, slot, flow_tracking), true, hash))
+    Ok(new_selection(
+        flows,
+        index,
+        backend,
+        make_udp_tracking_optional(service, slot, flow_tracking),
+        true,
+        hash,
+    ))
 }
 
 /// Applies the dead-backend policy to a packet of an untracked connection whose backend is dead.
@@ -267,7 +274,11 @@ fn rehash_flow(
 
 /// Makes tracking optional for a UDP flow whose backend can be derived from the hash alone, so that
 /// it is still forwarded when the flow table is full.
-fn relax_udp_tracking(service: &Service, slot: SlotBackends, flow_tracking: FlowTracking) -> FlowTracking {
+fn make_udp_tracking_optional(
+    service: &Service,
+    slot: SlotBackends,
+    flow_tracking: FlowTracking,
+) -> FlowTracking {
     let hashed = service.scheduler.is_hash_based() && service.persistence.is_none();
     let udp = service.protocol == Protocol::Udp;
     if flow_tracking == FlowTracking::Required && udp && hashed && !slot.in_transition() {

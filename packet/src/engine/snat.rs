@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use super::counters::{EngineCounters, Event};
 use super::flow_cache::SnatReservation;
+use super::flow_tracker::FlowTracker;
 use super::half_open::MAX_HALF_OPEN;
 use super::ports::{Egress, Ports};
-use super::remembered_flows::FlowTracker;
 use super::select::BackendSelection;
 use super::snat_port::{FIRST_UPPER_SNAT_PORT, SNAT_PORT_MAX, SNAT_PORT_MIN, is_lower_port};
-use super::sources::{SnatAddresses, SnatSourceCache};
+use super::snat_sources::{SnatAddresses, SnatSourceCache};
 use crate::drops::Reason;
 use crate::flow::{BackendKey, FlowKey, State};
 use crate::hash;
@@ -42,7 +42,7 @@ struct SnatCandidates {
 impl SnatCandidates {
     fn in_port_range(&self, (start, ports): SnatPortRange) -> impl Iterator<Item = BackendKey> {
         let SnatCandidates { protocol, backend, hash, .. } = *self;
-        let SnatAddresses { by_list_position: by_position, distinct: all } = &*self.source_addresses;
+        let SnatAddresses { by_list_position: by_position, unique_addresses: all } = &*self.source_addresses;
         let first = hash::scale_to_range(hash, by_position.len() as u32 * ports);
         let snat = by_position[(first / ports) as usize];
         let at = all.iter().position(|a| *a == snat).unwrap_or(0);
@@ -196,7 +196,7 @@ impl SnatAllocator {
         let backend = (backend.address, backend.port_for(service.destination_port(key.port)));
         let sources = self.source_cache.snat_addresses(tables, index, egress.port, egress.next_hop);
         flows.states.backend_mut(chosen.backend_state_number).snat_address_count =
-            sources.distinct.len() as u16;
+            sources.unique_addresses.len() as u16;
         SnatCandidates { protocol: service.protocol, backend, source_addresses: sources, hash }
     }
 }

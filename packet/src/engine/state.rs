@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use std::num::NonZeroU8;
 use std::time::Duration;
 
-use super::sketch::FlowCountEstimator;
+use super::flow_estimator::FlowCountEstimator;
 use super::traffic::EngineTraffic;
 use crate::counters::BackendCounters;
 use crate::flow::{CLOSED_TIMEOUT, Flow, FlowKey, IdleTimeouts, State, UDP_RESPONDED_TIMEOUT};
@@ -30,8 +30,8 @@ pub(crate) struct ServiceState {
     pub(crate) table_index: Option<u16>,
     /// Number of tracked flows.
     pub(crate) tracked_flows: u32,
-    /// Copy of [`Service::has_off_hash_flows`] from the active forwarding tables.
-    pub(crate) has_exceptions: bool,
+    /// Copy of [`Service::may_deviate_from_maglev`] from the active forwarding tables.
+    pub(crate) may_deviate_from_maglev: bool,
     /// Whether the service's group is active-active, so that other nodes forward for it at the same
     /// time.
     pub(crate) is_active_active: bool,
@@ -74,18 +74,18 @@ pub(crate) struct BackendState {
 
 /// Number of flows per backend and SNAT address at which ports become scarce and idle timeouts are
 /// shortened. Closed flows are then removed right after their last segments, and the UDP timeout is
-/// divided by [`PORT_SHORTAGE_UDP_DIVISOR`].
+/// divided by [`PORT_SHORTAGE_UDP_TIMEOUT_DIVISOR`].
 ///
 /// This many connections can be opened within a backend's TIME_WAIT period before a port is reused.
 /// It is 91 % of the lower SNAT port range. At that load, 16 candidate ports contain a free one
 /// three times out of four.
 const PORT_SHORTAGE_THRESHOLD: u32 = 44_000;
-const PORT_SHORTAGE_UDP_DIVISOR: u32 = 4;
+const PORT_SHORTAGE_UDP_TIMEOUT_DIVISOR: u32 = 4;
 
 impl BackendState {
     /// Returns whether the backend is short of SNAT ports, in which case idle timeouts are
     /// shortened.
-    fn is_short_of_ports(&self) -> bool {
+    fn is_short_of_snat_ports(&self) -> bool {
         self.snat_address_count > 0
             && self.tracked_flows >= PORT_SHORTAGE_THRESHOLD * u32::from(self.snat_address_count)
     }
@@ -223,13 +223,13 @@ impl StateRegistry {
     /// Returns the idle timeouts for a flow, given the service's configured timeout `open`.
     #[inline]
     pub(crate) fn idle_timeouts(&self, flow: &Flow, open: Duration) -> IdleTimeouts {
-        let is_short_of_ports = || self.backend(flow.backend).is_short_of_ports();
+        let is_short_of_ports = || self.backend(flow.backend).is_short_of_snat_ports();
         match flow.state() {
             State::Udp => {
                 let is_brief = self.service(flow.service()).tracks_only_for_nat;
                 let answered = if is_brief { UDP_RESPONDED_TIMEOUT.min(open) } else { open };
                 let shorten = |idle: Duration| {
-                    if is_short_of_ports() { idle / PORT_SHORTAGE_UDP_DIVISOR } else { idle }
+                    if is_short_of_ports() { idle / PORT_SHORTAGE_UDP_TIMEOUT_DIVISOR } else { idle }
                 };
                 IdleTimeouts { udp_responded: shorten(answered), ..IdleTimeouts::from(shorten(open)) }
             }
@@ -243,7 +243,7 @@ impl StateRegistry {
     /// Returns whether an active UDP flow must move to another backend, because its backend has
     /// been draining for a whole idle timeout. Log and metrics senders never pause, so a drain
     /// would otherwise never finish.
-    pub(crate) fn must_leave_backend(&self, flow: &Flow, now: BootTime) -> bool {
+    pub(crate) fn must_leave_draining_backend(&self, flow: &Flow, now: BootTime) -> bool {
         flow.state() == State::Udp
             && self
                 .backend(flow.backend)
@@ -305,7 +305,8 @@ impl StateRegistry {
             let identity = (service.id, service.vip, port, service.protocol, service.mode);
             let number = known.get(&identity).copied().unwrap_or_else(|| self.new_service(identity));
             let state = &mut self.services[number as usize];
-            (state.table_index, state.has_exceptions) = (Some(index as u16), service.has_off_hash_flows());
+            (state.table_index, state.may_deviate_from_maglev) =
+                (Some(index as u16), service.may_deviate_from_maglev());
             state.is_active_active = service.all_active;
             state.persistence = service.persistence.as_ref().map(|p| (p.prefix_len, p.timeout));
             state.tracks_only_for_nat = service.tracks_only_for_nat;
@@ -354,7 +355,7 @@ impl StateRegistry {
             identity,
             table_index: None,
             tracked_flows: 0,
-            has_exceptions: false,
+            may_deviate_from_maglev: false,
             is_active_active: false,
             persistence: None,
             tracks_only_for_nat: false,

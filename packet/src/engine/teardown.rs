@@ -18,11 +18,11 @@ use etherparse::TcpSlice;
 
 use super::context::{FrameContext, NotForwarded};
 use super::counters::Event;
+use super::flow_tracker::FlowTracker;
 use super::frame::{FrameMut, Verdict};
-use super::generated::{GeneratedFrames, TcpSegmentHeader, TcpSegmentPath};
-use super::limit::TokenBucket;
+use super::generated_frames::{GeneratedFrames, TcpSegmentHeader, TcpSegmentPath};
 use super::pipeline::Pipeline;
-use super::remembered_flows::FlowTracker;
+use super::token_bucket::TokenBucket;
 use crate::drops::Reason;
 use crate::flow::{Flow, FlowId, RESETTING_TIMEOUT, State};
 use crate::plan::Mode;
@@ -45,16 +45,16 @@ const FLOW_SLOTS_SCANNED_PER_STEP: usize = 8192;
 const DEAD_BACKEND_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Number of attempts to close a connection in which both the client and the backend are probed.
 /// Later attempts address only the backend.
-const TWO_SIDED_ATTEMPTS: u8 = 5;
+const CLIENT_AND_BACKEND_CLOSE_ATTEMPTS: u8 = 5;
 /// Interval between attempts to close a connection. Linux answers one invalid segment per
 /// connection every 500 ms (`tcp_invalid_ratelimit`).
 const TEARDOWN_RETRY_INTERVAL: Duration = Duration::from_millis(600);
 /// Total rate of attempts for all connections that are still not closed after
-/// [`TWO_SIDED_ATTEMPTS`] attempts.
+/// [`CLIENT_AND_BACKEND_CLOSE_ATTEMPTS`] attempts.
 const BACKEND_ONLY_ATTEMPTS_PER_SECOND: u32 = 200;
 /// In `dsr` and `tunnel` mode, the engine cannot see whether a backend has closed a connection.
 /// After this time it stops sending resets until the backend is alive again.
-const UNCONFIRMED_RETRY_PERIOD: Duration = Duration::from_secs(60);
+const UNCONFIRMED_RESET_RETRY_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum number of connections that are being closed. Beyond it, the engine gives up on the
 /// connection whose next attempt is due first.
 const MAX_TEARDOWNS: usize = 1 << 16;
@@ -249,7 +249,7 @@ impl Pipeline {
                 self.continue_teardown(cx, id, teardown);
             }
         }
-        let next = found.get(MAX_TEARDOWNS_PER_STEP - 1).map_or(to, |(id, _)| id.slot() + 1);
+        let next = found.get(MAX_TEARDOWNS_PER_STEP - 1).map_or(to, |(id, _)| id.slot_index() + 1);
         (next < self.flows.table.slot_count()).then_some(next)
     }
 
@@ -278,7 +278,7 @@ impl Pipeline {
     fn continue_teardown(&mut self, cx: &FrameContext<'_>, id: FlowId, mut teardown: Teardown) {
         let Some(flow) = self.flows.table.flow_in_slot(id).filter(|flow| flow.is_resetting()) else { return };
         let age = cx.now.since(teardown.started_at);
-        let is_two_sided = teardown.attempts < TWO_SIDED_ATTEMPTS;
+        let is_two_sided = teardown.attempts < CLIENT_AND_BACKEND_CLOSE_ATTEMPTS;
         let is_done = if is_two_sided {
             teardown.client_closed && teardown.backend_closed
         } else {
@@ -319,11 +319,11 @@ impl Pipeline {
             }
         }
         // On overflow, the attempt counter must keep alternating between odd and even, and must not
-        // fall below `TWO_SIDED_ATTEMPTS`.
-        teardown.attempts = attempt.checked_add(1).unwrap_or(2 * TWO_SIDED_ATTEMPTS);
+        // fall below `CLIENT_AND_BACKEND_CLOSE_ATTEMPTS`.
+        teardown.attempts = attempt.checked_add(1).unwrap_or(2 * CLIENT_AND_BACKEND_CLOSE_ATTEMPTS);
         teardown.next_attempt_at = if is_two_sided {
             cx.now.plus(TEARDOWN_RETRY_INTERVAL)
-        } else if sees_responses || age < UNCONFIRMED_RETRY_PERIOD {
+        } else if sees_responses || age < UNCONFIRMED_RESET_RETRY_PERIOD {
             let round = Duration::from_secs(self.connection_closer.teardowns.len() as u64)
                 / BACKEND_ONLY_ATTEMPTS_PER_SECOND;
             cx.now.plus(round.max(TEARDOWN_RETRY_INTERVAL))

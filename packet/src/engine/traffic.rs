@@ -1,6 +1,6 @@
 //! Per-backend traffic counters of the eBPF program, and how they are merged with the engine's.
 
-use super::sketch::{EstimatorWindows, FlowCountEstimator};
+use super::flow_estimator::{EstimatorWindows, FlowCountEstimator};
 
 /// Traffic of one backend that the eBPF program forwarded without the engine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

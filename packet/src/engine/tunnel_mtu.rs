@@ -19,9 +19,9 @@ use super::context::FrameContext;
 use super::counters::Event;
 use super::frame::{LeaseCondition, LeasePermission};
 use super::icmp::checksum_ok;
-use super::limit::TokenBucket;
 use super::pipeline::Pipeline;
 use super::ports::Egress;
+use super::token_bucket::TokenBucket;
 use crate::plan::{Encapsulation, Protocol};
 use crate::tables::ForwardingTables;
 use crate::time::BootTime;
@@ -48,7 +48,7 @@ pub(crate) struct TunnelPaths {
     /// The backend address and encapsulation of each tunnel in the forwarding plan.
     tunnels: HashSet<(IpAddr, Encapsulation)>,
     /// The MTU and its expiry time, for each path that is narrower than its first link.
-    narrow_paths: HashMap<IpAddr, (u32, BootTime)>,
+    reduced_path_mtus: HashMap<IpAddr, (u32, BootTime)>,
     /// No entry expires before this time.
     next_expiry: Option<BootTime>,
     relay_limiter: TokenBucket,
@@ -58,7 +58,7 @@ impl TunnelPaths {
     pub(super) fn new() -> TunnelPaths {
         TunnelPaths {
             tunnels: HashSet::new(),
-            narrow_paths: HashMap::new(),
+            reduced_path_mtus: HashMap::new(),
             next_expiry: None,
             relay_limiter: TokenBucket::new(RELAYED_ERRORS_PER_SECOND),
         }
@@ -73,7 +73,7 @@ impl TunnelPaths {
             }
         }
         let tunnels = &self.tunnels;
-        self.narrow_paths.retain(|backend, _| {
+        self.reduced_path_mtus.retain(|backend, _| {
             [Encapsulation::Ipip, Encapsulation::Gue].iter().any(|kind| tunnels.contains(&(*backend, *kind)))
         });
     }
@@ -86,19 +86,19 @@ impl TunnelPaths {
     /// Removes the expired path MTUs.
     pub(super) fn expire(&mut self, now: BootTime) {
         if self.next_expiry.is_some_and(|at| at <= now) {
-            self.narrow_paths.retain(|_, (_, expires_at)| *expires_at > now);
-            self.next_expiry = self.narrow_paths.values().map(|(_, expires_at)| *expires_at).min();
+            self.reduced_path_mtus.retain(|_, (_, expires_at)| *expires_at > now);
+            self.next_expiry = self.reduced_path_mtus.values().map(|(_, expires_at)| *expires_at).min();
         }
     }
 
     /// Returns whether the path to any backend is narrower than its first link.
-    pub(super) fn has_narrow_paths(&self) -> bool {
-        !self.narrow_paths.is_empty()
+    pub(super) fn has_reduced_path_mtus(&self) -> bool {
+        !self.reduced_path_mtus.is_empty()
     }
 
     /// Returns the MTU of the path to `backend`, whose first link has the MTU `link_mtu`.
     pub(super) fn path_mtu(&self, backend: IpAddr, link_mtu: u32) -> u32 {
-        self.narrow_paths.get(&backend).map_or(link_mtu, |(mtu, _)| link_mtu.min(*mtu))
+        self.reduced_path_mtus.get(&backend).map_or(link_mtu, |(mtu, _)| link_mtu.min(*mtu))
     }
 
     /// Returns the size up to which the packet in `frame` can be sent to `to`, in a tunnel if
@@ -121,7 +121,7 @@ impl TunnelPaths {
         let mtu = mtu.max(MIN_PATH_MTU);
         if mtu < self.path_mtu(backend, link_mtu) {
             let expires_at = now.plus(PATH_MTU_LIFETIME);
-            self.narrow_paths.insert(backend, (mtu, expires_at));
+            self.reduced_path_mtus.insert(backend, (mtu, expires_at));
             self.next_expiry = self.next_expiry.or(Some(expires_at));
         }
     }
@@ -171,7 +171,7 @@ impl TunnelError {
         let inner_offset = outer.l4_offset + encapsulation.overhead(v6) - ip_header_len(v6);
         let is_plausible = outer.src == ip.dst
             && mtu >= min_mtu
-            && stated_packet_len(frame, outer.l3_offset, v6) > mtu as usize
+            && packet_len_from_ip_header(frame, outer.l3_offset, v6) > mtu as usize
             && checksum_ok(frame, ip);
         is_plausible.then_some(TunnelError { backend: outer.dst, encapsulation, mtu, inner_offset })
     }
@@ -182,7 +182,7 @@ fn ip_header_len(v6: bool) -> usize {
 }
 
 /// Returns the length that the header of a quoted packet states.
-fn stated_packet_len(frame: &[u8], l3: usize, v6: bool) -> usize {
+fn packet_len_from_ip_header(frame: &[u8], l3: usize, v6: bool) -> usize {
     if v6 {
         ipv6::HEADER_LEN + usize::from(bytes::read_u16(frame, l3 + 4))
     } else {
@@ -246,7 +246,7 @@ impl Pipeline {
         let service = &cx.tables.services()[usize::from(index)];
         let lease = LeaseCondition { group: service.group_id, permission: LeasePermission::Forward };
         let mtu = max_inner_len(frame, l3, v6, error.encapsulation, error.mtu);
-        let must_relay = stated_packet_len(frame, l3, v6) > mtu
+        let must_relay = packet_len_from_ip_header(frame, l3, v6) > mtu
             && service.mode.encapsulation() == Some(error.encapsulation)
             && service.backends.iter().any(|backend| backend.address == error.backend)
             && self.ports.is_remote_unicast(inner.src)

@@ -32,7 +32,7 @@ pub struct FlowId(pub(super) u32);
 
 impl FlowId {
     /// Returns the flow's position in the flow table.
-    pub fn slot(self) -> usize {
+    pub fn slot_index(self) -> usize {
         self.0 as usize
     }
 }

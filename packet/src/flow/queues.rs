@@ -18,7 +18,7 @@ pub(super) struct EvictionQueues {
     /// Closed TCP connections.
     closed: Queue,
     /// All other unconfirmed flows, such as half-closed connections and unanswered UDP flows.
-    other_unconfirmed: Queue,
+    other_unconfirmed_flows: Queue,
     max_half_open: usize,
 }
 
@@ -28,7 +28,7 @@ impl EvictionQueues {
         EvictionQueues {
             half_open: Queue::EMPTY,
             closed: Queue::EMPTY,
-            other_unconfirmed: Queue::EMPTY,
+            other_unconfirmed_flows: Queue::EMPTY,
             max_half_open: (max / 16).max(MIN_HALF_OPEN_LIMIT).min(max),
         }
     }
@@ -40,7 +40,7 @@ impl EvictionQueues {
 
     /// Returns the total number of queued flows.
     pub(super) fn len(&self) -> usize {
-        self.half_open.len + self.closed.len + self.other_unconfirmed.len
+        self.half_open.len + self.closed.len + self.other_unconfirmed_flows.len
     }
 
     /// Returns whether a new flow in this state must evict a half-open flow, even if the table is
@@ -58,7 +58,7 @@ impl EvictionQueues {
     /// with them. Half-open flows go last: their number is limited anyway, and a UDP flood must not
     /// block new connections.
     pub(super) fn next_to_evict(&self) -> Option<u32> {
-        self.closed.oldest().or(self.other_unconfirmed.oldest()).or(self.half_open.oldest())
+        self.closed.oldest().or(self.other_unconfirmed_flows.oldest()).or(self.half_open.oldest())
     }
 
     /// Appends a flow to the eviction queue for its state, if that state has one.
@@ -90,7 +90,7 @@ impl EvictionQueues {
         match QueueKind::for_state(tracking_state) {
             QueueKind::HalfOpen => Some(&mut self.half_open),
             QueueKind::Closed => Some(&mut self.closed),
-            QueueKind::OtherUnconfirmed => Some(&mut self.other_unconfirmed),
+            QueueKind::OtherUnconfirmed => Some(&mut self.other_unconfirmed_flows),
             QueueKind::NotQueued => None,
         }
     }

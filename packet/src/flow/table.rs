@@ -156,7 +156,7 @@ impl FlowTable {
     /// Returns the flow that is now stored at the table position of `id`, if any. The flow that
     /// `id` originally referred to may have been removed.
     pub fn flow_in_slot(&self, id: FlowId) -> Option<&Flow> {
-        self.entries.slots.get(id.slot())?.as_ref()
+        self.entries.slots.get(id.slot_index())?.as_ref()
     }
 
     /// Closes a flow and marks it with [`Flow::is_resetting`]. The flow then counts as this node's

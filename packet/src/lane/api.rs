@@ -8,7 +8,7 @@ use super::flow_updates::FlowUpdateReceiver;
 use super::host::checks::TunnelledChecks;
 use crate::announce::ConflictRecord;
 use crate::counters::Counters;
-use crate::engine::{AdoptionCounts, FlowRecord, FlowUpdate};
+use crate::engine::{FlowImportCounts, FlowRecord, FlowUpdate};
 use crate::flow::{FlowFilter, FlowInfo, FlowKey, FlowTrace};
 use crate::lease::Lease;
 use crate::plan::Plan;
@@ -52,7 +52,7 @@ pub trait PacketDataPath: Send + Sync {
 
     /// Returns how the data path is attached, such as `ring+vnet_hdr`. `status` shows it as
     /// `lane_mode`.
-    fn mode(&self) -> String;
+    fn attach_mode(&self) -> String;
 
     /// Activates `plan` atomically. Every packet that is read after this returns is handled
     /// according to the new forwarding plan.
@@ -75,11 +75,11 @@ pub trait PacketDataPath: Send + Sync {
 
     /// Announces the group's addresses one more time, unless they were just announced
     /// ([`crate::announce::MIN_ANNOUNCE_INTERVAL`]) or the lease does not allow it. Never blocks.
-    fn announce_once_more(&self, _group: u32) {}
+    fn repeat_announcement(&self, _group: u32) {}
 
     /// Returns whether packets for the group were dropped since the last call because this node has
     /// no lease. If so, a neighbour has missed the owner's announcements.
-    fn is_mistaken_for_owner(&self, _group: u32) -> bool {
+    fn take_misdirected_traffic_flag(&self, _group: u32) -> bool {
         false
     }
 
@@ -103,13 +103,13 @@ pub trait PacketDataPath: Send + Sync {
     ///
     /// # Errors
     /// Returns the reason as a message for the node's own health status.
-    fn forwarding(&self) -> Result<(), String> {
+    fn check_forwarding(&self) -> Result<(), String> {
         Ok(())
     }
 
     /// Returns the other hosts that claimed one of this node's addresses within the last minute,
     /// oldest first.
-    fn foreign_claims(&self) -> Vec<ConflictRecord> {
+    fn address_conflicts(&self) -> Vec<ConflictRecord> {
         Vec::new()
     }
 
@@ -121,7 +121,7 @@ pub trait PacketDataPath: Send + Sync {
 
     /// Returns the reason why backends and clients on this machine cannot use the data path, or
     /// `None` if they can.
-    fn without_host(&self) -> Option<String> {
+    fn local_traffic_error(&self) -> Option<String> {
         None
     }
 
@@ -133,12 +133,12 @@ pub trait PacketDataPath: Send + Sync {
 
     /// Returns a warning with advice if the kernel forwards a second copy of the data path's
     /// packets.
-    fn forwarded_twice(&self) -> Option<DoubleForwarding> {
+    fn double_forwarding(&self) -> Option<DoubleForwarding> {
         None
     }
 
     /// Returns the index of the TUN device through which local packets enter the data path.
-    fn host_device(&self) -> Option<u32> {
+    fn tun_ifindex(&self) -> Option<u32> {
         None
     }
 
@@ -150,14 +150,14 @@ pub trait PacketDataPath: Send + Sync {
 
     /// Returns the interface for flow synchronisation, or `None` if the data path does not support
     /// it.
-    fn sharing(&self) -> Option<&dyn FlowSynchronisation> {
+    fn flow_sync(&self) -> Option<&dyn FlowSynchronisation> {
         None
     }
 
     /// Returns the BPF map that contains the leases, so that the monitor process can stop ARP/ND
     /// replies after this process has died ([`super::kernel::ArpNdpSuppressor`]). Returns `None` if
     /// no eBPF program can read the leases.
-    fn leases(&self) -> Option<&OwnedFd> {
+    fn lease_map_fd(&self) -> Option<&OwnedFd> {
         None
     }
 
@@ -176,17 +176,17 @@ pub trait FlowSynchronisation: Send + Sync {
     /// Returns a batch of the flows of `groups` that other nodes should have, starting at table
     /// position `from` (initially 0). Also returns the position to continue from, or `None` at the
     /// end. Changes during the scan are reported as updates.
-    fn shared(&self, groups: Arc<[u32]>, from: usize) -> Option<(Vec<FlowRecord>, Option<usize>)>;
+    fn export_flows(&self, groups: Arc<[u32]>, from: usize) -> Option<(Vec<FlowRecord>, Option<usize>)>;
 
     /// Applies at most [`MAX_FLOW_UPDATES_PER_BATCH`] updates from another node. `sync_round` is a
     /// non-zero number that identifies the synchronisation round. If this node holds a group's
     /// lease, it keeps its own flows of that group.
-    fn adopt(&self, updates: Vec<FlowUpdate>, sync_round: u32) -> Option<AdoptionCounts>;
+    fn import_flow_updates(&self, updates: Vec<FlowUpdate>, sync_round: u32) -> Option<FlowImportCounts>;
 
     /// Removes the flows of `groups` that were not received in the synchronisation round
     /// `sync_round`, starting at table position `from`. Groups whose lease this node holds are
     /// skipped. The inner value is the position to continue from, or `None` at the end.
-    fn sweep(&self, groups: Arc<[u32]>, sync_round: u32, from: usize) -> Option<Option<usize>>;
+    fn remove_stale_flows(&self, groups: Arc<[u32]>, sync_round: u32, from: usize) -> Option<Option<usize>>;
 }
 
 /// Maximum number of flow updates applied in one batch. A batch takes tens of microseconds, so

@@ -25,7 +25,7 @@ pub struct FlowUpdateReceiver {
 #[repr(u8)]
 pub enum WakeCondition {
     /// Only [`FlowUpdate::TrackedUrgent`] wakes the consumer.
-    ExceptionUpdate = 1,
+    UrgentUpdate = 1,
     /// Every update wakes the consumer.
     AnyUpdate = 2,
 }
@@ -96,7 +96,7 @@ impl FlowUpdateReceiver {
     pub fn arm_wakeup(&self, awaited: WakeCondition) -> bool {
         self.signal.wake_condition.store(awaited as u8, Ordering::SeqCst);
         let there = match awaited {
-            WakeCondition::ExceptionUpdate => self.signal.has_urgent_updates.load(Ordering::SeqCst),
+            WakeCondition::UrgentUpdate => self.signal.has_urgent_updates.load(Ordering::SeqCst),
             WakeCondition::AnyUpdate => !self.queue.is_empty(),
         };
         if there {
@@ -126,7 +126,7 @@ impl FlowOutbox for FlowUpdateSender {
         if exception {
             self.signal.has_urgent_updates.store(true, Ordering::SeqCst);
         }
-        let least = if exception { WakeCondition::ExceptionUpdate } else { WakeCondition::AnyUpdate } as u8;
+        let least = if exception { WakeCondition::UrgentUpdate } else { WakeCondition::AnyUpdate } as u8;
         if self.signal.wake_condition.load(Ordering::SeqCst) >= least
             && self.signal.wake_condition.swap(0, Ordering::SeqCst) != 0
         {
@@ -177,16 +177,16 @@ mod tests {
         });
         let (inbox, mut outbox) = FlowUpdateReceiver::new().unwrap();
         outbox.send(make_flow_update(1));
-        assert!(!inbox.arm_wakeup(WakeCondition::ExceptionUpdate));
+        assert!(!inbox.arm_wakeup(WakeCondition::UrgentUpdate));
         outbox.send(make_flow_update(2));
         assert!(inbox.signal.wake_fd.read().is_err(), "an ordinary update must not wake the consumer");
         outbox.send(exception);
         assert_eq!(inbox.signal.wake_fd.read().unwrap(), 1);
         assert!(
-            inbox.arm_wakeup(WakeCondition::ExceptionUpdate),
+            inbox.arm_wakeup(WakeCondition::UrgentUpdate),
             "arm_wakeup() must report an urgent update that is already queued"
         );
         inbox.take_updates(MAX_QUEUED_UPDATES, &mut Vec::new());
-        assert!(!inbox.arm_wakeup(WakeCondition::ExceptionUpdate));
+        assert!(!inbox.arm_wakeup(WakeCondition::UrgentUpdate));
     }
 }

@@ -12,9 +12,9 @@ mod finding;
 mod flow_updates;
 mod host;
 pub mod kernel;
-mod not_routed;
 mod start;
 mod tun;
+mod unrouted_packets;
 mod virtio_net;
 
 pub use self::api::{
@@ -24,7 +24,7 @@ pub use self::api::{
 pub use self::fence::remove_fence;
 pub use self::flow_updates::{FlowUpdateReceiver, WakeCondition};
 pub use self::host::checks::{HEALTH_CHECK_FWMARK as CHECK_MARK, TunnelTarget, TunnelledChecks};
-pub use self::host::trial::probe_proxy_reachability;
+pub use self::host::proxy_probe::probe_proxy_reachability;
 pub use self::start::{run_preflight_checks, start_with_fallback, start_with_kind};
 pub use crate::counters::{BackendCounters, Counters};
 pub use crate::flow::{FlowFilter, FlowInfo, FlowKey, FlowTrace};

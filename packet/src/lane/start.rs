@@ -64,7 +64,7 @@ pub fn start_with_fallback(
             Ok(lane)
                 if !choice.is_explicit
                     && choice.kind == DataPathKind::Xdp
-                    && lane.mode().contains(kernel::XDP_GENERIC_MODE) =>
+                    && lane.attach_mode().contains(kernel::XDP_GENERIC_MODE) =>
             {
                 lane.stop();
                 "the driver does not support the XDP program in native mode".to_owned()

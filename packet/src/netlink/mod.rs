@@ -122,7 +122,7 @@ impl NetlinkWatcher {
             next_snapshot: NetworkSnapshot::default(),
             pending_changes: Vec::new(),
         };
-        worker.read_all()?;
+        worker.read_full_snapshot()?;
         worker.publish_snapshot();
         let thread =
             std::thread::Builder::new().name("komainu-netlink".to_owned()).spawn(move || worker.run())?;
@@ -266,7 +266,7 @@ impl NetlinkThread {
             }
             let now = Instant::now();
             if now >= resync_at || (resync && now >= reread_not_before) {
-                (resync, reread) = match self.read_all() {
+                (resync, reread) = match self.read_full_snapshot() {
                     Ok(()) => (false, false),
                     Err(e) => {
                         tracing::warn!(error = %e, "failed to read the kernel's routing tables");
@@ -332,7 +332,7 @@ impl NetlinkThread {
         Ok(seen)
     }
 
-    fn read_all(&mut self) -> io::Result<()> {
+    fn read_full_snapshot(&mut self) -> io::Result<()> {
         self.read_tables()?;
         self.read_neighbours()
     }

@@ -413,7 +413,7 @@ fn parse_route(message: &RouteMessage, prefer: &impl Fn(u32) -> bool) -> Option<
     let via = match header.kind {
         RouteType::Unicast => match (out, paths) {
             (Some(index), _) => route_target(index, gateway),
-            (None, Some(hops)) => best_path(hops, prefer)?,
+            (None, Some(hops)) => select_multipath_next_hop(hops, prefer)?,
             (None, None) => return None,
         },
         RouteType::BlackHole | RouteType::Unreachable | RouteType::Prohibit => RouteTarget::Unreachable,
@@ -426,7 +426,7 @@ fn parse_route(message: &RouteMessage, prefer: &impl Fn(u32) -> bool) -> Option<
 /// interfaces.
 ///
 /// Only one path is used, because spreading a flow over several gateways would reorder its packets.
-fn best_path(hops: &[RouteNextHop], prefer: &impl Fn(u32) -> bool) -> Option<RouteTarget> {
+fn select_multipath_next_hop(hops: &[RouteNextHop], prefer: &impl Fn(u32) -> bool) -> Option<RouteTarget> {
     let dead = RouteNextHopFlags::Dead | RouteNextHopFlags::Linkdown;
     let hop = hops
         .iter()

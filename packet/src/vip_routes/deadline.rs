@@ -16,8 +16,8 @@ use crate::time::BootTime;
 
 /// Byte offsets of the words in the shared memory.
 const DEADLINE_OFFSET: u64 = 0;
-const TABLE_OFFSET: u64 = 8;
-const WITHDRAWALS_OFFSET: u64 = 16;
+const TABLE_ID_OFFSET: u64 = 8;
+const WITHDRAWAL_COUNT_OFFSET: u64 = 16;
 const SOLE_ANNOUNCER_OFFSET: u64 = 24;
 
 /// The deadline of the VIP routes, shared between the daemon and its monitor. See the [module
@@ -35,8 +35,8 @@ impl RouteDeadline {
         let deadline = RouteDeadline(memfd_create(c"komainu-routes", MFdFlags::empty())?.into());
         for (word, value) in [
             (DEADLINE_OFFSET, 0),
-            (TABLE_OFFSET, table.into()),
-            (WITHDRAWALS_OFFSET, 0),
+            (TABLE_ID_OFFSET, table.into()),
+            (WITHDRAWAL_COUNT_OFFSET, 0),
             (SOLE_ANNOUNCER_OFFSET, 0),
         ] {
             deadline.0.write_all_at(&u64::to_ne_bytes(value), word)?;
@@ -62,7 +62,7 @@ impl RouteDeadline {
 
     /// Returns the number of the routing table.
     pub fn table_id(&self) -> u8 {
-        u8::try_from(self.read_word(TABLE_OFFSET)).unwrap_or_default()
+        u8::try_from(self.read_word(TABLE_ID_OFFSET)).unwrap_or_default()
     }
 
     /// Sets the time until which the routes may exist. 0 means that there are no routes.
@@ -88,12 +88,12 @@ impl RouteDeadline {
     /// Records that the monitor process has withdrawn the VIP routes.
     pub fn record_withdrawal(&self) {
         self.set(BootTime(0));
-        self.write_word(WITHDRAWALS_OFFSET, self.withdrawal_count().wrapping_add(1));
+        self.write_word(WITHDRAWAL_COUNT_OFFSET, self.withdrawal_count().wrapping_add(1));
     }
 
     /// Returns how many times the monitor process has withdrawn the VIP routes.
     pub fn withdrawal_count(&self) -> u64 {
-        self.read_word(WITHDRAWALS_OFFSET)
+        self.read_word(WITHDRAWAL_COUNT_OFFSET)
     }
 
     /// Writes a word. Errors are ignored, because access to already allocated memfd memory does not

@@ -16,9 +16,9 @@ pub const VLAN_TAG_LEN: usize = 4;
 pub const MAX_VLAN_TAGS: usize = 2;
 
 mod field {
-    pub const DST: usize = 0;
-    pub const SRC: usize = 6;
-    pub const ETHERTYPE: usize = 12;
+    pub const DST_MAC_OFFSET: usize = 0;
+    pub const SRC_MAC_OFFSET: usize = 6;
+    pub const ETHERTYPE_OFFSET: usize = 12;
 }
 
 /// A MAC address in transmission order. [`display_mac`] displays it.
@@ -157,17 +157,17 @@ impl<T: AsRef<[u8]>> Frame<T> {
 
     /// Returns the destination MAC address.
     pub fn dst(&self) -> Mac {
-        bytes::read_array(self.buffer.as_ref(), field::DST)
+        bytes::read_array(self.buffer.as_ref(), field::DST_MAC_OFFSET)
     }
 
     /// Returns the source MAC address.
     pub fn src(&self) -> Mac {
-        bytes::read_array(self.buffer.as_ref(), field::SRC)
+        bytes::read_array(self.buffer.as_ref(), field::SRC_MAC_OFFSET)
     }
 
     /// Returns the first EtherType, which is that of the VLAN tag if the frame is tagged.
     pub fn outer_ethertype(&self) -> EtherType {
-        EtherType(bytes::read_u16(self.buffer.as_ref(), field::ETHERTYPE))
+        EtherType(bytes::read_u16(self.buffer.as_ref(), field::ETHERTYPE_OFFSET))
     }
 
     /// Returns the VLAN tags, the EtherType that follows them, and the offset of the payload. A

@@ -3,7 +3,7 @@
 use super::{bytes, ipv4, ipv6, proto};
 
 /// Fragment offsets are counted in units of this many bytes.
-const OFFSET_UNIT: usize = 8;
+const FRAGMENT_OFFSET_UNIT: usize = 8;
 const IPV4_TOTAL_LEN_OFFSET: usize = 2;
 const IPV4_FLAGS_OFFSET: usize = 6;
 const IPV4_DONT_FRAGMENT: u16 = 0x4000;
@@ -26,9 +26,9 @@ pub fn has_dont_fragment(frame: &[u8], l3: usize) -> bool {
 pub fn split_ipv4(packet: &[u8], mtu: usize, mut emit: impl FnMut(&[u8], &[u8])) {
     let Ok(whole) = ipv4::Packet::new_checked(packet) else { return };
     let mut header = bytes::clamped_slice(packet, 0, whole.header_len()).to_vec();
-    for (offset, data, is_last) in split_data(whole.payload(), mtu.saturating_sub(header.len())) {
+    for (offset, data, is_last) in split_fragment_payload(whole.payload(), mtu.saturating_sub(header.len())) {
         let more = if is_last && !whole.more_fragments() { 0 } else { IPV4_MORE_FRAGMENTS };
-        let units = (usize::from(whole.fragment_offset()) + offset) / OFFSET_UNIT;
+        let units = (usize::from(whole.fragment_offset()) + offset) / FRAGMENT_OFFSET_UNIT;
         bytes::put_u16(&mut header, IPV4_TOTAL_LEN_OFFSET, (whole.header_len() + data.len()) as u16);
         bytes::put_u16(&mut header, IPV4_FLAGS_OFFSET, more | units as u16);
         if let Ok(mut fragment) = ipv4::Packet::new_header_only(header.as_mut_slice()) {
@@ -48,7 +48,7 @@ pub fn split_ipv6(packet: &[u8], mtu: usize, id: u32, mut emit: impl FnMut(&[u8]
     bytes::put_u8(&mut headers, ipv6::HEADER_LEN, bytes::read_u8(packet, IPV6_NEXT_HEADER_OFFSET));
     bytes::put_u32(&mut headers, ipv6::HEADER_LEN + 4, id);
     let payload = bytes::clamped_slice(packet, ipv6::HEADER_LEN, usize::MAX);
-    for (offset, data, is_last) in split_data(payload, mtu.saturating_sub(headers.len())) {
+    for (offset, data, is_last) in split_fragment_payload(payload, mtu.saturating_sub(headers.len())) {
         bytes::put_u16(&mut headers, IPV6_PAYLOAD_LEN_OFFSET, (IPV6_FRAGMENT_HEADER_LEN + data.len()) as u16);
         bytes::put_u16(&mut headers, ipv6::HEADER_LEN + 2, offset as u16 | u16::from(!is_last));
         emit(&headers, data);
@@ -57,8 +57,8 @@ pub fn split_ipv6(packet: &[u8], mtu: usize, id: u32, mut emit: impl FnMut(&[u8]
 
 /// Splits `data` into parts of at most `capacity` bytes. Returns each part's offset, the part, and
 /// whether it is the last one.
-fn split_data(data: &[u8], capacity: usize) -> impl Iterator<Item = (usize, &[u8], bool)> {
-    let len = (capacity / OFFSET_UNIT).max(1) * OFFSET_UNIT;
+fn split_fragment_payload(data: &[u8], capacity: usize) -> impl Iterator<Item = (usize, &[u8], bool)> {
+    let len = (capacity / FRAGMENT_OFFSET_UNIT).max(1) * FRAGMENT_OFFSET_UNIT;
     data.chunks(len).enumerate().map(move |(n, part)| (n * len, part, (n + 1) * len >= data.len()))
 }
 

@@ -22,8 +22,8 @@ mod field {
     pub const FLAGS_OFFSET: usize = 6;
     pub const TTL: usize = 8;
     pub const PROTOCOL: usize = 9;
-    pub const SRC: usize = 12;
-    pub const DST: usize = 16;
+    pub const SRC_ADDRESS_OFFSET: usize = 12;
+    pub const DST_ADDRESS_OFFSET: usize = 16;
 }
 
 const MORE_FRAGMENTS: u16 = 0x2000;
@@ -129,12 +129,12 @@ impl<T: AsRef<[u8]>> Packet<T> {
 
     /// Returns the source address.
     pub fn src(&self) -> Ipv4Addr {
-        Ipv4Addr::from(bytes::read_array::<4>(self.data(), field::SRC))
+        Ipv4Addr::from(bytes::read_array::<4>(self.data(), field::SRC_ADDRESS_OFFSET))
     }
 
     /// Returns the destination address.
     pub fn dst(&self) -> Ipv4Addr {
-        Ipv4Addr::from(bytes::read_array::<4>(self.data(), field::DST))
+        Ipv4Addr::from(bytes::read_array::<4>(self.data(), field::DST_ADDRESS_OFFSET))
     }
 
     /// Returns the options, including their padding.

@@ -20,8 +20,8 @@ mod field {
     pub const PAYLOAD_LEN: usize = 4;
     pub const NEXT_HEADER: usize = 6;
     pub const HOP_LIMIT: usize = 7;
-    pub const SRC: usize = 8;
-    pub const DST: usize = 24;
+    pub const SRC_ADDRESS_OFFSET: usize = 8;
+    pub const DST_ADDRESS_OFFSET: usize = 24;
 }
 
 /// A zero-copy view of an IPv6 packet.
@@ -90,12 +90,12 @@ impl<T: AsRef<[u8]>> Packet<T> {
 
     /// Returns the source address.
     pub fn src(&self) -> Ipv6Addr {
-        Ipv6Addr::from(bytes::read_array::<16>(self.data(), field::SRC))
+        Ipv6Addr::from(bytes::read_array::<16>(self.data(), field::SRC_ADDRESS_OFFSET))
     }
 
     /// Returns the destination address.
     pub fn dst(&self) -> Ipv6Addr {
-        Ipv6Addr::from(bytes::read_array::<16>(self.data(), field::DST))
+        Ipv6Addr::from(bytes::read_array::<16>(self.data(), field::DST_ADDRESS_OFFSET))
     }
 
     /// Returns the payload, including extension headers but without any frame padding.

@@ -18,7 +18,7 @@ mod field {
     pub const SRC_PORT: usize = 0;
     pub const DST_PORT: usize = 2;
     pub const DATA_OFFSET: usize = 12;
-    pub const FLAGS: usize = 13;
+    pub const FLAGS_OFFSET: usize = 13;
 }
 
 /// The flags byte of a TCP header.
@@ -142,7 +142,7 @@ impl<T: AsRef<[u8]>> Segment<T> {
 
     /// Returns the TCP flags.
     pub fn flags(&self) -> Flags {
-        Flags(bytes::read_u8(self.data(), field::FLAGS))
+        Flags(bytes::read_u8(self.data(), field::FLAGS_OFFSET))
     }
 }
 

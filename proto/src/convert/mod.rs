@@ -2,8 +2,8 @@
 
 pub mod document;
 mod keys;
+pub mod keywords;
 pub mod size;
-pub mod words;
 
 /// An invalid field in a protobuf message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

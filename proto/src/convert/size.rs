@@ -8,8 +8,8 @@ use prost::Message as _;
 use super::ConvertError;
 use crate::admin as wire;
 
-/// The maximum [`expanded_len`] of all services together.
-pub const MAX_EXPANDED_LEN: usize = 8 << 20;
+/// The maximum [`expanded_service_bytes`] of all services together.
+pub const MAX_EXPANDED_CONFIG_BYTES: usize = 8 << 20;
 /// The approximate memory use of one HTTP route (a pair of host and path), in bytes.
 const ESTIMATED_ROUTE_BYTES: usize = 64;
 /// Service names above this length are rejected before validation. Every error and warning about a
@@ -17,7 +17,7 @@ const ESTIMATED_ROUTE_BYTES: usize = 64;
 const MAX_SERVICE_NAME_LEN: usize = 256;
 
 /// Returns the size in bytes of `service` and its routes, counted once for each VIP.
-pub fn expanded_len(service: &wire::Service) -> usize {
+pub fn expanded_service_bytes(service: &wire::Service) -> usize {
     let vips = service.vips.len().max(1);
     let routes = service.http.as_ref().map_or(0, |http| http.hosts.len().saturating_mul(http.paths.len()));
     // Validation limits the number of routes before it builds them, but does not limit the copies
@@ -29,7 +29,7 @@ pub fn expanded_len(service: &wire::Service) -> usize {
 /// Checks that `services` are small enough to be expanded and validated.
 ///
 /// # Errors
-/// Fails if they exceed [`MAX_EXPANDED_LEN`], or if a name is far too long.
+/// Fails if they exceed [`MAX_EXPANDED_CONFIG_BYTES`], or if a name is far too long.
 pub fn check_size_limits(services: &[wire::Service]) -> Result<(), ConvertError> {
     if let Some(i) = services.iter().position(|service| service.name.len() > MAX_SERVICE_NAME_LEN) {
         let reason = format!(
@@ -38,12 +38,12 @@ pub fn check_size_limits(services: &[wire::Service]) -> Result<(), ConvertError>
         );
         return Err(ConvertError::new(format!("service[{i}].name"), "", reason));
     }
-    let len = services.iter().map(expanded_len).fold(0, usize::saturating_add);
-    if len > MAX_EXPANDED_LEN {
+    let len = services.iter().map(expanded_service_bytes).fold(0, usize::saturating_add);
+    if len > MAX_EXPANDED_CONFIG_BYTES {
         let reason = format!(
             "the services take {len} bytes, counted once for each VIP, and the limit is {} MiB; use fewer \
              VIPs per service, shorter values, or several clusters",
-            MAX_EXPANDED_LEN >> 20
+            MAX_EXPANDED_CONFIG_BYTES >> 20
         );
         return Err(ConvertError::new("service", "", reason));
     }

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{ChangeWarning, Warning, detail};
-use crate::{admin, refusal};
+use crate::{admin, error_details};
 
 /// A warning about one field of a change. Releases up to 0.4.0 store and send only `path`, `value`,
 /// `reason` and `action`.
@@ -21,22 +21,28 @@ pub struct FieldWarning {
     pub action: String,
     /// The warning's code and typed fields. `None` if another release sent no code or an unknown
     /// one.
-    #[serde(default, deserialize_with = "read_if_known", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        default,
+        deserialize_with = "deserialize_known_warning",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub data: Option<ChangeWarning>,
 }
 
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum StoredData {
+enum StoredChangeWarning {
     Known(ChangeWarning),
     /// A later release stored a code that this one does not know.
     Unknown(serde::de::IgnoredAny),
 }
 
-fn read_if_known<'de, D: Deserializer<'de>>(reader: D) -> Result<Option<ChangeWarning>, D::Error> {
-    Ok(match StoredData::deserialize(reader)? {
-        StoredData::Known(data) => Some(data),
-        StoredData::Unknown(_) => None,
+fn deserialize_known_warning<'de, D: Deserializer<'de>>(
+    reader: D,
+) -> Result<Option<ChangeWarning>, D::Error> {
+    Ok(match StoredChangeWarning::deserialize(reader)? {
+        StoredChangeWarning::Known(data) => Some(data),
+        StoredChangeWarning::Unknown(_) => None,
     })
 }
 
@@ -56,8 +62,8 @@ impl FieldWarning {
     /// Returns the code, severity, subject and fields as the API sends them.
     pub fn to_wire(&self) -> admin::Warning {
         let problem = self.to_problem();
-        let text = refusal::format_problem(&problem);
-        let summary = refusal::format_problem(&admin::Problem { action: String::new(), ..problem });
+        let text = error_details::format_problem(&problem);
+        let summary = error_details::format_problem(&admin::Problem { action: String::new(), ..problem });
         let Some(data) = &self.data else {
             let unclassified = Warning::Unclassified { key: self.path.clone(), text };
             return admin::Warning { summary, ..unclassified.to_wire() };

@@ -18,7 +18,8 @@ pub const IPVS_TABLE_BITS: u32 = 20;
 /// This file exists if IPVS is loaded. Its first line ends with `(size=BUCKETS)`.
 const IPVS_STATUS_PATH: &str = "/proc/net/ip_vs";
 /// Adds a flowtable for `eth0` to the table `bench`.
-const ADD_FLOWTABLE: &str = "add flowtable ip bench fast { hook ingress priority 0; devices = { eth0 }; }";
+const ADD_FLOWTABLE_COMMAND: &str =
+    "add flowtable ip bench fast { hook ingress priority 0; devices = { eth0 }; }";
 
 /// Runs a shell script in `host`, and fails with its error output if one of its commands fails.
 pub(super) fn run_script(host: &Host, script: &str) -> Result<()> {
@@ -50,7 +51,7 @@ fn parse_ipvs_table_size(status: &str) -> Option<u32> {
 
 /// Fails if the kernel does not support nftables flowtables.
 pub(super) fn check_flowtable(host: &Host) -> Result<()> {
-    run_script(host, &format!("nft 'add table ip bench; {ADD_FLOWTABLE}' 2>/dev/null"))
+    run_script(host, &format!("nft 'add table ip bench; {ADD_FLOWTABLE_COMMAND}' 2>/dev/null"))
         .ok()
         .context("nft failed to create a flowtable: the kernel needs CONFIG_NF_FLOW_TABLE")
 }
@@ -101,7 +102,7 @@ pub(super) fn configure_flowtable(host: &Host) -> Result<()> {
     load_nftables_rules(
         host,
         &format!(
-            "{ADD_FLOWTABLE}\n\
+            "{ADD_FLOWTABLE_COMMAND}\n\
              add chain ip bench offload_flows {{ type filter hook forward priority filter; }}\n\
              add rule ip bench offload_flows ip protocol 6 flow add @fast\n"
         ),

@@ -17,12 +17,12 @@ use komainu_packet::time::BootTime;
 use nix::time::ClockId;
 
 use super::report::BenchResult;
-use crate::path::{GROUP_ID, TestDataPath, healthy_backend};
+use crate::offline_data_path::{GROUP_ID, TestDataPath, healthy_backend};
 
 /// Name of this benchmark, and prefix of its result names.
 pub const METRIC_PREFIX: &str = "engine_thread";
 /// Name and unit of each value that [`measure_round`] returns.
-const RESULTS: [(&str, &str); 4] = [
+const RESULT_NAMES_AND_UNITS: [(&str, &str); 4] = [
     ("flow_events", "events/s"),
     ("sync_export", "flows/s"),
     ("sync_apply", "flows/s"),
@@ -34,7 +34,7 @@ const BATCH_SIZE: u32 = 256;
 /// Number of connections in a round.
 const CONNECTION_COUNT: u32 = 800 * BATCH_SIZE;
 /// A time after which every connection has exceeded its idle timeout.
-const TIME_UNTIL_EXPIRED: Duration = Duration::from_secs(3600);
+const TIME_UNTIL_FLOWS_EXPIRE: Duration = Duration::from_secs(3600);
 
 /// Takes the place of the queue to the flow synchronisation thread.
 struct UpdateQueue(SyncSender<FlowUpdate>);
@@ -52,7 +52,7 @@ impl FlowOutbox for UpdateQueue {
 /// Fails if the engine leaves some of the work undone.
 pub fn measure_engine_thread(runs: usize) -> Result<Vec<BenchResult>> {
     let rounds = (0..runs).map(|_| measure_round()).collect::<Result<Vec<_>>>()?;
-    let lines = RESULTS.into_iter().enumerate().map(|(index, (name, unit))| {
+    let lines = RESULT_NAMES_AND_UNITS.into_iter().enumerate().map(|(index, (name, unit))| {
         let values: Vec<f64> = rounds.iter().map(|round| round[index]).collect();
         BenchResult::new(format!("{METRIC_PREFIX}/{name}"), unit, &values, None)
     });
@@ -68,7 +68,7 @@ fn measure_round() -> Result<[f64; 4]> {
     let sync_apply = measure_standby(&queue.try_iter().collect::<Vec<_>>())?;
 
     let mut time = Duration::ZERO;
-    add_cpu_time(&mut time, || owner.run_timers_after(TIME_UNTIL_EXPIRED))?;
+    add_cpu_time(&mut time, || owner.run_timers_after(TIME_UNTIL_FLOWS_EXPIRE))?;
     let left = owner.tracked_flow_count();
     ensure!(left == 0, "{left} of {CONNECTION_COUNT} flows did not expire");
     Ok([flow_events, sync_export, sync_apply, f64::from(CONNECTION_COUNT) / time.as_secs_f64()])

@@ -25,9 +25,9 @@ const MAX_HALF_OPEN_FLOWS: u32 = 8192;
 /// Capacity of the eBPF flow maps after they have grown once.
 const GROWN_MAP_CAPACITY: u32 = 1 << 16;
 /// Number of packets between two batches of the flood.
-const PACKETS_PER_SLICE: u32 = 1000;
+const PACKETS_BETWEEN_FLOOD_BATCHES: u32 = 1000;
 /// Number of separate measurements in a benchmark round. The round's result is their median.
-const PARTS_PER_ROUND: u32 = 9;
+const MEASUREMENTS_PER_ROUND: u32 = 9;
 
 /// Measures `runs` rounds of about `packets` packets each.
 ///
@@ -70,7 +70,7 @@ fn measure_round(harness: &Harness, mode: Mode, packets: u32) -> Result<(f64, f6
     flooded.allow_new_flows(MAX_HALF_OPEN_FLOWS.into())?;
     time_program(harness, &flood(0), flooded.program_fd()?, 2 * MAX_HALF_OPEN_FLOWS)?;
 
-    let slices = (packets / PACKETS_PER_SLICE / PARTS_PER_ROUND).max(1);
+    let slices = (packets / PACKETS_BETWEEN_FLOOD_BATCHES / MEASUREMENTS_PER_ROUND).max(1);
     let part = |part: u32, loaded: &LoadedProgram, in_flood: bool| -> Result<f64> {
         let (mut floor, mut cost) = (0.0, 0.0);
         for slice in part * slices..(part + 1) * slices {
@@ -78,13 +78,18 @@ fn measure_round(harness: &Harness, mode: Mode, packets: u32) -> Result<(f64, f6
                 [(harness.program("nothing")?, &mut floor), (loaded.program_fd()?, &mut cost)]
             {
                 if in_flood {
-                    time_program(harness, &flood(slice * PACKETS_PER_SLICE), program, PACKETS_PER_SLICE)?;
+                    time_program(
+                        harness,
+                        &flood(slice * PACKETS_BETWEEN_FLOOD_BATCHES),
+                        program,
+                        PACKETS_BETWEEN_FLOOD_BATCHES,
+                    )?;
                 }
                 *sum += time_expecting_action(
                     harness,
-                    &packet(ESTABLISHED_FLOWS, ACK, slice * PACKETS_PER_SLICE),
+                    &packet(ESTABLISHED_FLOWS, ACK, slice * PACKETS_BETWEEN_FLOOD_BATCHES),
                     program,
-                    PACKETS_PER_SLICE,
+                    PACKETS_BETWEEN_FLOOD_BATCHES,
                     XDP_TX,
                 )?;
             }
@@ -93,7 +98,8 @@ fn measure_round(harness: &Harness, mode: Mode, packets: u32) -> Result<(f64, f6
     };
     // Alternate between the runs with and without a flood, so that slow periods of the machine
     // affect both equally.
-    let parts = (0..PARTS_PER_ROUND).map(|n| Ok((part(n, &baseline, false)?, part(n, &flooded, true)?)));
+    let parts =
+        (0..MEASUREMENTS_PER_ROUND).map(|n| Ok((part(n, &baseline, false)?, part(n, &flooded, true)?)));
     let (without, with): (Vec<f64>, Vec<f64>) = parts.collect::<Result<Vec<_>>>()?.into_iter().unzip();
     Ok((median(&without), median(&with)))
 }

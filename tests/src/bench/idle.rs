@@ -25,7 +25,7 @@ use crate::{GROUP_NAME, vip};
 /// Name of this benchmark, and prefix of its result names.
 pub const METRIC_PREFIX: &str = "idle";
 /// The roles of the measured nodes.
-const ROLES: [&str; 3] = ["owner", "standby", "witness"];
+const NODE_ROLES: [&str; 3] = ["owner", "standby", "witness"];
 const CHECK_INTERVAL_MS: u32 = 1000;
 /// Time for the work that follows a start and a configuration change, which is not measured.
 const SETTLING_TIME: Duration = Duration::from_secs(5);
@@ -60,7 +60,7 @@ impl IdleCluster {
         Ok(IdleCluster { cluster, _backends: backends, owner })
     }
 
-    /// Returns the processes of each node, in the order of [`ROLES`].
+    /// Returns the processes of each node, in the order of [`NODE_ROLES`].
     fn processes(&self) -> [Vec<i32>; 3] {
         let standby = if self.owner == "lb1" { "lb2" } else { "lb1" };
         [self.owner.as_str(), standby, "wit"].map(|node| {
@@ -105,9 +105,10 @@ pub fn measure_idle_daemons(
     let memory: Vec<_> = samples.iter().map(|node| node.resident_mib.as_slice()).collect();
     let mut lines = Vec::new();
     for (quantity, unit, values) in [("cpu", "ms/s", cpu), ("memory", "MiB", memory)] {
-        for (index, role) in ROLES.into_iter().enumerate() {
+        for (index, role) in NODE_ROLES.into_iter().enumerate() {
             let name = format!("{METRIC_PREFIX}/{quantity}/{role}");
-            let peer = values.get(ROLES.len() + index).map(|theirs| (format!("{name}_baseline"), *theirs));
+            let peer =
+                values.get(NODE_ROLES.len() + index).map(|theirs| (format!("{name}_baseline"), *theirs));
             lines.push(BenchResult::new(name, unit, values[index], peer.clone()));
             lines.extend(peer.map(|(name, theirs)| BenchResult::new(name, unit, theirs, None)));
         }

@@ -13,7 +13,7 @@ use komainu_packet::lane::kernel::program::Hook;
 use komainu_packet::plan::{BackendPlan, Mode};
 
 use super::report::BenchResult;
-use crate::path::{SegmentFlags, TestDataPath, healthy_backend};
+use crate::offline_data_path::{SegmentFlags, TestDataPath, healthy_backend};
 
 /// Prefix of the result names for established connections.
 pub const METRIC_PREFIX: &str = "flow_memory";
@@ -44,11 +44,11 @@ enum Workload {
     /// Connections to a service whose backends do not change.
     Flows,
     /// Connections to a service in which one of 100 backends is draining.
-    FlowsInTransition,
+    FlowsWithDrainingBackend,
     /// A SYN flood to which the backends do not reply.
     Flood,
     /// A SYN flood in which the backends reply to every SYN, as they do with SYN cookies.
-    AnsweredFlood,
+    FloodWithSynAcks,
 }
 
 const CASES: [MemoryCase; 9] = [
@@ -69,7 +69,7 @@ const CASES: [MemoryCase; 9] = [
         name: "flow_memory/xdp_dsr_in_transition",
         hook: Some(Hook::Xdp),
         mode: Mode::Dsr,
-        workload: Workload::FlowsInTransition,
+        workload: Workload::FlowsWithDrainingBackend,
     },
     MemoryCase {
         name: "syn_flood_memory/xdp_dsr",
@@ -87,7 +87,7 @@ const CASES: [MemoryCase; 9] = [
         name: "syn_flood_memory/xdp_nat_answered",
         hook: Some(Hook::Xdp),
         mode: Mode::Nat,
-        workload: Workload::AnsweredFlood,
+        workload: Workload::FloodWithSynAcks,
     },
     MemoryCase {
         name: "syn_flood_memory/af_packet_nat",
@@ -99,7 +99,7 @@ const CASES: [MemoryCase; 9] = [
         name: "syn_flood_memory/af_packet_nat_answered",
         hook: None,
         mode: Mode::Nat,
-        workload: Workload::AnsweredFlood,
+        workload: Workload::FloodWithSynAcks,
     },
 ];
 
@@ -145,15 +145,15 @@ pub fn measure_case(name: &str) -> Result<f64> {
     for flow in 0..BASELINE_FLOWS {
         path.connect(flow);
     }
-    if case.workload == Workload::FlowsInTransition {
+    if case.workload == Workload::FlowsWithDrainingBackend {
         backends[0].weight = 0;
         path.install_plan(&backends);
     }
     let before = memory_used()?;
-    if matches!(case.workload, Workload::Flood | Workload::AnsweredFlood) {
+    if matches!(case.workload, Workload::Flood | Workload::FloodWithSynAcks) {
         for flow in BASELINE_FLOWS..BASELINE_FLOWS + FLOOD_SYNS {
             let there = path.send_client_segment(flow, SegmentFlags::Syn);
-            if case.workload == Workload::AnsweredFlood
+            if case.workload == Workload::FloodWithSynAcks
                 && let Some((_, there)) = there
             {
                 path.send_backend_reply(&there, SegmentFlags::SynAck);

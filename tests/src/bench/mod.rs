@@ -3,7 +3,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`answers`] | per-packet cost of the eBPF program on the return path |
+//! | [`return_path`] | per-packet cost of the eBPF program on the return path |
 //! | [`baselines`] | nftables and IPVS configurations to compare with |
 //! | [`engine_thread`] | the maximum rates of the single engine thread |
 //! | [`idle`] | CPU time and memory of idle daemons |
@@ -16,7 +16,6 @@
 //! | [`report`] | results as JSON and Markdown |
 //! | [`wire`] | packets per second from an in-kernel traffic generator |
 
-pub mod answers;
 pub mod baselines;
 pub mod conntrack;
 pub mod engine_thread;
@@ -27,4 +26,5 @@ pub mod memory;
 pub mod paths;
 pub mod program;
 pub mod report;
+pub mod return_path;
 pub mod wire;

@@ -19,7 +19,7 @@ use komainu_packet::lane::af_packet::AfPacketConfig;
 use komainu_packet::lane::{DataPathKind, SharedPacketDataPath};
 use komainu_packet::plan::{Mode, Plan, Protocol};
 
-use crate::lane::{self, LeaseRenewer};
+use crate::data_path::{self, LeaseRenewer};
 
 const fn ipv4_address(a: u8, b: u8, c: u8, d: u8) -> IpAddr {
     IpAddr::V4(Ipv4Addr::new(a, b, c, d))
@@ -160,18 +160,26 @@ impl BenchNetwork {
         for balancer in BALANCER_HOSTS {
             let config =
                 AfPacketConfig { ring_slots, ..AfPacketConfig::new("eth0", Some("eth1".to_owned())) };
-            let lane = lane::start_data_path(&lab, balancer.host, balancer.data_path_kind, config)
+            let lane = data_path::start_data_path(&lab, balancer.host, balancer.data_path_kind, config)
                 .with_context(|| {
                     format!("failed to start the {} data path", balancer.data_path_kind.as_str())
                 })?;
             let (vip, inside_vip) = (balancer.vip(), balancer.inside_vip());
-            let mut plan = lane::plan_without_services(1, &[vip], &[inside_vip], &[balancer.snat_address()]);
+            let mut plan =
+                data_path::plan_without_services(1, &[vip], &[inside_vip], &[balancer.snat_address()]);
             for protocol in [Protocol::Tcp, Protocol::Udp] {
-                lane::add_service(&mut plan, vip, PORT_DSR, protocol, Mode::Dsr, &[BACKEND_ADDRESS]);
-                lane::add_service(&mut plan, vip, PORT_NAT, protocol, Mode::Nat, &[INSIDE_BACKEND_ADDRESS]);
+                data_path::add_service(&mut plan, vip, PORT_DSR, protocol, Mode::Dsr, &[BACKEND_ADDRESS]);
+                data_path::add_service(
+                    &mut plan,
+                    vip,
+                    PORT_NAT,
+                    protocol,
+                    Mode::Nat,
+                    &[INSIDE_BACKEND_ADDRESS],
+                );
                 // On one balancer, a backend port can belong to only one service. Each balancer has
                 // its own service, so there is no conflict.
-                lane::add_service(
+                data_path::add_service(
                     &mut plan,
                     vip,
                     PORT_TRANSPARENT,
@@ -182,7 +190,7 @@ impl BenchNetwork {
             }
             lane.install(plan)?;
             renewers.push(LeaseRenewer::start(Arc::clone(&lane)));
-            lane.announce(lane::GROUP_ID);
+            lane.announce(data_path::GROUP_ID);
             lanes.push(lane);
         }
         Ok(BenchNetwork {
@@ -199,13 +207,13 @@ impl BenchNetwork {
 /// first backend has the weight `weight`.
 pub fn large_plan(revision: u64, services: u16, backends: u16, weight: u32) -> Plan {
     let vip = ipv4_address(192, 0, 2, 200);
-    let mut plan = lane::plan_without_services(revision, &[vip], &[], &[]);
+    let mut plan = data_path::plan_without_services(revision, &[vip], &[], &[]);
     // Use full NAT, because this many backend addresses do not fit into the service network.
     plan.groups[0].snat_addresses = vec![ipv4_address(192, 0, 2, 201)];
     let addresses: Vec<IpAddr> =
         (0..backends).map(|n| ipv4_address(10, 30, (n >> 8) as u8, n as u8)).collect();
     for port in 1..=services {
-        lane::add_service(&mut plan, vip, port, Protocol::Tcp, Mode::Nat, &addresses);
+        data_path::add_service(&mut plan, vip, port, Protocol::Tcp, Mode::Nat, &addresses);
     }
     for service in &mut plan.services {
         service.backends[0].weight = weight;

@@ -32,7 +32,7 @@ use komainu_packet::tables::HASH_SEED;
 use komainu_packet::time::BootTime;
 
 use super::report::{BenchResult, median};
-use crate::path::SingleNextHop;
+use crate::offline_data_path::SingleNextHop;
 
 /// Prefix of this benchmark's result names.
 pub const METRIC_PREFIX: &str = "program_ns";
@@ -45,7 +45,7 @@ const NEW_FLOWS_PER_ROUND: u32 = 100_000;
 const NEW_FLOWS_PER_BATCH: u32 = 4096;
 /// Number of timed batches (slices) in a benchmark round. Each slice measures every packet kind in
 /// turn.
-const SLICES_PER_ROUND: u32 = 16;
+const TIMED_BATCHES_PER_ROUND: u32 = 16;
 /// Time since the last packet of each pre-populated flow.
 const FLOW_AGE: Duration = Duration::from_secs(1);
 /// The `Flow::state_bits` value of an established flow whose backend has replied.
@@ -111,7 +111,7 @@ fn measure_clocks(harness: &Harness, runs: usize, packets: u32) -> Result<Vec<Be
 
 /// A loaded eBPF program with an installed forwarding plan.
 pub(super) struct LoadedProgram {
-    kernel: LoadedEbpfProgram,
+    ebpf_program: LoadedEbpfProgram,
     flow_events: Mutex<FlowEventConsumer>,
     engine: Engine,
     mode: Mode,
@@ -162,12 +162,19 @@ impl LoadedProgram {
         engine.install_plan(build_plan(mode, v6, in_transition), BootTime(0))?;
         PlanWriter::new(Arc::clone(&maps))
             .install(&PlanSnapshot::from_engine(&engine), &SingleNextHop([2, 0, 0, 1, 0, 1]))?;
-        Ok(LoadedProgram { kernel, flow_events: events, engine, mode, is_ipv6: v6, in_transition })
+        Ok(LoadedProgram {
+            ebpf_program: kernel,
+            flow_events: events,
+            engine,
+            mode,
+            is_ipv6: v6,
+            in_transition,
+        })
     }
 
     /// Inserts the flows in the given range into the flow table, if the mode would track them.
     pub(super) fn insert_flows(&self, flows: Range<u32>) -> Result<()> {
-        let maps = self.kernel.maps();
+        let maps = self.ebpf_program.maps();
         let all = self.mode == Mode::Nat;
         if !all && !self.in_transition {
             return Ok(());
@@ -212,7 +219,7 @@ impl LoadedProgram {
     /// Prepares reply packets from a backend to `flows` clients, and a route to those clients. In
     /// full NAT, each flow gets its own SNAT port, counting up from the lowest.
     pub(super) fn prepare_replies(&self, flows: u32) -> Result<Bench> {
-        let maps = self.kernel.maps();
+        let maps = self.ebpf_program.maps();
         let any: IpAddr =
             if self.is_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
         let router = Hop::Known { port: Port::Service, mac: [2, 0, 0, 1, 0, 2], on_link: false };
@@ -253,7 +260,7 @@ impl LoadedProgram {
 
     /// Returns the descriptor of the eBPF program.
     pub(super) fn program_fd(&self) -> Result<std::os::fd::BorrowedFd<'_>> {
-        Ok(self.kernel.program_fd()?)
+        Ok(self.ebpf_program.program_fd()?)
     }
 
     /// Makes the eBPF program create at least `flows` new full NAT flows, and removes them again.
@@ -288,7 +295,7 @@ impl LoadedProgram {
     /// Allows the eBPF program to create `flows` more flows on each CPU, and grows the flow table
     /// as the data path would.
     pub(super) fn allow_new_flows(&self, flows: u64) -> Result<()> {
-        let maps = self.kernel.maps();
+        let maps = self.ebpf_program.maps();
         while maps.grow_flow_table() != GrowthStatus::Idle {}
         self.flow_events.lock().unwrap_or_else(PoisonError::into_inner).grant_flows_to_each_cpu(flows);
         Ok(())
@@ -301,7 +308,7 @@ impl LoadedProgram {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .drain_events(usize::MAX, |event| made.push(*event));
-        let maps = self.kernel.maps();
+        let maps = self.ebpf_program.maps();
         for event in &made {
             ensure!(
                 maps.remove_flow(&event.flow, None),
@@ -370,7 +377,7 @@ impl LoadedProgram {
     pub(super) fn warm_up(&self, harness: &Harness, bench: Bench, expected: u32) -> Result<()> {
         loop {
             time_expecting_action(harness, &bench, self.program_fd()?, bench.flows, expected)?;
-            if !self.kernel.maps().resize_flow_cache() {
+            if !self.ebpf_program.maps().resize_flow_cache() {
                 return Ok(());
             }
         }
@@ -379,7 +386,7 @@ impl LoadedProgram {
     /// Measures each of `kinds` (a packet and its expected XDP action) in `runs` rounds of
     /// `packets` packets each. Returns the nanoseconds per packet, indexed by kind and round.
     ///
-    /// A round's result is the median of [`SLICES_PER_ROUND`] slices, in which all kinds alternate.
+    /// A round's result is the median of [`TIMED_BATCHES_PER_ROUND`] slices, in which all kinds alternate.
     /// Slow periods of the machine then affect all kinds equally, which makes their ratios
     /// meaningful.
     pub(super) fn measure_rounds(
@@ -389,7 +396,7 @@ impl LoadedProgram {
         runs: usize,
         packets: u32,
     ) -> Result<Vec<Vec<f64>>> {
-        let slice = packets / SLICES_PER_ROUND;
+        let slice = packets / TIMED_BATCHES_PER_ROUND;
         let mut values = vec![Vec::new(); kinds.len()];
         let mut sent = 0;
         for (bench, expected) in kinds {
@@ -397,7 +404,7 @@ impl LoadedProgram {
         }
         for _ in 0..runs {
             let mut costs = vec![Vec::new(); kinds.len()];
-            for _ in 0..SLICES_PER_ROUND {
+            for _ in 0..TIMED_BATCHES_PER_ROUND {
                 for ((bench, expected), costs) in kinds.iter().zip(&mut costs) {
                     // Start where the previous batch stopped, so that even small batches eventually
                     // cover all flows.

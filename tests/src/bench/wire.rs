@@ -28,7 +28,7 @@ use nix::sys::socket::sockopt::UdpGsoSegment;
 use super::baselines;
 use super::conntrack::RaisedConntrackLimit;
 use super::measure::pin_to_cpus;
-use crate::lane;
+use crate::data_path;
 
 static EBPF_OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/wire.o"));
 
@@ -98,7 +98,7 @@ impl CpuLayout {
 /// The traffic that the XDP program generates. It mirrors `enum order` in `wire.c`.
 #[derive(Clone, Copy, Debug)]
 enum GeneratorMode {
-    Nothing = 0,
+    Idle = 0,
     Handshakes = 1,
     Connections = 2,
     Packets = 3,
@@ -152,7 +152,7 @@ pub enum Forwarder {
 
 impl Forwarder {
     /// Returns all implementations that support `load`, in report order.
-    pub fn all_supporting(load: TrafficLoad) -> Vec<Forwarder> {
+    pub fn all_supporting_load(load: TrafficLoad) -> Vec<Forwarder> {
         let mut paths = match load {
             TrafficLoad::Established(_) => {
                 vec![Forwarder::XdpReflector, Forwarder::TcReflector, Forwarder::Nftables]
@@ -183,7 +183,7 @@ impl Forwarder {
 
     /// Returns the implementations that are measured on one CPU and on two. The first shows how well
     /// the machine itself scales.
-    pub fn all_for_scaling(load: TrafficLoad) -> Vec<Forwarder> {
+    pub fn all_for_cpu_scaling(load: TrafficLoad) -> Vec<Forwarder> {
         let mut paths = match load {
             TrafficLoad::Established(_) => vec![Forwarder::XdpReflector],
             TrafficLoad::Connections => vec![Forwarder::Nftables],
@@ -340,11 +340,11 @@ impl WireBench {
                 komainu_packet::lane::start_with_kind(kind, config)
                     .with_context(|| format!("failed to start the {} data path", kind.as_str()))
             })?;
-            let mut plan = lane::plan_without_services(1, &[VIP.into()], &[], &[SNAT_ADDRESS]);
-            lane::add_service(&mut plan, VIP.into(), PORT, Protocol::Tcp, mode, &backends);
+            let mut plan = data_path::plan_without_services(1, &[VIP.into()], &[], &[SNAT_ADDRESS]);
+            data_path::add_service(&mut plan, VIP.into(), PORT, Protocol::Tcp, mode, &backends);
             plan.services[0].persistence = persistence;
             data_path.install(plan)?;
-            lane::grant_lease(&data_path, LEASE_DURATION);
+            data_path::grant_lease(&data_path, LEASE_DURATION);
             Ok(data_path)
         };
         let (mut haproxy, mut conntrack_limit) = (None, None);
@@ -505,7 +505,7 @@ impl WireBench {
             }
             last = counts;
         };
-        self.set_generator_mode(GeneratorMode::Nothing)?;
+        self.set_generator_mode(GeneratorMode::Idle)?;
         // Let the frames still in flight arrive.
         thread::sleep(POLL_INTERVAL);
         Ok(result)

@@ -17,8 +17,8 @@ use komainu_tests::bench::measure::Metric;
 use komainu_tests::bench::paths::{BenchNetwork, large_plan};
 use komainu_tests::bench::report::{self, BenchResult};
 use komainu_tests::bench::wire::{CpuLayout, Forwarder, TrafficLoad, WireBench};
-use komainu_tests::bench::{answers, engine_thread, flood, idle, memory, program};
-use komainu_tests::lane::{self, LeaseRenewer};
+use komainu_tests::bench::{engine_thread, flood, idle, memory, program, return_path};
+use komainu_tests::data_path::{self, LeaseRenewer};
 
 const USAGE: &str = "usage: bench [--quick] [--docs] [--only METRIC[/PATH],…] [--runs N] [--ms N] [--slots N]
              [--baseline FILE]
@@ -74,7 +74,7 @@ const IDLE_DURATION: Duration = Duration::from_secs(3);
 struct Options {
     runs: usize,
     round_duration: Duration,
-    docs: bool,
+    write_markdown_page: bool,
     quick: bool,
     /// The benchmarks selected by `--only`. Empty means all.
     selected_benchmarks: Vec<String>,
@@ -114,7 +114,7 @@ fn main() -> ExitCode {
             }
         };
     }
-    match options().and_then(|o| run(&o)) {
+    match parse_options().and_then(|o| compare_ebpf_with_engine(&o)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
             eprintln!("bench: {e:#}");
@@ -123,7 +123,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(options: &Options) -> Result<()> {
+fn compare_ebpf_with_engine(options: &Options) -> Result<()> {
     let mut lines = Vec::new();
     if options.is_metric_selected(program::METRIC_PREFIX) {
         print_progress("measuring the eBPF program's cost per packet");
@@ -131,7 +131,7 @@ fn run(options: &Options) -> Result<()> {
         let flows = if options.runs < 5 { &program::FLOW_COUNTS[..2] } else { &program::FLOW_COUNTS };
         let packets = program::packet_count_for_duration(options.round_duration / 4);
         lines = program::measure_all_modes(flows, options.runs, packets)?;
-        lines.extend(answers::measure_replies(options.runs, packets)?);
+        lines.extend(return_path::measure_replies(options.runs, packets)?);
     }
     if options.is_metric_selected(flood::METRIC_PREFIX) {
         print_progress("measuring the effect of a SYN flood");
@@ -190,7 +190,7 @@ fn run(options: &Options) -> Result<()> {
     print!("{}", report::markdown_table(&lines));
     if options.selected_benchmarks.is_empty() {
         report::write_json(&lines, Path::new("target/bench/results.json"))?;
-        if options.docs {
+        if options.write_markdown_page {
             fs::write(
                 "target/bench/benchmarks.md",
                 report::render_markdown_page(&lines, "make bench ARGS=--docs"),
@@ -253,8 +253,8 @@ fn measure_without_traffic(options: &Options) -> Result<Vec<BenchResult>> {
             ..StandardTopology::default()
         };
         let lab = Lab::build(&topology.topology())?;
-        let lane = lane::start_data_path(&lab, "lb1", kind, AfPacketConfig::new("eth0", None))?;
-        lane.install(lane::dsr_plan(80))?;
+        let lane = data_path::start_data_path(&lab, "lb1", kind, AfPacketConfig::new("eth0", None))?;
+        lane.install(data_path::dsr_plan(80))?;
         let renewer = LeaseRenewer::start(Arc::clone(&lane));
         rest.push(BenchResult::new(
             format!("{IDLE_CPU_METRIC}/{}", kind.as_str()),
@@ -300,7 +300,7 @@ fn measure_with_xdp_generator(
     let full = |name: &str| format!("{metric}/{name}");
     let wanted = |path: &Forwarder| options.is_path_selected(metric, &path.name());
     let (mut paths, mut wires) = (Vec::new(), Vec::new());
-    for path in Forwarder::all_supporting(load).into_iter().filter(wanted) {
+    for path in Forwarder::all_supporting_load(load).into_iter().filter(wanted) {
         let name = full(&path.name());
         if let Some(reason) = path.reason_to_skip()? {
             println!("skipping {name}, which \"make vm-bench\" can measure: {reason}");
@@ -310,7 +310,7 @@ fn measure_with_xdp_generator(
         paths.push(path);
         wires.push((name, wire));
     }
-    let rates = measure_in_turns(options, metric, load, one, &mut wires)?;
+    let rates = measure_setups_alternately(options, metric, load, one, &mut wires)?;
     let values =
         |name: &str| paths.iter().zip(&rates).find(|(path, _)| path.name() == name).map(|(_, values)| values);
     let mut lines = Vec::new();
@@ -342,14 +342,14 @@ fn measure_scaling(
         return Ok(lines);
     }
     let wanted = |path: &Forwarder| options.is_path_selected(metric, &path.name());
-    for path in Forwarder::all_for_scaling(load).into_iter().filter(wanted) {
+    for path in Forwarder::all_for_cpu_scaling(load).into_iter().filter(wanted) {
         let prefix = format!("{metric}/{}", path.name());
         let (single, double) = (format!("{prefix}/one_cpu"), format!("{prefix}/two_cpus"));
         let mut wires = Vec::new();
         for (name, layout) in [(&single, CpuLayout::OneCpu), (&double, CpuLayout::TwoCpus)] {
             wires.push((name.clone(), WireBench::build(path, load, layout).with_context(|| name.clone())?));
         }
-        let rates = measure_in_turns(options, &prefix, load, one, &mut wires)?;
+        let rates = measure_setups_alternately(options, &prefix, load, one, &mut wires)?;
         lines.push(BenchResult::new(single.clone(), unit, &rates[0], None));
         lines.push(BenchResult::new(double, unit, &rates[1], Some((single, rates[0].as_slice()))));
     }
@@ -357,7 +357,7 @@ fn measure_scaling(
 }
 
 /// Measures the named set-ups alternately. Returns their rates in each round, divided by `one`.
-fn measure_in_turns(
+fn measure_setups_alternately(
     options: &Options,
     metric: &str,
     load: TrafficLoad,
@@ -391,16 +391,16 @@ fn measure_in_turns(
 fn measure_idle_cpu(host: &Host) -> Result<f64> {
     // Wait until the kernel has finished confirming recently used neighbours.
     thread::sleep(Duration::from_millis(500));
-    let before = lane::data_path_cpu_time(host)?;
+    let before = data_path::data_path_cpu_time(host)?;
     thread::sleep(IDLE_DURATION);
-    Ok((lane::data_path_cpu_time(host)? - before).as_secs_f64() * 1000.0 / IDLE_DURATION.as_secs_f64())
+    Ok((data_path::data_path_cpu_time(host)? - before).as_secs_f64() * 1000.0 / IDLE_DURATION.as_secs_f64())
 }
 
-fn options() -> Result<Options> {
+fn parse_options() -> Result<Options> {
     let mut options = Options {
         runs: 5,
         round_duration: Duration::from_secs(1),
-        docs: false,
+        write_markdown_page: false,
         quick: false,
         selected_benchmarks: vec![],
         ring_slots: DEFAULT_RING_SLOTS,
@@ -416,7 +416,7 @@ fn options() -> Result<Options> {
             "--quick" => {
                 (options.quick, options.runs, options.round_duration) = (true, 3, Duration::from_millis(250));
             }
-            "--docs" => options.docs = true,
+            "--docs" => options.write_markdown_page = true,
             "--only" => options.selected_benchmarks = value()?.split(',').map(str::to_owned).collect(),
             "--runs" => options.runs = value()?.parse()?,
             "--ms" => options.round_duration = Duration::from_millis(value()?.parse()?),

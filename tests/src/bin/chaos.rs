@@ -11,9 +11,9 @@ use komainu_lab::cluster::find_test_binary;
 use komainu_tests::bench::report::describe_machine;
 use komainu_tests::chaos::keepalived::{AdvertInterval, KeepalivedPair};
 use komainu_tests::chaos::komainu::{ClusterSetup, KomainuCluster};
-use komainu_tests::chaos::page::render_page;
 use komainu_tests::chaos::preload::PreloadLibrary;
 use komainu_tests::chaos::report::{self, CaseResult, TestSubject};
+use komainu_tests::chaos::results_page::render_page;
 use komainu_tests::chaos::{ChaosCase, ClusterType, LongLivedClients, ProductUnderTest, RoundResult};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
@@ -36,13 +36,13 @@ const USAGE: &str = "usage: chaos [option VALUE]…   (lists are comma-separated
   --fresh             remove all earlier results; by default only those of the same case are replaced
   --docs              also write target/chaos/failover.md from all results
   --list              list the cases and exit";
-const DIRECTORY: &str = "target/chaos";
+const OUTPUT_DIR: &str = "target/chaos";
 
 #[derive(Debug)]
 struct Options {
     cases: Vec<ChaosCase>,
     rounds: usize,
-    lanes: Vec<String>,
+    data_paths: Vec<String>,
     cluster_types: Vec<ClusterType>,
     timing_profile: String,
     keepalived_intervals: Vec<AdvertInterval>,
@@ -52,11 +52,11 @@ struct Options {
     check_outage_limits: bool,
     only_missing_results: bool,
     discard_old_results: bool,
-    docs: bool,
+    write_markdown_page: bool,
 }
 
 /// A running cluster under load, reused for consecutive cases with the same requirements.
-struct LoadedCluster {
+struct ClusterUnderLoad {
     requirements: LabRequirements,
     // Declared before `product`, so that the connections are closed before their lab is dropped.
     clients: LongLivedClients,
@@ -71,7 +71,7 @@ struct LabRequirements {
 }
 
 fn main() -> ExitCode {
-    match options().and_then(|o| o.map_or(Ok(true), |o| run(&o))) {
+    match parse_options().and_then(|o| o.map_or(Ok(true), |o| compare_ebpf_with_engine(&o))) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(e) => {
@@ -81,10 +81,10 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(options: &Options) -> Result<bool> {
+fn compare_ebpf_with_engine(options: &Options) -> Result<bool> {
     // Find the binary first. It is located through this executable's path, which is valid only in
     // the original mount namespace.
-    let binary = if options.lanes.is_empty() { PathBuf::new() } else { find_test_binary()? };
+    let binary = if options.data_paths.is_empty() { PathBuf::new() } else { find_test_binary()? };
     // Use a private mount namespace, so that all mounts disappear with the process, even after a
     // crash.
     unshare(CloneFlags::CLONE_NEWNS).context("failed to create a mount namespace: run this as root")?;
@@ -93,7 +93,7 @@ fn run(options: &Options) -> Result<bool> {
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard)?;
     komainu_lab::clean_up_on_signals();
 
-    let directory = Path::new(DIRECTORY);
+    let directory = Path::new(OUTPUT_DIR);
     fs::create_dir_all(directory)?;
     let json = directory.join("results.json");
     let mut entries =
@@ -141,7 +141,7 @@ fn run(options: &Options) -> Result<bool> {
             report::write_json(&entries, &json)?;
         }
     }
-    if options.docs {
+    if options.write_markdown_page {
         fs::write(directory.join("failover.md"), render_page(&entries, &describe_machine()))?;
     }
     println!("{passed} passed, {failed} failed");
@@ -153,7 +153,7 @@ fn test_subjects(options: &Options, binary: &Path) -> Vec<(TestSubject, Option<A
     let commit = current_commit();
     let mut subjects = Vec::new();
     for shape in &options.cluster_types {
-        for lane in &options.lanes {
+        for lane in &options.data_paths {
             let subject = TestSubject {
                 name: lane.clone(),
                 cluster_type: Some(*shape),
@@ -193,7 +193,7 @@ impl CaseRunner<'_> {
     /// that was in use and the results of the rounds.
     fn run(
         &self,
-        bench: &mut Option<LoadedCluster>,
+        bench: &mut Option<ClusterUnderLoad>,
         log: &mut fs::File,
     ) -> Result<(Option<String>, Vec<RoundResult>)> {
         let (case, subject) = (self.case, self.subject);
@@ -248,7 +248,7 @@ impl CaseRunner<'_> {
                     case.name(),
                     subject.name,
                     rounds.len(),
-                    on.product.last_words()
+                    on.product.log_tails()
                 );
                 *bench = None;
             }
@@ -267,7 +267,7 @@ impl CaseRunner<'_> {
         !round.wrong.is_empty() || two_owners || broken
     }
 
-    fn build_cluster(&self, needs: LabRequirements) -> Result<LoadedCluster> {
+    fn build_cluster(&self, needs: LabRequirements) -> Result<ClusterUnderLoad> {
         let side: Box<dyn ProductUnderTest> = match (self.advert_interval, self.subject.cluster_type) {
             (Some(advert), _) => Box::new(KeepalivedPair::start(advert)?),
             (None, shape) => {
@@ -287,7 +287,7 @@ impl CaseRunner<'_> {
                 })?)
             }
         };
-        Ok(LoadedCluster {
+        Ok(ClusterUnderLoad {
             requirements: needs,
             clients: LongLivedClients::new(side.as_ref(), self.options.connections)?,
             product: side,
@@ -318,11 +318,11 @@ fn build_profile(binary: &Path) -> &'static str {
     if binary.components().any(|c| c.as_os_str() == "release") { "release" } else { "debug" }
 }
 
-fn options() -> Result<Option<Options>> {
+fn parse_options() -> Result<Option<Options>> {
     let mut options = Options {
         cases: ChaosCase::ALL.to_vec(),
         rounds: 20,
-        lanes: ["af_packet", "tc", "xdp"].map(str::to_owned).to_vec(),
+        data_paths: ["af_packet", "tc", "xdp"].map(str::to_owned).to_vec(),
         cluster_types: vec![ClusterType::PairWithWitness],
         timing_profile: "default".to_owned(),
         keepalived_intervals: AdvertInterval::ALL.to_vec(),
@@ -332,7 +332,7 @@ fn options() -> Result<Option<Options>> {
         check_outage_limits: true,
         only_missing_results: false,
         discard_old_results: false,
-        docs: false,
+        write_markdown_page: false,
     };
     let list = |text: &str| -> Vec<String> {
         text.split(',').map(|w| w.trim().to_owned()).filter(|w| !w.is_empty() && w != "none").collect()
@@ -354,7 +354,7 @@ fn options() -> Result<Option<Options>> {
                 }
             }
             "--rounds" => options.rounds = value()?.parse().context("--rounds needs a number")?,
-            "--lanes" => options.lanes = list(&value()?),
+            "--lanes" => options.data_paths = list(&value()?),
             "--clusters" => {
                 options.cluster_types = list(&value()?)
                     .iter()
@@ -400,7 +400,7 @@ fn options() -> Result<Option<Options>> {
             "--no-timing" => options.check_outage_limits = false,
             "--missing" => options.only_missing_results = true,
             "--fresh" => options.discard_old_results = true,
-            "--docs" => options.docs = true,
+            "--docs" => options.write_markdown_page = true,
             "--list" => {
                 for case in ChaosCase::ALL {
                     println!("{:<21} {}", case.name(), case.description());

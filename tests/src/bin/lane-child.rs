@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use komainu_packet::lane::af_packet::AfPacketConfig;
 use komainu_packet::lane::{self, DataPathKind};
-use komainu_tests::lane::{GROUP_ID, LeaseRenewer, dsr_plan};
+use komainu_tests::data_path::{GROUP_ID, LeaseRenewer, dsr_plan};
 
 fn main() -> ExitCode {
     let mut args = std::env::args().skip(1);

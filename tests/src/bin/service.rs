@@ -15,7 +15,7 @@ const USAGE: &str = "usage: service [option VALUE]…
   --list              list the cases and exit";
 
 fn main() -> ExitCode {
-    match run() {
+    match compare_ebpf_with_engine() {
         Ok(Some(count)) => {
             println!("{} passed, {} failed", count.passed, count.failed);
             if count.failed == 0 && count.passed > 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
@@ -29,7 +29,7 @@ fn main() -> ExitCode {
 }
 
 /// Runs the selected cases. Returns `None` for `--list` and `--help`.
-fn run() -> Result<Option<CaseCounts>> {
+fn compare_ebpf_with_engine() -> Result<Option<CaseCounts>> {
     let mut releases: Vec<&DebianRelease> = RELEASES.iter().collect();
     let mut cases: Vec<&ServiceTestCase> = CASES.iter().collect();
     let mut args = std::env::args().skip(1);

@@ -11,10 +11,10 @@ const USAGE: &str = "usage: size [option VALUE]…
   --servers N[,N…]    numbers of backends to add [60,2000,20000]
   --hogs N            number of background processes that each keep a CPU busy [one per CPU]
   --interval MS       health check interval of the new backends [1000]";
-const DIRECTORY: &str = "target/size";
+const OUTPUT_DIR: &str = "target/size";
 
 fn main() -> ExitCode {
-    match run() {
+    match compare_ebpf_with_engine() {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
             eprintln!("size: {e:#}");
@@ -23,7 +23,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn run() -> Result<()> {
+fn compare_ebpf_with_engine() -> Result<()> {
     let mut servers = vec![60, 2000, 20_000];
     let mut hogs = std::thread::available_parallelism().map_or(1, usize::from);
     let mut interval_ms = 1000;
@@ -68,7 +68,7 @@ fn run() -> Result<()> {
         );
         all.push(f);
     }
-    fs::create_dir_all(DIRECTORY)?;
-    fs::write(format!("{DIRECTORY}/results.json"), serde_json::to_string_pretty(&all)?)?;
+    fs::create_dir_all(OUTPUT_DIR)?;
+    fs::write(format!("{OUTPUT_DIR}/results.json"), serde_json::to_string_pretty(&all)?)?;
     Ok(())
 }

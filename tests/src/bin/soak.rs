@@ -17,10 +17,10 @@ const USAGE: &str = "usage: soak [option VALUE]…
   --cluster NAME      three (two balancers and a witness), pair, pair-safety [three]
   --hogs N            number of background processes that each keep a CPU busy [one per CPU]
   --connections N     long-lived TCP connections per forwarding mode [1000]";
-const DIRECTORY: &str = "target/soak";
+const OUTPUT_DIR: &str = "target/soak";
 
 fn main() -> ExitCode {
-    match options().and_then(|o| o.map_or(Ok(true), |o| run(&o))) {
+    match parse_options().and_then(|o| o.map_or(Ok(true), |o| compare_ebpf_with_engine(&o))) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(e) => {
@@ -30,14 +30,14 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(soak: &SoakTest) -> Result<bool> {
+fn compare_ebpf_with_engine(soak: &SoakTest) -> Result<bool> {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard)?;
     komainu_lab::clean_up_on_signals();
     println!("soak: {} minutes, {} CPU-bound background processes", soak.interval_count, soak.cpu_hog_count);
     let report = soak.run(print_interval_result)?;
-    fs::create_dir_all(DIRECTORY)?;
-    fs::write(format!("{DIRECTORY}/results.json"), serde_json::to_string_pretty(&report)?)?;
+    fs::create_dir_all(OUTPUT_DIR)?;
+    fs::write(format!("{OUTPUT_DIR}/results.json"), serde_json::to_string_pretty(&report)?)?;
     for wrong in &report.failed_checks {
         println!("FAILED: {wrong}");
     }
@@ -80,7 +80,7 @@ fn print_interval_result(number: u32, lap: &IntervalResult) {
 }
 
 /// Parses the command line. Returns `None` for `--help`.
-fn options() -> Result<Option<SoakTest>> {
+fn parse_options() -> Result<Option<SoakTest>> {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let setup = ClusterSetup {
         binary: find_test_binary()?,

@@ -31,7 +31,7 @@ const USAGE: &str = "usage: vm [option VALUE]…   (lists are comma-separated, d
   --list              list the cases and exit
 Exit status: 0 if all cases passed, 1 if any failed or could not be run, 2 for invalid usage.";
 /// Directory for the guest kernel and the VMs' console logs from the latest run.
-const DIRECTORY: &str = "target/vm";
+const OUTPUT_DIR: &str = "target/vm";
 /// Default lease without KVM. Emulated VMs on two CPUs sometimes stall for 80 ms.
 const EMULATED_LEASE_MS: u64 = 400;
 /// Accepted lease durations. The `[timing]` rules must allow a heartbeat interval of a quarter of
@@ -40,7 +40,7 @@ const LEASE_RANGE_MS: std::ops::RangeInclusive<u64> = 25..=2000;
 
 #[derive(Debug)]
 struct Options {
-    lanes: Vec<String>,
+    data_paths: Vec<String>,
     cases: Vec<VmCase>,
     image_dir: Option<PathBuf>,
     rounds: u32,
@@ -56,7 +56,7 @@ struct Options {
 }
 
 fn main() -> ExitCode {
-    let options = match options() {
+    let options = match parse_options() {
         Ok(Some(options)) => options,
         Ok(None) => return ExitCode::SUCCESS,
         Err(e) => {
@@ -64,7 +64,7 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    match run(&options) {
+    match compare_ebpf_with_engine(&options) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(e) => {
@@ -74,9 +74,9 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(options: &Options) -> Result<bool> {
+fn compare_ebpf_with_engine(options: &Options) -> Result<bool> {
     komainu_lab::clean_up_on_signals();
-    let directory = Path::new(DIRECTORY);
+    let directory = Path::new(OUTPUT_DIR);
     let kernel = Kernel::fetch_debian(directory)?;
     let accelerator = Accelerator::detect(&kernel.image);
     if let Some(binary) = &options.bench_binary {
@@ -113,7 +113,7 @@ fn run(options: &Options) -> Result<bool> {
     };
     let mut builds = vec![(BinaryVersion::Tested, binary)];
     builds.extend(options.baseline_binary.iter().map(|path| (BinaryVersion::Baseline, path.clone())));
-    for lane in &options.lanes {
+    for lane in &options.data_paths {
         for (build, binary) in &builds {
             let setup = VmClusterSetup {
                 binary: binary.clone(),
@@ -171,15 +171,15 @@ fn run(options: &Options) -> Result<bool> {
         println!("{}\n{}", report.format_table(), report.summary_line());
     }
     if report.failed > 0 {
-        eprintln!("the VMs' console logs are in {DIRECTORY}");
+        eprintln!("the VMs' console logs are in {OUTPUT_DIR}");
     }
     Ok(report.failed == 0)
 }
 
 /// Parses the command line. Returns `None` for `--help` and `--list`.
-fn options() -> Result<Option<Options>> {
+fn parse_options() -> Result<Option<Options>> {
     let mut options = Options {
-        lanes: ["af_packet", "tc", "xdp"].map(str::to_owned).to_vec(),
+        data_paths: ["af_packet", "tc", "xdp"].map(str::to_owned).to_vec(),
         cases: VmCase::ALL.to_vec(),
         image_dir: None,
         rounds: 1,
@@ -197,7 +197,7 @@ fn options() -> Result<Option<Options>> {
     while let Some(arg) = args.next() {
         let mut value = || args.next().with_context(|| format!("{arg} needs a value"));
         match arg.as_str() {
-            "--lanes" => options.lanes = parse_list(&arg, &value()?, &["af_packet", "tc", "xdp"])?,
+            "--lanes" => options.data_paths = parse_list(&arg, &value()?, &["af_packet", "tc", "xdp"])?,
             "--cases" => {
                 let names = parse_list(&arg, &value()?, &VmCase::ALL.map(VmCase::name))?;
                 options.cases = names.iter().filter_map(|name| VmCase::from_name(name)).collect();
@@ -235,7 +235,7 @@ fn options() -> Result<Option<Options>> {
         }
     }
     match &options.image_dir {
-        Some(_) => options.lanes = vec!["auto".to_owned()],
+        Some(_) => options.data_paths = vec!["auto".to_owned()],
         None => options.cases.retain(|case| *case != VmCase::Upgrade),
     }
     if options.cases.is_empty() {

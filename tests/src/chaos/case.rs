@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::shape::ClusterType;
+use super::cluster_type::ClusterType;
 
 /// A failure or operation that is applied to a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -11,13 +11,13 @@ pub enum ChaosCase {
     KillOwner,
     /// The owner is killed during a Maglev table transition, just after one backend was drained and
     /// another added.
-    KillOwnerInTransition,
+    KillOwnerAfterBackendChange,
     /// The leader's process is killed while another node is the owner.
     KillLeader,
     /// The witness's process is killed.
     KillWitness,
     /// The owner is killed and restarted, and then the node that took over is killed.
-    KillBothInTurn,
+    KillOwnerThenSuccessor,
     /// The owner loses its links and its process at the same instant.
     PowerOff,
     /// The owner's process is paused for 0.1 s.
@@ -89,10 +89,10 @@ impl ChaosCase {
     /// All cases, in the order in which they are run and printed.
     pub const ALL: [ChaosCase; 29] = [
         ChaosCase::KillOwner,
-        ChaosCase::KillOwnerInTransition,
+        ChaosCase::KillOwnerAfterBackendChange,
         ChaosCase::KillLeader,
         ChaosCase::KillWitness,
-        ChaosCase::KillBothInTurn,
+        ChaosCase::KillOwnerThenSuccessor,
         ChaosCase::PowerOff,
         ChaosCase::Pause100Ms,
         ChaosCase::Pause1S,
@@ -123,10 +123,10 @@ impl ChaosCase {
     pub fn name(self) -> &'static str {
         match self {
             ChaosCase::KillOwner => "kill-owner",
-            ChaosCase::KillOwnerInTransition => "kill-owner-in-transition",
+            ChaosCase::KillOwnerAfterBackendChange => "kill-owner-in-transition",
             ChaosCase::KillLeader => "kill-leader",
             ChaosCase::KillWitness => "kill-witness",
-            ChaosCase::KillBothInTurn => "kill-both-in-turn",
+            ChaosCase::KillOwnerThenSuccessor => "kill-both-in-turn",
             ChaosCase::PowerOff => "power-off",
             ChaosCase::Pause100Ms => "stop-100ms",
             ChaosCase::Pause1S => "stop-1s",
@@ -163,7 +163,7 @@ impl ChaosCase {
     pub fn description(self) -> &'static str {
         match self {
             ChaosCase::KillOwner => "the owner's process is killed (SIGKILL) and restarted after 0.6 s",
-            ChaosCase::KillOwnerInTransition => {
+            ChaosCase::KillOwnerAfterBackendChange => {
                 "as `kill-owner`, just after one backend was drained and another added; half \
                  of the connections were opened before that change and half after it"
             }
@@ -172,7 +172,7 @@ impl ChaosCase {
                  restarted after 0.6 s"
             }
             ChaosCase::KillWitness => "the witness's process is killed and restarted after 0.6 s",
-            ChaosCase::KillBothInTurn => {
+            ChaosCase::KillOwnerThenSuccessor => {
                 "the owner is killed and restarted, and then the node that took over is killed"
             }
             ChaosCase::PowerOff => {
@@ -267,7 +267,7 @@ impl ChaosCase {
             ChaosCase::Switchover | ChaosCase::KillWitness | ChaosCase::ClockSetBack => {
                 PassCriteria { median_loss_limit: Some(0), ..live }
             }
-            ChaosCase::KillOwnerInTransition => ChaosCase::KillOwner.pass_criteria(cluster_type),
+            ChaosCase::KillOwnerAfterBackendChange => ChaosCase::KillOwner.pass_criteria(cluster_type),
             // The limits allow for three unanswered probes of the service network, plus one second
             // during which the other balancer must have better connectivity.
             ChaosCase::DeadSwitchPort => {
@@ -328,16 +328,16 @@ impl ChaosCase {
 
     /// Returns whether the case changes the backends, so that they must be reset before each round.
     pub fn changes_backends(self) -> bool {
-        self == ChaosCase::KillOwnerInTransition
+        self == ChaosCase::KillOwnerAfterBackendChange
     }
 
     /// Returns whether the result differs between the `availability` and `safety` policies of a
     /// pair.
-    pub fn depends_on_policy(self) -> bool {
+    pub fn depends_on_pair_policy(self) -> bool {
         matches!(
             self,
             ChaosCase::KillOwner
-                | ChaosCase::KillBothInTurn
+                | ChaosCase::KillOwnerThenSuccessor
                 | ChaosCase::PowerOff
                 | ChaosCase::Pause1S
                 | ChaosCase::AllLinksDown
@@ -352,7 +352,7 @@ impl ChaosCase {
         matches!(
             self,
             ChaosCase::KillOwner
-                | ChaosCase::KillBothInTurn
+                | ChaosCase::KillOwnerThenSuccessor
                 | ChaosCase::PowerOff
                 | ChaosCase::Pause100Ms
                 | ChaosCase::Pause1S

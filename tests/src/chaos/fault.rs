@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use komainu_lab::cluster::{CONDITION_TIMEOUT, Cluster, Document, wait_for};
 use komainu_lab::topology::{CLUSTER_SEGMENT, INSIDE_SEGMENT, SERVICE_SEGMENT};
-use komainu_lab::traffic::crowd::ConnectionPool;
+use komainu_lab::traffic::connection_pool::ConnectionPool;
 use komainu_lab::traffic::stream::UdpStream;
-use komainu_lab::watch::VipMonitor;
+use komainu_lab::vip_monitor::VipMonitor;
 use nix::sys::signal::Signal;
 
 use super::case::ChaosCase;
-use super::contender::ProductUnderTest;
+use super::memory_pressure::MemoryCgroup;
 use super::preload::{FSYNC_DELAY_FILE, WallClockControl};
-use super::squeeze::MemoryCgroup;
+use super::product::ProductUnderTest;
 use crate::GROUP_NAME;
 
 /// The time within which a single owner must serve clients again after a fault, and again after its
@@ -27,7 +27,7 @@ pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of datagrams that must be answered before service counts as restored.
 const RECOVERY_DATAGRAMS: u64 = 200;
 /// How long a killed node stays down.
-const DOWN_TIME: Duration = Duration::from_millis(600);
+const KILLED_NODE_DOWNTIME: Duration = Duration::from_millis(600);
 /// How long network partitions and unplugged cables last.
 const PARTITION_DURATION: Duration = Duration::from_secs(2);
 /// How long a switch port drops all traffic. The VIP must have moved by then.
@@ -88,14 +88,16 @@ impl CaseRun<'_> {
         let owner = self.owner.clone();
         match case {
             ChaosCase::KillOwner => self.kill_and_restart(&owner),
-            ChaosCase::KillOwnerInTransition => self.kill_in_transition(&owner),
+            ChaosCase::KillOwnerAfterBackendChange => self.kill_after_backend_change(&owner),
             ChaosCase::KillLeader => self.kill_leader(),
             ChaosCase::KillWitness => self.kill_and_restart("wit"),
-            ChaosCase::KillBothInTurn => {
+            ChaosCase::KillOwnerThenSuccessor => {
                 self.kill_and_restart(&owner)?;
                 let first = self.injected_at;
-                let second =
-                    self.product.settle().context("the cluster did not recover after the first kill")?;
+                let second = self
+                    .product
+                    .wait_until_healthy()
+                    .context("the cluster did not recover after the first kill")?;
                 self.kill_and_restart(&second)?;
                 self.injected_at = first;
                 Ok(())
@@ -160,13 +162,13 @@ impl CaseRun<'_> {
 
     fn kill_and_restart(&mut self, node: &str) -> Result<()> {
         self.injected_at = self.product.kill(node);
-        self.hold_fault(DOWN_TIME)?;
+        self.hold_fault(KILLED_NODE_DOWNTIME)?;
         self.product.start_node(node)
     }
 
     /// Drains one backend of each service, adds another, and then kills `node`. Half of the
     /// connections are opened before the change and half after it.
-    fn kill_in_transition(&mut self, node: &str) -> Result<()> {
+    fn kill_after_backend_change(&mut self, node: &str) -> Result<()> {
         let cli_node = self.cli_node();
         let spares = self.product.spare_backends();
         let cluster = komainu_cluster(self.product)?;
@@ -186,10 +188,10 @@ impl CaseRun<'_> {
             bail!("backend {} is already {} before the drain", before.name, before.admin);
         }
         for backend in &drained {
-            cluster.cli_ok(&cli_node, &["backend", "drain", backend])?;
+            cluster.cli_expect_success(&cli_node, &["backend", "drain", backend])?;
         }
         for (backend, at) in &spares {
-            cluster.cli_ok(&cli_node, &["backend", "add", backend, &at.to_string()])?;
+            cluster.cli_expect_success(&cli_node, &["backend", "add", backend, &at.to_string()])?;
         }
         cluster.wait_for_all_backends_up(CONDITION_TIMEOUT)?;
         cluster.wait_for_status(node, "the backend change to take effect", CONDITION_TIMEOUT, |s| {
@@ -226,7 +228,7 @@ impl CaseRun<'_> {
     }
 
     fn power_off(&mut self, node: &str) -> Result<()> {
-        let segments = segments_of(self.product, node);
+        let segments = node_segments(self.product, node);
         // Pause the process first, so that it cannot notice the lost links and step down cleanly.
         self.injected_at = Instant::now();
         self.product.pause(node);
@@ -234,7 +236,7 @@ impl CaseRun<'_> {
             self.product.lab().unplug_cable(node, segment)?;
         }
         self.product.kill_without_notice(node);
-        self.hold_fault(DOWN_TIME)?;
+        self.hold_fault(KILLED_NODE_DOWNTIME)?;
         self.product.clear_kernel_state(node)?;
         for segment in &segments {
             self.product.lab().plug_cable(node, segment)?;
@@ -251,7 +253,7 @@ impl CaseRun<'_> {
     }
 
     fn unplug_cables(&mut self, node: &str, segments: &[&str]) -> Result<()> {
-        let on = segments_of(self.product, node);
+        let on = node_segments(self.product, node);
         let segments: Vec<&str> = segments.iter().copied().filter(|s| on.iter().any(|o| o == s)).collect();
         self.injected_at = Instant::now();
         for segment in &segments {
@@ -279,9 +281,9 @@ impl CaseRun<'_> {
     fn partition_node(&mut self, node: &str, inbound: bool, outbound: bool) -> Result<()> {
         let lab = self.product.lab();
         let mut links = Vec::new();
-        for segment in segments_of(self.product, node) {
+        for segment in node_segments(self.product, node) {
             for other in self.product.nodes().iter().filter(|n| *n != node) {
-                if segments_of(self.product, other).contains(&segment) {
+                if node_segments(self.product, other).contains(&segment) {
                     links.push((other.clone(), segment.clone()));
                 }
             }
@@ -336,9 +338,9 @@ impl CaseRun<'_> {
         nodes.insert(0, self.other_balancer.clone());
         self.injected_at = Instant::now();
         for node in &nodes {
-            self.product.end(node)?;
+            self.product.stop_node(node)?;
             self.product.start_node(node)?;
-            self.product.settle()?;
+            self.product.wait_until_healthy()?;
         }
         self.wait_until_served()
     }
@@ -407,7 +409,7 @@ impl CaseRun<'_> {
     fn switchover(&mut self) -> Result<()> {
         self.injected_at = Instant::now();
         let cli_node = self.cli_node();
-        komainu_cluster(self.product)?.cli_ok(&cli_node, &["switchover", GROUP_NAME])?;
+        komainu_cluster(self.product)?.cli_expect_success(&cli_node, &["switchover", GROUP_NAME])?;
         self.wait_for_takeover()?;
         // The old owner keeps forwarding for a grace period of one second.
         self.hold_fault(Duration::from_millis(1300))
@@ -429,7 +431,7 @@ impl CaseRun<'_> {
         let leader = leader_name(komainu_cluster(self.product)?)?;
         if leader == self.owner {
             self.injected_at = Instant::now();
-            komainu_cluster(self.product)?.cli_ok("wit", &["switchover", GROUP_NAME])?;
+            komainu_cluster(self.product)?.cli_expect_success("wit", &["switchover", GROUP_NAME])?;
             self.wait_for_takeover()?;
         }
         self.kill_and_restart(&leader)
@@ -461,9 +463,9 @@ impl CaseRun<'_> {
             Ok(output) => output?.status.success(),
             Err(_) => bail!("the thread that ran apply panicked"),
         };
-        self.hold_fault(DOWN_TIME)?;
+        self.hold_fault(KILLED_NODE_DOWNTIME)?;
         self.product.start_node(&leader)?;
-        self.product.settle()?;
+        self.product.wait_until_healthy()?;
         let cluster = komainu_cluster(self.product)?;
         let documents = wait_for_same_config(cluster)?;
         let has = |p: u16| documents.contains(&format!("port = {p}"));
@@ -493,7 +495,7 @@ impl CaseRun<'_> {
         // After a failed write, a node stops using its store until it is restarted.
         self.product.kill(node);
         self.product.start_node(node)?;
-        self.product.settle()?;
+        self.product.wait_until_healthy()?;
         wait_for_same_config(komainu_cluster(self.product)?).map(drop)
     }
 
@@ -535,7 +537,7 @@ impl CaseRun<'_> {
 
     fn corrupt_store(&mut self, node: &str) -> Result<()> {
         self.injected_at = self.product.kill(node);
-        self.hold_fault(DOWN_TIME)?;
+        self.hold_fault(KILLED_NODE_DOWNTIME)?;
         let dir = komainu_cluster(self.product)?.data_dir_path(node).to_owned();
         let changed = corrupt_files(&dir, self.round_number as u64)?;
         if changed == 0 {
@@ -557,7 +559,7 @@ fn komainu_cluster(product: &mut dyn ProductUnderTest) -> Result<&mut Cluster> {
     product.cluster().context("this case is for Komainu only")
 }
 
-fn segments_of(product: &dyn ProductUnderTest, node: &str) -> Vec<String> {
+fn node_segments(product: &dyn ProductUnderTest, node: &str) -> Vec<String> {
     product.lab().host(node).interfaces().iter().map(|l| l.segment.clone()).collect()
 }
 
@@ -576,7 +578,7 @@ fn wait_for_same_config(cluster: &Cluster) -> Result<String> {
     Ok(wait_for("every node to have the same configuration", RECOVERY_TIMEOUT, || {
         let mut all = Vec::new();
         for name in cluster.running_nodes() {
-            let output = cluster.cli_ok(&name, &["export"]).map_err(|e| e.to_string())?;
+            let output = cluster.cli_expect_success(&name, &["export"]).map_err(|e| e.to_string())?;
             all.push(output.stdout);
         }
         let first = all.first().cloned().unwrap_or_default();

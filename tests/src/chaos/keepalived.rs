@@ -18,13 +18,13 @@ use komainu_lab::cluster::{CONDITION_TIMEOUT, Cluster, Document, wait_for};
 use komainu_lab::standard::{self, ECHO_PORT};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology, addr};
 use komainu_lab::traffic::server::Server;
-use komainu_lab::watch::VipMonitor;
+use komainu_lab::vip_monitor::VipMonitor;
 use komainu_lab::{Lab, Process};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::contender::{ProductUnderTest, ServiceTarget};
 use super::komainu::{NAT_PORT, cap_tcp_retransmission_timeout};
+use super::product::{ProductUnderTest, ServiceTarget};
 use crate::VIP_PROBE_INTERVAL;
 
 /// The two nodes and their VRRP priorities.
@@ -112,7 +112,7 @@ impl KeepalivedPair {
         for (name, _) in NODE_PRIORITIES {
             pair.start_node(name)?;
         }
-        pair.settle()?;
+        pair.wait_until_healthy()?;
         Ok(pair)
     }
 
@@ -273,7 +273,7 @@ impl ProductUnderTest for KeepalivedPair {
         }]
     }
 
-    fn settle(&mut self) -> Result<String> {
+    fn wait_until_healthy(&mut self) -> Result<String> {
         for (name, _) in NODE_PRIORITIES {
             self.start_node(name)?;
         }
@@ -324,7 +324,7 @@ impl ProductUnderTest for KeepalivedPair {
         self.send_signal(node, Signal::SIGCONT);
     }
 
-    fn end(&mut self, node: &str) -> Result<()> {
+    fn stop_node(&mut self, node: &str) -> Result<()> {
         if let Some(process) = self.node_mut(node).keepalived_process.take() {
             process.signal(Signal::SIGTERM);
             process.wait(CONDITION_TIMEOUT).with_context(|| format!("keepalived on {node} did not exit"))?;
@@ -360,7 +360,7 @@ impl ProductUnderTest for KeepalivedPair {
             [&self.node(node).conntrackd_process, &self.node(node).keepalived_process].into_iter().flatten()
         {
             if let Some(status) = process.try_wait() {
-                bail!("{} on {node} exited ({status}): {}", process.name(), self.last_words());
+                bail!("{} on {node} exited ({status}): {}", process.name(), self.log_tails());
             }
         }
         Ok(())
@@ -389,7 +389,7 @@ impl ProductUnderTest for KeepalivedPair {
         None
     }
 
-    fn last_words(&self) -> String {
+    fn log_tails(&self) -> String {
         let mut text = String::new();
         for (name, node) in &self.nodes {
             for file in ["keepalived.out", "conntrackd.out", "conntrackd.log"] {

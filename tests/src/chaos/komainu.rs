@@ -14,9 +14,9 @@ use komainu_lab::traffic::server::Server;
 use nix::mount::{MsFlags, mount};
 use nix::sys::signal::Signal;
 
-use super::contender::{ProductUnderTest, ServiceTarget};
+use super::cluster_type::ClusterType;
 use super::preload::{CLOCK_FILE_ENV_VAR, PreloadLibrary, WallClockControl};
-use super::shape::ClusterType;
+use super::product::{ProductUnderTest, ServiceTarget};
 use crate::GROUP_NAME;
 
 /// Port of the `nat` service. The `nat-transparent` service uses the next port.
@@ -35,7 +35,7 @@ const BACKENDS_PER_SERVICE: u8 = 3;
 /// tmpfs size of a data directory that a case will fill.
 const SMALL_DISK_MOUNT_OPTION: &str = "size=48m";
 /// Time within which the cluster reacts to a fault, with either timing profile.
-const REACTION_TIME: Duration = Duration::from_millis(600);
+const FAULT_REACTION_TIME: Duration = Duration::from_millis(600);
 /// Time for a standby to receive the owner's flows.
 const STANDBY_SYNC_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -123,7 +123,7 @@ impl KomainuCluster {
             _servers: servers,
         };
         komainu.cluster.apply("lb1", &komainu.document_without_spares(None))?;
-        komainu.settle()?;
+        komainu.wait_until_healthy()?;
         Ok(komainu)
     }
 
@@ -228,7 +228,7 @@ impl ProductUnderTest for KomainuCluster {
             .collect()
     }
 
-    fn settle(&mut self) -> Result<String> {
+    fn wait_until_healthy(&mut self) -> Result<String> {
         self.cluster.start_all()?;
         self.cluster.wait_until_formed(CONDITION_TIMEOUT)?;
         let owner = self.cluster.wait_for_owner(GROUP_NAME, CONDITION_TIMEOUT)?;
@@ -268,7 +268,7 @@ impl ProductUnderTest for KomainuCluster {
         self.cluster.signal(node, Signal::SIGCONT);
     }
 
-    fn end(&mut self, node: &str) -> Result<()> {
+    fn stop_node(&mut self, node: &str) -> Result<()> {
         let status = self.cluster.terminate(node, CONDITION_TIMEOUT)?;
         if !status.success() {
             bail!("{node} exited with {status}");
@@ -286,7 +286,7 @@ impl ProductUnderTest for KomainuCluster {
     }
 
     fn reaction_time(&self) -> Duration {
-        REACTION_TIME
+        FAULT_REACTION_TIME
     }
 
     fn outage_lasts_until_repair(&self) -> bool {
@@ -300,7 +300,7 @@ impl ProductUnderTest for KomainuCluster {
         for service in self.cluster.status("lb1")?.services {
             for backend in service.backends.iter().filter(|b| b.admin != "enabled") {
                 let name = format!("{}/{}", service.name, backend.name);
-                self.cluster.cli_ok("lb1", &["backend", "enable", &name])?;
+                self.cluster.cli_expect_success("lb1", &["backend", "enable", &name])?;
             }
         }
         Ok(())
@@ -326,7 +326,7 @@ impl ProductUnderTest for KomainuCluster {
         self.document_with_spares(None).services().iter().filter_map(of).collect()
     }
 
-    fn last_words(&self) -> String {
+    fn log_tails(&self) -> String {
         self.cluster.log_tails()
     }
 }

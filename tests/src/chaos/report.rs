@@ -8,8 +8,8 @@ use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
 use super::case::ChaosCase;
+use super::cluster_type::ClusterType;
 use super::round::RoundResult;
-use super::shape::ClusterType;
 
 /// The median and the tail of a distribution.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
 use komainu_lab::traffic::churn::ChurnClient;
-use komainu_lab::traffic::crowd::ConnectionPool;
+use komainu_lab::traffic::connection_pool::ConnectionPool;
 use komainu_lab::traffic::stream::{StreamReport, StreamSpec, UdpStream};
-use komainu_lab::watch::{ClaimLog, VipMonitor};
+use komainu_lab::vip_monitor::{ClaimLog, VipMonitor};
 use serde::{Deserialize, Serialize};
 
 use super::case::ChaosCase;
-use super::contender::ProductUnderTest;
 use super::fault::{CaseRun, RECOVERY_TIMEOUT};
+use super::product::ProductUnderTest;
 use crate::VIP_PROBE_INTERVAL;
 
 /// Number of datagrams that must be answered before the fault is injected.
@@ -198,7 +198,7 @@ impl LongLivedClients {
             let before = std::mem::replace(&mut clock, Instant::now());
             (clock - before).as_millis() as u64
         };
-        let owner = product.settle().context("the cluster was not healthy before the fault")?;
+        let owner = product.wait_until_healthy().context("the cluster was not healthy before the fault")?;
         if case.changes_backends() {
             // The backends that these connections used in the previous round may be removed.
             self.connection_pools.iter().for_each(|(_, pool)| pool.close_all());
@@ -250,7 +250,9 @@ impl LongLivedClients {
             wait_for_single_owner(&watch, vip)?;
             // Wait for service again, because some cases allow the outage to last until the repair.
             run.wait_until_served()?;
-            run.product.settle().context("the cluster did not recover after the fault was repaired")
+            run.product
+                .wait_until_healthy()
+                .context("the cluster did not recover after the fault was repaired")
         });
         round.phase_durations.recovery_ms = lap();
         if let (Ok(after), Some(cluster)) = (&repaired, product.cluster()) {
@@ -286,7 +288,7 @@ impl LongLivedClients {
         round.first_gap_ms = first.map_or(0, |g| g.duration.as_millis() as u64);
         round.lost = stream.lost_between(at, Instant::now());
         round.gaps = longest_outages(&stream, at);
-        round.tcp_gap_ms = churned.longest_gap.as_millis() as u64;
+        round.tcp_gap_ms = churned.longest_connect_gap.as_millis() as u64;
         (round.tcp_attempts, round.tcp_failed) = (churned.attempted, churned.failed);
         round.tcp_failures = churned.failures;
         round.two_owners_ms = wire.worst_vip_overlap_ms();

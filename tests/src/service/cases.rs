@@ -9,11 +9,11 @@ use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
 use komainu_lab::standard;
 use komainu_lab::topology::SERVICE_SEGMENT;
 
-use super::stage::{
+use super::environment::{
     KEY_FILE, MAKE_INSTALL_FILES, NODE_FILE, NODE_NAME, SYSTEMD_DROP_IN_PATH, ServiceTestEnv,
 };
 use crate::pki::CertificateAuthority;
-use crate::{GROUP_NAME, site, vip};
+use crate::{GROUP_NAME, http_service, vip};
 
 /// A test case.
 #[derive(Debug)]
@@ -34,13 +34,13 @@ macro_rules! cases {
 cases! {
     "the package and `komainu setup` create a node, and reinstalling leaves it running" => check_package_install,
     "a node installed with `make install` serves clients" => check_source_install,
-    "a node installed as documented selects the best data path for its interface" => check_best_data_path,
+    "a node installed as documented selects the best data path for its interface" => check_fastest_data_path_is_used,
     "every data path works" => check_every_data_path,
     "the service resumes after a restart and leaves nothing behind after a stop" => check_stop_and_restart,
     "a killed daemon is restarted and its leftovers are removed" => check_restart_after_kill,
     "an HTTP service is served over TLS, also after its proxy is killed or replaced" => check_https_service,
     "another node takes over from a killed daemon, which then rejoins the cluster" => check_failover_after_kill,
-    "the service starts when its interface appears 15 s late" => check_late_interface,
+    "the service starts when its interface appears 15 s late" => check_start_before_interface_exists,
     "the service starts automatically after a reboot" => check_start_after_reboot,
     "a new binary takes effect only after a restart" => check_binary_upgrade,
     "check and status report devices that systemd blocks" => check_blocked_devices,
@@ -139,7 +139,7 @@ fn running_binary_path(test_env: &ServiceTestEnv) -> Result<String> {
     test_env.container.run_shell(&format!("readlink /proc/{pid}/exe"))
 }
 
-fn check_best_data_path(test_env: &mut ServiceTestEnv) -> Result<()> {
+fn check_fastest_data_path_is_used(test_env: &mut ServiceTestEnv) -> Result<()> {
     // Generating a key must work on a machine that has no /etc/komainu yet.
     let node_file = std::fs::read_to_string(test_env.container.host_path(NODE_FILE))?;
     test_env.container.run_shell("rm -r /etc/komainu && komainu keygen -o /etc/komainu/cluster.key")?;
@@ -213,16 +213,16 @@ fn check_https_service(test_env: &mut ServiceTestEnv) -> Result<()> {
     test_env.container.run_shell(&format!("rm {NODE_FILE}; komainu setup --yes --name {NODE_NAME}"))?;
     test_env.wait_for_status("a leader", |s| s.cluster.leader.is_some())?;
     let authority = CertificateAuthority::new("web authority");
-    let ca = test_env.cluster.lab.dir().join(site::CA_FILE);
+    let ca = test_env.cluster.lab.dir().join(http_service::CA_FILE);
     std::fs::write(&ca, authority.certificate_pem())?;
     test_env
         .container
-        .write_file("/etc/komainu/shop.pem", &site::issue_pem_bundle(&authority, "shop", HOST))?;
+        .write_file("/etc/komainu/shop.pem", &http_service::issue_pem_bundle(&authority, "shop", HOST))?;
     test_env.container.run_shell("komainu certificate add shop /etc/komainu/shop.pem")?;
 
     let lab = &test_env.cluster.lab;
     let document = |http: &str| {
-        let shop = site::https_service(lab, "shop", 0, http);
+        let shop = http_service::https_service(lab, "shop", 0, http);
         Document::default().with_group(standard::web_group(lab)).with_service(shop).to_toml()
     };
     let apply = |http: &str| -> Result<()> {
@@ -231,7 +231,7 @@ fn check_https_service(test_env: &mut ServiceTestEnv) -> Result<()> {
     };
     let served = |what: &str| -> Result<()> {
         let url = format!("https://{HOST}/whoami");
-        let ask = || site::curl_from_host(lab.host("client"), &ca, vip(0), &url, &["--http2"]);
+        let ask = || http_service::curl_from_host(lab.host("client"), &ca, vip(0), &url, &["--http2"]);
         let answer = wait_for(what, CONDITION_TIMEOUT, ask)?;
         ensure!(answer.ends_with("\n200 2 "), "{what}: {answer}");
         Ok(())
@@ -298,7 +298,7 @@ fn check_failover_after_kill(test_env: &mut ServiceTestEnv) -> Result<()> {
     Ok(())
 }
 
-fn check_late_interface(test_env: &mut ServiceTestEnv) -> Result<()> {
+fn check_start_before_interface_exists(test_env: &mut ServiceTestEnv) -> Result<()> {
     /// How long after the start the interface appears.
     const INTERFACE_DELAY: Duration = Duration::from_secs(15);
     // systemd's default limit for starts within 10 s.

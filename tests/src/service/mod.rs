@@ -5,20 +5,20 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`root`] | the distributions' root file systems, cached in `target/service` |
+//! | [`root_fs`] | the distributions' root file systems, cached in `target/service` |
 //! | [`package`] | the Debian package of the binary under test |
-//! | [`machine`] | a booted container |
-//! | [`stage`] | the lab with the container, and Komainu installed in it |
+//! | [`test_scheduler`] | a booted container |
+//! | [`environment`] | the lab with the container, and Komainu installed in it |
 //! | [`cases`] | the test cases |
 //!
 //! Nothing is left behind, however the process exits. The container dies with the process, its file
 //! changes are in the lab's directory, and all mounts are in the process's private mount namespace.
 
 pub mod cases;
-pub mod machine;
+pub mod container;
+pub mod environment;
 pub mod package;
-pub mod root;
-pub mod stage;
+pub mod root_fs;
 
 use std::path::Path;
 use std::time::Instant;
@@ -28,8 +28,8 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 
 pub use cases::{CASES, ServiceTestCase};
-pub use root::{DebianRelease, RELEASES};
-use stage::ServiceTestEnv;
+use environment::ServiceTestEnv;
+pub use root_fs::{DebianRelease, RELEASES};
 
 /// Numbers of passed and failed cases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

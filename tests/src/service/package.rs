@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use super::root::CACHE_DIR;
+use super::root_fs::CACHE_DIR;
 
 /// Builds the package in the same way as `make deb`, and returns its path.
 ///

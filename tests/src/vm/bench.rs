@@ -57,7 +57,7 @@ pub fn run_in_vm(bench: &Path, kernel: &Kernel, accelerator: Accelerator, runs: 
 
     let (contents, image, archive) = (dir.join("files"), dir.join("disk"), dir.join("initramfs"));
     fs::create_dir_all(&contents)?;
-    fs::write(contents.join("start"), start_script(&results, runs))?;
+    fs::write(contents.join("start"), render_start_script(&results, runs))?;
     disk::create_image(&image, &contents)?;
     let programs = [
         (bench, "/usr/local/bin/bench"),
@@ -89,7 +89,7 @@ pub fn run_in_vm(bench: &Path, kernel: &Kernel, accelerator: Accelerator, runs: 
 }
 
 /// Returns the VM's start script. It loads IPVS again, because `init` passes no module parameters.
-fn start_script(results: &[String], runs: u32) -> String {
+fn render_start_script(results: &[String], runs: u32) -> String {
     format!(
         "rmmod ip_vs_rr ip_vs\n\
          insmod /modules/*-ip_vs.ko conn_tab_bits={IPVS_TABLE_BITS}\n\

@@ -252,7 +252,7 @@ impl VmCluster {
         copy(&dir.join("cluster.key"))?;
         fs::create_dir_all(contents.join(data.strip_prefix(dir)?))?;
         fs::create_dir_all(contents.join(name).join(RUN_DIR))?;
-        fs::write(contents.join("start"), start_script(self.lab().host(name), dir, node_file))?;
+        fs::write(contents.join("start"), render_start_script(self.lab().host(name), dir, node_file))?;
         let image = dir.join(format!("{name}.disk"));
         disk::create_image(&image, &contents)?;
         Ok(image)
@@ -391,7 +391,7 @@ fn timing_config_section(lease_ms: u64) -> String {
 
 /// Returns the script that a VM runs after mounting its disk. It configures the names and addresses
 /// of the lab host, and runs the daemon in the same way as the unit file.
-fn start_script(host: &Host, dir: &Path, node_file: &Path) -> String {
+fn render_start_script(host: &Host, dir: &Path, node_file: &Path) -> String {
     let (name, dir, node_file) = (host.name(), dir.display(), node_file.display());
     let mut script =
         format!("hostname {name}\nulimit -n 65536\nmkdir -p {dir}\nmount --bind /machine {dir}\n");

@@ -8,7 +8,7 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 use komainu_lab::{Host, Process};
 
-use super::plug::{VmInterface, create_tap_bridges};
+use super::interfaces::{VmInterface, create_tap_bridges};
 use super::qmp::QmpConnection;
 use super::run_tool;
 

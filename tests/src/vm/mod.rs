@@ -11,11 +11,11 @@
 //! | [`kernel`] | downloads and unpacks Debian's kernel |
 //! | [`cpio`], [`initramfs`] | build the initramfs with modules, busybox and the binary under test |
 //! | [`disk`] | creates a VM's disk for its configuration and data |
-//! | [`machine`], [`qmp`] | run and control one QEMU VM |
-//! | [`plug`] | connects a VM's network interfaces to a lab host |
+//! | [`test_scheduler`], [`qmp`] | run and control one QEMU VM |
+//! | [`interfaces`] | connects a VM's network interfaces to a lab host |
 //! | [`appliance`] | boots VMs from `make image` and sets them up as a user would |
 //! | [`cluster`] | runs a cluster of two VMs, a witness and backends |
-//! | [`wire`] | records the packets that a VM forwards for a VIP |
+//! | [`packet_recorder`] | records the packets that a VM forwards for a VIP |
 //! | [`case`], [`round`], [`report`] | define the faults, measure their effect and report the results |
 //! | [`speed`] | measures the throughput of a data path in a VM |
 //! | [`bench`](mod@bench) | compares Komainu with IPVS inside one VM |
@@ -27,14 +27,14 @@ pub mod cluster;
 pub mod cpio;
 pub mod disk;
 pub mod initramfs;
+pub mod interfaces;
 pub mod kernel;
 pub mod machine;
-pub mod plug;
+pub mod packet_recorder;
 pub mod qmp;
 pub mod report;
 pub mod round;
 pub mod speed;
-pub mod wire;
 
 use std::process::{Command, Output};
 

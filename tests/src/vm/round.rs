@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use komainu_lab::cluster::wait_for;
 use komainu_lab::topology::{SERVICE_SEGMENT, addr};
-use komainu_lab::traffic::crowd::ConnectionPool;
+use komainu_lab::traffic::connection_pool::ConnectionPool;
 use komainu_lab::traffic::stream::{StreamSpec, UdpStream};
-use komainu_lab::watch::{ClaimKind, ClaimLog, VipMonitor};
+use komainu_lab::vip_monitor::{ClaimKind, ClaimLog, VipMonitor};
 use serde::Serialize;
 
 use super::case::VmCase;
 use super::cluster::{BALANCERS, DEFAULT_LEASE, VmCluster, other_balancer};
-use super::wire::{ForwardedPacket, PacketRecorder};
+use super::packet_recorder::{ForwardedPacket, PacketRecorder};
 use crate::chaos::round::{ConnectionPoolResult, OwnershipPeriod, ownership_periods};
 use crate::{GROUP_NAME, VIP_PROBE_INTERVAL};
 
@@ -322,7 +322,7 @@ impl StaleTraffic {
         let claims = wire.claims.iter().filter(|c| c.host == owner && c.received_at >= resumed);
         let mut frames: Vec<StaleFrame> = claims
             .map(|c| {
-                let what = if c.kind == ClaimKind::Answer { "answer" } else { "announcement" };
+                let what = if c.kind == ClaimKind::SolicitedReply { "answer" } else { "announcement" };
                 StaleFrame { at_ms: ms(c.received_at), kind: what, address: c.vip }
             })
             .collect();
@@ -400,7 +400,7 @@ impl RoundResult {
 
 #[cfg(test)]
 mod tests {
-    use komainu_lab::watch::VipClaim;
+    use komainu_lab::vip_monitor::VipClaim;
 
     use super::*;
 
@@ -418,9 +418,9 @@ mod tests {
             kind,
         };
         let claims = vec![
-            claim("lb1", resumed - Duration::from_millis(1), ClaimKind::Answer),
-            claim("lb1", after(2), ClaimKind::Answer),
-            claim("lb2", after(3), ClaimKind::Answer),
+            claim("lb1", resumed - Duration::from_millis(1), ClaimKind::SolicitedReply),
+            claim("lb1", after(2), ClaimKind::SolicitedReply),
+            claim("lb2", after(3), ClaimKind::SolicitedReply),
             claim("lb1", after(60), ClaimKind::GarpRequest),
         ];
         let wire = ClaimLog { started_at: resumed, claims };

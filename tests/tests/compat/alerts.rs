@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::upgrade::release_binary_for_format;
 
-const PORT: u16 = 8099;
+const WEBHOOK_PORT: u16 = 8099;
 const DAY: Duration = Duration::from_secs(86_400);
 /// Timeout for an alert message. It exceeds the minimum interval between two messages plus all
 /// delays before a message is sent.
@@ -25,7 +25,7 @@ fn webhook(bed: &TestBed) -> Receiver<Value> {
     let (sender, alerts) = mpsc::channel();
     for node in ["lb1", "lb2"] {
         let (sender, listener) =
-            (sender.clone(), bed.host(node).run(|| TcpListener::bind(("127.0.0.1", PORT)).unwrap()));
+            (sender.clone(), bed.host(node).run(|| TcpListener::bind(("127.0.0.1", WEBHOOK_PORT)).unwrap()));
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten() {
                 let mut reader = BufReader::new(&stream);
@@ -52,7 +52,9 @@ fn add_expiring_certificate(bed: &TestBed, name: &str) {
         CertificateAuthority::new("test").issue_with_lifetime(name, &format!("{name}.example"), 9 * DAY);
     let file = bed.cluster.lab.dir().join(format!("{name}.pem"));
     std::fs::write(&file, issued.cert + &issued.key).unwrap();
-    bed.cluster.cli_ok("wit", &["certificate", "add", name, &file.display().to_string()]).unwrap();
+    bed.cluster
+        .cli_expect_success("wit", &["certificate", "add", name, &file.display().to_string()])
+        .unwrap();
 }
 
 /// Raises a new alert and waits for it. All earlier alerts arrive before it or in the same message.
@@ -82,9 +84,11 @@ fn rolling_upgrade_from_0_4_0_neither_resolves_nor_repeats_an_alert() {
     }
     let owner = bed.form_cluster(web_document);
     let alerts = webhook(&bed);
-    bed.cluster.cli_ok("wit", &["alert", "add", "ops", &format!("http://127.0.0.1:{PORT}/")]).unwrap();
+    bed.cluster
+        .cli_expect_success("wit", &["alert", "add", "ops", &format!("http://127.0.0.1:{WEBHOOK_PORT}/")])
+        .unwrap();
     for backend in bed.backends.keys() {
-        bed.cluster.cli_ok("wit", &["backend", "drain", &format!("web/{backend}")]).unwrap();
+        bed.cluster.cli_expect_success("wit", &["backend", "drain", &format!("web/{backend}")]).unwrap();
     }
     let mut seen = Vec::new();
     flush_alerts(&bed, &alerts, "marker-a", &mut seen);

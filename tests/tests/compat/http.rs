@@ -8,7 +8,7 @@ use komainu_lab::topology::StandardTopology;
 use komainu_lab::traffic::http::send_requests;
 use komainu_tests::acme::AcmeServer;
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address, site, vip, web_document};
+use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address, http_service, vip, web_document};
 
 use super::upgrade::first_release_binary;
 
@@ -27,7 +27,7 @@ fn http_settings_are_rejected_until_the_old_node_is_upgraded() {
         dir.join(name).display().to_string()
     };
     let own = CertificateAuthority::new("web authority");
-    let pem = path("shop.pem", site::issue_pem_bundle(&own, "shop", "shop.example"));
+    let pem = path("shop.pem", http_service::issue_pem_bundle(&own, "shop", "shop.example"));
     let root = path("root.pem", authority.root_ca_pem());
     let directory = authority.directory_url();
     let service = Service {
@@ -56,7 +56,7 @@ fn http_settings_are_rejected_until_the_old_node_is_upgraded() {
     for command in all {
         // The node's first heartbeat reports its new release, so the command may need a retry.
         wait_for(command[0], CONDITION_TIMEOUT, || {
-            bed.cluster.cli_ok("lb1", command).map_err(|e| e.to_string())
+            bed.cluster.cli_expect_success("lb1", command).map_err(|e| e.to_string())
         })
         .unwrap();
     }

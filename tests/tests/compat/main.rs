@@ -10,7 +10,7 @@
 mod alerts;
 mod http;
 mod members;
-mod past;
+mod restored_nodes;
 mod settings;
 mod upgrade;
 

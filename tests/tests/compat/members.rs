@@ -14,7 +14,7 @@ fn node_removed_while_down_shows_a_warning_and_can_rejoin() {
     let stays = bed.other_balancer(&gone);
     bed.cluster.sigkill(&gone);
     bed.wait_for_owner_other_than(&gone);
-    bed.cluster.cli_ok(&stays, &["node", "leave", &gone]).unwrap();
+    bed.cluster.cli_expect_success(&stays, &["node", "leave", &gone]).unwrap();
     bed.cluster.start(&gone).unwrap();
 
     let here = wait_for_warning(&bed, &gone, "node_removed");
@@ -31,7 +31,7 @@ fn node_removed_while_down_shows_a_warning_and_can_rejoin() {
     assert_eq!(command(&here), command(&there));
     let words: Vec<String> = command(&there).split(' ').map(str::to_owned).collect();
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    bed.cluster.cli_ok(&stays, &words).unwrap();
+    bed.cluster.cli_expect_success(&stays, &words).unwrap();
     bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
     for node in [&gone, &stays] {
         let quiet = |s: &komainu_lab::cluster::status::Status| {

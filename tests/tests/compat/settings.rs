@@ -78,7 +78,7 @@ fn settings_newer_than_0_3_0_are_rejected_until_every_node_is_upgraded() {
     for (setting, command) in all {
         // The node's first heartbeat reports its new release, so the command may need a retry.
         wait_for(setting, CONDITION_TIMEOUT, || {
-            bed.cluster.cli_ok("lb2", command).map_err(|e| e.to_string())
+            bed.cluster.cli_expect_success("lb2", command).map_err(|e| e.to_string())
         })
         .unwrap();
     }

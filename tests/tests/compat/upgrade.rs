@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use komainu_lab::cluster::{CONDITION_TIMEOUT, find_test_binary};
 use komainu_lab::topology::StandardTopology;
-use komainu_lab::traffic::crowd::ConnectionPool;
+use komainu_lab::traffic::connection_pool::ConnectionPool;
 use komainu_tests::{
     GROUP_NAME, MachineUsage, TestBed, tcp_echo_address, toml_with_extra_service, web_document,
 };

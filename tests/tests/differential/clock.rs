@@ -10,21 +10,21 @@ use komainu_packet::lane::kernel::plan::{PlanSnapshot, PlanWriter};
 use komainu_packet::lane::kernel::program::{Hook, LoadedEbpfProgram, MapCapacities};
 use komainu_packet::lease::LeaseTable;
 use komainu_packet::time::BootTime;
-use komainu_tests::path::SingleNextHop;
+use komainu_tests::offline_data_path::SingleNextHop;
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
 
 use crate::build::{self, AddressRole, BackendSpec, GROUP_IDS, OTHER_MAC, SERVICE_MAC, ServiceSpec};
 
-/// Must match `CLOCK_USES` in `packet/bpf/clock.h`.
-const CLOCK_USES: usize = 16;
+/// Must match `FRAMES_PER_CLOCK_READING` in `packet/bpf/clock.h`.
+const FRAMES_PER_CLOCK_READING: usize = 16;
 const HOOKS: [Hook; 2] = [Hook::Xdp, Hook::Tc];
 
 /// A loaded eBPF program with one service, and a frame addressed to that service.
 struct LoadedProgram {
     hook: Hook,
-    kernel: LoadedEbpfProgram,
-    frame: Vec<u8>,
+    ebpf_program: LoadedEbpfProgram,
+    test_frame: Vec<u8>,
 }
 
 impl LoadedProgram {
@@ -76,7 +76,7 @@ impl LoadedProgram {
             .ack(1)
             .write(&mut frame, b"")
             .unwrap();
-        LoadedProgram { hook, kernel, frame }
+        LoadedProgram { hook, ebpf_program: kernel, test_frame: frame }
     }
 
     fn grant_lease_until(&self, until: u64) {
@@ -89,12 +89,12 @@ impl LoadedProgram {
             misdirected: 0,
             reserved: [0; 3],
         };
-        assert!(self.kernel.maps().leases().write(GROUP_IDS[0], &cell));
+        assert!(self.ebpf_program.maps().leases().write(GROUP_IDS[0], &cell));
     }
 
     /// Returns whether the eBPF program forwards the test frame right now.
     fn forwards_test_frame(&self) -> bool {
-        match (self.hook, self.kernel.test_run(&self.frame, None, 1).unwrap().action) {
+        match (self.hook, self.ebpf_program.test_run(&self.test_frame, None, 1).unwrap().action) {
             (Hook::Xdp, 3) | (Hook::Tc, 7) => true,
             (Hook::Xdp, 1) | (Hook::Tc, 2) => false,
             (_, other) => panic!("the program returned {other}"),
@@ -106,9 +106,9 @@ impl LoadedProgram {
 fn lease_expires_at_the_exact_nanosecond() {
     for hook in HOOKS {
         let bed = LoadedProgram::new(hook);
-        let slack = bed.kernel.maps().config().slack;
+        let slack = bed.ebpf_program.maps().config().slack;
         for slack in [slack, 0] {
-            bed.kernel.maps().set_max_clock_age(slack);
+            bed.ebpf_program.maps().set_max_clock_age(slack);
             // Some lease durations are shorter and some are longer than the maximum age of a cached
             // clock reading.
             for lease in [1_000_000, 10_000_000, 40_000_000, 90_000_000] {
@@ -156,7 +156,7 @@ fn resumed_machine_forwards_only_a_few_frames_on_an_expired_lease() {
     sched_setaffinity(Pid::from_raw(0), &one).unwrap();
     for hook in HOOKS {
         let bed = LoadedProgram::new(hook);
-        let maps = bed.kernel.maps();
+        let maps = bed.ebpf_program.maps();
         let mut worst = 0;
         for _ in 0..200 {
             bed.grant_lease_until(u64::MAX);
@@ -170,7 +170,7 @@ fn resumed_machine_forwards_only_a_few_frames_on_an_expired_lease() {
             worst = worst.max(left);
         }
         // A round in which a timer tick occurred forwards fewer frames, so compare the maximum.
-        assert_eq!(worst, CLOCK_USES, "{hook:?}");
+        assert_eq!(worst, FRAMES_PER_CLOCK_READING, "{hook:?}");
         // With a maximum clock age of 0, the eBPF program reads the clock for every packet, so a
         // stale reading forwards no frame.
         maps.set_max_clock_age(0);

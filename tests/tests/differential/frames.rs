@@ -115,7 +115,7 @@ fn client_request(rng: &mut Rng, plan: &Plan, super_frames: bool) -> Frame {
         );
     }
     let port = if rng.one_in(20) { rng.choose(&PORTS[1..]) } else { Port::Service };
-    let protocol = if rng.one_in(30) { other_protocol(service.protocol) } else { service.protocol };
+    let protocol = if rng.one_in(30) { swap_tcp_and_udp(service.protocol) } else { service.protocol };
     tcp_or_udp_frame(rng, (protocol, flags), from, to, port, super_frames)
 }
 
@@ -164,7 +164,7 @@ fn backend_reply(rng: &mut Rng, plan: &Plan, seen: &[ForwardedPacket], super_fra
     tcp_or_udp_frame(rng, (forwarded.protocol, flags), from, forwarded.source, port, super_frames)
 }
 
-fn other_protocol(protocol: Protocol) -> Protocol {
+fn swap_tcp_and_udp(protocol: Protocol) -> Protocol {
     if protocol == Protocol::Tcp { Protocol::Udp } else { Protocol::Tcp }
 }
 
@@ -228,7 +228,7 @@ fn ipv6_address(place: AddressRole) -> std::net::Ipv6Addr {
     }
 }
 
-fn random_own_address(rng: &mut Rng) -> AddressRole {
+fn random_balancer_address(rng: &mut Rng) -> AddressRole {
     let b = rng.one_in(2);
     match rng.weighted_index(&[4, 3, 2, 1, 1]) {
         0 => AddressRole::Vip(b),
@@ -244,7 +244,7 @@ fn arp_frame(rng: &mut Rng) -> Frame {
     let sender = match rng.weighted_index(&[8, 1, 1]) {
         0 => AddressRole::Client(rng.byte()),
         1 => AddressRole::Broadcast,
-        _ => random_own_address(rng),
+        _ => random_balancer_address(rng),
     };
     let sender_ip = Some(ipv4_address(sender)).filter(|_| !rng.one_in(10));
     let mac = match rng.weighted_index(&[20, 1, 1]) {
@@ -255,10 +255,10 @@ fn arp_frame(rng: &mut Rng) -> Frame {
     let to = rng.choose(&[arp::ArpMessage::BROADCAST_DESTINATION, own_mac(port), own_mac(port), OTHER_MAC]);
     let repr = if rng.one_in(6) {
         let mut repr = arp::ArpMessage::unsolicited_reply(ipv4_address(sender), mac);
-        repr.target_ip = ipv4_address(random_own_address(rng));
+        repr.target_ip = ipv4_address(random_balancer_address(rng));
         repr
     } else {
-        arp::ArpMessage::request(ipv4_address(random_own_address(rng)), sender_ip, mac)
+        arp::ArpMessage::request(ipv4_address(random_balancer_address(rng)), sender_ip, mac)
     };
     let mut bytes = repr.to_frame(to, OTHER_MAC).to_vec();
     if rng.one_in(2) {
@@ -269,11 +269,11 @@ fn arp_frame(rng: &mut Rng) -> Frame {
 
 fn neighbour_discovery_frame(rng: &mut Rng) -> Frame {
     let port = rng.choose(&PORTS);
-    let target = ipv6_address(random_own_address(rng));
+    let target = ipv6_address(random_balancer_address(rng));
     let src = match rng.weighted_index(&[8, 1, 1]) {
         0 => ipv6_address(AddressRole::Client(rng.byte())),
         1 => std::net::Ipv6Addr::UNSPECIFIED,
-        _ => ipv6_address(random_own_address(rng)),
+        _ => ipv6_address(random_balancer_address(rng)),
     };
     let mac = match rng.weighted_index(&[20, 1, 1]) {
         0 => OTHER_MAC,
@@ -340,7 +340,7 @@ fn arbitrary_frame(rng: &mut Rng) -> Frame {
         && let TransportSpec::IcmpError { .. } | TransportSpec::Echo { .. } = ip.transport
         && rng.one_in(2)
     {
-        ip.dst = random_own_address(rng);
+        ip.dst = random_balancer_address(rng);
     }
     let (bytes, _) = spec.build();
     Frame { bytes, port: spec.port(), gso_size: 0 }

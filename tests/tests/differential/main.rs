@@ -8,42 +8,42 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `world` | both sides and their comparison |
+//! | `simulation` | both sides and their comparison |
 //! | `network` | the simulated topology |
-//! | `specs` | random services and backends |
+//! | `random_services` | random services and backends |
 //! | `frames` | random frames |
-//! | `rules` | the frames that the program may punt; it must handle all others itself |
+//! | `slow_path_rules` | the frames that the program may punt; it must handle all others itself |
 //! | `clock` | lease expiry and paused clocks |
 //! | `build` | plan and frame builders, shared with the fuzz targets |
-//! | `change` | changing one of 100 backends under 100,000 connections |
-//! | `offloaded` | full NAT flows that the program creates: ports, SYN floods, expiry |
-//! | `shortcut` | flow cache entries whose flow has changed since they were written |
-//! | `load` | the program in isolation: loading, table growth, hashes, flow states |
+//! | `backend_changes` | changing one of 100 backends under 100,000 connections |
+//! | `kernel_nat` | full NAT flows that the program creates: ports, SYN floods, expiry |
+//! | `flow_cache` | flow cache entries whose flow has changed since they were written |
+//! | `ebpf_program` | the program in isolation: loading, table growth, hashes, flow states |
 
 // A failed setup step should fail the test, so helpers may call `unwrap`.
 #![allow(clippy::unwrap_used)]
 
+mod backend_changes;
 #[path = "../../fuzz/src/build.rs"]
 #[allow(dead_code, missing_docs, reason = "shared with the fuzz targets, which use the rest of it")]
 mod build;
-mod change;
 mod clock;
+mod ebpf_program;
+mod flow_cache;
 mod frames;
-mod load;
+mod kernel_nat;
 mod network;
-mod offloaded;
+mod random_services;
 mod rng;
-mod rules;
-mod shortcut;
-mod specs;
-mod world;
+mod simulation;
+mod slow_path_rules;
 
 use std::env;
 
 use komainu_packet::lane::kernel::program::Hook;
 
 use rng::Rng;
-use world::Simulation;
+use simulation::Simulation;
 
 /// Default number of test frames per eBPF hook, as used by `make test`. With fewer frames, some
 /// outcomes fall below the minimum share that `Simulation::report_coverage` demands.
@@ -56,12 +56,12 @@ const FRAMES_PER_PLAN: u64 = 100;
 
 #[test]
 fn xdp_program_matches_the_user_space_engine() {
-    run(Hook::Xdp);
+    compare_ebpf_with_engine(Hook::Xdp);
 }
 
 #[test]
 fn tc_program_matches_the_user_space_engine() {
-    run(Hook::Tc);
+    compare_ebpf_with_engine(Hook::Tc);
 }
 
 fn number_from_env(name: &str) -> Option<u64> {
@@ -70,7 +70,7 @@ fn number_from_env(name: &str) -> Option<u64> {
         .map(|v| v.parse().unwrap_or_else(|_| panic!("invalid {name}: expected a number, found {v:?}")))
 }
 
-fn run(hook: Hook) {
+fn compare_ebpf_with_engine(hook: Hook) {
     let cases = number_from_env("KOMAINU_CASES").unwrap_or(DEFAULT_CASE_COUNT);
     let seed = number_from_env("KOMAINU_SEED").unwrap_or(0x6b6f_6d61);
     let mut world = Simulation::new(hook);

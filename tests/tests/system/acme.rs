@@ -11,7 +11,7 @@ use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_tests::acme::{AcmeBehaviour, AcmeServer, now_ms};
-use komainu_tests::site::curl_from_host;
+use komainu_tests::http_service::curl_from_host;
 use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_checks};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -200,7 +200,7 @@ fn acme_certificate_reaches_both_nodes_and_is_renewed_while_one_is_down() {
     }
     let first = site.wait_for_certificate_other_than(&[]);
     let owner = site.test_bed.wait_for_owner();
-    site.test_bed.cluster.cli_ok("wit", &["switchover", GROUP_NAME]).unwrap();
+    site.test_bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME]).unwrap();
     let other = site.test_bed.wait_for_owner_other_than(&owner);
     assert_eq!(
         site.wait_for_certificate_other_than(&[]),
@@ -236,7 +236,7 @@ fn acme_certificate_reaches_both_nodes_and_is_renewed_while_one_is_down() {
         if last.contains("down -> up") { Ok(()) } else { Err(events) }
     })
     .unwrap();
-    site.test_bed.cluster.cli_ok("wit", &["switchover", GROUP_NAME, "--to", &owner]).unwrap();
+    site.test_bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME, "--to", &owner]).unwrap();
     site.test_bed.wait_for_owner_other_than(&other);
     assert_eq!(
         site.wait_for_certificate_other_than(&[]),
@@ -330,7 +330,7 @@ fn backup_restores_the_acme_account_and_orders() {
     let node_file = site.test_bed.cluster.node_file_path("lb1").display().to_string();
     let secret = ["--passphrase-file", &passphrase];
     let create = [&["backup", "create", &file, "-c", &node_file], &secret[..]].concat();
-    site.test_bed.cluster.cli_ok("lb1", &create).unwrap();
+    site.test_bed.cluster.cli_expect_success("lb1", &create).unwrap();
 
     for node in site.test_bed.cluster.node_names() {
         site.test_bed.cluster.sigkill(&node);
@@ -339,7 +339,7 @@ fn backup_restores_the_acme_account_and_orders() {
     site.test_bed.cluster.start_all().unwrap();
     site.test_bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
     let restore = [&["backup", "restore", &file, "--cluster-only"], &secret[..]].concat();
-    site.test_bed.cluster.cli_ok("lb1", &restore).unwrap();
+    site.test_bed.cluster.cli_expect_success("lb1", &restore).unwrap();
     // The restore consists of several changes, and lb2 may not have applied all of them yet.
     site.wait_for_listing("lb2", &format!("the restored certificate {before}"), |c| *c == before);
     assert_eq!(site.wait_for_certificate_other_than(&[]), first);

@@ -82,11 +82,11 @@ fn check_order_and_renewal(mut bed: TestBed, command: &Path, records: impl Fn(&T
     };
     let issued = |c: &Value| c["issuer"].as_str().is_some_and(|issuer| issuer.contains("Pebble"));
     let order = ["certificate", "order", "intern", "--host", HOSTS[0], "--host", HOSTS[1]];
-    bed.cluster.cli_ok("wit", &order).unwrap();
+    bed.cluster.cli_expect_success("wit", &order).unwrap();
     let first = listed(&bed, "lb1", "the issued certificate", &issued);
     assert_eq!(first["hosts"], json!(HOSTS));
     assert_eq!(first["order_error"], "");
-    let events = bed.cluster.cli_ok("lb1", &["events"]).unwrap().stdout;
+    let events = bed.cluster.cli_expect_success("lb1", &["events"]).unwrap().stdout;
     assert!(events.contains("node lb1 has no dns_command"), "lb1 should have tried first: {events}");
     wait_for("the TXT records to be removed", CONDITION_TIMEOUT, || match records(&bed) {
         0 => Ok(()),
@@ -95,7 +95,7 @@ fn check_order_and_renewal(mut bed: TestBed, command: &Path, records: impl Fn(&T
     .unwrap();
 
     bed.cluster.terminate("lb1", CONDITION_TIMEOUT).unwrap();
-    bed.cluster.cli_ok("lb2", &["certificate", "order", "intern"]).unwrap();
+    bed.cluster.cli_expect_success("lb2", &["certificate", "order", "intern"]).unwrap();
     let newer = |c: &Value| issued(c) && c["not_after_unix_ms"] != first["not_after_unix_ms"];
     let second = listed(&bed, "lb2", "the renewed certificate", &newer);
     bed.cluster.start("lb1").unwrap();
@@ -105,7 +105,7 @@ fn check_order_and_renewal(mut bed: TestBed, command: &Path, records: impl Fn(&T
 
     // The DNS command's error output is shown to the operator.
     write_executable(command, "#!/bin/sh\necho working\necho 'the zone is frozen' >&2\nexit 4\n");
-    bed.cluster.cli_ok("lb2", &["certificate", "order", "intern"]).unwrap();
+    bed.cluster.cli_expect_success("lb2", &["certificate", "order", "intern"]).unwrap();
     let failed = listed(&bed, "lb1", "the order error", &|c| {
         c["order_error"].as_str().is_some_and(|e| e.contains("frozen"))
     });

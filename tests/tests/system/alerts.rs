@@ -21,7 +21,7 @@ use serde_json::Value;
 use crate::cluster::SmallDisk;
 
 /// The port on which the test's HTTPS webhook receiver ([`webhook`]) listens.
-pub const PORT: u16 = 8443;
+pub const WEBHOOK_PORT: u16 = 8443;
 /// The port of the test's SMTP server ([`start_mail_server`]), which runs on the balancers.
 const SMTP_PORT: u16 = 2525;
 /// One day, for certificate lifetimes.
@@ -45,7 +45,7 @@ pub fn webhook(bed: &TestBed, authority: &CertificateAuthority) -> Receiver<Valu
         .unwrap();
     let tls = Arc::new(tls);
     let (calls, received) = mpsc::channel();
-    let listener = bed.client().run(|| TcpListener::bind((address, PORT)).unwrap());
+    let listener = bed.client().run(|| TcpListener::bind((address, WEBHOOK_PORT)).unwrap());
     // The thread runs until the test process exits. It gets no connections after the lab is
     // removed.
     std::thread::spawn(move || {
@@ -86,12 +86,12 @@ fn failover_alert_is_sent_once_even_if_another_receiver_hangs() {
     let client = bed.client().ipv4_address(SERVICE_SEGMENT);
     let add = |bed: &TestBed, name: &str, port: u16| {
         let url = format!("https://{client}:{port}/hook");
-        bed.cluster.cli_ok("wit", &["alert", "add", name, &url, "--trust", &trust]).unwrap();
+        bed.cluster.cli_expect_success("wit", &["alert", "add", name, &url, "--trust", &trust]).unwrap();
     };
-    add(&bed, "ops", PORT);
+    add(&bed, "ops", WEBHOOK_PORT);
     // The kernel accepts connections on this port, but no process ever responds.
-    let silent = bed.client().run(|| TcpListener::bind((client, PORT + 1)).unwrap());
-    add(&bed, "silent", PORT + 1);
+    let silent = bed.client().run(|| TcpListener::bind((client, WEBHOOK_PORT + 1)).unwrap());
+    add(&bed, "silent", WEBHOOK_PORT + 1);
 
     let owner = bed.wait_for_owner();
     bed.cluster.sigkill(&owner);
@@ -184,22 +184,22 @@ fn dead_backend_expiring_certificate_and_full_disk_raise_alerts_with_advice() {
         dir.join(name).display().to_string()
     };
     let trust = file("receiver.pem", &authority.certificate_pem());
-    let hook = format!("https://{}:{PORT}/hook", bed.client().ipv4_address(SERVICE_SEGMENT));
-    bed.cluster.cli_ok("wit", &["alert", "add", "ops", &hook, "--trust", &trust]).unwrap();
+    let hook = format!("https://{}:{WEBHOOK_PORT}/hook", bed.client().ipv4_address(SERVICE_SEGMENT));
+    bed.cluster.cli_expect_success("wit", &["alert", "add", "ops", &hook, "--trust", &trust]).unwrap();
     let (sender, mails) = mpsc::channel();
     ["lb1", "lb2"].iter().for_each(|node| start_mail_server(&bed, node, sender.clone()));
     let by_mail =
         ["alert", "add", "mail", &format!("smtp://127.0.0.1:{SMTP_PORT}"), "--from", "lb@example.com"];
-    bed.cluster.cli_ok("wit", &[&by_mail[..], &["--to", "ops@example.com"]].concat()).unwrap();
+    bed.cluster.cli_expect_success("wit", &[&by_mail[..], &["--to", "ops@example.com"]].concat()).unwrap();
 
     bed.backends.get_mut("be2").unwrap().kill();
     let issued = authority.issue_with_lifetime("shop", "shop.example", 9 * DAY);
     let shop = file("shop.pem", &(issued.cert + &issued.key));
-    bed.cluster.cli_ok("lb1", &["certificate", "add", "shop", &shop]).unwrap();
+    bed.cluster.cli_expect_success("lb1", &["certificate", "add", "shop", &shop]).unwrap();
     // This certificate is not yet in the last quarter of its lifetime.
     let young = authority.issue_backdated("young", "young.example", 16 * DAY, 29 * DAY);
     let young = file("young.pem", &(young.cert + &young.key));
-    bed.cluster.cli_ok("lb1", &["certificate", "add", "young", &young]).unwrap();
+    bed.cluster.cli_expect_success("lb1", &["certificate", "add", "young", &young]).unwrap();
     // Fill the disk, but leave enough free space for the node's Raft log until the test ends.
     let left = nix::sys::statvfs::statvfs(&disk.0).unwrap();
     let left = left.blocks_available() * left.fragment_size();

@@ -15,11 +15,11 @@ use komainu_lab::process::Process;
 use komainu_lab::standard::{self, CHECK_INTERVAL_MS, ECHO_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology, Topology};
 use komainu_lab::traffic::churn::{ChurnClient, ChurnReport};
-use komainu_lab::traffic::crowd::ConnectionPool;
+use komainu_lab::traffic::connection_pool::ConnectionPool;
 use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_tests::bench::paths::load_nftables_rules;
 use komainu_tests::bird::{self, ROUTED_VIPS};
-use komainu_tests::tunnel_end::TunnelEndpoint;
+use komainu_tests::tunnel_endpoint::TunnelEndpoint;
 use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, with_tolerant_checks};
 use nix::sys::signal::Signal;
 
@@ -137,7 +137,7 @@ impl EcmpSite {
         for (service, _, _, kind) in SERVICES {
             site.test_bed
                 .cluster
-                .cli_ok("lb1", &["backend", "drain", &format!("{service}/{kind}1")])
+                .cli_expect_success("lb1", &["backend", "drain", &format!("{service}/{kind}1")])
                 .unwrap();
         }
         site.test_bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
@@ -216,7 +216,7 @@ impl EcmpSite {
                 "{what}: {service}: {} of {} new connections failed, none for {:?}; {} were late, begun within {:?}; {:?} in all",
                 report.failed,
                 report.attempted,
-                report.longest_gap,
+                report.longest_connect_gap,
                 report.syn_retransmit_times.len(),
                 report
                     .syn_retransmit_times

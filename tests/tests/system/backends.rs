@@ -8,7 +8,7 @@ use komainu_lab::traffic::http::{RequestLoop, send_requests};
 use komainu_lab::traffic::pinger::Pingers;
 use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address, tcp_echo_address, web_document};
 
-use crate::traffic::{start_forwarding_cluster, start_tolerant_web_cluster};
+use crate::traffic::{start_forwarding_cluster, start_web_with_lenient_checks};
 
 const PING_INTERVAL: Duration = Duration::from_millis(10);
 /// Enough connections that each of three backends gets some. A given backend gets none in only one
@@ -116,7 +116,7 @@ fn draining_backend_keeps_its_connections_and_gets_no_new_ones_even_after_failov
     let held = old.report().iter().filter(|c| c.backend == "be3").count();
     assert!(held > 0, "no connection went to be3: {:?}", old.report());
 
-    bed.cluster.cli_ok("wit", &["backend", "drain", "talk/be3"]).unwrap();
+    bed.cluster.cli_expect_success("wit", &["backend", "drain", "talk/be3"]).unwrap();
     let drained = |bed: &TestBed| {
         for name in bed.cluster.running_nodes() {
             bed.cluster
@@ -153,7 +153,7 @@ fn draining_backend_keeps_its_connections_and_gets_no_new_ones_even_after_failov
     bed.wait_for_owner_other_than(&owner);
     drained(&bed);
 
-    bed.cluster.cli_ok("wit", &["backend", "enable", "talk/be3"]).unwrap();
+    bed.cluster.cli_expect_success("wit", &["backend", "enable", "talk/be3"]).unwrap();
     wait_for("be3 to take new connections", CONDITION_TIMEOUT, || {
         let new = Pingers::start(
             bed.client(),
@@ -169,13 +169,14 @@ fn draining_backend_keeps_its_connections_and_gets_no_new_ones_even_after_failov
 }
 
 fn drain_wait_returns_when_the_last_connection_closes() {
-    let bed = start_tolerant_web_cluster();
+    let bed = start_web_with_lenient_checks();
     let connections =
         Pingers::start(bed.client(), tcp_echo_address(0), CONNECTION_COUNT, PING_INTERVAL, RESPONSE_TIMEOUT)
             .unwrap();
     assert!(connections.report().iter().any(|c| c.backend == "be2"));
     std::thread::scope(|scope| {
-        let waiting = scope.spawn(|| bed.cluster.cli_ok("lb1", &["backend", "drain", "talk/be2", "--wait"]));
+        let waiting = scope
+            .spawn(|| bed.cluster.cli_expect_success("lb1", &["backend", "drain", "talk/be2", "--wait"]));
         bed.cluster
             .wait_for_status("lb2", "the backend to be draining", CONDITION_TIMEOUT, |s| {
                 s.backend("talk", "be2").is_some_and(|b| b.admin == "draining")
@@ -192,7 +193,7 @@ fn drain_wait_returns_when_the_last_connection_closes() {
 /// same status as after a complete drain.
 #[test]
 fn drain_exits_with_status_3_if_its_deadline_closes_connections() {
-    let bed = start_tolerant_web_cluster();
+    let bed = start_web_with_lenient_checks();
     let connections =
         Pingers::start(bed.client(), tcp_echo_address(0), CONNECTION_COUNT, PING_INTERVAL, RESPONSE_TIMEOUT)
             .unwrap();
@@ -212,7 +213,8 @@ fn drain_exits_with_status_3_if_its_deadline_closes_connections() {
     // other services still used it.
     assert!(spared.stdout.contains("is still needed by echo/be1"), "{spared:?}");
     let address = bed.host("be1").ipv4_address(SERVICE_SEGMENT).to_string();
-    let free = bed.cluster.cli_ok("lb1", &["backend", "drain", &address, "--wait"]).unwrap().stdout;
+    let free =
+        bed.cluster.cli_expect_success("lb1", &["backend", "drain", &address, "--wait"]).unwrap().stdout;
     assert!(free.contains(&format!("no service needs {address} any more")), "{free}");
     let status = bed.cluster.status("lb2").unwrap();
     for service in ["web", "talk", "echo"] {
@@ -222,7 +224,7 @@ fn drain_exits_with_status_3_if_its_deadline_closes_connections() {
 
 fn backend_with_weight_0_or_disabled_gets_no_new_connections() {
     let bed = TestBed::start_web_cluster(MachineUsage::Shared);
-    bed.cluster.cli_ok("lb2", &["backend", "weight", "web/be1", "0"]).unwrap();
+    bed.cluster.cli_expect_success("lb2", &["backend", "weight", "web/be1", "0"]).unwrap();
     let without = |backend: &str, also: &str| {
         wait_for(&format!("no request to go to {backend}"), CONDITION_TIMEOUT, || {
             let counts = send_requests(bed.client(), http_address(0), 40, RESPONSE_TIMEOUT);
@@ -238,12 +240,12 @@ fn backend_with_weight_0_or_disabled_gets_no_new_connections() {
         .unwrap();
     };
     without("be1", "be1");
-    bed.cluster.cli_ok("lb2", &["backend", "disable", "web/be2"]).unwrap();
+    bed.cluster.cli_expect_success("lb2", &["backend", "disable", "web/be2"]).unwrap();
     without("be1", "be2");
     let counts = send_requests(bed.client(), http_address(0), 40, RESPONSE_TIMEOUT);
     assert_eq!((counts.count_for_backend("be3"), counts.failed), (40, 0), "{counts:?}");
-    bed.cluster.cli_ok("lb2", &["backend", "enable", "web/be2"]).unwrap();
-    bed.cluster.cli_ok("lb2", &["backend", "weight", "web/be1", "1"]).unwrap();
+    bed.cluster.cli_expect_success("lb2", &["backend", "enable", "web/be2"]).unwrap();
+    bed.cluster.cli_expect_success("lb2", &["backend", "weight", "web/be1", "1"]).unwrap();
     wait_for("all backends to get requests again", CONDITION_TIMEOUT, || {
         let counts = send_requests(bed.client(), http_address(0), 60, RESPONSE_TIMEOUT);
         if counts.per_backend.len() == 3 && counts.failed == 0 { Ok(()) } else { Err(format!("{counts:?}")) }

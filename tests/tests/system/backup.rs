@@ -39,7 +39,7 @@ fn cluster_is_restored_from_one_encrypted_backup_file() {
 
     // Simulate the loss of every node's data directory, and of the first machine's configuration
     // files.
-    let exported = bed.cluster.cli_ok("wit", &["export"]).unwrap().stdout;
+    let exported = bed.cluster.cli_expect_success("wit", &["export"]).unwrap().stdout;
     let (key_file, node_text) = (dir.join("cluster.key"), std::fs::read_to_string(&node_file).unwrap());
     let key = std::fs::read_to_string(&key_file).unwrap();
     for node in bed.cluster.node_names() {
@@ -71,19 +71,19 @@ fn cluster_is_restored_from_one_encrypted_backup_file() {
     bed.cluster.start_all().unwrap();
     bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
     let document = node_file.with_file_name("services.toml").display().to_string();
-    bed.cluster.cli_ok("lb1", &["apply", &document]).unwrap();
+    bed.cluster.cli_expect_success("lb1", &["apply", &document]).unwrap();
     let body = |text: &str| text.lines().skip(1).collect::<Vec<_>>().join("\n");
     bed.cluster
         .wait_for_status("wit", "the configuration to arrive", CONDITION_TIMEOUT, |s| !s.services.is_empty())
         .unwrap();
-    assert_eq!(body(&bed.cluster.cli_ok("wit", &["export"]).unwrap().stdout), body(&exported));
+    assert_eq!(body(&bed.cluster.cli_expect_success("wit", &["export"]).unwrap().stdout), body(&exported));
     // Restore the users, which no configuration file contains. The active configuration is kept.
     let socket = format!("unix:{}", path("lb1/run/admin.sock"));
     restore(&bed, &passphrase, &["--cluster-only", "--node", &socket])
         .require_success("backup restore")
         .unwrap();
     wait_for("the witness to list the restored user", CONDITION_TIMEOUT, || {
-        let users = bed.cluster.cli_ok("wit", &["user", "list"]).unwrap().stdout;
+        let users = bed.cluster.cli_expect_success("wit", &["user", "list"]).unwrap().stdout;
         if users.contains("alice") && users.contains("operator") { Ok(()) } else { Err(users) }
     })
     .unwrap();

@@ -14,15 +14,15 @@ use komainu_lab::cluster::document::{Service, http_check_toml};
 use komainu_lab::cluster::{CONDITION_TIMEOUT, CliOutput, Document, Status, find_test_binary, wait_for};
 use komainu_lab::standard::{self, CHECK_INTERVAL_MS};
 use komainu_lab::topology::SERVICE_SEGMENT;
+use komainu_tests::http_service::{self, PendingRequest, assert_response_ends_with, curl, proxy_pids};
 use komainu_tests::pki::{CertificateAuthority, IssuedCertificate};
-use komainu_tests::site::{self, PendingRequest, assert_response_ends_with, curl, proxy_pids};
 use komainu_tests::{GROUP_NAME, TestBed, vip, with_tolerant_checks};
 
 const HOST: &str = "shop.example";
 const URL: &str = "https://shop.example/";
 
 fn document(lab: &Lab) -> Document {
-    let site = site::https_service(lab, "shop", 0, "hosts = [\"shop.example\"]");
+    let site = http_service::https_service(lab, "shop", 0, "hosts = [\"shop.example\"]");
     Document::default().with_group(standard::web_group(lab)).with_service(with_tolerant_checks(site))
 }
 
@@ -49,19 +49,19 @@ fn add_certificate(bed: &TestBed, node: &str, name: &str, files: &[PathBuf]) -> 
 
 /// Changes the configuration so that the balancers start new proxy processes.
 fn restart_proxies(bed: &TestBed, cookie: &str) {
-    let old = site::all_proxy_pids(bed);
+    let old = http_service::all_proxy_pids(bed);
     let changed = document(&bed.cluster.lab)
         .to_toml()
         .replace("tls = true", &format!("tls = true\ncookie = \"{cookie}\""));
     bed.cluster.try_apply("lb1", &changed).unwrap().require_success("apply").unwrap();
-    site::wait_for_replaced_proxies(bed, &old);
+    http_service::wait_for_replaced_proxies(bed, &old);
 }
 
 /// Regression test: certificate files as written by `cat`, editors, Windows and appliances were
 /// either accepted and then left HAProxy without any certificate, or rejected for the wrong reason.
 #[test]
 fn certificate_files_from_other_tools_are_accepted_or_rejected_with_advice() {
-    let (bed, authority) = site::start_cluster(&[HOST], |_| (), document);
+    let (bed, authority) = http_service::start_cluster(&[HOST], |_| (), document);
     let dir = bed.cluster.lab.dir().to_owned();
     let IssuedCertificate { cert, key } = authority.issue("a", HOST);
     let ca = authority.certificate_pem();
@@ -200,7 +200,7 @@ fn certificate_rejected_by_haproxy_is_isolated_and_an_upgraded_haproxy_is_starte
         sbin = use_private_sbin(bed, "lb1");
         fs::copy("/usr/sbin/haproxy", sbin.join("haproxy")).unwrap();
     };
-    let (mut bed, _) = site::start_cluster(&[HOST], prepare, document);
+    let (mut bed, _) = http_service::start_cluster(&[HOST], prepare, document);
     let dir = bed.cluster.lab.dir().to_owned();
     run_openssl(
         &dir,
@@ -224,17 +224,17 @@ fn certificate_rejected_by_haproxy_is_isolated_and_an_upgraded_haproxy_is_starte
     bed.cluster.sigkill(&owner);
     bed.cluster.start(&owner).unwrap();
     bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
-    site::wait_for_proxy_up(&bed, &owner, 2);
+    http_service::wait_for_proxy_up(&bed, &owner, 2);
     for _ in 0..2 {
         let before = bed.wait_for_owner();
-        bed.cluster.cli_ok("wit", &["switchover", GROUP_NAME]).unwrap();
+        bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME]).unwrap();
         bed.wait_for_owner_other_than(&before);
         wait_for("the new owner's proxy to respond", CONDITION_TIMEOUT, || {
             curl(&bed, vip(0), URL, &["--max-time", "1"])
         })
         .unwrap();
     }
-    bed.cluster.cli_ok("lb1", &["certificate", "remove", "short"]).unwrap();
+    bed.cluster.cli_expect_success("lb1", &["certificate", "remove", "short"]).unwrap();
     let is_gone = |s: &Status| !s.has_warning("certificate_not_loaded");
     bed.cluster.wait_for_status(&owner, "the warning to clear", CONDITION_TIMEOUT, is_gone).unwrap();
 
@@ -275,9 +275,9 @@ fn latest_expiring_certificate_is_presented_and_an_intermediate_client_ca_works(
     let document = |lab: &Lab| {
         let issuing = fs::read_to_string(lab.dir().join("known.crt")).unwrap();
         let http = format!("hosts = [\"shop.example\"]\nclient_ca = '''{issuing}'''");
-        document(lab).with_service(with_tolerant_checks(site::https_service(lab, "staff", 1, &http)))
+        document(lab).with_service(with_tolerant_checks(http_service::https_service(lab, "staff", 1, &http)))
     };
-    let (bed, _) = site::start_cluster(&[HOST], prepare, document);
+    let (bed, _) = http_service::start_cluster(&[HOST], prepare, document);
     let dir = bed.cluster.lab.dir().to_owned();
     let as_client = |name: &str| {
         let [cert, key] = ["crt", "key"].map(|end| dir.join(format!("{name}.{end}")).display().to_string());
@@ -292,19 +292,19 @@ fn latest_expiring_certificate_is_presented_and_an_intermediate_client_ca_works(
     let shown = |ca: &str| {
         let ca = dir.join(ca);
         wait_for("the expected certificate to be presented", CONDITION_TIMEOUT, || {
-            site::curl_from_host(bed.client(), &ca, vip(0), URL, &[])
+            http_service::curl_from_host(bed.client(), &ca, vip(0), URL, &[])
         })
         .unwrap();
     };
-    shown(site::CA_FILE);
-    let IssuedCertificate { cert, key } = newer.issue_until("a", HOST, 5000);
+    shown(http_service::CA_FILE);
+    let IssuedCertificate { cert, key } = newer.issue_with_expiry_year("a", HOST, 5000);
     fs::write(dir.join("renewed.pem"), cert + &newer.certificate_pem() + &key).unwrap();
     add_certificate(&bed, "lb1", "z-renewed", &[dir.join("renewed.pem")])
         .require_success("certificate add")
         .unwrap();
     shown("newer.pem");
-    bed.cluster.cli_ok("lb1", &["certificate", "remove", "z-renewed"]).unwrap();
-    shown(site::CA_FILE);
+    bed.cluster.cli_expect_success("lb1", &["certificate", "remove", "z-renewed"]).unwrap();
+    shown(http_service::CA_FILE);
 
     // Regression test: an untrusted ECDSA wildcard certificate took precedence over the RSA
     // certificate of a matching host.
@@ -318,8 +318,9 @@ fn latest_expiring_certificate_is_presented_and_an_intermediate_client_ca_works(
     let (cert, key) =
         newer.issue_with_lifetime("wild", "*.example", Duration::from_secs(15)).write(&dir, "wild");
     add_certificate(&bed, "lb1", "wild", &[cert, key]).require_success("certificate add").unwrap();
-    let fetch =
-        |ca: &str| site::curl_from_host(bed.client(), &dir.join(ca), vip(0), "https://rsa.example/", &[]);
+    let fetch = |ca: &str| {
+        http_service::curl_from_host(bed.client(), &dir.join(ca), vip(0), "https://rsa.example/", &[])
+    };
     // The host's own certificate is presented until the new proxy is running.
     wait_for("the wildcard certificate to be presented", CONDITION_TIMEOUT, || match fetch("newer.pem") {
         Err(why) if !why.contains("expired") => Err(why),
@@ -344,7 +345,7 @@ fn pending_requests_are_closed_when_their_backend_is_down_or_disabled() {
     let prepare = |bed: &mut TestBed| {
         for server in ["be1", "be2"] {
             let count = count.clone();
-            site::start_http_backend(bed.host(server), UNRESPONSIVE_BACKEND_PORT, move |head| {
+            http_service::start_http_backend(bed.host(server), UNRESPONSIVE_BACKEND_PORT, move |head| {
                 if head.starts_with("POST") {
                     count.fetch_add(1, Ordering::SeqCst);
                     std::thread::sleep(Duration::from_secs(3600));
@@ -360,7 +361,7 @@ fn pending_requests_are_closed_when_their_backend_is_down_or_disabled() {
             (lab.host(server).ipv4_address(SERVICE_SEGMENT), UNRESPONSIVE_BACKEND_PORT).into(),
         )],
         extra_toml: format!("{lines}\n[service.http]\ntls = true\nhosts = [\"{name}.example\"]\n"),
-        ..site::https_service(lab, name, 0, "")
+        ..http_service::https_service(lab, name, 0, "")
     };
     let document = |lab: &Lab| {
         Document::default()
@@ -370,7 +371,7 @@ fn pending_requests_are_closed_when_their_backend_is_down_or_disabled() {
             .with_service(with_tolerant_checks(silent(lab, "kept", "be1", "dead_backend = \"keep\"")))
     };
     let (bed, authority) =
-        site::start_cluster(&["first.example", "second.example", "kept.example"], prepare, document);
+        http_service::start_cluster(&["first.example", "second.example", "kept.example"], prepare, document);
     for (service, server) in [("first", "be1"), ("second", "be2"), ("kept", "be1")] {
         bed.cluster.wait_for_backend_health(service, server, "up", CONDITION_TIMEOUT).unwrap();
         wait_until_served(|| curl(&bed, vip(0), &format!("https://{service}.example/"), &[]));
@@ -397,7 +398,7 @@ fn pending_requests_are_closed_when_their_backend_is_down_or_disabled() {
     let also_disabled = hold("first.example");
 
     for service in ["first/be1", "kept/be1"] {
-        bed.cluster.cli_ok("lb1", &["backend", "disable", service]).unwrap();
+        bed.cluster.cli_expect_success("lb1", &["backend", "disable", service]).unwrap();
     }
     let took = ends(&disabled, CONDITION_TIMEOUT).max(ends(&also_disabled, CONDITION_TIMEOUT));
     println!("backend disabled: request ended after {took:?}");

@@ -77,7 +77,7 @@ fn cli_edits_and_shows_individual_service_settings() {
         ("set and unset", set_and_unset_change_only_the_named_keys),
         ("invalid edits", invalid_edits_name_the_key_and_change_nothing),
         ("concurrent edits", concurrent_edits_are_never_lost),
-        ("list and show", list_and_show_include_hosts_paths_tls_and_check),
+        ("list and show", service_output_includes_http_and_health_settings),
         ("export", export_without_defaults_applies_without_changes),
         ("misspelt names", misspelt_names_get_a_suggestion),
         ("drained backend", drained_backend_is_labelled_and_survives_edits),
@@ -163,7 +163,7 @@ fn concurrent_edits_are_never_lost(bed: &TestBed) {
     }
 }
 
-fn list_and_show_include_hosts_paths_tls_and_check(bed: &TestBed) {
+fn service_output_includes_http_and_health_settings(bed: &TestBed) {
     run_cli(bed, 0, &format!("service add shop --group web --vip {} --port 8443 --mode http", vip(0)));
     let hosts = "http.hosts=shop.example.com,www.example.com";
     run_cli(

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use komainu_lab::cluster::{CONDITION_TIMEOUT, Cluster, Document, NodeSpec, find_test_binary, wait_for};
 use komainu_lab::topology::StandardTopology;
 use komainu_lab::traffic::http::send_requests;
-use komainu_lab::watch::VipMonitor;
+use komainu_lab::vip_monitor::VipMonitor;
 use komainu_lab::{Lab, standard};
 use komainu_tests::{
     GROUP_NAME, MachineUsage, RELAXED_TIMING, RESPONSE_TIMEOUT, RunPermit, TestBed, VIP_PROBE_INTERVAL,
@@ -16,7 +16,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 /// Returns the standard configuration ([`web_document`]) with health checks that tolerate a busy
 /// test machine.
-pub fn tolerant_web_document(lab: &Lab) -> Document {
+pub fn web_config_with_lenient_checks(lab: &Lab) -> Document {
     let mut document = web_document(lab);
     for service in document.services_mut() {
         *service = with_tolerant_checks(service.clone());
@@ -24,9 +24,9 @@ pub fn tolerant_web_document(lab: &Lab) -> Document {
     document
 }
 
-/// Starts a cluster whose health checks tolerate a busy test machine ([`tolerant_web_document`]).
-pub fn start_tolerant_cluster(machine: MachineUsage) -> TestBed {
-    TestBed::start(machine, StandardTopology::default(), tolerant_web_document)
+/// Starts a cluster whose health checks tolerate a busy test machine ([`web_config_with_lenient_checks`]).
+pub fn start_with_lenient_health_checks(machine: MachineUsage) -> TestBed {
+    TestBed::start(machine, StandardTopology::default(), web_config_with_lenient_checks)
 }
 
 /// Waits until the data path uses all three backends, which is shortly after `status` shows them
@@ -38,13 +38,13 @@ pub fn wait_until_all_backends_serve(bed: &TestBed) {
 }
 
 fn export_config(bed: &TestBed, name: &str) -> String {
-    bed.cluster.cli_ok(name, &["export"]).unwrap().stdout
+    bed.cluster.cli_expect_success(name, &["export"]).unwrap().stdout
 }
 
 #[test]
 fn configuration_survives_a_restart_of_the_whole_cluster() {
-    let mut bed = start_tolerant_cluster(MachineUsage::Shared);
-    bed.cluster.cli_ok("lb1", &["backend", "drain", "web/be2"]).unwrap();
+    let mut bed = start_with_lenient_health_checks(MachineUsage::Shared);
+    bed.cluster.cli_expect_success("lb1", &["backend", "drain", "web/be2"]).unwrap();
     let before = export_config(&bed, "lb1");
     let revision = bed.cluster.status("lb1").unwrap().cluster.revision;
     // Stop the cluster once with SIGKILL and once gracefully.
@@ -157,7 +157,7 @@ fn weight_of_be1(bed: &TestBed, name: &str) -> u32 {
 #[test]
 fn single_node_serves_and_keeps_its_configuration_across_a_restart() {
     let alone = StandardTopology { balancers: 1, has_witness: false, ..StandardTopology::default() };
-    let mut bed = TestBed::start(MachineUsage::Shared, alone, tolerant_web_document);
+    let mut bed = TestBed::start(MachineUsage::Shared, alone, web_config_with_lenient_checks);
     wait_until_all_backends_serve(&bed);
     for _ in 0..2 {
         let status = bed.cluster.status("lb1").unwrap();
@@ -225,7 +225,7 @@ fn every_node_accepts_queries_and_changes() {
     let bed = TestBed::start_web_cluster(MachineUsage::Shared);
     for (i, name) in ["lb1", "lb2", "wit"].into_iter().enumerate() {
         let weight = (i + 2).to_string();
-        bed.cluster.cli_ok(name, &["backend", "weight", "web/be1", &weight]).unwrap();
+        bed.cluster.cli_expect_success(name, &["backend", "weight", "web/be1", &weight]).unwrap();
         for reader in ["lb1", "lb2", "wit"] {
             wait_for(&format!("{reader} to see the change made through {name}"), CONDITION_TIMEOUT, || {
                 let seen = weight_of_be1(&bed, reader).to_string();
@@ -245,10 +245,10 @@ fn every_node_accepts_queries_and_changes() {
             &["status"],
             &["trace", "--service", "web", "--from", "192.0.2.10:40000"],
         ] {
-            bed.cluster.cli_ok(name, args).unwrap();
+            bed.cluster.cli_expect_success(name, args).unwrap();
             if args == ["events"] {
                 // The output has one JSON object per line, because with `--follow` it never ends.
-                let lines = bed.cluster.cli_ok(name, &["events", "--json"]).unwrap().stdout;
+                let lines = bed.cluster.cli_expect_success(name, &["events", "--json"]).unwrap().stdout;
                 assert!(
                     lines.lines().all(|l| serde_json::from_str::<serde_json::Value>(l).is_ok()),
                     "{lines}"
@@ -262,7 +262,7 @@ fn every_node_accepts_queries_and_changes() {
 
 #[test]
 fn trace_predicts_the_backend_of_a_flow() {
-    let bed = start_tolerant_cluster(MachineUsage::Shared);
+    let bed = start_with_lenient_health_checks(MachineUsage::Shared);
     wait_until_all_backends_serve(&bed);
     let target = http_address(0);
     for _ in 0..10 {
@@ -280,12 +280,12 @@ fn trace_predicts_the_backend_of_a_flow() {
         let trace: serde_json::Value = bed.cluster.cli_json("wit", &args).unwrap();
         assert_eq!(trace["new"], backend.as_str(), "{trace} for {local}");
     }
-    let mut document = tolerant_web_document(&bed.cluster.lab);
+    let mut document = web_config_with_lenient_checks(&bed.cluster.lab);
     document.services_mut()[0].extra_toml += "scheduler = \"round_robin\"\n";
     bed.cluster.apply("lb1", &document).unwrap();
     let args = ["trace", "--service", "web", "--from", "198.51.100.7:1"];
     wait_for("the witness and the owner's data path to have the new scheduler", CONDITION_TIMEOUT, || {
-        let shown = bed.cluster.cli_ok("wit", &args).unwrap().stdout;
+        let shown = bed.cluster.cli_expect_success("wit", &args).unwrap().stdout;
         if shown.contains("a new flow goes to the backend whose turn it is,") { Ok(()) } else { Err(shown) }
     })
     .unwrap();
@@ -316,7 +316,7 @@ fn nodes_leave_and_join_while_the_others_serve() {
     }
     cluster.start_all().unwrap();
     cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
-    let document = tolerant_web_document(&cluster.lab);
+    let document = web_config_with_lenient_checks(&cluster.lab);
     cluster.apply("lb1", &document).unwrap();
     cluster.wait_for_owner(GROUP_NAME, CONDITION_TIMEOUT).unwrap();
     cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
@@ -342,12 +342,12 @@ fn nodes_leave_and_join_while_the_others_serve() {
     // `node join` waits 10 s for the new node's first heartbeat. On a busy machine, loading the
     // eBPF program alone can take that long.
     cluster.wait_for_log_line("lb3", &["data path started"], CONDITION_TIMEOUT).unwrap();
-    cluster.cli_ok("wit", &["node", "join", "4", "lb3", &address]).unwrap();
+    cluster.cli_expect_success("wit", &["node", "join", "4", "lb3", &address]).unwrap();
     cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
     cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
 
     // The new node can become the owner.
-    cluster.cli_ok("lb1", &["switchover", GROUP_NAME, "--to", "lb3"]).unwrap();
+    cluster.cli_expect_success("lb1", &["switchover", GROUP_NAME, "--to", "lb3"]).unwrap();
     wait_for("lb3 to own the group", CONDITION_TIMEOUT, || {
         match cluster.wait_for_owner(GROUP_NAME, CONDITION_TIMEOUT) {
             Ok(owner) if owner == "lb3" => Ok(()),
@@ -359,7 +359,7 @@ fn nodes_leave_and_join_while_the_others_serve() {
 
     // Remove `lb1`; traffic must continue. If `lb1` is the leader, it may leave before it can
     // respond. Even then, `node leave` must not fail with "no such member".
-    cluster.cli_ok("wit", &["node", "leave", "lb1"]).unwrap();
+    cluster.cli_expect_success("wit", &["node", "leave", "lb1"]).unwrap();
     for name in ["lb2", "lb3", "wit"] {
         cluster
             // The removed node still runs and sends heartbeats, but it is no longer a voter.
@@ -410,7 +410,7 @@ fn cluster_without_quorum_stops_serving_when_the_lease_expires() {
     bed.cluster
         .wait_for_status(&owner, "the leader to be lost", CONDITION_TIMEOUT, |s| s.cluster.leader.is_none())
         .unwrap();
-    let shown = bed.cluster.cli_ok(&owner, &["status"]).unwrap().stdout;
+    let shown = bed.cluster.cli_expect_success(&owner, &["status"]).unwrap().stdout;
     let group = shown.lines().find(|line| line.starts_with(&format!("{GROUP_NAME} "))).unwrap();
     assert_eq!(group.split_whitespace().nth(1), Some("none"), "{shown}");
     assert!(shown.contains("has no leader") && !shown.contains("no standby"), "{shown}");
@@ -429,6 +429,6 @@ fn cluster_without_quorum_stops_serving_when_the_lease_expires() {
             s.owner(GROUP_NAME).is_none()
         })
         .unwrap();
-    let shown = bed.cluster.cli_ok(&other, &["status"]).unwrap().stdout;
+    let shown = bed.cluster.cli_expect_success(&other, &["status"]).unwrap().stdout;
     assert!(shown.contains("[group_without_owner]"), "{shown}");
 }

@@ -15,7 +15,7 @@ use komainu_tests::{
     toml_with_extra_service, vip, web_document,
 };
 
-use crate::cluster::{start_tolerant_cluster, tolerant_web_document};
+use crate::cluster::{start_with_lenient_health_checks, web_config_with_lenient_checks};
 
 type ServiceEdit = fn(&mut Service);
 
@@ -75,7 +75,7 @@ fn changed_sorry_page_is_applied_even_if_its_length_is_the_same() {
         .unwrap()
         .stdout;
     assert!(message.contains("sorry_page") && message.contains("until 11"), "{message}");
-    assert!(bed.cluster.cli_ok("lb1", &["export"]).unwrap().stdout.contains("until 11"));
+    assert!(bed.cluster.cli_expect_success("lb1", &["export"]).unwrap().stdout.contains("until 11"));
 }
 
 /// Regression test: the data path rejected the second configuration ("mode dsr rewrites no port")
@@ -107,7 +107,7 @@ fn forwarding_mode_and_ports_can_change_in_one_apply() {
 #[test]
 fn invalid_configuration_is_rejected_with_the_field_name_and_changes_nothing() {
     let bed = TestBed::start_web_cluster(MachineUsage::Shared);
-    let before = bed.cluster.cli_ok("lb1", &["export"]).unwrap().stdout;
+    let before = bed.cluster.cli_expect_success("lb1", &["export"]).unwrap().stdout;
     let revision = bed.cluster.status("lb1").unwrap().cluster.revision;
     let refused = |what: &str, toml: &str, words: &[&str]| {
         let output = bed.cluster.try_apply("lb2", toml).unwrap();
@@ -119,7 +119,7 @@ fn invalid_configuration_is_rejected_with_the_field_name_and_changes_nothing() {
     // The unmodified configuration is valid, so each rejection below is caused by its own error.
     let good = toml_with_extra_service(&bed.cluster.lab, |_| {});
     bed.cluster
-        .cli_ok("lb1", &["apply", "--dry-run", "-f", &write_lab_file(&bed, "good.toml", &good)])
+        .cli_expect_success("lb1", &["apply", "--dry-run", "-f", &write_lab_file(&bed, "good.toml", &good)])
         .unwrap();
     for (what, change, words) in INVALID_SERVICES {
         refused(what, &toml_with_extra_service(&bed.cluster.lab, change), words);
@@ -166,7 +166,7 @@ fn invalid_configuration_is_rejected_with_the_field_name_and_changes_nothing() {
     assert_eq!(stale.status.code(), Some(1), "{stale:?}");
     assert!(stale.stderr.contains(&revision.to_string()), "{stale:?}");
 
-    assert_eq!(bed.cluster.cli_ok("wit", &["export"]).unwrap().stdout, before);
+    assert_eq!(bed.cluster.cli_expect_success("wit", &["export"]).unwrap().stdout, before);
     assert_eq!(bed.cluster.status("lb1").unwrap().cluster.revision, revision);
     let counts = send_requests(bed.client(), http_address(0), 30, RESPONSE_TIMEOUT);
     assert_eq!(counts.failed, 0, "{counts:?}");
@@ -182,16 +182,16 @@ fn write_lab_file(bed: &TestBed, name: &str, text: &str) -> String {
 #[test]
 fn apply_warns_exactly_when_a_change_closes_connections() {
     const ALL_BACKENDS_PREFIX: &str = "be";
-    let bed = start_tolerant_cluster(MachineUsage::Shared);
+    let bed = start_with_lenient_health_checks(MachineUsage::Shared);
     let lab = &bed.cluster.lab;
     let edited = |edit: fn(&mut Service)| {
-        let mut document = tolerant_web_document(lab);
+        let mut document = web_config_with_lenient_checks(lab);
         edit(document.services_mut().iter_mut().find(|s| s.name == "talk").unwrap());
         document.to_toml()
     };
     let [snat, other] =
         [addr::FIRST_SNAT_HOST_NUMBER, 109].map(|host| format!("\"{}\"", addr::service_addresses(host)[0]));
-    let base = tolerant_web_document(lab).to_toml();
+    let base = web_config_with_lenient_checks(lab).to_toml();
     assert!(base.contains(&snat), "{snat}: {base}");
     // For each case: the new configuration, the expected warning, and the backends whose
     // connections are closed.
@@ -225,7 +225,7 @@ fn apply_warns_exactly_when_a_change_closes_connections() {
         assert!(open.wait_for_replies(3, CONDITION_TIMEOUT));
         let path = write_lab_file(&bed, "change.toml", toml);
         for args in [&["apply", "--dry-run", "-f", &path][..], &["apply", "-f", &path]] {
-            let output = bed.cluster.cli_ok("lb1", args).unwrap();
+            let output = bed.cluster.cli_expect_success("lb1", args).unwrap();
             let warns = output.stderr.contains("open connections");
             assert!(warns != message.is_empty() && output.stderr.contains(message), "case {i}: {output:?}");
         }
@@ -238,7 +238,9 @@ fn apply_warns_exactly_when_a_change_closes_connections() {
         for c in open.stop() {
             assert_eq!(c.error.is_some(), c.backend.starts_with(hit), "case {i}: {c:?}");
         }
-        bed.cluster.cli_ok("lb1", &["apply", "-f", &write_lab_file(&bed, "base.toml", &base)]).unwrap();
+        bed.cluster
+            .cli_expect_success("lb1", &["apply", "-f", &write_lab_file(&bed, "base.toml", &base)])
+            .unwrap();
         bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
     }
 }
@@ -277,7 +279,7 @@ fn address_of_a_node_is_rejected_as_a_vip() {
         .unwrap();
     // The address conflict does not block unrelated configuration changes.
     bed.cluster
-        .cli_ok(
+        .cli_expect_success(
             &owner,
             &[
                 "apply",

@@ -16,7 +16,7 @@ use komainu_lab::standard::BACKEND_HTTP_PORT;
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology, addr};
 use komainu_lab::{Lab, standard};
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::{MachineUsage, TestBed, site, vip, web_document};
+use komainu_tests::{MachineUsage, TestBed, http_service, vip, web_document};
 
 use crate::acme_dns::start_pebble;
 use crate::alerts::{self, webhook};
@@ -76,7 +76,7 @@ fn browser_script_command(bed: &TestBed, name: &str) -> Command {
 fn document(lab: &Lab) -> Document {
     let others = web_document(lab);
     let other = |name: &str| others.services().iter().find(|s| s.name == name).unwrap().clone();
-    let shop = site::https_service(lab, "shop", 0, "hosts = [\"shop.example\"]");
+    let shop = http_service::https_service(lab, "shop", 0, "hosts = [\"shop.example\"]");
     Document::default()
         .with_group(standard::web_group(lab))
         .with_service(shop)
@@ -111,11 +111,12 @@ fn common_console_tasks_work_in_a_browser() {
     let trust = file("ca.pem", &authority.certificate_pem());
     let issued = authority.issue_with_lifetime("blog", "blog.example", 80 * alerts::DAY);
     let blog = file("blog.pem", &(issued.cert + &issued.key));
-    bed.cluster.cli_ok("lb1", &["certificate", "add", "shop", &shop]).unwrap();
+    bed.cluster.cli_expect_success("lb1", &["certificate", "add", "shop", &shop]).unwrap();
     bed.form_cluster(document);
     let messages = webhook(&bed, &authority);
-    let hook = format!("https://{}:{}/hook", bed.client().ipv4_address(SERVICE_SEGMENT), alerts::PORT);
-    bed.cluster.cli_ok("lb1", &["alert", "add", "ops", &hook, "--trust", &trust]).unwrap();
+    let hook =
+        format!("https://{}:{}/hook", bed.client().ipv4_address(SERVICE_SEGMENT), alerts::WEBHOOK_PORT);
+    bed.cluster.cli_expect_success("lb1", &["alert", "add", "ops", &hook, "--trust", &trust]).unwrap();
     ["lb1", "lb2"].iter().for_each(|node| start_failing_receiver(&bed, node));
     let mut command = browser_script_command(&bed, "console.cjs");
     command
@@ -260,7 +261,7 @@ fn two_thousand_services_are_shown_within_a_second() {
     let (page, first) = curl(&[&format!("{url}/")]);
     assert!(page.contains("Overview") && page.contains(">s1<"), "{page:.2000}");
     let begun = Instant::now();
-    let shown = bed.cluster.cli_ok(&owner, &["status"]).unwrap();
+    let shown = bed.cluster.cli_expect_success(&owner, &["status"]).unwrap();
     let status = begun.elapsed();
     println!("first page: {first:?}, {} bytes; status: {status:?}, {} bytes", page.len(), shown.stdout.len());
     assert!(first < TIME_LIMIT && status < TIME_LIMIT);

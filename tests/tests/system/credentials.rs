@@ -182,7 +182,7 @@ fn run_checks(checks: &[NamedCheck]) {
 #[test]
 fn admin_certificates_expire_and_can_be_withdrawn() {
     run_checks(&[
-        ("lifetime", check_lifetime),
+        ("lifetime", check_certificate_lifetime),
         ("revocation", check_revocation),
         ("CA reload", check_ca_reload),
     ]);
@@ -191,10 +191,10 @@ fn admin_certificates_expire_and_can_be_withdrawn() {
 #[test]
 fn roles_limit_what_callers_see_and_change() {
     run_checks(&[
-        ("role spelling", check_role_spelling),
-        ("removed protection", check_removed_protection),
-        ("hidden tokens", check_hidden_tokens),
-        ("pending custom rules", check_pending_custom_rules),
+        ("role spelling", check_role_name_parsing),
+        ("removed protection", check_removing_access_control),
+        ("hidden tokens", check_secrets_are_redacted),
+        ("pending custom rules", check_unconfirmed_rules_need_admin),
         ("connection limit", check_connection_limit),
     ]);
 }
@@ -207,7 +207,7 @@ fn check_connection_limit(site: &mut AdminSite) {
     assert!(serves_request(&mut admin), "a viewer displaced an admin");
 }
 
-fn check_lifetime(site: &mut AdminSite) {
+fn check_certificate_lifetime(site: &mut AdminSite) {
     let is_valid_in = |name: &str, days: u32| {
         let mut openssl = Command::new("openssl");
         openssl.args(["x509", "-noout", "-checkend", &(days * 86_400).to_string(), "-in", &site.path(name)]);
@@ -267,7 +267,10 @@ fn check_revocation(site: &mut AdminSite) {
     let cluster = &mut site.test_bed.cluster;
     let node_file = cluster.node_file_path("lb1").display().to_string();
     cluster
-        .cli_ok("lb1", &["backup", "create", &backup, "-c", &node_file, "--passphrase-file", &passphrase])
+        .cli_expect_success(
+            "lb1",
+            &["backup", "create", &backup, "-c", &node_file, "--passphrase-file", &passphrase],
+        )
         .unwrap();
     for node in cluster.node_names() {
         cluster.sigkill(&node);
@@ -277,7 +280,7 @@ fn check_revocation(site: &mut AdminSite) {
     cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
     site.wait_for_access(true, "alice", "lb1");
     let restore = ["backup", "restore", &backup, "--cluster-only", "--passphrase-file", &passphrase];
-    site.test_bed.cluster.cli_ok("lb1", &restore).unwrap();
+    site.test_bed.cluster.cli_expect_success("lb1", &restore).unwrap();
     site.run_cli_expecting(false, "alice", &["history"]);
     site.wait_for_access(false, "bob", "lb2");
 }
@@ -314,7 +317,7 @@ fn http_service_config(keys: &str) -> String {
     )
 }
 
-fn check_role_spelling(site: &mut AdminSite) {
+fn check_role_name_parsing(site: &mut AdminSite) {
     let read = |name: &str| fs::read_to_string(site.path(name)).unwrap();
     let ca =
         rcgen::Issuer::from_ca_cert_pem(&read("ca.crt"), rcgen::KeyPair::from_pem(&read("ca.key")).unwrap())
@@ -330,7 +333,7 @@ fn check_role_spelling(site: &mut AdminSite) {
     }
 }
 
-fn check_removed_protection(site: &mut AdminSite) {
+fn check_removing_access_control(site: &mut AdminSite) {
     let ca = CertificateAuthority::new("site CA");
     let (certificate, key) = ca.issue("shop", "shop.example").write(&site.tls_dir, "shop");
     site.run_cli_expecting(
@@ -359,7 +362,7 @@ fn check_removed_protection(site: &mut AdminSite) {
     }
 }
 
-fn check_hidden_tokens(site: &mut AdminSite) {
+fn check_secrets_are_redacted(site: &mut AdminSite) {
     let with_tokens = http_service_config(&format!(
         r#"
         health = {{ type = "http", headers = ["Authorization: s3cret-1"], path = "/?key=s3cret-2" }}
@@ -409,7 +412,7 @@ fn check_hidden_tokens(site: &mut AdminSite) {
     }
 }
 
-fn check_pending_custom_rules(site: &mut AdminSite) {
+fn check_unconfirmed_rules_need_admin(site: &mut AdminSite) {
     let rule = "http.haproxy = [\"http-request set-header X-Rule 1\"]";
     let pending = ["--confirm-within", "10m"];
     site.apply(true, "admin", &http_service_config(""), &[]);

@@ -6,17 +6,17 @@ use komainu_lab::cluster::{CONDITION_TIMEOUT, Cluster, wait_for};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::{RequestLoop, send_requests};
 use komainu_lab::traffic::stream::{StreamReport, StreamSpec, UdpStream};
-use komainu_lab::watch::ClaimKind;
+use komainu_lab::vip_monitor::ClaimKind;
 use komainu_tests::{
     DEATH_NOTICE_LOG, GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address, udp_echo_address,
     vip, web_document,
 };
 use nix::sys::signal::Signal;
 
-use crate::traffic::start_tolerant_web_cluster;
+use crate::traffic::start_web_with_lenient_checks;
 
 mod last_of_three;
-mod missed;
+mod missed_announcements;
 mod slow_disks;
 
 /// The maximum number of datagrams that may be lost to scheduling delays in a planned switchover.
@@ -26,7 +26,7 @@ const MEDIAN_OUTAGE_LIMIT: Duration = Duration::from_millis(300);
 /// Limit for any single outage. It allows for two failed elections on an overloaded machine.
 const MAX_OUTAGE: Duration = Duration::from_secs(3);
 /// Number of clients that wait for a slow backend. Each opens a new connection every 300 ms.
-const WAITING_CLIENTS: u32 = 100;
+const SLOW_REQUEST_CLIENT_COUNT: u32 = 100;
 const BACKEND_RESPONSE_DELAY: Duration = Duration::from_millis(300);
 /// The default of `lease_ms`.
 const DEFAULT_LEASE: Duration = Duration::from_millis(80);
@@ -42,7 +42,8 @@ impl LossByRound {
     fn add(&mut self, bed: &TestBed, report: &StreamReport, what: &str) {
         println!("{what}: {} of {} lost", report.lost(), report.sent);
         let account = report.gaps.first().map_or_else(String::new, |first| {
-            let around = bed.vip_claims().format_claims_around(first.started_at, Duration::from_millis(60));
+            let around =
+                bed.vip_claims().format_claims_near_time(first.started_at, Duration::from_millis(60));
             let drops = bed.cluster.running_nodes().into_iter().map(|name| match bed.cluster.status(&name) {
                 Ok(status) => format!("{name} dropped {:?}\n", status.drops),
                 Err(e) => format!("{name}: {e}\n"),
@@ -136,8 +137,10 @@ fn switchover_and_graceful_shutdown_lose_no_datagrams() {
         let before = bed.wait_for_owner();
         let stream = bed.start_udp_stream();
         match to {
-            None => bed.cluster.cli_ok("wit", &["switchover", GROUP_NAME]).unwrap(),
-            Some(to) => bed.cluster.cli_ok("wit", &["switchover", GROUP_NAME, "--to", to]).unwrap(),
+            None => bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME]).unwrap(),
+            Some(to) => {
+                bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME, "--to", to]).unwrap()
+            }
         };
         let after = match to {
             None => bed.wait_for_owner_other_than(&before),
@@ -171,7 +174,7 @@ fn switchover_and_graceful_shutdown_lose_no_datagrams() {
 /// During a switchover the old owner still forwards some requests, while their responses return
 /// through the new owner.
 fn slow_requests_survive_a_switchover() {
-    let bed = start_tolerant_web_cluster();
+    let bed = start_web_with_lenient_checks();
     for _ in 0..2 {
         let before = bed.wait_for_owner();
         let start = || {
@@ -179,10 +182,10 @@ fn slow_requests_survive_a_switchover() {
             RequestLoop::start_for_path("/after/300", bed.client(), http_address(0), every, RESPONSE_TIMEOUT)
         };
         // Stagger the clients so that requests start throughout the switchover.
-        let paced =
-            (0..WAITING_CLIENTS).inspect(|_| std::thread::sleep(BACKEND_RESPONSE_DELAY / WAITING_CLIENTS));
+        let paced = (0..SLOW_REQUEST_CLIENT_COUNT)
+            .inspect(|_| std::thread::sleep(BACKEND_RESPONSE_DELAY / SLOW_REQUEST_CLIENT_COUNT));
         let patient: Vec<RequestLoop> = paced.map(|_| start()).collect();
-        bed.cluster.cli_ok("wit", &["switchover", GROUP_NAME]).unwrap();
+        bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME]).unwrap();
         bed.wait_for_owner_other_than(&before);
         patient.iter().for_each(RequestLoop::request_stop);
         for counts in patient.into_iter().map(RequestLoop::stop) {
@@ -265,7 +268,7 @@ fn partitioned_owner_stops_serving_when_its_lease_expires() {
     assert!(
         last < taken,
         "{owner} answered after {other} had taken over:\n{}",
-        claim_log.format_claims_around(taken, DEFAULT_LEASE)
+        claim_log.format_claims_near_time(taken, DEFAULT_LEASE)
     );
     assert!(
         last <= cut + DEFAULT_LEASE + TIMING_TOLERANCE,
@@ -400,13 +403,13 @@ fn paused_owner_is_replaced_and_does_not_serve_after_it_resumes() {
     assert!(
         last < taken,
         "{owner} answered after {other} had taken over:\n{}",
-        claim_log.format_claims_around(taken, DEFAULT_LEASE)
+        claim_log.format_claims_near_time(taken, DEFAULT_LEASE)
     );
     assert_eq!(
         claim_log.count_claims_since(&owner, resumed_at),
         0,
         "{}",
-        claim_log.format_claims_around(resumed_at, TIMING_TOLERANCE)
+        claim_log.format_claims_near_time(resumed_at, TIMING_TOLERANCE)
     );
     let report = pinned_stream.stop();
     let silence = report.gaps.last().expect("the paused owner should have stopped forwarding");
@@ -417,7 +420,7 @@ fn paused_owner_is_replaced_and_does_not_serve_after_it_resumes() {
     );
     assert!(stream.wait_for_replies(300, CONDITION_TIMEOUT));
     // The resumed node answers for the VIP again once it owns the group again.
-    bed.cluster.cli_ok("wit", &["switchover", GROUP_NAME, "--to", &owner]).unwrap();
+    bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME, "--to", &owner]).unwrap();
     wait_for("the group to move back", CONDITION_TIMEOUT, || {
         let now = bed.wait_for_owner();
         if now == owner { Ok(()) } else { Err(now) }

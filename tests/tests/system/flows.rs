@@ -23,11 +23,11 @@ use socket2::{Domain, SockRef, Socket, Type};
 
 use crate::traffic::{
     MODES, TOPOLOGY_WITH_INSIDE_AND_ROUTER, all_modes_document, ports_for_mode, wait_for_all_modes,
-    wait_for_backends, with_all_checks_tolerant,
+    wait_for_backends, with_lenient_health_checks,
 };
 
 /// The port of the backends that respond slowly.
-const JOB_SERVER_PORT: u16 = 9001;
+const SLOW_BACKEND_PORT: u16 = 9001;
 
 /// A TCP server that passes each connection to a handler. It stops when dropped.
 struct TcpServer {
@@ -96,7 +96,7 @@ fn each_backend_sees_the_snat_address_of_its_own_network() {
             }
             document = document.with_service(service);
         }
-        with_all_checks_tolerant(document)
+        with_lenient_health_checks(document)
     };
     let bed = TestBed::start(MachineUsage::Shared, topology, document);
     for family in [0, 1] {
@@ -154,15 +154,15 @@ fn assert_snat_ports_are_not_reused_during_time_wait(bed: &TestBed) {
 }
 
 /// How long the backend takes to process a job.
-const JOB_DURATION: Duration = Duration::from_secs(25);
+const SLOW_RESPONSE_DELAY: Duration = Duration::from_secs(25);
 
 /// Reads until the client half-closes, waits, and responds in two parts. The second part is sent
 /// after the first was acknowledged.
-fn serve_job(mut stream: TcpStream) {
+fn serve_slow_request(mut stream: TcpStream) {
     std::thread::spawn(move || -> io::Result<()> {
         let mut job = String::new();
         stream.read_to_string(&mut job)?;
-        sleep(JOB_DURATION);
+        sleep(SLOW_RESPONSE_DELAY);
         stream.write_all(job.as_bytes())?;
         sleep(Duration::from_secs(1));
         stream.write_all(b" done")
@@ -173,7 +173,7 @@ fn serve_job(mut stream: TcpStream) {
 /// because half-closed connections expired after 20 s. Other connections open and close while the
 /// jobs are pending.
 fn half_closed_connections_stay_tracked_and_snat_ports_are_not_reused_in_time_wait() {
-    let port = |mode: &str, i: usize| if mode == "dsr" { JOB_SERVER_PORT } else { 9100 + i as u16 };
+    let port = |mode: &str, i: usize| if mode == "dsr" { SLOW_BACKEND_PORT } else { 9100 + i as u16 };
     let document = |lab: &Lab| {
         let mut short = standard::standard_service(
             lab,
@@ -196,7 +196,7 @@ fn half_closed_connections_stay_tracked_and_snat_ports_are_not_reused_in_time_wa
                     port(mode, i),
                     "tcp",
                     mode,
-                    JOB_SERVER_PORT,
+                    SLOW_BACKEND_PORT,
                 );
                 // With round robin, a connection that is no longer tracked goes to a different
                 // backend.
@@ -204,11 +204,11 @@ fn half_closed_connections_stay_tracked_and_snat_ports_are_not_reused_in_time_wa
                     .with_service(Service { extra_toml: "scheduler = \"round_robin\"".into(), ..service });
             }
         }
-        with_all_checks_tolerant(document)
+        with_lenient_health_checks(document)
     };
     let bed = TestBed::start(MachineUsage::MostlyIdle, TOPOLOGY_WITH_INSIDE_AND_ROUTER, document);
     let _servers = ["be1", "be2", "be3", "bi1", "bi2"]
-        .map(|name| TcpServer::start(bed.host(name), JOB_SERVER_PORT, serve_job));
+        .map(|name| TcpServer::start(bed.host(name), SLOW_BACKEND_PORT, serve_slow_request));
     let all = MODES.into_iter().enumerate().flat_map(|(i, mode)| [0, 1].map(|family| (i, mode, family)));
     // The owner rejects clients until it has installed the tables in which the backends are up.
     for (i, mode, family) in all.clone() {
@@ -225,7 +225,7 @@ fn half_closed_connections_stay_tracked_and_snat_ports_are_not_reused_in_time_wa
             let at = SocketAddr::from((vip(family), port(mode, i)));
             let client = bed.client().spawn_thread("client", move || -> io::Result<String> {
                 let mut stream = TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT)?;
-                stream.set_read_timeout(Some(JOB_DURATION + RESPONSE_TIMEOUT))?;
+                stream.set_read_timeout(Some(SLOW_RESPONSE_DELAY + RESPONSE_TIMEOUT))?;
                 stream.write_all(b"job")?;
                 stream.shutdown(Shutdown::Write)?;
                 let mut answer = String::new();
@@ -293,7 +293,7 @@ fn allow_and_deny_lists_restrict_clients() {
     let document = |lab: &Lab| {
         let [v4, v6] = addr::remote_addresses(addr::CLIENT_HOST_NUMBER);
         let start = Document::default().with_group(standard::web_group(lab));
-        with_all_checks_tolerant(all_modes_document(lab)).services().iter().cloned().fold(
+        with_lenient_health_checks(all_modes_document(lab)).services().iter().cloned().fold(
             start,
             |document, service| {
                 let (all, far) = if service.address.is_ipv4() { ("0.0.0.0/0", v4) } else { ("::/0", v6) };
@@ -331,7 +331,7 @@ fn connection_rate_limit_affects_only_the_offending_client() {
     const CLIENT_RATE_LIMIT: u32 = 20;
     let document = |lab: &Lab| {
         let start = Document::default().with_group(standard::web_group(lab));
-        with_all_checks_tolerant(all_modes_document(lab)).services().iter().cloned().fold(
+        with_lenient_health_checks(all_modes_document(lab)).services().iter().cloned().fold(
             start,
             |document, service| {
                 document.with_service(Service {
@@ -367,7 +367,7 @@ fn inside_vip_has_the_router_flag_in_every_neighbour_advertisement() {
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, TOPOLOGY_WITH_INSIDE_AND_ROUTER);
     let file = bed.cluster.lab.dir().join("inside.pcap");
     let capture = Capture::start(&bed.cluster.lab, INSIDE_SEGMENT, &file).unwrap();
-    bed.form_cluster(|lab| with_all_checks_tolerant(all_modes_document(lab)));
+    bed.form_cluster(|lab| with_lenient_health_checks(all_modes_document(lab)));
     let at = SocketAddr::from((vip(1), ports_for_mode("nat-transparent").0));
     wait_for_backends(bed.client(), at, 2);
     // Force new neighbour solicitations. Those sent before the VIP had an owner may have been
@@ -409,7 +409,7 @@ fn shared_source_ip_hash_selects_the_same_backend_in_all_services() {
         for service in document.services_mut() {
             service.extra_toml += "scheduler = \"source_ip_shared\"\n";
         }
-        with_all_checks_tolerant(document)
+        with_lenient_health_checks(document)
     });
     bed.send_requests_until("the owner to install its tables", |counts| counts.failed == 0);
     let mut servers = std::collections::BTreeSet::new();
@@ -445,7 +445,7 @@ fn drain_finishes_despite_a_continuous_udp_flow() {
         found.map(|b| format!("echo/{}", b.name)).ok_or_else(|| format!("{echo:?}"))
     };
     let server = wait_for("the stream's backend to be listed", CONDITION_TIMEOUT, server).unwrap();
-    bed.cluster.cli_ok("lb1", &["backend", "drain", &server, "--wait"]).unwrap();
+    bed.cluster.cli_expect_success("lb1", &["backend", "drain", &server, "--wait"]).unwrap();
     wait_for("another backend to respond", CONDITION_TIMEOUT, || match stream.report() {
         report if report.per_backend.len() == 2 => Ok(()),
         report => Err(format!("{report:?}")),

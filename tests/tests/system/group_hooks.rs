@@ -15,7 +15,7 @@ const BALANCERS: [&str; 2] = ["lb1", "lb2"];
 
 /// Logs its arguments and reason, or a line that starts with `wrong`. It hangs once, in a child
 /// process, if the file `hang` exists.
-const SCRIPT: &str = r#"#!/bin/sh
+const HOOK_SCRIPT: &str = r#"#!/bin/sh
 cd "$(dirname "$0")" || exit
 echo $PPID > runner
 exec 9> lock
@@ -40,7 +40,7 @@ fn install_hooks(bed: &TestBed, node: &str) {
     let [gain, loss] = ["gain", "loss"].map(|event| hook_file(bed, node, event));
     fs::create_dir(gain.parent().unwrap()).unwrap();
     for script in [&gain, &loss] {
-        fs::write(script, SCRIPT).unwrap();
+        fs::write(script, HOOK_SCRIPT).unwrap();
         fs::set_permissions(script, fs::Permissions::from_mode(0o755)).unwrap();
     }
     let table = format!("[hooks]\non_gain = {gain:?}\non_loss = {loss:?}\ntimeout_ms = 3000\n");
@@ -55,12 +55,12 @@ fn wait_for_hook(bed: &TestBed, node: &str, part: &str) {
     .unwrap();
 }
 
-fn loss_line(epoch: u64, reason: &str) -> String {
+fn loss_hook_log_line(epoch: u64, reason: &str) -> String {
     format!("loss {GROUP_NAME} {epoch} {reason}\n")
 }
 
 /// Waits until `node` owns the group and its gain hook has started, and returns the epoch.
-fn wait_for_gain(bed: &TestBed, node: &str) -> u64 {
+fn wait_for_gain_hook(bed: &TestBed, node: &str) -> u64 {
     let is_owner = |status: &Status| status.owner(GROUP_NAME) == Some(node);
     bed.cluster.wait_for_status(node, "the node to own the group", CONDITION_TIMEOUT, is_owner).unwrap();
     let epoch = bed.cluster.status(node).unwrap().group(GROUP_NAME).unwrap().epoch;
@@ -69,7 +69,7 @@ fn wait_for_gain(bed: &TestBed, node: &str) -> u64 {
 }
 
 fn switch_over(bed: &TestBed, to: &str) {
-    bed.cluster.cli_ok("wit", &["switchover", GROUP_NAME, "--to", to]).unwrap();
+    bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME, "--to", to]).unwrap();
 }
 
 fn restart(bed: &mut TestBed, node: &str) {
@@ -101,51 +101,51 @@ fn gain_and_loss_hooks_run_on_switchover_pause_crash_and_shutdown() {
     BALANCERS.iter().for_each(|node| install_hooks(&bed, node));
     let first = bed.form_cluster(web_document);
     let second = bed.other_balancer(&first);
-    let epoch = wait_for_gain(&bed, &first);
+    let epoch = wait_for_gain_hook(&bed, &first);
     assert_eq!(read_hook_file(&bed, &first, "vips"), format!("{} {}\n", vip(0), vip(1)));
     wait_for_hook(&bed, &second, " start\n");
 
     // A hook that hangs is killed with its child, and the node keeps the group.
     fs::write(hook_file(&bed, &second, "hang"), "").unwrap();
     switch_over(&bed, &second);
-    wait_for_hook(&bed, &first, &loss_line(epoch, "moved"));
-    let epoch = wait_for_gain(&bed, &second);
+    wait_for_hook(&bed, &first, &loss_hook_log_line(epoch, "moved"));
+    let epoch = wait_for_gain_hook(&bed, &second);
     let has_timed_out = |s: &Status| s.warning("hook_failed").is_some_and(|w| w.text.contains("timed out"));
     bed.cluster.wait_for_status(&second, "the hook to time out", CONDITION_TIMEOUT, has_timed_out).unwrap();
     let child: i32 = read_hook_file(&bed, &second, "child").trim().parse().unwrap();
     let is_gone = || if process_exists(child) { Err("it is running".to_owned()) } else { Ok(()) };
     wait_for("the hook's child to be killed", CONDITION_TIMEOUT, is_gone).unwrap();
-    assert_eq!(wait_for_gain(&bed, &second), epoch);
+    assert_eq!(wait_for_gain_hook(&bed, &second), epoch);
 
     // The group returns while the loss hook hangs, so the gain hook has to wait.
     fs::write(hook_file(&bed, &second, "hang"), "").unwrap();
     switch_over(&bed, &first);
-    wait_for_hook(&bed, &second, &loss_line(epoch, "moved"));
-    wait_for_gain(&bed, &first);
+    wait_for_hook(&bed, &second, &loss_hook_log_line(epoch, "moved"));
+    wait_for_gain_hook(&bed, &first);
     switch_over(&bed, &second);
     assert_eq!(bed.wait_for_owner_other_than(&first), second);
-    let epoch = wait_for_gain(&bed, &second);
+    let epoch = wait_for_gain_hook(&bed, &second);
     let is_cleared = |s: &Status| !s.has_warning("hook_failed");
     bed.cluster.wait_for_status(&second, "the warning to end", CONDITION_TIMEOUT, is_cleared).unwrap();
 
     // The loss hook runs while the daemon is still paused.
     bed.cluster.signal(&second, Signal::SIGSTOP);
-    wait_for_hook(&bed, &second, &loss_line(epoch, "expired"));
-    let epoch = wait_for_gain(&bed, &first);
+    wait_for_hook(&bed, &second, &loss_hook_log_line(epoch, "expired"));
+    let epoch = wait_for_gain_hook(&bed, &first);
     bed.cluster.signal(&second, Signal::SIGCONT);
     bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
     assert_eq!(bed.wait_for_owner(), first);
 
     // After a crash, the loss hook runs without a restart.
     bed.cluster.sigkill(&first);
-    wait_for_hook(&bed, &first, &loss_line(epoch, "crash"));
-    let epoch = wait_for_gain(&bed, &second);
+    wait_for_hook(&bed, &first, &loss_hook_log_line(epoch, "crash"));
+    let epoch = wait_for_gain_hook(&bed, &second);
     restart(&mut bed, &first);
 
     // After a power failure, the next start runs it.
     kill_with_hook_runner(&mut bed, &second);
-    let lost_at_next_start = loss_line(epoch, "crash");
-    let epoch = wait_for_gain(&bed, &first);
+    let lost_at_next_start = loss_hook_log_line(epoch, "crash");
+    let epoch = wait_for_gain_hook(&bed, &first);
     assert!(!read_hook_file(&bed, &second, "log").contains(&lost_at_next_start));
     restart(&mut bed, &second);
     wait_for_hook(&bed, &second, &lost_at_next_start);
@@ -153,15 +153,19 @@ fn gain_and_loss_hooks_run_on_switchover_pause_crash_and_shutdown() {
     // A clean stop waits for the loss hook.
     assert!(bed.cluster.terminate(&first, CONDITION_TIMEOUT).unwrap().success());
     let log = read_hook_file(&bed, &first, "log");
-    assert!(log.ends_with(&loss_line(epoch, "stop")), "{log}");
+    assert!(log.ends_with(&loss_hook_log_line(epoch, "stop")), "{log}");
 
     // If systemd has killed all processes of the service, its `ExecStopPost` command runs the hook.
-    let epoch = wait_for_gain(&bed, &second);
+    let epoch = wait_for_gain_hook(&bed, &second);
     kill_with_hook_runner(&mut bed, &second);
     let node_file = bed.cluster.node_file_path(&second).to_str().unwrap();
     let output = bed.cluster.cli_offline(&second, &["cleanup", "-c", node_file]).unwrap();
     let log = read_hook_file(&bed, &second, "log");
-    assert!(output.status.success() && log.ends_with(&loss_line(epoch, "crash")), "{}\n{log}", output.stderr);
+    assert!(
+        output.status.success() && log.ends_with(&loss_hook_log_line(epoch, "crash")),
+        "{}\n{log}",
+        output.stderr
+    );
 
     BALANCERS.iter().for_each(|node| assert_hooks_alternate(&read_hook_file(&bed, node, "log")));
 }

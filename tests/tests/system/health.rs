@@ -96,7 +96,7 @@ fn failover_works_when_no_node_reaches_the_gateway() {
     wait_for_eligibility(&bed, false);
     let owner = bed.wait_for_owner();
     let other = bed.other_balancer(&owner);
-    bed.cluster.cli_ok("wit", &["switchover", GROUP_NAME, "--to", &other]).unwrap();
+    bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME, "--to", &other]).unwrap();
     assert_eq!(bed.wait_for_owner_other_than(&owner), other);
     bed.cluster.sigkill(&other);
     assert_eq!(bed.wait_for_owner_other_than(&other), owner);

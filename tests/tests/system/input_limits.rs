@@ -25,7 +25,7 @@ const MAX_TOML_LEN: usize = 8 << 20;
 pub const ADMIN_ADDRESS: &str = "127.0.0.1:7801";
 
 /// The configuration of an [`ApiCluster`]. These tests send no traffic, so it has no health checks.
-const APPLIED_TOML: &str = r#"
+const INITIAL_CONFIG_TOML: &str = r#"
 [[group]]
 name = "web"
 vips = ["192.0.2.100"]
@@ -98,7 +98,7 @@ impl ApiCluster {
         }
         bed.cluster.start_all().unwrap();
         bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
-        bed.cluster.try_apply("lb1", APPLIED_TOML).unwrap().require_success("apply").unwrap();
+        bed.cluster.try_apply("lb1", INITIAL_CONFIG_TOML).unwrap().require_success("apply").unwrap();
         let owner = bed.wait_for_owner();
         ApiCluster { test_bed: bed, owner, certificate_dir: dir }
     }
@@ -176,10 +176,10 @@ impl ApiCluster {
 
 /// Returns `prefix`, as many copies of `unit` as fit into `len` bytes, and `suffix`.
 fn repeat_to_length(len: usize, prefix: &str, unit: &str, suffix: &str) -> Vec<u8> {
-    repeat_between((len - prefix.len() - suffix.len()) / unit.len(), prefix, unit, suffix)
+    repeat_with_prefix_and_suffix((len - prefix.len() - suffix.len()) / unit.len(), prefix, unit, suffix)
 }
 
-fn repeat_between(count: usize, prefix: &str, unit: &str, suffix: &str) -> Vec<u8> {
+fn repeat_with_prefix_and_suffix(count: usize, prefix: &str, unit: &str, suffix: &str) -> Vec<u8> {
     [prefix, &unit.repeat(count), suffix].concat().into_bytes()
 }
 
@@ -215,20 +215,32 @@ fn hostile_inputs() -> Vec<(&'static str, RequestFormat, Vec<u8>, &'static str)>
     let copied = format!(
         r#"{services}{{"name":"s","vip":"198.51.100.1","vips":[{many_vips}"::2"],"port":1,"mode":"nat","health":{{"body":""#
     );
-    let addresses = |count| repeat_between(count, "[[group]]\nname = \"g\"\nvips = [", "\"10.0.0.1\",", "]");
+    let addresses = |count| {
+        repeat_with_prefix_and_suffix(count, "[[group]]\nname = \"g\"\nvips = [", "\"10.0.0.1\",", "]")
+    };
     let long_name = repeat_to_length(toml, "[[group]]\n", "k", " = 1\n");
     let everything = numbered_lines(60_000, |i| format!("t{i}.a=[1,1,1,1,1,1]\n")) + &"\n".repeat(400_000);
     vec![
         ("empty services", Json, repeat_to_length(request, services, "{},", "{}]}}"), "32768 objects"),
-        ("empty services within the limit", Json, repeat_between(32_000, services, "{},", "{}]}}"), "vip"),
+        (
+            "empty services within the limit",
+            Json,
+            repeat_with_prefix_and_suffix(32_000, services, "{},", "{}]}}"),
+            "vip",
+        ),
         ("empty strings", Json, repeat_to_length(request, vips, "\"\",", "\"\"]}]}}"), "500000 values"),
         (
             "addresses within the limit",
             Json,
-            repeat_between(499_000, vips, "\"::2\",", "\"::2\"]}]}}"),
+            repeat_with_prefix_and_suffix(499_000, vips, "\"::2\",", "\"::2\"]}]}}"),
             "at most 256",
         ),
-        ("deep nesting", Json, repeat_between(400_000, r#"{"document":"#, "[", ""), "recursion limit"),
+        (
+            "deep nesting",
+            Json,
+            repeat_with_prefix_and_suffix(400_000, r#"{"document":"#, "[", ""),
+            "recursion limit",
+        ),
         ("long key", Json, repeat_to_length(request, "{\"", "k", "\":1}"), "not a known field"),
         ("long string", Json, repeat_to_length(request, &format!("{vips}\""), "1", "\"]}]}}"), "not an IPv4"),
         (
@@ -268,7 +280,7 @@ fn hostile_inputs() -> Vec<(&'static str, RequestFormat, Vec<u8>, &'static str)>
         (
             "an error in each entry",
             Toml,
-            repeat_between(32_000, "", "[[service]]\n", ""),
+            repeat_with_prefix_and_suffix(32_000, "", "[[service]]\n", ""),
             "stopped after 100 errors",
         ),
         (
@@ -281,13 +293,13 @@ fn hostile_inputs() -> Vec<(&'static str, RequestFormat, Vec<u8>, &'static str)>
         (
             "one letter per line within the limit",
             Toml,
-            repeat_between(490_000, "", "a\n", ""),
+            repeat_with_prefix_and_suffix(490_000, "", "a\n", ""),
             "stopped after 100 errors",
         ),
         ("addresses", Toml, addresses(700_000), "too large"),
         ("addresses within the limit", Toml, addresses(490_000), "at most 256"),
         ("all limits at once", Toml, everything.into(), "stopped after 100 errors"),
-        ("deep nesting", Toml, repeat_between(120_000, "group = ", "[", ""), "recurs"),
+        ("deep nesting", Toml, repeat_with_prefix_and_suffix(120_000, "group = ", "[", ""), "recurs"),
         ("long key", Toml, long_name, "not a known key"),
         (
             "long string",

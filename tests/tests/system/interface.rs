@@ -5,7 +5,7 @@ use std::process::Command;
 use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::traffic::http::send_requests;
-use komainu_lab::watch::ClaimKind;
+use komainu_lab::vip_monitor::ClaimKind;
 use komainu_tests::{
     GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address, udp_echo_address, vip,
 };
@@ -14,7 +14,9 @@ use komainu_tests::{
 /// node's health checks pass again.
 fn switch_over_when_ready(bed: &TestBed, node: &str) {
     wait_for("the node to accept the group", CONDITION_TIMEOUT, || {
-        bed.cluster.cli_ok("wit", &["switchover", GROUP_NAME, "--to", node]).map_err(|e| e.to_string())
+        bed.cluster
+            .cli_expect_success("wit", &["switchover", GROUP_NAME, "--to", node])
+            .map_err(|e| e.to_string())
     })
     .unwrap();
 }

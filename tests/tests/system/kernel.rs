@@ -12,11 +12,11 @@ use komainu_lab::traffic::stream::{StreamSpec, UdpStream};
 use komainu_lab::{Lab, standard};
 use komainu_packet::lane::DataPathKind;
 use komainu_tests::{
-    GROUP_NAME, MachineUsage, RELAXED_LEASE, RunPermit, TestBed, site, udp_echo_address, vip, web_document,
-    with_data_path,
+    GROUP_NAME, MachineUsage, RELAXED_LEASE, RunPermit, TestBed, http_service, udp_echo_address, vip,
+    web_document, with_data_path,
 };
 
-use crate::standby::{METRICS_ADDRESS, metric_value};
+use crate::flow_sync::{METRICS_ADDRESS, metric_value};
 
 /// Tolerance added to the lease duration for a busy machine.
 const TIMING_TOLERANCE: Duration = Duration::from_millis(150);
@@ -74,7 +74,7 @@ fn status_and_check_commands_explain_the_choice_of_data_path() {
     let node = cluster.status("lb1").unwrap().node;
     assert_eq!((node.lane.as_str(), node.lane_mode.as_str()), ("tc", "tcx"));
     assert!(node.lane_reason.contains("offloads"), "{node:?}");
-    let shown = cluster.cli_ok("lb1", &["status", "--all"]).unwrap().stdout;
+    let shown = cluster.cli_expect_success("lb1", &["status", "--all"]).unwrap().stdout;
     assert!(shown.contains(&node.lane_reason), "{shown}");
 }
 
@@ -102,7 +102,7 @@ fn restarted_daemon_forwards_in_the_kernel_again() {
                     s.cluster.members.iter().any(|m| m.name == owner && m.fit == Some(true))
                 })
                 .unwrap();
-            bed.cluster.cli_ok("wit", &["switchover", GROUP_NAME, "--to", &owner]).unwrap();
+            bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME, "--to", &owner]).unwrap();
             assert_eq!(bed.wait_for_owner_other_than(&bed.other_balancer(&owner)), owner);
             stream.stop();
             let stream = bed.start_udp_stream();
@@ -122,7 +122,8 @@ fn restarted_daemon_forwards_in_the_kernel_again() {
 fn tc_program_forwards_local_proxy_traffic_without_user_space() {
     const HOST: &str = "shop.example";
     let document = |lab: &Lab| {
-        let family = |family, name| site::https_service(lab, name, family, "hosts = [\"shop.example\"]");
+        let family =
+            |family, name| http_service::https_service(lab, name, family, "hosts = [\"shop.example\"]");
         Document::default()
             .with_group(standard::web_group(lab))
             .with_service(family(0, "shop"))
@@ -136,7 +137,7 @@ fn tc_program_forwards_local_proxy_traffic_without_user_space() {
         }
     };
     with_data_path(DataPathKind::Tc, || {
-        let (bed, _) = site::start_cluster(&[HOST], metrics, document);
+        let (bed, _) = http_service::start_cluster(&[HOST], metrics, document);
         let owner = bed.wait_for_owner();
         let frames = || {
             let count = |way| {
@@ -152,7 +153,7 @@ fn tc_program_forwards_local_proxy_traffic_without_user_space() {
         std::fs::write(&file, pattern::bytes_at(0, 500_000)).unwrap();
         for family in 0..2 {
             let transfer = || {
-                site::assert_response_ends_with(
+                http_service::assert_response_ends_with(
                     &bed,
                     vip(family),
                     "https://shop.example/bytes/10000000",
@@ -160,7 +161,7 @@ fn tc_program_forwards_local_proxy_traffic_without_user_space() {
                     "\n200 2 ",
                 );
                 let upload = ["-T", &file.display().to_string()];
-                site::assert_response_ends_with(
+                http_service::assert_response_ends_with(
                     &bed,
                     vip(family),
                     "https://shop.example/bytes",

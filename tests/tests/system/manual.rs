@@ -9,7 +9,7 @@ use komainu_lab::standard::BACKEND_HTTP_PORT;
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::{MachineUsage, TestBed, site, vip};
+use komainu_tests::{MachineUsage, TestBed, http_service, vip};
 
 const TUTORIAL_PAGE: &str = include_str!("../../../docs/tutorial.md");
 const KEEPALIVED_MIGRATION_PAGE: &str = include_str!("../../../docs/migrate-keepalived.md");
@@ -102,9 +102,11 @@ fn apply_example(bed: &mut TestBed, page: &str) {
     let authority = CertificateAuthority::new("example CA");
     let dir = bed.cluster.lab.dir();
     let certificate = dir.join("www.pem");
-    fs::write(dir.join(site::CA_FILE), authority.certificate_pem()).unwrap();
-    fs::write(&certificate, site::issue_pem_bundle(&authority, HOST, HOST)).unwrap();
-    bed.cluster.cli_ok("lb1", &["certificate", "add", "www", certificate.to_str().unwrap()]).unwrap();
+    fs::write(dir.join(http_service::CA_FILE), authority.certificate_pem()).unwrap();
+    fs::write(&certificate, http_service::issue_pem_bundle(&authority, HOST, HOST)).unwrap();
+    bed.cluster
+        .cli_expect_success("lb1", &["certificate", "add", "www", certificate.to_str().unwrap()])
+        .unwrap();
 
     let (_, rest) = page.split_once("```toml\n").unwrap();
     let (example, _) = rest.split_once("```").unwrap();
@@ -118,7 +120,7 @@ fn run_tutorial_command(bed: &TestBed, command: &str) {
         TUTORIAL_PAGE.contains(&format!("komainu {command}\n")),
         "the tutorial lacks `komainu {command}`"
     );
-    bed.cluster.cli_ok("lb1", &command.split(' ').collect::<Vec<_>>()).unwrap();
+    bed.cluster.cli_expect_success("lb1", &command.split(' ').collect::<Vec<_>>()).unwrap();
 }
 
 /// Waits until a round of requests for `url` is answered by exactly the `expected` lab servers,
@@ -128,7 +130,7 @@ fn wait_for_backends(bed: &TestBed, url: &str, curl_options: &[&str], expected: 
     wait_for(&format!("responses for {url} from {expected:?}"), CONDITION_TIMEOUT, || {
         let mut seen = BTreeSet::new();
         for _ in 0..REQUESTS_PER_ROUND {
-            let response = site::curl(bed, vip(0), url, curl_options)?;
+            let response = http_service::curl(bed, vip(0), url, curl_options)?;
             seen.insert(response.lines().next().unwrap_or_default().to_owned());
         }
         if seen == expected { Ok(()) } else { Err(format!("responses came from {seen:?}")) }
@@ -138,7 +140,7 @@ fn wait_for_backends(bed: &TestBed, url: &str, curl_options: &[&str], expected: 
 
 /// Asserts that HTTP is redirected to HTTPS, and that HTTPS responses set the persistence cookie.
 fn assert_redirect_and_cookie(bed: &TestBed) {
-    site::assert_response_ends_with(bed, vip(0), HTTP_URL, &[], HTTPS_URL);
-    let response = site::curl(bed, vip(0), HTTPS_URL, &["--include"]).unwrap();
+    http_service::assert_response_ends_with(bed, vip(0), HTTP_URL, &[], HTTPS_URL);
+    let response = http_service::curl(bed, vip(0), HTTPS_URL, &["--include"]).unwrap();
     assert!(response.to_ascii_lowercase().contains("set-cookie: server="), "{response}");
 }

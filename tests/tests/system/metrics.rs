@@ -10,7 +10,7 @@ use komainu_lab::topology::StandardTopology;
 use komainu_tests::openmetrics::{self, SeriesValues};
 use komainu_tests::{MachineUsage, TestBed, web_document};
 
-use crate::standby::METRICS_ADDRESS;
+use crate::flow_sync::METRICS_ADDRESS;
 
 const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0";
 

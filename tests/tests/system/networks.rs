@@ -21,7 +21,7 @@ use komainu_packet::segment::SegmentProbe;
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, web_document, with_tolerant_checks};
 
-use crate::standby::wait_for_flow_sync;
+use crate::flow_sync::wait_for_flow_sync;
 use crate::traffic::{MODES, ports_for_mode, wait_for_backends};
 
 /// Maps a host number to its IPv4 and IPv6 addresses on one network.

@@ -14,7 +14,7 @@ use komainu_lab::cluster::document::{Group, Service};
 use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, Status, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, ECHO_PORT, HTTP_PORT};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology, addr};
-use komainu_lab::traffic::crowd::ConnectionPool;
+use komainu_lab::traffic::connection_pool::ConnectionPool;
 use komainu_lab::traffic::http;
 use komainu_lab::traffic::stream::{StreamSpec, UdpStream};
 use komainu_packet::lane::DataPathKind;
@@ -135,7 +135,7 @@ fn wait_for_addresses_at(cloud: &SimulatedCloud, group: &str, at: &str) {
 }
 
 fn switch_over_group(bed: &TestBed, group: &str, to: &str) {
-    bed.cluster.cli_ok("wit", &["switchover", group, "--to", to]).unwrap();
+    bed.cluster.cli_expect_success("wit", &["switchover", group, "--to", to]).unwrap();
     bed.cluster
         .wait_for_status(to, "the new owner to take over", CONDITION_TIMEOUT, |s| s.owner(group) == Some(to))
         .unwrap();

@@ -5,16 +5,16 @@ use std::time::{Duration, Instant};
 
 use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
-use komainu_lab::watch::ClaimLog;
+use komainu_lab::vip_monitor::ClaimLog;
 use komainu_tests::{
     DEATH_NOTICE_LOG, GROUP_NAME, LONG_LEASE_TIMING, MachineUsage, TestBed, toml_with_extra_service, vip,
     web_document,
 };
 
 /// A wait that is longer than a node takes to enter standalone mode automatically.
-const PAST_STANDALONE_DELAY: Duration = Duration::from_secs(2);
+const STANDALONE_MODE_WAIT: Duration = Duration::from_secs(2);
 /// Time limit for ending a split brain once the two nodes exchange heartbeats again.
-const SPLIT_BRAIN_LIMIT: Duration = Duration::from_secs(1);
+const MAX_SPLIT_BRAIN_DURATION: Duration = Duration::from_secs(1);
 
 fn start_pair(policy: &str) -> TestBed {
     start_pair_with_timing(policy, "")
@@ -203,7 +203,7 @@ fn cluster_network_partition_alone_causes_no_failover() {
     let stream = bed.start_udp_stream();
     let begun = Instant::now();
     partition_balancers(&bed, &[CLUSTER_SEGMENT]);
-    std::thread::sleep(PAST_STANDALONE_DELAY);
+    std::thread::sleep(STANDALONE_MODE_WAIT);
     assert!(stream.wait_for_replies(300, CONDITION_TIMEOUT), "{:?}", stream.report());
     for node in ["lb1", "lb2"] {
         assert!(!bed.cluster.status(node).unwrap().cluster.solo, "{node}");
@@ -251,14 +251,14 @@ fn split_brain_ends_within_a_second_and_no_change_is_lost() {
         last.saturating_duration_since(healed)
     );
     assert!(
-        last <= healed + SPLIT_BRAIN_LIMIT,
+        last <= healed + MAX_SPLIT_BRAIN_DURATION,
         "{}",
-        claim_log.format_claims_around(last, Duration::from_millis(50))
+        claim_log.format_claims_near_time(last, Duration::from_millis(50))
     );
     let announced = claim_log
         .announcements(&winner, vip(0))
         .iter()
-        .any(|c| c.received_at >= healed && c.received_at <= healed + SPLIT_BRAIN_LIMIT);
+        .any(|c| c.received_at >= healed && c.received_at <= healed + MAX_SPLIT_BRAIN_DURATION);
     assert!(announced, "{winner} did not announce the VIP");
 
     // The changes made on the losing node are saved and reported, and can be applied again.
@@ -271,12 +271,12 @@ fn split_brain_ends_within_a_second_and_no_change_is_lost() {
         })
         .unwrap();
     let file = status.warning("changes_set_aside").unwrap().subject.clone();
-    let events = |node: &str| bed.cluster.cli_ok(node, &["events"]).unwrap().stdout;
+    let events = |node: &str| bed.cluster.cli_expect_success(node, &["events"]).unwrap().stdout;
     wait_for("an event about the saved changes", CONDITION_TIMEOUT, || {
         if events(&winner).contains(&file) { Ok(()) } else { Err(events(&winner)) }
     })
     .unwrap();
-    bed.cluster.cli_ok(&loser, &["apply", "-f", &file]).unwrap();
+    bed.cluster.cli_expect_success(&loser, &["apply", "-f", &file]).unwrap();
     assert!(has_service(&bed, &loser, &services[mine]));
     assert_eq!(bed.wait_for_owner(), winner);
 }
@@ -305,7 +305,7 @@ fn survivor_under_the_safety_policy_serves_only_after_the_force_command() {
             s.has_warning("peer_lost_waiting")
         })
         .unwrap();
-    std::thread::sleep(PAST_STANDALONE_DELAY.saturating_sub(died.elapsed()));
+    std::thread::sleep(STANDALONE_MODE_WAIT.saturating_sub(died.elapsed()));
     assert_eq!(bed.vip_claims().count_claims_since(&other, died), 0);
 
     let refused = bed.cluster.cli(&other, &["node", "force"]).unwrap();
@@ -316,7 +316,7 @@ fn survivor_under_the_safety_policy_serves_only_after_the_force_command() {
         "{refused:?}"
     );
     assert!(!bed.cluster.status(&other).unwrap().cluster.solo);
-    bed.cluster.cli_ok(&other, &["node", "force", "--yes"]).unwrap();
+    bed.cluster.cli_expect_success(&other, &["node", "force", "--yes"]).unwrap();
     wait_for_standalone_mode(&bed, &other, true);
     assert!(bed.start_udp_stream().wait_for_replies(100, CONDITION_TIMEOUT));
     let again = bed.cluster.cli(&other, &["node", "force", "--yes"]).unwrap();

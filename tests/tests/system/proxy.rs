@@ -1,9 +1,9 @@
 //! Services in mode `http`: HTTPS through the VIP and the proxies on both balancers.
 
 mod messages;
+mod request_obfuscation;
 mod safeguards;
 mod sites;
-mod spellings;
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,8 +14,8 @@ use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
 use komainu_lab::standard;
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::traffic::http::get;
-use komainu_tests::https::{self, HttpsConnection, RequestRepeater, hold_through_switchovers};
-use komainu_tests::site::{self, assert_response_ends_with, curl};
+use komainu_tests::http_service::{self, assert_response_ends_with, curl};
+use komainu_tests::https::{self, HttpsConnection, RequestRepeater, check_connections_survive_switchovers};
 use komainu_tests::{
     GROUP_NAME, MachineUsage, TestBed, http_address, vip, web_document, with_tolerant_checks,
 };
@@ -29,7 +29,7 @@ fn document(lab: &Lab) -> Document {
     // Include a Layer 4 service next to the HTTP services.
     let talk = web_document(lab).services().iter().find(|s| s.name == "talk").cloned();
     document = document.with_service(with_tolerant_checks(talk.unwrap()));
-    let shop = site::https_service(
+    let shop = http_service::https_service(
         lab,
         "shop",
         0,
@@ -37,27 +37,28 @@ fn document(lab: &Lab) -> Document {
     );
     let extra = format!("vips = [\"{}\", \"{}\"]\n{}", vip(0), vip(1), shop.extra_toml);
     document = document.with_service(with_tolerant_checks(Service { extra_toml: extra, ..shop }));
-    document = document.with_service(with_tolerant_checks(site::https_service(
+    document = document.with_service(with_tolerant_checks(http_service::https_service(
         lab,
         "any6",
         1,
         "redirect_from = 80",
     )));
-    let heads = SocketAddr::new(lab.host("be1").ipv4_address(SERVICE_SEGMENT), site::HEADER_ECHO_PORT);
+    let heads =
+        SocketAddr::new(lab.host("be1").ipv4_address(SERVICE_SEGMENT), http_service::HEADER_ECHO_PORT);
     let http = format!(
         "hosts = [\"{HEADER_ECHO_HOST}\"]\nrequest_headers = [\"X-Odd: 100%% 'a' \\\"b\\\" %[src] #c\", \"Accept:\"]"
     );
-    let api = site::https_service(lab, "api", 0, "hosts = [\"*.api.example\"]\npaths = [\"/who\"]");
+    let api = http_service::https_service(lab, "api", 0, "hosts = [\"*.api.example\"]\npaths = [\"/who\"]");
     document.with_service(with_tolerant_checks(api)).with_service(Service {
         health_toml: "type = \"none\"".to_owned(),
         backends: vec![("heads".to_owned(), heads)],
-        ..site::https_service(lab, "heads", 0, &http)
+        ..http_service::https_service(lab, "heads", 0, &http)
     })
 }
 
 fn start_cluster() -> TestBed {
-    let heads = |bed: &mut TestBed| _ = site::serve_request_headers(bed.host("be1"));
-    site::start_cluster(&HOSTS, heads, document).0
+    let heads = |bed: &mut TestBed| _ = http_service::serve_request_headers(bed.host("be1"));
+    http_service::start_cluster(&HOSTS, heads, document).0
 }
 
 fn assert_all_sites_are_served(bed: &TestBed) {
@@ -117,7 +118,7 @@ fn https_is_served_through_the_vip_by_either_balancer() {
     let jar = bed.cluster.lab.dir().join("cookies").display().to_string();
     let with_jar = ["-c", &jar, "-b", &jar];
     let server = assert_response_ends_with(&bed, vip(0), "https://shop.example/", &with_jar, "\n200 2 ");
-    bed.cluster.cli_ok("wit", &["switchover", GROUP_NAME]).unwrap();
+    bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME]).unwrap();
     let second = bed.wait_for_owner_other_than(&first);
     assert_all_sites_are_served(&bed);
     for _ in 0..6 {
@@ -147,7 +148,7 @@ fn https_is_served_through_the_vip_by_either_balancer() {
 #[test]
 fn switchover_breaks_no_https_connection_or_download() {
     let count = std::env::var("KOMAINU_HELD").ok().and_then(|n| n.parse().ok()).unwrap_or(200);
-    let broken = hold_through_switchovers(&start_cluster(), "shop.example", count);
+    let broken = check_connections_survive_switchovers(&start_cluster(), "shop.example", count);
     assert!(broken.is_empty(), "{broken:?}");
 }
 
@@ -163,10 +164,16 @@ const TIMING_TOLERANCE: Duration = Duration::from_millis(150);
 fn https_failover_takes_at_most_one_lease_longer_than_layer_4_failover() {
     const HOST: &str = "shop.example";
     let document = |lab: &Lab| {
-        web_document(lab).with_service(site::https_service(lab, "shop", 0, "hosts = [\"shop.example\"]"))
+        web_document(lab).with_service(http_service::https_service(
+            lab,
+            "shop",
+            0,
+            "hosts = [\"shop.example\"]",
+        ))
     };
-    let (mut bed, _) = site::start_cluster_with_usage(MachineUsage::Exclusive, &[HOST], |_| (), document);
-    let config = https::tls_config_with_ca(&bed.cluster.lab.dir().join(site::CA_FILE));
+    let (mut bed, _) =
+        http_service::start_cluster_with_usage(MachineUsage::Exclusive, &[HOST], |_| (), document);
+    let config = https::tls_config_with_ca(&bed.cluster.lab.dir().join(http_service::CA_FILE));
     let mut longer = Vec::new();
     for round in 0..3 {
         let owner = bed.wait_for_owner();
@@ -189,7 +196,7 @@ fn https_failover_takes_at_most_one_lease_longer_than_layer_4_failover() {
         bed.cluster.start(&owner).unwrap();
         bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
         assert_eq!(bed.wait_for_owner(), other);
-        site::wait_for_proxy_up(&bed, &owner, 2 + round / 2);
+        http_service::wait_for_proxy_up(&bed, &owner, 2 + round / 2);
     }
     longer.sort();
     assert!(longer[1] <= DEFAULT_LEASE + TIMING_TOLERANCE, "{longer:?}");

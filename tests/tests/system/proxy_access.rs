@@ -12,8 +12,8 @@ use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, find_test_binary, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, standard};
+use komainu_tests::http_service::{self, assert_response_ends_with, curl};
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::site::{self, assert_response_ends_with, curl};
 use komainu_tests::{RESPONSE_TIMEOUT, TestBed, vip};
 
 /// `bücher.example` in Punycode, as clients send it.
@@ -35,8 +35,9 @@ const REQUEST_RATE_LIMIT: usize = 5;
 /// Returns a service whose backend echoes the request headers. `more` contains additional
 /// service-level settings.
 fn header_echo_service(lab: &Lab, name: &str, family: usize, more: &str, http: &str) -> Service {
-    let service = site::https_service(lab, name, family, http);
-    let server = SocketAddr::new(lab.host("be1").ipv4_address(SERVICE_SEGMENT), site::HEADER_ECHO_PORT);
+    let service = http_service::https_service(lab, name, family, http);
+    let server =
+        SocketAddr::new(lab.host("be1").ipv4_address(SERVICE_SEGMENT), http_service::HEADER_ECHO_PORT);
     Service {
         extra_toml: format!("{more}\n{}", service.extra_toml),
         health_toml: "type = \"none\"".to_owned(),
@@ -270,7 +271,7 @@ fn assert_expired_certificate_is_reported(bed: &TestBed, authority: &Certificate
     let file = bed.cluster.lab.dir().join("brief.pem");
     fs::write(&file, brief.cert + &authority.certificate_pem() + &brief.key).unwrap();
     let file = file.display().to_string();
-    let added = bed.cluster.cli_ok("lb1", &["certificate", "add", "brief", &file]).unwrap();
+    let added = bed.cluster.cli_expect_success("lb1", &["certificate", "add", "brief", &file]).unwrap();
     assert!(added.stderr.contains("expires on"), "{added:?}");
     wait_for("the certificate to expire", CONDITION_TIMEOUT, || {
         match curl(bed, vip(0), "https://brief.example/", &[]) {
@@ -340,13 +341,13 @@ fn access_control_is_enforced_and_cannot_be_bypassed() {
     let (staff, strangers) =
         (CertificateAuthority::new("staff authority"), CertificateAuthority::new("other authority"));
     let heads = |bed: &mut TestBed| {
-        site::serve_request_headers(bed.host("be1"));
-        site::start_http_backend(bed.host("be1"), SLOW_BACKEND_PORT, |_| {
+        http_service::serve_request_headers(bed.host("be1"));
+        http_service::start_http_backend(bed.host("be1"), SLOW_BACKEND_PORT, |_| {
             std::thread::sleep(Duration::from_secs(4));
             Some("late".to_owned())
         });
     };
-    let (bed, authority) = site::start_cluster(&HOSTS, heads, |lab| document(lab, &staff));
+    let (bed, authority) = http_service::start_cluster(&HOSTS, heads, |lab| document(lab, &staff));
     let slow_client = std::thread::scope(|scope| {
         let slow_client = scope.spawn(|| send_incomplete_request(&bed));
         assert_expired_certificate_is_reported(&bed, &authority);

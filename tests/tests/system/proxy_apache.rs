@@ -10,8 +10,8 @@ use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, Process, standard};
+use komainu_tests::http_service::{self, assert_response_ends_with, curl};
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::site::{self, assert_response_ends_with, curl};
 use komainu_tests::{TestBed, vip};
 
 const HOSTS: [&str; 5] = ["www.example", "files.example", "inner.example", "team.example", "plain.example"];
@@ -135,7 +135,7 @@ fn service(lab: &Lab, name: &str, port: u16, http: &str) -> Service {
     Service {
         health_toml: String::new(),
         backends: vec![("apache".to_owned(), server.into())],
-        ..site::https_service(lab, name, 0, &format!("hosts = [\"{name}.example\"]\n{http}"))
+        ..http_service::https_service(lab, name, 0, &format!("hosts = [\"{name}.example\"]\n{http}"))
     }
 }
 
@@ -165,7 +165,7 @@ fn apache_works_unchanged_behind_the_proxy() {
     };
     let mut server = None;
     let prepare = |bed: &mut TestBed| server = Some(start_apache(bed, &authority));
-    let (bed, _) = site::start_cluster(&HOSTS, prepare, document);
+    let (bed, _) = http_service::start_cluster(&HOSTS, prepare, document);
     let at = vip(0);
     let client = bed.client().ipv4_address(SERVICE_SEGMENT);
     let heads = |url: &str, more: &[&str]| {

@@ -10,7 +10,7 @@ use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, standard};
-use komainu_tests::site::{self, CA_FILE, curl};
+use komainu_tests::http_service::{self, CA_FILE, curl};
 use komainu_tests::websocket;
 use komainu_tests::{GROUP_NAME, TestBed, vip};
 use serde_json::Value;
@@ -42,7 +42,7 @@ fn document(lab: &Lab) -> Document {
     let service = |name: &str, http: &str, backends| Service {
         health_toml: "type = \"none\"".to_owned(),
         backends,
-        ..site::https_service(lab, name, 0, &format!("hosts = [\"{HOST}\"]\n{http}"))
+        ..http_service::https_service(lab, name, 0, &format!("hosts = [\"{HOST}\"]\n{http}"))
     };
     let shop = "redirect_from = 80\ncookie = \"SRV\"\nresponse_headers = [\"Strict-Transport-Security: max-age=63072000\"]";
     Document::default()
@@ -56,14 +56,14 @@ fn start_cluster() -> (TestBed, komainu_lab::Process) {
     let mut sockets = None;
     let prepare = |bed: &mut TestBed| {
         for name in ["be1", "be2"] {
-            site::start_http_backend(bed.host(name), PAGE_PORT, move |head| {
+            http_service::start_http_backend(bed.host(name), PAGE_PORT, move |head| {
                 let page = "<!doctype html><title>Shop</title><h1>The shop</h1>".to_owned();
                 Some(if head.starts_with("GET /server ") { name.to_owned() } else { page })
             });
         }
         sockets = Some(websocket::start_echo_server(bed.host("be1"), WEBSOCKET_PORT, bed.cluster.lab.dir()));
     };
-    let (bed, _) = site::start_cluster(&[HOST], prepare, document);
+    let (bed, _) = http_service::start_cluster(&[HOST], prepare, document);
     wait_for("the site to respond", CONDITION_TIMEOUT, || {
         curl(&bed, vip(0), &format!("https://{HOST}/"), &[])
     })
@@ -101,7 +101,7 @@ fn browser_session_survives_a_switchover() {
         let line = line.unwrap();
         println!("{line}");
         if line == "ready" {
-            bed.cluster.cli_ok("wit", &["switchover", GROUP_NAME]).unwrap();
+            bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME]).unwrap();
             bed.wait_for_owner_other_than(&owner);
             browser.stdin.as_mut().unwrap().write_all(b"\n").unwrap();
         }

@@ -11,7 +11,7 @@ use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, Process, standard};
 use komainu_tests::grpc::{self, block_on_in_host};
-use komainu_tests::site::{self, CA_FILE, assert_response_ends_with};
+use komainu_tests::http_service::{self, CA_FILE, assert_response_ends_with};
 use komainu_tests::{GROUP_NAME, TestBed, vip, websocket, with_tolerant_checks};
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 use tonic_health::pb::HealthCheckRequest;
@@ -32,7 +32,7 @@ fn service(lab: &Lab, host: &str, port: u16, http: &str) -> Service {
             "be1".to_owned(),
             SocketAddr::new(lab.host("be1").ipv4_address(SERVICE_SEGMENT), port),
         )],
-        ..site::https_service(lab, name, 0, &format!("hosts = [\"{host}\"]\n{http}"))
+        ..http_service::https_service(lab, name, 0, &format!("hosts = [\"{host}\"]\n{http}"))
     }
 }
 
@@ -41,7 +41,12 @@ fn document(lab: &Lab) -> Document {
         .with_group(standard::web_group(lab))
         .with_service(service(lab, GRPC_HOST, GRPC_PORT, "backend_protocol = \"h2\""))
         .with_service(service(lab, WEBSOCKET_HOST, WEBSOCKET_PORT, ""))
-        .with_service(with_tolerant_checks(site::https_service(lab, "shop", 0, "hosts = [\"shop.example\"]")))
+        .with_service(with_tolerant_checks(http_service::https_service(
+            lab,
+            "shop",
+            0,
+            "hosts = [\"shop.example\"]",
+        )))
 }
 
 /// Starts the cluster and the WebSocket server.
@@ -52,7 +57,8 @@ fn start_cluster() -> (TestBed, Process) {
         grpc::start_health_service(be1, GRPC_PORT);
         server = Some(websocket::start_echo_server(be1, WEBSOCKET_PORT, bed.cluster.lab.dir()));
     };
-    let (bed, _) = site::start_cluster(&[GRPC_HOST, WEBSOCKET_HOST, "shop.example"], prepare, document);
+    let (bed, _) =
+        http_service::start_cluster(&[GRPC_HOST, WEBSOCKET_HOST, "shop.example"], prepare, document);
     (bed, server.unwrap())
 }
 
@@ -89,7 +95,7 @@ fn websockets_and_grpc_work_and_a_websocket_survives_a_switchover() {
     let mut client = bed.client().run(|| command.spawn()).unwrap();
     let mut output_text = BufReader::new(client.stdout.take().unwrap()).lines();
     assert_eq!(output_text.next().unwrap().unwrap(), "held");
-    bed.cluster.cli_ok("wit", &["switchover", GROUP_NAME]).unwrap();
+    bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME]).unwrap();
     bed.wait_for_owner_other_than(&owner);
     client.stdin.take().unwrap().write_all(b"\n").unwrap();
     assert_eq!(output_text.next().unwrap().unwrap(), "done");

@@ -11,7 +11,7 @@ use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::{Host, Lab};
-use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, grpc, site, vip};
+use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, grpc, http_service, vip};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -173,10 +173,10 @@ fn thirty_backends_are_replaced_without_restarting_the_proxy() {
             .unwrap();
     };
     apply(&bed, 0);
-    ["lb1", "lb2"].iter().for_each(|node| site::wait_for_proxy_up(&bed, node, 1));
-    site::wait_for_owner_proxy(&bed, "shop", vip(0));
+    ["lb1", "lb2"].iter().for_each(|node| http_service::wait_for_proxy_up(&bed, node, 1));
+    http_service::wait_for_owner_proxy(&bed, "shop", vip(0));
     let owner = bed.wait_for_owner();
-    let proxies = site::proxy_pids(&bed, &owner);
+    let proxies = http_service::proxy_pids(&bed, &owner);
     let hold = |i: usize| open_websocket(&bed, &format!("stay{}", i % 2 + 1));
     let mut held: Vec<TcpStream> = (0..INITIAL_WEBSOCKETS).map(hold).collect();
 
@@ -195,9 +195,9 @@ fn thirty_backends_are_replaced_without_restarting_the_proxy() {
     }
     let broken: Vec<_> = held.iter().filter_map(|socket| check_echo(socket).err()).collect();
     assert!(broken.is_empty(), "{} of {} WebSockets broke: {broken:?}", broken.len(), held.len());
-    assert_eq!(site::proxy_pids(&bed, &owner), proxies, "the proxy was replaced");
+    assert_eq!(http_service::proxy_pids(&bed, &owner), proxies, "the proxy was replaced");
     // Responses from removed backends must not be counted as the proxy's own responses.
-    let status = site::status_with_counters(&bed);
+    let status = http_service::status_with_counters(&bed);
     let shown = status["services"].as_array().unwrap().iter().find(|s| s["name"] == "shop").unwrap();
     assert_eq!(shown["http"]["answers_2xx"], 0, "{shown}");
 
@@ -237,14 +237,14 @@ fn thirty_backends_are_replaced_without_restarting_the_proxy() {
     let (before, owner) = (selected_backends(), bed.wait_for_owner());
     assert_eq!(before.iter().collect::<BTreeSet<_>>().len(), usize::from(SOURCE_IP_BACKENDS), "{before:?}");
     let other = bed.other_balancer(&owner);
-    let old = site::proxy_pids(&bed, &other);
+    let old = http_service::proxy_pids(&bed, &other);
     old.iter().for_each(|pid| kill(Pid::from_raw(*pid), Signal::SIGKILL).unwrap());
-    wait_for("a new proxy process", CONDITION_TIMEOUT, || match site::proxy_pids(&bed, &other) {
+    wait_for("a new proxy process", CONDITION_TIMEOUT, || match http_service::proxy_pids(&bed, &other) {
         new if new.is_empty() || new == old => Err(format!("{new:?}")),
         _ => Ok(()),
     })
     .unwrap();
-    bed.cluster.cli_ok("wit", &["switchover", GROUP_NAME]).unwrap();
+    bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME]).unwrap();
     bed.wait_for_owner_other_than(&owner);
     assert_eq!(selected_backends(), before);
 

@@ -14,7 +14,7 @@ use komainu_lab::Lab;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, Status, find_test_binary, wait_for};
 use komainu_lab::standard;
-use komainu_tests::site::{self, KeepAliveConnection, assert_response_ends_with, curl, proxy_pids};
+use komainu_tests::http_service::{self, KeepAliveConnection, assert_response_ends_with, curl, proxy_pids};
 use komainu_tests::{
     GROUP_NAME, RESPONSE_TIMEOUT, TestBed, tcp_echo_address, vip, web_document, with_tolerant_checks,
 };
@@ -32,7 +32,8 @@ fn document(lab: &Lab) -> Document {
         .cloned()
         .map(with_tolerant_checks)
         .collect::<Vec<_>>();
-    let site = with_tolerant_checks(site::https_service(lab, "shop", 0, "hosts = [\"shop.example\"]"));
+    let site =
+        with_tolerant_checks(http_service::https_service(lab, "shop", 0, "hosts = [\"shop.example\"]"));
     beside.into_iter().fold(
         Document::default().with_group(standard::web_group(lab)).with_service(site),
         Document::with_service,
@@ -62,7 +63,7 @@ fn wait_until_halted(pid: i32) {
 
 #[test]
 fn dead_or_hung_proxy_is_replaced_without_affecting_other_services() {
-    let (bed, _) = site::start_cluster(&[HOST], |_| (), document);
+    let (bed, _) = http_service::start_cluster(&[HOST], |_| (), document);
     let owner = bed.wait_for_owner();
     let stream = bed.start_udp_stream();
     let mut talk = BufReader::new(
@@ -110,10 +111,10 @@ fn dead_or_hung_proxy_is_replaced_without_affecting_other_services() {
 #[test]
 fn removed_proxy_routes_rules_and_addresses_are_restored() {
     let both = |lab: &Lab| {
-        let six = site::https_service(lab, "shop6", 1, "hosts = [\"shop.example\"]");
+        let six = http_service::https_service(lab, "shop6", 1, "hosts = [\"shop.example\"]");
         document(lab).with_service(six)
     };
-    let (bed, _) = site::start_cluster(&[HOST], |_| (), both);
+    let (bed, _) = http_service::start_cluster(&[HOST], |_| (), both);
     let owner = bed.host(&bed.wait_for_owner());
     let ip = |args: &str| owner.run(|| Command::new("ip").args(args.split(' ')).output()).unwrap();
     let is_there = |what: &str| ip(what).stdout.windows(3).any(|word| word == b"108");
@@ -140,7 +141,7 @@ fn removed_proxy_routes_rules_and_addresses_are_restored() {
 /// Another process occupies a port that the proxy needs for a new service.
 #[test]
 fn old_proxy_keeps_serving_and_applies_backend_changes_if_its_replacement_fails() {
-    let (bed, _) = site::start_cluster(&[HOST], |_| (), document);
+    let (bed, _) = http_service::start_cluster(&[HOST], |_| (), document);
     let name = bed.wait_for_owner();
     let owner = bed.host(&name);
     let listening = owner.run(|| Command::new("ss").arg("-Hltn").output()).unwrap().stdout;
@@ -151,8 +152,10 @@ fn old_proxy_keeps_serving_and_applies_backend_changes_if_its_replacement_fails(
         owner.run(|| (1..=8).map(|n| TcpListener::bind((at.ip(), at.port() + n)).unwrap()).collect());
 
     let usual = document(&bed.cluster.lab);
-    let more =
-        Service { address: (vip(0), 8443).into(), ..site::https_service(&bed.cluster.lab, "more", 0, "") };
+    let more = Service {
+        address: (vip(0), 8443).into(),
+        ..http_service::https_service(&bed.cluster.lab, "more", 0, "")
+    };
     bed.cluster
         .try_apply("lb1", &usual.clone().with_service(more).to_toml())
         .unwrap()
@@ -168,7 +171,7 @@ fn old_proxy_keeps_serving_and_applies_backend_changes_if_its_replacement_fails(
         .unwrap();
     let asked = || (0..6).map(|_| curl(&bed, vip(0), URL, &[]).unwrap()).collect::<BTreeSet<_>>();
     assert_eq!(asked().len(), 3);
-    bed.cluster.cli_ok("lb1", &["backend", "drain", "shop/be1"]).unwrap();
+    bed.cluster.cli_expect_success("lb1", &["backend", "drain", "shop/be1"]).unwrap();
     wait_for("the proxy to avoid the draining backend", CONDITION_TIMEOUT, || match asked() {
         servers if servers.len() == 2 => Ok(()),
         servers => Err(format!("{servers:?}")),
@@ -218,9 +221,9 @@ fn haproxy_errors_reject_a_change_and_the_peer_serves_while_haproxy_is_missing()
         let program = write_sbin_mount_wrapper(bed, &sbin);
         bed.cluster.set_node_binary("lb1", Some(program));
     };
-    let (bed, _) = site::start_cluster(&[HOST], prepare, document);
+    let (bed, _) = http_service::start_cluster(&[HOST], prepare, document);
     if bed.wait_for_owner() != "lb1" {
-        bed.cluster.cli_ok("wit", &["switchover", GROUP_NAME, "--to", "lb1"]).unwrap();
+        bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME, "--to", "lb1"]).unwrap();
         assert_eq!(bed.wait_for_owner_other_than("lb2"), "lb1");
     }
     assert_response_ends_with(&bed, vip(0), URL, &[], "\n200 2 ");
@@ -266,7 +269,7 @@ fn haproxy_errors_reject_a_change_and_the_peer_serves_while_haproxy_is_missing()
         .unwrap();
     assert_eq!(bed.wait_for_owner_other_than("lb1"), "lb2");
     wait_for("the event about the missing HAProxy", CONDITION_TIMEOUT, || {
-        let events = bed.cluster.cli_ok("lb2", &["events"]).unwrap().stdout;
+        let events = bed.cluster.cli_expect_success("lb2", &["events"]).unwrap().stdout;
         if events.contains("up -> down: HAProxy is not installed") { Ok(()) } else { Err(events) }
     })
     .unwrap();
@@ -284,7 +287,9 @@ fn haproxy_errors_reject_a_change_and_the_peer_serves_while_haproxy_is_missing()
 
     // Break the owner's HAProxy so that it cannot start, then kill it.
     wait_for("lb1 to accept the group", CONDITION_TIMEOUT, || {
-        bed.cluster.cli_ok("wit", &["switchover", GROUP_NAME, "--to", "lb1"]).map_err(|e| e.to_string())
+        bed.cluster
+            .cli_expect_success("wit", &["switchover", GROUP_NAME, "--to", "lb1"])
+            .map_err(|e| e.to_string())
     })
     .unwrap();
     assert_eq!(bed.wait_for_owner_other_than("lb2"), "lb1");
@@ -312,14 +317,14 @@ fn haproxy_errors_reject_a_change_and_the_peer_serves_while_haproxy_is_missing()
 
 #[test]
 fn invalid_certificates_and_injected_directives_are_rejected_without_an_outage() {
-    let (bed, authority) = site::start_cluster(&[HOST], |_| (), document);
+    let (bed, authority) = http_service::start_cluster(&[HOST], |_| (), document);
     let add = |name: &str, text: &str| {
         let file = bed.cluster.lab.dir().join("new.pem");
         fs::write(&file, text).unwrap();
         bed.cluster.cli("lb1", &["certificate", "add", name, &file.display().to_string()]).unwrap()
     };
     let (good, other) = (authority.issue("a", HOST), authority.issue("b", HOST));
-    let old = authority.issue_until("c", HOST, 2020);
+    let old = authority.issue_with_expiry_year("c", HOST, 2020);
     for (text, words) in [
         (old.cert.clone() + &authority.certificate_pem() + &old.key, "expired on"),
         (
@@ -348,7 +353,7 @@ fn invalid_certificates_and_injected_directives_are_rejected_without_an_outage()
     assert!(!refused.status.success() && refused.stderr.contains("SHA-1"), "{refused:?}");
     // A certificate without its chain is accepted with a warning, because some clients know the
     // issuer.
-    let first_proxies = site::all_proxy_pids(&bed);
+    let first_proxies = http_service::all_proxy_pids(&bed);
     let alone = add("alone", &(good.cert.clone() + &good.key));
     assert!(alone.status.success() && format!("{alone:?}").contains("fullchain.pem"), "{alone:?}");
     assert_response_ends_with(&bed, vip(0), URL, &[], "\n200 2 ");
@@ -380,9 +385,9 @@ fn invalid_certificates_and_injected_directives_are_rejected_without_an_outage()
         &format!("tls = true\nresponse_headers = [\"X-Odd: {odd}\", \"X-Two: 1\", \"X-Two: 2\"]"),
     );
     // The added certificate has caused a reload, which must not affect the idle connection.
-    site::wait_for_replaced_proxies(&bed, &first_proxies);
+    http_service::wait_for_replaced_proxies(&bed, &first_proxies);
     let owner = bed.wait_for_owner();
-    let old_socket = site::control_socket(&bed, &owner).unwrap();
+    let old_socket = http_service::control_socket(&bed, &owner).unwrap();
     let mut idle = KeepAliveConnection::open(&bed, &authority, HOST);
     assert_eq!(idle.send_request().unwrap(), "HTTP/1.1 200 OK");
     bed.cluster.try_apply("lb1", &taken).unwrap().require_success("apply").unwrap();
@@ -394,9 +399,11 @@ fn invalid_certificates_and_injected_directives_are_rejected_without_an_outage()
             other => Err(format!("{other:?}")),
         })
         .unwrap();
-    wait_for("the old proxy to be stopped", CONDITION_TIMEOUT, || match site::control_socket(&bed, &owner) {
-        Ok(socket) if socket != old_socket => Ok(()),
-        other => Err(format!("{other:?}")),
+    wait_for("the old proxy to be stopped", CONDITION_TIMEOUT, || {
+        match http_service::control_socket(&bed, &owner) {
+            Ok(socket) if socket != old_socket => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
     })
     .unwrap();
     assert!(twice.contains("x-two: 1\r") && twice.contains("x-two: 2\r"), "{twice}");
@@ -412,8 +419,8 @@ fn invalid_certificates_and_injected_directives_are_rejected_without_an_outage()
     add("other", &(other.cert + &authority.certificate_pem() + &other.key))
         .require_success("certificate add")
         .unwrap();
-    bed.cluster.cli_ok("lb1", &["certificate", "remove", "alone"]).unwrap();
-    let removed = bed.cluster.cli_ok("lb1", &["certificate", "remove", "site0"]).unwrap();
+    bed.cluster.cli_expect_success("lb1", &["certificate", "remove", "alone"]).unwrap();
+    let removed = bed.cluster.cli_expect_success("lb1", &["certificate", "remove", "site0"]).unwrap();
     assert!(removed.stderr.contains("no certificate covers this host"), "{removed:?}");
     let warnings = bed.cluster.status("lb1").unwrap().warnings;
     assert!(warnings.iter().any(|w| w.code == "certificate_missing" && w.subject == "shop"), "{warnings:?}");

@@ -9,10 +9,10 @@
 //! KOMAINU_MATRIX=Routed,Ipv6,Owner cargo test --test system -- --ignored --nocapture fault_matrix
 //! ```
 
+mod expectations;
 mod fault;
+mod fixture;
 mod matrix;
-mod oracle;
-mod site;
 
 use std::panic::catch_unwind;
 use std::thread::sleep;
@@ -22,8 +22,8 @@ use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
 use komainu_lab::topology::INSIDE_SEGMENT;
 use komainu_tests::GROUP_NAME;
 
+use self::fixture::ReadinessFixture;
 use self::matrix::{DeadlineMode, Family, Fault, Layout, Location, Mode, Scenario};
-use self::site::ReadinessFixture;
 
 /// Generates one test for each fault scenario that runs by default.
 macro_rules! covering_subset {
@@ -38,7 +38,7 @@ macro_rules! covering_subset {
                 fault_location: Location::$location,
             };
             assert!(Scenario::all().contains(&scenario), "{scenario} is not in the matrix");
-            println!("{}", oracle::run_and_check_scenario(scenario, DeadlineMode::Generous).unwrap_or_else(|why| panic!("{why}")));
+            println!("{}", expectations::run_and_check_scenario(scenario, DeadlineMode::Generous).unwrap_or_else(|why| panic!("{why}")));
         })+
     };
 }
@@ -63,7 +63,7 @@ fn fault_matrix() {
     assert!(!scenarios.is_empty(), "KOMAINU_MATRIX={filter} selects no scenario");
     let mut failed = Vec::new();
     for (number, &scenario) in (1..).zip(&scenarios) {
-        let result = catch_unwind(|| oracle::run_and_check_scenario(scenario, DeadlineMode::Strict));
+        let result = catch_unwind(|| expectations::run_and_check_scenario(scenario, DeadlineMode::Strict));
         let result = result.unwrap_or_else(|_| Err("panicked".to_owned()));
         println!("{number}/{} {scenario}: {result:?}", scenarios.len());
         failed.extend(result.err().map(|why| format!("{scenario}: {why}")));
@@ -95,7 +95,7 @@ fn flapping_or_partly_unreachable_backend_causes_no_failover() {
         }
     }
     cluster.wait_for_backend_health("web", "bi2", "up", CONDITION_TIMEOUT).unwrap();
-    assert_eq!(epoch(), before, "{}", cluster.cli_ok("wit", &["events"]).unwrap().stdout);
+    assert_eq!(epoch(), before, "{}", cluster.cli_expect_success("wit", &["events"]).unwrap().stdout);
 }
 
 #[test]

@@ -15,7 +15,7 @@ use komainu_tests::pki::{CertificateAuthority, IssuedCertificate};
 use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, tcp_echo_address};
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
-use crate::cluster::{tolerant_web_document, wait_until_all_backends_serve};
+use crate::cluster::{wait_until_all_backends_serve, web_config_with_lenient_checks};
 
 const PORT: u16 = 7801;
 const PEER_PORT: u16 = 7800;
@@ -42,7 +42,7 @@ fn start_cluster() -> (TestBed, CertificateAuthority) {
     }
     bed.cluster.start_all().unwrap();
     bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
-    let document = tolerant_web_document(&bed.cluster.lab);
+    let document = web_config_with_lenient_checks(&bed.cluster.lab);
     bed.cluster.apply("lb1", &document).unwrap();
     (bed, ours)
 }
@@ -121,7 +121,7 @@ fn client_without_a_trusted_certificate_is_rejected_and_logged() {
     let dir = bed.cluster.lab.dir();
     let (ca, their_ca) = (dir.join("ca.pem"), dir.join("their-ca.pem"));
     std::fs::write(&their_ca, theirs.certificate_pem()).unwrap();
-    let before = bed.cluster.cli_ok("lb1", &["export"]).unwrap().stdout;
+    let before = bed.cluster.cli_expect_success("lb1", &["export"]).unwrap().stdout;
     let drain = ["backend", "weight", "web/be1", "9"];
 
     let mallory = theirs.issue("mallory", "client").write(dir, "mallory");
@@ -172,7 +172,7 @@ fn client_without_a_trusted_certificate_is_rejected_and_logged() {
         assert!(answer.first().is_none_or(|&first| first == 21), "{answer:?}");
     }
     wait_for_rejection_log(&bed, "lb1", "did not use TLS");
-    assert_eq!(bed.cluster.cli_ok("lb1", &["export"]).unwrap().stdout, before);
+    assert_eq!(bed.cluster.cli_expect_success("lb1", &["export"]).unwrap().stdout, before);
 }
 
 /// Runs the maintenance script from the manual, changing only its addresses.

@@ -141,7 +141,7 @@ fn bgp_routes_follow_the_owner_of_a_vip() {
     // Try up to three times, because a stall of the test machine can cause loss too.
     let mut lost = (0..3).map(|_| {
         let ordered = measure_ownership_change(&mut bed, "switchover", |bed, _| {
-            bed.cluster.cli_ok("lb1", &["switchover", GROUP_NAME]).unwrap();
+            bed.cluster.cli_expect_success("lb1", &["switchover", GROUP_NAME]).unwrap();
             Instant::now()
         });
         ordered.lost()

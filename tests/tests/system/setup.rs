@@ -15,7 +15,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-use crate::cluster::{tolerant_web_document, wait_until_all_backends_serve};
+use crate::cluster::{wait_until_all_backends_serve, web_config_with_lenient_checks};
 
 /// Returns a lab whose machines have no node file.
 pub fn unconfigured_test_bed() -> TestBed {
@@ -88,7 +88,7 @@ fn set_up_all_machines() -> (TestBed, String) {
     run_setup(&bed, "wit", "wit", &["--join", witness["code"].as_str().unwrap()])
         .require_success("setup")
         .unwrap();
-    let owner = bed.form_cluster(tolerant_web_document);
+    let owner = bed.form_cluster(web_config_with_lenient_checks);
     (bed, owner)
 }
 
@@ -193,10 +193,10 @@ fn wipe_node(bed: &TestBed, node: &str) {
 /// Replaces a dead `lb2` with a new machine while `lb1` serves, then fails over to the new machine.
 fn replace_lb2(bed: &mut TestBed) {
     if bed.wait_for_owner() != "lb1" {
-        bed.cluster.cli_ok("lb1", &["switchover", GROUP_NAME, "--to", "lb1"]).unwrap();
+        bed.cluster.cli_expect_success("lb1", &["switchover", GROUP_NAME, "--to", "lb1"]).unwrap();
     }
     let interface = bed.host("lb2").interface_on(SERVICE_SEGMENT).name.clone();
-    let document = bed.cluster.cli_ok("lb1", &["export"]).unwrap().stdout;
+    let document = bed.cluster.cli_expect_success("lb1", &["export"]).unwrap().stdout;
     wait_until_all_backends_serve(bed);
     let load = RequestLoop::start(bed.client(), http_address(0), Duration::from_millis(5), RESPONSE_TIMEOUT);
     bed.cluster.kill_without_death_notice("lb2");
@@ -209,7 +209,7 @@ fn replace_lb2(bed: &mut TestBed) {
             && (s.cluster.solo || s.cluster.members.len() > 2)
     };
     bed.cluster.wait_for_status("lb1", "a leader other than lb2", CONDITION_TIMEOUT, has_new_leader).unwrap();
-    let shown = bed.cluster.cli_ok("lb1", &["node", "invite", "lb2"]).unwrap().stdout;
+    let shown = bed.cluster.cli_expect_success("lb1", &["node", "invite", "lb2"]).unwrap().stdout;
     assert!(shown.contains("--replace lb2"), "{shown}");
     let code = create_join_code(bed, "2", "balancer");
 
@@ -256,7 +256,7 @@ fn replace_lb2(bed: &mut TestBed) {
     assert!(new > 3 || members.len() == 2 && new == 3, "{members:?}");
     assert!(members.iter().all(|(_, id)| *id != 2), "{members:?}");
     assert!(!status.notices.iter().any(|n| n.to_lowercase().contains("node 2")), "{:?}", status.notices);
-    assert_eq!(bed.cluster.cli_ok("lb2", &["export"]).unwrap().stdout, document);
+    assert_eq!(bed.cluster.cli_expect_success("lb2", &["export"]).unwrap().stdout, document);
     let counts = load.take_counts();
     assert_eq!((counts.failed, bed.wait_for_owner().as_str()), (0, "lb1"), "{counts:?}");
 
@@ -288,6 +288,6 @@ fn new_machine_replaces_a_dead_node_in_a_pair() {
     for node in ["lb1", "lb2"] {
         bed.cluster.append_to_config_table(node, "service", &format!("gateway = \"{gateway}\"")).unwrap();
     }
-    bed.form_cluster(tolerant_web_document);
+    bed.form_cluster(web_config_with_lenient_checks);
     replace_lb2(&mut bed);
 }

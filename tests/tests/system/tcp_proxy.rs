@@ -2,7 +2,7 @@
 
 mod backends;
 mod clients;
-mod greeter;
+mod greeting_server;
 mod persistence;
 
 use std::collections::BTreeSet;
@@ -13,9 +13,9 @@ use std::time::Instant;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
 use komainu_lab::{Lab, standard};
-use komainu_tests::{TestBed, site, vip, with_tolerant_checks};
+use komainu_tests::{TestBed, http_service, vip, with_tolerant_checks};
 
-use self::greeter::GreetingServers;
+use self::greeting_server::GreetingServers;
 
 /// The host name in the cluster's certificate.
 const HOST: &str = "mail.example";
@@ -38,14 +38,17 @@ impl Fixture {
                 lab,
                 "tls",
                 465,
-                greeter::PROXY_PROTOCOL_PORT,
+                greeting_server::PROXY_PROTOCOL_PORT,
                 settings,
             )]);
             all.fold(Document::default().with_group(standard::web_group(lab)), Document::with_service)
         };
         let mut greeters = None;
-        let (bed, _) =
-            site::start_cluster(&[HOST], |bed| greeters = Some(GreetingServers::start(bed)), document);
+        let (bed, _) = http_service::start_cluster(
+            &[HOST],
+            |bed| greeters = Some(GreetingServers::start(bed)),
+            document,
+        );
         let fixture = Fixture {
             document: document(&bed.cluster.lab),
             test_bed: bed,
@@ -77,7 +80,7 @@ impl Fixture {
     /// Makes both proxies reload, and waits until their new processes have started. Returns the
     /// previous processes.
     fn reload_proxies(&mut self) -> BTreeSet<i32> {
-        let old = site::all_proxy_pids(&self.test_bed);
+        let old = http_service::all_proxy_pids(&self.test_bed);
         let setting = "\nretries = 2";
         self.change_service("tls", |service| {
             service.extra_toml = match service.extra_toml.contains(setting) {
@@ -86,7 +89,7 @@ impl Fixture {
             };
         });
         let has_new =
-            |node: &str| site::proxy_pids(&self.test_bed, node).iter().any(|pid| !old.contains(pid));
+            |node: &str| http_service::proxy_pids(&self.test_bed, node).iter().any(|pid| !old.contains(pid));
         wait_until("both proxies to reload", || has_new("lb1") && has_new("lb2"));
         old
     }
@@ -94,7 +97,8 @@ impl Fixture {
     /// Returns the runtime API sockets of the two running proxies.
     fn control_sockets(&self) -> [PathBuf; 2] {
         ["lb1", "lb2"].map(|node| {
-            wait_for("one proxy", CONDITION_TIMEOUT, || site::control_socket(&self.test_bed, node)).unwrap()
+            wait_for("one proxy", CONDITION_TIMEOUT, || http_service::control_socket(&self.test_bed, node))
+                .unwrap()
         })
     }
 
@@ -127,7 +131,7 @@ fn service(lab: &Lab, name: &str, port: u16, backend_port: u16, extra: &str) -> 
 
 /// Like [`service`], but with only the first `count` backends.
 fn service_with_backend_count(lab: &Lab, name: &str, port: u16, count: usize, extra: &str) -> Service {
-    let mut service = service(lab, name, port, greeter::PORT, extra);
+    let mut service = service(lab, name, port, greeting_server::PORT, extra);
     service.backends.truncate(count);
     service
 }

@@ -68,7 +68,7 @@ pub(crate) fn all_modes_document(lab: &Lab) -> Document {
 
 /// Makes the health checks of every service tolerate a busy test machine
 /// ([`with_tolerant_checks`]).
-pub(crate) fn with_all_checks_tolerant(mut document: Document) -> Document {
+pub(crate) fn with_lenient_health_checks(mut document: Document) -> Document {
     for service in document.services_mut() {
         *service = with_tolerant_checks(service.clone());
     }
@@ -116,14 +116,14 @@ pub(crate) fn start_forwarding_cluster(
 
 /// Starts a cluster that forwards to every backend of [`web_document`], with health checks that
 /// tolerate a busy test machine.
-pub(crate) fn start_tolerant_web_cluster() -> TestBed {
-    start_forwarding_cluster(MachineUsage::Shared, |lab| with_all_checks_tolerant(web_document(lab)))
+pub(crate) fn start_web_with_lenient_checks() -> TestBed {
+    start_forwarding_cluster(MachineUsage::Shared, |lab| with_lenient_health_checks(web_document(lab)))
 }
 
 /// Starts a cluster that forwards to every backend of [`all_modes_document`], with health checks
 /// that tolerate a busy test machine.
 pub(crate) fn start_all_modes_cluster() -> TestBed {
-    let document = |lab: &Lab| with_all_checks_tolerant(all_modes_document(lab));
+    let document = |lab: &Lab| with_lenient_health_checks(all_modes_document(lab));
     let bed = TestBed::start(MachineUsage::Shared, TOPOLOGY_WITH_INSIDE_AND_ROUTER, document);
     wait_for_all_modes(bed.client());
     bed
@@ -299,7 +299,7 @@ fn per_datagram_scheduling_spreads_one_sender_over_all_backends() {
 }
 
 fn packets_are_counted_for_each_backend_that_received_them() {
-    let bed = start_tolerant_web_cluster();
+    let bed = start_web_with_lenient_checks();
     let owner = bed.wait_for_owner();
     let counts = send_requests(bed.client(), komainu_tests::http_address(0), 30, RESPONSE_TIMEOUT);
     assert_eq!(counts.failed, 0, "{counts:?}");

@@ -13,7 +13,7 @@ use komainu_lab::topology::{REMOTE_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::{send_requests, upload};
 use komainu_lab::traffic::pinger::Pingers;
 use komainu_lab::traffic::server::{ListenSpec, Server};
-use komainu_tests::tunnel_end::TunnelEndpoint;
+use komainu_tests::tunnel_endpoint::TunnelEndpoint;
 use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_checks};
 
 mod linux;
@@ -107,7 +107,7 @@ fn tunnel_backends_in_another_network_reply_directly_to_clients() {
         let at = (vip(family), ECHO_PORT).into();
         Pingers::start(bed.client(), at, 12, Duration::from_millis(20), RESPONSE_TIMEOUT).unwrap()
     });
-    bed.cluster.cli_ok("lb1", &["switchover", GROUP_NAME]).unwrap();
+    bed.cluster.cli_expect_success("lb1", &["switchover", GROUP_NAME]).unwrap();
     bed.wait_for_owner_other_than(&owner);
     for talks in talks {
         assert!(talks.wait_for_replies(20, CONDITION_TIMEOUT), "{:?}", talks.report());

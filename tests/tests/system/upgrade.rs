@@ -9,11 +9,11 @@ use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::traffic::http::RequestLoop;
 use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address, vip, with_tolerant_checks};
 
-use crate::cluster::{start_tolerant_cluster, tolerant_web_document};
+use crate::cluster::{start_with_lenient_health_checks, web_config_with_lenient_checks};
 
 #[test]
 fn upgrade_hands_over_the_vip_and_waits_until_the_restarted_node_has_caught_up() {
-    let mut bed = start_tolerant_cluster(MachineUsage::Shared);
+    let mut bed = start_with_lenient_health_checks(MachineUsage::Shared);
     let owner = bed.wait_for_owner();
     // `upgrade --check` passes only after the standby has received the owner's flows.
     let plan = wait_for("the upgrade check to pass", CONDITION_TIMEOUT, || {
@@ -34,11 +34,11 @@ fn upgrade_hands_over_the_vip_and_waits_until_the_restarted_node_has_caught_up()
         })
         .unwrap()
     };
-    bed.cluster.cli_ok("lb1", &["certificate", "revoke", "--serial", "0a"]).unwrap();
+    bed.cluster.cli_expect_success("lb1", &["certificate", "revoke", "--serial", "0a"]).unwrap();
     let lab = &bed.cluster.lab;
     let mut service = standard::standard_service(lab, "extra", vip(0), 8081, "tcp", "nat", BACKEND_HTTP_PORT);
     service.extra_toml = "expected_backends = 1".to_owned();
-    let document = tolerant_web_document(lab).with_service(with_tolerant_checks(service)).to_toml();
+    let document = web_config_with_lenient_checks(lab).with_service(with_tolerant_checks(service)).to_toml();
     for (group_setting, obstacle) in [
         ("", None),
         ("track = [{ type = \"icmp\" }]\n", Some("is in the active configuration")),
@@ -92,7 +92,7 @@ fn upgrade_hands_over_the_vip_and_waits_until_the_restarted_node_has_caught_up()
         if plan.stdout.contains("next: on wit") { Ok(plan.stdout) } else { Err(format!("{plan:?}")) }
     })
     .unwrap();
-    let members = bed.cluster.cli_ok("lb2", &["node", "list"]).unwrap().stdout;
+    let members = bed.cluster.cli_expect_success("lb2", &["node", "list"]).unwrap().stdout;
     for shown in [plan, members] {
         assert!(shown.contains("(build 0ddba111)") && shown.contains(&format!("(build {build})")), "{shown}");
     }

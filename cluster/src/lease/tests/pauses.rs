@@ -14,7 +14,7 @@ fn owner_node() -> LeaseCore {
 }
 
 fn is_cleared_lease(o: &Output) -> bool {
-    matches!(o, Output::SetLease { lease, .. } if lease.answer_until == Instant::default() && lease.forward_until == Instant::default())
+    matches!(o, Output::SetLease { lease, .. } if lease.answer_arp_until == Instant::default() && lease.forward_until == Instant::default())
 }
 
 #[test]
@@ -256,7 +256,7 @@ fn unnoticed_loss_of_one_group_ends_all_leases() {
     p.set_assignments([(GROUP, a), (OTHER_GROUP, a)].into(), 5);
     p.set_installed_index(5, at_ms(300));
     receive_heartbeat(&mut p, ack_heartbeat(3, at_ms(300), 1, 4, at_ms(299)), at_ms(301));
-    assert_eq!(p.leases().filter(|(_, l)| l.answer_until > at_ms(301)).count(), 2);
+    assert_eq!(p.leases().filter(|(_, l)| l.answer_arp_until > at_ms(301)).count(), 2);
     let held = vec![(GroupOwnership { group: OTHER_GROUP, epoch: 2 }, ms(60))];
     receive_heartbeat(&mut p, Heartbeat { held_leases: held, ..heartbeat_from(2, at_ms(302)) }, at_ms(303));
     assert!(p.has_urgent_output() && !answers_for_any_group(&p, at_ms(303)));

@@ -33,7 +33,7 @@ impl State {
         let mut records = records.to_vec();
         records.sort_by_key(|r| (r.priority, !in_use.contains(&r.endpoint), *r));
         let config = service.to_config(false);
-        let mut taken = TakenBackends::from_service(&config);
+        let mut taken = UsedNamesAndEndpoints::from_service(&config);
         records.retain(|r| taken.insert(&config, r.endpoint));
         let rejected = self.unusable_endpoints(service, records.iter().map(|r| r.endpoint).collect());
         records.retain(|r| !rejected.contains_key(&r.endpoint));
@@ -108,16 +108,16 @@ impl State {
 }
 
 /// The backend names and endpoints that are already in use in one service.
-pub(super) struct TakenBackends {
+pub(super) struct UsedNamesAndEndpoints {
     names: BTreeSet<String>,
     endpoints: BTreeSet<SocketAddr>,
 }
 
-impl TakenBackends {
+impl UsedNamesAndEndpoints {
     /// Collects the configured backends of `service`.
     pub(super) fn from_service(service: &Service) -> Self {
         let backends = service.backends.iter();
-        TakenBackends {
+        UsedNamesAndEndpoints {
             names: backends.clone().map(|b| b.name.clone()).collect(),
             endpoints: backends.map(|b| SocketAddr::new(b.address, b.port)).collect(),
         }

@@ -8,7 +8,7 @@ use komainu_proto::domain::Announce;
 use komainu_proto::group_keys;
 
 use super::{MAX_PROBLEMS, Validator, backend_path, group_path};
-use crate::state::renamed::renamed_groups;
+use crate::state::renamed_groups::renamed_groups;
 
 impl Validator<'_> {
     pub(super) fn check_groups(&mut self) {

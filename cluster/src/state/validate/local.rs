@@ -36,7 +36,7 @@ impl Validator<'_> {
                 let path = format!("{path}.local_ports[{j}]");
                 if !listed.insert(port) {
                     self.reject(&path, port, "the port is listed twice", "remove the duplicate");
-                } else if let Some(service) = service_hiding_port(group, &services, port) {
+                } else if let Some(service) = service_shadowing_local_port(group, &services, port) {
                     let reason = format!(
                         "service {} takes this port, so nothing would be delivered locally",
                         quoted(&service.name)
@@ -96,7 +96,11 @@ impl Validator<'_> {
 }
 
 /// Returns a service that takes the single port `port`, if services take it on every VIP of `group`.
-fn service_hiding_port<'s>(group: &Group, services: &[&'s Service], port: LocalPort) -> Option<&'s Service> {
+fn service_shadowing_local_port<'s>(
+    group: &Group,
+    services: &[&'s Service],
+    port: LocalPort,
+) -> Option<&'s Service> {
     if port.first != port.last {
         return None;
     }

@@ -28,7 +28,7 @@ impl CliOutput {
         if self.status.success() {
             return Ok(self);
         }
-        Err(LabError::Command {
+        Err(LabError::CommandFailed {
             command: format!("komainu {command}"),
             status: self.status.to_string(),
             stderr: self.stderr,

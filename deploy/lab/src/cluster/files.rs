@@ -21,7 +21,7 @@ impl Cluster {
         let text = std::fs::read_to_string(path)
             .map_err(|e| LabError::system(format!("read {}", path.display()), e))?;
         let text = match lines.lines().next() {
-            Some(head) if head.starts_with('[') && !head.starts_with("[[") => without_table(&text, head),
+            Some(head) if head.starts_with('[') && !head.starts_with("[[") => remove_toml_table(&text, head),
             _ => text,
         };
         write_file(path, &format!("{text}{lines}"))
@@ -65,7 +65,7 @@ impl Cluster {
     }
 }
 
-fn without_table(text: &str, head: &str) -> String {
+fn remove_toml_table(text: &str, head: &str) -> String {
     let mut is_left_out = false;
     let kept = text.lines().filter(|line| {
         if line.starts_with('[') {

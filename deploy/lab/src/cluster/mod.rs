@@ -377,18 +377,18 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the command cannot be started, times out or exits with an error.
-    pub fn cli_ok(&self, name: &str, args: &[&str]) -> Result<CliOutput> {
+    pub fn cli_expect_success(&self, name: &str, args: &[&str]) -> Result<CliOutput> {
         self.cli(name, args)?.require_success(&args.join(" "))
     }
 
-    /// Like [`Cluster::cli_ok`], but adds `--json` and parses the output.
+    /// Like [`Cluster::cli_expect_success`], but adds `--json` and parses the output.
     ///
     /// # Errors
     /// Fails if the command fails or its output cannot be parsed as `T`.
     pub fn cli_json<T: DeserializeOwned>(&self, name: &str, args: &[&str]) -> Result<T> {
         let mut all = args.to_vec();
         all.push("--json");
-        let output = self.cli_ok(name, &all)?;
+        let output = self.cli_expect_success(name, &all)?;
         serde_json::from_str(&output.stdout).map_err(|e| LabError::InvalidOutput {
             command: all.join(" "),
             reason: e.to_string(),
@@ -472,7 +472,10 @@ impl Drop for Cluster {
             eprintln!("{}", self.log_tails());
         }
         if std::thread::panicking() || std::env::var_os(KEEP_FILES_ENV_VAR).is_some() {
-            eprintln!("the nodes' files are kept in {}", crate::workdir::kept_path(self.lab.dir()).display());
+            eprintln!(
+                "the nodes' files are kept in {}",
+                crate::workdir::preserved_dir_path(self.lab.dir()).display()
+            );
             self.lab.keep_dir();
         }
     }

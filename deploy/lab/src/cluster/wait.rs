@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use crate::error::{LabError, Result};
 
 /// The minimum pause between two polls.
-const MIN_PAUSE: Duration = Duration::from_millis(20);
+const MIN_POLL_PAUSE: Duration = Duration::from_millis(20);
 /// The maximum pause between two polls. Up to this limit, the pause is as long as the last poll
 /// took. Most polls start a process, and on a busy machine they would otherwise take CPU time from
 /// the nodes under test.
-const MAX_PAUSE: Duration = Duration::from_millis(200);
+const MAX_POLL_PAUSE: Duration = Duration::from_millis(200);
 
 /// Calls `check` repeatedly until it returns `Ok`. Its `Err` value describes the current state.
 ///
@@ -28,7 +28,7 @@ pub fn wait_for<T>(
             Err(last) if start.elapsed() >= limit => {
                 return Err(LabError::Timeout { what: what.to_owned(), waited: limit, last });
             }
-            Err(_) => std::thread::sleep(attempt_start.elapsed().clamp(MIN_PAUSE, MAX_PAUSE)),
+            Err(_) => std::thread::sleep(attempt_start.elapsed().clamp(MIN_POLL_PAUSE, MAX_POLL_PAUSE)),
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::traffic::http::{RequestCounts, RequestLoop, send_requests};
 use crate::traffic::pinger::Pingers;
 use crate::traffic::server::Server;
 use crate::traffic::stream::{StreamSpec, UdpStream};
-use crate::watch::VipMonitor;
+use crate::vip_monitor::VipMonitor;
 
 /// Interval between ARP and neighbour discovery probes for each VIP.
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
@@ -245,7 +245,7 @@ fn drain_a_backend(output: &Output, cluster: &Cluster) -> Result<()> {
         &format!("opened 12 long-lived connections, {} of them to be3", held(&old)),
         json!({ "connections": 12, "to_be3": held(&old) }),
     );
-    cluster.cli_ok("lb2", &["backend", "drain", "talk/be3"])?;
+    cluster.cli_expect_success("lb2", &["backend", "drain", "talk/be3"])?;
     let owner = cluster.wait_for_owner("web", CONDITION_TIMEOUT)?;
     cluster.wait_for_status(&owner, "be3 to start draining", CONDITION_TIMEOUT, |s| {
         s.backend("talk", "be3").is_some_and(|b| b.admin == "draining")
@@ -274,7 +274,7 @@ fn drain_a_backend(output: &Output, cluster: &Cluster) -> Result<()> {
         "the draining backend received new connections, or existing connections broke",
     );
     drop((old, new));
-    cluster.cli_ok("lb2", &["backend", "enable", "talk/be3"])?;
+    cluster.cli_expect_success("lb2", &["backend", "enable", "talk/be3"])?;
     Ok(())
 }
 
@@ -291,7 +291,7 @@ fn run_switchover(output: &Output, cluster: &Cluster) -> Result<u64> {
     output.print_heading("Planned switchover, while a client sends one UDP datagram per millisecond");
     let before = cluster.wait_for_owner("web", CONDITION_TIMEOUT)?;
     let stream = start_udp_stream(cluster)?;
-    cluster.cli_ok("lb1", &["switchover", "web"])?;
+    cluster.cli_expect_success("lb1", &["switchover", "web"])?;
     let after = wait_for("the group to move to the other balancer", CONDITION_TIMEOUT, || {
         let owner = cluster.wait_for_owner("web", CONDITION_TIMEOUT).map_err(|e| e.to_string())?;
         if owner == before { Err(format!("{owner} is still the owner")) } else { Ok(owner) }

@@ -35,7 +35,7 @@ pub struct ChurnReport {
     /// Error messages of the first failures.
     pub failures: Vec<String>,
     /// Longest period in which no connection was established.
-    pub longest_gap: Duration,
+    pub longest_connect_gap: Duration,
     /// Start times, relative to the client's start, of the connections whose first SYN was not
     /// answered.
     pub syn_retransmit_times: Vec<Duration>,
@@ -56,7 +56,7 @@ impl ChurnState {
     /// established or the client stops starting connections.
     fn update_longest_gap(&mut self, last: Option<Instant>) {
         if let Some(before) = self.last_connected_at {
-            self.report.longest_gap = self.report.longest_gap.max(before.elapsed());
+            self.report.longest_connect_gap = self.report.longest_connect_gap.max(before.elapsed());
             self.last_connected_at = last;
         }
     }

@@ -212,7 +212,7 @@ pub struct RequestCounts {
     pub first_failure_at: Option<Instant>,
     /// Longest time between two successful requests, or from the start to the first successful
     /// request.
-    pub longest_pause: Duration,
+    pub longest_success_gap: Duration,
 }
 
 impl RequestCounts {
@@ -290,7 +290,8 @@ impl RequestLoop {
                 let result = get(target, path, timeout);
                 let mut request_counts = shared.lock().unwrap_or_else(PoisonError::into_inner);
                 if request_counts.record_result(result) {
-                    request_counts.longest_pause = request_counts.longest_pause.max(last_success.elapsed());
+                    request_counts.longest_success_gap =
+                        request_counts.longest_success_gap.max(last_success.elapsed());
                     last_success = Instant::now();
                 } else {
                     request_counts.first_failure_at.get_or_insert(begun);

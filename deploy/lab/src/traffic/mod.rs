@@ -1,7 +1,7 @@
 //! Servers and clients that use the kernel's TCP/IP stack and record their results.
 
 pub mod churn;
-pub mod crowd;
+pub mod connection_pool;
 pub mod http;
 pub mod pattern;
 pub mod ping;

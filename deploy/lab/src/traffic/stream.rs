@@ -19,7 +19,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Round-trip time on a busy machine. A datagram sent up to this long before an event may be lost
 /// because of that event.
-const IN_FLIGHT_MARGIN: Duration = Duration::from_millis(50);
+const MAX_ROUND_TRIP_TIME: Duration = Duration::from_millis(50);
 
 /// Parameters of a UDP stream.
 #[derive(Clone, Copy, Debug)]
@@ -298,14 +298,14 @@ impl StreamReport {
     /// Returns the length of the longest period of packet loss that began at or after `at`,
     /// allowing for datagrams that were in flight at that time.
     pub fn longest_gap_after(&self, at: Instant) -> Duration {
-        let at = at.checked_sub(IN_FLIGHT_MARGIN).unwrap_or(at);
+        let at = at.checked_sub(MAX_ROUND_TRIP_TIME).unwrap_or(at);
         self.gaps.iter().filter(|g| g.started_at >= at).map(|g| g.duration).max().unwrap_or_default()
     }
 
     /// Returns the number of datagrams lost in periods of packet loss that began between `from` and
     /// `to`.
     pub fn lost_between(&self, from: Instant, to: Instant) -> u64 {
-        let from = from.checked_sub(IN_FLIGHT_MARGIN).unwrap_or(from);
+        let from = from.checked_sub(MAX_ROUND_TRIP_TIME).unwrap_or(from);
         self.gaps.iter().filter(|g| g.started_at >= from && g.started_at <= to).map(|g| g.lost).sum()
     }
 }

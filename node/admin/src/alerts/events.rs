@@ -15,7 +15,7 @@ use crate::record::line;
 /// The parts of the cluster state that decide which events raise an alert. Nodes are identified by
 /// name, and backends as `service/backend`.
 #[derive(Debug, Default)]
-pub(crate) struct EventScope {
+pub(crate) struct AlertEventFilter {
     /// The drained nodes, and the draining or disabled backends.
     pub(super) in_maintenance: BTreeSet<String>,
     /// The backends and nodes whose health changes raise no alert. These are backends that are
@@ -23,9 +23,9 @@ pub(crate) struct EventScope {
     pub(super) health_ignored: BTreeSet<String>,
 }
 
-impl EventScope {
-    pub(crate) fn from_state(state: &State) -> EventScope {
-        let mut scope = EventScope::default();
+impl AlertEventFilter {
+    pub(crate) fn from_state(state: &State) -> AlertEventFilter {
+        let mut scope = AlertEventFilter::default();
         for node in state.members.iter().map(|member| &member.node) {
             if state.drained.contains(&node.id) {
                 scope.in_maintenance.insert(node.name.clone());
@@ -56,7 +56,7 @@ impl EventScope {
 
 /// Returns an alert for the latest change of each group, backend and proxy after log index
 /// `reported`. `events` must also hold the earlier events, which give the context.
-pub(super) fn event_alerts(events: &[&Event], reported: u64, scope: &EventScope) -> Vec<Alert> {
+pub(super) fn event_alerts(events: &[&Event], reported: u64, scope: &AlertEventFilter) -> Vec<Alert> {
     let mut replay = EventReplay::before_first_event(events, scope);
     let mut changes: BTreeMap<(AlertKind, &str), Vec<(&Event, String)>> = BTreeMap::new();
     for &event in events {
@@ -115,12 +115,12 @@ struct EventReplay<'e> {
     in_maintenance: BTreeSet<&'e str>,
     /// The unresolved failures that began during maintenance, by event subject. If the maintenance
     /// has ended, the value includes the log index at which it ended.
-    planned_failures: BTreeMap<&'e str, (&'e Event, Option<u64>)>,
+    failures_in_maintenance: BTreeMap<&'e str, (&'e Event, Option<u64>)>,
 }
 
 impl<'e> EventReplay<'e> {
     /// Reconstructs which nodes and backends were in maintenance before the first event.
-    fn before_first_event(events: &[&'e Event], scope: &'e EventScope) -> Self {
+    fn before_first_event(events: &[&'e Event], scope: &'e AlertEventFilter) -> Self {
         let in_maintenance = scope.in_maintenance.iter().map(String::as_str).collect();
         let mut replay = EventReplay { in_maintenance, ..EventReplay::default() };
         for &event in events.iter().rev() {
@@ -144,7 +144,7 @@ impl<'e> EventReplay<'e> {
     fn apply_event(&mut self, event: &'e Event, reported: u64) -> Option<(AlertKind, String)> {
         if let Some((_, is_active)) = maintenance_change(event) {
             self.set_maintenance(&event.subject, is_active);
-            for (subject, (_, ended)) in &mut self.planned_failures {
+            for (subject, (_, ended)) in &mut self.failures_in_maintenance {
                 if node_or_backend_name(subject) == event.subject {
                     *ended = (!is_active).then_some(event.index);
                 }
@@ -164,14 +164,14 @@ impl<'e> EventReplay<'e> {
             EventData::BackendDown { .. } | EventData::ProxyDown { .. } => {
                 let is_planned = self.in_maintenance.contains(node_or_backend_name(subject));
                 if is_planned {
-                    self.planned_failures.insert(subject, (event, None));
+                    self.failures_in_maintenance.insert(subject, (event, None));
                 }
                 is_planned
             }
             // If the failure continued after the maintenance ended, it may have been reported, and
             // then its recovery must be reported too.
             EventData::BackendUp { .. } | EventData::ProxyUp {} => self
-                .planned_failures
+                .failures_in_maintenance
                 .remove(subject)
                 .is_some_and(|(_, ended)| ended.is_none_or(|at| at > reported)),
             EventData::ActiveBackendChanged { previous, .. } => {
@@ -188,7 +188,7 @@ impl<'e> EventReplay<'e> {
     /// Returns the failures that continue although their maintenance has ended, if it ended after
     /// log index `reported`.
     fn failures_after_maintenance(&self, reported: u64) -> impl Iterator<Item = &'e Event> {
-        self.planned_failures
+        self.failures_in_maintenance
             .values()
             .filter(move |(_, ended)| *ended > Some(reported))
             .map(|(down, _)| *down)

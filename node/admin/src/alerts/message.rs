@@ -6,7 +6,7 @@
 use komainu_proto::admin::OverallHealth;
 use serde::Serialize;
 
-use super::report::{Alert, Report};
+use super::report::{Alert, AlertBatch};
 
 /// The maximum length of the subject, in characters.
 const MAX_SUBJECT_CHARS: usize = 120;
@@ -50,7 +50,7 @@ struct WebhookPayload<'a> {
 impl Message {
     /// Renders `report` as a message from `node`, in a cluster of `members`.
     pub(crate) fn new(
-        report: &Report,
+        report: &AlertBatch,
         health: Option<&OverallHealth>,
         node: &str,
         members: &[String],
@@ -91,7 +91,7 @@ impl Message {
     pub(crate) fn test_message(who: &str, node: &str, members: &[String], at_unix_ms: u64) -> Message {
         let text = format!("test: this receiver gets the cluster's alerts. The test was requested by {who}.");
         let item = Alert::test_alert(text);
-        let report = Report { alerts: vec![item], omitted_count: 0, reported_alerts: Default::default() };
+        let report = AlertBatch { alerts: vec![item], omitted_count: 0, reported_alerts: Default::default() };
         Message::new(&report, None, node, members, at_unix_ms)
     }
 }
@@ -132,9 +132,9 @@ pub(crate) fn sanitize_text(text: &str, max_chars: usize) -> String {
 mod tests {
     use super::*;
 
-    fn report(texts: &[&str], more: usize) -> Report {
+    fn report(texts: &[&str], more: usize) -> AlertBatch {
         let item = |text: &&str| Alert::test_alert((*text).to_owned());
-        Report {
+        AlertBatch {
             alerts: texts.iter().map(item).collect(),
             omitted_count: more,
             reported_alerts: Default::default(),

@@ -12,29 +12,29 @@
 //! | `events` | Selects and describes the events that raise an alert |
 //! | `message` | Renders a report as JSON and as e-mail |
 //! | [`format`] | The payload formats of webhooks |
-//! | [`target`] | A receiver's settings, which are encrypted in the replicated state |
+//! | [`receiver_settings`] | A receiver's settings, which are encrypted in the replicated state |
 //! | `send` | Sends one message to one receiver |
 
 pub(crate) mod events;
 pub mod format;
 mod mailbox;
 mod message;
+pub mod receiver_settings;
 pub(crate) mod report;
 mod send;
-pub mod target;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Condvar, LazyLock, Mutex, PoisonError};
 use std::time::Duration;
 
-use komainu_cluster::seal::ClusterKey;
+use komainu_cluster::encryption::ClusterKey;
 use komainu_cluster::shell::{ClusterHandle, ClusterView, wall_ms};
 use komainu_cluster::state::{CLUSTER_ACTOR, Change, Receiver};
 use komainu_system::priority::lower_thread_priority;
 use tokio::sync::oneshot;
 
 pub use message::Message;
-use target::ReceiverSettings;
+use receiver_settings::ReceiverSettings;
 
 /// The name of the sending threads. A panic on these threads does not abort the process.
 pub const THREAD_NAME: &str = "alerts";

@@ -14,7 +14,7 @@ use komainu_proto::diagnostics::Severity;
 use komainu_view::json;
 use serde::Serialize;
 
-use super::events::{EventScope, event_alerts};
+use super::events::{AlertEventFilter, event_alerts};
 
 /// How long a warning must be present, or absent, before the change is reported. A restart takes
 /// less time and raises no alert.
@@ -159,7 +159,7 @@ type AlertKey = (String, String);
 
 /// The alerts of one message, and the state to replicate after sending it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Report {
+pub(crate) struct AlertBatch {
     pub(crate) alerts: Vec<Alert>,
     /// The number of alerts that did not fit into `alerts`.
     pub(crate) omitted_count: usize,
@@ -177,7 +177,7 @@ struct UnreportedOutage {
 /// Tracks warnings and events and batches them into alert messages. See the [module
 /// documentation](self).
 #[derive(Debug)]
-pub(crate) struct Reporter {
+pub(crate) struct AlertBatcher {
     reported_alerts: ReportedAlerts,
     /// The time at which each active warning was first seen.
     active_since: BTreeMap<AlertKey, Instant>,
@@ -189,9 +189,9 @@ pub(crate) struct Reporter {
     last_sent_at: Option<Instant>,
 }
 
-impl Reporter {
+impl AlertBatcher {
     pub(crate) fn new(reported: ReportedAlerts) -> Self {
-        Reporter {
+        AlertBatcher {
             reported_alerts: reported,
             active_since: BTreeMap::new(),
             absent_since: BTreeMap::new(),
@@ -202,14 +202,14 @@ impl Reporter {
     }
 
     /// Returns the batch of alerts that is due to be sent, if any. Its alerts stay pending until
-    /// [`Reporter::mark_sent`] is called.
+    /// [`AlertBatcher::mark_sent`] is called.
     pub(crate) fn poll(
         &mut self,
         now: Instant,
         active_warnings: &[ActiveWarning],
         events: &[&Event],
-        scope: &EventScope,
-    ) -> Option<Report> {
+        scope: &AlertEventFilter,
+    ) -> Option<AlertBatch> {
         let current: BTreeMap<AlertKey, &ActiveWarning> = active_warnings
             .iter()
             .map(|n| ((n.warning.code.clone(), n.warning.subject.clone()), n))
@@ -274,7 +274,7 @@ impl Reporter {
         items.sort_by_key(|item| item.severity != Severity::Critical.as_str());
         let more = items.len().saturating_sub(MAX_ALERTS);
         items.truncate(MAX_ALERTS);
-        Some(Report {
+        Some(AlertBatch {
             alerts: items,
             omitted_count: more,
             reported_alerts: ReportedAlerts { index, standing, active },
@@ -282,7 +282,7 @@ impl Reporter {
     }
 
     /// Records that `report` was sent, whether or not every receiver got it.
-    pub(crate) fn mark_sent(&mut self, report: &Report, now: Instant) {
+    pub(crate) fn mark_sent(&mut self, report: &AlertBatch, now: Instant) {
         self.reported_alerts = report.reported_alerts.clone();
         self.unreported_outages.clear();
         self.pending_since = None;

@@ -20,7 +20,7 @@ use rustls::pki_types::CertificateDer;
 
 use super::mailbox::Mailbox;
 use super::message::{Message, sanitize_text};
-use super::target::{Destination, Encryption, ReceiverSettings};
+use super::receiver_settings::{Destination, Encryption, ReceiverSettings};
 
 /// The time limit for connecting to a mail server, and for each read and write.
 const SMTP_TIMEOUT: Duration = Duration::from_secs(10);

@@ -39,14 +39,14 @@ pub(super) async fn find_conflicts(
 ) -> AddressConflicts {
     let (probed, subnet_problems) = tokio::join!(
         probe_new_addresses(context, state, document),
-        separate_subnets::new_problems(context, state, document)
+        separate_subnets::new_subnet_problems(context, state, document)
     );
     let mut conflicts = AddressConflicts { subnet_problems, ..probed };
     if let Some(lane) = &context.data_path {
         let own = LocalSubnets::from_links(lane.links());
         conflicts.in_use.extend(networks::non_unicast_addresses(document, &own));
         // A routed network can deliver any address, even one outside the local subnets.
-        if !context.address_delivery.is_routed() {
+        if !context.address_move_tracker.is_routed() {
             conflicts.warnings.extend(networks::outside_subnet_warnings(document, &own));
         }
     }

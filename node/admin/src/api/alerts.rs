@@ -12,7 +12,7 @@ use super::changes::propose;
 use super::context::Context;
 use super::errors;
 use crate::alerts;
-use crate::alerts::target::ReceiverSettings;
+use crate::alerts::receiver_settings::ReceiverSettings;
 use crate::audit::AUDIT_LOG_TARGET;
 
 /// Adds a receiver, or replaces the receiver of the same name.

@@ -2,16 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use komainu_cluster::seal::ClusterKey;
+use komainu_cluster::encryption::ClusterKey;
 use komainu_cluster::state::{self, Change, CommandOutcome, State};
-use komainu_http::acme::due;
+use komainu_http::acme::order_schedule;
 use komainu_http::proxy::sni::{self, OfferedCertificate};
 use komainu_http::proxy::{self, certificate};
 use komainu_proto::admin::{
     Certificate, CertificateAddRequest, CertificateListResponse, HostsWithoutCertificate,
 };
 use komainu_proto::diagnostics::{ChangeWarning, FieldWarning};
-use komainu_proto::refusal;
+use komainu_proto::error_details;
 use tonic::Status;
 
 use super::changes::propose;
@@ -38,7 +38,7 @@ pub async fn validate_and_encrypt(
     let CertificateAddRequest { name, chain, key } = request;
     let secret = check_name_and_get_key(context, name)?;
     let reject = |reason: String| {
-        Status::invalid_argument(refusal::truncate_text(&format!("certificate {name}: {reason}")))
+        Status::invalid_argument(error_details::truncate_text(&format!("certificate {name}: {reason}")))
     };
     let inspected = certificate::inspect(chain, key, certificate::now_ms()).map_err(reject)?;
     let pem = inspected.pem.clone();
@@ -89,7 +89,7 @@ pub fn certificate_summaries(state: &State) -> Vec<Certificate> {
             stands_in: c.stands_in,
             next_order_unix_ms: order.map(|order| order.next_ms),
             order_error: order
-                .map(|order| due::describe_order_problem(state, order, now))
+                .map(|order| order_schedule::describe_order_problem(state, order, now))
                 .unwrap_or_default(),
             ..Certificate::default()
         }

@@ -18,25 +18,25 @@ use komainu_packet::lane::{DataPathKind, SharedPacketDataPath};
 use komainu_proto::admin::{ApplyRequest, ChangeResponse, RestoreRequest};
 use komainu_proto::diagnostics::{ChangeWarning, EventData, FieldWarning};
 use komainu_proto::domain::{AdminState, Document, Mode, Role, UserRole};
-use komainu_runtime::server_names;
+use komainu_runtime::backend_dns;
 use komainu_system::host;
 use tonic::Status;
 use tracing::info;
 
+use super::access_control_warnings;
 use super::address_in_use::{self, AddressConflicts};
+use super::backend_machines;
 use super::check_trial::{predicts_outage, try_changed_checks};
 use super::context::Context;
 use super::custom_rules;
+use super::disruption;
 use super::errors;
 use super::history;
-use super::logins;
-use super::losses;
-use super::machine;
 use super::no_backend;
-use super::protection;
+use super::password_masking;
 use super::roles;
-use super::site_size;
-use super::tokens;
+use super::size_limits;
+use super::token_masking;
 use crate::audit::AUDIT_LOG_TARGET;
 use crate::identity::Caller;
 
@@ -47,11 +47,11 @@ use crate::identity::Caller;
 pub async fn propose(context: &Context, mut change: Change, who: &str) -> Result<CommandOutcome, Status> {
     let mut trial = Vec::new();
     let state = context.state();
-    server_names::resolve_names_in_change(&state, &mut change).await.map_err(errors::invalid_config)?;
+    backend_dns::resolve_names_in_change(&state, &mut change).await.map_err(errors::invalid_config)?;
     let mut extra_warnings = side_effect_warnings(&state, &change);
     if let Some(document) = resulting_document(&state, &change) {
         extra_warnings.extend(document_capacity_warning(context, &document));
-        extra_warnings.extend(proxy::authorities::crl_issuer_warnings(&document));
+        extra_warnings.extend(proxy::ca_validation::crl_issuer_warnings(&document));
         let conflicts = address_in_use::find_conflicts(context, &state, &document).await;
         validate_locally(context, &state, &document, &conflicts).map_err(errors::invalid_config)?;
         validate_proxy_config(context, &state, &document).await.map_err(errors::invalid_config)?;
@@ -102,14 +102,14 @@ pub async fn apply(
         )
     })?;
     let mut document = Document::try_from(&document).map_err(errors::from_convert_error)?;
-    site_size::check_address_counts(&document).map_err(errors::invalid_config)?;
+    size_limits::check_address_counts(&document).map_err(errors::invalid_config)?;
     let state = context.state();
-    logins::restore_passwords(&mut document, &state);
-    tokens::restore_secrets(&mut document.services, &state)
-        .and_then(|()| tokens::restore_tracked_secrets(&mut document.groups, &state))
+    password_masking::restore_passwords(&mut document, &state);
+    token_masking::restore_secrets(&mut document.services, &state)
+        .and_then(|()| token_masking::restore_tracked_check_secrets(&mut document.groups, &state))
         .map_err(|problem| errors::invalid_config(vec![problem]))?;
     client_ca::enable_per_host_ca(&mut document);
-    server_names::resolve_backend_names(&state, &mut document).await.map_err(errors::invalid_config)?;
+    backend_dns::resolve_backend_names(&state, &mut document).await.map_err(errors::invalid_config)?;
     if request.dry_run {
         return dry_run_change(context, &document, request.if_revision, caller).await;
     }
@@ -146,7 +146,7 @@ pub async fn restore(
         Some(mut document) => {
             let disabled = restore_admin_states(&mut document, &state);
             // The backends' DNS names may resolve to different addresses by now.
-            server_names::resolve_backend_names(&state, &mut document)
+            backend_dns::resolve_backend_names(&state, &mut document)
                 .await
                 .map_err(errors::invalid_config)?;
             (Some(document), disabled)
@@ -190,30 +190,30 @@ async fn dry_run_change(
     let is_viewer = caller.role < UserRole::Operator;
     let reject = |mut problems: Vec<state::ConfigProblem>| {
         if is_viewer {
-            tokens::hide_in_problems(&mut problems);
+            token_masking::hide_in_problems(&mut problems);
         }
         errors::invalid_config(problems)
     };
     validate_locally(context, &state, document, &conflicts).map_err(reject)?;
     if let Err(mut problems) = validate_proxy_config(context, &state, document).await {
         if is_viewer {
-            tokens::hide_in_proxy_problems(&mut problems, document, &state);
+            token_masking::hide_in_proxy_problems(&mut problems, document, &state);
         }
         return Err(errors::invalid_config(problems));
     }
     let mut diff = state.check_document(document).map_err(reject)?;
     if is_viewer {
-        tokens::hide_in_diff(&mut diff.lines);
-        tokens::hide_in_warnings(&mut diff.warnings);
+        token_masking::hide_in_diff(&mut diff.lines);
+        token_masking::hide_in_warnings(&mut diff.warnings);
     }
-    let mut warnings = losses::disruption_warnings(&state, document);
+    let mut warnings = disruption::disruption_warnings(&state, document);
     let trial = if is_viewer { Vec::new() } else { try_changed_checks(context, &state, document).await };
     let costs_clients = !warnings.is_empty() || predicts_outage(&trial);
     warnings.extend(trial);
     warnings
         .extend(no_backend::warnings_for_document(document, &state).into_iter().chain(conflicts.warnings));
     warnings.extend(document_capacity_warning(context, document));
-    warnings.extend(proxy::authorities::crl_issuer_warnings(document));
+    warnings.extend(proxy::ca_validation::crl_issuer_warnings(document));
     let outcome =
         CommandOutcome { index: state.index, revision: state.revision, changed: false, diff, warnings };
     Ok(ChangeResponse { costs_clients, ..to_change_response(outcome) })
@@ -237,7 +237,7 @@ fn validate_locally(
     conflicts: &AddressConflicts,
 ) -> Result<(), Vec<state::ConfigProblem>> {
     // Validation copies each service once per VIP, so the size is checked first.
-    let oversized = site_size::size_limit_problems(state, document);
+    let oversized = size_limits::size_limit_problems(state, document);
     if !oversized.is_empty() {
         return Err(oversized);
     }
@@ -268,7 +268,7 @@ async fn validate_proxy_config(
     let proxy_check = tokio::task::spawn_blocking(move || {
         // Check the custom rules first, because an error for the whole proxy configuration would
         // not identify the rule.
-        let problems = proxy::config::raw::custom_line_errors(&document);
+        let problems = proxy::config::custom_lines::custom_line_errors(&document);
         if problems.is_empty() {
             proxy::check::check_document(&document, &certificates, secret.as_ref())
         } else {
@@ -336,7 +336,7 @@ pub fn ebpf_capacity_warning(lane: Option<DataPathKind>, servers: usize) -> Opti
 enum AffectedServices {
     All,
     Service(String),
-    Machine(IpAddr),
+    UsingBackendAddress(IpAddr),
 }
 
 impl AffectedServices {
@@ -344,7 +344,7 @@ impl AffectedServices {
         match self {
             AffectedServices::All => true,
             AffectedServices::Service(name) => service.config.name == *name,
-            AffectedServices::Machine(address) => {
+            AffectedServices::UsingBackendAddress(address) => {
                 service.configured_backends().any(|b| b.config.all_addresses().contains(address))
             }
         }
@@ -357,7 +357,7 @@ fn affected_services(change: &Change) -> Option<AffectedServices> {
             Some(AffectedServices::All)
         }
         Change::ServiceAdd { service } => Some(AffectedServices::Service(service.name.clone())),
-        Change::MachineAdmin { address, .. } => Some(AffectedServices::Machine(*address)),
+        Change::MachineAdmin { address, .. } => Some(AffectedServices::UsingBackendAddress(*address)),
         Change::BackendAdd { service, .. }
         | Change::BackendRemove { service, .. }
         | Change::BackendWeight { service, .. }
@@ -377,7 +377,7 @@ fn side_effect_warnings(state: &State, change: &Change) -> Vec<FieldWarning> {
         Change::Rollback { .. } => {
             let previous = state.pending.as_ref().map(|pending| &pending.previous);
             return previous
-                .map(|previous| protection::removed_protection_warnings(state, previous))
+                .map(|previous| access_control_warnings::removed_protection_warnings(state, previous))
                 .unwrap_or_default();
         }
         Change::BackendRemove { service, backend } => {
@@ -387,11 +387,11 @@ fn side_effect_warnings(state: &State, change: &Change) -> Vec<FieldWarning> {
             Cow::Owned(document)
         }
         Change::BackendAdmin { service, backend, admin, .. } if *admin != AdminState::Enabled => {
-            return machine::shared_machine_warning(state, service, backend).into_iter().collect();
+            return backend_machines::shared_machine_warning(state, service, backend).into_iter().collect();
         }
         _ => return Vec::new(),
     };
-    losses::disruption_warnings(state, &document)
+    disruption::disruption_warnings(state, &document)
 }
 
 /// Keeps a removed backend drained or disabled if it was in that state before its removal, so that

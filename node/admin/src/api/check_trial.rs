@@ -16,8 +16,8 @@ use komainu_proto::cluster::{
 };
 use komainu_proto::diagnostics::{ChangeWarning, FieldWarning};
 use komainu_proto::domain::{AdminState, CheckType, Document, Health, HealthCheck, NodeId, Service};
-use komainu_runtime::followed_services::check_target;
-use komainu_view::naming::node_name;
+use komainu_runtime::health_targets::check_target;
+use komainu_view::node_names::node_name;
 use tokio::task::JoinSet;
 
 use super::context::Context;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use komainu_cluster::encryption::ClusterKey;
 use komainu_cluster::flowsync::PeerStatus;
-use komainu_cluster::seal::ClusterKey;
 use komainu_cluster::shell::ClusterHandle;
 use komainu_cluster::state::State;
 use komainu_health::schedule::HealthChecker;
@@ -43,7 +43,7 @@ pub struct Context {
     /// The data path, or `None` on a witness.
     pub data_path: Option<SharedPacketDataPath>,
     /// A sentence that explains why this data path was chosen. It is empty on a witness.
-    pub data_path_reason: Arc<str>,
+    pub data_path_choice_reason: Arc<str>,
     /// The cluster key, which encrypts the private keys of certificates. It is `None` if the node
     /// file has no `secret_file`.
     pub secret: Option<ClusterKey>,
@@ -56,7 +56,7 @@ pub struct Context {
     /// The end-to-end probes of the VIPs that this node runs.
     pub vip_probes: Arc<VipProbes>,
     /// Tracks whether the network delivers each group's addresses to the group's owner.
-    pub address_delivery: Arc<AddressMoveTracker>,
+    pub address_move_tracker: Arc<AddressMoveTracker>,
     /// This node's health checker, or `None` on a witness.
     pub health_checker: Option<Arc<HealthChecker>>,
     /// The tracked checks that this node runs, or `None` on a witness.

@@ -60,7 +60,7 @@ pub fn authorize(state: &State, change: &Change, caller: &Caller) -> Result<(), 
     let differs = |name: &&&str| active.get(**name) != requested.get(**name);
     let Some(name) = active.keys().chain(requested.keys()).find(differs) else { return Ok(()) };
     roles::require_role(caller, UserRole::Admin).map_err(|status| {
-        let name = komainu_proto::refusal::truncate_text(name);
+        let name = komainu_proto::error_details::truncate_text(name);
         Status::permission_denied(format!(
             "the change affects the custom rules in service \"{name}\".http.haproxy: {}",
             status.message()
@@ -88,7 +88,8 @@ pub fn revision_precondition(
             Err(errors::from_rejection(Rejection::Revision { expected, actual: state.revision }))
         }
         Some(_) => Ok(requested),
-        None => Ok((!active_rules(state).is_empty() || exposure::is_active(state)).then_some(state.revision)),
+        None => Ok((!active_rules(state).is_empty() || exposure::exposes_local_programs(state))
+            .then_some(state.revision)),
     }
 }
 

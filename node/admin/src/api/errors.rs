@@ -6,7 +6,7 @@ use komainu_cluster::state::{self, Rejection};
 use komainu_config::node::is_node_name;
 use komainu_proto::admin::Problem;
 use komainu_proto::convert::ConvertError;
-use komainu_proto::refusal;
+use komainu_proto::error_details;
 use tonic::{Code, Status};
 
 use crate::name_hint;
@@ -50,14 +50,14 @@ pub fn from_rejection(refused: Rejection) -> Status {
         | Rejection::NotAwaiting { .. }
         | Rejection::Superseded { .. } => Code::FailedPrecondition,
     };
-    Status::new(code, refusal::truncate_text(&refused.to_string()))
+    Status::new(code, error_details::truncate_text(&refused.to_string()))
 }
 
 fn status_from_problems(mut found: Vec<Problem>, refusal: Rejection) -> Status {
     if let Rejection::Invalid(all) = refusal {
         found.extend(all.into_iter().map(problem_to_wire));
     }
-    refusal::status_with_problems(Code::InvalidArgument, found)
+    error_details::status_with_problems(Code::InvalidArgument, found)
 }
 
 /// Returns the status for an invalid configuration.
@@ -67,14 +67,14 @@ pub fn invalid_config(found: Vec<state::ConfigProblem>) -> Status {
 
 /// Returns the status for a message that cannot be converted to a domain type.
 pub fn from_convert_error(error: ConvertError) -> Status {
-    refusal::status_with_problems(Code::InvalidArgument, vec![error.into()])
+    error_details::status_with_problems(Code::InvalidArgument, vec![error.into()])
 }
 
 /// Returns the status for an invalid request field.
 pub fn invalid_argument(field: &str, value: impl ToString, reason: &str, action: &str) -> Status {
     let (field, value) = (field.to_owned(), value.to_string());
     let problem = Problem { field, value, reason: reason.to_owned(), action: action.to_owned() };
-    refusal::status_with_problems(Code::InvalidArgument, vec![problem])
+    error_details::status_with_problems(Code::InvalidArgument, vec![problem])
 }
 
 /// Checks the name of a certificate or an alert receiver.

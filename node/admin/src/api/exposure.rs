@@ -10,7 +10,7 @@ use std::net::IpAddr;
 
 use komainu_cluster::state::{Change, State};
 use komainu_proto::domain::{Document, LocalPort, Ports, Protocol, Service, TrackedCheck, UserRole};
-use komainu_proto::refusal::truncate_text;
+use komainu_proto::error_details::truncate_text;
 use tonic::Status;
 
 use super::roles;
@@ -18,7 +18,7 @@ use crate::identity::Caller;
 
 /// A setting that publishes programs on the balancers, with the name of its group or service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Exposure<'d> {
+enum LocalProgramExposure<'d> {
     /// A group has `local = true`.
     AllPorts(&'d str),
     /// A group has this entry in `local_ports`.
@@ -35,18 +35,20 @@ enum Exposure<'d> {
     ServicePorts(&'d str, Protocol, Ports, Option<u16>),
 }
 
-impl Exposure<'_> {
+impl LocalProgramExposure<'_> {
     fn describe(self) -> String {
         match self {
-            Exposure::AllPorts(group) | Exposure::LocalPort(group, _) | Exposure::LocalVip(group, _) => {
+            LocalProgramExposure::AllPorts(group)
+            | LocalProgramExposure::LocalPort(group, _)
+            | LocalProgramExposure::LocalVip(group, _) => {
                 format!("local delivery in group \"{}\"", truncate_text(group))
             }
-            Exposure::TrackedCheck(group, _) => {
+            LocalProgramExposure::TrackedCheck(group, _) => {
                 format!("a tracked check of group \"{}\"", truncate_text(group))
             }
-            Exposure::LoopbackBackend(service, ..)
-            | Exposure::ServiceVip(service, _)
-            | Exposure::ServicePorts(service, ..) => {
+            LocalProgramExposure::LoopbackBackend(service, ..)
+            | LocalProgramExposure::ServiceVip(service, _)
+            | LocalProgramExposure::ServicePorts(service, ..) => {
                 format!("a loopback backend of service \"{}\"", truncate_text(service))
             }
         }
@@ -76,7 +78,9 @@ pub fn authorize(state: &State, change: &Change, caller: &Caller) -> Result<(), 
         Change::ServiceAdd { service } => service_exposures(service).first().map(|found| found.describe()),
         Change::BackendAdd { service, backend } => {
             let loopback = backend.addresses.iter().chain([&backend.address]).find(|at| at.is_loopback());
-            loopback.map(|address| Exposure::LoopbackBackend(service, *address, backend.port).describe())
+            loopback.map(|address| {
+                LocalProgramExposure::LoopbackBackend(service, *address, backend.port).describe()
+            })
         }
         _ => None,
     };
@@ -90,42 +94,54 @@ pub fn authorize(state: &State, change: &Change, caller: &Caller) -> Result<(), 
 }
 
 /// Returns whether the active configuration publishes programs on the balancers.
-pub fn is_active(state: &State) -> bool {
+pub fn exposes_local_programs(state: &State) -> bool {
     !exposures(&state.document()).is_empty()
 }
 
 /// Describes the first setting that publishes programs in `after` but not in `before`.
 fn first_new_exposure(before: &Document, after: &Document) -> Option<String> {
     let known = exposures(before);
-    exposures(after).into_iter().find(|found| !known.contains(found)).map(Exposure::describe)
+    exposures(after).into_iter().find(|found| !known.contains(found)).map(LocalProgramExposure::describe)
 }
 
-fn exposures(document: &Document) -> BTreeSet<Exposure<'_>> {
-    let mut found: BTreeSet<Exposure<'_>> = document.services.iter().flat_map(service_exposures).collect();
+fn exposures(document: &Document) -> BTreeSet<LocalProgramExposure<'_>> {
+    let mut found: BTreeSet<LocalProgramExposure<'_>> =
+        document.services.iter().flat_map(service_exposures).collect();
     for group in &document.groups {
         let hasher = BuildHasherDefault::<DefaultHasher>::default();
         let hash = |tracked: &TrackedCheck| hasher.hash_one((tracked.address, &tracked.check));
-        found.extend(group.track.iter().map(|check| Exposure::TrackedCheck(&group.name, hash(check))));
+        found.extend(
+            group.track.iter().map(|check| LocalProgramExposure::TrackedCheck(&group.name, hash(check))),
+        );
     }
     for group in document.groups.iter().filter(|group| group.delivers_locally()) {
         let name = group.name.as_str();
-        found.extend(group.local.then_some(Exposure::AllPorts(name)));
-        found.extend(group.local_ports.iter().map(|port| Exposure::LocalPort(name, *port)));
-        found.extend(group.vips.iter().chain(&group.inside_vips).map(|vip| Exposure::LocalVip(name, *vip)));
+        found.extend(group.local.then_some(LocalProgramExposure::AllPorts(name)));
+        found.extend(group.local_ports.iter().map(|port| LocalProgramExposure::LocalPort(name, *port)));
+        found.extend(
+            group.vips.iter().chain(&group.inside_vips).map(|vip| LocalProgramExposure::LocalVip(name, *vip)),
+        );
     }
     found
 }
 
-fn service_exposures(service: &Service) -> Vec<Exposure<'_>> {
+fn service_exposures(service: &Service) -> Vec<LocalProgramExposure<'_>> {
     let name = service.name.as_str();
     let mut found = Vec::new();
     for backend in &service.backends {
         let loopback = backend.addresses.iter().chain([&backend.address]).filter(|at| at.is_loopback());
-        found.extend(loopback.map(|address| Exposure::LoopbackBackend(name, *address, backend.port)));
+        found.extend(
+            loopback.map(|address| LocalProgramExposure::LoopbackBackend(name, *address, backend.port)),
+        );
     }
     if !found.is_empty() {
-        found.extend(service.addresses().iter().map(|vip| Exposure::ServiceVip(name, *vip)));
-        found.push(Exposure::ServicePorts(name, service.protocol, service.ports(), service.health.port));
+        found.extend(service.addresses().iter().map(|vip| LocalProgramExposure::ServiceVip(name, *vip)));
+        found.push(LocalProgramExposure::ServicePorts(
+            name,
+            service.protocol,
+            service.ports(),
+            service.health.port,
+        ));
     }
     found
 }

@@ -7,7 +7,7 @@ use komainu_proto::admin::{Flow, FlowsRequest, TraceRequest, TraceResponse};
 use komainu_proto::cluster::{FlowEntry, FlowsQuery, TraceQuery, node_answer::Answer, node_query::Query};
 use komainu_proto::domain::{self, BackendId, NodeId, Ports, Scheduler, ServiceId};
 use komainu_runtime::planner;
-use komainu_view::naming::node_name;
+use komainu_view::node_names::node_name;
 use tonic::Status;
 
 use super::context::Context;

@@ -19,7 +19,7 @@ use komainu_config::limits::MAX_REQUEST_LEN;
 use komainu_config::node::{NodeConfig, RemoteAdmin};
 use komainu_proto::admin::admin_server::{AdminServer, SERVICE_NAME};
 use komainu_proto::{FILE_DESCRIPTOR_SET, MAX_MESSAGE_LEN};
-use komainu_system::awaited::{PendingListener, UnavailableListeners};
+use komainu_system::listener_retry::{PendingListener, UnavailableListeners};
 use tokio::net::UnixListener;
 use tokio::sync::watch;
 use tokio_stream::wrappers::UnixListenerStream;
@@ -27,7 +27,7 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic_health::ServingStatus;
 
-use self::admission::{Admission, LARGE_BODY_LEN, LargeRequestThreads};
+use self::admission::{AdmissionControl, LARGE_BODY_LEN, LargeRequestThreads};
 use super::context::Context;
 use super::rest;
 use super::service::{AdminService, wait_for_shutdown};
@@ -134,7 +134,7 @@ async fn serve(
     health.set_service_status(SERVICE_NAME, ServingStatus::Serving).await;
     let view = context.cluster.view();
     heap::unmap_large_allocations();
-    let admission = Arc::new(Admission::new(view.borrow().node.name.clone(), threads));
+    let admission = Arc::new(AdmissionControl::new(view.borrow().node.name.clone(), threads));
     let admin = AdminServer::new(AdminService::new(context, stop.clone()))
         .max_decoding_message_size(MAX_REQUEST_LEN)
         .max_encoding_message_size(MAX_MESSAGE_LEN);

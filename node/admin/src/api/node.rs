@@ -11,7 +11,7 @@ use komainu_proto::diagnostics::legacy;
 use komainu_proto::domain::{NodeId, Role, UserRole};
 use komainu_system::logging;
 use komainu_system::{host, load};
-use komainu_view::naming::node_name;
+use komainu_view::node_names::node_name;
 use prost::Message;
 use tonic::{Code, Status};
 

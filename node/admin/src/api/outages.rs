@@ -26,7 +26,7 @@ const MAX_ONGOING_OUTAGES: usize = 100;
 const SAVE_INTERVAL_MS: u64 = 300_000;
 /// The maximum time between the return of the quorum and the ownership event that confirms that a
 /// VIP group had no owner.
-const CONFIRMATION_WINDOW_MS: u64 = 10_000;
+const OUTAGE_CONFIRMATION_WINDOW_MS: u64 = 10_000;
 /// How far the Raft leader's wall clock may be behind this node's. An ownership event that is older
 /// than the end of an outage by more than this shows that the other nodes had a quorum.
 const MAX_CLOCK_SKEW_MS: u64 = 2_000;
@@ -37,7 +37,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum OutageEvidence {
     /// The replicated state or a VIP probe shows the outage.
-    Direct,
+    ClusterStateOrProbe,
     /// This node knows no Raft leader, and its own lease on the VIP group has expired.
     OwnLeaseExpired,
     /// This node reaches neither a Raft leader nor the VIP group's owner. It may be the only node
@@ -91,7 +91,7 @@ impl OutageTracker {
                     code: warning.code().to_owned(),
                     subject: warning.subject(),
                     summary: warning.summary(),
-                    leader_lost_at: (evidence != OutageEvidence::Direct).then_some(state.index),
+                    leader_lost_at: (evidence != OutageEvidence::ClusterStateOrProbe).then_some(state.index),
                     ..Outage::default()
                 };
                 (outage, now_ms)
@@ -113,12 +113,12 @@ impl OutageTracker {
         self.unconfirmed.retain(|outage| match next_owner_event(state, outage) {
             Some(event) => {
                 let earliest_ms = outage.until_ms.saturating_sub(MAX_CLOCK_SKEW_MS);
-                if (earliest_ms..=outage.until_ms + CONFIRMATION_WINDOW_MS).contains(&event.wall_ms) {
+                if (earliest_ms..=outage.until_ms + OUTAGE_CONFIRMATION_WINDOW_MS).contains(&event.wall_ms) {
                     to_save.push(Outage { until_ms: event.wall_ms, ..outage.clone() });
                 }
                 false
             }
-            None => now_ms < outage.until_ms + CONFIRMATION_WINDOW_MS,
+            None => now_ms < outage.until_ms + OUTAGE_CONFIRMATION_WINDOW_MS,
         });
         to_save
     }
@@ -150,7 +150,7 @@ fn observe_outages(context: &Context, view: &ClusterView) -> Vec<(OutageEvidence
     let mut observed: Vec<(OutageEvidence, Warning)> = unowned
         .map(|group| {
             let evidence = match group.owner {
-                _ if view.leader.is_some() => OutageEvidence::Direct,
+                _ if view.leader.is_some() => OutageEvidence::ClusterStateOrProbe,
                 Some(owner) if owner == view.node.id => OutageEvidence::OwnLeaseExpired,
                 _ => OutageEvidence::OwnerUnreachable,
             };
@@ -164,7 +164,7 @@ fn observe_outages(context: &Context, view: &ClusterView) -> Vec<(OutageEvidence
         let of_tracked_checks = context.tracked_checks.iter().flat_map(|checks| checks.warnings(view));
         let critical =
             of_services.chain(of_tracked_checks).filter(|warning| warning.severity() == Severity::Critical);
-        observed.extend(critical.map(|warning| (OutageEvidence::Direct, warning)));
+        observed.extend(critical.map(|warning| (OutageEvidence::ClusterStateOrProbe, warning)));
     }
     observed
 }

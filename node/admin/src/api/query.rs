@@ -12,7 +12,7 @@ use bytes::Bytes;
 use komainu_cluster::flowsync::PeerStatus;
 use komainu_cluster::shell::{ClusterHandle, QueryError, QueryHandler};
 use komainu_http::proxy::ProxyStatistics;
-use komainu_http::proxy::counts::{BackendStatisticsEntry, to_backend_counters};
+use komainu_http::proxy::statistics::{BackendStatisticsEntry, to_backend_counters};
 use komainu_packet::lane::{Counters, FlowFilter, FlowKey, SharedPacketDataPath};
 use komainu_packet::plan::Protocol;
 use komainu_proto::admin;
@@ -46,7 +46,7 @@ pub struct NodeQueries {
     flow_sync_progress: FlowSyncProgressFn,
     proxy_statistics: Arc<ProxyStatistics>,
     vip_probes: Arc<VipProbes>,
-    address_delivery: Arc<AddressMoveTracker>,
+    address_move_tracker: Arc<AddressMoveTracker>,
     cluster: OnceLock<ClusterHandle>,
     warning_source: OnceLock<WarningSource>,
     context: OnceLock<Context>,
@@ -69,7 +69,7 @@ impl NodeQueries {
             flow_sync_progress: followers,
             proxy_statistics: counted,
             vip_probes,
-            address_delivery: delivery,
+            address_move_tracker: delivery,
             cluster,
             warning_source: warnings,
             context,
@@ -118,7 +118,7 @@ impl QueryHandler for NodeQueries {
                     &self.flow_sync_progress,
                     &*self.proxy_statistics,
                     &*self.vip_probes,
-                    &*self.address_delivery,
+                    &*self.address_move_tracker,
                 );
                 let answer =
                     handle_data_path_query(self.data_path.as_ref(), known, self.cluster.get(), query);
@@ -135,10 +135,10 @@ impl QueryHandler for NodeQueries {
 
 /// Returns the context for VIP probes. A probe uses a node query to find out which backend its
 /// connection is forwarded to.
-pub fn probe_context(context: &Context) -> ProbeContext {
+pub fn vip_probe_context(context: &Context) -> ProbeContext {
     let proxy_statistics = context.proxy_statistics.clone();
     let (cluster, delivery, context) =
-        (context.cluster.clone(), context.address_delivery.clone(), context.clone());
+        (context.cluster.clone(), context.address_move_tracker.clone(), context.clone());
     let trace: TraceBackendFn = Arc::new(move |node, query| {
         let context = context.clone();
         Box::pin(async move {
@@ -148,7 +148,7 @@ pub fn probe_context(context: &Context) -> ProbeContext {
             }
         })
     });
-    ProbeContext { cluster, address_delivery: delivery, trace_backend: trace, proxy_statistics }
+    ProbeContext { cluster, address_move_tracker: delivery, trace_backend: trace, proxy_statistics }
 }
 
 /// Returns the warnings about this node itself.
@@ -273,7 +273,7 @@ fn handle_data_path_query(
             Answer::Flows(FlowsAnswer { flows: flows.into_iter().map(flow_to_wire).collect() })
         }
         Query::Announce(AnnounceQuery { groups }) => {
-            groups.iter().for_each(|group| lane.announce_once_more(*group));
+            groups.iter().for_each(|group| lane.repeat_announcement(*group));
             Answer::Announce(AnnounceAnswer {})
         }
         Query::Subnets(_) => {
@@ -405,7 +405,7 @@ pub async fn query_node(context: &Context, node: NodeId, query: Query) -> Result
         let (lane, cluster) = (context.data_path.clone(), context.cluster.clone());
         let (followers, warnings) = (context.flow_sync_progress.clone(), context.warning_source.clone());
         let (counted, vip_probes) = (context.proxy_statistics.clone(), context.vip_probes.clone());
-        let (delivery, context) = (context.address_delivery.clone(), context.clone());
+        let (delivery, context) = (context.address_move_tracker.clone(), context.clone());
         // The query may block briefly, because the data path thread owns the flow table and the
         // counters.
         let run_query = move || match query {

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use komainu_cluster::shell::wall_ms;
 use komainu_cluster::state::Event;
-use komainu_view::naming::node_name;
+use komainu_view::node_names::node_name;
 use tokio::time::MissedTickBehavior;
 
 use crate::api::ownership;
 use crate::api::{Context, outages, status};
-use crate::record::counting::SAMPLE_INTERVAL;
 use crate::record::line::HistoryLine;
+use crate::record::traffic_totals::SAMPLE_INTERVAL;
 
 /// The minimum time between two samples of the counters.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);

@@ -126,7 +126,7 @@ async fn collect_history(
     builder.add(events.map(|event| HistoryLine::Event((**event).clone())));
     builder.add([HistoryLine::Slot(context.history.current_slot())]);
     builder.add(outages::collect_cluster_outages(context).await.into_iter().map(HistoryLine::Outage));
-    builder.finish_node();
+    builder.finish_node_history();
     let view = context.cluster.current_view();
     let others = view.members.iter().filter(|m| m.alive && m.node.id != view.node.id);
     let mut others: Vec<_> = others.map(|m| (m.node.role != Role::Balancer, m.node.id)).collect();
@@ -153,7 +153,7 @@ async fn collect_history(
                 at = until_ms;
             }
         }
-        builder.finish_node();
+        builder.finish_node_history();
     }
     builder
 }

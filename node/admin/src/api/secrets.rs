@@ -6,7 +6,7 @@ use komainu_proto::admin::SecretsExportResponse;
 use tonic::Status;
 
 use super::context::Context;
-use crate::alerts::target::ReceiverSettings;
+use crate::alerts::receiver_settings::ReceiverSettings;
 use crate::backup::secrets::{
     SavedAccount, SavedCertificate, SavedOrder, SavedReceiver, SavedRevocation, SavedUser, Secrets,
 };

@@ -36,7 +36,7 @@ struct Balancer {
 }
 
 impl Balancer {
-    fn from_answer(name: String, answer: &SubnetsAnswer) -> Balancer {
+    fn from_subnets_response(name: String, answer: &SubnetsAnswer) -> Balancer {
         let parse = |text: &String| -> Option<Subnet> {
             let (address, len) = text.split_once('/')?;
             Some((address.parse().ok()?, len.parse().ok()?))
@@ -67,7 +67,7 @@ pub(super) fn subnets_response(links: &[LinkInfo], routed_fabric: bool) -> Subne
 }
 
 /// Returns the problems that `document` would add to the active configuration.
-pub(super) async fn new_problems(
+pub(super) async fn new_subnet_problems(
     context: &Context,
     state: &State,
     document: &Document,
@@ -84,7 +84,7 @@ pub(super) async fn new_problems(
         queries.spawn(async move {
             let query = query_node(&context, id, Query::Subnets(SubnetsQuery {}));
             match tokio::time::timeout(QUERY_TIMEOUT, query).await {
-                Ok(Ok(Answer::Subnets(answer))) => Some(Balancer::from_answer(name, &answer)),
+                Ok(Ok(Answer::Subnets(answer))) => Some(Balancer::from_subnets_response(name, &answer)),
                 // Releases up to 0.5.0 do not support this query.
                 _ => None,
             }
@@ -104,14 +104,14 @@ pub(super) async fn new_problems(
 
 /// Returns whether `address` is in one of the subnets, or `None` if there is no subnet of its
 /// address family.
-fn contains<'a>(subnets: impl IntoIterator<Item = &'a Subnet>, address: IpAddr) -> Option<bool> {
+fn subnets_contain<'a>(subnets: impl IntoIterator<Item = &'a Subnet>, address: IpAddr) -> Option<bool> {
     let of_family = subnets.into_iter().filter(|(own, _)| own.is_ipv4() == address.is_ipv4());
     of_family.map(|(own, len)| same_prefix(*own, address, *len)).max()
 }
 
 /// Returns the names of the balancers for which `has_address` is true, and of those for which it is
 /// false.
-fn split_balancers(
+fn partition_balancer_names(
     balancers: &[Balancer],
     has_address: impl Fn(&Balancer) -> Option<bool>,
 ) -> (Vec<&str>, Vec<&str>) {
@@ -138,7 +138,8 @@ fn find_problems(document: &Document, balancers: &[Balancer], balancer_count: us
         let path = format!("group[{i}] \"{}\"", group.name);
         if group.announce == Announce::Arp {
             for (j, &vip) in group.vips.iter().enumerate() {
-                let (inside, outside) = split_balancers(balancers, |b| contains(&b.service_subnets, vip));
+                let (inside, outside) =
+                    partition_balancer_names(balancers, |b| subnets_contain(&b.service_subnets, vip));
                 if inside.len() == 1 && outside.len() + 1 == balancer_count {
                     let reason = format!(
                         "only {} is in this VIP's subnet, so no other balancer can announce the VIP by ARP or neighbour discovery",
@@ -150,7 +151,8 @@ fn find_problems(document: &Document, balancers: &[Balancer], balancer_count: us
             }
         } else if document.services.iter().any(|s| s.group == group.name && s.mode == Mode::NatTransparent) {
             for (j, &vip) in group.inside_vips.iter().enumerate() {
-                let (inside, outside) = split_balancers(balancers, |b| contains(&b.gateway_subnets, vip));
+                let (inside, outside) =
+                    partition_balancer_names(balancers, |b| subnets_contain(&b.gateway_subnets, vip));
                 if !inside.is_empty() && !outside.is_empty() {
                     let reason = format!(
                         "in mode nat-transparent every balancer must be in the subnet of the backends' gateway, which is not the case for {}",
@@ -168,8 +170,8 @@ fn find_problems(document: &Document, balancers: &[Balancer], balancer_count: us
         }
         for (j, backend) in service.backends.iter().enumerate() {
             for &address in backend.all_addresses() {
-                let (_, outside) = split_balancers(balancers, |b| {
-                    contains(b.service_subnets.iter().chain(&b.gateway_subnets), address)
+                let (_, outside) = partition_balancer_names(balancers, |b| {
+                    subnets_contain(b.service_subnets.iter().chain(&b.gateway_subnets), address)
                 });
                 if !outside.is_empty() {
                     let path = format!(
@@ -199,7 +201,10 @@ mod tests {
             mac: None,
             addresses: vec![(subnet.parse().unwrap(), 24), ("fe80::1".parse().unwrap(), 64)],
         };
-        Balancer::from_answer(name.to_owned(), &subnets_response(&[link(service), link(inside)], false))
+        Balancer::from_subnets_response(
+            name.to_owned(),
+            &subnets_response(&[link(service), link(inside)], false),
+        )
     }
 
     /// Returns the addresses that are rejected in a cluster of two balancers.

@@ -13,14 +13,16 @@ use komainu_proto::admin::*;
 use komainu_proto::domain::{self, NodeId, UserRole};
 use komainu_runtime::pair;
 use komainu_view::build;
-use komainu_view::naming::{former_name, node_name};
+use komainu_view::node_names::{former_name, node_name};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use tracing::{info, warn};
 
+use super::acme_orders;
 use super::alerts;
+use super::backend_machines;
 use super::certificate_preview;
 use super::certificates;
 use super::changes;
@@ -29,16 +31,14 @@ use super::custom_rules;
 use super::errors;
 use super::flows;
 use super::history;
-use super::logins;
-use super::machine;
 use super::node;
-use super::orders;
+use super::password_masking;
 use super::report;
 use super::revocations;
 use super::roles;
 use super::secrets;
 use super::status;
-use super::tokens;
+use super::token_masking;
 use super::users;
 use crate::audit::AUDIT_LOG_TARGET;
 use crate::identity::{self, Caller};
@@ -160,8 +160,8 @@ impl Admin for AdminService {
             }
         };
         if caller.role < UserRole::Operator {
-            logins::hide_passwords(&mut document);
-            tokens::hide_secrets(&mut document);
+            password_masking::hide_passwords(&mut document);
+            token_masking::hide_secrets(&mut document);
         }
         Ok(Response::new(ExportResponse { revision, document: Some(Document::from(&document)) }))
     }
@@ -198,7 +198,7 @@ impl Admin for AdminService {
         let mut service = domain::Service::try_from(&service).map_err(|error| {
             errors::from_convert_error(error.with_parent_field(&format!("service[{}]", service.name)))
         })?;
-        tokens::restore_secrets(std::slice::from_mut(&mut service), &self.context.state())
+        token_masking::restore_secrets(std::slice::from_mut(&mut service), &self.context.state())
             .map_err(|problem| errors::invalid_config(vec![problem]))?;
         self.propose_service_change(Change::ServiceAdd { service: Box::new(service) }, &caller).await
     }
@@ -318,7 +318,7 @@ impl Admin for AdminService {
         request: Request<CertificateOrderRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
         let who = self.authorize(&request, "CertificateOrder")?.name;
-        let outcome = orders::add_order(&self.context, request.into_inner(), &who).await?;
+        let outcome = acme_orders::add_order(&self.context, request.into_inner(), &who).await?;
         Ok(Response::new(changes::to_change_response(outcome)))
     }
 
@@ -326,7 +326,7 @@ impl Admin for AdminService {
         &self,
         _: Request<CertificateAccountRequest>,
     ) -> Result<Response<CertificateAccountResponse>, Status> {
-        Ok(Response::new(orders::account_response(&self.context)))
+        Ok(Response::new(acme_orders::account_response(&self.context)))
     }
 
     async fn certificate_account_set(
@@ -334,7 +334,7 @@ impl Admin for AdminService {
         request: Request<CertificateAccountSetRequest>,
     ) -> Result<Response<CertificateAccountResponse>, Status> {
         let who = self.authorize(&request, "CertificateAccountSet")?.name;
-        Ok(Response::new(orders::set_account(&self.context, request.into_inner(), &who).await?))
+        Ok(Response::new(acme_orders::set_account(&self.context, request.into_inner(), &who).await?))
     }
 
     async fn admin_certificate_revoke(
@@ -381,7 +381,7 @@ impl Admin for AdminService {
         request: Request<MachineListRequest>,
     ) -> Result<Response<MachineListResponse>, Status> {
         let status = status::build_status(&self.context, false).await;
-        Ok(Response::new(machine::list(&status, request.into_inner())?))
+        Ok(Response::new(backend_machines::list(&status, request.into_inner())?))
     }
 
     async fn node_show(

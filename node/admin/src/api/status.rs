@@ -17,13 +17,13 @@ use komainu_proto::cluster::{
     BackendCounters, CountersAnswer, CountersQuery, ServiceAnswer, node_answer::Answer, node_query::Query,
 };
 use komainu_proto::domain::{AdminState, BackendId, Health, Mode, NodeId, Role};
-use komainu_view::naming::node_name;
+use komainu_view::node_names::node_name;
 use komainu_view::{build, health};
 
-use super::at_vips;
 use super::certificates;
 use super::context::Context;
 use super::drains::has_unconfirmed_drain;
+use super::multi_vip_status;
 use super::ownership::{effective_owner, known_lease_left_ms};
 use super::query::{query_node, saturating_millis};
 use super::warnings;
@@ -173,8 +173,8 @@ pub(super) fn local_node_status(context: &Context, view: &ClusterView) -> NodeSt
         version: build::VERSION.to_owned(),
         build: build::id().to_owned(),
         lane: context.data_path.as_ref().map(|lane| lane.kind().as_str().to_owned()).unwrap_or_default(),
-        lane_mode: context.data_path.as_ref().map(|lane| lane.mode()).unwrap_or_default(),
-        lane_reason: context.data_path_reason.to_string(),
+        lane_mode: context.data_path.as_ref().map(|lane| lane.attach_mode()).unwrap_or_default(),
+        lane_reason: context.data_path_choice_reason.to_string(),
         uptime_ms: saturating_millis(context.started_at.elapsed()).max(1),
         fit: balancer && health.is_some_and(|h| h.is_eligible()),
         unfit_reason: health
@@ -415,7 +415,7 @@ fn service_status(
         let at = |(s, b): (&Arc<ServiceState>, &BackendState)| {
             self::backend_status(s, b, of(s, b.id).unwrap_or_default(), latest, history)
         };
-        at_vips::merge_backend_status(at((service, backend)), further.map(at).collect())
+        multi_vip_status::merge_backend_status(at((service, backend)), further.map(at).collect())
     };
     let is_drain_unconfirmed = has_unconfirmed_drain(
         service,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use komainu_cluster::api::{DataPath, LeaseUpdate, NodeIdentity, SelfHealth, SharedDataPath};
 use komainu_cluster::core::Peer;
-use komainu_cluster::seal::ClusterKey;
+use komainu_cluster::encryption::ClusterKey;
 use komainu_cluster::shell::{self, ClusterHandle, Settings};
 use komainu_cluster::timing::Timing;
 use komainu_config::NodeConfig;
@@ -21,8 +21,8 @@ use komainu_packet::plan::{Plan, Protocol};
 use komainu_proto::admin::admin_client::AdminClient;
 use komainu_proto::admin::*;
 use komainu_proto::domain::{GroupId, NodeId, Role};
-use komainu_proto::refusal;
-use komainu_system::awaited::UnavailableListeners;
+use komainu_proto::error_details;
+use komainu_system::listener_retry::UnavailableListeners;
 use tokio::sync::watch;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, Status};
@@ -43,7 +43,7 @@ impl PacketDataPath for FakeDataPath {
     fn kind(&self) -> DataPathKind {
         DataPathKind::AfPacket
     }
-    fn mode(&self) -> String {
+    fn attach_mode(&self) -> String {
         "pretended".to_owned()
     }
     fn install(&self, _: Plan) -> Result<(), DataPathError> {
@@ -177,17 +177,17 @@ impl TestCluster {
         let path = lane.clone().map(|lane| lane as SharedDataPath);
         let cluster = shell::start(settings, path, queries.clone()).unwrap();
         queries.attach_cluster(cluster.clone());
-        cluster.set_self_health(SelfHealth { links_up: true, forwarding: true, ..Default::default() });
+        cluster.set_self_health(SelfHealth { links_up: true, is_forwarding: true, ..Default::default() });
         let context = Context {
             cluster: cluster.clone(),
             data_path: lane.map(|lane| lane as SharedPacketDataPath),
-            data_path_reason: "as the test says".into(),
+            data_path_choice_reason: "as the test says".into(),
             secret: None,
             data_dir: dir.clone(),
             flow_sync_progress: Arc::new(Vec::new),
             proxy_statistics: Default::default(),
             vip_probes: Default::default(),
-            address_delivery: Default::default(),
+            address_move_tracker: Default::default(),
             health_checker: None,
             tracked_checks: None,
             invitations: Invitations::new(config.clone()),
@@ -298,7 +298,7 @@ async fn api_changes_the_configuration_and_rejected_requests_have_no_effect() {
     let wrong = DOCUMENT.replace("group = \"web\"", "group = \"wbe\"").replace("192.0.2.12", "2001:db8::1");
     let status =
         assert_rejected(client.apply(apply_request(&wrong)).await, Code::InvalidArgument, &["service[0]"]);
-    let problems = refusal::problems_from_status(&status);
+    let problems = error_details::problems_from_status(&status);
     assert!(problems.iter().any(|p| p.field.ends_with(".group") && !p.action.is_empty()), "{problems:?}");
     assert!(problems.iter().any(|p| p.field.ends_with(".address")), "{problems:?}");
     // The backends of a `dsr` service must be on a segment of this node.

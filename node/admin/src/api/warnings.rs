@@ -12,12 +12,12 @@ use komainu_proto::cluster::{NodeAnswer, NodeQuery, NoticesQuery, node_answer::A
 use komainu_proto::diagnostics::{Warning, legacy};
 use komainu_proto::domain::Role;
 use komainu_view::health;
-use komainu_view::naming::member_label;
+use komainu_view::node_names::member_label;
 use prost::Message;
 
-use super::at_vips;
 use super::context::Context;
 use super::maintenance::Maintenance;
+use super::multi_vip_status;
 use super::ownership::effective_owner;
 use super::query::saturating_millis;
 
@@ -152,7 +152,7 @@ pub(super) fn service_warnings(view: &ClusterView) -> Vec<Warning> {
     let state = &view.state;
     let has_proxy = view.members.iter().any(|m| m.alive && state.proxies.contains(&m.node.id));
     let no_proxy = (!state.listeners.is_empty() && !has_proxy).then_some(Warning::NoProxyAvailable {});
-    no_proxy.into_iter().chain(at_vips::service_warnings(state)).collect()
+    no_proxy.into_iter().chain(multi_vip_status::service_warnings(state)).collect()
 }
 
 /// Returns a warning if the configured nodes have not formed a cluster yet.

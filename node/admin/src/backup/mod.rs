@@ -2,9 +2,9 @@
 //! of one node.
 //!
 //! `komainu backup` and the console create backups. [`secrets`] carries the confidential data from
-//! the daemon into a backup, and [`sealed`] is the encrypted file format.
+//! the daemon into a backup, and [`encryption`] is the encrypted file format.
 
-pub mod sealed;
+pub mod encryption;
 pub mod secrets;
 
 use std::collections::BTreeSet;
@@ -146,11 +146,11 @@ impl Backup {
     /// Encrypts the backup with a passphrase.
     ///
     /// # Errors
-    /// See [`sealed::encrypt`].
+    /// See [`encryption::encrypt`].
     pub fn encrypt(&self, passphrase: &str) -> Result<Vec<u8>, String> {
         let plain =
             serde_json::to_vec(self).map_err(|error| format!("failed to encode the backup: {error}"))?;
-        sealed::encrypt(&plain, passphrase)
+        encryption::encrypt(&plain, passphrase)
     }
 
     /// Returns the path to which a restore writes the cluster configuration.

@@ -3,11 +3,11 @@
 //! The daemon encrypts this data with the cluster secret, and the command that creates the backup
 //! decrypts it with the local secret file.
 
-use komainu_cluster::seal::{ClusterKey, KeyError};
+use komainu_cluster::encryption::{ClusterKey, KeyError};
 use komainu_proto::domain::UserRole;
 use serde::{Deserialize, Serialize};
 
-use crate::alerts::target::ReceiverSettings;
+use crate::alerts::receiver_settings::ReceiverSettings;
 
 /// The label that the encryption authenticates, so that the ciphertext cannot be used for another
 /// purpose.

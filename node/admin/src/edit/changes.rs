@@ -41,7 +41,7 @@ pub enum ConfigObject {
         name: String,
     },
     /// The order of the groups or services in the file.
-    Order,
+    ListOrder,
 }
 
 /// The way in which a group, service or backend changed.
@@ -52,7 +52,7 @@ pub enum ChangeKind {
     /// The object exists only in the older configuration.
     Removed,
     /// One of the object's keys has a different value.
-    Key {
+    KeyChanged {
         /// The key, such as `health.path`.
         key: String,
         /// The old value on one line, or `not set`.
@@ -67,7 +67,7 @@ impl ConfigObject {
     pub fn service(&self) -> Option<&str> {
         match self {
             ConfigObject::Service(service) | ConfigObject::Backend { service, .. } => Some(service),
-            ConfigObject::Group(_) | ConfigObject::Order => None,
+            ConfigObject::Group(_) | ConfigObject::ListOrder => None,
         }
     }
 
@@ -76,7 +76,7 @@ impl ConfigObject {
             ConfigObject::Group(name) => format!("group {name}"),
             ConfigObject::Service(name) => format!("service {name}"),
             ConfigObject::Backend { service, name } => format!("backend {service}/{name}"),
-            ConfigObject::Order => "order".to_owned(),
+            ConfigObject::ListOrder => "order".to_owned(),
         }
     }
 }
@@ -87,7 +87,7 @@ impl fmt::Display for ConfigObject {
             ConfigObject::Group(name) => write!(f, "group {name:?}"),
             ConfigObject::Service(name) => write!(f, "service {name:?}"),
             ConfigObject::Backend { service, name } => write!(f, "service {service:?}.backend {name:?}"),
-            ConfigObject::Order => f.write_str("order"),
+            ConfigObject::ListOrder => f.write_str("order"),
         }
     }
 }
@@ -98,7 +98,7 @@ impl fmt::Display for ConfigChange {
         match &self.kind {
             ChangeKind::Added => write!(f, "+ {object}"),
             ChangeKind::Removed => write!(f, "- {object}"),
-            ChangeKind::Key { key, old_value: from, new_value: to } => {
+            ChangeKind::KeyChanged { key, old_value: from, new_value: to } => {
                 write!(f, "~ {object}.{key}: {from} -> {to}")
             }
         }
@@ -132,7 +132,7 @@ pub fn diff_documents(old: &Document, new: &Document) -> Vec<ConfigChange> {
             let services: Vec<&str> = document.services.iter().map(|service| service.name.as_str()).collect();
             Table::from_iter([("groups".to_owned(), groups.into()), ("services".to_owned(), services.into())])
         };
-        found.compare_keys(&ConfigObject::Order, "", &order(old), &order(new));
+        found.compare_keys(&ConfigObject::ListOrder, "", &order(old), &order(new));
     }
     found.0
 }
@@ -159,7 +159,7 @@ fn summarize_object(changes: &[ConfigChange]) -> String {
         match &change.kind {
             ChangeKind::Added => return format!("added {name}"),
             ChangeKind::Removed => return format!("removed {name}"),
-            ChangeKind::Key { key, .. } => keys.push(key.as_str()),
+            ChangeKind::KeyChanged { key, .. } => keys.push(key.as_str()),
         }
     }
     let omitted = keys.len().saturating_sub(MAX_SUMMARY_KEYS);
@@ -259,7 +259,7 @@ impl ChangeList {
             }
             self.0.push(ConfigChange {
                 object: object.clone(),
-                kind: ChangeKind::Key { key, old_value: from, new_value: to },
+                kind: ChangeKind::KeyChanged { key, old_value: from, new_value: to },
             });
         }
     }

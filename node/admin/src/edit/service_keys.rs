@@ -4,10 +4,10 @@
 //! reads. Values are therefore checked exactly as they are in a file.
 
 use komainu_config::document;
-use komainu_config::mistake::{FieldError, closest_match};
+use komainu_config::error::{FieldError, closest_match};
 use komainu_proto::domain::{Document, HealthCheck, Service};
 use komainu_proto::keys::TCP_KEYS;
-use komainu_proto::{backend_keys, health_keys, http_keys, refusal, service_keys};
+use komainu_proto::{backend_keys, error_details, health_keys, http_keys, service_keys};
 use toml::{Table, Value};
 
 use super::tables::{clear_admin_states, service_table};
@@ -150,7 +150,7 @@ pub fn edit_service(document: &Document, name: &str, edits: &[KeyEdit]) -> Resul
         if edits[..position].iter().any(|earlier| earlier.key() == key) {
             messages.push(format!(
                 "{}: the key is given twice; write a list as a,b",
-                refusal::truncate_text(key)
+                error_details::truncate_text(key)
             ));
         } else if let Err(message) = apply_edit(&mut table, service, edit) {
             messages.push(message);
@@ -235,7 +235,7 @@ fn apply_backend_edit(
     let Some((name, key)) = path.rsplit_once('.') else {
         return Err(format!(
             "invalid key \"{}\"; expected backend.NAME.KEY",
-            refusal::truncate_text(edit.key())
+            error_details::truncate_text(edit.key())
         ));
     };
     let names = || service.backends.iter().map(|backend| backend.name.as_str());
@@ -270,7 +270,7 @@ fn find_key(key: &str, known: &[(String, ValueType)]) -> Result<ValueType, Strin
     if let Some((_, value_type)) = known.iter().find(|(name, _)| name == key) {
         return Ok(*value_type);
     }
-    let key = refusal::truncate_text(key);
+    let key = error_details::truncate_text(key);
     let key: &str = &key;
     let names: Vec<&str> = known.iter().map(|(name, _)| name.as_str()).collect();
     let last_parts: Vec<&str> = names.iter().map(|name| last_key_segment(name)).collect();

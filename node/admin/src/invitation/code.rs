@@ -11,7 +11,7 @@ use std::str::FromStr;
 use std::sync::LazyLock;
 
 use data_encoding::{Encoding, Specification};
-use komainu_cluster::seal::ClusterKey;
+use komainu_cluster::encryption::ClusterKey;
 use komainu_proto::domain::NodeId;
 
 /// Crockford's base 32, which reads easily confused letters as the digits that they resemble.

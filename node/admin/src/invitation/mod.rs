@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use komainu_cluster::api::NodeIdentity;
-use komainu_cluster::seal::{ClusterKey, MessageCipher, MessageKind};
+use komainu_cluster::encryption::{ClusterKey, MessageCipher, MessageKind};
 use komainu_cluster::shell::{ClusterHandle, ClusterView, wall_ms};
 use komainu_cluster::timing::Timing;
 use komainu_config::NodeConfig;
@@ -20,7 +20,7 @@ use komainu_config::node::is_node_name;
 use komainu_proto::cluster::invitation_server::Invitation;
 use komainu_proto::cluster::{AcceptRequest, AcceptResponse, NodeRecord, Sealed};
 use komainu_proto::domain::{NodeId, Role};
-use komainu_view::naming::former_name;
+use komainu_view::node_names::former_name;
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 use tracing::{info, warn};
@@ -171,7 +171,7 @@ impl Invitations {
             check_name(live.code.node_id, request, &view)?;
             let node = NodeIdentity { name: request.name.clone(), ..invited };
             if !request.dry_run {
-                self.bind_code(&live.code, &request.name)?;
+                self.bind_code_to_node_name(&live.code, &request.name)?;
                 if live.address.is_none() {
                     replace::allow_join(cluster, node.clone(), &live.requested_by).await?;
                 }
@@ -180,14 +180,14 @@ impl Invitations {
         }
         let place = replace::plan_replacement(&view, &invited, &request.name)?;
         if !request.dry_run {
-            self.bind_code(&live.code, &request.name)?;
+            self.bind_code_to_node_name(&live.code, &request.name)?;
             replace::replace_node(cluster, &place, &live.requested_by).await?;
         }
         Ok(place.new_node)
     }
 
     /// Binds a join code to a node name, so that no machine with another name can use it.
-    fn bind_code(&self, code: &JoinCode, name: &str) -> Result<(), String> {
+    fn bind_code_to_node_name(&self, code: &JoinCode, name: &str) -> Result<(), String> {
         let mut all = self.lock();
         let Some(live) = all.iter_mut().find(|l| l.code == *code) else { return Ok(()) };
         match live.bound_node_name.get_or_insert_with(|| name.to_owned()) {
@@ -230,7 +230,7 @@ impl Invitations {
             secret,
             node: Some(to_node_record(node)),
             peers: others.map(with_known_role).map(|node| to_node_record(&node)).collect(),
-            pair: self.config.cluster.as_ref().map(|c| c.pair_policy.to_string()).unwrap_or_default(),
+            pair: self.config.cluster.as_ref().map(|c| c.two_node_policy.to_string()).unwrap_or_default(),
             timing: timing_table(self.config.timing),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             wall_ms: wall_ms().cast_signed(),

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use komainu_cluster::api::NodeIdentity;
 use komainu_cluster::shell::{ClusterHandle, ClusterView, ProposeError};
 use komainu_proto::domain::{NodeId, Role};
-use komainu_view::naming::{former_name, next_node_id};
+use komainu_view::node_names::{former_name, next_node_id};
 
 /// How long to wait for a committed change to appear in this node's view.
 const VIEW_TIMEOUT: Duration = Duration::from_secs(5);

@@ -9,7 +9,7 @@ use komainu_proto::domain::{AdminState, BackendId, Health, NodeId, Role};
 use prometheus_client::registry::Unit;
 
 use super::family::{MetricDefinition, MetricFamily, add_family, bool_value, unlabelled_sample};
-use super::sharing;
+use super::flow_sync;
 use super::snapshot::Snapshot;
 use crate::api::ownership;
 
@@ -24,9 +24,9 @@ pub(super) fn all_metrics(s: &Snapshot) -> Vec<MetricFamily> {
     add_backend_metrics(s, &mut families);
     add_data_path_metrics(s, &mut families);
     let sharing = s.data_path.as_ref().and_then(|d| d.flow_sync.as_ref());
-    sharing::add_metrics(sharing, &s.view.members, &mut families);
+    flow_sync::add_metrics(sharing, &s.view.members, &mut families);
     super::http::add_metrics(s, &mut families);
-    super::expectations::add_metrics(s, &mut families);
+    super::expected_state::add_metrics(s, &mut families);
     add_health_check_metrics(s, &mut families);
     families
 }

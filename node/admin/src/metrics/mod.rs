@@ -11,22 +11,22 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `families`, `health`, `http`, [`sharing`] | The metric definitions |
+//! | `families`, `health`, `http`, [`flow_sync`] | The metric definitions |
 //! | [`snapshot`] | The state from which the values are read |
 //! | `family` | One metric with its samples |
-//! | `form` | Content negotiation |
-//! | `plain` | The Prometheus text format. The library writes OpenMetrics. |
+//! | `exposition_format` | Content negotiation |
+//! | `prometheus_text` | The Prometheus text format. The library writes OpenMetrics. |
 //! | `server` | The listener and its limits |
 
-mod expectations;
+mod expected_state;
+mod exposition_format;
 mod families;
 mod family;
-mod form;
+pub mod flow_sync;
 mod health;
 mod http;
-mod plain;
+mod prometheus_text;
 mod server;
-pub mod sharing;
 pub mod snapshot;
 
 use std::fmt;
@@ -47,7 +47,7 @@ use prometheus_client::encoding::text;
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 
-pub use form::ExpositionFormat;
+pub use exposition_format::ExpositionFormat;
 use server::Limits;
 use snapshot::Snapshot;
 
@@ -59,7 +59,7 @@ pub trait MetricsSource: Send + Sync + 'static {
 
     /// Returns the reasons why the node is not a working cluster member. The list is empty if the
     /// node is ready.
-    fn unready(&self) -> Vec<String>;
+    fn not_ready_reasons(&self) -> Vec<String>;
 
     /// Returns the node's current view of the cluster, including the leases.
     fn view(&self) -> ClusterView;
@@ -112,7 +112,7 @@ async fn handle_metrics(Shared(source): Shared<Arc<dyn MetricsSource>>, headers:
 }
 
 async fn handle_ready(Shared(source): Shared<Arc<dyn MetricsSource>>) -> Response {
-    let reasons = source.unready();
+    let reasons = source.not_ready_reasons();
     if reasons.is_empty() {
         return "ready\n".into_response();
     }
@@ -140,7 +140,7 @@ async fn handle_owner(Shared(source): Shared<Arc<dyn MetricsSource>>, Path(group
 /// Does not fail in practice, because it writes to memory.
 pub fn encode(snapshot: Snapshot, form: ExpositionFormat) -> Result<String, fmt::Error> {
     if form == ExpositionFormat::PrometheusText {
-        return plain::encode(&families::all_metrics(&snapshot));
+        return prometheus_text::encode(&families::all_metrics(&snapshot));
     }
     let mut registry = Registry::default();
     registry.register_collector(Box::new(SnapshotCollector(snapshot)));

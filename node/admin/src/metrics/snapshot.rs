@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use komainu_cluster::shell::ClusterView;
 use komainu_health::backend::CheckStatus;
-use komainu_http::proxy::counts::BackendStatisticsEntry;
+use komainu_http::proxy::statistics::BackendStatisticsEntry;
 use komainu_packet::lane::{Counters, LinkInfo};
-use komainu_runtime::owner_hook::schedule::MoveProgress;
+use komainu_runtime::owner_hook::schedule::AddressMoveProgress;
 use komainu_runtime::readiness::TrackedCheckResult;
 use komainu_runtime::vip_probe::ServiceProbeResult;
 
-use super::sharing::FlowSyncSnapshot;
+use super::flow_sync::FlowSyncSnapshot;
 
 /// The values of all metrics at one point in time.
 #[derive(Clone, Debug)]
@@ -31,7 +31,7 @@ pub struct Snapshot {
     pub probe_results: Vec<ServiceProbeResult>,
     /// The progress of the owner hook, the script that moves the addresses of this node's VIP
     /// groups to this node. It is empty without an owner hook.
-    pub address_moves: Vec<MoveProgress>,
+    pub address_moves: Vec<AddressMoveProgress>,
     /// Whether this node is eligible to own a VIP group.
     pub is_eligible: bool,
     /// The names of the certificates that expire soon.

@@ -11,7 +11,7 @@ use komainu_cluster::shell::{MemberView, QuorumKind, StallStats};
 use komainu_cluster::state::{Certificate, CertificateOrder, Change, Command, State};
 use komainu_cluster::time::Instant;
 use komainu_health::backend::CheckStatus;
-use komainu_http::proxy::counts::{BackendStatistics, BackendStatisticsEntry};
+use komainu_http::proxy::statistics::{BackendStatistics, BackendStatisticsEntry};
 use komainu_packet::lane::{BackendCounters, Counters, LinkInfo};
 use komainu_proto::domain::{
     AdminState, Backend, DEFAULT_TCP_IDLE_MS, DEFAULT_UDP_IDLE_MS, DeadBackend, Document, Group, Health,
@@ -21,7 +21,7 @@ use komainu_runtime::owner_hook::schedule::{OwnedGroup, OwnerHookSchedule};
 use komainu_runtime::vip_probe::ServiceProbeResult;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::sharing::FlowSyncSnapshot;
+use super::flow_sync::FlowSyncSnapshot;
 use super::snapshot::DataPathSnapshot;
 use super::*;
 
@@ -328,7 +328,7 @@ impl MetricsSource for FakeMetricsSource {
         full_snapshot()
     }
 
-    fn unready(&self) -> Vec<String> {
+    fn not_ready_reasons(&self) -> Vec<String> {
         self.0.lock().unwrap().clone()
     }
 
@@ -345,7 +345,7 @@ impl MetricsSource for FakeLeaseSource {
         full_snapshot()
     }
 
-    fn unready(&self) -> Vec<String> {
+    fn not_ready_reasons(&self) -> Vec<String> {
         Vec::new()
     }
 

@@ -11,22 +11,22 @@
 //! |---|---|
 //! | [`line`] | The line format and the totals in a slot |
 //! | [`files`] | The daily files and their limits |
-//! | [`keeper`] | The thread that reads and writes the files |
+//! | [`history_store`] | The thread that reads and writes the files |
 //! | [`recent`] | The last hour and day in memory, for `komainu status` |
-//! | [`counting`] | The conversion of cumulative counters into slots |
+//! | [`traffic_totals`] | The conversion of cumulative counters into slots |
 //! | [`outages`] | The periods in which clients were not served |
 //! | [`report`] | The summary of a period, for `komainu report` |
 //!
 //! [`crate::api::recorder`] feeds new events and counter samples into the history.
 
-pub(crate) mod counting;
 mod files;
-mod keeper;
+mod history_store;
 pub mod line;
 pub mod outages;
 mod recent;
 pub mod report;
+pub(crate) mod traffic_totals;
 
 pub use files::RETENTION_DAYS;
-pub use keeper::{HistoryChunk, HistoryStore, THREAD_NAME};
+pub use history_store::{HistoryChunk, HistoryStore, THREAD_NAME};
 pub use recent::OutageSummary;

@@ -12,7 +12,7 @@ pub const MAX_CLIENT_OUTAGES: usize = 1000;
 /// The minimum duration of an outage. A normal failover is shorter.
 pub const MIN_OUTAGE_MS: u64 = 1000;
 /// The longest gap between two observations that still count as one outage.
-const MAX_GAP_MS: u64 = 2000;
+const MAX_OBSERVATION_GAP_MS: u64 = 2000;
 
 /// A period in which one node observed a critical warning.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,7 +98,7 @@ pub fn merge_observations(mut observed: Vec<Outage>, events: &[&Event]) -> Vec<O
     observed.retain(|outage| outage.duration_ms() >= MIN_OUTAGE_MS);
     observed.sort_by(|a, b| (&a.code, &a.subject, a.at_ms).cmp(&(&b.code, &b.subject, b.at_ms)));
     observed.dedup_by(|next, known| {
-        let is_same = next.has_same_cause(known) && next.at_ms <= known.until_ms + MAX_GAP_MS;
+        let is_same = next.has_same_cause(known) && next.at_ms <= known.until_ms + MAX_OBSERVATION_GAP_MS;
         if is_same {
             known.until_ms = known.until_ms.max(next.until_ms);
             known.ongoing |= next.ongoing;

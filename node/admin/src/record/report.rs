@@ -85,7 +85,7 @@ impl ReportBuilder {
 
     /// Adds the incomplete time slots of one node's history to the totals. Call this after adding
     /// that node's last history line.
-    pub fn finish_node(&mut self) {
+    pub fn finish_node_history(&mut self) {
         for slot in std::mem::take(&mut self.slot_fragments).into_values() {
             self.add_time_slot(slot);
         }
@@ -454,7 +454,7 @@ mod tests {
         builder.add(own.clone());
         // The node restarted and recorded a second part of the same time slot.
         builder.add([slot_line(3, 1000, 5)]);
-        builder.finish_node();
+        builder.finish_node_history();
         assert_eq!(builder.partial_slots.values().map(|slot| slot.sampled_ms).collect::<Vec<_>>(), [2000]);
         assert_eq!(
             builder.uncovered_periods(),
@@ -462,7 +462,7 @@ mod tests {
         );
         // Another node has the same lines and also the missing time slots.
         builder.add(own.into_iter().chain((2..11).map(|at| slot_line(at, SLOT_DURATION_MS, 2))));
-        builder.finish_node();
+        builder.finish_node_history();
         let report = builder.build(&State::default());
         let outages: Vec<_> = report
             .outages

@@ -15,9 +15,9 @@ const TIMEOUT_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duratio
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupHooks {
     /// The script that runs when this node has become the owner of a group.
-    pub on_gain: Option<PathBuf>,
+    pub on_gain_script: Option<PathBuf>,
     /// The script that runs when this node is no longer the owner, or starts as a standby.
-    pub on_loss: Option<PathBuf>,
+    pub on_loss_script: Option<PathBuf>,
     /// The timeout of one run.
     pub timeout: Duration,
 }
@@ -41,5 +41,5 @@ pub(super) fn read_hooks(root: &mut TomlSection<'_>, role: Option<Role>) -> Opti
         section.reject_value("timeout_ms", "is out of range", format!("use {shortest} to {longest}"));
     }
     section.reject_unknown_keys();
-    Some(GroupHooks { on_gain, on_loss, timeout: timeout? })
+    Some(GroupHooks { on_gain_script: on_gain, on_loss_script: on_loss, timeout: timeout? })
 }

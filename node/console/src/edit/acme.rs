@@ -1,21 +1,21 @@
 //! Orders an ACME certificate for a service when the service's form is applied.
 
-use komainu_admin::api::orders;
+use komainu_admin::api::acme_orders;
 use komainu_cluster::state::State;
 use komainu_config::document::normalise_host;
 use komainu_config::files::parse_pem;
 use komainu_config::pem::CERTIFICATE_LABEL;
 use komainu_proto::admin::{CertificateAccountSetRequest, CertificateOrderRequest, Problem};
 use komainu_proto::domain::Document;
-use komainu_proto::refusal;
+use komainu_proto::error_details;
 use tonic::Status;
 
 use super::errors::FieldError;
 use super::field::VisibleWhen;
 use crate::api::call;
+use crate::console_state::ConsoleState;
 use crate::form::{FormFields, split_words};
 use crate::page::LoggedInUser;
-use crate::site::ConsoleState;
 
 /// A certificate order, and the ACME account to create first if the cluster has none.
 #[derive(Debug)]
@@ -43,7 +43,7 @@ impl PlannedCertificateOrder {
         if hosts.is_empty() {
             return Err(FieldError::new("http.hosts", "A certificate needs at least one host name."));
         }
-        let (hosts, dns) = orders::resolve_order_hosts(state, &name, &hosts, false)
+        let (hosts, dns) = acme_orders::resolve_order_hosts(state, &name, &hosts, false)
             .map_err(|e| field_error_from_status("http.hosts", &e))?;
         let order = CertificateOrderRequest { name, hosts, dns, ..CertificateOrderRequest::default() };
         if state.account.is_some() {
@@ -121,7 +121,7 @@ impl PlannedCertificateOrder {
 }
 
 fn field_error_from_status(field: &str, status: &Status) -> FieldError {
-    match refusal::problems_from_status(status).first() {
+    match error_details::problems_from_status(status).first() {
         Some(Problem { value, reason, action, .. }) => {
             FieldError::new(field, format!("{value} {reason}; {action}"))
         }

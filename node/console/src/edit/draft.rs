@@ -97,7 +97,8 @@ impl EditedItem {
     /// its key has the default value.
     pub(super) fn values(&self, table: &Table) -> FormFields {
         let text = |field: &FormField| {
-            let text = value::get(table, &field.name).map(|stored| value::text(field.input, stored));
+            let text = value::get_at_path(table, &field.name)
+                .map(|stored| value::format_field_text(field.input, stored));
             match field.input {
                 InputKind::Select(_) => text.unwrap_or_else(|| field.default.clone()),
                 _ => text.filter(|text| *text != field.default).unwrap_or_default(),
@@ -238,7 +239,7 @@ impl EditedItem {
             } else if field.required && text.trim().is_empty() {
                 errors.push(FieldError::new(name, "This field is required."));
             } else if !value::is_same_text(field.input, text, shown.get_untrimmed(name)) {
-                match value::parse_field_text(field.input, text, value::get(before, name)) {
+                match value::parse_field_text(field.input, text, value::get_at_path(before, name)) {
                     Ok(parsed) => value::set_at_path(&mut table, name, parsed),
                     Err(text) => errors.push(FieldError::new(name, text)),
                 }

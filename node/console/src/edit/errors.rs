@@ -67,7 +67,7 @@ impl ItemPosition {
             path = path.replace(".backend.", &format!(".backend[{index}]."));
         }
         let field = self.field_name_for_path(&path);
-        let own_key = key_below(&self.path, &path);
+        let own_key = key_under_path(&self.path, &path);
         let mut text = match problem.value.as_str() {
             "" | "true" => problem.reason.clone(),
             value => format!("{value}: {}", problem.reason),
@@ -124,8 +124,8 @@ impl ItemPosition {
     /// Returns the name of the form's field for a path such as `service[0].port`, or an empty
     /// string if the form has no such field.
     fn field_name_for_path(&self, path: &str) -> String {
-        let group_key = self.group_path.as_deref().and_then(|group| key_below(group, path));
-        let name = match (key_below(&self.path, path), group_key) {
+        let group_key = self.group_path.as_deref().and_then(|group| key_under_path(group, path));
+        let name = match (key_under_path(&self.path, path), group_key) {
             // An error that names no key means that another item uses the same address and port.
             (Some(""), _) => "port",
             // An error on the whole `http` table means that another service uses the same host and
@@ -143,7 +143,7 @@ impl ItemPosition {
 
 /// Returns the key that `path` names within `item`, such as `snat` for `group[2].snat[0]` within
 /// `group[2]`. Returns `None` if the path belongs to another item.
-fn key_below<'p>(item: &str, path: &'p str) -> Option<&'p str> {
+fn key_under_path<'p>(item: &str, path: &'p str) -> Option<&'p str> {
     let rest = path.strip_prefix(item).filter(|_| !item.is_empty())?;
     Some(rest.trim_start_matches('.').split('[').next().unwrap_or_default())
 }

@@ -470,8 +470,9 @@ fn service_field_placement(name: &str) -> (FormSection, VisibleWhen) {
 /// Copies the default value of each optional form field from the TOML table `defaults`.
 fn with_defaults(mut fields: Vec<FormField>, defaults: &Table) -> Vec<FormField> {
     for field in fields.iter_mut().filter(|field| !field.required) {
-        field.default =
-            value::get(defaults, &field.name).map(|v| value::text(field.input, v)).unwrap_or_default();
+        field.default = value::get_at_path(defaults, &field.name)
+            .map(|v| value::format_field_text(field.input, v))
+            .unwrap_or_default();
     }
     fields
 }

@@ -2,7 +2,7 @@
 
 use super::errors::FieldError;
 use super::field::{FormField, FormSection, ItemKind};
-use super::recipes::ServiceTemplate;
+use super::service_templates::ServiceTemplate;
 use super::value::InputKind;
 use crate::form::FormFields;
 
@@ -109,7 +109,7 @@ impl FieldView {
                 (None, "") => String::new(),
                 (None, default) => format!("Default: {default}"),
             },
-            required: field.required || recipe.is_some_and(|recipe| recipe.requires(&field.name)),
+            required: field.required || recipe.is_some_and(|recipe| recipe.requires_field(&field.name)),
             // A field with an error is never hidden.
             classes: if errors.is_empty() { field.visible_when.classes() } else { "" },
             errors,

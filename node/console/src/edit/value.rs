@@ -78,7 +78,7 @@ fn tables_in_array(list: Option<&Value>) -> Vec<Table> {
 }
 
 /// Returns the value at a path such as `http.hosts`.
-pub(super) fn get<'t>(table: &'t Table, path: &str) -> Option<&'t Value> {
+pub(super) fn get_at_path<'t>(table: &'t Table, path: &str) -> Option<&'t Value> {
     match path.split_once('.') {
         Some((inner, key)) => table.get(inner)?.get(key),
         None => table.get(path),
@@ -100,7 +100,7 @@ pub(super) fn set_at_path(table: &mut Table, path: &str, value: Option<Value>) {
 }
 
 /// Returns the text that a field shows for a value.
-pub(super) fn text(input: InputKind, value: &Value) -> String {
+pub(super) fn format_field_text(input: InputKind, value: &Value) -> String {
     let Value::Array(list) = value else { return scalar_text(value) };
     let mut entries: Vec<String> = match input {
         InputKind::BackendList => tables_in_array(Some(value)).iter().map(format_backend_line).collect(),
@@ -227,7 +227,7 @@ fn integer_or_string(text: &str) -> Value {
 
 /// Formats a backend as `NAME ADDRESS:PORT [WEIGHT]`.
 fn format_backend_line(backend: &Table) -> String {
-    let key = |key: &str| backend.get(key).map(|value| text(InputKind::WordList, value));
+    let key = |key: &str| backend.get(key).map(|value| format_field_text(InputKind::WordList, value));
     let hosts = key("dns_name").or_else(|| key("addresses")).or_else(|| key("address")).unwrap_or_default();
     let endpoints = hosts.split(' ').map(|host| match key("port") {
         Some(port) if host.contains(':') => format!("[{host}]:{port}"),
@@ -244,11 +244,12 @@ fn format_backend_line(backend: &Table) -> String {
 /// Applies the changes between the backend lists `base` and `current` to the list `submitted`. Also
 /// returns whether both sides changed the same backend, in which case the submitted list wins.
 pub(super) fn merge_backends(base: &str, current: &str, submitted: &str) -> (String, bool) {
-    let base_lines: HashMap<&str, &str> = named_lines(base).collect();
-    let current_lines: HashMap<&str, &str> = named_lines(current).collect();
-    let submitted_lines: HashMap<&str, &str> = named_lines(submitted).collect();
-    let only_in_current = named_lines(current).filter(|(name, _)| !submitted_lines.contains_key(name));
-    let own_lines = named_lines(submitted).map(|(name, line)| (name, Some(line)));
+    let base_lines: HashMap<&str, &str> = lines_by_backend_name(base).collect();
+    let current_lines: HashMap<&str, &str> = lines_by_backend_name(current).collect();
+    let submitted_lines: HashMap<&str, &str> = lines_by_backend_name(submitted).collect();
+    let only_in_current =
+        lines_by_backend_name(current).filter(|(name, _)| !submitted_lines.contains_key(name));
+    let own_lines = lines_by_backend_name(submitted).map(|(name, line)| (name, Some(line)));
     let mut merged: Vec<&str> = Vec::new();
     let mut has_conflict = false;
     for (name, own) in own_lines.chain(only_in_current.map(|(name, _)| (name, None))) {
@@ -260,7 +261,7 @@ pub(super) fn merge_backends(base: &str, current: &str, submitted: &str) -> (Str
 }
 
 /// Returns each line of a backend list with its first word, which is the backend's name.
-fn named_lines(text: &str) -> impl Iterator<Item = (&str, &str)> {
+fn lines_by_backend_name(text: &str) -> impl Iterator<Item = (&str, &str)> {
     text.lines().filter_map(|line| Some((line.split_whitespace().next()?, line.trim())))
 }
 
@@ -275,7 +276,10 @@ fn generate_backend_name(endpoints: &str) -> String {
 /// in `before` keeps its other keys.
 fn parse_backend(line: &str, before: &[Table]) -> Result<Table, String> {
     let invalid = |expected: &str| {
-        format!("Invalid line \"{}\": expected {expected}.", komainu_proto::refusal::truncate_text(line))
+        format!(
+            "Invalid line \"{}\": expected {expected}.",
+            komainu_proto::error_details::truncate_text(line)
+        )
     };
     let parts: Vec<&str> = line.split_whitespace().take(4).collect();
     let (name, endpoints, weight) = match parts[..] {

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use komainu_admin::api::certificates::{self, ValidatedCertificate};
-use komainu_admin::api::{errors, orders};
+use komainu_admin::api::{acme_orders, errors};
 use komainu_cluster::state::{CertificateOrder, State};
-use komainu_http::acme::due;
+use komainu_http::acme::order_schedule;
 use komainu_proto::domain::UserRole;
 use tonic::Status;
 
 use super::ActionEffect;
+use crate::console_state::ConsoleState;
 use crate::page::{ErrorPage, format_time_to_minute};
-use crate::site::ConsoleState;
 
 impl ActionEffect {
     /// Returns the effect of changing a user's role, or of removing the user if `role` is `None`.
@@ -137,7 +137,7 @@ impl ActionEffect {
             let missing = "The cluster has no ACME account. Create one on the Certificates page.";
             return Err(Status::failed_precondition(missing).into());
         };
-        let (hosts, dns) = orders::resolve_order_hosts(state, name, hosts, dns)?;
+        let (hosts, dns) = acme_orders::resolve_order_hosts(state, name, hosts, dns)?;
         let mut lines = vec![format!(
             "The cluster orders a certificate from {} for {}, and renews it before it expires.",
             account.directory,
@@ -160,7 +160,7 @@ impl ActionEffect {
             .to_owned(),
         );
         let order = CertificateOrder { name: name.to_owned(), hosts, dns, ..CertificateOrder::default() };
-        let warnings = due::missing_prerequisite(state, &order)
+        let warnings = order_schedule::missing_prerequisite(state, &order)
             .map(|lacks| format!("The certificate order cannot start yet: {lacks}"));
         let title = format!("Order the certificate {name}?");
         Ok(ActionEffect {

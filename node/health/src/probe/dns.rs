@@ -6,9 +6,9 @@
 
 use tokio::time::Instant;
 
-use super::outcome::Elapsed;
-use super::refusals::{CheckPermit, IcmpRateLimits};
-use super::server::CheckEndpoint;
+use super::endpoint::CheckEndpoint;
+use super::icmp_rate_limit::{CheckPermit, IcmpRateLimits};
+use super::outcome::ElapsedTime;
 use super::udp::describe_udp_error;
 
 /// The maximum size of a DNS response over UDP without EDNS (RFC 1035 §4.2.1).
@@ -27,7 +27,7 @@ pub(super) async fn probe(
     let describe_udp_error = |error: &std::io::Error| {
         if error.kind() == std::io::ErrorKind::ConnectionRefused {
             // This error uses up part of the host's ICMP rate limit, which `udp` checks also need.
-            refusals.record_port_unreachable(server.backend_address(), CheckPermit::Unreserved);
+            refusals.record_port_unreachable(server.backend_address(), CheckPermit::WithoutIcmpToken);
         }
         describe_udp_error(error)
     };
@@ -41,13 +41,15 @@ pub(super) async fn probe(
         let len = socket.recv(&mut response).await.map_err(|e| describe_udp_error(&e))?;
         if let Some(code) = response_code(&response[..len], id) {
             return match (code, name) {
-                (0, _) => Ok(format!("responded in {}", Elapsed::since(started))),
+                (0, _) => Ok(format!("responded in {}", ElapsedTime::since(started))),
                 (RCODE_SERVFAIL, _) | (_, Some(_)) => {
                     Err(format!("DNS response: {}", response_code_name(code)))
                 }
-                (_, None) => {
-                    Ok(format!("DNS response: {} in {}", response_code_name(code), Elapsed::since(started)))
-                }
+                (_, None) => Ok(format!(
+                    "DNS response: {} in {}",
+                    response_code_name(code),
+                    ElapsedTime::since(started)
+                )),
             };
         }
     }

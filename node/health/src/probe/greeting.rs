@@ -9,9 +9,9 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWrite
 use tokio::time::Instant;
 
 use super::body::escaped_prefix;
-use super::http::discard;
-use super::outcome::{Elapsed, describe_io_error};
-use super::server::CheckEndpoint;
+use super::endpoint::CheckEndpoint;
+use super::http::discard_remaining_data;
+use super::outcome::{ElapsedTime, describe_io_error};
 use super::tcp::connect;
 use super::tls::TlsClientConfigs;
 
@@ -57,11 +57,11 @@ async fn read_greeting(
         if reply_code(&line).is_some() && line[3] == b'-' {
             continue;
         }
-        let took = Elapsed::since(started);
+        let took = ElapsedTime::since(started);
         let quit_command = quit_command(&line);
         // Without a quit command, a mail server logs each check as a lost connection.
         if !quit_command.is_empty() && stream.write_all(quit_command).await.is_ok() {
-            discard(stream).await;
+            discard_remaining_data(stream).await;
         }
         return Ok(format!("greeted with \"{quoted_line}\" in {took}"));
     }

@@ -7,8 +7,8 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use super::outcome::Elapsed;
-use super::server::CheckEndpoint;
+use super::endpoint::CheckEndpoint;
+use super::outcome::ElapsedTime;
 use super::tcp::connect;
 
 /// The maximum response size in bytes. The response holds a single enum.
@@ -38,7 +38,7 @@ pub(super) async fn probe(server: &CheckEndpoint<'_>, host: Option<&str>) -> Res
     let mut client = HealthClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
     match client.check(HealthCheckRequest { service: String::new() }).await {
         Ok(response) => match response.into_inner().status() {
-            ServingStatus::Serving => Ok(format!("SERVING in {}", Elapsed::since(started))),
+            ServingStatus::Serving => Ok(format!("SERVING in {}", ElapsedTime::since(started))),
             other => Err(other.as_str_name().to_owned()),
         },
         Err(status) => Err(format!("gRPC {:?}: {}", status.code(), status.message())),

@@ -12,10 +12,10 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 
 use super::body::{BodyExpectation, Framing, MAX_BODY_BYTES, PatternCache};
-use super::outcome::{Elapsed, describe_io_error};
+use super::endpoint::CheckEndpoint;
+use super::outcome::{ElapsedTime, describe_io_error};
 use super::request::encode;
 use super::response::{ParsedHead, needs_reparse, parse_head};
-use super::server::CheckEndpoint;
 use super::tcp::connect;
 use super::tls::TlsClientConfigs;
 
@@ -101,8 +101,8 @@ async fn send_and_check_response(
             ParsedHead::NotHttp(_) | ParsedHead::Incomplete => {}
         }
     };
-    let result = result.map(|status| format!("{status} in {}", Elapsed::since(started)));
-    discard(stream).await;
+    let result = result.map(|status| format!("{status} in {}", ElapsedTime::since(started)));
+    discard_remaining_data(stream).await;
     result
 }
 
@@ -151,7 +151,7 @@ fn check_status(code: u16, expected: (u16, u16)) -> Result<String, String> {
 }
 
 /// Reads and discards the remaining data from the server, within a size and time limit.
-pub(super) async fn discard(mut stream: impl AsyncRead + Unpin) {
+pub(super) async fn discard_remaining_data(mut stream: impl AsyncRead + Unpin) {
     let rest = async {
         let mut piece = vec![0; READ_SIZE];
         let mut left = MAX_DISCARDED_BYTES;

@@ -12,7 +12,7 @@ use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::time::Instant;
 
-use super::outcome::{Elapsed, describe_io_error};
+use super::outcome::{ElapsedTime, describe_io_error};
 
 const ECHO_REPLY_V4: u8 = 0;
 const ECHO_REQUEST_V4: u8 = 8;
@@ -34,7 +34,7 @@ pub(super) async fn probe(address: IpAddr) -> Result<String, String> {
     let started = Instant::now();
     let echo = Echo { id: rand::random(), seq: rand::random(), token: rand::random() };
     send_and_await_reply(address, &echo).await.map_err(|e| describe_io_error(&e))?;
-    Ok(format!("echo reply in {}", Elapsed::since(started)))
+    Ok(format!("echo reply in {}", ElapsedTime::since(started)))
 }
 
 async fn send_and_await_reply(address: IpAddr, echo: &Echo) -> io::Result<()> {

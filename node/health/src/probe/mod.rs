@@ -9,8 +9,8 @@
 //! | `session`, `role` | The connection of a check with several requests; the required replication role |
 //! | `request`, `response`, `body` | The HTTP request, response headers and response body |
 //! | `tls` | TLS for `https` checks and checks with `tls` |
-//! | `server` | Connections to a backend, directly or through a tunnel |
-//! | `refusals`, `presence` | Whether a UDP port that does not respond is open |
+//! | `endpoint` | Connections to a backend, directly or through a tunnel |
+//! | `icmp_rate_limit`, `host_liveness` | Whether a UDP port that does not respond is open |
 //!
 //! A probe is a future that owns its socket, so dropping it closes the connection. Every read from
 //! the network has a size limit. This module applies the timeout, except for `udp` and `script`
@@ -26,22 +26,22 @@ use komainu_proto::domain::{CheckType, HealthCheck};
 
 mod body;
 mod dns;
+mod endpoint;
 mod greeting;
 mod grpc;
+mod host_liveness;
 mod http;
 mod icmp;
+mod icmp_rate_limit;
 mod ldap;
 mod mysql;
 pub mod outcome;
 mod postgresql;
-mod presence;
 mod redis;
-mod refusals;
 mod request;
 mod response;
 mod role;
 mod script;
-mod server;
 mod session;
 mod steps;
 mod tcp;
@@ -49,8 +49,8 @@ mod tls;
 mod udp;
 
 pub use body::pattern_error;
+use endpoint::CheckEndpoint;
 pub use outcome::{CheckResult, Outcome};
-use server::CheckEndpoint;
 use session::CheckSession;
 pub use steps::step_pattern_error;
 
@@ -58,7 +58,7 @@ pub use steps::step_pattern_error;
 #[derive(Clone)]
 pub struct NetworkProber {
     tls: tls::TlsClientConfigs,
-    icmp_rate_limits: Arc<refusals::IcmpRateLimits>,
+    icmp_rate_limits: Arc<icmp_rate_limit::IcmpRateLimits>,
     patterns: Arc<body::PatternCache>,
     scram_keys: postgresql::ScramKeyCache,
     scripts: Arc<script::ScriptRunner>,
@@ -200,7 +200,7 @@ async fn run_with_timeout(
 }
 
 #[cfg(test)]
-mod dialogue_tests;
+mod protocol_tests;
 #[cfg(test)]
 mod script_tests;
 #[cfg(test)]

@@ -56,15 +56,15 @@ impl From<Result<String, String>> for CheckResult {
 }
 
 /// An elapsed time that is displayed as `3 ms` or `<1 ms`.
-pub(super) struct Elapsed(Duration);
+pub(super) struct ElapsedTime(Duration);
 
-impl Elapsed {
-    pub(super) fn since(started: Instant) -> Elapsed {
-        Elapsed(started.elapsed())
+impl ElapsedTime {
+    pub(super) fn since(started: Instant) -> ElapsedTime {
+        ElapsedTime(started.elapsed())
     }
 }
 
-impl fmt::Display for Elapsed {
+impl fmt::Display for ElapsedTime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0.as_millis() {
             0 => f.write_str("<1 ms"),

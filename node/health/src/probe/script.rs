@@ -28,11 +28,11 @@ use tokio::process::{Child, Command};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::outcome::Elapsed;
+use super::outcome::ElapsedTime;
 use super::session::{credentials, quote_response};
 
 /// The maximum number of scripts that run at once.
-const MAX_RUNNING: usize = 128;
+const MAX_RUNNING_SCRIPTS: usize = 128;
 /// The maximum number of instances of one script, so that a script that hangs leaves capacity for
 /// the others.
 const MAX_RUNNING_PER_SCRIPT: usize = 32;
@@ -55,7 +55,7 @@ pub(super) struct ScriptRunner {
 
 /// A started script. Dropping it kills the script's process group.
 struct RunningScript {
-    group: Option<ProcessGroupGuard>,
+    process_group: Option<ProcessGroupGuard>,
     child: Child,
     output: pipe::Receiver,
     _permits: [OwnedSemaphorePermit; 2],
@@ -66,7 +66,7 @@ impl ScriptRunner {
     pub(super) fn new(directory: Option<PathBuf>) -> Self {
         ScriptRunner {
             directory,
-            permits: Arc::new(Semaphore::new(MAX_RUNNING)),
+            permits: Arc::new(Semaphore::new(MAX_RUNNING_SCRIPTS)),
             permits_by_script: Mutex::default(),
         }
     }
@@ -106,7 +106,7 @@ impl ScriptRunner {
         };
         match ended {
             Ok(Ok(status)) if status.success() => {
-                Ok(format!("{name} passed in {}{output_suffix}", Elapsed::since(started)))
+                Ok(format!("{name} passed in {}{output_suffix}", ElapsedTime::since(started)))
             }
             Ok(Ok(status)) => Err(format!("{name} {}{output_suffix}", describe_exit(status))),
             Ok(Err(reason)) => Err(reason),
@@ -146,7 +146,7 @@ impl RunningScript {
                 ));
             }
         };
-        drop(self.group.take());
+        drop(self.process_group.take());
         let _ = timeout(OUTPUT_DRAIN_TIMEOUT, pipe.read_to_end(output)).await;
         status.map_err(|error| format!("failed to wait for the script: {error}"))
     }
@@ -172,7 +172,7 @@ fn start_script(
         spawn_with_output(command).map_err(|error| format!("failed to start {}: {error}", path.display()))?;
     let group = ProcessGroupGuard::for_child(&child);
     group.iter().for_each(ProcessGroupGuard::lower_priority);
-    Ok(RunningScript { group, child, output, _permits: permits })
+    Ok(RunningScript { process_group: group, child, output, _permits: permits })
 }
 
 /// Starts `command` with its standard output and standard error connected to one pipe.

@@ -11,8 +11,8 @@ use komainu_proto::domain::HealthCheck;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout_at};
 
-use super::outcome::{CheckResult, Elapsed, describe_io_error};
-use super::server::CheckEndpoint;
+use super::endpoint::CheckEndpoint;
+use super::outcome::{CheckResult, ElapsedTime, describe_io_error};
 use super::tcp::connect;
 use super::tls::TlsClientConfigs;
 
@@ -149,7 +149,7 @@ impl<'a> CheckSession<'a> {
     pub(super) async fn finish(mut self, outcome: Option<Result<String, String>>) -> CheckResult {
         let result = match outcome {
             Some(Ok(reason)) => {
-                CheckResult::passed(format!("{reason} in {}", Elapsed::since(self.started_at)))
+                CheckResult::passed(format!("{reason} in {}", ElapsedTime::since(self.started_at)))
             }
             Some(Err(reason)) => CheckResult::failed(reason),
             None => CheckResult::failed(

@@ -12,14 +12,14 @@ use regex::bytes::Regex;
 use tokio::time::{Instant, timeout_at};
 
 use super::body::{PatternCache, contains_bytes, pattern_error};
-use super::outcome::Elapsed;
-use super::refusals::{CheckPermit, IcmpRateLimits};
-use super::server::CheckEndpoint;
+use super::endpoint::CheckEndpoint;
+use super::icmp_rate_limit::{CheckPermit, IcmpRateLimits};
+use super::outcome::ElapsedTime;
 use super::session::{CheckSession, MAX_RECEIVED_BYTES, credentials, describe_interrupted_wait};
 use super::udp::describe_udp_error;
 
 /// The maximum number of datagrams that one expect step examines.
-const MAX_DATAGRAMS: usize = 64;
+const MAX_DATAGRAMS_PER_STEP: usize = 64;
 
 /// A step with its placeholders replaced and its pattern compiled.
 enum PreparedStep {
@@ -78,7 +78,7 @@ pub(super) async fn run_over_udp(
     let describe_error = |error: io::Error| {
         if error.kind() == io::ErrorKind::ConnectionRefused {
             // This error uses up part of the host's ICMP rate limit, which other checks also need.
-            refusals.record_port_unreachable(server.backend_address(), CheckPermit::Unreserved);
+            refusals.record_port_unreachable(server.backend_address(), CheckPermit::WithoutIcmpToken);
         }
         describe_udp_error(&error)
     };
@@ -99,8 +99,8 @@ pub(super) async fn run_over_udp(
         };
         let mut examined = 0;
         while !expectation.is_met_by(&datagram) {
-            if examined == MAX_DATAGRAMS {
-                return Err(describe(format!("{MAX_DATAGRAMS} datagrams arrived"), &datagram));
+            if examined == MAX_DATAGRAMS_PER_STEP {
+                return Err(describe(format!("{MAX_DATAGRAMS_PER_STEP} datagrams arrived"), &datagram));
             }
             examined += 1;
             // The previous datagram stays in the buffer, so that a timeout error can quote it.
@@ -118,7 +118,7 @@ pub(super) async fn run_over_udp(
             datagram.drain(..previous_len);
         }
     }
-    Ok(format!("passed all send/expect steps in {}", Elapsed::since(started)))
+    Ok(format!("passed all send/expect steps in {}", ElapsedTime::since(started)))
 }
 
 /// Returns the reason why the pattern of an `expect-regex` step cannot be compiled.

@@ -4,8 +4,8 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use super::outcome::{Elapsed, describe_io_error};
-use super::server::CheckEndpoint;
+use super::endpoint::CheckEndpoint;
+use super::outcome::{ElapsedTime, describe_io_error};
 
 /// The PROXY protocol header for the balancer's own connections: version 2, command LOCAL and no
 /// addresses (section 2.2 of the specification).
@@ -14,7 +14,7 @@ const PROXY_LOCAL_HEADER: &[u8; 16] = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
 pub(super) async fn probe(server: &CheckEndpoint<'_>) -> Result<String, String> {
     let started = Instant::now();
     connect(server).await?;
-    Ok(format!("connected in {}", Elapsed::since(started)))
+    Ok(format!("connected in {}", ElapsedTime::since(started)))
 }
 
 /// Opens a TCP connection, and sends the PROXY protocol header if the backend expects it.

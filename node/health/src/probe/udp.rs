@@ -2,8 +2,8 @@
 //! down.
 //!
 //! A UDP server need not respond to a datagram that it does not understand, so a missing response
-//! is a pass. The check fails on an ICMP port unreachable error (RFC 792), or if [`presence`] finds
-//! the host down. [`refusals`](super::refusals) accounts for hosts that rate limit ICMP errors. Use
+//! is a pass. The check fails on an ICMP port unreachable error (RFC 792), or if [`host_liveness`] finds
+//! the host down. [`icmp_rate_limit`](super::refusals) accounts for hosts that rate limit ICMP errors. Use
 //! the `dns` check for name servers.
 
 use std::pin::pin;
@@ -12,10 +12,10 @@ use std::time::Duration;
 use komainu_proto::domain::HealthCheck;
 use tokio::time::Instant;
 
-use super::outcome::{CheckResult, Elapsed, describe_io_error};
-use super::presence;
-use super::refusals::{CheckPermit, IcmpRateLimits};
-use super::server::CheckEndpoint;
+use super::endpoint::CheckEndpoint;
+use super::host_liveness;
+use super::icmp_rate_limit::{CheckPermit, IcmpRateLimits};
+use super::outcome::{CheckResult, ElapsedTime, describe_io_error};
 
 /// The payload, which identifies the sender in a packet capture.
 const PAYLOAD: &[u8] = b"komainu health check\n";
@@ -41,7 +41,7 @@ pub(super) async fn probe(
                 "UDP check skipped: checks of other closed ports have used up the backend host's ICMP rate limit",
             );
         }
-        CheckPermit::Unreserved | CheckPermit::Reserved => {}
+        CheckPermit::WithoutIcmpToken | CheckPermit::WithIcmpToken => {}
     }
     let started = Instant::now();
     let answered = async {
@@ -50,7 +50,7 @@ pub(super) async fn probe(
         socket.recv(&mut [0; MAX_RESPONSE_BYTES]).await
     };
     let mut response = pin!(tokio::time::timeout(timeout, answered));
-    let mut host_down_reason = pin!(presence::host_down_reason(address.ip(), timeout));
+    let mut host_down_reason = pin!(host_liveness::host_down_reason(address.ip(), timeout));
     let (response, absent) = tokio::select! {
         response = &mut response => (response, None),
         absent = &mut host_down_reason => (response.await, Some(absent)),
@@ -58,7 +58,7 @@ pub(super) async fn probe(
     match response {
         Ok(Ok(_)) => {
             refusals.record_response(address);
-            CheckResult::passed(format!("responded in {}", Elapsed::since(started)))
+            CheckResult::passed(format!("responded in {}", ElapsedTime::since(started)))
         }
         Ok(Err(error)) => {
             if error.kind() == std::io::ErrorKind::ConnectionRefused {
@@ -66,7 +66,7 @@ pub(super) async fn probe(
             }
             CheckResult::failed(describe_udp_error(&error))
         }
-        Err(_) if refusals.silence_means_open(address, permit, started) => {
+        Err(_) if refusals.no_response_means_port_open(address, permit, started) => {
             let absent = match absent {
                 Some(absent) => absent,
                 None => host_down_reason.await,

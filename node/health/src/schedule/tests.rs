@@ -90,7 +90,7 @@ fn check_target(id: u32) -> CheckTarget {
         proxy_protocol: false,
         check: HealthCheck::default(),
         initial_health: Health::Unknown,
-        is_decided_by_peer: false,
+        is_owned_by_other_node: false,
     }
 }
 
@@ -270,7 +270,7 @@ async fn first_checks_run_before_second_checks() {
 #[tokio::test(start_paused = true)]
 async fn first_checks_are_spread_over_more_time_on_a_non_owner() {
     let fixture = Fixture::new();
-    let elsewhere = |id| CheckTarget { is_decided_by_peer: true, ..check_target(id) };
+    let elsewhere = |id| CheckTarget { is_owned_by_other_node: true, ..check_target(id) };
     fixture.checker.set_targets((1..=10_000).map(elsewhere).chain([check_target(10_001)]).collect());
     sleep_ms(2_000).await;
     let known = fixture.reports();

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http_body_util::Empty;
 use hyper::Request;
 use instant_acme::{Account, AccountCredentials, ExternalAccountKey, LetsEncrypt, NewAccount};
-use komainu_cluster::seal::ClusterKey;
+use komainu_cluster::encryption::ClusterKey;
 use komainu_cluster::state::AcmeAccount;
 use serde::Deserialize;
 

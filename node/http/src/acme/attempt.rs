@@ -17,7 +17,7 @@ use instant_acme::{
     Account, AuthorizationStatus, CertificateIdentifier, ChallengeStatus, ChallengeType, Error, Identifier,
     NewOrder, Order, OrderStatus, RetryPolicy,
 };
-use komainu_cluster::seal::ClusterKey;
+use komainu_cluster::encryption::ClusterKey;
 use komainu_cluster::shell::{ClusterHandle, ClusterView};
 use komainu_cluster::state::{
     AcmeAccount, CLUSTER_ACTOR, Certificate, CertificateOrder, Change, Http01Response, OrderAttempt,
@@ -27,7 +27,7 @@ use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 
 use super::account::{self, describe_error, describe_problem};
 use super::https::AcmeHttpClient;
-use super::{dns, due, renewal};
+use super::{dns, order_schedule, renewal};
 use crate::proxy::certificate::{self, now_ms};
 
 /// The time that all proxies get to load the challenge responses before the CA fetches them. They
@@ -98,7 +98,7 @@ pub async fn run(
     let Some(account) = &state.account else { return };
     let attempt = order.attempt.clone().unwrap_or_default();
     let attempt = OrderAttempt { node: Some(node.id), ..attempt };
-    let workers = due::eligible_balancers(view).len();
+    let workers = order_schedule::eligible_balancers(view).len();
     let mut work = AcmeOrderAttempt {
         cluster,
         cluster_secret: secret,
@@ -367,7 +367,7 @@ impl AcmeOrderAttempt<'_> {
         let all_declined = previous_node_declined
             && (self.order.failures as usize).is_multiple_of(self.balancer_count.max(1));
         self.order.next_ms = if all_declined {
-            due::next_attempt_ms(now_ms(), self.order.failures, Duration::ZERO)
+            order_schedule::next_attempt_ms(now_ms(), self.order.failures, Duration::ZERO)
         } else {
             now_ms()
         };
@@ -388,7 +388,7 @@ impl AcmeOrderAttempt<'_> {
         self.order.failures = self.order.failures.saturating_add(1);
         (self.order.error, self.order.error_from_attempt) = (why, true);
         let rest = self.http_client.as_ref().map(AcmeHttpClient::retry_after).unwrap_or_default();
-        self.order.next_ms = due::next_attempt_ms(now_ms(), self.order.failures, rest);
+        self.order.next_ms = order_schedule::next_attempt_ms(now_ms(), self.order.failures, rest);
         let kept = OrderAttempt { node: None, answers: Vec::new(), ..self.attempt.clone() };
         let kept = (is_resumable && !kept.url.is_empty()).then_some(kept);
         if let Err(AttemptError::Superseded(why)) = self.propose_progress(kept, None).await {

@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use komainu_cluster::seal::ClusterKey;
+use komainu_cluster::encryption::ClusterKey;
 use komainu_cluster::shell::{ClusterHandle, ClusterView};
 use komainu_cluster::state::{CLUSTER_ACTOR, CertificateOrder, Change};
 use komainu_proto::domain::NodeId;
 use tokio::time::Instant;
 
-use super::{account, attempt, due, renewal};
+use super::{account, attempt, order_schedule, renewal};
 use crate::proxy::certificate::{self, now_ms};
 
 /// The interval between checks for due certificate orders while the cluster state is unchanged.
@@ -50,14 +50,14 @@ pub async fn run(cluster: ClusterHandle, secret: ClusterKey, dns_command: Option
             .map(|(node, _)| *node)
             .collect();
         let can_propose = view.leader.is_some() && view.raft_id != 0;
-        if can_propose && let Some(order) = due::next_due_order(&view, now_ms(), &gone) {
+        if can_propose && let Some(order) = order_schedule::next_due_order(&view, now_ms(), &gone) {
             attempt::run(&cluster, &secret, dns_command.as_deref(), &view, &order).await;
             tokio::time::sleep(DELAY_AFTER_ATTEMPT).await;
             continue;
         }
         if can_propose && renewal_check_at <= Instant::now() {
             renewal_check_at = Instant::now() + RENEWAL_CHECK_INTERVAL;
-            if due::next_attempt_balancer(&view, 0) == Some(view.node.id) {
+            if order_schedule::next_attempt_balancer(&view, 0) == Some(view.node.id) {
                 check_early_renewals(&cluster, &secret, &view).await;
             }
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use komainu_cluster::seal::{ClusterKey, KeyError};
+use komainu_cluster::encryption::{ClusterKey, KeyError};
 pub use komainu_cluster::shell::wall_ms as now_ms;
 use komainu_cluster::state::{Certificate, MAX_ENCRYPTED_LEN, State};
 use komainu_config::pem::{self, PemBlock};
@@ -15,8 +15,8 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::X509Certificate;
 use x509_parser::public_key::PublicKey;
 
+use super::certificate_expiry;
 use super::chain::{self, CertificateChain};
-use super::ending;
 
 /// Maximum stored length of an issuer's name in characters: twice the longest common name (RFC 5280
 /// appendix A.1).
@@ -83,7 +83,7 @@ pub fn inspect(chain: &str, key: &str, now_ms: u64) -> Result<InspectedCertifica
     if begins > now_ms {
         warnings.push(ChangeWarning::UploadNotYetValid { not_before: own.validity().not_before.to_string() });
     }
-    if ends < now_ms.saturating_add(ending::warning_period_ms(begins, ends)) {
+    if ends < now_ms.saturating_add(certificate_expiry::warning_period_ms(begins, ends)) {
         warnings.push(ChangeWarning::UploadExpiresSoon { not_after: own.validity().not_after.to_string() });
     }
     if let Some((certificate, what)) = parsed.iter().find_map(|c| Some((c, describe_weakness(c)?))) {
@@ -234,11 +234,11 @@ fn encryption_purpose(name: &str) -> String {
 pub fn expires_soon(certificate: &Certificate, secret: Option<&ClusterKey>, now_ms: u64) -> bool {
     let left = certificate.not_after_ms.saturating_sub(now_ms);
     // Test the longest period first, so that only a few certificates need to be decrypted.
-    left < ending::MAX_WARNING_PERIOD_MS && {
+    left < certificate_expiry::MAX_WARNING_PERIOD_MS && {
         let pem = secret.and_then(|secret| decrypt_certificate(secret, certificate));
-        let begins = pem.and_then(|pem| ending::not_before_ms(&pem));
-        left < begins.map_or(ending::MAX_WARNING_PERIOD_MS, |begins| {
-            ending::warning_period_ms(begins, certificate.not_after_ms)
+        let begins = pem.and_then(|pem| certificate_expiry::not_before_ms(&pem));
+        left < begins.map_or(certificate_expiry::MAX_WARNING_PERIOD_MS, |begins| {
+            certificate_expiry::warning_period_ms(begins, certificate.not_after_ms)
         })
     }
 }

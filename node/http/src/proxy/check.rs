@@ -5,16 +5,16 @@ use std::fmt::Write as _;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use komainu_cluster::seal::ClusterKey;
+use komainu_cluster::encryption::ClusterKey;
 use komainu_cluster::state::{Certificate, ConfigProblem};
 use komainu_proto::domain::{Document, Mode, Service};
 
 use super::files::{ProxyFiles, RejectedCertificates};
-use super::live::ChallengeResponses;
 use super::model::{Listener, ProxyModel};
 use super::process::{self, HaproxyAlert};
+use super::runtime_certificates::ChallengeResponses;
 use super::servers::{self, HaproxyServers};
-use super::{authorities, config, hash_cost};
+use super::{ca_validation, config, hash_cost};
 
 /// Returns the reasons why the proxy could not run `document`. HAProxy's own check is skipped if
 /// this node cannot run HAProxy, and counts as failed if it does not complete. This function
@@ -28,7 +28,7 @@ pub fn check_document(
     if model.listeners.is_empty() {
         return Vec::new();
     }
-    let mut problems = authorities::ca_errors(document);
+    let mut problems = ca_validation::ca_errors(document);
     problems.extend(check_password_hash_cost(&model));
     if !problems.is_empty() {
         return problems;
@@ -37,7 +37,7 @@ pub fn check_document(
     // whole timeout computing them.
     model.pools.iter_mut().for_each(|pool| pool.http.users.clear());
     let certificates = if model.terminates_tls() { certificates } else { &[] };
-    match run_haproxy_check(&model, &servers::from_document(document), certificates, secret) {
+    match run_haproxy_check(&model, &servers::servers_from_document(document), certificates, secret) {
         Ok(alerts) => alerts.iter().map(|alert| problem_from_alert(document, &alert.message)).collect(),
         Err(reason) => vec![process::incomplete_check_error(&reason)],
     }

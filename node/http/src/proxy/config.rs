@@ -3,13 +3,13 @@
 //! User text appears in only three forms. Names, cookies, paths and headers are quoted words
 //! ([`quote`]). Hosts and paths are lines of map files ([`routes::render_routing_map`]). Sorry
 //! pages and certificates are separate files. None of these can end a line of the configuration, so
-//! user text never becomes a directive. Custom lines have their own parser ([`raw`]).
+//! user text never becomes a directive. Custom lines have their own parser ([`custom_lines`]).
 
 mod access;
+pub mod custom_lines;
 mod headers;
 mod identity;
 mod paths;
-pub mod raw;
 mod request;
 mod tcp;
 pub mod tls;
@@ -233,7 +233,7 @@ fn render_frontend(
 /// Returns the HAProxy condition that matches denied clients. `table` is the path of the client ACL
 /// map.
 fn denied_client_condition(pool: &Pool, table: &str) -> String {
-    let other = if pool.clients.allow.is_empty() { "allow" } else { "deny" };
+    let other = if pool.client_policy.allow.is_empty() { "allow" } else { "deny" };
     format!("{{ src,map_ip({table},{other}) -m str deny }}")
 }
 
@@ -250,7 +250,7 @@ fn render_client_policy(out: &mut String, pool: &Pool, table: Option<&String>) {
     if let Some(table) = table {
         let _ = writeln!(out, "  {rule} {forbidden} if {}", denied_client_condition(pool, table));
     }
-    if let Some(rate) = pool.clients.rate_limit {
+    if let Some(rate) = pool.client_policy.rate_limit {
         // Only accepted requests count, so a client that exceeds the limit is still served at the
         // allowed rate.
         let _ = write!(
@@ -319,7 +319,7 @@ fn render_backend(
     // Custom lines depend on each other and may be access rules, so they apply completely or not at
     // all.
     let custom_lines: Result<Vec<String>, String> =
-        raw::translate_custom_lines(&http.haproxy).into_iter().collect();
+        custom_lines::translate_custom_lines(&http.haproxy).into_iter().collect();
     let suspension =
         pool.suspension_reason.or(custom_lines.is_err().then_some(SuspensionReason::InvalidCustomLine));
     if let Some(suspension) = suspension {
@@ -468,7 +468,7 @@ mod tests {
                     redirect_to: Some(text.to_owned()),
                     ..Http::default()
                 },
-                clients: ClientPolicy::default(),
+                client_policy: ClientPolicy::default(),
                 requires_matching_sni: true,
                 shares_host_with_auth: true,
                 suspension_reason: None,

@@ -11,7 +11,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Once;
 
-use super::installed;
+use super::upgrade_detection;
 
 // These values and structures are those of <linux/landlock.h>.
 const CREATE_RULESET_VERSION: libc::c_uint = 1;
@@ -113,7 +113,7 @@ impl Ruleset {
         // SAFETY: the call returned a new descriptor, which nothing else owns.
         let ruleset = Ruleset(unsafe { OwnedFd::from_raw_fd(fd as RawFd) });
         let directories = PROGRAM_DIRECTORIES.iter().map(Into::into);
-        for path in installed::binary_and_libraries(program).into_iter().chain(directories) {
+        for path in upgrade_detection::binary_and_libraries(program).into_iter().chain(directories) {
             ruleset.allow(&path, READ_FILE | EXECUTE)?;
         }
         for path in SYSTEM_FILES.iter().chain(&CA_DIRECTORIES) {

@@ -4,13 +4,13 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use komainu_cluster::seal::ClusterKey;
+use komainu_cluster::encryption::ClusterKey;
 use komainu_cluster::state::Certificate;
 use komainu_config::pem::{self, CERTIFICATE_LABEL};
 
 use super::config::{self, HaproxyConfigPaths, ListenerPaths, tls};
-use super::live::{self, ChallengeResponses, LoadedCertificate, RuntimeCertificates};
 use super::model::{Pool, ProxyModel};
+use super::runtime_certificates::{self, ChallengeResponses, LoadedCertificate, RuntimeCertificates};
 use super::servers::PoolPaths;
 use super::sni::{self, OfferedCertificate};
 use super::{certificate, passthrough, process, routes};
@@ -103,8 +103,11 @@ impl ProxyFiles {
             certificate_list: listed,
             placeholder_certificate: placeholder,
             certificates: given,
-            acme_challenge_map: process::memory_file("komainu-answers", &live::render_challenge_map(answers))
-                .map_err(failed)?,
+            acme_challenge_map: process::memory_file(
+                "komainu-answers",
+                &runtime_certificates::render_challenge_map(answers),
+            )
+            .map_err(failed)?,
             lua_script: model
                 .needs_lua_script()
                 .then(|| process::memory_file("komainu-script", config::LUA_SCRIPT))
@@ -203,7 +206,7 @@ fn pool_files(pool: &Pool) -> io::Result<[Option<OwnedFd>; 4]> {
             "komainu-authorities",
             ca_certificates(pool.http.backend_tls_ca.as_ref()).as_ref(),
         )?,
-        optional_memory_file("komainu-clients", config::client_acl_map(&pool.clients).as_ref())?,
+        optional_memory_file("komainu-clients", config::client_acl_map(&pool.client_policy).as_ref())?,
         optional_memory_file(
             "komainu-persistence",
             pool.persistence.as_ref().map(|own| &own.initial_client_map),

@@ -16,17 +16,17 @@
 //! | [`stick_table`] | Implements source IP persistence, and keeps it over reloads and failovers. |
 //! | `script.lua` | Rewrites paths in responses, and performs forward authentication. |
 //! | [`files`] | Creates the files that the configuration refers to. |
-//! | [`check`] | Checks a configuration before the cluster accepts it, with the help of [`authorities`] and `hash_cost`. |
+//! | [`check`] | Checks a configuration before the cluster accepts it, with the help of [`ca_validation`] and `hash_cost`. |
 //! | [`supervisor`] | Starts, reloads and restarts the proxy. |
 //! | `launch` | Opens the listening sockets and starts a process with them. |
 //! | [`process`], [`confinement`] | Run HAProxy without privileges and with restricted file access. |
-//! | `installed`, [`version`] | Inspect the installed HAProxy and detect upgrades. |
-//! | [`control`] | Talks to HAProxy's runtime API. |
-//! | [`servers`], [`live`] | Update backends, certificates and ACME challenges without a reload. |
-//! | [`counts`] | Collects statistics for each backend. |
+//! | `upgrade_detection`, [`version`] | Inspect the installed HAProxy and detect upgrades. |
+//! | [`runtime_api`] | Talks to HAProxy's runtime API. |
+//! | [`servers`], [`runtime_certificates`] | Update backends, certificates and ACME challenges without a reload. |
+//! | [`statistics`] | Collects statistics for each backend. |
 //! | [`network`] | Installs the addresses and routes between the data path and the proxy. |
 //! | [`certificate`], [`chain`] | Parse, validate and encrypt certificates. |
-//! | [`ending`] | Decides when to warn that a certificate expires. |
+//! | [`certificate_expiry`] | Decides when to warn that a certificate expires. |
 //! | [`sni`] | Selects the certificate for each host name. |
 //!
 //! The daemon owns the listening sockets and passes them to the proxy. No connection is therefore
@@ -34,20 +34,16 @@
 //! in-memory files that only the process inherits, so no private key is written to disk
 //! unencrypted.
 
-pub mod authorities;
+pub mod ca_validation;
 pub mod certificate;
+pub mod certificate_expiry;
 pub mod chain;
 pub mod check;
 pub mod config;
 pub mod confinement;
-pub mod control;
-pub mod counts;
-pub mod ending;
 pub mod files;
 mod hash_cost;
-mod installed;
 mod launch;
-pub mod live;
 pub mod model;
 pub mod network;
 pub mod passthrough;
@@ -56,12 +52,16 @@ pub mod process;
 mod quote;
 mod redirect;
 pub mod routes;
+pub mod runtime_api;
+pub mod runtime_certificates;
 pub mod servers;
 pub mod sni;
+pub mod statistics;
 pub mod stick_table;
 pub mod supervisor;
+mod upgrade_detection;
 pub mod version;
 
-pub use counts::{PROXY_BACKEND_ID, ProxyStatistics};
 pub use network::ProxyNetwork;
+pub use statistics::{PROXY_BACKEND_ID, ProxyStatistics};
 pub use supervisor::ProxySupervisor;

@@ -120,7 +120,7 @@ pub struct Pool {
     /// them, and so is `paths` unless the service has a `backend_path`.
     pub http: Http,
     /// The client ACL and rate limit.
-    pub clients: ClientPolicy,
+    pub client_policy: ClientPolicy,
     /// Whether the host of a request must equal the server name of the TLS handshake.
     pub requires_matching_sni: bool,
     /// Whether the service can receive requests for a host that has `users` or `auth_url` in any
@@ -241,9 +241,9 @@ impl ProxyModel {
                 name: service.name.clone(),
                 scheduler: service.scheduler,
                 tcp_idle_ms: is_tcp.then_some(service.tcp_idle_ms),
-                persistence: SourcePersistence::of(service),
+                persistence: SourcePersistence::from_service(service),
                 http: Http { hosts: Vec::new(), paths, match_headers: Vec::new(), cookie, ..http },
-                clients,
+                client_policy: clients,
                 requires_matching_sni: false,
                 shares_host_with_auth: false,
                 suspension_reason: None,

@@ -14,7 +14,7 @@ use komainu_packet::time::BootTime;
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{GroupId, NodeId};
 use komainu_proto::http::proxy_address;
-use komainu_system::lane_state::DataPathState;
+use komainu_system::data_path_state::DataPathState;
 
 /// Interval between checks that all addresses, rules and routes still exist. systemd-networkd
 /// removes foreign rules and routes when it restarts, and the kernel removes the routes of an
@@ -27,7 +27,7 @@ pub struct ProxyNetwork {
     data_path: Arc<DataPathState>,
     /// Name of the service interface.
     service_interface: String,
-    installed: Mutex<InstalledRoutes>,
+    installed_routes: Mutex<InstalledRoutes>,
 }
 
 type ReplyRoutes = BTreeMap<(GroupId, IpAddr), ProxyReplyRoute>;
@@ -39,7 +39,7 @@ struct InstalledRoutes {
     routes: ReplyRoutes,
     repaired_at: Option<Instant>,
     warning: Option<Warning>,
-    closed: bool,
+    is_shut_down: bool,
 }
 
 impl ProxyNetwork {
@@ -50,16 +50,16 @@ impl ProxyNetwork {
             node,
             data_path: lane,
             service_interface: service.to_owned(),
-            installed: Mutex::default(),
+            installed_routes: Mutex::default(),
         }
     }
 
     /// Installs the addresses and routes for `state`. Call this often, because it also restores
     /// addresses and routes that other programs have removed.
     pub fn sync_with_state(&self, state: &State) {
-        let mut installed = self.installed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut installed = self.installed_routes.lock().unwrap_or_else(PoisonError::into_inner);
         let installed = &mut *installed;
-        if installed.closed || state.listeners.is_empty() && installed.routes.is_empty() {
+        if installed.is_shut_down || state.listeners.is_empty() && installed.routes.is_empty() {
             return;
         }
         let wanted = self.desired_routes(state, &installed.routes);
@@ -87,25 +87,25 @@ impl ProxyNetwork {
 
     /// Returns a warning while the addresses and routes cannot be installed.
     pub fn warning(&self) -> Option<Warning> {
-        self.installed.lock().unwrap_or_else(PoisonError::into_inner).warning.clone()
+        self.installed_routes.lock().unwrap_or_else(PoisonError::into_inner).warning.clone()
     }
 
     /// Removes all addresses and routes. Later calls of [`ProxyNetwork::sync_with_state`] have no
     /// effect.
     pub fn close(&self) {
-        let mut installed = self.installed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut installed = self.installed_routes.lock().unwrap_or_else(PoisonError::into_inner);
         if !installed.routes.is_empty()
             && let Ok(mut kernel) = self.take_netlink(&mut installed)
         {
             let _ = kernel.remove_all();
         }
         installed.routes.clear();
-        installed.closed = true;
+        installed.is_shut_down = true;
     }
 
     fn desired_routes(&self, state: &State, now: &ReplyRoutes) -> ReplyRoutes {
         let mut wanted = BTreeMap::new();
-        let Some(device) = self.data_path.data_path().host_device() else { return wanted };
+        let Some(device) = self.data_path.data_path().tun_ifindex() else { return wanted };
         let leases = self.data_path.leases();
         for listener in &state.listeners {
             let vip = listener.config.vip;

@@ -15,9 +15,9 @@ use std::sync::Arc;
 use komainu_cluster::state::{ServiceState, State};
 use komainu_proto::domain::{Backend, BackendProtocol, BackendTls, Document, Health, Scheduler, Service};
 
-use super::control;
 use super::model::{Pool, ProxyModel};
 use super::quote::quote;
+use super::runtime_api;
 
 /// The highest weight that HAProxy accepts.
 const MAX_WEIGHT: u32 = 256;
@@ -49,14 +49,16 @@ pub struct HaproxyServer {
 pub type HaproxyServers = BTreeMap<(String, String), HaproxyServer>;
 
 /// Returns the HAProxy servers of any configuration, even one that has not been applied.
-pub fn from_document(document: &Document) -> HaproxyServers {
+pub fn servers_from_document(document: &Document) -> HaproxyServers {
     let proxied = document.services.iter().filter(|s| s.mode.is_proxied());
-    proxied.flat_map(|service| from_service(service, service.backends.iter().map(|b| (b, Some(1))))).collect()
+    proxied
+        .flat_map(|service| servers_from_service(service, service.backends.iter().map(|b| (b, Some(1)))))
+        .collect()
 }
 
 /// Returns the servers of the active configuration. As in the other modes, their weights reflect
 /// health, administrative state, backup status and slow start.
-pub fn from_state(state: &State) -> HaproxyServers {
+pub fn servers_from_state(state: &State) -> HaproxyServers {
     let proxied = state.services.iter().filter(|s| s.config.mode.is_proxied());
     let all = proxied.flat_map(|service| {
         let (times, by) = weight_scale(service);
@@ -66,12 +68,12 @@ pub fn from_state(state: &State) -> HaproxyServers {
             // become 0.
             (&b.config, serves.then_some((service.weight(b) * times).div_ceil(by)))
         });
-        from_service(&service.config, weighted)
+        servers_from_service(&service.config, weighted)
     });
     all.collect()
 }
 
-fn from_service<'a>(
+fn servers_from_service<'a>(
     service: &Service,
     backends: impl Iterator<Item = (&'a Backend, Option<u32>)>,
 ) -> HaproxyServers {
@@ -245,7 +247,7 @@ impl RuntimeServers {
             .filter(|(name, _)| !self.all_servers.contains_key(*name))
             .map(clone_entry)
             .collect();
-        control::execute(socket, self.add_server_commands(socket, &new)?)?;
+        runtime_api::execute(socket, self.add_server_commands(socket, &new)?)?;
         // HAProxy adds servers in maintenance mode.
         self.all_servers
             .extend(new.into_iter().map(|(name, server)| (name, HaproxyServer { weight: None, ..server })));
@@ -261,7 +263,7 @@ impl RuntimeServers {
             // No quoting is needed: validation restricts names to letters, digits and -_.
             // (`cluster/src/state/validate.rs`), and the options contain no other user text.
             let options = self.options.get(service).map(|options| options.join(" ")).unwrap_or_default();
-            if options.contains("proto h2") && control::query(socket, "show version")?.starts_with("2.") {
+            if options.contains("proto h2") && runtime_api::query(socket, "show version")?.starts_with("2.") {
                 // With a server that is added at run time, HAProxy 2 would open a new connection
                 // for every request.
                 return Err(io::Error::other(
@@ -283,7 +285,7 @@ impl RuntimeServers {
     /// # Errors
     /// Fails if the process does not respond or rejects a command.
     pub(super) fn update_existing(&mut self, socket: &Path, wanted: &HaproxyServers) -> io::Result<()> {
-        control::execute(socket, self.update_commands(wanted))
+        runtime_api::execute(socket, self.update_commands(wanted))
     }
 
     /// Like [`RuntimeServers::update_existing`], but leaves the servers that are not in `wanted`
@@ -396,7 +398,7 @@ mod tests {
             backend.health = if is_down { Health::Down } else { Health::Up };
         }
         state.services[0] = service.into();
-        from_state(&state).into_values().map(|server| server.weight).collect()
+        servers_from_state(&state).into_values().map(|server| server.weight).collect()
     }
 
     #[test]
@@ -457,7 +459,8 @@ mod tests {
     fn ring_id_is_unique_and_derived_from_the_server_name() {
         let locations = |names: &[&str]| -> Vec<Option<u32>> {
             let servers: Vec<_> = names.iter().map(|name| (*name, "")).collect();
-            let servers = from_document(&document_with_backends("scheduler = \"source_ip\"", &servers));
+            let servers =
+                servers_from_document(&document_with_backends("scheduler = \"source_ip\"", &servers));
             names.iter().map(|name| servers[&("a".to_owned(), (*name).to_owned())].ring_id).collect()
         };
         assert_eq!(locations(&["app-7"]), [Some(20_525)]);

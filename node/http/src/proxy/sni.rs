@@ -30,16 +30,16 @@ pub struct OfferedCertificate<'a> {
 type Validity = (bool, bool);
 /// The preference of a certificate; higher is better. Validity counts first, then the later expiry,
 /// then the alphabetically first name.
-type Rank<'a> = (Validity, u64, Reverse<&'a str>);
+type CertificateRank<'a> = (Validity, u64, Reverse<&'a str>);
 
-fn rank_certificate(of: &Certificate, now_ms: u64) -> Rank<'_> {
+fn rank_certificate(of: &Certificate, now_ms: u64) -> CertificateRank<'_> {
     ((!of.stands_in, of.not_after_ms > now_ms), of.not_after_ms, Reverse(&of.name))
 }
 
 /// Returns the certificate list, and the time in Unix milliseconds until which it is correct. The
 /// first line is the default certificate.
 pub fn render_certificate_list(offered: &[OfferedCertificate<'_>], now_ms: u64) -> (String, u64) {
-    let mut best: BTreeMap<(&str, bool), Rank<'_>> = BTreeMap::new();
+    let mut best: BTreeMap<(&str, bool), CertificateRank<'_>> = BTreeMap::new();
     for one in offered {
         for host in &one.certificate.hosts {
             let place =

@@ -40,7 +40,7 @@ pub struct SourcePersistence {
 
 impl SourcePersistence {
     /// Returns the settings of `service`, or `None` if it has no persistence.
-    pub fn of(service: &Service) -> Option<SourcePersistence> {
+    pub fn from_service(service: &Service) -> Option<SourcePersistence> {
         // A persistence entry must not outlast a change of the active backend.
         let timeout_ms = service.persistence_ms.filter(|_| service.scheduler != Scheduler::ActiveBackup)?;
         let prefix_lengths =

@@ -9,8 +9,8 @@
 //! meanwhile. If no process can be started, this node reports its proxy as down, and the owner's
 //! data path sends clients to the other balancer's proxy.
 
-mod closing;
 mod reload;
+mod session_closer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,7 +22,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use komainu_cluster::seal::ClusterKey;
+use komainu_cluster::encryption::ClusterKey;
 use komainu_cluster::shell::{ClusterHandle, ClusterView};
 use komainu_cluster::state::{Certificate, Change, ServiceState, State};
 use komainu_proto::diagnostics::Warning;
@@ -30,19 +30,19 @@ use komainu_proto::domain::NodeId;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use self::closing::SessionCloser;
 use self::reload::StartingProxy;
-use super::counts::ProxyStatistics;
+use self::session_closer::SessionCloser;
 use super::files::RejectedCertificates;
-use super::installed::InstalledFiles;
-use super::live::{self, RuntimeCertificates};
 use super::model::ProxyModel;
 use super::network::ProxyNetwork;
 use super::passthrough::InternalSocket;
 use super::process::HaproxyProcess;
+use super::runtime_certificates::{self, RuntimeCertificates};
 use super::servers::{self, HaproxyServers, RuntimeServers};
+use super::statistics::ProxyStatistics;
 use super::stick_table::StickTableSync;
-use super::{control, launch};
+use super::upgrade_detection::HaproxyBinarySnapshot;
+use super::{launch, runtime_api};
 
 /// Interval of the supervisor loop. A dead process is detected within this time.
 const TICK: Duration = Duration::from_millis(50);
@@ -51,7 +51,7 @@ const IDLE_TICK: Duration = Duration::from_millis(500);
 /// Interval between checks that HAProxy still responds.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks whether an old HAProxy process still has connections.
-const RELEASE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+const OLD_PROCESS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Delay before HAProxy is started again after a failed start.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// How long this node still counts as serving while its proxy restarts.
@@ -85,7 +85,7 @@ type UnservedCertificates = Arc<Mutex<Vec<(String, String)>>>;
 struct SupervisorThread {
     node: NodeId,
     cluster: ClusterHandle,
-    views: watch::Receiver<Arc<ClusterView>>,
+    cluster_view_rx: watch::Receiver<Arc<ClusterView>>,
     runtime: Handle,
     network: Arc<ProxyNetwork>,
     /// The cluster secret, which decrypts the certificates. `None` if this node has no secret.
@@ -109,7 +109,7 @@ struct SupervisorThread {
     /// Old HAProxy processes that still have connections.
     replaced_processes: Vec<HaproxyProcess>,
     /// The time of the latest check for old HAProxy processes that are idle and may exit.
-    idle_released_at: Instant,
+    old_processes_checked_at: Instant,
     start_count: u64,
     retry_at: Option<Instant>,
     /// The time since which HAProxy has been needed but has not been running.
@@ -140,7 +140,7 @@ struct RunningProxy {
     certificates: RuntimeCertificates,
     servers: RuntimeServers,
     pinged_at: Instant,
-    installed: InstalledFiles,
+    binary_snapshot: HaproxyBinarySnapshot,
 }
 
 impl ProxySupervisor {
@@ -161,7 +161,7 @@ impl ProxySupervisor {
         let (stop, stopped) = mpsc::sync_channel(1);
         let mut worker = SupervisorThread {
             node,
-            views: cluster.view(),
+            cluster_view_rx: cluster.view(),
             cluster,
             runtime: Handle::current(),
             network,
@@ -179,7 +179,7 @@ impl ProxySupervisor {
             running_proxy: None,
             starting_proxy: None,
             replaced_processes: Vec::new(),
-            idle_released_at: Instant::now(),
+            old_processes_checked_at: Instant::now(),
             start_count: 0,
             retry_at: None,
             down_since: None,
@@ -189,7 +189,7 @@ impl ProxySupervisor {
         let run = move || {
             let mut tick = IDLE_TICK;
             while stopped.recv_timeout(tick) == Err(RecvTimeoutError::Timeout) {
-                let state = worker.views.borrow_and_update().state.clone();
+                let state = worker.cluster_view_rx.borrow_and_update().state.clone();
                 worker.tick(&state);
                 tick = if worker.client_sockets.is_empty() { IDLE_TICK } else { TICK };
             }
@@ -288,13 +288,15 @@ impl SupervisorThread {
 
     /// Lets old HAProxy processes exit once they are idle, and reaps the ones that have exited.
     fn reap_replaced_processes(&mut self) {
-        if !self.replaced_processes.is_empty() && self.idle_released_at.elapsed() >= RELEASE_CHECK_INTERVAL {
-            self.release_replaced();
+        if !self.replaced_processes.is_empty()
+            && self.old_processes_checked_at.elapsed() >= OLD_PROCESS_CHECK_INTERVAL
+        {
+            self.release_idle_old_processes();
         }
         self.replaced_processes.retain_mut(|process| {
             let is_running = matches!(process.child.try_wait(), Ok(None));
             if !is_running {
-                self.statistics.forget_replaced(process.child.id());
+                self.statistics.remove_exited_process(process.child.id());
             }
             is_running
         });
@@ -302,13 +304,13 @@ impl SupervisorThread {
 
     /// Lets old HAProxy processes exit once they are idle, and kills the ones that can no longer be
     /// controlled.
-    fn release_replaced(&mut self) {
-        self.idle_released_at = Instant::now();
-        for (pid, error) in self.statistics.release(self.idle_released_at) {
+    fn release_idle_old_processes(&mut self) {
+        self.old_processes_checked_at = Instant::now();
+        for (pid, error) in self.statistics.release_idle_processes(self.old_processes_checked_at) {
             if let Some(process) =
                 self.replaced_processes.iter_mut().find(|process| process.child.id() == pid)
             {
-                kill_uncontrolled(process, &error);
+                kill_unresponsive_process(process, &error);
             }
         }
     }
@@ -321,9 +323,9 @@ impl SupervisorThread {
             Ok(None) if now.duration_since(running.pinged_at) < PING_INTERVAL => return,
             Ok(None) => {
                 running.pinged_at = now;
-                match control::ping(&running.runtime_api_socket) {
+                match runtime_api::ping(&running.runtime_api_socket) {
                     Ok(()) => {
-                        if running.model.is_some() && running.installed.is_outdated() {
+                        if running.model.is_some() && running.binary_snapshot.is_outdated() {
                             tracing::info!(
                                 "HAProxy or one of its libraries was upgraded: reloading the proxy"
                             );
@@ -370,11 +372,11 @@ impl SupervisorThread {
             services: proxied().cloned().collect(),
             certificates: state.certificates.clone(),
             model: Arc::new(ProxyModel::from_state(state)),
-            servers: Arc::new(servers::from_state(state)),
+            servers: Arc::new(servers::servers_from_state(state)),
         };
         self.stick_tables.update_services(&new.services);
         if let Some(before) = self.desired.replace(new) {
-            self.session_closer.schedule_unusable_backends(before.services.iter().map(Arc::as_ref), state);
+            self.session_closer.schedule_session_closes(before.services.iter().map(Arc::as_ref), state);
         }
     }
 
@@ -414,7 +416,8 @@ impl SupervisorThread {
         self.client_sockets.retain(|at, _| wanted.contains(at));
         self.internal_sockets.retain(|at, _| wanted.contains(at));
         let certificates = if desired.model.terminates_tls() { desired.certificates.as_slice() } else { &[] };
-        let (answers, secret) = (live::challenge_responses(state), self.cluster_secret.as_ref());
+        let (answers, secret) =
+            (runtime_certificates::challenge_responses(state), self.cluster_secret.as_ref());
         let up_to_date = self.running_proxy.as_mut().is_some_and(|running| {
             let is_same =
                 |model: &Arc<ProxyModel>| Arc::ptr_eq(model, &desired.model) || **model == *desired.model;
@@ -473,11 +476,12 @@ impl SupervisorThread {
             return;
         }
         let newest = self.running_proxy.as_ref().map(|running| running.runtime_api_socket.as_path());
-        let registered = self.statistics.replace(newest, old.as_ref().map(|old| old.process.child.id()));
+        let registered =
+            self.statistics.register_new_process(newest, old.as_ref().map(|old| old.process.child.id()));
         let Some(mut old) = old else { return };
         match registered {
             Ok(()) => old.process.stop_gracefully(),
-            Err(error) => kill_uncontrolled(&mut old.process, &error),
+            Err(error) => kill_unresponsive_process(&mut old.process, &error),
         }
         let _ = std::fs::remove_file(&old.runtime_api_socket);
         self.replaced_processes.push(old.process);
@@ -485,7 +489,7 @@ impl SupervisorThread {
             let mut oldest = self.replaced_processes.remove(0);
             oldest.kill();
             let _ = oldest.child.wait();
-            self.statistics.forget_replaced(oldest.child.id());
+            self.statistics.remove_exited_process(oldest.child.id());
         }
     }
 
@@ -522,7 +526,7 @@ impl SupervisorThread {
         self.replace_process(None);
         let until = Instant::now() + SHUTDOWN_GRACE;
         while !self.replaced_processes.is_empty() && Instant::now() < until {
-            self.release_replaced();
+            self.release_idle_old_processes();
             self.reap_replaced_processes();
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -546,7 +550,7 @@ impl RunningProxy {
 
 /// Kills an old HAProxy process, unless it has exited. Without its runtime API, its connections to
 /// a backend that fails or is disabled could not be closed.
-fn kill_uncontrolled(process: &mut HaproxyProcess, error: &io::Error) {
+fn kill_unresponsive_process(process: &mut HaproxyProcess, error: &io::Error) {
     if matches!(process.child.try_wait(), Ok(None)) {
         tracing::error!(
             pid = process.child.id(),

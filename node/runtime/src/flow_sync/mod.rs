@@ -19,11 +19,11 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use komainu_cluster::encryption::{ClusterKey, MessageCipher};
 use komainu_cluster::flowsync::{GroupOwnership, PeerStatus};
-use komainu_cluster::seal::{ClusterKey, MessageCipher};
 use komainu_cluster::shell::ClusterView;
 use komainu_proto::domain::NodeId;
-use komainu_system::lane_state::DataPathState;
+use komainu_system::data_path_state::DataPathState;
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use tokio::sync::watch;
 
@@ -36,7 +36,7 @@ pub use self::shared::{FlowSyncTotals, flow_sync_address};
 const FLUSH_WAIT: Duration = Duration::from_millis(50);
 /// How long a lease may be delayed while this node imports the flows that were waiting for the
 /// newly installed forwarding tables.
-const CATCH_UP_WAIT: Duration = Duration::from_millis(20);
+const FLOW_IMPORT_TIMEOUT: Duration = Duration::from_millis(20);
 /// The capacity of the request queue. It is small because only the table installer sends requests.
 const REQUEST_QUEUE_LEN: usize = 8;
 
@@ -61,7 +61,8 @@ impl FlowSync {
         lane: &Arc<DataPathState>,
         view: watch::Receiver<Arc<ClusterView>>,
     ) -> std::io::Result<Option<FlowSync>> {
-        let Some(address) = flow_sync_address(listen).filter(|_| lane.data_path().sharing().is_some()) else {
+        let Some(address) = flow_sync_address(listen).filter(|_| lane.data_path().flow_sync().is_some())
+        else {
             return Ok(None);
         };
         let socket = UdpSocket::bind(address).map_err(|e| {
@@ -75,7 +76,7 @@ impl FlowSync {
             stop: AtomicBool::new(false),
             peer_statuses: Mutex::default(),
             synced_standbys: Default::default(),
-            synced_sources: Default::default(),
+            synced_source_nodes: Default::default(),
             synced_groups: ArcSwap::default(),
             totals: FlowSyncTotals::default(),
         });
@@ -107,8 +108,8 @@ impl FlowSync {
 
     /// Returns the nodes that have sent this node all flows of the groups that they forward, apart
     /// from updates in flight. Never blocks.
-    pub fn synced_sources(&self) -> Vec<NodeId> {
-        load_node_ids(&self.shared.synced_sources)
+    pub fn synced_source_nodes(&self) -> Vec<NodeId> {
+        load_node_ids(&self.shared.synced_source_nodes)
     }
 
     /// Returns the groups whose flows this node has received in full, each with its epoch. Never
@@ -130,9 +131,9 @@ impl FlowSync {
     }
 
     /// Blocks until the flows that were waiting for the forwarding tables of Raft log index `index`
-    /// have been imported, or for at most [`CATCH_UP_WAIT`].
+    /// have been imported, or for at most [`FLOW_IMPORT_TIMEOUT`].
     pub fn wait_for_imports(&self, index: u64) {
-        self.send_request(|reply| InstallerRequest::WaitForImports(index, reply), CATCH_UP_WAIT);
+        self.send_request(|reply| InstallerRequest::WaitForImports(index, reply), FLOW_IMPORT_TIMEOUT);
     }
 
     fn send_request(&self, request: impl FnOnce(SyncSender<()>) -> InstallerRequest, limit: Duration) {

@@ -9,18 +9,18 @@ use std::sync::mpsc::{Receiver, SyncSender};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use komainu_cluster::encryption::{MessageCipher, MessageKind, ReplayGuard};
 use komainu_cluster::flowsync::{
     AckReport, BATCH_DELAY, Change, DataDatagram, FlowExchange, FlowSyncKey, FlowSyncRecord, GroupOwnership,
     ReceivedChanges, SnatBinding, SyncBarrier, SyncStep, URGENT_BATCH_DELAY, Urgency, data_aad, report_aad,
 };
-use komainu_cluster::seal::{MessageCipher, MessageKind, ReplayGuard};
 use komainu_cluster::shell::ClusterView;
 use komainu_cluster::time::Instant;
 use komainu_packet::engine::{FlowBinding, FlowRecord, FlowUpdate};
 use komainu_packet::lane::{FlowKey, FlowSynchronisation, MAX_FLOW_UPDATES_PER_BATCH, WakeCondition};
 use komainu_packet::time::BootTime;
 use komainu_proto::domain::{BackendId, GroupId, NodeId, Role, ServiceId};
-use komainu_system::lane_state::DataPathState;
+use komainu_system::data_path_state::DataPathState;
 use nix::poll::{PollFd, PollFlags, ppoll};
 use nix::sys::time::TimeSpec;
 use tokio::sync::watch;
@@ -95,7 +95,7 @@ impl SyncWorker {
     /// Receives, imports and sends flow updates until the stop flag is set.
     pub(super) fn run(mut self) {
         let state = Arc::clone(&self.data_path_state);
-        let Some(lane) = state.data_path().sharing() else { return };
+        let Some(lane) = state.data_path().flow_sync() else { return };
         let mut buffer = [0; MAX_DATAGRAM_LEN];
         while !self.shared.stop.load(Ordering::SeqCst) {
             let more = self.run_round(lane, &mut buffer);
@@ -128,7 +128,7 @@ impl SyncWorker {
         });
         let peers = self.exchange.status(now);
         store_node_ids(&self.shared.synced_standbys, peers.iter().filter(|p| p.caught_up).map(|p| p.node));
-        store_node_ids(&self.shared.synced_sources, self.exchange.synced_sources());
+        store_node_ids(&self.shared.synced_source_nodes, self.exchange.synced_sources());
         *self.shared.peer_statuses.lock().unwrap_or_else(PoisonError::into_inner) = peers;
         if !self.exchange.synced_groups().eq(self.shared.synced_groups.load().iter().copied()) {
             self.shared.synced_groups.store(Arc::new(self.exchange.synced_groups().collect()));
@@ -251,7 +251,7 @@ impl SyncWorker {
                 InstallerRequest::WaitForImports(index, reply) => {
                     self.exchange.set_installed_index(index);
                     let state = Arc::clone(&self.data_path_state);
-                    if let Some(lane) = state.data_path().sharing() {
+                    if let Some(lane) = state.data_path().flow_sync() {
                         while self.apply_peer_updates(lane, now) {}
                     }
                     let _ = reply.try_send(());
@@ -267,7 +267,7 @@ impl SyncWorker {
             let Some(dump) = self.exchange.next_dump_request() else { return false };
             let groups: Arc<[u32]> = dump.groups.iter().map(|g| g.0).collect();
             // If the data path does not respond, try again after the next sleep.
-            let Some((records, next)) = lane.shared(groups, dump.start_slot) else { return false };
+            let Some((records, next)) = lane.export_flows(groups, dump.start_slot) else { return false };
             let changes = records.iter().map(|record| to_flow_change(&FlowUpdate::Tracked(*record)));
             self.exchange.queue_dump_batch(&dump, changes, next);
         }
@@ -304,7 +304,7 @@ impl SyncWorker {
                     for some in changes.chunks(MAX_FLOW_UPDATES_PER_BATCH) {
                         let some = some.iter().filter(|c| work.stale_groups.is_empty() || !stale(c));
                         let Some(adopted) =
-                            lane.adopt(some.map(to_flow_update).collect(), work.generation_mark)
+                            lane.import_flow_updates(some.map(to_flow_update).collect(), work.generation_tag)
                         else {
                             return false;
                         };
@@ -319,7 +319,7 @@ impl SyncWorker {
                     let groups: Arc<[u32]> = groups.iter().map(|g| g.0).collect();
                     let mut from = 0;
                     loop {
-                        match lane.sweep(Arc::clone(&groups), work.generation_mark, from) {
+                        match lane.remove_stale_flows(Arc::clone(&groups), work.generation_tag, from) {
                             None => return false,
                             Some(None) => break,
                             Some(Some(next)) => from = next,
@@ -360,7 +360,7 @@ impl SyncWorker {
             (left(self.last_urgent_update_at, URGENT_BATCH_DELAY), left(self.last_update_at, BATCH_DELAY));
         let (until, awaited) = match gathering {
             (Some(left), _) => (left, None),
-            (None, Some(left)) => (left, Some(WakeCondition::ExceptionUpdate)),
+            (None, Some(left)) => (left, Some(WakeCondition::UrgentUpdate)),
             (None, None) => (wait, Some(WakeCondition::AnyUpdate)),
         };
         if awaited.is_some_and(|awaited| lane.updates().arm_wakeup(awaited)) {

@@ -17,7 +17,7 @@ use komainu_packet::plan::{BackendPlan, Plan};
 use komainu_packet::segment::SegmentProbe;
 use komainu_proto::domain::{Announce, NodeId, Role};
 use komainu_proto::http::proxy_address;
-use komainu_view::naming::node_name;
+use komainu_view::node_names::node_name;
 
 use super::{DataPathAdapter, PlanInstaller};
 
@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval between two probes of the same proxies.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a probe waits for replies. The request is sent four times during this period.
-const PROBE_TIME: Duration = Duration::from_millis(400);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 /// The number of consecutive probes that a proxy must miss if it has ever replied. Excluding a proxy
 /// breaks the connections to it, so a short interruption must not be enough.
 const MAX_MISSED_PROBES: u32 = 3;
@@ -110,7 +110,7 @@ impl ProbeHistory {
 /// Returns the addresses that reply on a link, or `None` if the link cannot be probed.
 fn probe_link(link: &LinkInfo, addresses: Vec<IpAddr>) -> Option<BTreeSet<IpAddr>> {
     let own = link.mac.filter(|_| link.up)?;
-    match SegmentProbe::open(&link.name).and_then(|probe| probe.resolve(own, addresses, PROBE_TIME)) {
+    match SegmentProbe::open(&link.name).and_then(|probe| probe.resolve(own, addresses, PROBE_TIMEOUT)) {
         Ok(found) => Some(found.into_keys().collect()),
         Err(error) => {
             tracing::debug!(interface = link.name, %error, "failed to probe the other balancers' proxies");

@@ -28,7 +28,7 @@ impl PacketDataPath for RecordingDataPath {
         DataPathKind::AfPacket
     }
 
-    fn mode(&self) -> String {
+    fn attach_mode(&self) -> String {
         "recorder".to_owned()
     }
 
@@ -129,7 +129,7 @@ fn adapter_passes_leases_and_announcements_to_the_data_path() {
     let fixture = InstallerFixture::new();
     let lease = LeaseUpdate {
         epoch: 7,
-        answer_until: Instant(10),
+        answer_arp_until: Instant(10),
         forward_until: Instant(20),
         ..LeaseUpdate::default()
     };
@@ -193,7 +193,7 @@ fn installation_is_delayed_unless_a_lease_needs_it() {
     let inbox = InstallerInbox::default();
     let pause = Duration::from_millis(50);
     let next = |state: &State, pause: Duration| {
-        inbox.lock().newest = Some(Arc::new(state.clone()));
+        inbox.lock().newest_cluster_state = Some(Arc::new(state.clone()));
         let began = std::time::Instant::now();
         assert_eq!(inbox.wait_for_next_state(None, 0, began + pause).unwrap().index, state.index);
         began.elapsed()
@@ -254,7 +254,7 @@ fn leases_are_listed_with_their_group_and_epoch() {
     assert_eq!(path.state().leases(), []);
     let lease = |epoch, until| LeaseUpdate {
         epoch,
-        answer_until: Instant(1),
+        answer_arp_until: Instant(1),
         forward_until: Instant(until),
         ..LeaseUpdate::default()
     };

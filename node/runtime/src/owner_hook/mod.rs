@@ -5,12 +5,12 @@
 //! |---|---|
 //! | [`schedule`] | Decides when the hook runs for each group. |
 //! | [`owner`] | Runs the hook while this node holds the lease, and terminates it when the lease ends. |
-//! | [`former`] | Keeps a former owner forwarding until the new owner's hook has confirmed the move. |
+//! | [`former_owner`] | Keeps a former owner forwarding until the new owner's hook has confirmed the move. |
 //!
 //! Leases never wait for a hook. During a move, two nodes may forward for a group, but the network
 //! delivers each packet to only one of them.
 
-pub mod former;
+pub mod former_owner;
 pub mod owner;
 pub mod schedule;
 
@@ -22,9 +22,9 @@ use komainu_config::NodeConfig;
 use komainu_config::node::Fabric;
 use komainu_proto::cluster::{GroupMove, MovesAnswer};
 use komainu_proto::diagnostics::Warning;
-use komainu_view::naming::node_name;
+use komainu_view::node_names::node_name;
 
-use schedule::MoveProgress;
+use schedule::AddressMoveProgress;
 
 /// The duration after which `status` reports an address move by the owner hook as slow.
 const SLOW_MOVE_THRESHOLD: Duration = Duration::from_secs(15);
@@ -33,34 +33,38 @@ const SLOW_MOVE_THRESHOLD: Duration = Duration::from_secs(15);
 /// addresses.
 #[derive(Debug, Default)]
 pub struct AddressMoveTracker {
-    routed: bool,
+    is_routed_network: bool,
     has_hook: bool,
-    moves: Mutex<Vec<MoveProgress>>,
+    moves: Mutex<Vec<AddressMoveProgress>>,
 }
 
 impl AddressMoveTracker {
     /// Creates the tracker from the node file's settings.
     pub fn new(config: &NodeConfig) -> Self {
         let routed = config.service_network.as_ref().is_some_and(|s| s.fabric == Fabric::Routed);
-        AddressMoveTracker { routed, has_hook: config.owner_hook.is_some(), moves: Mutex::default() }
+        AddressMoveTracker {
+            is_routed_network: routed,
+            has_hook: config.owner_hook.is_some(),
+            moves: Mutex::default(),
+        }
     }
 
     /// Returns whether the network itself responds to ARP. If it does, a response does not show
     /// that another machine has the address.
     pub fn is_routed(&self) -> bool {
-        self.routed
+        self.is_routed_network
     }
 
     /// Returns the progress of the address moves for the groups that this node owns. It is empty
     /// without an owner hook.
-    pub fn moves(&self) -> Vec<MoveProgress> {
+    pub fn moves(&self) -> Vec<AddressMoveProgress> {
         self.lock().clone()
     }
 
     /// Returns the progress of the address moves as the response to a former owner's query, or
     /// `None` without an owner hook.
     pub fn moves_response(&self) -> Option<MovesAnswer> {
-        let as_sent = |p: &MoveProgress| GroupMove {
+        let as_sent = |p: &AddressMoveProgress| GroupMove {
             group: p.owned_group.group.0,
             epoch: p.owned_group.epoch,
             here: p.is_confirmed,
@@ -74,17 +78,17 @@ impl AddressMoveTracker {
         self.lock().iter().filter_map(|progress| move_warning(progress, &me)).collect()
     }
 
-    fn set_moves(&self, moves: Vec<MoveProgress>) {
+    fn set_moves(&self, moves: Vec<AddressMoveProgress>) {
         *self.lock() = moves;
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<MoveProgress>> {
+    fn lock(&self) -> MutexGuard<'_, Vec<AddressMoveProgress>> {
         self.moves.lock().expect("a panic aborts the process, so the lock is never poisoned")
     }
 }
 
-fn move_warning(progress: &MoveProgress, me: &str) -> Option<Warning> {
-    let MoveProgress {
+fn move_warning(progress: &AddressMoveProgress, me: &str) -> Option<Warning> {
+    let AddressMoveProgress {
         owned_group: owned,
         is_confirmed: here,
         failures,

@@ -43,7 +43,7 @@ pub struct OwnedGroup {
 
 /// The progress of moving an owned group's addresses to this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MoveProgress {
+pub struct AddressMoveProgress {
     /// The group whose addresses are moved.
     pub owned_group: OwnedGroup,
     /// Whether the hook has confirmed that the addresses are on this node.
@@ -63,7 +63,7 @@ pub struct MoveProgress {
 #[derive(Debug)]
 pub struct OwnerHookSchedule {
     max_interval: Duration,
-    groups: BTreeMap<GroupId, MoveProgress>,
+    groups: BTreeMap<GroupId, AddressMoveProgress>,
 }
 
 impl OwnerHookSchedule {
@@ -76,7 +76,7 @@ impl OwnerHookSchedule {
     pub fn set_owned_groups(&mut self, owned: Vec<OwnedGroup>, now: Instant) {
         self.groups.retain(|_, progress| owned.contains(&progress.owned_group));
         for owned in owned {
-            self.groups.entry(owned.group).or_insert_with(|| MoveProgress {
+            self.groups.entry(owned.group).or_insert_with(|| AddressMoveProgress {
                 owned_group: owned,
                 is_confirmed: false,
                 failures: 0,
@@ -93,7 +93,7 @@ impl OwnerHookSchedule {
     pub fn start_due_runs(&mut self, now: Instant) -> Vec<OwnedGroup> {
         let due =
             self.groups.values_mut().filter(|progress| progress.next_run_at.is_some_and(|at| at <= now));
-        let start = |progress: &mut MoveProgress| {
+        let start = |progress: &mut AddressMoveProgress| {
             progress.next_run_at = None;
             progress.owned_group.clone()
         };
@@ -138,7 +138,7 @@ impl OwnerHookSchedule {
     }
 
     /// Returns the progress of the address moves for all owned groups.
-    pub fn progress(&self) -> impl Iterator<Item = &MoveProgress> {
+    pub fn progress(&self) -> impl Iterator<Item = &AddressMoveProgress> {
         self.groups.values()
     }
 }

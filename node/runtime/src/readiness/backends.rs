@@ -7,7 +7,7 @@
 //! better.
 
 use komainu_cluster::state::ServiceState;
-use komainu_health::schedule::Streak;
+use komainu_health::schedule::CheckResultStreak;
 use komainu_proto::domain::{AdminState, BackendId};
 
 /// The number of consecutive equal results that decide whether a backend is reachable.
@@ -25,7 +25,7 @@ pub(super) enum BackendReachability {
 /// or enabled backends counts as reachable.
 pub(super) fn service_reachability(
     service: &ServiceState,
-    streak: impl Fn(BackendId) -> Option<Streak>,
+    streak: impl Fn(BackendId) -> Option<CheckResultStreak>,
 ) -> BackendReachability {
     if !service.has_health_check() {
         return BackendReachability::Reachable;
@@ -35,7 +35,10 @@ pub(super) fn service_reachability(
     reachability_from_streaks(used.map(|b| streak(b.id).unwrap_or_default()), service.config.health.fall)
 }
 
-fn reachability_from_streaks(streaks: impl Iterator<Item = Streak>, fall: u32) -> BackendReachability {
+fn reachability_from_streaks(
+    streaks: impl Iterator<Item = CheckResultStreak>,
+    fall: u32,
+) -> BackendReachability {
     let mut path = None;
     for streak in streaks {
         if streak.consecutive_passes >= if streak.has_ever_failed { MIN_CONSECUTIVE_RESULTS } else { 1 } {
@@ -54,9 +57,9 @@ mod tests {
     use super::BackendReachability::{Reachable, Uncertain, Unreachable};
     use super::*;
 
-    fn parse_streak(results: &str) -> Streak {
+    fn parse_streak(results: &str) -> CheckResultStreak {
         let trailing = |result| results.chars().rev().take_while(|c| *c == result).count() as u32;
-        Streak {
+        CheckResultStreak {
             consecutive_passes: trailing('+'),
             consecutive_failures: trailing('-'),
             has_ever_failed: results.contains('-'),

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use komainu_cluster::readiness::{
-    GroupReadiness, GroupTracker, Readiness, RouteWithdrawal, ServingRole, Signal,
+    GroupReadiness, GroupTracker, Readiness, ReadinessSignal, RouteWithdrawal, ServingRole,
 };
 use komainu_cluster::shell::{ClusterHandle, ClusterView};
 use komainu_cluster::state::GroupState;
@@ -26,17 +26,17 @@ use crate::networks::LocalSubnets;
 const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause after a measurement lasts at least this many times as long as the measurement took. A
 /// very large configuration therefore uses at most a twentieth of a CPU.
-const PAUSE_FACTOR: u32 = 19;
+const IDLE_TO_MEASURE_TIME_RATIO: u32 = 19;
 /// The longest pause between readiness measurements.
-const MAX_PAUSE: Duration = Duration::from_millis(400);
+const MAX_MEASUREMENT_PAUSE: Duration = Duration::from_millis(400);
 
 /// This node's recent readiness and route withdrawal state for one VIP group.
 #[derive(Default)]
 struct GroupReadinessState {
     tracker: GroupTracker,
     route_withdrawal: RouteWithdrawal,
-    /// The latest result of [`peers_with_track_problems`].
-    peer_track_problems: Vec<GroupReadiness>,
+    /// The latest result of [`find_peers_failing_checks`].
+    peers_failing_tracked_checks: Vec<GroupReadiness>,
 }
 
 /// Reports this node's readiness whenever it changes, and withdraws the routes of `all_active`
@@ -66,10 +66,11 @@ pub async fn run(sources: ReadinessSources, cluster: ClusterHandle) {
             }
             cluster.set_readiness(Arc::clone(reported.insert(Arc::new(readiness))));
         }
-        let pause = BootTime::now().since(began) * PAUSE_FACTOR;
+        let pause = BootTime::now().since(began) * IDLE_TO_MEASURE_TIME_RATIO;
         // A change of a tracked check ends the pause, so that the group moves without this delay.
         let health_change = sources.tracked_checks.wait_for_health_change();
-        let _ = tokio::time::timeout(pause.clamp(MEASURE_INTERVAL, MAX_PAUSE), health_change).await;
+        let _ =
+            tokio::time::timeout(pause.clamp(MEASURE_INTERVAL, MAX_MEASUREMENT_PAUSE), health_change).await;
     }
 }
 
@@ -94,9 +95,9 @@ impl GroupReadinessState {
             (true, false) => ServingRole::Serving,
             (true, true) => ServingRole::ServingAfterSwitchover,
         };
-        let peer_track_problems = peers_with_track_problems(view, group.id);
-        if peer_track_problems != self.peer_track_problems {
-            self.peer_track_problems = peer_track_problems;
+        let peer_track_problems = find_peers_failing_checks(view, group.id);
+        if peer_track_problems != self.peers_failing_tracked_checks {
+            self.peers_failing_tracked_checks = peer_track_problems;
             sources.tracked_checks.repeat_checks(group);
         }
         let mut readiness = self.tracker.update(tenure, &sources.measure(view, group, subnets), now);
@@ -119,10 +120,10 @@ fn peer_balancer_readiness(view: &ClusterView, group: GroupId) -> Vec<Option<Gro
 
 /// Returns the readiness of the other balancers on which a tracked check of the group fails or is
 /// uncertain.
-fn peers_with_track_problems(view: &ClusterView, group: GroupId) -> Vec<GroupReadiness> {
+fn find_peers_failing_checks(view: &ClusterView, group: GroupId) -> Vec<GroupReadiness> {
     let others = view.members.iter().filter(|m| m.node.id != view.node.id);
     let reports = others.filter_map(|m| view.readiness(m.node.id, group));
-    reports.filter(|readiness| readiness.unready_signals.contains(Signal::Track)).collect()
+    reports.filter(|readiness| readiness.unready_signals.contains(ReadinessSignal::Track)).collect()
 }
 
 fn log_change(group: &GroupState, before: &GroupReadiness, now: &GroupReadiness) {

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use komainu_cluster::readiness::{Measurement, Signal};
+use komainu_cluster::readiness::{Measurement, ReadinessSignal};
 use komainu_cluster::shell::ClusterView;
 use komainu_cluster::state::{GroupState, ServiceState};
 use komainu_health::schedule::HealthChecker;
@@ -16,14 +16,14 @@ use super::tracked::TrackedChecks;
 use crate::installer::DataPathAdapter;
 use crate::networks::LocalSubnets;
 use crate::owner_hook::AddressMoveTracker;
-use crate::routing::speaker::{self, AnnouncementState, RoutingMonitor, SESSION_GRACE_PERIOD};
+use crate::routing::monitor::{self, AnnouncementState, RoutingMonitor, SESSION_GRACE_PERIOD};
 
 /// How long an owner's proxy may be down before the owner counts as not ready. The supervisor has
 /// already tried to restart it for a second when this time starts.
 const PROXY_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// How long the routing daemon may fail to announce a VIP before the owner counts as not ready.
 /// This covers at least two queries.
-const EXPORT_GRACE_PERIOD: Duration = Duration::from_secs(4);
+const ROUTE_EXPORT_GRACE_PERIOD: Duration = Duration::from_secs(4);
 /// How long a new owner may retry a failing owner hook. This covers four attempts.
 const HOOK_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
@@ -69,16 +69,16 @@ impl ReadinessSources {
             let is_local_vip_outside = group.config.vips.iter().any(|vip| subnets.is_outside(*vip));
             let outside = count_affected_services(&services, |s| subnets.is_outside(s.config.vip))
                 + if is_local_vip_outside { local_programs } else { 0 };
-            measurements.push(Measurement::failing(Signal::Network, outside));
+            measurements.push(Measurement::failing(ReadinessSignal::Network, outside));
         }
         if local_programs > 0 && self.data_path.data_path().local_delivery_failure().is_some() {
-            measurements.push(Measurement::failing(Signal::LocalDelivery, local_programs));
+            measurements.push(Measurement::failing(ReadinessSignal::LocalDelivery, local_programs));
         }
         measurements
     }
 
     fn measure_backends(&self, services: &[&ServiceState]) -> Measurement {
-        let mut measured = Measurement::failing(Signal::Backends, 0);
+        let mut measured = Measurement::failing(ReadinessSignal::Backends, 0);
         for service in services {
             match service_reachability(service, |backend| self.health_checker.streak(backend)) {
                 BackendReachability::Reachable => {}
@@ -98,10 +98,10 @@ impl ReadinessSources {
         Some(match self.proxy_supervisor.error_warning() {
             Some(_) => Measurement {
                 grace_period: PROXY_GRACE_PERIOD,
-                ..Measurement::failing(Signal::Proxy, proxied)
+                ..Measurement::failing(ReadinessSignal::Proxy, proxied)
             },
             // The proxy is still starting.
-            None => Measurement::uncertain(Signal::Proxy, proxied),
+            None => Measurement::uncertain(ReadinessSignal::Proxy, proxied),
         })
     }
 
@@ -115,8 +115,11 @@ impl ReadinessSources {
             .find(|p| p.owned_group.group == group.id && !p.is_confirmed)?;
         let affected = count_affected_services(services, |_| true).max(1);
         Some(match progress.failures > 0 && progress.owner_since.elapsed() >= HOOK_GRACE_PERIOD {
-            true => Measurement { owner_only: true, ..Measurement::failing(Signal::OwnerHook, affected) },
-            false => Measurement::uncertain(Signal::OwnerHook, affected),
+            true => Measurement {
+                visible_only_to_owner: true,
+                ..Measurement::failing(ReadinessSignal::OwnerHook, affected)
+            },
+            false => Measurement::uncertain(ReadinessSignal::OwnerHook, affected),
         })
     }
 
@@ -128,7 +131,7 @@ impl ReadinessSources {
         ipv4: bool,
     ) -> Option<Measurement> {
         group.config.vips.iter().find(|vip| vip.is_ipv4() == ipv4)?;
-        let signal = if ipv4 { Signal::RouteIpv4 } else { Signal::RouteIpv6 };
+        let signal = if ipv4 { ReadinessSignal::RouteIpv4 } else { ReadinessSignal::RouteIpv6 };
         let affected = count_affected_services(services, |s| s.config.vip.is_ipv4() == ipv4).max(1);
         let failing = Measurement::failing(signal, affected);
         let rejected = self.data_path.vip_routes().and_then(|routes| routes.route_failure());
@@ -141,9 +144,9 @@ impl ReadinessSources {
             }
             AnnouncementState::Working if !is_rejected => None,
             AnnouncementState::Working | AnnouncementState::NotExported => {
-                speaker::should_have_routes(view, group).then_some(Measurement {
-                    grace_period: EXPORT_GRACE_PERIOD,
-                    owner_only: true,
+                monitor::should_have_routes(view, group).then_some(Measurement {
+                    grace_period: ROUTE_EXPORT_GRACE_PERIOD,
+                    visible_only_to_owner: true,
                     ..failing
                 })
             }

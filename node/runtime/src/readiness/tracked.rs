@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use komainu_cluster::api::HealthObservation;
-use komainu_cluster::readiness::{Measurement, Signal};
+use komainu_cluster::readiness::{Measurement, ReadinessSignal};
 use komainu_cluster::shell::ClusterView;
 use komainu_cluster::state::{GroupState, State};
 use komainu_health::schedule::{CheckTarget, HealthChecker, Probe};
@@ -91,7 +91,7 @@ impl TrackedChecks {
                     proxy_protocol: false,
                     check: tracked.check.clone(),
                     initial_health: Health::Unknown,
-                    is_decided_by_peer: false,
+                    is_owned_by_other_node: false,
                 });
                 registry.ids.insert(key, id);
             }
@@ -135,7 +135,7 @@ impl TrackedChecks {
 
     /// Measures the readiness signal `track`, in which each check counts once.
     pub(super) fn measure(&self, group: &GroupState) -> Measurement {
-        let mut measured = Measurement::failing(Signal::Track, 0);
+        let mut measured = Measurement::failing(ReadinessSignal::Track, 0);
         for result in self.group_results(group) {
             if result.is_uncertain {
                 measured.uncertain_services += 1;
@@ -217,8 +217,10 @@ mod tests {
     }
 
     async fn wait_for_counts(checks: &TrackedChecks, group: &GroupState, failing: u32, uncertain: u32) {
-        let expected =
-            Measurement { uncertain_services: uncertain, ..Measurement::failing(Signal::Track, failing) };
+        let expected = Measurement {
+            uncertain_services: uncertain,
+            ..Measurement::failing(ReadinessSignal::Track, failing)
+        };
         let reached = async {
             while checks.measure(group) != expected {
                 tokio::time::sleep(Duration::from_millis(2)).await;
@@ -246,7 +248,7 @@ mod tests {
         let checks = TrackedChecks::new(program.clone());
 
         checks.update_from_state(&state);
-        assert_eq!(checks.measure(group), Measurement::uncertain(Signal::Track, 2));
+        assert_eq!(checks.measure(group), Measurement::uncertain(ReadinessSignal::Track, 2));
         wait_for_counts(&checks, group, 0, 0).await;
 
         program.0.store(false, Ordering::SeqCst);

@@ -1,8 +1,8 @@
 //! Support for groups whose VIPs the machine's routing daemon announces as routes (see
-//! [`speaker`]).
+//! [`monitor`]).
 
 mod daemon;
-pub mod speaker;
+pub mod monitor;
 
 use std::net::IpAddr;
 
@@ -14,7 +14,7 @@ use komainu_proto::domain::{Announce, Health};
 /// included so that backends behind a router can reply.
 pub fn route_announced_groups(state: &State) -> Vec<AnnouncedGroup> {
     let routed = state.groups.iter().filter(|group| group.config.announce == Announce::Route);
-    let routed = routed.filter(|group| !is_withdrawn_as_down(state, group));
+    let routed = routed.filter(|group| !is_withdrawn_for_down_backends(state, group));
     let group = routed.map(|group| {
         let addresses: Vec<IpAddr> = group.config.vips.iter().chain(&group.config.snat).copied().collect();
         let all_active = group.config.all_active;
@@ -25,7 +25,7 @@ pub fn route_announced_groups(state: &State) -> Vec<AnnouncedGroup> {
 
 /// Returns whether a group's routes are withdrawn because of `withdraw_when_down`: the group has
 /// backends, and none of them is up. A draining backend counts as up, because it has connections.
-pub fn is_withdrawn_as_down(state: &State, group: &GroupState) -> bool {
+pub fn is_withdrawn_for_down_backends(state: &State, group: &GroupState) -> bool {
     if !group.config.withdraw_when_down {
         return false;
     }

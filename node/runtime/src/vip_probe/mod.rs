@@ -17,15 +17,15 @@
 //! | [`targets`] | selects the services that this node can probe |
 //! | [`schedule`] | decides when to probe each service |
 //! | [`connect`] | opens half-open connections |
-//! | [`record`] | combines recent results into a verdict |
+//! | [`history`] | combines recent results into a verdict |
 //! | [`warnings`] | turns verdicts into warnings |
 //! | `routed` | checks the path to a VIP behind a router |
-//! | `responses` | watches the HTTP responses and connection failures that real clients get |
+//! | `error_rates` | watches the HTTP responses and connection failures that real clients get |
 //! | `results` | shares the results with status and metrics |
 
 pub mod connect;
-pub mod record;
-mod responses;
+mod error_rates;
+pub mod history;
 mod results;
 mod routed;
 pub mod schedule;
@@ -51,9 +51,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::neighbours;
-use crate::owner_hook::{AddressMoveTracker, former};
+use crate::owner_hook::{AddressMoveTracker, former_owner};
 use connect::ProbeFailure;
-pub use record::ServiceProbeResult;
+pub use history::ServiceProbeResult;
 pub use results::VipProbes;
 use schedule::DueProbe;
 use targets::{LocalNetwork, ProbeSpec, select_probe_targets};
@@ -67,7 +67,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// for only 200 ms.
 const TRACE_TIMEOUT: Duration = Duration::from_millis(120);
 /// The minimum interval between checks whether any host claims an unresponsive VIP.
-const PRESENCE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const VIP_ARP_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long to wait after a VIP has moved to its owner, so that a new probe can succeed before the
 /// VIP is reported as unresponsive.
 const REPROBE_WINDOW: Duration = Duration::from_secs(3);
@@ -82,7 +82,7 @@ pub type TraceBackendFn = Arc<
 pub struct ProbeContext {
     pub cluster: ClusterHandle,
     /// Whether the network delivers each group's addresses to its owner.
-    pub address_delivery: Arc<AddressMoveTracker>,
+    pub address_move_tracker: Arc<AddressMoveTracker>,
     pub trace_backend: TraceBackendFn,
     /// The counters of this node's proxy.
     pub proxy_statistics: Arc<ProxyStatistics>,
@@ -109,7 +109,7 @@ pub async fn run(
     interface: String,
 ) {
     tokio::join!(
-        responses::watch_server_errors(probes.clone(), context.clone()),
+        error_rates::watch_server_errors(probes.clone(), context.clone()),
         send_probes(probes, context, lane, interface)
     );
 }
@@ -134,11 +134,11 @@ async fn send_probes(
                 local = read_local_network(&lane, &interface);
                 probes.lock_schedule().update_targets(&view, &local, Instant::now(), || select_probe_targets(&view, &local));
                 let unresponsive = probes.lock_schedule().unresponsive_vips();
-                let due = presence_check.is_none() && presence_checked_at.is_none_or(|at| at.elapsed() >= PRESENCE_CHECK_INTERVAL);
+                let due = presence_check.is_none() && presence_checked_at.is_none_or(|at| at.elapsed() >= VIP_ARP_CHECK_INTERVAL);
                 if !unresponsive.is_empty() && due {
                     presence_checked_at = Some(Instant::now());
-                    presence_check = Some(if context.address_delivery.is_routed() {
-                        tokio::spawn(delivered_vips(context.clone(), unresponsive))
+                    presence_check = Some(if context.address_move_tracker.is_routed() {
+                        tokio::spawn(vips_moved_to_owner(context.clone(), unresponsive))
                     } else {
                         let lane = lane.clone();
                         tokio::task::spawn_blocking(move || {
@@ -151,7 +151,7 @@ async fn send_probes(
             found = async { presence_check.as_mut().expect("checked by the guard").await }, if presence_check.is_some() => {
                 presence_check = None;
                 if let Ok(found) = found {
-                    probes.lock_schedule().set_absent_vips(found);
+                    probes.lock_schedule().set_unclaimed_vips(found);
                 }
             }
             Some(Ok(done)) = in_flight.join_next(), if !in_flight.is_empty() => {
@@ -174,7 +174,7 @@ async fn send_probes(
 /// with `false` (not absent). The other VIPs are still moving, and their owner reports that.
 ///
 /// This replaces the ARP check on networks that reply for every address.
-async fn delivered_vips(context: ProbeContext, unresponsive: Vec<IpAddr>) -> Vec<(IpAddr, bool)> {
+async fn vips_moved_to_owner(context: ProbeContext, unresponsive: Vec<IpAddr>) -> Vec<(IpAddr, bool)> {
     let state = context.state();
     let mut answers = BTreeMap::new();
     let mut here = Vec::new();
@@ -182,9 +182,9 @@ async fn delivered_vips(context: ProbeContext, unresponsive: Vec<IpAddr>) -> Vec
         let Some(group) = state.groups.iter().find(|g| g.config.vips.contains(&vip)) else { continue };
         let Some(owner) = group.owner else { continue };
         if let Entry::Vacant(place) = answers.entry(owner) {
-            place.insert(former::query_address_moves(&context.cluster, owner).await);
+            place.insert(former_owner::query_address_moves(&context.cluster, owner).await);
         }
-        if former::has_move_completed(answers[&owner].as_ref(), group.id, group.epoch) {
+        if former_owner::has_move_completed(answers[&owner].as_ref(), group.id, group.epoch) {
             here.push((vip, false));
         }
     }
@@ -197,7 +197,7 @@ fn read_local_network(lane: &SharedPacketDataPath, interface: &str) -> LocalNetw
     LocalNetwork {
         addresses,
         has_strict_rp_filter: host::has_strict_rp_filter(interface),
-        lacks_host_port: lane.without_host().is_some(),
+        cannot_reach_own_vips: lane.local_traffic_error().is_some(),
     }
 }
 

@@ -7,8 +7,8 @@ use komainu_cluster::shell::ClusterView;
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::ServiceId;
 
-use super::record::ServiceProbeResult;
-use super::responses::ErrorStreaks;
+use super::error_rates::ErrorStreaks;
+use super::history::ServiceProbeResult;
 use super::schedule::ProbeSchedule;
 use super::warnings;
 

@@ -11,7 +11,7 @@ use komainu_proto::domain::{BackendId, NodeId, ServiceId};
 use tokio::time::Instant;
 
 use super::connect::ProbeFailure;
-use super::record::{ProbeHistory, ProbeVerdict, ServiceProbeResult};
+use super::history::{ProbeHistory, ProbeVerdict, ServiceProbeResult};
 use super::targets::{LocalNetwork, ProbeSpec, ProbeTarget};
 
 /// The interval between probes of a working address.
@@ -58,12 +58,12 @@ struct ScheduledProbe {
 
 /// The inputs that determine the probe targets: the cluster state, the leader, each member's
 /// liveness and eligibility, and the local network.
-type TargetInputs = (Arc<State>, Option<NodeId>, Vec<(NodeId, bool, bool)>, LocalNetwork);
+type TargetSelectionInputs = (Arc<State>, Option<NodeId>, Vec<(NodeId, bool, bool)>, LocalNetwork);
 
 /// The schedule and results of all VIP probes of this node.
 #[derive(Debug, Default)]
 pub struct ProbeSchedule {
-    last_inputs: Option<TargetInputs>,
+    last_inputs: Option<TargetSelectionInputs>,
     targets: Vec<ProbeTarget>,
     scheduled_probes: BTreeMap<ProbeSpec, ScheduledProbe>,
     /// The number of probes per service that the data path has counted. These counts outlive the
@@ -72,7 +72,7 @@ pub struct ProbeSchedule {
     earliest_probe_at: Option<Instant>,
     /// The unresponsive VIPs that were checked on the network, each with `true` if no host claims
     /// it.
-    absent_by_vip: BTreeMap<IpAddr, bool>,
+    is_unclaimed_by_vip: BTreeMap<IpAddr, bool>,
 }
 
 impl ProbeSchedule {
@@ -88,8 +88,8 @@ impl ProbeSchedule {
         let is_member_eligible =
             |m: &komainu_cluster::shell::MemberView| m.health.as_ref().is_some_and(|h| h.is_eligible());
         let members = view.members.iter().map(|m| (m.node.id, m.alive, is_member_eligible(m))).collect();
-        let seen: TargetInputs = (view.state.clone(), view.leader, members, place.clone());
-        let same = |old: &TargetInputs| {
+        let seen: TargetSelectionInputs = (view.state.clone(), view.leader, members, place.clone());
+        let same = |old: &TargetSelectionInputs| {
             Arc::ptr_eq(&old.0, &seen.0) && (old.1, &old.2, &old.3) == (seen.1, &seen.2, &seen.3)
         };
         if self.last_inputs.as_ref().is_some_and(same) {
@@ -130,7 +130,7 @@ impl ProbeSchedule {
             }
         }
         let unresponsive: BTreeSet<IpAddr> = self.unresponsive_addresses().collect();
-        self.absent_by_vip.retain(|vip, _| unresponsive.contains(vip));
+        self.is_unclaimed_by_vip.retain(|vip, _| unresponsive.contains(vip));
     }
 
     /// Returns the time at which the next probe is due.
@@ -219,13 +219,17 @@ impl ProbeSchedule {
 
     /// Stores the result of checking the unresponsive VIPs, with `true` for each VIP that no host
     /// claims.
-    pub fn set_absent_vips(&mut self, vips: Vec<(IpAddr, bool)>) {
-        self.absent_by_vip = vips.into_iter().collect();
+    pub fn set_unclaimed_vips(&mut self, vips: Vec<(IpAddr, bool)>) {
+        self.is_unclaimed_by_vip = vips.into_iter().collect();
     }
 
     /// Returns whether no host claims the VIP, or `None` if that has not been checked yet.
-    fn is_vip_absent(&self, spec: &ProbeSpec) -> Option<bool> {
-        if spec.is_on_link() { self.absent_by_vip.get(&spec.destination.ip()).copied() } else { Some(false) }
+    fn is_vip_unclaimed(&self, spec: &ProbeSpec) -> Option<bool> {
+        if spec.is_on_link() {
+            self.is_unclaimed_by_vip.get(&spec.destination.ip()).copied()
+        } else {
+            Some(false)
+        }
     }
 
     /// Returns every probe target with its current status.
@@ -244,7 +248,7 @@ impl ProbeSchedule {
         let verdict =
             self.scheduled_probes.get(spec).map(|probe| probe.history.verdict()).unwrap_or_default();
         if matches!(&verdict, ProbeVerdict::NotResponding(failure) if *failure != ProbeFailure::Refused) {
-            match self.is_vip_absent(spec) {
+            match self.is_vip_unclaimed(spec) {
                 None => return ProbeStatus::Probed(ProbeVerdict::Unknown),
                 Some(true) => return ProbeStatus::VipUnclaimed,
                 Some(false) => {}

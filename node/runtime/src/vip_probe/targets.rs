@@ -32,7 +32,7 @@ pub struct LocalNetwork {
     /// True if the service interface uses strict reverse path filtering.
     pub has_strict_rp_filter: bool,
     /// True if this machine's own packets cannot enter the data path.
-    pub lacks_host_port: bool,
+    pub cannot_reach_own_vips: bool,
 }
 
 /// The parameters of a probe. Services in mode `http` on the same listener share one probe.
@@ -133,7 +133,7 @@ fn build_spec(
     if !is_redirect && (!service.has_health_check() || serving().next().is_none()) {
         return Err("no backend is known to be up");
     }
-    if side == ProbePath::Host && place.lacks_host_port {
+    if side == ProbePath::Host && place.cannot_reach_own_vips {
         return Err("the active node cannot connect to its own VIPs, and there is no standby to probe them");
     }
     if !config.allows_client(from) && !config.mode.is_proxied() {

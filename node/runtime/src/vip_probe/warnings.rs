@@ -7,10 +7,10 @@ use komainu_cluster::shell::ClusterView;
 use komainu_cluster::state::{GroupState, ServiceState};
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{BackendId, GroupId, Mode, Ports};
-use komainu_view::naming::node_name;
+use komainu_view::node_names::node_name;
 
 use super::connect::ProbeFailure;
-use super::record::ProbeVerdict;
+use super::history::ProbeVerdict;
 use super::schedule::ProbeStatus;
 use super::targets::ProbeTarget;
 

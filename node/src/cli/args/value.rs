@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
-use komainu_admin::api::machine;
+use komainu_admin::api::backend_machines;
 use komainu_cluster::shell::wall_ms;
 use komainu_config::node::is_node_name;
 use komainu_config::{address, reader};
@@ -55,7 +55,7 @@ impl BackendSelector {
             BackendSelector::Single(name) => {
                 (name.service.as_str(), &name.backend) == (service, &backend.name)
             }
-            BackendSelector::Machine(address) => machine::has_address(backend, *address),
+            BackendSelector::Machine(address) => backend_machines::has_address(backend, *address),
         }
     }
 }

@@ -50,7 +50,7 @@ pub struct NodeFile {
     /// The path of the cluster secret.
     pub secret_file: PathBuf,
     /// The value of `cluster.pair`, if it is not the default.
-    pub pair_mode: Option<String>,
+    pub two_node_policy: Option<String>,
     /// The other nodes of the cluster.
     pub peers: Vec<Peer>,
     /// The `[timing]` table as TOML, or empty for the defaults.
@@ -149,7 +149,7 @@ impl NodeFile {
             self.listen,
             path(&self.secret_file)
         );
-        if let Some(pair) = &self.pair_mode {
+        if let Some(pair) = &self.two_node_policy {
             let _ = writeln!(t, "pair = {}", quoted(pair));
         }
         for peer in &self.peers {
@@ -184,10 +184,10 @@ impl NodeFile {
 
 /// The name of setup's journal file, which is stored beside the node file. While setup runs, the
 /// journal lists the files created so far, one per line.
-const JOURNAL_FILE: &str = "setup.unfinished";
+const CREATED_FILES_JOURNAL: &str = "setup.unfinished";
 /// If a file is newer than setup's journal by more than this, the user has edited it, so the
 /// clean-up keeps it.
-const USER_EDIT_THRESHOLD: Duration = Duration::from_secs(5);
+const MANUAL_EDIT_MTIME_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// The files that setup has created so far. Unless [`CreatedFiles::keep`] is called, dropping this
 /// value removes them, so that a failed setup leaves the machine unchanged.
@@ -202,7 +202,10 @@ impl CreatedFiles {
     /// Records the created files in a journal beside the node file, so that
     /// [`clean_up_interrupted_setup`] can remove them if this process is killed.
     pub fn with_journal(node_file: &Path) -> Self {
-        CreatedFiles { files: Vec::new(), journal_path: Some(node_file.with_file_name(JOURNAL_FILE)) }
+        CreatedFiles {
+            files: Vec::new(),
+            journal_path: Some(node_file.with_file_name(CREATED_FILES_JOURNAL)),
+        }
     }
 
     /// Creates a file.
@@ -250,12 +253,12 @@ impl Drop for CreatedFiles {
 /// # Errors
 /// A file cannot be removed.
 pub fn clean_up_interrupted_setup(node_file: &Path, keep: bool) -> io::Result<bool> {
-    let list = node_file.with_file_name(JOURNAL_FILE);
+    let list = node_file.with_file_name(CREATED_FILES_JOURNAL);
     let text = match fs::read_to_string(&list) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
         text => text?,
     };
-    let newest = fs::metadata(&list)?.modified()? + USER_EDIT_THRESHOLD;
+    let newest = fs::metadata(&list)?.modified()? + MANUAL_EDIT_MTIME_THRESHOLD;
     for path in text.lines().map(Path::new).filter(|_| !keep) {
         if fs::symlink_metadata(path).and_then(|file| file.modified()).is_ok_and(|changed| changed <= newest)
         {
@@ -290,7 +293,7 @@ mod tests {
             cloud: None,
             listen: "192.0.2.1:7800".parse().unwrap(),
             secret_file: "/etc/komainu/cluster.key".into(),
-            pair_mode: Some("safety".into()),
+            two_node_policy: Some("safety".into()),
             peers: vec![Peer {
                 id: NodeId(2),
                 address: "192.0.2.2:7800".parse().unwrap(),
@@ -317,7 +320,7 @@ mod tests {
         assert_eq!(several.inside_interfaces, ["eth1", "eth2"]);
         let cluster = config.cluster.unwrap();
         assert_eq!(
-            (cluster.listen, cluster.pair_policy.as_str(), cluster.peers.len()),
+            (cluster.listen, cluster.two_node_policy.as_str(), cluster.peers.len()),
             (file.listen, "safety", 1)
         );
         assert_eq!(config.timing, Profile::Fast.timing());

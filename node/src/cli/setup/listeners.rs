@@ -100,7 +100,7 @@ fn first_free_port(port: u16, taken: &[u16]) -> u16 {
 ///
 /// # Errors
 /// Lists each conflict with a remedy. Nothing has been written at this point.
-pub(super) fn check_availability(config: &Path, file: &NodeFile, joins: bool) -> Result<(), CliError> {
+pub(super) fn check_ports_available(config: &Path, file: &NodeFile, joins: bool) -> Result<(), CliError> {
     let config = NodeConfig::parse(&config.display().to_string(), &file.to_toml())?;
     let mut lines: Vec<String> = check::setup_blockers(&config).iter().map(ToString::to_string).collect();
     if lines.is_empty() {

@@ -3,10 +3,10 @@
 //!
 //! | Module | Content |
 //! |---|---|
-//! | [`ask`] | Prompts with defaults. |
+//! | [`prompt`] | Prompts with defaults. |
 //! | [`machine`] | Detects the host name, interfaces and default route. |
 //! | [`file`] | The node file, and the removal of created files after a failure. |
-//! | [`accept`] | Redeems a join code. The server side is [`komainu_admin::invitation`]. |
+//! | [`join_request`] | Redeems a join code. The server side is [`komainu_admin::invitation`]. |
 //! | `listeners` | The addresses for remote administration and the console. |
 //! | [`service`] | The systemd service. |
 //!
@@ -14,10 +14,10 @@
 //! complete from the start. Each later machine fetches its settings over the cluster port. The
 //! request and the response are encrypted with the one-time key in the join code.
 
-pub mod accept;
-pub mod ask;
 pub mod file;
+pub mod join_request;
 pub mod machine;
+pub mod prompt;
 pub mod service;
 
 mod listeners;
@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use komainu_admin::authority::{self, CertificateAndKey, CertificateAuthority, CertificatePurpose};
 use komainu_admin::invitation::code::JoinCode;
-use komainu_cluster::seal::ClusterKey;
+use komainu_cluster::encryption::ClusterKey;
 use komainu_cluster::shell::wall_ms;
 use komainu_config::node::is_node_name;
 use komainu_proto::admin::{NodeInviteRequest, NodeInviteResponse};
@@ -42,11 +42,11 @@ use crate::cli::CliError;
 use crate::cli::args::{ClientArgs, SetupArgs};
 use crate::cli::connect::Client;
 use crate::cli::output::Output;
-use accept::{JoinAction, request_join_settings};
-use ask::{PromptMode, Question};
 use file::{CreatedFiles, NodeFile, Peer};
+use join_request::{JoinAction, request_join_settings};
 use listeners::CERTIFICATE_DIR;
 use machine::DetectedMachine;
+use prompt::{PromptMode, Question};
 
 /// The default port of `cluster.listen`.
 const DEFAULT_PORT: u16 = 7800;
@@ -121,7 +121,7 @@ pub async fn run(output: &Output, args: SetupArgs) -> Result<(), CliError> {
         Some(code) => plan_joining_node(output, &args, &machine, prompt_mode, code).await?,
     };
     listeners::choose_listeners(&args, &machine, &args.config, plan.ca.is_some(), &mut plan.file)?;
-    listeners::check_availability(&args.config, &plan.file, args.join.is_some())?;
+    listeners::check_ports_available(&args.config, &plan.file, args.join.is_some())?;
     check_no_conflicting_files(&args.config, &plan)?;
     if let (Some(code), Some(dead)) = (&args.join, &args.replace) {
         // All local checks have passed, so it is now safe to remove the failed node.
@@ -282,7 +282,7 @@ fn plan_first_node(
         cloud,
         listen,
         secret_file: key_file_path(&args.config),
-        pair_mode: None,
+        two_node_policy: None,
         peers,
         timing_toml: String::new(),
         admin: None,
@@ -400,7 +400,7 @@ async fn plan_joining_node(
         cloud,
         listen,
         secret_file: key_file_path(&args.config),
-        pair_mode: Some(answer.pair).filter(|pair| !pair.is_empty() && pair != "availability"),
+        two_node_policy: Some(answer.pair).filter(|pair| !pair.is_empty() && pair != "availability"),
         peers,
         timing_toml: answer.timing,
         admin: None,

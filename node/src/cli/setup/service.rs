@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use komainu_config::node::DEFAULT_FILE;
+use komainu_config::node::DEFAULT_NODE_FILE_PATH;
 
 use crate::cli::CliError;
 
@@ -37,8 +37,8 @@ pub fn start(config: &Path, instead: &str) -> Result<(), CliError> {
     if !Path::new(SYSTEMD_RUNTIME_DIR).exists() {
         return Err(manual_start_error("this machine does not run systemd"));
     }
-    if config != Path::new(DEFAULT_FILE) {
-        return Err(manual_start_error(&format!("the systemd service reads only {DEFAULT_FILE}")));
+    if config != Path::new(DEFAULT_NODE_FILE_PATH) {
+        return Err(manual_start_error(&format!("the systemd service reads only {DEFAULT_NODE_FILE_PATH}")));
     }
     if systemctl(&["cat", "komainu.service"]).is_err() {
         let program = std::env::current_exe()

@@ -6,7 +6,7 @@
 //! | `runner` | the hook runner, which is the process that executes the scripts |
 //! | `protocol` | the messages between the two processes |
 //! | `schedule` | decides which hook is due |
-//! | `record` | stores the groups whose loss hook has yet to run |
+//! | `acquired_groups` | stores the groups whose loss hook has yet to run |
 //!
 //! **A separate process.** The hook runner is the same binary, run with the hidden command
 //! `hook-runner`. It polls the daemon for the ownership of each group, so no hook can delay a
@@ -21,11 +21,11 @@
 //! The record then names the groups that were never given up. `komainu cleanup` or the next runner
 //! runs their loss hooks, whichever comes first.
 
+mod acquired_groups;
 mod protocol;
-mod record;
 mod runner;
 mod schedule;
 mod supervisor;
 
-pub use runner::{run, run_leftover_hooks};
+pub use runner::{run, run_pending_loss_hooks};
 pub(super) use supervisor::{HookSupervisor, max_finish_time};

@@ -27,8 +27,8 @@ pub(super) struct RunnerSettings {
 impl RunnerSettings {
     pub(super) fn new(config: &NodeConfig, hooks: &GroupHooks) -> RunnerSettings {
         RunnerSettings {
-            on_gain: hooks.on_gain.clone(),
-            on_loss: hooks.on_loss.clone(),
+            on_gain: hooks.on_gain_script.clone(),
+            on_loss: hooks.on_loss_script.clone(),
             timeout: hooks.timeout,
             lease_duration: config.timing.lease_duration,
             data_dir: config.data_dir.clone(),

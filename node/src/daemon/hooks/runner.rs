@@ -17,12 +17,12 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 
+use super::acquired_groups::AcquiredGroupStore;
 use super::max_finish_time;
 use super::protocol::{DaemonPhase, OwnershipReport, RunnerSettings, encode_line};
-use super::record::GainRecord;
-use super::schedule::{HookReason, HookRun, HookSchedule, MAX_UNLEASED_POLLS, POLL_INTERVAL};
+use super::schedule::{HookReason, HookRun, HookSchedule, MAX_POLLS_WITHOUT_LEASE, POLL_INTERVAL};
 
-type DaemonLines = Lines<BufReader<OwnedReadHalf>>;
+type DaemonLineReader = Lines<BufReader<OwnedReadHalf>>;
 
 /// Runs hooks until the daemon has exited or stopped and the last loss hook has finished. Standard
 /// input is the socket that leads to the daemon.
@@ -40,9 +40,9 @@ pub fn run() -> ExitCode {
 ///
 /// # Errors
 /// Fails if the runner does not exit. The failure of a hook is only logged.
-pub fn run_leftover_hooks(config: &NodeConfig) -> io::Result<()> {
+pub fn run_pending_loss_hooks(config: &NodeConfig) -> io::Result<()> {
     let Some(hooks) = &config.hooks else { return Ok(()) };
-    if GainRecord::new(&config.data_dir).groups().is_empty() {
+    if AcquiredGroupStore::new(&config.data_dir).groups().is_empty() {
         return Ok(());
     }
     logging::start(&config.log);
@@ -75,8 +75,8 @@ async fn serve_daemon() -> io::Result<()> {
     let format = settings.log_format.parse().map_err(|_| io::Error::other("invalid log format"))?;
     logging::start(&Log { format, filter: settings.log_filter.clone() });
     let mut runner = HookRunner::start(settings, None).await?;
-    let reason = runner.follow_daemon(lines, writer).await;
-    runner.schedule.lose_all(reason);
+    let reason = runner.poll_daemon_ownership(lines, writer).await;
+    runner.schedule.schedule_all_loss_hooks(reason);
     runner.finish().await;
     Ok(())
 }
@@ -84,14 +84,14 @@ async fn serve_daemon() -> io::Result<()> {
 struct HookRunner {
     settings: RunnerSettings,
     schedule: HookSchedule,
-    runs: JoinSet<(HookRun, Result<(), String>)>,
+    running_hooks: JoinSet<(HookRun, Result<(), String>)>,
     _record_lock: Option<File>,
 }
 
 impl HookRunner {
     /// Waits for an earlier runner to exit, and schedules the loss hooks that it left undone.
     async fn start(settings: RunnerSettings, deadline: Option<Instant>) -> io::Result<HookRunner> {
-        let record = GainRecord::new(&settings.data_dir);
+        let record = AcquiredGroupStore::new(&settings.data_dir);
         let lock = loop {
             match record.try_lock() {
                 Ok(Some(lock)) => break Some(lock),
@@ -106,12 +106,16 @@ impl HookRunner {
             }
         };
         let schedule = HookSchedule::new(record.groups());
-        Ok(HookRunner { settings, schedule, runs: JoinSet::new(), _record_lock: lock })
+        Ok(HookRunner { settings, schedule, running_hooks: JoinSet::new(), _record_lock: lock })
     }
 
     /// Runs hooks while the daemon lives, and returns the reason for losing the remaining groups.
-    async fn follow_daemon(&mut self, mut lines: DaemonLines, mut writer: OwnedWriteHalf) -> HookReason {
-        let max_silence = self.settings.lease_duration + POLL_INTERVAL * MAX_UNLEASED_POLLS;
+    async fn poll_daemon_ownership(
+        &mut self,
+        mut lines: DaemonLineReader,
+        mut writer: OwnedWriteHalf,
+    ) -> HookReason {
+        let max_silence = self.settings.lease_duration + POLL_INTERVAL * MAX_POLLS_WITHOUT_LEASE;
         let mut ticks = tokio::time::interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // How long the current request has been waiting. It is counted in ticks, so that a pause of
@@ -133,12 +137,12 @@ impl HookRunner {
                         self.schedule.update(report);
                     }
                 }
-                Some(Ok((run, result))) = self.runs.join_next() => self.schedule.record_result(run, result),
+                Some(Ok((run, result))) = self.running_hooks.join_next() => self.schedule.record_result(run, result),
                 _ = ticks.tick() => {
                     if let Some(time) = &mut waited {
                         *time += POLL_INTERVAL;
                         if *time >= max_silence {
-                            self.schedule.lose_all(HookReason::Expired);
+                            self.schedule.schedule_all_loss_hooks(HookReason::LeaseExpired);
                         }
                     } else if let Ok(request) = encode_line(&self.schedule.failures()) {
                         // If the daemon has exited, the next read reports it.
@@ -153,7 +157,7 @@ impl HookRunner {
     /// Runs the remaining hooks.
     async fn finish(mut self) {
         self.start_due_runs();
-        while let Some(Ok((run, result))) = self.runs.join_next().await {
+        while let Some(Ok((run, result))) = self.running_hooks.join_next().await {
             self.schedule.record_result(run, result);
             self.start_due_runs();
         }
@@ -162,7 +166,7 @@ impl HookRunner {
     fn start_due_runs(&mut self) {
         for run in self.schedule.start_due_runs() {
             let settings = self.settings.clone();
-            self.runs.spawn(async move {
+            self.running_hooks.spawn(async move {
                 let result = run_and_record(&settings, &run).await;
                 (run, result)
             });
@@ -172,9 +176,9 @@ impl HookRunner {
 
 /// Runs a hook. The record lists the group from before its gain hook until after its loss hook.
 async fn run_and_record(settings: &RunnerSettings, run: &HookRun) -> Result<(), String> {
-    let is_gain = run.reason == HookReason::Acquired;
+    let is_gain = run.reason == HookReason::LeaseAcquired;
     let update_record = || {
-        let (record, group) = (GainRecord::new(&settings.data_dir), run.group.clone());
+        let (record, group) = (AcquiredGroupStore::new(&settings.data_dir), run.group.clone());
         tokio::task::spawn_blocking(move || {
             if let Err(error) = if is_gain { record.add(&group) } else { record.remove(&group) } {
                 tracing::warn!(
@@ -195,7 +199,7 @@ async fn run_and_record(settings: &RunnerSettings, run: &HookRun) -> Result<(), 
 }
 
 async fn run_script(settings: &RunnerSettings, run: &HookRun) -> Result<(), String> {
-    let script = if run.reason == HookReason::Acquired { &settings.on_gain } else { &settings.on_loss };
+    let script = if run.reason == HookReason::LeaseAcquired { &settings.on_gain } else { &settings.on_loss };
     let Some(script) = script else { return Ok(()) };
     let list = |addresses: &[IpAddr]| {
         let texts: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();

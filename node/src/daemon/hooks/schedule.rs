@@ -13,16 +13,16 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of consecutive polls without a lease (one second) after which a group counts as lost
 /// although no other owner is known. An owner that is only without a lease during an election
 /// therefore does not restart its services.
-pub(super) const MAX_UNLEASED_POLLS: u32 = 20;
+pub(super) const MAX_POLLS_WITHOUT_LEASE: u32 = 20;
 
 /// The reason for running a hook.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HookReason {
     /// This node has acquired the lease. All other reasons belong to the loss hook.
-    Acquired,
-    Moved,
-    Expired,
-    Removed,
+    LeaseAcquired,
+    OwnerChanged,
+    LeaseExpired,
+    GroupRemoved,
     Stop,
     Crash,
     /// The daemon has started, and another node owns the group.
@@ -33,10 +33,10 @@ impl HookReason {
     /// Returns the value of `KOMAINU_REASON`.
     pub(super) fn as_str(self) -> &'static str {
         match self {
-            HookReason::Acquired => "acquired",
-            HookReason::Moved => "moved",
-            HookReason::Expired => "expired",
-            HookReason::Removed => "removed",
+            HookReason::LeaseAcquired => "acquired",
+            HookReason::OwnerChanged => "moved",
+            HookReason::LeaseExpired => "expired",
+            HookReason::GroupRemoved => "removed",
             HookReason::Stop => "stop",
             HookReason::Crash => "crash",
             HookReason::Start => "start",
@@ -45,7 +45,7 @@ impl HookReason {
 
     /// Returns the value of `KOMAINU_EVENT`.
     pub(super) fn event(self) -> &'static str {
-        if self == HookReason::Acquired { "gain" } else { "loss" }
+        if self == HookReason::LeaseAcquired { "gain" } else { "loss" }
     }
 }
 
@@ -57,75 +57,75 @@ pub(super) struct HookRun {
 }
 
 #[derive(Default)]
-struct GroupSchedule {
+struct GroupHookState {
     /// The group as it was when this node gained it. `None` if this node does not own it.
-    owned: Option<HookGroup>,
+    owned_group: Option<HookGroup>,
     /// Whether the gain hook for `owned` has yet to start.
-    is_gain_due: bool,
-    due_loss: Option<HookRun>,
-    running: Option<HookReason>,
-    has_run: bool,
-    unleased_polls: u32,
+    is_gain_hook_pending: bool,
+    pending_loss_hook: Option<HookRun>,
+    running_hook_reason: Option<HookReason>,
+    has_run_any_hook: bool,
+    polls_without_lease: u32,
     failure: Option<HookFailure>,
 }
 
-impl GroupSchedule {
-    fn lose(&mut self, reason: HookReason) {
-        let has_gain_started = !std::mem::take(&mut self.is_gain_due);
-        if let Some(group) = self.owned.take().filter(|_| has_gain_started) {
-            self.due_loss = Some(HookRun { group, reason });
+impl GroupHookState {
+    fn schedule_loss_hook(&mut self, reason: HookReason) {
+        let has_gain_started = !std::mem::take(&mut self.is_gain_hook_pending);
+        if let Some(group) = self.owned_group.take().filter(|_| has_gain_started) {
+            self.pending_loss_hook = Some(HookRun { group, reason });
         }
     }
 
     fn update(&mut self, group: HookGroup, ownership: Ownership, moved: HookReason) {
         let is_assigned = matches!(ownership, Ownership::Leased | Ownership::Unleased);
-        if !is_assigned || self.owned.as_ref().is_some_and(|owned| owned.epoch != group.epoch) {
-            self.lose(moved);
+        if !is_assigned || self.owned_group.as_ref().is_some_and(|owned| owned.epoch != group.epoch) {
+            self.schedule_loss_hook(moved);
         }
-        self.unleased_polls =
-            if ownership == Ownership::Unleased { self.unleased_polls.saturating_add(1) } else { 0 };
+        self.polls_without_lease =
+            if ownership == Ownership::Unleased { self.polls_without_lease.saturating_add(1) } else { 0 };
         match ownership {
-            Ownership::Leased if self.owned.is_none() => {
-                self.owned = Some(group);
-                self.is_gain_due = true;
+            Ownership::Leased if self.owned_group.is_none() => {
+                self.owned_group = Some(group);
+                self.is_gain_hook_pending = true;
             }
-            Ownership::Unleased if self.unleased_polls >= MAX_UNLEASED_POLLS => {
-                self.lose(HookReason::Expired);
+            Ownership::Unleased if self.polls_without_lease >= MAX_POLLS_WITHOUT_LEASE => {
+                self.schedule_loss_hook(HookReason::LeaseExpired);
             }
-            Ownership::Standby if !self.has_run && self.due_loss.is_none() => {
-                self.due_loss = Some(HookRun { group, reason: HookReason::Start });
+            Ownership::Standby if !self.has_run_any_hook && self.pending_loss_hook.is_none() => {
+                self.pending_loss_hook = Some(HookRun { group, reason: HookReason::Start });
             }
             _ => {}
         }
     }
 
     fn start_next_run(&mut self, may_gain: bool) -> Option<HookRun> {
-        if self.running.is_some() {
+        if self.running_hook_reason.is_some() {
             return None;
         }
-        let run = match self.due_loss.take() {
+        let run = match self.pending_loss_hook.take() {
             Some(loss) => loss,
-            None if self.is_gain_due && may_gain && self.unleased_polls == 0 => {
-                self.is_gain_due = false;
-                HookRun { group: self.owned.clone()?, reason: HookReason::Acquired }
+            None if self.is_gain_hook_pending && may_gain && self.polls_without_lease == 0 => {
+                self.is_gain_hook_pending = false;
+                HookRun { group: self.owned_group.clone()?, reason: HookReason::LeaseAcquired }
             }
             None => return None,
         };
-        self.running = Some(run.reason);
-        self.has_run = true;
+        self.running_hook_reason = Some(run.reason);
+        self.has_run_any_hook = true;
         Some(run)
     }
 
-    fn is_recovering(&self) -> bool {
-        self.running == Some(HookReason::Crash)
-            || self.due_loss.as_ref().is_some_and(|loss| loss.reason == HookReason::Crash)
+    fn is_recovering_from_crash(&self) -> bool {
+        self.running_hook_reason == Some(HookReason::Crash)
+            || self.pending_loss_hook.as_ref().is_some_and(|loss| loss.reason == HookReason::Crash)
     }
 }
 
 /// The hooks that are due or running, by group ID.
 #[derive(Default)]
 pub(super) struct HookSchedule {
-    groups: BTreeMap<u32, GroupSchedule>,
+    groups: BTreeMap<u32, GroupHookState>,
 }
 
 impl HookSchedule {
@@ -135,7 +135,7 @@ impl HookSchedule {
         let mut schedule = HookSchedule::default();
         for group in leftover {
             let entry = schedule.groups.entry(group.id).or_default();
-            entry.due_loss = Some(HookRun { group, reason: HookReason::Crash });
+            entry.pending_loss_hook = Some(HookRun { group, reason: HookReason::Crash });
         }
         schedule
     }
@@ -143,17 +143,17 @@ impl HookSchedule {
     /// Updates the schedule with the result of one poll.
     pub(super) fn update(&mut self, report: OwnershipReport) {
         let moved = match report.phase {
-            DaemonPhase::Running => HookReason::Moved,
+            DaemonPhase::Running => HookReason::OwnerChanged,
             DaemonPhase::Stopping => HookReason::Stop,
-            DaemonPhase::Stopped => return self.lose_all(HookReason::Stop),
+            DaemonPhase::Stopped => return self.schedule_all_loss_hooks(HookReason::Stop),
         };
         let configured: BTreeSet<u32> = report.groups.iter().map(|(group, _)| group.id).collect();
         self.groups.retain(|id, entry| {
             if configured.contains(id) {
                 return true;
             }
-            entry.lose(HookReason::Removed);
-            entry.running.is_some() || entry.due_loss.is_some()
+            entry.schedule_loss_hook(HookReason::GroupRemoved);
+            entry.running_hook_reason.is_some() || entry.pending_loss_hook.is_some()
         });
         for (group, ownership) in report.groups {
             self.groups.entry(group.id).or_default().update(group, ownership, moved);
@@ -161,21 +161,21 @@ impl HookSchedule {
     }
 
     /// Schedules the loss hook of every group that this node owns.
-    pub(super) fn lose_all(&mut self, reason: HookReason) {
-        self.groups.values_mut().for_each(|entry| entry.lose(reason));
+    pub(super) fn schedule_all_loss_hooks(&mut self, reason: HookReason) {
+        self.groups.values_mut().for_each(|entry| entry.schedule_loss_hook(reason));
     }
 
     /// Returns the hooks to start now. The caller passes each to [`HookSchedule::record_result`]
     /// when it has finished.
     pub(super) fn start_due_runs(&mut self) -> Vec<HookRun> {
-        let may_gain = !self.groups.values().any(GroupSchedule::is_recovering);
+        let may_gain = !self.groups.values().any(GroupHookState::is_recovering_from_crash);
         self.groups.values_mut().filter_map(|entry| entry.start_next_run(may_gain)).collect()
     }
 
     /// Records that a hook has finished.
     pub(super) fn record_result(&mut self, run: HookRun, result: Result<(), String>) {
         let Some(entry) = self.groups.get_mut(&run.group.id) else { return };
-        entry.running = None;
+        entry.running_hook_reason = None;
         let event = run.reason.event().to_owned();
         entry.failure = result.err().map(|reason| HookFailure { group: run.group.name, event, reason });
     }
@@ -262,7 +262,8 @@ mod tests {
         let mut schedule = HookSchedule::default();
         report(&mut schedule, 1, Leased);
         assert_eq!(run_all(&mut schedule), "acquired 1");
-        for (polls, expected) in [(MAX_UNLEASED_POLLS - 1, ""), (MAX_UNLEASED_POLLS, "expired 1, acquired 1")]
+        for (polls, expected) in
+            [(MAX_POLLS_WITHOUT_LEASE - 1, ""), (MAX_POLLS_WITHOUT_LEASE, "expired 1, acquired 1")]
         {
             (0..polls).for_each(|_| report(&mut schedule, 1, Unleased));
             report(&mut schedule, 1, Leased);

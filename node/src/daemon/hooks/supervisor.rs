@@ -14,7 +14,7 @@ use komainu_config::NodeConfig;
 use komainu_config::node::GroupHooks;
 use komainu_packet::time::BootTime;
 use komainu_proto::diagnostics::Warning;
-use komainu_system::lane_state::DataPathState;
+use komainu_system::data_path_state::DataPathState;
 use tokio::sync::watch;
 
 use super::protocol::{
@@ -24,12 +24,12 @@ use super::protocol::{
 /// The delay before restarting the hook runner.
 const RESTART_DELAY: Duration = Duration::from_secs(2);
 /// The time that the runner may need in addition to the timeouts of its hooks.
-const FINISH_MARGIN: Duration = Duration::from_secs(5);
+const HOOK_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 
 /// Returns the longest time that the runner needs to finish: a running gain hook and then the loss
 /// hook may both time out.
 pub(in crate::daemon) fn max_finish_time(hooks: &GroupHooks) -> Duration {
-    hooks.timeout * 2 + FINISH_MARGIN
+    hooks.timeout * 2 + HOOK_TIMEOUT_MARGIN
 }
 
 /// A handle to the hook runner and to the thread that serves it.
@@ -101,7 +101,8 @@ impl HookSupervisor {
 
     fn supervise(&self) {
         loop {
-            let reason = self.run_runner_once().map_or_else(|e| e.to_string(), |status| status.to_string());
+            let reason =
+                self.run_hook_process_once().map_or_else(|e| e.to_string(), |status| status.to_string());
             if self.phase() == DaemonPhase::Stopped {
                 break;
             }
@@ -114,7 +115,7 @@ impl HookSupervisor {
     }
 
     /// Starts a runner, and serves it until it exits.
-    fn run_runner_once(&self) -> io::Result<ExitStatus> {
+    fn run_hook_process_once(&self) -> io::Result<ExitStatus> {
         let (socket, runner_socket) = UnixStream::pair()?;
         // The command is a temporary, so this process closes the runner's end of the socket at once.
         let mut child = Command::new("/proc/self/exe")
@@ -128,12 +129,12 @@ impl HookSupervisor {
             .process_group(0)
             .spawn()?;
         // After an error, closing the socket makes the runner exit.
-        let _ = self.answer_requests(&socket);
+        let _ = self.serve_runner_requests(&socket);
         drop(socket);
         child.wait()
     }
 
-    fn answer_requests(&self, mut socket: &UnixStream) -> io::Result<()> {
+    fn serve_runner_requests(&self, mut socket: &UnixStream) -> io::Result<()> {
         socket.write_all(&encode_line(&self.settings)?)?;
         for line in BufReader::new(socket).lines() {
             let failures: Vec<HookFailure> = serde_json::from_str(&line?)?;

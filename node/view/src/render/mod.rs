@@ -13,8 +13,8 @@
 
 pub mod clock;
 pub mod keywords;
+pub mod nagios;
 pub mod node;
-pub mod plugin;
 pub mod report;
 pub mod selection;
 pub mod status;

@@ -6,7 +6,7 @@ use komainu_proto::admin::{BackendStatus, ServiceStatus};
 use komainu_proto::domain::{AdminState, Health};
 
 use super::format_count;
-use crate::names::{self, NameKind};
+use crate::completion::{self, NameKind};
 
 /// Maximum number of services, groups, certificates or warnings that `status` lists without
 /// `--all`.
@@ -16,7 +16,7 @@ const MAX_LISTED_ROWS: usize = 30;
 #[derive(Clone, Debug, Default, Args)]
 pub struct ServiceSelection {
     /// Show only this service. Repeat the option for several services
-    #[arg(long = "service", value_name = "S", add = names::completion_candidates(NameKind::Services))]
+    #[arg(long = "service", value_name = "S", add = completion::completion_candidates(NameKind::Services))]
     pub services: Vec<String>,
     /// Show only services with a backend that is down, drained or disabled
     #[arg(long)]

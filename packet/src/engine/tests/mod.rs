@@ -2,8 +2,11 @@
 //! Forwarded frames are built and parsed with etherparse, independently of the engine's own parser
 //! and rewriter.
 
+mod arbitrary_input;
 mod arp_nd;
-mod choice;
+mod backend_selection;
+mod fixture;
+mod flow_sync;
 mod fragments;
 mod icmp;
 mod limits;
@@ -12,11 +15,8 @@ mod offload;
 mod offloaded;
 mod persistence;
 mod ranges;
-mod robust;
-mod share;
 mod teardown;
 mod tunnel;
 mod tunnel_mtu;
-mod world;
 
-use world::*;
+use fixture::*;

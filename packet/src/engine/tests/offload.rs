@@ -161,20 +161,20 @@ fn ebpf_counters_are_added_to_engine_counters() {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Step {
+enum TestStep {
     Request(u16, u8),
     Response(u16, u8),
     AdvanceTime(u64),
     ChangePlan(u8),
 }
 
-fn arbitrary_steps() -> impl Strategy<Value = Vec<Step>> {
+fn arbitrary_steps() -> impl Strategy<Value = Vec<TestStep>> {
     let flags = prop::sample::select(vec![SYN, ACK, SYN_ACK, FIN_ACK, RST]);
     let step = prop_oneof![
-        6 => (1000u16..1008, flags.clone()).prop_map(|(port, flags)| Step::Request(port, flags)),
-        4 => (0u16..8, flags).prop_map(|(flow, flags)| Step::Response(flow, flags)),
-        1 => (1u64..40).prop_map(Step::AdvanceTime),
-        1 => (0u8..3).prop_map(Step::ChangePlan),
+        6 => (1000u16..1008, flags.clone()).prop_map(|(port, flags)| TestStep::Request(port, flags)),
+        4 => (0u16..8, flags).prop_map(|(flow, flags)| TestStep::Response(flow, flags)),
+        1 => (1u64..40).prop_map(TestStep::AdvanceTime),
+        1 => (0u8..3).prop_map(TestStep::ChangePlan),
     ];
     prop::collection::vec(step, 1..80)
 }
@@ -198,21 +198,21 @@ proptest! {
         let mut bound = Vec::new();
         for step in steps {
             match step {
-                Step::Request(port, flags) => {
+                TestStep::Request(port, flags) => {
                     let frame = client_request_from_port(protocol, false, port).flags(flags).build();
                     if let FrameOutcome::Sent(_, seen) = world.send(&frame) {
                         bound.push((seen.dst, seen.src));
                     }
                 }
-                Step::Response(flow, flags) => {
+                TestStep::Response(flow, flags) => {
                     let Some(&(from, to)) = bound.iter().rev().nth(usize::from(flow)) else { continue };
                     if mode == Mode::Dsr {
                         continue;
                     }
                     world.send_on_port(&TestPacket::new(protocol, from, to).via_inside_interface().flags(flags).build(), Port::Inside);
                 }
-                Step::AdvanceTime(seconds) => world.advance_seconds(seconds),
-                Step::ChangePlan(n) => {
+                TestStep::AdvanceTime(seconds) => world.advance_seconds(seconds),
+                TestStep::ChangePlan(n) => {
                     service.backends[0].weight = u32::from(n == 0);
                     service.backends[0].alive = n < 2;
                     let mut plan = plan_with_services(vec![service.clone()]);

@@ -22,7 +22,7 @@ struct GeneratedSegment {
     reset_seq: Option<u32>,
 }
 
-fn take_generated(node: &mut TestNode) -> Vec<GeneratedSegment> {
+fn take_generated_segments(node: &mut TestNode) -> Vec<GeneratedSegment> {
     let parse = |bytes: &[u8]| {
         let ParsedFrame { src, dst, .. } = ParsedFrame::parse(bytes);
         let Some(TransportSlice::Tcp(tcp)) = SlicedPacket::from_ethernet(bytes).unwrap().transport else {
@@ -41,7 +41,7 @@ fn run_for_ms(node: &mut TestNode, ms: u64) -> Vec<GeneratedSegment> {
     while let Some(due) = node.engine.next_teardown_deadline().filter(|due| due.0 < end) {
         node.now = node.now.max(due);
         node.engine.close_dead_connections(node.now, &node.next_hops);
-        generated.extend(take_generated(node));
+        generated.extend(take_generated_segments(node));
     }
     node.now.0 = end;
     generated
@@ -98,7 +98,7 @@ fn response_to_a_teardown_probe_resets_client_and_backend() {
         let reset = node.send(&client_request(Protocol::Tcp, v6).build()).expect_reply();
         assert_eq!(ParsedFrame::parse(&reset).dst, client_address(v6));
         assert_eq!(
-            take_generated(&mut node),
+            take_generated_segments(&mut node),
             [GeneratedSegment { src, dst, reset_seq: Some(SEQ) }],
             "{mode:?}"
         );
@@ -119,7 +119,7 @@ fn backend_is_reset_although_its_client_has_vanished() {
         assert_eq!(ParsedFrame::parse(&reset).dst, ends.1);
         // The backend's own reset confirms that it has closed the connection.
         assert_eq!(send_from_backend(&mut node, ends, RST), FrameOutcome::Dropped("dead_backend"));
-        take_generated(&mut node);
+        take_generated_segments(&mut node);
         assert_eq!((run_for_ms(&mut node, 1000), node.counters().flows), (vec![], 0));
     }
 }
@@ -209,7 +209,7 @@ fn segment_of_an_untracked_connection_resets_its_backend() {
         assert_eq!(run_for_ms(&mut node, 1000), []);
         node.send(&client_request(Protocol::Tcp, false).build()).expect_reply();
         assert_eq!(
-            take_generated(&mut node),
+            take_generated_segments(&mut node),
             [GeneratedSegment { src, dst, reset_seq: Some(SEQ) }],
             "{mode:?}"
         );

@@ -184,14 +184,14 @@ fn flow_expiry_stops_at_its_work_limit() {
 }
 
 #[derive(Clone, Debug)]
-enum Op {
+enum TableOperation {
     Insert(u8, SegmentKind, bool),
     SendPacket(u8, SegmentKind, Direction),
     Remove(u8),
     AdvanceTime(u64),
 }
 
-fn arbitrary_ops() -> impl Strategy<Value = Vec<Op>> {
+fn arbitrary_ops() -> impl Strategy<Value = Vec<TableOperation>> {
     let segment = || {
         prop::sample::select(vec![
             SegmentKind::Syn,
@@ -204,10 +204,10 @@ fn arbitrary_ops() -> impl Strategy<Value = Vec<Op>> {
     };
     let direction = prop::sample::select(vec![Direction::ToBackend, Direction::ToClient]);
     let op = prop_oneof![
-        4 => (0u8..24, segment(), any::<bool>()).prop_map(|(n, s, b)| Op::Insert(n, s, b)),
-        6 => (0u8..24, segment(), direction).prop_map(|(n, s, d)| Op::SendPacket(n, s, d)),
-        1 => (0u8..24).prop_map(Op::Remove),
-        2 => (0u64..40 * NANOS_PER_SECOND).prop_map(Op::AdvanceTime),
+        4 => (0u8..24, segment(), any::<bool>()).prop_map(|(n, s, b)| TableOperation::Insert(n, s, b)),
+        6 => (0u8..24, segment(), direction).prop_map(|(n, s, d)| TableOperation::SendPacket(n, s, d)),
+        1 => (0u8..24).prop_map(TableOperation::Remove),
+        2 => (0u64..40 * NANOS_PER_SECOND).prop_map(TableOperation::AdvanceTime),
     ];
     prop::collection::vec(op, 0..120)
 }
@@ -250,7 +250,7 @@ proptest! {
         for op in ops {
             waits += 1;
             match op {
-                Op::Insert(n, segment, bound) if !model.contains_key(&n) => {
+                TableOperation::Insert(n, segment, bound) if !model.contains_key(&n) => {
                     let oldest = model
                         .iter()
                         .filter(|(_, k)| !k.tracking_state.is_confirmed)
@@ -270,7 +270,7 @@ proptest! {
                         Err(TableFull) => prop_assert!(full && oldest.is_none()),
                     }
                 }
-                Op::SendPacket(n, segment, direction) => {
+                TableOperation::SendPacket(n, segment, direction) => {
                     if let Some(known) = model.get_mut(&n) {
                         let id = table.find(&test_flow_key(n)).unwrap();
                         table.update_for_packet(id, segment, direction, IDLE_TIMEOUT, BootTime(now));
@@ -283,11 +283,11 @@ proptest! {
                         prop_assert_eq!(table.get(id).state(), known.tracking_state.state);
                     }
                 }
-                Op::Remove(n) if model.remove(&n).is_some() => {
+                TableOperation::Remove(n) if model.remove(&n).is_some() => {
                     table.remove(table.find(&test_flow_key(n)).unwrap());
                 }
-                Op::Insert(..) | Op::Remove(_) => {}
-                Op::AdvanceTime(time) => {
+                TableOperation::Insert(..) | TableOperation::Remove(_) => {}
+                TableOperation::AdvanceTime(time) => {
                     now += time;
                     let mut budget = usize::MAX;
                     while let Some(expired) = table.expire_next(BootTime(now), &mut budget, |_| None, |_| false, |_| {}) {

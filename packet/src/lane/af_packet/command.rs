@@ -10,7 +10,7 @@ use crossbeam_channel::Sender;
 use nix::sys::eventfd::EventFd;
 
 use super::filter::FilterSpec;
-use super::share::FlowSyncRequest;
+use super::flow_sync::FlowSyncRequest;
 use crate::announce::ConflictLog;
 use crate::counters::Counters;
 use crate::flow::{FlowFilter, FlowInfo, FlowKey, FlowTrace};

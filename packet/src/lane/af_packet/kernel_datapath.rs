@@ -3,7 +3,7 @@
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
-use super::hops::NextHopResolver;
+use super::next_hops::NextHopResolver;
 use crate::counters::Counters;
 use crate::engine::Engine;
 use crate::lane::api::DataPathError;

@@ -16,18 +16,18 @@ use super::batch;
 use super::check;
 use super::command::{EngineCommand, EngineThreadShared, MAX_QUEUED_COMMANDS};
 use super::filter::FilterSpec;
-use super::hops;
+use super::flow_sync::FlowSyncRequest;
 use super::kernel_datapath::EbpfFastPath;
 use super::membership;
+use super::neighbour_queue;
+use super::next_hops;
 use super::offload::{self, OffloadSettings};
-use super::park;
 use super::run::{self, EngineThread};
-use super::share::FlowSyncRequest;
 use super::socket::SocketInterface;
 use super::stack_guard::HostStackGuard;
 use crate::announce::ConflictRecord;
 use crate::counters::Counters;
-use crate::engine::{self, AdoptionCounts, Engine, EngineConfig, FlowCache, FlowRecord, FlowUpdate};
+use crate::engine::{self, Engine, EngineConfig, FlowCache, FlowImportCounts, FlowRecord, FlowUpdate};
 use crate::flow::{FlowFilter, FlowInfo, FlowKey, FlowTrace};
 use crate::lane::api::DoubleForwarding;
 use crate::lane::api::{DataPathError, DataPathKind, FlowSynchronisation, LinkInfo, PacketDataPath};
@@ -38,7 +38,7 @@ use crate::lane::flow_updates::FlowUpdateReceiver;
 use crate::lane::host::checks::{TunnelledCheckSender, TunnelledChecks};
 use crate::lane::host::device::{HostFrame, HostPort};
 use crate::lane::host::routes::LocalRoutes;
-use crate::lane::not_routed::UnroutedPacketCounter;
+use crate::lane::unrouted_packets::UnroutedPacketCounter;
 use crate::lease::{Lease, LeaseTable};
 use crate::netlink::{self, NetlinkWatcher};
 use crate::plan::Plan;
@@ -290,7 +290,7 @@ fn build_engine_thread(
     // If an interface is missing, the first loop iteration looks for it again.
     let reopen_at = missing.is_some().then(BootTime::now);
     shared.forwarding_error.store(missing.map(Arc::new));
-    let hops = hops::NextHopResolver::new(snapshot, indices, host.is_some());
+    let hops = next_hops::NextHopResolver::new(snapshot, indices, host.is_some());
     if let Some(kernel) = &mut kernel {
         // Write the routes and neighbours now. If an earlier process already resolved the
         // neighbours, the kernel may not report a change for a long time.
@@ -317,7 +317,7 @@ fn build_engine_thread(
         ring_slots: config.ring_slots,
         filter_spec,
         stack_guard: guard.then(HostStackGuard::default),
-        neighbour_queue: park::NeighbourQueue::default(),
+        neighbour_queue: neighbour_queue::NeighbourQueue::default(),
         batch: batch::TxBatch::default(),
         multicast_memberships: membership::MulticastMemberships::default(),
         announcements: announce::Announcements::new(ports, config.announce_interval),
@@ -332,7 +332,7 @@ impl PacketDataPath for AfPacketDataPath {
         DataPathKind::AfPacket
     }
 
-    fn mode(&self) -> String {
+    fn attach_mode(&self) -> String {
         "ring+vnet_hdr".to_owned()
     }
 
@@ -392,14 +392,14 @@ impl PacketDataPath for AfPacketDataPath {
         self.shared.request_announcement(group);
     }
 
-    fn announce_once_more(&self, group: u32) {
+    fn repeat_announcement(&self, group: u32) {
         // If the queue is full, the request is dropped. The caller repeats it later.
         if self.commands.try_send(EngineCommand::RepeatAnnouncement(group)).is_ok() {
             let _ = self.shared.wake_fd.write(1);
         }
     }
 
-    fn is_mistaken_for_owner(&self, group: u32) -> bool {
+    fn take_misdirected_traffic_flag(&self, group: u32) -> bool {
         self.shared.leases.take_misdirected_flag(group)
     }
 
@@ -452,7 +452,7 @@ impl PacketDataPath for AfPacketDataPath {
             .collect()
     }
 
-    fn forwarding(&self) -> Result<(), String> {
+    fn check_forwarding(&self) -> Result<(), String> {
         if !self.shared.alive.load(Ordering::SeqCst) {
             return Err("the data path thread has exited".to_owned());
         }
@@ -469,7 +469,7 @@ impl PacketDataPath for AfPacketDataPath {
         }
     }
 
-    fn without_host(&self) -> Option<String> {
+    fn local_traffic_error(&self) -> Option<String> {
         self.local_routes.as_ref().err().cloned()
     }
 
@@ -480,15 +480,15 @@ impl PacketDataPath for AfPacketDataPath {
         }
     }
 
-    fn leases(&self) -> Option<&OwnedFd> {
+    fn lease_map_fd(&self) -> Option<&OwnedFd> {
         self.lease_map_fd.as_ref()
     }
 
-    fn forwarded_twice(&self) -> Option<DoubleForwarding> {
+    fn double_forwarding(&self) -> Option<DoubleForwarding> {
         check::detect_double_forwarding(&self.config, self.shared.stack_guard_error.load_full()?.as_str())
     }
 
-    fn host_device(&self) -> Option<u32> {
+    fn tun_ifindex(&self) -> Option<u32> {
         self.local_routes.as_ref().ok().map(LocalRoutes::tun_ifindex)
     }
 
@@ -496,11 +496,11 @@ impl PacketDataPath for AfPacketDataPath {
         self.local_routes.is_ok().then_some(&self.shared.tunnelled_checks)
     }
 
-    fn sharing(&self) -> Option<&dyn FlowSynchronisation> {
+    fn flow_sync(&self) -> Option<&dyn FlowSynchronisation> {
         Some(self)
     }
 
-    fn foreign_claims(&self) -> Vec<ConflictRecord> {
+    fn address_conflicts(&self) -> Vec<ConflictRecord> {
         self.shared.address_conflicts.recent(CONFLICT_REPORT_DURATION, BootTime::now())
     }
 
@@ -527,19 +527,19 @@ impl FlowSynchronisation for AfPacketDataPath {
         &self.flow_updates
     }
 
-    fn shared(&self, groups: Arc<[u32]>, from: usize) -> Option<(Vec<FlowRecord>, Option<usize>)> {
+    fn export_flows(&self, groups: Arc<[u32]>, from: usize) -> Option<(Vec<FlowRecord>, Option<usize>)> {
         self.query_engine(|answer| EngineCommand::FlowSync(FlowSyncRequest::ListFlows(groups, from, answer)))
     }
 
-    fn adopt(&self, updates: Vec<FlowUpdate>, sync_round: u32) -> Option<AdoptionCounts> {
+    fn import_flow_updates(&self, updates: Vec<FlowUpdate>, sync_round: u32) -> Option<FlowImportCounts> {
         self.query_engine(|answer| {
             EngineCommand::FlowSync(FlowSyncRequest::ApplyUpdates(updates, sync_round, answer))
         })
     }
 
-    fn sweep(&self, groups: Arc<[u32]>, sync_round: u32, from: usize) -> Option<Option<usize>> {
+    fn remove_stale_flows(&self, groups: Arc<[u32]>, sync_round: u32, from: usize) -> Option<Option<usize>> {
         self.query_engine(|answer| {
-            EngineCommand::FlowSync(FlowSyncRequest::RemoveUnmarked(groups, sync_round, from, answer))
+            EngineCommand::FlowSync(FlowSyncRequest::RemoveStaleFlows(groups, sync_round, from, answer))
         })
     }
 }

@@ -9,14 +9,14 @@
 //! | `filter` | The socket filter that selects our frames |
 //! | `stack_guard` | The tc filter that hides those frames from the host's network stack |
 //! | `batch` | Outgoing frames and the final lease check |
-//! | `park` | Frames that wait for neighbour resolution |
-//! | `hops` | The engine's view of routes and neighbours |
+//! | `neighbour_queue` | Frames that wait for neighbour resolution |
+//! | `next_hops` | The engine's view of routes and neighbours |
 //! | `announce` | Scheduled address announcements for each port |
 //! | `membership` | Solicited-node multicast groups |
 //! | `kernel_datapath` | The interface to an eBPF fast path |
 //! | `lane` | [`AfPacketDataPath`] |
 //! | `command`, `run` | The engine thread and the commands that it accepts |
-//! | `share` | Requests for flow synchronisation |
+//! | `flow_sync` | Requests for flow synchronisation |
 //! | `check` | Preflight checks |
 //!
 //! **Limit of the lease check.** Each frame's lease is checked directly before the system call that
@@ -29,16 +29,16 @@ mod batch;
 pub(crate) mod check;
 mod command;
 mod filter;
-mod generated;
-pub(crate) mod hops;
+mod flow_sync;
+mod generated_frames;
 pub(crate) mod kernel_datapath;
 pub(crate) mod lane;
 mod membership;
+mod neighbour_queue;
+pub(crate) mod next_hops;
 mod offload;
-mod park;
 pub(crate) mod ring;
 mod run;
-mod share;
 mod socket;
 mod stack_guard;
 pub(crate) mod sys;

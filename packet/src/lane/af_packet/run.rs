@@ -22,10 +22,10 @@ use super::batch::{MAX_BATCH_FRAMES, PortSockets, TxBatch};
 use super::check;
 use super::command::{EngineCommand, EngineThreadShared};
 use super::filter::FilterSpec;
-use super::hops::NextHopResolver;
 use super::kernel_datapath::EbpfFastPath;
 use super::membership::MulticastMemberships;
-use super::park::{NeighbourQueue, QueuedFrame};
+use super::neighbour_queue::{NeighbourQueue, QueuedFrame};
+use super::next_hops::NextHopResolver;
 use super::socket::{PacketSocket, SocketInterface};
 use super::stack_guard::HostStackGuard;
 use crate::announce::ConflictRecord;
@@ -36,7 +36,7 @@ use crate::lane::api::DataPathError;
 use crate::lane::config::InterfaceNames;
 use crate::lane::host::checks::TunnelledCheckSender;
 use crate::lane::host::device::{DeliveryError, HostFrame, HostPort};
-use crate::lane::host::refuse::reject_local_transparent_client;
+use crate::lane::host::reject::reject_local_transparent_client;
 use crate::lane::virtio_net::{self, VNET_HDR_LEN};
 use crate::netlink;
 use crate::port::{Port, PortConfig};
@@ -55,7 +55,7 @@ const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// While the thread is busy, it polls the host's TUN device only once in this many loop iterations,
 /// because each poll is a system call.
-const HOST_POLL_ITERATIONS: u32 = 4;
+const ITERATIONS_PER_TUN_POLL: u32 = 4;
 
 /// The state of the engine thread.
 pub struct EngineThread {
@@ -508,7 +508,7 @@ impl EngineThread {
     /// returns their number.
     fn receive_from_host(&mut self) -> usize {
         self.iterations_since_host_poll += 1;
-        if self.host_port.is_none() || self.iterations_since_host_poll < HOST_POLL_ITERATIONS {
+        if self.host_port.is_none() || self.iterations_since_host_poll < ITERATIONS_PER_TUN_POLL {
             return 0;
         }
         self.iterations_since_host_poll = 0;
@@ -585,7 +585,7 @@ impl EngineThread {
         self.host_frame = buffer;
         if taken > 0 {
             // More frames may be waiting, so poll again in the next iteration.
-            self.iterations_since_host_poll = HOST_POLL_ITERATIONS;
+            self.iterations_since_host_poll = ITERATIONS_PER_TUN_POLL;
             self.flush_batch();
         }
         taken
@@ -655,7 +655,7 @@ impl EngineThread {
             self.netlink.clear_new_snapshot_signal();
         }
         if self.host_port.is_some() && fds.last().is_some_and(|host| has(host, PollFlags::POLLIN)) {
-            self.iterations_since_host_poll = HOST_POLL_ITERATIONS;
+            self.iterations_since_host_poll = ITERATIONS_PER_TUN_POLL;
         }
         let any_error = fds.iter().any(|fd| has(fd, PollFlags::POLLERR));
         if any_error {

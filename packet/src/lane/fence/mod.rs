@@ -122,7 +122,7 @@ impl Fence {
     /// # Errors
     /// An interface of the data path or the loopback interface has no fence.
     pub(crate) fn follow_interfaces(&mut self, snapshot: &NetworkSnapshot, reattach: bool) -> io::Result<()> {
-        let mut interfaces = [0; abi::MAX_INTERFACES as usize];
+        let mut interfaces = [0; abi::MAX_INTERFACES];
         for (index, name) in interfaces.iter_mut().zip(&self.data_path_interfaces) {
             *index = snapshot.link(name).map_or(0, |link| link.index);
         }

@@ -19,7 +19,7 @@ use nix::sys::socket::{
 };
 
 use crate::engine::FrameMut;
-use crate::engine::wrapped::{EncapsulationBuffer, OuterHeaders};
+use crate::engine::encapsulation::{EncapsulationBuffer, OuterHeaders};
 use crate::plan::{Encapsulation, Protocol};
 use crate::wire::{NetworkLayer, bytes, dissect};
 

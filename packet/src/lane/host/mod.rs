@@ -24,6 +24,6 @@
 pub mod checks;
 pub mod device;
 pub(crate) mod local_addresses;
-pub mod refuse;
+pub mod proxy_probe;
+pub mod reject;
 pub mod routes;
-pub mod trial;

@@ -398,7 +398,7 @@ plain! {
         new_flows: u64,
         reserved: [u64; 3],
     }
-    /// A HyperLogLog estimate of how many untracked flows a backend has. See `engine/sketch.rs`.
+    /// A HyperLogLog estimate of how many untracked flows a backend has. See `engine/flow_estimator.rs`.
     Seen as seen: 528 {
         /// The time at which the current counting window ends. `window` is that window's number.
         until: u64,

@@ -124,7 +124,7 @@ impl PacketDataPath for EbpfDataPath {
         }
     }
 
-    fn mode(&self) -> String {
+    fn attach_mode(&self) -> String {
         self.attach_mode.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -144,12 +144,12 @@ impl PacketDataPath for EbpfDataPath {
         self.slow_path.announce(group);
     }
 
-    fn announce_once_more(&self, group: u32) {
-        self.slow_path.announce_once_more(group);
+    fn repeat_announcement(&self, group: u32) {
+        self.slow_path.repeat_announcement(group);
     }
 
-    fn is_mistaken_for_owner(&self, group: u32) -> bool {
-        self.slow_path.is_mistaken_for_owner(group)
+    fn take_misdirected_traffic_flag(&self, group: u32) -> bool {
+        self.slow_path.take_misdirected_traffic_flag(group)
     }
 
     fn counters(&self) -> Counters {
@@ -168,40 +168,40 @@ impl PacketDataPath for EbpfDataPath {
         self.slow_path.links()
     }
 
-    fn forwarding(&self) -> Result<(), String> {
-        self.slow_path.forwarding()
+    fn check_forwarding(&self) -> Result<(), String> {
+        self.slow_path.check_forwarding()
     }
 
-    fn without_host(&self) -> Option<String> {
-        self.slow_path.without_host()
+    fn local_traffic_error(&self) -> Option<String> {
+        self.slow_path.local_traffic_error()
     }
 
     fn local_delivery_failure(&self) -> Option<String> {
         self.slow_path.local_delivery_failure()
     }
 
-    fn forwarded_twice(&self) -> Option<DoubleForwarding> {
-        self.slow_path.forwarded_twice()
+    fn double_forwarding(&self) -> Option<DoubleForwarding> {
+        self.slow_path.double_forwarding()
     }
 
-    fn host_device(&self) -> Option<u32> {
-        self.slow_path.host_device()
+    fn tun_ifindex(&self) -> Option<u32> {
+        self.slow_path.tun_ifindex()
     }
 
     fn tunnelled_checks(&self) -> Option<&TunnelledChecks> {
         self.slow_path.tunnelled_checks()
     }
 
-    fn sharing(&self) -> Option<&dyn FlowSynchronisation> {
-        self.slow_path.sharing()
+    fn flow_sync(&self) -> Option<&dyn FlowSynchronisation> {
+        self.slow_path.flow_sync()
     }
 
-    fn leases(&self) -> Option<&OwnedFd> {
+    fn lease_map_fd(&self) -> Option<&OwnedFd> {
         Some(self.maps.leases_fd())
     }
 
-    fn foreign_claims(&self) -> Vec<ConflictRecord> {
-        self.slow_path.foreign_claims()
+    fn address_conflicts(&self) -> Vec<ConflictRecord> {
+        self.slow_path.address_conflicts()
     }
 
     fn gateways(&self) -> Vec<IpAddr> {

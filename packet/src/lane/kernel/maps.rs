@@ -16,7 +16,7 @@ use super::abi::{
 };
 use super::error::EbpfError;
 use super::fib::summary;
-use super::flow_table::stage::GrowthStatus;
+use super::flow_table::growth_stage::GrowthStatus;
 use super::flow_table::table::FlowTable;
 use super::plan::arena::Arena;
 use super::program::clock;
@@ -49,7 +49,7 @@ const NETWORKS_OFFSET: usize = std::mem::offset_of!(RouteSummary, networks);
 const HOST_FILTER_OFFSET: usize = std::mem::offset_of!(Config, host);
 
 /// The description of the failed operation in error messages from mmap(2).
-const MMAP_OPERATION: &str = "map a BPF array into memory";
+const MMAP_ERROR_CONTEXT: &str = "map a BPF array into memory";
 
 /// The default for [`Config::shortcut_delay`]. It equals the update interval of `last_seen`. Most
 /// connections are shorter than this, and never get a flow cache entry.
@@ -112,7 +112,7 @@ impl BpfMaps {
         config.write(0, &initial_config);
         let own = take("cpus")?;
         let tally = MappedArray::with_stride(own.as_fd(), 0, abi::PER_CPU_DATA_SIZE, cpus);
-        let tally = Arc::new(tally.map_err(EbpfError::map_access(MMAP_OPERATION))?);
+        let tally = Arc::new(tally.map_err(EbpfError::map_access(MMAP_ERROR_CONTEXT))?);
         let traffic = (0..cpus as usize).map(|cpu| {
             mmap_array_at(&own, cpu * abi::PER_CPU_DATA_SIZE + abi::BACKEND_COUNTERS_OFFSET, abi::BACKENDS)
         });
@@ -673,7 +673,7 @@ pub(super) fn mmap_array<T: Plain>(map: &OwnedFd, entries: u32) -> Result<Mapped
 
 fn mmap_array_at<T: Plain>(map: &OwnedFd, at: usize, entries: u32) -> Result<MappedArray<T>, EbpfError> {
     let mapped = MappedArray::at_offset(map.as_fd(), at, entries);
-    mapped.map_err(EbpfError::map_access(MMAP_OPERATION))
+    mapped.map_err(EbpfError::map_access(MMAP_ERROR_CONTEXT))
 }
 
 /// Duplicates the file descriptor of a loaded map.

@@ -16,6 +16,7 @@
 //! [`plan::PlanWriter`]; attach the program.
 
 pub mod abi;
+mod arp_ndp_suppressor;
 pub(super) mod error;
 mod fib;
 pub mod flow_table;
@@ -23,10 +24,10 @@ pub(super) mod lane;
 pub mod maps;
 pub mod plan;
 pub mod program;
-mod silencer;
 mod sync;
 pub mod sys;
 
+pub use self::arp_ndp_suppressor::ArpNdpSuppressor;
 pub use self::error::EbpfError;
 pub use self::lane::EbpfDataPath;
 pub use self::program::attach::XDP_GENERIC_MODE;
@@ -35,4 +36,3 @@ pub use self::program::check::{
     remove_abandoned_programs, remove_stale_attachments,
 };
 pub use self::program::{Hook, claim};
-pub use self::silencer::ArpNdpSuppressor;

@@ -10,19 +10,19 @@ use std::time::Duration;
 use super::abi::{self, Hop};
 use super::fib::routes::FibWriter;
 use super::flow_table::flow_events::FlowEventConsumer;
-use super::flow_table::stage::GrowthStatus;
+use super::flow_table::growth_stage::GrowthStatus;
 use super::maps::BpfMaps;
-use super::plan::fill::{BackendDestination, PlanSnapshot, PlanWriter};
+use super::plan::writer::{BackendDestination, PlanSnapshot, PlanWriter};
 use super::program::attach::{AttachedHostProgram, AttachedProgram};
 use super::program::hook::Hook;
 use super::program::loader::LoadedEbpfProgram;
 use super::program::tap::PuntDevice;
 use crate::counters::Counters;
 use crate::drops::Reason;
-use crate::engine::sources::BackendLocation;
+use crate::engine::snat_sources::BackendLocation;
 use crate::engine::{Engine, EstimatorWindows, Event, OffloadedTraffic};
-use crate::lane::af_packet::hops::NextHopResolver;
 use crate::lane::af_packet::kernel_datapath::EbpfFastPath;
+use crate::lane::af_packet::next_hops::NextHopResolver;
 use crate::lane::api::DataPathError;
 use crate::lane::config::InterfaceNames;
 use crate::neighbour::NextHopLookup;
@@ -76,7 +76,7 @@ pub struct FastPathSync {
     /// networks that it depends on have changed.
     plan_outdated: bool,
     /// Whether a backend in the BPF maps may have a reduced MTU.
-    has_narrow_tunnels: bool,
+    has_reduced_tunnel_mtus: bool,
     /// The host's addresses from which the BPF map `local` was last written.
     local_addresses: Arc<Vec<(u32, IpAddr, u8)>>,
     backend_refresh_cursor: usize,
@@ -119,7 +119,7 @@ impl FastPathSync {
             snapshot: None,
             backend_generations: HashMap::new(),
             plan_outdated: false,
-            has_narrow_tunnels: false,
+            has_reduced_tunnel_mtus: false,
             local_addresses: Arc::default(),
             backend_refresh_cursor: 0,
             stale_neighbour_cursor: 0,
@@ -182,8 +182,9 @@ impl FastPathSync {
     /// Copies the path MTUs that the engine has learned, so that the eBPF program punts the packets
     /// that do not fit into their tunnel.
     fn write_tunnel_mtus(&mut self, engine: &Engine) {
-        let had_narrow_tunnels = std::mem::replace(&mut self.has_narrow_tunnels, engine.has_narrow_tunnels());
-        if !had_narrow_tunnels && !self.has_narrow_tunnels {
+        let had_narrow_tunnels =
+            std::mem::replace(&mut self.has_reduced_tunnel_mtus, engine.has_reduced_tunnel_mtus());
+        if !had_narrow_tunnels && !self.has_reduced_tunnel_mtus {
             return;
         }
         for (number, to, hop) in &self.backends {

@@ -131,7 +131,7 @@ fn format_with_templates(
         sentence
             .fields
             .iter()
-            .fold(sentence.start.to_owned(), |text, (name, after)| text + &value(name) + after),
+            .fold(sentence.literal_prefix.to_owned(), |text, (name, after)| text + &value(name) + after),
     )
 }
 
@@ -141,7 +141,7 @@ struct MessageTemplate {
     /// The field values that a warning or event must have for this template to apply.
     conditions: Vec<(&'static str, &'static str)>,
     /// The template's literal text before its first placeholder.
-    start: &'static str,
+    literal_prefix: &'static str,
     /// The field name of each placeholder, with the literal text that follows it.
     fields: Vec<(&'static str, &'static str)>,
 }
@@ -151,12 +151,13 @@ impl MessageTemplate {
         let parse = |(code, template): (&'static str, &'static str)| {
             let mut pieces = template.split('{');
             let start = pieces.next().unwrap_or_default();
-            let mut sentence = MessageTemplate { code, conditions: Vec::new(), start, fields: Vec::new() };
+            let mut sentence =
+                MessageTemplate { code, conditions: Vec::new(), literal_prefix: start, fields: Vec::new() };
             for (name, after) in pieces.filter_map(|piece| piece.split_once('}')) {
                 match name.split_once('=') {
                     Some(condition) => {
                         sentence.conditions.push(condition);
-                        sentence.start = after;
+                        sentence.literal_prefix = after;
                     }
                     None => sentence.fields.push((name, after)),
                 }
@@ -167,12 +168,12 @@ impl MessageTemplate {
     }
 
     fn literal_text_len(&self) -> usize {
-        self.start.len() + self.fields.iter().map(|(_, after)| after.len()).sum::<usize>()
+        self.literal_prefix.len() + self.fields.iter().map(|(_, after)| after.len()).sum::<usize>()
     }
 
     /// Returns the value of each field if `text` matches this template.
     fn extract_values<'a>(&self, text: &'a str) -> Option<Vec<(&'a str, &'a str)>> {
-        let mut rest = text.strip_prefix(self.start)?;
+        let mut rest = text.strip_prefix(self.literal_prefix)?;
         let mut values: Vec<(&str, &str)> = self.conditions.clone();
         for (at, (name, after)) in self.fields.iter().enumerate() {
             let is_last = at + 1 == self.fields.len();

@@ -5,10 +5,10 @@
 // A setup failure may simply panic and abort the benchmark.
 #![allow(clippy::unwrap_used)]
 
-mod copy;
-mod held;
-mod logins;
-mod sizes;
+mod authentication;
+mod idle_connections;
+mod large_config;
+mod proxy_config;
 mod speed;
 mod tcp;
 
@@ -43,13 +43,13 @@ fn main() -> Result<()> {
         tcp::run_tcp_mode_bench(rounds, seconds)?;
     }
     if wanted("logins") {
-        logins::run_authentication_bench(rounds, seconds)?;
+        authentication::run_authentication_bench(rounds, seconds)?;
     }
     if wanted("held") {
-        held::run_open_connection_bench(held)?;
+        idle_connections::run_open_connection_bench(held)?;
     }
     if wanted("sizes") {
-        sizes::run_large_config_bench()?;
+        large_config::run_large_config_bench()?;
     }
     Ok(())
 }

@@ -16,9 +16,9 @@ use komainu_lab::cluster::document::Service;
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Host, Lab, Process, StandardTopology, standard};
 use komainu_tests::bench::paths::load_nftables_rules;
-use komainu_tests::{site, vip};
+use komainu_tests::{http_service, vip};
 
-use crate::copy::copy_proxy_config;
+use crate::proxy_config::copy_proxy_config;
 
 const HOST: &str = "shop.example";
 pub const SERVER_PORT: u16 = 9000;
@@ -71,16 +71,16 @@ pub fn run_http_bench(rounds: usize, seconds: usize) -> Result<()> {
         let shop = Service {
             backends: vec![("be1".to_owned(), at)],
             health_toml: "type = \"tcp\"".to_owned(),
-            ..site::https_service(lab, "shop", 0, "hosts = [\"shop.example\"]")
+            ..http_service::https_service(lab, "shop", 0, "hosts = [\"shop.example\"]")
         };
         Document::default().with_group(standard::web_group(lab)).with_service(shop)
     };
-    let (mut bed, _) = site::start_cluster(&[HOST], prepare, document);
+    let (mut bed, _) = http_service::start_cluster(&[HOST], prepare, document);
     let owner = bed.wait_for_owner();
     // Stop the VIP monitor, because it inspects every frame and the other labs have none.
     bed.stop_vip_monitor();
 
-    let proxy = *site::proxy_pids(&bed, &owner).first().context("the owner has no proxy")?;
+    let proxy = *http_service::proxy_pids(&bed, &owner).first().context("the owner has no proxy")?;
     let alone = StandaloneHaproxy::start(proxy)?;
     let behind = StandaloneHaproxy::start(proxy)?;
     behind.lab.host("lb1").add_address(SERVICE_SEGMENT, DNAT_ADDRESS.into(), 32)?;

@@ -8,7 +8,7 @@ use komainu_lab::cluster::Document;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Host, Lab, StandardTopology, standard};
-use komainu_tests::{MachineUsage, TestBed, site, vip};
+use komainu_tests::{MachineUsage, TestBed, http_service, vip};
 
 use crate::speed::{Client, LOAD_GENERATORS, SERVER_PORT, StandaloneHaproxy, compare_clients, start_backend};
 
@@ -34,11 +34,11 @@ pub fn run_tcp_mode_bench(rounds: usize, seconds: usize) -> Result<()> {
     let _server = start_backend(&bed.cluster.lab)?;
     let owner = bed.form_cluster(|lab| document(lab, ""));
     for node in ["lb1", "lb2"] {
-        site::wait_for_proxy_up(&bed, node, 1);
+        http_service::wait_for_proxy_up(&bed, node, 1);
     }
     // Stop the VIP monitor, because it inspects every frame and the other lab has none.
     bed.stop_vip_monitor();
-    let proxy = *site::proxy_pids(&bed, &owner).first().context("the owner has no proxy")?;
+    let proxy = *http_service::proxy_pids(&bed, &owner).first().context("the owner has no proxy")?;
     let alone = StandaloneHaproxy::start(proxy)?;
     let compare = |title: &str| -> Result<()> {
         println!("{title}; medians of {rounds} alternating rounds of {seconds} s");
@@ -52,8 +52,8 @@ pub fn run_tcp_mode_bench(rounds: usize, seconds: usize) -> Result<()> {
     };
     compare("Mode tcp")?;
 
-    let old = site::all_proxy_pids(&bed);
+    let old = http_service::all_proxy_pids(&bed);
     bed.cluster.apply("lb1", &document(&bed.cluster.lab, "persistence_ms = 600000"))?;
-    site::wait_for_replaced_proxies(&bed, &old);
+    http_service::wait_for_replaced_proxies(&bed, &old);
     compare("Mode tcp with persistence through the VIP, and without it in HAProxy alone")
 }

@@ -48,7 +48,7 @@ fn start_ca(bed: &TestBed) -> ReceivedOrders {
     let root = bed.cluster.lab.dir().join("root.pem").display().to_string();
     fs::write(&root, authority.certificate_pem()).unwrap();
     bed.cluster
-        .cli_ok(
+        .cli_expect_success(
             "lb1",
             &["certificate", "account", "--agree-terms", "--directory", &directory, "--root", &root],
         )
@@ -104,7 +104,9 @@ fn handle_request(
 
 /// Orders a certificate and waits until its error contains `expected`.
 fn assert_order_fails_with(bed: &TestBed, name: &str, options: &[&str], expected: &str) {
-    bed.cluster.cli_ok("lb1", &[&["certificate", "order", name, "--dns"][..], options].concat()).unwrap();
+    bed.cluster
+        .cli_expect_success("lb1", &[&["certificate", "order", name, "--dns"][..], options].concat())
+        .unwrap();
     wait_for(&format!("the error {expected:?}"), CONDITION_TIMEOUT, || {
         let all: Vec<Value> = bed.cluster.cli_json("lb1", &["certificate", "list"]).unwrap();
         let has_error =

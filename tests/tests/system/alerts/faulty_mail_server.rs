@@ -59,7 +59,7 @@ fn faulty_mail_server_causes_an_error_in_bounded_memory() {
         });
         let before = peak_memory_bytes(&bed);
         let add = ["alert", "add", name, &url, "--from", "lb@example.com", "--to", "ops@example.com"];
-        bed.cluster.cli_ok("lb1", &add).unwrap();
+        bed.cluster.cli_expect_success("lb1", &add).unwrap();
         let test = bed.cluster.cli("lb1", &["alert", "test", name]).unwrap();
         let output = test.stdout + &test.stderr;
         let growth = peak_memory_bytes(&bed).saturating_sub(before);
@@ -70,7 +70,7 @@ fn faulty_mail_server_causes_an_error_in_bounded_memory() {
         if test.status.success() || !output.contains(expected) || growth > MAX_GROWTH_BYTES || has_panicked {
             failed_rows.push(result);
         }
-        bed.cluster.cli_ok("lb1", &["alert", "remove", name]).unwrap();
+        bed.cluster.cli_expect_success("lb1", &["alert", "remove", name]).unwrap();
     }
     assert!(failed_rows.is_empty(), "{failed_rows:#?}");
 }

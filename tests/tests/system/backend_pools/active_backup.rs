@@ -73,16 +73,16 @@ fn one_backend_takes_all_connections_through_failures_drains_and_a_failover() {
     served_by(&bed, "be2");
 
     for (name, ..) in SERVICES {
-        bed.cluster.cli_ok("lb1", &["backend", "drain", &format!("{name}/be2")]).unwrap();
+        bed.cluster.cli_expect_success("lb1", &["backend", "drain", &format!("{name}/be2")]).unwrap();
     }
     served_by(&bed, "be1");
     for (sessions, (name, ..)) in on_second.iter_mut().zip(SERVICES) {
         assert!(sessions.iter_mut().all(Session::is_working), "the drain closed a connection of {name}");
         // Once enabled again, the drained backend is a backup, so its connections must be closed.
-        bed.cluster.cli_ok("lb1", &["backend", "enable", &format!("{name}/be2")]).unwrap();
+        bed.cluster.cli_expect_success("lb1", &["backend", "enable", &format!("{name}/be2")]).unwrap();
         wait_until_closed(sessions, name);
         for command in ["disable", "enable"] {
-            bed.cluster.cli_ok("lb1", &["backend", command, &format!("{name}/be1")]).unwrap();
+            bed.cluster.cli_expect_success("lb1", &["backend", command, &format!("{name}/be1")]).unwrap();
         }
     }
     served_by(&bed, "be2");

@@ -18,13 +18,13 @@ const HOSTS: [&str; 10] = ["be1", "be2", "be3", "be4", "be5", "be6", "be7", "be8
 const HEALTH_CHECK: &str = "type = \"tcp\"\ninterval_ms = 2000\ntimeout_ms = 2000\nrise = 1\nfall = 3\n";
 
 // The port of each service.
-const PARTIAL_POOL_PORT: u16 = 1;
-const PARTIAL_NAMES_PORT: u16 = 2;
+const PARTIAL_DNS_POOL_SERVICE_PORT: u16 = 1;
+const PARTIAL_DNS_NAMES_SERVICE_PORT: u16 = 2;
 const SCALED_POOL_PORT: u16 = 3;
 const FAILING_POOL_PORT: u16 = 4;
 const SRV_POOL_PORT: u16 = 5;
-const MOVING_NAME_PORT: u16 = 6;
-const SHRINKING_NAMES_PORT: u16 = 7;
+const CHANGING_ADDRESS_SERVICE_PORT: u16 = 6;
+const SHRINKING_DNS_SERVICE_PORT: u16 = 7;
 
 /// A cluster in which each balancer has its own name server.
 struct DnsFixture {
@@ -45,13 +45,13 @@ impl DnsFixture {
         let lab = &bed.cluster.lab;
         let mut document = Document::default().with_group(standard::web_group(lab));
         for (name, port, mode, backends) in [
-            ("partial", PARTIAL_POOL_PORT, "nat", pool("partial.test:7")),
-            ("partial-names", PARTIAL_NAMES_PORT, "nat", named("partial.test", 3)),
+            ("partial", PARTIAL_DNS_POOL_SERVICE_PORT, "nat", pool("partial.test:7")),
+            ("partial-names", PARTIAL_DNS_NAMES_SERVICE_PORT, "nat", named("partial.test", 3)),
             ("scaled", SCALED_POOL_PORT, "nat", pool("scaled.test:7")),
             ("failing", FAILING_POOL_PORT, "nat", pool("failing.test:7")),
             ("srv", SRV_POOL_PORT, "tcp", pool("_echo._tcp.test")),
-            ("moving", MOVING_NAME_PORT, "nat", named("moving.test", 1)),
-            ("shrinking", SHRINKING_NAMES_PORT, "nat", named("shrinking.test", 2)),
+            ("moving", CHANGING_ADDRESS_SERVICE_PORT, "nat", named("moving.test", 1)),
+            ("shrinking", SHRINKING_DNS_SERVICE_PORT, "nat", named("shrinking.test", 2)),
         ] {
             let mut service = standard::standard_service(lab, name, vip(0), port, "tcp", mode, ECHO_PORT);
             service.health_toml = HEALTH_CHECK.to_owned();
@@ -112,10 +112,11 @@ impl DnsFixture {
         self.test_bed.cluster.try_apply("lb1", &self.document).unwrap().require_success("apply").unwrap();
         self.test_bed.wait_for_owner();
 
-        let mut sessions = wait_until_served_by(&self.test_bed, PARTIAL_POOL_PORT, &HOSTS);
+        let mut sessions = wait_until_served_by(&self.test_bed, PARTIAL_DNS_POOL_SERVICE_PORT, &HOSTS);
         self.test_bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
-        sessions.extend((0..30).map(|_| Session::open(&self.test_bed, PARTIAL_NAMES_PORT).unwrap()));
-        for port in [FAILING_POOL_PORT, SHRINKING_NAMES_PORT] {
+        sessions
+            .extend((0..30).map(|_| Session::open(&self.test_bed, PARTIAL_DNS_NAMES_SERVICE_PORT).unwrap()));
+        for port in [FAILING_POOL_PORT, SHRINKING_DNS_SERVICE_PORT] {
             sessions.extend(wait_until_served_by(&self.test_bed, port, &["be1", "be2"]));
         }
         // The proxy may get its second backend in the middle of a batch, so count the next batch.
@@ -129,7 +130,7 @@ impl DnsFixture {
 
     /// Changes all DNS records at once, so that the waiting times overlap. Returns connections that
     /// were opened to the pool `scaled` before one of its backends was removed from DNS.
-    fn change_names(&self) -> Vec<Session> {
+    fn change_dns_records(&self) -> Vec<Session> {
         let before = wait_until_served_by(&self.test_bed, SCALED_POOL_PORT, &["be1", "be2"]);
         // The first balancer normally proposes all DNS changes to the cluster. Its lookups fail
         // here, so the second balancer must propose them.
@@ -146,7 +147,7 @@ impl DnsFixture {
         );
 
         wait_until_served_by(&self.test_bed, SCALED_POOL_PORT, &["be2", "be3"]);
-        wait_until_served_by(&self.test_bed, MOVING_NAME_PORT, &["be4"]);
+        wait_until_served_by(&self.test_bed, CHANGING_ADDRESS_SERVICE_PORT, &["be4"]);
         wait_until_served_by(&self.test_bed, SRV_POOL_PORT, &["be6", "be7"]);
         self.wait_for_status("a warning", |status| {
             status.has_warning_about("backend_pool_unresolved", "failing")
@@ -157,7 +158,7 @@ impl DnsFixture {
 }
 
 #[track_caller]
-fn assert_all_working(sessions: &mut [Session]) {
+fn assert_sessions_alive(sessions: &mut [Session]) {
     let broken = sessions.iter_mut().map(Session::is_working).filter(|works| !works).count();
     assert_eq!(broken, 0, "of {} connections", sessions.len());
 }
@@ -166,7 +167,7 @@ fn assert_all_working(sessions: &mut [Session]) {
 fn pools_follow_dns_without_breaking_connections() {
     let mut site = DnsFixture::start();
     let mut sessions = site.fill_pools();
-    sessions.extend(site.change_names());
+    sessions.extend(site.change_dns_records());
     site.wait_for_status("the move of the named backend", |status| status.cluster.revision >= 2);
     assert_eq!(
         site.config_revision(),
@@ -175,11 +176,11 @@ fn pools_follow_dns_without_breaking_connections() {
     );
 
     site.assert_apply_changes_nothing(&site.document);
-    let exported = site.test_bed.cluster.cli_ok("lb2", &["export"]).unwrap().stdout;
+    let exported = site.test_bed.cluster.cli_expect_success("lb2", &["export"]).unwrap().stdout;
     assert!(exported.contains("backend_dns") && !exported.contains("dns-"), "{exported}");
     site.assert_apply_changes_nothing(&exported);
-    site.test_bed.cluster.cli_ok("lb2", &["restore", "1"]).unwrap();
-    assert_all_working(&mut sessions);
+    site.test_bed.cluster.cli_expect_success("lb2", &["restore", "1"]).unwrap();
+    assert_sessions_alive(&mut sessions);
 
     let withdrawn = format!("dns-{}-{ECHO_PORT}", site.host_addresses(&["be1"])[0]);
     let scaled = service_status(&site.test_bed, "lb2", "scaled");
@@ -197,11 +198,11 @@ fn connections_survive_minutes_of_partial_dns_responses_and_a_failover() {
     let mut sessions = site.fill_pools();
     let started = Instant::now();
     while started.elapsed() < Duration::from_secs(120) {
-        assert_all_working(&mut sessions);
+        assert_sessions_alive(&mut sessions);
         site.assert_apply_changes_nothing(&site.document);
         std::thread::sleep(Duration::from_secs(5));
     }
-    let events = site.test_bed.cluster.cli_ok("lb2", &["events"]).unwrap().stdout;
+    let events = site.test_bed.cluster.cli_expect_success("lb2", &["events"]).unwrap().stdout;
     assert!(events.contains("added") && !events.contains("draining"), "{events}");
     assert_eq!(site.config_revision(), 1);
 
@@ -209,5 +210,5 @@ fn connections_survive_minutes_of_partial_dns_responses_and_a_failover() {
     site.test_bed.wait_for_owner_other_than("lb1");
     site.publish_hosts("scaled.test", &["be1", "be2", "be3"]);
     wait_until_served_by(&site.test_bed, SCALED_POOL_PORT, &["be1", "be2", "be3"]);
-    wait_until_served_by(&site.test_bed, PARTIAL_POOL_PORT, &HOSTS);
+    wait_until_served_by(&site.test_bed, PARTIAL_DNS_POOL_SERVICE_PORT, &HOSTS);
 }

@@ -10,12 +10,12 @@ use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
 use komainu_lab::standard::{self, CHECK_INTERVAL_MS, ECHO_PORT, HTTP_PORT};
 use komainu_lab::topology::{INSIDE_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::{Host, Lab};
-use komainu_tests::tunnel_end::TunnelEndpoint;
+use komainu_tests::tunnel_endpoint::TunnelEndpoint;
 use komainu_tests::{LONG_LEASE_TIMING, MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_checks};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use socket2::{Domain, Socket, Type};
 
-use crate::standby::wait_for_flow_sync;
+use crate::flow_sync::wait_for_flow_sync;
 
 /// The settings of one test service, which exists once per address family. It uses the same port on
 /// the VIP and on the backend.
@@ -222,13 +222,13 @@ fn idle_connections_to_a_failed_backend_are_reset_at_both_ends() {
     bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
     let connections = open_all(&bed);
     wait_for_flow_sync(&bed, &owner);
-    bed.cluster.cli_ok("lb1", &["switchover", komainu_tests::GROUP_NAME]).unwrap();
+    bed.cluster.cli_expect_success("lb1", &["switchover", komainu_tests::GROUP_NAME]).unwrap();
     bed.wait_for_owner_other_than(&owner);
     for case in &CASES {
         let backend = format!("{}/{}", case.name(0), case.backend());
-        bed.cluster.cli_ok("lb1", &["backend", "disable", &backend, "--yes"]).unwrap();
+        bed.cluster.cli_expect_success("lb1", &["backend", "disable", &backend, "--yes"]).unwrap();
         let backend = format!("{}/{}", case.name(1), case.backend());
-        bed.cluster.cli_ok("lb1", &["backend", "remove", &backend, "--yes"]).unwrap();
+        bed.cluster.cli_expect_success("lb1", &["backend", "remove", &backend, "--yes"]).unwrap();
     }
     wait_until_reset("the clients of disabled and removed backends", &connections, |c| &c.client);
     wait_until_reset("disabled and removed backends", &connections, |c| &c.backend);
@@ -286,7 +286,9 @@ fn ten_thousand_idle_connections_are_reset_at_both_ends() {
     })
     .unwrap();
     let start = Instant::now();
-    bed.cluster.cli_ok("lb1", &["backend", "disable", &format!("{}/be1", case.name(0)), "--yes"]).unwrap();
+    bed.cluster
+        .cli_expect_success("lb1", &["backend", "disable", &format!("{}/be1", case.name(0)), "--yes"])
+        .unwrap();
     wait_for("all connections to be reset", 2 * CONDITION_TIMEOUT, || match count_open() {
         (0, 0) => Ok(()),
         open => Err(format!("open at the clients and the backend: {open:?}")),

@@ -16,7 +16,7 @@ use komainu_tests::{
 };
 use socket2::{Domain, Socket, Type};
 
-use crate::standby::wait_for_flow_sync;
+use crate::flow_sync::wait_for_flow_sync;
 
 /// The mode, port and scheduler of the services, each of which exists for both address families.
 const SERVICES: [(&str, u16, &str); 3] =
@@ -148,7 +148,9 @@ fn no_client_moves_when_backends_change_or_the_owner_fails() {
     // Only the clients of the disabled backend move, and they do not move back.
     let set_first_backend = |action: &[&str]| {
         for backend in ["nat0/be1", "nat1/be1", "dsr0/be1", "dsr1/be1"] {
-            bed.cluster.cli_ok(&owner, &[&["backend"][..], action, &[backend][..]].concat()).unwrap();
+            bed.cluster
+                .cli_expect_success(&owner, &[&["backend"][..], action, &[backend][..]].concat())
+                .unwrap();
         }
     };
     set_first_backend(&["disable", "--yes"]);
@@ -175,7 +177,9 @@ fn no_client_moves_when_backends_change_or_the_owner_fails() {
     // A switchover waits only a few seconds for the full synchronisation.
     wait_for_flow_sync(&bed, &standby);
     wait_for("a switchover", CONDITION_TIMEOUT, || {
-        bed.cluster.cli_ok(&standby, &["switchover", GROUP_NAME, "--to", &owner]).map_err(|e| e.to_string())
+        bed.cluster
+            .cli_expect_success(&standby, &["switchover", GROUP_NAME, "--to", &owner])
+            .map_err(|e| e.to_string())
     })
     .unwrap();
     bed.wait_for_owner_other_than(&standby);

@@ -54,11 +54,11 @@ fn sole_survivor_of_three_nodes_serves_after_the_force_command() {
     assert!(!invited.status.success() && invited.stderr.contains("node force"), "{invited:?}");
     let asked = bed.cluster.cli(&survivor, &["node", "force"]).unwrap();
     assert!(!asked.status.success() && asked.stderr.contains("risk: "), "{asked:?}");
-    bed.cluster.cli_ok(&survivor, &["node", "force", "--yes"]).unwrap();
+    bed.cluster.cli_expect_success(&survivor, &["node", "force", "--yes"]).unwrap();
     assert_eq!(bed.wait_for_owner(), survivor);
     assert!(bed.start_udp_stream().wait_for_replies(100, CONDITION_TIMEOUT));
-    bed.cluster.cli_ok(&survivor, &["backend", "weight", "web/be1", "7"]).unwrap();
-    let invited = bed.cluster.cli_ok(&survivor, &["node", "invite", "3"]).unwrap();
+    bed.cluster.cli_expect_success(&survivor, &["backend", "weight", "web/be1", "7"]).unwrap();
+    let invited = bed.cluster.cli_expect_success(&survivor, &["node", "invite", "3"]).unwrap();
     assert!(invited.stdout.contains("--replace wit"), "{invited:?}");
 
     // Both lost nodes return with their old state. Together they would form a majority.
@@ -68,7 +68,7 @@ fn sole_survivor_of_three_nodes_serves_after_the_force_command() {
     bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
     assert_eq!(bed.cluster.wait_for_owner(GROUP_NAME, CONDITION_TIMEOUT).unwrap(), survivor);
     wait_for("the survivor's configuration to be replicated", CONDITION_TIMEOUT, || {
-        let document = bed.cluster.cli_ok(&owner, &["export"]).map_err(|e| e.to_string())?.stdout;
+        let document = bed.cluster.cli_expect_success(&owner, &["export"]).map_err(|e| e.to_string())?.stdout;
         if document.contains("weight = 7") { Ok(()) } else { Err(document) }
     })
     .unwrap();

@@ -14,31 +14,31 @@ use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, udp_ech
 use nix::sys::signal::Signal;
 
 use super::fixture::{
-    ATTEMPT_TIMEOUT, BALANCERS, SILENCE_TIMEOUT, apply_group, new_stopped, own_address, start_programs,
-    start_with_local_delivery, tracking_keys, vips, wait_for_address_holder, wait_for_http,
-    wait_until_healthy, wait_until_served,
+    ATTEMPT_TIMEOUT, BALANCERS, NO_RESPONSE_WAIT, apply_group, host_address_for_peer, new_stopped_test_bed,
+    start_programs, start_with_local_delivery, tracked_checks_toml, vips, wait_for_address_holder,
+    wait_for_http, wait_until_healthy, wait_until_served,
 };
-use super::programs::{DNS_PORT, LOOPBACKS, WILDCARDS, resolve_over_udp, start_nginx};
+use super::programs::{DNS_PORT, LOOPBACK_ADDRESSES, WILDCARD_ADDRESSES, resolve_over_udp, start_nginx};
 use crate::traffic::assert_fragmented_datagrams_are_answered;
 
 /// Check settings under which a short stall of the test machine moves nothing.
-const TOLERANT_CHECK: &str = "interval_ms = 400, timeout_ms = 400, rise = 1, fall = 5";
-/// Twice the detection time of [`TOLERANT_CHECK`].
+const LENIENT_HEALTH_CHECK_TOML: &str = "interval_ms = 400, timeout_ms = 400, rise = 1, fall = 5";
+/// Twice the detection time of [`LENIENT_HEALTH_CHECK_TOML`].
 const OBSERVATION_TIME: Duration = Duration::from_secs(4);
 const TRANSFER_PORT: u16 = 8000;
 const METRICS_PORT: u16 = 7802;
 const CONSOLE_PORT: u16 = 7803;
 
 pub fn vip_follows_programs_that_bind_to_it() {
-    let mut bed = new_stopped(MachineUsage::MostlyIdle);
+    let mut bed = new_stopped_test_bed(MachineUsage::MostlyIdle);
     let owner = start_with_local_delivery(&mut bed);
     let standby = bed.other_balancer(&owner);
     // The tracked checks connect to the loopback address.
-    let addresses = [vip(0), vip(1), LOOPBACKS[0]];
+    let addresses = [vip(0), vip(1), LOOPBACK_ADDRESSES[0]];
     let programs = start_programs(&bed, &addresses);
     assert_all_hosts_are_served(&bed, &owner);
     assert_large_packets_arrive(&bed, &owner);
-    apply_group(&bed, &tracking_keys(TOLERANT_CHECK));
+    apply_group(&bed, &tracked_checks_toml(LENIENT_HEALTH_CHECK_TOML));
     wait_until_healthy(&bed);
 
     // If the program fails everywhere, the VIP stays, and the other program remains reachable.
@@ -51,7 +51,12 @@ pub fn vip_follows_programs_that_bind_to_it() {
         .unwrap();
     programs[&owner].nginx.sigkill();
     sleep(OBSERVATION_TIME);
-    assert_eq!(epoch(), first_epoch, "{}", bed.cluster.cli_ok("wit", &["events"]).unwrap().stdout);
+    assert_eq!(
+        epoch(),
+        first_epoch,
+        "{}",
+        bed.cluster.cli_expect_success("wit", &["events"]).unwrap().stdout
+    );
     vips().into_iter().for_each(|ip| wait_for_dns_over_udp(&bed, ip));
 
     // The VIP moves to the only balancer on which the program works.
@@ -61,16 +66,16 @@ pub fn vip_follows_programs_that_bind_to_it() {
 }
 
 pub fn wildcard_programs_receive_only_the_configured_ports() {
-    let mut bed = new_stopped(MachineUsage::MostlyIdle);
+    let mut bed = new_stopped_test_bed(MachineUsage::MostlyIdle);
     for node in BALANCERS {
         let metrics = format!("[metrics]\nlisten = \"[::]:{METRICS_PORT}\"\n");
         bed.cluster.append_node_config(node, &metrics).unwrap();
         let console = format!("[console]\nlisten = \"0.0.0.0:{CONSOLE_PORT}\"\n");
         bed.cluster.append_node_config(node, &console).unwrap();
     }
-    let programs = start_programs(&bed, &WILDCARDS);
+    let programs = start_programs(&bed, &WILDCARD_ADDRESSES);
     let first_owner = start_with_local_delivery(&mut bed);
-    apply_group(&bed, &tracking_keys(TOLERANT_CHECK));
+    apply_group(&bed, &tracked_checks_toml(LENIENT_HEALTH_CHECK_TOML));
     assert_all_hosts_are_served(&bed, &first_owner);
     wait_until_healthy(&bed);
 
@@ -102,7 +107,7 @@ pub fn wildcard_programs_receive_only_the_configured_ports() {
     for ip in vips() {
         wait_for_ping(&bed, ip);
         assert_closed_only_on_the_vip(&bed, &owner, ip, HTTP_PORT);
-        let response = bed.client().run(|| resolve_over_udp(ip, "off", SILENCE_TIMEOUT));
+        let response = bed.client().run(|| resolve_over_udp(ip, "off", NO_RESPONSE_WAIT));
         assert!(response.is_err(), "dnsmasq still answers at {ip}");
     }
 }
@@ -129,14 +134,18 @@ fn assert_large_packets_arrive(bed: &TestBed, owner: &str) {
 
 /// Asserts that a TCP port is open on the owner's own address, but not on the VIP `ip`.
 fn assert_closed_only_on_the_vip(bed: &TestBed, owner: &str, ip: IpAddr, port: u16) {
-    wait_for_port(bed, SocketAddr::new(own_address(bed.host(owner), SERVICE_SEGMENT, ip), port), true);
+    wait_for_port(
+        bed,
+        SocketAddr::new(host_address_for_peer(bed.host(owner), SERVICE_SEGMENT, ip), port),
+        true,
+    );
     let target = SocketAddr::new(ip, port);
-    let connection = bed.client().run(|| TcpStream::connect_timeout(&target, SILENCE_TIMEOUT));
+    let connection = bed.client().run(|| TcpStream::connect_timeout(&target, NO_RESPONSE_WAIT));
     assert!(connection.is_err(), "{target} accepts connections");
 }
 
 fn wait_for_port(bed: &TestBed, target: SocketAddr, is_open: bool) {
-    let timeout = if is_open { ATTEMPT_TIMEOUT } else { SILENCE_TIMEOUT };
+    let timeout = if is_open { ATTEMPT_TIMEOUT } else { NO_RESPONSE_WAIT };
     wait_for(
         &format!("{target} to be {}", if is_open { "open" } else { "closed" }),
         CONDITION_TIMEOUT,

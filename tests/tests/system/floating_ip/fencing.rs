@@ -15,21 +15,21 @@ use komainu_tests::{MachineUsage, TestBed};
 use nix::sys::signal::Signal;
 
 use super::fixture::{
-    BALANCERS, SILENCE_TIMEOUT, new_stopped, own_address, start_programs, start_with_local_delivery, vips,
-    wait_for_address_holder, wait_until_healthy, wait_until_served,
+    BALANCERS, NO_RESPONSE_WAIT, host_address_for_peer, new_stopped_test_bed, start_programs,
+    start_with_local_delivery, vips, wait_for_address_holder, wait_until_healthy, wait_until_served,
 };
-use super::programs::WILDCARDS;
+use super::programs::WILDCARD_ADDRESSES;
 
 /// The host that has a static neighbour entry for the VIP, which points to the node under test.
-const STALE_CLIENT: &str = "watch";
+const STALE_ARP_CLIENT_HOST: &str = "watch";
 /// A host number that no host has. A datagram to it causes an ARP request or a solicitation.
 const UNUSED_HOST_NUMBER: u8 = 77;
 /// A socket counts as drained once it has received nothing for this long.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
 /// The datagrams that do not involve the VIP. They show that the others had time to arrive.
-const UNFENCED_PATHS: [&str; 2] = ["from the own address", "to the own address"];
+const NON_VIP_DATAGRAM_LABELS: [&str; 2] = ["from the own address", "to the own address"];
 /// The datagrams that only a node with a lease may send or receive.
-const FENCED_PATHS: [&str; 4] = [
+const VIP_DATAGRAM_LABELS: [&str; 4] = [
     "from a socket on the VIP",
     "through source NAT",
     "to the VIP from a client",
@@ -67,8 +67,8 @@ impl Fault {
 }
 
 pub fn node_without_a_lease_is_fenced() {
-    let mut bed = new_stopped(MachineUsage::MostlyIdle);
-    let _programs = start_programs(&bed, &WILDCARDS);
+    let mut bed = new_stopped_test_bed(MachineUsage::MostlyIdle);
+    let _programs = start_programs(&bed, &WILDCARD_ADDRESSES);
     BALANCERS.into_iter().for_each(|node| translate_cluster_addresses(bed.host(node)));
     let first_owner = start_with_local_delivery(&mut bed);
     let standby = bed.other_balancer(&first_owner);
@@ -113,7 +113,7 @@ pub fn node_without_a_lease_is_fenced() {
 fn translate_cluster_addresses(node: &Host) {
     let interface = &node.interface_on(SERVICE_SEGMENT).name;
     for (family, ip) in ["ip", "ip6"].into_iter().zip(vips()) {
-        let source = own_address(node, CLUSTER_SEGMENT, ip);
+        let source = host_address_for_peer(node, CLUSTER_SEGMENT, ip);
         let rules = format!(
             "table {family} outgoing {{\nchain out {{\ntype nat hook postrouting priority srcnat;\n\
              {family} saddr {source} oifname \"{interface}\" snat to {ip}\n}}\n}}\n"
@@ -134,9 +134,9 @@ struct FenceProbe {
 
 impl FenceProbe {
     fn open(bed: &TestBed, name: &str, vip: IpAddr) -> FenceProbe {
-        let (node, client, stale) = (bed.host(name), bed.client(), bed.host(STALE_CLIENT));
+        let (node, client, stale) = (bed.host(name), bed.client(), bed.host(STALE_ARP_CLIENT_HOST));
         let family = usize::from(vip.is_ipv6());
-        let address = |host: &Host| own_address(host, SERVICE_SEGMENT, vip);
+        let address = |host: &Host| host_address_for_peer(host, SERVICE_SEGMENT, vip);
         let mac = |host: &Host| host.interface_on(SERVICE_SEGMENT).mac;
         // With these entries, no path depends on ARP or neighbour discovery.
         stale.set_neighbour(SERVICE_SEGMENT, vip, mac(node)).unwrap();
@@ -147,18 +147,23 @@ impl FenceProbe {
             socket.set_read_timeout(Some(DRAIN_TIMEOUT)).unwrap();
             socket
         };
-        let (client_receiver, node_receiver) = (bind(client, address(client)), bind(node, WILDCARDS[family]));
+        let (client_receiver, node_receiver) =
+            (bind(client, address(client)), bind(node, WILDCARD_ADDRESSES[family]));
         let to_client = client_receiver.local_addr().unwrap();
         let to_node = |ip: IpAddr| SocketAddr::new(ip, node_receiver.local_addr().unwrap().port());
         let to_unused = SocketAddr::new(addr::service_addresses(UNUSED_HOST_NUMBER)[family], 9);
         let senders = vec![
             ("to an unresolved neighbour", bind(node, vip), to_unused),
-            (FENCED_PATHS[0], bind(node, vip), to_client),
-            (FENCED_PATHS[1], bind(node, own_address(node, CLUSTER_SEGMENT, vip)), to_client),
-            (FENCED_PATHS[2], bind(stale, address(stale)), to_node(vip)),
-            (FENCED_PATHS[3], bind(node, address(node)), to_node(vip)),
-            (UNFENCED_PATHS[0], bind(node, address(node)), to_client),
-            (UNFENCED_PATHS[1], bind(stale, address(stale)), to_node(address(node))),
+            (VIP_DATAGRAM_LABELS[0], bind(node, vip), to_client),
+            (
+                VIP_DATAGRAM_LABELS[1],
+                bind(node, host_address_for_peer(node, CLUSTER_SEGMENT, vip)),
+                to_client,
+            ),
+            (VIP_DATAGRAM_LABELS[2], bind(stale, address(stale)), to_node(vip)),
+            (VIP_DATAGRAM_LABELS[3], bind(node, address(node)), to_node(vip)),
+            (NON_VIP_DATAGRAM_LABELS[0], bind(node, address(node)), to_client),
+            (NON_VIP_DATAGRAM_LABELS[1], bind(stale, address(stale)), to_node(address(node))),
         ];
         FenceProbe { node: name.to_owned(), vip, senders, client_receiver, node_receiver }
     }
@@ -178,7 +183,7 @@ impl FenceProbe {
                 while let Ok((length, source)) = receiver.recv_from(&mut buffer) {
                     let text = String::from_utf8_lossy(&buffer[..length]);
                     let Some(path) = text.strip_prefix(round) else { continue };
-                    if FENCED_PATHS[..2].contains(&path) {
+                    if VIP_DATAGRAM_LABELS[..2].contains(&path) {
                         assert_eq!(source.ip(), self.vip, "the datagram {path} has the wrong source");
                     }
                     arrived.insert(path.to_owned());
@@ -192,17 +197,17 @@ impl FenceProbe {
     }
 
     fn wait_until_all_paths_work(&self) {
-        self.send_until_received("open: ", &FENCED_PATHS);
+        self.send_until_received("open: ", &VIP_DATAGRAM_LABELS);
     }
 
     fn assert_fenced(&self, bed: &TestBed, when: &str) {
-        let mut leaks = self.send_until_received("fenced: ", &UNFENCED_PATHS);
-        leaks.retain(|path| !UNFENCED_PATHS.contains(&path.as_str()));
+        let mut leaks = self.send_until_received("fenced: ", &NON_VIP_DATAGRAM_LABELS);
+        leaks.retain(|path| !NON_VIP_DATAGRAM_LABELS.contains(&path.as_str()));
         assert!(leaks.is_empty(), "{when}: {} passed datagrams for {}: {leaks:?}", self.node, self.vip);
 
         let target = SocketAddr::new(self.vip, HTTP_PORT);
-        for client in [STALE_CLIENT, self.node.as_str()] {
-            let response = bed.host(client).run(|| get(target, "/", SILENCE_TIMEOUT));
+        for client in [STALE_ARP_CLIENT_HOST, self.node.as_str()] {
+            let response = bed.host(client).run(|| get(target, "/", NO_RESPONSE_WAIT));
             assert!(
                 !response.is_ok_and(|response| response.backend == self.node),
                 "{when}: nginx on {} answered {client} at {target}",

@@ -22,19 +22,19 @@ pub const BALANCERS: [&str; 2] = ["lb1", "lb2"];
 /// How long a client waits in one attempt that is repeated until it succeeds.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a client waits for a response that must not arrive.
-pub const SILENCE_TIMEOUT: Duration = Duration::from_millis(300);
+pub const NO_RESPONSE_WAIT: Duration = Duration::from_millis(300);
 
 /// A function that resolves a label through the DNS server at an address.
 type Resolver = fn(IpAddr, &str, Duration) -> io::Result<IpAddr>;
 
 /// The programs of one balancer.
-pub struct Programs {
+pub struct LocalServers {
     pub nginx: Process,
     pub dnsmasq: Process,
 }
 
 /// Creates a test bed without backends, and starts no node.
-pub fn new_stopped(machine: MachineUsage) -> TestBed {
+pub fn new_stopped_test_bed(machine: MachineUsage) -> TestBed {
     TestBed::new_stopped(machine, StandardTopology { service_backends: 0, ..StandardTopology::default() })
 }
 
@@ -62,7 +62,7 @@ pub fn apply_group(bed: &TestBed, keys: &str) {
 
 /// Returns the keys of a group that delivers locally, and tracks nginx and dnsmasq with the extra
 /// check keys `timing`.
-pub fn tracking_keys(timing: &str) -> String {
+pub fn tracked_checks_toml(timing: &str) -> String {
     format!(
         "local = true\ntrack = [\n{{ name = \"nginx\", type = \"http\", port = 80, {timing} }},\n\
          {{ name = \"dnsmasq\", type = \"dns\", port = 53, host = \"example.com\", {timing} }},\n]"
@@ -85,17 +85,17 @@ pub fn start_with_local_delivery(bed: &mut TestBed) -> String {
 }
 
 /// Starts nginx and dnsmasq on `addresses` on both balancers.
-pub fn start_programs(bed: &TestBed, addresses: &[IpAddr]) -> BTreeMap<String, Programs> {
+pub fn start_programs(bed: &TestBed, addresses: &[IpAddr]) -> BTreeMap<String, LocalServers> {
     let lab = &bed.cluster.lab;
     let start = |node: &str| {
         let (nginx, dnsmasq) = (start_nginx(lab, node, addresses), start_dnsmasq(lab, node, addresses));
-        (node.to_owned(), Programs { nginx, dnsmasq })
+        (node.to_owned(), LocalServers { nginx, dnsmasq })
     };
     BALANCERS.into_iter().map(start).collect()
 }
 
 /// Returns the address of `host` on `segment` that has the same family as `peer`.
-pub fn own_address(host: &Host, segment: &str, peer: IpAddr) -> IpAddr {
+pub fn host_address_for_peer(host: &Host, segment: &str, peer: IpAddr) -> IpAddr {
     if peer.is_ipv4() { host.ipv4_address(segment) } else { host.ipv6_address(segment) }
 }
 
@@ -122,8 +122,11 @@ pub fn wait_until_served(bed: &TestBed, client: &str, owner: &str, addresses: &[
     let owner_address = bed.host(owner).ipv4_address(SERVICE_SEGMENT);
     for &ip in addresses {
         // On the owner, the kernel may choose the VIP itself as the source address.
-        let source =
-            if client == owner { String::new() } else { own_address(host, SERVICE_SEGMENT, ip).to_string() };
+        let source = if client == owner {
+            String::new()
+        } else {
+            host_address_for_peer(host, SERVICE_SEGMENT, ip).to_string()
+        };
         let label = new_label();
         wait_for_http(bed, client, SocketAddr::new(ip, HTTP_PORT), &format!("/{label}"), owner);
         wait_for_log_entry(bed, owner, "nginx", &format!("{source} {ip} /{label}"));
@@ -183,7 +186,9 @@ pub fn wait_until_healthy(bed: &TestBed) {
 /// Moves the group to `node`. The switchover is rejected until that node is ready.
 pub fn switch_over(bed: &TestBed, node: &str) {
     wait_for(&format!("a switchover to {node}"), CONDITION_TIMEOUT, || {
-        bed.cluster.cli_ok("wit", &["switchover", GROUP_NAME, "--to", node]).map_err(|e| e.to_string())
+        bed.cluster
+            .cli_expect_success("wit", &["switchover", GROUP_NAME, "--to", node])
+            .map_err(|e| e.to_string())
     })
     .unwrap();
     assert_eq!(bed.wait_for_owner_other_than(&bed.other_balancer(node)), node);

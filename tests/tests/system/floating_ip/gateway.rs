@@ -13,9 +13,10 @@ use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, with_tolerant_checks};
 use nix::sys::signal::Signal;
 
 use super::fixture::{
-    ATTEMPT_TIMEOUT, BALANCERS, own_address, vips, wait_for_address_holder, wait_for_http, wait_until_healthy,
+    ATTEMPT_TIMEOUT, BALANCERS, host_address_for_peer, vips, wait_for_address_holder, wait_for_http,
+    wait_until_healthy,
 };
-use super::programs::WILDCARDS;
+use super::programs::WILDCARD_ADDRESSES;
 
 /// The gateway addresses of the hosts on the inside network.
 const INSIDE_VIPS: [IpAddr; 2] = addr::inside_addresses(addr::FIRST_VIP_HOST_NUMBER);
@@ -48,7 +49,7 @@ pub fn nat_gateway_and_inside_vips_fail_over() {
             );
             load_nftables_rules(bed.host(node), &rules).unwrap();
         }
-        let listen = ListenSpec::Http(SocketAddr::new(WILDCARDS[1], HTTP_PORT));
+        let listen = ListenSpec::Http(SocketAddr::new(WILDCARD_ADDRESSES[1], HTTP_PORT));
         Server::start(bed.host(node), node, &[listen]).unwrap()
     });
     let first_owner = bed.form_cluster(document);
@@ -88,7 +89,8 @@ fn document(lab: &Lab) -> Document {
     };
     let mut document = Document::default().with_group(gateway).with_group(internal);
     for (name, ip) in ["intranet", "intranet6"].into_iter().zip(INTERNAL_SERVICE_VIPS) {
-        let backend = SocketAddr::new(own_address(lab.host("bi2"), INSIDE_SEGMENT, ip), BACKEND_HTTP_PORT);
+        let backend =
+            SocketAddr::new(host_address_for_peer(lab.host("bi2"), INSIDE_SEGMENT, ip), BACKEND_HTTP_PORT);
         document = document.with_service(with_tolerant_checks(Service {
             group: "internal".to_owned(),
             backends: vec![("bi2".to_owned(), backend)],
@@ -113,14 +115,14 @@ fn assert_site_is_served(bed: &TestBed, owner: &str) {
 /// that the replies return.
 pub fn assert_outgoing_traffic_comes_from(bed: &TestBed, outside: IpAddr) {
     let far = bed.host("far");
-    let target = SocketAddr::new(own_address(far, REMOTE_SEGMENT, outside), HTTP_PORT);
+    let target = SocketAddr::new(host_address_for_peer(far, REMOTE_SEGMENT, outside), HTTP_PORT);
     let _server = Server::start(far, "far", &[ListenSpec::Http(target)]).unwrap();
     let body = wait_for_http(bed, "bi1", target, "/whoami", "far");
     let peer: SocketAddr = body.split_whitespace().nth(1).unwrap().parse().unwrap();
     assert_eq!(peer.ip(), outside);
 
     let [inner, outer] = ["bi1", "far"].map(|host| {
-        let wildcard = WILDCARDS[usize::from(outside.is_ipv6())];
+        let wildcard = WILDCARD_ADDRESSES[usize::from(outside.is_ipv6())];
         let socket = bed.host(host).run(|| UdpSocket::bind((wildcard, 0))).unwrap();
         socket.set_read_timeout(Some(ATTEMPT_TIMEOUT)).unwrap();
         socket

@@ -13,7 +13,7 @@ use komainu_tests::{MachineUsage, TestBed, vip};
 
 use super::fixture::{BALANCERS, start_nodes, start_programs, wait_for_http, wait_until_served};
 use super::gateway::{assert_outgoing_traffic_comes_from, gateway_topology};
-use super::programs::{WILDCARDS, start_nginx};
+use super::programs::{WILDCARD_ADDRESSES, start_nginx};
 
 const FLOATING_IP_PAGE: &str = include_str!("../../../../docs/floating-ip.md");
 const MIGRATION_PAGE: &str = include_str!("../../../../docs/migrate-keepalived.md");
@@ -31,7 +31,7 @@ fn documented_floating_ip_and_keepalived_migration_examples_work() {
         load_nftables_rules(bed.host(node), code_block(FLOATING_IP_PAGE, "## NAT gateway", "nft", 0))
             .unwrap();
     }
-    let programs = start_programs(&bed, &WILDCARDS);
+    let programs = start_programs(&bed, &WILDCARD_ADDRESSES);
     start_nodes(&mut bed);
     let apply = |example: &str, group: &str| {
         bed.cluster.try_apply("lb1", example).unwrap().require_success("apply").unwrap();
@@ -54,7 +54,7 @@ fn documented_floating_ip_and_keepalived_migration_examples_work() {
     wait_until_served(&bed, "client", &second_owner, &[vip(0)]);
     wait_for_hook(&first_owner, "backup.sh");
     wait_for_hook(&second_owner, "master.sh");
-    let _nginx = start_nginx(&bed.cluster.lab, &first_owner, &WILDCARDS);
+    let _nginx = start_nginx(&bed.cluster.lab, &first_owner, &WILDCARD_ADDRESSES);
 
     let owner = apply(code_block(FLOATING_IP_PAGE, "# Floating IP", "toml", 0), "dns");
     wait_until_served(&bed, "client", &owner, &[IpAddr::from([192, 0, 2, 53])]);

@@ -6,24 +6,24 @@ use std::time::{Duration, Instant};
 use komainu_lab::Lab;
 use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT};
-use komainu_lab::watch::VipMonitor;
-use komainu_tests::chaos::contender::ProductUnderTest;
+use komainu_lab::vip_monitor::VipMonitor;
 use komainu_tests::chaos::keepalived::{AdvertInterval, KeepalivedPair};
+use komainu_tests::chaos::product::ProductUnderTest;
 use komainu_tests::{MachineUsage, RunPermit, VIP_PROBE_INTERVAL, configured_data_path, vip};
 use nix::sys::signal::Signal;
 
 use super::fencing::Fault;
 use super::fixture::{
-    apply_group, new_stopped, start_programs, start_with_local_delivery, tracking_keys, vips,
+    apply_group, new_stopped_test_bed, start_programs, start_with_local_delivery, tracked_checks_toml, vips,
     wait_until_healthy, wait_until_served,
 };
-use super::programs::WILDCARDS;
+use super::programs::WILDCARD_ADDRESSES;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(300);
 const CHECK_TIMEOUT: Duration = Duration::from_millis(200);
 const CHECK_FALL: u32 = 3;
 /// The time that a move may take after the check has detected the failure.
-const MOVE_TIME: Duration = Duration::from_millis(500);
+const MAX_VIP_MOVE_TIME: Duration = Duration::from_millis(500);
 /// The time after which the signals of a new check are certain on both balancers.
 const SETTLING_TIME: Duration = Duration::from_secs(5);
 /// How long each fault lasts in the comparison with keepalived.
@@ -31,12 +31,12 @@ const FAULT_DURATION: Duration = Duration::from_secs(5);
 
 fn vip_moves_within_the_detection_time_plus_half_a_second() {
     for signal in [Signal::SIGKILL, Signal::SIGSTOP] {
-        let mut bed = new_stopped(MachineUsage::Exclusive);
-        let programs = start_programs(&bed, &WILDCARDS);
+        let mut bed = new_stopped_test_bed(MachineUsage::Exclusive);
+        let programs = start_programs(&bed, &WILDCARD_ADDRESSES);
         start_with_local_delivery(&mut bed);
         let (interval, timeout) = (CHECK_INTERVAL.as_millis(), CHECK_TIMEOUT.as_millis());
         let timing = format!("interval_ms = {interval}, timeout_ms = {timeout}, fall = {CHECK_FALL}");
-        apply_group(&bed, &tracking_keys(&timing));
+        apply_group(&bed, &tracked_checks_toml(&timing));
         sleep(SETTLING_TIME);
         wait_until_healthy(&bed);
         let owner = bed.wait_for_owner();
@@ -63,14 +63,14 @@ fn vip_moves_within_the_detection_time_plus_half_a_second() {
             configured_data_path().unwrap_or_default(),
             program.name()
         );
-        assert!(moved.iter().all(|time| *time <= detection + MOVE_TIME), "{moved:?}");
+        assert!(moved.iter().all(|time| *time <= detection + MAX_VIP_MOVE_TIME), "{moved:?}");
         wait_until_served(&bed, "client", &standby, &vips());
     }
 }
 
 fn vip_never_has_two_owners_unlike_with_keepalived() {
     for fault in Fault::ALL {
-        let (komainu, keepalived) = (komainu_overlap(fault), keepalived_overlap(fault));
+        let (komainu, keepalived) = (komainu_split_brain_time(fault), keepalived_split_brain_time(fault));
         println!(
             "{}: {fault:?} for {FAULT_DURATION:?}: two owners for {komainu:.1?} with Komainu, \
              and for {keepalived:.1?} with keepalived",
@@ -80,8 +80,8 @@ fn vip_never_has_two_owners_unlike_with_keepalived() {
     }
 }
 
-fn komainu_overlap(fault: Fault) -> Duration {
-    let mut bed = new_stopped(MachineUsage::Exclusive);
+fn komainu_split_brain_time(fault: Fault) -> Duration {
+    let mut bed = new_stopped_test_bed(MachineUsage::Exclusive);
     start_with_local_delivery(&mut bed);
     wait_until_healthy(&bed);
     let owner = bed.wait_for_owner();
@@ -90,13 +90,13 @@ fn komainu_overlap(fault: Fault) -> Duration {
         Fault::Partitioned => partition_from_peers(&bed.cluster.lab, &owner),
         _ => fault.inject(&mut bed, &owner),
     }
-    measure_overlap(monitor, &owner)
+    measure_split_brain_time(monitor, &owner)
 }
 
-fn keepalived_overlap(fault: Fault) -> Duration {
+fn keepalived_split_brain_time(fault: Fault) -> Duration {
     let _permit = RunPermit::acquire(MachineUsage::Exclusive);
     let mut pair = KeepalivedPair::start(AdvertInterval(100)).unwrap();
-    let master = pair.settle().unwrap();
+    let master = pair.wait_until_healthy().unwrap();
     let monitor = start_monitor(pair.lab());
     match fault {
         // keepalived's parent process would restart a VRRP process that was killed alone.
@@ -104,7 +104,7 @@ fn keepalived_overlap(fault: Fault) -> Duration {
         Fault::Paused => pair.pause(&master),
         Fault::Partitioned => partition_from_peers(pair.lab(), &master),
     }
-    measure_overlap(monitor, &master)
+    measure_split_brain_time(monitor, &master)
 }
 
 /// Cuts a balancer off from the other nodes on every network. Clients can still reach it.
@@ -122,7 +122,7 @@ fn start_monitor(lab: &Lab) -> VipMonitor {
 
 /// Waits for [`FAULT_DURATION`], and returns the time from the first ARP message of the new owner
 /// to the last ARP message of `old_owner`.
-fn measure_overlap(monitor: VipMonitor, old_owner: &str) -> Duration {
+fn measure_split_brain_time(monitor: VipMonitor, old_owner: &str) -> Duration {
     sleep(FAULT_DURATION);
     let log = monitor.stop();
     let takeover = log.claims.iter().find(|c| c.host != old_owner).expect("the standby did not take over");

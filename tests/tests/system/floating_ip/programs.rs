@@ -13,9 +13,11 @@ use komainu_lab::{Lab, Process};
 
 pub const DNS_PORT: u16 = 53;
 /// The wildcard addresses of both families.
-pub const WILDCARDS: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED)];
+pub const WILDCARD_ADDRESSES: [IpAddr; 2] =
+    [IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED)];
 /// The loopback addresses of both families.
-pub const LOOPBACKS: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
+pub const LOOPBACK_ADDRESSES: [IpAddr; 2] =
+    [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
 
 /// Returns the path of the file in which `program` on `node` logs its requests.
 pub fn log_path(lab: &Lab, node: &str, program: &str) -> PathBuf {
@@ -64,7 +66,7 @@ pub fn start_dnsmasq(lab: &Lab, node: &str, addresses: &[IpAddr]) -> Process {
 /// Resolves `LABEL.example.com` over UDP. The socket is connected, so it accepts only a response
 /// whose source is `server`.
 pub fn resolve_over_udp(server: IpAddr, label: &str, timeout: Duration) -> io::Result<IpAddr> {
-    let socket = UdpSocket::bind((WILDCARDS[usize::from(server.is_ipv6())], 0))?;
+    let socket = UdpSocket::bind((WILDCARD_ADDRESSES[usize::from(server.is_ipv6())], 0))?;
     socket.set_read_timeout(Some(timeout))?;
     socket.connect((server, DNS_PORT))?;
     socket.send(&build_query(label))?;

@@ -12,7 +12,7 @@ use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_tests::{MachineUsage, TestBed, vip, with_tolerant_checks};
 
 use super::fixture::{BALANCERS, switch_over, vips, wait_for_address_holder, wait_for_http};
-use super::programs::{LOOPBACKS, WILDCARDS};
+use super::programs::{LOOPBACK_ADDRESSES, WILDCARD_ADDRESSES};
 
 /// For each service: its port, its mode, whether its backend is the loopback address, and the
 /// address families in which it exists.
@@ -28,10 +28,10 @@ pub fn services_share_a_vip_with_local_delivery() {
     let topology = StandardTopology { service_backends: 1, ..StandardTopology::default() };
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, topology);
     let _servers = BALANCERS.map(|node| {
-        let loopback = LOOPBACKS.map(|ip| ListenSpec::Http(SocketAddr::new(ip, BACKEND_HTTP_PORT)));
+        let loopback = LOOPBACK_ADDRESSES.map(|ip| ListenSpec::Http(SocketAddr::new(ip, BACKEND_HTTP_PORT)));
         // An IPv6 wildcard socket also accepts IPv4. The services must win over these sockets.
         let wildcard = [HTTP_PORT, SERVICES[0].0, SERVICES[1].0]
-            .map(|port| ListenSpec::Http(SocketAddr::new(WILDCARDS[1], port)));
+            .map(|port| ListenSpec::Http(SocketAddr::new(WILDCARD_ADDRESSES[1], port)));
         [
             Server::start(bed.host(node), &format!("{node}-loopback"), &loopback).unwrap(),
             Server::start(bed.host(node), node, &wildcard).unwrap(),
@@ -61,7 +61,8 @@ fn document(lab: &Lab, group_keys: &str) -> Document {
             let mut service =
                 standard::standard_service(lab, &name, vip(family), port, "tcp", mode, BACKEND_HTTP_PORT);
             if is_loopback {
-                let backend = ("here".to_owned(), SocketAddr::new(LOOPBACKS[family], BACKEND_HTTP_PORT));
+                let backend =
+                    ("here".to_owned(), SocketAddr::new(LOOPBACK_ADDRESSES[family], BACKEND_HTTP_PORT));
                 service = Service { backends: vec![backend], ..service };
             }
             document = document.with_service(with_tolerant_checks(service));

@@ -9,7 +9,7 @@ use komainu_tests::{GROUP_NAME, MachineUsage, TestBed};
 use serde_json::Value;
 
 use super::{DETECTION_TIMEOUT, wait_for_status_check, wait_until_healthy};
-use crate::alerts::{PORT, webhook};
+use crate::alerts::{WEBHOOK_PORT, webhook};
 
 /// The duration of the planned maintenance. It exceeds the delay after which a warning raises an
 /// alert.
@@ -27,19 +27,21 @@ fn maintenance_raises_no_alert_and_a_short_outage_does() {
     let messages = webhook(&bed, &authority);
     let trust = bed.cluster.lab.dir().join("receiver.pem");
     std::fs::write(&trust, authority.certificate_pem()).unwrap();
-    let url = format!("https://{}:{PORT}/hook", bed.client().ipv4_address(SERVICE_SEGMENT));
+    let url = format!("https://{}:{WEBHOOK_PORT}/hook", bed.client().ipv4_address(SERVICE_SEGMENT));
     wait_until_healthy(&bed);
-    bed.cluster.cli_ok("wit", &["alert", "add", "ops", &url, "--trust", trust.to_str().unwrap()]).unwrap();
+    bed.cluster
+        .cli_expect_success("wit", &["alert", "add", "ops", &url, "--trust", trust.to_str().unwrap()])
+        .unwrap();
 
     let drained = bed.wait_for_owner();
-    bed.cluster.cli_ok("wit", &["node", "drain", &drained]).unwrap();
+    bed.cluster.cli_expect_success("wit", &["node", "drain", &drained]).unwrap();
     bed.wait_for_owner_other_than(&drained);
     bed.cluster.terminate(&drained, CONDITION_TIMEOUT).unwrap();
     let stopped_at = Instant::now();
     for address in
         [bed.host("be1").ipv4_address(SERVICE_SEGMENT), bed.host("be1").ipv6_address(SERVICE_SEGMENT)]
     {
-        bed.cluster.cli_ok("wit", &["backend", "drain", &address.to_string()]).unwrap();
+        bed.cluster.cli_expect_success("wit", &["backend", "drain", &address.to_string()]).unwrap();
     }
     bed.backends.get_mut("be1").unwrap().kill();
     bed.cluster.wait_for_backend_health("web", "be1", "down", CONDITION_TIMEOUT).unwrap();
@@ -78,7 +80,7 @@ fn count_ownerless_periods(bed: &TestBed, node: &str) -> usize {
 }
 
 /// Waits until `observer` has seen the group without an owner for [`OUTAGE_TIME`].
-fn wait_without_owner(bed: &TestBed, observer: &str) {
+fn wait_for_sustained_outage(bed: &TestBed, observer: &str) {
     bed.cluster
         .wait_for_status(observer, "a group without an owner", CONDITION_TIMEOUT, |s| {
             s.has_warning("group_without_owner")
@@ -90,7 +92,7 @@ fn wait_without_owner(bed: &TestBed, observer: &str) {
 /// Disconnects `nodes` from the cluster network until `observer` has had no leader for a while.
 fn isolate_nodes(bed: &TestBed, nodes: &[&str], observer: &str) {
     nodes.iter().for_each(|node| bed.cluster.lab.block_port(node, CLUSTER_SEGMENT).unwrap());
-    wait_without_owner(bed, observer);
+    wait_for_sustained_outage(bed, observer);
     nodes.iter().for_each(|node| bed.cluster.lab.unblock_port(node, CLUSTER_SEGMENT).unwrap());
     bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
 }
@@ -98,7 +100,7 @@ fn isolate_nodes(bed: &TestBed, nodes: &[&str], observer: &str) {
 fn wait_for_ownerless_periods(bed: &TestBed, expected: usize) {
     for node in bed.cluster.running_nodes() {
         wait_for(&format!("{expected} periods without an owner on {node}"), CONDITION_TIMEOUT, || {
-            let report = || bed.cluster.cli_ok(&node, &["report"]).unwrap().stdout;
+            let report = || bed.cluster.cli_expect_success(&node, &["report"]).unwrap().stdout;
             if count_ownerless_periods(bed, &node) == expected { Ok(()) } else { Err(report()) }
         })
         .unwrap();
@@ -116,7 +118,7 @@ fn vip_outage_is_recorded_even_without_a_quorum() {
     let standby = bed.other_balancer(&owner);
     isolate_nodes(&bed, &[&standby, "wit"], &owner);
     wait_for_ownerless_periods(&bed, 1);
-    let events = bed.cluster.cli_ok("wit", &["events"]).unwrap().stdout;
+    let events = bed.cluster.cli_expect_success("wit", &["events"]).unwrap().stdout;
     assert_eq!(events.matches(&format!("{GROUP_NAME}: the lease expired")).count(), 1, "{events}");
 
     // The report merges outages that are at most 2 s apart, and nodes look for them once a second.
@@ -128,7 +130,7 @@ fn vip_outage_is_recorded_even_without_a_quorum() {
     for node in ["wit", &owner] {
         bed.cluster.sigkill(node);
     }
-    wait_without_owner(&bed, &standby);
+    wait_for_sustained_outage(&bed, &standby);
     bed.cluster.start_all().unwrap();
     bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
     wait_for_ownerless_periods(&bed, 2);

@@ -10,7 +10,7 @@ use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
 use komainu_lab::standard::{self, CHECK_INTERVAL_MS};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::{TestBed, site, vip};
+use komainu_tests::{TestBed, http_service, vip};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
@@ -29,7 +29,7 @@ fn document(lab: &Lab) -> Document {
     let shop = Service {
         health_toml: http_check_toml(PORT, CHECK_INTERVAL_MS),
         backends: backends.to_vec(),
-        ..site::https_service(lab, "shop", 0, &format!("hosts = [\"{HOST}\"]"))
+        ..http_service::https_service(lab, "shop", 0, &format!("hosts = [\"{HOST}\"]"))
     };
     Document::default()
         .with_group(standard::web_group(lab))
@@ -43,7 +43,7 @@ fn overall_health_reflects_http_errors_and_risky_changes_are_checked_first() {
     let start_backends = |bed: &mut TestBed| {
         for (position, name) in BACKENDS.into_iter().enumerate() {
             let broken = broken.clone();
-            site::start_http_backend(bed.host(name), PORT, move |head| {
+            http_service::start_http_backend(bed.host(name), PORT, move |head| {
                 let is_broken = position < broken.load(Ordering::SeqCst) && !head.contains(" /healthz");
                 Some(
                     if is_broken || head.contains(" /broken") { UNAVAILABLE_RESPONSE } else { "ok" }
@@ -52,18 +52,18 @@ fn overall_health_reflects_http_errors_and_risky_changes_are_checked_first() {
             });
         }
     };
-    let (bed, authority) = site::start_cluster(&[HOST], start_backends, document);
+    let (bed, authority) = http_service::start_cluster(&[HOST], start_backends, document);
     wait_until_healthy(&bed);
     server_errors_are_reported(&bed, &broken);
     // This step kills a proxy, so it must not overlap with the reload after a change.
     warning_of_one_node_is_visible_from_every_node(&bed);
     certificate_in_use_is_replaced_only_after_a_prompt(&bed, &authority);
-    changed_health_check_is_tried_first(&bed);
-    removed_group_and_proxies_are_not_ongoing_in_the_report(&bed);
+    changed_health_check_is_tested_before_apply(&bed);
+    removing_a_group_ends_its_reported_outages(&bed);
 }
 
 fn server_errors_are_reported(bed: &TestBed, broken: &AtomicUsize) {
-    let request = || _ = site::curl(bed, vip(0), &format!("https://{HOST}/"), &[]);
+    let request = || _ = http_service::curl(bed, vip(0), &format!("https://{HOST}/"), &[]);
     let find_outage = || {
         let report: Value = bed.cluster.cli_json("wit", &["report"]).unwrap();
         let outages = report["client_outages"].as_array().unwrap();
@@ -85,7 +85,7 @@ fn server_errors_are_reported(bed: &TestBed, broken: &AtomicUsize) {
 fn certificate_in_use_is_replaced_only_after_a_prompt(bed: &TestBed, authority: &CertificateAuthority) {
     let write = |host: &str| {
         let file = bed.cluster.lab.dir().join(format!("{host}.pem"));
-        std::fs::write(&file, site::issue_pem_bundle(authority, host, host)).unwrap();
+        std::fs::write(&file, http_service::issue_pem_bundle(authority, host, host)).unwrap();
         file.display().to_string()
     };
     let (own, foreign) = (write(HOST), write("other.example"));
@@ -117,14 +117,14 @@ fn certificate_in_use_is_replaced_only_after_a_prompt(bed: &TestBed, authority: 
         let output = at_terminal(response, options);
         assert_eq!(stored_host(), "other.example", "{output}");
         // A script has no terminal and gets no prompt.
-        bed.cluster.cli_ok("lb1", &["certificate", "add", "site0", &own]).unwrap();
+        bed.cluster.cli_expect_success("lb1", &["certificate", "add", "site0", &own]).unwrap();
         assert_eq!(stored_host(), HOST);
     }
 }
 
 fn warning_of_one_node_is_visible_from_every_node(bed: &TestBed) {
     let standby = bed.other_balancer(&bed.wait_for_owner());
-    for proxy in site::proxy_pids(bed, &standby) {
+    for proxy in http_service::proxy_pids(bed, &standby) {
         let _ = kill(Pid::from_raw(proxy), Signal::SIGKILL);
     }
     wait_for_status_check(bed, 1, "warning proxy_restarted", || ());
@@ -135,7 +135,7 @@ fn warning_of_one_node_is_visible_from_every_node(bed: &TestBed) {
     assert!(text.starts_with(&format!("{standby}: ")), "{text}");
 }
 
-fn changed_health_check_is_tried_first(bed: &TestBed) {
+fn changed_health_check_is_tested_before_apply(bed: &TestBed) {
     let apply = |path: &str, options: &[&str]| {
         let file = bed.cluster.lab.dir().join("changed.toml");
         let toml = document(&bed.cluster.lab).to_toml().replace("/healthz", path);
@@ -163,10 +163,10 @@ fn changed_health_check_is_tried_first(bed: &TestBed) {
     wait_for_status_check(bed, 2, "KOMAINU CRITICAL - All backends of service shop are down", || ());
 }
 
-fn removed_group_and_proxies_are_not_ongoing_in_the_report(bed: &TestBed) {
+fn removing_a_group_ends_its_reported_outages(bed: &TestBed) {
     bed.cluster.try_apply("lb1", "group = []").unwrap().require_success("apply").unwrap();
     wait_for("all periods in the report to end", CONDITION_TIMEOUT, || {
-        let report = bed.cluster.cli_ok("lb1", &["report", "--all"]).unwrap().stdout;
+        let report = bed.cluster.cli_expect_success("lb1", &["report", "--all"]).unwrap().stdout;
         if report.contains("ongoing") { Err(report) } else { Ok(()) }
     })
     .unwrap();

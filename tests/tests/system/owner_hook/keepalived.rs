@@ -9,8 +9,8 @@ use komainu_lab::Lab;
 use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
 use komainu_tests::MachineUsage;
 use komainu_tests::bench::paths::load_nftables_rules;
-use komainu_tests::chaos::contender::ProductUnderTest;
 use komainu_tests::chaos::keepalived::{AdvertInterval, KeepalivedPair};
+use komainu_tests::chaos::product::ProductUnderTest;
 
 use super::cloud::SimulatedCloud;
 use super::{Rng, group_addresses, round_count};
@@ -50,7 +50,7 @@ fn keepalived_notify_script_leaves_addresses_on_the_wrong_machine() {
     };
     let (mut random, mut wrong) = (Rng::new(), 0);
     for round in 0..round_count() {
-        let master = pair.settle().unwrap();
+        let master = pair.wait_until_healthy().unwrap();
         wait_for("all API calls to complete", CONDITION_TIMEOUT, no_call).unwrap();
         cloud.assign_addresses("web", &master);
         for node in ["lb1", "lb2"] {
@@ -59,7 +59,7 @@ fn keepalived_notify_script_leaves_addresses_on_the_wrong_machine() {
         let fault = ["restart", "pause", "split", "death"][random.below(4) as usize];
         let duration = Duration::from_millis(200 + random.below(2000));
         match fault {
-            "restart" => pair.end(&master).unwrap(),
+            "restart" => pair.stop_node(&master).unwrap(),
             "pause" => {
                 pair.pause(&master);
                 std::thread::sleep(duration);
@@ -78,9 +78,9 @@ fn keepalived_notify_script_leaves_addresses_on_the_wrong_machine() {
             _ => _ = pair.kill(&master),
         }
         // `settle` restarts any keepalived process that has exited.
-        pair.settle().unwrap();
+        pair.wait_until_healthy().unwrap();
         wait_for("all API calls to complete", CONDITION_TIMEOUT, no_call).unwrap();
-        let (master, holder) = (pair.settle().unwrap(), cloud.address_holder("web"));
+        let (master, holder) = (pair.wait_until_healthy().unwrap(), cloud.address_holder("web"));
         let is_wrong = holder.as_ref() != Some(&master);
         wrong += u64::from(is_wrong);
         println!(

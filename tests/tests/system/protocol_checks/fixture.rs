@@ -14,7 +14,7 @@ use komainu_lab::process::Process;
 use komainu_lab::standard;
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::tunnel_end::TunnelEndpoint;
+use komainu_tests::tunnel_endpoint::TunnelEndpoint;
 use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, vip};
 use tempfile::TempDir;
 

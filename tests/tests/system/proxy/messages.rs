@@ -9,7 +9,7 @@ use komainu_lab::cluster::Document;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Host, Lab, standard};
-use komainu_tests::site::{self, assert_response_ends_with};
+use komainu_tests::http_service::{self, assert_response_ends_with};
 use komainu_tests::{RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_checks};
 
 const HOSTS: [&str; 5] = ["heads.example", "odd.example", "moved.example", "down.example", "pair.example"];
@@ -42,7 +42,7 @@ fn service(lab: &Lab, name: &str, port: u16, http: &str) -> Service {
             "be1".to_owned(),
             SocketAddr::new(lab.host("be1").ipv4_address(SERVICE_SEGMENT), port),
         )],
-        ..site::https_service(lab, name, 0, &format!("hosts = [\"{name}.example\"]\n{http}"))
+        ..http_service::https_service(lab, name, 0, &format!("hosts = [\"{name}.example\"]\n{http}"))
     }
 }
 
@@ -56,7 +56,7 @@ fn document(lab: &Lab) -> Document {
     let own = "response_headers = [\"X-Frame-Options: DENY\", \"Cache-Control: max-age=60\"]";
     // Both services use the same cookie name but different backends.
     let pair = |name: &str, more: &str| {
-        let service = site::https_service(
+        let service = http_service::https_service(
             lab,
             name,
             0,
@@ -67,7 +67,12 @@ fn document(lab: &Lab) -> Document {
     };
     Document::default()
         .with_group(standard::web_group(lab))
-        .with_service(service(lab, "heads", site::HEADER_ECHO_PORT, &format!("max_body_bytes = 3\n{own}")))
+        .with_service(service(
+            lab,
+            "heads",
+            http_service::HEADER_ECHO_PORT,
+            &format!("max_body_bytes = 3\n{own}"),
+        ))
         .with_service(service(lab, "odd", ODD_HEADERS_PORT, own))
         .with_service(Service {
             backends: Vec::new(),
@@ -116,7 +121,7 @@ fn serve_odd_headers(host: &Host) {
 
 fn start_backends(bed: &mut TestBed) {
     let be1 = bed.host("be1");
-    site::serve_request_headers(be1);
+    http_service::serve_request_headers(be1);
     serve_odd_headers(be1);
     start_backend(be1, STREAMING_PORT, |_, stream| {
         let _ = write!(stream, "HTTP/1.1 200 OK\r\nConnection: close\r\nTransfer-Encoding: chunked\r\n\r\n");
@@ -286,7 +291,7 @@ fn client_timeout_limits_how_long_a_client_may_pause(bed: &TestBed, meanwhile: i
 
 #[test]
 fn proxy_handles_unusual_requests_and_responses() {
-    let (bed, _) = site::start_cluster(&HOSTS, start_backends, document);
+    let (bed, _) = http_service::start_cluster(&HOSTS, start_backends, document);
     client_timeout_limits_how_long_a_client_may_pause(&bed, || {
         std::thread::scope(|scope| {
             for check in [

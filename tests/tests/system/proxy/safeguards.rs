@@ -12,8 +12,8 @@ use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CONDITION_TIMEOUT, CliOutput, Document, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, standard};
+use komainu_tests::http_service::{self, curl};
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::site::{self, curl};
 use komainu_tests::{TestBed, vip};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -33,7 +33,7 @@ fn document(lab: &Lab) -> Document {
             "be1".to_owned(),
             (lab.host("be1").ipv4_address(SERVICE_SEGMENT), backend_port).into(),
         )],
-        ..site::https_service(lab, name, 0, "")
+        ..http_service::https_service(lab, name, 0, "")
     };
     let client = lab.host("client").ipv4_address(SERVICE_SEGMENT);
     let trusting =
@@ -43,10 +43,10 @@ fn document(lab: &Lab) -> Document {
     };
     Document::default()
         .with_group(standard::web_group(lab))
-        .with_service(service("shop", site::HEADER_ECHO_PORT, "[service.http]\ntls = true"))
+        .with_service(service("shop", http_service::HEADER_ECHO_PORT, "[service.http]\ntls = true"))
         .with_service(Service {
             address: (vip(0), 80).into(),
-            ..service("cdn", site::HEADER_ECHO_PORT, &trusting)
+            ..service("cdn", http_service::HEADER_ECHO_PORT, &trusting)
         })
         .with_service(with_header("terminated", "tls = true"))
         .with_service(with_header("passed", "tls_passthrough = true"))
@@ -60,7 +60,7 @@ fn config_with_services(bed: &TestBed, services: &[(&str, &str)]) -> String {
         let settings = format!("hosts = [\"{name}.example\"]\n{http}");
         document.with_service(Service {
             health_toml: "type = \"none\"".to_owned(),
-            ..site::https_service(lab, name, 0, &settings)
+            ..http_service::https_service(lab, name, 0, &settings)
         })
     };
     services.iter().fold(document(lab), add).to_toml()
@@ -84,7 +84,7 @@ fn apply_config(bed: &TestBed, config: &str) {
 }
 
 /// Makes the nodes run the shell commands `prelude` before each start of HAProxy.
-fn wrap_haproxy(bed: &TestBed, prelude: &str) {
+fn install_haproxy_wrapper(bed: &TestBed, prelude: &str) {
     let (new, wrapper) = (bed.cluster.lab.dir().join("bin/new"), bed.cluster.lab.dir().join("bin/haproxy"));
     fs::write(&new, format!("#!/bin/sh\n{prelude}\nexec /usr/sbin/haproxy \"$@\"\n")).unwrap();
     fs::set_permissions(&new, Permissions::from_mode(0o755)).unwrap();
@@ -102,7 +102,7 @@ fn wait_for_status(bed: &TestBed, name: &str, options: &[&str], status: u16) {
     .unwrap();
 }
 
-fn forwarded_chain_ends_at_the_first_invalid_entry(bed: &TestBed) {
+fn forwarded_for_parsing_stops_at_an_invalid_entry(bed: &TestBed) {
     let proxy = bed.client().ipv4_address(SERVICE_SEGMENT);
     let cases = [
         ("192.0.2.7".to_owned(), 200),
@@ -193,7 +193,7 @@ fn crl_of_an_unrelated_ca_gets_a_warning(bed: &TestBed) {
     }
 }
 
-fn haproxy_sees_no_environment_and_no_foreign_files(bed: &TestBed) {
+fn haproxy_cannot_read_daemon_environment_or_host_files(bed: &TestBed) {
     let file = bed.cluster.lab.dir().join("world-readable");
     fs::write(&file, "readable\n").unwrap();
     fs::set_permissions(&file, Permissions::from_mode(0o644)).unwrap();
@@ -202,7 +202,7 @@ fn haproxy_sees_no_environment_and_no_foreign_files(bed: &TestBed) {
          [ \"$1\" = -c ] && exit 1",
         file.display()
     );
-    wrap_haproxy(bed, &prelude);
+    install_haproxy_wrapper(bed, &prelude);
     let error = dry_run_error(bed, &config_with_services(bed, &[]));
     // Replacing the HAProxy executable makes the daemon reload the proxy.
     bed.cluster.wait_for_log_line("lb1", &["probe -db"], CONDITION_TIMEOUT).unwrap();
@@ -212,18 +212,18 @@ fn haproxy_sees_no_environment_and_no_foreign_files(bed: &TestBed) {
     assert!(log.contains(&format!("probe -db file={file} variable=.")), "{log}");
 }
 
-fn incomplete_check_is_a_failure(bed: &TestBed) {
+fn aborted_haproxy_check_rejects_the_change(bed: &TestBed) {
     for (command, reason) in [("kill -9 $$", "without an error message"), ("exec sleep 60", "did not finish")]
     {
-        wrap_haproxy(bed, &format!("[ \"$1\" = -c ] && {command}"));
+        install_haproxy_wrapper(bed, &format!("[ \"$1\" = -c ] && {command}"));
         let error = dry_run_error(bed, &config_with_services(bed, &[]));
         assert!(error.contains(reason), "{error}");
     }
 }
 
-fn stored_invalid_line_disables_only_its_service(bed: &TestBed) {
+fn invalid_haproxy_line_disables_only_its_service(bed: &TestBed) {
     // Store an invalid custom HAProxy line without running `haproxy -c`, as happens on a witness.
-    wrap_haproxy(bed, "[ \"$1\" = -c ] && exit 0");
+    install_haproxy_wrapper(bed, "[ \"$1\" = -c ] && exit 0");
     apply_config(
         bed,
         &config_with_services(
@@ -231,7 +231,7 @@ fn stored_invalid_line_disables_only_its_service(bed: &TestBed) {
             &[("broken", "haproxy = ['http-request set-timeout never 5s']"), ("new", "")],
         ),
     );
-    wrap_haproxy(bed, "");
+    install_haproxy_wrapper(bed, "");
     wait_for_status(bed, "new", &[], 200);
     wait_for_status(bed, "broken", &[], 503);
     bed.cluster.wait_for_log_line("lb1", &["service broken", "http.haproxy[0]"], CONDITION_TIMEOUT).unwrap();
@@ -249,7 +249,7 @@ fn slow_password_hashes_do_not_keep_other_sites_down(bed: &TestBed) {
         bed.cluster.wait_for_log_line(node, &["to compute the password hashes"], CONDITION_TIMEOUT).unwrap();
     }
     // Kill all HAProxy processes, so that the proxies start as they do after a reboot.
-    for pid in site::all_proxy_pids(bed) {
+    for pid in http_service::all_proxy_pids(bed) {
         let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
     }
     wait_for_status(bed, "staff", &[], 503);
@@ -268,29 +268,29 @@ fn slow_password_hashes_do_not_keep_other_sites_down(bed: &TestBed) {
 #[test]
 fn proxy_withstands_forged_addresses_and_harmful_configurations() {
     let prepare = |bed: &mut TestBed| {
-        site::serve_request_headers(bed.host("be1"));
+        http_service::serve_request_headers(bed.host("be1"));
         let bin = bed.cluster.lab.dir().join("bin");
         fs::create_dir(&bin).unwrap();
         // HAProxy's user must be able to reach the wrapper script.
         for directory in [bed.cluster.lab.dir(), &bin] {
             fs::set_permissions(directory, Permissions::from_mode(0o711)).unwrap();
         }
-        wrap_haproxy(bed, "");
+        install_haproxy_wrapper(bed, "");
         bed.cluster.set_env("PATH", &format!("{}:{}", bin.display(), std::env::var("PATH").unwrap()));
         bed.cluster.set_env(SECRET_ENV_VAR, "secret");
     };
-    let (bed, _) = site::start_cluster(&["shop.example"], prepare, document);
+    let (bed, _) = http_service::start_cluster(&["shop.example"], prepare, document);
     macro_rules! named {
         ($($check:ident),+) => { [$((stringify!($check), $check as fn(&TestBed))),+] };
     }
     let checks = named![
-        forwarded_chain_ends_at_the_first_invalid_entry,
+        forwarded_for_parsing_stops_at_an_invalid_entry,
         proxy_header_names_the_vip,
         custom_lines_cannot_hide_arguments_in_a_condition,
         crl_of_an_unrelated_ca_gets_a_warning,
-        haproxy_sees_no_environment_and_no_foreign_files,
-        incomplete_check_is_a_failure,
-        stored_invalid_line_disables_only_its_service,
+        haproxy_cannot_read_daemon_environment_or_host_files,
+        aborted_haproxy_check_rejects_the_change,
+        invalid_haproxy_line_disables_only_its_service,
         slow_password_hashes_do_not_keep_other_sites_down
     ];
     let mut failed = Vec::new();

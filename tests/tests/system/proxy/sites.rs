@@ -11,8 +11,8 @@ use std::thread;
 use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, standard};
+use komainu_tests::http_service::{self, assert_response_ends_with, curl};
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::site::{self, assert_response_ends_with, curl};
 use komainu_tests::{TestBed, grpc, vip};
 
 const SITES_PAGE: &str = include_str!("../../../../docs/sites.md");
@@ -403,25 +403,27 @@ fn example_sites_from_the_manual_work() {
         let be1 = bed.host("be1");
         for (server, _) in BACKENDS {
             match server {
-                41 => site::start_http_backend(be1, backend_port(41), |head| Some(authelia_response(head))),
-                51 => {
-                    site::start_http_backend(be1, backend_port(51), |head| Some(oauth2_proxy_response(head)))
-                }
+                41 => http_service::start_http_backend(be1, backend_port(41), |head| {
+                    Some(authelia_response(head))
+                }),
+                51 => http_service::start_http_backend(be1, backend_port(51), |head| {
+                    Some(oauth2_proxy_response(head))
+                }),
                 71 => {
                     grpc::start_health_service(be1, backend_port(71));
                     continue;
                 }
-                _ => site::start_http_backend(be1, backend_port(server), |head| {
+                _ => http_service::start_http_backend(be1, backend_port(server), |head| {
                     Some(application_response(head))
                 }),
             };
         }
     };
     let first = |lab: &Lab| {
-        let shop = site::https_service(lab, "shop", 0, "hosts = [\"www.example.com\"]");
+        let shop = http_service::https_service(lab, "shop", 0, "hosts = [\"www.example.com\"]");
         Document::default().with_group(standard::web_group(lab)).with_service(shop)
     };
-    let (bed, _) = site::start_cluster(&HOSTS, servers, first);
+    let (bed, _) = http_service::start_cluster(&HOSTS, servers, first);
     let hash = Command::new("openssl").args(["passwd", "-6", "-salt", "salt", "secret"]).output().unwrap();
     let hash = String::from_utf8(hash.stdout).unwrap().trim().to_owned();
     let authority = CertificateAuthority::new("staff authority");
@@ -433,12 +435,12 @@ fn example_sites_from_the_manual_work() {
     let revoked = authority.revocation_list(Path::new(&bert[1]));
     let staff = format!("client_ca = '''{}'''\nclient_crl = '''{revoked}'''", authority.certificate_pem());
     let text = site_configuration(&bed.cluster.lab, &hash, &staff);
-    let old = site::all_proxy_pids(&bed);
+    let old = http_service::all_proxy_pids(&bed);
     let applied = bed.cluster.try_apply("lb1", &text).unwrap();
     assert!(applied.status.success() && !applied.stdout.contains(&hash), "{applied:?}");
     bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
-    site::wait_for_replaced_proxies(&bed, &old);
-    site::wait_for_enabled_backends(&bed, &[]);
+    http_service::wait_for_replaced_proxies(&bed, &old);
+    http_service::wait_for_enabled_backends(&bed, &[]);
     let at = vip(0);
     wait_for("the new sites to respond", CONDITION_TIMEOUT, || {
         match curl(&bed, at, "https://cloud.example.com/status.php", &[]) {

@@ -5,12 +5,12 @@ use std::process::Command;
 
 use komainu_lab::topology::{INSIDE_SEGMENT, SERVICE_SEGMENT};
 use komainu_tests::bird;
-use komainu_tests::site::proxy_pids;
+use komainu_tests::http_service::proxy_pids;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use super::fixture::{ReadinessFixture, WORKING_HAPROXY, write_script};
 use super::matrix::Fault;
-use super::site::{ReadinessFixture, WORKING_HAPROXY, write_script};
 
 impl ReadinessFixture {
     pub fn inject_fault(&mut self, fault: Fault, node: &str) {
@@ -47,8 +47,8 @@ impl ReadinessFixture {
             Fault::HookFails => self.install_owner_hook(node, false),
             Fault::Removed => {
                 let other = self.test_bed.other_balancer(node);
-                cluster.cli_ok(&other, &["node", "drain", node]).unwrap();
-                cluster.cli_ok(&other, &["node", "leave", node]).unwrap();
+                cluster.cli_expect_success(&other, &["node", "drain", node]).unwrap();
+                cluster.cli_expect_success(&other, &["node", "leave", node]).unwrap();
             }
         }
     }

@@ -16,7 +16,7 @@ use komainu_lab::process::Process;
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, vip};
 
-use crate::standby::{METRICS_ADDRESS, metric_value};
+use crate::flow_sync::{METRICS_ADDRESS, metric_value};
 
 /// The server machines, which have the backend addresses of the recipes.
 pub(super) const SERVERS: [&str; 3] = ["srv1", "srv2", "srv3"];

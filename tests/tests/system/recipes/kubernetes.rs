@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use komainu_lab::cluster::CONDITION_TIMEOUT;
+use komainu_tests::http_service::tls_client;
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::site::tls_client;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConnection, ServerConfig, ServerConnection, StreamOwned};

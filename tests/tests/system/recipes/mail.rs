@@ -6,8 +6,8 @@ use std::net::TcpStream;
 
 use komainu_lab::cluster::CONDITION_TIMEOUT;
 use komainu_lab::topology::SERVICE_SEGMENT;
+use komainu_tests::http_service::tls_client;
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::site::tls_client;
 use rustls::{ClientConnection, StreamOwned};
 
 use super::fixture::{RecipeLab, SERVER_START_TIMEOUT, code_blocks, require_equal, retry, wait_until_closed};
@@ -80,13 +80,13 @@ fn mail_is_delivered_with_the_client_address_and_is_not_relayed() {
     servers[failing].sigkill();
     wait_until_closed(&imap.get_ref().sock);
     lab.wait_for_backend_health("smtp", ["mail1", "mail2"][failing], "down");
-    assert_only_server(&lab, &authority, survivor);
+    assert_all_mail_reaches_host(&lab, &authority, survivor);
 
     lab.fail_over();
-    assert_only_server(&lab, &authority, survivor);
+    assert_all_mail_reaches_host(&lab, &authority, survivor);
 }
 
-fn assert_only_server(lab: &RecipeLab, authority: &CertificateAuthority, host: &str) {
+fn assert_all_mail_reaches_host(lab: &RecipeLab, authority: &CertificateAuthority, host: &str) {
     assert_eq!(retry("an IMAP session", CONDITION_TIMEOUT, || log_in(lab, authority)).1, host);
     for _ in 0..4 {
         assert_eq!(send_mail(lab, "user@example.com").unwrap(), host);

@@ -38,7 +38,7 @@ fn writes_follow_the_promoted_replica() {
     assert_all_writes_reach(&lab, "srv2");
 
     // A demoted server keeps its clients, so the balancer must close their connections.
-    replicate(&lab, "srv2", "srv1");
+    make_replica_of(&lab, "srv2", "srv1");
     wait_until_closed(&idle);
     wait_for_write_on(&lab, "srv1");
 }
@@ -49,7 +49,7 @@ fn writes_move_within_the_detection_time() {
     let (lab, _servers) = start_replicated_redis();
     for (former, promoted) in [("srv1", "srv2"), ("srv2", "srv3"), ("srv3", "srv1")] {
         run_config_command(&lab, promoted, "REPLICAOF NO ONE");
-        replicate(&lab, former, promoted);
+        make_replica_of(&lab, former, promoted);
         let start = Instant::now();
         wait_for_write_on(&lab, promoted);
         let delay = start.elapsed();
@@ -62,7 +62,7 @@ fn start_replicated_redis() -> (RecipeLab, [Process; 3]) {
     let mut lab = RecipeLab::new();
     let servers = SERVERS.map(|host| start_server(&lab, host));
     for replica in ["srv2", "srv3"] {
-        replicate(&lab, replica, "srv1");
+        make_replica_of(&lab, replica, "srv1");
     }
     lab.apply_recipe(MANUAL_SECTION);
     wait_for_write_on(&lab, "srv1");
@@ -96,7 +96,7 @@ fn run_config_command(lab: &RecipeLab, host: &str, line: &str) {
     });
 }
 
-fn replicate(lab: &RecipeLab, replica: &str, primary: &str) {
+fn make_replica_of(lab: &RecipeLab, replica: &str, primary: &str) {
     run_config_command(lab, replica, &format!("REPLICAOF {} {PORT}", lab.address(primary)));
 }
 

@@ -44,7 +44,7 @@ fn traffic_to_a_former_owner_and_an_unconfigured_uplink_raise_warnings() {
     // This host route is what a client keeps after an ICMP redirect.
     let next_hop = bed.host(&former).ipv4_address(SERVICE_SEGMENT);
     replace_route(bed.client(), &format!("{} via {next_hop}", ROUTED_VIPS[0]));
-    bed.cluster.cli_ok("lb1", &["switchover", GROUP_NAME]).unwrap();
+    bed.cluster.cli_expect_success("lb1", &["switchover", GROUP_NAME]).unwrap();
     bed.wait_for_owner_other_than(&former);
     let socket = bed.client().run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
     let text = wait_for("a warning about misdirected traffic", 2 * CONDITION_TIMEOUT, || {

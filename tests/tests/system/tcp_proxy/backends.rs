@@ -8,12 +8,12 @@ use komainu_lab::cluster::document::{Service, http_check_toml};
 use komainu_lab::standard::BACKEND_HTTP_PORT;
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::traffic::http::send_requests;
-use komainu_tests::{GROUP_NAME, RESPONSE_TIMEOUT, site, vip};
+use komainu_tests::{GROUP_NAME, RESPONSE_TIMEOUT, http_service, vip};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::clients::tls_greeting;
-use super::greeter::{self, Client, fetch_greeting};
+use super::greeting_server::{self, Client, fetch_greeting};
 use super::{Fixture, service, service_with_backend_count, wait_until};
 
 const POOL_SERVICE_PORT: u16 = 25;
@@ -22,7 +22,7 @@ const ACTIVE_BACKUP_PORT: u16 = 27;
 const HTTP_SERVICE_PORT: u16 = 80;
 /// How long the test pauses a replaced HAProxy process. This is longer than the runtime API
 /// timeout, and much shorter than the time after which a replaced process is killed.
-const STALL: Duration = Duration::from_secs(3);
+const HAPROXY_PAUSE_DURATION: Duration = Duration::from_secs(3);
 
 fn services(lab: &Lab) -> Vec<Service> {
     let active_backup = "scheduler = \"active_backup\"";
@@ -43,7 +43,7 @@ fn proxied_connections_are_kept_or_closed_according_to_backend_state() {
     Fixture::start(services).run_cases(&[
         ("backend down", both_ends_are_closed_when_the_backend_goes_down),
         ("drain", drained_backend_keeps_its_connections_until_it_is_disabled),
-        ("stalled old process", old_process_is_still_controlled_after_a_stall),
+        ("stalled old process", old_haproxy_gets_backend_updates_after_a_pause),
         ("backend changes", backends_change_without_a_reload),
         ("switchover", connection_survives_a_switchover),
     ]);
@@ -106,28 +106,31 @@ fn both_ends_are_closed_when_the_backend_goes_down(fixture: &mut Fixture) {
 fn drained_backend_keeps_its_connections_until_it_is_disabled(fixture: &mut Fixture) {
     let bed = &fixture.test_bed;
     let mut client = Client::begin_transaction_on(bed, POOL_SERVICE_PORT, "be2");
-    bed.cluster.cli_ok("wit", &["backend", "drain", "pool/be2"]).unwrap();
+    bed.cluster.cli_expect_success("wit", &["backend", "drain", "pool/be2"]).unwrap();
     wait_until("new connections to avoid be2", || {
         (0..4).all(|_| fetch_greeting(bed, POOL_SERVICE_PORT).unwrap() == "be1")
     });
     assert!(client.receives_echo("still open"));
-    bed.cluster.cli_ok("wit", &["backend", "disable", "pool/be2"]).unwrap();
+    bed.cluster.cli_expect_success("wit", &["backend", "disable", "pool/be2"]).unwrap();
     assert!(client.is_closed_by_proxy());
     wait_until("the transaction to end", || fixture.greeting_servers.open_transaction_count("be2") == 0);
-    bed.cluster.cli_ok("wit", &["backend", "enable", "pool/be2"]).unwrap();
+    bed.cluster.cli_expect_success("wit", &["backend", "enable", "pool/be2"]).unwrap();
 }
 
-fn old_process_is_still_controlled_after_a_stall(fixture: &mut Fixture) {
-    wait_until("the replaced processes to exit", || site::all_proxy_pids(&fixture.test_bed).len() == 2);
+fn old_haproxy_gets_backend_updates_after_a_pause(fixture: &mut Fixture) {
+    wait_until("the replaced processes to exit", || {
+        http_service::all_proxy_pids(&fixture.test_bed).len() == 2
+    });
     let [mut spared, mut doomed] =
         ["be1", "be2"].map(|name| Client::begin_transaction_on(&fixture.test_bed, POOL_SERVICE_PORT, name));
-    let old = Pid::from_raw(site::proxy_pids(&fixture.test_bed, &fixture.test_bed.wait_for_owner())[0]);
+    let old =
+        Pid::from_raw(http_service::proxy_pids(&fixture.test_bed, &fixture.test_bed.wait_for_owner())[0]);
     let sockets = fixture.control_sockets();
     fixture.reload_proxies();
     fixture.wait_until_stopping(&sockets);
     let bed = &fixture.test_bed;
     let run = |command: &str, backend: &str| {
-        bed.cluster.cli_ok("wit", &["backend", command, backend]).unwrap();
+        bed.cluster.cli_expect_success("wit", &["backend", command, backend]).unwrap();
     };
 
     kill(old, Signal::SIGSTOP).unwrap();
@@ -139,7 +142,7 @@ fn old_process_is_still_controlled_after_a_stall(fixture: &mut Fixture) {
     // Enable the backend before the paused HAProxy process resumes. The connection is then closed
     // only if the daemon repeats the command that the process missed.
     run("enable", "pool/be2");
-    std::thread::sleep(STALL.saturating_sub(stopped.elapsed()));
+    std::thread::sleep(HAPROXY_PAUSE_DURATION.saturating_sub(stopped.elapsed()));
     kill(old, Signal::SIGCONT).unwrap();
     assert!(doomed.is_closed_by_proxy());
     assert!(spared.receives_echo("still open"));
@@ -150,36 +153,38 @@ fn old_process_is_still_controlled_after_a_stall(fixture: &mut Fixture) {
 }
 
 fn backends_change_without_a_reload(fixture: &mut Fixture) {
-    wait_until("the replaced processes to exit", || site::all_proxy_pids(&fixture.test_bed).len() == 2);
-    let processes = site::all_proxy_pids(&fixture.test_bed);
+    wait_until("the replaced processes to exit", || {
+        http_service::all_proxy_pids(&fixture.test_bed).len() == 2
+    });
+    let processes = http_service::all_proxy_pids(&fixture.test_bed);
     let [mut removed, mut moved] =
         ["be1", "be2"].map(|name| Client::begin_transaction_on(&fixture.test_bed, POOL_SERVICE_PORT, name));
     let third = fixture.test_bed.host("be3").ipv4_address(SERVICE_SEGMENT);
     fixture.change_service("pool", |service| {
-        service.backends = vec![("be2".to_owned(), (third, greeter::PORT).into())]
+        service.backends = vec![("be2".to_owned(), (third, greeting_server::PORT).into())]
     });
     assert!(removed.is_closed_by_proxy() && moved.is_closed_by_proxy());
     drop(Client::begin_transaction_on(&fixture.test_bed, POOL_SERVICE_PORT, "be3"));
 
     fixture.change_service("tls", |service| {
-        service.backends = vec![("new".to_owned(), (third, greeter::PROXY_PROTOCOL_PORT).into())]
+        service.backends = vec![("new".to_owned(), (third, greeting_server::PROXY_PROTOCOL_PORT).into())]
     });
     let is_new = |line: String| line.starts_with("be3 ") && line.ends_with(" tls");
     wait_until("the added backend to serve", || {
         (0..3).all(|_| tls_greeting(&fixture.test_bed).is_ok_and(is_new))
     });
-    assert_eq!(site::all_proxy_pids(&fixture.test_bed), processes);
+    assert_eq!(http_service::all_proxy_pids(&fixture.test_bed), processes);
 }
 
 fn connection_survives_a_switchover(fixture: &mut Fixture) {
     let bed = &fixture.test_bed;
     let (owner, mut client) =
         (bed.wait_for_owner(), Client::begin_transaction_on(bed, ACTIVE_BACKUP_PORT, "be1"));
-    bed.cluster.cli_ok("wit", &["switchover", GROUP_NAME]).unwrap();
+    bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME]).unwrap();
     bed.wait_for_owner_other_than(&owner);
     let mut new = Client::begin_transaction_on(bed, ACTIVE_BACKUP_PORT, "be1");
     assert!(client.receives_echo("still open"));
     // Both balancers close their connections to a disabled backend.
-    bed.cluster.cli_ok("wit", &["backend", "disable", "writer/be1"]).unwrap();
+    bed.cluster.cli_expect_success("wit", &["backend", "disable", "writer/be1"]).unwrap();
     assert!(client.is_closed_by_proxy() && new.is_closed_by_proxy());
 }

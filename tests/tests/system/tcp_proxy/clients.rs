@@ -8,11 +8,11 @@ use komainu_lab::Lab;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
-use komainu_tests::{TestBed, https, site, vip};
+use komainu_tests::{TestBed, http_service, https, vip};
 use rustls::{ClientConnection, StreamOwned};
 use serde_json::Value;
 
-use super::greeter::{self, Client, fetch_greeting, read_line};
+use super::greeting_server::{self, Client, fetch_greeting, read_line};
 use super::{Fixture, HOST, service, service_with_backend_count, wait_until};
 
 /// A port on which no backend listens.
@@ -31,8 +31,8 @@ fn services(lab: &Lab) -> Vec<Service> {
     let mut refused = service_with_backend_count(lab, "refused", 35, 1, "[service.tcp]\nretries = 0");
     refused.backends[0].1.set_port(CLOSED_PORT);
     vec![
-        service(lab, "smtp", 25, greeter::PROXY_PROTOCOL_PORT, &dual_stack),
-        service(lab, "chained", 26, greeter::PROXY_PROTOCOL_PORT, &chained),
+        service(lab, "smtp", 25, greeting_server::PROXY_PROTOCOL_PORT, &dual_stack),
+        service(lab, "chained", 26, greeting_server::PROXY_PROTOCOL_PORT, &chained),
         service_with_backend_count(
             lab,
             "limited",
@@ -61,11 +61,11 @@ fn services(lab: &Lab) -> Vec<Service> {
 fn tcp_proxy_applies_tls_proxy_protocol_limit_and_timeout_settings() {
     Fixture::start(services).run_cases(&[
         ("PROXY header", proxy_header_names_the_client_and_the_vip),
-        ("incoming PROXY header", incoming_proxy_header_decides_address_and_access),
+        ("incoming PROXY header", access_rules_use_the_proxy_protocol_address),
         ("queue", connection_over_the_limit_waits_in_the_queue),
         ("retries", refused_connection_is_retried_on_another_backend),
         ("access log and counters", connection_is_logged_and_counted),
-        ("access rules", denied_and_excessive_clients_are_closed),
+        ("access rules", denied_and_rate_limited_clients_are_disconnected),
         ("idle timeout", idle_connection_is_closed),
         ("warnings", failing_connections_raise_warnings),
     ]);
@@ -73,7 +73,7 @@ fn tcp_proxy_applies_tls_proxy_protocol_limit_and_timeout_settings() {
 
 /// Returns the greeting of the service that terminates TLS.
 pub fn tls_greeting(bed: &TestBed) -> io::Result<String> {
-    let config = https::tls_config_with_ca(&bed.cluster.lab.dir().join(site::CA_FILE));
+    let config = https::tls_config_with_ca(&bed.cluster.lab.dir().join(http_service::CA_FILE));
     let tls = ClientConnection::new(config, HOST.try_into().unwrap()).unwrap();
     let client = bed.client().run(|| Client::connect_in_current_netns(None, (vip(0), 465).into()))?;
     read_line(&mut StreamOwned::new(tls, client.0))
@@ -94,7 +94,7 @@ fn proxy_header_names_the_client_and_the_vip(fixture: &mut Fixture) {
     assert!(line.ends_with(&format!(" {} {}:465 tls", host.ipv4_address(SERVICE_SEGMENT), vip(0))), "{line}");
 }
 
-fn incoming_proxy_header_decides_address_and_access(fixture: &mut Fixture) {
+fn access_rules_use_the_proxy_protocol_address(fixture: &mut Fixture) {
     let connect = |source: &str| {
         let mut client = Client::connect(&fixture.test_bed, 26);
         client.0.write_all(format!("PROXY TCP4 {source} 203.0.113.1 4000 25\r\n").as_bytes()).unwrap();
@@ -158,7 +158,7 @@ fn connection_is_logged_and_counted(fixture: &mut Fixture) {
     assert!(expected.as_object().unwrap().iter().all(|(key, value)| lines[0][key] == *value), "{lines:?}");
 }
 
-fn denied_and_excessive_clients_are_closed(fixture: &mut Fixture) {
+fn denied_and_rate_limited_clients_are_disconnected(fixture: &mut Fixture) {
     let try_greeting = |port| {
         fixture
             .test_bed

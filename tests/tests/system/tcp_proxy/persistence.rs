@@ -9,9 +9,9 @@ use komainu_lab::cluster::CONDITION_TIMEOUT;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::topology::{RouteSpec, SERVICE_SEGMENT};
 use komainu_lab::{Host, Lab};
-use komainu_tests::{site, vip};
+use komainu_tests::{http_service, vip};
 
-use super::greeter::{Client, fetch_greeting};
+use super::greeting_server::{Client, fetch_greeting};
 use super::{Fixture, service_with_backend_count, wait_until};
 
 /// The number of clients that connect at the same time.
@@ -58,12 +58,12 @@ fn persistent_clients_stay_on_their_backend() {
     }
     for name in bed.backends.keys() {
         let body = name.clone();
-        site::start_http_backend(bed.host(name), WEB_BACKEND_PORT, move |_| Some(body.clone()));
+        http_service::start_http_backend(bed.host(name), WEB_BACKEND_PORT, move |_| Some(body.clone()));
     }
     fixture.run_cases(&[
         ("prefix", clients_of_one_prefix_share_a_backend),
-        ("timeout", entry_lives_until_the_timeout_after_the_last_connection),
-        ("changes", no_client_moves_through_a_new_backend_a_reload_and_a_power_loss),
+        ("timeout", persistence_timeout_starts_after_the_last_connection),
+        ("changes", persistence_survives_scale_out_reload_and_power_loss),
     ]);
 }
 
@@ -130,7 +130,7 @@ fn clients_of_one_prefix_share_a_backend(fixture: &mut Fixture) {
     );
 }
 
-fn entry_lives_until_the_timeout_after_the_last_connection(fixture: &mut Fixture) {
+fn persistence_timeout_starts_after_the_last_connection(fixture: &mut Fixture) {
     let bed = &fixture.test_bed;
     let mut open = Client::connect(bed, SHORT_PERSISTENCE_PORT);
     let first = open.read_line().unwrap();
@@ -148,7 +148,7 @@ fn entry_lives_until_the_timeout_after_the_last_connection(fixture: &mut Fixture
     });
 }
 
-fn no_client_moves_through_a_new_backend_a_reload_and_a_power_loss(fixture: &mut Fixture) {
+fn persistence_survives_scale_out_reload_and_power_loss(fixture: &mut Fixture) {
     let host = fixture.test_bed.client().clone();
     let clients = (0..client_count())
         .map(|i| (i, STICKY_SERVICE_PORT))
@@ -189,7 +189,7 @@ fn no_client_moves_through_a_new_backend_a_reload_and_a_power_loss(fixture: &mut
         fixture.wait_until_stopping(&sockets);
         let late = idle.into_iter().map(|mut client| request_backend_name(&mut client));
         let moved_late = late.zip(web_clients).filter(|(now, (.., before))| now != before).count();
-        site::wait_for_replaced_proxies(&fixture.test_bed, &old);
+        http_service::wait_for_replaced_proxies(&fixture.test_bed, &old);
         is_reloaded.store(true, Ordering::SeqCst);
         moved_late + clients.join().unwrap()
     });

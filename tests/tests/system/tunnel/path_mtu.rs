@@ -9,7 +9,7 @@ use komainu_lab::topology::{REMOTE_SEGMENT, StandardTopology, addr};
 use komainu_lab::traffic::http::{get, upload};
 use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_lab::{Lab, standard};
-use komainu_tests::tunnel_end::TunnelEndpoint;
+use komainu_tests::tunnel_endpoint::TunnelEndpoint;
 use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_checks};
 
 use super::{ENCAPSULATIONS, service};

@@ -6,10 +6,10 @@ use komainu_proto::domain::{AdminState, Health};
 
 use super::*;
 
-/// A test harness that runs a [`Reporter`] on a simulated clock.
+/// A test harness that runs a [`AlertBatcher`] on a simulated clock.
 struct Simulation {
     start: Instant,
-    reporter: Reporter,
+    reporter: AlertBatcher,
     events: Vec<Event>,
 }
 
@@ -17,7 +17,7 @@ impl Simulation {
     fn new() -> Simulation {
         Simulation {
             start: Instant::now(),
-            reporter: Reporter::new(ReportedAlerts::default()),
+            reporter: AlertBatcher::new(ReportedAlerts::default()),
             events: Vec::new(),
         }
     }
@@ -27,8 +27,13 @@ impl Simulation {
         self.events.push(Event::new(index, 0, "cluster: a reason", EventKind::Health, subject, data));
     }
 
-    fn poll(&mut self, now: Instant, warnings: &[ActiveWarning]) -> Option<Report> {
-        self.reporter.poll(now, warnings, &self.events.iter().collect::<Vec<_>>(), &EventScope::default())
+    fn poll(&mut self, now: Instant, warnings: &[ActiveWarning]) -> Option<AlertBatch> {
+        self.reporter.poll(
+            now,
+            warnings,
+            &self.events.iter().collect::<Vec<_>>(),
+            &AlertEventFilter::default(),
+        )
     }
 
     /// Polls the reporter once per simulated second. For each message, returns the second at which
@@ -73,7 +78,7 @@ fn warning_is_reported_once_when_it_begins_and_once_when_it_is_resolved() {
     assert_eq!(sim.run(7..20, &[]), []);
     assert_eq!(sim.run(20..90, &unreachable), expected_message(31, &["begun node_unreachable lb2"]));
     // The next leader continues from the replicated state.
-    sim.reporter = Reporter::new(sim.reporter.reported_alerts.clone());
+    sim.reporter = AlertBatcher::new(sim.reporter.reported_alerts.clone());
     assert_eq!(sim.run(90..120, &unreachable), []);
     assert_eq!(sim.run(120..150, &[]), expected_message(131, &["over node_unreachable lb2"]));
 }
@@ -90,8 +95,11 @@ fn alert_reported_by_version_0_4_0_stays_active_and_keeps_its_text() {
     let mut sim = Simulation::new();
     let sentence =
         "certificate web ends in 14 days; `komainu certificate add web …` puts its successor in its place";
-    sim.reporter =
-        Reporter::new(ReportedAlerts { index: 0, standing: vec![sentence.to_owned()], active: Vec::new() });
+    sim.reporter = AlertBatcher::new(ReportedAlerts {
+        index: 0,
+        standing: vec![sentence.to_owned()],
+        active: Vec::new(),
+    });
     sim.event("web/be1", EventData::BackendDown { previous: Health::Up, reason: "timeout".into() });
     assert_eq!(sim.run(0..60, &expiry_warning(13)), expected_message(3, &["happened backend_down web/be1"]));
     assert_eq!(sim.reporter.reported_alerts.standing, [sentence]);

@@ -70,7 +70,7 @@ impl From<BodyError> for Status {
 }
 
 /// A request body that has been read completely.
-pub struct Upload {
+pub struct BufferedRequestBody {
     bytes: Vec<u8>,
     slot: UploadSlot,
 }
@@ -91,8 +91,8 @@ impl Drop for UploadSlot {
 /// The threads for large requests. Parsing has a separate thread, because it can take a second and
 /// would otherwise use up the timeouts of another role's call.
 pub struct LargeRequestThreads {
-    parser: RequestThread,
-    calls: RequestThread,
+    parser_thread: RequestThread,
+    call_thread: RequestThread,
 }
 
 impl LargeRequestThreads {
@@ -103,15 +103,15 @@ impl LargeRequestThreads {
     /// Fails if the operating system cannot create a thread.
     pub fn start() -> std::io::Result<LargeRequestThreads> {
         Ok(LargeRequestThreads {
-            parser: RequestThread::start("komainu-parse")?,
-            calls: RequestThread::start("komainu-call")?,
+            parser_thread: RequestThread::start("komainu-parse")?,
+            call_thread: RequestThread::start("komainu-call")?,
         })
     }
 }
 
 /// The admission control state of one node, which limits concurrent large API requests on all of
 /// its listeners.
-pub struct Admission {
+pub struct AdmissionControl {
     node_name: String,
     viewer_upload_semaphore: Arc<Semaphore>,
     operator_upload_semaphore: Arc<Semaphore>,
@@ -119,11 +119,11 @@ pub struct Admission {
     threads: LargeRequestThreads,
 }
 
-impl Admission {
+impl AdmissionControl {
     /// Creates the admission control state for the node called `node_name`.
-    pub fn new(node_name: String, threads: LargeRequestThreads) -> Admission {
+    pub fn new(node_name: String, threads: LargeRequestThreads) -> AdmissionControl {
         let slot = || Arc::new(Semaphore::new(1));
-        Admission {
+        AdmissionControl {
             node_name,
             viewer_upload_semaphore: slot(),
             operator_upload_semaphore: slot(),
@@ -146,10 +146,10 @@ impl Admission {
     ///
     /// # Errors
     /// Fails if the body is too large or too slow, or if the node stays busy.
-    pub async fn read_body(&self, role: UserRole, body: Body) -> Result<Upload, BodyError> {
+    pub async fn read_body(&self, role: UserRole, body: Body) -> Result<BufferedRequestBody, BodyError> {
         let (mut stream, mut bytes) = (body.into_data_stream(), Vec::new());
         if read_up_to(&mut stream, &mut bytes, LARGE_BODY_LEN).await? {
-            return Ok(Upload { bytes, slot: UploadSlot(None) });
+            return Ok(BufferedRequestBody { bytes, slot: UploadSlot(None) });
         }
         let slot = match role {
             UserRole::Viewer => &self.viewer_upload_semaphore,
@@ -161,7 +161,7 @@ impl Admission {
             return Err(BodyError::Busy);
         };
         if read_up_to(&mut stream, &mut bytes, MAX_REQUEST_LEN).await? {
-            return Ok(Upload { bytes, slot: UploadSlot(Some(permit)) });
+            return Ok(BufferedRequestBody { bytes, slot: UploadSlot(Some(permit)) });
         }
         drop((bytes, permit));
         discard_body(Body::from_stream(stream)).await;
@@ -174,19 +174,19 @@ impl Admission {
     /// Returns the error of `parse`.
     pub async fn parse_body<T, E>(
         &self,
-        upload: Upload,
+        upload: BufferedRequestBody,
         parse: impl FnOnce(Vec<u8>) -> Result<T, E> + Send + 'static,
     ) -> Result<(T, UploadSlot), E>
     where
         T: Send + 'static,
         E: From<Status> + Send + 'static,
     {
-        let Upload { bytes, slot } = upload;
+        let BufferedRequestBody { bytes, slot } = upload;
         if slot.0.is_none() {
             return Ok((parse(bytes)?, slot));
         }
         // The thread holds the slot, because parsing continues if the client disconnects.
-        let parsed = self.threads.parser.run(async move {
+        let parsed = self.threads.parser_thread.run(async move {
             let parsed = parse(bytes)?;
             heap::release_free_memory();
             Ok::<_, E>((parsed, slot))
@@ -204,7 +204,7 @@ impl Admission {
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        if slot.0.is_none() { Ok(call.await) } else { self.threads.calls.run(call).await }
+        if slot.0.is_none() { Ok(call.await) } else { self.threads.call_thread.run(call).await }
     }
 }
 
@@ -235,7 +235,11 @@ pub async fn discard_body(body: Body) {
 
 /// Middleware that applies admission control to gRPC calls of the admin service, and passes all
 /// other requests on.
-pub async fn admit_grpc(State(admission): State<Arc<Admission>>, request: Request, next: Next) -> Response {
+pub async fn admit_grpc(
+    State(admission): State<Arc<AdmissionControl>>,
+    request: Request,
+    next: Next,
+) -> Response {
     let Some(call) = grpc_method_for_path(request.uri().path()) else { return next.run(request).await };
     let (parts, body) = request.into_parts();
     let role = match admission.authorize(&parts.extensions, &call) {
@@ -271,7 +275,7 @@ mod tests {
 
     #[tokio::test]
     async fn large_request_delays_only_large_requests_of_the_same_role() {
-        let admission = Admission::new("lb1".to_owned(), LargeRequestThreads::start().unwrap());
+        let admission = AdmissionControl::new("lb1".to_owned(), LargeRequestThreads::start().unwrap());
         let body = |len| Body::from(vec![0; len]);
         let first = admission.read_body(UserRole::Viewer, body(LARGE_BODY_LEN + 1)).await.unwrap();
         admission.read_body(UserRole::Viewer, body(LARGE_BODY_LEN)).await.unwrap();

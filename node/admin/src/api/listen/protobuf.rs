@@ -1,7 +1,7 @@
 //! Checks an encoded request before it is decoded. Two bytes of protobuf can decode to a struct of
 //! 1 KB, so the size of a request does not bound its memory use.
 
-use komainu_config::limits::{MAX_OBJECTS, MAX_VALUES};
+use komainu_config::limits::{MAX_TABLES_PER_ARRAY, MAX_TOML_KEYS_AND_VALUES};
 use komainu_proto::admin::{ApplyRequest, ServiceAddRequest};
 use komainu_proto::convert::size;
 use prost::Message as _;
@@ -52,16 +52,16 @@ impl EntryCount {
     /// Counts one message and its fields, and fails at the first exceeded limit.
     fn add(&mut self, kind: &MessageDescriptor, mut rest: &[u8], depth: usize) -> Result<(), Status> {
         self.messages += 1;
-        if self.messages > MAX_OBJECTS {
-            return Err(errors::too_many_entries(MAX_OBJECTS, "objects"));
+        if self.messages > MAX_TABLES_PER_ARRAY {
+            return Err(errors::too_many_entries(MAX_TABLES_PER_ARRAY, "objects"));
         }
         if depth > MAX_DEPTH {
             return Err(malformed_request_error("the request's fields are nested too deeply"));
         }
         while !rest.is_empty() {
             self.values += 1;
-            if self.values > MAX_VALUES {
-                return Err(errors::too_many_entries(MAX_VALUES, "values"));
+            if self.values > MAX_TOML_KEYS_AND_VALUES {
+                return Err(errors::too_many_entries(MAX_TOML_KEYS_AND_VALUES, "values"));
             }
             let (number, wire_type) = decode_key(&mut rest).map_err(malformed_request_error)?;
             let len = match wire_type {

@@ -18,7 +18,7 @@ pub fn content_type(headers: &HeaderMap) -> String {
 /// Returns whether the `Accept` header names `media_type` and no other type.
 ///
 /// Many HTTP libraries send a list of types by default, which must not change the response format.
-pub fn accepts_only(headers: &HeaderMap, media_type: &str) -> bool {
+pub fn accepts_only_media_type(headers: &HeaderMap, media_type: &str) -> bool {
     let accept = headers.get(header::ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or_default();
     accept
         .split(',')

@@ -21,7 +21,7 @@ pub fn find_method(name: &str) -> Result<MethodDescriptor, Status> {
     SERVICE_DESCRIPTOR.methods().find(|call| call.name() == name).ok_or_else(|| {
         let known: Vec<String> = SERVICE_DESCRIPTOR.methods().map(|call| call.name().to_owned()).collect();
         // The list of calls is short and fixed, so the error names all of them.
-        let name = komainu_proto::refusal::truncate_text(name);
+        let name = komainu_proto::error_details::truncate_text(name);
         Status::not_found(format!("call \"{name}\": does not exist; expected one of: {}", known.join(", ")))
     })
 }

@@ -6,7 +6,7 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use komainu_config::mistake::closest_match;
+use komainu_config::error::closest_match;
 use komainu_proto::convert::ConvertError;
 use komainu_proto::vocabulary::same_word;
 use komainu_view::json::enum_value_keyword as word;

@@ -3,11 +3,11 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `calls` | The descriptors of the calls |
-//! | `browsers` | Protection against cross-site request forgery (CSRF) |
+//! | `csrf` | Protection against cross-site request forgery (CSRF) |
 //! | `body` | Media types |
 //! | `request` | Builds a request from the query string and the body |
 //! | `message` | Converts JSON to protobuf messages |
-//! | `refusal` | Error responses |
+//! | `error_response` | Error responses |
 //! | `openapi` | The OpenAPI description |
 //!
 //! One handler serves all calls. It builds the request from the call's descriptor, and invokes the
@@ -18,11 +18,11 @@
 //! query string, and is allowed for read-only calls (`idempotency_level = NO_SIDE_EFFECTS`).
 
 mod body;
-mod browsers;
 mod calls;
+mod csrf;
+mod error_response;
 mod message;
 mod openapi;
-mod refusal;
 mod request;
 
 use std::sync::Arc;
@@ -46,19 +46,23 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::metadata::MetadataMap;
 use tonic::{Status, Streaming};
 
-use self::body::{JSON, NDJSON, TOML, accepts_only};
-use self::refusal::ErrorResponse;
+use self::body::{JSON, NDJSON, TOML, accepts_only_media_type};
+use self::error_response::ErrorResponse;
 use self::request::CallRequest;
 use super::errors;
-use super::listen::admission::{self, Admission};
+use super::listen::admission::{self, AdmissionControl};
 use super::service::AdminService;
 
 /// Adds the JSON API to the gRPC routes, and protects both against requests from web pages.
-pub(super) fn routes(grpc: Router, admin: AdminServer<AdminService>, admission: Arc<Admission>) -> Router {
+pub(super) fn routes(
+    grpc: Router,
+    admin: AdminServer<AdminService>,
+    admission: Arc<AdmissionControl>,
+) -> Router {
     grpc.route("/v1/{call}", any(serve_call).with_state((admin, admission)))
         .route("/openapi.json", get(serve_openapi))
         .fallback(serve_not_found)
-        .layer(middleware::from_fn(browsers::reject_web_pages))
+        .layer(middleware::from_fn(csrf::reject_web_pages))
 }
 
 /// Reads a JSON request body exactly as the API does. This is the entry point for fuzzing.
@@ -89,7 +93,7 @@ async fn serve_not_found(request: Request) -> Response {
 }
 
 async fn serve_call(
-    State((admin, admission)): State<(AdminServer<AdminService>, Arc<Admission>)>,
+    State((admin, admission)): State<(AdminServer<AdminService>, Arc<AdmissionControl>)>,
     Path(name): Path<String>,
     request: Request,
 ) -> Result<Response, ErrorResponse> {
@@ -114,14 +118,15 @@ async fn serve_call(
             return Err(status.into());
         }
     };
-    let (wants_toml, wants_json) = (accepts_only(&parts.headers, TOML), accepts_only(&parts.headers, JSON));
+    let (wants_toml, wants_json) =
+        (accepts_only_media_type(&parts.headers, TOML), accepts_only_media_type(&parts.headers, JSON));
     let upload = admission.read_body(role, body).await?;
     let (kind, method, uri, headers) = (call.input(), parts.method, parts.uri, parts.headers);
     let parse = move |body| match method {
         Method::GET => CallRequest::from_query(&kind, &uri),
         _ => CallRequest::from_body(&kind, &uri, &headers, body),
     };
-    let (CallRequest { encoded, is_follow: follows, line_numbers: lines }, slot) =
+    let (CallRequest { encoded, is_endless_stream: follows, line_numbers: lines }, slot) =
         admission.parse_body(upload, parse).await?;
 
     // The request extensions hold the connection details that identify the caller.

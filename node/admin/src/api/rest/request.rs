@@ -3,7 +3,7 @@
 use axum::extract::Query;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use komainu_config::document::{self, FieldLines};
-use komainu_config::limits::{MAX_OBJECTS, MAX_VALUES};
+use komainu_config::limits::{MAX_TABLES_PER_ARRAY, MAX_TOML_KEYS_AND_VALUES};
 use komainu_proto::admin::Document;
 use komainu_proto::text;
 use prost::Message as _;
@@ -13,8 +13,8 @@ use tonic::Status;
 
 use super::body::{TOML, content_type};
 use super::calls;
+use super::error_response::ErrorResponse;
 use super::message;
-use super::refusal::ErrorResponse;
 use crate::api::errors;
 use crate::api::listen::protobuf;
 
@@ -23,7 +23,7 @@ pub struct CallRequest {
     /// The encoded protobuf message.
     pub encoded: Vec<u8>,
     /// Whether the request has `follow` set, so that its response never ends.
-    pub is_follow: bool,
+    pub is_endless_stream: bool,
     /// The line number of each field, if the configuration was sent as TOML.
     pub line_numbers: Option<FieldLines>,
 }
@@ -86,7 +86,7 @@ impl CallRequest {
     fn encode(message: DynamicMessage) -> CallRequest {
         let follows =
             message.get_field_by_name("follow").is_some_and(|follow| follow.as_bool() == Some(true));
-        CallRequest { encoded: message.encode_to_vec(), is_follow: follows, line_numbers: None }
+        CallRequest { encoded: message.encode_to_vec(), is_endless_stream: follows, line_numbers: None }
     }
 }
 
@@ -126,11 +126,11 @@ fn check_entry_count(text: &str) -> Result<(), Status> {
             b',' | b'[' if !in_string => values += 1,
             _ => {}
         }
-        if objects > MAX_OBJECTS {
-            return Err(errors::too_many_entries(MAX_OBJECTS, "objects"));
+        if objects > MAX_TABLES_PER_ARRAY {
+            return Err(errors::too_many_entries(MAX_TABLES_PER_ARRAY, "objects"));
         }
-        if values > MAX_VALUES {
-            return Err(errors::too_many_entries(MAX_VALUES, "values"));
+        if values > MAX_TOML_KEYS_AND_VALUES {
+            return Err(errors::too_many_entries(MAX_TOML_KEYS_AND_VALUES, "values"));
         }
         at += 1;
     }

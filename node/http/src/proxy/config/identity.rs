@@ -11,7 +11,7 @@ use std::fmt::Write as _;
 use komainu_proto::domain::Http;
 use komainu_proto::http::split_header;
 
-use super::raw;
+use super::custom_lines;
 use crate::proxy::model::Listener;
 use crate::proxy::quote::quote;
 
@@ -29,7 +29,7 @@ const LOGIN_HEADER_PREFIXES: [&str; 7] = [
 ];
 /// Aliases are removed only for header names with at most this many `-` or `_` separators, because
 /// each separator doubles the number of rules.
-const MAX_SEPARATORS: usize = 4;
+const MAX_HEADER_NAME_SEPARATORS: usize = 4;
 const HAS_UNDERSCORE_CONDITION: &str = " if { var(txn.has_underscore) -m found }";
 
 /// Writes the frontend rules that remove the client's identity headers and set the proxy's own.
@@ -102,7 +102,7 @@ pub fn remove_login_headers(out: &mut String) {
 /// These rules come last, so that a custom line can still read an alias.
 pub fn remove_header_aliases(out: &mut String, http: &Http) {
     let names = http.request_headers.iter().filter_map(|text| Some(split_header(text)?.0.to_owned()));
-    let names = names.chain(raw::controlled_request_headers(&http.haproxy));
+    let names = names.chain(custom_lines::controlled_request_headers(&http.haproxy));
     let names: BTreeSet<String> = names.map(|name| name.to_ascii_lowercase()).collect();
     let all: BTreeSet<String> = names.iter().flat_map(|name| header_name_variants(name)).collect();
     for alias in all.difference(&names) {
@@ -116,9 +116,9 @@ fn render_delete_header(out: &mut String, name: &str, match_method: &str) {
 }
 
 /// Returns `name` with every combination of `-` and `_` as its separators. Returns nothing if it
-/// has more than [`MAX_SEPARATORS`].
+/// has more than [`MAX_HEADER_NAME_SEPARATORS`].
 fn header_name_variants(name: &str) -> Vec<String> {
-    if name.matches(['-', '_']).count() > MAX_SEPARATORS {
+    if name.matches(['-', '_']).count() > MAX_HEADER_NAME_SEPARATORS {
         return Vec::new();
     }
     let mut parts = name.split(['-', '_']);

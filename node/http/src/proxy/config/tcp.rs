@@ -89,7 +89,7 @@ fn render_client_policy(out: &mut String, pool: &Pool, files: &PoolPaths) {
     if let Some(table) = &files.client_acl_map {
         let _ = writeln!(out, "  {rule} reject if {}", denied_client_condition(pool, table));
     }
-    if let Some(rate) = pool.clients.rate_limit {
+    if let Some(rate) = pool.client_policy.rate_limit {
         // Only accepted connections count, so a client that exceeds the limit is still served at
         // the allowed rate.
         let _ = write!(
@@ -115,7 +115,7 @@ fn render_access_log(out: &mut String, pool: &Pool) {
 }
 
 fn render_backend(out: &mut String, pool: &Pool, files: &PoolPaths, servers: &HaproxyServers) {
-    if pool.clients.rate_limit.is_some() {
+    if pool.client_policy.rate_limit.is_some() {
         // The frontends of all VIPs of the service share this table.
         let _ = writeln!(out, "backend {}\n  {RATE_LIMIT_STICK_TABLE}", rate_table_name(pool));
     }

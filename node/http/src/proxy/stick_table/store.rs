@@ -17,9 +17,9 @@ use super::MAX_CLIENTS;
 pub(super) const MAX_ENTRIES_PER_RESPONSE: usize = 8192;
 /// A persistence entry is synchronised again when its expiry has advanced by the timeout divided by
 /// this number. A busy client therefore does not cause a message for each connection.
-const REFRESH_DIVISOR: u32 = 16;
+const RESYNCS_PER_TIMEOUT: u32 = 16;
 /// A persistence entry is always synchronised again if its expiry has advanced by more than this.
-const MAX_REFRESH_STEP: Duration = Duration::from_secs(10);
+const MAX_UNSYNCED_EXPIRY_DRIFT: Duration = Duration::from_secs(10);
 
 /// A persistence entry, which assigns one client to a HAProxy server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -160,7 +160,7 @@ impl PersistenceStore {
         let (mut tables, now) = (self.lock(), Instant::now());
         let StoredTables { sequence, by_service } = &mut *tables;
         let Some(table) = by_service.get_mut(&service) else { return };
-        let refresh_step = (table.timeout / REFRESH_DIVISOR).min(MAX_REFRESH_STEP);
+        let refresh_step = (table.timeout / RESYNCS_PER_TIMEOUT).min(MAX_UNSYNCED_EXPIRY_DRIFT);
         for (client, new) in entries.filter(|(_, new)| new.expires_at > now) {
             let new = new.with_expiry_capped(now + table.timeout);
             let known =

@@ -20,16 +20,16 @@ use tokio::task::JoinHandle;
 
 use super::store::{EntrySource, MAX_ENTRIES_PER_RESPONSE, PendingWrite, StickyClientEntry};
 use super::{PersistenceStore, SourcePersistence, table_name};
-use crate::proxy::control;
-use crate::proxy::counts::ProxyStatistics;
 use crate::proxy::model::ProxyModel;
+use crate::proxy::runtime_api;
 use crate::proxy::servers::{HaproxyServers, PoolPaths};
+use crate::proxy::statistics::ProxyStatistics;
 
 /// The shortest interval between two reads of a stick table, and between two queries to a peer.
 const SYNC_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after reading all stick tables is at least this multiple of the time that it took,
 /// which bounds the CPU time for large tables.
-const READ_PAUSE_FACTOR: u32 = 10;
+const IDLE_TO_READ_TIME_RATIO: u32 = 10;
 /// The time budget for reading stick tables in one tick of the supervisor.
 const READ_TIME_PER_TICK: Duration = Duration::from_millis(20);
 /// Maximum number of persistence entries that one tick of the supervisor writes to HAProxy.
@@ -46,20 +46,20 @@ pub struct StickTableSync {
     read_time: Duration,
     next_round_at: Instant,
     /// The stick tables of the running HAProxy process, by service name.
-    tables: BTreeMap<String, ProcessTable>,
-    peers: BTreeMap<NodeId, PeerProgress>,
+    tables: BTreeMap<String, ProcessStickTable>,
+    peers: BTreeMap<NodeId, PeerSyncProgress>,
     next_pull_at: Instant,
 }
 
 /// The stick table of one service in the running process.
-struct ProcessTable {
+struct ProcessStickTable {
     /// The path of the map that routes known clients while the table is incomplete.
     client_map: Option<String>,
     is_filled: bool,
 }
 
 #[derive(Default)]
-struct PeerProgress {
+struct PeerSyncProgress {
     /// The peer's session ID, and the sequence number up to which its changes have been merged.
     position: Arc<Mutex<PersistenceQuery>>,
     task: Option<JoinHandle<()>>,
@@ -83,7 +83,8 @@ impl StickTableSync {
     /// Adopts the settings of the proxied services.
     pub fn update_services(&mut self, services: &[Arc<ServiceState>]) {
         let with_persistence = services.iter().filter_map(|service| {
-            let timeout = Duration::from_millis(SourcePersistence::of(&service.config)?.timeout_ms.into());
+            let timeout =
+                Duration::from_millis(SourcePersistence::from_service(&service.config)?.timeout_ms.into());
             Some((service.config.name.clone(), (service.id.0, timeout)))
         });
         let services: BTreeMap<_, _> = with_persistence.collect();
@@ -135,7 +136,7 @@ impl StickTableSync {
                 self.read_table(socket, &service);
             }
             self.read_time += started.elapsed();
-            self.next_round_at = Instant::now() + SYNC_INTERVAL.max(self.read_time * READ_PAUSE_FACTOR);
+            self.next_round_at = Instant::now() + SYNC_INTERVAL.max(self.read_time * IDLE_TO_READ_TIME_RATIO);
         }
         self.write_pending(socket);
     }
@@ -173,15 +174,17 @@ impl StickTableSync {
             commands.extend(clients.lines().map(|client| format!("add map {map} {client}")));
         }
         // A process that does not respond routes no requests either.
-        let _ = control::execute_unchecked(socket, commands);
+        let _ = runtime_api::execute_unchecked(socket, commands);
     }
 
     /// Schedules all persistence entries to be written to a HAProxy process that has just started
     /// with `model`.
-    pub fn fill_new_process(&mut self, model: &ProxyModel, locations: &[PoolPaths]) {
+    pub fn queue_entries_for_new_process(&mut self, model: &ProxyModel, locations: &[PoolPaths]) {
         let pools = model.pools.iter().zip(locations).filter(|(pool, _)| pool.persistence.is_some());
-        let table =
-            |files: &PoolPaths| ProcessTable { client_map: files.persistence_map.clone(), is_filled: false };
+        let table = |files: &PoolPaths| ProcessStickTable {
+            client_map: files.persistence_map.clone(),
+            is_filled: false,
+        };
         self.tables = pools.map(|(pool, files)| (pool.name.clone(), table(files))).collect();
         self.store().mark_all_pending();
     }
@@ -204,7 +207,7 @@ impl StickTableSync {
             self.store().merge(id, entries, source);
         };
         let show = |filter: &str| {
-            control::query(socket, &format!("show table {table} {filter}")).unwrap_or_default()
+            runtime_api::query(socket, &format!("show table {table} {filter}")).unwrap_or_default()
         };
         merge(&show("data.conn_cnt gt 0"), EntrySource::RunningProcess, true);
         // Connections that were opened before the daemon wrote a persistence entry keep the entry
@@ -243,7 +246,7 @@ impl StickTableSync {
             }
         }
         // A process that does not respond is replaced, and its successor gets all entries.
-        let _ = control::execute_unchecked(socket, commands);
+        let _ = runtime_api::execute_unchecked(socket, commands);
     }
 }
 

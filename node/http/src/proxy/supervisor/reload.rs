@@ -16,14 +16,14 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::{RunningProxy, SupervisorThread};
-use crate::proxy::config::raw;
+use crate::proxy::config::custom_lines;
 use crate::proxy::files::ProxyFiles;
-use crate::proxy::installed::InstalledFiles;
 use crate::proxy::launch::{self, ListenSockets, StartingProcess};
-use crate::proxy::live::ChallengeResponses;
 use crate::proxy::model::{ProxyModel, SuspensionReason};
 use crate::proxy::process::HaproxyProcess;
+use crate::proxy::runtime_certificates::ChallengeResponses;
 use crate::proxy::servers::{HaproxyServers, RuntimeServers};
+use crate::proxy::upgrade_detection::HaproxyBinarySnapshot;
 use crate::proxy::{check, hash_cost};
 
 /// The supervisor thread waits for a starting HAProxy process only if computing the password hashes
@@ -184,7 +184,7 @@ impl SupervisorThread {
             self.stick_tables.read_all_tables(&running.runtime_api_socket);
             self.stick_tables.prepare_for_stop(&running.runtime_api_socket, &servers);
         }
-        self.stick_tables.fill_new_process(&model, &pools);
+        self.stick_tables.queue_entries_for_new_process(&model, &pools);
         self.replace_process(Some(RunningProxy {
             process,
             runtime_api_socket: control,
@@ -194,7 +194,7 @@ impl SupervisorThread {
             model: Some(model).filter(|_| !is_interim),
             has_suspended_auth_services: is_interim,
             pinged_at: Instant::now(),
-            installed: InstalledFiles::snapshot(),
+            binary_snapshot: HaproxyBinarySnapshot::snapshot(),
         }));
         self.retry_at = None;
         self.down_since = None;
@@ -222,7 +222,7 @@ impl SupervisorThread {
 fn services_with_invalid_lines(model: &ProxyModel) -> BTreeSet<String> {
     let mut invalid = BTreeSet::new();
     for pool in &model.pools {
-        for (line, result) in raw::translate_custom_lines(&pool.http.haproxy).iter().enumerate() {
+        for (line, result) in custom_lines::translate_custom_lines(&pool.http.haproxy).iter().enumerate() {
             if let Err(reason) = result {
                 warn_of_invalid_line(&pool.name, line, reason);
                 invalid.insert(pool.name.clone());
@@ -237,7 +237,7 @@ fn services_with_invalid_lines(model: &ProxyModel) -> BTreeSet<String> {
 fn exclude_services(model: &ProxyModel, invalid: &mut BTreeSet<String>) -> bool {
     let pools: Vec<_> = model.pools.iter().filter(|pool| !invalid.contains(&pool.name)).collect();
     let lines: Vec<&[String]> = pools.iter().map(|pool| pool.http.haproxy.as_slice()).collect();
-    let found = raw::invalid_lines(&lines).unwrap_or_default();
+    let found = custom_lines::invalid_lines(&lines).unwrap_or_default();
     for line in &found {
         let name = &pools[line.service_index].name;
         warn_of_invalid_line(name, line.line_index, &line.reason);

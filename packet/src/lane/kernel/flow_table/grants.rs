@@ -8,7 +8,7 @@
 use std::mem::offset_of;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::table::{FlowTable, GrantAccounting};
+use super::table::{CpuCellGrantAccounting, FlowTable};
 use crate::lane::kernel::abi::{Grant, MAX_RESERVED_CELLS_PER_CPU, Tally};
 
 impl FlowTable {
@@ -46,7 +46,7 @@ impl FlowTable {
 
     /// Queues the flow table cells that a CPU has abandoned for deferred freeing. Returns the
     /// number of cells that the CPU had used when the call started.
-    fn reclaim_abandoned_cells(&self, cpu: u32, seen: &GrantAccounting) -> u64 {
+    fn reclaim_abandoned_cells(&self, cpu: u32, seen: &CpuCellGrantAccounting) -> u64 {
         // The order matters: the eBPF program increments `abandoned_cells` before `taken`, so every
         // abandoned cell below `taken` is already counted.
         let taken = self.cells_used_by_cpu(cpu);

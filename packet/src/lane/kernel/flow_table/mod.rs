@@ -2,18 +2,18 @@
 //! sync.
 
 mod background;
+mod cache_entries;
+pub(crate) mod cache_size;
 mod deferred_free;
 pub(crate) mod flow_cache;
 pub(crate) mod flow_events;
 mod grants;
-mod growing;
+mod growth;
+pub(crate) mod growth_stage;
 mod index;
 pub(crate) mod pool;
-mod shortcut;
-pub(crate) mod shortcut_lines;
-pub(crate) mod stage;
 pub(crate) mod table;
 
 pub use self::flow_cache::FlowMirror;
 pub use self::flow_events::FlowEventConsumer;
-pub use self::stage::GrowthStatus;
+pub use self::growth_stage::GrowthStatus;

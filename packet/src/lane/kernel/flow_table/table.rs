@@ -32,11 +32,11 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use super::cache_size::FlowCacheSize;
 use super::deferred_free::DeferredFreeList;
+use super::growth_stage::{GrowthAllocation, GrowthStage};
 use super::index::{FlowIndex, encode_slot};
 use super::pool::{FlowPoolBlock, OuterMaps, blocks_needed};
-use super::shortcut_lines::FlowCacheSize;
-use super::stage::{GrowthAllocation, GrowthStage};
 use crate::flow::BackendKey;
 use crate::lane::kernel::abi::{
     self, ABANDONED_CELL, Config, FLOW_HASH_KEY_COUNT, FLOWS_PER_BLOCK, FlowCell, FlowKey, Grant, Line,
@@ -61,7 +61,7 @@ pub(crate) struct FlowTable {
     pub(crate) cpu_counters: Arc<MappedArray<Tally>>,
     pub(crate) cell_grants: MappedArray<Grant>,
     /// For each CPU, how many of its reserved cells and new flows user space has processed.
-    pub(crate) grant_accounting: Vec<GrantAccounting>,
+    pub(crate) grant_accounting: Vec<CpuCellGrantAccounting>,
     hash_secrets: [u64; FLOW_HASH_KEY_COUNT],
     /// The maximum capacity in flows.
     pub(crate) max_capacity: u32,
@@ -239,7 +239,7 @@ impl FlowTable {
             .first()
             .ok_or_else(|| io::Error::other("no memory was allocated for the eBPF flow table"))?;
         let deferred = DeferredFreeList::new(Arc::clone(&outer), first.map_fd.try_clone()?);
-        let seen = (0..grants.len()).map(|_| GrantAccounting::default()).collect();
+        let seen = (0..grants.len()).map(|_| CpuCellGrantAccounting::default()).collect();
         let table = FlowTable {
             outer_maps: outer,
             inner: Mutex::new(FlowTableState {
@@ -338,7 +338,7 @@ impl FlowTable {
         };
         let mut inner = self.lock_state();
         if let Some(number) =
-            self.find_after_insertion(|| inner.find_by_client_tuple(flow.client_hash, &key, None))
+            self.find_after_concurrent_insert(|| inner.find_by_client_tuple(flow.client_hash, &key, None))
         {
             let is = |f: &FlowCell| {
                 (f.backend, f.flags & abi::FLOW_BOUND, f.snat, f.snat_port, f.reply_hash, f.protocol)
@@ -355,7 +355,7 @@ impl FlowTable {
         }
         let reply = reply_tuple.zip(reply_hash);
         let taken = reply.and_then(|(tuple, hash)| {
-            self.find_after_insertion(|| inner.find_by_reply_tuple(hash, tuple, None))
+            self.find_after_concurrent_insert(|| inner.find_by_reply_tuple(hash, tuple, None))
         });
         let reserved =
             taken.filter(|number| inner.read_cell(*number).is_some_and(|there| there.service == NOBODY));
@@ -374,14 +374,14 @@ impl FlowTable {
         }
         self.insert_tuple(&mut inner, flow.client_hash, number)?;
         // Remove any flow that the eBPF program has concurrently inserted with the same tuples.
-        if let Some(other) =
-            self.find_after_insertion(|| inner.find_by_client_tuple(flow.client_hash, &key, Some(number)))
+        if let Some(other) = self
+            .find_after_concurrent_insert(|| inner.find_by_client_tuple(flow.client_hash, &key, Some(number)))
         {
             inner.remove(other);
         }
         if let Some((tuple, hash)) = reply
             && let Some(other) =
-                self.find_after_insertion(|| inner.find_by_reply_tuple(hash, tuple, Some(number)))
+                self.find_after_concurrent_insert(|| inner.find_by_reply_tuple(hash, tuple, Some(number)))
         {
             inner.remove(other);
         }
@@ -419,7 +419,7 @@ impl FlowTable {
 
     /// Returns the result of `find` once the eBPF program is no longer inserting that cell. The
     /// wait takes less than a microsecond unless the inserting CPU is preempted.
-    fn find_after_insertion(&self, find: impl Fn() -> Option<u32>) -> Option<u32> {
+    fn find_after_concurrent_insert(&self, find: impl Fn() -> Option<u32>) -> Option<u32> {
         loop {
             let number = find()?;
             // Search again, because the eBPF program may have abandoned the cell since the first
@@ -484,13 +484,17 @@ impl FlowTable {
     pub(crate) fn remove(&self, client: Option<&FlowKey>, reply_tuple: Option<&BackendKey>) -> bool {
         let mut inner = self.lock_state();
         let of_client = client.and_then(|key| {
-            self.find_after_insertion(|| inner.find_by_client_tuple(self.client_tuple_hash(key), key, None))
+            self.find_after_concurrent_insert(|| {
+                inner.find_by_client_tuple(self.client_tuple_hash(key), key, None)
+            })
         });
         if let Some(number) = of_client {
             inner.remove(number);
         }
         let answered = reply_tuple.and_then(|tuple| {
-            self.find_after_insertion(|| inner.find_by_reply_tuple(self.reply_tuple_hash(tuple), tuple, None))
+            self.find_after_concurrent_insert(|| {
+                inner.find_by_reply_tuple(self.reply_tuple_hash(tuple), tuple, None)
+            })
         });
         if let Some(number) = answered {
             inner.remove(number);
@@ -564,7 +568,7 @@ pub(crate) fn table_full_error() -> io::Error {
 
 /// Records how many of one CPU's new flows and reserved cells user space has processed.
 #[derive(Debug, Default)]
-pub(crate) struct GrantAccounting {
+pub(crate) struct CpuCellGrantAccounting {
     /// The number of the CPU's new flows that the engine has received.
     pub(crate) acknowledged_flows: AtomicU64,
     /// The number of the CPU's used cells that user space has examined. `abandoned_cells` counts
@@ -649,7 +653,7 @@ mod tests {
         let table = kernel.maps().flow_table();
         let lookups = std::cell::Cell::new(0);
         let find = || (lookups.replace(lookups.get() + 1) == 0).then_some(7);
-        assert_eq!(table.find_after_insertion(find), None);
+        assert_eq!(table.find_after_concurrent_insert(find), None);
     }
 
     /// The engine must not take over a cell while the eBPF program is still creating a flow in it.

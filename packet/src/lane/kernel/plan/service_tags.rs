@@ -4,7 +4,7 @@ use std::collections::{HashMap, VecDeque};
 
 use super::snat_sources::SnatPool;
 use crate::lane::kernel::abi::SERVICE_TAG_COUNT;
-use crate::lane::kernel::flow_table::shortcut_lines::{MAX_CACHE_ENTRY_AGE, cache_lifetime_log2};
+use crate::lane::kernel::flow_table::cache_size::{MAX_CACHE_ENTRY_AGE, cache_lifetime_log2};
 use crate::plan::Mode;
 use crate::tables::Service;
 use crate::time::BootTime;

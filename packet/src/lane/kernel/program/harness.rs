@@ -20,7 +20,7 @@ static HARNESS_OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR
 #[derive(Debug)]
 pub struct Harness {
     ebpf: Ebpf,
-    bench: MappedArray<Bench>,
+    benchmark_config_map: MappedArray<Bench>,
     measured_program_map: OwnedFd,
     _idle_attachment: Option<IdleAttachment>,
 }
@@ -74,7 +74,12 @@ impl Harness {
         };
         let bench = mmap_array(&open("bench")?, 1)?;
         let measured = open("measured")?;
-        let mut harness = Harness { ebpf, bench, measured_program_map: measured, _idle_attachment: None };
+        let mut harness = Harness {
+            ebpf,
+            benchmark_config_map: bench,
+            measured_program_map: measured,
+            _idle_attachment: None,
+        };
         harness._idle_attachment = match IdleAttachment::new(
             harness.program("vary").map_err(EbpfError::map_access("open the helper program \"vary\""))?,
         ) {
@@ -113,7 +118,7 @@ impl Harness {
     /// # Errors
     /// The bpf(2) call failed.
     pub fn configure_benchmark(&self, program: BorrowedFd<'_>, bench: &Bench) -> io::Result<()> {
-        self.bench.write(0, bench);
+        self.benchmark_config_map.write(0, bench);
         sys::update_map_entry(self.measured_program_map.as_fd(), &0u32, &program.as_raw_fd(), 0)
     }
 }

@@ -1,0 +1,438 @@
+//! Standalone mode (`solo`): decides when one node of a pair without a witness continues alone, and
+//! how its peer yields afterwards. The last survivor of a larger cluster does the same when an
+//! operator forces it. [`crate::pair`] and `docs/internals/solo.md` give the reasoning.
+//!
+//! ```text
+//!           peer exited, or peer unreachable                 a higher timeline
+//!           and network probed, or forced                    echoes this node's heartbeat
+//!   paired ─────────────────────────────────▶ standalone ───────────────────────┐
+//!     ▲                                           │ peer is a voter again       ▼
+//!     │◀──────────────────────────────────────────┘                 save orphaned changes
+//!     │         admitted, caught up, promoted                                   │
+//!     └─────────────────────────────────────────── empty store, new Raft id ◀───┘
+//! ```
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use komainu_proto::domain::{NodeId, Role};
+use raft::eraftpb::{ConfChange, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType, HardState};
+
+use super::api::{Output, RequestError};
+use super::pair_status::PairStatus;
+use super::replica::Replica;
+use crate::lease::LeaseCore;
+use crate::pair::{self, MAX_PROBE_AGE, OrphanedChanges, PEER_BOOT_TIMEOUT, PairPolicy, ProbeResult};
+use crate::raft::RaftId;
+use crate::state::{Member, Revision};
+use crate::time::Instant;
+
+/// How long a peer must send heartbeats with an empty store before its old store is considered
+/// lost.
+const NEW_STORE_SETTLE_TIME: Duration = Duration::from_millis(500);
+/// Delay before retrying to save the orphaned changes.
+const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The state of entering, resuming or leaving standalone mode.
+#[derive(Debug, Default)]
+pub(super) struct StandaloneTracker {
+    /// The latest result of probing the service network.
+    last_probe: Option<ProbeResult>,
+    /// Whether probing of the service network is switched on.
+    is_probing: bool,
+    /// The sequence number of the disk write that starts a new log history (timeline). The node
+    /// does nothing in that timeline until the write is on disk.
+    pub(super) timeline_write_seq: u64,
+    /// The new log history (timeline) that starts when the write `timeline_write_seq` is on disk.
+    pending_timeline: Option<u64>,
+    /// Whether this process has established that no other machine answers for the cluster's
+    /// addresses.
+    addresses_unclaimed: bool,
+    /// Whether this node has just entered standalone mode, and so can start an election without
+    /// waiting for a leader.
+    pub(super) campaign_immediately: bool,
+    /// Whether this node has discarded its store and has not joined a cluster since. The next write
+    /// must then include its new Raft id.
+    pub(super) awaits_rejoin: bool,
+    /// `Ok` while the orphaned changes are being saved, or `Err` with the time when saving them
+    /// failed.
+    orphan_save_state: Option<Result<(), Instant>>,
+}
+
+/// A switch into or out of standalone mode that the caller must perform.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum StandaloneTransition {
+    /// Enter standalone mode.
+    Enter,
+    /// Discard the store and join the node whose log history continues.
+    Rejoin,
+}
+
+impl StandaloneTracker {
+    /// Returns the state of a node that has just discarded its log history in favour of another
+    /// node's. `base_write` is the write that empties its store.
+    pub(super) fn after_discarding_log(base_write: u64) -> Self {
+        StandaloneTracker {
+            awaits_rejoin: true,
+            timeline_write_seq: base_write,
+            ..StandaloneTracker::default()
+        }
+    }
+
+    /// Prepares to start `timeline`. No message or heartbeat of the timeline is sent until
+    /// `base_write` is on disk. Otherwise the next process could start the same timeline with
+    /// different contents after a crash.
+    pub(super) fn prepare_timeline(&mut self, timeline: u64, base_write: u64) {
+        self.timeline_write_seq = base_write;
+        self.addresses_unclaimed = true;
+        self.campaign_immediately = true;
+        self.pending_timeline = Some(timeline);
+    }
+
+    /// Removes and returns the pending timeline if its first write is on disk. `persisted` is the
+    /// sequence number of the newest completed write.
+    pub(super) fn take_persisted_timeline(&mut self, persisted: u64) -> Option<u64> {
+        self.pending_timeline.take_if(|_| persisted >= self.timeline_write_seq)
+    }
+
+    /// Returns this node's view of its peers with regard to standalone mode, for display.
+    pub(super) fn pair_status(&self, replica: &Replica) -> PairStatus {
+        let is_pair = pair_peer(replica).is_some();
+        let others = nodes_to_exclude_when_forced(replica);
+        let lease_core = replica.lock_lease_core();
+        let shortest = others.as_ref().ok().and_then(|all| most_recently_heard(replica, &lease_core, all));
+        let unreachable_time = shortest.and_then(|(_, unreachable_time)| unreachable_time);
+        let unreachable_time =
+            unreachable_time.filter(|s| *s >= pair::peer_loss_timeout(&replica.config.timing));
+        let (peer, others) = match others {
+            Ok(all) => (
+                Ok(shortest.map_or(replica.raft_id, |(id, _)| id).node()),
+                all.into_iter().map(RaftId::node).collect(),
+            ),
+            Err(why) => (Err(why), Vec::new()),
+        };
+        PairStatus {
+            policy: replica.config.pair_policy,
+            is_pair,
+            peer,
+            other_nodes: others,
+            unreachable_for: unreachable_time,
+            last_probe: self.last_probe,
+        }
+    }
+
+    /// Records a result of the probe that [`Output::ProbeServiceNetwork`] started.
+    pub(super) fn record_probe(&mut self, probe: ProbeResult) {
+        self.last_probe = Some(probe);
+    }
+
+    /// Records that saving the orphaned changes failed.
+    pub(super) fn record_save_failure(&mut self, now: Instant) {
+        self.orphan_save_state = Some(Err(now));
+    }
+
+    /// Steps down in favour of another node's log history if necessary, starts or stops probing the
+    /// service network, and decides whether to enter standalone mode.
+    pub(super) fn next_transition(&mut self, replica: &mut Replica) -> Option<StandaloneTransition> {
+        let yields_to = replica.lock_lease_core().yield_target();
+        if let Some((to, to_timeline)) = yields_to {
+            return self.yield_to_timeline(replica, to, to_timeline);
+        }
+        let heard = self
+            .last_probe
+            .filter(|s| s.request_sent && replica.now.monotonic.duration_since(s.ended_at) <= MAX_PROBE_AGE);
+        if self.must_probe_before_resuming(replica) && heard.is_some_and(|s| s.claimed_address.is_none()) {
+            self.addresses_unclaimed = true;
+        }
+        let peer = peer_to_exclude(replica);
+        let needs_probe =
+            self.must_probe_before_resuming(replica) || peer.is_some_and(|peer| should_probe(replica, peer));
+        if needs_probe != self.is_probing {
+            self.is_probing = needs_probe;
+            replica.outputs.push_back(Output::ProbeServiceNetwork { enabled: needs_probe });
+        }
+        if !peer.is_some_and(|peer| self.may_enter_standalone(replica, peer)) {
+            return None;
+        }
+        if std::mem::take(&mut self.is_probing) {
+            replica.outputs.push_back(Output::ProbeServiceNetwork { enabled: false });
+        }
+        Some(StandaloneTransition::Enter)
+    }
+
+    /// Returns whether this process has restarted in standalone mode and must probe the service
+    /// network before it leads. The peer may have entered standalone mode in the meantime, and its
+    /// heartbeats may not get through, for example if the two nodes have different secrets.
+    pub(super) fn must_probe_before_resuming(&self, replica: &Replica) -> bool {
+        let solo = replica.state.solo.as_ref().is_some_and(|solo| solo.node == replica.raft_id.node());
+        // A witness answers for no addresses and has no service network to probe.
+        solo && replica.config.identity.role == Role::Balancer
+            && replica.conf_state.voters == [replica.raft_id.0]
+            && !self.addresses_unclaimed
+    }
+
+    /// Returns whether this node may enter standalone mode.
+    ///
+    /// Safety: the probe must have begun after this node's promise and leader lease expired. By
+    /// then the peer holds no lease under the shared configuration, because its leader lease needs
+    /// this node's acknowledgement, and a grant from this node ends with this node's leader lease.
+    /// So if the gateway responds and no machine answers for a VIP, the peer is not serving on this
+    /// network.
+    fn may_enter_standalone(&self, replica: &Replica, peer: RaftId) -> bool {
+        let now = replica.now.monotonic;
+        let lease_core = replica.lock_lease_core();
+        if peer_has_exited(replica, &lease_core, peer) {
+            return lease_core.may_vote(now);
+        }
+        let Some(s) = self.last_probe.filter(|s| now.duration_since(s.ended_at) <= MAX_PROBE_AGE) else {
+            return false;
+        };
+        let Some(unreachable_time) = unreachable_for(replica, &lease_core, peer) else { return false };
+        let unreachable_before_probe = unreachable_time.checked_sub(now.duration_since(s.started_at));
+        unreachable_time >= pair::peer_loss_timeout(&replica.config.timing)
+            && unreachable_before_probe
+                .is_some_and(|before| before >= pair::probe_delay(&replica.config.timing))
+            && lease_core.may_vote(now)
+            && s.started_at >= lease_core.no_vote_period_ends_at()
+            && s.gateway_responded == Some(true)
+            && s.claimed_address.is_none()
+    }
+
+    /// Abandons this node's log history (timeline) in favour of another node's. First saves any
+    /// configuration changes that the other node lacks, and then asks the caller to discard the
+    /// store.
+    fn yield_to_timeline(
+        &mut self,
+        replica: &mut Replica,
+        to: NodeId,
+        to_timeline: u64,
+    ) -> Option<StandaloneTransition> {
+        match self.orphan_save_state {
+            Some(Ok(())) => return None,
+            Some(Err(at)) if replica.now.monotonic.duration_since(at) < SAVE_RETRY_INTERVAL => return None,
+            _ => {}
+        }
+        // If an operator forced the other node into standalone mode, the remaining nodes may have
+        // formed a majority and made changes without it.
+        let others_may_have_changes =
+            replica.conf_state.voters.len() > 2 && !replica.lock_lease_core().is_store_outdated();
+        if replica.state.solo.is_none() && !others_may_have_changes {
+            return Some(StandaloneTransition::Rejoin);
+        }
+        // After a restart, the end of the log may contain acknowledged changes that are not applied
+        // yet.
+        let state = replica.state_with_unapplied();
+        let base = state.solo.as_ref().filter(|s| s.has_operator_changes).map(|solo| solo.revision);
+        if base.is_none() && !others_may_have_changes {
+            return Some(StandaloneTransition::Rejoin);
+        }
+        self.orphan_save_state = Some(Ok(()));
+        let since = |r: &&Arc<Revision>| base.is_some_and(|base| r.revision > base);
+        let changes = state.history.iter().filter(since).cloned().collect();
+        replica.outputs.push_back(Output::OrphanedChanges(Box::new(OrphanedChanges {
+            timeline: state.timeline,
+            surviving_node: to,
+            surviving_timeline: to_timeline,
+            base_revision: base,
+            changes,
+            document: state.export_document(),
+        })));
+        None
+    }
+}
+
+/// Returns the next time at which an unreachable peer may trigger a probe or standalone mode.
+pub(super) fn next_standalone_check_at(replica: &Replica, lease_core: &LeaseCore) -> Option<Instant> {
+    if replica.conf_state.voters.len() != 2 {
+        return None;
+    }
+    let peer = pair_peer(replica)?;
+    if replica.config.pair_policy != PairPolicy::Availability
+        && !has_stopped_cleanly(replica, lease_core, peer)
+    {
+        return None;
+    }
+    let heard = lease_core.last_heartbeat_at(peer.node())?;
+    let timing = &replica.config.timing;
+    let [probe_at, peer_lost_at] =
+        [pair::probe_delay(timing), pair::peer_loss_timeout(timing)].map(|d| heard.saturating_add(d));
+    let due = [lease_core.no_vote_period_ends_at(), probe_at, peer_lost_at];
+    due.into_iter().filter(|at| *at > replica.now.monotonic).min()
+}
+
+/// Checks whether an operator may force this node into standalone mode.
+///
+/// # Errors
+/// Fails if there are no other nodes, if one of them still sends heartbeats, if this node's promise
+/// not to vote has not expired, or if the store has failed.
+pub(super) fn check_force_allowed(replica: &Replica) -> Result<(), RequestError> {
+    let others = nodes_to_exclude_when_forced(replica).map_err(RequestError::InvalidState)?;
+    let (last, free) = {
+        let lease_core = replica.lock_lease_core();
+        (most_recently_heard(replica, &lease_core, &others), lease_core.may_vote(replica.now.monotonic))
+    };
+    if let Some((id, unreachable_time)) = last
+        && unreachable_time.is_none_or(|s| s < pair::peer_loss_timeout(&replica.config.timing))
+    {
+        let member = replica.state.member(id.node()).map(|m| m.node.name.clone());
+        let name = member.unwrap_or_else(|| format!("node {}", id.node().0));
+        return Err(RequestError::InvalidState(format!(
+            "{name} is reachable, or was a moment ago: standalone mode can be forced only when all other nodes are unreachable on every path"
+        )));
+    }
+    if !free || replica.pending_writes.has_failed() { Err(RequestError::Busy) } else { Ok(()) }
+}
+
+/// Starts a new timeline in the replica's state, with this node as the only voter. Returns the
+/// timeline and this node's new Raft id.
+///
+/// The whole log is included. Every entry that a pair has committed is on both disks, even if this
+/// node does not know that it is committed.
+pub(super) fn start_timeline_in_state(replica: &mut Replica, who: &str) -> (u64, RaftId) {
+    let voters: BTreeSet<NodeId> = replica.voters().map(RaftId::node).collect();
+    let mut state = replica.state_with_unapplied();
+    let known = replica.raft.raft.term.max(replica.lock_lease_core().term()).max(state.timeline);
+    let node = replica.raft_id.node();
+    let place = voters.iter().take_while(|id| **id < node).count();
+    let timeline = pair::standalone_term(known, place as u64, voters.len() as u64);
+    let me = RaftId::new(node, replica.derive_incarnation(timeline));
+    let member = Member { raft_id: me.0, node: replica.config.identity.clone(), voter: true };
+    state.enter_standalone(timeline, member, who, replica.now.wall_ms);
+    tracing::warn!(timeline, who, ?voters, "this node enters standalone mode");
+    replica.conf_state = ConfState { voters: vec![me.0], ..ConfState::default() };
+    replica.hard_state = HardState { term: timeline - 1, vote: raft::INVALID_ID, commit: state.index };
+    replica.state = Arc::new(state);
+    (timeline, me)
+}
+
+/// Returns whether the service network should be probed for an unreachable peer. Until this node's
+/// promise not to vote has expired, the peer may legitimately own a group and answer for it. No
+/// probe is needed if the peer's process is known to have exited.
+fn should_probe(replica: &Replica, peer: RaftId) -> bool {
+    let lease_core = replica.lock_lease_core();
+    let unreachable_time = unreachable_for(replica, &lease_core, peer);
+    unreachable_time.is_some_and(|s| s >= pair::probe_delay(&replica.config.timing))
+        && replica.now.monotonic >= lease_core.no_vote_period_ends_at()
+        && !peer_has_exited(replica, &lease_core, peer)
+}
+
+/// Returns the only peer, if the policy lets this node continue without it automatically. Under
+/// `safety`, the peer must have shut down cleanly: its process has exited, and its next process
+/// cannot own anything without this node.
+fn peer_to_exclude(replica: &Replica) -> Option<RaftId> {
+    let peer = pair_peer(replica).filter(|_| !replica.pending_writes.has_failed())?;
+    let may = match replica.config.pair_policy {
+        PairPolicy::Availability => true,
+        PairPolicy::Safety => {
+            let lease_core = replica.lock_lease_core();
+            !lease_core.is_stepping_down() && has_stopped_cleanly(replica, &lease_core, peer)
+        }
+    };
+    may.then_some(peer)
+}
+
+fn has_stopped_cleanly(replica: &Replica, lease_core: &LeaseCore, peer: RaftId) -> bool {
+    peer_has_exited(replica, lease_core, peer)
+        && lease_core.peer(peer.node()).is_some_and(|p| p.stepping_down)
+}
+
+/// Returns whether the peer's process has certainly exited, and so recently that its next process
+/// cannot own anything yet. A new process needs this node's acknowledgements until it has waited
+/// for [`PEER_BOOT_TIMEOUT`].
+fn peer_has_exited(replica: &Replica, lease_core: &LeaseCore, peer: RaftId) -> bool {
+    let node = peer.node();
+    lease_core.has_died(node)
+        && lease_core
+            .last_heartbeat_at(node)
+            .is_some_and(|at| replica.now.monotonic.duration_since(at) < pair::DEATH_NOTICE_VALIDITY)
+}
+
+/// Returns how long a voter has been unreachable, or `None` if it is too early to tell.
+fn unreachable_for(replica: &Replica, lease_core: &LeaseCore, peer: RaftId) -> Option<Duration> {
+    let now = replica.now.monotonic;
+    let node = peer.node();
+    let peer_loss_timeout = pair::peer_loss_timeout(&replica.config.timing);
+    if let Some(p) = lease_core.peer(node).filter(|p| p.alive && p.cluster_id == 0 && p.raft_id != peer) {
+        // The peer has returned with an empty store, so its old Raft id can never vote again.
+        return Some(p.alive_for).filter(|steady| *steady >= NEW_STORE_SETTLE_TIME);
+    }
+    match lease_core.last_heartbeat_at(node) {
+        // The peer's process is known to have exited, so count the timeout as already elapsed.
+        Some(at) if lease_core.has_died(node) => Some(now.duration_since(at) + peer_loss_timeout),
+        Some(at) => Some(now.duration_since(at)),
+        None => {
+            Some(now.duration_since(replica.started_at).checked_sub(PEER_BOOT_TIMEOUT)? + peer_loss_timeout)
+        }
+    }
+}
+
+/// Returns the nodes that this node would continue without in standalone mode, or the reason why
+/// standalone mode cannot be forced. Learners are included, because they may have changes that this
+/// node lacks.
+fn nodes_to_exclude_when_forced(replica: &Replica) -> Result<Vec<RaftId>, String> {
+    if replica.cluster_id == 0 {
+        return Err("this node does not belong to a cluster yet".to_owned());
+    }
+    if !replica.conf_state.voters.contains(&replica.raft_id.0) {
+        return Err("this node is not a voter yet: it is waiting for the leader to promote it".to_owned());
+    }
+    if replica.conf_state.voters.len() == 1 {
+        return Err("this node is already the only voter".to_owned());
+    }
+    Ok(replica.members().filter(|id| id.node() != replica.raft_id.node()).collect())
+}
+
+/// Returns the node in `nodes` whose heartbeat arrived last, and how long it has been unreachable.
+/// See [`unreachable_for`].
+fn most_recently_heard(
+    replica: &Replica,
+    lease_core: &LeaseCore,
+    nodes: &[RaftId],
+) -> Option<(RaftId, Option<Duration>)> {
+    nodes
+        .iter()
+        .map(|id| (*id, unreachable_for(replica, lease_core, *id)))
+        .min_by_key(|(_, unreachable_time)| *unreachable_time)
+}
+
+/// Returns the other voter if the cluster consists of exactly two balancers.
+fn pair_peer(replica: &Replica) -> Option<RaftId> {
+    let me = replica.raft_id.node();
+    if replica.cluster_id == 0
+        || replica.config.identity.role != Role::Balancer
+        || !replica.conf_state.voters.contains(&replica.raft_id.0)
+        || replica.conf_state.voters.len() != 2
+    {
+        return None;
+    }
+    let peer = replica.voters().find(|v| *v != replica.raft_id)?;
+    // A node that has only been asked to join does not count. Both voters would have to agree to
+    // add it, so the change would be in this node's log.
+    let members = replica.state.members.iter().map(|m| m.node.id);
+    let third = members.chain(replica.configured_peers().map(|p| p.id)).any(|n| n != me && n != peer.node());
+    let is_balancer = replica.state.member(peer.node()).is_none_or(|m| m.node.role == Role::Balancer);
+    // This node cannot tell whether a membership change that it has not applied yet was committed.
+    let may_change =
+        replica.unapplied_entries().iter().any(|e| changes_other_members(e, replica.raft_id, peer.node()));
+    (peer.node() != me && !third && is_balancer && !may_change).then_some(peer)
+}
+
+/// Returns whether an entry would add or remove a third node, or remove this node.
+fn changes_other_members(entry: &Entry, me: RaftId, peer: NodeId) -> bool {
+    use prost_raft::Message as _;
+    let changes = match entry.get_entry_type() {
+        EntryType::EntryNormal => return false,
+        EntryType::EntryConfChange => {
+            ConfChange::decode(entry.data.as_slice()).map(|c| vec![(c.get_change_type(), c.node_id)])
+        }
+        EntryType::EntryConfChangeV2 => ConfChangeV2::decode(entry.data.as_slice())
+            .map(|c| c.changes.iter().map(|s| (s.get_change_type(), s.node_id)).collect()),
+    };
+    changes.map_or(true, |all| {
+        all.into_iter().any(|(kind, id)| {
+            let node = RaftId(id).node();
+            (node != me.node() && node != peer) || (id == me.0 && kind == ConfChangeType::RemoveNode)
+        })
+    })
+}

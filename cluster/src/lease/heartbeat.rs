@@ -1,0 +1,568 @@
+//! The heartbeat message and its wire encoding.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use komainu_proto::cluster as wire;
+use komainu_proto::domain::{BackendId, GroupId, Health, NodeId};
+use prost::Message as _;
+
+use crate::api::{HealthObservation, NodeIdentity, SelfHealth};
+use crate::ownership::GroupOwnership;
+use crate::raft::RaftId;
+use crate::readiness::Readiness;
+use crate::state::formats;
+use crate::time::Instant;
+use crate::timing::Timing;
+
+/// Maximum size of a heartbeat before encryption. The encrypted datagram fits the minimum IPv6 MTU
+/// (RFC 8200 §5).
+pub const HEARTBEAT_MAX_BYTES: usize = 1200;
+/// Maximum number of health check results in one heartbeat.
+pub const MAX_OBSERVATIONS: usize = 32;
+/// Maximum number of groups in each list of a heartbeat, which is the most that a cluster can have.
+pub const MAX_GROUPS_PER_LIST: usize = crate::state::MAX_GROUPS;
+/// Maximum number of synchronised standbys that one heartbeat can list. This is enough for all
+/// members.
+const MAX_FLOW_FOLLOWERS: usize = crate::state::MAX_MEMBERS;
+/// Names, versions and reasons are truncated to this many bytes.
+const MAX_TEXT_BYTES: usize = 64;
+/// The number of bytes that a heartbeat reserves for one health check result. The readiness report
+/// is omitted if it would use this space.
+const OBSERVATION_RESERVE_BYTES: usize = MAX_TEXT_BYTES + 24;
+
+/// A heartbeat: the small periodic datagram that carries liveness, lease grants and node status.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Heartbeat {
+    /// Raft id of the sender.
+    pub from: RaftId,
+    /// Random number that identifies the sender's process.
+    pub instance_id: u64,
+    /// Id of the cluster that the sender's store belongs to, or 0 while the store is empty.
+    pub cluster_id: u64,
+    /// Send time on the sender's clock.
+    pub sent_at: Instant,
+    /// Whether this heartbeat is a reply to another heartbeat. Replies are not replied to.
+    pub is_reply: bool,
+    /// The highest term that the sender has seen.
+    pub term: u64,
+    /// Whether the sender is the leader in `term`.
+    pub is_leader: bool,
+    /// The leader that the sender follows, or the sender itself if it leads.
+    pub leader: Option<RaftId>,
+    /// Acknowledges the newest leader heartbeat that the sender accepted from the receiver. With
+    /// term 0, it only confirms receipt.
+    pub ack: Option<HeartbeatAck>,
+    /// The sender's name, role and address. Its node id is encoded in `from`.
+    pub identity: Arc<NodeIdentity>,
+    /// The sender's Komainu version.
+    pub version: Arc<str>,
+    /// The sender's timing settings.
+    pub timing: Timing,
+    /// Log index up to which the sender has applied the replicated state.
+    pub applied_index: u64,
+    /// The Raft log index of the forwarding tables that are installed in the sender's data path.
+    pub installed_index: u64,
+    /// The sender's health, which determines whether it is eligible to own a group.
+    pub health: SelfHealth,
+    /// Whether the sender is shutting down and wants its groups moved.
+    pub stepping_down: bool,
+    /// The node that the sender has chosen to create the cluster. It is set only while the sender's
+    /// store is empty.
+    pub supported_founder: Option<NodeId>,
+    /// The time until which the receiver counts as being in contact with the leader. All `grants`
+    /// expire at this time too. Only a leader sets this field.
+    pub contact_deadline: Option<ContactDeadline>,
+    /// The VIP groups for which the receiver may hold a lease until `contact_deadline`.
+    pub grants: Vec<GroupOwnership>,
+    /// The VIP groups for which the receiver must stop answering ARP/ND.
+    pub release_requests: Vec<GroupOwnership>,
+    /// Groups that the sender has permanently stopped answering for under the given epoch.
+    pub released_groups: Vec<GroupOwnership>,
+    /// The sender's leases, each with its remaining time.
+    pub held_leases: Vec<(GroupOwnership, Duration)>,
+    /// The sender's health check results that differ from the replicated health states.
+    pub observations: Vec<HealthObservation>,
+    /// Nodes that have the tracked connections of the sender's groups, or `None` if the sender does
+    /// not send them.
+    pub flow_followers: Option<Vec<NodeId>>,
+    /// The groups for which the sender has all of the owner's tracked connections. The owner is the
+    /// one at log index `applied_index`. A leader leaves this empty.
+    pub synced_groups: Vec<GroupId>,
+    /// The ID of the sender's log history (timeline), which changes in standalone mode; see
+    /// [`crate::pair`].
+    pub timeline: u64,
+    /// Echoes the receiver's newest heartbeat if the two nodes are on different timelines. A node
+    /// abandons its timeline only when it knows that its own heartbeats reach the other node.
+    pub other_timeline_ack: Option<HeartbeatAck>,
+    /// The newest command and state format that the sender can decode.
+    pub max_format_version: u8,
+    /// Sequence number of the newest write on the sender's disk, or 0 if it is not reported.
+    pub write_count: u64,
+    /// The sender's record of the receiver, which is used to detect identity conflicts.
+    pub receiver_record: Option<ReceiverRecord>,
+    /// Whether the sender forwards for `all_active` groups.
+    pub forwards_all_active: bool,
+}
+
+/// The acknowledgement of a leader's heartbeat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HeartbeatAck {
+    /// The random ID of the process that sent the acknowledged heartbeat.
+    pub instance_id: u64,
+    /// Send time of the acknowledged heartbeat, on the leader's clock.
+    pub sent_at: Instant,
+    /// The term in which the heartbeat was accepted. Term 0 only confirms receipt, and does not
+    /// restrict the sender's vote.
+    pub term: u64,
+}
+
+/// A deadline on the receiver's clock, expressed as one of the receiver's own timestamps plus a
+/// duration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ContactDeadline {
+    /// The random ID of the receiving process. Other processes must ignore the deadline.
+    pub instance_id: u64,
+    /// Send time of a heartbeat from the receiver, on the receiver's clock.
+    pub base_time: Instant,
+    /// The time from `base_time` until the deadline.
+    pub valid_for: Duration,
+}
+
+/// The record that the sender of a heartbeat keeps about the receiver.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReceiverRecord {
+    /// The ID of the process on the receiving node whose heartbeats the sender accepts.
+    pub instance_id: u64,
+    /// The newest timestamp that the sender has received from the process `instance_id`.
+    pub last_sent_at: Instant,
+    /// The Raft id that identifies the receiver's store.
+    pub store_id: RaftId,
+    /// The highest number of disk writes that the receiver has reported for its store, or 0 if the
+    /// sender omits this number.
+    pub write_count: u64,
+    /// Whether the sender is the leader and its applied state does not list the receiver as a
+    /// member.
+    pub is_removed: bool,
+}
+
+/// The reason why a datagram is not a valid heartbeat.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum HeartbeatError {
+    /// The datagram is not a heartbeat protobuf message.
+    #[error("failed to decode heartbeat: {0}")]
+    Malformed(String),
+    /// A field has a value that no release sends.
+    #[error("invalid heartbeat field {field}: {value}")]
+    InvalidField {
+        /// The name of the field.
+        field: &'static str,
+        /// The invalid value.
+        value: String,
+    },
+    /// The datagram exceeds the maximum size of a heartbeat.
+    #[error("heartbeat of {0} bytes exceeds the size limit")]
+    TooLong(usize),
+}
+
+impl Heartbeat {
+    /// Encodes the heartbeat into at most [`HEARTBEAT_MAX_BYTES`] bytes, omitting health check
+    /// results that do not fit. Returns the bytes and the number of results included.
+    pub fn encode(&self) -> (Vec<u8>, usize) {
+        let mut w = self.to_wire();
+        let mut len = w.encoded_len();
+        if len + OBSERVATION_RESERVE_BYTES > HEARTBEAT_MAX_BYTES
+            && let Some(health) = &mut w.health
+        {
+            // The readiness report can be omitted safely: the leader then rates the sender as
+            // neither better nor worse than other nodes.
+            health.readiness = None;
+            len = w.encoded_len();
+        }
+        if len > HEARTBEAT_MAX_BYTES {
+            // Lease data takes priority over the record that only serves to detect identity
+            // conflicts.
+            w.known = None;
+            len = w.encoded_len();
+        }
+        let mut kept = 0;
+        for o in self.observations.iter().take(MAX_OBSERVATIONS) {
+            let one = wire::BeatObservation {
+                backend: o.backend.0,
+                health: o.health.as_str().to_owned(),
+                reason: truncate_text(&o.reason),
+            };
+            // Each result also needs two bytes for its tag and up to two for its length.
+            let with = len + one.encoded_len() + 4;
+            if with > HEARTBEAT_MAX_BYTES {
+                break;
+            }
+            len = with;
+            w.observations.push(one);
+            kept += 1;
+        }
+        (w.encode_to_vec(), kept)
+    }
+
+    /// Decodes a heartbeat.
+    ///
+    /// # Errors
+    /// Fails if the data is too long, is not a heartbeat, or contains an invalid field.
+    pub fn decode(data: &[u8]) -> Result<Heartbeat, HeartbeatError> {
+        if data.len() > HEARTBEAT_MAX_BYTES {
+            return Err(HeartbeatError::TooLong(data.len()));
+        }
+        let w = wire::Beat::decode(data).map_err(|e| HeartbeatError::Malformed(e.to_string()))?;
+        Heartbeat::from_wire(w)
+    }
+
+    fn to_wire(&self) -> wire::Beat {
+        wire::Beat {
+            from: self.from.0,
+            instance: self.instance_id,
+            cluster: self.cluster_id,
+            sent_ns: self.sent_at.0,
+            answer: self.is_reply,
+            term: self.term,
+            leading: self.is_leader,
+            leader: self.leader.map_or(0, |l| l.0),
+            echo: self.ack.map(|e| wire::Echo {
+                instance: e.instance_id,
+                sent_ns: e.sent_at.0,
+                term: e.term,
+            }),
+            name: truncate_text(&self.identity.name),
+            role: self.identity.role.as_str().to_owned(),
+            address: self.identity.address.to_string(),
+            version: truncate_text(&self.version),
+            timing: Some(wire::Timing {
+                beat_us: self.timing.heartbeat_interval.as_micros() as u64,
+                lease_us: self.timing.lease_duration.as_micros() as u64,
+                election_min_us: self.timing.election_min.as_micros() as u64,
+                election_max_us: self.timing.election_max.as_micros() as u64,
+                drift_ppm: self.timing.drift_ppm,
+                grace_us: self.timing.handover_grace.as_micros() as u64,
+            }),
+            applied: self.applied_index,
+            installed: self.installed_index,
+            health: Some(wire::SelfHealth {
+                links_up: self.health.links_up,
+                gateway: self.health.gateway_reachable,
+                forwarding: self.health.is_forwarding,
+                reason: truncate_text(&self.health.ineligible_reason),
+                service_link: self.health.service_link_up,
+                readiness: self.health.readiness.as_deref().map(Readiness::to_wire),
+            }),
+            resigning: self.stepping_down,
+            support: self.supported_founder.map_or(0, |n| n.0),
+            contact: self.contact_deadline.map(|c| wire::Contact {
+                instance: c.instance_id,
+                stamp_ns: c.base_time.0,
+                for_ns: c.valid_for.as_nanos() as u64,
+            }),
+            grants: encode_ownerships(self.grants.iter().copied()),
+            releases: encode_ownerships(self.release_requests.iter().copied()),
+            released: encode_ownerships(self.released_groups.iter().copied()),
+            held: encode_ownerships(self.held_leases.iter().map(|h| h.0)),
+            held_left_ms: self
+                .held_leases
+                .iter()
+                .take(MAX_GROUPS_PER_LIST)
+                .map(|h| h.1.as_millis() as u32)
+                .collect(),
+            observations: Vec::new(),
+            followers: self.flow_followers.as_ref().map(|nodes| wire::Followers {
+                nodes: nodes.iter().take(MAX_FLOW_FOLLOWERS).map(|n| n.0).collect(),
+            }),
+            told: self.synced_groups.iter().take(MAX_GROUPS_PER_LIST).map(|g| g.0).collect(),
+            line: self.timeline,
+            met: self.other_timeline_ack.map(|e| wire::Echo {
+                instance: e.instance_id,
+                sent_ns: e.sent_at.0,
+                term: e.term,
+            }),
+            format: self.max_format_version.into(),
+            stored: self.write_count,
+            known: self.receiver_record.map(|k| wire::Known {
+                instance: k.instance_id,
+                sent_ns: k.last_sent_at.0,
+                store: k.store_id.0,
+                stored: k.write_count,
+                removed: k.is_removed,
+            }),
+            active: self.forwards_all_active,
+        }
+    }
+
+    fn from_wire(w: wire::Beat) -> Result<Heartbeat, HeartbeatError> {
+        let bad =
+            |field, value: &dyn ToString| HeartbeatError::InvalidField { field, value: value.to_string() };
+        let from = RaftId(w.from);
+        if from.node().0 == 0 {
+            return Err(bad("from", &w.from));
+        }
+        let address: SocketAddr = w.address.parse().map_err(|_| bad("address", &w.address))?;
+        let role = w.role.parse().map_err(|_| bad("role", &w.role))?;
+        let health = w.health.unwrap_or_default();
+        let t = w.timing.ok_or_else(|| bad("timing", &"absent"))?;
+        let held = decode_ownerships("held", w.held)?;
+        if held.len() != w.held_left_ms.len() {
+            return Err(bad("held_left_ms", &w.held_left_ms.len()));
+        }
+        if w.observations.len() > MAX_OBSERVATIONS {
+            return Err(bad("observations", &w.observations.len()));
+        }
+        let observations = w.observations.into_iter().map(|o| {
+            let health: Health = o.health.parse().map_err(|_| bad("observations.health", &o.health))?;
+            Ok(HealthObservation { backend: BackendId(o.backend), health, reason: o.reason })
+        });
+        Ok(Heartbeat {
+            from,
+            instance_id: w.instance,
+            cluster_id: w.cluster,
+            sent_at: Instant(w.sent_ns),
+            is_reply: w.answer,
+            term: w.term,
+            is_leader: w.leading,
+            leader: (w.leader != 0).then_some(RaftId(w.leader)),
+            ack: w.echo.map(|e| HeartbeatAck {
+                instance_id: e.instance,
+                sent_at: Instant(e.sent_ns),
+                term: e.term,
+            }),
+            identity: Arc::new(NodeIdentity { id: from.node(), name: w.name, role, address }),
+            version: w.version.into(),
+            timing: Timing {
+                heartbeat_interval: Duration::from_micros(t.beat_us),
+                lease_duration: Duration::from_micros(t.lease_us),
+                election_min: Duration::from_micros(t.election_min_us),
+                election_max: Duration::from_micros(t.election_max_us),
+                drift_ppm: t.drift_ppm,
+                handover_grace: Duration::from_micros(t.grace_us),
+            },
+            applied_index: w.applied,
+            installed_index: w.installed,
+            health: SelfHealth {
+                links_up: health.links_up,
+                gateway_reachable: health.gateway,
+                is_forwarding: health.forwarding,
+                ineligible_reason: health.reason,
+                service_link_up: health.service_link,
+                readiness: health.readiness.as_ref().and_then(Readiness::from_wire).map(Arc::new),
+            },
+            stepping_down: w.resigning,
+            supported_founder: (w.support != 0).then_some(NodeId(w.support)),
+            contact_deadline: w.contact.map(|c| ContactDeadline {
+                instance_id: c.instance,
+                base_time: Instant(c.stamp_ns),
+                valid_for: Duration::from_nanos(c.for_ns),
+            }),
+            grants: decode_ownerships("grants", w.grants)?,
+            release_requests: decode_ownerships("releases", w.releases)?,
+            released_groups: decode_ownerships("released", w.released)?,
+            held_leases: held
+                .into_iter()
+                .zip(w.held_left_ms)
+                .map(|(o, left)| (o, Duration::from_millis(u64::from(left))))
+                .collect(),
+            observations: observations.collect::<Result<_, HeartbeatError>>()?,
+            flow_followers: w
+                .followers
+                .map(|f| f.nodes.into_iter().take(MAX_FLOW_FOLLOWERS).map(NodeId).collect()),
+            synced_groups: w.told.into_iter().take(MAX_GROUPS_PER_LIST).map(GroupId).collect(),
+            timeline: w.line,
+            other_timeline_ack: w.met.map(|e| HeartbeatAck {
+                instance_id: e.instance,
+                sent_at: Instant(e.sent_ns),
+                term: e.term,
+            }),
+            max_format_version: u8::try_from(w.format).unwrap_or(u8::MAX).max(formats::FIRST_FORMAT),
+            write_count: w.stored,
+            receiver_record: w.known.map(|k| ReceiverRecord {
+                instance_id: k.instance,
+                last_sent_at: Instant(k.sent_ns),
+                store_id: RaftId(k.store),
+                write_count: k.stored,
+                is_removed: k.removed,
+            }),
+            forwards_all_active: w.active,
+        })
+    }
+}
+
+/// Truncates `text` to at most [`MAX_TEXT_BYTES`] bytes at a character boundary.
+fn truncate_text(text: &str) -> String {
+    let mut end = text.len().min(MAX_TEXT_BYTES);
+    while !text.is_char_boundary(end) {
+        end -= 1;
+    }
+    text[..end].to_owned()
+}
+
+fn encode_ownerships(list: impl Iterator<Item = GroupOwnership>) -> Option<wire::Ownerships> {
+    let (groups, epochs): (Vec<u32>, Vec<u64>) =
+        list.take(MAX_GROUPS_PER_LIST).map(|o| (o.group.0, o.epoch)).unzip();
+    (!groups.is_empty()).then_some(wire::Ownerships { groups, epochs })
+}
+
+fn decode_ownerships(
+    field: &'static str,
+    list: Option<wire::Ownerships>,
+) -> Result<Vec<GroupOwnership>, HeartbeatError> {
+    let list = list.unwrap_or_default();
+    if list.groups.len() != list.epochs.len() || list.groups.len() > MAX_GROUPS_PER_LIST {
+        return Err(HeartbeatError::InvalidField {
+            field,
+            value: format!("{} groups, {} epochs", list.groups.len(), list.epochs.len()),
+        });
+    }
+    Ok(list
+        .groups
+        .into_iter()
+        .zip(list.epochs)
+        .map(|(g, epoch)| GroupOwnership { group: GroupId(g), epoch })
+        .collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::readiness::{GroupReadiness, ReadinessSignal};
+    use komainu_proto::domain::Role;
+    use proptest::prelude::*;
+
+    fn test_heartbeat(ownerships: usize, observations: usize, text: &str) -> Heartbeat {
+        let owned: Vec<GroupOwnership> = (0..ownerships)
+            .map(|i| GroupOwnership { group: GroupId(300 + i as u32), epoch: (64 << 12) + i as u64 })
+            .collect();
+        let unready = GroupReadiness {
+            failing_services: 1,
+            unready_services: 2,
+            failing_signals: [ReadinessSignal::Backends].into_iter().collect(),
+            unready_signals: ReadinessSignal::ALL.into_iter().collect(),
+            routes_withdrawn: true,
+        };
+        Heartbeat {
+            from: RaftId::new(NodeId(7), u64::MAX),
+            instance_id: u64::MAX,
+            cluster_id: u64::MAX,
+            sent_at: Instant(u64::MAX),
+            is_reply: true,
+            term: 1 << 20,
+            is_leader: true,
+            leader: Some(RaftId::new(NodeId(7), u64::MAX)),
+            ack: Some(HeartbeatAck { instance_id: u64::MAX, sent_at: Instant(u64::MAX), term: 1 << 20 }),
+            identity: Arc::new(NodeIdentity {
+                id: NodeId(7),
+                name: text.to_owned(),
+                role: Role::Balancer,
+                address: "[2001:db8:1111:2222:3333:4444:5555:6666]:65535".parse().unwrap(),
+            }),
+            version: text.into(),
+            timing: Timing::default(),
+            applied_index: 1 << 40,
+            installed_index: 1 << 40,
+            health: SelfHealth {
+                links_up: true,
+                gateway_reachable: Some(false),
+                is_forwarding: true,
+                ineligible_reason: text.to_owned(),
+                service_link_up: true,
+                readiness: Some(Arc::new(Readiness {
+                    revision: 1 << 20,
+                    unready_groups: owned.iter().map(|o| (o.group, unready)).collect(),
+                })),
+            },
+            stepping_down: true,
+            supported_founder: Some(NodeId(65535)),
+            contact_deadline: Some(ContactDeadline {
+                instance_id: u64::MAX,
+                base_time: Instant(u64::MAX),
+                valid_for: Duration::from_millis(80),
+            }),
+            grants: owned.clone(),
+            release_requests: owned[..ownerships / 8].to_vec(),
+            released_groups: owned[..ownerships / 8].to_vec(),
+            held_leases: owned.iter().take(ownerships / 2).map(|&o| (o, Duration::from_millis(60))).collect(),
+            flow_followers: Some(vec![NodeId(65_535); 15]),
+            synced_groups: Vec::new(),
+            timeline: 1 << 20,
+            other_timeline_ack: Some(HeartbeatAck {
+                instance_id: u64::MAX,
+                sent_at: Instant(u64::MAX),
+                term: 1 << 20,
+            }),
+            max_format_version: formats::NEWEST_FORMAT,
+            write_count: 1 << 40,
+            receiver_record: Some(ReceiverRecord {
+                instance_id: u64::MAX,
+                last_sent_at: Instant(u64::MAX),
+                store_id: RaftId(u64::MAX),
+                write_count: 1 << 40,
+                is_removed: true,
+            }),
+            forwards_all_active: true,
+            observations: (0..observations)
+                .map(|i| HealthObservation {
+                    backend: BackendId(i as u32),
+                    health: Health::Down,
+                    reason: text.to_owned(),
+                })
+                .collect(),
+        }
+    }
+
+    #[test]
+    fn heartbeat_round_trips_through_encoding() {
+        let b = test_heartbeat(3, 2, "200 OK in 3 ms");
+        let (bytes, kept) = b.encode();
+        assert_eq!(kept, 2);
+        assert_eq!(Heartbeat::decode(&bytes).unwrap(), b);
+    }
+
+    #[test]
+    fn leader_heartbeat_with_full_lists_fits_the_size_limit() {
+        let b = test_heartbeat(MAX_GROUPS_PER_LIST, MAX_OBSERVATIONS, &"long name ".repeat(20));
+        let (bytes, kept) = b.encode();
+        assert!(bytes.len() <= HEARTBEAT_MAX_BYTES, "{}", bytes.len());
+        assert!(kept < MAX_OBSERVATIONS);
+        assert_eq!(Heartbeat::decode(&bytes).unwrap().grants, b.grants);
+    }
+
+    /// A follower's heartbeat omits the leader's fields, but carries `synced_groups`, which a
+    /// leader omits.
+    #[test]
+    fn follower_heartbeat_with_full_lists_fits_the_size_limit() {
+        let full = test_heartbeat(MAX_GROUPS_PER_LIST, MAX_OBSERVATIONS, &"long name ".repeat(20));
+        let synced_groups = full.grants.iter().map(|o| o.group).collect();
+        let b = Heartbeat {
+            is_leader: false,
+            contact_deadline: None,
+            grants: Vec::new(),
+            release_requests: Vec::new(),
+            synced_groups,
+            ..full
+        };
+        let (bytes, _) = b.encode();
+        assert!(bytes.len() <= HEARTBEAT_MAX_BYTES, "{}", bytes.len());
+        assert_eq!(Heartbeat::decode(&bytes).unwrap().synced_groups, b.synced_groups);
+    }
+
+    #[test]
+    fn decoding_rejects_group_and_epoch_lists_of_different_length() {
+        let mut w = test_heartbeat(2, 0, "").to_wire();
+        w.grants.as_mut().unwrap().epochs.pop();
+        assert!(matches!(
+            Heartbeat::decode(&w.encode_to_vec()),
+            Err(HeartbeatError::InvalidField { field: "grants", .. })
+        ));
+    }
+
+    proptest! {
+        #[test]
+        fn decoding_arbitrary_bytes_never_panics(data in proptest::collection::vec(any::<u8>(), 0..400)) {
+            let _ = Heartbeat::decode(&data);
+        }
+    }
+}

@@ -1,0 +1,336 @@
+//! The heartbeat thread, which sends and receives heartbeats, renews leases and receives vote
+//! datagrams.
+//!
+//! The thread blocks only on its socket, a wake-up and its next deadline. It never waits for the
+//! disk, for a task, or for a lock that is held across either. Its work under the [`LeaseCore`]
+//! lock takes microseconds.
+
+use std::io;
+use std::net::{SocketAddr, UdpSocket};
+use std::os::fd::AsFd;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use crossbeam_channel::Sender;
+use komainu_proto::diagnostics::Warning;
+use nix::poll::{PollFd, PollFlags, ppoll};
+use nix::sys::eventfd::EventFd;
+use nix::sys::time::TimeSpec;
+use prost_raft::Message as _;
+use raft::eraftpb::Message;
+
+use super::clock;
+use super::critical_threads::{AbortOnPanic, enable_realtime_scheduling};
+use super::event::Event;
+use super::settings::SecondPath;
+use super::stalls::{StallCounters, StallDetector};
+use crate::api::{LeaseUpdate, SharedDataPath};
+use crate::death_notice::{DeathNoticeDatagram, DeathNoticeMemory, RETRANSMIT_DELAYS_MS};
+use crate::encryption::{MessageCipher, MessageKind, ReplayGuard};
+use crate::lease::{DeathNotice, DecryptFailure, Heartbeat, LeaseCore, Output, PreparedDeathNotice};
+use crate::lock::lock;
+use crate::raft::RaftId;
+use komainu_proto::domain::NodeId;
+
+/// Maximum size of a received datagram. A heartbeat has 1200 bytes and a vote far fewer.
+const MAX_DATAGRAM_LEN: usize = 2048;
+/// Maximum number of datagrams to read before checking deadlines again, so that a flood cannot
+/// delay a heartbeat.
+const MAX_DATAGRAMS_PER_BATCH: usize = 64;
+/// Highest node ID to try when checking whether an undecryptable heartbeat was addressed to another
+/// node. The limit keeps the check below a quarter of a millisecond.
+const MAX_DIAGNOSED_NODE_ID: u64 = 64;
+
+/// Placeholder source address for datagrams that arrive over the service network (the second path)
+/// and so have no address on the cluster network.
+const SECOND_PATH_SOURCE: SocketAddr =
+    SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED), 0);
+
+/// Wakes the heartbeat thread. Waking is cheap and never blocks.
+#[derive(Clone, Debug)]
+pub(super) struct Waker(Arc<EventFd>);
+
+impl Waker {
+    pub(super) fn new() -> io::Result<Waker> {
+        use nix::sys::eventfd::EfdFlags;
+        Ok(Waker(Arc::new(EventFd::from_flags(EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_CLOEXEC)?)))
+    }
+
+    pub(super) fn wake(&self) {
+        // The write fails only if the counter is full, and then a wake-up is already pending.
+        let _ = self.0.write(1);
+    }
+}
+
+/// State of the heartbeat thread.
+pub(super) struct HeartbeatThread {
+    pub(super) node: NodeId,
+    pub(super) socket: UdpSocket,
+    pub(super) waker: Waker,
+    pub(super) lease_core: Arc<Mutex<LeaseCore>>,
+    pub(super) cipher: Arc<MessageCipher>,
+    pub(super) data_path: Option<SharedDataPath>,
+    /// The bounded queue to the Raft thread. Votes and Raft heartbeats that do not fit are dropped,
+    /// which Raft tolerates.
+    pub(super) events: Sender<Event>,
+    /// Signals the Raft thread that a decision is due, even when `events` is full.
+    pub(super) raft_wakeup_flag: Arc<AtomicBool>,
+    pub(super) stop_flag: Arc<AtomicBool>,
+    pub(super) warnings: Arc<Mutex<Vec<Warning>>>,
+    pub(super) stall_counters: Arc<StallCounters>,
+    /// The time at which a tokio task last ran, in nanoseconds on the monotonic clock.
+    pub(super) runtime_alive_at: Arc<AtomicU64>,
+    /// Lease duration.
+    pub(super) lease_duration: Duration,
+    /// The second heartbeat path of a two-node cluster, which runs over the service network.
+    pub(super) second_path: Option<Arc<dyn SecondPath>>,
+    /// The shared memory for the death notice, and a separate cipher for it. Most death notices are
+    /// never sent, so their counters would be useless to a replay guard.
+    pub(super) death_notice: Option<(Arc<DeathNoticeMemory>, MessageCipher)>,
+}
+
+impl HeartbeatThread {
+    /// Runs until `stop_flag` is set, then revokes all leases of the data path.
+    pub(super) fn run(self) {
+        let _guard = AbortOnPanic("beat");
+        let notes = enable_realtime_scheduling();
+        for note in &notes {
+            tracing::warn!("{note}");
+        }
+        lock(&self.warnings).extend(notes);
+        let mut guards = [ReplayGuard::default(), ReplayGuard::default()];
+        let mut buffer = [0; MAX_DATAGRAM_LEN];
+        let mut watch = StallDetector::new(&self.stall_counters, self.lease_duration);
+        let mut deadline = clock::monotonic_now();
+        while !self.stop_flag.load(Ordering::Acquire) {
+            let (due, began) = (deadline, clock::monotonic_now());
+            deadline = self.run_iteration(&mut guards, &mut buffer);
+            let now = clock::monotonic_now();
+            if let Some(time) = watch.record_iteration(due, began, now) {
+                let _ = self.events.try_send(Event::HeartbeatStalled(time));
+            }
+            let wait = deadline.duration_since(now);
+            let second = self.second_path.as_ref().map_or(self.waker.0.as_fd(), |path| path.fd());
+            let mut fds = [
+                PollFd::new(self.socket.as_fd(), PollFlags::POLLIN),
+                PollFd::new(self.waker.0.as_fd(), PollFlags::POLLIN),
+                PollFd::new(second, PollFlags::POLLIN),
+            ];
+            // A signal or a spurious wake-up is harmless: the next iteration checks what is due.
+            if ppoll(&mut fds, Some(TimeSpec::from_duration(wait)), None).is_ok()
+                && fds[1].revents().is_none_or(|events| !events.is_empty())
+            {
+                let _ = self.waker.0.read();
+            }
+        }
+        // Send a final heartbeat to announce that this node is stepping down, even if it had
+        // nothing to hand over.
+        self.run_iteration(&mut guards, &mut buffer);
+        self.revoke_leases();
+        self.send_death_notice();
+    }
+
+    /// Handles received datagrams and expired timers. Returns the next deadline.
+    fn run_iteration(&self, guards: &mut [ReplayGuard; 2], buffer: &mut [u8]) -> crate::time::Instant {
+        for _ in 0..MAX_DATAGRAMS_PER_BATCH {
+            match self.socket.recv_from(buffer) {
+                Ok((len, source)) => _ = self.handle_datagram(guards, source, &buffer[..len]),
+                Err(e) if e.kind() == io::ErrorKind::WouldBlock => break,
+                // This is an ICMP error for an earlier datagram. It can be ignored, because missing
+                // heartbeats also show that the peer is down.
+                Err(_) => {}
+            }
+        }
+        if let Some(path) = &self.second_path {
+            for _ in 0..MAX_DATAGRAMS_PER_BATCH {
+                let Some((len, station)) = path.receive(buffer) else { break };
+                if self.handle_datagram(guards, SECOND_PATH_SOURCE, &buffer[..len]) {
+                    path.record_peer_mac(station);
+                }
+            }
+        }
+        let mut lease_core = lock(&self.lease_core);
+        let now = clock::monotonic_now();
+        if let Some(data_path) = &self.data_path {
+            lease_core.set_installed_index(data_path.installed_index(), now);
+            lease_core.set_flow_followers(data_path.flow_followers());
+            lease_core.set_synced_groups(data_path.synced_groups());
+            lease_core.set_flow_sources(data_path.flow_sources());
+            lease_core.set_moving_groups(data_path.moving_groups());
+        }
+        lease_core.record_task_progress(crate::time::Instant(self.runtime_alive_at.load(Ordering::Relaxed)));
+        lease_core.handle_timeout(now);
+        let (pause, deadline) = (lease_core.take_pause_duration(), lease_core.next_deadline());
+        self.process_outputs(lease_core);
+        if let Some(time) = pause {
+            self.stall_counters.record_clock_pause(time);
+            let _ = self.events.try_send(Event::MachinePaused(time));
+        }
+        deadline
+    }
+
+    /// Executes the queued outputs and releases the lock. The Raft thread is woken last, because it
+    /// needs the same lock and would only go back to sleep.
+    fn process_outputs(&self, mut lease_core: MutexGuard<'_, LeaseCore>) {
+        let mut wake_raft_thread = false;
+        while let Some(output) = lease_core.poll_output() {
+            match output {
+                Output::WakeRaftThread => wake_raft_thread = true,
+                output => self.process_output(output),
+            }
+        }
+        drop(lease_core);
+        if wake_raft_thread {
+            self.process_output(Output::WakeRaftThread);
+        }
+    }
+
+    /// Handles one datagram. Returns whether a node of this cluster encrypted it for this node,
+    /// even if it is a duplicate.
+    fn handle_datagram(&self, guards: &mut [ReplayGuard; 2], source: SocketAddr, sealed: &[u8]) -> bool {
+        let Ok(kind @ (MessageKind::Heartbeat | MessageKind::RaftDatagram | MessageKind::DeathNotice)) =
+            self.cipher.peek_kind(sealed)
+        else {
+            return false;
+        };
+        let Ok(opened) = self.cipher.decrypt(kind, &receiver_aad(self.node), sealed) else {
+            self.diagnose_undecryptable(kind, source, sealed);
+            return false;
+        };
+        if kind == MessageKind::DeathNotice {
+            // A death notice stays true forever, so it needs no replay protection.
+            if let Some(notice) = DeathNotice::decode(&opened.plaintext)
+                && lock(&self.lease_core).handle_death_notice(notice, clock::monotonic_now())
+            {
+                let _ = self.events.try_send(Event::PeerDied(notice.from.node()));
+            }
+            return true;
+        }
+        let guard = &mut guards[usize::from(kind == MessageKind::RaftDatagram)];
+        if guard.accept(&opened).is_err() {
+            return true;
+        }
+        if kind == MessageKind::Heartbeat {
+            match Heartbeat::decode(&opened.plaintext) {
+                // `LeaseCore` counts the heartbeats that it rejects.
+                Ok(beat) => {
+                    let mut lease_core = lock(&self.lease_core);
+                    let _ = lease_core.handle_heartbeat(source, beat, clock::monotonic_now());
+                    if lease_core.has_urgent_output() {
+                        // Revoke the lease now: the queued datagrams may take more than a
+                        // millisecond to read, especially after this machine was paused.
+                        self.process_outputs(lease_core);
+                    }
+                }
+                Err(e) => tracing::debug!(%source, "failed to decode an authenticated heartbeat: {e}"),
+            }
+        } else if let Ok(message) = Message::decode(opened.plaintext.as_slice()) {
+            if lock(&self.lease_core).is_duplicate_process(RaftId(message.from).node(), source) {
+                return true;
+            }
+            let _ = self.events.try_send(Event::RaftMessage(Box::new(message)));
+        }
+        true
+    }
+
+    /// Diagnoses why a known node's heartbeat cannot be decrypted. Without this, operators would
+    /// only see an unreachable node.
+    fn diagnose_undecryptable(&self, kind: MessageKind, source: SocketAddr, sealed: &[u8]) {
+        if kind != MessageKind::Heartbeat {
+            return;
+        }
+        let Some(node) = lock(&self.lease_core).peer_to_diagnose(source, clock::monotonic_now()) else {
+            return;
+        };
+        let meant = (1..=MAX_DIAGNOSED_NODE_ID)
+            .find_map(|id| self.cipher.decrypt(kind, &receiver_aad(NodeId(id)), sealed).ok());
+        let rejection = match meant.map(|opened| Heartbeat::decode(&opened.plaintext)) {
+            None => DecryptFailure::KeyMismatch,
+            Some(Ok(beat)) if beat.from.node() == self.node => DecryptFailure::OwnId,
+            // The other node receives this node's heartbeats and reports the problem itself.
+            Some(_) => return,
+        };
+        lock(&self.lease_core).record_decrypt_failure(node, source, rejection, clock::monotonic_now());
+    }
+
+    fn process_output(&self, output: Output) {
+        match output {
+            Output::SetLease { group, lease } => {
+                if let Some(data_path) = &self.data_path {
+                    data_path.set_lease(group, lease);
+                }
+            }
+            Output::Announce { group } => {
+                if let Some(data_path) = &self.data_path {
+                    data_path.announce(group);
+                }
+            }
+            Output::SendHeartbeat { to, address, heartbeat: beat } => {
+                let (bytes, _) = beat.encode();
+                let sealed = self.cipher.encrypt(MessageKind::Heartbeat, &receiver_aad(to), &bytes);
+                // Do not retry: a late heartbeat is useless.
+                let _ = self.socket.send_to(&sealed, address);
+                if let Some(path) = &self.second_path {
+                    path.send(&sealed);
+                }
+            }
+            Output::DeathNotice(death_notice) => self.store_death_notice(&death_notice),
+            Output::WakeRaftThread => {
+                self.raft_wakeup_flag.store(true, Ordering::Release);
+                let _ = self.events.try_send(Event::Wakeup);
+            }
+        }
+    }
+
+    fn store_death_notice(&self, death_notice: &PreparedDeathNotice) {
+        let Some((memory, cipher)) = &self.death_notice else { return };
+        let plain = death_notice.notice.encode();
+        let datagram = |&(node, to): &(NodeId, SocketAddr)| DeathNoticeDatagram {
+            to,
+            ciphertext: cipher.encrypt(MessageKind::DeathNotice, &receiver_aad(node), &plain),
+        };
+        let datagrams: Vec<DeathNoticeDatagram> = death_notice.recipients.iter().map(datagram).collect();
+        if !memory.publish(&datagrams) {
+            tracing::error!(
+                "failed to prepare the crash notification for the other nodes, because it is too large; if this process crashes, failover will wait for the heartbeat timeout"
+            );
+        }
+    }
+
+    /// Revokes all leases, because a lease must not outlive the thread that renews it.
+    fn revoke_leases(&self) {
+        let Some(data_path) = &self.data_path else { return };
+        let leases: Vec<_> = lock(&self.lease_core).leases().collect();
+        for (group, lease) in leases {
+            data_path.set_lease(group, LeaseUpdate { epoch: lease.epoch, ..LeaseUpdate::default() });
+        }
+    }
+
+    /// Sends this process's death notice, as the monitor process would after a crash. Without the
+    /// notice, the other nodes would wait for the heartbeat timeout, and the survivor of a pair
+    /// might lose its lease before it enters standalone mode.
+    ///
+    /// The notice is true from this point on: the Raft thread has exited, the data path holds no
+    /// lease (`revoke_leases`), and no more heartbeats are sent.
+    fn send_death_notice(&self) {
+        let Some(death_notice) = lock(&self.lease_core).death_notice().cloned() else { return };
+        let plain = death_notice.notice.encode();
+        for pause in std::iter::once(0).chain(RETRANSMIT_DELAYS_MS) {
+            std::thread::sleep(Duration::from_millis(pause));
+            for &(node, to) in &death_notice.recipients {
+                let sealed = self.cipher.encrypt(MessageKind::DeathNotice, &receiver_aad(node), &plain);
+                // Ignore errors: the network may be back for the next attempt.
+                let _ = self.socket.send_to(&sealed, to);
+                if let Some(path) = &self.second_path {
+                    path.send(&sealed);
+                }
+            }
+        }
+    }
+}
+
+/// Returns the associated data that binds an encrypted datagram to its receiver.
+pub(super) fn receiver_aad(to: NodeId) -> [u8; 8] {
+    to.0.to_be_bytes()
+}

@@ -1,0 +1,380 @@
+//! The Raft thread, which is the only thread that accesses [`RaftCore`]. It never blocks on the
+//! disk: [`super::writer`] performs the writes.
+
+use std::collections::HashMap;
+use std::net::UdpSocket;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, RecvTimeoutError, Select};
+use komainu_proto::diagnostics::Warning;
+use prost_raft::Message as _;
+use raft::eraftpb::{Message, MessageType};
+use tokio::sync::{oneshot, watch};
+
+use super::clock;
+use super::critical_threads::{AbortOnPanic, raise_thread_priority};
+use super::event::Event;
+use super::heartbeat_thread::{Waker, receiver_aad};
+use super::observation_queue::ObservationQueue;
+use super::settings::PairSettings;
+use super::streams::RaftStreams;
+use super::view::ClusterView;
+use super::view_builder::ViewBuilder;
+use super::writer::StoreWriter;
+use crate::core::{Output, RaftCore, RaftTransport, RequestError, RequestTicket};
+use crate::encryption::{MessageCipher, MessageKind};
+use crate::lock::lock;
+use crate::state::CommandOutcome;
+use crate::store::StoreError;
+use crate::time::Instant;
+
+/// Maximum number of queued events to handle before processing outputs. Batching lets events that
+/// arrive together share a disk write.
+const MAX_EVENTS_PER_BATCH: usize = 64;
+/// Delay before retrying a lock that another thread holds.
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(1);
+/// Interval at which health check results are batched.
+const OBSERVATION_BATCH_INTERVAL: Duration = Duration::from_millis(10);
+/// Maximum sleep of the Raft thread, so that the cluster status shows unreachable nodes promptly.
+const MAX_SLEEP: Duration = Duration::from_millis(250);
+/// How long a graceful shutdown waits for other nodes to take over.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Additional shutdown time while a cloud provider's API moves addresses. Most providers need less.
+const ADDRESS_MOVE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// State of the Raft thread.
+pub(super) struct RaftThread {
+    pub(super) core: RaftCore,
+    pub(super) writer: StoreWriter,
+    /// Sequence number of the latest write submitted to the store thread.
+    pub(super) last_write_seq: u64,
+    pub(super) events: Receiver<Event>,
+    pub(super) raft_wakeup_flag: Arc<AtomicBool>,
+    /// Queued results of this node's health checks.
+    pub(super) observation_queue: Arc<ObservationQueue>,
+    /// The time at which the queued health check results are processed next.
+    pub(super) next_observation_at: Instant,
+    pub(super) waker: Waker,
+    pub(super) socket: UdpSocket,
+    pub(super) cipher: Arc<MessageCipher>,
+    pub(super) streams: RaftStreams,
+    pub(super) view: watch::Sender<Arc<ClusterView>>,
+    pub(super) view_builder: ViewBuilder,
+    pub(super) warnings: Arc<Mutex<Vec<Warning>>>,
+    /// Lease duration.
+    pub(super) lease_duration: Duration,
+    /// Warnings that have been logged and are still active.
+    pub(super) logged_warnings: Vec<Warning>,
+    /// The error that made the store reject all further writes, if any.
+    pub(super) store_error: Option<String>,
+    /// Settings for a two-node cluster without a witness.
+    pub(super) pair_settings: PairSettings,
+    /// Signals whether the service network needs to be probed.
+    pub(super) probe_needed: watch::Sender<bool>,
+    /// Reply channels of the requests in progress.
+    pub(super) reply_channels: HashMap<RequestTicket, oneshot::Sender<Result<CommandOutcome, RequestError>>>,
+    /// Replies to requests that force standalone mode. Each reply waits for a disk write.
+    pub(super) pending_force_replies: Vec<PendingForceReply>,
+}
+
+/// The reply to a request that forces standalone mode. It is sent once the switch to standalone
+/// mode is on disk.
+pub(super) struct PendingForceReply {
+    write_seq: u64,
+    outcome: CommandOutcome,
+    reply_channel: oneshot::Sender<Result<CommandOutcome, RequestError>>,
+}
+
+impl RaftThread {
+    /// Runs the event loop until a graceful shutdown completes.
+    pub(super) fn run(mut self) {
+        let _guard = AbortOnPanic("raft");
+        raise_thread_priority();
+        let mut stop_at = None;
+        let mut stepping_down: Option<(Instant, Vec<oneshot::Sender<()>>)> = None;
+        // Whether anything other than timers and Raft heartbeats has been handled since the
+        // heartbeat thread was last woken.
+        let mut was_active = true;
+        loop {
+            was_active |= self.process_outputs();
+            let (has_output, has_suspended_grants) = {
+                let lease_core = self.core.lease_core();
+                let lease_core = lock(&lease_core);
+                (lease_core.has_output(), lease_core.has_suspended_grants())
+            };
+            if was_active || has_output || has_suspended_grants {
+                self.waker.wake();
+            }
+            // A timer may resume the grants, which queues no output but needs a prompt renewal.
+            was_active = has_suspended_grants;
+            self.publish_view();
+            let must_end = lock(&self.core.lease_core()).exit_reason();
+            if let Some(why) = must_end {
+                panic!("{why}");
+            }
+            crate::raft::logger::flush();
+            if let Some(at) = stop_at
+                && (self.core.has_stepped_down() || self.shutdown_timed_out(at))
+            {
+                break;
+            }
+            if let Some((_, waiting)) =
+                stepping_down.take_if(|(at, _)| self.core.has_stepped_down() || self.shutdown_timed_out(*at))
+            {
+                // The caller may have stopped waiting.
+                waiting.into_iter().for_each(|answer| _ = answer.send(()));
+            }
+            let mut deadline = self.core.next_deadline();
+            if self.observation_queue.has_pending() {
+                deadline = deadline.min(self.next_observation_at);
+            }
+            let wait = deadline.duration_since(clock::monotonic_now()).min(MAX_SLEEP);
+            match receive_event(&self.events, wait) {
+                Ok(event) => {
+                    for event in std::iter::once(event)
+                        .chain(self.events.clone().try_iter().take(MAX_EVENTS_PER_BATCH))
+                    {
+                        was_active |= !is_periodic(&event);
+                        let event = match event {
+                            Event::StepDown(answer) => {
+                                let until =
+                                    || (clock::monotonic_now().saturating_add(STOP_TIMEOUT), Vec::new());
+                                stepping_down.get_or_insert_with(until).1.push(answer);
+                                lock(&self.core.lease_core()).set_stepping_down(true);
+                                continue;
+                            }
+                            event => event,
+                        };
+                        if let Event::Stop = event {
+                            stop_at.get_or_insert(clock::monotonic_now().saturating_add(STOP_TIMEOUT));
+                            lock(&self.core.lease_core()).set_stepping_down(true);
+                        }
+                        self.handle_event(event);
+                    }
+                }
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => break,
+            }
+            let now = clock::now();
+            self.process_observations(now.monotonic);
+            if self.raft_wakeup_flag.swap(false, Ordering::AcqRel)
+                || now.monotonic >= self.core.next_deadline()
+                || stop_at.is_some()
+                || stepping_down.is_some()
+            {
+                self.core.handle_timeout(now);
+            }
+        }
+        for (_, answer) in self.reply_channels.drain() {
+            let _ = answer.send(Err(RequestError::OutcomeUnknown));
+        }
+        let RaftThread { writer, events, .. } = self;
+        drop(events);
+        writer.close();
+    }
+
+    /// Returns whether a graceful shutdown with the deadline `at` should stop waiting for a
+    /// takeover.
+    fn shutdown_timed_out(&self, at: Instant) -> bool {
+        let now = clock::monotonic_now();
+        now >= at
+            && !(now < at.saturating_add(ADDRESS_MOVE_TIMEOUT)
+                && lock(&self.core.lease_core()).awaits_address_move(now))
+    }
+
+    fn handle_event(&mut self, event: Event) {
+        let now = clock::now();
+        match event {
+            Event::RaftMessage(message) => self.core.handle_message(*message, now),
+            Event::Request(request, answer) => {
+                let ticket = self.core.submit_request(request, now);
+                self.reply_channels.insert(ticket, answer);
+            }
+            Event::PeerUnreachable(node) => self.core.handle_unreachable(node, now),
+            Event::SelfHealth(health) => lock(&self.core.lease_core()).set_self_health(health),
+            Event::Readiness(readiness) => lock(&self.core.lease_core()).set_readiness(readiness),
+            Event::ForceStandalone(who, answer) => {
+                let result = self.core.force_standalone(&who, now);
+                self.process_outputs();
+                match result {
+                    Ok(outcome) => self.pending_force_replies.push(PendingForceReply {
+                        write_seq: self.last_write_seq,
+                        outcome,
+                        reply_channel: answer,
+                    }),
+                    Err(failure) => _ = answer.send(Err(failure)),
+                }
+            }
+            Event::WriteCompleted(Ok(number)) => {
+                self.core.handle_persisted(number, now);
+                for forced in self.pending_force_replies.extract_if(.., |f| f.write_seq <= number) {
+                    let _ = forced.reply_channel.send(Ok(forced.outcome));
+                }
+            }
+            Event::WriteCompleted(Err(e)) => self.handle_store_failure(&e),
+            Event::ProbeCompleted(probe) => self.core.handle_probe(probe, now),
+            Event::PeerDied(node) => {
+                tracing::warn!(
+                    node = node.0,
+                    "the komainu process of another node has exited; treating that node as down without waiting for the heartbeat timeout"
+                );
+            }
+            Event::HeartbeatStalled(time) => {
+                let (held_up_ms, lease_ms) = (time.as_millis(), self.lease_duration.as_millis());
+                tracing::warn!(
+                    held_up_ms,
+                    lease_ms,
+                    "this machine stalled and sent its heartbeats late; a stall longer than lease_ms can make its VIPs fail over"
+                );
+            }
+            Event::MachinePaused(time) => {
+                let paused_ms = time.as_millis();
+                tracing::warn!(
+                    paused_ms,
+                    "this machine was paused together with its clock (was the virtual machine suspended, migrated or restored?); its \
+                     leases were revoked as soon as the other nodes' clocks revealed the pause"
+                );
+            }
+            Event::HealthResultsQueued | Event::Wakeup | Event::StepDown(_) | Event::Stop => {}
+        }
+    }
+
+    /// Passes queued health check results to the lease core.
+    fn process_observations(&mut self, now: Instant) {
+        if now < self.next_observation_at || !self.observation_queue.has_pending() {
+            return;
+        }
+        let Some(observations) = self.observation_queue.take() else {
+            self.next_observation_at = now.saturating_add(LOCK_RETRY_DELAY);
+            return;
+        };
+        self.next_observation_at = now.saturating_add(OBSERVATION_BATCH_INTERVAL);
+        let lease_core = self.core.lease_core();
+        let mut lease_core = lock(&lease_core);
+        observations.into_values().for_each(|observation| lease_core.set_observation(observation));
+    }
+
+    /// Executes the queued outputs. Returns whether any of them was not a Raft heartbeat.
+    fn process_outputs(&mut self) -> bool {
+        let mut was_active = false;
+        while let Some(output) = self.core.poll_output() {
+            was_active |= !matches!(&output, Output::Send { message, .. } if is_raft_heartbeat(message));
+            match output {
+                Output::Send { to, address, transport: via, message } => {
+                    if matches!(via, RaftTransport::Datagram | RaftTransport::Both) {
+                        let sealed = self.cipher.encrypt(
+                            MessageKind::RaftDatagram,
+                            &receiver_aad(to),
+                            &message.encode_to_vec(),
+                        );
+                        // Send errors count as packet loss: Raft retransmits the message if it is
+                        // still needed.
+                        let _ = self.socket.send_to(&sealed, address);
+                        if let Some(path) = &self.pair_settings.second_path {
+                            path.send(&sealed);
+                        }
+                    }
+                    if matches!(via, RaftTransport::Stream | RaftTransport::Both)
+                        && !self.streams.send(to, address, message)
+                    {
+                        self.core.handle_unreachable(to, clock::now());
+                    }
+                }
+                Output::Persist(write) => {
+                    self.last_write_seq = write.seq;
+                    self.writer.write(write);
+                }
+                Output::RequestDone { ticket, result } => {
+                    if let Some(answer) = self.reply_channels.remove(&ticket) {
+                        let result = match (&self.store_error, result) {
+                            (Some(why), Err(RequestError::Busy)) => {
+                                Err(RequestError::StoreFailed(why.clone()))
+                            }
+                            (_, result) => result,
+                        };
+                        // The caller may have stopped waiting.
+                        let _ = answer.send(result);
+                    }
+                }
+                Output::StateChanged => self.streams.set_peers(&self.core.other_members()),
+                Output::ProbeServiceNetwork { enabled: on } => _ = self.probe_needed.send_replace(on),
+                Output::OrphanedChanges(orphaned) => {
+                    let kept = (self.pair_settings.save_orphaned_changes)(&orphaned);
+                    self.core.handle_orphaned_changes_saved(kept, clock::now());
+                }
+            }
+        }
+        was_active
+    }
+
+    /// Handles a failed write. The write is never reported as persisted, so no vote or
+    /// acknowledgement that depends on it is sent.
+    fn handle_store_failure(&mut self, error: &StoreError) {
+        self.core.handle_store_failed(clock::now());
+        for forced in self.pending_force_replies.drain(..) {
+            let _ = forced.reply_channel.send(Err(RequestError::StoreFailed(error.to_string())));
+        }
+        let mut notes = lock(&self.warnings);
+        if matches!(error, StoreError::EarlierWriteFailed(_)) {
+            return;
+        }
+        self.store_error = Some(format!("node {}: {error}", self.view_builder.identity.name));
+        if self.core.voters().count() == 1 {
+            // There is no other voter that could complete the pending requests.
+            for (_, answer) in self.reply_channels.drain() {
+                let _ = answer.send(Err(RequestError::OutcomeUnknown));
+            }
+        }
+        let note = Warning::StoreFailed { reason: error.to_string() };
+        tracing::error!("{note}");
+        notes.push(note);
+    }
+
+    /// Publishes the cluster view if anything other than its durations has changed.
+    fn publish_view(&mut self) {
+        let view = self.view_builder.build(&self.core);
+        self.log_new_warnings();
+        self.view.send_if_modified(|old| {
+            if view.equals_ignoring_time(old) {
+                return false;
+            }
+            *old = Arc::new(view);
+            true
+        });
+    }
+}
+
+impl RaftThread {
+    /// Logs the warnings that are new since the last call.
+    fn log_new_warnings(&mut self) {
+        let notices = lock(&self.core.lease_core()).warnings();
+        for notice in notices.iter().filter(|n| !self.logged_warnings.contains(n)) {
+            tracing::warn!("{notice}");
+        }
+        self.logged_warnings = notices;
+    }
+}
+
+/// Waits for the next event. Unlike [`Receiver::recv_timeout`], which first spins and yields the
+/// CPU several times, this puts the thread to sleep immediately.
+fn receive_event(events: &Receiver<Event>, timeout: Duration) -> Result<Event, RecvTimeoutError> {
+    let mut select = Select::new();
+    select.recv(events);
+    let operation = select.select_timeout(timeout).map_err(|_| RecvTimeoutError::Timeout)?;
+    operation.recv(events).map_err(|_| RecvTimeoutError::Disconnected)
+}
+
+/// Returns whether an idle cluster produces this event in every heartbeat interval.
+fn is_periodic(event: &Event) -> bool {
+    match event {
+        Event::Wakeup => true,
+        Event::RaftMessage(message) => is_raft_heartbeat(message),
+        _ => false,
+    }
+}
+
+fn is_raft_heartbeat(message: &Message) -> bool {
+    matches!(message.get_msg_type(), MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse)
+}

@@ -1,0 +1,226 @@
+//! Checks for `all_active` groups: a balancer forwards only after recent contact with a majority,
+//! and has the flows of every other balancer.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use komainu_proto::domain::{GroupId, NodeId, Role};
+
+use super::flow_sync::group_flows;
+use super::machine::Machine;
+use super::time::{MS, SimTime};
+use super::world::World;
+use crate::flowsync::FlowSyncKey;
+use crate::lease::Heartbeat;
+use crate::lease::all_active::MAX_FLOW_SYNC_WAIT;
+
+/// Tolerance for clock drift, changes of drift, and leases that are not renewed at every contact.
+const TIME_TOLERANCE: SimTime = 500 * MS;
+
+impl Machine {
+    /// Records that a heartbeat sent at `sent` was read at the simulated time `t`.
+    pub(super) fn record_leader_contact(&mut self, beat: &Heartbeat, sent: SimTime, t: SimTime) {
+        if beat.is_leader && beat.contact_deadline.is_some() {
+            self.quorum_contact_at = self.quorum_contact_at.max(sent);
+        }
+        self.record_leadership(t);
+    }
+
+    /// Counts being the leader of a majority as contact with a majority.
+    fn record_leadership(&mut self, t: SimTime) {
+        let clock = self.clock_at(t);
+        let Some(p) = &self.process else { return };
+        if p.core.is_leader() && p.lease_core.lock().expect("no panic").lease_expires_at() > clock {
+            self.quorum_contact_at = self.quorum_contact_at.max(t);
+        }
+    }
+
+    /// Returns whether the data path forwards for the group at the simulated time `t`.
+    pub(super) fn forwards_for_group(&self, group: GroupId, t: SimTime) -> bool {
+        self.halted_since.is_none()
+            && self.leases.get(&group).is_some_and(|l| l.forward_until > self.clock_at(t))
+    }
+}
+
+impl World {
+    /// Returns the `all_active` groups in the state that `node` has applied.
+    pub(super) fn active_groups(&self, node: u64) -> BTreeSet<GroupId> {
+        let state = self.process(node).filter(|_| self.all_active).map(|p| p.core.state());
+        let groups = state.iter().flat_map(|s| &s.groups).filter(|g| g.config.all_active);
+        groups.map(|g| g.id).collect()
+    }
+
+    /// Checks a new lease for an `all_active` group. `before` is true if the node was already
+    /// forwarding.
+    ///
+    /// # Errors
+    /// The node must not hold this lease.
+    pub(super) fn check_all_active_lease(
+        &mut self,
+        node: u64,
+        group: GroupId,
+        before: bool,
+    ) -> Result<(), String> {
+        let t = self.now;
+        let machine = self.machine(node);
+        if machine.process.is_none() {
+            return Ok(());
+        }
+        machine.record_leadership(t);
+        let clock = machine.clock_at(t);
+        let Some(lease) = machine.leases.get(&group).copied().filter(|l| l.forward_until > clock) else {
+            return Ok(());
+        };
+        // The machine's clock was stopped, and it has no evidence of that yet.
+        if machine.has_undetected_pause(t) {
+            return Ok(());
+        }
+        let allowed = (machine.timing.lease_duration + machine.timing.all_active_lease_duration()).as_nanos()
+            as SimTime;
+        let until = machine.sim_time_of(lease.forward_until, t);
+        if until > machine.quorum_contact_at + allowed + TIME_TOLERANCE {
+            let late = Duration::from_nanos(until - machine.quorum_contact_at).as_millis();
+            return Err(format!(
+                "n{node} may forward for group {} for {late} ms after its last contact with a majority",
+                group.0
+            ));
+        }
+        if before
+            || lease.answer_arp_until > clock
+            || t - machine.started_at >= MAX_FLOW_SYNC_WAIT.as_nanos() as SimTime
+        {
+            return Ok(());
+        }
+        self.check_has_flows_of_peers(node, group)
+    }
+
+    /// Checks that a node that starts forwarding has the flows that the other active balancers
+    /// created before its process started.
+    fn check_has_flows_of_peers(&self, node: u64, group: GroupId) -> Result<(), String> {
+        let Some(flows) = &self.flows else { return Ok(()) };
+        let machine = &self.machines[&node];
+        let Some(p) = &machine.process else { return Ok(()) };
+        let lease_core = p.lease_core.lock().expect("no panic");
+        let is_active = |id: u64| lease_core.peer(NodeId(id)).is_some_and(|peer| peer.forwards_all_active);
+        for (&id, other) in
+            self.machines.iter().filter(|(id, m)| **id != node && m.process.is_some() && is_active(**id))
+        {
+            let made_there = |name: &FlowSyncKey| {
+                flows.created_at.get(name).is_some_and(|(by, generation, at)| {
+                    (*by, *generation) == (id, other.generation) && *at < machine.started_at
+                })
+            };
+            let lives = group_flows(&other.flows, group)
+                .filter(|r| made_there(&r.key) && !flows.closed_flows.contains(&r.key));
+            for record in lives {
+                if machine.flows.get(&record.key) != Some(record) {
+                    return Err(format!(
+                        "n{node} starts forwarding alongside n{id} without that node's flow {record:?}"
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether every member balancer forwards for all `all_active` groups.
+    pub fn all_balancers_forward(&self) -> bool {
+        let Some(leader) = self.leader() else { return false };
+        let groups = self.active_groups(leader);
+        let Some(state) = self.process(leader).map(|p| p.core.state()) else { return false };
+        let balancers = state.members.iter().filter(|m| m.node.role == Role::Balancer);
+        let balancers: Vec<&Machine> = balancers.map(|m| &self.machines[&m.node.id.0]).collect();
+        groups.iter().all(|group| balancers.iter().all(|m| m.forwards_for_group(*group, self.now)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sim::conditions::SimConditions;
+    use crate::timing::Timing;
+
+    const GROUP: GroupId = GroupId(1);
+
+    /// Forms a cluster of `balancers` nodes that all forward for one group.
+    fn form_all_active_cluster(seed: u64, balancers: usize) -> World {
+        let mut w = World::new(seed, &vec![Role::Balancer; balancers], Timing::default());
+        w.all_active = true;
+        (1..=balancers as u64).try_for_each(|id| w.start_node(id)).unwrap();
+        let whole = |w: &World| {
+            w.leader().and_then(|l| w.process(l)).is_some_and(|p| p.core.voters().count() == w.machines.len())
+        };
+        assert!(w.run_until(60_000 * MS, whole).unwrap(), "{balancers} balancers, seed {seed}");
+        w.submit_config_change(w.leader().unwrap(), 1).unwrap();
+        let forward = |w: &World| w.machines.values().all(|m| m.forwards_for_group(GROUP, w.now));
+        assert!(w.run_until(w.now + 10_000 * MS, forward).unwrap(), "{balancers} balancers, seed {seed}");
+        w
+    }
+
+    /// Kills the leader without a death notice, and asserts that the other nodes keep forwarding.
+    /// Returns the time without a leader.
+    fn leaderless_time(w: &mut World) -> SimTime {
+        let leader = w.leader().unwrap();
+        let others: Vec<u64> = w.machines.keys().copied().filter(|id| *id != leader).collect();
+        w.kill_node(leader);
+        let killed = w.now;
+        while w.leader().is_none() {
+            w.run_for(MS).unwrap();
+            assert!(
+                others.iter().all(|id| w.machines[id].forwards_for_group(GROUP, w.now)),
+                "{:?} after the death",
+                w.now - killed
+            );
+            assert!(w.now < killed + 30_000 * MS, "the cluster has no leader");
+        }
+        w.now - killed
+    }
+
+    #[test]
+    fn leader_failure_does_not_interrupt_other_active_balancers() {
+        for seed in 1..=20 {
+            leaderless_time(&mut form_all_active_cluster(seed, 4));
+        }
+    }
+
+    #[test]
+    fn active_balancers_stop_without_a_majority() {
+        let mut w = form_all_active_cluster(1, 4);
+        (2..=4).for_each(|id| w.kill_node(id));
+        w.run_for(2_000 * MS).unwrap();
+        assert!(
+            w.machines[&1].forwards_for_group(GROUP, w.now),
+            "the node keeps forwarding while it waits for an election"
+        );
+        w.run_for(1_500 * MS).unwrap();
+        assert!(!w.machines[&1].forwards_for_group(GROUP, w.now));
+    }
+
+    #[test]
+    #[ignore = "prints the figures of docs/scale.md"]
+    fn print_heartbeat_and_election_cost_by_cluster_size() {
+        for balancers in [2, 4, 8, 16] {
+            let mut w = form_all_active_cluster(1, balancers);
+            let before = w.heartbeat_stats;
+            w.run_for(1_000 * MS).unwrap();
+            let (beats, bytes) = (w.heartbeat_stats.0 - before.0, w.heartbeat_stats.1 - before.1);
+            let mut leaderless: Vec<SimTime> = (1..=30)
+                .filter(|_| balancers > 2)
+                .map(|seed| {
+                    let mut w = form_all_active_cluster(seed, balancers);
+                    // Disk writes take up to 15 ms.
+                    w.conditions = SimConditions { fsync_duration: 15 * MS, ..w.conditions };
+                    leaderless_time(&mut w) / MS
+                })
+                .collect();
+            leaderless.sort_unstable();
+            println!(
+                "{balancers} balancers: {} heartbeats per second each, of {} bytes; without a leader for {:?} ms (median), {:?} ms at most",
+                beats / balancers as u64,
+                bytes / beats,
+                leaderless.get(leaderless.len() / 2),
+                leaderless.last()
+            );
+        }
+    }
+}

@@ -1,0 +1,366 @@
+//! The simulator's command line. It runs many seeds and shrinks each failure to a readable
+//! transcript.
+//!
+//! | exit status | meaning |
+//! |---|---|
+//! | 0 | every seed passed, and with `--mutate` every disabled rule was detected |
+//! | 2 | invalid arguments |
+//! | 10 | a node crashed |
+//! | 11 | a safety invariant was violated, such as two owners or a lost acknowledged change |
+//! | 12 | the cluster did not recover in time after the faults stopped |
+//! | 13 | a rule was disabled on purpose and no check detected it |
+//!
+//! If several kinds of failure occur, 11 takes precedence over 10, and 10 over 12. The last line of
+//! output is `N passed, N failed`.
+
+use std::cell::RefCell;
+use std::fmt::Write as _;
+use std::panic::{self, AssertUnwindSafe};
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use super::conditions::SimConditions;
+use super::faults::{self, Violation, ViolationKind};
+use super::plan::{FIRST_PAIR_SEED, Plan};
+use crate::rules::SafetyRule;
+
+const USAGE: &str =
+    "usage: sim [--seeds N] [--first SEED] [--threads N] [--out DIR] [--mutate] [--rule NAME] [--no-shrink]
+  --seeds      number of seeds to run (default: 10000)
+  --first      first seed (default: 1)
+  --pairs      number of additional runs of a pair without a witness (default: a quarter of --seeds)
+  --threads    number of parallel runs (default: one per CPU)
+  --out        directory for transcripts of failures (default: target/sim)
+  --mutate     first disable each safety rule in turn, and fail if that is not detected
+  --rule       like --mutate, for this rule only
+  --no-shrink  write transcripts without shrinking the failing plans";
+/// Maximum number of failures whose transcripts are written. Further transcripts rarely reveal
+/// anything new.
+const MAX_TRANSCRIPTS: usize = 5;
+/// Maximum number of runs spent on shrinking one failure.
+const MAX_SHRINK_RUNS: usize = 300;
+/// By default, the simulator adds one run of a two-node cluster for every this many other runs.
+const RUNS_PER_PAIR_RUN: u64 = 4;
+/// The number of seeds within which disabling a safety rule must cause a violation.
+const MAX_SEEDS_PER_MUTATION: u64 = 20_000;
+
+thread_local! {
+    /// The message of the last panic on this thread.
+    static LAST_PANIC_MESSAGE: RefCell<String> = const { RefCell::new(String::new()) };
+}
+
+struct Options {
+    seed_count: u64,
+    first_seed: u64,
+    /// Number of additional runs that simulate a pair without a witness.
+    pair_run_count: u64,
+    threads: usize,
+    output_dir: PathBuf,
+    mutate: bool,
+    rule: Option<String>,
+    shrink: bool,
+}
+
+/// Runs the simulator with these arguments and returns the exit status.
+pub fn main(args: impl Iterator<Item = String>) -> u8 {
+    let options = match parse_options(args) {
+        Ok(options) => options,
+        Err(what) => {
+            eprintln!("{what}\n{USAGE}");
+            return 2;
+        }
+    };
+    // Capture panic messages: a node's panic is a failure that is reported with its transcript.
+    panic::set_hook(Box::new(|info| LAST_PANIC_MESSAGE.set(info.to_string().replace('\n', ": "))));
+    let missed = if options.mutate { run_mutation_tests(&options) } else { 0 };
+    let (failed, worst) = run_seeds(&options);
+    println!("{} passed, {failed} failed", options.seed_count + options.pair_run_count - failed);
+    match worst {
+        Some(ViolationKind::Safety) => 11,
+        Some(ViolationKind::Crash) => 10,
+        Some(ViolationKind::Liveness | ViolationKind::Readiness) => 12,
+        None if missed > 0 => 13,
+        None => 0,
+    }
+}
+
+fn parse_options(mut args: impl Iterator<Item = String>) -> Result<Options, String> {
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    let out = PathBuf::from("target/sim");
+    let mut o = Options {
+        seed_count: 10_000,
+        first_seed: 1,
+        pair_run_count: 0,
+        threads,
+        output_dir: out,
+        mutate: false,
+        rule: None,
+        shrink: true,
+    };
+    let mut pairs = None;
+    while let Some(flag) = args.next() {
+        let mut value = || args.next().ok_or_else(|| format!("the option {flag} requires a value"));
+        let number = |text: String| text.parse::<u64>().map_err(|e| format!("{flag} {text}: {e}"));
+        match flag.as_str() {
+            "--seeds" => o.seed_count = number(value()?)?,
+            "--pairs" => pairs = Some(number(value()?)?),
+            "--first" => o.first_seed = number(value()?)?,
+            "--threads" => o.threads = number(value()?)?.clamp(1, 1024) as usize,
+            "--out" => o.output_dir = PathBuf::from(value()?),
+            "--mutate" => o.mutate = true,
+            "--rule" => {
+                let name = value()?;
+                if !SafetyRule::ALL.iter().any(|rule| format!("{rule:?}") == name) {
+                    return Err(format!(
+                        "{flag} {name}: unknown rule; expected one of {:?}",
+                        SafetyRule::ALL
+                    ));
+                }
+                (o.mutate, o.rule) = (true, Some(name));
+            }
+            "--no-shrink" => o.shrink = false,
+            _ => return Err(format!("unknown option {flag}")),
+        }
+    }
+    o.pair_run_count = pairs.unwrap_or(o.seed_count / RUNS_PER_PAIR_RUN);
+    let end = o.first_seed.checked_add(o.seed_count).ok_or("the sum of --first and --seeds is too large")?;
+    // Seeds in the range for pairs are run as given, without additional pairs.
+    o.pair_run_count = if end > FIRST_PAIR_SEED { 0 } else { o.pair_run_count };
+    Ok(o)
+}
+
+/// Runs a fault plan and reports a panic as a crash.
+fn run_catching_panics(plan: &Plan) -> Result<(), Violation> {
+    panic::catch_unwind(AssertUnwindSafe(|| faults::run_plan(plan, false).1))
+        .unwrap_or_else(|_| Err(Violation { kind: ViolationKind::Crash, text: LAST_PANIC_MESSAGE.take() }))
+}
+
+/// Calls `run_seed` for each seed on `threads` threads, until it returns false.
+pub(super) fn for_each_seed(
+    seeds: std::ops::Range<u64>,
+    threads: usize,
+    run_seed: impl Fn(u64) -> bool + Sync,
+) {
+    let next = AtomicU64::new(seeds.start);
+    std::thread::scope(|scope| {
+        for _ in 0..threads {
+            scope.spawn(|| {
+                loop {
+                    let seed = next.fetch_add(1, Ordering::Relaxed);
+                    if seed >= seeds.end || !run_seed(seed) {
+                        // The other threads stop before their next seed.
+                        next.fetch_max(seeds.end, Ordering::Relaxed);
+                        return;
+                    }
+                }
+            });
+        }
+    });
+}
+
+/// Runs all seeds. Returns the number of failures and the most severe kind.
+fn run_seeds(o: &Options) -> (u64, Option<ViolationKind>) {
+    let (failed, written) = (AtomicU64::new(0), AtomicUsize::new(0));
+    let worst = Mutex::new(None::<ViolationKind>);
+    let run_seed = |seed| {
+        let plan = Plan::generate(seed);
+        let Err(violation) = run_catching_panics(&plan) else { return true };
+        failed.fetch_add(1, Ordering::Relaxed);
+        {
+            let mut worst = worst.lock().expect("no panic");
+            *worst = Some(worst.map_or(violation.kind, |w| w.min(violation.kind)));
+        }
+        if written.fetch_add(1, Ordering::Relaxed) >= MAX_TRANSCRIPTS {
+            println!("seed {seed}: {violation}");
+            return true;
+        }
+        let short = if o.shrink { shrink_plan(plan, violation.kind) } else { plan };
+        match write_transcript(&o.output_dir, &short, &violation) {
+            Ok(path) => println!("seed {seed}: {violation}\n  transcript: {}", path.display()),
+            Err(e) => println!("seed {seed}: {violation}\n  no transcript: {}: {e}", o.output_dir.display()),
+        }
+        true
+    };
+    for_each_seed(o.first_seed..o.first_seed + o.seed_count, o.threads, run_seed);
+    let pairs = FIRST_PAIR_SEED.saturating_add(o.first_seed);
+    for_each_seed(pairs..pairs + o.pair_run_count, o.threads, run_seed);
+    (failed.into_inner(), worst.into_inner().expect("no panic"))
+}
+
+/// Disables each rule in turn. Returns the number of rules whose absence was not detected.
+fn run_mutation_tests(o: &Options) -> usize {
+    let chosen = |rule: &SafetyRule| o.rule.as_ref().is_none_or(|name| format!("{rule:?}") == *name);
+    let missed = SafetyRule::ALL.into_iter().filter(chosen).filter(|rule| {
+        let found = Mutex::new(None::<(u64, Violation)>);
+        for_each_seed(1..MAX_SEEDS_PER_MUTATION + 1, o.threads, |seed| {
+            if let Err(violation) = rule.run_while_disabled(|| run_catching_panics(&Plan::generate(seed)))
+                && violation.kind != ViolationKind::Liveness
+            {
+                let mut found = found.lock().expect("no panic");
+                if found.as_ref().is_none_or(|(first, _)| seed < *first) {
+                    *found = Some((seed, violation));
+                }
+                return false;
+            }
+            true
+        });
+        match found.into_inner().expect("no panic") {
+            Some((seed, violation)) => println!("{rule:?} disabled: detected by seed {seed}: {violation}"),
+            None => {
+                println!("{rule:?} disabled: not detected within {MAX_SEEDS_PER_MUTATION} seeds");
+                return true;
+            }
+        }
+        false
+    });
+    missed.count()
+}
+
+/// Returns the smallest fault plan found that fails with the same kind of violation.
+fn shrink_plan(mut plan: Plan, kind: ViolationKind) -> Plan {
+    let mut left = MAX_SHRINK_RUNS;
+    let mut fails = |candidate: &Plan| {
+        left = left.saturating_sub(1);
+        left > 0 && run_catching_panics(candidate).is_err_and(|v| v.kind == kind)
+    };
+    // Repeat until nothing changes, because one simplification may enable another.
+    loop {
+        let before = plan.clone();
+        remove_steps(&mut plan, &mut fails);
+        simplify_plan_settings(&mut plan, &mut fails);
+        if plan == before {
+            return plan;
+        }
+    }
+}
+
+/// Removes half of the steps, then a quarter, and so on down to single steps (Zeller, Hildebrandt:
+/// Simplifying and isolating failure-inducing input, IEEE TSE 2002).
+fn remove_steps(plan: &mut Plan, fails: &mut impl FnMut(&Plan) -> bool) {
+    let mut size = plan.steps.len().div_ceil(2);
+    while size > 0 {
+        let mut at = 0;
+        while at < plan.steps.len() {
+            let mut candidate = plan.clone();
+            let end = (at + size).min(candidate.steps.len());
+            let waited: u64 = candidate.steps.drain(at..end).map(|s| s.delay).sum();
+            if let Some(next) = candidate.steps.get_mut(at) {
+                // Keep the later steps at their original times.
+                next.delay += waited;
+            }
+            if fails(&candidate) {
+                *plan = candidate;
+            } else {
+                at += size;
+            }
+        }
+        size /= 2;
+    }
+}
+
+fn simplify_plan_settings(plan: &mut Plan, fails: &mut impl FnMut(&Plan) -> bool) {
+    let simpler: [fn(&mut Plan); 6] = [
+        |p| p.has_flows = false,
+        |p| p.all_active = false,
+        |p| p.conditions = SimConditions::HEALTHY,
+        |p| p.drift_ppm.fill(0),
+        |p| p.group_count = 1,
+        |p| {
+            p.conditions = SimConditions {
+                loss_ppm: 0,
+                duplicate_ppm: 0,
+                late_datagram_ppm: 0,
+                slow_fsync_ppm: 0,
+                ..p.conditions
+            }
+        },
+    ];
+    for simplify in simpler {
+        let mut candidate = plan.clone();
+        simplify(&mut candidate);
+        if candidate != *plan && fails(&candidate) {
+            *plan = candidate;
+        }
+    }
+}
+
+fn write_transcript(out: &Path, plan: &Plan, first: &Violation) -> std::io::Result<PathBuf> {
+    let mut text = format!("seed {}: {first}\n", plan.seed);
+    let _ = writeln!(
+        text,
+        "to repeat the full run: make sim SEEDS=1 SEED={}\n\nshortened to:\n{plan}",
+        plan.seed
+    );
+    let mut w = faults::build_world(plan, true);
+    let played = panic::catch_unwind(AssertUnwindSafe(|| faults::run_plan_in_world(&mut w, plan)));
+    let ended = match played {
+        Ok(result) => result.err().map_or_else(|| "passed".to_owned(), |v| v.to_string()),
+        Err(_) => format!("crash: {}", LAST_PANIC_MESSAGE.take()),
+    };
+    text.push_str(&w.transcript.join("\n"));
+    let _ = writeln!(text, "\n\n{ended}");
+    std::fs::create_dir_all(out)?;
+    let path = out.join(format!("seed-{}.txt", plan.seed));
+    std::fs::write(&path, text)?;
+    Ok(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn same_seed_produces_identical_transcript() {
+        for seed in 1..=20 {
+            let transcript = || faults::run_seed(seed, true).0.transcript;
+            assert_eq!(transcript(), transcript(), "seed {seed}");
+        }
+    }
+
+    /// Most runs skip the encoding of heartbeats to save time. This must not change their results.
+    #[test]
+    fn heartbeat_encoding_does_not_change_a_run() {
+        for seed in (1..=40).chain(FIRST_PAIR_SEED..FIRST_PAIR_SEED + 20) {
+            let outcome = |as_bytes| {
+                let plan = Plan::generate(seed);
+                let mut w = faults::build_world(&plan, true);
+                w.encode_heartbeats = as_bytes;
+                let result = faults::run_plan_in_world(&mut w, &plan);
+                (w.transcript, result)
+            };
+            assert_eq!(outcome(true), outcome(false), "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn failing_plan_is_shrunk_to_few_steps() {
+        // Use a rule whose violation also shows on a perfect network. A failure that depends on a
+        // particular lost datagram needs all the steps before it.
+        let (plan, kind) = SafetyRule::Promise.run_while_disabled(|| {
+            let plans = (1..1_000).map(Plan::generate);
+            plans
+                .filter_map(|p| Some((p.clone(), faults::run_plan(&p, false).1.err()?.kind)))
+                .next()
+                .expect("one fails")
+        });
+        let steps = plan.steps.len();
+        SafetyRule::Promise.run_while_disabled(|| {
+            let short = shrink_plan(plan, kind);
+            assert!(short.steps.len() <= 6 && short.steps.len() < steps, "{short}");
+            assert_eq!(faults::run_plan(&short, false).1.map_err(|v| v.kind), Err(kind));
+        });
+    }
+
+    #[test]
+    fn valid_arguments_parse_and_invalid_ones_fail() {
+        let read = |text: &str| parse_options(text.split_whitespace().map(str::to_owned));
+        assert!(
+            read("--seeds 5 --first 7 --mutate")
+                .is_ok_and(|o| (o.seed_count, o.first_seed, o.mutate) == (5, 7, true))
+        );
+        for wrong in ["--seeds", "--seeds x", "--what", "--first 18446744073709551615 --seeds 2"] {
+            assert!(read(wrong).is_err(), "{wrong}");
+        }
+    }
+}

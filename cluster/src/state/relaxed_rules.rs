@@ -1,0 +1,87 @@
+//! Detects configurations that an earlier release can decode but would reject as invalid.
+//!
+//! Every node validates a log entry itself, so an entry that only some nodes accept would make
+//! their states diverge. A validation rule may therefore be relaxed only for configurations that
+//! need the newest format. A new key usually ensures that ([`super::formats`]), but the rules in
+//! this module have no new key.
+
+use komainu_proto::domain::{Backend, Http, Service};
+
+/// The replication format of the first release that accepts backends with a loopback address.
+const LOOPBACK_BACKEND_FORMAT: u8 = 7;
+
+/// A setting that earlier releases reject, and that is valid now because a validation rule was
+/// relaxed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RelaxedSetting {
+    /// The replication format of the first release that accepts the setting.
+    pub(super) since_format: u8,
+    /// The setting's path, with a description.
+    pub(super) path: &'static str,
+}
+
+/// Returns a setting in `services` that earlier releases reject. If there are several, returns the
+/// setting that needs the newest format.
+pub(super) fn newest_relaxed_setting(services: &[Service]) -> Option<RelaxedSetting> {
+    let (since, path) = if services.iter().any(has_loopback_backend) {
+        (LOOPBACK_BACKEND_FORMAT, "services[].backends[].address with a loopback address")
+    } else if services.iter().any(has_acl_for_family_without_vip) {
+        (6, "services[].allow or deny with an address family that no VIP has")
+    } else if services.iter().any(|s| !s.mode.is_proxied() && !s.vips.is_empty()) {
+        (5, "services[].vips outside mode http")
+    } else if has_client_ca_for_other_hosts(services) {
+        (
+            5,
+            "services[].http.client_ca in a service without hosts, if another service on the port has a different client_ca",
+        )
+    } else {
+        return None;
+    };
+    Some(RelaxedSetting { since_format: since, path })
+}
+
+/// Returns the setting of a new backend that earlier releases reject.
+pub(super) fn relaxed_backend_setting(backend: &Backend) -> Option<RelaxedSetting> {
+    let is_loopback = backend.addresses.iter().chain([&backend.address]).any(|address| address.is_loopback());
+    is_loopback.then_some(RelaxedSetting {
+        since_format: LOOPBACK_BACKEND_FORMAT,
+        path: "backend.address with a loopback address",
+    })
+}
+
+/// Returns whether the service forwards to a loopback address. Earlier releases do not validate a
+/// backend's second address unless the service has a VIP in that address family.
+fn has_loopback_backend(service: &Service) -> bool {
+    service.backends.iter().any(|backend| {
+        backend.address.is_loopback()
+            || backend.addresses.iter().any(|at| at.is_loopback() && service.has_vip_in_family_of(*at))
+    })
+}
+
+/// Returns whether `allow` or `deny` names clients that can only reach the service through a
+/// trusted proxy, because no VIP has their address family.
+fn has_acl_for_family_without_vip(service: &Service) -> bool {
+    let trusts_proxies =
+        |http: &Http| !http.forwarded_from.is_empty() || !http.proxy_protocol_from.is_empty();
+    service.http.as_ref().is_some_and(trusts_proxies)
+        && service
+            .allow
+            .iter()
+            .chain(&service.deny)
+            .any(|network| !service.has_vip_in_family_of(network.address()))
+}
+
+/// Returns whether a service without `hosts` has a `client_ca` that differs from that of another
+/// service on the same VIP and port.
+pub(super) fn has_client_ca_for_other_hosts(services: &[Service]) -> bool {
+    let tls_services = || services.iter().filter_map(|s| Some((s, s.http.as_ref().filter(|http| http.tls)?)));
+    let is_own =
+        |http: &Http| http.hosts.is_empty() && http.client_ca.is_some() && http.tls_profile.is_some();
+    tls_services().filter(|(_, http)| is_own(http)).any(|(service, http)| {
+        let shares_endpoint = |other: &Service| {
+            other.port == service.port
+                && other.addresses().iter().any(|vip| service.addresses().contains(vip))
+        };
+        tls_services().any(|(other, theirs)| shares_endpoint(other) && theirs.client_ca != http.client_ca)
+    })
+}

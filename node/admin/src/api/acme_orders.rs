@@ -1,0 +1,218 @@
+//! The API calls for ACME accounts and certificate orders.
+
+use std::time::Duration;
+
+use komainu_cluster::state::{CertificateOrder, Change, CommandOutcome, MAX_ORDER_HOSTS, State};
+use komainu_config::document::normalise_host;
+use komainu_http::acme::account::{self, AcmeAccountRequest};
+use komainu_http::acme::order_schedule;
+use komainu_http::proxy::certificate;
+use komainu_proto::admin::{
+    CertificateAccountResponse, CertificateAccountSetRequest, CertificateOrderRequest,
+};
+use komainu_proto::diagnostics::{ChangeWarning, FieldWarning};
+use tonic::Status;
+
+use super::certificates;
+use super::changes::propose;
+use super::context::Context;
+use super::errors;
+
+/// The time limit for creating an account at the CA. The CLI's own timeout is slightly longer.
+const ACCOUNT_TIMEOUT: Duration = Duration::from_secs(17);
+/// The maximum length of a host name (RFC 1035 §2.3.4).
+const MAX_HOST_LEN: usize = 253;
+/// The maximum length of an ACME profile name.
+const MAX_PROFILE_LEN: usize = 64;
+
+/// Orders a certificate, which the cluster then renews automatically.
+///
+/// # Errors
+/// Fails if the name, a host or the profile is invalid, there is no ACME account, this node has no
+/// cluster secret, or the cluster has no quorum.
+pub async fn add_order(
+    context: &Context,
+    request: CertificateOrderRequest,
+    who: &str,
+) -> Result<CommandOutcome, Status> {
+    let CertificateOrderRequest { name, hosts, next_unix_ms, dns, profile } = request;
+    let secret = certificates::check_name_and_get_key(context, &name)?;
+    let state = context.state();
+    let (hosts, dns) = resolve_order_hosts(&state, &name, &hosts, dns)?;
+    let profile = match profile {
+        Some(profile) => check_profile(profile)?,
+        None => state.certificate_order(&name).map(|order| order.profile.clone()).unwrap_or_default(),
+    };
+    let stand_in =
+        certificate::create_placeholder(secret, &name, &hosts).map_err(Status::invalid_argument)?;
+    let change = Change::CertificateOrder { hosts, dns, profile, stand_in };
+    let mut outcome = propose(context, change, who).await?;
+    let state = context.state();
+    if let (Some(next_ms), Some(order)) = (next_unix_ms, state.certificate_order(&name)) {
+        let order = CertificateOrder { next_ms, ..CertificateOrder::clone(order) };
+        return propose(context, Change::OrderProgress { order, issued: None }, who).await;
+    }
+    if let Some(reason) =
+        state.certificate_order(&name).and_then(|order| order_schedule::missing_prerequisite(&state, order))
+    {
+        let data = ChangeWarning::CertificateOrderWaiting { certificate: name.clone(), reason };
+        outcome.warnings.push(FieldWarning::new(format!("certificate \"{name}\""), "not ordered yet", data));
+    }
+    Ok(outcome)
+}
+
+/// Returns the hosts of an ACME order and whether it uses the `dns-01` challenge. If `hosts` is
+/// empty, the hosts of the previous order with this name are used.
+///
+/// # Errors
+/// Fails if a host is invalid or there are no hosts.
+pub fn resolve_order_hosts(
+    state: &State,
+    name: &str,
+    hosts: &[String],
+    dns: bool,
+) -> Result<(Vec<String>, bool), Status> {
+    match (hosts, state.certificate_order(name)) {
+        ([], Some(order)) => Ok((order.hosts.clone(), order.dns || dns)),
+        ([], None) => {
+            Err(errors::invalid_argument("host", "", "is missing", "name the hosts: --host www.example.com"))
+        }
+        (hosts, _) => {
+            let hosts = normalize_hosts(hosts)?;
+            // CAs issue wildcard certificates only with the `dns-01` challenge.
+            let dns = dns || hosts.iter().any(|host| host.starts_with("*."));
+            Ok((hosts, dns))
+        }
+    }
+}
+
+/// Creates the ACME account that all future orders use.
+///
+/// # Errors
+/// Fails if the request is invalid, the CA rejects it or does not respond, or the cluster has no
+/// quorum.
+pub async fn set_account(
+    context: &Context,
+    request: CertificateAccountSetRequest,
+    who: &str,
+) -> Result<CertificateAccountResponse, Status> {
+    let secret = certificates::check_name_and_get_key(context, "account")?;
+    let is_invalid_email = |email: &&String| {
+        let part = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_graphic() && b != b',');
+        !email.split_once('@').is_some_and(|(name, host)| part(name) && part(host))
+    };
+    if let Some(wrong) = request.emails.iter().find(is_invalid_email) {
+        return Err(errors::invalid_argument(
+            "email",
+            wrong,
+            "the ACME contact is not an e-mail address",
+            "write name@example.com",
+        ));
+    }
+    let settings = AcmeAccountRequest {
+        directory_url: request.directory,
+        emails: request.emails,
+        terms_agreed: request.terms_agreed,
+        ca_certificates: request.roots,
+        external_account_binding: (request.external_id, request.external_key),
+    };
+    let made = match request.credentials.as_str() {
+        "" => {
+            let made = tokio::time::timeout(ACCOUNT_TIMEOUT, account::create(&settings, secret)).await;
+            let late = || format!("the CA did not respond within {} s", ACCOUNT_TIMEOUT.as_secs());
+            made.unwrap_or_else(|_| Err(late()))
+        }
+        credentials => account::import(&settings, credentials, secret),
+    };
+    let account = made.map_err(|why| Status::failed_precondition(format!("certificate account: {why}")))?;
+    propose(context, Change::AcmeAccount { account }, who).await?;
+    Ok(account_response(context))
+}
+
+/// Returns the ACME account without its private key.
+pub fn account_response(context: &Context) -> CertificateAccountResponse {
+    context.state().account.as_ref().map_or_else(CertificateAccountResponse::default, |account| {
+        CertificateAccountResponse {
+            directory: account.directory.clone(),
+            contacts: account.contacts.clone(),
+            own_roots: !account.roots.is_empty(),
+        }
+    })
+}
+
+/// Validates host names, converts them to lower case, and removes duplicates.
+fn normalize_hosts(hosts: &[String]) -> Result<Vec<String>, Status> {
+    let reject =
+        |host: &str, reason: &str, action: &str| Err(errors::invalid_argument("host", host, reason, action));
+    let mut all: Vec<String> = Vec::new();
+    for host in hosts {
+        let host = normalise_host(host.trim().trim_end_matches('.'));
+        if host.parse::<std::net::IpAddr>().is_ok() {
+            return reject(&host, "is an address", "give a host name");
+        }
+        let label = |label: &str| {
+            (1..=63).contains(&label.len())
+                && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
+                && !label.starts_with('-')
+                && !label.ends_with('-')
+        };
+        let name = host.strip_prefix("*.").unwrap_or(&host);
+        if host.len() > MAX_HOST_LEN || !name.split('.').all(label) {
+            let action = "use a host name such as www.example.com, without a scheme, port or path";
+            return reject(&host, "is not a host name", action);
+        }
+        if !all.contains(&host) {
+            all.push(host);
+        }
+    }
+    if all.len() > MAX_ORDER_HOSTS {
+        let reason = format!("a certificate can have at most {MAX_ORDER_HOSTS} hosts");
+        return reject(&format!("{} hosts", all.len()), &reason, "order several certificates");
+    }
+    Ok(all)
+}
+
+fn check_profile(profile: String) -> Result<String, Status> {
+    if profile.len() <= MAX_PROFILE_LEN && profile.bytes().all(|b| b.is_ascii_graphic()) {
+        return Ok(profile);
+    }
+    let reason =
+        format!("expected an ACME profile name of at most {MAX_PROFILE_LEN} ASCII characters without spaces");
+    Err(errors::invalid_argument(
+        "profile",
+        profile.escape_debug(),
+        &reason,
+        "use a profile name from the CA's documentation",
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_valid_host_names_can_be_ordered() {
+        let check =
+            |hosts: &[&str]| normalize_hosts(&hosts.iter().map(|h| (*h).to_owned()).collect::<Vec<_>>());
+        assert_eq!(check(&["Shop.Example.", "shop.example", "a.b"]).unwrap(), ["shop.example", "a.b"]);
+        assert_eq!(check(&["bücher.example"]).unwrap(), ["xn--bcher-kva.example"]);
+        assert_eq!(check(&["*.Example.com"]).unwrap(), ["*.example.com"]);
+        for (host, word) in [
+            ("a.*.example.com", "not a host name"),
+            ("*", "not a host name"),
+            ("192.0.2.1", "address"),
+            ("2001:db8::1", "address"),
+            ("https://a.example", "not a host name"),
+            ("a_b.example", "not a host name"),
+            ("", "not a host name"),
+            ("a b", "not a host name"),
+            ("-a.example", "not a host name"),
+        ] {
+            let refused = check(&[host]).unwrap_err();
+            assert!(refused.message().contains(word), "{host}: {refused}");
+        }
+        let many: Vec<String> = (0..=MAX_ORDER_HOSTS).map(|n| format!("h{n}.example")).collect();
+        assert!(normalize_hosts(&many).unwrap_err().message().contains("several certificates"));
+        assert!(normalize_hosts(&many[1..]).is_ok());
+    }
+}

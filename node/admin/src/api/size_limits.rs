@@ -1,0 +1,177 @@
+//! Limits the growth of a configuration to the sizes that have been tested.
+//!
+//! The replicated state machine has higher limits ([`komainu_cluster::state::MAX_SERVICES`],
+//! [`komainu_cluster::state::MAX_BACKENDS_TOTAL`]), because earlier releases did and all nodes must
+//! validate a log entry identically. The node that receives a change therefore checks these limits
+//! before it proposes the change.
+
+use komainu_cluster::state::{
+    ConfigProblem, MAX_GROUP_ADDRESSES, MAX_GROUPS, MAX_LOCAL_PORTS, MAX_TRACKED_CHECKS, State,
+    ValidationContext, validate,
+};
+use komainu_proto::admin;
+use komainu_proto::convert::size::{MAX_EXPANDED_CONFIG_BYTES, expanded_service_bytes};
+use komainu_proto::domain::Document;
+use prost::Message as _;
+
+/// The number of services that a configuration may grow to.
+const MAX_SITE_SERVICES: usize = 2048;
+/// The total number of backends that a configuration may grow to.
+const MAX_SITE_BACKENDS: usize = 20_480;
+
+/// Rejects a configuration with more groups, group addresses, local ports or tracked checks than
+/// validation allows. Call this before any work that is done for each of them, such as probing
+/// the network.
+///
+/// # Errors
+/// Returns the errors of [`validate`], which checks these limits first.
+pub fn check_address_counts(document: &Document) -> Result<(), Vec<ConfigProblem>> {
+    let mut counts = document.groups.iter().map(|g| g.vips.len() + g.inside_vips.len() + g.snat.len());
+    let has_long_list = document
+        .groups
+        .iter()
+        .any(|g| g.local_ports.len() > MAX_LOCAL_PORTS || g.track.len() > MAX_TRACKED_CHECKS);
+    if document.groups.len() > MAX_GROUPS || has_long_list || counts.any(|count| count > MAX_GROUP_ADDRESSES)
+    {
+        validate(document, &ValidationContext::default())?;
+    }
+    Ok(())
+}
+
+/// Returns the limits that `document` exceeds. A configuration that is no larger than the applied
+/// one is always accepted.
+pub fn size_limit_problems(state: &State, document: &Document) -> Vec<ConfigProblem> {
+    let has: usize = state.services.iter().map(|s| s.configured_backends().count()).sum();
+    // A service counts once for each of its VIPs, as it does in the data path.
+    let at_vips = || document.services.iter().flat_map(|s| s.per_vip_services());
+    let new_backend_count = at_vips().map(|s| s.backends.len()).sum();
+    let all = [
+        ("service", at_vips().count(), state.services.len(), MAX_SITE_SERVICES, "services"),
+        ("service.backend", new_backend_count, has, MAX_SITE_BACKENDS, "backends in all services together"),
+    ];
+    let too_many = all.into_iter().filter(|(_, count, applied, most, _)| count > most && count > applied);
+    too_many
+        .map(|(path, count, applied, most, what)| ConfigProblem {
+            path: path.to_owned(),
+            value: count.to_string(),
+            reason: format!("there can be at most {} {what}", most.max(applied)),
+            action: "use several clusters".to_owned(),
+        })
+        .chain(oversized_settings(state, document))
+        .collect()
+}
+
+/// Rejects service settings that grow beyond the size that one request may carry. Settings that are
+/// no larger than in the applied configuration or in a stored revision are accepted, so that every
+/// revision can be restored.
+fn oversized_settings(state: &State, document: &Document) -> Option<ConfigProblem> {
+    let len = settings_len(document);
+    let is_allowed = len <= MAX_EXPANDED_CONFIG_BYTES
+        || len <= settings_len(&state.export_document())
+        || state.history.iter().any(|revision| len <= settings_len(&revision.document));
+    (!is_allowed).then(|| ConfigProblem {
+        path: "service".to_owned(),
+        value: format!("{len} bytes"),
+        reason: format!(
+            "the settings of all services and tracked checks may total at most {} MiB, counting each service once for each of its VIPs",
+            MAX_EXPANDED_CONFIG_BYTES >> 20
+        ),
+        action: "use fewer VIPs per service, shorter values, or several clusters".to_owned(),
+    })
+}
+
+/// Returns the size in bytes of all services, counted once for each VIP, and of all tracked checks.
+/// Backends are excluded, because their number has its own limit.
+fn settings_len(document: &Document) -> usize {
+    let services = document.services.iter().map(|s| admin::Service { backends: Vec::new(), ..s.into() });
+    let checks = document.groups.iter().flat_map(|group| &group.track);
+    let checks = checks.map(|tracked| admin::TrackedCheck::from(tracked).encoded_len());
+    services.map(|service| expanded_service_bytes(&service)).chain(checks).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use komainu_cluster::state::{Change, Command};
+
+    use super::*;
+    use komainu_config::document;
+
+    /// Builds a configuration with `services` services that have `backends` backends each.
+    fn document_of_size(services: usize, backends: usize) -> Document {
+        let group = "[[group]]\nname = \"g\"\nvips = [\"192.0.2.100\"]\nsnat = [\"192.0.2.101\"]\n";
+        let backend = "[[service.backend]]\nname = \"b\"\naddress = \"192.0.2.1\"\nport = 80\n";
+        let service =
+            "[[service]]\nname = \"s\"\ngroup = \"g\"\nvip = \"192.0.2.100\"\nport = 80\nmode = \"nat\"\n";
+        let mut document = document::parse("t", &format!("{group}{service}{backend}")).unwrap().document;
+        let one = document.services[0].clone();
+        document.services = (0..services)
+            .map(|s| {
+                let mut service = one.clone();
+                (service.name, service.port) = (format!("s{s}"), 1000 + s as u16);
+                service.backends = (0..backends)
+                    .map(|b| {
+                        let mut backend = one.backends[0].clone();
+                        (backend.name, backend.port) = (format!("b{b}"), 1 + b as u16);
+                        backend
+                    })
+                    .collect();
+                service
+            })
+            .collect();
+        document
+    }
+
+    #[test]
+    fn configuration_above_the_size_limit_stays_valid_but_cannot_grow() {
+        let mut state = State::default();
+        assert_eq!(
+            size_limit_problems(
+                &state,
+                &document_of_size(MAX_SITE_SERVICES, MAX_SITE_BACKENDS / MAX_SITE_SERVICES)
+            ),
+            []
+        );
+        let named = |state: &State, document| {
+            size_limit_problems(state, &document)
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+                .join("; ")
+        };
+        let grown = named(&state, document_of_size(MAX_SITE_SERVICES + 1, 1));
+        assert_eq!(grown, "service: 2049: there can be at most 2048 services; use several clusters");
+        assert!(
+            named(&state, document_of_size(21, 1000))
+                .starts_with("service.backend: 21000: there can be at most 20480")
+        );
+
+        // Store an oversized configuration, as an earlier release could have done.
+        let document = document_of_size(21, 1000);
+        let change = Change::Apply { document: document.clone(), if_revision: None, confirm_within_ms: None };
+        state.apply(1, &Command::from_leader(0, change)).unwrap();
+        assert_eq!(named(&state, document), "");
+        assert_eq!(named(&state, document_of_size(21, 999)), "");
+        assert!(named(&state, document_of_size(22, 1000)).contains("at most 21000 backends"));
+    }
+
+    #[test]
+    fn oversized_stored_revision_can_be_restored_but_not_exceeded() {
+        let with_bodies = |services| {
+            let mut document = document_of_size(services, 1);
+            for service in &mut document.services {
+                service.health.kind = komainu_proto::domain::CheckType::Http;
+                service.health.method = Some("POST".to_owned());
+                service.health.body = Some("x".repeat(64 << 10));
+            }
+            document
+        };
+        let mut state = State::default();
+        assert_eq!(size_limit_problems(&state, &with_bodies(130)).len(), 1);
+        for (index, document) in [(1, with_bodies(130)), (2, document_of_size(1, 1))] {
+            let change = Change::Apply { document, if_revision: None, confirm_within_ms: None };
+            state.apply(index, &Command::from_leader(0, change)).unwrap();
+            assert_eq!(size_limit_problems(&state, &with_bodies(130)), []);
+        }
+        assert_eq!(size_limit_problems(&state, &with_bodies(131)).len(), 1);
+    }
+}

@@ -1,0 +1,212 @@
+//! The background thread that reads and writes the history files, and its handle.
+
+use std::collections::HashMap;
+use std::io;
+use std::path::Path;
+use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use komainu_cluster::shell::wall_ms;
+use komainu_cluster::state::Event;
+use komainu_system::disk;
+use komainu_system::priority::lower_thread_priority;
+
+use super::files::DailyFiles;
+use super::line::{self, HistoryLine, TimeSlot, TrafficTotals};
+use super::outages::Outage;
+use super::recent::{OutageSummary, RecentHistory};
+use super::traffic_totals::TrafficAccumulator;
+
+/// The name of the history directory inside `data_dir`.
+const DIRECTORY_NAME: &str = "record";
+/// The name of the history thread. A panic in this thread does not terminate the daemon.
+pub const THREAD_NAME: &str = "record";
+/// The maximum number of read and write requests that can be queued for the history thread.
+const MAX_QUEUED_REQUESTS: usize = 64;
+/// How long a reader waits for the history thread.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the daemon waits for the last write when it shuts down.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The size in bytes after which a history read stops at the end of the current day's file. Even
+/// with the rest of that file, the result fits into one message between nodes.
+const MAX_CHUNK_BYTES: usize = 8 << 20;
+const DAY_MS: u64 = 86_400_000;
+
+/// A part of the history, as one read returns it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HistoryChunk {
+    /// The JSON lines.
+    pub text: String,
+    /// The time up to which the lines are complete, in Unix milliseconds.
+    pub until_ms: u64,
+}
+
+enum HistoryThreadRequest {
+    Add(Vec<HistoryLine>),
+    Read { since_ms: u64, until_ms: u64, reply: SyncSender<HistoryChunk> },
+    NewestEvent { reply: SyncSender<Option<Event>> },
+}
+
+/// A handle to this node's history of events and traffic.
+#[derive(Debug)]
+pub struct HistoryStore {
+    requests: SyncSender<HistoryThreadRequest>,
+    recent_history: Arc<Mutex<RecentHistory>>,
+    pub(crate) accumulator: tokio::sync::Mutex<TrafficAccumulator>,
+    /// Allows only one report to be built at a time, because a report over a long period needs a
+    /// lot of memory.
+    pub(crate) report_lock: tokio::sync::Mutex<()>,
+}
+
+impl HistoryStore {
+    /// Starts the history thread for `data_dir`. The history directory need not exist yet.
+    ///
+    /// # Errors
+    /// Fails if the thread cannot be spawned.
+    pub fn start(data_dir: &Path) -> io::Result<Arc<HistoryStore>> {
+        let (requests, waiting) = sync_channel(MAX_QUEUED_REQUESTS);
+        let recent = Arc::new(Mutex::new(RecentHistory::default()));
+        let (directory, shared) = (data_dir.join(DIRECTORY_NAME), recent.clone());
+        let run = move || {
+            lower_thread_priority();
+            serve_requests(&DailyFiles::new(directory), &waiting, &shared);
+        };
+        std::thread::Builder::new().name(THREAD_NAME.to_owned()).spawn(run)?;
+        let (counting, reading) = Default::default();
+        Ok(Arc::new(HistoryStore {
+            requests,
+            recent_history: recent,
+            accumulator: counting,
+            report_lock: reading,
+        }))
+    }
+
+    /// Queues lines for writing, without waiting for the disk. Returns `false` if the queue is
+    /// full, in which case the lines are lost unless the caller adds them again.
+    pub(crate) fn queue_lines(&self, lines: Vec<HistoryLine>) -> bool {
+        let mut recent = lock_recent_history(&self.recent_history);
+        match self.requests.try_send(HistoryThreadRequest::Add(lines.clone())) {
+            Err(TrySendError::Full(_)) => return false,
+            // The in-memory history keeps working even if the thread has died.
+            Ok(()) | Err(TrySendError::Disconnected(_)) => {}
+        }
+        lines.iter().for_each(|line| recent.add(line));
+        true
+    }
+
+    /// Updates the in-memory totals of the current five-minute time slot.
+    pub(crate) fn set_current_slot(&self, slot: &TimeSlot) {
+        lock_recent_history(&self.recent_history).set_current_slot(slot);
+    }
+
+    /// Replaces the in-memory list of ongoing outages.
+    pub(crate) fn set_ongoing_outages(&self, outages: Vec<Outage>) {
+        lock_recent_history(&self.recent_history).ongoing_outages = outages;
+    }
+
+    /// Returns the past and ongoing outages that this node has observed.
+    pub(crate) fn client_outages(&self) -> Vec<Outage> {
+        let recent = lock_recent_history(&self.recent_history);
+        recent.client_outages.iter().chain(&recent.ongoing_outages).cloned().collect()
+    }
+
+    /// Returns the totals of the current five-minute time slot, which are not on disk yet.
+    pub fn current_slot(&self) -> TimeSlot {
+        lock_recent_history(&self.recent_history).current_slot().clone()
+    }
+
+    /// Returns the lines of a period, or only the first part of a long period. Returns `None` if
+    /// the history thread is overloaded or does not respond in time.
+    ///
+    /// This blocks on the disk, so do not call it from an async task.
+    pub fn read(&self, since_ms: u64, until_ms: u64) -> Option<HistoryChunk> {
+        let (reply, response) = sync_channel(1);
+        self.requests.try_send(HistoryThreadRequest::Read { since_ms, until_ms, reply }).ok()?;
+        response.recv_timeout(READ_TIMEOUT).ok()
+    }
+
+    /// Writes the current time slot and the ongoing outages to disk before the daemon exits. Waits
+    /// briefly for the disk.
+    pub fn close(&self) {
+        let slot = Some(self.current_slot()).filter(|slot| slot.sampled_ms > 0).map(HistoryLine::Slot);
+        let ongoing = std::mem::take(&mut lock_recent_history(&self.recent_history).ongoing_outages);
+        let outages =
+            ongoing.into_iter().map(|outage| HistoryLine::Outage(Outage { ongoing: false, ..outage }));
+        let lines: Vec<HistoryLine> = slot.into_iter().chain(outages).collect();
+        if !lines.is_empty() && self.queue_lines(lines) {
+            let (reply, response) = sync_channel(1);
+            let sent = self.requests.try_send(HistoryThreadRequest::Read { since_ms: 0, until_ms: 0, reply });
+            // The empty read is queued behind the time slot, so its reply means that the write is
+            // done.
+            _ = sent.is_ok() && response.recv_timeout(CLOSE_TIMEOUT).is_ok();
+        }
+    }
+
+    /// Returns the newest event on disk. Like [`HistoryStore::read`], this blocks on the disk.
+    pub(crate) fn newest_event(&self) -> Option<Event> {
+        let (reply, response) = sync_channel(1);
+        self.requests.try_send(HistoryThreadRequest::NewestEvent { reply }).ok()?;
+        response.recv().ok()?
+    }
+
+    /// Returns the outages of the last 24 hours, keyed by `service/backend`.
+    pub fn outages_last_day(&self) -> HashMap<String, OutageSummary> {
+        lock_recent_history(&self.recent_history).outages_last_day(wall_ms())
+    }
+
+    /// Returns each service's traffic in the last hour. Returns `None` on a witness and before the
+    /// first sample.
+    pub fn traffic_last_hour(&self) -> Option<Arc<HashMap<String, TrafficTotals>>> {
+        lock_recent_history(&self.recent_history).traffic_last_hour()
+    }
+}
+
+fn lock_recent_history(recent: &Mutex<RecentHistory>) -> MutexGuard<'_, RecentHistory> {
+    recent.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn serve_requests(
+    files: &DailyFiles,
+    requests: &Receiver<HistoryThreadRequest>,
+    recent: &Mutex<RecentHistory>,
+) {
+    let mut now = wall_ms();
+    files.prune(now);
+    files.for_each_outage(|line| lock_recent_history(recent).add(&line));
+    let (text, _) = files.read(now.saturating_sub(DAY_MS), now, usize::MAX, now);
+    line::parse_lines(&text).for_each(|line| lock_recent_history(recent).add(&line));
+    drop(text);
+    let (mut day, mut is_failing) = (now / DAY_MS, false);
+    while let Ok(request) = requests.recv() {
+        now = wall_ms();
+        match request {
+            HistoryThreadRequest::Add(lines) => {
+                if now / DAY_MS != day {
+                    day = now / DAY_MS;
+                    files.prune(now);
+                }
+                // Leave the remaining disk space to the Raft store. `komainu status` already warns
+                // that the disk is nearly full.
+                let written = match files.directory().parent().and_then(disk::low_space_warning) {
+                    Some(_) => Err(io::ErrorKind::StorageFull.into()),
+                    None => files.append_lines(&lines, now),
+                };
+                match written {
+                    Ok(()) => is_failing = false,
+                    Err(error) if !is_failing => {
+                        is_failing = true;
+                        tracing::warn!(%error, "failed to write the history; `komainu report` will have a gap for this period");
+                    }
+                    Err(_) => {}
+                }
+            }
+            // The reply is discarded if the reader has timed out.
+            HistoryThreadRequest::Read { since_ms, until_ms, reply } => {
+                let (text, until_ms) = files.read(since_ms, until_ms, MAX_CHUNK_BYTES, now);
+                _ = reply.try_send(HistoryChunk { text, until_ms });
+            }
+            HistoryThreadRequest::NewestEvent { reply } => _ = reply.try_send(files.newest_event()),
+        }
+    }
+}

@@ -1,0 +1,268 @@
+//! Handles routine actions, such as draining a backend. `GET /act` shows a preview of an action,
+//! and `POST /act` performs it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use askama::Template;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Redirect, Response};
+use komainu_proto::admin::{
+    AlertRemoveRequest, BackendAddRequest, BackendRemoveRequest, BackendSetAdminRequest,
+    BackendSetWeightRequest, CertificateOrderRequest, CertificateRemoveRequest, ConfirmRequest,
+    NodeDrainRequest, RestoreRequest, RollbackRequest, SwitchoverRequest, UserRemoveRequest, UserSetRequest,
+};
+use komainu_proto::domain::{AdminState, UserRole};
+use tonic::Status;
+
+use crate::action::{Action, new_backend_message};
+use crate::api::call;
+use crate::auto_refresh::checksum;
+use crate::console_state::ConsoleState;
+use crate::effect::ActionEffect;
+use crate::form::{FormFields, PostedForm};
+use crate::page::{self, ErrorPage, LoggedInUser, PageLayout};
+
+/// How long a switchover request waits for the new owner before it reports that the switchover is
+/// still in progress.
+const SWITCHOVER_WAIT: Duration = Duration::from_secs(8);
+/// The interval at which a switchover request checks for the new owner.
+const SWITCHOVER_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Template)]
+#[template(path = "act.html")]
+struct ActionPreviewPage {
+    layout: PageLayout,
+    effect: ActionEffect,
+    /// The fields of the original request, which the page submits again.
+    fields: Vec<(String, String)>,
+    /// The version of the data that the preview is based on. See [`preview_data_version`].
+    revision: String,
+    back_url: String,
+    /// The errors to show, such as a conflict with another user's change.
+    errors: Vec<String>,
+    /// The role that the action needs, if the user does not have it.
+    missing_role: Option<UserRole>,
+}
+
+pub(super) async fn preview_action(
+    State(site): State<Arc<ConsoleState>>,
+    visitor: LoggedInUser,
+    fields: FormFields,
+) -> Result<Response, ErrorPage> {
+    let act = Action::from_form(&fields)?;
+    render_preview(&site, &visitor, &fields, &act, Vec::new()).await
+}
+
+pub(super) async fn perform_action(
+    State(site): State<Arc<ConsoleState>>,
+    posted: PostedForm,
+) -> Result<Response, ErrorPage> {
+    let PostedForm { user: visitor, fields, .. } = posted;
+    let act = Action::from_form(&fields)?;
+    site.api.invalidate_status().await;
+    // Perform the action only if the preview that the user saw is still accurate.
+    if let Some(now) = preview_data_version(&site, &act).await?
+        && fields.get("revision") != now
+    {
+        let errors = "Another user changed the configuration after you opened this page. The preview below is up to date.";
+        let page = render_preview(&site, &visitor, &fields, &act, vec![errors.to_owned()]).await?;
+        return Ok((StatusCode::CONFLICT, page).into_response());
+    }
+    let done = act.perform(&site, &visitor).await;
+    site.api.invalidate_status().await;
+    match done {
+        Ok(notice) => {
+            site.sessions.set_flash_message(&visitor.session_token, notice);
+            Ok(Redirect::to(&act.result_url()).into_response())
+        }
+        Err(status) => {
+            let errors = page::error_lines(&status);
+            // If the preview can no longer be shown, show the error alone.
+            match render_preview(&site, &visitor, &fields, &act, errors).await {
+                Ok(page) => Ok((StatusCode::CONFLICT, page).into_response()),
+                Err(_) => Err(ErrorPage(status)),
+            }
+        }
+    }
+}
+
+/// Returns the version of the data that an action's preview depends on: the configuration revision,
+/// or a checksum of the certificate or alert receiver.
+async fn preview_data_version(site: &ConsoleState, act: &Action) -> Result<Option<String>, Status> {
+    let state = site.api.state();
+    Ok(match act {
+        act if act.changes_document() => {
+            let status = site.api.status().await?;
+            Some(status.cluster.as_ref().map_or(0, |cluster| cluster.revision).to_string())
+        }
+        Action::InstallCertificate { certificate, .. }
+        | Action::OrderCertificate { certificate, .. }
+        | Action::RemoveCertificate { certificate } => {
+            let kept = state.certificates.iter().find(|c| c.name == *certificate);
+            Some(checksum(kept.map_or("", |kept| &kept.sealed)))
+        }
+        Action::RemoveReceiver { receiver } => {
+            let kept = state.receivers().iter().find(|r| r.name == *receiver);
+            Some(checksum(kept.map_or("", |kept| &kept.sealed)))
+        }
+        _ => None,
+    })
+}
+
+async fn render_preview(
+    site: &ConsoleState,
+    visitor: &LoggedInUser,
+    fields: &FormFields,
+    act: &Action,
+    errors: Vec<String>,
+) -> Result<Response, ErrorPage> {
+    let status = site.api.status().await?;
+    let revision = preview_data_version(site, act).await?.unwrap_or_default();
+    let effect = ActionEffect::for_action(site, visitor, act, &status).await?;
+    let layout = site.page_layout(visitor, "act").await;
+    let missing_role = Some(act.required_role()).filter(|role| visitor.role < *role);
+    let mut fields: Vec<(String, String)> = fields.0.clone().into_iter().collect();
+    fields.retain(|(name, _)| !["csrf", "revision"].contains(&name.as_str()));
+    fields.sort_unstable();
+    Ok(page::html(&ActionPreviewPage {
+        layout,
+        effect,
+        fields,
+        revision,
+        back_url: act.result_url(),
+        errors,
+        missing_role,
+    }))
+}
+
+impl Action {
+    /// Performs the action and returns the success message.
+    async fn perform(&self, site: &ConsoleState, visitor: &LoggedInUser) -> Result<String, Status> {
+        let change = match self.clone() {
+            Action::SetBackendState { service, backend, admin, drain_timeout: deadline } => {
+                let text = format!("{service}/{backend} is {admin}.");
+                let request =
+                    BackendSetAdminRequest { service, backend, ..admin_state_request(admin, deadline) };
+                call!(site, visitor, backend_set_admin, request).await?;
+                return Ok(text);
+            }
+            Action::SetMachineState { address, admin, drain_timeout: deadline } => {
+                let text = format!("{address} is {admin} in all its services.");
+                let address = Some(address.to_string());
+                let request = BackendSetAdminRequest { address, ..admin_state_request(admin, deadline) };
+                call!(site, visitor, backend_set_admin, request).await?;
+                return Ok(text);
+            }
+            Action::SetWeight { service, backend, weight } => {
+                let request = BackendSetWeightRequest { service, backend, weight };
+                call!(site, visitor, backend_set_weight, request).await?
+            }
+            Action::AddBackend { service, backend, address, weight } => {
+                let request = BackendAddRequest {
+                    service,
+                    backend: Some(new_backend_message(backend, address, weight)),
+                };
+                call!(site, visitor, backend_add, request).await?
+            }
+            Action::RemoveBackend { service, backend } => {
+                call!(site, visitor, backend_remove, BackendRemoveRequest { service, backend }).await?
+            }
+            Action::Switchover { group } => return perform_switchover(site, visitor, group).await,
+            Action::SetNodeDrained { node, drained } => {
+                let text = format!("{node} is {}.", if drained { "drained" } else { "enabled" });
+                call!(site, visitor, node_drain, NodeDrainRequest { node, drained }).await?;
+                return Ok(text);
+            }
+            Action::RestoreRevision { revision } => {
+                let request = RestoreRequest { revision, if_revision: None, dry_run: false };
+                call!(site, visitor, restore, request).await?
+            }
+            Action::ConfirmChange { revision } => {
+                call!(site, visitor, confirm, ConfirmRequest { revision: Some(revision) }).await?;
+                return Ok(format!("Revision {revision} is confirmed."));
+            }
+            Action::Rollback { revision } => {
+                call!(site, visitor, rollback, RollbackRequest { revision: Some(revision) }).await?;
+                return Ok(format!(
+                    "Revision {revision} was rolled back. The previous configuration is active again."
+                ));
+            }
+            Action::SetUserRole { user, role } => {
+                let text = format!("{user} now has the role {role}.");
+                let request = UserSetRequest { name: user, role: Some(role.to_wire()), password: None };
+                call!(site, visitor, user_set, request).await?;
+                return Ok(text);
+            }
+            Action::RemoveUser { user } => {
+                let text = format!("{user} is removed.");
+                call!(site, visitor, user_remove, UserRemoveRequest { name: user }).await?;
+                return Ok(text);
+            }
+            Action::InstallCertificate { certificate, upload_id: upload } => {
+                let request = site.install_upload_request(visitor, &certificate, &upload)?;
+                call!(site, visitor, certificate_add, request).await?;
+                site.uploads.remove(&upload);
+                return Ok(format!("The certificate {certificate} is installed on all nodes."));
+            }
+            Action::OrderCertificate { certificate, hosts, use_dns_challenge: dns } => {
+                let request = CertificateOrderRequest {
+                    name: certificate.clone(),
+                    hosts,
+                    dns,
+                    ..CertificateOrderRequest::default()
+                };
+                return Ok(match call!(site, visitor, certificate_order, request).await?.applied {
+                    true => {
+                        format!(
+                            "The certificate {certificate} is ordered. Reload this page to see whether it has been issued."
+                        )
+                    }
+                    false => format!("The certificate {certificate} is already being ordered."),
+                });
+            }
+            Action::RemoveCertificate { certificate } => {
+                let text = format!("The certificate {certificate} is removed.");
+                let request = CertificateRemoveRequest { name: certificate };
+                call!(site, visitor, certificate_remove, request).await?;
+                return Ok(text);
+            }
+            Action::RemoveReceiver { receiver } => {
+                let text = format!("The receiver {receiver} is removed.");
+                call!(site, visitor, alert_remove, AlertRemoveRequest { name: receiver }).await?;
+                return Ok(text);
+            }
+        };
+        Ok(match change.applied {
+            true => format!("Revision {} is applied.", change.revision),
+            false => "The configuration is unchanged.".to_owned(),
+        })
+    }
+}
+
+fn admin_state_request(admin: AdminState, deadline: Option<Duration>) -> BackendSetAdminRequest {
+    let drain_deadline_ms = deadline.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+    BackendSetAdminRequest { admin: admin.to_wire(), drain_deadline_ms, ..BackendSetAdminRequest::default() }
+}
+
+/// Starts a switchover and waits for the group's new owner.
+async fn perform_switchover(
+    site: &ConsoleState,
+    visitor: &LoggedInUser,
+    group: String,
+) -> Result<String, Status> {
+    let started =
+        call!(site, visitor, switchover, SwitchoverRequest { group: group.clone(), to: None }).await?;
+    let until = tokio::time::Instant::now() + SWITCHOVER_WAIT;
+    while tokio::time::Instant::now() < until {
+        tokio::time::sleep(SWITCHOVER_POLL_INTERVAL).await;
+        site.api.invalidate_status().await;
+        let status = site.api.status().await?;
+        let now = status.groups.iter().find(|g| g.name == group);
+        if let Some(owner) = now.filter(|g| g.epoch > started.epoch).and_then(|g| g.owner.as_ref()) {
+            return Ok(format!("{owner} now owns {group}."));
+        }
+    }
+    Ok(format!("The switchover of {group} completes as soon as another node is eligible."))
+}

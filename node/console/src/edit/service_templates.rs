@@ -1,0 +1,387 @@
+//! The templates from which a user creates a service: common cases, and the manual's recipes.
+
+use super::field::ItemKind;
+use super::value::InputKind;
+use crate::form::FormFields;
+
+/// Pairs of a form field's name and its text.
+type FieldValues = &'static [(&'static str, &'static str)];
+
+/// A template for a new service.
+#[derive(Debug)]
+pub(super) struct ServiceTemplate {
+    /// The name of the template in URLs.
+    pub(super) id: &'static str,
+    pub(super) title: &'static str,
+    pub(super) description: &'static str,
+    /// The values that the template shares with similar templates.
+    shared_values: FieldValues,
+    /// The form values that are specific to this template.
+    values: FieldValues,
+    /// The fields that the user is expected to fill in, each with an example.
+    pub(super) examples: FieldValues,
+}
+
+const HTTPS_PRESET: FieldValues = &[
+    ("mode", "http"),
+    ("port", "443"),
+    ("http.tls", "yes"),
+    ("http.redirect_from", "80"),
+    ("acme.order", "yes"),
+    ("health.type", "tcp"),
+];
+/// The form values for an additional path on an HTTPS host. The host's first service already has
+/// the certificate and the redirect.
+const HTTPS_PATH_PRESET: FieldValues =
+    &[("mode", "http"), ("port", "443"), ("http.tls", "yes"), ("health.type", "tcp")];
+const TCP_PRESET: FieldValues = &[("mode", "nat"), ("health.type", "tcp")];
+const UDP_PRESET: FieldValues = &[("mode", "nat"), ("protocol", "udp"), ("health.type", "udp")];
+const PATRONI_PRESET: FieldValues = &[
+    ("mode", "nat"),
+    ("tcp_idle_ms", "86400000"),
+    ("health.type", "http"),
+    ("health.port", "8008"),
+    ("health.timeout_ms", "1000"),
+];
+/// The form values for a database whose clients must all use the same writable backend.
+const SINGLE_WRITER_PRESET: FieldValues =
+    &[("mode", "nat"), ("scheduler", "active_backup"), ("health.role", "primary")];
+const MAIL_PRESET: FieldValues = &[
+    ("mode", "tcp"),
+    ("http.backend_proxy_protocol", "yes"),
+    ("health.type", "greeting"),
+    ("health.interval_ms", "2000"),
+    ("health.timeout_ms", "2000"),
+];
+const DNS_EXAMPLES: FieldValues = &[("backend", "dns1 10.0.0.11:53"), ("health.host", "example.com")];
+const EXAMPLE_CHECK_USER: (&str, &str) = ("health.user", "komainu");
+const EXAMPLE_CHECK_PASSWORD: (&str, &str) = ("health.password", "change-me");
+const EXAMPLE_HOSTS: (&str, &str) = ("http.hosts", "www.example.com example.com");
+const EXAMPLE_BACKENDS: (&str, &str) = ("backend", "app1 10.0.0.11:8080");
+
+/// The templates for websites.
+pub(super) const WEB_TEMPLATES: &[ServiceTemplate] = &[
+    ServiceTemplate {
+        id: "https",
+        title: "HTTPS site",
+        description: "Terminates TLS with a certificate from Let's Encrypt or another ACME CA, and redirects HTTP to HTTPS.",
+        shared_values: HTTPS_PRESET,
+        values: &[("health.type", "http")],
+        examples: &[EXAMPLE_HOSTS, EXAMPLE_BACKENDS],
+    },
+    ServiceTemplate {
+        id: "shop",
+        title: "Shop behind a CDN",
+        description: "Adds sticky sessions, HSTS and a sorry page, and trusts X-Forwarded-For from the CDN's networks.",
+        shared_values: HTTPS_PRESET,
+        values: &[
+            ("http.cookie", "SERVER"),
+            ("http.response_headers", "Strict-Transport-Security: max-age=31536000"),
+            ("http.sorry_page", "<h1>Back in a few minutes</h1>"),
+        ],
+        examples: &[EXAMPLE_HOSTS, EXAMPLE_BACKENDS, ("http.forwarded_from", "198.51.100.0/24")],
+    },
+    ServiceTemplate {
+        id: "prefix",
+        title: "Application or API under a path",
+        description: "Routes a path prefix of an existing site to other backends, and removes the prefix. For a \
+                      single-page application, add an HTTPS site first and then its API with this template.",
+        shared_values: HTTPS_PATH_PRESET,
+        values: &[("http.backend_path", "/")],
+        examples: &[EXAMPLE_HOSTS, EXAMPLE_BACKENDS, ("http.paths", "/api")],
+    },
+    ServiceTemplate {
+        id: "authelia",
+        title: "Single sign-on with Authelia",
+        description: "Protects a site with forward authentication. Publish Authelia's login page as an HTTPS site first.",
+        shared_values: HTTPS_PRESET,
+        values: &[],
+        examples: &[
+            EXAMPLE_HOSTS,
+            EXAMPLE_BACKENDS,
+            ("http.auth_url", "http://10.0.0.41:9091/api/authz/forward-auth"),
+        ],
+    },
+    ServiceTemplate {
+        id: "oauth2-proxy",
+        title: "Single sign-on with oauth2-proxy",
+        description: "Protects a site with forward authentication. Afterwards, add the oauth2-proxy login path to the same host.",
+        shared_values: HTTPS_PRESET,
+        values: &[],
+        examples: &[EXAMPLE_HOSTS, EXAMPLE_BACKENDS, ("http.auth_url", "http://10.0.0.51:4180/")],
+    },
+    ServiceTemplate {
+        id: "oauth2-login",
+        title: "oauth2-proxy login path",
+        description: "Routes /oauth2 of a protected site to oauth2-proxy.",
+        shared_values: HTTPS_PATH_PRESET,
+        values: &[("http.paths", "/oauth2")],
+        examples: &[EXAMPLE_HOSTS, ("backend", "oauth2-proxy 10.0.0.51:4180")],
+    },
+    ServiceTemplate {
+        id: "nextcloud",
+        title: "Nextcloud",
+        description: "Allows long uploads and downloads. In config.php, set trusted_proxies to the balancers' addresses.",
+        shared_values: HTTPS_PRESET,
+        values: &[
+            ("health.type", "http"),
+            ("health.path", "/status.php"),
+            ("http.response_ms", "3600000"),
+            ("http.client_ms", "600000"),
+            ("http.response_headers", "Strict-Transport-Security: max-age=15552000"),
+        ],
+        examples: &[
+            ("http.hosts", "cloud.example.com"),
+            EXAMPLE_BACKENDS,
+            ("health.host", "cloud.example.com"),
+        ],
+    },
+    ServiceTemplate {
+        id: "grpc",
+        title: "gRPC",
+        description: "Uses HTTP/2 to the backends, and keeps idle streams open for an hour.",
+        shared_values: HTTPS_PRESET,
+        values: &[("http.backend_protocol", "h2"), ("http.response_ms", "3600000")],
+        examples: &[EXAMPLE_HOSTS, ("backend", "grpc1 10.0.0.71:50051")],
+    },
+];
+
+/// The templates for layer 4 services.
+pub(super) const LAYER4_TEMPLATES: &[ServiceTemplate] = &[
+    ServiceTemplate {
+        id: "tcp",
+        title: "Plain TCP",
+        description: "Forwards any TCP protocol with NAT. The backends need no change.",
+        shared_values: TCP_PRESET,
+        values: &[],
+        examples: &[EXAMPLE_BACKENDS],
+    },
+    ServiceTemplate {
+        id: "ldap",
+        title: "LDAP",
+        description: "Balances LDAP servers on port 389.",
+        shared_values: TCP_PRESET,
+        values: &[("port", "389")],
+        examples: &[("backend", "dc1 10.0.0.11:389")],
+    },
+    ServiceTemplate {
+        id: "kubernetes",
+        title: "Kubernetes API servers",
+        description: "Balances the Kubernetes control plane, and checks /readyz. Add it before you run kubeadm init.",
+        shared_values: TCP_PRESET,
+        values: &[
+            ("port", "6443"),
+            ("scheduler", "least_conn"),
+            ("health.type", "https"),
+            ("health.path", "/readyz"),
+            ("health.timeout_ms", "1000"),
+        ],
+        examples: &[("backend", "cp1 10.0.0.11:6443")],
+    },
+    ServiceTemplate {
+        id: "rdp",
+        title: "Remote Desktop (RDP)",
+        description: "Returns each client address to its server for eight hours, and checks the RDP handshake.",
+        shared_values: TCP_PRESET,
+        values: &[
+            ("port", "3389"),
+            ("scheduler", "least_conn"),
+            ("persistence_ms", "28800000"),
+            (
+                "health.steps",
+                "send-hex 03 00 00 13 0e e0 00 00 00 00 00 01 00 08 00 03 00 00 00\n\
+                 expect-hex 03 00 00 13 0e d0",
+            ),
+            ("health.interval_ms", "2000"),
+            ("health.timeout_ms", "2000"),
+        ],
+        examples: &[("backend", "rds1 10.0.0.11:3389")],
+    },
+    ServiceTemplate {
+        id: "ftp",
+        title: "FTP",
+        description: "Keeps each client on one backend on all ports of a dedicated VIP. The FTP server must advertise \
+                      the VIP for passive mode.",
+        shared_values: TCP_PRESET,
+        values: &[
+            ("port", "all"),
+            ("scheduler", "source_ip"),
+            ("health.type", "greeting"),
+            ("health.port", "21"),
+        ],
+        examples: &[("backend", "ftp1 10.0.0.11")],
+    },
+    ServiceTemplate {
+        id: "dual-stack",
+        title: "Dual-stack TCP",
+        description: "Serves IPv4 and IPv6 clients. It needs a VIP, a SNAT address and a backend address of each family.",
+        shared_values: TCP_PRESET,
+        values: &[],
+        examples: &[
+            ("vips", "192.0.2.100 2001:db8::100"),
+            ("backend", "be1 192.0.2.11:8080,[2001:db8::11]:8080"),
+        ],
+    },
+    ServiceTemplate {
+        id: "udp",
+        title: "Plain UDP",
+        description: "Keeps each flow on its backend, as RADIUS, SIP, VPNs and games require.",
+        shared_values: UDP_PRESET,
+        values: &[],
+        examples: &[("backend", "radius1 10.0.0.11:1812")],
+    },
+    ServiceTemplate {
+        id: "dns",
+        title: "DNS",
+        description: "Balances DNS over UDP, and checks each backend with a query. Add DNS over TCP too.",
+        shared_values: UDP_PRESET,
+        values: &[("port", "53"), ("udp_flows", "hash"), ("health.type", "dns")],
+        examples: DNS_EXAMPLES,
+    },
+    ServiceTemplate {
+        id: "dns-tcp",
+        title: "DNS over TCP",
+        description: "Serves the DNS queries whose responses are too large for UDP.",
+        shared_values: TCP_PRESET,
+        values: &[("port", "53"), ("health.type", "dns")],
+        examples: DNS_EXAMPLES,
+    },
+    ServiceTemplate {
+        id: "syslog",
+        title: "Syslog",
+        description: "Sends each datagram to the next backend in turn, for senders that use one source port.",
+        shared_values: UDP_PRESET,
+        values: &[("port", "514"), ("udp_flows", "datagram")],
+        examples: &[("backend", "log1 10.0.0.11:514")],
+    },
+    ServiceTemplate {
+        id: "rtp",
+        title: "RTP port range",
+        description: "Keeps each client on one backend across a range of UDP ports.",
+        shared_values: UDP_PRESET,
+        values: &[("port", "10000-20000"), ("scheduler", "source_ip"), ("health.type", "icmp")],
+        examples: &[("backend", "sip1 10.0.0.31")],
+    },
+];
+
+/// The templates for databases, caches and mail servers.
+const DATABASE_AND_MAIL_TEMPLATES: &[ServiceTemplate] = &[
+    ServiceTemplate {
+        id: "postgresql",
+        title: "PostgreSQL",
+        description: "Sends each connection to the backend with the fewest connections. List only backends that clients may \
+                      use interchangeably. For a primary with replicas, use a Patroni template.",
+        shared_values: TCP_PRESET,
+        values: &[("port", "5432"), ("scheduler", "least_conn"), ("tcp_idle_ms", "86400000")],
+        examples: &[("backend", "db1 10.0.0.21:5432")],
+    },
+    ServiceTemplate {
+        id: "patroni",
+        title: "Patroni primary",
+        description: "Sends all connections to the current PostgreSQL primary. List all members of the Patroni cluster.",
+        shared_values: PATRONI_PRESET,
+        values: &[("port", "5432"), ("expected_backends", "1"), ("health.path", "/primary")],
+        examples: &[("backend", "pg1 10.0.0.21:5432")],
+    },
+    ServiceTemplate {
+        id: "patroni-replicas",
+        title: "Patroni replicas",
+        description: "Balances read-only connections. List all members of the Patroni cluster, and enter the \
+                      number of replicas as the expected backends.",
+        shared_values: PATRONI_PRESET,
+        values: &[("port", "5433"), ("scheduler", "least_conn"), ("health.path", "/replica")],
+        examples: &[("backend", "pg1 10.0.0.21:5432"), ("expected_backends", "1")],
+    },
+    ServiceTemplate {
+        id: "galera",
+        title: "MariaDB or MySQL with Galera",
+        description: "Sends all connections to one node, which prevents deadlocks between nodes. The check needs \
+                      a database user without privileges.",
+        shared_values: SINGLE_WRITER_PRESET,
+        values: &[
+            ("port", "3306"),
+            ("tcp_idle_ms", "86400000"),
+            ("health.type", "mysql"),
+            ("health.interval_ms", "2000"),
+            ("health.timeout_ms", "2000"),
+        ],
+        examples: &[("backend", "db1 10.0.0.21:3306"), EXAMPLE_CHECK_USER, EXAMPLE_CHECK_PASSWORD],
+    },
+    ServiceTemplate {
+        id: "redis",
+        title: "Redis",
+        description: "Sends all connections to the current Redis primary. List the primary and its replicas. If Redis uses requirepass, enter the \
+                      password and leave the user empty.",
+        shared_values: SINGLE_WRITER_PRESET,
+        values: &[
+            ("port", "6379"),
+            ("expected_backends", "1"),
+            ("health.type", "redis"),
+            ("health.timeout_ms", "1000"),
+        ],
+        examples: &[("backend", "redis1 10.0.0.21:6379"), EXAMPLE_CHECK_USER, EXAMPLE_CHECK_PASSWORD],
+    },
+    ServiceTemplate {
+        id: "smtp",
+        title: "SMTP with Postfix",
+        description: "Passes client addresses with the PROXY protocol. Postfix needs a listener with \
+                      smtpd_upstream_proxy_protocol=haproxy that only the balancers can reach.",
+        shared_values: MAIL_PRESET,
+        values: &[("port", "25")],
+        examples: &[("backend", "mail1 10.0.0.11:10025")],
+    },
+    ServiceTemplate {
+        id: "imaps",
+        title: "IMAPS with Dovecot",
+        description: "Keeps all sessions on one server, and passes client addresses with the PROXY protocol. \
+                      Dovecot needs a listener with ssl = yes and haproxy = yes.",
+        shared_values: MAIL_PRESET,
+        values: &[("port", "993"), ("scheduler", "active_backup"), ("health.tls", "yes")],
+        examples: &[("backend", "mail1 10.0.0.11:10993")],
+    },
+];
+
+/// All templates, under the headings of the page that offers them.
+pub(super) const TEMPLATE_CATEGORIES: &[(&str, &[ServiceTemplate])] = &[
+    ("Websites", WEB_TEMPLATES),
+    ("TCP and UDP", LAYER4_TEMPLATES),
+    ("Databases and mail", DATABASE_AND_MAIL_TEMPLATES),
+];
+
+impl ServiceTemplate {
+    pub(super) fn all() -> impl Iterator<Item = &'static ServiceTemplate> {
+        TEMPLATE_CATEGORIES.iter().flat_map(|(_, recipes)| *recipes)
+    }
+
+    pub(super) fn find_by_id(id: &str) -> Option<&'static ServiceTemplate> {
+        ServiceTemplate::all().find(|recipe| recipe.id == id)
+    }
+
+    /// Returns the initial values of the service form.
+    pub(super) fn initial_values(&self) -> FormFields {
+        let choices =
+            ItemKind::Service.fields().iter().filter(|field| matches!(field.input, InputKind::Select(_)));
+        let defaults = choices.map(|field| (field.name.clone(), field.default.clone()));
+        let own = self
+            .shared_values
+            .iter()
+            .chain(self.values)
+            .map(|(name, text)| ((*name).to_owned(), (*text).to_owned()));
+        FormFields(defaults.chain(own).collect())
+    }
+
+    /// Returns whether a field must always be filled in. Host names are needed only for an ACME
+    /// order, backends can come from DNS, and Redis may need no user or no login at all.
+    pub(super) fn requires_field(&self, field: &str) -> bool {
+        let is_optional = matches!(
+            (self.id, field),
+            (_, "http.hosts" | "backend") | ("redis", "health.user" | "health.password")
+        );
+        !is_optional && self.example(field).is_some()
+    }
+
+    /// Returns the template's example for a field.
+    pub(super) fn example(&self, field: &str) -> Option<&'static str> {
+        self.examples.iter().find(|(name, _)| *name == field).map(|(_, example)| *example)
+    }
+}

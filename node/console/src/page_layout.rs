@@ -1,0 +1,40 @@
+//! Collects the data for the header, menu and banners that surround every page.
+
+use askama::Template;
+
+use crate::auto_refresh::AutoRefreshPart;
+use crate::console_state::ConsoleState;
+use crate::page::{LoggedInUser, PageLayout};
+use crate::pending::PendingChange;
+
+/// Wraps the HTML of the banner for a pending change, so that it refreshes automatically.
+pub(super) fn auto_refresh_banner(html: String) -> AutoRefreshPart {
+    AutoRefreshPart::new("banner", "/pending", &[], html)
+}
+
+impl ConsoleState {
+    /// Returns the banner for a pending change, or `None` if there is none or the status is
+    /// unknown.
+    pub(super) async fn pending_banner(&self, visitor: &LoggedInUser) -> Option<AutoRefreshPart> {
+        let status = self.api.status().await.ok()?;
+        let pending =
+            PendingChange::from_status(&status, &self.api.state(), visitor.csrf_token_if_operator())?;
+        pending.render().ok().map(auto_refresh_banner)
+    }
+
+    /// Returns the data for a page's header, menu and banners. `menu_entry` names the current entry
+    /// of the menu.
+    pub(super) async fn page_layout(&self, visitor: &LoggedInUser, menu_entry: &'static str) -> PageLayout {
+        let pending = self.pending_banner(visitor).await.map(|banner| banner.to_string());
+        PageLayout {
+            node: self.api.node_name(),
+            menu_entry,
+            user: visitor.name.clone(),
+            role: visitor.role.as_str(),
+            is_operator: visitor.is_operator(),
+            csrf: visitor.csrf.clone(),
+            flash_message: self.sessions.take_flash_message(&visitor.session_token),
+            pending_banner: pending,
+        }
+    }
+}

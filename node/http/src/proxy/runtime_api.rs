@@ -1,0 +1,251 @@
+//! A client for HAProxy's runtime API.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read, Write};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// Timeout for a response. HAProxy responds from memory, so a longer delay means that it hangs.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum length in bytes of a line of commands, which must fit into one buffer (`tune.bufsize`).
+const MAX_LINE_LEN: usize = 8 << 10;
+/// Fragments of the responses to successful commands. Most commands print nothing on success.
+const SUCCESS_MESSAGES: [&str; 3] =
+    ["New server registered.", "by 'stats socket command'", "nothing changed"];
+
+/// Checks that the HAProxy process responds on its runtime API.
+///
+/// # Errors
+/// Fails if there is no response within [`TIMEOUT`].
+pub fn ping(socket: &Path) -> io::Result<()> {
+    query(socket, "show version").map(drop)
+}
+
+/// Executes runtime API commands in order.
+///
+/// # Errors
+/// Fails if the process does not respond or rejects a command.
+pub(super) fn execute(socket: &Path, commands: Vec<String>) -> io::Result<()> {
+    for line in join_commands(commands) {
+        let response = query(socket, &line)?;
+        let succeeded =
+            |line: &str| line.is_empty() || SUCCESS_MESSAGES.iter().any(|known| line.contains(known));
+        if let Some(error) = response.lines().map(str::trim).find(|line| !succeeded(line)) {
+            return Err(io::Error::other(error.to_owned()));
+        }
+    }
+    Ok(())
+}
+
+/// Executes runtime API commands in order, and ignores the ones that HAProxy rejects.
+///
+/// # Errors
+/// Fails if the process does not respond.
+pub(super) fn execute_unchecked(socket: &Path, commands: Vec<String>) -> io::Result<()> {
+    join_commands(commands).try_for_each(|line| query(socket, &line).map(drop))
+}
+
+/// Joins commands into as few lines as possible.
+fn join_commands(commands: Vec<String>) -> impl Iterator<Item = String> {
+    let mut commands = commands.into_iter().peekable();
+    std::iter::from_fn(move || {
+        let mut line = commands.next()?;
+        while let Some(next) = commands.next_if(|next| line.len() + next.len() < MAX_LINE_LEN) {
+            line.push(';');
+            line += &next;
+        }
+        Some(line)
+    })
+}
+
+/// Maximum length in bytes of a chain and key that fit into one buffer (`tune.bufsize`) with the
+/// command.
+const MAX_PEM_LEN: usize = 28 << 10;
+
+/// Replaces the chain and key that were loaded from `file`. Existing connections continue, and new
+/// ones get the new certificate.
+///
+/// # Errors
+/// Fails if the process does not respond or rejects the certificate.
+pub fn set_certificate(socket: &Path, file: &str, pem: &str) -> io::Result<()> {
+    // An empty line would end the payload that follows `<<`.
+    let pem: String = pem.lines().filter(|line| !line.trim().is_empty()).flat_map(|l| [l, "\n"]).collect();
+    if pem.len() > MAX_PEM_LEN {
+        return Err(io::Error::other("the certificate is too long for HAProxy's runtime API"));
+    }
+    for command in [format!("set ssl cert {file} <<\n{pem}"), format!("commit ssl cert {file}")] {
+        let response = query(socket, &command)?;
+        if !["Transaction created", "Success"].iter().any(|word| response.contains(word)) {
+            let _ = query(socket, &format!("abort ssl cert {file}"));
+            return Err(io::Error::other(response.trim().to_owned()));
+        }
+    }
+    Ok(())
+}
+
+/// Changes the HAProxy map that was loaded from `file` from the entries `from` to the entries `to`.
+/// Keys and values must be single words.
+///
+/// # Errors
+/// Fails if the process does not respond or rejects a command.
+pub fn update_map(
+    socket: &Path,
+    file: &str,
+    from: &BTreeMap<String, String>,
+    to: &BTreeMap<String, String>,
+) -> io::Result<()> {
+    let gone = from.keys().filter(|key| !to.contains_key(*key)).map(|key| format!("del map {file} {key}"));
+    let new = to.iter().filter(|(key, _)| !from.contains_key(*key));
+    execute(socket, gone.chain(new.map(|(k, v)| format!("add map {file} {k} {v}"))).collect())
+}
+
+/// A persistent connection to the runtime API. An old HAProxy process keeps responding on it after
+/// a reload, and does not exit until it is closed. Such a process accepts no new connection, so the
+/// session must stay usable after a timeout.
+#[derive(Debug)]
+pub(super) struct CliSession {
+    stream: UnixStream,
+    /// The incomplete response to the last command. `None` if no response is outstanding.
+    partial_response: Option<Vec<u8>>,
+    /// The time since which all queries have failed, or `None` if the latest query succeeded.
+    failing_since: Option<Instant>,
+}
+
+/// The prompt that ends every response in interactive mode.
+const PROMPT: &[u8] = b"\n> ";
+
+impl CliSession {
+    /// Returns a session on a connection that has no response outstanding.
+    pub(super) fn new(stream: UnixStream) -> CliSession {
+        CliSession { stream, partial_response: None, failing_since: None }
+    }
+
+    /// Connects and enters interactive mode.
+    ///
+    /// # Errors
+    /// Fails if the process does not respond.
+    pub(super) fn open(socket: &Path) -> io::Result<CliSession> {
+        let mut session = CliSession::new(connect(socket)?);
+        session.query("prompt")?;
+        Ok(session)
+    }
+
+    /// Sends a command and returns the response.
+    ///
+    /// # Errors
+    /// Fails with [`io::ErrorKind::TimedOut`] if the process does not respond. Until the late
+    /// response arrives, further calls fail at once and send nothing. Any other error means that
+    /// the session is lost.
+    pub(super) fn query(&mut self, command: &str) -> io::Result<String> {
+        let result = self.discard_late_response().and_then(|()| {
+            self.partial_response = Some(Vec::new());
+            writeln!(self.stream, "{command}")?;
+            self.read_response()
+        });
+        self.failing_since = result.is_err().then(|| self.failing_since.unwrap_or_else(Instant::now));
+        result.map_err(describe_timeout)
+    }
+
+    /// Returns for how long all queries have failed at the time `now`.
+    pub(super) fn failing_for(&self, now: Instant) -> Duration {
+        self.failing_since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
+    }
+
+    /// Reads the outstanding response, if there is one. Fails without blocking if no further part
+    /// of that response has arrived.
+    fn discard_late_response(&mut self) -> io::Result<()> {
+        if self.partial_response.is_none() {
+            return Ok(());
+        }
+        self.stream.set_nonblocking(true)?;
+        let result = self.read_more();
+        self.stream.set_nonblocking(false)?;
+        result?;
+        self.read_response().map(drop)
+    }
+
+    /// Reads up to the prompt, and returns the text before it.
+    fn read_response(&mut self) -> io::Result<String> {
+        loop {
+            if let Some(response) = self.partial_response.take_if(|response| response.ends_with(PROMPT)) {
+                return Ok(String::from_utf8_lossy(&response[..response.len() - PROMPT.len()]).into_owned());
+            }
+            self.read_more()?;
+        }
+    }
+
+    fn read_more(&mut self) -> io::Result<()> {
+        let mut buffer = [0; 16384];
+        match self.stream.read(&mut buffer) {
+            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            Ok(len) => self.partial_response.get_or_insert_default().extend_from_slice(&buffer[..len]),
+            // A read with a timeout is interrupted when the daemon is paused and resumed.
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+}
+
+/// Replaces `EAGAIN`, with which a socket reports its timeout, by an error that says so.
+fn describe_timeout(error: io::Error) -> io::Error {
+    match error.kind() {
+        io::ErrorKind::WouldBlock => {
+            io::Error::new(io::ErrorKind::TimedOut, format!("timed out after {} s", TIMEOUT.as_secs()))
+        }
+        _ => error,
+    }
+}
+
+fn connect(socket: &Path) -> io::Result<UnixStream> {
+    let stream = UnixStream::connect(socket)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
+    Ok(stream)
+}
+
+/// Sends a command on a new connection and returns the response.
+///
+/// # Errors
+/// Fails if the process does not respond.
+pub(super) fn query(socket: &Path, command: &str) -> io::Result<String> {
+    let mut stream = connect(socket)?;
+    writeln!(stream, "{command}").map_err(describe_timeout)?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response).map_err(describe_timeout)?;
+    Ok(response)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader};
+
+    use super::*;
+
+    #[test]
+    fn session_skips_a_late_response_and_sends_nothing_before_it() {
+        let (stream, mut process) = UnixStream::pair().unwrap();
+        stream.set_read_timeout(Some(Duration::from_millis(10))).unwrap();
+        let mut session = CliSession::new(stream);
+        process.write_all(b"late\n").unwrap();
+        assert_eq!(session.query("first").unwrap_err().to_string(), "timed out after 2 s");
+
+        let (timeout, started) = (Duration::from_secs(30), Instant::now());
+        session.stream.set_read_timeout(Some(timeout)).unwrap();
+        assert_eq!(session.query("second").unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert!(started.elapsed() < timeout / 2, "the query waited for the outstanding response");
+        assert!(session.failing_for(started + timeout) >= timeout);
+
+        process.write_all(b"> ").unwrap();
+        let responder = std::thread::spawn(move || {
+            let commands: Vec<String> =
+                BufReader::new(&process).lines().take(2).map(Result::unwrap).collect();
+            process.write_all(b"timely\n> ").unwrap();
+            commands
+        });
+        assert_eq!(session.query("third").unwrap(), "timely");
+        assert_eq!(responder.join().unwrap(), ["first", "third"]);
+        assert_eq!(session.failing_for(started + timeout), Duration::ZERO);
+    }
+}

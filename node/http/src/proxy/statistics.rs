@@ -1,0 +1,475 @@
+//! Collects per-backend statistics from this node's HAProxy processes.
+//!
+//! A process that a reload has replaced is polled until its last request has finished. Its totals
+//! are then kept, so counters never decrease on a reload. A replaced process that stalls keeps its
+//! runtime API session, and gets the commands to close connections when it responds again.
+
+mod sessions;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use komainu_cluster::state::State;
+use komainu_packet::lane::BackendCounters;
+
+use self::sessions::SessionFilter;
+use super::runtime_api::CliSession;
+use super::stick_table::PersistenceStore;
+
+/// A service name and a backend name. An empty backend name stands for [`PROXY_BACKEND_ID`].
+pub(super) type ServerKey = (String, String);
+
+/// The pseudo backend ID for responses that the proxy generated itself, and for requests in the
+/// queue of the service.
+pub const PROXY_BACKEND_ID: u32 = 0;
+
+/// How long an old HAProxy process may remain unresponsive after its first timeout before it is
+/// killed.
+const MAX_UNRESPONSIVE_TIME: Duration = Duration::from_secs(8);
+/// How long an old HAProxy process may take to exit after its runtime API connection was lost.
+const PROCESS_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The statistics of one backend. In mode `tcp`, a connection counts as a request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BackendStatistics {
+    /// Requests in progress.
+    pub active_requests: u64,
+    /// Requests that wait in HAProxy's queue.
+    pub queued_requests: u64,
+    /// Total number of requests.
+    pub requests: u64,
+    /// Bytes sent to the backend.
+    pub sent_bytes: u64,
+    /// Bytes received from the backend.
+    pub received_bytes: u64,
+    /// Responses by status class, from 1xx to 5xx.
+    pub responses_by_class: [u64; 5],
+    /// Mean response time of the last 1024 requests, in ms.
+    pub mean_response_ms: u64,
+    /// Attempts to connect to the backend, including retries. For [`PROXY_BACKEND_ID`], each client
+    /// connection of the service counts once. This number is meaningful only in mode `tcp`.
+    pub connect_attempts: u64,
+    /// The connection attempts that have failed. For [`PROXY_BACKEND_ID`], these are the client
+    /// connections that reached no backend, even after all retries.
+    pub failed_connect_attempts: u64,
+}
+
+/// The statistics of a backend, with its IDs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BackendStatisticsEntry {
+    /// The service ID.
+    pub service_id: u32,
+    /// The backend ID, or [`PROXY_BACKEND_ID`].
+    pub backend_id: u32,
+    /// The statistics of the backend.
+    pub statistics: BackendStatistics,
+}
+
+/// The statistics of all HAProxy processes, shared between the supervisor and the API.
+#[derive(Debug, Default)]
+pub struct ProxyStatistics {
+    /// This lock is never held during I/O.
+    registry: Mutex<ProcessRegistry>,
+    /// Old HAProxy processes that still have connections. This lock is held while they are polled,
+    /// and must be taken before `registry`.
+    replaced_processes: Mutex<Vec<ReplacedProcess>>,
+    persistence: Arc<PersistenceStore>,
+}
+
+#[derive(Debug, Default)]
+struct ProcessRegistry {
+    /// The runtime API socket of the newest HAProxy process.
+    newest_socket: Option<PathBuf>,
+    /// The number of times that the newest HAProxy process has been replaced.
+    replacement_count: u64,
+    /// The Raft log index of the state from which the newest HAProxy process has its backends.
+    applied_index: u64,
+    /// The totals of all processes that have exited, for backends that still exist.
+    exited_process_totals: BTreeMap<ServerKey, BackendStatistics>,
+}
+
+#[derive(Debug)]
+struct ReplacedProcess {
+    pid: u32,
+    session: CliSession,
+    /// The statistics from the last poll.
+    last_statistics: Vec<(ServerKey, BackendStatistics)>,
+    /// The filters that select the client sessions which this process still has to close.
+    /// [`MAX_UNRESPONSIVE_TIME`] bounds how long the filters accumulate.
+    sessions_to_close: Vec<SessionFilter>,
+}
+
+impl ReplacedProcess {
+    /// Closes the client sessions that `pending` selects, and returns whether the process still has
+    /// client connections. If it has none, its final statistics are read.
+    fn poll(&mut self) -> io::Result<bool> {
+        self.close_pending_sessions()?;
+        let jobs = |line: &str| line.strip_prefix("Jobs: ")?.trim().parse::<u32>().ok();
+        // HAProxy counts this runtime API session as one job.
+        let is_busy = self.session.query("show info")?.lines().find_map(jobs) > Some(1);
+        if !is_busy {
+            self.last_statistics = query_statistics(&mut self.session)?;
+        }
+        Ok(is_busy)
+    }
+}
+
+impl ProxyStatistics {
+    /// Registers a new HAProxy process. Call this before the previous one, which has the ID
+    /// `previous_pid`, is told to stop.
+    ///
+    /// # Errors
+    /// Fails if no session to the previous process can be opened. The new process is registered
+    /// nevertheless.
+    pub(super) fn register_new_process(
+        &self,
+        newest: Option<&Path>,
+        previous_pid: Option<u32>,
+    ) -> io::Result<()> {
+        let socket = lock(&self.registry).newest_socket.clone();
+        let open = |(socket, pid): (PathBuf, u32)| -> io::Result<ReplacedProcess> {
+            let mut session = CliSession::open(&socket)?;
+            let last = query_statistics(&mut session).unwrap_or_default();
+            Ok(ReplacedProcess { pid, session, last_statistics: last, sessions_to_close: Vec::new() })
+        };
+        let previous = socket.zip(previous_pid).map(open).transpose();
+        let mut old = lock(&self.replaced_processes);
+        let result = previous.map(|process| old.extend(process));
+        let mut known = lock(&self.registry);
+        known.newest_socket = newest.map(Path::to_owned);
+        known.replacement_count += 1;
+        result
+    }
+
+    /// Records that the newest HAProxy process has the backends of the state at Raft log index
+    /// `index`.
+    pub(super) fn set_applied_index(&self, index: u64) {
+        lock(&self.registry).applied_index = index;
+    }
+
+    /// Returns the Raft log index up to which HAProxy has applied the changes of backends.
+    pub fn applied_index(&self) -> u64 {
+        lock(&self.registry).applied_index
+    }
+
+    /// Records that the newest HAProxy process has died.
+    pub(super) fn unregister_newest_process(&self) {
+        lock(&self.registry).newest_socket = None;
+    }
+
+    /// Records that the replaced process `pid` has exited.
+    pub(super) fn remove_exited_process(&self, pid: u32) {
+        let mut old = lock(&self.replaced_processes);
+        for process in old.extract_if(.., |process| process.pid == pid) {
+            self.add_final_statistics(process.last_statistics);
+        }
+    }
+
+    /// Closes the runtime API sessions to old HAProxy processes that have no client connections
+    /// left, which lets them exit. Call this periodically.
+    ///
+    /// Returns the ID and the last error of each process that can no longer be controlled at the
+    /// time `now`. The caller must kill these processes.
+    pub(super) fn release_idle_processes(&self, now: Instant) -> Vec<(u32, io::Error)> {
+        let mut uncontrolled = Vec::new();
+        lock(&self.replaced_processes).retain_mut(|process| {
+            match process.poll() {
+                Ok(true) => return true,
+                Ok(false) => {}
+                Err(error) => {
+                    let limit = if error.kind() == io::ErrorKind::TimedOut {
+                        MAX_UNRESPONSIVE_TIME
+                    } else {
+                        PROCESS_EXIT_TIMEOUT
+                    };
+                    if process.session.failing_for(now) < limit {
+                        return true;
+                    }
+                    uncontrolled.push((process.pid, error));
+                }
+            }
+            self.add_final_statistics(std::mem::take(&mut process.last_statistics));
+            false
+        });
+        uncontrolled
+    }
+
+    /// Sends a command to each replaced process, and returns the responses.
+    pub(super) fn query_replaced_processes(&self, command: &str) -> Vec<String> {
+        lock(&self.replaced_processes)
+            .iter_mut()
+            .filter_map(|process| process.session.query(command).ok())
+            .collect()
+    }
+
+    /// Returns the entries of source IP persistence, which outlive the processes.
+    pub fn persistence(&self) -> &Arc<PersistenceStore> {
+        &self.persistence
+    }
+
+    /// Adds the final statistics of a process to the totals.
+    fn add_final_statistics(&self, last: Vec<(ServerKey, BackendStatistics)>) {
+        let mut known = lock(&self.registry);
+        for (name, counts) in last {
+            add_totals(known.exited_process_totals.entry(name).or_default(), &counts);
+        }
+    }
+
+    /// Returns the current statistics of the backends in `state`. This function blocks while it
+    /// polls the processes.
+    pub fn poll_backends(&self, state: &State) -> Vec<BackendStatisticsEntry> {
+        let mut all = self.poll_all_processes();
+        let proxied = state.services.iter().filter(|s| s.config.mode.is_proxied());
+        let servers: Vec<_> = proxied.flat_map(|s| s.configured_backends().map(move |b| (s, b))).collect();
+        // Drop the totals of removed backends, which would accumulate for ever under autoscaling.
+        let known: BTreeSet<(&str, &str)> =
+            servers.iter().map(|(s, b)| (s.config.name.as_str(), b.config.name.as_str())).collect();
+        let is_known = |service: &str, server: &str| match server {
+            "" => state.service_named(service).is_some(),
+            _ => known.contains(&(service, server)),
+        };
+        lock(&self.registry).exited_process_totals.retain(|(service, server), _| is_known(service, server));
+        let proxied = state.services.iter().filter(|s| s.config.mode.is_proxied());
+        let own: Vec<_> = proxied
+            .map(|s| BackendStatisticsEntry {
+                service_id: s.id.0,
+                backend_id: PROXY_BACKEND_ID,
+                statistics: all.remove(&(s.config.name.clone(), String::new())).unwrap_or_default(),
+            })
+            .collect();
+        let numbered = servers.into_iter().map(|(s, b)| BackendStatisticsEntry {
+            service_id: s.id.0,
+            backend_id: b.id.0,
+            statistics: all.remove(&(s.config.name.clone(), b.config.name.clone())).unwrap_or_default(),
+        });
+        numbered.chain(own).collect()
+    }
+
+    fn poll_all_processes(&self) -> BTreeMap<ServerKey, BackendStatistics> {
+        loop {
+            let (newest, replaced) = {
+                let known = lock(&self.registry);
+                (known.newest_socket.clone(), known.replacement_count)
+            };
+            // No lock is held here, because a hung process would block all other callers.
+            let new = newest.and_then(|socket| query_statistics(&mut CliSession::open(&socket).ok()?).ok());
+            // Hold this lock until `exited_process_totals` has been read. Otherwise a process that
+            // exits meanwhile would be counted twice.
+            let mut old = lock(&self.replaced_processes);
+            poll_replaced_processes(&mut old);
+            let known = lock(&self.registry);
+            if known.replacement_count != replaced {
+                // A reload happened meanwhile. Start again, or the process that was just replaced
+                // would be counted twice.
+                continue;
+            }
+            let mut all = known.exited_process_totals.clone();
+            let of_old = old.iter().flat_map(|process| process.last_statistics.iter().cloned());
+            for (name, counts) in of_old.chain(new.unwrap_or_default()) {
+                let sum = all.entry(name).or_default();
+                add_totals(sum, &counts);
+                sum.active_requests += counts.active_requests;
+                sum.queued_requests += counts.queued_requests;
+                // The newest process comes last, so its value wins.
+                sum.mean_response_ms = counts.mean_response_ms;
+            }
+            return all;
+        }
+    }
+}
+
+/// Polls the statistics of the replaced processes. One that does not respond keeps its last values.
+fn poll_replaced_processes(old: &mut [ReplacedProcess]) {
+    for process in old {
+        if let Ok(counts) = query_statistics(&mut process.session) {
+            process.last_statistics = counts;
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Converts statistics to the counters that the data path uses in the other modes. A request counts
+/// as a flow, and no flow is synchronised to the standby.
+pub fn to_backend_counters(of: &BackendStatisticsEntry) -> BackendCounters {
+    BackendCounters {
+        service: of.service_id,
+        backend: of.backend_id,
+        bytes: of.statistics.sent_bytes,
+        return_bytes: of.statistics.received_bytes,
+        new_flows: of.statistics.requests,
+        active_flows: of.statistics.active_requests + of.statistics.queued_requests,
+        ..BackendCounters::default()
+    }
+}
+
+fn add_totals(to: &mut BackendStatistics, of: &BackendStatistics) {
+    to.requests += of.requests;
+    to.sent_bytes += of.sent_bytes;
+    to.received_bytes += of.received_bytes;
+    to.connect_attempts += of.connect_attempts;
+    to.failed_connect_attempts += of.failed_connect_attempts;
+    for (sum, more) in to.responses_by_class.iter_mut().zip(of.responses_by_class) {
+        *sum += more;
+    }
+}
+
+fn query_statistics(process: &mut CliSession) -> io::Result<Vec<(ServerKey, BackendStatistics)>> {
+    // The type mask 6 selects servers (4) and HAProxy backends (2).
+    Ok(parse_show_stat(&process.query("show stat -1 6 -1")?))
+}
+
+/// Parses the CSV output of `show stat`, whose first line names the columns (HAProxy's management
+/// guide, section 9.1).
+fn parse_show_stat(text: &str) -> Vec<(ServerKey, BackendStatistics)> {
+    let mut lines = text.lines();
+    let names: Vec<&str> = lines.next().unwrap_or_default().trim_start_matches("# ").split(',').collect();
+    let at = |name: &str| names.iter().position(|n| *n == name).unwrap_or(usize::MAX);
+    let (service, server) = (at("pxname"), at("svname"));
+    let numbers = ["scur", "qcur", "stot", "bin", "bout", "rtime"].map(at);
+    let answers = ["hrsp_1xx", "hrsp_2xx", "hrsp_3xx", "hrsp_4xx", "hrsp_5xx"].map(at);
+    let failures = ["econ", "wretr", "wredis"].map(at);
+    let server = |line: &str| {
+        // Only columns after the ones used here can contain quoted commas.
+        let values: Vec<&str> = line.split(',').collect();
+        let number = |at: usize| values.get(at).and_then(|value| value.parse().ok()).unwrap_or(0);
+        let [active, queued, requests, bytes, return_bytes, response_ms] = numbers.map(number);
+        let name =
+            (values.get(service)?.strip_prefix("service:")?.to_owned(), (*values.get(server)?).to_owned());
+        let answers = answers.map(number);
+        // `econ` counts only the last attempt for a client. Each earlier attempt counts as a retry
+        // or a redispatch on its server, and also in the server's `stot`.
+        let [final_failures, retries, redispatches] = failures.map(number);
+        let failed_attempts = final_failures + if name.1 == "BACKEND" { 0 } else { retries + redispatches };
+        Some((
+            name,
+            BackendStatistics {
+                active_requests: active,
+                queued_requests: queued,
+                requests,
+                sent_bytes: bytes,
+                received_bytes: return_bytes,
+                responses_by_class: answers,
+                mean_response_ms: response_ms,
+                connect_attempts: requests,
+                failed_connect_attempts: failed_attempts,
+            },
+        ))
+    };
+    let (services, mut servers): (Vec<_>, Vec<_>) =
+        lines.filter_map(server).partition(|((_, server), _)| server == "BACKEND");
+    // The proxy's own responses are those of the service minus those of its servers.
+    let own = services.into_iter().map(|((service, _), all)| {
+        let of_servers = servers.iter().filter(|((of, _), _)| *of == service);
+        let answers = of_servers.fold(all.responses_by_class, |mut left, (_, server)| {
+            left.iter_mut()
+                .zip(server.responses_by_class)
+                .for_each(|(left, n)| *left = left.saturating_sub(n));
+            left
+        });
+        (
+            (service, String::new()),
+            BackendStatistics {
+                responses_by_class: answers,
+                requests: answers.iter().sum(),
+                queued_requests: all.queued_requests,
+                connect_attempts: all.connect_attempts,
+                failed_connect_attempts: all.failed_connect_attempts,
+                ..BackendStatistics::default()
+            },
+        )
+    });
+    let own: Vec<_> = own.collect();
+    servers.extend(own);
+    servers
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixStream;
+
+    use super::*;
+
+    #[test]
+    fn statistics_are_parsed_by_column_name() {
+        let text = "# pxname,svname,qcur,scur,stot,bin,bout,hrsp_1xx,hrsp_2xx,hrsp_3xx,hrsp_4xx,hrsp_5xx,rtime,econ,wretr,wredis,\n\
+                    service:shop,be1,2,3,40,500,600,0,30,4,5,1,7,1,2,4,\n\nservice:shop,be2,,,,,,,,,,,,\n\
+                    service:shop,BACKEND,9,3,50,500,600,0,30,4,6,8,7,3,2,4,\n";
+        let counts = BackendStatistics {
+            active_requests: 3,
+            queued_requests: 2,
+            requests: 40,
+            sent_bytes: 500,
+            received_bytes: 600,
+            responses_by_class: [0, 30, 4, 5, 1],
+            mean_response_ms: 7,
+            connect_attempts: 40,
+            failed_connect_attempts: 7,
+        };
+        let name = |server: &str| ("shop".to_owned(), server.to_owned());
+        let own = BackendStatistics {
+            queued_requests: 9,
+            responses_by_class: [0, 0, 0, 1, 7],
+            requests: 8,
+            connect_attempts: 50,
+            failed_connect_attempts: 3,
+            ..BackendStatistics::default()
+        };
+        assert_eq!(
+            parse_show_stat(text),
+            [(name("be1"), counts), (name("be2"), BackendStatistics::default()), (name(""), own)]
+        );
+        assert_eq!(parse_show_stat(""), []);
+    }
+
+    #[test]
+    fn old_haproxy_process_is_abandoned_if_its_runtime_api_stalls_or_closes() {
+        for (is_lost, limit) in [(false, MAX_UNRESPONSIVE_TIME), (true, PROCESS_EXIT_TIMEOUT)] {
+            let (stream, peer) = UnixStream::pair().unwrap();
+            stream.set_read_timeout(Some(Duration::from_millis(10))).unwrap();
+            if is_lost {
+                peer.shutdown(std::net::Shutdown::Both).unwrap();
+            }
+            let server = ("shop".to_owned(), "be1".to_owned());
+            let last = vec![(
+                server.clone(),
+                BackendStatistics { active_requests: 1, requests: 5, ..BackendStatistics::default() },
+            )];
+            let counted = ProxyStatistics::default();
+            lock(&counted.replaced_processes).push(ReplacedProcess {
+                pid: 7,
+                session: CliSession::new(stream),
+                last_statistics: last,
+                sessions_to_close: Vec::new(),
+            });
+            let counts = || {
+                counted
+                    .poll_all_processes()
+                    .get(&server)
+                    .map(|counts| (counts.active_requests, counts.requests))
+            };
+
+            assert!(counted.release_idle_processes(Instant::now() + limit / 2).is_empty());
+            assert_eq!(counts(), Some((1, 5)));
+            let uncontrolled = counted.release_idle_processes(Instant::now() + limit);
+            assert!(matches!(uncontrolled[..], [(7, _)]), "{uncontrolled:?}");
+            assert_eq!(counts(), Some((0, 5)));
+        }
+    }
+
+    #[test]
+    fn totals_of_removed_servers_are_dropped() {
+        let counted = ProxyStatistics::default();
+        counted.add_final_statistics(vec![(
+            ("shop".to_owned(), "be1".to_owned()),
+            BackendStatistics::default(),
+        )]);
+        assert_eq!(counted.poll_backends(&State::default()), []);
+        assert!(lock(&counted.registry).exited_process_totals.is_empty());
+    }
+}

@@ -1,0 +1,180 @@
+//! Closes client sessions in the running HAProxy process, and in the old processes that reloads
+//! have replaced. HAProxy closes both the client's connection and the backend's.
+
+use std::io;
+
+use super::{ProxyStatistics, ReplacedProcess, ServerKey, lock, query_statistics};
+use crate::proxy::runtime_api::{self, CliSession};
+
+/// The server that `show sess` names for a session in the queue of its service.
+const NO_SERVER: &str = "<none>";
+/// The lowest state of a backend connection that has been established (HAProxy's `SC_ST_RDY`).
+const FIRST_CONNECTED_STATE: u8 = 7;
+
+/// A line of `show sess` (HAProxy's management guide, section 9.3).
+#[derive(Debug, PartialEq, Eq)]
+struct HaproxySession<'a> {
+    id: &'a str,
+    service: &'a str,
+    server: &'a str,
+    /// Whether the backend has not accepted the connection yet.
+    is_connecting: bool,
+}
+
+impl HaproxySession<'_> {
+    /// Returns `None` unless the line describes a session of a service.
+    fn parse(line: &str) -> Option<HaproxySession<'_>> {
+        let (id, words) = line.split_once(':')?;
+        let word = |name: &str| words.split(' ').find_map(|word| word.strip_prefix(name));
+        let state = word("scb=[").and_then(|rest| rest.split(',').next()?.parse::<u8>().ok());
+        let is_connecting = state.is_some_and(|state| state < FIRST_CONNECTED_STATE);
+        Some(HaproxySession { id, service: word("be=service:")?, server: word("srv=")?, is_connecting })
+    }
+
+    fn uses_any_server(&self, servers: &[ServerKey]) -> bool {
+        servers.iter().any(|(service, server)| service == self.service && server == self.server)
+    }
+}
+
+/// Selects the client sessions that an old HAProxy process must close.
+#[derive(Clone, Debug)]
+pub(super) enum SessionFilter {
+    /// All sessions of these servers.
+    All(Vec<ServerKey>),
+    /// The sessions that these servers have accepted.
+    Established(Vec<ServerKey>),
+    /// The sessions in the queues of these services.
+    Queued(Vec<String>),
+}
+
+impl SessionFilter {
+    fn matches(&self, session: &HaproxySession<'_>) -> bool {
+        match self {
+            SessionFilter::All(servers) => session.uses_any_server(servers),
+            SessionFilter::Established(servers) => session.uses_any_server(servers) && !session.is_connecting,
+            SessionFilter::Queued(services) => {
+                session.server == NO_SERVER && services.iter().any(|s| s == session.service)
+            }
+        }
+    }
+}
+
+impl ReplacedProcess {
+    /// Closes the sessions that the pending filters select. After an error, they stay pending.
+    pub(super) fn close_pending_sessions(&mut self) -> io::Result<()> {
+        if !self.sessions_to_close.is_empty() {
+            close_matching_sessions(&mut self.session, |session| {
+                self.sessions_to_close.iter().any(|filter| filter.matches(session))
+            })?;
+            self.sessions_to_close.clear();
+        }
+        Ok(())
+    }
+}
+
+impl ProxyStatistics {
+    /// Closes the client sessions of `servers` in all HAProxy processes.
+    pub(in crate::proxy) fn close_sessions(&self, servers: &[ServerKey]) {
+        let newest = lock(&self.registry).newest_socket.clone();
+        if let Some(socket) = newest {
+            // A command fails harmlessly if the process started after the backend was removed.
+            let _ = runtime_api::execute_unchecked(&socket, servers.iter().map(shutdown_command).collect());
+        }
+        self.close_sessions_in_old_processes(&SessionFilter::All(servers.to_vec()));
+    }
+
+    /// Like [`ProxyStatistics::close_sessions`], but spares the sessions that are still connecting,
+    /// because HAProxy retries them on another backend.
+    pub(in crate::proxy) fn close_established_sessions(&self, servers: &[ServerKey]) {
+        let filter = SessionFilter::Established(servers.to_vec());
+        let is_due = |session: &HaproxySession<'_>| filter.matches(session);
+        let newest = lock(&self.registry).newest_socket.clone();
+        if let Some(socket) = newest {
+            let list = runtime_api::query(&socket, "show sess").unwrap_or_default();
+            let sessions: Vec<_> = list
+                .lines()
+                .filter_map(HaproxySession::parse)
+                .filter(|s| s.uses_any_server(servers))
+                .collect();
+            // HAProxy searches all sessions for each ID, so prefer the command for a whole server.
+            let commands = match sessions.iter().all(is_due) {
+                true => servers.iter().map(shutdown_command).collect(),
+                false => sessions
+                    .iter()
+                    .filter(|s| is_due(s))
+                    .map(|s| format!("shutdown session {}", s.id))
+                    .collect(),
+            };
+            let _ = runtime_api::execute_unchecked(&socket, commands);
+        }
+        self.close_sessions_in_old_processes(&filter);
+    }
+
+    /// Closes the sessions that wait in the queues of `services` in replaced processes. These
+    /// processes accept no changes, and would connect the sessions to a former active backend.
+    pub(in crate::proxy) fn close_stale_queued_sessions(&self, services: &[String]) {
+        self.close_sessions_in_old_processes(&SessionFilter::Queued(services.to_vec()));
+    }
+
+    /// In old HAProxy processes, closes the established sessions of each server for which
+    /// `is_unusable` returns `true`.
+    pub(in crate::proxy) fn close_unusable_sessions(&self, is_unusable: impl Fn(&ServerKey) -> bool) {
+        for process in lock(&self.replaced_processes).iter_mut() {
+            // Query the statistics first, because they are much shorter than the list of sessions.
+            let statistics = query_statistics(&mut process.session).unwrap_or_default().into_iter();
+            let in_use =
+                statistics.filter(|(_, counts)| counts.active_requests > 0).map(|(server, _)| server);
+            let servers: Vec<ServerKey> = in_use.filter(&is_unusable).collect();
+            if !servers.is_empty() {
+                let _ = close_matching_sessions(&mut process.session, |s| {
+                    s.uses_any_server(&servers) && !s.is_connecting
+                });
+            }
+        }
+    }
+
+    fn close_sessions_in_old_processes(&self, filter: &SessionFilter) {
+        for process in lock(&self.replaced_processes).iter_mut() {
+            process.sessions_to_close.push(filter.clone());
+            // If the process does not respond, `release` tries again.
+            let _ = process.close_pending_sessions();
+        }
+    }
+}
+
+fn shutdown_command((service, server): &ServerKey) -> String {
+    format!("shutdown sessions server service:{service}/{server}")
+}
+
+/// Closes sessions one by one, because a stopping process rejects `shutdown sessions server`.
+fn close_matching_sessions(
+    process: &mut CliSession,
+    is_due: impl Fn(&HaproxySession<'_>) -> bool,
+) -> io::Result<()> {
+    let list = process.query("show sess")?;
+    for session in list.lines().filter_map(HaproxySession::parse).filter(|session| is_due(session)) {
+        process.query(&format!("shutdown session {}", session.id))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sessions_are_parsed_with_their_server_and_state() {
+        let line = "0x55e2: proto=tcpv4 src=192.0.2.1:1 fe=listener-0 be=service:shop srv=be1 ts=00 scf=[8,0h,fd=11]";
+        for (end, is_connecting) in [(" scb=[8,1h,fd=12]", false), (" scb=[5,1h,fd=12]", true), ("", false)] {
+            let (line, server) =
+                (format!("{line}{end}"), |name: &str| [("shop".to_owned(), name.to_owned())]);
+            let session = HaproxySession::parse(&line).unwrap();
+            assert_eq!(
+                session,
+                HaproxySession { id: "0x55e2", service: "shop", server: "be1", is_connecting }
+            );
+            assert!(session.uses_any_server(&server("be1")) && !session.uses_any_server(&server("be")));
+        }
+        assert_eq!(HaproxySession::parse("0x1: proto=unix_stream fe=GLOBAL be=<NONE> srv=<none>"), None);
+    }
+}

@@ -1,0 +1,134 @@
+//! Decides when the sessions of dead, disabled, removed and formerly active backends are closed.
+//! Their clients would otherwise wait in vain, and their transactions would stay open.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use komainu_cluster::state::{BackendState, ServiceState, State};
+use komainu_proto::domain::{AdminState, DeadBackend, Health, Mode, Scheduler};
+
+use crate::proxy::config::CONNECT_TIMEOUT_MS;
+use crate::proxy::statistics::{ProxyStatistics, ServerKey};
+
+/// After this time, sessions that were still connecting to a dead backend have moved to another
+/// one, so closing all of its sessions does not affect them.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(CONNECT_TIMEOUT_MS as u64);
+/// Interval between searches for sessions that old HAProxy processes have opened to unusable
+/// backends.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The backends whose sessions must be closed.
+#[derive(Debug, Default)]
+pub(super) struct SessionCloser {
+    /// For each backend, the time at which all its sessions are closed, unless it becomes usable
+    /// again first.
+    scheduled_closes: BTreeMap<ServerKey, Instant>,
+    /// The backends whose established sessions must be closed immediately.
+    close_established_now: Vec<ServerKey>,
+    /// Services whose active backend has changed.
+    failed_over_services: BTreeSet<String>,
+    swept_at: Option<Instant>,
+}
+
+impl SessionCloser {
+    /// Schedules closing the sessions of the backends that were usable in `before` and are not
+    /// usable in `state`.
+    pub(super) fn schedule_session_closes<'a>(
+        &mut self,
+        before: impl Iterator<Item = &'a ServiceState>,
+        state: &State,
+    ) {
+        self.scheduled_closes
+            .retain(|server, _| !find_backend(state, server).is_some_and(|(s, b)| is_usable(s, b)));
+        let now = Instant::now();
+        for service in before.filter(|s| s.config.dead_backend != DeadBackend::Keep) {
+            let current_service = state.service_named(&service.config.name);
+            let is_active_backup = service.config.scheduler == Scheduler::ActiveBackup;
+            for backend in service.configured_backends().filter(|b| is_usable(service, b)) {
+                let server = (service.config.name.clone(), backend.config.name.clone());
+                let current = current_service.and_then(|s| Some((s, s.backend_named(&server.1)?)));
+                let address = |b: &BackendState| (b.config.address, b.config.port);
+                let is_dead = match current {
+                    Some((s, b)) if !s.config.mode.is_proxied() || !is_usable(s, b) => {
+                        b.admin != AdminState::Disabled
+                    }
+                    Some((_, b))
+                        if !closes_sessions_immediately(service) || address(b) == address(backend) =>
+                    {
+                        continue;
+                    }
+                    _ => false,
+                };
+                if is_active_backup {
+                    self.failed_over_services.insert(server.0.clone());
+                }
+                if is_dead && !is_active_backup {
+                    self.close_established_now
+                        .extend(closes_sessions_immediately(service).then(|| server.clone()));
+                    self.scheduled_closes.insert(server, now + CONNECT_TIMEOUT);
+                } else {
+                    self.scheduled_closes.insert(server, now);
+                }
+            }
+        }
+    }
+
+    /// Closes the sessions that are due. The running process must already have its new servers.
+    pub(super) fn close_due_sessions(&mut self, processes: &ProxyStatistics, state: &State) {
+        let now = Instant::now();
+        if !self.failed_over_services.is_empty() {
+            processes
+                .close_stale_queued_sessions(&Vec::from_iter(std::mem::take(&mut self.failed_over_services)));
+        }
+        let due: Vec<_> =
+            self.scheduled_closes.extract_if(.., |_, at| *at <= now).map(|(server, _)| server).collect();
+        if !due.is_empty() {
+            processes.close_sessions(&due);
+        }
+        if !self.close_established_now.is_empty() {
+            processes.close_established_sessions(&std::mem::take(&mut self.close_established_now));
+        }
+        if self.swept_at.is_none_or(|at| now.duration_since(at) >= SWEEP_INTERVAL) {
+            self.swept_at = Some(now);
+            sweep_replaced_processes(processes, state);
+        }
+    }
+}
+
+/// Closes the sessions that old HAProxy processes have opened to unusable backends. Such a process
+/// cannot disable a server, so it still connects its queued clients, and those with a slow TLS
+/// handshake, to any backend that it knew.
+fn sweep_replaced_processes(processes: &ProxyStatistics, state: &State) {
+    let is_swept =
+        |s: &ServiceState| closes_sessions_immediately(s) && s.config.dead_backend != DeadBackend::Keep;
+    if state.services.iter().any(|s| is_swept(s)) {
+        processes.close_unusable_sessions(|server| {
+            let service = state.service_named(&server.0).filter(|s| is_swept(s));
+            service.is_some_and(|s| !s.backend_named(&server.1).is_some_and(|b| is_usable(s, b)))
+        });
+    }
+}
+
+/// Returns whether a service closes established sessions as soon as their backend is down or has a
+/// new address. Other HTTP services give requests in progress some time to finish.
+fn closes_sessions_immediately(service: &ServiceState) -> bool {
+    match service.config.mode {
+        Mode::Tcp => true,
+        Mode::Http => service.config.scheduler == Scheduler::ActiveBackup,
+        _ => false,
+    }
+}
+
+/// Returns whether a backend may keep its sessions.
+fn is_usable(service: &ServiceState, backend: &BackendState) -> bool {
+    service.keeps_existing_flows(backend)
+        && (closes_sessions_immediately(service) || service.health(backend) == Health::Up)
+}
+
+fn find_backend<'a>(
+    state: &'a State,
+    (service, backend): &ServerKey,
+) -> Option<(&'a ServiceState, &'a BackendState)> {
+    let service = state.service_named(service).filter(|s| s.config.mode.is_proxied())?;
+    Some((service.as_ref(), service.backend_named(backend)?))
+}

@@ -1,0 +1,178 @@
+//! Looks up host names and SRV names.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use komainu_cluster::state::PoolRecord;
+use tokio::task::JoinSet;
+
+use super::srv::{self, SrvRecord};
+
+/// The timeout for the lookup of a host name.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for the lookup of an SRV name, including the addresses of its targets.
+const SRV_TIMEOUT: Duration = Duration::from_secs(12);
+/// The maximum number of concurrent DNS lookups. Each lookup occupies a thread in the system
+/// resolver.
+const MAX_CONCURRENT_LOOKUPS: usize = 16;
+/// The maximum number of lookups of one DNS name in one refresh round.
+const MAX_LOOKUPS_PER_ROUND: usize = 16;
+/// The time budget for repeating the lookup of one DNS name in one refresh round.
+const MAX_SAMPLING_TIME: Duration = Duration::from_secs(2);
+/// The number of equal responses in a row after which further lookups are pointless.
+const MAX_IDENTICAL_RESPONSES: usize = 4;
+/// The maximum number of records that are taken from one DNS response.
+const MAX_RECORDS: usize = 2000;
+
+/// The addresses of each host name, or the reason why its lookup failed.
+pub(super) type LookupResults = BTreeMap<String, Result<BTreeSet<IpAddr>, String>>;
+/// The records of one DNS response, by endpoint.
+pub(super) type RecordsByEndpoint = BTreeMap<SocketAddr, PoolRecord>;
+/// The last known addresses of the targets of an SRV name.
+pub(super) type TargetAddresses = BTreeMap<String, BTreeSet<IpAddr>>;
+
+/// A DNS name that the balancers resolve periodically.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum DnsSource {
+    /// A host name, and the port that its addresses are combined with.
+    Host(String, u16),
+    /// The name of a set of SRV records.
+    Srv(String),
+}
+
+/// The responses for one DNS name in one refresh round. There is at least one.
+#[derive(Debug, Default)]
+pub(super) struct SampledResponses {
+    pub(super) responses: Vec<RecordsByEndpoint>,
+    pub(super) targets: TargetAddresses,
+}
+
+/// Runs `jobs`, at most [`MAX_CONCURRENT_LOOKUPS`] at a time, and collects their results by key.
+pub(super) async fn run_with_concurrency_limit<K, V, F>(jobs: Vec<F>) -> BTreeMap<K, V>
+where
+    K: Ord + Send + 'static,
+    V: Send + 'static,
+    F: Future<Output = (K, V)> + Send + 'static,
+{
+    let (mut jobs, mut running, mut results) = (jobs.into_iter(), JoinSet::new(), BTreeMap::new());
+    loop {
+        while running.len() < MAX_CONCURRENT_LOOKUPS
+            && let Some(job) = jobs.next()
+        {
+            running.spawn(job);
+        }
+        match running.join_next().await {
+            Some(result) => results.extend(result.ok()),
+            None => return results,
+        }
+    }
+}
+
+/// Looks up host names with the system resolver.
+pub(super) async fn look_up_hosts(names: BTreeSet<String>) -> LookupResults {
+    let mut jobs = Vec::new();
+    for name in names {
+        jobs.push(async move {
+            let addresses = look_up_host(&name).await;
+            (name, addresses)
+        });
+    }
+    run_with_concurrency_limit(jobs).await
+}
+
+async fn look_up_host(name: &str) -> Result<BTreeSet<IpAddr>, String> {
+    match tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((name, 0))).await {
+        Ok(Ok(all)) => Ok(all.map(|at| at.ip()).collect()),
+        Ok(Err(error)) => Err(error.to_string()),
+        Err(_) => Err(describe_timeout(LOOKUP_TIMEOUT)),
+    }
+}
+
+fn describe_timeout(timeout: Duration) -> String {
+    format!("the DNS lookup timed out after {} s", timeout.as_secs())
+}
+
+/// Looks up a name until its responses have shown all endpoints that are `in_use` and nothing new.
+/// One lookup suffices for a name that has not changed, but some name servers return only a random
+/// subset of their records each time.
+///
+/// # Errors
+/// Fails if any lookup fails, because the responses then do not show that an endpoint is gone.
+pub(super) async fn sample_dns_responses(
+    source: &DnsSource,
+    in_use: &BTreeSet<SocketAddr>,
+    known_targets: &TargetAddresses,
+) -> Result<SampledResponses, String> {
+    let (started, mut samples, mut seen) = (Instant::now(), SampledResponses::default(), BTreeSet::new());
+    loop {
+        let records = match source {
+            DnsSource::Host(name, port) => {
+                let addresses = look_up_host(name).await?;
+                to_records(addresses.into_iter().map(|address| (SocketAddr::new(address, *port), 0, 1)))
+            }
+            DnsSource::Srv(name) => {
+                let lookup = look_up_srv(name, known_targets, &mut samples.targets);
+                tokio::time::timeout(SRV_TIMEOUT, lookup)
+                    .await
+                    .map_err(|_| describe_timeout(SRV_TIMEOUT))??
+            }
+        };
+        let has_news = records.keys().any(|at| !seen.contains(at) && !in_use.contains(at));
+        seen.extend(records.keys().copied());
+        let repeats = samples.responses.iter().rev().take_while(|earlier| **earlier == records).count();
+        samples.responses.push(records);
+        if (!has_news && in_use.is_subset(&seen))
+            || repeats + 1 >= MAX_IDENTICAL_RESPONSES
+            || samples.responses.len() >= MAX_LOOKUPS_PER_ROUND
+            || started.elapsed() >= MAX_SAMPLING_TIME
+        {
+            return Ok(samples);
+        }
+    }
+}
+
+/// Builds a response from endpoints with their priority and weight. If an endpoint is listed twice,
+/// the lower priority value counts.
+fn to_records(found: impl Iterator<Item = (SocketAddr, u16, u16)>) -> RecordsByEndpoint {
+    let mut records = RecordsByEndpoint::new();
+    for (endpoint, priority, weight) in found.take(MAX_RECORDS) {
+        let record = PoolRecord { endpoint, priority, weight };
+        records.entry(endpoint).and_modify(|known| *known = record.min(*known)).or_insert(record);
+    }
+    records
+}
+
+/// Looks up SRV records and the addresses of their targets, which it adds to `targets`. A target
+/// whose lookup fails keeps its addresses from `known_targets`.
+async fn look_up_srv(
+    name: &str,
+    known_targets: &TargetAddresses,
+    targets: &mut TargetAddresses,
+) -> Result<RecordsByEndpoint, String> {
+    let response = srv::look_up_srv_records(name).await.map_err(|error| error.to_string())?;
+    targets.extend(response.addresses);
+    let names = response.records.iter().map(|record| record.target.clone());
+    let missing: BTreeSet<String> = names.filter(|target| !targets.contains_key(target)).collect();
+    let mut failed = Vec::new();
+    for (target, result) in look_up_hosts(missing).await {
+        match result {
+            Ok(addresses) => _ = targets.insert(target, addresses),
+            Err(reason) => failed.push((target, reason)),
+        }
+    }
+    if let Some((target, reason)) = failed.first().filter(|_| targets.is_empty()) {
+        return Err(format!("failed to resolve the SRV target {target}: {reason}"));
+    }
+    targets.extend(failed.into_iter().filter_map(|(target, _)| {
+        let addresses = known_targets.get(&target)?.clone();
+        Some((target, addresses))
+    }));
+    let mut found = Vec::new();
+    for SrvRecord { target, port, priority, weight } in &response.records {
+        let addresses =
+            targets.get(target).into_iter().flatten().take(MAX_RECORDS.saturating_sub(found.len()));
+        found.extend(addresses.map(|address| (SocketAddr::new(*address, *port), *priority, *weight)));
+    }
+    Ok(to_records(found.into_iter()))
+}

@@ -1,0 +1,116 @@
+//! Compares the discovered backends of each service with the records of its `backend_dns`.
+
+use std::time::Instant;
+
+use komainu_cluster::state::{Change, PoolName, PoolRecord, ServiceState, State, pool_limit};
+use komainu_proto::diagnostics::Warning;
+use komainu_proto::domain::{Health, Service};
+
+use super::lookup::{DnsSource, RecordsByEndpoint};
+use super::refresh::{BackendUpdate, DnsComparison, DnsNameState, DnsNameStates, EndpointsInUse};
+
+/// Returns each service that discovers backends through DNS, with its `backend_dns` both as text
+/// and parsed.
+fn services_with_pools(state: &State) -> impl Iterator<Item = (&ServiceState, &String, DnsSource)> {
+    state.services.iter().filter(|service| !service.is_further).filter_map(|service| {
+        let name = service.config.backend_dns.as_ref()?;
+        let source = match PoolName::parse(name).ok()? {
+            PoolName::Addresses { host, port } => DnsSource::Host(host.to_owned(), port),
+            PoolName::Srv(name) => DnsSource::Srv(name.to_owned()),
+        };
+        Some((&**service, name, source))
+    })
+}
+
+/// Adds the endpoints of the backends that were discovered through DNS to `in_use`.
+pub(super) fn add_endpoints_in_use(state: &State, in_use: &mut EndpointsInUse) {
+    for (service, _, source) in services_with_pools(state) {
+        in_use.entry(source).or_default().extend(service.pool_records().iter().map(|record| record.endpoint));
+    }
+}
+
+/// Finds the services whose discovered backends no longer match the DNS records.
+pub(super) fn find_changed_pools(
+    state: &State,
+    names: &DnsNameStates,
+    now: Instant,
+    findings: &mut DnsComparison,
+) {
+    for (service, name, source) in services_with_pools(state) {
+        let Some(known) = names.get(&source) else { continue };
+        let unresolved = |reason: String| Warning::BackendPoolUnresolved {
+            service: service.config.name.clone(),
+            name: name.clone(),
+            reason,
+        };
+        match desired_pool_records(state, service, name, known, now, findings) {
+            Ok(records) if records == service.pool_records() => {}
+            Ok(records) => findings.updates.push(BackendUpdate {
+                change: Change::PoolResolved { service: service.id, name: name.clone(), records },
+                unresolved_warning: unresolved(String::new()),
+            }),
+            Err(reason) => _ = findings.warnings.insert(unresolved(reason)),
+        }
+    }
+}
+
+/// Returns the records that a service should have, and adds warnings about those it cannot use.
+///
+/// # Errors
+/// Fails if DNS has no usable record. The service then keeps its backends.
+fn desired_pool_records(
+    state: &State,
+    service: &ServiceState,
+    name: &str,
+    known: &DnsNameState,
+    now: Instant,
+    findings: &mut DnsComparison,
+) -> Result<Vec<PoolRecord>, String> {
+    let mut records =
+        records_in_usable_family(&service.config, known.latest_records.as_ref().map_err(String::clone)?)?;
+    let found = records.len();
+    for backend in service.configured_backends().filter(|backend| !backend.is_withdrawn()) {
+        let is_down = service.health(backend) == Health::Down;
+        let record = backend.discovery.map(|discovery| discovery.record);
+        records
+            .extend(record.filter(|record| known.history.is_in_grace_period(record.endpoint, is_down, now)));
+    }
+    let selection = state.select_pool_records(service, &records);
+    let (service_name, name) = (service.config.name.clone(), name.to_owned());
+    if let Some((endpoint, reason)) = selection.rejected.first_key_value() {
+        let address = if endpoint.port() == 0 { endpoint.ip().to_string() } else { endpoint.to_string() };
+        if selection.rejected.len() >= found {
+            return Err(format!("the DNS name has no usable address ({address}: {reason})"));
+        }
+        let (service, name, reason) = (service_name.clone(), name.clone(), reason.clone());
+        findings.warnings.insert(Warning::BackendPoolAddressUnusable { service, name, address, reason });
+    }
+    let limit = pool_limit(&service.config);
+    // Backends that are about to be removed also count towards the pool limit, but only briefly. So
+    // warn only if DNS itself returns too many records.
+    if selection.is_full && found > limit {
+        findings.warnings.insert(Warning::BackendPoolFull {
+            service: service_name,
+            name,
+            limit: limit as u64,
+        });
+    }
+    Ok(selection.records)
+}
+
+/// Returns the records in the address family of the service's VIP. A proxy can also use the other
+/// family, but does so only if there are no such records: a machine with an address of each family
+/// would otherwise count twice.
+fn records_in_usable_family(
+    service: &Service,
+    records: &RecordsByEndpoint,
+) -> Result<Vec<PoolRecord>, String> {
+    let is_ipv4 = service.vip.is_ipv4();
+    let (same, other): (Vec<PoolRecord>, Vec<PoolRecord>) =
+        records.values().partition(|record| record.endpoint.is_ipv4() == is_ipv4);
+    let usable = if same.is_empty() && service.mode.is_proxied() { other } else { same };
+    match usable.is_empty() {
+        true => Err(format!("it has no {} address", if is_ipv4 { "IPv4" } else { "IPv6" })),
+        false => Ok(usable),
+    }
+}

@@ -1,0 +1,198 @@
+//! Resolves the DNS names of all backends periodically, and proposes the resulting changes to the
+//! cluster.
+//!
+//! Every balancer resolves every name, but only one of them may propose changes for it. Two name
+//! servers that disagree would otherwise move the backends back and forth. That balancer is the
+//! live one with the lowest ID among those that can resolve the name.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use komainu_cluster::shell::{ClusterHandle, ClusterView};
+use komainu_cluster::state::{CLUSTER_ACTOR, Change, State};
+use komainu_proto::cluster::node_answer::Answer;
+use komainu_proto::cluster::node_query::Query;
+use komainu_proto::cluster::{NodeAnswer, NodeQuery, NoticesQuery};
+use komainu_proto::diagnostics::{Warning, legacy};
+use komainu_proto::domain::{NodeId, Role, ServiceId};
+use prost::Message;
+use tokio::sync::watch;
+
+use super::history::DnsResponseHistory;
+use super::lookup::{
+    DnsSource, RecordsByEndpoint, TargetAddresses, run_with_concurrency_limit, sample_dns_responses,
+};
+use super::{address_changes, pools};
+
+/// The pause between two rounds of DNS lookups.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The endpoints that backends use, keyed by the DNS name that they come from.
+pub(super) type EndpointsInUse = BTreeMap<DnsSource, BTreeSet<SocketAddr>>;
+
+/// This balancer's lookup results for one DNS name.
+#[derive(Debug)]
+pub(super) struct DnsNameState {
+    /// All records from the latest round of DNS lookups, or the reason why a lookup failed.
+    pub(super) latest_records: Result<RecordsByEndpoint, String>,
+    pub(super) history: DnsResponseHistory,
+    targets: TargetAddresses,
+}
+
+/// The lookup results for each DNS name that is in use.
+pub(super) type DnsNameStates = BTreeMap<DnsSource, DnsNameState>;
+
+/// A change that would make the backends match DNS.
+#[derive(Debug)]
+pub(super) struct BackendUpdate {
+    pub(super) change: Change,
+    /// The warning that a balancer shows if it cannot resolve the DNS name. Only its code and
+    /// subject are compared with the warnings of other balancers.
+    pub(super) unresolved_warning: Warning,
+}
+
+/// The outcome of comparing the backends with DNS.
+#[derive(Debug, Default)]
+pub(super) struct DnsComparison {
+    pub(super) updates: Vec<BackendUpdate>,
+    /// The warnings are a set, because a service with two VIPs of one family produces each warning
+    /// twice.
+    pub(super) warnings: BTreeSet<Warning>,
+}
+
+/// Keeps named backends and DNS pools up to date, and holds the resulting warnings.
+#[derive(Debug, Default)]
+pub struct BackendResolver(Mutex<Vec<Warning>>);
+
+impl BackendResolver {
+    /// Returns the warnings from the latest round of lookups.
+    pub fn warnings(&self) -> Vec<Warning> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Periodically resolves the names in the active configuration. Returns when the cluster layer
+    /// stops.
+    pub async fn run(self: Arc<Self>, cluster: ClusterHandle) {
+        let mut views = cluster.view();
+        let mut names = DnsNameStates::new();
+        loop {
+            let state = views.borrow_and_update().state.clone();
+            let mut in_use = EndpointsInUse::new();
+            address_changes::add_endpoints_in_use(&state, &mut in_use);
+            pools::add_endpoints_in_use(&state, &mut in_use);
+            refresh_names(&mut names, in_use).await;
+
+            let (mut findings, now) = (DnsComparison::default(), Instant::now());
+            address_changes::find_moved_backends(&state, &names, now, &mut findings);
+            pools::find_changed_pools(&state, &names, now, &mut findings);
+            let DnsComparison { updates, mut warnings } = findings;
+            if !updates.is_empty() {
+                let view = views.borrow().clone();
+                warnings.extend(propose_updates(&cluster, &view, updates).await);
+            }
+            *self.0.lock().unwrap_or_else(PoisonError::into_inner) = warnings.into_iter().collect();
+
+            let wait = wait_for_new_pools(&mut views, &state);
+            if let Ok(Err(_)) = tokio::time::timeout(REFRESH_INTERVAL, wait).await {
+                return;
+            }
+        }
+    }
+}
+
+/// Looks up the DNS names that are in use, and forgets all others.
+async fn refresh_names(names: &mut DnsNameStates, in_use: EndpointsInUse) {
+    names.retain(|source, _| in_use.contains_key(source));
+    let mut jobs = Vec::new();
+    for (source, endpoints) in in_use {
+        let targets = names.get(&source).map(|name| name.targets.clone()).unwrap_or_default();
+        jobs.push(async move {
+            let samples = sample_dns_responses(&source, &endpoints, &targets).await;
+            (source, (samples, endpoints))
+        });
+    }
+    for (source, (samples, endpoints)) in run_with_concurrency_limit(jobs).await {
+        let name = names.entry(source).or_insert_with(|| DnsNameState {
+            latest_records: Ok(RecordsByEndpoint::new()),
+            history: DnsResponseHistory::default(),
+            targets: TargetAddresses::new(),
+        });
+        name.latest_records = samples.map(|samples| {
+            name.history.record(&samples.responses, &endpoints, Instant::now());
+            name.targets = samples.targets;
+            samples.responses.into_iter().flatten().collect()
+        });
+    }
+}
+
+/// Proposes the updates that this balancer is responsible for. Returns a warning for each move that
+/// the cluster rejects.
+async fn propose_updates(
+    cluster: &ClusterHandle,
+    view: &ClusterView,
+    updates: Vec<BackendUpdate>,
+) -> Vec<Warning> {
+    let mut warnings = Vec::new();
+    if view.leader.is_none() {
+        return warnings;
+    }
+    let mut earlier_balancers = Vec::new();
+    for member in &view.members {
+        if member.alive && member.node.role == Role::Balancer && member.node.id < view.node.id {
+            earlier_balancers.push(query_warnings(cluster, member.node.id).await.unwrap_or_default());
+        }
+    }
+    for BackendUpdate { change, unresolved_warning: when_unresolved } in updates {
+        let unresolved = (when_unresolved.code().to_owned(), when_unresolved.subject());
+        if !earlier_balancers.iter().all(|warnings| warnings.contains(&unresolved)) {
+            continue;
+        }
+        let result = cluster.propose(change.clone(), CLUSTER_ACTOR).await;
+        match (change, result) {
+            (Change::ServerMoved { dns_name: name, from, to }, Ok(_)) => {
+                tracing::info!(name, %from, %to, "moved backends to the new address of their DNS name");
+            }
+            (Change::ServerMoved { dns_name: name, from, to }, Err(error)) => {
+                let (address, new_address, reason) = (from.to_string(), to.to_string(), error.to_string());
+                warnings.push(Warning::BackendMoveFailed { name, address, new_address, reason });
+            }
+            (_, Ok(_)) => {}
+            (_, Err(error)) => tracing::warn!(%error, "failed to update backends from DNS; retrying"),
+        }
+    }
+    warnings
+}
+
+/// Returns the code and subject of each warning of another node, or `None` if it does not respond.
+async fn query_warnings(cluster: &ClusterHandle, node: NodeId) -> Option<BTreeSet<(String, String)>> {
+    let request = NodeQuery { query: Some(Query::Notices(NoticesQuery {})) }.encode_to_vec().into();
+    let response = cluster.query(node, request).await.ok()?;
+    let Answer::Notices(answer) = NodeAnswer::decode(response).ok()?.answer? else { return None };
+    let warnings = legacy::response_warnings(&answer.warnings, &answer.notices);
+    Some(warnings.into_iter().map(|warning| (warning.code, warning.subject)).collect())
+}
+
+/// Waits until the services' `backend_dns` settings differ from those in `state`, so that a new
+/// pool is filled at once.
+///
+/// # Errors
+/// Fails when the cluster layer has stopped.
+async fn wait_for_new_pools(
+    views: &mut watch::Receiver<Arc<ClusterView>>,
+    state: &State,
+) -> Result<(), watch::error::RecvError> {
+    fn pool_names(state: &State) -> impl Iterator<Item = (ServiceId, &String)> {
+        state.services.iter().filter_map(|s| Some((s.id, s.config.backend_dns.as_ref()?)))
+    }
+    let mut revision = state.revision;
+    loop {
+        let view = views.borrow_and_update().clone();
+        if view.state.revision != revision && !pool_names(&view.state).eq(pool_names(state)) {
+            return Ok(());
+        }
+        revision = view.state.revision;
+        views.changed().await?;
+    }
+}

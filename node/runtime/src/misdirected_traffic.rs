@@ -1,0 +1,135 @@
+//! Reacts to traffic for a group that arrives at a node without the lease.
+//!
+//! A neighbour that missed a failover keeps sending to the former owner, and a router may do so for minutes. When the
+//! former owner receives these packets, it requests that the new owner announce the addresses
+//! again.
+//!
+//! The owner waits at least
+//! [`MIN_ANNOUNCE_INTERVAL`](komainu_packet::announce::MIN_ANNOUNCE_INTERVAL) after its last
+//! announcement, so the requests add nothing to the announcements that follow every failover. A
+//! neighbour that never updates its cache causes one announcement per
+//! [`DEFEND_INTERVAL`](komainu_packet::announce::DEFEND_INTERVAL).
+//!
+//! No announcement corrects the sender of packets for a routed VIP, which follows an ICMP redirect
+//! or a stale route. Such packets cause a warning if they keep arriving. They are not passed back
+//! to the router, because a node without a lease must not forward, and because that would not help
+//! while the former owner is down.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use komainu_cluster::shell::ClusterHandle;
+use komainu_packet::lane::SharedPacketDataPath;
+use komainu_proto::cluster::{AnnounceQuery, NodeQuery, node_query::Query};
+use komainu_proto::diagnostics::Warning;
+use komainu_proto::domain::{Announce, GroupId, NodeId};
+use prost::Message;
+
+/// The interval between checks for misdirected packets, and therefore between requests to an owner.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How long to wait for the owner's response.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long packets for a routed group must keep arriving before they cause a warning. Routers
+/// follow a new owner much faster.
+const WARNING_DELAY: Duration = Duration::from_secs(10);
+/// The warning ends when no packet has arrived for this time.
+const WARNING_CLEAR_DELAY: Duration = Duration::from_secs(30);
+
+/// Holds the warnings about misdirected traffic for routed groups.
+#[derive(Debug, Default)]
+pub struct MisdirectedTraffic(Mutex<Vec<Warning>>);
+
+impl MisdirectedTraffic {
+    /// Returns the current warnings.
+    pub fn warnings(&self) -> Vec<Warning> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+/// The times of the first and the last misdirected packet, by group and epoch. The epoch keeps the
+/// stray packets of separate failovers apart.
+#[derive(Debug, Default)]
+struct MisdirectedPacketTimes(BTreeMap<(GroupId, u64), (Instant, Instant)>);
+
+impl MisdirectedPacketTimes {
+    fn record(&mut self, group_and_epoch: (GroupId, u64), now: Instant) {
+        self.0.entry(group_and_epoch).or_insert((now, now)).1 = now;
+    }
+
+    fn expire(&mut self, now: Instant) {
+        self.0.retain(|_, (_, last)| now.duration_since(*last) < WARNING_CLEAR_DELAY);
+    }
+
+    fn is_persistent(&self, group_and_epoch: (GroupId, u64)) -> bool {
+        self.0.get(&group_and_epoch).is_some_and(|(first, last)| last.duration_since(*first) >= WARNING_DELAY)
+    }
+}
+
+/// Checks for misdirected packets for as long as the node runs, and publishes warnings in `status`.
+pub async fn run(lane: SharedPacketDataPath, cluster: ClusterHandle, status: Arc<MisdirectedTraffic>) {
+    let mut arrivals = MisdirectedPacketTimes::default();
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let view = cluster.view().borrow().clone();
+        let now = Instant::now();
+        arrivals.expire(now);
+        let mut by_owner: BTreeMap<NodeId, Vec<u32>> = BTreeMap::new();
+        // Query every group, even one that needs no request, because the query clears the group's
+        // flag for misdirected packets.
+        for group in view.state.groups.iter().filter(|g| lane.take_misdirected_traffic_flag(g.id.0)) {
+            let Some(owner) = group.owner.filter(|owner| *owner != view.node.id) else { continue };
+            if group.config.announce == Announce::Arp {
+                by_owner.entry(owner).or_default().push(group.id.0);
+            } else if group.config.announce == Announce::Route {
+                arrivals.record((group.id, group.epoch), now);
+            }
+        }
+        let warnings: Vec<Warning> = view
+            .state
+            .groups
+            .iter()
+            .filter(|group| arrivals.is_persistent((group.id, group.epoch)))
+            .map(|group| Warning::TrafficMisdirected {
+                node: view.node.name.clone(),
+                group: group.config.name.clone(),
+            })
+            .collect();
+        *status.0.lock().unwrap_or_else(PoisonError::into_inner) = warnings;
+        for (owner, groups) in by_owner {
+            tracing::debug!(
+                ?groups,
+                owner = owner.0,
+                "neighbours still send VIP traffic to this node; \
+             requesting a new ARP or NDP announcement from the VIP owner"
+            );
+            let request = NodeQuery { query: Some(Query::Announce(AnnounceQuery { groups })) };
+            // If the owner is unreachable or runs an earlier release, the request is repeated for
+            // as long as packets arrive.
+            let _ =
+                tokio::time::timeout(REQUEST_TIMEOUT, cluster.query(owner, request.encode_to_vec().into()))
+                    .await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn misdirected_traffic_is_persistent_only_if_it_continues_within_one_epoch() {
+        let (start, group) = (Instant::now(), GroupId(1));
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut arrivals = MisdirectedPacketTimes::default();
+        for (epoch, seconds) in [(1, 0), (1, 2), (3, 15), (3, 24)] {
+            arrivals.record((group, epoch), at(seconds));
+            assert!(!arrivals.is_persistent((group, epoch)));
+        }
+        arrivals.record((group, 3), at(25));
+        arrivals.expire(at(54));
+        assert!(arrivals.is_persistent((group, 3)));
+        arrivals.expire(at(55));
+        assert!(!arrivals.is_persistent((group, 3)));
+    }
+}

@@ -1,0 +1,247 @@
+//! Monitors this machine's routing daemon: whether it responds, has a session with a router for
+//! each address family, and announces the VIPs.
+//!
+//! A problem causes a warning at once. [`crate::readiness`] decides when a group moves.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use komainu_cluster::shell::{ClusterHandle, ClusterView};
+use komainu_cluster::state::GroupState;
+use komainu_config::node::{Routing, RoutingDaemon};
+use komainu_proto::diagnostics::Warning;
+use komainu_proto::domain::{Announce, GroupId};
+use komainu_view::node_names::node_name;
+
+pub use super::daemon::{DaemonClient, RoutingSessions, query_sessions_blocking};
+
+/// The interval between queries to the routing daemon.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// How long the routing daemon may be down before an owner reports that it cannot announce routes.
+/// This is longer than BGP needs to reconnect after a restart (BIRD waits 5 s).
+pub(crate) const SESSION_GRACE_PERIOD: Duration = Duration::from_secs(8);
+/// How long a routing daemon may take to announce a new VIP.
+const ANNOUNCE_DELAY: Duration = Duration::from_millis(500);
+/// The maximum number of routing sessions that a warning lists.
+const MAX_LISTED_SESSIONS: usize = 3;
+
+/// Holds the latest status of the routing daemon.
+#[derive(Debug, Default)]
+pub struct RoutingMonitor(Mutex<RoutingStatus>);
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct RoutingStatus {
+    /// The current warnings about the routing daemon.
+    warnings: Vec<Warning>,
+    /// The time since which the routing daemon has had no session with a router, and the reason.
+    announce_failure: Option<(Instant, String)>,
+    /// Whether a cluster member runs an older release that does not compare the nodes' readiness.
+    has_older_release_member: bool,
+    /// Whether the routing daemon can announce IPv4 and IPv6 routes, or `None` if it was not
+    /// queried.
+    can_announce_v4_v6: Option<(bool, bool)>,
+    /// The VIPs that the routing daemon does not announce, each with its group and that group's
+    /// epoch.
+    unannounced_vips: BTreeSet<(GroupId, u64, IpAddr)>,
+}
+
+/// Whether this node can announce a group's VIPs of one address family.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AnnouncementState {
+    /// The routing daemon has not been queried yet.
+    Unknown,
+    Working,
+    /// The routing daemon does not respond, or has no session for the address family.
+    NoSession,
+    /// The routing daemon has a session, but does not announce a VIP for which this node has a
+    /// route.
+    NotExported,
+}
+
+impl RoutingMonitor {
+    /// Returns the current warnings about the routing daemon.
+    pub fn warnings(&self) -> Vec<Warning> {
+        self.lock().warnings.clone()
+    }
+
+    /// Returns the reason if this node must report itself as ineligible because its routing daemon
+    /// has had no session for too long. This applies only while a cluster member runs an older
+    /// release that does not compare readiness.
+    pub fn announce_failure(&self) -> Option<String> {
+        let status = self.lock();
+        let (since, why) = status.announce_failure.as_ref().filter(|_| status.has_older_release_member)?;
+        (since.elapsed() >= SESSION_GRACE_PERIOD).then(|| why.clone())
+    }
+
+    /// Returns whether this node can announce the group's IPv4 or IPv6 VIPs.
+    pub(crate) fn announcement_state(&self, group: &GroupState, ipv4: bool) -> AnnouncementState {
+        let status = self.lock();
+        let Some((has_ipv4, has_ipv6)) = status.can_announce_v4_v6 else { return AnnouncementState::Unknown };
+        let mut missing = status.unannounced_vips.iter();
+        if !(if ipv4 { has_ipv4 } else { has_ipv6 }) {
+            AnnouncementState::NoSession
+        } else if missing
+            .any(|(id, epoch, vip)| (*id, *epoch, vip.is_ipv4()) == (group.id, group.epoch, ipv4))
+        {
+            AnnouncementState::NotExported
+        } else {
+            AnnouncementState::Working
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, RoutingStatus> {
+        self.0.lock().expect("a panic aborts the process, so no lock is poisoned")
+    }
+
+    /// Polls the routing daemon for as long as the node runs. Sends no queries while no group is
+    /// announced as routes.
+    pub async fn poll_daemon(self: Arc<Self>, routing: Routing, cluster: ClusterHandle) {
+        let mut views = cluster.view();
+        let expected_routes = |view: &ClusterView| -> Vec<(GroupId, bool)> {
+            routed_groups(view).map(|group| (group.id, should_have_routes(view, group))).collect()
+        };
+        loop {
+            let view = views.borrow_and_update().clone();
+            let mut status = check_announcements(&routing, &view).await;
+            status.has_older_release_member =
+                view.warnings.iter().any(|note| matches!(note, Warning::MixedReleases { .. }));
+            self.update_status(status);
+            // Query again at once if a group was added or has moved.
+            let checked = expected_routes(&view);
+            let changed = async {
+                if views.wait_for(|view| expected_routes(view) != checked).await.is_ok() {
+                    return;
+                }
+                std::future::pending::<()>().await;
+            };
+            let _ = tokio::time::timeout(POLL_INTERVAL, changed).await;
+        }
+    }
+
+    fn update_status(&self, now: RoutingStatus) {
+        let mut known = self.lock();
+        for warning in now.warnings.iter().filter(|warning| !known.warnings.contains(warning)) {
+            tracing::warn!("{warning}");
+        }
+        if now.warnings.is_empty() && !known.warnings.is_empty() {
+            tracing::info!("the routing daemon announces the VIPs again");
+        }
+        // If the outage continues, keep its start time and its first reason.
+        let ongoing = known.announce_failure.take().filter(|_| now.announce_failure.is_some());
+        *known = now;
+        if ongoing.is_some() {
+            known.announce_failure = ongoing;
+        }
+    }
+}
+
+fn routed_groups(view: &ClusterView) -> impl Iterator<Item = &GroupState> {
+    view.state.groups.iter().map(Arc::as_ref).filter(|group| group.config.announce == Announce::Route)
+}
+
+/// Returns whether this node should currently have routes to the group's VIPs.
+pub(crate) fn should_have_routes(view: &ClusterView, group: &GroupState) -> bool {
+    let me = view.node.id;
+    let has_lease =
+        group.config.all_active || view.leases.iter().any(|l| l.group == group.id && l.node == me);
+    has_lease
+        && view.forwarding_nodes(group).contains(&me)
+        && !super::is_withdrawn_for_down_backends(&view.state, group)
+}
+
+/// Checks whether the routing daemon announces the routed groups.
+async fn check_announcements(routing: &Routing, view: &ClusterView) -> RoutingStatus {
+    if routing.daemon == Some(RoutingDaemon::Other) {
+        return RoutingStatus { can_announce_v4_v6: Some((true, true)), ..RoutingStatus::default() };
+    }
+    let names: Vec<&str> = routed_groups(view).map(|group| group.config.name.as_str()).collect();
+    if names.is_empty() {
+        return RoutingStatus::default();
+    }
+    let (me, names) = (node_name(view, view.node.id), names.join(", "));
+    let owned: Vec<&GroupState> =
+        routed_groups(view).filter(|group| should_have_routes(view, group)).collect();
+    let fails = |why: String| {
+        let (node, groups, reason) = (me.clone(), names.clone(), why.clone());
+        let warning = match owned.is_empty() {
+            true => Warning::StandbyCannotAnnounce { node, groups, reason },
+            false => Warning::RoutesNotAnnounced { node, groups, reason },
+        };
+        RoutingStatus {
+            warnings: vec![warning],
+            announce_failure: Some((Instant::now(), why)),
+            can_announce_v4_v6: Some((false, false)),
+            ..RoutingStatus::default()
+        }
+    };
+    let Some(daemon) = DaemonClient::detect(routing) else {
+        return fails("neither BIRD nor FRR is running on this machine (see routed.md)".to_owned());
+    };
+    let sessions = match daemon.query_sessions().await {
+        Ok(sessions) => sessions,
+        Err(why) => return fails(why),
+    };
+    if sessions.established.is_empty() {
+        let down: Vec<&str> = sessions.down.iter().take(MAX_LISTED_SESSIONS).map(String::as_str).collect();
+        return fails(match &down[..] {
+            [] => format!("{} has no BGP or OSPF neighbour configured", daemon.name()),
+            down => format!("{} has no established session ({})", daemon.name(), down.join("; ")),
+        });
+    }
+    let missing = match find_missing_vips(&daemon, &sessions, &owned).await {
+        Ok(missing) => missing,
+        Err(why) => return fails(why),
+    };
+    let mut status = RoutingStatus {
+        can_announce_v4_v6: Some((sessions.has_ipv4, sessions.has_ipv6)),
+        ..RoutingStatus::default()
+    };
+    for (group, vip) in missing {
+        status.unannounced_vips.insert((group.id, group.epoch, vip));
+        status.warnings.push(Warning::VipNotExported {
+            node: me.clone(),
+            daemon: daemon.name().to_owned(),
+            vip: vip.to_string(),
+            group: group.config.name.clone(),
+            table: routing.table.into(),
+        });
+    }
+    status
+}
+
+/// Checks the first VIP of each group and address family, and returns those that the daemon does
+/// not announce.
+///
+/// # Errors
+/// Fails if the daemon has stopped responding.
+async fn find_missing_vips<'a>(
+    daemon: &DaemonClient,
+    sessions: &RoutingSessions,
+    groups: &[&'a GroupState],
+) -> Result<Vec<(&'a GroupState, IpAddr)>, String> {
+    let mut missing = Vec::new();
+    for &group in groups {
+        for ipv4 in [true, false] {
+            missing
+                .extend(group.config.vips.iter().find(|vip| vip.is_ipv4() == ipv4).map(|vip| (group, *vip)));
+        }
+    }
+    // This node may have become the group's owner only a moment ago, so check a missing VIP a
+    // second time.
+    for delay in [Duration::ZERO, ANNOUNCE_DELAY] {
+        if missing.is_empty() {
+            break;
+        }
+        tokio::time::sleep(delay).await;
+        for (group, vip) in std::mem::take(&mut missing) {
+            match daemon.is_announcing_vip(sessions, vip).await {
+                Ok(true) => {}
+                Ok(false) => missing.push((group, vip)),
+                Err(why) => return Err(why),
+            }
+        }
+    }
+    Ok(missing)
+}

@@ -1,0 +1,206 @@
+//! Detects HTTP services and backends that respond to nearly every request with a server error, and
+//! services and backends in mode `tcp` to which nearly every connection fails.
+//!
+//! A probe reaches only the proxy, and a health check may pass while the application fails. This
+//! module therefore watches the responses that real clients get from this node's proxy.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use komainu_cluster::state::{ServiceState, State};
+use komainu_http::proxy::PROXY_BACKEND_ID;
+use komainu_http::proxy::statistics::BackendStatisticsEntry;
+use komainu_proto::diagnostics::Warning;
+use komainu_proto::domain::{BackendId, Mode, ServiceId};
+
+use super::{ProbeContext, VipProbes};
+
+/// The interval at which the proxy's counters are sampled.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+/// With many backends, the interval grows to this multiple of the time that a sample takes.
+const SAMPLE_INTERVAL_FACTOR: u32 = 30;
+/// The longest interval between two samples.
+const MAX_SAMPLE_INTERVAL: Duration = Duration::from_secs(20);
+/// The share of server errors from which a sample counts as failed.
+const ERROR_THRESHOLD_PERCENT: u64 = 90;
+/// A streak of failed samples ends when the share of failed connection attempts drops below this
+/// percentage. It is lower than [`ERROR_THRESHOLD_PERCENT`], because the attempts include those
+/// that are still in progress.
+const MIN_FAILED_ATTEMPTS_PERCENT: u64 = 50;
+/// The number of consecutive failed samples that a warning requires, so that a single burst of
+/// errors raises none.
+const MIN_FAILED_SAMPLES: u32 = 2;
+/// The minimum number of errors that consecutive failed samples must contain to raise a warning.
+const MIN_ERRORS_FOR_WARNING: u64 = 5;
+/// The time without any response after which earlier errors are forgotten.
+const MAX_IDLE_TIME: Duration = Duration::from_secs(60);
+
+/// The numbers of server errors and of other responses. In mode `tcp`, the errors are failed
+/// connection attempts.
+#[derive(Clone, Copy, Debug, Default)]
+struct ResponseCounts {
+    server_errors: u64,
+    other_responses: u64,
+    /// All connection attempts in mode `tcp`. HAProxy counts an attempt when it starts, and its
+    /// failure up to seconds later, so the two are compared over a whole streak.
+    attempts: u64,
+}
+
+impl ResponseCounts {
+    fn from_statistics(server: &BackendStatisticsEntry, is_tcp: bool) -> ResponseCounts {
+        let counts = &server.statistics;
+        if is_tcp {
+            return ResponseCounts {
+                server_errors: counts.failed_connect_attempts,
+                other_responses: 0,
+                attempts: counts.connect_attempts,
+            };
+        }
+        let [informational, successful, redirects, client_errors, errors] = counts.responses_by_class;
+        // A request that the proxy rejects does not show that the service works.
+        let client_errors = if server.backend_id == PROXY_BACKEND_ID { 0 } else { client_errors };
+        ResponseCounts {
+            server_errors: errors,
+            other_responses: informational + successful + redirects + client_errors,
+            attempts: 0,
+        }
+    }
+}
+
+/// A series of consecutive samples in which nearly all requests failed. A sample without responses
+/// does not end the series.
+#[derive(Clone, Copy, Debug)]
+struct ErrorStreak {
+    failed_samples: u32,
+    errors: u64,
+    attempts: u64,
+    last_failed_at: Instant,
+    /// The epoch of the service's group. After a failover, another proxy has the clients.
+    epoch: u64,
+}
+
+/// The recent server errors of this node's proxy.
+#[derive(Debug, Default)]
+pub(super) struct ErrorStreaks {
+    /// The counters at the previous sample, by service ID and backend ID.
+    previous_counts: HashMap<(u32, u32), ResponseCounts>,
+    /// The error streak of each service and of each backend. The key of a service has no backend
+    /// ID.
+    streaks: BTreeMap<(ServiceId, Option<BackendId>), ErrorStreak>,
+}
+
+impl ErrorStreaks {
+    fn add_sample(&mut self, counters: &[BackendStatisticsEntry], state: &State, now: Instant) {
+        let previous = std::mem::take(&mut self.previous_counts);
+        let mut increases: BTreeMap<(ServiceId, Option<BackendId>), ResponseCounts> = BTreeMap::new();
+        let tcp_services: BTreeSet<ServiceId> =
+            state.services.iter().filter(|s| s.config.mode == Mode::Tcp).map(|s| s.id).collect();
+        for of in counters {
+            let is_tcp = tcp_services.contains(&ServiceId(of.service_id));
+            let total = ResponseCounts::from_statistics(of, is_tcp);
+            self.previous_counts.insert((of.service_id, of.backend_id), total);
+            let Some(before) = previous.get(&(of.service_id, of.backend_id)) else { continue };
+            // The counters decrease if the proxy crashes or does not respond.
+            if total.server_errors < before.server_errors
+                || total.other_responses < before.other_responses
+                || total.attempts < before.attempts
+            {
+                continue;
+            }
+            let backend = (of.backend_id != PROXY_BACKEND_ID).then_some(Some(BackendId(of.backend_id)));
+            // A failed connection attempt to one backend does not count against the service,
+            // because a retry may succeed.
+            let service = (!is_tcp || of.backend_id == PROXY_BACKEND_ID).then_some(None);
+            for backend in service.into_iter().chain(backend) {
+                let increase = increases.entry((ServiceId(of.service_id), backend)).or_default();
+                increase.server_errors += total.server_errors - before.server_errors;
+                increase.other_responses += total.other_responses - before.other_responses;
+                increase.attempts += total.attempts - before.attempts;
+            }
+        }
+        for (key, ResponseCounts { server_errors: errors, other_responses: others, attempts }) in increases {
+            if errors * 100 < (errors + others) * ERROR_THRESHOLD_PERCENT {
+                self.streaks.remove(&key);
+            } else if errors > 0 {
+                let epoch = group_epoch_if_serving(state, key).unwrap_or_default();
+                let streak = self.streaks.entry(key).or_insert(ErrorStreak {
+                    failed_samples: 0,
+                    errors: 0,
+                    attempts: 0,
+                    last_failed_at: now,
+                    epoch,
+                });
+                *streak = ErrorStreak {
+                    failed_samples: streak.failed_samples.saturating_add(1),
+                    errors: streak.errors + errors,
+                    last_failed_at: now,
+                    ..*streak
+                };
+            }
+            self.streaks.entry(key).and_modify(|streak| streak.attempts += attempts);
+        }
+        self.streaks.retain(|key, streak| {
+            now.duration_since(streak.last_failed_at) < MAX_IDLE_TIME
+                && streak.errors * 100 >= streak.attempts * MIN_FAILED_ATTEMPTS_PERCENT
+                && group_epoch_if_serving(state, *key) == Some(streak.epoch)
+        });
+    }
+
+    /// Returns a warning for each failing service, and for each failing backend of other services.
+    pub(super) fn warnings(&self, state: &State) -> Vec<Warning> {
+        let is_failing = |streak: &ErrorStreak| {
+            streak.failed_samples >= MIN_FAILED_SAMPLES
+                && streak.errors >= MIN_ERRORS_FOR_WARNING
+                && streak.errors * 100 >= streak.attempts * ERROR_THRESHOLD_PERCENT
+        };
+        let failing = self.streaks.iter().filter(|(_, streak)| is_failing(streak));
+        failing
+            .filter_map(|(&(id, backend), &ErrorStreak { errors, .. })| {
+                let config = &state.service(id)?.config;
+                let (service, is_tcp) = (config.name.clone(), config.mode == Mode::Tcp);
+                let Some(backend) = backend else {
+                    return Some(match is_tcp {
+                        true => Warning::ServiceConnectionsFail { service, errors },
+                        false => Warning::ServiceReturnsErrors { service, errors },
+                    });
+                };
+                let backend = format!("{service}/{}", state.backend(backend)?.1.config.name);
+                let is_covered = self.streaks.get(&(id, None)).is_some_and(is_failing);
+                (!is_covered).then_some(match is_tcp {
+                    true => Warning::BackendConnectionsFail { backend, errors },
+                    false => Warning::BackendReturnsErrors { backend, errors },
+                })
+            })
+            .collect()
+    }
+}
+
+/// Returns the epoch of a service's group, unless the service or the backend takes no requests. In
+/// that case the health state already explains the errors.
+fn group_epoch_if_serving(state: &State, (service, backend): (ServiceId, Option<BackendId>)) -> Option<u64> {
+    let service: &ServiceState = state.service(service)?;
+    let mut serving = service.configured_backends().filter(|b| service.weight(b) > 0);
+    let takes_requests = serving.any(|b| backend.is_none_or(|id| id == b.id));
+    state.group(service.group).filter(|_| takes_requests).map(|group| group.epoch)
+}
+
+/// Samples the proxy's counters for as long as the node runs.
+pub(super) async fn watch_server_errors(probes: Arc<VipProbes>, context: ProbeContext) {
+    loop {
+        let (started, state) = (Instant::now(), context.state());
+        if state.services.iter().any(|service| service.config.mode.is_proxied()) {
+            let (probes, statistics) = (probes.clone(), context.proxy_statistics.clone());
+            let sample = move || {
+                let counters = statistics.poll_backends(&state);
+                probes.error_streaks().add_sample(&counters, &state, Instant::now());
+            };
+            // A panic aborts the process, so the task fails only when the runtime shuts down.
+            let _ = tokio::task::spawn_blocking(sample).await;
+        } else {
+            *probes.error_streaks() = ErrorStreaks::default();
+        }
+        let interval = started.elapsed() * SAMPLE_INTERVAL_FACTOR;
+        tokio::time::sleep(interval.clamp(SAMPLE_INTERVAL, MAX_SAMPLE_INTERVAL)).await;
+    }
+}

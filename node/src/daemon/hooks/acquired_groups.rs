@@ -1,0 +1,89 @@
+//! The groups whose gain hook has started and whose loss hook has not finished, stored as one file
+//! per group in the data directory.
+
+use std::fs::{self, File, TryLockError};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use super::protocol::HookGroup;
+
+const DIRECTORY_NAME: &str = "hooks";
+const EXTENSION: &str = "json";
+
+/// The directory of the record.
+#[derive(Clone, Debug)]
+pub(super) struct AcquiredGroupStore(PathBuf);
+
+impl AcquiredGroupStore {
+    pub(super) fn new(data_dir: &Path) -> AcquiredGroupStore {
+        AcquiredGroupStore(data_dir.join(DIRECTORY_NAME))
+    }
+
+    /// Creates the directory if necessary, and locks it until the returned file is closed. Returns
+    /// `None` if another process holds the lock.
+    pub(super) fn try_lock(&self) -> io::Result<Option<File>> {
+        if !self.0.is_dir() {
+            fs::create_dir(&self.0)?;
+            File::open(self.0.join(".."))?.sync_all()?;
+        }
+        let directory = File::open(&self.0)?;
+        match directory.try_lock() {
+            Ok(()) => Ok(Some(directory)),
+            Err(TryLockError::WouldBlock) => Ok(None),
+            Err(TryLockError::Error(error)) => Err(error),
+        }
+    }
+
+    /// Returns the recorded groups, and skips unreadable files.
+    pub(super) fn groups(&self) -> Vec<HookGroup> {
+        let paths = fs::read_dir(&self.0).into_iter().flatten().flatten().map(|entry| entry.path());
+        paths
+            .filter(|path| path.extension().is_some_and(|extension| extension == EXTENSION))
+            .filter_map(|path| serde_json::from_slice(&fs::read(path).ok()?).ok())
+            .collect()
+    }
+
+    /// Adds a group, and returns when the file is on disk.
+    pub(super) fn add(&self, group: &HookGroup) -> io::Result<()> {
+        let path = self.path_of(group);
+        let temporary = path.with_extension("new");
+        let mut file = File::create(&temporary)?;
+        file.write_all(&serde_json::to_vec(group)?)?;
+        file.sync_all()?;
+        fs::rename(temporary, path)?;
+        File::open(&self.0)?.sync_all()
+    }
+
+    /// Removes a group. If a power failure undoes the removal, the loss hook only runs once more.
+    pub(super) fn remove(&self, group: &HookGroup) -> io::Result<()> {
+        match fs::remove_file(self.path_of(group)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result,
+        }
+    }
+
+    fn path_of(&self, group: &HookGroup) -> PathBuf {
+        self.0.join(format!("{}.{EXTENSION}", group.id))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn acquired_group_stays_recorded_on_disk_until_it_is_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let record = AcquiredGroupStore::new(dir.path());
+        assert!(record.groups().is_empty());
+        let _lock = record.try_lock().unwrap().unwrap();
+        assert!(record.try_lock().unwrap().is_none(), "the lock was acquired twice");
+        let group = HookGroup { id: 7, name: "web".to_owned(), epoch: 3, ..HookGroup::default() };
+        record.add(&group).unwrap();
+        fs::write(dir.path().join("hooks/8.json"), "{").unwrap();
+        assert_eq!(record.groups(), std::slice::from_ref(&group));
+        record.remove(&group).unwrap();
+        record.remove(&group).unwrap();
+        assert!(record.groups().is_empty());
+    }
+}

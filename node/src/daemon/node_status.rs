@@ -1,0 +1,430 @@
+//! Collects the node's own status: warnings, metrics, readiness and the line in `systemctl status`.
+
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use komainu_admin::api::warnings;
+use komainu_admin::metrics;
+use komainu_admin::metrics::flow_sync::FlowSyncSnapshot;
+use komainu_admin::metrics::snapshot::{DataPathSnapshot, Snapshot};
+use komainu_cluster::api::{DataPath, SelfHealth};
+use komainu_cluster::encryption::ClusterKey;
+use komainu_cluster::flowsync::PeerStatus;
+use komainu_cluster::shell::{ClusterHandle, ClusterView, MemberView};
+use komainu_config::NodeConfig;
+use komainu_health::schedule::HealthChecker;
+use komainu_http::acme;
+use komainu_http::proxy::statistics::to_backend_counters;
+use komainu_http::proxy::{ProxyStatistics, ProxySupervisor, certificate};
+use komainu_packet::lane::DataPathKind;
+use komainu_packet::lane::kernel::abi;
+use komainu_packet::time::BootTime;
+use komainu_packet::vip_routes::VipRoutes;
+use komainu_proto::diagnostics::Warning;
+use komainu_proto::domain::Role;
+use komainu_runtime::backend_dns::BackendResolver;
+use komainu_runtime::flow_sync::FlowSync;
+use komainu_runtime::installer::{DataPathAdapter, InstallStatus};
+use komainu_runtime::misdirected_traffic::MisdirectedTraffic;
+use komainu_runtime::neighbours;
+use komainu_runtime::networks;
+use komainu_runtime::owner_hook::AddressMoveTracker;
+use komainu_runtime::pair;
+use komainu_runtime::planner;
+use komainu_runtime::readiness::TrackedChecks;
+use komainu_runtime::routing::monitor::RoutingMonitor;
+use komainu_runtime::uplinks::UplinkMonitor;
+use komainu_runtime::vip_probe::VipProbes;
+use komainu_system::disk::low_space_warning;
+use komainu_system::host;
+use komainu_system::listener_retry::UnavailableListeners;
+use komainu_system::logging;
+use tokio::runtime::Handle;
+
+use super::hooks::HookSupervisor;
+
+/// The sources of the node's status, shared by the admin API and the metrics endpoint.
+pub(super) struct NodeStatus {
+    pub(super) cluster: ClusterHandle,
+    /// The data path's components, or `None` on a witness.
+    pub(super) data_path: Option<DataPathStatus>,
+    pub(super) self_health: Arc<Mutex<SelfHealth>>,
+    /// A warning if the node runs a slower data path than its interfaces support.
+    pub(super) data_path_warning: Option<Warning>,
+    /// The listeners that could not be opened.
+    pub(super) unavailable_listeners: UnavailableListeners,
+    pub(super) config: NodeConfig,
+    /// The cluster secret, which is needed to decrypt the stored certificates and read their
+    /// `notBefore` time.
+    pub(super) cluster_secret: Option<ClusterKey>,
+    /// Returns a warning if the monitor process is not running.
+    pub(super) monitor_warning: Box<dyn Fn() -> Option<Warning> + Send + Sync>,
+    pub(super) hook_supervisor: Option<Arc<HookSupervisor>>,
+    /// In a two-node cluster, whether this node has reached its peer over the service network.
+    pub(super) has_reached_peer: pair::PeerSeenFlag,
+    pub(super) started_at: Instant,
+}
+
+/// The status sources that only a balancer has.
+pub(super) struct DataPathStatus {
+    pub(super) adapter: Arc<DataPathAdapter>,
+    pub(super) proxy: Arc<ProxySupervisor>,
+    pub(super) proxy_statistics: Arc<ProxyStatistics>,
+    pub(super) health_checker: Arc<HealthChecker>,
+    pub(super) tracked_checks: Arc<TrackedChecks>,
+    pub(super) vip_probes: Arc<VipProbes>,
+    pub(super) backend_resolver: Arc<BackendResolver>,
+    pub(super) address_move_tracker: Arc<AddressMoveTracker>,
+    pub(super) routing_monitor: Arc<RoutingMonitor>,
+    pub(super) misdirected_traffic: Arc<MisdirectedTraffic>,
+    pub(super) uplink_monitor: Arc<UplinkMonitor>,
+    pub(super) table_install_status: Arc<Mutex<InstallStatus>>,
+}
+
+impl NodeStatus {
+    /// Returns this node's warnings, except for those that the cluster layer produces.
+    pub(super) fn warnings(&self) -> Vec<Warning> {
+        let view = self.cluster.view().borrow().clone();
+        let mut warnings: Vec<Warning> = not_a_member_warning(&view)
+            .into_iter()
+            .chain((self.monitor_warning)())
+            .chain(logging::dropped_lines_warning())
+            .collect();
+        warnings.extend(self.data_path_warning.iter().cloned().chain(self.unavailable_listeners.warnings()));
+        warnings.extend(self.hook_supervisor.iter().flat_map(|hooks| hooks.warnings()));
+        warnings.extend(low_space_warning(&self.config.data_dir));
+        let state = &view.state;
+        warnings.extend(certificate::expiry_warnings(state, self.cluster_secret.as_ref()));
+        warnings.extend(certificate::missing_certificate_warnings(state));
+        warnings.extend(acme::order_schedule::order_warnings(state, certificate::now_ms()));
+        if let Some(d) = &self.data_path {
+            warnings.extend(lock(&d.table_install_status).warnings());
+            let own: Vec<_> = d.adapter.data_path().links().into_iter().map(|l| l.addresses).collect();
+            warnings.extend(planner::non_adjacent_dsr_backends(&view.state, &own.concat()));
+            warnings.extend(d.tracked_checks.warnings(&view));
+            warnings.extend(d.vip_probes.warnings(&view));
+            warnings.extend(d.backend_resolver.warnings());
+            warnings
+                .extend(planner::inside_vips_outside_subnets(&view.state, own.get(1..).unwrap_or_default()));
+            let addresses = host::local_addresses();
+            warnings.extend(host::address_conflicts(&view.state, &addresses));
+            warnings.extend(host::local_backend_warnings(&view.state, &addresses));
+            if let Some(service) = &self.config.service_network {
+                warnings.extend(host::rp_filter_warning(&view.state, &service.interface));
+            }
+            warnings.extend(
+                d.proxy
+                    .error_warning()
+                    .into_iter()
+                    .chain(d.adapter.proxy_network_warning())
+                    .chain(d.proxy.crash_warning()),
+            );
+            warnings.extend(d.proxy.certificate_warnings());
+            let backends: usize =
+                view.state.forwarded_services().map(|s| s.configured_backends().count()).sum();
+            let lane = d.adapter.data_path();
+            if lane.kind() != DataPathKind::AfPacket && backends > abi::BACKENDS as usize {
+                warnings.push(Warning::TooManyBackends {
+                    backends: backends as u64,
+                    capacity: abi::BACKENDS.into(),
+                });
+            }
+            warnings.extend(local_delivery_warnings(&view, lane.local_delivery_failure()));
+            warnings.extend(lane.local_traffic_error().map(|reason| Warning::HostPortUnavailable { reason }));
+            warnings.extend(
+                lane.double_forwarding().map(|found| Warning::PacketsForwardedTwice {
+                    sysctl: found.sysctl,
+                    reason: found.reason,
+                }),
+            );
+            warnings.extend(d.adapter.vip_routes().and_then(VipRoutes::route_failure).map(|failure| {
+                Warning::RouteNotInstalled {
+                    address: failure.address.to_string(),
+                    group: failure.group_name,
+                    table: failure.table_id.into(),
+                    reason: failure.reason,
+                }
+            }));
+            warnings.extend(d.routing_monitor.warnings());
+            warnings.extend(d.misdirected_traffic.warnings());
+            warnings.extend(d.uplink_monitor.warnings());
+            if !d.address_move_tracker.is_routed() {
+                let networks = networks::LocalSubnets::from_links(d.adapter.data_path().links());
+                let counters = || d.adapter.data_path().counters().backends;
+                warnings.extend(networks::status_warnings(&view.state, view.node.id, &networks, counters));
+                let claims = d.adapter.data_path().address_conflicts();
+                warnings.extend(neighbours::address_conflict_warnings(&view.state, &claims, BootTime::now()));
+            }
+            warnings.extend(d.address_move_tracker.warnings(&view));
+            warnings.extend(unsynced_standby_warnings(
+                &view,
+                d.adapter.flow_sync().map(FlowSync::peer_statuses).unwrap_or_default(),
+            ));
+            let arbiter = pair::arbiter_address(
+                &self.config,
+                d.adapter.data_path(),
+                &view.state,
+                &self.has_reached_peer,
+            );
+            warnings.extend(pair::pair_warnings(
+                &view,
+                arbiter,
+                &pair::orphaned_change_files(&self.config.data_dir),
+            ));
+        }
+        warnings
+    }
+
+    /// Returns the status line for `systemctl status`.
+    pub(super) fn status_line(view: &ClusterView) -> String {
+        let name = |id| view.members.iter().find(|m| m.node.id == id).map_or("?", |m| m.node.name.as_str());
+        let leader = match view.leader {
+            Some(leader) => format!("leader {}", name(leader)),
+            None => "no leader".to_owned(),
+        };
+        if view.node.role == Role::Witness {
+            return format!("witness; {leader}");
+        }
+        let own: Vec<&str> = view
+            .state
+            .groups
+            .iter()
+            .filter(|g| g.owner == Some(view.node.id))
+            .map(|g| g.config.name.as_str())
+            .collect();
+        let all_active_groups =
+            view.state.groups.iter().filter(|g| g.config.all_active && g.owner != Some(view.node.id));
+        let all_active_groups: Vec<&str> = all_active_groups
+            .filter(|g| view.forwarding_nodes(g).contains(&view.node.id))
+            .map(|g| g.config.name.as_str())
+            .collect();
+        match (own.is_empty(), view.leader) {
+            (true, _) if !all_active_groups.is_empty() => {
+                format!("forwards for {}; {leader}", all_active_groups.join(", "))
+            }
+            (true, _) => format!("standby; {leader}"),
+            // Without a leader the leases are not renewed, so they will have expired before anyone
+            // reads this status line.
+            (false, None) => format!("no leader: no lease for {}", own.join(", ")),
+            (false, Some(_)) => format!("owner of {}; {leader}", own.join(", ")),
+        }
+    }
+}
+
+/// Returns a warning for each live balancer that has not received all of this node's connections,
+/// if this node owns a group.
+fn unsynced_standby_warnings(view: &ClusterView, peers: Vec<PeerStatus>) -> Vec<Warning> {
+    if view.state.groups.iter().all(|g| g.owner != Some(view.node.id)) {
+        return Vec::new();
+    }
+    let behind = |m: &&MemberView| m.alive && peers.iter().any(|p| p.node == m.node.id && !p.caught_up);
+    let behind = view.members.iter().filter(behind);
+    let warning = |m: &MemberView| Warning::StandbyNotSynchronised { node: m.node.name.clone() };
+    behind.map(warning).collect()
+}
+
+/// Returns a warning if this node receives heartbeats from a cluster of which it is not a member.
+fn not_a_member_warning(view: &ClusterView) -> Option<Warning> {
+    let me = &view.node;
+    // A node that has the same name as a member cannot be admitted. The cluster layer reports that
+    // case.
+    let waits = view.leader.is_some_and(|l| l != me.id)
+        && view.state.members.iter().all(|m| m.node.id != me.id && m.node.name != me.name);
+    waits.then(|| Warning::NotAdmitted { command: me.join_command() })
+}
+
+impl metrics::MetricsSource for NodeStatus {
+    fn snapshot(&self) -> Snapshot {
+        let view = self.cluster.current_view();
+        let data_path = self.data_path.as_ref().map(|d| {
+            let http = d.proxy_statistics.poll_backends(&view.state);
+            let mut counters = d.adapter.data_path().counters();
+            counters.backends.extend(http.iter().map(to_backend_counters));
+            DataPathSnapshot {
+                kind: d.adapter.data_path().kind().as_str(),
+                attach_mode: d.adapter.data_path().attach_mode(),
+                links: d.adapter.data_path().links(),
+                counters,
+                http_counters: http,
+                installed_index: d.adapter.installed_index(),
+                tables_rejected: lock(&d.table_install_status).rejected_plan.is_some(),
+                flow_sync: d.adapter.flow_sync().map(FlowSyncSnapshot::from_flow_sync),
+            }
+        });
+        let now = certificate::now_ms();
+        let ending = view
+            .state
+            .certificates
+            .iter()
+            .filter(|c| certificate::expires_soon(c, self.cluster_secret.as_ref(), now));
+        let ending = ending.map(|c| c.name.clone()).collect();
+        Snapshot {
+            tracked_checks: self
+                .data_path
+                .as_ref()
+                .map(|d| d.tracked_checks.results(&view.state))
+                .unwrap_or_default(),
+            warnings: warnings::local_warnings(&view, self.warnings()),
+            // A snapshot is taken on a blocking thread of the runtime.
+            peer_warnings: Handle::current().block_on(warnings::query_peer_warnings(&self.cluster, &view)),
+            view,
+            expiring_certificates: ending,
+            is_eligible: self.data_path.is_some() && lock(&self.self_health).is_eligible(),
+            data_path,
+            health_checks: self.data_path.as_ref().map(|d| d.health_checker.statuses()).unwrap_or_default(),
+            address_moves: self
+                .data_path
+                .as_ref()
+                .map(|d| d.address_move_tracker.moves())
+                .unwrap_or_default(),
+            probe_results: self
+                .data_path
+                .as_ref()
+                .map(|d| d.vip_probes.service_results())
+                .unwrap_or_default(),
+            uptime: self.started_at.elapsed(),
+            log_lines_dropped: logging::dropped_line_count(),
+            version: env!("CARGO_PKG_VERSION"),
+        }
+    }
+
+    fn not_ready_reasons(&self) -> Vec<String> {
+        let view = self.cluster.view();
+        let mut reasons = Vec::new();
+        if view.borrow().leader.is_none() {
+            reasons.push("the cluster has no leader, or this node cannot reach it".to_owned());
+        }
+        if let Some(d) = &self.data_path {
+            if d.adapter.installed_index() == 0 {
+                reasons.push("the forwarding tables are not installed yet".to_owned());
+            }
+            reasons.extend(lock(&d.table_install_status).warnings().iter().map(ToString::to_string));
+        }
+        reasons
+    }
+
+    fn view(&self) -> ClusterView {
+        self.cluster.current_view()
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().expect("a panic aborts the process, so no lock is poisoned")
+}
+
+/// Returns the warnings for a node whose local delivery fails for this reason.
+fn local_delivery_warnings(view: &ClusterView, failure: Option<String>) -> Vec<Warning> {
+    let Some(reason) = failure else { return Vec::new() };
+    let owned =
+        view.state.groups.iter().filter(|g| g.owner == Some(view.node.id) && g.config.delivers_locally());
+    let outages = owned.map(|group| Warning::LocalDeliveryFailedOnOwner {
+        group: group.config.name.clone(),
+        reason: reason.clone(),
+    });
+    outages.chain([Warning::LocalDeliveryUnavailable { reason: reason.clone() }]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use komainu_cluster::api::NodeIdentity;
+    use komainu_cluster::shell::QuorumKind;
+    use komainu_cluster::state::{Change, Command, State};
+    use komainu_proto::domain::NodeId;
+
+    use super::*;
+    use komainu_config::document;
+
+    const DOCUMENT: &str = "[[group]]\nname = \"web\"\nvips = [\"192.0.2.100\"]\n";
+
+    /// Returns the view of node 4 in a cluster in which it owns the only group.
+    fn sample_view(role: Role, leader: Option<u64>) -> ClusterView {
+        let document = document::parse("services.toml", DOCUMENT).unwrap().document;
+        let mut state = State::default();
+        let change = Change::Apply { document, if_revision: None, confirm_within_ms: None };
+        state.apply(1, &Command::from_leader(0, change)).unwrap();
+        let mut group = (*state.groups[0]).clone();
+        group.owner = Some(NodeId(4));
+        state.groups[0] = group.into();
+        let address = "192.0.2.4:7800".parse().unwrap();
+        ClusterView {
+            state: Arc::new(state),
+            node: NodeIdentity { id: NodeId(4), name: "lb4".to_owned(), role, address },
+            raft_id: 4,
+            leader: leader.map(NodeId),
+            term: 1,
+            is_voter: false,
+            members: vec![],
+            leases: vec![],
+            quorum: QuorumKind::Witness,
+            standalone: false,
+            pair_status: komainu_cluster::core::PairStatus::unpaired("a test"),
+            warnings: vec![],
+            stalls: Default::default(),
+            taken_at: komainu_cluster::time::Instant(0),
+        }
+    }
+
+    #[test]
+    fn an_owner_without_a_leader_is_not_shown_as_owner() {
+        assert_eq!(
+            NodeStatus::status_line(&sample_view(Role::Balancer, None)),
+            "no leader: no lease for web"
+        );
+        assert!(
+            NodeStatus::status_line(&sample_view(Role::Balancer, Some(1)))
+                .starts_with("owner of web; leader")
+        );
+        assert_eq!(NodeStatus::status_line(&sample_view(Role::Witness, None)), "witness; no leader");
+    }
+
+    #[test]
+    fn owner_warns_about_unsynchronised_standbys() {
+        let mut view = sample_view(Role::Balancer, Some(4));
+        let other = NodeIdentity {
+            id: NodeId(5),
+            name: "lb5".to_owned(),
+            role: Role::Balancer,
+            address: "192.0.2.5:7800".parse().unwrap(),
+        };
+        view.members.push(MemberView {
+            node: other,
+            raft_id: Some(5),
+            is_voter: true,
+            alive: true,
+            since_last_heartbeat: None,
+            version: String::new(),
+            health: None,
+            forwards_all_active: false,
+        });
+        let peer = |caught_up| PeerStatus {
+            node: NodeId(5),
+            is_reachable: true,
+            caught_up,
+            lag: caught_up.then_some(0),
+            full_sync_count: 1,
+            retransmit_count: 0,
+        };
+        assert!(unsynced_standby_warnings(&view, vec![peer(true)]).is_empty());
+        assert!(
+            unsynced_standby_warnings(&view, vec![peer(false)])
+                == [Warning::StandbyNotSynchronised { node: "lb5".to_owned() }]
+        );
+        // An unreachable node gets a different warning, and a node that owns no group sends no
+        // flows.
+        view.members[0].alive = false;
+        assert!(unsynced_standby_warnings(&view, vec![peer(false)]).is_empty());
+        view.members[0].alive = true;
+        view.node.id = NodeId(9);
+        assert!(unsynced_standby_warnings(&view, vec![peer(false)]).is_empty());
+    }
+
+    #[test]
+    fn non_member_warning_includes_the_join_command() {
+        let warning = not_a_member_warning(&sample_view(Role::Balancer, Some(1))).unwrap().to_string();
+        assert!(warning.contains("komainu node join 4 lb4 192.0.2.4:7800 --role balancer"), "{warning}");
+        // While no other node is the leader, this node may still create the cluster, so there is no
+        // warning.
+        assert_eq!(not_a_member_warning(&sample_view(Role::Balancer, None)), None);
+        assert_eq!(not_a_member_warning(&sample_view(Role::Balancer, Some(4))), None);
+    }
+}

@@ -1,0 +1,352 @@
+//! Tracks flows, and keeps the copies in the eBPF program ([`FlowCache`]) and on other nodes
+//! ([`FlowOutbox`]) up to date.
+//!
+//! A flow is *steady* if an ordinary segment or datagram from either side changes only its
+//! last-seen time. The engine processes all packets of other flows, and every SYN, FIN and RST of
+//! steady flows, so only the engine changes flow states.
+//!
+//! *Offloaded* flows ([`FlowCache::is_offloaded`]) are the exception. The eBPF program creates them
+//! and tracks their TCP state, and the engine applies the program's events (see `offloaded`).
+
+use std::time::Duration;
+
+use super::config::{EngineConfig, MAX_FLOWS};
+use super::counters::{EngineCounters, Event};
+use super::flow_cache::{FlowCache, last_seen_in_cache};
+use super::flow_update::{FlowOutbox, FlowRecord, FlowUpdate};
+use super::half_open::{EvictedHalfOpen, has_lower_snat_port, is_half_open};
+use super::persistence::PersistenceTable;
+use super::state::StateRegistry;
+use super::token_bucket::TokenBucket;
+use crate::flow::{
+    Direction, ExpiryOutcome, Flow, FlowId, FlowTable, IdleTimeouts, SegmentKind, State, StateChange,
+};
+use crate::time::BootTime;
+
+/// Maximum number of flows per second that are sent to other nodes before they are confirmed. This
+/// is more than a service normally needs after its backends have changed, and costs about 200 KB/s
+/// per standby. If a SYN flood uses up the allowance, other flows are synchronised once they are
+/// confirmed, as usual.
+pub(crate) const UNCONFIRMED_FLOW_SYNCS_PER_SECOND: u32 = 10_000;
+
+/// The flow table, together with everything that must be updated when it changes: the counters, the
+/// eBPF flow cache and the outbox for other nodes.
+pub(crate) struct FlowTracker {
+    pub(crate) table: FlowTable,
+    pub(crate) states: StateRegistry,
+    pub(super) persistence: PersistenceTable,
+    pub(crate) cache: Option<Box<dyn FlowCache>>,
+    pub(crate) outbox: Option<Box<dyn FlowOutbox>>,
+    /// Rate limit on new flows.
+    pub(crate) new_flow_limiter: TokenBucket,
+    /// Rate limit on synchronising flows before they are confirmed.
+    unconfirmed_sync_limiter: TokenBucket,
+    /// Number of flows that have a SNAT port in the lower range and no response from their backend
+    /// yet, including the flows counted in `evicted_half_open`.
+    pub(crate) half_open_count: u32,
+    evicted_half_open: EvictedHalfOpen,
+}
+
+impl FlowTracker {
+    pub(crate) fn new(config: &EngineConfig) -> FlowTracker {
+        FlowTracker {
+            table: FlowTable::new(config.max_flows.min(MAX_FLOWS), config.hash_seed),
+            states: StateRegistry::default(),
+            persistence: PersistenceTable::for_flow_table(config.max_flows.min(MAX_FLOWS)),
+            cache: None,
+            outbox: None,
+            new_flow_limiter: TokenBucket::new(config.new_flows_per_second),
+            unconfirmed_sync_limiter: TokenBucket::new(UNCONFIRMED_FLOW_SYNCS_PER_SECOND),
+            half_open_count: 0,
+            evicted_half_open: EvictedHalfOpen::default(),
+        }
+    }
+
+    /// Updates a tracked flow for one of its packets.
+    #[inline]
+    pub(crate) fn update_for_packet(
+        &mut self,
+        id: FlowId,
+        segment: SegmentKind,
+        direction: Direction,
+        idle: Duration,
+        now: BootTime,
+    ) {
+        let idle = self.idle_timeouts(id, idle);
+        let state_change = self.table.update_for_packet(id, segment, direction, idle, now);
+        let flow = self.table.get(id);
+        if flow.sync_round() != 0 && self.states.service(flow.service()).is_active_active {
+            // A router has moved the flow to this node, which now reports it as active to the other
+            // nodes.
+            self.table.mark_as_local(id);
+        }
+        self.update_cache(id, &state_change);
+        self.record_state_change(id, &state_change);
+    }
+
+    /// Returns the idle timeouts of a flow, given its service's configured timeout `open`.
+    #[inline]
+    pub(super) fn idle_timeouts(&self, id: FlowId, open: Duration) -> IdleTimeouts {
+        self.states.idle_timeouts(self.table.get(id), open)
+    }
+
+    /// Marks a flow as closed before TCP resets are sent to its client and backend. The engine
+    /// receives all its further packets.
+    pub(super) fn begin_reset(&mut self, id: FlowId, now: BootTime) {
+        let state_change = self.table.begin_reset(id, now);
+        if let Some(cache) = &mut self.cache {
+            cache.update_flow(self.table.get(id));
+        }
+        self.record_state_change(id, &state_change);
+    }
+
+    #[inline]
+    fn update_cache(&mut self, id: FlowId, state_change: &StateChange) {
+        if let Some(cache) = &mut self.cache
+            && state_change.is_changed()
+        {
+            let flow = self.table.get(id);
+            if state_change.changes_steady_state() || cache.is_offloaded(flow) {
+                cache.update_flow(flow);
+            }
+        }
+    }
+
+    /// Updates the counters after a flow's state change and notifies other nodes.
+    #[inline]
+    pub(super) fn record_state_change(&mut self, id: FlowId, state_change: &StateChange) {
+        let flow = self.table.get(id);
+        let (before, after) = state_change.before_and_after();
+        self.states.update_closed_flow_count(flow.backend, before, after);
+        if state_change.is_first_response() && has_lower_snat_port(flow) {
+            self.half_open_count = self.half_open_count.saturating_sub(1);
+        }
+        if state_change.is_changed() {
+            self.update_persistence(id, state_change);
+        }
+        self.sync_state_change(id, state_change);
+    }
+
+    /// Registers a newly inserted flow with the counters, the eBPF flow cache and other nodes.
+    pub(crate) fn register_and_sync(&mut self, id: FlowId, now: BootTime) {
+        self.register(id);
+        self.sync_new_flow(id, now);
+    }
+
+    /// Registers a newly inserted flow with the counters and the eBPF flow cache, without notifying
+    /// other nodes.
+    pub(crate) fn register(&mut self, id: FlowId) {
+        self.register_with_origin(id, false);
+    }
+
+    /// Like [`Self::register`]. `made` means that the eBPF program created the flow and already
+    /// holds it.
+    pub(super) fn register_with_origin(&mut self, id: FlowId, made: bool) {
+        let flow = self.table.get(id);
+        self.states.add_flow(flow);
+        self.half_open_count += u32::from(is_half_open(flow));
+        if let Some(cache) = &mut self.cache {
+            if self.states.service(flow.service()).tracked_flows == 1 {
+                cache.set_has_tracked_flows(flow.service(), true);
+            }
+            let hash = self.states.flow_hash(flow);
+            if made { cache.on_offloaded_flow_tracked(flow, hash) } else { cache.insert_flow(flow, hash) }
+        }
+    }
+
+    /// Unregisters a removed flow from the counters, the eBPF flow cache and other nodes.
+    pub(crate) fn unregister_and_sync(&mut self, flow: &Flow) {
+        self.sync_removal(flow);
+        self.unregister(flow);
+    }
+
+    /// Unregisters a flow whose idle timeout expired. In an active-active group, other nodes are
+    /// not notified about an open flow, because it may continue through one of them.
+    pub(crate) fn unregister_expired(&mut self, flow: &Flow) {
+        let may_continue = matches!(flow.state(), State::Established | State::Udp);
+        if !(may_continue && self.states.service(flow.service()).is_active_active) {
+            self.sync_removal(flow);
+        }
+        self.unregister(flow);
+    }
+
+    /// Unregisters a flow that was evicted to free its flow table entry for a new flow.
+    pub(crate) fn unregister_evicted(
+        &mut self,
+        flow: &Flow,
+        engine_counters: &mut EngineCounters,
+        now: BootTime,
+    ) {
+        self.unregister_and_sync(flow);
+        engine_counters.count_event(Event::FlowEvicted);
+        if self.cache.is_some() && is_half_open(flow) {
+            self.expire_evicted(now);
+            self.half_open_count += 1;
+            self.evicted_half_open.add(flow.deadline());
+        }
+    }
+
+    /// Stops counting evicted half-open flows whose original timeout has passed.
+    pub(super) fn expire_evicted(&mut self, now: BootTime) {
+        self.half_open_count = self.half_open_count.saturating_sub(self.evicted_half_open.take_expired(now));
+    }
+
+    /// Unregisters a removed flow from the counters and the eBPF flow cache, without notifying
+    /// other nodes.
+    pub(crate) fn unregister(&mut self, flow: &Flow) {
+        self.unregister_with_cause(flow, false);
+    }
+
+    /// Like [`Self::unregister`]. `replaced` means that the eBPF program has created a new flow
+    /// with the same keys.
+    pub(super) fn unregister_with_cause(&mut self, flow: &Flow, replaced: bool) {
+        self.release_persistence_entry(flow);
+        self.states.remove_flow(flow);
+        self.half_open_count = self.half_open_count.saturating_sub(u32::from(is_half_open(flow)));
+        if let Some(cache) = &mut self.cache {
+            let hash = self.states.flow_hash(flow);
+            if replaced {
+                cache.on_flow_replaced(flow, hash)
+            } else {
+                cache.remove_flow(flow, hash)
+            }
+            if self.states.service(flow.service()).tracked_flows == 0 {
+                cache.set_has_tracked_flows(flow.service(), false);
+            }
+        }
+    }
+
+    /// Removes and returns the next flow whose idle timeout has expired. Packets that the eBPF
+    /// program forwarded count as activity.
+    ///
+    /// A flow adopted from another node does not age until this node owns its group. `owns` reports
+    /// ownership by service state number. The flow's idle timeout starts when ownership is first
+    /// noticed.
+    ///
+    /// In an active-active group every node ages its own copies. This node therefore refreshes each
+    /// of its active flows on the other nodes once per idle timeout.
+    pub(crate) fn expire_next(
+        &mut self,
+        now: BootTime,
+        budget: &mut usize,
+        owns: impl Fn(&StateRegistry, u32) -> Option<bool>,
+    ) -> Option<Flow> {
+        loop {
+            let (cache, states, outbox) = (&self.cache, &self.states, &mut self.outbox);
+            let seen = |flow: &mut Flow| {
+                if flow.sync_round() != 0
+                    && let Some(owned) = owns(states, flow.service())
+                {
+                    // In an active-active group no node reports the expiry of an idle flow, so the
+                    // flow must age here too.
+                    if owned || states.service(flow.service()).is_active_active {
+                        flow.mark_as_local();
+                    }
+                    return Some(now);
+                }
+                cache.as_ref().and_then(|cache| last_seen_in_cache(&**cache, flow))
+            };
+            let leaves =
+                |flow: &Flow| flow.sync_round() == 0 && states.must_leave_draining_backend(flow, now);
+            let stays = |flow: &Flow| {
+                if flow.is_synced()
+                    && states.service(flow.service()).is_active_active
+                    && let Some(outbox) = outbox.as_mut()
+                {
+                    outbox.send(FlowUpdate::Tracked(FlowRecord::from_flow(states, flow)));
+                }
+            };
+            let expired = self.table.expire_next(now, budget, seen, leaves, stays);
+            match expired? {
+                ExpiryOutcome::Removed(flow) => return Some(flow),
+                // Other nodes are not notified that the flow is presumed closed, because they must
+                // keep it for as long as this node does.
+                ExpiryOutcome::PresumedClosed(id, state_change) => {
+                    self.update_cache(id, &state_change);
+                    self.update_persistence(id, &state_change);
+                    let (before, after) = state_change.before_and_after();
+                    self.states.update_closed_flow_count(self.table.get(id).backend, before, after);
+                }
+            }
+        }
+    }
+
+    /// Evicts long-idle established flows from a full table until `wanted` new flows fit. Memory is
+    /// bounded by the table size, so idle timeouts can be as long as connections need.
+    pub(crate) fn evict_idle_flows(
+        &mut self,
+        wanted: usize,
+        engine_counters: &mut EngineCounters,
+        now: BootTime,
+    ) {
+        for _ in self.table.available_capacity()..wanted {
+            let cache = &self.cache;
+            let idlest = self.table.find_longest_idle(now, |flow| {
+                cache.as_ref().and_then(|cache| last_seen_in_cache(&**cache, flow))
+            });
+            let Some(id) = idlest else { return };
+            self.remove_flow(id);
+            engine_counters.count_event(Event::FlowEvicted);
+        }
+    }
+
+    /// Removes a flow from the table and unregisters it.
+    pub(crate) fn remove_flow(&mut self, id: FlowId) {
+        let flow = self.table.remove(id);
+        self.unregister_and_sync(&flow);
+    }
+
+    /// Notifies other nodes if a packet confirmed or closed the flow.
+    #[inline]
+    pub(super) fn sync_state_change(&mut self, id: FlowId, state_change: &StateChange) {
+        if !(state_change.became_confirmed() || state_change.became_closed()) {
+            return;
+        }
+        let Some(outbox) = &mut self.outbox else { return };
+        let flow = self.table.get(id);
+        if state_change.became_confirmed() {
+            sync_tracked_flow(outbox.as_mut(), &self.states, &self.persistence, flow);
+        } else if flow.is_synced() {
+            outbox.send(FlowUpdate::for_ended_flow(&self.states, flow));
+        }
+        self.table.set_synced(id, state_change.became_confirmed());
+    }
+
+    /// Sends a new flow to other nodes if it is confirmed. An unconfirmed flow is sent only if they
+    /// could not derive its backend from the Maglev tables, and only within a rate limit.
+    pub(super) fn sync_new_flow(&mut self, id: FlowId, now: BootTime) {
+        let Some(outbox) = &mut self.outbox else { return };
+        let flow = self.table.get(id);
+        let is_exception = self.states.service(flow.service()).may_deviate_from_maglev;
+        if !flow.is_synced()
+            && (flow.is_confirmed() || is_exception && self.unconfirmed_sync_limiter.try_take(now))
+        {
+            sync_tracked_flow(outbox.as_mut(), &self.states, &self.persistence, flow);
+            self.table.set_synced(id, true);
+        }
+    }
+
+    /// Notifies other nodes that a flow was removed, if they had received it.
+    pub(super) fn sync_removal(&mut self, flow: &Flow) {
+        if let Some(outbox) = &mut self.outbox
+            && flow.is_synced()
+        {
+            outbox.send(FlowUpdate::for_ended_flow(&self.states, flow));
+        }
+    }
+}
+
+/// Sends a tracked flow to other nodes, which then assign the flow's client to the flow's backend.
+/// If the client's persistence entry has a different backend, that entry is sent afterwards to
+/// correct the assignment.
+fn sync_tracked_flow(
+    outbox: &mut dyn FlowOutbox,
+    states: &StateRegistry,
+    persistence: &PersistenceTable,
+    flow: &Flow,
+) {
+    outbox.send(FlowUpdate::for_tracked_flow(states, flow));
+    if let Some(record) = persistence.sync_record_if_backend_differs(states, flow) {
+        outbox.send(FlowUpdate::TrackedUrgent(record));
+    }
+}

@@ -1,0 +1,183 @@
+//! Builds the TCP segments that the engine sends to one end of a connection on behalf of the other
+//! end, and queues them together with relayed ICMP errors.
+
+use std::collections::VecDeque;
+use std::net::{IpAddr, SocketAddr};
+
+use super::context::FrameContext;
+use super::encapsulation::{EncapsulationBuffer, OuterHeaders};
+use super::frame::{FrameMut, LeaseCondition, LeasePermission};
+use super::ports::Ports;
+use crate::plan::{Encapsulation, Mode};
+use crate::port::Port;
+use crate::tables::Service;
+use crate::wire::ethernet::EtherType;
+use crate::wire::{self, NetworkLayer, ip, proto, tcp};
+
+/// Maximum number of generated frames that wait for the data path. One batch of received frames and
+/// one step of closing connections together generate fewer.
+const MAX_GENERATED_FRAMES: usize = 256;
+
+/// A complete Ethernet frame without offload metadata.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GeneratedFrame {
+    /// The frame. Its destination MAC address is zero if `unresolved_next_hop` is set.
+    pub bytes: Vec<u8>,
+    /// Egress port.
+    pub port: Port,
+    /// The next hop, if its MAC address must be resolved first.
+    pub unresolved_next_hop: Option<IpAddr>,
+    /// The lease that must still be valid when the frame is sent.
+    pub lease_condition: LeaseCondition,
+}
+
+/// The addresses and the route of the segments to one end of a connection.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TcpSegmentPath {
+    group: u32,
+    src: SocketAddr,
+    dst: SocketAddr,
+    /// The host that receives the frame. In `dsr` and `tunnel` mode, `dst` is the VIP instead.
+    receiving_host: IpAddr,
+    encapsulation: Option<Encapsulation>,
+}
+
+impl TcpSegmentPath {
+    /// Returns the path to a client that connected to `port` of the service.
+    pub(super) fn to_client(service: &Service, client: SocketAddr, port: u16) -> TcpSegmentPath {
+        let src = SocketAddr::new(service.vip, port);
+        TcpSegmentPath {
+            group: service.group_id,
+            src,
+            dst: client,
+            receiving_host: client.ip(),
+            encapsulation: None,
+        }
+    }
+
+    /// Returns the path to a backend, for which the connection comes from `src`. The client
+    /// connected to `port`, which the backend also uses if its own port is 0.
+    pub(super) fn to_backend(
+        service: &Service,
+        src: SocketAddr,
+        port: u16,
+        backend: (IpAddr, u16),
+    ) -> TcpSegmentPath {
+        let dst = match (service.mode, backend) {
+            (Mode::Dsr | Mode::Tunnel(_), _) => SocketAddr::new(service.vip, port),
+            (Mode::Nat | Mode::NatTransparent, (address, 0)) => SocketAddr::new(address, port),
+            (Mode::Nat | Mode::NatTransparent, (address, own_port)) => SocketAddr::new(address, own_port),
+        };
+        let encapsulation = service.mode.encapsulation();
+        TcpSegmentPath { group: service.group_id, src, dst, receiving_host: backend.0, encapsulation }
+    }
+}
+
+/// The flags, sequence number and acknowledgment number of a generated TCP segment.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TcpSegmentHeader {
+    pub(super) flags: tcp::Flags,
+    pub(super) seq: u32,
+    pub(super) ack: u32,
+}
+
+impl TcpSegmentHeader {
+    /// Returns the header of a reset with the sequence number `seq`.
+    pub(super) fn reset(seq: u32) -> TcpSegmentHeader {
+        TcpSegmentHeader { flags: tcp::Flags::RST, seq, ack: 0 }
+    }
+}
+
+/// The queue of generated frames.
+#[derive(Debug, Default)]
+pub(super) struct GeneratedFrames {
+    frames: VecDeque<GeneratedFrame>,
+}
+
+impl GeneratedFrames {
+    /// Removes and returns the oldest frame.
+    pub(super) fn pop(&mut self) -> Option<GeneratedFrame> {
+        self.frames.pop_front()
+    }
+
+    /// Queues a segment, unless the queue is full or the receiver has no usable route.
+    pub(super) fn push(
+        &mut self,
+        cx: &FrameContext<'_>,
+        ports: &Ports,
+        path: &TcpSegmentPath,
+        header: TcpSegmentHeader,
+    ) {
+        if self.frames.len() < MAX_GENERATED_FRAMES {
+            self.frames.extend(build_frame(cx, ports, path, header));
+        }
+    }
+
+    /// Queues an IP packet for `to`. Returns `None` if the queue is full or there is no route.
+    pub(super) fn push_packet(
+        &mut self,
+        cx: &FrameContext<'_>,
+        ports: &Ports,
+        to: IpAddr,
+        packet: &[u8],
+        lease_condition: LeaseCondition,
+    ) -> Option<()> {
+        if self.frames.len() >= MAX_GENERATED_FRAMES {
+            return None;
+        }
+        let egress = ports.egress_for_generated_frame(cx.next_hops, to)?;
+        let macs = (egress.mac.unwrap_or_default(), ports.get(egress.port)?.mac);
+        let ethertype = if to.is_ipv6() { EtherType::IPV6 } else { EtherType::IPV4 };
+        self.frames.push_back(GeneratedFrame {
+            bytes: [&macs.0[..], &macs.1[..], &ethertype.0.to_be_bytes()[..], packet].concat(),
+            port: egress.port,
+            unresolved_next_hop: egress.mac.is_none().then_some(egress.next_hop),
+            lease_condition,
+        });
+        Some(())
+    }
+}
+
+fn build_frame(
+    cx: &FrameContext<'_>,
+    ports: &Ports,
+    path: &TcpSegmentPath,
+    TcpSegmentHeader { flags, seq, ack }: TcpSegmentHeader,
+) -> Option<GeneratedFrame> {
+    let egress = ports.egress_for_generated_frame(cx.next_hops, path.receiving_host)?;
+    let interface = ports.get(egress.port)?;
+    let (src, dst) = (path.src.ip(), path.dst.ip());
+    // In `dsr` mode the backend must be on-link, because a router would send the segment back to
+    // the VIP.
+    if dst != path.receiving_host && path.encapsulation.is_none() && egress.next_hop != path.receiving_host {
+        return None;
+    }
+    let macs = (egress.mac.unwrap_or_default(), interface.mac);
+    let ethertype = if dst.is_ipv6() { EtherType::IPV6 } else { EtherType::IPV4 };
+    let mut bytes = [&macs.0[..], &macs.1[..], &ethertype.0.to_be_bytes()[..]].concat();
+    let mut segment = [0; tcp::MIN_HEADER_LEN];
+    tcp::SegmentFields { src_port: path.src.port(), dst_port: path.dst.port(), seq, ack, flags }.emit(
+        &mut segment,
+        src,
+        dst,
+    );
+    ip::Header::new(src, dst, proto::TCP).append(segment.len(), &mut bytes);
+    bytes.extend_from_slice(&segment);
+    if let Some(encapsulation) = path.encapsulation {
+        let NetworkLayer::Ip(inner) = wire::dissect(&bytes).ok()?.network_layer else { return None };
+        let ends = (interface.source_address(dst.is_ipv6())?, path.receiving_host);
+        let mut buffer = EncapsulationBuffer::default();
+        buffer.encapsulate(
+            &FrameMut::new(&mut bytes),
+            &inner,
+            &OuterHeaders { encapsulation, tunnel_endpoints: ends, macs },
+        );
+        bytes = buffer.frames().next()?.to_vec();
+    }
+    Some(GeneratedFrame {
+        bytes,
+        port: egress.port,
+        unresolved_next_hop: egress.mac.is_none().then_some(egress.next_hop),
+        lease_condition: LeaseCondition { group: path.group, permission: LeasePermission::Forward },
+    })
+}

@@ -1,0 +1,41 @@
+//! Requests from the flow synchronisation thread to the engine thread.
+
+use std::sync::Arc;
+
+use crossbeam_channel::Sender;
+
+use crate::engine::{Engine, FlowImportCounts, FlowRecord, FlowUpdate};
+use crate::time::BootTime;
+
+/// A request from the flow synchronisation thread to the engine thread.
+#[derive(Debug)]
+pub enum FlowSyncRequest {
+    /// Lists the flows of these VIP groups, starting at the given position in the flow table.
+    ListFlows(Arc<[u32]>, usize, Sender<(Vec<FlowRecord>, Option<usize>)>),
+    /// Applies flow updates from another node, and marks the flows with the number of the
+    /// synchronisation round.
+    ApplyUpdates(Vec<FlowUpdate>, u32, Sender<FlowImportCounts>),
+    /// Removes the flows of these VIP groups that are not marked with the given synchronisation
+    /// round, starting at the given position in the flow table.
+    RemoveStaleFlows(Arc<[u32]>, u32, usize, Sender<Option<usize>>),
+}
+
+impl FlowSyncRequest {
+    /// Executes the request. Errors from sending the reply are ignored, because the caller may have
+    /// timed out.
+    pub fn execute(self, engine: &mut Engine, now: BootTime) {
+        match self {
+            FlowSyncRequest::ListFlows(groups, from, answer) => {
+                let mut records = Vec::new();
+                let next = engine.export_flows(&groups, from, &mut records);
+                let _ = answer.send((records, next));
+            }
+            FlowSyncRequest::ApplyUpdates(updates, sync_round, answer) => {
+                let _ = answer.send(engine.adopt_flow_updates(&updates, sync_round, now));
+            }
+            FlowSyncRequest::RemoveStaleFlows(groups, sync_round, from, answer) => {
+                let _ = answer.send(engine.sweep_stale_flows(&groups, sync_round, from, now));
+            }
+        }
+    }
+}

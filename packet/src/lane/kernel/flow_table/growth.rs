@@ -1,0 +1,294 @@
+//! Grows the flow table while it is in use.
+//!
+//! With ten thousand flows in an index sized for a million, nearly every lookup would miss the CPU
+//! caches. The index therefore starts small and is doubled before it fills up
+//! ([`FlowTable::grow`]):
+//!
+//! 1. A larger index and more cells are allocated on a background thread, because the kernel takes
+//!    milliseconds for that. The first larger index is allocated at startup
+//!    ([`crate::lane::kernel::program::MapCapacities::preallocated_flows`]).
+//! 2. The larger index is published, and the eBPF program starts to search both indexes. A
+//!    background thread then waits for an RCU grace period. A program run that started earlier
+//!    would not see a tuple in the larger index, and could give the same tuple to another flow.
+//! 3. New tuples are inserted into the larger index. A second grace period ensures that no program
+//!    run still inserts into the old one.
+//! 4. The old index is copied into the larger one in small batches, between frames.
+//! 5. The larger index becomes the active one. The old index is freed after another grace period.
+//!
+//! At every step the eBPF program can find all existing tuples and insert new ones.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::background::{join, spawn};
+use super::growth_stage::{GrowthAllocation, GrowthStage, GrowthStatus};
+use super::index::FlowIndex;
+use super::table::{FlowTable, FlowTableState, table_full_error};
+use crate::lane::kernel::abi::MAX_RESERVED_CELLS_PER_CPU;
+use crate::lane::kernel::sys::insert_inner_map;
+use crate::time::BootTime;
+
+/// The factor by which the flow table's capacity grows.
+const GROWTH_FACTOR: u32 = 2;
+/// The number of flow index lines that one growth step copies. A step takes tens of microseconds,
+/// during which slow-path frames wait.
+const INDEX_LINES_COPIED_PER_STEP: u32 = 512;
+/// The free capacity that the flow table should keep. The eBPF program can create this many flows
+/// before user space renews its quota.
+const MIN_FREE_CAPACITY: u32 = MAX_RESERVED_CELLS_PER_CPU as u32;
+
+/// The delay after a failed attempt to grow the flow table.
+const GROWTH_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+impl FlowTable {
+    /// Performs the next growth step, which takes tens of microseconds, or starts growing if the
+    /// table is nearly full. It also completes the cleanup after [`FlowTable::grow_blocking`].
+    pub(crate) fn grow(&self) -> GrowthStatus {
+        let mut inner = self.lock_state();
+        let grown = match self.run_growth_step(&mut inner, false) {
+            Ok(GrowthStatus::Idle) if self.is_nearly_full(&inner) => {
+                self.begin_growth(&mut inner).map(|()| GrowthStatus::WaitingForKernel)
+            }
+            grown => grown,
+        };
+        inner.back_off_on_error(grown).unwrap_or(GrowthStatus::Idle)
+    }
+
+    /// Returns whether the table should grow because the eBPF program may soon run out of space for
+    /// new flows.
+    fn is_nearly_full(&self, inner: &FlowTableState) -> bool {
+        if inner.capacity >= self.max_capacity || BootTime::now() < inner.retry_growth_at {
+            return false;
+        }
+        let left = inner.capacity.saturating_sub(self.flow_count(inner));
+        let cells = inner.cell_count() - inner.first_unused_cell + inner.free_cells.len() as u32;
+        left < (inner.capacity / 4).max(MIN_FREE_CAPACITY.min(inner.capacity / 2))
+            || cells < MIN_FREE_CAPACITY.min(inner.capacity / 2)
+    }
+
+    /// Starts growing, unless the table is already growing or has reached its maximum capacity.
+    pub(crate) fn begin_growth(&self, inner: &mut FlowTableState) -> io::Result<()> {
+        if inner.capacity >= self.max_capacity || !matches!(inner.growth_stage, GrowthStage::Idle) {
+            return Ok(());
+        }
+        if let Some(spare) = inner.preallocated_index.take() {
+            return self.install_larger_index(inner, spare);
+        }
+        let capacity = inner.capacity.saturating_mul(GROWTH_FACTOR).min(self.max_capacity);
+        let (present, entry) = (inner.blocks.len() as u32, inner.active_index_position ^ 1);
+        let outer = Arc::clone(&self.outer_maps);
+        inner.growth_stage =
+            GrowthStage::Allocating(spawn(move || GrowthAllocation::new(&outer, entry, present, capacity))?);
+        Ok(())
+    }
+
+    fn install_larger_index(&self, inner: &mut FlowTableState, larger: GrowthAllocation) -> io::Result<()> {
+        let GrowthAllocation { index, blocks, capacity } = larger;
+        inner.blocks.extend(blocks);
+        self.publish_larger_index(inner, index, capacity, false)
+    }
+
+    /// Grows the table and blocks until the capacity has increased. After a failure, calls fail
+    /// immediately for a while, so that they do not stall the forwarding thread again.
+    pub(crate) fn grow_blocking(&self, inner: &mut FlowTableState) -> io::Result<()> {
+        if BootTime::now() < inner.retry_growth_at {
+            return Err(table_full_error());
+        }
+        let capacity = inner.capacity;
+        while inner.capacity == capacity {
+            let grown = self.begin_growth(inner).and_then(|()| self.run_growth_step(inner, true));
+            inner.back_off_on_error(grown)?;
+        }
+        Ok(())
+    }
+
+    /// Performs the next growth step. A failure aborts the growth without losing flows. If `wait`
+    /// is set, the call blocks until a pending background operation has finished.
+    pub(crate) fn run_growth_step(&self, inner: &mut FlowTableState, wait: bool) -> io::Result<GrowthStatus> {
+        let waits = match &inner.growth_stage {
+            GrowthStage::Idle => return Ok(GrowthStatus::Idle),
+            GrowthStage::Allocating(thread) => !thread.is_finished(),
+            GrowthStage::PublishingNewIndex { grace_period_thread: thread, .. }
+            | GrowthStage::RetiringOldIndex { grace_period_thread: thread, .. } => !thread.is_finished(),
+            GrowthStage::Copying { .. } => false,
+        };
+        if waits && !wait {
+            return Ok(GrowthStatus::WaitingForKernel);
+        }
+        match std::mem::replace(&mut inner.growth_stage, GrowthStage::Idle) {
+            GrowthStage::Idle => {}
+            GrowthStage::Allocating(thread) => {
+                let larger = join(thread)?;
+                self.install_larger_index(inner, larger)?;
+            }
+            GrowthStage::PublishingNewIndex {
+                new_index: next,
+                capacity,
+                inserts_into_new_index,
+                grace_period_thread: published,
+            } => {
+                let waited = join(published);
+                if inserts_into_new_index {
+                    if let Err(error) = waited {
+                        tracing::warn!(%error, "failed to wait for an RCU grace period while growing the flow table");
+                    }
+                    inner.growth_stage =
+                        GrowthStage::Copying { new_index: next, capacity, copied_buckets: 0 };
+                } else {
+                    let published =
+                        waited.and_then(|()| self.publish_larger_index(inner, next, capacity, true));
+                    // Publish the index layout again, in case publishing the larger index failed.
+                    // Dropping the larger index is safe, because it is still empty.
+                    self.publish_layout(inner);
+                    published?;
+                }
+            }
+            GrowthStage::Copying { new_index: next, capacity, copied_buckets: at } => {
+                let end = at.saturating_add(INDEX_LINES_COPIED_PER_STEP).min(inner.index.buckets.len());
+                let slots = (at..end)
+                    .flat_map(|line| inner.index.bucket_slots(line))
+                    .filter(|slot| *slot as u32 != 0);
+                let lost = slots.filter(|slot| !next.insert_slot(*slot)).count();
+                if lost > 0 {
+                    tracing::warn!(
+                        lost,
+                        "some connections did not fit into the enlarged eBPF flow table: their packets take \
+                         the slow path through user space"
+                    );
+                }
+                if end < inner.index.buckets.len() {
+                    inner.growth_stage =
+                        GrowthStage::Copying { new_index: next, capacity, copied_buckets: end };
+                    return Ok(GrowthStatus::Copying);
+                }
+                self.activate_index(inner, next, capacity);
+            }
+            GrowthStage::RetiringOldIndex { grace_period_thread: left, .. } => {
+                if let Err(e) = join(left) {
+                    tracing::debug!(error = %e, "failed to free the old flow index: it keeps its memory until the flow table \
+                     grows again");
+                }
+            }
+        }
+        Ok(if matches!(inner.growth_stage, GrowthStage::Idle) {
+            GrowthStatus::Idle
+        } else {
+            GrowthStatus::Copying
+        })
+    }
+
+    /// Makes the larger flow index visible to the eBPF program, and starts an RCU grace period so
+    /// that earlier runs of the program can finish.
+    fn publish_larger_index(
+        &self,
+        inner: &mut FlowTableState,
+        next: FlowIndex,
+        capacity: u32,
+        inserts_into_new_index: bool,
+    ) -> io::Result<()> {
+        let (outer, entry, map) =
+            (Arc::clone(&self.outer_maps), inner.active_index_position ^ 1, next.map_fd.try_clone()?);
+        let (go, went) = std::sync::mpsc::channel();
+        // Start the thread first, so that nothing is published if it cannot be started.
+        let published = spawn(move || match went.recv() {
+            Ok(()) => insert_inner_map(&outer.indexes, entry, &map),
+            Err(_) => Ok(()),
+        })?;
+        inner.growth_stage = GrowthStage::PublishingNewIndex {
+            new_index: next,
+            capacity,
+            inserts_into_new_index,
+            grace_period_thread: published,
+        };
+        self.publish_layout(inner);
+        // The send cannot fail, because the thread is waiting for it.
+        let _ = go.send(());
+        Ok(())
+    }
+
+    /// Makes the larger flow index the active one. This must happen even if the cleanup fails,
+    /// because the larger index has tuples that the old one lacks.
+    fn activate_index(&self, inner: &mut FlowTableState, next: FlowIndex, capacity: u32) {
+        let map = next.map_fd.try_clone();
+        inner.index = next;
+        let old_entry = inner.active_index_position;
+        inner.active_index_position ^= 1;
+        inner.capacity = capacity;
+        self.publish_layout(inner);
+        tracing::debug!(capacity, "the flow table has grown");
+        let (outer, entry) = (Arc::clone(&self.outer_maps), inner.active_index_position);
+        let left = map.and_then(|map| {
+            spawn(move || {
+                insert_inner_map(&outer.indexes, entry, &map)?;
+                // The update above waited for a grace period, so no eBPF program run still reads
+                // the old index.
+                insert_inner_map(&outer.indexes, old_entry, &FlowIndex::create_map(1)?)
+            })
+        });
+        match left {
+            Ok(left) => inner.growth_stage = GrowthStage::RetiringOldIndex { grace_period_thread: left },
+            Err(error) => {
+                tracing::debug!(%error, "failed to free the old flow index: it keeps its memory until the flow table grows again");
+            }
+        }
+    }
+}
+
+impl FlowTableState {
+    /// Returns `grown` unchanged. If it is an error, logs it and delays the next attempt to grow.
+    fn back_off_on_error(&mut self, grown: io::Result<GrowthStatus>) -> io::Result<GrowthStatus> {
+        if let Err(error) = &grown {
+            tracing::warn!(%error, "failed to grow the flow table, so further connections take the slow path through user \
+             space: check whether the machine is low on memory");
+            self.retry_growth_at = BootTime::now().plus(GROWTH_RETRY_DELAY);
+        }
+        grown
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use super::*;
+    use crate::lane::kernel::abi::{FlowCell, Plain};
+    use crate::lane::kernel::program::hook::Hook;
+    use crate::lane::kernel::program::loader::LoadedEbpfProgram;
+    use crate::lane::kernel::program::sizes::MapCapacities;
+
+    const INITIAL_CAPACITY: u32 = 1 << 10;
+
+    fn load_with_small_table() -> LoadedEbpfProgram {
+        let sizes = MapCapacities {
+            max_flows: 1 << 16,
+            initial_flows: INITIAL_CAPACITY,
+            preallocated_flows: 0,
+            ..MapCapacities::default()
+        };
+        LoadedEbpfProgram::load(Hook::Xdp, sizes).unwrap_or_else(|e| panic!("{e}"))
+    }
+
+    fn grow_until(table: &FlowTable, is: impl Fn(&FlowTable) -> bool) {
+        let end = Instant::now() + Duration::from_secs(60);
+        while !is(table) {
+            assert!(Instant::now() < end, "{:?}", table.lock_state().growth_stage);
+            table.grow();
+            std::thread::yield_now();
+        }
+    }
+
+    /// `grow_blocking` returns before the last growth stage has finished. That stage must be
+    /// completed later, or the flow table would from then on grow only when it is full.
+    #[test]
+    fn background_growth_resumes_after_a_blocking_growth() {
+        let kernel = load_with_small_table();
+        let table = kernel.maps().flow_table();
+        for port in 0..=INITIAL_CAPACITY as u16 {
+            let flow = FlowCell { client_port: port.to_be_bytes(), ..FlowCell::zeroed() };
+            table.put_flow(&flow, None).unwrap_or_else(|e| panic!("{e}"));
+        }
+        assert_eq!(table.lock_state().capacity, GROWTH_FACTOR * INITIAL_CAPACITY);
+        grow_until(table, |table| table.lock_state().capacity > GROWTH_FACTOR * INITIAL_CAPACITY);
+    }
+}

@@ -1,0 +1,680 @@
+//! Writes compiled tables into the BPF maps, one forwarding plan at a time.
+//!
+//! The order of the writes ensures that every packet sees either the old plan or the new one:
+//!
+//! 1. Backends and services are written. New ones have numbers that the old plan does not use.
+//! 2. The Maglev tables and the VIP table are written into unused memory.
+//! 3. A single word switches to the new plan.
+//! 4. After an RCU grace period, the memory of the old tables is freed.
+//!
+//! There is one exception. For a *tracked* flow, the backend's health is read from the backend
+//! entry and not from the plan, so such a packet may see a health change slightly early.
+
+use std::collections::{HashMap, HashSet};
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::arena::{Arena, CellRange};
+use super::service_tags::ServiceTags;
+use super::snat_sources::SnatPool;
+use super::vip_table::VipTableLayout;
+use crate::engine::snat_sources::{BackendLocation, InterfaceNetworks};
+use crate::engine::{Engine, FIRST_UPPER_SNAT_PORT, OwnedAddress, SNAT_PORT_MIN};
+use crate::flow::CLOSED_TIMEOUT;
+use crate::hash;
+use crate::lane::kernel::abi::{
+    self, BackendCell, Hop, MAGLEV_SLOTS_PER_LINE, Plain, ServiceCell, SlotLine, VipCell, VipEntry, VipKey,
+};
+use crate::lane::kernel::error::EbpfError;
+use crate::lane::kernel::maps::BpfMaps;
+use crate::maglev::Maglev;
+use crate::neighbour::{NextHop, NextHopLookup};
+use crate::plan::{DeadBackendPolicy, Encapsulation, Mode, Protocol, Scheduler};
+use crate::port_ranges::PortRange;
+use crate::tables::{ForwardingTables, MaglevWithMembers, Service};
+
+/// The input for writing a forwarding plan: the engine's active tables, and the numbers that it has
+/// assigned to their services and backends.
+#[derive(Clone, Debug)]
+pub struct PlanSnapshot {
+    tables: Arc<ForwardingTables>,
+    service_and_backend_numbers: Vec<(u32, Box<[u32]>)>,
+    owned_addresses: Vec<OwnedAddress>,
+    networks: InterfaceNetworks,
+}
+
+impl PlanSnapshot {
+    /// Captures the engine's active forwarding plan. The result also depends on the interfaces'
+    /// addresses.
+    pub fn from_engine(engine: &Engine) -> PlanSnapshot {
+        let tables = Arc::clone(engine.tables());
+        let numbers = tables.services().iter().enumerate().map(|(index, service)| {
+            let index = index as u16;
+            let backends = (0..service.backends.len() as u16).map(|b| engine.backend_state_number(index, b));
+            (engine.service_state_number(index), backends.collect())
+        });
+        let services = numbers.collect();
+        PlanSnapshot {
+            service_and_backend_numbers: services,
+            owned_addresses: engine.owned_addresses(),
+            networks: engine.networks(),
+            tables,
+        }
+    }
+
+    /// Returns every backend together with its number.
+    pub fn backends(&self) -> impl Iterator<Item = (u32, BackendDestination)> + '_ {
+        self.tables.services().iter().zip(&self.service_and_backend_numbers).flat_map(
+            |(service, (_, numbers))| {
+                let encapsulation = service.mode.encapsulation();
+                let to = move |address| BackendDestination { address, encapsulation };
+                service.backends.iter().zip(numbers).map(move |(b, &number)| (number, to(b.address)))
+            },
+        )
+    }
+
+    /// Converts the lookup result for a backend to the eBPF program's next hop. Also returns the
+    /// outer source address if the backend's packets are encapsulated.
+    pub(crate) fn backend_hop(
+        &self,
+        maps: &BpfMaps,
+        to: BackendDestination,
+        lookup: NextHop,
+    ) -> (Hop, Option<IpAddr>) {
+        let hop = maps.to_bpf_hop(to.address, lookup);
+        // The tunnel's source address is written only when a forwarding plan is installed, so it is
+        // needed even if the neighbour is not resolved yet.
+        let (Some(encapsulation), NextHop::Resolved { port, .. } | NextHop::Unresolved { port, .. }) =
+            (to.encapsulation, lookup)
+        else {
+            return (hop, None);
+        };
+        let v6 = to.address.is_ipv6();
+        match self.networks.source_address(port, v6) {
+            Some(source) => (hop.with_encapsulation(encapsulation.overhead(v6)), Some(source)),
+            // Without a tunnel source address, pass the packets to user space. The engine drops
+            // them and counts the reason.
+            None => (Hop::Unknown, None),
+        }
+    }
+
+    /// Returns the network of a backend whose next hop is `hop`. The backend's SNAT addresses
+    /// depend on it.
+    pub(crate) fn backend_location(&self, hop: &NextHop) -> Option<BackendLocation> {
+        match *hop {
+            NextHop::Resolved { port, next_hop, .. } | NextHop::Unresolved { port, next_hop } => {
+                Some(self.networks.backend_location(port, next_hop))
+            }
+            // Flows to the host itself are created by the engine.
+            NextHop::LocalHost | NextHop::NoRoute => None,
+        }
+    }
+
+    /// Returns the SNAT addresses for the flows that the eBPF program creates for a service.
+    fn snat_pool(&self, service: &Service, hops: &dyn NextHopLookup) -> SnatPool {
+        let snat = offloadable_snat_addresses(&self.tables, service);
+        let one = || SnatPool {
+            address_lists: vec![snat.into()],
+            list_index_by_backend: vec![0; service.backends.len()].into(),
+        };
+        if snat.len() < 2 {
+            return one();
+        }
+        let mut lists: Vec<(Option<BackendLocation>, Box<[IpAddr]>)> = Vec::new();
+        let of = service.backends.iter().map(|backend| {
+            let place = self.backend_location(&hops.lookup(backend.address));
+            if let Some(known) = lists.iter().position(|(other, _)| *other == place) {
+                return known as u32;
+            }
+            let list = place.map_or(snat.into(), |p| {
+                self.networks.snat_addresses(&self.tables, service, p).by_list_position
+            });
+            lists.push((place, list));
+            lists.len() as u32 - 1
+        });
+        let of = of.collect();
+        // A service without backends has no flows.
+        let lists: Vec<_> = lists.into_iter().map(|(_, list)| list).collect();
+        if lists.is_empty() { one() } else { SnatPool { address_lists: lists, list_index_by_backend: of } }
+    }
+}
+
+/// The destination of packets to a backend.
+#[derive(Clone, Copy, Debug)]
+pub struct BackendDestination {
+    /// The backend's address.
+    pub address: IpAddr,
+    /// How the packets are encapsulated, if at all.
+    pub encapsulation: Option<Encapsulation>,
+}
+
+/// The result of installing a forwarding plan.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct InstallReport {
+    /// The number of services that did not fit into the BPF maps. All of their packets take the
+    /// slow path.
+    pub services_over_capacity: usize,
+    /// The number of Maglev tables that were written. The other tables were unchanged.
+    pub tables_written: usize,
+}
+
+/// Writes forwarding plans into the BPF maps. There must be only one writer.
+#[derive(Debug)]
+pub struct PlanWriter {
+    maps: Arc<BpfMaps>,
+    /// The installed Maglev tables, keyed by service number.
+    installed_tables: HashMap<u32, InstalledTables>,
+    maglev_arena: Arena<SlotLine>,
+    /// The location of the active forwarding plan's VIP table, or `None` before the first plan.
+    active_vip_table: Option<CellRange>,
+    vip_table_arena: Arena<VipCell>,
+    service_tags: ServiceTags,
+    /// The numbers of the services in the active forwarding plan. `backend_numbers` holds the same
+    /// for the backends.
+    service_numbers: HashSet<u32>,
+    backend_numbers: HashSet<u32>,
+}
+
+/// The location of a service's Maglev tables in the BPF maps, and the inputs that they were built
+/// from.
+#[derive(Clone, Debug)]
+struct InstalledTables {
+    current_table: Arc<MaglevWithMembers>,
+    base_table: Option<Arc<MaglevWithMembers>>,
+    /// For each backend, its number and whether it accepts new flows.
+    backends: Box<[(u32, bool)]>,
+    current_table_range: CellRange,
+    base_table_range: Option<CellRange>,
+    /// The service's SNAT addresses. If there are several, `snat_pool_range` is their location in
+    /// the BPF maps.
+    snat_pool: SnatPool,
+    snat_pool_range: Option<CellRange>,
+}
+
+impl InstalledTables {
+    fn is_built_from(&self, service: &Service, backends: &[(u32, bool)], sources: &SnatPool) -> bool {
+        let same_base = match (&self.base_table, service.base_table()) {
+            (None, None) => true,
+            (Some(a), Some(b)) => Arc::ptr_eq(a, b),
+            _ => false,
+        };
+        Arc::ptr_eq(&self.current_table, service.current_table())
+            && same_base
+            && *self.backends == *backends
+            && self.snat_pool == *sources
+    }
+
+    fn cell_ranges(&self) -> impl Iterator<Item = CellRange> {
+        [Some(self.current_table_range), self.base_table_range, self.snat_pool_range].into_iter().flatten()
+    }
+}
+
+/// The eBPF program does not reopen a closing flow that the engine may expire within this time. The
+/// margin lets the engine receive the event before it would expire the flow.
+const FLOW_REOPEN_MARGIN: Duration = Duration::from_secs(1);
+
+/// Maximum number of SNAT addresses of a service whose flows the eBPF program creates. It keeps the
+/// total number of ports within 32 bits. A group cannot have more addresses anyway.
+const MAX_SNAT_ADDRESSES: usize = 1024;
+
+impl PlanWriter {
+    /// Creates the writer for `maps`.
+    pub fn new(maps: Arc<BpfMaps>) -> PlanWriter {
+        let (places, slots) = maps.table_arenas();
+        PlanWriter {
+            maps,
+            installed_tables: HashMap::new(),
+            maglev_arena: slots,
+            active_vip_table: None,
+            vip_table_arena: places,
+            service_tags: ServiceTags::new(),
+            service_numbers: HashSet::new(),
+            backend_numbers: HashSet::new(),
+        }
+    }
+
+    /// Switches to the forwarding plan of `snapshot`. `hops` provides each backend's next hop. The
+    /// call blocks for an RCU grace period (up to tens of milliseconds), after which every packet
+    /// sees the new plan.
+    ///
+    /// # Errors
+    /// A map could not be written. The old plan stays active, but backends may already have their
+    /// new next hops.
+    pub fn install(
+        &mut self,
+        snapshot: &PlanSnapshot,
+        hops: &dyn NextHopLookup,
+    ) -> Result<InstallReport, EbpfError> {
+        let mut filled = HashMap::new();
+        let (installed, new_plan) = match self.write_plan(snapshot, hops, &mut filled) {
+            Ok(written) => written,
+            Err(e) => {
+                // No packet has seen the new tables, so they can be freed immediately.
+                let kept: HashSet<u32> =
+                    occupied_cell_ranges(&self.installed_tables).map(|run| run.start).collect();
+                self.maglev_arena
+                    .free_ranges(occupied_cell_ranges(&filled).filter(|run| !kept.contains(&run.start)));
+                return Err(e);
+            }
+        };
+        let old = (
+            self.active_vip_table.replace(new_plan.vip_table),
+            std::mem::replace(&mut self.installed_tables, filled),
+        );
+        if let Err(error) = self.vip_table_arena.wait_for_grace_period() {
+            tracing::warn!(%error, "failed to wait for an RCU grace period: the kernel memory of the previous configuration \
+             cannot be reused");
+            // Keep the old services and backends marked as in use. A later installation removes
+            // them.
+            self.service_numbers.extend(new_plan.service_numbers);
+            self.backend_numbers.extend(new_plan.backend_numbers);
+            return Ok(installed);
+        }
+
+        // The grace period has ended, so no eBPF program run reads the old forwarding plan any
+        // more.
+        for &number in self.backend_numbers.difference(&new_plan.backend_numbers) {
+            if let Some(cell) = self.maps.backend(number) {
+                self.maps.set_backend(number, &BackendCell { flags: 0, ..cell });
+            }
+        }
+        for &number in self.service_numbers.difference(&new_plan.service_numbers) {
+            if let Some(cell) = self.maps.service(number) {
+                self.maps.set_service(number, &ServiceCell { flags: 0, ..cell });
+            }
+        }
+        (self.service_numbers, self.backend_numbers) = (new_plan.service_numbers, new_plan.backend_numbers);
+        self.service_tags.retain(|service| self.service_numbers.contains(&service));
+        self.vip_table_arena.free_ranges(old.0);
+        let kept: HashSet<u32> = occupied_cell_ranges(&self.installed_tables).map(|run| run.start).collect();
+        self.maglev_arena.free_ranges(occupied_cell_ranges(&old.1).filter(|run| !kept.contains(&run.start)));
+        Ok(installed)
+    }
+
+    /// Writes the forwarding plan of `snapshot` next to the active one and switches to it. The
+    /// locations of its Maglev tables are recorded in `filled`.
+    fn write_plan(
+        &mut self,
+        snapshot: &PlanSnapshot,
+        hops: &dyn NextHopLookup,
+        filled: &mut HashMap<u32, InstalledTables>,
+    ) -> Result<(InstallReport, PlanContents), EbpfError> {
+        let mut installed = InstallReport::default();
+        let (mut services, mut backends) = (HashSet::new(), HashSet::new());
+        let mut entries: Vec<(VipKey, VipEntry)> = Vec::new();
+
+        let all = snapshot.tables.services().iter().zip(&snapshot.service_and_backend_numbers);
+        for (index, (service, (number, numbers))) in (0..).zip(all) {
+            let number = *number;
+            let fits = number < abi::SERVICE_ARRAY_LEN && numbers.iter().all(|&n| n < abi::BACKENDS);
+            let sources = snapshot.snat_pool(service, hops);
+            let (service_tag, tick) = if fits {
+                self.service_tags.tag_for_service(number, service, numbers, &sources)
+            } else {
+                (0, 0)
+            };
+            let pairs: Box<[(u32, bool)]> =
+                service.backends.iter().zip(numbers).map(|(b, &n)| (n, b.alive)).collect();
+            let tables = match self
+                .installed_tables
+                .get(&number)
+                .filter(|f| f.is_built_from(service, &pairs, &sources))
+            {
+                _ if !fits => None,
+                Some(same) => Some(same.clone()),
+                None => self.write_service_tables(service, pairs, sources, &mut installed)?,
+            };
+            if fits {
+                services.insert(number);
+                self.maps.set_service(number, &service_cell(service));
+                for (at, (backend, &n)) in service.backends.iter().zip(numbers).enumerate() {
+                    let alive = if backend.alive { abi::BACKEND_ALIVE } else { 0 };
+                    let sources =
+                        tables.as_ref().and_then(|t| Some((t.snat_pool_range?.start, &t.snat_pool)));
+                    let to = BackendDestination {
+                        address: backend.address,
+                        encapsulation: service.mode.encapsulation(),
+                    };
+                    let (hop, source) = snapshot.backend_hop(&self.maps, to, hops.lookup(backend.address));
+                    let cell = BackendCell {
+                        hop: hop.word(),
+                        address: abi::wide(backend.address),
+                        port: backend.port.to_be_bytes(),
+                        flags: abi::BACKEND_IN_PLAN | alive,
+                        service: number,
+                        id: backend.id,
+                        sources: sources.map_or(0, |(from, lists)| from + lists.list_line_offset(at)),
+                        snat_lists_owner: sources.map_or(0, |(from, _)| from),
+                        tunnel_source: source.map_or([0; 16], abi::wide),
+                        ..BackendCell::zeroed()
+                    };
+                    self.maps.set_backend(n, &cell);
+                    backends.insert(n);
+                }
+            }
+            installed.services_over_capacity += usize::from(tables.is_none());
+            let record = VipEntry { service_tag, tick, ..service_entry(service, number, tables.as_ref()) };
+            if service.last_port.is_none() {
+                entries.push((service_key(service), record));
+            } else {
+                let ranges = snapshot.tables.vip_port_ranges(service.vip, service.protocol);
+                let key = VipKey { kind: abi::KEY_KIND_VIP_PORT_RANGE, ..service_key(service) };
+                entries.extend(port_range_entries(ranges, service, index, (key, record)));
+            }
+            if service.mode == Mode::NatTransparent {
+                add_reply_entries(&snapshot.tables, index, (number, &numbers[..]), fits, &mut entries);
+            }
+            if let Some(tables) = tables {
+                filled.insert(number, tables);
+            }
+        }
+        for owned in &snapshot.owned_addresses {
+            entries.push(owned_address_entry(&snapshot.tables, owned));
+        }
+        let through = |v4| {
+            let services = snapshot.tables.services();
+            services.iter().any(|s| s.mode == Mode::NatTransparent && s.vip.is_ipv4() == v4)
+        };
+        let is_ranged = |s: &Service| s.mode == Mode::NatTransparent && s.last_port.is_some();
+        let ranges = snapshot.tables.services().iter().any(is_ranged);
+        self.maps.set_transparent_services(through(true), through(false), ranges);
+        let plan = self.swap_vip_table(entries)?;
+        Ok((
+            installed,
+            PlanContents { vip_table: plan, service_numbers: services, backend_numbers: backends },
+        ))
+    }
+
+    /// Writes a service's Maglev tables and SNAT address lists. Returns `None` if they do not fit.
+    fn write_service_tables(
+        &mut self,
+        service: &Service,
+        backends: Box<[(u32, bool)]>,
+        sources: SnatPool,
+        installed: &mut InstallReport,
+    ) -> Result<Option<InstalledTables>, EbpfError> {
+        let (current, base) = (service.current_table(), service.base_table());
+        let slot = |maglev: &Maglev, i: u32| {
+            maglev.backend_in_slot(i).and_then(|b| backends.get(usize::from(b))).map_or(
+                0,
+                |&(number, alive)| {
+                    (number + 1) & abi::SLOT_BACKEND_NUMBER_MASK
+                        | if alive { abi::SLOT_BACKEND_ALIVE } else { 0 }
+                },
+            )
+        };
+        let maglev = current.maglev();
+        let current_slots = (0..maglev.size()).map(|i| {
+            let moved = base.is_some_and(|base| slot_backend_changed(maglev, base.maglev(), i));
+            slot(maglev, i) | if moved { abi::SLOT_BACKEND_CHANGED } else { 0 }
+        });
+        let mut tables: Vec<Vec<u32>> = vec![current_slots.collect()];
+        tables.extend(base.map(|base| (0..base.maglev().size()).map(|i| slot(base.maglev(), i)).collect()));
+        if sources.addresses_per_list() > 1 {
+            tables.push(sources.encode_as_slots());
+        }
+        let mut at = Vec::with_capacity(tables.len());
+        for table in &tables {
+            match self.write_table(table) {
+                Ok(Some(run)) => at.push(run),
+                failed => {
+                    self.maglev_arena.free_ranges(at);
+                    return failed.map(|_| None);
+                }
+            }
+        }
+        installed.tables_written += at.len();
+        let mut at = at.into_iter();
+        let Some(current_at) = at.next() else { return Ok(None) };
+        let base_at = base.and_then(|_| at.next());
+        let (current, base) = (Arc::clone(current), base.cloned());
+        Ok(Some(InstalledTables {
+            current_table: current,
+            base_table: base,
+            backends,
+            current_table_range: current_at,
+            base_table_range: base_at,
+            snat_pool: sources,
+            snat_pool_range: at.next(),
+        }))
+    }
+
+    /// Writes a Maglev table or SNAT address lists into unused memory. Returns `None` if it does
+    /// not fit.
+    fn write_table(&mut self, slots: &[u32]) -> Result<Option<CellRange>, EbpfError> {
+        let lines = slots.chunks(MAGLEV_SLOTS_PER_LINE);
+        let run = self.maglev_arena.allocate(lines.len() as u32);
+        let Some(run) = run.map_err(EbpfError::map_access("allocate memory for a Maglev table"))? else {
+            return Ok(None);
+        };
+        for (at, slots) in (0..).zip(lines) {
+            let mut line = SlotLine::zeroed();
+            line.slots[..slots.len()].copy_from_slice(slots);
+            self.maglev_arena.write_cell(run, at, &line);
+        }
+        Ok(Some(run))
+    }
+
+    /// Writes the VIP table and switches to it atomically.
+    fn swap_vip_table(&mut self, entries: Vec<(VipKey, VipEntry)>) -> Result<CellRange, EbpfError> {
+        // Backends can share an address, which produces duplicate keys. The last one wins.
+        let mut by_key: HashMap<VipKey, VipEntry> = HashMap::with_capacity(entries.len());
+        by_key.extend(entries);
+        let entries: Vec<(VipKey, VipEntry)> = by_key.into_iter().collect();
+        let layout = VipTableLayout::from_entries(&entries);
+        let run = self.vip_table_arena.allocate(layout.cells.len() as u32).and_then(|run| {
+            run.ok_or_else(|| {
+                io::Error::other(
+                    "the configuration has more services, addresses and backends than the eBPF maps can hold",
+                )
+            })
+        });
+        let run = run.map_err(EbpfError::map_access("write the forwarding plan to the BPF maps"))?;
+        for (at, cell) in (0..).zip(&layout.cells) {
+            self.vip_table_arena.write_cell(run, at, cell);
+        }
+        // The previous VIP table stays intact for packets that the eBPF program is already
+        // processing.
+        self.maps.switch_plan(abi::encode_plan_location(layout.hash_shift, run.start, layout.seed));
+        Ok(run)
+    }
+}
+
+/// The VIP table, services and backends that a forwarding plan refers to.
+struct PlanContents {
+    vip_table: CellRange,
+    service_numbers: HashSet<u32>,
+    backend_numbers: HashSet<u32>,
+}
+
+/// Returns the ranges of BPF map cells that these Maglev tables and SNAT lists occupy.
+fn occupied_cell_ranges(filled: &HashMap<u32, InstalledTables>) -> impl Iterator<Item = CellRange> {
+    filled.values().flat_map(InstalledTables::cell_ranges)
+}
+
+/// Returns whether any hash that selects slot `i` of the current table selects a different backend
+/// in the base table.
+fn slot_backend_changed(current: &Maglev, base: &Maglev, i: u32) -> bool {
+    if current.size() == base.size() {
+        return current.backend_in_slot(i) != base.backend_in_slot(i);
+    }
+    let first = |i: u64| (i << 32).div_ceil(u64::from(current.size()));
+    let (from, to) = (first(u64::from(i)), first(u64::from(i) + 1) - 1);
+    let slot = |h: u64| hash::scale_to_range(h.min(u64::from(u32::MAX)) as u32, base.size());
+    (slot(from)..=slot(to)).any(|j| base.backend_in_slot(j) != current.backend_in_slot(i))
+}
+
+fn service_cell(service: &Service) -> ServiceCell {
+    ServiceCell {
+        flags: abi::SERVICE_IN_PLAN,
+        group: service.group_id,
+        vip: abi::wide(service.vip),
+        port: service.port.to_be_bytes(),
+        ..ServiceCell::zeroed()
+    }
+}
+
+fn service_key(service: &Service) -> VipKey {
+    VipKey {
+        address: abi::wide(service.vip),
+        port: service.port.to_be_bytes(),
+        protocol: service.protocol.number(),
+        kind: abi::KEY_KIND_SERVICE,
+    }
+}
+
+/// Returns the VIP table entries for the port ranges in `ranges` that belong to `what`, a service
+/// or one of its backends. Each range is keyed by its index among the ranges of the same address.
+/// `key` and `entry` are templates without the index and the ports.
+fn port_range_entries<T: Copy + PartialEq>(
+    ranges: &[(PortRange, T)],
+    service: &Service,
+    what: T,
+    (key, entry): (VipKey, VipEntry),
+) -> impl Iterator<Item = (VipKey, VipEntry)> {
+    let last = service.last_port.unwrap_or(service.port);
+    let from = ranges.partition_point(|(range, _)| range.last < service.port);
+    let within = (from as u16..).zip(&ranges[from..]).take_while(move |(_, (range, _))| range.first <= last);
+    within.filter(move |(_, (_, of))| *of == what).map(move |(place, (range, _))| {
+        let key = VipKey { port: place.to_be_bytes(), ..key };
+        let (vip_port, last_port) = (range.first.to_be_bytes(), range.last.to_be_bytes());
+        (key, VipEntry { vip_port, last_port, ..entry })
+    })
+}
+
+fn service_entry(service: &Service, number: u32, tables: Option<&InstalledTables>) -> VipEntry {
+    let mut flags = 0;
+    let mut set = |flag: u16, on: bool| flags |= if on { flag } else { 0 };
+    set(abi::ENTRY_SELECTS_BY_HASH, service.scheduler.is_hash_based());
+    set(abi::ENTRY_HASHES_SOURCE_IP, service.scheduler == Scheduler::SourceIp);
+    set(abi::ENTRY_TRACKS_ALL_FLOWS, service.tracks_all_flows);
+    set(abi::ENTRY_KEEPS_DEAD_BACKEND, service.dead_backend_policy == DeadBackendPolicy::Keep);
+    set(abi::ENTRY_REJECTS_IF_NO_BACKEND, service.dead_backend_policy == DeadBackendPolicy::Reset);
+    // Only the engine can schedule each datagram in round-robin order.
+    set(abi::ENTRY_USES_SLOW_PATH, tables.is_none() || service.scheduler == Scheduler::PerDatagram);
+    let sources = tables.map_or(&[][..], |t| &t.snat_pool.address_lists[0]);
+    set(abi::ENTRY_CREATES_FLOWS, !sources.is_empty());
+    let base = tables.and_then(|t| Some((t.base_table_range?.start, t.base_table.as_ref()?.maglev().size())));
+    VipEntry {
+        group: service.group_id,
+        service: number,
+        flags,
+        mode: match service.mode {
+            // Tunnel mode is `dsr` with next hops that request encapsulation.
+            Mode::Dsr | Mode::Tunnel(_) => abi::MODE_DSR,
+            Mode::Nat => abi::MODE_NAT,
+            Mode::NatTransparent => abi::MODE_NAT_TRANSPARENT,
+        },
+        current: tables.map_or(0, |t| t.current_table_range.start),
+        current_size: tables.map_or(0, |t| t.current_table.maglev().size()),
+        base: base.map_or(0, |b| b.0),
+        base_size: base.map_or(0, |b| b.1),
+        vip: abi::wide(service.vip),
+        vip_port: service.port.to_be_bytes(),
+        id: service.id,
+        snat: sources.first().map_or([0; 16], |first| abi::wide(*first)),
+        snat_count: sources.len() as u32,
+        snat_lists_line: tables.and_then(|t| t.snat_pool_range).map_or(0, |run| run.start),
+        reopen: CLOSED_TIMEOUT.min(service.idle_timeout).saturating_sub(FLOW_REOPEN_MARGIN).as_nanos() as u64,
+        ..VipEntry::zeroed()
+    }
+}
+
+/// Returns a service's SNAT addresses if the eBPF program can create its flows, and otherwise an
+/// empty list. The service must use full NAT on a single port and select backends by hash, and no
+/// service may listen on the ports that the program assigns on those addresses.
+fn offloadable_snat_addresses<'a>(tables: &ForwardingTables, service: &'a Service) -> &'a [IpAddr] {
+    let hashed = service.scheduler.is_hash_based();
+    // Only the engine applies client limits and persistence, so such services are excluded too.
+    let makes = hashed && service.mode == Mode::Nat && service.last_port.is_none();
+    if !makes || service.has_per_client_settings() || service.snat_addresses.len() > MAX_SNAT_ADDRESSES {
+        return &[];
+    }
+    let has_services = |snat: &IpAddr| {
+        let taken = |s: &Service| {
+            s.vip == *snat
+                && s.protocol == service.protocol
+                && s.port < FIRST_UPPER_SNAT_PORT
+                && s.last_port.unwrap_or(s.port) >= SNAT_PORT_MIN
+        };
+        tables.address_roles(*snat).is_some_and(|o| o.is_vip) && tables.services().iter().any(taken)
+    };
+    if service.snat_addresses.iter().any(has_services) { &[] } else { &service.snat_addresses }
+}
+
+/// Adds the VIP table entries that match replies from the backends of a `nat-transparent` service.
+/// `number` is the service's number, and `numbers` are those of its backends.
+fn add_reply_entries(
+    tables: &ForwardingTables,
+    index: u16,
+    (number, numbers): (u32, &[u32]),
+    fits: bool,
+    entries: &mut Vec<(VipKey, VipEntry)>,
+) {
+    let service = &tables.services()[usize::from(index)];
+    for (place, (backend, &n)) in (0..).zip(service.backends.iter().zip(numbers)) {
+        let answer = VipKey {
+            address: abi::wide(backend.address),
+            port: backend.port.to_be_bytes(),
+            protocol: service.protocol.number(),
+            kind: abi::KEY_KIND_BACKEND_REPLY,
+        };
+        let record = VipEntry {
+            group: service.group_id,
+            service: number,
+            backend: n,
+            flags: if fits { 0 } else { abi::ENTRY_USES_SLOW_PATH },
+            mode: abi::MODE_NAT_TRANSPARENT,
+            vip: abi::wide(service.vip),
+            vip_port: service.port.to_be_bytes(),
+            ..VipEntry::zeroed()
+        };
+        if service.last_port.is_none() {
+            // Another service may use the same address and port after the backend was removed from
+            // this one.
+            let of = tables.transparent_backend(backend.address, backend.port, service.protocol);
+            entries.extend((of == Some((index, place))).then_some((answer, record)));
+        } else {
+            let ranges = tables.backend_port_ranges(backend.address, service.protocol);
+            let key = VipKey { kind: abi::KEY_KIND_BACKEND_PORT_RANGE, ..answer };
+            entries.extend(port_range_entries(ranges, service, (index, place), (key, record)));
+        }
+        // Backends can share an address. A later entry then replaces an earlier one with the same
+        // key.
+        let host = VipKey { port: [0; 2], protocol: 0, kind: abi::KEY_KIND_BACKEND_ADDRESS, ..answer };
+        let ranges = |protocol| tables.backend_port_ranges(backend.address, protocol).len() as u32;
+        let (current_size, base_size) = (ranges(Protocol::Tcp), ranges(Protocol::Udp));
+        entries.push((
+            host,
+            VipEntry { group: service.group_id, current_size, base_size, ..VipEntry::zeroed() },
+        ));
+    }
+}
+
+fn owned_address_entry(tables: &ForwardingTables, owned: &OwnedAddress) -> (VipKey, VipEntry) {
+    let mut flags = 0;
+    if let Some(o) = tables.address_roles(owned.address) {
+        flags |= if o.is_vip { abi::ENTRY_IS_VIP } else { 0 };
+        flags |= if o.is_inside_vip { abi::ENTRY_IS_INSIDE_VIP } else { 0 };
+        flags |= if o.is_snat { abi::ENTRY_IS_SNAT_ADDRESS } else { 0 };
+        flags |= if o.is_local { abi::ENTRY_HAS_LOCAL_DELIVERY } else { 0 };
+    }
+    let ranges = |protocol| tables.vip_port_ranges(owned.address, protocol).len() as u32;
+    let (current_size, base_size) = (ranges(Protocol::Tcp), ranges(Protocol::Udp));
+    if current_size + base_size > 0 {
+        // If the address is also a SNAT address, a packet that matches no service may be a reply,
+        // which the engine handles.
+        let up = if flags & abi::ENTRY_IS_SNAT_ADDRESS == 0 { 0 } else { abi::ENTRY_USES_SLOW_PATH };
+        flags = flags & !abi::ENTRY_IS_SNAT_ADDRESS | abi::ENTRY_HAS_PORT_RANGES | up;
+    }
+    let key = VipKey {
+        address: abi::wide(owned.address),
+        port: [0; 2],
+        protocol: 0,
+        kind: abi::KEY_KIND_OWNED_ADDRESS,
+    };
+    let port = owned.port.map_or(abi::PORT_ANY, |port| port as u8);
+    (key, VipEntry { group: owned.group, flags, port, current_size, base_size, ..VipEntry::zeroed() })
+}

@@ -1,0 +1,112 @@
+//! The interface to a product under test, which keeps a VIP available with two balancers.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use komainu_lab::Lab;
+use komainu_lab::cluster::{Cluster, Document};
+
+/// A forwarding mode and the address at which clients reach a service in that mode.
+#[derive(Clone, Debug)]
+pub struct ServiceTarget {
+    /// `nat`, `dsr`, `nat-transparent`.
+    pub mode: String,
+    /// Address of the TCP and UDP echo service.
+    pub address: SocketAddr,
+}
+
+/// A pair of balancers, optionally with a witness, in its own lab.
+pub trait ProductUnderTest {
+    /// Returns the lab.
+    fn lab(&self) -> &Lab;
+
+    /// Returns the names of all nodes, balancers first.
+    fn nodes(&self) -> Vec<String>;
+
+    /// Returns the addresses for which only one node may answer at a time. The first is the VIP
+    /// that clients use.
+    fn exclusive_addresses(&self) -> Vec<IpAddr>;
+
+    /// Returns the services for clients. Datagrams and new connections are sent to the first.
+    fn service_targets(&self) -> Vec<ServiceTarget>;
+
+    /// Starts any stopped nodes, waits until the cluster is healthy, and returns the owner's name.
+    ///
+    /// # Errors
+    /// Fails if the cluster does not become healthy in time.
+    fn wait_until_healthy(&mut self) -> Result<String>;
+
+    /// Waits, with a timeout, until earlier backend changes and flow synchronisation have finished.
+    fn wait_until_stable(&mut self, owner: &str);
+
+    /// Kills a node's process with SIGKILL. Returns the time just before the signal.
+    fn kill(&mut self, node: &str) -> Instant;
+
+    /// Like `kill`, but prevents the node from notifying its peers that it has died.
+    fn kill_without_notice(&mut self, node: &str) -> Instant {
+        self.kill(node)
+    }
+
+    /// Pauses a node's process with SIGSTOP.
+    fn pause(&self, node: &str);
+
+    /// Resumes a paused node.
+    fn resume(&self, node: &str);
+
+    /// Shuts a node down cleanly and waits for it to exit.
+    ///
+    /// # Errors
+    /// Fails if the node does not exit cleanly in time.
+    fn stop_node(&mut self, node: &str) -> Result<()>;
+
+    /// Starts a node.
+    ///
+    /// # Errors
+    /// Fails if the node cannot be started.
+    fn start_node(&mut self, node: &str) -> Result<()>;
+
+    /// Removes a dead node's state from its host's kernel, as a power failure would.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be removed.
+    fn clear_kernel_state(&mut self, node: &str) -> Result<()>;
+
+    /// Returns the minimum duration of a fault that makes this product react.
+    fn reaction_time(&self) -> Duration;
+
+    /// Returns whether an outage is expected to last until the fault is repaired.
+    fn outage_lasts_until_repair(&self) -> bool {
+        false
+    }
+
+    /// Reverts lasting changes made by cases, such as configuration changes. Call it only when the
+    /// cluster is healthy.
+    ///
+    /// # Errors
+    /// Fails if the changes cannot be reverted.
+    fn revert_changes(&mut self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns the name of the data path in use, or `None` if the product has only one.
+    fn data_path_name(&self) -> Option<String> {
+        None
+    }
+
+    /// Returns the Komainu cluster, or `None` for another product.
+    fn cluster(&mut self) -> Option<&mut Cluster>;
+
+    /// Returns Komainu's cluster configuration, with an additional service `extra` on `port` if
+    /// given.
+    fn document(&self, port: Option<u16>) -> Option<Document>;
+
+    /// Returns spare backends that can be added to the configuration, as `SERVICE/NAME` and
+    /// address.
+    fn spare_backends(&self) -> Vec<(String, SocketAddr)> {
+        Vec::new()
+    }
+
+    /// Returns the last lines of every node's log.
+    fn log_tails(&self) -> String;
+}

@@ -1,0 +1,399 @@
+//! Helpers for testing services in mode `http`: certificates, simple backends, and curl as the
+//! client.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+
+use komainu_lab::cluster::document::Service;
+use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
+use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
+use komainu_lab::{Host, Lab};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use serde_json::Value;
+
+use crate::pki::CertificateAuthority;
+use crate::{MachineUsage, RESPONSE_TIMEOUT, TestBed, vip};
+
+/// File name, in the lab's directory, of the CA certificate that signed the certificates of
+/// [`start_cluster`].
+pub const CA_FILE: &str = "ca.pem";
+/// Port on which [`serve_request_headers`] listens.
+pub const HEADER_ECHO_PORT: u16 = 9000;
+/// Index of the column `status` in `show stat` (HAProxy's management guide, section 9.1).
+const STATUS_COLUMN: usize = 17;
+
+/// Returns a TLS service in mode `http` on port 443 of the VIP of `family`. `http` holds extra
+/// lines for its `[service.http]` table.
+pub fn https_service(lab: &Lab, name: &str, family: usize, http: &str) -> Service {
+    Service {
+        extra_toml: format!("[service.http]\ntls = true\n{http}\n"),
+        ..standard::standard_service(lab, name, vip(family), 443, "tcp", "http", BACKEND_HTTP_PORT)
+    }
+}
+
+/// Issues a certificate and returns it as one PEM bundle with the CA certificate and the private
+/// key.
+pub fn issue_pem_bundle(authority: &CertificateAuthority, name: &str, host: &str) -> String {
+    let issued = authority.issue(name, host);
+    issued.cert + &authority.certificate_pem() + &issued.key
+}
+
+/// Starts a cluster, adds a certificate for each of `hosts`, applies `document`, and waits until
+/// the proxies on both balancers have their backends and the owner's proxy gets the connections.
+/// `prepare` runs before the nodes start. Also returns the CA that issued the certificates.
+pub fn start_cluster(
+    hosts: &[&str],
+    prepare: impl FnOnce(&mut TestBed),
+    document: impl Fn(&Lab) -> Document,
+) -> (TestBed, CertificateAuthority) {
+    start_cluster_with_usage(MachineUsage::Shared, hosts, prepare, document)
+}
+
+/// Like [`start_cluster`], but `machine` determines whether other tests may run at the same time.
+pub fn start_cluster_with_usage(
+    machine: MachineUsage,
+    hosts: &[&str],
+    prepare: impl FnOnce(&mut TestBed),
+    document: impl Fn(&Lab) -> Document,
+) -> (TestBed, CertificateAuthority) {
+    let mut bed = TestBed::new_stopped(machine, StandardTopology::default());
+    prepare(&mut bed);
+    bed.cluster.start_all().unwrap();
+    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    let wanted = document(&bed.cluster.lab);
+    let refused = bed.cluster.try_apply("lb1", &wanted.to_toml()).unwrap();
+    assert!(refused.stderr.contains("komainu certificate add"), "{refused:?}");
+
+    let authority = CertificateAuthority::new("web authority");
+    let dir = bed.cluster.lab.dir().to_owned();
+    std::fs::write(dir.join(CA_FILE), authority.certificate_pem()).unwrap();
+    for (i, host) in hosts.iter().enumerate() {
+        let file = dir.join(format!("{i}-full.pem"));
+        std::fs::write(&file, issue_pem_bundle(&authority, host, host)).unwrap();
+        let name = format!("site{i}");
+        bed.cluster
+            .cli_expect_success("lb1", &["certificate", "add", &name, &file.display().to_string()])
+            .unwrap();
+    }
+    bed.form_cluster(document);
+    for node in ["lb1", "lb2"] {
+        wait_for_proxy_up(&bed, node, 1);
+    }
+    let services = wanted.services();
+    let active_backup = services.iter().filter(|service| service.extra_toml.contains("active_backup"));
+    let active_backup: Vec<&str> = active_backup.map(|service| service.name.as_str()).collect();
+    wait_for_enabled_backends(&bed, &active_backup);
+    let proxied = services.iter().find(|service| matches!(service.mode, "http" | "tcp")).unwrap();
+    wait_for_owner_proxy(&bed, &proxied.name, proxied.address.ip());
+    (bed, authority)
+}
+
+/// Waits until the proxies on both balancers have enabled all backends, which happens shortly after
+/// `status` shows them as up. The services named in `active_backup` need only one backend.
+pub fn wait_for_enabled_backends(bed: &TestBed, active_backup: &[&str]) {
+    for node in ["lb1", "lb2"] {
+        wait_for(&format!("the proxy on {node} to enable its backends"), CONDITION_TIMEOUT, || {
+            let text = server_statistics(&control_socket(bed, node)?).map_err(|e| e.to_string())?;
+            // Each backend's service, and whether the backend is enabled.
+            let backends: Vec<(&str, bool)> = text
+                .lines()
+                .filter_map(|line| {
+                    let columns: Vec<&str> = line.strip_prefix("service:")?.split(',').collect();
+                    Some((columns[0], !columns.get(STATUS_COLUMN)?.starts_with("MAINT")))
+                })
+                .collect();
+            let is_complete = backends.iter().all(|&(service, is_enabled)| {
+                is_enabled || (active_backup.contains(&service) && backends.contains(&(service, true)))
+            });
+            if text.starts_with("# pxname") && is_complete { Ok(()) } else { Err(text.clone()) }
+        })
+        .unwrap();
+    }
+}
+
+fn server_statistics(socket: &Path) -> io::Result<String> {
+    let mut stream = UnixStream::connect(socket)?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+    // The type mask 4 makes `show stat` list only servers.
+    stream.write_all(b"show stat -1 4 -1\n")?;
+    io::read_to_string(stream)
+}
+
+/// Returns the runtime API socket of the proxy on `node`. Each HAProxy process has its own socket,
+/// which is removed when the process is signalled to stop.
+///
+/// # Errors
+/// Fails unless there is exactly one socket, for example during a reload.
+pub fn control_socket(bed: &TestBed, node: &str) -> Result<PathBuf, String> {
+    let run_dir = bed.cluster.node_file_path(node).with_file_name("run");
+    let files = std::fs::read_dir(run_dir).unwrap().flatten();
+    let sockets = files.filter(|file| file.file_name().to_string_lossy().starts_with("proxy-"));
+    let mut sockets: Vec<PathBuf> = sockets.map(|file| file.path()).collect();
+    if sockets.len() == 1 { Ok(sockets.remove(0)) } else { Err(format!("the sockets are {sockets:?}")) }
+}
+
+/// Waits until the owner's data path sends new connections for `service` at the VIP `at` to the
+/// owner's proxy. Until then it rejects them, or sends them to the proxy that came up first.
+pub fn wait_for_owner_proxy(bed: &TestBed, service: &str, at: IpAddr) {
+    let client = if at.is_ipv4() {
+        bed.client().ipv4_address(SERVICE_SEGMENT)
+    } else {
+        bed.client().ipv6_address(SERVICE_SEGMENT)
+    };
+    let from = SocketAddr::new(client, 1).to_string();
+    wait_for("the data path to use the owner's proxy", CONDITION_TIMEOUT, || {
+        let args = ["trace", "--service", service, "--from", from.as_str()];
+        let trace: Value = bed.cluster.cli_json("wit", &args).map_err(|e| e.to_string())?;
+        if trace["new"] == trace["node"] { Ok(()) } else { Err(trace.to_string()) }
+    })
+    .unwrap();
+}
+
+/// Returns the witness's `status --json` with the owner's counters. It retries, because the
+/// counters are missing whenever the owner responds late.
+pub fn status_with_counters(bed: &TestBed) -> Value {
+    wait_for("the owner's counters", CONDITION_TIMEOUT, || {
+        let status: Value = bed.cluster.cli_json("wit", &["status"]).unwrap();
+        if status["services"][0]["counters_known"] == true { Ok(status) } else { Err(status.to_string()) }
+    })
+    .unwrap()
+}
+
+/// Waits until the proxy on `node` has come up `time` times in total.
+pub fn wait_for_proxy_up(bed: &TestBed, node: &str, time: usize) {
+    wait_for("the proxy to come up", CONDITION_TIMEOUT, || {
+        let events = bed.cluster.cli_expect_success("wit", &["events"]).unwrap().stdout;
+        let begins = |line: &&str| line.contains(&format!("proxy on {node}")) && line.contains("-> up");
+        match events.lines().filter(begins).count() >= time {
+            true => Ok(()),
+            false => Err(events),
+        }
+    })
+    .unwrap();
+}
+
+/// An HTTP/1.1 request that a backend has received but does not answer, while the client keeps
+/// waiting.
+pub struct PendingRequest(std::thread::JoinHandle<()>);
+
+impl PendingRequest {
+    /// Sends a request for `host` and waits until the backend has received it. `seen` is the
+    /// backend's request counter.
+    pub fn start(
+        bed: &TestBed,
+        authority: &CertificateAuthority,
+        host: &'static str,
+        seen: &std::sync::atomic::AtomicUsize,
+    ) -> PendingRequest {
+        let count = || seen.load(std::sync::atomic::Ordering::SeqCst);
+        let before = count();
+        let mut held = KeepAliveConnection::open(bed, authority, host);
+        let thread = std::thread::spawn(move || {
+            held.tls.sock.set_read_timeout(None).unwrap();
+            // Use POST so that the proxy does not retry the request on another backend.
+            let _ = write!(held.tls, "POST / HTTP/1.1\r\nHost: {host}\r\nContent-Length: 0\r\n\r\n");
+            // The read returns when the proxy sends an error response or closes the connection.
+            let _ = held.tls.read(&mut [0; 100]);
+        });
+        let got = || {
+            if count() > before { Ok(()) } else { Err("the backend has not received the request".to_owned()) }
+        };
+        wait_for("the backend to receive the request", CONDITION_TIMEOUT, got).unwrap();
+        PendingRequest(thread)
+    }
+
+    /// Returns whether the client has received a response or the connection has been closed.
+    pub fn has_ended(&self) -> bool {
+        self.0.is_finished()
+    }
+}
+
+/// Returns the PIDs of a node's HAProxy processes, which are children of its daemon.
+pub fn proxy_pids(bed: &TestBed, node: &str) -> Vec<i32> {
+    let daemon = bed.cluster.process(node).pid();
+    let parent = |pid: i32| -> Option<i32> {
+        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+        stat.contains("(haproxy").then(|| stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok())?
+    };
+    let all = std::fs::read_dir("/proc").unwrap().flatten();
+    all.filter_map(|e| e.file_name().to_str()?.parse().ok())
+        .filter(|pid| parent(*pid) == Some(daemon))
+        .collect()
+}
+
+/// Returns the PIDs of the HAProxy processes on both balancers.
+pub fn all_proxy_pids(bed: &TestBed) -> BTreeSet<i32> {
+    ["lb1", "lb2"].iter().flat_map(|node| proxy_pids(bed, node)).collect()
+}
+
+/// Waits until each balancer runs exactly one proxy that is not in `old`. During a reload, either
+/// the old or the new process may accept a connection.
+pub fn wait_for_replaced_proxies(bed: &TestBed, old: &BTreeSet<i32>) {
+    wait_for("the proxy processes to be replaced", CONDITION_TIMEOUT, || {
+        let now = ["lb1", "lb2"].map(|node| proxy_pids(bed, node));
+        let is_new = |all: &Vec<i32>| all.len() == 1 && !old.contains(&all[0]);
+        if now.iter().all(is_new) {
+            Ok(())
+        } else {
+            Err(format!("current PIDs {now:?}, previous PIDs {old:?}"))
+        }
+    })
+    .unwrap();
+}
+
+/// Starts a backend that responds to each request with the request line and headers that it
+/// received.
+pub fn serve_request_headers(host: &Host) -> SocketAddr {
+    start_http_backend(host, HEADER_ECHO_PORT, |head| Some(head.to_owned()))
+}
+
+/// Starts a backend that passes each request's head to `answer` and sends the result as the
+/// response body, or as the whole response if it starts with `HTTP/`. If `answer` returns `None`,
+/// the backend closes the connection.
+pub fn start_http_backend(
+    host: &Host,
+    port: u16,
+    answer: impl Fn(&str) -> Option<String> + Send + Sync + 'static,
+) -> SocketAddr {
+    let at = SocketAddr::new(host.ipv4_address(SERVICE_SEGMENT), port);
+    let listener = host.run(|| TcpListener::bind(at)).unwrap();
+    let answer = Arc::new(answer);
+    std::thread::spawn(move || {
+        for stream in listener.incoming().map_while(Result::ok) {
+            let answer = answer.clone();
+            std::thread::spawn(move || {
+                let mut head = String::new();
+                let mut reader = BufReader::new(stream.try_clone().unwrap());
+                while reader.read_line(&mut head).is_ok_and(|len| len > 2) {}
+                // A TCP health check sends no request.
+                if head.is_empty() {
+                    return;
+                }
+                // Read the request body. Closing a socket with unread data would reset the
+                // connection and lose the response.
+                let length = |line: &str| {
+                    line.to_ascii_lowercase().strip_prefix("content-length:")?.trim().parse().ok()
+                };
+                let _ =
+                    io::copy(&mut reader.take(head.lines().find_map(length).unwrap_or(0)), &mut io::sink());
+                let Some(text) = answer(&head) else { return };
+                if text.starts_with("HTTP/") {
+                    let _ = write!(&stream, "{text}");
+                    return;
+                }
+                let len = text.len();
+                let _ = write!(
+                    &stream,
+                    "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {len}\r\n\r\n{text}"
+                );
+            });
+        }
+    });
+    at
+}
+
+/// Creates a TLS client connection for `host`, whose certificate must chain to `authority`.
+pub fn tls_client(authority: &CertificateAuthority, host: &'static str) -> ClientConnection {
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_slice(authority.certificate_pem().as_bytes()).unwrap()).unwrap();
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let config = config.unwrap().with_root_certificates(roots).with_no_client_auth();
+    ClientConnection::new(Arc::new(config), ServerName::try_from(host).unwrap()).unwrap()
+}
+
+/// A client's keep-alive HTTPS connection.
+pub struct KeepAliveConnection {
+    host: &'static str,
+    tls: StreamOwned<ClientConnection, TcpStream>,
+}
+
+impl KeepAliveConnection {
+    /// Connects to the VIP with the server name `host`, whose certificate must chain to
+    /// `authority`.
+    pub fn open(bed: &TestBed, authority: &CertificateAuthority, host: &'static str) -> KeepAliveConnection {
+        let tls = tls_client(authority, host);
+        let at = SocketAddr::new(vip(0), 443);
+        let stream = bed.client().run(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT)).unwrap();
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
+        KeepAliveConnection { host, tls: StreamOwned::new(tls, stream) }
+    }
+
+    /// Sends another request and returns the status line of the response.
+    ///
+    /// # Errors
+    /// Fails if the connection has been closed.
+    pub fn send_request(&mut self) -> io::Result<String> {
+        write!(self.tls, "HEAD / HTTP/1.1\r\nHost: {}\r\n\r\n", self.host)?;
+        let mut reader = BufReader::new(&mut self.tls);
+        let mut first = String::new();
+        reader.read_line(&mut first)?;
+        let mut line = String::new();
+        while reader.read_line(&mut line)? > 2 {
+            line.clear();
+        }
+        Ok(first.trim_end().to_owned())
+    }
+}
+
+/// Runs curl on `client` for `url`, with the URL's host resolved to `at`. Returns curl's output,
+/// followed by the status code, the HTTP version and the redirect URL. Certificates must chain to
+/// `ca`. `more` holds extra curl arguments.
+///
+/// # Errors
+/// Returns curl's error message if there was no response.
+pub fn curl_from_host(
+    client: &Host,
+    ca: &Path,
+    at: IpAddr,
+    url: &str,
+    more: &[&str],
+) -> Result<String, String> {
+    let host = url.split('/').nth(2).unwrap();
+    let port = if url.starts_with("https") { 443 } else { 80 };
+    let at = match at {
+        IpAddr::V4(a) => a.to_string(),
+        IpAddr::V6(a) => format!("[{a}]"),
+    };
+    let mut command = Command::new("curl");
+    command.args(["-sS", "--max-time", "5", "--resolve", &format!("{host}:{port}:{at}"), "--cacert"]).arg(ca);
+    command.args(["-w", "\n%{http_code} %{http_version} %{redirect_url}"]).args(more).arg(url);
+    let output = client.run(|| command.output()).unwrap();
+    match output.status.success() {
+        true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
+        false => Err(String::from_utf8_lossy(&output.stderr).into_owned()),
+    }
+}
+
+/// Calls [`curl_from_host`] on the client host of a cluster created by [`start_cluster`].
+///
+/// # Errors
+/// Returns curl's error message if there was no response.
+pub fn curl(bed: &TestBed, at: IpAddr, url: &str, more: &[&str]) -> Result<String, String> {
+    curl_from_host(bed.client(), &bed.cluster.lab.dir().join(CA_FILE), at, url, more)
+}
+
+/// Calls [`curl`] and asserts that the output ends with `expected`.
+pub fn assert_response_ends_with(
+    bed: &TestBed,
+    at: IpAddr,
+    url: &str,
+    more: &[&str],
+    expected: impl Display,
+) -> String {
+    let answer = curl(bed, at, url, more).unwrap_or_else(|e| panic!("{url} at {at} {more:?}: {e}"));
+    assert!(
+        answer.ends_with(&expected.to_string()),
+        "{url} at {at} {more:?}: got {answer}, expected it to end with {expected}"
+    );
+    answer
+}

@@ -1,0 +1,149 @@
+//! The eBPF program's flow cache for established full NAT flows (`packet/bpf/shortcut.h`). Client
+//! packets use the cache, but never a stale entry.
+
+use std::time::{Duration, Instant};
+
+use komainu_packet::lane::kernel::program::Hook;
+use komainu_packet::plan::{Mode, Protocol};
+use komainu_tests::offline_data_path::{SegmentFlags, TestDataPath, healthy_backend};
+
+const HOOKS: [Hook; 2] = [Hook::Xdp, Hook::Tc];
+const FLOW_COUNT: u32 = 500;
+/// The UDP idle timeout of the services in [`TestDataPath`].
+const UDP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A duration after which a reset flow has expired. It is much shorter than the idle timeout of an
+/// open connection.
+const RESET_FLOW_EXPIRY_WAIT: Duration = Duration::from_secs(60);
+/// A duration after which a flow that both sides have closed has expired.
+const CLOSED_FLOW_EXPIRY_WAIT: Duration = Duration::from_secs(64);
+
+/// Opens connections until nearly all have a flow cache entry. Returns the first packet of each, as
+/// the backend received it.
+fn open_cached_flows(hook: Hook, protocol: Protocol) -> (TestDataPath, Vec<Vec<u8>>) {
+    let mut path = TestDataPath::with_protocol(Some(hook), Mode::Nat, protocol, 1 << 14);
+    path.install_plan(&[1, 2, 3].map(healthy_backend));
+    let begun = (0..FLOW_COUNT).map(|flow| {
+        let (_, first) =
+            path.send_client_segment(flow, SegmentFlags::Syn).expect("the first packet should be forwarded");
+        path.send_backend_reply(&first, SegmentFlags::SynAck).expect("the reply should be forwarded");
+        path.send_next_segment(flow).expect("the next packet should be forwarded");
+        path.send_next_segment(flow).expect("the next packet should be forwarded");
+        first
+    });
+    let begun = begun.collect();
+    let shortcuts = path.flow_cache_len();
+    assert!(
+        shortcuts > FLOW_COUNT as usize * 9 / 10,
+        "{hook:?}: only {shortcuts} cache entries for {FLOW_COUNT} flows"
+    );
+    (path, begun)
+}
+
+/// Returns the addresses and ports of an IPv4 segment.
+fn address_and_port_bytes(segment: &[u8]) -> &[u8] {
+    &segment[26..38]
+}
+
+#[test]
+fn cached_packets_keep_the_addresses_and_ports_of_their_flow() {
+    for hook in HOOKS {
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            let (mut path, begun) = open_cached_flows(hook, protocol);
+            for (flow, first) in (0..).zip(&begun) {
+                let (_, next) = path
+                    .send_client_segment(flow, SegmentFlags::Ack)
+                    .expect("the next packet should be forwarded");
+                assert_eq!(
+                    address_and_port_bytes(&next),
+                    address_and_port_bytes(first),
+                    "{hook:?}, {protocol:?}: flow {flow}"
+                );
+            }
+            assert_eq!(path.punted_frames(), 0, "{hook:?}, {protocol:?}");
+        }
+    }
+}
+
+/// A client may ignore a reset (RFC 5961 §3) and keep sending. Its next segment shows that the
+/// connection is still open, so that segment must not bypass state tracking through the cache.
+#[test]
+fn client_that_ignores_a_reset_keeps_its_connection() {
+    for hook in HOOKS {
+        let (mut path, begun) = open_cached_flows(hook, Protocol::Tcp);
+        for (flow, first) in (0..).zip(&begun) {
+            path.send_backend_reply(first, SegmentFlags::Rst).expect("the reset should be forwarded");
+            path.send_next_segment(flow).expect("the client's segment after the reset should be forwarded");
+        }
+        path.run_timers_after(RESET_FLOW_EXPIRY_WAIT);
+        assert_eq!(path.tracked_flow_count(), u64::from(FLOW_COUNT), "{hook:?}");
+    }
+}
+
+#[test]
+fn closed_connection_has_no_flow_cache_entry() {
+    for hook in HOOKS {
+        let (mut path, begun) = open_cached_flows(hook, Protocol::Tcp);
+        for (flow, first) in (0..).zip(&begun) {
+            path.send_client_segment(flow, SegmentFlags::Fin).expect("the client's FIN should be forwarded");
+            path.send_backend_reply(first, SegmentFlags::Fin).expect("the backend's FIN should be forwarded");
+            path.send_next_segment(flow).expect("the last ACK should be forwarded");
+        }
+        assert_eq!(path.flow_cache_len(), 0, "{hook:?}");
+        path.run_timers_after(RESET_FLOW_EXPIRY_WAIT);
+        assert_eq!(
+            path.tracked_flow_count(),
+            u64::from(FLOW_COUNT),
+            "{hook:?}: flows must stay tracked during the backend's TIME_WAIT"
+        );
+        path.run_timers_after(CLOSED_FLOW_EXPIRY_WAIT);
+        assert_eq!((path.tracked_flow_count(), path.flow_table_entry_counts()), (0, (0, 0)), "{hook:?}");
+    }
+}
+
+/// Packets that hit the flow cache do not update the flow's last-seen time.
+#[test]
+fn cached_flow_expires_shortly_after_its_idle_timeout() {
+    for hook in HOOKS {
+        let (mut path, _) = open_cached_flows(hook, Protocol::Udp);
+        // Send for half the lifetime of a cache entry, so that most packets hit the cache.
+        let begun = Instant::now();
+        while begun.elapsed() < Duration::from_millis(270) {
+            for flow in 0..FLOW_COUNT {
+                path.send_next_segment(flow).expect("the next packet should be forwarded");
+            }
+        }
+        path.run_timers_after(UDP_IDLE_TIMEOUT - Duration::from_millis(100));
+        assert_eq!(path.tracked_flow_count(), u64::from(FLOW_COUNT), "{hook:?}: flows expired too early");
+        path.run_timers_after(UDP_IDLE_TIMEOUT + UDP_IDLE_TIMEOUT / 16);
+        assert_eq!(
+            (path.tracked_flow_count(), path.flow_cache_len()),
+            (0, 0),
+            "{hook:?}: flows expired too late"
+        );
+    }
+}
+
+/// The SNAT address is normally derived from the service's list of addresses, but an existing flow
+/// must keep its address.
+#[test]
+fn flows_keep_their_snat_address_when_the_snat_addresses_change() {
+    for hook in HOOKS {
+        let (mut path, begun) = open_cached_flows(hook, Protocol::Tcp);
+        for sources in [3, 1, 2] {
+            path.set_snat_address_count(sources);
+            path.install_plan(&[1, 2, 3].map(healthy_backend));
+            for (flow, first) in (0..).zip(&begun) {
+                for _ in 0..2 {
+                    let (_, next) = path
+                        .send_client_segment(flow, SegmentFlags::Ack)
+                        .expect("the next packet should be forwarded");
+                    assert_eq!(
+                        address_and_port_bytes(&next),
+                        address_and_port_bytes(first),
+                        "{hook:?}, {sources} sources: flow {flow}"
+                    );
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,791 @@
+//! Runs one random scenario on both sides: a reference engine alone, and the eBPF program with a
+//! second engine as its slow path.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use komainu_packet::drops::Reason;
+use komainu_packet::engine::{
+    Engine, EngineConfig, EstimatorWindows, FrameMut, OffloadedTraffic, Port, Verdict, compile_plan,
+};
+use komainu_packet::flow::{BackendKey, FlowKey};
+use komainu_packet::hash;
+use komainu_packet::lane::kernel::abi::{self, Config, LeaseCell, Plain, Punt, Tally, Traffic};
+use komainu_packet::lane::kernel::flow_table::FlowEventConsumer;
+use komainu_packet::lane::kernel::flow_table::FlowMirror;
+use komainu_packet::lane::kernel::maps::BpfMaps;
+use komainu_packet::lane::kernel::plan::{PlanSnapshot, PlanWriter};
+use komainu_packet::lane::kernel::program::{Hook, LoadedEbpfProgram, MapCapacities};
+use komainu_packet::lane::kernel::sys::TestRunResult;
+use komainu_packet::lane::{Counters, FlowFilter, FlowInfo};
+use komainu_packet::lease::{Lease, LeaseTable};
+use komainu_packet::plan::{DeadBackendPolicy, Mode, Plan, Protocol, Scheduler};
+use komainu_packet::tables::{ForwardingTables, HASH_SEED, Service};
+use komainu_packet::time::BootTime;
+use komainu_packet::wire::{FrameSummary, IpInfo, NetworkLayer, dissect};
+
+use crate::build::{self, GROUP_IDS, INSIDE_MAC, ServiceSpec};
+use crate::frames::{self, ForwardedPacket};
+use crate::network::{PORTS, SimulatedNextHops, port_config, write_next_hops};
+use crate::random_services::{mutate_service, random_service};
+use crate::rng::Rng;
+use crate::slow_path_rules::{self, PuntContext};
+
+/// Capacity of the flow table. It is small so that flows evict each other.
+const MAX_FLOWS: usize = 64;
+/// The maximum number of per-backend state entries that one scenario uses in the eBPF maps.
+const MAX_BACKEND_STATE_SLOTS: u32 = 1024;
+const FLOW_ESTIMATE_WINDOW_NS: u64 = 3_000_000_000;
+
+pub struct Simulation {
+    hook: Hook,
+    ebpf_program: LoadedEbpfProgram,
+    /// Whether `BPF_PROG_TEST_RUN` can verify the device checksum of a frame on this kernel.
+    verifies_checksums: bool,
+    maps: Arc<BpfMaps>,
+    flow_events: FlowEventConsumer,
+    plan_writer: PlanWriter,
+    leases: Arc<LeaseTable>,
+    reference_engine: Engine,
+    slow_path_engine: Engine,
+    mtus: [u32; 3],
+    service_specs: Vec<ServiceSpec>,
+    plan: Plan,
+    plan_revision: u64,
+    forwarded_packets: Vec<ForwardedPacket>,
+    /// The generation of each backend state slot. When a slot gets a new generation, its eBPF
+    /// counters are reset.
+    backend_generations: HashMap<u32, u32>,
+    seed: u64,
+    frame_count: u64,
+    ebpf_counters: Tally,
+    initial_ebpf_counters: Tally,
+    /// The maximum age of the eBPF program's cached clock readings, in nanoseconds.
+    max_clock_age_ns: u64,
+    /// Until this time (in nanoseconds) the estimates of active flows may differ, because the eBPF
+    /// program's clock reading fell into a different time window than the user-space engine's.
+    flow_counts_may_differ_until_ns: u64,
+    /// The number of flow cache entries at the end of each scenario, summed over all scenarios.
+    flow_cache_entry_total: usize,
+    /// The number of frames with each outcome.
+    outcome_counts: BTreeMap<String, u64>,
+    /// The number of frames with each outcome, for port range services only.
+    port_range_outcome_counts: BTreeMap<String, u64>,
+}
+
+fn new_engine(leases: &Arc<LeaseTable>, mtus: [u32; 3]) -> Engine {
+    let config = EngineConfig {
+        service_port: port_config(Port::Service, mtus[0]),
+        inside_ports: vec![port_config(Port::Inside, mtus[1]), port_config(Port::Inside2, mtus[2])],
+        max_flows: MAX_FLOWS,
+        new_flows_per_second: 10_000_000,
+        hash_seed: 7,
+    };
+    Engine::new(config, Arc::clone(leases))
+}
+
+/// Returns whether the frame is a UDP datagram without a checksum. No receiver checks the device
+/// checksum of such a frame.
+fn lacks_checksum(frame: &[u8]) -> bool {
+    let (protocol, sum) = if frame[14] >> 4 == 4 { (23, 40) } else { (20, 60) };
+    frame[protocol] == 17 && frame.get(sum..sum + 2) == Some(&[0, 0])
+}
+
+impl Simulation {
+    pub fn new(hook: Hook) -> Simulation {
+        // Start with a tiny capacity so that the flow maps grow during the test.
+        let (flows, first_flows) = (4 * MAX_FLOWS as u32, 2);
+        let sizes = MapCapacities {
+            max_flows: flows,
+            initial_flows: first_flows,
+            preallocated_flows: 0,
+            ..MapCapacities::default()
+        };
+        let mut kernel = LoadedEbpfProgram::load(hook, sizes).unwrap_or_else(|e| panic!("{e}"));
+        let events = kernel.take_flow_events().unwrap();
+        let maps = Arc::clone(kernel.maps());
+        write_next_hops(&maps);
+        let own = PORTS.map(|p| port_config(p, 0).addresses);
+        maps.set_host_addresses(own.iter().flatten().map(|(a, _)| *a)).unwrap();
+        let leases = Arc::new(LeaseTable::new());
+        let maps_slack = maps.config().slack;
+        Simulation {
+            hook,
+            verifies_checksums: hook == Hook::Tc && kernel.test_run_checksum_complete(&[0; 64], None).is_ok(),
+            plan_writer: PlanWriter::new(Arc::clone(&maps)),
+            reference_engine: new_engine(&leases, [1500; 3]),
+            slow_path_engine: new_engine(&leases, [1500; 3]),
+            ebpf_counters: maps.total_counters(),
+            initial_ebpf_counters: maps.total_counters(),
+            ebpf_program: kernel,
+            maps,
+            flow_events: events,
+            leases,
+            mtus: [1500; 3],
+            service_specs: Vec::new(),
+            plan: Plan::default(),
+            plan_revision: 0,
+            forwarded_packets: Vec::new(),
+            backend_generations: HashMap::new(),
+            seed: 0,
+            frame_count: 0,
+            max_clock_age_ns: maps_slack,
+            flow_counts_may_differ_until_ns: 0,
+            flow_cache_entry_total: 0,
+            outcome_counts: BTreeMap::new(),
+            port_range_outcome_counts: BTreeMap::new(),
+        }
+    }
+
+    /// Starts a new scenario, with no flows and new random services.
+    pub fn begin_scenario(&mut self, seed: u64, rng: &mut Rng) {
+        (self.seed, self.frame_count) = (seed, 0);
+        // Sometimes simulate a machine on which the age of a cached clock reading is unknown.
+        self.maps.set_max_clock_age(if rng.one_in(4) { 0 } else { self.max_clock_age_ns });
+        // Disable the rate limit on packets for closed ports, because frames arrive here faster
+        // than the user-space engine would answer them.
+        self.maps.set_closed_port_punt_limit(u64::MAX);
+        self.maps.set_flow_cache_insert_delay(Duration::from_nanos(if rng.one_in(4) {
+            134_000_000
+        } else {
+            0
+        }));
+        self.mtus = PORTS.map(|_| rng.choose(&[1500, 1500, 1280]));
+        self.reference_engine = new_engine(&self.leases, self.mtus);
+        self.slow_path_engine = new_engine(&self.leases, self.mtus);
+        self.flow_cache_entry_total += self.maps.count_flow_cache_entries();
+        self.maps.clear_flows().unwrap();
+        for number in 0..MAX_BACKEND_STATE_SLOTS {
+            self.maps.reset_backend_counters(number);
+        }
+        self.initial_ebpf_counters = self.maps.total_counters();
+        self.ebpf_counters = self.initial_ebpf_counters;
+        self.slow_path_engine.set_flow_cache(Box::new(FlowMirror::new(Arc::clone(&self.maps))));
+        self.forwarded_packets.clear();
+        self.backend_generations.clear();
+        self.flow_counts_may_differ_until_ns = 0;
+        loop {
+            let services = 1 + rng.below(4);
+            self.service_specs = (0..services).map(|n| random_service(rng, n as u8)).collect();
+            if compile_plan(build::build_plan(self.plan_revision, &self.service_specs), None).is_ok() {
+                break;
+            }
+        }
+        for group in GROUP_IDS {
+            self.set_lease(group, true, true);
+        }
+    }
+
+    pub fn change_lease(&mut self, rng: &mut Rng) {
+        let group = rng.choose(&GROUP_IDS);
+        let held = !rng.one_in(7);
+        self.set_lease(group, held && !rng.one_in(4), held);
+    }
+
+    fn set_lease(&self, group: u32, answer: bool, forward: bool) {
+        let until = |may| if may { u64::MAX } else { 0 };
+        let (answer_until, forward_until) = (until(answer), until(forward));
+        let lease = Lease {
+            epoch: 1,
+            arp_reply_until: BootTime(answer_until),
+            forward_until: BootTime(forward_until),
+        };
+        self.leases.set(group, lease);
+        let group = u64::from(group) + 1;
+        let cell =
+            LeaseCell { group, epoch: 1, answer_until, forward_until, misdirected: 0, reserved: [0; 3] };
+        assert!(self.maps.leases().write(group as u32 - 1, &cell));
+    }
+
+    /// Changes backend health, weights or services, and installs the new forwarding plan on both
+    /// sides.
+    pub fn change_plan(&mut self, rng: &mut Rng) {
+        if self.frame_count > 0 {
+            for spec in &mut self.service_specs {
+                mutate_service(rng, spec);
+            }
+            if rng.one_in(6) {
+                let n = rng.below(self.service_specs.len() as u64) as usize;
+                self.service_specs[n] = random_service(rng, n as u8);
+            }
+        }
+        self.plan_revision += 1;
+        let plan = build::build_plan(self.plan_revision, &self.service_specs);
+        let Ok(tables) = compile_plan(plan.clone(), Some(self.slow_path_engine.tables())) else { return };
+        self.plan = plan;
+        let tables = Arc::new(tables);
+        let now = BootTime::now();
+        self.reference_engine.swap_tables(Arc::clone(&tables), now);
+        self.slow_path_engine.swap_tables(tables, now);
+        let snapshot = PlanSnapshot::from_engine(&self.slow_path_engine);
+        for (number, _) in snapshot.backends() {
+            let life = self.slow_path_engine.backend_generation(number);
+            if self.backend_generations.insert(number, life) != Some(life) {
+                self.maps.reset_backend_counters(number);
+            }
+        }
+        let installed = self.plan_writer.install(&snapshot, &SimulatedNextHops).unwrap();
+        assert_eq!(installed.services_over_capacity, 0, "the maps should have capacity for the whole plan");
+    }
+
+    /// Sends one random frame through the eBPF program and the reference engine, and compares the
+    /// results.
+    pub fn compare_random_frame(&mut self, rng: &mut Rng) {
+        let mut frame = frames::random_frame(rng, &self.plan, &self.forwarded_packets, self.hook == Hook::Tc);
+        self.frame_count += 1;
+        for port in PORTS {
+            // In a test run every frame arrives on interface index 1.
+            let ifindex = if port == frame.port { 1 } else { 1000 + port as u32 };
+            let config = port_config(port, self.mtus[port as usize]);
+            self.maps.set_port(port, config.mac, ifindex, config.mtu, 2000);
+        }
+        let facts_before = self.flow_context_for_frame(&frame.bytes);
+        // A test run cannot set the GSO type, and the kernel does not encapsulate a super-frame of
+        // unknown type.
+        if matches!(facts_before.mode_and_direction, Some((Mode::Tunnel(_), _))) {
+            frame.gso_size = 0;
+        }
+        let counted_before = self.reference_engine.counters(BootTime(0));
+        let now = BootTime::now();
+        self.flow_events.renew_grants(&mut self.slow_path_engine, now);
+
+        let mut expected = frame.bytes.clone();
+        let mut view = FrameMut { bytes: &mut expected, offload: frame.offload() };
+        let verdict = self.reference_engine.process_frame(&mut view, frame.port, now, &SimulatedNextHops);
+        let expected = frame_for_verdict(&self.reference_engine, verdict, expected);
+
+        let is_forwarded = matches!(verdict, Verdict::Forward { .. });
+        let ran = self.run_ebpf_program(
+            &frame.bytes,
+            frame.gso_size,
+            self.verifies_checksums && is_forwarded && !lacks_checksum(&frame.bytes),
+        );
+        if BootTime::now().0 / FLOW_ESTIMATE_WINDOW_NS
+            != now.0.saturating_sub(self.max_clock_age_ns) / FLOW_ESTIMATE_WINDOW_NS
+        {
+            self.flow_counts_may_differ_until_ns = now.0 + 3 * FLOW_ESTIMATE_WINDOW_NS;
+        }
+        let learned = self.flow_events.apply_to(&mut self.slow_path_engine, now);
+        let tally = self.maps.total_counters();
+        let moved = |now: &[u64], then: &[u64]| -> Vec<usize> {
+            (0..now.len()).flat_map(|i| std::iter::repeat_n(i, (now[i] - then[i]) as usize)).collect()
+        };
+        let drops = moved(&tally.drops, &self.ebpf_counters.drops);
+        let ups = moved(&tally.punts, &self.ebpf_counters.punts);
+        self.ebpf_counters = tally;
+
+        let what = || {
+            format!(
+                "history {} frame {} at {}: {} by {:?}: alone {verdict:?}, the program {:?} drops {drops:?} ups {:?}\nin {:02x?}\nalone {:02x?}\nprogram {:02x?}\nplan {:#?}",
+                self.seed,
+                self.frame_count,
+                self.hook.as_str(),
+                FrameSummary(&frame.bytes),
+                frame.port,
+                ran.action,
+                ups.iter().map(|&i| Punt::ALL[i]).collect::<Vec<_>>(),
+                frame.bytes,
+                expected,
+                ran.frame,
+                self.plan,
+            )
+        };
+        let outcome = match (self.decode_action(ran.action), ups.first()) {
+            (EbpfAction::Drop, _) => {
+                let Verdict::Drop(reason) = verdict else {
+                    panic!("only the program dropped the frame: {}", what())
+                };
+                assert_eq!(drops, [reason as usize], "{}", what());
+                format!("drop {}", reason.as_str())
+            }
+            (EbpfAction::Transmit(back), None) => {
+                let (Verdict::Forward { port, .. }
+                | Verdict::Reply { port, .. }
+                | Verdict::Encapsulated { port, .. }) = verdict
+                else {
+                    panic!("only the program sent the frame: {}", what())
+                };
+                assert!(drops.is_empty(), "{}", what());
+                if !matches!(verdict, Verdict::Encapsulated { .. }) {
+                    assert_eq!(ran.frame, expected, "{}", what());
+                } else {
+                    // The eBPF program's frame may end with the padding of the inner packet.
+                    assert_eq!(ran.frame[..expected.len()], expected, "{}", what());
+                }
+                if let Some(back) = back {
+                    assert_eq!(back, port == frame.port, "{}", what());
+                }
+                match (verdict, facts_before.mode_and_direction) {
+                    (Verdict::Reply { .. }, _) => "reply".to_owned(),
+                    // Identical frames also prove that the eBPF program and the user-space engine
+                    // chose the same SNAT address and port.
+                    (_, Some((Mode::Nat, true)))
+                        if facts_before.would_create_flow && slow_path_rules::starts_flow(&frame.bytes) =>
+                    {
+                        "leave request Nat, made".to_owned()
+                    }
+                    (_, Some((mode @ Mode::Nat, _))) if learned > 0 => format!("leave {mode:?}, changed"),
+                    (_, Some((mode, true))) => format!("leave request {mode:?}"),
+                    (_, Some((mode, false))) => format!("leave answer {mode:?}"),
+                    (_, None) => "leave".to_owned(),
+                }
+            }
+            (EbpfAction::Pass | EbpfAction::Transmit(_), up) => {
+                assert_eq!(learned, 0, "a punted frame must not change any flow: {}", what());
+                assert!(drops.is_empty() && ups.len() <= 1, "{}", what());
+                assert_eq!(ran.frame, frame.bytes, "a punted frame must not be modified: {}", what());
+                let class = match up {
+                    Some(&up) => {
+                        let up = Punt::ALL[up];
+                        let after = self.reference_engine.counters(BootTime(0));
+                        let facts =
+                            facts_before.to_punt_context(&frame.bytes, verdict, &counted_before, &after);
+                        assert!(
+                            slow_path_rules::may_pass_to_user_space(up, &facts)
+                                || matches!(up, Punt::TooBig)
+                                    && slow_path_rules::is_fragmented_for_tunnel(verdict, &expected),
+                            "the frame was punted unnecessarily: {}",
+                            what()
+                        );
+                        format!("up {}", up.as_str())
+                    }
+                    None => {
+                        assert!(
+                            verdict == Verdict::NotOurs || is_hidden_by_socket_filter(&frame.bytes),
+                            "only the program passed the frame to the kernel: {}",
+                            what()
+                        );
+                        "pass".to_owned()
+                    }
+                };
+                // The slow path engine processes the frame that the eBPF program passed to user
+                // space.
+                let mut bytes = frame.bytes.clone();
+                let mut view = FrameMut { bytes: &mut bytes, offload: frame.offload() };
+                let second =
+                    self.slow_path_engine.process_frame(&mut view, frame.port, now, &SimulatedNextHops);
+                assert_eq!(second, verdict, "the slow path reached a different verdict: {}", what());
+                let bytes = frame_for_verdict(&self.slow_path_engine, second, bytes);
+                assert_eq!(bytes, expected, "the slow path produced a different frame: {}", what());
+                class
+            }
+        };
+        let generated =
+            |engine: &mut Engine| std::iter::from_fn(|| engine.poll_generated_frame()).collect::<Vec<_>>();
+        let (history, number) = (self.seed, self.frame_count);
+        assert_eq!(
+            generated(&mut self.reference_engine),
+            generated(&mut self.slow_path_engine),
+            "history {history} frame {number}"
+        );
+        if facts_before.has_port_range {
+            *self.port_range_outcome_counts.entry(outcome.clone()).or_default() += 1;
+        }
+        *self.outcome_counts.entry(outcome).or_default() += 1;
+        if let Verdict::Forward { .. } = verdict {
+            self.record_forwarded_packet(&expected);
+        }
+        if self.frame_count.is_multiple_of(50) {
+            self.compare_counters();
+        }
+    }
+
+    /// Runs the eBPF program on a frame. If `summed` is set, the frame has a device checksum that
+    /// the program must keep correct.
+    fn run_ebpf_program(&self, frame: &[u8], gso_size: u16, summed: bool) -> TestRunResult {
+        // A real device never delivers a frame without an Ethernet header.
+        if frame.len() < 14 {
+            let action = if self.hook == Hook::Xdp { 2 } else { u32::MAX };
+            return TestRunResult { action, frame: frame.to_vec(), mean_duration_ns: 0 };
+        }
+        let mut context = [0u8; 192];
+        // Set `gso_segs` and `gso_size` in `struct __sk_buff`.
+        context[164..168].copy_from_slice(&u32::from(gso_size > 0).to_ne_bytes());
+        context[176..180].copy_from_slice(&u32::from(gso_size).to_ne_bytes());
+        let context = (gso_size > 0).then_some(&context[..]);
+        let ran = match summed {
+            true => self.ebpf_program.test_run_checksum_complete(frame, context),
+            false => self.ebpf_program.test_run(frame, context, 1),
+        };
+        match ran {
+            Ok(ran) => ran,
+            // The kernel does not build a socket buffer from a frame that is too short for the IP
+            // header that its EtherType announces.
+            Err(e) if self.hook == Hook::Tc && frame.len() < 14 + 40 && e.raw_os_error() == Some(22) => {
+                TestRunResult { action: u32::MAX, frame: frame.to_vec(), mean_duration_ns: 0 }
+            }
+            Err(e) => panic!("test run of {} bytes at {}: {e}", frame.len(), self.hook.as_str()),
+        }
+    }
+
+    fn decode_action(&self, action: u32) -> EbpfAction {
+        match (self.hook, action) {
+            (Hook::Xdp, 1) | (Hook::Tc, 2) => EbpfAction::Drop,
+            (Hook::Xdp, 2) | (Hook::Tc, u32::MAX) => EbpfAction::Pass,
+            (Hook::Xdp, 3) => EbpfAction::Transmit(Some(true)),
+            (Hook::Xdp, 4) => EbpfAction::Transmit(Some(false)),
+            // The return code does not identify the egress port; the source MAC address does.
+            (Hook::Tc, 7) => EbpfAction::Transmit(None),
+            (_, other) => panic!("the program returned {other}"),
+        }
+    }
+
+    /// Records the endpoints of a forwarded packet so that a reply can be generated later.
+    fn record_forwarded_packet(&mut self, frame: &[u8]) {
+        let Ok(NetworkLayer::Ip(ip)) = dissect(frame).map(|d| d.network_layer) else { return };
+        let (Some((src, dst)), Some(protocol)) = (ip.ports(), Protocol::from_number(ip.proto)) else {
+            return;
+        };
+        self.forwarded_packets.push(ForwardedPacket {
+            protocol,
+            source: SocketAddr::new(ip.src, src),
+            destination: SocketAddr::new(ip.dst, dst),
+        });
+        if self.forwarded_packets.len() > 64 {
+            self.forwarded_packets.remove(0);
+        }
+    }
+
+    fn flow_context_for_frame(&self, frame: &[u8]) -> FlowContext {
+        let mut facts = FlowContext::default();
+        let Ok(NetworkLayer::Ip(ip)) = dissect(frame).map(|d| d.network_layer) else { return facts };
+        let (Some((src_port, dst_port)), Some(protocol)) = (ip.ports(), Protocol::from_number(ip.proto))
+        else {
+            return facts;
+        };
+        let tables = self.slow_path_engine.tables();
+        if let Some(index) = tables.find_service(ip.dst, dst_port, protocol) {
+            self.fill_client_flow_context(
+                &mut facts,
+                tables,
+                index,
+                SocketAddr::new(ip.src, src_port),
+                dst_port,
+            );
+        } else if tables.address_roles(ip.dst).is_some_and(|o| o.is_snat) {
+            self.fill_snat_reply_context(&mut facts, &ip, src_port, dst_port);
+        } else if let Some((index, _)) = tables.transparent_backend(ip.src, src_port, protocol) {
+            let port = tables.services()[usize::from(index)].destination_port_of_response(src_port);
+            self.fill_client_flow_context(&mut facts, tables, index, SocketAddr::new(ip.dst, dst_port), port);
+            // If flows are tracked, the eBPF program looks up the client's flow before it forwards
+            // a reply.
+            facts.must_be_tracked = false;
+            facts.mode_and_direction = Some((Mode::NatTransparent, false));
+        }
+        facts
+    }
+
+    fn fill_client_flow_context(
+        &self,
+        facts: &mut FlowContext,
+        tables: &ForwardingTables,
+        index: u16,
+        client: SocketAddr,
+        port: u16,
+    ) {
+        let service: &Service = &tables.services()[usize::from(index)];
+        let number = self.slow_path_engine.service_state_number(index);
+        let flow = FlowKey { service: service.id, port: service.flow_key_port(port), client };
+        let trace = self.slow_path_engine.trace(&flow, BootTime(0)).expect("the service is in the plan");
+        let slot = service.backends_for_hash(service.hash(client, port));
+        let cell = self.maps.flow(&(&FlowKey { service: number, ..flow }).into());
+        let steady = cell.is_some_and(|c| c.flags & abi::FLOW_STEADY != 0);
+        let offloaded = cell.is_some_and(|c| c.flags & abi::FLOW_OFFLOADED != 0);
+        let closing = offloaded && cell.is_some_and(|c| matches!(c.progress & 7, 2 | 3));
+        let hashed = matches!(service.scheduler, Scheduler::Maglev | Scheduler::SourceIp);
+        let gone = cell.and_then(|c| self.maps.backend(c.backend)).is_some_and(|b| b.flags != 3);
+        *facts = FlowContext {
+            mode_and_direction: Some((service.mode, true)),
+            is_tracked: trace.is_tracked && cell.is_some(),
+            is_steady_flow: steady,
+            must_be_tracked: service.tracks_all_flows || slot.in_transition(),
+            has_dead_backend: gone
+                || service.backends.iter().any(|b| !b.alive)
+                // The user-space engine rejects packets whose Maglev slot has no backend.
+                || slot.current_backend.is_none() && service.dead_backend_policy == DeadBackendPolicy::Reset,
+            is_offloaded: offloaded,
+            is_closing: closing,
+            would_create_flow: !trace.is_tracked || closing,
+            has_port_range: service.last_port.is_some(),
+            ebpf_creates_flows: service.mode == Mode::Nat
+                && hashed
+                && service.last_port.is_none()
+                && service.persistence.is_none(),
+            schedules_per_datagram: service.scheduler == Scheduler::PerDatagram,
+        };
+        facts.would_create_flow &= facts.ebpf_creates_flows;
+    }
+
+    fn fill_snat_reply_context(&self, facts: &mut FlowContext, ip: &IpInfo, src_port: u16, dst_port: u16) {
+        let name = BackendKey {
+            protocol: ip.proto,
+            backend_address: ip.src,
+            backend_port: src_port,
+            snat_address: ip.dst,
+            snat_port: dst_port,
+        };
+        let cell = self.maps.flow_by_reply_tuple(&name);
+        *facts = FlowContext {
+            mode_and_direction: Some((Mode::Nat, false)),
+            is_tracked: cell.is_some(),
+            is_steady_flow: cell.is_some_and(|c| c.flags & abi::FLOW_STEADY != 0),
+            must_be_tracked: true,
+            has_dead_backend: false,
+            is_offloaded: cell.is_some_and(|c| c.flags & abi::FLOW_OFFLOADED != 0),
+            has_port_range: cell.is_some_and(|c| c.service != abi::NOBODY && c.service >> 16 != 0),
+            ..FlowContext::default()
+        };
+    }
+
+    /// Asserts that the eBPF data path and the reference engine have the same counters and flows.
+    pub fn compare_counters(&mut self) {
+        let now = BootTime::now();
+        let reference = self.reference_engine.counters(now);
+        let maps = &self.maps;
+        let mut slow_path = self.slow_path_engine.counters_with_offloaded(now, |number| {
+            let t: Traffic = maps.backend_traffic(number);
+            let seen = maps.untracked_flow_estimate(number)?;
+            Some(OffloadedTraffic {
+                packets: t.packets,
+                bytes: t.bytes,
+                return_packets: t.return_packets,
+                return_bytes: t.return_bytes,
+                new_flows: t.new_flows,
+                flow_estimator: Some(EstimatorWindows {
+                    window_number: seen.window,
+                    registers: seen.registers,
+                }),
+            })
+        });
+        for (i, counter) in slow_path.drops.iter_mut().enumerate() {
+            counter.1 += self.ebpf_counters.drops[i] - self.initial_ebpf_counters.drops[i];
+        }
+        for (i, counter) in slow_path.events.iter_mut().enumerate() {
+            counter.1 += self.ebpf_counters.events[i] - self.initial_ebpf_counters.events[i];
+        }
+        let mut reference: Counters = reference;
+        if now.0 < self.flow_counts_may_differ_until_ns {
+            for c in reference.backends.iter_mut().chain(&mut slow_path.backends) {
+                c.active_flows = 0;
+            }
+        }
+        assert_eq!(reference, slow_path, "history {} after frame {}", self.seed, self.frame_count);
+        // Compare the flows too: backend, SNAT address and port, and state.
+        let flows = |engine: &Engine| {
+            let flows = engine.flows(&FlowFilter::default(), MAX_FLOWS, now).into_iter();
+            let listed = flows.map(|f| (f.service, f.port, f.client, f.backend, f.snat, f.state));
+            listed.collect::<BTreeSet<_>>()
+        };
+        assert_eq!(
+            flows(&self.reference_engine),
+            flows(&self.slow_path_engine),
+            "history {} after frame {}",
+            self.seed,
+            self.frame_count
+        );
+        // Expired flows must leave no eBPF map entries behind.
+        let remembered = usize::try_from(self.slow_path_engine.counters(now).flows).unwrap();
+        let (flows, bound) = self.maps.count_flows();
+        assert!(
+            flows <= remembered && bound <= flows,
+            "stale map entries: {bound} tuples and {flows} flows for {remembered} tracked flows"
+        );
+        self.check_flow_lookup_filters(now);
+    }
+
+    /// Asserts that each service's lookup filter matches all tracked flows and few others.
+    fn check_flow_lookup_filters(&self, now: BootTime) {
+        let tables = self.slow_path_engine.tables();
+        for (index, service) in (0..).zip(tables.services()) {
+            let cell = self.maps.service(self.slow_path_engine.service_state_number(index)).unwrap();
+            if cell.filter == 0 {
+                continue;
+            }
+            let of_service = FlowFilter { service: Some(service.id), backend: None };
+            let flows = self.slow_path_engine.flows(&of_service, MAX_FLOWS, now);
+            let hash = |f: &FlowInfo| {
+                let protocol = service.protocol.number();
+                hash::hash_flow(HASH_SEED, f.client.ip(), f.client.port(), service.vip, f.port, protocol)
+            };
+            let expected: BTreeSet<u16> = flows.iter().map(|f| (hash(f) >> 16) as u16).collect();
+            let filter: BTreeSet<u16> = self.maps.flow_filter_hashes(cell.filter - 1).into_iter().collect();
+            let what = || format!("history {} after frame {}", self.seed, self.frame_count);
+            assert!(filter.is_superset(&expected), "{}: {filter:?} lacks some of {expected:?}", what());
+            // Flows whose backend was removed are tracked but not listed.
+            let remembered = self.slow_path_engine.counters(now).flows;
+            assert!(!filter.is_empty() && filter.len() as u64 <= remembered, "{}: {filter:?}", what());
+        }
+    }
+
+    /// Prints the number of frames per outcome, and asserts that every kind of outcome was covered.
+    pub fn report_coverage(&self) {
+        let total: u64 = self.outcome_counts.values().sum();
+        println!("{}: {total} cases", self.hook.as_str());
+        for (outcome, n) in &self.outcome_counts {
+            println!("  {n:>9}  {outcome}");
+        }
+        println!("  for port range services: {:?}", self.port_range_outcome_counts);
+        for outcome in
+            ["leave request Dsr", "leave request Nat", "leave request NatTransparent", "leave answer Nat"]
+        {
+            let n = self.port_range_outcome_counts.get(outcome).copied().unwrap_or(0);
+            assert!(
+                n * 2000 >= total,
+                "too few cases of \"{outcome}\" for port range services: {n} of {total}"
+            );
+        }
+        let count = |outcome: &str| {
+            let of_kind = self.outcome_counts.iter().filter(|(o, _)| o.starts_with(outcome));
+            of_kind.map(|(_, n)| n).sum::<u64>()
+        };
+        // The minimum number of cases per thousand, by outcome.
+        let least = [
+            ("leave", 150),
+            ("leave request Dsr", 20),
+            ("leave request Nat", 10),
+            ("leave request Nat, made", 2),
+            ("leave Nat, changed", 5),
+            ("leave request NatTransparent", 10),
+            ("leave request Tunnel(Ipip)", 2),
+            ("leave request Tunnel(Gue)", 2),
+            ("leave answer Nat", 5),
+            ("leave answer NatTransparent", 5),
+            ("reply", 5),
+            ("pass", 20),
+            ("drop no_lease", 10),
+            ("drop no_service", 2),
+            ("up closed", 2),
+            ("drop no_backend", 5),
+            ("up segment", 5),
+            ("up flow", 5),
+        ];
+        for (outcome, least) in least {
+            let n = count(outcome);
+            assert!(n * 1000 >= least * total, "too few cases of \"{outcome}\": {n} of {total}");
+        }
+        assert!(
+            self.flow_cache_entry_total as u64 * 1000 >= total,
+            "too few flow cache entries: {} in {total} cases",
+            self.flow_cache_entry_total
+        );
+        // The eBPF program passes a new flow to user space when it cannot record it: the maps have
+        // to grow, the table is nearly full of established flows, or a closing flow's SNAT port was
+        // not its first candidate.
+        let (unwritten, written) = (count("up note"), count("leave request Nat, made"));
+        assert!(
+            unwritten * 4 <= written,
+            "{unwritten} frames were punted instead of creating a flow; {written} created one"
+        );
+    }
+}
+
+/// Returns the frame that the user-space engine sends for a verdict, or the first frame if there
+/// are several.
+fn frame_for_verdict(engine: &Engine, verdict: Verdict, rewritten: Vec<u8>) -> Vec<u8> {
+    match verdict {
+        Verdict::Reply { .. } => engine.reply_frame().to_vec(),
+        Verdict::Encapsulated { .. } => {
+            engine.encapsulated_frames().next().map_or(Vec::new(), <[u8]>::to_vec)
+        }
+        _ => rewritten,
+    }
+}
+
+enum EbpfAction {
+    Drop,
+    Pass,
+    /// The frame is sent. The value tells whether it leaves through the ingress port; the tc hook
+    /// does not report this.
+    Transmit(Option<bool>),
+}
+
+#[derive(Default)]
+struct FlowContext {
+    /// The service's forwarding mode, and whether the packet is a request to the service.
+    mode_and_direction: Option<(Mode, bool)>,
+    is_tracked: bool,
+    is_steady_flow: bool,
+    must_be_tracked: bool,
+    has_dead_backend: bool,
+    /// Whether the flow is offloaded, which means that the eBPF program maintains its state.
+    is_offloaded: bool,
+    /// Whether the flow is offloaded and closing.
+    is_closing: bool,
+    /// Whether the eBPF program creates new flows for this service itself.
+    ebpf_creates_flows: bool,
+    /// Whether a SYN or a datagram would make the eBPF program create a flow.
+    would_create_flow: bool,
+    /// Whether the service listens on a port range.
+    has_port_range: bool,
+    schedules_per_datagram: bool,
+}
+
+impl FlowContext {
+    fn to_punt_context<'a>(
+        &self,
+        frame: &'a [u8],
+        verdict: Verdict,
+        before: &Counters,
+        after: &Counters,
+    ) -> PuntContext<'a> {
+        let moved = after.drops.iter().zip(&before.drops).map(|(a, b)| a.1 - b.1);
+        let dropped: Vec<Reason> =
+            moved.zip(Reason::ALL).filter(|(n, _)| *n > 0).map(|(_, reason)| *reason).collect();
+        let event = |counters: &Counters, name: &str| {
+            counters.events.iter().find(|(n, _)| *n == name).map_or(0, |(_, n)| *n)
+        };
+        let waits = matches!(
+            verdict,
+            Verdict::AwaitNeighbour { .. } | Verdict::Encapsulated { next_hop: Some(_), .. }
+        );
+        PuntContext {
+            frame,
+            verdict,
+            address_conflict: event(after, "foreign_claim") > event(before, "foreign_claim"),
+            is_tracked: self.is_tracked,
+            is_steady_flow: self.is_steady_flow,
+            must_be_tracked: self.must_be_tracked,
+            has_dead_backend: self.has_dead_backend,
+            is_offloaded: self.is_offloaded,
+            is_closing: self.is_closing,
+            ebpf_creates_flows: self.ebpf_creates_flows,
+            schedules_per_datagram: self.schedules_per_datagram,
+            // The eBPF program looks up the next hop before it checks the packet size.
+            next_hop_unresolved: waits
+                || dropped.contains(&Reason::TooBig)
+                || self.is_offloaded && dropped.contains(&Reason::NoRoute),
+            drop_reasons: dropped,
+        }
+    }
+}
+
+/// Returns whether the packet socket's filter hides this frame from the user-space engine in
+/// production too. It hides VLAN-tagged frames, and IPv6 multicast with extension headers, which
+/// the filter does not parse.
+fn is_hidden_by_socket_filter(frame: &[u8]) -> bool {
+    let tagged = frame.get(12..14).is_some_and(|t| t == [0x81, 0x00] || t == [0x88, 0xa8]);
+    let extended = frame.get(12..14).is_some_and(|t| t == [0x86, 0xdd])
+        && frame.get(20).is_some_and(|next| matches!(next, 0 | 43 | 44 | 60));
+    tagged || extended && frame.get(38) == Some(&0xff)
+}
+
+#[test]
+fn ebpf_configuration_reads_back_as_written() {
+    let kernel = LoadedEbpfProgram::load(Hook::Xdp, MapCapacities::default()).unwrap();
+    kernel.maps().set_port(Port::Inside, INSIDE_MAC, 7, 1400, 9);
+    kernel.maps().set_all_nat_flows_mirrored(true);
+    let config: Config = kernel.maps().config();
+    assert_eq!(config.flags, abi::CONFIG_BOUND_COMPLETE);
+    let port = config.ports[1];
+    assert_eq!((port.mac, port.ifindex, port.mtu, port.punt_device), (abi::mac_word(INSIDE_MAC), 7, 1400, 9));
+    assert!(
+        config.slack >= 5_000_000,
+        "the slack is too small for a timer tick of at least 1 ms: {}",
+        config.slack
+    );
+    kernel.maps().set_max_clock_age(3);
+    assert_eq!(kernel.maps().config().slack, 3);
+    assert_eq!(kernel.maps().total_counters(), Tally::zeroed());
+}

@@ -1,0 +1,153 @@
+//! Rules for which frames the eBPF program may pass (punt) to the user-space engine. Punting any
+//! other frame fails the test, even if the final result is the same.
+
+use komainu_packet::drops::Reason;
+use komainu_packet::engine::Verdict;
+use komainu_packet::lane::kernel::abi::Punt;
+use komainu_packet::wire::{Fragment, IpInfo, NetworkLayer, Transport, dissect};
+
+/// The context of a frame that the eBPF program passed to the user-space engine.
+pub struct PuntContext<'a> {
+    /// The frame as it was received.
+    pub frame: &'a [u8],
+    /// The reference engine's verdict for the frame.
+    pub verdict: Verdict,
+    /// The drop counters that the frame incremented in the reference engine.
+    pub drop_reasons: Vec<Reason>,
+    /// Whether the reference engine reported that another host claims one of our addresses.
+    pub address_conflict: bool,
+    /// Whether the packet's flow was tracked, both by the user-space engine and in the eBPF
+    /// program's map.
+    pub is_tracked: bool,
+    /// Whether the eBPF flow map marks the flow as steady, so that ordinary packets update only its
+    /// last-seen time.
+    pub is_steady_flow: bool,
+    /// Whether the flow must be tracked, because its service tracks all flows or its Maglev slot is
+    /// in transition.
+    pub must_be_tracked: bool,
+    /// Whether the service has a backend that is down, or the flow's backend was removed.
+    pub has_dead_backend: bool,
+    /// Whether the flow is offloaded, which means that the eBPF program maintains its state.
+    pub is_offloaded: bool,
+    /// Whether the flow is offloaded and closing.
+    pub is_closing: bool,
+    /// Whether the eBPF program creates new flows for this service itself.
+    pub ebpf_creates_flows: bool,
+    /// Whether the next hop is unresolved or missing.
+    pub next_hop_unresolved: bool,
+    /// Whether the service sends each datagram to the next backend in turn.
+    pub schedules_per_datagram: bool,
+}
+
+/// Returns whether the engine had to fragment a packet for a tunnel. `sent` is the first frame that
+/// the engine produced from an untagged, unfragmented packet.
+pub fn is_fragmented_for_tunnel(verdict: Verdict, sent: &[u8]) -> bool {
+    if !matches!(verdict, Verdict::Encapsulated { .. }) {
+        return false;
+    }
+    match (sent[14] >> 4, sent[14 + 9]) {
+        // The outer IPv6 packet has a fragment header.
+        (6, _) => sent[14 + 6] == 44,
+        // The inner IPv4 packet has the flag "more fragments", in IPIP or else in GUE.
+        (_, 4) => sent[14 + 20 + 6] & 0x20 != 0,
+        _ => sent[14 + 32 + 6] & 0x20 != 0,
+    }
+}
+
+/// Returns whether the eBPF program was allowed to pass the frame to user space for the given
+/// reason.
+pub fn may_pass_to_user_space(up: Punt, facts: &PuntContext<'_>) -> bool {
+    let ip = match dissect(facts.frame).map(|d| d.network_layer) {
+        Ok(NetworkLayer::Ip(ip)) => Some(ip),
+        _ => None,
+    };
+    let ip = ip.as_ref();
+    match up {
+        Punt::Malformed => ip.is_none(),
+        Punt::Fragment => {
+            !ip.is_some_and(|ip| ip.fragment == Fragment::Unfragmented && !has_ip_options(facts.frame, ip))
+        }
+        Punt::Options => ip.is_none_or(|ip| has_ip_options(facts.frame, ip)),
+        Punt::Icmp => {
+            ip.is_none_or(|ip| matches!(ip.transport, Transport::Icmp { .. } | Transport::Icmpv6 { .. }))
+        }
+        Punt::Vlan => dissect(facts.frame).is_ok_and(|d| !d.vlan.is_empty()),
+        Punt::Discovery => is_unusual_arp_or_nd(facts),
+        Punt::Claim => facts.address_conflict,
+        Punt::Ttl => facts.drop_reasons.contains(&Reason::TtlExceeded),
+        Punt::TooBig => facts.drop_reasons.contains(&Reason::TooBig),
+        Punt::Neighbour => facts.next_hop_unresolved,
+        // If the eBPF program maintains the flow, it may pass only one kind of packet to user
+        // space: a SYN that reuses a closing flow's tuple, when it cannot recreate the flow in
+        // place.
+        Punt::Segment => {
+            facts.is_tracked
+                && !lacks_tcp_control_flags(ip)
+                && (!facts.is_offloaded || facts.is_closing && is_syn_or_datagram(ip))
+        }
+        Punt::Flow => {
+            facts.must_be_tracked
+                && !facts.is_tracked
+                && !(facts.ebpf_creates_flows && is_syn_or_datagram(ip))
+        }
+        Punt::Unsteady => facts.is_tracked && !facts.is_steady_flow && !facts.is_offloaded,
+        Punt::DeadBackend => facts.has_dead_backend,
+        // `Simulation::report_coverage` checks that this reason is rare.
+        Punt::Note => facts.is_offloaded || facts.ebpf_creates_flows,
+        Punt::Closed => facts.drop_reasons.contains(&Reason::NoService) && is_syn_or_datagram(ip),
+        // In this test the eBPF maps always have capacity, and a forwarding plan is always
+        // installed.
+        Punt::Room => facts.schedules_per_datagram,
+        Punt::Unready => false,
+    }
+}
+
+/// Returns whether the packet has IPv4 options or IPv6 extension headers.
+fn has_ip_options(frame: &[u8], ip: &IpInfo) -> bool {
+    let plain = if ip.is_v6() { 40 } else { 20 };
+    ip.l4_offset - ip.l3_offset != plain || (ip.is_v6() && frame[ip.l3_offset + 6] != ip.proto)
+}
+
+fn lacks_tcp_control_flags(ip: Option<&IpInfo>) -> bool {
+    match ip.map(|ip| &ip.transport) {
+        Some(Transport::Tcp { flags, .. }) => !flags.fin() && !flags.rst() && !flags.is_initial_syn(),
+        _ => true,
+    }
+}
+
+/// Returns whether the frame would create a flow if none exists.
+pub fn starts_flow(frame: &[u8]) -> bool {
+    matches!(dissect(frame).map(|d| d.network_layer), Ok(NetworkLayer::Ip(ip)) if is_syn_or_datagram(Some(&ip)))
+}
+
+/// Returns whether the packet is a SYN without RST, or a UDP datagram.
+fn is_syn_or_datagram(ip: Option<&IpInfo>) -> bool {
+    match ip.map(|ip| &ip.transport) {
+        Some(Transport::Tcp { flags, .. }) => flags.is_initial_syn() && !flags.rst(),
+        Some(Transport::Udp { .. }) => true,
+        _ => false,
+    }
+}
+
+/// Returns whether the frame is an ARP or neighbour discovery message other than a simple request
+/// with a single reply.
+fn is_unusual_arp_or_nd(facts: &PuntContext<'_>) -> bool {
+    match dissect(facts.frame).map(|d| d.network_layer) {
+        // The request has a sender address that cannot be replied to.
+        Ok(NetworkLayer::Arp) => matches!(facts.verdict, Verdict::Drop(Reason::BadField)),
+        Ok(NetworkLayer::Ip(ip)) => {
+            let solicitation = matches!(ip.transport, Transport::Icmpv6 { icmp_type: 135, .. });
+            let from_nowhere = ip.src.is_unspecified();
+            let one_option = ip.l4_len() == 32;
+            !solicitation
+                || from_nowhere
+                || !one_option
+                || facts.frame[ip.l4_offset + 24] != 1
+                || ip.src.is_multicast()
+                || facts.frame[ip.l4_offset + 26] & 1 != 0
+                || facts.frame[ip.l4_offset + 26..ip.l4_offset + 32] == [0; 6]
+                || matches!(facts.verdict, Verdict::Drop(_))
+        }
+        _ => true,
+    }
+}

@@ -1,0 +1,105 @@
+//! Command output: every command reports what it did, and shows no stale information.
+
+use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_tests::{GROUP_NAME, MachineUsage, TestBed};
+
+use crate::cluster::start_with_lenient_health_checks;
+
+#[test]
+fn backend_commands_print_the_new_state_deadline_and_revision() {
+    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let revision = bed.cluster.status("lb1").unwrap().cluster.revision;
+    for (args, text) in [
+        (&["backend", "disable", "web/be1"][..], "web/be1: disabled, revision R\n"),
+        (&["backend", "disable", "web/be1"], "web/be1: already disabled, revision R\n"),
+        (&["backend", "enable", "web/be1"], "web/be1: enabled, revision R\n"),
+        (&["backend", "drain", "web/be1"], "web/be1: draining, no deadline, revision R\n"),
+        (
+            &["backend", "drain", "web/be2", "--deadline", "5m"],
+            "web/be2: draining, disabled in 5 m at the latest, revision R\n",
+        ),
+    ] {
+        let output = bed.cluster.cli_expect_success("lb2", args).unwrap();
+        assert_eq!(output.stdout, text.replace('R', &revision.to_string()), "{args:?}");
+    }
+    let json: serde_json::Value =
+        bed.cluster.cli_json("lb2", &["backend", "drain", "web/be3", "--deadline", "5m"]).unwrap();
+    assert_eq!(json["backend"], "web/be3");
+    assert_eq!(json["admin"], "draining");
+    assert_eq!(json["deadline_ms"], 300_000);
+    assert_eq!(json["revision"], revision);
+}
+
+/// Regression test: the switchover was logged as an event although nothing had changed.
+#[test]
+fn switchover_to_the_current_owner_is_reported_and_logs_no_event() {
+    let bed = start_with_lenient_health_checks(MachineUsage::Shared);
+    let owner = bed.wait_for_owner();
+    let events =
+        || bed.cluster.cli_expect_success("wit", &["events", "--json"]).unwrap().stdout.lines().count();
+    let before = events();
+    let output = bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME, "--to", &owner]).unwrap();
+    assert_eq!(output.stdout, format!("{GROUP_NAME}: {owner} is already the owner\n"));
+    assert_eq!(events(), before);
+}
+
+/// Regression test: a dead node was still shown as eligible.
+#[test]
+fn eligibility_of_a_dead_node_is_shown_as_unknown() {
+    let mut bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let owner = bed.wait_for_owner();
+    let row = |bed: &TestBed| {
+        let list = bed.cluster.cli_expect_success("wit", &["node", "list"]).unwrap().stdout;
+        let column_start = list.lines().next().unwrap().find("ELIGIBLE").unwrap();
+        let row = list.lines().find(|l| l.starts_with(&owner)).unwrap();
+        row[column_start..].split_whitespace().next().unwrap().to_owned()
+    };
+    assert_eq!(row(&bed), "yes");
+    bed.cluster.sigkill(&owner);
+    let next = bed.wait_for_owner_other_than(&owner);
+    let events = bed.cluster.cli_expect_success("wit", &["events"]).unwrap().stdout;
+    let moved = events.lines().rfind(|line| line.contains(&format!("assigned to {next}"))).unwrap();
+    assert!(moved.contains(&format!(": {owner} is ")) && moved.ends_with("  [cluster]"), "{moved}");
+    wait_for("the node's eligibility to be unknown", CONDITION_TIMEOUT, || match row(&bed) {
+        text if text == "-" => Ok(()),
+        text => Err(text),
+    })
+    .unwrap();
+    let members = bed.cluster.status("wit").unwrap().cluster.members;
+    assert_eq!(members.iter().find(|m| m.name == owner).unwrap().fit, None);
+}
+
+/// Regression test: the removed node reported itself as a voter and as the owner, and no warning
+/// explained the situation.
+#[test]
+fn node_removed_while_down_is_reported_on_both_sides_and_can_rejoin() {
+    let mut bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let gone = bed.wait_for_owner();
+    let (id, address) =
+        (if gone == "lb1" { "1" } else { "2" }, bed.cluster.cluster_address(&gone).to_string());
+    bed.cluster.sigkill(&gone);
+    bed.wait_for_owner_other_than(&gone);
+    bed.cluster.cli_expect_success("wit", &["node", "leave", &gone]).unwrap();
+    bed.cluster.start(&gone).unwrap();
+    let wait_for_warning = |bed: &TestBed, node: &str, code: &str| {
+        wait_for(&format!("{node} to warn: {code}"), CONDITION_TIMEOUT, || {
+            let warnings = bed.cluster.status(node).map_err(|e| e.to_string())?.warnings;
+            let join = format!("komainu node join {id} {gone} {address} --role balancer");
+            let is_shown = warnings.iter().any(|w| w.code == code && w.text.contains(&join));
+            if is_shown { Ok(()) } else { Err(format!("{warnings:?}")) }
+        })
+        .unwrap();
+    };
+    // A removed node's ID cannot be given to a different node.
+    let other = bed.cluster.cli("wit", &["node", "join", id, "lb9", "192.0.2.250:7800"]).unwrap();
+    assert!(other.status.code() == Some(1) && other.stderr.contains("that no node has had"), "{other:?}");
+    wait_for_warning(&bed, &gone, "node_removed");
+    wait_for_warning(&bed, "wit", "node_not_member");
+    bed.cluster.cli_expect_success("wit", &["node", "join", id, &gone, &address]).unwrap();
+    wait_for("the warnings to clear", CONDITION_TIMEOUT, || {
+        let left = [gone.as_str(), "wit"].map(|node| bed.cluster.status(node).map(|s| s.warnings));
+        let text = format!("{left:?}");
+        if text.contains("node_removed") || text.contains("node_not_member") { Err(text) } else { Ok(()) }
+    })
+    .unwrap();
+}

@@ -1,0 +1,248 @@
+//! Connections survive a failover because their flows are synchronised to the standby.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
+
+use komainu_lab::Lab;
+use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::standard::{self, ECHO_PORT};
+use komainu_lab::topology::StandardTopology;
+use komainu_lab::traffic::connection_pool::ConnectionPool;
+use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, vip, with_tolerant_checks};
+use serde_json::Value;
+
+/// Number of connections per forwarding mode.
+const CONNECTIONS_PER_MODE: usize = 1000;
+/// Interval at which each connection exchanges data.
+const EXCHANGE_INTERVAL: Duration = Duration::from_secs(4);
+/// Time limit for opening all connections on a busy machine.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time limit for a connection to respond after a failover. It is long because TCP retransmits at
+/// growing intervals.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The metrics address for tests that enable the metrics endpoint.
+pub const METRICS_ADDRESS: &str = "127.0.0.1:7802";
+/// The metric that counts the flows that a node has received from other nodes.
+const RECEIVED_FLOWS_METRIC: &str = "komainu_flow_sync_flows_total{what=\"adopted\"}";
+/// The forwarding modes and the ports of their echo services. `dsr` cannot translate ports.
+const MODES: [(&str, u16); 3] = [("nat", 71), ("nat-transparent", 72), ("dsr", ECHO_PORT)];
+const TOPOLOGY: StandardTopology = StandardTopology {
+    service_backends: 4,
+    inside_backends: 3,
+    has_remote_client: false,
+    balancers: 2,
+    has_witness: true,
+};
+
+/// Returns a TCP echo service per mode, with all of the lab's backends or all but the last.
+fn document(lab: &Lab, all: bool) -> Document {
+    let mut document = Document::default().with_group(standard::web_group(lab));
+    for (mode, port) in MODES {
+        let mut service = standard::standard_service(lab, mode, vip(0), port, "tcp", mode, ECHO_PORT);
+        if !all {
+            service.backends.pop();
+        }
+        document = document.with_service(with_tolerant_checks(service));
+    }
+    document
+}
+
+fn open_connections(bed: &TestBed) -> Vec<(&'static str, ConnectionPool)> {
+    let open = |(mode, port): (&'static str, u16)| {
+        let at: SocketAddr = (vip(0), port).into();
+        (mode, ConnectionPool::start(bed.client(), at, CONNECTIONS_PER_MODE, EXCHANGE_INTERVAL).unwrap())
+    };
+    let pools: Vec<_> = MODES.into_iter().map(open).collect();
+    for (mode, pool) in &pools {
+        pool.fill(OPEN_TIMEOUT).unwrap_or_else(|e| panic!("{mode}: {e}"));
+    }
+    pools
+}
+
+/// Waits until the standby has all of the owner's flows.
+pub fn wait_for_flow_sync(bed: &TestBed, owner: &str) {
+    wait_for("the standby to have all flows", CONDITION_TIMEOUT, || {
+        let status: Value = bed.cluster.cli_json(owner, &["status"]).map_err(|e| e.to_string())?;
+        let group = status["groups"].as_array().unwrap().iter().find(|g| g["name"] == GROUP_NAME).unwrap();
+        let warnings = status["warnings"].as_array().map_or(&[][..], Vec::as_slice);
+        let warns = warnings.iter().any(|w| w["code"] == "standby_not_synchronised");
+        // The standby's reported lag is also 0 if the query for the owner's counters timed out.
+        let is_known = group["standby_caught_up"].as_bool() == Some(true);
+        if is_known && group["standby_lag_flows"] == 0 && !warns {
+            Ok(())
+        } else {
+            Err(format!("{group}, {warnings:?}"))
+        }
+    })
+    .unwrap();
+}
+
+/// Creates a test bed whose balancers have a metrics endpoint, but starts no node.
+fn stopped_bed_with_metrics() -> TestBed {
+    let bed = TestBed::new_stopped(MachineUsage::Shared, TOPOLOGY);
+    for node in ["lb1", "lb2"] {
+        bed.cluster
+            .append_node_config(node, &format!("[metrics]\nlisten = \"{METRICS_ADDRESS}\"\n"))
+            .unwrap();
+    }
+    bed
+}
+
+fn assert_connections_alive(pools: &[(&str, ConnectionPool)], when: &str) {
+    for (mode, pool) in pools {
+        let liveness = pool.check_liveness(RESPONSE_TIMEOUT);
+        println!("{mode}, {when}: {} of {CONNECTIONS_PER_MODE} alive", liveness.alive);
+        assert_eq!(
+            (liveness.alive, liveness.broken),
+            (CONNECTIONS_PER_MODE, 0),
+            "{mode}, {when}: {liveness:?}"
+        );
+    }
+}
+
+/// The backends never change here, so only connections in mode `nat` are in the flow table.
+fn thousand_connections_per_mode_survive_a_failover() {
+    let mut bed = TestBed::start(MachineUsage::Shared, TOPOLOGY, |lab| document(lab, true));
+    let pools = open_connections(&bed);
+    assert_connections_alive(&pools, "before the failover");
+    let owner = bed.wait_for_owner();
+    wait_for_flow_sync(&bed, &owner);
+    bed.cluster.sigkill(&owner);
+    let after = bed.wait_for_owner_other_than(&owner);
+    assert_connections_alive(&pools, "after the first failover");
+    // Fail over in the other direction, using the flows that the new owner received from the old
+    // one.
+    bed.cluster.start(&owner).unwrap();
+    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    wait_for_flow_sync(&bed, &after);
+    bed.cluster.sigkill(&after);
+    bed.wait_for_owner_other_than(&after);
+    assert_connections_alive(&pools, "after the second failover");
+}
+
+/// The failover happens while the services have both an old and a new Maglev table. Older flows are
+/// on the drained backend, and only the flow table records the backend of newer flows.
+fn connections_survive_a_failover_right_after_a_backend_change() {
+    let mut bed = TestBed::start(MachineUsage::Shared, TOPOLOGY, |lab| document(lab, false));
+    let pools = open_connections(&bed);
+    let owner = bed.wait_for_owner();
+    let whole = document(&bed.cluster.lab, true);
+    bed.cluster.apply(&owner, &whole).unwrap();
+    bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
+    for (mode, _) in MODES {
+        let first = if mode == "nat-transparent" { "bi1" } else { "be1" };
+        bed.cluster.cli_expect_success(&owner, &["backend", "drain", &format!("{mode}/{first}")]).unwrap();
+    }
+    for (mode, pool) in &pools {
+        pool.close_half();
+        pool.fill(OPEN_TIMEOUT).unwrap_or_else(|e| panic!("{mode}: {e}"));
+    }
+    assert_connections_alive(&pools, "before the failover");
+    wait_for_flow_sync(&bed, &owner);
+    bed.cluster.sigkill(&owner);
+    bed.wait_for_owner_other_than(&owner);
+    assert_connections_alive(&pools, "after the failover");
+}
+
+komainu_tests::system_on_every_lane!(
+    thousand_connections_per_mode_survive_a_failover,
+    connections_survive_a_failover_right_after_a_backend_change,
+);
+
+/// Status reports the flows that a dead standby is missing. A dead standby does not delay
+/// forwarding.
+#[test]
+fn dead_standby_is_reported_as_lagging_and_catches_up_after_a_restart() {
+    let mut bed = stopped_bed_with_metrics();
+    bed.form_cluster(|lab| document(lab, true));
+    let pool = ConnectionPool::start(bed.client(), (vip(0), 71).into(), 200, EXCHANGE_INTERVAL).unwrap();
+    pool.fill(OPEN_TIMEOUT).unwrap();
+    let owner = bed.wait_for_owner();
+    wait_for_flow_sync(&bed, &owner);
+    let standby = bed.other_balancer(&owner);
+    bed.cluster.sigkill(&standby);
+    bed.cluster
+        .wait_for_status(&owner, "the dead standby's lag to be reported", CONDITION_TIMEOUT, |s| {
+            s.group(GROUP_NAME).is_some_and(|g| g.standby_lag_flows >= 200)
+        })
+        .unwrap();
+    bed.cluster.start(&standby).unwrap();
+    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    // Until the restarted standby has completed its handshake, the owner reports the flow
+    // synchronisation progress of the standby's previous process.
+    wait_for("the restarted standby to receive the flows", CONDITION_TIMEOUT, || {
+        match metric_value(&bed, &standby, RECEIVED_FLOWS_METRIC) {
+            200.. => Ok(()),
+            flows => Err(format!("it has {flows} flows")),
+        }
+    })
+    .unwrap();
+    wait_for_flow_sync(&bed, &owner);
+    bed.cluster.sigkill(&owner);
+    assert_eq!(bed.wait_for_owner_other_than(&owner), standby);
+    let liveness = pool.check_liveness(RESPONSE_TIMEOUT);
+    assert_eq!((liveness.alive, liveness.broken), (200, 0), "{liveness:?}");
+}
+
+/// Returns the value of a series from a node's metrics endpoint.
+pub fn metric_value(bed: &TestBed, node: &str, series: &str) -> u64 {
+    let page = bed.host(node).run(|| {
+        let mut stream = TcpStream::connect(METRICS_ADDRESS).unwrap();
+        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
+        let mut page = String::new();
+        stream.read_to_string(&mut page).unwrap();
+        page
+    });
+    let line =
+        page.lines().find(|l| l.starts_with(series)).unwrap_or_else(|| panic!("expected {series} in {page}"));
+    line.rsplit(' ').next().unwrap().parse().unwrap()
+}
+
+/// Without backend changes, `dsr` and `nat-transparent` synchronise no flows. `nat` sends a few
+/// bytes per flow.
+#[test]
+fn only_flows_that_hashing_cannot_reproduce_are_synchronised() {
+    let mut bed = stopped_bed_with_metrics();
+    let owner = bed.form_cluster(|lab| {
+        let mut document = document(lab, true);
+        // A backend whose first health check is late would count as a change of backends.
+        document.services_mut().iter_mut().for_each(|s| s.health_toml = "type = \"none\"\n".to_owned());
+        document
+    });
+    wait_for_flow_sync(&bed, &owner);
+    let standby = bed.other_balancer(&owner);
+    // The byte count includes the UDP and IPv4 headers.
+    let sent = |bed: &TestBed| -> u64 {
+        let of = |node: &str, what: &str| {
+            metric_value(bed, node, &format!("komainu_flow_sync_{what}_total{{what=\"sent\"}}"))
+        };
+        ["lb1", "lb2"].iter().map(|node| of(node, "bytes") + 28 * of(node, "datagrams")).sum()
+    };
+    let adopted = |bed: &TestBed| metric_value(bed, &standby, RECEIVED_FLOWS_METRIC);
+    // Measure `nat` last. The closing of its connections is synchronised too, and would be counted
+    // for the next mode.
+    for (mode, port) in MODES.into_iter().rev() {
+        let (bytes, flows) = (sent(&bed), adopted(&bed));
+        let pool = ConnectionPool::start(
+            bed.client(),
+            (vip(0), port).into(),
+            CONNECTIONS_PER_MODE,
+            EXCHANGE_INTERVAL,
+        )
+        .unwrap();
+        let began = std::time::Instant::now();
+        pool.fill(OPEN_TIMEOUT).unwrap();
+        let took = began.elapsed();
+        wait_for_flow_sync(&bed, &owner);
+        let (bytes, flows) = (sent(&bed) - bytes, adopted(&bed) - flows);
+        println!(
+            "{mode}: {bytes} bytes for {CONNECTIONS_PER_MODE} connections opened within {took:?}, {flows} flows sent"
+        );
+        // A few flows may be sent twice, if the client closed a connection while it was being
+        // opened.
+        let expected =
+            if mode == "nat" { CONNECTIONS_PER_MODE as u64..2 * CONNECTIONS_PER_MODE as u64 } else { 0..1 };
+        assert!(expected.contains(&flows), "{mode}: {flows}");
+    }
+}

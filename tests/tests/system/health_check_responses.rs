@@ -1,0 +1,391 @@
+//! Health checks that inspect responses: custom requests and expectations, non-conforming but
+//! healthy servers, and greeting banners.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, mpsc};
+use std::time::{Duration, Instant};
+
+use komainu_lab::Host;
+use komainu_lab::cluster::document::Service;
+use komainu_lab::cluster::{CONDITION_TIMEOUT, Status};
+use komainu_lab::topology::SERVICE_SEGMENT;
+use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, toml_with_extra_service, vip, web_document};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use rustls::{ServerConfig, ServerConnection, StreamOwned};
+
+const PORT: u16 = 9000;
+const HEALTH_CHECK: &str = r#"type = "http"
+method = "POST"
+path = "/rpc"
+headers = ["X-Token: secret", "Content-Type: application/json"]
+body = '{"method":"health"}'
+expect_body_regex = '"state":\s*"(ok|degraded)"'
+interval_ms = 400
+timeout_ms = 400
+rise = 1
+fall = 2
+"#;
+
+/// A request that a [`RecordingWebServer`] has recorded.
+#[derive(Debug)]
+struct RecordedRequest {
+    head: Vec<String>,
+    body: String,
+}
+
+/// A TCP server that handles one connection at a time on its own thread, until it is dropped.
+struct TcpServer(Arc<AtomicBool>);
+
+impl TcpServer {
+    fn start(host: &Host, at: SocketAddr, serve: impl Fn(TcpStream) + Send + 'static) -> TcpServer {
+        let listener = host.run(|| TcpListener::bind(at).unwrap());
+        listener.set_nonblocking(true).unwrap();
+        let ended = Arc::new(AtomicBool::new(false));
+        let server = TcpServer(ended.clone());
+        std::thread::spawn(move || {
+            while !ended.load(Ordering::Relaxed) {
+                match listener.accept() {
+                    Ok((stream, _)) => {
+                        stream.set_nonblocking(false).unwrap();
+                        stream.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
+                        serve(stream);
+                    }
+                    Err(_) => std::thread::sleep(Duration::from_millis(1)),
+                }
+            }
+        });
+        server
+    }
+}
+
+impl Drop for TcpServer {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// A web server that always responds with status 200 and a body set by the test. It records the
+/// requests.
+struct RecordingWebServer {
+    body: Arc<Mutex<String>>,
+    requests: Arc<Mutex<Vec<RecordedRequest>>>,
+    _server: TcpServer,
+}
+
+impl RecordingWebServer {
+    fn start(host: &Host, at: SocketAddr, body: &str) -> RecordingWebServer {
+        let (body, requests) = (Arc::new(Mutex::new(body.to_owned())), Arc::new(Mutex::new(Vec::new())));
+        let (shown, kept) = (body.clone(), requests.clone());
+        let server = TcpServer::start(host, at, move |stream| {
+            let body = shown.lock().unwrap().clone();
+            // A client that disconnects early is not an error.
+            if let Ok(request) = respond(stream, &body) {
+                kept.lock().unwrap().push(request);
+            }
+        });
+        RecordingWebServer { body, requests, _server: server }
+    }
+
+    fn set_body(&self, body: &str) {
+        body.clone_into(&mut self.body.lock().unwrap());
+    }
+
+    fn take_requests(&self) -> Vec<RecordedRequest> {
+        std::mem::take(&mut *self.requests.lock().unwrap())
+    }
+}
+
+/// Reads the request line and the headers.
+fn read_head(reader: &mut impl BufRead) -> std::io::Result<Vec<String>> {
+    let mut head = Vec::new();
+    loop {
+        let mut line = String::new();
+        reader.read_line(&mut line)?;
+        match line.trim_end() {
+            "" => return Ok(head),
+            line => head.push(line.to_owned()),
+        }
+    }
+}
+
+fn respond(stream: TcpStream, body: &str) -> std::io::Result<RecordedRequest> {
+    let mut reader = BufReader::new(&stream);
+    let mut request = RecordedRequest { head: read_head(&mut reader)?, body: String::new() };
+    let length =
+        request.head.iter().find_map(|l| l.strip_prefix("Content-Length: ")?.parse().ok()).unwrap_or(0);
+    let mut sent = vec![0; length];
+    reader.read_exact(&mut sent)?;
+    request.body = String::from_utf8_lossy(&sent).into_owned();
+    write!(
+        &stream,
+        "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n{:x}\r\n{body}\r\n0\r\n\r\n",
+        body.len()
+    )?;
+    Ok(request)
+}
+
+/// Waits until the health check reason of `backend` in the service `extra` contains `words`. Each
+/// node shows the result of its own latest check, which may lag behind the cluster's health state.
+fn wait_for_reason(bed: &TestBed, backend: &str, words: &str) {
+    let shows = |s: &Status| s.backend("extra", backend).is_some_and(|b| b.reason.contains(words));
+    bed.cluster
+        .wait_for_status(
+            "lb1",
+            &format!("the reason of {backend} to contain {words}"),
+            CONDITION_TIMEOUT,
+            shows,
+        )
+        .unwrap();
+}
+
+/// Neither backend replies to the UDP probe. The backend whose host is offline must be marked down,
+/// and the other must stay up.
+#[test]
+fn udp_check_marks_an_offline_host_down_and_a_silent_backend_up() {
+    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let backends = ["be1", "be2"].map(|name| {
+        let host = bed.host(name);
+        let at = SocketAddr::new(host.ipv4_address(SERVICE_SEGMENT), PORT);
+        (name, at, host.run(|| UdpSocket::bind(at)).unwrap())
+    });
+    let ignores_pings = |host: &Host| {
+        host.run(|| std::fs::write("/proc/sys/net/ipv4/icmp_echo_ignore_all", "1")).unwrap();
+    };
+    ignores_pings(bed.host("be1"));
+    // Without a `health` table, the check uses the service's protocol.
+    let document = toml_with_extra_service(&bed.cluster.lab, |service| {
+        service.protocol = "udp";
+        service.health_toml = String::new();
+        service.backends = backends.iter().map(|(name, at, _)| ((*name).to_owned(), *at)).collect();
+    });
+    let document = document.replace("[service.health]\n\n", "");
+    bed.cluster.try_apply("lb1", &document).unwrap().require_success("apply").unwrap();
+    for name in ["be1", "be2"] {
+        bed.cluster.wait_for_backend_health("extra", name, "up", CONDITION_TIMEOUT).unwrap();
+    }
+    let interface = bed.host("be2").interface_on(SERVICE_SEGMENT).name.clone();
+    let down = || Command::new("ip").args(["link", "set", &interface, "down"]).status().unwrap();
+    assert!(bed.host("be2").run(down).success());
+    bed.cluster.wait_for_backend_health("extra", "be2", "down", CONDITION_TIMEOUT).unwrap();
+    wait_for_reason(&bed, "be2", "neither ping nor ARP");
+    wait_for_reason(&bed, "be1", "not refused");
+}
+
+/// Two services share a backend. One health check request serves both, and the response body
+/// decides the health state in both.
+#[test]
+fn http_check_is_shared_between_services_and_matches_the_response_body() {
+    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let host = bed.host("be1");
+    let server = SocketAddr::new(host.ipv4_address(SERVICE_SEGMENT), PORT);
+    let page = RecordingWebServer::start(host, server, r#"{"state": "ok"}"#);
+    let service = |name: &str, port: u16| Service {
+        name: name.to_owned(),
+        group: GROUP_NAME.to_owned(),
+        address: (vip(0), port).into(),
+        last_port: None,
+        protocol: "tcp",
+        mode: "nat",
+        extra_toml: String::new(),
+        health_toml: HEALTH_CHECK.to_owned(),
+        backends: vec![("rpc".to_owned(), server)],
+    };
+    let document =
+        web_document(&bed.cluster.lab).with_service(service("one", 9001)).with_service(service("two", 9002));
+    bed.cluster.apply("lb1", &document).unwrap();
+    let both = |health: &str| {
+        for name in ["one", "two"] {
+            bed.cluster.wait_for_backend_health(name, "rpc", health, CONDITION_TIMEOUT).unwrap();
+        }
+    };
+    both("up");
+    let began = Instant::now();
+    let request = page.take_requests().pop().unwrap();
+    assert_eq!(request.head[0], "POST /rpc HTTP/1.1");
+    assert!(request.head.contains(&"X-Token: secret".to_owned()), "{request:?}");
+    assert_eq!(request.body, r#"{"method":"health"}"#);
+
+    // Each of the two balancers checks 2.5 times per second. Separate checks per service would make
+    // 40 requests in 4 s.
+    std::thread::sleep(Duration::from_secs(4));
+    let requests = page.take_requests().len();
+    let elapsed = began.elapsed();
+    assert!(
+        requests >= 8 && requests as f64 <= 6.5 * elapsed.as_secs_f64(),
+        "{requests} requests in {elapsed:?}"
+    );
+
+    page.set_body(r#"{"state": "lost"}"#);
+    both("down");
+    // A backend that stays down shows the latest reason, not the first.
+    page.set_body(r#"{"state": "broken"}"#);
+    let newest = |s: &Status| {
+        let reason = &s.backend("two", "rpc").unwrap().reason;
+        reason.contains("does not match") && reason.contains("broken")
+    };
+    bed.cluster.wait_for_status("lb1", "the latest failure reason", CONDITION_TIMEOUT, newest).unwrap();
+    page.set_body(r#"{"state": "degraded"}"#);
+    both("up");
+
+    // `export` returns the health check as it was applied.
+    let exported = bed.cluster.cli_expect_success("lb2", &["export"]).unwrap().stdout;
+    for line in HEALTH_CHECK.lines().filter(|l| l.starts_with("method") || l.starts_with("body")) {
+        assert!(exported.contains(line), "{line} is not in {exported}");
+    }
+}
+
+/// Responses that browsers accept but HTTP libraries reject.
+const NONCONFORMING_RESPONSES: [&[u8]; 6] = [
+    b"ICY 200 OK\r\nicy-name: radio\r\n\r\n\xff\xfb",
+    b"HTTP/1.0 200\nno colon\n\nbare line feeds",
+    b"\xef\xbb\xbfHTTP/1.1 200 OK\r\n\r\nbehind a byte-order mark",
+    b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\ncontent-length: 6\r\n\r\nhello",
+    b"HTTP/1.1 100 Continue\r\n\r\nHTTP/0.9 200 OK\n\n",
+    b"<html>no head at all</html>",
+];
+
+/// For each server: its greeting banner, the command with which the health check ends the session,
+/// and the expected health state.
+const GREETING_CASES: [(&str, &str, &str); 4] = [
+    ("220-mx.example\r\n220 ESMTP\r\n", "QUIT\r\n", "up"),
+    ("* OK IMAP4rev1 ready\r\n", "1 LOGOUT\r\n", "up"),
+    ("SSH-2.0-OpenSSH_9.2\r\n", "", "up"),
+    ("421 4.3.2 Too many connections\r\n", "", "down"),
+];
+
+#[test]
+fn checks_accept_nonconforming_http_responses_and_interpret_greetings() {
+    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let host = bed.host("be1");
+    let server =
+        |i: usize| (format!("odd{i}"), SocketAddr::new(host.ipv4_address(SERVICE_SEGMENT), PORT + i as u16));
+    let servers: Vec<(String, SocketAddr)> = (0..NONCONFORMING_RESPONSES.len()).map(server).collect();
+    let running = servers.iter().zip(NONCONFORMING_RESPONSES).map(|((_, at), response)| {
+        TcpServer::start(host, *at, move |mut stream| {
+            let _ = read_head(&mut BufReader::new(&stream));
+            let _ = stream.write_all(response);
+        })
+    });
+    let _running: Vec<TcpServer> = running.collect();
+    let document = toml_with_extra_service(&bed.cluster.lab, |service| {
+        service.health_toml = "type = \"http\"\ninterval_ms = 400\ntimeout_ms = 400\n".to_owned();
+        service.backends = servers.clone();
+    });
+    bed.cluster.try_apply("lb1", &document).unwrap().require_success("apply").unwrap();
+    for (name, _) in &servers {
+        bed.cluster.wait_for_backend_health("extra", name, "up", CONDITION_TIMEOUT).unwrap();
+    }
+
+    let servers: Vec<(String, SocketAddr)> = (10..10 + GREETING_CASES.len()).map(server).collect();
+    let greeting = servers.iter().zip(GREETING_CASES).map(|((_, at), (greeting, ..))| {
+        let (goodbye_channel, goodbyes) = mpsc::channel();
+        let server = TcpServer::start(host, *at, move |mut stream| {
+            let mut goodbye = String::new();
+            let _ = stream.write_all(greeting.as_bytes());
+            let _ = BufReader::new(&stream).read_line(&mut goodbye);
+            let _ = goodbye_channel.send(goodbye);
+        });
+        (server, goodbyes)
+    });
+    let greeting: Vec<(TcpServer, mpsc::Receiver<String>)> = greeting.collect();
+    let document = toml_with_extra_service(&bed.cluster.lab, |service| {
+        // A health check that times out sends no QUIT or LOGOUT command, so the timeout must
+        // outlast a stall of the test machine.
+        service.health_toml =
+            "type = \"greeting\"\ninterval_ms = 2000\ntimeout_ms = 2000\nfall = 1\n".to_owned();
+        service.backends = servers.clone();
+    });
+    bed.cluster.try_apply("lb1", &document).unwrap().require_success("apply").unwrap();
+    for (((name, _), (greeting, goodbye, health)), (_, goodbye_channel)) in
+        servers.iter().zip(GREETING_CASES).zip(&greeting)
+    {
+        bed.cluster.wait_for_backend_health("extra", name, health, CONDITION_TIMEOUT).unwrap();
+        let last = greeting.lines().last().unwrap();
+        wait_for_reason(&bed, name, &format!("greeted with \"{last}"));
+        assert_eq!(goodbye_channel.recv_timeout(CONDITION_TIMEOUT).unwrap(), goodbye, "{greeting}");
+    }
+}
+
+/// An expired X.509 version 1 certificate with a SHA-1 signature, as found on old appliances.
+const OLD_CERTIFICATE: &[u8] = include_bytes!("../../../node/health/src/probe/testdata/old.pem");
+const OLD_KEY: &[u8] = include_bytes!("../../../node/health/src/probe/testdata/old.key");
+
+/// Presents a certificate without parsing it.
+#[derive(Debug)]
+struct UnparsedCertificate(Arc<CertifiedKey>);
+
+impl ResolvesServerCert for UnparsedCertificate {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(self.0.clone())
+    }
+}
+
+#[test]
+fn backend_with_a_legacy_certificate_is_up_unless_tls_verify_is_set() {
+    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let key = PrivateKeyDer::from_pem_slice(OLD_KEY).unwrap();
+    let key = provider.key_provider.load_private_key(key).unwrap();
+    let chain = CertificateDer::pem_slice_iter(OLD_CERTIFICATE).collect::<Result<_, _>>().unwrap();
+    let config = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(UnparsedCertificate(Arc::new(CertifiedKey::new(chain, key)))));
+    let (config, host) = (Arc::new(config), bed.host("be1"));
+    let at = SocketAddr::new(host.ipv4_address(SERVICE_SEGMENT), PORT);
+    let _server = TcpServer::start(host, at, move |stream| {
+        let connection = ServerConnection::new(config.clone()).unwrap();
+        let mut reader = BufReader::new(StreamOwned::new(connection, stream));
+        // A client that rejects the certificate closes the connection.
+        if read_head(&mut reader).is_ok_and(|head| !head.is_empty()) {
+            let stream = reader.get_mut();
+            let _ = stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n");
+            stream.conn.send_close_notify();
+            let _ = stream.flush();
+        }
+    });
+    let document = |verify: bool| {
+        toml_with_extra_service(&bed.cluster.lab, |service| {
+            service.health_toml =
+                format!("type = \"https\"\ntls_verify = {verify}\ninterval_ms = 500\ntimeout_ms = 500\n");
+            service.backends = vec![("old".to_owned(), at)];
+        })
+    };
+    for (verify, health) in [(false, "up"), (true, "down")] {
+        bed.cluster.try_apply("lb1", &document(verify)).unwrap().require_success("apply").unwrap();
+        bed.cluster.wait_for_backend_health("extra", "old", health, CONDITION_TIMEOUT).unwrap();
+    }
+}
+
+#[test]
+fn invalid_health_check_is_rejected_with_the_reason() {
+    let bed = TestBed::start_web_cluster(MachineUsage::Shared);
+    for (check, words) in [
+        ("type = \"http\"\nexpect_body_regex = \"(ok\"\n", ["expect_body_regex", "unclosed group"]),
+        ("expect_body = \"ok\"\n", ["expect_body", "sends no HTTP request"]),
+        ("type = \"http\"\nheaders = [\"Host: x\"]\n", ["headers[0]", "use the key host"]),
+        ("type = \"http\"\nmethod = \"HEAD\"\nexpect_body = \"ok\"\n", ["method", "has no body"]),
+    ] {
+        let document =
+            toml_with_extra_service(&bed.cluster.lab, |service| service.health_toml = check.to_owned());
+        for dry_run in [false, true] {
+            let file = bed.cluster.lab.dir().join("refused.toml");
+            std::fs::write(&file, &document).unwrap();
+            let mut args = vec!["apply", "-f", file.to_str().unwrap()];
+            args.extend(dry_run.then_some("--dry-run"));
+            let refused = bed.cluster.cli("lb1", &args).unwrap();
+            assert!(!refused.status.success(), "{refused:?}");
+            for word in words {
+                assert!(refused.stderr.contains(word), "{word} is not in {}", refused.stderr);
+            }
+        }
+    }
+    assert!(bed.cluster.status("lb1").unwrap().backend("extra", "be1").is_none());
+}
