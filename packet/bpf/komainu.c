@@ -41,8 +41,8 @@
  * either XDP or tc. */
 #define NO_VERDICT 0
 
-/* Passes a frame to both the engine and the host's stack. It is for an address with local delivery,
- * and only the engine can tell whether it belongs to a service. */
+/* Passes a frame to both the engine and the host's stack. Only the engine can tell whether it
+ * belongs to a service, and otherwise the host must receive or route it. */
 INLINE int punt_and_pass(context *ctx, struct shared *c, u32 in, u32 why)
 {
     punt(in, why);
@@ -96,7 +96,7 @@ static __attribute__((noinline)) int handle_unusual(context *ctx, u32 in, u32 v6
         /* This may be an ICMP error about a nat-transparent flow. Any router on the path can send
          * one, so the source address does not identify the flow. */
         if (to_us && c->flags & (v6 ? CONFIG_TRANSPARENT_V6 : CONFIG_TRANSPARENT_V4) && is_remote_unicast(c, v6, p.dst))
-            return punt(in, PUNT_ICMP);
+            return punt_and_pass(ctx, c, in, PUNT_ICMP);
         return VERDICT_PASS;
     default:
         if (!owned &&
