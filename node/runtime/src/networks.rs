@@ -47,6 +47,11 @@ impl LocalSubnets {
         own
     }
 
+    /// Returns whether an interface of the data path has a subnet that contains `address`.
+    pub fn contains(&self, address: IpAddr) -> bool {
+        self.all_subnets.iter().any(|(own, len)| same_prefix(*own, address, *len))
+    }
+
     /// Returns whether `vip` is known to be outside the subnets of all interfaces of the data path.
     pub fn is_outside(&self, vip: IpAddr) -> bool {
         self.subnets_if_vip_is_outside(vip).is_some()

@@ -657,7 +657,7 @@ pub enum NodeCommand {
         yes: bool,
     },
     /// Move groups and new connections away from a balancer, as long as another one is available.
-    /// Open connections continue
+    /// Open connections continue, except those to programs on a floating IP
     Drain {
         /// Name of the node
         #[arg(value_name = "NODE", value_parser = parse_node_name, add = completion::completion_candidates(NameKind::Nodes))]

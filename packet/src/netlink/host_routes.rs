@@ -82,6 +82,14 @@ impl HostRoutes {
         self.set_link_af_spec(index, AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(conf)]))
     }
 
+    /// Brings the device up.
+    ///
+    /// # Errors
+    /// The kernel rejects the request.
+    pub fn set_device_up(&mut self) -> io::Result<()> {
+        self.socket.set_link_up(self.ifindex)
+    }
+
     fn add_device_address(&mut self) -> io::Result<()> {
         let mut message = AddressMessage::default();
         let header = &mut message.header;

@@ -8,7 +8,6 @@ use std::io;
 use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REQUEST};
-use netlink_packet_route::link::{LinkFlags, LinkMessage};
 use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
@@ -61,10 +60,7 @@ impl VipRouteTable {
     /// # Errors
     /// The kernel rejects the request.
     pub fn set_device_up(&mut self, device: u32) -> io::Result<()> {
-        let mut link = LinkMessage::default();
-        link.header.index = device;
-        (link.header.flags, link.header.change_mask) = (LinkFlags::Up, LinkFlags::Up);
-        self.socket.request(RouteNetlinkMessage::SetLink(link), NLM_F_REQUEST | NLM_F_ACK)
+        self.socket.set_link_up(device)
     }
 
     /// Removes the route to `address`.

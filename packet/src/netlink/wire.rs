@@ -113,6 +113,14 @@ pub struct RequestSocket {
 }
 
 impl RequestSocket {
+    /// Brings an interface up.
+    pub(super) fn set_link_up(&mut self, device: u32) -> io::Result<()> {
+        let mut link = LinkMessage::default();
+        link.header.index = device;
+        (link.header.flags, link.header.change_mask) = (LinkFlags::Up, LinkFlags::Up);
+        self.request(RouteNetlinkMessage::SetLink(link), NLM_F_REQUEST | NLM_F_ACK)
+    }
+
     /// Opens the socket.
     ///
     /// # Errors

@@ -62,6 +62,11 @@ catalogue! {
             => "preempt_delay_ms has no effect without preempt",
             "add preempt = true, or remove preempt_delay_ms";
 
+        /// A group has tracked checks, but neither a service nor local delivery.
+        TrackWithoutLocalDelivery "track_without_local_delivery" Warning [group] { group: String }
+            => "the group has no service and no local delivery, so its VIPs refuse all connections",
+            "add local = true to deliver the VIPs to the tracked program";
+
         /// `expected_backends` exceeds the number of backends.
         ExpectedBackendsTooHigh "expected_backends_too_high" Warning [service]
             { service: String, expected: u64, backends: u64 }

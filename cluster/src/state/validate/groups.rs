@@ -49,6 +49,11 @@ impl Validator<'_> {
                 let action = "add announce = \"route\", or remove withdraw_when_down";
                 self.reject(&format!("{path}.withdraw_when_down"), true, reason, action);
             }
+            let has_service = || self.document.services.iter().any(|service| service.group == group.name);
+            if !group.track.is_empty() && !group.delivers_locally() && !has_service() {
+                let data = ChangeWarning::TrackWithoutLocalDelivery { group: group.name.clone() };
+                self.warn(format!("{path}.local"), false, data);
+            }
             if let Some(delay) = group.preempt_delay_ms.filter(|_| !group.preempt) {
                 let data = ChangeWarning::PreemptDelayUnused { group: group.name.clone() };
                 self.warn(format!("{path}.preempt_delay_ms"), delay, data);

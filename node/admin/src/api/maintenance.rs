@@ -7,6 +7,9 @@ use komainu_proto::domain::Role;
 
 /// The codes of the warnings that a balancer raises when no other balancer is available.
 const NO_PARTNER_WARNING_CODES: [&str; 2] = ["no_standby", "standalone_mode"];
+/// The codes of warnings that a drain never explains. A loss hook runs because of the drain, and
+/// must succeed.
+const UNRELATED_WARNING_CODES: [&str; 2] = ["hook_failed", "hooks_unavailable"];
 
 /// The balancers that are under maintenance, which means that they are drained and own no group.
 #[derive(Debug)]
@@ -43,6 +46,9 @@ impl<'v> Maintenance<'v> {
     }
 
     fn explains_warning(&self, warning: &Warning) -> bool {
+        if UNRELATED_WARNING_CODES.contains(&warning.code.as_str()) {
+            return false;
+        }
         let is_drained = |node: &String| self.drained_balancers.contains(&node.as_str());
         let named = warning.details.iter().find(|detail| detail.name == "node").and_then(|d| d.text.as_ref());
         let is_alone = self.in_service_count == 1 && !self.drained_balancers.is_empty();

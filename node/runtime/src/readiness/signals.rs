@@ -66,7 +66,9 @@ impl ReadinessSources {
                 [true, false].into_iter().filter_map(|ipv4| self.measure_route(view, group, &services, ipv4)),
             );
         } else if !self.address_moves.is_routed() {
-            let is_local_vip_outside = group.config.vips.iter().any(|vip| subnets.is_outside(*vip));
+            // The kernel needs a subnet on an interface to route the replies of local programs.
+            let mut local_vips = group.config.vips.iter().chain(&group.config.inside_vips);
+            let is_local_vip_outside = local_vips.any(|vip| !subnets.contains(*vip));
             let outside = count_affected_services(&services, |s| subnets.is_outside(s.config.vip))
                 + if is_local_vip_outside { local_programs } else { 0 };
             measurements.push(Measurement::failing(ReadinessSignal::Network, outside));
@@ -91,6 +93,10 @@ impl ReadinessSources {
 
     fn measure_proxy(&self, view: &ClusterView, services: &[&ServiceState]) -> Option<Measurement> {
         let proxied = count_affected_services(services, |s| s.config.mode.is_proxied());
+        // Clients reach the proxy through the TUN device.
+        if proxied > 0 && self.data_path.data_path().local_traffic_error().is_some() {
+            return Some(Measurement::failing(ReadinessSignal::Proxy, proxied));
+        }
         let is_running = view.state.proxies.contains(&view.node.id);
         if proxied == 0 || is_running {
             return None;

@@ -470,14 +470,13 @@ impl PacketDataPath for AfPacketDataPath {
     }
 
     fn local_traffic_error(&self) -> Option<String> {
-        self.local_routes.as_ref().err().cloned()
+        self.local_routes.as_ref().map_or_else(|reason| Some(reason.clone()), LocalRoutes::device_error)
     }
 
     fn local_delivery_failure(&self) -> Option<String> {
-        match &self.local_routes {
-            Ok(host) => host.local_addresses().failure(),
-            Err(reason) => self.needs_local_delivery.load(Ordering::Relaxed).then(|| reason.clone()),
-        }
+        let device_error =
+            self.local_traffic_error().filter(|_| self.needs_local_delivery.load(Ordering::Relaxed));
+        device_error.or_else(|| self.local_routes.as_ref().ok()?.local_addresses().failure())
     }
 
     fn lease_map_fd(&self) -> Option<&OwnedFd> {

@@ -521,6 +521,11 @@ impl EngineThread {
         while taken < MAX_BATCH_FRAMES {
             match self.host_port.as_mut().map(|host| host.read_frame(own, &mut buffer)) {
                 Some(Ok(true)) => taken += 1,
+                // The device has been deleted. Polling it would end every sleep at once.
+                Some(Err(error)) if error.raw_os_error() == Some(libc::EBADFD) => {
+                    self.host_port = None;
+                    break;
+                }
                 Some(Err(error)) if self.last_warning_at.is_none_or(|t| now.since(t) >= WARNING_INTERVAL) => {
                     self.last_warning_at = Some(now);
                     tracing::warn!(%error, "failed to read packets of local processes from the TUN device");

@@ -46,6 +46,7 @@ struct RouteThreadShared {
     local_addresses: Arc<LocalAddresses>,
     /// Whether the forwarding plan has backends whose health checks go through tunnels.
     has_tunnelled_checks: AtomicBool,
+    is_device_deleted: AtomicBool,
     stop_requested: AtomicBool,
 }
 
@@ -59,6 +60,9 @@ struct RouteThread {
     /// The names of all interfaces of the data path.
     interfaces: Vec<String>,
     host_routes: HostRoutes,
+    tun_ifindex: u32,
+    /// Whether a netlink snapshot has shown the TUN device up.
+    has_seen_device: bool,
     /// The addresses that currently have a route.
     installed_routes: HashSet<IpAddr>,
     warning_logged: bool,
@@ -82,6 +86,7 @@ impl LocalRoutes {
             group_addresses: Mutex::default(),
             local_addresses,
             has_tunnelled_checks: AtomicBool::new(false),
+            is_device_deleted: AtomicBool::new(false),
             stop_requested: AtomicBool::new(false),
         });
         let worker = RouteThread {
@@ -91,6 +96,8 @@ impl LocalRoutes {
             service_interface: service.to_owned(),
             interfaces,
             host_routes: HostRoutes::new(device)?,
+            tun_ifindex: device,
+            has_seen_device: false,
             installed_routes: HashSet::new(),
             warning_logged: false,
         };
@@ -107,6 +114,12 @@ impl LocalRoutes {
     /// Returns the index of the TUN device that the routes point to.
     pub fn tun_ifindex(&self) -> u32 {
         self.tun_ifindex
+    }
+
+    /// Returns an error message if another program has deleted the TUN device.
+    pub fn device_error(&self) -> Option<String> {
+        let is_deleted = self.shared.is_device_deleted.load(Ordering::Relaxed);
+        is_deleted.then(|| "another program deleted the device kmhost0; restart the daemon".to_owned())
     }
 
     /// Returns the addresses with local delivery, which the thread assigns instead of routing them.
@@ -153,6 +166,7 @@ impl RouteThread {
         let _ = crate::thread::raise_thread_priority();
         let mut addresses = Arc::default();
         let mut groups = Arc::default();
+        let mut links = Arc::default();
         let mut rewrite_at = BootTime(0);
         let mut warned_about_checks = false;
         while !self.shared.stop_requested.load(Ordering::SeqCst) {
@@ -160,14 +174,17 @@ impl RouteThread {
             let snapshot = self.netlink.snapshot();
             let known =
                 Arc::clone(&self.shared.group_addresses.lock().unwrap_or_else(PoisonError::into_inner));
-            // Also rewrite the routes after an address change, because the kernel silently removes
-            // routes whose source address is gone.
+            // Also rewrite the routes after a change of addresses or interfaces, because the kernel
+            // silently removes routes whose source address or device is gone or down.
             let rewrite_all = rewrite_at <= now
+                || !Arc::ptr_eq(&links, &snapshot.links)
                 || !Arc::ptr_eq(&addresses, &snapshot.addresses)
                 || !Arc::ptr_eq(&groups, &known);
             if rewrite_all {
                 addresses = Arc::clone(&snapshot.addresses);
                 groups = Arc::clone(&known);
+                links = Arc::clone(&snapshot.links);
+                self.repair_device(&snapshot);
                 rewrite_at = now.plus(ROUTE_REWRITE_INTERVAL);
             }
             if rewrite_all
@@ -187,6 +204,24 @@ impl RouteThread {
             let _ = self.host_routes.remove(address);
         }
         self.shared.local_addresses.remove_all(&mut self.host_routes);
+    }
+
+    /// Brings the TUN device up again if another program has taken it down, and notices its
+    /// deletion.
+    fn repair_device(&mut self, snapshot: &NetworkSnapshot) {
+        match snapshot.links.iter().find(|link| link.index == self.tun_ifindex) {
+            Some(link) if link.admin_up => self.has_seen_device = true,
+            Some(link) => {
+                // The first snapshots can be older than the device's set-up.
+                if self.host_routes.set_device_up().is_ok() && self.has_seen_device {
+                    tracing::warn!(
+                        device = link.name,
+                        "another program took this device down; brought it up again"
+                    );
+                }
+            }
+            None => self.shared.is_device_deleted.store(self.has_seen_device, Ordering::Relaxed),
+        }
     }
 
     /// Routes tunnelled health checks into the TUN device, and switches strict reverse path filters
