@@ -85,5 +85,8 @@ pub(crate) fn select_source_address(addresses: &[(IpAddr, u8)], v6: bool) -> Opt
         IpAddr::V4(a) => !v6 && !a.is_link_local(),
         IpAddr::V6(a) => v6 && !a.is_unicast_link_local(),
     };
-    addresses.iter().map(|(address, _)| *address).find(usable)
+    addresses
+        .iter()
+        .map(|(address, _)| *address)
+        .find(|address| usable(address) && !crate::netlink::is_proxy_address(*address))
 }

@@ -7,7 +7,9 @@
 //! may use addresses outside the local subnets without a warning.
 
 use std::cell::LazyCell;
+use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::{Mutex, PoisonError};
 
 use komainu_cluster::state::{GroupState, State};
 use komainu_packet::engine::Port;
@@ -146,6 +148,42 @@ pub fn outside_subnet_warnings(document: &Document, own: &LocalSubnets) -> Vec<F
     group_addresses(document, &[Announce::Arp]).filter_map(warning).collect()
 }
 
+/// The traffic that addresses received while they were announced as routes. That traffic does not
+/// show that an address is reachable with `announce = "arp"`.
+#[derive(Debug, Default)]
+pub struct RoutedTraffic {
+    /// The counter of each address when its route ended, or `None` while the address is routed.
+    counts: Mutex<HashMap<IpAddr, Option<u64>>>,
+}
+
+impl RoutedTraffic {
+    /// Records which addresses are routed, and forgets the addresses that no group has.
+    fn update(&self, state: &State) {
+        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let previous = std::mem::take(&mut *counts);
+        for group in &state.groups {
+            for address in vips_and_snat_addresses(group) {
+                if group.config.announce == Announce::Route {
+                    counts.insert(address, None);
+                } else if let Some(count) = previous.get(&address) {
+                    counts.insert(address, *count);
+                }
+            }
+        }
+    }
+
+    /// Returns whether `count`, the current counter of `address`, has no traffic from after the end
+    /// of the address's route.
+    fn has_no_later_traffic(&self, address: IpAddr, count: u64) -> bool {
+        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(routed) = counts.get_mut(&address) else { return count == 0 };
+        // A counter decreases when a backend is removed.
+        let baseline = routed.map_or(count, |routed| routed.min(count));
+        *routed = Some(baseline);
+        count == baseline
+    }
+}
+
 /// Returns warnings about possibly unreachable addresses of the groups that node `me` owns. An
 /// address outside the local subnets is reported only until `counters` show traffic for it.
 /// `counters` is called only if there is such an address.
@@ -153,8 +191,10 @@ pub fn status_warnings(
     state: &State,
     me: NodeId,
     own: &LocalSubnets,
+    routed: &RoutedTraffic,
     counters: impl FnOnce() -> Vec<BackendCounters>,
 ) -> Vec<Warning> {
+    routed.update(state);
     let counters = LazyCell::new(counters);
     let mut warnings = Vec::new();
     for group in state.groups.iter().filter(|g| g.owner == Some(me)) {
@@ -180,8 +220,9 @@ pub fn status_warnings(
         }
         // The connections of local programs are not counted, so their warning would never end.
         for vip in group.config.vips.iter().filter(|_| !group.config.delivers_locally()) {
-            if let Some(known) =
-                own.subnets_if_vip_is_outside(*vip).filter(|_| sum(Some(*vip), |c| c.new_flows) == 0)
+            if let Some(known) = own
+                .subnets_if_vip_is_outside(*vip)
+                .filter(|_| routed.has_no_later_traffic(*vip, sum(Some(*vip), |c| c.new_flows)))
             {
                 warnings.push(Warning::VipOutsideNetwork {
                     vip: vip.to_string(),
@@ -192,7 +233,7 @@ pub fn status_warnings(
         }
         for snat in &group.config.snat {
             if let Some(known) = LocalSubnets::list_subnets_if_none_contains(&own.all_subnets, *snat)
-                .filter(|_| sum(None, |c| c.return_packets) == 0)
+                .filter(|_| routed.has_no_later_traffic(*snat, sum(None, |c| c.return_packets)))
             {
                 warnings.push(Warning::SnatOutsideNetwork {
                     address: snat.to_string(),

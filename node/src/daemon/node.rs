@@ -205,6 +205,7 @@ impl Node {
                 adapter: d.adapter.clone(),
                 proxy: d.proxy.clone(),
                 proxy_statistics: proxy_stats.clone(),
+                routed_traffic: Default::default(),
                 health_checker: d.health_checker.clone(),
                 tracked_checks: d.tracked_checks.clone(),
                 vip_probes: vip_probes.clone(),

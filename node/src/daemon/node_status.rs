@@ -73,6 +73,7 @@ pub(super) struct DataPathStatus {
     pub(super) health_checker: Arc<HealthChecker>,
     pub(super) tracked_checks: Arc<TrackedChecks>,
     pub(super) vip_probes: Arc<VipProbes>,
+    pub(super) routed_traffic: networks::RoutedTraffic,
     pub(super) backend_resolver: Arc<BackendResolver>,
     pub(super) address_move_tracker: Arc<AddressMoveTracker>,
     pub(super) routing_monitor: Arc<RoutingMonitor>,
@@ -151,7 +152,13 @@ impl NodeStatus {
             if !d.address_move_tracker.is_routed() {
                 let networks = networks::LocalSubnets::from_links(d.adapter.data_path().links());
                 let counters = || d.adapter.data_path().counters().backends;
-                warnings.extend(networks::status_warnings(&view.state, view.node.id, &networks, counters));
+                warnings.extend(networks::status_warnings(
+                    &view.state,
+                    view.node.id,
+                    &networks,
+                    &d.routed_traffic,
+                    counters,
+                ));
                 let claims = d.adapter.data_path().address_conflicts();
                 warnings.extend(neighbours::address_conflict_warnings(&view.state, &claims, BootTime::now()));
             }

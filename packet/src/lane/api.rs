@@ -239,7 +239,8 @@ pub struct LinkInfo {
     pub up: bool,
     /// The MAC address, if the interface has one.
     pub mac: Option<[u8; 6]>,
-    /// The interface's IP addresses with their prefix lengths.
+    /// The interface's IP addresses with their prefix lengths, without the internal addresses of
+    /// the HTTP proxy.
     pub addresses: Vec<(IpAddr, u8)>,
 }
 

@@ -126,6 +126,16 @@ fn partition_balancer_names(
     (inside, outside)
 }
 
+/// Returns whether two balancers have a common service subnet in the address family of `vip`.
+fn any_share_a_service_subnet(balancers: &[Balancer], vip: IpAddr) -> bool {
+    balancers.iter().enumerate().any(|(i, balancer)| {
+        let mut of_family = balancer.service_subnets.iter().filter(|(own, _)| own.is_ipv4() == vip.is_ipv4());
+        of_family.any(|(own, _)| {
+            balancers[..i].iter().any(|other| subnets_contain(&other.service_subnets, *own) == Some(true))
+        })
+    })
+}
+
 /// Returns all problems of a configuration. `balancers` has the subnets of some of the cluster's
 /// `balancer_count` balancers.
 fn find_problems(document: &Document, balancers: &[Balancer], balancer_count: usize) -> Vec<ConfigProblem> {
@@ -140,16 +150,42 @@ fn find_problems(document: &Document, balancers: &[Balancer], balancer_count: us
             for (j, &vip) in group.vips.iter().enumerate() {
                 let (inside, outside) =
                     partition_balancer_names(balancers, |b| subnets_contain(&b.service_subnets, vip));
+                let action = "set announce = \"route\", or put the balancers into one subnet";
                 if inside.len() == 1 && outside.len() + 1 == balancer_count {
                     let reason = format!(
                         "only {} is in this VIP's subnet, so no other balancer can announce the VIP by ARP or neighbour discovery",
                         inside[0]
                     );
-                    let action = "set announce = \"route\", or put the balancers into one subnet";
                     reject(format!("{path}.vips[{j}]"), vip, reason, action);
+                } else if outside.len() == balancer_count
+                    && !balancers.iter().any(|b| subnets_contain(&b.gateway_subnets, vip) == Some(true))
+                    && !any_share_a_service_subnet(balancers, vip)
+                {
+                    let reason = "no balancer is in this VIP's subnet and the balancers share no subnet, so ARP or neighbour discovery cannot move the VIP between them";
+                    reject(format!("{path}.vips[{j}]"), vip, reason.to_owned(), action);
                 }
             }
-        } else if document.services.iter().any(|s| s.group == group.name && s.mode == Mode::NatTransparent) {
+            continue;
+        }
+        let has_mode = |mode: Mode| document.services.iter().any(|s| s.group == group.name && s.mode == mode);
+        if has_mode(Mode::Nat) || has_mode(Mode::Tunnel) {
+            for (j, &address) in group.snat.iter().enumerate() {
+                let (inside, outside) = partition_balancer_names(balancers, |b| {
+                    subnets_contain(b.service_subnets.iter().chain(&b.gateway_subnets), address)
+                });
+                if !inside.is_empty() && !outside.is_empty() {
+                    let reason = format!(
+                        "this SNAT address is in a subnet of {}, so the backends' replies would not reach {}",
+                        inside.join(", "),
+                        outside.join(", ")
+                    );
+                    let action =
+                        "take the SNAT address from the routed prefix, outside the balancers' subnets";
+                    reject(format!("{path}.snat[{j}]"), address, reason, action);
+                }
+            }
+        }
+        if has_mode(Mode::NatTransparent) {
             for (j, &vip) in group.inside_vips.iter().enumerate() {
                 let (inside, outside) =
                     partition_balancer_names(balancers, |b| subnets_contain(&b.gateway_subnets, vip));
@@ -237,6 +273,11 @@ mod tests {
             assert_eq!(rejected_addresses(announce, mode, &shared_inside).is_empty(), announce == "route");
         }
         assert!(rejected_addresses("route", "nat", &apart).is_empty());
+        // The VIP is in no balancer's subnet.
+        for (second, is_accepted) in [("203.0.113.3", true), ("198.51.100.3", false)] {
+            let balancers = [balancer("lb1", "203.0.113.2", "10.1.0.2"), balancer("lb2", second, "10.1.0.3")];
+            assert_eq!(rejected_addresses("arp", "nat", &balancers).is_empty(), is_accepted, "{second}");
+        }
         apart[0].has_routed_fabric = true;
         assert!(rejected_addresses("arp", "nat", &apart).is_empty());
     }

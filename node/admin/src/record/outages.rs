@@ -110,6 +110,21 @@ pub fn merge_observations(mut observed: Vec<Outage>, events: &[&Event]) -> Vec<O
     observed
 }
 
+/// Returns the periods in which a service was unreachable, as start and end. `outages` is sorted by
+/// start time. The periods do not overlap.
+pub(super) fn unreachable_periods(outages: &[Outage], service: &Service) -> Vec<(u64, u64)> {
+    // A service that returns errors is reachable, and its errors are counted separately.
+    let relevant = outages.iter().filter(|o| o.code != "service_returns_errors" && o.affects(service));
+    let mut periods: Vec<(u64, u64)> = Vec::new();
+    for outage in relevant {
+        match periods.last_mut() {
+            Some((_, end)) if outage.at_ms <= *end => *end = outage.until_ms.max(*end),
+            _ => periods.push((outage.at_ms, outage.until_ms)),
+        }
+    }
+    periods
+}
+
 /// Inserts a period without an owner wherever a lease expired while the cluster had no quorum. The
 /// replicated events cannot record such periods.
 pub fn insert_ownerless_periods(owners: &mut Vec<Ownership>, outages: &[Outage]) {

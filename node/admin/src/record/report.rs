@@ -186,6 +186,7 @@ impl ReportBuilder {
         // Sort by log index instead of time, because the nodes' clocks differ.
         self.events.sort_by_key(|event| event.index);
         let client_outages = self.client_outages(state);
+        self.add_unreachable_time(state, &client_outages);
         let mut owners = self.ownership_periods(state);
         outages::insert_ownerless_periods(&mut owners, &client_outages);
         let mut outages = self.backend_outages(state);
@@ -225,6 +226,38 @@ impl ReportBuilder {
             turned_away: if self.service.is_none() { self.no_backend_drops } else { 0 },
             changes,
             gaps,
+        }
+    }
+
+    /// Raises each service's unreachable time to the duration of its outages. The time slots alone
+    /// miss short outages, and all outages during which the service was not probed.
+    fn add_unreachable_time(&mut self, state: &State, client_outages: &[Outage]) {
+        for service in &state.services {
+            let name = &service.config.name;
+            if self.service.as_ref().is_some_and(|wanted| wanted != name) {
+                continue;
+            }
+            let mut ms_by_slot: BTreeMap<u64, u64> = BTreeMap::new();
+            for (from, until) in outages::unreachable_periods(client_outages, &service.config) {
+                let (mut from, until) = (from.max(self.since_ms), until.min(self.until_ms));
+                while from < until {
+                    let slot = from / SLOT_DURATION_MS * SLOT_DURATION_MS;
+                    let end = until.min(slot + SLOT_DURATION_MS);
+                    *ms_by_slot.entry(slot).or_default() += end - from;
+                    from = end;
+                }
+            }
+            if ms_by_slot.is_empty() {
+                continue;
+            }
+            let totals = self.traffic_by_service.entry(name.clone()).or_default();
+            totals.3 = totals.3.max(ms_by_slot.values().sum::<u64>());
+            if self.service.is_some() {
+                for (slot, ms) in ms_by_slot {
+                    let totals = self.traffic_by_slot.entry(slot).or_default();
+                    totals.3 = totals.3.max(ms);
+                }
+            }
         }
     }
 

@@ -131,7 +131,7 @@ async fn send_probes(
         tokio::select! {
             _ = refreshes.tick() => {
                 let view = context.cluster.current_view();
-                local = read_local_network(&lane, &interface);
+                local = read_local_network(&lane, &interface, context.address_move_tracker.is_routed());
                 probes.lock_schedule().update_targets(&view, &local, Instant::now(), || select_probe_targets(&view, &local));
                 let unresponsive = probes.lock_schedule().unresponsive_vips();
                 let due = presence_check.is_none() && presence_checked_at.is_none_or(|at| at.elapsed() >= VIP_ARP_CHECK_INTERVAL);
@@ -192,12 +192,13 @@ async fn vips_moved_to_owner(context: ProbeContext, unresponsive: Vec<IpAddr>) -
     here
 }
 
-fn read_local_network(lane: &SharedPacketDataPath, interface: &str) -> LocalNetwork {
+fn read_local_network(lane: &SharedPacketDataPath, interface: &str, has_routed_fabric: bool) -> LocalNetwork {
     let addresses = lane.links().into_iter().next().map(|link| link.addresses).unwrap_or_default();
     LocalNetwork {
         addresses,
         has_strict_rp_filter: host::has_strict_rp_filter(interface),
         cannot_reach_own_vips: lane.local_traffic_error().is_some(),
+        has_routed_fabric,
     }
 }
 

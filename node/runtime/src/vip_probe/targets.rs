@@ -33,6 +33,8 @@ pub struct LocalNetwork {
     pub has_strict_rp_filter: bool,
     /// True if this machine's own packets cannot enter the data path.
     pub cannot_reach_own_vips: bool,
+    /// True if the network delivers any address to its owner (`fabric = "routed"`).
+    pub has_routed_fabric: bool,
 }
 
 /// The parameters of a probe. Services in mode `http` on the same listener share one probe.
@@ -49,7 +51,7 @@ pub struct ProbeSpec {
     pub dns_query_name: Option<Option<String>>,
     /// True if the probe crosses the network, and false if it uses the host port.
     pub via_network: bool,
-    /// True if the VIP is announced by a route and is outside this node's subnets.
+    /// True if the VIP is outside this node's subnets, so that clients reach it through a router.
     pub is_routed: bool,
 }
 
@@ -125,7 +127,10 @@ fn build_spec(
     let config = &service.config;
     let shares = |address: IpAddr| place.addresses.iter().any(|(own, len)| same_prefix(*own, address, *len));
     let own = place.addresses.iter().find(|(own, len)| same_prefix(*own, config.vip, *len));
-    let is_routed = own.is_none() && group.config.announce == Announce::Route;
+    // A VIP that is announced by ARP needs a static route if it is outside the subnets. Only a probe
+    // that crosses the network tests that route.
+    let needs_static_route = side == ProbePath::Network && !place.has_routed_fabric;
+    let is_routed = own.is_none() && (group.config.announce == Announce::Route || needs_static_route);
     let routable = place.addresses.iter().find(|(own, _)| is_routed && is_routable_to(*own, config.vip));
     let &(from, _) = own.or(routable).ok_or("the VIP is outside the probing node's networks")?;
     let serving = || service.configured_backends().filter(|b| service.weight(b) > 0);

@@ -445,7 +445,11 @@ impl PacketDataPath for AfPacketDataPath {
                     name: name.to_owned(),
                     up: link.is_up(),
                     mac: link.mac,
-                    addresses: snapshot.addresses_of(link.index),
+                    addresses: snapshot
+                        .addresses_of(link.index)
+                        .into_iter()
+                        .filter(|(address, _)| !netlink::is_proxy_address(*address))
+                        .collect(),
                 },
                 None => LinkInfo { name: name.to_owned(), up: false, mac: None, addresses: Vec::new() },
             })

@@ -28,10 +28,11 @@ fn apply_rejects_settings_that_need_a_common_subnet() {
     bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
 
     let backend = bed.host("be1").ipv4_address(SERVICE_SEGMENT);
+    let snat = addr::service_addresses(addr::FIRST_SNAT_HOST_NUMBER)[0];
     let dry_run = |node: &str, vip: IpAddr, announce: &str, mode: &str| {
         let file = bed.cluster.lab.dir().join("racks.toml");
         let text = format!(
-            "[[group]]\nname = \"web\"\nvips = [\"{vip}\"]\nannounce = \"{announce}\"\n\
+            "[[group]]\nname = \"web\"\nvips = [\"{vip}\"]\nsnat = [\"{snat}\"]\nannounce = \"{announce}\"\n\
              [[service]]\nname = \"web\"\ngroup = \"web\"\nvip = \"{vip}\"\nport = 80\nmode = \"{mode}\"\n\
              [[service.backend]]\nname = \"be1\"\naddress = \"{backend}\"\nport = 80\n"
         );
@@ -39,13 +40,15 @@ fn apply_rejects_settings_that_need_a_common_subnet() {
         bed.cluster.cli(node, &["apply", "--dry-run", "-f", file.to_str().unwrap()]).unwrap()
     };
     let on_link_vip = addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER)[0];
-    for (node, vip, announce, reason) in [
-        ("wit", on_link_vip, "arp", "only lb1 is in this VIP's subnet"),
-        ("lb1", ROUTED_VIPS[0], "route", "which is not the case for lb2"),
+    for (node, vip, announce, mode, reason) in [
+        ("wit", on_link_vip, "arp", "dsr", "only lb1 is in this VIP's subnet"),
+        ("lb1", ROUTED_VIPS[0], "route", "dsr", "which is not the case for lb2"),
+        ("lb1", ROUTED_VIPS[0], "arp", "tcp", "the balancers share no subnet"),
+        ("lb2", ROUTED_VIPS[0], "route", "nat", "replies would not reach lb2"),
     ] {
         // A balancer that responds too late is left out of the check.
         wait_for("the configuration to be rejected", CONDITION_TIMEOUT, || {
-            let output = dry_run(node, vip, announce, "dsr");
+            let output = dry_run(node, vip, announce, mode);
             let is_rejected = !output.status.success() && output.stderr.contains(reason);
             is_rejected.then_some(()).ok_or_else(|| format!("{output:?}"))
         })

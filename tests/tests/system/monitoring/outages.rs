@@ -118,6 +118,9 @@ fn vip_outage_is_recorded_even_without_a_quorum() {
     let standby = bed.other_balancer(&owner);
     isolate_nodes(&bed, &[&standby, "wit"], &owner);
     wait_for_ownerless_periods(&bed, 1);
+    // No node probes a group without an owner, so the time must come from the recorded outage.
+    let report: Value = bed.cluster.cli_json(&owner, &["report", "--service", "web"]).unwrap();
+    assert!(report["services"][0]["traffic"]["unanswered_ms"].as_u64() >= Some(1000), "{report}");
     let events = bed.cluster.cli_expect_success("wit", &["events"]).unwrap().stdout;
     assert_eq!(events.matches(&format!("{GROUP_NAME}: the lease expired")).count(), 1, "{events}");
 

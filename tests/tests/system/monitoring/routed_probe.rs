@@ -14,9 +14,13 @@ use serde_json::Value;
 use super::{DETECTION_TIMEOUT, wait_for_status_check};
 
 fn document(lab: &Lab) -> Document {
+    document_announced_by(lab, "route")
+}
+
+fn document_announced_by(lab: &Lab, announce: &str) -> Document {
     let group = Group {
         vips: ROUTED_VIPS.to_vec(),
-        extra_toml: "announce = \"route\"".to_owned(),
+        extra_toml: format!("announce = \"{announce}\""),
         ..standard::web_group(lab)
     };
     let service = |name, vip| {
@@ -46,6 +50,48 @@ fn wait_until_all_probes_succeed(bed: &TestBed) {
     .unwrap();
 }
 
+/// Adds or deletes the router's static routes to the VIPs through `owner`.
+fn change_routes(bed: &TestBed, action: &str, owner: &str) {
+    let next_hops =
+        [bed.host(owner).ipv4_address(SERVICE_SEGMENT), bed.host(owner).ipv6_address(SERVICE_SEGMENT)];
+    for (vip, next_hop) in ROUTED_VIPS.iter().zip(next_hops) {
+        let args = ["route", action, &vip.to_string(), "via", &next_hop.to_string()];
+        assert!(bed.host("router").run(|| Command::new("ip").args(args).status()).unwrap().success());
+    }
+}
+
+/// A proxy's internal IPv6 address is on the service interface, but must not be a probe's source.
+fn proxy_addresses_are_not_interface_addresses(bed: &TestBed) {
+    let lab = &bed.cluster.lab;
+    let port = HTTP_PORT + 1;
+    let proxied =
+        standard::standard_service(lab, "proxied", ROUTED_VIPS[1], port, "tcp", "tcp", BACKEND_HTTP_PORT);
+    bed.cluster.apply("lb1", &document(lab).with_service(with_tolerant_checks(proxied))).unwrap();
+    wait_until_all_probes_succeed(bed);
+    for node in ["lb1", "lb2"] {
+        let status: Value = bed.cluster.cli_json(node, &["status"]).unwrap();
+        let addresses = status["node"]["interfaces"][0]["addresses"].to_string();
+        let own = bed.host(node).ipv6_address(SERVICE_SEGMENT).to_string();
+        assert!(addresses.contains(&own) && !addresses.contains("fd6b:6f6d:6169:"), "{addresses}");
+    }
+}
+
+/// Connections from the time of the routes must not hide that the VIPs have become unreachable.
+fn change_to_arp_without_a_route_is_reported(bed: &TestBed, owner: &str) {
+    change_routes(bed, "del", owner);
+    // The standby must not bypass the router because of an earlier ICMP redirect.
+    for family in ["-4", "-6"] {
+        let flush = || Command::new("ip").args([family, "route", "flush", "cache"]).status();
+        assert!(bed.host(&bed.other_balancer(owner)).run(flush).unwrap().success());
+    }
+    bed.cluster.apply("lb1", &document_announced_by(&bed.cluster.lab, "arp")).unwrap();
+    let is_named = |s: &Status| s.has_warning_about("vip_outside_network", &ROUTED_VIPS[0].to_string());
+    bed.cluster.wait_for_status("wit", "a warning about the VIP", CONDITION_TIMEOUT, is_named).unwrap();
+    wait_for_status_check(bed, 2, "Check that the router has a route to the VIP", || ());
+    change_routes(bed, "add", owner);
+    wait_until_all_probes_succeed(bed);
+}
+
 #[test]
 fn routed_vip_without_a_route_on_the_router_is_reported_as_failing() {
     let mut bed = TestBed::new_stopped(
@@ -61,13 +107,10 @@ fn routed_vip_without_a_route_on_the_router_is_reported_as_failing() {
     wait_for_status_check(&bed, 2, "Check that the router has a route to the VIP", || ());
 
     let owner = bed.wait_for_owner();
-    let next_hops =
-        [bed.host(&owner).ipv4_address(SERVICE_SEGMENT), bed.host(&owner).ipv6_address(SERVICE_SEGMENT)];
-    for (vip, next_hop) in ROUTED_VIPS.iter().zip(next_hops) {
-        let args = ["route", "add", &vip.to_string(), "via", &next_hop.to_string()];
-        assert!(bed.host("router").run(|| Command::new("ip").args(args).status()).unwrap().success());
-    }
+    change_routes(&bed, "add", &owner);
     wait_until_all_probes_succeed(&bed);
+    proxy_addresses_are_not_interface_addresses(&bed);
+    change_to_arp_without_a_route_is_reported(&bed, &owner);
 
     // No client can reach a VIP on the cluster network.
     let misplaced = addr::cluster_addresses(addr::FIRST_SNAT_HOST_NUMBER)[0];
