@@ -62,10 +62,45 @@ impl RatedCandidate {
             && self.readiness.zip(other.readiness).is_some_and(|(a, b)| a.is_clearly_better_than(&b))
     }
 
+    fn has_failed_trial(&self) -> bool {
+        self.readiness.is_some_and(|r| r.has_failed_trial)
+    }
+
     fn may_preempt(&self, owner: &RatedCandidate) -> bool {
         !(self.reports_readiness && owner.reports_readiness)
             || self.readiness.zip(owner.readiness).is_some_and(|(a, b)| a.is_as_ready_as(&b))
     }
+}
+
+/// Returns whether `standby` is not selected because its last trial failed, and another candidate
+/// without a failed trial can have the group. A switchover or preemption still tries the standby.
+fn is_passed_over(
+    standby: &RatedCandidate,
+    candidates: &[RatedCandidate],
+    group: &GroupState,
+    state: &State,
+) -> bool {
+    let node = standby.candidate.node;
+    if !standby.has_failed_trial() || group.owner == Some(node) {
+        return false;
+    }
+    let is_owner = |c: &RatedCandidate| group.owner == Some(c.candidate.node);
+    let preferred = group.config.prefer.as_deref().and_then(|name| state.member_named(name));
+    let is_requested = match group.wanted {
+        Some(wanted) => wanted.node == Some(node),
+        None => {
+            group.config.preempt
+                && preferred.is_some_and(|m| m.node.id == node)
+                && candidates.iter().any(is_owner)
+        }
+    };
+    let excluded = group.wanted.and_then(|wanted| wanted.excluded_node);
+    let is_alternative = |c: &RatedCandidate| {
+        !c.has_failed_trial()
+            && (c.candidate.has_recent_tables || is_owner(c))
+            && excluded != Some(c.candidate.node)
+    };
+    !is_requested && candidates.iter().any(is_alternative)
 }
 
 impl ReadinessSelection {
@@ -110,10 +145,12 @@ impl ReadinessSelection {
             true => !is_displaced,
             false => !rated.iter().any(|other| other.outperforms(c) && !(is_displaced && is_owner(other))),
         };
-        let narrowed = rated.iter().filter(remains).map(|c| Candidate {
-            is_stable: c.candidate.is_stable && owner.is_none_or(|owner| c.may_preempt(&owner)),
-            ..c.candidate
-        });
+        let remaining: Vec<RatedCandidate> = rated.iter().filter(remains).copied().collect();
+        let narrowed =
+            remaining.iter().filter(|c| !is_passed_over(c, &remaining, group, state)).map(|c| Candidate {
+                is_stable: c.candidate.is_stable && owner.is_none_or(|owner| c.may_preempt(&owner)),
+                ..c.candidate
+            });
         let mut narrowed: Vec<Candidate> = narrowed.collect();
         if narrowed.is_empty() {
             // The better node has gone, and an unready owner is better than none.

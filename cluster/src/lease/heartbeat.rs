@@ -442,6 +442,7 @@ mod tests {
             failing_signals: [ReadinessSignal::Backends].into_iter().collect(),
             unready_signals: ReadinessSignal::ALL.into_iter().collect(),
             routes_withdrawn: true,
+            has_failed_trial: true,
         };
         Heartbeat {
             from: RaftId::new(NodeId(7), u64::MAX),

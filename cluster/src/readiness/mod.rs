@@ -75,6 +75,9 @@ pub struct GroupReadiness {
     pub unready_signals: ReadinessSignals,
     /// Whether the node has withdrawn its routes for this `all_active` group.
     pub routes_withdrawn: bool,
+    /// Whether the node lost the group because of a fault that only an active node can see, and has
+    /// not served the group since. Such a node is selected after the nodes without this record.
+    pub has_failed_trial: bool,
 }
 
 impl GroupReadiness {

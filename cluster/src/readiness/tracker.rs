@@ -11,7 +11,8 @@
 //! A node that loses a group while a signal fails keeps that signal in doubt for a backoff time,
 //! which grows with each further loss. This limits the moves that an intermittent fault causes. It
 //! also covers signals that only an owner can measure, because a standby knows nothing about them
-//! except how its last attempt ended.
+//! except how its last attempt ended. Such a failed trial outlasts the backoff: it stays on record
+//! until the node has served the group for [`TRIAL_TIME`] without the fault.
 //!
 //! [`ReadinessSignal::Track`] has no recovery time, because `rise` and `fall` are its hysteresis. Its
 //! backoff is the same as that of the other signals.
@@ -19,7 +20,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{GroupReadiness, ReadinessSignal};
+use super::{GroupReadiness, ReadinessSignal, ReadinessSignals};
 use crate::time::Instant;
 
 /// How long a readiness signal counts as uncertain after it has stopped failing. After an outage on
@@ -30,6 +31,9 @@ const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(10), Duration::
 /// The initial and the maximum backoff for a readiness signal that only an owner can measure. They
 /// are longer because each failed attempt may interrupt the service.
 const OWNER_ONLY_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
+/// How long a node must serve a group without a fault before its failed trial is forgotten. This
+/// covers at least two queries to the routing daemon.
+const TRIAL_TIME: Duration = Duration::from_secs(6);
 /// Each further loss of the group multiplies the backoff by this factor.
 const BACKOFF_FACTOR: u32 = 4;
 /// Earlier losses of the group are forgotten this long after the last backoff has ended.
@@ -94,6 +98,11 @@ struct SignalHistory {
     /// The latest measurement that was reported as failing, and its time.
     last_failure: Option<(Instant, Measurement)>,
     backoff: Option<Backoff>,
+    /// Whether the node lost the group because of a failure that only an owner can see, and no
+    /// trial has succeeded since.
+    has_failed_trial: bool,
+    /// The time since which the node has served the group while this signal works.
+    working_since: Option<Instant>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -137,14 +146,42 @@ impl GroupTracker {
             if unready > 0 {
                 readiness.unready_signals.insert(signal);
             }
+            readiness.has_failed_trial |= history.has_failed_trial;
         }
         readiness
+    }
+
+    /// Returns the signals whose last trial failed, and the remaining backoff of these signals.
+    pub fn failed_trial(&self, now: Instant) -> Option<(ReadinessSignals, Duration)> {
+        let failed = || self.signals.iter().filter(|(_, history)| history.has_failed_trial);
+        let signals: ReadinessSignals = failed().map(|(signal, _)| *signal).collect();
+        let until = failed().filter_map(|(_, history)| history.backoff).map(|b| b.until).max();
+        (!signals.is_empty()).then(|| (signals, until.map_or(Duration::ZERO, |at| at.duration_since(now))))
+    }
+
+    /// Ends the backoff of a signal whose last trial failed, because the fault may have been
+    /// repaired. If the next trial fails too, the backoff still grows.
+    pub fn allow_trial(&mut self, signal: ReadinessSignal, now: Instant) {
+        let history = self.signals.get_mut(&signal).filter(|history| history.has_failed_trial);
+        if let Some(backoff) = history.and_then(|history| history.backoff.as_mut()) {
+            backoff.until = backoff.until.min(now);
+        }
+    }
+
+    /// Forgets the backoff of all signals, as an operator's switchover to this node does.
+    pub fn reset_backoff(&mut self) {
+        self.signals.values_mut().for_each(|history| history.backoff = None);
     }
 }
 
 impl SignalHistory {
     /// Records a measurement, and returns the numbers of failing and of unready services.
     fn record(&mut self, measured: Measurement, is_serving: bool, now: Instant) -> (u32, u32) {
+        let works = is_serving && measured.failing_services + measured.uncertain_services == 0;
+        self.working_since = works.then(|| self.working_since.unwrap_or(now));
+        if self.working_since.is_some_and(|since| now.duration_since(since) >= TRIAL_TIME) {
+            self.has_failed_trial = false;
+        }
         let ongoing =
             self.failing_since.filter(|(_, owner_only)| *owner_only == measured.visible_only_to_owner);
         self.failing_since =
@@ -176,6 +213,7 @@ impl SignalHistory {
     /// Starts a backoff if this signal was failing when the node lost the group.
     fn start_backoff(&mut self, now: Instant) {
         let Some(failure) = self.recent_failure(now) else { return };
+        self.has_failed_trial |= failure.visible_only_to_owner;
         let (first, longest) =
             if failure.visible_only_to_owner { OWNER_ONLY_BACKOFF_RANGE } else { BACKOFF_RANGE };
         let previous = self.backoff.filter(|b| now.duration_since(b.until) < LOSS_HISTORY_TTL);
@@ -300,5 +338,26 @@ mod tests {
         let lengths =
             [(); 2].map(|()| measure_backoff_secs(&mut tracker, ServingRole::Serving, failure, &mut s));
         assert_eq!(lengths, [10, 40]);
+    }
+
+    #[test]
+    fn failed_trial_outlasts_the_backoff_and_ends_when_a_trial_succeeds() {
+        let at = |s: u64| Instant((1000 + s) * 1_000_000_000);
+        let signal = ReadinessSignal::RouteIpv4;
+        let failure = Measurement { visible_only_to_owner: true, ..Measurement::failing(signal, 1) };
+        let signals: ReadinessSignals = [signal].into_iter().collect();
+        let mut tracker = GroupTracker::default();
+        tracker.update(ServingRole::Serving, &[failure], at(0));
+        assert!(tracker.update(ServingRole::Standby, &[], at(1)).has_failed_trial);
+        assert_eq!(tracker.failed_trial(at(11)), Some((signals, Duration::from_secs(50))));
+
+        tracker.allow_trial(signal, at(11));
+        assert_eq!(update_tracker(&mut tracker, ServingRole::Standby, &[], 11), (0, 0));
+        assert!(tracker.update(ServingRole::Standby, &[], at(9000)).has_failed_trial);
+        assert_eq!(tracker.failed_trial(at(9000)), Some((signals, Duration::ZERO)));
+
+        assert!(tracker.update(ServingRole::Serving, &[], at(9001)).has_failed_trial);
+        assert!(!tracker.update(ServingRole::Serving, &[], at(9007)).has_failed_trial);
+        assert_eq!(tracker.failed_trial(at(9007)), None);
     }
 }

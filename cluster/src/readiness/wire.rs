@@ -6,10 +6,14 @@ use komainu_proto::domain::GroupId;
 use super::{GroupReadiness, Readiness, ReadinessSignals};
 use crate::state::MAX_GROUPS;
 
+// `failed_trials` has one bit for each group.
+const _: () = assert!(MAX_GROUPS <= u64::BITS as usize);
+
 impl Readiness {
     pub(crate) fn to_wire(&self) -> wire::Readiness {
         let mut w = wire::Readiness { revision: self.revision, ..wire::Readiness::default() };
         for (id, group) in self.unready_groups.iter().take(MAX_GROUPS) {
+            w.failed_trials |= u64::from(group.has_failed_trial) << w.groups.len();
             w.groups.push(id.0);
             w.failing.push(group.failing_services);
             w.unready.push(group.unready_services);
@@ -33,6 +37,7 @@ impl Readiness {
                 failing_signals: ReadinessSignals(*w.failing_signals.get(at)?),
                 unready_signals: ReadinessSignals(*w.unready_signals.get(at)?),
                 routes_withdrawn: *w.withdrawn.get(at)?,
+                has_failed_trial: w.failed_trials & (1 << at) != 0,
             };
             Some((GroupId(*id), group))
         });

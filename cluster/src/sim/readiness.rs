@@ -207,6 +207,31 @@ mod tests {
     }
 
     #[test]
+    fn standby_whose_last_trial_failed_is_selected_last() {
+        for position in 0..2 {
+            let mut w = form_cluster(4, &[Role::Balancer; 3], 1).unwrap();
+            let mut paths = BackendPaths::new(&mut w);
+            paths.run_for(&mut w, SECOND).unwrap();
+            let owner = w.owner(GROUP).unwrap();
+            let standbys: Vec<u64> = (1..=3).filter(|node| *node != owner).collect();
+            let (faulty, working) = (standbys[position], standbys[1 - position]);
+            let failure = Measurement {
+                visible_only_to_owner: true,
+                ..Measurement::failing(ReadinessSignal::RouteIpv4, 1)
+            };
+            let now = w.machines[&faulty].clock_at(w.now);
+            let tracker = &mut paths.0.get_mut(&faulty).unwrap().tracker;
+            tracker.update(ServingRole::Serving, &[failure], now);
+            tracker.update(ServingRole::Standby, &[], now);
+            tracker.allow_trial(ReadinessSignal::RouteIpv4, now);
+
+            paths.set_broken(&mut w, &[owner]);
+            assert_eq!(paths.run_for(&mut w, 6 * SECOND), Ok(1), "{}", w.transcript.join("\n"));
+            assert_eq!(w.owner(GROUP), Some(working));
+        }
+    }
+
+    #[test]
     fn drained_balancer_serves_only_while_its_peer_cannot() {
         let (mut w, mut paths, owner) = form_pair_with_witness(2);
         let change = Change::NodeDrain { node: NodeId(3 - owner), drained: true };

@@ -11,6 +11,14 @@ fn describe_service_at_vip(service: &str, vip: &str) -> String {
     if vip.is_empty() { service.to_owned() } else { format!("{service} at {vip}") }
 }
 
+/// Says when a balancer that failed to serve a group is tried again automatically.
+fn describe_backoff(seconds: u64) -> String {
+    match seconds {
+        0 => "The backoff has ended, and this warning ends when the node serves the group.".to_owned(),
+        _ => format!("The backoff delays the next automatic trial for another {seconds} s."),
+    }
+}
+
 catalogue! {
     /// A condition that an operator should know about.
     Warning {
@@ -72,6 +80,12 @@ catalogue! {
         /// A readiness signal fails on one balancer and works on another.
         NodeNotReady "node_not_ready" Warning [node, group] { node: String, group: String, reason: String }
             => format!("Node {node} is not ready to serve group {group}: {reason}.");
+
+        /// A balancer lost a group because of a fault that only an active balancer can see.
+        NodeFailedToServe "node_failed_to_serve" Warning [node, group] { node: String, group: String, reason: String, seconds: u64 }
+            => format!("Node {node} failed to serve group {group} when it was last active: {reason}."),
+            format!("Repair the routing daemon or the owner hook on {node}, then run `komainu switchover {group} \
+                 --to {node}` to try the node at once. {}", describe_backoff(*seconds));
 
         /// Connection synchronisation to a standby is behind, which is normal after it starts.
         StandbyNotSynchronised "standby_not_synchronised" Warning [node] { node: String }
@@ -343,6 +357,12 @@ catalogue! {
             => format!("Backend {backend} passes its health check, but nearly all of the proxy's attempts to \
                  connect to it fail, {errors} so far."),
             "Repair or drain the backend, and use a health check that connects as the proxy does.";
+
+        /// A backend that is up fails the health checks of one balancer of an `all_active` group.
+        BackendFailsOnNode "backend_fails_on_node" Warning [node, backend] { node: String, backend: String }
+            => format!("Backend {backend} fails the health checks of node {node}, but {node} still sends clients \
+                 to it, because the backend passes the checks of the group's owner."),
+            format!("Repair the path from {node} to the backend. Until then, drain the node or the backend.");
 
         /// The proxy cannot load a custom HAProxy line of the service.
         ServiceSuspended "service_suspended" Critical [service] { service: String }

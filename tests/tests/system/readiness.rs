@@ -10,6 +10,7 @@
 //! ```
 
 mod expectations;
+mod failed_trial;
 mod fault;
 mod fixture;
 mod matrix;
@@ -75,6 +76,12 @@ fn fault_matrix() {
         scenarios.len(),
         failed.join("\n")
     );
+}
+
+#[test]
+#[ignore = "long: make chaos"]
+fn fault_matrix_repaired_standby_takes_over_during_its_backoff() {
+    failed_trial::check_takeover_after_repair();
 }
 
 #[test]

@@ -59,7 +59,10 @@ const RESTART_GRACE: Duration = Duration::from_secs(1);
 /// Maximum number of old HAProxy processes that may keep their connections after reloads. Beyond
 /// it, the oldest is killed.
 const MAX_REPLACED_PROCESSES: usize = 16;
-/// How long `status` warns about a crashed HAProxy process.
+/// How long `status` warns about a single crash of HAProxy. A monitoring system that polls every
+/// five minutes still sees the warning.
+const SINGLE_CRASH_WARNING_PERIOD: Duration = Duration::from_secs(300);
+/// How long `status` warns about repeated crashes of HAProxy.
 const CRASH_WARNING_PERIOD: Duration = Duration::from_secs(3600);
 /// Maximum number of crashes that are recorded.
 const MAX_RECORDED_CRASHES: usize = 1000;
@@ -212,12 +215,12 @@ impl ProxySupervisor {
         Some(Warning::ProxyFailed { reason })
     }
 
-    /// Returns a warning if the proxy has crashed or hung in the last hour.
+    /// Returns a warning if the proxy has just crashed or hung, or did so repeatedly in the last
+    /// hour.
     pub fn crash_warning(&self) -> Option<Warning> {
         let mut crash_log = self.crashes.lock().unwrap_or_else(PoisonError::into_inner);
         crash_log.retain(|(at, _)| at.elapsed() < CRASH_WARNING_PERIOD);
-        let (_, last) = crash_log.last()?;
-        Some(Warning::ProxyRestarted { restarts: crash_log.len() as u64, reason: last.to_string() })
+        restart_warning(&crash_log, Instant::now())
     }
 
     /// Returns a warning for each certificate that this node cannot serve.
@@ -566,4 +569,26 @@ fn same_pointers<'a, T: 'a>(
     b: impl Iterator<Item = &'a Arc<T>>,
 ) -> bool {
     a.map(Arc::as_ptr).eq(b.map(Arc::as_ptr))
+}
+
+/// Returns the warning for the crashes within the last [`CRASH_WARNING_PERIOD`].
+fn restart_warning(crashes: &[(Instant, String)], now: Instant) -> Option<Warning> {
+    let (at, reason) = crashes.last()?;
+    (crashes.len() > 1 || now.duration_since(*at) < SINGLE_CRASH_WARNING_PERIOD)
+        .then(|| Warning::ProxyRestarted { restarts: crashes.len() as u64, reason: reason.clone() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn warning_about_a_single_restart_ends_sooner_than_about_repeated_restarts() {
+        let at = Instant::now();
+        let crashes = [(at, "exited".to_owned()), (at, "exited".to_owned())];
+        for (count, seconds, expected) in [(0, 0, false), (1, 299, true), (1, 300, false), (2, 3000, true)] {
+            let warning = restart_warning(&crashes[..count], at + Duration::from_secs(seconds));
+            assert_eq!(warning.is_some(), expected, "{count} restarts, {seconds} s ago");
+        }
+    }
 }

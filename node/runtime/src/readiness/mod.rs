@@ -4,6 +4,7 @@
 mod backends;
 mod signals;
 mod tracked;
+mod warnings;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,10 +17,13 @@ use komainu_cluster::shell::{ClusterHandle, ClusterView};
 use komainu_cluster::state::GroupState;
 use komainu_cluster::time::Instant;
 use komainu_packet::time::BootTime;
+use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::GroupId;
+use komainu_view::node_names::node_name;
 
 pub use self::signals::ReadinessSources;
 pub use self::tracked::{TrackedCheckResult, TrackedChecks};
+pub use self::warnings::{FailedTrials, add_backend_warnings};
 use crate::networks::LocalSubnets;
 
 /// The interval between measurements of this node's readiness.
@@ -37,6 +41,10 @@ struct GroupReadinessState {
     route_withdrawal: RouteWithdrawal,
     /// The latest result of [`find_peers_failing_checks`].
     peers_failing_tracked_checks: Vec<GroupReadiness>,
+    /// The log index of the latest switchover that made this node the owner.
+    last_switchover: Option<u64>,
+    /// The number of reconfigurations of the routing daemon at the previous measurement.
+    routing_reconfigurations: u64,
 }
 
 /// Reports this node's readiness whenever it changes, and withdraws the routes of `all_active`
@@ -50,15 +58,18 @@ pub async fn run(sources: ReadinessSources, cluster: ClusterHandle) {
         sources.tracked_checks.update_from_state(&view.state);
         histories.retain(|id, _| view.state.group(*id).is_some());
         let mut readiness = Readiness { revision: view.state.revision, unready_groups: BTreeMap::new() };
+        let mut warnings = Vec::new();
         for group in &view.state.groups {
             let history = histories.entry(group.id).or_default();
             let now = history.update(&sources, &view, group, &subnets, Instant(began.0));
+            warnings.extend(history.failed_trial_warning(&view, group, Instant(began.0)));
             let before = reported.as_ref().and_then(|r| r.unready_groups.get(&group.id)).copied();
             log_change(group, &before.unwrap_or_default(), &now);
             if now != GroupReadiness::default() {
                 readiness.unready_groups.insert(group.id, now);
             }
         }
+        sources.failed_trials.set_warnings(warnings);
         if reported.as_deref() != Some(&readiness) {
             if let Some(routes) = sources.data_path.vip_routes() {
                 let withdrawn = readiness.unready_groups.iter().filter(|(_, group)| group.routes_withdrawn);
@@ -95,6 +106,20 @@ impl GroupReadinessState {
             (true, false) => ServingRole::Serving,
             (true, true) => ServingRole::ServingAfterSwitchover,
         };
+        // A balancer that has withdrawn its routes does not serve the group even as its owner, so
+        // its role does not reset the backoff.
+        let switchover = group.wanted.filter(|_| is_chosen).map(|w| w.index);
+        if switchover.is_some() && switchover != self.last_switchover {
+            self.last_switchover = switchover;
+            if !is_serving {
+                self.tracker.reset_backoff();
+            }
+        }
+        let reconfigurations = sources.routing_monitor.reconfigurations();
+        if std::mem::replace(&mut self.routing_reconfigurations, reconfigurations) != reconfigurations {
+            self.tracker.allow_trial(ReadinessSignal::RouteIpv4, now);
+            self.tracker.allow_trial(ReadinessSignal::RouteIpv6, now);
+        }
         let peer_track_problems = find_peers_failing_checks(view, group.id);
         if peer_track_problems != self.peers_failing_tracked_checks {
             self.peers_failing_tracked_checks = peer_track_problems;
@@ -106,6 +131,16 @@ impl GroupReadinessState {
             readiness.routes_withdrawn = self.route_withdrawal.update(&readiness, is_active, &others, now);
         }
         readiness
+    }
+
+    fn failed_trial_warning(&self, view: &ClusterView, group: &GroupState, now: Instant) -> Option<Warning> {
+        let (signals, backoff) = self.tracker.failed_trial(now)?;
+        Some(Warning::NodeFailedToServe {
+            node: node_name(view, view.node.id),
+            group: group.config.name.clone(),
+            reason: signals.to_string(),
+            seconds: backoff.as_secs(),
+        })
     }
 }
 

@@ -13,6 +13,7 @@ use komainu_proto::domain::Announce;
 
 use super::backends::{BackendReachability, service_reachability};
 use super::tracked::TrackedChecks;
+use super::warnings::FailedTrials;
 use crate::installer::DataPathAdapter;
 use crate::networks::LocalSubnets;
 use crate::owner_hook::AddressMoveTracker;
@@ -41,6 +42,8 @@ pub struct ReadinessSources {
     pub routing_monitor: Arc<RoutingMonitor>,
     /// The progress of the owner hook.
     pub address_moves: Arc<AddressMoveTracker>,
+    /// Receives the warnings about the groups that this node failed to serve.
+    pub failed_trials: Arc<FailedTrials>,
 }
 
 impl ReadinessSources {

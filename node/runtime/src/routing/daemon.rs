@@ -117,6 +117,15 @@ impl DaemonClient {
         Ok(false)
     }
 
+    /// Returns the time of day at which BIRD last loaded its configuration. FRR does not report such
+    /// a time.
+    pub(super) async fn query_reconfiguration_time(&self) -> Option<Duration> {
+        match self.kind {
+            RoutingDaemon::Bird => parse_bird_reconfiguration_time(&self.query("show status").await.ok()?),
+            _ => None,
+        }
+    }
+
     /// Runs a read-only command through the daemon's command-line client.
     async fn query(&self, command: &str) -> Result<String, String> {
         let control_socket = self.control_socket();
@@ -158,6 +167,16 @@ fn default_socket(kind: RoutingDaemon) -> PathBuf {
         RoutingDaemon::Frr => "/run/frr".into(),
         RoutingDaemon::Other => PathBuf::new(),
     }
+}
+
+/// Returns the time of day of the last reconfiguration in BIRD's `show status`, or `None` if BIRD's
+/// `timeformat` does not end with a time of day.
+fn parse_bird_reconfiguration_time(shown: &str) -> Option<Duration> {
+    let line = shown.lines().find(|line| line.starts_with("Last reconfiguration on "))?;
+    let parts: Vec<&str> = line.split_whitespace().next_back()?.split(':').collect();
+    let &[hours, minutes, seconds] = &parts[..] else { return None };
+    let minutes = u64::from(hours.parse::<u8>().ok()?) * 60 + u64::from(minutes.parse::<u8>().ok()?);
+    Duration::try_from_secs_f64(seconds.parse().ok()?).ok()?.checked_add(Duration::from_secs(minutes * 60))
 }
 
 /// Parses BIRD's `show protocols all`. The columns are name, protocol, table, state, since and
@@ -271,5 +290,13 @@ mod tests {
                 (vec!["r1".to_owned()], true, false)
             );
         }
+    }
+
+    #[test]
+    fn reconfiguration_time_is_parsed_from_bird_status() {
+        let shown = "Last reboot on 2026-12-26 00:23:24.953\n\
+                     Last reconfiguration on 2026-12-26 01:02:03.250\nDaemon is up and running\n";
+        assert_eq!(parse_bird_reconfiguration_time(shown), Some(Duration::from_millis(3_723_250)));
+        assert_eq!(parse_bird_reconfiguration_time("Last reconfiguration on 2026-12-26\n"), None);
     }
 }

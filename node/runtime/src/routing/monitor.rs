@@ -24,6 +24,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) const SESSION_GRACE_PERIOD: Duration = Duration::from_secs(8);
 /// How long a routing daemon may take to announce a new VIP.
 const ANNOUNCE_DELAY: Duration = Duration::from_millis(500);
+/// BIRD computes the time of its last reconfiguration again for each query, so the time varies
+/// slightly. Only a difference above this one means another reconfiguration.
+const RECONFIGURATION_TIME_TOLERANCE: Duration = Duration::from_millis(1100);
 /// The maximum number of routing sessions that a warning lists.
 const MAX_LISTED_SESSIONS: usize = 3;
 
@@ -45,6 +48,34 @@ struct RoutingStatus {
     /// The VIPs that the routing daemon does not announce, each with its group and that group's
     /// epoch.
     unannounced_vips: BTreeSet<(GroupId, u64, IpAddr)>,
+    /// How often the routing daemon has loaded its configuration after it failed to export a VIP.
+    reconfigurations: u64,
+}
+
+/// Detects that the routing daemon has loaded its configuration after it failed to export a VIP.
+#[derive(Default)]
+struct ReconfigurationWatch {
+    /// The time of day at which the daemon loaded the configuration that failed to export a VIP.
+    faulty_config_time: Option<Duration>,
+    count: u64,
+}
+
+impl ReconfigurationWatch {
+    /// Sends no query unless a VIP is missing, or was missing with the current configuration.
+    async fn update(&mut self, routing: &Routing, status: &RoutingStatus) {
+        let is_vip_missing = !status.unannounced_vips.is_empty();
+        if status.announce_failure.is_some() || (!is_vip_missing && self.faulty_config_time.is_none()) {
+            return;
+        }
+        let Some(daemon) = DaemonClient::detect(routing) else { return };
+        let Some(time) = daemon.query_reconfiguration_time().await else { return };
+        if is_vip_missing {
+            self.faulty_config_time = Some(time);
+        } else if self.faulty_config_time.is_some_and(|t| t.abs_diff(time) > RECONFIGURATION_TIME_TOLERANCE) {
+            self.faulty_config_time = None;
+            self.count += 1;
+        }
+    }
 }
 
 /// Whether this node can announce a group's VIPs of one address family.
@@ -91,6 +122,12 @@ impl RoutingMonitor {
         }
     }
 
+    /// Returns a number that grows when the routing daemon loads its configuration after it has
+    /// failed to export a VIP.
+    pub(crate) fn reconfigurations(&self) -> u64 {
+        self.lock().reconfigurations
+    }
+
     fn lock(&self) -> MutexGuard<'_, RoutingStatus> {
         self.0.lock().expect("a panic aborts the process, so no lock is poisoned")
     }
@@ -102,11 +139,14 @@ impl RoutingMonitor {
         let expected_routes = |view: &ClusterView| -> Vec<(GroupId, bool)> {
             routed_groups(view).map(|group| (group.id, should_have_routes(view, group))).collect()
         };
+        let mut reconfigurations = ReconfigurationWatch::default();
         loop {
             let view = views.borrow_and_update().clone();
             let mut status = check_announcements(&routing, &view).await;
             status.has_older_release_member =
                 view.warnings.iter().any(|note| matches!(note, Warning::MixedReleases { .. }));
+            reconfigurations.update(&routing, &status).await;
+            status.reconfigurations = reconfigurations.count;
             self.update_status(status);
             // Query again at once if a group was added or has moved.
             let checked = expected_routes(&view);

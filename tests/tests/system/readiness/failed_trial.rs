@@ -1,0 +1,71 @@
+//! Faults that only an active balancer can see, and backends that only one active balancer cannot
+//! reach.
+
+use std::time::Duration;
+
+use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::topology::INSIDE_SEGMENT;
+use komainu_tests::GROUP_NAME;
+
+use super::fixture::ReadinessFixture;
+use super::matrix::{DeadlineMode, Family, Fault, Layout, Location, Mode, Scenario};
+
+const FAILED_TO_SERVE: &str = "node_failed_to_serve";
+
+/// Returns a site in which the balancer that is not the owner reads the wrong routing table, and
+/// the name of that balancer.
+fn start_with_wrong_table(layout: Layout, mode: Mode) -> (ReadinessFixture, String) {
+    let fault = Fault::WrongTable;
+    let scenario = Scenario { layout, mode, family: Family::Ipv4, fault, fault_location: Location::Standby };
+    let mut site = ReadinessFixture::start(scenario, DeadlineMode::Generous);
+    let faulty = site.test_bed.other_balancer(&site.test_bed.wait_for_owner());
+    site.inject_fault(fault, &faulty);
+    (site, faulty)
+}
+
+/// Waits until the witness shows a warning with this code and this part in its text.
+fn wait_for_warning(site: &ReadinessFixture, code: &str, part: &str) {
+    let what = format!("the warning {code} with `{part}`");
+    let status = site.test_bed.cluster.wait_for_status("wit", &what, CONDITION_TIMEOUT, |s| {
+        s.warning(code).is_some_and(|warning| warning.text.contains(part))
+    });
+    assert_ne!(status.unwrap().health.state, "healthy");
+}
+
+#[test]
+fn active_balancer_that_cannot_export_or_reach_a_backend_causes_a_warning() {
+    let (mut site, faulty) = start_with_wrong_table(Layout::Active, Mode::Http);
+    wait_for_warning(&site, FAILED_TO_SERVE, &format!("komainu switchover {GROUP_NAME} --to {faulty}"));
+    wait_for_warning(&site, FAILED_TO_SERVE, "delays the next automatic trial");
+
+    // Restarting BIRD ends the backoff, which would otherwise outlast the following waits.
+    site.repair_fault(Fault::WrongTable, &faulty);
+    let cluster = &site.test_bed.cluster;
+    cluster.lab.partition(&faulty, "bi1", INSIDE_SEGMENT).unwrap();
+    wait_for_warning(
+        &site,
+        "backend_fails_on_node",
+        &format!("web/bi1 fails the health checks of node {faulty}"),
+    );
+    cluster
+        .wait_for_status("wit", "the trial to succeed", CONDITION_TIMEOUT, |s| {
+            !s.has_warning(FAILED_TO_SERVE)
+        })
+        .unwrap();
+    assert!(site.has_route(&faulty));
+}
+
+/// Checks that a standby takes over during its backoff once its routing daemon is repaired.
+pub fn check_takeover_after_repair() {
+    let (mut site, faulty) = start_with_wrong_table(Layout::Routed, Mode::Nat);
+    let other = site.test_bed.other_balancer(&faulty);
+    site.test_bed.cluster.cli(&other, &["switchover", GROUP_NAME, "--to", &faulty]).unwrap();
+    wait_for_warning(&site, FAILED_TO_SERVE, "delays the next automatic trial");
+
+    site.inject_fault(Fault::WrongTable, &other);
+    wait_for_warning(&site, "vip_not_exported", &format!("on {other}"));
+    site.repair_fault(Fault::WrongTable, &faulty);
+    // Without the reconfiguration, the backoff would last for 60 s.
+    wait_for("the client to be served", Duration::from_secs(30), || site.send_client_requests()).unwrap();
+    assert_eq!(site.test_bed.wait_for_owner(), faulty);
+}
