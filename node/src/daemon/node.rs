@@ -142,6 +142,7 @@ impl Node {
         let server_names = Arc::new(BackendResolver::default());
         let delivery = Arc::new(AddressMoveTracker::new(config));
         let speaker = Arc::new(RoutingMonitor::default());
+        let failed_trials = Arc::new(readiness::FailedTrials::default());
         let misdirected_traffic = Arc::new(misdirected_traffic::MisdirectedTraffic::default());
         let uplink_monitor = Arc::new(UplinkMonitor::default());
         let queries = NodeQueries::new(
@@ -214,6 +215,7 @@ impl Node {
                 routing_monitor: speaker.clone(),
                 misdirected_traffic: misdirected_traffic.clone(),
                 uplink_monitor: uplink_monitor.clone(),
+                failed_trials: failed_trials.clone(),
                 table_install_status: install,
             }),
             self_health: self_health.clone(),
@@ -365,6 +367,7 @@ impl Node {
                 proxy_supervisor: d.proxy.clone(),
                 routing_monitor: speaker.clone(),
                 address_moves: delivery,
+                failed_trials,
             };
             let probing_proxies =
                 proxy_reachability::run(d.adapter.clone(), d.table_installer.clone(), cluster.clone());

@@ -31,7 +31,7 @@ use komainu_runtime::networks;
 use komainu_runtime::owner_hook::AddressMoveTracker;
 use komainu_runtime::pair;
 use komainu_runtime::planner;
-use komainu_runtime::readiness::TrackedChecks;
+use komainu_runtime::readiness::{self, FailedTrials, TrackedChecks};
 use komainu_runtime::routing::monitor::RoutingMonitor;
 use komainu_runtime::uplinks::UplinkMonitor;
 use komainu_runtime::vip_probe::VipProbes;
@@ -79,6 +79,7 @@ pub(super) struct DataPathStatus {
     pub(super) routing_monitor: Arc<RoutingMonitor>,
     pub(super) misdirected_traffic: Arc<MisdirectedTraffic>,
     pub(super) uplink_monitor: Arc<UplinkMonitor>,
+    pub(super) failed_trials: Arc<FailedTrials>,
     pub(super) table_install_status: Arc<Mutex<InstallStatus>>,
 }
 
@@ -104,6 +105,8 @@ impl NodeStatus {
             warnings.extend(planner::non_adjacent_dsr_backends(&view.state, &own.concat()));
             warnings.extend(d.tracked_checks.warnings(&view));
             warnings.extend(d.vip_probes.warnings(&view));
+            readiness::add_backend_warnings(&mut warnings, &view, &d.health_checker);
+            warnings.extend(d.failed_trials.warnings());
             warnings.extend(d.backend_resolver.warnings());
             warnings
                 .extend(planner::inside_vips_outside_subnets(&view.state, own.get(1..).unwrap_or_default()));

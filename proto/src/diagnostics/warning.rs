@@ -530,11 +530,13 @@ catalogue! {
             => format!("Node {node} could not announce the VIPs of {groups} to any router if it took over: \
                  {reason}.");
 
-        /// A client follows an ICMP redirect to a former owner, or a router has a stale route.
+        /// The cause is a stale route, an ICMP redirect, or an SNAT address in one rack's subnet.
         TrafficMisdirected "traffic_misdirected" Warning [node, group] { node: String, group: String }
             => format!("Node {node} keeps receiving traffic for group {group} and drops it, because it is \
                  not active for that group."),
-            "Disable ICMP redirects on the router, and check its routes to the VIPs (see routed.md).";
+            "Check the router's routes to the VIPs and SNAT addresses, and that no SNAT address is in a \
+             subnet of only some balancers. If clients share a subnet with the balancers, disable ICMP \
+             redirects on the router (see routed.md).";
 
         /// An interface leads to a router, but the node file does not list it.
         UplinkNotListed "uplink_not_listed" Warning [node, interface] { node: String, interface: String, reason: String }
