@@ -210,7 +210,8 @@ fn describe_health_change(event: &Event) -> Option<String> {
     Some(match &event.data {
         EventData::ProxyDown { reason } => {
             format!(
-                "The {subject} is down: {reason}. Another balancer's proxy serves instead; run `komainu status` on that node."
+                "The {subject} is down: {reason}. Another balancer's proxy now handles its traffic. Run \
+                 `komainu status` on the node whose proxy is down."
             )
         }
         EventData::ProxyUp {} => format!("The {subject} is up."),

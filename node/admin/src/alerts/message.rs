@@ -89,7 +89,8 @@ impl Message {
 
     /// Creates the message for `komainu alert test`, requested by the user `who`.
     pub(crate) fn test_message(who: &str, node: &str, members: &[String], at_unix_ms: u64) -> Message {
-        let text = format!("test: this receiver gets the cluster's alerts. The test was requested by {who}.");
+        let text = format!("This is a test alert. The cluster sends its alerts to this receiver. The test \
+            was requested by {who}.");
         let item = Alert::test_alert(text);
         let report = AlertBatch { alerts: vec![item], omitted_count: 0, reported_alerts: Default::default() };
         Message::new(&report, None, node, members, at_unix_ms)

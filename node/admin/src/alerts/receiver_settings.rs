@@ -112,7 +112,8 @@ impl ReceiverSettings {
             "http" | "https" => {
                 if !self.from.is_empty() || !self.to.is_empty() {
                     return Err(
-                        "from, to: a sender and recipients apply only to e-mail (smtp://…); omit them for a webhook".to_owned()
+                        "the sender (`from`) and the recipients (`to`) apply only to e-mail (smtp://…); \
+                         omit them for a webhook".to_owned()
                     );
                 }
                 if scheme == "http" && !is_local {
@@ -134,7 +135,7 @@ impl ReceiverSettings {
                 };
                 if self.to.is_empty() || self.from.is_empty() {
                     return Err(
-                        "from, to: the sender or the recipient is missing; both are required for e-mail"
+                        "the e-mail sender (`from`) or recipient (`to`) is missing; both are required"
                             .to_owned(),
                     );
                 }

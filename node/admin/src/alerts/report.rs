@@ -127,7 +127,7 @@ impl Alert {
     fn past_outage(outage: &UnreportedOutage) -> [Alert; 2] {
         let warning = &outage.active_warning.warning;
         let seconds = outage.last_seen.duration_since(outage.started_at).as_secs().max(1);
-        let text = format!("Outage of at least {seconds} s, now over: {}", warning.summary);
+        let text = format!("An outage lasted at least {seconds} s and is now over: {}", warning.summary);
         [
             Alert { text, ..Alert::from_active_warning(&outage.active_warning) },
             Alert::resolved(&ActiveAlert::from(warning)),

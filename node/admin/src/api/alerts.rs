@@ -27,7 +27,7 @@ pub async fn add_receiver(
     let AlertAddRequest { name, url, user, password, from, to, trust } = request;
     errors::check_name(&name)?;
     let secret = context
-        .encryption_key("alert: this node has no cluster secret to encrypt the receiver's settings with")?;
+        .encryption_key("failed to encrypt the alert receiver's settings: this node has no cluster secret")?;
     let receiver = ReceiverSettings { url, user, password, from, to, trust }
         .encrypt(secret, &name)
         .map_err(|wrong| Status::invalid_argument(format!("alert {name}: {wrong}")))?;

@@ -73,7 +73,7 @@ pub async fn add(
 /// Validates a certificate name, and returns the cluster secret that encrypts private keys.
 pub(super) fn check_name_and_get_key<'a>(context: &'a Context, name: &str) -> Result<&'a ClusterKey, Status> {
     errors::check_name(name)?;
-    context.encryption_key("certificate: this node has no cluster secret to encrypt the private key with")
+    context.encryption_key("failed to encrypt the certificate's private key: this node has no cluster secret")
 }
 
 /// Returns all certificates, without the key types and services that [`list`] adds.

@@ -63,7 +63,8 @@ pub(super) async fn try_changed_checks(
     }
     if changed.len() > MAX_TRIAL_SERVICES {
         let reason = format!(
-            "only the first {MAX_TRIAL_SERVICES} of {} changed services get a trial health check",
+            "the health checks are tested in advance for only the first {MAX_TRIAL_SERVICES} of the {} \
+             changed services",
             changed.len()
         );
         warnings.push(not_tried_warning(&reason));

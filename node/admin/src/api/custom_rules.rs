@@ -62,7 +62,7 @@ pub fn authorize(state: &State, change: &Change, caller: &Caller) -> Result<(), 
     roles::require_role(caller, UserRole::Admin).map_err(|status| {
         let name = komainu_proto::error_details::truncate_text(name);
         Status::permission_denied(format!(
-            "the change affects the custom rules in service \"{name}\".http.haproxy: {}",
+            "the change affects the custom HAProxy rules (`http.haproxy`) of service \"{name}\": {}",
             status.message()
         ))
     })

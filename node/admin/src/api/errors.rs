@@ -31,7 +31,9 @@ pub fn from_propose_error(error: ProposeError) -> Status {
 pub fn from_join_error(node: &NodeIdentity, error: ProposeError) -> Status {
     match error {
         ProposeError::Timeout => Status::deadline_exceeded(format!(
-            "node {} \"{}\" is unreachable at {}, and will join as soon as it sends heartbeats; run `komainu node invite {}` to print its setup command, or start it with this cluster's peers and secret_file in its node file",
+            "node {} \"{}\" is unreachable at {}. It will join as soon as it sends heartbeats. To print its \
+             setup command, run `komainu node invite {}`. Alternatively, put this cluster's peers and \
+             secret_file in its node file and start it",
             node.id.0, node.name, node.address, node.id.0
         )),
         error => from_propose_error(error),

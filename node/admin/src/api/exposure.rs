@@ -87,7 +87,8 @@ pub fn authorize(state: &State, change: &Change, caller: &Caller) -> Result<(), 
     let Some(added) = added else { return Ok(()) };
     roles::require_role(caller, UserRole::Admin).map_err(|status| {
         Status::permission_denied(format!(
-            "the change adds or changes {added}, which gives access to programs on the balancers: {}",
+            "this change gives access to programs that run on the balancers, because it adds or modifies \
+             {added}: {}",
             status.message()
         ))
     })

@@ -134,7 +134,7 @@ fn takeover_obstacles(
     }
     let mut lacks = Vec::new();
     match &member.health {
-        None => lacks.push("the node has not reported yet whether it is eligible".to_owned()),
+        None => lacks.push("the node has not yet reported whether it is eligible to own VIPs".to_owned()),
         Some(health) if !health.is_eligible() => {
             lacks.push(format!("the node is ineligible: {}", health.ineligible_reason))
         }

@@ -282,7 +282,8 @@ fn handle_data_path_query(
         Query::Persistence(query) => Answer::Persistence(counted.persistence().changes_since(&query)),
         Query::Moves(MovesQuery {}) => match delivery.moves_response() {
             Some(moves) => Answer::Moves(moves),
-            None => Answer::Refused("this node has no owner hook".to_owned()),
+            None => Answer::Refused("this node has no owner hook (a script that moves the VIPs to \
+                it)".to_owned()),
         },
         // On a routed network, the network itself responds to ARP for any address, so a reply
         // proves nothing.

@@ -84,7 +84,8 @@ fn clamp_period(since_ms: Option<u64>, until_ms: Option<u64>) -> Result<(u64, u6
     }
     let reason = match since_ms > Some(now) {
         true => "the report period starts in the future",
-        false => "the report period does not start before `until_unix_ms`, or it ended more than 14 days ago",
+        false => "the report period must start before `until_unix_ms`, and must not have ended more than 14 \
+            days ago",
     };
     Err(errors::invalid_argument(
         "since_unix_ms",

@@ -63,7 +63,8 @@ pub fn require_role(caller: &Caller, needs: UserRole) -> Result<(), Status> {
     }
     warn!(target: AUDIT_LOG_TARGET, who, %role, %needs, "permission denied");
     Err(Status::permission_denied(format!(
-        "{who}: has the role {role}, and this needs {needs}; use an account or certificate with that role"
+        "{who}: has the role {role}, and this needs {needs} permissions; use an account or certificate with \
+         the role {needs}"
     )))
 }
 

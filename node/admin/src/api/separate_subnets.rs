@@ -161,7 +161,8 @@ fn find_problems(document: &Document, balancers: &[Balancer], balancer_count: us
                     && !balancers.iter().any(|b| subnets_contain(&b.gateway_subnets, vip) == Some(true))
                     && !any_share_a_service_subnet(balancers, vip)
                 {
-                    let reason = "no balancer is in this VIP's subnet and the balancers share no subnet, so ARP or neighbour discovery cannot move the VIP between them";
+                    let reason = "ARP or neighbour discovery cannot move this VIP between the balancers: no \
+                        balancer is in the VIP's subnet, and the balancers share no subnet";
                     reject(format!("{path}.vips[{j}]"), vip, reason.to_owned(), action);
                 }
             }
@@ -191,7 +192,8 @@ fn find_problems(document: &Document, balancers: &[Balancer], balancer_count: us
                     partition_balancer_names(balancers, |b| subnets_contain(&b.gateway_subnets, vip));
                 if !inside.is_empty() && !outside.is_empty() {
                     let reason = format!(
-                        "in mode nat-transparent every balancer must be in the subnet of the backends' gateway, which is not the case for {}",
+                        "mode nat-transparent requires every balancer to be in the subnet of the backends' \
+                         gateway; these balancers are outside it: {}",
                         outside.join(", ")
                     );
                     let action = "connect all balancers to that subnet, or use mode nat, tunnel, http or tcp";

@@ -105,7 +105,8 @@ impl AdminService {
         }
         self.context.state().pending.as_ref().map(|pending| pending.revision).ok_or_else(|| {
             Status::failed_precondition(
-                "revision: no change awaits confirmation; it may have been confirmed or rolled back already, see `komainu history`",
+                "no change awaits confirmation; run `komainu history` to see whether the change was already \
+                 confirmed or rolled back",
             )
         })
     }
@@ -435,7 +436,8 @@ impl Admin for AdminService {
         let state = self.context.state();
         if let Some(group) = state.groups.iter().find(|g| g.addresses().any(|a| a == address.ip())) {
             let reason = format!(
-                "the address belongs to group {}, so it moves to another node in a failover",
+                "the address is a floating address of VIP group {}, so it moves to another node in a \
+                 failover",
                 group.config.name
             );
             return Err(errors::invalid_argument(
@@ -447,7 +449,8 @@ impl Admin for AdminService {
         }
         if let Some(former) = former_name(&self.context.state(), NodeId(id)).filter(|former| *former != name)
         {
-            let reason = format!("this ID belonged to the removed node {former}, which might start again");
+            let reason = format!("this ID cannot be reused: it belonged to the removed node {former}, and \
+                that node might come back online");
             return Err(errors::invalid_argument(
                 "id",
                 id,
@@ -549,14 +552,16 @@ impl Admin for AdminService {
     ) -> Result<Response<NodeForceResponse>, Status> {
         let who = self.authorize(&request, "NodeForce")?.name;
         let view = self.context.cluster.current_view();
-        let refuse = |reason: &str| Err(Status::failed_precondition(format!("node force: {reason}")));
+        let refuse = |reason: &str| Err(Status::failed_precondition(format!("failed to force standalone \
+            mode: {reason}")));
         let peer = match &view.pair_status.peer {
             Err(reason) => return refuse(reason),
             Ok(peer) => node_name(&view, *peer),
         };
         if view.pair_status.unreachable_for.is_none() {
             return refuse(&format!(
-                "{peer} is reachable, or was a moment ago; standalone mode can only be forced while the peer is unreachable on every path"
+                "the peer {peer} is reachable, or was a moment ago; the peer must be unreachable on every \
+                 network path"
             ));
         }
         let risks =
@@ -565,11 +570,12 @@ impl Admin for AdminService {
         if forced {
             let outcome = self.context.cluster.force_standalone(&who).await.map_err(|error| match error {
                 ProposeError::InvalidState(reason) => {
-                    Status::failed_precondition(format!("node force: {reason}"))
+                    Status::failed_precondition(format!("failed to force standalone mode: {reason}"))
                 }
                 // The response was lost, so the node may have entered standalone mode.
                 ProposeError::Stopping => Status::deadline_exceeded(
-                    "node force: this node is stopping, and may have entered standalone mode; see `komainu status`",
+                    "this node began to shut down before it confirmed the switch to standalone mode; run \
+                     `komainu status` to see whether the switch took effect",
                 ),
                 error => errors::from_propose_error(error),
             })?;
@@ -767,7 +773,7 @@ fn switchover_target(
             let node = node::find_node(view, name)?;
             match ineligibility(node) {
                 Some(reason) => Err(Status::failed_precondition(format!(
-                    "switchover: {reason}; repair that node, or name another node"
+                    "failed to switch over: {reason}; repair that node, or choose another node"
                 ))),
                 None => Ok(Some(node)),
             }
@@ -781,7 +787,8 @@ fn switchover_target(
             let reasons =
                 if reasons.is_empty() { "there are no other nodes".to_owned() } else { reasons.join(", ") };
             Err(Status::failed_precondition(format!(
-                "switchover: no other node can take the group ({reasons}); repair one of the other balancers first"
+                "failed to switch over, because no other node can take the VIP group: {reasons}; repair one \
+                 of the other balancers first"
             )))
         }
     }

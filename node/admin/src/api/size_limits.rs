@@ -73,7 +73,8 @@ fn oversized_settings(state: &State, document: &Document) -> Option<ConfigProble
         path: "service".to_owned(),
         value: format!("{len} bytes"),
         reason: format!(
-            "the settings of all services and tracked checks may total at most {} MiB, counting each service once for each of its VIPs",
+            "the settings of all services and tracked checks exceed the total limit of {} MiB; a service \
+             counts once for each of its VIPs",
             MAX_EXPANDED_CONFIG_BYTES >> 20
         ),
         action: "use fewer VIPs per service, shorter values, or several clusters".to_owned(),

@@ -157,7 +157,8 @@ async fn handshake(
     let stream = tokio::select! {
         done = acceptor.accept(stream) => done.map_err(|error| describe_handshake_error(&error))?,
         () = slot => return Err(format!(
-            "the handshake did not finish within {} s, or before {MAX_HANDSHAKES} newer clients arrived",
+            "the TLS handshake did not finish within {} s, or was aborted because {MAX_HANDSHAKES} newer \
+             clients had connected",
             HANDSHAKE_TIMEOUT.as_secs()
         )),
     };

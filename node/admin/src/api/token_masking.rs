@@ -192,8 +192,10 @@ fn unknown_placeholder_problem(path: String) -> ConfigProblem {
     ConfigProblem {
         path,
         value: HIDDEN_PLACEHOLDER.to_owned(),
-        reason: "this placeholder for a hidden value matches no value in the active configuration".to_owned(),
-        action: "write the real value, or export the configuration as an operator".to_owned(),
+        reason: "this value is a placeholder for a masked secret, but the active configuration has no \
+            matching secret".to_owned(),
+        action: "replace the placeholder with the secret, or export the configuration as an operator to get \
+            it unmasked".to_owned(),
     }
 }
 
@@ -253,7 +255,7 @@ pub fn hide_in_proxy_problems(problems: &mut [ConfigProblem], document: &Documen
     }
     for problem in problems {
         HIDDEN_PLACEHOLDER.clone_into(&mut problem.value);
-        "the proxy rejects this setting, and the details may contain hidden values"
+        "the proxy rejects this setting; the details are not shown, because they may contain secrets"
             .clone_into(&mut problem.reason);
         "repeat the dry run as an operator to see the details".clone_into(&mut problem.action);
     }

@@ -66,7 +66,8 @@ impl ValueType {
         let integer = |text: &str| text.trim().parse().ok().map(Value::Integer);
         let typed = match self {
             ValueType::List | ValueType::StatusRange if text.starts_with('[') => {
-                let hint = "invalid list; expected a TOML array such as '[\"a\", \"b\"]', or a,b";
+                let hint = "invalid list; expected comma-separated values such as a,b or a TOML array such \
+                    as '[\"a\", \"b\"]'";
                 Some(text.parse::<Value>().map_err(|_| hint.to_owned())?)
             }
             ValueType::List if text.contains(char::is_whitespace) => Some(vec![text].into()),
@@ -149,7 +150,8 @@ pub fn edit_service(document: &Document, name: &str, edits: &[KeyEdit]) -> Resul
         let key = edit.key();
         if edits[..position].iter().any(|earlier| earlier.key() == key) {
             messages.push(format!(
-                "{}: the key is given twice; write a list as a,b",
+                "{}: the key is given twice; to set several values, give the key once and separate the \
+                 values with commas",
                 error_details::truncate_text(key)
             ));
         } else if let Err(message) = apply_edit(&mut table, service, edit) {

@@ -90,13 +90,14 @@ impl Invitations {
     /// Returns the reason why the node cannot join, and what to do.
     pub fn create_code(&self, id: NodeId, role: Role, who: &str) -> Result<CreatedJoinCode, String> {
         let network = self.config.cluster.as_ref().filter(|c| c.secret_file.is_some()).ok_or(
-            "this node is not part of a cluster: its node file has no [cluster] with a secret_file; add both, restart it, and try again",
+            "this node is not part of a cluster; add a [cluster] section with secret_file to its node file, \
+             then restart the node and try again",
         )?;
         let view =
             self.cluster.get().ok_or("this node is still starting; try again in a moment")?.current_view();
         if view.leader.is_none() && view.pair_status.unreachable_for.is_some() {
-            return Err("no other voter is reachable, and joining needs a quorum; start another node or, if they are lost \
-                        permanently, run `komainu node force` first"
+            return Err("adding a node needs a quorum, but no other voter is reachable. Start one of the \
+                other nodes. If they are all permanently lost, run `komainu node force` first"
                 .to_owned());
         }
         let member = view.members.iter().find(|m| m.node.id == id);
@@ -279,7 +280,8 @@ fn check_unused_id(id: NodeId, view: &ClusterView) -> Result<(), String> {
     }
     match former_name(&view.state, id) {
         Some(former) => Err(format!(
-            "{} was the ID of the removed node {former}, which might start again; give the new machine an ID that no node has had",
+            "node ID {} belonged to the removed node {former}, and that node might come back online; give \
+             the new machine an ID that no node has had",
             id.0
         )),
         None => Ok(()),
@@ -291,13 +293,16 @@ fn proposed_address(id: NodeId, request: &AcceptRequest, view: &ClusterView) -> 
     let is_unicast = |at: &SocketAddr| !at.ip().is_unspecified() && !at.ip().is_multicast() && at.port() != 0;
     let Some(address) = request.address.parse::<SocketAddr>().ok().filter(is_unicast) else {
         return Err(format!(
-            "the address of node {} is unknown; run the command again with --listen and komainu 0.6.0 or later, or first run on the inviting node: komainu node join {} NAME IP:PORT",
+            "the address of node {} is unknown. Run the command again with --listen, which needs komainu \
+             0.6.0 or later. Alternatively, first run this on the inviting node: komainu node join {} NAME \
+             IP:PORT",
             id.0, id.0
         ));
     };
     if let Some(group) = view.state.groups.iter().find(|g| g.addresses().any(|a| a == address.ip())) {
         return Err(format!(
-            "{} belongs to group {}, so it moves to another node in a failover; give the machine's own address with --listen",
+            "{} is a floating address of VIP group {}, so it moves to another node in a failover; give the \
+             machine's own address with --listen",
             address.ip(),
             group.config.name
         ));
@@ -312,7 +317,7 @@ fn check_name(id: NodeId, request: &AcceptRequest, view: &ClusterView) -> Result
     }
     if let Some(node) = find_joining_node(view, id).filter(|node| node.name != request.name) {
         return Err(format!(
-            "node {} was admitted as {}; run the command again with --name {}",
+            "node {} is already registered under the name {}; run the command again with --name {}",
             id.0, node.name, node.name
         ));
     }
@@ -355,7 +360,8 @@ impl Invitation for JoinService {
                 info!(target: AUDIT_LOG_TARGET, node = request.name, id = live.code.node_id.0, "a machine used its join code")
             }
             why => {
-                warn!(target: AUDIT_LOG_TARGET, node = request.name, id = live.code.node_id.0, why, "rejected a machine with a join code")
+                warn!(target: AUDIT_LOG_TARGET, node = request.name, id = live.code.node_id.0, why, "rejected \
+                    a machine that tried to join the cluster with a join code")
             }
         }
         Ok(Response::new(Sealed {

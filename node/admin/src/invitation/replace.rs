@@ -65,7 +65,8 @@ pub(super) fn plan_replacement(
         }
         if node.id != invited.id {
             return Err(format!(
-                "this join code is for node {}, and {name} is node {}; create the right code with: komainu node invite {}",
+                "this join code is for node ID {}, but {name} has ID {}; create the right code with: komainu \
+                 node invite {}",
                 invited.id.0, node.id.0, node.id.0
             ));
         }

@@ -28,7 +28,8 @@ pub(super) fn add_metrics(snapshot: &Snapshot, into: &mut Vec<MetricFamily>) {
     let missing = with_key().map(|(vips, _)| {
         (labels(&vips[0]), f64::from(vips.iter().map(|s| s.missing_backends()).max().unwrap_or(0)))
     });
-    let help = "The number of backends that the service lacks to reach expected_backends.";
+    let help = "The number of additional backends that must come up for the service to reach \
+        expected_backends.";
     add_family(
         MetricDefinition::gauge("komainu_service_backends_missing", &["service"], help),
         missing,

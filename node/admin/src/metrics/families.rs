@@ -101,7 +101,8 @@ fn add_cluster_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
         view.state.index as f64,
     );
     gauge("komainu_document_revision", "Revision of the cluster configuration.", view.state.revision as f64);
-    gauge("komainu_solo", "1 if this node of a pair is in standalone mode.", bool_value(view.standalone));
+    gauge("komainu_solo", "1 if this node is in standalone mode, in which it runs without its \
+        peer.", bool_value(view.standalone));
     let others = || view.members.iter().filter(|m| m.node.id != view.node.id);
     let alive =
         MetricDefinition::gauge("komainu_member_alive", &["node"], "1 if heartbeats arrive from the node.");
@@ -149,7 +150,7 @@ fn add_group_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
     let local = MetricDefinition::gauge(
         "komainu_group_local",
         &["group"],
-        "1 if the VIP group delivers traffic to programs on its owner.",
+        "1 if the VIP group delivers traffic to local programs on the node that owns the group.",
     );
     let groups =
         state.groups.iter().map(|g| (vec![g.config.name.clone()], bool_value(g.config.delivers_locally())));
@@ -230,7 +231,8 @@ fn add_backend_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
     let weight = MetricDefinition::gauge(
         "komainu_backend_weight",
         LABELS,
-        "Effective weight of the backend. It is 0 if the backend is draining, disabled, not up or an unused backup, and reduced during slow start.",
+        "Effective weight of the backend. The weight is reduced during slow start. It is 0 for a backend \
+         that is draining, disabled or not up, and for a backup backend that is not in use.",
     );
     add_family(weight, each(f64::min, &|s, b| f64::from(s.weight(b)) / f64::from(s.weight_unit())), into);
     let on_backups = MetricDefinition::gauge(
@@ -255,7 +257,7 @@ fn add_backend_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
     let admin = MetricDefinition::gauge(
         "komainu_backend_admin",
         &["service", "backend", "admin"],
-        "1 for the backend's current administrative state.",
+        "1 if the backend is in the administrative state that the `admin` label names.",
     );
     let living =
         s.view.state.grouped_services().flat_map(|s| s[0].configured_backends().map(move |b| (&s[0], b)));

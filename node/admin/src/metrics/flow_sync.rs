@@ -66,7 +66,8 @@ pub(super) fn add_metrics(
     let caught_up = MetricDefinition::gauge(
         "komainu_flow_sync_caught_up",
         node,
-        "1 if the balancer has all flows of this node's groups, apart from the current lag. It is 0 if this node owns no group.",
+        "1 if the peer balancer has caught up with the flows of the VIP groups that this node owns. The \
+         newest updates may still be in transit. The value is 0 if this node owns no group.",
     );
     add_family(caught_up, peers(|p| Some(bool_value(p.caught_up))), into);
     let lag = MetricDefinition::gauge(

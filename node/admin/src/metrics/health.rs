@@ -15,7 +15,8 @@ pub(super) fn add_metrics(snapshot: &Snapshot, into: &mut Vec<MetricFamily>) {
     let health = overall_health(&snapshot.view, &warnings);
     let states =
         HealthState::ALL.iter().map(|s| (vec![s.to_string()], bool_value(s.as_str() == health.state)));
-    let help = "1 for the overall health state that this node sees, and 0 for the other states.";
+    let help = "Overall cluster health as seen by this node. The series for the current state is 1, and the \
+        others are 0.";
     add_family(MetricDefinition::gauge("komainu_health", &["state"], help), states, into);
 
     // Each peer exports its own warnings.

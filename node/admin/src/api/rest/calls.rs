@@ -22,7 +22,8 @@ pub fn find_method(name: &str) -> Result<MethodDescriptor, Status> {
         let known: Vec<String> = SERVICE_DESCRIPTOR.methods().map(|call| call.name().to_owned()).collect();
         // The list of calls is short and fixed, so the error names all of them.
         let name = komainu_proto::error_details::truncate_text(name);
-        Status::not_found(format!("call \"{name}\": does not exist; expected one of: {}", known.join(", ")))
+        Status::not_found(format!("the API call \"{name}\" does not exist; expected one of: \
+            {}", known.join(", ")))
     })
 }
 

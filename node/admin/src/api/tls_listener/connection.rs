@@ -50,7 +50,8 @@ impl AdminConnection {
         let distrusted = async move {
             let reason = tokio::select! {
                 reason = wait_until_distrusted(&client, &chain, settings, view) => reason,
-                () = slot => format!("the role {} has reached its limit of {MAX_CONNECTIONS_PER_ROLE} connections, and this connection is the oldest", client.role),
+                () = slot => format!("clients with the role {} have reached their limit of \
+                    {MAX_CONNECTIONS_PER_ROLE} connections, so the oldest connection is closed", client.role),
             };
             let name = client.common_name.unwrap_or_default();
             warn!(target: AUDIT_LOG_TARGET, name, serial = client.serial, reason, "remote administration: closed a connection");
