@@ -108,7 +108,7 @@ impl CheckedBackend {
     pub(super) fn handle_recovery_on_owner(&mut self, report: &HealthCallback) {
         if self.status.health == Health::Down {
             self.has_reported = false;
-            let reason = "the health check on the VIP owner has seen the backend recover".to_owned();
+            let reason = "the backend has recovered according to the VIP owner's health check".to_owned();
             let observation =
                 HealthObservation { backend: self.status.backend, health: Health::Unknown, reason };
             report(&self.status.name, observation);

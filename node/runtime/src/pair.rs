@@ -63,8 +63,8 @@ pub fn pair_settings(config: &NodeConfig, contact: &PeerSeenFlag) -> io::Result<
     let data_dir = config.data_dir.clone();
     let keep = move |orphaned: &OrphanedChanges| match save_orphaned_changes(&data_dir, orphaned, wall_ms()) {
         Ok(path) => {
-            tracing::warn!(file = %path.display(), "the cluster continued without this node; \
-             saved this node's configuration to a file");
+            tracing::warn!(file = %path.display(), "the cluster continued without this node; this node saved \
+                its own configuration to a file before rejoining");
             true
         }
         Err(error) => {
@@ -113,10 +113,10 @@ pub fn arbiter_address(
     contact: &PeerSeenFlag,
 ) -> Result<IpAddr, &'static str> {
     if contact.may_be_on_different_networks(state) {
-        return Err("VIPs are announced as routes, and no heartbeat from the peer has arrived over the \
-             service network yet; add a witness");
+        return Err("the two nodes may be on different networks: VIPs are announced as routes, and no \
+                    heartbeat from the peer has arrived over the service network yet; add a witness");
     }
-    gateway_to_probe(config, Some(lane)).ok_or("set gateway under [service] in the node file")
+    gateway_to_probe(config, Some(lane)).ok_or("set `gateway` under [service] in the node file")
 }
 
 struct ServiceNetworkChannel(SegmentSocket, PeerSeenFlag);
@@ -379,24 +379,24 @@ pub fn standalone_mode_risks(view: &ClusterView, orphaned: &str) -> Vec<String> 
     let mut risks = if view.pair_status.is_pair {
         vec![
             format!(
-                "if {peer} is still running and only unreachable, both nodes serve the same \
-                 addresses (split brain), and clients may reach either one until the nodes reconnect"
+                "if {peer} is unreachable but still running, both nodes serve the same addresses (split \
+                 brain). Clients may reach either node until the nodes reconnect"
             ),
             format!(
-                "changes made on the two nodes meanwhile are not merged: the node that entered \
-                 standalone mode in the lower term saves its configuration to a file ({orphaned}) \
-                and adopts the other node's"
+                "changes made while the two nodes are disconnected are not merged. The node that entered \
+                 standalone mode in the lower election term adopts the other node's configuration. It first \
+                 saves its own configuration to a file ({orphaned})"
             ),
         ]
     } else {
         vec![
             format!(
-                "if {peer} are still running and only unreachable, they form a majority and \
-                 continue too: two nodes then serve the same addresses (split brain) until the nodes reconnect"
+                "if {peer} are unreachable but still running, they form a majority and keep serving. Two \
+                 nodes then serve the same addresses (split brain) until the nodes reconnect"
             ),
             format!(
-                "this node lacks any changes that only {peer} have stored. When those nodes \
-                 return, they save their configuration to a file ({orphaned}) and join as new members"
+                "changes that are stored only on {peer} are missing on this node. When those nodes return, \
+                 they save their configuration to a file ({orphaned}) and join as new members"
             ),
         ]
     };

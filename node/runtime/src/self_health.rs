@@ -388,7 +388,7 @@ impl GatewayCheck {
                 match found {
                     Some(address) if address.is_ipv4() => Ok("responds to ARP".to_owned()),
                     Some(_) => Ok("responds to neighbour discovery".to_owned()),
-                    None => Err("no response to ARP or neighbour discovery".to_owned()),
+                    None => Err("the ARP or neighbour discovery probe got no response".to_owned()),
                 }
             }
             Ok(Err(error)) => Err(error.to_string()),

@@ -54,7 +54,7 @@ pub fn local_backend_errors(document: &Document, balancers: &[(IpAddr, String)])
                 path: format!("service[{i}] \"{}\".backend[{k}] \"{}\".address", service.name, backend.name),
                 value: address.to_string(),
                 reason: format!(
-                    "the backend has an address of balancer {node}, and {}",
+                    "the backend's address belongs to balancer {node}; {}",
                     unsupported_mode_reason(service)
                 ),
                 action: "use mode \"nat\", which supports backends on balancers".to_owned(),
@@ -87,7 +87,7 @@ fn supports_local_backends(service: &Service) -> bool {
 
 fn unsupported_mode_reason(service: &Service) -> String {
     format!(
-        "in mode \"{}\" a backend responds from the VIP, which only the active balancer may do",
+        "mode \"{}\" requires backends to reply from the VIP, but a standby balancer must not use the VIP",
         service.mode
     )
 }

@@ -85,7 +85,8 @@ pub fn start(log: &Log) {
     };
     if let (Some(filter), Some(reason)) = (variable, wrong) {
         tracing::warn!(
-            "{FILTER_ENV_VAR} = \"{filter}\": {reason}; using log.filter from the node file instead; {LOG_FILTER_ADVICE}"
+            "invalid {FILTER_ENV_VAR} = \"{filter}\": {reason}. The daemon is using log.filter from the node \
+             file instead; {LOG_FILTER_ADVICE}"
         );
     }
 }
@@ -168,7 +169,7 @@ pub fn dropped_lines_warning() -> Option<Warning> {
 fn report_dropped(lines: u64) {
     tracing::warn!(
         lines,
-        "lines of this log are missing here because the process that reads the log was too slow"
+        "lines of this log are missing here: they were dropped because the log reader was too slow"
     );
 }
 

@@ -178,7 +178,8 @@ async fn run_to_completion(
 
 fn describe_spawn_error(program: &Path, error: &io::Error) -> String {
     let advice = match error.kind() {
-        io::ErrorKind::NotFound => "no such file, or the interpreter in its #! line is missing",
+        io::ErrorKind::NotFound => "no such file: either the script or the interpreter in its #! line is \
+                                    missing",
         io::ErrorKind::PermissionDenied => "permission denied; make the file executable with chmod 755",
         _ if error.raw_os_error() == Some(nix::libc::ENOEXEC) => {
             "the script's first line must name an interpreter, such as #!/bin/sh"

@@ -52,7 +52,7 @@ async fn read_greeting(
             return Err(format!("incomplete greeting: \"{quoted_line}\""));
         }
         if rejects_client(&line) {
-            return Err(format!("the server greeted with \"{quoted_line}\", which rejects clients"));
+            return Err(format!("the server rejected the connection with the greeting \"{quoted_line}\""));
         }
         if reply_code(&line).is_some() && line[3] == b'-' {
             continue;

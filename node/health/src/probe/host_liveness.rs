@@ -29,7 +29,8 @@ pub(super) async fn host_down_reason(address: IpAddr, within: Duration) -> Optio
     });
     let has_responded = resolution.await.ok().flatten()?;
     let protocol = if address.is_ipv4() { "ARP" } else { "neighbour discovery" };
-    (!has_responded).then(|| format!("no response, and the host responds to neither ping nor {protocol}"))
+    (!has_responded).then(|| format!("the health check got no response, and the host responds to neither \
+                                      ping nor {protocol}"))
 }
 
 /// Returns the name and MAC address of the local interface whose subnet contains `address`.

@@ -193,7 +193,7 @@ fn read_trusted_metadata(what: &str, path: &Path) -> Result<Metadata, String> {
         _ => format!("failed to read {what} {shown}: {error}"),
     })?;
     if metadata.mode() & 0o022 != 0 || ![0, geteuid().as_raw()].contains(&metadata.uid()) {
-        return Err(format!("other users can change {what} {shown}: run chown root and chmod 755 on it"));
+        return Err(format!("other users can change {what} {shown}: run `chown root` and `chmod 755` on it"));
     }
     Ok(metadata)
 }

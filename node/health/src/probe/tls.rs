@@ -89,8 +89,8 @@ fn describe_tls_error(error: &rustls::Error) -> String {
         rustls::Error::AlertReceived(
             AlertDescription::HandshakeFailure | AlertDescription::InsufficientSecurity,
         ) => {
-            "the backend rejected the handshake: it may support only versions before TLS 1.2, or ciphers without \
-             elliptic curves or authenticated encryption"
+            "the backend rejected the handshake: it may support only versions before TLS 1.2, or only legacy \
+             ciphers (no ECDHE or no AEAD)"
         }
         other => return other.to_string(),
     };

@@ -77,7 +77,8 @@ pub(super) async fn probe(
             }
         }
         Err(_) => CheckResult::inconclusive(
-            "no response, but the UDP port may still be closed: checks of other closed ports may have used up the backend host's ICMP rate limit",
+            "the UDP check is inconclusive: no ICMP \"port unreachable\" arrived, but checks of other closed \
+             ports may have used up the backend host's ICMP rate limit",
         ),
     }
 }

@@ -149,7 +149,8 @@ pub async fn load_account(
     let https = AcmeHttpClient::new(&account.roots)?;
     let plain = decrypt_credentials(account, secret);
     let credentials = plain.and_then(|plain| serde_json::from_str(&plain).ok()).ok_or(
-        "this node's cluster secret does not decrypt the ACME account's key; create a new account with `komainu certificate account`",
+        "failed to decrypt the ACME account's key with this node's cluster secret; create a new account with \
+         `komainu certificate account`",
     )?;
     let builder = Account::builder_with_http(Box::new(https.clone()));
     let opened = builder.from_credentials(credentials).await.map_err(|error| describe_error(&error))?;

@@ -112,7 +112,8 @@ pub async fn run(
     let outcome = match (order.dns, dns_command) {
         // Nodes that run 0.4.0 search the replicated error for "has no dns_command".
         (true, None) => Err(AttemptError::NeedsOtherBalancer(format!(
-            "the order uses the dns-01 challenge, and node {} has no dns_command in [acme] of its node file",
+            "the ACME order uses the dns-01 challenge, but node {} has no dns_command in the [acme] section \
+             of its node file",
             node.name
         ))),
         _ => work.obtain_certificate(account, before.map(AsRef::as_ref)).await,

@@ -79,7 +79,7 @@ pub fn missing_prerequisite(state: &State, order: &CertificateOrder) -> Option<S
         Err(missing) => Some(missing),
         Ok(vips) if vips.iter().any(is_served) => None,
         Ok(_) => {
-            Some(format!("no balancer's proxy serves {host} yet; if this persists, see `komainu status`"))
+            Some(format!("no balancer's proxy serves {host} yet; if this persists, run `komainu status`"))
         }
     })
 }
@@ -90,7 +90,8 @@ fn challenge_vips(state: &State, host: &str) -> Result<Vec<IpAddr>, String> {
     let of_host: Vec<&Service> = http().filter(|service| serves_host(service, host)).collect();
     let Some(first) = of_host.first() else {
         return Err(format!(
-            "no service in mode http has the host {host}: add it to a service's [service.http] hosts, with redirect_from = 80"
+            "no service in mode http has the host {host}: add the host to `hosts` in [service.http], and set \
+             redirect_from = 80"
         ));
     };
     let plain = |vip: IpAddr| {
@@ -117,11 +118,13 @@ fn challenge_vips(state: &State, host: &str) -> Result<Vec<IpAddr>, String> {
     });
     Err(match other.next() {
         Some(other) => format!(
-            "{requirement}, which belongs to service {} in mode {}: Komainu does not see its requests, so order the certificate on its backends",
+            "{requirement}, which belongs to service {} in mode {}. Komainu cannot respond to ACME \
+             challenges in that mode; order the certificate on its backends",
             other.name, other.mode
         ),
         None => {
-            format!("{requirement}, where nothing listens: set redirect_from = 80 in service {}", first.name)
+            format!("{requirement}, but no service listens on that port: set redirect_from = 80 in service \
+                     {}", first.name)
         }
     })
 }

@@ -88,7 +88,8 @@ pub fn inspect(chain: &str, key: &str, now_ms: u64) -> Result<InspectedCertifica
     }
     if let Some((certificate, what)) = parsed.iter().find_map(|c| Some((c, describe_weakness(c)?))) {
         return Err(format!(
-            "the certificate of \"{}\" is too weak ({what}), so clients and HAProxy reject it: request a new certificate (a root certificate can be omitted)",
+            "the certificate of \"{}\" is too weak for clients and HAProxy: {what}. Request a new \
+             certificate. If it is a root certificate, remove it from the chain instead",
             certificate.subject()
         ));
     }

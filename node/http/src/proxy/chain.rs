@@ -50,7 +50,8 @@ impl CertificateChain {
         let Some((at, key)) = keys.iter().find_map(|key| Some((fits(key)?, key))) else {
             let names: Vec<String> = parsed.iter().map(|c| format!("\"{}\"", c.subject())).collect();
             return Err(format!(
-                "the key belongs to another certificate, not to {}: use the key from the same certificate request",
+                "the key belongs to another certificate, not to {}: use the private key that was created \
+                 with the certificate request",
                 names.join(", ")
             ));
         };
@@ -67,7 +68,8 @@ impl CertificateChain {
             && let Some(other) = parse_certificates(&rest)?.first()
         {
             return Err(format!(
-                "\"{}\" was issued by \"{}\", but the chain contains \"{}\" instead: use the intermediate certificates that came with the certificate",
+                "the certificate \"{}\" was issued by \"{}\", but the chain contains \"{}\" instead: use the \
+                 intermediate certificates that the CA supplied",
                 last.subject(),
                 last.issuer(),
                 other.subject()

@@ -70,11 +70,12 @@ const SYSTEM_FILES: [&str; 15] = [
 pub fn unavailable_reason() -> Option<String> {
     let error = abi_version().err()?;
     let remedy = match error.raw_os_error() {
-        Some(libc::EPERM) => "allow the landlock_* system calls in the unit's SystemCallFilter=",
+        Some(libc::EPERM) => "add the landlock_* system calls to SystemCallFilter= in the systemd unit",
         _ => "use Linux 5.13 or later with landlock in its lsm= boot parameter",
     };
     Some(format!(
-        "Landlock is not available ({error}), so only file permissions restrict which files HAProxy can read: {remedy}"
+        "Landlock is not available ({error}). Only file permissions restrict which files HAProxy can read. \
+         To enable the Landlock sandbox, {remedy}"
     ))
 }
 

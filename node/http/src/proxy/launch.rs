@@ -107,13 +107,14 @@ pub(super) fn start_haproxy(
 ) -> Result<StartingProcess, String> {
     let failed = |error: io::Error| match error.kind() {
         io::ErrorKind::NotFound => {
-            "HAProxy is not installed, so this node serves no service in mode \"http\" or \"tcp\": \
-                                    `apt-get install haproxy` (other services go on)"
+            "HAProxy is not installed, so this node cannot run services in mode \"http\" or \"tcp\". Other \
+             services are not affected. Run `apt-get install haproxy`"
                 .to_owned()
         }
         io::ErrorKind::PermissionDenied => format!(
-            "failed to start HAProxy as an unprivileged user ({error}), so this node serves no service in mode \"http\" or \"tcp\": the systemd unit of this release \
-             grants the required capabilities (CAP_SETUID, CAP_SETGID, CAP_KILL)"
+            "failed to start HAProxy as an unprivileged user ({error}). This node cannot run services in \
+             mode \"http\" or \"tcp\". Use the systemd unit of this release, which grants CAP_SETUID, \
+             CAP_SETGID and CAP_KILL"
         ),
         _ => format!("failed to start the proxy: {error}"),
     };

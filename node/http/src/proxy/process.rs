@@ -111,7 +111,7 @@ pub fn incomplete_check_error(reason: &str) -> ConfigProblem {
         path: "service".to_owned(),
         value: "mode = \"http\"".to_owned(),
         reason: format!("failed to check the configuration: {reason}"),
-        action: "try again when this node is less busy, or through another node".to_owned(),
+        action: "try again when this node is less busy, or send the change to another node".to_owned(),
     }
 }
 

@@ -94,7 +94,7 @@ async fn query(server: SocketAddr, name: &str) -> io::Result<SrvResponse> {
         len = usize::from(stream.read_u16().await?);
         stream.read_exact(&mut buffer[..len]).await?;
         if !is_response_to(id, &buffer[..len]) {
-            return Err(io::Error::other("the DNS response belongs to another query"));
+            return Err(io::Error::other("the DNS response does not match the query"));
         }
     }
     parse_response(&buffer[..len])

@@ -174,7 +174,8 @@ fn log_change(group: &GroupState, before: &GroupReadiness, now: &GroupReadiness)
     if now.routes_withdrawn && !before.routes_withdrawn {
         tracing::info!(
             group,
-            "not announcing the group's VIPs until this node is as ready as the other balancers"
+            "this node stops announcing the group's VIPs while other balancers are in a better state to \
+             serve them"
         );
     }
 }

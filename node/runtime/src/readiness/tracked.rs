@@ -165,7 +165,8 @@ impl TrackedChecks {
             for result in self.group_results(group).into_iter().filter(|r| r.health == Health::Down) {
                 let is_serving = view.forwarding_nodes(group).contains(&view.node.id);
                 let reason = match result.is_uncertain {
-                    true => "the health check passes again, but has not yet passed `rise` times in a row"
+                    true => "the health check passes again, but has not yet reached its `rise` threshold of \
+                             consecutive successes"
                         .to_owned(),
                     false => result.reason,
                 };

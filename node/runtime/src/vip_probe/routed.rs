@@ -24,7 +24,7 @@ pub(super) fn reason_to_skip_probe(
         return Some("the probing node has no route to the VIP through its service interface");
     }
     may_be_redirected(view, spec.destination.ip())
-        .then_some("the probing node may still follow an ICMP redirect to the former owner")
+        .then_some("a cached ICMP redirect may still send this node's probes to the previous VIP owner")
 }
 
 /// Returns the source address that the kernel selects for `to`. No packet is sent.

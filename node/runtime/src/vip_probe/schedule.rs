@@ -263,7 +263,8 @@ impl ProbeSchedule {
             let (answered, reason) = match known {
                 ProbeStatus::NotProbed(why) => (None, format!("not probed: {why}")),
                 ProbeStatus::VipUnclaimed => {
-                    (None, "no host on the probing node's network responds to ARP or neighbour discovery for the VIP".to_owned())
+                    (None, "ARP or neighbour discovery for the VIP gets no response on the probing node's \
+                            network".to_owned())
                 }
                 ProbeStatus::Probed(ProbeVerdict::Unknown) => (None, "not known yet".to_owned()),
                 ProbeStatus::Probed(ProbeVerdict::Responding) => (Some(true), "answered".to_owned()),

@@ -147,8 +147,8 @@ fn build_spec(
     let own_port = |port: Option<u16>| port.is_none_or(|port| serving().all(|b| b.config.port == port));
     let backends_see_source = matches!(config.mode, Mode::Dsr | Mode::NatTransparent | Mode::Tunnel);
     if backends_see_source && !(own_port(config.health.port) && config.health.kind.is_answered()) {
-        return Err("the backends may block the probing node, because the health check does not test the \
-             port that clients use");
+        return Err("the health check does not test the port that clients use, so it is unknown whether the \
+                    backends accept probes from this node on that port");
     }
     match (config.mode, side) {
         (Mode::Nat, _) => {}
@@ -158,7 +158,8 @@ fn build_spec(
         }
         (Mode::Dsr | Mode::Tunnel, ProbePath::Host) if place.has_strict_rp_filter => {
             return Err(
-                "strict rp_filter keeps the active node from probing its own VIP, and there is no standby",
+                "strict rp_filter keeps the active node from probing its own VIP, and there is no standby \
+                 node to send the probe",
             );
         }
         (Mode::Tunnel, _) => {}
@@ -166,7 +167,8 @@ fn build_spec(
         (Mode::NatTransparent, ProbePath::Network) if !serving().any(|b| shares(b.config.address)) => {}
         (Mode::Http | Mode::Tcp | Mode::NatTransparent, ProbePath::Host) => {
             return Err(
-                "a service in this forwarding mode can be probed only from a standby, and there is none",
+                "a service in this forwarding mode can be probed only from a standby node, and no standby \
+                 node is available",
             );
         }
         _ => return Err("replies to the probing node would take a different path than replies to clients"),
@@ -179,7 +181,7 @@ fn build_spec(
             Some(config.health.host.clone())
         }
         Protocol::Udp => {
-            return Err("UDP backends are not required to reply, so a probe would prove nothing");
+            return Err("UDP backends are not required to reply, so a probe would be inconclusive");
         }
     };
     Ok(ProbeSpec {

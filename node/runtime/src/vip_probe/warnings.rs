@@ -130,9 +130,8 @@ fn failure_advice(service: &ServiceState, group: &GroupState, owner: &str, failu
         (Mode::Http | Mode::Tcp, _) => {
             let (family, network) = if vip.is_ipv4() { PROXY_NETWORKS[0] } else { PROXY_NETWORKS[1] };
             format!(
-                "A firewall on {owner} may block the proxy: allow {network} (with nftables: \
-                 `{family} daddr {network} accept` in the \
-                 chain of the hook \"input\")."
+                "A firewall on {owner} may block the proxy: allow {network} as a destination. With nftables, \
+                 add `{family} daddr {network} accept` to the input chain."
             )
         }
         (_, ProbeFailure::Refused) => {
@@ -140,9 +139,8 @@ fn failure_advice(service: &ServiceState, group: &GroupState, owner: &str, failu
                 .to_owned()
         }
         (Mode::Nat, _) => format!(
-            "The backends' replies must reach the SNAT address {}, which has to be a free address in a network that balancers \
-             and backends share. \
-             Also check the firewalls.",
+            "The backends' replies must reach the SNAT address {}. It must be an unused address in a network \
+             that balancers and backends share. Also check the firewalls.",
             of_family(&group.config.snat)
         ),
         (Mode::NatTransparent, _) => format!(

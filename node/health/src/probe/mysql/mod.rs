@@ -138,7 +138,8 @@ impl MysqlClient<'_, '_> {
         login.resize(32, 0);
         if check.tls {
             if !offers_tls {
-                return Err("the server does not offer TLS: give it a certificate, or remove tls from the health check".to_owned());
+                return Err("the server does not offer TLS: configure a certificate in MySQL, or remove `tls` \
+                            from the health check".to_owned());
             }
             self.write_packet(&login).await?;
             self.session.start_tls().await?;
@@ -166,8 +167,8 @@ impl MysqlClient<'_, '_> {
                         (AuthPlugin::from_name(name), data.get(..NONCE_LEN))
                     else {
                         return Err(format!(
-                            "unsupported authentication plugin \"{}\": check that the user exists and has \
-                             mysql_native_password or caching_sha2_password",
+                            "unsupported authentication plugin \"{}\": check that the MySQL user exists and \
+                             uses mysql_native_password or caching_sha2_password",
                             quote_response(check, name)
                         ));
                     };

@@ -248,6 +248,7 @@ fn exclude_services(model: &ProxyModel, invalid: &mut BTreeSet<String>) -> bool 
 
 fn warn_of_invalid_line(service: &str, line: usize, reason: &str) {
     tracing::warn!(
-        "service {service} responds with status 503 until http.haproxy[{line}] is corrected: {reason}"
+        "service {service} responds with status 503 until its custom HAProxy line http.haproxy[{line}] is \
+         corrected: {reason}"
     );
 }

@@ -127,7 +127,8 @@ fn check_fetch_and_converters(text: &str, is_fetch: impl Fn(&str) -> bool) -> Re
         let is_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
         let (name, after) = rest.split_at(rest.find(|c: char| !is_name(c)).unwrap_or(rest.len()));
         if is_first && !is_fetch(name) {
-            return Err(format!("the fetch {name:?} is not allowed: use one of {}", FETCHES.join(", ")));
+            return Err(format!("the sample fetch {name:?} is not allowed: use one of \
+                                {}", FETCHES.join(", ")));
         }
         if !is_first && !CONVERTERS.contains(&name) {
             return Err(format!(
@@ -138,7 +139,8 @@ fn check_fetch_and_converters(text: &str, is_fetch: impl Fn(&str) -> bool) -> Re
         let after = match after.strip_prefix('(') {
             Some(inner) => {
                 let (arguments, after) =
-                    inner.split_once(')').ok_or_else(|| format!("the closing ) of {name} is missing"))?;
+                    inner.split_once(')').ok_or_else(|| format!("the closing parenthesis of {name} is \
+                        missing"))?;
                 if arguments.contains(['\'', '"', '\\', '(', '[', '$']) {
                     return Err(format!("{name}({arguments}) must not contain a quote, a bracket, \\ or $"));
                 }

@@ -90,7 +90,7 @@ pub fn translate_rule(words: &[String], acls: &BTreeSet<&str>) -> Result<Vec<Str
             }
             Ok([vec![keyword.clone(), private_acl_name(name)], translate_acl_test(test)?].concat())
         }
-        ("acl", []) => Err("expected a name and an expression after acl".to_owned()),
+        ("acl", []) => Err("expected a name and an expression after `acl`".to_owned()),
         // All remaining words are names of algorithms or media types.
         ("compression", [setting, ..]) if matches!(setting.as_str(), "algo" | "type") => Ok(words.to_vec()),
         ("compression", _) => Err("expected `algo` or `type` after `compression`".to_owned()),
