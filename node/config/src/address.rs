@@ -104,7 +104,8 @@ fn explain_invalid_ip(text: &str) -> ReasonAndFix {
     let is_label = |c: char| c.is_alphanumeric() || matches!(c, '-' | '_' | '.');
     if text.chars().all(is_label) && text.chars().any(char::is_alphabetic) {
         let action = format!(
-            "write the host's IP address (`getent ahosts {text}` shows it): only a backend's address may be a host name"
+            "write the host's IP address (`getent ahosts {text}` shows it); host names are allowed only for \
+             backends"
         );
         return but("is a host name", action);
     }
@@ -136,7 +137,7 @@ fn explain_invalid_ipv4(text: &str) -> ReasonAndFix {
             (reason(format!("{high} is more than 255")), "correct that number".to_owned())
         }
         None => {
-            (reason("an octet is missing or far too long".to_owned()), "write e.g. \"192.0.2.1\"".to_owned())
+            (reason("an octet is missing or has too many digits".to_owned()), "write e.g. \"192.0.2.1\"".to_owned())
         }
     }
 }

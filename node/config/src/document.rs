@@ -215,7 +215,8 @@ impl FromToml for LocalPort {
 
 fn read_service(mut section: TomlSection<'_>) -> Option<Service> {
     let name: Option<String> = section.read_required("name", "add name = \"…\"");
-    let group: Option<String> = section.read_required("group", "add group = \"…\", the name of a [[group]]");
+    let group: Option<String> = section.read_required("group", "add group = \"…\" with the name of a \
+        [[group]]");
     let vip: Option<IpAddr> = if section.has("vips") && !section.has("vip") {
         // Errors in `vips` are reported later, when that key is read.
         section.first_array_element("vips")
@@ -224,7 +225,7 @@ fn read_service(mut section: TomlSection<'_>) -> Option<Service> {
         section.reject_value("vip", "is a list", "for several addresses, write vips = […]");
         vips.and_then(|vips| vips.first().copied())
     } else {
-        section.read_required("vip", "add vip = \"…\", one of the group's vips")
+        section.read_required("vip", "add vip = \"…\" with one of the group's VIPs")
     };
     let ports = if section.has("port") && !section.is_integer("port") {
         section.read_optional("port")

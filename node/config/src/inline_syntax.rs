@@ -108,7 +108,7 @@ fn explain_table_entry(item: &str) -> Option<SyntaxExplanation> {
         return Some(SyntaxExplanation {
             key: key.to_owned(),
             value: Some(value.to_owned()),
-            reason: "the value has no comma after it".to_owned(),
+            reason: "a comma is missing after the value".to_owned(),
             suggested_fix: format!("write {key} = {value}, {next}"),
             may_quote_line: true,
         });

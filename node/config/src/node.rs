@@ -252,7 +252,8 @@ impl NodeConfig {
         let read = TomlSource::new(file, text).read(|root| {
             if root.has("group") || root.is_list("service") {
                 let reason = "the file contains a cluster configuration, but a node file is expected";
-                let action = "use this file with `komainu check -f` or `komainu apply -f`; this command expects the file with this node's id, name and role";
+                let action = "use this file with `komainu check -f` or `komainu apply -f`; this command \
+                    expects the node file, which sets this node's id, name and role";
                 root.reject_wrong_file_type(reason, action);
                 return None;
             }
@@ -366,7 +367,7 @@ fn read_service_network(root: &mut TomlSection<'_>, role: Option<Role>) -> Optio
     if role == Some(Role::Witness) {
         section.reject_value(
             "",
-            "a witness has no data path",
+            "a witness only votes, so it has no data path for forwarding traffic",
             "remove [service], or make the role \"balancer\"",
         );
     }
@@ -376,7 +377,7 @@ fn read_service_network(root: &mut TomlSection<'_>, role: Option<Role>) -> Optio
     if gateway.is_some_and(|g| g.is_unspecified() || g.is_multicast() || g.is_loopback()) {
         section.reject_value(
             "gateway",
-            "the value can't be the address of a gateway",
+            "the value is not a valid gateway address",
             "give the router's address on this network",
         );
     }
@@ -409,7 +410,7 @@ fn read_inside_interfaces(
     if role == Some(Role::Witness) {
         section.reject_value(
             "",
-            "a witness has no data path",
+            "a witness only votes, so it has no data path for forwarding traffic",
             "remove [inside], or make the role \"balancer\"",
         );
     }
@@ -504,7 +505,8 @@ fn read_cluster_network(
     if section.has("peer") && !section.has("secret_file") {
         section.record_missing_key(
             "secret_file",
-            "set secret_file to the path of the secret that all nodes share: create the file with `komainu keygen -o FILE` and copy it to every node",
+            "set secret_file to the path of the secret that all nodes share. Create the file with `komainu \
+             keygen -o FILE`, and copy it to every node",
         );
     }
     if let (true, Some(file)) = (check_files, &secret_file)
@@ -531,7 +533,7 @@ fn reject_standalone_if_routed(
         && let Some(section) = root.section("service")
     {
         let reason = "a two-node cluster needs a witness: on a routed network, a balancer cannot tell whether its peer has failed";
-        let action = "add the witness as [[cluster.peer]], or pair = \"safety\" to [cluster]";
+        let action = "add the witness as [[cluster.peer]], or set pair = \"safety\" in [cluster]";
         section.reject_value("fabric", reason, action);
     }
 }
@@ -599,7 +601,7 @@ fn read_timing(root: &mut TomlSection<'_>) -> Option<Timing> {
 fn read_remote_admin(root: &mut TomlSection<'_>, check_files: bool) -> Option<RemoteAdmin> {
     let mut section = root.section("admin")?;
     let tls =
-        "remote administration is served over mutual TLS only: give cert_file, key_file and client_ca_file";
+        "remote administration accepts mutual TLS only; set cert_file, key_file and client_ca_file";
     let is_configured =
         ["listen", "cert_file", "key_file", "client_ca_file"].iter().any(|key| section.has(key));
     if !is_configured {

@@ -183,7 +183,7 @@ fn explain_invalid_value(key: &str, value: &str) -> Option<(&'static str, String
             let inner = &value[1..value.len() - 1];
             let action = format!("write {key} = '{inner}': backslashes are literal in single quotes");
             return (!inner.contains('\''))
-                .then_some(("the value has a backslash in double quotes, which begins an escape", action));
+                .then_some(("a backslash inside double quotes starts an escape sequence", action));
         }
         return (!ends).then(|| ("is an unterminated string", format!("add the closing {quote}")));
     }

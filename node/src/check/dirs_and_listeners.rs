@@ -105,8 +105,8 @@ fn check_durability(dir: &Path, synced_in: Duration) -> Finding {
     }
     if let Some(name) = known(NETWORK_FILE_SYSTEMS) {
         let text = format!(
-            "{shown} is on {name}, so a problem with the file server can delay or \
-         lose committed changes"
+            "{shown} is on {name}, so a problem with the file server can delay or lose saved configuration \
+             changes"
         );
         return Finding::warn("data_dir", text, "use a directory on a local disk");
     }

@@ -44,7 +44,7 @@ fn check_script(key: &str, path: &Path) -> Finding {
         ),
         Ok(file) if file.mode() & 0o002 != 0 => Finding::warn(
             key,
-            format!("every user may change {shown}, which runs with the daemon's privileges"),
+            format!("{shown} is world-writable, and it runs with the daemon's privileges"),
             "remove the write permission for other users (chmod 755)",
         ),
         Ok(_) => Finding::ok(key, format!("{shown} is executable")),

@@ -25,7 +25,7 @@ impl ClaimedInterfaces {
                 io::ErrorKind::AddrInUse => interface_in_use_failure(interface),
                 _ => Finding::fail(
                     interface_finding_label(interface),
-                    format!("failed to claim the interface for this process: {error}"),
+                    format!("failed to lock the interface against use by a second komainu daemon: {error}"),
                     "allow the service to create AF_UNIX sockets",
                 ),
             })
@@ -51,7 +51,8 @@ fn interface_finding_label(interface: &str) -> String {
 fn interface_in_use_failure(interface: &str) -> Finding {
     Finding::fail(
         interface_finding_label(interface),
-        "another running komainu daemon has its eBPF program on this interface and would stop forwarding",
+        "another running komainu daemon has its eBPF program on this interface; starting a second daemon \
+         here would stop its forwarding",
         format!(
             "stop that daemon (find it with `ss -xap | grep komainu/{interface}`), or use \
          another interface"

@@ -134,8 +134,8 @@ pub(super) fn check_default_route(lane: &AfPacketConfig, findings: &mut Vec<Find
             findings.push(Finding::warn(
                 "default route",
                 format!(
-                    "the only {family} default route uses {other}, which is not a data path \
-                     interface, so clients behind a router get no replies except in mode dsr"
+                    "the only {family} default route uses {other}, which is not a data path interface. \
+                     Clients behind a router will get no replies, except from services in mode \"dsr\""
                 ),
                 format!(
                     "add a default route through the router on {}, with any metric",

@@ -196,7 +196,8 @@ fn check_network(config: &NodeConfig, findings: &mut Vec<Finding>) {
         let program = hook.script_path.display();
         let runs = hook.script_path.metadata().is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0);
         findings.push(match runs {
-            true => Finding::ok("owner hook", format!("{program} moves the VIPs to the node that owns them")),
+            true => Finding::ok("owner hook", format!("on failover, {program} moves the VIPs to the new \
+                active node")),
             false => {
                 let text = format!(
                     "{program} is not an executable file, so addresses will not \
@@ -213,11 +214,13 @@ fn check_network(config: &NodeConfig, findings: &mut Vec<Finding>) {
     let action = "set fabric = \"routed\" in [service], and see clouds.md for how to move addresses";
     if let Some(cloud) = Cloud::detect_for_interface(&service.interface) {
         let text =
-            format!("the interface is on a cloud network ({cloud}), where plain ARP cannot move an address");
+            format!("the interface is on a cloud network ({cloud}), where gratuitous ARP cannot move a VIP \
+                to another node");
         findings.push(Finding::warn(subject, text, action));
     } else if machine::has_only_host_prefixes(&service.interface) {
         let text =
-            "the interface has only /32 addresses, so it has no neighbours and ARP cannot move an address";
+            "the interface has only /32 addresses, so it has no neighbours; gratuitous ARP cannot move a VIP \
+             to another node";
         findings.push(Finding::warn(subject, text, action));
     }
 }
@@ -228,15 +231,17 @@ fn check_two_node_setup(config: &NodeConfig, findings: &mut Vec<Finding>) {
     let Some(cluster) = config.cluster.as_ref().filter(|_| pair::is_pair(config)) else { return };
     let text = match (cluster.two_node_policy, pair::gateway_to_probe(config, None)) {
         (Pair::Safety, _) => {
-            "safety mode: if the peer is unreachable, this node waits for `komainu node force`".to_owned()
+            "safety mode: if the peer is unreachable, this node does not take over until you run `komainu \
+             node force`".to_owned()
         }
         (Pair::Availability, Some(gateway)) => format!(
-            "availability mode: if the peer is unreachable on every path, this node enters standalone \
-             mode, provided that the gateway {gateway} responds and no other host claims a VIP"
+            "availability mode: if the peer is unreachable on every path, this node takes over in standalone \
+             mode. It does so only if the gateway {gateway} responds and no other host claims a VIP"
         ),
         (Pair::Availability, None) => {
             let text = "availability mode is set, but without a gateway this node cannot tell a dead peer \
-             from a local network failure: if the peer is unreachable, it waits for `komainu node force`";
+                from a local network failure. If the peer is unreachable, this node does not take over until \
+                you run `komainu node force`";
             findings.push(Finding::warn("pair", text, "set gateway under [service] to the router's address"));
             return;
         }

@@ -15,9 +15,9 @@ const FINDING_SUBJECT: &str = "haproxy";
 /// `CAP_KILL`, `CAP_SETGID` and `CAP_SETUID` (capabilities(7)), which root needs to start HAProxy
 /// as another user and to stop it.
 const REQUIRED_CAPABILITIES: [u32; 3] = [5, 6, 7];
-const FIREWALL_ADVICE: &str = "allow incoming traffic to 240.0.0.0/8 and fd6b:6f6d:6169::/48; with \
- nftables, add to the input chain `ip daddr 240.0.0.0/8 accept` \
-                             and `ip6 daddr fd6b:6f6d:6169::/48 accept`";
+const FIREWALL_ADVICE: &str = "allow incoming traffic to 240.0.0.0/8 and fd6b:6f6d:6169::/48; with nftables, \
+    add the rules `ip daddr 240.0.0.0/8 accept` and `ip6 daddr fd6b:6f6d:6169::/48 accept` to the input \
+    chain";
 
 /// Checks HAProxy on a balancer. A problem is a warning only if `needed` is true, which means that
 /// the cluster has services in mode `http`.
@@ -75,8 +75,8 @@ fn check_privileges(unit: Option<&SystemdUnit>) -> Result<(), ProblemAndRemedy> 
         return Ok(());
     }
     if !REQUIRED_CAPABILITIES.iter().all(|bit| has_capability(*bit)) {
-        let action = "give the service CAP_SETUID, CAP_SETGID and CAP_KILL in \
-         CapabilityBoundingSet=, as the unit file of this release does";
+        let action = "add CAP_SETUID, CAP_SETGID and CAP_KILL to CapabilityBoundingSet= in the systemd unit; \
+            the unit file of this release already lists them";
         return Err((
             "the daemon lacks the capabilities to run HAProxy as a separate user".to_owned(),
             action,

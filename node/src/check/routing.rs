@@ -17,8 +17,8 @@ pub(super) fn check_routing_daemon(routing: &Routing) -> Option<Finding> {
     let (text, action) = match sessions {
         Ok(RoutingSessions { established: up, .. }) if !up.is_empty() => {
             let text = format!(
-                "{daemon} has an established session with {}, for groups with \
-             announce = \"route\"",
+                "{daemon} has an established session with {}; VIP groups with announce = \"route\" use it to \
+                 advertise their VIPs",
                 up.join(", ")
             );
             return Some(Finding::ok(FINDING_SUBJECT, text));
@@ -59,7 +59,8 @@ pub(super) fn check_uplinks(config: &NodeConfig) -> Vec<Finding> {
     let finding = |uplink: UnlistedUplink| {
         let subject = format!("interface {}", uplink.interface);
         let text = format!(
-            "the interface has {} but is not a data path interface, so any traffic for VIPs that arrives on it is lost",
+            "the interface has {} but is not a data path interface. Any VIP traffic that arrives on it is \
+             lost",
             uplink.evidence
         );
         if uplink.probably_receives_traffic() {

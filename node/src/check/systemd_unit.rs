@@ -148,8 +148,8 @@ impl SystemdUnit {
         };
         let action = match wanted {
             PathAccess::Write => format!(
-                "create the directory and add ReadWritePaths={shown} under [Service] with \
-                 `systemctl edit komainu`, or remove {field} from the node file"
+                "create the directory, then run `systemctl edit komainu` and add ReadWritePaths={shown} \
+                 under [Service]. Alternatively, remove {field} from the node file"
             ),
             _ => "move the file to /etc/komainu".to_owned(),
         };
@@ -169,8 +169,8 @@ impl SystemdUnit {
         }
         if self.has_start_limit {
             let text = format!(
-                "{file} lets systemd stop restarting the daemon after a few failed starts, even \
-                 if an interface only appears late"
+                "{file} has a start rate limit, so systemd gives up after a few failed starts. The daemon \
+                 may then stay down if a network interface comes up late"
             );
             let action = "add StartLimitIntervalSec=0 under [Unit], or install the unit file of this release";
             findings.push(Finding::warn("service", text, action));

@@ -111,7 +111,9 @@ pub enum Command {
     HookRunner,
     /// Detach the eBPF programs that a terminated daemon left behind
     #[command(
-        after_help = "The systemd unit runs this command after the daemon exits. It first waits for `lease_ms`, because the programs may keep forwarding until then. It also runs the loss hooks that the daemon left undone. It fails while the daemon is running."
+        after_help = "The systemd unit runs this command after the daemon exits. It first waits for \
+            `lease_ms`, because the eBPF programs may keep forwarding until the VIP leases expire. It also \
+            runs any pending `on_loss` hook scripts. The command fails while the daemon is running."
     )]
     Cleanup {
         /// Path of the node file
@@ -185,7 +187,9 @@ pub enum Command {
     Backup(BackupCommand),
     /// Restart this node with the installed version (rolling upgrade)
     #[command(
-        after_help = "Run this command on one node at a time. It hands over the node's groups, restarts the daemon, waits until it has caught up, and names the next node to upgrade. It fails while another node is unreachable."
+        after_help = "Run this command on one node at a time. It moves the node's VIP groups to another node \
+            and restarts the daemon. It then waits until the node is in sync with the cluster, and prints \
+            the next node to upgrade. The command fails while another node is unreachable."
     )]
     Upgrade {
         /// Only show the upgrade order, and whether the upgrade can start
@@ -227,7 +231,10 @@ pub enum Command {
     Machine(MachineCommand),
     /// Move a VIP group to another balancer (manual failover)
     #[command(
-        after_help = "The command fails if no other balancer is eligible. It waits up to 5 s for the new owner to receive all tracked connections. Naming the current owner in `--to` cancels an earlier switchover, and prevents a preferred node (`preempt`) from taking the group."
+        after_help = "The command fails if no other balancer is eligible. It waits up to 5 s for the new \
+            owner to receive all tracked connections. To keep the group on its current node, name that node \
+            in `--to`. This cancels an earlier switchover, and prevents failback to a preferred node \
+            (`preempt`)."
     )]
     Switchover {
         /// Name of the group
@@ -356,7 +363,8 @@ pub enum BackupCommand {
     /// Rebuild the cluster from a backup, with this machine as the node on which the backup was
     /// created
     #[command(
-        after_help = "The command starts this node, prints a join code for each other node, and restores the configuration and users as soon as a majority of the nodes is running."
+        after_help = "The command starts this node and prints a join code for each of the other nodes. It \
+            restores the configuration and users as soon as a majority of the nodes is running."
     )]
     Restore {
         /// File that `backup create` wrote
@@ -635,7 +643,8 @@ pub enum NodeCommand {
     /// Print a join code for a new node, to be used with `komainu setup --join CODE` on that
     /// machine
     #[command(
-        after_help = "The code expires after 30 minutes, when the queried node restarts, or when that node issues another code for the same ID."
+        after_help = "The code expires after 30 minutes. It expires earlier if the node that issued it \
+            restarts, or issues another code for the same ID."
     )]
     Invite {
         /// An unused ID for a new node, or the ID or name of a node that `node list` shows

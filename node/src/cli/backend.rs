@@ -369,7 +369,8 @@ async fn wait_for_drain(
             });
             output.print_json_or_text(&value, || match expired {
                 true => format!(
-                    "{name}: the deadline has passed with {} left; the backend is disabled\n{release}",
+                    "{name}: the deadline has passed with {} still open; the backend is now \
+                     disabled\n{release}",
                     format_count(left, "flow")
                 ),
                 false => format!("{name}: drained\n{release}"),

@@ -138,7 +138,8 @@ async fn fetch_secrets(client: &Client, output: &Output, config: &NodeConfig) ->
             if !users.is_empty() {
                 let CliError::Failed(lines) = error else { return Err(error) };
                 output.print_progress(&format!(
-                    "warning: the backup contains users without their passwords, and no certificates of HTTP services: {}",
+                    "warning: the backup omits user passwords and the certificates of HTTP services. Reason: \
+                     {}",
                     lines.join("; ")
                 ));
             }
@@ -258,7 +259,8 @@ async fn restore(
     let found: Vec<String> = found.map(ToString::to_string).collect();
     if !report.has_passed() && !no_start {
         let advice = format!(
-            "nothing was restored: give this machine the interfaces and addresses of {}, or restore with --no-start and edit {node_file}",
+            "nothing was restored. Configure this machine with the same interfaces and addresses as node {}. \
+             Alternatively, restore with --no-start and edit {node_file}",
             backup.node
         );
         return Err(CliError::Failed(found.into_iter().chain([advice]).collect()));
@@ -270,7 +272,8 @@ async fn restore(
         written.keep();
         return output.print_json_or_text(&summary_json(&backup.node_file, backup), || {
             format!(
-                "the files of {} are in place, and nothing was started\nnext: komainu check -c {node_file}, start the daemon, then: komainu backup restore {} --cluster-only\n",
+                "the files of {} were restored, and nothing was started\nnext: run `komainu check -c \
+                 {node_file}`, start the daemon, and then run: komainu backup restore {} --cluster-only\n",
                 backup.node,
                 file.display()
             )

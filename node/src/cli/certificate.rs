@@ -89,7 +89,8 @@ fn format_next_steps(command: &CertificateCommand, files: &[PathBuf], new: bool)
             let address: Option<IpAddr> = addresses.iter().find_map(|a| a.parse().ok());
             let listen = SocketAddr::new(address.unwrap_or([0, 0, 0, 0].into()), ADMIN_PORT);
             format!(
-                "copy {name}.crt, {name}.key and ca.crt to /etc/komainu of {name}, readable by the daemon's user, and add to its node file:\n\n\
+                "copy {name}.crt, {name}.key and ca.crt to /etc/komainu on {name}, and make them readable by \
+                 the daemon's user. Then add this section to its node file:\n\n\
                  [admin]\nlisten = \"{listen}\"\ncert_file = \"/etc/komainu/{name}.crt\"\n\
                  key_file = \"/etc/komainu/{name}.key\"\nclient_ca_file = \"/etc/komainu/ca.crt\"\n"
             )

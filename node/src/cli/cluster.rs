@@ -135,7 +135,8 @@ pub async fn run_node_command(
                     dead => format!(" --replace {dead}"),
                 };
                 format!(
-                    "on {} (a {role}), within {} minutes:\n\n    sudo komainu setup --join {}{replace}\n",
+                    "on {} (a {role}), run this command within {} minutes:\n\n    sudo komainu setup --join \
+                     {}{replace}\n",
                     if invited.address.is_empty() { "the new machine" } else { invited.address.as_str() },
                     invited.valid_ms / 60_000,
                     invited.code
@@ -155,7 +156,8 @@ pub async fn run_node_command(
             let members = set_node_drained(client, &name, true).await?;
             if !members.iter().any(|m| m.alive && m.fit == Some(true) && !m.drained) {
                 output.print_progress(&format!(
-                    "warning: no other balancer can take over the VIPs, so {name} keeps forwarding; do not stop it until another balancer is eligible and enabled"
+                    "warning: no other balancer can take over the VIPs, so {name} keeps forwarding; do not \
+                     stop this node until another balancer is eligible and enabled"
                 ));
             }
             members
@@ -199,7 +201,7 @@ async fn resolve_node_id(client: &Client, name: &str) -> Result<u64, CliError> {
     let members = client.call(admin.node_list(NodeListRequest {})).await?.members;
     members.iter().find(|m| m.name == name).map(|m| m.id).ok_or_else(|| {
         let unknown = unknown_name_message("node", name, members.iter().map(|m| m.name.as_str()));
-        CliError::new(format!("{unknown}; `komainu node join` admits a new node"))
+        CliError::new(format!("{unknown}; to add a new node, run `komainu node join`"))
     })
 }
 
@@ -232,7 +234,8 @@ async fn force_standalone(client: &mut Client, output: &Output, yes: bool) -> Re
     }
     if !answer.forced {
         return Err(CliError::new(
-            "nothing was done: make sure that the peer is down or isolated from all clients, then run `komainu node force --yes`",
+            "nothing was done. To force standalone mode, first make sure that the peer is down or isolated \
+             from all clients, then run `komainu node force --yes`",
         ));
     }
     if output.is_json() {

@@ -139,7 +139,8 @@ fn connection_error(target: &NodeAddress, address: &str, error: &tonic::transpor
         }
         NodeAddress::Unix(_) => "check that the daemon is running, and see its log",
         NodeAddress::Https(_) => {
-            "check that the node is running, its [admin] listen address, and the certificates"
+            "check that the node is running, and that its [admin] listen address and the certificates are \
+             correct"
         }
     };
     CliError::new(format!("{address}: failed to connect ({why}); {action}"))

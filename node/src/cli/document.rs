@@ -27,7 +27,7 @@ pub async fn apply(node: &ClientArgs, output: &Output, args: ApplyArgs) -> Resul
     let file = args
         .file
         .or(args.path)
-        .ok_or_else(|| CliError::new("apply: expected a file name, or - for standard input"))?;
+        .ok_or_else(|| CliError::new("`komainu apply` requires a file name, or - for standard input"))?;
     let (name, text) = read_file_or_stdin(&file)?;
     let parsed = document::parse(&name, &text)?;
     let client = Client::connect(node).await?;

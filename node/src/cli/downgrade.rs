@@ -20,7 +20,8 @@ pub async fn downgrade_blocker(client: &Client) -> Result<Option<String>, CliErr
         let until = match newer {
             0 => "the setting is in the active configuration".to_owned(),
             _ => format!(
-                "the setting is in revision {} and stays in the history for {} more configuration changes",
+                "the setting is in revision {}, which stays in the history until {} more configuration \
+                 changes have been made",
                 entry.revision,
                 MAX_HISTORY_REVISIONS.saturating_sub(newer)
             ),

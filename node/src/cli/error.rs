@@ -90,12 +90,15 @@ fn format_grpc_status(status: &tonic::Status) -> String {
         // for a connection that broke after the node had accepted the change.
         Code::Unknown | Code::Internal | Code::Unavailable if is_transport_error(status) => {
             format!(
-                "the connection to the node was lost ({message}); the node may have stopped or rejected your certificate, so see its log; if this command changes something, the change may have been made"
+                "the connection to the node was lost ({message}). The node may have stopped or rejected your \
+                 certificate; see its log. Any requested change may have been made already, so check before \
+                 you retry"
             )
         }
         Code::Cancelled => {
             format!(
-                "the node cancelled the request ({message}); it may be shutting down or may have rejected your certificate; see its log, or query another node with --node"
+                "the node cancelled the request ({message}). It may be shutting down or may have rejected \
+                 your certificate. See its log, or query another node with --node"
             )
         }
         _ if message.is_empty() => {

@@ -88,7 +88,8 @@ pub async fn run(client: &mut Client, output: &Output, command: CertificateComma
             print_warnings(output, &change.warnings);
             let message = match change.applied {
                 true => {
-                    format!("certificate {name} is ordered: `komainu certificate list` shows the progress\n")
+                    format!("certificate {name} is being ordered from the ACME CA; `komainu certificate \
+                        list` shows the progress\n")
                 }
                 false => format!("certificate {name} is already being ordered\n"),
             };
@@ -147,7 +148,7 @@ async fn check_profile_support(client: &Client) -> Result<(), CliError> {
         return Ok(());
     }
     Err(CliError::new(format!(
-        "--profile: the node runs release {}, which has no ACME profiles; upgrade it first",
+        "--profile: the node runs release {}, which does not support ACME profiles; upgrade it first",
         node.version
     )))
 }
@@ -209,7 +210,8 @@ async fn run_account_command(client: &Client, output: &Output, args: AccountArgs
     };
     output.print_json_or_text(&account, || match account.directory.as_str() {
         "" => {
-            "there is no account at an ACME CA; create one at Let's Encrypt with `komainu certificate account --agree-terms`\n"
+            "there is no account at an ACME CA yet; to create a Let's Encrypt account, run `komainu \
+             certificate account --agree-terms`\n"
                 .to_owned()
         }
         directory => {

@@ -100,7 +100,7 @@ pub fn detach_leftover_programs(output: &Output, file: &Path) -> Result<(), CliE
         }
     }
     daemon::hooks::run_pending_loss_hooks(&config)
-        .map_err(|error| CliError::new(format!("failed to run the loss hooks: {error}")))?;
+        .map_err(|error| CliError::new(format!("failed to run the on_loss hook scripts: {error}")))?;
     output.print_json_or_text(&json!({ "removed": removed }), || match removed {
         0 => "nothing to clean up\n".to_owned(),
         1 => "removed 1 eBPF program from its interface\n".to_owned(),

@@ -154,7 +154,8 @@ fn upgrade_blockers(state: &StatusResponse) -> Vec<String> {
         if group.owner.is_none() {
             found.push(format!("group {} has no owner", group.name));
         } else if group.standby_caught_up == Some(false) {
-            found.push(format!("no standby balancer has synchronised the flows of group {} yet", group.name));
+            found.push(format!("no standby balancer has synchronised the tracked flows of group {} \
+                yet", group.name));
         }
     }
     found
@@ -209,7 +210,8 @@ pub async fn run(
     found.extend(check_other_proxy_running(&before, &own));
     if !found.is_empty() {
         let advice =
-            "nothing was done: another node must be able to take over; fix these problems first".to_owned();
+            "the upgrade was not started, because another node must be able to take over. Fix these problems \
+             first".to_owned();
         return Err(CliError::Failed(found.into_iter().chain([advice]).collect()));
     }
     for group in before.groups.iter().filter(|g| g.owner.as_ref() == Some(&own)) {
@@ -225,7 +227,8 @@ pub async fn run(
     if is_active_active {
         super::cluster::set_node_drained(&client, &own, true).await?;
         output.print_progress(&format!(
-            "{own}: drained; if the upgrade is interrupted, run `komainu node enable {own}`"
+            "{own}: drained for the upgrade; if the upgrade is interrupted, run `komainu node enable {own}` \
+             to put the node back into service"
         ));
     }
     if before.services.iter().any(|service| Mode::from_wire(service.mode).is_ok_and(Mode::is_proxied)) {
@@ -236,7 +239,8 @@ pub async fn run(
         service::restart()?;
     } else {
         output.print_progress(&format!(
-            "{own}: the daemon is not managed by systemd; restart it now, and this command will continue when it is back"
+            "{own}: the daemon is not managed by systemd; restart it now. This command continues when the \
+             daemon is running again"
         ));
     }
     let after = wait_until_rejoined(node, &own, started, timeout, is_proxy_ready(&before, &own)).await?;
@@ -249,7 +253,8 @@ pub async fn run(
     let next = plan.nodes.iter().find(|step| step.node != own && !step.is_done());
     if (version.as_str(), build.as_str()) != (VERSION, build::id()) {
         output.print_progress(&format!(
-            "warning: {own} runs {version} (build {build}) instead of this binary, {VERSION} (build {}); check which binary its service starts", build::id()
+            "warning: {own} runs {version} (build {build}) instead of this binary, {VERSION} (build {}). \
+             Check which binary the node's service starts", build::id()
         ));
     }
     let value = serde_json::json!({

@@ -152,7 +152,8 @@ async fn stop_node(node: &mut Node, config: &NodeConfig, limit: Duration) {
     let limit = hooks::max_finish_time(settings);
     systemd::extend_stop_timeout(limit);
     if tokio::time::timeout(limit, supervisor.finish()).await.is_err() {
-        tracing::warn!("the loss hooks did not finish within {} s; exiting anyway", limit.as_secs());
+        tracing::warn!("the on_loss hook scripts did not finish within {} s; exiting \
+            anyway", limit.as_secs());
     }
 }
 

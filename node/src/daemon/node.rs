@@ -299,7 +299,8 @@ impl Node {
                 misdirected_traffic::run(d.adapter.data_path().clone(), cluster.clone(), misdirected_traffic);
             tasks.spawn(async move {
                 watching.await;
-                RunError::ComponentStopped("the task that repeats address announcements")
+                RunError::ComponentStopped("the task that resends gratuitous ARP and neighbour \
+                    advertisements")
             });
         }
         if let (Some(d), Some(hook)) = (&data_path, config.owner_hook.clone()) {
@@ -311,7 +312,7 @@ impl Node {
             let following = owner_hook::former_owner::run(d.adapter.clone(), cluster.clone());
             tasks.spawn(async move {
                 following.await;
-                RunError::ComponentStopped("the task that tracks VIP moves by the owner hook")
+                RunError::ComponentStopped("the task that tracks VIP moves made by the [owner_hook] script")
             });
         }
         if let Some(service) = &config.service_network {
@@ -479,7 +480,8 @@ impl Node {
             let rest = d.adapter.state().latest_forwarding_deadline().since(BootTime::now());
             if !rest.is_zero() {
                 tracing::info!(
-                    "handed over the VIP groups; forwarding packets in flight for another {} ms",
+                    "handed over the VIP groups; this node keeps forwarding in-flight packets for another {} \
+                     ms",
                     rest.as_millis()
                 );
                 tokio::time::sleep(rest).await;

@@ -215,7 +215,8 @@ impl NodeStatus {
             (true, _) => format!("standby; {leader}"),
             // Without a leader the leases are not renewed, so they will have expired before anyone
             // reads this status line.
-            (false, None) => format!("no leader: no lease for {}", own.join(", ")),
+            (false, None) => format!("no leader: this node cannot renew its VIP lease for \
+                {}", own.join(", ")),
             (false, Some(_)) => format!("owner of {}; {leader}", own.join(", ")),
         }
     }

@@ -58,7 +58,7 @@ pub(super) fn read_routing_config(root: &mut TomlSection<'_>, role: Option<Role>
             ROUTING_TABLE_RANGE.start(),
             ROUTING_TABLE_RANGE.end()
         );
-        section.reject_value("table", "the value is not a table that a routing daemon can read", action);
+        section.reject_value("table", "the routing table number is outside the allowed range", action);
     }
     let daemon: Option<Option<Keyword<RoutingDaemon>>> = section.read_if_present("daemon");
     let socket: Option<Option<PathBuf>> = section.read_if_present("socket");

@@ -192,7 +192,7 @@ const ERROR_CASES: &[ErrorCase] = &[
         16,
         "routing.table",
         "253",
-        "not a table that a routing daemon can read",
+        "outside the allowed range",
         "1 to 252",
     ),
     (

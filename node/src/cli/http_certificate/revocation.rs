@@ -47,7 +47,8 @@ fn revoke_request_from_file(file: &Path) -> Result<AdminCertificateRevokeRequest
     let mut clients = chain.filter_map(|der| CertificateIdentity::parse(&der)).filter(|found| !found.is_ca);
     match (clients.next(), clients.next()) {
         (Some(CertificateIdentity { allows_client_auth: false, .. }), None) => {
-            Err("expected a client certificate, found a server certificate, which gives no access to the API"
+            Err("expected a client certificate, found a server certificate; a server certificate gives no \
+                access to the API"
                 .to_owned())
         }
         (Some(CertificateIdentity { serial, issuer, common_name, .. }), None) => {

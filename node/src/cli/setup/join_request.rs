@@ -71,7 +71,8 @@ pub async fn request_join_settings(
     let channel = channel.map_err(|error| unreachable(&root_cause_message(&error)))?;
     let answer = InvitationClient::new(channel).accept(Sealed { data }).await.map_err(|status| match status.code() {
         tonic::Code::Unauthenticated => CliError::new(format!(
-            "--join: {inviter} does not know this code: a join code expires after {} minutes, or when that node restarts; generate a new one there with: komainu node invite {}",
+            "--join: {inviter} does not know this code. A join code expires after {} minutes, or when the \
+             node that issued it restarts. To generate a new code, run on that node: komainu node invite {}",
             JOIN_CODE_LIFETIME.as_secs() / 60,
             code.node_id.0
         )),

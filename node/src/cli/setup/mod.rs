@@ -174,7 +174,8 @@ fn already_set_up_error(path: &Path) -> CliError {
         format!("{path} already exists, so this machine is already set up; nothing was changed"),
         "for another join code, run: komainu node invite ID (`komainu node list` shows the IDs)".to_owned(),
         format!(
-            "to start again: stop the daemon, then remove {path}, {KEY_FILE} and {CERTIFICATE_DIR} beside it, and the node's data_dir"
+            "to start again, stop the daemon and remove {path}. Also remove {KEY_FILE} and {CERTIFICATE_DIR} \
+             from the same directory, and remove the node's data_dir"
         ),
     ])
 }
@@ -196,7 +197,7 @@ fn format_next_steps(file: &NodeFile, codes: &[(Peer, NodeInviteResponse)], join
     for (peer, invited) in codes {
         let cloud = file.cloud.filter(|_| peer.role == Role::Balancer);
         text += &format!(
-            "\nOn {} (a {}), within {} minutes:\n\n    sudo komainu setup --join {}{}\n",
+            "\nOn {} (a {}), run this command within {} minutes:\n\n    sudo komainu setup --join {}{}\n",
             peer.address.ip(),
             peer.role,
             invited.valid_ms / 60_000,
@@ -267,7 +268,8 @@ fn plan_first_node(
     }
     if cloud.is_some() && peers.len() == 1 {
         return Err(CliError::new(
-            "--peer, --witness: on a cloud network, two nodes cannot tell a failure from a partition; add a third machine",
+            "--peer, --witness: on a cloud network, two nodes cannot tell a node failure from a network \
+             partition; add a third machine",
         ));
     }
     let file = NodeFile {
@@ -347,9 +349,11 @@ async fn plan_joining_node(
     machine.check_has_address(listen.ip()).map_err(|wrong| {
         CliError::new(match &args.replace {
             None if proposed == Some(listen) => format!("--listen: {wrong}"),
-            None => format!("--join: this code is for another machine: {wrong}; use it there"),
+            None => format!("--join: this code is for another machine: {wrong}. Log in to that machine and \
+                use it there"),
             Some(dead) => format!(
-                "--replace: the replacement for {dead} must have the same address: {wrong}; configure {} and run this command again",
+                "--replace: the replacement for {dead} must have the same address: {wrong}. Add {} to this \
+                 machine and run this command again",
                 listen.ip()
             ),
         })
@@ -416,14 +420,16 @@ fn version_and_clock_warnings(answer: &AcceptResponse, wall_ms: i64) -> Vec<Stri
     let version = env!("CARGO_PKG_VERSION");
     if answer.version != version {
         warnings.push(format!(
-            "this machine has komainu {version}, but the other machine has {}; consecutive versions are compatible, but you should install the same version soon",
+            "this machine has komainu {version}, but the other machine has {}. Consecutive versions are \
+             compatible, but you should install the same version on both soon",
             answer.version
         ));
     }
     let apart = answer.wall_ms.abs_diff(wall_ms);
     if apart > MAX_CLOCK_DIFFERENCE_MS {
         warnings.push(format!(
-            "the clocks of the two machines are {} s apart; this affects only certificates and the times in `komainu events`; start chrony or systemd-timesyncd",
+            "the clocks of the two machines are {} s apart. This affects only certificate validity and the \
+             timestamps in `komainu events`. To synchronise the clocks, start chrony or systemd-timesyncd",
             apart / 1000
         ));
     }
@@ -539,7 +545,8 @@ fn choose_cloud_provider(
 ) -> Result<Option<Cloud>, CliError> {
     let seen = Cloud::detect_for_interface(interface);
     let question = Question {
-        text: "Cloud provider of this machine, if its network does not move addresses by ARP",
+        text: "Cloud provider of this machine, if its network does not support VIP failover by gratuitous \
+            ARP",
         option_name: "--cloud",
         option_value: args.cloud.clone().filter(|given| given != "none"),
         default_value: seen.filter(|_| prompt_mode == PromptMode::Interactive).map(|cloud| cloud.to_string()),
@@ -580,7 +587,8 @@ fn check_no_conflicting_files(config: &Path, plan: &SetupPlan) -> Result<(), Cli
         return Ok(());
     }
     Err(CliError::new(format!(
-        "{}: these files belong to another cluster or an earlier installation; remove them if no node needs them; nothing was changed",
+        "{}: these files belong to another cluster or an earlier installation, so nothing was changed. \
+         Remove them if no node needs them",
         found.join(" ")
     )))
 }
