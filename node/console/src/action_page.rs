@@ -149,7 +149,7 @@ impl Action {
                 return Ok(text);
             }
             Action::SetMachineState { address, admin, drain_timeout: deadline } => {
-                let text = format!("{address} is {admin} in all its services.");
+                let text = format!("The backend at {address} is {admin} in all its services.");
                 let address = Some(address.to_string());
                 let request = BackendSetAdminRequest { address, ..admin_state_request(admin, deadline) };
                 call!(site, visitor, backend_set_admin, request).await?;
@@ -216,7 +216,8 @@ impl Action {
                 return Ok(match call!(site, visitor, certificate_order, request).await?.applied {
                     true => {
                         format!(
-                            "The certificate {certificate} is ordered. Reload this page to see whether it has been issued."
+                            "The certificate {certificate} was requested from the CA. Reload this page to \
+                             see whether it has been issued."
                         )
                     }
                     false => format!("The certificate {certificate} is already being ordered."),

@@ -83,7 +83,8 @@ async fn save_receiver(
     match (fields.get("replaces"), known) {
         ("", Some(address)) => {
             let text = format!(
-                "The receiver {name} already exists, at {address}. Use its Replace button, or choose another name."
+                "The receiver {name} already exists and sends alerts to {address}. Use its Replace button, \
+                 or choose another name."
             );
             return Err(Status::already_exists(text));
         }

@@ -48,7 +48,8 @@ pub(super) struct TrafficShare {
 /// Describes what happens to open connections when `groups` move to another balancer.
 fn describe_moved_connections<'g>(groups: impl IntoIterator<Item = &'g GroupStatus>) -> &'static str {
     match groups.into_iter().any(|group| group.local || !group.local_ports.is_empty()) {
-        true => "Connections to programs on the current owner end, so their clients must reconnect.",
+        true => "Connections to local programs on the active node will be closed, so their clients must \
+                 reconnect.",
         false => "Open connections are kept.",
     }
 }
@@ -300,7 +301,8 @@ impl ActionEffect {
                 .push("No other node is eligible now, so the switchover will be rejected.".to_owned());
         } else if group.standby_lag_flows > 0 {
             effect.warnings.push(format!(
-                "The standby is still missing {} {}. The switchover waits a few seconds for it to catch up.",
+                "The standby has not synchronised {} {} yet. The switchover waits a few seconds for it to \
+                 catch up.",
                 format_grouped_digits(group.standby_lag_flows),
                 pluralize(group.standby_lag_flows, "flow")
             ));
@@ -329,7 +331,8 @@ impl ActionEffect {
         let owned: Vec<&str> = owned.map(|g| g.name.as_str()).collect();
         let line = match owned.is_empty() {
             true => {
-                "The balancer owns no VIP group, and gets none while another balancer is eligible.".to_owned()
+                "The balancer owns no VIP group. It will take over a group only if no other balancer is \
+                 eligible.".to_owned()
             }
             false => {
                 let groups = owned.join(", ");

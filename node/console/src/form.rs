@@ -112,7 +112,8 @@ impl FromRequest<Arc<ConsoleState>> for PostedForm {
         let (role, limit) = required_role_and_max_body(parts.uri.path());
         if visitor.role < role {
             let text =
-                format!("This needs the role {role}, and your role is {}. Ask an {role}.", visitor.role);
+                format!("This action needs the role {role}, and your role is {}. Ask an \
+                         {role}.", visitor.role);
             return Err(page::error_response(StatusCode::FORBIDDEN, &text));
         }
         let permit = match limit > MAX_SMALL_FORM_BYTES {

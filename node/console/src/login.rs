@@ -102,7 +102,8 @@ pub(super) async fn log_in(
     let Some(user) = user.filter(|_| right) else {
         let shown: String = name.chars().take(64).collect();
         if site.lockout.record_failure(&name, address, Instant::now()) {
-            warn!(target: AUDIT_LOG_TARGET, %address, name = ?shown, "console: too many failed logins, locked out temporarily");
+            warn!(target: AUDIT_LOG_TARGET, %address, name = ?shown, "console: too many failed logins; \
+                further attempts are blocked temporarily");
         } else {
             warn!(target: AUDIT_LOG_TARGET, %address, name = ?shown, "console: wrong name or password");
         }

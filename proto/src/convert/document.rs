@@ -51,7 +51,8 @@ macro_rules! impl_enum_conversions {
             /// has no default.
             pub fn from_wire(number: i32) -> Result<Self, ConvertError> {
                 wire::$name::try_from(number)
-                    .map_err(|_| ConvertError::new($field, number, "the value is not known to this version"))?
+                    .map_err(|_| ConvertError::new($field, number, "this version of Komainu does not support \
+                        the value"))?
                     .try_into()
             }
 
@@ -255,7 +256,7 @@ fn proxy_settings(service: &wire::Service) -> Result<Option<domain::Http>, Conve
         return Err(ConvertError::new(
             other_name,
             "",
-            format!("this table is valid only in mode {other_name}"),
+            format!("this configuration section is valid only in mode {other_name}"),
         ));
     }
     let settings = settings.as_ref().map(domain::Http::try_from).transpose();

@@ -41,8 +41,8 @@ pub fn check_size_limits(services: &[wire::Service]) -> Result<(), ConvertError>
     let len = services.iter().map(expanded_service_bytes).fold(0, usize::saturating_add);
     if len > MAX_EXPANDED_CONFIG_BYTES {
         let reason = format!(
-            "the services take {len} bytes, counted once for each VIP, and the limit is {} MiB; use fewer \
-             VIPs per service, shorter values, or several clusters",
+            "the service definitions take {len} bytes, and the limit is {} MiB; a service counts once for \
+             each VIP; use fewer VIPs per service, shorter values, or several clusters",
             MAX_EXPANDED_CONFIG_BYTES >> 20
         );
         return Err(ConvertError::new("service", "", reason));

@@ -64,8 +64,9 @@ catalogue! {
 
         /// A group has tracked checks, but neither a service nor local delivery.
         TrackWithoutLocalDelivery "track_without_local_delivery" Warning [group] { group: String }
-            => "the group has no service and no local delivery, so its VIPs refuse all connections",
-            "add local = true to deliver the VIPs to the tracked program";
+            => "the group has no service and does not deliver traffic to local programs, so its VIPs refuse \
+                all connections",
+            "set `local = true` to deliver VIP traffic to the local program that the group's checks monitor";
 
         /// `expected_backends` exceeds the number of backends.
         ExpectedBackendsTooHigh "expected_backends_too_high" Warning [service]
@@ -97,14 +98,14 @@ catalogue! {
         /// The configuration has a host that no certificate covers.
         HostWithoutCertificate "host_without_certificate" Warning [service]
             { service: String, host: String, hosts: u64 }
-            => format!("no certificate covers this host (hosts without a certificate: {hosts})"),
+            => format!("no certificate covers this host (total hosts without a certificate: {hosts})"),
             "add a certificate: `komainu certificate add NAME CHAIN.pem KEY.pem`, or `komainu certificate \
                 order NAME --host HOST`";
 
         /// No CA in `client_ca` has issued a CRL in `client_crl`.
         CrlIssuerUnknown "crl_issuer_unknown" Warning [service] { service: String, issuer: String }
-            => "the issuer of this CRL is not in client_ca, so the CRL revokes nothing unless its issuer \
-                is an intermediate CA",
+            => "the issuer of this CRL is not in client_ca; the CRL revokes nothing unless its issuer is an \
+                intermediate CA",
             "use the CRL of the CA in client_ca, or add the intermediate CA's certificate to client_ca";
 
         /// A VIP is outside the networks of the service interface.
@@ -123,13 +124,13 @@ catalogue! {
         /// The router answers for a new address, possibly by proxy ARP.
         RouterAnswersForAddress "router_answers_for_address" Warning [address]
             { address: String, mac: String, interface: String }
-            => format!("the router ({mac} on the network of {interface}) answers for this address, which \
-                may only be proxy ARP"),
+            => format!("the router ({mac} on the network of {interface}) answers for this address; the cause \
+                may be proxy ARP rather than an address conflict"),
             "make sure that no other host uses the address";
 
         /// The configuration has more backends than the eBPF program holds.
         EbpfCapacityExceeded "ebpf_capacity_exceeded" Warning [] { backends: u64, limit: u64 }
-            => format!("the eBPF data path holds at most {limit} backends, and further services are \
+            => format!("the eBPF data path holds at most {limit} backends; services that do not fit are \
                 forwarded much more slowly in user space"),
             "use several clusters, or accept lower throughput for those services";
 
@@ -148,7 +149,7 @@ catalogue! {
 
         /// The change removes more than 20 access control settings.
         MoreProtectionRemoved "more_protection_removed" Warning [] { count: u64 }
-            => format!("access protection is removed in {count} more settings"),
+            => format!("{count} more access control settings are removed"),
             "review the list of differences";
 
         /// A new VIP, port, protocol or mode closes open connections.
@@ -167,8 +168,8 @@ catalogue! {
         BackendsMoved "backends_moved" Warning [service]
             { service: String, backends: String, first_backend: String }
             => format!("changing the address or port of {backends} closes the open connections to it"),
-            format!("to keep the open connections, add the new backend under another name, run `komainu backend drain \
-                {service}/{first_backend} --wait`, and then remove the old one");
+            format!("to keep the open connections, add the new backend under another name; then run `komainu \
+                backend drain {service}/{first_backend} --wait` and remove the old backend");
 
         /// Removing an enabled backend closes its open connections.
         BackendsRemoved "backends_removed" Warning [service]
@@ -198,7 +199,7 @@ catalogue! {
         VipWithoutBackend "vip_without_backend" Critical [service, vip]
             { service: String, vip: String, reason: String }
             => format!("the service cannot serve clients on this VIP: {reason}"),
-            "add an address of that family to the backends, such as addresses = [\"192.0.2.11\", \
+            "give the backends an address of the VIP's IP version, such as addresses = [\"192.0.2.11\", \
                 \"2001:db8::11\"]";
 
         /// No backend passed the changed health check.
@@ -210,19 +211,19 @@ catalogue! {
 
         /// The owner did not run the changed health check, or had no result in time.
         HealthCheckNotTried "health_check_not_tried" Warning [service] { service: String, reason: String }
-            => format!("the changed health check was not tried: {reason}"),
+            => format!("the changed health check was not tested against the backends: {reason}"),
             "apply the change with --confirm-within, and watch `komainu status`";
 
         /// A drained or disabled backend runs on a machine that other enabled backends still use.
         MachineStillNeeded "machine_still_needed" Info [backend]
             { backend: String, address: String, needed_by: String }
-            => format!("its machine {address} is also needed by {needed_by}"),
+            => format!("the backend's machine {address} is also needed by {needed_by}"),
             format!("before you stop the machine, run `komainu backend drain {address} --wait`");
 
         /// A restored backend was draining or disabled when it was removed.
         BackendRestoredInactive "backend_restored_inactive" Info [backend]
             { backend: String, state: AdminState }
-            => format!("the backend is restored as {state}, which was its state when it was removed"),
+            => format!("the backend is restored as {state}, because it had that state before its removal"),
             format!("run `komainu backend enable {backend}` to send it traffic");
 
         // Changes to certificates
@@ -230,7 +231,7 @@ catalogue! {
         /// After a change to the certificates, no certificate covers a host.
         HostLeftWithoutCertificate "host_left_without_certificate" Warning [service]
             { service: String, host: String, hosts: u64 }
-            => format!("no certificate covers this host, so clients will reject the connection (hosts \
+            => format!("no certificate covers this host, so clients will reject the connection (total hosts \
                 without a certificate: {hosts})"),
             "add a certificate with `komainu certificate add NAME CHAIN.pem KEY.pem`";
 
@@ -263,9 +264,9 @@ catalogue! {
 
         /// The uploaded chain lacks the certificate of the issuer.
         UploadChainIncomplete "upload_chain_incomplete" Warning [] { issuer: String }
-            => format!("the chain has no certificate of its issuer \"{issuer}\": clients that do not know \
-                this issuer reject the certificate; most CAs provide a file with the full chain \
-                (fullchain.pem)");
+            => format!("the chain has no certificate of its issuer \"{issuer}\", so clients that do not know \
+                this issuer reject the certificate; upload the full chain, which most CAs provide as \
+                fullchain.pem");
 
         /// The uploaded certificate has no subject alternative names.
         UploadWithoutHosts "upload_without_hosts" Warning [] {}

@@ -100,7 +100,8 @@ catalogue! {
         /// The owner's lease expired while the cluster had no leader. This event is not replicated:
         /// it is derived from the outages that the nodes record.
         LeaseExpired "lease_expired" Critical [] { seconds: u64 }
-            => format!("the lease expired without a quorum, and the group had no owner for {seconds} s");
+            => format!("the lease expired while the cluster had no quorum; the group had no owner for \
+                        {seconds} s");
 
         /// A node was admitted and is expected to join.
         JoinRequested "join_requested" Info [] { role: Role, address: String }
@@ -128,7 +129,7 @@ catalogue! {
 
         /// A balancer was drained.
         NodeDrained "node_drained" Info [] {}
-            => "drained: the node forwards traffic only if no other balancer can";
+            => "the node was drained: it forwards traffic only if no other balancer can";
 
         /// A drained balancer was enabled.
         NodeEnabled "node_enabled" Info [] {}
@@ -136,7 +137,8 @@ catalogue! {
 
         /// A node entered standalone mode, in which it serves without a quorum.
         StandaloneStarted "standalone_started" Warning [] { term: u64, forced: bool }
-            => format!("the node entered standalone mode in term {term}: {}", if *forced { "forced by an operator" } else { "the peer node is unreachable or has stopped" });
+            => format!("the node entered standalone mode in Raft term {term}: \
+                        {}", if *forced { "forced by an operator" } else { "the peer node is unreachable or has stopped" });
 
         /// The peer of a standalone node returned.
         StandaloneEnded "standalone_ended" Info [] { peer: String }

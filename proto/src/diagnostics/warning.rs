@@ -14,8 +14,9 @@ fn describe_service_at_vip(service: &str, vip: &str) -> String {
 /// Says when a balancer that failed to serve a group is tried again automatically.
 fn describe_backoff(seconds: u64) -> String {
     match seconds {
-        0 => "The backoff has ended, and this warning ends when the node serves the group.".to_owned(),
-        _ => format!("The backoff delays the next automatic trial for another {seconds} s."),
+        0 => "The retry delay has ended. This warning clears when the node serves the group.".to_owned(),
+        _ => format!("A backoff timer delays the next automatic trial (an attempt to make this node active) \
+                      for another {seconds} s."),
     }
 }
 
@@ -31,20 +32,20 @@ catalogue! {
         /// Fewer than a majority of the nodes of a new cluster are running.
         ClusterNotFormed "cluster_not_formed" Critical [] { running: u64, nodes: u64, needed: u64, missing: String }
             => format!("The cluster has not formed yet: it needs {needed} of its {nodes} nodes and has \
-                 {running}."),
+                 {running} running."),
             format!("Start the other nodes ({missing}).");
 
         /// An election is in progress, or the nodes cannot reach each other.
         NoLeader "no_leader" Critical [] {}
-            => "The cluster has no leader, so the VIPs go down when their leases expire, and the \
-                configuration cannot be changed.";
+            => "The cluster has no leader, so the configuration cannot be changed. The VIPs go down when \
+                their leases expire.";
 
         /// A majority of the voting nodes is unreachable.
         QuorumLost "quorum_lost" Critical [] { unreachable: u64, voters: u64 }
             => format!("The cluster has no leader, because {unreachable} of its {voters} nodes are \
                  unreachable."),
-            "Until you start the unreachable nodes, the VIPs go down when their leases expire, and the configuration \
-             cannot be changed.";
+            "Start the unreachable nodes. Without them, the configuration cannot be changed, and the VIPs go \
+             down when their leases expire.";
 
         /// No heartbeats arrive from a member.
         NodeUnreachable "node_unreachable" Warning [node] { node: String }
@@ -57,8 +58,8 @@ catalogue! {
 
         /// The node file lists a peer that is neither running nor a member.
         ConfiguredPeerMissing "configured_peer_missing" Warning [node] { node: String, address: String }
-            => format!("Node {node} ({address}) is listed in this node's file, but is unreachable and not a \
-                 member."),
+            => format!("Node {node} ({address}) is listed in this node's configuration file, but is \
+                 unreachable and not a member."),
             "Start that node, or remove it from the node file if it has left the cluster.";
 
         /// This node receives heartbeats from a cluster that has not admitted it.
@@ -74,7 +75,8 @@ catalogue! {
 
         /// Every other balancer is unreachable or ineligible.
         NoStandby "no_standby" Warning [node] { node: String, reason: String }
-            => format!("There is no standby for node {node}: if it fails, its VIPs go down ({reason})."),
+            => format!("There is no standby for node {node} ({reason}). If that node fails, its VIPs go \
+                        down."),
             "Start or repair another balancer.";
 
         /// A readiness signal fails on one balancer and works on another.
@@ -84,12 +86,13 @@ catalogue! {
         /// A balancer lost a group because of a fault that only an active balancer can see.
         NodeFailedToServe "node_failed_to_serve" Warning [node, group] { node: String, group: String, reason: String, seconds: u64 }
             => format!("Node {node} failed to serve group {group} when it was last active: {reason}."),
-            format!("Repair the routing daemon or the owner hook on {node}, then run `komainu switchover {group} \
-                 --to {node}` to try the node at once. {}", describe_backoff(*seconds));
+            format!("Repair the routing daemon or the owner hook (the script that moves the VIPs) on {node}. \
+                 Then run `komainu switchover {group} --to {node}` to retry at once. \
+                 {}", describe_backoff(*seconds));
 
         /// Connection synchronisation to a standby is behind, which is normal after it starts.
         StandbyNotSynchronised "standby_not_synchronised" Warning [node] { node: String }
-            => format!("Node {node} has not received all connections of this node yet."),
+            => format!("Node {node} has not received all of this node's connection state yet."),
             "If this node fails now, tracked connections may break.";
 
         /// A rolling upgrade is not finished.
@@ -100,9 +103,10 @@ catalogue! {
 
         /// The peer's address in the node file is wrong, or a firewall blocks one direction.
         OneWayHeartbeats "one_way_heartbeats" Warning [node] { node: String, sent_to: String, listens_on: String }
-            => format!("Node {node} sends heartbeats but receives none from this node, which sends them to \
-                 {sent_to}, while {node} listens on {listens_on}."),
-            "Correct the peer's address in this node's file, or allow UDP and TCP to that address.";
+            => format!("Node {node} sends heartbeats but receives none from this node. This node sends them \
+                 to {sent_to}, and {node} listens on {listens_on}."),
+            "Correct the peer's address in this node's configuration file, or allow UDP and TCP to that \
+             address.";
 
         /// Two nodes have different `[timing]` tables.
         TimingMismatch "timing_mismatch" Warning [node] { node_id: u64, node: String, differences: String }
@@ -112,8 +116,8 @@ catalogue! {
 
         /// `lease_ms` is too long for `election_ms`.
         TimingUnsafe "timing_unsafe" Warning [] { reason: String }
-            => format!("The [timing] settings could let two nodes serve one VIP while a clock is \
-                        being corrected ({reason})."),
+            => format!("The [timing] settings could let two nodes serve one VIP while a node's clock is \
+                        being adjusted ({reason})."),
             "To change the timing, stop all nodes, edit every node file, and start them again.";
 
         /// Two nodes have different cluster secrets, so each considers the other unreachable.
@@ -129,17 +133,18 @@ catalogue! {
 
         /// This node's `data_dir` holds the state of a different cluster than its peers have.
         ForeignClusterNoQuorum "foreign_cluster_no_quorum" Warning [node_id] { node_id: u64 }
-            => format!("Node {node_id} belongs to another cluster, and this node has no majority of its own."),
+            => format!("Node {node_id} belongs to another cluster, and this node's own cluster has no \
+                        quorum."),
             format!("To make this node join the other cluster, stop komainu here, move this node's data_dir \
                  aside, and start it again. Leave node {node_id} as it is.");
 
         /// This node founded a cluster by itself before it was given peers.
         ForeignClusterFoundedAlone "foreign_cluster_founded_alone" Warning [node_id] { node_id: u64 }
-            => format!("Node {node_id} belongs to another cluster, and this node is alone in the cluster that \
-                 it founded."),
-            "To make this node join the other cluster, stop komainu here, move this node's data_dir \
-             aside, and start it again. The configuration applied here then remains only in the moved \
-             directory.";
+            => format!("Node {node_id} belongs to another cluster. This node created its own cluster and is \
+                 the only member."),
+            "To make this node join the other cluster, stop komainu here, move this node's data_dir aside, \
+             and start it again. This node's current cluster configuration is not carried over; it stays in \
+             the moved directory.";
 
         /// Two node files have the same `name`.
         DuplicateNodeName "duplicate_node_name" Warning [node_id] { node_id: u64, name: String }
@@ -153,8 +158,8 @@ catalogue! {
 
         /// This machine is a clone of a running node.
         NodeSuperseded "node_superseded" Warning [node_id] { node_id: u64 }
-            => format!("Another machine runs as node {node_id} and the cluster uses that machine, so this one \
-                 neither votes nor owns a group."),
+            => format!("Another machine runs as node {node_id}, and the cluster uses that machine. This \
+                 machine therefore neither votes nor owns a group."),
             "Stop one of the two machines, or give it a different id and an empty data_dir.";
 
         /// A peer was cloned, and both copies run.
@@ -165,41 +170,42 @@ catalogue! {
 
         /// A machine's monotonic clock is unreliable.
         ClockJumps "clock_jumps" Warning [node_id] { node_id: u64 }
-            => format!("The clocks of node {node_id} and this node jump apart more often than virtual \
-                        machine pauses can explain."),
+            => format!("The clocks of node {node_id} and this node jump apart repeatedly. The jumps are too \
+                        frequent to be caused by virtual machine pauses."),
             "Check the time source on both machines.";
 
         // Pairs without a witness
 
         /// One node of a pair took over without its peer.
         StandaloneMode "standalone_mode" Warning [node] { node: String, since: String, term: u64 }
-            => format!("Node {node} has been in standalone mode since {since} (term {term}): it decides and \
-                 forwards without its peer."),
+            => format!("Node {node} has been in standalone mode since {since} (Raft term {term}). It \
+                 forwards traffic and accepts configuration changes without its peer."),
             "The peer rejoins automatically when it returns.";
 
         /// Both nodes of a pair may have taken over (split brain), and this one stepped down.
         StandaloneConflict "standalone_conflict" Warning [address] { address: String, term: u64 }
-            => format!("This node was in standalone mode (term {term}), and another host now responds for \
-                 {address}, so this node waits."),
+            => format!("This node was in standalone mode (Raft term {term}), but another host now responds \
+                 for {address}. This node has stepped down to avoid a split brain."),
             "If that host is this node's peer, repair the cluster network between the two nodes.";
 
         /// A pair without a witness has no gateway to probe, so it cannot tell which node is
         /// partitioned.
         NoArbiter "no_arbiter" Warning [] { reason: String }
             => format!("pair = \"availability\" has no arbiter: {reason}."),
-            "Until the pair has a gateway to use as its arbiter, this node waits for an operator when its peer is unreachable, as with \
-             \"safety\".";
+            "The two nodes need a gateway as their arbiter (tiebreaker). Without one, this node waits for an \
+             operator when its peer is unreachable, as with pair = \"safety\".";
 
         /// This node is the last one running.
         AllVotersUnreachable "all_voters_unreachable" Warning [nodes] { nodes: String }
             => format!("No other voting node is reachable ({nodes}). Without a majority, no VIP group \
                         can be served or changed."),
-            "Bring the unreachable nodes back. If they are lost for good, make sure that they are switched off, run \
-             `komainu node force` here, and invite new machines.";
+            "Bring the unreachable nodes back. If they are lost for good, make sure that they are switched \
+             off. Then run `komainu node force` here, and add new machines to the cluster.";
 
         /// A pair with the `safety` policy, or without an arbiter, lost one node.
         PeerLostWaiting "peer_lost_waiting" Warning [node] { node: String }
-            => format!("Peer {node} is unreachable on every path, and this node waits for an operator."),
+            => format!("Peer {node} is unreachable on every network path. This node waits for an operator \
+                        and does not take over automatically."),
             "Make sure that the peer is dead or cut off from every client, then run `komainu node force` \
              here.";
 
@@ -220,7 +226,8 @@ catalogue! {
         /// The configuration was changed on both nodes of a partitioned pair, and the cluster
         /// discarded this node's changes.
         ChangesSetAside "changes_set_aside" Warning [file] { file: String }
-            => format!("Changes made here while the cluster continued without this node were saved in {file}."),
+            => format!("This node's configuration was changed while it was cut off from the cluster. The \
+                        changes were saved in {file}."),
             format!("Apply the saved changes with `komainu apply -f {file}`, and remove the file when you no longer need \
                  it.");
 
@@ -243,15 +250,15 @@ catalogue! {
 
         /// The machine was reverted to a snapshot.
         StoreOutdated "store_outdated" Warning [] { node_id: u64 }
-            => format!("This node's stored cluster state is older than the one that node {node_id} \
-                        last saw: the machine or its data_dir was restored from an earlier state."),
-            "This node does not vote, and rejoins as a new member as soon as there is a leader. If every \
-             machine was restored, restart komainu on all of them.";
+            => format!("This node's stored cluster state is older than the one that node {node_id} last saw. \
+                        This machine or its data_dir was restored from an earlier state."),
+            "This node does not vote for now. It rejoins as a new member as soon as the cluster has a \
+             leader. If every machine was restored, restart komainu on all of them.";
 
         /// A node that lost its disk is rejoining.
         VoteNotMoved "vote_not_moved" Warning [node] { node: String }
-            => format!("Node {node} is back with a new data_dir and cannot vote yet, because the \
-                        cluster still counts its former data_dir as a voter."),
+            => format!("Node {node} is back with a new data_dir and cannot vote yet. The cluster still lists \
+                        the node's previous identity as a voter."),
             "Until that node can vote again, the cluster may not survive another failure.";
 
         /// The file system of `data_dir` has less than 5 % and less than 1 GiB free.
@@ -271,14 +278,14 @@ catalogue! {
 
         /// The daemon may not raise its priority.
         NoRealtimePriority "no_realtime_priority" Warning [] { reason: String }
-            => format!("The heartbeat thread has no real-time priority ({reason}), so high CPU load \
-                        may make a lease expire and its VIPs fail over."),
+            => format!("The heartbeat thread has no real-time priority ({reason}). High CPU load may delay \
+                        heartbeats and cause an unnecessary failover."),
             "Grant CAP_SYS_NICE.";
 
         /// The daemon may not lock its memory.
         MemoryNotLocked "memory_not_locked" Warning [] { reason: String }
-            => format!("Memory is not locked ({reason}), so swapping may make a lease expire and its \
-                        VIPs fail over."),
+            => format!("Memory is not locked ({reason}). Swapping may delay heartbeats and cause an \
+                        unnecessary failover."),
             "Grant CAP_IPC_LOCK.";
 
         /// The helper process that reports a crash to the peers failed to start.
@@ -296,7 +303,7 @@ catalogue! {
         /// cannot be read.
         ListenerUnavailable "listener_unavailable" Warning [listener] { listener: String, reason: String, retry_s: u64 }
             => format!("The {listener} listener is unavailable: {reason}."),
-            format!("This node runs without it and retries every {retry_s} s.");
+            format!("This node runs without it and tries to open the listener again every {retry_s} s.");
 
         /// The latest alert could not be delivered.
         AlertReceiverFailing "alert_receiver_failing" Warning [receiver] { receiver: String, target: String, reason: String }
@@ -312,7 +319,8 @@ catalogue! {
         /// A tracked check is down on the node that serves its group.
         TrackedCheckFailedOnOwner "tracked_check_failed_on_owner" Critical [group, check, node] { group: String, check: String, node: String, reason: String }
             => format!("Tracked check {check} of group {group} fails on its owner {node}: {reason}."),
-            "Repair the program that the check monitors. The VIP group fails over only to a balancer that is clearly more ready.";
+            "Repair the program that the check monitors. The VIP group fails over only if another balancer \
+             is clearly healthier.";
 
         /// A tracked check is down on a standby.
         TrackedCheckFailed "tracked_check_failed" Warning [group, check, node] { group: String, check: String, node: String, reason: String }
@@ -337,31 +345,32 @@ catalogue! {
 
         /// Nearly all recent HTTP responses of a service have a status from 500 to 599.
         ServiceReturnsErrors "service_returns_errors" Critical [service] { service: String, errors: u64 }
-            => format!("Clients of service {service} get server errors (5xx) for nearly all requests, {errors} so \
-                 far."),
+            => format!("Clients of service {service} get server errors (5xx) for nearly all requests \
+                 ({errors} so far)."),
             format!("Run `komainu service show {service}` to see whether the backends or the proxy send the errors.");
 
         /// Nearly all recent HTTP responses of one backend have a status from 500 to 599.
         BackendReturnsErrors "backend_returns_errors" Warning [backend] { backend: String, errors: u64 }
-            => format!("Backend {backend} passes its health check, but sends server errors (5xx) for nearly all \
-                 requests, {errors} so far."),
+            => format!("Backend {backend} passes its health check, but sends server errors (5xx) for nearly \
+                 all requests ({errors} so far)."),
             "Repair or drain the backend, and use a health check that tests the application.";
 
         /// Nearly all recent connections to a service in mode `tcp` reached no backend.
         ServiceConnectionsFail "service_connections_fail" Critical [service] { service: String, errors: u64 }
-            => format!("Nearly all new connections to service {service} reach no backend, {errors} so far."),
-            "Check the port of the backends, and the keys backend_tls and max_connections.";
+            => format!("Nearly all new connections to service {service} fail to reach a backend ({errors} so \
+                        far)."),
+            "Check the backends' port and the settings `backend_tls` and `max_connections`.";
 
         /// Nearly all recent attempts to connect to one backend in mode `tcp` have failed.
         BackendConnectionsFail "backend_connections_fail" Warning [backend] { backend: String, errors: u64 }
             => format!("Backend {backend} passes its health check, but nearly all of the proxy's attempts to \
-                 connect to it fail, {errors} so far."),
+                 connect to it fail ({errors} so far)."),
             "Repair or drain the backend, and use a health check that connects as the proxy does.";
 
         /// A backend that is up fails the health checks of one balancer of an `all_active` group.
         BackendFailsOnNode "backend_fails_on_node" Warning [node, backend] { node: String, backend: String }
-            => format!("Backend {backend} fails the health checks of node {node}, but {node} still sends clients \
-                 to it, because the backend passes the checks of the group's owner."),
+            => format!("Backend {backend} fails the health checks of node {node}. That node still sends \
+                 clients to it, because the backend passes the checks on the VIP group's active node."),
             format!("Repair the path from {node} to the backend. Until then, drain the node or the backend.");
 
         /// The proxy cannot load a custom HAProxy line of the service.
@@ -376,8 +385,8 @@ catalogue! {
 
         /// The probing balancer gets no ARP or neighbour reply for the VIP.
         VipNotFound "vip_not_found" Critical [vip] { vip: String, node: String, owner: String, services: String }
-            => format!("Clients may get no response from {services}: {node} finds no host on the service \
-                 network that responds for {vip}, although {owner} owns it."),
+            => format!("Clients may get no response from {services}. Node {node} finds no host on the \
+                 service network that responds for {vip}, although {owner} owns that address."),
             "Check that the switch ports of both nodes lead to the same network.";
 
         /// Test connections through the VIP fail. Usually the return path, a firewall or the
@@ -400,18 +409,19 @@ catalogue! {
         /// A backend of a direct-return service runs on a balancer.
         LocalBackendUnreachable "local_backend_unreachable" Warning [backend] { backend: String, address: String, mode: String }
             => format!("Backend {backend} has this machine's own address {address}, which mode \"{mode}\" \
-                 cannot reach: the backend would have to reply from the VIP."),
+                 cannot reach. In this mode, a backend must reply from the VIP."),
             "Use mode \"nat\".";
 
         /// The DNS lookup of a backend's `dns_name` fails.
         BackendNameUnresolved "backend_name_unresolved" Warning [backend] { backend: String, address: String, name: String, reason: String }
-            => format!("Backend {backend} stays at {address}, because {name} cannot be resolved: {reason}.");
+            => format!("Backend {backend} stays at {address}, its last known address, because {name} cannot \
+                        be resolved: {reason}.");
 
         /// A backend's DNS name no longer resolves to its address. The name's other addresses
         /// belong to other backends or to the wrong address family.
         BackendNameUnusable "backend_name_unusable" Warning [backend] { backend: String, address: String, name: String }
-            => format!("Backend {backend} stays at {address}, because {name} has no other address that its \
-                 service can use.");
+            => format!("Backend {backend} stays at {address}, its last known address, because {name} has no \
+                 other address that its service can use.");
 
         /// A backend's DNS name has a new address, but the cluster rejected the change.
         BackendMoveFailed "backend_move_failed" Warning [name, address] { name: String, address: String, new_address: String, reason: String }
@@ -434,8 +444,8 @@ catalogue! {
 
         /// Another host sends ARP or neighbour advertisements for a VIP or SNAT address.
         AddressConflict "address_conflict" Warning [address] { address: String, group: String, mac: String, seconds_ago: u64 }
-            => format!("Another machine ({mac}) claims {address} of group {group}, most recently {seconds_ago} \
-                 s ago, so clients may reach the wrong machine."),
+            => format!("Another machine ({mac}) claims {address} of group {group}, so clients may reach the \
+                 wrong machine. The conflict was last seen {seconds_ago} s ago."),
             "Remove the address from that machine or from the group.";
 
         /// A VIP is configured in the kernel, often left over from keepalived.
@@ -465,21 +475,22 @@ catalogue! {
         InsideVipOutsideNetwork "inside_vip_outside_network" Warning [vip] { vip: String, group: String }
             => format!("Inside VIP {vip} of group {group} is outside the networks of all inside interfaces of \
                  this node."),
-            "Give the interface that leads to the backends an address in the inside VIP's network.";
+            "Add an address from the inside VIP's subnet to the backend-facing interface.";
 
         /// Strict reverse path filtering drops direct replies to the balancer itself.
         StrictRpFilter "strict_rp_filter" Warning [interface] { interface: String }
-            => format!("net.ipv4.conf.{interface}.rp_filter is 1 (strict), so programs on this node get no \
-                 replies from services in mode \"dsr\" while it owns their VIP."),
+            => format!("net.ipv4.conf.{interface}.rp_filter is 1 (strict). While this node owns the VIP of a \
+                 service in mode \"dsr\", local programs get no replies from that service."),
             format!("Run `sysctl -w net.ipv4.conf.{interface}.rp_filter=2`.");
 
         /// IP forwarding is on, the data path is `af_packet`, and the filter that hides its packets
         /// from the kernel is missing.
         PacketsForwardedTwice "packets_forwarded_twice" Warning [] { sysctl: String, reason: String }
             => format!("{sysctl} is 1, so the kernel forwards a second copy of every packet that this node \
-                 forwards, because {reason}."),
-            format!("Set lane = \"tc\", or run `sysctl -w {sysctl}=0` and put \"{sysctl}=0\" into a file in \
-                 /etc/sysctl.d that sorts after the one that sets ip_forward=1.");
+                 forwards. This happens because {reason}."),
+            format!("Set lane = \"tc\", or run `sysctl -w {sysctl}=0`. To make the sysctl permanent, put \
+                 \"{sysctl}=0\" into a file in /etc/sysctl.d. The file's name must sort after that of the \
+                 file that sets ip_forward=1.");
 
         /// The preferred data path could not be started.
         SlowerDataPath "slower_data_path" Warning [] { data_path: String, preferred: String, reason: String }
@@ -493,16 +504,17 @@ catalogue! {
 
         /// The eBPF programs that enforce the lease for local delivery could not be set up.
         LocalDeliveryUnavailable "local_delivery_unavailable" Warning [] { reason: String }
-            => format!("This node cannot deliver VIPs to its own programs: {reason}.");
+            => format!("This node cannot deliver VIP traffic to local programs: {reason}.");
 
         /// The node that owns a group with local delivery cannot deliver its VIPs.
         LocalDeliveryFailedOnOwner "local_delivery_failed_on_owner" Critical [group] { group: String, reason: String }
-            => format!("The VIPs of group {group} do not reach the programs on its owner: {reason}.");
+            => format!("Traffic for the VIPs of group {group} does not reach the local programs on the \
+                        active node: {reason}.");
 
         /// The configuration exceeds a limit of the data path, or memory is short.
         TablesRejected "tables_rejected" Warning [] { index: u64, reason: String }
-            => format!("The data path rejected new forwarding tables (cluster state update {index}) \
-                        and keeps the previous ones: {reason}.");
+            => format!("The data path rejected new forwarding tables (cluster state update {index}): \
+                        {reason}. The previous tables stay in use.");
 
         /// The service uses a forwarding mode that only a later release supports.
         ModeUnsupported "mode_unsupported" Warning [service] { service: String, mode: String }
@@ -527,21 +539,21 @@ catalogue! {
 
         /// The standby's routing daemon is not running or has no BGP session.
         StandbyCannotAnnounce "standby_cannot_announce" Warning [node] { node: String, groups: String, reason: String }
-            => format!("Node {node} could not announce the VIPs of {groups} to any router if it took over: \
+            => format!("If node {node} took over, it could not announce the VIPs of {groups} to any router: \
                  {reason}.");
 
         /// The cause is a stale route, an ICMP redirect, or an SNAT address in one rack's subnet.
         TrafficMisdirected "traffic_misdirected" Warning [node, group] { node: String, group: String }
             => format!("Node {node} keeps receiving traffic for group {group} and drops it, because it is \
                  not active for that group."),
-            "Check the router's routes to the VIPs and SNAT addresses, and that no SNAT address is in a \
-             subnet of only some balancers. If clients share a subnet with the balancers, disable ICMP \
-             redirects on the router (see routed.md).";
+            "Check the router's routes to the VIPs and SNAT addresses. An SNAT address must not be in a \
+             subnet to which only some balancers are attached. If clients share a subnet with the balancers, \
+             disable ICMP redirects on the router (see routed.md).";
 
         /// An interface leads to a router, but the node file does not list it.
         UplinkNotListed "uplink_not_listed" Warning [node, interface] { node: String, interface: String, reason: String }
-            => format!("Interface {interface} of node {node} has {reason} but is not a data path interface, \
-                 so any traffic for VIPs that arrives on it is lost."),
+            => format!("Interface {interface} of node {node} has {reason} but is not a data path interface. \
+                 Any VIP traffic that arrives on it is lost."),
             "If the interface is an uplink, list it under [inside] and restart the node (see routed.md).";
 
         /// The routing daemon reads the wrong table, or its export filter rejects the VIP.
@@ -555,20 +567,20 @@ catalogue! {
 
         /// The cloud provider is slow to move the addresses, or the owner hook hangs.
         OwnerHookSlow "owner_hook_slow" Warning [group] { group: String, node: String, seconds: u64 }
-            => format!("The addresses of group {group} have not arrived at {node} after {seconds} s: the owner \
-                 hook is still running."),
+            => format!("The addresses of group {group} have not arrived at {node} after {seconds} s. The \
+                 owner hook is still running; it is the script that moves them."),
             "If the former owner is alive, it forwards traffic until the addresses have moved.";
 
         /// The owner hook exits with an error.
         OwnerHookFailed "owner_hook_failed" Warning [group] { group: String, node: String, seconds: u64, reason: String, failures: u64 }
-            => format!("The addresses of group {group} have not arrived at {node} after {seconds} s: {reason} \
-                 (failure {failures} in a row)."),
+            => format!("The addresses of group {group} have not arrived at {node} after {seconds} s: \
+                 {reason} (consecutive failures: {failures})."),
             "The owner hook is retried. If it keeps failing, the group moves to another balancer that is ready.";
 
         /// The periodic run of the owner hook fails.
         OwnerHookUnconfirmed "owner_hook_unconfirmed" Warning [group] { group: String, node: String, reason: String, failures: u64 }
-            => format!("The owner hook can no longer confirm that the addresses of group {group} are at {node}: \
-                 {reason} (failure {failures} in a row)."),
+            => format!("The owner hook can no longer confirm that the addresses of group {group} are \
+                 assigned to {node}: {reason} (consecutive failures: {failures})."),
             "The hook is retried.";
 
         /// The latest gain or loss hook of a group has failed or timed out.
@@ -578,7 +590,8 @@ catalogue! {
 
         /// The process that runs the gain and loss hooks has exited or cannot start.
         HooksUnavailable "hooks_unavailable" Warning [node] { node: String, reason: String }
-            => format!("The process that runs the gain and loss hooks on {node} is not running: {reason}."),
+            => format!("The process that runs the failover scripts (gain and loss hooks) on {node} is not \
+                        running: {reason}."),
             "The daemon restarts the hook process.";
 
         // HTTP proxy and certificates

@@ -76,7 +76,7 @@ impl PlannedCertificateOrder {
         let mut lines = Vec::new();
         if let Some(account) = &self.account {
             let ca = if account.directory.is_empty() { "Let's Encrypt" } else { &account.directory };
-            lines.push(format!("An ACME account is created at {ca}."));
+            lines.push(format!("This change creates an ACME account at {ca}."));
         }
         lines.push(format!("The certificate {name} is ordered for {}.", hosts.join(", ")));
         if state.certificates.iter().any(|certificate| certificate.name == *name) {

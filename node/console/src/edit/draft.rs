@@ -327,7 +327,7 @@ fn assign_group(
     if let Some(vip) = service.addresses().iter().find(lacks_snat).filter(|_| service.mode == Mode::Nat) {
         let family = if vip.is_ipv4() { "IPv4" } else { "IPv6" };
         let text = format!(
-            "Mode nat needs an {family} SNAT address. Enter an unused address on the backends' network."
+            "NAT mode needs an {family} SNAT address. Enter an unused address on the backends' network."
         );
         let error = FieldError::new("snat", text);
         return Err(vec![if existing.is_some() {

@@ -318,11 +318,13 @@ fn name_field() -> FormField {
 
 fn group_fields() -> Vec<FormField> {
     let vips =
-        "The IPv4 and IPv6 addresses that clients connect to. No machine may have them on an interface.";
+        "The IPv4 and IPv6 addresses that clients connect to. Do not configure these addresses on any \
+         machine's interface.";
     let mut fields = vec![name_field(), FormField::new("vips", "VIPs", InputKind::WordList, vips).required()];
     fields.extend(group_keys!(declared_fields { "" }));
-    let track = "Health checks that every balancer runs against itself. The group moves to a balancer on which \
-                 they pass. Enter one per line, such as `{ type = \"http\", port = 80, path = \"/healthz\" }`.";
+    let track = "Every balancer runs these health checks against itself. The VIP group fails over to a \
+                 balancer that passes them. Enter one check per line, such as `{ type = \"http\", port = 80, \
+                 path = \"/healthz\" }`.";
     fields.push(FormField::new("track", "Tracked checks", InputKind::TableList, track));
     for field in &mut fields {
         if !matches!(
@@ -336,7 +338,8 @@ fn group_fields() -> Vec<FormField> {
 }
 
 fn backend_fields() -> Vec<FormField> {
-    let port = "If the service has a port range, leave the port empty to keep each packet's port.";
+    let port = "If the service has a port range, leave this field empty to keep the destination port that \
+                the client used.";
     let admin = "By default the backend keeps its current state.";
     let mut fields = vec![
         name_field(),
@@ -358,11 +361,13 @@ fn backend_fields() -> Vec<FormField> {
 
 fn service_fields() -> Vec<FormField> {
     use InputKind::{BackendList, Checkbox, Multiline, Number, Select, StatusRange, Text, WordList};
-    let vip = "The address that clients connect to. If no group has it yet, a group is created for it.";
+    let vip = "The address that clients connect to. If the address is not in a VIP group yet, a new group is \
+               created.";
     let port = "A port, a range such as `10000-20000`, or `all`.";
     let snat = "An unused address from which the balancer connects to the backends. It is added to the VIP's group. \
                 Leave it empty if the group already has one.";
-    let group = "By default this is the group that has the VIP, or a new group with the name of the service.";
+    let group = "By default, the service uses the group that contains its VIP. If there is none, a group is \
+                 created and named after the service.";
     let scheduler = "The default is `maglev`, or `round_robin` in modes `http` and `tcp`.";
     let backends = "Enter one backend per line: an optional name, the address and port, and an optional weight. The \
                     address can be a DNS name. Separate the two addresses of a dual-stack backend with a comma. \

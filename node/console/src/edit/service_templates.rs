@@ -84,8 +84,9 @@ pub(super) const WEB_TEMPLATES: &[ServiceTemplate] = &[
     ServiceTemplate {
         id: "prefix",
         title: "Application or API under a path",
-        description: "Routes a path prefix of an existing site to other backends, and removes the prefix. For a \
-                      single-page application, add an HTTPS site first and then its API with this template.",
+        description: "Routes a path prefix of an existing site to other backends, and removes the prefix. \
+                      For a single-page application, add an HTTPS site first. Then use this template to add \
+                      the application's API.",
         shared_values: HTTPS_PATH_PRESET,
         values: &[("http.backend_path", "/")],
         examples: &[EXAMPLE_HOSTS, EXAMPLE_BACKENDS, ("http.paths", "/api")],
@@ -181,7 +182,8 @@ pub(super) const LAYER4_TEMPLATES: &[ServiceTemplate] = &[
     ServiceTemplate {
         id: "rdp",
         title: "Remote Desktop (RDP)",
-        description: "Returns each client address to its server for eight hours, and checks the RDP handshake.",
+        description: "Uses source IP persistence for eight hours, and checks each backend with an RDP \
+                      handshake.",
         shared_values: TCP_PRESET,
         values: &[
             ("port", "3389"),
@@ -200,8 +202,8 @@ pub(super) const LAYER4_TEMPLATES: &[ServiceTemplate] = &[
     ServiceTemplate {
         id: "ftp",
         title: "FTP",
-        description: "Keeps each client on one backend on all ports of a dedicated VIP. The FTP server must advertise \
-                      the VIP for passive mode.",
+        description: "Uses source IP hashing to keep each client on one backend, across all ports of a \
+                      dedicated VIP. The FTP server must advertise the VIP for passive mode.",
         shared_values: TCP_PRESET,
         values: &[
             ("port", "all"),
@@ -233,7 +235,8 @@ pub(super) const LAYER4_TEMPLATES: &[ServiceTemplate] = &[
     ServiceTemplate {
         id: "dns",
         title: "DNS",
-        description: "Balances DNS over UDP, and checks each backend with a query. Add DNS over TCP too.",
+        description: "Balances DNS over UDP, and checks each backend with a query. Also add a service with \
+                      the template for DNS over TCP.",
         shared_values: UDP_PRESET,
         values: &[("port", "53"), ("udp_flows", "hash"), ("health.type", "dns")],
         examples: DNS_EXAMPLES,
@@ -249,7 +252,8 @@ pub(super) const LAYER4_TEMPLATES: &[ServiceTemplate] = &[
     ServiceTemplate {
         id: "syslog",
         title: "Syslog",
-        description: "Sends each datagram to the next backend in turn, for senders that use one source port.",
+        description: "Balances individual datagrams in round-robin order. Use this template if senders use a \
+                      single source port.",
         shared_values: UDP_PRESET,
         values: &[("port", "514"), ("udp_flows", "datagram")],
         examples: &[("backend", "log1 10.0.0.11:514")],
@@ -257,7 +261,8 @@ pub(super) const LAYER4_TEMPLATES: &[ServiceTemplate] = &[
     ServiceTemplate {
         id: "rtp",
         title: "RTP port range",
-        description: "Keeps each client on one backend across a range of UDP ports.",
+        description: "Uses source IP hashing to keep each client on one backend, across a range of UDP \
+                      ports.",
         shared_values: UDP_PRESET,
         values: &[("port", "10000-20000"), ("scheduler", "source_ip"), ("health.type", "icmp")],
         examples: &[("backend", "sip1 10.0.0.31")],
@@ -286,8 +291,8 @@ const DATABASE_AND_MAIL_TEMPLATES: &[ServiceTemplate] = &[
     ServiceTemplate {
         id: "patroni-replicas",
         title: "Patroni replicas",
-        description: "Balances read-only connections. List all members of the Patroni cluster, and enter the \
-                      number of replicas as the expected backends.",
+        description: "Balances read-only connections. List all members of the Patroni cluster, and set the \
+                      expected number of backends to the number of replicas.",
         shared_values: PATRONI_PRESET,
         values: &[("port", "5433"), ("scheduler", "least_conn"), ("health.path", "/replica")],
         examples: &[("backend", "pg1 10.0.0.21:5432"), ("expected_backends", "1")],
@@ -333,8 +338,8 @@ const DATABASE_AND_MAIL_TEMPLATES: &[ServiceTemplate] = &[
     ServiceTemplate {
         id: "imaps",
         title: "IMAPS with Dovecot",
-        description: "Keeps all sessions on one server, and passes client addresses with the PROXY protocol. \
-                      Dovecot needs a listener with ssl = yes and haproxy = yes.",
+        description: "Sends all sessions to one active backend, and passes client addresses with the PROXY \
+                      protocol. Dovecot needs a listener with ssl = yes and haproxy = yes.",
         shared_values: MAIL_PRESET,
         values: &[("port", "993"), ("scheduler", "active_backup"), ("health.tls", "yes")],
         examples: &[("backend", "mail1 10.0.0.11:10993")],

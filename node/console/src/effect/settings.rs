@@ -94,7 +94,8 @@ impl ActionEffect {
                 ));
             }
             lines.push(match services.as_str() {
-                "" => "No service will use the certificate yet, because none has its hosts or another certificate is preferred."
+                "" => "No service will use the certificate yet. Either no service has a matching host name, \
+                       or another certificate is preferred."
                     .to_owned(),
                 services => format!(
                     "These services start to use the certificate at once: {services}. Open connections are kept."
@@ -107,7 +108,7 @@ impl ActionEffect {
             });
         }
         if state.certificate_order(name).is_some() {
-            lines.push("The certificate is no longer renewed automatically.".to_owned());
+            lines.push("The certificate will no longer be renewed automatically.".to_owned());
         }
         let mut warnings: Vec<String> =
             new.iter().flat_map(|new| &new.warnings).map(ToString::to_string).collect();

@@ -144,7 +144,7 @@ fn summarize_problems(report: &ReportResponse) -> String {
     }
     if report.turned_away > 0 {
         found.push(format!(
-            "{} from clients found no healthy backend",
+            "{} from clients could not be forwarded, because there was no healthy backend",
             format_count(report.turned_away, "packet")
         ));
     }
