@@ -88,7 +88,8 @@ fn key_file_advice(kind: std::io::ErrorKind) -> &'static str {
             "the file must be owned by the user that komainu runs as; with the packaged systemd unit, run \"chown root\" on it"
         }
         _ => {
-            "copy the file of another node of this cluster, or, if no node has a key yet, generate one with `komainu keygen -o FILE`"
+            "the key file must be the same on all nodes, so copy the file of another node of this cluster; \
+             if no node has a key yet, generate one with `komainu keygen -o FILE`"
         }
     }
 }
@@ -180,7 +181,8 @@ impl ClusterKey {
         fill_random(&mut nonce)?;
         let sealed = XChaCha20Poly1305::new(&self.0.into())
             .encrypt(XNonce::from_slice(&nonce), Payload { msg: plain, aad: &stored_secret_aad(what) })
-            .expect("encryption fails only above 256 GiB, and a stored secret is far shorter");
+            .expect("encrypting a stored secret cannot fail, because it is far below the cipher's limit of \
+                 256 GiB");
         Ok([&nonce[..], &sealed].concat())
     }
 
@@ -312,7 +314,8 @@ impl MessageCipher {
         let sealed = self
             .cipher
             .encrypt(XNonce::from_slice(&out[2..HEADER_LEN]), Payload { msg: plain, aad: &aad })
-            .expect("encryption fails only above 256 GiB, and a message is far shorter");
+            .expect("encrypting a message cannot fail, because it is far below the cipher's limit of 256 \
+                 GiB");
         out.extend_from_slice(&sealed);
         out
     }

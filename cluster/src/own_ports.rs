@@ -32,7 +32,8 @@ impl OwnPortGuard {
         let state = self.0.borrow().state.clone();
         let is_accident = is_unintended_snat_connection(&state, peer.ip().to_canonical(), local);
         if is_accident {
-            tracing::debug!(%peer, %local, "closed a connection that a service forwarded to a port of the daemon");
+            tracing::debug!(%peer, %local, "closed a connection that a load-balanced service had forwarded \
+                 to one of the daemon's own ports");
         }
         !is_accident
     }

@@ -146,7 +146,8 @@ impl Timing {
                 "lease_ms",
                 self.lease_duration,
                 format!(
-                    "the lease duration must be at least {MIN_HEARTBEATS_PER_LEASE} heartbeat intervals ({} ms), or a single lost heartbeat interrupts the owner's traffic",
+                    "the lease duration must be at least {MIN_HEARTBEATS_PER_LEASE} heartbeat intervals ({} \
+                     ms); with a shorter lease, a single lost heartbeat interrupts traffic to the VIPs",
                     shortest.as_secs_f64() * 1e3
                 ),
             );
@@ -159,7 +160,8 @@ impl Timing {
                 "election_ms",
                 self.election_max,
                 format!(
-                    "the maximum election timeout must be at least {} ms, one heartbeat interval above the minimum, or elections can keep ending in a split vote",
+                    "the maximum election timeout must be at least {} ms, one heartbeat interval above the \
+                     minimum; with a narrower range, elections can keep ending in a split vote",
                     (self.election_min + self.heartbeat_interval).as_secs_f64() * 1e3
                 ),
             );
@@ -193,9 +195,10 @@ impl Timing {
             field: "lease_ms",
             value: format!("{}", ms(self.lease_duration)),
             reason: format!(
-                "clocks can drift by {} % (drift_ppm, or while chrony corrects them), so the lease could outlast the minimum \
-                 election timeout of {} ms and two nodes could own a group; on every node, either set lease_ms to at most {} ms \
-                 or start the range election_ms at {} or more",
+                "clocks can drift by {} % (the drift_ppm setting, or chrony's correction rate). The lease \
+                 could then outlast the minimum election timeout of {} ms, and two nodes could own a group \
+                 at once. On every node, either set lease_ms to at most {} ms or start the range election_ms \
+                 at {} or more",
                 (plus - MILLION) as f64 / 1e4,
                 ms(self.election_min),
                 (longest - 0.001).floor(),

@@ -325,7 +325,8 @@ impl ForwardingTables {
         for group in &plan.groups {
             if let Some(other) = cells.insert(group.id as usize % MAX_GROUPS, group) {
                 let reason = format!(
-                    "the group ID maps to the same lease cell (slot in the lease table) as the ID of group \"{}\"",
+                    "this group and group \"{}\" have IDs that map to the same lease cell (a slot in the \
+                     lease table)",
                     other.name
                 );
                 return Err(plan_error(&format!("group \"{}\" id", group.name), group.id, reason));
@@ -513,7 +514,8 @@ impl ForwardingTables {
         if plan.mode == Mode::Nat && snat.is_empty() {
             let family = if plan.vip.is_ipv4() { "IPv4" } else { "IPv6" };
             let reason =
-                format!("group \"{}\" has no {family} address in snat, which mode nat requires", group.name);
+                format!("mode nat needs a source NAT address, but group \"{}\" has no {family} address in \
+                     snat", group.name);
             return Err(plan_error(&format!("{name} mode"), "nat", reason));
         }
         let index = self.services.len() as u16;
@@ -638,7 +640,8 @@ impl ForwardingTables {
             return Err(plan_error(&format!("{name} port"), 0, "expected a port from 1 to 65535".to_owned()));
         }
         if !keeps_client_port && plan.last_port.is_some() && plan.mode != Mode::Nat {
-            let reason = "expected backend port 0 (keep the client's destination port), because only mode nat can map a port range to a single backend port";
+            let reason = "expected backend port 0, which keeps the client's destination port; only mode nat \
+                 can map a port range to a single backend port";
             return Err(plan_error(&format!("{name} port"), backend.port, reason.to_owned()));
         }
         if backend.address.is_ipv4() != plan.vip.is_ipv4() {
@@ -725,7 +728,7 @@ impl ForwardingTables {
         // On one VIP, a smaller range takes the requests for its ports from a larger range, and
         // therefore also the responses.
         let ambiguous =
-            "responses cannot be distinguished, because a backend uses the same ports for another service";
+            "two services use the same ports on one backend, so their responses cannot be distinguished";
         let is_gone = |(of, backend): (u16, u16)| service(of).backends[usize::from(backend)].removed;
         for (at, ranges) in backends {
             let same_vip = |a: (u16, u16), b: (u16, u16)| service(a.0).vip == service(b.0).vip;

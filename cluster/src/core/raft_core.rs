@@ -879,7 +879,8 @@ impl RaftCore {
         let Some((to, to_timeline)) = replica.lock_lease_core().yield_target() else { return };
         let why = match replica.lock_lease_core().is_store_outdated() {
             true => {
-                "this node's store is older than its peers expect, so the machine or its data_dir was restored to an earlier state"
+                "this node's store is older than its peers expect (the machine or its data_dir was restored \
+                 to an earlier state)"
             }
             false => "another node has taken over in standalone mode",
         };

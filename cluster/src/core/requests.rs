@@ -159,7 +159,7 @@ impl PendingRequests {
         let invalid_state = |text: String| Err(RequestError::InvalidState(text));
         if let Some(m) = members().find(|m| m.id == node.id) {
             return invalid_state(format!(
-                "node {} is a member already, named \"{}\": choose an unused id for the new node",
+                "node {} is a member already (its name is \"{}\"): choose an unused id for the new node",
                 m.id.0, m.name
             ));
         }
@@ -224,7 +224,8 @@ impl PendingRequests {
         }
         if let Some(ticket) = self.cancel_join(node) {
             let reason = format!(
-                "node {} was told to leave before its first heartbeat arrived, so its join is cancelled",
+                "the join of node {} is cancelled, because the node was told to leave the cluster before its \
+                 first heartbeat arrived",
                 node.0
             );
             replica

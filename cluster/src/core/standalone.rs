@@ -278,7 +278,8 @@ pub(super) fn check_force_allowed(replica: &Replica) -> Result<(), RequestError>
         let member = replica.state.member(id.node()).map(|m| m.node.name.clone());
         let name = member.unwrap_or_else(|| format!("node {}", id.node().0));
         return Err(RequestError::InvalidState(format!(
-            "{name} is reachable, or was a moment ago: standalone mode can be forced only when all other nodes are unreachable on every path"
+            "{name} is reachable, or was a moment ago. Standalone mode can be forced only when all other \
+             nodes are unreachable on every network path"
         )));
     }
     if !free || replica.pending_writes.has_failed() { Err(RequestError::Busy) } else { Ok(()) }

@@ -253,9 +253,9 @@ impl IdentityConflicts {
     pub(super) fn exit_reason(&self) -> Option<String> {
         let by = self.clock_rewind_seen_by?;
         Some(format!(
-            "node {} has received a heartbeat from this process with a timestamp in the future: this machine was \
-             restored to an earlier state, including its memory. The process has lost track of its votes, so it \
-             exits and must be restarted",
+            "this machine was restored to an earlier state, including its memory: node {} has received a \
+             heartbeat from this process with a timestamp in the future. The process no longer knows how it \
+             voted in leader elections. It exits now and must be restarted",
             by.0
         ))
     }

@@ -416,8 +416,9 @@ impl PeerTable {
         let lacking: Vec<String> = lacking.collect();
         (!lacking.is_empty()).then(|| {
             format!(
-                "{what}: not every member of the cluster is known to support this setting or command; support is missing on {}; upgrade first (this node runs {}), or remove \
-                 a member that no longer exists with `komainu node leave`",
+                "{what}: not every member of the cluster is known to support this setting or command; \
+                 support is missing on {}. You must upgrade first (this node runs {}). If a member no longer \
+                 exists, remove it with `komainu node leave`",
                 lacking.join(", "),
                 own.version
             )

@@ -84,7 +84,8 @@ impl Client {
         let opened = opened.map_err(|e| tonic::Status::data_loss(format!("invalid response: {e}")))?;
         if opened.session.0[..] != connection.session[..] {
             return Err(tonic::Status::data_loss(
-                "the peer seems to have restarted: its response came from a different process than the handshake",
+                "the peer seems to have restarted: the process that responded is not the process that \
+                 performed the handshake",
             ));
         }
         Ok(opened.plaintext)

@@ -44,7 +44,8 @@ pub enum ProposeError {
     },
     /// The leader did not respond in time. The change may have been applied, so check the state
     /// before retrying.
-    #[error("the leader did not respond within {} s; the change may have been made, so check `komainu status` before retrying", PROPOSE_TIMEOUT.as_secs())]
+    #[error("the leader did not respond within {} s; the change may have been made anyway; check `komainu \
+         status` before retrying", PROPOSE_TIMEOUT.as_secs())]
     Timeout,
     /// The request cannot be executed in the current state of the cluster.
     #[error("{0}")]

@@ -293,7 +293,8 @@ impl HeartbeatThread {
         let datagrams: Vec<DeathNoticeDatagram> = death_notice.recipients.iter().map(datagram).collect();
         if !memory.publish(&datagrams) {
             tracing::error!(
-                "failed to prepare the crash notification for the other nodes, because it is too large; if this process crashes, failover will wait for the heartbeat timeout"
+                "the message that notifies the other nodes of a crash is too large and cannot be prepared. \
+                 If this process crashes, failover will wait for the heartbeat timeout"
             );
         }
     }

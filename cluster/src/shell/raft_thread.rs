@@ -233,8 +233,9 @@ impl RaftThread {
                 let paused_ms = time.as_millis();
                 tracing::warn!(
                     paused_ms,
-                    "this machine was paused together with its clock (was the virtual machine suspended, migrated or restored?); its \
-                     leases were revoked as soon as the other nodes' clocks revealed the pause"
+                    "this machine was paused and its clock stopped, as when a virtual machine is suspended, \
+                     migrated or restored. This node gave up its VIP leases as soon as it detected the pause \
+                     from the other nodes' clocks"
                 );
             }
             Event::HealthResultsQueued | Event::Wakeup | Event::StepDown(_) | Event::Stop => {}

@@ -14,7 +14,7 @@ impl Receiver {
         if self.sealed.len() <= MAX_SETTINGS_LEN {
             return Ok(());
         }
-        let reason = "the alert receiver's settings are too large; give fewer CA certificates".to_owned();
+        let reason = "the alert receiver's settings are too large; include fewer CA certificates".to_owned();
         Err(Rejection::Value { field: "receiver".to_owned(), value: self.name.clone(), reason })
     }
 }

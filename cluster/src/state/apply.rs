@@ -273,7 +273,8 @@ impl State {
         Err(Rejection::Value {
             field: "service".to_owned(),
             value: service.name.clone(),
-            reason: "a service without hosts would have a different client_ca from other services on its port; apply the whole configuration instead"
+            reason: "this service has no hosts, and its client_ca would differ from that of other services \
+                 on its port; apply the whole configuration instead"
                 .to_owned(),
         })
     }
@@ -349,7 +350,8 @@ impl State {
                 return Err(Rejection::Value {
                     field: "deadline".to_owned(),
                     value: format!("{ms} ms"),
-                    reason: format!("only a drain has a deadline, not \"{admin}\"; leave it out"),
+                    reason: format!("only a drain has a deadline, but the requested state is \"{admin}\"; \
+                         omit the deadline"),
                 });
             }
         }
@@ -411,7 +413,8 @@ impl State {
     ) -> Result<CommandOutcome, Rejection> {
         let drain = self.backend(id).filter(|(_, b)| !b.gone).and_then(|(_, b)| b.drain);
         if drain.is_none_or(|d| d.started_index != started_index || d.deadline_ms.is_none()) {
-            let detail = format!("the drain that began at index {started_index} is over");
+            let detail = format!("the backend drain that was started by Raft log entry {started_index} is \
+                 over");
             return Err(Rejection::Superseded { what: format!("backend {}", id.0), detail });
         }
         Ok(self.set_admin_state(command, id, AdminState::Disabled, None))
@@ -443,7 +446,8 @@ impl State {
                 return Err(Rejection::Value {
                     field: "group".to_owned(),
                     value: name.to_owned(),
-                    reason: "there is no other balancer to move the group to; join one first".to_owned(),
+                    reason: "there is no other balancer to move the group to; add a balancer to the cluster \
+                         first".to_owned(),
                 });
             }
         };
@@ -601,7 +605,8 @@ impl State {
             return Ok(self.build_outcome(true));
         }
         let detail =
-            format!("no backend that came back at index {started_index} has fewer than {shares} shares");
+            format!("no backend that recovered at Raft log entry {started_index} is still below slow start \
+                 level {shares}");
         Err(Rejection::Superseded { what: format!("slow start in service {}", id.0), detail })
     }
 
@@ -615,7 +620,8 @@ impl State {
             }
             _ => Err(Rejection::Superseded {
                 what: format!("transition of service {}", id.0),
-                detail: format!("newest change at {open:?}, not {changed_index}"),
+                detail: format!("the request refers to Raft log entry {changed_index}, but the service's \
+                     latest change is entry {open:?}"),
             }),
         }
     }
@@ -627,7 +633,8 @@ impl State {
             return Err(Rejection::Value {
                 field: "name".to_owned(),
                 value: node.name.clone(),
-                reason: format!("node {} has this name; give this node another one", other.node.id.0),
+                reason: format!("node {} already has this name; choose another name for this \
+                     node", other.node.id.0),
             });
         }
         if let Some(other) = others().find(|m| m.node.address == node.address) {
@@ -650,7 +657,8 @@ impl State {
                 return Err(Rejection::Value {
                     field: "member".to_owned(),
                     value: node.name.clone(),
-                    reason: format!("there are {MAX_MEMBERS} members already; remove one first (node leave)"),
+                    reason: format!("there are {MAX_MEMBERS} members already; remove one first with `komainu \
+                         node leave`"),
                 });
             }
             Err(at) => {
@@ -799,7 +807,8 @@ impl State {
         Err(Rejection::Value {
             field: "backend".to_owned(),
             value: format!("{service}/{backend}"),
-            reason: "the backend comes from backend_dns; change its DNS record, or drain or disable it"
+            reason: "the backend was discovered through backend_dns; change its DNS record, or drain or \
+                 disable the backend"
                 .to_owned(),
         })
     }
@@ -837,7 +846,8 @@ fn check_duration_range(
     Err(Rejection::Value {
         field: field.to_owned(),
         value: format!("{ms} ms"),
-        reason: format!("it must be between {} s and {} s", range.start() / 1000, range.end() / 1000),
+        reason: format!("the duration must be between {} s and {} \
+             s", range.start() / 1000, range.end() / 1000),
     })
 }
 

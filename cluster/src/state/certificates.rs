@@ -89,7 +89,8 @@ impl State {
                 field: "certificate".to_owned(),
                 value: name.to_owned(),
                 reason: format!(
-                    "it is the last one, and service \"{}\" needs one for TLS; add another first",
+                    "the certificate cannot be removed, because it is the last one and service \"{}\" needs \
+                     a certificate for TLS; add another certificate first",
                     service.config.name
                 ),
             });

@@ -61,7 +61,8 @@ impl State {
             );
         }
         if !(1..=MAX_ORDER_HOSTS).contains(&hosts.len()) {
-            return reject("a certificate order needs 1 to 100 hosts; order several certificates");
+            return reject("a certificate order needs 1 to 100 hosts; for more hosts, order several \
+                 certificates");
         }
         let at = self.orders.binary_search_by(|order| order.name.cmp(name));
         let known = at

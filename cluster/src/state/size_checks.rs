@@ -92,7 +92,7 @@ impl AcmeAccount {
             return Ok(());
         }
         let reason = format!(
-            "the ACME account exceeds the size limit of {} KB; give fewer CA certificates",
+            "the ACME account exceeds the size limit of {} KB; include fewer CA certificates",
             MAX_ACCOUNT_LEN >> 10
         );
         Err(Rejection::Value { field: "account".to_owned(), value: format!("{} KB", len >> 10), reason })

@@ -200,7 +200,8 @@ fn check_count_limits(document: &Document) -> Vec<ConfigProblem> {
     let groups = document.groups.iter().enumerate().filter_map(|(i, group)| {
         let count = group_addresses(group).count();
         (count > MAX_GROUP_ADDRESSES).then(|| {
-            let reason = format!("vips, inside_vips and snat together can be at most {MAX_GROUP_ADDRESSES}");
+            let reason = format!("a group can have at most {MAX_GROUP_ADDRESSES} addresses in vips, \
+                 inside_vips and snat together");
             new_problem(group_path(i, group), count, reason, "spread the addresses over several groups")
         })
     });

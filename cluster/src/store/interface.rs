@@ -47,8 +47,8 @@ pub enum StoreError {
     },
     /// A newer release wrote data that this release cannot read.
     #[error(
-        "data_dir {}: {by} wrote it in format {format}, but komainu {} only reads up to format {}; start the newer release \
-         again (the store was not modified)",
+        "data_dir {}: {by} wrote it in format {format}, but komainu {} only reads up to format {}; the store \
+         was not modified; start the newer release again",
         path.display(), env!("CARGO_PKG_VERSION"), formats::NEWEST_FORMAT
     )]
     NewerFormat {

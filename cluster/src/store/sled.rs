@@ -125,8 +125,8 @@ pub fn open(data_dir: &Path) -> Result<OpenedStore, StoreError> {
     };
     if set_aside.len() >= MAX_SET_ASIDE_STORES {
         let reason = format!(
-            "{MAX_SET_ASIDE_STORES} corrupt stores were already moved aside, and the current store is corrupt too ({reason}); \
-             check the disk, then remove store.bad-*"
+            "the store is corrupt ({reason}), and {MAX_SET_ASIDE_STORES} corrupt stores were already moved \
+             aside; check the disk, then remove store.bad-*"
         );
         return Err(StoreError::Directory { path: data_dir.to_owned(), reason });
     }
@@ -337,7 +337,7 @@ impl StoreParts {
             read_sequence_file(&self.sequence_file).filter(|&written| written > self.write_sequence)
         {
             return Err(format!(
-                "the Raft log is truncated: it has {} of {written} writes",
+                "the Raft log is truncated: it contains only {} of the {written} writes that were made to it",
                 self.write_sequence
             ));
         }

@@ -119,7 +119,8 @@ pub(crate) fn trace_flow(
             (
                 backend,
                 format!(
-                    "Maglev slot {slot_number} is in transition from {was} to {is}: an untracked flow predates the change and stays on {was}"
+                    "Maglev slot {slot_number} is in transition from {was} to {is}; this flow is not \
+                     tracked, so it is treated as older than the change and stays on {was}"
                 ),
             )
         }

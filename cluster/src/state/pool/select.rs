@@ -60,7 +60,8 @@ impl State {
                 Some((_, other)) => {
                     format!("service \"{other}\" has the same backend in mode nat-transparent")
                 }
-                None if own.contains(&endpoint.ip()) => "the address belongs to the balancers".to_owned(),
+                None if own.contains(&endpoint.ip()) => "the load balancers use this address \
+                     themselves".to_owned(),
                 // A configured backend may have a loopback address, but DNS must not select one.
                 None if endpoint.ip().is_loopback() => "it is a loopback address".to_owned(),
                 None => return true,

@@ -356,7 +356,8 @@ fn address_moves_to_another_group_only_after_it_is_freed() {
     let problems = m.validation_errors(&moved);
     assert_eq!(problems.len(), 1, "{problems:#?}");
     assert!(problems[0].starts_with(
-        "group[1] \"two\".vips[0]: 2001:db8::64: it currently belongs to group \"web\", and lb1 answers"
+        "group[1] \"two\".vips[0]: 2001:db8::64: the address currently belongs to group \"web\", and lb1 \
+         answers"
     ));
     let mut without = moved.clone();
     without.groups.pop();
@@ -365,7 +366,8 @@ fn address_moves_to_another_group_only_after_it_is_freed() {
     assert_eq!(m.state.held, [ReservedAddress { address: ip("2001:db8::64"), node: NodeId(1), index }]);
     assert!(
         m.validation_errors(&moved)[0]
-            .contains("lb1 was its owner and may still answer for it; try again in a moment")
+            .contains("lb1 was the previous owner of this address and may still answer for it; try again in \
+                 a moment")
     );
     m.apply_ok(Change::Free { node: NodeId(1), up_to_index: index - 1 });
     assert_eq!(m.state.held.len(), 1);

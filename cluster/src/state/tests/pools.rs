@@ -232,7 +232,7 @@ fn invalid_pool_settings_are_rejected() {
     ] {
         assert_rejected(configured_document(|s| s.backend_dns = Some(name.to_owned())), reason);
     }
-    assert_rejected(configured_document(|s| s.mode = Mode::Dsr), "must be the service's");
+    assert_rejected(configured_document(|s| s.mode = Mode::Dsr), "must use the service's port");
     assert_rejected(configured_document(|s| s.vips = vec![s.vip, ip("2001:db8::64")]), "each address family");
     assert_rejected(
         configured_document(|s| (s.backend_dns, s.backend_dns_max) = (None, Some(5))),

@@ -205,7 +205,7 @@ fn invalid_backends_are_rejected() {
             b.port = 80;
         }
     };
-    assert_single_problem(dsr, &format!("{BACKEND_PATH}.port"), "must be the service's (80)");
+    assert_single_problem(dsr, &format!("{BACKEND_PATH}.port"), "must use the service's port (80)");
 }
 
 #[test]
@@ -365,7 +365,7 @@ fn transparent_port_ranges_with_ambiguous_responses_are_rejected() {
     ] {
         let found = problems(services);
         assert_eq!(found.len(), 3, "{found:#?}");
-        assert!(found[0].contains("could not be matched to one service"), "{found:#?}");
+        assert!(found[0].contains("cannot tell which service a reply"), "{found:#?}");
     }
 }
 

@@ -81,7 +81,7 @@ impl Validator<'_> {
         }
         // DNS must not be able to expose the programs that listen only on a loopback address.
         if backend.dns_name.is_some() {
-            let reason = "the address is a loopback address, which a DNS name must not resolve to";
+            let reason = "a backend's DNS name must not resolve to a loopback address";
             self.reject(path, address, reason, "write the address instead of the name");
         } else if mode == Mode::Nat && address.is_ipv6() {
             let reason = "mode nat cannot forward to the IPv6 loopback address";
@@ -102,7 +102,7 @@ impl Validator<'_> {
                 &path,
                 backend.address,
                 reason,
-                "add the address to addresses, or remove the key address",
+                "add the address to the `addresses` list, or remove the `address` key",
             );
         }
         let same_family = |at: usize| all[..at].iter().any(|other| other.is_ipv4() == all[at].is_ipv4());
@@ -111,7 +111,8 @@ impl Validator<'_> {
             self.reject(&path, all[at], reason, "add a separate backend for this address, or remove it");
         } else if all.len() > 1 && service.mode.is_proxied() {
             let reason = format!(
-                "in mode {} a backend has only one address, which serves clients of both families",
+                "in mode {} a backend can have only one address; that address serves both IPv4 and IPv6 \
+                 clients",
                 service.mode
             );
             self.reject(&path, all[1], reason, "remove one of the addresses");
@@ -124,7 +125,8 @@ impl Validator<'_> {
         if backend.port != service.port && service.last_port.is_none() {
             let (mode, port) = (service.mode, service.port);
             let reason =
-                format!("in mode {mode} the port is not rewritten, so it must be the service's ({port})");
+                format!("in mode {mode} the port is not rewritten, so the backend must use the service's \
+                     port ({port})");
             self.reject(&format!("{path}.port"), backend.port, reason, "use the service's port, or mode nat");
         }
     }
@@ -143,7 +145,8 @@ impl Validator<'_> {
             } else {
                 format!("the segment of the VIP {}", service.vip)
             };
-            let reason = format!("in dsr a backend must be on {segment}: only the MAC address is rewritten");
+            let reason = format!("in mode dsr a backend must be on {segment}, because only the MAC address \
+                 is rewritten");
             self.reject(
                 &format!("{path}.address"),
                 backend.address,
@@ -176,7 +179,8 @@ impl Validator<'_> {
                         false => format!("service \"{first}\""),
                     };
                     let reason = format!(
-                        "{whose} has the same backend: in mode nat-transparent, its replies could not be matched to one service"
+                        "{whose} has the same backend; mode nat-transparent cannot tell which service a \
+                         reply from that backend belongs to"
                     );
                     let action = "use mode nat or tcp for one of the services, or give the backend a second address or port";
                     let value = format!("{endpoint}/{}", service.protocol);

@@ -18,10 +18,10 @@ impl Validator<'_> {
         }
         let path = format!("{path}.track_connections");
         if service.mode.is_proxied() {
-            let reason = format!("in mode {} the proxy already knows every connection", service.mode);
+            let reason = format!("in mode {} the proxy already tracks every connection", service.mode);
             self.reject(&path, true, reason, "leave it out");
         } else if service.protocol == Protocol::Udp {
-            let action = "leave it out, and use udp_flows = \"table\" to track UDP flows";
+            let action = "remove this key, and use udp_flows = \"table\" to track UDP flows";
             self.reject(&path, true, "this key applies only to TCP", action);
         }
     }
@@ -36,12 +36,12 @@ impl Validator<'_> {
             let path = format!("{path}.{key}");
             if service.persistence_ms.is_none() {
                 let reason = "the prefix length has no effect without persistence";
-                self.reject(&path, prefix_len, reason, "set persistence_ms, or leave it out");
+                self.reject(&path, prefix_len, reason, "set persistence_ms, or remove this key");
             } else if !service.addresses().iter().any(|vip| vip.is_ipv4() == is_ipv4) {
                 let (family, other_key) =
                     if is_ipv4 { ("IPv4", "persistence_prefix6") } else { ("IPv6", "persistence_prefix") };
                 let reason = format!("the service has no {family} VIP");
-                self.reject(&path, prefix_len, reason, format!("use {other_key}, or leave it out"));
+                self.reject(&path, prefix_len, reason, format!("use {other_key}, or remove this key"));
             }
         }
     }
@@ -50,12 +50,14 @@ impl Validator<'_> {
         let Some(timeout) = service.persistence_ms else { return };
         let path = format!("{path}.persistence_ms");
         if service.protocol == Protocol::Udp && service.udp_flows != UdpFlows::Table {
-            let reason = format!("udp_flows = \"{}\" does not keep clients on a backend", service.udp_flows);
-            self.reject(&path, timeout, reason, "use udp_flows = \"table\", or leave it out");
+            let reason = format!("udp_flows = \"{}\" does not support source IP \
+                 persistence", service.udp_flows);
+            self.reject(&path, timeout, reason, "use udp_flows = \"table\", or remove this key");
         }
         if self.document.groups.iter().any(|group| group.name == service.group && group.all_active) {
             let reason = format!(
-                "group \"{}\" has all_active, so two balancers could assign a client to different backends",
+                "group \"{}\" is active/active (all_active), so two balancers could assign a client to \
+                 different backends",
                 service.group
             );
             self.reject(

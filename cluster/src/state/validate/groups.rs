@@ -92,7 +92,8 @@ impl Validator<'_> {
         });
         for (path, address) in backends.take(MAX_PROBLEMS).collect::<Vec<_>>() {
             if let Some(other) = used.get(&address) {
-                let reason = format!("{other} is the same address, which belongs to the balancers");
+                let reason = format!("{other} is the same address; an address that belongs to the balancers \
+                     cannot be a backend");
                 self.reject(&format!("{path}.address"), address, reason, "use the backend's own address");
             }
         }
@@ -106,21 +107,23 @@ impl Validator<'_> {
         for name in groups.into_iter().filter(|name| *name != old_name) {
             if let Some(&node) = context.group_owners.get(name) {
                 let reason = format!(
-                    "it currently belongs to group \"{name}\", and {} answers for it",
+                    "the address currently belongs to group \"{name}\", and {} answers for it",
                     context.node_name(node)
                 );
                 self.reject(
                     path,
                     address,
                     reason,
-                    "remove the address from that group and apply, then add it to this group and apply again",
+                    "move the address in two steps: remove it from its current group and apply the \
+                     configuration; then add it to this group and apply again",
                 );
             }
         }
         for &(_, node) in
             context.held_addresses.iter().filter(|(a, node)| *a == address && owner != Some(node))
         {
-            let reason = format!("{} was its owner and may still answer for it", context.node_name(node));
+            let reason = format!("{} was the previous owner of this address and may still answer for \
+                 it", context.node_name(node));
             self.reject(path, address, reason, "try again in a moment");
         }
     }

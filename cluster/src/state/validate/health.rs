@@ -46,14 +46,16 @@ fn find_protocol_errors(check: &HealthCheck) -> Vec<FieldError> {
         }
     }
     if check.password.as_ref().is_some_and(|password| password.is_redacted()) {
-        let reason = "the password is hidden, and this check has no stored password to keep";
+        let reason = "the password is the placeholder for a redacted secret, but this health check has no \
+             stored password";
         errors.add("password", reason, "enter the password");
     }
     match check.kind {
         CheckType::Tcp | CheckType::Udp => errors.check_steps(check),
         CheckType::Mysql | CheckType::Postgresql if check.user.is_none() => errors.add(
             "user",
-            format!("a check of type {} needs a user, or the server logs each check as an error", check.kind),
+            format!("a check of type {} needs a user; without one, the database server logs each check as an \
+                 error", check.kind),
             "create a database user without privileges, and set user and password",
         ),
         CheckType::Ldap if check.user.is_some() != password.is_some() => errors.add(
@@ -173,13 +175,13 @@ impl FieldErrors {
         if check.kind == CheckType::Udp
             && steps.first().is_some_and(|first| !is_send(first) || steps.iter().all(is_send))
         {
-            let reason = "a UDP dialogue needs a request and a response";
+            let reason = "a UDP health check with steps needs a request and a response";
             self.add("steps", reason, "begin with a send step and add an expect step, or remove this key");
         }
     }
 
     fn check_script(&mut self, check: &HealthCheck) {
-        let action = "name a file in the directory that [health] script_dir sets in the node file";
+        let action = "specify a file in the script directory (script_dir under [health] in the node file)";
         match check.script.as_deref() {
             None => self.add("script", "a check of type script needs this key", action),
             Some(name) if !is_plain_file_name(name) => self.0.push(FieldError {

@@ -107,7 +107,8 @@ impl Validator<'_> {
         }
         if header_rules > MAX_HEADER_RULES {
             let reason =
-                format!("there can be at most {MAX_HEADER_RULES} pairs of path and header in all services");
+                format!("all services together can have at most {MAX_HEADER_RULES} combinations of path and \
+                     header");
             return self.reject(
                 "service.http",
                 header_rules,
@@ -116,7 +117,8 @@ impl Validator<'_> {
             );
         }
         if count > MAX_ROUTES {
-            let reason = format!("there can be at most {MAX_ROUTES} pairs of host and path in all services");
+            let reason = format!("all services together can have at most {MAX_ROUTES} combinations of host \
+                 and path");
             return self.reject("service.http", count, reason, "use *.example.com, or fewer paths");
         }
         for (i, service) in document.services.iter().enumerate().filter(|(_, s)| s.mode == Mode::Http) {
@@ -157,8 +159,8 @@ impl Validator<'_> {
         }
         for (j, text) in http.match_headers.iter().enumerate().filter(|(_, text)| !is_header_match(text)) {
             let action = format!(
-                "write \"Name: value\", or \"Name:\" for any value, with at most {MAX_PATH_LEN} printable ASCII characters and a name of \
-                 A-Z a-z 0-9 - _"
+                "write \"Name: value\", or \"Name:\" to match any value; use at most {MAX_PATH_LEN} \
+                 printable ASCII characters; the name may contain only A-Z a-z 0-9 - _"
             );
             self.reject(&format!("{path}.match_headers[{j}]"), quoted(text), "invalid header", action);
         }

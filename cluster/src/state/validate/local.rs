@@ -14,7 +14,8 @@ impl Validator<'_> {
         for (i, group) in document.groups.iter().enumerate().filter(|(_, group)| group.delivers_locally()) {
             let path = group_path(i, group);
             if group.all_active {
-                let reason = "local delivery needs one owner of the VIPs, and all_active has several";
+                let reason = "delivering traffic to local programs requires each VIP to have one owner, but \
+                     all_active makes several nodes own it";
                 let action = "remove all_active, or remove local and local_ports";
                 self.reject(&format!("{path}.all_active"), true, reason, action);
             }
@@ -23,7 +24,8 @@ impl Validator<'_> {
                 services.push(service);
                 if matches!(service.mode, Mode::Dsr | Mode::Tunnel) {
                     let reason = format!(
-                        "group {} has local delivery, and in mode {} the backends also have the VIP",
+                        "group {} has local delivery (VIP traffic goes to programs on the balancer); this \
+                         conflicts with mode {}, in which the backends also have the VIP",
                         quoted(&group.name),
                         service.mode
                     );
@@ -38,7 +40,7 @@ impl Validator<'_> {
                     self.reject(&path, port, "the port is listed twice", "remove the duplicate");
                 } else if let Some(service) = service_shadowing_local_port(group, &services, port) {
                     let reason = format!(
-                        "service {} takes this port, so nothing would be delivered locally",
+                        "service {} receives all traffic on this port, so none would reach local programs",
                         quoted(&service.name)
                     );
                     self.reject(&path, port, reason, "remove the port from the list, or remove the service");
@@ -77,7 +79,8 @@ impl Validator<'_> {
             let path = format!("{path}.address");
             self.check_unicast_address(&path, address);
             if group.vips.contains(&address) || group.inside_vips.contains(&address) {
-                let reason = "the address is a VIP of this group, so every balancer would check the owner";
+                let reason = "the address is a VIP of this group, so every balancer would check the VIP's \
+                     current owner instead of itself";
                 let action = "remove this key, and let the program also listen on 127.0.0.1";
                 self.reject(&path, address, reason, action);
             }
@@ -87,7 +90,7 @@ impl Validator<'_> {
             let reason = "a check of this type never fails";
             self.reject(&format!("{path}.type"), check.kind, reason, "use another type, or remove the check");
         } else if check.port.is_none() && check.kind.has_port() && check.kind != CheckType::Script {
-            let reason = format!("a tracked check of type {} needs a port", check.kind);
+            let reason = format!("a tracked health check of type {} needs a port", check.kind);
             self.reject(&format!("{path}.port"), "", reason, "add the port on which the program listens");
         }
         self.check_health(path, check);

@@ -35,11 +35,13 @@ impl Validator<'_> {
             let name = quoted(login.name());
             let place = format!("{path}[{i}]");
             if !is_user_name(login.name()) {
-                let action = "write \"anna:$6$…\": a name of letters, digits and -_.@, a colon, and the hash that `openssl passwd -6` prints";
+                let action = "write a user name, a colon and a password hash, as in \"anna:$6$…\"; the name \
+                     may contain letters, digits and -_.@; generate the hash with `openssl passwd -6`";
                 self.reject(&place, name, "the entry does not begin with a name and a colon", action);
             } else if login.is_redacted() {
                 let reason =
-                    "the hash is the placeholder (hidden), and the service has no stored hash for this user";
+                    "the password hash is the redaction placeholder \"(hidden)\", but the service has no \
+                     stored hash for this user";
                 self.reject(&place, name, reason, "give the hash that `openssl passwd -6` prints");
             } else if let Err(reason) = check_hash(login.hash()) {
                 self.reject(&place, name, reason, "give the hash that `openssl passwd -6` prints");

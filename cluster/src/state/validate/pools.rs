@@ -23,7 +23,7 @@ impl Validator<'_> {
             None => {
                 if let Some(limit) = service.backend_dns_max {
                     let (reason, action) =
-                        ("this key has no effect without backend_dns", "add backend_dns, or leave it out");
+                        ("this key has no effect without backend_dns", "add backend_dns, or remove this key");
                     self.reject(&format!("{path}.backend_dns_max"), limit, reason, action);
                 }
             }
@@ -45,7 +45,7 @@ impl Validator<'_> {
         if service.scheduler != Scheduler::ActiveBackup {
             if service.failback {
                 let reason = "this key applies only to the scheduler active_backup";
-                let action = "add scheduler = \"active_backup\", or leave it out";
+                let action = "add scheduler = \"active_backup\", or remove this key";
                 self.reject(&format!("{path}.failback"), true, reason, action);
             }
             return;
@@ -65,12 +65,13 @@ impl Validator<'_> {
         let wrong_port = match PoolName::parse(name) {
             Err(error) => return self.reject(path, quoted(name), error.to_string(), DNS_NAME_FORMAT_HINT),
             Ok(PoolName::Addresses { port: 0, .. }) if !is_range => {
-                Some(("the port of the backends is missing".to_owned(), DNS_NAME_FORMAT_HINT))
+                Some(("the port of the backends is missing from the DNS \
+                     name".to_owned(), DNS_NAME_FORMAT_HINT))
             }
             Ok(PoolName::Addresses { port: 0, .. }) => {
                 (service.health.kind.has_port() && service.health.port.is_none()).then(|| {
                     let reason = "the backends have no port for the health check".to_owned();
-                    (reason, "add the port to check to the health table, or use type = \"icmp\"")
+                    (reason, "set `port` in [service.health], or use type = \"icmp\"")
                 })
             }
             Ok(_) if is_range && mode != Mode::Nat => Some((
@@ -82,7 +83,8 @@ impl Validator<'_> {
             {
                 let own = service.port;
                 let reason =
-                    format!("in mode {mode} the port is not rewritten, so it must be the service's ({own})");
+                    format!("in mode {mode} the port is not rewritten, so the backends must use the \
+                         service's port ({own})");
                 Some((reason, "use the service's port, or mode nat"))
             }
             Ok(_) => None,
@@ -97,7 +99,7 @@ impl Validator<'_> {
             self.reject(path, quoted(name), reason, action);
         } else if mode == Mode::NatTransparent && vips.len() > 1 {
             let reason =
-                "in mode nat-transparent, a backend's replies could not be matched to one of the VIPs";
+                "with several VIPs, mode nat-transparent cannot tell which VIP a backend's reply belongs to";
             self.reject(path, quoted(name), reason, "use one VIP, or mode nat");
         }
     }
@@ -117,7 +119,8 @@ impl Validator<'_> {
             let total: usize = pools().map(|s| pool_limit(s).min(MAX_BACKENDS)).sum();
             if total > MAX_POOL_BACKENDS_TOTAL {
                 let reason = format!(
-                    "DNS could add {total} backends to all services together, and the limit is {MAX_POOL_BACKENDS_TOTAL}"
+                    "DNS discovery could add {total} backends to all services together, but the limit is \
+                     {MAX_POOL_BACKENDS_TOTAL}"
                 );
                 self.reject(path, limit, reason, "lower backend_dns_max in some services");
             }

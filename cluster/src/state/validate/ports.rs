@@ -100,7 +100,7 @@ impl Validator<'_> {
         }
         if let Some(backend) = service.backends.iter().find(|b| b.port == 0) {
             let reason = format!("backend \"{}\" has no port for the health check", backend.name);
-            let action = "add the port to check, or use type = \"icmp\" or \"none\"";
+            let action = "set `port` in [service.health], or use type = \"icmp\" or \"none\"";
             self.reject(&format!("{path}.health.port"), "none", reason, action);
         }
     }
@@ -135,7 +135,8 @@ impl Validator<'_> {
             }
             let backend = &second.backends[b.backend];
             let reason = format!(
-                "service \"{}\" uses the same backend on some of these ports: in mode nat-transparent, its replies could not be matched to one service",
+                "service \"{}\" uses the same backend on some of these ports; mode nat-transparent cannot \
+                 tell which service a reply from that backend belongs to",
                 first.name
             );
             let path = backend_path(&self.service_path(b.service), b.backend, backend);

@@ -14,7 +14,7 @@ const MAX_EXPECTED_LEN: usize = 1024;
 const MAX_METHOD_LEN: usize = 32;
 /// Headers that the health check generates, each with advice for a user who sets it.
 const GENERATED_HEADERS: [(&str, &str); 4] = [
-    ("host", "use the key host instead"),
+    ("host", "remove this header, and use the key host instead"),
     ("content-length", "remove this header: the length is computed from body"),
     ("transfer-encoding", "remove this header: the body is sent without chunking"),
     ("connection", "remove this header: each check opens a new connection"),

@@ -64,7 +64,8 @@ impl Validator<'_> {
     fn check_client_acls(&mut self, path: &str, service: &Service) {
         let count = service.allow.len() + service.deny.len();
         if count > MAX_CLIENT_NETWORKS {
-            let reason = format!("allow and deny have at most {MAX_CLIENT_NETWORKS} networks together");
+            let reason = format!("the allow and deny lists together can have at most {MAX_CLIENT_NETWORKS} \
+                 networks");
             return self.reject(&format!("{path}.deny"), count, reason, "merge adjacent networks");
         }
         // A trusted proxy can report clients of either family.
@@ -91,7 +92,7 @@ impl Validator<'_> {
             self.reject(
                 &format!("{path}.deny[{i}]"),
                 network,
-                "the network is also in allow",
+                "the network is also in the allow list",
                 "remove the network from allow or from deny",
             );
         }
@@ -105,7 +106,7 @@ impl Validator<'_> {
                 &path,
                 service.vip,
                 "the service's vip is missing from vips",
-                "add the address to vips, or remove the key vip",
+                "add the address to the `vips` list, or remove the `vip` key",
             );
         }
         let mut known = BTreeSet::new();
@@ -132,7 +133,7 @@ impl Validator<'_> {
                 &format!("{path}.encapsulation"),
                 encapsulation,
                 format!("mode \"{}\" does not encapsulate packets", service.mode),
-                "leave it out, or use mode tunnel",
+                "remove this key, or use mode tunnel",
             ),
         }
         let Some((i, group)) = document.groups.iter().enumerate().find(|(_, g)| g.name == service.group)

@@ -101,7 +101,8 @@ impl Announcements {
                         tracing::warn!(
                             group,
                             addresses = left_out,
-                            "failed to announce some addresses of the group: the interface has reached its limit of announced addresses"
+                            "failed to announce some addresses of the VIP group: the interface has reached \
+                             its limit of announced addresses"
                         );
                     }
                 }

@@ -148,9 +148,9 @@ fn check_interface(link: &Link, snapshot: &NetworkSnapshot, findings: &mut Vec<P
         add(
             Severity::Warn,
             format!(
-                "GRO can merge received segments into frames of up to {} bytes (gro_max_size), but \
-                 frames above 65536 bytes do not fit the receive ring and are dropped: run \"ip \
-                 link set {name} gro_max_size 65536 gro_ipv4_max_size 65536\"",
+                "GRO can merge received segments into frames of up to {} bytes (gro_max_size). Frames above \
+                 65536 bytes do not fit the receive ring and are dropped. Run \"ip link set {name} \
+                 gro_max_size 65536 gro_ipv4_max_size 65536\"",
                 link.gro_max_len
             ),
         );
@@ -168,10 +168,10 @@ fn check_interface(link: &Link, snapshot: &NetworkSnapshot, findings: &mut Vec<P
         add(
             Severity::Note,
             format!(
-                "the network has more addresses than the kernel's neighbour table can hold \
-                 ({limit}), so packets are delayed or lost if it has more clients and backends than \
-                 that: add \"net.ipv4.neigh.default.gc_thresh3={wanted}\" to {SYSCTL_FILE}, then run \
-                 \"sysctl --system\""
+                "the network has more addresses than the kernel's neighbour table can hold ({limit}). If the \
+                 clients and backends on this network exceed that limit, packets are delayed or lost. Add \
+                 \"net.ipv4.neigh.default.gc_thresh3={wanted}\" to {SYSCTL_FILE}, then run \"sysctl \
+                 --system\""
             ),
         );
     }

@@ -113,14 +113,14 @@ impl AfPacketDataPath {
                 match offload::disable_lro(name) {
                     Ok(()) => tracing::warn!(
                         interface = name,
-                        "disabled large receive offload (LRO), because the frames that it merges \
-                         cannot be forwarded"
+                        "disabled large receive offload (LRO), because frames merged by LRO cannot be \
+                         forwarded"
                     ),
                     Err(error) => tracing::warn!(
                         interface = name,
                         %error,
-                        "failed to disable large receive offload (LRO), so the frames that it \
-                         merges are lost: run \"ethtool -K {name} lro off\""
+                        "failed to disable large receive offload (LRO); frames merged by LRO will be lost; \
+                         run \"ethtool -K {name} lro off\""
                     ),
                 }
             }

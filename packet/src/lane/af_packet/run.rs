@@ -119,7 +119,8 @@ impl EngineThread {
     pub fn run(mut self) {
         let _guard = AliveGuard(Arc::clone(&self.shared));
         if let Err(e) = raise_thread_priority() {
-            tracing::debug!(error = %e, "the data path thread runs at normal priority, because raising it needs CAP_SYS_NICE");
+            tracing::debug!(error = %e, "the data path thread runs at normal priority, because a higher \
+                 priority requires CAP_SYS_NICE");
         }
         while !self.shared.stop_requested.load(Ordering::SeqCst) {
             let now = BootTime::now();
@@ -528,7 +529,7 @@ impl EngineThread {
                 }
                 Some(Err(error)) if self.last_warning_at.is_none_or(|t| now.since(t) >= WARNING_INTERVAL) => {
                     self.last_warning_at = Some(now);
-                    tracing::warn!(%error, "failed to read packets of local processes from the TUN device");
+                    tracing::warn!(%error, "failed to read locally generated packets from the TUN device");
                     break;
                 }
                 _ => break,

@@ -77,8 +77,8 @@ impl HostStackGuard {
                 self.attached_ifindexes.clone_from(&interfaces);
                 self.detach_filters();
                 return Err(format!(
-                    "the kernel rejected the tc filter that prevents duplicate packets (the filter \
-                     needs the module cls_bpf): {error}"
+                    "the kernel rejected the tc filter that prevents duplicate packets: {error}; the filter \
+                     needs the kernel module cls_bpf"
                 ));
             }
         }

@@ -75,7 +75,8 @@ impl Filters {
                     "failed to attach a tc filter to \"{interface}\": {error}"
                 )));
             } else if self.rejected.insert(filter) {
-                tracing::warn!(interface, %error, "failed to attach a tc filter: local delivery is not fenced on this interface");
+                tracing::warn!(interface, %error, "failed to attach a tc filter: on this interface, VIP \
+                     traffic can reach local programs even when this node does not own the VIP");
             }
         }
         result

@@ -81,7 +81,7 @@ impl Fence {
         let has_proxy = plan.services.iter().flat_map(|s| &s.backends).any(|b| is_proxy_address(b.address));
         if policies.len() > abi::FENCE_ADDRESSES as usize {
             return Err(io::Error::other(format!(
-                "{} addresses have local delivery, and the limit is {}",
+                "{} addresses are configured to deliver traffic to local programs, but the limit is {}",
                 policies.len(),
                 abi::FENCE_ADDRESSES
             )));
@@ -182,12 +182,13 @@ fn allow_nonlocal_bind() {
             let name = sysctl.replace('/', ".");
             match std::fs::write(&path, "1") {
                 Ok(()) => {
-                    tracing::info!("set {name} to 1, so that programs can bind to a VIP on the standby")
+                    tracing::info!("changed the sysctl {name} to 1, so that programs can bind to a VIP while \
+                         this node is the standby")
                 }
                 Err(error) => tracing::warn!(
                     %error,
-                    "failed to set {name} to 1, so programs cannot bind to a VIP on the standby: set it in \
-                     /etc/sysctl.d"
+                    "failed to set {name} to 1; programs cannot bind to a VIP while this node is the \
+                     standby; set this sysctl in /etc/sysctl.d"
                 ),
             }
         }

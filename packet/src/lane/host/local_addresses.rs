@@ -131,7 +131,8 @@ impl State {
             true
         });
         if !wanted.is_empty() && !self.fence.is_complete() {
-            return Err(io::Error::other("the tc filters that enforce the lease are not attached"));
+            return Err(io::Error::other("the tc filters that block VIP traffic on a standby node are not \
+                 attached"));
         }
         let groups: BTreeSet<u32> = self.assigned.values().chain(wanted.values()).copied().collect();
         self.fence.set_assigned_groups(&groups)?;

@@ -216,7 +216,7 @@ impl RouteThread {
                 if self.host_routes.set_device_up().is_ok() && self.has_seen_device {
                     tracing::warn!(
                         device = link.name,
-                        "another program took this device down; brought it up again"
+                        "another program took this network device down; komainu brought it up again"
                     );
                 }
             }
@@ -235,8 +235,8 @@ impl RouteThread {
             self.host_routes.set_loose_rp_filter(link.index)?;
             tracing::info!(
                 interface,
-                "set rp_filter to 2 (loose), because backends in mode \"tunnel\" reply with the VIP \
-                 as their source address"
+                "changed rp_filter to 2 (loose), because backends in mode \"tunnel\" reply with the VIP as \
+                 their source address"
             );
         }
         Ok(())

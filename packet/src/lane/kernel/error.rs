@@ -59,16 +59,16 @@ pub(crate) fn summarize_verifier_rejection(hook: Hook, refusal: &str) -> String 
     // helpers to older kernels.
     if refusal.contains("invalid func unknown#") {
         return format!(
-            "the program needs Linux {oldest} or later, but this machine runs {}; update the kernel \
-             or set lane = \"{fallback}\"",
+            "the eBPF program needs Linux {oldest} or later, but this machine runs {}; update the kernel or \
+             set lane = \"{fallback}\"",
             release.trim()
         );
     }
     let is_statistics = |line: &str| VERIFIER_STATS_PREFIXES.iter().any(|count| line.starts_with(count));
     let reason = log.lines().rev().map(str::trim).find(|line| !line.is_empty() && !is_statistics(line));
     format!(
-        "the verifier of Linux {} does not accept the program (\"{}\"): update the kernel (on \
-         Ubuntu 22.04, 5.15.0-25 rejects it and 5.15.0-208 accepts it) or set lane = \"{fallback}\"",
+        "the eBPF verifier of Linux {} does not accept the program: \"{}\". Update the kernel or set lane = \
+         \"{fallback}\". On Ubuntu 22.04, kernel 5.15.0-25 rejects the program and 5.15.0-208 accepts it",
         release.trim(),
         reason.unwrap_or(doing)
     )

@@ -166,8 +166,8 @@ impl FlowTable {
             }
             GrowthStage::RetiringOldIndex { grace_period_thread: left, .. } => {
                 if let Err(e) = join(left) {
-                    tracing::debug!(error = %e, "failed to free the old flow index: it keeps its memory until the flow table \
-                     grows again");
+                    tracing::debug!(error = %e, "failed to free the old index of the flow table; its memory \
+                         stays allocated until the flow table grows again");
                 }
             }
         }
@@ -229,7 +229,8 @@ impl FlowTable {
         match left {
             Ok(left) => inner.growth_stage = GrowthStage::RetiringOldIndex { grace_period_thread: left },
             Err(error) => {
-                tracing::debug!(%error, "failed to free the old flow index: it keeps its memory until the flow table grows again");
+                tracing::debug!(%error, "failed to free the old index of the flow table; its memory stays \
+                     allocated until the flow table grows again");
             }
         }
     }
@@ -239,8 +240,8 @@ impl FlowTableState {
     /// Returns `grown` unchanged. If it is an error, logs it and delays the next attempt to grow.
     fn back_off_on_error(&mut self, grown: io::Result<GrowthStatus>) -> io::Result<GrowthStatus> {
         if let Err(error) = &grown {
-            tracing::warn!(%error, "failed to grow the flow table, so further connections take the slow path through user \
-             space: check whether the machine is low on memory");
+            tracing::warn!(%error, "failed to grow the flow table; additional connections take the slow path \
+                 through user space; check whether the machine is low on memory");
             self.retry_growth_at = BootTime::now().plus(GROWTH_RETRY_DELAY);
         }
         grown

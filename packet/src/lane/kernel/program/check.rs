@@ -151,9 +151,8 @@ impl InterfaceXdpSupport {
         }
         (driver == DRIVER_WITH_PER_CPU_QUEUES && self.cpus_without_queue > 0).then(|| {
             format!(
-                "{name} ({driver}) has no transmit queue for {} of the CPUs and drops the frames \
-                 that XDP redirects on them: run \"ethtool -L {name} combined N\" with the number \
-                 of CPUs as N",
+                "{name} ({driver}) has no transmit queue for {} of the CPUs; frames that XDP redirects on \
+                 those CPUs are dropped. Run \"ethtool -L {name} combined N\", where N is the number of CPUs",
                 self.cpus_without_queue
             )
         })
@@ -222,9 +221,9 @@ fn best_hook(offers: &[InterfaceXdpSupport]) -> (Hook, String) {
         let InterfaceXdpSupport { name, driver, mtu, features, .. } = offer;
         if DRIVERS_THAT_LOSE_OFFLOADS.contains(&driver.as_str()) {
             let reason = format!(
-                "{name} ({driver}) would lose its offloads with XDP, which slows down bulk TCP; tc \
-                 keeps them (if the traffic is only small datagrams, such as DNS, lane = \"xdp\" is \
-                 faster)"
+                "{name} ({driver}) would lose its offloads with XDP, which slows down bulk TCP; tc keeps the \
+                 offloads. For traffic that consists only of small datagrams, such as DNS, lane = \"xdp\" is \
+                 faster"
             );
             return (Hook::Tc, reason);
         }
@@ -295,9 +294,9 @@ pub(crate) fn run_ebpf_preflight_checks(
     }
     // If no bpffs is mounted yet, the one that we mount will be writable.
     if pins::is_bpffs_mounted() && pins::is_bpffs_read_only() {
-        let message = "/sys/fs/bpf is read-only for the daemon, so the eBPF program cannot be pinned there: use \
-         the unit file of this release (deploy/komainu.service), or replace \
-         ProtectKernelTunables=yes in your unit as that file does";
+        let message = "/sys/fs/bpf is read-only for the daemon, so the eBPF program cannot be pinned there. \
+             Use the systemd unit of this release (deploy/komainu.service), or copy its replacement for \
+             ProtectKernelTunables=yes into your own unit";
         findings.push(PreflightFinding::new(Severity::Fatal, None, message));
     }
     if hook == Hook::Tc
@@ -337,14 +336,14 @@ pub(crate) fn run_ebpf_preflight_checks(
             {
                 findings.push(PreflightFinding::new(Severity::Fatal, Some(name), reason));
             } else if driver == "veth" {
-                let message = "XDP on a veth needs an XDP program on the peer too (one that passes all frames is \
-                 enough), or transmitted frames are lost; senders must also compute their own \
-                 checksums (\"ethtool -K … tx off\"); lane = \"tc\" needs neither";
+                let message = "XDP on a veth needs an XDP program on the peer too, or transmitted frames are \
+                     lost. A program that passes all frames is enough. Senders must also compute their own \
+                     checksums (\"ethtool -K … tx off\"). With lane = \"tc\", neither step is needed";
                 findings.push(PreflightFinding::new(Severity::Warn, Some(name), message));
             } else if DRIVERS_THAT_LOSE_OFFLOADS.contains(&driver.as_str()) {
                 let message = format!(
-                    "{driver} disables its offloads for XDP, which slows down bulk TCP: lane = \
-                     \"tc\" keeps them"
+                    "the driver {driver} disables its offloads for XDP, which slows down bulk TCP; set lane \
+                     = \"tc\" to keep the offloads"
                 );
                 findings.push(PreflightFinding::new(Severity::Warn, Some(name), message));
             }
@@ -376,8 +375,8 @@ fn describe_attachment(hook: Hook, program: &LoadedEbpfProgram) -> String {
             let links = program.program_fd().is_ok_and(|fd| BpfLink::is_supported(fd, AttachPoint::Tcx));
             match links {
                 true => "the kernel accepts the eBPF program for tc and supports tcx links".to_owned(),
-                false => "the kernel accepts the eBPF program for tc; it does not support tcx links (Linux \
-                 6.6), so a clsact filter is used"
+                false => "the kernel accepts the eBPF program for tc; a clsact filter is used, because tcx \
+                     links need Linux 6.6"
                     .to_owned(),
             }
         }
@@ -444,8 +443,8 @@ fn find_abandoned_pins() -> Result<Vec<PathBuf>, String> {
 
 fn pin_owner_error_message(error: io::Error) -> String {
     format!(
-        "failed to determine which eBPF programs in {} belong to a running daemon, so nothing was \
-         removed: {error}; try again as root",
+        "failed to determine which eBPF programs in {} belong to a running daemon: {error}; nothing was \
+         removed; try again as root",
         pins::PIN_ROOT
     )
 }
