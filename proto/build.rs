@@ -16,7 +16,7 @@ fn main() -> ExitCode {
         );
         return ExitCode::FAILURE;
     }
-    match generate() {
+    match generate_protobuf_code() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("komainu-proto: {error}");
@@ -25,7 +25,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn generate() -> std::io::Result<()> {
+fn generate_protobuf_code() -> std::io::Result<()> {
     let mut files = Vec::new();
     collect_proto_files(Path::new("komainu"), &mut files)?;
     files.sort();

@@ -14,7 +14,7 @@ use crate::time::Instant;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeaseUpdate {
     /// The ownership epoch of the group.
-    pub epoch: u64,
+    pub ownership_epoch: u64,
     /// The node may answer ARP/ND and announce the VIPs until this time.
     pub answer_arp_until: Instant,
     /// The node may forward traffic until this time.
@@ -35,32 +35,32 @@ pub trait DataPath: Send + Sync {
     fn set_lease(&self, group: GroupId, lease: LeaseUpdate);
     /// Announces the group's addresses. Called after `set_lease` each time this node becomes the
     /// owner, and again when a network partition heals.
-    fn announce(&self, group: GroupId);
+    fn announce_vips(&self, group: GroupId);
     /// Returns the Raft log index of the cluster state from which the installed forwarding tables
     /// were derived. A node serves a VIP group only after this index has reached the log entry that
     /// assigned the group to the node.
-    fn installed_index(&self) -> u64;
+    fn installed_tables_log_index(&self) -> u64;
     /// Returns the nodes that have all tracked connections of this node's groups, except for
     /// changes in flight. A graceful handover goes to one of them. `None` means that this data path
     /// does not synchronise flows, so any node qualifies.
-    fn flow_followers(&self) -> Option<Vec<NodeId>> {
+    fn synced_standbys(&self) -> Option<Vec<NodeId>> {
         None
     }
     /// Returns the VIP groups whose tracked connections this node has received in full, each with
     /// the epoch of the owner that sent the connections. An owner that has restarted no longer has
     /// its own connections.
-    fn synced_groups(&self) -> Vec<GroupOwnership> {
+    fn groups_with_synced_flows(&self) -> Vec<GroupOwnership> {
         Vec::new()
     }
     /// Returns the balancers that have sent this node all of their tracked connections for
     /// `all_active` groups. `None` means that flows are not synchronised.
-    fn flow_sources(&self) -> Option<Vec<NodeId>> {
+    fn flow_sync_source_nodes(&self) -> Option<Vec<NodeId>> {
         None
     }
     /// Returns the groups whose addresses the network has not yet moved to the new owner. The
     /// previous owner keeps forwarding for them. The list is empty if addresses move by ARP/ND
     /// announcement.
-    fn moving_groups(&self) -> Vec<GroupId> {
+    fn groups_awaiting_vip_move(&self) -> Vec<GroupId> {
         Vec::new()
     }
 }
@@ -99,7 +99,7 @@ impl SelfHealth {
 
     /// Returns whether clients can reach the node's groups, even if links to some backends are
     /// down.
-    pub fn can_serve_partially(&self) -> bool {
+    pub fn is_reachable_by_clients(&self) -> bool {
         (self.links_up || self.service_link_up) && self.is_forwarding
     }
 }

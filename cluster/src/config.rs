@@ -21,13 +21,13 @@ pub struct Config {
     pub timing: Timing,
     /// A random number that identifies this process. It distinguishes this process's heartbeat
     /// timestamps from those of an earlier process on the same node.
-    pub instance_id: u64,
+    pub process_instance_id: u64,
     /// Seed for the random election timeouts.
     pub election_seed: u64,
     /// Random number that becomes part of the Raft id if this node has to create a store.
-    pub incarnation: u64,
+    pub raft_id_incarnation: u64,
     /// How a pair without a witness behaves when the two balancers lose contact.
-    pub pair_policy: PairPolicy,
+    pub two_node_partition_policy: PairPolicy,
 }
 
 /// Another node, as listed in the node file.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Sleep;
 
-use crate::lock::lock;
+use crate::lock::lock_or_panic;
 
 /// A limit on the number and lifetime of connections. See the [module documentation](self).
 #[derive(Clone, Debug)]
@@ -25,7 +25,7 @@ struct OpenConnections {
     last_connection_id: u64,
     /// One channel sender per open connection, oldest first. Dropping a sender tells its connection
     /// to close.
-    slots: BTreeMap<u64, oneshot::Sender<()>>,
+    eviction_senders: BTreeMap<u64, oneshot::Sender<()>>,
 }
 
 /// A permit for one open connection under a [`ConnectionLimit`]. Dropping it frees the capacity. As
@@ -34,7 +34,7 @@ struct OpenConnections {
 pub struct ConnectionSlot {
     id: u64,
     open_connections: Arc<Mutex<OpenConnections>>,
-    evicted: oneshot::Receiver<()>,
+    eviction_signal: oneshot::Receiver<()>,
     expiry_timer: Pin<Box<Sleep>>,
 }
 
@@ -47,17 +47,17 @@ impl ConnectionLimit {
     /// Returns a permit for a new connection. At the limit, this evicts the oldest connection.
     pub fn allocate_slot(&self) -> ConnectionSlot {
         let (evict_sender, evict_receiver) = oneshot::channel();
-        let mut open = lock(&self.open_connections);
-        while open.slots.len() >= self.max_connections.max(1) {
-            open.slots.pop_first();
+        let mut open = lock_or_panic(&self.open_connections);
+        while open.eviction_senders.len() >= self.max_connections.max(1) {
+            open.eviction_senders.pop_first();
         }
         open.last_connection_id += 1;
         let number = open.last_connection_id;
-        open.slots.insert(number, evict_sender);
+        open.eviction_senders.insert(number, evict_sender);
         ConnectionSlot {
             id: number,
             open_connections: self.open_connections.clone(),
-            evicted: evict_receiver,
+            eviction_signal: evict_receiver,
             expiry_timer: Box::pin(tokio::time::sleep(self.max_lifetime)),
         }
     }
@@ -67,7 +67,7 @@ impl Future for ConnectionSlot {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        if Pin::new(&mut self.evicted).poll(context).is_ready() {
+        if Pin::new(&mut self.eviction_signal).poll(context).is_ready() {
             return Poll::Ready(());
         }
         self.expiry_timer.as_mut().poll(context)
@@ -76,7 +76,7 @@ impl Future for ConnectionSlot {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        lock(&self.open_connections).slots.remove(&self.id);
+        lock_or_panic(&self.open_connections).eviction_senders.remove(&self.id);
     }
 }
 
@@ -84,7 +84,7 @@ impl Drop for ConnectionSlot {
 mod tests {
     use super::*;
 
-    fn is_expired(slot: &mut ConnectionSlot) -> bool {
+    fn is_connection_slot_expired(slot: &mut ConnectionSlot) -> bool {
         let mut context = Context::from_waker(std::task::Waker::noop());
         Pin::new(slot).poll(&mut context).is_ready()
     }
@@ -93,13 +93,17 @@ mod tests {
     async fn oldest_slot_is_evicted_and_slots_time_out() {
         let limit = ConnectionLimit::new(2, Duration::from_secs(5));
         let (mut first, second) = (limit.allocate_slot(), limit.allocate_slot());
-        assert!(!is_expired(&mut first));
+        assert!(!is_connection_slot_expired(&mut first));
         drop(second);
         let mut third = limit.allocate_slot();
-        assert!(!is_expired(&mut first), "a slot was free");
+        assert!(!is_connection_slot_expired(&mut first), "a slot was free");
         let mut fourth = limit.allocate_slot();
-        assert!(is_expired(&mut first) && !is_expired(&mut third) && !is_expired(&mut fourth));
+        assert!(
+            is_connection_slot_expired(&mut first)
+                && !is_connection_slot_expired(&mut third)
+                && !is_connection_slot_expired(&mut fourth)
+        );
         tokio::time::sleep(Duration::from_secs(5)).await;
-        assert!(is_expired(&mut third) && is_expired(&mut fourth));
+        assert!(is_connection_slot_expired(&mut third) && is_connection_slot_expired(&mut fourth));
     }
 }

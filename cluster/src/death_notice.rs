@@ -33,7 +33,7 @@ use crate::lease::{DEATH_NOTICE_MAX_BYTES, MAX_PEERS};
 pub const RETRANSMIT_DELAYS_MS: [u64; 5] = [1, 2, 4, 8, 16];
 
 /// Size of one buffer, which holds a header and a datagram for the maximum number of peers.
-const BUFFER_LEN: usize = HEADER_LEN + MAX_PEERS * MAX_DATAGRAM_LEN;
+const NOTICE_BUFFER_LEN: usize = HEADER_LEN + MAX_PEERS * MAX_DATAGRAM_LEN;
 /// Maximum size of a stored datagram: two length bytes, an IPv6 address with zone and port as text,
 /// and the encrypted payload.
 const MAX_DATAGRAM_LEN: usize = 2 + 64 + DEATH_NOTICE_MAX_BYTES + ENCRYPTION_OVERHEAD;
@@ -42,11 +42,11 @@ const HEADER_LEN: usize = 8;
 /// Offset of the first buffer. The atomic value that selects the valid buffer comes before it, in
 /// its own cache line.
 const FIRST_BUFFER_OFFSET: usize = 64;
-const SHARED_MEMORY_LEN: usize = FIRST_BUFFER_OFFSET + 2 * BUFFER_LEN;
+const SHARED_MEMORY_LEN: usize = FIRST_BUFFER_OFFSET + 2 * NOTICE_BUFFER_LEN;
 
 /// The value of the buffer selector while neither buffer holds a death notice. Any other value is
 /// the index of the valid buffer plus 1.
-const NO_NOTICE: u64 = 0;
+const NO_DEATH_NOTICE: u64 = 0;
 
 /// An encrypted datagram that announces the exit of this process, and its destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,7 +85,7 @@ impl DeathNoticeMemory {
     pub fn new() -> io::Result<DeathNoticeMemory> {
         let fd = memfd_create(c"komainu-notice", MFdFlags::MFD_CLOEXEC)?;
         ftruncate(&fd, SHARED_MEMORY_LEN as i64)?;
-        DeathNoticeMemory::map(fd)
+        DeathNoticeMemory::mmap_fd(fd)
     }
 
     /// Maps the shared memory behind an inherited file descriptor.
@@ -99,10 +99,10 @@ impl DeathNoticeMemory {
                 "invalid shared memory for notifying peers of a crash: expected {SHARED_MEMORY_LEN} bytes, found {len}"
             )));
         }
-        DeathNoticeMemory::map(fd)
+        DeathNoticeMemory::mmap_fd(fd)
     }
 
-    fn map(fd: OwnedFd) -> io::Result<DeathNoticeMemory> {
+    fn mmap_fd(fd: OwnedFd) -> io::Result<DeathNoticeMemory> {
         let len = NonZeroUsize::new(SHARED_MEMORY_LEN).ok_or(io::ErrorKind::InvalidInput)?;
         // SAFETY: a new mapping at an address that the kernel chooses overlaps no existing memory,
         // and the file is `SHARED_MEMORY_LEN` bytes long.
@@ -120,7 +120,7 @@ impl DeathNoticeMemory {
     /// Replaces the death notice. Only one thread may call this at a time. If the datagrams do not
     /// fit, this withdraws the current notice and returns `false`.
     pub fn publish(&self, datagrams: &[DeathNoticeDatagram]) -> bool {
-        let mut body = Vec::with_capacity(BUFFER_LEN);
+        let mut body = Vec::with_capacity(NOTICE_BUFFER_LEN);
         for datagram in datagrams {
             let to = datagram.to.to_string();
             let (Ok(to_len), Ok(sealed_len)) =
@@ -133,7 +133,7 @@ impl DeathNoticeMemory {
             body.extend_from_slice(to.as_bytes());
             body.extend_from_slice(&datagram.ciphertext);
         }
-        if body.len() > BUFFER_LEN - HEADER_LEN {
+        if body.len() > NOTICE_BUFFER_LEN - HEADER_LEN {
             self.revoke();
             return false;
         }
@@ -141,7 +141,7 @@ impl DeathNoticeMemory {
         bytes.extend_from_slice(&(body.len() as u32).to_le_bytes());
         bytes.extend_from_slice(&crc32fast::hash(&body).to_le_bytes());
         bytes.extend_from_slice(&body);
-        let free = if self.buffer_selector().load(Ordering::Relaxed) == 1 { 1 } else { 0 };
+        let free = if self.valid_buffer_selector().load(Ordering::Relaxed) == 1 { 1 } else { 0 };
         // SAFETY: `bytes` fits into a buffer (checked above), the buffer lies inside the mapping,
         // and it is not the selected buffer.
         unsafe {
@@ -149,30 +149,31 @@ impl DeathNoticeMemory {
         }
         // Write the selector only after the whole buffer, so that a process that dies in between
         // leaves the old notice.
-        self.buffer_selector().store(free as u64 + 1, Ordering::Release);
+        self.valid_buffer_selector().store(free as u64 + 1, Ordering::Release);
         true
     }
 
     /// Withdraws the death notice, so that nothing is sent.
     pub fn revoke(&self) {
-        self.buffer_selector().store(NO_NOTICE, Ordering::Release);
+        self.valid_buffer_selector().store(NO_DEATH_NOTICE, Ordering::Release);
     }
 
     /// Returns the datagrams of the death notice, or an empty list if there is none or it is
     /// corrupt. Call this only after the writer has exited.
     pub fn read(&self) -> Vec<DeathNoticeDatagram> {
-        let buffer = match self.buffer_selector().load(Ordering::Acquire) {
+        let buffer = match self.valid_buffer_selector().load(Ordering::Acquire) {
             1 => 0,
             2 => 1,
             _ => return Vec::new(),
         };
         // SAFETY: the buffer lies inside the mapping, which lives as long as `self`, and the writer
         // has exited.
-        let bytes = unsafe { std::slice::from_raw_parts(self.buffer_ptr(buffer).as_ptr(), BUFFER_LEN) };
+        let bytes =
+            unsafe { std::slice::from_raw_parts(self.buffer_ptr(buffer).as_ptr(), NOTICE_BUFFER_LEN) };
         decode_datagrams(bytes).unwrap_or_default()
     }
 
-    fn buffer_selector(&self) -> &AtomicU64 {
+    fn valid_buffer_selector(&self) -> &AtomicU64 {
         // SAFETY: the mapping is page-aligned, is larger than the selector, and lives as long as
         // `self`.
         unsafe { self.base_ptr.cast::<AtomicU64>().as_ref() }
@@ -180,7 +181,7 @@ impl DeathNoticeMemory {
 
     fn buffer_ptr(&self, number: usize) -> NonNull<u8> {
         // SAFETY: both buffers lie inside the mapping.
-        unsafe { self.base_ptr.add(FIRST_BUFFER_OFFSET + number * BUFFER_LEN) }
+        unsafe { self.base_ptr.add(FIRST_BUFFER_OFFSET + number * NOTICE_BUFFER_LEN) }
     }
 }
 
@@ -253,8 +254,8 @@ mod tests {
         memory.publish(&test_datagrams(2, 1));
         // Simulate a writer that dies while it fills the other buffer.
         let next = memory.buffer_ptr(1);
-        // SAFETY: the buffer is `BUFFER_LEN` bytes long, and only this test uses the memory.
-        unsafe { next.as_ptr().write_bytes(0xff, BUFFER_LEN) };
+        // SAFETY: the buffer is `NOTICE_BUFFER_LEN` bytes long, and only this test uses the memory.
+        unsafe { next.as_ptr().write_bytes(0xff, NOTICE_BUFFER_LEN) };
         assert_eq!(map_as_reader(&memory).read(), test_datagrams(2, 1));
     }
 
@@ -272,7 +273,7 @@ mod tests {
             flip(at);
         }
         assert_eq!(map_as_reader(&memory).read(), test_datagrams(2, 1));
-        memory.buffer_selector().store(77, Ordering::Relaxed);
+        memory.valid_buffer_selector().store(77, Ordering::Relaxed);
         assert!(map_as_reader(&memory).read().is_empty());
     }
 

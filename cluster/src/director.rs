@@ -25,7 +25,7 @@
 //! A node with a link down or a failed data path gets no group. A node that cannot reach its
 //! gateway may still serve clients, because the gateway may just be restarting. So an unreachable
 //! gateway excludes a node only while another node reaches its gateway, and an owner loses its
-//! groups only after that difference has lasted for [`GATEWAY_LOSS_DELAY`]. Similarly, if every
+//! groups only after that difference has lasted for [`GATEWAY_LOSS_FAILOVER_DELAY`]. Similarly, if every
 //! node has lost a link to backends, all nodes that still have the service network link remain
 //! eligible.
 //!
@@ -49,24 +49,24 @@ use crate::time::Instant;
 mod reason;
 mod selection;
 
-use self::selection::ReadinessSelection;
+use self::selection::ReadinessOwnerSelector;
 
 /// Leadership moves to the owner of all groups after ownership has been stable, and the owner's
 /// heartbeats uninterrupted, for this long.
-pub const TRANSFER_SETTLE_TIME: Duration = Duration::from_secs(2);
+pub const LEADER_TRANSFER_DELAY: Duration = Duration::from_secs(2);
 /// How long the owner's gateway must be unreachable, while another node reaches its own, before the
 /// owner loses its groups. Nodes probe their gateways at different times, so one may notice a
 /// router restart up to 0.5 s before another.
-pub const GATEWAY_LOSS_DELAY: Duration = Duration::from_secs(1);
+pub const GATEWAY_LOSS_FAILOVER_DELAY: Duration = Duration::from_secs(1);
 /// A node whose forwarding tables lag behind the replicated state by more than this is not ready
 /// for a new group.
-const MAX_TABLE_LAG: Duration = Duration::from_secs(2);
+const MAX_FORWARDING_TABLE_LAG: Duration = Duration::from_secs(2);
 /// How long the leader waits for a proposed decision to be applied before it proposes that decision
 /// again.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const PROPOSAL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between two attempts to transfer leadership, because each failed attempt causes
 /// an election.
-const MIN_TRANSFER_INTERVAL: Duration = Duration::from_secs(30);
+const MIN_LEADER_TRANSFER_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Decides which node owns each group while this node is the leader. Most of its state is reset in
 /// each term.
@@ -77,7 +77,7 @@ pub struct OwnershipDirector {
     /// Nodes that are being removed.
     leaving_nodes: BTreeSet<NodeId>,
     /// The newest proposal for each group, and when it was made.
-    last_proposals: BTreeMap<GroupId, (Proposal, Instant)>,
+    last_proposals: BTreeMap<GroupId, (OwnershipProposal, Instant)>,
     /// For each node, the time at which the leader last proposed to free the addresses that are
     /// still reserved for that node.
     address_release_proposed_at: BTreeMap<NodeId, Instant>,
@@ -87,7 +87,7 @@ pub struct OwnershipDirector {
     /// `owners_stable_since`.
     owners: Vec<(GroupId, Option<NodeId>, u64)>,
     owners_stable_since: Option<Instant>,
-    last_transfer_at: Option<Instant>,
+    last_leader_transfer_at: Option<Instant>,
     /// Handovers that are waiting for the new owner to receive the flows.
     pending_handovers: PendingHandovers,
     /// For each node that is eligible to own a group, the time since which it has been eligible
@@ -96,24 +96,24 @@ pub struct OwnershipDirector {
     /// For each operational balancer, whether it reaches its gateway and when that last changed.
     gateway_reachability: BTreeMap<NodeId, (bool, Instant)>,
     /// Whether every operational balancer has lost a link to backends.
-    all_degraded: bool,
+    all_nodes_lost_backend_link: bool,
     /// How often each group's preferred node has lost ownership of the group. This is kept across
     /// terms.
     flap_damping: FlapDamping,
-    readiness_selection: ReadinessSelection,
+    readiness_owner_selector: ReadinessOwnerSelector,
 }
 
 /// A proposed change of ownership. An assignment has the new epoch and the new owner. A release has
 /// the epoch that ends, and no owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Proposal {
-    epoch: u64,
+struct OwnershipProposal {
+    ownership_epoch: u64,
     node: Option<NodeId>,
 }
 
 /// A change that the leader should propose.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Decision {
+pub struct OwnershipDecision {
     pub change: Change,
     /// A short reason for the event log, which may be empty.
     pub reason: String,
@@ -125,21 +125,21 @@ pub struct Decision {
 struct OperationalNode {
     node: NodeId,
     /// Whether the node's forwarding tables are recent enough for it to take a new group.
-    has_recent_tables: bool,
+    has_recent_forwarding_tables: bool,
     /// Whether the node reaches its gateway, or has no gateway to probe.
     reaches_gateway: bool,
     /// Whether the node has lost a link to backends, as all other balancers have.
-    degraded: bool,
+    has_lost_backend_link: bool,
 }
 
 /// A node that is eligible to own a particular group.
 #[derive(Clone, Copy, Debug)]
-struct Candidate {
+struct OwnerCandidate {
     node: NodeId,
     /// Whether the node has been eligible for long enough to preempt a working owner.
-    is_stable: bool,
+    is_stable_enough_to_preempt: bool,
     /// Whether the node's forwarding tables are recent enough for it to take a new group.
-    has_recent_tables: bool,
+    has_recent_forwarding_tables: bool,
 }
 
 impl OwnershipDirector {
@@ -147,7 +147,7 @@ impl OwnershipDirector {
     pub fn begin_term(&mut self) {
         let old = std::mem::take(self);
         *self = OwnershipDirector {
-            last_transfer_at: old.last_transfer_at,
+            last_leader_transfer_at: old.last_leader_transfer_at,
             flap_damping: old.flap_damping,
             ..OwnershipDirector::default()
         };
@@ -171,9 +171,14 @@ impl OwnershipDirector {
 
     /// Returns the changes to propose now. Call this after every change of `state` or `lease_core`,
     /// and once per heartbeat interval.
-    pub fn decide(&mut self, state: &State, lease_core: &mut LeaseCore, now: Instant) -> Vec<Decision> {
+    pub fn decide_ownership_changes(
+        &mut self,
+        state: &State,
+        lease_core: &mut LeaseCore,
+        now: Instant,
+    ) -> Vec<OwnershipDecision> {
         self.first_decision_at.get_or_insert(now);
-        self.track_state(state, now);
+        self.observe_cluster_state(state, now);
         self.observe_ownership(state, now);
         let (operational, drained) = self.operational_nodes(state, lease_core, now);
         self.track_eligibility(&operational, now);
@@ -181,19 +186,25 @@ impl OwnershipDirector {
         let mut out = Vec::new();
         for group in &state.groups {
             let candidates = self.candidates(group, &operational, now);
-            let candidates =
-                self.readiness_selection.best_candidates(group, candidates, &drained, state, lease_core, now);
-            if let Some(change) = self.decide_group(group, state, &candidates, &mut load, lease_core, now) {
+            let candidates = self
+                .readiness_owner_selector
+                .best_candidates(group, candidates, &drained, state, lease_core, now);
+            if let Some(change) =
+                self.decide_group_owner(group, state, &candidates, &mut load, lease_core, now)
+            {
                 let reason = self.owner_change_reason(group, state, &change, lease_core);
-                out.push(Decision { change, reason });
+                out.push(OwnershipDecision { change, reason });
             }
         }
-        self.readiness_selection.retain_existing_groups(state);
-        self.pending_handovers.retain(|id| state.group(id).is_some());
-        self.last_proposals
-            .retain(|id, (proposal, _)| state.group(*id).is_some_and(|g| g.epoch <= proposal.epoch));
+        self.readiness_owner_selector.retain_existing_groups(state);
+        self.pending_handovers.retain_existing_groups(|id| state.group(id).is_some());
+        self.last_proposals.retain(|id, (proposal, _)| {
+            state.group(*id).is_some_and(|g| g.epoch <= proposal.ownership_epoch)
+        });
         let addresses_to_free = self.addresses_to_free(state, lease_core, now);
-        out.extend(addresses_to_free.into_iter().map(|change| Decision { change, reason: String::new() }));
+        out.extend(
+            addresses_to_free.into_iter().map(|change| OwnershipDecision { change, reason: String::new() }),
+        );
         out
     }
 
@@ -201,7 +212,7 @@ impl OwnershipDirector {
     /// backends down yet. Another balancer still reaches the backends, so the group may be about to
     /// move.
     pub fn suspect_health_checks(&self, state: &State, now: Instant) -> BTreeSet<(GroupId, NodeId)> {
-        self.readiness_selection.suspect_health_checks(state, now)
+        self.readiness_owner_selector.suspect_health_checks(state, now)
     }
 
     /// Records that a change could not be proposed, so that it is retried without delay.
@@ -212,7 +223,7 @@ impl OwnershipDirector {
     }
 
     /// Returns the node that leadership should be transferred to, if any. That is the owner of all
-    /// groups after [`TRANSFER_SETTLE_TIME`], or any node that can lead if this node is shutting
+    /// groups after [`LEADER_TRANSFER_DELAY`], or any node that can lead if this node is shutting
     /// down or being removed.
     pub fn next_leader(
         &self,
@@ -248,7 +259,7 @@ impl OwnershipDirector {
             // leadership transfer.
             let settled = self
                 .owners_stable_since
-                .is_some_and(|at| now.duration_since(at) >= lease_core.timing().handover_grace);
+                .is_some_and(|at| now.duration_since(at) >= lease_core.timing().handover_grace_period);
             if !settled && !all_owners_have_leases(state, lease_core, me, now) {
                 return None;
             }
@@ -258,33 +269,35 @@ impl OwnershipDirector {
             others.sort_by_key(balancers_first);
             return sole_owner.filter(|n| can_lead(*n)).or(others.first().copied());
         }
-        let is_settled = now.duration_since(led_since) >= TRANSFER_SETTLE_TIME
-            && self.owners_stable_since.is_some_and(|at| now.duration_since(at) >= TRANSFER_SETTLE_TIME)
-            && self.last_transfer_at.is_none_or(|at| now.duration_since(at) >= MIN_TRANSFER_INTERVAL);
+        let is_settled = now.duration_since(led_since) >= LEADER_TRANSFER_DELAY
+            && self.owners_stable_since.is_some_and(|at| now.duration_since(at) >= LEADER_TRANSFER_DELAY)
+            && self
+                .last_leader_transfer_at
+                .is_none_or(|at| now.duration_since(at) >= MIN_LEADER_TRANSFER_INTERVAL);
         let target = sole_owner.filter(|n| is_settled && can_lead(*n))?;
         let steady = lease_core
             .peer(target)
-            .is_some_and(|p| p.alive_for >= TRANSFER_SETTLE_TIME && p.health.is_eligible());
+            .is_some_and(|p| p.alive_for >= LEADER_TRANSFER_DELAY && p.health.is_eligible());
         (steady && all_owners_have_leases(state, lease_core, me, now)).then_some(target)
     }
 
     /// Records an attempt to transfer leadership.
-    pub fn record_transfer(&mut self, now: Instant) {
-        self.last_transfer_at = Some(now);
+    pub fn record_leader_transfer(&mut self, now: Instant) {
+        self.last_leader_transfer_at = Some(now);
     }
 
-    fn track_state(&mut self, state: &State, now: Instant) {
+    fn observe_cluster_state(&mut self, state: &State, now: Instant) {
         if self
             .applied_index_history
             .back()
-            .is_none_or(|(at, _)| now.duration_since(*at) >= MAX_TABLE_LAG / 2)
+            .is_none_or(|(at, _)| now.duration_since(*at) >= MAX_FORWARDING_TABLE_LAG / 2)
         {
             self.applied_index_history.push_back((now, state.index));
         }
         while self
             .applied_index_history
             .get(1)
-            .is_some_and(|(at, _)| now.duration_since(*at) >= MAX_TABLE_LAG)
+            .is_some_and(|(at, _)| now.duration_since(*at) >= MAX_FORWARDING_TABLE_LAG)
         {
             self.applied_index_history.pop_front();
         }
@@ -296,10 +309,10 @@ impl OwnershipDirector {
     }
 
     /// Returns the log index that a new owner's forwarding tables must have reached.
-    fn min_table_index(&self, now: Instant) -> u64 {
+    fn min_log_index_for_new_owner(&self, now: Instant) -> u64 {
         self.applied_index_history
             .front()
-            .filter(|(at, _)| now.duration_since(*at) >= MAX_TABLE_LAG)
+            .filter(|(at, _)| now.duration_since(*at) >= MAX_FORWARDING_TABLE_LAG)
             .map_or(0, |(_, index)| *index)
     }
 
@@ -311,8 +324,8 @@ impl OwnershipDirector {
         state: &State,
         lease_core: &LeaseCore,
         now: Instant,
-    ) -> (Vec<OperationalNode>, Vec<Candidate>) {
-        let floor = self.min_table_index(now);
+    ) -> (Vec<OperationalNode>, Vec<OwnerCandidate>) {
+        let floor = self.min_log_index_for_new_owner(now);
         let me = lease_core.raft_id();
         let mut all: Vec<(NodeId, SelfHealth, u64)> = Vec::new();
         for m in state
@@ -322,17 +335,19 @@ impl OwnershipDirector {
         {
             let known = if m.raft_id == me.0 {
                 (!lease_core.is_stepping_down())
-                    .then(|| (lease_core.self_health().clone(), lease_core.installed_index()))
+                    .then(|| (lease_core.self_health().clone(), lease_core.installed_tables_log_index()))
             } else {
                 lease_core
                     .peer(m.node.id)
                     .filter(|p| p.alive && p.follows_leader && p.raft_id.0 == m.raft_id && !p.stepping_down)
-                    .map(|p| (p.health, p.installed_index))
+                    .map(|p| (p.health, p.installed_tables_log_index))
             };
             all.extend(known.map(|(health, installed)| (m.node.id, health, installed)));
         }
         let degraded = all.iter().all(|(_, health, _)| !health.can_serve());
-        all.retain(|(_, health, _)| if degraded { health.can_serve_partially() } else { health.can_serve() });
+        all.retain(
+            |(_, health, _)| if degraded { health.is_reachable_by_clients() } else { health.can_serve() },
+        );
         let is_drained = |node: &NodeId| state.drained.contains(node);
         let reaches_gateway = |health: &SelfHealth| health.gateway_reachable != Some(false);
         let any = |drained: bool, fits: &dyn Fn(&SelfHealth) -> bool| {
@@ -344,10 +359,10 @@ impl OwnershipDirector {
         if any(false, &reaches_gateway) || any(false, &|_| true) && !any(true, &reaches_gateway) {
             for (node, health, installed) in &all {
                 if is_drained(node) && reaches_gateway(health) {
-                    drained.push(Candidate {
+                    drained.push(OwnerCandidate {
                         node: *node,
-                        is_stable: false,
-                        has_recent_tables: *installed >= floor,
+                        is_stable_enough_to_preempt: false,
+                        has_recent_forwarding_tables: *installed >= floor,
                     });
                 }
             }
@@ -355,9 +370,9 @@ impl OwnershipDirector {
         }
         let operational = |(node, health, installed): (NodeId, SelfHealth, u64)| OperationalNode {
             node,
-            has_recent_tables: installed >= floor,
+            has_recent_forwarding_tables: installed >= floor,
             reaches_gateway: reaches_gateway(&health),
-            degraded,
+            has_lost_backend_link: degraded,
         };
         let mut out: Vec<OperationalNode> = all.into_iter().map(operational).collect();
         out.sort_by_key(|a| (a.node != me.node(), a.node));
@@ -367,7 +382,7 @@ impl OwnershipDirector {
     /// Records the time at which each node became eligible, and the time at which its gateway's
     /// reachability last changed.
     fn track_eligibility(&mut self, operational: &[OperationalNode], now: Instant) {
-        self.all_degraded = operational.iter().any(|a| a.degraded);
+        self.all_nodes_lost_backend_link = operational.iter().any(|a| a.has_lost_backend_link);
         let is_operational = |node: &NodeId| operational.iter().any(|a| a.node == *node);
         self.gateway_reachability.retain(|node, _| is_operational(node));
         for a in operational {
@@ -392,8 +407,12 @@ impl OwnershipDirector {
     }
 
     /// Returns whether a node with this health serves traffic as well as any other node could.
-    fn is_serving(&self, health: &SelfHealth) -> bool {
-        let serves = if self.all_degraded { health.can_serve_partially() } else { health.can_serve() };
+    fn is_healthy_enough_to_serve(&self, health: &SelfHealth) -> bool {
+        let serves = if self.all_nodes_lost_backend_link {
+            health.is_reachable_by_clients()
+        } else {
+            health.can_serve()
+        };
         serves && (health.gateway_reachable != Some(false) || !self.any_node_reaches_gateway())
     }
 
@@ -403,12 +422,12 @@ impl OwnershipDirector {
         group: &GroupState,
         operational: &[OperationalNode],
         now: Instant,
-    ) -> Vec<Candidate> {
+    ) -> Vec<OwnerCandidate> {
         let lasts = |(reaches_gateway, since): &(bool, Instant), r| {
-            *reaches_gateway == r && now.duration_since(*since) >= GATEWAY_LOSS_DELAY
+            *reaches_gateway == r && now.duration_since(*since) >= GATEWAY_LOSS_FAILOVER_DELAY
         };
         // The owner remains a candidate until its gateway has been unreachable, and another node's
-        // gateway reachable, for `GATEWAY_LOSS_DELAY`.
+        // gateway reachable, for `GATEWAY_LOSS_FAILOVER_DELAY`.
         let keeps = |node: NodeId| {
             group.owner == Some(node)
                 && !(self.gateway_reachability.get(&node).is_some_and(|g| lasts(g, false))
@@ -419,34 +438,34 @@ impl OwnershipDirector {
         operational
             .iter()
             .filter(|a| a.reaches_gateway || !reached || keeps(a.node))
-            .map(|a| Candidate {
+            .map(|a| OwnerCandidate {
                 node: a.node,
-                is_stable: self
+                is_stable_enough_to_preempt: self
                     .eligible_since
                     .get(&a.node)
                     .is_some_and(|since| now.duration_since(*since) >= delay),
-                has_recent_tables: a.has_recent_tables,
+                has_recent_forwarding_tables: a.has_recent_forwarding_tables,
             })
             .collect()
     }
 
-    fn decide_group(
+    fn decide_group_owner(
         &mut self,
         group: &GroupState,
         state: &State,
-        candidates: &[Candidate],
+        candidates: &[OwnerCandidate],
         load: &mut BTreeMap<NodeId, usize>,
         lease_core: &mut LeaseCore,
         now: Instant,
     ) -> Option<Change> {
-        let own = GroupOwnership { group: group.id, epoch: group.epoch };
+        let own = GroupOwnership { group: group.id, ownership_epoch: group.epoch };
         let prefer =
             group.config.prefer.as_deref().and_then(|name| state.member_named(name)).map(|m| m.node.id);
         let followers = match group.owner {
             Some(owner) if owner == lease_core.raft_id().node() => {
-                lease_core.flow_followers().map(<[NodeId]>::to_vec)
+                lease_core.synced_standbys().map(<[NodeId]>::to_vec)
             }
-            Some(owner) => lease_core.peer(owner).and_then(|p| p.flow_followers),
+            Some(owner) => lease_core.peer(owner).and_then(|p| p.synced_standbys),
             None => None,
         };
         let lost = self.has_owner_lost_flows(group, lease_core, followers.as_deref());
@@ -480,7 +499,7 @@ impl OwnershipDirector {
                 // Safety (release rule, see `crate::lease`): stop granting first, and reassign the
                 // group only after the owner has released it or its last grant has expired.
                 lease_core.revoke_group(own, now);
-                if !lease_core.can_reassign(own, now) {
+                if !lease_core.can_reassign_group(own, now) {
                     return None;
                 }
                 match target {
@@ -490,14 +509,14 @@ impl OwnershipDirector {
             }
         };
         let proposal = match &change {
-            Change::Assign { node, epoch, .. } => Proposal { epoch: *epoch, node: Some(*node) },
-            _ => Proposal { epoch: group.epoch, node: None },
+            Change::Assign { node, epoch, .. } => {
+                OwnershipProposal { ownership_epoch: *epoch, node: Some(*node) }
+            }
+            _ => OwnershipProposal { ownership_epoch: group.epoch, node: None },
         };
-        if self
-            .last_proposals
-            .get(&group.id)
-            .is_some_and(|(before, at)| *before == proposal && now.duration_since(*at) < RETRY_INTERVAL)
-        {
+        if self.last_proposals.get(&group.id).is_some_and(|(before, at)| {
+            *before == proposal && now.duration_since(*at) < PROPOSAL_RETRY_INTERVAL
+        }) {
             return None;
         }
         self.last_proposals.insert(group.id, (proposal, now));
@@ -515,7 +534,7 @@ impl OwnershipDirector {
         lease_core: &LeaseCore,
         followers: Option<&[NodeId]>,
     ) -> bool {
-        let own = GroupOwnership { group: group.id, epoch: group.epoch };
+        let own = GroupOwnership { group: group.id, ownership_epoch: group.epoch };
         group.owner.is_some_and(|owner| lease_core.is_released_by(owner, own))
             && followers.is_none_or(<[_]>::is_empty)
     }
@@ -524,17 +543,17 @@ impl OwnershipDirector {
     fn synced_standbys(
         &self,
         group: &GroupState,
-        candidates: &[Candidate],
+        candidates: &[OwnerCandidate],
         lease_core: &LeaseCore,
     ) -> Vec<NodeId> {
-        let synced = |c: &&Candidate| {
+        let synced = |c: &&OwnerCandidate| {
             if c.node == lease_core.raft_id().node() {
-                return lease_core.synced_groups().any(|g| g == group.id);
+                return lease_core.groups_with_synced_flows().any(|g| g == group.id);
             }
             // The peer's list of synchronised groups refers to the group's current epoch only if
             // the peer has applied that assignment.
             lease_core.peer(c.node).is_some_and(|p| {
-                p.applied_index >= group.assigned_index && p.synced_groups.contains(&group.id)
+                p.applied_index >= group.assigned_index && p.groups_with_synced_flows.contains(&group.id)
             })
         };
         candidates.iter().filter(synced).map(|c| c.node).collect()
@@ -545,7 +564,7 @@ impl OwnershipDirector {
     fn synced_standby_may_appear(
         &self,
         state: &State,
-        candidates: &[Candidate],
+        candidates: &[OwnerCandidate],
         lease_core: &LeaseCore,
         now: Instant,
     ) -> bool {
@@ -553,7 +572,7 @@ impl OwnershipDirector {
         candidates.len() < balancers
             && self
                 .first_decision_at
-                .is_some_and(|at| now.duration_since(at) < lease_core.timing().election_min)
+                .is_some_and(|at| now.duration_since(at) < lease_core.timing().min_election_timeout)
     }
 
     /// Returns whether the handover should wait, because the owner still works and the new owner
@@ -572,21 +591,26 @@ impl OwnershipDirector {
             return false;
         };
         let (is_serving, stepping_down) = if owner == lease_core.raft_id().node() {
-            (self.is_serving(lease_core.self_health()), lease_core.is_stepping_down())
+            (self.is_healthy_enough_to_serve(lease_core.self_health()), lease_core.is_stepping_down())
         } else {
             let peer = lease_core.peer(owner).filter(|p| p.alive && p.follows_leader);
-            (peer.as_ref().is_some_and(|p| self.is_serving(&p.health)), peer.is_some_and(|p| p.stepping_down))
+            (
+                peer.as_ref().is_some_and(|p| self.is_healthy_enough_to_serve(&p.health)),
+                peer.is_some_and(|p| p.stepping_down),
+            )
         };
         let why = match () {
             () if stepping_down || self.leaving_nodes.contains(&owner) || drained => HandoverReason::Leaving,
-            () if self.readiness_selection.replacement_reason(group).is_some() => HandoverReason::Leaving,
+            () if self.readiness_owner_selector.replacement_reason(group).is_some() => {
+                HandoverReason::Leaving
+            }
             () if group.wanted.is_some() => HandoverReason::Switchover,
             () => HandoverReason::Preference,
         };
         // If the handover began under an earlier leader, the owner has released the group and has
         // no flows left to send.
-        let has_released =
-            lease_core.is_released_by(owner, GroupOwnership { group: group.id, epoch: group.epoch });
+        let has_released = lease_core
+            .is_released_by(owner, GroupOwnership { group: group.id, ownership_epoch: group.epoch });
         is_serving
             && !has_released
             && self.pending_handovers.must_wait((group.id, group.epoch), to, followers, why, now)
@@ -604,10 +628,10 @@ impl OwnershipDirector {
         let mut out = Vec::new();
         for (node, newest) in nodes {
             let up_to_index = if node == me {
-                lease_core.installed_index()
+                lease_core.installed_tables_log_index()
             } else {
                 match lease_core.peer(node).filter(|p| p.alive) {
-                    Some(p) => p.installed_index,
+                    Some(p) => p.installed_tables_log_index,
                     None if lease_core.last_grant_expiry_for(node) <= now => newest,
                     None => 0,
                 }
@@ -617,7 +641,7 @@ impl OwnershipDirector {
                 && self
                     .address_release_proposed_at
                     .get(&node)
-                    .is_none_or(|at| now.duration_since(*at) >= RETRY_INTERVAL)
+                    .is_none_or(|at| now.duration_since(*at) >= PROPOSAL_RETRY_INTERVAL)
             {
                 self.address_release_proposed_at.insert(node, now);
                 out.push(Change::Free { node, up_to_index });
@@ -650,15 +674,16 @@ fn groups_per_node(state: &State) -> BTreeMap<NodeId, usize> {
 fn choose_synced_standby(
     group: &GroupState,
     synced: &[NodeId],
-    candidates: &[Candidate],
+    candidates: &[OwnerCandidate],
     load: &BTreeMap<NodeId, usize>,
 ) -> Option<NodeId> {
     let switchover = group.wanted.as_ref();
     let is_wanted = |node: NodeId| {
         switchover.is_none_or(|w| w.node.is_none_or(|n| n == node) && w.excluded_node != Some(node))
     };
-    let ready =
-        candidates.iter().filter(|c| c.has_recent_tables && synced.contains(&c.node) && is_wanted(c.node));
+    let ready = candidates
+        .iter()
+        .filter(|c| c.has_recent_forwarding_tables && synced.contains(&c.node) && is_wanted(c.node));
     ready.map(|c| c.node).min_by_key(|node| (load.get(node).copied().unwrap_or(0), *node))
 }
 
@@ -667,14 +692,15 @@ fn choose_synced_standby(
 fn choose_owner(
     group: &GroupState,
     prefer: Option<NodeId>,
-    candidates: &[Candidate],
+    candidates: &[OwnerCandidate],
     load: &BTreeMap<NodeId, usize>,
     followers: Option<&[NodeId]>,
 ) -> Option<NodeId> {
     let find_eligible = |node: NodeId| candidates.iter().find(|c| c.node == node);
     // A node with outdated forwarding tables cannot become the owner, but can remain the owner.
-    let ready =
-        |node: NodeId| find_eligible(node).filter(|c| c.has_recent_tables || group.owner == Some(node));
+    let ready = |node: NodeId| {
+        find_eligible(node).filter(|c| c.has_recent_forwarding_tables || group.owner == Some(node))
+    };
     let wanted = group.wanted.as_ref();
     if let Some(node) = wanted.and_then(|w| w.node).filter(|n| ready(*n).is_some()) {
         return Some(node);
@@ -683,7 +709,7 @@ fn choose_owner(
     let not = wanted.filter(|w| w.node.is_none()).and_then(|w| w.excluded_node);
     let owner = group.owner.filter(|o| find_eligible(*o).is_some());
     if let Some(c) = prefer.filter(|n| Some(*n) != not).and_then(ready)
-        && (owner.is_none() || (group.config.preempt && c.is_stable && wanted.is_none()))
+        && (owner.is_none() || (group.config.preempt && c.is_stable_enough_to_preempt && wanted.is_none()))
     {
         return Some(c.node);
     }
@@ -693,7 +719,7 @@ fn choose_owner(
     let best = |ready_only: bool| {
         candidates
             .iter()
-            .filter(|c| Some(c.node) != not && (c.has_recent_tables || !ready_only))
+            .filter(|c| Some(c.node) != not && (c.has_recent_forwarding_tables || !ready_only))
             // Prefer a standby that has the owner's flows, even if the owner is dead. Then prefer
             // the node with the fewest groups.
             .min_by_key(|c| {
@@ -728,14 +754,18 @@ mod tests {
         }
     }
 
-    fn eligible_candidates(nodes: &[u64]) -> Vec<Candidate> {
+    fn eligible_candidates(nodes: &[u64]) -> Vec<OwnerCandidate> {
         nodes
             .iter()
-            .map(|&n| Candidate { node: NodeId(n), is_stable: true, has_recent_tables: true })
+            .map(|&n| OwnerCandidate {
+                node: NodeId(n),
+                is_stable_enough_to_preempt: true,
+                has_recent_forwarding_tables: true,
+            })
             .collect()
     }
 
-    fn chosen_owner(group: &GroupState, prefer: Option<u64>, candidates: &[Candidate]) -> Option<u64> {
+    fn chosen_owner(group: &GroupState, prefer: Option<u64>, candidates: &[OwnerCandidate]) -> Option<u64> {
         choose_owner(group, prefer.map(NodeId), candidates, &BTreeMap::new(), None).map(|n| n.0)
     }
 
@@ -755,7 +785,7 @@ mod tests {
         // The preferred node does not preempt before its delay has passed, or against an operator's
         // switchover.
         let mut unsteady = eligible_candidates(&[1, 2]);
-        unsteady[1].is_stable = false;
+        unsteady[1].is_stable_enough_to_preempt = false;
         assert_eq!(chosen_owner(&g, Some(2), &unsteady), Some(1));
         g.wanted = Some(SwitchoverTarget { node: Some(NodeId(1)), excluded_node: None, index: 1 });
         assert_eq!(chosen_owner(&g, Some(2), &eligible_candidates(&[1, 2])), Some(1));
@@ -793,11 +823,11 @@ mod tests {
     #[test]
     fn outdated_tables_exclude_a_new_owner_but_not_the_current_one() {
         let mut old = eligible_candidates(&[1, 2]);
-        old[0].has_recent_tables = false;
+        old[0].has_recent_forwarding_tables = false;
         assert_eq!(chosen_owner(&test_group(Some(1)), None, &old), Some(1));
         assert_eq!(chosen_owner(&test_group(None), None, &old), Some(2));
         // A node with outdated forwarding tables is better than no owner.
-        old[1].has_recent_tables = false;
+        old[1].has_recent_forwarding_tables = false;
         assert_eq!(chosen_owner(&test_group(None), None, &old), Some(1));
         assert_eq!(chosen_owner(&test_group(None), None, &[]), None);
     }

@@ -22,21 +22,21 @@ use chacha20poly1305::aead::{Aead, Payload};
 use chacha20poly1305::{KeyInit, XChaCha20Poly1305, XNonce};
 
 /// The prefix of the key in a key file.
-const KEY_PREFIX: &str = "komainu-key-1:";
+const KEY_FILE_PREFIX: &str = "komainu-key-1:";
 const KEY_LEN: usize = 32;
 /// Maximum number of bytes read from a key file, so that a wrong path cannot load a huge file into
 /// memory.
 const MAX_KEY_FILE_LEN: u64 = 4096;
-const VERSION: u8 = 1;
-const SESSION_LEN: usize = 16;
-const HEADER_LEN: usize = 2 + SESSION_LEN + 8;
+const MESSAGE_FORMAT_VERSION: u8 = 1;
+const SESSION_ID_LEN: usize = 16;
+const HEADER_LEN: usize = 2 + SESSION_ID_LEN + 8;
 /// Number of bytes that encryption adds to a message.
 pub const ENCRYPTION_OVERHEAD: usize = HEADER_LEN + 16;
 /// Size of the replay window in messages. It far exceeds normal reordering and fits in one `u64`.
 const REPLAY_WINDOW_SIZE: u64 = 64;
 /// Maximum number of sessions in a [`ReplayGuard`]. Each restart of a peer adds one, and the least
 /// recently used session is evicted.
-const MAX_SESSIONS: usize = 256;
+const MAX_REPLAY_TRACKED_SESSIONS: usize = 256;
 
 /// The cluster's secret key. Its `Debug` output hides the value.
 #[derive(Clone, PartialEq, Eq)]
@@ -113,7 +113,7 @@ impl ClusterKey {
     /// Returns the contents of a key file, as printed by `komainu keygen`.
     pub fn to_text(&self) -> String {
         let hex: String = self.0.iter().map(|b| format!("{b:02x}")).collect();
-        format!("{KEY_PREFIX}{hex}\n")
+        format!("{KEY_FILE_PREFIX}{hex}\n")
     }
 
     /// Parses the contents of a key file. Blank lines and lines that start with `#` are skipped.
@@ -125,7 +125,8 @@ impl ClusterKey {
         let (Some(line), None) = (lines.next(), lines.next()) else {
             return Err("expected exactly one line with a key");
         };
-        let hex = line.strip_prefix(KEY_PREFIX).ok_or("expected the key to start with \"komainu-key-1:\"")?;
+        let hex =
+            line.strip_prefix(KEY_FILE_PREFIX).ok_or("expected the key to start with \"komainu-key-1:\"")?;
         if hex.len() != 2 * KEY_LEN || !hex.bytes().all(|b| b.is_ascii_hexdigit()) {
             return Err("expected the key to have 64 hexadecimal digits after its prefix");
         }
@@ -181,8 +182,10 @@ impl ClusterKey {
         fill_random(&mut nonce)?;
         let sealed = XChaCha20Poly1305::new(&self.0.into())
             .encrypt(XNonce::from_slice(&nonce), Payload { msg: plain, aad: &stored_secret_aad(what) })
-            .expect("encrypting a stored secret cannot fail, because it is far below the cipher's limit of \
-                 256 GiB");
+            .expect(
+                "encrypting a stored secret cannot fail, because it is far below the cipher's limit of \
+                 256 GiB",
+            );
         Ok([&nonce[..], &sealed].concat())
     }
 
@@ -236,19 +239,19 @@ impl MessageKind {
 
 /// A random session ID that identifies one process. It changes at every start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct SessionId(pub [u8; SESSION_LEN]);
+pub struct SessionId(pub [u8; SESSION_ID_LEN]);
 
 /// Encrypts and decrypts messages. Each cipher has its own session and counter, which must never be
 /// shared between processes.
 pub struct MessageCipher {
     cipher: XChaCha20Poly1305,
-    session: SessionId,
-    counter: AtomicU64,
+    session_id: SessionId,
+    nonce_counter: AtomicU64,
 }
 
 impl fmt::Debug for MessageCipher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Sealer").field("session", &self.session).finish_non_exhaustive()
+        f.debug_struct("Sealer").field("session", &self.session_id).finish_non_exhaustive()
     }
 }
 
@@ -258,9 +261,9 @@ pub struct DecryptedMessage {
     /// The type of the message.
     pub kind: MessageKind,
     /// The session ID of the sender's cipher.
-    pub session: SessionId,
+    pub sender_session_id: SessionId,
     /// The message counter, which is unique within the session.
-    pub counter: u64,
+    pub nonce_counter: u64,
     /// The plaintext.
     pub plaintext: Vec<u8>,
 }
@@ -288,34 +291,36 @@ impl MessageCipher {
     /// # Errors
     /// The system's random number generator failed.
     pub fn new(key: &ClusterKey) -> Result<MessageCipher, KeyError> {
-        let mut session = [0; SESSION_LEN];
+        let mut session = [0; SESSION_ID_LEN];
         fill_random(&mut session)?;
         Ok(MessageCipher {
             cipher: XChaCha20Poly1305::new(&key.0.into()),
-            session: SessionId(session),
-            counter: AtomicU64::new(0),
+            session_id: SessionId(session),
+            nonce_counter: AtomicU64::new(0),
         })
     }
 
     /// Returns the random session ID that this cipher puts into every nonce.
-    pub fn session(&self) -> SessionId {
-        self.session
+    pub fn session_id(&self) -> SessionId {
+        self.session_id
     }
 
     /// Encrypts `plain`. `context` is additional associated data that both sides must know; it is
     /// not transmitted.
     pub fn encrypt(&self, kind: MessageKind, context: &[u8], plain: &[u8]) -> Vec<u8> {
-        let counter = self.counter.fetch_add(1, Ordering::Relaxed);
+        let counter = self.nonce_counter.fetch_add(1, Ordering::Relaxed);
         let mut out = Vec::with_capacity(plain.len() + ENCRYPTION_OVERHEAD);
-        out.extend_from_slice(&[VERSION, kind as u8]);
-        out.extend_from_slice(&self.session.0);
+        out.extend_from_slice(&[MESSAGE_FORMAT_VERSION, kind as u8]);
+        out.extend_from_slice(&self.session_id.0);
         out.extend_from_slice(&counter.to_be_bytes());
         let aad = message_aad(kind, context);
         let sealed = self
             .cipher
             .encrypt(XNonce::from_slice(&out[2..HEADER_LEN]), Payload { msg: plain, aad: &aad })
-            .expect("encrypting a message cannot fail, because it is far below the cipher's limit of 256 \
-                 GiB");
+            .expect(
+                "encrypting a message cannot fail, because it is far below the cipher's limit of 256 \
+                 GiB",
+            );
         out.extend_from_slice(&sealed);
         out
     }
@@ -340,10 +345,11 @@ impl MessageCipher {
             .cipher
             .decrypt(XNonce::from_slice(&header[2..]), Payload { msg: body, aad: &aad })
             .map_err(|_| DecryptError::AuthenticationFailed)?;
-        let session = SessionId(header[2..2 + SESSION_LEN].try_into().map_err(|_| DecryptError::Malformed)?);
+        let session =
+            SessionId(header[2..2 + SESSION_ID_LEN].try_into().map_err(|_| DecryptError::Malformed)?);
         let counter =
-            u64::from_be_bytes(header[2 + SESSION_LEN..].try_into().map_err(|_| DecryptError::Malformed)?);
-        Ok(DecryptedMessage { kind, session, counter, plaintext: plain })
+            u64::from_be_bytes(header[2 + SESSION_ID_LEN..].try_into().map_err(|_| DecryptError::Malformed)?);
+        Ok(DecryptedMessage { kind, sender_session_id: session, nonce_counter: counter, plaintext: plain })
     }
 
     /// Returns the kind in a message's header, without authenticating it.
@@ -352,7 +358,7 @@ impl MessageCipher {
     /// The header is invalid or has an unsupported version.
     pub fn peek_kind(&self, sealed: &[u8]) -> Result<MessageKind, DecryptError> {
         match sealed {
-            [VERSION, kind, ..] if sealed.len() >= ENCRYPTION_OVERHEAD => {
+            [MESSAGE_FORMAT_VERSION, kind, ..] if sealed.len() >= ENCRYPTION_OVERHEAD => {
                 MessageKind::from_byte(*kind).ok_or(DecryptError::WrongKind)
             }
             _ => Err(DecryptError::Malformed),
@@ -361,7 +367,7 @@ impl MessageCipher {
 }
 
 fn message_aad(kind: MessageKind, context: &[u8]) -> Vec<u8> {
-    [b"komainu", &[VERSION, kind as u8][..], context].concat()
+    [b"komainu", &[MESSAGE_FORMAT_VERSION, kind as u8][..], context].concat()
 }
 
 fn fill_random(into: &mut [u8]) -> Result<(), KeyError> {
@@ -371,7 +377,7 @@ fn fill_random(into: &mut [u8]) -> Result<(), KeyError> {
 /// Rejects replayed messages by tracking the counters seen in each session.
 #[derive(Debug, Default)]
 pub struct ReplayGuard {
-    sessions: BTreeMap<SessionId, ReplayWindow>,
+    window_by_session: BTreeMap<SessionId, ReplayWindow>,
     lru_clock: u64,
 }
 
@@ -389,20 +395,21 @@ impl ReplayGuard {
     ///
     /// # Errors
     /// [`DecryptError::Replayed`] if the message is a duplicate or is older than the replay window.
-    pub fn accept(&mut self, message: &DecryptedMessage) -> Result<(), DecryptError> {
+    pub fn accept_unless_replayed(&mut self, message: &DecryptedMessage) -> Result<(), DecryptError> {
         self.lru_clock += 1;
-        let (counter, used) = (message.counter, self.lru_clock);
-        if let Some(window) = self.sessions.get_mut(&message.session) {
+        let (counter, used) = (message.nonce_counter, self.lru_clock);
+        if let Some(window) = self.window_by_session.get_mut(&message.sender_session_id) {
             window.last_used = used;
             return window.accept(counter);
         }
-        if self.sessions.len() >= MAX_SESSIONS
-            && let Some(oldest) = self.sessions.iter().min_by_key(|(_, w)| w.last_used).map(|(s, _)| *s)
+        if self.window_by_session.len() >= MAX_REPLAY_TRACKED_SESSIONS
+            && let Some(oldest) =
+                self.window_by_session.iter().min_by_key(|(_, w)| w.last_used).map(|(s, _)| *s)
         {
-            self.sessions.remove(&oldest);
+            self.window_by_session.remove(&oldest);
         }
-        self.sessions.insert(
-            message.session,
+        self.window_by_session.insert(
+            message.sender_session_id,
             ReplayWindow { highest_counter: counter, seen_bitmap: 1, last_used: used },
         );
         Ok(())
@@ -441,8 +448,8 @@ mod tests {
         assert_eq!(sealed.len(), 5 + ENCRYPTION_OVERHEAD);
         let opened = b.decrypt(MessageKind::Heartbeat, b"x", &sealed).expect("opens");
         assert_eq!(
-            (opened.plaintext.as_slice(), opened.session, opened.counter),
-            (&b"hello"[..], a.session(), 0)
+            (opened.plaintext.as_slice(), opened.sender_session_id, opened.nonce_counter),
+            (&b"hello"[..], a.session_id(), 0)
         );
     }
 
@@ -470,7 +477,7 @@ mod tests {
         let nonces: std::collections::BTreeSet<_> =
             (0..1000).map(|_| a.encrypt(MessageKind::Heartbeat, b"", b"")[2..HEADER_LEN].to_vec()).collect();
         assert_eq!(nonces.len(), 1000);
-        assert_ne!(a.session(), test_cipher(1).session());
+        assert_ne!(a.session_id(), test_cipher(1).session_id());
     }
 
     #[test]
@@ -478,17 +485,29 @@ mod tests {
         let session = SessionId([7; 16]);
         let message = |counter| DecryptedMessage {
             kind: MessageKind::Heartbeat,
-            session,
-            counter,
+            sender_session_id: session,
+            nonce_counter: counter,
             plaintext: Vec::new(),
         };
         let mut guard = ReplayGuard::default();
         for counter in [5, 3, 4, 70, 69, 10, 200] {
-            assert_eq!(guard.accept(&message(counter)), Ok(()), "{counter}");
-            assert_eq!(guard.accept(&message(counter)), Err(DecryptError::Replayed), "{counter} again");
+            assert_eq!(guard.accept_unless_replayed(&message(counter)), Ok(()), "{counter}");
+            assert_eq!(
+                guard.accept_unless_replayed(&message(counter)),
+                Err(DecryptError::Replayed),
+                "{counter} again"
+            );
         }
-        assert_eq!(guard.accept(&message(136)), Err(DecryptError::Replayed), "older than the replay window");
-        assert_eq!(guard.accept(&message(137)), Ok(()), "the oldest counter in the replay window");
+        assert_eq!(
+            guard.accept_unless_replayed(&message(136)),
+            Err(DecryptError::Replayed),
+            "older than the replay window"
+        );
+        assert_eq!(
+            guard.accept_unless_replayed(&message(137)),
+            Ok(()),
+            "the oldest counter in the replay window"
+        );
     }
 
     #[test]
@@ -499,13 +518,13 @@ mod tests {
             session[..2].copy_from_slice(&i.to_be_bytes());
             let message = DecryptedMessage {
                 kind: MessageKind::Heartbeat,
-                session: SessionId(session),
-                counter: 0,
+                sender_session_id: SessionId(session),
+                nonce_counter: 0,
                 plaintext: Vec::new(),
             };
-            guard.accept(&message).expect("new");
+            guard.accept_unless_replayed(&message).expect("new");
         }
-        assert_eq!(guard.sessions.len(), MAX_SESSIONS);
+        assert_eq!(guard.window_by_session.len(), MAX_REPLAY_TRACKED_SESSIONS);
     }
 
     #[test]
@@ -525,7 +544,7 @@ mod tests {
     fn invalid_key_text_is_rejected() {
         let good = ClusterKey::from_bytes([0xab; 32]).to_text();
         assert!(ClusterKey::from_text(&format!("# made today\n\n{good}")).is_ok());
-        let hex = good.trim().strip_prefix(KEY_PREFIX).expect("prefix");
+        let hex = good.trim().strip_prefix(KEY_FILE_PREFIX).expect("prefix");
         let bad = [
             String::new(),
             hex.to_owned(),

@@ -75,7 +75,7 @@ impl PendingHandovers {
     }
 
     /// Forgets the groups for which `exists` returns `false`.
-    pub(crate) fn retain(&mut self, exists: impl Fn(GroupId) -> bool) {
+    pub(crate) fn retain_existing_groups(&mut self, exists: impl Fn(GroupId) -> bool) {
         self.waiting_since.retain(|group, _| exists(*group));
         self.started_handovers.retain(|group, _| exists(*group));
     }
@@ -85,9 +85,9 @@ impl PendingHandovers {
 mod tests {
     use super::*;
 
-    const GROUP_AND_EPOCH: (GroupId, u64) = (GroupId(1), 4);
-    const SYNCED_WITHOUT_TARGET: Option<&[NodeId]> = Some(&[NodeId(3)]);
-    const SYNCED_WITH_TARGET: Option<&[NodeId]> = Some(&[NodeId(2)]);
+    const TEST_GROUP_AND_OWNERSHIP_EPOCH: (GroupId, u64) = (GroupId(1), 4);
+    const SYNCED_STANDBYS_WITHOUT_TARGET: Option<&[NodeId]> = Some(&[NodeId(3)]);
+    const SYNCED_STANDBYS_WITH_TARGET: Option<&[NodeId]> = Some(&[NodeId(2)]);
 
     fn at_ms(ms: u64) -> Instant {
         Instant(1_000_000_000 + ms * 1_000_000)
@@ -97,13 +97,19 @@ mod tests {
     fn handover_does_not_wait_if_the_target_has_the_flows() {
         for why in [HandoverReason::Preference, HandoverReason::Switchover, HandoverReason::Leaving] {
             assert!(!PendingHandovers::default().must_wait(
-                GROUP_AND_EPOCH,
+                TEST_GROUP_AND_OWNERSHIP_EPOCH,
                 NodeId(2),
-                SYNCED_WITH_TARGET,
+                SYNCED_STANDBYS_WITH_TARGET,
                 why,
                 at_ms(0)
             ));
-            assert!(!PendingHandovers::default().must_wait(GROUP_AND_EPOCH, NodeId(2), None, why, at_ms(0)));
+            assert!(!PendingHandovers::default().must_wait(
+                TEST_GROUP_AND_OWNERSHIP_EPOCH,
+                NodeId(2),
+                None,
+                why,
+                at_ms(0)
+            ));
         }
     }
 
@@ -115,19 +121,37 @@ mod tests {
             (HandoverReason::Leaving, 2_000),
         ] {
             let mut waits = PendingHandovers::default();
-            assert!(waits.must_wait(GROUP_AND_EPOCH, NodeId(2), SYNCED_WITHOUT_TARGET, why, at_ms(0)));
+            assert!(waits.must_wait(
+                TEST_GROUP_AND_OWNERSHIP_EPOCH,
+                NodeId(2),
+                SYNCED_STANDBYS_WITHOUT_TARGET,
+                why,
+                at_ms(0)
+            ));
             assert!(
-                waits.must_wait(GROUP_AND_EPOCH, NodeId(2), SYNCED_WITHOUT_TARGET, why, at_ms(timeout - 1)),
+                waits.must_wait(
+                    TEST_GROUP_AND_OWNERSHIP_EPOCH,
+                    NodeId(2),
+                    SYNCED_STANDBYS_WITHOUT_TARGET,
+                    why,
+                    at_ms(timeout - 1)
+                ),
                 "{why:?}"
             );
             assert_eq!(
-                waits.must_wait(GROUP_AND_EPOCH, NodeId(2), SYNCED_WITHOUT_TARGET, why, at_ms(timeout)),
+                waits.must_wait(
+                    TEST_GROUP_AND_OWNERSHIP_EPOCH,
+                    NodeId(2),
+                    SYNCED_STANDBYS_WITHOUT_TARGET,
+                    why,
+                    at_ms(timeout)
+                ),
                 why == HandoverReason::Preference
             );
             assert!(!waits.must_wait(
-                GROUP_AND_EPOCH,
+                TEST_GROUP_AND_OWNERSHIP_EPOCH,
                 NodeId(2),
-                SYNCED_WITH_TARGET,
+                SYNCED_STANDBYS_WITH_TARGET,
                 why,
                 at_ms(timeout + 1)
             ));
@@ -140,14 +164,14 @@ mod tests {
     fn started_handover_is_not_reconsidered() {
         let mut waits = PendingHandovers::default();
         assert!(!waits.must_wait(
-            GROUP_AND_EPOCH,
+            TEST_GROUP_AND_OWNERSHIP_EPOCH,
             NodeId(2),
-            SYNCED_WITH_TARGET,
+            SYNCED_STANDBYS_WITH_TARGET,
             HandoverReason::Preference,
             at_ms(0)
         ));
         assert!(!waits.must_wait(
-            GROUP_AND_EPOCH,
+            TEST_GROUP_AND_OWNERSHIP_EPOCH,
             NodeId(2),
             Some(&[]),
             HandoverReason::Preference,
@@ -162,7 +186,7 @@ mod tests {
             at_ms(50)
         ));
         assert!(waits.must_wait(
-            GROUP_AND_EPOCH,
+            TEST_GROUP_AND_OWNERSHIP_EPOCH,
             NodeId(5),
             Some(&[]),
             HandoverReason::Preference,
@@ -170,9 +194,9 @@ mod tests {
         ));
         waits.cancel(GroupId(1));
         assert!(waits.must_wait(
-            GROUP_AND_EPOCH,
+            TEST_GROUP_AND_OWNERSHIP_EPOCH,
             NodeId(2),
-            SYNCED_WITHOUT_TARGET,
+            SYNCED_STANDBYS_WITHOUT_TARGET,
             HandoverReason::Preference,
             at_ms(60)
         ));

@@ -16,17 +16,17 @@ use crate::state::State;
 
 /// Decides which connections the daemon's TCP listeners accept.
 #[derive(Clone, Debug)]
-pub struct OwnPortGuard(watch::Receiver<Arc<ClusterView>>);
+pub struct ListenerConnectionFilter(watch::Receiver<Arc<ClusterView>>);
 
-impl OwnPortGuard {
+impl ListenerConnectionFilter {
     /// Creates a guard that follows the cluster configuration in `view`.
-    pub fn new(view: watch::Receiver<Arc<ClusterView>>) -> OwnPortGuard {
-        OwnPortGuard(view)
+    pub fn new(view: watch::Receiver<Arc<ClusterView>>) -> ListenerConnectionFilter {
+        ListenerConnectionFilter(view)
     }
 
     /// Returns whether a listener may serve a connection that it has just accepted. Otherwise the
     /// listener closes it.
-    pub fn allows(&self, stream: &TcpStream) -> bool {
+    pub fn allows_connection(&self, stream: &TcpStream) -> bool {
         // These calls fail only if the connection is already closed.
         let (Ok(peer), Ok(local)) = (stream.peer_addr(), stream.local_addr()) else { return false };
         let state = self.0.borrow().state.clone();

@@ -8,5 +8,5 @@ pub struct GroupOwnership {
     /// The owned group.
     pub group: GroupId,
     /// The group's epoch during this period of ownership.
-    pub epoch: u64,
+    pub ownership_epoch: u64,
 }

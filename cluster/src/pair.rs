@@ -40,7 +40,7 @@ pub const PEER_BOOT_TIMEOUT: Duration = Duration::from_secs(5);
 /// own anything yet, and a long-delayed notice is harmless.
 pub const DEATH_NOTICE_VALIDITY: Duration = Duration::from_millis(2500);
 /// Maximum age of a probe result on which a decision may be based.
-pub const MAX_PROBE_AGE: Duration = Duration::from_secs(1);
+pub const MAX_NETWORK_PROBE_AGE: Duration = Duration::from_secs(1);
 
 /// Minimum duration of a probe. Hosts on a segment usually respond within 2 ms, but busy hosts take
 /// longer.
@@ -77,7 +77,7 @@ pub struct ProbeResult {
 #[derive(Clone, Debug, PartialEq)]
 pub struct OrphanedChanges {
     /// The ID of the log history (timeline) that is being abandoned.
-    pub timeline: u64,
+    pub abandoned_timeline_id: u64,
     /// The node whose log history continues after the partition.
     pub surviving_node: NodeId,
     /// The ID of the log history (timeline) that continues after the partition.
@@ -95,25 +95,25 @@ pub struct OrphanedChanges {
 /// Returns how long a peer must be unreachable before the survivor continues without it. By then
 /// the peer's leases have expired, and a three-node cluster would have started an election.
 pub fn peer_loss_timeout(timing: &Timing) -> Duration {
-    timing.election_max
+    timing.max_election_timeout
 }
 
 /// Returns how long a peer must be unreachable before the service network is probed.
-pub fn probe_delay(timing: &Timing) -> Duration {
-    timing.election_min
+pub fn network_probe_delay(timing: &Timing) -> Duration {
+    timing.min_election_timeout
 }
 
 /// Returns how long one probe waits for responses. Within fixed limits, this is the rest of the
 /// time until the peer counts as lost.
-pub fn probe_duration(timing: &Timing) -> Duration {
-    (peer_loss_timeout(timing).saturating_sub(probe_delay(timing)))
+pub fn network_probe_duration(timing: &Timing) -> Duration {
+    (peer_loss_timeout(timing).saturating_sub(network_probe_delay(timing)))
         .clamp(MIN_PROBE_DURATION, MAX_PROBE_DURATION)
 }
 
 /// Returns the first term above `term` in which a node may start a timeline. `place` is the node's
 /// zero-based rank by id among `nodes` voters. Different nodes never get the same term; in a pair,
 /// the node with the lower id gets the even terms.
-pub fn standalone_term(term: u64, place: u64, nodes: u64) -> u64 {
+pub fn next_standalone_raft_term(term: u64, place: u64, nodes: u64) -> u64 {
     // The spacing between a node's terms must be even, because a timeline uses only even terms or
     // only odd terms.
     let cycle = nodes.next_multiple_of(2).max(2);
@@ -128,12 +128,12 @@ mod tests {
     #[test]
     fn standalone_raft_terms_increase_and_never_collide() {
         for term in 0..50 {
-            let (a, b) = (standalone_term(term, 0, 2), standalone_term(term, 1, 2));
+            let (a, b) = (next_standalone_raft_term(term, 0, 2), next_standalone_raft_term(term, 1, 2));
             assert!(a > term && a <= term + 2 && a.is_multiple_of(2), "{term} {a}");
             assert!(b > term && b <= term + 2 && !b.is_multiple_of(2), "{term} {b}");
             for (nodes, cycle) in [(3, 4), (5, 6)] {
                 for place in 0..nodes {
-                    let solo = standalone_term(term, place, nodes);
+                    let solo = next_standalone_raft_term(term, place, nodes);
                     assert!(solo > term && solo <= term + cycle && solo % cycle == place, "{term} {solo}");
                 }
             }
@@ -144,7 +144,7 @@ mod tests {
     fn peer_loss_timeout_exceeds_every_lease_and_promise() {
         for timing in crate::timing::Profile::ALL.map(crate::timing::Profile::timing) {
             assert!(
-                peer_loss_timeout(&timing) > timing.election_min
+                peer_loss_timeout(&timing) > timing.min_election_timeout
                     && peer_loss_timeout(&timing) > timing.longest_safe_lease()
             );
         }

@@ -3,19 +3,19 @@
 
 /// The number of low bits of a Raft log index that count the entries within one timeline. The high
 /// bits identify the timeline.
-const INDEX_BITS: u32 = 32;
+const LOG_INDEX_BITS_PER_TIMELINE: u32 = 32;
 /// The number of low bits of an epoch that count the changes of owner within one timeline. Groups
 /// rarely change owner while a two-node cluster is partitioned, and small numbers keep heartbeats
 /// short.
-const EPOCH_BITS: u32 = 12;
+const OWNERSHIP_EPOCH_BITS_PER_TIMELINE: u32 = 12;
 
 /// Returns the log index at which a timeline starts.
-pub(crate) fn timeline_start_index(timeline: u64) -> u64 {
-    timeline << INDEX_BITS
+pub(crate) fn timeline_start_log_index(timeline: u64) -> u64 {
+    timeline << LOG_INDEX_BITS_PER_TIMELINE
 }
 
 /// Returns the number from which a timeline counts its epochs. All epochs of the timeline are
 /// greater than this number.
-pub(crate) fn timeline_start_epoch(timeline: u64) -> u64 {
-    timeline << EPOCH_BITS
+pub(crate) fn timeline_start_ownership_epoch(timeline: u64) -> u64 {
+    timeline << OWNERSHIP_EPOCH_BITS_PER_TIMELINE
 }

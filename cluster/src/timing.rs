@@ -11,7 +11,7 @@
 //! and the leases that the leader grants are shortened by it. [`CHRONY_SLEW_PPM`] is the drift that
 //! any clock may have for minutes while it is being corrected, regardless of the configuration.
 //! Settings that satisfy the inequality only for `drift_ppm` are accepted with a warning
-//! ([`Timing::slew_warning`]).
+//! ([`Timing::clock_slew_warning`]).
 
 use std::time::Duration;
 
@@ -39,14 +39,14 @@ pub struct Timing {
     pub lease_duration: Duration,
     /// The minimum election timeout. After acknowledging a leader's heartbeat, a voter waits this
     /// long before it may vote for another node.
-    pub election_min: Duration,
+    pub min_election_timeout: Duration,
     /// The maximum election timeout (exclusive), at least one heartbeat interval above the minimum.
-    pub election_max: Duration,
+    pub max_election_timeout: Duration,
     /// The maximum drift of any node's clock, in parts per million of real time.
-    pub drift_ppm: u32,
+    pub max_clock_drift_ppm: u32,
     /// How long a node keeps forwarding packets that still reach it after it has handed over a
     /// group.
-    pub handover_grace: Duration,
+    pub handover_grace_period: Duration,
 }
 
 impl Default for Timing {
@@ -54,12 +54,12 @@ impl Default for Timing {
         Timing {
             heartbeat_interval: Duration::from_millis(20),
             lease_duration: Duration::from_millis(80),
-            election_min: Duration::from_millis(120),
-            election_max: Duration::from_millis(180),
+            min_election_timeout: Duration::from_millis(120),
+            max_election_timeout: Duration::from_millis(180),
             // Crystal oscillators drift by up to 100 ppm and NTP slews by up to 500 ppm
             // (adjtimex(2)), but virtual machines are worse.
-            drift_ppm: 10_000,
-            handover_grace: Duration::from_secs(1),
+            max_clock_drift_ppm: 10_000,
+            handover_grace_period: Duration::from_secs(1),
         }
     }
 }
@@ -96,8 +96,8 @@ impl Profile {
             Profile::Fast => Timing {
                 heartbeat_interval: Duration::from_millis(5),
                 lease_duration: Duration::from_millis(25),
-                election_min: Duration::from_millis(35),
-                election_max: Duration::from_millis(55),
+                min_election_timeout: Duration::from_millis(35),
+                max_election_timeout: Duration::from_millis(55),
                 ..Timing::default()
             },
         }
@@ -126,10 +126,10 @@ impl Timing {
         let reject = |field, value: Duration, reason: String| {
             Err(TimingError { field, value: format!("{}", value.as_secs_f64() * 1e3), reason })
         };
-        if self.drift_ppm >= 500_000 {
+        if self.max_clock_drift_ppm >= 500_000 {
             return Err(TimingError {
                 field: "drift_ppm",
-                value: self.drift_ppm.to_string(),
+                value: self.max_clock_drift_ppm.to_string(),
                 reason: "the clock drift allowance must be less than 500000 ppm, which is 50 %".to_owned(),
             });
         }
@@ -155,21 +155,21 @@ impl Timing {
         if self.lease_safety_margin().is_zero() {
             return Err(self.lease_too_long_error());
         }
-        if self.election_max < self.election_min + self.heartbeat_interval {
+        if self.max_election_timeout < self.min_election_timeout + self.heartbeat_interval {
             return reject(
                 "election_ms",
-                self.election_max,
+                self.max_election_timeout,
                 format!(
                     "the maximum election timeout must be at least {} ms, one heartbeat interval above the \
                      minimum; with a narrower range, elections can keep ending in a split vote",
-                    (self.election_min + self.heartbeat_interval).as_secs_f64() * 1e3
+                    (self.min_election_timeout + self.heartbeat_interval).as_secs_f64() * 1e3
                 ),
             );
         }
-        if self.election_max > MAX_ELECTION_TIMEOUT {
+        if self.max_election_timeout > MAX_ELECTION_TIMEOUT {
             return reject(
                 "election_ms",
-                self.election_max,
+                self.max_election_timeout,
                 format!("the election timeout must be at most {} s", MAX_ELECTION_TIMEOUT.as_secs()),
             );
         }
@@ -182,14 +182,16 @@ impl Timing {
     /// This is not an error, because the first release accepted such settings and nodes with
     /// different `[timing]` settings reject each other's messages. An error would prevent a rolling
     /// upgrade of such a cluster.
-    pub fn slew_warning(&self) -> Option<TimingError> {
-        self.safety_margin_at_rates(self.clock_rate_bounds()).is_zero().then(|| self.lease_too_long_error())
+    pub fn clock_slew_warning(&self) -> Option<TimingError> {
+        self.lease_margin_at_clock_rates(self.clock_rate_bounds())
+            .is_zero()
+            .then(|| self.lease_too_long_error())
     }
 
     fn lease_too_long_error(&self) -> TimingError {
         let (plus, minus) = self.clock_rate_bounds();
         let ms = |d: Duration| d.as_secs_f64() * 1e3;
-        let longest = ms(self.election_min) * minus as f64 / plus as f64;
+        let longest = ms(self.min_election_timeout) * minus as f64 / plus as f64;
         let shortest_election = ms(self.lease_duration) * plus as f64 / minus as f64;
         TimingError {
             field: "lease_ms",
@@ -200,7 +202,7 @@ impl Timing {
                  at once. On every node, either set lease_ms to at most {} ms or start the range election_ms \
                  at {} or more",
                 (plus - MILLION) as f64 / 1e4,
-                ms(self.election_min),
+                ms(self.min_election_timeout),
                 (longest - 0.001).floor(),
                 (shortest_election + 0.001).ceil(),
             ),
@@ -210,45 +212,50 @@ impl Timing {
     /// Returns the settings in which `other` differs, as the field name, the local value and the
     /// other value. Leases are safe only between nodes with equal settings. Differences below one
     /// microsecond are ignored.
-    pub fn differences(&self, other: &Timing) -> Vec<(&'static str, String, String)> {
+    pub fn differing_settings(&self, other: &Timing) -> Vec<(&'static str, String, String)> {
         // This runs for every received heartbeat, so return early in the common case.
         if self == other {
             return Vec::new();
         }
         let ms = |d: Duration| format!("{}", d.as_micros() as f64 / 1e3);
-        let election = |t: &Timing| format!("[{}, {}]", ms(t.election_min), ms(t.election_max));
+        let election =
+            |t: &Timing| format!("[{}, {}]", ms(t.min_election_timeout), ms(t.max_election_timeout));
         let both = |f: &dyn Fn(&Timing) -> String| (f(self), f(other));
         let fields: [(&'static str, (String, String)); 5] = [
             ("beat_ms", both(&|t| ms(t.heartbeat_interval))),
             ("lease_ms", both(&|t| ms(t.lease_duration))),
             ("election_ms", both(&election)),
-            ("drift_ppm", both(&|t| t.drift_ppm.to_string())),
-            ("grace_ms", both(&|t| ms(t.handover_grace))),
+            ("drift_ppm", both(&|t| t.max_clock_drift_ppm.to_string())),
+            ("grace_ms", both(&|t| ms(t.handover_grace_period))),
         ];
         fields.into_iter().filter(|(_, (a, b))| a != b).map(|(field, (a, b))| (field, a, b)).collect()
     }
 
     /// Returns the fastest and slowest clock rates, including slewing, in millionths of real time.
     fn clock_rate_bounds(&self) -> (u64, u64) {
-        rate_bounds_for_drift(self.drift_ppm.max(CHRONY_SLEW_PPM))
+        rate_bounds_for_drift(self.max_clock_drift_ppm.max(CHRONY_SLEW_PPM))
     }
 
     /// Returns the fastest and slowest clock rates for which the lease is safe. The rates do not
-    /// allow for clock slewing if [`Timing::slew_warning`] returns a warning.
+    /// allow for clock slewing if [`Timing::clock_slew_warning`] returns a warning.
     fn safe_clock_rate_bounds(&self) -> (u64, u64) {
         let all = self.clock_rate_bounds();
-        if self.safety_margin_at_rates(all).is_zero() { rate_bounds_for_drift(self.drift_ppm) } else { all }
+        if self.lease_margin_at_clock_rates(all).is_zero() {
+            rate_bounds_for_drift(self.max_clock_drift_ppm)
+        } else {
+            all
+        }
     }
 
     /// Returns the time from the expiry of a lease until the first voter may vote for another
     /// leader, with worst-case clock drift. Zero means that the settings are unsafe. A clock pause
     /// shorter than this cannot produce two owners.
     pub fn lease_safety_margin(&self) -> Duration {
-        self.safety_margin_at_rates(self.safe_clock_rate_bounds())
+        self.lease_margin_at_clock_rates(self.safe_clock_rate_bounds())
     }
 
-    fn safety_margin_at_rates(&self, (plus, minus): (u64, u64)) -> Duration {
-        let promise = u128::from(minus) * self.election_min.as_nanos();
+    fn lease_margin_at_clock_rates(&self, (plus, minus): (u64, u64)) -> Duration {
+        let promise = u128::from(minus) * self.min_election_timeout.as_nanos();
         let slack =
             promise.saturating_sub(u128::from(plus) * self.lease_duration.as_nanos()) / u128::from(MILLION);
         Duration::from_nanos(u64::try_from(slack).unwrap_or(u64::MAX))
@@ -256,7 +263,7 @@ impl Timing {
 
     /// Returns the most that another node's clock can run ahead of the local clock while the local
     /// clock advances by `passed`.
-    pub fn max_clock_gain(&self, passed: Duration) -> Duration {
+    pub fn max_peer_clock_lead(&self, passed: Duration) -> Duration {
         self.lengthen_for_drift(passed).saturating_sub(passed)
     }
 
@@ -274,7 +281,7 @@ impl Timing {
     /// only so that it expires sooner.
     pub fn longest_safe_lease(&self) -> Duration {
         let (plus, minus) = self.safe_clock_rate_bounds();
-        let nanos = self.election_min.as_nanos() * u128::from(minus) / u128::from(plus);
+        let nanos = self.min_election_timeout.as_nanos() * u128::from(minus) / u128::from(plus);
         // Subtract a microsecond to allow for rounding.
         Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
             .saturating_sub(Duration::from_micros(1))
@@ -283,7 +290,7 @@ impl Timing {
     /// Returns how long a node keeps forwarding for `all_active` groups after it has lost contact
     /// with a leader. This is long enough for two elections, even with slow disks.
     pub fn all_active_lease_duration(&self) -> Duration {
-        Duration::from_secs(2) + self.election_max * 4
+        Duration::from_secs(2) + self.max_election_timeout * 4
     }
 
     /// Shortens `left`, a duration on the local clock, to `left·(1−ρ)/(1+ρ)` with `drift_ppm` as
@@ -292,7 +299,7 @@ impl Timing {
     /// Safety (grant rule): if another node measures the shortened duration from the same moment,
     /// that duration ends before `left` ends on this node, for any drift within `drift_ppm`.
     pub fn shorten_for_drift(&self, left: Duration) -> Duration {
-        let (plus, minus) = rate_bounds_for_drift(self.drift_ppm);
+        let (plus, minus) = rate_bounds_for_drift(self.max_clock_drift_ppm);
         let nanos = left.as_nanos() * u128::from(minus) / u128::from(plus);
         Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
@@ -312,7 +319,7 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     fn validation_error(timing: Timing) -> TimingError {
-        timing.validate().err().or(timing.slew_warning()).expect("expected an error or a warning")
+        timing.validate().err().or(timing.clock_slew_warning()).expect("expected an error or a warning")
     }
 
     /// Regression test: a node with these settings refused to start after an upgrade, and no other
@@ -323,14 +330,14 @@ mod tests {
         for lease in [102, 110, 117] {
             let timing = Timing { lease_duration: lease * MS, ..t };
             timing.validate().expect("the settings should be accepted");
-            assert!(timing.slew_warning().is_some(), "{lease}");
+            assert!(timing.clock_slew_warning().is_some(), "{lease}");
             assert!(
                 timing.longest_safe_lease() >= timing.lease_duration
                     && !timing.lease_safety_margin().is_zero(),
                 "{lease}"
             );
         }
-        assert_eq!(Timing { lease_duration: 101 * MS, ..t }.slew_warning(), None);
+        assert_eq!(Timing { lease_duration: 101 * MS, ..t }.clock_slew_warning(), None);
         Timing { lease_duration: 118 * MS, ..t }
             .validate()
             .expect_err("drift_ppm alone makes this lease unsafe");
@@ -340,7 +347,7 @@ mod tests {
     fn every_profile_is_safe() {
         for profile in Profile::ALL {
             profile.timing().validate().expect("the profile should be valid");
-            assert_eq!(profile.timing().slew_warning(), None);
+            assert_eq!(profile.timing().clock_slew_warning(), None);
         }
     }
 
@@ -359,9 +366,14 @@ mod tests {
                 "1",
                 "at least 2 ms",
             ),
-            (Timing { election_max: 130 * MS, ..t }, "election_ms", "130", "one heartbeat interval above"),
-            (Timing { election_max: 61_000 * MS, ..t }, "election_ms", "61000", "at most 60 s"),
-            (Timing { drift_ppm: 500_000, ..t }, "drift_ppm", "500000", "less than 500000"),
+            (
+                Timing { max_election_timeout: 130 * MS, ..t },
+                "election_ms",
+                "130",
+                "one heartbeat interval above",
+            ),
+            (Timing { max_election_timeout: 61_000 * MS, ..t }, "election_ms", "61000", "at most 60 s"),
+            (Timing { max_clock_drift_ppm: 500_000, ..t }, "drift_ppm", "500000", "less than 500000"),
         ];
         for (timing, field, value, reason) in cases {
             let e = validation_error(timing);
@@ -384,10 +396,10 @@ mod tests {
             let election_min = begin * MS;
             for timing in [
                 Timing { lease_duration: named * MS, ..t },
-                Timing { lease_duration: lease * MS, election_min, ..t },
+                Timing { lease_duration: lease * MS, min_election_timeout: election_min, ..t },
             ] {
                 timing.validate().expect("the suggested settings should be valid");
-                assert_eq!(timing.slew_warning(), None);
+                assert_eq!(timing.clock_slew_warning(), None);
             }
         }
     }
@@ -400,13 +412,13 @@ mod tests {
             beat in 2u64..100, lease in 1u64..500, min in 1u64..500, spread in 0u64..500, drift_ppm in 0u32..200_000,
         ) {
             let t = Timing {
-                heartbeat_interval: beat as u32 * MS, lease_duration: lease as u32 * MS, election_min: min as u32 * MS,
-                election_max: (min + spread) as u32 * MS, drift_ppm, handover_grace: MS,
+                heartbeat_interval: beat as u32 * MS, lease_duration: lease as u32 * MS, min_election_timeout: min as u32 * MS,
+                max_election_timeout: (min + spread) as u32 * MS, max_clock_drift_ppm: drift_ppm, handover_grace_period: MS,
             };
-            if t.validate().is_ok() && t.slew_warning().is_none() {
+            if t.validate().is_ok() && t.clock_slew_warning().is_none() {
                 let rho = f64::from(drift_ppm.max(CHRONY_SLEW_PPM)) / 1e6;
                 let lease_at_most = t.lease_duration.as_secs_f64() / (1.0 - rho);
-                let promise_at_least = t.election_min.as_secs_f64() / (1.0 + rho);
+                let promise_at_least = t.min_election_timeout.as_secs_f64() / (1.0 + rho);
                 prop_assert!(lease_at_most < promise_at_least);
                 prop_assert!(t.longest_safe_lease() >= t.lease_duration);
                 prop_assert!(t.longest_safe_lease().as_secs_f64() / (1.0 - rho) < promise_at_least);
@@ -417,7 +429,7 @@ mod tests {
         /// does, in real time.
         #[test]
         fn duration_shortened_for_clock_drift_expires_before_the_original(left in 0u64..10_000_000_000, drift_ppm in 0u32..200_000) {
-            let t = Timing { drift_ppm, ..Timing::default() };
+            let t = Timing { max_clock_drift_ppm: drift_ppm, ..Timing::default() };
             let rho = f64::from(drift_ppm) / 1e6;
             let theirs = t.shorten_for_drift(Duration::from_nanos(left)).as_nanos() as f64 / (1.0 - rho);
             prop_assert!(theirs <= left as f64 / (1.0 + rho) + 1.0);

@@ -131,7 +131,7 @@ fn commands_and_states_of_later_formats_round_trip_in_their_own_format() {
 /// the releases generated.
 #[test]
 fn format_key_lists_match_the_golden_key_lists() {
-    for format in formats::FIRST_FORMAT..formats::NEWEST_FORMAT {
+    for format in formats::FIRST_REPLICATION_FORMAT..formats::NEWEST_REPLICATION_FORMAT {
         for kind in ["command", "state"] {
             let path = format!("{}/formats/v{format}-{kind}-keys.txt", env!("CARGO_MANIFEST_DIR"));
             assert_eq!(
@@ -157,7 +157,7 @@ fn version_and_format_are_newer_than_the_last_release() {
         "{version} is released: raise the version in Cargo.toml, which is {now}"
     );
     assert_eq!(
-        formats::NEWEST_FORMAT,
+        formats::NEWEST_REPLICATION_FORMAT,
         format.parse::<u8>().unwrap() + 1,
         "see \"For developers\" in docs/upgrading.md"
     );
@@ -179,13 +179,13 @@ fn store_directory() -> tempfile::TempDir {
 
 /// The fields whose text a later release may reword. The text of events must not change, because
 /// 0.4.0 parses it.
-const REWORDABLE_FIELDS: [&str; 5] = ["reason", "action", "how", "lines", "warnings"];
+const FIELDS_WHOSE_TEXT_MAY_CHANGE: [&str; 5] = ["reason", "action", "how", "lines", "warnings"];
 
 #[test]
 fn golden_store_opens_and_replays_without_data_loss() {
     let dir = store_directory();
     let mut opened = store::open(dir.path()).unwrap();
-    assert_eq!(opened.set_aside_stores, []);
+    assert_eq!(opened.quarantined_stores, []);
     let restored = opened.store.load().unwrap().unwrap();
     assert_eq!(restored.raft_id, RaftId(RAFT_IDS[0]));
     let hard = &restored.hard_state;
@@ -196,7 +196,7 @@ fn golden_store_opens_and_replays_without_data_loss() {
     assert_eq!(restored.entries.first().unwrap().index, meta.index + 1);
     assert_eq!(restored.entries.len(), 25, "a leader's first entry, 23 kinds, and a long one");
 
-    let SnapshotData { cluster_id: cluster, mut state } =
+    let SnapshotData { cluster_id: cluster, cluster_state: mut state } =
         SnapshotData::decode(&restored.snapshot.data).unwrap();
     assert_eq!((cluster, state.index, state.revision), (RAFT_IDS[0], meta.index, 4));
     let web = state.service_named("web").unwrap();
@@ -216,13 +216,18 @@ fn golden_store_opens_and_replays_without_data_loss() {
             _ => &entry.context,
         };
         match payload.is_empty() {
-            true => state.advance_index(entry.index),
+            true => state.skip_empty_log_entry(entry.index),
             // The log also contains rejected commands, so ignore the result.
             false => _ = state.apply(entry.index, &Command::decode(payload).unwrap()),
         }
     }
     let (bytes, after) = parse_encoded_line(&read_golden_text("state_after_the_log.txt"));
-    assert_fields_preserved(&after, &state.encode(), &REWORDABLE_FIELDS, "the state after the log");
+    assert_fields_preserved(
+        &after,
+        &state.encode(),
+        &FIELDS_WHOSE_TEXT_MAY_CHANGE,
+        "the state after the log",
+    );
     assert_fields_preserved(
         &after,
         &State::decode(&bytes).unwrap().encode(),
@@ -267,10 +272,10 @@ fn golden_leader_heartbeat_decodes_unchanged() {
         (beat.from, beat.cluster_id, beat.instance_id),
         (RaftId(RAFT_IDS[0]), RAFT_IDS[0], 0x1111_2222_3333_4444)
     );
-    assert_eq!((beat.sent_at, beat.term, beat.timeline), (Instant(77_000_000_123), 9, 8));
+    assert_eq!((beat.sent_at, beat.term, beat.log_timeline_id), (Instant(77_000_000_123), 9, 8));
     assert!(beat.is_leader && !beat.is_reply && !beat.stepping_down && beat.health.is_eligible());
     assert_eq!(
-        (beat.leader, beat.applied_index, beat.installed_index),
+        (beat.leader, beat.applied_index, beat.installed_tables_log_index),
         (Some(RaftId(RAFT_IDS[0])), 4711, 4710)
     );
     assert_eq!((&*beat.identity.name, beat.identity.role, &*beat.version), ("lb1", Role::Balancer, "0.1.0"));
@@ -280,20 +285,23 @@ fn golden_leader_heartbeat_decodes_unchanged() {
         Timing::default(),
         "another default is another promise: nodes would shun each other"
     );
-    let contact = beat.contact_deadline.unwrap();
-    assert_eq!((contact.instance_id, contact.base_time), (0x5555, Instant(66_000_000_000)));
+    let contact = beat.leader_contact_deadline.unwrap();
+    assert_eq!((contact.instance_id, contact.receiver_heartbeat_sent_at), (0x5555, Instant(66_000_000_000)));
     assert_eq!(contact.valid_for, Duration::from_micros(78_123));
     let pairs = |all: &[komainu_cluster::lease::GroupOwnership]| -> Vec<(u32, u64)> {
-        all.iter().map(|o| (o.group.0, o.epoch)).collect()
+        all.iter().map(|o| (o.group.0, o.ownership_epoch)).collect()
     };
-    assert_eq!((pairs(&beat.grants), pairs(&beat.release_requests)), (vec![(1, 5)], vec![(2, 6)]));
+    assert_eq!(
+        (pairs(&beat.lease_grants), pairs(&beat.lease_release_requests)),
+        (vec![(1, 5)], vec![(2, 6)])
+    );
     assert_eq!(
         (pairs(&[beat.held_leases[0].0]), beat.held_leases[0].1),
         (vec![(3, 7)], Duration::from_millis(61))
     );
-    let seen = &beat.observations[0];
+    let seen = &beat.health_check_results[0];
     assert_eq!((seen.backend, seen.health, &*seen.reason), (BackendId(12), Health::Down, "refused"));
-    assert_eq!(beat.flow_followers, Some(vec![NodeId(2)]));
+    assert_eq!(beat.synced_standbys, Some(vec![NodeId(2)]));
 }
 
 #[test]
@@ -306,11 +314,11 @@ fn golden_follower_and_witness_heartbeats_decode_unchanged() {
         (0x1111_2222_3333_4444, Instant(77_000_000_123), 9)
     );
     assert_eq!(beat.other_timeline_ack, Some(echo));
-    assert_eq!((beat.released_groups[0].group, beat.released_groups[0].epoch), (GroupId(2), 6));
-    assert_eq!((beat.synced_groups, beat.flow_followers), (vec![GroupId(1), GroupId(3)], None));
+    assert_eq!((beat.released_groups[0].group, beat.released_groups[0].ownership_epoch), (GroupId(2), 6));
+    assert_eq!((beat.groups_with_synced_flows, beat.synced_standbys), (vec![GroupId(1), GroupId(3)], None));
     let empty = Heartbeat::decode(&golden_datagram("beat_of_an_empty_store")).unwrap();
     assert_eq!(
-        (empty.cluster_id, empty.supported_founder, empty.identity.role),
+        (empty.cluster_id, empty.chosen_founder_node, empty.identity.role),
         (0, Some(NodeId(1)), Role::Witness)
     );
 }
@@ -338,7 +346,10 @@ fn golden_raft_messages_and_death_notices_decode_unchanged() {
 
     let notice = DeathNotice::decode(&golden_datagram("death_notice")).unwrap();
     assert_eq!((notice.from, notice.cluster_id), (RaftId(RAFT_IDS[0]), RAFT_IDS[0]));
-    assert_eq!((notice.instance_id, notice.granted_until), (0x1111_2222_3333_4444, Instant(77_080_000_000)));
+    assert_eq!(
+        (notice.instance_id, notice.granted_leases_expire_at),
+        (0x1111_2222_3333_4444, Instant(77_080_000_000))
+    );
 }
 
 /// A standby must be able to synchronise flows from an owner that runs the other release. Otherwise
@@ -351,7 +362,10 @@ fn golden_flow_sync_datagrams_decode_unchanged() {
         .map(|d| DataDatagram::decode(&d.2).unwrap())
         .collect();
     let begins = all[0].groups.as_ref().unwrap();
-    assert_eq!((begins[0].group, begins[0].epoch, all[0].table_index), (GroupId(1), 3, 40));
+    assert_eq!(
+        (begins[0].group, begins[0].ownership_epoch, all[0].sender_tables_log_index),
+        (GroupId(1), 3, 40)
+    );
     assert!(all.iter().any(|data| data.completes_full_sync));
     let (mut known, mut gone, mut unbound) = (Vec::new(), Vec::new(), Vec::new());
     for change in all.iter().flat_map(|data| &data.changes) {
@@ -370,7 +384,7 @@ fn golden_flow_sync_datagrams_decode_unchanged() {
     assert!(unbound.contains(&(BackendId(300), "192.0.2.101:2001".to_owned())), "{unbound:?}");
     let report = AckReport::decode(&golden_datagram("flow_report")).unwrap();
     assert_eq!((report.from, report.receiver_session.unwrap().0), (NodeId(2), [1; 16]));
-    assert!(report.generation > 0 && report.applied_count > 0);
+    assert!(report.full_sync_generation > 0 && report.applied_datagram_count > 0);
 }
 
 /// Reads a golden file of `NAME HEX` lines, and returns each name with its decoded bytes.

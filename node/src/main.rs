@@ -1,6 +1,6 @@
 //! The entry point of the `komainu` binary.
 
 fn main() -> std::process::ExitCode {
-    komainu_view::build::set_id(env!("KOMAINU_BUILD"));
+    komainu_view::build::set_build_id(env!("KOMAINU_BUILD"));
     komainu_node::cli::dispatch::main()
 }

@@ -113,7 +113,7 @@ fn json_api_serves_calls_and_enforces_roles() {
     let done = api.post("alice", "BackendSetAdmin", &drain);
     assert_eq!((done.status, &done.json()["applied"]), (200, &json!(true)), "{done:?}");
     assert_eq!(api.node.admin_state_of("be1"), "draining");
-    api.node.wait_until("the caller in the audit log", || api.node.log().contains("cn alice"));
+    api.node.wait_until("the caller in the audit log", || api.node.read_daemon_log().contains("cn alice"));
 
     // The configuration can be exported as TOML and applied again.
     let toml = ["--header", "accept: application/toml", "--output", "services.toml"];
@@ -164,7 +164,7 @@ fn json_api_serves_calls_and_enforces_roles() {
     api.request("alice", "/", &[]).expect_error(404, "NOT_FOUND");
 
     // Events arrive one per line. On the Unix socket, the caller is identified by uid.
-    let socket = api.node.path("run/admin.sock").display().to_string();
+    let socket = api.node.path_in_temp_dir("run/admin.sock").display().to_string();
     let uid = nix::unistd::getuid();
     api.curl(
         "http://localhost/v1/BackendSetWeight",

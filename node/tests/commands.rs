@@ -8,8 +8,8 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-const SERVICES: &str = include_str!("../../deploy/examples/services.toml");
-const NODE: &str = include_str!("../../deploy/examples/node.toml");
+const EXAMPLE_SERVICES_TOML: &str = include_str!("../../deploy/examples/services.toml");
+const EXAMPLE_NODE_TOML: &str = include_str!("../../deploy/examples/node.toml");
 
 fn run_komainu(dir: &Path, args: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_komainu"));
@@ -23,7 +23,7 @@ fn run_and_capture(dir: &Path, args: &[&str]) -> (Option<i32>, String) {
     (output.status.code(), text)
 }
 
-fn replace_first(text: &str, from: &str, to: &str) -> String {
+fn replace_first_occurrence(text: &str, from: &str, to: &str) -> String {
     assert!(text.contains(from), "{from}");
     text.replacen(from, to, 1)
 }
@@ -32,26 +32,40 @@ fn replace_first(text: &str, from: &str, to: &str) -> String {
 fn configuration_is_accepted_in_common_encodings_and_spellings() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("services.toml");
-    let utf16: Vec<u8> =
-        "\u{feff}".encode_utf16().chain(SERVICES.encode_utf16()).flat_map(u16::to_le_bytes).collect();
+    let utf16: Vec<u8> = "\u{feff}"
+        .encode_utf16()
+        .chain(EXAMPLE_SERVICES_TOML.encode_utf16())
+        .flat_map(u16::to_le_bytes)
+        .collect();
     let mut latin1 = b"# gr\xf6\xdfe\r\n".to_vec();
-    latin1.extend(SERVICES.replace('\n', "\r\n").bytes());
+    latin1.extend(EXAMPLE_SERVICES_TOML.replace('\n', "\r\n").bytes());
     for (what, bytes) in [
-        ("unchanged", SERVICES.as_bytes().to_vec()),
-        ("a byte-order mark", format!("\u{feff}{SERVICES}").into_bytes()),
+        ("unchanged", EXAMPLE_SERVICES_TOML.as_bytes().to_vec()),
+        ("a byte-order mark", format!("\u{feff}{EXAMPLE_SERVICES_TOML}").into_bytes()),
         ("PowerShell's UTF-16", utf16),
         ("a comment in another code page", latin1),
-        ("curved quotes", replace_first(SERVICES, "mode = \"nat\"", "mode = “nat”").into_bytes()),
-        ("non-breaking spaces", replace_first(SERVICES, "port = 80", "port\u{a0}=\u{a0}80").into_bytes()),
-        ("a Markdown code block", format!("```toml\n{SERVICES}```\n").into_bytes()),
-        ("upper-case keywords", replace_first(SERVICES, "\"tcp\"", "\"TCP\"").into_bytes()),
+        (
+            "curved quotes",
+            replace_first_occurrence(EXAMPLE_SERVICES_TOML, "mode = \"nat\"", "mode = “nat”").into_bytes(),
+        ),
+        (
+            "non-breaking spaces",
+            replace_first_occurrence(EXAMPLE_SERVICES_TOML, "port = 80", "port\u{a0}=\u{a0}80").into_bytes(),
+        ),
+        ("a Markdown code block", format!("```toml\n{EXAMPLE_SERVICES_TOML}```\n").into_bytes()),
+        (
+            "upper-case keywords",
+            replace_first_occurrence(EXAMPLE_SERVICES_TOML, "\"tcp\"", "\"TCP\"").into_bytes(),
+        ),
         (
             "a backend by DNS name",
-            replace_first(SERVICES, "\"192.0.2.11\"", "\"be1.example.com\"").into_bytes(),
+            replace_first_occurrence(EXAMPLE_SERVICES_TOML, "\"192.0.2.11\"", "\"be1.example.com\"")
+                .into_bytes(),
         ),
         (
             "a space in an address",
-            replace_first(SERVICES, "\"192.0.2.11\"", "\"192.0.2.11\u{a0}\"").into_bytes(),
+            replace_first_occurrence(EXAMPLE_SERVICES_TOML, "\"192.0.2.11\"", "\"192.0.2.11\u{a0}\"")
+                .into_bytes(),
         ),
     ] {
         std::fs::write(&file, bytes).unwrap();
@@ -76,7 +90,7 @@ fn each_configuration_error_gets_specific_advice() {
         ("[[service]]", "[service]", &["services.toml:15: ", "write [[service]] for each entry"]),
         ("[[group]]", "id = 1\nrole = \"balancer\"\n[[group]]", &["node file"]),
     ] {
-        std::fs::write(&file, replace_first(SERVICES, from, to)).unwrap();
+        std::fs::write(&file, replace_first_occurrence(EXAMPLE_SERVICES_TOML, from, to)).unwrap();
         let (code, text) = run_and_capture(dir.path(), &["check", "-f", "services.toml"]);
         assert_eq!(code, Some(1), "{to}: {text}");
         assert!(words.iter().all(|word| text.contains(word)), "{to}: not all of {words:?} in {text}");
@@ -87,8 +101,8 @@ fn each_configuration_error_gets_specific_advice() {
 #[test]
 fn swapped_node_file_and_configuration_are_recognised() {
     let dir = tempfile::tempdir().unwrap();
-    std::fs::write(dir.path().join("node.toml"), NODE).unwrap();
-    std::fs::write(dir.path().join("services.toml"), SERVICES).unwrap();
+    std::fs::write(dir.path().join("node.toml"), EXAMPLE_NODE_TOML).unwrap();
+    std::fs::write(dir.path().join("services.toml"), EXAMPLE_SERVICES_TOML).unwrap();
     for (args, words) in [
         (
             &["check", "-c", "services.toml"][..],
@@ -177,7 +191,7 @@ fn large_configuration(services: usize) -> String {
 
 /// Runs `komainu check` on a text. Returns whether it passed, the output, and the CPU time used.
 #[allow(clippy::zombie_processes, reason = "wait4 reaps the child and returns its CPU time")]
-fn timed_check(dir: &Path, text: &str) -> (bool, String, Duration) {
+fn check_config_and_measure_cpu(dir: &Path, text: &str) -> (bool, String, Duration) {
     std::fs::write(dir.join("site.toml"), text).unwrap();
     let output = File::create(dir.join("said")).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_komainu"));
@@ -204,15 +218,15 @@ fn timed_check(dir: &Path, text: &str) -> (bool, String, Duration) {
 #[test]
 fn parse_time_is_linear_and_a_log_file_is_rejected_quickly() {
     let dir = tempfile::tempdir().unwrap();
-    let (passed, output, took) = timed_check(dir.path(), &large_configuration(50));
+    let (passed, output, took) = check_config_and_measure_cpu(dir.path(), &large_configuration(50));
     assert!(passed, "{output}");
     let large = large_configuration(400);
-    let (passed, output, longer) = timed_check(dir.path(), &large);
+    let (passed, output, longer) = check_config_and_measure_cpu(dir.path(), &large);
     assert!(passed, "{output}");
     assert!(longer < took * 24, "{longer:?} for a file eight times the size of one that took {took:?}");
 
     let log = "Dec 22 10:00:00 be1 daemon[12]: started in 3 ms\n".repeat(large.len() / 24);
-    let (passed, output, took) = timed_check(dir.path(), &log);
+    let (passed, output, took) = check_config_and_measure_cpu(dir.path(), &log);
     assert!(!passed && output.contains("and later lines"), "{output}");
     assert!(output.lines().count() < 30, "{} lines", output.lines().count());
     assert!(took < longer * 2, "{took:?} for a log twice the size of a file that took {longer:?}");

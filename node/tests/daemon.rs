@@ -13,7 +13,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 /// The timeout for every step. It is long because the machine may be busy.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TEST_STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct DaemonFixture {
     dir: tempfile::TempDir,
@@ -37,17 +37,17 @@ impl DaemonFixture {
         )
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    fn path_in_temp_dir(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
     fn write_file(&self, name: &str, text: &str) {
-        std::fs::write(self.path(name), text).unwrap();
+        std::fs::write(self.path_in_temp_dir(name), text).unwrap();
     }
 
-    fn command(&self, word: &str) -> Command {
+    fn komainu_command(&self, word: &str) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_komainu"));
-        command.arg(word).arg("-c").arg(self.path("node.toml"));
+        command.arg(word).arg("-c").arg(self.path_in_temp_dir("node.toml"));
         command.env_remove("NOTIFY_SOCKET").env_remove("WATCHDOG_USEC").env_remove("JOURNAL_STREAM");
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command
@@ -55,10 +55,10 @@ impl DaemonFixture {
 
     /// Starts a daemon. Also returns the socket that receives its systemd notifications.
     fn start_daemon(&self, configure: impl FnOnce(&mut Command)) -> (Daemon, NotifySocket) {
-        let socket = UnixDatagram::bind(self.path("notify")).unwrap();
-        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-        let mut command = self.command("run");
-        command.env("NOTIFY_SOCKET", self.path("notify"));
+        let socket = UnixDatagram::bind(self.path_in_temp_dir("notify")).unwrap();
+        socket.set_read_timeout(Some(TEST_STEP_TIMEOUT)).unwrap();
+        let mut command = self.komainu_command("run");
+        command.env("NOTIFY_SOCKET", self.path_in_temp_dir("notify"));
         configure(&mut command);
         let child = command.spawn().unwrap();
         (Daemon(child), NotifySocket(socket))
@@ -66,7 +66,7 @@ impl DaemonFixture {
 
     fn get_metrics_page(&self, path: &str) -> String {
         let mut stream = TcpStream::connect(self.metrics_address).unwrap();
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        stream.set_read_timeout(Some(TEST_STEP_TIMEOUT)).unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).unwrap();
         let mut answer = String::new();
@@ -75,7 +75,7 @@ impl DaemonFixture {
     }
 
     fn admin_socket_path(&self) -> PathBuf {
-        self.path("run/admin.sock")
+        self.path_in_temp_dir("run/admin.sock")
     }
 
     /// Runs a command against the daemon.
@@ -139,13 +139,13 @@ struct NotifySocket(UnixDatagram);
 
 impl NotifySocket {
     /// Waits for a notification that contains this line.
-    fn wait_for(&self, line: &str) {
-        self.wait_for_all(&[line]);
+    fn wait_for_notification(&self, line: &str) {
+        self.wait_for_all_notifications(&[line]);
     }
 
     /// Waits until each of these lines has arrived, in any order.
-    fn wait_for_all(&self, lines: &[&str]) {
-        let end = Instant::now() + TIMEOUT;
+    fn wait_for_all_notifications(&self, lines: &[&str]) {
+        let end = Instant::now() + TEST_STEP_TIMEOUT;
         let mut awaited = lines.to_vec();
         let mut message = [0; 1024];
         while !awaited.is_empty() {
@@ -158,14 +158,14 @@ impl NotifySocket {
 }
 
 fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = Instant::now() + TIMEOUT;
+    let end = Instant::now() + TEST_STEP_TIMEOUT;
     while !holds() {
-        assert!(Instant::now() < end, "{what}: not within {TIMEOUT:?}");
+        assert!(Instant::now() < end, "{what}: not within {TEST_STEP_TIMEOUT:?}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-fn stderr(output: &Output) -> String {
+fn stderr_as_string(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
@@ -174,7 +174,7 @@ fn daemon_notifies_systemd_serves_requests_and_shuts_down_cleanly() {
     let fixture = DaemonFixture::new();
     let (mut daemon, notified) = fixture.start_daemon(|_| {});
     // On a busy machine the node may become leader before it is ready.
-    notified.wait_for_all(&["READY=1", "STATUS=witness; leader w"]);
+    notified.wait_for_all_notifications(&["READY=1", "STATUS=witness; leader w"]);
     assert!(fixture.get_metrics_page("/healthz").starts_with("HTTP/1.1 200 "));
     wait_until("ready as its own leader", || {
         fixture.get_metrics_page("/readyz").starts_with("HTTP/1.1 200 ")
@@ -188,7 +188,7 @@ fn daemon_notifies_systemd_serves_requests_and_shuts_down_cleanly() {
     assert!(daemon.is_running(), "SIGHUP ends nothing");
 
     daemon.signal(Signal::SIGTERM);
-    notified.wait_for("STOPPING=1");
+    notified.wait_for_notification("STOPPING=1");
     let (code, log) = daemon.wait_for_exit();
     assert_eq!(code, Some(0), "{log}");
     assert!(log.contains("ignoring SIGHUP") && log.contains("stopped"), "{log}");
@@ -202,7 +202,7 @@ fn daemon_pings_the_systemd_watchdog() {
         c.env("WATCHDOG_USEC", "200000");
     });
     for _ in 0..3 {
-        notified.wait_for("WATCHDOG=1");
+        notified.wait_for_notification("WATCHDOG=1");
     }
     daemon.signal(Signal::SIGINT);
     assert_eq!(daemon.wait_for_exit().0, Some(0), "SIGINT stops in order, too");
@@ -212,12 +212,12 @@ fn daemon_pings_the_systemd_watchdog() {
 fn daemon_restarts_after_sigkill() {
     let fixture = DaemonFixture::new();
     let (mut daemon, notified) = fixture.start_daemon(|_| {});
-    notified.wait_for("READY=1");
+    notified.wait_for_notification("READY=1");
     daemon.0.kill().unwrap();
     daemon.0.wait().unwrap();
-    std::fs::remove_file(fixture.path("notify")).unwrap();
+    std::fs::remove_file(fixture.path_in_temp_dir("notify")).unwrap();
     let (daemon, notified) = fixture.start_daemon(|_| {});
-    notified.wait_for("READY=1");
+    notified.wait_for_notification("READY=1");
     daemon.signal(Signal::SIGTERM);
     assert_eq!(daemon.wait_for_exit().0, Some(0));
 }
@@ -226,13 +226,17 @@ fn daemon_restarts_after_sigkill() {
 fn second_daemon_exits_and_the_first_keeps_running() {
     let fixture = DaemonFixture::new();
     let (mut daemon, notified) = fixture.start_daemon(|_| {});
-    notified.wait_for("READY=1");
-    let second = fixture.command("run").output().unwrap();
+    notified.wait_for_notification("READY=1");
+    let second = fixture.komainu_command("run").output().unwrap();
     assert_eq!(second.status.code(), Some(1));
-    assert!(stderr(&second).contains("another komainu is running here"), "{}", stderr(&second));
+    assert!(
+        stderr_as_string(&second).contains("another komainu is running here"),
+        "{}",
+        stderr_as_string(&second)
+    );
     assert!(daemon.is_running());
     UnixStream::connect(fixture.admin_socket_path()).expect("the first one's socket is still its own");
-    let check = fixture.command("check").output().unwrap();
+    let check = fixture.komainu_command("check").output().unwrap();
     assert_eq!(
         check.status.code(),
         Some(0),
@@ -248,7 +252,7 @@ fn every_line_of_the_json_log_is_json() {
     let (daemon, notified) = fixture.start_daemon(|c| {
         c.env("KOMAINU_LOG", "debug");
     });
-    notified.wait_for("READY=1");
+    notified.wait_for_notification("READY=1");
     daemon.signal(Signal::SIGTERM);
     let (code, log) = daemon.wait_for_exit();
     assert_eq!(code, Some(0));
@@ -270,7 +274,7 @@ fn log_lines_have_a_priority_prefix_only_in_the_journal() {
             c.env("JOURNAL_STREAM", format!("{}:{inode}", file.st_dev));
             c.env("KOMAINU_LOG", "komainu=loud").stderr(end);
         });
-        notified.wait_for("READY=1");
+        notified.wait_for_notification("READY=1");
         daemon.signal(Signal::SIGTERM);
         daemon.0.wait().unwrap();
         let mut text = String::new();
@@ -285,7 +289,7 @@ fn log_lines_have_a_priority_prefix_only_in_the_journal() {
     }
 }
 
-const DOCUMENT: &str = "[[group]]\nname = \"web\"\nvips = [\"192.0.2.100\"]\n";
+const ONE_GROUP_CONFIG_TOML: &str = "[[group]]\nname = \"web\"\nvips = [\"192.0.2.100\"]\n";
 
 /// Regression test: logging blocked when the reader stalled, so a stopped terminal or a full pipe
 /// blocked changes, health checks and `status`.
@@ -295,10 +299,10 @@ fn unread_log_drops_lines_without_blocking_the_daemon() {
     let (mut daemon, notified) = fixture.start_daemon(|c| {
         c.env("KOMAINU_LOG", "trace");
     });
-    notified.wait_for("STATUS=witness; leader w");
+    notified.wait_for_notification("STATUS=witness; leader w");
     fixture.overflow_log_queue();
-    fixture.write_file("services.toml", DOCUMENT);
-    fixture.run_cli_ok(&["apply", "-f", fixture.path("services.toml").to_str().unwrap()]);
+    fixture.write_file("services.toml", ONE_GROUP_CONFIG_TOML);
+    fixture.run_cli_ok(&["apply", "-f", fixture.path_in_temp_dir("services.toml").to_str().unwrap()]);
     // `status` omits a node's warnings if it cannot collect them in time.
     wait_until("the warning", || fixture.run_cli_ok(&["status"]).contains("[log_lines_lost]"));
 
@@ -322,7 +326,7 @@ fn shutdown_does_not_wait_for_a_blocked_log() {
     let (mut daemon, notified) = fixture.start_daemon(|c| {
         c.env("KOMAINU_LOG", "trace");
     });
-    notified.wait_for("READY=1");
+    notified.wait_for_notification("READY=1");
     fixture.overflow_log_queue();
     daemon.signal(Signal::SIGTERM);
     wait_until("the end", || !daemon.is_running());
@@ -337,7 +341,7 @@ fn full_notification_socket_does_not_block_changes() {
     let (mut daemon, _unread) = fixture.start_daemon(|c| {
         let filler = UnixDatagram::unbound().unwrap();
         filler.set_nonblocking(true).unwrap();
-        filler.connect(fixture.path("notify")).unwrap();
+        filler.connect(fixture.path_in_temp_dir("notify")).unwrap();
         while filler.send(b"X=1").is_ok() {}
         c.env("WATCHDOG_USEC", "20000");
     });
@@ -345,8 +349,8 @@ fn full_notification_socket_does_not_block_changes() {
     wait_until("ready as its own leader", || {
         fixture.get_metrics_page("/readyz").starts_with("HTTP/1.1 200 ")
     });
-    fixture.write_file("services.toml", DOCUMENT);
-    fixture.run_cli_ok(&["apply", "-f", fixture.path("services.toml").to_str().unwrap()]);
+    fixture.write_file("services.toml", ONE_GROUP_CONFIG_TOML);
+    fixture.run_cli_ok(&["apply", "-f", fixture.path_in_temp_dir("services.toml").to_str().unwrap()]);
     daemon.signal(Signal::SIGTERM);
     wait_until("the end", || !daemon.is_running());
     let (code, log) = daemon.wait_for_exit();
@@ -366,22 +370,23 @@ fn backend_toml(n: u8) -> String {
 fn service_without_available_backends_gets_a_warning() {
     let fixture = DaemonFixture::new();
     let (_daemon, notified) = fixture.start_daemon(|_| {});
-    notified.wait_for("STATUS=witness; leader w");
+    notified.wait_for_notification("STATUS=witness; leader w");
     let whole = format!("{SERVICE_TOML}{}{}", backend_toml(1), backend_toml(2));
     let apply = |text: &str, more: &[&str]| {
         fixture.write_file("services.toml", text);
-        let path = fixture.path("services.toml");
+        let path = fixture.path_in_temp_dir("services.toml");
         let output = fixture.run_cli(&[&["apply", path.to_str().unwrap()], more].concat());
         assert_eq!(output.status.code(), Some(0), "{output:?}");
-        stderr(&output)
+        stderr_as_string(&output)
     };
-    let warns =
-        |output: &Output| stderr(output).contains("warning: service[0] \"web\": takes no new connections");
+    let warns = |output: &Output| {
+        stderr_as_string(output).contains("warning: service[0] \"web\": takes no new connections")
+    };
     let noticed = || fixture.run_cli_ok(&["status"]).contains("[no_backend_available]");
     assert_eq!(apply(&whole, &[]), "");
     assert!(!warns(&fixture.run_cli(&["backend", "disable", "web/be1"])) && !noticed());
     let last = fixture.run_cli(&["backend", "drain", "web/be2"]);
-    assert!(warns(&last) && stderr(&last).contains("be1 is disabled, be2 is draining"), "{last:?}");
+    assert!(warns(&last) && stderr_as_string(&last).contains("be1 is disabled, be2 is draining"), "{last:?}");
     assert!(noticed());
     assert!(!warns(&fixture.run_cli(&["backend", "enable", "web/be2"])) && !noticed());
     for more in [&["--dry-run"][..], &[]] {
@@ -397,9 +402,9 @@ fn service_without_available_backends_gets_a_warning() {
 fn a_disabled_backend_that_is_restored_stays_disabled() {
     let fixture = DaemonFixture::new();
     let (_daemon, notified) = fixture.start_daemon(|_| {});
-    notified.wait_for("STATUS=witness; leader w");
+    notified.wait_for_notification("STATUS=witness; leader w");
     fixture.write_file("services.toml", &format!("{SERVICE_TOML}{}{}", backend_toml(1), backend_toml(2)));
-    fixture.run_cli_ok(&["apply", "-f", fixture.path("services.toml").to_str().unwrap()]);
+    fixture.run_cli_ok(&["apply", "-f", fixture.path_in_temp_dir("services.toml").to_str().unwrap()]);
     fixture.run_cli_ok(&["backend", "disable", "web/be1"]);
     let admin = |name: &str| {
         let list: serde_json::Value =
@@ -410,7 +415,7 @@ fn a_disabled_backend_that_is_restored_stays_disabled() {
     for remove in [&["backend", "remove", "web/be1"][..], &["service", "remove", "web"]] {
         fixture.run_cli_ok(remove);
         let restored = fixture.run_cli(&["restore", "1"]);
-        assert!(stderr(&restored).contains("is restored as disabled"), "{restored:?}");
+        assert!(stderr_as_string(&restored).contains("is restored as disabled"), "{restored:?}");
         assert_eq!((admin("be1").as_str(), admin("be2").as_str()), ("disabled", "enabled"), "{remove:?}");
     }
 }
@@ -419,7 +424,7 @@ fn a_disabled_backend_that_is_restored_stays_disabled() {
 #[test]
 fn first_of_three_nodes_reports_the_missing_nodes() {
     let fixture = DaemonFixture::new();
-    let key = fixture.path("cluster.key");
+    let key = fixture.path_in_temp_dir("cluster.key");
     fixture.run_cli_ok(&["keygen", "-o", key.to_str().unwrap()]);
     let ports: Vec<TcpListener> = (0..3).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
     let [own, two, three] = [0, 1, 2].map(|n| ports[n].local_addr().unwrap());
@@ -433,7 +438,7 @@ fn first_of_three_nodes_reports_the_missing_nodes() {
         ),
     );
     let (_daemon, notified) = fixture.start_daemon(|_| {});
-    notified.wait_for("READY=1");
+    notified.wait_for_notification("READY=1");
     let status = fixture.run_cli_ok(&["status"]);
     assert!(status.contains("it needs 2 of its 3 nodes and has 1"), "{status}");
     assert!(status.contains(&format!("node 1 at {two}")) && status.contains("quorum witness"), "{status}");
@@ -444,7 +449,7 @@ fn first_of_three_nodes_reports_the_missing_nodes() {
 #[test]
 fn node_and_client_certificates_enable_remote_administration() {
     let fixture = DaemonFixture::new();
-    let dir = fixture.path("tls");
+    let dir = fixture.path_in_temp_dir("tls");
     let dir = dir.to_str().unwrap();
     let made = fixture.run_cli_ok(&["certificate", "node", "w", "127.0.0.1", "--dir", dir]);
     fixture.run_cli_ok(&["certificate", "client", "alice", "--dir", dir]);
@@ -453,15 +458,15 @@ fn node_and_client_certificates_enable_remote_administration() {
     let section = section.replace("/etc/komainu", dir).replace("127.0.0.1:7801", &listen.to_string());
     fixture.write_file("node.toml", &format!("{}{section}", fixture.node_file()));
     let (_daemon, notified) = fixture.start_daemon(|_| {});
-    notified.wait_for("STATUS=witness; leader w");
-    fixture.write_file("services.toml", DOCUMENT);
+    notified.wait_for_notification("STATUS=witness; leader w");
+    fixture.write_file("services.toml", ONE_GROUP_CONFIG_TOML);
     let ask = |name: &str, args: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_komainu"));
         command.args(args).args(["--node", &format!("https://{listen}"), "--ca", &format!("{dir}/ca.crt")]);
         command.args(["--cert", &format!("{dir}/{name}.crt"), "--key", &format!("{dir}/{name}.key")]);
         command.output().unwrap()
     };
-    let applied = ask("alice", &["apply", fixture.path("services.toml").to_str().unwrap()]);
+    let applied = ask("alice", &["apply", fixture.path_in_temp_dir("services.toml").to_str().unwrap()]);
     assert_eq!(applied.status.code(), Some(0), "{applied:?}");
     assert!(fixture.run_cli_ok(&["history"]).contains("cn alice"));
     // A node's server certificate grants no admin access.
@@ -474,12 +479,15 @@ fn invalid_file_is_rejected_with_field_value_and_line() {
     let fixture = DaemonFixture::new();
     fixture.write_file("node.toml", &fixture.node_file().replace("id = 3", "id = 0"));
     for word in ["run", "check"] {
-        let output = fixture.command(word).output().unwrap();
+        let output = fixture.komainu_command(word).output().unwrap();
         assert_eq!(output.status.code(), Some(1), "{word}");
-        let printed = format!("{}{}", stderr(&output), String::from_utf8_lossy(&output.stdout));
+        let printed = format!("{}{}", stderr_as_string(&output), String::from_utf8_lossy(&output.stdout));
         assert!(printed.contains("node.toml:1") && printed.contains("id = 0"), "{word}: {printed}");
     }
-    assert!(!fixture.path("data").exists() && !fixture.path("run").exists(), "and nothing was made");
+    assert!(
+        !fixture.path_in_temp_dir("data").exists() && !fixture.path_in_temp_dir("run").exists(),
+        "and nothing was made"
+    );
 }
 
 /// Regression test: `check` accepted a node file whose data_dir held another node's store, although
@@ -488,10 +496,10 @@ fn invalid_file_is_rejected_with_field_value_and_line() {
 fn check_and_run_reject_the_store_of_another_node() {
     let fixture = DaemonFixture::new();
     let (daemon, notified) = fixture.start_daemon(|_| {});
-    notified.wait_for("STATUS=witness; leader w");
+    notified.wait_for_notification("STATUS=witness; leader w");
     let refused = |word: &str| {
-        let output = fixture.command(word).output().unwrap();
-        let printed = format!("{}{}", stderr(&output), String::from_utf8_lossy(&output.stdout));
+        let output = fixture.komainu_command(word).output().unwrap();
+        let printed = format!("{}{}", stderr_as_string(&output), String::from_utf8_lossy(&output.stdout));
         assert_eq!(output.status.code(), Some(1), "{word}: {printed}");
         assert!(printed.contains("belongs to node 3, but this is node 2"), "{word}: {printed}");
     };
@@ -504,14 +512,14 @@ fn check_and_run_reject_the_store_of_another_node() {
     refused("check");
     refused("run");
     fixture.write_file("node.toml", &fixture.node_file());
-    assert_eq!(fixture.command("check").output().unwrap().status.code(), Some(0));
+    assert_eq!(fixture.komainu_command("check").output().unwrap().status.code(), Some(0));
 }
 
 #[test]
 fn check_json_output_agrees_with_the_exit_status() {
     let fixture = DaemonFixture::new();
     let ask = |fixture: &DaemonFixture| {
-        let output = fixture.command("check").arg("--json").output().unwrap();
+        let output = fixture.komainu_command("check").arg("--json").output().unwrap();
         let json: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
         (output.status.code(), json)
     };
@@ -530,11 +538,15 @@ fn check_json_output_agrees_with_the_exit_status() {
 fn occupied_metrics_port_prevents_the_first_start() {
     let fixture = DaemonFixture::new();
     let _taken = TcpListener::bind(fixture.metrics_address).unwrap();
-    let output = fixture.command("run").output().unwrap();
+    let output = fixture.komainu_command("run").output().unwrap();
     assert_eq!(output.status.code(), Some(1));
     let last = BufReader::new(&output.stderr[..]).lines().last().unwrap().unwrap();
-    assert!(last.contains("metrics.listen") && last.contains("failed to listen on"), "{}", stderr(&output));
-    assert!(!has_store(&fixture.path("data")), "no store was made");
+    assert!(
+        last.contains("metrics.listen") && last.contains("failed to listen on"),
+        "{}",
+        stderr_as_string(&output)
+    );
+    assert!(!is_data_dir_populated(&fixture.path_in_temp_dir("data")), "no store was made");
 }
 
 /// Regression test: a port that was in use, or a missing certificate, kept a node from starting
@@ -564,23 +576,23 @@ fn restarted_node_runs_without_unavailable_listeners_and_opens_them_later() {
     let serve = |address: SocketAddr| {
         let since = Instant::now();
         while let Err(error) = TcpStream::connect(address) {
-            assert!(since.elapsed() < TIMEOUT, "{address}: {error}");
+            assert!(since.elapsed() < TEST_STEP_TIMEOUT, "{address}: {error}");
             std::thread::sleep(Duration::from_millis(100));
         }
     };
     let (daemon, notified) = fixture.start_daemon(|_| {});
-    notified.wait_for("STATUS=witness; leader w");
+    notified.wait_for_notification("STATUS=witness; leader w");
     serve(console);
     serve(admin);
     stop(daemon);
 
-    std::fs::remove_file(fixture.path("notify")).unwrap();
-    std::fs::rename(fixture.path("w.crt"), fixture.path("elsewhere")).unwrap();
+    std::fs::remove_file(fixture.path_in_temp_dir("notify")).unwrap();
+    std::fs::rename(fixture.path_in_temp_dir("w.crt"), fixture.path_in_temp_dir("elsewhere")).unwrap();
     let taken = TcpListener::bind(fixture.metrics_address).unwrap();
     let (daemon, notified) = fixture.start_daemon(|_| {});
-    notified.wait_for("STATUS=witness; leader w");
+    notified.wait_for_notification("STATUS=witness; leader w");
     assert!(TcpStream::connect(console).is_err() && TcpStream::connect(admin).is_err());
-    std::fs::rename(fixture.path("elsewhere"), fixture.path("w.crt")).unwrap();
+    std::fs::rename(fixture.path_in_temp_dir("elsewhere"), fixture.path_in_temp_dir("w.crt")).unwrap();
     drop(taken);
     for address in [console, admin, fixture.metrics_address] {
         serve(address);
@@ -593,6 +605,6 @@ fn restarted_node_runs_without_unavailable_listeners_and_opens_them_later() {
     }
 }
 
-fn has_store(data_dir: &Path) -> bool {
+fn is_data_dir_populated(data_dir: &Path) -> bool {
     data_dir.exists() && std::fs::read_dir(data_dir).unwrap().next().is_some()
 }

@@ -6,10 +6,10 @@ use clap::CommandFactory;
 use komainu_config::{NodeConfig, document};
 use komainu_proto::domain::{DEFAULT_TCP_IDLE_MS, DEFAULT_UDP_IDLE_MS};
 
-const NODE: &str = include_str!("../../deploy/examples/node.toml");
+const EXAMPLE_NODE_TOML: &str = include_str!("../../deploy/examples/node.toml");
 const NETWORKS_EXAMPLE: &str = include_str!("../../deploy/examples/networks.toml");
 const WITNESS_EXAMPLE: &str = include_str!("../../deploy/examples/witness.toml");
-const SERVICES: &str = include_str!("../../deploy/examples/services.toml");
+const EXAMPLE_SERVICES_TOML: &str = include_str!("../../deploy/examples/services.toml");
 const SYSTEMD_UNIT: &str = include_str!("../../deploy/komainu.service");
 const CONFIGURATION_DOCS: &str = include_str!("../../docs/configuration.md");
 const CLI_DOCS: &str = include_str!("../../docs/cli.md");
@@ -30,14 +30,14 @@ fn collect_toml_keys(table: &toml::Table, into: &mut BTreeSet<String>) {
 
 #[test]
 fn example_node_files_are_valid() {
-    let balancer = NodeConfig::parse("node.toml", NODE).unwrap();
+    let balancer = NodeConfig::parse("node.toml", EXAMPLE_NODE_TOML).unwrap();
     let witness = NodeConfig::parse("witness.toml", WITNESS_EXAMPLE).unwrap();
     assert_eq!(
         NodeConfig::parse("networks.toml", NETWORKS_EXAMPLE).unwrap().inside_interfaces,
         ["eth1", "eth2"]
     );
     // The balancer's example spells out the default timing.
-    assert_eq!(balancer.timing, witness.timing);
+    assert_eq!(balancer.failover_timing, witness.failover_timing);
     // The two examples belong to the same cluster.
     let listen = |config: &NodeConfig| config.cluster.as_ref().unwrap().listen;
     assert!(balancer.peers().iter().any(|peer| peer.id == witness.id && peer.address == listen(&witness)));
@@ -47,14 +47,14 @@ fn example_node_files_are_valid() {
 #[test]
 fn example_configuration_is_valid() {
     use komainu_cluster::state::{ValidationContext, validate};
-    let document = document::parse("services.toml", SERVICES).unwrap().document;
+    let document = document::parse("services.toml", EXAMPLE_SERVICES_TOML).unwrap().document;
     validate(&document, &ValidationContext::default()).unwrap();
 }
 
 #[test]
 fn every_key_of_the_examples_is_documented() {
     let mut all = BTreeSet::new();
-    for text in [NODE, NETWORKS_EXAMPLE, WITNESS_EXAMPLE, SERVICES] {
+    for text in [EXAMPLE_NODE_TOML, NETWORKS_EXAMPLE, WITNESS_EXAMPLE, EXAMPLE_SERVICES_TOML] {
         collect_toml_keys(&text.parse().unwrap(), &mut all);
     }
     for key in all {

@@ -132,11 +132,18 @@ fn every_key_of_a_node_file_is_read() {
     assert_eq!((cluster.two_node_policy, cluster.peers[0].id.0), (Pair::Safety, 8));
     let ms = Duration::from_millis;
     assert_eq!(
-        (node.timing.heartbeat_interval, node.timing.lease_duration, node.timing.handover_grace),
+        (
+            node.failover_timing.heartbeat_interval,
+            node.failover_timing.lease_duration,
+            node.failover_timing.handover_grace_period
+        ),
         (ms(10), ms(50), ms(2000))
     );
-    assert_eq!((node.timing.election_min, node.timing.election_max), (ms(90), ms(130)));
-    assert_eq!(node.timing.drift_ppm, 5000);
+    assert_eq!(
+        (node.failover_timing.min_election_timeout, node.failover_timing.max_election_timeout),
+        (ms(90), ms(130))
+    );
+    assert_eq!(node.failover_timing.max_clock_drift_ppm, 5000);
     assert_eq!(node.admin.unwrap().client_ca_file, Path::new("/srv/komainu/ca.pem"));
     assert_eq!((node.metrics, node.log.format), (Some("127.0.0.1:7902".parse().unwrap()), LogFormat::Json));
 }
@@ -178,11 +185,11 @@ fn released_node_and_cluster_configuration_keys_still_exist() {
 
 /// Collects the JSON paths at which the current value `is` differs from the released value `was`.
 /// Additional fields in `is` are ignored.
-fn collect_changed_paths(was: &Value, is: &Value, at: &str, into: &mut Vec<String>) {
+fn collect_changed_json_paths(was: &Value, is: &Value, at: &str, into: &mut Vec<String>) {
     match (was, is) {
         (Value::Object(was), Value::Object(is)) => {
             for (key, value) in was {
-                collect_changed_paths(
+                collect_changed_json_paths(
                     value,
                     is.get(key).unwrap_or(&Value::Null),
                     &format!("{at}.{key}"),
@@ -191,7 +198,9 @@ fn collect_changed_paths(was: &Value, is: &Value, at: &str, into: &mut Vec<Strin
             }
         }
         (Value::Array(was), Value::Array(is)) if was.len() == is.len() => {
-            was.iter().zip(is).for_each(|(was, is)| collect_changed_paths(was, is, &format!("{at}[]"), into));
+            was.iter()
+                .zip(is)
+                .for_each(|(was, is)| collect_changed_json_paths(was, is, &format!("{at}[]"), into));
         }
         _ if was == is => {}
         _ => into.push(format!("{at}: was {was}, is {is}")),
@@ -203,7 +212,7 @@ fn collect_changed_paths(was: &Value, is: &Value, at: &str, into: &mut Vec<Strin
 fn released_configurations_keep_their_meaning() {
     /// Defaults that were changed on purpose. The idle timeouts were too short for a NAT (RFC 5382,
     /// RFC 4787), and UDP backends without a configured check were checked over TCP.
-    const CORRECTED_DEFAULTS: [&str; 3] = [
+    const INTENTIONALLY_CHANGED_DEFAULTS: [&str; 3] = [
         ".services[].tcp_idle_ms: was 900000, is 7440000",
         ".services[].udp_idle_ms: was 60000, is 120000",
         ".services[].health.kind: was \"tcp\", is \"udp\"",
@@ -215,9 +224,14 @@ fn released_configurations_keep_their_meaning() {
         let document =
             document::parse("services.toml", file).unwrap_or_else(|e| panic!("{what}: {e}")).document;
         let mut all = Vec::new();
-        collect_changed_paths(&saved["document"], &serde_json::to_value(document).unwrap(), "", &mut all);
+        collect_changed_json_paths(
+            &saved["document"],
+            &serde_json::to_value(document).unwrap(),
+            "",
+            &mut all,
+        );
         all.retain(|change| {
-            !CORRECTED_DEFAULTS.contains(&change.as_str())
+            !INTENTIONALLY_CHANGED_DEFAULTS.contains(&change.as_str())
                 || change.contains("health") && what != "udp, no health"
         });
         assert!(all.is_empty(), "{what}: {all:#?}\n{file}");
@@ -243,7 +257,7 @@ fn released_metrics_still_exist() {
 #[test]
 fn released_json_output_fields_still_exist() {
     let mut lines = BTreeSet::new();
-    for (command, value) in sample_outputs() {
+    for (command, value) in sample_cli_json_outputs() {
         collect_json_fields(&value, &mut lines, &format!("{command} "));
     }
     assert_released_entries_kept("json.txt", lines);
@@ -268,7 +282,7 @@ fn collect_json_fields(value: &Value, into: &mut BTreeSet<String>, path: &str) {
 }
 
 /// Returns sample `--json` output of each command, with every optional field set.
-fn sample_outputs() -> Vec<(&'static str, Value)> {
+fn sample_cli_json_outputs() -> Vec<(&'static str, Value)> {
     let text = || "t".to_owned();
     let counts = || vec![wire::NamedCount { name: "name".to_owned(), value: 1 }];
     let member = wire::Member {

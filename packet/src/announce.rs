@@ -61,14 +61,14 @@ pub const MAX_FAST_CONFLICT_RESPONSES: u8 = 5;
 /// apart count as separate incidents.
 pub const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of frames from one call of [`Announcer::collect_due`], after which it pauses for
-/// [`BATCH_PAUSE`]. The resulting 6400 frames per second neither fill a send queue nor trigger a
+/// [`ANNOUNCEMENT_BATCH_PAUSE`]. The resulting 6400 frames per second neither fill a send queue nor trigger a
 /// switch's storm control, and announce 300 addresses within 100 ms.
-pub const MAX_FRAMES_PER_CALL: usize = 64;
-/// Pause after a full batch of [`MAX_FRAMES_PER_CALL`] frames.
-pub const BATCH_PAUSE: Duration = Duration::from_millis(10);
+pub const MAX_ANNOUNCEMENTS_PER_BATCH: usize = 64;
+/// Pause after a full batch of [`MAX_ANNOUNCEMENTS_PER_BATCH`] frames.
+pub const ANNOUNCEMENT_BATCH_PAUSE: Duration = Duration::from_millis(10);
 /// Maximum number of addresses per announcer: 64 for each of 256 groups. Refreshing that many takes
 /// 550 frames per second.
-pub const MAX_ADDRESSES: usize = 16_384;
+pub const MAX_ANNOUNCED_ADDRESSES: usize = 16_384;
 
 /// The type of frame that announces an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -85,7 +85,7 @@ pub enum AnnouncementKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Announcement {
     /// VIP group whose lease is required.
-    pub group: u32,
+    pub vip_group_id: u32,
     /// The address to announce.
     pub address: IpAddr,
     /// The type of frame to send.
@@ -107,7 +107,7 @@ impl Announcement {
 
 /// Builds a gratuitous ARP request.
 pub fn arp_request(address: Ipv4Addr, mac: Mac) -> [u8; arp::FRAME_LEN] {
-    arp::ArpMessage::announcement(address, mac).to_frame(BROADCAST, mac)
+    arp::ArpMessage::gratuitous_request(address, mac).to_frame(BROADCAST, mac)
 }
 
 /// Builds a gratuitous ARP reply.
@@ -117,8 +117,13 @@ pub fn arp_reply(address: Ipv4Addr, mac: Mac) -> [u8; arp::FRAME_LEN] {
 
 /// Builds an unsolicited neighbour advertisement.
 pub fn neighbour_advertisement(address: Ipv6Addr, mac: Mac, router: bool) -> Vec<u8> {
-    let to = ndp::multicast_mac(ndp::ALL_NODES);
-    ndp::NdpMessage::announcement(address, mac, router).to_frame(to, mac, address, ndp::ALL_NODES)
+    let to = ndp::multicast_mac(ndp::ALL_NODES_MULTICAST);
+    ndp::NdpMessage::unsolicited_advertisement(address, mac, router).to_frame(
+        to,
+        mac,
+        address,
+        ndp::ALL_NODES_MULTICAST,
+    )
 }
 
 /// Records that another host claimed an address that this node answers for.
@@ -161,9 +166,9 @@ impl ConflictLog {
 /// The announcement schedule of one interface.
 #[derive(Debug)]
 pub struct Announcer {
-    entries: BTreeMap<IpAddr, AddressSchedule>,
+    schedules_by_address: BTreeMap<IpAddr, AddressSchedule>,
     /// The addresses in `entries`, ordered by due time.
-    queue: BTreeSet<(BootTime, IpAddr)>,
+    addresses_by_due_time: BTreeSet<(BootTime, IpAddr)>,
     /// End of the pause that follows a full batch of announcements. Nothing is sent before this
     /// time.
     paused_until: BootTime,
@@ -172,18 +177,18 @@ pub struct Announcer {
 
 #[derive(Debug)]
 struct AddressSchedule {
-    group: u32,
-    /// Time of the address's next announcement, which is also its key in `Announcer::queue`.
+    vip_group_id: u32,
+    /// Time of the address's next announcement, which is also its key in `Announcer::addresses_by_due_time`.
     next_send_at: BootTime,
     last_sent_at: Option<BootTime>,
     /// Number of remaining announcements at intervals of [`MIN_ANNOUNCE_INTERVAL`], including the
     /// next one.
     fast_sends_left: u8,
     /// Current interval between announcements.
-    interval: Duration,
+    announce_interval: Duration,
     last_conflict_at: Option<BootTime>,
     /// Number of extra announcements sent in the current address conflict.
-    conflict_responses: u8,
+    conflict_responses_sent: u8,
 }
 
 impl Announcer {
@@ -191,8 +196,8 @@ impl Announcer {
     pub fn new(refresh: Duration) -> Self {
         let paced_until = BootTime::default();
         Announcer {
-            entries: BTreeMap::new(),
-            queue: BTreeSet::new(),
+            schedules_by_address: BTreeMap::new(),
+            addresses_by_due_time: BTreeSet::new(),
             paused_until: paced_until,
             refresh_interval: refresh,
         }
@@ -201,7 +206,7 @@ impl Announcer {
     /// Replaces the addresses of `group` and restarts the schedule for all of them. If another
     /// group had one of the addresses, it moves to this group.
     ///
-    /// Returns the number of addresses skipped because of [`MAX_ADDRESSES`].
+    /// Returns the number of addresses skipped because of [`MAX_ANNOUNCED_ADDRESSES`].
     pub fn start_group(
         &mut self,
         group: u32,
@@ -216,7 +221,7 @@ impl Announcer {
     /// New addresses are announced immediately, existing ones keep their schedule, and removed ones
     /// are no longer announced.
     ///
-    /// Returns the number of addresses skipped because of [`MAX_ADDRESSES`].
+    /// Returns the number of addresses skipped because of [`MAX_ANNOUNCED_ADDRESSES`].
     pub fn update_group(
         &mut self,
         group: u32,
@@ -224,28 +229,33 @@ impl Announcer {
         now: BootTime,
     ) -> usize {
         let wanted: BTreeSet<IpAddr> = addresses.into_iter().collect();
-        self.remove_matching(|entry, address| entry.group == group && !wanted.contains(address));
-        let known =
-            |entries: &BTreeMap<IpAddr, AddressSchedule>, a| entries.get(a).is_some_and(|e| e.group == group);
+        self.remove_matching_addresses(|entry, address| {
+            entry.vip_group_id == group && !wanted.contains(address)
+        });
+        let known = |entries: &BTreeMap<IpAddr, AddressSchedule>, a| {
+            entries.get(a).is_some_and(|e| e.vip_group_id == group)
+        };
         wanted
             .iter()
-            .filter(|&address| !known(&self.entries, address) && !self.add_address(group, *address, now))
+            .filter(|&address| {
+                !known(&self.schedules_by_address, address) && !self.add_address(group, *address, now)
+            })
             .count()
     }
 
     /// Stops announcing the addresses of `group`.
     pub fn stop_group(&mut self, group: u32) {
-        self.remove_matching(|entry, _| entry.group == group);
+        self.remove_matching_addresses(|entry, _| entry.vip_group_id == group);
     }
 
     /// Schedules an extra announcement because another host claimed `address` or received packets
     /// for it. Returns `false` if the address is not being announced.
     pub fn announce_again(&mut self, address: IpAddr, now: BootTime) -> bool {
-        let Some(entry) = self.entries.get_mut(&address) else { return false };
+        let Some(entry) = self.schedules_by_address.get_mut(&address) else { return false };
         if entry.last_conflict_at.is_none_or(|last| now.since(last) >= DEFEND_INTERVAL) {
-            entry.conflict_responses = 0;
+            entry.conflict_responses_sent = 0;
         }
-        let gap = if entry.conflict_responses < MAX_FAST_CONFLICT_RESPONSES {
+        let gap = if entry.conflict_responses_sent < MAX_FAST_CONFLICT_RESPONSES {
             MIN_ANNOUNCE_INTERVAL
         } else {
             DEFEND_INTERVAL
@@ -254,20 +264,20 @@ impl Announcer {
         let at = entry.last_sent_at.map_or(now, |last| last.plus(gap)).max(now);
         // No extra announcement is needed if a regular one is due earlier.
         if at < entry.next_send_at {
-            entry.conflict_responses = entry.conflict_responses.saturating_add(1);
+            entry.conflict_responses_sent = entry.conflict_responses_sent.saturating_add(1);
             self.reschedule(address, at);
         }
         true
     }
 
-    /// Appends the announcements that are due at `now` to `out`, at most [`MAX_FRAMES_PER_CALL`],
+    /// Appends the announcements that are due at `now` to `out`, at most [`MAX_ANNOUNCEMENTS_PER_BATCH`],
     /// and treats them as sent.
     pub fn collect_due(&mut self, now: BootTime, out: &mut Vec<Announcement>) {
         if now < self.paused_until {
             return;
         }
-        let full = out.len() + MAX_FRAMES_PER_CALL;
-        while let Some(&(at, address)) = self.queue.first() {
+        let full = out.len() + MAX_ANNOUNCEMENTS_PER_BATCH;
+        while let Some(&(at, address)) = self.addresses_by_due_time.first() {
             if at > now {
                 return;
             }
@@ -276,22 +286,26 @@ impl Announcer {
                 IpAddr::V6(_) => &[AnnouncementKind::NeighbourAdvertisement],
             };
             if out.len() + forms.len() > full {
-                self.paused_until = now.plus(BATCH_PAUSE);
+                self.paused_until = now.plus(ANNOUNCEMENT_BATCH_PAUSE);
                 return;
             }
-            let Some(entry) = self.entries.get_mut(&address) else {
-                self.queue.pop_first();
+            let Some(entry) = self.schedules_by_address.get_mut(&address) else {
+                self.addresses_by_due_time.pop_first();
                 continue;
             };
-            out.extend(forms.iter().map(|&form| Announcement { group: entry.group, address, kind: form }));
+            out.extend(forms.iter().map(|&form| Announcement {
+                vip_group_id: entry.vip_group_id,
+                address,
+                kind: form,
+            }));
             entry.last_sent_at = Some(now);
             entry.fast_sends_left = entry.fast_sends_left.saturating_sub(1);
             if entry.fast_sends_left == 0 {
-                entry.interval = (entry.interval * 2).min(self.refresh_interval);
+                entry.announce_interval = (entry.announce_interval * 2).min(self.refresh_interval);
             }
             // The interval to the next announcement starts now and not at the due time, so that
             // late announcements stay far enough apart.
-            let next = now.plus(entry.interval);
+            let next = now.plus(entry.announce_interval);
             self.reschedule(address, next);
         }
     }
@@ -299,43 +313,43 @@ impl Announcer {
     /// Returns when [`Self::collect_due`] should be called next, or `None` if there are no
     /// addresses.
     pub fn next_deadline(&self) -> Option<BootTime> {
-        self.queue.first().map(|&(at, _)| at.max(self.paused_until))
+        self.addresses_by_due_time.first().map(|&(at, _)| at.max(self.paused_until))
     }
 
     /// Returns the number of addresses being announced.
     pub fn len(&self) -> usize {
-        self.entries.len()
+        self.schedules_by_address.len()
     }
 
     /// Returns whether no address is being announced.
     pub fn is_empty(&self) -> bool {
-        self.entries.is_empty()
+        self.schedules_by_address.is_empty()
     }
 
     fn add_address(&mut self, group: u32, address: IpAddr, now: BootTime) -> bool {
-        if let Some(old) = self.entries.remove(&address) {
-            self.queue.remove(&(old.next_send_at, address));
-        } else if self.entries.len() >= MAX_ADDRESSES {
+        if let Some(old) = self.schedules_by_address.remove(&address) {
+            self.addresses_by_due_time.remove(&(old.next_send_at, address));
+        } else if self.schedules_by_address.len() >= MAX_ANNOUNCED_ADDRESSES {
             return false;
         }
         let fast_left = if address.is_ipv4() { FAST_ANNOUNCEMENTS_V4 } else { FAST_ANNOUNCEMENTS_V6 };
         let entry = AddressSchedule {
-            group,
+            vip_group_id: group,
             next_send_at: now,
             last_sent_at: None,
             fast_sends_left: fast_left,
-            interval: MIN_ANNOUNCE_INTERVAL,
+            announce_interval: MIN_ANNOUNCE_INTERVAL,
             last_conflict_at: None,
-            conflict_responses: 0,
+            conflict_responses_sent: 0,
         };
-        self.entries.insert(address, entry);
-        self.queue.insert((now, address));
+        self.schedules_by_address.insert(address, entry);
+        self.addresses_by_due_time.insert((now, address));
         true
     }
 
-    fn remove_matching(&mut self, which: impl Fn(&AddressSchedule, &IpAddr) -> bool) {
-        let queue = &mut self.queue;
-        self.entries.retain(|address, entry| {
+    fn remove_matching_addresses(&mut self, which: impl Fn(&AddressSchedule, &IpAddr) -> bool) {
+        let queue = &mut self.addresses_by_due_time;
+        self.schedules_by_address.retain(|address, entry| {
             let gone = which(entry, address);
             if gone {
                 queue.remove(&(entry.next_send_at, *address));
@@ -345,10 +359,10 @@ impl Announcer {
     }
 
     fn reschedule(&mut self, address: IpAddr, at: BootTime) {
-        if let Some(entry) = self.entries.get_mut(&address) {
-            self.queue.remove(&(entry.next_send_at, address));
+        if let Some(entry) = self.schedules_by_address.get_mut(&address) {
+            self.addresses_by_due_time.remove(&(entry.next_send_at, address));
             entry.next_send_at = at;
-            self.queue.insert((at, address));
+            self.addresses_by_due_time.insert((at, address));
         }
     }
 }
@@ -379,7 +393,7 @@ mod tests {
         while let Some(now) = announcer.next_deadline().filter(|at| *at <= time_at_ms(end)) {
             let mut out = Vec::new();
             announcer.collect_due(now, &mut out);
-            assert!(out.len() <= MAX_FRAMES_PER_CALL);
+            assert!(out.len() <= MAX_ANNOUNCEMENTS_PER_BATCH);
             sent.extend(out.into_iter().map(|a| (now.since(time_at_ms(0)).as_millis() as u64, a)));
         }
         sent
@@ -399,7 +413,7 @@ mod tests {
         assert_eq!(send_times(&sent, AnnouncementKind::ArpReply), arp);
         let nd = [0, 1100, 2200, 4400, 8800, 17_600, 35_200, 70_400, 130_400, 190_400];
         assert_eq!(send_times(&sent, AnnouncementKind::NeighbourAdvertisement), nd);
-        assert!(sent.iter().all(|(_, a)| a.group == 7));
+        assert!(sent.iter().all(|(_, a)| a.vip_group_id == 7));
     }
 
     #[test]
@@ -416,7 +430,7 @@ mod tests {
         announcer.start_group(1, [test_ipv4(1), test_ipv4(2)], time_at_ms(0));
         announcer.start_group(2, [test_ipv4(3)], time_at_ms(0));
         announcer.stop_group(1);
-        assert!(run_schedule_until(&mut announcer, 10_000).iter().all(|(_, a)| a.group == 2));
+        assert!(run_schedule_until(&mut announcer, 10_000).iter().all(|(_, a)| a.vip_group_id == 2));
         announcer.stop_group(2);
         assert!(announcer.is_empty());
         assert_eq!(announcer.next_deadline(), None);
@@ -508,15 +522,16 @@ mod tests {
     #[test]
     fn number_of_announced_addresses_is_limited() {
         let mut announcer = Announcer::new(DEFAULT_REFRESH_INTERVAL);
-        let many = MAX_ADDRESSES as u32 + 5;
+        let many = MAX_ANNOUNCED_ADDRESSES as u32 + 5;
         assert_eq!(announcer.start_group(1, (0..many).map(test_ipv4), time_at_ms(0)), 5);
-        assert_eq!(announcer.len(), MAX_ADDRESSES);
+        assert_eq!(announcer.len(), MAX_ANNOUNCED_ADDRESSES);
     }
 
     #[test]
     fn announcement_frames_have_the_expected_bytes() {
         let Ok(vip) = "192.0.2.100".parse::<Ipv4Addr>() else { unreachable!() };
-        let form = |form| Announcement { group: 1, address: vip.into(), kind: form }.build_frame(MAC, false);
+        let form =
+            |form| Announcement { vip_group_id: 1, address: vip.into(), kind: form }.build_frame(MAC, false);
         let head = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 2, 0, 0, 0, 0, 1, 8, 6, 0, 1, 8, 0, 6, 4];
         let request =
             [&head[..], &[0, 1, 2, 0, 0, 0, 0, 1, 192, 0, 2, 100, 0, 0, 0, 0, 0, 0, 192, 0, 2, 100]];
@@ -528,7 +543,7 @@ mod tests {
         assert_eq!(form(AnnouncementKind::ArpReply), reply.concat());
 
         let na = Announcement {
-            group: 1,
+            vip_group_id: 1,
             address: test_ipv6(0x100),
             kind: AnnouncementKind::NeighbourAdvertisement,
         };

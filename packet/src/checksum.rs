@@ -15,15 +15,15 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 /// The sum has 64 bits and each addend has at most 32, so 2^32 additions fit, far more than any
 /// frame needs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sum(u64);
+pub struct OnesComplementSum(u64);
 
-impl Sum {
+impl OnesComplementSum {
     /// The empty sum.
-    pub const ZERO: Sum = Sum(0);
+    pub const ZERO: OnesComplementSum = OnesComplementSum(0);
 
     /// Adds `data`, which must start at an even offset of the checksummed range. An odd last byte
     /// is padded with zero (RFC 1071 §1).
-    pub fn add_bytes(self, data: &[u8]) -> Sum {
+    pub fn add_bytes(self, data: &[u8]) -> OnesComplementSum {
         let mut sum = self.0;
         // Summing 32-bit words and folding gives the same result as summing 16-bit words (RFC 1071
         // §2 (C)).
@@ -37,17 +37,17 @@ impl Sum {
             [a, b, c] => sum += u64::from(u32::from_be_bytes([a, b, c, 0])),
             _ => {}
         }
-        Sum(sum)
+        OnesComplementSum(sum)
     }
 
     /// Adds a 16-bit word.
-    pub fn add_u16(self, word: u16) -> Sum {
-        Sum(self.0 + u64::from(word))
+    pub fn add_u16(self, word: u16) -> OnesComplementSum {
+        OnesComplementSum(self.0 + u64::from(word))
     }
 
     /// Adds a 32-bit word at an even offset.
-    pub fn add_u32(self, word: u32) -> Sum {
-        Sum(self.0 + u64::from(word))
+    pub fn add_u32(self, word: u32) -> OnesComplementSum {
+        OnesComplementSum(self.0 + u64::from(word))
     }
 
     /// Returns the sum of the pseudo-header of TCP, UDP or ICMPv6 (RFC 9293 §3.1, RFC 768, RFC 8200
@@ -55,12 +55,12 @@ impl Sum {
     /// bytes.
     ///
     /// If the addresses belong to different families, each is added unchanged.
-    pub fn pseudo_header(src: IpAddr, dst: IpAddr, proto: u8, len: u32) -> Sum {
-        Sum::ZERO.add_address(src).add_address(dst).add_u32(u32::from(proto)).add_u32(len)
+    pub fn pseudo_header(src: IpAddr, dst: IpAddr, proto: u8, len: u32) -> OnesComplementSum {
+        OnesComplementSum::ZERO.add_address(src).add_address(dst).add_u32(u32::from(proto)).add_u32(len)
     }
 
     /// Adds an IP address to the sum.
-    pub fn add_address(self, address: IpAddr) -> Sum {
+    pub fn add_address(self, address: IpAddr) -> OnesComplementSum {
         match address {
             IpAddr::V4(a) => self.add_u32(a.to_bits()),
             IpAddr::V6(a) => self.add_bytes(&a.octets()),
@@ -87,7 +87,7 @@ impl Sum {
 /// Returns the checksum of `data` (RFC 1071). The result is 0 if `data` contains a correct
 /// checksum.
 pub fn checksum(data: &[u8]) -> u16 {
-    Sum::ZERO.add_bytes(data).checksum()
+    OnesComplementSum::ZERO.add_bytes(data).checksum()
 }
 
 /// The effect of changed fields on a checksum that covers them: the sum of `~m + m'` in RFC 1624,
@@ -137,8 +137,8 @@ impl ChecksumDelta {
         match (old, new) {
             (IpAddr::V4(old), IpAddr::V4(new)) => ChecksumDelta::for_ipv4(old, new),
             (IpAddr::V6(old), IpAddr::V6(new)) => ChecksumDelta::for_ipv6(old, new),
-            (old, new) => ChecksumDelta(u64::from(!Sum::ZERO.add_address(old).fold()))
-                .combine(ChecksumDelta(Sum::ZERO.add_address(new).0)),
+            (old, new) => ChecksumDelta(u64::from(!OnesComplementSum::ZERO.add_address(old).fold()))
+                .combine(ChecksumDelta(OnesComplementSum::ZERO.add_address(new).0)),
         }
     }
 
@@ -151,19 +151,22 @@ impl ChecksumDelta {
     /// Returns the checksum delta for changing a byte range from `old` to `new`. Both must start at
     /// an even offset. This is meant for headers, not payloads.
     pub fn for_bytes(old: &[u8], new: &[u8]) -> ChecksumDelta {
-        ChecksumDelta(u64::from(!Sum::ZERO.add_bytes(old).fold()) + Sum::ZERO.add_bytes(new).0)
+        ChecksumDelta(
+            u64::from(!OnesComplementSum::ZERO.add_bytes(old).fold())
+                + OnesComplementSum::ZERO.add_bytes(new).0,
+        )
     }
 
     /// Returns the updated value of a checksum field (RFC 1624, equation 3:
     /// `HC' = ~(~HC + ~m + m')`).
     pub fn apply(self, field: u16) -> u16 {
-        Sum(u64::from(!field) + self.0).checksum()
+        OnesComplementSum(u64::from(!field) + self.0).checksum()
     }
 
     /// Returns the updated value of a partial checksum field, which holds a folded sum that is not
     /// inverted.
     pub fn apply_to_partial(self, field: u16) -> u16 {
-        Sum(u64::from(field) + self.0).fold()
+        OnesComplementSum(u64::from(field) + self.0).fold()
     }
 }
 
@@ -181,14 +184,14 @@ pub enum L4ChecksumState {
 impl L4ChecksumState {
     /// Returns the updated TCP or ICMPv6 checksum. `pseudo` is the change to the pseudo-header
     /// (addresses, length), and `body` is the change to the header or payload (ports).
-    pub fn update(self, field: u16, pseudo: ChecksumDelta, body: ChecksumDelta) -> u16 {
+    pub fn updated_checksum(self, field: u16, pseudo: ChecksumDelta, body: ChecksumDelta) -> u16 {
         match self {
             L4ChecksumState::Complete => pseudo.combine(body).apply(field),
             L4ChecksumState::Partial => pseudo.apply_to_partial(field),
         }
     }
 
-    /// Like [`Self::update`] for UDP, where 0 means "no checksum" and a computed 0 is sent as
+    /// Like [`Self::updated_checksum`] for UDP, where 0 means "no checksum" and a computed 0 is sent as
     /// 0xffff (RFC 768). A missing checksum stays missing, although IPv6 does not allow that (RFC
     /// 8200 §8.1); see [`udp_checksum_missing`].
     pub fn update_udp(self, field: u16, pseudo: ChecksumDelta, body: ChecksumDelta) -> u16 {
@@ -221,7 +224,7 @@ mod tests {
     fn checksum_matches_the_rfc_1071_example() {
         // RFC 1071 §3: the words 0001 f203 f4f5 f6f7 sum to ddf2.
         let data = [0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7];
-        assert_eq!(Sum::ZERO.add_bytes(&data).fold(), 0xddf2);
+        assert_eq!(OnesComplementSum::ZERO.add_bytes(&data).fold(), 0xddf2);
         assert_eq!(checksum(&data), !0xddf2);
     }
 
@@ -246,7 +249,10 @@ mod tests {
     #[test]
     fn the_sum_of_the_longest_frame_does_not_overflow() {
         let data = vec![0xff; 65_535 + 18];
-        assert_eq!(Sum::ZERO.add_bytes(&data).fold(), Sum::ZERO.add_u16(0xffff).add_u16(0xff00).fold());
+        assert_eq!(
+            OnesComplementSum::ZERO.add_bytes(&data).fold(),
+            OnesComplementSum::ZERO.add_u16(0xffff).add_u16(0xff00).fold()
+        );
     }
 
     /// Reference implementation that sums one 16-bit word at a time.
@@ -269,7 +275,7 @@ mod tests {
     proptest! {
         #[test]
         fn ones_complement_sum_matches_the_reference_implementation(data in proptest::collection::vec(any::<u8>(), 0..300)) {
-            prop_assert_eq!(Sum::ZERO.add_bytes(&data).fold(), reference_sum(&data));
+            prop_assert_eq!(OnesComplementSum::ZERO.add_bytes(&data).fold(), reference_sum(&data));
         }
 
         #[test]
@@ -293,7 +299,7 @@ mod tests {
         fn incremental_update_for_changed_bytes_equals_a_recomputed_checksum(
             old in proptest::collection::vec(any::<u8>(), 20), new in proptest::collection::vec(any::<u8>(), 20),
         ) {
-            let whole = |part: &[u8]| Sum::ZERO.add_u16(1).add_bytes(part).checksum();
+            let whole = |part: &[u8]| OnesComplementSum::ZERO.add_u16(1).add_bytes(part).checksum();
             prop_assert_eq!(ChecksumDelta::for_bytes(&old, &new).apply(whole(&old)), whole(&new));
         }
 
@@ -304,11 +310,11 @@ mod tests {
         ) {
             let dst = old_src;
             let len = payload.len() as u32 + 2;
-            let full = |src, port: u16| Sum::pseudo_header(src, dst, 6, len).add_u16(port).add_bytes(&payload).checksum();
-            let partial = |src| Sum::pseudo_header(src, dst, 6, len).fold();
+            let full = |src, port: u16| OnesComplementSum::pseudo_header(src, dst, 6, len).add_u16(port).add_bytes(&payload).checksum();
+            let partial = |src| OnesComplementSum::pseudo_header(src, dst, 6, len).fold();
             let (pseudo, body) = (ChecksumDelta::for_address(old_src, new_src), ChecksumDelta::for_u16(port, new_port));
-            prop_assert_eq!(L4ChecksumState::Complete.update(full(old_src, port), pseudo, body), full(new_src, new_port));
-            prop_assert_eq!(L4ChecksumState::Partial.update(partial(old_src), pseudo, body), partial(new_src));
+            prop_assert_eq!(L4ChecksumState::Complete.updated_checksum(full(old_src, port), pseudo, body), full(new_src, new_port));
+            prop_assert_eq!(L4ChecksumState::Partial.updated_checksum(partial(old_src), pseudo, body), partial(new_src));
             prop_assert_eq!(L4ChecksumState::Partial.update_udp(partial(old_src), pseudo, body), partial(new_src));
             let udp = L4ChecksumState::Complete.update_udp(udp_wire_checksum(full(old_src, port)), pseudo, body);
             prop_assert_eq!(udp, udp_wire_checksum(full(new_src, new_port)));

@@ -16,7 +16,7 @@ use std::net::IpAddr;
 /// The multiplier for each pair of words: the fractional parts of the square roots of the primes
 /// from 3 to 17 (FIPS 180-4 §5.3.5), all odd. With multiples of a single constant, two positions
 /// could cancel each other out.
-const PAIR_MULTIPLIERS: [u64; 6] = [
+const WORD_PAIR_MULTIPLIERS: [u64; 6] = [
     0xbb67_ae85_84ca_a73b,
     0x3c6e_f372_fe94_f82b,
     0xa54f_f53a_5f1d_36f1,
@@ -25,7 +25,7 @@ const PAIR_MULTIPLIERS: [u64; 6] = [
     0x1f83_d9ab_fb41_bd6b,
 ];
 /// Maximum key length in 32-bit words.
-pub const MAX_KEY_WORDS: usize = 2 * PAIR_MULTIPLIERS.len();
+pub const MAX_KEY_WORDS: usize = 2 * WORD_PAIR_MULTIPLIERS.len();
 /// The multipliers of MurmurHash3's 64-bit finalizer (Austin Appleby, public domain).
 const FINALIZER_MULTIPLIERS: [u64; 2] = [0xff51_afd7_ed55_8ccd, 0xc4ce_b9fe_1a85_ec53];
 
@@ -79,7 +79,7 @@ pub fn scale_to_range(hash: u32, size: u32) -> u32 {
 #[inline]
 pub fn hash_words(key: &[u32], seed: u32) -> u32 {
     let start = (key.len() as u64) << 32 | u64::from(seed);
-    let sum = key.chunks(2).zip(PAIR_MULTIPLIERS).fold(start, |sum, (pair, place)| {
+    let sum = key.chunks(2).zip(WORD_PAIR_MULTIPLIERS).fold(start, |sum, (pair, place)| {
         let pair = pair.iter().fold(0, |pair, word| pair << 32 | u64::from(*word));
         sum.wrapping_add(pair.wrapping_mul(place))
     });
@@ -201,12 +201,12 @@ mod tests {
 
     #[test]
     fn every_input_bit_flips_every_output_bit_about_half_of_the_time() {
-        const ROUNDS: u32 = 2000;
+        const AVALANCHE_TEST_ROUNDS: u32 = 2000;
         // The longest key in use has nine words (an IPv6 flow).
         for len in [1usize, 3, 4, 7, 9] {
             for bit in 0..len * 32 {
                 let mut flips = [0u32; 32];
-                for n in 0..ROUNDS {
+                for n in 0..AVALANCHE_TEST_ROUNDS {
                     let mut key: Vec<u32> =
                         (0..len as u32).map(|i| (n * 16 + i).wrapping_mul(0x9e37_79b1)).collect();
                     let before = hash_words(&key, 1);
@@ -217,7 +217,7 @@ mod tests {
                     }
                 }
                 for (out, &flip) in flips.iter().enumerate() {
-                    let share = f64::from(flip) / f64::from(ROUNDS);
+                    let share = f64::from(flip) / f64::from(AVALANCHE_TEST_ROUNDS);
                     assert!(
                         (0.40..0.60).contains(&share),
                         "{len} words: bit {bit} flips bit {out} in {share}"

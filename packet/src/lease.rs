@@ -20,7 +20,7 @@ use crate::time::BootTime;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lease {
     /// Epoch of the ownership that this lease belongs to.
-    pub epoch: u64,
+    pub ownership_epoch: u64,
     /// The node may answer ARP and neighbour discovery for the group's addresses, and announce
     /// them, while `now < arp_reply_until`.
     pub arp_reply_until: BootTime,
@@ -45,44 +45,46 @@ impl Lease {
 /// other.
 #[derive(Debug)]
 pub struct LeaseTable {
-    cells: CellStorage,
+    lease_storage: LeaseStorage,
 }
 
 /// Number of 64-bit words per lease cell. Each cell fills a cache line, so renewing one group's
 /// lease does not slow down the packets of another.
-pub const LEASE_CELL_WORDS: usize = 8;
+pub const WORDS_PER_LEASE: usize = 8;
 
 /// The lease of one VIP group, stored as atomic words. The eBPF program reads the same layout.
-pub type LeaseCellWords = [AtomicU64; LEASE_CELL_WORDS];
+pub type AtomicLeaseWords = [AtomicU64; WORDS_PER_LEASE];
 
 /// The indices of the words in a lease cell: the group ID plus 1 (0 if unused), the epoch, and the
 /// two deadlines in nanoseconds of `CLOCK_BOOTTIME`.
-const GROUP_WORD: usize = 0;
-const EPOCH_WORD: usize = 1;
-pub(crate) const ARP_REPLY_UNTIL_WORD: usize = 2;
-const FORWARD_UNTIL_WORD: usize = 3;
+const GROUP_ID_WORD_INDEX: usize = 0;
+const OWNERSHIP_EPOCH_WORD_INDEX: usize = 1;
+pub(crate) const ARP_REPLY_UNTIL_WORD_INDEX: usize = 2;
+const FORWARD_UNTIL_WORD_INDEX: usize = 3;
 /// Index of the flag that [`LeaseTable::record_misdirected_packet`] sets.
-const MISDIRECTED_FLAG_WORD: usize = 4;
+const MISDIRECTED_FLAG_WORD_INDEX: usize = 4;
 
 /// Lease cells in memory that is shared with the eBPF program.
-pub trait SharedLeaseCells: std::fmt::Debug + Send + Sync {
+pub trait EbpfSharedLeaseMemory: std::fmt::Debug + Send + Sync {
     /// Returns the cell at `index`, which must be below [`MAX_GROUPS`].
-    fn cell(&self, index: usize) -> &LeaseCellWords;
+    fn cell(&self, index: usize) -> &AtomicLeaseWords;
 }
 
 #[derive(Debug)]
-enum CellStorage {
+enum LeaseStorage {
     Heap(Box<[CacheLine]>),
-    Shared(Arc<dyn SharedLeaseCells>),
+    Shared(Arc<dyn EbpfSharedLeaseMemory>),
 }
 
 #[derive(Debug, Default)]
 #[repr(align(64))]
-struct CacheLine(LeaseCellWords);
+struct CacheLine(AtomicLeaseWords);
 
 impl Default for LeaseTable {
     fn default() -> Self {
-        LeaseTable { cells: CellStorage::Heap((0..MAX_GROUPS).map(|_| CacheLine::default()).collect()) }
+        LeaseTable {
+            lease_storage: LeaseStorage::Heap((0..MAX_GROUPS).map(|_| CacheLine::default()).collect()),
+        }
     }
 }
 
@@ -94,8 +96,8 @@ impl LeaseTable {
 
     /// Creates a lease table in memory that the eBPF program reads. Writes take effect there
     /// immediately, without a system call.
-    pub fn with_shared_cells(cells: Arc<dyn SharedLeaseCells>) -> Self {
-        LeaseTable { cells: CellStorage::Shared(cells) }
+    pub fn with_shared_cells(cells: Arc<dyn EbpfSharedLeaseMemory>) -> Self {
+        LeaseTable { lease_storage: LeaseStorage::Shared(cells) }
     }
 
     /// Writes the lease of `group`. Only one thread (the heartbeat thread) may write at a time.
@@ -103,55 +105,55 @@ impl LeaseTable {
     /// The deadlines are cleared before the group or epoch changes, so that a reader never combines
     /// a deadline with the wrong group or epoch.
     pub fn set(&self, group: u32, lease: Lease) {
-        let cell = self.cell(group);
+        let cell = self.lease_words_for_group(group);
         let owner = u64::from(group) + 1;
-        if cell[GROUP_WORD].load(Ordering::Relaxed) != owner
-            || cell[EPOCH_WORD].load(Ordering::Relaxed) != lease.epoch
+        if cell[GROUP_ID_WORD_INDEX].load(Ordering::Relaxed) != owner
+            || cell[OWNERSHIP_EPOCH_WORD_INDEX].load(Ordering::Relaxed) != lease.ownership_epoch
         {
-            cell[ARP_REPLY_UNTIL_WORD].store(0, Ordering::SeqCst);
-            cell[FORWARD_UNTIL_WORD].store(0, Ordering::SeqCst);
-            cell[GROUP_WORD].store(owner, Ordering::SeqCst);
-            cell[EPOCH_WORD].store(lease.epoch, Ordering::SeqCst);
+            cell[ARP_REPLY_UNTIL_WORD_INDEX].store(0, Ordering::SeqCst);
+            cell[FORWARD_UNTIL_WORD_INDEX].store(0, Ordering::SeqCst);
+            cell[GROUP_ID_WORD_INDEX].store(owner, Ordering::SeqCst);
+            cell[OWNERSHIP_EPOCH_WORD_INDEX].store(lease.ownership_epoch, Ordering::SeqCst);
         }
-        cell[FORWARD_UNTIL_WORD].store(lease.forward_until.0, Ordering::SeqCst);
-        cell[ARP_REPLY_UNTIL_WORD].store(lease.arp_reply_until.0, Ordering::SeqCst);
+        cell[FORWARD_UNTIL_WORD_INDEX].store(lease.forward_until.0, Ordering::SeqCst);
+        cell[ARP_REPLY_UNTIL_WORD_INDEX].store(lease.arp_reply_until.0, Ordering::SeqCst);
     }
 
     /// Returns the lease of `group`.
     pub fn get(&self, group: u32) -> Lease {
-        let cell = self.cell(group);
+        let cell = self.lease_words_for_group(group);
         let owner = u64::from(group) + 1;
         // The group ID is checked before and after reading. If the cell belongs to another group at
         // either point, the result permits nothing.
-        if cell[GROUP_WORD].load(Ordering::SeqCst) != owner {
+        if cell[GROUP_ID_WORD_INDEX].load(Ordering::SeqCst) != owner {
             return Lease::default();
         }
         let lease = Lease {
-            arp_reply_until: BootTime(cell[ARP_REPLY_UNTIL_WORD].load(Ordering::SeqCst)),
-            forward_until: BootTime(cell[FORWARD_UNTIL_WORD].load(Ordering::SeqCst)),
-            epoch: cell[EPOCH_WORD].load(Ordering::SeqCst),
+            arp_reply_until: BootTime(cell[ARP_REPLY_UNTIL_WORD_INDEX].load(Ordering::SeqCst)),
+            forward_until: BootTime(cell[FORWARD_UNTIL_WORD_INDEX].load(Ordering::SeqCst)),
+            ownership_epoch: cell[OWNERSHIP_EPOCH_WORD_INDEX].load(Ordering::SeqCst),
         };
-        if cell[GROUP_WORD].load(Ordering::SeqCst) == owner { lease } else { Lease::default() }
+        if cell[GROUP_ID_WORD_INDEX].load(Ordering::SeqCst) == owner { lease } else { Lease::default() }
     }
 
     /// Records that a packet for `group` was dropped because this node has no lease, which means
     /// that its sender still considers this node the owner. The eBPF program sets the same flag.
     pub fn record_misdirected_packet(&self, group: u32) {
-        self.cell(group)[MISDIRECTED_FLAG_WORD].store(1, Ordering::Relaxed);
+        self.lease_words_for_group(group)[MISDIRECTED_FLAG_WORD_INDEX].store(1, Ordering::Relaxed);
     }
 
     /// Returns whether a packet for `group` has arrived without a lease since the previous call,
     /// and clears the flag.
     pub fn take_misdirected_flag(&self, group: u32) -> bool {
-        let word = &self.cell(group)[MISDIRECTED_FLAG_WORD];
+        let word = &self.lease_words_for_group(group)[MISDIRECTED_FLAG_WORD_INDEX];
         word.load(Ordering::Relaxed) != 0 && word.swap(0, Ordering::Relaxed) != 0
     }
 
-    fn cell(&self, group: u32) -> &LeaseCellWords {
+    fn lease_words_for_group(&self, group: u32) -> &AtomicLeaseWords {
         let index = group as usize % MAX_GROUPS;
-        match &self.cells {
-            CellStorage::Heap(lines) => &lines[index].0,
-            CellStorage::Shared(cells) => cells.cell(index),
+        match &self.lease_storage {
+            LeaseStorage::Heap(lines) => &lines[index].0,
+            LeaseStorage::Shared(cells) => cells.cell(index),
         }
     }
 }
@@ -170,7 +172,8 @@ mod tests {
     #[test]
     fn lease_expires_exactly_at_its_deadline() {
         let leases = LeaseTable::new();
-        leases.set(3, Lease { epoch: 1, arp_reply_until: BootTime(10), forward_until: BootTime(20) });
+        leases
+            .set(3, Lease { ownership_epoch: 1, arp_reply_until: BootTime(10), forward_until: BootTime(20) });
         let lease = leases.get(3);
         assert!(lease.may_reply_to_arp(BootTime(9)) && !lease.may_reply_to_arp(BootTime(10)));
         assert!(lease.may_forward(BootTime(19)) && !lease.may_forward(BootTime(20)));
@@ -180,9 +183,10 @@ mod tests {
     fn groups_that_share_a_cell_do_not_share_a_lease() {
         let leases = LeaseTable::new();
         let other = 3 + MAX_GROUPS as u32;
-        leases.set(3, Lease { epoch: 1, arp_reply_until: BootTime(10), forward_until: BootTime(10) });
+        leases
+            .set(3, Lease { ownership_epoch: 1, arp_reply_until: BootTime(10), forward_until: BootTime(10) });
         assert_eq!(leases.get(other), Lease::default());
-        leases.set(other, Lease { epoch: 2, ..Lease::default() });
+        leases.set(other, Lease { ownership_epoch: 2, ..Lease::default() });
         assert_eq!(leases.get(3), Lease::default());
     }
 }

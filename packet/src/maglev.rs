@@ -14,7 +14,7 @@
 //! previously active.
 //!
 //! # Size
-//! [`Maglev::size_for`] selects a prime of at least 100 slots per weighted backend from a few
+//! [`Maglev::size_for_backend_count`] selects a prime of at least 100 slots per weighted backend from a few
 //! widely spaced sizes ([`TABLE_SIZES`]). Tables of different sizes have almost nothing in common,
 //! so growing from 40 to 41 backends remaps nearly every slot once. Existing flows follow the base
 //! table and are unaffected, but more flows must be tracked during the transition. Because the base
@@ -38,7 +38,7 @@ const EMPTY_SLOT: u16 = u16::MAX;
 
 /// A backend as input to the Maglev table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Member {
+pub struct WeightedBackend {
     /// The backend's ID, from which its permutation is derived.
     pub id: u32,
     /// The backend's relative share of the slots. A weight of 0 gets no slots.
@@ -53,33 +53,33 @@ pub struct Maglev {
 }
 
 impl Maglev {
-    /// Builds the table for `members`, with the size that [`size_for`](Self::size_for) selects for
+    /// Builds the table for `members`, with the size that [`size_for_backend_count`](Self::size_for) selects for
     /// the members of non-zero weight.
     ///
     /// At most `u16::MAX` members are used. If two members have the same ID, the first one is used.
-    pub fn new(seed: u32, members: &[Member]) -> Maglev {
+    pub fn new(seed: u32, members: &[WeightedBackend]) -> Maglev {
         let fill_states = members.iter().filter(|m| m.weight > 0).count();
-        Maglev::with_size(Maglev::size_for(fill_states), seed, members)
+        Maglev::with_size(Maglev::size_for_backend_count(fill_states), seed, members)
     }
 
     /// Builds a table of `size` slots, which should be one of [`TABLE_SIZES`]. Any other size is
     /// rounded up to the next prime.
-    pub fn with_size(size: u32, seed: u32, members: &[Member]) -> Maglev {
+    pub fn with_size(size: u32, seed: u32, members: &[WeightedBackend]) -> Maglev {
         let size = next_prime(size);
         let mut slots = vec![EMPTY_SLOT; size as usize].into_boxed_slice();
         let mut fill_states = initial_fill_states(size, seed, members);
         let greatest = fill_states.iter().map(|t| t.weight).max().unwrap_or(0);
         for state in &mut fill_states {
-            state.credit = greatest - state.weight;
+            state.slot_claim_credit = greatest - state.weight;
         }
         let mut free = if fill_states.is_empty() { 0 } else { size };
         while free > 0 {
             for state in &mut fill_states {
-                state.credit += state.weight;
-                if state.credit < greatest {
+                state.slot_claim_credit += state.weight;
+                if state.slot_claim_credit < greatest {
                     continue;
                 }
-                state.credit -= greatest;
+                state.slot_claim_credit -= greatest;
                 // The step is coprime to the table size, so the loop visits every slot and finds a
                 // free one.
                 while slots[state.next_slot as usize] != EMPTY_SLOT {
@@ -97,7 +97,7 @@ impl Maglev {
     }
 
     /// Returns the table size for this number of backends with non-zero weight.
-    pub fn size_for(backends: usize) -> u32 {
+    pub fn size_for_backend_count(backends: usize) -> u32 {
         let largest = TABLE_SIZES[TABLE_SIZES.len() - 1].1;
         TABLE_SIZES.iter().find(|(most, _)| backends <= *most).map_or(largest, |(_, size)| *size)
     }
@@ -155,16 +155,16 @@ struct BackendFillState {
     weight: u32,
     /// The backend's credit increases by `weight` in each round. Claiming a Maglev slot costs the
     /// highest weight of all backends.
-    credit: u32,
+    slot_claim_credit: u32,
     /// The next Maglev slot in the backend's permutation.
     next_slot: u32,
     /// The step between consecutive Maglev slots of the backend's permutation.
-    skip: u32,
+    permutation_step: u32,
 }
 
 impl BackendFillState {
     fn advance(&mut self, size: u32) {
-        self.next_slot += self.skip;
+        self.next_slot += self.permutation_step;
         if self.next_slot >= size {
             self.next_slot -= size;
         }
@@ -172,7 +172,7 @@ impl BackendFillState {
 }
 
 /// Returns the initial fill state of the members with non-zero weight, sorted by ID.
-fn initial_fill_states(size: u32, seed: u32, members: &[Member]) -> Vec<BackendFillState> {
+fn initial_fill_states(size: u32, seed: u32, members: &[WeightedBackend]) -> Vec<BackendFillState> {
     // Credits stay below twice the highest weight, so this cap prevents overflow.
     const MAX_WEIGHT: u32 = u32::MAX / 4;
     let mut chosen: Vec<(u32, BackendFillState)> = members
@@ -187,9 +187,9 @@ fn initial_fill_states(size: u32, seed: u32, members: &[Member]) -> Vec<BackendF
                 BackendFillState {
                     member_index: index,
                     weight: member.weight.min(MAX_WEIGHT),
-                    credit: 0,
+                    slot_claim_credit: 0,
                     next_slot: next,
-                    skip,
+                    permutation_step: skip,
                 },
             )
         })
@@ -217,12 +217,12 @@ mod tests {
     use super::*;
     use crate::plan::MAX_BACKENDS;
 
-    fn members_with_weights(weights: impl IntoIterator<Item = u32>) -> Vec<Member> {
-        weights.into_iter().zip(1..).map(|(weight, id)| Member { id, weight }).collect()
+    fn members_with_weights(weights: impl IntoIterator<Item = u32>) -> Vec<WeightedBackend> {
+        weights.into_iter().zip(1..).map(|(weight, id)| WeightedBackend { id, weight }).collect()
     }
 
     /// Returns the backend ID of each Maglev slot.
-    fn backend_id_per_slot(table: &Maglev, members: &[Member]) -> Vec<u32> {
+    fn backend_id_per_slot(table: &Maglev, members: &[WeightedBackend]) -> Vec<u32> {
         (0..table.size()).map(|slot| members[usize::from(table.backend_in_slot(slot).unwrap())].id).collect()
     }
 
@@ -232,7 +232,7 @@ mod tests {
             assert_eq!(next_prime(size), size);
             assert!(size as usize >= 100 * most, "{size} for {most}");
         }
-        assert!((0..=MAX_BACKENDS).all(|n| Maglev::size_for(n) as usize >= 100 * n));
+        assert!((0..=MAX_BACKENDS).all(|n| Maglev::size_for_backend_count(n) as usize >= 100 * n));
         // Larger steps between the table sizes would only waste CPU cache.
         assert!(TABLE_SIZES.windows(2).all(|steps| steps[1].1 / steps[0].1 <= 4));
     }
@@ -294,7 +294,7 @@ mod tests {
             let mut after = before.clone();
             after[n / 2].weight = 0;
             // Both tables have the same size, so that only the algorithm's disruption is measured.
-            let size = Maglev::size_for(n);
+            let size = Maglev::size_for_backend_count(n);
             let old = backend_id_per_slot(&Maglev::with_size(size, 3, &before), &before);
             let new = backend_id_per_slot(&Maglev::with_size(size, 3, &after), &after);
             let leaver = before[n / 2].id;
@@ -331,7 +331,7 @@ mod tests {
             let mut turned = listed.clone();
             turned.rotate_left(turn % listed.len());
             turned.reverse();
-            let weighty: Vec<Member> = listed.iter().copied().filter(|m| m.weight > 0).collect();
+            let weighty: Vec<WeightedBackend> = listed.iter().copied().filter(|m| m.weight > 0).collect();
             let table = backend_id_per_slot(&Maglev::new(seed, &listed), &listed);
             prop_assert_eq!(&table, &backend_id_per_slot(&Maglev::new(seed, &turned), &turned));
             prop_assert_eq!(&table, &backend_id_per_slot(&Maglev::new(seed, &weighty), &weighty));
@@ -355,7 +355,7 @@ mod tests {
         fn maglev_table_does_not_panic_on_arbitrary_input(
             size in any::<u32>(), ids in proptest::collection::vec((0u32..20, any::<u32>()), 0..20), hash in any::<u32>(),
         ) {
-            let members: Vec<Member> = ids.into_iter().map(|(id, weight)| Member { id, weight }).collect();
+            let members: Vec<WeightedBackend> = ids.into_iter().map(|(id, weight)| WeightedBackend { id, weight }).collect();
             let table = Maglev::with_size(size % 5000, 1, &members);
             if let Some(index) = table.lookup(hash) {
                 prop_assert!(members[usize::from(index)].weight > 0);

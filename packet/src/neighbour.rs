@@ -37,11 +37,11 @@ pub enum NextHop {
 /// It is called for every forwarded frame, so it must answer from memory and never block.
 pub trait NextHopLookup {
     /// Returns the next hop for a packet to `destination`.
-    fn lookup(&self, destination: IpAddr) -> NextHop;
+    fn look_up_next_hop(&self, destination: IpAddr) -> NextHop;
 }
 
 impl<T: NextHopLookup + ?Sized> NextHopLookup for &T {
-    fn lookup(&self, destination: IpAddr) -> NextHop {
-        (**self).lookup(destination)
+    fn look_up_next_hop(&self, destination: IpAddr) -> NextHop {
+        (**self).look_up_next_hop(destination)
     }
 }

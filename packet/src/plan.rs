@@ -22,7 +22,7 @@ pub const MAX_SERVICES: usize = 4096;
 
 /// The complete forwarding configuration at one revision of the cluster configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Plan {
+pub struct ForwardingPlan {
     /// Revision of the replicated state that the forwarding plan was derived from. It only
     /// increases.
     pub revision: u64,
@@ -69,7 +69,7 @@ impl GroupPlan {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalDelivery {
     /// Whether all ports and protocols are delivered.
-    pub everything: bool,
+    pub all_ports_and_protocols: bool,
     /// The ports that are delivered.
     pub ports: Vec<PortRange>,
 }
@@ -244,11 +244,11 @@ pub struct BackendPlan {
     /// flows, for example because it is draining, disabled or down.
     pub weight: u32,
     /// The backend's weight in the base (previous) Maglev table, or 0 if the backend was not in it.
-    pub base_weight: u32,
+    pub previous_maglev_weight: u32,
     /// Whether existing flows may still be forwarded to the backend. If not, the dead-backend
     /// policy applies.
     pub alive: bool,
     /// Whether the backend has been removed and is listed only for the base (previous) Maglev
     /// table. It may be incompatible with the service's current settings.
-    pub removed: bool,
+    pub is_removed_from_config: bool,
 }

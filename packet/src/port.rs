@@ -30,11 +30,11 @@ pub enum Port {
 impl Port {
     /// The maximum number of interfaces (ports) of a data path. It must be a power of two, because
     /// the eBPF program uses it to mask port numbers.
-    pub const COUNT: usize = 8;
+    pub const MAX_INTERFACES: usize = 8;
     /// Maximum number of inside networks.
-    pub const MAX_INSIDE: usize = Port::COUNT - 1;
+    pub const MAX_INSIDE_NETWORKS: usize = Port::MAX_INTERFACES - 1;
     /// All interfaces of a data path, indexed by their number.
-    pub const ALL: [Port; Port::COUNT] = [
+    pub const ALL: [Port; Port::MAX_INTERFACES] = [
         Port::Service,
         Port::Inside,
         Port::Inside2,
@@ -52,7 +52,7 @@ impl Port {
 
     /// Returns the interfaces of a data path that has this number of inside networks.
     pub fn all_for_inside_networks(networks: usize) -> &'static [Port] {
-        &Port::ALL[..=networks.min(Port::MAX_INSIDE)]
+        &Port::ALL[..=networks.min(Port::MAX_INSIDE_NETWORKS)]
     }
 }
 

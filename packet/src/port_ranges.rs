@@ -16,7 +16,7 @@ pub(crate) struct PortRanges<T>(Box<[(PortRange, T)]>);
 
 /// A range that is being flattened. `first_uncovered_port` is its first port that has not been
 /// added to the flattened list yet.
-struct OpenRange<T> {
+struct RangeBeingFlattened<T> {
     range: PortRange,
     value: T,
     first_uncovered_port: u32,
@@ -33,18 +33,19 @@ impl<T: Copy> PortRanges<T> {
         may_nest: impl Fn(T, T) -> bool,
     ) -> Result<PortRanges<T>, (T, T)> {
         ranges.sort_by_key(|(range, _)| (range.first, Reverse(range.last)));
-        let (mut pieces, mut open): (Vec<(PortRange, T)>, Vec<OpenRange<T>>) = (Vec::new(), Vec::new());
+        let (mut pieces, mut open): (Vec<(PortRange, T)>, Vec<RangeBeingFlattened<T>>) =
+            (Vec::new(), Vec::new());
         for (range, value) in ranges {
-            close_ranges(&mut open, &mut pieces, u32::from(range.first));
+            finish_ranges_ending_before(&mut open, &mut pieces, u32::from(range.first));
             if let Some(outer) = open.last() {
                 if outer.range == range || outer.range.last < range.last || !may_nest(outer.value, value) {
                     return Err((outer.value, value));
                 }
                 emit_uncovered_range(&mut pieces, outer, u32::from(range.first));
             }
-            open.push(OpenRange { range, value, first_uncovered_port: u32::from(range.first) });
+            open.push(RangeBeingFlattened { range, value, first_uncovered_port: u32::from(range.first) });
         }
-        close_ranges(&mut open, &mut pieces, u32::from(u16::MAX) + 1);
+        finish_ranges_ending_before(&mut open, &mut pieces, u32::from(u16::MAX) + 1);
         Ok(PortRanges(pieces.into()))
     }
 
@@ -61,7 +62,11 @@ impl<T: Copy> PortRanges<T> {
 }
 
 /// Closes the open ranges that end before `port`, and emits their remaining pieces.
-fn close_ranges<T: Copy>(open: &mut Vec<OpenRange<T>>, pieces: &mut Vec<(PortRange, T)>, port: u32) {
+fn finish_ranges_ending_before<T: Copy>(
+    open: &mut Vec<RangeBeingFlattened<T>>,
+    pieces: &mut Vec<(PortRange, T)>,
+    port: u32,
+) {
     while let Some(inner) = open.pop_if(|open| u32::from(open.range.last) < port) {
         let end = u32::from(inner.range.last) + 1;
         emit_uncovered_range(pieces, &inner, end);
@@ -72,7 +77,7 @@ fn close_ranges<T: Copy>(open: &mut Vec<OpenRange<T>>, pieces: &mut Vec<(PortRan
 }
 
 /// Emits the uncovered part of a range up to, but not including, `end`.
-fn emit_uncovered_range<T: Copy>(pieces: &mut Vec<(PortRange, T)>, open: &OpenRange<T>, end: u32) {
+fn emit_uncovered_range<T: Copy>(pieces: &mut Vec<(PortRange, T)>, open: &RangeBeingFlattened<T>, end: u32) {
     if open.first_uncovered_port < end {
         pieces.push((
             PortRange { first: open.first_uncovered_port as u16, last: (end - 1) as u16 },
@@ -87,17 +92,17 @@ mod tests {
 
     use super::*;
 
-    fn range(first: u16, last: u16) -> PortRange {
+    fn test_port_range(first: u16, last: u16) -> PortRange {
         PortRange { first, last }
     }
 
     #[test]
     fn smallest_nested_range_wins() {
         let all = [
-            (range(1, u16::MAX), 'a'),
-            (range(100, 199), 'b'),
-            (range(100, 149), 'c'),
-            (range(u16::MAX - 1, u16::MAX), 'd'),
+            (test_port_range(1, u16::MAX), 'a'),
+            (test_port_range(100, 199), 'b'),
+            (test_port_range(100, 149), 'c'),
+            (test_port_range(u16::MAX - 1, u16::MAX), 'd'),
         ];
         let ranges = PortRanges::new(all.to_vec(), |_, _| true).unwrap();
         for (port, value) in [
@@ -120,10 +125,10 @@ mod tests {
     #[test]
     fn equal_and_partly_overlapping_ranges_are_rejected() {
         for (a, b) in [((5, 9), (5, 9)), ((5, 9), (9, 12)), ((5, 9), (1, 5))] {
-            let ranges = vec![(range(a.0, a.1), 0), (range(b.0, b.1), 1)];
+            let ranges = vec![(test_port_range(a.0, a.1), 0), (test_port_range(b.0, b.1), 1)];
             assert!(PortRanges::new(ranges, |_, _| true).is_err(), "{a:?} {b:?}");
         }
-        let nested = || vec![(range(1, 100), 0), (range(7, 8), 1)];
+        let nested = || vec![(test_port_range(1, 100), 0), (test_port_range(7, 8), 1)];
         assert_eq!(PortRanges::new(nested(), |_, _| false).unwrap_err(), (0, 1));
         assert!(PortRanges::new(nested(), |_, _| true).is_ok());
     }
@@ -135,7 +140,7 @@ mod tests {
             ports in prop::collection::vec(0u16..100, 20),
         ) {
             let ranges: Vec<_> =
-                ranges.iter().enumerate().map(|(n, (first, more))| (range(*first, first + more), n)).collect();
+                ranges.iter().enumerate().map(|(n, (first, more))| (test_port_range(*first, first + more), n)).collect();
             let Ok(found) = PortRanges::new(ranges.clone(), |_, _| true) else { return Ok(()) };
             prop_assert!(found.flattened_ranges().len() < 2 * ranges.len().max(1));
             prop_assert!(found.flattened_ranges().windows(2).all(|w| w[0].0.last < w[1].0.first));

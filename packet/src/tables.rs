@@ -1,4 +1,4 @@
-//! The lookup tables compiled from a [`Plan`]. They are immutable, and the engine replaces them
+//! The lookup tables compiled from a [`ForwardingPlan`]. They are immutable, and the engine replaces them
 //! atomically.
 
 use std::collections::hash_map::Entry;
@@ -10,10 +10,10 @@ use std::time::Duration;
 use crate::clients::ClientFilter;
 use crate::hash;
 use crate::hash_map::FastMap;
-use crate::maglev::{Maglev, Member};
+use crate::maglev::{Maglev, WeightedBackend};
 use crate::plan::{
-    BackendPlan, DeadBackendPolicy, GroupPlan, MAX_BACKENDS, MAX_GROUPS, MAX_SERVICES, Mode, Persistence,
-    Plan, Protocol, Scheduler, ServicePlan,
+    BackendPlan, DeadBackendPolicy, ForwardingPlan, GroupPlan, MAX_BACKENDS, MAX_GROUPS, MAX_SERVICES, Mode,
+    Persistence, Protocol, Scheduler, ServicePlan,
 };
 use crate::port::Port;
 use crate::port_ranges::{PortRange, PortRanges};
@@ -101,7 +101,7 @@ pub struct Service {
     /// Whether every flow of the service is tracked.
     pub tracks_all_flows: bool,
     /// Whether the service tracks UDP flows only to translate their responses.
-    pub(crate) tracks_only_for_nat: bool,
+    pub(crate) tracks_udp_only_for_nat: bool,
     /// Source IP persistence, if it is enabled.
     pub persistence: Option<Persistence>,
     /// Whether packets in every Maglev slot must be looked up in the flow table.
@@ -117,10 +117,10 @@ pub struct Service {
     /// Source address of ICMP errors sent to backends: the inside VIP if there is one, otherwise
     /// the VIP.
     pub backend_icmp_source: IpAddr,
-    current_table: Arc<MaglevWithMembers>,
+    current_maglev_table: Arc<MaglevWithMembers>,
     /// The Maglev table from before the backends changed, or `None` if the service is not in
     /// transition between two tables.
-    base_table: Option<Arc<MaglevWithMembers>>,
+    previous_maglev_table: Option<Arc<MaglevWithMembers>>,
 }
 
 /// A backend of a service.
@@ -139,13 +139,13 @@ pub struct Backend {
     pub alive: bool,
     /// Whether the backend has been removed and is listed only for the base (previous) Maglev
     /// table.
-    removed: bool,
+    is_removed_from_config: bool,
 }
 
 /// A Maglev table together with the backend IDs and weights that it was built from.
 #[derive(Debug)]
 pub(crate) struct MaglevWithMembers {
-    members: Vec<Member>,
+    members: Vec<WeightedBackend>,
     maglev: Maglev,
 }
 
@@ -158,20 +158,20 @@ impl MaglevWithMembers {
 /// The backends that a hash maps to in the current and the base (previous) Maglev table, as indices
 /// into [`Service::backends`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SlotBackends {
+pub struct MaglevSlotBackends {
     /// The backend for new flows.
     pub current_backend: Option<u16>,
     /// The backend for flows that started before the Maglev table changed. It equals
     /// `current_backend` if both tables agree on the slot. It is `None` if the base table was
     /// empty, or if that backend is incompatible with the service's current settings.
-    pub base_backend: Option<u16>,
+    pub previous_table_backend: Option<u16>,
 }
 
-impl SlotBackends {
+impl MaglevSlotBackends {
     /// Returns whether the current and the base (previous) Maglev table select different backends
     /// for this slot.
-    pub fn in_transition(&self) -> bool {
-        self.current_backend != self.base_backend
+    pub fn has_backend_changed(&self) -> bool {
+        self.current_backend != self.previous_table_backend
     }
 }
 
@@ -240,7 +240,7 @@ impl Service {
 
     /// Returns the hash that selects the Maglev slot for a packet from `client` to `port`.
     #[inline]
-    pub fn hash(&self, client: SocketAddr, port: u16) -> u32 {
+    pub fn maglev_hash(&self, client: SocketAddr, port: u16) -> u32 {
         match self.scheduler {
             Scheduler::SourceIp => hash::hash_client(HASH_SEED, client.ip()),
             _ => {
@@ -252,50 +252,50 @@ impl Service {
 
     /// Looks up `hash` in the current and the base (previous) Maglev table.
     #[inline]
-    pub fn backends_for_hash(&self, hash: u32) -> SlotBackends {
-        let current = self.current_table.maglev.lookup(hash);
-        let base = match &self.base_table {
+    pub fn backends_for_hash(&self, hash: u32) -> MaglevSlotBackends {
+        let current = self.current_maglev_table.maglev.lookup(hash);
+        let base = match &self.previous_maglev_table {
             None => current,
             // Removed backends that are incompatible with the service are in the base table but not
             // in `backends`.
             Some(base) => base.maglev.lookup(hash).filter(|&b| usize::from(b) < self.backends.len()),
         };
-        SlotBackends { current_backend: current, base_backend: base }
+        MaglevSlotBackends { current_backend: current, previous_table_backend: base }
     }
 
     /// Returns the slot number of `hash` in the current Maglev table, for display.
-    pub fn slot_number(&self, hash: u32) -> u32 {
-        self.current_table.maglev.slot_for_hash(hash)
+    pub fn maglev_slot_index(&self, hash: u32) -> u32 {
+        self.current_maglev_table.maglev.slot_for_hash(hash)
     }
 
     /// Returns whether the Maglev tables alone may select the wrong backend for some flows, because
     /// the service is in transition, its scheduler is stateful or it has persistence.
     pub(crate) fn may_deviate_from_maglev(&self) -> bool {
-        self.base_table.is_some() || !self.scheduler.is_hash_based() || self.persistence.is_some()
+        self.previous_maglev_table.is_some() || !self.scheduler.is_hash_based() || self.persistence.is_some()
     }
 
     /// Returns the current Maglev table.
-    pub(crate) fn current_table(&self) -> &Arc<MaglevWithMembers> {
-        &self.current_table
+    pub(crate) fn current_maglev_table(&self) -> &Arc<MaglevWithMembers> {
+        &self.current_maglev_table
     }
 
     /// Returns the Maglev table from before the transition, or `None` if the service is not in
     /// transition.
-    pub(crate) fn base_table(&self) -> Option<&Arc<MaglevWithMembers>> {
-        self.base_table.as_ref()
+    pub(crate) fn previous_maglev_table(&self) -> Option<&Arc<MaglevWithMembers>> {
+        self.previous_maglev_table.as_ref()
     }
 
     /// Returns whether the service has a base (previous) Maglev table that differs from the current
     /// one.
-    pub fn in_transition(&self) -> bool {
-        self.base_table.is_some()
+    pub fn is_in_maglev_transition(&self) -> bool {
+        self.previous_maglev_table.is_some()
     }
 }
 
 impl Backend {
     /// Returns the backend port for a packet whose original destination port is `port`.
     #[inline]
-    pub fn port_for(&self, port: u16) -> u16 {
+    pub fn translate_destination_port(&self, port: u16) -> u16 {
         if self.port == 0 { port } else { self.port }
     }
 }
@@ -305,7 +305,10 @@ impl ForwardingTables {
     ///
     /// # Errors
     /// The forwarding plan is inconsistent or exceeds a limit.
-    pub fn compile(plan: Plan, previous: Option<&ForwardingTables>) -> Result<ForwardingTables, PlanError> {
+    pub fn compile(
+        plan: ForwardingPlan,
+        previous: Option<&ForwardingTables>,
+    ) -> Result<ForwardingTables, PlanError> {
         let mut tables = ForwardingTables { revision: plan.revision, ..ForwardingTables::default() };
         if plan.groups.len() > MAX_GROUPS {
             return Err(plan_error(
@@ -417,7 +420,7 @@ impl ForwardingTables {
     }
 
     /// Iterates over the addresses of all VIP groups.
-    pub fn addresses(&self) -> impl Iterator<Item = (IpAddr, &AddressRoles)> {
+    pub fn vip_group_addresses(&self) -> impl Iterator<Item = (IpAddr, &AddressRoles)> {
         self.owned_addresses.iter().map(|(&address, owned)| (address, owned))
     }
 
@@ -513,9 +516,11 @@ impl ForwardingTables {
         };
         if plan.mode == Mode::Nat && snat.is_empty() {
             let family = if plan.vip.is_ipv4() { "IPv4" } else { "IPv6" };
-            let reason =
-                format!("mode nat needs a source NAT address, but group \"{}\" has no {family} address in \
-                     snat", group.name);
+            let reason = format!(
+                "mode nat needs a source NAT address, but group \"{}\" has no {family} address in \
+                     snat",
+                group.name
+            );
             return Err(plan_error(&format!("{name} mode"), "nat", reason));
         }
         let index = self.services.len() as u16;
@@ -538,13 +543,17 @@ impl ForwardingTables {
         self.register_response_sources(&plan, &name, index)?;
 
         let current = maglev_members(&plan.backends, plan.maglev_keyed_by_address.0, |b| b.weight);
-        let base = maglev_members(&plan.backends, plan.maglev_keyed_by_address.1, |b| b.base_weight);
+        let base =
+            maglev_members(&plan.backends, plan.maglev_keyed_by_address.1, |b| b.previous_maglev_weight);
         let before = old.get(&plan.id);
-        let known: Vec<&Arc<MaglevWithMembers>> =
-            before.iter().flat_map(|s| [Some(&s.current_table), s.base_table.as_ref()]).flatten().collect();
+        let known: Vec<&Arc<MaglevWithMembers>> = before
+            .iter()
+            .flat_map(|s| [Some(&s.current_maglev_table), s.previous_maglev_table.as_ref()])
+            .flatten()
+            .collect();
         let in_transition = current != base;
-        let current = build_or_reuse_table(current, &known);
-        let base = in_transition.then(|| build_or_reuse_table(base, &known));
+        let current = build_or_reuse_maglev_table(current, &known);
+        let base = in_transition.then(|| build_or_reuse_maglev_table(base, &known));
 
         let stateful = matches!(plan.scheduler, Scheduler::RoundRobin | Scheduler::LeastConn);
         let tracking_requested = match plan.protocol {
@@ -574,7 +583,9 @@ impl ForwardingTables {
                 || plan.mode == Mode::Nat
                 || !plan.client_rules.is_empty()
                 || plan.client_rate_limit > 0,
-            tracks_only_for_nat: plan.protocol == Protocol::Udp && plan.mode == Mode::Nat && !plan.track_udp,
+            tracks_udp_only_for_nat: plan.protocol == Protocol::Udp
+                && plan.mode == Mode::Nat
+                && !plan.track_udp,
             persistence: plan.persistence,
             client_rate_limit: plan.client_rate_limit,
             client_filter: ClientFilter::new(&plan.client_rules),
@@ -590,13 +601,13 @@ impl ForwardingTables {
                     port: b.port,
                     weight: b.weight,
                     alive: b.alive,
-                    removed: b.removed,
+                    is_removed_from_config: b.is_removed_from_config,
                 })
                 .collect(),
             snat_addresses: snat,
             backend_icmp_source: group.inside_vips.iter().find(same_family).copied().unwrap_or(plan.vip),
-            current_table: current,
-            base_table: base,
+            current_maglev_table: current,
+            previous_maglev_table: base,
             name: plan.name,
         });
         Ok(())
@@ -623,7 +634,7 @@ impl ForwardingTables {
         for backend in std::mem::take(&mut plan.backends) {
             match self.check_backend(plan, &backend, name) {
                 Ok(()) => usable.push(backend),
-                Err(_) if backend.removed => unusable.push(backend),
+                Err(_) if backend.is_removed_from_config => unusable.push(backend),
                 Err(e) => return Err(e),
             }
         }
@@ -673,7 +684,7 @@ impl ForwardingTables {
         if plan.mode != Mode::NatTransparent {
             return Ok(());
         }
-        for (number, backend) in (0..).zip(&plan.backends).filter(|(_, b)| !b.removed) {
+        for (number, backend) in (0..).zip(&plan.backends).filter(|(_, b)| !b.is_removed_from_config) {
             self.transparent_backends.insert(backend.address, ());
             if backend.port == 0 {
                 continue;
@@ -729,7 +740,8 @@ impl ForwardingTables {
         // therefore also the responses.
         let ambiguous =
             "two services use the same ports on one backend, so their responses cannot be distinguished";
-        let is_gone = |(of, backend): (u16, u16)| service(of).backends[usize::from(backend)].removed;
+        let is_gone =
+            |(of, backend): (u16, u16)| service(of).backends[usize::from(backend)].is_removed_from_config;
         for (at, ranges) in backends {
             let same_vip = |a: (u16, u16), b: (u16, u16)| service(a.0).vip == service(b.0).vip;
             let living = ranges.iter().copied().filter(|(_, backend)| !is_gone(*backend)).collect();
@@ -753,7 +765,7 @@ impl ForwardingTables {
     fn register_removed_backends(&mut self) {
         let mut gone = Vec::new();
         for (index, service) in (0..).zip(&self.services) {
-            let backends = (0..).zip(&service.backends).filter(|(_, b)| b.removed);
+            let backends = (0..).zip(&service.backends).filter(|(_, b)| b.is_removed_from_config);
             for (number, b) in backends.filter(|_| service.mode == Mode::NatTransparent) {
                 gone.push(((b.address, b.port, service.protocol), (index, number)));
             }
@@ -773,7 +785,7 @@ impl AddressRoles {
     ///
     /// `addresses` returns a port's interface addresses with their prefix lengths, or `None` if the
     /// port does not exist.
-    pub fn serving_port<'a>(
+    pub fn arp_reply_interface<'a>(
         &self,
         address: IpAddr,
         addresses: impl Fn(Port) -> Option<&'a [(IpAddr, u8)]>,
@@ -826,8 +838,9 @@ fn maglev_members(
     backends: &[BackendPlan],
     by_address: bool,
     weight: fn(&BackendPlan) -> u32,
-) -> Vec<Member> {
-    let mut members: Vec<Member> = backends.iter().map(|b| Member { id: b.id, weight: weight(b) }).collect();
+) -> Vec<WeightedBackend> {
+    let mut members: Vec<WeightedBackend> =
+        backends.iter().map(|b| WeightedBackend { id: b.id, weight: weight(b) }).collect();
     if !by_address {
         return members;
     }
@@ -854,7 +867,10 @@ fn maglev_members(
 }
 
 /// Returns the Maglev table for `members`, reusing one from `known` if it has the same members.
-fn build_or_reuse_table(members: Vec<Member>, known: &[&Arc<MaglevWithMembers>]) -> Arc<MaglevWithMembers> {
+fn build_or_reuse_maglev_table(
+    members: Vec<WeightedBackend>,
+    known: &[&Arc<MaglevWithMembers>],
+) -> Arc<MaglevWithMembers> {
     if let Some(table) = known.iter().find(|t| t.members == members) {
         return Arc::clone(table);
     }

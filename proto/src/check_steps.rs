@@ -7,20 +7,20 @@
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CheckStep {
     /// Sends these bytes.
-    Send(Template),
+    Send(PayloadTemplate),
     /// Waits until the response contains these bytes.
-    Expect(Template),
+    Expect(PayloadTemplate),
     /// Waits until the response matches this regular expression.
     ExpectRegex(String),
 }
 
 /// Bytes with placeholders for the check's credentials.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Template(Vec<TemplatePart>);
+pub struct PayloadTemplate(Vec<PayloadTemplatePart>);
 
-/// One element of a [`Template`].
+/// One element of a [`PayloadTemplate`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TemplatePart {
+pub enum PayloadTemplatePart {
     /// A literal byte.
     Byte(u8),
     /// The placeholder `${user}`.
@@ -70,10 +70,10 @@ impl std::str::FromStr for CheckStep {
     fn from_str(step: &str) -> Result<Self, StepError> {
         let (keyword, value) = step.split_once(' ').unwrap_or((step, ""));
         let parsed = match keyword {
-            "send" => CheckStep::Send(Template::from_text(value)?),
-            "send-hex" => CheckStep::Send(Template::from_hex(value)?),
-            "expect" => CheckStep::Expect(Template::from_text(value)?),
-            "expect-hex" => CheckStep::Expect(Template::from_hex(value)?),
+            "send" => CheckStep::Send(PayloadTemplate::from_text(value)?),
+            "send-hex" => CheckStep::Send(PayloadTemplate::from_hex(value)?),
+            "expect" => CheckStep::Expect(PayloadTemplate::from_text(value)?),
+            "expect-hex" => CheckStep::Expect(PayloadTemplate::from_hex(value)?),
             "expect-regex" => CheckStep::ExpectRegex(value.to_owned()),
             _ => return Err(StepError::UnknownKeyword),
         };
@@ -84,11 +84,11 @@ impl std::str::FromStr for CheckStep {
 
 impl CheckStep {
     /// Returns whether the step contains `placeholder`.
-    pub fn uses_placeholder(&self, placeholder: TemplatePart) -> bool {
+    pub fn uses_placeholder(&self, placeholder: PayloadTemplatePart) -> bool {
         self.template().is_some_and(|template| template.0.contains(&placeholder))
     }
 
-    fn template(&self) -> Option<&Template> {
+    fn template(&self) -> Option<&PayloadTemplate> {
         match self {
             CheckStep::Send(template) | CheckStep::Expect(template) => Some(template),
             CheckStep::ExpectRegex(_) => None,
@@ -96,54 +96,54 @@ impl CheckStep {
     }
 }
 
-impl Template {
+impl PayloadTemplate {
     /// Returns the bytes with the placeholders replaced.
     pub fn render(&self, user: &str, password: &str) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.0.len());
         for part in &self.0 {
             match part {
-                TemplatePart::Byte(byte) => bytes.push(*byte),
-                TemplatePart::User => bytes.extend(user.as_bytes()),
-                TemplatePart::Password => bytes.extend(password.as_bytes()),
+                PayloadTemplatePart::Byte(byte) => bytes.push(*byte),
+                PayloadTemplatePart::User => bytes.extend(user.as_bytes()),
+                PayloadTemplatePart::Password => bytes.extend(password.as_bytes()),
             }
         }
         bytes
     }
 
-    fn from_text(text: &str) -> Result<Template, StepError> {
+    fn from_text(text: &str) -> Result<PayloadTemplate, StepError> {
         let mut parts = Vec::new();
         let mut rest = text.as_bytes();
         loop {
             let (part, len) = match rest {
-                [] => return Ok(Template(parts)),
-                [b'\\', b'r', ..] => (TemplatePart::Byte(b'\r'), 2),
-                [b'\\', b'n', ..] => (TemplatePart::Byte(b'\n'), 2),
-                [b'\\', b't', ..] => (TemplatePart::Byte(b'\t'), 2),
-                [b'\\', literal @ (b'\\' | b'$'), ..] => (TemplatePart::Byte(*literal), 2),
+                [] => return Ok(PayloadTemplate(parts)),
+                [b'\\', b'r', ..] => (PayloadTemplatePart::Byte(b'\r'), 2),
+                [b'\\', b'n', ..] => (PayloadTemplatePart::Byte(b'\n'), 2),
+                [b'\\', b't', ..] => (PayloadTemplatePart::Byte(b'\t'), 2),
+                [b'\\', literal @ (b'\\' | b'$'), ..] => (PayloadTemplatePart::Byte(*literal), 2),
                 [b'\\', b'x', high, low, ..] => {
-                    (hex_byte(&[*high, *low]).ok_or(StepError::InvalidEscape)?, 4)
+                    (parse_hex_byte(&[*high, *low]).ok_or(StepError::InvalidEscape)?, 4)
                 }
                 [b'\\', ..] => return Err(StepError::InvalidEscape),
-                _ if rest.starts_with(b"${user}") => (TemplatePart::User, "${user}".len()),
-                _ if rest.starts_with(b"${password}") => (TemplatePart::Password, "${password}".len()),
+                _ if rest.starts_with(b"${user}") => (PayloadTemplatePart::User, "${user}".len()),
+                _ if rest.starts_with(b"${password}") => (PayloadTemplatePart::Password, "${password}".len()),
                 [b'$', b'{', ..] => return Err(StepError::UnknownPlaceholder),
-                [byte, ..] => (TemplatePart::Byte(*byte), 1),
+                [byte, ..] => (PayloadTemplatePart::Byte(*byte), 1),
             };
             parts.push(part);
             rest = &rest[len..];
         }
     }
 
-    fn from_hex(text: &str) -> Result<Template, StepError> {
+    fn from_hex(text: &str) -> Result<PayloadTemplate, StepError> {
         let pairs = text.split_ascii_whitespace().flat_map(|group| group.as_bytes().chunks(2));
-        pairs.map(hex_byte).collect::<Option<_>>().map(Template).ok_or(StepError::InvalidHex)
+        pairs.map(parse_hex_byte).collect::<Option<_>>().map(PayloadTemplate).ok_or(StepError::InvalidHex)
     }
 }
 
-fn hex_byte(digits: &[u8]) -> Option<TemplatePart> {
+fn parse_hex_byte(digits: &[u8]) -> Option<PayloadTemplatePart> {
     let [high, low] = *digits else { return None };
     let value = char::from(high).to_digit(16)? * 16 + char::from(low).to_digit(16)?;
-    u8::try_from(value).ok().map(TemplatePart::Byte)
+    u8::try_from(value).ok().map(PayloadTemplatePart::Byte)
 }
 
 #[cfg(test)]

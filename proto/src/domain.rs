@@ -134,7 +134,7 @@ backend_keys!(declare {
 
 impl Group {
     /// Returns whether any traffic to the group's VIPs goes to the owner's own network stack.
-    pub fn delivers_locally(&self) -> bool {
+    pub fn delivers_to_host_stack(&self) -> bool {
         self.local || !self.local_ports.is_empty()
     }
 
@@ -176,10 +176,10 @@ impl Service {
     ///
     /// In a proxy mode there is only one version, because the proxy serves all VIPs and opens its
     /// own connections to the backends.
-    pub fn per_vip_services(&self) -> impl Iterator<Item = Cow<'_, Service>> {
+    pub fn split_by_vip(&self) -> impl Iterator<Item = Cow<'_, Service>> {
         let further = self.vips.iter().filter(move |vip| !self.mode.is_proxied() && **vip != self.vip);
         let at = move |vip: &IpAddr| {
-            let here = |b: &Backend| Some(Backend { address: b.address_for(*vip)?, ..b.clone() });
+            let here = |b: &Backend| Some(Backend { address: b.address_in_family_of(*vip)?, ..b.clone() });
             let backends = self.backends.iter().filter_map(here).collect();
             Cow::Owned(Service { vip: *vip, backends, ..self.clone() })
         };
@@ -201,8 +201,9 @@ impl Service {
     pub fn allows_client(&self, client: IpAddr) -> bool {
         let lists = [(true, &self.allow), (false, &self.deny)];
         let matching = lists.iter().flat_map(|(allow, list)| {
-            let holds =
-                |n: &&Network| Network::containing(client, n.prefix_len()).is_some_and(|of| of == **n);
+            let holds = |n: &&Network| {
+                Network::containing_address(client, n.prefix_len()).is_some_and(|of| of == **n)
+            };
             list.iter().filter(holds).map(|n| (n.prefix_len(), *allow))
         });
         matching.max_by_key(|(len, _)| *len).map_or(self.allow.is_empty(), |(_, allow)| allow)
@@ -210,11 +211,11 @@ impl Service {
 
     /// Formats the VIP and ports, such as `192.0.2.1:80` or `[2001:db8::1]:10000-20000`.
     pub fn endpoint(&self) -> String {
-        self.endpoint_at(self.vip)
+        self.endpoint_for_vip(self.vip)
     }
 
     /// Like [`Service::endpoint`], but for the given VIP.
-    pub fn endpoint_at(&self, vip: IpAddr) -> String {
+    pub fn endpoint_for_vip(&self, vip: IpAddr) -> String {
         match vip {
             IpAddr::V4(vip) => format!("{vip}:{}", self.ports()),
             IpAddr::V6(vip) => format!("[{vip}]:{}", self.ports()),
@@ -229,17 +230,17 @@ impl Backend {
     }
 
     /// Returns the backend's address in the address family of `vip`, if it has one.
-    pub fn address_for(&self, vip: IpAddr) -> Option<IpAddr> {
+    pub fn address_in_family_of(&self, vip: IpAddr) -> Option<IpAddr> {
         self.all_addresses().iter().copied().find(|address| address.is_ipv4() == vip.is_ipv4())
     }
 
     /// Formats the address and port, or only the address if the port is 0.
     pub fn endpoint(&self) -> String {
-        self.endpoint_at(self.address)
+        self.endpoint_for_address(self.address)
     }
 
     /// Like [`Backend::endpoint`], but for the given address.
-    pub fn endpoint_at(&self, address: IpAddr) -> String {
+    pub fn endpoint_for_address(&self, address: IpAddr) -> String {
         match self.port {
             0 => address.to_string(),
             port => SocketAddr::new(address, port).to_string(),
@@ -250,7 +251,7 @@ impl Backend {
 impl HealthCheck {
     /// Returns the default health check for a service. It uses the service's protocol, because a
     /// UDP backend need not listen on TCP.
-    pub fn default_for(protocol: Protocol) -> Self {
+    pub fn default_for_protocol(protocol: Protocol) -> Self {
         let kind = match protocol {
             Protocol::Tcp => CheckType::Tcp,
             Protocol::Udp => CheckType::Udp,

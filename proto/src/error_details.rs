@@ -12,14 +12,14 @@ use crate::admin::{Problem, Refusal};
 use crate::convert::ConvertError;
 
 /// The type URL of a [`Refusal`] inside an `Any`.
-const REFUSAL_TYPE_URL: &str = "type.googleapis.com/komainu.admin.v1.Refusal";
+const ERROR_DETAILS_TYPE_URL: &str = "type.googleapis.com/komainu.admin.v1.Refusal";
 
 /// The maximum encoded size of the errors in one status. They are sent as a Base64 trailer, and
 /// clients accept at most 16 KB of trailers.
 const MAX_DETAILS_LEN: usize = 8 << 10;
 /// The maximum length in bytes of one string in an error. A value may be a whole file that was
 /// passed by accident.
-const MAX_TEXT_LEN: usize = 512;
+const MAX_ERROR_STRING_LEN: usize = 512;
 
 /// `google.rpc.Status`.
 #[derive(Clone, PartialEq, Message)]
@@ -49,7 +49,7 @@ pub fn status_with_problems(code: Code, problems: Vec<Problem>) -> Status {
     let details = RpcStatus {
         code: code as i32,
         message: message.clone(),
-        details: vec![RpcAny { type_url: REFUSAL_TYPE_URL.to_owned(), value }],
+        details: vec![RpcAny { type_url: ERROR_DETAILS_TYPE_URL.to_owned(), value }],
     };
     Status::with_details(code, message, details.encode_to_vec().into())
 }
@@ -79,7 +79,7 @@ fn truncate_to_grpc_trailer(problems: Vec<Problem>) -> Vec<Problem> {
 
 /// Truncates long text for use in an error message.
 pub fn truncate_text(text: &str) -> String {
-    match text.floor_char_boundary(MAX_TEXT_LEN) {
+    match text.floor_char_boundary(MAX_ERROR_STRING_LEN) {
         end if end < text.len() => format!("{}… ({} bytes)", &text[..end], text.len()),
         _ => text.to_owned(),
     }
@@ -91,7 +91,7 @@ pub fn problems_from_status(status: &Status) -> Vec<Problem> {
     details
         .details
         .iter()
-        .filter(|any| any.type_url == REFUSAL_TYPE_URL)
+        .filter(|any| any.type_url == ERROR_DETAILS_TYPE_URL)
         .filter_map(|any| Refusal::decode(any.value.as_slice()).ok())
         .flat_map(|refusal| refusal.problems)
         .collect()

@@ -77,7 +77,7 @@ pub const PROXY_IPV6_PREFIX: [u16; 3] = [0xfd6b, 0x6f6d, 0x6169];
 
 /// Returns the internal address of the proxy on `node` for `group`. The address encodes both IDs,
 /// so all nodes compute the same tables, and the source address of a response identifies its group.
-pub fn proxy_address(node: NodeId, group: GroupId, ipv4: bool) -> IpAddr {
+pub fn internal_proxy_address(node: NodeId, group: GroupId, ipv4: bool) -> IpAddr {
     // A node ID has 16 bits, and the IDs of existing groups differ in their low 8 bits.
     let (node, group) = (node.0 as u16, group.0 as u8);
     let [high, low] = node.to_be_bytes();

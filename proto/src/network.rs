@@ -27,7 +27,7 @@ pub struct NetworkError {
 impl Network {
     /// Returns the network with length `prefix_len` that contains `address`, or `None` if the
     /// prefix is too long for the address family.
-    pub fn containing(address: IpAddr, prefix_len: u8) -> Option<Network> {
+    pub fn containing_address(address: IpAddr, prefix_len: u8) -> Option<Network> {
         let address = match address {
             IpAddr::V4(a) if prefix_len <= 32 => {
                 let mask = u32::MAX.checked_shl(32 - u32::from(prefix_len)).unwrap_or(0);
@@ -78,7 +78,7 @@ impl FromStr for Network {
                 })?
             }
         };
-        match Network::containing(address, prefix_len) {
+        match Network::containing_address(address, prefix_len) {
             Some(network) if network.address == address => Ok(network),
             Some(network) => Err(wrong("has host bits set", format!("write \"{network}\""))),
             None => Err(wrong("is not a valid network", example())),

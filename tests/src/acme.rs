@@ -29,7 +29,7 @@ use time::format_description::well_known::Rfc3339;
 use crate::pki::CertificateAuthority;
 
 /// Port on which the ACME server listens.
-const PORT: u16 = 14_000;
+const ACME_SERVER_PORT: u16 = 14_000;
 /// Timeout for fetching an `http-01` challenge response.
 const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The server rejects the nonce of every Nth request, even if the nonce is valid.
@@ -51,9 +51,9 @@ pub enum AcmeBehaviour {
 
 /// The ACME server. It runs until the test process exits.
 #[derive(Clone)]
-pub struct AcmeServer(Arc<ServerInner>);
+pub struct AcmeServer(Arc<AcmeServerInner>);
 
-struct ServerInner {
+struct AcmeServerInner {
     host: Host,
     /// Base URL of the server.
     url: String,
@@ -78,8 +78,8 @@ struct ServerState {
 }
 
 struct Order {
-    account: usize,
-    replaces: Option<String>,
+    account_index: usize,
+    replaced_certificate_id: Option<String>,
     challenges: Vec<Challenge>,
     certificate: Option<String>,
 }
@@ -113,7 +113,7 @@ fn decode_base64(text: &Value) -> Option<Vec<u8>> {
 impl AcmeServer {
     /// Starts the server on `host`. The certificates that it issues are valid for `lifetime`.
     pub fn start(host: &Host, lifetime: Duration) -> AcmeServer {
-        let at = SocketAddr::new(host.ipv4_address(SERVICE_SEGMENT), PORT);
+        let at = SocketAddr::new(host.ipv4_address(SERVICE_SEGMENT), ACME_SERVER_PORT);
         let authority = CertificateAuthority::new("acme authority");
         let own = authority.issue("acme server", &at.ip().to_string());
         let chain = vec![CertificateDer::from_pem_slice(own.cert.as_bytes()).unwrap()];
@@ -125,8 +125,9 @@ impl AcmeServer {
         let locked_state =
             Mutex::new(ServerState { certificate_lifetime: lifetime, ..ServerState::default() });
         let (host, url) = (host.clone(), format!("https://{at}"));
-        let listener = host.run(|| TcpListener::bind(at)).unwrap();
-        let server = AcmeServer(Arc::new(ServerInner { host, url, ca: authority, tls, state: locked_state }));
+        let listener = host.run_in_namespace(|| TcpListener::bind(at)).unwrap();
+        let server =
+            AcmeServer(Arc::new(AcmeServerInner { host, url, ca: authority, tls, state: locked_state }));
         let serving = server.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
@@ -184,7 +185,7 @@ impl AcmeServer {
     }
 
     /// Returns the number of accepted orders, and how many of them have been issued a certificate.
-    pub fn order_counts(&self) -> (usize, usize) {
+    pub fn accepted_and_issued_order_counts(&self) -> (usize, usize) {
         let locked_state = self.lock_state();
         (
             locked_state.orders.len(),
@@ -311,7 +312,7 @@ impl AcmeServer {
         if let (["order" | "authorization" | "challenge" | "certificate", _, ..], Some(order)) =
             (parts, number(1))
         {
-            let own = self.lock_state().orders.get(order).is_some_and(|order| order.account == account);
+            let own = self.lock_state().orders.get(order).is_some_and(|order| order.account_index == account);
             if !own {
                 return problem_reply(404, "malformed", "there is no such order");
             }
@@ -386,8 +387,8 @@ impl AcmeServer {
         let number = {
             let mut locked_state = self.lock_state();
             locked_state.orders.push(Order {
-                account,
-                replaces,
+                account_index: account,
+                replaced_certificate_id: replaces,
                 challenges: hosts.collect(),
                 certificate: None,
             });
@@ -414,7 +415,7 @@ impl AcmeServer {
             "authorizations": authorizations.collect::<Vec<_>>(),
             "finalize": format!("{url}/order/{number}/finalize"),
         });
-        if let Some(replaces) = &order.replaces {
+        if let Some(replaces) = &order.replaced_certificate_id {
             document["replaces"] = json!(replaces);
         }
         if order.certificate.is_some() {
@@ -450,7 +451,8 @@ impl AcmeServer {
             let locked_state = self.lock_state();
             let record = locked_state.orders[order].challenges[host].clone();
             // Compute the account key's thumbprint (RFC 7638 §3.1).
-            let (x, y) = locked_state.account_keys[locked_state.orders[order].account][1..].split_at(32);
+            let (x, y) =
+                locked_state.account_keys[locked_state.orders[order].account_index][1..].split_at(32);
             let [x, y] = [x, y].map(|part| URL_SAFE_NO_PAD.encode(part));
             let key = format!("{{\"crv\":\"P-256\",\"kty\":\"EC\",\"x\":\"{x}\",\"y\":\"{y}\"}}");
             let thumb = URL_SAFE_NO_PAD.encode(digest(&SHA256, key.as_bytes()));
@@ -459,7 +461,9 @@ impl AcmeServer {
             (record, expected, at)
         };
         let answer = match at {
-            Some(at) => self.0.host.run(|| fetch_challenge_response(SocketAddr::new(at, 80), &record)),
+            Some(at) => {
+                self.0.host.run_in_namespace(|| fetch_challenge_response(SocketAddr::new(at, 80), &record))
+            }
             None => Err(format!("{} has no address", record.host)),
         };
         let (status, why) = match answer {

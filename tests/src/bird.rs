@@ -28,11 +28,11 @@ pub const ROUTED_VIPS: [IpAddr; 2] = [
 ];
 
 /// Starts BIRD on a host. Dropping the returned process stops it.
-pub fn start(lab: &Lab, host: &str) -> Process {
+pub fn start_bird(lab: &Lab, host: &str) -> Process {
     start_with_edited_config(lab, host, |text| text)
 }
 
-/// Like [`start`], but `edit` changes the text of the configuration first.
+/// Like [`start_bird`], but `edit` changes the text of the configuration first.
 pub fn start_with_edited_config(lab: &Lab, host: &str, edit: impl FnOnce(String) -> String) -> Process {
     let bfd_ms =
         std::env::var(BFD_INTERVAL_ENV_VAR).ok().and_then(|ms| ms.parse().ok()).unwrap_or(BFD_INTERVAL_MS);
@@ -74,7 +74,7 @@ pub fn start_with_edited_config(lab: &Lab, host: &str, edit: impl FnOnce(String)
 /// cables stay unplugged.
 pub fn power_off(cluster: &mut Cluster, bird: Process, node: &str) -> Instant {
     // Pause the daemon first, so that it cannot notice the lost links.
-    cluster.signal(node, Signal::SIGSTOP);
+    cluster.send_signal_to_node(node, Signal::SIGSTOP);
     let at = Instant::now();
     for interface in cluster.lab.host(node).interfaces() {
         cluster.lab.unplug_cable(node, &interface.segment).unwrap();

@@ -16,7 +16,7 @@ use komainu_packet::lane::af_packet::AfPacketConfig;
 use komainu_packet::lane::{self, DataPathError, DataPathKind, SharedPacketDataPath};
 use komainu_packet::lease::Lease;
 use komainu_packet::plan::{
-    BackendPlan, DeadBackendPolicy, GroupPlan, Mode, Plan, Protocol, Scheduler, ServicePlan,
+    BackendPlan, DeadBackendPolicy, ForwardingPlan, GroupPlan, Mode, Protocol, Scheduler, ServicePlan,
 };
 use komainu_packet::time::BootTime;
 
@@ -40,7 +40,7 @@ pub fn start_data_path(
     if kind == DataPathKind::Xdp {
         lab.prepare_for_xdp(&[host]).expect("failed to prepare the lab for XDP");
     }
-    lab.host(host).run(|| lane::start_with_kind(kind, config))
+    lab.host(host).run_in_namespace(|| lane::start_data_path_of_kind(kind, config))
 }
 
 /// Returns the CPU time used by a host's data path threads since they started, from
@@ -49,7 +49,7 @@ pub fn start_data_path(
 /// # Errors
 /// Fails if this process's thread list cannot be read.
 pub fn data_path_cpu_time(host: &Host) -> io::Result<Duration> {
-    let namespace = host.run(|| fs::metadata("/proc/thread-self/ns/net"))?.ino();
+    let namespace = host.run_in_namespace(|| fs::metadata("/proc/thread-self/ns/net"))?.ino();
     let mut total = Duration::ZERO;
     for task in fs::read_dir("/proc/self/task")? {
         let task = task?.path();
@@ -89,7 +89,7 @@ macro_rules! on_every_lane {
 /// quorum. Once the lease has expired, it is not renewed again.
 #[derive(Debug)]
 pub struct LeaseRenewer {
-    stop: Arc<AtomicBool>,
+    stop_requested: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -108,13 +108,13 @@ impl LeaseRenewer {
                 until = renew_lease(&lane);
             }
         });
-        LeaseRenewer { stop, thread: Some(thread) }
+        LeaseRenewer { stop_requested: stop, thread: Some(thread) }
     }
 }
 
 impl Drop for LeaseRenewer {
     fn drop(&mut self) {
-        self.stop.store(true, Ordering::SeqCst);
+        self.stop_requested.store(true, Ordering::SeqCst);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
@@ -129,7 +129,7 @@ pub fn renew_lease(lane: &SharedPacketDataPath) -> BootTime {
 /// Grants a lease with the given duration, for tests that do not renew it. Returns its expiry time.
 pub fn grant_lease(lane: &SharedPacketDataPath, lasts: Duration) -> BootTime {
     let until = BootTime::now().plus(lasts);
-    lane.set_lease(GROUP_ID, Lease { epoch: 1, arp_reply_until: until, forward_until: until });
+    lane.set_lease(GROUP_ID, Lease { ownership_epoch: 1, arp_reply_until: until, forward_until: until });
     until
 }
 
@@ -139,8 +139,8 @@ pub fn plan_without_services(
     vips: &[IpAddr],
     inside_vips: &[IpAddr],
     snat: &[IpAddr],
-) -> Plan {
-    Plan {
+) -> ForwardingPlan {
+    ForwardingPlan {
         revision,
         groups: vec![GroupPlan {
             id: GROUP_ID,
@@ -157,10 +157,12 @@ pub fn plan_without_services(
 
 /// Returns a forwarding plan for the standard topology, with a `dsr` UDP service on `port` of each
 /// VIP that uses the first backend.
-pub fn dsr_plan(port: u16) -> Plan {
-    let vips = addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER);
+pub fn dsr_plan(port: u16) -> ForwardingPlan {
+    let vips = addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER);
     let mut made = plan_without_services(1, &vips, &[], &[]);
-    for (vip, backend) in vips.into_iter().zip(addr::service_addresses(addr::FIRST_BACKEND_HOST_NUMBER)) {
+    for (vip, backend) in
+        vips.into_iter().zip(addr::service_segment_addresses(addr::FIRST_BACKEND_HOST_NUMBER))
+    {
         add_service(&mut made, vip, port, Protocol::Udp, Mode::Dsr, &[backend]);
     }
     made
@@ -168,7 +170,7 @@ pub fn dsr_plan(port: u16) -> Plan {
 
 /// Adds a service whose `backends` have equal weights and use the service's port.
 pub fn add_service(
-    plan: &mut Plan,
+    plan: &mut ForwardingPlan,
     vip: IpAddr,
     port: u16,
     protocol: Protocol,
@@ -182,9 +184,9 @@ pub fn add_service(
         address: *address,
         port,
         weight: 1,
-        base_weight: 1,
+        previous_maglev_weight: 1,
         alive: true,
-        removed: false,
+        is_removed_from_config: false,
     };
     plan.services.push(ServicePlan {
         id,

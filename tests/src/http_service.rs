@@ -11,7 +11,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::{Host, Lab};
@@ -29,7 +29,7 @@ pub const CA_FILE: &str = "ca.pem";
 /// Port on which [`serve_request_headers`] listens.
 pub const HEADER_ECHO_PORT: u16 = 9000;
 /// Index of the column `status` in `show stat` (HAProxy's management guide, section 9.1).
-const STATUS_COLUMN: usize = 17;
+const HAPROXY_STAT_STATUS_COLUMN: usize = 17;
 
 /// Returns a TLS service in mode `http` on port 443 of the VIP of `family`. `http` holds extra
 /// lines for its `[service.http]` table.
@@ -53,24 +53,24 @@ pub fn issue_pem_bundle(authority: &CertificateAuthority, name: &str, host: &str
 pub fn start_cluster(
     hosts: &[&str],
     prepare: impl FnOnce(&mut TestBed),
-    document: impl Fn(&Lab) -> Document,
+    document: impl Fn(&Lab) -> ClusterConfigBuilder,
 ) -> (TestBed, CertificateAuthority) {
-    start_cluster_with_usage(MachineUsage::Shared, hosts, prepare, document)
+    start_cluster_with_machine_usage(MachineUsage::Shared, hosts, prepare, document)
 }
 
 /// Like [`start_cluster`], but `machine` determines whether other tests may run at the same time.
-pub fn start_cluster_with_usage(
+pub fn start_cluster_with_machine_usage(
     machine: MachineUsage,
     hosts: &[&str],
     prepare: impl FnOnce(&mut TestBed),
-    document: impl Fn(&Lab) -> Document,
+    document: impl Fn(&Lab) -> ClusterConfigBuilder,
 ) -> (TestBed, CertificateAuthority) {
     let mut bed = TestBed::new_stopped(machine, StandardTopology::default());
     prepare(&mut bed);
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let wanted = document(&bed.cluster.lab);
-    let refused = bed.cluster.try_apply("lb1", &wanted.to_toml()).unwrap();
+    let refused = bed.cluster.try_apply_config("lb1", &wanted.to_toml()).unwrap();
     assert!(refused.stderr.contains("komainu certificate add"), "{refused:?}");
 
     let authority = CertificateAuthority::new("web authority");
@@ -101,14 +101,14 @@ pub fn start_cluster_with_usage(
 /// `status` shows them as up. The services named in `active_backup` need only one backend.
 pub fn wait_for_enabled_backends(bed: &TestBed, active_backup: &[&str]) {
     for node in ["lb1", "lb2"] {
-        wait_for(&format!("the proxy on {node} to enable its backends"), CONDITION_TIMEOUT, || {
+        wait_for(&format!("the proxy on {node} to enable its backends"), CLUSTER_STATE_WAIT_TIMEOUT, || {
             let text = server_statistics(&control_socket(bed, node)?).map_err(|e| e.to_string())?;
             // Each backend's service, and whether the backend is enabled.
             let backends: Vec<(&str, bool)> = text
                 .lines()
                 .filter_map(|line| {
                     let columns: Vec<&str> = line.strip_prefix("service:")?.split(',').collect();
-                    Some((columns[0], !columns.get(STATUS_COLUMN)?.starts_with("MAINT")))
+                    Some((columns[0], !columns.get(HAPROXY_STAT_STATUS_COLUMN)?.starts_with("MAINT")))
                 })
                 .collect();
             let is_complete = backends.iter().all(|&(service, is_enabled)| {
@@ -150,9 +150,9 @@ pub fn wait_for_owner_proxy(bed: &TestBed, service: &str, at: IpAddr) {
         bed.client().ipv6_address(SERVICE_SEGMENT)
     };
     let from = SocketAddr::new(client, 1).to_string();
-    wait_for("the data path to use the owner's proxy", CONDITION_TIMEOUT, || {
+    wait_for("the data path to use the owner's proxy", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let args = ["trace", "--service", service, "--from", from.as_str()];
-        let trace: Value = bed.cluster.cli_json("wit", &args).map_err(|e| e.to_string())?;
+        let trace: Value = bed.cluster.run_cli_and_parse_json("wit", &args).map_err(|e| e.to_string())?;
         if trace["new"] == trace["node"] { Ok(()) } else { Err(trace.to_string()) }
     })
     .unwrap();
@@ -161,8 +161,8 @@ pub fn wait_for_owner_proxy(bed: &TestBed, service: &str, at: IpAddr) {
 /// Returns the witness's `status --json` with the owner's counters. It retries, because the
 /// counters are missing whenever the owner responds late.
 pub fn status_with_counters(bed: &TestBed) -> Value {
-    wait_for("the owner's counters", CONDITION_TIMEOUT, || {
-        let status: Value = bed.cluster.cli_json("wit", &["status"]).unwrap();
+    wait_for("the owner's counters", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        let status: Value = bed.cluster.run_cli_and_parse_json("wit", &["status"]).unwrap();
         if status["services"][0]["counters_known"] == true { Ok(status) } else { Err(status.to_string()) }
     })
     .unwrap()
@@ -170,7 +170,7 @@ pub fn status_with_counters(bed: &TestBed) -> Value {
 
 /// Waits until the proxy on `node` has come up `time` times in total.
 pub fn wait_for_proxy_up(bed: &TestBed, node: &str, time: usize) {
-    wait_for("the proxy to come up", CONDITION_TIMEOUT, || {
+    wait_for("the proxy to come up", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let events = bed.cluster.cli_expect_success("wit", &["events"]).unwrap().stdout;
         let begins = |line: &&str| line.contains(&format!("proxy on {node}")) && line.contains("-> up");
         match events.lines().filter(begins).count() >= time {
@@ -198,16 +198,16 @@ impl PendingRequest {
         let before = count();
         let mut held = KeepAliveConnection::open(bed, authority, host);
         let thread = std::thread::spawn(move || {
-            held.tls.sock.set_read_timeout(None).unwrap();
+            held.tls_stream.sock.set_read_timeout(None).unwrap();
             // Use POST so that the proxy does not retry the request on another backend.
-            let _ = write!(held.tls, "POST / HTTP/1.1\r\nHost: {host}\r\nContent-Length: 0\r\n\r\n");
+            let _ = write!(held.tls_stream, "POST / HTTP/1.1\r\nHost: {host}\r\nContent-Length: 0\r\n\r\n");
             // The read returns when the proxy sends an error response or closes the connection.
-            let _ = held.tls.read(&mut [0; 100]);
+            let _ = held.tls_stream.read(&mut [0; 100]);
         });
         let got = || {
             if count() > before { Ok(()) } else { Err("the backend has not received the request".to_owned()) }
         };
-        wait_for("the backend to receive the request", CONDITION_TIMEOUT, got).unwrap();
+        wait_for("the backend to receive the request", CLUSTER_STATE_WAIT_TIMEOUT, got).unwrap();
         PendingRequest(thread)
     }
 
@@ -219,7 +219,7 @@ impl PendingRequest {
 
 /// Returns the PIDs of a node's HAProxy processes, which are children of its daemon.
 pub fn proxy_pids(bed: &TestBed, node: &str) -> Vec<i32> {
-    let daemon = bed.cluster.process(node).pid();
+    let daemon = bed.cluster.node_process(node).pid();
     let parent = |pid: i32| -> Option<i32> {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
         stat.contains("(haproxy").then(|| stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok())?
@@ -238,7 +238,7 @@ pub fn all_proxy_pids(bed: &TestBed) -> BTreeSet<i32> {
 /// Waits until each balancer runs exactly one proxy that is not in `old`. During a reload, either
 /// the old or the new process may accept a connection.
 pub fn wait_for_replaced_proxies(bed: &TestBed, old: &BTreeSet<i32>) {
-    wait_for("the proxy processes to be replaced", CONDITION_TIMEOUT, || {
+    wait_for("the proxy processes to be replaced", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let now = ["lb1", "lb2"].map(|node| proxy_pids(bed, node));
         let is_new = |all: &Vec<i32>| all.len() == 1 && !old.contains(&all[0]);
         if now.iter().all(is_new) {
@@ -265,7 +265,7 @@ pub fn start_http_backend(
     answer: impl Fn(&str) -> Option<String> + Send + Sync + 'static,
 ) -> SocketAddr {
     let at = SocketAddr::new(host.ipv4_address(SERVICE_SEGMENT), port);
-    let listener = host.run(|| TcpListener::bind(at)).unwrap();
+    let listener = host.run_in_namespace(|| TcpListener::bind(at)).unwrap();
     let answer = Arc::new(answer);
     std::thread::spawn(move || {
         for stream in listener.incoming().map_while(Result::ok) {
@@ -314,7 +314,7 @@ pub fn tls_client(authority: &CertificateAuthority, host: &'static str) -> Clien
 /// A client's keep-alive HTTPS connection.
 pub struct KeepAliveConnection {
     host: &'static str,
-    tls: StreamOwned<ClientConnection, TcpStream>,
+    tls_stream: StreamOwned<ClientConnection, TcpStream>,
 }
 
 impl KeepAliveConnection {
@@ -323,9 +323,10 @@ impl KeepAliveConnection {
     pub fn open(bed: &TestBed, authority: &CertificateAuthority, host: &'static str) -> KeepAliveConnection {
         let tls = tls_client(authority, host);
         let at = SocketAddr::new(vip(0), 443);
-        let stream = bed.client().run(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT)).unwrap();
+        let stream =
+            bed.client().run_in_namespace(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT)).unwrap();
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
-        KeepAliveConnection { host, tls: StreamOwned::new(tls, stream) }
+        KeepAliveConnection { host, tls_stream: StreamOwned::new(tls, stream) }
     }
 
     /// Sends another request and returns the status line of the response.
@@ -333,8 +334,8 @@ impl KeepAliveConnection {
     /// # Errors
     /// Fails if the connection has been closed.
     pub fn send_request(&mut self) -> io::Result<String> {
-        write!(self.tls, "HEAD / HTTP/1.1\r\nHost: {}\r\n\r\n", self.host)?;
-        let mut reader = BufReader::new(&mut self.tls);
+        write!(self.tls_stream, "HEAD / HTTP/1.1\r\nHost: {}\r\n\r\n", self.host)?;
+        let mut reader = BufReader::new(&mut self.tls_stream);
         let mut first = String::new();
         reader.read_line(&mut first)?;
         let mut line = String::new();
@@ -367,7 +368,7 @@ pub fn curl_from_host(
     let mut command = Command::new("curl");
     command.args(["-sS", "--max-time", "5", "--resolve", &format!("{host}:{port}:{at}"), "--cacert"]).arg(ca);
     command.args(["-w", "\n%{http_code} %{http_version} %{redirect_url}"]).args(more).arg(url);
-    let output = client.run(|| command.output()).unwrap();
+    let output = client.run_in_namespace(|| command.output()).unwrap();
     match output.status.success() {
         true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
         false => Err(String::from_utf8_lossy(&output.stderr).into_owned()),

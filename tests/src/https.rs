@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use komainu_lab::Host;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::traffic::pattern;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -23,7 +23,7 @@ const RESPONSE_LENGTH: u64 = 1000;
 /// A download size so large that no test runs long enough to complete it.
 const ENDLESS_DOWNLOAD_LENGTH: u64 = 1 << 40;
 /// Pause between two chunks of a download, which leaves CPU time for other threads.
-const CHUNK_PAUSE: Duration = Duration::from_millis(2);
+const DOWNLOAD_CHUNK_PAUSE: Duration = Duration::from_millis(2);
 
 /// Returns a TLS client configuration that trusts only the CA certificate in the file `ca`.
 pub fn tls_config_with_ca(ca: &Path) -> Arc<ClientConfig> {
@@ -99,7 +99,7 @@ impl HttpsConnection {
 /// A download that continues until it is stopped.
 struct Download {
     bytes_received: Arc<AtomicU64>,
-    stop: Arc<AtomicBool>,
+    stop_requested: Arc<AtomicBool>,
     thread: JoinHandle<io::Result<()>>,
 }
 
@@ -110,17 +110,17 @@ impl Download {
         let thread = client.spawn_thread("download", move || {
             connection.get_and_verify(ENDLESS_DOWNLOAD_LENGTH, |done| {
                 count.store(done, Ordering::Relaxed);
-                std::thread::sleep(CHUNK_PAUSE);
+                std::thread::sleep(DOWNLOAD_CHUNK_PAUSE);
                 !ends.load(Ordering::Relaxed)
             })
         });
-        Download { bytes_received: done, stop, thread }
+        Download { bytes_received: done, stop_requested: stop, thread }
     }
 
     /// Waits until the download has made progress or has ended.
     fn wait_for_progress(&self) {
         let before = self.bytes_received.load(Ordering::Relaxed);
-        wait_for("the download to make progress", CONDITION_TIMEOUT, || {
+        wait_for("the download to make progress", CLUSTER_STATE_WAIT_TIMEOUT, || {
             match self.bytes_received.load(Ordering::Relaxed) {
                 now if now > before || self.thread.is_finished() => Ok(()),
                 now => Err(format!("{now} bytes")),
@@ -135,7 +135,8 @@ impl Download {
 /// Returns a description of each failure.
 pub fn check_connections_survive_switchovers(bed: &TestBed, host: &str, count: usize) -> Vec<String> {
     let config = tls_config_with_ca(&bed.cluster.lab.dir().join(CA_FILE));
-    let open = || bed.client().run(|| HttpsConnection::open(host, &config, RESPONSE_TIMEOUT)).unwrap();
+    let open =
+        || bed.client().run_in_namespace(|| HttpsConnection::open(host, &config, RESPONSE_TIMEOUT)).unwrap();
     let ask = |connection: &mut HttpsConnection| connection.get_and_verify(RESPONSE_LENGTH, |_| true);
     let opened = |_| {
         let mut connection = open();
@@ -157,7 +158,7 @@ pub fn check_connections_survive_switchovers(bed: &TestBed, host: &str, count: u
         download.wait_for_progress();
         held.extend((0..count / 5).map(opened));
     }
-    download.stop.store(true, Ordering::Relaxed);
+    download.stop_requested.store(true, Ordering::Relaxed);
     broken.extend(download.thread.join().unwrap().err().map(|e| format!("the download failed: {e}")));
     broken
 }
@@ -180,7 +181,7 @@ impl RequestRepeater {
                     longest = longest.max(answered.elapsed());
                     answered = Instant::now();
                 }
-                std::thread::sleep(CHUNK_PAUSE);
+                std::thread::sleep(DOWNLOAD_CHUNK_PAUSE);
             }
             longest.max(answered.elapsed())
         });

@@ -32,18 +32,18 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Cluster, Document, find_test_binary};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Cluster, ClusterConfigBuilder, find_test_binary};
 use komainu_lab::pcap::Capture;
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, ECHO_PORT, HTTP_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology, Topology, addr};
 use komainu_lab::traffic::http::{RequestCounts, send_requests};
 use komainu_lab::traffic::server::Server;
 use komainu_lab::traffic::stream::{StreamSpec, UdpStream};
-use komainu_lab::vip_monitor::{ClaimLog, VipMonitor};
+use komainu_lab::vip_monitor::{VipClaimLog, VipMonitor};
 use komainu_lab::{Host, Lab};
 use komainu_packet::lane::DataPathKind;
 
-pub use self::test_scheduler::{MachineUsage, RunPermit};
+pub use self::test_scheduler::{MachineUsage, TestRunPermit};
 
 /// Interval between the ARP and neighbour discovery probes that the VIP monitor sends for each VIP.
 pub const VIP_PROBE_INTERVAL: Duration = Duration::from_millis(4);
@@ -54,16 +54,16 @@ pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 pub const LONG_LEASE_TIMING: &str = "[timing]\nbeat_ms = 20\nlease_ms = 1500\nelection_ms = [2500, 3000]\n";
 /// A `[timing]` table with three times the default values, so that an owner does not lose its lease
 /// when another test briefly occupies the CPUs.
-pub const RELAXED_TIMING: &str = "[timing]\nbeat_ms = 60\nlease_ms = 240\nelection_ms = [360, 540]\n";
-/// `lease_ms` of [`RELAXED_TIMING`].
-pub const RELAXED_LEASE: Duration = Duration::from_millis(240);
+pub const RELAXED_TIMING_TOML: &str = "[timing]\nbeat_ms = 60\nlease_ms = 240\nelection_ms = [360, 540]\n";
+/// `lease_ms` of [`RELAXED_TIMING_TOML`].
+pub const RELAXED_LEASE_DURATION: Duration = Duration::from_millis(240);
 /// A part of the line that a node logs when it receives a death notice.
 pub const DEATH_NOTICE_LOG: &str = "the komainu process of another node has exited";
 /// Name of the VIP group of [`web_document`].
 pub const GROUP_NAME: &str = "web";
 /// If this environment variable is set, the service network is captured to a pcap file in each
 /// lab's directory. Only useful together with `KOMAINU_LAB_KEEP`.
-const CAPTURE_ENV_VAR: &str = "KOMAINU_LAB_PCAP";
+const PACKET_CAPTURE_ENV_VAR: &str = "KOMAINU_LAB_PCAP";
 
 /// Environment variable that selects the data path (`af_packet`, `tc` or `xdp`) for tests that do
 /// not select one. Use it to run the whole suite on another data path.
@@ -118,21 +118,21 @@ pub struct TestBed {
     pub cluster: Cluster,
     /// The backend servers, by host name.
     pub backends: BTreeMap<String, Server>,
-    _run_permit: RunPermit,
+    _run_permit: TestRunPermit,
 }
 
 impl TestBed {
     /// Creates the lab, the backends and the node configuration files, but starts no node. Unless
-    /// the test has the machine to itself, the nodes use [`RELAXED_TIMING`].
+    /// the test has the machine to itself, the nodes use [`RELAXED_TIMING_TOML`].
     pub fn new_stopped(machine: MachineUsage, topology: impl Into<Topology>) -> TestBed {
-        let run_permit = RunPermit::acquire(machine);
+        let run_permit = TestRunPermit::acquire(machine);
         komainu_lab::clean_up_on_signals();
         let lab = Lab::build(&topology.into()).unwrap();
         let servers = standard::start_backend_servers(&lab).unwrap();
-        let capture = std::env::var_os(CAPTURE_ENV_VAR)
+        let capture = std::env::var_os(PACKET_CAPTURE_ENV_VAR)
             .map(|_| Capture::start(&lab, SERVICE_SEGMENT, &lab.dir().join("service.pcap")).unwrap());
-        let mut vips = addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER).to_vec();
-        vips.extend(addr::service_addresses(addr::FIRST_SNAT_HOST_NUMBER));
+        let mut vips = addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER).to_vec();
+        vips.extend(addr::service_segment_addresses(addr::FIRST_SNAT_HOST_NUMBER));
         let watch = VipMonitor::start(&lab, &vips, VIP_PROBE_INTERVAL).unwrap();
         let cluster =
             Cluster::with_data_path(lab, find_test_binary().unwrap(), configured_data_path().as_deref())
@@ -141,7 +141,7 @@ impl TestBed {
             cluster
                 .node_names()
                 .iter()
-                .for_each(|node| cluster.append_node_config(node, RELAXED_TIMING).unwrap());
+                .for_each(|node| cluster.append_node_config(node, RELAXED_TIMING_TOML).unwrap());
         }
         TestBed {
             vip_monitor: Some(watch),
@@ -157,7 +157,7 @@ impl TestBed {
     pub fn start(
         machine: MachineUsage,
         topology: impl Into<Topology>,
-        document: impl FnOnce(&Lab) -> Document,
+        document: impl FnOnce(&Lab) -> ClusterConfigBuilder,
     ) -> TestBed {
         let mut bed = TestBed::new_stopped(machine, topology);
         bed.form_cluster(document);
@@ -166,13 +166,13 @@ impl TestBed {
 
     /// Starts all nodes, applies `document`, and waits until the group has an owner and every
     /// backend is up. Returns the owner's name.
-    pub fn form_cluster(&mut self, document: impl FnOnce(&Lab) -> Document) -> String {
+    pub fn form_cluster(&mut self, document: impl FnOnce(&Lab) -> ClusterConfigBuilder) -> String {
         self.cluster.start_all().unwrap();
-        self.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+        self.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         let document = document(&self.cluster.lab);
-        self.cluster.apply("lb1", &document).unwrap();
+        self.cluster.apply_config("lb1", &document).unwrap();
         let owner = self.wait_for_owner();
-        self.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
+        self.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         owner
     }
 
@@ -193,15 +193,15 @@ impl TestBed {
 
     /// Waits until all running nodes report the same owner of the group, and returns its name.
     pub fn wait_for_owner(&self) -> String {
-        self.cluster.wait_for_owner(GROUP_NAME, CONDITION_TIMEOUT).unwrap()
+        self.cluster.wait_for_owner(GROUP_NAME, CLUSTER_STATE_WAIT_TIMEOUT).unwrap()
     }
 
     /// Waits until a node other than `old` owns the group, and returns its name.
     pub fn wait_for_owner_other_than(&self, old: &str) -> String {
         komainu_lab::cluster::wait_for(
             &format!("an owner other than {old}"),
-            CONDITION_TIMEOUT,
-            || match self.cluster.wait_for_owner(GROUP_NAME, CONDITION_TIMEOUT) {
+            CLUSTER_STATE_WAIT_TIMEOUT,
+            || match self.cluster.wait_for_owner(GROUP_NAME, CLUSTER_STATE_WAIT_TIMEOUT) {
                 Ok(owner) if owner != old => Ok(owner),
                 Ok(owner) => Err(format!("{owner} is still the owner")),
                 Err(e) => Err(e.to_string()),
@@ -218,7 +218,7 @@ impl TestBed {
     /// Sends rounds of 60 requests to the IPv4 HTTP service until a round satisfies `good`. Retries
     /// are needed because a committed change reaches the data path shortly after `status` shows it.
     pub fn send_requests_until(&self, what: &str, good: impl Fn(&RequestCounts) -> bool) -> RequestCounts {
-        komainu_lab::cluster::wait_for(what, CONDITION_TIMEOUT, || {
+        komainu_lab::cluster::wait_for(what, CLUSTER_STATE_WAIT_TIMEOUT, || {
             let tally = send_requests(self.client(), http_address(0), 60, RESPONSE_TIMEOUT);
             if good(&tally) { Ok(tally) } else { Err(format!("{tally:?}")) }
         })
@@ -230,7 +230,7 @@ impl TestBed {
     pub fn start_udp_stream(&self) -> UdpStream {
         let stream = UdpStream::start(self.client(), udp_echo_address(0), StreamSpec::default()).unwrap();
         assert!(
-            stream.wait_for_replies(300, CONDITION_TIMEOUT),
+            stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT),
             "the UDP stream received no replies: {:?}",
             stream.report()
         );
@@ -239,11 +239,11 @@ impl TestBed {
 
     /// Waits for `rounds` more probes of each VIP and returns the number of VIP claims seen
     /// meanwhile.
-    pub fn count_claims_during(&self, rounds: u64) -> usize {
+    pub fn count_vip_claims_over_probes(&self, rounds: u64) -> usize {
         let watch = self.vip_monitor.as_ref().expect("the VIP monitor has already been stopped");
         let before = watch.claim_log().claims.len();
         assert!(
-            watch.wait_for_probes(rounds, CONDITION_TIMEOUT),
+            watch.wait_for_probes(rounds, CLUSTER_STATE_WAIT_TIMEOUT),
             "timed out waiting for the VIP monitor to send its probes"
         );
         watch.claim_log().claims.len() - before
@@ -251,12 +251,12 @@ impl TestBed {
 
     /// Stops the VIP monitor and returns its log. After this call, two simultaneous owners no
     /// longer fail the test automatically, so the test must check the log itself.
-    pub fn stop_vip_monitor(&mut self) -> ClaimLog {
+    pub fn stop_vip_monitor(&mut self) -> VipClaimLog {
         self.vip_monitor.take().expect("the VIP monitor has already been stopped").stop()
     }
 
     /// Returns the ARP and neighbour discovery messages in which nodes have claimed a VIP so far.
-    pub fn vip_claims(&self) -> ClaimLog {
+    pub fn vip_claims(&self) -> VipClaimLog {
         self.vip_monitor.as_ref().expect("the VIP monitor has already been stopped").claim_log()
     }
 }
@@ -273,7 +273,7 @@ impl Drop for TestBed {
 
 /// Returns the first VIP of an address family: 0 is IPv4, 1 is IPv6.
 pub fn vip(family: usize) -> IpAddr {
-    addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER)[family]
+    addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER)[family]
 }
 
 /// Returns the address of the HTTP service in [`web_document`].
@@ -293,8 +293,8 @@ pub fn udp_echo_address(family: usize) -> SocketAddr {
 
 /// Returns a cluster configuration with `nat` services for IPv4 and IPv6: `web` and `web6` (HTTP),
 /// `talk` and `talk6` (TCP echo), `echo` and `echo6` (UDP echo).
-pub fn web_document(lab: &Lab) -> Document {
-    let mut document = Document::default().with_group(standard::web_group(lab));
+pub fn web_document(lab: &Lab) -> ClusterConfigBuilder {
+    let mut document = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
     for (family, suffix) in ["", "6"].into_iter().enumerate() {
         for (name, port, protocol, backend_port) in [
             ("web", HTTP_PORT, "tcp", BACKEND_HTTP_PORT),
@@ -317,7 +317,7 @@ pub fn web_document(lab: &Lab) -> Document {
 
 /// Changes a service so that its backends are marked down only after 20 consecutive failed checks.
 /// On a busy machine a healthy backend can fail three checks, which would reset its connections.
-pub fn with_tolerant_checks(service: Service) -> Service {
+pub fn with_tolerant_health_checks(service: Service) -> Service {
     let health = service.health_toml.replace("fall = 3", "fall = 20");
     Service { health_toml: health, ..service }
 }

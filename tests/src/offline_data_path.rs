@@ -9,30 +9,30 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
-use komainu_packet::checksum::{Sum, checksum};
+use komainu_packet::checksum::{OnesComplementSum, checksum};
 use komainu_packet::engine::{
     Engine, EngineConfig, FrameMut, OffloadedTraffic, Port, PortConfig, Verdict, compile_plan,
 };
 use komainu_packet::lane::FlowFilter;
 use komainu_packet::lane::kernel::abi::{self, Bench, Hop, LeaseCell};
+use komainu_packet::lane::kernel::flow_table::EbpfFlowTableWriter;
 use komainu_packet::lane::kernel::flow_table::FlowEventConsumer;
-use komainu_packet::lane::kernel::flow_table::FlowMirror;
 use komainu_packet::lane::kernel::flow_table::GrowthStatus;
 use komainu_packet::lane::kernel::maps::BpfMaps;
 use komainu_packet::lane::kernel::plan::{PlanSnapshot, PlanWriter};
-use komainu_packet::lane::kernel::program::harness::Harness;
+use komainu_packet::lane::kernel::program::harness::EbpfTestHarness;
 use komainu_packet::lane::kernel::program::{Hook, LoadedEbpfProgram, MapCapacities};
 use komainu_packet::lease::{Lease, LeaseTable};
 use komainu_packet::neighbour::{Mac, NextHop, NextHopLookup};
 use komainu_packet::plan::{
-    BackendPlan, DeadBackendPolicy, GroupPlan, Mode, Plan, Protocol, Scheduler, ServicePlan,
+    BackendPlan, DeadBackendPolicy, ForwardingPlan, GroupPlan, Mode, Protocol, Scheduler, ServicePlan,
 };
 use komainu_packet::time::BootTime;
 
 /// ID of the only VIP group.
 pub const GROUP_ID: u32 = 1;
 /// Port of the service and of its backends.
-const PORT: u16 = 80;
+const SERVICE_PORT: u16 = 80;
 const BALANCER_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 2);
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 100);
 /// The first SNAT address.
@@ -48,7 +48,7 @@ const FRAME_LENGTH: usize = 64;
 pub struct TestDataPath {
     engine: Engine,
     ebpf_program: Option<(LoadedEbpfProgram, PlanWriter, FlowEventConsumer)>,
-    mode: Mode,
+    forwarding_mode: Mode,
     protocol: Protocol,
     snat_address_count: u8,
     plan_revision: u64,
@@ -57,7 +57,7 @@ pub struct TestDataPath {
     ebpf_frame_count: u64,
     /// Whether the eBPF flow table grows automatically, rather than step by step under the test's
     /// control.
-    grows_automatically: bool,
+    auto_grows_flow_table: bool,
     /// Whether flow events stay in the ring buffer until they are applied explicitly.
     defers_flow_events: bool,
 }
@@ -82,7 +82,7 @@ pub enum SegmentFlags {
 pub struct SingleNextHop(pub Mac);
 
 impl NextHopLookup for SingleNextHop {
-    fn lookup(&self, destination: IpAddr) -> NextHop {
+    fn look_up_next_hop(&self, destination: IpAddr) -> NextHop {
         NextHop::Resolved { port: Port::Service, next_hop: destination, mac: self.0 }
     }
 }
@@ -97,7 +97,7 @@ fn mac_for_address(address: IpAddr) -> Mac {
 }
 
 impl NextHopLookup for TestNextHops {
-    fn lookup(&self, destination: IpAddr) -> NextHop {
+    fn look_up_next_hop(&self, destination: IpAddr) -> NextHop {
         NextHop::Resolved { port: Port::Service, next_hop: destination, mac: mac_for_address(destination) }
     }
 }
@@ -128,7 +128,7 @@ impl TestDataPath {
     ) -> TestDataPath {
         let leases = Arc::new(LeaseTable::new());
         let until = BootTime(u64::MAX);
-        leases.set(GROUP_ID, Lease { epoch: 1, arp_reply_until: until, forward_until: until });
+        leases.set(GROUP_ID, Lease { ownership_epoch: 1, arp_reply_until: until, forward_until: until });
         let service = PortConfig {
             mac: OWN_MAC,
             ifindex: 1,
@@ -138,8 +138,8 @@ impl TestDataPath {
         // Use a high rate limit, because tests create all their flows at once.
         let new_flows_per_second = 10_000_000;
         let config = EngineConfig {
-            service_port: service,
-            inside_ports: vec![],
+            service_interface: service,
+            inside_interfaces: vec![],
             max_flows,
             new_flows_per_second,
             hash_seed: 7,
@@ -164,20 +164,20 @@ impl TestDataPath {
             let lease =
                 LeaseCell { group, epoch: 1, answer_until, forward_until, misdirected: 0, reserved: [0; 3] };
             assert!(maps.leases().write(GROUP_ID, &lease));
-            engine.set_flow_cache(Box::new(FlowMirror::new(Arc::clone(maps))));
+            engine.set_flow_cache(Box::new(EbpfFlowTableWriter::new(Arc::clone(maps))));
             let plan_writer = PlanWriter::new(Arc::clone(maps));
             (kernel, plan_writer, events)
         });
         TestDataPath {
             engine,
             ebpf_program: kernel,
-            mode,
+            forwarding_mode: mode,
             protocol,
             snat_address_count: 1,
             plan_revision: 0,
             punted_frames: 0,
             ebpf_frame_count: 0,
-            grows_automatically: true,
+            auto_grows_flow_table: true,
             defers_flow_events: false,
         }
     }
@@ -190,10 +190,14 @@ impl TestDataPath {
     /// Installs a forwarding plan with these backends.
     pub fn install_plan(&mut self, backends: &[BackendPlan]) {
         self.plan_revision += 1;
-        let plan =
-            build_plan(self.plan_revision, (self.mode, self.protocol), self.snat_address_count, backends);
-        let tables = compile_plan(plan, Some(self.engine.tables())).unwrap();
-        self.engine.swap_tables(Arc::new(tables), BootTime::now());
+        let plan = build_plan(
+            self.plan_revision,
+            (self.forwarding_mode, self.protocol),
+            self.snat_address_count,
+            backends,
+        );
+        let tables = compile_plan(plan, Some(self.engine.forwarding_tables())).unwrap();
+        self.engine.swap_forwarding_tables(Arc::new(tables), BootTime::now());
         if let Some((_, plan_writer, _)) = &mut self.ebpf_program {
             let installed =
                 plan_writer.install(&PlanSnapshot::from_engine(&self.engine), &TestNextHops).unwrap();
@@ -234,8 +238,8 @@ impl TestDataPath {
     /// Applies the pending flow events to the engine and returns their number.
     pub fn apply_flow_events(&mut self) -> usize {
         let Some((kernel, _, events)) = &mut self.ebpf_program else { return 0 };
-        let count = events.apply_to(&mut self.engine, BootTime::now());
-        self.grows_automatically.then(|| kernel.maps().grow_flow_table());
+        let count = events.apply_events_to_engine(&mut self.engine, BootTime::now());
+        self.auto_grows_flow_table.then(|| kernel.maps().grow_flow_table());
         count
     }
 
@@ -275,16 +279,17 @@ impl TestDataPath {
         each: u32,
         mut meanwhile: impl FnMut(&BpfMaps),
     ) -> Vec<abi::FlowEvent> {
-        let segment = self.build_frame(client_endpoint(0), (VIP, PORT), ROUTER_MAC, SegmentFlags::Syn);
+        let segment =
+            self.build_frame(client_endpoint(0), (VIP, SERVICE_PORT), ROUTER_MAC, SegmentFlags::Syn);
         let mut frame = [0; 96];
         frame[..segment.len()].copy_from_slice(&segment);
         // Clear the IP header checksum, because the harness computes it over the header as it is.
         frame[24..26].fill(0);
         let (kernel, _, events) = self.ebpf_program.as_mut().expect("this operation needs an eBPF program");
-        let harness = Harness::load().unwrap();
+        let harness = EbpfTestHarness::load().unwrap();
         let bench = Bench { runs: first.into(), flows: 1 << 31, v4: 1, back: 0, frame };
         harness.configure_benchmark(kernel.program_fd().unwrap(), &bench).unwrap();
-        events.grant_flows_to_each_cpu(each.into());
+        events.set_flow_quota_of_each_cpu(each.into());
         let start = Barrier::new(2);
         std::thread::scope(|scope| {
             let threads = [0, 1].map(|cpu| {
@@ -307,7 +312,7 @@ impl TestDataPath {
     /// Starts growing the eBPF flow table. From now on it grows only through
     /// [`TestDataPath::step_flow_table_growth`].
     pub fn start_flow_table_growth(&mut self) {
-        self.grows_automatically = false;
+        self.auto_grows_flow_table = false;
         let (kernel, ..) = self.ebpf_program.as_ref().expect("this operation needs an eBPF program");
         kernel.maps().begin_flow_table_growth().unwrap();
     }
@@ -328,14 +333,14 @@ impl TestDataPath {
     fn process_frame(&mut self, frame: &[u8]) -> Option<Vec<u8>> {
         if let Some((kernel, _, events)) = &mut self.ebpf_program {
             if !self.defers_flow_events {
-                events.renew_grants(&mut self.engine, BootTime::now());
+                events.renew_cpu_flow_quotas(&mut self.engine, BootTime::now());
             }
             let ran = kernel.test_run(frame, None, 1).unwrap();
             // Apply the flow events before the next frame, as the real data path does.
             if !self.defers_flow_events || ran.frame == frame {
-                events.apply_to(&mut self.engine, BootTime::now());
+                events.apply_events_to_engine(&mut self.engine, BootTime::now());
             }
-            self.grows_automatically.then(|| kernel.maps().grow_flow_table());
+            self.auto_grows_flow_table.then(|| kernel.maps().grow_flow_table());
             self.ebpf_frame_count += 1;
             if self.ebpf_frame_count.is_multiple_of(1000) {
                 kernel.maps().resize_flow_cache();
@@ -368,8 +373,12 @@ impl TestDataPath {
     /// Sends a client's segment to the service. Returns the number of the selected backend and the
     /// segment as forwarded.
     pub fn send_client_segment(&mut self, flow: u32, flags: SegmentFlags) -> Option<(u8, Vec<u8>)> {
-        let sent =
-            self.process_frame(&self.build_frame(client_endpoint(flow), (VIP, PORT), ROUTER_MAC, flags))?;
+        let sent = self.process_frame(&self.build_frame(
+            client_endpoint(flow),
+            (VIP, SERVICE_PORT),
+            ROUTER_MAC,
+            flags,
+        ))?;
         assert_eq!(sent[..5], [2, 0, 0, 0, 1], "flow {flow} was not forwarded to a backend");
         Some((sent[5], sent))
     }
@@ -398,7 +407,7 @@ impl TestDataPath {
             .send_client_segment(flow, SegmentFlags::Syn)
             .unwrap_or_else(|| panic!("the SYN of flow {flow} was not forwarded"));
         // In `dsr` the reply bypasses the balancer.
-        if self.mode != Mode::Dsr {
+        if self.forwarding_mode != Mode::Dsr {
             let answer = self.send_backend_reply(&syn, SegmentFlags::SynAck);
             let answer = answer.unwrap_or_else(|| panic!("the SYN-ACK of flow {flow} was not forwarded"));
             assert_eq!(answer[30..34], client_endpoint(flow).0.octets());
@@ -418,11 +427,11 @@ pub fn healthy_backend(number: u8) -> BackendPlan {
         id: number.into(),
         name: format!("be{number}"),
         address: Ipv4Addr::new(10, 0, 1, number).into(),
-        port: PORT,
+        port: SERVICE_PORT,
         weight: 1,
-        base_weight: 1,
+        previous_maglev_weight: 1,
         alive: true,
-        removed: false,
+        is_removed_from_config: false,
     }
 }
 
@@ -431,7 +440,7 @@ fn build_plan(
     (mode, protocol): (Mode, Protocol),
     sources: u8,
     backends: &[BackendPlan],
-) -> Plan {
+) -> ForwardingPlan {
     let [a, b, c, first] = FIRST_SNAT_ADDRESS.octets();
     let group = GroupPlan {
         id: GROUP_ID,
@@ -447,7 +456,7 @@ fn build_plan(
         name: "service".to_owned(),
         group_id: GROUP_ID,
         vip: VIP.into(),
-        port: PORT,
+        port: SERVICE_PORT,
         last_port: None,
         protocol,
         mode,
@@ -464,7 +473,7 @@ fn build_plan(
         always_look_up_flows: false,
         maglev_keyed_by_address: (false, false),
     };
-    Plan { revision, groups: vec![group], services: vec![service] }
+    ForwardingPlan { revision, groups: vec![group], services: vec![service] }
 }
 
 fn client_endpoint(flow: u32) -> (Ipv4Addr, u16) {
@@ -498,8 +507,9 @@ fn build_udp_frame(from: (Ipv4Addr, u16), to: (Ipv4Addr, u16), from_mac: Mac) ->
     let mut s = build_headers(from, to, from_mac, 17);
     let length = (FRAME_LENGTH - 34) as u16;
     s[38..40].copy_from_slice(&length.to_be_bytes());
-    let sum =
-        Sum::pseudo_header(from.0.into(), to.0.into(), 17, length.into()).add_bytes(&s[34..]).checksum();
+    let sum = OnesComplementSum::pseudo_header(from.0.into(), to.0.into(), 17, length.into())
+        .add_bytes(&s[34..])
+        .checksum();
     s[40..42].copy_from_slice(&sum.to_be_bytes());
     s
 }
@@ -516,7 +526,9 @@ fn build_tcp_frame(
     s[46..48].copy_from_slice(&[5 << 4, flags as u8]);
     s[48..50].copy_from_slice(&[0xff, 0xff]);
     let length = (FRAME_LENGTH - 34) as u32;
-    let sum = Sum::pseudo_header(from.0.into(), to.0.into(), 6, length).add_bytes(&s[34..]).checksum();
+    let sum = OnesComplementSum::pseudo_header(from.0.into(), to.0.into(), 6, length)
+        .add_bytes(&s[34..])
+        .checksum();
     s[50..52].copy_from_slice(&sum.to_be_bytes());
     s
 }

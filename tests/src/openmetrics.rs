@@ -12,7 +12,7 @@ pub type SeriesValues = BTreeMap<String, f64>;
 #[derive(Default)]
 struct MetricFamily {
     name: String,
-    kind: Option<String>,
+    metric_type: Option<String>,
     unit: Option<String>,
     has_help: bool,
     sample_count: usize,
@@ -44,7 +44,7 @@ pub fn parse_metrics(page: &str) -> Result<SeriesValues, String> {
                 return Err(line_error("metadata after samples"));
             }
             let again = match keyword {
-                "TYPE" => family.kind.replace(text.to_owned()).is_some(),
+                "TYPE" => family.metric_type.replace(text.to_owned()).is_some(),
                 "UNIT" => family.unit.replace(text.to_owned()).is_some(),
                 "HELP" => std::mem::replace(&mut family.has_help, true),
                 _ => return Err(line_error("unknown metadata")),
@@ -62,7 +62,7 @@ pub fn parse_metrics(page: &str) -> Result<SeriesValues, String> {
         if labelled.len() > name.len() {
             validate_labels(&labelled[name.len()..]).map_err(|why| line_error(&why))?;
         }
-        let expected = match family.kind.as_deref() {
+        let expected = match family.metric_type.as_deref() {
             Some("counter") => format!("{}_total", family.name),
             Some("gauge") => family.name.clone(),
             _ => return Err(line_error("a sample without a type")),
@@ -71,7 +71,7 @@ pub fn parse_metrics(page: &str) -> Result<SeriesValues, String> {
             return Err(line_error(&format!("expected a sample of {expected}")));
         }
         let value: f64 = value.parse().map_err(|_| line_error("the value is not a number"))?;
-        if family.kind.as_deref() == Some("counter") && (value.is_nan() || value < 0.0) {
+        if family.metric_type.as_deref() == Some("counter") && (value.is_nan() || value < 0.0) {
             return Err(line_error("the counter is negative or NaN"));
         }
         family.sample_count += 1;

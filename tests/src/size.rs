@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CliOutput, Document, wait_for};
+use komainu_lab::cluster::{CliOutput, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::topology::{RouteSpec, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::RequestLoop;
@@ -37,15 +37,15 @@ const LISTEN_BACKLOG: i32 = 65_535;
 /// First port of the new services.
 const FIRST_SERVICE_PORT: u16 = 10_000;
 /// Name and port of a service with three backends and the default health check.
-const DEFAULT_CHECK_SERVICE: &str = "usual";
+const DEFAULT_HEALTH_CHECK_SERVICE: &str = "usual";
 const DEFAULT_CHECK_PORT: u16 = 8081;
 /// Timeout for steps that should take seconds.
-const STEP_TIMEOUT: Duration = Duration::from_secs(240);
+const TEST_STEP_TIMEOUT: Duration = Duration::from_secs(240);
 /// The pause between two `status` calls, as a multiple of the previous call's duration.
-const STATUS_BACKOFF_FACTOR: u32 = 3;
+const STATUS_POLL_PAUSE_FACTOR: u32 = 3;
 /// A failed backend counts as removed when no request has failed for this long. Until then, one in
 /// three requests goes to it.
-const QUIET_PERIOD: Duration = Duration::from_millis(1500);
+const MIN_ERROR_FREE_TIME: Duration = Duration::from_millis(1500);
 
 /// The parameters of a scalability test.
 #[derive(Clone, Debug)]
@@ -126,10 +126,10 @@ impl ScaleTest {
         let begun = Instant::now();
         figures.apply_ms = child_cpu_ms(|| run_cli(&bed, &owner, &["apply", "-f", &file]))?;
         let mut status_duration = Duration::ZERO;
-        let up = wait_for("all backends to be up", STEP_TIMEOUT, || {
+        let up = wait_for("all backends to be up", TEST_STEP_TIMEOUT, || {
             // Poll rarely. The status lists every backend, and producing it takes CPU time away
             // from the health checks.
-            thread::sleep((status_duration * STATUS_BACKOFF_FACTOR).max(Duration::from_millis(250)));
+            thread::sleep((status_duration * STATUS_POLL_PAUSE_FACTOR).max(Duration::from_millis(250)));
             let asked = Instant::now();
             let status = bed.cluster.status(&owner).map_err(|e| e.to_string())?;
             status_duration = asked.elapsed();
@@ -152,7 +152,7 @@ impl ScaleTest {
         Ok(figures)
     }
 
-    fn document(&self, lab: &Lab) -> Document {
+    fn document(&self, lab: &Lab) -> ClusterConfigBuilder {
         let mut document = initial_document(lab);
         for first in (0..self.backend_count).step_by(BACKENDS_PER_SERVICE as usize) {
             let number = first / BACKENDS_PER_SERVICE;
@@ -173,10 +173,10 @@ impl ScaleTest {
 }
 
 /// Returns the initial cluster configuration.
-fn initial_document(lab: &Lab) -> Document {
+fn initial_document(lab: &Lab) -> ClusterConfigBuilder {
     let mut usual = standard::standard_service(
         lab,
-        DEFAULT_CHECK_SERVICE,
+        DEFAULT_HEALTH_CHECK_SERVICE,
         vip(0),
         DEFAULT_CHECK_PORT,
         "tcp",
@@ -196,13 +196,13 @@ fn measure_backend_failure(bed: &mut TestBed) -> Result<Duration> {
     }
     let killed = Instant::now();
     let mut last = killed;
-    while last.elapsed() < QUIET_PERIOD {
+    while last.elapsed() < MIN_ERROR_FREE_TIME {
         thread::sleep(Duration::from_millis(20));
         if load.take_counts().failed > 0 {
             last = Instant::now();
         }
-        if killed.elapsed() > STEP_TIMEOUT {
-            bail!("requests still fail {STEP_TIMEOUT:?} after a backend was killed");
+        if killed.elapsed() > TEST_STEP_TIMEOUT {
+            bail!("requests still fail {TEST_STEP_TIMEOUT:?} after a backend was killed");
         }
     }
     Ok(last - killed)
@@ -236,7 +236,7 @@ fn start_cpu_hogs(count: usize, bed: &TestBed) -> Result<Vec<Process>> {
 
 /// A listener on one host that accepts connections for every address in [`BACKEND_NETWORK`].
 struct WildcardListener {
-    stop: Arc<AtomicBool>,
+    stop_requested: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
     listen_address: SocketAddr,
     host: Host,
@@ -259,7 +259,7 @@ impl WildcardListener {
             bail!("ip route failed: {}", std::fs::read_to_string(&log).unwrap_or_default());
         }
         host.set_sysctl("core/somaxconn", &LISTEN_BACKLOG.to_string())?;
-        let listener = host.run(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, BACKEND_PORT)))?;
+        let listener = host.run_in_namespace(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, BACKEND_PORT)))?;
         SockRef::from(&listener).listen(LISTEN_BACKLOG)?;
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();
@@ -270,16 +270,23 @@ impl WildcardListener {
             }
         });
         let at = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), BACKEND_PORT);
-        Ok(WildcardListener { stop, thread: Some(thread), listen_address: at, host: host.clone() })
+        Ok(WildcardListener {
+            stop_requested: stop,
+            thread: Some(thread),
+            listen_address: at,
+            host: host.clone(),
+        })
     }
 }
 
 impl Drop for WildcardListener {
     fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
+        self.stop_requested.store(true, Ordering::Relaxed);
         // Connect once to wake the thread that is blocked in `accept`.
         let at = self.listen_address;
-        let _ = self.host.run(move || std::net::TcpStream::connect(at).and_then(|mut s| s.write_all(b"\n")));
+        let _ = self
+            .host
+            .run_in_namespace(move || std::net::TcpStream::connect(at).and_then(|mut s| s.write_all(b"\n")));
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use komainu_lab::Process;
-use komainu_lab::cluster::CONDITION_TIMEOUT;
+use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::traffic::churn::ChurnClient;
 use komainu_lab::traffic::connection_pool::ConnectionPool;
 use komainu_lab::traffic::stream::{StreamSpec, UdpStream};
@@ -31,13 +31,13 @@ const EXTRA_SERVICE_PORT: u16 = 8088;
 /// The backend that is repeatedly drained and enabled. It has no long-lived connections.
 const DRAINED_BACKEND: &str = "nat-udp/be2";
 /// How often a long-lived connection exchanges a byte.
-const EXCHANGE_INTERVAL: Duration = Duration::from_secs(2);
+const ECHO_EXCHANGE_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between new TCP connections, and the timeout for each.
 const NEW_CONNECTION_INTERVAL: Duration = Duration::from_millis(10);
 const NEW_CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeouts for opening all long-lived connections and for their liveness check.
-const CONNECT_ALL_TIMEOUT: Duration = Duration::from_secs(60);
-const LIVENESS_TIMEOUT: Duration = Duration::from_secs(20);
+const OPEN_CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(60);
+const CONNECTION_LIVENESS_TIMEOUT: Duration = Duration::from_secs(20);
 /// Resource usage may grow by 25 % plus these amounts during the last two thirds of the run.
 const MEMORY_SLACK_KIB: u64 = 8 << 10;
 const FILE_DESCRIPTOR_SLACK: u64 = 16;
@@ -46,9 +46,9 @@ const FILE_DESCRIPTOR_SLACK: u64 = 16;
 #[derive(Clone, Debug)]
 pub struct SoakTest {
     /// The cluster's configuration.
-    pub setup: ClusterSetup,
+    pub cluster_setup: ClusterSetup,
     /// Number of [`MEASUREMENT_INTERVAL`]s.
-    pub interval_count: u32,
+    pub measurement_interval_count: u32,
     /// Number of background processes that each keep a CPU busy at normal priority.
     pub cpu_hog_count: usize,
     /// Long-lived TCP connections in each mode.
@@ -119,30 +119,35 @@ impl SoakTest {
     /// # Errors
     /// Fails if the cluster does not form or stops responding.
     pub fn run(&self, report_lap: impl Fn(u32, &IntervalResult)) -> Result<SoakReport> {
-        let mut cluster = KomainuCluster::start(&self.setup)?;
+        let mut cluster = KomainuCluster::start(&self.cluster_setup)?;
         let owner = cluster.wait_until_healthy()?;
         cluster.wait_until_stable(&owner);
         let client = cluster.lab().host("client").clone();
         let mut crowds = Vec::new();
         for target in cluster.service_targets() {
-            let pool =
-                ConnectionPool::start(&client, target.address, self.connections_per_mode, EXCHANGE_INTERVAL)?;
-            pool.fill(CONNECT_ALL_TIMEOUT)
-                .with_context(|| format!("failed to open the connections in mode {}", target.mode))?;
-            crowds.push((target.mode, pool));
+            let pool = ConnectionPool::start(
+                &client,
+                target.address,
+                self.connections_per_mode,
+                ECHO_EXCHANGE_INTERVAL,
+            )?;
+            pool.open_missing_connections(OPEN_CONNECTIONS_TIMEOUT).with_context(|| {
+                format!("failed to open the connections in mode {}", target.forwarding_mode)
+            })?;
+            crowds.push((target.forwarding_mode, pool));
         }
         let target = cluster.service_targets().remove(0).address;
         let epoch = owner_epoch(&mut cluster, &owner)?;
         let mut report =
             SoakReport { data_path: cluster.data_path_name().unwrap_or_default(), ..SoakReport::default() };
         let hogs = self.start_cpu_hogs(&cluster)?;
-        for number in 0..self.interval_count {
+        for number in 0..self.measurement_interval_count {
             let begun = Instant::now();
             let stream = UdpStream::start(&client, target, StreamSpec::default())?;
             let churn = ChurnClient::start(&client, target, NEW_CONNECTION_INTERVAL, NEW_CONNECTION_TIMEOUT)?;
             thread::sleep(OPERATOR_CHANGE_DELAY);
             let at = Instant::now();
-            let what = make_operator_change(&mut cluster, &owner, number).unwrap_or_else(|e| {
+            let what = simulate_operator_change(&mut cluster, &owner, number).unwrap_or_else(|e| {
                 report.failed_checks.push(format!("lap {number}: {e:#}"));
                 format!("{e:#}")
             });
@@ -155,7 +160,7 @@ impl SoakTest {
                 owner: group.owner.clone().unwrap_or_default(),
                 epoch: group.epoch,
                 datagrams_sent: stream.sent,
-                datagrams_lost: stream.lost(),
+                datagrams_lost: stream.lost_datagrams(),
                 gap_ms: stream.longest_gap().as_millis() as u64,
                 tcp_attempts: churned.attempted,
                 failed: churned.failed,
@@ -167,7 +172,7 @@ impl SoakTest {
         }
         drop(hogs);
         for (mode, pool) in &crowds {
-            let liveness = pool.check_liveness(LIVENESS_TIMEOUT);
+            let liveness = pool.check_liveness(CONNECTION_LIVENESS_TIMEOUT);
             report.connections += self.connections_per_mode;
             report.broken_connections += liveness.broken + liveness.unresponsive;
             if liveness.broken + liveness.unresponsive > 0 {
@@ -252,16 +257,16 @@ fn owner_epoch(komainu: &mut KomainuCluster, owner: &str) -> Result<u64> {
 
 /// Makes the simulated operator change of one measurement interval. In rotation, it drains a
 /// backend, enables it, adds a service and removes it.
-fn make_operator_change(komainu: &mut KomainuCluster, owner: &str, number: u32) -> Result<String> {
+fn simulate_operator_change(komainu: &mut KomainuCluster, owner: &str, number: u32) -> Result<String> {
     let port = (number % 4 == 2).then_some(EXTRA_SERVICE_PORT);
-    let document = komainu.document(port).context("the soak test needs a Komainu configuration")?;
+    let document = komainu.cluster_config(port).context("the soak test needs a Komainu configuration")?;
     let cluster = require_cluster(komainu)?;
     let command: &[&str] = match number % 4 {
         0 => &["backend", "drain", DRAINED_BACKEND],
         1 => &["backend", "enable", DRAINED_BACKEND],
         which => {
-            cluster.apply(owner, &document)?;
-            cluster.wait_for_all_backends_up(CONDITION_TIMEOUT)?;
+            cluster.apply_config(owner, &document)?;
+            cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT)?;
             return Ok(if which == 2 { "add a service" } else { "remove a service" }.to_owned());
         }
     };
@@ -274,7 +279,7 @@ fn measure_resource_usage(komainu: &mut KomainuCluster) -> Result<BTreeMap<Strin
     let cluster = require_cluster(komainu)?;
     let mut all = BTreeMap::new();
     for name in cluster.node_names() {
-        let pid = cluster.process(&name).pid();
+        let pid = cluster.node_process(&name).pid();
         let status = fs::read_to_string(format!("/proc/{pid}/status"))
             .with_context(|| format!("the process of {name} has exited"))?;
         let field = |key: &str| {
@@ -294,7 +299,7 @@ fn measure_resource_usage(komainu: &mut KomainuCluster) -> Result<BTreeMap<Strin
 mod tests {
     use super::*;
 
-    fn sample_interval(owner: &str, epoch: u64, resident_kib: u64) -> IntervalResult {
+    fn example_interval_result(owner: &str, epoch: u64, resident_kib: u64) -> IntervalResult {
         let taken = ResourceUsage { resident_kib, descriptors: 40, threads: 9 };
         IntervalResult {
             owner: owner.to_owned(),
@@ -304,7 +309,7 @@ mod tests {
         }
     }
 
-    fn limit_violations(laps: Vec<IntervalResult>) -> Vec<String> {
+    fn failed_soak_checks(laps: Vec<IntervalResult>) -> Vec<String> {
         let mut report = SoakReport { intervals: laps, ..SoakReport::default() };
         report.check_limits("lb1", 3);
         report.failed_checks
@@ -313,21 +318,26 @@ mod tests {
     #[test]
     fn stable_owner_and_resource_usage_pass() {
         assert!(
-            limit_violations(vec![sample_interval("lb1", 3, 40_000), sample_interval("lb1", 3, 44_000)])
-                .is_empty()
+            failed_soak_checks(vec![
+                example_interval_result("lb1", 3, 40_000),
+                example_interval_result("lb1", 3, 44_000)
+            ])
+            .is_empty()
         );
     }
 
     #[test]
     fn owner_change_resource_growth_and_failed_connections_are_reported() {
-        let wrong =
-            limit_violations(vec![sample_interval("lb1", 3, 40_000), sample_interval("lb2", 4, 80_000)]);
+        let wrong = failed_soak_checks(vec![
+            example_interval_result("lb1", 3, 40_000),
+            example_interval_result("lb2", 4, 80_000),
+        ]);
         assert!(wrong.len() == 2 && wrong[0].contains("lb2 is the owner in epoch 4"), "{wrong:?}");
         assert!(wrong[1].contains("lb1: resident memory (KiB) grew from 40000 to 80000"), "{wrong:?}");
         // A higher epoch with the same owner means that the VIP moved away and back, which also
         // fails.
-        assert_eq!(limit_violations(vec![sample_interval("lb1", 5, 40_000)]).len(), 1);
-        let failed = IntervalResult { failed: 2, ..sample_interval("lb1", 3, 40_000) };
-        assert_eq!(limit_violations(vec![failed]), ["2 new TCP connections failed"]);
+        assert_eq!(failed_soak_checks(vec![example_interval_result("lb1", 5, 40_000)]).len(), 1);
+        let failed = IntervalResult { failed: 2, ..example_interval_result("lb1", 3, 40_000) };
+        assert_eq!(failed_soak_checks(vec![failed]), ["2 new TCP connections failed"]);
     }
 }

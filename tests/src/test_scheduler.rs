@@ -9,7 +9,7 @@
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 /// Environment variable that overrides the number of concurrency slots for tests.
-const TEST_SLOTS_ENV_VAR: &str = "KOMAINU_TEST_PLACES";
+const TEST_CONCURRENCY_ENV_VAR: &str = "KOMAINU_TEST_PLACES";
 
 /// How much of the machine a test needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,51 +26,51 @@ pub enum MachineUsage {
 #[derive(Debug)]
 struct TestScheduler {
     /// Concurrency slots that running tests occupy, in units of half a slot.
-    used_half_slots: usize,
+    used_concurrency_units: usize,
     /// Number of non-exclusive tests that are waiting for a concurrency slot.
     waiting_shared_tests: usize,
     exclusive_test_running: bool,
     waiting_exclusive_tests: usize,
     /// Whether the exclusive tests are being run, during which no other test may start.
-    exclusive_phase: bool,
+    in_exclusive_test_phase: bool,
 }
 
 static SCHEDULER: Mutex<TestScheduler> = Mutex::new(TestScheduler {
-    used_half_slots: 0,
+    used_concurrency_units: 0,
     waiting_shared_tests: 0,
     exclusive_test_running: false,
     waiting_exclusive_tests: 0,
-    exclusive_phase: false,
+    in_exclusive_test_phase: false,
 });
-static SCHEDULER_CHANGED: Condvar = Condvar::new();
+static SCHEDULER_CONDVAR: Condvar = Condvar::new();
 
 /// A permit to run a test. Dropping it frees the test's concurrency slot.
 #[derive(Debug)]
-pub struct RunPermit(MachineUsage);
+pub struct TestRunPermit(MachineUsage);
 
-impl RunPermit {
+impl TestRunPermit {
     /// Waits until a test may run.
-    pub fn acquire(machine: MachineUsage) -> RunPermit {
-        let slot_count = test_slot_count();
+    pub fn acquire(machine: MachineUsage) -> TestRunPermit {
+        let slot_count = test_concurrency_limit();
         let mut tests = lock_scheduler();
         tests.enqueue_test(machine, slot_count);
-        tests = SCHEDULER_CHANGED
+        tests = SCHEDULER_CONDVAR
             .wait_while(tests, |tests| !tests.can_start_test(machine, slot_count))
             .unwrap_or_else(PoisonError::into_inner);
         tests.start_test(machine);
-        RunPermit(machine)
+        TestRunPermit(machine)
     }
 }
 
-impl Drop for RunPermit {
+impl Drop for TestRunPermit {
     fn drop(&mut self) {
         lock_scheduler().finish_test(self.0);
-        SCHEDULER_CHANGED.notify_all();
+        SCHEDULER_CONDVAR.notify_all();
     }
 }
 
 impl MachineUsage {
-    fn half_slots_needed(self) -> usize {
+    fn concurrency_units_needed(self) -> usize {
         match self {
             MachineUsage::MostlyIdle => 1,
             MachineUsage::Shared => 2,
@@ -85,7 +85,7 @@ impl TestScheduler {
             self.waiting_exclusive_tests += 1;
             // If a concurrency slot is free and no other test wants it, all remaining threads are
             // waiting for exclusive use, so start running those tests.
-            self.exclusive_phase |=
+            self.in_exclusive_test_phase |=
                 self.has_capacity(MachineUsage::Shared, slot_count) && self.waiting_shared_tests == 0;
         } else {
             self.waiting_shared_tests += 1;
@@ -93,15 +93,15 @@ impl TestScheduler {
     }
 
     fn has_capacity(&self, machine: MachineUsage, slot_count: usize) -> bool {
-        self.used_half_slots + machine.half_slots_needed() <= 2 * slot_count
+        self.used_concurrency_units + machine.concurrency_units_needed() <= 2 * slot_count
     }
 
     fn can_start_test(&self, machine: MachineUsage, slot_count: usize) -> bool {
         match machine {
-            MachineUsage::Exclusive => !self.exclusive_test_running && self.used_half_slots == 0,
+            MachineUsage::Exclusive => !self.exclusive_test_running && self.used_concurrency_units == 0,
             _ => {
                 !self.exclusive_test_running
-                    && !self.exclusive_phase
+                    && !self.in_exclusive_test_phase
                     && self.has_capacity(machine, slot_count)
             }
         }
@@ -113,16 +113,16 @@ impl TestScheduler {
             self.exclusive_test_running = true;
         } else {
             self.waiting_shared_tests -= 1;
-            self.used_half_slots += machine.half_slots_needed();
+            self.used_concurrency_units += machine.concurrency_units_needed();
         }
     }
 
     fn finish_test(&mut self, machine: MachineUsage) {
         if machine == MachineUsage::Exclusive {
             self.exclusive_test_running = false;
-            self.exclusive_phase = self.waiting_exclusive_tests > 0;
+            self.in_exclusive_test_phase = self.waiting_exclusive_tests > 0;
         } else {
-            self.used_half_slots -= machine.half_slots_needed();
+            self.used_concurrency_units -= machine.concurrency_units_needed();
         }
     }
 }
@@ -132,8 +132,8 @@ fn lock_scheduler() -> MutexGuard<'static, TestScheduler> {
 }
 
 /// Returns the number of concurrency slots for tests, by default three per two CPUs.
-fn test_slot_count() -> usize {
-    let configured = std::env::var(TEST_SLOTS_ENV_VAR).ok().and_then(|n| n.parse().ok());
+fn test_concurrency_limit() -> usize {
+    let configured = std::env::var(TEST_CONCURRENCY_ENV_VAR).ok().and_then(|n| n.parse().ok());
     configured.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, |n| n.get() * 3 / 2))
 }
 
@@ -157,11 +157,11 @@ mod tests {
     #[test]
     fn exclusive_tests_are_batched_and_run_one_after_another() {
         let mut tests = TestScheduler {
-            used_half_slots: 0,
+            used_concurrency_units: 0,
             waiting_shared_tests: 0,
             exclusive_test_running: false,
             waiting_exclusive_tests: 0,
-            exclusive_phase: false,
+            in_exclusive_test_phase: false,
         };
         assert!(
             enqueue_and_try_start(&mut tests, Shared)

@@ -29,7 +29,7 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_millis(50);
 /// Decapsulates packets for a set of VIPs until it is dropped.
 #[derive(Debug)]
 pub struct TunnelEndpoint {
-    stop: Arc<AtomicBool>,
+    stop_requested: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -40,19 +40,19 @@ impl TunnelEndpoint {
     /// Fails if the kernel rejects the device or the sockets.
     pub fn open(host: &Host, vips: [IpAddr; 2]) -> io::Result<TunnelEndpoint> {
         let (device, sockets) =
-            host.run(|| Ok::<_, io::Error>((create_tun_device(vips)?, open_tunnel_sockets()?)))?;
+            host.run_in_namespace(|| Ok::<_, io::Error>((create_tun_device(vips)?, open_tunnel_sockets()?)))?;
         let stop = Arc::new(AtomicBool::new(false));
         let threads = sockets.into_iter().map(|(socket, header)| {
             let (stop, device) = (Arc::clone(&stop), device.try_clone()?);
             Ok(std::thread::spawn(move || decapsulate(&socket, header, device, &stop)))
         });
-        Ok(TunnelEndpoint { threads: threads.collect::<io::Result<_>>()?, stop })
+        Ok(TunnelEndpoint { threads: threads.collect::<io::Result<_>>()?, stop_requested: stop })
     }
 }
 
 impl Drop for TunnelEndpoint {
     fn drop(&mut self) {
-        self.stop.store(true, Ordering::SeqCst);
+        self.stop_requested.store(true, Ordering::SeqCst);
         for thread in self.threads.drain(..) {
             let _ = thread.join();
         }

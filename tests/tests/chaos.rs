@@ -19,11 +19,11 @@ fn run_fault_cases(shape: ClusterType, lane: &str, cases: &[ChaosCase]) {
         binary: find_test_binary().unwrap(),
         cluster_type: shape,
         data_path: lane.to_owned(),
-        modes: ["nat", "dsr", "nat-transparent"].map(str::to_owned).to_vec(),
+        forwarding_modes: ["nat", "dsr", "nat-transparent"].map(str::to_owned).to_vec(),
         health_checks_enabled: false,
         extra_node_config: String::new(),
         small_disks: false,
-        preload: None,
+        preload_library: None,
     };
     let mut side = KomainuCluster::start(&setup).unwrap();
     let measure = LongLivedClients::new(&side, CONNECTIONS_PER_MODE).unwrap();

@@ -13,12 +13,12 @@ use std::time::{Duration, Instant};
 use komainu_lab::topology::{RouteSpec, SERVICE_SEGMENT, addr};
 use komainu_lab::{Lab, StandardTopology};
 use komainu_packet::lane::af_packet::{AfPacketConfig, AfPacketDataPath, Severity};
-use komainu_packet::lane::kernel::{self, DataPathChoice, TrialLoad};
+use komainu_packet::lane::kernel::{self, DataPathChoice, EbpfTestLoad};
 use komainu_packet::lane::{Counters, DataPathError, DataPathKind, SharedPacketDataPath};
 use komainu_packet::plan::{Mode, Protocol};
 use komainu_tests::data_path::{self, GROUP_ID, LeaseRenewer};
 
-const PORT: u16 = 5353;
+const UDP_SERVICE_PORT: u16 = 5353;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A lease duration that outlasts every test. A short lease would expire permanently if the renewal
 /// thread stalled.
@@ -26,10 +26,10 @@ const LEASE_DURATION: Duration = Duration::from_secs(3600);
 
 fn build_lab() -> Lab {
     let topology = StandardTopology {
-        service_backends: 1,
-        inside_backends: 0,
+        service_segment_backend_count: 1,
+        inside_segment_backend_count: 0,
         has_remote_client: false,
-        balancers: 1,
+        balancer_count: 1,
         has_witness: false,
     };
     Lab::build(&topology.topology()).unwrap()
@@ -40,7 +40,7 @@ fn default_config() -> AfPacketConfig {
 }
 
 fn preflight_errors(lab: &Lab, config: &AfPacketConfig) -> Vec<String> {
-    let findings = lab.host("lb1").run(|| AfPacketDataPath::run_preflight_checks(config));
+    let findings = lab.host("lb1").run_in_namespace(|| AfPacketDataPath::run_preflight_checks(config));
     findings.into_iter().filter(|f| f.severity == Severity::Fatal).map(|f| f.message).collect()
 }
 
@@ -70,20 +70,22 @@ impl UdpFixture {
     }
 
     fn with_data_path(lab: &Lab, lane: SharedPacketDataPath) -> UdpFixture {
-        let vip = addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER)[0];
+        let vip = addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER)[0];
         let mut plan = data_path::plan_without_services(1, &[vip], &[], &[]);
-        let backend = addr::service_addresses(addr::FIRST_BACKEND_HOST_NUMBER)[0];
-        data_path::add_service(&mut plan, vip, PORT, Protocol::Udp, Mode::Dsr, &[backend]);
-        lane.install(plan).unwrap();
+        let backend = addr::service_segment_addresses(addr::FIRST_BACKEND_HOST_NUMBER)[0];
+        data_path::add_service(&mut plan, vip, UDP_SERVICE_PORT, Protocol::Udp, Mode::Dsr, &[backend]);
+        lane.install_plan(plan).unwrap();
         data_path::grant_lease(&lane, LEASE_DURATION);
-        lane.announce(GROUP_ID);
-        let server = lab.host("be1").run(|| UdpSocket::bind((vip, PORT))).unwrap();
+        lane.announce_vips(GROUP_ID);
+        let server = lab.host("be1").run_in_namespace(|| UdpSocket::bind((vip, UDP_SERVICE_PORT))).unwrap();
         server.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
         let client = lab
             .host("client")
-            .run(|| UdpSocket::bind((addr::service_addresses(addr::CLIENT_HOST_NUMBER)[0], 0)))
+            .run_in_namespace(|| {
+                UdpSocket::bind((addr::service_segment_addresses(addr::CLIENT_HOST_NUMBER)[0], 0))
+            })
             .unwrap();
-        client.connect((vip, PORT)).unwrap();
+        client.connect((vip, UDP_SERVICE_PORT)).unwrap();
         UdpFixture { data_path: lane, client, server, sent_count: AtomicU64::new(0) }
     }
 
@@ -103,7 +105,8 @@ impl UdpFixture {
 }
 
 fn run_ip_command(lab: &Lab, host: &str, args: &str) {
-    let status = lab.host(host).run(|| Command::new("ip").args(args.split(' ')).status()).unwrap();
+    let status =
+        lab.host(host).run_in_namespace(|| Command::new("ip").args(args.split(' ')).status()).unwrap();
     assert!(status.success(), "ip {args}: {status}");
 }
 
@@ -136,7 +139,8 @@ fn missing_or_non_ethernet_interface_is_rejected() {
 fn interface_that_is_down_or_missing_at_startup_is_used_once_it_appears(kind: DataPathKind) {
     let lab = build_lab();
     lab.host("lb1").set_link_up(SERVICE_SEGMENT, false).unwrap();
-    let found = lab.host("lb1").run(|| AfPacketDataPath::run_preflight_checks(&default_config()));
+    let found =
+        lab.host("lb1").run_in_namespace(|| AfPacketDataPath::run_preflight_checks(&default_config()));
     assert!(found.iter().any(|f| f.severity == Severity::Warn && f.message.contains("is down")), "{found:?}");
     let fixture = UdpFixture::start(&lab, kind);
     assert!(!fixture.data_path.links()[0].up);
@@ -148,14 +152,15 @@ fn interface_that_is_down_or_missing_at_startup_is_used_once_it_appears(kind: Da
     run_ip_command(&lab, "lb1", "link set eth0 name ens5");
     let awaited = AfPacketConfig { allow_missing_interfaces: true, ..default_config() };
     // The first start has already prepared the lab for XDP.
-    let started = lab.host("lb1").run(|| komainu_packet::lane::start_with_kind(kind, awaited));
+    let started =
+        lab.host("lb1").run_in_namespace(|| komainu_packet::lane::start_data_path_of_kind(kind, awaited));
     let fixture = UdpFixture::with_data_path(&lab, started.unwrap());
-    let trouble = fixture.data_path.check_forwarding().unwrap_err();
+    let trouble = fixture.data_path.check_forwarding_health().unwrap_err();
     assert!(trouble.contains("eth0") && trouble.contains("ens5"), "{trouble}");
     run_ip_command(&lab, "lb1", "link set ens5 name eth0");
     run_ip_command(&lab, "lb1", "link set eth0 up");
     wait_until("traffic after the interface appeared", || fixture.delivers_datagram());
-    assert_eq!(fixture.data_path.check_forwarding(), Ok(()));
+    assert_eq!(fixture.data_path.check_forwarding_health(), Ok(()));
 }
 
 fn link_failure_is_reported_and_forwarding_resumes_after_recovery(kind: DataPathKind) {
@@ -176,7 +181,7 @@ fn link_failure_is_reported_and_forwarding_resumes_after_recovery(kind: DataPath
     assert!(!fixture.delivers_datagram());
     lab.host("lb1").set_link_up(SERVICE_SEGMENT, true).unwrap();
     wait_until("traffic after the interface was up again", || fixture.delivers_datagram());
-    assert_eq!(fixture.data_path.check_forwarding(), Ok(()));
+    assert_eq!(fixture.data_path.check_forwarding_health(), Ok(()));
 }
 
 fn lost_interface_is_reported_and_used_again_when_it_returns(kind: DataPathKind) {
@@ -186,12 +191,12 @@ fn lost_interface_is_reported_and_used_again_when_it_returns(kind: DataPathKind)
     // Rename the interface so that its name disappears, as when a NIC is replaced.
     run_ip_command(&lab, "lb1", "link set eth0 down");
     run_ip_command(&lab, "lb1", "link set eth0 name old0");
-    wait_until("the loss of the interface", || fixture.data_path.check_forwarding().is_err());
-    assert!(fixture.data_path.check_forwarding().unwrap_err().contains("eth0"));
+    wait_until("the loss of the interface", || fixture.data_path.check_forwarding_health().is_err());
+    assert!(fixture.data_path.check_forwarding_health().unwrap_err().contains("eth0"));
     assert!(!fixture.delivers_datagram());
     run_ip_command(&lab, "lb1", "link set old0 name eth0");
     run_ip_command(&lab, "lb1", "link set eth0 up");
-    wait_until("the interface to return", || fixture.data_path.check_forwarding().is_ok());
+    wait_until("the interface to return", || fixture.data_path.check_forwarding_health().is_ok());
     wait_until("traffic", || fixture.delivers_datagram());
 }
 
@@ -199,7 +204,7 @@ fn data_path_learns_the_gateway_of_the_service_network(kind: DataPathKind) {
     let lab = build_lab();
     let fixture = UdpFixture::start(&lab, kind);
     assert!(fixture.data_path.gateways().is_empty());
-    let gateway = addr::service_addresses(addr::ROUTER_HOST_NUMBER)[0];
+    let gateway = addr::service_segment_addresses(addr::ROUTER_HOST_NUMBER)[0];
     lab.host("lb1").add_route(RouteSpec::default_via(gateway)).unwrap();
     wait_until("the gateway to be detected", || fixture.data_path.gateways() == [gateway]);
 }
@@ -212,8 +217,8 @@ fn stopped_data_path_forwards_nothing_and_reports_an_error(kind: DataPathKind) {
     fixture.data_path.stop();
     fixture.data_path.stop();
     assert!(!fixture.delivers_datagram());
-    assert!(fixture.data_path.check_forwarding().is_err());
-    assert!(fixture.data_path.install(data_path::plan_without_services(2, &[], &[], &[])).is_err());
+    assert!(fixture.data_path.check_forwarding_health().is_err());
+    assert!(fixture.data_path.install_plan(data_path::plan_without_services(2, &[], &[], &[])).is_err());
     assert_eq!(fixture.data_path.counters().events.len(), before.events.len());
 }
 
@@ -224,7 +229,7 @@ fn tc_program_attaches_as_a_filter_on_kernels_without_tcx() {
     let without_links = AfPacketConfig { force_clsact_filter: true, ..default_config() };
     let filters = || {
         let show = || Command::new("tc").args(["filter", "show", "dev", "eth0", "ingress"]).output();
-        let output = lab.host("lb1").run(show).unwrap();
+        let output = lab.host("lb1").run_in_namespace(show).unwrap();
         String::from_utf8(output.stdout).unwrap().matches("direct-action").count()
     };
     // A previous data path attached its eBPF program with BPF links and then crashed. The next data
@@ -261,8 +266,8 @@ fn tc_program_attaches_as_a_filter_on_kernels_without_tcx() {
 #[test]
 fn preflight_check_warns_that_xdp_on_a_veth_needs_settings_on_its_peer() {
     let lab = build_lab();
-    let found = lab.host("lb1").run(|| {
-        komainu_packet::lane::run_preflight_checks(DataPathKind::Xdp, &default_config(), TrialLoad::Load)
+    let found = lab.host("lb1").run_in_namespace(|| {
+        komainu_packet::lane::run_preflight_checks(DataPathKind::Xdp, &default_config(), EbpfTestLoad::Load)
     });
     let warned = found.iter().find(|f| f.severity == Severity::Warn && f.message.contains("veth"));
     let warned = &warned.unwrap_or_else(|| panic!("{found:?}")).message;
@@ -270,8 +275,8 @@ fn preflight_check_warns_that_xdp_on_a_veth_needs_settings_on_its_peer() {
         assert!(warned.contains(word), "expected {word} in {warned}");
     }
     // None of the XDP warnings applies to the `tc` data path.
-    let found = lab.host("lb1").run(|| {
-        komainu_packet::lane::run_preflight_checks(DataPathKind::Tc, &default_config(), TrialLoad::Load)
+    let found = lab.host("lb1").run_in_namespace(|| {
+        komainu_packet::lane::run_preflight_checks(DataPathKind::Tc, &default_config(), EbpfTestLoad::Load)
     });
     assert!(found.iter().all(|f| f.severity == Severity::Note), "{found:?}");
     assert!(found.iter().any(|f| f.message.contains("tcx")), "{found:?}");
@@ -280,7 +285,9 @@ fn preflight_check_warns_that_xdp_on_a_veth_needs_settings_on_its_peer() {
 #[test]
 fn tc_is_chosen_on_a_veth_and_when_another_xdp_program_is_attached() {
     let lab = build_lab();
-    let choose = || lab.host("lb1").run(|| kernel::choose_data_path(&default_config(), TrialLoad::Load));
+    let choose = || {
+        lab.host("lb1").run_in_namespace(|| kernel::choose_data_path(&default_config(), EbpfTestLoad::Load))
+    };
     let choice = choose();
     assert!(choice.kind == DataPathKind::Tc && choice.reason.contains("veth"), "{choice:?}");
     // With another XDP program attached, startup falls back to `tc`. It does so even if XDP was
@@ -295,7 +302,7 @@ fn tc_is_chosen_on_a_veth_and_when_another_xdp_program_is_attached() {
     for choice in [free, DataPathChoice::explicit(DataPathKind::Xdp)] {
         let (lane, chosen) = lab
             .host("lb1")
-            .run(|| komainu_packet::lane::start_with_fallback(choice, &default_config()))
+            .run_in_namespace(|| komainu_packet::lane::start_with_fallback(choice, &default_config()))
             .unwrap();
         assert_eq!((lane.kind(), chosen.kind), (DataPathKind::Tc, DataPathKind::Tc));
         assert!(chosen.reason.contains("another XDP program"), "{chosen:?}");
@@ -312,7 +319,9 @@ fn tc_is_chosen_over_generic_xdp_without_driver_support() {
     run_ip_command(&lab, "lb1", "link set nat0 up");
     let config = AfPacketConfig::new("nat0", None);
     let start = |choice: DataPathChoice| {
-        lab.host("lb1").run(|| komainu_packet::lane::start_with_fallback(choice, &config)).unwrap()
+        lab.host("lb1")
+            .run_in_namespace(|| komainu_packet::lane::start_with_fallback(choice, &config))
+            .unwrap()
     };
     let (lane, _) = start(DataPathChoice::explicit(DataPathKind::Xdp));
     assert_eq!(lane.attach_mode(), kernel::XDP_GENERIC_MODE);
@@ -330,7 +339,7 @@ fn tc_is_chosen_over_generic_xdp_without_driver_support() {
 /// Regression test: a wake-up from the netlink thread was never cleared if the data path already
 /// had the current state, so the data path never slept again.
 fn idle_data_path_uses_little_cpu(kind: DataPathKind) {
-    const OBSERVATION_TIME: Duration = Duration::from_secs(1);
+    const CPU_MEASUREMENT_TIME: Duration = Duration::from_secs(1);
     let lab = build_lab();
     let lane = data_path::start_data_path(&lab, "lb1", kind, default_config()).unwrap();
     let renewer = LeaseRenewer::start(Arc::clone(&lane));
@@ -341,11 +350,11 @@ fn idle_data_path_uses_little_cpu(kind: DataPathKind) {
         }
         let before = data_path::data_path_cpu_time(lab.host("lb1")).unwrap();
         assert!(!before.is_zero(), "the data path's threads were not found");
-        std::thread::sleep(OBSERVATION_TIME);
+        std::thread::sleep(CPU_MEASUREMENT_TIME);
         let used = data_path::data_path_cpu_time(lab.host("lb1")).unwrap() - before;
         assert!(
-            used < OBSERVATION_TIME / 4,
-            "used {used:?} of CPU time in {OBSERVATION_TIME:?} without any traffic"
+            used < CPU_MEASUREMENT_TIME / 4,
+            "used {used:?} of CPU time in {CPU_MEASUREMENT_TIME:?} without any traffic"
         );
     }
     drop(renewer);

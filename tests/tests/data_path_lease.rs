@@ -17,41 +17,42 @@ use komainu_packet::lane::DataPathKind;
 use komainu_packet::lane::af_packet::AfPacketConfig;
 use komainu_packet::lane::kernel::ArpNdpSuppressor;
 use komainu_packet::lease::Lease;
-use komainu_packet::plan::Plan;
+use komainu_packet::plan::ForwardingPlan;
 use komainu_packet::time::BootTime;
 use komainu_tests::data_path::{self, GROUP_ID, LEASE_DURATION, LeaseRenewer};
 use nix::sys::signal::Signal;
 use socket2::{Domain, Socket, Type};
 
-const PORT: u16 = 5353;
+const UDP_SERVICE_PORT: u16 = 5353;
 /// The maximum time between the data path's lease check and the arrival of the frame at the
 /// receiver.
 const MAX_TRANSIT_TIME: Duration = Duration::from_millis(50);
 
 fn build_lab() -> Lab {
     let topology = StandardTopology {
-        service_backends: 1,
-        inside_backends: 0,
+        service_segment_backend_count: 1,
+        inside_segment_backend_count: 0,
         has_remote_client: false,
-        balancers: 1,
+        balancer_count: 1,
         has_witness: false,
     };
     Lab::build(&topology.topology()).unwrap()
 }
 
-fn forwarding_plan() -> Plan {
-    data_path::dsr_plan(PORT)
+fn forwarding_plan() -> ForwardingPlan {
+    data_path::dsr_plan(UDP_SERVICE_PORT)
 }
 
 /// Sends one datagram per millisecond to the VIP until the returned flag is cleared.
 fn start_udp_stream(lab: &Lab) -> Arc<AtomicBool> {
     let is_running = Arc::new(AtomicBool::new(true));
     let seen = Arc::clone(&is_running);
-    let vip = addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER)[0];
+    let vip = addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER)[0];
     lab.host("client").spawn_thread("stream", move || {
-        let socket = UdpSocket::bind((addr::service_addresses(addr::CLIENT_HOST_NUMBER)[0], 0)).unwrap();
+        let socket =
+            UdpSocket::bind((addr::service_segment_addresses(addr::CLIENT_HOST_NUMBER)[0], 0)).unwrap();
         while seen.load(Ordering::Relaxed) {
-            let _ = socket.send_to(b"tick", (vip, PORT));
+            let _ = socket.send_to(b"tick", (vip, UDP_SERVICE_PORT));
             std::thread::sleep(Duration::from_millis(1));
         }
     });
@@ -60,8 +61,8 @@ fn start_udp_stream(lab: &Lab) -> Arc<AtomicBool> {
 
 /// Opens a UDP socket on `be1` that receives the traffic to the VIP.
 fn open_backend_socket(lab: &Lab) -> UdpSocket {
-    let vip = addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER)[0];
-    let socket = lab.host("be1").run(|| UdpSocket::bind((vip, PORT))).unwrap();
+    let vip = addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER)[0];
+    let socket = lab.host("be1").run_in_namespace(|| UdpSocket::bind((vip, UDP_SERVICE_PORT))).unwrap();
     socket.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
     socket
 }
@@ -70,7 +71,7 @@ fn open_backend_socket(lab: &Lab) -> UdpSocket {
 fn open_capture_socket(lab: &Lab) -> Socket {
     let all = libc::ETH_P_ALL as u16;
     lab.host("watch")
-        .run(|| Socket::new(Domain::PACKET, Type::RAW, Some(i32::from(all.to_be()).into())))
+        .run_in_namespace(|| Socket::new(Domain::PACKET, Type::RAW, Some(i32::from(all.to_be()).into())))
         .unwrap()
 }
 
@@ -86,7 +87,7 @@ fn read_frames(socket: &Socket, quiet: Duration) -> Vec<Vec<u8>> {
 
 /// Returns whether the frame claims `address` for its sender, by ARP or by a neighbour
 /// advertisement.
-fn claims_address(frame: &[u8], address: IpAddr) -> bool {
+fn frame_claims_address(frame: &[u8], address: IpAddr) -> bool {
     match address {
         IpAddr::V4(a) => frame.get(12..14) == Some(&[8, 6]) && frame.get(28..32) == Some(&a.octets()),
         IpAddr::V6(a) => {
@@ -100,11 +101,11 @@ fn claims_address(frame: &[u8], address: IpAddr) -> bool {
 fn forwarding_stops_when_the_lease_expires(kind: DataPathKind) {
     let lab = build_lab();
     let lane = data_path::start_data_path(&lab, "lb1", kind, AfPacketConfig::new("eth0", None)).unwrap();
-    lane.install(forwarding_plan()).unwrap();
+    lane.install_plan(forwarding_plan()).unwrap();
     let server = open_backend_socket(&lab);
     let until = BootTime::now().plus(Duration::from_millis(700));
-    lane.set_lease(GROUP_ID, Lease { epoch: 1, arp_reply_until: until, forward_until: until });
-    lane.announce(GROUP_ID);
+    lane.set_lease(GROUP_ID, Lease { ownership_epoch: 1, arp_reply_until: until, forward_until: until });
+    lane.announce_vips(GROUP_ID);
     let is_running = start_udp_stream(&lab);
 
     let (mut count, mut last) = (0, BootTime(0));
@@ -121,7 +122,7 @@ fn forwarding_stops_when_the_lease_expires(kind: DataPathKind) {
 
     // Forwarding resumes with the next lease, without any other call.
     let until = BootTime::now().plus(Duration::from_secs(60));
-    lane.set_lease(GROUP_ID, Lease { epoch: 2, arp_reply_until: until, forward_until: until });
+    lane.set_lease(GROUP_ID, Lease { ownership_epoch: 2, arp_reply_until: until, forward_until: until });
     assert!(server.recv(&mut [0; 16]).is_ok());
     is_running.store(false, Ordering::Relaxed);
     assert!(lane.counters().drops.iter().any(|(reason, n)| *reason == "no_lease" && *n > 100));
@@ -130,21 +131,24 @@ fn forwarding_stops_when_the_lease_expires(kind: DataPathKind) {
 fn vips_are_announced_immediately_and_repeatedly_but_only_with_a_lease(kind: DataPathKind) {
     let lab = build_lab();
     let lane = data_path::start_data_path(&lab, "lb1", kind, AfPacketConfig::new("eth0", None)).unwrap();
-    lane.install(forwarding_plan()).unwrap();
+    lane.install_plan(forwarding_plan()).unwrap();
     let capture = open_capture_socket(&lab);
-    lane.announce(GROUP_ID);
+    lane.announce_vips(GROUP_ID);
     let silent = read_frames(&capture, Duration::from_millis(1500));
-    let vips = addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER);
-    assert!(!silent.iter().any(|f| vips.iter().any(|a| claims_address(f, *a))), "announced without a lease");
+    let vips = addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER);
+    assert!(
+        !silent.iter().any(|f| vips.iter().any(|a| frame_claims_address(f, *a))),
+        "announced without a lease"
+    );
 
     let renewer = LeaseRenewer::start(Arc::clone(&lane));
-    lane.announce(GROUP_ID);
+    lane.announce_vips(GROUP_ID);
     let start = BootTime::now();
     let mut seen: Vec<Vec<BootTime>> = vec![Vec::new(); 2];
     while BootTime::now().since(start) < Duration::from_millis(2600) {
         for frame in read_frames(&capture, Duration::from_millis(20)) {
             for (family, address) in vips.iter().enumerate() {
-                if claims_address(&frame, *address) {
+                if frame_claims_address(&frame, *address) {
                     seen[family].push(BootTime::now());
                 }
             }
@@ -161,12 +165,14 @@ fn vips_are_announced_immediately_and_repeatedly_but_only_with_a_lease(kind: Dat
 fn arp_and_nd_for_the_vip_are_answered_only_with_a_lease(kind: DataPathKind) {
     let lab = build_lab();
     let lane = data_path::start_data_path(&lab, "lb1", kind, AfPacketConfig::new("eth0", None)).unwrap();
-    lane.install(forwarding_plan()).unwrap();
+    lane.install_plan(forwarding_plan()).unwrap();
     let capture = open_capture_socket(&lab);
     let trigger_resolution = |family: usize| {
-        lab.host("client").run(|| {
-            let s = UdpSocket::bind((addr::service_addresses(addr::CLIENT_HOST_NUMBER)[family], 0)).unwrap();
-            s.send_to(b"x", (addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER)[family], 9)).unwrap();
+        lab.host("client").run_in_namespace(|| {
+            let s = UdpSocket::bind((addr::service_segment_addresses(addr::CLIENT_HOST_NUMBER)[family], 0))
+                .unwrap();
+            s.send_to(b"x", (addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER)[family], 9))
+                .unwrap();
         });
     };
     trigger_resolution(0);
@@ -196,9 +202,9 @@ fn arp_and_nd_for_the_vip_are_answered_only_with_a_lease(kind: DataPathKind) {
 fn ebpf_program_keeps_forwarding_while_arp_and_nd_replies_are_suppressed(kind: DataPathKind) {
     let lab = build_lab();
     let lane = data_path::start_data_path(&lab, "lb1", kind, AfPacketConfig::new("eth0", None)).unwrap();
-    lane.install(forwarding_plan()).unwrap();
+    lane.install_plan(forwarding_plan()).unwrap();
     let until = BootTime::now().plus(Duration::from_secs(60));
-    lane.set_lease(GROUP_ID, Lease { epoch: 1, arp_reply_until: until, forward_until: until });
+    lane.set_lease(GROUP_ID, Lease { ownership_epoch: 1, arp_reply_until: until, forward_until: until });
     let Some(leases) = lane.lease_map_fd() else {
         assert_eq!(kind, DataPathKind::AfPacket, "only the user-space data path has no lease map");
         return;
@@ -221,11 +227,15 @@ fn ebpf_program_keeps_forwarding_while_arp_and_nd_replies_are_suppressed(kind: D
     }
     // New ARP requests and neighbour solicitations get no reply.
     let trigger_resolution = || {
-        lab.host("watch").run(|| {
+        lab.host("watch").run_in_namespace(|| {
             for family in [0, 1] {
-                let s = UdpSocket::bind((addr::service_addresses(addr::VIP_MONITOR_HOST_NUMBER)[family], 0))
+                let s = UdpSocket::bind((
+                    addr::service_segment_addresses(addr::VIP_MONITOR_HOST_NUMBER)[family],
+                    0,
+                ))
+                .unwrap();
+                s.send_to(b"x", (addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER)[family], 9))
                     .unwrap();
-                s.send_to(b"x", (addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER)[family], 9)).unwrap();
             }
         });
     };
@@ -235,7 +245,7 @@ fn ebpf_program_keeps_forwarding_while_arp_and_nd_replies_are_suppressed(kind: D
     assert_eq!(answered(), before);
     is_running.store(false, Ordering::Relaxed);
     // Confirm that the requests do arrive: with a new lease they are answered.
-    lane.set_lease(GROUP_ID, Lease { epoch: 2, arp_reply_until: until, forward_until: until });
+    lane.set_lease(GROUP_ID, Lease { ownership_epoch: 2, arp_reply_until: until, forward_until: until });
     let start = BootTime::now();
     while answered() < before + 2 {
         assert!(
@@ -255,7 +265,7 @@ fn paused_process_forwards_no_queued_frames_when_it_resumes(kind: DataPathKind) 
     // The child process runs a data path with a lease renewal thread and a UDP service on `PORT` in
     // mode `dsr`.
     let mut command = Command::new(env!("CARGO_BIN_EXE_lane-child"));
-    command.args([&PORT.to_string(), kind.as_str()]);
+    command.args([&UDP_SERVICE_PORT.to_string(), kind.as_str()]);
     let log = lab.dir().join("child.log");
     let child = lab.host("lb1").start_process("lane", command, &log).unwrap();
     let server = open_backend_socket(&lab);

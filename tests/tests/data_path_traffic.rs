@@ -15,7 +15,7 @@ use komainu_lab::topology::{RouteSpec, SERVICE_SEGMENT, addr};
 use komainu_lab::{Lab, StandardTopology};
 use komainu_packet::lane::af_packet::AfPacketConfig;
 use komainu_packet::lane::{DataPathKind, FlowFilter, SharedPacketDataPath};
-use komainu_packet::plan::{Mode, Plan, Protocol};
+use komainu_packet::plan::{ForwardingPlan, Mode, Protocol};
 use komainu_tests::data_path::{self, GROUP_ID};
 
 static SKB_LAYOUT_PROBE_OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/linear.o"));
@@ -35,7 +35,7 @@ struct TrafficFixture {
     data_path: SharedPacketDataPath,
 }
 
-const MODES: [Mode; 3] = [Mode::Dsr, Mode::Nat, Mode::NatTransparent];
+const FORWARDING_MODES: [Mode; 3] = [Mode::Dsr, Mode::Nat, Mode::NatTransparent];
 
 /// Returns the VIP for a forwarding mode and an address family (0 is IPv4, 1 is IPv6). Each mode
 /// has its own VIP.
@@ -46,13 +46,13 @@ fn vip(mode: Mode, family: usize) -> IpAddr {
         Mode::NatTransparent => addr::FIRST_VIP_HOST_NUMBER + 2,
         Mode::Tunnel(_) => addr::FIRST_VIP_HOST_NUMBER + 3,
     };
-    addr::service_addresses(host)[family]
+    addr::service_segment_addresses(host)[family]
 }
 
 fn backend_for_mode(mode: Mode, family: usize) -> (&'static str, IpAddr) {
     match mode {
-        Mode::Dsr => ("be1", addr::service_addresses(addr::FIRST_BACKEND_HOST_NUMBER)[family]),
-        _ => ("bi1", addr::inside_addresses(addr::FIRST_BACKEND_HOST_NUMBER)[family]),
+        Mode::Dsr => ("be1", addr::service_segment_addresses(addr::FIRST_BACKEND_HOST_NUMBER)[family]),
+        _ => ("bi1", addr::inside_segment_addresses(addr::FIRST_BACKEND_HOST_NUMBER)[family]),
     }
 }
 
@@ -67,18 +67,18 @@ fn backend_listen_address(mode: Mode, family: usize) -> (&'static str, IpAddr) {
 /// Returns a separate port for each mode, because in `nat-transparent` a backend port can belong to
 /// only one service.
 fn port_for_mode(base: u16, mode: Mode) -> u16 {
-    base + MODES.iter().position(|m| *m == mode).unwrap() as u16
+    base + FORWARDING_MODES.iter().position(|m| *m == mode).unwrap() as u16
 }
 
-fn forwarding_plan(revision: u64) -> Plan {
-    let vips: Vec<IpAddr> = MODES.iter().flat_map(|m| [vip(*m, 0), vip(*m, 1)]).collect();
+fn forwarding_plan(revision: u64) -> ForwardingPlan {
+    let vips: Vec<IpAddr> = FORWARDING_MODES.iter().flat_map(|m| [vip(*m, 0), vip(*m, 1)]).collect();
     let mut plan = data_path::plan_without_services(
         revision,
         &vips,
-        &addr::inside_addresses(addr::FIRST_VIP_HOST_NUMBER),
-        &addr::inside_addresses(addr::FIRST_SNAT_HOST_NUMBER),
+        &addr::inside_segment_addresses(addr::FIRST_VIP_HOST_NUMBER),
+        &addr::inside_segment_addresses(addr::FIRST_SNAT_HOST_NUMBER),
     );
-    for mode in MODES {
+    for mode in FORWARDING_MODES {
         for family in 0..2 {
             for (protocol, base) in [(Protocol::Tcp, TCP_BASE_PORT), (Protocol::Udp, UDP_BASE_PORT)] {
                 let to = [backend_for_mode(mode, family).1];
@@ -99,10 +99,10 @@ fn forwarding_plan(revision: u64) -> Plan {
 impl TrafficFixture {
     fn build(kind: DataPathKind) -> TrafficFixture {
         let topology = StandardTopology {
-            service_backends: 1,
-            inside_backends: 1,
+            service_segment_backend_count: 1,
+            inside_segment_backend_count: 1,
             has_remote_client: false,
-            balancers: 1,
+            balancer_count: 1,
             has_witness: false,
         };
         let lab = Lab::build(&topology.topology()).unwrap();
@@ -113,18 +113,21 @@ impl TrafficFixture {
             AfPacketConfig::new("eth0", Some("eth1".to_owned())),
         )
         .unwrap();
-        lane.install(forwarding_plan(1)).unwrap();
+        lane.install_plan(forwarding_plan(1)).unwrap();
         data_path::grant_lease(&lane, LEASE_DURATION);
-        lane.announce(GROUP_ID);
+        lane.announce_vips(GROUP_ID);
         TrafficFixture { lab, data_path: lane }
     }
 
     fn connect(&self, mode: Mode, family: usize) -> TcpStream {
         let to = SocketAddr::new(vip(mode, family), port_for_mode(TCP_BASE_PORT, mode));
-        let stream =
-            self.lab.host("client").run(|| TcpStream::connect_timeout(&to, ANSWER_TIMEOUT)).unwrap_or_else(
-                |e| panic!("{mode:?} {to}: {e}; {:?}", nonzero_counters(&self.data_path.counters().drops)),
-            );
+        let stream = self
+            .lab
+            .host("client")
+            .run_in_namespace(|| TcpStream::connect_timeout(&to, ANSWER_TIMEOUT))
+            .unwrap_or_else(|e| {
+                panic!("{mode:?} {to}: {e}; {:?}", nonzero_counters(&self.data_path.counters().drops))
+            });
         stream.set_read_timeout(Some(ANSWER_TIMEOUT)).unwrap();
         stream.set_write_timeout(Some(ANSWER_TIMEOUT)).unwrap();
         stream
@@ -148,7 +151,7 @@ impl TestPattern {
     }
 }
 
-fn send_pattern(mut stream: &TcpStream, bytes: usize) -> std::io::Result<()> {
+fn send_test_pattern(mut stream: &TcpStream, bytes: usize) -> std::io::Result<()> {
     let (mut pattern, mut chunk) = (TestPattern(0), vec![0; 64 * 1024]);
     for _ in 0..bytes / chunk.len() {
         pattern.fill(&mut chunk);
@@ -158,7 +161,7 @@ fn send_pattern(mut stream: &TcpStream, bytes: usize) -> std::io::Result<()> {
 }
 
 /// Reads the stream to its end, asserts that it matches the pattern, and returns its length.
-fn check_pattern(mut stream: &TcpStream) -> std::io::Result<usize> {
+fn read_and_verify_test_pattern(mut stream: &TcpStream) -> std::io::Result<usize> {
     let (mut pattern, mut got, mut wanted) = (TestPattern(0), vec![0; 64 * 1024], vec![0; 64 * 1024]);
     let mut total = 0;
     loop {
@@ -180,31 +183,34 @@ fn check_pattern(mut stream: &TcpStream) -> std::io::Result<usize> {
 
 fn tcp_transfer_of_100_mib_arrives_intact_in_every_mode_and_family(kind: DataPathKind) {
     let fixture = TrafficFixture::build(kind);
-    for mode in MODES {
+    for mode in FORWARDING_MODES {
         for family in 0..2 {
             let (host, at) = backend_listen_address(mode, family);
             let listener = fixture
                 .lab
                 .host(host)
-                .run(|| TcpListener::bind((at, port_for_mode(TCP_BASE_PORT, mode))))
+                .run_in_namespace(|| TcpListener::bind((at, port_for_mode(TCP_BASE_PORT, mode))))
                 .unwrap();
             let server = std::thread::spawn(move || {
                 let (stream, peer) = listener.accept().unwrap();
                 stream.set_read_timeout(Some(ANSWER_TIMEOUT)).unwrap();
-                let up = check_pattern(&stream).unwrap();
-                send_pattern(&stream, 100 * MIB).unwrap();
+                let up = read_and_verify_test_pattern(&stream).unwrap();
+                send_test_pattern(&stream, 100 * MIB).unwrap();
                 (up, peer)
             });
             let start = Instant::now();
             let stream = fixture.connect(mode, family);
-            send_pattern(&stream, 100 * MIB).unwrap();
-            let down = check_pattern(&stream).unwrap();
+            send_test_pattern(&stream, 100 * MIB).unwrap();
+            let down = read_and_verify_test_pattern(&stream).unwrap();
             let (up, peer) = server.join().unwrap();
             assert_eq!((up, down), (100 * MIB, 100 * MIB), "{mode:?}, family {family}");
             let client = stream.local_addr().unwrap();
             match mode {
                 Mode::Nat => {
-                    assert_eq!(peer.ip(), addr::inside_addresses(addr::FIRST_SNAT_HOST_NUMBER)[family])
+                    assert_eq!(
+                        peer.ip(),
+                        addr::inside_segment_addresses(addr::FIRST_SNAT_HOST_NUMBER)[family]
+                    )
                 }
                 _ => assert_eq!(peer, client),
             }
@@ -228,25 +234,26 @@ fn tcp_transfer_of_100_mib_arrives_intact_in_every_mode_and_family(kind: DataPat
 #[test]
 fn tc_program_does_not_copy_gso_packets() {
     let fixture = TrafficFixture::build(DataPathKind::Tc);
-    for mode in MODES {
+    for mode in FORWARDING_MODES {
         let (host, at) = backend_listen_address(mode, 0);
         let server = fixture.lab.host(host);
         let mut programs = EbpfLoader::new().load(SKB_LAYOUT_PROBE_OBJECT).unwrap();
         let program: &mut SchedClassifier = programs.program_mut("linear").unwrap().try_into().unwrap();
         program.load().unwrap();
-        server.run(|| {
+        server.run_in_namespace(|| {
             // On kernels without tcx links, a filter can be attached only after the `clsact` qdisc
             // has been added.
             let _ = qdisc_add_clsact("eth0");
             program.attach("eth0", TcAttachType::Ingress).unwrap();
         });
-        let listener = server.run(|| TcpListener::bind((at, port_for_mode(TCP_BASE_PORT, mode)))).unwrap();
+        let listener =
+            server.run_in_namespace(|| TcpListener::bind((at, port_for_mode(TCP_BASE_PORT, mode)))).unwrap();
         let reader = std::thread::spawn(move || {
             let (stream, _) = listener.accept().unwrap();
             stream.set_read_timeout(Some(ANSWER_TIMEOUT)).unwrap();
-            check_pattern(&stream).unwrap()
+            read_and_verify_test_pattern(&stream).unwrap()
         });
-        send_pattern(&fixture.connect(mode, 0), 20 * MIB).unwrap();
+        send_test_pattern(&fixture.connect(mode, 0), 20 * MIB).unwrap();
         assert_eq!(reader.join().unwrap(), 20 * MIB);
         let counted = PerCpuArray::<_, u64>::try_from(programs.map("super_frames").unwrap()).unwrap();
         let [all, moved] = [0, 1].map(|which| counted.get(&which, 0).unwrap().iter().sum::<u64>());
@@ -269,7 +276,7 @@ fn partial_checksums_are_correct_after_completion() {
             fixture
                 .lab
                 .host(host)
-                .run(|| TcpListener::bind((at, port_for_mode(TCP_BASE_PORT, mode))))
+                .run_in_namespace(|| TcpListener::bind((at, port_for_mode(TCP_BASE_PORT, mode))))
                 .unwrap(),
         );
         let (mut stream, mut answer) = (fixture.connect(mode, family), [0]);
@@ -278,12 +285,17 @@ fn partial_checksums_are_correct_after_completion() {
         fixture.connect(mode, family).write_all(&[ECHO_SERVER_STOP_BYTE]).unwrap();
         server.join().unwrap();
 
-        let server =
-            fixture.lab.host(host).run(|| UdpSocket::bind((at, port_for_mode(UDP_BASE_PORT, mode)))).unwrap();
+        let server = fixture
+            .lab
+            .host(host)
+            .run_in_namespace(|| UdpSocket::bind((at, port_for_mode(UDP_BASE_PORT, mode))))
+            .unwrap();
         let client = fixture
             .lab
             .host("client")
-            .run(|| UdpSocket::bind((addr::service_addresses(addr::CLIENT_HOST_NUMBER)[family], 0)))
+            .run_in_namespace(|| {
+                UdpSocket::bind((addr::service_segment_addresses(addr::CLIENT_HOST_NUMBER)[family], 0))
+            })
             .unwrap();
         [&server, &client].iter().for_each(|socket| socket.set_read_timeout(Some(ANSWER_TIMEOUT)).unwrap());
         // Send several datagrams, because the first ones may take the slow path.
@@ -321,13 +333,13 @@ const ECHO_SERVER_STOP_BYTE: u8 = 0xff;
 /// The eBPF program must create flows itself. When user space created them, each full NAT
 /// connection sent four frames to user space.
 fn full_nat_connections_are_opened_and_closed_in_the_kernel(kind: DataPathKind) {
-    const CONNECTIONS_PER_MODE: usize = 300;
+    const CONNECTION_COUNT: usize = 300;
     let fixture = TrafficFixture::build(kind);
     // Shorten the idle timeout. No flow is tracked for longer than that, not even for a backend's
     // TIME_WAIT.
     let mut brief = forwarding_plan(2);
     brief.services.iter_mut().for_each(|service| service.tcp_idle_timeout = ANSWER_TIMEOUT);
-    fixture.data_path.install(brief).unwrap();
+    fixture.data_path.install_plan(brief).unwrap();
     let count = |names: &[&str]| {
         let counters = fixture.data_path.counters();
         counters.events.iter().filter(|(n, _)| names.contains(n)).map(|(_, n)| *n).sum::<u64>()
@@ -337,7 +349,7 @@ fn full_nat_connections_are_opened_and_closed_in_the_kernel(kind: DataPathKind) 
         let listener = fixture
             .lab
             .host(host)
-            .run(|| TcpListener::bind((at, port_for_mode(TCP_BASE_PORT, Mode::Nat))))
+            .run_in_namespace(|| TcpListener::bind((at, port_for_mode(TCP_BASE_PORT, Mode::Nat))))
             .unwrap();
         let server = start_echo_server(listener);
         let exchange = |byte: u8| {
@@ -351,7 +363,7 @@ fn full_nat_connections_are_opened_and_closed_in_the_kernel(kind: DataPathKind) 
         assert_eq!(exchange(1).0, 1);
         let ups = ["up_flow", "up_segment", "up_unsteady", "up_note", "up_neighbour"];
         let before = count(&ups);
-        let clients: Vec<SocketAddr> = (0..CONNECTIONS_PER_MODE)
+        let clients: Vec<SocketAddr> = (0..CONNECTION_COUNT)
             .map(|n| {
                 let (length, byte, client) = exchange(n as u8 & 0x7f);
                 assert_eq!((length, byte), (1, n as u8 & 0x7f));
@@ -363,8 +375,8 @@ fn full_nat_connections_are_opened_and_closed_in_the_kernel(kind: DataPathKind) 
             // Allow a few frames to reach user space: a neighbour entry may need confirmation, and
             // a client may reuse a port.
             assert!(
-                up < CONNECTIONS_PER_MODE as u64 / 20,
-                "{up} frames of {CONNECTIONS_PER_MODE} connections were punted"
+                up < CONNECTION_COUNT as u64 / 20,
+                "{up} frames of {CONNECTION_COUNT} connections were punted"
             );
         }
         // The engine tracks every connection, each with its own SNAT port.
@@ -392,13 +404,13 @@ fn full_nat_connections_are_opened_and_closed_in_the_kernel(kind: DataPathKind) 
 
 fn first_datagram_of_a_new_client_is_answered(kind: DataPathKind) {
     let fixture = TrafficFixture::build(kind);
-    for (i, mode) in MODES.into_iter().enumerate() {
+    for (i, mode) in FORWARDING_MODES.into_iter().enumerate() {
         for family in 0..2 {
             let (host, at) = backend_listen_address(mode, family);
             let server = fixture
                 .lab
                 .host(host)
-                .run(|| UdpSocket::bind((at, port_for_mode(UDP_BASE_PORT, mode))))
+                .run_in_namespace(|| UdpSocket::bind((at, port_for_mode(UDP_BASE_PORT, mode))))
                 .unwrap();
             server.set_read_timeout(Some(ANSWER_TIMEOUT)).unwrap();
             let echo = std::thread::spawn(move || {
@@ -408,11 +420,11 @@ fn first_datagram_of_a_new_client_is_answered(kind: DataPathKind) {
             });
             // Use a client address that is new to the network, so that the balancer's kernel has to
             // resolve it.
-            let fresh = addr::service_addresses(200 + 2 * i as u8)[family];
+            let fresh = addr::service_segment_addresses(200 + 2 * i as u8)[family];
             let prefix = if family == 0 { 24 } else { 64 };
             let host = fixture.lab.host("client");
             host.add_address(SERVICE_SEGMENT, fresh, prefix).unwrap();
-            let client = host.run(|| UdpSocket::bind((fresh, 0))).unwrap();
+            let client = host.run_in_namespace(|| UdpSocket::bind((fresh, 0))).unwrap();
             client.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
             client.send_to(b"once", (vip(mode, family), port_for_mode(UDP_BASE_PORT, mode))).unwrap();
             let mut buffer = [0; 64];
@@ -434,13 +446,15 @@ fn removed_service_stops_forwarding_as_soon_as_the_change_is_installed(kind: Dat
     let server = fixture
         .lab
         .host(host)
-        .run(|| UdpSocket::bind((at, port_for_mode(UDP_BASE_PORT, Mode::Nat))))
+        .run_in_namespace(|| UdpSocket::bind((at, port_for_mode(UDP_BASE_PORT, Mode::Nat))))
         .unwrap();
     server.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
     let client = fixture
         .lab
         .host("client")
-        .run(|| UdpSocket::bind((addr::service_addresses(addr::CLIENT_HOST_NUMBER)[0], 0)))
+        .run_in_namespace(|| {
+            UdpSocket::bind((addr::service_segment_addresses(addr::CLIENT_HOST_NUMBER)[0], 0))
+        })
         .unwrap();
     let to = (vip(Mode::Nat, 0), port_for_mode(UDP_BASE_PORT, Mode::Nat));
     let mut buffer = [0; 64];
@@ -449,8 +463,8 @@ fn removed_service_stops_forwarding_as_soon_as_the_change_is_installed(kind: Dat
     assert_eq!(server.recv(&mut buffer).unwrap(), 6);
     let mut without = forwarding_plan(2);
     without.services.retain(|s| s.mode != Mode::Nat);
-    fixture.data_path.install(without).unwrap();
-    assert_eq!(fixture.data_path.installed_revision(), 2);
+    fixture.data_path.install_plan(without).unwrap();
+    assert_eq!(fixture.data_path.installed_plan_revision(), 2);
     client.send_to(b"between", to).unwrap();
     let dropped =
         || fixture.data_path.counters().drops.iter().any(|(reason, n)| *reason == "no_service" && *n > 0);
@@ -462,7 +476,7 @@ fn removed_service_stops_forwarding_as_soon_as_the_change_is_installed(kind: Dat
             nonzero_counters(&fixture.data_path.counters().drops)
         );
     }
-    fixture.data_path.install(forwarding_plan(3)).unwrap();
+    fixture.data_path.install_plan(forwarding_plan(3)).unwrap();
     client.send_to(b"after", to).unwrap();
     assert_eq!(
         server.recv(&mut buffer).unwrap(),
@@ -484,13 +498,13 @@ fn ip_forwarding_does_not_duplicate_service_traffic_and_routes_the_rest(kind: Da
     for mode in [Mode::Nat, Mode::NatTransparent] {
         for family in 0..2 {
             let bind = |host: &str, at: IpAddr, port: u16| {
-                let socket = lab.host(host).run(|| UdpSocket::bind((at, port))).unwrap();
+                let socket = lab.host(host).run_in_namespace(|| UdpSocket::bind((at, port))).unwrap();
                 socket.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
                 socket
             };
             let (host, at) = backend_listen_address(mode, family);
             let server = bind(host, at, port_for_mode(UDP_BASE_PORT, mode));
-            let client = bind("client", addr::service_addresses(addr::CLIENT_HOST_NUMBER)[family], 0);
+            let client = bind("client", addr::service_segment_addresses(addr::CLIENT_HOST_NUMBER)[family], 0);
             let service = SocketAddr::new(vip(mode, family), port_for_mode(UDP_BASE_PORT, mode));
             let mut got = [0; 8];
             for n in 0..DATAGRAM_COUNT {
@@ -511,14 +525,14 @@ fn ip_forwarding_does_not_duplicate_service_traffic_and_routes_the_rest(kind: Da
         let (host, server) = backend_for_mode(Mode::NatTransparent, family);
         let way = RouteSpec {
             destination: (server, [32, 128][family]),
-            via: addr::service_addresses(addr::node_host_number(1))[family],
+            via: addr::service_segment_addresses(addr::node_host_number(1))[family],
         };
         lab.host("client").add_route(way).unwrap();
-        let client = addr::service_addresses(addr::CLIENT_HOST_NUMBER)[family];
+        let client = addr::service_segment_addresses(addr::CLIENT_HOST_NUMBER)[family];
         for (from, to, at) in [("client", host, server), (host, "client", client)] {
-            let listener = lab.host(to).run(|| TcpListener::bind((at, 22))).unwrap();
+            let listener = lab.host(to).run_in_namespace(|| TcpListener::bind((at, 22))).unwrap();
             let at = listener.local_addr().unwrap();
-            let stream = lab.host(from).run(|| TcpStream::connect_timeout(&at, ANSWER_TIMEOUT));
+            let stream = lab.host(from).run_in_namespace(|| TcpStream::connect_timeout(&at, ANSWER_TIMEOUT));
             stream.unwrap_or_else(|e| panic!("from {from} to {to}, family {family}: {e}"));
         }
     }
@@ -530,10 +544,11 @@ fn connection_to_a_closed_port_is_refused(kind: DataPathKind) {
     let fixture = TrafficFixture::build(kind);
     for family in 0..2 {
         let at = SocketAddr::new(vip(Mode::Nat, family), 9);
-        let refused = fixture.lab.host("client").run(|| TcpStream::connect_timeout(&at, ANSWER_TIMEOUT));
+        let refused =
+            fixture.lab.host("client").run_in_namespace(|| TcpStream::connect_timeout(&at, ANSWER_TIMEOUT));
         assert_eq!(refused.unwrap_err().kind(), std::io::ErrorKind::ConnectionRefused);
-        let from = addr::service_addresses(addr::CLIENT_HOST_NUMBER)[family];
-        let client = fixture.lab.host("client").run(|| UdpSocket::bind((from, 0))).unwrap();
+        let from = addr::service_segment_addresses(addr::CLIENT_HOST_NUMBER)[family];
+        let client = fixture.lab.host("client").run_in_namespace(|| UdpSocket::bind((from, 0))).unwrap();
         client.set_read_timeout(Some(ANSWER_TIMEOUT)).unwrap();
         client.connect(at).unwrap();
         client.send(b"?").unwrap();

@@ -32,11 +32,11 @@ fn datagram_reaches(
     address: fn(&Lab, &str, &str) -> IpAddr,
 ) -> bool {
     let target = address(lab, to, segment);
-    let receiver = lab.host(to).run(|| UdpSocket::bind((target, 0)).unwrap());
+    let receiver = lab.host(to).run_in_namespace(|| UdpSocket::bind((target, 0)).unwrap());
     receiver.set_read_timeout(Some(DELIVERY_TIMEOUT)).unwrap();
     let at = receiver.local_addr().unwrap();
     let source = address(lab, from, segment);
-    let sender = lab.host(from).run(|| UdpSocket::bind((source, 0)).unwrap());
+    let sender = lab.host(from).run_in_namespace(|| UdpSocket::bind((source, 0)).unwrap());
     sender.send_to(b"x", at).unwrap();
     receiver.recv(&mut [0; 8]).is_ok()
 }
@@ -133,10 +133,11 @@ fn clients_behind_the_router_reach_the_service_segment() {
     for target in
         [lab.host("be1").ipv4_address(SERVICE_SEGMENT), lab.host("be1").ipv6_address(SERVICE_SEGMENT)]
     {
-        let listener = lab.host("be1").run(|| TcpListener::bind(SocketAddr::new(target, 80)).unwrap());
+        let listener =
+            lab.host("be1").run_in_namespace(|| TcpListener::bind(SocketAddr::new(target, 80)).unwrap());
         let mut there = lab
             .host("far")
-            .run(|| {
+            .run_in_namespace(|| {
                 std::net::TcpStream::connect_timeout(&listener.local_addr().unwrap(), Duration::from_secs(5))
             })
             .unwrap();
@@ -165,10 +166,10 @@ fn test_servers_and_clients_count_requests_and_losses() {
         let counts = http::send_requests(client, at(80), 5, TIMEOUT);
         assert_eq!((counts.count_for_backend("be1"), counts.failed), (5, 0), "{counts:?}");
         assert_eq!(server.counts().requests, 5);
-        client.run(|| http::download(at(80), 5_000_001, TIMEOUT)).unwrap();
-        assert_eq!(client.run(|| http::get(at(80), "/healthz", TIMEOUT)).unwrap().status, 200);
+        client.run_in_namespace(|| http::download(at(80), 5_000_001, TIMEOUT)).unwrap();
+        assert_eq!(client.run_in_namespace(|| http::get(at(80), "/healthz", TIMEOUT)).unwrap().status, 200);
         server.set_healthy(false);
-        assert_eq!(client.run(|| http::get(at(80), "/healthz", TIMEOUT)).unwrap().status, 503);
+        assert_eq!(client.run_in_namespace(|| http::get(at(80), "/healthz", TIMEOUT)).unwrap().status, 503);
 
         let pingers = Pingers::start(client, at(7), 2, Duration::from_millis(5), TIMEOUT).unwrap();
         let stream =
@@ -176,8 +177,8 @@ fn test_servers_and_clients_count_requests_and_losses() {
         assert!(stream.wait_for_replies(50, TIMEOUT) && pingers.wait_for_replies(5, TIMEOUT));
         server.kill();
         // Keep the server down until the stream has lost datagrams.
-        let before = stream.report().lost();
-        wait_for("datagrams to be lost", TIMEOUT, || match stream.report().lost() - before {
+        let before = stream.report().lost_datagrams();
+        wait_for("datagrams to be lost", TIMEOUT, || match stream.report().lost_datagrams() - before {
             lost if lost >= 40 => Ok(()),
             lost => Err(format!("{lost}")),
         })
@@ -188,7 +189,10 @@ fn test_servers_and_clients_count_requests_and_losses() {
         assert!(stream.wait_for_replies(50, TIMEOUT));
         let report = stream.stop();
         assert_eq!(report.per_backend.keys().collect::<Vec<_>>(), ["be1"]);
-        assert!(report.lost() >= 40 && report.longest_gap() >= Duration::from_millis(20), "{report:?}");
+        assert!(
+            report.lost_datagrams() >= 40 && report.longest_gap() >= Duration::from_millis(20),
+            "{report:?}"
+        );
     }
 }
 
@@ -220,7 +224,7 @@ fn server_restarts_while_a_child_process_holds_its_sockets() {
 #[test]
 fn vip_monitor_detects_owners_and_backends_do_not_claim_the_vip() {
     let lab = Lab::build(&StandardTopology::default().topology()).unwrap();
-    let vips = addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER);
+    let vips = addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER);
     let watch = VipMonitor::start(&lab, &vips, Duration::from_millis(2)).unwrap();
     assert!(watch.wait_for_probes(20, TIMEOUT));
     assert!(watch.claim_log().claims.is_empty(), "{:?}", watch.claim_log().claims);

@@ -100,7 +100,7 @@ fn toml_examples_in_the_manual_are_valid() {
     let mut results = CheckResults::default();
     for page in markdown_pages() {
         for example in page.code_blocks("toml") {
-            results.record(&page.path, example, check_example(dir.path(), example));
+            results.record(&page.path, example, check_config_example(dir.path(), example));
         }
     }
     results.assert_all_passed(40);
@@ -272,7 +272,7 @@ fn check_link_target(file: &Path, anchor: Option<&str>) -> Result<(), String> {
 }
 
 /// Completes a partial example to a whole file, and runs `komainu check` on it.
-fn check_example(dir: &Path, example: &str) -> Result<(), String> {
+fn check_config_example(dir: &Path, example: &str) -> Result<(), String> {
     let mut table: Table = example.parse().map_err(|error| format!("{error}"))?;
     let mut is_partial = example.lines().any(|line| line == "# ...");
     // An example with only `[service.http]` or `[service.health]` is part of a service in the

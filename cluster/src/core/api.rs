@@ -17,7 +17,7 @@ pub struct ClockReading {
     /// `CLOCK_BOOTTIME`, on which all decisions are based.
     pub monotonic: Instant,
     /// Wall clock time in milliseconds since the Unix epoch. It is recorded for display only.
-    pub wall_ms: u64,
+    pub unix_time_ms: u64,
 }
 
 /// The transport for a Raft message.
@@ -26,16 +26,16 @@ pub enum RaftTransport {
     /// An encrypted UDP datagram, which may be lost. Used for votes and Raft heartbeats.
     Datagram,
     /// A gRPC stream, used for Raft log entries and snapshots. If delivery fails, call
-    /// [`super::RaftCore::handle_unreachable`].
+    /// [`super::RaftCore::handle_peer_unreachable`].
     Stream,
     /// Both a UDP datagram and the gRPC stream, used for short log entries and their
     /// acknowledgements. The datagram usually arrives first, and the stream covers its loss.
-    Both,
+    DatagramAndStream,
 }
 
 /// Identifies a request, so that its result can be matched to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct RequestTicket(pub u64);
+pub struct PendingRequestId(pub u64);
 
 /// A request to the leader.
 #[derive(Clone, Debug, PartialEq)]
@@ -116,19 +116,19 @@ pub enum Output {
         /// The message, whose `to` and `from` fields are Raft ids.
         message: Message,
     },
-    /// Writes to the store. Call [`super::RaftCore::handle_persisted`] afterwards.
+    /// Writes to the store. Call [`super::RaftCore::handle_writes_persisted`] afterwards.
     Persist(StoreWrite),
     /// Reports the result of a request.
     RequestDone {
         /// The request that has completed.
-        ticket: RequestTicket,
+        ticket: PendingRequestId,
         /// The result of the request.
         result: Result<CommandOutcome, RequestError>,
     },
-    /// The replicated state has changed. [`super::RaftCore::state`] returns the new state.
+    /// The replicated state has changed. [`super::RaftCore::applied_state`] returns the new state.
     StateChanged,
     /// Starts or stops probing the service network repeatedly. Pass each result to
-    /// [`super::RaftCore::handle_probe`].
+    /// [`super::RaftCore::handle_network_probe_result`].
     ProbeServiceNetwork {
         /// `true` starts probing and `false` stops it.
         enabled: bool,

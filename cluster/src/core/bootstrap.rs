@@ -23,16 +23,16 @@ use crate::state::{Change, Command, Member, State};
 /// How long the node that was chosen to create the cluster (the founder) may be unreachable before
 /// another node replaces it. This is far longer than bootstrapping or a scheduling delay takes,
 /// because two clusters never merge automatically.
-const FOUNDER_TIMEOUT: Duration = Duration::from_secs(20);
+const FOUNDER_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Index and term of the first snapshot. The log starts after this index.
-pub(super) const FIRST_SNAPSHOT: (u64, u64) = (1, 1);
+pub(super) const FIRST_SNAPSHOT_INDEX_AND_TERM: (u64, u64) = (1, 1);
 
 /// This node's choice of the node that creates the cluster (the founder). It is used only while
 /// this node's store is empty.
 #[derive(Debug, Default)]
 pub(super) struct FounderElection {
     /// The node that this node has chosen to create the cluster.
-    supported_founder: Option<NodeId>,
+    chosen_founder_node: Option<NodeId>,
 }
 
 impl FounderElection {
@@ -49,33 +49,33 @@ impl FounderElection {
         let founded = lease_core
             .peers()
             .filter(configured_peer)
-            .any(|p| p.cluster_id != 0 && (p.alive || p.since_last_heartbeat < FOUNDER_TIMEOUT));
+            .any(|p| p.cluster_id != 0 && (p.alive || p.since_last_heartbeat < FOUNDER_UNREACHABLE_TIMEOUT));
         let present: Vec<_> = lease_core.peers().filter(configured_peer).filter(|p| p.alive).collect();
         if founded {
-            lease_core.set_supported_founder(None);
+            lease_core.set_chosen_founder_node(None);
             return false;
         }
         if present.len() + 1 < majority {
             return false;
         }
         let lowest = present.iter().map(|p| p.identity.id).chain([me]).min();
-        let support = match self.supported_founder {
+        let support = match self.chosen_founder_node {
             // If the chosen node has itself chosen another founder, it will not create a cluster,
             // so this node can safely adopt that choice.
             Some(node) if node != me => {
                 match lease_core
                     .peer(node)
-                    .filter(|p| p.since_last_heartbeat < FOUNDER_TIMEOUT && p.cluster_id == 0)
+                    .filter(|p| p.since_last_heartbeat < FOUNDER_UNREACHABLE_TIMEOUT && p.cluster_id == 0)
                 {
-                    Some(p) => Some(p.supported_founder.filter(|s| *s < node).unwrap_or(node)),
+                    Some(p) => Some(p.chosen_founder_node.filter(|s| *s < node).unwrap_or(node)),
                     None => lowest,
                 }
             }
             _ => lowest,
         };
-        self.supported_founder = support;
-        lease_core.set_supported_founder(support);
-        let supporters = 1 + present.iter().filter(|p| p.supported_founder == Some(me)).count();
+        self.chosen_founder_node = support;
+        lease_core.set_chosen_founder_node(support);
+        let supporters = 1 + present.iter().filter(|p| p.chosen_founder_node == Some(me)).count();
         support == Some(me) && supporters >= majority
     }
 }
@@ -86,14 +86,20 @@ pub(super) fn create_cluster(replica: &mut Replica) {
     let member = Member { raft_id: replica.raft_id.0, node: replica.config.identity.clone(), voter: true };
     let mut state = State::default();
     state
-        .apply(FIRST_SNAPSHOT.0, &Command::from_leader(replica.now.wall_ms, Change::MemberPut { member }))
+        .apply(
+            FIRST_SNAPSHOT_INDEX_AND_TERM.0,
+            &Command::from_leader(replica.now.unix_time_ms, Change::MemberPut { member }),
+        )
         .expect("an empty cluster state should accept its first member");
-    replica.state = Arc::new(state);
+    replica.applied_state = Arc::new(state);
     replica.conf_state = ConfState { voters: vec![replica.raft_id.0], ..ConfState::default() };
-    replica.hard_state =
-        HardState { term: FIRST_SNAPSHOT.1, vote: raft::INVALID_ID, commit: FIRST_SNAPSHOT.0 };
-    let (snapshot, log) = replica.first_snapshot(FIRST_SNAPSHOT.1);
-    replica.raft = new_raft(replica.raft_id, log, FIRST_SNAPSHOT.0)
+    replica.hard_state = HardState {
+        term: FIRST_SNAPSHOT_INDEX_AND_TERM.1,
+        vote: raft::INVALID_ID,
+        commit: FIRST_SNAPSHOT_INDEX_AND_TERM.0,
+    };
+    let (snapshot, log) = replica.first_snapshot(FIRST_SNAPSHOT_INDEX_AND_TERM.1);
+    replica.raft = new_raft(replica.raft_id, log, FIRST_SNAPSHOT_INDEX_AND_TERM.0)
         .expect("a Raft log that contains only a snapshot should be valid");
     replica.persist_first_snapshot(snapshot);
     replica.lock_lease_core().set_cluster_id(replica.cluster_id);

@@ -11,7 +11,7 @@ use super::replica::Replica;
 use super::standalone::StandaloneTracker;
 use super::votes::VoteTracker;
 use crate::lease::LeaseCore;
-use crate::lock::lock;
+use crate::lock::lock_or_panic;
 use crate::time::Instant;
 
 /// The context with which the `raft` crate marks vote requests that result from a leadership
@@ -22,7 +22,7 @@ const TRANSFER_VOTE_CONTEXT: &[u8] = b"CampaignTransfer";
 #[derive(Debug)]
 pub(super) struct Campaign {
     pub(super) election_timer: ElectionTimer,
-    pub(super) votes: VoteTracker,
+    pub(super) vote_tracker: VoteTracker,
 }
 
 impl Campaign {
@@ -39,7 +39,7 @@ impl Campaign {
         {
             return None;
         }
-        if lease_core.yield_target().is_some()
+        if lease_core.winning_node_and_timeline().is_some()
             || lease_core.is_barred_from_voting()
             || solo.must_probe_before_resuming(replica)
         {
@@ -65,7 +65,7 @@ impl Campaign {
     /// term can be acknowledged in between.
     pub(super) fn handle_vote_request(&mut self, replica: &mut Replica, message: Message) {
         let now = replica.now.monotonic;
-        let mut lease_core = lock(&replica.lease_core);
+        let mut lease_core = lock_or_panic(&replica.lease_core);
         // Safety (transfer rule): a transfer may bypass the promise, because the old leader has
         // ensured that only this candidate can hold a grant.
         let transfer =
@@ -103,7 +103,7 @@ impl Campaign {
     pub(super) fn handle_campaign_trigger(&mut self, replica: &mut Replica, message: Message) {
         let now = replica.now.monotonic;
         let lease_core = Arc::clone(&replica.lease_core);
-        let mut lease_core = lock(&lease_core);
+        let mut lease_core = lock_or_panic(&lease_core);
         let transfer = message.get_msg_type() == MessageType::MsgTimeoutNow;
         if !transfer && !message.reject && !lease_core.may_vote(now) {
             return;
@@ -129,7 +129,7 @@ impl Campaign {
     /// regardless.
     fn leases_outlast_campaign(&mut self, replica: &Replica, term: u64, lease_core: &LeaseCore) -> bool {
         let (now, timing) = (replica.now.monotonic, &replica.config.timing);
-        let since = self.votes.record_takeover_request(term, now);
+        let since = self.vote_tracker.record_takeover_request(term, now);
         let enough = timing.longest_safe_lease().saturating_sub(timing.heartbeat_interval * 2);
         now.duration_since(since) >= timing.heartbeat_interval * 4
             || lease_core.shortest_lease_time_left(now).is_none_or(|left| left >= enough)
@@ -140,9 +140,9 @@ impl Campaign {
     pub(super) fn handle_vote_persisted(&mut self, replica: &Replica) {
         let now = replica.now.monotonic;
         match replica.raft.raft.state {
-            StateRole::Candidate => {
-                self.election_timer.wait_for_votes(now.duration_since(self.votes.vote_submitted_at), now)
-            }
+            StateRole::Candidate => self
+                .election_timer
+                .wait_for_votes(now.duration_since(self.vote_tracker.vote_submitted_at), now),
             StateRole::Follower if replica.raft.raft.leader_id == raft::INVALID_ID => {
                 self.election_timer.record_vote(now)
             }
@@ -155,11 +155,11 @@ impl Campaign {
     pub(super) fn handle_leader_death(&mut self, replica: &Replica) {
         let lease_core = replica.lock_lease_core();
         let at = lease_core.leader_died_at();
-        if at.is_some() && at != self.votes.leader_died_at {
+        if at.is_some() && at != self.vote_tracker.leader_died_at {
             self.election_timer
                 .shorten_after_leader_death(lease_core.is_synced_standby(), replica.now.monotonic);
         }
-        self.votes.leader_died_at = at;
+        self.vote_tracker.leader_died_at = at;
     }
 
     /// Starts a Raft election if one is due and this node's promise not to vote has expired
@@ -167,7 +167,7 @@ impl Campaign {
     pub(super) fn start_if_due(&mut self, replica: &mut Replica, solo: &StandaloneTracker) {
         let now = replica.now.monotonic;
         let lease_core = Arc::clone(&replica.lease_core);
-        let mut lease_core = lock(&lease_core);
+        let mut lease_core = lock_or_panic(&lease_core);
         if self.next_campaign_at(replica, solo, &lease_core).is_none_or(|at| now < at)
             || !lease_core.may_vote(now)
         {
@@ -186,7 +186,7 @@ impl Campaign {
             let term = replica.raft.raft.term;
             replica.raft.raft.become_follower(term, raft::INVALID_ID);
         }
-        keep_term_parity(replica);
+        skip_term_of_wrong_parity(replica);
         let _ = replica.raft.campaign();
         lease_core.raise_min_term(replica.raft.raft.term);
     }
@@ -196,7 +196,7 @@ impl Campaign {
     pub(super) fn requests_to_resend(&mut self, replica: &Replica) -> Vec<Message> {
         let raft = &replica.raft.raft;
         let candidate_in = (raft.state == StateRole::Candidate).then_some(raft.term);
-        self.votes.due_resends(candidate_in, replica.now.monotonic)
+        self.vote_tracker.vote_requests_to_resend(candidate_in, replica.now.monotonic)
     }
 }
 
@@ -215,12 +215,12 @@ fn must_wait_for_disk(replica: &Replica, solo: &StandaloneTracker) -> bool {
 
 /// Skips a Raft term if necessary, so that a standalone node uses only even terms or only odd
 /// terms, depending on its timeline number.
-fn keep_term_parity(replica: &mut Replica) {
-    if replica.state.solo.is_none() {
+fn skip_term_of_wrong_parity(replica: &mut Replica) {
+    if replica.applied_state.solo.is_none() {
         return;
     }
     let term = replica.raft.raft.term;
-    if (term + 1).is_multiple_of(2) != replica.state.timeline.is_multiple_of(2) {
+    if (term + 1).is_multiple_of(2) != replica.applied_state.timeline.is_multiple_of(2) {
         replica.raft.raft.become_follower(term + 1, raft::INVALID_ID);
     }
 }

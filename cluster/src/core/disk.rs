@@ -21,7 +21,7 @@ pub(super) struct PendingWrites {
     last_vote_write_seq: u64,
     /// Each pending write's sequence number, with the number of the `raft::Ready` batch that the
     /// write persists.
-    in_flight: VecDeque<(u64, u64)>,
+    in_flight_writes: VecDeque<(u64, u64)>,
     held_messages: VecDeque<(u64, Message)>,
     /// Whether the store has failed and accepts no more writes.
     store_failed: bool,
@@ -29,7 +29,7 @@ pub(super) struct PendingWrites {
 
 /// The work that can proceed after a write has completed.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct UnblockedWork {
+pub(super) struct WorkUnblockedByWrite {
     /// The number of the newest `raft::Ready` batch that is now on disk.
     pub(super) raft_ready_number: Option<u64>,
     /// The Raft messages that were waiting for the write and may now be sent.
@@ -44,7 +44,7 @@ impl PendingWrites {
         if promise {
             self.last_vote_write_seq = self.last_submitted_seq;
         }
-        self.in_flight.push_back((self.last_submitted_seq, ready));
+        self.in_flight_writes.push_back((self.last_submitted_seq, ready));
         self.last_submitted_seq
     }
 
@@ -56,7 +56,7 @@ impl PendingWrites {
     /// Registers a `raft::Ready` batch that needs no disk write. Returns `true` if it is complete
     /// immediately, because no earlier write is pending.
     pub(super) fn register_batch_without_write(&mut self, ready: u64) -> bool {
-        match self.in_flight.back_mut() {
+        match self.in_flight_writes.back_mut() {
             Some(last) => {
                 last.1 = ready;
                 false
@@ -100,7 +100,7 @@ impl PendingWrites {
 
     /// Forgets pending writes and held messages after the log was replaced.
     pub(super) fn reset(&mut self) {
-        self.in_flight.clear();
+        self.in_flight_writes.clear();
         self.held_messages.clear();
         self.last_vote_write_seq = 0;
     }
@@ -112,14 +112,14 @@ impl PendingWrites {
 
     /// Records that all writes up to `number` are on disk, and returns the work that was waiting
     /// for them.
-    pub(super) fn mark_persisted(&mut self, number: u64) -> UnblockedWork {
+    pub(super) fn mark_persisted(&mut self, number: u64) -> WorkUnblockedByWrite {
         self.last_persisted_seq = self.last_persisted_seq.max(number.min(self.last_submitted_seq));
-        let mut freed = UnblockedWork::default();
+        let mut freed = WorkUnblockedByWrite::default();
         while let Some(&(_, ready)) =
-            self.in_flight.front().filter(|(write, _)| *write <= self.last_persisted_seq)
+            self.in_flight_writes.front().filter(|(write, _)| *write <= self.last_persisted_seq)
         {
             freed.raft_ready_number = freed.raft_ready_number.max(Some(ready).filter(|r| *r > 0));
-            self.in_flight.pop_front();
+            self.in_flight_writes.pop_front();
         }
         let (out, held) = std::mem::take(&mut self.held_messages)
             .into_iter()
@@ -149,11 +149,11 @@ mod tests {
         assert_eq!(d.hold_until_persisted(vec![test_message(2)]), []);
         assert_eq!(
             d.mark_persisted(1),
-            UnblockedWork { raft_ready_number: Some(7), messages: vec![test_message(1)] }
+            WorkUnblockedByWrite { raft_ready_number: Some(7), messages: vec![test_message(1)] }
         );
         assert_eq!(
             d.mark_persisted(2),
-            UnblockedWork { raft_ready_number: Some(8), messages: vec![test_message(2)] }
+            WorkUnblockedByWrite { raft_ready_number: Some(8), messages: vec![test_message(2)] }
         );
     }
 

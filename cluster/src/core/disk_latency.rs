@@ -18,10 +18,10 @@ const MEASUREMENT_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DiskLatencyProbe {
     /// The time at which the first disk latency measurement started.
-    first_started_at: Instant,
+    first_measurement_started_at: Instant,
     /// The time at which the current disk latency measurement started.
     started_at: Instant,
-    entry_index: Option<u64>,
+    measured_log_index: Option<u64>,
     latency: Option<Duration>,
 }
 
@@ -31,30 +31,36 @@ pub(super) enum DiskProbeOutcome {
     /// Leadership may be transferred now.
     FastEnough,
     /// The write was too slow or is still pending.
-    Wait,
+    SlowOrPending,
     /// The caller should propose an empty log entry to measure the disk latency.
     StartMeasurement,
 }
 
 impl DiskLatencyProbe {
     pub(super) fn new(now: Instant) -> Self {
-        DiskLatencyProbe { first_started_at: now, started_at: now, entry_index: None, latency: None }
+        DiskLatencyProbe {
+            first_measurement_started_at: now,
+            started_at: now,
+            measured_log_index: None,
+            latency: None,
+        }
     }
 
     /// Evaluates the current measurement. `is_shutting_down` is true if the leader is shutting down
     /// and cannot wait indefinitely. `is_written` reports whether every live voter has stored a
     /// given entry.
-    pub(super) fn evaluate(
+    pub(super) fn evaluate_measurement(
         &mut self,
         is_shutting_down: bool,
         is_written: impl FnOnce(u64) -> bool,
         lease: Duration,
         now: Instant,
     ) -> DiskProbeOutcome {
-        if is_shutting_down && now.duration_since(self.first_started_at) >= FAST_DISK_WAIT_TIMEOUT {
+        if is_shutting_down && now.duration_since(self.first_measurement_started_at) >= FAST_DISK_WAIT_TIMEOUT
+        {
             return DiskProbeOutcome::FastEnough;
         }
-        let Some(entry) = self.entry_index else { return DiskProbeOutcome::StartMeasurement };
+        let Some(entry) = self.measured_log_index else { return DiskProbeOutcome::StartMeasurement };
         if self.latency.is_none() && is_written(entry) {
             self.latency = Some(now.duration_since(self.started_at));
         }
@@ -64,16 +70,16 @@ impl DiskLatencyProbe {
         match self.latency {
             Some(took) if is_fresh && took <= lease / 4 => DiskProbeOutcome::FastEnough,
             Some(_) if !is_fresh => DiskProbeOutcome::StartMeasurement,
-            _ => DiskProbeOutcome::Wait,
+            _ => DiskProbeOutcome::SlowOrPending,
         }
     }
 
     /// Starts a measurement for the entry that was proposed at log index `entry`.
     pub(super) fn begin(&mut self, entry: u64, now: Instant) {
         *self = DiskLatencyProbe {
-            first_started_at: self.first_started_at,
+            first_measurement_started_at: self.first_measurement_started_at,
             started_at: now,
-            entry_index: Some(entry),
+            measured_log_index: Some(entry),
             latency: None,
         };
     }
@@ -92,23 +98,27 @@ mod tests {
     #[test]
     fn transfer_waits_for_fast_writes_unless_a_shutdown_times_out() {
         let mut t = DiskLatencyProbe::new(at_ms(0));
-        let evaluate =
-            |t: &mut DiskLatencyProbe, written, ms| t.evaluate(false, |_| written, LEASE_DURATION, at_ms(ms));
+        let evaluate = |t: &mut DiskLatencyProbe, written, ms| {
+            t.evaluate_measurement(false, |_| written, LEASE_DURATION, at_ms(ms))
+        };
         assert_eq!(evaluate(&mut t, false, 0), DiskProbeOutcome::StartMeasurement);
         t.begin(7, at_ms(0));
-        assert_eq!(evaluate(&mut t, false, 10), DiskProbeOutcome::Wait);
+        assert_eq!(evaluate(&mut t, false, 10), DiskProbeOutcome::SlowOrPending);
         assert_eq!(evaluate(&mut t, true, 20), DiskProbeOutcome::FastEnough);
         t.begin(8, at_ms(200));
         assert_eq!(
             evaluate(&mut t, true, 221),
-            DiskProbeOutcome::Wait,
+            DiskProbeOutcome::SlowOrPending,
             "a slow write must delay the transfer"
         );
         assert_eq!(evaluate(&mut t, true, 300), DiskProbeOutcome::StartMeasurement);
         assert_eq!(
-            t.evaluate(true, |_| false, LEASE_DURATION, at_ms(2_999)),
+            t.evaluate_measurement(true, |_| false, LEASE_DURATION, at_ms(2_999)),
             DiskProbeOutcome::StartMeasurement
         );
-        assert_eq!(t.evaluate(true, |_| false, LEASE_DURATION, at_ms(3_000)), DiskProbeOutcome::FastEnough);
+        assert_eq!(
+            t.evaluate_measurement(true, |_| false, LEASE_DURATION, at_ms(3_000)),
+            DiskProbeOutcome::FastEnough
+        );
     }
 }

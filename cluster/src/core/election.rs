@@ -23,13 +23,13 @@ const MAX_TIMEOUT_DOUBLINGS: u32 = 4;
 #[derive(Debug)]
 pub(super) struct ElectionTimer {
     timing: Timing,
-    role: Role,
+    node_role: Role,
     rng_state: u64,
     timeout: Duration,
     /// The time at which the current election timeout started. If a leader heartbeat arrives later,
     /// the timeout counts from that heartbeat instead.
     started_at: Instant,
-    attempts: u32,
+    pre_vote_attempts: u32,
     /// Number of elections in which this node has requested votes since it last had a leader.
     failed_elections: u32,
 }
@@ -38,11 +38,11 @@ impl ElectionTimer {
     pub(super) fn new(timing: Timing, role: Role, seed: u64, now: Instant) -> Self {
         let mut e = ElectionTimer {
             timing,
-            role,
+            node_role: role,
             rng_state: seed,
             timeout: Duration::ZERO,
             started_at: now,
-            attempts: 0,
+            pre_vote_attempts: 0,
             failed_elections: 0,
         };
         e.timeout = e.pick_random_timeout();
@@ -55,7 +55,7 @@ impl ElectionTimer {
         match heard.filter(|at| *at > self.started_at) {
             // A leader's heartbeat arrived after the last election attempt, so wait a full election
             // timeout from that heartbeat.
-            Some(at) => at.saturating_add(self.timeout.max(self.timing.election_min)),
+            Some(at) => at.saturating_add(self.timeout.max(self.timing.min_election_timeout)),
             None => self.started_at.saturating_add(self.timeout),
         }
     }
@@ -68,12 +68,12 @@ impl ElectionTimer {
     /// Records that this node has started a pre-vote, and schedules the next attempt.
     pub(super) fn record_pre_vote(&mut self, heard: Option<Instant>, now: Instant) {
         if heard.is_some_and(|at| at > self.started_at) {
-            self.attempts = 0;
+            self.pre_vote_attempts = 0;
             self.failed_elections = 0;
         }
         self.started_at = now;
-        self.attempts += 1;
-        self.timeout = if self.attempts <= QUICK_PRE_VOTE_ATTEMPTS {
+        self.pre_vote_attempts += 1;
+        self.timeout = if self.pre_vote_attempts <= QUICK_PRE_VOTE_ATTEMPTS {
             // Randomise the delay for each node and attempt, so that two candidates do not keep
             // colliding.
             self.timing.heartbeat_interval / 2 + self.random_duration_below(self.timing.heartbeat_interval)
@@ -104,7 +104,7 @@ impl ElectionTimer {
     /// Resets the backoff and draws a new timeout once there is a leader.
     pub(super) fn reset(&mut self, now: Instant) {
         self.started_at = now;
-        self.attempts = 0;
+        self.pre_vote_attempts = 0;
         self.failed_elections = 0;
         self.timeout = self.pick_random_timeout();
     }
@@ -116,8 +116,8 @@ impl ElectionTimer {
     pub(super) fn shorten_after_leader_death(&mut self, synced: bool, now: Instant) {
         let beat = self.timing.heartbeat_interval;
         self.started_at = now;
-        self.attempts = 0;
-        self.timeout = match (self.role, synced) {
+        self.pre_vote_attempts = 0;
+        self.timeout = match (self.node_role, synced) {
             // Wait briefly, because a voter does not respond until it has also learned that the
             // leader's process has exited.
             (Role::Balancer, true) => beat / 16 + self.random_duration_below(beat / 8),
@@ -138,11 +138,13 @@ impl ElectionTimer {
     /// Picks a random election timeout in `[election_min, election_max)`. Witnesses use the upper
     /// third, so that a balancer normally becomes the leader.
     fn pick_random_timeout(&mut self) -> Duration {
-        let width = self.timing.election_max - self.timing.election_min;
+        let width = self.timing.max_election_timeout - self.timing.min_election_timeout;
         let lower = width * 2 / 3;
-        match self.role {
-            Role::Balancer => self.timing.election_min + self.random_duration_below(lower),
-            Role::Witness => self.timing.election_min + lower + self.random_duration_below(width - lower),
+        match self.node_role {
+            Role::Balancer => self.timing.min_election_timeout + self.random_duration_below(lower),
+            Role::Witness => {
+                self.timing.min_election_timeout + lower + self.random_duration_below(width - lower)
+            }
         }
     }
 

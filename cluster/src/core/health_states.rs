@@ -10,12 +10,12 @@ use super::initial_health::InitialHealthBatcher;
 use crate::api::HealthObservation;
 use crate::lease::LeaseCore;
 use crate::raft::RaftId;
-use crate::state::{BackendState, HealthUpdate, MAX_HEALTH_UPDATES, ServiceState, State};
+use crate::state::{BackendState, HealthUpdate, MAX_HEALTH_UPDATES_PER_COMMAND, ServiceState, State};
 use crate::time::Instant;
 
 /// The minimum time that the leader waits for a proposed health state to be applied before it
 /// proposes that state again.
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const PROPOSAL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The maximum time that new backend health states are held back until the previous batch is
 /// applied. Batching pays off, because a log entry costs about the same for one backend as for a
@@ -28,11 +28,11 @@ pub(super) struct HealthStateTracker {
     /// The group and the applied health state of each backend that has a health check.
     applied_states: BTreeMap<BackendId, (GroupId, Health)>,
     /// The services from which the applied health states were taken.
-    services: BTreeMap<ServiceId, Arc<ServiceState>>,
-    proposed: BTreeMap<BackendId, PendingProposal>,
+    last_applied_services: BTreeMap<ServiceId, Arc<ServiceState>>,
+    pending_proposals: BTreeMap<BackendId, PendingProposal>,
     /// Log index and time of the newest proposal.
     last_proposal: Option<(u64, Instant)>,
-    initial_batcher: InitialHealthBatcher,
+    initial_health_batcher: InitialHealthBatcher,
 }
 
 /// The newest health state that was proposed for a backend.
@@ -48,22 +48,22 @@ impl PendingProposal {
     /// Returns whether the proposal is still pending, or too recent to repeat. `applied` is the
     /// applied log index.
     fn is_pending(&self, applied: u64, now: Instant) -> bool {
-        applied < self.log_index || now.duration_since(self.proposed_at) < RETRY_INTERVAL
+        applied < self.log_index || now.duration_since(self.proposed_at) < PROPOSAL_RETRY_INTERVAL
     }
 }
 
 impl HealthStateTracker {
     /// Updates the applied health states from the services that have changed in `state`. Returns
     /// the changed health states, where `None` means that the backend was removed.
-    pub(super) fn update_from_state(&mut self, state: &State) -> Vec<(BackendId, Option<Health>)> {
+    pub(super) fn update_from_cluster_state(&mut self, state: &State) -> Vec<(BackendId, Option<Health>)> {
         let mut changed = Vec::new();
-        let mut before = std::mem::take(&mut self.services);
+        let mut before = std::mem::take(&mut self.last_applied_services);
         for service in &state.services {
             let old = before.remove(&service.id);
             if old.as_ref().is_none_or(|old| !Arc::ptr_eq(old, service)) {
                 let mut gone: BTreeSet<BackendId> =
-                    old.iter().flat_map(|old| checked_backends(old)).map(|b| b.id).collect();
-                for backend in checked_backends(service) {
+                    old.iter().flat_map(|old| health_checked_backends(old)).map(|b| b.id).collect();
+                for backend in health_checked_backends(service) {
                     gone.remove(&backend.id);
                     let known = self.applied_states.insert(backend.id, (service.group, backend.health));
                     if known.is_none_or(|(_, health)| health != backend.health) {
@@ -72,9 +72,9 @@ impl HealthStateTracker {
                 }
                 changed.extend(gone.into_iter().map(|id| (id, None)));
             }
-            self.services.insert(service.id, service.clone());
+            self.last_applied_services.insert(service.id, service.clone());
         }
-        changed.extend(before.values().flat_map(|old| checked_backends(old)).map(|b| (b.id, None)));
+        changed.extend(before.values().flat_map(|old| health_checked_backends(old)).map(|b| (b.id, None)));
         for (id, _) in changed.iter().filter(|(_, health)| health.is_none()) {
             self.applied_states.remove(id);
         }
@@ -90,7 +90,7 @@ impl HealthStateTracker {
 
     /// Removes the failed checks of owners that may have lost their own path to the backends.
     /// Marking those backends down would reset connections that survive if the group moves instead.
-    pub(super) fn hold_back_failures(
+    pub(super) fn drop_suspect_check_failures(
         &self,
         seen: &mut [(NodeId, Vec<HealthObservation>)],
         suspect_owners: &BTreeSet<(GroupId, NodeId)>,
@@ -108,7 +108,7 @@ impl HealthStateTracker {
     }
 
     /// Returns the health states that the leader should propose at log index `index`, based on the
-    /// balancers' health check results from [`collect_observations`]. The results of the group's
+    /// balancers' health check results from [`collect_check_results`]. The results of the group's
     /// owner are preferred; without them, any live balancer's results are used.
     pub(super) fn states_to_propose(
         &mut self,
@@ -117,14 +117,16 @@ impl HealthStateTracker {
         index: u64,
         now: Instant,
     ) -> Vec<HealthUpdate> {
-        let seen = select_observations(state, &self.applied_states, seen);
-        let held = self.initial_batcher.backends_to_hold(state, &seen, now);
+        let seen = select_check_results(state, &self.applied_states, seen);
+        let held = self.initial_health_batcher.backends_to_hold(state, &seen, now);
         let waits = |id: &BackendId, health| {
-            self.proposed.get(id).is_some_and(|p| p.health == health && p.is_pending(state.index, now))
+            self.pending_proposals
+                .get(id)
+                .is_some_and(|p| p.health == health && p.is_pending(state.index, now))
         };
         let due = seen.into_iter().filter(|(id, o)| !held.contains(id) && !waits(id, o.health));
         let due: Vec<HealthUpdate> = due
-            .take(MAX_HEALTH_UPDATES)
+            .take(MAX_HEALTH_UPDATES_PER_COMMAND)
             .map(|(backend, o)| HealthUpdate { backend, health: o.health, reason: o.reason.clone() })
             .collect();
         if !due.is_empty() {
@@ -132,33 +134,33 @@ impl HealthStateTracker {
             let proposed = |v: &HealthUpdate| {
                 (v.backend, PendingProposal { health: v.health, proposed_at: now, log_index: index })
             };
-            self.proposed.extend(due.iter().map(proposed));
-            self.proposed.retain(|_, p| p.is_pending(state.index, now));
+            self.pending_proposals.extend(due.iter().map(proposed));
+            self.pending_proposals.retain(|_, p| p.is_pending(state.index, now));
         }
         due
     }
 
     /// Forgets the pending proposals, because they failed or may be overwritten in the log.
-    pub(super) fn forget_proposed(&mut self) {
-        self.proposed.clear();
+    pub(super) fn clear_pending_proposals(&mut self) {
+        self.pending_proposals.clear();
         self.last_proposal = None;
     }
 
     /// Clears the applied health states after the replicated state was reset.
-    pub(super) fn clear_applied(&mut self) {
+    pub(super) fn clear_applied_states(&mut self) {
         self.applied_states.clear();
-        self.services.clear();
+        self.last_applied_services.clear();
     }
 }
 
 /// Returns the backends of a service that have a replicated health state.
-fn checked_backends(service: &ServiceState) -> impl Iterator<Item = &BackendState> {
+fn health_checked_backends(service: &ServiceState) -> impl Iterator<Item = &BackendState> {
     service.configured_backends().filter(move |_| service.has_health_check())
 }
 
 /// Returns each live balancer's results that differ from the replicated health states. The results
 /// are copied, because heartbeats are blocked while the caller holds the lock.
-pub(super) fn collect_observations(
+pub(super) fn collect_check_results(
     state: &State,
     lease_core: &LeaseCore,
     me: RaftId,
@@ -166,16 +168,23 @@ pub(super) fn collect_observations(
     let balancers = state.members.iter().filter(|m| m.node.role == Role::Balancer).map(|m| m.node.id);
     let seen = balancers.filter_map(|node| {
         if node == me.node() {
-            return Some((node, lease_core.differing_results().take(MAX_HEALTH_UPDATES).cloned().collect()));
+            return Some((
+                node,
+                lease_core
+                    .unreplicated_check_results()
+                    .take(MAX_HEALTH_UPDATES_PER_COMMAND)
+                    .cloned()
+                    .collect(),
+            ));
         }
         let alive = lease_core.peer(node).is_some_and(|p| p.alive);
-        alive.then(|| (node, lease_core.peer_observations(node).to_vec()))
+        alive.then(|| (node, lease_core.peer_health_check_results(node).to_vec()))
     });
     seen.collect()
 }
 
 /// Selects one result for each backend whose replicated health state should change.
-fn select_observations<'a>(
+fn select_check_results<'a>(
     state: &State,
     verdicts: &BTreeMap<BackendId, (GroupId, Health)>,
     seen: &'a [(NodeId, Vec<HealthObservation>)],

@@ -24,7 +24,7 @@ const BATCH_TIMEOUT: Duration = Duration::from_millis(300);
 /// Tracks the services whose first health states are being held back.
 #[derive(Debug, Default)]
 pub(super) struct InitialHealthBatcher {
-    held_since: BTreeMap<ServiceId, Instant>,
+    batch_start_by_service: BTreeMap<ServiceId, Instant>,
     service_index: ServiceIndex,
 }
 
@@ -37,9 +37,9 @@ impl InitialHealthBatcher {
         due: &BTreeMap<BackendId, &HealthObservation>,
         now: Instant,
     ) -> BTreeSet<BackendId> {
-        self.service_index.update(&state.services);
+        self.service_index.update_backend_map(&state.services);
         let concerned: BTreeSet<usize> =
-            due.keys().filter_map(|id| self.service_index.index_of(*id)).collect();
+            due.keys().filter_map(|id| self.service_index.service_index_of_backend(*id)).collect();
         let mut held = BTreeSet::new();
         let mut waiting = BTreeMap::new();
         for service in
@@ -50,13 +50,13 @@ impl InitialHealthBatcher {
             if known.is_empty() || missing.is_empty() {
                 continue;
             }
-            let since = self.held_since.get(&service.id).copied().unwrap_or(now);
+            let since = self.batch_start_by_service.get(&service.id).copied().unwrap_or(now);
             waiting.insert(service.id, since);
             if now.duration_since(since) < BATCH_TIMEOUT {
                 held.extend(known);
             }
         }
-        self.held_since = waiting;
+        self.batch_start_by_service = waiting;
         held
     }
 }
@@ -69,13 +69,13 @@ struct ServiceIndex {
 }
 
 impl ServiceIndex {
-    fn index_of(&self, backend: BackendId) -> Option<usize> {
+    fn service_index_of_backend(&self, backend: BackendId) -> Option<usize> {
         self.index_by_backend.get(&backend).copied()
     }
 
     /// Updates the backend-to-service map from a newer cluster state. Only services that have
     /// changed are examined.
-    fn update(&mut self, services: &[Arc<ServiceState>]) {
+    fn update_backend_map(&mut self, services: &[Arc<ServiceState>]) {
         let ids = |services: &[Arc<ServiceState>]| services.iter().map(|s| s.id).collect::<Vec<_>>();
         let differ: Vec<usize> = (0..services.len())
             .filter(|&at| self.services.get(at).is_none_or(|old| !Arc::ptr_eq(old, &services[at])))
@@ -117,50 +117,50 @@ mod tests {
     use super::*;
     use crate::state::{Change, Command, HealthUpdate};
 
-    const MS: u64 = 1_000_000;
+    const NANOS_PER_MS: u64 = 1_000_000;
 
-    fn test_state() -> State {
-        let document = crate::state::tests::document();
+    fn test_cluster_state() -> State {
+        let document = crate::state::tests::three_backend_document();
         let mut state = State::default();
         let change = Change::Apply { document, if_revision: None, confirm_within_ms: None };
         state.apply(1, &Command::from_leader(0, change)).unwrap();
         state
     }
 
-    fn up_observations(ids: &[BackendId]) -> Vec<HealthObservation> {
+    fn passing_check_results(ids: &[BackendId]) -> Vec<HealthObservation> {
         ids.iter()
             .map(|&backend| HealthObservation { backend, health: Health::Up, reason: String::new() })
             .collect()
     }
 
-    fn count_held(
+    fn count_held_back_backends(
         first: &mut InitialHealthBatcher,
         state: &State,
         seen: &[HealthObservation],
         at_ms: u64,
     ) -> usize {
         let due = seen.iter().map(|o| (o.backend, o)).collect();
-        first.backends_to_hold(state, &due, Instant(at_ms * MS)).len()
+        first.backends_to_hold(state, &due, Instant(at_ms * NANOS_PER_MS)).len()
     }
 
     #[test]
     fn first_health_states_are_batched_until_a_timeout() {
-        let state = test_state();
+        let state = test_cluster_state();
         let ids: Vec<BackendId> = state.services[0].backends.iter().map(|b| b.id).collect();
         let mut first = InitialHealthBatcher::default();
-        assert_eq!(count_held(&mut first, &state, &up_observations(&ids[..1]), 0), 1);
-        assert_eq!(count_held(&mut first, &state, &up_observations(&ids[..2]), 100), 2);
+        assert_eq!(count_held_back_backends(&mut first, &state, &passing_check_results(&ids[..1]), 0), 1);
+        assert_eq!(count_held_back_backends(&mut first, &state, &passing_check_results(&ids[..2]), 100), 2);
         assert_eq!(
-            count_held(&mut first, &state, &up_observations(&ids), 120),
+            count_held_back_backends(&mut first, &state, &passing_check_results(&ids), 120),
             0,
             "nothing is held once all backends have a result"
         );
 
         let mut first = InitialHealthBatcher::default();
-        assert_eq!(count_held(&mut first, &state, &up_observations(&ids[..2]), 0), 2);
-        assert_eq!(count_held(&mut first, &state, &up_observations(&ids[..2]), 299), 2);
+        assert_eq!(count_held_back_backends(&mut first, &state, &passing_check_results(&ids[..2]), 0), 2);
+        assert_eq!(count_held_back_backends(&mut first, &state, &passing_check_results(&ids[..2]), 299), 2);
         assert_eq!(
-            count_held(&mut first, &state, &up_observations(&ids[..2]), 300),
+            count_held_back_backends(&mut first, &state, &passing_check_results(&ids[..2]), 300),
             0,
             "nothing is held after the timeout"
         );
@@ -168,10 +168,10 @@ mod tests {
 
     #[test]
     fn service_index_stays_correct_when_services_change() {
-        let mut state = test_state();
+        let mut state = test_cluster_state();
         let mut places = ServiceIndex::default();
         let mut check = |services: &[Arc<ServiceState>]| {
-            places.update(services);
+            places.update_backend_map(services);
             let all =
                 services.iter().enumerate().flat_map(|(at, s)| s.backends.iter().map(move |b| (b.id, at)));
             let all: HashMap<BackendId, usize> = all.collect();
@@ -192,14 +192,19 @@ mod tests {
     /// table transition, so a third of its flows were known only to the owner.
     #[test]
     fn initial_health_batch_starts_no_weight_transition_and_later_results_are_not_delayed() {
-        let mut state = test_state();
+        let mut state = test_cluster_state();
         let ids: Vec<BackendId> = state.services[0].backends.iter().map(|b| b.id).collect();
         let up = |id: BackendId| HealthUpdate { backend: id, health: Health::Up, reason: String::new() };
         let verdicts = ids[..2].iter().copied().map(up).collect();
         state.apply(2, &Command::from_leader(0, Change::Health { verdicts })).unwrap();
         assert!(state.services[0].transition.is_none());
         assert_eq!(
-            count_held(&mut InitialHealthBatcher::default(), &state, &up_observations(&ids[2..]), 0),
+            count_held_back_backends(
+                &mut InitialHealthBatcher::default(),
+                &state,
+                &passing_check_results(&ids[2..]),
+                0
+            ),
             0
         );
     }

@@ -55,14 +55,14 @@ impl Leadership {
         if self.pending_proposals.iter().any(|(_, proposed)| *proposed == change) {
             return true;
         }
-        let command = Command::from_leader_with_reason(replica.now.wall_ms, change.clone(), reason);
+        let command = Command::from_leader_with_reason(replica.now.unix_time_ms, change.clone(), reason);
         let Ok(index) = replica.propose(command.encode()) else { return false };
         self.pending_proposals.push_back((index, change));
         true
     }
 
     /// Forgets the proposals up to log index `index`, which are now applied.
-    pub(super) fn mark_applied(&mut self, index: u64) {
+    pub(super) fn forget_applied_proposals(&mut self, index: u64) {
         while self.pending_proposals.pop_front_if(|(proposed, _)| *proposed <= index).is_some() {}
     }
 
@@ -96,7 +96,7 @@ impl Leadership {
         let last_index = raft.raft_log.last_index();
         // A gap in a peer's heartbeats resets `alive_for`. This reveals a stall of this machine,
         // during which there were no ticks and the peer may have started to campaign.
-        let min_alive_for = replica.config.timing.election_max;
+        let min_alive_for = replica.config.timing.max_election_timeout;
         let up_to_date = peers.iter().filter(|peer| {
             peer.alive_for >= min_alive_for
                 && peer.follows_leader
@@ -116,7 +116,7 @@ impl Leadership {
     /// that decision to the leader lease.
     fn mark_active_peers(&mut self, replica: &mut Replica, peers: &[PeerView]) {
         let now = replica.now.monotonic;
-        let within = replica.config.timing.election_min;
+        let within = replica.config.timing.min_election_timeout;
         let active: Vec<u64> =
             peers.iter().filter(|p| p.since_last_heartbeat < within).map(|p| p.raft_id.0).collect();
         let applied: Vec<(u64, u64)> = peers.iter().map(|p| (p.raft_id.0, p.applied_index)).collect();

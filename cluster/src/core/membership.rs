@@ -20,15 +20,15 @@ use crate::time::Instant;
 /// rest during its promotion.
 const MAX_PROMOTION_LAG: u64 = 16;
 /// How long a node must send heartbeats with a new store before its old Raft id is removed.
-const NEW_STORE_SETTLE_TIME: Duration = Duration::from_millis(500);
+const OLD_RAFT_ID_REMOVAL_DELAY: Duration = Duration::from_millis(500);
 /// Minimum interval between two proposals that correct a member's identity.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const IDENTITY_UPDATE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The leader's state for membership changes.
 #[derive(Debug, Default)]
 pub(super) struct Membership {
     /// The time at which the leader last proposed an update of a member's name, role or address.
-    identity_corrected_at: Option<Instant>,
+    identity_update_proposed_at: Option<Instant>,
 }
 
 impl Membership {
@@ -37,13 +37,13 @@ impl Membership {
         // Safety (membership rule): wait until the previous change is applied and any lease based
         // on the previous voters has expired.
         if replica.raft.raft.has_pending_conf()
-            || replica.state.index < leadership.term_start_index
+            || replica.applied_state.index < leadership.term_start_index
             || replica.voters_changed_recently()
         {
             return;
         }
         let present: Vec<PeerView> = replica.lock_lease_core().peers().filter(|p| p.alive).collect();
-        if let Some(id) = next_to_remove(replica, &present) {
+        if let Some(id) = next_member_to_remove(replica, &present) {
             let change = Change::MemberRemove { raft_id: id.0 };
             return propose_conf_change(replica, ConfChangeType::RemoveNode, id, change);
         }
@@ -51,36 +51,38 @@ impl Membership {
             let member = Member { raft_id: p.raft_id.0, node: (*p.identity).clone(), voter };
             Change::MemberPut { member }
         };
-        if let Some(p) = present.iter().find(|p| should_promote(replica, p)) {
+        if let Some(p) = present.iter().find(|p| should_promote_to_voter(replica, p)) {
             return propose_conf_change(replica, ConfChangeType::AddNode, p.raft_id, put(p, true));
         }
-        if let Some(p) = present.iter().find(|p| should_admit(replica, p)) {
+        if let Some(p) = present.iter().find(|p| should_admit_peer(replica, p)) {
             return propose_conf_change(replica, ConfChangeType::AddLearnerNode, p.raft_id, put(p, false));
         }
         let now = replica.now.monotonic;
-        if self.identity_corrected_at.is_none_or(|at| now.duration_since(at) >= RETRY_INTERVAL)
-            && let Some(change) = next_member_correction(replica, &present)
+        if self
+            .identity_update_proposed_at
+            .is_none_or(|at| now.duration_since(at) >= IDENTITY_UPDATE_RETRY_INTERVAL)
+            && let Some(change) = next_member_list_update(replica, &present)
         {
-            self.identity_corrected_at = Some(now);
+            self.identity_update_proposed_at = Some(now);
             leadership.propose(replica, change, "");
         }
     }
 }
 
-fn is_leaving(replica: &Replica, node: NodeId) -> bool {
-    replica.state.leaving.iter().any(|l| l.node == node)
+fn is_node_leaving(replica: &Replica, node: NodeId) -> bool {
+    replica.applied_state.leaving.iter().any(|l| l.node == node)
 }
 
 fn is_learner(replica: &Replica, id: RaftId) -> bool {
     replica.conf_state.learners.contains(&id.0)
 }
 
-fn next_to_remove(replica: &Replica, present: &[PeerView]) -> Option<RaftId> {
+fn next_member_to_remove(replica: &Replica, present: &[PeerView]) -> Option<RaftId> {
     replica.members().filter(|id| *id != replica.raft_id).find(|id| {
-        if is_leaving(replica, id.node()) {
+        if is_node_leaving(replica, id.node()) {
             // Wait until the leases granted to the node have expired, because a later leader would
             // not know about them.
-            let owns = replica.state.groups.iter().any(|g| g.owner == Some(id.node()));
+            let owns = replica.applied_state.groups.iter().any(|g| g.owner == Some(id.node()));
             return !owns
                 && replica.lock_lease_core().last_grant_expiry_for(id.node()) <= replica.now.monotonic;
         }
@@ -95,25 +97,25 @@ fn next_to_remove(replica: &Replica, present: &[PeerView]) -> Option<RaftId> {
             p.identity.id == id.node()
                 && p.raft_id != *id
                 // A stray datagram from a process that has exited must not count as a new store.
-                && p.alive_for >= NEW_STORE_SETTLE_TIME
+                && p.alive_for >= OLD_RAFT_ID_REMOVAL_DELAY
                 && (is_learner(replica, *id) || replica.conf_state.voters.contains(&p.raft_id.0))
         })
     })
 }
 
-fn should_promote(replica: &Replica, p: &PeerView) -> bool {
+fn should_promote_to_voter(replica: &Replica, p: &PeerView) -> bool {
     let last = replica.raft.raft.raft_log.last_index();
     let progress = replica.raft.raft.prs().get(p.raft_id.0);
     is_learner(replica, p.raft_id)
         && p.cluster_id == replica.cluster_id
-        && !is_leaving(replica, p.identity.id)
+        && !is_node_leaving(replica, p.identity.id)
         && progress.is_some_and(|pr| pr.matched > 0 && pr.matched + MAX_PROMOTION_LAG >= last)
 }
 
-fn should_admit(replica: &Replica, p: &PeerView) -> bool {
-    let (id, state) = (p.identity.id, &replica.state);
+fn should_admit_peer(replica: &Replica, p: &PeerView) -> bool {
+    let (id, state) = (p.identity.id, &replica.applied_state);
     if replica.members().any(|m| m == p.raft_id)
-        || is_leaving(replica, id)
+        || is_node_leaving(replica, id)
         || state.members.len() >= MAX_MEMBERS
     {
         return false;
@@ -130,13 +132,13 @@ fn should_admit(replica: &Replica, p: &PeerView) -> bool {
 
 /// Returns a change that brings the replicated member list in line with the Raft configuration and
 /// the identities that the nodes report.
-fn next_member_correction(replica: &Replica, present: &[PeerView]) -> Option<Change> {
-    let members = &replica.state.members;
+fn next_member_list_update(replica: &Replica, present: &[PeerView]) -> Option<Change> {
+    let members = &replica.applied_state.members;
     // When a node enters standalone mode, the other members are no longer in the Raft
     // configuration, so no configuration change removes them from the member list.
     let is_back = |m: &Member| replica.members().any(|id| id.node() == m.node.id);
     let departed = |m: &&Member| {
-        replica.members().all(|id| id.0 != m.raft_id) && (is_leaving(replica, m.node.id) || is_back(m))
+        replica.members().all(|id| id.0 != m.raft_id) && (is_node_leaving(replica, m.node.id) || is_back(m))
     };
     if let Some(departed) = members.iter().find(departed) {
         return Some(Change::MemberRemove { raft_id: departed.raft_id });
@@ -157,7 +159,7 @@ fn propose_conf_change(replica: &mut Replica, kind: ConfChangeType, id: RaftId, 
     single.set_change_type(kind);
     single.node_id = id.0;
     let conf_change = ConfChangeV2 { changes: vec![single], ..ConfChangeV2::default() };
-    let command = Command::from_leader(replica.now.wall_ms, change).encode();
+    let command = Command::from_leader(replica.now.unix_time_ms, change).encode();
     // If the proposal fails, the next call finds the same change still due.
     let _ = replica.raft.propose_conf_change(command, conf_change);
 }

@@ -70,7 +70,7 @@ mod transfer;
 mod votes;
 
 pub use crate::config::{Config, Peer};
-pub use api::{ClockReading, Output, RaftTransport, Request, RequestError, RequestTicket};
+pub use api::{ClockReading, Output, PendingRequestId, RaftTransport, Request, RequestError};
 pub use pair_status::PairStatus;
 pub use raft_core::RaftCore;
 pub use replica::StartError;

@@ -21,9 +21,9 @@ pub struct PairStatus {
     pub other_nodes: Vec<NodeId>,
     /// How long all other nodes have been unreachable on every path. `None` while heartbeats arrive
     /// or the timeout has not passed.
-    pub unreachable_for: Option<Duration>,
+    pub peer_unreachable_duration: Option<Duration>,
     /// The latest result of probing the service network.
-    pub last_probe: Option<ProbeResult>,
+    pub last_network_probe: Option<ProbeResult>,
 }
 
 impl PairStatus {
@@ -35,19 +35,19 @@ impl PairStatus {
             is_pair: false,
             peer,
             other_nodes: Vec::new(),
-            unreachable_for: None,
-            last_probe: None,
+            peer_unreachable_duration: None,
+            last_network_probe: None,
         }
     }
 
     /// Returns whether two statuses are equal apart from their times and durations.
     pub(crate) fn equals_ignoring_time(&self, other: &PairStatus) -> bool {
-        let found = |s: &PairStatus| s.last_probe.map(|s| (s.gateway_responded, s.claimed_address));
+        let found = |s: &PairStatus| s.last_network_probe.map(|s| (s.gateway_responded, s.claimed_address));
         // With several peers, the peer whose heartbeat arrived last changes all the time, so ignore
         // that field.
         let peer = |s: &PairStatus| s.peer.clone().map(|peer| s.is_pair.then_some(peer));
         let kept = |s: &PairStatus| {
-            (s.policy, peer(s), s.other_nodes.clone(), s.unreachable_for.is_some(), found(s))
+            (s.policy, peer(s), s.other_nodes.clone(), s.peer_unreachable_duration.is_some(), found(s))
         };
         kept(self) == kept(other)
     }

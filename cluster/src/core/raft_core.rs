@@ -10,7 +10,7 @@ use komainu_proto::domain::{BackendId, NodeId, Role};
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Message, MessageType, Snapshot};
 use raft::{SnapshotStatus, StateRole};
 
-use super::api::{ClockReading, Output, Request, RequestError, RequestTicket};
+use super::api::{ClockReading, Output, PendingRequestId, Request, RequestError};
 use super::bootstrap::{self, FounderElection};
 use super::campaign::Campaign;
 use super::election::ElectionTimer;
@@ -24,12 +24,12 @@ use super::standalone::{self, StandaloneTracker, StandaloneTransition};
 use super::transfer::LeadershipTransfer;
 use super::votes::VoteTracker;
 use crate::config::Config;
-use crate::director::{Decision, OwnershipDirector};
-use crate::lease::{Assignment, LeaseCore};
-use crate::lock::lock;
+use crate::director::{OwnershipDecision, OwnershipDirector};
+use crate::lease::{GroupOwnerAssignment, LeaseCore};
+use crate::lock::lock_or_panic;
 use crate::pair::ProbeResult;
 use crate::raft::{Log, RaftId, RestoredStore, StoreWrite};
-use crate::state::{CLUSTER_ACTOR, Change, Command, CommandOutcome, Rejection, State, Timers};
+use crate::state::{AUTOMATIC_CHANGE_AUTHOR, Change, Command, CommandOutcome, Rejection, State, Timers};
 use crate::time::Instant;
 
 /// A node that is shutting down stops waiting for peers that have been unreachable for this long.
@@ -37,7 +37,7 @@ use crate::time::Instant;
 /// considerably.
 const SHUTDOWN_PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before a proposed change that has not been applied yet is proposed again.
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const PROPOSAL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Bit shift that separates the two timeline numbers from which a new Raft id is derived.
 const INCARNATION_SHIFT: u32 = 32;
 
@@ -47,17 +47,17 @@ pub struct RaftCore {
     replica: Replica,
     campaign: Campaign,
     leadership: Leadership,
-    transfer: LeadershipTransfer,
+    leadership_transfer: LeadershipTransfer,
     membership: Membership,
     requests: PendingRequests,
-    director: OwnershipDirector,
-    timers: Timers,
+    ownership_director: OwnershipDirector,
+    cluster_state_timers: Timers,
     next_timer_at: Option<Instant>,
     health_states: HealthStateTracker,
     /// The time at which the leader last proposed marking a dead balancer's proxy as not serving.
-    dead_proxy_proposed_at: Option<Instant>,
+    proxy_down_proposed_at: Option<Instant>,
     founder_election: FounderElection,
-    standalone: StandaloneTracker,
+    standalone_tracker: StandaloneTracker,
 }
 
 impl RaftCore {
@@ -77,20 +77,20 @@ impl RaftCore {
             ElectionTimer::new(config.timing, config.identity.role, config.election_seed, now.monotonic);
         let mut core = RaftCore {
             replica,
-            campaign: Campaign { election_timer: election, votes: VoteTracker::new(now.monotonic) },
+            campaign: Campaign { election_timer: election, vote_tracker: VoteTracker::new(now.monotonic) },
             leadership: Leadership::new(now.monotonic),
-            transfer: LeadershipTransfer::default(),
+            leadership_transfer: LeadershipTransfer::default(),
             membership: Membership::default(),
             requests: PendingRequests::default(),
-            director: OwnershipDirector::default(),
-            timers: Timers::new(),
+            ownership_director: OwnershipDirector::default(),
+            cluster_state_timers: Timers::new(),
             next_timer_at: None,
             health_states: HealthStateTracker::default(),
-            dead_proxy_proposed_at: None,
+            proxy_down_proposed_at: None,
             founder_election: FounderElection::default(),
-            standalone: StandaloneTracker::default(),
+            standalone_tracker: StandaloneTracker::default(),
         };
-        core.observe_timers(Some(now.wall_ms));
+        core.update_cluster_state_timers(Some(now.unix_time_ms));
         core.update_lease_core(true);
         core.run_until_idle();
         Ok(core)
@@ -105,8 +105,8 @@ impl RaftCore {
     }
 
     /// Returns the replicated state that this node has applied.
-    pub fn state(&self) -> &Arc<State> {
-        &self.replica.state
+    pub fn applied_state(&self) -> &Arc<State> {
+        &self.replica.applied_state
     }
 
     pub fn raft_id(&self) -> RaftId {
@@ -179,19 +179,19 @@ impl RaftCore {
 
     /// Returns the ids and addresses of the other members.
     pub fn other_members(&self) -> Vec<(NodeId, SocketAddr)> {
-        let ids = self.replica.state.members.iter().map(|m| m.node.id);
+        let ids = self.replica.applied_state.members.iter().map(|m| m.node.id);
         let others = ids.filter(|id| *id != self.replica.raft_id.node());
         others.filter_map(|id| Some((id, self.replica.address_of(id)?))).collect()
     }
 
     /// Returns the remaining time of a backend's drain, measured on this node's clock.
     pub fn drain_time_left(&self, backend: BackendId, now: ClockReading) -> Option<Duration> {
-        self.timers.drain_time_left(&self.replica.state, backend, now.monotonic)
+        self.cluster_state_timers.drain_time_left(&self.replica.applied_state, backend, now.monotonic)
     }
 
     /// Returns this node's view of its peers with regard to standalone mode, for display.
     pub fn pair_status(&self) -> PairStatus {
-        self.standalone.pair_status(&self.replica)
+        self.standalone_tracker.pair_status(&self.replica)
     }
 
     /// Returns whether a node that is shutting down can exit, because it has nothing left that
@@ -200,11 +200,11 @@ impl RaftCore {
         let (replica, lease_core) = (&self.replica, self.replica.lock_lease_core());
         let others = lease_core.peers().any(|p| {
             p.since_last_heartbeat < SHUTDOWN_PEER_TIMEOUT
-                && p.health.can_serve_partially()
+                && p.health.is_reachable_by_clients()
                 && !p.stepping_down
                 && p.identity.role == Role::Balancer
         });
-        let owns = replica.state.groups.iter().any(|g| g.owner == Some(replica.raft_id.node()));
+        let owns = replica.applied_state.groups.iter().any(|g| g.owner == Some(replica.raft_id.node()));
         let voters_left = lease_core.peers().any(|p| {
             p.since_last_heartbeat < SHUTDOWN_PEER_TIMEOUT
                 && !p.stepping_down
@@ -242,7 +242,7 @@ impl RaftCore {
                 self.campaign.handle_campaign_trigger(&mut self.replica, message);
             }
             MessageType::MsgRequestVoteResponse if self.replica.pending_writes.has_unpersisted_vote() => {
-                self.campaign.votes.hold_response(message);
+                self.campaign.vote_tracker.hold_response(message);
             }
             MessageType::MsgAppend
             | MessageType::MsgAppendResponse
@@ -258,7 +258,7 @@ impl RaftCore {
     }
 
     /// Records that the store has completed all writes up to `number`.
-    pub fn handle_persisted(&mut self, number: u64, now: ClockReading) {
+    pub fn handle_writes_persisted(&mut self, number: u64, now: ClockReading) {
         let replica = &mut self.replica;
         replica.now = now;
         let had_unpersisted_vote = replica.pending_writes.has_unpersisted_vote();
@@ -270,17 +270,17 @@ impl RaftCore {
         }
         if let Some(ready) = freed.raft_ready_number {
             replica.raft.on_persist_ready(ready);
-            replica.report_applied();
+            replica.report_applied_index();
         }
         self.send_messages(freed.messages);
         if voted {
-            for answer in self.campaign.votes.take_held_responses() {
+            for answer in self.campaign.vote_tracker.take_held_responses() {
                 self.step(answer);
             }
         }
-        self.begin_timeline();
+        self.begin_standalone_timeline();
         if !self.is_leader() {
-            self.campaign.start_if_due(&mut self.replica, &self.standalone);
+            self.campaign.start_if_due(&mut self.replica, &self.standalone_tracker);
         }
         self.run_until_idle();
     }
@@ -296,7 +296,7 @@ impl RaftCore {
 
     /// Records that a message sent by [`super::RaftTransport::Stream`] could not be delivered to
     /// `node`.
-    pub fn handle_unreachable(&mut self, node: NodeId, now: ClockReading) {
+    pub fn handle_peer_unreachable(&mut self, node: NodeId, now: ClockReading) {
         self.replica.now = now;
         let raft = &mut self.replica.raft;
         let ids: Vec<u64> =
@@ -312,7 +312,7 @@ impl RaftCore {
     /// ([`crate::lease::Output::WakeRaftThread`]).
     pub fn handle_timeout(&mut self, now: ClockReading) {
         let timing = self.replica.config.timing;
-        let stalled = now.monotonic.duration_since(self.replica.now.monotonic) >= timing.election_min;
+        let stalled = now.monotonic.duration_since(self.replica.now.monotonic) >= timing.min_election_timeout;
         self.replica.now = now;
         if stalled {
             // Delay the election, because heartbeats from a leader may still be queued in the
@@ -325,12 +325,12 @@ impl RaftCore {
             self.run_leader_tick();
         } else {
             self.campaign.handle_leader_death(&self.replica);
-            self.campaign.start_if_due(&mut self.replica, &self.standalone);
+            self.campaign.start_if_due(&mut self.replica, &self.standalone_tracker);
             let due_resends = self.campaign.requests_to_resend(&self.replica);
             self.send_messages(due_resends);
         }
         if self.next_timer_at.is_some_and(|at| now.monotonic >= at) {
-            self.observe_timers(None);
+            self.update_cluster_state_timers(None);
         }
         self.run_until_idle();
         self.check_standalone_mode();
@@ -338,9 +338,9 @@ impl RaftCore {
     }
 
     /// Processes a result of the service network probe that [`Output::ProbeServiceNetwork`] started.
-    pub fn handle_probe(&mut self, probe: ProbeResult, now: ClockReading) {
+    pub fn handle_network_probe_result(&mut self, probe: ProbeResult, now: ClockReading) {
         self.replica.now = now;
-        self.standalone.record_probe(probe);
+        self.standalone_tracker.record_probe(probe);
         self.check_standalone_mode();
         self.run_until_idle();
     }
@@ -349,7 +349,7 @@ impl RaftCore {
     pub fn handle_orphaned_changes_saved(&mut self, kept: bool, now: ClockReading) {
         self.replica.now = now;
         if !kept {
-            return self.standalone.record_save_failure(now.monotonic);
+            return self.standalone_tracker.record_orphan_save_failure(now.monotonic);
         }
         self.discard_store_and_rejoin();
         self.run_until_idle();
@@ -358,17 +358,17 @@ impl RaftCore {
     /// Submits a request and returns its ticket. The result follows as [`Output::RequestDone`],
     /// possibly immediately. On a node that is not the leader, the result is
     /// [`RequestError::NotLeader`].
-    pub fn submit_request(&mut self, request: Request, now: ClockReading) -> RequestTicket {
+    pub fn submit_request(&mut self, request: Request, now: ClockReading) -> PendingRequestId {
         self.replica.now = now;
         let ticket = self.requests.issue_ticket();
         let me = self.replica.raft_id.node();
-        let busy = self.transfer.is_in_progress()
+        let busy = self.leadership_transfer.is_in_progress()
             || self.requests.is_full()
             || self.replica.pending_writes.has_failed();
         let accepted = match self.is_leader() {
             false => Err(RequestError::NotLeader { leader: self.leader().filter(|n| *n != me) }),
             true if busy => Err(RequestError::Busy),
-            true => self.requests.accept(&mut self.replica, request, ticket),
+            true => self.requests.accept_request(&mut self.replica, request, ticket),
         };
         if let Err(failure) = accepted {
             self.replica.outputs.push_back(Output::RequestDone { ticket, result: Err(failure) });
@@ -385,9 +385,9 @@ impl RaftCore {
     /// heartbeats.
     pub fn force_standalone(&mut self, who: &str, now: ClockReading) -> Result<CommandOutcome, RequestError> {
         self.replica.now = now;
-        standalone::check_force_allowed(&self.replica)?;
+        standalone::check_may_force_standalone(&self.replica)?;
         self.enter_standalone(who);
-        let (index, revision) = (self.replica.state.index, self.replica.state.revision);
+        let (index, revision) = (self.replica.applied_state.index, self.replica.applied_state.revision);
         self.run_until_idle();
         Ok(CommandOutcome { index, revision, changed: true, ..CommandOutcome::default() })
     }
@@ -409,10 +409,10 @@ impl RaftCore {
         let next = if self.is_leader() {
             self.leadership.next_tick_at
         } else {
-            let campaign = self.campaign.next_campaign_at(replica, &self.standalone, lease_core);
-            let campaign =
-                campaign.unwrap_or(replica.now.monotonic.saturating_add(replica.config.timing.election_max));
-            self.campaign.votes.resend_at().map_or(campaign, |at| campaign.min(at))
+            let campaign = self.campaign.next_campaign_at(replica, &self.standalone_tracker, lease_core);
+            let campaign = campaign
+                .unwrap_or(replica.now.monotonic.saturating_add(replica.config.timing.max_election_timeout));
+            self.campaign.vote_tracker.resend_at().map_or(campaign, |at| campaign.min(at))
         };
         let next =
             standalone::next_standalone_check_at(replica, lease_core).map_or(next, |due| next.min(due));
@@ -426,7 +426,7 @@ impl RaftCore {
         let raft = &mut self.replica.raft;
         let _ = raft.step(message);
         let (term, leader) = (raft.raft.term, raft.raft.leader_id);
-        let mut lease_core = lock(&self.replica.lease_core);
+        let mut lease_core = lock_or_panic(&self.replica.lease_core);
         lease_core.raise_min_term(term);
         if leader != raft::INVALID_ID && leader != self.replica.raft_id.0 {
             lease_core.record_election(term);
@@ -439,12 +439,12 @@ impl RaftCore {
         if !asked.is_empty() {
             let resend_at =
                 self.replica.now.monotonic.saturating_add(self.replica.config.timing.heartbeat_interval);
-            self.campaign.votes.record_sent_requests(asked, resend_at);
+            self.campaign.vote_tracker.record_sent_requests(asked, resend_at);
         }
         for message in messages {
             assert!(
                 message.get_msg_type() != MessageType::MsgTimeoutNow
-                    || self.transfer.may_send_timeout_now(&message),
+                    || self.leadership_transfer.may_send_timeout_now(&message),
                 "MsgTimeoutNow must not be sent before the leader has stopped granting leases"
             );
             self.replica.send(message);
@@ -454,14 +454,14 @@ impl RaftCore {
     /// Runs after every event that may have changed `raft`. Processes role changes, makes the
     /// leader's decisions and handles each `Ready`, until no work is left.
     fn run_until_idle(&mut self) {
-        self.director.observe_ownership(&self.replica.state, self.replica.now.monotonic);
+        self.ownership_director.observe_ownership(&self.replica.applied_state, self.replica.now.monotonic);
         loop {
             self.handle_role_change();
             // A node that has discarded its store in favour of another node must join that node's
             // cluster. It must not create a new cluster with a node that has also discarded its
             // store.
             if self.is_store_empty()
-                && !self.standalone.awaits_rejoin
+                && !self.standalone_tracker.awaits_rejoin
                 && self.founder_election.should_create_cluster(&self.replica)
             {
                 self.bootstrap_cluster();
@@ -514,13 +514,14 @@ impl RaftCore {
         // A node with an empty store is not a voter and has nothing to persist.
         if must_sync && replica.cluster_id != 0 {
             write.hard_state = Some(replica.hard_state.clone());
-            write.raft_id = (replica.pending_writes.last_submitted_seq == 0 || self.standalone.awaits_rejoin)
+            write.raft_id = (replica.pending_writes.last_submitted_seq == 0
+                || self.standalone_tracker.awaits_rejoin)
                 .then_some(replica.raft_id);
-            self.standalone.awaits_rejoin = false;
-            write.sync = true;
+            self.standalone_tracker.awaits_rejoin = false;
+            write.must_fsync = true;
             write.seq = replica.pending_writes.register_write(number, promise);
             if promise {
-                self.campaign.votes.vote_submitted_at = replica.now.monotonic;
+                self.campaign.vote_tracker.vote_submitted_at = replica.now.monotonic;
             }
         }
         replica.raft.advance_append_async(ready);
@@ -536,15 +537,15 @@ impl RaftCore {
         let later = self.replica.pending_writes.hold_until_persisted(later);
         self.send_messages(later);
         self.apply_entries(committed);
-        self.replica.report_applied();
+        self.replica.report_applied_index();
     }
 
     /// Replaces the state with a snapshot from the leader.
     fn install_snapshot(&mut self, snapshot: Snapshot) {
-        let lost = self.requests.abandon_up_to_index(snapshot.get_metadata().index);
+        let lost = self.requests.abandon_up_to_log_index(snapshot.get_metadata().index);
         self.replica.install_snapshot(snapshot);
         self.replica.fail_with_unknown_outcome(lost);
-        self.observe_timers(Some(self.replica.now.wall_ms));
+        self.update_cluster_state_timers(Some(self.replica.now.unix_time_ms));
         self.update_lease_core(true);
         self.replica.outputs.push_back(Output::StateChanged);
     }
@@ -556,14 +557,14 @@ impl RaftCore {
         // If a log entry already existed at startup, its timers started at the wall clock time in
         // that entry. All other timers start now.
         let restored = entries.first().is_some_and(|e| e.index <= self.replica.last_restored_index);
-        let restored_wall_ms = restored.then_some(self.replica.now.wall_ms);
-        let mut state = State::clone(&self.replica.state);
+        let restored_wall_ms = restored.then_some(self.replica.now.unix_time_ms);
+        let mut state = State::clone(&self.replica.applied_state);
         let mut needs_full_update = false;
         let mut members_changed = false;
         for entry in entries {
             let result = match entry.get_entry_type() {
                 EntryType::EntryNormal if entry.data.is_empty() => {
-                    state.advance_index(entry.index);
+                    state.skip_empty_log_entry(entry.index);
                     Ok(CommandOutcome {
                         index: entry.index,
                         revision: state.revision,
@@ -585,16 +586,17 @@ impl RaftCore {
         if members_changed {
             self.replica.persist_commit_index();
         }
-        self.leadership.mark_applied(state.index);
-        self.replica.state = Arc::new(state);
-        self.observe_timers(restored_wall_ms);
+        self.leadership.forget_applied_proposals(state.index);
+        self.replica.applied_state = Arc::new(state);
+        self.update_cluster_state_timers(restored_wall_ms);
         self.update_lease_core(needs_full_update || members_changed);
         // Safety (epoch rule): once the first entry of this term is applied, no older entry can
         // still change an owner, so the leader may start granting.
-        let may_grant = self.is_leader() && self.replica.state.index >= self.leadership.term_start_index;
+        let may_grant =
+            self.is_leader() && self.replica.applied_state.index >= self.leadership.term_start_index;
         if may_grant {
             let now = self.replica.now.monotonic;
-            self.replica.lock_lease_core().enable_grants(now);
+            self.replica.lock_lease_core().enable_lease_grants(now);
         }
         self.replica.outputs.push_back(Output::StateChanged);
     }
@@ -602,7 +604,7 @@ impl RaftCore {
     /// Completes the requests that were waiting for the entry at `index`.
     fn complete_requests(&mut self, index: u64, term: u64, result: Result<CommandOutcome, Rejection>) {
         let out = &mut self.replica.outputs;
-        if let Some((ticket, is_own)) = self.requests.take_applied(index, term) {
+        if let Some((ticket, is_own)) = self.requests.take_request_for_applied_entry(index, term) {
             // If the terms differ, another leader's entry has replaced the proposed one.
             let result = if is_own {
                 result.map_err(RequestError::Rejected)
@@ -619,25 +621,34 @@ impl RaftCore {
     /// the membership, which change less often.
     fn update_lease_core(&mut self, all: bool) {
         let replica = &self.replica;
-        let state = &replica.state;
+        let state = &replica.applied_state;
         let assignments = state
             .groups
             .iter()
-            .map(|g| (g.id, Assignment { owner: g.owner, epoch: g.epoch, log_index: g.assigned_index }))
+            .map(|g| {
+                (
+                    g.id,
+                    GroupOwnerAssignment {
+                        owner: g.owner,
+                        ownership_epoch: g.epoch,
+                        log_index: g.assigned_index,
+                    },
+                )
+            })
             .collect();
         let active = state.groups.iter().filter(|g| g.config.all_active).map(|g| g.id);
         if !all {
             let mut lease_core = replica.lock_lease_core();
             lease_core.set_assignments(assignments, state.index);
-            lease_core.set_active_groups(active, &state.drained, state.index);
+            lease_core.set_all_active_groups(active, &state.drained, state.index);
             return;
         }
         // There may be many backends, so compute the changes before taking the lock.
-        let changed = self.health_states.update_from_state(state);
-        let mut lease_core = lock(&replica.lease_core);
+        let changed = self.health_states.update_from_cluster_state(state);
+        let mut lease_core = lock_or_panic(&replica.lease_core);
         lease_core.set_assignments(assignments, state.index);
         lease_core.set_member_ids(state.members.iter().map(|m| m.node.id).collect());
-        lease_core.set_active_groups(active, &state.drained, state.index);
+        lease_core.set_all_active_groups(active, &state.drained, state.index);
         lease_core.set_health_states(changed);
         let members = state.members.iter().map(|m| (m.node.id, m.node.address));
         let configured: Vec<_> = replica.configured_peers().map(|p| (p.id, p.address)).collect();
@@ -652,16 +663,20 @@ impl RaftCore {
         // A restarted node with configured peers must wait too. Its store may be an old copy, and
         // other nodes may have joined and taken over its groups since.
         let old = replica.last_restored_index > 0 && !replica.config.peers.is_empty();
-        lease_core.set_only_node(
+        lease_core.set_is_only_node(
             voters == [replica.raft_id] && replica.conf_state.learners.is_empty() && !solo && !old,
         );
         lease_core.set_voters(voters);
     }
 
-    /// Updates the timers in the replicated state ([`Timers::update`]). Every node runs them, but
+    /// Updates the timers in the replicated state ([`Timers::update_from_state`]). Every node runs them, but
     /// only the leader proposes the changes that are due when they expire.
-    fn observe_timers(&mut self, restored_wall_ms: Option<u64>) {
-        let due = self.timers.update(&self.replica.state, self.replica.now.monotonic, restored_wall_ms);
+    fn update_cluster_state_timers(&mut self, restored_wall_ms: Option<u64>) {
+        let due = self.cluster_state_timers.update_from_state(
+            &self.replica.applied_state,
+            self.replica.now.monotonic,
+            restored_wall_ms,
+        );
         self.next_timer_at = due.next_due_at;
         if self.is_leader() {
             for change in due.changes {
@@ -677,7 +692,7 @@ impl RaftCore {
     fn handle_role_change(&mut self) {
         let (raft, now) = (&mut self.replica.raft.raft, self.replica.now.monotonic);
         let role = (raft.state, raft.term);
-        let has_lease = lock(&self.replica.lease_core).record_raft_progress(now);
+        let has_lease = lock_or_panic(&self.replica.lease_core).record_raft_progress(now);
         if role.0 == StateRole::Leader && !has_lease && self.leadership.last_role_and_term == role {
             // The lease state machine has already stepped down, for example on a heartbeat with a
             // higher term. Make `raft` follow immediately.
@@ -704,11 +719,11 @@ impl RaftCore {
     fn start_leading(&mut self, term: u64) {
         let (now, beat) = (self.replica.now.monotonic, self.replica.config.timing.heartbeat_interval);
         self.leadership.begin_term(self.replica.raft.raft.raft_log.last_index(), beat, now);
-        self.transfer.begin_term();
-        self.director.begin_term();
-        self.health_states.forget_proposed();
+        self.leadership_transfer.begin_term();
+        self.ownership_director.begin_term();
+        self.health_states.clear_pending_proposals();
         let voters = self.voters().collect();
-        self.standalone.campaign_immediately = false;
+        self.standalone_tracker.campaign_immediately = false;
         self.replica.lock_lease_core().start_leading(term, voters, now);
         // Send the first decisions together with the term's first entry, so that both need only one
         // round trip and one fsync. `raft` has already queued that entry alone, and would wait for
@@ -725,7 +740,7 @@ impl RaftCore {
     }
 
     fn stop_leading(&mut self) {
-        self.transfer.cancel();
+        self.leadership_transfer.cancel();
         let lost = self.requests.abandon_member_requests();
         self.replica.fail_with_unknown_outcome(lost);
     }
@@ -739,12 +754,14 @@ impl RaftCore {
             // does not look like lost heartbeats.
             self.leadership.tick(&mut self.replica);
             self.leadership.next_tick_at = now.saturating_add(timing.heartbeat_interval);
-            if let Some(message) = self.transfer.timeout_now_to_resend(&mut self.replica) {
+            if let Some(message) = self.leadership_transfer.timeout_now_to_resend(&mut self.replica) {
                 self.send_messages(vec![message]);
             }
         }
         let quorum_at = self.replica.lock_lease_core().last_quorum_at();
-        if self.is_leader() && quorum_at.is_some_and(|at| now.duration_since(at) >= timing.election_max) {
+        if self.is_leader()
+            && quorum_at.is_some_and(|at| now.duration_since(at) >= timing.max_election_timeout)
+        {
             // No quorum has acknowledged a heartbeat for a whole election timeout.
             let term = self.term();
             self.replica.raft.raft.become_follower(term, raft::INVALID_ID);
@@ -758,25 +775,30 @@ impl RaftCore {
             // owner.
             return;
         }
-        if !self.transfer.is_in_progress() {
-            let leaving: BTreeSet<NodeId> = self.replica.state.leaving.iter().map(|l| l.node).collect();
-            self.director.set_leaving_nodes(leaving);
+        if !self.leadership_transfer.is_in_progress() {
+            let leaving: BTreeSet<NodeId> =
+                self.replica.applied_state.leaving.iter().map(|l| l.node).collect();
+            self.ownership_director.set_leaving_nodes(leaving);
             self.membership.propose_next_change(&mut self.replica, &mut self.leadership);
             self.assign_groups();
             self.replicate_health_states();
             self.mark_dead_proxies();
         }
-        self.transfer.advance(&mut self.replica, &self.leadership, &mut self.director);
+        self.leadership_transfer.advance(&mut self.replica, &self.leadership, &mut self.ownership_director);
     }
 
     fn assign_groups(&mut self) {
         let decisions = {
-            let mut lease_core = lock(&self.replica.lease_core);
-            self.director.decide(&self.replica.state, &mut lease_core, self.replica.now.monotonic)
+            let mut lease_core = lock_or_panic(&self.replica.lease_core);
+            self.ownership_director.decide_ownership_changes(
+                &self.replica.applied_state,
+                &mut lease_core,
+                self.replica.now.monotonic,
+            )
         };
-        for Decision { change, reason } in decisions {
+        for OwnershipDecision { change, reason } in decisions {
             if !self.leadership.propose(&mut self.replica, change.clone(), &reason) {
-                self.director.record_proposal_failure(&change);
+                self.ownership_director.record_proposal_failure(&change);
             }
         }
     }
@@ -787,17 +809,22 @@ impl RaftCore {
     fn replicate_health_states(&mut self) {
         let now = self.replica.now.monotonic;
         let replica = &mut self.replica;
-        if self.health_states.is_batching(replica.state.index, now) {
+        if self.health_states.is_batching(replica.applied_state.index, now) {
             return;
         }
-        let mut seen =
-            health_states::collect_observations(&replica.state, &replica.lock_lease_core(), replica.raft_id);
-        self.health_states
-            .hold_back_failures(&mut seen, &self.director.suspect_health_checks(&replica.state, now));
+        let mut seen = health_states::collect_check_results(
+            &replica.applied_state,
+            &replica.lock_lease_core(),
+            replica.raft_id,
+        );
+        self.health_states.drop_suspect_check_failures(
+            &mut seen,
+            &self.ownership_director.suspect_health_checks(&replica.applied_state, now),
+        );
         let index = replica.raft.raft.raft_log.last_index() + 1;
-        let verdicts = self.health_states.states_to_propose(&replica.state, &seen, index, now);
+        let verdicts = self.health_states.states_to_propose(&replica.applied_state, &seen, index, now);
         if !verdicts.is_empty() && !self.leadership.propose(replica, Change::Health { verdicts }, "") {
-            self.health_states.forget_proposed();
+            self.health_states.clear_pending_proposals();
         }
     }
 
@@ -807,11 +834,11 @@ impl RaftCore {
         let now = self.replica.now.monotonic;
         let replica = &mut self.replica;
         let proposed_recently =
-            self.dead_proxy_proposed_at.is_some_and(|at| now.duration_since(at) < RETRY_INTERVAL);
+            self.proxy_down_proposed_at.is_some_and(|at| now.duration_since(at) < PROPOSAL_RETRY_INTERVAL);
         // A new leader must first wait for the other nodes' heartbeats to arrive.
-        if replica.state.proxies.is_empty()
+        if replica.applied_state.proxies.is_empty()
             || proposed_recently
-            || now.duration_since(self.leadership.leader_since) < RETRY_INTERVAL
+            || now.duration_since(self.leadership.leader_since) < PROPOSAL_RETRY_INTERVAL
         {
             return;
         }
@@ -819,10 +846,10 @@ impl RaftCore {
             let lease_core = replica.lock_lease_core();
             let is_unreachable =
                 |n: &&NodeId| **n != replica.raft_id.node() && lease_core.peer(**n).is_none_or(|p| !p.alive);
-            replica.state.proxies.iter().find(is_unreachable).copied()
+            replica.applied_state.proxies.iter().find(is_unreachable).copied()
         };
         if let Some(node) = dead {
-            self.dead_proxy_proposed_at = Some(now);
+            self.proxy_down_proposed_at = Some(now);
             let reason = "the node is silent".to_owned();
             self.leadership.propose(replica, Change::Proxy { node, serves: false, reason }, "");
         }
@@ -834,15 +861,16 @@ impl RaftCore {
 impl RaftCore {
     fn bootstrap_cluster(&mut self) {
         bootstrap::create_cluster(&mut self.replica);
-        self.leadership.last_role_and_term = (StateRole::Follower, bootstrap::FIRST_SNAPSHOT.1);
+        self.leadership.last_role_and_term =
+            (StateRole::Follower, bootstrap::FIRST_SNAPSHOT_INDEX_AND_TERM.1);
         self.campaign.election_timer.reset(self.replica.now.monotonic);
         self.update_lease_core(true);
         self.replica.outputs.push_back(Output::StateChanged);
     }
 
     fn check_standalone_mode(&mut self) {
-        match self.standalone.next_transition(&mut self.replica) {
-            Some(StandaloneTransition::Enter) => self.enter_standalone(CLUSTER_ACTOR),
+        match self.standalone_tracker.next_transition(&mut self.replica) {
+            Some(StandaloneTransition::Enter) => self.enter_standalone(AUTOMATIC_CHANGE_AUTHOR),
             Some(StandaloneTransition::Rejoin) => self.discard_store_and_rejoin(),
             None => {}
         }
@@ -851,22 +879,22 @@ impl RaftCore {
     fn enter_standalone(&mut self, who: &str) {
         let (timeline, me) = standalone::start_timeline_in_state(&mut self.replica, who);
         let (snapshot, log) = self.replica.first_snapshot(timeline - 1);
-        self.restart_with_log(me, log, self.replica.state.index);
+        self.restart_with_log(me, log, self.replica.applied_state.index);
         let number = self.replica.persist_first_snapshot(snapshot);
-        self.standalone.prepare_timeline(timeline, number);
+        self.standalone_tracker.prepare_timeline(timeline, number);
         self.replica.lock_lease_core().stop_leading();
     }
 
     /// Starts the new log history (timeline) of standalone mode if its first write is now on disk.
-    fn begin_timeline(&mut self) {
+    fn begin_standalone_timeline(&mut self) {
         let Some(timeline) =
-            self.standalone.take_persisted_timeline(self.replica.pending_writes.last_persisted_seq)
+            self.standalone_tracker.take_persisted_timeline(self.replica.pending_writes.last_persisted_seq)
         else {
             return;
         };
         let (me, now) = (self.replica.raft_id, self.replica.now.monotonic);
-        self.replica.lock_lease_core().begin_timeline(me, timeline, now);
-        self.observe_timers(None);
+        self.replica.lock_lease_core().begin_standalone_timeline(me, timeline, now);
+        self.update_cluster_state_timers(None);
         self.update_lease_core(true);
         self.replica.outputs.push_back(Output::StateChanged);
     }
@@ -876,7 +904,7 @@ impl RaftCore {
     fn discard_store_and_rejoin(&mut self) {
         let replica = &mut self.replica;
         let now = replica.now.monotonic;
-        let Some((to, to_timeline)) = replica.lock_lease_core().yield_target() else { return };
+        let Some((to, to_timeline)) = replica.lock_lease_core().winning_node_and_timeline() else { return };
         let why = match replica.lock_lease_core().is_store_outdated() {
             true => {
                 "this node's store is older than its peers expect (the machine or its data_dir was restored \
@@ -889,25 +917,25 @@ impl RaftCore {
             timeline = to_timeline,
             "{why}: this node discards its store and rejoins as a new member"
         );
-        let salt = to_timeline ^ replica.state.timeline << INCARNATION_SHIFT;
+        let salt = to_timeline ^ replica.applied_state.timeline << INCARNATION_SHIFT;
         let me = RaftId::new(replica.raft_id.node(), replica.derive_incarnation(salt));
         replica.cluster_id = 0;
-        replica.state = Arc::new(State::default());
+        replica.applied_state = Arc::new(State::default());
         replica.conf_state = ConfState::default();
         replica.hard_state = HardState::default();
         self.restart_with_log(me, Log::new(), 0);
-        self.timers = Timers::new();
-        self.health_states.clear_applied();
+        self.cluster_state_timers = Timers::new();
+        self.health_states.clear_applied_states();
         let number = self.replica.pending_writes.register_write(0, true);
-        self.standalone = StandaloneTracker::after_discarding_log(number);
+        self.standalone_tracker = StandaloneTracker::after_discarding_log(number);
         self.replica.outputs.push_back(Output::Persist(StoreWrite {
             seq: number,
             erase_store: true,
-            sync: true,
+            must_fsync: true,
             ..StoreWrite::default()
         }));
         self.replica.lock_lease_core().reset_after_store_discarded(me, now);
-        self.observe_timers(None);
+        self.update_cluster_state_timers(None);
         self.update_lease_core(true);
         self.replica.outputs.push_back(Output::StateChanged);
     }
@@ -919,11 +947,11 @@ impl RaftCore {
         self.replica.fail_with_unknown_outcome(lost);
         self.replica.restart_with_log(me, log, applied);
         self.leadership.reset(self.replica.hard_state.term, self.replica.now.monotonic);
-        self.transfer = LeadershipTransfer::default();
-        self.director = OwnershipDirector::default();
+        self.leadership_transfer = LeadershipTransfer::default();
+        self.ownership_director = OwnershipDirector::default();
         self.founder_election = FounderElection::default();
-        self.campaign.votes.reset();
-        self.health_states.forget_proposed();
+        self.campaign.vote_tracker.reset();
+        self.health_states.clear_pending_proposals();
         self.campaign.election_timer.reset(self.replica.now.monotonic);
     }
 }

@@ -17,23 +17,23 @@ const IDLE_INTERVAL_TICKS: u64 = 10;
 #[derive(Debug, Default)]
 pub(super) struct RaftHeartbeatSchedule {
     /// The ID of each follower's process and its consecutive up-to-date ticks, by Raft id.
-    up_to_date: BTreeMap<u64, (u64, u64)>,
+    up_to_date_ticks_by_follower: BTreeMap<u64, (u64, u64)>,
 }
 
 impl RaftHeartbeatSchedule {
     /// Records a tick, given the Raft id and the process ID of each follower that is up to date.
     pub(super) fn record_tick(&mut self, followers: impl Iterator<Item = (u64, u64)>) {
-        let before = std::mem::take(&mut self.up_to_date);
+        let before = std::mem::take(&mut self.up_to_date_ticks_by_follower);
         for (raft_id, instance_id) in followers {
             let same_process = before.get(&raft_id).filter(|(instance, _)| *instance == instance_id);
             let ticks = same_process.map_or(0, |(_, ticks)| *ticks) + 1;
-            self.up_to_date.insert(raft_id, (instance_id, ticks));
+            self.up_to_date_ticks_by_follower.insert(raft_id, (instance_id, ticks));
         }
     }
 
     /// Returns whether the follower gets a Raft heartbeat in the current tick.
     pub(super) fn is_due(&self, raft_id: u64) -> bool {
-        self.up_to_date.get(&raft_id).is_none_or(|&(_, ticks)| {
+        self.up_to_date_ticks_by_follower.get(&raft_id).is_none_or(|&(_, ticks)| {
             ticks <= UP_TO_DATE_TICKS_BEFORE_IDLE || ticks.is_multiple_of(IDLE_INTERVAL_TICKS)
         })
     }
@@ -43,15 +43,15 @@ impl RaftHeartbeatSchedule {
 mod tests {
     use super::*;
 
-    const FOLLOWER: u64 = 2;
+    const FOLLOWER_RAFT_ID: u64 = 2;
 
     /// Runs `ticks` ticks and counts the follower's Raft heartbeats. `instance_id` is `None` while
     /// the follower is not up to date.
     fn count_heartbeats(schedule: &mut RaftHeartbeatSchedule, instance_id: Option<u64>, ticks: u64) -> u64 {
         let mut heartbeats = 0;
         for _ in 0..ticks {
-            schedule.record_tick(instance_id.map(|id| (FOLLOWER, id)).into_iter());
-            heartbeats += u64::from(schedule.is_due(FOLLOWER));
+            schedule.record_tick(instance_id.map(|id| (FOLLOWER_RAFT_ID, id)).into_iter());
+            heartbeats += u64::from(schedule.is_due(FOLLOWER_RAFT_ID));
         }
         heartbeats
     }

@@ -13,11 +13,11 @@ use raft::eraftpb::{
 };
 use raft::{GetEntriesContext, RawNode, StateRole, Storage as _};
 
-use super::api::{ClockReading, Output, RaftTransport, RequestError, RequestTicket};
+use super::api::{ClockReading, Output, PendingRequestId, RaftTransport, RequestError};
 use super::disk::PendingWrites;
 use crate::config::{Config, Peer};
 use crate::lease::LeaseCore;
-use crate::lock::lock;
+use crate::lock::lock_or_panic;
 use crate::raft::{Log, RaftId, RestoredStore, SnapshotData, StoreWrite};
 use crate::rules::SafetyRule;
 use crate::state::{Command, CommandOutcome, DecodeError, Rejection, State, formats};
@@ -28,7 +28,7 @@ use crate::timing::TimingError;
 /// into one message.
 const MAX_MESSAGE_BYTES: u64 = 1 << 20;
 /// Maximum number of unacknowledged append messages per follower.
-const MAX_IN_FLIGHT: usize = 64;
+const MAX_IN_FLIGHT_APPENDS: usize = 64;
 /// Maximum size before encryption of a message that is sent as a datagram. It fits into one packet
 /// on all common paths.
 const MAX_DATAGRAM_LEN: usize = crate::lease::HEARTBEAT_MAX_BYTES;
@@ -38,7 +38,7 @@ const MAX_DATAGRAM_LEN: usize = crate::lease::HEARTBEAT_MAX_BYTES;
 pub enum StartError {
     /// The timing settings are unsafe.
     #[error(transparent)]
-    Timing(#[from] TimingError),
+    UnsafeTiming(#[from] TimingError),
     /// The store belongs to another node.
     #[error(
         "the cluster state in data_dir was created by node {stored}, but this is node {configured}: use another data_dir or correct the node id"
@@ -51,7 +51,7 @@ pub enum StartError {
     },
     /// The stored snapshot cannot be decoded.
     #[error("failed to read the snapshot of the cluster state in data_dir: {0}")]
-    Snapshot(#[from] DecodeError),
+    UndecodableSnapshot(#[from] DecodeError),
     /// The `raft` crate rejects the contents of the store.
     #[error("the cluster state in data_dir is inconsistent: {0}")]
     Raft(#[from] raft::Error),
@@ -63,7 +63,7 @@ pub(super) struct Replica {
     pub(super) raft_id: RaftId,
     pub(super) lease_core: Arc<Mutex<LeaseCore>>,
     pub(super) raft: RawNode<Log>,
-    pub(super) state: Arc<State>,
+    pub(super) applied_state: Arc<State>,
     pub(super) conf_state: ConfState,
     /// Id of the cluster that the store belongs to, or 0 while the store is empty.
     pub(super) cluster_id: u64,
@@ -74,7 +74,7 @@ pub(super) struct Replica {
     /// long ago.
     pub(super) last_restored_index: u64,
     /// The time at which the set of Raft voters last changed.
-    reconfigured_at: Instant,
+    voters_changed_at: Instant,
     pub(super) started_at: Instant,
     pub(super) now: ClockReading,
     pub(super) outputs: VecDeque<Output>,
@@ -101,18 +101,18 @@ impl Replica {
                 });
             }
             Some(r) => r.raft_id,
-            None => RaftId::new(config.identity.id, config.incarnation),
+            None => RaftId::new(config.identity.id, config.raft_id_incarnation),
         };
         let (log, data) = match &restored {
             Some(r) => (Log::from_restored(r), SnapshotData::decode(&r.snapshot.data)?),
-            None => (Log::new(), SnapshotData { cluster_id: 0, state: State::default() }),
+            None => (Log::new(), SnapshotData { cluster_id: 0, cluster_state: State::default() }),
         };
         let hard_state = log.hard_state().clone();
         let restored_through = log.last_entry_index();
         let mut lease_core =
             LeaseCore::new(&config, me, data.cluster_id, hard_state.term, restored_through, now.monotonic);
-        lease_core.set_timeline(data.state.timeline);
-        lease_core.set_restored_write_count(restored.as_ref().map_or(0, |r| r.write_count));
+        lease_core.set_timeline(data.cluster_state.timeline);
+        lease_core.set_store_write_count_at_startup(restored.as_ref().map_or(0, |r| r.store_write_count));
         let applied = log.newest_snapshot().get_metadata().index;
         let raft = new_raft(me, log, applied)?;
         let conf = raft.raft.prs().conf().to_conf_state();
@@ -121,13 +121,13 @@ impl Replica {
             raft_id: me,
             lease_core: Arc::new(Mutex::new(lease_core)),
             raft,
-            state: Arc::new(data.state),
+            applied_state: Arc::new(data.cluster_state),
             conf_state: conf,
             cluster_id: data.cluster_id,
             hard_state,
             pending_writes: PendingWrites::default(),
             last_restored_index: restored_through,
-            reconfigured_at: now.monotonic,
+            voters_changed_at: now.monotonic,
             started_at: now.monotonic,
             now,
             outputs: VecDeque::new(),
@@ -135,7 +135,7 @@ impl Replica {
     }
 
     pub(super) fn lock_lease_core(&self) -> MutexGuard<'_, LeaseCore> {
-        lock(&self.lease_core)
+        lock_or_panic(&self.lease_core)
     }
 
     /// Returns whether this node is the leader.
@@ -164,11 +164,11 @@ impl Replica {
 
     /// Returns the peers in the node file, except those that another node has replaced.
     pub(super) fn configured_peers(&self) -> impl Iterator<Item = &Peer> {
-        self.config.peers.iter().filter(|p| !self.state.is_replaced(p.id, p.address))
+        self.config.peers.iter().filter(|p| !self.applied_state.is_node_replaced(p.id, p.address))
     }
 
     pub(super) fn address_of(&self, node: NodeId) -> Option<SocketAddr> {
-        let member = self.state.members.iter().find(|m| m.node.id == node).map(|m| m.node.address);
+        let member = self.applied_state.members.iter().find(|m| m.node.id == node).map(|m| m.node.address);
         let configured = self.config.peers.iter().find(|p| p.id == node).map(|p| p.address);
         // Prefer the address in the local node file, which says how to reach the peer from this
         // machine.
@@ -180,7 +180,7 @@ impl Replica {
     /// Safety (membership rule): until then, a lease may depend on a quorum of the previous voters.
     /// After a second change, a new quorum would not have to overlap that quorum.
     pub(super) fn voters_changed_recently(&self) -> bool {
-        self.now.monotonic.duration_since(self.reconfigured_at) < self.config.timing.election_min
+        self.now.monotonic.duration_since(self.voters_changed_at) < self.config.timing.min_election_timeout
             && !SafetyRule::OneStepALease.is_disabled()
     }
 
@@ -198,7 +198,7 @@ impl Replica {
     /// Fails if `raft` accepts no proposals right now, or if a member runs an earlier release that
     /// could not decode the command and would have to stop.
     pub(super) fn propose(&mut self, command: Vec<u8>) -> Result<u64, RequestError> {
-        if command.first().is_some_and(|format| *format > formats::FIRST_FORMAT)
+        if command.first().is_some_and(|format| *format > formats::FIRST_REPLICATION_FORMAT)
             && let Some(why) = self.lock_lease_core().unsupported_command_reason(&command)
         {
             return Err(RequestError::InvalidState(why));
@@ -209,7 +209,7 @@ impl Replica {
 
     /// Fails these requests with [`RequestError::OutcomeUnknown`], because this node cannot tell
     /// whether they were applied.
-    pub(super) fn fail_with_unknown_outcome(&mut self, tickets: impl IntoIterator<Item = RequestTicket>) {
+    pub(super) fn fail_with_unknown_outcome(&mut self, tickets: impl IntoIterator<Item = PendingRequestId>) {
         let lost = tickets
             .into_iter()
             .map(|ticket| Output::RequestDone { ticket, result: Err(RequestError::OutcomeUnknown) });
@@ -229,12 +229,12 @@ impl Replica {
     fn choose_transport(&self, message: &Message) -> RaftTransport {
         match message.get_msg_type() {
             MessageType::MsgSnapshot => RaftTransport::Stream,
-            MessageType::MsgAppendResponse => RaftTransport::Both,
+            MessageType::MsgAppendResponse => RaftTransport::DatagramAndStream,
             MessageType::MsgAppend => {
                 // A follower that lacks the preceding entries would only reject the datagram.
                 let next = self.raft.raft.prs().get(message.to).is_some_and(|p| p.matched >= message.index);
                 if next && message.encoded_len() <= MAX_DATAGRAM_LEN {
-                    RaftTransport::Both
+                    RaftTransport::DatagramAndStream
                 } else {
                     RaftTransport::Stream
                 }
@@ -244,9 +244,9 @@ impl Replica {
     }
 
     /// Reports the applied index to `raft`, limited to entries that are also on disk.
-    pub(super) fn report_applied(&mut self) {
+    pub(super) fn report_applied_index(&mut self) {
         let log = &self.raft.raft.raft_log;
-        let index = self.state.index.min(log.committed).min(log.persisted);
+        let index = self.applied_state.index.min(log.committed).min(log.persisted);
         if index > log.applied {
             self.raft.advance_apply_to(index);
         }
@@ -260,19 +260,19 @@ impl Replica {
         let meta = snapshot.get_metadata();
         self.set_conf_state(meta.get_conf_state().clone());
         assert!(
-            data.state.index <= meta.index,
+            data.cluster_state.index <= meta.index,
             "the Raft snapshot is inconsistent: its cluster state is newer than its log index"
         );
-        let mut state = data.state;
+        let mut state = data.cluster_state;
         if state.index < meta.index {
-            state.advance_index(meta.index);
+            state.skip_empty_log_entry(meta.index);
         }
-        self.state = Arc::new(state);
+        self.applied_state = Arc::new(state);
         if self.cluster_id == 0 {
             self.cluster_id = data.cluster_id;
-            let mut lease_core = lock(&self.lease_core);
+            let mut lease_core = lock_or_panic(&self.lease_core);
             lease_core.set_cluster_id(data.cluster_id);
-            lease_core.set_timeline(self.state.timeline);
+            lease_core.set_timeline(self.applied_state.timeline);
         }
         self.raft.mut_store().install_snapshot(snapshot);
     }
@@ -304,7 +304,7 @@ impl Replica {
             }
         }
         if entry.context.is_empty() {
-            state.advance_index(entry.index);
+            state.skip_empty_log_entry(entry.index);
             return Ok(CommandOutcome {
                 index: entry.index,
                 revision: state.revision,
@@ -316,7 +316,7 @@ impl Replica {
 
     fn set_conf_state(&mut self, conf: ConfState) {
         if conf.voters != self.conf_state.voters {
-            self.reconfigured_at = self.now.monotonic;
+            self.voters_changed_at = self.now.monotonic;
         }
         self.conf_state = conf;
     }
@@ -336,7 +336,7 @@ impl Replica {
         self.outputs.push_back(Output::Persist(StoreWrite {
             seq: number,
             hard_state,
-            sync: true,
+            must_fsync: true,
             ..StoreWrite::default()
         }));
     }
@@ -344,7 +344,10 @@ impl Replica {
     /// Takes a snapshot and truncates the log when the log has grown long.
     pub(super) fn compact_log(&mut self) {
         let index = self.raft.raft.raft_log.applied;
-        if self.cluster_id == 0 || index != self.state.index || !self.raft.store().needs_compaction(index) {
+        if self.cluster_id == 0
+            || index != self.applied_state.index
+            || !self.raft.store().needs_compaction(index)
+        {
             return;
         }
         let snapshot = self.build_snapshot(index, self.raft.store().term_of(index).unwrap_or_default());
@@ -353,7 +356,7 @@ impl Replica {
             hard_state: Some(self.hard_state.clone()),
             ..StoreWrite::default()
         };
-        write.drop_through_index = self.raft.mut_store().compact(snapshot);
+        write.delete_log_through_index = self.raft.mut_store().compact(snapshot);
         // Nothing waits for this write, but later writes must not reach the disk before it.
         write.seq = self.pending_writes.register_write(0, false);
         self.outputs.push_back(Output::Persist(write));
@@ -361,7 +364,7 @@ impl Replica {
 
     /// Returns a snapshot of the current state and a new log that starts after it.
     pub(super) fn first_snapshot(&self, term: u64) -> (Snapshot, Log) {
-        let snapshot = self.build_snapshot(self.state.index, term);
+        let snapshot = self.build_snapshot(self.applied_state.index, term);
         let mut log = Log::new();
         log.install_snapshot(snapshot.clone());
         log.set_hard_state(self.hard_state.clone());
@@ -378,14 +381,16 @@ impl Replica {
             hard_state: Some(self.hard_state.clone()),
             snapshot: Some(snapshot),
             reset_log: true,
-            sync: true,
+            must_fsync: true,
             ..StoreWrite::default()
         }));
         number
     }
 
     fn build_snapshot(&self, index: u64, term: u64) -> Snapshot {
-        let data = SnapshotData { cluster_id: self.cluster_id, state: State::clone(&self.state) }.encode();
+        let data =
+            SnapshotData { cluster_id: self.cluster_id, cluster_state: State::clone(&self.applied_state) }
+                .encode();
         let mut snapshot = Snapshot { data, ..Snapshot::default() };
         let meta = snapshot.mut_metadata();
         meta.index = index;
@@ -399,14 +404,14 @@ impl Replica {
         self.last_restored_index = log.last_entry_index();
         self.raft = new_raft(me, log, applied).expect("a Raft log without entries should be valid");
         self.raft_id = me;
-        self.reconfigured_at = self.now.monotonic;
+        self.voters_changed_at = self.now.monotonic;
         self.pending_writes.reset();
     }
 
     /// Derives a random number for a new Raft id from `salt` and this process's random incarnation
     /// number.
     pub(super) fn derive_incarnation(&self, salt: u64) -> u64 {
-        let mut z = self.config.incarnation.wrapping_add(salt.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let mut z = self.config.raft_id_incarnation.wrapping_add(salt.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         z ^ (z >> 31)
@@ -416,7 +421,7 @@ impl Replica {
     /// to be committed.
     pub(super) fn unapplied_entries(&self) -> Vec<Entry> {
         let log = self.raft.store();
-        let (low, high) = (self.state.index + 1, log.last_entry_index() + 1);
+        let (low, high) = (self.applied_state.index + 1, log.last_entry_index() + 1);
         if low >= high {
             return Vec::new();
         }
@@ -426,15 +431,15 @@ impl Replica {
     /// Returns the state with all log entries applied, including those that are not known to be
     /// committed. The client that proposed such an entry receives an error saying that its change
     /// may have been applied.
-    pub(super) fn state_with_unapplied(&self) -> State {
-        let mut state = State::clone(&self.state);
+    pub(super) fn state_with_unapplied_entries(&self) -> State {
+        let mut state = State::clone(&self.applied_state);
         for entry in self.unapplied_entries() {
             match entry.get_entry_type() {
                 EntryType::EntryNormal if !entry.data.is_empty() => {
                     let _ = state.apply(entry.index, &decode_command(&entry.data, entry.index));
                 }
                 // Configuration changes are skipped, because the caller decides who votes.
-                _ => state.advance_index(entry.index),
+                _ => state.skip_empty_log_entry(entry.index),
             }
         }
         state
@@ -453,12 +458,12 @@ pub(super) fn new_raft(me: RaftId, log: Log, applied: u64) -> raft::Result<RawNo
         heartbeat_tick: 1,
         applied,
         max_size_per_msg: MAX_MESSAGE_BYTES,
-        max_inflight_msgs: MAX_IN_FLIGHT,
+        max_inflight_msgs: MAX_IN_FLIGHT_APPENDS,
         check_quorum: true,
         pre_vote: true,
         ..raft::Config::default()
     };
-    RawNode::new(&config, log, &crate::raft::logger::logger())
+    RawNode::new(&config, log, &crate::raft::logger::new_raft_logger())
 }
 
 /// Decodes a committed command. Panics if that fails, because skipping the command would make this

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use komainu_proto::domain::NodeId;
 use raft::eraftpb::ConfState;
 
-use super::api::{Output, Request, RequestError, RequestTicket};
+use super::api::{Output, PendingRequestId, Request, RequestError};
 use super::replica::Replica;
 use crate::api::NodeIdentity;
 use crate::raft::RaftId;
@@ -20,9 +20,9 @@ pub(super) struct PendingRequests {
     /// Pending commands, keyed by log index.
     commands: BTreeMap<u64, PendingProposal>,
     /// Pending join requests, keyed by the joining node.
-    joins: BTreeMap<NodeId, RequestTicket>,
+    join_requests: BTreeMap<NodeId, PendingRequestId>,
     /// Pending leave requests, keyed by the leaving node.
-    leaves: BTreeMap<NodeId, RequestTicket>,
+    leave_requests: BTreeMap<NodeId, PendingRequestId>,
     /// The most recently issued request ID (ticket).
     last_ticket: u64,
 }
@@ -30,15 +30,15 @@ pub(super) struct PendingRequests {
 /// A pending command that has been appended to the log.
 #[derive(Debug)]
 struct PendingProposal {
-    ticket: RequestTicket,
+    ticket: PendingRequestId,
     term: u64,
 }
 
 impl PendingRequests {
     /// Returns a new request ID (ticket).
-    pub(super) fn issue_ticket(&mut self) -> RequestTicket {
+    pub(super) fn issue_ticket(&mut self) -> PendingRequestId {
         self.last_ticket += 1;
-        RequestTicket(self.last_ticket)
+        PendingRequestId(self.last_ticket)
     }
 
     /// Returns whether the limit on pending commands has been reached.
@@ -52,49 +52,57 @@ impl PendingRequests {
         &mut self,
         index: u64,
         term: u64,
-        ticket: RequestTicket,
-    ) -> Option<RequestTicket> {
+        ticket: PendingRequestId,
+    ) -> Option<PendingRequestId> {
         self.commands.insert(index, PendingProposal { ticket, term }).map(|old| old.ticket)
     }
 
     /// Records that the entry at `index` is applied. Returns the ticket that was waiting for this
     /// index, and whether the applied entry is the one that it proposed.
-    pub(super) fn take_applied(&mut self, index: u64, term: u64) -> Option<(RequestTicket, bool)> {
+    pub(super) fn take_request_for_applied_entry(
+        &mut self,
+        index: u64,
+        term: u64,
+    ) -> Option<(PendingRequestId, bool)> {
         self.commands.remove(&index).map(|proposed| (proposed.ticket, proposed.term == term))
     }
 
     /// Removes and returns the tickets of commands up to `index`. A snapshot has replaced their
     /// entries, so their results are unknown.
-    pub(super) fn abandon_up_to_index(&mut self, index: u64) -> Vec<RequestTicket> {
+    pub(super) fn abandon_up_to_log_index(&mut self, index: u64) -> Vec<PendingRequestId> {
         let rest = self.commands.split_off(&(index + 1));
         std::mem::replace(&mut self.commands, rest).into_values().map(|proposed| proposed.ticket).collect()
     }
 
     /// Removes and returns the tickets of all commands after the log was replaced.
-    pub(super) fn abandon_commands(&mut self) -> Vec<RequestTicket> {
+    pub(super) fn abandon_commands(&mut self) -> Vec<PendingRequestId> {
         std::mem::take(&mut self.commands).into_values().map(|proposed| proposed.ticket).collect()
     }
 
     /// Records a join request, and returns the ticket of any earlier one for the same node.
-    pub(super) fn record_join(&mut self, node: NodeId, ticket: RequestTicket) -> Option<RequestTicket> {
-        self.joins.insert(node, ticket)
+    pub(super) fn record_join(&mut self, node: NodeId, ticket: PendingRequestId) -> Option<PendingRequestId> {
+        self.join_requests.insert(node, ticket)
     }
 
     /// Records a leave request, and returns the ticket of any earlier one for the same node.
-    pub(super) fn record_leave(&mut self, node: NodeId, ticket: RequestTicket) -> Option<RequestTicket> {
-        self.leaves.insert(node, ticket)
+    pub(super) fn record_leave(
+        &mut self,
+        node: NodeId,
+        ticket: PendingRequestId,
+    ) -> Option<PendingRequestId> {
+        self.leave_requests.insert(node, ticket)
     }
 
     /// Cancels the join request for a node and returns its ticket.
-    pub(super) fn cancel_join(&mut self, node: NodeId) -> Option<RequestTicket> {
-        self.joins.remove(&node)
+    pub(super) fn cancel_join(&mut self, node: NodeId) -> Option<PendingRequestId> {
+        self.join_requests.remove(&node)
     }
 
     /// Removes and returns the tickets of all join and leave requests. Their outcome is unknown
     /// once this node stops leading.
-    pub(super) fn abandon_member_requests(&mut self) -> Vec<RequestTicket> {
-        let joining = std::mem::take(&mut self.joins).into_values();
-        joining.chain(std::mem::take(&mut self.leaves).into_values()).collect()
+    pub(super) fn abandon_member_requests(&mut self) -> Vec<PendingRequestId> {
+        let joining = std::mem::take(&mut self.join_requests).into_values();
+        joining.chain(std::mem::take(&mut self.leave_requests).into_values()).collect()
     }
 
     /// Completes the join and leave requests that have taken effect in the Raft configuration
@@ -103,31 +111,31 @@ impl PendingRequests {
         &mut self,
         conf: &ConfState,
         index: u64,
-    ) -> Vec<(RequestTicket, Result<CommandOutcome, RequestError>)> {
-        if self.joins.is_empty() && self.leaves.is_empty() {
+    ) -> Vec<(PendingRequestId, Result<CommandOutcome, RequestError>)> {
+        if self.join_requests.is_empty() && self.leave_requests.is_empty() {
             return Vec::new();
         }
         let member =
             |node: NodeId| conf.voters.iter().chain(&conf.learners).any(|id| RaftId(*id).node() == node);
-        let joined = self.joins.extract_if(.., |node, _| member(*node));
-        let left = self.leaves.extract_if(.., |node, _| !member(*node));
+        let joined = self.join_requests.extract_if(.., |node, _| member(*node));
+        let left = self.leave_requests.extract_if(.., |node, _| !member(*node));
         let outcome = CommandOutcome { index, changed: true, ..CommandOutcome::default() };
         joined.chain(left).map(|(_, ticket)| (ticket, Ok(outcome.clone()))).collect()
     }
 
     /// Accepts a request. Its result follows as [`Output::RequestDone`] with the same ticket,
     /// possibly immediately.
-    pub(super) fn accept(
+    pub(super) fn accept_request(
         &mut self,
         replica: &mut Replica,
         request: Request,
-        ticket: RequestTicket,
+        ticket: PendingRequestId,
     ) -> Result<(), RequestError> {
         match request {
             Request::Command(command) => {
                 let configured = replica.config.peers.len() + 1;
                 let present = replica.conf_state.voters.len();
-                if replica.state.revision == 0 && present * 2 <= configured {
+                if replica.applied_state.revision == 0 && present * 2 <= configured {
                     return Err(RequestError::NotFormed { present, configured });
                 }
                 let index = replica.propose(command.encode())?;
@@ -147,12 +155,12 @@ impl PendingRequests {
         replica: &mut Replica,
         node: NodeIdentity,
         who: String,
-        ticket: RequestTicket,
+        ticket: PendingRequestId,
     ) -> Result<(), RequestError> {
-        let members = || replica.state.members.iter().map(|m| &m.node);
+        let members = || replica.applied_state.members.iter().map(|m| &m.node);
         if members().any(|m| *m == node) {
             // The client has repeated a request whose response was lost.
-            let outcome = CommandOutcome { index: replica.state.index, ..CommandOutcome::default() };
+            let outcome = CommandOutcome { index: replica.applied_state.index, ..CommandOutcome::default() };
             replica.outputs.push_back(Output::RequestDone { ticket, result: Ok(outcome) });
             return Ok(());
         }
@@ -175,7 +183,7 @@ impl PendingRequests {
                 m.id.0, m.name, m.address
             ));
         }
-        if members().count() + replica.state.joining.iter().filter(|j| j.node.id != node.id).count()
+        if members().count() + replica.applied_state.joining.iter().filter(|j| j.node.id != node.id).count()
             >= MAX_MEMBERS
         {
             return invalid_state(format!(
@@ -189,7 +197,7 @@ impl PendingRequests {
                 reported.id.0, reported.role, reported.name, reported.address
             ));
         }
-        if replica.state.joining.iter().all(|j| j.node != node) {
+        if replica.applied_state.joining.iter().all(|j| j.node != node) {
             let change = Change::NodeJoin { node: node.clone() };
             propose_for_user(replica, who, change)?;
         }
@@ -203,10 +211,10 @@ impl PendingRequests {
         replica: &mut Replica,
         node: NodeId,
         who: String,
-        ticket: RequestTicket,
+        ticket: PendingRequestId,
     ) -> Result<(), RequestError> {
-        let awaited = replica.state.joining.iter().any(|j| j.node.id == node);
-        if !awaited && !replica.state.members.iter().any(|m| m.node.id == node) {
+        let awaited = replica.applied_state.joining.iter().any(|j| j.node.id == node);
+        if !awaited && !replica.applied_state.members.iter().any(|m| m.node.id == node) {
             return Err(RequestError::InvalidState(format!(
                 "node {} is not a member of the cluster: see `komainu node list`",
                 node.0
@@ -219,7 +227,7 @@ impl PendingRequests {
                 node.0
             )));
         }
-        if awaited || replica.state.leaving.iter().all(|l| l.node != node) {
+        if awaited || replica.applied_state.leaving.iter().all(|l| l.node != node) {
             propose_for_user(replica, who, Change::NodeLeave { node })?;
         }
         if let Some(ticket) = self.cancel_join(node) {
@@ -240,7 +248,7 @@ impl PendingRequests {
 
 /// Proposes a change on behalf of the user `who`.
 fn propose_for_user(replica: &mut Replica, who: String, change: Change) -> Result<(), RequestError> {
-    let command = Command { who, ..Command::from_leader(replica.now.wall_ms, change) };
+    let command = Command { who, ..Command::from_leader(replica.now.unix_time_ms, change) };
     replica.propose(command.encode()).map(|_| ())
 }
 
@@ -251,15 +259,19 @@ mod tests {
     #[test]
     fn command_completes_when_the_entry_at_its_index_is_applied() {
         let mut r = PendingRequests::default();
-        let tickets: Vec<RequestTicket> = (0..4).map(|_| r.issue_ticket()).collect();
+        let tickets: Vec<PendingRequestId> = (0..4).map(|_| r.issue_ticket()).collect();
         assert_eq!(r.record_proposal(7, 2, tickets[0]), None);
         assert_eq!(r.record_proposal(7, 3, tickets[1]), Some(tickets[0]), "the entry of term 2 was replaced");
-        assert_eq!(r.take_applied(7, 4), Some((tickets[1], false)), "another leader's entry was applied");
-        assert_eq!(r.take_applied(7, 4), None);
+        assert_eq!(
+            r.take_request_for_applied_entry(7, 4),
+            Some((tickets[1], false)),
+            "another leader's entry was applied"
+        );
+        assert_eq!(r.take_request_for_applied_entry(7, 4), None);
         r.record_proposal(8, 4, tickets[2]);
         r.record_proposal(9, 4, tickets[3]);
-        assert_eq!(r.abandon_up_to_index(8), [tickets[2]]);
-        assert_eq!(r.take_applied(9, 4), Some((tickets[3], true)));
+        assert_eq!(r.abandon_up_to_log_index(8), [tickets[2]]);
+        assert_eq!(r.take_request_for_applied_entry(9, 4), Some((tickets[3], true)));
     }
 
     #[test]
@@ -271,7 +283,7 @@ mod tests {
         r.record_leave(NodeId(2), leaves);
         r.record_leave(NodeId(3), other);
         let conf = ConfState { voters: vec![id(1), id(3)], learners: vec![id(4)], ..ConfState::default() };
-        let done: Vec<RequestTicket> =
+        let done: Vec<PendingRequestId> =
             r.complete_member_requests(&conf, 9).into_iter().map(|(ticket, _)| ticket).collect();
         assert_eq!(done, [joins, leaves]);
         assert_eq!(r.abandon_member_requests(), [other]);

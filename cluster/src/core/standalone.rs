@@ -23,22 +23,22 @@ use super::api::{Output, RequestError};
 use super::pair_status::PairStatus;
 use super::replica::Replica;
 use crate::lease::LeaseCore;
-use crate::pair::{self, MAX_PROBE_AGE, OrphanedChanges, PEER_BOOT_TIMEOUT, PairPolicy, ProbeResult};
+use crate::pair::{self, MAX_NETWORK_PROBE_AGE, OrphanedChanges, PEER_BOOT_TIMEOUT, PairPolicy, ProbeResult};
 use crate::raft::RaftId;
 use crate::state::{Member, Revision};
 use crate::time::Instant;
 
 /// How long a peer must send heartbeats with an empty store before its old store is considered
 /// lost.
-const NEW_STORE_SETTLE_TIME: Duration = Duration::from_millis(500);
+const PEER_STORE_LOSS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Delay before retrying to save the orphaned changes.
-const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const ORPHANED_CHANGES_SAVE_RETRY: Duration = Duration::from_secs(1);
 
 /// The state of entering, resuming or leaving standalone mode.
 #[derive(Debug, Default)]
 pub(super) struct StandaloneTracker {
     /// The latest result of probing the service network.
-    last_probe: Option<ProbeResult>,
+    last_network_probe: Option<ProbeResult>,
     /// Whether probing of the service network is switched on.
     is_probing: bool,
     /// The sequence number of the disk write that starts a new log history (timeline). The node
@@ -48,7 +48,7 @@ pub(super) struct StandaloneTracker {
     pending_timeline: Option<u64>,
     /// Whether this process has established that no other machine answers for the cluster's
     /// addresses.
-    addresses_unclaimed: bool,
+    no_other_host_claims_vips: bool,
     /// Whether this node has just entered standalone mode, and so can start an election without
     /// waiting for a leader.
     pub(super) campaign_immediately: bool,
@@ -57,7 +57,7 @@ pub(super) struct StandaloneTracker {
     pub(super) awaits_rejoin: bool,
     /// `Ok` while the orphaned changes are being saved, or `Err` with the time when saving them
     /// failed.
-    orphan_save_state: Option<Result<(), Instant>>,
+    orphaned_changes_save_state: Option<Result<(), Instant>>,
 }
 
 /// A switch into or out of standalone mode that the caller must perform.
@@ -85,7 +85,7 @@ impl StandaloneTracker {
     /// different contents after a crash.
     pub(super) fn prepare_timeline(&mut self, timeline: u64, base_write: u64) {
         self.timeline_write_seq = base_write;
-        self.addresses_unclaimed = true;
+        self.no_other_host_claims_vips = true;
         self.campaign_immediately = true;
         self.pending_timeline = Some(timeline);
     }
@@ -101,7 +101,8 @@ impl StandaloneTracker {
         let is_pair = pair_peer(replica).is_some();
         let others = nodes_to_exclude_when_forced(replica);
         let lease_core = replica.lock_lease_core();
-        let shortest = others.as_ref().ok().and_then(|all| most_recently_heard(replica, &lease_core, all));
+        let shortest =
+            others.as_ref().ok().and_then(|all| node_with_latest_heartbeat(replica, &lease_core, all));
         let unreachable_time = shortest.and_then(|(_, unreachable_time)| unreachable_time);
         let unreachable_time =
             unreachable_time.filter(|s| *s >= pair::peer_loss_timeout(&replica.config.timing));
@@ -113,41 +114,41 @@ impl StandaloneTracker {
             Err(why) => (Err(why), Vec::new()),
         };
         PairStatus {
-            policy: replica.config.pair_policy,
+            policy: replica.config.two_node_partition_policy,
             is_pair,
             peer,
             other_nodes: others,
-            unreachable_for: unreachable_time,
-            last_probe: self.last_probe,
+            peer_unreachable_duration: unreachable_time,
+            last_network_probe: self.last_network_probe,
         }
     }
 
     /// Records a result of the probe that [`Output::ProbeServiceNetwork`] started.
     pub(super) fn record_probe(&mut self, probe: ProbeResult) {
-        self.last_probe = Some(probe);
+        self.last_network_probe = Some(probe);
     }
 
     /// Records that saving the orphaned changes failed.
-    pub(super) fn record_save_failure(&mut self, now: Instant) {
-        self.orphan_save_state = Some(Err(now));
+    pub(super) fn record_orphan_save_failure(&mut self, now: Instant) {
+        self.orphaned_changes_save_state = Some(Err(now));
     }
 
     /// Steps down in favour of another node's log history if necessary, starts or stops probing the
     /// service network, and decides whether to enter standalone mode.
     pub(super) fn next_transition(&mut self, replica: &mut Replica) -> Option<StandaloneTransition> {
-        let yields_to = replica.lock_lease_core().yield_target();
+        let yields_to = replica.lock_lease_core().winning_node_and_timeline();
         if let Some((to, to_timeline)) = yields_to {
             return self.yield_to_timeline(replica, to, to_timeline);
         }
-        let heard = self
-            .last_probe
-            .filter(|s| s.request_sent && replica.now.monotonic.duration_since(s.ended_at) <= MAX_PROBE_AGE);
+        let heard = self.last_network_probe.filter(|s| {
+            s.request_sent && replica.now.monotonic.duration_since(s.ended_at) <= MAX_NETWORK_PROBE_AGE
+        });
         if self.must_probe_before_resuming(replica) && heard.is_some_and(|s| s.claimed_address.is_none()) {
-            self.addresses_unclaimed = true;
+            self.no_other_host_claims_vips = true;
         }
         let peer = peer_to_exclude(replica);
-        let needs_probe =
-            self.must_probe_before_resuming(replica) || peer.is_some_and(|peer| should_probe(replica, peer));
+        let needs_probe = self.must_probe_before_resuming(replica)
+            || peer.is_some_and(|peer| should_probe_service_network(replica, peer));
         if needs_probe != self.is_probing {
             self.is_probing = needs_probe;
             replica.outputs.push_back(Output::ProbeServiceNetwork { enabled: needs_probe });
@@ -165,11 +166,12 @@ impl StandaloneTracker {
     /// network before it leads. The peer may have entered standalone mode in the meantime, and its
     /// heartbeats may not get through, for example if the two nodes have different secrets.
     pub(super) fn must_probe_before_resuming(&self, replica: &Replica) -> bool {
-        let solo = replica.state.solo.as_ref().is_some_and(|solo| solo.node == replica.raft_id.node());
+        let solo =
+            replica.applied_state.solo.as_ref().is_some_and(|solo| solo.node == replica.raft_id.node());
         // A witness answers for no addresses and has no service network to probe.
         solo && replica.config.identity.role == Role::Balancer
             && replica.conf_state.voters == [replica.raft_id.0]
-            && !self.addresses_unclaimed
+            && !self.no_other_host_claims_vips
     }
 
     /// Returns whether this node may enter standalone mode.
@@ -185,14 +187,18 @@ impl StandaloneTracker {
         if peer_has_exited(replica, &lease_core, peer) {
             return lease_core.may_vote(now);
         }
-        let Some(s) = self.last_probe.filter(|s| now.duration_since(s.ended_at) <= MAX_PROBE_AGE) else {
+        let Some(s) =
+            self.last_network_probe.filter(|s| now.duration_since(s.ended_at) <= MAX_NETWORK_PROBE_AGE)
+        else {
             return false;
         };
-        let Some(unreachable_time) = unreachable_for(replica, &lease_core, peer) else { return false };
+        let Some(unreachable_time) = voter_unreachable_duration(replica, &lease_core, peer) else {
+            return false;
+        };
         let unreachable_before_probe = unreachable_time.checked_sub(now.duration_since(s.started_at));
         unreachable_time >= pair::peer_loss_timeout(&replica.config.timing)
             && unreachable_before_probe
-                .is_some_and(|before| before >= pair::probe_delay(&replica.config.timing))
+                .is_some_and(|before| before >= pair::network_probe_delay(&replica.config.timing))
             && lease_core.may_vote(now)
             && s.started_at >= lease_core.no_vote_period_ends_at()
             && s.gateway_responded == Some(true)
@@ -208,30 +214,32 @@ impl StandaloneTracker {
         to: NodeId,
         to_timeline: u64,
     ) -> Option<StandaloneTransition> {
-        match self.orphan_save_state {
+        match self.orphaned_changes_save_state {
             Some(Ok(())) => return None,
-            Some(Err(at)) if replica.now.monotonic.duration_since(at) < SAVE_RETRY_INTERVAL => return None,
+            Some(Err(at)) if replica.now.monotonic.duration_since(at) < ORPHANED_CHANGES_SAVE_RETRY => {
+                return None;
+            }
             _ => {}
         }
         // If an operator forced the other node into standalone mode, the remaining nodes may have
         // formed a majority and made changes without it.
         let others_may_have_changes =
             replica.conf_state.voters.len() > 2 && !replica.lock_lease_core().is_store_outdated();
-        if replica.state.solo.is_none() && !others_may_have_changes {
+        if replica.applied_state.solo.is_none() && !others_may_have_changes {
             return Some(StandaloneTransition::Rejoin);
         }
         // After a restart, the end of the log may contain acknowledged changes that are not applied
         // yet.
-        let state = replica.state_with_unapplied();
+        let state = replica.state_with_unapplied_entries();
         let base = state.solo.as_ref().filter(|s| s.has_operator_changes).map(|solo| solo.revision);
         if base.is_none() && !others_may_have_changes {
             return Some(StandaloneTransition::Rejoin);
         }
-        self.orphan_save_state = Some(Ok(()));
+        self.orphaned_changes_save_state = Some(Ok(()));
         let since = |r: &&Arc<Revision>| base.is_some_and(|base| r.revision > base);
         let changes = state.history.iter().filter(since).cloned().collect();
         replica.outputs.push_back(Output::OrphanedChanges(Box::new(OrphanedChanges {
-            timeline: state.timeline,
+            abandoned_timeline_id: state.timeline,
             surviving_node: to,
             surviving_timeline: to_timeline,
             base_revision: base,
@@ -248,7 +256,7 @@ pub(super) fn next_standalone_check_at(replica: &Replica, lease_core: &LeaseCore
         return None;
     }
     let peer = pair_peer(replica)?;
-    if replica.config.pair_policy != PairPolicy::Availability
+    if replica.config.two_node_partition_policy != PairPolicy::Availability
         && !has_stopped_cleanly(replica, lease_core, peer)
     {
         return None;
@@ -256,7 +264,7 @@ pub(super) fn next_standalone_check_at(replica: &Replica, lease_core: &LeaseCore
     let heard = lease_core.last_heartbeat_at(peer.node())?;
     let timing = &replica.config.timing;
     let [probe_at, peer_lost_at] =
-        [pair::probe_delay(timing), pair::peer_loss_timeout(timing)].map(|d| heard.saturating_add(d));
+        [pair::network_probe_delay(timing), pair::peer_loss_timeout(timing)].map(|d| heard.saturating_add(d));
     let due = [lease_core.no_vote_period_ends_at(), probe_at, peer_lost_at];
     due.into_iter().filter(|at| *at > replica.now.monotonic).min()
 }
@@ -266,16 +274,19 @@ pub(super) fn next_standalone_check_at(replica: &Replica, lease_core: &LeaseCore
 /// # Errors
 /// Fails if there are no other nodes, if one of them still sends heartbeats, if this node's promise
 /// not to vote has not expired, or if the store has failed.
-pub(super) fn check_force_allowed(replica: &Replica) -> Result<(), RequestError> {
+pub(super) fn check_may_force_standalone(replica: &Replica) -> Result<(), RequestError> {
     let others = nodes_to_exclude_when_forced(replica).map_err(RequestError::InvalidState)?;
     let (last, free) = {
         let lease_core = replica.lock_lease_core();
-        (most_recently_heard(replica, &lease_core, &others), lease_core.may_vote(replica.now.monotonic))
+        (
+            node_with_latest_heartbeat(replica, &lease_core, &others),
+            lease_core.may_vote(replica.now.monotonic),
+        )
     };
     if let Some((id, unreachable_time)) = last
         && unreachable_time.is_none_or(|s| s < pair::peer_loss_timeout(&replica.config.timing))
     {
-        let member = replica.state.member(id.node()).map(|m| m.node.name.clone());
+        let member = replica.applied_state.member(id.node()).map(|m| m.node.name.clone());
         let name = member.unwrap_or_else(|| format!("node {}", id.node().0));
         return Err(RequestError::InvalidState(format!(
             "{name} is reachable, or was a moment ago. Standalone mode can be forced only when all other \
@@ -292,28 +303,28 @@ pub(super) fn check_force_allowed(replica: &Replica) -> Result<(), RequestError>
 /// node does not know that it is committed.
 pub(super) fn start_timeline_in_state(replica: &mut Replica, who: &str) -> (u64, RaftId) {
     let voters: BTreeSet<NodeId> = replica.voters().map(RaftId::node).collect();
-    let mut state = replica.state_with_unapplied();
+    let mut state = replica.state_with_unapplied_entries();
     let known = replica.raft.raft.term.max(replica.lock_lease_core().term()).max(state.timeline);
     let node = replica.raft_id.node();
     let place = voters.iter().take_while(|id| **id < node).count();
-    let timeline = pair::standalone_term(known, place as u64, voters.len() as u64);
+    let timeline = pair::next_standalone_raft_term(known, place as u64, voters.len() as u64);
     let me = RaftId::new(node, replica.derive_incarnation(timeline));
     let member = Member { raft_id: me.0, node: replica.config.identity.clone(), voter: true };
-    state.enter_standalone(timeline, member, who, replica.now.wall_ms);
+    state.enter_standalone(timeline, member, who, replica.now.unix_time_ms);
     tracing::warn!(timeline, who, ?voters, "this node enters standalone mode");
     replica.conf_state = ConfState { voters: vec![me.0], ..ConfState::default() };
     replica.hard_state = HardState { term: timeline - 1, vote: raft::INVALID_ID, commit: state.index };
-    replica.state = Arc::new(state);
+    replica.applied_state = Arc::new(state);
     (timeline, me)
 }
 
 /// Returns whether the service network should be probed for an unreachable peer. Until this node's
 /// promise not to vote has expired, the peer may legitimately own a group and answer for it. No
 /// probe is needed if the peer's process is known to have exited.
-fn should_probe(replica: &Replica, peer: RaftId) -> bool {
+fn should_probe_service_network(replica: &Replica, peer: RaftId) -> bool {
     let lease_core = replica.lock_lease_core();
-    let unreachable_time = unreachable_for(replica, &lease_core, peer);
-    unreachable_time.is_some_and(|s| s >= pair::probe_delay(&replica.config.timing))
+    let unreachable_time = voter_unreachable_duration(replica, &lease_core, peer);
+    unreachable_time.is_some_and(|s| s >= pair::network_probe_delay(&replica.config.timing))
         && replica.now.monotonic >= lease_core.no_vote_period_ends_at()
         && !peer_has_exited(replica, &lease_core, peer)
 }
@@ -323,7 +334,7 @@ fn should_probe(replica: &Replica, peer: RaftId) -> bool {
 /// cannot own anything without this node.
 fn peer_to_exclude(replica: &Replica) -> Option<RaftId> {
     let peer = pair_peer(replica).filter(|_| !replica.pending_writes.has_failed())?;
-    let may = match replica.config.pair_policy {
+    let may = match replica.config.two_node_partition_policy {
         PairPolicy::Availability => true,
         PairPolicy::Safety => {
             let lease_core = replica.lock_lease_core();
@@ -350,13 +361,13 @@ fn peer_has_exited(replica: &Replica, lease_core: &LeaseCore, peer: RaftId) -> b
 }
 
 /// Returns how long a voter has been unreachable, or `None` if it is too early to tell.
-fn unreachable_for(replica: &Replica, lease_core: &LeaseCore, peer: RaftId) -> Option<Duration> {
+fn voter_unreachable_duration(replica: &Replica, lease_core: &LeaseCore, peer: RaftId) -> Option<Duration> {
     let now = replica.now.monotonic;
     let node = peer.node();
     let peer_loss_timeout = pair::peer_loss_timeout(&replica.config.timing);
     if let Some(p) = lease_core.peer(node).filter(|p| p.alive && p.cluster_id == 0 && p.raft_id != peer) {
         // The peer has returned with an empty store, so its old Raft id can never vote again.
-        return Some(p.alive_for).filter(|steady| *steady >= NEW_STORE_SETTLE_TIME);
+        return Some(p.alive_for).filter(|steady| *steady >= PEER_STORE_LOSS_TIMEOUT);
     }
     match lease_core.last_heartbeat_at(node) {
         // The peer's process is known to have exited, so count the timeout as already elapsed.
@@ -386,14 +397,14 @@ fn nodes_to_exclude_when_forced(replica: &Replica) -> Result<Vec<RaftId>, String
 
 /// Returns the node in `nodes` whose heartbeat arrived last, and how long it has been unreachable.
 /// See [`unreachable_for`].
-fn most_recently_heard(
+fn node_with_latest_heartbeat(
     replica: &Replica,
     lease_core: &LeaseCore,
     nodes: &[RaftId],
 ) -> Option<(RaftId, Option<Duration>)> {
     nodes
         .iter()
-        .map(|id| (*id, unreachable_for(replica, lease_core, *id)))
+        .map(|id| (*id, voter_unreachable_duration(replica, lease_core, *id)))
         .min_by_key(|(_, unreachable_time)| *unreachable_time)
 }
 
@@ -410,9 +421,9 @@ fn pair_peer(replica: &Replica) -> Option<RaftId> {
     let peer = replica.voters().find(|v| *v != replica.raft_id)?;
     // A node that has only been asked to join does not count. Both voters would have to agree to
     // add it, so the change would be in this node's log.
-    let members = replica.state.members.iter().map(|m| m.node.id);
+    let members = replica.applied_state.members.iter().map(|m| m.node.id);
     let third = members.chain(replica.configured_peers().map(|p| p.id)).any(|n| n != me && n != peer.node());
-    let is_balancer = replica.state.member(peer.node()).is_none_or(|m| m.node.role == Role::Balancer);
+    let is_balancer = replica.applied_state.member(peer.node()).is_none_or(|m| m.node.role == Role::Balancer);
     // This node cannot tell whether a membership change that it has not applied yet was committed.
     let may_change =
         replica.unapplied_entries().iter().any(|e| changes_other_members(e, replica.raft_id, peer.node()));

@@ -11,7 +11,7 @@ use super::disk_latency::{DiskLatencyProbe, DiskProbeOutcome};
 use super::leadership::Leadership;
 use super::replica::Replica;
 use crate::director::OwnershipDirector;
-use crate::lock::lock;
+use crate::lock::lock_or_panic;
 use crate::ownership::GroupOwnership;
 use crate::raft::RaftId;
 use crate::time::Instant;
@@ -22,14 +22,14 @@ pub(super) struct LeadershipTransfer {
     /// The target of the current transfer and the time when the transfer started.
     target: Option<(NodeId, Instant)>,
     /// The most recent transfer for which `MsgTimeoutNow` was sent.
-    last_sent: Option<SentTransfer>,
+    last_timeout_now_sent: Option<SentTimeoutNow>,
     /// The measurement of disk latency that precedes a transfer.
     disk_latency_probe: Option<DiskLatencyProbe>,
 }
 
 /// Records that `MsgTimeoutNow` was sent.
 #[derive(Clone, Copy, Debug)]
-struct SentTransfer {
+struct SentTimeoutNow {
     target: u64,
     term: u64,
     sent_at: Instant,
@@ -54,7 +54,7 @@ impl LeadershipTransfer {
     /// Returns whether this `MsgTimeoutNow` may be sent, which requires that the leader has
     /// committed to the message's receiver as its successor in the message's term.
     pub(super) fn may_send_timeout_now(&self, message: &Message) -> bool {
-        self.last_sent.is_some_and(|h| (h.term, h.target) == (message.term, message.to))
+        self.last_timeout_now_sent.is_some_and(|h| (h.term, h.target) == (message.term, message.to))
     }
 
     /// Starts or continues a leadership transfer if one is due.
@@ -70,11 +70,11 @@ impl LeadershipTransfer {
     ) {
         let now = replica.now.monotonic;
         let Some((target, since)) = self.target else { return self.begin(replica, leadership, director) };
-        if self.last_sent.is_some_and(|h| h.term == replica.raft.raft.term) {
+        if self.last_timeout_now_sent.is_some_and(|h| h.term == replica.raft.raft.term) {
             return;
         }
         let lease_core = Arc::clone(&replica.lease_core);
-        let mut lease_core = lock(&lease_core);
+        let mut lease_core = lock_or_panic(&lease_core);
         let transfer_timeout = replica.config.timing.lease_duration * 2;
         if now.duration_since(since) > transfer_timeout {
             // `MsgTimeoutNow` has not been sent yet, so it is safe to abandon the transfer and
@@ -83,12 +83,13 @@ impl LeadershipTransfer {
             self.target = None;
             return;
         }
-        let Some(id) = replica.state.member(target).map(|m| m.raft_id) else { return };
+        let Some(id) = replica.applied_state.member(target).map(|m| m.raft_id) else { return };
         let last = replica.raft.raft.raft_log.last_index();
         let is_caught_up = replica.raft.raft.prs().get(id).is_some_and(|p| p.matched == last);
         if is_caught_up && lease_core.commit_to_successor(target, now) {
             drop(lease_core);
-            self.last_sent = Some(SentTransfer { target: id, term: replica.raft.raft.term, sent_at: now });
+            self.last_timeout_now_sent =
+                Some(SentTimeoutNow { target: id, term: replica.raft.raft.term, sent_at: now });
             replica.raft.transfer_leader(id);
         }
     }
@@ -96,15 +97,16 @@ impl LeadershipTransfer {
     fn begin(&mut self, replica: &mut Replica, leadership: &Leadership, director: &mut OwnershipDirector) {
         let now = replica.now.monotonic;
         let me = replica.raft_id.node();
-        if replica.state.index < leadership.term_start_index
+        if replica.applied_state.index < leadership.term_start_index
             || replica.raft.raft.has_pending_conf()
             || replica.voters_changed_recently()
         {
             return;
         }
         let lease_core = Arc::clone(&replica.lease_core);
-        let held = lock(&lease_core);
-        let Some(target) = director.next_leader(&replica.state, &held, me, leadership.leader_since, now)
+        let held = lock_or_panic(&lease_core);
+        let Some(target) =
+            director.next_leader(&replica.applied_state, &held, me, leadership.leader_since, now)
         else {
             self.disk_latency_probe = None;
             return;
@@ -115,13 +117,13 @@ impl LeadershipTransfer {
         if !self.disks_are_fast_enough(replica, is_shutting_down, &live_nodes) {
             return;
         }
-        director.record_transfer(now);
+        director.record_leader_transfer(now);
         self.target = Some((target, now));
-        let mut held = lock(&lease_core);
-        for g in replica.state.groups.iter().filter(|g| g.owner == Some(me)) {
+        let mut held = lock_or_panic(&lease_core);
+        for g in replica.applied_state.groups.iter().filter(|g| g.owner == Some(me)) {
             // The leader still owns a group here only if it is leaving and no other node can take
             // the group.
-            held.revoke_group(GroupOwnership { group: g.id, epoch: g.epoch }, now);
+            held.revoke_group(GroupOwnership { group: g.id, ownership_epoch: g.epoch }, now);
         }
         held.suspend_grants_except(Some(target));
         drop(held);
@@ -148,12 +150,17 @@ impl LeadershipTransfer {
                 .filter(|id| **id == replica.raft_id.0 || live_nodes.contains(id));
             voters.all(has_entry) && raft.raft_log.committed >= entry
         };
-        match trial.evaluate(is_shutting_down, is_written, replica.config.timing.lease_duration, now) {
+        match trial.evaluate_measurement(
+            is_shutting_down,
+            is_written,
+            replica.config.timing.lease_duration,
+            now,
+        ) {
             DiskProbeOutcome::FastEnough => return true,
             DiskProbeOutcome::StartMeasurement if replica.raft.propose(Vec::new(), Vec::new()).is_ok() => {
                 trial.begin(replica.raft.raft.raft_log.last_index(), now);
             }
-            DiskProbeOutcome::StartMeasurement | DiskProbeOutcome::Wait => {}
+            DiskProbeOutcome::StartMeasurement | DiskProbeOutcome::SlowOrPending => {}
         }
         self.disk_latency_probe = Some(trial);
         false
@@ -164,9 +171,10 @@ impl LeadershipTransfer {
     /// timeout, this node steps down instead, and a normal election follows.
     pub(super) fn timeout_now_to_resend(&self, replica: &mut Replica) -> Option<Message> {
         let now = replica.now.monotonic;
-        let h = self.last_sent.filter(|h| h.term == replica.raft.raft.term && replica.is_leader())?;
+        let h =
+            self.last_timeout_now_sent.filter(|h| h.term == replica.raft.raft.term && replica.is_leader())?;
         let gone = replica.lock_lease_core().peer(RaftId(h.target).node()).is_none_or(|p| !p.alive);
-        if gone || now.duration_since(h.sent_at) >= replica.config.timing.election_max {
+        if gone || now.duration_since(h.sent_at) >= replica.config.timing.max_election_timeout {
             replica.raft.raft.become_follower(h.term, raft::INVALID_ID);
             return None;
         }

@@ -15,13 +15,13 @@ pub(super) struct VoteTracker {
     /// its election timeout.
     pub(super) leader_died_at: Option<Instant>,
     /// The newest term in which the leader asked this node to take over, and when it first asked.
-    takeover_request: Option<(u64, Instant)>,
+    leadership_transfer_request: Option<(u64, Instant)>,
     /// The vote requests that this candidate has sent. They are resent at `resend_at`.
     sent_requests: Vec<Message>,
     resend_at: Instant,
     /// Vote responses, keyed by sender, that arrived before this candidate's own vote was on disk.
     /// They may be counted only after that write.
-    early_responses: BTreeMap<u64, Message>,
+    held_vote_responses: BTreeMap<u64, Message>,
 }
 
 impl VoteTracker {
@@ -29,21 +29,21 @@ impl VoteTracker {
         VoteTracker {
             vote_submitted_at: now,
             leader_died_at: None,
-            takeover_request: None,
+            leadership_transfer_request: None,
             sent_requests: Vec::new(),
             resend_at: now,
-            early_responses: BTreeMap::new(),
+            held_vote_responses: BTreeMap::new(),
         }
     }
 
     /// Holds a vote response until this candidate's own vote is on disk.
     pub(super) fn hold_response(&mut self, answer: Message) {
-        self.early_responses.insert(answer.from, answer);
+        self.held_vote_responses.insert(answer.from, answer);
     }
 
     /// Removes and returns the held responses. Call this once the candidate's own vote is on disk.
     pub(super) fn take_held_responses(&mut self) -> impl Iterator<Item = Message> + use<> {
-        std::mem::take(&mut self.early_responses).into_values()
+        std::mem::take(&mut self.held_vote_responses).into_values()
     }
 
     /// Records the vote requests that were sent, and when to resend them.
@@ -58,7 +58,11 @@ impl VoteTracker {
 
     /// Returns the vote requests that are due to be resent. `candidate_in` is the term in which
     /// this node is a candidate, if any.
-    pub(super) fn due_resends(&mut self, candidate_in: Option<u64>, now: Instant) -> Vec<Message> {
+    pub(super) fn vote_requests_to_resend(
+        &mut self,
+        candidate_in: Option<u64>,
+        now: Instant,
+    ) -> Vec<Message> {
         if self.sent_requests.first().is_some_and(|m| Some(m.term) != candidate_in) {
             self.sent_requests.clear();
         }
@@ -68,16 +72,19 @@ impl VoteTracker {
     /// Records that the leader of `term` has asked this node to take over. Returns when it first
     /// asked.
     pub(super) fn record_takeover_request(&mut self, term: u64, now: Instant) -> Instant {
-        let first = self.takeover_request.filter(|(asked, _)| *asked == term).map_or(now, |(_, since)| since);
-        self.takeover_request = Some((term, first));
+        let first = self
+            .leadership_transfer_request
+            .filter(|(asked, _)| *asked == term)
+            .map_or(now, |(_, since)| since);
+        self.leadership_transfer_request = Some((term, first));
         first
     }
 
     /// Forgets all requests and responses after the log was replaced.
     pub(super) fn reset(&mut self) {
         self.sent_requests.clear();
-        self.early_responses.clear();
-        self.takeover_request = None;
+        self.held_vote_responses.clear();
+        self.leadership_transfer_request = None;
     }
 }
 
@@ -92,9 +99,9 @@ mod tests {
         let message = Message { term: 4, ..Message::default() };
         v.record_sent_requests(vec![message.clone()], Instant(20));
         assert_eq!(v.resend_at(), Some(Instant(20)));
-        assert!(v.due_resends(Some(4), Instant(19)).is_empty());
-        assert_eq!(v.due_resends(Some(4), Instant(20)), [message]);
-        assert!(v.due_resends(Some(5), Instant(20)).is_empty());
+        assert!(v.vote_requests_to_resend(Some(4), Instant(19)).is_empty());
+        assert_eq!(v.vote_requests_to_resend(Some(4), Instant(20)), [message]);
+        assert!(v.vote_requests_to_resend(Some(5), Instant(20)).is_empty());
         assert_eq!(v.resend_at(), None);
     }
 

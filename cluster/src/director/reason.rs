@@ -36,7 +36,7 @@ impl OwnershipDirector {
             group.wanted.as_ref().is_some_and(|w| w.node == target || w.excluded_node == Some(owner));
         let prefers = |to: NodeId| group.config.preempt && group.config.prefer.as_deref() == Some(&name(to));
         let owner_name = name(owner);
-        if let Some(signals) = self.readiness_selection.replacement_reason(group) {
+        if let Some(signals) = self.readiness_owner_selector.replacement_reason(group) {
             return format!("{owner_name} is not ready: {signals}");
         }
         match target {
@@ -44,7 +44,7 @@ impl OwnershipDirector {
             _ if stepping_down => format!("{owner_name} was stopped"),
             _ if !alive => format!("{owner_name} is unreachable"),
             Some(to) if to == owner => format!("{owner_name} was restarted"),
-            _ if health.as_ref().is_some_and(|health| !self.is_serving(health)) => {
+            _ if health.as_ref().is_some_and(|health| !self.is_healthy_enough_to_serve(health)) => {
                 format!(
                     "{owner_name} is ineligible: \
                  {}",

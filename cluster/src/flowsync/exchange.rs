@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use komainu_proto::domain::{GroupId, NodeId};
 
-use super::flow::{Change, Urgency};
-use super::limits::{HANDSHAKE_INTERVAL, PEER_TIMEOUT, REPORT_INTERVAL};
+use super::flow::{Change, SyncUrgency};
+use super::limits::{ACK_REPORT_INTERVAL, HANDSHAKE_INTERVAL, PEER_TIMEOUT};
 use super::receiving::FlowReceiver;
 use super::sending::FlowSender;
 use super::wire::{AckReport, DataDatagram};
@@ -21,13 +21,13 @@ const MAX_PEERS: usize = crate::state::MAX_MEMBERS;
 /// A peer's session is not replaced by another session if its last report arrived within this time,
 /// because datagrams from an earlier process may still be in flight. If an even later datagram does
 /// displace the live session, the live session replaces it again and receives a full sync.
-const SESSION_REPLACE_DELAY: Duration = Duration::from_millis(100);
+const PEER_SESSION_REPLACE_DELAY: Duration = Duration::from_millis(100);
 
 /// The flow synchronisation state machine of one node. See the [module documentation](super).
 #[derive(Debug)]
 pub struct FlowExchange {
     node_id: NodeId,
-    session: SessionId,
+    encryption_session_id: SessionId,
     peers: BTreeMap<NodeId, PeerLink>,
     owned_groups: Vec<GroupOwnership>,
     /// The `all_active` groups. Each balancer sends the flows that it sees and accepts the flows of
@@ -35,32 +35,32 @@ pub struct FlowExchange {
     all_active_groups: BTreeSet<GroupId>,
     /// The Raft log index of the forwarding tables that were active when the local flow changes
     /// were created.
-    table_index: u64,
+    outgoing_tables_log_index: u64,
     /// The Raft log index of the installed forwarding tables. Flow changes from peers are
     /// interpreted with these tables.
-    installed_index: u64,
-    next_generation_tag: u32,
+    installed_tables_log_index: u64,
+    next_full_sync_tag: u32,
     /// The highest generation number of the sync stream to any peer that has been removed. A peer
     /// that rejoins may still remember that generation, so new generations start above it.
-    last_generation: u64,
+    max_removed_peer_generation: u64,
     /// For each group, the newest ownership epoch and the node that sends flows under that epoch.
     /// The map is bounded: it holds the groups of one generation per peer, plus the groups that
     /// this node has owned.
-    newest_epochs: BTreeMap<GroupId, (u64, NodeId)>,
+    newest_ownership_epochs: BTreeMap<GroupId, (u64, NodeId)>,
     /// For each group, the newest epoch under which a full sync completed.
-    synced_groups: BTreeMap<GroupId, u64>,
+    groups_with_synced_flows: BTreeMap<GroupId, u64>,
 }
 
 #[derive(Debug)]
 struct PeerLink {
     /// The peer's encryption session ID. It is `None` until the peer has echoed this node's session
     /// ID.
-    session: Option<SessionId>,
+    confirmed_session_id: Option<SessionId>,
     /// The encryption session ID in the peer's latest report, even if that report did not echo this
     /// node's session ID.
-    claimed_session: Option<SessionId>,
+    last_reported_session_id: Option<SessionId>,
     /// The message counter of the newest report from the peer's session.
-    last_report_counter: u64,
+    last_ack_nonce_counter: u64,
     report_received_at: Option<Instant>,
     next_report_at: Instant,
     report_sent_at: Option<Instant>,
@@ -86,15 +86,15 @@ pub struct OutgoingDatagram {
 
 /// A request for a batch of flows from the flow table, as part of a full sync.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DumpRequest {
+pub struct FlowDumpRequest {
     /// The peer that will receive the flows.
     pub peer: NodeId,
     /// The generation number of the sync stream that the full sync belongs to.
-    pub generation: u64,
+    pub full_sync_generation: u64,
     /// The groups whose flows are needed.
     pub groups: Vec<GroupId>,
     /// The flow table slot to start at.
-    pub start_slot: usize,
+    pub flow_table_start_slot: usize,
 }
 
 /// Flow changes from a peer that the data path must apply.
@@ -104,9 +104,9 @@ pub struct ReceivedChanges {
     pub peer: NodeId,
     /// A non-zero tag that identifies the generation of the sync stream. The data path stores it
     /// with each flow, so that it can find stale flows after a full sync.
-    pub generation_tag: u32,
+    pub full_sync_tag: u32,
     /// The steps to apply, in order.
-    pub steps: Vec<SyncStep>,
+    pub steps_to_apply: Vec<SyncStep>,
     /// The groups whose changes must be ignored, because another peer sends their flows under a
     /// newer epoch.
     pub stale_groups: Vec<GroupId>,
@@ -133,7 +133,7 @@ pub struct PeerStatus {
     /// `lag`.
     pub caught_up: bool,
     /// Number of changes that the peer has not applied yet. `None` until its full sync is complete.
-    pub lag: Option<u64>,
+    pub unapplied_change_count: Option<u64>,
     /// Number of full syncs started.
     pub full_sync_count: u64,
     /// Number of retransmitted datagrams.
@@ -151,36 +151,36 @@ impl FlowExchange {
     pub fn new(me: NodeId, session: SessionId) -> FlowExchange {
         FlowExchange {
             node_id: me,
-            session,
+            encryption_session_id: session,
             peers: BTreeMap::new(),
             owned_groups: Vec::new(),
             all_active_groups: BTreeSet::new(),
-            table_index: 0,
-            installed_index: 0,
-            next_generation_tag: 1,
-            last_generation: 0,
-            newest_epochs: BTreeMap::new(),
-            synced_groups: BTreeMap::new(),
+            outgoing_tables_log_index: 0,
+            installed_tables_log_index: 0,
+            next_full_sync_tag: 1,
+            max_removed_peer_generation: 0,
+            newest_ownership_epochs: BTreeMap::new(),
+            groups_with_synced_flows: BTreeMap::new(),
         }
     }
 
     /// Sets the balancers to synchronise with.
     pub fn set_peers(&mut self, peers: impl IntoIterator<Item = NodeId>, now: Instant) {
         let wanted: Vec<NodeId> = peers.into_iter().filter(|p| *p != self.node_id).take(MAX_PEERS).collect();
-        let last = &mut self.last_generation;
+        let last = &mut self.max_removed_peer_generation;
         self.peers.retain(|node, link| {
-            *last = (*last).max(link.sender.generation());
+            *last = (*last).max(link.sender.full_sync_generation());
             wanted.contains(node)
         });
         for node in wanted {
             self.peers.entry(node).or_insert_with(|| PeerLink {
-                session: None,
-                claimed_session: None,
-                last_report_counter: 0,
+                confirmed_session_id: None,
+                last_reported_session_id: None,
+                last_ack_nonce_counter: 0,
                 report_received_at: None,
                 next_report_at: now,
                 report_sent_at: None,
-                sender: FlowSender::starting_after_generation(self.last_generation),
+                sender: FlowSender::starting_after_generation(self.max_removed_peer_generation),
                 receiver: FlowReceiver::default(),
                 groups_finishing_full_sync: Vec::new(),
             });
@@ -195,16 +195,20 @@ impl FlowExchange {
     /// Sets the groups that this node forwards for.
     pub fn set_owned_groups(&mut self, mut owned: Vec<GroupOwnership>) {
         // Ignore the epoch of `all_active` groups: a change of owner does not affect their flows.
-        owned.iter_mut().filter(|o| self.all_active_groups.contains(&o.group)).for_each(|o| o.epoch = 0);
+        owned
+            .iter_mut()
+            .filter(|o| self.all_active_groups.contains(&o.group))
+            .for_each(|o| o.ownership_epoch = 0);
         owned.sort_unstable();
         if owned != self.owned_groups {
             self.owned_groups = owned;
             // Flows from an earlier owner may keep arriving until this node stops forwarding. They
             // must not replace flows that this node has seen since.
             for o in self.owned_groups.iter().filter(|o| !self.all_active_groups.contains(&o.group)) {
-                let newest = self.newest_epochs.entry(o.group).or_insert((o.epoch, self.node_id));
-                if o.epoch >= newest.0 {
-                    *newest = (o.epoch, self.node_id);
+                let newest =
+                    self.newest_ownership_epochs.entry(o.group).or_insert((o.ownership_epoch, self.node_id));
+                if o.ownership_epoch >= newest.0 {
+                    *newest = (o.ownership_epoch, self.node_id);
                 }
             }
             self.restart_full_sync();
@@ -213,25 +217,25 @@ impl FlowExchange {
 
     /// Starts a full sync to all peers. Call this when flow changes were lost or not reported.
     pub fn restart_full_sync(&mut self) {
-        for link in self.peers.values_mut().filter(|l| l.session.is_some()) {
+        for link in self.peers.values_mut().filter(|l| l.confirmed_session_id.is_some()) {
             link.sender.restart_full_sync(&self.owned_groups);
         }
     }
 
     /// Sets the Raft log index of the forwarding tables that apply to flow changes pushed from now
     /// on.
-    pub fn set_table_index(&mut self, index: u64) {
-        self.table_index = self.table_index.max(index);
+    pub fn set_outgoing_tables_log_index(&mut self, index: u64) {
+        self.outgoing_tables_log_index = self.outgoing_tables_log_index.max(index);
     }
 
     /// Sets the Raft log index of the installed forwarding tables. Flow changes from peers are
     /// interpreted with these tables.
-    pub fn set_installed_index(&mut self, index: u64) {
-        self.installed_index = self.installed_index.max(index);
+    pub fn set_installed_tables_log_index(&mut self, index: u64) {
+        self.installed_tables_log_index = self.installed_tables_log_index.max(index);
     }
 
     /// Queues a flow change of an owned group for all peers.
-    pub fn push_change(&mut self, change: Change, urgency: Urgency) {
+    pub fn push_change(&mut self, change: Change, urgency: SyncUrgency) {
         for link in self.peers.values_mut() {
             link.sender.push_change(change, urgency);
         }
@@ -239,28 +243,28 @@ impl FlowExchange {
 
     /// Handles an acknowledgement report from a peer. `session` and `counter` come from its
     /// encryption header.
-    pub fn handle_report(&mut self, session: SessionId, counter: u64, report: AckReport, now: Instant) {
+    pub fn handle_ack_report(&mut self, session: SessionId, counter: u64, report: AckReport, now: Instant) {
         let Some(link) = self.peers.get_mut(&report.from) else { return };
-        if link.session == Some(session) && counter <= link.last_report_counter {
+        if link.confirmed_session_id == Some(session) && counter <= link.last_ack_nonce_counter {
             return;
         }
-        link.claimed_session = Some(session);
-        if report.receiver_session != Some(self.session) {
+        link.last_reported_session_id = Some(session);
+        if report.receiver_session != Some(self.encryption_session_id) {
             // The peer does not know this node's session yet.
             link.schedule_handshake(now);
             return;
         }
-        let other = link.session != Some(session);
+        let other = link.confirmed_session_id != Some(session);
         if other
-            && link.session.is_some()
-            && link.report_received_at.is_some_and(|at| now.duration_since(at) < SESSION_REPLACE_DELAY)
+            && link.confirmed_session_id.is_some()
+            && link.report_received_at.is_some_and(|at| now.duration_since(at) < PEER_SESSION_REPLACE_DELAY)
         {
-            link.next_report_at = link.next_report_at.min(now.saturating_add(SESSION_REPLACE_DELAY));
+            link.next_report_at = link.next_report_at.min(now.saturating_add(PEER_SESSION_REPLACE_DELAY));
             return;
         }
-        (link.report_received_at, link.last_report_counter) = (Some(now), counter);
+        (link.report_received_at, link.last_ack_nonce_counter) = (Some(now), counter);
         if other {
-            link.session = Some(session);
+            link.confirmed_session_id = Some(session);
             link.receiver = FlowReceiver::default();
             link.sender.restart_full_sync(&self.owned_groups);
             // Reply at once, so that the peer does not have to wait for this node's session.
@@ -268,19 +272,23 @@ impl FlowExchange {
         } else if !link.sender.is_active() && !self.owned_groups.is_empty() {
             link.sender.restart_full_sync(&self.owned_groups);
         }
-        if link.sender.is_active() && report.generation != link.sender.generation() {
+        if link.sender.is_active() && report.full_sync_generation != link.sender.full_sync_generation() {
             // The peer may be discarding data because no report has confirmed this node's session
             // yet.
             link.schedule_handshake(now);
         }
-        link.sender.handle_report(report.generation, report.applied_count, report.received_bitmap);
+        link.sender.handle_ack_report(
+            report.full_sync_generation,
+            report.applied_datagram_count,
+            report.received_bitmap,
+        );
     }
 
     /// Handles a datagram with flow changes. `session` is the session ID of the peer process that
     /// encrypted it.
-    pub fn handle_data(&mut self, session: SessionId, data: DataDatagram, now: Instant) {
+    pub fn handle_data_datagram(&mut self, session: SessionId, data: DataDatagram, now: Instant) {
         let Some(link) = self.peers.get_mut(&data.from) else { return };
-        if link.session == Some(session) {
+        if link.confirmed_session_id == Some(session) {
             link.receiver.buffer_datagram(data, now);
         }
     }
@@ -296,11 +304,16 @@ impl FlowExchange {
 
     /// Returns the next batch of flows to read from the flow table. Pass the flows to
     /// [`FlowExchange::queue_dump_batch`].
-    pub fn next_dump_request(&self) -> Option<DumpRequest> {
+    pub fn next_dump_request(&self) -> Option<FlowDumpRequest> {
         self.peers.iter().find_map(|(&peer, link)| {
-            let from = link.sender.next_dump_slot()?;
-            let groups = link.sender.groups().iter().map(|o| o.group).collect();
-            Some(DumpRequest { peer, generation: link.sender.generation(), groups, start_slot: from })
+            let from = link.sender.next_flow_table_slot_to_dump()?;
+            let groups = link.sender.vip_groups().iter().map(|o| o.group).collect();
+            Some(FlowDumpRequest {
+                peer,
+                full_sync_generation: link.sender.full_sync_generation(),
+                groups,
+                flow_table_start_slot: from,
+            })
         })
     }
 
@@ -308,13 +321,13 @@ impl FlowExchange {
     /// `None` at the end of the table.
     pub fn queue_dump_batch(
         &mut self,
-        dump: &DumpRequest,
+        dump: &FlowDumpRequest,
         flows: impl IntoIterator<Item = Change>,
         next: Option<usize>,
     ) {
         if let Some(link) = self.peers.get_mut(&dump.peer)
-            && link.sender.generation() == dump.generation
-            && link.sender.next_dump_slot() == Some(dump.start_slot)
+            && link.sender.full_sync_generation() == dump.full_sync_generation
+            && link.sender.next_flow_table_slot_to_dump() == Some(dump.flow_table_start_slot)
         {
             link.sender.queue_dump_batch(flows, next);
         }
@@ -329,7 +342,7 @@ impl FlowExchange {
         &mut self,
         blocked: impl Fn(&[GroupOwnership]) -> bool,
     ) -> Option<ReceivedChanges> {
-        let (installed, next_mark) = (self.installed_index, &mut self.next_generation_tag);
+        let (installed, next_mark) = (self.installed_tables_log_index, &mut self.next_full_sync_tag);
         let all_forward =
             |group: &GroupId| self.all_active_groups.contains(group) && !SafetyRule::FlowsOfAll.is_disabled();
         for (&peer, link) in &mut self.peers {
@@ -342,20 +355,23 @@ impl FlowExchange {
                 continue;
             };
             if data.groups.is_some() {
-                self.newest_epochs.retain(|_, (_, sender)| *sender != peer);
+                self.newest_ownership_epochs.retain(|_, (_, sender)| *sender != peer);
                 for owned in scope.iter().filter(|o| !all_forward(&o.group)) {
-                    let newest = self.newest_epochs.entry(owned.group).or_insert((owned.epoch, peer));
-                    if owned.epoch > newest.0 {
-                        *newest = (owned.epoch, peer);
+                    let newest = self
+                        .newest_ownership_epochs
+                        .entry(owned.group)
+                        .or_insert((owned.ownership_epoch, peer));
+                    if owned.ownership_epoch > newest.0 {
+                        *newest = (owned.ownership_epoch, peer);
                     }
                 }
             }
             let is_stale = |o: &&GroupOwnership| {
                 !all_forward(&o.group)
                     && self
-                        .newest_epochs
+                        .newest_ownership_epochs
                         .get(&o.group)
-                        .is_some_and(|(epoch, other)| *other != peer && *epoch > o.epoch)
+                        .is_some_and(|(epoch, other)| *other != peer && *epoch > o.ownership_epoch)
             };
             let mut stale: Vec<GroupId> = scope.iter().filter(is_stale).map(|o| o.group).collect();
             let mut steps = Vec::new();
@@ -376,7 +392,12 @@ impl FlowExchange {
             // node, so its changes are accepted. A data path that holds a lease adds such flows and
             // ignores removals.
             stale.retain(|group| !self.owned_groups.iter().any(|o| o.group == *group));
-            return Some(ReceivedChanges { peer, generation_tag: mark, steps, stale_groups: stale });
+            return Some(ReceivedChanges {
+                peer,
+                full_sync_tag: mark,
+                steps_to_apply: steps,
+                stale_groups: stale,
+            });
         }
         None
     }
@@ -386,22 +407,24 @@ impl FlowExchange {
         if let Some(link) = self.peers.get_mut(&peer) {
             link.receiver.mark_applied(now);
             for o in link.groups_finishing_full_sync.drain(..) {
-                let epoch = self.synced_groups.entry(o.group).or_insert(o.epoch);
-                *epoch = (*epoch).max(o.epoch);
+                let epoch = self.groups_with_synced_flows.entry(o.group).or_insert(o.ownership_epoch);
+                *epoch = (*epoch).max(o.ownership_epoch);
             }
             // Forget the groups that no peer sends any more: they have no owner.
-            let newest = &self.newest_epochs;
-            self.synced_groups.retain(|group, _| newest.contains_key(group));
+            let newest = &self.newest_ownership_epochs;
+            self.groups_with_synced_flows.retain(|group, _| newest.contains_key(group));
         }
     }
 
     /// Returns the groups with a completed full sync, each with the newest epoch of such a sync.
-    pub fn synced_groups(&self) -> impl Iterator<Item = GroupOwnership> + '_ {
-        self.synced_groups.iter().map(|(&group, &epoch)| GroupOwnership { group, epoch })
+    pub fn groups_with_synced_flows(&self) -> impl Iterator<Item = GroupOwnership> + '_ {
+        self.groups_with_synced_flows
+            .iter()
+            .map(|(&group, &epoch)| GroupOwnership { group, ownership_epoch: epoch })
     }
 
     /// Returns the peers whose full sync to this node is complete.
-    pub fn synced_sources(&self) -> impl Iterator<Item = NodeId> + '_ {
+    pub fn fully_synced_source_peers(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.peers.iter().filter(|(_, link)| link.receiver.is_full_sync_complete()).map(|(&node, _)| node)
     }
 
@@ -419,31 +442,31 @@ impl FlowExchange {
                 let (generation, applied, arrived) = link.receiver.take_ack();
                 // Acknowledgements for the peer's previous process are meaningless to its new
                 // process.
-                let same = link.claimed_session == link.session;
+                let same = link.last_reported_session_id == link.confirmed_session_id;
                 let (generation, applied, arrived) =
                     if same { (generation, applied, arrived) } else { (0, 0, 0) };
-                link.next_report_at = now.saturating_add(REPORT_INTERVAL);
+                link.next_report_at = now.saturating_add(ACK_REPORT_INTERVAL);
                 link.report_sent_at = Some(now);
                 let report = AckReport {
                     from: me,
-                    receiver_session: link.claimed_session,
-                    generation,
-                    applied_count: applied,
+                    receiver_session: link.last_reported_session_id,
+                    full_sync_generation: generation,
+                    applied_datagram_count: applied,
                     received_bitmap: arrived,
                 };
                 return Some(OutgoingDatagram {
                     to,
                     kind: MessageKind::FlowReport,
-                    associated_data: report_aad(to),
+                    associated_data: ack_report_associated_data(to),
                     plaintext: report.encode(),
                 });
             }
-            let Some(session) = link.session else { continue };
-            if let Some(bytes) = link.sender.poll_datagram(me, self.table_index, now) {
+            let Some(session) = link.confirmed_session_id else { continue };
+            if let Some(bytes) = link.sender.poll_datagram(me, self.outgoing_tables_log_index, now) {
                 return Some(OutgoingDatagram {
                     to,
                     kind: MessageKind::Flows,
-                    associated_data: data_aad(to, session),
+                    associated_data: flow_datagram_associated_data(to, session),
                     plaintext: bytes,
                 });
             }
@@ -458,18 +481,22 @@ impl FlowExchange {
                 .report_received_at
                 .filter(|_| link.sender.is_active())
                 .map(|at| at.saturating_add(PEER_TIMEOUT));
-            [link.report_due_at(), link.sender.deadline().filter(|_| link.session.is_some()), silent]
+            [
+                link.report_due_at(),
+                link.sender.next_send_deadline().filter(|_| link.confirmed_session_id.is_some()),
+                silent,
+            ]
         });
         deadlines.flatten().min()
     }
 
     /// Returns the synchronisation status of each peer.
-    pub fn status(&self, now: Instant) -> Vec<PeerStatus> {
+    pub fn peer_statuses(&self, now: Instant) -> Vec<PeerStatus> {
         let status = self.peers.iter().map(|(&node, link)| PeerStatus {
             node,
             is_reachable: link.is_reachable(now),
             caught_up: link.sender.is_in_sync() && !link.has_restarted(),
-            lag: link.sender.lag().filter(|_| !link.has_restarted()),
+            unapplied_change_count: link.sender.unapplied_change_count().filter(|_| !link.has_restarted()),
             full_sync_count: link.sender.full_sync_count,
             retransmit_count: link.sender.retransmit_count,
         });
@@ -482,7 +509,8 @@ impl FlowExchange {
         self.peers.values_mut().filter(|l| l.sender.is_in_sync()).for_each(|l| l.sender.request_ack());
         let live = self.peers.iter().filter(|(_, link)| link.sender.is_in_sync());
         SyncBarrier(
-            live.map(|(&peer, l)| (peer, l.sender.generation(), l.sender.change_counts().0)).collect(),
+            live.map(|(&peer, l)| (peer, l.sender.full_sync_generation(), l.sender.change_counts().0))
+                .collect(),
         )
     }
 
@@ -492,7 +520,7 @@ impl FlowExchange {
         moment.0.iter().all(|(peer, generation, queued)| {
             self.peers.get(peer).is_none_or(|link| {
                 let sending = &link.sender;
-                sending.generation() != *generation
+                sending.full_sync_generation() != *generation
                     || !sending.is_in_sync()
                     || sending.change_counts().1 >= *queued
             })
@@ -510,11 +538,11 @@ impl PeerLink {
     /// Returns whether the peer's latest report came from a process that has not completed the
     /// handshake. That process has none of the flows that its predecessor acknowledged.
     fn has_restarted(&self) -> bool {
-        self.claimed_session != self.session
+        self.last_reported_session_id != self.confirmed_session_id
     }
 
     fn is_reachable(&self, now: Instant) -> bool {
-        self.session.is_some()
+        self.confirmed_session_id.is_some()
             && self.report_received_at.is_some_and(|at| now.duration_since(at) < PEER_TIMEOUT)
     }
 
@@ -526,12 +554,12 @@ impl PeerLink {
 }
 
 /// Returns the associated data of a report, which binds it to the receiving node.
-pub fn report_aad(to: NodeId) -> Vec<u8> {
+pub fn ack_report_associated_data(to: NodeId) -> Vec<u8> {
     to.0.to_be_bytes().to_vec()
 }
 
 /// Returns the associated data of a data datagram, which binds it to the receiving node and its
 /// session.
-pub fn data_aad(to: NodeId, session: SessionId) -> Vec<u8> {
+pub fn flow_datagram_associated_data(to: NodeId, session: SessionId) -> Vec<u8> {
     [&to.0.to_be_bytes()[..], &session.0].concat()
 }

@@ -42,7 +42,7 @@ pub struct SnatBinding {
 
 /// How long a change may be delayed for batching.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Urgency {
+pub enum SyncUrgency {
     /// The change may wait for [`super::BATCH_DELAY`].
     Normal,
     /// The change may wait for [`super::URGENT_BATCH_DELAY`].

@@ -13,7 +13,7 @@ pub const SEND_WINDOW: u64 = 64;
 /// behind gets a full sync, which is cheaper than sending every change.
 pub const MAX_PENDING_CHANGES: usize = 1 << 17;
 /// A full sync reads the next batch of flows while fewer than this many changes are queued.
-pub(super) const DUMP_QUEUE_THRESHOLD: usize = 4096;
+pub(super) const FULL_SYNC_QUEUE_THRESHOLD: usize = 4096;
 /// How long a change waits to share a datagram with other changes. Each datagram costs 80 bytes of
 /// encryption overhead and headers: at 1,000 flows per second, a delay of 1 ms would cost 115 bytes
 /// per flow instead of 23. The delay counts from the previous datagram, so an isolated change is
@@ -39,7 +39,7 @@ pub(super) const MAX_RESEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// reordering delay.
 pub(super) const FAST_RESEND_TIMEOUT: Duration = Duration::from_millis(5);
 /// Maximum interval between two acknowledgement reports, which also serve as keepalives.
-pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const ACK_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between replies to a peer that does not know this node's session yet.
 pub(super) const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(50);
 /// Sending to a peer stops after this long without a report: either three reports were lost or the

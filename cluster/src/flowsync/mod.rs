@@ -53,10 +53,10 @@ mod tests;
 mod wire;
 
 pub use exchange::{
-    DumpRequest, FlowExchange, OutgoingDatagram, PeerStatus, ReceivedChanges, SyncBarrier, SyncStep,
-    data_aad, report_aad,
+    FlowDumpRequest, FlowExchange, OutgoingDatagram, PeerStatus, ReceivedChanges, SyncBarrier, SyncStep,
+    ack_report_associated_data, flow_datagram_associated_data,
 };
-pub use flow::{Change, FlowSyncKey, FlowSyncRecord, SnatBinding, Urgency};
+pub use flow::{Change, FlowSyncKey, FlowSyncRecord, SnatBinding, SyncUrgency};
 pub use limits::{
     BATCH_DELAY, MAX_PENDING_CHANGES, MAX_PLAINTEXT_LEN, PEER_TIMEOUT, SEND_WINDOW, URGENT_BATCH_DELAY,
 };

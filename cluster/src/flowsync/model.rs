@@ -11,9 +11,9 @@ use super::{Change, FlowSyncKey, FlowSyncRecord, ReceivedChanges, SnatBinding, S
 #[derive(Debug, Default)]
 pub struct SimFlowTable {
     /// Each flow, with the tag of the sync generation in which it was last received.
-    slots: Vec<Option<(FlowSyncRecord, u32)>>,
+    flow_slots: Vec<Option<(FlowSyncRecord, u32)>>,
     by_key: HashMap<FlowSyncKey, usize>,
-    by_binding: HashMap<SnatBinding, FlowSyncKey>,
+    key_by_snat_binding: HashMap<SnatBinding, FlowSyncKey>,
     /// The flow changes that the simulated process has not collected for synchronisation yet.
     pub unsent_changes: Vec<Change>,
 }
@@ -22,42 +22,42 @@ impl SimFlowTable {
     /// Inserts a flow, replacing any flow with the same key or the same SNAT binding.
     pub fn insert(&mut self, record: FlowSyncRecord, mark: u32) {
         if let Some(before) = self.get(&record.key).and_then(FlowSyncRecord::snat_binding) {
-            self.by_binding.remove(&before);
+            self.key_by_snat_binding.remove(&before);
         }
         if let Some(binding) = record.snat_binding()
-            && let Some(other) = self.by_binding.insert(binding, record.key)
+            && let Some(other) = self.key_by_snat_binding.insert(binding, record.key)
         {
-            self.by_key.remove(&other).map(|slot| self.slots[slot].take());
+            self.by_key.remove(&other).map(|slot| self.flow_slots[slot].take());
         }
         let slot = *self.by_key.entry(record.key).or_insert_with(|| {
-            self.slots.push(None);
-            self.slots.len() - 1
+            self.flow_slots.push(None);
+            self.flow_slots.len() - 1
         });
-        self.slots[slot] = Some((record, mark));
+        self.flow_slots[slot] = Some((record, mark));
     }
 
     /// Removes a flow. Returns whether it existed.
     pub fn remove(&mut self, name: &FlowSyncKey) -> bool {
-        let Some((record, _)) = self.by_key.remove(name).and_then(|slot| self.slots[slot].take()) else {
+        let Some((record, _)) = self.by_key.remove(name).and_then(|slot| self.flow_slots[slot].take()) else {
             return false;
         };
-        record.snat_binding().map(|binding| self.by_binding.remove(&binding));
+        record.snat_binding().map(|binding| self.key_by_snat_binding.remove(&binding));
         true
     }
 
     /// Returns the flow with this key.
     pub fn get(&self, name: &FlowSyncKey) -> Option<&FlowSyncRecord> {
-        self.slots[*self.by_key.get(name)?].as_ref().map(|(record, _)| record)
+        self.flow_slots[*self.by_key.get(name)?].as_ref().map(|(record, _)| record)
     }
 
     /// Returns the key of the flow that has this SNAT binding.
     pub fn key_for_binding(&self, binding: &SnatBinding) -> Option<FlowSyncKey> {
-        self.by_binding.get(binding).copied()
+        self.key_by_snat_binding.get(binding).copied()
     }
 
     /// Returns all flows.
     pub fn records(&self) -> impl Iterator<Item = &FlowSyncRecord> {
-        self.slots.iter().flatten().map(|(record, _)| record)
+        self.flow_slots.iter().flatten().map(|(record, _)| record)
     }
 
     /// Returns the flows in `count` flow table slots starting at `from`, and the slot at which the
@@ -67,9 +67,9 @@ impl SimFlowTable {
         from: usize,
         count: usize,
     ) -> (impl Iterator<Item = &FlowSyncRecord>, Option<usize>) {
-        let to = (from + count).min(self.slots.len());
-        let piece = self.slots.get(from..to).unwrap_or_default();
-        (piece.iter().flatten().map(|(record, _)| record), (to < self.slots.len()).then_some(to))
+        let to = (from + count).min(self.flow_slots.len());
+        let piece = self.flow_slots.get(from..to).unwrap_or_default();
+        (piece.iter().flatten().map(|(record, _)| record), (to < self.flow_slots.len()).then_some(to))
     }
 
     /// Applies changes from a peer in the same way as the engine. A node that holds the lease only
@@ -80,7 +80,7 @@ impl SimFlowTable {
         group_of: impl Fn(ServiceId) -> GroupId,
         owns: impl Fn(GroupId) -> bool,
     ) {
-        for step in &work.steps {
+        for step in &work.steps_to_apply {
             match step {
                 SyncStep::ApplyChanges(changes) => {
                     for change in changes {
@@ -90,17 +90,17 @@ impl SimFlowTable {
                         }
                         match change {
                             Change::Upsert(record) if owns(group) => match self.get(&record.key) {
-                                Some(known) if known == record => self.insert(*record, work.generation_tag),
+                                Some(known) if known == record => self.insert(*record, work.full_sync_tag),
                                 Some(_) => {}
                                 None if record
                                     .snat_binding()
-                                    .is_some_and(|b| self.by_binding.contains_key(&b)) => {}
+                                    .is_some_and(|b| self.key_by_snat_binding.contains_key(&b)) => {}
                                 None => {
-                                    self.insert(*record, work.generation_tag);
+                                    self.insert(*record, work.full_sync_tag);
                                     self.unsent_changes.push(*change);
                                 }
                             },
-                            Change::Upsert(record) => self.insert(*record, work.generation_tag),
+                            Change::Upsert(record) => self.insert(*record, work.full_sync_tag),
                             Change::Remove(_) | Change::RemoveByBinding(_) if owns(group) => {}
                             Change::Remove(name) => _ = self.remove(name),
                             Change::RemoveByBinding(binding) => {
@@ -112,9 +112,9 @@ impl SimFlowTable {
                     }
                 }
                 SyncStep::RemoveStaleFlows(groups) => {
-                    let stale = self.slots.iter().flatten().filter(|(record, mark)| {
+                    let stale = self.flow_slots.iter().flatten().filter(|(record, mark)| {
                         let group = group_of(record.key.service);
-                        *mark != work.generation_tag && groups.contains(&group) && !owns(group)
+                        *mark != work.full_sync_tag && groups.contains(&group) && !owns(group)
                     });
                     let stale: Vec<FlowSyncKey> = stale.map(|(record, _)| record.key).collect();
                     stale.iter().for_each(|name| _ = self.remove(name));

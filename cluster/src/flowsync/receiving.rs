@@ -12,10 +12,10 @@ use crate::time::Instant;
 pub(super) struct FlowReceiver {
     /// The generation number of the stream, which increases with each full sync, or 0 before the
     /// first datagram.
-    generation: u64,
-    groups: Vec<GroupOwnership>,
+    full_sync_generation: u64,
+    vip_groups: Vec<GroupOwnership>,
     /// The tag with which the data path marks the flows that it receives in this generation.
-    generation_tag: u32,
+    full_sync_tag: u32,
     /// The sequence number of the next datagram to apply.
     next_seq: u64,
     reorder_buffer: BTreeMap<u64, DataDatagram>,
@@ -23,23 +23,25 @@ pub(super) struct FlowReceiver {
     full_sync_complete: bool,
     /// The arrival time of the oldest unacknowledged datagram, and the number of unacknowledged
     /// datagrams.
-    unacknowledged: Option<(Instant, u64)>,
+    unacked_since_and_count: Option<(Instant, u64)>,
 }
 
 impl FlowReceiver {
     /// Buffers a received datagram.
     pub(super) fn buffer_datagram(&mut self, data: DataDatagram, now: Instant) {
-        if data.generation < self.generation {
+        if data.full_sync_generation < self.full_sync_generation {
             return;
         }
-        if data.generation > self.generation {
-            *self = FlowReceiver { generation: data.generation, ..FlowReceiver::default() };
+        if data.full_sync_generation > self.full_sync_generation {
+            *self =
+                FlowReceiver { full_sync_generation: data.full_sync_generation, ..FlowReceiver::default() };
         }
-        let (since, count) = self.unacknowledged.unwrap_or((now, 0));
+        let (since, count) = self.unacked_since_and_count.unwrap_or((now, 0));
         // A duplicate suggests that its acknowledgement was lost.
         let again = data.seq < self.next_seq || self.reorder_buffer.contains_key(&data.seq);
         let gap = data.seq > self.next_seq && !self.reorder_buffer.contains_key(&self.next_seq);
-        self.unacknowledged = Some((since, if again || gap { DATAGRAMS_PER_ACK } else { count + 1 }));
+        self.unacked_since_and_count =
+            Some((since, if again || gap { DATAGRAMS_PER_ACK } else { count + 1 }));
         if !again && data.seq - self.next_seq < SEND_WINDOW {
             self.reorder_buffer.insert(data.seq, data);
         }
@@ -54,17 +56,20 @@ impl FlowReceiver {
         blocked: impl Fn(&[GroupOwnership]) -> bool,
         mark: impl FnOnce() -> u32,
     ) -> Option<(&DataDatagram, u32, &[GroupOwnership])> {
-        let data = self.reorder_buffer.get(&self.next_seq).filter(|data| data.table_index <= installed)?;
+        let data = self
+            .reorder_buffer
+            .get(&self.next_seq)
+            .filter(|data| data.sender_tables_log_index <= installed)?;
         if let Some(scope) = &data.groups {
-            if self.generation_tag == 0 {
-                self.generation_tag = mark();
+            if self.full_sync_tag == 0 {
+                self.full_sync_tag = mark();
             }
-            self.groups.clone_from(scope);
+            self.vip_groups.clone_from(scope);
         }
-        if blocked(&self.groups) {
+        if blocked(&self.vip_groups) {
             return None;
         }
-        Some((data, self.generation_tag, &self.groups))
+        Some((data, self.full_sync_tag, &self.vip_groups))
     }
 
     /// Records that the datagram returned by [`FlowReceiver::next_datagram`] has been applied.
@@ -72,8 +77,9 @@ impl FlowReceiver {
         if let Some(data) = self.reorder_buffer.remove(&self.next_seq) {
             self.next_seq += 1;
             self.full_sync_complete |= data.completes_full_sync;
-            let (since, count) = self.unacknowledged.unwrap_or((now, 0));
-            self.unacknowledged = Some((since, if data.ack_requested { DATAGRAMS_PER_ACK } else { count }));
+            let (since, count) = self.unacked_since_and_count.unwrap_or((now, 0));
+            self.unacked_since_and_count =
+                Some((since, if data.ack_requested { DATAGRAMS_PER_ACK } else { count }));
         }
     }
 
@@ -85,20 +91,20 @@ impl FlowReceiver {
     /// Returns whether the next datagram has arrived and needs no forwarding tables newer than log
     /// index `installed`.
     pub(super) fn has_applicable_datagram(&self, installed: u64) -> bool {
-        self.reorder_buffer.get(&self.next_seq).is_some_and(|data| data.table_index <= installed)
+        self.reorder_buffer.get(&self.next_seq).is_some_and(|data| data.sender_tables_log_index <= installed)
     }
 
     /// Returns when the next acknowledgement is due.
     pub(super) fn ack_due_at(&self) -> Option<Instant> {
-        let (since, count) = self.unacknowledged?;
+        let (since, count) = self.unacked_since_and_count?;
         Some(if count >= DATAGRAMS_PER_ACK { since } else { since.saturating_add(ACK_DELAY) })
     }
 
     /// Returns the generation, the number of applied datagrams and the bitmap of buffered
     /// datagrams, and marks them as acknowledged.
     pub(super) fn take_ack(&mut self) -> (u64, u64, u64) {
-        self.unacknowledged = None;
+        self.unacked_since_and_count = None;
         let arrived = self.reorder_buffer.keys().fold(0, |bits, number| bits | 1 << (number - self.next_seq));
-        (self.generation, self.next_seq, arrived)
+        (self.full_sync_generation, self.next_seq, arrived)
     }
 }

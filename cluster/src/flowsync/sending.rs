@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use komainu_proto::domain::NodeId;
 
-use super::flow::{Change, Urgency};
+use super::flow::{Change, SyncUrgency};
 use super::limits::{
-    BATCH_DELAY, DUMP_QUEUE_THRESHOLD, FAST_RESEND_TIMEOUT, MAX_BURST_DATAGRAMS, MAX_PENDING_CHANGES,
+    BATCH_DELAY, FAST_RESEND_TIMEOUT, FULL_SYNC_QUEUE_THRESHOLD, MAX_BURST_DATAGRAMS, MAX_PENDING_CHANGES,
     MAX_RESEND_TIMEOUT, PACING_INTERVAL, RESEND_TIMEOUT, SEND_WINDOW, URGENT_BATCH_DELAY,
 };
 use super::wire::DatagramWriter;
@@ -16,30 +16,30 @@ use crate::time::Instant;
 
 /// A number of queued changes that is certain to fill a datagram, so that no batching delay is
 /// needed.
-const FULL_DATAGRAM_CHANGES: usize = 120;
+const CHANGES_TO_FILL_DATAGRAM: usize = 120;
 
 /// The state of the stream to one peer. The [module documentation](super) shows its phases.
 #[derive(Debug, Default)]
 pub(super) struct FlowSender {
     /// The generation number of the stream, which increases with each full sync, or 0 if nothing
     /// has been sent yet.
-    generation: u64,
-    phase: SenderPhase,
-    groups: Vec<GroupOwnership>,
+    full_sync_generation: u64,
+    sync_phase: SenderPhase,
+    vip_groups: Vec<GroupOwnership>,
     pending_changes: VecDeque<Change>,
-    /// Whether `pending_changes` contains a change with [`Urgency::Urgent`].
+    /// Whether `pending_changes` contains a change with [`SyncUrgency::Urgent`].
     has_urgent_change: bool,
     /// The time at which the last datagram was sent, not counting retransmissions.
     last_sent_at: Instant,
     /// The number of changes queued in this generation. The next two fields count the changes that
     /// were sent and that the peer has applied.
-    queued_changes: u64,
-    sent_changes: u64,
-    applied_changes: u64,
+    queued_change_count: u64,
+    sent_change_count: u64,
+    peer_applied_change_count: u64,
     /// The value of `sent_changes` at which the full sync is complete. `None` if that value is not
     /// known yet, or if the last datagram of the full sync has been sent.
-    full_sync_end: Option<u64>,
-    window: VecDeque<InFlightDatagram>,
+    change_count_at_full_sync_end: Option<u64>,
+    in_flight_datagrams: VecDeque<InFlightDatagram>,
     next_seq: u64,
     /// Whether the peer should acknowledge the queued changes immediately, because a `SyncBarrier`
     /// is waiting for them.
@@ -47,7 +47,7 @@ pub(super) struct FlowSender {
     /// The highest sequence number that the peer has reported as buffered.
     highest_buffered_seq: Option<u64>,
     /// The start of the current pacing interval and the number of datagrams sent in it.
-    current_burst: (Instant, u32),
+    burst_start_and_count: (Instant, u32),
     pub(super) retransmit_count: u64,
     pub(super) full_sync_count: u64,
 }
@@ -70,7 +70,7 @@ struct InFlightDatagram {
     seq: u64,
     bytes: Vec<u8>,
     /// The number of changes in the generation, up to and including this datagram.
-    cumulative_changes: u64,
+    cumulative_change_count: u64,
     completes_full_sync: bool,
     received_by_peer: bool,
     sent_at: Instant,
@@ -81,24 +81,24 @@ impl FlowSender {
     /// Creates a sender whose generations start above `generation`, which the peer may still
     /// remember.
     pub(super) fn starting_after_generation(generation: u64) -> FlowSender {
-        FlowSender { generation, ..FlowSender::default() }
+        FlowSender { full_sync_generation: generation, ..FlowSender::default() }
     }
 
     /// Starts a new generation with a full sync of the groups in `scope`. An empty scope stops
     /// sending.
     pub(super) fn restart_full_sync(&mut self, scope: &[GroupOwnership]) {
         *self = FlowSender {
-            generation: self.generation,
-            groups: scope.to_vec(),
-            current_burst: self.current_burst,
+            full_sync_generation: self.full_sync_generation,
+            vip_groups: scope.to_vec(),
+            burst_start_and_count: self.burst_start_and_count,
             retransmit_count: self.retransmit_count,
             full_sync_count: self.full_sync_count,
             ..FlowSender::default()
         };
-        if !self.groups.is_empty() {
-            self.generation += 1;
+        if !self.vip_groups.is_empty() {
+            self.full_sync_generation += 1;
             self.full_sync_count += 1;
-            self.phase = SenderPhase::Dumping(0);
+            self.sync_phase = SenderPhase::Dumping(0);
         }
     }
 
@@ -108,38 +108,40 @@ impl FlowSender {
     }
 
     pub(super) fn is_active(&self) -> bool {
-        self.phase != SenderPhase::Off
+        self.sync_phase != SenderPhase::Off
     }
 
-    pub(super) fn groups(&self) -> &[GroupOwnership] {
-        &self.groups
+    pub(super) fn vip_groups(&self) -> &[GroupOwnership] {
+        &self.vip_groups
     }
 
-    pub(super) fn generation(&self) -> u64 {
-        self.generation
+    pub(super) fn full_sync_generation(&self) -> u64 {
+        self.full_sync_generation
     }
 
     /// Returns whether the peer has applied the full sync.
     pub(super) fn is_in_sync(&self) -> bool {
-        self.phase == SenderPhase::InSync
+        self.sync_phase == SenderPhase::InSync
     }
 
     /// Returns the number of changes that the peer has not applied, or `None` until the full sync
     /// is complete.
-    pub(super) fn lag(&self) -> Option<u64> {
-        self.is_in_sync().then(|| self.queued_changes - self.applied_changes)
+    pub(super) fn unapplied_change_count(&self) -> Option<u64> {
+        self.is_in_sync().then(|| self.queued_change_count - self.peer_applied_change_count)
     }
 
     /// Returns the numbers of queued and of applied changes in this generation.
     pub(super) fn change_counts(&self) -> (u64, u64) {
-        (self.queued_changes, self.applied_changes)
+        (self.queued_change_count, self.peer_applied_change_count)
     }
 
     /// Returns the flow table slot from which the full sync reads its next batch, or `None` if no
     /// batch is needed now.
-    pub(super) fn next_dump_slot(&self) -> Option<usize> {
-        match self.phase {
-            SenderPhase::Dumping(from) if self.pending_changes.len() < DUMP_QUEUE_THRESHOLD => Some(from),
+    pub(super) fn next_flow_table_slot_to_dump(&self) -> Option<usize> {
+        match self.sync_phase {
+            SenderPhase::Dumping(from) if self.pending_changes.len() < FULL_SYNC_QUEUE_THRESHOLD => {
+                Some(from)
+            }
             _ => None,
         }
     }
@@ -149,61 +151,63 @@ impl FlowSender {
     pub(super) fn queue_dump_batch(&mut self, flows: impl IntoIterator<Item = Change>, next: Option<usize>) {
         let before = self.pending_changes.len();
         self.pending_changes.extend(flows);
-        self.queued_changes += (self.pending_changes.len() - before) as u64;
+        self.queued_change_count += (self.pending_changes.len() - before) as u64;
         match next {
-            Some(from) => self.phase = SenderPhase::Dumping(from),
+            Some(from) => self.sync_phase = SenderPhase::Dumping(from),
             None => {
-                self.phase = SenderPhase::DumpQueued;
-                self.full_sync_end = Some(self.queued_changes);
+                self.sync_phase = SenderPhase::DumpQueued;
+                self.change_count_at_full_sync_end = Some(self.queued_change_count);
             }
         }
     }
 
     /// Queues a change. If the peer is too far behind, starts a full sync instead.
-    pub(super) fn push_change(&mut self, change: Change, urgency: Urgency) {
+    pub(super) fn push_change(&mut self, change: Change, urgency: SyncUrgency) {
         if !self.is_active() {
             return;
         }
         if self.pending_changes.len() >= MAX_PENDING_CHANGES {
-            let scope = std::mem::take(&mut self.groups);
+            let scope = std::mem::take(&mut self.vip_groups);
             return self.restart_full_sync(&scope);
         }
         self.pending_changes.push_back(change);
-        self.has_urgent_change |= urgency == Urgency::Urgent;
-        self.queued_changes += 1;
+        self.has_urgent_change |= urgency == SyncUrgency::Urgent;
+        self.queued_change_count += 1;
     }
 
     /// Sends all queued changes without delay and requests an immediate acknowledgement.
     pub(super) fn request_ack(&mut self) {
-        self.ack_requested = self.queued_changes > self.applied_changes;
+        self.ack_requested = self.queued_change_count > self.peer_applied_change_count;
     }
 
     /// Handles an acknowledgement from the peer. Reports must be handled in the order in which they
     /// were sent. A peer that acknowledges less than before gets a full sync.
-    pub(super) fn handle_report(&mut self, generation: u64, applied: u64, arrived: u64) {
+    pub(super) fn handle_ack_report(&mut self, generation: u64, applied: u64, arrived: u64) {
         if !self.is_active() {
             return;
         }
-        let base = self.window.front().map_or(self.next_seq, |s| s.seq);
-        let is_current = generation == self.generation;
+        let base = self.in_flight_datagrams.front().map_or(self.next_seq, |s| s.seq);
+        let is_current = generation == self.full_sync_generation;
         if if is_current { applied < base } else { base > 0 } {
-            let scope = std::mem::take(&mut self.groups);
+            let scope = std::mem::take(&mut self.vip_groups);
             return self.restart_full_sync(&scope);
         }
         if !is_current || applied > self.next_seq {
             // The report is about another generation or process, so earlier selective
             // acknowledgements are no longer valid.
-            self.window.iter_mut().for_each(|s| (s.received_by_peer, s.retransmit_count) = (false, 0));
+            self.in_flight_datagrams
+                .iter_mut()
+                .for_each(|s| (s.received_by_peer, s.retransmit_count) = (false, 0));
             return;
         }
-        while self.window.front().is_some_and(|s| s.seq < applied) {
-            let Some(sent) = self.window.pop_front() else { break };
-            self.applied_changes = sent.cumulative_changes;
+        while self.in_flight_datagrams.front().is_some_and(|s| s.seq < applied) {
+            let Some(sent) = self.in_flight_datagrams.pop_front() else { break };
+            self.peer_applied_change_count = sent.cumulative_change_count;
             if sent.completes_full_sync {
-                self.phase = SenderPhase::InSync;
+                self.sync_phase = SenderPhase::InSync;
             }
         }
-        for (i, sent) in self.window.iter_mut().enumerate().take(SEND_WINDOW as usize) {
+        for (i, sent) in self.in_flight_datagrams.iter_mut().enumerate().take(SEND_WINDOW as usize) {
             sent.received_by_peer = arrived >> i & 1 != 0;
             if sent.received_by_peer {
                 self.highest_buffered_seq = self.highest_buffered_seq.max(Some(sent.seq));
@@ -217,20 +221,23 @@ impl FlowSender {
         if !self.is_active() {
             return None;
         }
-        if now.duration_since(self.current_burst.0) >= PACING_INTERVAL {
-            self.current_burst = (now, 0);
+        if now.duration_since(self.burst_start_and_count.0) >= PACING_INTERVAL {
+            self.burst_start_and_count = (now, 0);
         }
-        if self.current_burst.1 >= MAX_BURST_DATAGRAMS {
+        if self.burst_start_and_count.1 >= MAX_BURST_DATAGRAMS {
             return None;
         }
         let bytes = self.resend(now).or_else(|| self.build_datagram(from, index, now))?;
-        self.current_burst.1 += 1;
+        self.burst_start_and_count.1 += 1;
         Some(bytes)
     }
 
     fn resend(&mut self, now: Instant) -> Option<Vec<u8>> {
         let highest = self.highest_buffered_seq;
-        let due = self.window.iter_mut().find(|s| s.retransmit_at(highest).is_some_and(|at| at <= now))?;
+        let due = self
+            .in_flight_datagrams
+            .iter_mut()
+            .find(|s| s.retransmit_at(highest).is_some_and(|at| at <= now))?;
         due.sent_at = now;
         due.retransmit_count += 1;
         self.retransmit_count += 1;
@@ -238,31 +245,32 @@ impl FlowSender {
     }
 
     fn build_datagram(&mut self, from: NodeId, index: u64, now: Instant) -> Option<Vec<u8>> {
-        if !self.is_datagram_due(now) || self.window.len() as u64 >= SEND_WINDOW {
+        if !self.is_datagram_due(now) || self.in_flight_datagrams.len() as u64 >= SEND_WINDOW {
             return None;
         }
         let number = self.next_seq;
-        let mut writer = DatagramWriter::new(from, self.generation, number, index, &self.groups);
+        let mut writer =
+            DatagramWriter::new(from, self.full_sync_generation, number, index, &self.vip_groups);
         while writer.has_capacity() {
             let Some(change) = self.pending_changes.pop_front() else { break };
             writer.put_change(&change);
-            self.sent_changes += 1;
+            self.sent_change_count += 1;
         }
         self.has_urgent_change &= !self.pending_changes.is_empty();
         self.last_sent_at = now;
-        let completes = self.full_sync_end.is_some_and(|at| at <= self.sent_changes);
+        let completes = self.change_count_at_full_sync_end.is_some_and(|at| at <= self.sent_change_count);
         if completes {
-            self.full_sync_end = None;
+            self.change_count_at_full_sync_end = None;
         }
         // Request the acknowledgement only in the datagram that empties the queue.
         let urgent = self.ack_requested && self.pending_changes.is_empty();
         self.ack_requested &= !urgent;
         let bytes = writer.finish(completes, urgent);
         self.next_seq += 1;
-        self.window.push_back(InFlightDatagram {
+        self.in_flight_datagrams.push_back(InFlightDatagram {
             seq: number,
             bytes: bytes.clone(),
-            cumulative_changes: self.sent_changes,
+            cumulative_change_count: self.sent_change_count,
             completes_full_sync: completes,
             received_by_peer: false,
             sent_at: now,
@@ -279,8 +287,8 @@ impl FlowSender {
     fn next_datagram_at(&self) -> Option<Instant> {
         if self.next_seq == 0
             || self.ack_requested
-            || self.pending_changes.len() >= FULL_DATAGRAM_CHANGES
-            || self.full_sync_end.is_some_and(|at| at <= self.sent_changes)
+            || self.pending_changes.len() >= CHANGES_TO_FILL_DATAGRAM
+            || self.change_count_at_full_sync_end.is_some_and(|at| at <= self.sent_change_count)
         {
             return Some(Instant(0));
         }
@@ -289,15 +297,16 @@ impl FlowSender {
     }
 
     /// Returns the earliest time at which [`FlowSender::poll_datagram`] may return a datagram.
-    pub(super) fn deadline(&self) -> Option<Instant> {
+    pub(super) fn next_send_deadline(&self) -> Option<Instant> {
         if !self.is_active() {
             return None;
         }
-        let resend = self.window.iter().filter_map(|s| s.retransmit_at(self.highest_buffered_seq)).min();
-        let new = self.next_datagram_at().filter(|_| (self.window.len() as u64) < SEND_WINDOW);
+        let resend =
+            self.in_flight_datagrams.iter().filter_map(|s| s.retransmit_at(self.highest_buffered_seq)).min();
+        let new = self.next_datagram_at().filter(|_| (self.in_flight_datagrams.len() as u64) < SEND_WINDOW);
         let due = resend.into_iter().chain(new).min()?;
-        Some(if self.current_burst.1 >= MAX_BURST_DATAGRAMS {
-            due.max(self.current_burst.0.saturating_add(PACING_INTERVAL))
+        Some(if self.burst_start_and_count.1 >= MAX_BURST_DATAGRAMS {
+            due.max(self.burst_start_and_count.0.saturating_add(PACING_INTERVAL))
         } else {
             due
         })

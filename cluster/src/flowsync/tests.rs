@@ -13,15 +13,15 @@ use super::*;
 use crate::encryption::{ENCRYPTION_OVERHEAD, MessageKind, SessionId};
 use crate::time::Instant;
 
-const MS: u64 = 1_000_000;
-const GROUP: GroupId = GroupId(1);
+const NANOS_PER_MS: u64 = 1_000_000;
+const TEST_GROUP_ID: GroupId = GroupId(1);
 
 struct Node {
     id: NodeId,
-    session: SessionId,
-    exchange: FlowExchange,
-    table: SimFlowTable,
-    installed_index: u64,
+    encryption_session_id: SessionId,
+    flow_exchange: FlowExchange,
+    flow_table: SimFlowTable,
+    installed_tables_log_index: u64,
     alive: bool,
     /// Whether the node owns the group. An owner adds late flows from the previous owner and
     /// ignores removals.
@@ -33,12 +33,12 @@ struct Node {
 /// and payload.
 type DatagramInFlight = (usize, MessageKind, Vec<u8>, (SessionId, u64), Vec<u8>);
 
-struct World {
+struct FlowSyncSimulation {
     nodes: Vec<Node>,
     /// Datagrams in flight, ordered by arrival time and then by send order.
-    network: BTreeMap<(u64, u64), DatagramInFlight>,
+    datagrams_in_flight: BTreeMap<(u64, u64), DatagramInFlight>,
     now: u64,
-    send_counter: u64,
+    sent_datagram_count: u64,
     rng: StdRng,
     loss_rate: f64,
     jitter: u64,
@@ -48,13 +48,13 @@ struct World {
     snat_port_count: u16,
 }
 
-impl World {
-    fn new(seed: u64, nodes: u64) -> World {
-        let mut world = World {
+impl FlowSyncSimulation {
+    fn new(seed: u64, nodes: u64) -> FlowSyncSimulation {
+        let mut world = FlowSyncSimulation {
             nodes: Vec::new(),
-            network: BTreeMap::new(),
-            now: 1000 * MS,
-            send_counter: 0,
+            datagrams_in_flight: BTreeMap::new(),
+            now: 1000 * NANOS_PER_MS,
+            sent_datagram_count: 0,
             rng: StdRng::seed_from_u64(seed),
             loss_rate: 0.0,
             jitter: 0,
@@ -65,10 +65,10 @@ impl World {
         for id in 1..=nodes {
             world.nodes.push(Node {
                 id: NodeId(id),
-                session: SessionId([0; 16]),
-                exchange: FlowExchange::new(NodeId(id), SessionId([0; 16])),
-                table: SimFlowTable::default(),
-                installed_index: 1,
+                encryption_session_id: SessionId([0; 16]),
+                flow_exchange: FlowExchange::new(NodeId(id), SessionId([0; 16])),
+                flow_table: SimFlowTable::default(),
+                installed_tables_log_index: 1,
                 alive: false,
                 is_owner: false,
                 sent_bytes: 0,
@@ -88,47 +88,51 @@ impl World {
         let now = self.now_instant();
         let all: Vec<NodeId> = self.nodes.iter().map(|n| n.id).chain([NodeId(1), NodeId(2)]).collect();
         let n = &mut self.nodes[node];
-        n.session = SessionId([self.session_count; 16]);
-        n.exchange = FlowExchange::new(n.id, n.session);
-        n.exchange.set_peers(all, now);
-        n.exchange.set_table_index(1);
-        n.table = SimFlowTable::default();
+        n.encryption_session_id = SessionId([self.session_count; 16]);
+        n.flow_exchange = FlowExchange::new(n.id, n.encryption_session_id);
+        n.flow_exchange.set_peers(all, now);
+        n.flow_exchange.set_outgoing_tables_log_index(1);
+        n.flow_table = SimFlowTable::default();
         (n.alive, n.is_owner) = (true, false);
     }
 
     fn make_owner(&mut self, node: usize, epoch: u64) {
         let node = &mut self.nodes[node];
-        node.exchange.set_owned_groups(vec![GroupOwnership { group: GROUP, epoch }]);
+        node.flow_exchange
+            .set_owned_groups(vec![GroupOwnership { group: TEST_GROUP_ID, ownership_epoch: epoch }]);
         node.is_owner = true;
     }
 
     /// Makes the node one of the active balancers of an `all_active` group.
     fn join_all_active(&mut self, node: usize, epoch: u64) {
         let node = &mut self.nodes[node];
-        node.exchange.set_all_active_groups([GROUP]);
-        node.exchange.set_owned_groups(vec![GroupOwnership { group: GROUP, epoch }]);
+        node.flow_exchange.set_all_active_groups([TEST_GROUP_ID]);
+        node.flow_exchange
+            .set_owned_groups(vec![GroupOwnership { group: TEST_GROUP_ID, ownership_epoch: epoch }]);
     }
 
     fn add_flow(&mut self, node: usize, n: u16, backend: u32) {
         let mut record = flow_record(n, backend);
         record.snat = record.snat.map(|snat| (snat.ip(), 2000 + n % self.snat_port_count).into());
         let node = &mut self.nodes[node];
-        if let Some(other) =
-            record.snat_binding().and_then(|b| node.table.key_for_binding(&b)).filter(|o| *o != record.key)
+        if let Some(other) = record
+            .snat_binding()
+            .and_then(|b| node.flow_table.key_for_binding(&b))
+            .filter(|o| *o != record.key)
         {
-            let other = *node.table.get(&other).expect("the binding has a flow");
-            node.table.remove(&other.key);
-            node.exchange.push_change(other.to_removal(), Urgency::Normal);
+            let other = *node.flow_table.get(&other).expect("the binding has a flow");
+            node.flow_table.remove(&other.key);
+            node.flow_exchange.push_change(other.to_removal(), SyncUrgency::Normal);
         }
-        node.table.insert(record, 0);
-        node.exchange.push_change(Change::Upsert(record), Urgency::Normal);
+        node.flow_table.insert(record, 0);
+        node.flow_exchange.push_change(Change::Upsert(record), SyncUrgency::Normal);
     }
 
     fn remove_flow(&mut self, node: usize, n: u16) {
         let node = &mut self.nodes[node];
-        if let Some(record) = node.table.get(&flow_key(n)).copied() {
-            node.table.remove(&record.key);
-            node.exchange.push_change(record.to_removal(), Urgency::Normal);
+        if let Some(record) = node.flow_table.get(&flow_key(n)).copied() {
+            node.flow_table.remove(&record.key);
+            node.flow_exchange.push_change(record.to_removal(), SyncUrgency::Normal);
         }
     }
 
@@ -138,42 +142,42 @@ impl World {
         if !node.alive {
             return;
         }
-        node.exchange.set_installed_index(node.installed_index);
-        node.exchange.handle_timeout(now);
-        while let Some(dump) = node.exchange.next_dump_request() {
-            let (flows, next) = node.table.dump_batch(dump.start_slot, 50);
+        node.flow_exchange.set_installed_tables_log_index(node.installed_tables_log_index);
+        node.flow_exchange.handle_timeout(now);
+        while let Some(dump) = node.flow_exchange.next_dump_request() {
+            let (flows, next) = node.flow_table.dump_batch(dump.flow_table_start_slot, 50);
             let flows: Vec<Change> = flows.copied().map(Change::Upsert).collect();
-            node.exchange.queue_dump_batch(&dump, flows, next);
+            node.flow_exchange.queue_dump_batch(&dump, flows, next);
         }
-        while let Some(work) = node.exchange.poll_received_changes(|_| false) {
-            assert_ne!(work.generation_tag, 0);
-            assert!(work.steps.iter().all(
-                |s| !matches!(s, SyncStep::RemoveStaleFlows(groups) if groups.iter().any(|g| *g != GROUP))
+        while let Some(work) = node.flow_exchange.poll_received_changes(|_| false) {
+            assert_ne!(work.full_sync_tag, 0);
+            assert!(work.steps_to_apply.iter().all(
+                |s| !matches!(s, SyncStep::RemoveStaleFlows(groups) if groups.iter().any(|g| *g != TEST_GROUP_ID))
             ));
-            node.table.apply_changes(&work, |_| GROUP, |_| node.is_owner);
-            for change in std::mem::take(&mut node.table.unsent_changes) {
-                node.exchange.push_change(change, Urgency::Normal);
+            node.flow_table.apply_changes(&work, |_| TEST_GROUP_ID, |_| node.is_owner);
+            for change in std::mem::take(&mut node.flow_table.unsent_changes) {
+                node.flow_exchange.push_change(change, SyncUrgency::Normal);
             }
-            node.exchange.mark_changes_applied(work.peer, now);
+            node.flow_exchange.mark_changes_applied(work.peer, now);
         }
-        let (me, session) = (i, node.session);
+        let (me, session) = (i, node.encryption_session_id);
         let mut out = Vec::new();
-        while let Some(transmit) = node.exchange.poll_transmit(now) {
+        while let Some(transmit) = node.flow_exchange.poll_transmit(now) {
             assert!(transmit.plaintext.len() <= MAX_PLAINTEXT_LEN);
             node.sent_bytes += (transmit.plaintext.len() + ENCRYPTION_OVERHEAD + 28) as u64;
             out.push(transmit);
         }
         for transmit in out {
-            self.send_counter += 1;
-            let counter = self.send_counter;
+            self.sent_datagram_count += 1;
+            let counter = self.sent_datagram_count;
             for copy in 0..2 {
                 if (copy == 1 && !self.rng.random_bool(self.duplicate_rate))
                     || self.rng.random_bool(self.loss_rate)
                 {
                     continue;
                 }
-                let at = self.now + MS / 5 + self.rng.random_range(0..=self.jitter);
-                self.send_counter += 1;
+                let at = self.now + NANOS_PER_MS / 5 + self.rng.random_range(0..=self.jitter);
+                self.sent_datagram_count += 1;
                 let to = transmit.to.0 as usize - 1;
                 assert_ne!(to, me);
                 let arrival = (
@@ -183,27 +187,27 @@ impl World {
                     (session, counter),
                     transmit.plaintext.clone(),
                 );
-                self.network.insert((at, self.send_counter), arrival);
+                self.datagrams_in_flight.insert((at, self.sent_datagram_count), arrival);
             }
         }
     }
 
     fn run_for_ms(&mut self, ms: u64) {
-        let end = self.now + ms * MS;
+        let end = self.now + ms * NANOS_PER_MS;
         loop {
             for i in 0..self.nodes.len() {
                 self.run_node_until_idle(i);
             }
             let deadlines = self.nodes.iter().filter(|n| n.alive);
-            let deadline = deadlines.filter_map(|n| n.exchange.next_deadline()).map(|at| at.0).min();
-            let arrival = self.network.keys().next().map(|(at, _)| *at);
+            let deadline = deadlines.filter_map(|n| n.flow_exchange.next_deadline()).map(|at| at.0).min();
+            let arrival = self.datagrams_in_flight.keys().next().map(|(at, _)| *at);
             let next = [deadline, arrival].into_iter().flatten().min().unwrap_or(end).max(self.now + 1);
             if next >= end {
                 self.now = end;
                 return;
             }
             self.now = next;
-            while let Some(entry) = self.network.first_entry().filter(|e| e.key().0 <= next) {
+            while let Some(entry) = self.datagrams_in_flight.first_entry().filter(|e| e.key().0 <= next) {
                 let (to, kind, context, sealed, bytes) = entry.remove();
                 self.deliver_datagram(to, kind, &context, sealed, &bytes);
             }
@@ -225,23 +229,30 @@ impl World {
         }
         // Comparing the associated data stands in for decryption.
         match kind {
-            MessageKind::FlowReport if context == report_aad(node.id) => {
-                node.exchange.handle_report(session, counter, AckReport::decode(bytes).unwrap(), now);
+            MessageKind::FlowReport if context == ack_report_associated_data(node.id) => {
+                node.flow_exchange.handle_ack_report(
+                    session,
+                    counter,
+                    AckReport::decode(bytes).unwrap(),
+                    now,
+                );
             }
-            MessageKind::Flows if context == data_aad(node.id, node.session) => {
-                node.exchange.handle_data(session, DataDatagram::decode(bytes).unwrap(), now);
+            MessageKind::Flows
+                if context == flow_datagram_associated_data(node.id, node.encryption_session_id) =>
+            {
+                node.flow_exchange.handle_data_datagram(session, DataDatagram::decode(bytes).unwrap(), now);
             }
             _ => {}
         }
     }
 
     fn peer_status(&self, node: usize, peer: u64) -> PeerStatus {
-        let status = self.nodes[node].exchange.status(self.now_instant());
+        let status = self.nodes[node].flow_exchange.peer_statuses(self.now_instant());
         status.into_iter().find(|s| s.node == NodeId(peer)).unwrap()
     }
 
     fn tables_match(&self) -> bool {
-        all_flows(&self.nodes[0].table) == all_flows(&self.nodes[1].table)
+        all_flows(&self.nodes[0].flow_table) == all_flows(&self.nodes[1].flow_table)
     }
 }
 
@@ -268,40 +279,43 @@ fn flow_record(n: u16, backend: u32) -> FlowSyncRecord {
 
 #[test]
 fn standby_receives_changes_within_milliseconds() {
-    let mut w = World::new(1, 2);
+    let mut w = FlowSyncSimulation::new(1, 2);
     w.make_owner(0, 1);
     for n in 0..5000 {
         w.add_flow(0, n, 1);
     }
     w.run_for_ms(100);
     assert!(w.tables_match() && w.peer_status(0, 2).caught_up);
-    assert_eq!((w.peer_status(0, 2).lag, w.peer_status(0, 2).full_sync_count), (Some(0), 1));
+    assert_eq!(
+        (w.peer_status(0, 2).unapplied_change_count, w.peer_status(0, 2).full_sync_count),
+        (Some(0), 1)
+    );
     w.add_flow(0, 9000, 2);
     w.remove_flow(0, 17);
-    assert_eq!(w.peer_status(0, 2).lag, Some(2));
+    assert_eq!(w.peer_status(0, 2).unapplied_change_count, Some(2));
     w.run_for_ms(13);
     assert!(w.tables_match());
     w.run_for_ms(50);
-    assert_eq!(w.peer_status(0, 2).lag, Some(0));
+    assert_eq!(w.peer_status(0, 2).unapplied_change_count, Some(0));
 }
 
 /// Regression test from the simulator: a peer that was removed and added again remembered a higher
 /// stream generation than the one that the sender then used.
 #[test]
 fn peer_that_rejoins_gets_a_full_sync() {
-    let mut w = World::new(4, 2);
+    let mut w = FlowSyncSimulation::new(4, 2);
     w.make_owner(0, 1);
-    w.nodes[0].exchange.restart_full_sync();
+    w.nodes[0].flow_exchange.restart_full_sync();
     w.run_for_ms(100);
     w.add_flow(0, 1, 1);
-    w.nodes[0].exchange.restart_full_sync();
+    w.nodes[0].flow_exchange.restart_full_sync();
     w.run_for_ms(1500);
     assert!(w.peer_status(0, 2).caught_up && w.peer_status(0, 2).full_sync_count > 1);
     let now = w.now_instant();
-    w.nodes[0].exchange.set_peers([], now);
+    w.nodes[0].flow_exchange.set_peers([], now);
     w.run_for_ms(100);
     let now = w.now_instant();
-    w.nodes[0].exchange.set_peers([NodeId(2)], now);
+    w.nodes[0].flow_exchange.set_peers([NodeId(2)], now);
     w.add_flow(0, 2, 1);
     w.run_for_ms(3000);
     assert!(w.tables_match() && w.peer_status(0, 2).caught_up);
@@ -313,7 +327,7 @@ fn peer_that_rejoins_gets_a_full_sync() {
 fn restarted_owner_ignores_acks_for_its_previous_process() {
     // The bug appears only if the previous process reported recently, so try many restart times.
     for later in 0..50 {
-        let mut w = World::new(6, 2);
+        let mut w = FlowSyncSimulation::new(6, 2);
         w.make_owner(0, 1);
         w.add_flow(0, 1, 1);
         w.run_for_ms(1500 + 20 * later);
@@ -324,7 +338,7 @@ fn restarted_owner_ignores_acks_for_its_previous_process() {
         let mut reported = 0;
         for _ in 0..1500 {
             w.run_for_ms(1);
-            if w.peer_status(0, 2).lag == Some(0) {
+            if w.peer_status(0, 2).unapplied_change_count == Some(0) {
                 assert!(w.tables_match());
                 reported += 1;
             }
@@ -337,53 +351,53 @@ fn restarted_owner_ignores_acks_for_its_previous_process() {
 /// which removed flows that its successor had sent.
 #[test]
 fn previous_owner_cannot_remove_flows_sent_by_new_owner() {
-    let mut w = World::new(5, 3);
+    let mut w = FlowSyncSimulation::new(5, 3);
     let now = w.now_instant();
-    w.nodes.iter_mut().for_each(|n| n.exchange.set_peers((1..=3).map(NodeId), now));
+    w.nodes.iter_mut().for_each(|n| n.flow_exchange.set_peers((1..=3).map(NodeId), now));
     w.make_owner(0, 1);
     (0..100).for_each(|n| w.add_flow(0, n, 1));
     w.run_for_ms(1500);
     w.make_owner(1, 2);
     // The first owner does not learn of the new owner.
     let now = w.now_instant();
-    w.nodes[0].exchange.set_peers([NodeId(3)], now);
+    w.nodes[0].flow_exchange.set_peers([NodeId(3)], now);
     w.add_flow(1, 500, 2);
     w.remove_flow(1, 7);
     w.run_for_ms(1500);
-    let right = all_flows(&w.nodes[1].table);
-    assert_eq!((right.len(), all_flows(&w.nodes[2].table) == right), (100, true));
-    w.nodes[0].exchange.restart_full_sync();
+    let right = all_flows(&w.nodes[1].flow_table);
+    assert_eq!((right.len(), all_flows(&w.nodes[2].flow_table) == right), (100, true));
+    w.nodes[0].flow_exchange.restart_full_sync();
     w.run_for_ms(1500);
     w.remove_flow(0, 8);
     w.run_for_ms(200);
     assert!(w.peer_status(0, 3).caught_up);
-    assert_eq!(all_flows(&w.nodes[2].table), right);
+    assert_eq!(all_flows(&w.nodes[2].flow_table), right);
 }
 
 /// Regression test from the simulator: changes from a previous owner were deferred while its
 /// successor forwarded, and then removed flows that the successor had seen since.
 #[test]
 fn previous_owner_cannot_remove_flows_created_by_new_owner() {
-    let mut w = World::new(4, 2);
+    let mut w = FlowSyncSimulation::new(4, 2);
     w.make_owner(0, 2);
     w.add_flow(0, 1, 1);
     w.run_for_ms(500);
     w.make_owner(1, 3);
     w.add_flow(1, 2, 1);
-    let both = all_flows(&w.nodes[1].table);
-    w.nodes[1].exchange.set_owned_groups(Vec::new());
+    let both = all_flows(&w.nodes[1].flow_table);
+    w.nodes[1].flow_exchange.set_owned_groups(Vec::new());
     w.nodes[1].is_owner = false;
     // The first node does not know yet that it has lost the group.
-    w.nodes[0].exchange.restart_full_sync();
+    w.nodes[0].flow_exchange.restart_full_sync();
     w.run_for_ms(500);
-    assert_eq!(all_flows(&w.nodes[1].table), both);
+    assert_eq!(all_flows(&w.nodes[1].flow_table), both);
 }
 
 /// The previous owner forwards during its grace period, and replies to its flows pass through the
 /// new owner.
 #[test]
 fn new_owner_receives_flows_created_during_grace_period() {
-    let mut w = World::new(6, 2);
+    let mut w = FlowSyncSimulation::new(6, 2);
     w.make_owner(0, 2);
     w.add_flow(0, 1, 1);
     w.run_for_ms(500);
@@ -395,13 +409,13 @@ fn new_owner_receives_flows_created_during_grace_period() {
     w.remove_flow(0, 1);
     w.run_for_ms(100);
     let names: BTreeSet<FlowSyncKey> =
-        all_flows(&w.nodes[1].table).into_iter().map(|(name, ..)| name).collect();
+        all_flows(&w.nodes[1].flow_table).into_iter().map(|(name, ..)| name).collect();
     assert_eq!(names, (1..=4).map(flow_key).collect());
 }
 
 #[test]
 fn idle_sync_sends_almost_no_traffic() {
-    let mut w = World::new(2, 2);
+    let mut w = FlowSyncSimulation::new(2, 2);
     w.make_owner(0, 1);
     w.run_for_ms(1000);
     let before: u64 = w.nodes.iter().map(|n| n.sent_bytes).sum();
@@ -414,7 +428,7 @@ fn idle_sync_sends_almost_no_traffic() {
 /// Returns the bytes needed to synchronise the start and end of one full NAT flow, counting both
 /// directions and all headers.
 fn bytes_per_nat_flow(v6: bool, flows_per_ms: u16) -> f64 {
-    let mut w = World::new(3, 2);
+    let mut w = FlowSyncSimulation::new(3, 2);
     w.make_owner(0, 1);
     w.run_for_ms(100);
     let record = |n: u16| {
@@ -430,22 +444,23 @@ fn bytes_per_nat_flow(v6: bool, flows_per_ms: u16) -> f64 {
     for ms in 0..9000 {
         for n in (0..flows_per_ms).map(|i| ms * flows_per_ms + i) {
             if ms < 8000 {
-                w.nodes[0].exchange.push_change(Change::Upsert(record(n)), Urgency::Normal);
+                w.nodes[0].flow_exchange.push_change(Change::Upsert(record(n)), SyncUrgency::Normal);
             }
             // Each flow lasts one second.
             if let Some(n) = n.checked_sub(1000 * flows_per_ms) {
-                w.nodes[0].exchange.push_change(record(n).to_removal(), Urgency::Normal);
+                w.nodes[0].flow_exchange.push_change(record(n).to_removal(), SyncUrgency::Normal);
             }
         }
         if ms == 8000 {
             // The standby has all live flows, except for the changes in flight.
-            let missing = (1000 * usize::from(flows_per_ms)).abs_diff(all_flows(&w.nodes[1].table).len());
+            let missing =
+                (1000 * usize::from(flows_per_ms)).abs_diff(all_flows(&w.nodes[1].flow_table).len());
             assert!(missing <= 2 * usize::from(flows_per_ms), "{missing}");
         }
         w.run_for_ms(1);
     }
     w.run_for_ms(100);
-    assert!(all_flows(&w.nodes[1].table).is_empty());
+    assert!(all_flows(&w.nodes[1].flow_table).is_empty());
     let sent = w.nodes.iter().map(|n| n.sent_bytes).sum::<u64>() - before;
     sent as f64 / (8000.0 * f64::from(flows_per_ms))
 }
@@ -463,16 +478,18 @@ fn nat_flow_costs_under_32_bytes_including_acks_and_headers() {
 /// owner's Maglev tables sent them to another backend.
 #[test]
 fn urgent_change_skips_the_normal_batching_delay() {
-    let mut w = World::new(4, 2);
+    let mut w = FlowSyncSimulation::new(4, 2);
     w.make_owner(0, 1);
     w.run_for_ms(100);
-    let soon = |w: &mut World, n| {
-        w.nodes[0].exchange.push_change(Change::Upsert(flow_record(n, 1)), Urgency::Urgent);
+    let soon = |w: &mut FlowSyncSimulation, n| {
+        w.nodes[0].flow_exchange.push_change(Change::Upsert(flow_record(n, 1)), SyncUrgency::Urgent);
         w.run_node_until_idle(0);
     };
-    let leaves = |w: &World| w.nodes[0].exchange.next_deadline().map(|at| at.duration_since(w.now_instant()));
+    let leaves = |w: &FlowSyncSimulation| {
+        w.nodes[0].flow_exchange.next_deadline().map(|at| at.duration_since(w.now_instant()))
+    };
     soon(&mut w, 1);
-    assert_eq!(w.peer_status(0, 2).lag, Some(1));
+    assert_eq!(w.peer_status(0, 2).unapplied_change_count, Some(1));
     w.run_node_until_idle(0);
     assert!(leaves(&w) > Some(BATCH_DELAY), "the first change was sent immediately");
     // The next two changes share a datagram.
@@ -480,43 +497,46 @@ fn urgent_change_skips_the_normal_batching_delay() {
     soon(&mut w, 3);
     assert_eq!(leaves(&w), Some(URGENT_BATCH_DELAY));
     w.run_for_ms(2);
-    assert_eq!(all_flows(&w.nodes[1].table).len(), 3);
+    assert_eq!(all_flows(&w.nodes[1].flow_table).len(), 3);
     // A normal change is sent together with the urgent one.
     w.add_flow(0, 4, 1);
     soon(&mut w, 5);
     w.run_for_ms(1);
-    assert_eq!(all_flows(&w.nodes[1].table).len(), 5);
+    assert_eq!(all_flows(&w.nodes[1].flow_table).len(), 5);
 }
 
 /// An update may refer to a backend that older forwarding tables do not contain.
 #[test]
 fn flow_update_is_deferred_until_its_tables_are_installed() {
-    let mut w = World::new(4, 2);
+    let mut w = FlowSyncSimulation::new(4, 2);
     w.make_owner(0, 1);
     w.run_for_ms(100);
-    w.nodes[0].exchange.set_table_index(7);
+    w.nodes[0].flow_exchange.set_outgoing_tables_log_index(7);
     w.add_flow(0, 1, 1);
     w.run_for_ms(500);
-    assert!(all_flows(&w.nodes[1].table).is_empty());
-    assert_eq!(w.peer_status(0, 2).lag, Some(1));
-    assert!(w.nodes[1].exchange.has_applicable_changes(7) && !w.nodes[1].exchange.has_applicable_changes(6));
-    w.nodes[1].installed_index = 7;
+    assert!(all_flows(&w.nodes[1].flow_table).is_empty());
+    assert_eq!(w.peer_status(0, 2).unapplied_change_count, Some(1));
+    assert!(
+        w.nodes[1].flow_exchange.has_applicable_changes(7)
+            && !w.nodes[1].flow_exchange.has_applicable_changes(6)
+    );
+    w.nodes[1].installed_tables_log_index = 7;
     w.run_for_ms(50);
     assert!(w.tables_match());
-    assert_eq!(w.peer_status(0, 2).lag, Some(0));
+    assert_eq!(w.peer_status(0, 2).unapplied_change_count, Some(0));
 }
 
 #[test]
 fn changes_for_blocked_groups_are_deferred() {
-    let mut w = World::new(5, 2);
+    let mut w = FlowSyncSimulation::new(5, 2);
     w.make_owner(0, 2);
     w.add_flow(0, 1, 1);
     w.run_for_ms(2);
     let now = w.now_instant();
-    let exchange = &mut w.nodes[1].exchange;
+    let exchange = &mut w.nodes[1].flow_exchange;
     // Whether or not the datagram has arrived yet, no changes are returned while the group is
     // blocked.
-    assert_eq!(exchange.poll_received_changes(|owned| owned.iter().all(|o| o.epoch == 2)), None);
+    assert_eq!(exchange.poll_received_changes(|owned| owned.iter().all(|o| o.ownership_epoch == 2)), None);
     exchange.handle_timeout(now);
     w.run_for_ms(100);
     assert!(w.tables_match());
@@ -524,7 +544,7 @@ fn changes_for_blocked_groups_are_deferred() {
 
 #[test]
 fn restarted_standby_is_in_sync_only_after_full_sync() {
-    let mut w = World::new(6, 2);
+    let mut w = FlowSyncSimulation::new(6, 2);
     w.make_owner(0, 1);
     for n in 0..20_000 {
         w.add_flow(0, n, 1);
@@ -533,7 +553,7 @@ fn restarted_standby_is_in_sync_only_after_full_sync() {
     assert!(w.tables_match());
     w.start_node(1);
     w.run_for_ms(2);
-    assert!(!w.peer_status(0, 2).caught_up && w.peer_status(0, 2).lag.is_none());
+    assert!(!w.peer_status(0, 2).caught_up && w.peer_status(0, 2).unapplied_change_count.is_none());
     w.run_for_ms(300);
     assert!(w.tables_match() && w.peer_status(0, 2).caught_up);
 }
@@ -543,7 +563,7 @@ fn restarted_standby_is_not_caught_up_during_its_handshake() {
     // The handshake is delayed only if the previous process reported recently, so try many restart
     // times.
     for later in 0..50 {
-        let mut w = World::new(6, 2);
+        let mut w = FlowSyncSimulation::new(6, 2);
         w.make_owner(0, 1);
         w.add_flow(0, 1, 1);
         w.run_for_ms(1500 + 20 * later);
@@ -559,22 +579,22 @@ fn restarted_standby_is_not_caught_up_during_its_handshake() {
 
 #[test]
 fn dead_standby_does_not_block_barriers() {
-    let mut w = World::new(7, 2);
+    let mut w = FlowSyncSimulation::new(7, 2);
     w.make_owner(0, 1);
     w.add_flow(0, 1, 1);
     w.run_for_ms(100);
     w.nodes[1].alive = false;
     w.add_flow(0, 2, 1);
-    let moment = w.nodes[0].exchange.create_barrier();
-    assert!(!w.nodes[0].exchange.is_barrier_reached(&moment));
+    let moment = w.nodes[0].flow_exchange.create_barrier();
+    assert!(!w.nodes[0].flow_exchange.is_barrier_reached(&moment));
     w.run_for_ms(4000);
-    assert!(w.nodes[0].exchange.is_barrier_reached(&moment));
+    assert!(w.nodes[0].flow_exchange.is_barrier_reached(&moment));
     assert!(!w.peer_status(0, 2).is_reachable && !w.peer_status(0, 2).caught_up);
     // No changes are queued for the dead standby.
     for n in 0..1000 {
         w.add_flow(0, n, 1);
     }
-    assert_eq!(w.peer_status(0, 2).lag, None);
+    assert_eq!(w.peer_status(0, 2).unapplied_change_count, None);
     w.start_node(1);
     w.run_for_ms(1500);
     assert!(w.tables_match());
@@ -582,7 +602,7 @@ fn dead_standby_does_not_block_barriers() {
 
 #[test]
 fn lagging_peer_gets_a_full_sync() {
-    let mut w = World::new(8, 2);
+    let mut w = FlowSyncSimulation::new(8, 2);
     w.make_owner(0, 1);
     w.run_for_ms(100);
     w.loss_rate = 1.0;
@@ -599,23 +619,23 @@ fn lagging_peer_gets_a_full_sync() {
 
 #[test]
 fn sync_barrier_waits_for_earlier_flow_changes() {
-    let mut w = World::new(9, 2);
+    let mut w = FlowSyncSimulation::new(9, 2);
     w.make_owner(0, 1);
     w.run_for_ms(100);
     w.add_flow(0, 1, 1);
-    let moment = w.nodes[0].exchange.create_barrier();
-    assert!(!w.nodes[0].exchange.is_barrier_reached(&moment));
+    let moment = w.nodes[0].flow_exchange.create_barrier();
+    assert!(!w.nodes[0].flow_exchange.is_barrier_reached(&moment));
     w.add_flow(0, 2, 1);
     // One round trip is enough: there is no batching delay.
     w.run_for_ms(3);
-    assert!(w.nodes[0].exchange.is_barrier_reached(&moment));
-    assert!(w.nodes[1].table.get(&flow_key(1)).is_some());
+    assert!(w.nodes[0].flow_exchange.is_barrier_reached(&moment));
+    assert!(w.nodes[1].flow_table.get(&flow_key(1)).is_some());
 }
 
 /// Replays a datagram that was recorded before the sender restarted.
 #[test]
 fn datagram_replayed_after_restart_is_ignored() {
-    let mut w = World::new(10, 2);
+    let mut w = FlowSyncSimulation::new(10, 2);
     w.make_owner(0, 1);
     w.add_flow(0, 1, 1);
     for _ in 0..20 {
@@ -624,17 +644,22 @@ fn datagram_replayed_after_restart_is_ignored() {
         }
         w.run_for_ms(1);
     }
-    let old = w.nodes[0].session;
-    let mut writer =
-        wire::DatagramWriter::new(NodeId(1), 99, 0, 1, &[GroupOwnership { group: GROUP, epoch: 1 }]);
+    let old = w.nodes[0].encryption_session_id;
+    let mut writer = wire::DatagramWriter::new(
+        NodeId(1),
+        99,
+        0,
+        1,
+        &[GroupOwnership { group: TEST_GROUP_ID, ownership_epoch: 1 }],
+    );
     writer.put_change(&Change::Upsert(flow_record(77, 1)));
     let recorded = writer.finish(true, false);
-    w.nodes[0].table = SimFlowTable::default();
+    w.nodes[0].flow_table = SimFlowTable::default();
     w.start_node(0);
     w.make_owner(0, 2);
     w.run_for_ms(200);
     assert!(w.tables_match());
-    let context = data_aad(NodeId(2), w.nodes[1].session);
+    let context = flow_datagram_associated_data(NodeId(2), w.nodes[1].encryption_session_id);
     w.deliver_datagram(1, MessageKind::Flows, &context, (old, 1000), &recorded);
     w.run_for_ms(100);
     assert!(w.tables_match());
@@ -642,28 +667,28 @@ fn datagram_replayed_after_restart_is_ignored() {
 
 #[test]
 fn both_standbys_receive_the_flows_of_the_owner() {
-    let mut w = World::new(11, 3);
+    let mut w = FlowSyncSimulation::new(11, 3);
     let now = w.now_instant();
     for node in &mut w.nodes {
-        node.exchange.set_peers((1..=3).map(NodeId), now);
+        node.flow_exchange.set_peers((1..=3).map(NodeId), now);
     }
     w.make_owner(0, 1);
     for n in 0..1000 {
         w.add_flow(0, n, 1);
     }
     w.run_for_ms(200);
-    assert!(w.tables_match() && all_flows(&w.nodes[2].table) == all_flows(&w.nodes[0].table));
+    assert!(w.tables_match() && all_flows(&w.nodes[2].flow_table) == all_flows(&w.nodes[0].flow_table));
 }
 
 /// In an `all_active` group, every balancer must be able to keep the flows of a failed balancer on
 /// their backends.
 #[test]
 fn all_active_balancers_share_all_flows() {
-    let mut w = World::new(7, 4);
-    (w.loss_rate, w.jitter, w.duplicate_rate) = (0.1, 3 * MS, 0.1);
+    let mut w = FlowSyncSimulation::new(7, 4);
+    (w.loss_rate, w.jitter, w.duplicate_rate) = (0.1, 3 * NANOS_PER_MS, 0.1);
     let now = w.now_instant();
     for node in &mut w.nodes {
-        node.exchange.set_peers((1..=4).map(NodeId), now);
+        node.flow_exchange.set_peers((1..=4).map(NodeId), now);
     }
     // The group still has one owner, and the nodes may know different epochs of it.
     for (node, epoch) in [(0, 3), (1, 0), (2, 2), (3, 0)] {
@@ -677,11 +702,16 @@ fn all_active_balancers_share_all_flows() {
         w.remove_flow(usize::from(n % 4), n);
     }
     w.run_for_ms(2000);
-    let of_all = all_flows(&w.nodes[0].table);
+    let of_all = all_flows(&w.nodes[0].flow_table);
     assert_eq!(of_all.len(), 320);
     for node in &w.nodes {
-        assert!(all_flows(&node.table) == of_all, "node {} has {}", node.id.0, node.table.records().count());
-        assert_eq!(node.exchange.synced_sources().count(), 3);
+        assert!(
+            all_flows(&node.flow_table) == of_all,
+            "node {} has {}",
+            node.id.0,
+            node.flow_table.records().count()
+        );
+        assert_eq!(node.flow_exchange.fully_synced_source_peers().count(), 3);
     }
     // A change of owner does not cause a full sync.
     let restarts = w.peer_status(1, 1).full_sync_count;
@@ -690,15 +720,15 @@ fn all_active_balancers_share_all_flows() {
     assert_eq!(w.peer_status(1, 1).full_sync_count, restarts);
     // A restarted node receives the flows of every other node.
     w.start_node(2);
-    assert_eq!(w.nodes[2].exchange.synced_sources().count(), 0);
+    assert_eq!(w.nodes[2].flow_exchange.fully_synced_source_peers().count(), 0);
     w.join_all_active(2, 0);
     w.run_for_ms(2000);
-    assert!(all_flows(&w.nodes[2].table) == of_all && all_flows(&w.nodes[3].table) == of_all);
-    assert_eq!(w.nodes[2].exchange.synced_sources().count(), 3);
+    assert!(all_flows(&w.nodes[2].flow_table) == of_all && all_flows(&w.nodes[3].flow_table) == of_all);
+    assert_eq!(w.nodes[2].flow_exchange.fully_synced_source_peers().count(), 3);
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Op {
+enum SimulationStep {
     AddFlow(u16, u32),
     RemoveFlow(u16),
     RunForMs(u64),
@@ -708,15 +738,15 @@ enum Op {
     Switchover,
 }
 
-fn any_ops() -> impl Strategy<Value = Vec<Op>> {
+fn arbitrary_simulation_steps() -> impl Strategy<Value = Vec<SimulationStep>> {
     let op = prop_oneof![
-        12 => (0u16..40, 0u32..4).prop_map(|(n, b)| Op::AddFlow(n, b)),
-        8 => (0u16..40).prop_map(Op::RemoveFlow),
-        6 => (1u64..60).prop_map(Op::RunForMs),
-        2 => any::<u8>().prop_map(Op::NetworkConditions),
-        1 => Just(Op::RestartStandby),
-        1 => Just(Op::RestartOwner),
-        1 => Just(Op::Switchover),
+        12 => (0u16..40, 0u32..4).prop_map(|(n, b)| SimulationStep::AddFlow(n, b)),
+        8 => (0u16..40).prop_map(SimulationStep::RemoveFlow),
+        6 => (1u64..60).prop_map(SimulationStep::RunForMs),
+        2 => any::<u8>().prop_map(SimulationStep::NetworkConditions),
+        1 => Just(SimulationStep::RestartStandby),
+        1 => Just(SimulationStep::RestartOwner),
+        1 => Just(SimulationStep::Switchover),
     ];
     prop::collection::vec(op, 1..120)
 }
@@ -725,15 +755,15 @@ fn any_ops() -> impl Strategy<Value = Vec<Op>> {
 /// peer forget the live stream, and both sides then waited for each other.
 #[test]
 fn sync_recovers_from_late_report_of_previous_process() {
-    let mut w = World::new(12, 2);
+    let mut w = FlowSyncSimulation::new(12, 2);
     w.make_owner(0, 1);
     w.run_for_ms(100);
-    let old = w.nodes[0].session;
+    let old = w.nodes[0].encryption_session_id;
     let late = AckReport {
         from: NodeId(1),
-        receiver_session: Some(w.nodes[1].session),
-        generation: 0,
-        applied_count: 0,
+        receiver_session: Some(w.nodes[1].encryption_session_id),
+        full_sync_generation: 0,
+        applied_datagram_count: 0,
         received_bitmap: 0,
     };
     w.start_node(0);
@@ -747,33 +777,39 @@ fn sync_recovers_from_late_report_of_previous_process() {
         w.deliver_datagram(
             1,
             MessageKind::FlowReport,
-            &report_aad(NodeId(2)),
+            &ack_report_associated_data(NodeId(2)),
             (old, 5000 + after),
             &late.encode(),
         );
         w.add_flow(0, 900 + after as u16, 1);
         w.run_for_ms(1500);
         assert!(w.tables_match() && w.peer_status(0, 2).caught_up);
-        assert_eq!(w.peer_status(0, 2).lag, Some(0));
+        assert_eq!(w.peer_status(0, 2).unapplied_change_count, Some(0));
     }
 }
 
 /// A peer that loses the stream without restarting reveals this in its reports.
 #[test]
 fn peer_that_lost_the_stream_gets_a_full_sync() {
-    let mut w = World::new(13, 2);
+    let mut w = FlowSyncSimulation::new(13, 2);
     w.make_owner(0, 1);
     w.add_flow(0, 1, 1);
     w.run_for_ms(100);
     let report = AckReport {
         from: NodeId(2),
-        receiver_session: Some(w.nodes[0].session),
-        generation: 0,
-        applied_count: 0,
+        receiver_session: Some(w.nodes[0].encryption_session_id),
+        full_sync_generation: 0,
+        applied_datagram_count: 0,
         received_bitmap: 0,
     };
-    let session = w.nodes[1].session;
-    w.deliver_datagram(0, MessageKind::FlowReport, &report_aad(NodeId(1)), (session, 5000), &report.encode());
+    let session = w.nodes[1].encryption_session_id;
+    w.deliver_datagram(
+        0,
+        MessageKind::FlowReport,
+        &ack_report_associated_data(NodeId(1)),
+        (session, 5000),
+        &report.encode(),
+    );
     assert_eq!(w.peer_status(0, 2).full_sync_count, 2);
     assert!(!w.peer_status(0, 2).caught_up);
 }
@@ -784,29 +820,29 @@ proptest! {
     /// After any loss, duplication, reordering and restarts, the standby's table equals the owner's
     /// once the network recovers. It never mixes the flows of two processes.
     #[test]
-    fn standby_converges_to_the_flow_table_of_the_owner(seed: u64, ops in any_ops()) {
-        let mut w = World::new(seed, 2);
+    fn standby_converges_to_the_flow_table_of_the_owner(seed: u64, ops in arbitrary_simulation_steps()) {
+        let mut w = FlowSyncSimulation::new(seed, 2);
         w.snat_port_count = 24;
         let (mut owner, mut epoch) = (0, 1);
         w.make_owner(owner, epoch);
         for op in ops {
             match op {
-                Op::AddFlow(n, backend) => w.add_flow(owner, n, backend),
-                Op::RemoveFlow(n) => w.remove_flow(owner, n),
-                Op::RunForMs(ms) => w.run_for_ms(ms),
-                Op::NetworkConditions(kind) => {
+                SimulationStep::AddFlow(n, backend) => w.add_flow(owner, n, backend),
+                SimulationStep::RemoveFlow(n) => w.remove_flow(owner, n),
+                SimulationStep::RunForMs(ms) => w.run_for_ms(ms),
+                SimulationStep::NetworkConditions(kind) => {
                     w.loss_rate = f64::from(kind % 4) * 0.2;
                     w.duplicate_rate = f64::from(kind >> 2 & 1) * 0.3;
-                    w.jitter = u64::from(kind >> 3 & 3) * 5 * MS;
+                    w.jitter = u64::from(kind >> 3 & 3) * 5 * NANOS_PER_MS;
                 }
-                Op::RestartStandby => w.start_node(1 - owner),
-                Op::RestartOwner => {
+                SimulationStep::RestartStandby => w.start_node(1 - owner),
+                SimulationStep::RestartOwner => {
                     w.start_node(owner);
                     epoch += 1;
                     w.make_owner(owner, epoch);
                 }
-                Op::Switchover => {
-                    w.nodes[owner].exchange.set_owned_groups(Vec::new());
+                SimulationStep::Switchover => {
+                    w.nodes[owner].flow_exchange.set_owned_groups(Vec::new());
                     w.nodes[owner].is_owner = false;
                     owner = 1 - owner;
                     epoch += 1;
@@ -816,8 +852,8 @@ proptest! {
         }
         (w.loss_rate, w.duplicate_rate, w.jitter) = (0.0, 0.0, 0);
         w.run_for_ms(6000);
-        prop_assert!(w.tables_match(), "{:?}\n{:?}", all_flows(&w.nodes[0].table), all_flows(&w.nodes[1].table));
+        prop_assert!(w.tables_match(), "{:?}\n{:?}", all_flows(&w.nodes[0].flow_table), all_flows(&w.nodes[1].flow_table));
         prop_assert!(w.peer_status(owner, 2 - owner as u64).caught_up);
-        prop_assert_eq!(w.peer_status(owner, 2 - owner as u64).lag, Some(0));
+        prop_assert_eq!(w.peer_status(owner, 2 - owner as u64).unapplied_change_count, Some(0));
     }
 }

@@ -1,7 +1,7 @@
 //! The wire format of report and data datagrams, before encryption.
 //!
 //! Integers marked `v` are LEB128 varints. Addresses and ports are in network byte order. Both
-//! datagram types start with the [`VERSION`] byte.
+//! datagram types start with the [`WIRE_FORMAT_VERSION`] byte.
 //!
 //! | report field | meaning |
 //! |---|---|
@@ -24,7 +24,7 @@
 //! SNAT port has service, backend, SNAT address and SNAT port instead, which takes 4 bytes rather
 //! than 19 with IPv6.
 //!
-//! A change for a multi-port service is prefixed with the byte [`PORT_PREFIX_MARKER`], which is not
+//! A change for a multi-port service is prefixed with the byte [`DESTINATION_PORT_MARKER`], which is not
 //! a valid flags byte, and the destination port. The first release cannot decode this prefix and
 //! never receives it, because such a service is accepted only once all nodes support it.
 //!
@@ -41,13 +41,13 @@ use super::limits::MAX_PLAINTEXT_LEN;
 use crate::encryption::SessionId;
 use crate::ownership::GroupOwnership;
 
-const VERSION: u8 = 3;
+const WIRE_FORMAT_VERSION: u8 = 3;
 const FLAG_FIRST_DATAGRAM: u8 = 1;
 const FLAG_SYNC_COMPLETE: u8 = 2;
 const FLAG_ACK_REQUESTED: u8 = 4;
 /// Maximum number of leading bytes shared with the previous IPv6 address. An identical address is
 /// encoded with a flag instead.
-const MAX_SHARED_PREFIX: usize = 15;
+const MAX_SHARED_IPV6_PREFIX_BYTES: usize = 15;
 /// Maximum number of groups in one datagram, equal to the limit in the cluster configuration.
 const MAX_GROUPS_PER_DATAGRAM: usize = crate::state::MAX_GROUPS;
 /// Maximum encoded size of a change: port prefix, flags, two varints of up to five bytes, two IPv6
@@ -55,19 +55,19 @@ const MAX_GROUPS_PER_DATAGRAM: usize = crate::state::MAX_GROUPS;
 const MAX_CHANGE_LEN: usize = 3 + 1 + 5 + 17 + 2 + 5 + 1 + 17 + 2;
 /// The byte that announces a destination port before a flow change. This flag combination is
 /// otherwise unused, because the removal of a SNAT flow has no client field.
-const PORT_PREFIX_MARKER: u8 = flag::FLOW_REMOVED | flag::HAS_SNAT | flag::SAME_CLIENT;
+const DESTINATION_PORT_MARKER: u8 = flag::FLOW_REMOVED | flag::HAS_SNAT | flag::SAME_CLIENT_AS_PREVIOUS;
 
 /// The flags of an encoded change.
 mod flag {
     /// The flow was removed. The fields after the client port are omitted; with [`HAS_SNAT`], the
     /// client and flow state fields are omitted instead.
     pub const FLOW_REMOVED: u8 = 1;
-    pub const SAME_SERVICE: u8 = 1 << 1;
-    pub const SAME_CLIENT: u8 = 1 << 2;
-    pub const SAME_BACKEND: u8 = 1 << 3;
-    pub const SAME_FLOW_STATE: u8 = 1 << 4;
+    pub const SAME_SERVICE_AS_PREVIOUS: u8 = 1 << 1;
+    pub const SAME_CLIENT_AS_PREVIOUS: u8 = 1 << 2;
+    pub const SAME_BACKEND_AS_PREVIOUS: u8 = 1 << 3;
+    pub const SAME_FLOW_STATE_AS_PREVIOUS: u8 = 1 << 4;
     pub const HAS_SNAT: u8 = 1 << 5;
-    pub const SAME_SNAT: u8 = 1 << 6;
+    pub const SAME_SNAT_AS_PREVIOUS: u8 = 1 << 6;
     /// The addresses in this change are IPv6.
     pub const IS_IPV6: u8 = 1 << 7;
 }
@@ -94,9 +94,9 @@ pub struct AckReport {
     /// The receiver's encryption session ID, as far as the sender knows it.
     pub receiver_session: Option<SessionId>,
     /// The generation of the sync stream that this report acknowledges, or 0 for none.
-    pub generation: u64,
+    pub full_sync_generation: u64,
     /// The number of datagrams of the acknowledged generation that have been applied.
-    pub applied_count: u64,
+    pub applied_datagram_count: u64,
     /// A bitmap in which bit `i` is set if datagram `applied_count + i` has arrived.
     pub received_bitmap: u64,
 }
@@ -107,11 +107,11 @@ pub struct DataDatagram {
     /// The sender's node ID.
     pub from: NodeId,
     /// The generation number of the sync stream, which increases with each full sync.
-    pub generation: u64,
+    pub full_sync_generation: u64,
     /// The sequence number within the generation, starting at 0.
     pub seq: u64,
     /// The Raft log index of the sender's forwarding tables.
-    pub table_index: u64,
+    pub sender_tables_log_index: u64,
     /// The VIP groups whose flows this stream carries. Only the first datagram of a generation
     /// lists them.
     pub groups: Option<Vec<GroupOwnership>>,
@@ -126,11 +126,11 @@ pub struct DataDatagram {
 impl AckReport {
     /// Encodes the report.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = vec![VERSION];
+        let mut out = vec![WIRE_FORMAT_VERSION];
         put_varint(&mut out, self.from.0);
         out.extend_from_slice(&self.receiver_session.map_or([0; 16], |s| s.0));
-        put_varint(&mut out, self.generation);
-        put_varint(&mut out, self.applied_count);
+        put_varint(&mut out, self.full_sync_generation);
+        put_varint(&mut out, self.applied_datagram_count);
         out.extend_from_slice(&self.received_bitmap.to_be_bytes());
         out
     }
@@ -146,8 +146,8 @@ impl AckReport {
         let report = AckReport {
             from,
             receiver_session: (to != [0; 16]).then_some(SessionId(to)),
-            generation: r.read_varint()?,
-            applied_count: r.read_varint()?,
+            full_sync_generation: r.read_varint()?,
+            applied_datagram_count: r.read_varint()?,
             received_bitmap: u64::from_be_bytes(r.read_array()?),
         };
         if r.remaining.is_empty() { Ok(report) } else { Err(WireError::InvalidField("end")) }
@@ -172,16 +172,16 @@ impl DataDatagram {
             return Err(WireError::InvalidField("number"));
         }
         let mut changes = Vec::new();
-        let mut context = PreviousFields::default();
+        let mut context = DeltaEncodingState::default();
         while !r.remaining.is_empty() {
             changes.push(r.read_change(&mut context)?);
         }
         let (complete, urgent) = (marks & FLAG_SYNC_COMPLETE != 0, marks & FLAG_ACK_REQUESTED != 0);
         Ok(DataDatagram {
             from,
-            generation,
+            full_sync_generation: generation,
             seq: number,
-            table_index: index,
+            sender_tables_log_index: index,
             groups: begins,
             completes_full_sync: complete,
             ack_requested: urgent,
@@ -195,7 +195,7 @@ impl DataDatagram {
 pub(super) struct DatagramWriter {
     buffer: Vec<u8>,
     flags_offset: usize,
-    previous_fields: PreviousFields,
+    previous_fields: DeltaEncodingState,
 }
 
 impl DatagramWriter {
@@ -208,7 +208,7 @@ impl DatagramWriter {
         scope: &[GroupOwnership],
     ) -> DatagramWriter {
         let mut out = Vec::with_capacity(MAX_PLAINTEXT_LEN);
-        out.push(VERSION);
+        out.push(WIRE_FORMAT_VERSION);
         for n in [from.0, generation, number, index] {
             put_varint(&mut out, n);
         }
@@ -218,10 +218,10 @@ impl DatagramWriter {
             put_varint(&mut out, scope.len() as u64);
             for owned in scope {
                 put_varint(&mut out, u64::from(owned.group.0));
-                put_varint(&mut out, owned.epoch);
+                put_varint(&mut out, owned.ownership_epoch);
             }
         }
-        DatagramWriter { buffer: out, flags_offset: marks_at, previous_fields: PreviousFields::default() }
+        DatagramWriter { buffer: out, flags_offset: marks_at, previous_fields: DeltaEncodingState::default() }
     }
 
     /// Returns whether a change of the maximum size still fits.
@@ -232,7 +232,7 @@ impl DatagramWriter {
     /// Appends a change. The caller must check [`DatagramWriter::has_capacity`] first.
     pub(super) fn put_change(&mut self, change: &Change) {
         if change.port() != 0 {
-            self.buffer.push(PORT_PREFIX_MARKER);
+            self.buffer.push(DESTINATION_PORT_MARKER);
             self.buffer.extend_from_slice(&change.port().to_be_bytes());
         }
         let same = |is: bool, flag: u8| if is { flag } else { 0 };
@@ -243,46 +243,46 @@ impl DatagramWriter {
             Change::RemoveByBinding(binding) => {
                 let flags = flag::FLOW_REMOVED
                     | flag::HAS_SNAT
-                    | same(c.service == Some(binding.service), flag::SAME_SERVICE)
-                    | same(c.backend == Some(binding.backend), flag::SAME_BACKEND)
-                    | same(c.snat == Some(binding.snat.ip()), flag::SAME_SNAT)
+                    | same(c.service == Some(binding.service), flag::SAME_SERVICE_AS_PREVIOUS)
+                    | same(c.backend == Some(binding.backend), flag::SAME_BACKEND_AS_PREVIOUS)
+                    | same(c.snat == Some(binding.snat.ip()), flag::SAME_SNAT_AS_PREVIOUS)
                     | same(binding.snat.is_ipv6(), flag::IS_IPV6);
-                self.put_binding(flags, binding);
+                self.put_snat_binding(flags, binding);
                 self.previous_fields.update_from(change);
                 return;
             }
         };
-        let mut flags = same(c.service == Some(name.service), flag::SAME_SERVICE)
-            | same(c.client == Some(name.client.ip()), flag::SAME_CLIENT)
+        let mut flags = same(c.service == Some(name.service), flag::SAME_SERVICE_AS_PREVIOUS)
+            | same(c.client == Some(name.client.ip()), flag::SAME_CLIENT_AS_PREVIOUS)
             | same(name.client.is_ipv6(), flag::IS_IPV6);
         match record {
             None => flags |= flag::FLOW_REMOVED,
             Some(r) => {
-                flags |= same(c.backend == Some(r.backend), flag::SAME_BACKEND)
-                    | same(c.flow_state == Some(r.flow_state), flag::SAME_FLOW_STATE);
+                flags |= same(c.backend == Some(r.backend), flag::SAME_BACKEND_AS_PREVIOUS)
+                    | same(c.flow_state == Some(r.flow_state), flag::SAME_FLOW_STATE_AS_PREVIOUS);
                 if let Some(snat) = r.snat {
-                    flags |= flag::HAS_SNAT | same(c.snat == Some(snat.ip()), flag::SAME_SNAT);
+                    flags |= flag::HAS_SNAT | same(c.snat == Some(snat.ip()), flag::SAME_SNAT_AS_PREVIOUS);
                 }
             }
         }
         let out = &mut self.buffer;
         out.push(flags);
-        if flags & flag::SAME_SERVICE == 0 {
+        if flags & flag::SAME_SERVICE_AS_PREVIOUS == 0 {
             put_varint(out, u64::from(name.service.0));
         }
-        if flags & flag::SAME_CLIENT == 0 {
+        if flags & flag::SAME_CLIENT_AS_PREVIOUS == 0 {
             put_address(out, name.client.ip(), self.previous_fields.client);
         }
         out.extend_from_slice(&name.client.port().to_be_bytes());
         if let Some(r) = record {
-            if flags & flag::SAME_BACKEND == 0 {
+            if flags & flag::SAME_BACKEND_AS_PREVIOUS == 0 {
                 put_varint(out, u64::from(r.backend.0));
             }
-            if flags & flag::SAME_FLOW_STATE == 0 {
+            if flags & flag::SAME_FLOW_STATE_AS_PREVIOUS == 0 {
                 out.push(r.flow_state);
             }
             if let Some(snat) = r.snat {
-                if flags & flag::SAME_SNAT == 0 {
+                if flags & flag::SAME_SNAT_AS_PREVIOUS == 0 {
                     put_address(out, snat.ip(), self.previous_fields.snat);
                 }
                 out.extend_from_slice(&snat.port().to_be_bytes());
@@ -291,16 +291,16 @@ impl DatagramWriter {
         self.previous_fields.update_from(change);
     }
 
-    fn put_binding(&mut self, flags: u8, binding: &SnatBinding) {
+    fn put_snat_binding(&mut self, flags: u8, binding: &SnatBinding) {
         let out = &mut self.buffer;
         out.push(flags);
-        if flags & flag::SAME_SERVICE == 0 {
+        if flags & flag::SAME_SERVICE_AS_PREVIOUS == 0 {
             put_varint(out, u64::from(binding.service.0));
         }
-        if flags & flag::SAME_BACKEND == 0 {
+        if flags & flag::SAME_BACKEND_AS_PREVIOUS == 0 {
             put_varint(out, u64::from(binding.backend.0));
         }
-        if flags & flag::SAME_SNAT == 0 {
+        if flags & flag::SAME_SNAT_AS_PREVIOUS == 0 {
             put_address(out, binding.snat.ip(), self.previous_fields.snat);
         }
         out.extend_from_slice(&binding.snat.port().to_be_bytes());
@@ -318,7 +318,7 @@ impl DatagramWriter {
 /// The previous field values that the next change may refer to. They start empty in each datagram,
 /// so that it can be decoded on its own.
 #[derive(Debug, Default)]
-struct PreviousFields {
+struct DeltaEncodingState {
     service: Option<ServiceId>,
     client: Option<IpAddr>,
     backend: Option<BackendId>,
@@ -326,7 +326,7 @@ struct PreviousFields {
     snat: Option<IpAddr>,
 }
 
-impl PreviousFields {
+impl DeltaEncodingState {
     fn update_from(&mut self, change: &Change) {
         self.service = Some(change.service());
         match change {
@@ -358,7 +358,8 @@ fn put_address(out: &mut Vec<u8>, address: IpAddr, before: Option<IpAddr>) {
         IpAddr::V4(a) => out.extend_from_slice(&a.octets()),
         IpAddr::V6(a) => {
             let (a, before) = (a.octets(), v6_octets(before));
-            let same = a.iter().zip(&before).take(MAX_SHARED_PREFIX).take_while(|(a, b)| a == b).count();
+            let same =
+                a.iter().zip(&before).take(MAX_SHARED_IPV6_PREFIX_BYTES).take_while(|(a, b)| a == b).count();
             out.push(same as u8);
             out.extend_from_slice(&a[same..]);
         }
@@ -380,7 +381,7 @@ struct DatagramReader<'a> {
 impl<'a> DatagramReader<'a> {
     fn new(bytes: &'a [u8]) -> Result<DatagramReader<'a>, WireError> {
         match bytes {
-            [VERSION, rest @ ..] => Ok(DatagramReader { remaining: rest }),
+            [WIRE_FORMAT_VERSION, rest @ ..] => Ok(DatagramReader { remaining: rest }),
             [other, ..] => Err(WireError::UnsupportedVersion(*other)),
             [] => Err(WireError::Truncated),
         }
@@ -417,7 +418,7 @@ impl<'a> DatagramReader<'a> {
             return Ok(Ipv4Addr::from(self.read_array::<4>()?).into());
         }
         let same = usize::from(self.read_array::<1>()?[0]);
-        if same > MAX_SHARED_PREFIX {
+        if same > MAX_SHARED_IPV6_PREFIX_BYTES {
             return Err(WireError::InvalidField("address"));
         }
         let mut octets = v6_octets(before);
@@ -440,16 +441,16 @@ impl<'a> DatagramReader<'a> {
             .map(|_| {
                 Ok(GroupOwnership {
                     group: GroupId(self.read_varint_u32("group")?),
-                    epoch: self.read_varint()?,
+                    ownership_epoch: self.read_varint()?,
                 })
             })
             .collect()
     }
 
-    fn read_change(&mut self, context: &mut PreviousFields) -> Result<Change, WireError> {
+    fn read_change(&mut self, context: &mut DeltaEncodingState) -> Result<Change, WireError> {
         let [mut flags] = self.read_array()?;
         let mut port = 0;
-        if flags == PORT_PREFIX_MARKER {
+        if flags == DESTINATION_PORT_MARKER {
             port = self.read_port()?;
             [flags] = self.read_array()?;
             if port == 0 {
@@ -457,21 +458,21 @@ impl<'a> DatagramReader<'a> {
             }
         }
         let has = |flag: u8| flags & flag != 0;
-        let service = match (has(flag::SAME_SERVICE), context.service) {
+        let service = match (has(flag::SAME_SERVICE_AS_PREVIOUS), context.service) {
             (false, _) => ServiceId(self.read_varint_u32("service")?),
             (true, Some(service)) => service,
             (true, None) => return Err(WireError::InvalidField("service")),
         };
         let v6 = has(flag::IS_IPV6);
         let change = if has(flag::FLOW_REMOVED) && has(flag::HAS_SNAT) {
-            if has(flag::SAME_CLIENT) || has(flag::SAME_FLOW_STATE) {
+            if has(flag::SAME_CLIENT_AS_PREVIOUS) || has(flag::SAME_FLOW_STATE_AS_PREVIOUS) {
                 return Err(WireError::InvalidField("flags"));
             }
-            let backend = self.read_backend(has(flag::SAME_BACKEND), context)?;
-            let snat = self.read_snat(has(flag::SAME_SNAT), v6, context)?;
+            let backend = self.read_backend(has(flag::SAME_BACKEND_AS_PREVIOUS), context)?;
+            let snat = self.read_snat(has(flag::SAME_SNAT_AS_PREVIOUS), v6, context)?;
             Change::RemoveByBinding(SnatBinding { service, port, backend, snat })
         } else {
-            let address = match (has(flag::SAME_CLIENT), context.client) {
+            let address = match (has(flag::SAME_CLIENT_AS_PREVIOUS), context.client) {
                 (false, _) => self.read_address(v6, context.client)?,
                 (true, Some(address)) if address.is_ipv6() == v6 => address,
                 (true, _) => return Err(WireError::InvalidField("client")),
@@ -480,14 +481,14 @@ impl<'a> DatagramReader<'a> {
             if has(flag::FLOW_REMOVED) {
                 Change::Remove(name)
             } else {
-                let backend = self.read_backend(has(flag::SAME_BACKEND), context)?;
-                let progress = match (has(flag::SAME_FLOW_STATE), context.flow_state) {
+                let backend = self.read_backend(has(flag::SAME_BACKEND_AS_PREVIOUS), context)?;
+                let progress = match (has(flag::SAME_FLOW_STATE_AS_PREVIOUS), context.flow_state) {
                     (false, _) => self.read_array::<1>()?[0],
                     (true, Some(progress)) => progress,
                     (true, None) => return Err(WireError::InvalidField("progress")),
                 };
                 let snat = match has(flag::HAS_SNAT) {
-                    true => Some(self.read_snat(has(flag::SAME_SNAT), v6, context)?),
+                    true => Some(self.read_snat(has(flag::SAME_SNAT_AS_PREVIOUS), v6, context)?),
                     false => None,
                 };
                 Change::Upsert(FlowSyncRecord { key: name, backend, snat, flow_state: progress })
@@ -497,7 +498,7 @@ impl<'a> DatagramReader<'a> {
         Ok(change)
     }
 
-    fn read_backend(&mut self, same: bool, context: &PreviousFields) -> Result<BackendId, WireError> {
+    fn read_backend(&mut self, same: bool, context: &DeltaEncodingState) -> Result<BackendId, WireError> {
         match (same, context.backend) {
             (false, _) => Ok(BackendId(self.read_varint_u32("backend")?)),
             (true, Some(backend)) => Ok(backend),
@@ -505,7 +506,12 @@ impl<'a> DatagramReader<'a> {
         }
     }
 
-    fn read_snat(&mut self, same: bool, v6: bool, context: &PreviousFields) -> Result<SocketAddr, WireError> {
+    fn read_snat(
+        &mut self,
+        same: bool,
+        v6: bool,
+        context: &DeltaEncodingState,
+    ) -> Result<SocketAddr, WireError> {
         let address = match (same, context.snat) {
             (false, _) => self.read_address(v6, context.snat)?,
             (true, Some(address)) => address,
@@ -533,7 +539,7 @@ pub(super) mod tests {
     }
 
     prop_compose! {
-        pub fn any_change()(
+        pub fn arbitrary_flow_change()(
             name in any_flow_key(), gone: bool, by_name: bool, backend in 0u32..300, snat in prop::option::of((0u8..2, any::<u16>())),
             progress in 0u8..3,
         ) -> Change {
@@ -568,29 +574,29 @@ pub(super) mod tests {
 
     proptest! {
         #[test]
-        fn flow_datagram_round_trips_through_encoding(changes in prop::collection::vec(any_change(), 0..200), number in 0u64..2) {
-            let scope = [GroupOwnership { group: GroupId(1), epoch: 400 }, GroupOwnership { group: GroupId(300), epoch: 2 }];
+        fn flow_datagram_round_trips_through_encoding(changes in prop::collection::vec(arbitrary_flow_change(), 0..200), number in 0u64..2) {
+            let scope = [GroupOwnership { group: GroupId(1), ownership_epoch: 400 }, GroupOwnership { group: GroupId(300), ownership_epoch: 2 }];
             let (bytes, written) = encode_datagram(&scope, number, &changes);
             prop_assert!(bytes.len() <= MAX_PLAINTEXT_LEN);
             let data = DataDatagram::decode(&bytes).unwrap();
             prop_assert_eq!(&data.changes[..], &changes[..written]);
             prop_assert_eq!(data.ack_requested, number == 0);
             prop_assert_eq!(data.groups, (number == 0).then(|| scope.to_vec()));
-            prop_assert_eq!((data.from, data.generation, data.seq, data.table_index, data.completes_full_sync),
+            prop_assert_eq!((data.from, data.full_sync_generation, data.seq, data.sender_tables_log_index, data.completes_full_sync),
                 (NodeId(7), 3, number, 1 << 40, true));
         }
 
         #[test]
         fn ack_report_round_trips_through_encoding(from: u16, to: [u8; 16], generation: u64, applied: u64, arrived: u64) {
             let to = (to != [0; 16]).then_some(SessionId(to));
-            let report = AckReport { from: NodeId(from.into()), receiver_session: to, generation, applied_count: applied, received_bitmap: arrived };
+            let report = AckReport { from: NodeId(from.into()), receiver_session: to, full_sync_generation: generation, applied_datagram_count: applied, received_bitmap: arrived };
             prop_assert_eq!(AckReport::decode(&report.encode()), Ok(report));
         }
 
         #[test]
         fn decoding_random_bytes_never_panics(mut bytes in prop::collection::vec(any::<u8>(), 0..300)) {
             if let Some(first) = bytes.first_mut() {
-                *first = VERSION;
+                *first = WIRE_FORMAT_VERSION;
             }
             let _ = AckReport::decode(&bytes);
             let _ = DataDatagram::decode(&bytes);

@@ -40,16 +40,16 @@ pub(super) struct AllActiveGroups {
     groups: BTreeMap<GroupId, u64>,
     /// The time at which the leader's most recent confirmation of contact with this node expires.
     leader_contact_until: Option<Instant>,
-    phase: ForwardingPhase,
+    forwarding_phase: ForwardingPhase,
     /// Balancers that an operator has drained.
     pub(super) drained_nodes: Vec<NodeId>,
     /// Balancers whose tracked connections this node has received in full, or `None` if no balancer
     /// sends any.
-    pub(super) flow_sources: Option<Vec<NodeId>>,
+    pub(super) flow_sync_source_nodes: Option<Vec<NodeId>>,
     /// The deadlines that the data path has for each group.
     data_path_deadlines: BTreeMap<GroupId, ForwardingDeadlines>,
     /// Groups whose lease must be written to the data path again.
-    pending_groups: BTreeSet<GroupId>,
+    groups_needing_lease_write: BTreeSet<GroupId>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,16 +86,16 @@ pub(super) struct ForwardingInputs {
     /// Whether another eligible balancer forwards for these groups.
     pub(super) other_balancer_is_forwarding: bool,
     /// Whether this node has the flows of every balancer that forwards.
-    pub(super) has_flows: bool,
+    pub(super) has_flows_of_all_balancers: bool,
     /// The highest log index that this node or the leader has applied.
     pub(super) newest_applied_index: u64,
     /// The Raft log index of the forwarding tables that are installed in the data path.
-    pub(super) installed_index: u64,
+    pub(super) installed_tables_log_index: u64,
 }
 
 impl AllActiveGroups {
     /// Returns whether there are no `all_active` groups and no leftover leases for any.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(super) fn has_no_groups_or_leases(&self) -> bool {
         self.groups.is_empty() && self.data_path_deadlines.is_empty()
     }
 
@@ -114,12 +114,12 @@ impl AllActiveGroups {
     /// discarded.
     pub(super) fn stop_forwarding(&mut self) {
         self.leader_contact_until = None;
-        self.phase = ForwardingPhase::default();
+        self.forwarding_phase = ForwardingPhase::default();
     }
 
     /// Returns whether this node accepts new traffic for `all_active` groups.
     pub(super) fn is_forwarding(&self) -> bool {
-        self.phase == ForwardingPhase::Forwarding && !self.groups.is_empty()
+        self.forwarding_phase == ForwardingPhase::Forwarding && !self.groups.is_empty()
     }
 
     /// Returns whether the data path may forward for any `all_active` group at `now`.
@@ -145,23 +145,28 @@ impl AllActiveGroups {
 
     /// Removes and returns the next group whose lease must be written to the data path.
     pub(super) fn next_pending_group(&mut self) -> Option<GroupId> {
-        self.pending_groups.pop_first()
+        self.groups_needing_lease_write.pop_first()
     }
 
     /// Returns whether `next_pending_group` would return a group.
     pub(super) fn has_pending_group(&self) -> bool {
-        !self.pending_groups.is_empty()
+        !self.groups_needing_lease_write.is_empty()
     }
 
     /// Updates the phase and each group's deadlines after time has passed or an input has changed.
-    pub(super) fn refresh(&mut self, inputs: &ForwardingInputs, timing: &Timing, now: Instant) {
+    pub(super) fn refresh_lease_deadlines(
+        &mut self,
+        inputs: &ForwardingInputs,
+        timing: &Timing,
+        now: Instant,
+    ) {
         if SafetyRule::ActiveContact.is_disabled() && self.leader_contact_until.is_some() {
             self.leader_contact_until = Some(now.saturating_add(timing.heartbeat_interval));
         }
         let end = self
             .leader_contact_until
             .map_or(Instant::default(), |until| until.saturating_add(timing.all_active_lease_duration()));
-        self.phase = self.next_phase(inputs, end, timing, now);
+        self.forwarding_phase = self.next_forwarding_phase(inputs, end, timing, now);
         // Routes expire quickly. If this process stalls, its routes are withdrawn and the other
         // balancers take its traffic.
         let route = end.min(now.saturating_add(timing.lease_duration * 2));
@@ -169,8 +174,8 @@ impl AllActiveGroups {
             self.groups.keys().chain(self.data_path_deadlines.keys()).copied().collect();
         for group in groups {
             let before = self.data_path_deadlines.get(&group).copied().unwrap_or_default();
-            let after = match (self.groups.get(&group), self.phase) {
-                (Some(first), ForwardingPhase::Forwarding) if inputs.installed_index >= *first => {
+            let after = match (self.groups.get(&group), self.forwarding_phase) {
+                (Some(first), ForwardingPhase::Forwarding) if inputs.installed_tables_log_index >= *first => {
                     ForwardingDeadlines { forward_until: end, route_until: route }
                 }
                 (Some(_), ForwardingPhase::Leaving(until)) => ForwardingDeadlines {
@@ -186,7 +191,7 @@ impl AllActiveGroups {
             {
                 continue;
             }
-            self.pending_groups.insert(group);
+            self.groups_needing_lease_write.insert(group);
             if after == ForwardingDeadlines::default() && !self.groups.contains_key(&group) {
                 self.data_path_deadlines.remove(&group);
             } else {
@@ -194,11 +199,11 @@ impl AllActiveGroups {
             }
         }
         if self.groups.is_empty() {
-            self.phase = ForwardingPhase::default();
+            self.forwarding_phase = ForwardingPhase::default();
         }
     }
 
-    fn next_phase(
+    fn next_forwarding_phase(
         &self,
         inputs: &ForwardingInputs,
         end: Instant,
@@ -206,7 +211,7 @@ impl AllActiveGroups {
         now: Instant,
     ) -> ForwardingPhase {
         let wanted = !inputs.stepping_down && (inputs.is_eligible || !inputs.other_balancer_is_forwarding);
-        match self.phase {
+        match self.forwarding_phase {
             ForwardingPhase::Waiting(since) => {
                 let may = wanted && self.leader_contact_until.is_some_and(|until| until > now);
                 let Some((since, required_index)) =
@@ -215,11 +220,12 @@ impl AllActiveGroups {
                     return ForwardingPhase::Waiting(None);
                 };
                 // Wait until the first heartbeat of every other balancer has had time to arrive.
-                let has_flows = inputs.has_flows && now.duration_since(since) >= timing.election_min;
+                let has_flows = inputs.has_flows_of_all_balancers
+                    && now.duration_since(since) >= timing.min_election_timeout;
                 let flows_ready = has_flows
                     || now.duration_since(since) >= MAX_FLOW_SYNC_WAIT
                     || SafetyRule::ActiveFlows.is_disabled();
-                if inputs.installed_index >= required_index && flows_ready {
+                if inputs.installed_tables_log_index >= required_index && flows_ready {
                     ForwardingPhase::Forwarding
                 } else {
                     ForwardingPhase::Waiting(Some((since, required_index)))
@@ -229,7 +235,7 @@ impl AllActiveGroups {
                 ForwardingPhase::Waiting(None)
             }
             ForwardingPhase::Forwarding if !wanted => {
-                ForwardingPhase::Leaving(now.saturating_add(timing.handover_grace))
+                ForwardingPhase::Leaving(now.saturating_add(timing.handover_grace_period))
             }
             ForwardingPhase::Leaving(_) if wanted => ForwardingPhase::Forwarding,
             ForwardingPhase::Leaving(until) if until <= now => ForwardingPhase::Waiting(None),
@@ -242,14 +248,14 @@ impl AllActiveGroups {
 mod tests {
     use super::*;
 
-    const GROUP: GroupId = GroupId(1);
-    const READY_INPUTS: ForwardingInputs = ForwardingInputs {
+    const TEST_GROUP_ID: GroupId = GroupId(1);
+    const READY_TO_FORWARD_INPUTS: ForwardingInputs = ForwardingInputs {
         is_eligible: true,
         stepping_down: false,
         other_balancer_is_forwarding: true,
-        has_flows: true,
+        has_flows_of_all_balancers: true,
         newest_applied_index: 5,
-        installed_index: 5,
+        installed_tables_log_index: 5,
     };
 
     fn at_ms(ms: u64) -> Instant {
@@ -258,8 +264,12 @@ mod tests {
 
     /// Refreshes at `now` and returns the forwarding and routing deadlines in ms, or `None` if no
     /// lease was written.
-    fn refresh_at(a: &mut AllActiveGroups, inputs: ForwardingInputs, now: u64) -> Option<(u64, u64)> {
-        a.refresh(&inputs, &Timing::default(), at_ms(now));
+    fn refresh_lease_at_ms(
+        a: &mut AllActiveGroups,
+        inputs: ForwardingInputs,
+        now: u64,
+    ) -> Option<(u64, u64)> {
+        a.refresh_lease_deadlines(&inputs, &Timing::default(), at_ms(now));
         let lease = a.next_pending_group().map(|group| a.extend_lease(group, LeaseUpdate::default()))?;
         assert_eq!(
             (a.next_pending_group(), lease.answer_arp_until),
@@ -272,7 +282,7 @@ mod tests {
 
     /// Simulates a leader heartbeat every 20 ms until a lease is written. Returns the time of the
     /// write and the deadlines.
-    fn run_with_leader(
+    fn run_until_lease_written(
         a: &mut AllActiveGroups,
         inputs: ForwardingInputs,
         from: u64,
@@ -280,13 +290,13 @@ mod tests {
     ) -> Option<(u64, (u64, u64))> {
         (from..=to).step_by(20).find_map(|ms| {
             a.extend_leader_contact(at_ms(ms + 80));
-            Some((ms, refresh_at(a, inputs, ms)?))
+            Some((ms, refresh_lease_at_ms(a, inputs, ms)?))
         })
     }
 
     fn waiting_groups() -> AllActiveGroups {
         let mut a = AllActiveGroups::default();
-        a.set_groups([GROUP].into_iter(), 3);
+        a.set_groups([TEST_GROUP_ID].into_iter(), 3);
         a
     }
 
@@ -294,7 +304,10 @@ mod tests {
     /// Its routes last for 160 ms.
     fn forwarding_groups() -> AllActiveGroups {
         let mut a = waiting_groups();
-        assert_eq!(run_with_leader(&mut a, READY_INPUTS, 0, 1000), Some((120, (2920, 280))));
+        assert_eq!(
+            run_until_lease_written(&mut a, READY_TO_FORWARD_INPUTS, 0, 1000),
+            Some((120, (2920, 280)))
+        );
         assert!(a.is_forwarding() && a.holds_any_lease(at_ms(2919)) && !a.holds_any_lease(at_ms(2920)));
         a
     }
@@ -302,36 +315,52 @@ mod tests {
     #[test]
     fn forwarding_requires_leader_contact_tables_and_flows() {
         let mut a = waiting_groups();
-        assert_eq!(refresh_at(&mut a, READY_INPUTS, 0), None, "no lease is expected without a leader");
+        assert_eq!(
+            refresh_lease_at_ms(&mut a, READY_TO_FORWARD_INPUTS, 0),
+            None,
+            "no lease is expected without a leader"
+        );
         for lacking in [
-            ForwardingInputs { installed_index: 4, ..READY_INPUTS },
-            ForwardingInputs { has_flows: false, ..READY_INPUTS },
-            ForwardingInputs { is_eligible: false, ..READY_INPUTS },
-            ForwardingInputs { stepping_down: true, ..READY_INPUTS },
+            ForwardingInputs { installed_tables_log_index: 4, ..READY_TO_FORWARD_INPUTS },
+            ForwardingInputs { has_flows_of_all_balancers: false, ..READY_TO_FORWARD_INPUTS },
+            ForwardingInputs { is_eligible: false, ..READY_TO_FORWARD_INPUTS },
+            ForwardingInputs { stepping_down: true, ..READY_TO_FORWARD_INPUTS },
         ] {
-            assert_eq!(run_with_leader(&mut waiting_groups(), lacking, 0, 1000), None, "{lacking:?}");
+            assert_eq!(run_until_lease_written(&mut waiting_groups(), lacking, 0, 1000), None, "{lacking:?}");
         }
-        assert!(!a.is_forwarding() && run_with_leader(&mut a, READY_INPUTS, 0, 1000).is_some());
+        assert!(
+            !a.is_forwarding() && run_until_lease_written(&mut a, READY_TO_FORWARD_INPUTS, 0, 1000).is_some()
+        );
     }
 
     #[test]
     fn config_changes_while_waiting_for_tables_do_not_delay_forwarding() {
         let mut a = waiting_groups();
         assert_eq!(
-            run_with_leader(&mut a, ForwardingInputs { installed_index: 4, ..READY_INPUTS }, 0, 200),
+            run_until_lease_written(
+                &mut a,
+                ForwardingInputs { installed_tables_log_index: 4, ..READY_TO_FORWARD_INPUTS },
+                0,
+                200
+            ),
             None
         );
         assert!(
-            run_with_leader(&mut a, ForwardingInputs { newest_applied_index: 9, ..READY_INPUTS }, 220, 220)
-                .is_some()
+            run_until_lease_written(
+                &mut a,
+                ForwardingInputs { newest_applied_index: 9, ..READY_TO_FORWARD_INPUTS },
+                220,
+                220
+            )
+            .is_some()
         );
     }
 
     #[test]
     fn wait_for_missing_flows_times_out() {
-        let began = run_with_leader(
+        let began = run_until_lease_written(
             &mut waiting_groups(),
-            ForwardingInputs { has_flows: false, ..READY_INPUTS },
+            ForwardingInputs { has_flows_of_all_balancers: false, ..READY_TO_FORWARD_INPUTS },
             0,
             9000,
         );
@@ -341,19 +370,28 @@ mod tests {
     #[test]
     fn a_lease_outlasts_an_election_and_ends_without_a_leader() {
         let mut a = forwarding_groups();
-        assert_eq!(refresh_at(&mut a, READY_INPUTS, 2900), Some((2920, 2920)));
-        assert_eq!(refresh_at(&mut a, READY_INPUTS, 2919), None);
-        assert_eq!(refresh_at(&mut a, READY_INPUTS, 2920), Some((0, 0)));
+        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_INPUTS, 2900), Some((2920, 2920)));
+        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_INPUTS, 2919), None);
+        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_INPUTS, 2920), Some((0, 0)));
         assert!(!a.is_forwarding());
         // When a leader is back, the node must first install the changes that it missed.
         assert_eq!(
-            run_with_leader(&mut a, ForwardingInputs { newest_applied_index: 7, ..READY_INPUTS }, 9000, 9500),
+            run_until_lease_written(
+                &mut a,
+                ForwardingInputs { newest_applied_index: 7, ..READY_TO_FORWARD_INPUTS },
+                9000,
+                9500
+            ),
             None
         );
         assert!(
-            run_with_leader(
+            run_until_lease_written(
                 &mut a,
-                ForwardingInputs { newest_applied_index: 7, installed_index: 7, ..READY_INPUTS },
+                ForwardingInputs {
+                    newest_applied_index: 7,
+                    installed_tables_log_index: 7,
+                    ..READY_TO_FORWARD_INPUTS
+                },
                 9520,
                 9520
             )
@@ -364,50 +402,58 @@ mod tests {
     #[test]
     fn routes_are_renewed_every_heartbeat_interval() {
         let mut a = forwarding_groups();
-        assert_eq!(refresh_at(&mut a, READY_INPUTS, 130), None);
-        assert_eq!(refresh_at(&mut a, READY_INPUTS, 140), Some((2920, 300)));
+        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_INPUTS, 130), None);
+        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_INPUTS, 140), Some((2920, 300)));
         // Routes are also renewed after the process has stalled.
-        assert_eq!(refresh_at(&mut a, READY_INPUTS, 500), Some((2920, 660)));
+        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_INPUTS, 500), Some((2920, 660)));
     }
 
     #[test]
     fn shutdown_withdraws_routes_before_forwarding_stops() {
         let mut a = forwarding_groups();
-        let stops = ForwardingInputs { stepping_down: true, ..READY_INPUTS };
-        assert_eq!(refresh_at(&mut a, stops, 140), Some((1140, 0)));
-        assert_eq!(run_with_leader(&mut a, stops, 160, 1120), None);
+        let stops = ForwardingInputs { stepping_down: true, ..READY_TO_FORWARD_INPUTS };
+        assert_eq!(refresh_lease_at_ms(&mut a, stops, 140), Some((1140, 0)));
+        assert_eq!(run_until_lease_written(&mut a, stops, 160, 1120), None);
         assert!(!a.is_forwarding() && a.holds_any_lease(at_ms(1139)));
-        assert_eq!(refresh_at(&mut a, stops, 1140), Some((0, 0)));
+        assert_eq!(refresh_lease_at_ms(&mut a, stops, 1140), Some((0, 0)));
     }
 
     #[test]
     fn last_balancer_keeps_forwarding_while_ineligible() {
         let mut a = forwarding_groups();
         assert!(
-            refresh_at(
+            refresh_lease_at_ms(
                 &mut a,
-                ForwardingInputs { is_eligible: false, other_balancer_is_forwarding: false, ..READY_INPUTS },
+                ForwardingInputs {
+                    is_eligible: false,
+                    other_balancer_is_forwarding: false,
+                    ..READY_TO_FORWARD_INPUTS
+                },
                 140
             )
             .is_some()
                 && a.is_forwarding()
         );
         assert_eq!(
-            refresh_at(&mut a, ForwardingInputs { is_eligible: false, ..READY_INPUTS }, 160),
+            refresh_lease_at_ms(
+                &mut a,
+                ForwardingInputs { is_eligible: false, ..READY_TO_FORWARD_INPUTS },
+                160
+            ),
             Some((1160, 0))
         );
         // A node that recovers within the grace period has missed nothing and resumes immediately.
-        assert_eq!(refresh_at(&mut a, READY_INPUTS, 170), Some((2920, 330)));
+        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_INPUTS, 170), Some((2920, 330)));
     }
 
     #[test]
     fn pause_or_group_removal_stops_forwarding_immediately() {
         let mut a = forwarding_groups();
         a.stop_forwarding();
-        assert_eq!(refresh_at(&mut a, READY_INPUTS, 140), Some((0, 0)));
+        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_INPUTS, 140), Some((0, 0)));
         let mut a = forwarding_groups();
         a.set_groups([].into_iter(), 6);
-        assert_eq!(refresh_at(&mut a, READY_INPUTS, 140), Some((0, 0)));
-        assert!(a.is_idle());
+        assert_eq!(refresh_lease_at_ms(&mut a, READY_TO_FORWARD_INPUTS, 140), Some((0, 0)));
+        assert!(a.has_no_groups_or_leases());
     }
 }

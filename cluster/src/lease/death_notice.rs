@@ -52,7 +52,7 @@ pub struct DeathNotice {
     pub cluster_id: u64,
     /// The time on the dead node's clock by which all leases that it granted to other nodes have
     /// expired.
-    pub granted_until: Instant,
+    pub granted_leases_expire_at: Instant,
 }
 
 /// The message that will announce the exit of this process, and its recipients.
@@ -70,7 +70,7 @@ impl DeathNotice {
             from: self.from.0,
             instance: self.instance_id,
             cluster: self.cluster_id,
-            granted_until_ns: self.granted_until.0,
+            granted_until_ns: self.granted_leases_expire_at.0,
         }
         .encode_to_vec()
     }
@@ -83,7 +83,7 @@ impl DeathNotice {
             from,
             instance_id: w.instance,
             cluster_id: w.cluster,
-            granted_until: Instant(w.granted_until_ns),
+            granted_leases_expire_at: Instant(w.granted_until_ns),
         })
     }
 }
@@ -92,21 +92,21 @@ impl DeathNotice {
 #[derive(Debug, Default)]
 pub(super) struct OwnDeathNotice {
     /// The death notice that was most recently published to shared memory.
-    published: Option<PreparedDeathNotice>,
+    published_notice: Option<PreparedDeathNotice>,
     /// The time on this node's clock by which every lease that this process has granted to another
     /// node has expired.
-    granted_until: Instant,
+    granted_leases_expire_at: Instant,
 }
 
 impl OwnDeathNotice {
     /// Returns the death notice that is in shared memory, or `None` if none has been published yet.
-    pub(super) fn published(&self) -> Option<&PreparedDeathNotice> {
-        self.published.as_ref()
+    pub(super) fn published_notice(&self) -> Option<&PreparedDeathNotice> {
+        self.published_notice.as_ref()
     }
 
     /// Records that another node was granted a lease that expires by `until`.
-    pub(super) fn record_grant(&mut self, until: Instant) {
-        self.granted_until = self.granted_until.max(until);
+    pub(super) fn record_lease_grant(&mut self, until: Instant) {
+        self.granted_leases_expire_at = self.granted_leases_expire_at.max(until);
     }
 
     /// Returns the death notice to write to shared memory, or `None` if the notice there is still
@@ -120,15 +120,15 @@ impl OwnDeathNotice {
             from: own.raft_id,
             instance_id: own.instance_id,
             cluster_id: own.cluster_id,
-            granted_until: self.granted_until,
+            granted_leases_expire_at: self.granted_leases_expire_at,
         };
         let same =
             |w: &PreparedDeathNotice| w.notice == notice && w.recipients.iter().copied().eq(to.clone());
-        if self.published.as_ref().is_some_and(same) {
+        if self.published_notice.as_ref().is_some_and(same) {
             return None;
         }
-        self.published = Some(PreparedDeathNotice { notice, recipients: to.collect() });
-        self.published.clone()
+        self.published_notice = Some(PreparedDeathNotice { notice, recipients: to.collect() });
+        self.published_notice.clone()
     }
 }
 
@@ -143,7 +143,7 @@ mod tests {
             from: RaftId::new(NodeId(7), u64::MAX),
             instance_id: u64::MAX,
             cluster_id: u64::MAX,
-            granted_until: Instant(u64::MAX),
+            granted_leases_expire_at: Instant(u64::MAX),
         };
         let bytes = notice.encode();
         assert!(bytes.len() <= DEATH_NOTICE_MAX_BYTES, "{}", bytes.len());

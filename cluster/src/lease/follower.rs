@@ -12,7 +12,7 @@ use crate::time::Instant;
 pub(super) struct FollowerState {
     pub(super) started_at: Instant,
     /// The lowest term whose leader's heartbeats are still accepted and acknowledged.
-    pub(super) min_term: u64,
+    pub(super) min_accepted_term: u64,
     /// The arrival time of the newest accepted leader heartbeat. This node's promise not to vote
     /// starts at this time.
     pub(super) leader_heartbeat_at: Option<Instant>,
@@ -47,7 +47,7 @@ pub(super) struct LeaderDeath {
     pub(super) received_at: Instant,
     /// Whether all leases that the dead leader granted have expired. If so, this node's promise not
     /// to vote for another leader is cancelled.
-    pub(super) grants_expired: bool,
+    pub(super) granted_leases_expired: bool,
 }
 
 impl FollowerState {
@@ -56,7 +56,7 @@ impl FollowerState {
     pub(super) fn new(term: u64, now: Instant) -> Self {
         FollowerState {
             started_at: now,
-            min_term: term,
+            min_accepted_term: term,
             leader_heartbeat_at: None,
             leader: None,
             leader_process: None,
@@ -89,7 +89,7 @@ impl FollowerState {
         now: Instant,
     ) -> bool {
         let changes = self.leader != Some(leader);
-        self.min_term = leader.1;
+        self.min_accepted_term = leader.1;
         self.leader = Some(leader);
         self.leader_heartbeat_at = Some(now);
         self.leader_process = Some(process);
@@ -117,7 +117,7 @@ impl FollowerState {
     /// Returns the start time of this node's current promise not to vote, or `None` if there is no
     /// promise.
     fn no_vote_period_started_at(&self) -> Option<Instant> {
-        self.leader_heartbeat_at.filter(|_| !self.leader_death.is_some_and(|b| b.grants_expired))
+        self.leader_heartbeat_at.filter(|_| !self.leader_death.is_some_and(|b| b.granted_leases_expired))
     }
 
     /// Handles the death notice of process `instance`, whose grants to other nodes all expire by
@@ -133,7 +133,7 @@ impl FollowerState {
     ) -> bool {
         let Some(process) = self.leader_process.filter(|p| p.instance_id == instance) else { return false };
         let grants_expired = process.last_sent_at > granted_until || SafetyRule::NothingGranted.is_disabled();
-        self.leader_death = Some(LeaderDeath { received_at: now, grants_expired });
+        self.leader_death = Some(LeaderDeath { received_at: now, granted_leases_expired: grants_expired });
         self.leader = None;
         true
     }

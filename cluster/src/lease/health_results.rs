@@ -14,7 +14,7 @@ use crate::state::MAX_BACKENDS_TOTAL;
 pub(super) struct HealthCheckResults {
     pub(super) observations: BTreeMap<BackendId, HealthObservation>,
     replicated_states: BTreeMap<BackendId, Health>,
-    differing_backends: BTreeSet<BackendId>,
+    backends_with_unreplicated_result: BTreeSet<BackendId>,
 }
 
 impl HealthCheckResults {
@@ -31,7 +31,7 @@ impl HealthCheckResults {
             }
         }
         self.observations.insert(id, observation);
-        self.update_differing(id)
+        self.compare_with_replicated_state(id)
     }
 
     /// Applies changed replicated health states, where `None` means that the backend was removed.
@@ -46,7 +46,7 @@ impl HealthCheckResults {
                     self.observations.remove(&id);
                 }
             }
-            differs |= self.update_differing(id);
+            differs |= self.compare_with_replicated_state(id);
         }
         differs
     }
@@ -54,30 +54,34 @@ impl HealthCheckResults {
     /// Clears the replicated health states after the replicated state was reset.
     pub(super) fn clear_replicated_states(&mut self) {
         self.replicated_states.clear();
-        self.differing_backends.clear();
+        self.backends_with_unreplicated_result.clear();
     }
 
     /// Returns the local results that differ from the replicated health states.
-    pub(super) fn differing_results(&self) -> impl Iterator<Item = &HealthObservation> + '_ {
-        self.differing_backends.iter().filter_map(|id| self.observations.get(id))
+    pub(super) fn unreplicated_results(&self) -> impl Iterator<Item = &HealthObservation> + '_ {
+        self.backends_with_unreplicated_result.iter().filter_map(|id| self.observations.get(id))
     }
 
     /// Returns at most `n` differing results, starting after backend `last` and wrapping around.
-    pub(super) fn next_differing_results(&self, last: BackendId, n: usize) -> Vec<HealthObservation> {
+    pub(super) fn next_unreplicated_results(&self, last: BackendId, n: usize) -> Vec<HealthObservation> {
         let behind = (Bound::Excluded(last), Bound::Unbounded);
-        let ids = self.differing_backends.range(behind).chain(self.differing_backends.range(..=last)).take(n);
+        let ids = self
+            .backends_with_unreplicated_result
+            .range(behind)
+            .chain(self.backends_with_unreplicated_result.range(..=last))
+            .take(n);
         ids.filter_map(|id| self.observations.get(id).cloned()).collect()
     }
 
-    fn update_differing(&mut self, id: BackendId) -> bool {
+    fn compare_with_replicated_state(&mut self, id: BackendId) -> bool {
         let differs = match (self.observations.get(&id), self.replicated_states.get(&id)) {
             (Some(o), Some(v)) => o.health != *v && o.health != Health::Unknown,
             _ => false,
         };
         if differs {
-            return self.differing_backends.insert(id);
+            return self.backends_with_unreplicated_result.insert(id);
         }
-        self.differing_backends.remove(&id);
+        self.backends_with_unreplicated_result.remove(&id);
         false
     }
 }
@@ -93,9 +97,12 @@ mod tests {
         assert!(!c.record_result(saw(Health::Down)), "an unknown backend must not count as differing");
         assert!(c.apply_replicated_states(vec![(BackendId(1), Some(Health::Up))]));
         assert!(!c.record_result(saw(Health::Down)));
-        assert_eq!((c.differing_results().count(), c.next_differing_results(BackendId(7), 3).len()), (1, 1));
+        assert_eq!(
+            (c.unreplicated_results().count(), c.next_unreplicated_results(BackendId(7), 3).len()),
+            (1, 1)
+        );
         assert!(!c.apply_replicated_states(vec![(BackendId(1), Some(Health::Down))]));
-        assert_eq!(c.differing_results().count(), 0);
+        assert_eq!(c.unreplicated_results().count(), 0);
     }
 
     #[test]
@@ -110,7 +117,7 @@ mod tests {
             });
         }
         let after = |last| {
-            c.next_differing_results(BackendId(last), 3).iter().map(|o| o.backend.0).collect::<Vec<_>>()
+            c.next_unreplicated_results(BackendId(last), 3).iter().map(|o| o.backend.0).collect::<Vec<_>>()
         };
         assert_eq!((after(0), after(3), after(5)), (vec![1, 2, 3], vec![4, 5, 1], vec![1, 2, 3]));
     }

@@ -20,17 +20,17 @@ use crate::timing::Timing;
 /// (RFC 8200 §5).
 pub const HEARTBEAT_MAX_BYTES: usize = 1200;
 /// Maximum number of health check results in one heartbeat.
-pub const MAX_OBSERVATIONS: usize = 32;
+pub const MAX_HEALTH_CHECK_RESULTS: usize = 32;
 /// Maximum number of groups in each list of a heartbeat, which is the most that a cluster can have.
 pub const MAX_GROUPS_PER_LIST: usize = crate::state::MAX_GROUPS;
 /// Maximum number of synchronised standbys that one heartbeat can list. This is enough for all
 /// members.
-const MAX_FLOW_FOLLOWERS: usize = crate::state::MAX_MEMBERS;
+const MAX_SYNCED_STANDBYS: usize = crate::state::MAX_MEMBERS;
 /// Names, versions and reasons are truncated to this many bytes.
-const MAX_TEXT_BYTES: usize = 64;
+const MAX_TEXT_FIELD_BYTES: usize = 64;
 /// The number of bytes that a heartbeat reserves for one health check result. The readiness report
 /// is omitted if it would use this space.
-const OBSERVATION_RESERVE_BYTES: usize = MAX_TEXT_BYTES + 24;
+const CHECK_RESULT_RESERVED_BYTES: usize = MAX_TEXT_FIELD_BYTES + 24;
 
 /// A heartbeat: the small periodic datagram that carries liveness, lease grants and node status.
 #[derive(Clone, Debug, PartialEq)]
@@ -63,45 +63,45 @@ pub struct Heartbeat {
     /// Log index up to which the sender has applied the replicated state.
     pub applied_index: u64,
     /// The Raft log index of the forwarding tables that are installed in the sender's data path.
-    pub installed_index: u64,
+    pub installed_tables_log_index: u64,
     /// The sender's health, which determines whether it is eligible to own a group.
     pub health: SelfHealth,
     /// Whether the sender is shutting down and wants its groups moved.
     pub stepping_down: bool,
     /// The node that the sender has chosen to create the cluster. It is set only while the sender's
     /// store is empty.
-    pub supported_founder: Option<NodeId>,
+    pub chosen_founder_node: Option<NodeId>,
     /// The time until which the receiver counts as being in contact with the leader. All `grants`
     /// expire at this time too. Only a leader sets this field.
-    pub contact_deadline: Option<ContactDeadline>,
+    pub leader_contact_deadline: Option<LeaderContactDeadline>,
     /// The VIP groups for which the receiver may hold a lease until `contact_deadline`.
-    pub grants: Vec<GroupOwnership>,
+    pub lease_grants: Vec<GroupOwnership>,
     /// The VIP groups for which the receiver must stop answering ARP/ND.
-    pub release_requests: Vec<GroupOwnership>,
+    pub lease_release_requests: Vec<GroupOwnership>,
     /// Groups that the sender has permanently stopped answering for under the given epoch.
     pub released_groups: Vec<GroupOwnership>,
     /// The sender's leases, each with its remaining time.
     pub held_leases: Vec<(GroupOwnership, Duration)>,
     /// The sender's health check results that differ from the replicated health states.
-    pub observations: Vec<HealthObservation>,
+    pub health_check_results: Vec<HealthObservation>,
     /// Nodes that have the tracked connections of the sender's groups, or `None` if the sender does
     /// not send them.
-    pub flow_followers: Option<Vec<NodeId>>,
+    pub synced_standbys: Option<Vec<NodeId>>,
     /// The groups for which the sender has all of the owner's tracked connections. The owner is the
     /// one at log index `applied_index`. A leader leaves this empty.
-    pub synced_groups: Vec<GroupId>,
+    pub groups_with_synced_flows: Vec<GroupId>,
     /// The ID of the sender's log history (timeline), which changes in standalone mode; see
     /// [`crate::pair`].
-    pub timeline: u64,
+    pub log_timeline_id: u64,
     /// Echoes the receiver's newest heartbeat if the two nodes are on different timelines. A node
     /// abandons its timeline only when it knows that its own heartbeats reach the other node.
     pub other_timeline_ack: Option<HeartbeatAck>,
     /// The newest command and state format that the sender can decode.
     pub max_format_version: u8,
     /// Sequence number of the newest write on the sender's disk, or 0 if it is not reported.
-    pub write_count: u64,
+    pub store_write_count: u64,
     /// The sender's record of the receiver, which is used to detect identity conflicts.
-    pub receiver_record: Option<ReceiverRecord>,
+    pub last_known_receiver_identity: Option<KnownReceiverIdentity>,
     /// Whether the sender forwards for `all_active` groups.
     pub forwards_all_active: bool,
 }
@@ -121,18 +121,18 @@ pub struct HeartbeatAck {
 /// A deadline on the receiver's clock, expressed as one of the receiver's own timestamps plus a
 /// duration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ContactDeadline {
+pub struct LeaderContactDeadline {
     /// The random ID of the receiving process. Other processes must ignore the deadline.
     pub instance_id: u64,
     /// Send time of a heartbeat from the receiver, on the receiver's clock.
-    pub base_time: Instant,
+    pub receiver_heartbeat_sent_at: Instant,
     /// The time from `base_time` until the deadline.
     pub valid_for: Duration,
 }
 
 /// The record that the sender of a heartbeat keeps about the receiver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReceiverRecord {
+pub struct KnownReceiverIdentity {
     /// The ID of the process on the receiving node whose heartbeats the sender accepts.
     pub instance_id: u64,
     /// The newest timestamp that the sender has received from the process `instance_id`.
@@ -141,7 +141,7 @@ pub struct ReceiverRecord {
     pub store_id: RaftId,
     /// The highest number of disk writes that the receiver has reported for its store, or 0 if the
     /// sender omits this number.
-    pub write_count: u64,
+    pub store_write_count: u64,
     /// Whether the sender is the leader and its applied state does not list the receiver as a
     /// member.
     pub is_removed: bool,
@@ -172,7 +172,7 @@ impl Heartbeat {
     pub fn encode(&self) -> (Vec<u8>, usize) {
         let mut w = self.to_wire();
         let mut len = w.encoded_len();
-        if len + OBSERVATION_RESERVE_BYTES > HEARTBEAT_MAX_BYTES
+        if len + CHECK_RESULT_RESERVED_BYTES > HEARTBEAT_MAX_BYTES
             && let Some(health) = &mut w.health
         {
             // The readiness report can be omitted safely: the leader then rates the sender as
@@ -187,7 +187,7 @@ impl Heartbeat {
             len = w.encoded_len();
         }
         let mut kept = 0;
-        for o in self.observations.iter().take(MAX_OBSERVATIONS) {
+        for o in self.health_check_results.iter().take(MAX_HEALTH_CHECK_RESULTS) {
             let one = wire::BeatObservation {
                 backend: o.backend.0,
                 health: o.health.as_str().to_owned(),
@@ -239,13 +239,13 @@ impl Heartbeat {
             timing: Some(wire::Timing {
                 beat_us: self.timing.heartbeat_interval.as_micros() as u64,
                 lease_us: self.timing.lease_duration.as_micros() as u64,
-                election_min_us: self.timing.election_min.as_micros() as u64,
-                election_max_us: self.timing.election_max.as_micros() as u64,
-                drift_ppm: self.timing.drift_ppm,
-                grace_us: self.timing.handover_grace.as_micros() as u64,
+                election_min_us: self.timing.min_election_timeout.as_micros() as u64,
+                election_max_us: self.timing.max_election_timeout.as_micros() as u64,
+                drift_ppm: self.timing.max_clock_drift_ppm,
+                grace_us: self.timing.handover_grace_period.as_micros() as u64,
             }),
             applied: self.applied_index,
-            installed: self.installed_index,
+            installed: self.installed_tables_log_index,
             health: Some(wire::SelfHealth {
                 links_up: self.health.links_up,
                 gateway: self.health.gateway_reachable,
@@ -255,14 +255,14 @@ impl Heartbeat {
                 readiness: self.health.readiness.as_deref().map(Readiness::to_wire),
             }),
             resigning: self.stepping_down,
-            support: self.supported_founder.map_or(0, |n| n.0),
-            contact: self.contact_deadline.map(|c| wire::Contact {
+            support: self.chosen_founder_node.map_or(0, |n| n.0),
+            contact: self.leader_contact_deadline.map(|c| wire::Contact {
                 instance: c.instance_id,
-                stamp_ns: c.base_time.0,
+                stamp_ns: c.receiver_heartbeat_sent_at.0,
                 for_ns: c.valid_for.as_nanos() as u64,
             }),
-            grants: encode_ownerships(self.grants.iter().copied()),
-            releases: encode_ownerships(self.release_requests.iter().copied()),
+            grants: encode_ownerships(self.lease_grants.iter().copied()),
+            releases: encode_ownerships(self.lease_release_requests.iter().copied()),
             released: encode_ownerships(self.released_groups.iter().copied()),
             held: encode_ownerships(self.held_leases.iter().map(|h| h.0)),
             held_left_ms: self
@@ -272,23 +272,23 @@ impl Heartbeat {
                 .map(|h| h.1.as_millis() as u32)
                 .collect(),
             observations: Vec::new(),
-            followers: self.flow_followers.as_ref().map(|nodes| wire::Followers {
-                nodes: nodes.iter().take(MAX_FLOW_FOLLOWERS).map(|n| n.0).collect(),
+            followers: self.synced_standbys.as_ref().map(|nodes| wire::Followers {
+                nodes: nodes.iter().take(MAX_SYNCED_STANDBYS).map(|n| n.0).collect(),
             }),
-            told: self.synced_groups.iter().take(MAX_GROUPS_PER_LIST).map(|g| g.0).collect(),
-            line: self.timeline,
+            told: self.groups_with_synced_flows.iter().take(MAX_GROUPS_PER_LIST).map(|g| g.0).collect(),
+            line: self.log_timeline_id,
             met: self.other_timeline_ack.map(|e| wire::Echo {
                 instance: e.instance_id,
                 sent_ns: e.sent_at.0,
                 term: e.term,
             }),
             format: self.max_format_version.into(),
-            stored: self.write_count,
-            known: self.receiver_record.map(|k| wire::Known {
+            stored: self.store_write_count,
+            known: self.last_known_receiver_identity.map(|k| wire::Known {
                 instance: k.instance_id,
                 sent_ns: k.last_sent_at.0,
                 store: k.store_id.0,
-                stored: k.write_count,
+                stored: k.store_write_count,
                 removed: k.is_removed,
             }),
             active: self.forwards_all_active,
@@ -310,7 +310,7 @@ impl Heartbeat {
         if held.len() != w.held_left_ms.len() {
             return Err(bad("held_left_ms", &w.held_left_ms.len()));
         }
-        if w.observations.len() > MAX_OBSERVATIONS {
+        if w.observations.len() > MAX_HEALTH_CHECK_RESULTS {
             return Err(bad("observations", &w.observations.len()));
         }
         let observations = w.observations.into_iter().map(|o| {
@@ -336,13 +336,13 @@ impl Heartbeat {
             timing: Timing {
                 heartbeat_interval: Duration::from_micros(t.beat_us),
                 lease_duration: Duration::from_micros(t.lease_us),
-                election_min: Duration::from_micros(t.election_min_us),
-                election_max: Duration::from_micros(t.election_max_us),
-                drift_ppm: t.drift_ppm,
-                handover_grace: Duration::from_micros(t.grace_us),
+                min_election_timeout: Duration::from_micros(t.election_min_us),
+                max_election_timeout: Duration::from_micros(t.election_max_us),
+                max_clock_drift_ppm: t.drift_ppm,
+                handover_grace_period: Duration::from_micros(t.grace_us),
             },
             applied_index: w.applied,
-            installed_index: w.installed,
+            installed_tables_log_index: w.installed,
             health: SelfHealth {
                 links_up: health.links_up,
                 gateway_reachable: health.gateway,
@@ -352,38 +352,40 @@ impl Heartbeat {
                 readiness: health.readiness.as_ref().and_then(Readiness::from_wire).map(Arc::new),
             },
             stepping_down: w.resigning,
-            supported_founder: (w.support != 0).then_some(NodeId(w.support)),
-            contact_deadline: w.contact.map(|c| ContactDeadline {
+            chosen_founder_node: (w.support != 0).then_some(NodeId(w.support)),
+            leader_contact_deadline: w.contact.map(|c| LeaderContactDeadline {
                 instance_id: c.instance,
-                base_time: Instant(c.stamp_ns),
+                receiver_heartbeat_sent_at: Instant(c.stamp_ns),
                 valid_for: Duration::from_nanos(c.for_ns),
             }),
-            grants: decode_ownerships("grants", w.grants)?,
-            release_requests: decode_ownerships("releases", w.releases)?,
+            lease_grants: decode_ownerships("grants", w.grants)?,
+            lease_release_requests: decode_ownerships("releases", w.releases)?,
             released_groups: decode_ownerships("released", w.released)?,
             held_leases: held
                 .into_iter()
                 .zip(w.held_left_ms)
                 .map(|(o, left)| (o, Duration::from_millis(u64::from(left))))
                 .collect(),
-            observations: observations.collect::<Result<_, HeartbeatError>>()?,
-            flow_followers: w
+            health_check_results: observations.collect::<Result<_, HeartbeatError>>()?,
+            synced_standbys: w
                 .followers
-                .map(|f| f.nodes.into_iter().take(MAX_FLOW_FOLLOWERS).map(NodeId).collect()),
-            synced_groups: w.told.into_iter().take(MAX_GROUPS_PER_LIST).map(GroupId).collect(),
-            timeline: w.line,
+                .map(|f| f.nodes.into_iter().take(MAX_SYNCED_STANDBYS).map(NodeId).collect()),
+            groups_with_synced_flows: w.told.into_iter().take(MAX_GROUPS_PER_LIST).map(GroupId).collect(),
+            log_timeline_id: w.line,
             other_timeline_ack: w.met.map(|e| HeartbeatAck {
                 instance_id: e.instance,
                 sent_at: Instant(e.sent_ns),
                 term: e.term,
             }),
-            max_format_version: u8::try_from(w.format).unwrap_or(u8::MAX).max(formats::FIRST_FORMAT),
-            write_count: w.stored,
-            receiver_record: w.known.map(|k| ReceiverRecord {
+            max_format_version: u8::try_from(w.format)
+                .unwrap_or(u8::MAX)
+                .max(formats::FIRST_REPLICATION_FORMAT),
+            store_write_count: w.stored,
+            last_known_receiver_identity: w.known.map(|k| KnownReceiverIdentity {
                 instance_id: k.instance,
                 last_sent_at: Instant(k.sent_ns),
                 store_id: RaftId(k.store),
-                write_count: k.stored,
+                store_write_count: k.stored,
                 is_removed: k.removed,
             }),
             forwards_all_active: w.active,
@@ -391,9 +393,9 @@ impl Heartbeat {
     }
 }
 
-/// Truncates `text` to at most [`MAX_TEXT_BYTES`] bytes at a character boundary.
+/// Truncates `text` to at most [`MAX_TEXT_FIELD_BYTES`] bytes at a character boundary.
 fn truncate_text(text: &str) -> String {
-    let mut end = text.len().min(MAX_TEXT_BYTES);
+    let mut end = text.len().min(MAX_TEXT_FIELD_BYTES);
     while !text.is_char_boundary(end) {
         end -= 1;
     }
@@ -402,7 +404,7 @@ fn truncate_text(text: &str) -> String {
 
 fn encode_ownerships(list: impl Iterator<Item = GroupOwnership>) -> Option<wire::Ownerships> {
     let (groups, epochs): (Vec<u32>, Vec<u64>) =
-        list.take(MAX_GROUPS_PER_LIST).map(|o| (o.group.0, o.epoch)).unzip();
+        list.take(MAX_GROUPS_PER_LIST).map(|o| (o.group.0, o.ownership_epoch)).unzip();
     (!groups.is_empty()).then_some(wire::Ownerships { groups, epochs })
 }
 
@@ -421,7 +423,7 @@ fn decode_ownerships(
         .groups
         .into_iter()
         .zip(list.epochs)
-        .map(|(g, epoch)| GroupOwnership { group: GroupId(g), epoch })
+        .map(|(g, epoch)| GroupOwnership { group: GroupId(g), ownership_epoch: epoch })
         .collect())
 }
 
@@ -434,7 +436,10 @@ mod tests {
 
     fn test_heartbeat(ownerships: usize, observations: usize, text: &str) -> Heartbeat {
         let owned: Vec<GroupOwnership> = (0..ownerships)
-            .map(|i| GroupOwnership { group: GroupId(300 + i as u32), epoch: (64 << 12) + i as u64 })
+            .map(|i| GroupOwnership {
+                group: GroupId(300 + i as u32),
+                ownership_epoch: (64 << 12) + i as u64,
+            })
             .collect();
         let unready = GroupReadiness {
             failing_services: 1,
@@ -463,7 +468,7 @@ mod tests {
             version: text.into(),
             timing: Timing::default(),
             applied_index: 1 << 40,
-            installed_index: 1 << 40,
+            installed_tables_log_index: 1 << 40,
             health: SelfHealth {
                 links_up: true,
                 gateway_reachable: Some(false),
@@ -471,40 +476,40 @@ mod tests {
                 ineligible_reason: text.to_owned(),
                 service_link_up: true,
                 readiness: Some(Arc::new(Readiness {
-                    revision: 1 << 20,
+                    config_revision: 1 << 20,
                     unready_groups: owned.iter().map(|o| (o.group, unready)).collect(),
                 })),
             },
             stepping_down: true,
-            supported_founder: Some(NodeId(65535)),
-            contact_deadline: Some(ContactDeadline {
+            chosen_founder_node: Some(NodeId(65535)),
+            leader_contact_deadline: Some(LeaderContactDeadline {
                 instance_id: u64::MAX,
-                base_time: Instant(u64::MAX),
+                receiver_heartbeat_sent_at: Instant(u64::MAX),
                 valid_for: Duration::from_millis(80),
             }),
-            grants: owned.clone(),
-            release_requests: owned[..ownerships / 8].to_vec(),
+            lease_grants: owned.clone(),
+            lease_release_requests: owned[..ownerships / 8].to_vec(),
             released_groups: owned[..ownerships / 8].to_vec(),
             held_leases: owned.iter().take(ownerships / 2).map(|&o| (o, Duration::from_millis(60))).collect(),
-            flow_followers: Some(vec![NodeId(65_535); 15]),
-            synced_groups: Vec::new(),
-            timeline: 1 << 20,
+            synced_standbys: Some(vec![NodeId(65_535); 15]),
+            groups_with_synced_flows: Vec::new(),
+            log_timeline_id: 1 << 20,
             other_timeline_ack: Some(HeartbeatAck {
                 instance_id: u64::MAX,
                 sent_at: Instant(u64::MAX),
                 term: 1 << 20,
             }),
-            max_format_version: formats::NEWEST_FORMAT,
-            write_count: 1 << 40,
-            receiver_record: Some(ReceiverRecord {
+            max_format_version: formats::NEWEST_REPLICATION_FORMAT,
+            store_write_count: 1 << 40,
+            last_known_receiver_identity: Some(KnownReceiverIdentity {
                 instance_id: u64::MAX,
                 last_sent_at: Instant(u64::MAX),
                 store_id: RaftId(u64::MAX),
-                write_count: 1 << 40,
+                store_write_count: 1 << 40,
                 is_removed: true,
             }),
             forwards_all_active: true,
-            observations: (0..observations)
+            health_check_results: (0..observations)
                 .map(|i| HealthObservation {
                     backend: BackendId(i as u32),
                     health: Health::Down,
@@ -524,30 +529,30 @@ mod tests {
 
     #[test]
     fn leader_heartbeat_with_full_lists_fits_the_size_limit() {
-        let b = test_heartbeat(MAX_GROUPS_PER_LIST, MAX_OBSERVATIONS, &"long name ".repeat(20));
+        let b = test_heartbeat(MAX_GROUPS_PER_LIST, MAX_HEALTH_CHECK_RESULTS, &"long name ".repeat(20));
         let (bytes, kept) = b.encode();
         assert!(bytes.len() <= HEARTBEAT_MAX_BYTES, "{}", bytes.len());
-        assert!(kept < MAX_OBSERVATIONS);
-        assert_eq!(Heartbeat::decode(&bytes).unwrap().grants, b.grants);
+        assert!(kept < MAX_HEALTH_CHECK_RESULTS);
+        assert_eq!(Heartbeat::decode(&bytes).unwrap().lease_grants, b.lease_grants);
     }
 
     /// A follower's heartbeat omits the leader's fields, but carries `synced_groups`, which a
     /// leader omits.
     #[test]
     fn follower_heartbeat_with_full_lists_fits_the_size_limit() {
-        let full = test_heartbeat(MAX_GROUPS_PER_LIST, MAX_OBSERVATIONS, &"long name ".repeat(20));
-        let synced_groups = full.grants.iter().map(|o| o.group).collect();
+        let full = test_heartbeat(MAX_GROUPS_PER_LIST, MAX_HEALTH_CHECK_RESULTS, &"long name ".repeat(20));
+        let synced_groups = full.lease_grants.iter().map(|o| o.group).collect();
         let b = Heartbeat {
             is_leader: false,
-            contact_deadline: None,
-            grants: Vec::new(),
-            release_requests: Vec::new(),
-            synced_groups,
+            leader_contact_deadline: None,
+            lease_grants: Vec::new(),
+            lease_release_requests: Vec::new(),
+            groups_with_synced_flows: synced_groups,
             ..full
         };
         let (bytes, _) = b.encode();
         assert!(bytes.len() <= HEARTBEAT_MAX_BYTES, "{}", bytes.len());
-        assert_eq!(Heartbeat::decode(&bytes).unwrap().synced_groups, b.synced_groups);
+        assert_eq!(Heartbeat::decode(&bytes).unwrap().groups_with_synced_flows, b.groups_with_synced_flows);
     }
 
     #[test]

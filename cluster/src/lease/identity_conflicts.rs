@@ -3,7 +3,7 @@
 //! A virtual machine can be reverted to a snapshot, a data directory can be restored from a backup,
 //! and either can be copied and run twice. Such a node has forgotten its promises: it could vote
 //! twice in one term, and the leader would rely on log entries that it no longer has. To detect
-//! this, each heartbeat carries the sender's record of the receiver ([`ReceiverRecord`]).
+//! this, each heartbeat carries the sender's record of the receiver ([`KnownReceiverIdentity`]).
 //!
 //! | peers report | cause | reaction of this node |
 //! |---|---|---|
@@ -27,7 +27,7 @@ use std::time::Duration;
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::NodeId;
 
-use super::heartbeat::{Heartbeat, ReceiverRecord};
+use super::heartbeat::{Heartbeat, KnownReceiverIdentity};
 use super::limits::{MAX_PEERS, WARNING_LIFETIME};
 use super::local_node::LocalNode;
 use super::peers::PeerTable;
@@ -37,26 +37,26 @@ use crate::timing::Timing;
 
 /// How long heartbeats from two processes of one node must overlap before this counts as a
 /// conflict. Datagrams from a process that has just exited may still arrive.
-const MIN_DUPLICATE_OVERLAP: Duration = Duration::from_secs(1);
+const MIN_DUPLICATE_PROCESS_OVERLAP: Duration = Duration::from_secs(1);
 /// Number of consecutive leader heartbeats that must report this node as removed. A single
 /// heartbeat may have been in transit when the node joined.
 const REMOVAL_HEARTBEAT_THRESHOLD: u32 = 3;
 
 /// The data with which identity conflicts are detected: what this node knows about its peers'
-/// stores and processes ([`ReceiverRecord`]), and what the peers report about this node.
+/// stores and processes ([`KnownReceiverIdentity`]), and what the peers report about this node.
 #[derive(Debug, Default)]
 pub(super) struct IdentityConflicts {
     /// Number of writes that the store contained when this process started.
-    restored_write_count: u64,
+    store_write_count_at_startup: u64,
     /// Sequence number of this process's newest write that is on disk.
     last_persisted_seq: u64,
     /// For each other node, the Raft id of its store and the highest write count that it has
     /// reported.
-    peer_stores: BTreeMap<NodeId, (RaftId, u64)>,
+    peer_raft_ids_and_write_counts: BTreeMap<NodeId, (RaftId, u64)>,
     /// For each other node, a second process that uses its id alongside the accepted process.
-    second_processes: BTreeMap<NodeId, SecondProcess>,
+    duplicate_peer_processes: BTreeMap<NodeId, DuplicatePeerProcess>,
     /// Other processes that use this node's id, keyed by the peer that accepts their heartbeats.
-    own_duplicates: BTreeMap<NodeId, DuplicateProcess>,
+    processes_using_own_id: BTreeMap<NodeId, DuplicateProcess>,
     /// Set if a peer knows of more writes than this store contains. Holds the store's Raft id and
     /// the peer.
     outdated_store: Option<(RaftId, NodeId)>,
@@ -68,19 +68,19 @@ pub(super) struct IdentityConflicts {
 
 /// A second process with another node's id.
 #[derive(Clone, Copy, Debug)]
-struct SecondProcess {
+struct DuplicatePeerProcess {
     instance_id: u64,
-    source: SocketAddr,
+    source_address: SocketAddr,
     first_seen_at: Instant,
     last_seen_at: Instant,
 }
 
-impl SecondProcess {
+impl DuplicatePeerProcess {
     /// Returns whether the second process is really running: its heartbeats are recent, and have
     /// kept arriving for longer than delayed datagrams from an exited process could.
     fn is_concurrent(&self, now: Instant) -> bool {
         now.duration_since(self.last_seen_at) < WARNING_LIFETIME
-            && self.last_seen_at.duration_since(self.first_seen_at) >= MIN_DUPLICATE_OVERLAP
+            && self.last_seen_at.duration_since(self.first_seen_at) >= MIN_DUPLICATE_PROCESS_OVERLAP
     }
 }
 
@@ -95,8 +95,8 @@ struct DuplicateProcess {
 
 impl IdentityConflicts {
     /// Sets the number of writes that the store contained when this process started.
-    pub(super) fn set_restored_write_count(&mut self, writes: u64) {
-        self.restored_write_count = writes;
+    pub(super) fn set_store_write_count_at_startup(&mut self, writes: u64) {
+        self.store_write_count_at_startup = writes;
     }
 
     /// Records that this process's writes up to `number` are on disk.
@@ -105,8 +105,8 @@ impl IdentityConflicts {
     }
 
     /// Returns the total number of writes on this node's disk.
-    pub(super) fn write_count(&self) -> u64 {
-        self.restored_write_count + self.last_persisted_seq
+    pub(super) fn store_write_count(&self) -> u64 {
+        self.store_write_count_at_startup + self.last_persisted_seq
     }
 
     /// Returns this node's record of a peer's process and store, to be sent to that peer. `newest`
@@ -116,14 +116,14 @@ impl IdentityConflicts {
         newest: &Heartbeat,
         removed: bool,
         voters: usize,
-    ) -> Option<ReceiverRecord> {
-        let &(store, stored) = self.peer_stores.get(&newest.from.node())?;
+    ) -> Option<KnownReceiverIdentity> {
+        let &(store, stored) = self.peer_raft_ids_and_write_counts.get(&newest.from.node())?;
         let stored = if voters == 2 { 0 } else { stored };
-        Some(ReceiverRecord {
+        Some(KnownReceiverIdentity {
             instance_id: newest.instance_id,
             last_sent_at: newest.sent_at,
             store_id: store,
-            write_count: stored,
+            store_write_count: stored,
             is_removed: removed,
         })
     }
@@ -143,32 +143,40 @@ impl IdentityConflicts {
             .is_none_or(|h| h.heartbeat.instance_id == beat.instance_id || peers.is_unreachable(h, now))
         {
             // If this process was recorded as a second process, it is now the accepted one.
-            self.second_processes.retain(|id, second| *id != node || second.instance_id != beat.instance_id);
+            self.duplicate_peer_processes
+                .retain(|id, second| *id != node || second.instance_id != beat.instance_id);
             return false;
         }
-        let fresh =
-            SecondProcess { instance_id: beat.instance_id, source, first_seen_at: now, last_seen_at: now };
-        let second = self.second_processes.entry(node).or_insert(fresh);
+        let fresh = DuplicatePeerProcess {
+            instance_id: beat.instance_id,
+            source_address: source,
+            first_seen_at: now,
+            last_seen_at: now,
+        };
+        let second = self.duplicate_peer_processes.entry(node).or_insert(fresh);
         if second.instance_id != beat.instance_id
             || now.duration_since(second.last_seen_at) > WARNING_LIFETIME
         {
             *second = fresh;
         }
-        (second.source, second.last_seen_at) = (source, now);
+        (second.source_address, second.last_seen_at) = (source, now);
         true
     }
 
     /// Records the write count of the sender's store.
     pub(super) fn record_peer_store(&mut self, beat: &Heartbeat, peers: &PeerTable) {
         let node = beat.from.node();
-        if self.peer_stores.len() >= MAX_PEERS && !self.peer_stores.contains_key(&node) {
-            self.peer_stores.retain(|id, _| peers.get(*id).is_some());
+        if self.peer_raft_ids_and_write_counts.len() >= MAX_PEERS
+            && !self.peer_raft_ids_and_write_counts.contains_key(&node)
+        {
+            self.peer_raft_ids_and_write_counts.retain(|id, _| peers.get(*id).is_some());
         }
-        let store = self.peer_stores.entry(node).or_insert((beat.from, beat.write_count));
+        let store =
+            self.peer_raft_ids_and_write_counts.entry(node).or_insert((beat.from, beat.store_write_count));
         *store = if store.0 == beat.from {
-            (store.0, store.1.max(beat.write_count))
+            (store.0, store.1.max(beat.store_write_count))
         } else {
-            (beat.from, beat.write_count)
+            (beat.from, beat.store_write_count)
         };
     }
 
@@ -185,16 +193,16 @@ impl IdentityConflicts {
     ) -> bool {
         let from = beat.from.node();
         let same_cluster = beat.cluster_id != 0 && beat.cluster_id == own.cluster_id;
-        let Some(known) = beat.receiver_record.filter(|_| same_cluster) else { return false };
+        let Some(known) = beat.last_known_receiver_identity.filter(|_| same_cluster) else { return false };
         if beat.is_leader {
             self.removal_report_count =
                 if known.is_removed { self.removal_report_count.saturating_add(1) } else { 0 };
         }
-        if known.store_id == own.raft_id && known.write_count > self.write_count() {
+        if known.store_id == own.raft_id && known.store_write_count > self.store_write_count() {
             self.outdated_store.get_or_insert((own.raft_id, from));
         }
         if known.instance_id == own.instance_id {
-            self.own_duplicates.remove(&from);
+            self.processes_using_own_id.remove(&from);
             if known.last_sent_at > now {
                 self.clock_rewind_seen_by.get_or_insert(from);
             }
@@ -204,13 +212,13 @@ impl IdentityConflicts {
             return false;
         }
         let (instance, sent) = (known.instance_id, known.last_sent_at);
-        let before = self.own_duplicates.insert(
+        let before = self.processes_using_own_id.insert(
             from,
             DuplicateProcess { instance_id: instance, last_sent_at: sent, last_alive_at: None },
         );
         if let Some(before) = before.filter(|b| settled && b.instance_id == instance) {
             let last_alive_at = if sent > before.last_sent_at { Some(now) } else { before.last_alive_at };
-            self.own_duplicates
+            self.processes_using_own_id
                 .insert(from, DuplicateProcess { instance_id: instance, last_sent_at: sent, last_alive_at });
         }
         false
@@ -224,14 +232,15 @@ impl IdentityConflicts {
     /// Returns whether `source` is a second process that uses the id of `node`. The votes of such a
     /// process must not count.
     pub(super) fn is_second_process(&self, node: NodeId, source: SocketAddr, now: Instant) -> bool {
-        let second = self.second_processes.get(&node).filter(|second| second.source == source);
+        let second =
+            self.duplicate_peer_processes.get(&node).filter(|second| second.source_address == source);
         second.is_some_and(|second| second.is_concurrent(now))
     }
 
     /// Returns whether another live process uses this node's id.
     fn has_duplicate_process(&self, timing: &Timing, now: Instant) -> bool {
-        let lately = |at: Instant| now.duration_since(at) <= timing.election_max;
-        self.own_duplicates.values().filter_map(|d| d.last_alive_at).any(lately)
+        let lately = |at: Instant| now.duration_since(at) <= timing.max_election_timeout;
+        self.processes_using_own_id.values().filter_map(|d| d.last_alive_at).any(lately)
     }
 
     /// Returns whether this node must neither vote nor acknowledge heartbeats.
@@ -270,7 +279,7 @@ impl IdentityConflicts {
     ) -> Vec<Warning> {
         let mut notices = Vec::new();
         let here = own.identity.id.0;
-        if let Some(other) = peers.find_same_name(own, now) {
+        if let Some(other) = peers.find_peer_with_same_name(own, now) {
             notices.push(Warning::DuplicateNodeName { node_id: other.0, name: own.identity.name.clone() });
         } else if self.is_removed() {
             notices.push(Warning::NodeRemoved { command: own.identity.join_command() });
@@ -281,12 +290,14 @@ impl IdentityConflicts {
         if self.has_duplicate_process(timing, now) {
             notices.push(Warning::NodeSuperseded { node_id: here });
         }
-        for (node, second) in self.second_processes.iter().filter(|(_, second)| second.is_concurrent(now)) {
-            let first = peers.get(*node).map_or(second.source, |p| p.address);
+        for (node, second) in
+            self.duplicate_peer_processes.iter().filter(|(_, second)| second.is_concurrent(now))
+        {
+            let first = peers.get(*node).map_or(second.source_address, |p| p.address);
             notices.push(Warning::DuplicateNodeId {
                 node_id: node.0,
                 address: first.to_string(),
-                ignored_address: second.source.to_string(),
+                ignored_address: second.source_address.to_string(),
             });
         }
         notices
@@ -301,23 +312,23 @@ mod tests {
         at_ms, drain_outputs, heartbeat_from, leader_heartbeat, leader_node, receive_heartbeat, test_node,
         test_raft_id,
     };
-    use super::super::{IgnoreReason, LeaseCore, Output};
+    use super::super::{HeartbeatIgnoreReason, LeaseCore, Output};
     use super::*;
     use crate::state::formats;
 
     /// The peers' record of node 1, whose instance number is 101.
-    const OWN_RECORD: ReceiverRecord = ReceiverRecord {
+    const IDENTITY_KNOWN_TO_PEERS: KnownReceiverIdentity = KnownReceiverIdentity {
         instance_id: 101,
         last_sent_at: Instant(0),
         store_id: RaftId(7 << 16 | 1),
-        write_count: 5,
+        store_write_count: 5,
         is_removed: false,
     };
 
-    fn receive_record(p: &mut LeaseCore, by: u64, known: ReceiverRecord, ms: u64) {
+    fn receive_identity_from_peer(p: &mut LeaseCore, by: u64, known: KnownReceiverIdentity, ms: u64) {
         receive_heartbeat(
             p,
-            Heartbeat { receiver_record: Some(known), ..heartbeat_from(by, at_ms(ms)) },
+            Heartbeat { last_known_receiver_identity: Some(known), ..heartbeat_from(by, at_ms(ms)) },
             at_ms(ms),
         );
     }
@@ -325,7 +336,7 @@ mod tests {
     /// Returns node 1 with ten writes in its store, one second after startup.
     fn restored_node() -> LeaseCore {
         let mut p = test_node(1);
-        p.set_restored_write_count(10);
+        p.set_store_write_count_at_startup(10);
         p.set_voters((1..=3).map(test_raft_id).collect());
         p.handle_timeout(at_ms(1000));
         p
@@ -336,16 +347,26 @@ mod tests {
         let mut p = restored_node();
         // The peers still report the previous process, with a timestamp that no longer advances.
         for ms in (1000..1060).step_by(20) {
-            receive_record(
+            receive_identity_from_peer(
                 &mut p,
                 2,
-                ReceiverRecord { instance_id: 99, last_sent_at: at_ms(3), write_count: 10, ..OWN_RECORD },
+                KnownReceiverIdentity {
+                    instance_id: 99,
+                    last_sent_at: at_ms(3),
+                    store_write_count: 10,
+                    ..IDENTITY_KNOWN_TO_PEERS
+                },
                 ms,
             );
-            receive_record(
+            receive_identity_from_peer(
                 &mut p,
                 3,
-                ReceiverRecord { instance_id: 99, last_sent_at: at_ms(9), write_count: 9, ..OWN_RECORD },
+                KnownReceiverIdentity {
+                    instance_id: 99,
+                    last_sent_at: at_ms(9),
+                    store_write_count: 9,
+                    ..IDENTITY_KNOWN_TO_PEERS
+                },
                 ms,
             );
         }
@@ -356,18 +377,27 @@ mod tests {
     #[test]
     fn outdated_store_prevents_voting_and_is_discarded_once_there_is_a_leader() {
         let mut p = restored_node();
-        receive_record(&mut p, 3, ReceiverRecord { write_count: 11, ..OWN_RECORD }, 1000);
-        assert!(p.is_barred_from_voting() && !p.may_vote(at_ms(5000)));
-        assert_eq!(p.yield_target(), None, "the store must be kept until there is a leader");
-        assert_eq!(p.warnings()[0], Warning::StoreOutdated { node_id: 3 });
-        receive_heartbeat(&mut p, leader_heartbeat(2, 9, at_ms(1010)), at_ms(1010));
-        assert_eq!(p.yield_target(), Some((NodeId(2), 0)));
-        // A higher write count for a different store is not a conflict.
-        let mut p = restored_node();
-        receive_record(
+        receive_identity_from_peer(
             &mut p,
             3,
-            ReceiverRecord { store_id: test_raft_id(3), write_count: 99, ..OWN_RECORD },
+            KnownReceiverIdentity { store_write_count: 11, ..IDENTITY_KNOWN_TO_PEERS },
+            1000,
+        );
+        assert!(p.is_barred_from_voting() && !p.may_vote(at_ms(5000)));
+        assert_eq!(p.winning_node_and_timeline(), None, "the store must be kept until there is a leader");
+        assert_eq!(p.warnings()[0], Warning::StoreOutdated { node_id: 3 });
+        receive_heartbeat(&mut p, leader_heartbeat(2, 9, at_ms(1010)), at_ms(1010));
+        assert_eq!(p.winning_node_and_timeline(), Some((NodeId(2), 0)));
+        // A higher write count for a different store is not a conflict.
+        let mut p = restored_node();
+        receive_identity_from_peer(
+            &mut p,
+            3,
+            KnownReceiverIdentity {
+                store_id: test_raft_id(3),
+                store_write_count: 99,
+                ..IDENTITY_KNOWN_TO_PEERS
+            },
             1000,
         );
         assert!(!p.is_barred_from_voting());
@@ -377,8 +407,13 @@ mod tests {
     fn write_count_includes_persisted_writes() {
         let mut p = restored_node();
         p.set_last_persisted_seq(2);
-        assert_eq!(p.identity_conflicts.write_count(), 12);
-        receive_record(&mut p, 3, ReceiverRecord { write_count: 12, ..OWN_RECORD }, 1000);
+        assert_eq!(p.identity_conflicts.store_write_count(), 12);
+        receive_identity_from_peer(
+            &mut p,
+            3,
+            KnownReceiverIdentity { store_write_count: 12, ..IDENTITY_KNOWN_TO_PEERS },
+            1000,
+        );
         assert!(!p.is_barred_from_voting());
     }
 
@@ -386,17 +421,25 @@ mod tests {
     #[test]
     fn process_exits_when_a_peer_reports_its_timestamp_from_the_future() {
         let mut p = leader_node();
-        receive_record(
+        receive_identity_from_peer(
             &mut p,
             2,
-            ReceiverRecord { last_sent_at: at_ms(200), write_count: 0, ..OWN_RECORD },
+            KnownReceiverIdentity {
+                last_sent_at: at_ms(200),
+                store_write_count: 0,
+                ..IDENTITY_KNOWN_TO_PEERS
+            },
             210,
         );
         assert!(p.exit_reason().is_none() && p.is_leading());
-        receive_record(
+        receive_identity_from_peer(
             &mut p,
             2,
-            ReceiverRecord { last_sent_at: at_ms(90_000), write_count: 0, ..OWN_RECORD },
+            KnownReceiverIdentity {
+                last_sent_at: at_ms(90_000),
+                store_write_count: 0,
+                ..IDENTITY_KNOWN_TO_PEERS
+            },
             220,
         );
         assert!(p.exit_reason().unwrap().contains("restored to an earlier state"));
@@ -407,10 +450,15 @@ mod tests {
     fn duplicate_process_that_peers_ignore_stops_voting() {
         let mut p = restored_node();
         for ms in (1000..1100).step_by(20) {
-            receive_record(
+            receive_identity_from_peer(
                 &mut p,
                 2,
-                ReceiverRecord { instance_id: 99, last_sent_at: at_ms(ms), write_count: 0, ..OWN_RECORD },
+                KnownReceiverIdentity {
+                    instance_id: 99,
+                    last_sent_at: at_ms(ms),
+                    store_write_count: 0,
+                    ..IDENTITY_KNOWN_TO_PEERS
+                },
                 ms,
             );
         }
@@ -425,7 +473,7 @@ mod tests {
                 .all(|o| !matches!(o, Output::SendHeartbeat { heartbeat: beat, .. } if beat.ack.is_some()))
         );
         // The duplicate process has exited, and the peer now accepts this process.
-        receive_record(&mut p, 2, OWN_RECORD, 1400);
+        receive_identity_from_peer(&mut p, 2, IDENTITY_KNOWN_TO_PEERS, 1400);
         assert!(!p.is_barred_from_voting() && p.may_vote(at_ms(1400)));
     }
 
@@ -437,13 +485,13 @@ mod tests {
             let copy = Heartbeat { instance_id: 999, ..heartbeat_from(2, at_ms(ms)) };
             assert_eq!(
                 p.handle_heartbeat("10.0.0.99:7800".parse().unwrap(), copy, at_ms(ms + 1)),
-                Err(IgnoreReason::Outdated)
+                Err(HeartbeatIgnoreReason::Outdated)
             );
         }
         // The duplicate process must get a reply, because it receives no regular heartbeats.
         let answers = |o: &Output| {
             matches!(o, Output::SendHeartbeat { address, heartbeat: beat, .. }
-            if address.ip() == Ipv4Addr::new(10, 0, 0, 99) && beat.receiver_record.is_some_and(|k| k.instance_id == 102) && beat.grants.is_empty())
+            if address.ip() == Ipv4Addr::new(10, 0, 0, 99) && beat.last_known_receiver_identity.is_some_and(|k| k.instance_id == 102) && beat.lease_grants.is_empty())
         };
         assert!(drain_outputs(&mut p).iter().any(answers));
         assert!(p.is_duplicate_process(NodeId(2), "10.0.0.99:7800".parse().unwrap()));
@@ -472,10 +520,10 @@ mod tests {
         let mut removed = restored_node();
         for ms in [1000, 1020, 1040] {
             assert!(!removed.is_removed());
-            let known = Some(ReceiverRecord { is_removed: true, ..OWN_RECORD });
+            let known = Some(KnownReceiverIdentity { is_removed: true, ..IDENTITY_KNOWN_TO_PEERS });
             receive_heartbeat(
                 &mut removed,
-                Heartbeat { receiver_record: known, ..leader_heartbeat(2, 9, at_ms(ms)) },
+                Heartbeat { last_known_receiver_identity: known, ..leader_heartbeat(2, 9, at_ms(ms)) },
                 at_ms(ms),
             );
         }
@@ -489,7 +537,10 @@ mod tests {
         );
         receive_heartbeat(
             &mut removed,
-            Heartbeat { receiver_record: Some(OWN_RECORD), ..leader_heartbeat(2, 9, at_ms(1060)) },
+            Heartbeat {
+                last_known_receiver_identity: Some(IDENTITY_KNOWN_TO_PEERS),
+                ..leader_heartbeat(2, 9, at_ms(1060))
+            },
             at_ms(1060),
         );
         assert!(!removed.is_removed());
@@ -499,13 +550,14 @@ mod tests {
     fn command_is_rejected_until_every_member_can_decode_it() {
         let mut p = leader_node();
         p.set_member_ids((1..=3).map(NodeId).collect());
-        let new = [&[formats::NEWEST_FORMAT][..], br#"{"change":{"apply":{"shiny":true}}}"#].concat();
+        let new =
+            [&[formats::NEWEST_REPLICATION_FORMAT][..], br#"{"change":{"apply":{"shiny":true}}}"#].concat();
         assert_eq!(p.unsupported_command_reason(&new), None);
         assert_eq!(p.warnings(), []);
         receive_heartbeat(
             &mut p,
             Heartbeat {
-                max_format_version: formats::FIRST_FORMAT,
+                max_format_version: formats::FIRST_REPLICATION_FORMAT,
                 version: "0.0.9".into(),
                 ..heartbeat_from(2, at_ms(210))
             },
@@ -513,7 +565,8 @@ mod tests {
         );
         let why = p.unsupported_command_reason(&new).unwrap();
         assert!(why.starts_with("shiny: ") && why.contains("n2 (0.0.9)") && !why.contains("n3"), "{why}");
-        let old = [&[formats::FIRST_FORMAT][..], br#"{"change":{"confirm":{"revision":1}}}"#].concat();
+        let old =
+            [&[formats::FIRST_REPLICATION_FORMAT][..], br#"{"change":{"confirm":{"revision":1}}}"#].concat();
         assert_eq!(p.unsupported_command_reason(&old), None);
         assert!(
             matches!(&p.warnings()[0], Warning::MixedReleases { node, version, .. } if node == "n2" && version == "0.0.9")

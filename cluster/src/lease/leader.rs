@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use komainu_proto::domain::{GroupId, NodeId};
 
-use super::heartbeat::{ContactDeadline, MAX_GROUPS_PER_LIST};
-use super::limits::{acknowledgement_timeout, unreachable_after};
+use super::heartbeat::{LeaderContactDeadline, MAX_GROUPS_PER_LIST};
+use super::limits::{acknowledgement_timeout, peer_unreachable_timeout};
 use super::peers::Peer;
 use crate::ownership::GroupOwnership;
 use crate::raft::RaftId;
@@ -40,7 +40,7 @@ pub(super) struct LeaderState {
     pub(super) committed_successor: Option<NodeId>,
     /// While a leadership transfer is being prepared, the only node that still receives leases.
     pub(super) transfer_target: Option<NodeId>,
-    last_grants: BTreeMap<GroupId, GrantRecord>,
+    last_lease_grants: BTreeMap<GroupId, LeaseGrantRecord>,
     /// The groups whose leases the leader no longer renews. The leader asks their owners to release
     /// them.
     pub(super) revoked_groups: BTreeSet<GroupOwnership>,
@@ -48,9 +48,9 @@ pub(super) struct LeaderState {
 
 /// The newest lease that the leader has granted to another node for a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct GrantRecord {
+pub(super) struct LeaseGrantRecord {
     pub(super) node: NodeId,
-    pub(super) epoch: u64,
+    pub(super) ownership_epoch: u64,
     /// The ID of the process that received the lease.
     pub(super) instance_id: u64,
     /// The time on the leader's clock by which the granted lease has certainly expired on the
@@ -60,8 +60,8 @@ pub(super) struct GrantRecord {
 
 /// The lease grants and release requests that a leader's heartbeat carries to one node.
 #[derive(Debug, Default)]
-pub(super) struct OutgoingGrants {
-    pub(super) contact_deadline: Option<ContactDeadline>,
+pub(super) struct OutgoingLeaseGrants {
+    pub(super) contact_deadline: Option<LeaderContactDeadline>,
     pub(super) grants: Vec<GroupOwnership>,
     pub(super) release_requests: Vec<GroupOwnership>,
     /// The time on the leader's clock by which these grants have expired, or `None` if nothing is
@@ -81,7 +81,7 @@ impl LeaderState {
             first_entry_applied: false,
             committed_successor: None,
             transfer_target: None,
-            last_grants: BTreeMap::new(),
+            last_lease_grants: BTreeMap::new(),
             revoked_groups: BTreeSet::new(),
         }
     }
@@ -165,23 +165,23 @@ impl LeaderState {
 
     /// Returns whether this leader may grant leases at `now`. That needs the current assignments
     /// (epoch rule) and a valid leader lease (grant rule).
-    pub(super) fn may_grant(&self, now: Instant) -> bool {
+    pub(super) fn may_grant_leases(&self, now: Instant) -> bool {
         self.first_entry_applied && self.lease_expires_at > now
     }
 
     /// Returns whether `node` may be granted leases. During a leadership transfer, only the target
     /// may (transfer rule).
-    pub(super) fn may_grant_to(&self, node: NodeId) -> bool {
+    pub(super) fn may_grant_leases_to(&self, node: NodeId) -> bool {
         self.committed_successor.or(self.transfer_target).is_none_or(|only| only == node)
     }
 
     /// Returns whether this leader may confirm contact with `peer`: the leader may grant leases,
     /// and heartbeats get through in both directions.
-    pub(super) fn has_contact(&self, peer: &Peer, timing: &Timing, now: Instant) -> bool {
+    pub(super) fn has_two_way_contact_with(&self, peer: &Peer, timing: &Timing, now: Instant) -> bool {
         let follows = |from| self.is_followed_by(from, now, acknowledgement_timeout(timing));
-        self.may_grant(now)
+        self.may_grant_leases(now)
             && peer.last_heartbeat.as_ref().is_some_and(|h| follows(h.heartbeat.from))
-            && peer.is_alive(now, unreachable_after(timing))
+            && peer.is_alive(now, peer_unreachable_timeout(timing))
     }
 
     /// Grants `peer` the `assigned` groups, and requests the release of revoked groups instead of
@@ -189,13 +189,13 @@ impl LeaderState {
     ///
     /// Safety (grant rule): the grant covers only the remainder of the leader lease. Safety
     /// (release rule): the grant is recorded here, before the heartbeat that carries it is sent.
-    pub(super) fn grant_groups(
+    pub(super) fn grant_group_leases(
         &mut self,
         peer: &mut Peer,
         assigned: Vec<GroupOwnership>,
         timing: &Timing,
         now: Instant,
-    ) -> OutgoingGrants {
+    ) -> OutgoingLeaseGrants {
         let (releases, owned): (Vec<_>, Vec<_>) =
             assigned.into_iter().partition(|o| self.revoked_groups.contains(o));
         let end = if SafetyRule::GrantWithinLease.is_disabled() {
@@ -203,12 +203,12 @@ impl LeaderState {
         } else {
             self.lease_expires_at
         };
-        let contact = match self.has_contact(peer, timing, now) {
+        let contact = match self.has_two_way_contact_with(peer, timing, now) {
             true => peer.deadline_on_peer_clock(end, |left| timing.shorten_for_drift(left)),
             false => None,
         };
         let Some(contact) = contact else {
-            return OutgoingGrants { release_requests: releases, ..OutgoingGrants::default() };
+            return OutgoingLeaseGrants { release_requests: releases, ..OutgoingLeaseGrants::default() };
         };
         peer.sent_contact_deadline = end;
         // The grant was shortened only by `drift_ppm`. While chrony slews a clock, the grant can
@@ -219,19 +219,19 @@ impl LeaderState {
         let until = from.saturating_add(timing.lengthen_for_drift(contact.valid_for)).max(end);
         // During a leadership transfer, it is safe to confirm contact without granting a lease:
         // that lets a node forward frames that still reach it, but not answer for any address.
-        let max_grants = if self.may_grant_to(peer.id) { MAX_GROUPS_PER_LIST } else { 0 };
+        let max_grants = if self.may_grant_leases_to(peer.id) { MAX_GROUPS_PER_LIST } else { 0 };
         let grants: Vec<GroupOwnership> = owned.into_iter().take(max_grants).collect();
         for o in &grants {
-            let granted = GrantRecord {
+            let granted = LeaseGrantRecord {
                 node: peer.id,
-                epoch: o.epoch,
+                ownership_epoch: o.ownership_epoch,
                 instance_id: contact.instance_id,
                 expires_at: until,
             };
-            self.record_grant(o.group, granted);
+            self.record_lease_grant(o.group, granted);
         }
         let until = (!grants.is_empty()).then_some(until);
-        OutgoingGrants {
+        OutgoingLeaseGrants {
             contact_deadline: Some(contact),
             grants,
             release_requests: releases,
@@ -239,35 +239,45 @@ impl LeaderState {
         }
     }
 
-    pub(super) fn record_grant(&mut self, group: GroupId, grant: GrantRecord) {
-        self.last_grants
+    pub(super) fn record_lease_grant(&mut self, group: GroupId, grant: LeaseGrantRecord) {
+        self.last_lease_grants
             .entry(group)
             .and_modify(|old| {
                 // Safety (release rule): never move the recorded end backwards, because the
                 // previous grant may still be valid.
-                *old = GrantRecord { expires_at: old.expires_at.max(grant.expires_at), ..grant };
+                *old = LeaseGrantRecord { expires_at: old.expires_at.max(grant.expires_at), ..grant };
             })
             .or_insert(grant);
     }
 
     /// Forgets the leases granted to a process that is known to have exited. That process no longer
     /// answers for any group.
-    pub(super) fn forget_grants_to(&mut self, instance: u64) {
-        self.last_grants.retain(|_, g| g.instance_id != instance);
+    pub(super) fn forget_lease_grants_to(&mut self, instance: u64) {
+        self.last_lease_grants.retain(|_, g| g.instance_id != instance);
     }
 
-    pub(super) fn last_grant(&self, group: GroupId) -> Option<&GrantRecord> {
-        self.last_grants.get(&group)
+    pub(super) fn last_lease_grant(&self, group: GroupId) -> Option<&LeaseGrantRecord> {
+        self.last_lease_grants.get(&group)
     }
 
     /// Returns the time at which the last lease granted to any node other than `except` expires.
     pub(super) fn last_grant_expiry(&self, except: NodeId) -> Instant {
-        self.last_grants.values().filter(|g| g.node != except).map(|g| g.expires_at).max().unwrap_or_default()
+        self.last_lease_grants
+            .values()
+            .filter(|g| g.node != except)
+            .map(|g| g.expires_at)
+            .max()
+            .unwrap_or_default()
     }
 
     /// Returns the time at which the last lease granted to `node` expires.
     pub(super) fn last_grant_expiry_for(&self, node: NodeId) -> Instant {
-        self.last_grants.values().filter(|g| g.node == node).map(|g| g.expires_at).max().unwrap_or_default()
+        self.last_lease_grants
+            .values()
+            .filter(|g| g.node == node)
+            .map(|g| g.expires_at)
+            .max()
+            .unwrap_or_default()
     }
 }
 
@@ -336,7 +346,11 @@ mod tests {
         let mut l = LeaderState::new(1, at_ms(100), vec![test_raft_id(1)]);
         l.committed_successor = Some(NodeId(2));
         l.transfer_target = None;
-        assert!(l.may_grant_to(NodeId(2)) && !l.may_grant_to(NodeId(3)) && !l.may_grant_to(NodeId(1)));
+        assert!(
+            l.may_grant_leases_to(NodeId(2))
+                && !l.may_grant_leases_to(NodeId(3))
+                && !l.may_grant_leases_to(NodeId(1))
+        );
     }
 
     #[test]

@@ -13,18 +13,20 @@ use super::all_active::{AllActiveGroups, ForwardingInputs};
 use super::death_notice::{DeathNotice, OwnDeathNotice, PreparedDeathNotice};
 use super::follower::{FollowerState, LeaderProcess};
 use super::health_results::HealthCheckResults;
-use super::heartbeat::{ContactDeadline, Heartbeat, HeartbeatAck, MAX_OBSERVATIONS, ReceiverRecord};
-use super::held_groups::{Assignment, HeldGroups};
+use super::heartbeat::{
+    Heartbeat, HeartbeatAck, KnownReceiverIdentity, LeaderContactDeadline, MAX_HEALTH_CHECK_RESULTS,
+};
+use super::held_groups::{GroupOwnerAssignment, LocalGroupLeases};
 use super::identity_conflicts::IdentityConflicts;
 use super::leader::LeaderState;
-use super::limits::{acknowledgement_timeout, unreachable_after};
+use super::limits::{acknowledgement_timeout, peer_unreachable_timeout};
 use super::liveness::Liveness;
 use super::local_node::LocalNode;
 use super::output::{Outbox, Output};
 use super::pause::PauseDetector;
 use super::peers::{Peer, PeerTable, PeerView};
 use super::rejected_peers::{DecryptFailure, LocalClusterStatus, RejectedPeers};
-use super::timeline::{TimelineReaction, Timelines};
+use super::timeline::{LogTimelineTracker, TimelineReaction};
 use crate::api::{HealthObservation, LeaseUpdate, SelfHealth};
 use crate::config::Config;
 use crate::ownership::GroupOwnership;
@@ -37,7 +39,7 @@ use crate::timing::Timing;
 
 /// The reason why a heartbeat was ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum IgnoreReason {
+pub enum HeartbeatIgnoreReason {
     /// The sender uses this node's own id.
     OwnId,
     /// The sender belongs to another cluster.
@@ -67,15 +69,15 @@ pub struct LeaseCore {
     leader_state: Option<LeaderState>,
     /// The voters in the Raft configuration that this node has applied.
     voters: Vec<RaftId>,
-    held_groups: HeldGroups,
-    active_groups: AllActiveGroups,
+    local_group_leases: LocalGroupLeases,
+    all_active_groups: AllActiveGroups,
     peers: PeerTable,
     rejected_peers: RejectedPeers,
-    timelines: Timelines,
+    log_timeline_tracker: LogTimelineTracker,
     pub(super) identity_conflicts: IdentityConflicts,
     liveness: Liveness,
     pause_detector: PauseDetector,
-    health_checks: HealthCheckResults,
+    health_check_results: HealthCheckResults,
     own_death_notice: OwnDeathNotice,
     pub(super) outbox: Outbox,
 }
@@ -92,7 +94,7 @@ impl LeaseCore {
         now: Instant,
     ) -> LeaseCore {
         let timing = config.timing;
-        let mut peers = PeerTable::new(unreachable_after(&timing));
+        let mut peers = PeerTable::new(peer_unreachable_timeout(&timing));
         config.peers.iter().for_each(|p| peers.add_permanent_peer(p.id, p.address));
         LeaseCore {
             timing,
@@ -102,15 +104,19 @@ impl LeaseCore {
             follower_state: FollowerState::new(term, now),
             leader_state: None,
             voters: Vec::new(),
-            held_groups: HeldGroups::new(config.identity.id, timing.handover_grace, stored_through),
-            active_groups: AllActiveGroups::default(),
+            local_group_leases: LocalGroupLeases::new(
+                config.identity.id,
+                timing.handover_grace_period,
+                stored_through,
+            ),
+            all_active_groups: AllActiveGroups::default(),
             peers,
             rejected_peers: RejectedPeers::default(),
-            timelines: Timelines::default(),
+            log_timeline_tracker: LogTimelineTracker::default(),
             identity_conflicts: IdentityConflicts::default(),
             liveness: Liveness::new(now),
             pause_detector: PauseDetector::default(),
-            health_checks: HealthCheckResults::default(),
+            health_check_results: HealthCheckResults::default(),
             own_death_notice: OwnDeathNotice::default(),
             outbox: Outbox::default(),
         }
@@ -128,7 +134,7 @@ impl LeaseCore {
         source: SocketAddr,
         beat: Heartbeat,
         now: Instant,
-    ) -> Result<(), IgnoreReason> {
+    ) -> Result<(), HeartbeatIgnoreReason> {
         self.advance_clock(now);
         self.process_heartbeat(source, beat)
     }
@@ -181,9 +187,9 @@ impl LeaseCore {
             peer.ack_to_send = None;
         }
         if let Some(l) = &mut self.leader_state {
-            l.forget_grants_to(instance);
+            l.forget_lease_grants_to(instance);
         }
-        self.follower_state.handle_leader_death(instance, notice.granted_until, self.now);
+        self.follower_state.handle_leader_death(instance, notice.granted_leases_expire_at, self.now);
         self.outbox.wake_raft_thread();
         received == Some(instance)
     }
@@ -191,7 +197,7 @@ impl LeaseCore {
     /// Returns the node to diagnose after a heartbeat from `source` failed to decrypt. That is the
     /// node configured at this address, unless it also sends valid heartbeats or was diagnosed
     /// recently.
-    pub fn peer_to_diagnose(&self, source: SocketAddr, now: Instant) -> Option<NodeId> {
+    pub fn peer_for_decrypt_diagnosis(&self, source: SocketAddr, now: Instant) -> Option<NodeId> {
         self.peers
             .find_unreachable_by_address(source, now)
             .filter(|node| self.rejected_peers.needs_diagnosis(*node, now))
@@ -213,14 +219,14 @@ impl LeaseCore {
     /// Safety (release rule): a heartbeat is composed only after all queued lease updates were
     /// executed, so it never reports a release that the data path has not applied.
     pub fn poll_output(&mut self) -> Option<Output> {
-        if let Some(group) = self.active_groups.next_pending_group() {
-            let lease = self.active_groups.extend_lease(group, self.held_groups.lease(group));
+        if let Some(group) = self.all_active_groups.next_pending_group() {
+            let lease = self.all_active_groups.extend_lease(group, self.local_group_leases.lease(group));
             return Some(Output::SetLease { group, lease });
         }
         if let Some(next) = self.outbox.next_output(self.now) {
             return Some(match next {
                 Output::SetLease { group, lease } => {
-                    Output::SetLease { group, lease: self.active_groups.extend_lease(group, lease) }
+                    Output::SetLease { group, lease: self.all_active_groups.extend_lease(group, lease) }
                 }
                 next => next,
             });
@@ -240,14 +246,14 @@ impl LeaseCore {
 
     /// Returns whether [`LeaseCore::poll_output`] has work to do.
     pub(crate) fn has_output(&self) -> bool {
-        self.active_groups.has_pending_group()
+        self.all_active_groups.has_pending_group()
             || !self.outbox.queue.is_empty()
             || self.outbox.last_output_ends_lease
             || self.peers.iter().any(|p| p.heartbeat_due || p.reply_due)
     }
 
     /// Returns whether this leader has suspended grants for a leadership transfer.
-    pub(crate) fn has_suspended_grants(&self) -> bool {
+    pub(crate) fn has_suspended_lease_grants(&self) -> bool {
         self.leader_state.as_ref().is_some_and(|l| l.transfer_target.is_some())
     }
 
@@ -264,7 +270,7 @@ impl LeaseCore {
 
     /// Returns the published death notice, or `None` if none has been published yet.
     pub(crate) fn death_notice(&self) -> Option<&PreparedDeathNotice> {
-        self.own_death_notice.published()
+        self.own_death_notice.published_notice()
     }
 
     /// Returns the length of this machine's last pause once it has been measured. Each pause is
@@ -277,47 +283,47 @@ impl LeaseCore {
 /// Status reports from this node's data path, health checks and tasks.
 impl LeaseCore {
     /// Records that the data path has installed the forwarding tables for log index `index`.
-    pub fn set_installed_index(&mut self, index: u64, now: Instant) {
+    pub fn set_installed_tables_log_index(&mut self, index: u64, now: Instant) {
         self.advance_clock(now);
-        if index > self.held_groups.installed_index() {
-            self.held_groups.set_installed_index(index);
+        if index > self.local_group_leases.installed_tables_log_index() {
+            self.local_group_leases.set_installed_tables_log_index(index);
             self.refresh_leases();
         }
     }
 
     /// Sets the nodes that have a copy of this node's tracked connections. See
     /// [`crate::api::DataPath::followers`].
-    pub fn set_flow_followers(&mut self, followers: Option<Vec<NodeId>>) {
-        if followers != self.local_node.flow_followers {
-            self.local_node.flow_followers = followers;
+    pub fn set_synced_standbys(&mut self, followers: Option<Vec<NodeId>>) {
+        if followers != self.local_node.synced_standbys {
+            self.local_node.synced_standbys = followers;
             self.outbox.wake_raft_thread();
         }
     }
 
     /// Sets the groups whose flows this node has received. See
     /// [`crate::api::DataPath::synced_groups`].
-    pub fn set_synced_groups(&mut self, synced_groups: Vec<GroupOwnership>) {
-        if synced_groups != self.local_node.synced_groups {
-            self.local_node.synced_groups = synced_groups;
+    pub fn set_groups_with_synced_flows(&mut self, synced_groups: Vec<GroupOwnership>) {
+        if synced_groups != self.local_node.groups_with_synced_flows {
+            self.local_node.groups_with_synced_flows = synced_groups;
             self.outbox.wake_raft_thread();
         }
     }
 
     /// Sets the balancers whose flows this node has received. See
     /// [`crate::api::DataPath::flow_sources`].
-    pub fn set_flow_sources(&mut self, sources: Option<Vec<NodeId>>) {
-        self.active_groups.flow_sources = sources;
+    pub fn set_flow_sync_source_nodes(&mut self, sources: Option<Vec<NodeId>>) {
+        self.all_active_groups.flow_sync_source_nodes = sources;
     }
 
     /// Sets the groups whose addresses are still being moved to their owner. See
     /// [`crate::api::DataPath::moving`].
-    pub fn set_moving_groups(&mut self, groups: Vec<GroupId>) {
-        self.held_groups.set_moving_groups(groups);
+    pub fn set_groups_awaiting_vip_move(&mut self, groups: Vec<GroupId>) {
+        self.local_group_leases.set_groups_awaiting_vip_move(groups);
     }
 
     /// Records the latest local health check result for one backend.
-    pub fn set_observation(&mut self, observation: HealthObservation) {
-        if self.health_checks.record_result(observation) {
+    pub fn set_health_check_result(&mut self, observation: HealthObservation) {
+        if self.health_check_results.record_result(observation) {
             self.outbox.wake_raft_thread();
         }
     }
@@ -336,8 +342,8 @@ impl LeaseCore {
     }
 
     /// Records that the node's async tasks ran at `at`.
-    pub fn record_task_progress(&mut self, at: Instant) {
-        self.liveness.record_task_progress(at);
+    pub fn record_async_task_progress(&mut self, at: Instant) {
+        self.liveness.record_async_task_progress(at);
     }
 
     /// Sets whether this node is shutting down, which asks the leader to move its groups elsewhere.
@@ -364,8 +370,8 @@ impl LeaseCore {
     }
 
     /// Sets the number of writes that the store contained when this process started.
-    pub(crate) fn set_restored_write_count(&mut self, writes: u64) {
-        self.identity_conflicts.set_restored_write_count(writes);
+    pub(crate) fn set_store_write_count_at_startup(&mut self, writes: u64) {
+        self.identity_conflicts.set_store_write_count_at_startup(writes);
     }
 
     /// Records that this process's writes up to `number` are on disk.
@@ -375,21 +381,27 @@ impl LeaseCore {
 
     /// Applies changed replicated health states, where `None` means that the backend was removed.
     pub(crate) fn set_health_states(&mut self, changed: Vec<(BackendId, Option<Health>)>) {
-        if self.health_checks.apply_replicated_states(changed) {
+        if self.health_check_results.apply_replicated_states(changed) {
             self.outbox.wake_raft_thread();
         }
     }
 
     /// Sets each group's owner from the replicated state at log index `applied`.
-    pub(crate) fn set_assignments(&mut self, assignments: BTreeMap<GroupId, Assignment>, applied: u64) {
+    pub(crate) fn set_assignments(
+        &mut self,
+        assignments: BTreeMap<GroupId, GroupOwnerAssignment>,
+        applied: u64,
+    ) {
         self.local_node.applied_index = self.local_node.applied_index.max(applied);
-        if *self.held_groups.assignments() == assignments {
+        if *self.local_group_leases.assignments() == assignments {
             return;
         }
         if let Some(l) = &mut self.leader_state {
-            l.revoked_groups.retain(|o| assignments.get(&o.group).is_some_and(|a| a.epoch == o.epoch));
+            l.revoked_groups.retain(|o| {
+                assignments.get(&o.group).is_some_and(|a| a.ownership_epoch == o.ownership_epoch)
+            });
         }
-        self.held_groups.set_assignments(assignments);
+        self.local_group_leases.set_assignments(assignments);
         self.refresh_leases();
         if self.leader_state.is_some() {
             // Send a heartbeat immediately, so that a new owner gets its grant without delay.
@@ -399,17 +411,17 @@ impl LeaseCore {
 
     /// Sets the `all_active` groups and the drained balancers from the replicated state at log
     /// index `applied`.
-    pub(crate) fn set_active_groups(
+    pub(crate) fn set_all_active_groups(
         &mut self,
         groups: impl Iterator<Item = GroupId>,
         drained: &[NodeId],
         applied: u64,
     ) {
-        self.active_groups.set_groups(groups, applied);
-        if self.active_groups.drained_nodes != drained {
-            self.active_groups.drained_nodes = drained.to_vec();
+        self.all_active_groups.set_groups(groups, applied);
+        if self.all_active_groups.drained_nodes != drained {
+            self.all_active_groups.drained_nodes = drained.to_vec();
         }
-        self.refresh_active_groups();
+        self.refresh_all_active_leases();
     }
 
     /// Sets the ids of the members in the locally applied state.
@@ -430,20 +442,20 @@ impl LeaseCore {
     /// Sets the id of the cluster that this node's store belongs to.
     pub(crate) fn set_cluster_id(&mut self, cluster: u64) {
         self.local_node.cluster_id = cluster;
-        self.local_node.supported_founder = None;
+        self.local_node.chosen_founder_node = None;
     }
 
     /// Sets the node that this node has chosen to create the cluster. This applies only while this
     /// node's store is empty.
-    pub(crate) fn set_supported_founder(&mut self, support: Option<NodeId>) {
-        if self.local_node.supported_founder != support {
-            self.local_node.supported_founder = support;
+    pub(crate) fn set_chosen_founder_node(&mut self, support: Option<NodeId>) {
+        if self.local_node.chosen_founder_node != support {
+            self.local_node.chosen_founder_node = support;
             self.peers.schedule_heartbeats();
         }
     }
 
     /// Sets whether this is the only node that can hold a lease or vote.
-    pub(crate) fn set_only_node(&mut self, sole: bool) {
+    pub(crate) fn set_is_only_node(&mut self, sole: bool) {
         self.follower_state.is_only_node = sole;
     }
 
@@ -458,16 +470,16 @@ impl LeaseCore {
     /// Sets the ID of this node's log history (timeline) after a snapshot has replaced the empty
     /// state.
     pub(crate) fn set_timeline(&mut self, timeline: u64) {
-        self.timelines.own_timeline = timeline;
+        self.log_timeline_tracker.own_timeline = timeline;
     }
 
     /// Starts a new log history (timeline) under a new Raft id when this node enters standalone
     /// mode.
-    pub(crate) fn begin_timeline(&mut self, me: RaftId, timeline: u64, now: Instant) {
+    pub(crate) fn begin_standalone_timeline(&mut self, me: RaftId, timeline: u64, now: Instant) {
         self.advance_clock(now);
         self.stop_leading();
         self.local_node.raft_id = me;
-        self.timelines.own_timeline = timeline;
+        self.log_timeline_tracker.own_timeline = timeline;
         self.follower_state.leader = None;
         self.peers.clear_acknowledgements();
         self.peers.schedule_heartbeats();
@@ -480,13 +492,13 @@ impl LeaseCore {
         self.drop_leases_and_assignments();
         self.local_node.raft_id = me;
         self.local_node.cluster_id = 0;
-        self.local_node.supported_founder = None;
+        self.local_node.chosen_founder_node = None;
         self.local_node.applied_index = 0;
         self.follower_state.reset_after_store_discarded(self.now);
         self.voters.clear();
         self.liveness.reset_log_indexes();
-        self.health_checks.clear_replicated_states();
-        self.timelines = Timelines::default();
+        self.health_check_results.clear_replicated_states();
+        self.log_timeline_tracker = LogTimelineTracker::default();
         self.peers.clear_acknowledgements();
         self.peers.iter_mut().for_each(|p| p.last_heartbeat = None);
         self.peers.schedule_heartbeats();
@@ -500,12 +512,14 @@ impl LeaseCore {
     /// Safety (promise rule): this is false as long as a leader lease may depend on this node's
     /// acknowledgements, and while the node may have forgotten earlier promises.
     pub fn may_vote(&self, now: Instant) -> bool {
-        now >= self.no_vote_period_ends_at() && self.yield_target().is_none() && !self.is_barred_from_voting()
+        now >= self.no_vote_period_ends_at()
+            && self.winning_node_and_timeline().is_none()
+            && !self.is_barred_from_voting()
     }
 
     /// Returns the earliest time at which [`LeaseCore::may_vote`] can be true.
     pub fn no_vote_period_ends_at(&self) -> Instant {
-        self.follower_state.may_vote_at(self.timing.election_min).max(self.lease_expires_at())
+        self.follower_state.may_vote_at(self.timing.min_election_timeout).max(self.lease_expires_at())
     }
 
     /// Stops accepting and acknowledging heartbeats from leaders of terms below `term`. The Raft
@@ -518,8 +532,8 @@ impl LeaseCore {
         if self.leader_state.as_ref().is_some_and(|l| l.term < term) {
             self.stop_leading();
         }
-        if term > self.follower_state.min_term {
-            self.follower_state.min_term = term;
+        if term > self.follower_state.min_accepted_term {
+            self.follower_state.min_accepted_term = term;
             self.peers.clear_acknowledgements();
         }
     }
@@ -533,7 +547,7 @@ impl LeaseCore {
             // Reject further grants from earlier leaders, including this node. Their heartbeats may
             // still be queued in the network card.
             self.raise_min_term(term);
-            self.held_groups.stop_answering_arp(self.now, &mut self.outbox.queue);
+            self.local_group_leases.stop_answering_arp(self.now, &mut self.outbox.queue);
         }
     }
 
@@ -549,7 +563,7 @@ impl LeaseCore {
 
     /// Allows this leader to start granting leases. Safety (epoch rule): call this only after the
     /// first log entry of its term is applied.
-    pub(crate) fn enable_grants(&mut self, now: Instant) {
+    pub(crate) fn enable_lease_grants(&mut self, now: Instant) {
         self.advance_clock(now);
         if let Some(l) = &mut self.leader_state
             && !l.first_entry_applied
@@ -592,8 +606,8 @@ impl LeaseCore {
     /// `target` continue, so its groups keep their owner however long the transfer takes.
     pub(crate) fn commit_to_successor(&mut self, target: NodeId, now: Instant) -> bool {
         self.advance_clock(now);
-        let answers =
-            self.held_groups.held_leases(self.now).next().is_some() || !self.outbox.all_leases_written();
+        let answers = self.local_group_leases.held_leases(self.now).next().is_some()
+            || !self.outbox.all_leases_written();
         let Some(l) = &mut self.leader_state else { return false };
         if SafetyRule::RetireFirst.is_disabled() {
             return true;
@@ -616,12 +630,12 @@ impl LeaseCore {
         let Some(l) = &mut self.leader_state else { return };
         if l.revoked_groups.insert(o) {
             if self
-                .held_groups
+                .local_group_leases
                 .assignments()
                 .get(&o.group)
                 .is_some_and(|a| a.owner == Some(self.local_node.identity.id))
             {
-                self.held_groups.release(o);
+                self.local_group_leases.release(o);
                 self.refresh_leases();
             }
             self.peers.schedule_heartbeats();
@@ -634,18 +648,18 @@ impl LeaseCore {
     /// Safety (release rule): call [`LeaseCore::revoke_group`] first, so that no new grant follows
     /// this check. Only a release by the process that received the grant counts. Grants of earlier
     /// terms to other nodes expired before this leader was elected.
-    pub(crate) fn can_reassign(&self, o: GroupOwnership, now: Instant) -> bool {
+    pub(crate) fn can_reassign_group(&self, o: GroupOwnership, now: Instant) -> bool {
         let Some(l) = self.leader_state.as_ref() else { return false };
         if SafetyRule::ReleaseFirst.is_disabled() {
             return true;
         }
         // This node's own data path may still have a lease, including one from the term before a
         // leadership transfer.
-        if self.held_groups.answers_arp_for_group(o.group, now) || !self.outbox.all_leases_written() {
+        if self.local_group_leases.answers_arp_for_group(o.group, now) || !self.outbox.all_leases_written() {
             return false;
         }
-        l.last_grant(o.group).is_none_or(|g| {
-            let released = GroupOwnership { epoch: g.epoch, ..o };
+        l.last_lease_grant(o.group).is_none_or(|g| {
+            let released = GroupOwnership { ownership_epoch: g.ownership_epoch, ..o };
             g.expires_at <= now
                 || self.peers.get(g.node).is_some_and(|p| p.has_released(released, g.instance_id))
         })
@@ -654,7 +668,7 @@ impl LeaseCore {
     /// Returns whether `node` reports that it has released the group.
     pub(crate) fn is_released_by(&self, node: NodeId, o: GroupOwnership) -> bool {
         if node == self.local_node.identity.id {
-            return self.held_groups.has_released(o);
+            return self.local_group_leases.has_released(o);
         }
         self.peers.last_heartbeat(node).is_some_and(|h| h.has_released(o))
     }
@@ -685,7 +699,7 @@ impl LeaseCore {
             Some(l) => Some((self.local_node.raft_id, l.term)),
             None => self.follower_state.leader.filter(|_| {
                 self.leader_heartbeat_at()
-                    .is_some_and(|at| self.now.duration_since(at) < self.timing.election_max)
+                    .is_some_and(|at| self.now.duration_since(at) < self.timing.max_election_timeout)
             }),
         }
     }
@@ -702,7 +716,7 @@ impl LeaseCore {
 
     /// Returns the highest term that this node has seen.
     pub fn term(&self) -> u64 {
-        self.follower_state.min_term
+        self.follower_state.min_accepted_term
     }
 
     /// Returns when this node's leader lease expires, or a time in the past if it has none.
@@ -733,7 +747,7 @@ impl LeaseCore {
         self.peers.iter().filter_map(|p| p.last_heartbeat.as_ref()).any(|h| {
             Some(h.heartbeat.instance_id) == instance
                 && h.heartbeat
-                    .flow_followers
+                    .synced_standbys
                     .as_ref()
                     .is_some_and(|f| f.contains(&self.local_node.identity.id))
         })
@@ -751,7 +765,9 @@ impl LeaseCore {
 
     /// Returns when the newest heartbeat of `node` arrived, regardless of its timeline.
     pub(crate) fn last_heartbeat_at(&self, node: NodeId) -> Option<Instant> {
-        self.timelines.last_heard_at(node).max(self.peers.last_heartbeat(node).map(|h| h.received_at))
+        self.log_timeline_tracker
+            .last_heard_at(node)
+            .max(self.peers.last_heartbeat(node).map(|h| h.received_at))
     }
 
     /// Returns whether the newest process of `node` is known to have exited, even if that node is
@@ -763,64 +779,70 @@ impl LeaseCore {
     }
 
     /// Returns the groups for which this node has all flows of the current owner.
-    pub fn synced_groups(&self) -> impl Iterator<Item = GroupId> + '_ {
+    pub fn groups_with_synced_flows(&self) -> impl Iterator<Item = GroupId> + '_ {
         let owned = |o: &&GroupOwnership| {
-            self.held_groups.assignments().get(&o.group).is_some_and(|a| a.epoch == o.epoch)
+            self.local_group_leases
+                .assignments()
+                .get(&o.group)
+                .is_some_and(|a| a.ownership_epoch == o.ownership_epoch)
         };
-        self.local_node.synced_groups.iter().filter(owned).map(|o| o.group)
+        self.local_node.groups_with_synced_flows.iter().filter(owned).map(|o| o.group)
     }
 
     /// Returns the newest lease of each group, as written to the data path.
     pub fn leases(&self) -> impl Iterator<Item = (GroupId, LeaseUpdate)> + '_ {
-        let is_owned = move |group: GroupId| self.held_groups.data_path_leases().any(|(g, _)| g == group);
-        let others = self.active_groups.groups_with_lease().filter(move |group| !is_owned(*group));
-        let all =
-            self.held_groups.data_path_leases().chain(others.map(|group| (group, LeaseUpdate::default())));
-        all.map(move |(group, lease)| (group, self.active_groups.extend_lease(group, lease)))
+        let is_owned =
+            move |group: GroupId| self.local_group_leases.data_path_leases().any(|(g, _)| g == group);
+        let others = self.all_active_groups.groups_with_lease().filter(move |group| !is_owned(*group));
+        let all = self
+            .local_group_leases
+            .data_path_leases()
+            .chain(others.map(|group| (group, LeaseUpdate::default())));
+        all.map(move |(group, lease)| (group, self.all_active_groups.extend_lease(group, lease)))
     }
 
     /// Returns the remaining lease time of a group's owner, as far as this node knows.
     pub fn lease_time_left(&self, group: GroupId, now: Instant) -> Option<Duration> {
-        let assigned = self.held_groups.assignments().get(&group)?;
+        let assigned = self.local_group_leases.assignments().get(&group)?;
         let node = assigned.owner?;
         if node == self.local_node.identity.id {
-            let (_, left) = self.held_groups.held_leases(now).find(|(o, _)| o.group == group)?;
+            let (_, left) = self.local_group_leases.held_leases(now).find(|(o, _)| o.group == group)?;
             return Some(left);
         }
-        self.peers.get(node)?.lease_time_left(group, assigned.epoch, now)
+        self.peers.get(node)?.lease_time_left(group, assigned.ownership_epoch, now)
     }
 
     /// Returns the shortest remaining time among this node's leases.
     pub fn shortest_lease_time_left(&self, now: Instant) -> Option<Duration> {
-        self.held_groups.held_leases(now).map(|(_, left)| left).min()
+        self.local_group_leases.held_leases(now).map(|(_, left)| left).min()
     }
 
     /// Returns whether the data path may answer or forward for any group at `now`.
     pub fn holds_any_lease(&self, now: Instant) -> bool {
-        self.held_groups.holds_any_lease(now) || self.active_groups.holds_any_lease(now)
+        self.local_group_leases.holds_any_lease(now) || self.all_active_groups.holds_any_lease(now)
     }
 
     /// Returns whether this node forwards for `all_active` groups.
     pub fn forwards_all_active(&self) -> bool {
-        self.active_groups.is_forwarding()
+        self.all_active_groups.is_forwarding()
     }
 
     /// Returns whether a group that this node has handed over is still in its grace period.
     pub fn is_in_grace_period(&self, now: Instant) -> bool {
-        self.held_groups.is_in_grace_period(now)
+        self.local_group_leases.is_in_grace_period(now)
     }
 
     /// Returns whether this node still forwards for a group whose addresses the network has not
     /// moved to the new owner yet.
     pub fn awaits_address_move(&self, now: Instant) -> bool {
-        self.held_groups.awaits_address_move(now)
+        self.local_group_leases.awaits_address_move(now)
     }
 
     /// Returns the node whose log history (timeline) replaces this node's, and the ID of that
     /// timeline. While this is set, this node holds no leases and waits for the Raft thread to
     /// reset its store.
-    pub(crate) fn yield_target(&self) -> Option<(NodeId, u64)> {
-        self.timelines.yield_target()
+    pub(crate) fn winning_node_and_timeline(&self) -> Option<(NodeId, u64)> {
+        self.log_timeline_tracker.winning_node_and_timeline()
     }
 
     /// Returns whether this node is shutting down.
@@ -830,8 +852,8 @@ impl LeaseCore {
 
     /// Returns the nodes that have a copy of this node's flows, or `None` if this node does not
     /// send its flows.
-    pub fn flow_followers(&self) -> Option<&[NodeId]> {
-        self.local_node.flow_followers.as_deref()
+    pub fn synced_standbys(&self) -> Option<&[NodeId]> {
+        self.local_node.synced_standbys.as_deref()
     }
 
     /// Returns the health that determines whether this node is eligible to own a group.
@@ -848,19 +870,19 @@ impl LeaseCore {
     }
 
     /// Returns the Raft log index of the forwarding tables that are installed in the data path.
-    pub fn installed_index(&self) -> u64 {
-        self.held_groups.installed_index()
+    pub fn installed_tables_log_index(&self) -> u64 {
+        self.local_group_leases.installed_tables_log_index()
     }
 
     /// Returns the health check results in a peer's newest heartbeat. Peers send only results that
     /// differ from the replicated health states.
-    pub fn peer_observations(&self, id: NodeId) -> &[HealthObservation] {
-        self.peers.last_heartbeat(id).map_or(&[], |h| &h.heartbeat.observations)
+    pub fn peer_health_check_results(&self, id: NodeId) -> &[HealthObservation] {
+        self.peers.last_heartbeat(id).map_or(&[], |h| &h.heartbeat.health_check_results)
     }
 
     /// Returns the local health check results that differ from the replicated health states.
-    pub(crate) fn differing_results(&self) -> impl Iterator<Item = &HealthObservation> + '_ {
-        self.health_checks.differing_results()
+    pub(crate) fn unreplicated_check_results(&self) -> impl Iterator<Item = &HealthObservation> + '_ {
+        self.health_check_results.unreplicated_results()
     }
 
     /// Returns whether a node's Raft messages must be ignored, because it belongs to another
@@ -903,8 +925,8 @@ impl LeaseCore {
     }
 
     /// Returns how many pauses of this machine were detected since the process started.
-    pub fn pause_count(&self) -> u64 {
-        self.pause_detector.count
+    pub fn machine_pause_count(&self) -> u64 {
+        self.pause_detector.detected_pause_count
     }
 
     /// Returns warnings about problems that an operator must resolve.
@@ -932,22 +954,26 @@ impl LeaseCore {
         let follows = |id| {
             self.leader_state.as_ref().is_none_or(|l| l.is_followed_by(id, self.now, acknowledgement_timeout))
         };
-        p.view(self.now, unreachable_after(&self.timing), follows)
+        p.status_snapshot(self.now, peer_unreachable_timeout(&self.timing), follows)
     }
 }
 
 /// Processing of received heartbeats.
 impl LeaseCore {
-    fn process_heartbeat(&mut self, source: SocketAddr, beat: Heartbeat) -> Result<(), IgnoreReason> {
+    fn process_heartbeat(
+        &mut self,
+        source: SocketAddr,
+        beat: Heartbeat,
+    ) -> Result<(), HeartbeatIgnoreReason> {
         let (from, node) = (beat.from, beat.from.node());
         if node == self.local_node.identity.id {
-            return Err(IgnoreReason::OwnId);
+            return Err(HeartbeatIgnoreReason::OwnId);
         }
         let has_cluster = self.local_node.cluster_id != 0 && beat.cluster_id != 0;
         if has_cluster && beat.cluster_id != self.local_node.cluster_id {
             let works = beat.is_leader || !beat.held_leases.is_empty();
             self.rejected_peers.record_other_cluster(from, works, self.now);
-            return Err(IgnoreReason::OtherCluster);
+            return Err(HeartbeatIgnoreReason::OtherCluster);
         }
         self.rejected_peers.clear_other_cluster(node);
         // First check whether this machine was paused. The sender's clock is valid evidence
@@ -956,40 +982,40 @@ impl LeaseCore {
         if self.pause_detector.observe_heartbeat(&beat, process, self.now, &self.timing) {
             self.end_all_leases();
         }
-        if has_cluster && beat.timeline != self.timelines.own_timeline {
+        if has_cluster && beat.log_timeline_id != self.log_timeline_tracker.own_timeline {
             self.handle_other_timeline(node, &beat);
-            return Err(IgnoreReason::OtherTimeline);
+            return Err(HeartbeatIgnoreReason::OtherTimeline);
         }
         // Safety (timing rule): a promise protects a lease only if both nodes use the same
         // durations.
-        if !self.timing.differences(&beat.timing).is_empty() {
+        if !self.timing.differing_settings(&beat.timing).is_empty() {
             self.rejected_peers.record_timing_mismatch(node, &beat.identity.name, beat.timing, self.now);
-            return Err(IgnoreReason::OtherTiming);
+            return Err(HeartbeatIgnoreReason::OtherTiming);
         }
         self.rejected_peers.clear_rejection(node);
         if !self.peers.ensure_capacity_for(node, self.now) {
-            return Err(IgnoreReason::PeerTableFull);
+            return Err(HeartbeatIgnoreReason::PeerTableFull);
         }
-        if self.timelines.mark_same_timeline(node) {
+        if self.log_timeline_tracker.mark_same_timeline(node) {
             // The sender may have announced this node's addresses while it was on its former
             // timeline.
-            self.held_groups.announce_again(self.now, &mut self.outbox.queue);
+            self.local_group_leases.reannounce_vips(self.now, &mut self.outbox.queue);
         }
         self.check_identity(source, &beat);
         self.yield_to_successor(&beat);
-        let peer = self.peers.entry(node, source);
+        let peer = self.peers.get_or_insert_peer(node, source);
         if !peer.is_permanent {
             peer.address = beat.identity.address;
         }
-        let before = peer.last_heartbeat.as_ref().map(|h| wakeup_fields(&h.heartbeat));
-        let after = wakeup_fields(&beat);
+        let before = peer.last_heartbeat.as_ref().map(|h| fields_that_wake_raft_thread(&h.heartbeat));
+        let after = fields_that_wake_raft_thread(&beat);
         let (leading, answer) = (beat.is_leader, beat.is_reply);
         let (term, sent, instance, echo) = (beat.term, beat.sent_at, beat.instance_id, beat.ack);
         let (contact, grants, releases) =
-            (beat.contact_deadline, beat.grants.clone(), beat.release_requests.clone());
+            (beat.leader_contact_deadline, beat.lease_grants.clone(), beat.lease_release_requests.clone());
         let (applied, held) = (beat.applied_index, beat.held_leases.clone());
-        if !peer.accept_heartbeat(beat, self.now, unreachable_after(&self.timing)) {
-            return Err(IgnoreReason::Outdated);
+        if !peer.accept_heartbeat(beat, self.now, peer_unreachable_timeout(&self.timing)) {
+            return Err(HeartbeatIgnoreReason::Outdated);
         }
         if before.as_ref() != Some(&after) {
             self.outbox.wake_raft_thread();
@@ -997,15 +1023,15 @@ impl LeaseCore {
         // A former owner that was paused may have answered for its addresses until it detected the
         // pause. Announce the addresses again once it has stopped answering.
         let answers_still =
-            |h: &(GroupOwnership, _)| self.held_groups.answers_arp_for_group(h.0.group, self.now);
-        if peer.resumed_after_gap && !held.iter().any(answers_still) {
-            peer.resumed_after_gap = false;
-            self.held_groups.announce_groups_taken_from(node, self.now, &mut self.outbox.queue);
+            |h: &(GroupOwnership, _)| self.local_group_leases.answers_arp_for_group(h.0.group, self.now);
+        if peer.resumed_after_heartbeat_gap && !held.iter().any(answers_still) {
+            peer.resumed_after_heartbeat_gap = false;
+            self.local_group_leases.announce_groups_taken_from(node, self.now, &mut self.outbox.queue);
         }
         // Safety (promise rule): a heartbeat is acknowledged only together with a renewed promise,
         // and only if its term is not outdated.
         if leading
-            && term >= self.follower_state.min_term
+            && term >= self.follower_state.min_accepted_term
             && self.leader_state.as_ref().is_none_or(|l| term > l.term)
         {
             self.stop_leading();
@@ -1018,7 +1044,7 @@ impl LeaseCore {
                 self.outbox.wake_raft_thread();
             }
             self.peers.set_leader_ack(node, HeartbeatAck { instance_id: instance, sent_at: sent, term });
-            self.apply_grants(contact, &grants, &releases);
+            self.apply_lease_grants(contact, &grants, &releases);
         }
         // Safety (quorum rule): only acknowledgements for this process and this term extend the
         // leader lease.
@@ -1043,22 +1069,22 @@ impl LeaseCore {
     /// Safety (grant rule): a grant is counted from a timestamp of this process, never from its
     /// arrival. It is ignored if it names another process, or a timestamp from the future or from
     /// before the last pause.
-    fn apply_grants(
+    fn apply_lease_grants(
         &mut self,
-        contact: Option<ContactDeadline>,
+        contact: Option<LeaderContactDeadline>,
         grants: &[GroupOwnership],
         releases: &[GroupOwnership],
     ) {
-        releases.iter().for_each(|o| self.held_groups.release(*o));
-        let since = self.pause_detector.trusted_since(self.follower_state.started_at);
+        releases.iter().for_each(|o| self.local_group_leases.release(*o));
+        let since = self.pause_detector.oldest_trusted_timestamp(self.follower_state.started_at);
         if let Some(c) = contact
             && c.instance_id == self.local_node.instance_id
-            && (since..=self.now).contains(&c.base_time)
+            && (since..=self.now).contains(&c.receiver_heartbeat_sent_at)
         {
-            let until = c.base_time.saturating_add(c.valid_for);
-            self.held_groups.extend_leader_contact(until);
-            self.active_groups.extend_leader_contact(until);
-            grants.iter().for_each(|o| self.held_groups.record_grant(*o, until));
+            let until = c.receiver_heartbeat_sent_at.saturating_add(c.valid_for);
+            self.local_group_leases.extend_leader_contact(until);
+            self.all_active_groups.extend_leader_contact(until);
+            grants.iter().for_each(|o| self.local_group_leases.record_lease_grant(*o, until));
         }
     }
 
@@ -1076,7 +1102,7 @@ impl LeaseCore {
         let lost = beat
             .held_leases
             .iter()
-            .filter(|(theirs, _)| self.held_groups.yield_to_newer_owner(*theirs, self.now))
+            .filter(|(theirs, _)| self.local_group_leases.yield_to_newer_owner(*theirs, self.now))
             .count();
         if lost > 0 {
             if !SafetyRule::PausedClock.is_disabled() {
@@ -1099,8 +1125,8 @@ impl LeaseCore {
                 // and its own are ignored.
                 let answer = Heartbeat {
                     is_reply: true,
-                    receiver_record: self.receiver_record_for(node),
-                    ..self.base_heartbeat()
+                    last_known_receiver_identity: self.receiver_record_for(node),
+                    ..self.heartbeat_with_common_fields()
                 };
                 self.outbox.queue.push_back(Output::SendHeartbeat {
                     to: node,
@@ -1112,20 +1138,23 @@ impl LeaseCore {
         }
         self.identity_conflicts.record_peer_store(beat, &self.peers);
         // By the time this node may vote, all datagrams from its previous process have arrived.
-        let settled = now >= self.follower_state.started_at.saturating_add(self.timing.election_min);
+        let settled = now >= self.follower_state.started_at.saturating_add(self.timing.min_election_timeout);
         if self.identity_conflicts.check_peer_record(beat, &self.local_node, &self.peers, settled, now) {
             self.drop_leases_and_assignments();
             self.outbox.wake_raft_thread();
         }
         // Do not discard a copied store while the original is still running. An operator must
         // decide which of the two machines to keep.
-        let is_accepted_process =
-            beat.receiver_record.is_none_or(|known| known.instance_id == self.local_node.instance_id);
+        let is_accepted_process = beat
+            .last_known_receiver_identity
+            .is_none_or(|known| known.instance_id == self.local_node.instance_id);
         if beat.is_leader
-            && beat.term >= self.follower_state.min_term
+            && beat.term >= self.follower_state.min_accepted_term
             && self.is_store_outdated()
             && is_accepted_process
-            && self.timelines.start_yielding(node, self.timelines.own_timeline)
+            && self
+                .log_timeline_tracker
+                .start_adopting_peer_timeline(node, self.log_timeline_tracker.own_timeline)
         {
             // The leader has the entries that this store lacks. The Raft thread now empties the
             // store and rejoins, as it does when it abandons a diverged log history.
@@ -1141,7 +1170,9 @@ impl LeaseCore {
             m.instance_id == self.local_node.instance_id
                 && (self.follower_state.started_at..=self.now).contains(&m.sent_at)
         });
-        let Some(meeting) = self.timelines.handle_other_timeline(beat, echoes_this_process, self.now) else {
+        let Some(meeting) =
+            self.log_timeline_tracker.handle_other_timeline(beat, echoes_this_process, self.now)
+        else {
             return;
         };
         match meeting {
@@ -1150,8 +1181,8 @@ impl LeaseCore {
                 self.outbox.wake_raft_thread();
             }
             TimelineReaction::HigherTimelineSeen => self.outbox.wake_raft_thread(),
-            TimelineReaction::AnnounceAgain => {
-                self.held_groups.announce_again(self.now, &mut self.outbox.queue)
+            TimelineReaction::ReannounceVips => {
+                self.local_group_leases.reannounce_vips(self.now, &mut self.outbox.queue)
             }
             TimelineReaction::ReplyOnly => {}
         }
@@ -1166,52 +1197,56 @@ impl LeaseCore {
 /// Composition of outgoing heartbeats.
 impl LeaseCore {
     pub(super) fn compose_heartbeat(&mut self, to: NodeId) -> Output {
-        let assigned = self.held_groups.assigned_to(to);
+        let assigned = self.local_group_leases.groups_assigned_to(to);
         let peer = self.peers.get_mut(to).expect("heartbeats are only scheduled for known peers");
         let granted =
-            self.leader_state.as_mut().map(|l| l.grant_groups(peer, assigned, &self.timing, self.now));
+            self.leader_state.as_mut().map(|l| l.grant_group_leases(peer, assigned, &self.timing, self.now));
         let granted = granted.unwrap_or_default();
         if let Some(until) = granted.expires_at {
-            self.own_death_notice.record_grant(until);
+            self.own_death_notice.record_lease_grant(until);
         }
         let mut beat = Heartbeat {
-            contact_deadline: granted.contact_deadline,
-            grants: granted.grants,
-            release_requests: granted.release_requests,
-            other_timeline_ack: self.timelines.ack_for(to),
-            receiver_record: self.receiver_record_for(to),
-            ..self.base_heartbeat()
+            leader_contact_deadline: granted.contact_deadline,
+            lease_grants: granted.grants,
+            lease_release_requests: granted.release_requests,
+            other_timeline_ack: self.log_timeline_tracker.heartbeat_ack_for(to),
+            last_known_receiver_identity: self.receiver_record_for(to),
+            ..self.heartbeat_with_common_fields()
         };
         let is_barred = self.is_barred_from_voting();
         let peer = self.peers.get_mut(to).expect("heartbeats are only scheduled for known peers");
         beat.is_reply = !peer.heartbeat_due;
         peer.heartbeat_due = false;
         peer.reply_due = false;
-        beat.observations =
-            self.health_checks.next_differing_results(peer.last_reported_backend, MAX_OBSERVATIONS);
+        beat.health_check_results = self
+            .health_check_results
+            .next_unreplicated_results(peer.last_sent_check_result_backend, MAX_HEALTH_CHECK_RESULTS);
         // If the heartbeat would otherwise carry no timestamp of the receiver, echo the newest one
         // with term 0. This acknowledges nothing, but lets the receiver compare the two clocks to
         // detect pauses.
-        let received =
-            peer.last_heartbeat.as_ref().filter(|_| beat.contact_deadline.is_none()).map(|h| &h.heartbeat);
+        let received = peer
+            .last_heartbeat
+            .as_ref()
+            .filter(|_| beat.leader_contact_deadline.is_none())
+            .map(|h| &h.heartbeat);
         let echo = peer.ack_to_send.or(received.map(|b| HeartbeatAck {
             instance_id: b.instance_id,
             sent_at: b.sent_at,
             term: 0,
         }));
         beat.ack = echo.filter(|_| !is_barred);
-        if !beat.observations.is_empty() {
+        if !beat.health_check_results.is_empty() {
             let (_, kept) = beat.encode();
-            beat.observations.truncate(kept);
-            peer.last_reported_backend =
-                beat.observations.last().map_or(peer.last_reported_backend, |o| o.backend);
+            beat.health_check_results.truncate(kept);
+            peer.last_sent_check_result_backend =
+                beat.health_check_results.last().map_or(peer.last_sent_check_result_backend, |o| o.backend);
         }
         Output::SendHeartbeat { to, address: peer.address, heartbeat: Box::new(beat) }
     }
 
     /// Returns the part of a heartbeat that tells `node` which of its processes and stores this
     /// node knows.
-    pub(super) fn receiver_record_for(&self, node: NodeId) -> Option<ReceiverRecord> {
+    pub(super) fn receiver_record_for(&self, node: NodeId) -> Option<KnownReceiverIdentity> {
         // A leader may not know all members until the first entry of its term is applied.
         let certain = self.leader_state.as_ref().is_some_and(|l| l.first_entry_applied);
         let removed = certain && !self.peers.is_member(node);
@@ -1223,7 +1258,7 @@ impl LeaseCore {
     }
 
     /// Returns a heartbeat with only the fields that are the same for every receiver.
-    fn base_heartbeat(&self) -> Heartbeat {
+    fn heartbeat_with_common_fields(&self) -> Heartbeat {
         let leads = self.leader_state.is_some();
         Heartbeat {
             from: self.local_node.raft_id,
@@ -1231,7 +1266,7 @@ impl LeaseCore {
             cluster_id: self.local_node.cluster_id,
             sent_at: self.now,
             is_reply: false,
-            term: self.follower_state.min_term,
+            term: self.follower_state.min_accepted_term,
             is_leader: leads,
             leader: if leads {
                 Some(self.local_node.raft_id)
@@ -1243,26 +1278,26 @@ impl LeaseCore {
             version: self.local_node.version.clone(),
             timing: self.timing,
             applied_index: self.local_node.applied_index,
-            installed_index: self.held_groups.installed_index(),
+            installed_tables_log_index: self.local_group_leases.installed_tables_log_index(),
             health: self.liveness.health().clone(),
             stepping_down: self.local_node.stepping_down,
-            supported_founder: self.local_node.supported_founder,
-            contact_deadline: None,
-            grants: Vec::new(),
-            release_requests: Vec::new(),
-            released_groups: self.held_groups.released_groups().collect(),
-            held_leases: self.held_groups.held_leases(self.now).collect(),
-            observations: Vec::new(),
-            flow_followers: self.local_node.flow_followers.clone(),
+            chosen_founder_node: self.local_node.chosen_founder_node,
+            leader_contact_deadline: None,
+            lease_grants: Vec::new(),
+            lease_release_requests: Vec::new(),
+            released_groups: self.local_group_leases.released_groups().collect(),
+            held_leases: self.local_group_leases.held_leases(self.now).collect(),
+            health_check_results: Vec::new(),
+            synced_standbys: self.local_node.synced_standbys.clone(),
             // A leader omits this list. Only the leader uses it, and the heartbeat may need the
             // space for grants.
-            synced_groups: self.synced_groups().filter(|_| !leads).collect(),
-            timeline: self.timelines.own_timeline,
+            groups_with_synced_flows: self.groups_with_synced_flows().filter(|_| !leads).collect(),
+            log_timeline_id: self.log_timeline_tracker.own_timeline,
             other_timeline_ack: None,
-            max_format_version: formats::NEWEST_FORMAT,
-            write_count: self.identity_conflicts.write_count(),
-            receiver_record: None,
-            forwards_all_active: self.active_groups.is_forwarding(),
+            max_format_version: formats::NEWEST_REPLICATION_FORMAT,
+            store_write_count: self.identity_conflicts.store_write_count(),
+            last_known_receiver_identity: None,
+            forwards_all_active: self.all_active_groups.is_forwarding(),
         }
     }
 }
@@ -1285,13 +1320,13 @@ impl LeaseCore {
             let retired = l.committed_successor.is_some();
             let lease = if retired { self.timing.longest_safe_lease() } else { self.timing.lease_duration };
             l.renew_lease(self.local_node.raft_id, lease, now);
-            if l.may_grant(now) {
+            if l.may_grant_leases(now) {
                 let (end, me) = (l.lease_expires_at, self.local_node.identity.id);
-                self.held_groups.extend_leader_contact(end);
-                self.active_groups.extend_leader_contact(end);
-                for o in self.held_groups.assigned_to(me) {
-                    if l.may_grant_to(me) && !l.revoked_groups.contains(&o) {
-                        self.held_groups.record_grant(o, end);
+                self.local_group_leases.extend_leader_contact(end);
+                self.all_active_groups.extend_leader_contact(end);
+                for o in self.local_group_leases.groups_assigned_to(me) {
+                    if l.may_grant_leases_to(me) && !l.revoked_groups.contains(&o) {
+                        self.local_group_leases.record_lease_grant(o, end);
                     }
                 }
                 // Send a heartbeat immediately to nodes whose lease would expire before the next
@@ -1299,7 +1334,7 @@ impl LeaseCore {
                 // leader had regained its lease, so those replies carried no grant.
                 let soon = self.next_heartbeat_at.saturating_add(self.timing.heartbeat_interval / 2).min(end);
                 for p in self.peers.iter_mut().filter(|p| p.sent_contact_deadline < soon) {
-                    p.reply_due |= l.has_contact(p, &self.timing, now);
+                    p.reply_due |= l.has_two_way_contact_with(p, &self.timing, now);
                 }
             }
         }
@@ -1308,24 +1343,27 @@ impl LeaseCore {
 
     /// Queues the lease updates that the data path needs.
     fn refresh_leases(&mut self) {
-        self.held_groups.refresh_leases(self.now, &mut self.outbox.queue);
-        self.refresh_active_groups();
+        self.local_group_leases.refresh_leases(self.now, &mut self.outbox.queue);
+        self.refresh_all_active_leases();
     }
 
     /// Updates the leases of `all_active` groups.
-    fn refresh_active_groups(&mut self) {
-        if self.active_groups.is_idle() {
+    fn refresh_all_active_leases(&mut self) {
+        if self.all_active_groups.has_no_groups_or_leases() {
             return;
         }
-        let unreachable_after = unreachable_after(&self.timing);
+        let unreachable_after = peer_unreachable_timeout(&self.timing);
         let living = self.peers.iter().filter(|p| p.is_alive(self.now, unreachable_after));
         let active: Vec<&Heartbeat> = living
             .filter_map(|p| Some(&p.last_heartbeat.as_ref()?.heartbeat))
             .filter(|beat| beat.forwards_all_active)
             .collect();
-        let drained = &self.active_groups.drained_nodes;
+        let drained = &self.all_active_groups.drained_nodes;
         let has = |node: NodeId| {
-            self.active_groups.flow_sources.as_ref().is_none_or(|sources| sources.contains(&node))
+            self.all_active_groups
+                .flow_sync_source_nodes
+                .as_ref()
+                .is_none_or(|sources| sources.contains(&node))
         };
         let facts = ForwardingInputs {
             is_eligible: self.liveness.health().is_eligible()
@@ -1337,11 +1375,11 @@ impl LeaseCore {
             other_balancer_is_forwarding: active.iter().any(|beat| {
                 beat.health.is_eligible() && !beat.stepping_down && !drained.contains(&beat.from.node())
             }),
-            has_flows: active.iter().all(|beat| has(beat.from.node())),
+            has_flows_of_all_balancers: active.iter().all(|beat| has(beat.from.node())),
             newest_applied_index: self.local_node.applied_index.max(self.liveness.leader_applied_index()),
-            installed_index: self.held_groups.installed_index(),
+            installed_tables_log_index: self.local_group_leases.installed_tables_log_index(),
         };
-        self.active_groups.refresh(&facts, &self.timing, self.now);
+        self.all_active_groups.refresh_lease_deadlines(&facts, &self.timing, self.now);
     }
 
     /// Checks once per heartbeat interval for a failed store or a stalled thread. Such a node would
@@ -1358,8 +1396,8 @@ impl LeaseCore {
                 self.set_stepping_down(true);
             }
         }
-        self.liveness.track_table_lag(
-            self.held_groups.installed_index(),
+        self.liveness.track_forwarding_table_lag(
+            self.local_group_leases.installed_tables_log_index(),
             &self.local_node,
             &self.peers,
             self.now,
@@ -1389,9 +1427,9 @@ impl LeaseCore {
             l.restart_lease(self.now);
         }
         self.peers.iter_mut().for_each(|p| p.sent_contact_deadline = Instant::default());
-        self.held_groups.end_leases(self.now, &mut self.outbox.queue);
-        self.active_groups.stop_forwarding();
-        self.refresh_active_groups();
+        self.local_group_leases.end_leases(self.now, &mut self.outbox.queue);
+        self.all_active_groups.stop_forwarding();
+        self.refresh_all_active_leases();
         self.peers.schedule_heartbeats();
         self.outbox.wake_raft_thread();
     }
@@ -1400,21 +1438,23 @@ impl LeaseCore {
     /// longer valid.
     fn drop_leases_and_assignments(&mut self) {
         self.stop_leading();
-        self.held_groups.set_assignments(BTreeMap::new());
-        self.held_groups.clear_grants_and_releases();
-        self.active_groups.stop_forwarding();
+        self.local_group_leases.set_assignments(BTreeMap::new());
+        self.local_group_leases.clear_grants_and_releases();
+        self.all_active_groups.stop_forwarding();
         self.refresh_leases();
     }
 }
 
 /// Returns the heartbeat fields whose change must wake the Raft thread.
-fn wakeup_fields(b: &Heartbeat) -> (RaftId, u64, bool, bool, Vec<GroupOwnership>, Option<NodeId>) {
+fn fields_that_wake_raft_thread(
+    b: &Heartbeat,
+) -> (RaftId, u64, bool, bool, Vec<GroupOwnership>, Option<NodeId>) {
     (
         b.from,
         b.cluster_id,
         b.health.is_eligible(),
         b.stepping_down,
         b.released_groups.clone(),
-        b.supported_founder,
+        b.chosen_founder_node,
     )
 }

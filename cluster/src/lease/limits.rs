@@ -19,7 +19,7 @@ const MAX_UNACKED_HEARTBEATS: u32 = 2 * UNREACHABLE_AFTER_HEARTBEATS;
 /// How long a warning about a rejected peer remains after that peer's last heartbeat.
 pub(super) const WARNING_LIFETIME: Duration = Duration::from_secs(10);
 
-pub(super) fn unreachable_after(timing: &Timing) -> Duration {
+pub(super) fn peer_unreachable_timeout(timing: &Timing) -> Duration {
     timing.heartbeat_interval * UNREACHABLE_AFTER_HEARTBEATS
 }
 

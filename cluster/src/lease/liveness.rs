@@ -7,7 +7,7 @@
 //! | failure | symptom | reaction |
 //! |---|---|---|
 //! | the Raft thread stalls in a write | `Liveness::record_raft_progress` is not called | a leader steps down; an owner becomes ineligible |
-//! | the tasks that run health checks and publish state stall | `Liveness::record_task_progress` is not called | an owner becomes ineligible |
+//! | the tasks that run health checks and publish state stall | `Liveness::record_async_task_progress` is not called | an owner becomes ineligible |
 //! | the table installer, or a step before it, stalls | the tables lag behind the leader's state and behind another balancer's tables | an owner becomes ineligible |
 //! | the store fails | a write returns an error | a leader steps down; an owner asks for its groups to be moved |
 //!
@@ -39,14 +39,14 @@ pub(super) struct Liveness {
     /// The time at which the Raft thread last reported progress.
     raft_progress_at: Instant,
     /// The time at which the async tasks last ran, or `None` if they have never reported.
-    task_progress_at: Option<Instant>,
+    async_tasks_last_ran_at: Option<Instant>,
     /// The time at which a write to the Raft store first failed.
     store_failed_at: Option<Instant>,
     /// The log index that the leader last reported as applied.
     leader_applied_index: u64,
     /// A log index that the local forwarding tables have not reached, and the time at which they
     /// fell behind. That time is reset for as long as all other balancers lag too.
-    table_lag: Option<(u64, Instant)>,
+    forwarding_table_lag: Option<(u64, Instant)>,
     /// This node's health according to its links, gateway and data path.
     reported_health: SelfHealth,
     /// The reported health combined with the stall checks of this module. Heartbeats carry this
@@ -58,10 +58,10 @@ impl Liveness {
     pub(super) fn new(now: Instant) -> Self {
         Liveness {
             raft_progress_at: now,
-            task_progress_at: None,
+            async_tasks_last_ran_at: None,
             store_failed_at: None,
             leader_applied_index: 0,
-            table_lag: None,
+            forwarding_table_lag: None,
             reported_health: SelfHealth::default(),
             health: SelfHealth::default(),
         }
@@ -78,8 +78,8 @@ impl Liveness {
     }
 
     /// Records that the async tasks ran at `at`.
-    pub(super) fn record_task_progress(&mut self, at: Instant) {
-        self.task_progress_at = self.task_progress_at.max(Some(at));
+    pub(super) fn record_async_task_progress(&mut self, at: Instant) {
+        self.async_tasks_last_ran_at = self.async_tasks_last_ran_at.max(Some(at));
     }
 
     /// Records that the store no longer accepts writes.
@@ -109,7 +109,7 @@ impl Liveness {
 
     /// Forgets all log indexes after the log was replaced.
     pub(super) fn reset_log_indexes(&mut self) {
-        (self.leader_applied_index, self.table_lag) = (0, None);
+        (self.leader_applied_index, self.forwarding_table_lag) = (0, None);
     }
 
     /// Returns whether the store failed so long ago that this node should step down.
@@ -125,7 +125,7 @@ impl Liveness {
 
     /// Tracks how long the data path's forwarding tables, which reflect log index `installed`, have
     /// lagged behind the newest state.
-    pub(super) fn track_table_lag(
+    pub(super) fn track_forwarding_table_lag(
         &mut self,
         installed: u64,
         own: &LocalNode,
@@ -137,15 +137,15 @@ impl Liveness {
             return;
         }
         let newest = own.applied_index.max(self.leader_applied_index);
-        match self.table_lag {
+        match self.forwarding_table_lag {
             Some((index, _)) if installed < index => {
                 // If the other balancers lag too, a change of owner would not help, so restart the
                 // timer.
                 if peers.all_balancers_lag(index, now) {
-                    self.table_lag = Some((index, now));
+                    self.forwarding_table_lag = Some((index, now));
                 }
             }
-            _ => self.table_lag = (installed < newest).then_some((newest, now)),
+            _ => self.forwarding_table_lag = (installed < newest).then_some((newest, now)),
         }
     }
 
@@ -162,10 +162,10 @@ impl Liveness {
             // If the other voters are not a quorum, they cannot reassign this node's groups.
             return others_form_quorum.then_some("the thread that writes to disk is stalled");
         }
-        if self.task_progress_at.is_some_and(since) {
+        if self.async_tasks_last_ran_at.is_some_and(since) {
             return Some("health checks and other background tasks are stalled");
         }
-        let (index, _) = self.table_lag.filter(|(_, at)| since(*at))?;
+        let (index, _) = self.forwarding_table_lag.filter(|(_, at)| since(*at))?;
         (applied >= index || others_form_quorum)
             .then_some("the forwarding tables lag behind the cluster state")
     }

@@ -21,16 +21,16 @@ pub(super) struct LocalNode {
     pub(super) instance_id: u64,
     /// The node that this node has chosen to create the cluster. It is set only while the store is
     /// empty.
-    pub(super) supported_founder: Option<NodeId>,
+    pub(super) chosen_founder_node: Option<NodeId>,
     /// Whether this node is shutting down.
     pub(super) stepping_down: bool,
     /// Log index up to which the replicated state is applied.
     pub(super) applied_index: u64,
     /// Nodes that have a copy of this node's tracked connections.
-    pub(super) flow_followers: Option<Vec<NodeId>>,
+    pub(super) synced_standbys: Option<Vec<NodeId>>,
     /// Groups for which this node has all tracked connections, each with the epoch of the owner
     /// that sent them.
-    pub(super) synced_groups: Vec<GroupOwnership>,
+    pub(super) groups_with_synced_flows: Vec<GroupOwnership>,
 }
 
 impl LocalNode {
@@ -40,12 +40,12 @@ impl LocalNode {
             cluster_id: cluster,
             identity: Arc::new(config.identity.clone()),
             version: config.version.as_str().into(),
-            instance_id: config.instance_id,
-            supported_founder: None,
+            instance_id: config.process_instance_id,
+            chosen_founder_node: None,
             stepping_down: false,
             applied_index: 0,
-            flow_followers: None,
-            synced_groups: Vec::new(),
+            synced_standbys: None,
+            groups_with_synced_flows: Vec::new(),
         }
     }
 }

@@ -137,11 +137,11 @@ mod timeline;
 pub use crate::ownership::GroupOwnership;
 pub use death_notice::{DEATH_NOTICE_MAX_BYTES, DeathNotice, PreparedDeathNotice};
 pub use heartbeat::{
-    ContactDeadline, HEARTBEAT_MAX_BYTES, Heartbeat, HeartbeatAck, HeartbeatError, MAX_GROUPS_PER_LIST,
-    MAX_OBSERVATIONS, ReceiverRecord,
+    HEARTBEAT_MAX_BYTES, Heartbeat, HeartbeatAck, HeartbeatError, KnownReceiverIdentity,
+    LeaderContactDeadline, MAX_GROUPS_PER_LIST, MAX_HEALTH_CHECK_RESULTS,
 };
-pub use held_groups::Assignment;
-pub use lease_core::{IgnoreReason, LeaseCore};
+pub use held_groups::GroupOwnerAssignment;
+pub use lease_core::{HeartbeatIgnoreReason, LeaseCore};
 pub use limits::MAX_PEERS;
 pub use output::Output;
 pub use peers::PeerView;

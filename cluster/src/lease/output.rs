@@ -24,7 +24,7 @@ pub enum Output {
         lease: LeaseUpdate,
     },
     /// Announces a group's addresses on the network.
-    Announce {
+    AnnounceVips {
         /// The group whose addresses are announced.
         group: GroupId,
     },

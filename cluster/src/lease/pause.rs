@@ -13,14 +13,14 @@
 //! echoed heartbeat.
 //!
 //! Network delay only loosens both bounds. So if a lower bound exceeds an earlier upper bound by
-//! more than the drift since then ([`Timing::max_clock_gain`]), either the local clock was paused
+//! more than the drift since then ([`Timing::max_peer_clock_lead`]), either the local clock was paused
 //! or the peer's clock jumped. A path that becomes faster, a burst of datagrams or weeks of drift
 //! cannot cause a false alarm. The only prerequisite is one round trip with the peer's process.
 //!
 //! # Which pauses matter
 //!
 //! A promise outlasts a lease by [`Timing::lease_safety_margin`]. During a shorter pause, no other
-//! node can have obtained a lease. The detection threshold ([`pause_threshold`]) is a quarter of
+//! node can have obtained a lease. The detection threshold ([`pause_detection_threshold`]) is a quarter of
 //! that margin.
 //!
 //! # When a pause is detected
@@ -78,7 +78,7 @@ const MAX_FORMER_PROCESSES: usize = 4;
 /// Returns how far the clock offset may exceed its bound before this counts as a pause. The value
 /// is well below the length of a dangerous pause, and above the step by which a guest's clock
 /// catches up after its host was busy.
-fn pause_threshold(timing: &Timing) -> Duration {
+fn pause_detection_threshold(timing: &Timing) -> Duration {
     timing.lease_safety_margin() / 4
 }
 
@@ -105,13 +105,13 @@ struct PeerClock {
 /// Detects pauses of this machine by comparing its clock with the peers' clocks.
 #[derive(Debug, Default)]
 pub(super) struct PauseDetector {
-    clocks: BTreeMap<NodeId, PeerClock>,
+    peer_clocks: BTreeMap<NodeId, PeerClock>,
     /// The time at which the last pause of this machine was detected.
     detected_at: Option<Instant>,
     /// The length of this machine's last pause. It is cleared once it has been reported.
     pub(super) last_pause_duration: Option<Duration>,
     /// Number of pauses detected so far.
-    pub(super) count: u64,
+    pub(super) detected_pause_count: u64,
 }
 
 impl PeerClock {
@@ -128,7 +128,7 @@ impl PeerClock {
 
     /// Returns an upper bound on how far the peer's clock is ahead at `now`.
     fn offset_upper_bound(&self, now: Instant, timing: &Timing) -> Option<ClockOffset> {
-        self.max_offset.map(|known| widen_by_drift(known, now, timing))
+        self.max_offset.map(|known| add_max_clock_drift(known, now, timing))
     }
 
     fn take_rate_limit_token(&mut self, now: Instant) -> bool {
@@ -145,8 +145,8 @@ impl PeerClock {
 }
 
 /// Raises an earlier upper bound on the clock offset by the maximum drift up to `now`.
-fn widen_by_drift((offset, at): (ClockOffset, Instant), now: Instant, timing: &Timing) -> ClockOffset {
-    offset + timing.max_clock_gain(now.duration_since(at)).as_nanos() as ClockOffset
+fn add_max_clock_drift((offset, at): (ClockOffset, Instant), now: Instant, timing: &Timing) -> ClockOffset {
+    offset + timing.max_peer_clock_lead(now.duration_since(at)).as_nanos() as ClockOffset
 }
 
 fn clock_offset(theirs: Instant, ours: Instant) -> ClockOffset {
@@ -156,7 +156,7 @@ fn clock_offset(theirs: Instant, ours: Instant) -> ClockOffset {
 impl PauseDetector {
     /// Returns the oldest local timestamp that is still trusted: the later of the process start,
     /// `started_at`, and the last detected pause.
-    pub(super) fn trusted_since(&self, started_at: Instant) -> Instant {
+    pub(super) fn oldest_trusted_timestamp(&self, started_at: Instant) -> Instant {
         self.detected_at.map_or(started_at, |at| at.max(started_at))
     }
 
@@ -172,21 +172,21 @@ impl PauseDetector {
         if SafetyRule::PausedClock.is_disabled() {
             return false;
         }
-        let since = self.trusted_since(started_at);
+        let since = self.oldest_trusted_timestamp(started_at);
         let own_stamp = |instance: u64, stamp: Instant| {
             (instance == me && stamp >= since && stamp <= now).then_some(stamp)
         };
         // Collect the timestamps of this process that the heartbeat echoes.
         let answered = [
             beat.ack.and_then(|e| own_stamp(e.instance_id, e.sent_at)),
-            beat.contact_deadline.and_then(|c| own_stamp(c.instance_id, c.base_time)),
+            beat.leader_contact_deadline.and_then(|c| own_stamp(c.instance_id, c.receiver_heartbeat_sent_at)),
             beat.other_timeline_ack.and_then(|m| own_stamp(m.instance_id, m.sent_at)),
         ];
         let node = beat.from.node();
-        if self.clocks.len() >= MAX_PEERS && !self.clocks.contains_key(&node) {
-            self.clocks.pop_first();
+        if self.peer_clocks.len() >= MAX_PEERS && !self.peer_clocks.contains_key(&node) {
+            self.peer_clocks.pop_first();
         }
-        let clock = self.clocks.entry(node).or_insert_with(|| PeerClock::new(beat.instance_id, now));
+        let clock = self.peer_clocks.entry(node).or_insert_with(|| PeerClock::new(beat.instance_id, now));
         if clock.instance_id != beat.instance_id {
             // Another process may run after a reboot and so use a different clock. The token bucket
             // remains shared by all processes of the node.
@@ -201,14 +201,14 @@ impl PauseDetector {
             clock.offset_before_pause = None;
         }
         let min_offset = clock_offset(beat.sent_at, now);
-        let tolerated = pause_threshold(timing).as_nanos() as ClockOffset;
+        let tolerated = pause_detection_threshold(timing).as_nanos() as ClockOffset;
         let paused =
             clock.offset_upper_bound(now, timing).is_some_and(|bound| min_offset > bound + tolerated)
                 && clock.take_rate_limit_token(now);
         if paused {
             let before = clock.max_offset.map(|(offset, _)| offset);
             self.record_pause(now);
-            if let Some(clock) = self.clocks.get_mut(&node) {
+            if let Some(clock) = self.peer_clocks.get_mut(&node) {
                 clock.offset_before_pause = before;
             }
             return true;
@@ -217,7 +217,7 @@ impl PauseDetector {
         let known = (clock_offset(beat.sent_at, stamp), stamp);
         if clock
             .offset_upper_bound(now, timing)
-            .is_none_or(|bound| widen_by_drift(known, now, timing) < bound)
+            .is_none_or(|bound| add_max_clock_drift(known, now, timing) < bound)
         {
             clock.max_offset = Some(known);
         }
@@ -231,18 +231,18 @@ impl PauseDetector {
     /// Records that a pause of this machine was detected at `now`.
     pub(super) fn record_pause(&mut self, now: Instant) {
         // Every peer's clock is now further ahead, so all bounds must be measured again.
-        for clock in self.clocks.values_mut() {
+        for clock in self.peer_clocks.values_mut() {
             (clock.max_offset, clock.offset_before_pause) = (None, None);
             clock.former_process_offsets.clear();
         }
         self.detected_at = Some(now);
-        self.count += 1;
+        self.detected_pause_count += 1;
     }
 
     /// Returns a warning for each peer whose clock indicates pauses more often than real pauses can
     /// explain.
     pub(super) fn clock_jump_warnings(&self) -> impl Iterator<Item = Warning> + '_ {
-        let spent = self.clocks.iter().filter(|(_, c)| c.rate_limit_tokens == 0);
+        let spent = self.peer_clocks.iter().filter(|(_, c)| c.rate_limit_tokens == 0);
         spent.map(|(node, _)| Warning::ClockJumps { node_id: node.0 })
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{BackendId, GroupId, NodeId, Role};
 
-use super::heartbeat::{ContactDeadline, Heartbeat, HeartbeatAck};
+use super::heartbeat::{Heartbeat, HeartbeatAck, LeaderContactDeadline};
 use super::limits::MAX_PEERS;
 use super::local_node::LocalNode;
 use crate::api::{NodeIdentity, SelfHealth};
@@ -21,7 +21,7 @@ use crate::time::Instant;
 /// perform while one datagram is in transit.
 const MAX_DEAD_PROCESSES: usize = 8;
 /// How long a peer must send heartbeats without receiving any before a warning is raised.
-const ONE_WAY_WARNING_AFTER: Duration = Duration::from_secs(3);
+const ONE_WAY_HEARTBEAT_WARNING_DELAY: Duration = Duration::from_secs(3);
 
 /// The status of another node according to its heartbeats.
 #[derive(Clone, Debug, PartialEq)]
@@ -44,11 +44,11 @@ pub struct PeerView {
     /// Id of the cluster that the peer's store belongs to, or 0 while the store is empty.
     pub cluster_id: u64,
     /// The node that the peer has chosen to create the cluster.
-    pub supported_founder: Option<NodeId>,
+    pub chosen_founder_node: Option<NodeId>,
     /// Log index up to which the peer has applied the replicated state.
     pub applied_index: u64,
     /// The Raft log index of the forwarding tables that are installed in the peer's data path.
-    pub installed_index: u64,
+    pub installed_tables_log_index: u64,
     /// The peer's health, which determines whether it is eligible to own a group.
     pub health: SelfHealth,
     /// Whether the peer is shutting down.
@@ -56,10 +56,10 @@ pub struct PeerView {
     /// The random ID of the peer's process.
     pub instance_id: u64,
     /// Nodes that have a copy of the peer's flows, or `None` if the peer does not send its flows.
-    pub flow_followers: Option<Vec<NodeId>>,
+    pub synced_standbys: Option<Vec<NodeId>>,
     /// The groups for which the peer has all of the owner's flows. The owner is the one at log
     /// index `applied_index`.
-    pub synced_groups: Vec<GroupId>,
+    pub groups_with_synced_flows: Vec<GroupId>,
     /// Whether the peer forwards for `all_active` groups.
     pub forwards_all_active: bool,
 }
@@ -84,10 +84,10 @@ pub(super) struct Peer {
     pub(super) sent_contact_deadline: Instant,
     /// Whether the peer's process has resumed sending heartbeats after a gap. It may have announced
     /// addresses in the meantime, so this stays set until their owner has announced them again.
-    pub(super) resumed_after_gap: bool,
+    pub(super) resumed_after_heartbeat_gap: bool,
     /// The last backend whose health check result was sent to this peer. The next heartbeat
     /// continues after that backend.
-    pub(super) last_reported_backend: BackendId,
+    pub(super) last_sent_check_result_backend: BackendId,
     /// The IDs of the peer's processes that are known to have exited, oldest first.
     dead_instances: VecDeque<u64>,
 }
@@ -104,7 +104,10 @@ pub(super) struct ReceivedHeartbeat {
 impl ReceivedHeartbeat {
     /// Returns whether the heartbeat reports the group as released under this epoch or a later one.
     pub(super) fn has_released(&self, o: GroupOwnership) -> bool {
-        self.heartbeat.released_groups.iter().any(|r| r.group == o.group && r.epoch >= o.epoch)
+        self.heartbeat
+            .released_groups
+            .iter()
+            .any(|r| r.group == o.group && r.ownership_epoch >= o.ownership_epoch)
     }
 }
 
@@ -119,15 +122,15 @@ impl Peer {
             heartbeat_due: false,
             reply_due: false,
             sent_contact_deadline: Instant::default(),
-            resumed_after_gap: false,
-            last_reported_backend: BackendId(0),
+            resumed_after_heartbeat_gap: false,
+            last_sent_check_result_backend: BackendId(0),
             dead_instances: VecDeque::new(),
         }
     }
 
     /// Returns the peer's status, or `None` before its first heartbeat. `follows` computes
     /// [`PeerView::follows_leader`].
-    pub(super) fn view(
+    pub(super) fn status_snapshot(
         &self,
         now: Instant,
         unreachable_after: Duration,
@@ -145,14 +148,14 @@ impl Peer {
             since_last_heartbeat: now.duration_since(*at),
             alive_for: if alive { now.duration_since(*since) } else { Duration::ZERO },
             cluster_id: beat.cluster_id,
-            supported_founder: beat.supported_founder,
+            chosen_founder_node: beat.chosen_founder_node,
             applied_index: beat.applied_index,
-            installed_index: beat.installed_index,
+            installed_tables_log_index: beat.installed_tables_log_index,
             health: beat.health.clone(),
             stepping_down: beat.stepping_down,
             instance_id: beat.instance_id,
-            flow_followers: beat.flow_followers.clone(),
-            synced_groups: beat.synced_groups.clone(),
+            synced_standbys: beat.synced_standbys.clone(),
+            groups_with_synced_flows: beat.groups_with_synced_flows.clone(),
             forwards_all_active: beat.forwards_all_active && alive,
         })
     }
@@ -179,7 +182,7 @@ impl Peer {
                 }
                 if now.duration_since(received.received_at) > unreachable_after {
                     received.alive_since = now;
-                    self.resumed_after_gap = true;
+                    self.resumed_after_heartbeat_gap = true;
                 }
                 received.received_at = now;
                 received.heartbeat = beat;
@@ -232,12 +235,12 @@ impl Peer {
         &self,
         end: Instant,
         on_another_clock: impl Fn(Duration) -> Duration,
-    ) -> Option<ContactDeadline> {
+    ) -> Option<LeaderContactDeadline> {
         let received = self.last_heartbeat.as_ref()?;
         let left = end.duration_since(received.received_at);
-        (left > Duration::ZERO).then(|| ContactDeadline {
+        (left > Duration::ZERO).then(|| LeaderContactDeadline {
             instance_id: received.heartbeat.instance_id,
-            base_time: received.heartbeat.sent_at,
+            receiver_heartbeat_sent_at: received.heartbeat.sent_at,
             valid_for: on_another_clock(left),
         })
     }
@@ -251,8 +254,11 @@ impl Peer {
     /// heartbeat.
     pub(super) fn lease_time_left(&self, group: GroupId, epoch: u64, now: Instant) -> Option<Duration> {
         let received = self.last_heartbeat.as_ref()?;
-        let (_, left) =
-            received.heartbeat.held_leases.iter().find(|(o, _)| o.group == group && o.epoch == epoch)?;
+        let (_, left) = received
+            .heartbeat
+            .held_leases
+            .iter()
+            .find(|(o, _)| o.group == group && o.ownership_epoch == epoch)?;
         left.checked_sub(now.duration_since(received.received_at))
     }
 }
@@ -264,12 +270,16 @@ pub(super) struct PeerTable {
     /// The members in the locally applied state.
     members: BTreeSet<NodeId>,
     /// A node is unreachable when its newest heartbeat is older than this.
-    unreachable_after: Duration,
+    peer_unreachable_timeout: Duration,
 }
 
 impl PeerTable {
     pub(super) fn new(unreachable_after: Duration) -> Self {
-        PeerTable { peers: BTreeMap::new(), members: BTreeSet::new(), unreachable_after }
+        PeerTable {
+            peers: BTreeMap::new(),
+            members: BTreeSet::new(),
+            peer_unreachable_timeout: unreachable_after,
+        }
     }
 
     pub(super) fn get(&self, id: NodeId) -> Option<&Peer> {
@@ -295,7 +305,7 @@ impl PeerTable {
 
     /// Returns the peer table entry for a node, and creates it with address `source` if the node is
     /// new.
-    pub(super) fn entry(&mut self, id: NodeId, source: SocketAddr) -> &mut Peer {
+    pub(super) fn get_or_insert_peer(&mut self, id: NodeId, source: SocketAddr) -> &mut Peer {
         self.peers.entry(id).or_insert_with(|| Peer::new(id, source))
     }
 
@@ -305,14 +315,16 @@ impl PeerTable {
         if self.peers.contains_key(&id) || self.peers.len() < MAX_PEERS {
             return true;
         }
-        let silent =
-            self.iter().find(|p| !p.is_permanent && !p.is_alive(now, self.unreachable_after)).map(|p| p.id);
+        let silent = self
+            .iter()
+            .find(|p| !p.is_permanent && !p.is_alive(now, self.peer_unreachable_timeout))
+            .map(|p| p.id);
         silent.and_then(|id| self.peers.remove(&id)).is_some()
     }
 
     /// Adds a node that receives heartbeats even while it is unreachable.
     pub(super) fn add_permanent_peer(&mut self, id: NodeId, address: SocketAddr) {
-        let peer = self.entry(id, address);
+        let peer = self.get_or_insert_peer(id, address);
         peer.is_permanent = true;
         peer.address = address;
     }
@@ -326,7 +338,7 @@ impl PeerTable {
     ) {
         self.iter_mut().for_each(|p| p.is_permanent = false);
         wanted.for_each(|(id, address)| self.add_permanent_peer(id, address));
-        let unreachable_after = self.unreachable_after;
+        let unreachable_after = self.peer_unreachable_timeout;
         self.peers.retain(|_, p| p.is_permanent || p.is_alive(now, unreachable_after));
     }
 
@@ -365,21 +377,22 @@ impl PeerTable {
 
     /// Returns whether a node's newest heartbeat is so old that the node counts as unreachable.
     pub(super) fn is_unreachable(&self, received: &ReceivedHeartbeat, now: Instant) -> bool {
-        now.duration_since(received.received_at) > self.unreachable_after
+        now.duration_since(received.received_at) > self.peer_unreachable_timeout
     }
 
     /// Returns the member or configured peer at address `source`, if that node is unreachable.
     pub(super) fn find_unreachable_by_address(&self, source: SocketAddr, now: Instant) -> Option<NodeId> {
         let peer = self.iter().find(|p| p.is_permanent && p.address == source)?;
-        let is_recent =
-            |received: &ReceivedHeartbeat| now.duration_since(received.received_at) < self.unreachable_after;
+        let is_recent = |received: &ReceivedHeartbeat| {
+            now.duration_since(received.received_at) < self.peer_unreachable_timeout
+        };
         (!peer.last_heartbeat.as_ref().is_some_and(is_recent)).then_some(peer.id)
     }
 
     /// Returns whether the other voters that are alive and not shutting down form a quorum.
     pub(super) fn others_form_quorum(&self, voters: &[RaftId], me: RaftId, now: Instant) -> bool {
         let is_available = |id: &&RaftId| {
-            let alive = self.get(id.node()).filter(|p| p.is_alive(now, self.unreachable_after));
+            let alive = self.get(id.node()).filter(|p| p.is_alive(now, self.peer_unreachable_timeout));
             let newest = alive.and_then(|p| p.last_heartbeat.as_ref());
             **id != me && newest.is_some_and(|h| h.heartbeat.from == **id && !h.heartbeat.stepping_down)
         };
@@ -389,15 +402,15 @@ impl PeerTable {
     /// Returns whether other balancers are alive and none of them has installed the forwarding
     /// tables for log index `index`.
     pub(super) fn all_balancers_lag(&self, index: u64, now: Instant) -> bool {
-        let living = self.iter().filter(|p| p.is_alive(now, self.unreachable_after));
+        let living = self.iter().filter(|p| p.is_alive(now, self.peer_unreachable_timeout));
         let beats = living.filter_map(|p| p.last_heartbeat.as_ref()).map(|received| &received.heartbeat);
         let mut balancers = beats.filter(|beat| beat.identity.role == Role::Balancer).peekable();
-        balancers.peek().is_some() && balancers.all(|beat| beat.installed_index < index)
+        balancers.peek().is_some() && balancers.all(|beat| beat.installed_tables_log_index < index)
     }
 
     /// Returns another live node that has the same name as this node.
-    pub(super) fn find_same_name(&self, own: &LocalNode, now: Instant) -> Option<NodeId> {
-        let alive = self.iter().filter(|p| p.is_alive(now, self.unreachable_after));
+    pub(super) fn find_peer_with_same_name(&self, own: &LocalNode, now: Instant) -> Option<NodeId> {
+        let alive = self.iter().filter(|p| p.is_alive(now, self.peer_unreachable_timeout));
         let mut heard = alive.filter_map(|p| Some((p.id, &p.last_heartbeat.as_ref()?.heartbeat.identity)));
         heard.find(|(_, identity)| identity.name == own.identity.name).map(|(id, _)| id)
     }
@@ -405,7 +418,7 @@ impl PeerTable {
     /// Returns the reason why an encoded command cannot be replicated yet, or `None` if every
     /// member can decode it. A member that cannot decode a committed command would have to stop.
     pub(super) fn unsupported_command_reason(&self, command: &[u8], own: &LocalNode) -> Option<String> {
-        let format = command.first().copied().filter(|format| *format > formats::FIRST_FORMAT)?;
+        let format = command.first().copied().filter(|format| *format > formats::FIRST_REPLICATION_FORMAT)?;
         let what = Command::first_unsupported_setting(command, format - 1).unwrap_or_default();
         let others = self.members.iter().filter(|id| **id != own.identity.id);
         let lacking = others.filter_map(|id| match self.last_heartbeat(*id) {
@@ -430,27 +443,29 @@ impl PeerTable {
     pub(super) fn warnings(&self, own: &LocalNode, started_at: Instant, now: Instant) -> Vec<Warning> {
         let heard = || self.iter().filter_map(|p| Some((p, p.last_heartbeat.as_ref()?)));
         let older = heard()
-            .filter(|(p, h)| self.is_member(p.id) && h.heartbeat.max_format_version < formats::NEWEST_FORMAT)
+            .filter(|(p, h)| {
+                self.is_member(p.id) && h.heartbeat.max_format_version < formats::NEWEST_REPLICATION_FORMAT
+            })
             .map(|(_, h)| Warning::MixedReleases {
                 node: h.heartbeat.identity.name.clone(),
                 version: h.heartbeat.version.to_string(),
                 format: h.heartbeat.max_format_version.into(),
                 own_version: own.version.to_string(),
-                own_format: formats::NEWEST_FORMAT.into(),
+                own_format: formats::NEWEST_REPLICATION_FORMAT.into(),
             });
         // Peers that receive nothing look alive, but can neither follow a leader nor vote.
         let one_way_peers = heard().filter(|(p, h)| {
-            let steadily = p.is_alive(now, self.unreachable_after)
-                && now.duration_since(h.alive_since) >= ONE_WAY_WARNING_AFTER;
-            let receives_nothing = match h.heartbeat.receiver_record {
+            let steadily = p.is_alive(now, self.peer_unreachable_timeout)
+                && now.duration_since(h.alive_since) >= ONE_WAY_HEARTBEAT_WARNING_DELAY;
+            let receives_nothing = match h.heartbeat.last_known_receiver_identity {
                 Some(known) => {
                     known.instance_id == own.instance_id
-                        && now.duration_since(known.last_sent_at) >= ONE_WAY_WARNING_AFTER
+                        && now.duration_since(known.last_sent_at) >= ONE_WAY_HEARTBEAT_WARNING_DELAY
                 }
                 // The first release never sends a `receiver_record`.
                 None => {
-                    h.heartbeat.max_format_version > formats::FIRST_FORMAT
-                        && now.duration_since(started_at) >= ONE_WAY_WARNING_AFTER
+                    h.heartbeat.max_format_version > formats::FIRST_REPLICATION_FORMAT
+                        && now.duration_since(started_at) >= ONE_WAY_HEARTBEAT_WARNING_DELAY
                 }
             };
             p.is_permanent && steadily && receives_nothing

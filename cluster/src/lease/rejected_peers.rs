@@ -16,7 +16,7 @@ use crate::timing::Timing;
 
 /// Minimum interval between two diagnoses of one node's rejected heartbeats. Each diagnosis
 /// decrypts the heartbeat again, and an outsider can send many.
-const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(1);
+const DECRYPT_DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The reason why a node's heartbeats cannot be decrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub(super) enum LocalClusterStatus {
 #[derive(Debug, Default)]
 pub(super) struct RejectedPeers {
     /// Nodes whose heartbeats cannot be decrypted.
-    undecryptable: BTreeMap<NodeId, (SocketAddr, Instant, DecryptFailure)>,
+    decrypt_failures: BTreeMap<NodeId, (SocketAddr, Instant, DecryptFailure)>,
     /// Nodes that belong to another cluster, and whether they lead or own a group there.
     in_other_cluster: BTreeMap<NodeId, (RaftId, bool)>,
     /// Nodes with different timing settings, with their names and settings.
@@ -57,7 +57,9 @@ impl RejectedPeers {
     /// Returns whether a node's rejected heartbeats should be examined again to find out why they
     /// cannot be decrypted.
     pub(super) fn needs_diagnosis(&self, node: NodeId, now: Instant) -> bool {
-        self.undecryptable.get(&node).is_none_or(|(_, at, _)| now.duration_since(*at) >= DIAGNOSIS_INTERVAL)
+        self.decrypt_failures
+            .get(&node)
+            .is_none_or(|(_, at, _)| now.duration_since(*at) >= DECRYPT_DIAGNOSIS_INTERVAL)
     }
 
     /// Records why a node's heartbeats cannot be decrypted.
@@ -68,7 +70,7 @@ impl RejectedPeers {
         rejection: DecryptFailure,
         now: Instant,
     ) {
-        self.undecryptable.insert(node, (source, now, rejection));
+        self.decrypt_failures.insert(node, (source, now, rejection));
     }
 
     /// Records that a node belongs to another cluster. `is_serving` is true if it leads or owns a
@@ -122,7 +124,7 @@ impl RejectedPeers {
         let timing_warnings =
             self.timing_mismatches.iter().filter(|(id, _)| is_recent(id)).map(|(id, (name, theirs))| {
                 let differ: Vec<String> = timing
-                    .differences(theirs)
+                    .differing_settings(theirs)
                     .into_iter()
                     .map(|(field, here, there)| format!("{field} is {here} here and {there} there"))
                     .collect();
@@ -135,7 +137,7 @@ impl RejectedPeers {
             _ => Warning::ForeignCluster { node_id: id.0 },
         });
         let undecryptable =
-            self.undecryptable.iter().filter(|(_, (_, at, _))| now.duration_since(*at) < WARNING_LIFETIME);
+            self.decrypt_failures.iter().filter(|(_, (_, at, _))| now.duration_since(*at) < WARNING_LIFETIME);
         let undecryptable = undecryptable
             .map(|(node, (source, _, rejection))| decrypt_failure_warning(*node, *source, *rejection, me));
         timing_warnings.chain(foreign).chain(undecryptable).collect()

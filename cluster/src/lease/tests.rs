@@ -15,15 +15,15 @@ use crate::raft::RaftId;
 use crate::time::Instant;
 use crate::timing::Timing;
 
-const GROUP: GroupId = GroupId(1);
-const OWNERSHIP_EPOCH_1: GroupOwnership = GroupOwnership { group: GROUP, epoch: 1 };
+const TEST_GROUP_ID: GroupId = GroupId(1);
+const OWNERSHIP_EPOCH_1: GroupOwnership = GroupOwnership { group: TEST_GROUP_ID, ownership_epoch: 1 };
 
 pub(super) fn at_ms(ms: u64) -> Instant {
     // Add an offset, so that a time long ago differs from the zero value that means "never".
     Instant((10_000 + ms) * 1_000_000)
 }
 
-fn ms(n: u64) -> Duration {
+fn duration_ms(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 
@@ -50,10 +50,10 @@ pub(super) fn test_node(n: u64) -> LeaseCore {
             .map(|p| crate::core::Peer { id: NodeId(p), address: node_address(p) })
             .collect(),
         timing: Timing::default(),
-        instance_id: 100 + n,
+        process_instance_id: 100 + n,
         election_seed: 1,
-        incarnation: 7,
-        pair_policy: crate::pair::PairPolicy::Safety,
+        raft_id_incarnation: 7,
+        two_node_partition_policy: crate::pair::PairPolicy::Safety,
     };
     let mut p = LeaseCore::new(&config, test_raft_id(n), 1, 3, 0, at_ms(0));
     p.set_self_health(SelfHealth { links_up: true, is_forwarding: true, ..SelfHealth::default() });
@@ -101,9 +101,9 @@ fn heartbeat_sent_to(outputs: &[Output], to: u64) -> Option<&Heartbeat> {
 }
 
 fn assign_group(p: &mut LeaseCore, node: u64, epoch: u64) {
-    let a = Assignment { owner: Some(NodeId(node)), epoch, log_index: 5 };
-    p.set_assignments([(GROUP, a)].into(), 5);
-    p.set_installed_index(5, p.now);
+    let a = GroupOwnerAssignment { owner: Some(NodeId(node)), ownership_epoch: epoch, log_index: 5 };
+    p.set_assignments([(TEST_GROUP_ID, a)].into(), 5);
+    p.set_installed_tables_log_index(5, p.now);
 }
 
 /// Returns node 1, which became the leader of term 4 and received heartbeats from both peers at 200
@@ -113,7 +113,7 @@ pub(super) fn leader_node() -> LeaseCore {
     receive_heartbeat(&mut p, heartbeat_from(2, at_ms(199)), at_ms(200));
     receive_heartbeat(&mut p, heartbeat_from(3, at_ms(199)), at_ms(200));
     p.start_leading(4, vec![test_raft_id(1), test_raft_id(2), test_raft_id(3)], at_ms(200));
-    p.enable_grants(at_ms(200));
+    p.enable_lease_grants(at_ms(200));
     drain_outputs(&mut p);
     p
 }
@@ -130,7 +130,7 @@ fn node_does_not_vote_right_after_startup() {
     assert!(!p.may_vote(at_ms(119)));
     assert!(p.may_vote(at_ms(120)));
     assert_eq!(p.no_vote_period_ends_at(), at_ms(120));
-    p.set_only_node(true);
+    p.set_is_only_node(true);
     assert!(p.may_vote(at_ms(0)));
 }
 
@@ -173,9 +173,9 @@ fn delayed_heartbeat_does_not_extend_the_no_vote_period() {
     let mut p = test_node(1);
     receive_heartbeat(&mut p, leader_heartbeat(2, 3, at_ms(500)), at_ms(501));
     let old = leader_heartbeat(2, 3, at_ms(400));
-    assert_eq!(p.handle_heartbeat(node_address(2), old, at_ms(560)), Err(IgnoreReason::Outdated));
+    assert_eq!(p.handle_heartbeat(node_address(2), old, at_ms(560)), Err(HeartbeatIgnoreReason::Outdated));
     let same = leader_heartbeat(2, 3, at_ms(500));
-    assert_eq!(p.handle_heartbeat(node_address(2), same, at_ms(560)), Err(IgnoreReason::Outdated));
+    assert_eq!(p.handle_heartbeat(node_address(2), same, at_ms(560)), Err(HeartbeatIgnoreReason::Outdated));
     assert!(p.may_vote(at_ms(621)));
 }
 
@@ -242,7 +242,7 @@ fn sole_voter_renews_its_lease_without_acknowledgements() {
     p.start_leading(4, vec![test_raft_id(1)], at_ms(10));
     assign_group(&mut p, 1, 1);
     assert!(!answers_for_any_group(&p, at_ms(10)), "no lease before the term's first entry is applied");
-    p.enable_grants(at_ms(20));
+    p.enable_lease_grants(at_ms(20));
     assert!(answers_for_any_group(&p, at_ms(20)));
     p.handle_timeout(at_ms(50));
     assert_eq!(p.lease_expires_at(), at_ms(130));
@@ -259,14 +259,14 @@ fn a_grant_ends_before_the_leaders_lease_does() {
     receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(302), 1, 4, at_ms(300)), at_ms(303));
     let out = drain_outputs(&mut p);
     let b = heartbeat_sent_to(&out, 2).expect("expected a heartbeat");
-    assert_eq!(b.grants, [OWNERSHIP_EPOCH_1]);
-    let c = b.contact_deadline.expect("expected a contact deadline");
-    assert_eq!((c.instance_id, c.base_time), (102, at_ms(302)));
-    assert_eq!(c.valid_for, Timing::default().shorten_for_drift(ms(77)));
+    assert_eq!(b.lease_grants, [OWNERSHIP_EPOCH_1]);
+    let c = b.leader_contact_deadline.expect("expected a contact deadline");
+    assert_eq!((c.instance_id, c.receiver_heartbeat_sent_at), (102, at_ms(302)));
+    assert_eq!(c.valid_for, Timing::default().shorten_for_drift(duration_ms(77)));
     // The witness is granted no lease.
     p.handle_timeout(at_ms(310));
     let out = drain_outputs(&mut p);
-    assert_eq!(heartbeat_sent_to(&out, 3).expect("expected a heartbeat").grants, []);
+    assert_eq!(heartbeat_sent_to(&out, 3).expect("expected a heartbeat").lease_grants, []);
 }
 
 #[test]
@@ -275,7 +275,7 @@ fn grants_require_a_leader_lease_and_the_first_entry_of_the_term() {
     assign_group(&mut p, 2, 1);
     p.handle_timeout(at_ms(220));
     assert_eq!(
-        heartbeat_sent_to(&drain_outputs(&mut p), 2).expect("expected a heartbeat").grants,
+        heartbeat_sent_to(&drain_outputs(&mut p), 2).expect("expected a heartbeat").lease_grants,
         [],
         "no grant without a leader lease"
     );
@@ -288,7 +288,7 @@ fn grants_require_a_leader_lease_and_the_first_entry_of_the_term() {
     receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(212), 1, 4, at_ms(210)), at_ms(213));
     p.handle_timeout(at_ms(220));
     assert_eq!(
-        heartbeat_sent_to(&drain_outputs(&mut p), 2).expect("expected a heartbeat").grants,
+        heartbeat_sent_to(&drain_outputs(&mut p), 2).expect("expected a heartbeat").lease_grants,
         [],
         "no grant before the term's first entry is applied"
     );
@@ -303,7 +303,7 @@ fn unreachable_node_receives_no_grants() {
     p.handle_timeout(at_ms(270));
     let out = drain_outputs(&mut p);
     let b = heartbeat_sent_to(&out, 2).expect("an unreachable node should still get heartbeats");
-    assert_eq!((&b.grants[..], b.contact_deadline), (&[][..], None));
+    assert_eq!((&b.lease_grants[..], b.leader_contact_deadline), (&[][..], None));
 }
 
 /// Regression test: after the machine had stalled for 60 to 80 ms, the owner waited a whole
@@ -316,17 +316,17 @@ fn owner_gets_its_grant_as_soon_as_the_leader_regains_its_lease() {
     drain_outputs(&mut p);
     // All nodes stall until the lease has expired, and then send their heartbeats at the same time.
     p.handle_timeout(at_ms(400));
-    assert_eq!(heartbeat_sent_to(&drain_outputs(&mut p), 2).expect("expected a heartbeat").grants, []);
+    assert_eq!(heartbeat_sent_to(&drain_outputs(&mut p), 2).expect("expected a heartbeat").lease_grants, []);
     receive_heartbeat(&mut p, heartbeat_from(2, at_ms(400)), at_ms(401));
     assert_eq!(
-        heartbeat_sent_to(&drain_outputs(&mut p), 2).expect("expected a reply").grants,
+        heartbeat_sent_to(&drain_outputs(&mut p), 2).expect("expected a reply").lease_grants,
         [],
         "no grant without a leader lease"
     );
     receive_heartbeat(&mut p, ack_heartbeat(3, at_ms(401), 1, 4, at_ms(400)), at_ms(402));
     let out = drain_outputs(&mut p);
     let b = heartbeat_sent_to(&out, 2).expect("expected an immediate grant");
-    assert_eq!((&b.grants[..], b.is_reply), (&[OWNERSHIP_EPOCH_1][..], true));
+    assert_eq!((&b.lease_grants[..], b.is_reply), (&[OWNERSHIP_EPOCH_1][..], true));
     // The extra heartbeat is sent only once, and not for a lease that is renewed in time.
     receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(402), 1, 4, at_ms(400)), at_ms(403));
     assert_eq!(heartbeat_sent_to(&drain_outputs(&mut p), 2), None);
@@ -337,11 +337,11 @@ fn grant_must_name_the_receiving_process_and_a_valid_timestamp() {
     let mut p = test_node(2);
     assign_group(&mut p, 2, 1);
     let grant = |instance, stamp, sent| Heartbeat {
-        grants: vec![OWNERSHIP_EPOCH_1],
-        contact_deadline: Some(ContactDeadline {
+        lease_grants: vec![OWNERSHIP_EPOCH_1],
+        leader_contact_deadline: Some(LeaderContactDeadline {
             instance_id: instance,
-            base_time: stamp,
-            valid_for: ms(70),
+            receiver_heartbeat_sent_at: stamp,
+            valid_for: duration_ms(70),
         }),
         ..leader_heartbeat(1, 4, sent)
     };
@@ -363,12 +363,16 @@ fn grant_from_a_lower_term_is_ignored() {
     let mut p = test_node(2);
     assign_group(&mut p, 2, 1);
     p.raise_min_term(5);
-    let contact = Some(ContactDeadline { instance_id: 102, base_time: at_ms(300), valid_for: ms(70) });
+    let contact = Some(LeaderContactDeadline {
+        instance_id: 102,
+        receiver_heartbeat_sent_at: at_ms(300),
+        valid_for: duration_ms(70),
+    });
     receive_heartbeat(
         &mut p,
         Heartbeat {
-            grants: vec![OWNERSHIP_EPOCH_1],
-            contact_deadline: contact,
+            lease_grants: vec![OWNERSHIP_EPOCH_1],
+            leader_contact_deadline: contact,
             ..leader_heartbeat(1, 4, at_ms(301))
         },
         at_ms(302),
@@ -392,7 +396,7 @@ fn leader_that_steps_down_keeps_its_leases_until_they_expire() {
 /// and speeds up the leader's.
 fn expected_grant_expiry(received: u64, left: u64) -> Instant {
     let timing = Timing::default();
-    at_ms(received).saturating_add(timing.lengthen_for_drift(timing.shorten_for_drift(ms(left))))
+    at_ms(received).saturating_add(timing.lengthen_for_drift(timing.shorten_for_drift(duration_ms(left))))
 }
 
 // Tests of the handover of a group to another owner.
@@ -408,22 +412,22 @@ fn revoked_group_is_free_after_release_or_grant_expiry() {
         p
     };
     let mut p = granted();
-    assert!(!p.can_reassign(OWNERSHIP_EPOCH_1, at_ms(304)));
+    assert!(!p.can_reassign_group(OWNERSHIP_EPOCH_1, at_ms(304)));
     let out = drain_outputs(&mut p);
     let b = heartbeat_sent_to(&out, 2).expect("expected an immediate heartbeat");
-    assert_eq!((&b.grants[..], &b.release_requests[..]), (&[][..], &[OWNERSHIP_EPOCH_1][..]));
+    assert_eq!((&b.lease_grants[..], &b.lease_release_requests[..]), (&[][..], &[OWNERSHIP_EPOCH_1][..]));
     receive_heartbeat(
         &mut p,
         Heartbeat { released_groups: vec![OWNERSHIP_EPOCH_1], ..heartbeat_from(2, at_ms(306)) },
         at_ms(307),
     );
-    assert!(p.can_reassign(OWNERSHIP_EPOCH_1, at_ms(307)));
+    assert!(p.can_reassign_group(OWNERSHIP_EPOCH_1, at_ms(307)));
 
     let p = granted();
     let over = expected_grant_expiry(303, 77);
     assert!(over > at_ms(380) && over < at_ms(394), "{over:?}");
-    assert!(!p.can_reassign(OWNERSHIP_EPOCH_1, Instant(over.0 - 1)));
-    assert!(p.can_reassign(OWNERSHIP_EPOCH_1, over));
+    assert!(!p.can_reassign_group(OWNERSHIP_EPOCH_1, Instant(over.0 - 1)));
+    assert!(p.can_reassign_group(OWNERSHIP_EPOCH_1, over));
 }
 
 #[test]
@@ -439,20 +443,24 @@ fn release_by_another_process_does_not_free_the_group() {
         ..heartbeat_from(2, at_ms(370))
     };
     receive_heartbeat(&mut p, other, at_ms(370));
-    assert!(!p.can_reassign(OWNERSHIP_EPOCH_1, at_ms(370)));
-    assert!(p.can_reassign(OWNERSHIP_EPOCH_1, at_ms(400)));
+    assert!(!p.can_reassign_group(OWNERSHIP_EPOCH_1, at_ms(370)));
+    assert!(p.can_reassign_group(OWNERSHIP_EPOCH_1, at_ms(400)));
 }
 
 #[test]
 fn owner_stops_answering_before_it_reports_a_release() {
     let mut p = test_node(2);
     assign_group(&mut p, 2, 1);
-    let contact = Some(ContactDeadline { instance_id: 102, base_time: at_ms(300), valid_for: ms(70) });
+    let contact = Some(LeaderContactDeadline {
+        instance_id: 102,
+        receiver_heartbeat_sent_at: at_ms(300),
+        valid_for: duration_ms(70),
+    });
     receive_heartbeat(
         &mut p,
         Heartbeat {
-            grants: vec![OWNERSHIP_EPOCH_1],
-            contact_deadline: contact,
+            lease_grants: vec![OWNERSHIP_EPOCH_1],
+            leader_contact_deadline: contact,
             ..leader_heartbeat(1, 4, at_ms(301))
         },
         at_ms(302),
@@ -461,8 +469,8 @@ fn owner_stops_answering_before_it_reports_a_release() {
     receive_heartbeat(
         &mut p,
         Heartbeat {
-            release_requests: vec![OWNERSHIP_EPOCH_1],
-            contact_deadline: contact,
+            lease_release_requests: vec![OWNERSHIP_EPOCH_1],
+            leader_contact_deadline: contact,
             ..leader_heartbeat(1, 4, at_ms(310))
         },
         at_ms(311),
@@ -481,8 +489,8 @@ fn owner_stops_answering_before_it_reports_a_release() {
     receive_heartbeat(
         &mut p,
         Heartbeat {
-            grants: vec![OWNERSHIP_EPOCH_1],
-            contact_deadline: contact,
+            lease_grants: vec![OWNERSHIP_EPOCH_1],
+            leader_contact_deadline: contact,
             ..leader_heartbeat(1, 4, at_ms(320))
         },
         at_ms(321),
@@ -497,14 +505,17 @@ fn group_of_the_leader_is_free_only_after_its_data_path_drops_the_lease() {
     receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(302), 1, 4, at_ms(300)), at_ms(303));
     drain_outputs(&mut p);
     p.revoke_group(OWNERSHIP_EPOCH_1, at_ms(304));
-    assert!(!p.can_reassign(OWNERSHIP_EPOCH_1, at_ms(304)), "the data path still has the lease");
+    assert!(!p.can_reassign_group(OWNERSHIP_EPOCH_1, at_ms(304)), "the data path still has the lease");
     assert!(matches!(p.poll_output(), Some(Output::WakeRaftThread | Output::SetLease { .. })));
     while !p.outbox.last_output_ends_lease {
         p.poll_output();
     }
-    assert!(!p.can_reassign(OWNERSHIP_EPOCH_1, at_ms(304)), "the end of the lease is still being written");
+    assert!(
+        !p.can_reassign_group(OWNERSHIP_EPOCH_1, at_ms(304)),
+        "the end of the lease is still being written"
+    );
     drain_outputs(&mut p);
-    assert!(p.can_reassign(OWNERSHIP_EPOCH_1, at_ms(304)));
+    assert!(p.can_reassign_group(OWNERSHIP_EPOCH_1, at_ms(304)));
 }
 
 // Tests of leadership transfer.
@@ -540,12 +551,12 @@ fn outgoing_leader_keeps_granting_leases_only_to_its_successor() {
     p.handle_timeout(at_ms(320));
     let out = drain_outputs(&mut p);
     let b = heartbeat_sent_to(&out, 2).expect("expected a heartbeat");
-    assert!(b.is_leader && b.contact_deadline.is_some() && b.grants.len() == 1);
+    assert!(b.is_leader && b.leader_contact_deadline.is_some() && b.lease_grants.len() == 1);
     // The leader grants nothing to itself or to a third node, even if the transfer is abandoned.
     assign_group(&mut p, 3, 2);
     p.handle_timeout(at_ms(340));
     let out = drain_outputs(&mut p);
-    assert!(heartbeat_sent_to(&out, 3).expect("expected a heartbeat").grants.is_empty());
+    assert!(heartbeat_sent_to(&out, 3).expect("expected a heartbeat").lease_grants.is_empty());
     p.suspend_grants_except(None);
     assign_group(&mut p, 1, 3);
     p.handle_timeout(at_ms(360));
@@ -592,10 +603,13 @@ fn heartbeats_with_own_id_other_cluster_or_too_many_senders_are_ignored() {
     let mut p = test_node(1);
     assert_eq!(
         p.handle_heartbeat(node_address(1), heartbeat_from(1, at_ms(1)), at_ms(2)),
-        Err(IgnoreReason::OwnId)
+        Err(HeartbeatIgnoreReason::OwnId)
     );
     let other = Heartbeat { cluster_id: 9, ..heartbeat_from(2, at_ms(1)) };
-    assert_eq!(p.handle_heartbeat(node_address(2), other, at_ms(2)), Err(IgnoreReason::OtherCluster));
+    assert_eq!(
+        p.handle_heartbeat(node_address(2), other, at_ms(2)),
+        Err(HeartbeatIgnoreReason::OtherCluster)
+    );
     for n in 4..200 {
         let _ = p.handle_heartbeat(node_address(n), heartbeat_from(n, at_ms(1)), at_ms(2));
     }
@@ -609,7 +623,7 @@ fn only_differing_check_results_are_sent_in_rotation() {
     p.set_health_states((1..=backends).map(|b| (BackendId(b), Some(Health::Up))).collect());
     for b in 1..=backends {
         let health = if b % 2 == 0 { Health::Down } else { Health::Up };
-        p.set_observation(HealthObservation {
+        p.set_health_check_result(HealthObservation {
             backend: BackendId(b),
             health,
             reason: "connection refused".to_owned(),
@@ -621,10 +635,10 @@ fn only_differing_check_results_are_sent_in_rotation() {
         let out = drain_outputs(&mut p);
         let b = heartbeat_sent_to(&out, 2).expect("expected a heartbeat");
         assert!(
-            b.observations.len() <= MAX_OBSERVATIONS
-                && b.observations.iter().all(|o| o.health == Health::Down)
+            b.health_check_results.len() <= MAX_HEALTH_CHECK_RESULTS
+                && b.health_check_results.iter().all(|o| o.health == Health::Down)
         );
-        seen.extend(b.observations.iter().map(|o| o.backend));
+        seen.extend(b.health_check_results.iter().map(|o| o.backend));
     }
     assert_eq!(seen.len(), 50);
     // Results are no longer sent once the replicated health states match them.
@@ -633,7 +647,10 @@ fn only_differing_check_results_are_sent_in_rotation() {
         (1..=backends).filter(|b| b % 2 == 1).map(|b| (BackendId(b), Some(Health::Up))).collect(),
     );
     p.handle_timeout(at_ms(200));
-    assert_eq!(heartbeat_sent_to(&drain_outputs(&mut p), 2).expect("expected a heartbeat").observations, []);
+    assert_eq!(
+        heartbeat_sent_to(&drain_outputs(&mut p), 2).expect("expected a heartbeat").health_check_results,
+        []
+    );
 }
 
 #[test]
@@ -665,24 +682,29 @@ fn heartbeat_that_affects_ownership_wakes_the_raft_thread() {
 fn reply_from_a_node_on_a_higher_timeline_ends_leases_before_the_next_heartbeat() {
     let mut p = test_node(1);
     p.set_timeline(8);
-    p.set_assignments([(GROUP, Assignment { owner: Some(NodeId(1)), epoch: 1, log_index: 5 })].into(), 5);
-    p.set_installed_index(5, at_ms(0));
+    p.set_assignments(
+        [(TEST_GROUP_ID, GroupOwnerAssignment { owner: Some(NodeId(1)), ownership_epoch: 1, log_index: 5 })]
+            .into(),
+        5,
+    );
+    p.set_installed_tables_log_index(5, at_ms(0));
     p.start_leading(8, vec![test_raft_id(1)], at_ms(1));
-    p.enable_grants(at_ms(1));
+    p.enable_lease_grants(at_ms(1));
     drain_outputs(&mut p);
     assert!(p.holds_any_lease(at_ms(2)));
     let mut meet = |timeline, met, ms| {
-        let other = Heartbeat { timeline, other_timeline_ack: met, ..heartbeat_from(2, at_ms(ms)) };
+        let other =
+            Heartbeat { log_timeline_id: timeline, other_timeline_ack: met, ..heartbeat_from(2, at_ms(ms)) };
         assert_eq!(
             p.handle_heartbeat(node_address(2), other, at_ms(ms + 1)),
-            Err(IgnoreReason::OtherTimeline)
+            Err(HeartbeatIgnoreReason::OtherTimeline)
         );
         let out = drain_outputs(&mut p);
-        (out, p.yield_target(), p.holds_any_lease(at_ms(ms + 2)))
+        (out, p.winning_node_and_timeline(), p.holds_any_lease(at_ms(ms + 2)))
     };
     // A node on a lower timeline gets a reply, and this node announces its addresses again.
     let (out, yields, holds) = meet(3, None, 10);
-    assert!(out.contains(&Output::Announce { group: GROUP }) && yields.is_none() && holds);
+    assert!(out.contains(&Output::AnnounceVips { group: TEST_GROUP_ID }) && yields.is_none() && holds);
     assert_eq!(
         heartbeat_sent_to(&out, 2).unwrap().other_timeline_ack.map(|e| (e.instance_id, e.sent_at)),
         Some((102, at_ms(10)))
@@ -707,7 +729,12 @@ fn reply_from_a_node_on_a_higher_timeline_ends_leases_before_the_next_heartbeat(
 /// Returns the death notice of process `instance` of node `from`, whose last grant expires at
 /// `granted_until`.
 fn death_notice_from(from: u64, instance: u64, granted_until: Instant) -> DeathNotice {
-    DeathNotice { from: test_raft_id(from), instance_id: instance, cluster_id: 1, granted_until }
+    DeathNotice {
+        from: test_raft_id(from),
+        instance_id: instance,
+        cluster_id: 1,
+        granted_leases_expire_at: granted_until,
+    }
 }
 
 /// Returns node 1 following node 2, which leads in term 3 and sent its newest heartbeat at 500 ms.
@@ -727,7 +754,7 @@ fn death_of_a_leader_without_lease_grants_allows_voting_immediately() {
     assert!(!p.peer(NodeId(2)).expect("the peer should be known").alive);
     // Late heartbeats from the dead leader do not renew the promise.
     let late = leader_heartbeat(2, 3, at_ms(502));
-    assert_eq!(p.handle_heartbeat(node_address(2), late, at_ms(504)), Err(IgnoreReason::Outdated));
+    assert_eq!(p.handle_heartbeat(node_address(2), late, at_ms(504)), Err(HeartbeatIgnoreReason::Outdated));
     assert!(p.may_vote(at_ms(504)));
     // A repeated death notice is ignored.
     assert!(!p.handle_death_notice(death_notice_from(2, 102, Instant(0)), at_ms(505)));
@@ -799,20 +826,21 @@ fn grants_to_a_dead_process_are_released_immediately() {
     receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(250), 1, 4, at_ms(249)), at_ms(250));
     assign_group(&mut p, 2, 1);
     assert_eq!(
-        heartbeat_sent_to(&drain_outputs(&mut p), 2).expect("expected a heartbeat").grants,
+        heartbeat_sent_to(&drain_outputs(&mut p), 2).expect("expected a heartbeat").lease_grants,
         [OWNERSHIP_EPOCH_1]
     );
     assert_eq!(p.last_grant_expiry_for(NodeId(2)), expected_grant_expiry(250, 79));
     p.handle_death_notice(death_notice_from(2, 999, Instant(0)), at_ms(260));
     p.revoke_group(OWNERSHIP_EPOCH_1, at_ms(260));
     assert!(
-        !p.can_reassign(OWNERSHIP_EPOCH_1, at_ms(260)),
+        !p.can_reassign_group(OWNERSHIP_EPOCH_1, at_ms(260)),
         "the death of another process must not free the group"
     );
     p.handle_death_notice(death_notice_from(2, 102, Instant(0)), at_ms(260));
     drain_outputs(&mut p);
     assert!(
-        p.can_reassign(OWNERSHIP_EPOCH_1, at_ms(260)) && p.last_grant_expiry_for(NodeId(2)) <= at_ms(260)
+        p.can_reassign_group(OWNERSHIP_EPOCH_1, at_ms(260))
+            && p.last_grant_expiry_for(NodeId(2)) <= at_ms(260)
     );
     // The next process is accepted immediately, and the old death notice does not affect its
     // grants.
@@ -843,9 +871,9 @@ fn death_notice_is_updated_before_a_grant_is_sent() {
         match o {
             Output::DeathNotice(death_notice) => {
                 assert_eq!((death_notice.notice.instance_id, death_notice.recipients.len()), (101, 2));
-                until = death_notice.notice.granted_until;
+                until = death_notice.notice.granted_leases_expire_at;
             }
-            Output::SendHeartbeat { heartbeat: beat, .. } if !beat.grants.is_empty() => {
+            Output::SendHeartbeat { heartbeat: beat, .. } if !beat.lease_grants.is_empty() => {
                 granted = true;
                 assert_eq!(until, expected_grant_expiry(250, 79));
             }
@@ -890,7 +918,11 @@ fn follower_with_leader_tables(
         let now = at_ms(beats * 20);
         receive_heartbeat(
             &mut p,
-            Heartbeat { applied_index: 9, installed_index: installed, ..leader_heartbeat(1, 4, now) },
+            Heartbeat {
+                applied_index: 9,
+                installed_tables_log_index: installed,
+                ..leader_heartbeat(1, 4, now)
+            },
             now,
         );
         receive_heartbeat(&mut p, heartbeat_from(3, now), now);
@@ -904,25 +936,25 @@ fn follower_with_leader_tables(
 #[test]
 fn stalled_owner_becomes_ineligible() {
     let whole = |p: &mut LeaseCore, now| {
-        p.set_installed_index(9, now);
+        p.set_installed_tables_log_index(9, now);
         p.record_raft_progress(now);
-        p.record_task_progress(now);
+        p.record_async_task_progress(now);
     };
     assert!(run_follower(8, whole).self_health().is_eligible());
     type TickCallback = fn(&mut LeaseCore, Instant);
     let cases: [(&str, TickCallback); 3] = [
         ("writes to disk", |p, now| {
-            p.set_installed_index(9, now);
-            p.record_task_progress(now);
+            p.set_installed_tables_log_index(9, now);
+            p.record_async_task_progress(now);
         }),
         ("health checks", |p, now| {
-            p.set_installed_index(9, now);
+            p.set_installed_tables_log_index(9, now);
             p.record_raft_progress(now);
-            p.record_task_progress(at_ms(0));
+            p.record_async_task_progress(at_ms(0));
         }),
         ("tables", |p, now| {
             p.record_raft_progress(now);
-            p.record_task_progress(now);
+            p.record_async_task_progress(now);
         }),
     ];
     for (what, each) in cases {
@@ -956,7 +988,7 @@ fn stalled_owner_stays_eligible_if_the_others_have_no_quorum() {
 fn lagging_owner_stays_eligible_if_the_other_balancers_lag_too() {
     let busy = |p: &mut LeaseCore, now| {
         p.record_raft_progress(now);
-        p.record_task_progress(now);
+        p.record_async_task_progress(now);
     };
     assert!(follower_with_leader_tables(5, 30, busy).self_health().is_eligible());
     assert!(!follower_with_leader_tables(9, 30, busy).self_health().is_eligible());

@@ -19,13 +19,13 @@ use crate::time::Instant;
 /// This node's log history (timeline), and the heartbeats of nodes whose history has diverged in
 /// standalone mode.
 #[derive(Debug, Default)]
-pub(super) struct Timelines {
+pub(super) struct LogTimelineTracker {
     /// The ID of the log history (timeline) that this node's store belongs to.
     pub(super) own_timeline: u64,
     /// The newest heartbeat of each node that is on another timeline.
-    other_heartbeats: BTreeMap<NodeId, OtherTimelineHeartbeat>,
+    other_timeline_heartbeats: BTreeMap<NodeId, OtherTimelineHeartbeat>,
     /// The node whose log history (timeline) replaces this node's, and the ID of that timeline.
-    yield_target: Option<(NodeId, u64)>,
+    winning_node_and_timeline: Option<(NodeId, u64)>,
 }
 
 /// The newest heartbeat from a node on another timeline.
@@ -46,33 +46,33 @@ pub(super) enum TimelineReaction {
     HigherTimelineSeen,
     /// This node announces its addresses again, because clients may have cached the other node's
     /// MAC address.
-    AnnounceAgain,
+    ReannounceVips,
     /// This node only replies to the heartbeat.
     ReplyOnly,
 }
 
-impl Timelines {
+impl LogTimelineTracker {
     /// Returns the echo of the newest heartbeat from `node`, if that node is on another timeline.
-    pub(super) fn ack_for(&self, node: NodeId) -> Option<HeartbeatAck> {
-        self.other_heartbeats.get(&node).map(|m| m.ack)
+    pub(super) fn heartbeat_ack_for(&self, node: NodeId) -> Option<HeartbeatAck> {
+        self.other_timeline_heartbeats.get(&node).map(|m| m.ack)
     }
 
     /// Returns when the newest heartbeat of `node` arrived, if that node is on another timeline.
     pub(super) fn last_heard_at(&self, node: NodeId) -> Option<Instant> {
-        self.other_heartbeats.get(&node).map(|m| m.received_at)
+        self.other_timeline_heartbeats.get(&node).map(|m| m.received_at)
     }
 
     /// Returns the node whose log history (timeline) replaces this node's, and the ID of that
     /// timeline.
-    pub(super) fn yield_target(&self) -> Option<(NodeId, u64)> {
-        self.yield_target
+    pub(super) fn winning_node_and_timeline(&self) -> Option<(NodeId, u64)> {
+        self.winning_node_and_timeline
     }
 
     /// Records that this node will replace its store with the store of `node`. Returns `false` if
     /// this node was already yielding.
-    pub(super) fn start_yielding(&mut self, node: NodeId, timeline: u64) -> bool {
-        let begins = self.yield_target.is_none();
-        self.yield_target.get_or_insert((node, timeline));
+    pub(super) fn start_adopting_peer_timeline(&mut self, node: NodeId, timeline: u64) -> bool {
+        let begins = self.winning_node_and_timeline.is_none();
+        self.winning_node_and_timeline.get_or_insert((node, timeline));
         begins
     }
 
@@ -86,24 +86,28 @@ impl Timelines {
         now: Instant,
     ) -> Option<TimelineReaction> {
         let node = beat.from.node();
-        let before = self.other_heartbeats.get(&node).copied();
+        let before = self.other_timeline_heartbeats.get(&node).copied();
         if before.is_some_and(|m| m.ack.instance_id == beat.instance_id && beat.sent_at <= m.ack.sent_at) {
             return None;
         }
         let echo = HeartbeatAck { instance_id: beat.instance_id, sent_at: beat.sent_at, term: beat.term };
-        if self.other_heartbeats.len() >= MAX_PEERS && before.is_none() {
-            self.other_heartbeats.pop_first();
+        if self.other_timeline_heartbeats.len() >= MAX_PEERS && before.is_none() {
+            self.other_timeline_heartbeats.pop_first();
         }
-        self.other_heartbeats
-            .insert(node, OtherTimelineHeartbeat { timeline: beat.timeline, ack: echo, received_at: now });
-        let is_new =
-            before.is_none_or(|m| m.timeline != beat.timeline || m.ack.instance_id != beat.instance_id);
-        Some(match (beat.timeline > self.own_timeline, is_new) {
-            (true, _) if echoes_this_process && self.start_yielding(node, beat.timeline) => {
+        self.other_timeline_heartbeats.insert(
+            node,
+            OtherTimelineHeartbeat { timeline: beat.log_timeline_id, ack: echo, received_at: now },
+        );
+        let is_new = before
+            .is_none_or(|m| m.timeline != beat.log_timeline_id || m.ack.instance_id != beat.instance_id);
+        Some(match (beat.log_timeline_id > self.own_timeline, is_new) {
+            (true, _)
+                if echoes_this_process && self.start_adopting_peer_timeline(node, beat.log_timeline_id) =>
+            {
                 TimelineReaction::StartYielding
             }
             (true, _) => TimelineReaction::HigherTimelineSeen,
-            (false, true) => TimelineReaction::AnnounceAgain,
+            (false, true) => TimelineReaction::ReannounceVips,
             (false, false) => TimelineReaction::ReplyOnly,
         })
     }
@@ -111,6 +115,6 @@ impl Timelines {
     /// Records that `node` is on this node's timeline. Returns whether it was on another timeline
     /// before.
     pub(super) fn mark_same_timeline(&mut self, node: NodeId) -> bool {
-        self.other_heartbeats.remove(&node).is_some()
+        self.other_timeline_heartbeats.remove(&node).is_some()
     }
 }

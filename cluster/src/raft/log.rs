@@ -29,7 +29,7 @@ pub struct Log {
     conf_state: ConfState,
     snapshot: Snapshot,
     /// Index and term of the entry before the first retained entry.
-    last_compacted: (u64, u64),
+    last_compacted_index_and_term: (u64, u64),
     entries: VecDeque<Entry>,
     total_bytes: usize,
     /// Set when a follower needs a snapshot and cannot use the latest one.
@@ -49,7 +49,7 @@ impl Log {
             hard_state: restored.hard_state.clone(),
             conf_state: meta.get_conf_state().clone(),
             snapshot: restored.snapshot.clone(),
-            last_compacted: (meta.index, meta.term),
+            last_compacted_index_and_term: (meta.index, meta.term),
             ..Log::default()
         };
         log.append(restored.entries.iter().filter(|e| e.index > meta.index).cloned());
@@ -63,7 +63,7 @@ impl Log {
 
     /// Returns the index of the last entry.
     pub fn last_entry_index(&self) -> u64 {
-        self.last_compacted.0 + self.entries.len() as u64
+        self.last_compacted_index_and_term.0 + self.entries.len() as u64
     }
 
     /// Returns the term, vote and commit index that `raft` starts with.
@@ -95,7 +95,7 @@ impl Log {
     /// Replaces the whole log with a snapshot from the leader.
     pub fn install_snapshot(&mut self, snapshot: Snapshot) {
         let meta = snapshot.get_metadata();
-        self.last_compacted = (meta.index, meta.term);
+        self.last_compacted_index_and_term = (meta.index, meta.term);
         self.conf_state = meta.get_conf_state().clone();
         self.entries.clear();
         self.total_bytes = 0;
@@ -125,22 +125,22 @@ impl Log {
         while self.entries.front().is_some_and(|e| e.index <= keep_from) {
             if let Some(e) = self.entries.pop_front() {
                 self.total_bytes -= entry_size(&e);
-                self.last_compacted = (e.index, e.term);
+                self.last_compacted_index_and_term = (e.index, e.term);
             }
         }
-        self.last_compacted.0
+        self.last_compacted_index_and_term.0
     }
 
     /// Returns the term of the entry at `index`, if it is still known.
     pub fn term_of(&self, index: u64) -> Option<u64> {
-        if index == self.last_compacted.0 {
-            return Some(self.last_compacted.1);
+        if index == self.last_compacted_index_and_term.0 {
+            return Some(self.last_compacted_index_and_term.1);
         }
         let meta = self.snapshot.get_metadata();
         if index == meta.index {
             return Some(meta.term);
         }
-        let at = index.checked_sub(self.last_compacted.0 + 1)?;
+        let at = index.checked_sub(self.last_compacted_index_and_term.0 + 1)?;
         self.entries.get(usize::try_from(at).ok()?).map(|e| e.term)
     }
 
@@ -166,7 +166,7 @@ impl Storage for Log {
         max_size: impl Into<Option<u64>>,
         _context: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
-        if low <= self.last_compacted.0 {
+        if low <= self.last_compacted_index_and_term.0 {
             return Err(StorageError::Compacted.into());
         }
         if high > self.last_entry_index() + 1 {
@@ -175,7 +175,7 @@ impl Storage for Log {
         let max = max_size.into().unwrap_or(u64::MAX);
         let mut out = Vec::new();
         let mut total = 0u64;
-        let skip = (low - self.last_compacted.0 - 1) as usize;
+        let skip = (low - self.last_compacted_index_and_term.0 - 1) as usize;
         for e in self.entries.iter().skip(skip).take((high - low) as usize) {
             total = total.saturating_add(entry_size(e) as u64);
             if !out.is_empty() && total > max {
@@ -188,7 +188,7 @@ impl Storage for Log {
 
     fn term(&self, index: u64) -> raft::Result<u64> {
         self.term_of(index).ok_or_else(|| {
-            if index < self.last_compacted.0 {
+            if index < self.last_compacted_index_and_term.0 {
                 StorageError::Compacted.into()
             } else {
                 StorageError::Unavailable.into()
@@ -197,7 +197,7 @@ impl Storage for Log {
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.last_compacted.0 + 1)
+        Ok(self.last_compacted_index_and_term.0 + 1)
     }
 
     fn last_index(&self) -> raft::Result<u64> {
@@ -237,7 +237,7 @@ mod tests {
         log
     }
 
-    fn read_indexes(log: &Log, low: u64, high: u64) -> Vec<u64> {
+    fn read_entry_indexes(log: &Log, low: u64, high: u64) -> Vec<u64> {
         let entries = log.entries(low, high, None, GetEntriesContext::empty(false)).unwrap();
         entries.iter().map(|e| e.index).collect()
     }
@@ -248,7 +248,7 @@ mod tests {
         log.append([test_entry(3, 2)]);
         assert_eq!(log.last_entry_index(), 3);
         assert_eq!(log.term_of(3), Some(2));
-        assert_eq!(read_indexes(&log, 1, 4), [1, 2, 3]);
+        assert_eq!(read_entry_indexes(&log, 1, 4), [1, 2, 3]);
     }
 
     #[test]
@@ -262,7 +262,7 @@ mod tests {
         assert_eq!(log.term_of(2244), Some(1));
         assert_eq!(log.last_entry_index(), 3000);
         assert!(log.entries(2244, 2300, None, GetEntriesContext::empty(false)).is_err());
-        assert_eq!(read_indexes(&log, 2245, 2248), [2245, 2246, 2247]);
+        assert_eq!(read_entry_indexes(&log, 2245, 2248), [2245, 2246, 2247]);
     }
 
     #[test]
@@ -272,7 +272,7 @@ mod tests {
         assert_eq!((log.first_index().unwrap(), log.last_entry_index()), (10, 9));
         assert_eq!(log.term_of(9), Some(3));
         log.append([test_entry(10, 3)]);
-        assert_eq!(read_indexes(&log, 10, 11), [10]);
+        assert_eq!(read_entry_indexes(&log, 10, 11), [10]);
     }
 
     #[test]
@@ -304,7 +304,7 @@ mod tests {
             hard_state: HardState { term: 2, vote: 1, commit: 1 },
             snapshot: test_snapshot(3, 1),
             entries: (1..=5).map(|i| test_entry(i, 1)).collect(),
-            write_count: 0,
+            store_write_count: 0,
         };
         let log = Log::from_restored(&restored);
         assert_eq!((log.first_index().unwrap(), log.last_entry_index()), (4, 5));

@@ -15,12 +15,12 @@ thread_local! {
 struct TracingDrain;
 
 /// Returns the logger to pass to `raft`.
-pub(crate) fn logger() -> Logger {
+pub(crate) fn new_raft_logger() -> Logger {
     Logger::root(TracingDrain, o!())
 }
 
 /// Writes this thread's buffered lines. Must not be called while a lock is held.
-pub(crate) fn flush() {
+pub(crate) fn flush_buffered_lines() {
     for (level, line) in BUFFERED_LINES.take() {
         match level {
             tracing::Level::ERROR => tracing::error!(target: "komainu::raft", "{line}"),

@@ -6,7 +6,7 @@ use super::RaftId;
 use crate::state::{DecodeError, State};
 
 /// One write to the store. Writes are atomic and are performed in submission order.
-/// [`crate::core::RaftCore::handle_persisted`] is called with `seq` once this write and all earlier
+/// [`crate::core::RaftCore::handle_writes_persisted`] is called with `seq` once this write and all earlier
 /// ones are done (with `sync`, after the fsync).
 ///
 /// Within one write, the order is `erase_store`, `reset_log`, `drop_through_index`, `entries`.
@@ -25,14 +25,14 @@ pub struct StoreWrite {
     pub reset_log: bool,
     /// Deletes the log entries up to and including this index, which the snapshot covers. 0 deletes
     /// none.
-    pub drop_through_index: u64,
+    pub delete_log_through_index: u64,
     /// Entries to append. Stored entries from the first new index on are deleted first.
     pub entries: Vec<Entry>,
     /// Erases the whole store before the rest of this write is applied.
     pub erase_store: bool,
     /// Whether the write must be synced before it is reported. Writes that only advance the commit
     /// index or compact the log may be reported as soon as the operating system has them.
-    pub sync: bool,
+    pub must_fsync: bool,
 }
 
 /// The contents of a store at startup.
@@ -48,7 +48,7 @@ pub struct RestoredStore {
     pub entries: Vec<Entry>,
     /// The total number of writes to the store. It never decreases, so a lower count reveals that
     /// an old copy was restored.
-    pub write_count: u64,
+    pub store_write_count: u64,
 }
 
 /// The payload of a snapshot: the cluster ID and the replicated state.
@@ -57,7 +57,7 @@ pub struct SnapshotData {
     /// The cluster ID, which is the Raft ID of the founding node and unique to each cluster.
     pub cluster_id: u64,
     /// Replicated state at the snapshot's index.
-    pub state: State,
+    pub cluster_state: State,
 }
 
 /// Size of the header that precedes the state.
@@ -67,7 +67,7 @@ impl SnapshotData {
     /// Encodes the snapshot payload.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = self.cluster_id.to_be_bytes().to_vec();
-        out.extend_from_slice(&self.state.encode());
+        out.extend_from_slice(&self.cluster_state.encode());
         out
     }
 
@@ -84,6 +84,6 @@ impl SnapshotData {
         let Some((head, state)) = data.split_first_chunk::<HEADER_LEN>() else {
             return Err(DecodeError::Damaged("the snapshot is shorter than its header".to_owned()));
         };
-        Ok(SnapshotData { cluster_id: u64::from_be_bytes(*head), state: State::decode(state)? })
+        Ok(SnapshotData { cluster_id: u64::from_be_bytes(*head), cluster_state: State::decode(state)? })
     }
 }

@@ -6,7 +6,7 @@
 //!
 //! - `failing_services` counts the services that the node certainly cannot serve.
 //! - `unready_services` also counts the services for which a signal is in doubt: not measured yet,
-//!   failing within its grace period, only just recovered, or in backoff ([`GroupTracker`]).
+//!   failing within its grace period, only just recovered, or in backoff ([`GroupReadinessTracker`]).
 //!
 //! A node is *clearly better* than another if its `unready_services` is lower than the other's
 //! `failing_services`. This is a strict order, so two nodes are never clearly better than each
@@ -19,7 +19,7 @@
 //! without these counts, because every release understands them ([`crate::director`]).
 //!
 //! Readiness only influences which node the leader selects. It plays no part in the safety argument
-//! of [`crate::lease`]. To add a signal, add it to [`ReadinessSignal`] and pass its [`Measurement`] to the
+//! of [`crate::lease`]. To add a signal, add it to [`ReadinessSignal`] and pass its [`ReadinessMeasurement`] to the
 //! tracker. Earlier releases ignore its name and still compare the counts.
 
 mod signal;
@@ -33,7 +33,7 @@ use std::time::Duration;
 use komainu_proto::domain::GroupId;
 
 pub use signal::{ReadinessSignal, ReadinessSignals};
-pub use tracker::{GroupTracker, Measurement, ServingRole};
+pub use tracker::{GroupReadinessTracker, ReadinessMeasurement, ServingRole};
 pub use withdrawal::RouteWithdrawal;
 
 /// How long another node must be clearly better before a group moves or a node withdraws its
@@ -49,7 +49,7 @@ const TRACKED_CHECK_FAILOVER_DELAY: Duration = Duration::from_millis(200);
 pub struct Readiness {
     /// The configuration revision whose services were counted. Counts of different revisions are
     /// not comparable.
-    pub revision: u64,
+    pub config_revision: u64,
     /// The groups for which the node is not fully ready.
     pub unready_groups: BTreeMap<GroupId, GroupReadiness>,
 }
@@ -57,7 +57,8 @@ pub struct Readiness {
 impl Readiness {
     /// Returns the readiness for one group, or `None` if it was not counted at `revision`.
     pub fn for_group(&self, group: GroupId, revision: u64) -> Option<GroupReadiness> {
-        (self.revision == revision).then(|| self.unready_groups.get(&group).copied().unwrap_or_default())
+        (self.config_revision == revision)
+            .then(|| self.unready_groups.get(&group).copied().unwrap_or_default())
     }
 }
 
@@ -160,7 +161,7 @@ mod tests {
     #[test]
     fn readiness_for_another_config_revision_is_ignored() {
         let readiness = Readiness {
-            revision: 4,
+            config_revision: 4,
             unready_groups: BTreeMap::from([(GroupId(1), readiness_with_counts(1, 1))]),
         };
         assert_eq!(readiness.for_group(GroupId(1), 4), Some(readiness_with_counts(1, 1)));

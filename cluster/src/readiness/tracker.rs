@@ -25,9 +25,9 @@ use crate::time::Instant;
 
 /// How long a readiness signal counts as uncertain after it has stopped failing. After an outage on
 /// all nodes, this gives the owner time to recover too.
-const RECOVERY_TIME: Duration = Duration::from_secs(3);
+const SIGNAL_RECOVERY_TIME: Duration = Duration::from_secs(3);
 /// The initial and the maximum backoff for a readiness signal that a standby can measure.
-const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
+const INITIAL_AND_MAX_BACKOFF: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
 /// The initial and the maximum backoff for a readiness signal that only an owner can measure. They
 /// are longer because each failed attempt may interrupt the service.
 const OWNER_ONLY_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
@@ -37,11 +37,11 @@ const TRIAL_TIME: Duration = Duration::from_secs(6);
 /// Each further loss of the group multiplies the backoff by this factor.
 const BACKOFF_FACTOR: u32 = 4;
 /// Earlier losses of the group are forgotten this long after the last backoff has ended.
-const LOSS_HISTORY_TTL: Duration = Duration::from_secs(3600);
+const OWNERSHIP_LOSS_HISTORY_TTL: Duration = Duration::from_secs(3600);
 
 /// The current result of one readiness signal for one VIP group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Measurement {
+pub struct ReadinessMeasurement {
     /// The signal that was measured.
     pub signal: ReadinessSignal,
     /// The number of services for which the signal fails.
@@ -54,11 +54,11 @@ pub struct Measurement {
     pub visible_only_to_owner: bool,
 }
 
-impl Measurement {
+impl ReadinessMeasurement {
     /// Returns a measurement of a signal that fails for `services` services, without a grace
     /// period.
-    pub fn failing(signal: ReadinessSignal, services: u32) -> Measurement {
-        Measurement {
+    pub fn with_failing_services(signal: ReadinessSignal, services: u32) -> ReadinessMeasurement {
+        ReadinessMeasurement {
             signal,
             failing_services: services,
             uncertain_services: 0,
@@ -68,8 +68,11 @@ impl Measurement {
     }
 
     /// Returns a measurement of a signal whose result is not known for `services` services.
-    pub fn uncertain(signal: ReadinessSignal, services: u32) -> Measurement {
-        Measurement { uncertain_services: services, ..Measurement::failing(signal, 0) }
+    pub fn with_uncertain_services(signal: ReadinessSignal, services: u32) -> ReadinessMeasurement {
+        ReadinessMeasurement {
+            uncertain_services: services,
+            ..ReadinessMeasurement::with_failing_services(signal, 0)
+        }
     }
 }
 
@@ -86,17 +89,17 @@ pub enum ServingRole {
 
 /// The recent history of one node's readiness signals for one group.
 #[derive(Debug, Default)]
-pub struct GroupTracker {
+pub struct GroupReadinessTracker {
     was_serving: bool,
-    signals: BTreeMap<ReadinessSignal, SignalHistory>,
+    history_by_signal: BTreeMap<ReadinessSignal, ReadinessSignalHistory>,
 }
 
 #[derive(Debug, Default)]
-struct SignalHistory {
-    /// The start of the current failure, and the value of its [`Measurement::visible_only_to_owner`].
+struct ReadinessSignalHistory {
+    /// The start of the current failure, and the value of its [`ReadinessMeasurement::visible_only_to_owner`].
     failing_since: Option<(Instant, bool)>,
     /// The latest measurement that was reported as failing, and its time.
-    last_failure: Option<(Instant, Measurement)>,
+    last_failure: Option<(Instant, ReadinessMeasurement)>,
     backoff: Option<Backoff>,
     /// Whether the node lost the group because of a failure that only an owner can see, and no
     /// trial has succeeded since.
@@ -113,22 +116,22 @@ struct Backoff {
     failed_services: u32,
 }
 
-impl GroupTracker {
+impl GroupReadinessTracker {
     /// Returns the readiness to report. `measurements` has at most one entry per signal, and may
     /// omit the signals that work.
-    pub fn update(
+    pub fn update_readiness(
         &mut self,
         role: ServingRole,
-        measurements: &[Measurement],
+        measurements: &[ReadinessMeasurement],
         now: Instant,
     ) -> GroupReadiness {
         let is_serving = role != ServingRole::Standby;
         let was_serving = std::mem::replace(&mut self.was_serving, is_serving);
         for measurement in measurements {
-            self.signals.entry(measurement.signal).or_default();
+            self.history_by_signal.entry(measurement.signal).or_default();
         }
         let mut readiness = GroupReadiness::default();
-        for (&signal, history) in &mut self.signals {
+        for (&signal, history) in &mut self.history_by_signal {
             match role {
                 ServingRole::Standby if was_serving => history.start_backoff(now),
                 ServingRole::Standby => {}
@@ -136,8 +139,11 @@ impl GroupTracker {
                 ServingRole::ServingAfterSwitchover => history.backoff = None,
             }
             let measured = measurements.iter().find(|m| m.signal == signal).copied();
-            let (failing, unready) =
-                history.record(measured.unwrap_or(Measurement::failing(signal, 0)), is_serving, now);
+            let (failing, unready) = history.record_measurement(
+                measured.unwrap_or(ReadinessMeasurement::with_failing_services(signal, 0)),
+                is_serving,
+                now,
+            );
             readiness.failing_services += failing;
             readiness.unready_services += unready;
             if failing > 0 {
@@ -153,7 +159,7 @@ impl GroupTracker {
 
     /// Returns the signals whose last trial failed, and the remaining backoff of these signals.
     pub fn failed_trial(&self, now: Instant) -> Option<(ReadinessSignals, Duration)> {
-        let failed = || self.signals.iter().filter(|(_, history)| history.has_failed_trial);
+        let failed = || self.history_by_signal.iter().filter(|(_, history)| history.has_failed_trial);
         let signals: ReadinessSignals = failed().map(|(signal, _)| *signal).collect();
         let until = failed().filter_map(|(_, history)| history.backoff).map(|b| b.until).max();
         (!signals.is_empty()).then(|| (signals, until.map_or(Duration::ZERO, |at| at.duration_since(now))))
@@ -162,7 +168,7 @@ impl GroupTracker {
     /// Ends the backoff of a signal whose last trial failed, because the fault may have been
     /// repaired. If the next trial fails too, the backoff still grows.
     pub fn allow_trial(&mut self, signal: ReadinessSignal, now: Instant) {
-        let history = self.signals.get_mut(&signal).filter(|history| history.has_failed_trial);
+        let history = self.history_by_signal.get_mut(&signal).filter(|history| history.has_failed_trial);
         if let Some(backoff) = history.and_then(|history| history.backoff.as_mut()) {
             backoff.until = backoff.until.min(now);
         }
@@ -170,13 +176,18 @@ impl GroupTracker {
 
     /// Forgets the backoff of all signals, as an operator's switchover to this node does.
     pub fn reset_backoff(&mut self) {
-        self.signals.values_mut().for_each(|history| history.backoff = None);
+        self.history_by_signal.values_mut().for_each(|history| history.backoff = None);
     }
 }
 
-impl SignalHistory {
+impl ReadinessSignalHistory {
     /// Records a measurement, and returns the numbers of failing and of unready services.
-    fn record(&mut self, measured: Measurement, is_serving: bool, now: Instant) -> (u32, u32) {
+    fn record_measurement(
+        &mut self,
+        measured: ReadinessMeasurement,
+        is_serving: bool,
+        now: Instant,
+    ) -> (u32, u32) {
         let works = is_serving && measured.failing_services + measured.uncertain_services == 0;
         self.working_since = works.then(|| self.working_since.unwrap_or(now));
         if self.working_since.is_some_and(|since| now.duration_since(since) >= TRIAL_TIME) {
@@ -204,9 +215,9 @@ impl SignalHistory {
         (if is_failing { measured.failing_services } else { 0 }, unready)
     }
 
-    fn recent_failure(&self, now: Instant) -> Option<Measurement> {
+    fn recent_failure(&self, now: Instant) -> Option<ReadinessMeasurement> {
         self.last_failure
-            .filter(|(at, _)| now.duration_since(*at) < RECOVERY_TIME)
+            .filter(|(at, _)| now.duration_since(*at) < SIGNAL_RECOVERY_TIME)
             .map(|(_, measured)| measured)
     }
 
@@ -215,8 +226,8 @@ impl SignalHistory {
         let Some(failure) = self.recent_failure(now) else { return };
         self.has_failed_trial |= failure.visible_only_to_owner;
         let (first, longest) =
-            if failure.visible_only_to_owner { OWNER_ONLY_BACKOFF_RANGE } else { BACKOFF_RANGE };
-        let previous = self.backoff.filter(|b| now.duration_since(b.until) < LOSS_HISTORY_TTL);
+            if failure.visible_only_to_owner { OWNER_ONLY_BACKOFF_RANGE } else { INITIAL_AND_MAX_BACKOFF };
+        let previous = self.backoff.filter(|b| now.duration_since(b.until) < OWNERSHIP_LOSS_HISTORY_TTL);
         let length = previous.map_or(first, |b| (b.duration * BACKOFF_FACTOR).clamp(first, longest));
         self.backoff = Some(Backoff {
             duration: length,
@@ -233,12 +244,12 @@ mod tests {
     const GRACE_PERIOD: Duration = Duration::from_secs(8);
 
     fn update_tracker(
-        tracker: &mut GroupTracker,
+        tracker: &mut GroupReadinessTracker,
         role: ServingRole,
-        measured: &[Measurement],
+        measured: &[ReadinessMeasurement],
         s: u64,
     ) -> (u32, u32) {
-        let readiness = tracker.update(role, measured, Instant((1000 + s) * 1_000_000_000));
+        let readiness = tracker.update_readiness(role, measured, Instant((1000 + s) * 1_000_000_000));
         assert_eq!(readiness.failing_signals.is_empty(), readiness.failing_services == 0);
         assert_eq!(readiness.unready_signals.is_empty(), readiness.unready_services == 0);
         (readiness.failing_services, readiness.unready_services)
@@ -246,11 +257,11 @@ mod tests {
 
     #[test]
     fn owner_has_a_grace_period_and_a_standby_has_none() {
-        let broken = [Measurement {
+        let broken = [ReadinessMeasurement {
             grace_period: GRACE_PERIOD,
-            ..Measurement::failing(ReadinessSignal::RouteIpv4, 2)
+            ..ReadinessMeasurement::with_failing_services(ReadinessSignal::RouteIpv4, 2)
         }];
-        let mut owner = GroupTracker::default();
+        let mut owner = GroupReadinessTracker::default();
         assert_eq!(update_tracker(&mut owner, ServingRole::Serving, &broken, 0), (0, 2));
         assert_eq!(
             update_tracker(&mut owner, ServingRole::Serving, &[], 7),
@@ -260,16 +271,19 @@ mod tests {
         assert_eq!(update_tracker(&mut owner, ServingRole::Serving, &broken, 8), (0, 2));
         assert_eq!(update_tracker(&mut owner, ServingRole::Serving, &broken, 15), (0, 2));
         assert_eq!(update_tracker(&mut owner, ServingRole::Serving, &broken, 16), (2, 2));
-        assert_eq!(update_tracker(&mut GroupTracker::default(), ServingRole::Standby, &broken, 0), (2, 2));
+        assert_eq!(
+            update_tracker(&mut GroupReadinessTracker::default(), ServingRole::Standby, &broken, 0),
+            (2, 2)
+        );
     }
 
     #[test]
     fn readiness_failures_add_up_and_stay_uncertain_during_recovery() {
         let both = [
-            Measurement::failing(ReadinessSignal::Backends, 2),
-            Measurement::uncertain(ReadinessSignal::Proxy, 1),
+            ReadinessMeasurement::with_failing_services(ReadinessSignal::Backends, 2),
+            ReadinessMeasurement::with_uncertain_services(ReadinessSignal::Proxy, 1),
         ];
-        let mut standby = GroupTracker::default();
+        let mut standby = GroupReadinessTracker::default();
         assert_eq!(update_tracker(&mut standby, ServingRole::Standby, &both, 0), (2, 3));
         assert_eq!(update_tracker(&mut standby, ServingRole::Standby, &[], 2), (0, 2));
         assert_eq!(update_tracker(&mut standby, ServingRole::Standby, &[], 3), (0, 0));
@@ -278,9 +292,9 @@ mod tests {
     /// Loses the group at `*s` because of `failure`, and returns the seconds until the node is
     /// ready.
     fn measure_backoff_secs(
-        tracker: &mut GroupTracker,
+        tracker: &mut GroupReadinessTracker,
         role: ServingRole,
-        failure: Measurement,
+        failure: ReadinessMeasurement,
         s: &mut u64,
     ) -> u64 {
         assert_eq!(update_tracker(tracker, role, &[failure], *s), (1, 1));
@@ -293,13 +307,13 @@ mod tests {
 
     #[test]
     fn backoff_grows_with_each_ownership_loss_and_resets_after_a_switchover_or_an_hour() {
-        let backends = Measurement::failing(ReadinessSignal::Backends, 1);
-        let hook = Measurement {
+        let backends = ReadinessMeasurement::with_failing_services(ReadinessSignal::Backends, 1);
+        let hook = ReadinessMeasurement {
             visible_only_to_owner: true,
-            ..Measurement::failing(ReadinessSignal::OwnerHook, 1)
+            ..ReadinessMeasurement::with_failing_services(ReadinessSignal::OwnerHook, 1)
         };
         for (failure, expected) in [(backends, [10, 40, 160, 300, 300]), (hook, [60, 240, 960, 3600, 3600])] {
-            let (mut tracker, mut s) = (GroupTracker::default(), 0);
+            let (mut tracker, mut s) = (GroupReadinessTracker::default(), 0);
             let lengths =
                 expected.map(|_| measure_backoff_secs(&mut tracker, ServingRole::Serving, failure, &mut s));
             assert_eq!(lengths, expected);
@@ -307,7 +321,7 @@ mod tests {
                 measure_backoff_secs(&mut tracker, ServingRole::ServingAfterSwitchover, failure, &mut s),
                 expected[0]
             );
-            s += LOSS_HISTORY_TTL.as_secs();
+            s += OWNERSHIP_LOSS_HISTORY_TTL.as_secs();
             assert_eq!(
                 measure_backoff_secs(&mut tracker, ServingRole::Serving, failure, &mut s),
                 expected[0]
@@ -317,11 +331,11 @@ mod tests {
 
     #[test]
     fn losing_a_group_without_a_failure_starts_no_backoff() {
-        let mut tracker = GroupTracker::default();
+        let mut tracker = GroupReadinessTracker::default();
         update_tracker(
             &mut tracker,
             ServingRole::Serving,
-            &[Measurement::failing(ReadinessSignal::Backends, 1)],
+            &[ReadinessMeasurement::with_failing_services(ReadinessSignal::Backends, 1)],
             0,
         );
         update_tracker(&mut tracker, ServingRole::Serving, &[], 5);
@@ -330,8 +344,8 @@ mod tests {
 
     #[test]
     fn tracked_check_has_a_backoff_but_no_recovery_time() {
-        let failure = Measurement::failing(ReadinessSignal::Track, 1);
-        let mut tracker = GroupTracker::default();
+        let failure = ReadinessMeasurement::with_failing_services(ReadinessSignal::Track, 1);
+        let mut tracker = GroupReadinessTracker::default();
         assert_eq!(update_tracker(&mut tracker, ServingRole::Standby, &[failure], 0), (1, 1));
         assert_eq!(update_tracker(&mut tracker, ServingRole::Standby, &[], 1), (0, 0));
         let mut s = 2;
@@ -344,20 +358,23 @@ mod tests {
     fn failed_trial_outlasts_the_backoff_and_ends_when_a_trial_succeeds() {
         let at = |s: u64| Instant((1000 + s) * 1_000_000_000);
         let signal = ReadinessSignal::RouteIpv4;
-        let failure = Measurement { visible_only_to_owner: true, ..Measurement::failing(signal, 1) };
+        let failure = ReadinessMeasurement {
+            visible_only_to_owner: true,
+            ..ReadinessMeasurement::with_failing_services(signal, 1)
+        };
         let signals: ReadinessSignals = [signal].into_iter().collect();
-        let mut tracker = GroupTracker::default();
-        tracker.update(ServingRole::Serving, &[failure], at(0));
-        assert!(tracker.update(ServingRole::Standby, &[], at(1)).has_failed_trial);
+        let mut tracker = GroupReadinessTracker::default();
+        tracker.update_readiness(ServingRole::Serving, &[failure], at(0));
+        assert!(tracker.update_readiness(ServingRole::Standby, &[], at(1)).has_failed_trial);
         assert_eq!(tracker.failed_trial(at(11)), Some((signals, Duration::from_secs(50))));
 
         tracker.allow_trial(signal, at(11));
         assert_eq!(update_tracker(&mut tracker, ServingRole::Standby, &[], 11), (0, 0));
-        assert!(tracker.update(ServingRole::Standby, &[], at(9000)).has_failed_trial);
+        assert!(tracker.update_readiness(ServingRole::Standby, &[], at(9000)).has_failed_trial);
         assert_eq!(tracker.failed_trial(at(9000)), Some((signals, Duration::ZERO)));
 
-        assert!(tracker.update(ServingRole::Serving, &[], at(9001)).has_failed_trial);
-        assert!(!tracker.update(ServingRole::Serving, &[], at(9007)).has_failed_trial);
+        assert!(tracker.update_readiness(ServingRole::Serving, &[], at(9001)).has_failed_trial);
+        assert!(!tracker.update_readiness(ServingRole::Serving, &[], at(9007)).has_failed_trial);
         assert_eq!(tracker.failed_trial(at(9007)), None);
     }
 }

@@ -11,7 +11,7 @@ const _: () = assert!(MAX_GROUPS <= u64::BITS as usize);
 
 impl Readiness {
     pub(crate) fn to_wire(&self) -> wire::Readiness {
-        let mut w = wire::Readiness { revision: self.revision, ..wire::Readiness::default() };
+        let mut w = wire::Readiness { revision: self.config_revision, ..wire::Readiness::default() };
         for (id, group) in self.unready_groups.iter().take(MAX_GROUPS) {
             w.failed_trials |= u64::from(group.has_failed_trial) << w.groups.len();
             w.groups.push(id.0);
@@ -41,6 +41,6 @@ impl Readiness {
             };
             Some((GroupId(*id), group))
         });
-        Some(Readiness { revision: w.revision, unready_groups: groups.collect::<Option<_>>()? })
+        Some(Readiness { config_revision: w.revision, unready_groups: groups.collect::<Option<_>>()? })
     }
 }

@@ -11,7 +11,7 @@ use crate::time::Instant;
 pub struct RouteWithdrawal {
     is_withdrawn: bool,
     /// The time since which another balancer has been clearly more ready than this one.
-    worse_since: Option<Instant>,
+    less_ready_since: Option<Instant>,
 }
 
 impl RouteWithdrawal {
@@ -23,7 +23,7 @@ impl RouteWithdrawal {
     /// Compares this balancer with the other active ones, and returns whether its routes are
     /// withdrawn. `is_active` is false until this balancer forwards. An entry of `others` is `None`
     /// while that balancer reports another configuration revision.
-    pub fn update(
+    pub fn update_from_peer_readiness(
         &mut self,
         own: &GroupReadiness,
         is_active: bool,
@@ -32,14 +32,15 @@ impl RouteWithdrawal {
     ) -> bool {
         let mut announcing = others.iter().flatten().filter(|other| !other.routes_withdrawn);
         if self.is_withdrawn || !is_active {
-            self.worse_since = None;
+            self.less_ready_since = None;
             self.is_withdrawn = announcing.any(|other| !own.is_as_ready_as(other))
                 || (self.is_withdrawn && own.unready_services > 0 && others.contains(&None));
         } else {
             let is_worse = announcing.any(|other| other.is_clearly_better_than(own));
-            self.worse_since = is_worse.then(|| self.worse_since.unwrap_or(now));
-            self.is_withdrawn =
-                self.worse_since.is_some_and(|since| now.duration_since(since) >= READINESS_FAILOVER_DELAY);
+            self.less_ready_since = is_worse.then(|| self.less_ready_since.unwrap_or(now));
+            self.is_withdrawn = self
+                .less_ready_since
+                .is_some_and(|since| now.duration_since(since) >= READINESS_FAILOVER_DELAY);
         }
         self.is_withdrawn
     }
@@ -69,25 +70,29 @@ mod tests {
             (3000, in_doubt, Some(ready), true, "this balancer is recovering"),
             (4000, in_doubt, Some(failing), false, "the other balancer is no better any more"),
         ] {
-            assert_eq!(routes.update(&own, true, &[other], at_ms(ms)), expected, "{what}");
+            assert_eq!(
+                routes.update_from_peer_readiness(&own, true, &[other], at_ms(ms)),
+                expected,
+                "{what}"
+            );
         }
     }
 
     #[test]
     fn starting_balancer_waits_until_it_is_ready_unless_it_is_alone() {
         let mut routes = RouteWithdrawal::default();
-        assert!(routes.update(
+        assert!(routes.update_from_peer_readiness(
             &readiness_with_counts(0, 1),
             false,
             &[Some(readiness_with_counts(0, 0))],
             at_ms(0)
         ));
-        assert!(routes.update(
+        assert!(routes.update_from_peer_readiness(
             &readiness_with_counts(0, 1),
             true,
             &[Some(readiness_with_counts(0, 0))],
             at_ms(100)
         ));
-        assert!(!routes.update(&readiness_with_counts(1, 1), true, &[], at_ms(200)));
+        assert!(!routes.update_from_peer_readiness(&readiness_with_counts(1, 1), true, &[], at_ms(200)));
     }
 }

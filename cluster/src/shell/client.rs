@@ -11,7 +11,7 @@ use komainu_proto::domain::NodeId;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::encryption::{MessageCipher, MessageKind};
-use crate::lock::lock;
+use crate::lock::lock_or_panic;
 use crate::state::MAX_MEMBERS;
 
 /// Timeout for establishing a connection.
@@ -33,7 +33,7 @@ const MAX_CONNECTIONS: usize = 2 * MAX_MEMBERS;
 #[derive(Clone)]
 pub(super) struct Connection {
     pub(super) client: PeerClient<Channel>,
-    pub(super) session: Vec<u8>,
+    pub(super) server_session_id: Vec<u8>,
 }
 
 /// Sends requests to peers. Connections are opened on demand and cached.
@@ -50,22 +50,24 @@ impl Client {
     /// Sends a request to the node at `address`. After an error, the peer may or may not have
     /// processed the request.
     pub(super) async fn request(&self, address: SocketAddr, request: &[u8]) -> Result<Vec<u8>, String> {
-        let known = lock(&self.connections).get(&address).cloned();
+        let known = lock_or_panic(&self.connections).get(&address).cloned();
         if let Some(connection) = known {
             match self.send_request(connection, request).await {
                 // The peer has restarted since the handshake and did not process the request, so a
                 // retry is safe.
                 Err(status) if status.code() == tonic::Code::Unauthenticated => {}
-                result => return result.map_err(|status| self.handle_failure(address, &status)),
+                result => return result.map_err(|status| self.drop_failed_connection(address, &status)),
             }
         }
         let connection = connect(address).await?;
         self.cache_connection(address, connection.clone());
-        self.send_request(connection, request).await.map_err(|status| self.handle_failure(address, &status))
+        self.send_request(connection, request)
+            .await
+            .map_err(|status| self.drop_failed_connection(address, &status))
     }
 
     fn cache_connection(&self, address: SocketAddr, connection: Connection) {
-        let mut connections = lock(&self.connections);
+        let mut connections = lock_or_panic(&self.connections);
         if connections.len() >= MAX_CONNECTIONS {
             connections.clear();
         }
@@ -77,12 +79,14 @@ impl Client {
         mut connection: Connection,
         request: &[u8],
     ) -> Result<Vec<u8>, tonic::Status> {
-        let sealed = Sealed { data: self.cipher.encrypt(MessageKind::Request, &connection.session, request) };
+        let sealed = Sealed {
+            data: self.cipher.encrypt(MessageKind::Request, &connection.server_session_id, request),
+        };
         let answer = connection.client.ask(sealed).await?.into_inner();
         // The response is bound to this process's session.
-        let opened = self.cipher.decrypt(MessageKind::Response, &self.cipher.session().0, &answer.data);
+        let opened = self.cipher.decrypt(MessageKind::Response, &self.cipher.session_id().0, &answer.data);
         let opened = opened.map_err(|e| tonic::Status::data_loss(format!("invalid response: {e}")))?;
-        if opened.session.0[..] != connection.session[..] {
+        if opened.sender_session_id.0[..] != connection.server_session_id[..] {
             return Err(tonic::Status::data_loss(
                 "the peer seems to have restarted: the process that responded is not the process that \
                  performed the handshake",
@@ -91,8 +95,8 @@ impl Client {
         Ok(opened.plaintext)
     }
 
-    fn handle_failure(&self, address: SocketAddr, status: &tonic::Status) -> String {
-        lock(&self.connections).remove(&address);
+    fn drop_failed_connection(&self, address: SocketAddr, status: &tonic::Status) -> String {
+        lock_or_panic(&self.connections).remove(&address);
         format!("{address}: {}", status.message())
     }
 }
@@ -120,7 +124,7 @@ pub(super) async fn connect(address: SocketAddr) -> Result<Connection, String> {
         Ok(Err(status)) => return Err(failed(&status.message())),
         Err(_) => return Err(failed(&"the handshake timed out")),
     };
-    Ok(Connection { client, session })
+    Ok(Connection { client, server_session_id: session })
 }
 
 /// Describes a peer for log messages.

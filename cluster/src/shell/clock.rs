@@ -16,11 +16,11 @@ pub(super) fn monotonic_now() -> Instant {
 }
 
 /// Returns the wall clock time in milliseconds since the Unix epoch.
-pub fn wall_ms() -> u64 {
+pub fn unix_time_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO).as_millis() as u64
 }
 
 /// Reads both the monotonic clock and the wall clock.
-pub(super) fn now() -> ClockReading {
-    ClockReading { monotonic: monotonic_now(), wall_ms: wall_ms() }
+pub(super) fn read_clocks() -> ClockReading {
+    ClockReading { monotonic: monotonic_now(), unix_time_ms: unix_time_ms() }
 }

@@ -74,15 +74,19 @@ pub enum QueryError {
 /// mock implementation.
 pub(crate) trait ClusterOperations: Send + Sync {
     /// Submits a request to the local Raft core.
-    fn request(&self, request: Request, answer: oneshot::Sender<Result<CommandOutcome, RequestError>>);
+    fn submit_local_request(
+        &self,
+        request: Request,
+        answer: oneshot::Sender<Result<CommandOutcome, RequestError>>,
+    );
     /// Forwards a request to another node's Raft core.
-    fn forward(
+    fn forward_request(
         &self,
         to: NodeId,
         request: Request,
     ) -> std::pin::Pin<Box<dyn Future<Output = Result<CommandOutcome, RequestError>> + Send + '_>>;
     /// Sends a query to the query handler of any node, including this one.
-    fn query(
+    fn query_node(
         &self,
         to: NodeId,
         request: Bytes,
@@ -90,18 +94,18 @@ pub(crate) trait ClusterOperations: Send + Sync {
     /// Forces this node into standalone mode.
     fn force_standalone(&self, who: &str, answer: oneshot::Sender<Result<CommandOutcome, RequestError>>);
     /// Returns a channel that signals whether the service network needs to be probed.
-    fn probe_needed(&self) -> watch::Receiver<bool>;
+    fn watch_network_probe_needed(&self) -> watch::Receiver<bool>;
     /// Reports the result of a probe of the service network.
-    fn report_probe(&self, probe: ProbeResult);
-    fn report_observations(&self, observations: Vec<HealthObservation>);
+    fn report_network_probe(&self, probe: ProbeResult);
+    fn report_health_check_results(&self, observations: Vec<HealthObservation>);
     fn set_self_health(&self, health: SelfHealth);
     fn set_readiness(&self, readiness: Arc<Readiness>);
     /// Reports that the data path has installed new forwarding tables.
     fn notify_tables_installed(&self);
     /// Returns an up-to-date view of the cluster.
-    fn current_view(&self) -> ClusterView;
+    fn current_cluster_view(&self) -> ClusterView;
     /// Returns the wall clock time in milliseconds since the Unix epoch.
-    fn wall_ms(&self) -> u64;
+    fn unix_time_ms(&self) -> u64;
     /// Hands over this node's groups and leadership. The node remains a member, but does not become
     /// an owner or the leader again.
     fn step_down(&self, answer: oneshot::Sender<()>);
@@ -114,14 +118,14 @@ pub(crate) trait ClusterOperations: Send + Sync {
 #[derive(Clone)]
 pub struct ClusterHandle {
     operations: Arc<dyn ClusterOperations>,
-    view: watch::Receiver<Arc<ClusterView>>,
-    session: u64,
-    next_sequence: Arc<AtomicU64>,
+    cluster_view_watch: watch::Receiver<Arc<ClusterView>>,
+    request_session_id: u64,
+    next_request_sequence: Arc<AtomicU64>,
 }
 
 impl std::fmt::Debug for ClusterHandle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ClusterHandle").field("session", &self.session).finish_non_exhaustive()
+        f.debug_struct("ClusterHandle").field("session", &self.request_session_id).finish_non_exhaustive()
     }
 }
 
@@ -132,7 +136,12 @@ impl ClusterHandle {
         view: watch::Receiver<Arc<ClusterView>>,
         session: u64,
     ) -> Self {
-        ClusterHandle { operations: backend, view, session, next_sequence: Arc::new(AtomicU64::new(0)) }
+        ClusterHandle {
+            operations: backend,
+            cluster_view_watch: view,
+            request_session_id: session,
+            next_request_sequence: Arc::new(AtomicU64::new(0)),
+        }
     }
 
     /// Proposes a change to the current leader. The proposal is retried across leader changes and
@@ -145,9 +154,9 @@ impl ClusterHandle {
     /// See [`ProposeError`].
     pub async fn propose(&self, change: Change, who: &str) -> Result<CommandOutcome, ProposeError> {
         change.check_names_and_sizes()?;
-        let sequence = self.next_sequence.fetch_add(1, Ordering::Relaxed);
-        let id = Some(ProposalId { session: self.session, sequence });
-        let command = Command { id, who: who.to_owned(), wall_ms: self.operations.wall_ms(), change };
+        let sequence = self.next_request_sequence.fetch_add(1, Ordering::Relaxed);
+        let id = Some(ProposalId { session: self.request_session_id, sequence });
+        let command = Command { id, who: who.to_owned(), wall_ms: self.operations.unix_time_ms(), change };
         let len = command.encode().len();
         command.change.check_len(len)?;
         if len > MAX_COMMAND_LEN {
@@ -156,7 +165,7 @@ impl ClusterHandle {
             );
             return Err(ProposeError::InvalidState(reason));
         }
-        self.request(Request::Command(Box::new(command))).await
+        self.submit_request(Request::Command(Box::new(command))).await
     }
 
     /// Moves a group to the node `to`, or to a node that the leader chooses. Returns when the
@@ -181,7 +190,7 @@ impl ClusterHandle {
     /// # Errors
     /// See [`ProposeError`].
     pub async fn join(&self, node: NodeIdentity, who: &str) -> Result<CommandOutcome, ProposeError> {
-        self.request(Request::Join { node, requested_by: who.to_owned() }).await
+        self.submit_request(Request::Join { node, requested_by: who.to_owned() }).await
     }
 
     /// Removes a node from the cluster, after moving its groups to other nodes.
@@ -189,7 +198,7 @@ impl ClusterHandle {
     /// # Errors
     /// See [`ProposeError`].
     pub async fn leave(&self, node: NodeId, who: &str) -> Result<CommandOutcome, ProposeError> {
-        self.request(Request::Leave { node, requested_by: who.to_owned() }).await
+        self.submit_request(Request::Leave { node, requested_by: who.to_owned() }).await
     }
 
     /// Drains a balancer or ends its drain. A drained balancer owns no groups and takes no new
@@ -229,32 +238,32 @@ impl ClusterHandle {
 
     /// Returns a channel that is true while this node of a pair needs to check on its peer. During
     /// that time the caller must probe the service network repeatedly and report each result to
-    /// [`ClusterHandle::report_probe`].
-    pub fn probe_needed(&self) -> watch::Receiver<bool> {
-        self.operations.probe_needed()
+    /// [`ClusterHandle::report_network_probe`].
+    pub fn watch_network_probe_needed(&self) -> watch::Receiver<bool> {
+        self.operations.watch_network_probe_needed()
     }
 
     /// Reports the result of a probe of the service network.
-    pub fn report_probe(&self, probe: ProbeResult) {
-        self.operations.report_probe(probe);
+    pub fn report_network_probe(&self, probe: ProbeResult) {
+        self.operations.report_network_probe(probe);
     }
 
     /// Returns a channel with this node's view of the cluster. The view is updated when the state,
     /// the leader or the set of reachable nodes changes. Its durations refer to
-    /// [`ClusterView::taken_at`].
-    pub fn view(&self) -> watch::Receiver<Arc<ClusterView>> {
-        self.view.clone()
+    /// [`ClusterView::snapshot_taken_at`].
+    pub fn cluster_view_watch(&self) -> watch::Receiver<Arc<ClusterView>> {
+        self.cluster_view_watch.clone()
     }
 
     /// Returns this node's view of the cluster, with all durations calculated for the current time.
-    pub fn current_view(&self) -> ClusterView {
-        self.operations.current_view()
+    pub fn current_cluster_view(&self) -> ClusterView {
+        self.operations.current_cluster_view()
     }
 
     /// Reports this node's health check results. The caller may pass all results or only the
     /// changed ones.
-    pub fn report_observations(&self, observations: Vec<HealthObservation>) {
-        self.operations.report_observations(observations);
+    pub fn report_health_check_results(&self, observations: Vec<HealthObservation>) {
+        self.operations.report_health_check_results(observations);
     }
 
     /// Reports this node's eligibility to own a group.
@@ -273,12 +282,12 @@ impl ClusterHandle {
         self.operations.notify_tables_installed();
     }
 
-    /// Sends a query to the [`super::QueryHandler`] of any node, including this one.
+    /// Sends a query to the [`super::PeerQueryHandler`] of any node, including this one.
     ///
     /// # Errors
     /// Fails if the node does not exist or does not respond.
-    pub async fn query(&self, node: NodeId, request: Bytes) -> Result<Bytes, QueryError> {
-        match tokio::time::timeout(QUERY_TIMEOUT, self.operations.query(node, request)).await {
+    pub async fn query_node(&self, node: NodeId, request: Bytes) -> Result<Bytes, QueryError> {
+        match tokio::time::timeout(QUERY_TIMEOUT, self.operations.query_node(node, request)).await {
             Ok(answer) => answer,
             Err(_) => {
                 let reason = format!("no response within {} s", QUERY_TIMEOUT.as_secs());
@@ -306,7 +315,7 @@ impl ClusterHandle {
         self.operations.shutdown().await;
     }
 
-    async fn request(&self, request: Request) -> Result<CommandOutcome, ProposeError> {
+    async fn submit_request(&self, request: Request) -> Result<CommandOutcome, ProposeError> {
         let deadline = Instant::now() + PROPOSE_TIMEOUT;
         let mut last = ProposeError::NoLeader;
         let mut leader = None;
@@ -315,7 +324,7 @@ impl ClusterHandle {
             let attempt = async {
                 match leader {
                     None => self.request_locally(request.clone()).await,
-                    Some(node) => self.operations.forward(node, request.clone()).await,
+                    Some(node) => self.operations.forward_request(node, request.clone()).await,
                 }
             };
             let answer = match tokio::time::timeout_at(deadline, attempt).await {
@@ -334,7 +343,7 @@ impl ClusterHandle {
                             if lost && self.wait_until_removed(*node, deadline).await =>
                         {
                             Ok(CommandOutcome {
-                                index: self.view.borrow().state.index,
+                                index: self.cluster_view_watch.borrow().state.index,
                                 changed: true,
                                 ..CommandOutcome::default()
                             })
@@ -345,7 +354,8 @@ impl ClusterHandle {
                 Err(RequestError::NotLeader { leader: known }) => {
                     // Follow the redirect to the leader, but never send to the same node twice in a
                     // row without a delay.
-                    leader = known.filter(|&n| Some(n) != asked && n != self.view.borrow().node.id);
+                    leader =
+                        known.filter(|&n| Some(n) != asked && n != self.cluster_view_watch.borrow().node.id);
                     if leader.is_some() && asked.is_none() {
                         continue;
                     }
@@ -362,14 +372,14 @@ impl ClusterHandle {
                 }
                 Err(RequestError::StoreFailed(why)) => {
                     last = ProposeError::StoreFailed { why, maybe_applied: lost };
-                    if self.view.borrow().quorum == QuorumKind::SingleVoter {
+                    if self.cluster_view_watch.borrow().quorum_kind == QuorumKind::SingleVoter {
                         return Err(last);
                     }
                     leader = None;
                 }
                 Err(RequestError::Busy) => leader = None,
             }
-            if self.view.has_changed().is_err() {
+            if self.cluster_view_watch.has_changed().is_err() {
                 return Err(if lost { ProposeError::Timeout } else { ProposeError::Stopping });
             }
             if Instant::now() + RETRY_DELAY >= deadline {
@@ -382,14 +392,14 @@ impl ClusterHandle {
     /// Waits until this node's state no longer lists `node` as a member. Returns false if the
     /// deadline passes first.
     async fn wait_until_removed(&self, node: NodeId, deadline: Instant) -> bool {
-        let mut view = self.view.clone();
+        let mut view = self.cluster_view_watch.clone();
         let gone = view.wait_for(|view| view.state.members.iter().all(|m| m.node.id != node));
         matches!(tokio::time::timeout_at(deadline, gone).await, Ok(Ok(_)))
     }
 
     async fn request_locally(&self, request: Request) -> Result<CommandOutcome, RequestError> {
         let (answer, result) = oneshot::channel();
-        self.operations.request(request, answer);
+        self.operations.submit_local_request(request, answer);
         result.await.unwrap_or(Err(RequestError::OutcomeUnknown))
     }
 }
@@ -413,13 +423,17 @@ mod tests {
     struct MockClusterOperations(ScriptedResponses);
 
     impl ClusterOperations for MockClusterOperations {
-        fn request(&self, _: Request, answer: oneshot::Sender<Result<CommandOutcome, RequestError>>) {
+        fn submit_local_request(
+            &self,
+            _: Request,
+            answer: oneshot::Sender<Result<CommandOutcome, RequestError>>,
+        ) {
             let next =
                 self.0.lock().unwrap().pop_front().expect("the mock has a scripted result for every request");
             answer.send(next).unwrap();
         }
 
-        fn forward(
+        fn forward_request(
             &self,
             _: NodeId,
             _: Request,
@@ -429,7 +443,7 @@ mod tests {
             Box::pin(async move { next })
         }
 
-        fn query(
+        fn query_node(
             &self,
             _: NodeId,
             _: Bytes,
@@ -441,13 +455,13 @@ mod tests {
             unreachable!("not used by these tests")
         }
 
-        fn probe_needed(&self) -> watch::Receiver<bool> {
+        fn watch_network_probe_needed(&self) -> watch::Receiver<bool> {
             unreachable!("not used by these tests")
         }
 
-        fn report_probe(&self, _: ProbeResult) {}
+        fn report_network_probe(&self, _: ProbeResult) {}
 
-        fn report_observations(&self, _: Vec<HealthObservation>) {}
+        fn report_health_check_results(&self, _: Vec<HealthObservation>) {}
 
         fn set_self_health(&self, _: SelfHealth) {}
 
@@ -455,11 +469,11 @@ mod tests {
 
         fn notify_tables_installed(&self) {}
 
-        fn current_view(&self) -> ClusterView {
+        fn current_cluster_view(&self) -> ClusterView {
             unreachable!("not used by these tests")
         }
 
-        fn wall_ms(&self) -> u64 {
+        fn unix_time_ms(&self) -> u64 {
             0
         }
 
@@ -493,12 +507,12 @@ mod tests {
             is_voter: true,
             members: Vec::new(),
             leases: Vec::new(),
-            quorum: QuorumKind::Witness,
-            standalone: false,
+            quorum_kind: QuorumKind::Witness,
+            is_standalone_mode: false,
             pair_status: PairStatus::unpaired("a test"),
             warnings: Vec::new(),
-            stalls: StallStats::default(),
-            taken_at: crate::time::Instant::default(),
+            heartbeat_stall_stats: StallStats::default(),
+            snapshot_taken_at: crate::time::Instant::default(),
         })
     }
 

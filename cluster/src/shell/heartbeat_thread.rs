@@ -23,13 +23,13 @@ use raft::eraftpb::Message;
 use super::clock;
 use super::critical_threads::{AbortOnPanic, enable_realtime_scheduling};
 use super::event::Event;
-use super::settings::SecondPath;
+use super::settings::BackupHeartbeatPath;
 use super::stalls::{StallCounters, StallDetector};
 use crate::api::{LeaseUpdate, SharedDataPath};
 use crate::death_notice::{DeathNoticeDatagram, DeathNoticeMemory, RETRANSMIT_DELAYS_MS};
 use crate::encryption::{MessageCipher, MessageKind, ReplayGuard};
 use crate::lease::{DeathNotice, DecryptFailure, Heartbeat, LeaseCore, Output, PreparedDeathNotice};
-use crate::lock::lock;
+use crate::lock::lock_or_panic;
 use crate::raft::RaftId;
 use komainu_proto::domain::NodeId;
 
@@ -40,11 +40,11 @@ const MAX_DATAGRAM_LEN: usize = 2048;
 const MAX_DATAGRAMS_PER_BATCH: usize = 64;
 /// Highest node ID to try when checking whether an undecryptable heartbeat was addressed to another
 /// node. The limit keeps the check below a quarter of a millisecond.
-const MAX_DIAGNOSED_NODE_ID: u64 = 64;
+const MAX_NODE_ID_TO_TRY_DECRYPTING: u64 = 64;
 
 /// Placeholder source address for datagrams that arrive over the service network (the second path)
 /// and so have no address on the cluster network.
-const SECOND_PATH_SOURCE: SocketAddr =
+const SECOND_PATH_PLACEHOLDER_ADDRESS: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED), 0);
 
 /// Wakes the heartbeat thread. Waking is cheap and never blocks.
@@ -65,7 +65,7 @@ impl Waker {
 
 /// State of the heartbeat thread.
 pub(super) struct HeartbeatThread {
-    pub(super) node: NodeId,
+    pub(super) local_node_id: NodeId,
     pub(super) socket: UdpSocket,
     pub(super) waker: Waker,
     pub(super) lease_core: Arc<Mutex<LeaseCore>>,
@@ -73,18 +73,18 @@ pub(super) struct HeartbeatThread {
     pub(super) data_path: Option<SharedDataPath>,
     /// The bounded queue to the Raft thread. Votes and Raft heartbeats that do not fit are dropped,
     /// which Raft tolerates.
-    pub(super) events: Sender<Event>,
+    pub(super) raft_event_sender: Sender<Event>,
     /// Signals the Raft thread that a decision is due, even when `events` is full.
     pub(super) raft_wakeup_flag: Arc<AtomicBool>,
     pub(super) stop_flag: Arc<AtomicBool>,
     pub(super) warnings: Arc<Mutex<Vec<Warning>>>,
     pub(super) stall_counters: Arc<StallCounters>,
     /// The time at which a tokio task last ran, in nanoseconds on the monotonic clock.
-    pub(super) runtime_alive_at: Arc<AtomicU64>,
+    pub(super) tokio_last_ran_at_ns: Arc<AtomicU64>,
     /// Lease duration.
     pub(super) lease_duration: Duration,
     /// The second heartbeat path of a two-node cluster, which runs over the service network.
-    pub(super) second_path: Option<Arc<dyn SecondPath>>,
+    pub(super) backup_heartbeat_path: Option<Arc<dyn BackupHeartbeatPath>>,
     /// The shared memory for the death notice, and a separate cipher for it. Most death notices are
     /// never sent, so their counters would be useless to a replay guard.
     pub(super) death_notice: Option<(Arc<DeathNoticeMemory>, MessageCipher)>,
@@ -98,7 +98,7 @@ impl HeartbeatThread {
         for note in &notes {
             tracing::warn!("{note}");
         }
-        lock(&self.warnings).extend(notes);
+        lock_or_panic(&self.warnings).extend(notes);
         let mut guards = [ReplayGuard::default(), ReplayGuard::default()];
         let mut buffer = [0; MAX_DATAGRAM_LEN];
         let mut watch = StallDetector::new(&self.stall_counters, self.lease_duration);
@@ -107,11 +107,11 @@ impl HeartbeatThread {
             let (due, began) = (deadline, clock::monotonic_now());
             deadline = self.run_iteration(&mut guards, &mut buffer);
             let now = clock::monotonic_now();
-            if let Some(time) = watch.record_iteration(due, began, now) {
-                let _ = self.events.try_send(Event::HeartbeatStalled(time));
+            if let Some(time) = watch.record_loop_iteration(due, began, now) {
+                let _ = self.raft_event_sender.try_send(Event::HeartbeatStalled(time));
             }
             let wait = deadline.duration_since(now);
-            let second = self.second_path.as_ref().map_or(self.waker.0.as_fd(), |path| path.fd());
+            let second = self.backup_heartbeat_path.as_ref().map_or(self.waker.0.as_fd(), |path| path.fd());
             let mut fds = [
                 PollFd::new(self.socket.as_fd(), PollFlags::POLLIN),
                 PollFd::new(self.waker.0.as_fd(), PollFlags::POLLIN),
@@ -142,30 +142,32 @@ impl HeartbeatThread {
                 Err(_) => {}
             }
         }
-        if let Some(path) = &self.second_path {
+        if let Some(path) = &self.backup_heartbeat_path {
             for _ in 0..MAX_DATAGRAMS_PER_BATCH {
                 let Some((len, station)) = path.receive(buffer) else { break };
-                if self.handle_datagram(guards, SECOND_PATH_SOURCE, &buffer[..len]) {
+                if self.handle_datagram(guards, SECOND_PATH_PLACEHOLDER_ADDRESS, &buffer[..len]) {
                     path.record_peer_mac(station);
                 }
             }
         }
-        let mut lease_core = lock(&self.lease_core);
+        let mut lease_core = lock_or_panic(&self.lease_core);
         let now = clock::monotonic_now();
         if let Some(data_path) = &self.data_path {
-            lease_core.set_installed_index(data_path.installed_index(), now);
-            lease_core.set_flow_followers(data_path.flow_followers());
-            lease_core.set_synced_groups(data_path.synced_groups());
-            lease_core.set_flow_sources(data_path.flow_sources());
-            lease_core.set_moving_groups(data_path.moving_groups());
+            lease_core.set_installed_tables_log_index(data_path.installed_tables_log_index(), now);
+            lease_core.set_synced_standbys(data_path.synced_standbys());
+            lease_core.set_groups_with_synced_flows(data_path.groups_with_synced_flows());
+            lease_core.set_flow_sync_source_nodes(data_path.flow_sync_source_nodes());
+            lease_core.set_groups_awaiting_vip_move(data_path.groups_awaiting_vip_move());
         }
-        lease_core.record_task_progress(crate::time::Instant(self.runtime_alive_at.load(Ordering::Relaxed)));
+        lease_core.record_async_task_progress(crate::time::Instant(
+            self.tokio_last_ran_at_ns.load(Ordering::Relaxed),
+        ));
         lease_core.handle_timeout(now);
         let (pause, deadline) = (lease_core.take_pause_duration(), lease_core.next_deadline());
         self.process_outputs(lease_core);
         if let Some(time) = pause {
             self.stall_counters.record_clock_pause(time);
-            let _ = self.events.try_send(Event::MachinePaused(time));
+            let _ = self.raft_event_sender.try_send(Event::MachinePaused(time));
         }
         deadline
     }
@@ -194,28 +196,28 @@ impl HeartbeatThread {
         else {
             return false;
         };
-        let Ok(opened) = self.cipher.decrypt(kind, &receiver_aad(self.node), sealed) else {
+        let Ok(opened) = self.cipher.decrypt(kind, &receiver_aad(self.local_node_id), sealed) else {
             self.diagnose_undecryptable(kind, source, sealed);
             return false;
         };
         if kind == MessageKind::DeathNotice {
             // A death notice stays true forever, so it needs no replay protection.
             if let Some(notice) = DeathNotice::decode(&opened.plaintext)
-                && lock(&self.lease_core).handle_death_notice(notice, clock::monotonic_now())
+                && lock_or_panic(&self.lease_core).handle_death_notice(notice, clock::monotonic_now())
             {
-                let _ = self.events.try_send(Event::PeerDied(notice.from.node()));
+                let _ = self.raft_event_sender.try_send(Event::PeerDied(notice.from.node()));
             }
             return true;
         }
         let guard = &mut guards[usize::from(kind == MessageKind::RaftDatagram)];
-        if guard.accept(&opened).is_err() {
+        if guard.accept_unless_replayed(&opened).is_err() {
             return true;
         }
         if kind == MessageKind::Heartbeat {
             match Heartbeat::decode(&opened.plaintext) {
                 // `LeaseCore` counts the heartbeats that it rejects.
                 Ok(beat) => {
-                    let mut lease_core = lock(&self.lease_core);
+                    let mut lease_core = lock_or_panic(&self.lease_core);
                     let _ = lease_core.handle_heartbeat(source, beat, clock::monotonic_now());
                     if lease_core.has_urgent_output() {
                         // Revoke the lease now: the queued datagrams may take more than a
@@ -226,10 +228,10 @@ impl HeartbeatThread {
                 Err(e) => tracing::debug!(%source, "failed to decode an authenticated heartbeat: {e}"),
             }
         } else if let Ok(message) = Message::decode(opened.plaintext.as_slice()) {
-            if lock(&self.lease_core).is_duplicate_process(RaftId(message.from).node(), source) {
+            if lock_or_panic(&self.lease_core).is_duplicate_process(RaftId(message.from).node(), source) {
                 return true;
             }
-            let _ = self.events.try_send(Event::RaftMessage(Box::new(message)));
+            let _ = self.raft_event_sender.try_send(Event::RaftMessage(Box::new(message)));
         }
         true
     }
@@ -240,18 +242,25 @@ impl HeartbeatThread {
         if kind != MessageKind::Heartbeat {
             return;
         }
-        let Some(node) = lock(&self.lease_core).peer_to_diagnose(source, clock::monotonic_now()) else {
+        let Some(node) =
+            lock_or_panic(&self.lease_core).peer_for_decrypt_diagnosis(source, clock::monotonic_now())
+        else {
             return;
         };
-        let meant = (1..=MAX_DIAGNOSED_NODE_ID)
+        let meant = (1..=MAX_NODE_ID_TO_TRY_DECRYPTING)
             .find_map(|id| self.cipher.decrypt(kind, &receiver_aad(NodeId(id)), sealed).ok());
         let rejection = match meant.map(|opened| Heartbeat::decode(&opened.plaintext)) {
             None => DecryptFailure::KeyMismatch,
-            Some(Ok(beat)) if beat.from.node() == self.node => DecryptFailure::OwnId,
+            Some(Ok(beat)) if beat.from.node() == self.local_node_id => DecryptFailure::OwnId,
             // The other node receives this node's heartbeats and reports the problem itself.
             Some(_) => return,
         };
-        lock(&self.lease_core).record_decrypt_failure(node, source, rejection, clock::monotonic_now());
+        lock_or_panic(&self.lease_core).record_decrypt_failure(
+            node,
+            source,
+            rejection,
+            clock::monotonic_now(),
+        );
     }
 
     fn process_output(&self, output: Output) {
@@ -261,9 +270,9 @@ impl HeartbeatThread {
                     data_path.set_lease(group, lease);
                 }
             }
-            Output::Announce { group } => {
+            Output::AnnounceVips { group } => {
                 if let Some(data_path) = &self.data_path {
-                    data_path.announce(group);
+                    data_path.announce_vips(group);
                 }
             }
             Output::SendHeartbeat { to, address, heartbeat: beat } => {
@@ -271,14 +280,14 @@ impl HeartbeatThread {
                 let sealed = self.cipher.encrypt(MessageKind::Heartbeat, &receiver_aad(to), &bytes);
                 // Do not retry: a late heartbeat is useless.
                 let _ = self.socket.send_to(&sealed, address);
-                if let Some(path) = &self.second_path {
+                if let Some(path) = &self.backup_heartbeat_path {
                     path.send(&sealed);
                 }
             }
             Output::DeathNotice(death_notice) => self.store_death_notice(&death_notice),
             Output::WakeRaftThread => {
                 self.raft_wakeup_flag.store(true, Ordering::Release);
-                let _ = self.events.try_send(Event::Wakeup);
+                let _ = self.raft_event_sender.try_send(Event::Wakeup);
             }
         }
     }
@@ -302,9 +311,12 @@ impl HeartbeatThread {
     /// Revokes all leases, because a lease must not outlive the thread that renews it.
     fn revoke_leases(&self) {
         let Some(data_path) = &self.data_path else { return };
-        let leases: Vec<_> = lock(&self.lease_core).leases().collect();
+        let leases: Vec<_> = lock_or_panic(&self.lease_core).leases().collect();
         for (group, lease) in leases {
-            data_path.set_lease(group, LeaseUpdate { epoch: lease.epoch, ..LeaseUpdate::default() });
+            data_path.set_lease(
+                group,
+                LeaseUpdate { ownership_epoch: lease.ownership_epoch, ..LeaseUpdate::default() },
+            );
         }
     }
 
@@ -315,7 +327,7 @@ impl HeartbeatThread {
     /// The notice is true from this point on: the Raft thread has exited, the data path holds no
     /// lease (`revoke_leases`), and no more heartbeats are sent.
     fn send_death_notice(&self) {
-        let Some(death_notice) = lock(&self.lease_core).death_notice().cloned() else { return };
+        let Some(death_notice) = lock_or_panic(&self.lease_core).death_notice().cloned() else { return };
         let plain = death_notice.notice.encode();
         for pause in std::iter::once(0).chain(RETRANSMIT_DELAYS_MS) {
             std::thread::sleep(Duration::from_millis(pause));
@@ -323,7 +335,7 @@ impl HeartbeatThread {
                 let sealed = self.cipher.encrypt(MessageKind::DeathNotice, &receiver_aad(node), &plain);
                 // Ignore errors: the network may be back for the next attempt.
                 let _ = self.socket.send_to(&sealed, to);
-                if let Some(path) = &self.second_path {
+                if let Some(path) = &self.backup_heartbeat_path {
                     path.send(&sealed);
                 }
             }

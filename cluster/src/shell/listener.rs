@@ -14,7 +14,7 @@ use tokio_stream::Stream;
 use tonic::transport::server::Connected;
 
 use crate::connections::{ConnectionLimit, ConnectionSlot};
-use crate::own_ports::OwnPortGuard;
+use crate::own_ports::ListenerConnectionFilter;
 
 /// Maximum number of concurrent unauthenticated connections. This is more than the nodes of a
 /// cluster open at once, and a small share of the process's file descriptors.
@@ -41,17 +41,17 @@ impl AuthenticatedFlag {
 /// A stream of accepted connections.
 pub(super) struct IncomingConnections {
     listener: TcpListener,
-    guard: OwnPortGuard,
-    limit: ConnectionLimit,
+    connection_filter: ListenerConnectionFilter,
+    connection_limit: ConnectionLimit,
     accept_backoff: Option<Pin<Box<tokio::time::Sleep>>>,
 }
 
 impl IncomingConnections {
-    pub(super) fn new(listener: TcpListener, guard: OwnPortGuard) -> IncomingConnections {
+    pub(super) fn new(listener: TcpListener, guard: ListenerConnectionFilter) -> IncomingConnections {
         IncomingConnections {
             listener,
-            guard,
-            limit: ConnectionLimit::new(MAX_UNAUTHENTICATED_CONNECTIONS, AUTHENTICATION_TIMEOUT),
+            connection_filter: guard,
+            connection_limit: ConnectionLimit::new(MAX_UNAUTHENTICATED_CONNECTIONS, AUTHENTICATION_TIMEOUT),
             accept_backoff: None,
         }
     }
@@ -67,14 +67,14 @@ impl Stream for IncomingConnections {
                 self.accept_backoff = None;
             }
             match ready!(self.listener.poll_accept(context)) {
-                Ok((stream, _)) if !self.guard.allows(&stream) => {}
+                Ok((stream, _)) if !self.connection_filter.allows_connection(&stream) => {}
                 Ok((stream, _)) => {
                     // `TCP_NODELAY` only affects latency, so a failure is harmless.
                     let _ = stream.set_nodelay(true);
-                    let slot = Some(self.limit.allocate_slot());
+                    let slot = Some(self.connection_limit.allocate_slot());
                     return Poll::Ready(Some(Ok(Connection {
                         stream,
-                        slot,
+                        connection_limit_slot: slot,
                         authenticated: AuthenticatedFlag::default(),
                     })));
                 }
@@ -91,7 +91,7 @@ impl Stream for IncomingConnections {
 /// connection evicts it.
 pub(super) struct Connection {
     stream: TcpStream,
-    slot: Option<ConnectionSlot>,
+    connection_limit_slot: Option<ConnectionSlot>,
     authenticated: AuthenticatedFlag,
 }
 
@@ -112,9 +112,9 @@ impl AsyncRead for Connection {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if self.authenticated.0.load(Ordering::Relaxed) {
-            self.slot = None;
+            self.connection_limit_slot = None;
         }
-        if let Some(slot) = &mut self.slot
+        if let Some(slot) = &mut self.connection_limit_slot
             && Pin::new(slot).poll(context).is_ready()
         {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));

@@ -34,10 +34,10 @@ mod view_readiness;
 mod wire;
 mod writer;
 
-pub use clock::wall_ms;
+pub use clock::unix_time_ms;
 pub use critical_threads::enable_realtime_scheduling;
 pub use handle::{ClusterHandle, ProposeError, QueryError};
-pub use settings::{PairSettings, QueryHandler, SecondPath, Settings, StartError};
+pub use settings::{BackupHeartbeatPath, ClusterNodeSettings, PairSettings, PeerQueryHandler, StartError};
 pub use stalls::StallStats;
 pub use start::start;
 pub use view::{ClusterView, LeaseView, MemberView, QuorumKind};

@@ -8,20 +8,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use komainu_proto::domain::BackendId;
 
 use crate::api::HealthObservation;
-use crate::lock::lock;
+use crate::lock::lock_or_panic;
 
 /// The latest pending health check result of each backend.
 #[derive(Default)]
-pub(super) struct ObservationQueue {
+pub(super) struct HealthCheckResultQueue {
     latest_results: Mutex<BTreeMap<BackendId, HealthObservation>>,
     has_pending: AtomicBool,
 }
 
-impl ObservationQueue {
+impl HealthCheckResultQueue {
     /// Queues results. Returns true if they are the first pending ones, in which case the caller
     /// must wake the Raft thread.
     pub(super) fn add(&self, observations: Vec<HealthObservation>) -> bool {
-        let mut newest = lock(&self.latest_results);
+        let mut newest = lock_or_panic(&self.latest_results);
         newest.extend(observations.into_iter().map(|o| (o.backend, o)));
         !newest.is_empty() && !self.has_pending.swap(true, Ordering::AcqRel)
     }
@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn queue_keeps_latest_result_per_backend_and_wakes_once() {
-        let observed = ObservationQueue::default();
+        let observed = HealthCheckResultQueue::default();
         let saw =
             |id, health| vec![HealthObservation { backend: BackendId(id), health, reason: String::new() }];
         assert!(!observed.add(Vec::new()) && !observed.has_pending());

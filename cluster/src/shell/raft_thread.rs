@@ -17,15 +17,15 @@ use super::clock;
 use super::critical_threads::{AbortOnPanic, raise_thread_priority};
 use super::event::Event;
 use super::heartbeat_thread::{Waker, receiver_aad};
-use super::observation_queue::ObservationQueue;
+use super::observation_queue::HealthCheckResultQueue;
 use super::settings::PairSettings;
 use super::streams::RaftStreams;
 use super::view::ClusterView;
-use super::view_builder::ViewBuilder;
+use super::view_builder::ClusterViewBuilder;
 use super::writer::StoreWriter;
-use crate::core::{Output, RaftCore, RaftTransport, RequestError, RequestTicket};
+use crate::core::{Output, PendingRequestId, RaftCore, RaftTransport, RequestError};
 use crate::encryption::{MessageCipher, MessageKind};
-use crate::lock::lock;
+use crate::lock::lock_or_panic;
 use crate::state::CommandOutcome;
 use crate::store::StoreError;
 use crate::time::Instant;
@@ -36,7 +36,7 @@ const MAX_EVENTS_PER_BATCH: usize = 64;
 /// Delay before retrying a lock that another thread holds.
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(1);
 /// Interval at which health check results are batched.
-const OBSERVATION_BATCH_INTERVAL: Duration = Duration::from_millis(10);
+const CHECK_RESULT_BATCH_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum sleep of the Raft thread, so that the cluster status shows unreachable nodes promptly.
 const MAX_SLEEP: Duration = Duration::from_millis(250);
 /// How long a graceful shutdown waits for other nodes to take over.
@@ -46,22 +46,22 @@ const ADDRESS_MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// State of the Raft thread.
 pub(super) struct RaftThread {
-    pub(super) core: RaftCore,
-    pub(super) writer: StoreWriter,
+    pub(super) raft_core: RaftCore,
+    pub(super) store_writer: StoreWriter,
     /// Sequence number of the latest write submitted to the store thread.
     pub(super) last_write_seq: u64,
     pub(super) events: Receiver<Event>,
     pub(super) raft_wakeup_flag: Arc<AtomicBool>,
     /// Queued results of this node's health checks.
-    pub(super) observation_queue: Arc<ObservationQueue>,
+    pub(super) health_check_result_queue: Arc<HealthCheckResultQueue>,
     /// The time at which the queued health check results are processed next.
-    pub(super) next_observation_at: Instant,
-    pub(super) waker: Waker,
+    pub(super) process_check_results_at: Instant,
+    pub(super) heartbeat_thread_waker: Waker,
     pub(super) socket: UdpSocket,
     pub(super) cipher: Arc<MessageCipher>,
-    pub(super) streams: RaftStreams,
-    pub(super) view: watch::Sender<Arc<ClusterView>>,
-    pub(super) view_builder: ViewBuilder,
+    pub(super) peer_raft_streams: RaftStreams,
+    pub(super) cluster_view_sender: watch::Sender<Arc<ClusterView>>,
+    pub(super) cluster_view_builder: ClusterViewBuilder,
     pub(super) warnings: Arc<Mutex<Vec<Warning>>>,
     /// Lease duration.
     pub(super) lease_duration: Duration,
@@ -72,16 +72,17 @@ pub(super) struct RaftThread {
     /// Settings for a two-node cluster without a witness.
     pub(super) pair_settings: PairSettings,
     /// Signals whether the service network needs to be probed.
-    pub(super) probe_needed: watch::Sender<bool>,
+    pub(super) network_probe_needed: watch::Sender<bool>,
     /// Reply channels of the requests in progress.
-    pub(super) reply_channels: HashMap<RequestTicket, oneshot::Sender<Result<CommandOutcome, RequestError>>>,
+    pub(super) reply_channels:
+        HashMap<PendingRequestId, oneshot::Sender<Result<CommandOutcome, RequestError>>>,
     /// Replies to requests that force standalone mode. Each reply waits for a disk write.
-    pub(super) pending_force_replies: Vec<PendingForceReply>,
+    pub(super) force_standalone_replies: Vec<PendingForceStandaloneReply>,
 }
 
 /// The reply to a request that forces standalone mode. It is sent once the switch to standalone
 /// mode is on disk.
-pub(super) struct PendingForceReply {
+pub(super) struct PendingForceStandaloneReply {
     write_seq: u64,
     outcome: CommandOutcome,
     reply_channel: oneshot::Sender<Result<CommandOutcome, RequestError>>,
@@ -100,35 +101,35 @@ impl RaftThread {
         loop {
             was_active |= self.process_outputs();
             let (has_output, has_suspended_grants) = {
-                let lease_core = self.core.lease_core();
-                let lease_core = lock(&lease_core);
-                (lease_core.has_output(), lease_core.has_suspended_grants())
+                let lease_core = self.raft_core.lease_core();
+                let lease_core = lock_or_panic(&lease_core);
+                (lease_core.has_output(), lease_core.has_suspended_lease_grants())
             };
             if was_active || has_output || has_suspended_grants {
-                self.waker.wake();
+                self.heartbeat_thread_waker.wake();
             }
             // A timer may resume the grants, which queues no output but needs a prompt renewal.
             was_active = has_suspended_grants;
-            self.publish_view();
-            let must_end = lock(&self.core.lease_core()).exit_reason();
+            self.publish_cluster_view();
+            let must_end = lock_or_panic(&self.raft_core.lease_core()).exit_reason();
             if let Some(why) = must_end {
                 panic!("{why}");
             }
-            crate::raft::logger::flush();
+            crate::raft::logger::flush_buffered_lines();
             if let Some(at) = stop_at
-                && (self.core.has_stepped_down() || self.shutdown_timed_out(at))
+                && (self.raft_core.has_stepped_down() || self.shutdown_timed_out(at))
             {
                 break;
             }
-            if let Some((_, waiting)) =
-                stepping_down.take_if(|(at, _)| self.core.has_stepped_down() || self.shutdown_timed_out(*at))
+            if let Some((_, waiting)) = stepping_down
+                .take_if(|(at, _)| self.raft_core.has_stepped_down() || self.shutdown_timed_out(*at))
             {
                 // The caller may have stopped waiting.
                 waiting.into_iter().for_each(|answer| _ = answer.send(()));
             }
-            let mut deadline = self.core.next_deadline();
-            if self.observation_queue.has_pending() {
-                deadline = deadline.min(self.next_observation_at);
+            let mut deadline = self.raft_core.next_deadline();
+            if self.health_check_result_queue.has_pending() {
+                deadline = deadline.min(self.process_check_results_at);
             }
             let wait = deadline.duration_since(clock::monotonic_now()).min(MAX_SLEEP);
             match receive_event(&self.events, wait) {
@@ -136,20 +137,20 @@ impl RaftThread {
                     for event in std::iter::once(event)
                         .chain(self.events.clone().try_iter().take(MAX_EVENTS_PER_BATCH))
                     {
-                        was_active |= !is_periodic(&event);
+                        was_active |= !is_periodic_event(&event);
                         let event = match event {
                             Event::StepDown(answer) => {
                                 let until =
                                     || (clock::monotonic_now().saturating_add(STOP_TIMEOUT), Vec::new());
                                 stepping_down.get_or_insert_with(until).1.push(answer);
-                                lock(&self.core.lease_core()).set_stepping_down(true);
+                                lock_or_panic(&self.raft_core.lease_core()).set_stepping_down(true);
                                 continue;
                             }
                             event => event,
                         };
                         if let Event::Stop = event {
                             stop_at.get_or_insert(clock::monotonic_now().saturating_add(STOP_TIMEOUT));
-                            lock(&self.core.lease_core()).set_stepping_down(true);
+                            lock_or_panic(&self.raft_core.lease_core()).set_stepping_down(true);
                         }
                         self.handle_event(event);
                     }
@@ -157,20 +158,20 @@ impl RaftThread {
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => break,
             }
-            let now = clock::now();
-            self.process_observations(now.monotonic);
+            let now = clock::read_clocks();
+            self.process_health_check_results(now.monotonic);
             if self.raft_wakeup_flag.swap(false, Ordering::AcqRel)
-                || now.monotonic >= self.core.next_deadline()
+                || now.monotonic >= self.raft_core.next_deadline()
                 || stop_at.is_some()
                 || stepping_down.is_some()
             {
-                self.core.handle_timeout(now);
+                self.raft_core.handle_timeout(now);
             }
         }
         for (_, answer) in self.reply_channels.drain() {
             let _ = answer.send(Err(RequestError::OutcomeUnknown));
         }
-        let RaftThread { writer, events, .. } = self;
+        let RaftThread { store_writer: writer, events, .. } = self;
         drop(events);
         writer.close();
     }
@@ -181,25 +182,27 @@ impl RaftThread {
         let now = clock::monotonic_now();
         now >= at
             && !(now < at.saturating_add(ADDRESS_MOVE_TIMEOUT)
-                && lock(&self.core.lease_core()).awaits_address_move(now))
+                && lock_or_panic(&self.raft_core.lease_core()).awaits_address_move(now))
     }
 
     fn handle_event(&mut self, event: Event) {
-        let now = clock::now();
+        let now = clock::read_clocks();
         match event {
-            Event::RaftMessage(message) => self.core.handle_message(*message, now),
+            Event::RaftMessage(message) => self.raft_core.handle_message(*message, now),
             Event::Request(request, answer) => {
-                let ticket = self.core.submit_request(request, now);
+                let ticket = self.raft_core.submit_request(request, now);
                 self.reply_channels.insert(ticket, answer);
             }
-            Event::PeerUnreachable(node) => self.core.handle_unreachable(node, now),
-            Event::SelfHealth(health) => lock(&self.core.lease_core()).set_self_health(health),
-            Event::Readiness(readiness) => lock(&self.core.lease_core()).set_readiness(readiness),
+            Event::PeerUnreachable(node) => self.raft_core.handle_peer_unreachable(node, now),
+            Event::SelfHealth(health) => lock_or_panic(&self.raft_core.lease_core()).set_self_health(health),
+            Event::Readiness(readiness) => {
+                lock_or_panic(&self.raft_core.lease_core()).set_readiness(readiness)
+            }
             Event::ForceStandalone(who, answer) => {
-                let result = self.core.force_standalone(&who, now);
+                let result = self.raft_core.force_standalone(&who, now);
                 self.process_outputs();
                 match result {
-                    Ok(outcome) => self.pending_force_replies.push(PendingForceReply {
+                    Ok(outcome) => self.force_standalone_replies.push(PendingForceStandaloneReply {
                         write_seq: self.last_write_seq,
                         outcome,
                         reply_channel: answer,
@@ -208,13 +211,13 @@ impl RaftThread {
                 }
             }
             Event::WriteCompleted(Ok(number)) => {
-                self.core.handle_persisted(number, now);
-                for forced in self.pending_force_replies.extract_if(.., |f| f.write_seq <= number) {
+                self.raft_core.handle_writes_persisted(number, now);
+                for forced in self.force_standalone_replies.extract_if(.., |f| f.write_seq <= number) {
                     let _ = forced.reply_channel.send(Ok(forced.outcome));
                 }
             }
             Event::WriteCompleted(Err(e)) => self.handle_store_failure(&e),
-            Event::ProbeCompleted(probe) => self.core.handle_probe(probe, now),
+            Event::ProbeCompleted(probe) => self.raft_core.handle_network_probe_result(probe, now),
             Event::PeerDied(node) => {
                 tracing::warn!(
                     node = node.0,
@@ -243,28 +246,28 @@ impl RaftThread {
     }
 
     /// Passes queued health check results to the lease core.
-    fn process_observations(&mut self, now: Instant) {
-        if now < self.next_observation_at || !self.observation_queue.has_pending() {
+    fn process_health_check_results(&mut self, now: Instant) {
+        if now < self.process_check_results_at || !self.health_check_result_queue.has_pending() {
             return;
         }
-        let Some(observations) = self.observation_queue.take() else {
-            self.next_observation_at = now.saturating_add(LOCK_RETRY_DELAY);
+        let Some(observations) = self.health_check_result_queue.take() else {
+            self.process_check_results_at = now.saturating_add(LOCK_RETRY_DELAY);
             return;
         };
-        self.next_observation_at = now.saturating_add(OBSERVATION_BATCH_INTERVAL);
-        let lease_core = self.core.lease_core();
-        let mut lease_core = lock(&lease_core);
-        observations.into_values().for_each(|observation| lease_core.set_observation(observation));
+        self.process_check_results_at = now.saturating_add(CHECK_RESULT_BATCH_INTERVAL);
+        let lease_core = self.raft_core.lease_core();
+        let mut lease_core = lock_or_panic(&lease_core);
+        observations.into_values().for_each(|observation| lease_core.set_health_check_result(observation));
     }
 
     /// Executes the queued outputs. Returns whether any of them was not a Raft heartbeat.
     fn process_outputs(&mut self) -> bool {
         let mut was_active = false;
-        while let Some(output) = self.core.poll_output() {
+        while let Some(output) = self.raft_core.poll_output() {
             was_active |= !matches!(&output, Output::Send { message, .. } if is_raft_heartbeat(message));
             match output {
                 Output::Send { to, address, transport: via, message } => {
-                    if matches!(via, RaftTransport::Datagram | RaftTransport::Both) {
+                    if matches!(via, RaftTransport::Datagram | RaftTransport::DatagramAndStream) {
                         let sealed = self.cipher.encrypt(
                             MessageKind::RaftDatagram,
                             &receiver_aad(to),
@@ -273,19 +276,19 @@ impl RaftThread {
                         // Send errors count as packet loss: Raft retransmits the message if it is
                         // still needed.
                         let _ = self.socket.send_to(&sealed, address);
-                        if let Some(path) = &self.pair_settings.second_path {
+                        if let Some(path) = &self.pair_settings.backup_heartbeat_path {
                             path.send(&sealed);
                         }
                     }
-                    if matches!(via, RaftTransport::Stream | RaftTransport::Both)
-                        && !self.streams.send(to, address, message)
+                    if matches!(via, RaftTransport::Stream | RaftTransport::DatagramAndStream)
+                        && !self.peer_raft_streams.send(to, address, message)
                     {
-                        self.core.handle_unreachable(to, clock::now());
+                        self.raft_core.handle_peer_unreachable(to, clock::read_clocks());
                     }
                 }
                 Output::Persist(write) => {
                     self.last_write_seq = write.seq;
-                    self.writer.write(write);
+                    self.store_writer.write(write);
                 }
                 Output::RequestDone { ticket, result } => {
                     if let Some(answer) = self.reply_channels.remove(&ticket) {
@@ -299,11 +302,11 @@ impl RaftThread {
                         let _ = answer.send(result);
                     }
                 }
-                Output::StateChanged => self.streams.set_peers(&self.core.other_members()),
-                Output::ProbeServiceNetwork { enabled: on } => _ = self.probe_needed.send_replace(on),
+                Output::StateChanged => self.peer_raft_streams.set_peers(&self.raft_core.other_members()),
+                Output::ProbeServiceNetwork { enabled: on } => _ = self.network_probe_needed.send_replace(on),
                 Output::OrphanedChanges(orphaned) => {
                     let kept = (self.pair_settings.save_orphaned_changes)(&orphaned);
-                    self.core.handle_orphaned_changes_saved(kept, clock::now());
+                    self.raft_core.handle_orphaned_changes_saved(kept, clock::read_clocks());
                 }
             }
         }
@@ -313,16 +316,16 @@ impl RaftThread {
     /// Handles a failed write. The write is never reported as persisted, so no vote or
     /// acknowledgement that depends on it is sent.
     fn handle_store_failure(&mut self, error: &StoreError) {
-        self.core.handle_store_failed(clock::now());
-        for forced in self.pending_force_replies.drain(..) {
+        self.raft_core.handle_store_failed(clock::read_clocks());
+        for forced in self.force_standalone_replies.drain(..) {
             let _ = forced.reply_channel.send(Err(RequestError::StoreFailed(error.to_string())));
         }
-        let mut notes = lock(&self.warnings);
+        let mut notes = lock_or_panic(&self.warnings);
         if matches!(error, StoreError::EarlierWriteFailed(_)) {
             return;
         }
-        self.store_error = Some(format!("node {}: {error}", self.view_builder.identity.name));
-        if self.core.voters().count() == 1 {
+        self.store_error = Some(format!("node {}: {error}", self.cluster_view_builder.local_node.name));
+        if self.raft_core.voters().count() == 1 {
             // There is no other voter that could complete the pending requests.
             for (_, answer) in self.reply_channels.drain() {
                 let _ = answer.send(Err(RequestError::OutcomeUnknown));
@@ -334,10 +337,10 @@ impl RaftThread {
     }
 
     /// Publishes the cluster view if anything other than its durations has changed.
-    fn publish_view(&mut self) {
-        let view = self.view_builder.build(&self.core);
+    fn publish_cluster_view(&mut self) {
+        let view = self.cluster_view_builder.build(&self.raft_core);
         self.log_new_warnings();
-        self.view.send_if_modified(|old| {
+        self.cluster_view_sender.send_if_modified(|old| {
             if view.equals_ignoring_time(old) {
                 return false;
             }
@@ -350,7 +353,7 @@ impl RaftThread {
 impl RaftThread {
     /// Logs the warnings that are new since the last call.
     fn log_new_warnings(&mut self) {
-        let notices = lock(&self.core.lease_core()).warnings();
+        let notices = lock_or_panic(&self.raft_core.lease_core()).warnings();
         for notice in notices.iter().filter(|n| !self.logged_warnings.contains(n)) {
             tracing::warn!("{notice}");
         }
@@ -368,7 +371,7 @@ fn receive_event(events: &Receiver<Event>, timeout: Duration) -> Result<Event, R
 }
 
 /// Returns whether an idle cluster produces this event in every heartbeat interval.
-fn is_periodic(event: &Event) -> bool {
+fn is_periodic_event(event: &Event) -> bool {
     match event {
         Event::Wakeup => true,
         Event::RaftMessage(message) => is_raft_heartbeat(message),

@@ -13,11 +13,11 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::event::Event;
 use super::listener::AuthenticatedFlag;
-use super::settings::QueryHandler;
+use super::settings::PeerQueryHandler;
 use super::wire::{self, PeerRequest};
 use crate::core::RequestError;
 use crate::encryption::{DecryptError, MessageCipher, MessageKind, ReplayGuard, SessionId};
-use crate::lock::lock;
+use crate::lock::lock_or_panic;
 
 /// Maximum size of a Raft message: several times the snapshot of the largest state that the
 /// configuration limits allow.
@@ -26,8 +26,8 @@ const MAX_MESSAGE_LEN: usize = 512 << 20;
 /// Handles gRPC calls from peers.
 pub(super) struct PeerService {
     pub(super) cipher: Arc<MessageCipher>,
-    pub(super) events: Sender<Event>,
-    pub(super) query_handler: Arc<dyn QueryHandler>,
+    pub(super) raft_event_sender: Sender<Event>,
+    pub(super) query_handler: Arc<dyn PeerQueryHandler>,
     pub(super) request_replay_guard: Mutex<ReplayGuard>,
     pub(super) stream_replay_guard: Mutex<ReplayGuard>,
     /// Becomes true when this node shuts down. Peers never close their streams on their own.
@@ -36,7 +36,7 @@ pub(super) struct PeerService {
 
 impl PeerService {
     fn associated_data(&self) -> [u8; 16] {
-        self.cipher.session().0
+        self.cipher.session_id().0
     }
 }
 
@@ -79,10 +79,14 @@ impl Peer for PeerService {
                 .decrypt(MessageKind::RaftStream, &self.associated_data(), &sealed.data)
                 .map_err(unauthenticated_status)?;
             if order.is_first() {
-                lock(&self.stream_replay_guard).accept(&opened).map_err(unauthenticated_status)?;
+                lock_or_panic(&self.stream_replay_guard)
+                    .accept_unless_replayed(&opened)
+                    .map_err(unauthenticated_status)?;
                 mark_authenticated(authenticated.as_ref());
             }
-            order.check_next(opened.session, opened.counter).map_err(unauthenticated_status)?;
+            order
+                .check_next_chunk_counter(opened.sender_session_id, opened.nonce_counter)
+                .map_err(unauthenticated_status)?;
             let piece = Piece::decode(opened.plaintext.as_slice())
                 .map_err(|e| Status::invalid_argument(e.to_string()))?;
             if bytes.len() + piece.data.len() > MAX_MESSAGE_LEN {
@@ -95,7 +99,7 @@ impl Peer for PeerService {
                     Message::decode(bytes.as_slice()).map_err(|e| Status::invalid_argument(e.to_string()))?;
                 // If the Raft thread is busy and its queue is full, the message is dropped, as on a
                 // congested network.
-                let _ = self.events.try_send(Event::RaftMessage(Box::new(message)));
+                let _ = self.raft_event_sender.try_send(Event::RaftMessage(Box::new(message)));
                 // Replace the buffer to free the memory of a large snapshot.
                 bytes = Vec::new();
             }
@@ -108,17 +112,19 @@ impl Peer for PeerService {
             .cipher
             .decrypt(MessageKind::Request, &self.associated_data(), &request.get_ref().data)
             .map_err(unauthenticated_status)?;
-        lock(&self.request_replay_guard).accept(&opened).map_err(unauthenticated_status)?;
+        lock_or_panic(&self.request_replay_guard)
+            .accept_unless_replayed(&opened)
+            .map_err(unauthenticated_status)?;
         mark_authenticated(request.extensions().get());
         let (from, question) = wire::decode_request(&opened.plaintext).map_err(Status::invalid_argument)?;
         let answer = match question {
             PeerRequest::Request(request) => {
                 let (answer, result) = oneshot::channel();
-                let result = match self.events.try_send(Event::Request(request, answer)) {
+                let result = match self.raft_event_sender.try_send(Event::Request(request, answer)) {
                     Ok(()) => result.await.unwrap_or(Err(RequestError::OutcomeUnknown)),
                     Err(_) => Err(RequestError::Busy),
                 };
-                wire::encode_result(&result)
+                wire::encode_request_result(&result)
             }
             PeerRequest::Query(query) => {
                 let queries = self.query_handler.clone();
@@ -127,7 +133,7 @@ impl Peer for PeerService {
             }
         };
         Ok(Response::new(Sealed {
-            data: self.cipher.encrypt(MessageKind::Response, &opened.session.0, &answer),
+            data: self.cipher.encrypt(MessageKind::Response, &opened.sender_session_id.0, &answer),
         }))
     }
 }
@@ -142,7 +148,7 @@ impl ChunkSequence {
         self.0.is_none()
     }
 
-    fn check_next(&mut self, session: SessionId, counter: u64) -> Result<(), DecryptError> {
+    fn check_next_chunk_counter(&mut self, session: SessionId, counter: u64) -> Result<(), DecryptError> {
         match self.0 {
             None if counter == 0 => {}
             Some((same, last)) if same == session && counter == last + 1 => {}

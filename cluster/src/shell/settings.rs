@@ -19,21 +19,21 @@ use crate::timing::{Timing, TimingError};
 
 /// Settings for starting the cluster layer of a node.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct ClusterNodeSettings {
     /// This node's identity. The node listens on `address`, and its peers connect to that address.
-    pub identity: NodeIdentity,
+    pub node_identity: NodeIdentity,
     /// All other nodes listed in the node file.
     pub peers: Vec<Peer>,
     /// The shared secret of the cluster.
-    pub secret: ClusterKey,
+    pub cluster_secret: ClusterKey,
     /// The directory of the Raft store. It is created if it does not exist.
     pub data_dir: PathBuf,
     /// Heartbeat, lease and election timing.
     pub timing: Timing,
     /// The software version to report in the status.
-    pub version: String,
+    pub software_version: String,
     /// Shared memory for the death notice, if a monitor process exists to send it.
-    pub death_notice: Option<Arc<DeathNoticeMemory>>,
+    pub death_notice_memory: Option<Arc<DeathNoticeMemory>>,
     /// Settings for a two-node cluster without a witness.
     pub pair_settings: PairSettings,
     /// Additional gRPC services to serve on the peer port.
@@ -44,9 +44,9 @@ pub struct Settings {
 #[derive(Clone)]
 pub struct PairSettings {
     /// What this node does when its peer is unreachable.
-    pub policy: PairPolicy,
+    pub peer_loss_policy: PairPolicy,
     /// A second network path between the two nodes. Without it, they use only the cluster network.
-    pub second_path: Option<Arc<dyn SecondPath>>,
+    pub backup_heartbeat_path: Option<Arc<dyn BackupHeartbeatPath>>,
     /// Saves the configuration changes that this node would lose when it rejoins its peer after a
     /// partition. Returns whether they are on disk.
     pub save_orphaned_changes: Arc<dyn Fn(&OrphanedChanges) -> bool + Send + Sync>,
@@ -55,10 +55,10 @@ pub struct PairSettings {
 impl PairSettings {
     /// Returns the settings for a node that is not part of a pair. Such a node never enters
     /// standalone mode on its own, so it has no orphaned changes to save.
-    pub fn unpaired() -> PairSettings {
+    pub fn for_unpaired_node() -> PairSettings {
         PairSettings {
-            policy: PairPolicy::Safety,
-            second_path: None,
+            peer_loss_policy: PairPolicy::Safety,
+            backup_heartbeat_path: None,
             save_orphaned_changes: Arc::new(|_| false),
         }
     }
@@ -66,15 +66,18 @@ impl PairSettings {
 
 impl std::fmt::Debug for PairSettings {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let second = self.second_path.is_some();
-        f.debug_struct("PairSettings").field("policy", &self.policy).field("second_path", &second).finish()
+        let second = self.backup_heartbeat_path.is_some();
+        f.debug_struct("PairSettings")
+            .field("policy", &self.peer_loss_policy)
+            .field("second_path", &second)
+            .finish()
     }
 }
 
 /// A second path for the encrypted datagrams of a pair, over the service network. Each datagram is
 /// sent unchanged on both the cluster network and this path, and the receiver discards the later
 /// copy as a replay. No method may block.
-pub trait SecondPath: Send + Sync {
+pub trait BackupHeartbeatPath: Send + Sync {
     /// Returns a file descriptor that is readable when a datagram has arrived.
     fn fd(&self) -> BorrowedFd<'_>;
     /// Sends a datagram to the peer.
@@ -86,7 +89,7 @@ pub trait SecondPath: Send + Sync {
 }
 
 /// Handles queries from other nodes about this node's data path (counters, flows, traces).
-pub trait QueryHandler: Send + Sync {
+pub trait PeerQueryHandler: Send + Sync {
     /// Handles one query. The request and the response are opaque to the cluster layer. The method
     /// is called on a thread that may block briefly.
     fn query(&self, from: NodeId, request: Bytes) -> Bytes;

@@ -18,27 +18,28 @@ const MIN_LOG_INTERVAL: Duration = Duration::from_secs(1);
 pub struct StallStats {
     pub count: u64,
     /// Duration of the longest stall.
-    pub longest: Duration,
+    pub longest_duration: Duration,
 }
 
 /// Stall counters that the heartbeat thread writes and any thread may read.
 #[derive(Debug, Default)]
 pub(super) struct StallCounters {
     count: AtomicU64,
-    longest_ns: AtomicU64,
+    longest_stall_ns: AtomicU64,
 }
 
 impl StallCounters {
     /// Counts a pause of the machine during which its clock also stopped.
     pub(super) fn record_clock_pause(&self, time: Duration) {
         self.count.fetch_add(1, Ordering::Relaxed);
-        self.longest_ns.fetch_max(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
+        self.longest_stall_ns
+            .fetch_max(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
     pub(super) fn stats(&self) -> StallStats {
         StallStats {
             count: self.count.load(Ordering::Relaxed),
-            longest: Duration::from_nanos(self.longest_ns.load(Ordering::Relaxed)),
+            longest_duration: Duration::from_nanos(self.longest_stall_ns.load(Ordering::Relaxed)),
         }
     }
 }
@@ -48,17 +49,17 @@ impl StallCounters {
 pub(super) struct StallDetector<'a> {
     counters: &'a StallCounters,
     lease_duration: Duration,
-    reported_at: Option<Instant>,
+    last_logged_at: Option<Instant>,
 }
 
 impl StallDetector<'_> {
     pub(super) fn new(counters: &StallCounters, lease: Duration) -> StallDetector<'_> {
-        StallDetector { counters, lease_duration: lease, reported_at: None }
+        StallDetector { counters, lease_duration: lease, last_logged_at: None }
     }
 
     /// Records one loop iteration that was scheduled for `due`. Returns the duration of the stall
     /// if there was one that should be logged.
-    pub(super) fn record_iteration(
+    pub(super) fn record_loop_iteration(
         &mut self,
         due: Instant,
         began: Instant,
@@ -70,12 +71,12 @@ impl StallDetector<'_> {
         }
         self.counters.count.fetch_add(1, Ordering::Relaxed);
         let stall_ns = u64::try_from(stall.as_nanos()).unwrap_or(u64::MAX);
-        let before = self.counters.longest_ns.fetch_max(stall_ns, Ordering::Relaxed);
-        let again = self.reported_at.is_none_or(|at| ended.duration_since(at) >= MIN_LOG_INTERVAL);
+        let before = self.counters.longest_stall_ns.fetch_max(stall_ns, Ordering::Relaxed);
+        let again = self.last_logged_at.is_none_or(|at| ended.duration_since(at) >= MIN_LOG_INTERVAL);
         if !again && stall_ns <= before {
             return None;
         }
-        self.reported_at = Some(ended);
+        self.last_logged_at = Some(ended);
         Some(stall)
     }
 }
@@ -92,21 +93,21 @@ mod tests {
         let at = |ms: u64| Instant(ms * 1_000_000);
         let ms = |ms| Some(Duration::from_millis(ms));
         // A datagram woke the thread before its deadline.
-        assert_eq!(watch.record_iteration(at(1020), at(1010), at(1011)), None);
-        assert_eq!(watch.record_iteration(at(1020), at(1060), at(1060)), None);
+        assert_eq!(watch.record_loop_iteration(at(1020), at(1010), at(1011)), None);
+        assert_eq!(watch.record_loop_iteration(at(1020), at(1060), at(1060)), None);
         assert_eq!(counters.stats(), StallStats::default());
-        assert_eq!(watch.record_iteration(at(1100), at(1141), at(1141)), ms(41));
+        assert_eq!(watch.record_loop_iteration(at(1100), at(1141), at(1141)), ms(41));
         assert_eq!(
-            watch.record_iteration(at(1200), at(1241), at(1241)),
+            watch.record_loop_iteration(at(1200), at(1241), at(1241)),
             None,
             "the stall is within the log interval"
         );
         assert_eq!(
-            watch.record_iteration(at(1300), at(1300), at(1390)),
+            watch.record_loop_iteration(at(1300), at(1300), at(1390)),
             ms(90),
             "a new longest stall, inside the iteration"
         );
-        assert_eq!(watch.record_iteration(at(2400), at(2450), at(2450)), ms(50));
-        assert_eq!(counters.stats(), StallStats { count: 4, longest: Duration::from_millis(90) });
+        assert_eq!(watch.record_loop_iteration(at(2400), at(2450), at(2450)), ms(50));
+        assert_eq!(counters.stats(), StallStats { count: 4, longest_duration: Duration::from_millis(90) });
     }
 }

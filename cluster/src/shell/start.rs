@@ -22,28 +22,28 @@ use super::event::{Event, MAX_QUEUED_EVENTS};
 use super::handle::{ClusterHandle, ClusterOperations, QueryError};
 use super::heartbeat_thread::{HeartbeatThread, Waker};
 use super::listener::IncomingConnections;
-use super::observation_queue::ObservationQueue;
+use super::observation_queue::HealthCheckResultQueue;
 use super::raft_thread::RaftThread;
 use super::server::PeerService;
-use super::settings::{QueryHandler, Settings, StartError};
+use super::settings::{ClusterNodeSettings, PeerQueryHandler, StartError};
 use super::streams::RaftStreams;
 use super::view::ClusterView;
-use super::view_builder::ViewBuilder;
+use super::view_builder::ClusterViewBuilder;
 use super::wire::{self, PeerRequest};
 use super::writer::StoreWriter;
 use crate::api::{HealthObservation, SelfHealth, SharedDataPath};
 use crate::core::{Config, RaftCore, Request, RequestError};
 use crate::encryption::{KeyError, MessageCipher};
 use crate::lease::LeaseCore;
-use crate::lock::lock;
-use crate::own_ports::OwnPortGuard;
+use crate::lock::lock_or_panic;
+use crate::own_ports::ListenerConnectionFilter;
 use crate::pair::ProbeResult;
 use crate::readiness::Readiness;
 use crate::state::CommandOutcome;
 use crate::store::{self, Store};
 
 /// How long in-flight responses may take to complete during a graceful shutdown.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+const GRACEFUL_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a tokio task reports that the runtime is responsive. Several reports fit into the
 /// timeout after which the node treats the runtime as stalled.
 const RUNTIME_LIVENESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -63,19 +63,21 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// # Errors
 /// See [`StartError`]. After an error, nothing is left running.
 pub fn start(
-    settings: Settings,
+    settings: ClusterNodeSettings,
     data_path: Option<SharedDataPath>,
-    queries: Arc<dyn QueryHandler>,
+    queries: Arc<dyn PeerQueryHandler>,
 ) -> Result<ClusterHandle, StartError> {
     settings.timing.validate()?;
-    let address = settings.identity.address;
+    let address = settings.node_identity.address;
     let socket = bind_udp(address)?;
     let listener = bind_tcp(address)?;
     let opened = store::open(&settings.data_dir)?;
-    let caution =
-        settings.timing.slew_warning().map(|caution| Warning::TimingUnsafe { reason: caution.to_string() });
+    let caution = settings
+        .timing
+        .clock_slew_warning()
+        .map(|caution| Warning::TimingUnsafe { reason: caution.to_string() });
     let notes: Vec<Warning> =
-        opened.set_aside_stores.iter().map(quarantined_store_warning).chain(caution).collect();
+        opened.quarantined_stores.iter().map(quarantined_store_warning).chain(caution).collect();
     for note in &notes {
         tracing::warn!("{note}");
     }
@@ -89,7 +91,7 @@ pub fn start(
     )
 }
 
-fn quarantined_store_warning(aside: &store::SetAsideStore) -> Warning {
+fn quarantined_store_warning(aside: &store::QuarantinedStore) -> Warning {
     let path = aside.path.display().to_string();
     match aside.reason.as_str() {
         "" => Warning::OldStoreKept { path },
@@ -98,9 +100,9 @@ fn quarantined_store_warning(aside: &store::SetAsideStore) -> Warning {
 }
 
 fn start_with_store_and_sockets(
-    settings: Settings,
+    settings: ClusterNodeSettings,
     data_path: Option<SharedDataPath>,
-    queries: Arc<dyn QueryHandler>,
+    queries: Arc<dyn PeerQueryHandler>,
     mut store: Box<dyn Store>,
     notes: Vec<Warning>,
     (socket, listener): (UdpSocket, std::net::TcpListener),
@@ -109,24 +111,24 @@ fn start_with_store_and_sockets(
     let runtime = Handle::current();
     let notes = Arc::new(Mutex::new(notes));
     let config = Config {
-        identity: settings.identity.clone(),
-        version: settings.version.clone(),
+        identity: settings.node_identity.clone(),
+        version: settings.software_version.clone(),
         peers: settings.peers.clone(),
         timing: settings.timing,
-        instance_id: random_u64()?,
+        process_instance_id: random_u64()?,
         election_seed: random_u64()?,
-        incarnation: random_u64()?,
-        pair_policy: settings.pair_settings.policy,
+        raft_id_incarnation: random_u64()?,
+        two_node_partition_policy: settings.pair_settings.peer_loss_policy,
     };
     let restored = store.load()?;
     if let Some(restored) = &restored {
         store::reject_newer_format(&settings.data_dir, restored)?;
     }
-    let core = RaftCore::start(config, restored, clock::now())?;
+    let core = RaftCore::start(config, restored, clock::read_clocks())?;
     let lease_core = core.lease_core();
-    let view_builder = ViewBuilder {
-        identity: settings.identity.clone(),
-        version: settings.version,
+    let view_builder = ClusterViewBuilder {
+        local_node: settings.node_identity.clone(),
+        software_version: settings.software_version,
         peers: settings.peers,
         warnings: notes.clone(),
         stall_counters: Arc::default(),
@@ -134,18 +136,18 @@ fn start_with_store_and_sockets(
     let (view, view_receiver) = watch::channel(Arc::new(view_builder.build(&core)));
     let (probe_needed_sender, probe_needed) = watch::channel(false);
     let (events, event_receiver) = crossbeam_channel::bounded(MAX_QUEUED_EVENTS);
-    let observed = Arc::new(ObservationQueue::default());
+    let observed = Arc::new(HealthCheckResultQueue::default());
     let waker = Waker::new().map_err(system("failed to create an eventfd"))?;
     let (stop, raft_wakeup) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
     // Datagrams and gRPC calls use separate ciphers, so that neither causes gaps in the counters
     // that the other's replay guard sees.
-    let datagrams = Arc::new(MessageCipher::new(&settings.secret)?);
-    let calls = Arc::new(MessageCipher::new(&settings.secret)?);
+    let datagrams = Arc::new(MessageCipher::new(&settings.cluster_secret)?);
+    let calls = Arc::new(MessageCipher::new(&settings.cluster_secret)?);
 
     let (closing, mut closed) = watch::channel(false);
     let service = PeerService {
         cipher: calls.clone(),
-        events: events.clone(),
+        raft_event_sender: events.clone(),
         query_handler: queries.clone(),
         request_replay_guard: Mutex::default(),
         stream_replay_guard: Mutex::default(),
@@ -156,7 +158,7 @@ fn start_with_store_and_sockets(
     let server = PeerServer::new(service)
         .max_decoding_message_size(MAX_REQUEST_LEN)
         .max_encoding_message_size(MAX_REQUEST_LEN);
-    let incoming = IncomingConnections::new(listener, OwnPortGuard::new(view_receiver.clone()));
+    let incoming = IncomingConnections::new(listener, ListenerConnectionFilter::new(view_receiver.clone()));
     let server = runtime.spawn(async move {
         let ended = tonic::transport::Server::builder()
             .max_concurrent_streams(MAX_CONCURRENT_CALLS)
@@ -172,8 +174,8 @@ fn start_with_store_and_sockets(
         }
     });
 
-    let death_notice = match settings.death_notice {
-        Some(memory) => Some((memory, MessageCipher::new(&settings.secret)?)),
+    let death_notice = match settings.death_notice_memory {
+        Some(memory) => Some((memory, MessageCipher::new(&settings.cluster_secret)?)),
         None => None,
     };
     let writer =
@@ -181,46 +183,46 @@ fn start_with_store_and_sockets(
     let runtime_alive_at = Arc::new(AtomicU64::new(clock::monotonic_now().0));
     runtime.spawn(report_runtime_liveness(Arc::downgrade(&runtime_alive_at)));
     let beat = HeartbeatThread {
-        node: settings.identity.id,
+        local_node_id: settings.node_identity.id,
         socket: socket.try_clone().map_err(system("failed to duplicate the UDP socket"))?,
         waker: waker.clone(),
         lease_core: lease_core.clone(),
         cipher: datagrams.clone(),
         data_path,
-        events: events.clone(),
+        raft_event_sender: events.clone(),
         raft_wakeup_flag: raft_wakeup.clone(),
         stop_flag: stop.clone(),
         warnings: notes.clone(),
         stall_counters: view_builder.stall_counters.clone(),
-        runtime_alive_at,
+        tokio_last_ran_at_ns: runtime_alive_at,
         lease_duration: settings.timing.lease_duration,
-        second_path: settings.pair_settings.second_path.clone(),
+        backup_heartbeat_path: settings.pair_settings.backup_heartbeat_path.clone(),
         death_notice,
     };
     let beat = thread::Builder::new().name("komainu-beat".to_owned()).spawn(move || beat.run());
     let beat = beat.map_err(system("failed to start the heartbeat thread"))?;
     let driver = RaftThread {
-        core,
-        writer,
+        raft_core: core,
+        store_writer: writer,
         last_write_seq: 0,
         events: event_receiver,
         raft_wakeup_flag: raft_wakeup,
-        observation_queue: observed.clone(),
-        next_observation_at: clock::monotonic_now(),
-        waker: waker.clone(),
+        health_check_result_queue: observed.clone(),
+        process_check_results_at: clock::monotonic_now(),
+        heartbeat_thread_waker: waker.clone(),
         socket,
         cipher: datagrams,
-        streams: RaftStreams::new(runtime.clone(), settings.secret, events.clone()),
-        view,
-        view_builder: view_builder.clone(),
+        peer_raft_streams: RaftStreams::new(runtime.clone(), settings.cluster_secret, events.clone()),
+        cluster_view_sender: view,
+        cluster_view_builder: view_builder.clone(),
         warnings: notes,
         lease_duration: settings.timing.lease_duration,
         logged_warnings: Vec::new(),
         store_error: None,
         pair_settings: settings.pair_settings,
-        probe_needed: probe_needed_sender,
+        network_probe_needed: probe_needed_sender,
         reply_channels: HashMap::new(),
-        pending_force_replies: Vec::new(),
+        force_standalone_replies: Vec::new(),
     };
     let raft = thread::Builder::new().name("komainu-raft".to_owned()).spawn(move || driver.run());
     let raft = match raft {
@@ -231,17 +233,23 @@ fn start_with_store_and_sockets(
             return Err(StartError::System { what: "failed to start the Raft thread", source });
         }
     };
-    let threads = Threads { heartbeat: beat, raft, stop_flag: stop, shutdown_signal: closing, server };
+    let threads = Threads {
+        heartbeat: beat,
+        raft,
+        stop_flag: stop,
+        shutdown_signal: closing,
+        peer_server_task: server,
+    };
     let node = RunningCluster {
-        id: settings.identity.id,
-        events,
+        local_node_id: settings.node_identity.id,
+        event_sender: events,
         observation_queue: observed,
         waker,
         lease_core,
-        client: Client::new(calls),
+        peer_client: Client::new(calls),
         query_handler: queries,
-        view: view_receiver.clone(),
-        probe_needed,
+        cluster_view_receiver: view_receiver.clone(),
+        network_probe_needed: probe_needed,
         view_builder,
         runtime,
         threads: tokio::sync::Mutex::new(Some(threads)),
@@ -282,30 +290,30 @@ struct Threads {
     raft: JoinHandle<()>,
     stop_flag: Arc<AtomicBool>,
     shutdown_signal: watch::Sender<bool>,
-    server: tokio::task::JoinHandle<()>,
+    peer_server_task: tokio::task::JoinHandle<()>,
 }
 
 /// The running cluster layer behind a [`ClusterHandle`].
 struct RunningCluster {
-    id: NodeId,
-    events: Sender<Event>,
-    observation_queue: Arc<ObservationQueue>,
+    local_node_id: NodeId,
+    event_sender: Sender<Event>,
+    observation_queue: Arc<HealthCheckResultQueue>,
     waker: Waker,
     lease_core: Arc<Mutex<LeaseCore>>,
-    client: Client,
-    query_handler: Arc<dyn QueryHandler>,
-    view: watch::Receiver<Arc<ClusterView>>,
-    probe_needed: watch::Receiver<bool>,
-    view_builder: ViewBuilder,
+    peer_client: Client,
+    query_handler: Arc<dyn PeerQueryHandler>,
+    cluster_view_receiver: watch::Receiver<Arc<ClusterView>>,
+    network_probe_needed: watch::Receiver<bool>,
+    view_builder: ClusterViewBuilder,
     runtime: Handle,
     threads: tokio::sync::Mutex<Option<Threads>>,
 }
 
 impl RunningCluster {
-    fn address_of(&self, node: NodeId) -> Option<SocketAddr> {
+    fn node_address(&self, node: NodeId) -> Option<SocketAddr> {
         let configured = self.view_builder.peers.iter().find(|p| p.id == node).map(|p| p.address);
         configured.or_else(|| {
-            let view = self.view.borrow();
+            let view = self.cluster_view_receiver.borrow();
             let known = view
                 .members
                 .iter()
@@ -316,9 +324,13 @@ impl RunningCluster {
 }
 
 impl ClusterOperations for RunningCluster {
-    fn request(&self, request: Request, answer: oneshot::Sender<Result<CommandOutcome, RequestError>>) {
+    fn submit_local_request(
+        &self,
+        request: Request,
+        answer: oneshot::Sender<Result<CommandOutcome, RequestError>>,
+    ) {
         if let Err(TrySendError::Full(Event::Request(_, answer))) =
-            self.events.try_send(Event::Request(request, answer))
+            self.event_sender.try_send(Event::Request(request, answer))
         {
             let _ = answer.send(Err(RequestError::Busy));
         }
@@ -326,31 +338,31 @@ impl ClusterOperations for RunningCluster {
 
     fn force_standalone(&self, who: &str, answer: oneshot::Sender<Result<CommandOutcome, RequestError>>) {
         if let Err(TrySendError::Full(Event::ForceStandalone(_, answer))) =
-            self.events.try_send(Event::ForceStandalone(who.to_owned(), answer))
+            self.event_sender.try_send(Event::ForceStandalone(who.to_owned(), answer))
         {
             let _ = answer.send(Err(RequestError::Busy));
         }
     }
 
-    fn probe_needed(&self) -> watch::Receiver<bool> {
-        self.probe_needed.clone()
+    fn watch_network_probe_needed(&self) -> watch::Receiver<bool> {
+        self.network_probe_needed.clone()
     }
 
-    fn report_probe(&self, probe: ProbeResult) {
+    fn report_network_probe(&self, probe: ProbeResult) {
         // If the queue is full, the result is dropped and the next probe replaces it.
-        let _ = self.events.try_send(Event::ProbeCompleted(probe));
+        let _ = self.event_sender.try_send(Event::ProbeCompleted(probe));
     }
 
-    fn forward(
+    fn forward_request(
         &self,
         to: NodeId,
         request: Request,
     ) -> Pin<Box<dyn Future<Output = Result<CommandOutcome, RequestError>> + Send + '_>> {
         Box::pin(async move {
-            let address = self.address_of(to).ok_or(RequestError::NotLeader { leader: None })?;
+            let address = self.node_address(to).ok_or(RequestError::NotLeader { leader: None })?;
             let unreadable = match &request {
                 Request::Command(command) => {
-                    lock(&self.lease_core).unsupported_command_reason(&command.encode())
+                    lock_or_panic(&self.lease_core).unsupported_command_reason(&command.encode())
                 }
                 Request::Join { .. } | Request::Leave { .. } => None,
             };
@@ -359,9 +371,9 @@ impl ClusterOperations for RunningCluster {
                 // command.
                 return Err(RequestError::InvalidState(why));
             }
-            let question = wire::encode_request(self.id, &PeerRequest::Request(request));
-            match self.client.request(address, &question).await {
-                Ok(answer) => wire::decode_result(&answer),
+            let question = wire::encode_request(self.local_node_id, &PeerRequest::Request(request));
+            match self.peer_client.request(address, &question).await {
+                Ok(answer) => wire::decode_request_result(&answer),
                 Err(reason) => {
                     tracing::debug!("failed to forward a request to node {}: {reason}", to.0);
                     Err(RequestError::OutcomeUnknown)
@@ -370,47 +382,47 @@ impl ClusterOperations for RunningCluster {
         })
     }
 
-    fn query(
+    fn query_node(
         &self,
         to: NodeId,
         request: Bytes,
     ) -> Pin<Box<dyn Future<Output = Result<Bytes, QueryError>> + Send + '_>> {
         Box::pin(async move {
             let unreachable = |reason| QueryError::Unreachable { node: to, reason };
-            if to == self.id {
+            if to == self.local_node_id {
                 let queries = self.query_handler.clone();
                 let answer = self.runtime.spawn_blocking(move || queries.query(to, request)).await;
                 return answer.map_err(|e| unreachable(e.to_string()));
             }
-            let address = self.address_of(to).ok_or(QueryError::UnknownNode(to))?;
-            let question = wire::encode_request(self.id, &PeerRequest::Query(request));
-            let answer = self.client.request(address, &question).await.map_err(unreachable)?;
+            let address = self.node_address(to).ok_or(QueryError::UnknownNode(to))?;
+            let question = wire::encode_request(self.local_node_id, &PeerRequest::Query(request));
+            let answer = self.peer_client.request(address, &question).await.map_err(unreachable)?;
             wire::decode_query_response(&answer).map_err(unreachable)
         })
     }
 
     // Health check results are passed through the Raft thread. If a normal-priority thread locked
     // `lease_core` and was then preempted, it would block the heartbeat thread.
-    fn report_observations(&self, observations: Vec<HealthObservation>) {
+    fn report_health_check_results(&self, observations: Vec<HealthObservation>) {
         if self.observation_queue.add(observations) {
             // If the queue is full, the Raft thread is already awake and will see the results.
-            let _ = self.events.try_send(Event::HealthResultsQueued);
+            let _ = self.event_sender.try_send(Event::HealthResultsQueued);
         }
     }
 
     fn set_readiness(&self, readiness: Arc<Readiness>) {
         if let Err(TrySendError::Full(Event::Readiness(readiness))) =
-            self.events.try_send(Event::Readiness(readiness))
+            self.event_sender.try_send(Event::Readiness(readiness))
         {
-            lock(&self.lease_core).set_readiness(readiness);
+            lock_or_panic(&self.lease_core).set_readiness(readiness);
         }
     }
 
     fn set_self_health(&self, health: SelfHealth) {
         if let Err(TrySendError::Full(Event::SelfHealth(health))) =
-            self.events.try_send(Event::SelfHealth(health))
+            self.event_sender.try_send(Event::SelfHealth(health))
         {
-            lock(&self.lease_core).set_self_health(health);
+            lock_or_panic(&self.lease_core).set_self_health(health);
             self.waker.wake();
         }
     }
@@ -419,18 +431,18 @@ impl ClusterOperations for RunningCluster {
         self.waker.wake();
     }
 
-    fn current_view(&self) -> ClusterView {
-        let view = self.view.borrow().clone();
-        self.view_builder.refresh_view(&view, &lock(&self.lease_core))
+    fn current_cluster_view(&self) -> ClusterView {
+        let view = self.cluster_view_receiver.borrow().clone();
+        self.view_builder.refresh_view(&view, &lock_or_panic(&self.lease_core))
     }
 
-    fn wall_ms(&self) -> u64 {
-        clock::wall_ms()
+    fn unix_time_ms(&self) -> u64 {
+        clock::unix_time_ms()
     }
 
     fn step_down(&self, answer: oneshot::Sender<()>) {
         // If the channel is closed, the Raft thread has exited and `answer` is dropped.
-        let _ = self.events.send(Event::StepDown(answer));
+        let _ = self.event_sender.send(Event::StepDown(answer));
     }
 
     fn shutdown(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
@@ -441,12 +453,12 @@ impl ClusterOperations for RunningCluster {
                 raft,
                 stop_flag: stop,
                 shutdown_signal: closing,
-                mut server,
+                peer_server_task: mut server,
             }) = threads.take()
             else {
                 return;
             };
-            let (events, waker) = (self.events.clone(), self.waker.clone());
+            let (events, waker) = (self.event_sender.clone(), self.waker.clone());
             let ended = self.runtime.spawn_blocking(move || {
                 // A full queue blocks only until the Raft thread reads it. A closed queue means
                 // that the thread has already exited.
@@ -459,7 +471,7 @@ impl ClusterOperations for RunningCluster {
             });
             let _ = ended.await;
             let _ = closing.send(true);
-            if tokio::time::timeout(CLOSE_TIMEOUT, &mut server).await.is_err() {
+            if tokio::time::timeout(GRACEFUL_SHUTDOWN_TIMEOUT, &mut server).await.is_err() {
                 server.abort();
             }
         })

@@ -42,20 +42,20 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// The outgoing Raft message streams of a node.
 pub(super) struct RaftStreams {
     runtime: Handle,
-    key: ClusterKey,
-    events: Sender<Event>,
-    queues: HashMap<NodeId, (SocketAddr, mpsc::Sender<Message>)>,
+    cluster_key: ClusterKey,
+    event_sender: Sender<Event>,
+    send_queues_by_peer: HashMap<NodeId, (SocketAddr, mpsc::Sender<Message>)>,
 }
 
 impl RaftStreams {
     pub(super) fn new(runtime: Handle, key: ClusterKey, events: Sender<Event>) -> RaftStreams {
-        RaftStreams { runtime, key, events, queues: HashMap::new() }
+        RaftStreams { runtime, cluster_key: key, event_sender: events, send_queues_by_peer: HashMap::new() }
     }
 
     /// Opens streams to these nodes and closes all other streams. Connecting in advance means that
     /// a leader change does not wait for a connection.
     pub(super) fn set_peers(&mut self, nodes: &[(NodeId, SocketAddr)]) {
-        self.queues.retain(|node, _| nodes.iter().any(|(id, _)| id == node));
+        self.send_queues_by_peer.retain(|node, _| nodes.iter().any(|(id, _)| id == node));
         for &(to, address) in nodes {
             self.queue_for_peer(to, address);
         }
@@ -67,17 +67,17 @@ impl RaftStreams {
     }
 
     fn queue_for_peer(&mut self, to: NodeId, address: SocketAddr) -> &mpsc::Sender<Message> {
-        if self.queues.get(&to).is_some_and(|(at, queue)| *at != address || queue.is_closed()) {
-            self.queues.remove(&to);
+        if self.send_queues_by_peer.get(&to).is_some_and(|(at, queue)| *at != address || queue.is_closed()) {
+            self.send_queues_by_peer.remove(&to);
         }
-        let (_, queue) = self.queues.entry(to).or_insert_with(|| {
+        let (_, queue) = self.send_queues_by_peer.entry(to).or_insert_with(|| {
             let (queue, messages) = mpsc::channel(MAX_QUEUED_MESSAGES);
             let stream = RaftStreamTask {
                 peer: to,
                 address,
-                key: self.key.clone(),
-                messages,
-                events: self.events.clone(),
+                cluster_key: self.cluster_key.clone(),
+                outgoing_messages: messages,
+                event_sender: self.event_sender.clone(),
             };
             self.runtime.spawn(stream.run());
             (address, queue)
@@ -90,9 +90,9 @@ impl RaftStreams {
 struct RaftStreamTask {
     peer: NodeId,
     address: SocketAddr,
-    key: ClusterKey,
-    messages: mpsc::Receiver<Message>,
-    events: Sender<Event>,
+    cluster_key: ClusterKey,
+    outgoing_messages: mpsc::Receiver<Message>,
+    event_sender: Sender<Event>,
 }
 
 impl RaftStreamTask {
@@ -114,7 +114,7 @@ impl RaftStreamTask {
                 Err(reason) => reason,
             };
             // Discard queued messages: they are older than the ones that Raft will send next.
-            while self.messages.try_recv().is_ok() {
+            while self.outgoing_messages.try_recv().is_ok() {
                 lost = true;
             }
             let who = describe_peer(self.peer, self.address);
@@ -124,13 +124,14 @@ impl RaftStreamTask {
                 tracing::debug!("failed to send Raft messages to {who}: {reason}");
             }
             if lost {
-                let _ = self.events.try_send(Event::PeerUnreachable(self.peer));
+                let _ = self.event_sender.try_send(Event::PeerUnreachable(self.peer));
             }
             tokio::time::sleep(INITIAL_BACKOFF).await;
             // Back off further while there is nothing to send, so that a node that is down for long
             // is not polled constantly.
             let waiting =
-                tokio::time::timeout(pause.saturating_sub(INITIAL_BACKOFF), self.messages.recv()).await;
+                tokio::time::timeout(pause.saturating_sub(INITIAL_BACKOFF), self.outgoing_messages.recv())
+                    .await;
             first = match waiting {
                 Ok(Some(message)) => Some(message),
                 Ok(None) => return,
@@ -143,7 +144,7 @@ impl RaftStreamTask {
     /// Sends messages over one stream until the stream fails or the queue is closed.
     async fn send_messages(&mut self, connection: Connection, first: Option<Message>) -> Result<(), String> {
         // Each stream has its own cipher, whose message counter numbers the chunks.
-        let cipher = MessageCipher::new(&self.key).map_err(|e| e.to_string())?;
+        let cipher = MessageCipher::new(&self.cluster_key).map_err(|e| e.to_string())?;
         let (pieces, body) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let mut client = connection.client;
         let mut call = tokio::spawn(async move { client.messages(ReceiverStream::new(body)).await });
@@ -154,7 +155,7 @@ impl RaftStreamTask {
             let message = match next.take() {
                 Some(message) => message,
                 None => tokio::select! {
-                    message = self.messages.recv() => match message {
+                    message = self.outgoing_messages.recv() => match message {
                         Some(message) => message,
                         None => return Ok(()),
                     },
@@ -166,8 +167,9 @@ impl RaftStreamTask {
             for i in 0..count {
                 let data = bytes[i * MAX_CHUNK_LEN..bytes.len().min((i + 1) * MAX_CHUNK_LEN)].to_vec();
                 let piece = Piece { data, last: i + 1 == count }.encode_to_vec();
-                let sealed =
-                    Sealed { data: cipher.encrypt(MessageKind::RaftStream, &connection.session, &piece) };
+                let sealed = Sealed {
+                    data: cipher.encrypt(MessageKind::RaftStream, &connection.server_session_id, &piece),
+                };
                 tokio::select! {
                     sent = tokio::time::timeout(SEND_TIMEOUT, pieces.send(sealed)) => match sent {
                         Ok(Ok(())) => {}

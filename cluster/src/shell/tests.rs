@@ -26,9 +26,9 @@ use crate::timing::Timing;
 /// A mock data path that installs every state immediately and records its leases.
 #[derive(Default)]
 struct MockDataPath {
-    installed_index: AtomicU64,
+    installed_log_index: AtomicU64,
     leases: Mutex<BTreeMap<GroupId, LeaseUpdate>>,
-    announce_count: AtomicU64,
+    vip_announcement_count: AtomicU64,
 }
 
 impl DataPath for MockDataPath {
@@ -36,17 +36,17 @@ impl DataPath for MockDataPath {
         self.leases.lock().expect("no panic").insert(group, lease);
     }
 
-    fn announce(&self, _: GroupId) {
-        self.announce_count.fetch_add(1, Ordering::SeqCst);
+    fn announce_vips(&self, _: GroupId) {
+        self.vip_announcement_count.fetch_add(1, Ordering::SeqCst);
     }
 
-    fn installed_index(&self) -> u64 {
-        self.installed_index.load(Ordering::SeqCst)
+    fn installed_tables_log_index(&self) -> u64 {
+        self.installed_log_index.load(Ordering::SeqCst)
     }
 }
 
 impl MockDataPath {
-    fn answers_for_any_group(&self) -> bool {
+    fn holds_any_valid_lease(&self) -> bool {
         let now = clock::monotonic_now();
         self.leases.lock().expect("no panic").values().any(|l| now < l.answer_arp_until)
     }
@@ -54,21 +54,21 @@ impl MockDataPath {
 
 struct EchoHandler;
 
-impl QueryHandler for EchoHandler {
+impl PeerQueryHandler for EchoHandler {
     fn query(&self, from: NodeId, request: Bytes) -> Bytes {
         Bytes::from(format!("{} asked {}", from.0, String::from_utf8_lossy(&request)))
     }
 }
 
 struct TestNode {
-    handle: ClusterHandle,
+    cluster_handle: ClusterHandle,
     data_path: Arc<MockDataPath>,
     table_installer: tokio::task::JoinHandle<()>,
 }
 
 struct Cluster {
-    dir: tempfile::TempDir,
-    addresses: Vec<SocketAddr>,
+    temp_dir: tempfile::TempDir,
+    node_addresses: Vec<SocketAddr>,
     nodes: BTreeMap<u64, TestNode>,
 }
 
@@ -77,82 +77,84 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 impl Cluster {
     fn new(count: u64) -> Cluster {
         Cluster {
-            dir: tempfile::tempdir().expect("a directory"),
-            addresses: (0..count).map(|_| free_address()).collect(),
+            temp_dir: tempfile::tempdir().expect("a directory"),
+            node_addresses: (0..count).map(|_| free_address()).collect(),
             nodes: BTreeMap::new(),
         }
     }
 
     fn data_dir(&self, id: u64) -> PathBuf {
-        self.dir.path().join(format!("n{id}"))
+        self.temp_dir.path().join(format!("n{id}"))
     }
 
     /// In a cluster of three or more nodes, the last node is a witness.
-    fn role(&self, id: u64) -> Role {
-        if id >= 3 && id as usize == self.addresses.len() { Role::Witness } else { Role::Balancer }
+    fn node_role(&self, id: u64) -> Role {
+        if id >= 3 && id as usize == self.node_addresses.len() { Role::Witness } else { Role::Balancer }
     }
 
-    fn settings(&self, id: u64) -> Settings {
-        let peers = (1..).zip(&self.addresses).filter(|(p, _)| *p != id);
-        Settings {
-            identity: NodeIdentity {
+    fn settings(&self, id: u64) -> ClusterNodeSettings {
+        let peers = (1..).zip(&self.node_addresses).filter(|(p, _)| *p != id);
+        ClusterNodeSettings {
+            node_identity: NodeIdentity {
                 id: NodeId(id),
                 name: format!("lb{id}"),
-                role: self.role(id),
-                address: self.addresses[id as usize - 1],
+                role: self.node_role(id),
+                address: self.node_addresses[id as usize - 1],
             },
             peers: peers.map(|(p, &address)| Peer { id: NodeId(p), address }).collect(),
-            secret: ClusterKey::from_bytes([7; 32]),
+            cluster_secret: ClusterKey::from_bytes([7; 32]),
             data_dir: self.data_dir(id),
-            pair_settings: super::PairSettings::unpaired(),
+            pair_settings: super::PairSettings::for_unpaired_node(),
             timing: Timing {
                 heartbeat_interval: Duration::from_millis(30),
                 lease_duration: Duration::from_millis(250),
-                election_min: Duration::from_millis(400),
-                election_max: Duration::from_millis(700),
-                handover_grace: Duration::from_millis(100),
+                min_election_timeout: Duration::from_millis(400),
+                max_election_timeout: Duration::from_millis(700),
+                handover_grace_period: Duration::from_millis(100),
                 ..Timing::default()
             },
-            version: "test".to_owned(),
+            software_version: "test".to_owned(),
             extra_grpc_routes: Default::default(),
-            death_notice: None,
+            death_notice_memory: None,
         }
     }
 
     fn start_node(&mut self, id: u64) {
         let lane = Arc::new(MockDataPath::default());
-        let data_path = (self.role(id) == Role::Balancer).then(|| lane.clone() as SharedDataPath);
+        let data_path = (self.node_role(id) == Role::Balancer).then(|| lane.clone() as SharedDataPath);
         let handle = start(self.settings(id), data_path, Arc::new(EchoHandler)).expect("starts");
         handle.set_self_health(SelfHealth { links_up: true, is_forwarding: true, ..SelfHealth::default() });
-        let mut view = handle.view();
+        let mut view = handle.cluster_view_watch();
         let (installing, reports) = (lane.clone(), handle.clone());
         let installer = tokio::spawn(async move {
             loop {
                 let index = view.borrow_and_update().state.index;
-                installing.installed_index.store(index, Ordering::SeqCst);
+                installing.installed_log_index.store(index, Ordering::SeqCst);
                 reports.notify_tables_installed();
                 if view.changed().await.is_err() {
                     return;
                 }
             }
         });
-        self.nodes.insert(id, TestNode { handle, data_path: lane, table_installer: installer });
+        self.nodes
+            .insert(id, TestNode { cluster_handle: handle, data_path: lane, table_installer: installer });
     }
 
-    fn handle(&self, id: u64) -> &ClusterHandle {
-        &self.nodes[&id].handle
+    fn node_handle(&self, id: u64) -> &ClusterHandle {
+        &self.nodes[&id].cluster_handle
     }
 
     async fn stop_node(&mut self, id: u64) {
         let node = self.nodes.remove(&id).expect("the node is running");
-        node.handle.shutdown().await;
+        node.cluster_handle.shutdown().await;
         node.table_installer.abort();
     }
 
     async fn wait_until(&self, what: &str, condition: impl Fn(&Cluster) -> bool) {
         let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;
         while !condition(self) {
-            let views: Vec<_> = self.nodes.values().map(|n| n.handle.current_view()).collect();
+            let views: Vec<_> =
+                self.nodes.values().map(|n| n.cluster_handle.current_cluster_view()).collect();
             assert!(
                 tokio::time::Instant::now() < deadline,
                 "timed out after {WAIT_TIMEOUT:?} waiting until {what}\n{views:#?}"
@@ -161,19 +163,19 @@ impl Cluster {
         }
     }
 
-    fn owner(&self) -> Option<u64> {
+    fn owner_node_id(&self) -> Option<u64> {
         let answering: Vec<u64> = self
             .nodes
             .iter()
-            .filter(|(_, n)| n.data_path.answers_for_any_group())
+            .filter(|(_, n)| n.data_path.holds_any_valid_lease())
             .map(|(&id, _)| id)
             .collect();
         assert!(answering.len() <= 1, "two owners: {answering:?}");
         answering.first().copied()
     }
 
-    fn state(&self, id: u64) -> Arc<State> {
-        self.handle(id).view().borrow().state.clone()
+    fn replicated_state(&self, id: u64) -> Arc<State> {
+        self.node_handle(id).cluster_view_watch().borrow().state.clone()
     }
 }
 
@@ -246,23 +248,23 @@ fn backend_weight(state: &State) -> Option<u32> {
 async fn single_node_commits_changes_and_keeps_them_after_restart() {
     let mut cluster = Cluster::new(1);
     cluster.start_node(1);
-    let outcome = cluster.handle(1).propose(apply_weight_change(3), "admin").await.expect("is accepted");
+    let outcome = cluster.node_handle(1).propose(apply_weight_change(3), "admin").await.expect("is accepted");
     assert_eq!(outcome.revision, 1);
-    cluster.wait_until("the only node owns the group", |c| c.owner() == Some(1)).await;
+    cluster.wait_until("the only node owns the group", |c| c.owner_node_id() == Some(1)).await;
     let refused = cluster
-        .handle(1)
+        .node_handle(1)
         .propose(apply_weight_change(3000), "admin")
         .await
         .expect_err("the request must be rejected");
     let super::ProposeError::Rejected(Rejection::Invalid(problems)) = refused else { panic!("{refused}") };
     assert_eq!(problems[0].path, "service[0] \"web\".backend[0] \"be1\".weight");
-    let answer = cluster.handle(1).query(NodeId(1), Bytes::from_static(b"x")).await;
+    let answer = cluster.node_handle(1).query_node(NodeId(1), Bytes::from_static(b"x")).await;
     assert_eq!(answer, Ok(Bytes::from_static(b"1 asked x")));
     cluster.stop_node(1).await;
     cluster.start_node(1);
     cluster
         .wait_until("the configuration and the owner are restored", |c| {
-            backend_weight(&c.state(1)) == Some(3) && c.owner() == Some(1)
+            backend_weight(&c.replicated_state(1)) == Some(3) && c.owner_node_id() == Some(1)
         })
         .await;
     cluster.stop_node(1).await;
@@ -276,36 +278,36 @@ async fn three_nodes_replicate_fail_over_and_keep_state_after_restart() {
     }
     // Every node accepts changes, whether or not it is the leader.
     for id in 1..=3 {
-        cluster.handle(id).propose(apply_weight_change(id as u32), "admin").await.expect("is accepted");
+        cluster.node_handle(id).propose(apply_weight_change(id as u32), "admin").await.expect("is accepted");
     }
     cluster
         .wait_until("all nodes have the change", |c| {
-            (1..=3).all(|id| backend_weight(&c.state(id)) == Some(3))
+            (1..=3).all(|id| backend_weight(&c.replicated_state(id)) == Some(3))
         })
         .await;
-    cluster.wait_until("a balancer owns the group", |c| c.owner().is_some()).await;
-    let all_vote = |c: &Cluster| c.state(1).members.iter().filter(|m| m.voter).count() == 3;
+    cluster.wait_until("a balancer owns the group", |c| c.owner_node_id().is_some()).await;
+    let all_vote = |c: &Cluster| c.replicated_state(1).members.iter().filter(|m| m.voter).count() == 3;
     cluster.wait_until("all three vote", all_vote).await;
 
     // A query and its response pass encrypted between two nodes.
-    let answer = cluster.handle(3).query(NodeId(1), Bytes::from_static(b"flows?")).await;
+    let answer = cluster.node_handle(3).query_node(NodeId(1), Bytes::from_static(b"flows?")).await;
     assert_eq!(answer, Ok(Bytes::from_static(b"3 asked flows?")));
 
     // A graceful shutdown hands the group over.
-    let first = cluster.owner().expect("the group has an owner");
+    let first = cluster.owner_node_id().expect("the group has an owner");
     let other = if first == 1 { 2 } else { 1 };
     cluster.stop_node(first).await;
-    cluster.wait_until("the other balancer owns the group", |c| c.owner() == Some(other)).await;
+    cluster.wait_until("the other balancer owns the group", |c| c.owner_node_id() == Some(other)).await;
     let drain = Change::BackendAdmin {
         service: "web".to_owned(),
         backend: "be1".to_owned(),
         admin: AdminState::Draining,
         deadline_ms: Some(3_600_000),
     };
-    cluster.handle(3).propose(drain, "admin").await.expect("two of three are enough");
+    cluster.node_handle(3).propose(drain, "admin").await.expect("two of three are enough");
     cluster.start_node(first);
     let draining = |s: &State| s.backend_by_name("web", "be1").map(|b| b.admin) == Some(AdminState::Draining);
-    cluster.wait_until("the restarted node has caught up", |c| draining(&c.state(first))).await;
+    cluster.wait_until("the restarted node has caught up", |c| draining(&c.replicated_state(first))).await;
 
     // Restart the whole cluster.
     for id in 1..=3 {
@@ -316,11 +318,11 @@ async fn three_nodes_replicate_fail_over_and_keep_state_after_restart() {
     }
     cluster
         .wait_until("the configuration and the drain are restored", |c| {
-            (1..=3).all(|id| draining(&c.state(id)))
+            (1..=3).all(|id| draining(&c.replicated_state(id)))
         })
         .await;
-    cluster.wait_until("a node owns the group", |c| c.owner().is_some()).await;
-    cluster.handle(2).propose(apply_weight_change(9), "admin").await.expect("is accepted");
+    cluster.wait_until("a node owns the group", |c| c.owner_node_id().is_some()).await;
+    cluster.node_handle(2).propose(apply_weight_change(9), "admin").await.expect("is accepted");
     for id in 1..=3 {
         cluster.stop_node(id).await;
     }
@@ -332,9 +334,9 @@ async fn node_with_corrupt_store_rejoins_as_new_member() {
     for id in 1..=3 {
         cluster.start_node(id);
     }
-    cluster.handle(1).propose(apply_weight_change(1), "admin").await.expect("is accepted");
+    cluster.node_handle(1).propose(apply_weight_change(1), "admin").await.expect("is accepted");
     let voters = |c: &Cluster, id: u64| {
-        c.state(id).members.iter().filter(|m| m.voter).map(|m| m.raft_id).collect::<Vec<_>>()
+        c.replicated_state(id).members.iter().filter(|m| m.voter).map(|m| m.raft_id).collect::<Vec<_>>()
     };
     cluster.wait_until("all three vote", |c| (1..=3).all(|id| voters(c, id).len() == 3)).await;
     let before = voters(&cluster, 1);
@@ -343,10 +345,14 @@ async fn node_with_corrupt_store_rejoins_as_new_member() {
     std::fs::write(&db, vec![0xa5; 600_000]).expect("writes");
     let called_a_voter =
         |view: &ClusterView| view.members.iter().any(|m| m.node.id == NodeId(2) && m.alive && m.is_voter);
-    cluster.wait_until("node 2 is reported as down", |c| !called_a_voter(&c.handle(1).current_view())).await;
+    cluster
+        .wait_until("node 2 is reported as down", |c| {
+            !called_a_voter(&c.node_handle(1).current_cluster_view())
+        })
+        .await;
     cluster.start_node(2);
     let back = |c: &Cluster| {
-        [1, 2].map(|by| c.handle(by).current_view()).iter().all(|view| {
+        [1, 2].map(|by| c.node_handle(by).current_cluster_view()).iter().all(|view| {
             let members = &view.state.members;
             let now: Vec<u64> = members.iter().filter(|m| m.voter).map(|m| m.raft_id).collect();
             let back = now.len() == 3 && members.len() == 3 && now != before;
@@ -358,9 +364,15 @@ async fn node_with_corrupt_store_rejoins_as_new_member() {
         })
     };
     cluster.wait_until("node 2 votes under a new Raft ID", back).await;
-    assert_eq!(backend_weight(&cluster.state(2)), Some(1));
-    let notes =
-        cluster.handle(2).view().borrow().warnings.iter().map(ToString::to_string).collect::<String>();
+    assert_eq!(backend_weight(&cluster.replicated_state(2)), Some(1));
+    let notes = cluster
+        .node_handle(2)
+        .cluster_view_watch()
+        .borrow()
+        .warnings
+        .iter()
+        .map(ToString::to_string)
+        .collect::<String>();
     assert!(notes.contains("store.bad-1"), "{notes}");
     for id in 1..=3 {
         cluster.stop_node(id).await;
@@ -373,14 +385,15 @@ async fn peer_with_wrong_secret_or_duplicate_id_raises_a_warning() {
     let mut cluster = Cluster::new(2);
     cluster.start_node(1);
     let mut stranger = cluster.settings(2);
-    stranger.secret = ClusterKey::from_bytes([8; 32]);
+    stranger.cluster_secret = ClusterKey::from_bytes([8; 32]);
     let mut twin = cluster.settings(2);
-    twin.identity.id = NodeId(1);
-    twin.peers = vec![Peer { id: NodeId(2), address: cluster.addresses[0] }];
+    twin.node_identity.id = NodeId(1);
+    twin.peers = vec![Peer { id: NodeId(2), address: cluster.node_addresses[0] }];
     for (settings, found) in [(stranger, "secret_mismatch"), (twin, "peer_uses_own_id")] {
         let _ = std::fs::remove_dir_all(cluster.data_dir(2));
         let other = start(settings, None, Arc::new(EchoHandler)).expect("starts");
-        let noticed = |c: &Cluster| c.handle(1).current_view().warnings.iter().any(|n| n.code() == found);
+        let noticed =
+            |c: &Cluster| c.node_handle(1).current_cluster_view().warnings.iter().any(|n| n.code() == found);
         cluster.wait_until(found, noticed).await;
         other.shutdown().await;
     }
@@ -397,9 +410,9 @@ async fn start_error_reports_address_or_data_dir_in_use() {
         .map(drop)
         .expect_err("the request must be rejected")
         .to_string();
-    assert!(error.contains(&cluster.addresses[0].to_string()) && error.contains("in use"), "{error}");
+    assert!(error.contains(&cluster.node_addresses[0].to_string()) && error.contains("in use"), "{error}");
     let mut settings = cluster.settings(1);
-    settings.identity.address = free_address();
+    settings.node_identity.address = free_address();
     let error = start(settings, None, Arc::new(EchoHandler))
         .map(drop)
         .expect_err("the request must be rejected")

@@ -25,15 +25,15 @@ use crate::encryption::{ClusterKey, MessageCipher, MessageKind};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-struct LengthHandler;
+struct QueryLengthResponder;
 
-impl QueryHandler for LengthHandler {
+impl PeerQueryHandler for QueryLengthResponder {
     fn query(&self, from: NodeId, request: Bytes) -> Bytes {
         Bytes::from(format!("{}:{}", from.0, request.len()))
     }
 }
 
-fn test_key(byte: u8) -> ClusterKey {
+fn test_cluster_key(byte: u8) -> ClusterKey {
     ClusterKey::from_bytes([byte; 32])
 }
 
@@ -43,9 +43,9 @@ async fn start_peer_service() -> (SocketAddr, crossbeam_channel::Receiver<Event>
     let (events, received) = crossbeam_channel::bounded(64);
     let (closing, closed) = watch::channel(false);
     let service = PeerService {
-        cipher: Arc::new(MessageCipher::new(&test_key(1)).expect("randomness")),
-        events,
-        query_handler: Arc::new(LengthHandler),
+        cipher: Arc::new(MessageCipher::new(&test_cluster_key(1)).expect("randomness")),
+        raft_event_sender: events,
+        query_handler: Arc::new(QueryLengthResponder),
         request_replay_guard: Mutex::default(),
         stream_replay_guard: Mutex::default(),
         shutdown_signal: closed,
@@ -72,7 +72,7 @@ fn test_message(index: u64, len: usize) -> Message {
 async fn messages_of_any_size_arrive_intact_and_in_order() {
     let (address, received, _closing) = start_peer_service().await;
     let (events, reported) = crossbeam_channel::bounded(64);
-    let mut streams = RaftStreams::new(Handle::current(), test_key(1), events);
+    let mut streams = RaftStreams::new(Handle::current(), test_cluster_key(1), events);
     let sent: Vec<_> =
         [0, 1, 3_000_000, 512 << 10, 5].iter().zip(1..).map(|(&len, i)| test_message(i, len)).collect();
     let mut arrived = 0;
@@ -109,7 +109,7 @@ async fn streams_connect_before_the_first_message() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("binds");
     let address = listener.local_addr().expect("bound");
     let (events, _reported) = crossbeam_channel::bounded(64);
-    let mut streams = RaftStreams::new(Handle::current(), test_key(1), events);
+    let mut streams = RaftStreams::new(Handle::current(), test_cluster_key(1), events);
     streams.set_peers(&[(NodeId(2), address)]);
     let connected = tokio::time::timeout(WAIT_TIMEOUT, listener.accept()).await;
     assert!(connected.is_ok_and(|c| c.is_ok()), "no connection was opened");
@@ -119,15 +119,15 @@ async fn streams_connect_before_the_first_message() {
 async fn client_with_wrong_key_is_rejected() {
     let (address, received, _closing) = start_peer_service().await;
     let question = wire::encode_request(NodeId(2), &PeerRequest::Query(Bytes::from_static(b"abc")));
-    let client = Client::new(Arc::new(MessageCipher::new(&test_key(1)).expect("randomness")));
+    let client = Client::new(Arc::new(MessageCipher::new(&test_cluster_key(1)).expect("randomness")));
     let answer = client.request(address, &question).await.expect("is answered");
     assert_eq!(wire::decode_query_response(&answer), Ok(Bytes::from_static(b"2:3")));
-    let stranger = Client::new(Arc::new(MessageCipher::new(&test_key(2)).expect("randomness")));
+    let stranger = Client::new(Arc::new(MessageCipher::new(&test_cluster_key(2)).expect("randomness")));
     let error = stranger.request(address, &question).await.expect_err("the request must be rejected");
     assert!(error.contains("another key"), "{error}");
 
     let (events, reported) = crossbeam_channel::bounded(64);
-    let mut streams = RaftStreams::new(Handle::current(), test_key(2), events);
+    let mut streams = RaftStreams::new(Handle::current(), test_cluster_key(2), events);
     streams.send(NodeId(2), address, test_message(1, 10));
     assert!(matches!(next_event(&reported).await, Event::PeerUnreachable(NodeId(2))));
     assert!(received.is_empty());
@@ -137,9 +137,10 @@ async fn client_with_wrong_key_is_rejected() {
 async fn replayed_requests_and_streams_are_rejected() {
     let (address, received, _closing) = start_peer_service().await;
     let mut connection = connect(address).await.expect("connects");
-    let cipher = MessageCipher::new(&test_key(1)).expect("randomness");
+    let cipher = MessageCipher::new(&test_cluster_key(1)).expect("randomness");
     let question = wire::encode_request(NodeId(2), &PeerRequest::Query(Bytes::new()));
-    let sealed = Sealed { data: cipher.encrypt(MessageKind::Request, &connection.session, &question) };
+    let sealed =
+        Sealed { data: cipher.encrypt(MessageKind::Request, &connection.server_session_id, &question) };
     connection.client.ask(sealed.clone()).await.expect("the original is accepted");
     let again = connection.client.ask(sealed).await.expect_err("the request must be rejected");
     assert_eq!(again.message(), "the message is a replay or is too old");
@@ -150,10 +151,10 @@ async fn replayed_requests_and_streams_are_rejected() {
         tonic::Code::Unauthenticated
     );
 
-    let stream = MessageCipher::new(&test_key(1)).expect("randomness");
+    let stream = MessageCipher::new(&test_cluster_key(1)).expect("randomness");
     let piece = |data: &[u8], last| {
         let piece = Piece { data: data.to_vec(), last }.encode_to_vec();
-        Sealed { data: stream.encrypt(MessageKind::RaftStream, &connection.session, &piece) }
+        Sealed { data: stream.encrypt(MessageKind::RaftStream, &connection.server_session_id, &piece) }
     };
     // Each chunk is an otherwise empty message from node 2.
     let recorded = [1, 2, 3].map(|_| piece(&[0x18, 2], true));
@@ -178,7 +179,7 @@ async fn replayed_requests_and_streams_are_rejected() {
 async fn unreachable_peer_is_reported_and_reconnected() {
     let address = std::net::TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("binds");
     let (events, reported) = crossbeam_channel::bounded(64);
-    let mut streams = RaftStreams::new(Handle::current(), test_key(1), events);
+    let mut streams = RaftStreams::new(Handle::current(), test_cluster_key(1), events);
     streams.send(NodeId(2), address, test_message(1, 10));
     assert!(matches!(next_event(&reported).await, Event::PeerUnreachable(NodeId(2))));
     let (address, received, closing) = start_peer_service().await;

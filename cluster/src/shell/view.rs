@@ -34,18 +34,18 @@ pub struct ClusterView {
     /// that it has granted.
     pub leases: Vec<LeaseView>,
     /// The kind of quorum that decides group ownership.
-    pub quorum: QuorumKind,
+    pub quorum_kind: QuorumKind,
     /// Whether a node runs in standalone mode. [`State::solo`] gives the node and the start time.
-    pub standalone: bool,
+    pub is_standalone_mode: bool,
     /// The status of this node's peer in a two-node cluster.
     pub pair_status: PairStatus,
     /// Warnings for operators, such as a quarantined store, a full disk or a denied real-time
     /// priority.
     pub warnings: Vec<Warning>,
     /// Stall statistics of this node's heartbeat thread.
-    pub stalls: StallStats,
+    pub heartbeat_stall_stats: StallStats,
     /// The time on this node's clock to which all durations in the view refer.
-    pub taken_at: Instant,
+    pub snapshot_taken_at: Instant,
 }
 
 /// The status of one node as seen by this node.
@@ -70,7 +70,7 @@ pub struct MemberView {
     /// The node's own report of its eligibility to own a group. `None` before the first heartbeat.
     pub health: Option<SelfHealth>,
     /// Whether the node forwards traffic for `all_active` groups.
-    pub forwards_all_active: bool,
+    pub forwards_active_active_groups: bool,
 }
 
 impl ClusterView {
@@ -88,7 +88,7 @@ impl ClusterView {
                 };
                 self.members
                     .iter()
-                    .filter(|m| m.forwards_all_active && !has_withdrawn(m))
+                    .filter(|m| m.forwards_active_active_groups && !has_withdrawn(m))
                     .map(|m| m.node.id)
                     .collect()
             }
@@ -104,7 +104,7 @@ pub struct LeaseView {
     pub group: GroupId,
     /// The lease holder.
     pub node: NodeId,
-    pub epoch: u64,
+    pub ownership_epoch: u64,
     /// Time until the lease expires.
     pub time_left: Duration,
 }

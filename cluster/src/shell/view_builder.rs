@@ -12,44 +12,44 @@ use super::view::{ClusterView, LeaseView, MemberView, QuorumKind};
 use crate::api::NodeIdentity;
 use crate::core::{Peer, RaftCore};
 use crate::lease::LeaseCore;
-use crate::lock::lock;
+use crate::lock::lock_or_panic;
 use crate::state::State;
 
 /// The parts of a `ClusterView` that do not come from the Raft and lease state machines.
 #[derive(Clone)]
-pub(super) struct ViewBuilder {
-    pub(super) identity: NodeIdentity,
-    pub(super) version: String,
+pub(super) struct ClusterViewBuilder {
+    pub(super) local_node: NodeIdentity,
+    pub(super) software_version: String,
     pub(super) peers: Vec<Peer>,
     pub(super) warnings: Arc<Mutex<Vec<Warning>>>,
     pub(super) stall_counters: Arc<StallCounters>,
 }
 
-impl ViewBuilder {
+impl ClusterViewBuilder {
     /// Builds a complete view of the cluster. Called on the Raft thread.
     pub(super) fn build(&self, core: &RaftCore) -> ClusterView {
         let voters: Vec<u64> = core.voters().map(|id| id.0).collect();
         let pair_status = core.pair_status();
-        let solo = core.state().solo.is_some();
-        let removed = lock(&core.lease_core()).is_removed();
+        let solo = core.applied_state().solo.is_some();
+        let removed = lock_or_panic(&core.lease_core()).is_removed();
         let base = ClusterView {
-            state: core.state().clone(),
-            node: self.identity.clone(),
+            state: core.applied_state().clone(),
+            node: self.local_node.clone(),
             raft_id: if removed { 0 } else { core.raft_id().0 },
             leader: core.leader(),
             term: core.term(),
             is_voter: voters.contains(&core.raft_id().0) && !removed,
             members: Vec::new(),
             leases: Vec::new(),
-            quorum: QuorumKind::from_voter_count(voters.len(), solo, &pair_status),
-            standalone: solo,
+            quorum_kind: QuorumKind::from_voter_count(voters.len(), solo, &pair_status),
+            is_standalone_mode: solo,
             pair_status,
             warnings: Vec::new(),
-            stalls: StallStats::default(),
-            taken_at: clock::monotonic_now(),
+            heartbeat_stall_stats: StallStats::default(),
+            snapshot_taken_at: clock::monotonic_now(),
         };
         let lease_core = core.lease_core();
-        let lease_core = lock(&lease_core);
+        let lease_core = lock_or_panic(&lease_core);
         self.refresh_view(&base, &lease_core)
     }
 
@@ -59,7 +59,12 @@ impl ViewBuilder {
         let state = &view.state;
         let leases = state.groups.iter().filter_map(|group| {
             let left = lease_core.lease_time_left(group.id, at).filter(|left| *left > Duration::ZERO)?;
-            Some(LeaseView { group: group.id, node: group.owner?, epoch: group.epoch, time_left: left })
+            Some(LeaseView {
+                group: group.id,
+                node: group.owner?,
+                ownership_epoch: group.epoch,
+                time_left: left,
+            })
         });
         let members = self.member_views(view.raft_id, state, lease_core);
         let replaced = members.iter().filter(|m| m.raft_id.is_some() && !m.is_voter && m.alive).filter(|m| {
@@ -69,22 +74,22 @@ impl ViewBuilder {
         });
         let replaced: Vec<Warning> =
             replaced.map(|m| Warning::VoteNotMoved { node: m.node.name.clone() }).collect();
-        let notes = lock(&self.warnings).clone();
+        let notes = lock_or_panic(&self.warnings).clone();
         ClusterView {
             members,
             leases: leases.collect(),
             warnings: notes.into_iter().chain(lease_core.warnings()).chain(replaced).collect(),
-            stalls: self.stall_counters.stats(),
-            taken_at: at,
+            heartbeat_stall_stats: self.stall_counters.stats(),
+            snapshot_taken_at: at,
             ..view.clone()
         }
     }
 
     fn member_views(&self, own: u64, state: &State, lease_core: &LeaseCore) -> Vec<MemberView> {
         let mut ids: Vec<NodeId> = state.members.iter().map(|m| m.node.id).collect();
-        ids.extend(self.peers.iter().filter(|p| !state.is_replaced(p.id, p.address)).map(|p| p.id));
+        ids.extend(self.peers.iter().filter(|p| !state.is_node_replaced(p.id, p.address)).map(|p| p.id));
         ids.extend(lease_core.peers().map(|p| p.identity.id));
-        ids.push(self.identity.id);
+        ids.push(self.local_node.id);
         ids.sort();
         ids.dedup();
         ids.into_iter().map(|id| self.member_view(id, own, state, lease_core)).collect()
@@ -96,7 +101,7 @@ impl ViewBuilder {
         let peer_status = lease_core.peer(id);
         // After a node loses its disk, its running process has a different Raft ID than its old
         // membership entry.
-        let running_raft_id = if id == self.identity.id {
+        let running_raft_id = if id == self.local_node.id {
             Some(own)
         } else {
             peer_status.as_ref().filter(|h| h.alive).map(|h| h.raft_id.0)
@@ -104,16 +109,16 @@ impl ViewBuilder {
         let entries = state.members.iter().filter(|m| m.node.id == id).count();
         let voter = entries == 1
             && member.is_some_and(|m| m.voter && running_raft_id.is_none_or(|raft_id| raft_id == m.raft_id));
-        if id == self.identity.id {
+        if id == self.local_node.id {
             return MemberView {
-                node: self.identity.clone(),
+                node: self.local_node.clone(),
                 raft_id,
                 is_voter: voter,
                 alive: true,
                 since_last_heartbeat: Some(Duration::ZERO),
-                version: self.version.clone(),
+                version: self.software_version.clone(),
                 health: Some(lease_core.self_health().clone()),
-                forwards_all_active: lease_core.forwards_all_active(),
+                forwards_active_active_groups: lease_core.forwards_all_active(),
             };
         }
         let named =
@@ -136,7 +141,7 @@ impl ViewBuilder {
             alive: peer_status.as_ref().is_some_and(|h| h.alive),
             since_last_heartbeat: peer_status.as_ref().map(|h| h.since_last_heartbeat),
             version: peer_status.as_ref().map(|h| h.version.to_string()).unwrap_or_default(),
-            forwards_all_active: peer_status.as_ref().is_some_and(|h| h.forwards_all_active),
+            forwards_active_active_groups: peer_status.as_ref().is_some_and(|h| h.forwards_all_active),
             health: peer_status.map(|h| h.health),
         }
     }
@@ -149,10 +154,10 @@ impl ClusterView {
             since_last_heartbeat: m.since_last_heartbeat.map(|_| Duration::ZERO),
             ..m.clone()
         };
-        let lease = |l: &LeaseView| (l.group, l.node, l.epoch);
+        let lease = |l: &LeaseView| (l.group, l.node, l.ownership_epoch);
         Arc::ptr_eq(&self.state, &other.state)
-            && (self.leader, self.term, self.is_voter, self.quorum)
-                == (other.leader, other.term, other.is_voter, other.quorum)
+            && (self.leader, self.term, self.is_voter, self.quorum_kind)
+                == (other.leader, other.term, other.is_voter, other.quorum_kind)
             && self.pair_status.equals_ignoring_time(&other.pair_status)
             && self.warnings == other.warnings
             && self.members.iter().map(member).eq(other.members.iter().map(member))

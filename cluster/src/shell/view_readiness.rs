@@ -15,7 +15,7 @@ impl ClusterView {
 
     /// Returns every readiness signal that fails on a live balancer for a group, including signals
     /// that fail on all balancers.
-    pub fn failing_signals(&self, node: NodeId, group: GroupId) -> ReadinessSignals {
+    pub fn failing_readiness_signals(&self, node: NodeId, group: GroupId) -> ReadinessSignals {
         let mut signals = self.readiness(node, group).map(|r| r.failing_signals).unwrap_or_default();
         let Some(member) = self.live_member(node).filter(|m| m.node.role == Role::Balancer) else {
             return signals;
@@ -39,18 +39,27 @@ impl ClusterView {
 
     /// Returns the failing readiness signals of a node if another eligible balancer is clearly
     /// better for the group.
-    pub fn signals_worse_than_peers(&self, node: NodeId, group: GroupId) -> Option<ReadinessSignals> {
+    pub fn readiness_failures_if_peer_better(
+        &self,
+        node: NodeId,
+        group: GroupId,
+    ) -> Option<ReadinessSignals> {
         let mut others = self.members.iter().filter(|m| m.raft_id.is_some());
-        others.find_map(|other| self.signals_worse_than(node, other.node.id, group))
+        others.find_map(|other| self.readiness_failures_if_worse_than(node, other.node.id, group))
     }
 
     /// Returns the failing readiness signals of node `to` if the group's owner is clearly better.
     /// The leader does not execute a switchover to such a node.
-    pub fn signals_blocking_switchover(&self, group: &GroupState, to: NodeId) -> Option<ReadinessSignals> {
-        self.signals_worse_than(to, group.owner?, group.id)
+    pub fn failures_blocking_switchover(&self, group: &GroupState, to: NodeId) -> Option<ReadinessSignals> {
+        self.readiness_failures_if_worse_than(to, group.owner?, group.id)
     }
 
-    fn signals_worse_than(&self, node: NodeId, other: NodeId, group: GroupId) -> Option<ReadinessSignals> {
+    fn readiness_failures_if_worse_than(
+        &self,
+        node: NodeId,
+        other: NodeId,
+        group: GroupId,
+    ) -> Option<ReadinessSignals> {
         let is_eligible = self.live_member(other)?.health.as_ref()?.is_eligible();
         let (own, other) = (self.readiness(node, group)?, self.readiness(other, group)?);
         (is_eligible && other.is_clearly_better_than(&own)).then(|| own.signals_worse_than(&other))

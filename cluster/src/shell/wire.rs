@@ -75,7 +75,7 @@ pub(super) fn decode_request(data: &[u8]) -> Result<(NodeId, PeerRequest), Strin
 }
 
 /// Encodes the result of a request.
-pub(super) fn encode_result(result: &Result<CommandOutcome, RequestError>) -> Vec<u8> {
+pub(super) fn encode_request_result(result: &Result<CommandOutcome, RequestError>) -> Vec<u8> {
     use wire::answer::Answer as A;
     let decided = |result: Result<&CommandOutcome, &Rejection>| {
         A::Result(
@@ -101,7 +101,7 @@ pub(super) fn encode_result(result: &Result<CommandOutcome, RequestError>) -> Ve
 
 /// Decodes the result of a request. An undecodable response gives [`RequestError::OutcomeUnknown`],
 /// because the request may still have been executed.
-pub(super) fn decode_result(data: &[u8]) -> Result<CommandOutcome, RequestError> {
+pub(super) fn decode_request_result(data: &[u8]) -> Result<CommandOutcome, RequestError> {
     use wire::answer::Answer as A;
     let answer =
         wire::Answer::decode(data).ok().and_then(|a| a.answer).ok_or(RequestError::OutcomeUnknown)?;
@@ -176,9 +176,9 @@ mod tests {
             Err(RequestError::InvalidState(text())),
             Err(RequestError::StoreFailed(text())),
         ] {
-            assert_eq!(decode_result(&encode_result(&result)), result);
+            assert_eq!(decode_request_result(&encode_request_result(&result)), result);
         }
-        assert_eq!(decode_result(b"\xff"), Err(RequestError::OutcomeUnknown));
+        assert_eq!(decode_request_result(b"\xff"), Err(RequestError::OutcomeUnknown));
         let answer = encode_query_response(Bytes::from_static(b"x"));
         assert_eq!(decode_query_response(&answer), Ok(Bytes::from_static(b"x")));
     }

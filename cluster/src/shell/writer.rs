@@ -61,10 +61,10 @@ fn run_store_thread(mut store: Box<dyn Store>, queue: &Receiver<StoreWrite>, eve
 /// Performs the writes in order, with at most one fsync at the end. Returns the sequence number of
 /// the last write.
 fn write_batch(store: &mut dyn Store, mut group: Vec<StoreWrite>) -> Result<u64, StoreError> {
-    let sync = group.iter().any(|w| w.sync);
+    let sync = group.iter().any(|w| w.must_fsync);
     let last = group.len() - 1;
     for (i, write) in group.iter_mut().enumerate() {
-        write.sync = sync && i == last;
+        write.must_fsync = sync && i == last;
         store.write(write)?;
     }
     Ok(group[last].seq)
@@ -91,7 +91,7 @@ mod tests {
             if write.seq == self.failing_write_seq {
                 return Err(StoreError::EarlierWriteFailed("injected failure".to_owned()));
             }
-            self.recorded_writes.push((write.seq, write.sync));
+            self.recorded_writes.push((write.seq, write.must_fsync));
             Ok(())
         }
     }
@@ -101,7 +101,7 @@ mod tests {
         let group = |syncs: &[bool]| {
             (1..)
                 .zip(syncs)
-                .map(|(number, &sync)| StoreWrite { seq: number, sync, ..StoreWrite::default() })
+                .map(|(number, &sync)| StoreWrite { seq: number, must_fsync: sync, ..StoreWrite::default() })
                 .collect()
         };
         let mut store = MockStore { recorded_writes: Vec::new(), failing_write_seq: 0 };

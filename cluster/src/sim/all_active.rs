@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use komainu_proto::domain::{GroupId, NodeId, Role};
 
-use super::flow_sync::group_flows;
+use super::flow_sync::flows_of_group;
 use super::machine::Machine;
 use super::time::{MS, SimTime};
 use super::world::World;
@@ -15,37 +15,40 @@ use crate::lease::Heartbeat;
 use crate::lease::all_active::MAX_FLOW_SYNC_WAIT;
 
 /// Tolerance for clock drift, changes of drift, and leases that are not renewed at every contact.
-const TIME_TOLERANCE: SimTime = 500 * MS;
+const LEASE_TIMING_TOLERANCE: SimTime = 500 * MS;
 
 impl Machine {
     /// Records that a heartbeat sent at `sent` was read at the simulated time `t`.
     pub(super) fn record_leader_contact(&mut self, beat: &Heartbeat, sent: SimTime, t: SimTime) {
-        if beat.is_leader && beat.contact_deadline.is_some() {
-            self.quorum_contact_at = self.quorum_contact_at.max(sent);
+        if beat.is_leader && beat.leader_contact_deadline.is_some() {
+            self.last_quorum_contact_at = self.last_quorum_contact_at.max(sent);
         }
         self.record_leadership(t);
     }
 
     /// Counts being the leader of a majority as contact with a majority.
     fn record_leadership(&mut self, t: SimTime) {
-        let clock = self.clock_at(t);
+        let clock = self.clock_at_sim_time(t);
         let Some(p) = &self.process else { return };
-        if p.core.is_leader() && p.lease_core.lock().expect("no panic").lease_expires_at() > clock {
-            self.quorum_contact_at = self.quorum_contact_at.max(t);
+        if p.raft_core.is_leader() && p.lease_core.lock().expect("no panic").lease_expires_at() > clock {
+            self.last_quorum_contact_at = self.last_quorum_contact_at.max(t);
         }
     }
 
     /// Returns whether the data path forwards for the group at the simulated time `t`.
     pub(super) fn forwards_for_group(&self, group: GroupId, t: SimTime) -> bool {
         self.halted_since.is_none()
-            && self.leases.get(&group).is_some_and(|l| l.forward_until > self.clock_at(t))
+            && self.data_path_leases.get(&group).is_some_and(|l| l.forward_until > self.clock_at_sim_time(t))
     }
 }
 
 impl World {
     /// Returns the `all_active` groups in the state that `node` has applied.
-    pub(super) fn active_groups(&self, node: u64) -> BTreeSet<GroupId> {
-        let state = self.process(node).filter(|_| self.all_active).map(|p| p.core.state());
+    pub(super) fn active_active_groups(&self, node: u64) -> BTreeSet<GroupId> {
+        let state = self
+            .node_process(node)
+            .filter(|_| self.first_group_is_active_active)
+            .map(|p| p.raft_core.applied_state());
         let groups = state.iter().flat_map(|s| &s.groups).filter(|g| g.config.all_active);
         groups.map(|g| g.id).collect()
     }
@@ -67,8 +70,9 @@ impl World {
             return Ok(());
         }
         machine.record_leadership(t);
-        let clock = machine.clock_at(t);
-        let Some(lease) = machine.leases.get(&group).copied().filter(|l| l.forward_until > clock) else {
+        let clock = machine.clock_at_sim_time(t);
+        let Some(lease) = machine.data_path_leases.get(&group).copied().filter(|l| l.forward_until > clock)
+        else {
             return Ok(());
         };
         // The machine's clock was stopped, and it has no evidence of that yet.
@@ -77,9 +81,9 @@ impl World {
         }
         let allowed = (machine.timing.lease_duration + machine.timing.all_active_lease_duration()).as_nanos()
             as SimTime;
-        let until = machine.sim_time_of(lease.forward_until, t);
-        if until > machine.quorum_contact_at + allowed + TIME_TOLERANCE {
-            let late = Duration::from_nanos(until - machine.quorum_contact_at).as_millis();
+        let until = machine.sim_time_at_clock_value(lease.forward_until, t);
+        if until > machine.last_quorum_contact_at + allowed + LEASE_TIMING_TOLERANCE {
+            let late = Duration::from_nanos(until - machine.last_quorum_contact_at).as_millis();
             return Err(format!(
                 "n{node} may forward for group {} for {late} ms after its last contact with a majority",
                 group.0
@@ -87,7 +91,7 @@ impl World {
         }
         if before
             || lease.answer_arp_until > clock
-            || t - machine.started_at >= MAX_FLOW_SYNC_WAIT.as_nanos() as SimTime
+            || t - machine.process_started_at >= MAX_FLOW_SYNC_WAIT.as_nanos() as SimTime
         {
             return Ok(());
         }
@@ -97,7 +101,7 @@ impl World {
     /// Checks that a node that starts forwarding has the flows that the other active balancers
     /// created before its process started.
     fn check_has_flows_of_peers(&self, node: u64, group: GroupId) -> Result<(), String> {
-        let Some(flows) = &self.flows else { return Ok(()) };
+        let Some(flows) = &self.client_flows else { return Ok(()) };
         let machine = &self.machines[&node];
         let Some(p) = &machine.process else { return Ok(()) };
         let lease_core = p.lease_core.lock().expect("no panic");
@@ -106,14 +110,14 @@ impl World {
             self.machines.iter().filter(|(id, m)| **id != node && m.process.is_some() && is_active(**id))
         {
             let made_there = |name: &FlowSyncKey| {
-                flows.created_at.get(name).is_some_and(|(by, generation, at)| {
-                    (*by, *generation) == (id, other.generation) && *at < machine.started_at
+                flows.flow_origins.get(name).is_some_and(|(by, generation, at)| {
+                    (*by, *generation) == (id, other.process_generation) && *at < machine.process_started_at
                 })
             };
-            let lives = group_flows(&other.flows, group)
+            let lives = flows_of_group(&other.flow_table, group)
                 .filter(|r| made_there(&r.key) && !flows.closed_flows.contains(&r.key));
             for record in lives {
-                if machine.flows.get(&record.key) != Some(record) {
+                if machine.flow_table.get(&record.key) != Some(record) {
                     return Err(format!(
                         "n{node} starts forwarding alongside n{id} without that node's flow {record:?}"
                     ));
@@ -126,8 +130,10 @@ impl World {
     /// Returns whether every member balancer forwards for all `all_active` groups.
     pub fn all_balancers_forward(&self) -> bool {
         let Some(leader) = self.leader() else { return false };
-        let groups = self.active_groups(leader);
-        let Some(state) = self.process(leader).map(|p| p.core.state()) else { return false };
+        let groups = self.active_active_groups(leader);
+        let Some(state) = self.node_process(leader).map(|p| p.raft_core.applied_state()) else {
+            return false;
+        };
         let balancers = state.members.iter().filter(|m| m.node.role == Role::Balancer);
         let balancers: Vec<&Machine> = balancers.map(|m| &self.machines[&m.node.id.0]).collect();
         groups.iter().all(|group| balancers.iter().all(|m| m.forwards_for_group(*group, self.now)))
@@ -140,19 +146,21 @@ mod tests {
     use crate::sim::conditions::SimConditions;
     use crate::timing::Timing;
 
-    const GROUP: GroupId = GroupId(1);
+    const TEST_GROUP_ID: GroupId = GroupId(1);
 
     /// Forms a cluster of `balancers` nodes that all forward for one group.
     fn form_all_active_cluster(seed: u64, balancers: usize) -> World {
         let mut w = World::new(seed, &vec![Role::Balancer; balancers], Timing::default());
-        w.all_active = true;
+        w.first_group_is_active_active = true;
         (1..=balancers as u64).try_for_each(|id| w.start_node(id)).unwrap();
         let whole = |w: &World| {
-            w.leader().and_then(|l| w.process(l)).is_some_and(|p| p.core.voters().count() == w.machines.len())
+            w.leader()
+                .and_then(|l| w.node_process(l))
+                .is_some_and(|p| p.raft_core.voters().count() == w.machines.len())
         };
         assert!(w.run_until(60_000 * MS, whole).unwrap(), "{balancers} balancers, seed {seed}");
         w.submit_config_change(w.leader().unwrap(), 1).unwrap();
-        let forward = |w: &World| w.machines.values().all(|m| m.forwards_for_group(GROUP, w.now));
+        let forward = |w: &World| w.machines.values().all(|m| m.forwards_for_group(TEST_GROUP_ID, w.now));
         assert!(w.run_until(w.now + 10_000 * MS, forward).unwrap(), "{balancers} balancers, seed {seed}");
         w
     }
@@ -167,7 +175,7 @@ mod tests {
         while w.leader().is_none() {
             w.run_for(MS).unwrap();
             assert!(
-                others.iter().all(|id| w.machines[id].forwards_for_group(GROUP, w.now)),
+                others.iter().all(|id| w.machines[id].forwards_for_group(TEST_GROUP_ID, w.now)),
                 "{:?} after the death",
                 w.now - killed
             );
@@ -189,11 +197,11 @@ mod tests {
         (2..=4).for_each(|id| w.kill_node(id));
         w.run_for(2_000 * MS).unwrap();
         assert!(
-            w.machines[&1].forwards_for_group(GROUP, w.now),
+            w.machines[&1].forwards_for_group(TEST_GROUP_ID, w.now),
             "the node keeps forwarding while it waits for an election"
         );
         w.run_for(1_500 * MS).unwrap();
-        assert!(!w.machines[&1].forwards_for_group(GROUP, w.now));
+        assert!(!w.machines[&1].forwards_for_group(TEST_GROUP_ID, w.now));
     }
 
     #[test]
@@ -209,7 +217,8 @@ mod tests {
                 .map(|seed| {
                     let mut w = form_all_active_cluster(seed, balancers);
                     // Disk writes take up to 15 ms.
-                    w.conditions = SimConditions { fsync_duration: 15 * MS, ..w.conditions };
+                    w.network_and_disk_conditions =
+                        SimConditions { fsync_duration: 15 * MS, ..w.network_and_disk_conditions };
                     leaderless_time(&mut w) / MS
                 })
                 .collect();

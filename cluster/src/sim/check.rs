@@ -11,22 +11,22 @@ use super::time::SimTime;
 use crate::raft::RaftId;
 use crate::state::State;
 use crate::time::Instant;
-use crate::timeline::timeline_start_epoch;
+use crate::timeline::timeline_start_ownership_epoch;
 
 /// Number of recent states that are kept for comparison with slower nodes.
-const MAX_STATES: usize = 512;
+const MAX_RECENT_CLUSTER_STATES: usize = 512;
 
 /// The history against which the invariants are checked.
 #[derive(Default)]
 pub struct InvariantChecker {
     /// For each group and timeline, the highest epoch so far and the node that answered ARP/ND in
     /// that epoch.
-    highest_epochs: BTreeMap<(GroupId, u64), (u64, NodeId)>,
+    highest_ownership_epochs: BTreeMap<(GroupId, u64), (u64, NodeId)>,
     /// Recent states by cluster ID and log index. The states of different clusters are not
     /// compared.
-    states: BTreeMap<(u64, u64), Arc<State>>,
+    cluster_states_by_log_index: BTreeMap<(u64, u64), Arc<State>>,
     /// For each leader: its term, its voters, and when it last changed them.
-    voters: BTreeMap<NodeId, (u64, Vec<RaftId>, Option<Instant>)>,
+    voter_sets_by_leader: BTreeMap<NodeId, (u64, Vec<RaftId>, Option<Instant>)>,
     /// The revision and author of every acknowledged change.
     acknowledged_changes: Vec<(u64, String)>,
     /// The authors of the changes that a node saved to disk before it discarded its log history.
@@ -43,20 +43,22 @@ impl InvariantChecker {
         t: SimTime,
         split: bool,
     ) -> Result<(), String> {
-        let groups: BTreeSet<GroupId> = machines.values().flat_map(|m| m.leases.keys().copied()).collect();
+        let groups: BTreeSet<GroupId> =
+            machines.values().flat_map(|m| m.data_path_leases.keys().copied()).collect();
         for group in groups {
-            let timeline = |epoch: u64| epoch / timeline_start_epoch(1);
+            let timeline = |epoch: u64| epoch / timeline_start_ownership_epoch(1);
             let holders: Vec<(NodeId, u64)> = machines
                 .values()
                 .filter(|m| !m.has_undetected_pause(t))
-                .filter_map(|m| Some((m.identity.id, m.answering_epoch(group, t)?)))
+                .filter_map(|m| Some((m.identity.id, m.valid_lease_epoch(group, t)?)))
                 .collect();
-            let both_solo = split && holders.iter().all(|(node, _)| machines[&node.0].standalone);
+            let both_solo = split && holders.iter().all(|(node, _)| machines[&node.0].is_standalone_mode);
             if holders.len() > 1 && !both_solo {
                 return Err(format!("group {} has more than one owner: {holders:?}", group.0));
             }
             for (node, epoch) in holders {
-                let highest = self.highest_epochs.entry((group, timeline(epoch))).or_insert((epoch, node));
+                let highest =
+                    self.highest_ownership_epochs.entry((group, timeline(epoch))).or_insert((epoch, node));
                 if epoch < highest.0 || (epoch == highest.0 && node != highest.1) {
                     return Err(format!(
                         "group {}: node {} answers under epoch {epoch} after node {} answered under epoch {}",
@@ -79,11 +81,12 @@ impl InvariantChecker {
         within: Duration,
     ) -> Result<(), String> {
         if !core.is_leader() {
-            self.voters.remove(&node);
+            self.voter_sets_by_leader.remove(&node);
             return Ok(());
         }
         let voters: Vec<_> = core.voters().collect();
-        let seen = self.voters.entry(node).or_insert_with(|| (core.term(), voters.clone(), None));
+        let seen =
+            self.voter_sets_by_leader.entry(node).or_insert_with(|| (core.term(), voters.clone(), None));
         if seen.0 != core.term() {
             *seen = (core.term(), voters, None);
         } else if seen.1 != voters {
@@ -103,16 +106,16 @@ impl InvariantChecker {
         cluster: u64,
         state: &Arc<State>,
     ) -> Result<(), String> {
-        match self.states.get(&(cluster, state.index)) {
+        match self.cluster_states_by_log_index.get(&(cluster, state.index)) {
             Some(known) if **known != **state => Err(format!(
                 "node {} has a different state at index {} than the other nodes",
                 node.0, state.index
             )),
             Some(_) => Ok(()),
             None => {
-                self.states.insert((cluster, state.index), Arc::clone(state));
-                while self.states.len() > MAX_STATES {
-                    self.states.pop_first();
+                self.cluster_states_by_log_index.insert((cluster, state.index), Arc::clone(state));
+                while self.cluster_states_by_log_index.len() > MAX_RECENT_CLUSTER_STATES {
+                    self.cluster_states_by_log_index.pop_first();
                 }
                 Ok(())
             }
@@ -130,7 +133,7 @@ impl InvariantChecker {
     }
 
     /// Returns the number of acknowledged changes.
-    pub fn acknowledged_count(&self) -> usize {
+    pub fn acknowledged_change_count(&self) -> usize {
         self.acknowledged_changes.len()
     }
 

@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use super::conditions::SimConditions;
 use super::faults::{self, Violation, ViolationKind};
-use super::plan::{FIRST_PAIR_SEED, Plan};
+use super::plan::{FIRST_PAIR_SEED, FaultPlan};
 use crate::rules::SafetyRule;
 
 const USAGE: &str =
@@ -37,11 +37,11 @@ const USAGE: &str =
   --no-shrink  write transcripts without shrinking the failing plans";
 /// Maximum number of failures whose transcripts are written. Further transcripts rarely reveal
 /// anything new.
-const MAX_TRANSCRIPTS: usize = 5;
+const MAX_FAILURE_TRANSCRIPTS: usize = 5;
 /// Maximum number of runs spent on shrinking one failure.
 const MAX_SHRINK_RUNS: usize = 300;
 /// By default, the simulator adds one run of a two-node cluster for every this many other runs.
-const RUNS_PER_PAIR_RUN: u64 = 4;
+const RUNS_PER_TWO_NODE_RUN: u64 = 4;
 /// The number of seeds within which disabling a safety rule must cause a violation.
 const MAX_SEEDS_PER_MUTATION: u64 = 20_000;
 
@@ -55,11 +55,11 @@ struct Options {
     first_seed: u64,
     /// Number of additional runs that simulate a pair without a witness.
     pair_run_count: u64,
-    threads: usize,
+    thread_count: usize,
     output_dir: PathBuf,
-    mutate: bool,
-    rule: Option<String>,
-    shrink: bool,
+    mutation_testing_enabled: bool,
+    safety_rule_to_disable: Option<String>,
+    shrink_failing_plans: bool,
 }
 
 /// Runs the simulator with these arguments and returns the exit status.
@@ -73,7 +73,7 @@ pub fn main(args: impl Iterator<Item = String>) -> u8 {
     };
     // Capture panic messages: a node's panic is a failure that is reported with its transcript.
     panic::set_hook(Box::new(|info| LAST_PANIC_MESSAGE.set(info.to_string().replace('\n', ": "))));
-    let missed = if options.mutate { run_mutation_tests(&options) } else { 0 };
+    let missed = if options.mutation_testing_enabled { run_mutation_tests(&options) } else { 0 };
     let (failed, worst) = run_seeds(&options);
     println!("{} passed, {failed} failed", options.seed_count + options.pair_run_count - failed);
     match worst {
@@ -92,11 +92,11 @@ fn parse_options(mut args: impl Iterator<Item = String>) -> Result<Options, Stri
         seed_count: 10_000,
         first_seed: 1,
         pair_run_count: 0,
-        threads,
+        thread_count: threads,
         output_dir: out,
-        mutate: false,
-        rule: None,
-        shrink: true,
+        mutation_testing_enabled: false,
+        safety_rule_to_disable: None,
+        shrink_failing_plans: true,
     };
     let mut pairs = None;
     while let Some(flag) = args.next() {
@@ -106,9 +106,9 @@ fn parse_options(mut args: impl Iterator<Item = String>) -> Result<Options, Stri
             "--seeds" => o.seed_count = number(value()?)?,
             "--pairs" => pairs = Some(number(value()?)?),
             "--first" => o.first_seed = number(value()?)?,
-            "--threads" => o.threads = number(value()?)?.clamp(1, 1024) as usize,
+            "--threads" => o.thread_count = number(value()?)?.clamp(1, 1024) as usize,
             "--out" => o.output_dir = PathBuf::from(value()?),
-            "--mutate" => o.mutate = true,
+            "--mutate" => o.mutation_testing_enabled = true,
             "--rule" => {
                 let name = value()?;
                 if !SafetyRule::ALL.iter().any(|rule| format!("{rule:?}") == name) {
@@ -117,13 +117,13 @@ fn parse_options(mut args: impl Iterator<Item = String>) -> Result<Options, Stri
                         SafetyRule::ALL
                     ));
                 }
-                (o.mutate, o.rule) = (true, Some(name));
+                (o.mutation_testing_enabled, o.safety_rule_to_disable) = (true, Some(name));
             }
-            "--no-shrink" => o.shrink = false,
+            "--no-shrink" => o.shrink_failing_plans = false,
             _ => return Err(format!("unknown option {flag}")),
         }
     }
-    o.pair_run_count = pairs.unwrap_or(o.seed_count / RUNS_PER_PAIR_RUN);
+    o.pair_run_count = pairs.unwrap_or(o.seed_count / RUNS_PER_TWO_NODE_RUN);
     let end = o.first_seed.checked_add(o.seed_count).ok_or("the sum of --first and --seeds is too large")?;
     // Seeds in the range for pairs are run as given, without additional pairs.
     o.pair_run_count = if end > FIRST_PAIR_SEED { 0 } else { o.pair_run_count };
@@ -131,8 +131,8 @@ fn parse_options(mut args: impl Iterator<Item = String>) -> Result<Options, Stri
 }
 
 /// Runs a fault plan and reports a panic as a crash.
-fn run_catching_panics(plan: &Plan) -> Result<(), Violation> {
-    panic::catch_unwind(AssertUnwindSafe(|| faults::run_plan(plan, false).1))
+fn run_catching_panics(plan: &FaultPlan) -> Result<(), Violation> {
+    panic::catch_unwind(AssertUnwindSafe(|| faults::run_fault_plan(plan, false).1))
         .unwrap_or_else(|_| Err(Violation { kind: ViolationKind::Crash, text: LAST_PANIC_MESSAGE.take() }))
 }
 
@@ -164,37 +164,39 @@ fn run_seeds(o: &Options) -> (u64, Option<ViolationKind>) {
     let (failed, written) = (AtomicU64::new(0), AtomicUsize::new(0));
     let worst = Mutex::new(None::<ViolationKind>);
     let run_seed = |seed| {
-        let plan = Plan::generate(seed);
+        let plan = FaultPlan::generate(seed);
         let Err(violation) = run_catching_panics(&plan) else { return true };
         failed.fetch_add(1, Ordering::Relaxed);
         {
             let mut worst = worst.lock().expect("no panic");
             *worst = Some(worst.map_or(violation.kind, |w| w.min(violation.kind)));
         }
-        if written.fetch_add(1, Ordering::Relaxed) >= MAX_TRANSCRIPTS {
+        if written.fetch_add(1, Ordering::Relaxed) >= MAX_FAILURE_TRANSCRIPTS {
             println!("seed {seed}: {violation}");
             return true;
         }
-        let short = if o.shrink { shrink_plan(plan, violation.kind) } else { plan };
+        let short = if o.shrink_failing_plans { shrink_plan(plan, violation.kind) } else { plan };
         match write_transcript(&o.output_dir, &short, &violation) {
             Ok(path) => println!("seed {seed}: {violation}\n  transcript: {}", path.display()),
             Err(e) => println!("seed {seed}: {violation}\n  no transcript: {}: {e}", o.output_dir.display()),
         }
         true
     };
-    for_each_seed(o.first_seed..o.first_seed + o.seed_count, o.threads, run_seed);
+    for_each_seed(o.first_seed..o.first_seed + o.seed_count, o.thread_count, run_seed);
     let pairs = FIRST_PAIR_SEED.saturating_add(o.first_seed);
-    for_each_seed(pairs..pairs + o.pair_run_count, o.threads, run_seed);
+    for_each_seed(pairs..pairs + o.pair_run_count, o.thread_count, run_seed);
     (failed.into_inner(), worst.into_inner().expect("no panic"))
 }
 
 /// Disables each rule in turn. Returns the number of rules whose absence was not detected.
 fn run_mutation_tests(o: &Options) -> usize {
-    let chosen = |rule: &SafetyRule| o.rule.as_ref().is_none_or(|name| format!("{rule:?}") == *name);
+    let chosen =
+        |rule: &SafetyRule| o.safety_rule_to_disable.as_ref().is_none_or(|name| format!("{rule:?}") == *name);
     let missed = SafetyRule::ALL.into_iter().filter(chosen).filter(|rule| {
         let found = Mutex::new(None::<(u64, Violation)>);
-        for_each_seed(1..MAX_SEEDS_PER_MUTATION + 1, o.threads, |seed| {
-            if let Err(violation) = rule.run_while_disabled(|| run_catching_panics(&Plan::generate(seed)))
+        for_each_seed(1..MAX_SEEDS_PER_MUTATION + 1, o.thread_count, |seed| {
+            if let Err(violation) =
+                rule.run_while_disabled(|| run_catching_panics(&FaultPlan::generate(seed)))
                 && violation.kind != ViolationKind::Liveness
             {
                 let mut found = found.lock().expect("no panic");
@@ -218,9 +220,9 @@ fn run_mutation_tests(o: &Options) -> usize {
 }
 
 /// Returns the smallest fault plan found that fails with the same kind of violation.
-fn shrink_plan(mut plan: Plan, kind: ViolationKind) -> Plan {
+fn shrink_plan(mut plan: FaultPlan, kind: ViolationKind) -> FaultPlan {
     let mut left = MAX_SHRINK_RUNS;
-    let mut fails = |candidate: &Plan| {
+    let mut fails = |candidate: &FaultPlan| {
         left = left.saturating_sub(1);
         left > 0 && run_catching_panics(candidate).is_err_and(|v| v.kind == kind)
     };
@@ -237,7 +239,7 @@ fn shrink_plan(mut plan: Plan, kind: ViolationKind) -> Plan {
 
 /// Removes half of the steps, then a quarter, and so on down to single steps (Zeller, Hildebrandt:
 /// Simplifying and isolating failure-inducing input, IEEE TSE 2002).
-fn remove_steps(plan: &mut Plan, fails: &mut impl FnMut(&Plan) -> bool) {
+fn remove_steps(plan: &mut FaultPlan, fails: &mut impl FnMut(&FaultPlan) -> bool) {
     let mut size = plan.steps.len().div_ceil(2);
     while size > 0 {
         let mut at = 0;
@@ -259,8 +261,8 @@ fn remove_steps(plan: &mut Plan, fails: &mut impl FnMut(&Plan) -> bool) {
     }
 }
 
-fn simplify_plan_settings(plan: &mut Plan, fails: &mut impl FnMut(&Plan) -> bool) {
-    let simpler: [fn(&mut Plan); 6] = [
+fn simplify_plan_settings(plan: &mut FaultPlan, fails: &mut impl FnMut(&FaultPlan) -> bool) {
+    let simpler: [fn(&mut FaultPlan); 6] = [
         |p| p.has_flows = false,
         |p| p.all_active = false,
         |p| p.conditions = SimConditions::HEALTHY,
@@ -285,7 +287,7 @@ fn simplify_plan_settings(plan: &mut Plan, fails: &mut impl FnMut(&Plan) -> bool
     }
 }
 
-fn write_transcript(out: &Path, plan: &Plan, first: &Violation) -> std::io::Result<PathBuf> {
+fn write_transcript(out: &Path, plan: &FaultPlan, first: &Violation) -> std::io::Result<PathBuf> {
     let mut text = format!("seed {}: {first}\n", plan.seed);
     let _ = writeln!(
         text,
@@ -293,7 +295,7 @@ fn write_transcript(out: &Path, plan: &Plan, first: &Violation) -> std::io::Resu
         plan.seed
     );
     let mut w = faults::build_world(plan, true);
-    let played = panic::catch_unwind(AssertUnwindSafe(|| faults::run_plan_in_world(&mut w, plan)));
+    let played = panic::catch_unwind(AssertUnwindSafe(|| faults::run_fault_plan_in_world(&mut w, plan)));
     let ended = match played {
         Ok(result) => result.err().map_or_else(|| "passed".to_owned(), |v| v.to_string()),
         Err(_) => format!("crash: {}", LAST_PANIC_MESSAGE.take()),
@@ -323,10 +325,10 @@ mod tests {
     fn heartbeat_encoding_does_not_change_a_run() {
         for seed in (1..=40).chain(FIRST_PAIR_SEED..FIRST_PAIR_SEED + 20) {
             let outcome = |as_bytes| {
-                let plan = Plan::generate(seed);
+                let plan = FaultPlan::generate(seed);
                 let mut w = faults::build_world(&plan, true);
                 w.encode_heartbeats = as_bytes;
-                let result = faults::run_plan_in_world(&mut w, &plan);
+                let result = faults::run_fault_plan_in_world(&mut w, &plan);
                 (w.transcript, result)
             };
             assert_eq!(outcome(true), outcome(false), "seed {seed}");
@@ -338,9 +340,9 @@ mod tests {
         // Use a rule whose violation also shows on a perfect network. A failure that depends on a
         // particular lost datagram needs all the steps before it.
         let (plan, kind) = SafetyRule::Promise.run_while_disabled(|| {
-            let plans = (1..1_000).map(Plan::generate);
+            let plans = (1..1_000).map(FaultPlan::generate);
             plans
-                .filter_map(|p| Some((p.clone(), faults::run_plan(&p, false).1.err()?.kind)))
+                .filter_map(|p| Some((p.clone(), faults::run_fault_plan(&p, false).1.err()?.kind)))
                 .next()
                 .expect("one fails")
         });
@@ -348,17 +350,18 @@ mod tests {
         SafetyRule::Promise.run_while_disabled(|| {
             let short = shrink_plan(plan, kind);
             assert!(short.steps.len() <= 6 && short.steps.len() < steps, "{short}");
-            assert_eq!(faults::run_plan(&short, false).1.map_err(|v| v.kind), Err(kind));
+            assert_eq!(faults::run_fault_plan(&short, false).1.map_err(|v| v.kind), Err(kind));
         });
     }
 
     #[test]
     fn valid_arguments_parse_and_invalid_ones_fail() {
         let read = |text: &str| parse_options(text.split_whitespace().map(str::to_owned));
-        assert!(
-            read("--seeds 5 --first 7 --mutate")
-                .is_ok_and(|o| (o.seed_count, o.first_seed, o.mutate) == (5, 7, true))
-        );
+        assert!(read("--seeds 5 --first 7 --mutate").is_ok_and(|o| (
+            o.seed_count,
+            o.first_seed,
+            o.mutation_testing_enabled
+        ) == (5, 7, true)));
         for wrong in ["--seeds", "--seeds x", "--what", "--first 18446744073709551615 --seeds 2"] {
             assert!(read(wrong).is_err(), "{wrong}");
         }

@@ -24,11 +24,11 @@ pub enum IncomingMessage {
     /// A Raft message.
     Raft(Box<Message>),
     /// The message stream to a node failed.
-    Unreachable(NodeId),
+    PeerUnreachable(NodeId),
     /// An encoded death notice, with which a monitor process reports that its daemon has exited.
     DeathNotice(Vec<u8>),
     /// A flow synchronisation datagram, either data or a report.
-    Flows(Box<FlowDatagram>),
+    FlowSync(Box<FlowDatagram>),
 }
 
 #[derive(Debug)]
@@ -47,18 +47,18 @@ pub(super) enum Event {
         generation: u64,
         log_index: u64,
     },
-    Wake {
+    WakeNode {
         node: u64,
     },
     /// A client opens or closes a flow.
     ClientAction,
-    Resume {
+    ResumeNode {
         node: u64,
     },
     DiskRecovered {
         node: u64,
     },
-    Probe {
+    NetworkProbeStep {
         node: u64,
         generation: u64,
     },
@@ -69,7 +69,7 @@ pub(super) enum Event {
     },
     /// A monitor process handles the exit of its daemon. The first step stops the data path from
     /// answering, and each step sends the death notice.
-    MonitorStep {
+    MonitorHandlesDaemonExit {
         node: u64,
         dead_process: DeadProcess,
         step: usize,
@@ -79,7 +79,7 @@ pub(super) enum Event {
 /// A daemon that has exited and whose monitor process is still running.
 #[derive(Debug)]
 pub(super) struct DeadProcess {
-    pub(super) generation: u64,
+    pub(super) process_generation: u64,
     pub(super) power_failure_count: u64,
     pub(super) death_notice: PreparedDeathNotice,
 }

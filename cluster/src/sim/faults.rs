@@ -8,7 +8,7 @@ use komainu_proto::domain::{GroupId, Role};
 
 use super::conditions::SimConditions;
 use super::machine::Machine;
-use super::plan::{Action, Plan};
+use super::plan::{Action, FaultPlan};
 use super::readiness::BackendPaths;
 use super::time::{MS, SimTime};
 use super::world::World;
@@ -17,19 +17,19 @@ use crate::pair::PairPolicy;
 use crate::timing::Timing;
 
 /// How long the cluster may take to recover after the last fault.
-const RECOVERY_LIMIT: SimTime = 6_000 * MS;
+const MAX_RECOVERY_TIME: SimTime = 6_000 * MS;
 /// The recovery limit for a pair. It is longer because a node that lost its store or stepped down
 /// must rejoin, and a starting node waits for its peer.
-const PAIR_RECOVERY_LIMIT: SimTime = 12_000 * MS;
+const MAX_PAIR_RECOVERY_TIME: SimTime = 12_000 * MS;
 /// How long the standbys may lack flows after recovery. Peers exchange reports every second and
 /// time out after 3.5 s.
-const FLOW_SYNC_LIMIT: SimTime = 6_000 * MS;
+const MAX_FLOW_SYNC_TIME: SimTime = 6_000 * MS;
 /// One in this many simulation runs encodes its heartbeats to bytes; the others pass them as
 /// structs. A test verifies that encoding does not change a run.
 const RUNS_PER_HEARTBEAT_ENCODING_RUN: u64 = 8;
 /// One in this many runs ends with a fault that only the readiness comparison between balancers
 /// detects.
-const READINESS_RUN_PERIOD: u64 = 256;
+const RUNS_PER_READINESS_FAULT: u64 = 256;
 /// Maximum number of machines in a run, including the ones that join.
 const MAX_MACHINES: u64 = 7;
 
@@ -82,17 +82,17 @@ fn liveness_violation(text: impl Into<String>) -> Violation {
 ///
 /// # Panics
 /// If a node panics.
-pub fn run_plan(plan: &Plan, verbose: bool) -> (World, Result<(), Violation>) {
+pub fn run_fault_plan(plan: &FaultPlan, verbose: bool) -> (World, Result<(), Violation>) {
     let mut w = build_world(plan, verbose);
-    let result = run_plan_in_world(&mut w, plan);
+    let result = run_fault_plan_in_world(&mut w, plan);
     (w, result)
 }
 
 /// Builds the simulated cluster in which a fault plan starts.
-pub(super) fn build_world(plan: &Plan, verbose: bool) -> World {
+pub(super) fn build_world(plan: &FaultPlan, verbose: bool) -> World {
     let mut w = World::new(plan.world_seed, &plan.roles, plan.timing_profile.timing());
     w.verbose = verbose;
-    w.all_active = plan.all_active;
+    w.first_group_is_active_active = plan.all_active;
     w.encode_heartbeats = verbose || plan.seed.is_multiple_of(RUNS_PER_HEARTBEAT_ENCODING_RUN);
     if let Some(policy) = plan.pair_policy {
         w.configure_pair(policy);
@@ -108,14 +108,14 @@ pub(super) fn build_world(plan: &Plan, verbose: bool) -> World {
 /// # Errors
 /// The violation that was found.
 pub fn run_seed(seed: u64, verbose: bool) -> (World, Result<(), Violation>) {
-    run_plan(&Plan::generate(seed), verbose)
+    run_fault_plan(&FaultPlan::generate(seed), verbose)
 }
 
-/// Runs a fault plan in an existing simulated cluster. See [`run_plan`].
-pub(super) fn run_plan_in_world(w: &mut World, plan: &Plan) -> Result<(), Violation> {
+/// Runs a fault plan in an existing simulated cluster. See [`run_fault_plan`].
+pub(super) fn run_fault_plan_in_world(w: &mut World, plan: &FaultPlan) -> Result<(), Violation> {
     let ids: Vec<u64> = w.machines.keys().copied().collect();
     for (&id, &ppm) in ids.iter().zip(&plan.drift_ppm) {
-        w.machine(id).drift_ppm = ppm;
+        w.machine(id).clock_drift_ppm = ppm;
     }
     // Start the nodes within about a second and without faults. Other tests cover cluster
     // formation.
@@ -124,25 +124,27 @@ pub(super) fn run_plan_in_world(w: &mut World, plan: &Plan) -> Result<(), Violat
         let duration = w.random.below(300 * MS);
         w.run_for(duration)?;
     }
-    let formed = w.run_until(w.now + RECOVERY_LIMIT, |w| {
-        w.leader().and_then(|l| w.process(l)).is_some_and(|p| p.core.voters().count() == w.machines.len())
+    let formed = w.run_until(w.now + MAX_RECOVERY_TIME, |w| {
+        w.leader()
+            .and_then(|l| w.node_process(l))
+            .is_some_and(|p| p.raft_core.voters().count() == w.machines.len())
     })?;
     if !formed {
         return Err(liveness_violation("the cluster did not form"));
     }
     let leader = w.leader().unwrap_or(1);
     w.submit_config_change(leader, plan.group_count)?;
-    if !w.run_until(w.now + RECOVERY_LIMIT, |w| w.checker.acknowledged_count() > 0)? {
+    if !w.run_until(w.now + MAX_RECOVERY_TIME, |w| w.invariant_checker.acknowledged_change_count() > 0)? {
         return Err(liveness_violation("the first change was not acknowledged"));
     }
-    w.conditions = plan.conditions;
+    w.network_and_disk_conditions = plan.conditions;
     for step in &plan.steps {
         w.run_for(step.delay)?;
-        perform_action(w, plan, &step.action)?;
+        perform_fault_plan_action(w, plan, &step.action)?;
     }
     stop_faults(w)?;
     check_recovery(w, plan)?;
-    if plan.seed.is_multiple_of(READINESS_RUN_PERIOD)
+    if plan.seed.is_multiple_of(RUNS_PER_READINESS_FAULT)
         && let Some(text) = BackendPaths::new(w).check_random_fault(w)?
     {
         return Err(Violation { kind: ViolationKind::Readiness, text });
@@ -172,25 +174,27 @@ pub fn form_cluster_with_timing(
     w.verbose = true;
     (1..=roles.len() as u64).try_for_each(|id| w.start_node(id))?;
     let whole = |w: &World| {
-        w.leader().and_then(|l| w.process(l)).is_some_and(|p| p.core.voters().count() == w.machines.len())
+        w.leader()
+            .and_then(|l| w.node_process(l))
+            .is_some_and(|p| p.raft_core.voters().count() == w.machines.len())
     };
-    if !w.run_until(RECOVERY_LIMIT, whole)? {
+    if !w.run_until(MAX_RECOVERY_TIME, whole)? {
         return Err(format!("the cluster did not form:\n{}", w.transcript.join("\n")));
     }
     let leader = w.leader().unwrap_or(1);
     w.submit_config_change(leader, groups)?;
     w.run_for(500 * MS)?;
-    if (1..=groups).any(|g| w.owner(GroupId(g)).is_none()) {
+    if (1..=groups).any(|g| w.group_owner(GroupId(g)).is_none()) {
         return Err(format!("groups without an owner:\n{}", w.transcript.join("\n")));
     }
     Ok(w)
 }
 
-fn perform_action(w: &mut World, plan: &Plan, action: &Action) -> Result<(), String> {
+fn perform_fault_plan_action(w: &mut World, plan: &FaultPlan, action: &Action) -> Result<(), String> {
     let ids: Vec<u64> = w.machines.keys().copied().collect();
     match action {
         Action::Kill { node, restart_after, .. } | Action::PowerOff { node, restart_after }
-            if w.process(*node).is_some() =>
+            if w.node_process(*node).is_some() =>
         {
             match action {
                 Action::Kill { notice_after: Some(after), .. } => w.kill_with_death_notice(*node, *after),
@@ -216,8 +220,10 @@ fn perform_action(w: &mut World, plan: &Plan, action: &Action) -> Result<(), Str
             }
         }
         Action::Kill { node, .. } | Action::PowerOff { node, .. } => w.start_node(*node)?,
-        Action::Freeze { node, duration } if w.process(*node).is_some() => w.freeze_process(*node, *duration),
-        Action::Suspend { node, duration, card_queue } if w.process(*node).is_some() => {
+        Action::Freeze { node, duration } if w.node_process(*node).is_some() => {
+            w.freeze_process(*node, *duration)
+        }
+        Action::Suspend { node, duration, card_queue } if w.node_process(*node).is_some() => {
             w.suspend_machine(*node, *duration, *card_queue)
         }
         Action::Cut { .. } | Action::Split { .. } if !w.cut_links.is_empty() && w.random.below(2) == 0 => {
@@ -245,7 +251,7 @@ fn perform_action(w: &mut World, plan: &Plan, action: &Action) -> Result<(), Str
             }
         }
         Action::ToggleEligibility { node } => {
-            let was_eligible = w.machine(*node).is_eligible;
+            let was_eligible = w.machine(*node).is_eligible_to_own;
             w.set_eligible(*node, !was_eligible)?;
         }
         Action::Switchover { to } => {
@@ -254,13 +260,13 @@ fn perform_action(w: &mut World, plan: &Plan, action: &Action) -> Result<(), Str
                 w.switchover(leader, "g0", *to)?;
             }
         }
-        Action::StepDown { node, within } if w.process(*node).is_some() => {
+        Action::StepDown { node, within } if w.node_process(*node).is_some() => {
             w.log(*node, || "is stopped".to_owned());
-            if let Some(p) = w.process(*node) {
+            if let Some(p) = w.node_process(*node) {
                 p.lease_core.lock().expect("no panic").set_stepping_down(true);
             }
             let until = w.now + within;
-            w.run_until(until, |w| w.process(*node).is_none_or(|p| p.core.has_stepped_down()))?;
+            w.run_until(until, |w| w.node_process(*node).is_none_or(|p| p.raft_core.has_stepped_down()))?;
             w.kill_node(*node);
             w.start_node(*node)?;
         }
@@ -285,12 +291,12 @@ fn perform_action(w: &mut World, plan: &Plan, action: &Action) -> Result<(), Str
         Action::Drift { node, ppm } => {
             w.log(*node, || format!("has a clock that is off by {ppm} ppm from now on"));
             let t = w.now;
-            w.machine(*node).set_drift(t, *ppm);
-            w.wake(*node);
+            w.machine(*node).set_clock_drift(t, *ppm);
+            w.wake_node(*node);
         }
         Action::WallClock { node, ms } => {
             w.log(*node, || format!("has its wall clock set by {ms} ms"));
-            w.machine(*node).wall_offset_ms += ms;
+            w.machine(*node).wall_clock_offset_ms += ms;
         }
         Action::Join => {
             let id = ids.len() as u64 + 1;
@@ -364,25 +370,25 @@ fn perform_action(w: &mut World, plan: &Plan, action: &Action) -> Result<(), Str
 /// majority can form.
 fn can_lose_a_disk(w: &World) -> bool {
     let running: Vec<_> = w.machines.values().filter_map(|m| m.process.as_ref()).collect();
-    let own: BTreeSet<_> = running.iter().map(|p| p.core.raft_id()).collect();
+    let own: BTreeSet<_> = running.iter().map(|p| p.raft_core.raft_id()).collect();
     w.machines.len() >= 3
         && running.len() == w.machines.len()
-        && running.iter().all(|p| p.core.voters().collect::<BTreeSet<_>>() == own)
+        && running.iter().all(|p| p.raft_core.voters().collect::<BTreeSet<_>>() == own)
         && w.machines.values().all(|m| m.voters_on_disk(w.now) == own)
 }
 
 fn stop_faults(w: &mut World) -> Result<(), String> {
     w.log(0, || "all faults stop".to_owned());
     w.stop_client_flows();
-    w.conditions = SimConditions::HEALTHY;
+    w.network_and_disk_conditions = SimConditions::HEALTHY;
     w.restore_links();
     let ids: Vec<u64> = w.machines.keys().copied().collect();
     for id in ids {
-        w.machine(id).slow_fsync = None;
-        if !w.machine(id).is_eligible {
+        w.machine(id).fsync_duration_override = None;
+        if !w.machine(id).is_eligible_to_own {
             w.set_eligible(id, true)?;
         }
-        if w.process(id).is_none() {
+        if w.node_process(id).is_none() {
             w.start_node(id)?;
         }
         w.resume_node(id)?;
@@ -390,18 +396,21 @@ fn stop_faults(w: &mut World) -> Result<(), String> {
     Ok(())
 }
 
-fn check_recovery(w: &mut World, plan: &Plan) -> Result<(), Violation> {
-    let until =
-        w.disks_idle_at() + if plan.pair_policy.is_some() { PAIR_RECOVERY_LIMIT } else { RECOVERY_LIMIT };
+fn check_recovery(w: &mut World, plan: &FaultPlan) -> Result<(), Violation> {
+    let until = w.disks_idle_at()
+        + if plan.pair_policy.is_some() { MAX_PAIR_RECOVERY_TIME } else { MAX_RECOVERY_TIME };
     let groups: Vec<GroupId> = (1..=plan.group_count).map(GroupId).collect();
     let whole = |w: &World| {
-        let Some(state) = w.leader().and_then(|l| w.process(l)).map(|p| p.core.state()) else { return false };
+        let Some(state) = w.leader().and_then(|l| w.node_process(l)).map(|p| p.raft_core.applied_state())
+        else {
+            return false;
+        };
         // A lease does not count if the node holds it only because its clock was halted.
-        groups.iter().all(|g| w.owner(*g).is_some_and(|n| !w.machines[&n].has_undetected_pause(w.now)))
-            && (plan.pair_policy.is_none() || super::pairs::is_healthy(w))
+        groups.iter().all(|g| w.group_owner(*g).is_some_and(|n| !w.machines[&n].has_undetected_pause(w.now)))
+            && (plan.pair_policy.is_none() || super::pairs::is_pair_healthy(w))
             && state.held.is_empty()
             && state.members.iter().all(|m| {
-                w.process(m.node.id.0).is_some_and(|p| p.core.raft_id().0 == m.raft_id && p.core.state().index == state.index)
+                w.node_process(m.node.id.0).is_some_and(|p| p.raft_core.raft_id().0 == m.raft_id && p.raft_core.applied_state().index == state.index)
             })
             // Every original node that was not removed must be a voter.
             && w.machines.keys().all(|id| {
@@ -410,11 +419,13 @@ fn check_recovery(w: &mut World, plan: &Plan) -> Result<(), Violation> {
     };
     if !w.run_until(until, whole)? {
         let ids: Vec<u64> = w.machines.keys().copied().collect();
-        let owners: Vec<_> = groups.iter().map(|g| w.owner(*g)).collect();
-        let indexes: Vec<_> =
-            ids.iter().map(|id| w.process(*id).map(|p| (p.core.state().index, p.core.term()))).collect();
+        let owners: Vec<_> = groups.iter().map(|g| w.group_owner(*g)).collect();
+        let indexes: Vec<_> = ids
+            .iter()
+            .map(|id| w.node_process(*id).map(|p| (p.raft_core.applied_state().index, p.raft_core.term())))
+            .collect();
         for id in ids {
-            let progress = w.process(id).map(|p| p.core.describe_progress());
+            let progress = w.node_process(id).map(|p| p.raft_core.describe_progress());
             w.log(id, || format!("{progress:?}"));
         }
         return Err(liveness_violation(format!(
@@ -423,26 +434,26 @@ fn check_recovery(w: &mut World, plan: &Plan) -> Result<(), Violation> {
         )));
     }
     // The cluster must also stay healthy.
-    let before: Vec<_> = groups.iter().map(|g| w.owner(*g)).collect();
+    let before: Vec<_> = groups.iter().map(|g| w.group_owner(*g)).collect();
     w.run_for(300 * MS)?;
     // An earlier switchover may still be in progress while the leader waits for a slow write.
-    if !w.run_until(w.disks_idle_at() + 500 * MS, |w| groups.iter().all(|g| w.owner(*g).is_some()))? {
-        let owners: Vec<_> = groups.iter().map(|g| w.owner(*g)).collect();
+    if !w.run_until(w.disks_idle_at() + 500 * MS, |w| groups.iter().all(|g| w.group_owner(*g).is_some()))? {
+        let owners: Vec<_> = groups.iter().map(|g| w.group_owner(*g)).collect();
         return Err(liveness_violation(format!(
             "a group lost its owner after recovery: owners are {owners:?} and were {before:?}"
         )));
     }
-    if let Some(p) = w.leader().and_then(|l| w.process(l)) {
-        let state = p.core.state().clone();
-        w.checker.check_no_change_lost(&state)?;
+    if let Some(p) = w.leader().and_then(|l| w.node_process(l)) {
+        let state = p.raft_core.applied_state().clone();
+        w.invariant_checker.check_no_change_lost(&state)?;
     }
-    if !w.run_until(w.disks_idle_at() + FLOW_SYNC_LIMIT, World::flow_tables_match)? {
+    if !w.run_until(w.disks_idle_at() + MAX_FLOW_SYNC_TIME, World::flow_tables_match)? {
         return Err(liveness_violation(format!(
             "the standbys do not have the owners' flows: {}",
             w.describe_flows()
         )));
     }
-    if !w.run_until(w.disks_idle_at() + FLOW_SYNC_LIMIT, World::all_balancers_forward)? {
+    if !w.run_until(w.disks_idle_at() + MAX_FLOW_SYNC_TIME, World::all_balancers_forward)? {
         return Err(liveness_violation("not every balancer forwards for the all_active group"));
     }
     Ok(())
@@ -527,7 +538,7 @@ mod tests {
             let run = |seed| {
                 let mut w = form_cluster(seed, &[Role::Balancer, Role::Balancer, Role::Witness], 1)?;
                 w.run_for(seed * MS)?;
-                let owner = w.owner(GroupId(1)).ok_or("no owner")?;
+                let owner = w.group_owner(GroupId(1)).ok_or("no owner")?;
                 w.suspend_machine(owner, 5_000 * MS, card_queue);
                 w.run_for(5_300 * MS)
             };
@@ -543,7 +554,8 @@ mod tests {
             let roles = [Role::Balancer, Role::Balancer, Role::Balancer, Role::Witness, Role::Witness];
             let mut w = form_cluster(seed, &roles, 3)?;
             let leader = w.leader().ok_or("no leader")?;
-            let owner = (1..=3).find(|n| *n != leader && w.owner(GroupId(*n as u32)).is_some()).unwrap_or(1);
+            let owner =
+                (1..=3).find(|n| *n != leader && w.group_owner(GroupId(*n as u32)).is_some()).unwrap_or(1);
             let rest: Vec<u64> = (1..=5).filter(|n| ![leader, owner].contains(n)).collect();
             cut_links(&mut w, &[leader, owner], &rest);
             w.run_for(400 * MS)
@@ -560,7 +572,7 @@ mod tests {
             let others: Vec<u64> = (1..=3).filter(|n| *n != leader).collect();
             cut_links(&mut w, &others[..1], &others[1..]);
             w.run_for(100 * MS)?;
-            if let Some(p) = w.process(leader) {
+            if let Some(p) = w.node_process(leader) {
                 p.lease_core.lock().expect("no panic").set_stepping_down(true);
             }
             w.run_for(4_000 * MS)
@@ -577,7 +589,7 @@ mod tests {
             let other = (1..=2).find(|n| *n != leader).ok_or("no other balancer")?;
             w.switchover(leader, "g0", Some(other))?;
             w.run_for((100 + seed) * MS)?;
-            if w.leader() != Some(leader) || w.owner(GroupId(1)) != Some(other) {
+            if w.leader() != Some(leader) || w.group_owner(GroupId(1)) != Some(other) {
                 return Err(format!("n{leader} is no longer the leader, or n{other} does not own the group"));
             }
             w.cut_links.insert((leader, other));
@@ -593,7 +605,7 @@ mod tests {
     fn disabling_one_process_rule_is_detected() {
         let run = |seed| {
             let mut w = form_cluster(seed, &[Role::Balancer, Role::Balancer, Role::Witness], 1)?;
-            let owner = w.owner(GroupId(1)).ok_or("no owner")?;
+            let owner = w.group_owner(GroupId(1)).ok_or("no owner")?;
             w.kill_with_death_notice(owner, 1_000 * MS);
             w.run_for(20 * MS)?;
             w.start_node(owner)?;
@@ -611,10 +623,10 @@ mod tests {
         for nodes in 1..=7 {
             for seed in 0..20 {
                 let mut w = World::new(seed, &vec![Role::Balancer; nodes], Timing::default());
-                w.conditions.delay = (1 + seed) * MS;
+                w.network_and_disk_conditions.delay = (1 + seed) * MS;
                 (1..=nodes as u64).for_each(|id| w.start_node(id).unwrap());
                 w.run_for(5_000 * MS).unwrap();
-                let voters = |id| w.process(id).unwrap().core.voters().collect::<Vec<_>>();
+                let voters = |id| w.node_process(id).unwrap().raft_core.voters().collect::<Vec<_>>();
                 assert_eq!(voters(1).len(), nodes, "{nodes} nodes, seed {seed}");
                 assert!((1..=nodes as u64).all(|id| voters(id) == voters(1)), "{nodes} nodes, seed {seed}");
             }
@@ -629,14 +641,14 @@ mod tests {
         w.run_for(1_000 * MS).unwrap();
         println!("{}", w.transcript.join("\n"));
         for id in 1..=3 {
-            let p = w.process(id).unwrap();
+            let p = w.node_process(id).unwrap();
             println!(
                 "{id}: empty {} {:?}",
-                p.core.is_store_empty(),
+                p.raft_core.is_store_empty(),
                 p.lease_core.lock().unwrap().peers().collect::<Vec<_>>()
             );
         }
-        assert_eq!(w.process(1).unwrap().core.voters().count(), 3);
+        assert_eq!(w.node_process(1).unwrap().raft_core.voters().count(), 3);
     }
 
     /// Seeds that once found a bug in the cluster:

@@ -20,9 +20,9 @@ impl World {
         let t = self.now;
         self.log(node, || "starts".to_owned());
         self.machine(node).start_process(t, seed);
-        if self.flows.is_some() {
+        if self.client_flows.is_some() {
             let machine = self.machine(node);
-            let (id, generation) = (machine.identity.id, machine.generation);
+            let (id, generation) = (machine.identity.id, machine.process_generation);
             let balances = machine.identity.role == Role::Balancer;
             if let Some(p) = machine.process.as_mut().filter(|_| balances) {
                 p.flow_sync = Some(FlowSyncState::new(id, generation));
@@ -44,7 +44,7 @@ impl World {
         machine.disk.restart();
         machine.paused_until = t;
         machine.resume(t);
-        machine.backlog.clear();
+        machine.messages_while_frozen.clear();
         self.config_clients.pending_requests.retain(|(n, _, _), _| *n != node);
     }
 
@@ -53,28 +53,40 @@ impl World {
     pub fn kill_with_death_notice(&mut self, node: u64, after: SimTime) {
         let machine = self.machine(node);
         let (generation, power, death_notice) =
-            (machine.generation, machine.power_failure_count, machine.death_notice.take());
+            (machine.process_generation, machine.power_failure_count, machine.death_notice.take());
         self.kill_node(node);
         if let Some(death_notice) = death_notice {
-            let dead = DeadProcess { generation, power_failure_count: power, death_notice };
-            self.schedule_event(self.now + after, Event::MonitorStep { node, dead_process: dead, step: 0 });
+            let dead =
+                DeadProcess { process_generation: generation, power_failure_count: power, death_notice };
+            self.schedule_event(
+                self.now + after,
+                Event::MonitorHandlesDaemonExit { node, dead_process: dead, step: 0 },
+            );
         }
     }
 
-    pub(super) fn run_monitor(&mut self, node: u64, dead: DeadProcess, turn: usize) {
+    pub(super) fn step_monitor_process(&mut self, node: u64, dead: DeadProcess, turn: usize) {
         let t = self.now;
         let machine = self.machine(node);
         if machine.power_failure_count != dead.power_failure_count {
             return;
         }
         if machine.halted_since.is_some() {
-            self.schedule_event(t + MS, Event::MonitorStep { node, dead_process: dead, step: turn });
+            self.schedule_event(
+                t + MS,
+                Event::MonitorHandlesDaemonExit { node, dead_process: dead, step: turn },
+            );
             return;
         }
         if turn == 0 {
             // Do not revoke the leases of a newer process.
-            if machine.generation == dead.generation && !SafetyRule::SilenceFirst.is_disabled() {
-                machine.leases.values_mut().for_each(|lease| lease.answer_arp_until = Default::default());
+            if machine.process_generation == dead.process_generation
+                && !SafetyRule::SilenceFirst.is_disabled()
+            {
+                machine
+                    .data_path_leases
+                    .values_mut()
+                    .for_each(|lease| lease.answer_arp_until = Default::default());
             }
             self.log(node, || "stops answering; its monitor sends the death notice".to_owned());
         }
@@ -84,7 +96,10 @@ impl World {
         }
         if let Some(next) = DEATH_NOTICE_SEND_TIMES.get(turn + 1) {
             let at = t + next - DEATH_NOTICE_SEND_TIMES[turn];
-            self.schedule_event(at, Event::MonitorStep { node, dead_process: dead, step: turn + 1 });
+            self.schedule_event(
+                at,
+                Event::MonitorHandlesDaemonExit { node, dead_process: dead, step: turn + 1 },
+            );
         }
     }
 
@@ -96,10 +111,10 @@ impl World {
         let machine = self.machine(node);
         machine.power_failure_count += 1;
         machine.disk.discard_unsynced_writes();
-        machine.leases.clear();
-        machine.flows = Default::default();
+        machine.data_path_leases.clear();
+        machine.flow_table = Default::default();
         machine.booted_at = t;
-        machine.boot_offset = offset;
+        machine.clock_value_at_boot = offset;
     }
 
     /// Freezes a node's process for `duration`. Its clock and data path keep running.
@@ -108,7 +123,7 @@ impl World {
         self.log(node, || format!("is frozen for {} ms", duration / MS));
         let machine = self.machine(node);
         machine.paused_until = machine.paused_until.max(until);
-        self.schedule_event(until, Event::Resume { node });
+        self.schedule_event(until, Event::ResumeNode { node });
     }
 
     /// Halts a whole machine for `duration`, including its clock and data path. Its network card
@@ -120,12 +135,12 @@ impl World {
         machine.halted_since.get_or_insert(t);
         machine.nic_queue_len = card_queue;
         machine.paused_until = machine.paused_until.max(until);
-        self.schedule_event(until, Event::Resume { node });
+        self.schedule_event(until, Event::ResumeNode { node });
     }
 
     /// Makes each write of a node take `fsync`, for the duration `duration`.
     pub fn slow_down_disk(&mut self, node: u64, fsync: SimTime, duration: SimTime) {
-        self.machine(node).slow_fsync = Some(fsync);
+        self.machine(node).fsync_duration_override = Some(fsync);
         self.schedule_event(self.now + duration, Event::DiskRecovered { node });
     }
 
@@ -138,7 +153,7 @@ impl World {
         let machine = self.machine(node);
         if machine.paused_until > t {
             machine.paused_until = t;
-            self.handle_event(Event::Resume { node })?;
+            self.handle_event(Event::ResumeNode { node })?;
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use komainu_proto::domain::{GroupId, NodeId, Role};
 
 use super::event::IncomingMessage;
 use super::flow_sync::FlowSyncState;
-use super::pause_evidence::PauseEvidence;
+use super::pause_evidence::PauseDetectionState;
 use super::time::SimTime;
 use crate::api::{LeaseUpdate, NodeIdentity};
 use crate::core::{ClockReading, Config, Peer, RaftCore};
@@ -30,69 +30,69 @@ pub struct Machine {
     /// The simulated time at which the machine's clock showed `boot_offset`.
     pub booted_at: SimTime,
     /// The clock value at `booted_at`.
-    pub boot_offset: u64,
+    pub clock_value_at_boot: u64,
     /// The clock's drift from simulated time, in ppm.
-    pub drift_ppm: i64,
+    pub clock_drift_ppm: i64,
     /// The contents of the disk.
     pub disk: MemoryStore,
     /// If set, the duration of every write, which overrides the simulation's disk conditions.
-    pub slow_fsync: Option<SimTime>,
+    pub fsync_duration_override: Option<SimTime>,
     /// Whether all writes fail.
     pub disk_full: bool,
     /// The leases in the data path. They remain when the process dies.
-    pub leases: BTreeMap<GroupId, LeaseUpdate>,
+    pub data_path_leases: BTreeMap<GroupId, LeaseUpdate>,
     /// The flow table of the data path.
-    pub flows: SimFlowTable,
+    pub flow_table: SimFlowTable,
     pub process: Option<Process>,
     /// The number of process starts. Events for an earlier process are dropped.
-    pub generation: u64,
+    pub process_generation: u64,
     /// The death notice that the monitor process sends when the daemon dies.
     pub death_notice: Option<PreparedDeathNotice>,
     /// The number of power failures. Each one kills all processes, including monitors.
     pub power_failure_count: u64,
     /// The offset of the machine's wall clock from the true time, in milliseconds.
-    pub wall_offset_ms: i64,
+    pub wall_clock_offset_ms: i64,
     /// If set, the whole machine and its clock have been halted since this time.
     pub halted_since: Option<SimTime>,
     /// The evidence from which the machine could detect that it was paused together with its clock.
-    pub pause_evidence: PauseEvidence,
+    pub pause_detection: PauseDetectionState,
     /// The number of datagrams that the network card can queue during a halt.
     pub nic_queue_len: usize,
     /// The process is frozen and handles no events until this time.
     pub paused_until: SimTime,
     /// The messages that arrived while the process was frozen.
-    pub backlog: VecDeque<IncomingMessage>,
+    pub messages_while_frozen: VecDeque<IncomingMessage>,
     /// The simulated time at which the process is woken next.
     pub wake_at: Option<SimTime>,
     /// The log index of the forwarding tables installed in the data path.
-    pub installed_index: u64,
+    pub installed_log_index: u64,
     /// Whether the thread that installs tables hangs.
     pub table_installer_hangs: bool,
     /// Whether the node is eligible to own a group.
-    pub is_eligible: bool,
+    pub is_eligible_to_own: bool,
     /// The node's policy in a two-node cluster.
     pub pair_policy: PairPolicy,
     /// Whether the last applied state is in standalone mode.
-    pub standalone: bool,
+    pub is_standalone_mode: bool,
     /// The simulated time at which the process was started.
-    pub started_at: SimTime,
+    pub process_started_at: SimTime,
     /// The time of this node's last contact with a majority. That is the last time at which a
     /// leader with a majority sent it a heartbeat that confirmed contact, or at which this node was
     /// such a leader itself.
-    pub quorum_contact_at: SimTime,
+    pub last_quorum_contact_at: SimTime,
     /// The probe of the service network that is in progress.
-    pub probe: Option<ActiveProbe>,
+    pub service_network_probe: Option<RunningNetworkProbe>,
 }
 
 /// A probe of the service network, with which a node checks on its peer.
 #[derive(Clone, Copy, Debug)]
-pub struct ActiveProbe {
+pub struct RunningNetworkProbe {
     /// The start time on the node's own clock.
     pub started_at: Instant,
     /// The number of requests still to send.
     pub requests_left: u32,
     /// An address that another machine answered for.
-    pub claimed_address: Option<std::net::IpAddr>,
+    pub address_answered_by_other: Option<std::net::IpAddr>,
 }
 
 /// A running process.
@@ -100,7 +100,7 @@ pub struct Process {
     /// The random ID of the process.
     pub instance_id: u64,
     /// The Raft state machine.
-    pub core: RaftCore,
+    pub raft_core: RaftCore,
     /// The heartbeat and lease state machine.
     pub lease_core: Arc<Mutex<LeaseCore>>,
     /// The flow synchronisation state, if the run has flows.
@@ -109,11 +109,11 @@ pub struct Process {
     pub pending_writes: VecDeque<(StoreWrite, SimTime)>,
     /// The log index of the last cluster state for which the installation of forwarding tables was
     /// scheduled.
-    pub scheduled_table_index: u64,
+    pub scheduled_tables_log_index: u64,
     /// The log index of the last cluster state that the simulator inspected.
-    pub applied_index: u64,
+    pub applied_log_index: u64,
     /// The values last written to the transcript: whether the node leads, its term and its voters.
-    pub logged_role: (bool, u64, Vec<String>),
+    pub last_logged_raft_role: (bool, u64, Vec<String>),
 }
 
 /// Returns the address of a simulated node.
@@ -138,109 +138,109 @@ impl Machine {
                 .collect(),
             timing,
             booted_at: 0,
-            boot_offset: 1_000_000_000 * id,
-            drift_ppm: 0,
+            clock_value_at_boot: 1_000_000_000 * id,
+            clock_drift_ppm: 0,
             disk: MemoryStore::new(),
-            slow_fsync: None,
+            fsync_duration_override: None,
             disk_full: false,
-            leases: BTreeMap::new(),
-            flows: SimFlowTable::default(),
+            data_path_leases: BTreeMap::new(),
+            flow_table: SimFlowTable::default(),
             process: None,
-            generation: 0,
+            process_generation: 0,
             death_notice: None,
             power_failure_count: 0,
-            wall_offset_ms: 0,
+            wall_clock_offset_ms: 0,
             halted_since: None,
-            pause_evidence: PauseEvidence::default(),
+            pause_detection: PauseDetectionState::default(),
             nic_queue_len: 0,
             paused_until: 0,
-            backlog: VecDeque::new(),
+            messages_while_frozen: VecDeque::new(),
             wake_at: None,
-            installed_index: 0,
+            installed_log_index: 0,
             table_installer_hangs: false,
-            is_eligible: true,
+            is_eligible_to_own: true,
             pair_policy: PairPolicy::Safety,
-            standalone: false,
-            started_at: 0,
-            quorum_contact_at: 0,
-            probe: None,
+            is_standalone_mode: false,
+            process_started_at: 0,
+            last_quorum_contact_at: 0,
+            service_network_probe: None,
         }
     }
 
     /// Returns the machine's clock value at the simulated time `t`.
-    pub fn clock_at(&self, t: SimTime) -> Instant {
+    pub fn clock_at_sim_time(&self, t: SimTime) -> Instant {
         let t = self.halted_since.map_or(t, |since| t.min(since));
         let passed = i128::from(t - self.booted_at);
-        let shown = passed + passed * i128::from(self.drift_ppm) / 1_000_000;
-        Instant(self.boot_offset + shown as u64)
+        let shown = passed + passed * i128::from(self.clock_drift_ppm) / 1_000_000;
+        Instant(self.clock_value_at_boot + shown as u64)
     }
 
     /// Returns the simulated time at which the machine's clock shows `at`, rounded up and no
     /// earlier than `now`.
-    pub fn sim_time_of(&self, at: Instant, now: SimTime) -> SimTime {
-        let shown = i128::from(at.0.saturating_sub(self.boot_offset));
-        let passed = shown * 1_000_000 / (1_000_000 + i128::from(self.drift_ppm)) + 1;
+    pub fn sim_time_at_clock_value(&self, at: Instant, now: SimTime) -> SimTime {
+        let shown = i128::from(at.0.saturating_sub(self.clock_value_at_boot));
+        let passed = shown * 1_000_000 / (1_000_000 + i128::from(self.clock_drift_ppm)) + 1;
         (self.booted_at + passed as u64).max(now)
     }
 
     /// Changes the clock's drift from `t` on.
-    pub fn set_drift(&mut self, t: SimTime, ppm: i64) {
+    pub fn set_clock_drift(&mut self, t: SimTime, ppm: i64) {
         if self.halted_since.is_none() {
-            self.boot_offset = self.clock_at(t).0;
+            self.clock_value_at_boot = self.clock_at_sim_time(t).0;
             self.booted_at = t;
-            self.drift_ppm = ppm;
+            self.clock_drift_ppm = ppm;
         }
     }
 
     /// Resumes a halted machine. Its clock continues from where it stopped.
     pub fn resume(&mut self, t: SimTime) {
         if let Some(halted) = self.halted_since {
-            self.boot_offset = self.clock_at(t).0;
+            self.clock_value_at_boot = self.clock_at_sim_time(t).0;
             self.booted_at = t;
             self.halted_since = None;
             // Until the node detects the pause, its leases are extended by the length of the pause.
-            self.quorum_contact_at = self.quorum_contact_at.max(t);
+            self.last_quorum_contact_at = self.last_quorum_contact_at.max(t);
             self.record_pause(halted, t);
         }
     }
 
     /// Returns the monotonic and wall clock values at the simulated time `t`.
     pub fn now(&self, t: SimTime) -> ClockReading {
-        let wall_ms = (1_700_000_000_000 + t / 1_000_000).saturating_add_signed(self.wall_offset_ms);
-        ClockReading { monotonic: self.clock_at(t), wall_ms }
+        let wall_ms = (1_700_000_000_000 + t / 1_000_000).saturating_add_signed(self.wall_clock_offset_ms);
+        ClockReading { monotonic: self.clock_at_sim_time(t), unix_time_ms: wall_ms }
     }
 
     /// Starts the process.
     pub fn start_process(&mut self, t: SimTime, seed: u64) {
-        self.generation += 1;
+        self.process_generation += 1;
         self.death_notice = None;
         // A new data path has no leases and no forwarding tables.
-        self.leases.clear();
-        self.flows = SimFlowTable::default();
-        self.installed_index = 0;
-        self.started_at = t;
-        self.probe = None;
+        self.data_path_leases.clear();
+        self.flow_table = SimFlowTable::default();
+        self.installed_log_index = 0;
+        self.process_started_at = t;
+        self.service_network_probe = None;
         let core = self.build_raft_core(self.disk.clone(), t, seed);
         let lease_core = core.lease_core();
         lease_core.lock().expect("no panic").set_self_health(crate::api::SelfHealth {
-            links_up: self.is_eligible,
+            links_up: self.is_eligible_to_own,
             is_forwarding: true,
             ..Default::default()
         });
-        self.pause_evidence = PauseEvidence::default();
+        self.pause_detection = PauseDetectionState::default();
         self.process = Some(Process {
             instance_id: seed,
-            core,
+            raft_core: core,
             lease_core,
             flow_sync: None,
             pending_writes: VecDeque::new(),
-            scheduled_table_index: 0,
-            applied_index: 0,
-            logged_role: (false, 0, Vec::new()),
+            scheduled_tables_log_index: 0,
+            applied_log_index: 0,
+            last_logged_raft_role: (false, 0, Vec::new()),
         });
         self.wake_at = None;
         self.paused_until = 0;
-        self.backlog.clear();
+        self.messages_while_frozen.clear();
     }
 
     /// Returns the voters that a new process would load from disk after a power failure at `t`.
@@ -258,21 +258,21 @@ impl Machine {
             version: "sim".to_owned(),
             peers: self.peers.clone(),
             timing: self.timing,
-            instance_id: seed,
+            process_instance_id: seed,
             election_seed: seed ^ 0x5555,
-            incarnation: seed ^ 0xaaaa,
-            pair_policy: self.pair_policy,
+            raft_id_incarnation: seed ^ 0xaaaa,
+            two_node_partition_policy: self.pair_policy,
         };
         let restored = disk.load().expect("memory can be read");
         RaftCore::start(config, restored, self.now(t)).expect("the store is in order")
     }
 
     /// Returns the lease's epoch if the data path answers for the group at the simulated time `t`.
-    pub fn answering_epoch(&self, group: GroupId, t: SimTime) -> Option<u64> {
-        let lease = self.leases.get(&group)?;
+    pub fn valid_lease_epoch(&self, group: GroupId, t: SimTime) -> Option<u64> {
+        let lease = self.data_path_leases.get(&group)?;
         if self.halted_since.is_some() {
             return None;
         }
-        (lease.answer_arp_until > self.clock_at(t)).then_some(lease.epoch)
+        (lease.answer_arp_until > self.clock_at_sim_time(t)).then_some(lease.ownership_epoch)
     }
 }

@@ -35,7 +35,7 @@ pub mod time;
 mod undetected_pause;
 pub mod world;
 
-pub use faults::{Violation, ViolationKind, run_plan, run_seed};
-pub use plan::Plan;
+pub use faults::{Violation, ViolationKind, run_fault_plan, run_seed};
+pub use plan::FaultPlan;
 pub use random::Random;
 pub use world::World;

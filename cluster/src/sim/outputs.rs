@@ -21,12 +21,12 @@ impl World {
         match output {
             lease::Output::SetLease { group, lease } => {
                 let machine = self.machine(node);
-                let before = machine.answering_epoch(group, t);
+                let before = machine.valid_lease_epoch(group, t);
                 let forwarded = machine.forwards_for_group(group, t);
-                machine.leases.insert(group, lease);
-                let after = machine.answering_epoch(group, t);
+                machine.data_path_leases.insert(group, lease);
+                let after = machine.valid_lease_epoch(group, t);
                 if before.is_none() && after.is_some() {
-                    self.check_takeover(node, group)?;
+                    self.check_new_owner_has_flows(node, group)?;
                 }
                 if before != after {
                     match after {
@@ -36,7 +36,7 @@ impl World {
                         None => self.log(node, || format!("stops answering for group {}", group.0)),
                     }
                 }
-                if self.all_active && self.active_groups(node).contains(&group) {
+                if self.first_group_is_active_active && self.active_active_groups(node).contains(&group) {
                     if forwarded != self.machines[&node].forwards_for_group(group, t) {
                         self.log(node, || {
                             format!(
@@ -50,24 +50,24 @@ impl World {
                 }
                 self.check_leases()
             }
-            lease::Output::Announce { group } => {
+            lease::Output::AnnounceVips { group } => {
                 let machine = self.machine(node);
-                if machine.answering_epoch(group, t).is_none() {
+                if machine.valid_lease_epoch(group, t).is_none() {
                     return Err(format!("node {node} announces group {} without a lease", group.0));
                 }
                 let assigned = machine
                     .process
                     .as_ref()
-                    .and_then(|p| p.core.state().group(group))
+                    .and_then(|p| p.raft_core.applied_state().group(group))
                     .map(|g| g.assigned_index);
-                if assigned.is_none_or(|index| machine.installed_index < index) {
+                if assigned.is_none_or(|index| machine.installed_log_index < index) {
                     return Err(format!(
                         "node {node} announces group {} before its tables are installed",
                         group.0
                     ));
                 }
                 self.log(node, || format!("announces group {}", group.0));
-                self.last_announcers.insert(group, node);
+                self.last_announcer_by_group.insert(group, node);
                 Ok(())
             }
             lease::Output::SendHeartbeat { to, heartbeat: beat, .. } => {
@@ -93,7 +93,7 @@ impl World {
                 let machine = self.machine(node);
                 let now = machine.now(t);
                 if let Some(p) = &mut machine.process {
-                    p.core.handle_timeout(now);
+                    p.raft_core.handle_timeout(now);
                 }
                 Ok(())
             }
@@ -110,18 +110,18 @@ impl World {
             }
             Output::Send {
                 to,
-                transport: via @ (RaftTransport::Stream | RaftTransport::Both),
+                transport: via @ (RaftTransport::Stream | RaftTransport::DatagramAndStream),
                 message,
                 ..
             } => {
-                if via == RaftTransport::Both {
+                if via == RaftTransport::DatagramAndStream {
                     self.send_datagram(node, to.0, IncomingMessage::Raft(Box::new(message.clone())));
                 }
                 self.send_on_stream(node, to.0, message);
                 Ok(())
             }
             Output::Persist(write) => {
-                let w = self.conditions;
+                let w = self.network_and_disk_conditions;
                 let duration = if self.random.chance_ppm(w.slow_fsync_ppm) {
                     w.max_slow_fsync
                 } else {
@@ -129,13 +129,13 @@ impl World {
                 };
                 let duration = self.random.between(duration / 10, duration);
                 let machine = self.machine(node);
-                let duration = machine.slow_fsync.unwrap_or(duration);
-                let generation = machine.generation;
+                let duration = machine.fsync_duration_override.unwrap_or(duration);
+                let generation = machine.process_generation;
                 let number = write.seq;
                 let (disk_full, now) = (machine.disk_full, machine.now(t));
                 let Some(p) = &mut machine.process else { return Ok(()) };
                 if disk_full {
-                    p.core.handle_store_failed(now);
+                    p.raft_core.handle_store_failed(now);
                     return Ok(());
                 }
                 // There is one store thread, so a write starts when the previous one completes.
@@ -145,7 +145,7 @@ impl World {
                 Ok(())
             }
             Output::RequestDone { ticket, result } => {
-                let generation = self.machine(node).generation;
+                let generation = self.machine(node).process_generation;
                 if let Some(who) = self.config_clients.pending_requests.remove(&(node, generation, ticket)) {
                     self.log(node, || match &result {
                         Ok(o) => {
@@ -154,13 +154,13 @@ impl World {
                         Err(e) => format!("fails the request of {who}: {e}"),
                     });
                     if let Ok(outcome) = result {
-                        self.checker.record_acknowledged_change(outcome.revision, who);
+                        self.invariant_checker.record_acknowledged_change(outcome.revision, who);
                     }
                 }
                 Ok(())
             }
             Output::ProbeServiceNetwork { enabled: on } => {
-                self.set_probing(node, on);
+                self.set_service_network_probing(node, on);
                 Ok(())
             }
             Output::OrphanedChanges(orphaned) => {
@@ -171,14 +171,14 @@ impl World {
             Output::StateChanged => {
                 let duration = self.random.between(MS / 10, 4 * MS);
                 let machine = self.machine(node);
-                let (id, generation) = (machine.identity.id, machine.generation);
+                let (id, generation) = (machine.identity.id, machine.process_generation);
                 let Some(p) = &mut machine.process else { return Ok(()) };
-                let (cluster, state) = (p.core.cluster_id(), p.core.state().clone());
+                let (cluster, state) = (p.raft_core.cluster_id(), p.raft_core.applied_state().clone());
                 let index = state.index;
-                let before = std::mem::replace(&mut p.applied_index, index);
-                machine.standalone = state.solo.is_some();
-                if index > p.scheduled_table_index && machine.identity.role == Role::Balancer {
-                    p.scheduled_table_index = index;
+                let before = std::mem::replace(&mut p.applied_log_index, index);
+                machine.is_standalone_mode = state.solo.is_some();
+                if index > p.scheduled_tables_log_index && machine.identity.role == Role::Balancer {
+                    p.scheduled_tables_log_index = index;
                     self.schedule_event(
                         t + duration,
                         Event::TablesInstalled { node, generation, log_index: index },
@@ -190,12 +190,12 @@ impl World {
                         self.log(node, || format!("applies {}: {} {}", e.index, e.subject, e.data));
                     }
                 }
-                self.checker.check_state_agreement(id, cluster, &state)?;
+                self.invariant_checker.check_state_agreement(id, cluster, &state)?;
                 let machine = &self.machines[&node];
                 let Some(p) = &machine.process else { return Ok(()) };
-                self.checker.check_voter_changes(
+                self.invariant_checker.check_voter_changes(
                     id,
-                    &p.core,
+                    &p.raft_core,
                     machine.now(t).monotonic,
                     machine.timing.longest_safe_lease(),
                 )
@@ -204,7 +204,7 @@ impl World {
     }
 
     pub(super) fn send_datagram(&mut self, from: u64, to: u64, arrival: IncomingMessage) {
-        let w = self.conditions;
+        let w = self.network_and_disk_conditions;
         if let IncomingMessage::Raft(message) = &arrival
             && let Some(at) =
                 self.message_types_to_drop.iter().position(|kind| *kind == message.get_msg_type())
@@ -233,7 +233,7 @@ impl World {
         if !reachable || self.cut_links.contains(&(from, to)) || self.cut_links.contains(&(to, from)) {
             self.schedule_event(
                 at + 5 * MS,
-                Event::MessageArrived { to: from, message: IncomingMessage::Unreachable(NodeId(to)) },
+                Event::MessageArrived { to: from, message: IncomingMessage::PeerUnreachable(NodeId(to)) },
             );
             return;
         }
@@ -245,7 +245,7 @@ impl World {
 
     /// Returns a random network delay.
     pub(super) fn random_network_delay(&mut self) -> SimTime {
-        let w = self.conditions;
+        let w = self.network_and_disk_conditions;
         let longest = if self.random.chance_ppm(w.late_datagram_ppm) { w.max_late_delay } else { w.delay };
         self.random.between(longest / 5, longest)
     }

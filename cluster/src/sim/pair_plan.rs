@@ -4,8 +4,8 @@ use komainu_proto::domain::Role;
 
 use super::conditions::SimConditions;
 use super::plan::{
-    Action, MAX_DRIFT_PPM, Plan, Step, has_flows, is_all_active, monitor_delay, random_drift_ppm,
-    random_nic_queue_len,
+    Action, FaultPlan, FaultPlanStep, MAX_DRIFT_PPM, random_drift_ppm, random_exit_report_delay,
+    random_nic_queue_len, seed_has_client_flows, seed_is_active_active,
 };
 use super::random::Random;
 use super::time::MS;
@@ -46,10 +46,10 @@ enum FaultKind {
     Drift,
 }
 
-impl Plan {
+impl FaultPlan {
     /// Generates the fault plan for a pair: its policy, the network and disk conditions, and the
     /// steps.
-    pub(super) fn generate_for_pair(seed: u64) -> Plan {
+    pub(super) fn generate_for_pair(seed: u64) -> FaultPlan {
         let mut random = Random(seed);
         let r = &mut random;
         let world = r.next_u64();
@@ -75,19 +75,21 @@ impl Plan {
         while t < duration {
             let after = r.below(every);
             t += after;
-            steps.extend(random_action(r, &weights, most_drift).map(|action| Step { delay: after, action }));
+            steps.extend(
+                random_action(r, &weights, most_drift).map(|action| FaultPlanStep { delay: after, action }),
+            );
             if r.below(3) == 0 {
                 let (node, leader) = (1 + r.below(2), r.below(3) == 0);
-                steps.push(Step { delay: 0, action: Action::Change { node, leader } });
+                steps.push(FaultPlanStep { delay: 0, action: Action::Change { node, leader } });
             }
         }
         let groups = r.between(1, 3) as u32;
         let roles = vec![Role::Balancer, Role::Balancer];
         let profile = if seed % 8 == 3 { Profile::Fast } else { Profile::Default };
-        let flows = has_flows(seed);
-        let all_active = is_all_active(seed);
+        let flows = seed_has_client_flows(seed);
+        let all_active = seed_is_active_active(seed);
         let pair = Some(policy);
-        Plan {
+        FaultPlan {
             seed,
             world_seed: world,
             roles,
@@ -117,7 +119,7 @@ fn random_action(r: &mut Random, weights: &[u64], most_drift: i64) -> Option<Act
         // for existing seeds.
         FaultKind::Kill => Action::Kill {
             node,
-            notice_after: monitor_delay(&mut Random(r.0 ^ 0x1234_5678)),
+            notice_after: random_exit_report_delay(&mut Random(r.0 ^ 0x1234_5678)),
             restart_after: restart_after(r),
         },
         FaultKind::PowerOff => Action::PowerOff { node, restart_after: restart_after(r) },

@@ -8,23 +8,23 @@ use komainu_proto::domain::{GroupId, NodeId};
 
 use super::conditions::SimConditions;
 use super::event::{Event, IncomingMessage};
-use super::machine::{ActiveProbe, Machine};
+use super::machine::{Machine, RunningNetworkProbe};
 use super::time::{MS, SimTime};
 use super::world::World;
 use crate::pair::{self, PairPolicy, ProbeResult};
 
 /// Number of requests in one probe. The probe ends one request interval after the last request.
-const PROBE_REQUESTS: u32 = 4;
+const REQUESTS_PER_NETWORK_PROBE: u32 = 4;
 /// How long both nodes may still answer after a partition has healed.
-const SPLIT_BRAIN_LIMIT: SimTime = 1_000 * MS;
+const MAX_SPLIT_BRAIN_TIME: SimTime = 1_000 * MS;
 /// How long both nodes may still answer after a partition has healed, if the network loses or
 /// delays datagrams.
-const LOSSY_SPLIT_BRAIN_LIMIT: SimTime = 4_000 * MS;
+const MAX_SPLIT_BRAIN_TIME_WITH_LOSS: SimTime = 4_000 * MS;
 
 impl World {
     /// Configures the machines as a pair that also sends heartbeats over the service network.
     pub fn configure_pair(&mut self, policy: PairPolicy) {
-        self.service_network.is_second_path = true;
+        self.service_network.carries_backup_heartbeats = true;
         for m in self.machines.values_mut() {
             m.pair_policy = policy;
         }
@@ -52,31 +52,31 @@ impl World {
         let machine = self.machine(node);
         let now = machine.now(t);
         let Some(p) = &mut machine.process else { return Err("the node is not running".to_owned()) };
-        p.core.force_standalone("operator", now).map_err(|e| e.to_string())?;
+        p.raft_core.force_standalone("operator", now).map_err(|e| e.to_string())?;
         self.process_node_outputs(node)
     }
 
     /// Checks the lease invariant, allowing two owners in a partitioned pair.
     pub(super) fn check_leases(&mut self) -> Result<(), String> {
-        let split = self.service_network.is_second_path && self.is_split_brain_allowed();
+        let split = self.service_network.carries_backup_heartbeats && self.is_split_brain_allowed();
         let t = self.now;
-        let World { checker, machines, .. } = self;
+        let World { invariant_checker: checker, machines, .. } = self;
         checker.check_leases(machines, t, split)
     }
 
     /// Records the time since which the two nodes have been able to reach each other. Called after
     /// every event.
     pub(super) fn track_pair_connectivity(&mut self) {
-        if !self.service_network.is_second_path {
+        if !self.service_network.carries_backup_heartbeats {
             return;
         }
         let t = self.now;
         let up = self.machines.values().all(|m| m.process.is_some() && m.paused_until <= t);
         let both_ways = |cut: &BTreeSet<(u64, u64)>| !cut.contains(&(1, 2)) && !cut.contains(&(2, 1));
         if !up || !both_ways(&self.cut_links) && !both_ways(&self.service_network.cut_links) {
-            self.service_network.connected_since = None;
+            self.service_network.pair_connected_since = None;
         } else {
-            self.service_network.connected_since.get_or_insert(t);
+            self.service_network.pair_connected_since.get_or_insert(t);
         }
     }
 
@@ -86,91 +86,96 @@ impl World {
         }
         self.track_pair_connectivity();
         let t = self.now;
-        let Some(since) = self.service_network.connected_since else { return true };
+        let Some(since) = self.service_network.pair_connected_since else { return true };
         let met = t - since;
         let groups: BTreeSet<GroupId> =
-            self.machines.values().flat_map(|m| m.leases.keys().copied()).collect();
+            self.machines.values().flat_map(|m| m.data_path_leases.keys().copied()).collect();
         let twice =
-            |g: &GroupId| self.machines.values().filter(|m| m.answering_epoch(*g, t).is_some()).count() > 1;
+            |g: &GroupId| self.machines.values().filter(|m| m.valid_lease_epoch(*g, t).is_some()).count() > 1;
         if groups.iter().any(twice) {
             self.service_network.longest_split_brain = self.service_network.longest_split_brain.max(met);
         }
-        met <= if self.conditions == SimConditions::HEALTHY {
-            SPLIT_BRAIN_LIMIT
+        met <= if self.network_and_disk_conditions == SimConditions::HEALTHY {
+            MAX_SPLIT_BRAIN_TIME
         } else {
-            LOSSY_SPLIT_BRAIN_LIMIT
+            MAX_SPLIT_BRAIN_TIME_WITH_LOSS
         }
     }
 
     /// Sends a copy of a datagram over the service network, because a pair uses both networks.
     pub(super) fn send_on_service_network(&mut self, from: u64, to: u64, arrival: &IncomingMessage) {
-        if !self.service_network.is_second_path
+        if !self.service_network.carries_backup_heartbeats
             || !self.machines.contains_key(&to)
             || self.service_network.cut_links.contains(&(from, to))
         {
             return;
         }
-        if !self.random.chance_ppm(self.conditions.loss_ppm) {
+        if !self.random.chance_ppm(self.network_and_disk_conditions.loss_ppm) {
             let at = self.now + self.random_network_delay();
             self.schedule_event(at, Event::MessageArrived { to, message: arrival.clone() });
         }
     }
 
     /// Starts or stops a node's probing of the service network.
-    pub(super) fn set_probing(&mut self, node: u64, on: bool) {
+    pub(super) fn set_service_network_probing(&mut self, node: u64, on: bool) {
         let t = self.now;
         let machine = self.machine(node);
-        let (generation, idle) = (machine.generation, machine.probe.is_none());
-        let began = machine.clock_at(t);
-        machine.probe = on.then_some(ActiveProbe {
+        let (generation, idle) = (machine.process_generation, machine.service_network_probe.is_none());
+        let began = machine.clock_at_sim_time(t);
+        machine.service_network_probe = on.then_some(RunningNetworkProbe {
             started_at: began,
-            requests_left: PROBE_REQUESTS,
-            claimed_address: None,
+            requests_left: REQUESTS_PER_NETWORK_PROBE,
+            address_answered_by_other: None,
         });
         if on && idle {
-            self.schedule_event(t + 1, Event::Probe { node, generation });
+            self.schedule_event(t + 1, Event::NetworkProbeStep { node, generation });
         }
     }
 
-    pub(super) fn step_probe(&mut self, node: u64, generation: u64) -> Result<(), String> {
+    pub(super) fn step_service_network_probe(&mut self, node: u64, generation: u64) -> Result<(), String> {
         let t = self.now;
         let machine = self.machine(node);
-        if machine.generation != generation || machine.process.is_none() {
+        if machine.process_generation != generation || machine.process.is_none() {
             return Ok(());
         }
         if machine.paused_until > t {
             let until = machine.paused_until;
-            self.schedule_event(until + 1, Event::Probe { node, generation });
+            self.schedule_event(until + 1, Event::NetworkProbeStep { node, generation });
             return Ok(());
         }
         let now = machine.now(t);
-        let Some(mut probe) = machine.probe else { return Ok(()) };
+        let Some(mut probe) = machine.service_network_probe else { return Ok(()) };
         if probe.requests_left > 0 {
             probe.requests_left -= 1;
-            let heard = !self.random.chance_ppm(self.conditions.loss_ppm);
+            let heard = !self.random.chance_ppm(self.network_and_disk_conditions.loss_ppm);
             let answers = |(id, m): (&u64, &Machine)| {
                 let reached = !self.service_network.cut_links.contains(&(node, *id))
                     && !self.service_network.cut_links.contains(&(*id, node));
-                *id != node && reached && m.leases.keys().any(|g| m.answering_epoch(*g, t).is_some())
+                *id != node
+                    && reached
+                    && m.data_path_leases.keys().any(|g| m.valid_lease_epoch(*g, t).is_some())
             };
             if heard && self.machines.iter().any(answers) {
-                probe.claimed_address = Some(std::net::IpAddr::from([10, 1, 0, 1]));
+                probe.address_answered_by_other = Some(std::net::IpAddr::from([10, 1, 0, 1]));
             }
             let machine = self.machine(node);
-            machine.probe = Some(probe);
-            let every = pair::probe_duration(&machine.timing) / PROBE_REQUESTS;
-            self.schedule_event(t + every.as_nanos() as SimTime, Event::Probe { node, generation });
+            machine.service_network_probe = Some(probe);
+            let every = pair::network_probe_duration(&machine.timing) / REQUESTS_PER_NETWORK_PROBE;
+            self.schedule_event(
+                t + every.as_nanos() as SimTime,
+                Event::NetworkProbeStep { node, generation },
+            );
             return Ok(());
         }
         let arbiter = Some(!self.service_network.nodes_without_gateway.contains(&node));
         let machine = self.machine(node);
-        machine.probe = Some(ActiveProbe {
+        machine.service_network_probe = Some(RunningNetworkProbe {
             started_at: now.monotonic,
-            requests_left: PROBE_REQUESTS,
-            claimed_address: None,
+            requests_left: REQUESTS_PER_NETWORK_PROBE,
+            address_answered_by_other: None,
         });
         let Some(p) = &mut machine.process else { return Ok(()) };
-        let (began, claimed) = (probe.started_at, probe.claimed_address);
+        let (began, claimed) = (probe.started_at, probe.address_answered_by_other);
         let result = ProbeResult {
             started_at: began,
             ended_at: now.monotonic,
@@ -178,14 +183,14 @@ impl World {
             gateway_responded: arbiter,
             claimed_address: claimed,
         };
-        p.core.handle_probe(result, now);
-        self.schedule_event(t + 1, Event::Probe { node, generation });
+        p.raft_core.handle_network_probe_result(result, now);
+        self.schedule_event(t + 1, Event::NetworkProbeStep { node, generation });
         self.process_node_outputs(node)
     }
 
     pub(super) fn save_orphaned_changes(&mut self, node: u64, who: Vec<String>) {
         let duration = self.random.between(MS, 10 * MS);
-        let generation = self.machine(node).generation;
+        let generation = self.machine(node).process_generation;
         self.log(node, || format!("saves the orphaned changes of {who:?}"));
         self.schedule_event(
             self.now + duration,
@@ -201,7 +206,7 @@ impl World {
     ) -> Result<(), String> {
         let t = self.now;
         let machine = self.machine(node);
-        if machine.generation != generation || machine.process.is_none() {
+        if machine.process_generation != generation || machine.process.is_none() {
             return Ok(());
         }
         if machine.paused_until > t {
@@ -211,23 +216,23 @@ impl World {
         }
         let now = machine.now(t);
         let Some(p) = &mut machine.process else { return Ok(()) };
-        p.core.handle_orphaned_changes_saved(true, now);
-        self.checker.record_orphaned_changes(who.into_iter());
+        p.raft_core.handle_orphaned_changes_saved(true, now);
+        self.invariant_checker.record_orphaned_changes(who.into_iter());
         self.process_node_outputs(node)
     }
 
     /// Returns whether a node is in standalone mode.
     pub fn is_standalone(&self, node: u64) -> bool {
-        self.process(node).is_some_and(|p| p.core.state().solo.is_some())
+        self.node_process(node).is_some_and(|p| p.raft_core.applied_state().solo.is_some())
     }
 }
 
 /// Returns whether both nodes are voters of one cluster and neither is in standalone mode.
-pub fn is_healthy(w: &World) -> bool {
-    let Some(leader) = w.leader().and_then(|l| w.process(l)) else { return false };
-    let state = leader.core.state();
+pub fn is_pair_healthy(w: &World) -> bool {
+    let Some(leader) = w.leader().and_then(|l| w.node_process(l)) else { return false };
+    let state = leader.raft_core.applied_state();
     let votes = |id: u64| state.members.iter().any(|m| m.node.id == NodeId(id) && m.voter);
-    state.solo.is_none() && leader.core.voters().count() == 2 && votes(1) && votes(2)
+    state.solo.is_none() && leader.raft_core.voters().count() == 2 && votes(1) && votes(2)
 }
 
 /// Returns whether the pair can survive the loss of one disk: both nodes run and know each other as
@@ -235,9 +240,9 @@ pub fn is_healthy(w: &World) -> bool {
 /// persisted has no vote to continue with.
 pub fn pair_can_lose_a_disk(w: &World) -> bool {
     let running: Vec<_> = w.machines.values().filter_map(|m| m.process.as_ref()).collect();
-    let own: BTreeSet<_> = running.iter().map(|p| p.core.raft_id()).collect();
+    let own: BTreeSet<_> = running.iter().map(|p| p.raft_core.raft_id()).collect();
     running.len() == 2
-        && running.iter().all(|p| p.core.voters().collect::<BTreeSet<_>>() == own)
+        && running.iter().all(|p| p.raft_core.voters().collect::<BTreeSet<_>>() == own)
         && w.machines.values().all(|m| m.voters_on_disk(w.now) == own)
 }
 
@@ -299,23 +304,23 @@ mod tests {
         assert!(failed.is_empty(), "{}", failed.join("\n\n"));
     }
 
-    const GROUP: GroupId = GroupId(1);
+    const TEST_GROUP_ID: GroupId = GroupId(1);
     /// The `election_max` timeout for a peer that sent no death notice. The next constant adds the
     /// time until the group has an owner again: a probe that started too early, disk writes and a
     /// heartbeat.
     const PEER_TIMEOUT: SimTime = 180 * MS;
-    const FAILOVER_LIMIT: SimTime = PEER_TIMEOUT + 100 * MS;
+    const MAX_FAILOVER_TIME: SimTime = PEER_TIMEOUT + 100 * MS;
 
     fn form_pair(seed: u64, policy: PairPolicy) -> World {
         let mut w = World::new(seed, &[Role::Balancer, Role::Balancer], Timing::default());
         w.verbose = true;
         w.configure_pair(policy);
         (1..=2).for_each(|id| w.start_node(id).unwrap());
-        assert!(w.run_until(6_000 * MS, is_healthy).unwrap());
+        assert!(w.run_until(6_000 * MS, is_pair_healthy).unwrap());
         let leader = w.leader().unwrap();
         w.submit_config_change(leader, 1).unwrap();
         w.run_for(500 * MS).unwrap();
-        assert!(w.owner(GROUP).is_some(), "{}", w.transcript.join("\n"));
+        assert!(w.group_owner(TEST_GROUP_ID).is_some(), "{}", w.transcript.join("\n"));
         w
     }
 
@@ -327,40 +332,40 @@ mod tests {
     fn survivor_enters_standalone_mode_and_peer_rejoins() {
         for seed in 0..20 {
             let mut w = form_pair(seed, PairPolicy::Availability);
-            let owner = w.owner(GROUP).unwrap();
+            let owner = w.group_owner(TEST_GROUP_ID).unwrap();
             let other = 3 - owner;
             w.power_off(owner);
             let cut = w.now;
             assert!(
-                w.run_until(cut + 1_000 * MS, |w| w.owner(GROUP) == Some(other)).unwrap(),
+                w.run_until(cut + 1_000 * MS, |w| w.group_owner(TEST_GROUP_ID) == Some(other)).unwrap(),
                 "{}",
                 transcript_text(&w)
             );
             println!("seed {seed}: after {} ms", (w.now - cut) / MS);
-            assert!(w.is_standalone(other) && w.now - cut <= FAILOVER_LIMIT, "{}", transcript_text(&w));
+            assert!(w.is_standalone(other) && w.now - cut <= MAX_FAILOVER_TIME, "{}", transcript_text(&w));
             // The node accepts changes in standalone mode, and stays in that mode after a restart.
             w.submit_config_change(other, 2).unwrap();
             w.run_for(200 * MS).unwrap();
             w.kill_node(other);
             w.start_node(other).unwrap();
             assert!(
-                w.run_until(w.now + 1_000 * MS, |w| w.owner(GROUP) == Some(other)).unwrap(),
+                w.run_until(w.now + 1_000 * MS, |w| w.group_owner(TEST_GROUP_ID) == Some(other)).unwrap(),
                 "{}",
                 transcript_text(&w)
             );
             assert!(w.is_standalone(other));
             w.start_node(owner).unwrap();
             assert!(
-                w.run_until(w.now + 6_000 * MS, is_healthy).unwrap(),
+                w.run_until(w.now + 6_000 * MS, is_pair_healthy).unwrap(),
                 "seed {seed}\n{}",
                 transcript_text(&w)
             );
             w.run_for(1_000 * MS).unwrap();
-            let (a, b) = (w.process(1).unwrap(), w.process(2).unwrap());
-            assert_eq!(a.core.state(), b.core.state(), "{}", transcript_text(&w));
-            assert_eq!(w.owner(GROUP), Some(other));
-            let state = a.core.state().clone();
-            w.checker.check_no_change_lost(&state).unwrap();
+            let (a, b) = (w.node_process(1).unwrap(), w.node_process(2).unwrap());
+            assert_eq!(a.raft_core.applied_state(), b.raft_core.applied_state(), "{}", transcript_text(&w));
+            assert_eq!(w.group_owner(TEST_GROUP_ID), Some(other));
+            let state = a.raft_core.applied_state().clone();
+            w.invariant_checker.check_no_change_lost(&state).unwrap();
         }
     }
 
@@ -370,11 +375,11 @@ mod tests {
         for fsync in [60, 200, 1_000] {
             for seed in 0..10 {
                 let mut w = form_pair(seed, PairPolicy::Availability);
-                let owner = w.owner(GROUP).unwrap();
-                w.machines.values_mut().for_each(|m| m.slow_fsync = Some(fsync * MS));
+                let owner = w.group_owner(TEST_GROUP_ID).unwrap();
+                w.machines.values_mut().for_each(|m| m.fsync_duration_override = Some(fsync * MS));
                 w.power_off(owner);
                 let cut = w.now;
-                let replaced = |w: &World| w.owner(GROUP) == Some(3 - owner);
+                let replaced = |w: &World| w.group_owner(TEST_GROUP_ID) == Some(3 - owner);
                 assert!(
                     w.run_until(cut + 10_000 * MS, replaced).unwrap(),
                     "seed {seed}\n{}",
@@ -383,7 +388,7 @@ mod tests {
                 let after = (w.now - cut) / MS;
                 // The three writes are the new timeline, the node's vote and the group assignment.
                 assert!(
-                    after * MS <= FAILOVER_LIMIT + 3 * fsync * MS,
+                    after * MS <= MAX_FAILOVER_TIME + 3 * fsync * MS,
                     "seed {seed}, {fsync} ms: {after} ms\n{}",
                     transcript_text(&w)
                 );
@@ -396,7 +401,8 @@ mod tests {
     fn pair_with_owner_as_leader(seed: u64) -> World {
         let mut w = form_pair(seed, PairPolicy::Availability);
         w.service_network.nodes_without_gateway.extend([1, 2]);
-        let leads = |w: &World| w.owner(GROUP).is_some() && w.owner(GROUP) == w.leader();
+        let leads =
+            |w: &World| w.group_owner(TEST_GROUP_ID).is_some() && w.group_owner(TEST_GROUP_ID) == w.leader();
         assert!(w.run_until(w.now + 60_000 * MS, leads).unwrap(), "{}", transcript_text(&w));
         w.run_for(500 * MS).unwrap();
         w
@@ -408,11 +414,11 @@ mod tests {
     fn death_notice_skips_timeout_and_probe() {
         for seed in 0..20 {
             let mut w = pair_with_owner_as_leader(seed);
-            let owner = w.owner(GROUP).unwrap();
+            let owner = w.group_owner(TEST_GROUP_ID).unwrap();
             let died = w.now;
             w.kill_with_death_notice(owner, MS);
             assert!(
-                w.run_until(died + 1_000 * MS, |w| w.owner(GROUP) == Some(3 - owner)).unwrap(),
+                w.run_until(died + 1_000 * MS, |w| w.group_owner(TEST_GROUP_ID) == Some(3 - owner)).unwrap(),
                 "{}",
                 transcript_text(&w)
             );
@@ -424,7 +430,7 @@ mod tests {
             );
             w.start_node(owner).unwrap();
             assert!(
-                w.run_until(w.now + 6_000 * MS, is_healthy).unwrap(),
+                w.run_until(w.now + 6_000 * MS, is_pair_healthy).unwrap(),
                 "seed {seed}\n{}",
                 transcript_text(&w)
             );
@@ -437,20 +443,24 @@ mod tests {
     fn owner_skips_probe_after_death_notice_of_standby() {
         for seed in 0..20 {
             let mut w = pair_with_owner_as_leader(seed);
-            let owner = w.owner(GROUP).unwrap();
+            let owner = w.group_owner(TEST_GROUP_ID).unwrap();
             w.kill_with_death_notice(3 - owner, MS);
             let until = w.now + 500 * MS;
             let (mut silent, mut longest) = (0, 0);
             while w.now < until {
                 w.run_for(MS).unwrap();
-                silent = if w.owner(GROUP) == Some(owner) { 0 } else { silent + 1 };
+                silent = if w.group_owner(TEST_GROUP_ID) == Some(owner) { 0 } else { silent + 1 };
                 longest = longest.max(silent);
             }
             assert!(longest < 40, "seed {seed}: {longest} ms\n{}", transcript_text(&w));
-            assert!(w.is_standalone(owner) && w.owner(GROUP) == Some(owner), "{}", transcript_text(&w));
+            assert!(
+                w.is_standalone(owner) && w.group_owner(TEST_GROUP_ID) == Some(owner),
+                "{}",
+                transcript_text(&w)
+            );
             w.start_node(3 - owner).unwrap();
             assert!(
-                w.run_until(w.now + 6_000 * MS, is_healthy).unwrap(),
+                w.run_until(w.now + 6_000 * MS, is_pair_healthy).unwrap(),
                 "seed {seed}\n{}",
                 transcript_text(&w)
             );
@@ -461,11 +471,11 @@ mod tests {
     fn cutting_only_the_cluster_network_causes_no_failover() {
         for seed in 0..10 {
             let mut w = form_pair(seed, PairPolicy::Availability);
-            let owner = w.owner(GROUP).unwrap();
+            let owner = w.group_owner(TEST_GROUP_ID).unwrap();
             w.cut_links.extend([(1, 2), (2, 1)]);
             let until = w.now + 3_000 * MS;
             let moved = w.run_until(until, |w| {
-                w.owner(GROUP) != Some(owner) || w.is_standalone(1) || w.is_standalone(2)
+                w.group_owner(TEST_GROUP_ID) != Some(owner) || w.is_standalone(1) || w.is_standalone(2)
             });
             assert!(!moved.unwrap(), "{}", transcript_text(&w));
         }
@@ -475,15 +485,15 @@ mod tests {
     fn survivor_waits_until_it_reaches_the_gateway() {
         for seed in 0..10 {
             let mut w = form_pair(seed, PairPolicy::Availability);
-            let owner = w.owner(GROUP).unwrap();
+            let owner = w.group_owner(TEST_GROUP_ID).unwrap();
             let other = 3 - owner;
             w.power_off(owner);
             w.service_network.nodes_without_gateway.insert(other);
             w.run_for(3_000 * MS).unwrap();
-            assert!(!w.is_standalone(other) && w.owner(GROUP).is_none());
+            assert!(!w.is_standalone(other) && w.group_owner(TEST_GROUP_ID).is_none());
             w.service_network.nodes_without_gateway.clear();
             assert!(
-                w.run_until(w.now + 1_000 * MS, |w| w.owner(GROUP) == Some(other)).unwrap(),
+                w.run_until(w.now + 1_000 * MS, |w| w.group_owner(TEST_GROUP_ID) == Some(other)).unwrap(),
                 "{}",
                 transcript_text(&w)
             );
@@ -497,41 +507,41 @@ mod tests {
     fn restarted_standalone_node_waits_while_its_peer_answers() {
         for seed in 0..20 {
             let mut w = form_pair(seed, PairPolicy::Availability);
-            let owner = w.owner(GROUP).unwrap();
+            let owner = w.group_owner(TEST_GROUP_ID).unwrap();
             let other = 3 - owner;
             w.power_off(owner);
             assert!(
-                w.run_until(w.now + 1_000 * MS, |w| w.owner(GROUP) == Some(other)).unwrap(),
+                w.run_until(w.now + 1_000 * MS, |w| w.group_owner(TEST_GROUP_ID) == Some(other)).unwrap(),
                 "{}",
                 transcript_text(&w)
             );
             // The nodes see each other's probe replies but no heartbeats, so two owners are never
             // allowed.
             w.cut_links.extend([(1, 2), (2, 1)]);
-            w.service_network.is_second_path = false;
+            w.service_network.carries_backup_heartbeats = false;
             w.start_node(owner).unwrap();
             w.run_for(8_000 * MS).unwrap();
-            assert_eq!(w.owner(GROUP), Some(other), "{}", transcript_text(&w));
+            assert_eq!(w.group_owner(TEST_GROUP_ID), Some(other), "{}", transcript_text(&w));
             w.power_off(other);
             assert!(
-                w.run_until(w.now + 6_000 * MS, |w| w.owner(GROUP) == Some(owner)).unwrap(),
+                w.run_until(w.now + 6_000 * MS, |w| w.group_owner(TEST_GROUP_ID) == Some(owner)).unwrap(),
                 "{}",
                 transcript_text(&w)
             );
             w.start_node(other).unwrap();
             w.run_for(8_000 * MS).unwrap();
-            assert_eq!(w.owner(GROUP), Some(owner), "{}", transcript_text(&w));
+            assert_eq!(w.group_owner(TEST_GROUP_ID), Some(owner), "{}", transcript_text(&w));
             // When the owner stops answering, the waiting node takes over.
             w.power_off(owner);
             assert!(
-                w.run_until(w.now + 2_000 * MS, |w| w.owner(GROUP) == Some(other)).unwrap(),
+                w.run_until(w.now + 2_000 * MS, |w| w.group_owner(TEST_GROUP_ID) == Some(other)).unwrap(),
                 "{}",
                 transcript_text(&w)
             );
             w.cut_links.clear();
-            w.service_network.is_second_path = true;
+            w.service_network.carries_backup_heartbeats = true;
             w.start_node(owner).unwrap();
-            assert!(w.run_until(w.now + 6_000 * MS, is_healthy).unwrap(), "{}", transcript_text(&w));
+            assert!(w.run_until(w.now + 6_000 * MS, is_pair_healthy).unwrap(), "{}", transcript_text(&w));
         }
     }
 
@@ -549,8 +559,10 @@ mod tests {
             w.submit_config_change(1, 1).unwrap();
             w.submit_config_change(2, 1).unwrap();
             w.run_for(300 * MS).unwrap();
-            let winner = (1..=2).max_by_key(|id| w.process(*id).unwrap().core.state().timeline).unwrap();
-            w.last_announcers.clear();
+            let winner = (1..=2)
+                .max_by_key(|id| w.node_process(*id).unwrap().raft_core.applied_state().timeline)
+                .unwrap();
+            w.last_announcer_by_group.clear();
             w.restore_links();
             let healed = w.now;
             w.run_for(1_000 * MS).unwrap();
@@ -559,16 +571,16 @@ mod tests {
                 "{} ms",
                 w.service_network.longest_split_brain / MS
             );
-            assert_eq!(w.owner(GROUP), Some(winner), "{}", transcript_text(&w));
-            assert_eq!(w.last_announcers.get(&GROUP), Some(&winner));
+            assert_eq!(w.group_owner(TEST_GROUP_ID), Some(winner), "{}", transcript_text(&w));
+            assert_eq!(w.last_announcer_by_group.get(&TEST_GROUP_ID), Some(&winner));
             assert!(
-                w.run_until(healed + 6_000 * MS, is_healthy).unwrap(),
+                w.run_until(healed + 6_000 * MS, is_pair_healthy).unwrap(),
                 "seed {seed}\n{}",
                 transcript_text(&w)
             );
-            let state = w.process(winner).unwrap().core.state().clone();
-            assert_eq!(w.checker.acknowledged_count(), 3);
-            w.checker.check_no_change_lost(&state).unwrap();
+            let state = w.node_process(winner).unwrap().raft_core.applied_state().clone();
+            assert_eq!(w.invariant_checker.acknowledged_change_count(), 3);
+            w.invariant_checker.check_no_change_lost(&state).unwrap();
         }
     }
 
@@ -576,21 +588,21 @@ mod tests {
     fn safety_policy_makes_survivor_wait_until_forced() {
         for seed in 0..10 {
             let mut w = form_pair(seed, PairPolicy::Safety);
-            let owner = w.owner(GROUP).unwrap();
+            let owner = w.group_owner(TEST_GROUP_ID).unwrap();
             let other = 3 - owner;
             assert!(w.force_standalone(other).unwrap_err().contains("is reachable"));
             w.power_off(owner);
             w.run_for(3_000 * MS).unwrap();
-            assert!(w.owner(GROUP).is_none());
+            assert!(w.group_owner(TEST_GROUP_ID).is_none());
             w.force_standalone(other).unwrap();
             assert!(
-                w.run_until(w.now + 200 * MS, |w| w.owner(GROUP) == Some(other)).unwrap(),
+                w.run_until(w.now + 200 * MS, |w| w.group_owner(TEST_GROUP_ID) == Some(other)).unwrap(),
                 "{}",
                 transcript_text(&w)
             );
             assert!(w.force_standalone(other).unwrap_err().contains("is already the only voter"));
             w.start_node(owner).unwrap();
-            assert!(w.run_until(w.now + 6_000 * MS, is_healthy).unwrap(), "{}", transcript_text(&w));
+            assert!(w.run_until(w.now + 6_000 * MS, is_pair_healthy).unwrap(), "{}", transcript_text(&w));
         }
     }
 
@@ -601,17 +613,22 @@ mod tests {
         for seed in 0..20 {
             for stops_owner in [true, false] {
                 let mut w = form_pair(seed, PairPolicy::Safety);
-                let owner = w.owner(GROUP).unwrap();
+                let owner = w.group_owner(TEST_GROUP_ID).unwrap();
                 let stopped = if stops_owner { owner } else { 3 - owner };
-                w.process(stopped).unwrap().lease_core.lock().unwrap().set_stepping_down(true);
-                let handed_over = |w: &World| w.process(stopped).unwrap().core.has_stepped_down();
+                w.node_process(stopped).unwrap().lease_core.lock().unwrap().set_stepping_down(true);
+                let handed_over = |w: &World| w.node_process(stopped).unwrap().raft_core.has_stepped_down();
                 assert!(w.run_until(w.now + 4_000 * MS, handed_over).unwrap(), "{}", transcript_text(&w));
                 w.run_for(20 * MS).unwrap();
                 w.kill_with_death_notice(stopped, MS);
-                w.run_for(FAILOVER_LIMIT).unwrap();
-                assert_eq!(w.owner(GROUP), Some(3 - stopped), "seed {seed}: {}", transcript_text(&w));
+                w.run_for(MAX_FAILOVER_TIME).unwrap();
+                assert_eq!(
+                    w.group_owner(TEST_GROUP_ID),
+                    Some(3 - stopped),
+                    "seed {seed}: {}",
+                    transcript_text(&w)
+                );
                 w.start_node(stopped).unwrap();
-                assert!(w.run_until(w.now + 6_000 * MS, is_healthy).unwrap(), "{}", transcript_text(&w));
+                assert!(w.run_until(w.now + 6_000 * MS, is_pair_healthy).unwrap(), "{}", transcript_text(&w));
             }
         }
     }
@@ -620,13 +637,13 @@ mod tests {
     fn pending_witness_join_does_not_block_failover() {
         for seed in 0..10 {
             let mut w = form_pair(seed, PairPolicy::Availability);
-            let (owner, leader) = (w.owner(GROUP).unwrap(), w.leader().unwrap());
+            let (owner, leader) = (w.group_owner(TEST_GROUP_ID).unwrap(), w.leader().unwrap());
             let node = Machine::new(3, Role::Witness, &[1, 2, 3], Timing::default()).identity;
             w.submit_request(leader, Request::Join { node, requested_by: "ann".to_owned() }).unwrap();
             w.run_for(200 * MS).unwrap();
             w.power_off(owner);
             assert!(
-                w.run_until(w.now + 1_000 * MS, |w| w.owner(GROUP) == Some(3 - owner)).unwrap(),
+                w.run_until(w.now + 1_000 * MS, |w| w.group_owner(TEST_GROUP_ID) == Some(3 - owner)).unwrap(),
                 "seed {seed}: {}",
                 transcript_text(&w)
             );
@@ -647,19 +664,21 @@ mod tests {
                 transcript_text(&w)
             );
             w.run_for(300 * MS).unwrap();
-            let loser = (1..=2).min_by_key(|id| w.process(*id).unwrap().core.state().timeline).unwrap();
+            let loser = (1..=2)
+                .min_by_key(|id| w.node_process(*id).unwrap().raft_core.applied_state().timeline)
+                .unwrap();
             w.submit_config_change(loser, 1).unwrap();
             w.submit_config_change(loser, 2).unwrap();
             w.run_for(100 * MS).unwrap();
-            assert_eq!(w.checker.acknowledged_count(), 3);
+            assert_eq!(w.invariant_checker.acknowledged_change_count(), 3);
             w.submit_config_change(3 - loser, 1).unwrap();
             w.submit_config_change(3 - loser, 1).unwrap();
             w.kill_node(loser);
             w.start_node(loser).unwrap();
             w.restore_links();
-            assert!(w.run_until(w.now + 6_000 * MS, is_healthy).unwrap(), "{}", transcript_text(&w));
-            let state = w.process(3 - loser).unwrap().core.state().clone();
-            w.checker.check_no_change_lost(&state).unwrap();
+            assert!(w.run_until(w.now + 6_000 * MS, is_pair_healthy).unwrap(), "{}", transcript_text(&w));
+            let state = w.node_process(3 - loser).unwrap().raft_core.applied_state().clone();
+            w.invariant_checker.check_no_change_lost(&state).unwrap();
         }
     }
 
@@ -676,14 +695,14 @@ mod tests {
             assert!(w.force_standalone(survivor).unwrap_err().contains("is reachable"));
             w.kill_node(others[1]);
             w.run_for(10_000 * MS).unwrap();
-            assert_eq!(w.owner(GROUP), None, "seed {seed}: the survivor was not forced yet");
+            assert_eq!(w.group_owner(TEST_GROUP_ID), None, "seed {seed}: the survivor was not forced yet");
             w.force_standalone(survivor).unwrap();
             let leads = |w: &World| w.leader() == Some(survivor);
             assert!(w.run_until(w.now + 1_000 * MS, leads).unwrap(), "{}", transcript_text(&w));
             w.submit_config_change(survivor, 1).unwrap();
             if survivor == 1 {
                 assert!(
-                    w.run_until(w.now + 1_000 * MS, |w| w.owner(GROUP) == Some(1)).unwrap(),
+                    w.run_until(w.now + 1_000 * MS, |w| w.group_owner(TEST_GROUP_ID) == Some(1)).unwrap(),
                     "{}",
                     transcript_text(&w)
                 );
@@ -696,13 +715,14 @@ mod tests {
                 w.start_node(lost).unwrap();
             }
             let whole = |w: &World| {
-                let three = |n| w.process(n).is_some_and(|p| p.core.voters().count() == 3);
-                (1..=3).all(three) && w.owner(GROUP).is_some()
+                let three = |n| w.node_process(n).is_some_and(|p| p.raft_core.voters().count() == 3);
+                (1..=3).all(three) && w.group_owner(TEST_GROUP_ID).is_some()
             };
             assert!(w.run_until(w.now + 10_000 * MS, whole).unwrap(), "{}", transcript_text(&w));
-            let state = w.process(survivor).unwrap().core.state().clone();
-            w.checker.check_no_change_lost(&state).unwrap();
-            let once = |w: &World| w.process(survivor).unwrap().core.state().members.len() == 3;
+            let state = w.node_process(survivor).unwrap().raft_core.applied_state().clone();
+            w.invariant_checker.check_no_change_lost(&state).unwrap();
+            let once =
+                |w: &World| w.node_process(survivor).unwrap().raft_core.applied_state().members.len() == 3;
             assert!(
                 w.run_until(w.now + 2_000 * MS, once).unwrap(),
                 "the old membership entries were not removed"
@@ -716,12 +736,12 @@ mod tests {
     fn pair_recovers_from_a_lost_disk() {
         for seed in 0..10 {
             let mut w = form_pair(seed, PairPolicy::Availability);
-            let owner = w.owner(GROUP).unwrap();
+            let owner = w.group_owner(TEST_GROUP_ID).unwrap();
             w.power_off(owner);
             w.machine(owner).disk.simulate_disk_loss();
             w.start_node(owner).unwrap();
             assert!(
-                w.run_until(w.now + 8_000 * MS, is_healthy).unwrap(),
+                w.run_until(w.now + 8_000 * MS, is_pair_healthy).unwrap(),
                 "seed {seed}\n{}",
                 transcript_text(&w)
             );

@@ -7,14 +7,14 @@ use crate::time::Instant;
 
 /// The pause detection state of one machine. See [`super::undetected_pause`].
 #[derive(Debug, Default)]
-pub struct PauseEvidence {
+pub struct PauseDetectionState {
     /// A pause that the machine cannot have detected yet, because no heartbeat has revealed it.
-    pub(super) undetected_pause: Option<Pause>,
+    pub(super) undetected_pause: Option<MachinePause>,
     /// For each peer process: the newest timestamp of this machine that the peer echoed, and the
     /// peer's clock value at that time.
-    pub(super) exchanged_timestamps: BTreeMap<u64, (Instant, Instant)>,
+    pub(super) echoed_timestamps_by_peer: BTreeMap<u64, (Instant, Instant)>,
     /// Timestamps before this time are ignored.
-    pub(super) valid_since: Instant,
+    pub(super) ignore_timestamps_before: Instant,
     /// Whether the heartbeat that was just read proves the pause.
     pub(super) pause_detected: bool,
 }
@@ -22,9 +22,9 @@ pub struct PauseEvidence {
 /// A pause of a machine and its clock. Consecutive pauses count as one if the machine detected none
 /// of them in between.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Pause {
+pub(super) struct MachinePause {
     /// The newest term that the process knew when it was halted.
-    pub(super) term: u64,
+    pub(super) raft_term_at_pause: u64,
     /// The simulated time at which the machine last resumed.
     pub(super) resumed_at: SimTime,
 }

@@ -201,7 +201,7 @@ pub enum Action {
 
 /// One step of a fault plan: an action and the delay before it.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Step {
+pub struct FaultPlanStep {
     /// The time since the previous step.
     pub delay: SimTime,
     /// The action to perform.
@@ -210,7 +210,7 @@ pub struct Step {
 
 /// A fault plan: the cluster setup and the steps of one simulation run.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Plan {
+pub struct FaultPlan {
     /// The seed from which the fault plan was generated.
     pub seed: u64,
     /// The seed for all other randomness: delays, losses and the nodes' own random numbers.
@@ -232,14 +232,14 @@ pub struct Plan {
     /// Whether the first group is `all_active`.
     pub all_active: bool,
     /// The faults and requests to inject, in order.
-    pub steps: Vec<Step>,
+    pub steps: Vec<FaultPlanStep>,
 }
 
-impl Plan {
+impl FaultPlan {
     /// Generates the fault plan for a seed.
-    pub fn generate(seed: u64) -> Plan {
+    pub fn generate(seed: u64) -> FaultPlan {
         if seed >= FIRST_PAIR_SEED {
-            return Plan::generate_for_pair(seed);
+            return FaultPlan::generate_for_pair(seed);
         }
         let mut random = Random(seed);
         let r = &mut random;
@@ -269,7 +269,7 @@ impl Plan {
         let every = r.between(50 * MS, 600 * MS);
         let groups = r.between(1, 4) as u32;
         let profile = if seed % 8 == 3 { Profile::Fast } else { Profile::Default };
-        let mut plan = Plan {
+        let mut plan = FaultPlan {
             seed,
             world_seed: world,
             roles,
@@ -278,8 +278,8 @@ impl Plan {
             drift_ppm,
             timing_profile: profile,
             pair_policy: None,
-            has_flows: has_flows(seed),
-            all_active: is_all_active(seed),
+            has_flows: seed_has_client_flows(seed),
+            all_active: seed_is_active_active(seed),
             steps: Vec::new(),
         };
         // The monitor processes use a separate random number generator, so that the rest of the
@@ -291,21 +291,25 @@ impl Plan {
             t += after;
             if let Some(mut action) = plan.random_action(r, &weights, most_drift) {
                 if let Action::Kill { notice_after, .. } = &mut action {
-                    *notice_after = monitor_delay(&mut monitors);
+                    *notice_after = random_exit_report_delay(&mut monitors);
                 }
                 // For half of the seeds, add a step that kills the leader.
                 let death = if seed % 2 == 1 { leader_death_step(&mut monitors, &action) } else { None };
                 let voter_restart =
                     if seed % 4 == 2 { plan.voter_restart_step(&mut monitors, &action) } else { None };
-                let late_notice = if seed % 8 == 4 { isolation_step(&mut monitors, &action) } else { None };
-                plan.steps.push(Step { delay: after, action });
+                let late_notice =
+                    if seed % 8 == 4 { maybe_drop_incoming_step(&mut monitors, &action) } else { None };
+                plan.steps.push(FaultPlanStep { delay: after, action });
                 plan.steps.extend(death);
                 plan.steps.extend(voter_restart);
                 plan.steps.extend(late_notice);
             }
             if r.below(3) == 0 {
                 let node = plan.random_node(r);
-                plan.steps.push(Step { delay: 0, action: Action::Change { node, leader: r.below(4) > 0 } });
+                plan.steps.push(FaultPlanStep {
+                    delay: 0,
+                    action: Action::Change { node, leader: r.below(4) > 0 },
+                });
             }
         }
         plan
@@ -317,15 +321,16 @@ impl Plan {
 
     /// May add a step after a link cut: once the two nodes have timed each other out, a third node
     /// that reaches both restarts quickly and forgets which one was its leader.
-    fn voter_restart_step(&self, r: &mut Random, action: &Action) -> Option<Step> {
+    fn voter_restart_step(&self, r: &mut Random, action: &Action) -> Option<FaultPlanStep> {
         let Action::Cut { from, to, .. } = action else { return None };
         let timing = self.timing_profile.timing();
-        let [earliest, latest] = [timing.election_min, timing.election_max].map(|d| d.as_nanos() as SimTime);
+        let [earliest, latest] =
+            [timing.min_election_timeout, timing.max_election_timeout].map(|d| d.as_nanos() as SimTime);
         let after = r.between(earliest * 3 / 4, latest);
         let node = self.random_node(r);
         let restart_after = Some(r.below(timing.lease_duration.as_nanos() as SimTime / 2));
         let action = Action::Kill { node, notice_after: None, restart_after };
-        (node != *from && node != *to).then_some(Step { delay: after, action })
+        (node != *from && node != *to).then_some(FaultPlanStep { delay: after, action })
     }
 
     fn random_action(&self, r: &mut Random, weights: &[u64], most_drift: i64) -> Option<Action> {
@@ -374,19 +379,19 @@ impl Plan {
 
 /// Returns whether the run for this seed has client flows, which is true for half of the seeds. A
 /// separate random number generator keeps the rest of the fault plan unchanged.
-pub(super) fn has_flows(seed: u64) -> bool {
+pub(super) fn seed_has_client_flows(seed: u64) -> bool {
     Random(seed ^ 0xf10f_10f1).below(2) == 0
 }
 
 /// Returns whether the run for this seed has an `all_active` group, which is true for a third of
 /// the seeds. A separate random number generator keeps the rest of the fault plan unchanged.
-pub(super) fn is_all_active(seed: u64) -> bool {
+pub(super) fn seed_is_active_active(seed: u64) -> bool {
     Random(seed ^ 0xa11a_c71e).below(3) == 0
 }
 
 /// May add a step that kills the leader during a handover, or just after two nodes have timed each
 /// other out.
-fn leader_death_step(r: &mut Random, action: &Action) -> Option<Step> {
+fn leader_death_step(r: &mut Random, action: &Action) -> Option<FaultPlanStep> {
     let after = match action {
         Action::Switchover { .. } | Action::ToggleEligibility { .. } => r.below(20 * MS),
         Action::Cut { .. } => r.between(50 * MS, 150 * MS),
@@ -395,24 +400,24 @@ fn leader_death_step(r: &mut Random, action: &Action) -> Option<Step> {
     let restart_after = (r.below(2) == 0).then(|| r.below(300 * MS));
     let notice_after = r.below(MS);
     (r.below(4) > 0)
-        .then_some(Step { delay: after, action: Action::KillLeader { notice_after, restart_after } })
+        .then_some(FaultPlanStep { delay: after, action: Action::KillLeader { notice_after, restart_after } })
 }
 
 /// May add a step that drops a node's incoming traffic just before a delayed monitor process
 /// reports the exit of the node's previous daemon.
-fn isolation_step(r: &mut Random, action: &Action) -> Option<Step> {
+fn maybe_drop_incoming_step(r: &mut Random, action: &Action) -> Option<FaultPlanStep> {
     let Action::Kill { node, notice_after: Some(notice_delay), restart_after: Some(restart_after) } = *action
     else {
         return None;
     };
     let after =
         notice_delay.checked_sub(restart_after + r.below(30 * MS)).filter(|after| *after > 150 * MS)?;
-    Some(Step { delay: after, action: Action::DropIncoming { node } })
+    Some(FaultPlanStep { delay: after, action: Action::DropIncoming { node } })
 }
 
 /// Returns the delay until the monitor process reports an exit, or `None` if there is no monitor
 /// process. The delay is usually tiny, but can be long on an overloaded machine.
-pub(super) fn monitor_delay(r: &mut Random) -> Option<SimTime> {
+pub(super) fn random_exit_report_delay(r: &mut Random) -> Option<SimTime> {
     match r.below(8) {
         0 | 1 => None,
         2..=4 => Some(r.below(MS)),
@@ -438,7 +443,7 @@ pub(super) fn random_drift_ppm(r: &mut Random, most: i64) -> i64 {
     r.below(2 * most as u64 + 1) as i64 - most
 }
 
-impl fmt::Display for Plan {
+impl fmt::Display for FaultPlan {
     /// Formats the setup, followed by one line per step.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let roles: Vec<&str> = self.roles.iter().map(|r| r.as_str()).collect();

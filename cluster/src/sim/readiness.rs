@@ -9,43 +9,45 @@ use komainu_proto::domain::{GroupId, Role};
 
 use super::time::{MS, SimTime};
 use super::world::World;
-use crate::readiness::{GroupTracker, Measurement, Readiness, ReadinessSignal, ServingRole};
+use crate::readiness::{
+    GroupReadinessTracker, Readiness, ReadinessMeasurement, ReadinessSignal, ServingRole,
+};
 
 /// The group that the faults affect.
-const GROUP: GroupId = GroupId(1);
+const TEST_GROUP_ID: GroupId = GroupId(1);
 /// The interval at which the nodes measure their readiness signals.
-const MEASURE_INTERVAL: SimTime = 100 * MS;
+const READINESS_MEASURE_INTERVAL: SimTime = 100 * MS;
 /// Each node notices a change after a fixed delay of up to this long.
 const MAX_DETECTION_DELAY: SimTime = 1_000 * MS;
 /// After a node has noticed a change, its readiness counts as uncertain for this long, as it is
 /// during the `fall` or `rise` health checks.
-const UNCERTAIN_PERIOD: SimTime = 2_000 * MS;
+const READINESS_UNCERTAIN_DURATION: SimTime = 2_000 * MS;
 /// How long after a fault a balancer that can serve must own the group.
-const FAILOVER_LIMIT: SimTime = 5_000 * MS;
+const MAX_FAILOVER_TIME: SimTime = 5_000 * MS;
 /// The maximum number of owner changes after a single fault.
 const MAX_OWNER_CHANGES: u64 = 2;
 
 /// One balancer's path to the backends, and its measurements of that path.
 struct BackendPath {
-    tracker: GroupTracker,
+    readiness_tracker: GroupReadinessTracker,
     detection_delay: SimTime,
     /// The time of each change of the path's state, with `true` if the path broke and `false` if it
     /// was repaired.
-    state_changes: Vec<(SimTime, bool)>,
+    break_and_repair_times: Vec<(SimTime, bool)>,
 }
 
 impl BackendPath {
     fn is_broken(&self) -> bool {
-        self.state_changes.last().is_some_and(|(_, is_broken)| *is_broken)
+        self.break_and_repair_times.last().is_some_and(|(_, is_broken)| *is_broken)
     }
 
-    fn measure(&self, t: SimTime) -> Measurement {
-        match self.state_changes.iter().rev().find(|(at, _)| at + self.detection_delay <= t) {
-            Some((at, _)) if t < at + self.detection_delay + UNCERTAIN_PERIOD => {
-                Measurement::uncertain(ReadinessSignal::Backends, 1)
+    fn measure_readiness(&self, t: SimTime) -> ReadinessMeasurement {
+        match self.break_and_repair_times.iter().rev().find(|(at, _)| at + self.detection_delay <= t) {
+            Some((at, _)) if t < at + self.detection_delay + READINESS_UNCERTAIN_DURATION => {
+                ReadinessMeasurement::with_uncertain_services(ReadinessSignal::Backends, 1)
             }
-            Some((_, true)) => Measurement::failing(ReadinessSignal::Backends, 1),
-            _ => Measurement::failing(ReadinessSignal::Backends, 0),
+            Some((_, true)) => ReadinessMeasurement::with_failing_services(ReadinessSignal::Backends, 1),
+            _ => ReadinessMeasurement::with_failing_services(ReadinessSignal::Backends, 0),
         }
     }
 }
@@ -56,7 +58,10 @@ pub(super) struct BackendPaths(BTreeMap<u64, BackendPath>);
 impl BackendPaths {
     /// Returns working paths for the balancers that are members and are not leaving.
     pub(super) fn new(w: &mut World) -> BackendPaths {
-        let state = w.leader().and_then(|leader| w.process(leader)).map(|p| Arc::clone(p.core.state()));
+        let state = w
+            .leader()
+            .and_then(|leader| w.node_process(leader))
+            .map(|p| Arc::clone(p.raft_core.applied_state()));
         let members = state.iter().flat_map(|state| &state.members).filter(|m| m.node.role == Role::Balancer);
         let nodes: Vec<u64> =
             members.map(|m| m.node.id.0).filter(|id| !w.removed_nodes.contains(id)).collect();
@@ -65,9 +70,9 @@ impl BackendPaths {
             (
                 node,
                 BackendPath {
-                    tracker: GroupTracker::default(),
+                    readiness_tracker: GroupReadinessTracker::default(),
                     detection_delay: notice_delay,
-                    state_changes: Vec::new(),
+                    break_and_repair_times: Vec::new(),
                 },
             )
         };
@@ -79,29 +84,36 @@ impl BackendPaths {
         w.log(0, || format!("the backends are unreachable from {broken:?}"));
         for (node, path) in self.0.iter_mut().filter(|(node, path)| path.is_broken() != broken.contains(node))
         {
-            path.state_changes.push((w.now, broken.contains(node)));
+            path.break_and_repair_times.push((w.now, broken.contains(node)));
         }
     }
 
     /// Runs the simulation while every node reports its readiness. Returns the number of owner
     /// changes.
     fn run_for(&mut self, w: &mut World, duration: SimTime) -> Result<u64, String> {
-        let (end, mut owner, mut moves) = (w.now + duration, w.owner(GROUP), 0);
+        let (end, mut owner, mut moves) = (w.now + duration, w.group_owner(TEST_GROUP_ID), 0);
         while w.now < end {
             for (&node, path) in &mut self.0 {
-                let Some(process) = w.process(node) else { continue };
-                let state = process.core.state();
-                let is_owner = state.group(GROUP).and_then(|g| g.owner).is_some_and(|owner| owner.0 == node);
+                let Some(process) = w.node_process(node) else { continue };
+                let state = process.raft_core.applied_state();
+                let is_owner =
+                    state.group(TEST_GROUP_ID).and_then(|g| g.owner).is_some_and(|owner| owner.0 == node);
                 let role = if is_owner { ServingRole::Serving } else { ServingRole::Standby };
-                let measured = [path.measure(w.now)];
-                let group = path.tracker.update(role, &measured, w.machines[&node].clock_at(w.now));
-                let readiness =
-                    Readiness { revision: state.revision, unready_groups: BTreeMap::from([(GROUP, group)]) };
+                let measured = [path.measure_readiness(w.now)];
+                let group = path.readiness_tracker.update_readiness(
+                    role,
+                    &measured,
+                    w.machines[&node].clock_at_sim_time(w.now),
+                );
+                let readiness = Readiness {
+                    config_revision: state.revision,
+                    unready_groups: BTreeMap::from([(TEST_GROUP_ID, group)]),
+                };
                 process.lease_core.lock().expect("no panic").set_readiness(Arc::new(readiness));
                 w.process_node_outputs(node)?;
             }
-            w.run_for(MEASURE_INTERVAL)?;
-            let now = w.owner(GROUP).or(owner);
+            w.run_for(READINESS_MEASURE_INTERVAL)?;
+            let now = w.group_owner(TEST_GROUP_ID).or(owner);
             moves += u64::from(now != owner);
             owner = now;
         }
@@ -116,8 +128,8 @@ impl BackendPaths {
     pub(super) fn check_random_fault(&mut self, w: &mut World) -> Result<Option<String>, String> {
         let broken: Vec<u64> = self.0.keys().copied().filter(|_| w.random.chance_ppm(500_000)).collect();
         self.set_broken(w, &broken);
-        let moves = self.run_for(w, FAILOVER_LIMIT)?;
-        let owner = w.owner(GROUP);
+        let moves = self.run_for(w, MAX_FAILOVER_TIME)?;
+        let owner = w.group_owner(TEST_GROUP_ID);
         let is_served = owner.is_some_and(|owner| !broken.contains(&owner));
         Ok(if !is_served && broken.len() < self.0.len() {
             Some(format!("the owner is {owner:?}, although only {broken:?} cannot reach the backends"))
@@ -145,7 +157,7 @@ mod tests {
         let mut w = form_cluster(seed, &PAIR_AND_WITNESS, 1).unwrap();
         let mut paths = BackendPaths::new(&mut w);
         paths.run_for(&mut w, SECOND).unwrap();
-        let owner = w.owner(GROUP).unwrap();
+        let owner = w.group_owner(TEST_GROUP_ID).unwrap();
         (w, paths, owner)
     }
 
@@ -186,7 +198,7 @@ mod tests {
         let (mut w, mut paths, _) = form_pair_with_witness(3);
         let mut moves = 0;
         for _ in 0..30 {
-            let owner = w.owner(GROUP).unwrap();
+            let owner = w.group_owner(TEST_GROUP_ID).unwrap();
             paths.set_broken(&mut w, &[owner]);
             moves += paths.run_for(&mut w, 6 * SECOND).unwrap();
         }
@@ -201,9 +213,9 @@ mod tests {
         w.switchover(w.leader().unwrap(), "g0", Some(3 - owner)).unwrap();
         assert_eq!(paths.run_for(&mut w, 2 * SECOND), Ok(0));
         w.kill_node(owner);
-        w.machine(owner).leases.clear();
+        w.machine(owner).data_path_leases.clear();
         w.run_for(SECOND / 2).unwrap();
-        assert_eq!(w.owner(GROUP), Some(3 - owner), "{}", w.transcript.join("\n"));
+        assert_eq!(w.group_owner(TEST_GROUP_ID), Some(3 - owner), "{}", w.transcript.join("\n"));
     }
 
     #[test]
@@ -212,22 +224,22 @@ mod tests {
             let mut w = form_cluster(4, &[Role::Balancer; 3], 1).unwrap();
             let mut paths = BackendPaths::new(&mut w);
             paths.run_for(&mut w, SECOND).unwrap();
-            let owner = w.owner(GROUP).unwrap();
+            let owner = w.group_owner(TEST_GROUP_ID).unwrap();
             let standbys: Vec<u64> = (1..=3).filter(|node| *node != owner).collect();
             let (faulty, working) = (standbys[position], standbys[1 - position]);
-            let failure = Measurement {
+            let failure = ReadinessMeasurement {
                 visible_only_to_owner: true,
-                ..Measurement::failing(ReadinessSignal::RouteIpv4, 1)
+                ..ReadinessMeasurement::with_failing_services(ReadinessSignal::RouteIpv4, 1)
             };
-            let now = w.machines[&faulty].clock_at(w.now);
-            let tracker = &mut paths.0.get_mut(&faulty).unwrap().tracker;
-            tracker.update(ServingRole::Serving, &[failure], now);
-            tracker.update(ServingRole::Standby, &[], now);
+            let now = w.machines[&faulty].clock_at_sim_time(w.now);
+            let tracker = &mut paths.0.get_mut(&faulty).unwrap().readiness_tracker;
+            tracker.update_readiness(ServingRole::Serving, &[failure], now);
+            tracker.update_readiness(ServingRole::Standby, &[], now);
             tracker.allow_trial(ReadinessSignal::RouteIpv4, now);
 
             paths.set_broken(&mut w, &[owner]);
             assert_eq!(paths.run_for(&mut w, 6 * SECOND), Ok(1), "{}", w.transcript.join("\n"));
-            assert_eq!(w.owner(GROUP), Some(working));
+            assert_eq!(w.group_owner(TEST_GROUP_ID), Some(working));
         }
     }
 
@@ -240,7 +252,7 @@ mod tests {
         for (broken, expected) in [(&[owner][..], 3 - owner), (&[], owner)] {
             paths.set_broken(&mut w, broken);
             assert_eq!(paths.run_for(&mut w, 15 * SECOND), Ok(1), "{}", w.transcript.join("\n"));
-            assert_eq!(w.owner(GROUP), Some(expected));
+            assert_eq!(w.group_owner(TEST_GROUP_ID), Some(expected));
         }
     }
 }

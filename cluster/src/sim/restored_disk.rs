@@ -13,10 +13,12 @@ fn form_test_cluster(seed: u64) -> World {
     faults::form_cluster(seed, &PAIR_AND_WITNESS, 1).unwrap()
 }
 
-fn is_healthy(w: &World) -> bool {
-    let all = || (1..=3).map(|n| w.process(n));
+fn is_cluster_healthy(w: &World) -> bool {
+    let all = || (1..=3).map(|n| w.node_process(n));
     all().all(|p| {
-        p.is_some_and(|p| p.core.voters().count() == 3 && p.core.voters().any(|v| v == p.core.raft_id()))
+        p.is_some_and(|p| {
+            p.raft_core.voters().count() == 3 && p.raft_core.voters().any(|v| v == p.raft_core.raft_id())
+        })
     })
 }
 
@@ -31,16 +33,18 @@ fn node_with_restored_disk_rejoins_as_new_voter() {
             w.submit_config_change(w.leader().unwrap(), 1).unwrap();
             w.run_for(100 * MS).unwrap();
         }
-        let before = w.process(node).unwrap().core.raft_id();
+        let before = w.node_process(node).unwrap().raft_core.raft_id();
         w.power_off(node);
         w.run_for(500 * MS).unwrap();
         w.machine(node).disk = old;
         w.start_node(node).unwrap();
         w.run_for(3_000 * MS).unwrap();
-        let now = w.process(node).unwrap().core.raft_id();
+        let now = w.node_process(node).unwrap().raft_core.raft_id();
         assert_ne!(now, before, "node {node}, seed {seed}");
-        assert!(is_healthy(&w) && w.owner(GroupId(1)).is_some(), "node {node}, seed {seed}");
-        w.checker.check_no_change_lost(w.process(1).unwrap().core.state()).unwrap();
+        assert!(is_cluster_healthy(&w) && w.group_owner(GroupId(1)).is_some(), "node {node}, seed {seed}");
+        w.invariant_checker
+            .check_no_change_lost(w.node_process(1).unwrap().raft_core.applied_state())
+            .unwrap();
     }
 }
 
@@ -59,7 +63,7 @@ fn restored_disk_does_not_lose_committed_changes() {
         let old = w.machine(forgets).disk.clone();
         w.submit_config_change(leader, 1).unwrap();
         w.run_for(300 * MS).unwrap();
-        assert!(w.checker.acknowledged_count() > 0);
+        assert!(w.invariant_checker.acknowledged_change_count() > 0);
         w.power_off(forgets);
         w.machine(forgets).disk = old;
         w.start_node(forgets).unwrap();
@@ -70,8 +74,10 @@ fn restored_disk_does_not_lose_committed_changes() {
         assert_eq!(w.leader(), None, "seed {seed}: no running node has the committed change");
         w.start_node(leader).unwrap();
         w.run_for(4_000 * MS).unwrap();
-        assert!(is_healthy(&w), "seed {seed}");
-        w.checker.check_no_change_lost(w.process(forgets).unwrap().core.state()).unwrap();
+        assert!(is_cluster_healthy(&w), "seed {seed}");
+        w.invariant_checker
+            .check_no_change_lost(w.node_process(forgets).unwrap().raft_core.applied_state())
+            .unwrap();
     }
 }
 
@@ -85,7 +91,9 @@ fn founder_with_restored_first_disk_does_not_become_second_owner() {
         w.start_node(node).unwrap();
     }
     let founded = |w: &World| {
-        (1..=3).find(|n| w.process(*n).is_some_and(|p| p.core.voters().count() == 1 && p.core.is_leader()))
+        (1..=3).find(|n| {
+            w.node_process(*n).is_some_and(|p| p.raft_core.voters().count() == 1 && p.raft_core.is_leader())
+        })
     };
     while first.is_none() {
         w.run_for(MS / 2).unwrap();
@@ -102,5 +110,5 @@ fn founder_with_restored_first_disk_does_not_become_second_owner() {
     w.start_node(founder).unwrap();
     // The simulator itself fails the run if two nodes answer.
     w.run_for(3_000 * MS).unwrap();
-    assert!(is_healthy(&w) && w.owner(GroupId(1)).is_some());
+    assert!(is_cluster_healthy(&w) && w.group_owner(GroupId(1)).is_some());
 }

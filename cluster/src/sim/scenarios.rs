@@ -13,7 +13,7 @@ use crate::core::Request;
 use crate::rules::SafetyRule;
 use crate::timing::{Profile, Timing};
 
-const GROUP: GroupId = GroupId(1);
+const TEST_GROUP_ID: GroupId = GroupId(1);
 const PAIR_AND_WITNESS: [Role; 3] = [Role::Balancer, Role::Balancer, Role::Witness];
 
 fn form_test_cluster(seed: u64, roles: &[Role], groups: u32) -> World {
@@ -27,7 +27,7 @@ fn longest_outage(w: &mut World, duration: SimTime) -> SimTime {
     // A lease expires without an event, so poll in small steps.
     while w.now < end {
         w.run_for(MS / 10).unwrap();
-        match (w.owner(GROUP), since) {
+        match (w.group_owner(TEST_GROUP_ID), since) {
             (None, None) => since = Some(w.now),
             (None, Some(at)) => longest = longest.max(w.now - at),
             (Some(_), _) => since = None,
@@ -55,10 +55,10 @@ fn compare_transcript(w: &mut World, name: &str) {
 fn election_matches_transcript() {
     let mut w = form_test_cluster(7, &PAIR_AND_WITNESS, 1);
     w.restart_transcript();
-    let owner = w.owner(GROUP).unwrap();
+    let owner = w.group_owner(TEST_GROUP_ID).unwrap();
     w.kill_node(owner);
     w.run_for(500 * MS).unwrap();
-    assert_ne!(w.owner(GROUP).unwrap(), owner);
+    assert_ne!(w.group_owner(TEST_GROUP_ID).unwrap(), owner);
     compare_transcript(&mut w, "election");
 }
 
@@ -66,11 +66,11 @@ fn election_matches_transcript() {
 fn handover_matches_transcript() {
     let mut w = form_test_cluster(7, &PAIR_AND_WITNESS, 1);
     w.restart_transcript();
-    let owner = w.owner(GROUP).unwrap();
+    let owner = w.group_owner(TEST_GROUP_ID).unwrap();
     let leader = w.leader().unwrap();
     w.switchover(leader, "g0", None).unwrap();
     w.run_for(200 * MS).unwrap();
-    assert_ne!(w.owner(GROUP).unwrap(), owner);
+    assert_ne!(w.group_owner(TEST_GROUP_ID).unwrap(), owner);
     compare_transcript(&mut w, "hand_over");
 }
 
@@ -81,7 +81,7 @@ fn leadership_follows_ownership() {
     w.switchover(leader, "g0", None).unwrap();
     w.run_for(200 * MS).unwrap();
     w.restart_transcript();
-    let owner = w.owner(GROUP).unwrap();
+    let owner = w.group_owner(TEST_GROUP_ID).unwrap();
     assert_ne!(w.leader(), Some(owner));
     assert_eq!(longest_outage(&mut w, 5_000 * MS), 0);
     assert_eq!(w.leader(), Some(owner));
@@ -94,11 +94,11 @@ fn failover_takes_little_more_than_an_election() {
         .map(|seed| {
             let mut w = form_test_cluster(seed, &PAIR_AND_WITNESS, 1);
             w.run_for(seed * 3 * MS / 2).unwrap();
-            let owner = w.owner(GROUP).unwrap();
+            let owner = w.group_owner(TEST_GROUP_ID).unwrap();
             w.kill_node(owner);
             // The simulated data path outlives its process. Clear its leases to model a data path
             // that stops with the process, which causes a longer outage.
-            w.machine(owner).leases.clear();
+            w.machine(owner).data_path_leases.clear();
             longest_outage(&mut w, 1_000 * MS)
         })
         .collect();
@@ -114,11 +114,11 @@ fn outages_after_death(die: impl Fn(&mut World, u64)) -> Vec<SimTime> {
     let gap = |seed: u64| {
         let mut w = form_test_cluster(seed, &PAIR_AND_WITNESS, 1);
         w.run_for(seed * 3 * MS / 2).unwrap();
-        let owner = w.owner(GROUP).unwrap();
+        let owner = w.group_owner(TEST_GROUP_ID).unwrap();
         die(&mut w, owner);
-        w.machine(owner).leases.clear();
+        w.machine(owner).data_path_leases.clear();
         let gap = longest_outage(&mut w, 1_000 * MS);
-        assert!(w.owner(GROUP).is_some_and(|n| n != owner), "seed {seed}");
+        assert!(w.group_owner(TEST_GROUP_ID).is_some_and(|n| n != owner), "seed {seed}");
         gap
     };
     let mut gaps: Vec<SimTime> = (0..60).map(gap).collect();
@@ -157,10 +157,10 @@ fn leader_death_takes_no_group_from_a_live_owner() {
         w.switchover(leader, "g1", Some(other)).unwrap();
         w.run_for(1_500 * MS).unwrap();
         let (own, others) = (GroupId(1), GroupId(2));
-        assert_eq!((w.owner(own), w.owner(others)), (Some(leader), Some(other)), "seed {seed}");
+        assert_eq!((w.group_owner(own), w.group_owner(others)), (Some(leader), Some(other)), "seed {seed}");
         w.kill_with_death_notice(leader, MS / 5);
         w.run_for(1_000 * MS).unwrap();
-        assert_eq!((w.owner(own), w.owner(others)), (Some(other), Some(other)), "seed {seed}");
+        assert_eq!((w.group_owner(own), w.group_owner(others)), (Some(other), Some(other)), "seed {seed}");
     }
 }
 
@@ -198,15 +198,15 @@ fn late_death_notice_does_not_affect_restarted_process() {
     for seed in 0..20 {
         let mut w = form_test_cluster(seed, &PAIR_AND_WITNESS, 1);
         let leader = w.leader().unwrap();
-        let standby = (1..=2).find(|n| Some(*n) != w.owner(GROUP)).unwrap();
+        let standby = (1..=2).find(|n| Some(*n) != w.group_owner(TEST_GROUP_ID)).unwrap();
         w.kill_with_death_notice(standby, 400 * MS);
         w.start_node(standby).unwrap();
         w.run_for(300 * MS).unwrap();
         w.switchover(leader, "g0", Some(standby)).unwrap();
         w.run_for(90 * MS).unwrap();
-        let before = w.owner(GROUP);
+        let before = w.group_owner(TEST_GROUP_ID);
         assert_eq!(longest_outage(&mut w, 500 * MS), 0, "seed {seed}");
-        assert_eq!(w.owner(GROUP), before, "seed {seed}");
+        assert_eq!(w.group_owner(TEST_GROUP_ID), before, "seed {seed}");
     }
 }
 
@@ -215,14 +215,14 @@ fn killing_a_non_owner_causes_no_outage() {
     for seed in 0..10 {
         for victim in [0, 1] {
             let mut w = form_test_cluster(seed, &PAIR_AND_WITNESS, 1);
-            let owner = w.owner(GROUP).unwrap();
+            let owner = w.group_owner(TEST_GROUP_ID).unwrap();
             assert!(w.run_until(w.now + 5_000 * MS, |w| w.leader() == Some(owner)).unwrap());
             let victim = [1, 2, 3].into_iter().filter(|n| *n != owner).nth(victim).unwrap();
             w.kill_node(victim);
             assert_eq!(longest_outage(&mut w, 1_500 * MS), 0, "seed {seed}");
             w.start_node(victim).unwrap();
             assert_eq!(longest_outage(&mut w, 1_500 * MS), 0, "seed {seed}");
-            assert_eq!(w.owner(GROUP), Some(owner));
+            assert_eq!(w.group_owner(TEST_GROUP_ID), Some(owner));
         }
     }
 }
@@ -231,14 +231,14 @@ fn killing_a_non_owner_causes_no_outage() {
 fn isolated_owner_stops_answering_within_its_lease() {
     for seed in 0..10 {
         let mut w = form_test_cluster(seed, &PAIR_AND_WITNESS, 1);
-        let owner = w.owner(GROUP).unwrap();
+        let owner = w.group_owner(TEST_GROUP_ID).unwrap();
         for other in (1..=3).filter(|n| *n != owner) {
             w.cut_links.extend([(owner, other), (other, owner)]);
         }
         w.run_for(81 * MS).unwrap();
-        assert_ne!(w.owner(GROUP), Some(owner), "seed {seed}");
+        assert_ne!(w.group_owner(TEST_GROUP_ID), Some(owner), "seed {seed}");
         w.run_for(300 * MS).unwrap();
-        assert!(w.owner(GROUP).is_some_and(|n| n != owner), "seed {seed}");
+        assert!(w.group_owner(TEST_GROUP_ID).is_some_and(|n| n != owner), "seed {seed}");
         w.cut_links.clear();
         assert_eq!(longest_outage(&mut w, 1_000 * MS), 0, "seed {seed}");
     }
@@ -250,14 +250,14 @@ fn isolated_owner_stops_answering_within_its_lease() {
 fn owner_that_can_send_but_not_receive_loses_its_group() {
     for seed in 0..10 {
         let mut w = form_test_cluster(seed, &PAIR_AND_WITNESS, 1);
-        let owner = w.owner(GROUP).unwrap();
+        let owner = w.group_owner(TEST_GROUP_ID).unwrap();
         for other in (1..=3).filter(|n| *n != owner) {
             w.cut_links.insert((other, owner));
         }
         w.run_for(81 * MS).unwrap();
-        assert_ne!(w.owner(GROUP), Some(owner), "seed {seed}");
+        assert_ne!(w.group_owner(TEST_GROUP_ID), Some(owner), "seed {seed}");
         w.run_for(1_500 * MS).unwrap();
-        assert!(w.owner(GROUP).is_some_and(|n| n != owner), "seed {seed}");
+        assert!(w.group_owner(TEST_GROUP_ID).is_some_and(|n| n != owner), "seed {seed}");
         w.cut_links.clear();
         assert_eq!(longest_outage(&mut w, 1_000 * MS), 0, "seed {seed}");
     }
@@ -267,15 +267,17 @@ fn owner_that_can_send_but_not_receive_loses_its_group() {
 fn handover_is_fast_and_previous_owner_forwards_briefly() {
     for seed in 0..20 {
         let mut w = form_test_cluster(seed, &PAIR_AND_WITNESS, 1);
-        let owner = w.owner(GROUP).unwrap();
+        let owner = w.group_owner(TEST_GROUP_ID).unwrap();
         let leader = w.leader().unwrap();
         w.switchover(leader, "g0", None).unwrap();
         let gap = longest_outage(&mut w, 300 * MS);
         assert!(gap <= 25 * MS, "seed {seed}: no node answers for {} ms", gap / MS);
-        let new = w.owner(GROUP).unwrap();
+        let new = w.group_owner(TEST_GROUP_ID).unwrap();
         assert_ne!(new, owner);
         // The previous owner keeps forwarding, but only during its grace period.
-        let forwards = |m: &Machine, t| m.leases.get(&GROUP).is_some_and(|l| l.forward_until > m.clock_at(t));
+        let forwards = |m: &Machine, t| {
+            m.data_path_leases.get(&TEST_GROUP_ID).is_some_and(|l| l.forward_until > m.clock_at_sim_time(t))
+        };
         assert!(forwards(&w.machines[&owner], w.now));
         w.run_for(1_200 * MS).unwrap();
         assert!(!forwards(&w.machines[&owner], w.now));
@@ -285,13 +287,13 @@ fn handover_is_fast_and_previous_owner_forwards_briefly() {
 #[test]
 fn ineligible_owner_hands_over_its_group() {
     let mut w = form_test_cluster(3, &PAIR_AND_WITNESS, 1);
-    let owner = w.owner(GROUP).unwrap();
+    let owner = w.group_owner(TEST_GROUP_ID).unwrap();
     w.set_eligible(owner, false).unwrap();
     let gap = longest_outage(&mut w, 500 * MS);
-    assert!(w.owner(GROUP).is_some_and(|n| n != owner));
+    assert!(w.group_owner(TEST_GROUP_ID).is_some_and(|n| n != owner));
     assert!(gap <= 25 * MS, "{gap}");
     // An ineligible owner is better than no owner.
-    let other = w.owner(GROUP).unwrap();
+    let other = w.group_owner(TEST_GROUP_ID).unwrap();
     w.set_eligible(other, false).unwrap();
     assert_eq!(longest_outage(&mut w, 500 * MS), 0);
 }
@@ -302,15 +304,15 @@ fn graceful_shutdown_hands_over_before_exiting() {
         for stopped in 1..=3 {
             let mut w = form_test_cluster(seed, &PAIR_AND_WITNESS, 1);
             w.run_for(seed * 150 * MS).unwrap();
-            w.process(stopped).unwrap().lease_core.lock().unwrap().set_stepping_down(true);
+            w.node_process(stopped).unwrap().lease_core.lock().unwrap().set_stepping_down(true);
             let t = w.now;
             let mut gap = 0;
-            while !w.process(stopped).unwrap().core.has_stepped_down() {
+            while !w.node_process(stopped).unwrap().raft_core.has_stepped_down() {
                 gap = gap.max(longest_outage(&mut w, 20 * MS));
                 assert!(w.now < t + 4_000 * MS, "seed {seed}, n{stopped}:\n{}", w.transcript.join("\n"));
             }
             w.kill_node(stopped);
-            w.machine(stopped).leases.clear();
+            w.machine(stopped).data_path_leases.clear();
             gap = gap.max(longest_outage(&mut w, 1_000 * MS));
             assert!(
                 gap <= 30 * MS,
@@ -325,17 +327,17 @@ fn graceful_shutdown_hands_over_before_exiting() {
 /// Shuts a node down gracefully. Returns the longest time in which the group's client traffic was
 /// not forwarded.
 fn outage_during_shutdown(w: &mut World, stopped: u64) -> SimTime {
-    w.process(stopped).unwrap().lease_core.lock().unwrap().set_stepping_down(true);
+    w.node_process(stopped).unwrap().lease_core.lock().unwrap().set_stepping_down(true);
     let (mut longest, mut since) = (0, None::<SimTime>);
     let (mut ended, mut end) = (false, w.now + 8_000 * MS);
     while w.now < end {
         w.run_for(MS / 10).unwrap();
-        if !ended && w.process(stopped).unwrap().core.has_stepped_down() {
+        if !ended && w.node_process(stopped).unwrap().raft_core.has_stepped_down() {
             w.kill_node(stopped);
-            w.machine(stopped).leases.clear();
+            w.machine(stopped).data_path_leases.clear();
             (ended, end) = (true, w.now + 1_000 * MS);
         }
-        match (w.is_served(GROUP), since) {
+        match (w.is_group_served(TEST_GROUP_ID), since) {
             (false, None) => since = Some(w.now),
             (false, Some(at)) => longest = longest.max(w.now - at),
             (true, _) => since = None,
@@ -355,7 +357,7 @@ fn lost_raft_message_during_handover_drops_no_traffic() {
     let kinds = [MsgTimeoutNow, MsgRequestVote, MsgRequestVoteResponse, MsgAppend, MsgAppendResponse];
     for (kind, seed) in kinds.into_iter().flat_map(|k| (0..4).map(move |s| (k, s))) {
         let mut w = form_test_cluster(seed, &PAIR_AND_WITNESS, 1);
-        let owner = w.owner(GROUP).unwrap();
+        let owner = w.group_owner(TEST_GROUP_ID).unwrap();
         assert!(w.run_until(w.now + 5_000 * MS, |w| w.leader() == Some(owner)).unwrap());
         w.run_for(seed * 7 * MS).unwrap();
         w.message_types_to_drop = vec![kind];
@@ -372,14 +374,17 @@ fn slow_disk_causes_no_leader_change() {
     for slow in 1..=2 {
         let mut w = form_test_cluster(5, &PAIR_AND_WITNESS[..2], 1);
         w.run_for(5_000 * MS).unwrap();
-        let (owner, term) = (w.owner(GROUP), w.process(1).unwrap().core.term());
-        w.machine(slow).slow_fsync = Some(900 * MS);
+        let (owner, term) = (w.group_owner(TEST_GROUP_ID), w.node_process(1).unwrap().raft_core.term());
+        w.machine(slow).fsync_duration_override = Some(900 * MS);
         for _ in 0..8 {
             let leader = w.leader().unwrap();
             w.submit_config_change(leader, 1).unwrap();
             assert_eq!(longest_outage(&mut w, 500 * MS), 0, "the disk of n{slow} is slow");
         }
-        assert_eq!((w.owner(GROUP), w.process(1).unwrap().core.term()), (owner, term));
+        assert_eq!(
+            (w.group_owner(TEST_GROUP_ID), w.node_process(1).unwrap().raft_core.term()),
+            (owner, term)
+        );
     }
 }
 
@@ -392,13 +397,13 @@ fn failover_takes_three_disk_writes_at_any_disk_speed() {
         for seed in 0..20 {
             let mut w = form_test_cluster(seed, &PAIR_AND_WITNESS, 1);
             w.run_for(seed * 7 * MS).unwrap();
-            let owner = w.owner(GROUP).unwrap();
-            w.machines.values_mut().for_each(|m| m.slow_fsync = Some(fsync * MS));
+            let owner = w.group_owner(TEST_GROUP_ID).unwrap();
+            w.machines.values_mut().for_each(|m| m.fsync_duration_override = Some(fsync * MS));
             w.kill_node(owner);
-            w.machine(owner).leases.clear();
+            w.machine(owner).data_path_leases.clear();
             let gap = longest_outage(&mut w, 1_000 * MS + 6 * fsync * MS) / MS;
             assert!(
-                w.owner(GROUP).is_some_and(|n| n != owner),
+                w.group_owner(TEST_GROUP_ID).is_some_and(|n| n != owner),
                 "{fsync} ms, seed {seed}: {}",
                 w.transcript.join("\n")
             );
@@ -422,9 +427,9 @@ fn node_with_different_timing_is_rejected_with_a_warning() {
     w.machine(3).timing.lease_duration = Duration::from_millis(100);
     (1..=3).try_for_each(|id| w.start_node(id)).unwrap();
     w.run_for(3_000 * MS).unwrap();
-    let notices = |w: &World, id| w.process(id).unwrap().lease_core.lock().unwrap().warnings();
+    let notices = |w: &World, id| w.node_process(id).unwrap().lease_core.lock().unwrap().warnings();
     for id in [1, 2] {
-        assert_eq!(w.process(id).unwrap().core.voters().count(), 2);
+        assert_eq!(w.node_process(id).unwrap().raft_core.voters().count(), 2);
         let [notice] = &notices(&w, id)[..] else { panic!("{:?}", notices(&w, id)) };
         let notice = notice.to_string();
         assert!(
@@ -432,14 +437,14 @@ fn node_with_different_timing_is_rejected_with_a_warning() {
             "{notice}"
         );
     }
-    assert!(w.process(3).unwrap().core.is_store_empty());
+    assert!(w.node_process(3).unwrap().raft_core.is_store_empty());
     assert_eq!(notices(&w, 3).len(), 2);
     // Correct the node's timing.
     w.kill_node(3);
     w.machine(3).timing = Timing::default();
     w.start_node(3).unwrap();
     w.run_for(2_000 * MS).unwrap();
-    assert_eq!(w.process(3).unwrap().core.voters().count(), 3);
+    assert_eq!(w.node_process(3).unwrap().raft_core.voters().count(), 3);
     assert!((1..=3).all(|id| notices(&w, id).is_empty()));
 }
 
@@ -458,7 +463,7 @@ fn join_and_leave_requests_survive_a_leader_failure() {
     w.run_for(500 * MS).unwrap();
     w.start_node(4).unwrap();
     w.run_for(1_000 * MS).unwrap();
-    assert_eq!(w.process(4).unwrap().core.voters().count(), 4);
+    assert_eq!(w.node_process(4).unwrap().raft_core.voters().count(), 4);
     w.start_node(leader).unwrap();
     w.run_for(500 * MS).unwrap();
     let leader = w.leader().unwrap();
@@ -467,7 +472,7 @@ fn join_and_leave_requests_survive_a_leader_failure() {
     w.run_for(20 * MS).unwrap();
     w.kill_node(leader);
     w.run_for(1_000 * MS).unwrap();
-    let state = w.process(4).unwrap().core.state().clone();
+    let state = w.node_process(4).unwrap().raft_core.applied_state().clone();
     assert!(state.member(NodeId(gone)).is_none() && state.joining.is_empty() && state.leaving.is_empty());
     let has_event = |who: &str, text: &str| {
         state.events.iter().any(|e| e.who == who && e.data.to_string().contains(text))
@@ -488,7 +493,8 @@ fn a_node_whose_snapshot_is_being_written_does_not_campaign() {
     let mut taken = 0;
     for seed in 0..12 {
         let mut w = form_test_cluster(seed, &roles, 1);
-        let voters = |w: &World| w.leader().and_then(|l| w.process(l)).map(|p| p.core.voters().count());
+        let voters =
+            |w: &World| w.leader().and_then(|l| w.node_process(l)).map(|p| p.raft_core.voters().count());
         assert!(w.run_until(w.now + 2_000 * MS, |w| voters(w) == Some(5)).unwrap());
         let first = w.leader().unwrap();
         let joins = [1, 2, 4].into_iter().find(|n| *n != first).unwrap();
@@ -508,8 +514,8 @@ fn a_node_whose_snapshot_is_being_written_does_not_campaign() {
         if !w.run_until(w.now + 1_000 * MS, |w| w.leader() == Some(joins)).unwrap() {
             continue;
         }
-        w.machine(behind).slow_fsync = Some(400 * MS);
-        let index = |w: &World, node: u64| w.process(node).map(|p| p.core.state().index);
+        w.machine(behind).fsync_duration_override = Some(400 * MS);
+        let index = |w: &World, node: u64| w.node_process(node).map(|p| p.raft_core.applied_state().index);
         let old = index(&w, behind);
         assert!(
             w.run_until(w.now + 500 * MS, |w| index(w, behind) > old).unwrap(),
@@ -519,10 +525,10 @@ fn a_node_whose_snapshot_is_being_written_does_not_campaign() {
         w.kill_with_death_notice(joins, MS);
         w.run_for(1_000 * MS).unwrap();
         taken += 1;
-        w.machine(behind).slow_fsync = None;
+        w.machine(behind).fsync_duration_override = None;
         w.start_node(joins).unwrap();
         w.run_for(2_000 * MS).unwrap();
-        assert!(w.owner(GROUP).is_some(), "seed {seed}:\n{}", w.transcript.join("\n"));
+        assert!(w.group_owner(TEST_GROUP_ID).is_some(), "seed {seed}:\n{}", w.transcript.join("\n"));
     }
     assert!(taken > 0, "the joining node never became the leader");
 }
@@ -533,8 +539,8 @@ fn a_node_whose_snapshot_is_being_written_does_not_campaign() {
 fn stopping_the_owner_on_a_busy_machine_loses_no_datagram() {
     for seed in 0..30 {
         let mut w = form_test_cluster(seed, &PAIR_AND_WITNESS, 1);
-        let owner = w.owner(GROUP).unwrap();
-        w.conditions = SimConditions {
+        let owner = w.group_owner(TEST_GROUP_ID).unwrap();
+        w.network_and_disk_conditions = SimConditions {
             delay: 4 * MS,
             fsync_duration: 15 * MS,
             loss_ppm: 10_000,
@@ -553,14 +559,15 @@ fn stopping_the_owner_on_a_busy_machine_loses_no_datagram() {
 fn switchover_waits_for_a_slow_disk_without_losing_traffic() {
     for seed in 0..10 {
         let mut w = form_test_cluster(seed, &PAIR_AND_WITNESS, 1);
-        let (owner, leader) = (w.owner(GROUP).unwrap(), w.leader().unwrap());
-        w.conditions = SimConditions { fsync_duration: 1_500 * MS, ..SimConditions::HEALTHY };
+        let (owner, leader) = (w.group_owner(TEST_GROUP_ID).unwrap(), w.leader().unwrap());
+        w.network_and_disk_conditions =
+            SimConditions { fsync_duration: 1_500 * MS, ..SimConditions::HEALTHY };
         w.switchover(leader, "g0", None).unwrap();
         for _ in 0..60_000 {
             w.run_for(MS / 10).unwrap();
-            assert!(w.is_served(GROUP), "seed {seed}:\n{}", w.transcript.join("\n"));
+            assert!(w.is_group_served(TEST_GROUP_ID), "seed {seed}:\n{}", w.transcript.join("\n"));
         }
-        assert!(w.owner(GROUP).is_some_and(|n| n != owner), "seed {seed}");
+        assert!(w.group_owner(TEST_GROUP_ID).is_some_and(|n| n != owner), "seed {seed}");
     }
 }
 
@@ -573,7 +580,7 @@ fn voters_change_at_most_once_per_lease() {
     let mut changes: Vec<(usize, SimTime)> = Vec::new();
     while w.now < 6_000 * MS {
         w.run_for(MS / 5).unwrap();
-        let voters = w.leader().and_then(|l| w.process(l)).map_or(0, |p| p.core.voters().count());
+        let voters = w.leader().and_then(|l| w.node_process(l)).map_or(0, |p| p.raft_core.voters().count());
         if changes.last().is_none_or(|(n, _)| *n != voters) {
             changes.push((voters, w.now));
         }
@@ -589,14 +596,14 @@ fn single_node_owns_its_group_without_peers() {
     w.start_node(1).unwrap();
     w.run_for(50 * MS).unwrap();
     w.submit_config_change(1, 1).unwrap();
-    assert!(w.run_until(w.now + 100 * MS, |w| w.owner(GROUP) == Some(1)).unwrap());
+    assert!(w.run_until(w.now + 100 * MS, |w| w.group_owner(TEST_GROUP_ID) == Some(1)).unwrap());
     assert_eq!(longest_outage(&mut w, 1_000 * MS), 0);
     // The node resumes right after a restart, because there is no other lease to wait for.
     w.kill_node(1);
-    w.machine(1).leases.clear();
+    w.machine(1).data_path_leases.clear();
     w.start_node(1).unwrap();
     assert!(longest_outage(&mut w, 500 * MS) < 30 * MS);
-    assert_eq!(w.owner(GROUP), Some(1));
+    assert_eq!(w.group_owner(TEST_GROUP_ID), Some(1));
 }
 
 #[test]
@@ -604,29 +611,29 @@ fn majority_forms_the_cluster_and_remaining_nodes_join_later() {
     let mut w = World::new(5, &PAIR_AND_WITNESS, Timing::default());
     w.start_node(3).unwrap();
     w.run_for(2_000 * MS).unwrap();
-    assert!(w.process(3).unwrap().core.is_store_empty());
+    assert!(w.node_process(3).unwrap().raft_core.is_store_empty());
     w.start_node(2).unwrap();
     w.run_for(1_000 * MS).unwrap();
-    assert_eq!(w.process(2).unwrap().core.voters().count(), 2);
+    assert_eq!(w.node_process(2).unwrap().raft_core.voters().count(), 2);
     w.start_node(1).unwrap();
     w.run_for(1_000 * MS).unwrap();
-    assert_eq!(w.process(1).unwrap().core.voters().count(), 3);
+    assert_eq!(w.node_process(1).unwrap().raft_core.voters().count(), 3);
 }
 
 #[test]
 fn node_with_lost_disk_rejoins_as_new_voter() {
     for lost in 1..=3 {
         let mut w = form_test_cluster(11, &PAIR_AND_WITNESS, 1);
-        let before = w.process(lost).unwrap().core.raft_id();
+        let before = w.node_process(lost).unwrap().raft_core.raft_id();
         w.power_off(lost);
         w.machine(lost).disk.simulate_disk_loss();
         w.start_node(lost).unwrap();
         w.run_for(2_000 * MS).unwrap();
-        let p = w.process(lost).unwrap();
-        let voters: Vec<_> = p.core.voters().collect();
+        let p = w.node_process(lost).unwrap();
+        let voters: Vec<_> = p.raft_core.voters().collect();
         assert_eq!(voters.len(), 3);
-        assert!(voters.contains(&p.core.raft_id()) && !voters.contains(&before));
-        assert!(w.owner(GROUP).is_some());
+        assert!(voters.contains(&p.raft_core.raft_id()) && !voters.contains(&before));
+        assert!(w.group_owner(TEST_GROUP_ID).is_some());
     }
 }
 
@@ -639,11 +646,11 @@ fn nodes_join_and_leave_while_running() {
     w.machines.insert(4, four);
     w.start_node(4).unwrap();
     w.run_for(500 * MS).unwrap();
-    assert_eq!(w.process(1).unwrap().core.voters().count(), 3, "the join was not requested");
+    assert_eq!(w.node_process(1).unwrap().raft_core.voters().count(), 3, "the join was not requested");
     let leader = w.leader().unwrap();
     w.submit_request(leader, Request::Join { node: identity, requested_by: "operator".to_owned() }).unwrap();
     w.run_for(1_000 * MS).unwrap();
-    assert_eq!(w.process(4).unwrap().core.voters().count(), 4);
+    assert_eq!(w.node_process(4).unwrap().raft_core.voters().count(), 4);
     // The first two balancers leave, whichever of them is the leader.
     for gone in [1, 2] {
         for _ in 0..3 {
@@ -656,18 +663,18 @@ fn nodes_join_and_leave_while_running() {
             w.run_for(3_000 * MS).unwrap();
         }
         assert!(
-            w.process(4).unwrap().core.voters().all(|v| v.node().0 != gone),
+            w.node_process(4).unwrap().raft_core.voters().all(|v| v.node().0 != gone),
             "{}",
             w.transcript.join("\n")
         );
         w.kill_node(gone);
     }
     w.run_for(500 * MS).unwrap();
-    assert_eq!((w.owner(GROUP), w.owner(GroupId(2))), (Some(4), Some(4)));
+    assert_eq!((w.group_owner(TEST_GROUP_ID), w.group_owner(GroupId(2))), (Some(4), Some(4)));
     // A removed node stays out although it still has its store.
     w.start_node(1).unwrap();
     w.run_for(1_000 * MS).unwrap();
-    assert_eq!(w.process(4).unwrap().core.voters().count(), 2);
+    assert_eq!(w.node_process(4).unwrap().raft_core.voters().count(), 2);
 }
 
 #[test]
@@ -676,7 +683,7 @@ fn node_joins_only_with_the_requested_role() {
     let four = Machine::new(4, Role::Balancer, &[1, 2, 3, 4], Timing::default());
     let as_it_is = four.identity.clone();
     w.machines.insert(4, four);
-    let voters = |w: &World| w.process(w.leader().unwrap()).unwrap().core.voters().count();
+    let voters = |w: &World| w.node_process(w.leader().unwrap()).unwrap().raft_core.voters().count();
     let otherwise = NodeIdentity { role: Role::Witness, ..as_it_is.clone() };
     // Request the join with the wrong role, both before and after the node's first heartbeat.
     let leader = w.leader().unwrap();
@@ -709,9 +716,9 @@ fn cluster_keeps_its_state_after_total_power_failure() {
         w.start_node(id).unwrap();
     }
     w.run_for(1_000 * MS).unwrap();
-    assert!((1..=3).all(|g| w.owner(GroupId(g)).is_some()));
-    let state = w.process(1).unwrap().core.state().clone();
-    w.checker.check_no_change_lost(&state).unwrap();
+    assert!((1..=3).all(|g| w.group_owner(GroupId(g)).is_some()));
+    let state = w.node_process(1).unwrap().raft_core.applied_state().clone();
+    w.invariant_checker.check_no_change_lost(&state).unwrap();
 }
 
 /// Regression test: a leader with a full disk renewed its lease but could not commit anything, so a
@@ -727,7 +734,7 @@ fn leader_with_full_disk_steps_down() {
         w.run_for(4_000 * MS).unwrap();
         let next = w.leader().unwrap();
         assert_ne!(next, leader, "seed {seed}");
-        assert!(w.owner(GROUP).is_some_and(|n| n != leader), "seed {seed}");
+        assert!(w.group_owner(TEST_GROUP_ID).is_some_and(|n| n != leader), "seed {seed}");
         w.submit_config_change(next, 1).unwrap();
         assert_eq!(longest_outage(&mut w, 1_000 * MS), 0, "seed {seed}");
     }
@@ -762,13 +769,13 @@ fn confirmation_timeout_continues_across_restart() {
         if_revision: None,
         confirm_within_ms: Some(20_000),
     };
-    let wall_ms = w.machines[&1].now(w.now).wall_ms;
+    let wall_ms = w.machines[&1].now(w.now).unix_time_ms;
     let command = crate::state::Command { id: None, who: "operator".to_owned(), wall_ms, change };
     w.submit_request(1, Request::Command(Box::new(command))).unwrap();
     w.run_for(15_000 * MS).unwrap();
     w.kill_node(1);
     w.start_node(1).unwrap();
-    let pending = |w: &World| w.process(1).unwrap().core.state().pending.is_some();
+    let pending = |w: &World| w.node_process(1).unwrap().raft_core.applied_state().pending.is_some();
     w.run_for(4_000 * MS).unwrap();
     assert!(pending(&w));
     w.run_for(2_000 * MS).unwrap();
@@ -784,19 +791,20 @@ fn two_clusters_with_one_secret_do_not_interfere() {
     for seed in 0..20 {
         let mut w = World::new(seed, &PAIR_AND_WITNESS, Timing::default());
         (1..=3).try_for_each(|id| w.start_node(id)).unwrap();
-        let admitted = |w: &World| w.process(1).is_some_and(|p| p.core.state().members.len() > 1);
+        let admitted =
+            |w: &World| w.node_process(1).is_some_and(|p| p.raft_core.applied_state().members.len() > 1);
         assert!(w.run_until(3_000 * MS, admitted).unwrap());
         w.kill_node(1);
         w.run_for(26_000 * MS).unwrap();
         let Some(other) = w.leader() else { continue };
         w.start_node(1).unwrap();
         w.run_for(2_000 * MS).unwrap();
-        let two = w.process(1).is_some_and(|p| !p.core.is_store_empty() && p.core.is_leader());
+        let two = w.node_process(1).is_some_and(|p| !p.raft_core.is_store_empty() && p.raft_core.is_leader());
         met += u32::from(two);
         // The operator must be warned about the second cluster.
-        let notices = w.process(1).unwrap().lease_core.lock().unwrap().warnings();
+        let notices = w.node_process(1).unwrap().lease_core.lock().unwrap().warnings();
         assert!(!two || notices.iter().any(|n| n.code() == "foreign_cluster_founded_alone"), "{notices:?}");
-        assert!(w.process(other).is_some_and(|p| p.core.voters().count() >= 2), "seed {seed}");
+        assert!(w.node_process(other).is_some_and(|p| p.raft_core.voters().count() >= 2), "seed {seed}");
     }
     assert!(met > 0, "no seed made two clusters");
 }
@@ -815,21 +823,28 @@ fn nodes_wait_for_a_stalled_founder() {
         // nodes' admission.
         w.run_for(seed * 2 * MS).unwrap();
         w.freeze_process(founder, (100 + 60 * seed) * MS);
-        let whole =
-            |w: &World| w.leader().and_then(|l| w.process(l)).is_some_and(|p| p.core.voters().count() == 3);
+        let whole = |w: &World| {
+            w.leader().and_then(|l| w.node_process(l)).is_some_and(|p| p.raft_core.voters().count() == 3)
+        };
         assert!(w.run_until(30_000 * MS, whole).unwrap(), "seed {seed}:\n{}", w.transcript.join("\n"));
     }
 }
 
 /// Pauses the owner together with its clock. Returns how long two nodes answered after it resumed,
 /// and the longest time after that in which no node answered.
-fn measure_pause(w: &mut World, owner: u64, duration: SimTime, card_queue: usize) -> (SimTime, SimTime) {
+fn measure_owner_pause_impact(
+    w: &mut World,
+    owner: u64,
+    duration: SimTime,
+    card_queue: usize,
+) -> (SimTime, SimTime) {
     w.suspend_machine(owner, duration, card_queue);
     w.run_for(duration - 1).unwrap();
     let (mut both, mut none, mut longest) = (0, 0, 0);
     for _ in 0..3_000 {
         w.run_for(MS / 10).unwrap();
-        let answering = w.machines.values().filter(|m| m.answering_epoch(GROUP, w.now).is_some()).count();
+        let answering =
+            w.machines.values().filter(|m| m.valid_lease_epoch(TEST_GROUP_ID, w.now).is_some()).count();
         both += if answering > 1 { MS / 10 } else { 0 };
         none = if answering == 0 { none + MS / 10 } else { 0 };
         longest = longest.max(none);
@@ -848,17 +863,17 @@ fn paused_owner_stops_answering_right_after_resuming() {
                     super::faults::form_cluster_with_timing(seed, &PAIR_AND_WITNESS, 1, profile.timing())
                         .unwrap();
                 w.run_for(seed * 7 * MS / 3).unwrap();
-                let owner = w.owner(GROUP).unwrap();
-                let (both, none) = measure_pause(&mut w, owner, 5_000 * MS, card_queue);
+                let owner = w.group_owner(TEST_GROUP_ID).unwrap();
+                let (both, none) = measure_owner_pause_impact(&mut w, owner, 5_000 * MS, card_queue);
                 assert!(
                     both <= at_most * MS && none == 0,
                     "{profile:?}, seed {seed}, queue of {card_queue}: two owners for {both} ns, no owner for {none} ns\n{}",
                     w.transcript.join("\n")
                 );
-                assert_ne!(w.owner(GROUP), Some(owner));
+                assert_ne!(w.group_owner(TEST_GROUP_ID), Some(owner));
                 assert_eq!(
-                    w.last_announcers[&GROUP],
-                    w.owner(GROUP).unwrap(),
+                    w.last_announcer_by_group[&TEST_GROUP_ID],
+                    w.group_owner(TEST_GROUP_ID).unwrap(),
                     "clients send to the rightful owner"
                 );
             }
@@ -873,8 +888,10 @@ fn short_pause_causes_no_election() {
         for duration in [10, 40, 60] {
             let mut w = form_test_cluster(seed, &PAIR_AND_WITNESS, 1);
             w.run_for(2_000 * MS + seed * 7 * MS / 3).unwrap();
-            let (owner, term) = (w.owner(GROUP).unwrap(), w.process(1).unwrap().core.term());
-            let (both, none) = measure_pause(&mut w, owner, duration * MS, MAX_BACKLOG_DATAGRAMS);
+            let (owner, term) =
+                (w.group_owner(TEST_GROUP_ID).unwrap(), w.node_process(1).unwrap().raft_core.term());
+            let (both, none) =
+                measure_owner_pause_impact(&mut w, owner, duration * MS, MAX_BACKLOG_DATAGRAMS);
             assert_eq!(both, 0);
             assert!(
                 none <= 3 * MS,
@@ -882,7 +899,7 @@ fn short_pause_causes_no_election() {
                 w.transcript.join("\n")
             );
             assert_eq!(
-                (w.owner(GROUP), w.process(1).unwrap().core.term()),
+                (w.group_owner(TEST_GROUP_ID), w.node_process(1).unwrap().raft_core.term()),
                 (Some(owner), term),
                 "seed {seed}"
             );

@@ -11,7 +11,7 @@
 //!   or epoch.
 
 use super::machine::Machine;
-use super::pause_evidence::{Pause, PauseEvidence};
+use super::pause_evidence::{MachinePause, PauseDetectionState};
 use super::time::SimTime;
 use super::world::World;
 use crate::lease::Heartbeat;
@@ -19,57 +19,59 @@ use crate::time::Instant;
 
 /// The number of lease durations for which the timestamps of a heartbeat exchange can be used to
 /// compare two clocks. The clocks may drift further apart as the exchange ages.
-const CLOCK_SAMPLE_LIFETIME_LEASES: u32 = 2;
+const CLOCK_SAMPLE_MAX_AGE_IN_LEASES: u32 = 2;
 
 impl Machine {
     /// Returns whether the machine may still wrongly consider itself an owner or the leader.
     pub fn has_undetected_pause(&self, t: SimTime) -> bool {
         let lease = self.timing.longest_safe_lease().as_nanos() as SimTime;
-        self.pause_evidence.undetected_pause.is_some_and(|pause| t < pause.resumed_at + lease + lease / 10)
+        self.pause_detection.undetected_pause.is_some_and(|pause| t < pause.resumed_at + lease + lease / 10)
     }
 
     /// Records that the machine was halted at `halted` and resumed at `t`.
     pub(super) fn record_pause(&mut self, halted: SimTime, t: SimTime) {
         // A second pause extends the first if the first has not been detected yet.
-        let first = self.pause_evidence.undetected_pause.filter(|_| self.has_undetected_pause(halted));
-        let term = self.process.as_ref().map_or(0, |p| p.core.term());
-        let earliest_pause = first.unwrap_or(Pause { term, resumed_at: t });
-        self.pause_evidence.undetected_pause = Some(Pause { resumed_at: t, ..earliest_pause });
+        let first = self.pause_detection.undetected_pause.filter(|_| self.has_undetected_pause(halted));
+        let term = self.process.as_ref().map_or(0, |p| p.raft_core.term());
+        let earliest_pause = first.unwrap_or(MachinePause { raft_term_at_pause: term, resumed_at: t });
+        self.pause_detection.undetected_pause = Some(MachinePause { resumed_at: t, ..earliest_pause });
     }
 
     /// Records that the machine's process has read a heartbeat.
     pub(super) fn record_heartbeat(&mut self, beat: &Heartbeat, t: SimTime) {
-        let now = self.clock_at(t);
+        let now = self.clock_at_sim_time(t);
         let Some(p) = &self.process else { return };
-        let (me, cluster, timeline) = (p.instance_id, p.core.cluster_id(), p.core.state().timeline);
-        if let Some(pause) = self.pause_evidence.undetected_pause {
+        let (me, cluster, timeline) =
+            (p.instance_id, p.raft_core.cluster_id(), p.raft_core.applied_state().timeline);
+        if let Some(pause) = self.pause_detection.undetected_pause {
             // The sender's clock may have stopped too, so compare how far the two clocks have
             // diverged since the exchange.
             let ahead = |theirs: Instant, ours: Instant| i128::from(theirs.0) - i128::from(ours.0);
             let lease = self.timing.lease_duration;
-            let clock_jumped = self.pause_evidence.exchanged_timestamps.get(&beat.instance_id).is_some_and(
-                |(stamp, answered)| {
-                    now.duration_since(*stamp) < lease * CLOCK_SAMPLE_LIFETIME_LEASES
-                        && ahead(beat.sent_at, now) - ahead(*answered, *stamp) >= lease.as_nanos() as i128
-                },
-            );
-            let is_same_timeline = (beat.cluster_id, beat.timeline) == (cluster, timeline);
-            let replaced = beat.is_leader && beat.term > pause.term
+            let clock_jumped =
+                self.pause_detection.echoed_timestamps_by_peer.get(&beat.instance_id).is_some_and(
+                    |(stamp, answered)| {
+                        now.duration_since(*stamp) < lease * CLOCK_SAMPLE_MAX_AGE_IN_LEASES
+                            && ahead(beat.sent_at, now) - ahead(*answered, *stamp) >= lease.as_nanos() as i128
+                    },
+                );
+            let is_same_timeline = (beat.cluster_id, beat.log_timeline_id) == (cluster, timeline);
+            let replaced = beat.is_leader && beat.term > pause.raft_term_at_pause
                 || beat.held_leases.iter().any(|(own, _)| {
-                    self.answering_epoch(own.group, t).is_some_and(|epoch| epoch < own.epoch)
+                    self.valid_lease_epoch(own.group, t).is_some_and(|epoch| epoch < own.ownership_epoch)
                 });
-            self.pause_evidence.pause_detected |= clock_jumped || is_same_timeline && replaced;
+            self.pause_detection.pause_detected |= clock_jumped || is_same_timeline && replaced;
         }
         let stamps = [
             beat.ack.map(|e| (e.instance_id, e.sent_at)),
-            beat.contact_deadline.map(|c| (c.instance_id, c.base_time)),
+            beat.leader_contact_deadline.map(|c| (c.instance_id, c.receiver_heartbeat_sent_at)),
             beat.other_timeline_ack.map(|m| (m.instance_id, m.sent_at)),
         ];
-        let since = self.pause_evidence.valid_since;
+        let since = self.pause_detection.ignore_timestamps_before;
         for (_, stamp) in stamps.into_iter().flatten().filter(|(i, stamp)| *i == me && *stamp >= since) {
             let newest = self
-                .pause_evidence
-                .exchanged_timestamps
+                .pause_detection
+                .echoed_timestamps_by_peer
                 .entry(beat.instance_id)
                 .or_insert((stamp, beat.sent_at));
             if stamp > newest.0 || stamp == newest.0 && beat.sent_at < newest.1 {
@@ -85,11 +87,12 @@ impl World {
     pub(super) fn end_detected_pause(&mut self, node: u64) -> Result<(), String> {
         let t = self.now;
         let machine = self.machine(node);
-        if !std::mem::take(&mut machine.pause_evidence.pause_detected) {
+        if !std::mem::take(&mut machine.pause_detection.pause_detected) {
             return Ok(());
         }
-        let since = machine.clock_at(t);
-        machine.pause_evidence = PauseEvidence { valid_since: since, ..PauseEvidence::default() };
+        let since = machine.clock_at_sim_time(t);
+        machine.pause_detection =
+            PauseDetectionState { ignore_timestamps_before: since, ..PauseDetectionState::default() };
         self.check_leases()
     }
 }

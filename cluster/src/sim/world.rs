@@ -10,12 +10,12 @@ use raft::eraftpb::MessageType;
 use super::check::InvariantChecker;
 use super::conditions::SimConditions;
 use super::event::{Event, IncomingMessage, MAX_BACKLOG_DATAGRAMS};
-use super::flow_sync::FlowLedger;
+use super::flow_sync::GlobalFlowRecord;
 use super::machine::{Machine, Process};
 use super::random::Random;
 use super::service_network::ServiceNetwork;
 use super::time::{MS, SimTime};
-use crate::core::{Request, RequestTicket};
+use crate::core::{PendingRequestId, Request};
 use crate::lease;
 use crate::state::{Change, Command, ProposalId};
 use crate::store::Store as _;
@@ -33,7 +33,7 @@ pub struct World {
     /// The machines by node ID.
     pub machines: BTreeMap<u64, Machine>,
     /// The network and disk conditions.
-    pub conditions: SimConditions,
+    pub network_and_disk_conditions: SimConditions,
     /// The cut links, as (source, destination) pairs.
     pub cut_links: BTreeSet<(u64, u64)>,
     /// The service network, which is only simulated for two-node clusters.
@@ -43,9 +43,9 @@ pub struct World {
     /// The Raft message types for which the simulated network drops the next datagram.
     pub message_types_to_drop: Vec<MessageType>,
     /// The node that last announced each group. Clients send their traffic to it.
-    pub last_announcers: BTreeMap<GroupId, u64>,
+    pub last_announcer_by_group: BTreeMap<GroupId, u64>,
     /// The checker that verifies the safety invariants during the run.
-    pub checker: InvariantChecker,
+    pub invariant_checker: InvariantChecker,
     /// A human-readable log of the run.
     pub transcript: Vec<String>,
     /// The simulated time at which the transcript's timestamps are zero.
@@ -55,9 +55,9 @@ pub struct World {
     /// The configuration changes that clients have requested.
     pub config_clients: ConfigClients,
     /// The simulated client flows, if the run has any.
-    pub flows: Option<FlowLedger>,
+    pub client_flows: Option<GlobalFlowRecord>,
     /// Whether the first VIP group is active/active (`all_active`).
-    pub all_active: bool,
+    pub first_group_is_active_active: bool,
     /// The number of heartbeats sent, and their total size if they are encoded.
     pub heartbeat_stats: (u64, u64),
     /// Whether heartbeats are encoded and decoded. This takes a third of the run time and is the
@@ -65,16 +65,16 @@ pub struct World {
     pub encode_heartbeats: bool,
     /// Pending events as (time, sequence number, index into `events`).
     event_queue: BinaryHeap<Reverse<(SimTime, u64, usize)>>,
-    events: Vec<Option<Event>>,
+    scheduled_events: Vec<Option<Event>>,
     /// The indexes in `events` that are free for reuse.
     free_event_slots: Vec<usize>,
-    event_sequence: u64,
+    event_sequence_number: u64,
 }
 
 /// The configuration changes that clients have requested.
 #[derive(Default)]
 pub struct ConfigClients {
-    pub(super) pending_requests: BTreeMap<(u64, u64, RequestTicket), String>,
+    pub(super) pending_requests: BTreeMap<(u64, u64, PendingRequestId), String>,
     request_count: u64,
 }
 
@@ -88,34 +88,34 @@ impl World {
             now: 0,
             random: Random(seed),
             machines,
-            conditions: SimConditions::HEALTHY,
+            network_and_disk_conditions: SimConditions::HEALTHY,
             cut_links: BTreeSet::new(),
             service_network: ServiceNetwork::default(),
             removed_nodes: BTreeSet::new(),
             message_types_to_drop: Vec::new(),
-            last_announcers: BTreeMap::new(),
-            checker: InvariantChecker::default(),
+            last_announcer_by_group: BTreeMap::new(),
+            invariant_checker: InvariantChecker::default(),
             transcript: Vec::new(),
             transcript_start: 0,
             verbose: false,
             config_clients: ConfigClients::default(),
-            flows: None,
-            all_active: false,
+            client_flows: None,
+            first_group_is_active_active: false,
             heartbeat_stats: (0, 0),
             encode_heartbeats: true,
             event_queue: BinaryHeap::new(),
-            events: Vec::new(),
+            scheduled_events: Vec::new(),
             free_event_slots: Vec::new(),
-            event_sequence: 0,
+            event_sequence_number: 0,
         }
     }
 
     /// Wakes a node so that it recomputes its deadline, for example after its clock has changed.
-    pub fn wake(&mut self, node: u64) {
+    pub fn wake_node(&mut self, node: u64) {
         let t = self.now;
-        if self.process(node).is_some() {
+        if self.node_process(node).is_some() {
             self.machine(node).wake_at = Some(t);
-            self.schedule_event(t, Event::Wake { node });
+            self.schedule_event(t, Event::WakeNode { node });
         }
     }
 
@@ -124,7 +124,8 @@ impl World {
     pub fn restart_transcript(&mut self) {
         self.transcript.clear();
         self.transcript_start = self.now;
-        self.conditions = SimConditions { delay: 1, fsync_duration: 1, ..SimConditions::HEALTHY };
+        self.network_and_disk_conditions =
+            SimConditions { delay: 1, fsync_duration: 1, ..SimConditions::HEALTHY };
     }
 
     /// Runs until the simulated time `until`, or until `done` returns true after an event.
@@ -141,7 +142,7 @@ impl World {
                 break;
             }
             self.event_queue.pop();
-            let event = self.events[event_index].take().expect("the queued event exists");
+            let event = self.scheduled_events[event_index].take().expect("the queued event exists");
             self.free_event_slots.push(event_index);
             self.now = at;
             // Leases are checked only when a lease is set or a clock is changed. The passing of
@@ -165,22 +166,25 @@ impl World {
     }
 
     /// Returns the node that currently answers for the addresses of a VIP group.
-    pub fn owner(&self, group: GroupId) -> Option<u64> {
-        self.machines.iter().find(|(_, m)| m.answering_epoch(group, self.now).is_some()).map(|(id, _)| *id)
+    pub fn group_owner(&self, group: GroupId) -> Option<u64> {
+        self.machines.iter().find(|(_, m)| m.valid_lease_epoch(group, self.now).is_some()).map(|(id, _)| *id)
     }
 
     /// Returns whether client traffic to a group's addresses is currently forwarded.
-    pub fn is_served(&self, group: GroupId) -> bool {
-        self.last_announcers.get(&group).is_some_and(|node| {
+    pub fn is_group_served(&self, group: GroupId) -> bool {
+        self.last_announcer_by_group.get(&group).is_some_and(|node| {
             let m = &self.machines[node];
-            m.leases.get(&group).is_some_and(|l| l.forward_until > m.clock_at(self.now))
+            m.data_path_leases.get(&group).is_some_and(|l| l.forward_until > m.clock_at_sim_time(self.now))
         })
     }
 
     /// Returns the node with the highest term that considers itself the leader.
     pub fn leader(&self) -> Option<u64> {
         let leaders = self.machines.iter().filter_map(|(id, m)| Some((m.process.as_ref()?, *id)));
-        leaders.filter(|(p, _)| p.core.is_leader()).max_by_key(|(p, _)| p.core.term()).map(|(_, id)| id)
+        leaders
+            .filter(|(p, _)| p.raft_core.is_leader())
+            .max_by_key(|(p, _)| p.raft_core.term())
+            .map(|(_, id)| id)
     }
 
     /// Returns when all pending disk writes will have completed.
@@ -191,7 +195,7 @@ impl World {
     }
 
     /// Returns the node's process, if it is running.
-    pub fn process(&self, node: u64) -> Option<&Process> {
+    pub fn node_process(&self, node: u64) -> Option<&Process> {
         self.machines[&node].process.as_ref()
     }
 
@@ -199,7 +203,11 @@ impl World {
     ///
     /// # Errors
     /// Fails if a safety invariant is violated.
-    pub fn submit_request(&mut self, node: u64, request: Request) -> Result<Option<RequestTicket>, String> {
+    pub fn submit_request(
+        &mut self,
+        node: u64,
+        request: Request,
+    ) -> Result<Option<PendingRequestId>, String> {
         let t = self.now;
         let machine = self.machine(node);
         let now = machine.now(t);
@@ -207,7 +215,7 @@ impl World {
             return Ok(None);
         }
         let Some(p) = &mut machine.process else { return Ok(None) };
-        let ticket = p.core.submit_request(request, now);
+        let ticket = p.raft_core.submit_request(request, now);
         self.process_node_outputs(node)?;
         Ok(Some(ticket))
     }
@@ -222,20 +230,20 @@ impl World {
         let n = self.config_clients.request_count;
         let who = format!("client {n}");
         let mut document = test_document(groups, n);
-        if let Some(group) = document.groups.first_mut().filter(|_| self.all_active) {
+        if let Some(group) = document.groups.first_mut().filter(|_| self.first_group_is_active_active) {
             (group.announce, group.all_active) = (Announce::Route, true);
         }
         let change = Change::Apply { document, if_revision: None, confirm_within_ms: None };
         let id = Some(ProposalId { session: 1, sequence: n });
         let command = Command { id, who: who.clone(), wall_ms: t / MS, change };
         let machine = self.machine(node);
-        let generation = machine.generation;
+        let generation = machine.process_generation;
         let now = machine.now(t);
         if machine.paused_until > t {
             return Ok(());
         }
         let Some(p) = &mut machine.process else { return Ok(()) };
-        let ticket = p.core.submit_request(Request::Command(Box::new(command)), now);
+        let ticket = p.raft_core.submit_request(Request::Command(Box::new(command)), now);
         self.config_clients.pending_requests.insert((node, generation, ticket), who);
         self.process_node_outputs(node)
     }
@@ -273,7 +281,7 @@ impl World {
     pub fn set_eligible(&mut self, node: u64, is_eligible: bool) -> Result<(), String> {
         self.log(node, || format!("is {}", if is_eligible { "eligible" } else { "ineligible" }));
         let machine = self.machine(node);
-        machine.is_eligible = is_eligible;
+        machine.is_eligible_to_own = is_eligible;
         if let Some(p) = &machine.process {
             let health =
                 crate::api::SelfHealth { links_up: is_eligible, is_forwarding: true, ..Default::default() };
@@ -283,13 +291,13 @@ impl World {
     }
 
     pub(super) fn schedule_event(&mut self, at: SimTime, event: Event) {
-        self.event_sequence += 1;
+        self.event_sequence_number += 1;
         let event_index = self.free_event_slots.pop().unwrap_or_else(|| {
-            self.events.push(None);
-            self.events.len() - 1
+            self.scheduled_events.push(None);
+            self.scheduled_events.len() - 1
         });
-        self.events[event_index] = Some(event);
-        self.event_queue.push(Reverse((at.max(self.now), self.event_sequence, event_index)));
+        self.scheduled_events[event_index] = Some(event);
+        self.event_queue.push(Reverse((at.max(self.now), self.event_sequence_number, event_index)));
     }
 
     pub(super) fn handle_event(&mut self, event: Event) -> Result<(), String> {
@@ -308,8 +316,8 @@ impl World {
                     } else {
                         MAX_BACKLOG_DATAGRAMS
                     };
-                    if machine.backlog.len() < backlog_limit {
-                        machine.backlog.push_back(incoming);
+                    if machine.messages_while_frozen.len() < backlog_limit {
+                        machine.messages_while_frozen.push_back(incoming);
                     }
                     return Ok(());
                 }
@@ -323,7 +331,7 @@ impl World {
             Event::TablesInstalled { node, generation, log_index: index } => {
                 let machine = self.machine(node);
                 let now = machine.now(t);
-                if machine.paused_until > t && machine.generation == generation {
+                if machine.paused_until > t && machine.process_generation == generation {
                     let until = machine.paused_until;
                     self.schedule_event(
                         until + 1,
@@ -333,15 +341,18 @@ impl World {
                 }
                 let machine = self.machine(node);
                 match &machine.process {
-                    Some(p) if machine.generation == generation && !machine.table_installer_hangs => {
-                        machine.installed_index = machine.installed_index.max(index);
-                        p.lease_core.lock().expect("no panic").set_installed_index(index, now.monotonic);
+                    Some(p) if machine.process_generation == generation && !machine.table_installer_hangs => {
+                        machine.installed_log_index = machine.installed_log_index.max(index);
+                        p.lease_core
+                            .lock()
+                            .expect("no panic")
+                            .set_installed_tables_log_index(index, now.monotonic);
                         self.process_node_outputs(node)
                     }
                     _ => Ok(()),
                 }
             }
-            Event::Wake { node } => {
+            Event::WakeNode { node } => {
                 let machine = self.machine(node);
                 if machine.wake_at != Some(t) || machine.process.is_none() {
                     return Ok(());
@@ -354,19 +365,19 @@ impl World {
                 self.process_node_outputs(node)
             }
             Event::ClientAction => self.run_client_action(),
-            Event::Probe { node, generation } => self.step_probe(node, generation),
+            Event::NetworkProbeStep { node, generation } => self.step_service_network_probe(node, generation),
             Event::OrphanedChangesSaved { node, generation, authors: who } => {
                 self.handle_orphaned_changes_saved(node, generation, who)
             }
-            Event::MonitorStep { node, dead_process: dead, step: turn } => {
-                self.run_monitor(node, dead, turn);
+            Event::MonitorHandlesDaemonExit { node, dead_process: dead, step: turn } => {
+                self.step_monitor_process(node, dead, turn);
                 Ok(())
             }
             Event::DiskRecovered { node } => {
-                self.machine(node).slow_fsync = None;
+                self.machine(node).fsync_duration_override = None;
                 Ok(())
             }
-            Event::Resume { node } => {
+            Event::ResumeNode { node } => {
                 if self.machine(node).paused_until > t || self.machine(node).process.is_none() {
                     return Ok(());
                 }
@@ -379,7 +390,7 @@ impl World {
                     self.handle_timeouts(node);
                     self.process_node_outputs(node)?;
                 }
-                while let Some(incoming) = self.machine(node).backlog.pop_front() {
+                while let Some(incoming) = self.machine(node).messages_while_frozen.pop_front() {
                     self.deliver(node, incoming);
                     self.process_node_outputs(node)?;
                     self.end_detected_pause(node)?;
@@ -400,10 +411,10 @@ impl World {
             if lease_core.next_deadline() <= now.monotonic {
                 lease_core.handle_timeout(now.monotonic);
             }
-            p.core.next_deadline_with_lock(&lease_core) <= now.monotonic
+            p.raft_core.next_deadline_with_lock(&lease_core) <= now.monotonic
         };
         if due {
-            p.core.handle_timeout(now);
+            p.raft_core.handle_timeout(now);
         }
     }
 
@@ -430,16 +441,16 @@ impl World {
                 let notice = lease::DeathNotice::decode(&data).expect("the death notice decodes");
                 p.lease_core.lock().expect("no panic").handle_death_notice(notice, now.monotonic);
             }
-            IncomingMessage::Raft(message) => p.core.handle_message(*message, now),
-            IncomingMessage::Unreachable(node) => p.core.handle_unreachable(node, now),
-            IncomingMessage::Flows(sealed) => self.deliver_flows(to, *sealed),
+            IncomingMessage::Raft(message) => p.raft_core.handle_message(*message, now),
+            IncomingMessage::PeerUnreachable(node) => p.raft_core.handle_peer_unreachable(node, now),
+            IncomingMessage::FlowSync(sealed) => self.deliver_flows(to, *sealed),
         }
     }
 
     fn handle_write_completed(&mut self, node: u64, generation: u64, number: u64) -> Result<(), String> {
         let t = self.now;
         let machine = self.machine(node);
-        if machine.generation != generation || machine.process.is_none() {
+        if machine.process_generation != generation || machine.process.is_none() {
             return Ok(());
         }
         if machine.paused_until > t {
@@ -453,7 +464,7 @@ impl World {
             let (write, _) = p.pending_writes.pop_front().expect("the queue is not empty");
             machine.disk.write(&write).expect("writing to the in-memory store succeeds");
         }
-        p.core.handle_persisted(number, now);
+        p.raft_core.handle_writes_persisted(number, now);
         self.process_node_outputs(node)
     }
 
@@ -469,20 +480,21 @@ impl World {
                 self.process_lease_output(node, output)?;
                 continue;
             }
-            let Some(output) = p.core.poll_output() else { break };
+            let Some(output) = p.raft_core.poll_output() else { break };
             self.process_raft_output(node, output)?;
         }
         self.log_role_change(node);
         let (t, machine) = (self.now, self.machine(node));
         let Some(p) = &machine.process else { return Ok(()) };
-        let mut deadline = p.core.next_deadline().min(p.lease_core.lock().expect("no panic").next_deadline());
+        let mut deadline =
+            p.raft_core.next_deadline().min(p.lease_core.lock().expect("no panic").next_deadline());
         if let Some(flow_sync) = &p.flow_sync {
             deadline = deadline.min(flow_sync.next_deadline());
         }
-        let at = machine.sim_time_of(deadline, t + MIN_WAKE_INTERVAL);
+        let at = machine.sim_time_at_clock_value(deadline, t + MIN_WAKE_INTERVAL);
         if machine.wake_at.is_none_or(|w| at != w) {
             machine.wake_at = Some(at);
-            self.schedule_event(at, Event::Wake { node });
+            self.schedule_event(at, Event::WakeNode { node });
         }
         Ok(())
     }
@@ -494,9 +506,12 @@ impl World {
         }
         let machine = self.machine(node);
         let Some(p) = &mut machine.process else { return };
-        let seen =
-            (p.core.is_leader(), p.core.term(), p.core.voters().map(|v| v.to_string()).collect::<Vec<_>>());
-        let before = std::mem::replace(&mut p.logged_role, seen.clone());
+        let seen = (
+            p.raft_core.is_leader(),
+            p.raft_core.term(),
+            p.raft_core.voters().map(|v| v.to_string()).collect::<Vec<_>>(),
+        );
+        let before = std::mem::replace(&mut p.last_logged_raft_role, seen.clone());
         if before == seen {
             return;
         }

@@ -73,7 +73,7 @@ impl ServiceState {
     }
 
     /// Returns the name and role of each backend that should be active or draining.
-    fn desired_roles(&self, is_takeover: bool) -> Vec<(String, BackendRole)> {
+    fn desired_backend_roles(&self, is_takeover: bool) -> Vec<(String, BackendRole)> {
         // A backend that has left DNS loses its connections without a drain, because no operator
         // has chosen to use two backends at once.
         let keeps_connections = |b: &&BackendState| {
@@ -95,14 +95,14 @@ impl State {
             if service.is_further || !service.is_active_backup() {
                 continue;
             }
-            let entries = self.vip_index_range(first);
+            let entries = self.service_index_range_for_vips(first);
             let is_unchanged =
                 |at: usize| before.services.get(at).is_some_and(|old| Arc::ptr_eq(old, &self.services[at]));
             if entries.clone().all(is_unchanged) {
                 continue;
             }
             let previous = before.service(service.id).and_then(|old| old.active_backend());
-            let roles = service.desired_roles(previous.is_some());
+            let roles = service.desired_backend_roles(previous.is_some());
             let role_of = |b: &BackendState| {
                 let found = roles.iter().find(|(name, _)| !b.gone && *name == b.config.name);
                 found.map(|(_, role)| *role).unwrap_or_default()

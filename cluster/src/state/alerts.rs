@@ -6,12 +6,14 @@ use super::apply::unknown_name_error;
 use super::change::{Command, CommandOutcome, Rejection};
 use super::events::{EventKind, truncate_reason};
 use super::model::State;
-use super::receiver::{Alerts, MAX_ACTIVE_ALERTS, MAX_RECEIVERS, MAX_SETTINGS_LEN, Receiver, ReportedAlerts};
+use super::receiver::{
+    Alerts, MAX_ACTIVE_ALERTS, MAX_RECEIVER_SETTINGS_LEN, MAX_RECEIVERS, Receiver, ReportedAlerts,
+};
 
 impl Receiver {
     /// Checks the size of the receiver's encrypted settings.
     pub(super) fn check_size(&self) -> Result<(), Rejection> {
-        if self.sealed.len() <= MAX_SETTINGS_LEN {
+        if self.sealed.len() <= MAX_RECEIVER_SETTINGS_LEN {
             return Ok(());
         }
         let reason = "the alert receiver's settings are too large; include fewer CA certificates".to_owned();
@@ -25,7 +27,7 @@ impl State {
         self.alerts.as_ref().map_or(&[], |alerts| &alerts.receivers)
     }
 
-    pub(super) fn put_receiver(
+    pub(super) fn put_alert_receiver(
         &mut self,
         command: &Command,
         receiver: &Receiver,
@@ -50,10 +52,10 @@ impl State {
         self.alerts = Some(alerts.into());
         let data = EventData::AlertReceiverSet { target: receiver.shown.clone() };
         self.record_event(command, EventKind::Document, &receiver.name, data);
-        Ok(self.build_outcome(true))
+        Ok(self.build_command_outcome(true))
     }
 
-    pub(super) fn remove_receiver(
+    pub(super) fn remove_alert_receiver(
         &mut self,
         command: &Command,
         name: &str,
@@ -65,33 +67,33 @@ impl State {
         alerts.receivers.remove(at);
         self.alerts = (!alerts.receivers.is_empty()).then(|| alerts.into());
         self.record_event(command, EventKind::Document, name, EventData::AlertReceiverRemoved {});
-        Ok(self.build_outcome(true))
+        Ok(self.build_command_outcome(true))
     }
 
     /// Records which events and warnings were sent to the alert receivers. A record that is older
     /// than the stored one is ignored.
     pub(super) fn record_reported_alerts(&mut self, reported: &ReportedAlerts) -> CommandOutcome {
         let Some(alerts) = self.alerts.as_deref().filter(|a| a.reported.index <= reported.index) else {
-            return self.build_outcome(false);
+            return self.build_command_outcome(false);
         };
         let mut alerts = alerts.clone();
         alerts.reported = reported.clone();
         alerts.reported.standing.truncate(MAX_ACTIVE_ALERTS);
         alerts.reported.active.truncate(MAX_ACTIVE_ALERTS);
         self.alerts = Some(alerts.into());
-        self.build_outcome(true)
+        self.build_command_outcome(true)
     }
 
     pub(super) fn record_delivery_error(&mut self, name: &str, trouble: &str) -> CommandOutcome {
         let mut alerts = self.alerts.as_deref().cloned().unwrap_or_default();
         let Some(receiver) = alerts.receivers.iter_mut().find(|r| r.name == name) else {
-            return self.build_outcome(false);
+            return self.build_command_outcome(false);
         };
         let changed = receiver.trouble != truncate_reason(trouble);
         if changed {
             receiver.trouble = truncate_reason(trouble).to_owned();
             self.alerts = Some(alerts.into());
         }
-        self.build_outcome(changed)
+        self.build_command_outcome(changed)
     }
 }

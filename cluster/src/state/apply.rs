@@ -14,7 +14,7 @@ use crate::node_identity::NodeIdentity;
 
 use super::change::{Change, Command, CommandOutcome, HealthUpdate, Rejection};
 use super::events::{EventKind, truncate_reason};
-use super::limits::{MAX_HEALTH_UPDATES, MAX_MEMBERS, MAX_PROPOSAL_RESULTS};
+use super::limits::{MAX_HEALTH_UPDATES_PER_COMMAND, MAX_MEMBERS, MAX_PROPOSAL_RESULTS};
 use super::member::{Member, PendingJoin, PendingRemoval};
 use super::model::{Drain, PendingConfirm, ProposalResult, ServiceState, State, SwitchoverTarget};
 use super::relaxed_rules;
@@ -26,7 +26,7 @@ const CONFIRM_TIMEOUT_RANGE_MS: std::ops::RangeInclusive<u64> = 1_000..=3_600_00
 const DRAIN_DEADLINE_RANGE_MS: std::ops::RangeInclusive<u64> = 1_000..=7 * 86_400_000;
 /// The maximum number of diff lines or validation errors in the stored result of a command. The
 /// limit keeps snapshots small, but a retried command gets a truncated response.
-const MAX_RESULT_LINES: usize = 64;
+const MAX_COMMAND_RESULT_LINES: usize = 64;
 
 impl State {
     /// Applies the command at log index `index`.
@@ -41,7 +41,7 @@ impl State {
     /// Panics if `index` does not increase. The log would be out of order, and continuing would
     /// make this node's state diverge.
     pub fn apply(&mut self, index: u64, command: &Command) -> Result<CommandOutcome, Rejection> {
-        self.advance_index(index);
+        self.skip_empty_log_entry(index);
         if let Some(known) = command.id.and_then(|id| self.proposal_result(id)) {
             return known.clone();
         }
@@ -54,7 +54,7 @@ impl State {
             *self = next;
         }
         if let Some(id) = command.id {
-            self.results.push_back(Arc::new(ProposalResult { id, result: truncate_result(&result) }));
+            self.results.push_back(Arc::new(ProposalResult { id, result: truncate_command_result(&result) }));
             while self.results.len() > MAX_PROPOSAL_RESULTS {
                 self.results.pop_front();
             }
@@ -66,7 +66,7 @@ impl State {
     ///
     /// # Panics
     /// Panics if `index` does not increase.
-    pub fn advance_index(&mut self, index: u64) {
+    pub fn skip_empty_log_entry(&mut self, index: u64) {
         assert!(
             index > self.index,
             "Raft log entries are out of order: log entry {index} applied after {}",
@@ -89,7 +89,7 @@ impl State {
                     "",
                     EventData::RevisionConfirmed { revision: *revision },
                 );
-                Ok(self.build_outcome(true))
+                Ok(self.build_command_outcome(true))
             }
             Change::Rollback { revision } => {
                 let pending = self.find_pending_confirm(*revision)?;
@@ -115,7 +115,7 @@ impl State {
                     });
                 }
                 if service.http.as_ref().is_some_and(|http| http.tls) {
-                    self.check_relaxed_rules(service)?;
+                    self.check_valid_for_older_releases(service)?;
                 }
                 let how = format!("service add {}", service.name);
                 self.edit_document(command, &how, |document| document.services.push((**service).clone()))
@@ -203,16 +203,18 @@ impl State {
             Change::SlowStart { service, started_index, shares } => {
                 self.advance_slow_start(command, *service, *started_index, *shares)
             }
-            Change::Settle { service, changed_index } => self.finish_transition(*service, *changed_index),
+            Change::Settle { service, changed_index } => {
+                self.finish_weight_transition(*service, *changed_index)
+            }
             Change::Free { node, up_to_index } => {
                 let before = self.held.len();
                 self.held.retain(|h| h.node != *node || h.index > *up_to_index);
-                Ok(self.build_outcome(self.held.len() != before))
+                Ok(self.build_command_outcome(self.held.len() != before))
             }
             Change::MemberPut { member } => self.put_member(command, member),
             Change::MemberRemove { raft_id } => {
                 let Some(at) = self.members.iter().position(|m| m.raft_id == *raft_id) else {
-                    return Ok(self.build_outcome(false));
+                    return Ok(self.build_command_outcome(false));
                 };
                 let member = self.members.remove(at);
                 let data = EventData::NodeLeft { raft_id: HexId(*raft_id) };
@@ -226,7 +228,7 @@ impl State {
                 let attributed =
                     attribute_to_operator(command, request.map(|at| self.leaving.remove(at).who));
                 self.record_event(&attributed, EventKind::Member, &member.node.name, data);
-                Ok(self.build_outcome(true))
+                Ok(self.build_command_outcome(true))
             }
             Change::NodeJoin { node } => self.request_join(command, node),
             Change::NodeLeave { node } => self.request_member_removal(command, *node),
@@ -247,15 +249,15 @@ impl State {
             Change::AdminCertificateRevoke { serial, issuer, name } => {
                 self.revoke_certificate(command, serial, issuer, name)
             }
-            Change::AlertPut { receiver } => self.put_receiver(command, receiver),
-            Change::AlertRemove { receiver } => self.remove_receiver(command, receiver),
+            Change::AlertPut { receiver } => self.put_alert_receiver(command, receiver),
+            Change::AlertRemove { receiver } => self.remove_alert_receiver(command, receiver),
             Change::AlertReported { reported } => Ok(self.record_reported_alerts(reported)),
             Change::AlertTrouble { receiver, trouble } => Ok(self.record_delivery_error(receiver, trouble)),
             Change::SetAside { node, file } => {
                 let name = self.node_name(Some(*node));
                 let data = EventData::ChangesSetAside { file: file.clone() };
                 self.record_event(command, EventKind::Document, &name, data);
-                Ok(self.build_outcome(true))
+                Ok(self.build_command_outcome(true))
             }
         }
     }
@@ -263,7 +265,7 @@ impl State {
     /// Rejects a new service if it and the active services are only valid together under a
     /// [relaxed] validation rule. Earlier releases can decode such a command and would reject it,
     /// so this release must reject it too.
-    fn check_relaxed_rules(&self, service: &domain::Service) -> Result<(), Rejection> {
+    fn check_valid_for_older_releases(&self, service: &domain::Service) -> Result<(), Rejection> {
         let mut services = self.document().services;
         let before = relaxed_rules::has_client_ca_for_other_hosts(&services);
         services.push(service.clone());
@@ -293,7 +295,7 @@ impl State {
         if let Some(ms) = confirm_within_ms {
             check_duration_range("confirm_within", ms, &CONFIRM_TIMEOUT_RANGE_MS)?;
         }
-        let previous = self.previous_for_rollback(document);
+        let previous = self.document_for_rollback(document);
         let outcome = self.put_document(command, document, "apply")?;
         if let (Some(within_ms), true) = (confirm_within_ms, outcome.changed) {
             let revision = self.revision;
@@ -308,11 +310,11 @@ impl State {
 
     /// Returns the active configuration, including the administrative states that `document` would
     /// change or remove.
-    fn previous_for_rollback(&self, document: &Document) -> Document {
+    fn document_for_rollback(&self, document: &Document) -> Document {
         let mut previous = self.document();
         let new_services: BTreeMap<&str, &domain::Service> =
             document.services.iter().map(|s| (s.name.as_str(), s)).collect();
-        for (service, state) in previous.services.iter_mut().zip(self.grouped_services()) {
+        for (service, state) in previous.services.iter_mut().zip(self.services_with_all_vips()) {
             let new = new_services.get(service.name.as_str());
             let new: BTreeMap<&str, Option<AdminState>> =
                 new.iter().flat_map(|s| &s.backends).map(|b| (b.name.as_str(), b.admin)).collect();
@@ -350,8 +352,10 @@ impl State {
                 return Err(Rejection::Value {
                     field: "deadline".to_owned(),
                     value: format!("{ms} ms"),
-                    reason: format!("only a drain has a deadline, but the requested state is \"{admin}\"; \
-                         omit the deadline"),
+                    reason: format!(
+                        "only a drain has a deadline, but the requested state is \"{admin}\"; \
+                         omit the deadline"
+                    ),
                 });
             }
         }
@@ -359,7 +363,7 @@ impl State {
         for id in backends {
             changed |= self.set_admin_state(command, *id, admin, deadline_ms).changed;
         }
-        Ok(self.build_outcome(changed))
+        Ok(self.build_command_outcome(changed))
     }
 
     /// Sets the administrative state of an existing backend.
@@ -375,10 +379,10 @@ impl State {
         let found =
             found.flat_map(|(at, s)| s.configured_backends().map(move |b| (at, b))).find(|(_, b)| b.id == id);
         let Some((first, name)) = found.map(|(at, b)| (at, b.config.name.clone())) else {
-            return self.build_outcome(false);
+            return self.build_command_outcome(false);
         };
         let mut event = None;
-        for at in self.vip_index_range(first) {
+        for at in self.service_index_range_for_vips(first) {
             self.update_service(at, wall_ms, |service| {
                 let of = service.config.name.clone();
                 let mut configured = service.backends.iter_mut().filter(|b| !b.gone);
@@ -402,7 +406,7 @@ impl State {
         if let Some((subject, data)) = event {
             self.record_event(command, EventKind::Admin, &subject, data);
         }
-        self.build_outcome(changed)
+        self.build_command_outcome(changed)
     }
 
     fn expire_drain(
@@ -413,8 +417,10 @@ impl State {
     ) -> Result<CommandOutcome, Rejection> {
         let drain = self.backend(id).filter(|(_, b)| !b.gone).and_then(|(_, b)| b.drain);
         if drain.is_none_or(|d| d.started_index != started_index || d.deadline_ms.is_none()) {
-            let detail = format!("the backend drain that was started by Raft log entry {started_index} is \
-                 over");
+            let detail = format!(
+                "the backend drain that was started by Raft log entry {started_index} is \
+                 over"
+            );
             return Err(Rejection::Superseded { what: format!("backend {}", id.0), detail });
         }
         Ok(self.set_admin_state(command, id, AdminState::Disabled, None))
@@ -447,18 +453,19 @@ impl State {
                     field: "group".to_owned(),
                     value: name.to_owned(),
                     reason: "there is no other balancer to move the group to; add a balancer to the cluster \
-                         first".to_owned(),
+                         first"
+                        .to_owned(),
                 });
             }
         };
         if to.is_some() && to == owner && self.group_keeps_owner(at) {
-            return Ok(self.build_outcome(false));
+            return Ok(self.build_command_outcome(false));
         }
         let not = if to.is_none() { owner } else { None };
         Arc::make_mut(&mut self.groups[at]).wanted =
             Some(SwitchoverTarget { node: to, excluded_node: not, index: self.index });
         self.record_event(command, EventKind::Owner, name, data);
-        Ok(self.build_outcome(true))
+        Ok(self.build_command_outcome(true))
     }
 
     /// Returns whether a VIP group will stay with its current owner, because neither a pending
@@ -526,7 +533,7 @@ impl State {
             };
         }
         self.record_event(command, EventKind::Owner, &name, data);
-        Ok(self.build_outcome(true))
+        Ok(self.build_command_outcome(true))
     }
 
     fn apply_health_updates(
@@ -534,12 +541,12 @@ impl State {
         command: &Command,
         verdicts: &[HealthUpdate],
     ) -> Result<CommandOutcome, Rejection> {
-        if verdicts.len() > MAX_HEALTH_UPDATES {
+        if verdicts.len() > MAX_HEALTH_UPDATES_PER_COMMAND {
             return Err(Rejection::Value {
                 field: "verdicts".to_owned(),
                 value: verdicts.len().to_string(),
                 reason: format!(
-                    "the command has more than {MAX_HEALTH_UPDATES} health updates; send several commands"
+                    "the command has more than {MAX_HEALTH_UPDATES_PER_COMMAND} health updates; send several commands"
                 ),
             });
         }
@@ -570,7 +577,7 @@ impl State {
                         Health::Down => EventData::BackendDown { previous, reason },
                         Health::Unknown => EventData::BackendHealthUnknown { previous, reason },
                     };
-                    let event = (backend.health_subject(&service.config.name), data);
+                    let event = (backend.health_event_subject(&service.config.name), data);
                     // Another VIP of the same address family has already produced this event.
                     if !(service.is_further && events.contains(&event)) {
                         events.push(event);
@@ -585,7 +592,7 @@ impl State {
         for (subject, data) in events {
             self.record_event(command, EventKind::Health, &subject, data);
         }
-        Ok(self.build_outcome(changed))
+        Ok(self.build_command_outcome(changed))
     }
 
     fn advance_slow_start(
@@ -602,26 +609,33 @@ impl State {
             });
         }
         if stepped {
-            return Ok(self.build_outcome(true));
+            return Ok(self.build_command_outcome(true));
         }
-        let detail =
-            format!("no backend that recovered at Raft log entry {started_index} is still below slow start \
-                 level {shares}");
+        let detail = format!(
+            "no backend that recovered at Raft log entry {started_index} is still below slow start \
+                 level {shares}"
+        );
         Err(Rejection::Superseded { what: format!("slow start in service {}", id.0), detail })
     }
 
-    fn finish_transition(&mut self, id: ServiceId, changed_index: u64) -> Result<CommandOutcome, Rejection> {
+    fn finish_weight_transition(
+        &mut self,
+        id: ServiceId,
+        changed_index: u64,
+    ) -> Result<CommandOutcome, Rejection> {
         let found = self.services.iter_mut().chain(&mut self.listeners).find(|s| s.id == id);
         let open = found.as_ref().and_then(|s| s.transition).map(|t| t.changed_index);
         match found {
             Some(service) if open == Some(changed_index) => {
-                Arc::make_mut(service).finish_transition();
-                Ok(self.build_outcome(true))
+                Arc::make_mut(service).finish_weight_transition();
+                Ok(self.build_command_outcome(true))
             }
             _ => Err(Rejection::Superseded {
                 what: format!("transition of service {}", id.0),
-                detail: format!("the request refers to Raft log entry {changed_index}, but the service's \
-                     latest change is entry {open:?}"),
+                detail: format!(
+                    "the request refers to Raft log entry {changed_index}, but the service's \
+                     latest change is entry {open:?}"
+                ),
             }),
         }
     }
@@ -633,8 +647,11 @@ impl State {
             return Err(Rejection::Value {
                 field: "name".to_owned(),
                 value: node.name.clone(),
-                reason: format!("node {} already has this name; choose another name for this \
-                     node", other.node.id.0),
+                reason: format!(
+                    "node {} already has this name; choose another name for this \
+                     node",
+                    other.node.id.0
+                ),
             });
         }
         if let Some(other) = others().find(|m| m.node.address == node.address) {
@@ -648,7 +665,7 @@ impl State {
         let (role, address, voter) = (node.role, node.address.to_string(), member.voter);
         let mut attributed = Cow::Borrowed(command);
         let data = match at {
-            Ok(at) if self.members[at] == *member => return Ok(self.build_outcome(false)),
+            Ok(at) if self.members[at] == *member => return Ok(self.build_command_outcome(false)),
             Ok(at) => {
                 self.members[at] = member.clone();
                 EventData::NodeChanged { role, address, voter }
@@ -657,8 +674,10 @@ impl State {
                 return Err(Rejection::Value {
                     field: "member".to_owned(),
                     value: node.name.clone(),
-                    reason: format!("there are {MAX_MEMBERS} members already; remove one first with `komainu \
-                         node leave`"),
+                    reason: format!(
+                        "there are {MAX_MEMBERS} members already; remove one first with `komainu \
+                         node leave`"
+                    ),
                 });
             }
             Err(at) => {
@@ -669,7 +688,7 @@ impl State {
             }
         };
         self.record_event(&attributed, EventKind::Member, &node.name, data);
-        Ok(self.build_outcome(true))
+        Ok(self.build_command_outcome(true))
     }
 
     fn request_join(&mut self, command: &Command, node: &NodeIdentity) -> Result<CommandOutcome, Rejection> {
@@ -686,13 +705,13 @@ impl State {
         }
         let request = PendingJoin { node: node.clone(), who: truncate_reason(&command.who).to_owned() };
         if self.joining.contains(&request) || self.members.iter().any(|m| m.node == *node) {
-            return Ok(self.build_outcome(false));
+            return Ok(self.build_command_outcome(false));
         }
         self.joining.retain(|j| j.node.id != node.id);
         self.joining.push(request);
         let data = EventData::JoinRequested { role: node.role, address: node.address.to_string() };
         self.record_event(command, EventKind::Member, &node.name, data);
-        Ok(self.build_outcome(true))
+        Ok(self.build_command_outcome(true))
     }
 
     fn request_member_removal(
@@ -707,14 +726,14 @@ impl State {
             if let Some(name) = name {
                 self.record_event(command, EventKind::Member, &name, EventData::JoinCancelled {});
             }
-            return Ok(self.build_outcome(self.joining.len() != requests));
+            return Ok(self.build_command_outcome(self.joining.len() != requests));
         };
         if self.leaving.iter().any(|l| l.node == node) {
-            return Ok(self.build_outcome(false));
+            return Ok(self.build_command_outcome(false));
         }
         self.leaving.push(PendingRemoval { node, who: truncate_reason(&command.who).to_owned() });
         self.record_event(command, EventKind::Member, &member, EventData::LeaveRequested {});
-        Ok(self.build_outcome(true))
+        Ok(self.build_command_outcome(true))
     }
 
     fn set_node_drained(
@@ -726,7 +745,7 @@ impl State {
         let member = self.member(node).filter(|m| m.node.role == Role::Balancer);
         let is_drained = self.drained.contains(&node);
         let Some(name) = member.map(|m| m.node.name.clone()).filter(|_| is_drained != drained) else {
-            return Ok(self.build_outcome(false));
+            return Ok(self.build_command_outcome(false));
         };
         if drained {
             self.drained.push(node);
@@ -736,7 +755,7 @@ impl State {
         }
         let data = if drained { EventData::NodeDrained {} } else { EventData::NodeEnabled {} };
         self.record_event(command, EventKind::Member, &name, data);
-        Ok(self.build_outcome(true))
+        Ok(self.build_command_outcome(true))
     }
 
     /// Applies `change` to one service. If the effective backend weights change as a result, this
@@ -746,10 +765,10 @@ impl State {
         let service = Arc::make_mut(&mut self.services[at]);
         let before = service.eligible_weights();
         change(service);
-        service.update_transition(&before, index, wall_ms);
+        service.update_weight_transition(&before, index, wall_ms);
     }
 
-    pub(super) fn build_outcome(&self, changed: bool) -> CommandOutcome {
+    pub(super) fn build_command_outcome(&self, changed: bool) -> CommandOutcome {
         CommandOutcome { index: self.index, revision: self.revision, changed, ..CommandOutcome::default() }
     }
 
@@ -780,13 +799,17 @@ impl State {
 
     fn find_service(&self, name: &str) -> Result<&ServiceState, Rejection> {
         self.service_named(name).map(Arc::as_ref).ok_or_else(|| {
-            unknown_name_error("service", name, self.grouped_services().map(|s| s[0].config.name.clone()))
+            unknown_name_error(
+                "service",
+                name,
+                self.services_with_all_vips().map(|s| s[0].config.name.clone()),
+            )
         })
     }
 
     /// Returns the backends that have this address.
     fn find_backends_by_address(&self, address: IpAddr) -> Result<Vec<BackendId>, Rejection> {
-        let configured = || self.grouped_services().flat_map(|s| s[0].configured_backends());
+        let configured = || self.services_with_all_vips().flat_map(|s| s[0].configured_backends());
         let has_address = |b: &&super::BackendState| b.config.all_addresses().contains(&address);
         let ids: Vec<BackendId> = configured().filter(has_address).map(|b| b.id).collect();
         if ids.is_empty() {
@@ -846,19 +869,23 @@ fn check_duration_range(
     Err(Rejection::Value {
         field: field.to_owned(),
         value: format!("{ms} ms"),
-        reason: format!("the duration must be between {} s and {} \
-             s", range.start() / 1000, range.end() / 1000),
+        reason: format!(
+            "the duration must be between {} s and {} \
+             s",
+            range.start() / 1000,
+            range.end() / 1000
+        ),
     })
 }
 
-fn truncate_result(result: &Result<CommandOutcome, Rejection>) -> Result<CommandOutcome, Rejection> {
+fn truncate_command_result(result: &Result<CommandOutcome, Rejection>) -> Result<CommandOutcome, Rejection> {
     let mut result = result.clone();
     match &mut result {
         Ok(outcome) => {
-            outcome.diff.lines.truncate(MAX_RESULT_LINES);
-            outcome.warnings.truncate(MAX_RESULT_LINES);
+            outcome.diff.lines.truncate(MAX_COMMAND_RESULT_LINES);
+            outcome.warnings.truncate(MAX_COMMAND_RESULT_LINES);
         }
-        Err(Rejection::Invalid(problems)) => problems.truncate(MAX_RESULT_LINES),
+        Err(Rejection::Invalid(problems)) => problems.truncate(MAX_COMMAND_RESULT_LINES),
         Err(_) => {}
     }
     result

@@ -42,7 +42,7 @@ impl State {
         self.orders.retain(|order| order.name != certificate.name);
         let data = EventData::CertificateStored { replaced, order_cancelled };
         self.record_event(command, EventKind::Document, &certificate.name, data);
-        Ok(self.build_outcome(true))
+        Ok(self.build_command_outcome(true))
     }
 
     /// Stores a certificate. Returns whether it replaced one of the same name.
@@ -98,6 +98,6 @@ impl State {
         self.certificates.remove(at);
         self.orders.retain(|order| order.name != name);
         self.record_event(command, EventKind::Document, name, EventData::CertificateRemoved {});
-        Ok(self.build_outcome(true))
+        Ok(self.build_command_outcome(true))
     }
 }

@@ -56,27 +56,32 @@ pub struct Command {
 impl Command {
     /// Creates a command that the Raft leader issues on its own, without an operator's request.
     pub fn from_leader(wall_ms: u64, change: Change) -> Self {
-        Command { id: None, who: CLUSTER_ACTOR.to_owned(), wall_ms, change }
+        Command { id: None, who: AUTOMATIC_CHANGE_AUTHOR.to_owned(), wall_ms, change }
     }
 
     /// Creates a command that the Raft leader issues on its own, with a short reason. The reason is
     /// stored in `who`, so that the command needs no newer replication format.
     pub fn from_leader_with_reason(wall_ms: u64, change: Change, reason: &str) -> Self {
-        let who =
-            if reason.is_empty() { CLUSTER_ACTOR.to_owned() } else { format!("{CLUSTER_ACTOR}: {reason}") };
+        let who = if reason.is_empty() {
+            AUTOMATIC_CHANGE_AUTHOR.to_owned()
+        } else {
+            format!("{AUTOMATIC_CHANGE_AUTHOR}: {reason}")
+        };
         Command { id: None, who, wall_ms, change }
     }
 
     /// Encodes the command. The first byte is the lowest replication format that can express it
     /// (see [`super::formats`]).
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = vec![formats::FIRST_FORMAT];
+        let mut out = vec![formats::FIRST_REPLICATION_FORMAT];
         serde_json::to_writer(&mut out, self).expect(
             "serialising a command to JSON in memory cannot fail, because all its map keys are strings",
         );
-        let least =
-            self.change.relaxed_setting().map_or(formats::FIRST_FORMAT, |setting| setting.since_format);
-        out[0] = formats::COMMAND_FORMATS.lowest_format_for(&out[1..]).max(least);
+        let least = self
+            .change
+            .newly_allowed_setting()
+            .map_or(formats::FIRST_REPLICATION_FORMAT, |setting| setting.min_replication_format);
+        out[0] = formats::COMMAND_KEYS_BY_FORMAT.lowest_format_for(&out[1..]).max(least);
         out
     }
 
@@ -84,12 +89,12 @@ impl Command {
     /// cannot express, such as `document.services[].new`.
     pub(crate) fn first_unsupported_setting(encoded: &[u8], format: u8) -> Option<String> {
         let (&needed, json) = encoded.split_first()?;
-        let Some(place) = formats::COMMAND_FORMATS.first_unknown_key(json, format) else {
-            if needed <= format.max(formats::FIRST_FORMAT) {
+        let Some(place) = formats::COMMAND_KEYS_BY_FORMAT.first_unknown_key(json, format) else {
+            if needed <= format.max(formats::FIRST_REPLICATION_FORMAT) {
                 return None;
             }
-            let setting = Command::decode(encoded).ok()?.change.relaxed_setting()?;
-            return (setting.since_format > format).then(|| setting.path.to_owned());
+            let setting = Command::decode(encoded).ok()?.change.newly_allowed_setting()?;
+            return (setting.min_replication_format > format).then(|| setting.path.to_owned());
         };
         let place = place.strip_prefix(".change.").unwrap_or(&place);
         Some(place.split_once('.').map_or(place, |(_, inner)| inner).to_owned())
@@ -97,11 +102,11 @@ impl Command {
 
     /// Returns the path of the first setting in `document` that the previous release does not
     /// support.
-    pub fn first_new_setting(document: Document) -> Option<String> {
+    pub fn first_setting_new_in_release(document: Document) -> Option<String> {
         let change = Change::Apply { document, if_revision: None, confirm_within_ms: None };
         Command::first_unsupported_setting(
             &Command::from_leader(0, change).encode(),
-            formats::NEWEST_FORMAT - 1,
+            formats::NEWEST_REPLICATION_FORMAT - 1,
         )
     }
 
@@ -117,7 +122,7 @@ impl Command {
 }
 
 /// The value of [`Command::who`] in commands that the Raft leader issues on its own.
-pub const CLUSTER_ACTOR: &str = "cluster";
+pub const AUTOMATIC_CHANGE_AUTHOR: &str = "cluster";
 
 /// A change of the replicated state.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -306,7 +311,7 @@ pub enum Change {
     },
     /// Sets the health states of backends. Removed backends and unchanged states are skipped.
     Health {
-        /// The new health states, at most [`super::MAX_HEALTH_UPDATES`].
+        /// The new health states, at most [`super::MAX_HEALTH_UPDATES_PER_COMMAND`].
         verdicts: Vec<HealthUpdate>,
     },
     /// Assigns a group to a node and increments the group's epoch.
@@ -332,7 +337,7 @@ pub enum Change {
         service: ServiceId,
         /// The backends' [`super::SlowStart::started_index`].
         started_index: u64,
-        /// The backends' new share of their full weight, from 2 to [`super::SLOW_START_SHARES`]
+        /// The backends' new share of their full weight, from 2 to [`super::SLOW_START_WEIGHT_STEPS`]
         /// shares. The change is rejected if no backend has fewer shares.
         shares: u32,
     },
@@ -469,13 +474,13 @@ impl Change {
 
     /// Returns a setting in this change that is only valid under a [relaxed](super::relaxed)
     /// validation rule. If there are several, returns the one that needs the newest format.
-    fn relaxed_setting(&self) -> Option<relaxed_rules::RelaxedSetting> {
+    fn newly_allowed_setting(&self) -> Option<relaxed_rules::NewlyAllowedSetting> {
         match self {
-            Change::Apply { document, .. } => relaxed_rules::newest_relaxed_setting(&document.services),
+            Change::Apply { document, .. } => relaxed_rules::latest_newly_allowed_setting(&document.services),
             Change::ServiceAdd { service } => {
-                relaxed_rules::newest_relaxed_setting(std::slice::from_ref(service))
+                relaxed_rules::latest_newly_allowed_setting(std::slice::from_ref(service))
             }
-            Change::BackendAdd { backend, .. } => relaxed_rules::relaxed_backend_setting(backend),
+            Change::BackendAdd { backend, .. } => relaxed_rules::newly_allowed_backend_setting(backend),
             _ => None,
         }
     }

@@ -18,7 +18,7 @@ use komainu_proto::{backend_keys, group_keys, health_keys, http_keys, service_ke
 use super::active_backup::BackendRole;
 use super::change::{Command, CommandOutcome, ConfigDiff, ConfigProblem, DiffLine, Rejection};
 use super::events::{EventKind, truncate_reason};
-use super::limits::{MAX_HISTORY_ITEMS, MAX_HISTORY_REVISIONS};
+use super::limits::{MAX_HISTORY_REVISIONS, MAX_HISTORY_SERVICES_AND_BACKENDS};
 use super::model::{BackendState, GroupState, IdCounters, ReservedAddress, Revision, ServiceState, State};
 use super::pool::DnsWithdrawal;
 use super::renamed_groups::{group_addresses, renamed_groups};
@@ -50,7 +50,7 @@ impl State {
             validate(document, &ValidationContext::from_state(self)).map_err(Rejection::Invalid)?;
         let lines = diff_document(self, document);
         if lines.is_empty() {
-            return Ok(CommandOutcome { warnings, ..self.build_outcome(false) });
+            return Ok(CommandOutcome { warnings, ..self.build_command_outcome(false) });
         }
         let before = self.document();
         let group_ids = self.put_groups(document);
@@ -71,7 +71,7 @@ impl State {
         Ok(CommandOutcome {
             diff: ConfigDiff { lines, warnings: Vec::new() },
             warnings,
-            ..self.build_outcome(true)
+            ..self.build_command_outcome(true)
         })
     }
 
@@ -123,7 +123,7 @@ impl State {
         let new: Vec<(bool, Cow<'_, Service>)> = document
             .services
             .iter()
-            .flat_map(|s| s.per_vip_services().enumerate().map(|(at, service)| (at > 0, service)))
+            .flat_map(|s| s.split_by_vip().enumerate().map(|(at, service)| (at > 0, service)))
             .collect();
         let mut pool = BTreeMap::new();
         for ((is_further, config), found) in new.iter().zip(match_previous_services(&old, &new)) {
@@ -131,13 +131,13 @@ impl State {
             // All VIPs of a service use the backends that DNS discovered for the first VIP.
             if !is_further {
                 let now = DnsWithdrawal { index: self.index, wall_ms: command.wall_ms };
-                pool = found.map(|old| old.pool_for_config(config, now)).unwrap_or_default();
+                pool = found.map(|old| old.dns_pool_kept_for_config(config, now)).unwrap_or_default();
             }
             let group = groups.get(&config.group).copied().expect("validated: the service's group exists");
             let is_same = |old: &ServiceState| {
                 (old.group, old.is_further) == (group, *is_further)
                     && old.to_config(false) == without_admin_states(config)
-                    && old.pool() == pool
+                    && old.dns_backend_pool() == pool
             };
             let service = match found {
                 Some(old) if is_same(old) => old.clone(),
@@ -153,7 +153,7 @@ impl State {
                         },
                         |old| ServiceState::clone(old),
                     );
-                    let (before, unit) = (service.eligible_weights(), service.weight_unit());
+                    let (before, unit) = (service.eligible_weights(), service.weight_scale_factor());
                     let (by_address, _) = service.tables_keyed_by_address();
                     (service.group, service.is_further) = (group, *is_further);
                     service.put_backends_and_pool(config, &pool, &mut self.ids);
@@ -161,9 +161,9 @@ impl State {
                     {
                         service.copy_admin_states(first);
                     }
-                    let before = convert_weight_unit(before, unit, service.weight_unit());
+                    let before = convert_weight_unit(before, unit, service.weight_scale_factor());
                     let renumbered = service.tables_keyed_by_address().0 != by_address;
-                    service.update_table_transition(&before, renumbered, self.index, command.wall_ms);
+                    service.update_maglev_table_transition(&before, renumbered, self.index, command.wall_ms);
                     Arc::new(service)
                 }
             };
@@ -174,7 +174,7 @@ impl State {
     /// Applies the administrative states that the configuration sets explicitly.
     fn apply_admin_states(&mut self, command: &Command, document: &Document) {
         let mut wanted: Vec<(BackendId, AdminState)> = Vec::new();
-        for (service, state) in document.services.iter().zip(self.grouped_services()) {
+        for (service, state) in document.services.iter().zip(self.services_with_all_vips()) {
             for (backend, now) in service.backends.iter().zip(state[0].configured_backends()) {
                 wanted.extend(backend.admin.filter(|&admin| admin != now.admin).map(|admin| (now.id, admin)));
             }
@@ -198,7 +198,7 @@ impl State {
         };
         let mut total: usize = self.history.iter().map(items).sum();
         while self.history.len() > MAX_HISTORY_REVISIONS
-            || (total > MAX_HISTORY_ITEMS && self.history.len() > 1)
+            || (total > MAX_HISTORY_SERVICES_AND_BACKENDS && self.history.len() > 1)
         {
             if let Some(oldest) = self.history.pop_front() {
                 total -= items(&oldest);
@@ -220,18 +220,18 @@ fn match_previous_services<'o>(
     old: &'o [Arc<ServiceState>],
     new: &[(bool, Cow<'_, Service>)],
 ) -> Vec<Option<&'o Arc<ServiceState>>> {
-    fn key_by_name_and_vip(s: &Service) -> Option<ServiceKey<'_>> {
+    fn service_key_by_name_and_vip(s: &Service) -> Option<ServiceKey<'_>> {
         Some((Some(&s.name), Some(s.vip), None))
     }
-    fn key_by_name(s: &Service) -> Option<ServiceKey<'_>> {
+    fn service_key_by_name(s: &Service) -> Option<ServiceKey<'_>> {
         Some((Some(&s.name), None, None))
     }
-    fn key_by_endpoint(s: &Service) -> Option<ServiceKey<'_>> {
+    fn service_key_by_endpoint(s: &Service) -> Option<ServiceKey<'_>> {
         (!s.mode.is_proxied()).then(|| (None, Some(s.vip), Some((s.ports(), s.protocol))))
     }
     let mut found: Vec<Option<&Arc<ServiceState>>> = vec![None; new.len()];
     let mut taken: BTreeSet<ServiceId> = BTreeSet::new();
-    for key_of in [key_by_name_and_vip, key_by_name, key_by_endpoint] {
+    for key_of in [service_key_by_name_and_vip, service_key_by_name, service_key_by_endpoint] {
         // Reversing the order makes the first of several matching services win.
         let left = old.iter().rev().filter(|s| !taken.contains(&s.id));
         let mut left: BTreeMap<ServiceKey<'_>, &Arc<ServiceState>> =
@@ -261,7 +261,7 @@ impl ServiceState {
 /// unchanged or replaces a name that is no longer used. This includes a removed backend that
 /// returns before the weight transition ends. Any other backend is new, and inherits only the
 /// administrative state of a previous backend with the same name.
-pub(super) fn put_backends(service: &mut ServiceState, config: &Service, ids: &mut IdCounters) {
+pub(super) fn reconcile_backends(service: &mut ServiceState, config: &Service, ids: &mut IdCounters) {
     let was_checked = service.has_health_check();
     service.config = Service { backends: Vec::new(), ..config.clone() };
     let mut old = std::mem::take(&mut service.backends);
@@ -417,7 +417,13 @@ impl DiffBuilder {
 
     /// Adds a line if a key's value has changed. It compares the values and not their display
     /// forms, which show only the length of a long text.
-    fn compare_key<T: DiffDisplay + PartialEq>(&mut self, path: &str, key: &str, from: &T, to: &T) {
+    fn add_line_if_value_changed<T: DiffDisplay + PartialEq>(
+        &mut self,
+        path: &str,
+        key: &str,
+        from: &T,
+        to: &T,
+    ) {
         if from == to {
             return;
         }
@@ -444,20 +450,20 @@ macro_rules! diff_keys {
         $($(#[$meta:meta])* $key:ident $(in $least:literal..=$most:literal)?: $type:ty $(= $default:expr)?;)*
     ) => {{
         let (path, old, new): (&str, _, _) = ($path, $old, $new);
-        $($out.compare_key(path, stringify!($key), &old.$key, &new.$key);)*
+        $($out.add_line_if_value_changed(path, stringify!($key), &old.$key, &new.$key);)*
     }};
 }
 
 fn diff_group(out: &mut DiffBuilder, path: &str, old: &Group, new: &Group) {
-    out.compare_key(path, "vips", &old.vips, &new.vips);
+    out.add_line_if_value_changed(path, "vips", &old.vips, &new.vips);
     group_keys!(diff_keys { out, path, old, new });
     out.compare_field(path, "track", tracked_check_names(old), tracked_check_names(new));
     for tracked in &new.track {
         let name = tracked.effective_name();
         let Some(before) = old.tracked_check_named(&name) else { continue };
         let path = format!("{path}.track \"{name}\"");
-        out.compare_key(&path, "name", &before.name, &tracked.name);
-        out.compare_key(&path, "address", &before.address, &tracked.address);
+        out.add_line_if_value_changed(&path, "name", &before.name, &tracked.name);
+        out.add_line_if_value_changed(&path, "address", &before.address, &tracked.address);
         diff_health_check(out, &path, &before.check, &tracked.check);
     }
 }
@@ -469,7 +475,7 @@ fn diff_health_check(
     new: &domain::HealthCheck,
 ) {
     out.compare_field(path, "type", old.kind, new.kind);
-    out.compare_key(path, "port", &old.port, &new.port);
+    out.add_line_if_value_changed(path, "port", &old.port, &new.port);
     let statuses = |h: &domain::HealthCheck| format!("{}-{}", h.expect_status.0, h.expect_status.1);
     out.compare_field(path, "expect_status", statuses(old), statuses(new));
     health_keys!(diff_keys { out, path, old, new });
@@ -543,8 +549,9 @@ fn tracked_check_names(group: &Group) -> String {
 }
 
 fn service_summary(s: &Service) -> String {
-    let endpoints =
-        join_with_commas(s.addresses().iter().map(|vip| format!("{}/{}", s.endpoint_at(*vip), s.protocol)));
+    let endpoints = join_with_commas(
+        s.addresses().iter().map(|vip| format!("{}/{}", s.endpoint_for_vip(*vip), s.protocol)),
+    );
     let plural = if s.backends.len() == 1 { "" } else { "s" };
     let pool = s.backend_dns.as_ref().map(|name| format!(" and those of {name}")).unwrap_or_default();
     format!("{endpoints}, {}, {}, {} backend{plural}{pool}", s.mode, s.scheduler, s.backends.len())
@@ -552,7 +559,8 @@ fn service_summary(s: &Service) -> String {
 
 fn backend_summary(b: &Backend) -> String {
     let backup = if b.backup { ", backup" } else { "" };
-    let endpoints = join_with_commas(b.all_addresses().iter().map(|address| b.endpoint_at(*address)));
+    let endpoints =
+        join_with_commas(b.all_addresses().iter().map(|address| b.endpoint_for_address(*address)));
     format!("{endpoints}, weight {}{backup}", b.weight)
 }
 

@@ -3,7 +3,7 @@
 use komainu_proto::diagnostics::{EventData, legacy};
 use serde::{Deserialize, Serialize};
 
-use super::change::CLUSTER_ACTOR;
+use super::change::AUTOMATIC_CHANGE_AUTHOR;
 use super::limits::MAX_REASON_LEN;
 
 /// The category of an [`Event`].
@@ -108,8 +108,9 @@ impl Event {
     /// Splits `who` into the requester and, if the leader issued the command on its own, the reason
     /// (see [`super::Command::from_leader_with_reason`]).
     pub fn actor_and_reason(&self) -> (&str, &str) {
-        let of_cluster = self.who.strip_prefix(CLUSTER_ACTOR).and_then(|rest| rest.strip_prefix(": "));
-        of_cluster.map_or((&self.who, ""), |why| (CLUSTER_ACTOR, why))
+        let of_cluster =
+            self.who.strip_prefix(AUTOMATIC_CHANGE_AUTHOR).and_then(|rest| rest.strip_prefix(": "));
+        of_cluster.map_or((&self.who, ""), |why| (AUTOMATIC_CHANGE_AUTHOR, why))
     }
 }
 

@@ -11,18 +11,19 @@ use super::model::{BackendState, ServiceState};
 impl ServiceState {
     /// Returns how many backends the service lacks to reach `expected_backends`, or 0 if the key is
     /// not set. A backend that is disabled or awaits its first check is not missing.
-    pub fn missing_backends(&self) -> u32 {
+    pub fn missing_backend_count(&self) -> u32 {
         let Some(expected) = self.config.expected_backends else { return 0 };
-        let present =
-            self.configured_backends().filter(|b| !b.is_withdrawn() && !self.is_down_and_not_disabled(b));
+        let present = self
+            .configured_backends()
+            .filter(|b| !b.is_withdrawn_from_dns() && !self.is_down_and_not_disabled(b));
         expected.saturating_sub(present.count() as u32)
     }
 
     /// Returns whether a backend is down and needs attention.
-    pub fn is_failed(&self, backend: &BackendState) -> bool {
+    pub fn is_backend_failed(&self, backend: &BackendState) -> bool {
         self.is_down_and_not_disabled(backend)
-            && !backend.is_withdrawn()
-            && (self.config.expected_backends.is_none() || self.missing_backends() > 0)
+            && !backend.is_withdrawn_from_dns()
+            && (self.config.expected_backends.is_none() || self.missing_backend_count() > 0)
     }
 
     /// Returns whether a backend is down, and not disabled for maintenance.

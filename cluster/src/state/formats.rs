@@ -12,7 +12,7 @@
 //! `#[serde(default, skip_serializing_if = "…")]` with a default that preserves the old behaviour.
 //! The newer format is then needed only when the field is used. A configuration that is only valid
 //! under a relaxed rule needs it too ([`super::relaxed_rules`]). To start a new format, add the lists for
-//! the current one and increment [`NEWEST_FORMAT`].
+//! the current one and increment [`NEWEST_REPLICATION_FORMAT`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,10 +21,10 @@ use std::sync::LazyLock;
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
 /// The newest replication format that this release can read.
-pub const NEWEST_FORMAT: u8 = 7;
+pub const NEWEST_REPLICATION_FORMAT: u8 = 7;
 /// The replication format of the first release. A node whose heartbeats name no format is assumed
 /// to use this one.
-pub const FIRST_FORMAT: u8 = 1;
+pub const FIRST_REPLICATION_FORMAT: u8 = 1;
 
 /// The reason why replicated data cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -46,43 +46,46 @@ pub enum DecodeError {
 }
 
 /// The JSON key paths of one replication format, each with its allowed keywords.
-struct FormatKeys(BTreeMap<&'static str, &'static str>);
+struct ReplicationFormatKeys(BTreeMap<&'static str, &'static str>);
 
-/// The keys and keywords of each format from [`FIRST_FORMAT`] up to, but excluding, [`NEWEST_FORMAT`].
-pub(super) struct EarlierFormats([FormatKeys; (NEWEST_FORMAT - FIRST_FORMAT) as usize]);
+/// The keys and keywords of each format from [`FIRST_REPLICATION_FORMAT`] up to, but excluding, [`NEWEST_REPLICATION_FORMAT`].
+pub(super) struct EarlierFormatKeyLists(
+    [ReplicationFormatKeys; (NEWEST_REPLICATION_FORMAT - FIRST_REPLICATION_FORMAT) as usize],
+);
 
 /// The keys and keywords that commands may contain in each earlier replication format.
-pub(super) static COMMAND_FORMATS: LazyLock<EarlierFormats> = LazyLock::new(|| {
-    EarlierFormats([
-        FormatKeys::parse(include_str!("../../formats/v1-command-keys.txt")),
-        FormatKeys::parse(include_str!("../../formats/v2-command-keys.txt")),
-        FormatKeys::parse(include_str!("../../formats/v3-command-keys.txt")),
-        FormatKeys::parse(include_str!("../../formats/v4-command-keys.txt")),
-        FormatKeys::parse(include_str!("../../formats/v5-command-keys.txt")),
-        FormatKeys::parse(include_str!("../../formats/v6-command-keys.txt")),
+pub(super) static COMMAND_KEYS_BY_FORMAT: LazyLock<EarlierFormatKeyLists> = LazyLock::new(|| {
+    EarlierFormatKeyLists([
+        ReplicationFormatKeys::parse(include_str!("../../formats/v1-command-keys.txt")),
+        ReplicationFormatKeys::parse(include_str!("../../formats/v2-command-keys.txt")),
+        ReplicationFormatKeys::parse(include_str!("../../formats/v3-command-keys.txt")),
+        ReplicationFormatKeys::parse(include_str!("../../formats/v4-command-keys.txt")),
+        ReplicationFormatKeys::parse(include_str!("../../formats/v5-command-keys.txt")),
+        ReplicationFormatKeys::parse(include_str!("../../formats/v6-command-keys.txt")),
     ])
 });
 /// The keys and keywords that the state may contain in each earlier replication format.
-pub(super) static STATE_FORMATS: LazyLock<EarlierFormats> = LazyLock::new(|| {
-    EarlierFormats([
-        FormatKeys::parse(include_str!("../../formats/v1-state-keys.txt")),
-        FormatKeys::parse(include_str!("../../formats/v2-state-keys.txt")),
-        FormatKeys::parse(include_str!("../../formats/v3-state-keys.txt")),
-        FormatKeys::parse(include_str!("../../formats/v4-state-keys.txt")),
-        FormatKeys::parse(include_str!("../../formats/v5-state-keys.txt")),
-        FormatKeys::parse(include_str!("../../formats/v6-state-keys.txt")),
+pub(super) static STATE_KEYS_BY_FORMAT: LazyLock<EarlierFormatKeyLists> = LazyLock::new(|| {
+    EarlierFormatKeyLists([
+        ReplicationFormatKeys::parse(include_str!("../../formats/v1-state-keys.txt")),
+        ReplicationFormatKeys::parse(include_str!("../../formats/v2-state-keys.txt")),
+        ReplicationFormatKeys::parse(include_str!("../../formats/v3-state-keys.txt")),
+        ReplicationFormatKeys::parse(include_str!("../../formats/v4-state-keys.txt")),
+        ReplicationFormatKeys::parse(include_str!("../../formats/v5-state-keys.txt")),
+        ReplicationFormatKeys::parse(include_str!("../../formats/v6-state-keys.txt")),
     ])
 });
 
-impl FormatKeys {
+impl ReplicationFormatKeys {
     /// Parses a list in which each line has a key path, optionally followed by its keywords.
-    fn parse(text: &'static str) -> FormatKeys {
-        FormatKeys(text.lines().map(|line| line.split_once(' ').unwrap_or((line, ""))).collect())
+    fn parse(text: &'static str) -> ReplicationFormatKeys {
+        ReplicationFormatKeys(text.lines().map(|line| line.split_once(' ').unwrap_or((line, ""))).collect())
     }
 
     /// Returns the path of the first value in `json` that this format cannot express.
     fn first_unknown_key(&self, json: &[u8]) -> Option<String> {
-        let mut search = UnknownKeySearch { known_keys: self, path: String::new(), first_unknown_path: None };
+        let mut search =
+            UnknownKeySearch { known_keys: self, current_json_path: String::new(), first_unknown_path: None };
         let mut reader = serde_json::Deserializer::from_slice(json);
         // This process has just serialised the JSON, so parsing cannot fail.
         let _ = ValueVisitor(&mut search).deserialize(&mut reader);
@@ -90,17 +93,19 @@ impl FormatKeys {
     }
 }
 
-impl EarlierFormats {
+impl EarlierFormatKeyLists {
     /// Returns the lowest replication format that can express `json`.
     pub(super) fn lowest_format_for(&self, json: &[u8]) -> u8 {
-        let found = (FIRST_FORMAT..).zip(&self.0).find(|(_, known)| known.first_unknown_key(json).is_none());
-        found.map_or(NEWEST_FORMAT, |(format, _)| format)
+        let found = (FIRST_REPLICATION_FORMAT..)
+            .zip(&self.0)
+            .find(|(_, known)| known.first_unknown_key(json).is_none());
+        found.map_or(NEWEST_REPLICATION_FORMAT, |(format, _)| format)
     }
 
     /// Returns the path of the first value in `json` that `format` cannot express. Format 0 is
-    /// treated as [`FIRST_FORMAT`].
+    /// treated as [`FIRST_REPLICATION_FORMAT`].
     pub(super) fn first_unknown_key(&self, json: &[u8], format: u8) -> Option<String> {
-        self.0.get(usize::from(format.saturating_sub(FIRST_FORMAT)))?.first_unknown_key(json)
+        self.0.get(usize::from(format.saturating_sub(FIRST_REPLICATION_FORMAT)))?.first_unknown_key(json)
     }
 }
 
@@ -110,20 +115,22 @@ impl EarlierFormats {
 /// Fails if the data is empty or has a newer format.
 pub(crate) fn strip_format_byte(data: &[u8]) -> Result<&[u8], DecodeError> {
     match data.split_first() {
-        Some((FIRST_FORMAT..=NEWEST_FORMAT, json)) => Ok(json),
-        Some((&format, _)) => Err(DecodeError::UnsupportedFormat { format, known: NEWEST_FORMAT }),
+        Some((FIRST_REPLICATION_FORMAT..=NEWEST_REPLICATION_FORMAT, json)) => Ok(json),
+        Some((&format, _)) => {
+            Err(DecodeError::UnsupportedFormat { format, known: NEWEST_REPLICATION_FORMAT })
+        }
         None => Err(DecodeError::Damaged("the format byte is missing".to_owned())),
     }
 }
 
 struct UnknownKeySearch<'k> {
-    known_keys: &'k FormatKeys,
-    path: String,
+    known_keys: &'k ReplicationFormatKeys,
+    current_json_path: String,
     first_unknown_path: Option<String>,
 }
 
 impl UnknownKeySearch<'_> {
-    fn record_unknown(&mut self, place: String) {
+    fn record_unknown_path(&mut self, place: String) {
         self.first_unknown_path.get_or_insert(place);
     }
 }
@@ -168,48 +175,48 @@ impl<'de> Visitor<'de> for ValueVisitor<'_, '_> {
     }
 
     fn visit_str<E>(self, value: &str) -> Result<bool, E> {
-        let UnknownKeySearch { known_keys: known, path, .. } = &*self.0;
+        let UnknownKeySearch { known_keys: known, current_json_path: path, .. } = &*self.0;
         let words = known.0.get(path.as_str()).copied().unwrap_or_default();
         // A `Change` variant without fields is serialised as a string, and no earlier format has
         // one.
         if (!words.is_empty() && !words.split(' ').any(|w| w == value)) || path == CHANGE_FIELD_PATH {
             let place = format!("{path} = \"{value}\"");
-            self.0.record_unknown(place);
+            self.0.record_unknown_path(place);
         }
         Ok(!value.is_empty())
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<bool, A::Error> {
-        let len = self.0.path.len();
-        self.0.path.push_str("[]");
+        let len = self.0.current_json_path.len();
+        self.0.current_json_path.push_str("[]");
         let mut any = false;
         while list.next_element_seed(ValueVisitor(&mut *self.0))?.is_some() {
             any = true;
         }
-        self.0.path.truncate(len);
+        self.0.current_json_path.truncate(len);
         Ok(any)
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<bool, A::Error> {
-        let len = self.0.path.len();
+        let len = self.0.current_json_path.len();
         let mut any = false;
         while let Some(key) = map.next_key::<String>()? {
-            self.0.path.push('.');
-            self.0.path.push_str(&key);
-            if ANNOTATION_FIELDS.contains(&self.0.path.as_str()) {
+            self.0.current_json_path.push('.');
+            self.0.current_json_path.push_str(&key);
+            if FIELDS_SAFE_TO_DROP.contains(&self.0.current_json_path.as_str()) {
                 map.next_value::<IgnoredAny>()?;
-                self.0.path.truncate(len);
+                self.0.current_json_path.truncate(len);
                 continue;
             }
-            let is_known = self.0.known_keys.0.contains_key(self.0.path.as_str());
+            let is_known = self.0.known_keys.0.contains_key(self.0.current_json_path.as_str());
             // For an unknown key, report the key itself and not a path inside its value.
             let before = self.0.first_unknown_path.is_some();
             let is_significant = map.next_value_seed(ValueVisitor(&mut *self.0))?;
             if !is_known && is_significant && !before {
-                self.0.first_unknown_path = Some(self.0.path.clone());
+                self.0.first_unknown_path = Some(self.0.current_json_path.clone());
             }
             any |= is_significant || is_known;
-            self.0.path.truncate(len);
+            self.0.current_json_path.truncate(len);
         }
         Ok(any)
     }
@@ -217,7 +224,7 @@ impl<'de> Visitor<'de> for ValueVisitor<'_, '_> {
 
 /// The new fields that need no newer replication format. Each field holds structured data that an
 /// older field also holds as text, so an earlier release loses nothing by dropping it.
-const ANNOTATION_FIELDS: [&str; 6] = [
+const FIELDS_SAFE_TO_DROP: [&str; 6] = [
     ".orders[].error_from_attempt",
     ".change.order_progress.order.error_from_attempt",
     ".events[].data",
@@ -235,7 +242,7 @@ mod tests {
     use crate::state::Command;
 
     fn find_unknown_key(json: &str) -> Option<String> {
-        COMMAND_FORMATS.first_unknown_key(json.as_bytes(), FIRST_FORMAT)
+        COMMAND_KEYS_BY_FORMAT.first_unknown_key(json.as_bytes(), FIRST_REPLICATION_FORMAT)
     }
 
     #[test]
@@ -285,8 +292,8 @@ mod tests {
                 r#"{{"who":"a","wall_ms":1,"change":{{"service_add":{{"service":{{{service}}}}}}}}}"#
             );
             (
-                COMMAND_FORMATS.lowest_format_for(json.as_bytes()),
-                COMMAND_FORMATS.first_unknown_key(json.as_bytes(), 2),
+                COMMAND_KEYS_BY_FORMAT.lowest_format_for(json.as_bytes()),
+                COMMAND_KEYS_BY_FORMAT.first_unknown_key(json.as_bytes(), 2),
             )
         };
         assert_eq!(format(r#""port":80"#), (1, None));
@@ -298,8 +305,8 @@ mod tests {
 
     #[test]
     fn decode_error_names_the_unsupported_format_version() {
-        let error = Command::decode(&[NEWEST_FORMAT + 1, b'{', b'}']).unwrap_err().to_string();
-        assert!(error.contains(&format!("format {}", NEWEST_FORMAT + 1)), "{error}");
-        assert!(error.contains(&format!("up to {NEWEST_FORMAT}")), "{error}");
+        let error = Command::decode(&[NEWEST_REPLICATION_FORMAT + 1, b'{', b'}']).unwrap_err().to_string();
+        assert!(error.contains(&format!("format {}", NEWEST_REPLICATION_FORMAT + 1)), "{error}");
+        assert!(error.contains(&format!("up to {NEWEST_REPLICATION_FORMAT}")), "{error}");
     }
 }

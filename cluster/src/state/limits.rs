@@ -8,18 +8,18 @@ pub const MAX_GROUPS: usize = 64;
 /// announced separately during a failover.
 pub const MAX_GROUP_ADDRESSES: usize = 256;
 /// The maximum number of entries in a group's `local_ports`.
-pub const MAX_LOCAL_PORTS: usize = 64;
+pub const MAX_LOCAL_PORTS_PER_GROUP: usize = 64;
 /// The maximum number of tracked checks in a group.
 pub const MAX_TRACKED_CHECKS: usize = 8;
 /// The maximum number of services. The data path's tables are sized for this number.
 pub const MAX_SERVICES: usize = 4096;
 /// The maximum number of backends in a service. Maglev tables are sized for this number.
-pub const MAX_BACKENDS: usize = 1000;
+pub const MAX_BACKENDS_PER_SERVICE: usize = 1000;
 /// The maximum number of backends in all services. This bounds the size of the state in memory
 /// (about 40 MB) and in snapshots.
 pub const MAX_BACKENDS_TOTAL: usize = 100_000;
 /// The number of backends that DNS can add to a service without `backend_dns_max`.
-pub const DEFAULT_POOL_BACKENDS: usize = 64;
+pub const DEFAULT_MAX_DNS_BACKENDS: usize = 64;
 /// The maximum sum of `backend_dns_max` over all services. Backends that have left DNS and are
 /// still draining can double this number, which still fits into the eBPF maps.
 pub const MAX_POOL_BACKENDS_TOTAL: usize = 8192;
@@ -27,7 +27,7 @@ pub const MAX_POOL_BACKENDS_TOTAL: usize = 8192;
 pub const MAX_HISTORY_REVISIONS: usize = 64;
 /// The maximum number of services and backends in all earlier configurations together. Without this
 /// limit, a long history of a large configuration would inflate every snapshot.
-pub const MAX_HISTORY_ITEMS: usize = 200_000;
+pub const MAX_HISTORY_SERVICES_AND_BACKENDS: usize = 200_000;
 /// The number of events in the replicated state, which covers a few hours on a busy cluster. Older
 /// events are in the log.
 pub const MAX_EVENTS: usize = 1024;
@@ -35,7 +35,7 @@ pub const MAX_EVENTS: usize = 1024;
 /// result. Retries arrive within seconds, and fewer than 256 proposals can be in flight.
 pub const MAX_PROPOSAL_RESULTS: usize = 256;
 /// The maximum number of backend health updates in one command.
-pub const MAX_HEALTH_UPDATES: usize = 1024;
+pub const MAX_HEALTH_UPDATES_PER_COMMAND: usize = 1024;
 /// The maximum length in bytes of a health update's reason and of `who`. Longer text is truncated
 /// at a character boundary.
 pub const MAX_REASON_LEN: usize = 200;

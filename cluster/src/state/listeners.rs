@@ -14,10 +14,10 @@ use std::sync::Arc;
 use komainu_proto::diagnostics::EventData;
 use komainu_proto::diagnostics::legacy::PROXY_SUBJECT_PREFIX;
 use komainu_proto::domain::{Backend, GroupId, Health, Mode, NodeId, Role, Service};
-use komainu_proto::http::proxy_address;
+use komainu_proto::http::internal_proxy_address;
 
 use super::change::{Command, CommandOutcome, Rejection};
-use super::document::{next_service_id, put_backends};
+use super::document::{next_service_id, reconcile_backends};
 use super::events::{EventKind, truncate_reason};
 use super::model::{ServiceState, State};
 
@@ -114,7 +114,7 @@ impl State {
         };
         let backends = nodes.iter().map(|(node, name)| Backend {
             name: (*name).to_owned(),
-            address: proxy_address(*node, group, at.is_ipv4()),
+            address: internal_proxy_address(*node, group, at.is_ipv4()),
             port,
             weight: weight(node, name),
             ..Backend::default()
@@ -143,12 +143,12 @@ impl State {
             |found| ServiceState::clone(found),
         );
         let before = listener.eligible_weights();
-        put_backends(&mut listener, &config, &mut self.ids);
+        reconcile_backends(&mut listener, &config, &mut self.ids);
         // The configured backends come first, in the same order as `up`.
         for (backend, up) in listener.backends.iter_mut().zip(up) {
             backend.health = if up { Health::Up } else { Health::Down };
         }
-        listener.update_transition(&before, self.index, command.wall_ms);
+        listener.update_weight_transition(&before, self.index, command.wall_ms);
         listener
     }
 
@@ -162,7 +162,7 @@ impl State {
         let member = self.member(node).filter(|m| m.node.role == Role::Balancer);
         let was_serving = self.proxies.contains(&node);
         let Some(name) = member.map(|m| m.node.name.clone()).filter(|_| was_serving != serves) else {
-            return Ok(self.build_outcome(false));
+            return Ok(self.build_command_outcome(false));
         };
         let data = if serves {
             self.proxies.push(node);
@@ -173,7 +173,7 @@ impl State {
             EventData::ProxyDown { reason: truncate_reason(reason).to_owned() }
         };
         self.record_event(command, EventKind::Health, &format!("{PROXY_SUBJECT_PREFIX}{name}"), data);
-        Ok(self.build_outcome(true))
+        Ok(self.build_command_outcome(true))
     }
 }
 
@@ -230,7 +230,10 @@ mod tests {
 
     fn listener_weights(state: &State) -> Vec<(u32, u32)> {
         let listener = &state.listeners[0];
-        listener.configured_backends().map(|b| (listener.weight(b), listener.base_weight(b))).collect()
+        listener
+            .configured_backends()
+            .map(|b| (listener.weight(b), listener.weight_before_transition(b)))
+            .collect()
     }
 
     fn assign_owner(state: &mut State, node: u64) {

@@ -33,7 +33,7 @@ pub struct State {
     /// The VIP groups, in configuration order.
     pub groups: Vec<Arc<GroupState>>,
     /// The services, in configuration order. A service with several VIPs has one entry for each VIP
-    /// (see [`State::grouped_services`]).
+    /// (see [`State::services_with_all_vips`]).
     pub services: Vec<Arc<ServiceState>>,
     /// The members, sorted by Raft ID.
     pub members: Vec<Member>,
@@ -52,7 +52,7 @@ pub struct State {
     #[serde(default)]
     pub held: Vec<ReservedAddress>,
     /// The configuration revisions, oldest first. The last one is active. [`super::MAX_HISTORY_REVISIONS`]
-    /// and [`super::MAX_HISTORY_ITEMS`] limit the size.
+    /// and [`super::MAX_HISTORY_SERVICES_AND_BACKENDS`] limit the size.
     pub history: VecDeque<Arc<Revision>>,
     /// The most recent [`MAX_EVENTS`] events, oldest first.
     pub events: VecDeque<Arc<Event>>,
@@ -230,13 +230,13 @@ pub struct BackendState {
 
 /// Slow start raises a backend's weight in equal shares. This is the number of shares in the full
 /// weight.
-pub const SLOW_START_SHARES: u32 = 4;
+pub const SLOW_START_WEIGHT_STEPS: u32 = 4;
 
 /// A slow start in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlowStart {
     /// The number of weight shares that the backend currently has, which is at least 1 and less
-    /// than [`SLOW_START_SHARES`].
+    /// than [`SLOW_START_WEIGHT_STEPS`].
     pub shares: u32,
     /// The log index at which the backend recovered. Backends that recovered together raise their
     /// weights in the same steps.
@@ -355,13 +355,13 @@ impl State {
 
     /// Returns each configured service as a slice with one element per VIP. The first element has
     /// all of the service's backends.
-    pub fn grouped_services(&self) -> impl Iterator<Item = &[Arc<ServiceState>]> {
+    pub fn services_with_all_vips(&self) -> impl Iterator<Item = &[Arc<ServiceState>]> {
         self.services.chunk_by(|_, next| next.is_further)
     }
 
     /// Returns the range of indexes in [`State::services`] that covers all VIPs of the service
     /// whose first VIP has index `first`.
-    pub(super) fn vip_index_range(&self, first: usize) -> Range<usize> {
+    pub(super) fn service_index_range_for_vips(&self, first: usize) -> Range<usize> {
         first..first + 1 + self.services[first + 1..].iter().take_while(|s| s.is_further).count()
     }
 
@@ -394,7 +394,7 @@ impl State {
 
     /// Returns whether a different node now has the cluster address `address` in place of `node`,
     /// either as a member or as a joining node. A node file may still list the replaced node.
-    pub fn is_replaced(&self, node: NodeId, address: SocketAddr) -> bool {
+    pub fn is_node_replaced(&self, node: NodeId, address: SocketAddr) -> bool {
         let known = || self.members.iter().map(|m| &m.node).chain(self.joining.iter().map(|j| &j.node));
         known().all(|n| n.id != node) && known().any(|n| n.address == address)
     }
@@ -403,7 +403,7 @@ impl State {
     pub fn document(&self) -> Document {
         Document {
             groups: self.groups.iter().map(|g| g.config.clone()).collect(),
-            services: self.grouped_services().map(|vips| vips[0].to_config(false)).collect(),
+            services: self.services_with_all_vips().map(|vips| vips[0].to_config(false)).collect(),
         }
     }
 
@@ -412,7 +412,7 @@ impl State {
     pub fn export_document(&self) -> Document {
         Document {
             groups: self.groups.iter().map(|g| g.config.clone()).collect(),
-            services: self.grouped_services().map(|vips| vips[0].to_config(true)).collect(),
+            services: self.services_with_all_vips().map(|vips| vips[0].to_config(true)).collect(),
         }
     }
 
@@ -438,7 +438,7 @@ impl GroupState {
 impl BackendState {
     /// Returns the subject of the backend's health events. The subject includes the address if the
     /// backend has several addresses.
-    pub fn health_subject(&self, service: &str) -> String {
+    pub fn health_event_subject(&self, service: &str) -> String {
         let at = self.config.addresses.len() > 1;
         let at = if at { format!(" at {}", self.config.address) } else { String::new() };
         format!("{service}/{}{at}", self.config.name)
@@ -448,7 +448,7 @@ impl BackendState {
 impl ServiceState {
     /// Returns whether any Maglev slot may have flows from older weights. This is the case if the
     /// weights have changed more than once during the transition.
-    pub fn may_have_flows_in_any_slot(&self) -> bool {
+    pub fn any_maglev_slot_may_have_old_flows(&self) -> bool {
         self.transition.is_some_and(|t| t.changes > 1)
     }
 
@@ -465,9 +465,9 @@ impl ServiceState {
     }
 
     /// Returns a backend's weight in the current Maglev table, multiplied by
-    /// [`ServiceState::weight_unit`]. It is 0 if the backend gets no new flows.
+    /// [`ServiceState::weight_scale_factor`]. It is 0 if the backend gets no new flows.
     pub fn weight(&self, backend: &BackendState) -> u32 {
-        let takes_flows = self.is_eligible(backend)
+        let takes_flows = self.is_backend_eligible(backend)
             && match self.is_active_backup() {
                 true => backend.role == BackendRole::Active,
                 false => !backend.config.backup || !self.has_eligible_primary(),
@@ -477,14 +477,14 @@ impl ServiceState {
 
     /// Returns whether new flows go to the backup backends because no other backend is eligible.
     pub fn is_using_backups(&self) -> bool {
-        let eligible_backup = |b: &BackendState| b.config.backup && self.is_eligible(b);
+        let eligible_backup = |b: &BackendState| b.config.backup && self.is_backend_eligible(b);
         self.backends.iter().any(eligible_backup)
             && self.configured_backends().any(|b| !b.config.backup)
             && !self.has_eligible_primary()
     }
 
     /// Returns whether a backend can take new flows, ignoring whether it is a backup.
-    fn is_eligible(&self, backend: &BackendState) -> bool {
+    fn is_backend_eligible(&self, backend: &BackendState) -> bool {
         !backend.gone
             && backend.admin == AdminState::Enabled
             && backend.config.weight > 0
@@ -492,11 +492,11 @@ impl ServiceState {
     }
 
     fn has_eligible_primary(&self) -> bool {
-        self.backends.iter().any(|b| !b.config.backup && self.is_eligible(b))
+        self.backends.iter().any(|b| !b.config.backup && self.is_backend_eligible(b))
     }
 
     /// Returns a backend's weight in the base Maglev table, or 0 if it is not in that table.
-    pub fn base_weight(&self, backend: &BackendState) -> u32 {
+    pub fn weight_before_transition(&self, backend: &BackendState) -> u32 {
         backend.base_weight
     }
 
@@ -527,7 +527,7 @@ impl ServiceState {
 
     /// Returns how long a weight transition lasts, in ms. Within this time, every flow from before
     /// the change has either sent another packet or timed out.
-    pub fn transition_duration_ms(&self) -> u64 {
+    pub fn weight_transition_duration_ms(&self) -> u64 {
         u64::from(match self.config.protocol {
             domain::Protocol::Tcp => self.config.tcp_idle_ms,
             domain::Protocol::Udp => self.config.udp_idle_ms,

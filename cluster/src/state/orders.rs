@@ -37,7 +37,7 @@ impl State {
         self.account = Some(Arc::new(account.clone()));
         let data = EventData::AcmeAccountSet { directory: account.directory.clone() };
         self.record_event(command, EventKind::Document, "", data);
-        Ok(self.build_outcome(true))
+        Ok(self.build_command_outcome(true))
     }
 
     /// Creates or restarts an ACME order. If no certificate has this name yet, the placeholder
@@ -61,8 +61,10 @@ impl State {
             );
         }
         if !(1..=MAX_ORDER_HOSTS).contains(&hosts.len()) {
-            return reject("a certificate order needs 1 to 100 hosts; for more hosts, order several \
-                 certificates");
+            return reject(
+                "a certificate order needs 1 to 100 hosts; for more hosts, order several \
+                 certificates",
+            );
         }
         let at = self.orders.binary_search_by(|order| order.name.cmp(name));
         let known = at
@@ -72,7 +74,7 @@ impl State {
         let attempt = known.and_then(|order| order.attempt.clone());
         if attempt.as_ref().is_some_and(|attempt| attempt.node.is_some()) {
             // A node is already trying to obtain this certificate.
-            return Ok(self.build_outcome(false));
+            return Ok(self.build_command_outcome(false));
         }
         if self.certificates.iter().all(|c| c.name != *name) {
             self.store_certificate(stand_in)?;
@@ -99,7 +101,7 @@ impl State {
             name,
             EventData::CertificateOrdered { hosts: hosts.join(", ") },
         );
-        Ok(self.build_outcome(true))
+        Ok(self.build_command_outcome(true))
     }
 
     /// Stores the progress of an ACME order, unless the order has changed since `order.index`.
@@ -138,6 +140,6 @@ impl State {
             self.record_event(command, EventKind::Document, name, data);
         }
         self.orders[at] = Arc::new(order);
-        Ok(self.build_outcome(true))
+        Ok(self.build_command_outcome(true))
     }
 }

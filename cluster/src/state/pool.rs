@@ -20,12 +20,12 @@ use komainu_proto::domain::{AdminState, Backend, BackendId, Health, Service, Ser
 use serde::{Deserialize, Serialize};
 
 pub use self::name::{PoolName, PoolNameError};
-pub use self::select::PoolSelection;
+pub use self::select::DnsRecordSelection;
 use self::select::UsedNamesAndEndpoints;
 use super::change::{Command, CommandOutcome, Rejection};
-use super::document::put_backends;
+use super::document::reconcile_backends;
 use super::events::EventKind;
-use super::limits::{DEFAULT_POOL_BACKENDS, MAX_BACKENDS};
+use super::limits::{DEFAULT_MAX_DNS_BACKENDS, MAX_BACKENDS_PER_SERVICE};
 use super::model::{BackendState, IdCounters, ServiceState, State};
 
 /// The highest weight of a backend. Larger SRV weights are scaled down.
@@ -72,8 +72,8 @@ pub struct DnsWithdrawal {
 pub(super) type DnsBackendPool = BTreeMap<SocketAddr, DiscoveredBackend>;
 
 /// Returns the largest number of backends that DNS can add to a service.
-pub fn pool_limit(service: &Service) -> usize {
-    service.backend_dns_max.map_or(DEFAULT_POOL_BACKENDS, |limit| limit as usize)
+pub fn max_dns_backends(service: &Service) -> usize {
+    service.backend_dns_max.map_or(DEFAULT_MAX_DNS_BACKENDS, |limit| limit as usize)
 }
 
 /// Returns the name of a discovered backend, such as `dns-192.0.2.11-8080`. A persistence cookie
@@ -96,7 +96,7 @@ impl BackendState {
     }
 
     /// Returns whether the backend has left DNS and only keeps its open connections.
-    pub fn is_withdrawn(&self) -> bool {
+    pub fn is_withdrawn_from_dns(&self) -> bool {
         self.discovery.is_some_and(|d| d.withdrawn.is_some())
     }
 }
@@ -105,10 +105,10 @@ impl ServiceState {
     /// Returns the DNS records of the discovered backends that are still in DNS, sorted by
     /// endpoint.
     pub fn pool_records(&self) -> Vec<PoolRecord> {
-        self.pool().into_values().filter(|d| d.withdrawn.is_none()).map(|d| d.record).collect()
+        self.dns_backend_pool().into_values().filter(|d| d.withdrawn.is_none()).map(|d| d.record).collect()
     }
 
-    pub(super) fn pool(&self) -> DnsBackendPool {
+    pub(super) fn dns_backend_pool(&self) -> DnsBackendPool {
         self.configured_backends().filter_map(|b| b.discovery).map(|d| (d.record.endpoint, d)).collect()
     }
 
@@ -118,11 +118,11 @@ impl ServiceState {
     /// If `config` introduces `backend_dns`, the configured backends that it removes become
     /// discovered backends. They serve until DNS replaces them, so that the conversion closes no
     /// connection.
-    pub(super) fn pool_for_config(&self, config: &Service, now: DnsWithdrawal) -> DnsBackendPool {
+    pub(super) fn dns_pool_kept_for_config(&self, config: &Service, now: DnsWithdrawal) -> DnsBackendPool {
         if config.backend_dns.is_none() {
             return DnsBackendPool::new();
         }
-        let mut pool = self.pool();
+        let mut pool = self.dns_backend_pool();
         if self.config.backend_dns.is_none() {
             for Backend { address, port, backup, weight, .. } in self.configured_backends().map(|b| &b.config)
             {
@@ -163,7 +163,7 @@ impl ServiceState {
         };
         let mut whole = config.clone();
         whole.backends.extend(discovered.iter().map(backend));
-        put_backends(self, &whole, ids);
+        reconcile_backends(self, &whole, ids);
         for (at, backend) in self.backends.iter_mut().enumerate() {
             backend.discovery =
                 at.checked_sub(config.backends.len()).and_then(|at| discovered.get(at)).copied();
@@ -176,9 +176,9 @@ impl ServiceState {
     pub(super) fn pool_drain_ms(&self, backend: &BackendState) -> u64 {
         match self.health(backend) == Health::Down && backend.admin == AdminState::Enabled {
             true => 0,
-            false => {
-                self.transition_duration_ms().clamp(*DRAIN_TIME_RANGE_MS.start(), *DRAIN_TIME_RANGE_MS.end())
-            }
+            false => self
+                .weight_transition_duration_ms()
+                .clamp(*DRAIN_TIME_RANGE_MS.start(), *DRAIN_TIME_RANGE_MS.end()),
         }
     }
 }
@@ -199,7 +199,7 @@ impl State {
             let what = format!("service \"{}\"", service.config.name);
             return Err(Rejection::Superseded { what, detail: "it has another backend_dns".to_owned() });
         }
-        let mut pool = service.pool();
+        let mut pool = service.dns_backend_pool();
         for discovery in pool.values_mut() {
             discovery.withdrawn.get_or_insert(DnsWithdrawal { index: self.index, wall_ms: command.wall_ms });
         }
@@ -210,7 +210,7 @@ impl State {
                 .map(|record| (record.endpoint, DiscoveredBackend { record, withdrawn: None })),
         );
         let changed = self.put_pool(command, first, pool);
-        Ok(self.build_outcome(changed))
+        Ok(self.build_command_outcome(changed))
     }
 
     /// Removes each backend in `backends` that has not returned to DNS.
@@ -222,13 +222,14 @@ impl State {
     ) -> Result<CommandOutcome, Rejection> {
         let first = self.find_pool(id)?;
         let service = &self.services[first];
-        let mut pool = service.pool();
-        let expired = service.configured_backends().filter(|b| b.is_withdrawn() && backends.contains(&b.id));
+        let mut pool = service.dns_backend_pool();
+        let expired =
+            service.configured_backends().filter(|b| b.is_withdrawn_from_dns() && backends.contains(&b.id));
         for discovery in expired.filter_map(|b| b.discovery) {
             pool.remove(&discovery.record.endpoint);
         }
         let changed = self.put_pool(command, first, pool);
-        Ok(self.build_outcome(changed))
+        Ok(self.build_command_outcome(changed))
     }
 
     /// Adapts the discovered backends of every service to a new configuration, which may have a
@@ -240,13 +241,13 @@ impl State {
             if service.is_further || service.config.backend_dns.is_none() {
                 continue;
             }
-            let mut pool = service.pool();
+            let mut pool = service.dns_backend_pool();
             let rejected = self.unusable_endpoints(service, pool.keys().copied().collect());
             pool.retain(|endpoint, _| !rejected.contains_key(endpoint));
             let mut in_dns: Vec<&mut DiscoveredBackend> =
                 pool.values_mut().filter(|d| d.withdrawn.is_none()).collect();
             in_dns.sort_by_key(|d| d.record.priority);
-            in_dns.into_iter().skip(pool_limit(&service.config)).for_each(|d| d.withdrawn = Some(now));
+            in_dns.into_iter().skip(max_dns_backends(&service.config)).for_each(|d| d.withdrawn = Some(now));
             self.put_pool(command, first, pool);
         }
     }
@@ -263,14 +264,14 @@ impl State {
     /// they have changed.
     fn put_pool(&mut self, command: &Command, first: usize, mut pool: DnsBackendPool) -> bool {
         let service = self.services[first].clone();
-        let capacity = MAX_BACKENDS.saturating_sub(service.to_config(false).backends.len());
-        drop_oldest_withdrawn(&mut pool, capacity.min(2 * pool_limit(&service.config)));
-        let before = service.pool();
+        let capacity = MAX_BACKENDS_PER_SERVICE.saturating_sub(service.to_config(false).backends.len());
+        drop_oldest_withdrawn_backends(&mut pool, capacity.min(2 * max_dns_backends(&service.config)));
+        let before = service.dns_backend_pool();
         if pool == before {
             return false;
         }
         let mut ids = self.ids;
-        for at in self.vip_index_range(first) {
+        for at in self.service_index_range_for_vips(first) {
             self.update_service(at, command.wall_ms, |entry| {
                 let config = entry.to_config(false);
                 entry.put_backends_and_pool(&config, &pool, &mut ids);
@@ -288,7 +289,7 @@ impl State {
 }
 
 /// Removes backends that have left DNS, oldest first, until `pool` has at most `limit` backends.
-fn drop_oldest_withdrawn(pool: &mut DnsBackendPool, limit: usize) {
+fn drop_oldest_withdrawn_backends(pool: &mut DnsBackendPool, limit: usize) {
     let mut withdrawn: Vec<_> = pool.iter().filter_map(|(at, d)| Some((d.withdrawn?, *at))).collect();
     withdrawn.sort_unstable();
     for (_, endpoint) in withdrawn.into_iter().take(pool.len().saturating_sub(limit)) {

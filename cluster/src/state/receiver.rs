@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 /// The maximum number of alert receivers.
 pub const MAX_RECEIVERS: usize = 8;
 /// The maximum length of [`Receiver::sealed`] in bytes, which allows for CA certificates.
-pub(super) const MAX_SETTINGS_LEN: usize = 64 << 10;
+pub(super) const MAX_RECEIVER_SETTINGS_LEN: usize = 64 << 10;
 /// The maximum number of active warnings that are recorded as sent. A warning beyond this limit may
 /// be sent more than once.
 pub const MAX_ACTIVE_ALERTS: usize = 200;
@@ -87,7 +87,7 @@ impl ReportedAlerts {
 
     /// Returns the texts that releases up to 0.4.0 expect for `warnings`. An active alert keeps its
     /// original text, because those releases identify an alert by its text.
-    pub fn legacy_sentences(&self, warnings: &[admin::Warning]) -> Vec<String> {
+    pub fn legacy_alert_texts(&self, warnings: &[admin::Warning]) -> Vec<String> {
         let alerts = self.alerts();
         let sentence = |warning: &admin::Warning| {
             let active = alerts

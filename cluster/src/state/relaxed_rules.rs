@@ -8,23 +8,23 @@
 use komainu_proto::domain::{Backend, Http, Service};
 
 /// The replication format of the first release that accepts backends with a loopback address.
-const LOOPBACK_BACKEND_FORMAT: u8 = 7;
+const MIN_FORMAT_FOR_LOOPBACK_BACKENDS: u8 = 7;
 
 /// A setting that earlier releases reject, and that is valid now because a validation rule was
 /// relaxed.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct RelaxedSetting {
+pub(super) struct NewlyAllowedSetting {
     /// The replication format of the first release that accepts the setting.
-    pub(super) since_format: u8,
+    pub(super) min_replication_format: u8,
     /// The setting's path, with a description.
     pub(super) path: &'static str,
 }
 
 /// Returns a setting in `services` that earlier releases reject. If there are several, returns the
 /// setting that needs the newest format.
-pub(super) fn newest_relaxed_setting(services: &[Service]) -> Option<RelaxedSetting> {
+pub(super) fn latest_newly_allowed_setting(services: &[Service]) -> Option<NewlyAllowedSetting> {
     let (since, path) = if services.iter().any(has_loopback_backend) {
-        (LOOPBACK_BACKEND_FORMAT, "services[].backends[].address with a loopback address")
+        (MIN_FORMAT_FOR_LOOPBACK_BACKENDS, "services[].backends[].address with a loopback address")
     } else if services.iter().any(has_acl_for_family_without_vip) {
         (6, "services[].allow or deny with an address family that no VIP has")
     } else if services.iter().any(|s| !s.mode.is_proxied() && !s.vips.is_empty()) {
@@ -37,14 +37,14 @@ pub(super) fn newest_relaxed_setting(services: &[Service]) -> Option<RelaxedSett
     } else {
         return None;
     };
-    Some(RelaxedSetting { since_format: since, path })
+    Some(NewlyAllowedSetting { min_replication_format: since, path })
 }
 
 /// Returns the setting of a new backend that earlier releases reject.
-pub(super) fn relaxed_backend_setting(backend: &Backend) -> Option<RelaxedSetting> {
+pub(super) fn newly_allowed_backend_setting(backend: &Backend) -> Option<NewlyAllowedSetting> {
     let is_loopback = backend.addresses.iter().chain([&backend.address]).any(|address| address.is_loopback());
-    is_loopback.then_some(RelaxedSetting {
-        since_format: LOOPBACK_BACKEND_FORMAT,
+    is_loopback.then_some(NewlyAllowedSetting {
+        min_replication_format: MIN_FORMAT_FOR_LOOPBACK_BACKENDS,
         path: "backend.address with a loopback address",
     })
 }

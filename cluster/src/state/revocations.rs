@@ -34,7 +34,7 @@ impl State {
     ) -> Result<CommandOutcome, Rejection> {
         let at = match self.find_revocation(serial, issuer) {
             Err(at) if !self.is_revoked(serial, issuer) => at,
-            _ => return Ok(self.build_outcome(false)),
+            _ => return Ok(self.build_command_outcome(false)),
         };
         if self.revoked_certificates.len() >= MAX_REVOKED_CERTIFICATES {
             let reason = format!(
@@ -56,7 +56,7 @@ impl State {
             name,
             EventData::AdminCertificateRevoked { serial: serial.to_owned() },
         );
-        Ok(self.build_outcome(true))
+        Ok(self.build_command_outcome(true))
     }
 }
 

@@ -13,34 +13,34 @@
 //! backend could take the remaining load.
 //!
 //! Maglev tables need integer weights, so all weights of a service with `slow_start_ms` are
-//! multiplied by [`SLOW_START_SHARES`]. A table depends only on the ratio of the weights.
+//! multiplied by [`SLOW_START_WEIGHT_STEPS`]. A table depends only on the ratio of the weights.
 
-use super::model::{BackendState, SLOW_START_SHARES, ServiceState, SlowStart};
+use super::model::{BackendState, SLOW_START_WEIGHT_STEPS, ServiceState, SlowStart};
 use super::transition::BackendWeights;
 
 impl ServiceState {
     /// Returns the value of [`ServiceState::weight`] that corresponds to a configured weight of 1.
-    pub fn weight_unit(&self) -> u32 {
-        if self.config.slow_start_ms.is_some() { SLOW_START_SHARES } else { 1 }
+    pub fn weight_scale_factor(&self) -> u32 {
+        if self.config.slow_start_ms.is_some() { SLOW_START_WEIGHT_STEPS } else { 1 }
     }
 
     /// Returns the percentage of its full weight that a backend currently has, or `None` if the
     /// backend is not in slow start.
     pub fn slow_start_percent(&self, backend: &BackendState) -> Option<u32> {
         let start = backend.slow_start.filter(|_| self.config.slow_start_ms.is_some())?;
-        Some(start.shares * 100 / SLOW_START_SHARES)
+        Some(start.shares * 100 / SLOW_START_WEIGHT_STEPS)
     }
 
     /// Returns the weight of an eligible backend, reduced during its slow start.
     pub(super) fn slow_start_weight(&self, backend: &BackendState) -> u32 {
-        let unit = self.weight_unit();
+        let unit = self.weight_scale_factor();
         backend.config.weight * backend.slow_start.map_or(unit, |start| start.shares.min(unit))
     }
 
     /// Returns the duration of one slow start step in ms, or `None` if the service has no slow
     /// start.
     pub(super) fn slow_start_step_ms(&self) -> Option<u64> {
-        self.config.slow_start_ms.map(|ms| u64::from(ms) / u64::from(SLOW_START_SHARES - 1))
+        self.config.slow_start_ms.map(|ms| u64::from(ms) / u64::from(SLOW_START_WEIGHT_STEPS - 1))
     }
 
     /// Starts the slow start of backends that have become eligible since `before`, and cancels it
@@ -72,7 +72,7 @@ impl ServiceState {
             {
                 (start.shares, start.step_ms) = (shares, wall_ms);
                 stepped = true;
-                if shares >= SLOW_START_SHARES {
+                if shares >= SLOW_START_WEIGHT_STEPS {
                     backend.slow_start = None;
                 }
             }

@@ -9,16 +9,19 @@ impl State {
     /// Encodes the state deterministically. The first byte is the lowest replication format that
     /// can express it (see [`formats`]).
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = vec![formats::FIRST_FORMAT];
+        let mut out = vec![formats::FIRST_REPLICATION_FORMAT];
         serde_json::to_writer(&mut out, self)
             .expect("serialising the cluster state to JSON in memory cannot fail, because all its map keys are strings");
         // The history includes the active configuration.
         let documents =
             self.history.iter().map(|r| &r.document).chain(self.pending.iter().map(|p| &p.previous));
         let settings =
-            documents.filter_map(|document| relaxed_rules::newest_relaxed_setting(&document.services));
-        let least = settings.map(|setting| setting.since_format).max().unwrap_or(formats::FIRST_FORMAT);
-        out[0] = formats::STATE_FORMATS.lowest_format_for(&out[1..]).max(least);
+            documents.filter_map(|document| relaxed_rules::latest_newly_allowed_setting(&document.services));
+        let least = settings
+            .map(|setting| setting.min_replication_format)
+            .max()
+            .unwrap_or(formats::FIRST_REPLICATION_FORMAT);
+        out[0] = formats::STATE_KEYS_BY_FORMAT.lowest_format_for(&out[1..]).max(least);
         out
     }
 

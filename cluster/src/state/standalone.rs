@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use komainu_proto::diagnostics::EventData;
 
-use super::change::{CLUSTER_ACTOR, Change, Command};
+use super::change::{AUTOMATIC_CHANGE_AUTHOR, Change, Command};
 use super::events::{Event, EventKind, truncate_reason};
 use super::member::Member;
 use super::model::{StandalonePeriod, State};
@@ -18,7 +18,7 @@ impl State {
     /// Panics if `term` is not greater than the previous timeline.
     pub(crate) fn enter_standalone(&mut self, term: u64, me: Member, who: &str, wall_ms: u64) {
         assert!(term > self.timeline, "timeline {term} after {}", self.timeline);
-        self.advance_index(timeline::timeline_start_index(term).max(self.index + 1));
+        self.skip_empty_log_entry(timeline::timeline_start_log_index(term).max(self.index + 1));
         self.timeline = term;
         let node = me.node.id;
         self.solo = Some(StandalonePeriod {
@@ -41,7 +41,7 @@ impl State {
         self.held.retain(|h| h.node == node);
         for group in &mut self.groups {
             let group = Arc::make_mut(group);
-            group.epoch = group.epoch.max(timeline::timeline_start_epoch(term));
+            group.epoch = group.epoch.max(timeline::timeline_start_ownership_epoch(term));
             if group.owner == Some(node) {
                 // This node keeps the group, but needs a lease and forwarding tables from the new
                 // timeline.
@@ -51,7 +51,7 @@ impl State {
                 group.owner = None;
             }
         }
-        let data = EventData::StandaloneStarted { term, forced: who != CLUSTER_ACTOR };
+        let data = EventData::StandaloneStarted { term, forced: who != AUTOMATIC_CHANGE_AUTHOR };
         self.record_standalone_event(who, wall_ms, &name, data);
     }
 
@@ -113,7 +113,7 @@ mod tests {
 
     fn two_node_state() -> State {
         let mut state = State::default();
-        let document = crate::state::tests::document();
+        let document = crate::state::tests::three_backend_document();
         let apply = Change::Apply { document, if_revision: None, confirm_within_ms: None };
         let own = |change| Command::from_leader(0, change);
         state.apply(1, &own(apply)).unwrap();
@@ -127,7 +127,7 @@ mod tests {
     #[test]
     fn standalone_mode_starts_with_one_voter_no_other_owners_and_higher_counters() {
         let mut state = two_node_state();
-        state.enter_standalone(8, member(1, 0x2_0001, true), CLUSTER_ACTOR, 77);
+        state.enter_standalone(8, member(1, 0x2_0001, true), AUTOMATIC_CHANGE_AUTHOR, 77);
         assert_eq!((state.timeline, state.index), (8, 8 << 32));
         assert!(state.groups.iter().all(|g| g.owner.is_none() && g.epoch >= 8 << 12));
         let voters: Vec<u64> = state.members.iter().filter(|m| m.voter).map(|m| m.raft_id).collect();
@@ -140,7 +140,7 @@ mod tests {
     #[test]
     fn standalone_mode_ends_when_the_peer_votes_again() {
         let mut state = two_node_state();
-        state.enter_standalone(8, member(1, 0x2_0001, true), CLUSTER_ACTOR, 77);
+        state.enter_standalone(8, member(1, 0x2_0001, true), AUTOMATIC_CHANGE_AUTHOR, 77);
         let own = |change| Command::from_leader(0, change);
         let next = |state: &State| state.index + 1;
         state.apply(next(&state), &own(Change::MemberPut { member: member(2, 0x5_0002, false) })).unwrap();
@@ -159,7 +159,7 @@ mod tests {
         let assign = Change::Assign { group, node: NodeId(2), epoch };
         state.apply(state.index + 1, &Command::from_leader(0, assign)).unwrap();
         assert!(!state.solo.as_ref().unwrap().has_operator_changes);
-        let mut document = crate::state::tests::document();
+        let mut document = crate::state::tests::three_backend_document();
         document.services.pop();
         let apply = Change::Apply { document, if_revision: None, confirm_within_ms: None };
         state.apply(state.index + 1, &Command::from_leader(0, apply)).unwrap();

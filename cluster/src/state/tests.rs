@@ -38,15 +38,15 @@ impl TestStateMachine {
     fn new() -> TestStateMachine {
         let mut m = TestStateMachine { state: State::default(), wall_ms: START_WALL_MS };
         for (id, role) in [(1, Role::Balancer), (2, Role::Balancer), (3, Role::Witness)] {
-            m.apply_ok(Change::MemberPut { member: member(id, role) });
+            m.apply_ok(Change::MemberPut { member: test_cluster_member(id, role) });
         }
         m
     }
 
-    /// Creates a cluster with [`document`] applied and all backends up.
+    /// Creates a cluster with [`three_backend_document`] applied and all backends up.
     fn with_backends_up() -> TestStateMachine {
         let mut m = TestStateMachine::new();
-        m.apply_document(document());
+        m.apply_document(three_backend_document());
         m.mark_all_backends_up();
         m
     }
@@ -85,7 +85,7 @@ impl TestStateMachine {
     }
 
     fn set_health(&mut self, name: &str, health: Health) {
-        let backend = self.backend(name).id;
+        let backend = self.backend_named(name).id;
         self.apply_ok(Change::Health {
             verdicts: vec![HealthUpdate { backend, health, reason: "seen".to_owned() }],
         });
@@ -111,17 +111,20 @@ impl TestStateMachine {
         self.state.service_named("web").expect("the entry exists")
     }
 
-    fn backend(&self, name: &str) -> &BackendState {
+    fn backend_named(&self, name: &str) -> &BackendState {
         self.web_service().backend_named(name).expect("the entry exists")
     }
 
     /// Returns the name, current weight and base weight of each backend of `web`.
-    fn weights(&self) -> Vec<(&str, u32, u32)> {
+    fn backend_weights(&self) -> Vec<(&str, u32, u32)> {
         let web = self.web_service();
-        web.backends.iter().map(|b| (b.config.name.as_str(), web.weight(b), web.base_weight(b))).collect()
+        web.backends
+            .iter()
+            .map(|b| (b.config.name.as_str(), web.weight(b), web.weight_before_transition(b)))
+            .collect()
     }
 
-    fn finish_transition(&mut self) {
+    fn finish_weight_transition(&mut self) {
         let (service, open) = (self.web_service().id, self.web_service().transition.expect("is open"));
         self.apply_ok(Change::Settle { service, changed_index: open.changed_index });
     }
@@ -137,13 +140,13 @@ fn ip(text: &str) -> IpAddr {
     text.parse().expect("an address")
 }
 
-fn member(id: u64, role: Role) -> Member {
+fn test_cluster_member(id: u64, role: Role) -> Member {
     let address = format!("192.0.2.{id}:7800").parse().expect("an address");
     let node = NodeIdentity { id: NodeId(id), name: format!("lb{id}"), role, address };
     Member { raft_id: id | 0x70000, node, voter: true }
 }
 
-fn group(name: &str, last: u8) -> Group {
+fn test_vip_group(name: &str, last: u8) -> Group {
     Group {
         name: name.to_owned(),
         vips: vec![ip(&format!("192.0.2.{last}")), ip(&format!("2001:db8::{last:x}"))],
@@ -153,7 +156,7 @@ fn group(name: &str, last: u8) -> Group {
     }
 }
 
-fn backend(name: &str, last: u8) -> Backend {
+fn test_backend(name: &str, last: u8) -> Backend {
     Backend {
         name: name.to_owned(),
         address: ip(&format!("203.0.113.{last}")),
@@ -166,7 +169,7 @@ fn backend(name: &str, last: u8) -> Backend {
     }
 }
 
-fn service(name: &str, group: &str, vip: u8, port: u16) -> Service {
+fn test_service(name: &str, group: &str, vip: u8, port: u16) -> Service {
     Service {
         name: name.to_owned(),
         group: group.to_owned(),
@@ -187,13 +190,13 @@ fn service(name: &str, group: &str, vip: u8, port: u16) -> Service {
         last_port: None,
         vips: Vec::new(),
         health: HealthCheck { kind: CheckType::Http, ..HealthCheck::default() },
-        backends: vec![backend("be1", 1), backend("be2", 2), backend("be3", 3)],
+        backends: vec![test_backend("be1", 1), test_backend("be2", 2), test_backend("be3", 3)],
         http: None,
         ..Service::default()
     }
 }
 
 /// Returns a configuration with one group, and one service `web` with three backends.
-pub(crate) fn document() -> Document {
-    Document { groups: vec![group("web", 100)], services: vec![service("web", "web", 100, 80)] }
+pub(crate) fn three_backend_document() -> Document {
+    Document { groups: vec![test_vip_group("web", 100)], services: vec![test_service("web", "web", 100, 80)] }
 }

@@ -46,13 +46,13 @@ pub struct DueChanges {
 /// node may become the leader.
 #[derive(Clone, Debug, Default)]
 pub struct Timers {
-    running: BTreeMap<TimerKey, TimerState>,
+    running_by_key: BTreeMap<TimerKey, TimerState>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct TimerState {
     due_at: Instant,
-    proposed_at: Option<Instant>,
+    change_proposed_at: Option<Instant>,
 }
 
 impl Timers {
@@ -65,27 +65,39 @@ impl Timers {
     ///
     /// If the state came from disk or from a snapshot, `restored_wall_ms` is the current wall-clock
     /// time, and new timers are backdated. Otherwise it is `None`, and new timers start now.
-    pub fn update(&mut self, state: &State, now: Instant, restored_wall_ms: Option<u64>) -> DueChanges {
+    pub fn update_from_state(
+        &mut self,
+        state: &State,
+        now: Instant,
+        restored_wall_ms: Option<u64>,
+    ) -> DueChanges {
         let current = active_timers(state);
         let keys: BTreeSet<TimerKey> = current.iter().map(|run| run.key).collect();
-        self.running.retain(|key, _| keys.contains(key));
+        self.running_by_key.retain(|key, _| keys.contains(key));
         let mut due = DueChanges::default();
-        for TimerSpec { key, started_ms: since_ms, duration_ms: timer_ms, blocked, change } in current {
-            let run = self.running.entry(key).or_insert_with(|| {
+        for TimerSpec {
+            key,
+            started_at_unix_ms: since_ms,
+            duration_ms: timer_ms,
+            must_not_fire_yet: blocked,
+            change_on_expiry: change,
+        } in current
+        {
+            let run = self.running_by_key.entry(key).or_insert_with(|| {
                 let passed_ms = restored_wall_ms.map_or(0, |wall_ms| wall_ms.saturating_sub(since_ms));
                 TimerState {
                     due_at: now.saturating_add(Duration::from_millis(timer_ms.saturating_sub(passed_ms))),
-                    proposed_at: None,
+                    change_proposed_at: None,
                 }
             });
             if blocked {
                 continue;
             }
             let wait_until = run
-                .proposed_at
+                .change_proposed_at
                 .map_or(run.due_at, |last_proposal| last_proposal.saturating_add(RETRY_INTERVAL));
             if now >= wait_until {
-                run.proposed_at = Some(now);
+                run.change_proposed_at = Some(now);
                 due.changes.push(change);
                 due.next_due_at = earliest_instant(due.next_due_at, now.saturating_add(RETRY_INTERVAL));
             } else {
@@ -98,7 +110,7 @@ impl Timers {
     /// Returns the time until a backend's drain deadline, or `None` if it has no deadline.
     pub fn drain_time_left(&self, state: &State, backend: BackendId, now: Instant) -> Option<Duration> {
         let drain = state.backend(backend)?.1.drain?;
-        self.running
+        self.running_by_key
             .get(&TimerKey::Drain(backend, drain.started_index))
             .map(|run| run.due_at.duration_since(now))
     }
@@ -112,12 +124,12 @@ fn earliest_instant(a: Option<Instant>, b: Instant) -> Option<Instant> {
 struct TimerSpec {
     key: TimerKey,
     /// The start time, in ms since the Unix epoch.
-    started_ms: u64,
+    started_at_unix_ms: u64,
     duration_ms: u64,
     /// Whether the timer must not fire yet, although it keeps running.
-    blocked: bool,
+    must_not_fire_yet: bool,
     /// The change to propose when the timer fires.
-    change: Change,
+    change_on_expiry: Change,
 }
 
 fn active_timers(state: &State) -> Vec<TimerSpec> {
@@ -125,10 +137,10 @@ fn active_timers(state: &State) -> Vec<TimerSpec> {
     if let Some(p) = &state.pending {
         out.push(TimerSpec {
             key: TimerKey::Confirm(p.started_index),
-            started_ms: p.started_ms,
+            started_at_unix_ms: p.started_ms,
             duration_ms: p.within_ms,
-            blocked: false,
-            change: Change::Rollback { revision: p.revision },
+            must_not_fire_yet: false,
+            change_on_expiry: Change::Rollback { revision: p.revision },
         });
     }
     for service in state.services.iter().chain(&state.listeners) {
@@ -144,10 +156,13 @@ fn active_timers(state: &State) -> Vec<TimerSpec> {
             }
             out.push(TimerSpec {
                 key: TimerKey::Drain(backend.id, drain.started_index),
-                started_ms: drain.started_ms,
+                started_at_unix_ms: drain.started_ms,
                 duration_ms: timer_ms,
-                blocked: false,
-                change: Change::DrainExpired { backend: backend.id, started_index: drain.started_index },
+                must_not_fire_yet: false,
+                change_on_expiry: Change::DrainExpired {
+                    backend: backend.id,
+                    started_index: drain.started_index,
+                },
             });
         }
         if service.config.backend_dns.is_some() && !service.is_further {
@@ -161,19 +176,19 @@ fn active_timers(state: &State) -> Vec<TimerSpec> {
                 .collect();
             out.extend(starts.into_iter().map(|((started_index, shares), since_ms)| TimerSpec {
                 key: TimerKey::SlowStart(service.id, started_index, shares),
-                started_ms: since_ms,
+                started_at_unix_ms: since_ms,
                 duration_ms: timer_ms,
-                blocked: false,
-                change: Change::SlowStart { service: service.id, started_index, shares },
+                must_not_fire_yet: false,
+                change_on_expiry: Change::SlowStart { service: service.id, started_index, shares },
             }));
         }
         if let Some(t) = service.transition {
             out.push(TimerSpec {
                 key: TimerKey::TransitionEnd(service.id, t.changed_index),
-                started_ms: t.changed_ms,
-                duration_ms: service.transition_duration_ms(),
-                blocked: deadline_open,
-                change: Change::Settle { service: service.id, changed_index: t.changed_index },
+                started_at_unix_ms: t.changed_ms,
+                duration_ms: service.weight_transition_duration_ms(),
+                must_not_fire_yet: deadline_open,
+                change_on_expiry: Change::Settle { service: service.id, changed_index: t.changed_index },
             });
         }
     }
@@ -191,9 +206,9 @@ fn pool_drain_timers(service: &ServiceState) -> impl Iterator<Item = TimerSpec> 
     }
     sets.into_iter().map(move |((withdrawal, timer_ms), backends)| TimerSpec {
         key: TimerKey::PoolDrain(service.id, withdrawal.index, timer_ms),
-        started_ms: withdrawal.wall_ms,
+        started_at_unix_ms: withdrawal.wall_ms,
         duration_ms: timer_ms,
-        blocked: false,
-        change: Change::PoolDrainExpired { service: service.id, backends },
+        must_not_fire_yet: false,
+        change_on_expiry: Change::PoolDrainExpired { service: service.id, backends },
     })
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use komainu_proto::domain::{BackendId, Protocol, UdpFlows};
 
-use super::limits::MAX_BACKENDS;
+use super::limits::MAX_BACKENDS_PER_SERVICE;
 use super::model::{ServiceState, WeightTransition};
 
 /// The effective weights of the backends that can take new flows. Backends with weight 0 are left
@@ -18,13 +18,13 @@ impl ServiceState {
 
     /// Starts or extends the weight transition if the weights differ from `before`. Call this after
     /// every change that may affect which backends are eligible.
-    pub(super) fn update_transition(&mut self, before: &BackendWeights, index: u64, wall_ms: u64) {
-        self.update_table_transition(before, false, index, wall_ms);
+    pub(super) fn update_weight_transition(&mut self, before: &BackendWeights, index: u64, wall_ms: u64) {
+        self.update_maglev_table_transition(before, false, index, wall_ms);
     }
 
-    /// Works like [`ServiceState::update_transition`]. `renumbered` is true if
+    /// Works like [`ServiceState::update_weight_transition`]. `renumbered` is true if
     /// [`ServiceState::tables_keyed_by_address`] has changed for the current table.
-    pub(super) fn update_table_transition(
+    pub(super) fn update_maglev_table_transition(
         &mut self,
         before: &BackendWeights,
         renumbered: bool,
@@ -32,7 +32,7 @@ impl ServiceState {
         wall_ms: u64,
     ) {
         self.begin_slow_starts(before, index, wall_ms);
-        let needs_none = before.is_empty() || self.needs_no_transition();
+        let needs_none = before.is_empty() || self.needs_no_weight_transition();
         if self.eligible_weights() != *before || renumbered {
             match &mut self.transition {
                 Some(t) => {
@@ -58,15 +58,15 @@ impl ServiceState {
                 }
             }
         }
-        if self.transition.is_none() || self.needs_no_transition() {
-            self.finish_transition();
+        if self.transition.is_none() || self.needs_no_weight_transition() {
+            self.finish_weight_transition();
         }
         self.prune_removed_backends();
     }
 
     /// Ends the weight transition, so that the current weights become the weights of the base
     /// Maglev table.
-    pub(super) fn finish_transition(&mut self) {
+    pub(super) fn finish_weight_transition(&mut self) {
         self.transition = None;
         self.backends.retain(|b| !b.gone);
         let weights = self.eligible_weights();
@@ -77,15 +77,15 @@ impl ServiceState {
 
     /// Returns whether weight changes need no transition, because the service does not keep flows
     /// on their backends.
-    fn needs_no_transition(&self) -> bool {
+    fn needs_no_weight_transition(&self) -> bool {
         self.config.protocol == Protocol::Udp && self.config.udp_flows != UdpFlows::Table
     }
 
     /// Drops the removed backends that the base Maglev table does not need. If the service still
-    /// exceeds the data path's limit of [`MAX_BACKENDS`], also drops the oldest removed backends.
+    /// exceeds the data path's limit of [`MAX_BACKENDS_PER_SERVICE`], also drops the oldest removed backends.
     fn prune_removed_backends(&mut self) {
         self.backends.retain(|b| !b.gone || b.base_weight > 0);
-        while self.backends.len() > MAX_BACKENDS {
+        while self.backends.len() > MAX_BACKENDS_PER_SERVICE {
             let Some(oldest) = self.backends.iter().filter(|b| b.gone).map(|b| b.id).min() else { break };
             self.backends.retain(|b| b.id != oldest);
         }

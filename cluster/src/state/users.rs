@@ -42,7 +42,7 @@ impl State {
                 let at = self.users.partition_point(|u| u.name < *name);
                 self.users.insert(at, Arc::new(user));
                 self.record_event(command, EventKind::User, name, EventData::UserAdded { role: *role });
-                Ok(self.build_outcome(true))
+                Ok(self.build_command_outcome(true))
             }
             Change::UserSet { name, role, password } => {
                 let at = self.find_user(name)?;
@@ -63,13 +63,13 @@ impl State {
                 if password.is_some() {
                     self.record_event(command, EventKind::User, name, EventData::UserPasswordChanged {});
                 }
-                Ok(self.build_outcome(new_role.is_some() || password.is_some()))
+                Ok(self.build_command_outcome(new_role.is_some() || password.is_some()))
             }
             Change::UserRemove { name } => {
                 let at = self.find_user(name)?;
                 self.users.remove(at);
                 self.record_event(command, EventKind::User, name, EventData::UserRemoved {});
-                Ok(self.build_outcome(true))
+                Ok(self.build_command_outcome(true))
             }
             _ => unreachable!("change_user is only called for changes to console users"),
         }

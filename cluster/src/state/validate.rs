@@ -39,8 +39,8 @@ mod tcp;
 
 use super::change::ConfigProblem;
 use super::limits::{
-    MAX_BACKENDS, MAX_BACKENDS_TOTAL, MAX_GROUP_ADDRESSES, MAX_GROUPS, MAX_LOCAL_PORTS, MAX_SERVICES,
-    MAX_TRACKED_CHECKS,
+    MAX_BACKENDS_PER_SERVICE, MAX_BACKENDS_TOTAL, MAX_GROUP_ADDRESSES, MAX_GROUPS, MAX_LOCAL_PORTS_PER_GROUP,
+    MAX_SERVICES, MAX_TRACKED_CHECKS,
 };
 use super::model::State;
 use super::renamed_groups::group_addresses;
@@ -69,7 +69,7 @@ const SENSITIVE_KEYS: [&str; 7] =
 pub struct ValidationContext {
     group_addresses: Vec<(String, Vec<IpAddr>)>,
     group_owners: BTreeMap<String, NodeId>,
-    held_addresses: Vec<(IpAddr, NodeId)>,
+    addresses_held_by_nodes: Vec<(IpAddr, NodeId)>,
     node_names: BTreeMap<NodeId, String>,
     local_subnets: Option<Vec<(IpAddr, u8)>>,
     machine_addresses: Vec<(IpAddr, String)>,
@@ -92,7 +92,7 @@ impl ValidationContext {
                 .iter()
                 .filter_map(|g| Some((g.config.name.clone(), g.owner?)))
                 .collect(),
-            held_addresses: state.held.iter().map(|h| (h.address, h.node)).collect(),
+            addresses_held_by_nodes: state.held.iter().map(|h| (h.address, h.node)).collect(),
             node_names: state.members.iter().map(|m| (m.node.id, m.node.name.clone())).collect(),
             local_subnets: None,
             machine_addresses: Vec::new(),
@@ -142,7 +142,7 @@ pub fn validate(
     let (problems, warnings) = (Vec::new(), Vec::new());
     let mut v = Validator {
         document: &document,
-        original_indexes: places,
+        original_service_indexes: places,
         context,
         applied_groups_by_address: applied,
         problems,
@@ -185,7 +185,8 @@ fn check_count_limits(document: &Document) -> Vec<ConfigProblem> {
         backends += service.backends.len();
         for vips in [v4, v6] {
             let Some(&vip) = vips.first() else { continue };
-            backends += vips.len() * service.backends.iter().filter(|b| b.address_for(vip).is_some()).count();
+            backends += vips.len()
+                * service.backends.iter().filter(|b| b.address_in_family_of(vip).is_some()).count();
         }
     }
     let totals = [
@@ -200,14 +201,21 @@ fn check_count_limits(document: &Document) -> Vec<ConfigProblem> {
     let groups = document.groups.iter().enumerate().filter_map(|(i, group)| {
         let count = group_addresses(group).count();
         (count > MAX_GROUP_ADDRESSES).then(|| {
-            let reason = format!("a group can have at most {MAX_GROUP_ADDRESSES} addresses in vips, \
-                 inside_vips and snat together");
+            let reason = format!(
+                "a group can have at most {MAX_GROUP_ADDRESSES} addresses in vips, \
+                 inside_vips and snat together"
+            );
             new_problem(group_path(i, group), count, reason, "spread the addresses over several groups")
         })
     });
     let group_lists = document.groups.iter().enumerate().flat_map(|(i, group)| {
         let lists = [
-            ("local_ports", group.local_ports.len(), MAX_LOCAL_PORTS, "use port ranges, or local = true"),
+            (
+                "local_ports",
+                group.local_ports.len(),
+                MAX_LOCAL_PORTS_PER_GROUP,
+                "use port ranges, or local = true",
+            ),
             ("track", group.track.len(), MAX_TRACKED_CHECKS, "combine several checks in one script"),
         ];
         lists.into_iter().filter(|(_, count, most, _)| count > most).map(move |(key, count, most, action)| {
@@ -217,13 +225,13 @@ fn check_count_limits(document: &Document) -> Vec<ConfigProblem> {
     });
     let services = document.services.iter().enumerate().flat_map(|(i, service)| {
         let lists = [
-            ("backend", service.backends.len(), MAX_BACKENDS, "backends"),
+            ("backend", service.backends.len(), MAX_BACKENDS_PER_SERVICE, "backends"),
             // All VIPs of a service are in one group, so the group's address limit also applies to
             // them.
             ("vips", service.vips.len(), MAX_GROUP_ADDRESSES, "VIPs"),
         ];
         lists.into_iter().filter(|(_, count, most, _)| count > most).map(move |(key, count, most, what)| {
-            let path = format!("service[{i}] {}.{key}", quoted(&service.name));
+            let path = format!("service[{i}] {}.{key}", quote_for_error_message(&service.name));
             new_problem(
                 path,
                 count,
@@ -242,7 +250,7 @@ fn expand_services_per_vip(document: &Document) -> (Cow<'_, Document>, Vec<usize
         return (Cow::Borrowed(document), (0..document.services.len()).collect());
     }
     let services = document.services.iter().enumerate();
-    let services = services.flat_map(|(place, s)| s.per_vip_services().map(move |s| (place, s.into_owned())));
+    let services = services.flat_map(|(place, s)| s.split_by_vip().map(move |s| (place, s.into_owned())));
     let (places, services) = services.unzip();
     (Cow::Owned(Document { groups: document.groups.clone(), services }), places)
 }
@@ -251,7 +259,7 @@ struct Validator<'a> {
     /// The configuration, expanded to one service per VIP.
     document: &'a Document,
     /// For each expanded service, its index in the original configuration.
-    original_indexes: Vec<usize>,
+    original_service_indexes: Vec<usize>,
     context: &'a ValidationContext,
     /// For each address, the groups that contain it in the active configuration.
     applied_groups_by_address: BTreeMap<IpAddr, Vec<&'a str>>,
@@ -276,7 +284,11 @@ fn new_problem(
 impl Validator<'_> {
     /// Returns the field path of service `i` for error messages.
     fn service_path(&self, i: usize) -> String {
-        format!("service[{}] {}", self.original_indexes[i], quoted(&self.document.services[i].name))
+        format!(
+            "service[{}] {}",
+            self.original_service_indexes[i],
+            quote_for_error_message(&self.document.services[i].name)
+        )
     }
 
     fn reject(
@@ -313,8 +325,8 @@ impl Validator<'_> {
 
     /// Returns whether service `i` is a copy of the preceding service, made for one of its
     /// additional VIPs.
-    fn is_vip_copy(&self, i: usize) -> bool {
-        i > 0 && self.original_indexes[i] == self.original_indexes[i - 1]
+    fn is_service_copy_for_extra_vip(&self, i: usize) -> bool {
+        i > 0 && self.original_service_indexes[i] == self.original_service_indexes[i - 1]
     }
 
     fn check_name(&mut self, path: &str, name: &str) {
@@ -323,12 +335,17 @@ impl Validator<'_> {
         if name.len() > MAX_NAME_LEN || !starts_well || !name.chars().all(allowed) {
             let action =
                 format!("use 1 to {MAX_NAME_LEN} of A-Z a-z 0-9 - _ . and begin with a letter or digit");
-            self.reject(path, quoted(name), "it is not a valid name", action);
+            self.reject(path, quote_for_error_message(name), "it is not a valid name", action);
         }
     }
 
     fn reject_duplicate_name(&mut self, path: &str, name: &str, first: &str) {
-        self.reject(path, quoted(name), format!("{first} has the same name"), "use a unique name");
+        self.reject(
+            path,
+            quote_for_error_message(name),
+            format!("{first} has the same name"),
+            "use a unique name",
+        );
     }
 
     fn check_port(&mut self, path: &str, port: u16) {
@@ -384,15 +401,15 @@ impl<T: Copy + Into<u64>> NumericValue for Option<T> {
 }
 
 fn group_path(i: usize, group: &Group) -> String {
-    format!("group[{i}] {}", quoted(&group.name))
+    format!("group[{i}] {}", quote_for_error_message(&group.name))
 }
 
 fn backend_path(service_path: &str, j: usize, backend: &Backend) -> String {
-    format!("{service_path}.backend[{j}] {}", quoted(&backend.name))
+    format!("{service_path}.backend[{j}] {}", quote_for_error_message(&backend.name))
 }
 
 /// Quotes `text` for an error message. Truncates long text and escapes unprintable characters.
-fn quoted(text: &str) -> String {
+fn quote_for_error_message(text: &str) -> String {
     let short: String = text.chars().take(MAX_NAME_LEN + 1).collect();
     if short.len() < text.len() { format!("{:?}", short + "…") } else { format!("{text:?}") }
 }

@@ -49,7 +49,7 @@ pub enum StoreError {
     #[error(
         "data_dir {}: {by} wrote it in format {format}, but komainu {} only reads up to format {}; the store \
          was not modified; start the newer release again",
-        path.display(), env!("CARGO_PKG_VERSION"), formats::NEWEST_FORMAT
+        path.display(), env!("CARGO_PKG_VERSION"), formats::NEWEST_REPLICATION_FORMAT
     )]
     NewerFormat {
         /// The data directory.

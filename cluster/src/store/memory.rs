@@ -56,7 +56,7 @@ impl MemoryStore {
 
 impl Store for MemoryStore {
     fn load(&mut self) -> Result<Option<RestoredStore>, StoreError> {
-        Ok(self.current_contents.to_restored())
+        Ok(self.current_contents.to_restored_store())
     }
 
     fn write(&mut self, write: &StoreWrite) -> Result<(), StoreError> {
@@ -68,7 +68,7 @@ impl Store for MemoryStore {
         }
         self.current_contents.apply(write);
         // The on-disk store also syncs every write that contains a snapshot.
-        if write.sync || write.snapshot.is_some() {
+        if write.must_fsync || write.snapshot.is_some() {
             self.synced_contents = self.current_contents.clone();
         }
         Ok(())
@@ -93,20 +93,20 @@ impl StoreContents {
         if write.reset_log {
             self.entries.clear();
         }
-        self.entries.retain(|e| e.index > write.drop_through_index);
+        self.entries.retain(|e| e.index > write.delete_log_through_index);
         if let Some(first) = write.entries.first() {
             self.entries.retain(|e| e.index < first.index);
             self.entries.extend_from_slice(&write.entries);
         }
     }
 
-    fn to_restored(&self) -> Option<RestoredStore> {
+    fn to_restored_store(&self) -> Option<RestoredStore> {
         Some(RestoredStore {
             raft_id: self.raft_id?,
             hard_state: self.hard_state.clone(),
             snapshot: self.snapshot.clone(),
             entries: self.entries.clone(),
-            write_count: self.write_count,
+            store_write_count: self.write_count,
         })
     }
 }

@@ -15,4 +15,4 @@ mod tests;
 pub use self::interface::{Store, StoreError};
 pub use self::memory::MemoryStore;
 pub use self::release::reject_newer_format;
-pub use self::sled::{OpenedStore, SetAsideStore, SledStore, creator_node_id, open};
+pub use self::sled::{OpenedStore, QuarantinedStore, SledStore, creator_node_id, open};

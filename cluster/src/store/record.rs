@@ -11,13 +11,13 @@ pub(super) const HARD_STATE_KEY: &[u8] = b"m/hard_state";
 /// Key of the reference to the current snapshot file.
 pub(super) const SNAPSHOT_KEY: &[u8] = b"m/snapshot";
 /// Key of the sequence number of the latest write.
-pub(super) const SEQUENCE_KEY: &[u8] = b"m/sequence";
+pub(super) const WRITE_SEQUENCE_KEY: &[u8] = b"m/sequence";
 /// Key prefix of Raft log entries, each of which is stored in one or more pieces.
 pub(super) const ENTRY_KEY_PREFIX: &[u8] = b"e/";
 /// Maximum size of one piece of a Raft log entry. sled keeps up to 16 values in a leaf and moves
 /// leaves larger than 128 KiB into separate files, which need an extra sync and are rarely removed.
 /// Earlier releases wrote pieces of 16 KiB.
-pub(super) const MAX_PIECE_LEN: usize = 7 << 10;
+pub(super) const MAX_LOG_ENTRY_PIECE_LEN: usize = 7 << 10;
 
 /// Returns the key of one piece of a Raft log entry. Keys sort by log index and then by piece
 /// number.
@@ -62,12 +62,13 @@ pub(super) fn checksum(key: &[u8], payload: &[u8]) -> u32 {
 
 /// Splits a Raft log entry into one or more pieces. The first byte of each piece indicates whether
 /// more pieces follow.
-pub(super) fn split_entry(entry: &Entry) -> Vec<Vec<u8>> {
+pub(super) fn split_log_entry(entry: &Entry) -> Vec<Vec<u8>> {
     let bytes = entry.encode_to_vec();
-    let count = bytes.len().div_ceil(MAX_PIECE_LEN).max(1);
+    let count = bytes.len().div_ceil(MAX_LOG_ENTRY_PIECE_LEN).max(1);
     (0..count)
         .map(|i| {
-            let piece = &bytes[i * MAX_PIECE_LEN..bytes.len().min((i + 1) * MAX_PIECE_LEN)];
+            let piece =
+                &bytes[i * MAX_LOG_ENTRY_PIECE_LEN..bytes.len().min((i + 1) * MAX_LOG_ENTRY_PIECE_LEN)];
             [&[u8::from(i + 1 < count)][..], piece].concat()
         })
         .collect()

@@ -51,40 +51,40 @@ use prost_raft::Message;
 use raft::eraftpb::{Entry, Snapshot};
 
 use super::interface::{Store, StoreError};
-use super::record::{self, ENTRY_KEY_PREFIX, HARD_STATE_KEY, RAFT_ID_KEY, SEQUENCE_KEY, SNAPSHOT_KEY};
+use super::record::{self, ENTRY_KEY_PREFIX, HARD_STATE_KEY, RAFT_ID_KEY, SNAPSHOT_KEY, WRITE_SEQUENCE_KEY};
 use crate::raft::{RaftId, RestoredStore, StoreWrite};
 
 /// Size of sled's page cache in bytes. Nothing is read after startup, so the cache only needs to
 /// hold current writes.
 const CACHE_BYTES: u64 = 16 << 20;
 /// How long to wait for an exiting process to release sled's file lock.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+const FILE_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between attempts to acquire sled's file lock.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// Name of the file that records which node created the store.
-const NODE_FILE_NAME: &str = "node";
+const CREATOR_NODE_FILE_NAME: &str = "node";
 /// Maximum number of corrupt stores in a data directory. If one more store is corrupt, the node
 /// does not start, because a disk that keeps corrupting stores needs an operator's attention.
-const MAX_SET_ASIDE_STORES: usize = 16;
+const MAX_QUARANTINED_STORES: usize = 16;
 
 /// The on-disk store. See the [module documentation](self).
 pub struct SledStore {
     /// The store's own directory, `data_dir/store`.
-    dir: PathBuf,
+    store_dir: PathBuf,
     data_dir: PathBuf,
     db: sled::Db,
     /// The log file of sled, which this store syncs itself because sled does not call fsync.
     db_file: File,
     /// For each stored Raft log entry, its index and the number of pieces that it is split into.
     /// The indexes have no gaps.
-    entry_piece_counts: std::collections::VecDeque<(u64, u32)>,
+    pieces_per_log_entry: std::collections::VecDeque<(u64, u32)>,
     /// Number of the current snapshot file, or 0 before the first snapshot.
-    snapshot_number: u64,
+    snapshot_file_number: u64,
     synced_blobs: BTreeSet<std::ffi::OsString>,
     restored_state: Option<RestoredStore>,
     /// Sequence number of the latest write.
-    write_sequence: u64,
-    sequence_file: File,
+    last_write_seq: u64,
+    last_write_seq_file: File,
     write_error: Option<String>,
     /// The lock on the data directory, held until the store is closed.
     _lock: Flock<File>,
@@ -95,12 +95,12 @@ pub struct OpenedStore {
     pub store: SledStore,
     /// The unusable stores that were moved aside, at this start or earlier. If a store was moved
     /// aside at this start, the node starts empty.
-    pub set_aside_stores: Vec<SetAsideStore>,
+    pub quarantined_stores: Vec<QuarantinedStore>,
 }
 
 /// An unusable store that was moved aside.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SetAsideStore {
+pub struct QuarantinedStore {
     /// The store's new location.
     pub path: PathBuf,
     /// Why the store was unusable. Empty if it was moved aside before this start.
@@ -114,18 +114,21 @@ pub struct SetAsideStore {
 /// Fails if the directory is unusable or locked by another process, or if the disk is full.
 pub fn open(data_dir: &Path) -> Result<OpenedStore, StoreError> {
     let lock = lock_data_dir(data_dir)?;
-    let mut set_aside = find_set_aside_stores(data_dir);
+    let mut set_aside = find_quarantined_stores(data_dir);
     let dir = data_dir.join("store");
     let reason = match open_catching_panics(data_dir, &dir) {
         Ok(parts) => {
-            return Ok(OpenedStore { store: parts.into_store(data_dir, lock), set_aside_stores: set_aside });
+            return Ok(OpenedStore {
+                store: parts.into_store(data_dir, lock),
+                quarantined_stores: set_aside,
+            });
         }
         Err(StoreError::Damaged { reason, .. }) => reason,
         Err(other) => return Err(other),
     };
-    if set_aside.len() >= MAX_SET_ASIDE_STORES {
+    if set_aside.len() >= MAX_QUARANTINED_STORES {
         let reason = format!(
-            "the store is corrupt ({reason}), and {MAX_SET_ASIDE_STORES} corrupt stores were already moved \
+            "the store is corrupt ({reason}), and {MAX_QUARANTINED_STORES} corrupt stores were already moved \
              aside; check the disk, then remove store.bad-*"
         );
         return Err(StoreError::Directory { path: data_dir.to_owned(), reason });
@@ -135,21 +138,26 @@ pub fn open(data_dir: &Path) -> Result<OpenedStore, StoreError> {
     let failed = |doing, e: io::Error| io_error(data_dir, doing, &e);
     fs::rename(&dir, &path).map_err(|e| failed("failed to move the corrupt store aside", e))?;
     sync_dir(data_dir).map_err(|e| failed("failed to move the corrupt store aside", e))?;
-    set_aside.push(SetAsideStore { path, reason });
+    set_aside.push(QuarantinedStore { path, reason });
     let parts = open_catching_panics(data_dir, &dir)?;
-    Ok(OpenedStore { store: parts.into_store(data_dir, lock), set_aside_stores: set_aside })
+    Ok(OpenedStore { store: parts.into_store(data_dir, lock), quarantined_stores: set_aside })
 }
 
 /// Returns the node that created the store in `data_dir`, or `None` if that is unknown. This does
 /// not open the store, so it works while a daemon is running.
 pub fn creator_node_id(data_dir: &Path) -> Option<NodeId> {
-    fs::read_to_string(data_dir.join("store").join(NODE_FILE_NAME)).ok()?.trim().parse().ok().map(NodeId)
+    fs::read_to_string(data_dir.join("store").join(CREATOR_NODE_FILE_NAME))
+        .ok()?
+        .trim()
+        .parse()
+        .ok()
+        .map(NodeId)
 }
 
 /// Records which node created the store. Only [`creator_node_id`] reads the file, so a failure is ignored
 /// and the next start retries.
-fn record_creator(dir: &Path, raft_id: RaftId) {
-    let _ = fs::write(dir.join(NODE_FILE_NAME), format!("{}\n", raft_id.node().0));
+fn record_creator_node_id(dir: &Path, raft_id: RaftId) {
+    let _ = fs::write(dir.join(CREATOR_NODE_FILE_NAME), format!("{}\n", raft_id.node().0));
 }
 
 fn lock_data_dir(data_dir: &Path) -> Result<Flock<File>, StoreError> {
@@ -169,54 +177,54 @@ fn lock_data_dir(data_dir: &Path) -> Result<Flock<File>, StoreError> {
     }
 }
 
-fn find_set_aside_stores(data_dir: &Path) -> Vec<SetAsideStore> {
+fn find_quarantined_stores(data_dir: &Path) -> Vec<QuarantinedStore> {
     let names = fs::read_dir(data_dir).into_iter().flatten().flatten();
     let bad = names.filter(|e| e.file_name().to_string_lossy().starts_with("store.bad-"));
-    let mut found: Vec<_> = bad.map(|e| SetAsideStore { path: e.path(), reason: String::new() }).collect();
+    let mut found: Vec<_> = bad.map(|e| QuarantinedStore { path: e.path(), reason: String::new() }).collect();
     found.sort_by(|a, b| a.path.cmp(&b.path));
     found
 }
 
 /// The components of a store that has been opened and verified.
 struct StoreParts {
-    dir: PathBuf,
+    store_dir: PathBuf,
     db: sled::Db,
     db_file: File,
-    entry_piece_counts: std::collections::VecDeque<(u64, u32)>,
-    snapshot_number: u64,
-    write_sequence: u64,
-    sequence_file: File,
+    pieces_per_log_entry: std::collections::VecDeque<(u64, u32)>,
+    snapshot_file_number: u64,
+    last_write_seq: u64,
+    last_write_seq_file: File,
     restored_state: Option<RestoredStore>,
 }
 
 impl StoreParts {
     fn into_store(self, data_dir: &Path, lock: Flock<File>) -> SledStore {
         let StoreParts {
-            dir,
+            store_dir: dir,
             db,
             db_file,
-            entry_piece_counts: pieces,
-            snapshot_number,
-            write_sequence: sequence,
-            sequence_file: written,
+            pieces_per_log_entry: pieces,
+            snapshot_file_number: snapshot_number,
+            last_write_seq: sequence,
+            last_write_seq_file: written,
             restored_state: restored,
         } = self;
         if let Some(restored) =
             restored.as_ref().filter(|r| creator_node_id(data_dir) != Some(r.raft_id.node()))
         {
-            record_creator(&dir, restored.raft_id);
+            record_creator_node_id(&dir, restored.raft_id);
         }
         SledStore {
-            dir,
+            store_dir: dir,
             data_dir: data_dir.to_owned(),
             db,
             db_file,
-            entry_piece_counts: pieces,
-            snapshot_number,
+            pieces_per_log_entry: pieces,
+            snapshot_file_number: snapshot_number,
             synced_blobs: BTreeSet::new(),
             restored_state: restored,
-            write_sequence: sequence,
-            sequence_file: written,
+            last_write_seq: sequence,
+            last_write_seq_file: written,
             write_error: None,
             _lock: lock,
         }
@@ -271,13 +279,13 @@ fn open_store_parts(data_dir: &Path, dir: &Path) -> Result<StoreParts, StoreErro
         }
     }
     let mut parts = StoreParts {
-        dir: dir.to_owned(),
+        store_dir: dir.to_owned(),
         db,
         db_file,
-        entry_piece_counts: Default::default(),
-        snapshot_number: 0,
-        write_sequence: 0,
-        sequence_file: written,
+        pieces_per_log_entry: Default::default(),
+        snapshot_file_number: 0,
+        last_write_seq: 0,
+        last_write_seq_file: written,
         restored_state: None,
     };
     parts.read_and_verify().map_err(damaged)?;
@@ -289,7 +297,7 @@ fn open_store_parts(data_dir: &Path, dir: &Path) -> Result<StoreParts, StoreErro
 /// threads keep the file open briefly after the last handle is dropped, and so does a child process
 /// between fork and exec.
 fn open_db_with_retry(config: &sled::Config, log_dir: &Path) -> sled::Result<sled::Db> {
-    let deadline = Instant::now() + LOCK_TIMEOUT;
+    let deadline = Instant::now() + FILE_LOCK_TIMEOUT;
     loop {
         remove_unfinished_snapshots(log_dir)?;
         match config.open() {
@@ -327,18 +335,18 @@ impl StoreParts {
         };
         let (raft_id, hard_state, snapshot_reference) =
             (meta(RAFT_ID_KEY)?, meta(HARD_STATE_KEY)?, meta(SNAPSHOT_KEY)?);
-        self.write_sequence = match meta(SEQUENCE_KEY)? {
+        self.last_write_seq = match meta(WRITE_SEQUENCE_KEY)? {
             Some(bytes) => u64::from_be_bytes(
                 bytes.try_into().map_err(|_| "the stored write counter has an invalid length")?,
             ),
             None => 0,
         };
         if let Some(written) =
-            read_sequence_file(&self.sequence_file).filter(|&written| written > self.write_sequence)
+            read_last_write_seq(&self.last_write_seq_file).filter(|&written| written > self.last_write_seq)
         {
             return Err(format!(
                 "the Raft log is truncated: it contains only {} of the {written} writes that were made to it",
-                self.write_sequence
+                self.last_write_seq
             ));
         }
         let Some(raft_id) = raft_id else {
@@ -352,13 +360,13 @@ impl StoreParts {
         let mut snapshot = Snapshot::default();
         if let Some(snapshot_reference) = snapshot_reference {
             let (number, checksum) = SnapshotReference::decode(&snapshot_reference)?;
-            let path = snapshot_path(&self.dir, number);
+            let path = snapshot_path(&self.store_dir, number);
             let bytes = fs::read(&path).map_err(|e| format!("{}: {e}", path.display()))?;
             if record::checksum(SNAPSHOT_KEY, &bytes) != checksum {
                 return Err(format!("{}: checksum mismatch", path.display()));
             }
             snapshot = Snapshot::decode(bytes.as_slice()).map_err(|e| format!("{}: {e}", path.display()))?;
-            self.snapshot_number = number;
+            self.snapshot_file_number = number;
         }
         let covered = snapshot.get_metadata().index;
         if let (Some(first), Some(last)) = (entries.first(), entries.last()) {
@@ -378,8 +386,13 @@ impl StoreParts {
             return Err(format!("the Raft log is empty, but entry {} is committed", hard_state.commit));
         }
         let raft_id = RaftId(u64::from_be_bytes(raft_id));
-        self.restored_state =
-            Some(RestoredStore { raft_id, hard_state, snapshot, entries, write_count: self.write_sequence });
+        self.restored_state = Some(RestoredStore {
+            raft_id,
+            hard_state,
+            snapshot,
+            entries,
+            store_write_count: self.last_write_seq,
+        });
         Ok(())
     }
 
@@ -412,7 +425,7 @@ impl StoreParts {
                     entry.index, entry.term
                 ));
             }
-            self.entry_piece_counts.push_back((index, next_piece));
+            self.pieces_per_log_entry.push_back((index, next_piece));
             entries.push(entry);
             bytes.clear();
             next_piece = 0;
@@ -426,11 +439,11 @@ impl StoreParts {
 
 /// Returns the sequence number in the file `written`, or `None` if it is missing or was torn by a
 /// power failure.
-fn read_sequence_file(file: &File) -> Option<u64> {
+fn read_last_write_seq(file: &File) -> Option<u64> {
     let mut bytes = [0; 12];
     file.read_exact_at(&mut bytes, 0).ok()?;
     let (sum, number) = bytes.split_first_chunk::<4>()?;
-    let is_intact = u32::from_be_bytes(*sum) == record::checksum(SEQUENCE_KEY, number);
+    let is_intact = u32::from_be_bytes(*sum) == record::checksum(WRITE_SEQUENCE_KEY, number);
     is_intact.then_some(u64::from_be_bytes(number.try_into().ok()?))
 }
 
@@ -487,42 +500,46 @@ impl SledStore {
         }
         if let Some(snapshot) = &write.snapshot {
             let checksum = self
-                .write_snapshot(snapshot, self.snapshot_number + 1)
+                .write_snapshot(snapshot, self.snapshot_file_number + 1)
                 .map_err(|e| io_error(&data_dir, "writing a snapshot", &e))?;
-            put(&mut batch, SNAPSHOT_KEY, &SnapshotReference::encode(self.snapshot_number + 1, checksum));
+            put(
+                &mut batch,
+                SNAPSHOT_KEY,
+                &SnapshotReference::encode(self.snapshot_file_number + 1, checksum),
+            );
         }
         let keep_from =
-            if write.reset_log || write.erase_store { u64::MAX } else { write.drop_through_index + 1 };
+            if write.reset_log || write.erase_store { u64::MAX } else { write.delete_log_through_index + 1 };
         let keep_below = write.entries.first().map_or(u64::MAX, |e| e.index);
         let is_kept = |index: u64| index >= keep_from && index < keep_below;
-        for &(index, pieces) in self.entry_piece_counts.iter().filter(|(index, _)| !is_kept(*index)) {
+        for &(index, pieces) in self.pieces_per_log_entry.iter().filter(|(index, _)| !is_kept(*index)) {
             for piece in 0..pieces {
                 batch.remove(&record::entry_key(index, piece));
             }
         }
-        self.entry_piece_counts.retain(|&(index, _)| is_kept(index));
+        self.pieces_per_log_entry.retain(|&(index, _)| is_kept(index));
         for entry in &write.entries {
-            let pieces = record::split_entry(entry);
+            let pieces = record::split_log_entry(entry);
             for (piece, payload) in (0u32..).zip(&pieces) {
                 put(&mut batch, &record::entry_key(entry.index, piece), payload);
             }
-            self.entry_piece_counts.push_back((entry.index, pieces.len() as u32));
+            self.pieces_per_log_entry.push_back((entry.index, pieces.len() as u32));
         }
-        self.write_sequence += 1;
-        put(&mut batch, SEQUENCE_KEY, &self.write_sequence.to_be_bytes());
+        self.last_write_seq += 1;
+        put(&mut batch, WRITE_SEQUENCE_KEY, &self.last_write_seq.to_be_bytes());
         self.db.apply_batch(batch).map_err(|e| sled_error(&data_dir, "writing the log", &e))?;
-        if write.sync || write.snapshot.is_some() {
+        if write.must_fsync || write.snapshot.is_some() {
             self.sync()?;
         }
         if let Some(raft_id) = write.raft_id {
-            record_creator(&self.dir, raft_id);
+            record_creator_node_id(&self.store_dir, raft_id);
         } else if write.erase_store {
-            let _ = fs::remove_file(self.dir.join(NODE_FILE_NAME));
+            let _ = fs::remove_file(self.store_dir.join(CREATOR_NODE_FILE_NAME));
         }
         if write.snapshot.is_some() {
-            self.snapshot_number += 1;
+            self.snapshot_file_number += 1;
             // Nothing on disk refers to the previous snapshot any more.
-            let _ = fs::remove_file(snapshot_path(&self.dir, self.snapshot_number - 1));
+            let _ = fs::remove_file(snapshot_path(&self.store_dir, self.snapshot_file_number - 1));
         }
         Ok(())
     }
@@ -531,15 +548,15 @@ impl SledStore {
     fn sync(&mut self) -> Result<(), StoreError> {
         let data_dir = self.data_dir.clone();
         self.db.flush().map_err(|e| sled_error(&data_dir, "writing the log", &e))?;
-        let number = record::with_checksum(SEQUENCE_KEY, &self.write_sequence.to_be_bytes());
+        let number = record::with_checksum(WRITE_SEQUENCE_KEY, &self.last_write_seq.to_be_bytes());
         self.sync_blobs()
             .and_then(|()| self.db_file.sync_data())
-            .and_then(|()| self.sequence_file.write_all_at(&number, 0))
+            .and_then(|()| self.last_write_seq_file.write_all_at(&number, 0))
             .map_err(|e| io_error(&data_dir, "syncing the log", &e))
     }
 
     fn sync_blobs(&mut self) -> io::Result<()> {
-        let dir = self.dir.join("log").join("blobs");
+        let dir = self.store_dir.join("log").join("blobs");
         let mut present = BTreeSet::new();
         for blob in fs::read_dir(&dir)? {
             let name = blob?.file_name();
@@ -562,13 +579,13 @@ impl SledStore {
 
     fn write_snapshot(&self, snapshot: &Snapshot, number: u64) -> io::Result<u32> {
         let bytes = snapshot.encode_to_vec();
-        let path = snapshot_path(&self.dir, number);
+        let path = snapshot_path(&self.store_dir, number);
         let temporary = path.with_extension("new");
         let mut file = File::create(&temporary)?;
         file.write_all(&bytes)?;
         file.sync_all()?;
         fs::rename(&temporary, &path)?;
-        sync_dir(&self.dir)?;
+        sync_dir(&self.store_dir)?;
         Ok(record::checksum(SNAPSHOT_KEY, &bytes))
     }
 }

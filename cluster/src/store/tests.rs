@@ -10,7 +10,7 @@ use super::*;
 use crate::raft::{RaftId, RestoredStore, StoreWrite};
 use crate::state::formats;
 
-fn entry(index: u64, term: u64, len: usize) -> Entry {
+fn test_log_entry(index: u64, term: u64, len: usize) -> Entry {
     Entry { index, term, data: vec![index as u8; len], ..Entry::default() }
 }
 
@@ -18,7 +18,7 @@ fn new_hard_state(term: u64, vote: u64, commit: u64) -> Option<HardState> {
     Some(HardState { term, vote, commit })
 }
 
-fn snapshot(index: u64, term: u64, len: usize) -> Option<Snapshot> {
+fn test_snapshot(index: u64, term: u64, len: usize) -> Option<Snapshot> {
     let mut s = Snapshot { data: vec![7; len], ..Snapshot::default() };
     s.mut_metadata().index = index;
     s.mut_metadata().term = term;
@@ -31,19 +31,19 @@ fn initial_write() -> StoreWrite {
         seq: 1,
         raft_id,
         hard_state,
-        snapshot: snapshot(0, 0, 10),
-        sync: true,
+        snapshot: test_snapshot(0, 0, 10),
+        must_fsync: true,
         ..StoreWrite::default()
     }
 }
 
-fn append_write(entries: Vec<Entry>) -> StoreWrite {
-    StoreWrite { entries, sync: true, ..StoreWrite::default() }
+fn write_appending_entries(entries: Vec<Entry>) -> StoreWrite {
+    StoreWrite { entries, must_fsync: true, ..StoreWrite::default() }
 }
 
 fn reopen_store(dir: &Path) -> (SledStore, RestoredStore) {
     let mut opened = open(dir).expect("opens");
-    assert_eq!(opened.set_aside_stores, []);
+    assert_eq!(opened.quarantined_stores, []);
     let restored = opened.store.load().expect("loads").expect("is not empty");
     (opened.store, restored)
 }
@@ -64,8 +64,12 @@ fn erased_store_is_empty_and_reusable() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut disk = open(dir.path()).expect("opens").store;
     let mut memory = MemoryStore::new();
-    let forget = StoreWrite { erase_store: true, sync: true, ..StoreWrite::default() };
-    for write in [initial_write(), append_write(vec![entry(1, 1, 10), entry(2, 1, 100_000)]), forget] {
+    let forget = StoreWrite { erase_store: true, must_fsync: true, ..StoreWrite::default() };
+    for write in [
+        initial_write(),
+        write_appending_entries(vec![test_log_entry(1, 1, 10), test_log_entry(2, 1, 100_000)]),
+        forget,
+    ] {
         disk.write(&write).expect("writes");
         memory.write(&write).expect("writes");
     }
@@ -73,7 +77,7 @@ fn erased_store_is_empty_and_reusable() {
     assert_eq!(memory.load().expect("reads"), None);
     drop(disk);
     let opened = open(dir.path()).expect("opens");
-    assert!(opened.set_aside_stores.is_empty());
+    assert!(opened.quarantined_stores.is_empty());
     let mut disk = opened.store;
     assert_eq!(disk.load().expect("reads"), None);
     disk.write(&initial_write()).expect("writes");
@@ -85,14 +89,18 @@ fn erased_store_is_empty_and_reusable() {
 fn store_from_newer_release_is_rejected_and_unchanged() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut store = open(dir.path()).expect("opens").store;
-    store.write(&StoreWrite { snapshot: snapshot(0, 0, 8), ..initial_write() }).expect("writes");
-    let newer =
-        Entry { index: 1, term: 1, data: vec![formats::NEWEST_FORMAT + 1, b'{', b'}'], ..Entry::default() };
-    store.write(&append_write(vec![newer.clone()])).expect("writes");
+    store.write(&StoreWrite { snapshot: test_snapshot(0, 0, 8), ..initial_write() }).expect("writes");
+    let newer = Entry {
+        index: 1,
+        term: 1,
+        data: vec![formats::NEWEST_REPLICATION_FORMAT + 1, b'{', b'}'],
+        ..Entry::default()
+    };
+    store.write(&write_appending_entries(vec![newer.clone()])).expect("writes");
     drop(store);
     fs::write(dir.path().join("store/release"), "9.8.7\n").expect("writes");
-    let wrote = format!("komainu 9.8.7 wrote it in format {}", formats::NEWEST_FORMAT + 1);
-    let reads = format!("up to format {}", formats::NEWEST_FORMAT);
+    let wrote = format!("komainu 9.8.7 wrote it in format {}", formats::NEWEST_REPLICATION_FORMAT + 1);
+    let reads = format!("up to format {}", formats::NEWEST_REPLICATION_FORMAT);
     for _ in 0..2 {
         let (store, restored) = reopen_store(dir.path());
         let refusal =
@@ -105,7 +113,12 @@ fn store_from_newer_release_is_rejected_and_unchanged() {
     }
     // If this release can read the store, it records its own version.
     let mut store = open(dir.path()).expect("opens").store;
-    store.write(&append_write(vec![Entry { data: vec![formats::NEWEST_FORMAT], ..newer }])).expect("writes");
+    store
+        .write(&write_appending_entries(vec![Entry {
+            data: vec![formats::NEWEST_REPLICATION_FORMAT],
+            ..newer
+        }]))
+        .expect("writes");
     drop(store);
     let (_store, restored) = reopen_store(dir.path());
     reject_newer_format(dir.path(), &restored).expect("is read");
@@ -120,7 +133,7 @@ fn interrupted_startup_loses_no_data() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut store = open(dir.path()).expect("opens").store;
     store.write(&initial_write()).expect("writes");
-    store.write(&append_write(vec![entry(1, 1, 10)])).expect("writes");
+    store.write(&write_appending_entries(vec![test_log_entry(1, 1, 10)])).expect("writes");
     drop(store);
     let log = dir.path().join("store/log");
     for unfinished in [&b""[..], b"half of a snapshot"] {
@@ -142,12 +155,12 @@ fn large_entries_leave_no_blob_files() {
     store.write(&initial_write()).expect("writes");
     for index in 1..=20_u64 {
         let write = StoreWrite {
-            drop_through_index: index.saturating_sub(5),
-            ..append_write(vec![entry(index, 1, 300_000)])
+            delete_log_through_index: index.saturating_sub(5),
+            ..write_appending_entries(vec![test_log_entry(index, 1, 300_000)])
         };
-        store.write(&StoreWrite { sync: false, ..write }).expect("writes");
+        store.write(&StoreWrite { must_fsync: false, ..write }).expect("writes");
     }
-    store.write(&append_write(vec![entry(21, 1, 1)])).expect("writes");
+    store.write(&write_appending_entries(vec![test_log_entry(21, 1, 1)])).expect("writes");
     assert_eq!(fs::read_dir(dir.path().join("store/log/blobs")).expect("the path exists").count(), 0);
 }
 
@@ -164,7 +177,9 @@ fn creator_node_id_is_readable_while_the_store_is_open() {
     fs::remove_file(dir.path().join("store/node")).expect("the path exists");
     let (mut store, _) = reopen_store(dir.path());
     assert_eq!(creator_node_id(dir.path()), Some(RaftId(0x1_0001).node()));
-    store.write(&StoreWrite { erase_store: true, sync: true, ..StoreWrite::default() }).expect("writes");
+    store
+        .write(&StoreWrite { erase_store: true, must_fsync: true, ..StoreWrite::default() })
+        .expect("writes");
     assert_eq!(creator_node_id(dir.path()), None);
 }
 
@@ -173,41 +188,53 @@ fn writes_survive_a_restart() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut store = open(dir.path()).expect("opens").store;
     store.write(&initial_write()).expect("writes");
-    store.write(&append_write(vec![entry(1, 1, 10), entry(2, 1, 100_000), entry(3, 1, 0)])).expect("writes");
     store
-        .write(&StoreWrite { hard_state: new_hard_state(2, 7, 1), sync: true, ..StoreWrite::default() })
+        .write(&write_appending_entries(vec![
+            test_log_entry(1, 1, 10),
+            test_log_entry(2, 1, 100_000),
+            test_log_entry(3, 1, 0),
+        ]))
+        .expect("writes");
+    store
+        .write(&StoreWrite { hard_state: new_hard_state(2, 7, 1), must_fsync: true, ..StoreWrite::default() })
         .expect("writes");
     drop(store);
     let (mut store, restored) = reopen_store(dir.path());
     assert_eq!(restored.raft_id, RaftId(0x1_0001));
     assert_eq!(restored.hard_state, HardState { term: 2, vote: 7, commit: 1 });
-    assert_eq!(restored.entries, vec![entry(1, 1, 10), entry(2, 1, 100_000), entry(3, 1, 0)]);
+    assert_eq!(
+        restored.entries,
+        vec![test_log_entry(1, 1, 10), test_log_entry(2, 1, 100_000), test_log_entry(3, 1, 0)]
+    );
     // New Raft log entries replace the conflicting end of the log, even if they are shorter.
-    store.write(&append_write(vec![entry(2, 2, 1)])).expect("writes");
+    store.write(&write_appending_entries(vec![test_log_entry(2, 2, 1)])).expect("writes");
     drop(store);
     let (mut store, restored) = reopen_store(dir.path());
-    assert_eq!(restored.entries, vec![entry(1, 1, 10), entry(2, 2, 1)]);
-    let compact =
-        StoreWrite { snapshot: snapshot(2, 2, 3_000_000), drop_through_index: 1, ..StoreWrite::default() };
+    assert_eq!(restored.entries, vec![test_log_entry(1, 1, 10), test_log_entry(2, 2, 1)]);
+    let compact = StoreWrite {
+        snapshot: test_snapshot(2, 2, 3_000_000),
+        delete_log_through_index: 1,
+        ..StoreWrite::default()
+    };
     store.write(&StoreWrite { hard_state: new_hard_state(2, 7, 2), ..compact }).expect("writes");
     drop(store);
     let (mut store, restored) = reopen_store(dir.path());
     assert_eq!(
         (restored.snapshot.clone(), indexes_and_terms(&restored)),
-        (snapshot(2, 2, 3_000_000).expect("made"), vec![(2, 2)])
+        (test_snapshot(2, 2, 3_000_000).expect("made"), vec![(2, 2)])
     );
     let installed = StoreWrite {
-        snapshot: snapshot(9, 3, 5),
+        snapshot: test_snapshot(9, 3, 5),
         reset_log: true,
         hard_state: new_hard_state(3, 0, 9),
         ..StoreWrite::default()
     };
-    store.write(&StoreWrite { entries: vec![entry(10, 3, 1)], ..installed }).expect("writes");
+    store.write(&StoreWrite { entries: vec![test_log_entry(10, 3, 1)], ..installed }).expect("writes");
     drop(store);
     let (store, restored) = reopen_store(dir.path());
     assert_eq!(
         (restored.snapshot.clone(), indexes_and_terms(&restored)),
-        (snapshot(9, 3, 5).expect("made"), vec![(10, 3)])
+        (test_snapshot(9, 3, 5).expect("made"), vec![(10, 3)])
     );
     drop(store);
     let snapshots = fs::read_dir(dir.path().join("store")).expect("lists").flatten();
@@ -260,24 +287,30 @@ fn a_damaged_store_is_set_aside_and_never_deleted() {
         let dir = tempfile::tempdir().expect("a directory");
         let mut store = open(dir.path()).expect("opens").store;
         store.write(&initial_write()).expect("writes");
-        store.write(&append_write(vec![entry(1, 1, 10), entry(2, 1, 1000)])).expect("writes");
         store
-            .write(&StoreWrite { hard_state: new_hard_state(1, 0, 2), sync: true, ..StoreWrite::default() })
+            .write(&write_appending_entries(vec![test_log_entry(1, 1, 10), test_log_entry(2, 1, 1000)]))
+            .expect("writes");
+        store
+            .write(&StoreWrite {
+                hard_state: new_hard_state(1, 0, 2),
+                must_fsync: true,
+                ..StoreWrite::default()
+            })
             .expect("writes");
         drop(store);
         drop(open(dir.path()).expect("opens again"));
         damage(&dir.path().join("store"));
         let mut opened = open(dir.path()).expect("opens despite the corruption");
         assert_eq!(opened.store.load().expect("loads"), None, "damage {i}");
-        let [aside] = opened.set_aside_stores.as_slice() else {
-            panic!("damage {i}: {:?}", opened.set_aside_stores)
+        let [aside] = opened.quarantined_stores.as_slice() else {
+            panic!("damage {i}: {:?}", opened.quarantined_stores)
         };
         assert_eq!(aside.path, dir.path().join("store.bad-1"));
         assert!(!aside.reason.is_empty() && aside.path.join("log/db").exists(), "damage {i}: {aside:?}");
         // The empty store is usable, and the moved store is still reported after a restart.
         opened.store.write(&initial_write()).expect("writes");
         drop(opened);
-        assert_eq!(open(dir.path()).expect("opens").set_aside_stores.len(), 1);
+        assert_eq!(open(dir.path()).expect("opens").quarantined_stores.len(), 1);
     }
 }
 
@@ -286,13 +319,19 @@ fn files_after_crash() -> (Vec<(PathBuf, Vec<u8>)>, RestoredStore) {
     let dir = in_memory_tempdir();
     let mut store = open(dir.path()).expect("opens").store;
     store.write(&initial_write()).expect("writes");
-    store.write(&append_write(vec![entry(1, 1, 10), entry(2, 1, 100)])).expect("writes");
     store
-        .write(&StoreWrite { hard_state: new_hard_state(2, 7, 1), sync: true, ..StoreWrite::default() })
+        .write(&write_appending_entries(vec![test_log_entry(1, 1, 10), test_log_entry(2, 1, 100)]))
         .expect("writes");
-    let compact = StoreWrite { snapshot: snapshot(1, 1, 30), drop_through_index: 1, ..StoreWrite::default() };
+    store
+        .write(&StoreWrite { hard_state: new_hard_state(2, 7, 1), must_fsync: true, ..StoreWrite::default() })
+        .expect("writes");
+    let compact = StoreWrite {
+        snapshot: test_snapshot(1, 1, 30),
+        delete_log_through_index: 1,
+        ..StoreWrite::default()
+    };
     store.write(&StoreWrite { hard_state: new_hard_state(2, 7, 2), ..compact }).expect("writes");
-    store.write(&append_write(vec![entry(3, 2, 50)])).expect("writes");
+    store.write(&write_appending_entries(vec![test_log_entry(3, 2, 50)])).expect("writes");
     let mut files = Vec::new();
     let mut directories = vec![dir.path().join("store")];
     while let Some(directory) = directories.pop() {
@@ -310,9 +349,9 @@ fn files_after_crash() -> (Vec<(PathBuf, Vec<u8>)>, RestoredStore) {
     let expected = RestoredStore {
         raft_id: RaftId(0x1_0001),
         hard_state: HardState { term: 2, vote: 7, commit: 2 },
-        snapshot: snapshot(1, 1, 30).expect("made"),
-        entries: vec![entry(2, 1, 100), entry(3, 2, 50)],
-        write_count: 5,
+        snapshot: test_snapshot(1, 1, 30).expect("made"),
+        entries: vec![test_log_entry(2, 1, 100), test_log_entry(3, 2, 50)],
+        store_write_count: 5,
     };
     (files, expected)
 }
@@ -353,11 +392,11 @@ fn truncated_or_modified_store_is_intact_or_set_aside() {
                 match opened.store.load().unwrap_or_else(|e| panic!("{what}: {e}")) {
                     Some(restored) => {
                         assert_eq!(restored, expected, "{what}");
-                        assert_eq!(opened.set_aside_stores, [], "{what}");
+                        assert_eq!(opened.quarantined_stores, [], "{what}");
                         whole += 1;
                     }
                     None => {
-                        let [aside_at] = opened.set_aside_stores.as_slice() else {
+                        let [aside_at] = opened.quarantined_stores.as_slice() else {
                             panic!("{what}: nothing set aside")
                         };
                         assert!(!aside_at.reason.is_empty(), "{what}");
@@ -376,9 +415,9 @@ fn store_rejects_writes_after_a_failure() {
     let mut store = MemoryStore::new();
     store.write(&initial_write()).expect("writes");
     store.fail_next_write("disk full");
-    assert!(store.write(&append_write(vec![entry(1, 1, 1)])).is_err());
+    assert!(store.write(&write_appending_entries(vec![test_log_entry(1, 1, 1)])).is_err());
     assert!(matches!(
-        store.write(&append_write(vec![entry(1, 1, 1)])),
+        store.write(&write_appending_entries(vec![test_log_entry(1, 1, 1)])),
         Err(StoreError::EarlierWriteFailed(_))
     ));
     store.restart();
@@ -389,8 +428,10 @@ fn store_rejects_writes_after_a_failure() {
 fn memory_store_loses_only_unsynced_writes() {
     let mut store = MemoryStore::new();
     store.write(&initial_write()).expect("writes");
-    store.write(&append_write(vec![entry(1, 1, 1)])).expect("writes");
-    store.write(&StoreWrite { sync: false, ..append_write(vec![entry(2, 1, 1)]) }).expect("writes");
+    store.write(&write_appending_entries(vec![test_log_entry(1, 1, 1)])).expect("writes");
+    store
+        .write(&StoreWrite { must_fsync: false, ..write_appending_entries(vec![test_log_entry(2, 1, 1)]) })
+        .expect("writes");
     store.discard_unsynced_writes();
     assert_eq!(indexes_and_terms(&store.load().expect("loads").expect("is not empty")), vec![(1, 1)]);
 }
@@ -432,17 +473,17 @@ proptest! {
                     term += u64::from(back > 0);
                     let from = last.saturating_sub(back).max(snap) + 1;
                     last = from + count - 1;
-                    append_write((from..=last).map(|i| entry(i, term, len)).collect())
+                    write_appending_entries((from..=last).map(|i| test_log_entry(i, term, len)).collect())
                 }
                 StoreOperation::Compact { entries_to_keep: keep } => {
                     snap = last;
                     let drop_through = last.saturating_sub(keep);
-                    StoreWrite { snapshot: snapshot(snap, term, 50), drop_through_index: drop_through, ..StoreWrite::default() }
+                    StoreWrite { snapshot: test_snapshot(snap, term, 50), delete_log_through_index: drop_through, ..StoreWrite::default() }
                 }
                 StoreOperation::InstallSnapshot { entries_ahead: ahead } => {
                     last += ahead;
                     snap = last;
-                    StoreWrite { snapshot: snapshot(snap, term, 50), reset_log: true, ..StoreWrite::default() }
+                    StoreWrite { snapshot: test_snapshot(snap, term, 50), reset_log: true, ..StoreWrite::default() }
                 }
                 StoreOperation::Reopen => {
                     drop(disk);
@@ -460,14 +501,14 @@ proptest! {
 
 /// The environment variable that is set for the child process of
 /// [`killed_writer_loses_no_acknowledged_write`].
-const WRITER_DIR_ENV_VAR: &str = "KOMAINU_TEST_WRITER_DIR";
+const CHILD_PROCESS_STORE_DIR_ENV_VAR: &str = "KOMAINU_TEST_WRITER_DIR";
 
 /// The child process of the next test. It writes in an endless loop and prints each synced index.
 #[test]
 fn writer() {
-    let Some(dir) = std::env::var_os(WRITER_DIR_ENV_VAR) else { return };
+    let Some(dir) = std::env::var_os(CHILD_PROCESS_STORE_DIR_ENV_VAR) else { return };
     let opened = open(Path::new(&dir)).expect("opens");
-    assert_eq!(opened.set_aside_stores, []);
+    assert_eq!(opened.quarantined_stores, []);
     let mut store = opened.store;
     let restored = store.load().expect("loads");
     let mut last = restored.as_ref().map_or(0, |r| r.entries.last().map_or(0, |e| e.index));
@@ -478,12 +519,13 @@ fn writer() {
     loop {
         let from = last + 1;
         last += 1 + last % 3;
-        let mut write =
-            append_write((from..=last).map(|i| entry(i, 1, (i as usize * 37) % 40_000)).collect());
+        let mut write = write_appending_entries(
+            (from..=last).map(|i| test_log_entry(i, 1, (i as usize * 37) % 40_000)).collect(),
+        );
         write.hard_state = new_hard_state(last, last, 0);
         if last.is_multiple_of(5) {
-            write.snapshot = snapshot(from - 1, 1, 1000);
-            write.drop_through_index = from.saturating_sub(4);
+            write.snapshot = test_snapshot(from - 1, 1, 1000);
+            write.delete_log_through_index = from.saturating_sub(4);
         }
         store.write(&write).expect("writes");
         println!("on disk {last}");
@@ -500,7 +542,7 @@ fn killed_writer_loses_no_acknowledged_write() {
     for round in 0..12u64 {
         let mut child = Command::new(std::env::current_exe().expect("this test"))
             .args(["store::tests::writer", "--exact", "--nocapture", "--test-threads=1"])
-            .env(WRITER_DIR_ENV_VAR, dir.path())
+            .env(CHILD_PROCESS_STORE_DIR_ENV_VAR, dir.path())
             .stdout(Stdio::piped())
             .spawn()
             .expect("starts");
@@ -527,7 +569,7 @@ fn killed_writer_loses_no_acknowledged_write() {
         let last = restored.entries.last().map_or(restored.snapshot.get_metadata().index, |e| e.index);
         assert_eq!(last, restored.hard_state.term, "writes are atomic");
         for e in &restored.entries {
-            assert_eq!(*e, entry(e.index, 1, (e.index as usize * 37) % 40_000));
+            assert_eq!(*e, test_log_entry(e.index, 1, (e.index as usize * 37) % 40_000));
         }
         drop(store);
     }

@@ -9,7 +9,7 @@
 //! `CONFIG_NET_CLS_BPF` and `CONFIG_NET_SCH_INGRESS`.
 //!
 //! An XDP program on a veth interface has two requirements: an XDP program on the peer interface
-//! ([`load_pass_program`]), and senders with checksum offload disabled ([`disable_tx_checksum`]).
+//! ([`load_xdp_pass_program`]), and senders with checksum offload disabled ([`disable_tx_checksum`]).
 //!
 //! The opcodes are defined in the kernel's `Documentation/bpf/standardization/instruction-set.rst`.
 
@@ -45,8 +45,8 @@ const LD_ABS_H: u8 = 0x28;
 const LD_ABS_W: u8 = 0x20;
 const JNE32_IMM: u8 = 0x56;
 const JGT32_IMM: u8 = 0x26;
-const CALL: u8 = 0x85;
-const EXIT: u8 = 0x95;
+const OPCODE_CALL: u8 = 0x85;
+const OPCODE_EXIT: u8 = 0x95;
 const HELPER_GET_PRANDOM_U32: i32 = 7;
 /// `TC_ACT_UNSPEC`: continue as if there were no filter.
 const TC_ACT_UNSPEC: i32 = -1;
@@ -71,14 +71,14 @@ fn build_drop_program(rules: &[DropRule]) -> Vec<Insn> {
         code.push(insn(JNE32_IMM, 7, 0, body + 1, high));
         code.push(insn(JNE32_IMM, 8, 0, body, low));
         if !certain {
-            code.push(insn(CALL, 0, 0, 0, HELPER_GET_PRANDOM_U32));
+            code.push(insn(OPCODE_CALL, 0, 0, 0, HELPER_GET_PRANDOM_U32));
             code.push(insn(JGT32_IMM, 0, 0, 2, rule.drop_probability as i32));
         }
         code.push(insn(MOV64_IMM, 0, 0, 0, TC_ACT_SHOT));
-        code.push(insn(EXIT, 0, 0, 0, 0));
+        code.push(insn(OPCODE_EXIT, 0, 0, 0, 0));
     }
     code.push(insn(MOV64_IMM, 0, 0, 0, TC_ACT_UNSPEC));
-    code.push(insn(EXIT, 0, 0, 0, 0));
+    code.push(insn(OPCODE_EXIT, 0, 0, 0, 0));
     code
 }
 
@@ -113,8 +113,8 @@ pub(crate) fn load_drop_program(rules: &[DropRule]) -> Result<OwnedFd> {
 
 /// Loads an XDP program that passes every frame. A veth interface receives frames sent by its
 /// peer's XDP program only if it has an XDP program itself.
-pub(crate) fn load_pass_program() -> Result<OwnedFd> {
-    let code = [insn(MOV64_IMM, 0, 0, 0, XDP_PASS), insn(EXIT, 0, 0, 0, 0)];
+pub(crate) fn load_xdp_pass_program() -> Result<OwnedFd> {
+    let code = [insn(MOV64_IMM, 0, 0, 0, XDP_PASS), insn(OPCODE_EXIT, 0, 0, 0, 0)];
     load_program(BPF_PROG_TYPE_XDP, &code, "load the pass-through XDP program")
 }
 
@@ -165,7 +165,7 @@ pub(crate) fn disable_tx_checksum(interface: &str) -> Result<()> {
     }
     request.ifr_ifru.ifru_data = (&raw mut value).cast();
     let socket = std::net::UdpSocket::bind((std::net::Ipv4Addr::UNSPECIFIED, 0))
-        .map_err(|e| LabError::system("open a socket", e))?;
+        .map_err(|e| LabError::from_io_error("open a socket", e))?;
     // SAFETY: `request` and the `value` it points at outlive the call; the command reads one
     // `ethtool_value`.
     let r = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL as _, &raw mut request) };

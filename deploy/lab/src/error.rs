@@ -100,7 +100,7 @@ pub enum LabError {
 impl LabError {
     /// Wraps an operating system error. A permission error becomes [`LabError::MissingPrivileges`], whose
     /// message lists the required capabilities.
-    pub fn system(doing: impl Into<String>, source: std::io::Error) -> LabError {
+    pub fn from_io_error(doing: impl Into<String>, source: std::io::Error) -> LabError {
         let doing = doing.into();
         if source.kind() == std::io::ErrorKind::PermissionDenied {
             LabError::MissingPrivileges { doing }
@@ -110,12 +110,12 @@ impl LabError {
     }
 
     pub(crate) fn last_os_error(doing: impl Into<String>) -> LabError {
-        LabError::system(doing, std::io::Error::last_os_error())
+        LabError::from_io_error(doing, std::io::Error::last_os_error())
     }
 
     pub(crate) fn from_nix(doing: impl Into<String>) -> impl FnOnce(nix::Error) -> LabError {
         let doing = doing.into();
-        move |e| LabError::system(doing, e.into())
+        move |e| LabError::from_io_error(doing, e.into())
     }
 
     pub(crate) fn from_netlink(doing: impl Into<String>) -> impl FnOnce(rtnetlink::Error) -> LabError {

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::thread::JoinHandle;
 
-use crate::bpf::{attach_xdp, disable_tx_checksum, load_pass_program};
+use crate::bpf::{attach_xdp, disable_tx_checksum, load_xdp_pass_program};
 use crate::error::Result;
 use crate::net::with_netlink;
 use crate::netns::Namespace;
@@ -16,7 +16,7 @@ use crate::topology::RouteSpec;
 /// A host of the lab. Clones refer to the same host.
 #[derive(Clone, Debug)]
 pub struct Host {
-    pub(crate) ns: Namespace,
+    pub(crate) network_namespace: Namespace,
     pub(crate) links: Vec<Interface>,
 }
 
@@ -52,25 +52,25 @@ impl Host {
     /// # Errors
     /// Fails if the kernel rejects the program.
     pub fn attach_xdp_pass_program(&self, segment: &str) -> Result<OwnedFd> {
-        let program = load_pass_program()?;
-        self.run(|| attach_xdp(&program, self.interface_on(segment).index))
+        let program = load_xdp_pass_program()?;
+        self.run_in_namespace(|| attach_xdp(&program, self.interface_on_segment(segment).index))
     }
 
     /// Returns the host's name.
     pub fn name(&self) -> &str {
-        self.ns.name()
+        self.network_namespace.name()
     }
 
     /// Returns the host's network namespace.
     pub fn namespace(&self) -> &Namespace {
-        &self.ns
+        &self.network_namespace
     }
 
     /// Returns the host's interface on `segment`.
     ///
     /// # Panics
     /// Panics if the host is not connected to `segment`.
-    pub fn interface_on(&self, segment: &str) -> &Interface {
+    pub fn interface_on_segment(&self, segment: &str) -> &Interface {
         self.links
             .iter()
             .find(|l| l.segment == segment)
@@ -99,15 +99,15 @@ impl Host {
     }
 
     fn address(&self, segment: &str, family: impl Fn(&IpAddr) -> bool) -> IpAddr {
-        let found = self.interface_on(segment).addresses.iter().map(|(a, _)| *a).find(family);
+        let found = self.interface_on_segment(segment).addresses.iter().map(|(a, _)| *a).find(family);
         found.unwrap_or_else(|| {
             panic!("host \"{}\" has no address of this family on segment \"{segment}\"", self.name())
         })
     }
 
     /// Runs `f` on a thread inside the host and waits for it.
-    pub fn run<R: Send>(&self, f: impl FnOnce() -> R + Send) -> R {
-        self.ns.run(f)
+    pub fn run_in_namespace<R: Send>(&self, f: impl FnOnce() -> R + Send) -> R {
+        self.network_namespace.run(f)
     }
 
     /// Starts a thread inside the host.
@@ -116,7 +116,7 @@ impl Host {
         what: &str,
         f: impl FnOnce() -> R + Send + 'static,
     ) -> JoinHandle<R> {
-        self.ns.spawn(what, f)
+        self.network_namespace.spawn(what, f)
     }
 
     /// Starts a process inside the host and appends its output to `log`.
@@ -124,7 +124,7 @@ impl Host {
     /// # Errors
     /// Fails if the executable or the log file cannot be opened.
     pub fn start_process(&self, name: &str, command: Command, log: &Path) -> Result<Process> {
-        Process::spawn(&self.ns, name, command, log)
+        Process::spawn(&self.network_namespace, name, command, log)
     }
 
     /// Sets an interface administratively up or down from inside the host, like `ip link set`. As
@@ -134,8 +134,8 @@ impl Host {
     /// # Errors
     /// Fails if the kernel rejects the request.
     pub fn set_link_up(&self, segment: &str, up: bool) -> Result<()> {
-        let link = self.interface_on(segment);
-        with_netlink(&self.ns, async |netlink| {
+        let link = self.interface_on_segment(segment);
+        with_netlink(&self.network_namespace, async |netlink| {
             netlink.set_link_up(link.index, up).await?;
             if up {
                 for &(address, prefix) in link.addresses.iter().filter(|(a, _)| a.is_ipv6()) {
@@ -152,8 +152,8 @@ impl Host {
     /// # Errors
     /// Fails if the kernel rejects the request.
     pub fn set_mtu(&self, segment: &str, mtu: u32) -> Result<()> {
-        let index = self.interface_on(segment).index;
-        with_netlink(&self.ns, async |netlink| netlink.set_mtu(index, mtu).await)
+        let index = self.interface_on_segment(segment).index;
+        with_netlink(&self.network_namespace, async |netlink| netlink.set_mtu(index, mtu).await)
     }
 
     /// Adds an address that is usable immediately, without duplicate address detection.
@@ -161,8 +161,10 @@ impl Host {
     /// # Errors
     /// Fails if the kernel rejects the request, e.g. because the address already exists.
     pub fn add_address(&self, segment: &str, address: IpAddr, prefix: u8) -> Result<()> {
-        let index = self.interface_on(segment).index;
-        with_netlink(&self.ns, async |netlink| netlink.add_address(index, address, prefix).await)
+        let index = self.interface_on_segment(segment).index;
+        with_netlink(&self.network_namespace, async |netlink| {
+            netlink.add_address(index, address, prefix).await
+        })
     }
 
     /// Disables transmit checksum offload on all interfaces of the host, so that an XDP program on
@@ -171,7 +173,7 @@ impl Host {
     /// # Errors
     /// Fails if the kernel rejects the request.
     pub fn disable_checksum_offload(&self) -> Result<()> {
-        self.run(|| self.links.iter().try_for_each(|link| disable_tx_checksum(&link.name)))
+        self.run_in_namespace(|| self.links.iter().try_for_each(|link| disable_tx_checksum(&link.name)))
     }
 
     /// Removes an address.
@@ -179,8 +181,10 @@ impl Host {
     /// # Errors
     /// Fails if the kernel rejects the request, e.g. because the address does not exist.
     pub fn remove_address(&self, segment: &str, address: IpAddr, prefix: u8) -> Result<()> {
-        let index = self.interface_on(segment).index;
-        with_netlink(&self.ns, async |netlink| netlink.remove_address(index, address, prefix).await)
+        let index = self.interface_on_segment(segment).index;
+        with_netlink(&self.network_namespace, async |netlink| {
+            netlink.remove_address(index, address, prefix).await
+        })
     }
 
     /// Adds a route.
@@ -189,7 +193,7 @@ impl Host {
     /// Fails if the kernel rejects the request, e.g. because the gateway is not on a connected
     /// network.
     pub fn add_route(&self, route: RouteSpec) -> Result<()> {
-        with_netlink(&self.ns, async |netlink| {
+        with_netlink(&self.network_namespace, async |netlink| {
             netlink.add_route(route.destination.0, route.destination.1, route.via).await
         })
     }
@@ -199,7 +203,7 @@ impl Host {
     /// # Errors
     /// Fails if the kernel rejects the request, e.g. because the route does not exist.
     pub fn remove_route(&self, route: RouteSpec) -> Result<()> {
-        with_netlink(&self.ns, async |netlink| {
+        with_netlink(&self.network_namespace, async |netlink| {
             netlink.remove_route(route.destination.0, route.destination.1, route.via).await
         })
     }
@@ -209,8 +213,10 @@ impl Host {
     /// # Errors
     /// Fails if the kernel rejects the request.
     pub fn set_neighbour(&self, segment: &str, address: IpAddr, mac: [u8; 6]) -> Result<()> {
-        let index = self.interface_on(segment).index;
-        with_netlink(&self.ns, async |netlink| netlink.set_neighbour(index, address, mac).await)
+        let index = self.interface_on_segment(segment).index;
+        with_netlink(&self.network_namespace, async |netlink| {
+            netlink.set_neighbour(index, address, mac).await
+        })
     }
 
     /// Writes a sysctl under `/proc/sys/net`, e.g. `ipv4/ip_forward`.
@@ -218,7 +224,7 @@ impl Host {
     /// # Errors
     /// Fails if the sysctl does not exist or `/proc/sys` is read-only.
     pub fn set_sysctl(&self, key: &str, value: &str) -> Result<()> {
-        crate::net::write_sysctl(&self.ns, key, value)
+        crate::net::write_sysctl(&self.network_namespace, key, value)
     }
 }
 

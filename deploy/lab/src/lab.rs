@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
-use crate::bpf::{DropRule, attach_xdp, disable_tx_checksum, load_drop_program, load_pass_program};
+use crate::bpf::{DropRule, attach_xdp, disable_tx_checksum, load_drop_program, load_xdp_pass_program};
 use crate::error::{LabError, Result};
 use crate::host::{Host, Interface, mac_string};
 use crate::net::{Netlink, with_netlink, write_sysctl_in_current_ns};
@@ -30,7 +30,7 @@ pub struct Lab {
     // probability.
     loss_rules: Mutex<BTreeMap<(String, String), Vec<LossRule>>>,
     // Pass-through XDP programs attached to switch ports, by port index.
-    xdp_pass_links: Mutex<BTreeMap<u32, OwnedFd>>,
+    xdp_pass_programs_by_port: Mutex<BTreeMap<u32, OwnedFd>>,
     dir: WorkDir,
 }
 
@@ -47,7 +47,7 @@ impl Lab {
     /// Fails if privileges are missing (the message lists them), the topology is inconsistent, or
     /// the kernel rejects a request.
     pub fn build(topology: &Topology) -> Result<Lab> {
-        check_names(topology)?;
+        validate_topology_names(topology)?;
         let dir = WorkDir::create()?;
         let switch = Namespace::create("switch")?;
         switch.run(disable_bridge_netfilter)?;
@@ -66,14 +66,14 @@ impl Lab {
             let links = with_netlink(&ns, async |netlink| {
                 configure_host(netlink, spec, number, topology, ports).await
             })?;
-            hosts.insert(spec.name.clone(), Host { ns, links });
+            hosts.insert(spec.name.clone(), Host { network_namespace: ns, links });
         }
         Ok(Lab {
             switch_namespace: switch,
             segments: topology.segments.clone(),
             hosts,
             loss_rules: Mutex::default(),
-            xdp_pass_links: Mutex::default(),
+            xdp_pass_programs_by_port: Mutex::default(),
             dir,
         })
     }
@@ -123,8 +123,9 @@ impl Lab {
         for host in self.hosts.values() {
             host.disable_checksum_offload()?;
         }
-        let program = load_pass_program()?;
-        let mut xdp_pass_links = self.xdp_pass_links.lock().unwrap_or_else(PoisonError::into_inner);
+        let program = load_xdp_pass_program()?;
+        let mut xdp_pass_links =
+            self.xdp_pass_programs_by_port.lock().unwrap_or_else(PoisonError::into_inner);
         for host in hosts {
             for link in &self.host(host).links {
                 xdp_pass_links.insert(
@@ -158,15 +159,15 @@ impl Lab {
     ///
     /// # Errors
     /// Fails if the kernel rejects a filter.
-    pub fn block_port(&self, host: &str, segment: &str) -> Result<()> {
+    pub fn block_switch_port(&self, host: &str, segment: &str) -> Result<()> {
         self.other_hosts_on_segment(host, segment).try_for_each(|other| self.partition(host, other, segment))
     }
 
-    /// Reverts [`Lab::block_port`].
+    /// Reverts [`Lab::block_switch_port`].
     ///
     /// # Errors
     /// Fails if the kernel rejects the request.
-    pub fn unblock_port(&self, host: &str, segment: &str) -> Result<()> {
+    pub fn unblock_switch_port(&self, host: &str, segment: &str) -> Result<()> {
         self.other_hosts_on_segment(host, segment)
             .try_for_each(|other| self.heal_partition(host, other, segment))
     }
@@ -181,7 +182,7 @@ impl Lab {
     }
 
     fn set_port_up(&self, host: &str, segment: &str, up: bool) -> Result<()> {
-        let port = self.host(host).interface_on(segment).switch_port_index;
+        let port = self.host(host).interface_on_segment(segment).switch_port_index;
         with_netlink(&self.switch_namespace, async |netlink| netlink.set_link_up(port, up).await)
     }
 
@@ -192,8 +193,8 @@ impl Lab {
     /// Fails if the kernel rejects the request.
     pub fn remove_interface(&self, host: &str, segment: &str) -> Result<()> {
         let host = self.host(host);
-        let index = host.interface_on(segment).index;
-        with_netlink(&host.ns, async |netlink| netlink.remove_link(index).await)
+        let index = host.interface_on_segment(segment).index;
+        with_netlink(&host.network_namespace, async |netlink| netlink.remove_link(index).await)
     }
 
     /// Recreates a removed interface with the same name, MAC address and IP addresses, but with a
@@ -203,8 +204,8 @@ impl Lab {
     /// # Errors
     /// Fails if the kernel rejects the request, e.g. because the interface still exists.
     pub fn insert_interface(&mut self, host: &str, segment: &str) -> Result<()> {
-        let ns = self.host(host).ns.clone();
-        let old = self.host(host).interface_on(segment).clone();
+        let ns = self.host(host).network_namespace.clone();
+        let old = self.host(host).interface_on_segment(segment).clone();
         let port = format!("{host}.{segment}");
         with_netlink(&self.switch_namespace, async |netlink| {
             let bridge = netlink.interface_index(segment).await?;
@@ -220,13 +221,13 @@ impl Lab {
             }
             Ok(index)
         })?;
-        let xdp_pass_links = self.xdp_pass_links.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let xdp_pass_links = self.xdp_pass_programs_by_port.get_mut().unwrap_or_else(PoisonError::into_inner);
         if !xdp_pass_links.is_empty() {
             ns.run(|| disable_tx_checksum(&old.name))?;
         }
         if let Some(xdp_pass_links) = xdp_pass_links.get_mut(&old.switch_port_index) {
             *xdp_pass_links =
-                self.switch_namespace.run(|| attach_xdp(&load_pass_program()?, old.switch_port_index))?;
+                self.switch_namespace.run(|| attach_xdp(&load_xdp_pass_program()?, old.switch_port_index))?;
         }
         let links = self.hosts.get_mut(host).map(|h| &mut h.links);
         if let Some(link) = links.into_iter().flatten().find(|l| l.segment == segment) {
@@ -270,8 +271,8 @@ impl Lab {
     pub fn set_packet_loss(&self, from: &str, to: &str, segment: &str, share: f64) -> Result<()> {
         // Panic unless both hosts are on the segment. Otherwise the filter would silently have no
         // effect.
-        self.host(from).interface_on(segment);
-        let port = self.host(to).interface_on(segment).switch_port_index;
+        self.host(from).interface_on_segment(segment);
+        let port = self.host(to).interface_on_segment(segment).switch_port_index;
         let mut faults = self.loss_rules.lock().unwrap_or_else(PoisonError::into_inner);
         let list = faults.entry((to.to_owned(), segment.to_owned())).or_default();
         list.retain(|f| f.source_host != from);
@@ -282,7 +283,7 @@ impl Lab {
         let rules: Vec<DropRule> = list
             .iter()
             .map(|f| DropRule {
-                mac: self.host(&f.source_host).interface_on(segment).mac,
+                mac: self.host(&f.source_host).interface_on_segment(segment).mac,
                 drop_probability: f.drop_probability,
             })
             .collect();
@@ -327,14 +328,14 @@ impl Drop for Lab {
     fn drop(&mut self) {
         use std::os::unix::fs::MetadataExt;
         for host in self.hosts.values() {
-            if let Ok(namespace) = host.run(|| std::fs::metadata("/proc/thread-self/ns/net")) {
+            if let Ok(namespace) = host.run_in_namespace(|| std::fs::metadata("/proc/thread-self/ns/net")) {
                 let _ = std::fs::remove_dir_all(format!("/sys/fs/bpf/komainu/net-{}", namespace.ino()));
             }
         }
     }
 }
 
-fn check_names(topology: &Topology) -> Result<()> {
+fn validate_topology_names(topology: &Topology) -> Result<()> {
     let long = |what: &str, name: &str, most: usize| {
         Err(LabError::InvalidTopology(format!(
             "{what} name \"{name}\" is empty or longer than {most} characters"

@@ -3,7 +3,7 @@
 //!
 //! - [`topology`] describes a lab as data, with [`StandardTopology`] as the default. [`Lab::build`] creates
 //!   it.
-//! - [`Host::run`], [`Host::spawn_thread`] and [`Host::start_process`] run code, threads and processes inside a
+//! - [`Host::run_in_namespace`], [`Host::spawn_thread`] and [`Host::start_process`] run code, threads and processes inside a
 //!   host.
 //! - [`Lab::partition`], [`Lab::unplug_cable`], [`Process::signal`] and similar methods inject faults.
 //! - [`traffic`] provides real servers and clients that record their results.

@@ -38,10 +38,10 @@ where
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_io()
             .build()
-            .map_err(|e| LabError::system(doing(), e))?;
+            .map_err(|e| LabError::from_io_error(doing(), e))?;
         runtime.block_on(async {
             let (connection, handle, _) =
-                rtnetlink::new_connection().map_err(|e| LabError::system(doing(), e))?;
+                rtnetlink::new_connection().map_err(|e| LabError::from_io_error(doing(), e))?;
             let connection = tokio::spawn(connection);
             let result = f(Netlink { handle }).await;
             connection.abort();
@@ -279,5 +279,5 @@ pub(crate) fn write_sysctl(ns: &Namespace, key: &str, value: &str) -> Result<()>
 
 pub(crate) fn write_sysctl_in_current_ns(key: &str, value: &str) -> Result<()> {
     let path = format!("/proc/sys/net/{key}");
-    std::fs::write(&path, value).map_err(|e| LabError::system(format!("write {value} to {path}"), e))
+    std::fs::write(&path, value).map_err(|e| LabError::from_io_error(format!("write {value} to {path}"), e))
 }

@@ -38,7 +38,8 @@ impl Namespace {
         // namespace.
         let fd = run_on_new_thread(name, || -> Result<OwnedFd> {
             unshare(CloneFlags::CLONE_NEWNET).map_err(LabError::from_nix(doing.clone()))?;
-            let file = File::open("/proc/thread-self/ns/net").map_err(|e| LabError::system(doing, e))?;
+            let file =
+                File::open("/proc/thread-self/ns/net").map_err(|e| LabError::from_io_error(doing, e))?;
             Ok(OwnedFd::from(file))
         })?;
         Ok(Namespace { name: name.into(), fd: Arc::new(fd) })

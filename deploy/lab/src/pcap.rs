@@ -30,7 +30,7 @@ impl Capture {
     /// # Errors
     /// Fails if the file cannot be written.
     pub fn start(lab: &Lab, segment: &str, path: &Path) -> Result<Capture> {
-        let failed = |e| LabError::system(format!("write {}", path.display()), e);
+        let failed = |e| LabError::from_io_error(format!("write {}", path.display()), e);
         let mut out = BufWriter::new(File::create(path).map_err(failed)?);
         out.write_all(&file_header()).map_err(failed)?;
         let mut tap = Tap::open(lab, segment, TapFilter::All)?;

@@ -39,10 +39,10 @@ impl Process {
             .create(true)
             .append(true)
             .open(log)
-            .map_err(|e| LabError::system(format!("open {}", log.display()), e))?;
-        let err = out.try_clone().map_err(|e| LabError::system(&doing, e))?;
+            .map_err(|e| LabError::from_io_error(format!("open {}", log.display()), e))?;
+        let err = out.try_clone().map_err(|e| LabError::from_io_error(&doing, e))?;
         command.stdin(Stdio::null()).stdout(out).stderr(err);
-        let child = spawn_in_namespace(Some(ns), command).map_err(|e| LabError::system(&doing, e))?;
+        let child = spawn_in_namespace(Some(ns), command).map_err(|e| LabError::from_io_error(&doing, e))?;
         let pid = Pid::from_raw(i32::try_from(child.id()).expect("a process id is a positive i32"));
         Ok(Process { name: name.to_owned(), pid, log_path: log.to_owned(), child: Mutex::new(child) })
     }

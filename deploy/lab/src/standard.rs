@@ -34,7 +34,7 @@ pub fn start_backend_servers(lab: &Lab) -> Result<BTreeMap<String, Server>> {
         let mut listens = Vec::new();
         let own = [host.ipv4_address(segment), host.ipv6_address(segment)];
         let vips = if on_service {
-            addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER).to_vec()
+            addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER).to_vec()
         } else {
             Vec::new()
         };
@@ -57,13 +57,13 @@ pub fn web_group(lab: &Lab) -> Group {
     let inside = lab.segments().iter().any(|s| s == INSIDE_SEGMENT);
     Group {
         name: "web".to_owned(),
-        vips: addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER).to_vec(),
+        vips: addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER).to_vec(),
         inside_vips: if inside {
-            addr::inside_addresses(addr::FIRST_VIP_HOST_NUMBER).to_vec()
+            addr::inside_segment_addresses(addr::FIRST_VIP_HOST_NUMBER).to_vec()
         } else {
             Vec::new()
         },
-        snat: addr::service_addresses(addr::FIRST_SNAT_HOST_NUMBER).to_vec(),
+        snat_addresses: addr::service_segment_addresses(addr::FIRST_SNAT_HOST_NUMBER).to_vec(),
         ..Group::default()
     }
 }
@@ -93,7 +93,7 @@ pub fn standard_service(
         name: name.to_owned(),
         group: "web".to_owned(),
         address: (vip, port).into(),
-        last_port: None,
+        port_range_end: None,
         protocol,
         mode,
         extra_toml: String::new(),

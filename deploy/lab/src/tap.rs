@@ -40,7 +40,7 @@ pub struct Tap {
     // The kernel timestamps frames with wall-clock time, and this pair of simultaneous clock
     // readings converts such a timestamp to an `Instant`. The wall clock is not expected to be
     // stepped during a lab. If it is, the times are wrong, but frames are still read in order.
-    clock_reference: (Instant, SystemTime),
+    monotonic_and_wall_clock_pair: (Instant, SystemTime),
     buffer: Vec<u8>,
 }
 
@@ -61,14 +61,13 @@ impl Tap {
             .filter(|(_, l)| l.segment == segment)
             .map(|(name, l)| (l.switch_port_index() as i32, name.to_owned()))
             .collect();
-        let socket = lab
-            .switch_namespace()
-            .run(|| open_socket(frame_filter))
-            .map_err(|e| LabError::system(format!("capture on segment {segment} (needs CAP_NET_RAW)"), e))?;
+        let socket = lab.switch_namespace().run(|| open_socket(frame_filter)).map_err(|e| {
+            LabError::from_io_error(format!("capture on segment {segment} (needs CAP_NET_RAW)"), e)
+        })?;
         Ok(Tap {
             socket,
             hosts_by_port: ports,
-            clock_reference: (Instant::now(), SystemTime::now()),
+            monotonic_and_wall_clock_pair: (Instant::now(), SystemTime::now()),
             buffer: vec![0; 128 * 1024],
         })
     }
@@ -95,9 +94,13 @@ impl Tap {
         }
         let host = self.hosts_by_port.get(&from.sll_ifindex)?;
         let wall = receive_timestamp(&header).unwrap_or_else(SystemTime::now);
-        let at = match wall.duration_since(self.clock_reference.1) {
-            Ok(later) => self.clock_reference.0 + later,
-            Err(e) => self.clock_reference.0.checked_sub(e.duration()).unwrap_or(self.clock_reference.0),
+        let at = match wall.duration_since(self.monotonic_and_wall_clock_pair.1) {
+            Ok(later) => self.monotonic_and_wall_clock_pair.0 + later,
+            Err(e) => self
+                .monotonic_and_wall_clock_pair
+                .0
+                .checked_sub(e.duration())
+                .unwrap_or(self.monotonic_and_wall_clock_pair.0),
         };
         Some(CapturedFrame { host, received_at: at, wall_time: wall, frame: &self.buffer[..n as usize] })
     }

@@ -79,11 +79,11 @@ pub const REMOTE_SEGMENT: &str = "far";
 pub mod addr {
     use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-    const fn v4(a: u8, b: u8, c: u8, d: u8) -> IpAddr {
+    const fn ipv4_from_octets(a: u8, b: u8, c: u8, d: u8) -> IpAddr {
         IpAddr::V4(Ipv4Addr::new(a, b, c, d))
     }
 
-    const fn v6(prefix: [u16; 4], host: u16) -> IpAddr {
+    const fn ipv6_from_prefix_and_host(prefix: [u16; 4], host: u16) -> IpAddr {
         let [a, b, c, d] = prefix;
         IpAddr::V6(Ipv6Addr::new(a, b, c, d, 0, 0, 0, host))
     }
@@ -93,26 +93,29 @@ pub mod addr {
 
     /// Returns the addresses of a host number on the service segment: `192.0.2.host` and
     /// `2001:db8::host`.
-    pub const fn service_addresses(host: u8) -> [IpAddr; 2] {
-        [v4(192, 0, 2, host), v6([0x2001, 0xdb8, 0, 0], host as u16)]
+    pub const fn service_segment_addresses(host: u8) -> [IpAddr; 2] {
+        [ipv4_from_octets(192, 0, 2, host), ipv6_from_prefix_and_host([0x2001, 0xdb8, 0, 0], host as u16)]
     }
 
     /// Returns the addresses of a host number on the cluster segment: `198.51.100.host` and
     /// `2001:db8:0:c::host`.
-    pub const fn cluster_addresses(host: u8) -> [IpAddr; 2] {
-        [v4(198, 51, 100, host), v6([0x2001, 0xdb8, 0, 0xc], host as u16)]
+    pub const fn cluster_segment_addresses(host: u8) -> [IpAddr; 2] {
+        [
+            ipv4_from_octets(198, 51, 100, host),
+            ipv6_from_prefix_and_host([0x2001, 0xdb8, 0, 0xc], host as u16),
+        ]
     }
 
     /// Returns the addresses of a host number on the inside segment: `10.20.0.host` and
     /// `fd00:20::host`.
-    pub const fn inside_addresses(host: u8) -> [IpAddr; 2] {
-        [v4(10, 20, 0, host), v6([0xfd00, 0x20, 0, 0], host as u16)]
+    pub const fn inside_segment_addresses(host: u8) -> [IpAddr; 2] {
+        [ipv4_from_octets(10, 20, 0, host), ipv6_from_prefix_and_host([0xfd00, 0x20, 0, 0], host as u16)]
     }
 
     /// Returns the addresses of a host number behind the router: `203.0.113.host` and
     /// `2001:db8:0:f::host`.
-    pub const fn remote_addresses(host: u8) -> [IpAddr; 2] {
-        [v4(203, 0, 113, host), v6([0x2001, 0xdb8, 0, 0xf], host as u16)]
+    pub const fn remote_segment_addresses(host: u8) -> [IpAddr; 2] {
+        [ipv4_from_octets(203, 0, 113, host), ipv6_from_prefix_and_host([0x2001, 0xdb8, 0, 0xf], host as u16)]
     }
 
     /// Host number of the router on each of its segments.
@@ -139,14 +142,14 @@ pub mod addr {
 #[derive(Clone, Copy, Debug)]
 pub struct StandardTopology {
     /// Number of backends (`be1`, …) on the service segment (0..=20).
-    pub service_backends: u8,
+    pub service_segment_backend_count: u8,
     /// Number of backends (`bi1`, …) on the inside segment (0..=20). Their default gateway is the
     /// inside VIP.
-    pub inside_backends: u8,
+    pub inside_segment_backend_count: u8,
     /// Whether the router and the client behind it exist.
     pub has_remote_client: bool,
     /// Number of balancers (`lb1`, …), 1..=3.
-    pub balancers: u8,
+    pub balancer_count: u8,
     /// Whether there is a witness.
     pub has_witness: bool,
 }
@@ -154,10 +157,10 @@ pub struct StandardTopology {
 impl Default for StandardTopology {
     fn default() -> Self {
         StandardTopology {
-            service_backends: 3,
-            inside_backends: 0,
+            service_segment_backend_count: 3,
+            inside_segment_backend_count: 0,
             has_remote_client: false,
-            balancers: 2,
+            balancer_count: 2,
             has_witness: true,
         }
     }
@@ -191,7 +194,7 @@ impl StandardTopology {
             segments: vec![SERVICE_SEGMENT.into(), CLUSTER_SEGMENT.into()],
             ..Topology::default()
         };
-        if self.inside_backends > 0 {
+        if self.inside_segment_backend_count > 0 {
             t.segments.push(INSIDE_SEGMENT.into());
         }
         let to_far: Vec<RouteSpec> = if self.has_remote_client {
@@ -200,8 +203,16 @@ impl StandardTopology {
                 name: "router".into(),
                 ip_forwarding: true,
                 links: vec![
-                    dual_stack_link(SERVICE_SEGMENT, 0, addr::service_addresses(addr::ROUTER_HOST_NUMBER)),
-                    dual_stack_link(REMOTE_SEGMENT, 1, addr::remote_addresses(addr::ROUTER_HOST_NUMBER)),
+                    dual_stack_link(
+                        SERVICE_SEGMENT,
+                        0,
+                        addr::service_segment_addresses(addr::ROUTER_HOST_NUMBER),
+                    ),
+                    dual_stack_link(
+                        REMOTE_SEGMENT,
+                        1,
+                        addr::remote_segment_addresses(addr::ROUTER_HOST_NUMBER),
+                    ),
                 ],
                 ..HostSpec::default()
             });
@@ -210,12 +221,14 @@ impl StandardTopology {
                 links: vec![dual_stack_link(
                     REMOTE_SEGMENT,
                     0,
-                    addr::remote_addresses(addr::CLIENT_HOST_NUMBER),
+                    addr::remote_segment_addresses(addr::CLIENT_HOST_NUMBER),
                 )],
-                routes: addr::remote_addresses(addr::ROUTER_HOST_NUMBER).map(RouteSpec::default_via).to_vec(),
+                routes: addr::remote_segment_addresses(addr::ROUTER_HOST_NUMBER)
+                    .map(RouteSpec::default_via)
+                    .to_vec(),
                 ..HostSpec::default()
             });
-            addr::service_addresses(addr::ROUTER_HOST_NUMBER).map(RouteSpec::default_via).to_vec()
+            addr::service_segment_addresses(addr::ROUTER_HOST_NUMBER).map(RouteSpec::default_via).to_vec()
         } else {
             Vec::new()
         };
@@ -223,19 +236,19 @@ impl StandardTopology {
         {
             t.hosts.push(HostSpec {
                 name: name.into(),
-                links: vec![dual_stack_link(SERVICE_SEGMENT, 0, addr::service_addresses(number))],
+                links: vec![dual_stack_link(SERVICE_SEGMENT, 0, addr::service_segment_addresses(number))],
                 routes: to_far.clone(),
                 ..HostSpec::default()
             });
         }
-        for id in 1..=self.balancers {
+        for id in 1..=self.balancer_count {
             let number = addr::node_host_number(id);
             let mut links = vec![
-                dual_stack_link(SERVICE_SEGMENT, 0, addr::service_addresses(number)),
-                dual_stack_link(CLUSTER_SEGMENT, 2, addr::cluster_addresses(number)),
+                dual_stack_link(SERVICE_SEGMENT, 0, addr::service_segment_addresses(number)),
+                dual_stack_link(CLUSTER_SEGMENT, 2, addr::cluster_segment_addresses(number)),
             ];
-            if self.inside_backends > 0 {
-                links.push(dual_stack_link(INSIDE_SEGMENT, 1, addr::inside_addresses(number)));
+            if self.inside_segment_backend_count > 0 {
+                links.push(dual_stack_link(INSIDE_SEGMENT, 1, addr::inside_segment_addresses(number)));
             }
             t.hosts.push(HostSpec {
                 name: format!("lb{id}"),
@@ -245,35 +258,35 @@ impl StandardTopology {
             });
         }
         if self.has_witness {
-            let number = addr::node_host_number(self.balancers + 1);
+            let number = addr::node_host_number(self.balancer_count + 1);
             t.hosts.push(HostSpec {
                 name: "wit".into(),
-                links: vec![dual_stack_link(CLUSTER_SEGMENT, 2, addr::cluster_addresses(number))],
+                links: vec![dual_stack_link(CLUSTER_SEGMENT, 2, addr::cluster_segment_addresses(number))],
                 ..HostSpec::default()
             });
         }
-        for i in 0..self.service_backends {
+        for i in 0..self.service_segment_backend_count {
             t.hosts.push(HostSpec {
                 name: format!("be{}", i + 1),
                 links: vec![dual_stack_link(
                     SERVICE_SEGMENT,
                     0,
-                    addr::service_addresses(addr::FIRST_BACKEND_HOST_NUMBER + i),
+                    addr::service_segment_addresses(addr::FIRST_BACKEND_HOST_NUMBER + i),
                 )],
                 routes: to_far.clone(),
-                loopback_addresses: addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER).to_vec(),
+                loopback_addresses: addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER).to_vec(),
                 ..HostSpec::default()
             });
         }
-        for i in 0..self.inside_backends {
+        for i in 0..self.inside_segment_backend_count {
             t.hosts.push(HostSpec {
                 name: format!("bi{}", i + 1),
                 links: vec![dual_stack_link(
                     INSIDE_SEGMENT,
                     0,
-                    addr::inside_addresses(addr::FIRST_BACKEND_HOST_NUMBER + i),
+                    addr::inside_segment_addresses(addr::FIRST_BACKEND_HOST_NUMBER + i),
                 )],
-                routes: addr::inside_addresses(addr::FIRST_VIP_HOST_NUMBER)
+                routes: addr::inside_segment_addresses(addr::FIRST_VIP_HOST_NUMBER)
                     .map(RouteSpec::default_via)
                     .to_vec(),
                 ..HostSpec::default()

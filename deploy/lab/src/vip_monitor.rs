@@ -23,20 +23,20 @@ use crate::topology::SERVICE_SEGMENT;
 /// Name of the host that sends the probes.
 const PROBER_HOST: &str = "watch";
 /// Maximum number of recorded VIP claims (ARP and NDP frames), enough for hours of probing.
-const MAX_CLAIMS: usize = 2_000_000;
+const MAX_RECORDED_VIP_CLAIMS: usize = 2_000_000;
 /// Polling interval of [`VipMonitor::wait_for_probes`].
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Maximum time by which VIP claims may be captured out of order, because all switch ports share
 /// one receive queue.
-const MAX_REORDER_DELAY: Duration = Duration::from_millis(20);
+const MAX_CAPTURE_REORDER_DELAY: Duration = Duration::from_millis(20);
 /// If the claims to a VIP go from host A to host B and back to A within this time, both hosts count
 /// as having held the VIP at once, unless A announced the VIP when it returned. An owner that keeps
 /// answering alongside B may also announce the VIP to defend it, but only once per second. B's next
 /// reply without an announcement then still reveals the overlap.
-const MIN_RECLAIM_INTERVAL: Duration = Duration::from_millis(60);
+const SPLIT_BRAIN_FLAP_WINDOW: Duration = Duration::from_millis(60);
 /// Maximum delay between a new owner's first reply and its announcement of the VIP. The data path
 /// may reply before the announcement has been sent.
-const ANNOUNCEMENT_WINDOW: Duration = Duration::from_millis(25);
+const MAX_VIP_ANNOUNCEMENT_DELAY: Duration = Duration::from_millis(25);
 
 /// The kind of frame that claimed a VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -84,9 +84,9 @@ pub struct ClaimOverlap {
 /// A running VIP monitor, consisting of a capture and a prober. It stops when dropped.
 #[derive(Debug)]
 pub struct VipMonitor {
-    claim_log: Arc<Mutex<ClaimLog>>,
+    claim_log: Arc<Mutex<VipClaimLog>>,
     stop_requested: Arc<AtomicBool>,
-    probe_rounds: Arc<AtomicU64>,
+    probe_round_count: Arc<AtomicU64>,
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -98,7 +98,7 @@ impl VipMonitor {
     /// Fails if a raw socket cannot be opened.
     pub fn start(lab: &Lab, vips: &[IpAddr], every: Duration) -> Result<VipMonitor> {
         let mut tap = Tap::open(lab, SERVICE_SEGMENT, TapFilter::ArpAndIcmpv6)?;
-        let log = Arc::new(Mutex::new(ClaimLog { started_at: Instant::now(), claims: Vec::new() }));
+        let log = Arc::new(Mutex::new(VipClaimLog { started_at: Instant::now(), claims: Vec::new() }));
         let stop = Arc::new(AtomicBool::new(false));
         let rounds = Arc::new(AtomicU64::new(0));
         let mut threads = Vec::new();
@@ -119,14 +119,14 @@ impl VipMonitor {
                     kind,
                 };
                 let mut log = shared.lock().unwrap_or_else(PoisonError::into_inner);
-                if log.claims.len() < MAX_CLAIMS {
+                if log.claims.len() < MAX_RECORDED_VIP_CLAIMS {
                     log.claims.push(claim);
                 }
             }
         }));
         if !every.is_zero() {
             let host = lab.host(PROBER_HOST);
-            let link = host.interface_on(SERVICE_SEGMENT);
+            let link = host.interface_on_segment(SERVICE_SEGMENT);
             let frames: Vec<Vec<u8>> = vips
                 .iter()
                 .map(|&vip| {
@@ -141,8 +141,8 @@ impl VipMonitor {
                 .collect();
             let index = link.index;
             let socket = host
-                .run(open_send_socket)
-                .map_err(|e| LabError::system("open a raw socket (needs CAP_NET_RAW)", e))?;
+                .run_in_namespace(open_send_socket)
+                .map_err(|e| LabError::from_io_error("open a raw socket (needs CAP_NET_RAW)", e))?;
             let (stopped, rounds_sent) = (stop.clone(), rounds.clone());
             threads.push(host.spawn_thread("prober", move || {
                 crate::traffic::set_realtime_priority();
@@ -155,13 +155,13 @@ impl VipMonitor {
                 }
             }));
         }
-        Ok(VipMonitor { claim_log: log, stop_requested: stop, probe_rounds: rounds, threads })
+        Ok(VipMonitor { claim_log: log, stop_requested: stop, probe_round_count: rounds, threads })
     }
 
     /// Waits up to `limit` until every VIP has been probed `rounds` more times, and returns `false`
     /// on timeout. Call this before concluding that no node answers.
     pub fn wait_for_probes(&self, rounds: u64, limit: Duration) -> bool {
-        let rounds_sent = || self.probe_rounds.load(Ordering::Relaxed);
+        let rounds_sent = || self.probe_round_count.load(Ordering::Relaxed);
         let (enough, deadline) = (rounds_sent() + rounds, Instant::now() + limit);
         while rounds_sent() < enough {
             if Instant::now() >= deadline {
@@ -173,7 +173,7 @@ impl VipMonitor {
     }
 
     /// Returns the VIP claims (ARP replies and neighbour advertisements) recorded so far.
-    pub fn claim_log(&self) -> ClaimLog {
+    pub fn claim_log(&self) -> VipClaimLog {
         let mut log = self.claim_log.lock().unwrap_or_else(PoisonError::into_inner).clone();
         log.claims.sort_by_key(|c| c.received_at);
         log
@@ -189,12 +189,13 @@ impl VipMonitor {
     pub fn claimants_since(&self, vip: IpAddr, since: Instant) -> BTreeSet<String> {
         let log = self.claim_log.lock().unwrap_or_else(PoisonError::into_inner);
         // Claims are recorded in almost chronological order.
-        let recent = log.claims.iter().rev().take_while(|c| c.received_at + MAX_REORDER_DELAY >= since);
+        let recent =
+            log.claims.iter().rev().take_while(|c| c.received_at + MAX_CAPTURE_REORDER_DELAY >= since);
         recent.filter(|c| c.vip == vip && c.received_at >= since).map(|c| c.host.clone()).collect()
     }
 
     /// Stops the monitor and returns the recorded claims.
-    pub fn stop(mut self) -> ClaimLog {
+    pub fn stop(mut self) -> VipClaimLog {
         self.stop_and_join();
         self.claim_log()
     }
@@ -215,16 +216,16 @@ impl Drop for VipMonitor {
 
 /// Recorded VIP claims in chronological order.
 #[derive(Clone, Debug)]
-pub struct ClaimLog {
+pub struct VipClaimLog {
     /// When the recording started.
     pub started_at: Instant,
     /// All recorded VIP claims.
     pub claims: Vec<VipClaim>,
 }
 
-impl ClaimLog {
+impl VipClaimLog {
     /// Returns the periods in which two hosts claimed the same VIP.
-    pub fn overlaps(&self) -> Vec<ClaimOverlap> {
+    pub fn split_brain_periods(&self) -> Vec<ClaimOverlap> {
         let mut by_vip: BTreeMap<IpAddr, Vec<&VipClaim>> = BTreeMap::new();
         for claim in &self.claims {
             by_vip.entry(claim.vip).or_default().push(claim);
@@ -234,7 +235,7 @@ impl ClaimLog {
 
     /// Returns the total time in which two hosts claimed the same VIP, rounded up to milliseconds.
     pub fn total_overlap_ms(&self) -> u64 {
-        let total: Duration = self.overlaps().iter().map(|o| o.ended_at - o.started_at).sum();
+        let total: Duration = self.split_brain_periods().iter().map(|o| o.ended_at - o.started_at).sum();
         total.as_micros().div_ceil(1000) as u64
     }
 
@@ -243,7 +244,7 @@ impl ClaimLog {
     /// # Panics
     /// Panics with a list of the overlaps if there are any.
     pub fn assert_one_owner(&self) {
-        let overlaps = self.overlaps();
+        let overlaps = self.split_brain_periods();
         assert!(
             overlaps.is_empty(),
             "two nodes answered for the same VIP:\n{}\nclaims around the first overlap:\n{}",
@@ -302,7 +303,7 @@ impl ClaimLog {
     /// is longest. The time is rounded up to milliseconds.
     pub fn worst_vip_overlap_ms(&self) -> u64 {
         let mut by_vip: BTreeMap<IpAddr, Duration> = BTreeMap::new();
-        for overlap in self.overlaps() {
+        for overlap in self.split_brain_periods() {
             *by_vip.entry(overlap.vip).or_default() += overlap.ended_at - overlap.started_at;
         }
         by_vip.values().max().map_or(0, |worst| worst.as_micros().div_ceil(1000) as u64)
@@ -343,7 +344,7 @@ fn overlaps_for_vip(claims: &[&VipClaim]) -> Vec<ClaimOverlap> {
         first_claim_at: Instant,
         last_claim_at: Instant,
         /// Whether the host announced the VIP at the start of this run of claims.
-        announced: bool,
+        began_with_vip_announcement: bool,
     }
     let mut runs: Vec<ConsecutiveClaims<'_>> = Vec::new();
     for claim in claims {
@@ -351,21 +352,22 @@ fn overlaps_for_vip(claims: &[&VipClaim]) -> Vec<ClaimOverlap> {
         match runs.last_mut() {
             Some(run) if run.host == claim.host => {
                 run.last_claim_at = claim.received_at;
-                run.announced |= unsolicited && claim.received_at - run.first_claim_at <= ANNOUNCEMENT_WINDOW;
+                run.began_with_vip_announcement |=
+                    unsolicited && claim.received_at - run.first_claim_at <= MAX_VIP_ANNOUNCEMENT_DELAY;
             }
             _ => runs.push(ConsecutiveClaims {
                 host: &claim.host,
                 first_claim_at: claim.received_at,
                 last_claim_at: claim.received_at,
-                announced: unsolicited,
+                began_with_vip_announcement: unsolicited,
             }),
         }
     }
     runs.windows(3)
         .filter(|w| {
             w[0].host == w[2].host
-                && w[2].first_claim_at - w[0].last_claim_at < MIN_RECLAIM_INTERVAL
-                && !w[2].announced
+                && w[2].first_claim_at - w[0].last_claim_at < SPLIT_BRAIN_FLAP_WINDOW
+                && !w[2].began_with_vip_announcement
         })
         .map(|w| ClaimOverlap {
             vip: claims[0].vip,
@@ -487,7 +489,7 @@ fn send_frame(socket: &OwnedFd, index: u32, frame: &[u8]) {
 mod tests {
     use super::*;
 
-    fn sample_claim_log(claims: &[(u64, &str)]) -> ClaimLog {
+    fn sample_claim_log(claims: &[(u64, &str)]) -> VipClaimLog {
         let started = Instant::now();
         let claims = claims
             .iter()
@@ -499,7 +501,7 @@ mod tests {
                 kind: ClaimKind::SolicitedReply,
             })
             .collect();
-        ClaimLog { started_at: started, claims }
+        VipClaimLog { started_at: started, claims }
     }
 
     #[test]
@@ -542,7 +544,7 @@ mod tests {
     fn hosts_claiming_a_vip_in_turn_count_as_split_brain() {
         let both =
             sample_claim_log(&[(0, "a"), (5, "a"), (6, "b"), (10, "a"), (11, "b"), (15, "a"), (16, "b")]);
-        assert_eq!(both.overlaps().len(), 4);
+        assert_eq!(both.split_brain_periods().len(), 4);
         // The overlaps add up to the time from b's first claim to b's last claim.
         assert_eq!(both.total_overlap_ms(), 4 + 1 + 4 + 1);
     }

@@ -67,7 +67,7 @@ impl WorkDir {
         let path = base.join(format!("{DIR_PREFIX}{pid}-{started}-{number}"));
         // Use the same mode as home directories on Debian.
         let made = DirBuilder::new().mode(0o700).create(&path);
-        made.map_err(|e| LabError::system(format!("create {}", path.display()), e))?;
+        made.map_err(|e| LabError::from_io_error(format!("create {}", path.display()), e))?;
         ACTIVE_WORK_DIRS.lock().unwrap_or_else(PoisonError::into_inner).push(path.clone());
         Ok(WorkDir { path, keep_on_drop: AtomicBool::new(false) })
     }

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use komainu_cluster::shell::{ClusterView, wall_ms};
-use komainu_cluster::state::{CLUSTER_ACTOR, Change, Event};
+use komainu_cluster::shell::{ClusterView, unix_time_ms};
+use komainu_cluster::state::{AUTOMATIC_CHANGE_AUTHOR, Change, Event};
 use komainu_proto::admin::Warning;
 use komainu_proto::cluster::{NoticesQuery, node_answer::Answer, node_query::Query};
 use komainu_proto::diagnostics::legacy;
@@ -15,7 +15,7 @@ use tokio::time::MissedTickBehavior;
 
 use crate::alerts::events::AlertEventFilter;
 use crate::alerts::report::{ActiveWarning, AlertBatcher};
-use crate::alerts::{Message, deliver_to_all, member_names};
+use crate::alerts::{Message, deliver_to_all_receivers, member_names};
 use crate::api::maintenance::Maintenance;
 use crate::api::query::query_node;
 use crate::api::{Context, warnings};
@@ -33,7 +33,7 @@ pub async fn run_alert_sender(context: Context) {
     let mut last_warnings = BTreeMap::new();
     loop {
         ticks.tick().await;
-        let view = context.cluster.current_view();
+        let view = context.cluster.current_cluster_view();
         let Some(alerts) = view.state.alerts.clone().filter(|_| is_alert_sender(&view)) else {
             reporter = None;
             continue;
@@ -48,14 +48,15 @@ pub async fn run_alert_sender(context: Context) {
         let all: Vec<Warning> =
             active_warnings.into_iter().map(|active_warning| active_warning.warning).collect();
         let health = health::assess_overall_health(&all, health::count_failed_backends(&view.state));
-        let message = Message::new(&report, Some(&health), &view.node.name, &member_names(&view), wall_ms());
-        deliver_to_all(&context.alert_context(), &alerts.receivers, &Arc::new(message)).await;
+        let message =
+            Message::new(&report, Some(&health), &view.node.name, &member_names(&view), unix_time_ms());
+        deliver_to_all_receivers(&context.alert_context(), &alerts.receivers, &Arc::new(message)).await;
         reporter.mark_sent(&report, Instant::now());
         // Without a leader this change is lost, and the next node that sends alerts repeats them. A
         // duplicate is better than a missed alert.
         let _ = context
             .cluster
-            .propose(Change::AlertReported { reported: report.reported_alerts }, CLUSTER_ACTOR)
+            .propose(Change::AlertReported { reported: report.reported_alerts }, AUTOMATIC_CHANGE_AUTHOR)
             .await;
     }
 }
@@ -98,25 +99,26 @@ async fn active_warnings(
     let key = |warning: &Warning| (warning.code.clone(), warning.subject.clone());
     for (node, warnings) in &*last_warnings {
         for warning in warnings {
-            let active_warning = all
-                .entry(key(warning))
-                .or_insert_with(|| ActiveWarning { warning: warning.clone(), nodes: BTreeSet::new() });
-            active_warning.nodes.insert(komainu_view::node_names::node_name(view, *node));
+            let active_warning = all.entry(key(warning)).or_insert_with(|| ActiveWarning {
+                warning: warning.clone(),
+                reporting_nodes: BTreeSet::new(),
+            });
+            active_warning.reporting_nodes.insert(komainu_view::node_names::node_name(view, *node));
         }
     }
-    let maintenance = Maintenance::from_view(view);
-    for ActiveWarning { warning, nodes } in all.values_mut() {
+    let maintenance = Maintenance::from_cluster_view(view);
+    for ActiveWarning { warning, reporting_nodes: nodes } in all.values_mut() {
         warning.nodes = nodes.iter().cloned().collect();
         maintenance.downgrade_warning(warning);
     }
     // A warning that every node reports is about the cluster, so it names no nodes.
     let every_node = last_warnings.len().max(2);
     all.values_mut()
-        .filter(|active_warning| active_warning.nodes.len() >= every_node)
-        .for_each(|active_warning| active_warning.nodes.clear());
+        .filter(|active_warning| active_warning.reporting_nodes.len() >= every_node)
+        .for_each(|active_warning| active_warning.reporting_nodes.clear());
     for mut warning in warnings::cluster_warnings(view).iter().map(|warning| warning.to_wire()) {
         maintenance.downgrade_warning(&mut warning);
-        all.insert(key(&warning), ActiveWarning { warning, nodes: BTreeSet::new() });
+        all.insert(key(&warning), ActiveWarning { warning, reporting_nodes: BTreeSet::new() });
     }
     all.into_values().collect()
 }

@@ -136,9 +136,10 @@ fn explain_invalid_ipv4(text: &str) -> ReasonAndFix {
             let high = numbers.iter().find(|&&n| n > 255).copied().unwrap_or_default();
             (reason(format!("{high} is more than 255")), "correct that number".to_owned())
         }
-        None => {
-            (reason("an octet is missing or has too many digits".to_owned()), "write e.g. \"192.0.2.1\"".to_owned())
-        }
+        None => (
+            reason("an octet is missing or has too many digits".to_owned()),
+            "write e.g. \"192.0.2.1\"".to_owned(),
+        ),
     }
 }
 

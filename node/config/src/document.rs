@@ -2,7 +2,7 @@
 //!
 //! The parser checks only individual values. The cluster's state machine validates the
 //! configuration as a whole, in the same way for files, CLI commands and API clients. Its errors
-//! identify fields by index, and [`FieldLines`] maps those fields back to line numbers.
+//! identify fields by index, and [`FieldLineNumbers`] maps those fields back to line numbers.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -37,14 +37,14 @@ pub struct ParsedDocument {
     /// The configuration, with all defaults filled in.
     pub document: Document,
     /// The line number of each field.
-    pub field_lines: FieldLines,
+    pub field_line_numbers: FieldLineNumbers,
 }
 
 /// Maps the fields of a file to their line numbers.
 #[derive(Clone, Debug, Default)]
-pub struct FieldLines(BTreeMap<String, usize>);
+pub struct FieldLineNumbers(BTreeMap<String, usize>);
 
-impl FieldLines {
+impl FieldLineNumbers {
     /// Returns the line number of a field path such as `service[0].backend[1].port`. The path may
     /// contain names (`service[0] "web".port`). If the file omits the field, returns the line of
     /// the closest enclosing table.
@@ -77,11 +77,11 @@ fn strip_names_from_field_path(field: &str) -> String {
 /// Parses a cluster configuration. `file` is the name to use in error messages.
 ///
 /// # Errors
-/// Returns the errors in the file, up to [`MAX_ERRORS`](crate::limits::MAX_ERRORS).
+/// Returns the errors in the file, up to [`MAX_REPORTED_ERRORS_PER_FILE`](crate::limits::MAX_ERRORS).
 pub fn parse(file: &str, text: &str) -> Result<ParsedDocument, ConfigError> {
     let read = TomlSource::new(file, text).read(|root| {
-        if ["role", "cluster", "data_dir"].iter().any(|key| root.has(key)) {
-            let both = root.has("group") || root.is_list("service");
+        if ["role", "cluster", "data_dir"].iter().any(|key| root.contains_key(key)) {
+            let both = root.contains_key("group") || root.is_list("service");
             let reason = if both {
                 "mixes keys of a node file with the cluster configuration"
             } else {
@@ -92,21 +92,21 @@ pub fn parse(file: &str, text: &str) -> Result<ParsedDocument, ConfigError> {
             return None;
         }
         // Applying a truncated or unrelated file must not remove all services.
-        if !root.has("group") && !root.has("service") {
+        if !root.contains_key("group") && !root.contains_key("service") {
             root.record_file_error(
                 "is empty: it has no [[group]] and no [[service]]",
                 "check the file name; to remove all groups and services, write group = []",
             );
         }
-        let groups = read_tables(root, "group", read_group);
-        let services = read_tables(root, "service", read_service)?;
+        let groups = read_toml_table_array(root, "group", read_group);
+        let services = read_toml_table_array(root, "service", read_service)?;
         let messages: Vec<admin::Service> = services.iter().map(Into::into).collect();
         if let Err(error) = size::check_size_limits(&messages) {
             root.record_file_error(&error.to_string(), "");
         }
         Some(Document { groups: groups?, services })
     })?;
-    Ok(ParsedDocument { document: read.value, field_lines: FieldLines(read.field_lines) })
+    Ok(ParsedDocument { document: read.value, field_line_numbers: FieldLineNumbers(read.field_line_numbers) })
 }
 
 /// Builds a configuration struct from explicitly given fields and from the keys that
@@ -125,7 +125,7 @@ macro_rules! read {
 }
 
 /// Reads each table of the array `[[key]]`. Returns `None` if any table is invalid.
-fn read_tables<T>(
+fn read_toml_table_array<T>(
     parent: &mut TomlSection<'_>,
     key: &'static str,
     read: impl FnMut(TomlSection<'_>) -> Option<T>,
@@ -138,7 +138,7 @@ fn read_tables<T>(
 fn read_group(mut section: TomlSection<'_>) -> Option<Group> {
     let name: Option<String> = section.read_required("name", "add name = \"…\"");
     let vips: Option<Vec<IpAddr>> = section.read_required("vips", "add vips = [\"…\"]");
-    let track = read_tables(&mut section, "track", read_tracked_check);
+    let track = read_toml_table_array(&mut section, "track", read_tracked_check);
     group_keys!(read { section => Group { name: name?, vips: vips?, track: track? } })
 }
 
@@ -215,9 +215,12 @@ impl FromToml for LocalPort {
 
 fn read_service(mut section: TomlSection<'_>) -> Option<Service> {
     let name: Option<String> = section.read_required("name", "add name = \"…\"");
-    let group: Option<String> = section.read_required("group", "add group = \"…\" with the name of a \
-        [[group]]");
-    let vip: Option<IpAddr> = if section.has("vips") && !section.has("vip") {
+    let group: Option<String> = section.read_required(
+        "group",
+        "add group = \"…\" with the name of a \
+        [[group]]",
+    );
+    let vip: Option<IpAddr> = if section.contains_key("vips") && !section.contains_key("vip") {
         // Errors in `vips` are reported later, when that key is read.
         section.first_array_element("vips")
     } else if section.is_list("vip") {
@@ -227,7 +230,7 @@ fn read_service(mut section: TomlSection<'_>) -> Option<Service> {
     } else {
         section.read_required("vip", "add vip = \"…\" with one of the group's VIPs")
     };
-    let ports = if section.has("port") && !section.is_integer("port") {
+    let ports = if section.contains_key("port") && !section.is_integer("port") {
         section.read_optional("port")
     } else {
         read_port(&mut section, "port").map(|port| Ports::new(port, None))
@@ -243,10 +246,11 @@ fn read_service(mut section: TomlSection<'_>) -> Option<Service> {
         Some(section) => {
             read_health_check(section, "use 1 to 65535, or omit the key to check the backend's port")
         }
-        None => Some(HealthCheck::default_for(protocol.unwrap_or(Protocol::Tcp))),
+        None => Some(HealthCheck::default_for_protocol(protocol.unwrap_or(Protocol::Tcp))),
     };
-    let backends =
-        read_tables(&mut section, "backend", |section| read_backend(section, vip, last_port.is_some()));
+    let backends = read_toml_table_array(&mut section, "backend", |section| {
+        read_backend(section, vip, last_port.is_some())
+    });
     let http = read_proxy_settings(&mut section, mode);
     service_keys!(read { section => Service {
         name: name?,
@@ -266,7 +270,7 @@ fn read_service(mut section: TomlSection<'_>) -> Option<Service> {
 /// Reads `[service.tcp]` in mode `tcp`, and `[service.http]` in any other mode. Returns
 /// `Some(None)` if the table is absent, and `None` if it is invalid.
 fn read_proxy_settings(service: &mut TomlSection<'_>, mode: Option<Mode>) -> Option<Option<Http>> {
-    let is_tcp = mode.map_or(service.has("tcp"), |mode| mode == Mode::Tcp);
+    let is_tcp = mode.map_or(service.contains_key("tcp"), |mode| mode == Mode::Tcp);
     let (table, other) = if is_tcp { ("tcp", "http") } else { ("http", "tcp") };
     if service.section(other).is_some() {
         let action = match mode.filter(|mode| mode.is_proxied()) {
@@ -275,7 +279,7 @@ fn read_proxy_settings(service: &mut TomlSection<'_>, mode: Option<Mode>) -> Opt
         };
         service.reject_value(other, format!("this table is valid only in mode \"{other}\""), action);
     }
-    let written = service.has(table);
+    let written = service.contains_key(table);
     let Some(mut section) = service.section(table) else { return (!written).then_some(None) };
     if is_tcp {
         // The keys of mode `http` are still read, so that validation can tell the user what to use
@@ -325,7 +329,7 @@ fn read_expect_status(section: &mut TomlSection<'_>, default: (u16, u16)) -> Opt
 fn read_backend(mut section: TomlSection<'_>, vip: Option<IpAddr>, has_port_range: bool) -> Option<Backend> {
     let name: Option<String> = section.read_required("name", "add name = \"…\"");
     let (address, followed) = read_backend_address(&mut section).unzip();
-    let port = if has_port_range && !section.has("port") {
+    let port = if has_port_range && !section.contains_key("port") {
         section.read_or_default("port", 0)
     } else {
         read_port(&mut section, "port")
@@ -339,7 +343,7 @@ fn read_backend(mut section: TomlSection<'_>, vip: Option<IpAddr>, has_port_rang
     } })?;
     // If the backend has several addresses, its primary address is the one in the same family as
     // the service's first VIP.
-    let first = vip.and_then(|vip| backend.address_for(vip)).or(backend.addresses.first().copied());
+    let first = vip.and_then(|vip| backend.address_in_family_of(vip)).or(backend.addresses.first().copied());
     let address = first.filter(|_| backend.address.is_unspecified()).unwrap_or(backend.address);
     let dns_name = backend.dns_name.or(followed?);
     Some(Backend { address, dns_name, ..backend })
@@ -349,7 +353,9 @@ fn read_backend(mut section: TomlSection<'_>, vip: Option<IpAddr>, has_port_rang
 /// node that receives the configuration resolves the name.
 fn read_backend_address(section: &mut TomlSection<'_>) -> Option<(IpAddr, Option<String>)> {
     let unknown = Backend::default().address;
-    if !section.has("address") && (section.has("dns_name") || section.has("addresses")) {
+    if !section.contains_key("address")
+        && (section.contains_key("dns_name") || section.contains_key("addresses"))
+    {
         return Some((unknown, None));
     }
     if section.is_list("address") {
@@ -401,9 +407,9 @@ pub fn to_toml(document: &Document) -> String {
         return "group = []\nservice = []\n".to_owned();
     }
     let mut root = Table::new();
-    let groups: Vec<Value> = document.groups.iter().map(|group| group_table(group).into()).collect();
+    let groups: Vec<Value> = document.groups.iter().map(|group| group_to_toml_table(group).into()).collect();
     let services: Vec<Value> =
-        document.services.iter().map(|service| service_table(service).into()).collect();
+        document.services.iter().map(|service| service_to_toml_table(service).into()).collect();
     for (key, tables) in [("group", groups), ("service", services)] {
         if !tables.is_empty() {
             root.insert(key.to_owned(), tables.into());
@@ -412,10 +418,10 @@ pub fn to_toml(document: &Document) -> String {
     toml::to_string_pretty(&root).expect("a table with string keys")
 }
 
-fn group_table(group: &Group) -> Table {
+fn group_to_toml_table(group: &Group) -> Table {
     let mut table = to_toml_table(&Group { track: Vec::new(), ..group.clone() });
     if !group.track.is_empty() {
-        let checks: Vec<Table> = group.track.iter().map(tracked_check_table).collect();
+        let checks: Vec<Table> = group.track.iter().map(tracked_check_to_toml_table).collect();
         table.insert("track".to_owned(), checks.into());
     }
     table
@@ -423,7 +429,7 @@ fn group_table(group: &Group) -> Table {
 
 /// Returns the table of a tracked check. It omits the keys that have their default values, so that
 /// a check fits on one line.
-fn tracked_check_table(tracked: &TrackedCheck) -> Table {
+fn tracked_check_to_toml_table(tracked: &TrackedCheck) -> Table {
     let mut table = Table::new();
     table.extend(tracked.name.as_deref().map(|name| ("name".to_owned(), Value::from(name))));
     table.insert("type".to_owned(), tracked.check.kind.as_str().into());
@@ -435,7 +441,7 @@ fn tracked_check_table(tracked: &TrackedCheck) -> Table {
     table
 }
 
-fn service_table(service: &Service) -> Table {
+fn service_to_toml_table(service: &Service) -> Table {
     let mut table =
         to_toml_table(&Service { health: HealthCheck::default(), backends: Vec::new(), ..service.clone() });
     table.remove("last_port");
@@ -454,7 +460,8 @@ fn service_table(service: &Service) -> Table {
         if backend.port == 0 {
             table.remove("port");
         }
-        if !backend.addresses.is_empty() && backend.address_for(service.vip) == Some(backend.address) {
+        if !backend.addresses.is_empty() && backend.address_in_family_of(service.vip) == Some(backend.address)
+        {
             table.remove("address");
         }
         Value::from(table)

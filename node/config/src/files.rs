@@ -16,29 +16,29 @@ use crate::reader::TomlSection;
 /// The maximum size of a file in bytes. The limit protects against a device or log file that is
 /// named by accident. TOML files have the lower limit
 /// [`MAX_TOML_LEN`](crate::limits::MAX_TOML_LEN).
-pub const MAX_TEXT_LEN: u64 = 64 << 20;
+pub const MAX_TEXT_FILE_BYTES: u64 = 64 << 20;
 
-/// Reads a text file of at most [`MAX_TEXT_LEN`] bytes.
+/// Reads a text file of at most [`MAX_TEXT_FILE_BYTES`] bytes.
 ///
 /// # Errors
 /// Fails if the file is unreadable, too large, or not text.
 pub fn read_text(path: &Path) -> io::Result<String> {
-    read_bounded(File::open(path)?)
+    read_text_with_size_limit(File::open(path)?)
 }
 
-/// Reads at most [`MAX_TEXT_LEN`] bytes of text, in any encoding that [`text::decode`] supports.
+/// Reads at most [`MAX_TEXT_FILE_BYTES`] bytes of text, in any encoding that [`text::decode`] supports.
 ///
 /// # Errors
 /// Fails if the input is unreadable, too large, or not text.
-pub fn read_bounded(from: impl Read) -> io::Result<String> {
+pub fn read_text_with_size_limit(from: impl Read) -> io::Result<String> {
     text::decode(&read_bytes(from)?).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
 fn read_bytes(from: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    from.take(MAX_TEXT_LEN + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > MAX_TEXT_LEN {
-        let text = format!("the file is larger than {} MiB", MAX_TEXT_LEN >> 20);
+    from.take(MAX_TEXT_FILE_BYTES + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > MAX_TEXT_FILE_BYTES {
+        let text = format!("the file is larger than {} MiB", MAX_TEXT_FILE_BYTES >> 20);
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
     }
     Ok(bytes)
@@ -77,7 +77,7 @@ pub fn read_pem(path: &Path, kind: &'static str) -> Result<String, FileError> {
 pub fn parse_pem(bytes: &[u8], kind: &'static str, file: &impl Display) -> Result<String, FileError> {
     let blocks = match text::decode(bytes) {
         Ok(text) => pem::parse_blocks(&text),
-        Err(_) if bytes.first() == Some(&DER_SEQUENCE_TAG) => vec![block_from_der(bytes, kind, file)?],
+        Err(_) if bytes.first() == Some(&DER_SEQUENCE_TAG) => vec![pem_block_from_der(bytes, kind, file)?],
         Err(error) => return Err(FileError::new(format!("can't be read: {error}"), "give a PEM file")),
     };
     if blocks.iter().any(|block| block.has_label_suffix(kind) && !block.is_encrypted()) {
@@ -108,7 +108,7 @@ const PFX_VERSION: &[u8] = &[2, 1, 3];
 const SIGNED_DATA_OID: &[u8] = &[6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 7, 2];
 
 /// Converts a DER certificate or key, as exported by Windows and by appliances, to a PEM block.
-fn block_from_der(der: &[u8], kind: &'static str, file: &impl Display) -> Result<PemBlock, FileError> {
+fn pem_block_from_der(der: &[u8], kind: &'static str, file: &impl Display) -> Result<PemBlock, FileError> {
     if kind == CERTIFICATE_LABEL && X509Certificate::from_der(der).is_ok() {
         return Ok(PemBlock::new(CERTIFICATE_LABEL, der));
     }
@@ -176,8 +176,8 @@ mod tests {
     fn reading_an_infinite_file_fails_at_the_size_limit() {
         let error = read_text(Path::new("/dev/zero")).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::FileTooLarge);
-        assert!(read_bounded(&b"\xff\x80"[..]).is_err());
-        assert_eq!(read_bounded(&b"[[group]]"[..]).unwrap(), "[[group]]");
+        assert!(read_text_with_size_limit(&b"\xff\x80"[..]).is_err());
+        assert_eq!(read_text_with_size_limit(&b"[[group]]"[..]).unwrap(), "[[group]]");
     }
 
     #[test]

@@ -6,7 +6,7 @@
 use toml_parser::lexer::TokenKind;
 
 /// The maximum size in bytes of an API request body.
-pub const MAX_REQUEST_LEN: usize = 16 << 20;
+pub const MAX_API_REQUEST_BYTES: usize = 16 << 20;
 /// The maximum size in bytes of a TOML text, in UTF-8.
 pub const MAX_TOML_LEN: usize = 8 << 20;
 /// The maximum number of values in a request. In TOML, keys count as values too.
@@ -15,7 +15,7 @@ pub const MAX_TOML_KEYS_AND_VALUES: usize = 500_000;
 /// TOML array. Each one can take about 1 KB of memory even if it is empty.
 pub const MAX_TABLES_PER_ARRAY: usize = 32_768;
 /// The maximum number of errors that are reported for one file.
-pub const MAX_ERRORS: usize = 100;
+pub const MAX_REPORTED_ERRORS_PER_FILE: usize = 100;
 
 /// The maximum number of `[`, `{` and `.` in TOML, outside strings and comments. Each can create a
 /// table or an array.
@@ -37,7 +37,7 @@ pub(crate) fn check_toml_len(text: &str) -> Result<(), String> {
 }
 
 /// Counts the tokens of a TOML text without storing them, and fails at the first exceeded limit.
-pub(crate) fn check_toml_entries(text: &str) -> Result<(), String> {
+pub(crate) fn check_toml_token_limits(text: &str) -> Result<(), String> {
     let (mut values, mut containers) = (0, 0);
     for (tokens, token) in toml_parser::Source::new(text).lex().enumerate() {
         match token.kind() {

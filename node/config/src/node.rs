@@ -22,8 +22,8 @@ use komainu_proto::words;
 
 use crate::error::ConfigError;
 use crate::files::{self, read_pem_path};
-use crate::limits::MAX_ERRORS;
-use crate::reader::{Keyword, TomlSection, TomlSource};
+use crate::limits::MAX_REPORTED_ERRORS_PER_FILE;
+use crate::reader::{ParsedKeyword, TomlSection, TomlSource};
 pub use acme::Acme;
 pub use console::Console;
 pub use hooks::GroupHooks;
@@ -42,15 +42,15 @@ pub const SOCKET_NAME: &str = "admin.sock";
 const MAX_NODE_ID: u64 = 65535;
 /// The maximum length of a node name in bytes, as for DNS labels (RFC 1035 §2.3.4). Heartbeats
 /// carry the name.
-const MAX_NAME_LEN: usize = 63;
+const MAX_NODE_NAME_LEN: usize = 63;
 /// The maximum length of an interface name in bytes: IFNAMSIZ − 1 (if_nametoindex(3)).
-const MAX_INTERFACE_LEN: usize = 15;
+const MAX_INTERFACE_NAME_LEN: usize = 15;
 /// The range of `announce_ms`. The minimum leaves time to announce
-/// [`MAX_ADDRESSES`](komainu_packet::announce::MAX_ADDRESSES) addresses, and the maximum is the
+/// [`MAX_ANNOUNCED_ADDRESSES`](komainu_packet::announce::MAX_ADDRESSES) addresses, and the maximum is the
 /// shortest MAC ageing time of switches.
 const ANNOUNCE_INTERVAL_RANGE: RangeInclusive<Duration> = Duration::from_secs(6)..=Duration::from_secs(60);
 /// The crate names that Komainu's log targets start with.
-const KOMAINU_CRATES: [&str; 5] =
+const LOG_TARGET_CRATE_NAMES: [&str; 5] =
     ["komainu", "komainu_node", "komainu_cluster", "komainu_packet", "komainu_proto"];
 
 words! {
@@ -102,7 +102,7 @@ words! {
 #[derive(Clone, Debug, PartialEq)]
 pub struct NodeConfig {
     /// The path that the file was read from.
-    pub file: PathBuf,
+    pub config_file_path: PathBuf,
     /// The node ID, which is unique in the cluster.
     pub id: NodeId,
     /// The node name, which is unique in the cluster.
@@ -115,18 +115,18 @@ pub struct NodeConfig {
     pub run_dir: PathBuf,
     /// The network of the VIPs. Always present on a balancer, and never on a witness.
     pub service_network: Option<ServiceNetwork>,
-    /// The interfaces of the inside (backend-facing) networks, at most [`Port::MAX_INSIDE`].
+    /// The interfaces of the inside (backend-facing) networks, at most [`Port::MAX_INSIDE_NETWORKS`].
     pub inside_interfaces: Vec<String>,
     /// The script that moves addresses to their owner on networks that ignore gratuitous ARP.
     pub owner_hook: Option<OwnerHook>,
     /// The scripts that run when this node gains or loses a VIP group.
-    pub hooks: Option<GroupHooks>,
+    pub group_hooks: Option<GroupHooks>,
     /// Settings for announcing VIPs through a routing daemon.
     pub routing: Routing,
     /// The cluster network and the peers. `None` on a single node.
     pub cluster: Option<ClusterNetwork>,
     /// Heartbeat, lease and election timing.
-    pub timing: Timing,
+    pub failover_timing: Timing,
     /// Settings for remote administration.
     pub admin: Option<RemoteAdmin>,
     /// Settings for the web console.
@@ -138,7 +138,7 @@ pub struct NodeConfig {
     /// The listen address of the metrics and health endpoints.
     pub metrics: Option<SocketAddr>,
     /// Logging settings.
-    pub log: Log,
+    pub log: LogSettings,
 }
 
 /// The `[service]` table: the network of the VIPs.
@@ -151,9 +151,9 @@ pub struct ServiceNetwork {
     /// The gateway that must respond for this node to be eligible as an owner.
     pub gateway: Option<IpAddr>,
     /// Whether the network finds the machine that has an IP address by ARP or by its own routes.
-    pub fabric: Fabric,
+    pub fabric_type: Fabric,
     /// The maximum interval between two gratuitous ARP or neighbour advertisements for an address.
-    pub announce_interval: Duration,
+    pub gratuitous_arp_interval: Duration,
 }
 
 /// The `[cluster]` table: the cluster network and the peers.
@@ -197,7 +197,7 @@ pub struct RemoteAdmin {
 
 /// The `[log]` table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Log {
+pub struct LogSettings {
     /// The format of log lines.
     pub format: LogFormat,
     /// A `tracing` filter, such as `info` or `info,komainu_cluster=debug`.
@@ -250,7 +250,7 @@ impl NodeConfig {
 
     fn parse_and_check(file: &str, text: &str, check_files: bool) -> Result<Self, ConfigError> {
         let read = TomlSource::new(file, text).read(|root| {
-            if root.has("group") || root.is_list("service") {
+            if root.contains_key("group") || root.is_list("service") {
                 let reason = "the file contains a cluster configuration, but a node file is expected";
                 let action = "use this file with `komainu check -f` or `komainu apply -f`; this command \
                     expects the node file, which sets this node's id, name and role";
@@ -259,8 +259,9 @@ impl NodeConfig {
             }
             let id = read_node_id(root, "id");
             let name = read_node_name(root);
-            let role =
-                root.read_required::<Keyword<Role>>("role", "add role = \"balancer\" or \"witness\"").map(|w| w.0);
+            let role = root
+                .read_required::<ParsedKeyword<Role>>("role", "add role = \"balancer\" or \"witness\"")
+                .map(|w| w.0);
             let data_dir = root.read_or_default("data_dir", PathBuf::from(DEFAULT_DATA_DIR));
             let run_dir = root.read_or_default("run_dir", PathBuf::from(DEFAULT_RUN_DIR));
             let service = read_service_network(root, role);
@@ -279,7 +280,7 @@ impl NodeConfig {
             let log = read_log_config(root);
             check_listener_conflicts(root, cluster.as_ref(), admin.as_ref(), metrics, console.as_ref());
             Some(NodeConfig {
-                file: PathBuf::from(file),
+                config_file_path: PathBuf::from(file),
                 id: id?,
                 name: name?,
                 role: role?,
@@ -288,10 +289,10 @@ impl NodeConfig {
                 service_network: service,
                 inside_interfaces,
                 owner_hook,
-                hooks,
+                group_hooks: hooks,
                 routing: routing?,
                 cluster,
-                timing: timing?,
+                failover_timing: timing?,
                 admin,
                 console,
                 acme,
@@ -316,7 +317,7 @@ fn read_node_id(section: &mut TomlSection<'_>, key: &'static str) -> Option<Node
 
 /// Returns whether `name` is a valid node name.
 pub fn is_node_name(name: &str) -> bool {
-    (1..=MAX_NAME_LEN).contains(&name.len())
+    (1..=MAX_NODE_NAME_LEN).contains(&name.len())
         && name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.'))
 }
 
@@ -327,7 +328,7 @@ fn read_node_name(root: &mut TomlSection<'_>) -> Option<String> {
         root.reject_value(
             "name",
             "is not a node name",
-            format!("use 1 to {MAX_NAME_LEN} letters, digits, '-', '_' or '.'"),
+            format!("use 1 to {MAX_NODE_NAME_LEN} letters, digits, '-', '_' or '.'"),
         );
     }
     is_valid.then_some(name)
@@ -348,18 +349,18 @@ fn read_interface(section: &mut TomlSection<'_>) -> Option<String> {
 }
 
 fn is_interface_name(name: &str) -> bool {
-    (1..=MAX_INTERFACE_LEN).contains(&name.len())
+    (1..=MAX_INTERFACE_NAME_LEN).contains(&name.len())
         && !name.contains(|c: char| c == '/' || c.is_whitespace() || c.is_control())
 }
 
 /// Returns the suggested fix for an invalid interface name.
 fn interface_name_advice() -> String {
-    format!("give a name of 1 to {MAX_INTERFACE_LEN} characters as `ip link` shows it")
+    format!("give a name of 1 to {MAX_INTERFACE_NAME_LEN} characters as `ip link` shows it")
 }
 
 fn read_service_network(root: &mut TomlSection<'_>, role: Option<Role>) -> Option<ServiceNetwork> {
     let Some(mut section) = root.section("service") else {
-        if role == Some(Role::Balancer) && !root.has("service") {
+        if role == Some(Role::Balancer) && !root.contains_key("service") {
             root.record_missing_key("service", "a balancer needs [service] with interface = \"…\"");
         }
         return None;
@@ -372,7 +373,7 @@ fn read_service_network(root: &mut TomlSection<'_>, role: Option<Role>) -> Optio
         );
     }
     let interface = read_interface(&mut section);
-    let lane = section.read_or_default("lane", Keyword(LaneChoice::Auto)).map(|w| w.0);
+    let lane = section.read_or_default("lane", ParsedKeyword(LaneChoice::Auto)).map(|w| w.0);
     let gateway: Option<IpAddr> = section.read_optional("gateway");
     if gateway.is_some_and(|g| g.is_unspecified() || g.is_multicast() || g.is_loopback()) {
         section.reject_value(
@@ -381,7 +382,7 @@ fn read_service_network(root: &mut TomlSection<'_>, role: Option<Role>) -> Optio
             "give the router's address on this network",
         );
     }
-    let fabric = section.read_or_default("fabric", Keyword(Fabric::Switched)).map(|w| w.0);
+    let fabric = section.read_or_default("fabric", ParsedKeyword(Fabric::Switched)).map(|w| w.0);
     let announce_every = section.read_millis("announce_ms", DEFAULT_REFRESH_INTERVAL);
     if announce_every.is_some_and(|every| !ANNOUNCE_INTERVAL_RANGE.contains(&every)) {
         let [shortest, longest] =
@@ -394,8 +395,8 @@ fn read_service_network(root: &mut TomlSection<'_>, role: Option<Role>) -> Optio
         interface: interface?,
         data_path: lane?,
         gateway,
-        fabric: fabric?,
-        announce_interval: announce_every?,
+        fabric_type: fabric?,
+        gratuitous_arp_interval: announce_every?,
     })
 }
 
@@ -416,7 +417,7 @@ fn read_inside_interfaces(
     }
     let is_service = |name: &String| service.is_some_and(|s| s.interface == *name);
     let several: Option<Vec<String>> = section.read_optional("interfaces");
-    if !section.has("interfaces") {
+    if !section.contains_key("interfaces") {
         let one = read_interface(&mut section);
         if one.as_ref().is_some_and(is_service) {
             section.reject_value(
@@ -428,7 +429,7 @@ fn read_inside_interfaces(
         section.reject_unknown_keys();
         return one.into_iter().collect();
     }
-    if section.has("interface") {
+    if section.contains_key("interface") {
         // Read the key so that it is not also reported as unknown.
         let _: Option<String> = section.read_optional("interface");
         section.reject_value(
@@ -442,7 +443,7 @@ fn read_inside_interfaces(
         return Vec::new();
     };
     let wrong = |reason: String, action: &str| section.reject_value("interfaces", reason, action);
-    for (i, name) in names.iter().enumerate().take(MAX_ERRORS) {
+    for (i, name) in names.iter().enumerate().take(MAX_REPORTED_ERRORS_PER_FILE) {
         if !is_interface_name(name) {
             wrong(
                 format!("the list has {name:?}, which is not the name of an interface"),
@@ -454,8 +455,8 @@ fn read_inside_interfaces(
             wrong(format!("the list has {name:?} twice"), "name each interface once");
         }
     }
-    if names.len() > Port::MAX_INSIDE {
-        let action = format!("list at most {}", Port::MAX_INSIDE);
+    if names.len() > Port::MAX_INSIDE_NETWORKS {
+        let action = format!("list at most {}", Port::MAX_INSIDE_NETWORKS);
         wrong(format!("the list has {} interfaces", names.len()), &action);
     }
     if names.is_empty() {
@@ -476,7 +477,7 @@ fn read_cluster_network(
     if let Some(listen) = listen {
         check_node_address(&section, "listen", listen);
     }
-    let pair = section.read_or_default("pair", Keyword(Pair::Availability)).map(|w| w.0);
+    let pair = section.read_or_default("pair", ParsedKeyword(Pair::Availability)).map(|w| w.0);
     let secret_file: Option<PathBuf> = section.read_optional("secret_file");
     let mut peers: Vec<Peer> = Vec::new();
     for mut peer in section.sections("peer").into_iter().take_while(|peer| !peer.has_max_errors()) {
@@ -496,13 +497,13 @@ fn read_cluster_network(
                 peer.reject_value("address", "is listed twice", "give every node its own address");
             }
         }
-        let role = peer.read_optional::<Keyword<Role>>("role").map(|word| word.0);
+        let role = peer.read_optional::<ParsedKeyword<Role>>("role").map(|word| word.0);
         peer.reject_unknown_keys();
         if let (Some(id), Some(address)) = (id, address) {
             peers.push(Peer { id, address, role });
         }
     }
-    if section.has("peer") && !section.has("secret_file") {
+    if section.contains_key("peer") && !section.contains_key("secret_file") {
         section.record_missing_key(
             "secret_file",
             "set secret_file to the path of the secret that all nodes share. Create the file with `komainu \
@@ -525,7 +526,7 @@ fn reject_standalone_if_routed(
     service: Option<&ServiceNetwork>,
     cluster: Option<&ClusterNetwork>,
 ) {
-    let is_routed = service.is_some_and(|s| s.fabric == Fabric::Routed);
+    let is_routed = service.is_some_and(|s| s.fabric_type == Fabric::Routed);
     let allows_standalone =
         cluster.is_some_and(|c| c.peers.len() == 1 && c.two_node_policy == Pair::Availability);
     if is_routed
@@ -563,9 +564,9 @@ fn read_timing(root: &mut TomlSection<'_>) -> Option<Timing> {
     let default = profile.unwrap_or(Profile::Default).timing();
     let beat = section.read_millis("beat_ms", default.heartbeat_interval);
     let lease = section.read_millis("lease_ms", default.lease_duration);
-    let grace = section.read_millis("grace_ms", default.handover_grace);
-    let drift_ppm = section.read_or_default("drift_ppm", default.drift_ppm);
-    let both = [default.election_min, default.election_max].map(|d| d.as_millis() as u32);
+    let grace = section.read_millis("grace_ms", default.handover_grace_period);
+    let drift_ppm = section.read_or_default("drift_ppm", default.max_clock_drift_ppm);
+    let both = [default.min_election_timeout, default.max_election_timeout].map(|d| d.as_millis() as u32);
     let election: Option<Vec<u32>> = section.read_or_default("election_ms", both.to_vec());
     let election = election.and_then(|e| match e[..] {
         [min, max] => Some((min, max)),
@@ -583,10 +584,10 @@ fn read_timing(root: &mut TomlSection<'_>) -> Option<Timing> {
         Some(Timing {
             heartbeat_interval: beat?,
             lease_duration: lease?,
-            election_min: Duration::from_millis(min.into()),
-            election_max: Duration::from_millis(max.into()),
-            drift_ppm: drift_ppm?,
-            handover_grace: grace?,
+            min_election_timeout: Duration::from_millis(min.into()),
+            max_election_timeout: Duration::from_millis(max.into()),
+            max_clock_drift_ppm: drift_ppm?,
+            handover_grace_period: grace?,
         })
     })();
     if let (Some(timing), true) = (&timing, section.error_count() == before)
@@ -600,10 +601,9 @@ fn read_timing(root: &mut TomlSection<'_>) -> Option<Timing> {
 
 fn read_remote_admin(root: &mut TomlSection<'_>, check_files: bool) -> Option<RemoteAdmin> {
     let mut section = root.section("admin")?;
-    let tls =
-        "remote administration accepts mutual TLS only; set cert_file, key_file and client_ca_file";
+    let tls = "remote administration accepts mutual TLS only; set cert_file, key_file and client_ca_file";
     let is_configured =
-        ["listen", "cert_file", "key_file", "client_ca_file"].iter().any(|key| section.has(key));
+        ["listen", "cert_file", "key_file", "client_ca_file"].iter().any(|key| section.contains_key(key));
     if !is_configured {
         section.reject_unknown_keys();
         return None;
@@ -637,16 +637,16 @@ fn read_metrics_address(root: &mut TomlSection<'_>) -> Option<SocketAddr> {
     listen
 }
 
-fn read_log_config(root: &mut TomlSection<'_>) -> Option<Log> {
-    let default = Log { format: LogFormat::Human, filter: "info".to_owned() };
+fn read_log_config(root: &mut TomlSection<'_>) -> Option<LogSettings> {
+    let default = LogSettings { format: LogFormat::Human, filter: "info".to_owned() };
     let Some(mut section) = root.section("log") else { return Some(default) };
-    let format = section.read_or_default("format", Keyword(default.format)).map(|w| w.0);
+    let format = section.read_or_default("format", ParsedKeyword(default.format)).map(|w| w.0);
     let filter: Option<String> = section.read_or_default("filter", default.filter);
     if let Some(reason) = filter.as_deref().and_then(log_filter_error) {
         section.reject_value("filter", reason, LOG_FILTER_ADVICE);
     }
     section.reject_unknown_keys();
-    Some(Log { format: format?, filter: filter? })
+    Some(LogSettings { format: format?, filter: filter? })
 }
 
 /// The suggested fix for an invalid log filter.
@@ -661,7 +661,8 @@ pub fn log_filter_error(filter: &str) -> Option<String> {
     if let Err(error) = tracing_subscriber::EnvFilter::builder().parse(filter) {
         return Some(format!("the value is not a log filter ({error})"));
     }
-    let is_our_crate = |name: &str| KOMAINU_CRATES.contains(&name) || name.starts_with("komainu_node_");
+    let is_our_crate =
+        |name: &str| LOG_TARGET_CRATE_NAMES.contains(&name) || name.starts_with("komainu_node_");
     let ours = |word: &str| word.split("::").next().is_some_and(is_our_crate);
     let mut alone = filter.split(',').filter(|part| !part.is_empty() && !part.contains(['=', '[']));
     let wrong =

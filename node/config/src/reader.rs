@@ -19,7 +19,7 @@ use toml::de::{DeTable, DeValue};
 use crate::address;
 use crate::error::{ConfigError, FieldError, closest_match};
 use crate::inline_syntax;
-use crate::limits::{self, MAX_ERRORS, MAX_TABLES_PER_ARRAY};
+use crate::limits::{self, MAX_REPORTED_ERRORS_PER_FILE, MAX_TABLES_PER_ARRAY};
 use crate::secrets;
 use crate::smart_quotes;
 use crate::syntax;
@@ -37,34 +37,34 @@ pub struct TomlSource<'a> {
     /// The text after normalisation by [`smart_quotes`].
     text: String,
     /// The byte offset of each newline.
-    line_ends: Vec<u32>,
+    newline_offsets: Vec<u32>,
     /// The error message if the text exceeds a size limit. `text` is then empty.
     size_limit_error: Option<String>,
     errors: RefCell<Vec<FieldError>>,
     /// Whether this is the wrong kind of file, in which case further errors are not recorded.
     is_wrong_file_type: Cell<bool>,
     /// The line number of each field that was read, by field path.
-    field_lines: RefCell<BTreeMap<String, usize>>,
+    field_line_numbers: RefCell<BTreeMap<String, usize>>,
 }
 
 impl<'a> TomlSource<'a> {
     /// Prepares to read `text`. `file` is the name to use in error messages.
     pub fn new(file: &'a str, text: &'a str) -> Self {
         let checked = limits::check_toml_len(text)
-            .map(|()| smart_quotes::normalise(text))
-            .and_then(|text| limits::check_toml_entries(&text).map(|()| text));
+            .map(|()| smart_quotes::normalise_quotes_and_spaces(text))
+            .and_then(|text| limits::check_toml_token_limits(&text).map(|()| text));
         let (text, exceeded_limit) = match checked {
             Ok(text) => (text, None),
             Err(reason) => (String::new(), Some(reason)),
         };
         TomlSource {
             file,
-            line_ends: text.match_indices('\n').map(|(at, _)| at as u32).collect(),
+            newline_offsets: text.match_indices('\n').map(|(at, _)| at as u32).collect(),
             text,
             size_limit_error: exceeded_limit,
             errors: RefCell::default(),
             is_wrong_file_type: Cell::new(false),
-            field_lines: RefCell::default(),
+            field_line_numbers: RefCell::default(),
         }
     }
 
@@ -99,13 +99,13 @@ impl<'a> TomlSource<'a> {
                 line: None,
                 field: String::new(),
                 value: None,
-                reason: format!("stopped after {MAX_ERRORS} errors"),
+                reason: format!("stopped after {MAX_REPORTED_ERRORS_PER_FILE} errors"),
                 suggested_fix: "fix the errors above and try again".to_owned(),
             });
         }
         match value {
             Some(value) if mistakes.is_empty() => {
-                Ok(ParsedFile { value, field_lines: self.field_lines.into_inner() })
+                Ok(ParsedFile { value, field_line_numbers: self.field_line_numbers.into_inner() })
             }
             _ => {
                 assert!(!mistakes.is_empty(), "a parser that returns no value must have recorded an error");
@@ -144,7 +144,7 @@ impl<'a> TomlSource<'a> {
 
     /// Returns whether the error list has reached its limit, so that reading can stop.
     fn has_max_errors(&self) -> bool {
-        self.errors.borrow().len() >= MAX_ERRORS
+        self.errors.borrow().len() >= MAX_REPORTED_ERRORS_PER_FILE
     }
 
     /// Records the syntax errors, using our own explanation of a line if there is one and the
@@ -166,7 +166,7 @@ impl<'a> TomlSource<'a> {
                 continue;
             }
             examined += 1;
-            if explained.len() >= MAX_SYNTAX_ERROR_LINES || examined > MAX_ERRORS {
+            if explained.len() >= MAX_SYNTAX_ERROR_LINES || examined > MAX_REPORTED_ERRORS_PER_FILE {
                 let reason = "this line and later lines are not valid TOML".to_owned();
                 return self.record_error_at_line(
                     line,
@@ -239,7 +239,7 @@ impl<'a> TomlSource<'a> {
     }
 
     fn line_of_span(&self, span: &Range<usize>) -> usize {
-        self.line_ends.partition_point(|end| (*end as usize) < span.start) + 1
+        self.newline_offsets.partition_point(|end| (*end as usize) < span.start) + 1
     }
 
     fn record_error(
@@ -281,7 +281,7 @@ pub struct ParsedFile<T> {
     /// The parsed value.
     pub value: T,
     /// The line number of each field, by field path (`service[0].backend[1].port`).
-    pub field_lines: BTreeMap<String, usize>,
+    pub field_line_numbers: BTreeMap<String, usize>,
 }
 
 /// One table of a TOML file.
@@ -299,7 +299,7 @@ impl<'a> TomlSection<'a> {
     /// Returns the value of `key`, or `None` if it is absent or invalid. Records an error if it is
     /// invalid.
     pub fn read_optional<T: FromToml>(&mut self, key: &'static str) -> Option<T> {
-        let value = self.get(key)?;
+        let value = self.get_and_mark_known(key)?;
         let source = self.source;
         T::from_toml(value.get_ref(), &self.field_path(key), &mut |field, raw, reason, action| {
             source.record_error(Some(value.span()), field, Some(raw), reason, action);
@@ -309,7 +309,7 @@ impl<'a> TomlSection<'a> {
     /// Returns the value of `key`. If the key is absent, records an error with the suggested fix
     /// `action`.
     pub fn read_required<T: FromToml>(&mut self, key: &'static str, action: &str) -> Option<T> {
-        if !self.has(key) {
+        if !self.contains_key(key) {
             self.mark_key_known(key);
             self.record_missing_key(key, action);
             return None;
@@ -320,7 +320,7 @@ impl<'a> TomlSection<'a> {
     /// Returns the value of `key`, or `default` if it is absent. Returns `None` only if the value
     /// is invalid.
     pub fn read_or_default<T: FromToml>(&mut self, key: &'static str, default: T) -> Option<T> {
-        if self.has(key) {
+        if self.contains_key(key) {
             self.read_optional(key)
         } else {
             self.mark_key_known(key);
@@ -336,7 +336,7 @@ impl<'a> TomlSection<'a> {
 
     /// Returns the value of `key`: `Some(None)` if it is absent, and `None` if it is invalid.
     pub fn read_if_present<T: FromToml>(&mut self, key: &'static str) -> Option<Option<T>> {
-        let written = self.has(key);
+        let written = self.contains_key(key);
         match self.read_optional(key) {
             Some(value) => Some(Some(value)),
             None if written => None,
@@ -346,7 +346,7 @@ impl<'a> TomlSection<'a> {
 
     /// Returns the table `[key]`, if it exists.
     pub fn section(&mut self, key: &'static str) -> Option<TomlSection<'a>> {
-        let value = self.get(key)?;
+        let value = self.get_and_mark_known(key)?;
         match value.get_ref() {
             DeValue::Table(table) => Some(self.child_section(table, self.field_path(key), value.span())),
             other => {
@@ -365,10 +365,10 @@ impl<'a> TomlSection<'a> {
 
     /// Returns the tables of the array `[[key]]`, or an empty list if it is absent.
     pub fn sections(&mut self, key: &'static str) -> Vec<TomlSection<'a>> {
-        let Some(value) = self.get(key) else { return Vec::new() };
+        let Some(value) = self.get_and_mark_known(key) else { return Vec::new() };
         let field = self.field_path(key);
         let DeValue::Array(array) = value.get_ref() else {
-            let action = format!("write it as [[{}]]", strip_indexes(&field));
+            let action = format!("write it as [[{}]]", strip_array_indexes(&field));
             let reason = "the value is not a list of tables".to_owned();
             self.source.record_error(
                 Some(value.span()),
@@ -397,7 +397,7 @@ impl<'a> TomlSection<'a> {
             match element.get_ref() {
                 DeValue::Table(table) => sections.push(self.child_section(table, field, element.span())),
                 other => {
-                    let action = format!("write it as [[{}]]", strip_indexes(&field));
+                    let action = format!("write it as [[{}]]", strip_array_indexes(&field));
                     let reason = "is not a table".to_owned();
                     self.source.record_error(
                         Some(element.span()),
@@ -413,7 +413,7 @@ impl<'a> TomlSection<'a> {
     }
 
     /// Returns whether the table contains `key`.
-    pub fn has(&self, key: &str) -> bool {
+    pub fn contains_key(&self, key: &str) -> bool {
         self.table.contains_key(key)
     }
 
@@ -523,7 +523,7 @@ impl<'a> TomlSection<'a> {
     }
 
     fn child_section(&self, table: &'a DeTable<'a>, path: String, span: Range<usize>) -> TomlSection<'a> {
-        self.source.field_lines.borrow_mut().insert(path.clone(), self.source.line_of_span(&span));
+        self.source.field_line_numbers.borrow_mut().insert(path.clone(), self.source.line_of_span(&span));
         TomlSection { source: self.source, table, path, span, known_keys: Vec::new(), suggested_keys: None }
     }
 
@@ -533,11 +533,11 @@ impl<'a> TomlSection<'a> {
         }
     }
 
-    fn get(&mut self, key: &'static str) -> Option<&'a Spanned<DeValue<'a>>> {
+    fn get_and_mark_known(&mut self, key: &'static str) -> Option<&'a Spanned<DeValue<'a>>> {
         self.mark_key_known(key);
         let value = self.table.get(key)?;
         self.source
-            .field_lines
+            .field_line_numbers
             .borrow_mut()
             .insert(self.field_path(key), self.source.line_of_span(&value.span()));
         Some(value)
@@ -545,7 +545,7 @@ impl<'a> TomlSection<'a> {
 }
 
 /// Removes the indexes from a field path: `cluster.peer[0]` becomes `cluster.peer`.
-fn strip_indexes(field: &str) -> String {
+fn strip_array_indexes(field: &str) -> String {
     field.split('.').map(|part| part.split('[').next().unwrap_or(part)).collect::<Vec<_>>().join(".")
 }
 
@@ -677,7 +677,7 @@ impl<T: FromToml> FromToml for Vec<T> {
         for (i, element) in array.iter().enumerate() {
             match T::from_toml(element.get_ref(), &format!("{field}[{i}]"), note) {
                 Some(element) => elements.push(element),
-                None if errors == MAX_ERRORS => break,
+                None if errors == MAX_REPORTED_ERRORS_PER_FILE => break,
                 None => errors += 1,
             }
         }
@@ -693,11 +693,11 @@ impl<T: FromToml> FromToml for Option<T> {
 }
 
 /// A keyword from a fixed list, parsed from a TOML string.
-pub struct Keyword<T>(pub T);
+pub struct ParsedKeyword<T>(pub T);
 
-impl<T: std::str::FromStr<Err = UnknownWord>> FromToml for Keyword<T> {
+impl<T: std::str::FromStr<Err = UnknownWord>> FromToml for ParsedKeyword<T> {
     fn from_toml(value: &DeValue<'_>, field: &str, note: &mut ErrorCallback<'_>) -> Option<Self> {
-        parse_keyword(value, field, note).map(Keyword)
+        parse_keyword(value, field, note).map(ParsedKeyword)
     }
 }
 

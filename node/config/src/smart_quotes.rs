@@ -22,7 +22,7 @@ fn is_typographic_quote(c: char) -> bool {
 
 /// Returns `text` with ASCII quotes around strings and ASCII spaces between tokens. Line numbers
 /// are preserved.
-pub fn normalise(text: &str) -> String {
+pub fn normalise_quotes_and_spaces(text: &str) -> String {
     // Treat CR as the line ending if the text has no LF.
     let text = if text.contains('\n') { text.to_owned() } else { text.replace('\r', "\n") };
     // Most files contain nothing to normalise.
@@ -39,18 +39,18 @@ pub fn normalise(text: &str) -> String {
         if rest.starts_with("```")
             && out.bytes().rfind(|byte| !matches!(byte, b' ' | b'\t')).is_none_or(|byte| byte == b'\n')
         {
-            rest = &rest[until_line_end(rest).len()..];
+            rest = &rest[text_before_newline(rest).len()..];
             continue;
         }
         let taken = match c {
-            '#' => until_line_end(rest).len(),
-            '"' | '\'' => match string_len(rest, c) {
+            '#' => text_before_newline(rest).len(),
+            '"' | '\'' => match leading_toml_string_len(rest, c) {
                 Ok(len) => len,
                 Err(scanned) => {
                     let Some(left) = scan_budget.checked_sub(scanned) else { return out + rest };
                     scan_budget = left;
                     // The string may start with an ASCII quote and end with a typographic one.
-                    let (content, len) = typographic_string(rest).unwrap_or((&rest[1..1], 1));
+                    let (content, len) = parse_smart_quoted_string(rest).unwrap_or((&rest[1..1], 1));
                     out.push(c);
                     if len > 1 {
                         out.push_str(content);
@@ -60,7 +60,7 @@ pub fn normalise(text: &str) -> String {
                     continue;
                 }
             },
-            c if is_typographic_quote(c) => match typographic_string(rest) {
+            c if is_typographic_quote(c) => match parse_smart_quoted_string(rest) {
                 Some((content, len)) => {
                     out.push('"');
                     out.push_str(content);
@@ -86,7 +86,7 @@ pub fn normalise(text: &str) -> String {
     out
 }
 
-fn until_line_end(text: &str) -> &str {
+fn text_before_newline(text: &str) -> &str {
     &text[..text.find('\n').unwrap_or(text.len())]
 }
 
@@ -94,7 +94,7 @@ fn until_line_end(text: &str) -> &str {
 ///
 /// # Errors
 /// If the string is unterminated, returns the number of bytes that were scanned.
-fn string_len(text: &str, quote: char) -> Result<usize, usize> {
+fn leading_toml_string_len(text: &str, quote: char) -> Result<usize, usize> {
     let three = if quote == '"' { "\"\"\"" } else { "'''" };
     let is_multiline = text.starts_with(three);
     let delimiter = if is_multiline { three } else { &three[..1] }.as_bytes();
@@ -115,7 +115,7 @@ fn string_len(text: &str, quote: char) -> Result<usize, usize> {
 /// Returns the contents and the length of the string at the start of `text`, which has at least one
 /// typographic quote. Returns `None` if the string is unterminated or a backslash makes it
 /// ambiguous.
-fn typographic_string(text: &str) -> Option<(&str, usize)> {
+fn parse_smart_quoted_string(text: &str) -> Option<(&str, usize)> {
     let first = text.chars().next()?;
     let open = first.len_utf8();
     let line = &text[open..];
@@ -172,7 +172,7 @@ mod tests {
             ("a = 1\rb = 2\r", "a = 1\nb = 2\n"),
             ("```toml\nport = 80\n  ```\n", "\nport = 80\n  \n"),
         ] {
-            assert_eq!(normalise(written), meant, "{written}");
+            assert_eq!(normalise_quotes_and_spaces(written), meant, "{written}");
         }
     }
 
@@ -187,7 +187,7 @@ mod tests {
             "a = “b\\”",
             "a = \"b\nc = 1",
         ] {
-            assert_eq!(normalise(text), text);
+            assert_eq!(normalise_quotes_and_spaces(text), text);
         }
     }
 
@@ -204,7 +204,7 @@ mod tests {
     proptest! {
         #[test]
         fn normalisation_preserves_line_numbers(text in "[a\"'“”#\\\\= \u{a0}\n]{0,60}") {
-            assert_eq!(normalise(&text).matches('\n').count(), text.matches('\n').count());
+            assert_eq!(normalise_quotes_and_spaces(&text).matches('\n').count(), text.matches('\n').count());
         }
     }
 }

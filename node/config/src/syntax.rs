@@ -140,7 +140,7 @@ pub fn explain_syntax_error(line: &str) -> Option<SyntaxExplanation> {
 
 /// Returns the reason and the suggested fix if the text after the `=` is invalid.
 fn explain_invalid_value(key: &str, value: &str) -> Option<(&'static str, String)> {
-    const UNQUOTED_REASON: &str = "is not in quotes";
+    const MISSING_QUOTES_MESSAGE: &str = "is not in quotes";
     if value.is_empty() {
         return Some((
             "has no value",
@@ -201,7 +201,7 @@ fn explain_invalid_value(key: &str, value: &str) -> Option<(&'static str, String
         ));
     }
     (!is_integer_or_boolean(value))
-        .then(|| (UNQUOTED_REASON, format!("write {key} = {}", quote_string(value))))
+        .then(|| (MISSING_QUOTES_MESSAGE, format!("write {key} = {}", quote_string(value))))
 }
 
 /// Returns whether `text` is a valid unquoted TOML key.

@@ -48,7 +48,7 @@ pub(super) enum Action {
     /// Removes a certificate.
     RemoveCertificate { certificate: String },
     /// Removes an alert receiver.
-    RemoveReceiver { receiver: String },
+    RemoveAlertReceiver { receiver: String },
 }
 
 impl Action {
@@ -146,7 +146,7 @@ impl Action {
                 use_dns_challenge: !fields.get("dns").is_empty(),
             }),
             "remove-certificate" => Ok(Action::RemoveCertificate { certificate: text("certificate")? }),
-            "remove-receiver" => Ok(Action::RemoveReceiver { receiver: text("receiver")? }),
+            "remove-receiver" => Ok(Action::RemoveAlertReceiver { receiver: text("receiver")? }),
             other => {
                 Err(errors::invalid_argument("do", other, "is not a known action", "go back and try again"))
             }
@@ -156,7 +156,7 @@ impl Action {
     /// Returns the lowest role that may perform the action.
     pub(super) fn required_role(&self) -> UserRole {
         match self {
-            Action::SetUserRole { .. } | Action::RemoveUser { .. } | Action::RemoveReceiver { .. } => {
+            Action::SetUserRole { .. } | Action::RemoveUser { .. } | Action::RemoveAlertReceiver { .. } => {
                 UserRole::Admin
             }
             _ => UserRole::Operator,
@@ -164,7 +164,7 @@ impl Action {
     }
 
     /// Returns whether the action changes the cluster configuration.
-    pub(super) fn changes_document(&self) -> bool {
+    pub(super) fn changes_configuration(&self) -> bool {
         matches!(
             self,
             Action::SetWeight { .. }
@@ -175,7 +175,7 @@ impl Action {
     }
 
     /// Returns the URL of the page that shows the result of the action.
-    pub(super) fn result_url(&self) -> String {
+    pub(super) fn result_page_url(&self) -> String {
         match self {
             Action::SetBackendState { service, backend, .. } | Action::SetWeight { service, backend, .. } => {
                 format!("/server?{}", encode_query(&[("service", service), ("backend", backend)]))
@@ -189,7 +189,7 @@ impl Action {
             Action::InstallCertificate { .. }
             | Action::OrderCertificate { .. }
             | Action::RemoveCertificate { .. } => "/certificates".to_owned(),
-            Action::RemoveReceiver { .. } => "/alerts".to_owned(),
+            Action::RemoveAlertReceiver { .. } => "/alerts".to_owned(),
             _ => "/".to_owned(),
         }
     }

@@ -18,7 +18,7 @@ use tonic::Status;
 
 use crate::action::{Action, new_backend_message};
 use crate::api::call;
-use crate::auto_refresh::checksum;
+use crate::auto_refresh::text_checksum;
 use crate::console_state::ConsoleState;
 use crate::effect::ActionEffect;
 use crate::form::{FormFields, PostedForm};
@@ -26,7 +26,7 @@ use crate::page::{self, ErrorPage, LoggedInUser, PageLayout};
 
 /// How long a switchover request waits for the new owner before it reports that the switchover is
 /// still in progress.
-const SWITCHOVER_WAIT: Duration = Duration::from_secs(8);
+const SWITCHOVER_WAIT_TIMEOUT: Duration = Duration::from_secs(8);
 /// The interval at which a switchover request checks for the new owner.
 const SWITCHOVER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -37,7 +37,7 @@ struct ActionPreviewPage {
     effect: ActionEffect,
     /// The fields of the original request, which the page submits again.
     fields: Vec<(String, String)>,
-    /// The version of the data that the preview is based on. See [`preview_data_version`].
+    /// The version of the data that the preview is based on. See [`version_of_previewed_data`].
     revision: String,
     back_url: String,
     /// The errors to show, such as a conflict with another user's change.
@@ -63,7 +63,7 @@ pub(super) async fn perform_action(
     let act = Action::from_form(&fields)?;
     site.api.invalidate_status().await;
     // Perform the action only if the preview that the user saw is still accurate.
-    if let Some(now) = preview_data_version(&site, &act).await?
+    if let Some(now) = version_of_previewed_data(&site, &act).await?
         && fields.get("revision") != now
     {
         let errors = "Another user changed the configuration after you opened this page. The preview below is up to date.";
@@ -75,10 +75,10 @@ pub(super) async fn perform_action(
     match done {
         Ok(notice) => {
             site.sessions.set_flash_message(&visitor.session_token, notice);
-            Ok(Redirect::to(&act.result_url()).into_response())
+            Ok(Redirect::to(&act.result_page_url()).into_response())
         }
         Err(status) => {
-            let errors = page::error_lines(&status);
+            let errors = page::error_lines_from_status(&status);
             // If the preview can no longer be shown, show the error alone.
             match render_preview(&site, &visitor, &fields, &act, errors).await {
                 Ok(page) => Ok((StatusCode::CONFLICT, page).into_response()),
@@ -90,10 +90,10 @@ pub(super) async fn perform_action(
 
 /// Returns the version of the data that an action's preview depends on: the configuration revision,
 /// or a checksum of the certificate or alert receiver.
-async fn preview_data_version(site: &ConsoleState, act: &Action) -> Result<Option<String>, Status> {
-    let state = site.api.state();
+async fn version_of_previewed_data(site: &ConsoleState, act: &Action) -> Result<Option<String>, Status> {
+    let state = site.api.replicated_state();
     Ok(match act {
-        act if act.changes_document() => {
+        act if act.changes_configuration() => {
             let status = site.api.status().await?;
             Some(status.cluster.as_ref().map_or(0, |cluster| cluster.revision).to_string())
         }
@@ -101,11 +101,11 @@ async fn preview_data_version(site: &ConsoleState, act: &Action) -> Result<Optio
         | Action::OrderCertificate { certificate, .. }
         | Action::RemoveCertificate { certificate } => {
             let kept = state.certificates.iter().find(|c| c.name == *certificate);
-            Some(checksum(kept.map_or("", |kept| &kept.sealed)))
+            Some(text_checksum(kept.map_or("", |kept| &kept.sealed)))
         }
-        Action::RemoveReceiver { receiver } => {
+        Action::RemoveAlertReceiver { receiver } => {
             let kept = state.receivers().iter().find(|r| r.name == *receiver);
-            Some(checksum(kept.map_or("", |kept| &kept.sealed)))
+            Some(text_checksum(kept.map_or("", |kept| &kept.sealed)))
         }
         _ => None,
     })
@@ -119,19 +119,19 @@ async fn render_preview(
     errors: Vec<String>,
 ) -> Result<Response, ErrorPage> {
     let status = site.api.status().await?;
-    let revision = preview_data_version(site, act).await?.unwrap_or_default();
+    let revision = version_of_previewed_data(site, act).await?.unwrap_or_default();
     let effect = ActionEffect::for_action(site, visitor, act, &status).await?;
     let layout = site.page_layout(visitor, "act").await;
     let missing_role = Some(act.required_role()).filter(|role| visitor.role < *role);
     let mut fields: Vec<(String, String)> = fields.0.clone().into_iter().collect();
     fields.retain(|(name, _)| !["csrf", "revision"].contains(&name.as_str()));
     fields.sort_unstable();
-    Ok(page::html(&ActionPreviewPage {
+    Ok(page::render_html_response(&ActionPreviewPage {
         layout,
         effect,
         fields,
         revision,
-        back_url: act.result_url(),
+        back_url: act.result_page_url(),
         errors,
         missing_role,
     }))
@@ -144,14 +144,15 @@ impl Action {
             Action::SetBackendState { service, backend, admin, drain_timeout: deadline } => {
                 let text = format!("{service}/{backend} is {admin}.");
                 let request =
-                    BackendSetAdminRequest { service, backend, ..admin_state_request(admin, deadline) };
+                    BackendSetAdminRequest { service, backend, ..build_admin_state_request(admin, deadline) };
                 call!(site, visitor, backend_set_admin, request).await?;
                 return Ok(text);
             }
             Action::SetMachineState { address, admin, drain_timeout: deadline } => {
                 let text = format!("The backend at {address} is {admin} in all its services.");
                 let address = Some(address.to_string());
-                let request = BackendSetAdminRequest { address, ..admin_state_request(admin, deadline) };
+                let request =
+                    BackendSetAdminRequest { address, ..build_admin_state_request(admin, deadline) };
                 call!(site, visitor, backend_set_admin, request).await?;
                 return Ok(text);
             }
@@ -201,9 +202,9 @@ impl Action {
                 return Ok(text);
             }
             Action::InstallCertificate { certificate, upload_id: upload } => {
-                let request = site.install_upload_request(visitor, &certificate, &upload)?;
+                let request = site.certificate_install_request(visitor, &certificate, &upload)?;
                 call!(site, visitor, certificate_add, request).await?;
-                site.uploads.remove(&upload);
+                site.certificate_uploads.remove(&upload);
                 return Ok(format!("The certificate {certificate} is installed on all nodes."));
             }
             Action::OrderCertificate { certificate, hosts, use_dns_challenge: dns } => {
@@ -229,7 +230,7 @@ impl Action {
                 call!(site, visitor, certificate_remove, request).await?;
                 return Ok(text);
             }
-            Action::RemoveReceiver { receiver } => {
+            Action::RemoveAlertReceiver { receiver } => {
                 let text = format!("The receiver {receiver} is removed.");
                 call!(site, visitor, alert_remove, AlertRemoveRequest { name: receiver }).await?;
                 return Ok(text);
@@ -242,7 +243,7 @@ impl Action {
     }
 }
 
-fn admin_state_request(admin: AdminState, deadline: Option<Duration>) -> BackendSetAdminRequest {
+fn build_admin_state_request(admin: AdminState, deadline: Option<Duration>) -> BackendSetAdminRequest {
     let drain_deadline_ms = deadline.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
     BackendSetAdminRequest { admin: admin.to_wire(), drain_deadline_ms, ..BackendSetAdminRequest::default() }
 }
@@ -255,7 +256,7 @@ async fn perform_switchover(
 ) -> Result<String, Status> {
     let started =
         call!(site, visitor, switchover, SwitchoverRequest { group: group.clone(), to: None }).await?;
-    let until = tokio::time::Instant::now() + SWITCHOVER_WAIT;
+    let until = tokio::time::Instant::now() + SWITCHOVER_WAIT_TIMEOUT;
     while tokio::time::Instant::now() < until {
         tokio::time::sleep(SWITCHOVER_POLL_INTERVAL).await;
         site.api.invalidate_status().await;

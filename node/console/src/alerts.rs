@@ -65,7 +65,9 @@ pub(super) async fn submit_receiver(
             Ok(Redirect::to("/alerts").into_response())
         }
         Err(status) => {
-            let page = render_page(&site, &visitor, fields, page::error_lines(&status), Vec::new()).await?;
+            let page =
+                render_page(&site, &visitor, fields, page::error_lines_from_status(&status), Vec::new())
+                    .await?;
             Ok((StatusCode::UNPROCESSABLE_ENTITY, page).into_response())
         }
     }
@@ -78,7 +80,7 @@ async fn save_receiver(
     files: &FormFiles,
 ) -> Result<String, Status> {
     let name = fields.get("name").to_owned();
-    let state = site.api.state();
+    let state = site.api.replicated_state();
     let known = state.receivers().iter().find(|r| r.name == name).map(|r| r.shown.as_str());
     match (fields.get("replaces"), known) {
         ("", Some(address)) => {
@@ -125,7 +127,7 @@ async fn render_page(
 ) -> Result<Response, ErrorPage> {
     let receivers = call!(site, visitor, alert_list, AlertListRequest {}).await?.receivers;
     let replaced = receivers.iter().find(|r| r.name == form.get("replace")).cloned();
-    Ok(page::html(&AlertsPage {
+    Ok(page::render_html_response(&AlertsPage {
         layout: site.page_layout(visitor, "alerts").await,
         receivers,
         test_results: results,

@@ -39,9 +39,9 @@ pub(super) use call;
 
 /// The console's client for the admin API.
 pub(super) struct ApiClient {
-    admin: Arc<AdminService>,
+    admin_service: Arc<AdminService>,
     context: Context,
-    node: Handle,
+    node_handle: Handle,
     call_permits: Arc<Semaphore>,
     cached_status: Mutex<Option<(Instant, Arc<StatusResponse>)>>,
 }
@@ -51,9 +51,9 @@ impl ApiClient {
     pub(super) fn new(context: Context, stop: watch::Receiver<bool>, node: Handle) -> Self {
         let admin = Arc::new(AdminService::new(context.clone(), stop));
         ApiClient {
-            admin,
+            admin_service: admin,
             context,
-            node,
+            node_handle: node,
             call_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_API_CALLS)),
             cached_status: Mutex::new(None),
         }
@@ -79,8 +79,8 @@ impl ApiClient {
         let turn = turn.map_err(|_| busy())?.map_err(|_| busy())?;
         let mut request = Request::new(message);
         request.extensions_mut().insert(caller);
-        let admin = self.admin.clone();
-        let made = self.node.spawn(async move {
+        let admin = self.admin_service.clone();
+        let made = self.node_handle.spawn(async move {
             let _turn = turn;
             call(admin, request).await
         });
@@ -97,8 +97,9 @@ impl ApiClient {
         request: CertificateAddRequest,
     ) -> Result<ValidatedCertificate, Status> {
         let context = self.context.clone();
-        let validation =
-            self.node.spawn(async move { certificates::validate_and_encrypt(&context, &request).await });
+        let validation = self
+            .node_handle
+            .spawn(async move { certificates::validate_and_encrypt(&context, &request).await });
         validation.await.map_err(|_| Status::unavailable("This node is shutting down."))?
     }
 
@@ -126,18 +127,18 @@ impl ApiClient {
     }
 
     /// Returns this node's copy of the replicated state.
-    pub(super) fn state(&self) -> Arc<State> {
-        self.context.state()
+    pub(super) fn replicated_state(&self) -> Arc<State> {
+        self.context.replicated_state()
     }
 
     /// Returns the key that encrypts the cluster's secrets, if this node has it.
     pub(super) fn cluster_secret(&self) -> Option<&ClusterKey> {
-        self.context.secret.as_ref()
+        self.context.cluster_secret.as_ref()
     }
 
     /// Returns the user with this name from the current replicated state.
-    pub(super) fn user(&self, name: &str) -> Option<Arc<User>> {
-        self.state().user(name).cloned()
+    pub(super) fn find_user(&self, name: &str) -> Option<Arc<User>> {
+        self.replicated_state().user(name).cloned()
     }
 
     pub(super) fn context(&self) -> &Context {
@@ -146,6 +147,6 @@ impl ApiClient {
 
     /// Returns the name of this node.
     pub(super) fn node_name(&self) -> String {
-        self.context.cluster.view().borrow().node.name.clone()
+        self.context.cluster.cluster_view_watch().borrow().node.name.clone()
     }
 }

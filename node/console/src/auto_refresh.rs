@@ -51,8 +51,10 @@ impl AutoRefreshPart {
         let countdown = text
             .split_once("<time class=\"countdown\"")
             .and_then(|(before, rest)| Some((before, rest.split_once("</time>")?.1)));
-        let seen =
-            countdown.map_or_else(|| checksum(&text), |(before, after)| checksum(before) + &checksum(after));
+        let seen = countdown.map_or_else(
+            || text_checksum(&text),
+            |(before, after)| text_checksum(before) + &text_checksum(after),
+        );
         AutoRefreshPart { id, url, content_hash: seen, text, poll_interval_s: 2 }
     }
 
@@ -93,6 +95,6 @@ impl fmt::Display for AutoRefreshPart {
 }
 
 /// Returns a checksum that detects accidental changes of a text.
-pub(super) fn checksum(text: &str) -> String {
+pub(super) fn text_checksum(text: &str) -> String {
     format!("{:08x}{:x}", crc32fast::hash(text.as_bytes()), text.len())
 }

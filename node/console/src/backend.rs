@@ -75,7 +75,7 @@ pub(super) async fn show_page(
     fields: FormFields,
 ) -> Result<Response, ErrorPage> {
     let status = site.api.status().await?;
-    let (service, backend) = find::backend(&status, fields.get("service"), fields.get("backend"))?;
+    let (service, backend) = find::backend_by_name(&status, fields.get("service"), fields.get("backend"))?;
     let names = [("service", service.name.as_str()), ("backend", backend.name.as_str())];
     let live_fragment =
         AutoRefreshPart::render("/server", &names, &BackendStatusFragment::new(&status, service, backend))?;
@@ -85,8 +85,9 @@ pub(super) async fn show_page(
     let there = status.services.iter().flat_map(|s| &s.backends).filter(|b| b.address == backend.address);
     let machine = if there.count() > 1 { backend.address.clone() } else { String::new() };
     let graphs = graphs::render_graphs(&site, service, &backend.name, fields.get("span") == "day")?;
-    let pool_name = site.api.state().service_named(&service.name).and_then(|s| s.config.backend_dns.clone());
-    Ok(page::html(&BackendPage {
+    let pool_name =
+        site.api.replicated_state().service_named(&service.name).and_then(|s| s.config.backend_dns.clone());
+    Ok(page::render_html_response(&BackendPage {
         layout: site.page_layout(&visitor, "server").await,
         graphs,
         service: service.name.clone(),
@@ -107,11 +108,11 @@ pub(super) async fn show_add_form(
     fields: FormFields,
 ) -> Result<Response, ErrorPage> {
     let status = site.api.status().await?;
-    let service = find::service(&status, fields.get("service"))?;
+    let service = find::service_by_name(&status, fields.get("service"))?;
     let port = service.backends.last().map_or(service.port, |b| b.port);
     let example = format_endpoint("10.0.0.14", port);
     let layout = site.page_layout(&visitor, "server").await;
-    Ok(page::html(&AddBackendPage { layout, service: service.name.clone(), example }))
+    Ok(page::render_html_response(&AddBackendPage { layout, service: service.name.clone(), example }))
 }
 
 /// Summarises a backend's HTTP responses by status class, response time and queue length.

@@ -10,7 +10,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use komainu_admin::backup::secrets::Secrets;
 use komainu_admin::backup::{self, Backup};
-use komainu_cluster::shell::wall_ms;
+use komainu_cluster::shell::unix_time_ms;
 use komainu_proto::admin::{NodeListRequest, SecretsExportRequest};
 use komainu_proto::domain::UserRole;
 use tonic::Status;
@@ -43,14 +43,14 @@ pub(super) async fn download(
     let PostedForm { user: visitor, fields, .. } = posted;
     match create_backup(&site, &visitor, address, &fields).await {
         Ok(sealed) => {
-            let day = format_time_to_minute(wall_ms())[..10].to_owned();
+            let day = format_time_to_minute(unix_time_ms())[..10].to_owned();
             // Node names contain no characters that need escaping in this header.
             let disposition = format!("attachment; filename=\"{}-{day}.backup\"", site.config.name);
             let kind = (header::CONTENT_TYPE, "application/octet-stream".to_owned());
             ([kind, (header::CONTENT_DISPOSITION, disposition)], sealed).into_response()
         }
         Err(status) => {
-            let page = render_page(&site, &visitor, page::error_lines(&status)).await;
+            let page = render_page(&site, &visitor, page::error_lines_from_status(&status)).await;
             (StatusCode::UNPROCESSABLE_ENTITY, page).into_response()
         }
     }
@@ -77,7 +77,7 @@ async fn create_backup(
     let exported = site.export_config(visitor, None).await?;
     let members = call!(site, visitor, node_list, NodeListRequest {}).await?.members;
     // Deriving the backup's key needs 64 MiB of memory.
-    let _turn = site.hashing_permit.acquire().await;
+    let _turn = site.password_hashing_permit.acquire().await;
     let config = site.config.clone();
     let made = tokio::task::spawn_blocking(move || {
         let files = backup::read_node_files(&config).map_err(Status::failed_precondition)?;
@@ -92,5 +92,5 @@ async fn create_backup(
 
 async fn render_page(site: &ConsoleState, visitor: &LoggedInUser, errors: Vec<String>) -> Response {
     let layout = site.page_layout(visitor, "backup").await;
-    page::html(&BackupPage { layout, is_admin: visitor.role >= UserRole::Admin, errors })
+    page::render_html_response(&BackupPage { layout, is_admin: visitor.role >= UserRole::Admin, errors })
 }

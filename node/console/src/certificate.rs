@@ -24,7 +24,7 @@ const SELF_SIGNED_FILES: (&str, &str) = ("console.crt", "console.key");
 /// # Errors
 /// Returns a message for the user if a file cannot be read or written, or if the key does not match
 /// the certificate.
-pub(super) fn server_config(config: &NodeConfig, console: &Console) -> Result<ServerConfig, String> {
+pub(super) fn tls_server_config(config: &NodeConfig, console: &Console) -> Result<ServerConfig, String> {
     let own = (config.data_dir.join(SELF_SIGNED_FILES.0), config.data_dir.join(SELF_SIGNED_FILES.1));
     let (cert_file, key_file) = match &console.certificate_files {
         Some(files) => files,

@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Redirect, Response};
 use komainu_admin::api::certificates::ValidatedCertificate;
 use komainu_admin::api::errors;
-use komainu_cluster::shell::wall_ms;
+use komainu_cluster::shell::unix_time_ms;
 use komainu_config::files::parse_pem;
 use komainu_config::pem::{self, CERTIFICATE_LABEL, PRIVATE_KEY_LABEL};
 use komainu_http::proxy::certificate;
@@ -72,7 +72,7 @@ impl CertificateRow {
         let (class, state) = match (c.stands_in, c.order_error.is_empty()) {
             (true, true) => ("wait", "ordering"),
             (true, false) => ("bad", "not issued"),
-            _ if c.not_after_unix_ms <= wall_ms() => ("bad", "expired"),
+            _ if c.not_after_unix_ms <= unix_time_ms() => ("bad", "expired"),
             (false, true) => ("good", "in use"),
             (false, false) => ("warn", "renewal failed"),
         };
@@ -92,7 +92,7 @@ impl CertificateRow {
 
     /// Creates a table row that also shows whether any service uses the certificate. The API
     /// message must list those services.
-    fn detailed(c: &wire::Certificate) -> CertificateRow {
+    fn with_service_usage(c: &wire::Certificate) -> CertificateRow {
         let row = CertificateRow::new(c);
         match row.class == "good" && row.services.is_empty() {
             true => CertificateRow { class: "off", state: "not in use", ..row },
@@ -122,7 +122,11 @@ pub(super) async fn show_certificate(
         errors::not_found("certificate", &name, certificates.iter().map(|c| c.name.as_str()))
     })?;
     let layout = site.page_layout(&visitor, "certificates").await;
-    Ok(page::html(&CertificatePage { layout, certificate: CertificateRow::detailed(found), name }))
+    Ok(page::render_html_response(&CertificatePage {
+        layout,
+        certificate: CertificateRow::with_service_usage(found),
+        name,
+    }))
 }
 
 async fn render_page(
@@ -132,9 +136,9 @@ async fn render_page(
     errors: Vec<String>,
 ) -> Result<Response, ErrorPage> {
     let listed = call!(site, visitor, certificate_list, CertificateListRequest {}).await?;
-    Ok(page::html(&CertificatesPage {
+    Ok(page::render_html_response(&CertificatesPage {
         layout: site.page_layout(visitor, "certificates").await,
-        certificates: listed.certificates.iter().map(CertificateRow::detailed).collect(),
+        certificates: listed.certificates.iter().map(CertificateRow::with_service_usage).collect(),
         uncovered_hosts: listed.missing,
         account: call!(site, visitor, certificate_account, CertificateAccountRequest {}).await?,
         errors,
@@ -161,7 +165,7 @@ async fn page_with_error(
     fields: &FormFields,
     status: &Status,
 ) -> Result<Response, ErrorPage> {
-    let page = render_page(site, visitor, fields, page::error_lines(status)).await?;
+    let page = render_page(site, visitor, fields, page::error_lines_from_status(status)).await?;
     Ok((StatusCode::UNPROCESSABLE_ENTITY, page).into_response())
 }
 
@@ -188,7 +192,7 @@ async fn store_upload(
         key: read(key, PRIVATE_KEY_LABEL, "key")?,
     };
     let validated = site.api.validate_certificate(request).await?;
-    let upload = site.uploads.store_upload(&visitor.session_token, validated, Instant::now());
+    let upload = site.certificate_uploads.store_upload(&visitor.session_token, validated, Instant::now());
     Ok(format!(
         "/act?{}",
         encode_query(&[("do", "certificate"), ("certificate", &name), ("upload", &upload)])
@@ -223,7 +227,7 @@ impl ConsoleState {
         name: &str,
         id: &str,
     ) -> Result<ValidatedCertificate, Status> {
-        let found = self.uploads.find(&visitor.session_token, id, Instant::now());
+        let found = self.certificate_uploads.find(&visitor.session_token, id, Instant::now());
         found.filter(|validated| validated.certificate.name == name).ok_or_else(|| {
             let kept = UPLOAD_LIFETIME.as_secs() / 60;
             Status::not_found(format!(
@@ -236,7 +240,7 @@ impl ConsoleState {
     ///
     /// # Errors
     /// See [`ConsoleState::uploaded_certificate`].
-    pub(super) fn install_upload_request(
+    pub(super) fn certificate_install_request(
         &self,
         visitor: &LoggedInUser,
         name: &str,

@@ -66,10 +66,10 @@ pub(super) async fn submit_check_test(
         (posted.fields.get("service").to_owned(), posted.fields.get("backend").to_owned());
     let only = Some(backend.as_str()).filter(|name| !name.is_empty());
     let check_outcomes = test_backends(&site, &posted.user, &service, only, None).await?;
-    let state = site.api.state();
+    let state = site.api.replicated_state();
     let check = state.service_named(&service).map(|s| describe_check(&s.config.health)).unwrap_or_default();
     let layout = site.page_layout(&posted.user, "service").await;
-    Ok(page::html(&CheckTestPage { layout, service, backend, check, check_outcomes }))
+    Ok(page::render_html_response(&CheckTestPage { layout, service, backend, check, check_outcomes }))
 }
 
 /// Checks one backend of a service, or its first [`MAX_TESTED_BACKENDS`] backends, from this node.
@@ -88,7 +88,7 @@ pub(super) async fn test_backends(
     if !visitor.is_operator() {
         return Err(Status::permission_denied("Testing a health check needs the role operator."));
     }
-    let state = site.api.state();
+    let state = site.api.replicated_state();
     let names = state.services.iter().map(|s| s.config.name.as_str());
     state.service_named(service).ok_or_else(|| errors::not_found("service", service, names))?;
     let busy = |_| Status::unavailable("Another health check test is running. Try again in a few seconds.");
@@ -138,7 +138,7 @@ fn check_targets(
 ) -> Vec<(String, CheckTarget)> {
     let configs: Vec<Service> = match (edited, state.service_named(service)) {
         (Some(edited), Some(applied)) => {
-            complete_edited_service(edited, applied).per_vip_services().map(Cow::into_owned).collect()
+            add_password_and_dns_backends(edited, applied).split_by_vip().map(Cow::into_owned).collect()
         }
         _ => {
             let at_vips = state.services.iter().filter(|s| s.config.name == service);
@@ -162,7 +162,7 @@ fn check_targets(
 /// Adds the stored password and the backends from DNS to an edited service, because a form contains
 /// neither. New and changed backends come first, so that [`MAX_TESTED_BACKENDS`] does not exclude
 /// them.
-fn complete_edited_service(edited: &Service, applied: &ServiceState) -> Service {
+fn add_password_and_dns_backends(edited: &Service, applied: &ServiceState) -> Service {
     let mut service = edited.clone();
     if service.health.password.as_ref().is_some_and(Password::is_redacted) {
         service.health.password.clone_from(&applied.config.health.password);
@@ -226,7 +226,7 @@ mod tests {
         edited.health.password = Some(Password::redacted());
         edited.health.timeout_ms = 60_000;
         let mut expected = CheckTarget { proxy_protocol: true, ..applied };
-        expected.check.timeout_ms = MAX_CHECK_TIMEOUT_MS;
+        expected.check_settings.timeout_ms = MAX_CHECK_TIMEOUT_MS;
         assert_eq!(check_targets(&state, "a", Some("be1"), Some(&edited)), [("be1".to_owned(), expected)]);
 
         let be1 = edited.backends[0].clone();

@@ -18,9 +18,9 @@ use crate::page_layout::auto_refresh_banner;
 use crate::pending::PendingChange;
 
 /// The maximum number of changed services that the page shows.
-const MAX_SERVICES: usize = 20;
+const MAX_LISTED_SERVICES: usize = 20;
 /// The maximum number of backends of each service that the page shows.
-const MAX_BACKENDS: usize = 20;
+const MAX_LISTED_BACKENDS: usize = 20;
 
 /// The banner that is shown after a pending configuration change was confirmed or rolled back.
 const NO_PENDING_CHANGE_HTML: &str = "<p class=\"verdict off\" role=\"status\">The change was confirmed or rolled back. \
@@ -100,19 +100,19 @@ pub(super) async fn show_page(
     visitor: LoggedInUser,
     fields: FormFields,
 ) -> Result<Response, ErrorPage> {
-    let (status, state) = (site.api.status().await?, site.api.state());
+    let (status, state) = (site.api.status().await?, site.api.replicated_state());
     let pending = PendingChange::from_status(&status, &state, visitor.csrf_token_if_operator());
     let names = pending.as_ref().map(|pending| pending.services.clone()).unwrap_or_default();
     let changed = status.services.iter().filter(|service| names.binary_search(&service.name).is_ok());
-    let services = changed.take(MAX_SERVICES).map(|service| {
+    let services = changed.take(MAX_LISTED_SERVICES).map(|service| {
         let config = state.service_named(&service.name).map(|service| &service.config);
-        overview::ServiceView::new(service, config, MAX_BACKENDS)
+        overview::ServiceView::new(service, config, MAX_LISTED_BACKENDS)
     });
     let live_fragment = PendingChangeFragment {
         pending,
         current: state.revision(state.revision).map(|current| (current.revision, current.how.clone())),
         services: services.collect(),
-        more_services: names.len().saturating_sub(MAX_SERVICES),
+        more_services: names.len().saturating_sub(MAX_LISTED_SERVICES),
         certificates: status
             .certificates
             .iter()
@@ -127,7 +127,7 @@ pub(super) async fn show_page(
     }
     // The auto-refreshing part of this page already shows the pending change's banner.
     let layout = PageLayout { pending_banner: None, ..site.page_layout(&visitor, "confirm").await };
-    Ok(page::html(&ConfirmPage { layout, live_fragment }))
+    Ok(page::render_html_response(&ConfirmPage { layout, live_fragment }))
 }
 
 /// Refreshes the banner that other pages show while a change waits for confirmation.

@@ -13,29 +13,29 @@ pub(super) struct ConsoleState {
     pub(super) config: NodeConfig,
     pub(super) api: ApiClient,
     pub(super) sessions: Sessions,
-    pub(super) lockout: LoginLockout,
-    pub(super) graphs: TimeSeriesStore,
-    pub(super) uploads: Uploads,
+    pub(super) login_lockout: LoginLockout,
+    pub(super) graph_time_series: TimeSeriesStore,
+    pub(super) certificate_uploads: Uploads,
     /// Allows one password check or backup encryption at a time, because each needs much memory.
-    pub(super) hashing_permit: tokio::sync::Semaphore,
+    pub(super) password_hashing_permit: tokio::sync::Semaphore,
     /// The name of the session cookie. Browsers share cookies among all ports of a host, so each
     /// node uses its own name.
-    pub(super) cookie_name: String,
+    pub(super) session_cookie_name: String,
     /// Limits the number of large forms in memory.
-    pub(super) large_form_permits: std::sync::Arc<tokio::sync::Semaphore>,
+    pub(super) large_form_semaphore: std::sync::Arc<tokio::sync::Semaphore>,
     /// Allows one health check test at a time.
     pub(super) check_test_permit: tokio::sync::Semaphore,
 }
 
 impl ConsoleState {
     /// Samples the traffic counters for the graphs, forever.
-    pub(super) async fn sample_counters(&self) {
+    pub(super) async fn sample_traffic_counters(&self) {
         let mut ticks = tokio::time::interval(graph::SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
             if let Ok(status) = self.api.status().await {
-                self.graphs.record_sample(&status, std::time::Instant::now());
+                self.graph_time_series.record_sample(&status, std::time::Instant::now());
             }
         }
     }

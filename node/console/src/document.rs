@@ -16,11 +16,11 @@ use komainu_proto::error_details;
 use tonic::Status;
 
 use crate::api::call;
-use crate::auto_refresh::checksum;
+use crate::auto_refresh::text_checksum;
 use crate::confirm::{self, ConfirmTimeout};
 use crate::console_state::ConsoleState;
 use crate::form::{FormFields, MAX_EDITOR_TEXT_BYTES, PostedForm};
-use crate::history::{self, DiffLine, RevisionEntry, editor_text};
+use crate::history::{self, DiffLine, RevisionEntry, config_text_for_editor};
 use crate::page::{self, ErrorPage, LoggedInUser, PageLayout};
 
 #[derive(Template)]
@@ -57,14 +57,14 @@ struct ReviewedChange {
 }
 
 /// The contents of the editor's form.
-struct SubmittedText {
+struct SubmittedConfigText {
     text: String,
     base_revision: u64,
-    timeout: ConfirmTimeout,
+    confirm_timeout: ConfirmTimeout,
 }
 
-impl SubmittedText {
-    fn from_form(fields: &FormFields) -> Result<SubmittedText, Status> {
+impl SubmittedConfigText {
+    fn from_form(fields: &FormFields) -> Result<SubmittedConfigText, Status> {
         // Browsers send line breaks as CRLF.
         let text = fields.get_untrimmed("text").replace("\r\n", "\n");
         if text.len() > MAX_EDITOR_TEXT_BYTES {
@@ -73,17 +73,17 @@ impl SubmittedText {
                 "The editor accepts at most {limit} MiB of text. Use `komainu apply -f FILE` for a larger configuration."
             )));
         }
-        Ok(SubmittedText {
+        Ok(SubmittedConfigText {
             text,
             base_revision: fields.get("base").parse().unwrap_or(0),
-            timeout: ConfirmTimeout::from_form(fields),
+            confirm_timeout: ConfirmTimeout::from_form(fields),
         })
     }
 }
 
 impl EditorPage {
-    async fn new(site: &ConsoleState, visitor: &LoggedInUser, submitted: SubmittedText) -> EditorPage {
-        let SubmittedText { text, base_revision, timeout } = submitted;
+    async fn new(site: &ConsoleState, visitor: &LoggedInUser, submitted: SubmittedConfigText) -> EditorPage {
+        let SubmittedConfigText { text, base_revision, confirm_timeout: timeout } = submitted;
         let layout = site.page_layout(visitor, "document").await;
         EditorPage {
             layout,
@@ -103,30 +103,33 @@ pub(super) async fn show_editor(
     visitor: LoggedInUser,
 ) -> Result<Response, ErrorPage> {
     let export = site.export_config(&visitor, None).await?;
-    let text = editor_text(&export)?;
+    let text = config_text_for_editor(&export)?;
     let too_long = text.len() > MAX_EDITOR_TEXT_BYTES;
     let text = if too_long { String::new() } else { text };
-    let initial = SubmittedText {
+    let initial = SubmittedConfigText {
         text,
         base_revision: export.revision,
-        timeout: ConfirmTimeout::from_form(&FormFields::default()),
+        confirm_timeout: ConfirmTimeout::from_form(&FormFields::default()),
     };
-    Ok(page::html(&EditorPage { too_long, ..EditorPage::new(&site, &visitor, initial).await }))
+    Ok(page::render_html_response(&EditorPage {
+        too_long,
+        ..EditorPage::new(&site, &visitor, initial).await
+    }))
 }
 
 pub(super) async fn preview_changes(
     State(site): State<Arc<ConsoleState>>,
     posted: PostedForm,
 ) -> Result<Response, ErrorPage> {
-    render_review(&site, &posted.user, SubmittedText::from_form(&posted.fields)?, Vec::new()).await
+    render_review(&site, &posted.user, SubmittedConfigText::from_form(&posted.fields)?, Vec::new()).await
 }
 
-pub(super) async fn apply(
+pub(super) async fn apply_edited_config(
     State(site): State<Arc<ConsoleState>>,
     posted: PostedForm,
 ) -> Result<Response, ErrorPage> {
-    let submitted = SubmittedText::from_form(&posted.fields)?;
-    if posted.fields.get("shown") != checksum(&submitted.text) {
+    let submitted = SubmittedConfigText::from_form(&posted.fields)?;
+    if posted.fields.get("shown") != text_checksum(&submitted.text) {
         let text = "The text was edited after the review. Review the new changes, then apply them.";
         return render_review(&site, &posted.user, submitted, vec![text.to_owned()]).await;
     }
@@ -137,12 +140,12 @@ pub(super) async fn apply(
         document: Some(Document::from(&parsed.document)),
         dry_run: false,
         if_revision: Some(submitted.base_revision),
-        confirm_within_ms: submitted.timeout.as_millis(),
+        confirm_within_ms: submitted.confirm_timeout.as_millis(),
     };
     match call!(site, posted.user, apply, request).await {
         Ok(change) => Ok(confirm::redirect_after_apply(&site, &posted.user, &change, "/document").await),
         Err(status) => {
-            render_review(&site, &posted.user, submitted, errors_with_lines(&status, &parsed)).await
+            render_review(&site, &posted.user, submitted, errors_with_line_numbers(&status, &parsed)).await
         }
     }
 }
@@ -151,7 +154,7 @@ pub(super) async fn apply(
 async fn render_review(
     site: &ConsoleState,
     visitor: &LoggedInUser,
-    submitted: SubmittedText,
+    submitted: SubmittedConfigText,
     mut errors: Vec<String>,
 ) -> Result<Response, ErrorPage> {
     let mut page = EditorPage::new(site, visitor, submitted).await;
@@ -163,7 +166,7 @@ async fn render_review(
                 None => mistake.description(),
             });
             page.errors = lines.collect();
-            return Ok((StatusCode::UNPROCESSABLE_ENTITY, page::html(&page)).into_response());
+            return Ok((StatusCode::UNPROCESSABLE_ENTITY, page::render_html_response(&page)).into_response());
         }
     };
     let active = site.export_config(visitor, None).await?;
@@ -182,21 +185,21 @@ async fn render_review(
         Ok(change) => {
             let mut warnings: Vec<String> =
                 change.warnings.iter().map(|problem| format_error_with_line(problem, &parsed)).collect();
-            if has_new_comments(&page.text, &parsed, &editor_text(&active)?) {
+            if has_new_comments(&page.text, &parsed, &config_text_for_editor(&active)?) {
                 warnings.push(
                     "Your text contains comments, which will be lost. Keep a copy if you need them."
                         .to_owned(),
                 );
             }
             page.change =
-                Some(ReviewedChange { diff: change.diff, warnings, checksum: checksum(&page.text) });
+                Some(ReviewedChange { diff: change.diff, warnings, checksum: text_checksum(&page.text) });
         }
-        Err(status) if errors.is_empty() => errors = errors_with_lines(&status, &parsed),
+        Err(status) if errors.is_empty() => errors = errors_with_line_numbers(&status, &parsed),
         Err(_) => {}
     }
     page.errors = errors;
     let status = if page.concurrent_changes.is_some() { StatusCode::CONFLICT } else { StatusCode::OK };
-    Ok((status, page::html(&page)).into_response())
+    Ok((status, page::render_html_response(&page)).into_response())
 }
 
 /// Returns whether a text contains comments that the user added. It does if it has more `#`
@@ -215,17 +218,19 @@ async fn concurrent_changes(
 ) -> Result<ConcurrentChanges, ErrorPage> {
     let entries = history::list_revisions(site, visitor, base.saturating_add(1)..).await?;
     let lines = match site.export_config(visitor, Some(base)).await {
-        Ok(before) => Some(history::diff_texts(editor_text(&before)?, editor_text(active)?).await),
+        Ok(before) => {
+            Some(history::diff_texts(config_text_for_editor(&before)?, config_text_for_editor(active)?).await)
+        }
         Err(_) => None,
     };
     Ok(ConcurrentChanges { from: base, to: active.revision, entries, lines })
 }
 
 /// Returns the validation errors of a rejected configuration, each with its line number.
-fn errors_with_lines(status: &Status, parsed: &ParsedDocument) -> Vec<String> {
+fn errors_with_line_numbers(status: &Status, parsed: &ParsedDocument) -> Vec<String> {
     let problems = error_details::problems_from_status(status);
     if problems.is_empty() {
-        page::error_lines(status)
+        page::error_lines_from_status(status)
     } else {
         problems.iter().map(|problem| format_error_with_line(problem, parsed)).collect()
     }
@@ -234,7 +239,7 @@ fn errors_with_lines(status: &Status, parsed: &ParsedDocument) -> Vec<String> {
 fn format_error_with_line(problem: &Problem, parsed: &ParsedDocument) -> String {
     let text = error_details::format_problem(problem);
     parsed
-        .field_lines
+        .field_line_numbers
         .line_of_field(&problem.field)
         .map_or_else(|| text.clone(), |line| format!("line {line}: {text}"))
 }

@@ -49,13 +49,13 @@ use crate::settings;
 use acme::PlannedCertificateOrder;
 use draft::{ConfigDraft, EditedItem};
 use errors::FieldError;
-use field::ItemKind;
+use field::ConfigItemKind;
 use layout::SectionView;
 use service_templates::ServiceTemplate;
 
 /// The maximum number of words in a form field that holds a list. This bounds the memory for
 /// parsing a form.
-const MAX_LIST_ENTRIES: usize = 10_000;
+const MAX_LIST_FIELD_ENTRIES: usize = 10_000;
 
 #[derive(Template)]
 #[template(path = "recipes.html")]
@@ -117,11 +117,11 @@ struct ConcurrentChanges {
 struct FormRequest<'r> {
     console: &'r ConsoleState,
     user: &'r LoggedInUser,
-    item: EditedItem,
+    edited_item: EditedItem,
     service_template: Option<&'static ServiceTemplate>,
-    revision: u64,
+    config_revision: u64,
     document: Document,
-    values: FormFields,
+    field_values: FormFields,
     concurrent_changes: Option<ConcurrentChanges>,
 }
 
@@ -133,20 +133,21 @@ pub(super) async fn show_form(
     url_fields: FormFields,
 ) -> Result<Response, ErrorPage> {
     let mut request = FormRequest::new(&site, &visitor, &kind, &url_fields).await?;
-    if request.item.kind == ItemKind::Service && request.item.is_new() {
+    if request.edited_item.kind == ConfigItemKind::Service && request.edited_item.is_new() {
         let Some(recipe) = request.service_template else {
             let categories = service_templates::TEMPLATE_CATEGORIES;
-            return Ok(page::html(&ServiceTemplatesPage {
+            return Ok(page::render_html_response(&ServiceTemplatesPage {
                 layout: site.page_layout(&visitor, "edit").await,
                 categories,
             }));
         };
-        request.values = recipe.initial_values();
+        request.field_values = recipe.initial_values();
         if let Some(vip) = request.document.groups.iter().flat_map(|group| &group.vips).next() {
-            request.values.0.insert("vip".to_owned(), vip.to_string());
+            request.field_values.0.insert("vip".to_owned(), vip.to_string());
         }
     } else {
-        request.values = request.item.values(&request.item.to_toml_table(&request.document)?);
+        request.field_values =
+            request.edited_item.form_field_values(&request.edited_item.to_toml_table(&request.document)?);
     }
     Ok(request.render_form(Vec::new(), Vec::new()).await)
 }
@@ -160,15 +161,15 @@ pub(super) async fn submit_form(
     posted: PostedForm,
 ) -> Result<Response, ErrorPage> {
     let mut request = FormRequest::new(&site, &posted.user, &kind, &url_fields).await?;
-    request.values = posted.fields.clone();
-    let before = request.item.to_toml_table(&request.document)?;
+    request.field_values = posted.fields.clone();
+    let before = request.edited_item.to_toml_table(&request.document)?;
     request.merge_concurrent_changes(&before).await?;
     let step = posted.fields.get("step");
     if step == "edit" {
         return Ok(request.render_form(Vec::new(), Vec::new()).await);
     }
     let (draft, order) = match posted.fields.has("remove") {
-        true => (request.item.remove_from_document(request.document.clone())?, None),
+        true => (request.edited_item.remove_from_document(request.document.clone())?, None),
         false => match request.build_draft(&before) {
             Ok(read) => read,
             Err(errors) => return Ok(request.render_form(errors, Vec::new()).await),
@@ -180,8 +181,10 @@ pub(super) async fn submit_form(
     };
     Ok(match step {
         "test" => {
-            let edited = draft.document.services.iter().find(|s| s.name == request.values.get("name"));
-            match check_test::test_backends(&site, &posted.user, &request.item.name, None, edited).await {
+            let edited = draft.document.services.iter().find(|s| s.name == request.field_values.get("name"));
+            match check_test::test_backends(&site, &posted.user, &request.edited_item.name, None, edited)
+                .await
+            {
                 Ok(outcomes) => request.render_form(Vec::new(), outcomes).await,
                 Err(status) => {
                     request.render_form(vec![FieldError::new("", status.message())], Vec::new()).await
@@ -203,36 +206,38 @@ impl<'r> FormRequest<'r> {
         kind: &str,
         url_fields: &FormFields,
     ) -> Result<Self, Status> {
-        let kind =
-            [ItemKind::Group, ItemKind::Service, ItemKind::Backend].into_iter().find(|k| k.as_str() == kind);
+        let kind = [ConfigItemKind::Group, ConfigItemKind::Service, ConfigItemKind::Backend]
+            .into_iter()
+            .find(|k| k.as_str() == kind);
         let kind = kind.ok_or_else(|| Status::not_found("This page does not exist."))?;
         let (name, service) =
             (url_fields.get(kind.as_str()).to_owned(), url_fields.get("service").to_owned());
-        let (revision, document) = site.document(visitor, None).await?;
+        let (revision, document) = site.editable_config(visitor, None).await?;
         Ok(FormRequest {
             console: site,
             user: visitor,
-            item: EditedItem { kind, name, service },
+            edited_item: EditedItem { kind, name, parent_service: service },
             service_template: ServiceTemplate::find_by_id(url_fields.get("template"))
-                .filter(|_| kind == ItemKind::Service),
-            revision,
+                .filter(|_| kind == ConfigItemKind::Service),
+            config_revision: revision,
             document,
-            values: FormFields::default(),
+            field_values: FormFields::default(),
             concurrent_changes: None,
         })
     }
 
     async fn merge_concurrent_changes(&mut self, current: &toml::Table) -> Result<(), ErrorPage> {
-        let base: u64 = self.values.get("base").parse().unwrap_or(0);
-        if base == self.revision {
+        let base: u64 = self.field_values.get("base").parse().unwrap_or(0);
+        if base == self.config_revision {
             return Ok(());
         }
         // The revision that the form is based on may no longer be stored. The diff then still shows
         // every change.
-        let base_document = self.console.document(self.user, Some(base)).await.ok();
-        let base_table = base_document.and_then(|(_, document)| self.item.to_toml_table(&document).ok());
+        let base_document = self.console.editable_config(self.user, Some(base)).await.ok();
+        let base_table =
+            base_document.and_then(|(_, document)| self.edited_item.to_toml_table(&document).ok());
         let conflicts = base_table
-            .map(|base| self.item.merge_concurrent_changes(&mut self.values, &base, current))
+            .map(|base| self.edited_item.merge_concurrent_changes(&mut self.field_values, &base, current))
             .unwrap_or_default();
         let entries = history::list_revisions(self.console, self.user, base.saturating_add(1)..).await?;
         self.concurrent_changes = Some(ConcurrentChanges { entries, conflicts });
@@ -246,47 +251,49 @@ impl<'r> FormRequest<'r> {
     ) -> Result<(ConfigDraft, Option<PlannedCertificateOrder>), Vec<FieldError>> {
         let is_too_long = |field: &&field::FormField| {
             let mut words = self
-                .values
+                .field_values
                 .get_untrimmed(&field.name)
                 .split([',', ' ', '\t', '\r', '\n'])
                 .filter(|word| !word.is_empty());
-            field.input != value::InputKind::Multiline && words.nth(MAX_LIST_ENTRIES).is_some()
+            field.input_kind != value::InputKind::Multiline && words.nth(MAX_LIST_FIELD_ENTRIES).is_some()
         };
-        if let Some(field) = self.item.kind.fields().iter().find(is_too_long) {
+        if let Some(field) = self.edited_item.kind.fields().iter().find(is_too_long) {
             return Err(vec![FieldError::new(
                 &field.name,
-                format!("A field can have at most {MAX_LIST_ENTRIES} words."),
+                format!("A field can have at most {MAX_LIST_FIELD_ENTRIES} words."),
             )]);
         }
-        let fields = self.item.kind.fields().iter();
+        let fields = self.edited_item.kind.fields().iter();
         let required = fields
             .filter(|field| self.service_template.is_some_and(|recipe| recipe.requires_field(&field.name)));
-        let missing =
-            required.filter(|field| field.visible_when.is_met(&self.values) && !self.values.has(&field.name));
+        let missing = required.filter(|field| {
+            field.visible_when.is_met(&self.field_values) && !self.field_values.has(&field.name)
+        });
         let mut errors: Vec<FieldError> =
             missing.map(|field| FieldError::new(&field.name, "This field is required.")).collect();
         let has_target =
-            ["backend", "backend_dns", "http.redirect_to"].iter().any(|name| self.values.has(name));
+            ["backend", "backend_dns", "http.redirect_to"].iter().any(|name| self.field_values.has(name));
         if self.service_template.is_some() && !has_target {
             errors.push(FieldError::new(
                 "backend",
                 "Enter at least one backend, or fill in Backends from DNS.",
             ));
         }
-        errors.extend(self.preferred_node_error(before));
+        errors.extend(self.validate_preferred_node(before));
         let draft = self
-            .item
-            .save_to_document(self.document.clone(), before, &self.values)
+            .edited_item
+            .save_to_document(self.document.clone(), before, &self.field_values)
             .map_err(|found| errors.extend(found));
         let order =
-            PlannedCertificateOrder::from_form(&self.values, &self.console.api.state()).map_err(|found| {
-                if errors.iter().all(|error| error.field != found.field) {
-                    errors.push(found);
-                }
-            });
+            PlannedCertificateOrder::from_form(&self.field_values, &self.console.api.replicated_state())
+                .map_err(|found| {
+                    if errors.iter().all(|error| error.field != found.field) {
+                        errors.push(found);
+                    }
+                });
         match (draft, order) {
             (Ok(draft), Ok(order)) if errors.is_empty() => {
-                Ok((self.with_stored_passwords(self.with_admin_states(draft)), order))
+                Ok((self.with_stored_passwords(self.copy_backend_admin_states(draft)), order))
             }
             _ => Err(errors),
         }
@@ -294,13 +301,13 @@ impl<'r> FormRequest<'r> {
 
     /// Returns an error if the user has entered a witness as a group's preferred node. A stored
     /// value is accepted, so that it does not block other changes.
-    fn preferred_node_error(&self, before: &toml::Table) -> Option<FieldError> {
-        let prefer = self.values.get("prefer");
+    fn validate_preferred_node(&self, before: &toml::Table) -> Option<FieldError> {
+        let prefer = self.field_values.get("prefer");
         let stored = before.get("prefer").and_then(toml::Value::as_str);
-        if self.item.kind != ItemKind::Group || stored == Some(prefer) {
+        if self.edited_item.kind != ConfigItemKind::Group || stored == Some(prefer) {
             return None;
         }
-        let view = self.console.api.context().cluster.current_view();
+        let view = self.console.api.context().cluster.current_cluster_view();
         let members: Vec<(&str, Role)> =
             view.members.iter().map(|member| (member.node.name.as_str(), member.node.role)).collect();
         check_preferred_node(prefer, &members).err().map(|reason| FieldError::new("prefer", reason))
@@ -308,11 +315,11 @@ impl<'r> FormRequest<'r> {
 
     /// Copies the backends' administrative states into a renamed service. The cluster may treat
     /// that service as a new one, and would then enable its drained and disabled backends.
-    fn with_admin_states(&self, mut draft: ConfigDraft) -> ConfigDraft {
-        let (state, name) = (self.console.api.state(), self.values.get("name"));
-        if self.item.kind == ItemKind::Service
-            && name != self.item.name
-            && let Some(old) = state.service_named(&self.item.name)
+    fn copy_backend_admin_states(&self, mut draft: ConfigDraft) -> ConfigDraft {
+        let (state, name) = (self.console.api.replicated_state(), self.field_values.get("name"));
+        if self.edited_item.kind == ConfigItemKind::Service
+            && name != self.edited_item.name
+            && let Some(old) = state.service_named(&self.edited_item.name)
             && let Some(renamed) = draft.document.services.iter_mut().find(|service| service.name == name)
         {
             for backend in &mut renamed.backends {
@@ -326,15 +333,16 @@ impl<'r> FormRequest<'r> {
     /// Writes the stored passwords and password hashes into a renamed service. The API replaces
     /// their placeholders only in a service that keeps its name. No page may show the result.
     fn with_stored_passwords(&self, mut draft: ConfigDraft) -> ConfigDraft {
-        let name = self.values.get("name");
-        if self.item.kind == ItemKind::Service
-            && !self.item.is_new()
-            && name != self.item.name
-            && let Some(index) = self.document.services.iter().position(|old| old.name == self.item.name)
+        let name = self.field_values.get("name");
+        if self.edited_item.kind == ConfigItemKind::Service
+            && !self.edited_item.is_new()
+            && name != self.edited_item.name
+            && let Some(index) =
+                self.document.services.iter().position(|old| old.name == self.edited_item.name)
         {
             let new_name =
-                std::mem::replace(&mut draft.document.services[index].name, self.item.name.clone());
-            password_masking::restore_passwords(&mut draft.document, &self.console.api.state());
+                std::mem::replace(&mut draft.document.services[index].name, self.edited_item.name.clone());
+            password_masking::restore_passwords(&mut draft.document, &self.console.api.replicated_state());
             draft.document.services[index].name = new_name;
         }
         draft
@@ -350,7 +358,8 @@ impl<'r> FormRequest<'r> {
             Ok(change) => return Ok(change),
             Err(status) => to_field_errors(&status, draft),
         };
-        let Some(order) = order.filter(|_| self.console.api.state().certificates.is_empty()) else {
+        let Some(order) = order.filter(|_| self.console.api.replicated_state().certificates.is_empty())
+        else {
             return Err(errors);
         };
         errors.retain(|error| !is_about_missing_certificate(error));
@@ -370,7 +379,7 @@ impl<'r> FormRequest<'r> {
         if let Some(order) = order {
             order.submit(self.console, self.user).await.map_err(|error| vec![error])?;
         }
-        let timeout = ConfirmTimeout::from_form(&self.values);
+        let timeout = ConfirmTimeout::from_form(&self.field_values);
         let change = self
             .apply_or_dry_run(&draft.document, Some(timeout))
             .await
@@ -388,14 +397,14 @@ impl<'r> FormRequest<'r> {
         let request = ApplyRequest {
             document: Some(wire::Document::from(document)),
             dry_run: timeout.is_none(),
-            if_revision: Some(self.revision),
+            if_revision: Some(self.config_revision),
             confirm_within_ms: timeout.and_then(ConfirmTimeout::as_millis),
         };
         call!(self.console, self.user, apply, request).await
     }
 
     async fn render_form(&self, errors: Vec<FieldError>, check_outcomes: Vec<CheckOutcome>) -> Response {
-        let (item, state) = (&self.item, self.console.api.state());
+        let (item, state) = (&self.edited_item, self.console.api.replicated_state());
         let status = if errors.is_empty() { StatusCode::OK } else { StatusCode::UNPROCESSABLE_ENTITY };
         let vips =
             self.document.groups.iter().flat_map(|group| &group.vips).map(ToString::to_string).collect();
@@ -403,9 +412,9 @@ impl<'r> FormRequest<'r> {
         let members = cluster.iter().flat_map(|status| &status.cluster).flat_map(|cluster| &cluster.members);
         let balancers =
             members.filter(|m| m.role == Role::Balancer.to_wire()).map(|m| m.name.clone()).collect();
-        let sections = layout::sections(
+        let sections = layout::build_form_sections(
             item.kind,
-            &self.values,
+            &self.field_values,
             &errors,
             self.service_template,
             state.account.is_some(),
@@ -417,27 +426,27 @@ impl<'r> FormRequest<'r> {
             layout: self.console.page_layout(self.user, "edit").await,
             title: self.title(),
             description: match item.kind {
-                ItemKind::Group => {
+                ConfigItemKind::Group => {
                     "The addresses of a VIP group are on one balancer at a time, and fail over together."
                 }
                 _ => self.service_template.map_or("", |recipe| recipe.description),
             },
             url: self.url(),
-            back_url: match item.service.as_str() {
+            back_url: match item.parent_service.as_str() {
                 "" => "/".to_owned(),
                 service => format!("/service?{}", encode_query(&[("service", service)])),
             },
             kind: item.kind.as_str(),
-            base_revision: self.revision,
+            base_revision: self.config_revision,
             can_remove: !item.is_new(),
-            can_test: !item.is_new() && item.kind == ItemKind::Service,
+            can_test: !item.is_new() && item.kind == ConfigItemKind::Service,
             sections,
             errors,
             suggestions: [("vip", vips), ("prefer", balancers)],
             concurrent: self.concurrent_changes.clone(),
             check_outcomes,
         };
-        (status, page::html(&page)).into_response()
+        (status, page::render_html_response(&page)).into_response()
     }
 
     async fn render_review(
@@ -446,10 +455,11 @@ impl<'r> FormRequest<'r> {
         order: Option<&PlannedCertificateOrder>,
         change: ChangeResponse,
     ) -> Response {
-        let removes = self.values.has("remove");
+        let removes = self.field_values.has("remove");
         let warnings = change.warnings.iter().zip(&change.warning_details);
-        let warnings = warnings
-            .map(|(problem, details)| draft.position.locate_warning(problem, &details.code, &draft.document));
+        let warnings = warnings.map(|(problem, details)| {
+            draft.item_location.warning_to_field_error(problem, &details.code, &draft.document)
+        });
         // The ACME order provides the certificate for this form's service, but not for other
         // services.
         let warnings = warnings
@@ -457,53 +467,54 @@ impl<'r> FormRequest<'r> {
                 order.is_none() || warning.field.is_empty() || !is_about_missing_certificate(warning)
             })
             .collect();
-        let is_new_service = self.item.kind == ItemKind::Service && self.item.is_new();
+        let is_new_service = self.edited_item.kind == ConfigItemKind::Service && self.edited_item.is_new();
         let new_service = draft.document.services.last().filter(|_| is_new_service);
-        let fields = self.item.kind.fields().iter();
+        let fields = self.edited_item.kind.fields().iter();
         let values = fields
-            .map(|field| (field.name.as_str(), self.values.get_untrimmed(&field.name).to_owned()))
+            .map(|field| (field.name.as_str(), self.field_values.get_untrimmed(&field.name).to_owned()))
             .collect();
-        let certificate = order.map(|order| order.describe(&self.console.api.state())).unwrap_or_default();
+        let certificate =
+            order.map(|order| order.describe(&self.console.api.replicated_state())).unwrap_or_default();
         let page = ReviewPage {
             layout: self.console.page_layout(self.user, "edit").await,
             title: match removes {
-                true => format!("Remove the {} {}?", self.item.kind.as_str(), self.item.name),
+                true => format!("Remove the {} {}?", self.edited_item.kind.as_str(), self.edited_item.name),
                 false => "Review the change".to_owned(),
             },
             url: self.url(),
-            base_revision: self.revision,
+            base_revision: self.config_revision,
             is_removal: removes,
             values,
             diff: change.diff,
             settings_summary: new_service.map(settings::summarize_settings).unwrap_or_default(),
             warnings,
             certificate,
-            timeout: ConfirmTimeout::from_form(&self.values),
+            timeout: ConfirmTimeout::from_form(&self.field_values),
             concurrent: self.concurrent_changes.clone(),
         };
         let status = if self.concurrent_changes.is_some() { StatusCode::CONFLICT } else { StatusCode::OK };
-        (status, page::html(&page)).into_response()
+        (status, page::render_html_response(&page)).into_response()
     }
 
     fn title(&self) -> String {
-        let EditedItem { kind, name, service } = &self.item;
+        let EditedItem { kind, name, parent_service: service } = &self.edited_item;
         match (kind, name.as_str()) {
-            (ItemKind::Group, "") => "Add a VIP group".to_owned(),
-            (ItemKind::Service, "") => {
+            (ConfigItemKind::Group, "") => "Add a VIP group".to_owned(),
+            (ConfigItemKind::Service, "") => {
                 format!("Add a service: {}", self.service_template.map_or("", |recipe| recipe.title))
             }
-            (ItemKind::Backend, "") => format!("Add a backend to {service}"),
-            (ItemKind::Backend, name) => format!("Settings of the backend {service}/{name}"),
+            (ConfigItemKind::Backend, "") => format!("Add a backend to {service}"),
+            (ConfigItemKind::Backend, name) => format!("Settings of the backend {service}/{name}"),
             (kind, name) => format!("Settings of the {} {name}", kind.as_str()),
         }
     }
 
     /// Returns the URL that shows the form and receives it.
     fn url(&self) -> String {
-        let kind = self.item.kind.as_str();
-        let mut fields = vec![(kind, self.item.name.as_str())];
-        if self.item.kind == ItemKind::Backend {
-            fields.push(("service", &self.item.service));
+        let kind = self.edited_item.kind.as_str();
+        let mut fields = vec![(kind, self.edited_item.name.as_str())];
+        if self.edited_item.kind == ConfigItemKind::Backend {
+            fields.push(("service", &self.edited_item.parent_service));
         }
         fields.extend(self.service_template.map(|recipe| ("template", recipe.id)));
         format!("/edit/{kind}?{}", encode_query(&fields))
@@ -519,7 +530,7 @@ fn to_field_errors(status: &Status, draft: &ConfigDraft) -> Vec<FieldError> {
     // A host name conflict is reported for each port of a service, but one change fixes them all.
     let mut seen = HashSet::new();
     let distinct = problems.iter().filter(|&p| seen.insert((&p.field, &p.value, &p.action)));
-    distinct.map(|problem| draft.position.to_field_error(problem, &draft.document)).collect()
+    distinct.map(|problem| draft.item_location.to_field_error(problem, &draft.document)).collect()
 }
 
 fn is_about_missing_certificate(error: &FieldError) -> bool {

@@ -48,8 +48,10 @@ pub(super) struct TrafficShare {
 /// Describes what happens to open connections when `groups` move to another balancer.
 fn describe_moved_connections<'g>(groups: impl IntoIterator<Item = &'g GroupStatus>) -> &'static str {
     match groups.into_iter().any(|group| group.local || !group.local_ports.is_empty()) {
-        true => "Connections to local programs on the active node will be closed, so their clients must \
-                 reconnect.",
+        true => {
+            "Connections to local programs on the active node will be closed, so their clients must \
+                 reconnect."
+        }
         false => "Open connections are kept.",
     }
 }
@@ -64,7 +66,7 @@ impl ActionEffect {
     ) -> Result<ActionEffect, ErrorPage> {
         Ok(match act {
             Action::SetBackendState { service, backend, admin, drain_timeout: deadline } => {
-                let (service, _) = find::backend(status, service, backend)?;
+                let (service, _) = find::backend_by_name(status, service, backend)?;
                 ActionEffect::for_backend_state(
                     service,
                     backend,
@@ -93,8 +95,8 @@ impl ActionEffect {
                     button: "Change the weight",
                     ..ActionEffect::from_traffic_shares(of, &then)
                 }
-                .with_dry_run(
-                    site.dry_run_backends(visitor, service, |backends| {
+                .with_dry_run_result(
+                    site.dry_run_backend_change(visitor, service, |backends| {
                         backends
                             .iter_mut()
                             .filter(|b| b.name == *backend)
@@ -104,8 +106,8 @@ impl ActionEffect {
                 )
             }
             Action::AddBackend { service, backend, address, weight } => {
-                find::service(status, service)?;
-                let change = site.dry_run_backends(visitor, service, |backends| {
+                find::service_by_name(status, service)?;
+                let change = site.dry_run_backend_change(visitor, service, |backends| {
                     backends.push(action::new_backend_message(backend.clone(), *address, *weight));
                 });
                 ActionEffect {
@@ -116,14 +118,15 @@ impl ActionEffect {
                     button: "Add the backend",
                     ..ActionEffect::default()
                 }
-                .with_dry_run(change.await?)
+                .with_dry_run_result(change.await?)
             }
             Action::RemoveBackend { service, backend } => {
                 let (of, now) = find::editable_backend(status, service, backend)?;
                 let mut then = of.clone();
                 then.backends.retain(|b| b.name != *backend);
-                let change = site
-                    .dry_run_backends(visitor, service, |backends| backends.retain(|b| b.name != *backend));
+                let change = site.dry_run_backend_change(visitor, service, |backends| {
+                    backends.retain(|b| b.name != *backend)
+                });
                 ActionEffect {
                     title: format!("Remove {backend} from {service}?"),
                     lines: vec![describe_closed_connections(of, now.flows)],
@@ -131,7 +134,7 @@ impl ActionEffect {
                     closes_connections: now.flows > 0 || !of.counters_known,
                     ..ActionEffect::from_traffic_shares(of, &then)
                 }
-                .with_dry_run(change.await?)
+                .with_dry_run_result(change.await?)
             }
             Action::Switchover { group } => ActionEffect::for_switchover(status, group)?,
             Action::SetNodeDrained { node, drained } => ActionEffect::for_node_drain(status, node, *drained)?,
@@ -146,7 +149,7 @@ impl ActionEffect {
                     button: "Restore",
                     ..ActionEffect::default()
                 }
-                .with_dry_run(call!(site, visitor, restore, request).await?)
+                .with_dry_run_result(call!(site, visitor, restore, request).await?)
             }
             Action::ConfirmChange { revision } => ActionEffect {
                 title: format!("Confirm revision {revision}?"),
@@ -174,10 +177,10 @@ impl ActionEffect {
                 ActionEffect::for_certificate_change(site, certificate, None).await?
             }
             Action::OrderCertificate { certificate, hosts, use_dns_challenge: dns } => {
-                ActionEffect::for_certificate_order(&site.api.state(), certificate, hosts, *dns)?
+                ActionEffect::for_certificate_order(&site.api.replicated_state(), certificate, hosts, *dns)?
             }
-            Action::RemoveReceiver { receiver } => {
-                ActionEffect::for_receiver_removal(&site.api.state(), receiver)?
+            Action::RemoveAlertReceiver { receiver } => {
+                ActionEffect::for_receiver_removal(&site.api.replicated_state(), receiver)?
             }
         })
     }
@@ -207,7 +210,7 @@ impl ActionEffect {
                 "Disable the backend",
             ),
             AdminState::Draining => {
-                let one = traffic_unit(service);
+                let one = traffic_unit_label(service);
                 let later = deadline_ms.map(time::format_duration);
                 let mut line = match (service.counters_known, flows) {
                     (true, 0) => format!("The backend has no open {one}s."),
@@ -245,7 +248,9 @@ impl ActionEffect {
     ) -> Result<ActionEffect, ErrorPage> {
         let mut whole = ActionEffect::default();
         for service in &status.services {
-            for backend in service.backends.iter().filter(|b| backend_machines::has_address(b, address)) {
+            for backend in
+                service.backends.iter().filter(|b| backend_machines::backend_has_address(b, address))
+            {
                 let one = ActionEffect::for_backend_state(service, &backend.name, admin, deadline_ms);
                 let name = format!("{}/{}", service.name, backend.name);
                 whole.lines.extend(one.lines.iter().map(|line| format!("{name}: {line}")));
@@ -330,10 +335,9 @@ impl ActionEffect {
         let connections = describe_moved_connections(owned.clone());
         let owned: Vec<&str> = owned.map(|g| g.name.as_str()).collect();
         let line = match owned.is_empty() {
-            true => {
-                "The balancer owns no VIP group. It will take over a group only if no other balancer is \
-                 eligible.".to_owned()
-            }
+            true => "The balancer owns no VIP group. It will take over a group only if no other balancer is \
+                 eligible."
+                .to_owned(),
             false => {
                 let groups = owned.join(", ");
                 format!("The balancer's VIP groups ({groups}) move to another balancer. {connections}")
@@ -377,7 +381,7 @@ impl ActionEffect {
     }
 
     /// Adds the diff and the warnings of a dry run.
-    fn with_dry_run(mut self, change: ChangeResponse) -> ActionEffect {
+    fn with_dry_run_result(mut self, change: ChangeResponse) -> ActionEffect {
         self.diff = change.diff;
         for warning in change.warnings.iter().map(error_details::format_problem) {
             if !self.warnings.contains(&warning) {
@@ -389,13 +393,13 @@ impl ActionEffect {
 }
 
 /// Returns the unit of a service's traffic: "request" or "connection".
-fn traffic_unit(service: &ServiceStatus) -> &'static str {
+fn traffic_unit_label(service: &ServiceStatus) -> &'static str {
     if service.mode == Mode::Http.to_wire() { "request" } else { "connection" }
 }
 
 /// Describes what happens to open connections when a backend is disabled or removed.
 fn describe_closed_connections(service: &ServiceStatus, flows: u64) -> String {
-    let one = traffic_unit(service);
+    let one = traffic_unit_label(service);
     match (service.counters_known, flows) {
         (true, 0) => format!("The backend has no open {one}s."),
         (true, 1) => format!("The backend's open {one} is closed at once. Drain it first to avoid this."),
@@ -409,7 +413,7 @@ fn describe_closed_connections(service: &ServiceStatus, flows: u64) -> String {
 
 impl ConsoleState {
     /// Makes a dry run of the configuration after `change` has modified a service's backends.
-    async fn dry_run_backends(
+    async fn dry_run_backend_change(
         &self,
         visitor: &LoggedInUser,
         service: &str,
@@ -433,7 +437,7 @@ mod tests {
 
     use super::*;
 
-    fn service(flows: u64) -> ServiceStatus {
+    fn test_service_status(flows: u64) -> ServiceStatus {
         let backend = |name: &str| BackendStatus {
             name: name.to_owned(),
             weight: 1,
@@ -448,11 +452,17 @@ mod tests {
 
     #[test]
     fn drain_preview_shows_new_shares_and_warns_about_the_last_backend() {
-        let effect = ActionEffect::for_backend_state(&service(37), "be1", AdminState::Draining, None);
+        let effect =
+            ActionEffect::for_backend_state(&test_service_status(37), "be1", AdminState::Draining, None);
         assert!(effect.lines[0].contains("37 open connections"), "{effect:?}");
         for (flows, expected_text) in [(0, "no open connections."), (1, "keeps its open connection.")] {
-            let line =
-                &ActionEffect::for_backend_state(&service(flows), "be1", AdminState::Draining, None).lines[0];
+            let line = &ActionEffect::for_backend_state(
+                &test_service_status(flows),
+                "be1",
+                AdminState::Draining,
+                None,
+            )
+            .lines[0];
             assert!(line.contains(expected_text), "{line}");
         }
         assert!(!effect.closes_connections && effect.warnings.is_empty());
@@ -460,7 +470,7 @@ mod tests {
             effect.shares.iter().map(|s| (s.current_share.as_str(), s.new_share.as_str())).collect();
         assert_eq!(rows, [("50 %", "0 %"), ("50 %", "100 %")]);
 
-        let mut alone = service(1);
+        let mut alone = test_service_status(1);
         alone.backends.truncate(1);
         let effect = ActionEffect::for_backend_state(&alone, "be1", AdminState::Disabled, None);
         assert!(

@@ -9,7 +9,10 @@ use crate::page::ErrorPage;
 ///
 /// # Errors
 /// The service does not exist.
-pub(super) fn service<'s>(status: &'s StatusResponse, name: &str) -> Result<&'s ServiceStatus, ErrorPage> {
+pub(super) fn service_by_name<'s>(
+    status: &'s StatusResponse,
+    name: &str,
+) -> Result<&'s ServiceStatus, ErrorPage> {
     let found = status.services.iter().find(|s| s.name == name);
     found.ok_or_else(|| {
         errors::not_found("service", name, status.services.iter().map(|s| s.name.as_str())).into()
@@ -20,18 +23,18 @@ pub(super) fn service<'s>(status: &'s StatusResponse, name: &str) -> Result<&'s 
 ///
 /// # Errors
 /// The service or the backend does not exist.
-pub(super) fn backend<'s>(
+pub(super) fn backend_by_name<'s>(
     status: &'s StatusResponse,
     service_name: &str,
     name: &str,
 ) -> Result<(&'s ServiceStatus, &'s BackendStatus), ErrorPage> {
-    let service = service(status, service_name)?;
+    let service = service_by_name(status, service_name)?;
     let found = service.backends.iter().find(|b| b.name == name);
     let known = || service.backends.iter().map(|b| b.name.as_str());
     found.map(|b| (service, b)).ok_or_else(|| errors::not_found("backend", name, known()).into())
 }
 
-/// Like [`backend`], but only for a backend that is part of the configuration.
+/// Like [`backend_by_name`], but only for a backend that is part of the configuration.
 ///
 /// # Errors
 /// The service or the backend does not exist, or the backend was discovered from DNS.
@@ -40,7 +43,7 @@ pub(super) fn editable_backend<'s>(
     service_name: &str,
     name: &str,
 ) -> Result<(&'s ServiceStatus, &'s BackendStatus), ErrorPage> {
-    let (service, found) = backend(status, service_name, name)?;
+    let (service, found) = backend_by_name(status, service_name, name)?;
     if found.discovered {
         let action = "change the DNS record, or drain or disable the backend";
         return Err(errors::invalid_argument("backend", name, "comes from DNS", action).into());

@@ -26,7 +26,7 @@ pub(super) const MAX_SMALL_FORM_BYTES: usize = 16 << 10;
 /// The maximum size of a form with files, in bytes: twice the size of a bundle of all public CAs.
 const MAX_UPLOAD_FORM_BYTES: usize = 512 << 10;
 /// The maximum size of a form for a group, service or backend, in bytes.
-const MAX_ITEM_FORM_BYTES: usize = 1 << 20;
+const MAX_EDIT_FORM_BYTES: usize = 1 << 20;
 /// The longest configuration that the editor handles, in bytes: about 20,000 backends.
 pub(super) const MAX_EDITOR_TEXT_BYTES: usize = 2 << 20;
 /// The maximum size of the TOML editor's form, in bytes. URL encoding can triple the size of the
@@ -39,7 +39,7 @@ const MAX_FIELDS: usize = 256;
 pub(super) const MAX_CONCURRENT_LARGE_FORMS: usize = 2;
 /// The maximum number of bytes of an oversized body that are read and discarded. A browser shows
 /// the error page only if it could send the whole body.
-const MAX_DISCARDED_BYTES: usize = 64 << 20;
+const MAX_DISCARDED_BODY_BYTES: usize = 64 << 20;
 
 /// Returns the role that may post to a path, and the largest body that the path accepts.
 fn required_role_and_max_body(path: &str) -> (UserRole, usize) {
@@ -49,7 +49,7 @@ fn required_role_and_max_body(path: &str) -> (UserRole, usize) {
         "/receiver" => (UserRole::Admin, MAX_UPLOAD_FORM_BYTES),
         "/certificates" | "/certificates/account" => (UserRole::Operator, MAX_UPLOAD_FORM_BYTES),
         "/document" | "/document/apply" => (UserRole::Operator, MAX_EDITOR_FORM_BYTES),
-        _ if path.starts_with("/edit/") => (UserRole::Operator, MAX_ITEM_FORM_BYTES),
+        _ if path.starts_with("/edit/") => (UserRole::Operator, MAX_EDIT_FORM_BYTES),
         _ => (UserRole::Operator, MAX_SMALL_FORM_BYTES),
     }
 }
@@ -111,13 +111,15 @@ impl FromRequest<Arc<ConsoleState>> for PostedForm {
         }
         let (role, limit) = required_role_and_max_body(parts.uri.path());
         if visitor.role < role {
-            let text =
-                format!("This action needs the role {role}, and your role is {}. Ask an \
-                         {role}.", visitor.role);
+            let text = format!(
+                "This action needs the role {role}, and your role is {}. Ask an \
+                         {role}.",
+                visitor.role
+            );
             return Err(page::error_response(StatusCode::FORBIDDEN, &text));
         }
         let permit = match limit > MAX_SMALL_FORM_BYTES {
-            true => site.large_form_permits.clone().acquire_owned().await.ok(),
+            true => site.large_form_semaphore.clone().acquire_owned().await.ok(),
             false => None,
         };
         let (fields, files) = read_form(Request::from_parts(parts, body), limit).await?;
@@ -153,7 +155,7 @@ async fn read_body(body: Body, limit: usize) -> Result<Vec<u8>, Response> {
     let mut chunks = body.into_data_stream();
     // Read a long oversized body to its end only on pages that accept large forms, which need at
     // least the `operator` role.
-    let most_read = if limit > MAX_SMALL_FORM_BYTES { MAX_DISCARDED_BYTES } else { 4 * limit };
+    let most_read = if limit > MAX_SMALL_FORM_BYTES { MAX_DISCARDED_BODY_BYTES } else { 4 * limit };
     while length <= most_read {
         let Some(chunk) = chunks.next().await else { break };
         let chunk = chunk.map_err(|_| malformed_form_response())?;

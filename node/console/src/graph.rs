@@ -13,12 +13,12 @@ pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of samples in an hour.
 const SAMPLES_PER_HOUR: usize = 360;
 /// The number of samples that are averaged into one point of the day graph (5 minutes).
-const SAMPLES_PER_DAY_POINT: usize = 30;
+const SAMPLES_PER_DAY_GRAPH_POINT: usize = 30;
 /// The number of points in the 24-hour graph.
 const POINTS_PER_DAY: usize = 288;
 /// The maximum number of time series. Each takes 16 KiB of memory. Services come first, then
 /// backends in the order of the configuration.
-const MAX_SERIES: usize = 2500;
+const MAX_TIME_SERIES: usize = 2500;
 /// The width of a graph in SVG units.
 const GRAPH_WIDTH: f32 = 600.0;
 /// The height of a graph in SVG units.
@@ -43,7 +43,7 @@ pub(super) enum GraphMetric {
 
 /// The value of each [`GraphMetric`] at one time. Values are NaN if the counters were unknown.
 type GraphPoint = [f32; 6];
-const UNKNOWN_POINT: GraphPoint = [f32::NAN; 6];
+const NO_DATA_POINT: GraphPoint = [f32::NAN; 6];
 
 /// All time series by service and backend name. An empty backend name stands for the whole service.
 #[derive(Debug, Default)]
@@ -56,7 +56,7 @@ struct TimeSeries {
     last_hour_points: VecDeque<GraphPoint>,
     last_day_points: VecDeque<GraphPoint>,
     /// The number of samples since the latest point of the day graph.
-    samples_since_day_point: usize,
+    samples_since_day_graph_point: usize,
 }
 
 /// The counters of one backend, or the sum for several.
@@ -112,7 +112,7 @@ impl TimeSeriesStore {
             let backends = service.backends.iter();
             backends.map(move |backend| (service, backend.name.as_str(), std::slice::from_ref(backend)))
         });
-        for (service, backend, counted) in whole.chain(backends).take(MAX_SERIES) {
+        for (service, backend, counted) in whole.chain(backends).take(MAX_TIME_SERIES) {
             let key = (service.name.clone(), backend.to_owned());
             let mut kept = before.remove(&key).unwrap_or_default();
             kept.record_sample(
@@ -178,18 +178,18 @@ impl TimeSeries {
                     totals.queued_requests as f32,
                 ]
             }
-            _ => UNKNOWN_POINT,
+            _ => NO_DATA_POINT,
         };
         self.previous_sample = totals.map(|totals| (now, totals));
         push_bounded(&mut self.last_hour_points, point, SAMPLES_PER_HOUR);
-        self.samples_since_day_point += 1;
-        if self.samples_since_day_point == SAMPLES_PER_DAY_POINT {
-            self.samples_since_day_point = 0;
+        self.samples_since_day_graph_point += 1;
+        if self.samples_since_day_graph_point == SAMPLES_PER_DAY_GRAPH_POINT {
+            self.samples_since_day_graph_point = 0;
             let newest: Vec<GraphPoint> = self
                 .last_hour_points
                 .iter()
                 .rev()
-                .take(SAMPLES_PER_DAY_POINT)
+                .take(SAMPLES_PER_DAY_GRAPH_POINT)
                 .filter(|p| !p[0].is_nan())
                 .copied()
                 .collect();
@@ -267,7 +267,7 @@ mod tests {
 
     use super::*;
 
-    const WEB_SERIES_KEY: (&str, &str) = ("web", "");
+    const WEB_SERVICE_SERIES_KEY: (&str, &str) = ("web", "");
 
     fn status_with_traffic(flows: u64, new_flows: u64, bytes: u64) -> StatusResponse {
         let name = "be1".to_owned();
@@ -290,20 +290,20 @@ mod tests {
                 start + SAMPLE_INTERVAL * i as u32,
             );
         }
-        let (svg, newest) = graphs.render_svg(WEB_SERIES_KEY, GraphMetric::BitRate, false).unwrap();
+        let (svg, newest) = graphs.render_svg(WEB_SERVICE_SERIES_KEY, GraphMetric::BitRate, false).unwrap();
         assert_eq!(newest, "10 Mbit/s");
         assert_eq!([0.0, 0.42, 1.0, 1234.0].map(format_with_si_prefix), ["0 ", "0.4 ", "1 ", "1.2 k"]);
         assert_eq!(svg.matches('M').count(), 3 + 1 + 1, "grid, one line, the top's unit: {svg}");
         assert_eq!(
-            graphs.render_svg(WEB_SERIES_KEY, GraphMetric::ConnectionRate, false).unwrap().1,
+            graphs.render_svg(WEB_SERVICE_SERIES_KEY, GraphMetric::ConnectionRate, false).unwrap().1,
             "10 per second"
         );
         graphs.record_sample(&status_with_traffic(7, 5, 5), start + SAMPLE_INTERVAL * 4);
         assert_eq!(
-            graphs.render_svg(WEB_SERIES_KEY, GraphMetric::OpenConnections, false).unwrap().1,
+            graphs.render_svg(WEB_SERVICE_SERIES_KEY, GraphMetric::OpenConnections, false).unwrap().1,
             "unknown"
         );
-        assert!(graphs.render_svg(WEB_SERIES_KEY, GraphMetric::OpenConnections, true).is_none());
+        assert!(graphs.render_svg(WEB_SERVICE_SERIES_KEY, GraphMetric::OpenConnections, true).is_none());
     }
 
     #[test]
@@ -321,19 +321,19 @@ mod tests {
             graphs.record_sample(&status, start + SAMPLE_INTERVAL * i as u32);
         }
         let newest = |of, what| graphs.render_svg(of, what, false).unwrap().1;
-        assert_eq!(newest(WEB_SERIES_KEY, GraphMetric::ErrorRate), "10 per second");
+        assert_eq!(newest(WEB_SERVICE_SERIES_KEY, GraphMetric::ErrorRate), "10 per second");
         assert_eq!(newest(("web", "slow"), GraphMetric::ConnectionRate), "30 per second");
         assert_eq!(
             (
-                newest(WEB_SERIES_KEY, GraphMetric::ResponseTime),
+                newest(WEB_SERVICE_SERIES_KEY, GraphMetric::ResponseTime),
                 newest(("web", "slow"), GraphMetric::ResponseTime)
             ),
             ("40 ms".into(), "50 ms".into())
         );
         assert_eq!(
             (
-                newest(WEB_SERIES_KEY, GraphMetric::QueuedRequests),
-                newest(WEB_SERIES_KEY, GraphMetric::OpenConnections)
+                newest(WEB_SERVICE_SERIES_KEY, GraphMetric::QueuedRequests),
+                newest(WEB_SERVICE_SERIES_KEY, GraphMetric::OpenConnections)
             ),
             ("4".into(), "6".into())
         );
@@ -349,7 +349,7 @@ mod tests {
             graphs.record_sample(&status, start + SAMPLE_INTERVAL * i as u32);
         }
         assert_eq!(
-            graphs.render_svg(WEB_SERIES_KEY, GraphMetric::ConnectionRate, false).unwrap().1,
+            graphs.render_svg(WEB_SERVICE_SERIES_KEY, GraphMetric::ConnectionRate, false).unwrap().1,
             "30 per second"
         );
     }
@@ -357,14 +357,14 @@ mod tests {
     #[test]
     fn time_series_are_bounded_and_dropped_with_their_service() {
         let (graphs, start) = (TimeSeriesStore::default(), Instant::now());
-        for i in 0..(SAMPLES_PER_HOUR + SAMPLES_PER_DAY_POINT) as u64 {
+        for i in 0..(SAMPLES_PER_HOUR + SAMPLES_PER_DAY_GRAPH_POINT) as u64 {
             graphs.record_sample(&status_with_traffic(i, i, i), start + SAMPLE_INTERVAL * i as u32);
         }
         let kept = graphs.0.lock().unwrap();
         let web = &kept[&("web".to_owned(), String::new())];
         assert_eq!(
             (web.last_hour_points.len(), web.last_day_points.len()),
-            (SAMPLES_PER_HOUR, SAMPLES_PER_HOUR / SAMPLES_PER_DAY_POINT + 1)
+            (SAMPLES_PER_HOUR, SAMPLES_PER_HOUR / SAMPLES_PER_DAY_GRAPH_POINT + 1)
         );
         drop(kept);
         graphs.record_sample(&StatusResponse::default(), start);

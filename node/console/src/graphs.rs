@@ -40,8 +40,8 @@ pub(super) async fn show_graphs(
     let status = site.api.status().await?;
     let (name, backend) = (fields.get("service"), fields.get("backend"));
     let service = match backend {
-        "" => find::service(&status, name)?,
-        backend => find::backend(&status, name, backend)?.0,
+        "" => find::service_by_name(&status, name)?,
+        backend => find::backend_by_name(&status, name, backend)?.0,
     };
     let day = fields.get("span") == "day";
     Ok(Html(render_graphs(&site, service, backend, day)?).into_response())
@@ -72,7 +72,7 @@ pub(super) fn render_graphs(
     ];
     let of_requests = service.mode == Mode::Http.to_wire();
     let shown = if of_requests { REQUEST_GRAPHS } else { CONNECTION_GRAPHS };
-    let drawn = |what| site.graphs.render_svg((&service.name, backend), what, day);
+    let drawn = |what| site.graph_time_series.render_svg((&service.name, backend), what, day);
     let graphs =
         shown.iter().map(|&(title, what)| Graph { title, svg_and_latest_value: drawn(what) }).collect();
     let mut hour = vec![("service", service.name.as_str())];

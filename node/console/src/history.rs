@@ -24,13 +24,13 @@ use crate::console_state::ConsoleState;
 use crate::page::{self, ErrorPage, LoggedInUser, PageLayout, format_time_to_second};
 
 /// The maximum number of events that the page shows, newest first.
-const MAX_EVENTS: usize = 200;
+const MAX_LISTED_EVENTS: usize = 200;
 /// The maximum number of lines of a diff that a page shows.
 const MAX_DIFF_LINES: usize = 2000;
 /// The time limit for finding a minimal diff. After it, a longer diff is shown.
 const DIFF_TIMEOUT: Duration = Duration::from_millis(500);
 /// The number of context lines around each change.
-const CONTEXT_LINES: usize = 3;
+const DIFF_CONTEXT_LINES: usize = 3;
 
 #[derive(Template)]
 #[template(path = "history.html")]
@@ -93,7 +93,7 @@ pub(super) async fn show_page(
         let mut newest = VecDeque::new();
         while let Some(event) = stream.next().await {
             newest.push_front(event?);
-            newest.truncate(MAX_EVENTS);
+            newest.truncate(MAX_LISTED_EVENTS);
         }
         Ok(tonic::Response::new(newest))
     };
@@ -104,7 +104,7 @@ pub(super) async fn show_page(
         subject: event.subject,
         text: if event.why.is_empty() { event.text } else { format!("{}: {}", event.text, event.why) },
     });
-    Ok(page::html(&HistoryPage {
+    Ok(page::render_html_response(&HistoryPage {
         layout: site.page_layout(&visitor, "history").await,
         entries,
         events: events.collect(),
@@ -116,7 +116,7 @@ pub(super) async fn show_revision(
     visitor: LoggedInUser,
     Path(number): Path<String>,
 ) -> Result<Response, ErrorPage> {
-    let state = site.api.state();
+    let state = site.api.replicated_state();
     let Some(revision) = number.parse().ok().and_then(|number| state.revision(number)) else {
         let known: Vec<String> = state.history.iter().map(|known| known.revision.to_string()).collect();
         return Err(errors::not_found("revision", &number, known.iter().map(String::as_str)).into());
@@ -127,9 +127,9 @@ pub(super) async fn show_revision(
         Status::not_found("This revision is no longer stored in the configuration history.")
     })?;
     let before = state.revision(number.saturating_sub(1)).map(|before| before.revision);
-    let new_text = editor_text(&site.export_config(&visitor, Some(number)).await?)?;
+    let new_text = config_text_for_editor(&site.export_config(&visitor, Some(number)).await?)?;
     let old_text = match before {
-        Some(before) => editor_text(&site.export_config(&visitor, Some(before)).await?)?,
+        Some(before) => config_text_for_editor(&site.export_config(&visitor, Some(before)).await?)?,
         None => String::new(),
     };
     // The diff shows configuration values, so mask access tokens for users with the `viewer` role.
@@ -147,7 +147,7 @@ pub(super) async fn show_revision(
     let diff = changed.iter().flatten().take(MAX_DIFF_LINES).map(ToString::to_string).collect();
     let lines = diff_texts(old_text, new_text).await;
     let layout = site.page_layout(&visitor, "history").await;
-    Ok(page::html(&RevisionPage {
+    Ok(page::render_html_response(&RevisionPage {
         layout,
         entry,
         previous_revision: before,
@@ -165,7 +165,7 @@ pub(super) async fn list_revisions(
 ) -> Result<Vec<RevisionEntry>, ErrorPage> {
     let mut listed = call!(site, visitor, history, HistoryRequest {}).await?.entries;
     listed.retain(|entry| range.contains(&entry.revision));
-    let state = site.api.state();
+    let state = site.api.replicated_state();
     let entry = move |entry: komainu_proto::admin::HistoryEntry| RevisionEntry {
         revision: entry.revision,
         created_at: format_time_to_second(entry.at_unix_ms),
@@ -198,7 +198,7 @@ pub(super) async fn diff_texts(old: String, new: String) -> Vec<DiffLine> {
 fn compute_diff(old: &str, new: &str) -> Vec<DiffLine> {
     let diff = TextDiff::configure().timeout(DIFF_TIMEOUT).diff_lines(old, new);
     let mut lines = Vec::new();
-    for (i, group) in diff.grouped_ops(CONTEXT_LINES).iter().enumerate() {
+    for (i, group) in diff.grouped_ops(DIFF_CONTEXT_LINES).iter().enumerate() {
         if i > 0 {
             lines.push(DiffLine { class: "gap", sign: ' ', text: "…".to_owned() });
         }
@@ -220,7 +220,7 @@ fn compute_diff(old: &str, new: &str) -> Vec<DiffLine> {
 }
 
 /// Returns a configuration as TOML for the editor, without defaults and password hashes.
-pub(super) fn editor_text(export: &ExportResponse) -> Result<String, Status> {
+pub(super) fn config_text_for_editor(export: &ExportResponse) -> Result<String, Status> {
     Ok(edit::to_compact_toml(&document_from_export(export)?))
 }
 
@@ -243,7 +243,7 @@ impl ConsoleState {
 
     /// Returns a revision's number and its configuration for editing. Password hashes and
     /// administrative states are left out, so applying the configuration keeps them.
-    pub(super) async fn document(
+    pub(super) async fn editable_config(
         &self,
         visitor: &LoggedInUser,
         revision: Option<u64>,
@@ -269,7 +269,7 @@ mod tests {
         let changed: Vec<(char, &str)> =
             lines.iter().filter(|l| l.class != "same").map(|l| (l.sign, l.text.as_str())).collect();
         assert_eq!(changed, [('-', "line 9"), ('+', "line nine")]);
-        assert_eq!(lines.len(), 2 + 2 * CONTEXT_LINES);
+        assert_eq!(lines.len(), 2 + 2 * DIFF_CONTEXT_LINES);
         assert_eq!(compute_diff(&old, &old), []);
     }
 }

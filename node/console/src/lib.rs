@@ -9,17 +9,17 @@
 //! |---|---|
 //! | [`listen`], [`certificate`] | TLS, connection limits, and the console's own certificate |
 //! | [`api`], [`console_state`] | Calls to the admin API, and the state that all pages share |
-//! | [`session`], [`lockout`], [`login`] | Sessions, lockout after failed logins, login and logout |
+//! | [`session`], [`login_lockout`], [`login`] | Sessions, lockout after failed logins, login and logout |
 //! | [`page`], [`page_layout`], [`form`], [`auto_refresh`] | Error pages, page frame, form reading, auto-refresh |
 //! | [`overview`], [`service`], [`backend`] | Status of the cluster, a service and a backend |
 //! | [`machine`], [`node`] | Status of a backend machine and of a node |
 //! | [`settings`], [`find`] | Summaries of a service's settings; lookup by name |
-//! | [`graph`], [`graphs`] | Time series of the last hour and day, and their graphs |
+//! | [`graph`], [`graph_time_series`] | Time series of the last hour and day, and their graphs |
 //! | [`action_page`], [`action`], [`effect`] | Routine actions such as a drain, each with a preview |
 //! | [`edit`], [`document`] | The configuration as forms and as TOML |
 //! | [`pending`], [`confirm`] | A change that waits for confirmation, and its page |
 //! | [`check_test`] | Running a health check on demand |
-//! | [`certificates`], [`uploads`] | Certificates of HTTPS services, and uploads under review |
+//! | [`certificates`], [`certificate_uploads`] | Certificates of HTTPS services, and uploads under review |
 //! | [`alerts`], [`users`], [`backup`] | Alert receivers, users, and backup download |
 //! | [`history`], [`report`] | Revisions and events; past outages and errors |
 //!
@@ -72,7 +72,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Router, http::HeaderMap};
 use komainu_admin::api::Context;
-use komainu_cluster::own_ports::OwnPortGuard;
+use komainu_cluster::own_ports::ListenerConnectionFilter;
 use komainu_config::NodeConfig;
 use komainu_system::priority::lower_thread_priority;
 use tokio::runtime::Handle;
@@ -93,7 +93,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The number of threads for password hashing (about 20 MiB and 50 ms per password) and for diffs
 /// of large configurations.
-const BLOCKING_THREADS: usize = 2;
+const MAX_BLOCKING_THREADS: usize = 2;
 
 /// A console that has bound its address and loaded its certificate, but is not serving yet.
 pub struct Console {
@@ -109,7 +109,7 @@ impl Console {
     /// Returns a message for the user if the certificate or the address cannot be used.
     pub fn open(config: &NodeConfig) -> Result<Option<Console>, String> {
         let Some(console) = &config.console else { return Ok(None) };
-        let tls = certificate::server_config(config, console)?;
+        let tls = certificate::tls_server_config(config, console)?;
         let listener = Listener::open(console.listen, tls)
             .map_err(|reason| format!("console.listen: {}: {reason}", console.listen))?;
         Ok(Some(Console { listener, config: config.clone() }))
@@ -121,17 +121,17 @@ impl Console {
     /// # Errors
     /// The thread cannot be created.
     pub fn start(self, context: Context, stop: watch::Receiver<bool>) -> std::io::Result<()> {
-        let guard = OwnPortGuard::new(context.cluster.view());
+        let guard = ListenerConnectionFilter::new(context.cluster.cluster_view_watch());
         let site = Arc::new(ConsoleState {
             api: ApiClient::new(context, stop.clone(), Handle::current()),
             sessions: Sessions::default(),
-            lockout: LoginLockout::default(),
-            graphs: TimeSeriesStore::default(),
-            uploads: Uploads::default(),
-            large_form_permits: Arc::new(tokio::sync::Semaphore::new(form::MAX_CONCURRENT_LARGE_FORMS)),
+            login_lockout: LoginLockout::default(),
+            graph_time_series: TimeSeriesStore::default(),
+            certificate_uploads: Uploads::default(),
+            large_form_semaphore: Arc::new(tokio::sync::Semaphore::new(form::MAX_CONCURRENT_LARGE_FORMS)),
             check_test_permit: tokio::sync::Semaphore::new(1),
-            hashing_permit: tokio::sync::Semaphore::new(1),
-            cookie_name: format!("__Host-komainu-{}", self.config.id.0),
+            password_hashing_permit: tokio::sync::Semaphore::new(1),
+            session_cookie_name: format!("__Host-komainu-{}", self.config.id.0),
             config: self.config,
         });
         let serve = move || {
@@ -139,7 +139,7 @@ impl Console {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .thread_name(THREAD_NAME)
-                .max_blocking_threads(BLOCKING_THREADS)
+                .max_blocking_threads(MAX_BLOCKING_THREADS)
                 .build();
             let runtime = match runtime {
                 Ok(runtime) => runtime,
@@ -148,7 +148,7 @@ impl Console {
             runtime.block_on(async {
                 tokio::select! {
                     () = self.listener.serve(routes(site.clone()), guard) => {}
-                    () = site.sample_counters() => {}
+                    () = site.sample_traffic_counters() => {}
                     () = komainu_admin::api::service::wait_for_shutdown(stop) => {}
                 }
             });
@@ -175,7 +175,7 @@ fn routes(site: Arc<ConsoleState>) -> Router {
         .route("/act", get(action_page::preview_action).post(action_page::perform_action))
         .route("/edit/{kind}", get(edit::show_form).post(edit::submit_form))
         .route("/document", get(document::show_editor).post(document::preview_changes))
-        .route("/document/apply", post(document::apply))
+        .route("/document/apply", post(document::apply_edited_config))
         .route("/confirm", get(confirm::show_page))
         .route("/pending", get(confirm::refresh_banner))
         .route("/test", post(check_test::submit_check_test))

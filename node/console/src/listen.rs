@@ -11,7 +11,7 @@ use hyper::server::conn::http1;
 use hyper::service::Service;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use komainu_cluster::own_ports::OwnPortGuard;
+use komainu_cluster::own_ports::ListenerConnectionFilter;
 use nix::sys::resource::{Resource, getrlimit};
 use rustls::ServerConfig;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -23,7 +23,7 @@ use tokio_rustls::TlsAcceptor;
 /// 50 KiB.
 const MAX_CONNECTIONS: usize = 2048;
 /// The console uses at most the process's file descriptor limit divided by this number.
-const DESCRIPTOR_LIMIT_DIVISOR: u64 = 4;
+const FD_LIMIT_SHARE_DIVISOR: u64 = 4;
 /// The maximum number of connections from one address. Many browsers may share an address.
 const MAX_CONNECTIONS_PER_ADDRESS: usize = 1200;
 /// The timeout for the TLS handshake and for a request's headers. An open page polls every 2 s.
@@ -37,7 +37,7 @@ const MAX_REQUEST_HEAD_BYTES: usize = 16 * 1024;
 /// The pause after `accept` fails, which usually means that no file descriptor is left.
 const ACCEPT_ERROR_PAUSE: Duration = Duration::from_millis(200);
 /// The first byte of a TLS handshake (RFC 8446 §5.1).
-const TLS_HANDSHAKE_BYTE: u8 = 22;
+const TLS_HANDSHAKE_RECORD_TYPE: u8 = 22;
 
 /// The client's address, stored in the extensions of each request.
 #[derive(Clone, Copy, Debug)]
@@ -69,7 +69,7 @@ impl Listener {
     }
 
     /// Serves `pages` until the future is dropped, which also closes all connections.
-    pub(super) async fn serve(self, pages: Router, guard: OwnPortGuard) {
+    pub(super) async fn serve(self, pages: Router, guard: ListenerConnectionFilter) {
         let listener = match TcpListener::from_std(self.listener) {
             Ok(listener) => listener,
             Err(error) => {
@@ -79,7 +79,7 @@ impl Listener {
         };
         let descriptors = getrlimit(Resource::RLIMIT_NOFILE).map_or(1024, |(soft, _)| soft);
         let most = MAX_CONNECTIONS
-            .min(usize::try_from(descriptors / DESCRIPTOR_LIMIT_DIVISOR).unwrap_or(MAX_CONNECTIONS));
+            .min(usize::try_from(descriptors / FD_LIMIT_SHARE_DIVISOR).unwrap_or(MAX_CONNECTIONS));
         let open = ConnectionCounts::default();
         let mut connections = JoinSet::new();
         loop {
@@ -88,7 +88,7 @@ impl Listener {
                 Some(_) = connections.join_next() => continue,
             };
             match accepted {
-                Ok((stream, _)) if !guard.allows(&stream) => {}
+                Ok((stream, _)) if !guard.allows_connection(&stream) => {}
                 Ok((stream, peer)) => {
                     // Over the limit, close the connection at once so that the client does not
                     // wait.
@@ -118,7 +118,7 @@ async fn handle_connection(
     let _ = stream.set_nodelay(true);
     let begin = async {
         let mut first = [0];
-        if stream.peek(&mut first).await? == 1 && first[0] != TLS_HANDSHAKE_BYTE {
+        if stream.peek(&mut first).await? == 1 && first[0] != TLS_HANDSHAKE_RECORD_TYPE {
             redirect_to_https(stream).await?;
             return Ok(None);
         }

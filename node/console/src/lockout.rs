@@ -35,7 +35,7 @@ impl LoginLockout {
     /// Returns the remaining lockout time for this user name from this address.
     pub(super) fn remaining_time(&self, name: &str, address: IpAddr, now: Instant) -> Option<Duration> {
         let failures = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        keys_with_limits(name, address)
+        lockout_keys_and_max_failures(name, address)
             .iter()
             .filter_map(|(key, most)| {
                 let failures = failures.get(key).filter(|failures| failures.count >= *most)?;
@@ -59,7 +59,7 @@ impl LoginLockout {
             all.retain(|_, failures| failures.last_failure_at > middle);
         }
         let mut is_locked = false;
-        for (key, most) in keys_with_limits(name, address) {
+        for (key, most) in lockout_keys_and_max_failures(name, address) {
             let failures = all.entry(key).or_insert(FailedLogins { count: 0, last_failure_at: now });
             if now.saturating_duration_since(failures.last_failure_at) >= LOCKOUT_TIME {
                 failures.count = 0;
@@ -73,17 +73,17 @@ impl LoginLockout {
     /// Clears the failed logins of a user who has entered the correct password.
     pub(super) fn record_success(&self, name: &str, address: IpAddr) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.remove(&(Some(name.to_owned()), client_prefix(address)));
+        all.remove(&(Some(name.to_owned()), client_network_prefix(address)));
     }
 }
 
-fn keys_with_limits(name: &str, address: IpAddr) -> [(LockoutKey, u32); 2] {
-    let address = client_prefix(address);
+fn lockout_keys_and_max_failures(name: &str, address: IpAddr) -> [(LockoutKey, u32); 2] {
+    let address = client_network_prefix(address);
     [((Some(name.to_owned()), address), MAX_FAILURES_PER_NAME), ((None, address), MAX_FAILURES_PER_ADDRESS)]
 }
 
 /// Reduces an IPv6 address to its /64 prefix, because one host can use all of it (RFC 4291 §2.5.4).
-fn client_prefix(address: IpAddr) -> IpAddr {
+fn client_network_prefix(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V6(v6) if v6.to_ipv4_mapped().is_none() => {
             IpAddr::V6(Ipv6Addr::from_bits(v6.to_bits() >> 64 << 64))

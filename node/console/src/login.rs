@@ -21,7 +21,7 @@ use crate::listen::PeerAddress;
 use crate::page::{self, LoggedInUser};
 
 /// The maximum time that a login waits for other password checks to finish.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
+const PASSWORD_CHECK_QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Template, Default)]
 #[template(path = "login.html")]
@@ -35,7 +35,7 @@ struct LoginPage {
 
 impl LoginPage {
     fn new(site: &ConsoleState, next: &str) -> LoginPage {
-        let no_users = site.api.state().users.is_empty();
+        let no_users = site.api.replicated_state().users.is_empty();
         LoginPage {
             node: site.api.node_name(),
             redirect_path: safe_redirect_path(next).to_owned(),
@@ -54,7 +54,7 @@ fn safe_redirect_path(next: &str) -> &str {
 }
 
 pub(super) async fn show_page(State(site): State<Arc<ConsoleState>>, fields: FormFields) -> Response {
-    page::html(&LoginPage::new(&site, fields.get("next")))
+    page::render_html_response(&LoginPage::new(&site, fields.get("next")))
 }
 
 pub(super) async fn log_in(
@@ -75,25 +75,27 @@ pub(super) async fn log_in(
     let refuse = |status: StatusCode, wrong: String| {
         let page =
             LoginPage { name: name.clone(), error: Some(wrong), ..LoginPage::new(&site, fields.get("next")) };
-        (status, page::html(&page)).into_response()
+        (status, page::render_html_response(&page)).into_response()
     };
     let locked = |left: Duration| {
         let left = time::format_duration(u64::try_from(left.as_millis()).unwrap_or(u64::MAX));
         let text = format!("Too many wrong passwords from your address. Try again in {left}.");
         refuse(StatusCode::TOO_MANY_REQUESTS, text)
     };
-    if let Some(left) = site.lockout.remaining_time(&name, address, Instant::now()) {
+    if let Some(left) = site.login_lockout.remaining_time(&name, address, Instant::now()) {
         return Err(locked(left));
     }
-    let Ok(Ok(_turn)) = tokio::time::timeout(QUEUE_TIMEOUT, site.hashing_permit.acquire()).await else {
+    let Ok(Ok(_turn)) =
+        tokio::time::timeout(PASSWORD_CHECK_QUEUE_TIMEOUT, site.password_hashing_permit.acquire()).await
+    else {
         let text = "Too many logins are in progress. Try again in a moment.".to_owned();
         return Err(refuse(StatusCode::SERVICE_UNAVAILABLE, text));
     };
     // Concurrent attempts may have started a lockout while this one waited.
-    if let Some(left) = site.lockout.remaining_time(&name, address, Instant::now()) {
+    if let Some(left) = site.login_lockout.remaining_time(&name, address, Instant::now()) {
         return Err(locked(left));
     }
-    let user = site.api.user(&name);
+    let user = site.api.find_user(&name);
     let known = user.clone();
     let compared = tokio::task::spawn_blocking(move || {
         users::verify_password(&password, known.as_ref().map(|user| &user.password))
@@ -101,7 +103,7 @@ pub(super) async fn log_in(
     let right = compared.await.unwrap_or(false);
     let Some(user) = user.filter(|_| right) else {
         let shown: String = name.chars().take(64).collect();
-        if site.lockout.record_failure(&name, address, Instant::now()) {
+        if site.login_lockout.record_failure(&name, address, Instant::now()) {
             warn!(target: AUDIT_LOG_TARGET, %address, name = ?shown, "console: too many failed logins; \
                 further attempts are blocked temporarily");
         } else {
@@ -109,10 +111,10 @@ pub(super) async fn log_in(
         }
         return Err(refuse(StatusCode::FORBIDDEN, "The user name or password is wrong.".to_owned()));
     };
-    site.lockout.record_success(&name, address);
+    site.login_lockout.record_success(&name, address);
     info!(target: AUDIT_LOG_TARGET, %address, who = format!("user {name}"), "console: logged in");
     let token = site.sessions.create(&user.name, user.password_index, Instant::now());
-    let cookie = format!("{}={token}; Path=/; Secure; HttpOnly; SameSite=Lax", site.cookie_name);
+    let cookie = format!("{}={token}; Path=/; Secure; HttpOnly; SameSite=Lax", site.session_cookie_name);
     Ok(([(header::SET_COOKIE, cookie)], Redirect::to(safe_redirect_path(fields.get("next")))).into_response())
 }
 
@@ -127,20 +129,20 @@ pub(super) async fn confirm_password(
     password: String,
 ) -> Result<(), Status> {
     // Check one password at a time, so that parallel guesses cannot bypass the lockout.
-    let _turn = site.hashing_permit.acquire().await;
-    if site.lockout.remaining_time(&visitor.name, address, Instant::now()).is_some() {
+    let _turn = site.password_hashing_permit.acquire().await;
+    if site.login_lockout.remaining_time(&visitor.name, address, Instant::now()).is_some() {
         let text = "Too many wrong passwords from your address. Try again in a few minutes.";
         return Err(Status::permission_denied(text));
     }
-    let user = site.api.user(&visitor.name);
+    let user = site.api.find_user(&visitor.name);
     let compared = tokio::task::spawn_blocking(move || {
         users::verify_password(&password, user.as_ref().map(|user| &user.password))
     });
     if compared.await.unwrap_or(false) {
-        site.lockout.record_success(&visitor.name, address);
+        site.login_lockout.record_success(&visitor.name, address);
         return Ok(());
     }
-    site.lockout.record_failure(&visitor.name, address, Instant::now());
+    site.login_lockout.record_failure(&visitor.name, address, Instant::now());
     warn!(target: AUDIT_LOG_TARGET, %address, who = visitor.api_caller().name, "console: a logged-in user entered a wrong password");
     Err(Status::permission_denied("Your password is wrong."))
 }
@@ -148,7 +150,7 @@ pub(super) async fn confirm_password(
 pub(super) async fn log_out(State(site): State<Arc<ConsoleState>>, posted: PostedForm) -> Response {
     site.sessions.remove(&posted.user.session_token);
     info!(target: AUDIT_LOG_TARGET, who = posted.user.api_caller().name, "console: logged out");
-    let cookie = format!("{}=; Path=/; Max-Age=0; Secure; HttpOnly; SameSite=Lax", site.cookie_name);
+    let cookie = format!("{}=; Path=/; Max-Age=0; Secure; HttpOnly; SameSite=Lax", site.session_cookie_name);
     ([(header::SET_COOKIE, cookie)], Redirect::to("/login")).into_response()
 }
 

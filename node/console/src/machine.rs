@@ -58,8 +58,11 @@ pub(super) async fn show_page(
     if let Some(part) = live_fragment.poll_response(&fields) {
         return Ok(part);
     }
-    let there =
-        status.services.iter().flat_map(|s| &s.backends).filter(|b| backend_machines::has_address(b, at));
+    let there = status
+        .services
+        .iter()
+        .flat_map(|s| &s.backends)
+        .filter(|b| backend_machines::backend_has_address(b, at));
     let mut states: Vec<i32> = there.map(|b| b.admin).collect();
     states.dedup();
     let admin = match states[..] {
@@ -67,7 +70,7 @@ pub(super) async fn show_page(
         _ => "",
     };
     let layout = site.page_layout(&visitor, "machine").await;
-    Ok(page::html(&MachinePage {
+    Ok(page::render_html_response(&MachinePage {
         layout,
         admin_state: admin,
         hidden_fields: [("address", address.clone())],
@@ -79,13 +82,14 @@ pub(super) async fn show_page(
 impl MachineStatusFragment {
     fn new(status: &StatusResponse, address: IpAddr) -> Result<MachineStatusFragment, Status> {
         let request = MachineListRequest { address: Some(address.to_string()) };
-        let machine = backend_machines::list(status, request)?.machines.pop().unwrap_or_default();
+        let machine =
+            backend_machines::list_backend_machines(status, request)?.machines.pop().unwrap_or_default();
         let backends = status.services.iter().flat_map(|service| {
             let there = service
                 .backends
                 .iter()
                 .zip(backend_traffic_shares(service))
-                .filter(|(b, _)| backend_machines::has_address(b, address));
+                .filter(|(b, _)| backend_machines::backend_has_address(b, address));
             there.map(|(b, share)| (service.name.clone(), BackendRow::new(service, b, share)))
         });
         Ok(MachineStatusFragment {

@@ -77,7 +77,7 @@ pub(super) async fn show_page(
         return Ok(part);
     }
     let layout = site.page_layout(&visitor, "node").await;
-    Ok(page::html(&NodePage { layout, name, balancer, drained, live_fragment }))
+    Ok(page::render_html_response(&NodePage { layout, name, balancer, drained, live_fragment }))
 }
 
 impl NodeStatusFragment {

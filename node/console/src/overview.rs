@@ -9,7 +9,7 @@ use askama::Template;
 use axum::extract::State;
 use axum::response::Response;
 
-use komainu_cluster::shell::wall_ms;
+use komainu_cluster::shell::unix_time_ms;
 use komainu_cluster::state::State as ClusterState;
 use komainu_proto::admin::{self as wire, BackendStatus, ServiceStatus, ServiceTraffic, StatusResponse};
 use komainu_proto::domain::{self, AdminState, Health, Mode, Role, Scheduler};
@@ -27,16 +27,16 @@ use crate::pending::PendingChange;
 use crate::settings;
 
 /// The maximum number of services that the page shows. Services with problems come first.
-const MAX_SERVICES: usize = 60;
+const MAX_LISTED_SERVICES: usize = 60;
 /// The maximum number of backends of each service that the page shows. Backends with problems come
 /// first.
-const MAX_BACKENDS: usize = 60;
+const MAX_LISTED_BACKENDS: usize = 60;
 /// The maximum number of certificates that the page shows. Certificates with problems come first.
-const MAX_CERTIFICATES: usize = 10;
+const MAX_LISTED_CERTIFICATES: usize = 10;
 /// The maximum number of problems that are listed below the overall health.
 const MAX_LISTED_PROBLEMS: usize = 12;
 /// The code of the warning that a service has a host name without a certificate.
-const CERTIFICATE_MISSING: &str = "certificate_missing";
+const MISSING_CERTIFICATE_WARNING_CODE: &str = "certificate_missing";
 
 #[derive(Template)]
 #[template(path = "overview.html")]
@@ -153,7 +153,7 @@ pub(super) async fn show_page(
 ) -> Result<Response, ErrorPage> {
     let filter = fields.get("find").to_owned();
     let status = site.api.status().await?;
-    let live_fragment = OverviewFragment::new(&status, &site.api.state(), &visitor, &filter);
+    let live_fragment = OverviewFragment::new(&status, &site.api.replicated_state(), &visitor, &filter);
     let live_fragment = AutoRefreshPart::render("/", &[("find", &filter)], &live_fragment)?;
     if let Some(part) = live_fragment.poll_response(&fields) {
         return Ok(part);
@@ -161,7 +161,7 @@ pub(super) async fn show_page(
     let mut layout = site.page_layout(&visitor, "overview").await;
     // The auto-refreshing part of this page already shows the pending change's banner.
     layout.pending_banner = None;
-    Ok(page::html(&OverviewPage { layout, filter, live_fragment }))
+    Ok(page::render_html_response(&OverviewPage { layout, filter, live_fragment }))
 }
 
 impl OverviewFragment {
@@ -244,11 +244,11 @@ impl OverviewFragment {
                 || service.backends.iter().any(|b| has(&b.name) || has(&format_endpoint(&b.address, b.port)))
         };
         let mut services: Vec<&ServiceStatus> = status.services.iter().filter(found).collect();
-        let more = services.len().saturating_sub(MAX_SERVICES);
+        let more = services.len().saturating_sub(MAX_LISTED_SERVICES);
         if more > 0 {
             // The sort is stable, so the order of the configuration is otherwise kept.
-            services.sort_by_cached_key(|service| std::cmp::Reverse(needs_attention(service)));
-            services.truncate(MAX_SERVICES);
+            services.sort_by_cached_key(|service| std::cmp::Reverse(service_has_problem(service)));
+            services.truncate(MAX_LISTED_SERVICES);
         }
         let machine = filter.parse().ok().map(|address: IpAddr| address.to_string());
         let has_machine = |address: &String| {
@@ -257,24 +257,30 @@ impl OverviewFragment {
         // Search results do not include certificates.
         let certificates = status.certificates.iter().filter(|_| filter.is_empty());
         let mut certificates: Vec<CertificateRow> = certificates.map(CertificateRow::new).collect();
-        let more_certificates = certificates.len().saturating_sub(MAX_CERTIFICATES);
+        let more_certificates = certificates.len().saturating_sub(MAX_LISTED_CERTIFICATES);
         if more_certificates > 0 {
             certificates.sort_by_key(|row| row.class == "good");
-            certificates.truncate(MAX_CERTIFICATES);
+            certificates.truncate(MAX_LISTED_CERTIFICATES);
         }
         OverviewFragment {
             level,
             title,
             reasons,
             more_reasons,
-            lacks_certificate: status.warnings.iter().any(|warning| warning.code == CERTIFICATE_MISSING),
+            lacks_certificate: status
+                .warnings
+                .iter()
+                .any(|warning| warning.code == MISSING_CERTIFICATE_WARNING_CODE),
             pending: PendingChange::from_status(status, state, visitor.csrf_token_if_operator()),
             is_operator: visitor.is_operator(),
 
             groups: groups.collect(),
             nodes: nodes.collect(),
             machine: machine.filter(has_machine),
-            services: services.into_iter().map(|s| ServiceView::new(s, config(s), MAX_BACKENDS)).collect(),
+            services: services
+                .into_iter()
+                .map(|s| ServiceView::new(s, config(s), MAX_LISTED_BACKENDS))
+                .collect(),
             certificates,
             more_certificates,
             filter: filter.to_owned(),
@@ -350,7 +356,7 @@ pub(super) fn summarize_traffic(traffic: &ServiceTraffic, mode: i32) -> String {
 fn describe_downtime(backend: &BackendStatus) -> String {
     let Some(since) = backend.health_since_unix_ms else { return String::new() };
     // Use whole minutes, so that the page does not change with every refresh.
-    let minutes = wall_ms().saturating_sub(since) / 60_000;
+    let minutes = unix_time_ms().saturating_sub(since) / 60_000;
     let time = if minutes == 0 { "just now".to_owned() } else { time::format_duration(minutes * 60_000) };
     match backend.downs_last_day {
         0 | 1 => format!(" ({time})"),
@@ -461,7 +467,7 @@ pub(super) fn format_percent(share: f64) -> String {
 
 /// Returns whether a service has a problem. Such services are listed first if the page cannot show
 /// all services.
-fn needs_attention(service: &ServiceStatus) -> bool {
+fn service_has_problem(service: &ServiceStatus) -> bool {
     service.answered == Some(false)
         || backend_traffic_shares(service).iter().all(|share| *share == 0.0)
         || health::failed_backends(service).next().is_some()
@@ -482,7 +488,7 @@ mod tests {
 
     use super::*;
 
-    fn backend(name: &str, admin: AdminState, health: Health) -> BackendStatus {
+    fn test_backend_status(name: &str, admin: AdminState, health: Health) -> BackendStatus {
         BackendStatus {
             name: name.to_owned(),
             address: "10.0.0.1".to_owned(),
@@ -511,17 +517,20 @@ mod tests {
 
     #[test]
     fn backup_backend_has_a_share_only_while_no_other_backend_is_available() {
-        let backup = BackendStatus { backup: true, ..backend("spare", AdminState::Enabled, Health::Up) };
+        let backup =
+            BackendStatus { backup: true, ..test_backend_status("spare", AdminState::Enabled, Health::Up) };
         for (health, expected) in [(Health::Up, [1.0, 0.0]), (Health::Down, [0.0, 1.0])] {
-            let status =
-                status_with_backends(vec![backend("be1", AdminState::Enabled, health), backup.clone()]);
+            let status = status_with_backends(vec![
+                test_backend_status("be1", AdminState::Enabled, health),
+                backup.clone(),
+            ]);
             assert_eq!(backend_traffic_shares(&status.services[0]), expected);
         }
     }
 
     #[test]
     fn active_backend_of_an_active_backup_service_gets_all_traffic() {
-        let up = |name| backend(name, AdminState::Enabled, Health::Up);
+        let up = |name| test_backend_status(name, AdminState::Enabled, Health::Up);
         let mut service = status_with_backends(vec![up("db1"), BackendStatus { active: true, ..up("db2") }])
             .services
             .remove(0);
@@ -532,7 +541,8 @@ mod tests {
 
     #[test]
     fn overview_escapes_html_in_user_input() {
-        let mut status = status_with_backends(vec![backend("be1", AdminState::Enabled, Health::Down)]);
+        let mut status =
+            status_with_backends(vec![test_backend_status("be1", AdminState::Enabled, Health::Down)]);
         status.services[0].backends[0].reason = "<script>alert(1)</script>".to_owned();
         let order_error = "<script>alert(2)</script>".to_owned();
         status.certificates = vec![wire::Certificate { order_error, ..Default::default() }];

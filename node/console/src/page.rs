@@ -47,9 +47,12 @@ impl LoggedInUser {
     }
 
     fn from_session_cookie(site: &ConsoleState, headers: &HeaderMap) -> Option<LoggedInUser> {
-        let token = cookie_value(headers, &site.cookie_name)?;
+        let token = cookie_value(headers, &site.session_cookie_name)?;
         let session = site.sessions.find(token, Instant::now())?;
-        let user = site.api.user(&session.user).filter(|user| user.password_index == session.password_index);
+        let user = site
+            .api
+            .find_user(&session.user)
+            .filter(|user| user.password_index == session.password_version_at_login);
         let Some(user) = user else {
             site.sessions.remove(token);
             return None;
@@ -126,7 +129,7 @@ pub(super) struct PageLayout {
 }
 
 /// Renders a template as an HTML response.
-pub(super) fn html(template: &impl Template) -> Response {
+pub(super) fn render_html_response(template: &impl Template) -> Response {
     match template.render() {
         Ok(text) => Html(text).into_response(),
         Err(error) => {
@@ -177,14 +180,14 @@ impl IntoResponse for ErrorPage {
             Code::AlreadyExists | Code::FailedPrecondition => StatusCode::CONFLICT,
             _ => StatusCode::SERVICE_UNAVAILABLE,
         };
-        let lines = error_lines(&self.0);
+        let lines = error_lines_from_status(&self.0);
         let page = MessagePage { title: "The request failed", lines: &lines };
         (status, Html(page.render().unwrap_or_else(|_| lines.join("\n")))).into_response()
     }
 }
 
 /// Returns one line for each problem that a failed call reports.
-pub(super) fn error_lines(status: &Status) -> Vec<String> {
+pub(super) fn error_lines_from_status(status: &Status) -> Vec<String> {
     let problems = error_details::problems_from_status(status);
     if problems.is_empty() {
         return status.message().lines().map(str::to_owned).collect();
@@ -226,7 +229,7 @@ pub(super) fn format_bytes(number: u64) -> String {
 mod tests {
     use super::*;
 
-    fn header_map(all: &[(&'static str, &'static str)]) -> HeaderMap {
+    fn build_header_map(all: &[(&'static str, &'static str)]) -> HeaderMap {
         all.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect()
     }
 
@@ -242,13 +245,13 @@ mod tests {
             (false, &[("origin", "http://lb1:7803"), ("host", "lb1:7803")]),
             (true, &[("host", "lb1:7803")]),
         ] {
-            assert_eq!(is_same_origin(&header_map(all)), ours, "{all:?}");
+            assert_eq!(is_same_origin(&build_header_map(all)), ours, "{all:?}");
         }
     }
 
     #[test]
     fn session_cookie_is_selected_by_its_per_node_name() {
-        let headers = header_map(&[("cookie", "a=b; __Host-komainu-1=one; __Host-komainu-2=two")]);
+        let headers = build_header_map(&[("cookie", "a=b; __Host-komainu-1=one; __Host-komainu-2=two")]);
         assert_eq!(cookie_value(&headers, "__Host-komainu-2"), Some("two"));
         assert_eq!(cookie_value(&headers, "__Host-komainu-3"), None);
     }

@@ -17,8 +17,11 @@ impl ConsoleState {
     /// unknown.
     pub(super) async fn pending_banner(&self, visitor: &LoggedInUser) -> Option<AutoRefreshPart> {
         let status = self.api.status().await.ok()?;
-        let pending =
-            PendingChange::from_status(&status, &self.api.state(), visitor.csrf_token_if_operator())?;
+        let pending = PendingChange::from_status(
+            &status,
+            &self.api.replicated_state(),
+            visitor.csrf_token_if_operator(),
+        )?;
         pending.render().ok().map(auto_refresh_banner)
     }
 

@@ -14,7 +14,7 @@ use komainu_view::render::time;
 /// The maximum number of failures that the banner lists.
 const MAX_LISTED_FAILURES: usize = 5;
 /// The time that is allowed for starting new health checks and for replicating their results.
-const HEALTH_CHECK_MARGIN_MS: u64 = 2_000;
+const HEALTH_CHECK_STARTUP_MARGIN_MS: u64 = 2_000;
 
 /// The banner with the countdown and the buttons *Confirm* and *Roll back*.
 #[derive(Clone, Debug, Template)]
@@ -55,7 +55,8 @@ impl PendingChange {
         let failures = failures.take(MAX_LISTED_FAILURES).collect();
         let elapsed_ms = pending.within_ms.saturating_sub(left_ms);
         let is_checking = changed().count() < services.len()
-            || current.is_some_and(|current| elapsed_ms < detection_time_ms(&pending.previous, current))
+            || current
+                .is_some_and(|current| elapsed_ms < failure_detection_time_ms(&pending.previous, current))
             || changed().flat_map(|service| &service.backends).any(|b| b.health == Health::Unknown.to_wire());
         let csrf = csrf.map(str::to_owned);
         Some(PendingChange { revision: pending.revision, services, left_ms, failures, is_checking, csrf })
@@ -88,22 +89,22 @@ fn changed_services(previous: &Document, current: &Document) -> Vec<String> {
 /// Returns how long it takes after a configuration change until every new or changed health check
 /// could have failed `fall` times. Until then, a backend may be up only because it passed its
 /// previous check.
-fn detection_time_ms(previous: &Document, current: &Document) -> u64 {
+fn failure_detection_time_ms(previous: &Document, current: &Document) -> u64 {
     let previous: HashMap<&str, &Service> = previous.services.iter().map(|s| (s.name.as_str(), s)).collect();
     let checked = current.services.iter().filter(|service| service.health.kind != CheckType::None);
-    let changed =
-        checked.filter(|new| previous.get(new.name.as_str()).is_none_or(|old| has_new_checks(old, new)));
+    let changed = checked
+        .filter(|new| previous.get(new.name.as_str()).is_none_or(|old| has_changed_health_checks(old, new)));
     let times = changed.map(|service| {
         let check = &service.health;
         // The first check starts at once, and jitter lengthens each interval by up to 10%.
         let intervals_ms = u64::from(check.fall.saturating_sub(1)) * u64::from(check.interval_ms) * 11 / 10;
-        intervals_ms + u64::from(check.timeout_ms) + HEALTH_CHECK_MARGIN_MS
+        intervals_ms + u64::from(check.timeout_ms) + HEALTH_CHECK_STARTUP_MARGIN_MS
     });
     times.max().unwrap_or(0)
 }
 
 /// Returns whether a change alters the health check of a service, or the addresses that it checks.
-fn has_new_checks(old: &Service, new: &Service) -> bool {
+fn has_changed_health_checks(old: &Service, new: &Service) -> bool {
     let uses_proxy_protocol = |s: &Service| s.http.as_ref().is_some_and(|http| http.backend_proxy_protocol);
     let known: HashSet<_> = old.backends.iter().map(|b| (b.all_addresses(), b.port)).collect();
     old.health != new.health
@@ -158,7 +159,7 @@ mod tests {
 
     use super::*;
 
-    const SITE_CONFIG: &str = r#"
+    const TEST_CONFIG_TOML: &str = r#"
         [[group]]
         name = "web"
         vips = ["192.0.2.100"]
@@ -172,14 +173,15 @@ mod tests {
         backend = [{ name = "be1", address = "192.0.2.11", port = 8080, weight = 1 }]
     "#;
 
-    /// Returns the banner `elapsed_ms` after `from` was replaced with `to` in [`SITE_CONFIG`]. The backend
+    /// Returns the banner `elapsed_ms` after `from` was replaced with `to` in [`TEST_CONFIG_TOML`]. The backend
     /// is still up.
     fn banner_after_change(from: &str, to: &str, elapsed_ms: u64) -> String {
         const CONFIRM_TIMEOUT_MS: u64 = 120_000;
         let mut state = State::default();
-        for (index, text, confirm_within_ms) in
-            [(1, SITE_CONFIG.to_owned(), None), (2, SITE_CONFIG.replace(from, to), Some(CONFIRM_TIMEOUT_MS))]
-        {
+        for (index, text, confirm_within_ms) in [
+            (1, TEST_CONFIG_TOML.to_owned(), None),
+            (2, TEST_CONFIG_TOML.replace(from, to), Some(CONFIRM_TIMEOUT_MS)),
+        ] {
             let document = document::parse("services.toml", &text).unwrap().document;
             let change = Change::Apply { document, if_revision: None, confirm_within_ms };
             state.apply(index, &Command::from_leader(0, change)).unwrap();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use askama::Template;
 use axum::extract::State;
 use axum::response::Response;
-use komainu_cluster::shell::wall_ms;
+use komainu_cluster::shell::unix_time_ms;
 use komainu_proto::admin::{ReportRequest, ReportResponse, ServiceTraffic, TimeSpan, TrafficPoint};
 use komainu_proto::diagnostics::legacy::PROXY_SUBJECT_PREFIX;
 use komainu_proto::domain::Mode;
@@ -26,14 +26,14 @@ use crate::page::{
 
 const HOUR_MS: u64 = 3_600_000;
 /// The period that one [`TrafficPoint`] covers.
-const POINT_INTERVAL_MS: u64 = 300_000;
+const TRAFFIC_POINT_INTERVAL_MS: u64 = 300_000;
 /// The periods that a user can choose, in hours. Records are kept for 14 days.
 const PERIOD_CHOICES: [(u64, &str); 5] =
     [(1, "1 hour"), (6, "6 hours"), (24, "1 day"), (7 * 24, "1 week"), (14 * 24, "2 weeks")];
 /// The default period in hours.
-const DEFAULT_HOURS: u64 = 24;
+const DEFAULT_PERIOD_HOURS: u64 = 24;
 /// The maximum number of rows in each table.
-const MAX_ROWS: usize = 100;
+const MAX_TABLE_ROWS: usize = 100;
 /// The maximum number of client-facing outages that the summary lists, newest first.
 const MAX_LISTED_OUTAGES: usize = 10;
 
@@ -119,11 +119,11 @@ pub(super) async fn show_page(
     visitor: LoggedInUser,
     fields: FormFields,
 ) -> Result<Response, ErrorPage> {
-    let now = wall_ms();
+    let now = unix_time_ms();
     let hours = fields
         .get("hours")
         .parse()
-        .unwrap_or(DEFAULT_HOURS)
+        .unwrap_or(DEFAULT_PERIOD_HOURS)
         .clamp(1, PERIOD_CHOICES[PERIOD_CHOICES.len() - 1].0);
     let until_ms = fields.get("until").parse().unwrap_or(now).min(now).max(hours * HOUR_MS);
     let window = ReportPeriod { service: fields.get("service"), hours, until_ms };
@@ -136,7 +136,7 @@ pub(super) async fn show_page(
     let status = site.api.status().await?;
     let mode = |name: &str| status.services.iter().find(|s| s.name == name).map_or(0, |s| s.mode);
     let layout = site.page_layout(&visitor, "history").await;
-    Ok(page::html(&ReportPage::new(layout, report, window, now, mode)))
+    Ok(page::render_html_response(&ReportPage::new(layout, report, window, now, mode)))
 }
 
 impl ReportPage {
@@ -275,12 +275,12 @@ impl ReportPage {
             summary: summary.to_owned(),
             details,
             graphs,
-            owners: owners.into_iter().take(MAX_ROWS).map(owner).collect(),
-            more_outages: outages.len().saturating_sub(MAX_ROWS) + more_outages as usize,
-            outages: outages.into_iter().take(MAX_ROWS).map(outage).collect(),
-            more_services: services.len().saturating_sub(MAX_ROWS),
-            services: services.into_iter().take(MAX_ROWS).map(served).collect(),
-            changes: changes.into_iter().rev().take(MAX_ROWS).map(change).collect(),
+            owners: owners.into_iter().take(MAX_TABLE_ROWS).map(owner).collect(),
+            more_outages: outages.len().saturating_sub(MAX_TABLE_ROWS) + more_outages as usize,
+            outages: outages.into_iter().take(MAX_TABLE_ROWS).map(outage).collect(),
+            more_services: services.len().saturating_sub(MAX_TABLE_ROWS),
+            services: services.into_iter().take(MAX_TABLE_ROWS).map(served).collect(),
+            changes: changes.into_iter().rev().take(MAX_TABLE_ROWS).map(change).collect(),
         }
     }
 }
@@ -296,13 +296,13 @@ fn format_time_span(span: &TimeSpan) -> String {
 
 /// Returns the graphs of one service for the whole period.
 fn render_period_graphs(points: &[TrafficPoint], window: ReportPeriod<'_>, mode: i32) -> Vec<Graph> {
-    let seconds = (POINT_INTERVAL_MS / 1000) as f32;
-    let slots = (window.hours * HOUR_MS / POINT_INTERVAL_MS) as usize;
-    let first = window.since_ms() / POINT_INTERVAL_MS;
+    let seconds = (TRAFFIC_POINT_INTERVAL_MS / 1000) as f32;
+    let slots = (window.hours * HOUR_MS / TRAFFIC_POINT_INTERVAL_MS) as usize;
+    let first = window.since_ms() / TRAFFIC_POINT_INTERVAL_MS;
     let draw = |title: &'static str, what: GraphMetric, value: fn(&ServiceTraffic) -> f32| {
         let mut values = vec![None; slots + 1];
         for point in points {
-            let at = (point.from_unix_ms / POINT_INTERVAL_MS).saturating_sub(first) as usize;
+            let at = (point.from_unix_ms / TRAFFIC_POINT_INTERVAL_MS).saturating_sub(first) as usize;
             if let (Some(slot), Some(traffic)) = (values.get_mut(at), &point.traffic) {
                 *slot = Some(value(traffic) / seconds);
             }

@@ -17,7 +17,7 @@ use crate::page::{self, ErrorPage, LoggedInUser, PageLayout, format_grouped_digi
 use crate::settings;
 
 /// The maximum number of backends that the page shows. Backends with problems come first.
-const MAX_BACKENDS: usize = 500;
+const MAX_LISTED_BACKENDS: usize = 500;
 
 #[derive(Template)]
 #[template(path = "service.html")]
@@ -62,9 +62,9 @@ pub(super) async fn show_page(
     let status = site.api.status().await?;
     // Bookmarks from earlier releases use the parameter `name`.
     let name = if fields.get("service").is_empty() { fields.get("name") } else { fields.get("service") };
-    let service = find::service(&status, name)?;
+    let service = find::service_by_name(&status, name)?;
     let live_fragment = ServiceStatusFragment {
-        service: overview::ServiceView::new(service, None, MAX_BACKENDS),
+        service: overview::ServiceView::new(service, None, MAX_LISTED_BACKENDS),
         is_operator: visitor.is_operator(),
         requests: collect_request_statistics(service),
     };
@@ -77,12 +77,12 @@ pub(super) async fn show_page(
         overview::ServiceView::new(service, None, 0);
     let facts = site
         .api
-        .state()
+        .replicated_state()
         .service_named(&name)
         .map(|s| settings::summarize_settings(&s.config))
         .unwrap_or_default();
     let layout = site.page_layout(&visitor, "service").await;
-    Ok(page::html(&ServicePage {
+    Ok(page::render_html_response(&ServicePage {
         layout,
         name,
         endpoint,
@@ -96,7 +96,7 @@ pub(super) async fn show_page(
 /// Returns the statistics of each backend, followed by the responses that the proxy generated.
 fn collect_request_statistics(service: &ServiceStatus) -> Vec<RequestStatistics> {
     let of_backend = |b: &BackendStatus| Some(RequestStatistics::new(&b.name, b.new_flows, b.http.as_ref()?));
-    let backends = service.backends.iter().take(MAX_BACKENDS).filter_map(of_backend);
+    let backends = service.backends.iter().take(MAX_LISTED_BACKENDS).filter_map(of_backend);
     let answered = |http: &HttpCounters| {
         http.answers_1xx + http.answers_2xx + http.answers_3xx + http.answers_4xx + http.answers_5xx
     };

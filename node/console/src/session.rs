@@ -19,7 +19,7 @@ pub(super) struct Session {
     pub(super) user: String,
     /// The user's [`komainu_cluster::state::User::password_index`] at login. The session ends when
     /// the password changes.
-    pub(super) password_index: u64,
+    pub(super) password_version_at_login: u64,
     /// The CSRF token, which every form that changes something must include.
     pub(super) csrf: String,
     created_at: Instant,
@@ -38,7 +38,7 @@ impl Sessions {
         let (token, csrf) = (random_token(), random_token());
         let session = Session {
             user: user.to_owned(),
-            password_index,
+            password_version_at_login: password_index,
             csrf,
             created_at: now,
             last_used_at: now,

@@ -54,7 +54,7 @@ pub(super) async fn save_user(
             Ok(Redirect::to("/users").into_response())
         }
         Err(status) => {
-            let page = render_page(&site, &visitor, &fields, page::error_lines(&status)).await?;
+            let page = render_page(&site, &visitor, &fields, page::error_lines_from_status(&status)).await?;
             Ok((StatusCode::UNPROCESSABLE_ENTITY, page).into_response())
         }
     }
@@ -99,7 +99,7 @@ async fn render_page(
     errors: Vec<String>,
 ) -> Result<Response, ErrorPage> {
     let users = site.users(visitor).await?;
-    Ok(page::html(&UsersPage {
+    Ok(page::render_html_response(&UsersPage {
         layout: site.page_layout(visitor, "users").await,
         users,
         roles: UserRole::ALL,

@@ -7,7 +7,7 @@ use komainu_cluster::api::HealthObservation;
 use komainu_proto::domain::{BackendId, Health};
 
 use crate::probe::{CheckResult, Outcome};
-use crate::rise_fall::RiseFall;
+use crate::rise_fall::RiseFallCounter;
 
 /// A callback that receives a backend's name (`service/backend`) with its first health state and
 /// with every change. It must not block.
@@ -29,9 +29,9 @@ pub struct CheckStatus {
     /// The number of failed checks, including failures that did not count towards `fall`.
     pub failed_count: u64,
     /// The duration of the latest check, or zero before the first check.
-    pub last_duration: Duration,
+    pub last_check_duration: Duration,
     /// The total duration of all checks.
-    pub total_duration: Duration,
+    pub total_check_duration: Duration,
 }
 
 /// The latest consecutive results of a backend's check on this node. Unlike the health state, it
@@ -48,11 +48,11 @@ pub struct CheckResultStreak {
 
 /// The check state of one backend. It is kept when the check settings change.
 pub(super) struct CheckedBackend {
-    rise_fall: RiseFall,
+    rise_fall_counter: RiseFallCounter,
     /// Whether this node has reported a health state based on its own results.
-    has_reported: bool,
+    has_reported_health: bool,
     status: CheckStatus,
-    pub(super) streak: CheckResultStreak,
+    pub(super) result_streak: CheckResultStreak,
 }
 
 impl CheckedBackend {
@@ -60,9 +60,9 @@ impl CheckedBackend {
     /// state that the cluster has agreed on, from which `rise` and `fall` are counted.
     pub(super) fn new(backend: BackendId, name: &str, (rise, fall): (u32, u32), initial: Health) -> Self {
         CheckedBackend {
-            rise_fall: RiseFall::new(rise, fall, initial),
-            has_reported: false,
-            streak: CheckResultStreak::default(),
+            rise_fall_counter: RiseFallCounter::new(rise, fall, initial),
+            has_reported_health: false,
+            result_streak: CheckResultStreak::default(),
             status: CheckStatus {
                 backend,
                 name: name.to_owned(),
@@ -70,8 +70,8 @@ impl CheckedBackend {
                 reason: "not checked yet".to_owned(),
                 passed_count: 0,
                 failed_count: 0,
-                last_duration: Duration::ZERO,
-                total_duration: Duration::ZERO,
+                last_check_duration: Duration::ZERO,
+                total_check_duration: Duration::ZERO,
             },
         }
     }
@@ -92,12 +92,12 @@ impl CheckedBackend {
         same_address: bool,
         report: &HealthCallback,
     ) {
-        let kept = if same_address { self.rise_fall.health() } else { Health::Unknown };
-        self.rise_fall = RiseFall::new(rise, fall, kept);
+        let kept = if same_address { self.rise_fall_counter.health() } else { Health::Unknown };
+        self.rise_fall_counter = RiseFallCounter::new(rise, fall, kept);
         if kept != self.status.health {
             self.status.health = kept;
             self.status.reason = "the backend has not been checked yet at its new address".to_owned();
-            self.has_reported = true;
+            self.has_reported_health = true;
             self.report_health(report);
         }
     }
@@ -105,9 +105,9 @@ impl CheckedBackend {
     /// Handles the news that the group's owner has seen the backend recover. If this node still
     /// counts towards `rise`, it withdraws its result until a check fails again. Otherwise that
     /// outdated result would mark the backend down as soon as this node became the owner.
-    pub(super) fn handle_recovery_on_owner(&mut self, report: &HealthCallback) {
+    pub(super) fn handle_recovery_seen_by_owner(&mut self, report: &HealthCallback) {
         if self.status.health == Health::Down {
-            self.has_reported = false;
+            self.has_reported_health = false;
             let reason = "the backend has recovered according to the VIP owner's health check".to_owned();
             let observation =
                 HealthObservation { backend: self.status.backend, health: Health::Unknown, reason };
@@ -132,25 +132,25 @@ impl CheckedBackend {
         report: &HealthCallback,
     ) -> bool {
         let passed = result.has_passed();
-        let changed = if counts { self.rise_fall.record(passed) } else { None };
-        self.status.health = self.rise_fall.health();
+        let changed = if counts { self.rise_fall_counter.record_check_result(passed) } else { None };
+        self.status.health = self.rise_fall_counter.health();
         self.status.reason.clone_from(&result.reason);
-        self.status.last_duration = took;
-        self.status.total_duration += took;
+        self.status.last_check_duration = took;
+        self.status.total_check_duration += took;
         match result.outcome {
             Outcome::Passed => {
                 self.status.passed_count += 1;
-                self.streak = CheckResultStreak {
-                    consecutive_passes: self.streak.consecutive_passes.saturating_add(1),
+                self.result_streak = CheckResultStreak {
+                    consecutive_passes: self.result_streak.consecutive_passes.saturating_add(1),
                     consecutive_failures: 0,
-                    ..self.streak
+                    ..self.result_streak
                 };
             }
             Outcome::Failed => {
                 self.status.failed_count += 1;
-                self.streak = CheckResultStreak {
+                self.result_streak = CheckResultStreak {
                     consecutive_passes: 0,
-                    consecutive_failures: self.streak.consecutive_failures.saturating_add(1),
+                    consecutive_failures: self.result_streak.consecutive_failures.saturating_add(1),
                     has_ever_failed: true,
                 };
             }
@@ -159,8 +159,8 @@ impl CheckedBackend {
         // The first result that agrees with the cluster's health state is reported as a
         // confirmation.
         let agrees = self.status.health == if passed { Health::Up } else { Health::Down };
-        if changed.is_some() || (counts && !self.has_reported && agrees) {
-            self.has_reported = true;
+        if changed.is_some() || (counts && !self.has_reported_health && agrees) {
+            self.has_reported_health = true;
             self.report_health(report);
         }
         counts && !agrees
@@ -198,7 +198,7 @@ mod tests {
             };
             let mut backend = CheckedBackend::new(BackendId(1), "web/be1", (2, 1), Up);
             record(&mut backend, Failed);
-            backend.handle_recovery_on_owner(&report);
+            backend.handle_recovery_seen_by_owner(&report);
             for outcome in later_results {
                 record(&mut backend, *outcome);
             }

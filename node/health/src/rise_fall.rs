@@ -19,19 +19,19 @@ use komainu_proto::domain::Health;
 
 /// Counts consecutive check results and derives the health state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RiseFall {
+pub struct RiseFallCounter {
     rise: u32,
     fall: u32,
     health: Health,
     /// The number of consecutive results that contradict `health`. In state `unknown`, it counts
     /// failures.
-    contradicting_results: u32,
+    results_toward_state_change: u32,
 }
 
-impl RiseFall {
+impl RiseFallCounter {
     /// Creates a counter in the state `health`. A threshold of 0 is treated as 1.
     pub fn new(rise: u32, fall: u32, health: Health) -> Self {
-        RiseFall { rise: rise.max(1), fall: fall.max(1), health, contradicting_results: 0 }
+        RiseFallCounter { rise: rise.max(1), fall: fall.max(1), health, results_toward_state_change: 0 }
     }
 
     /// Returns the current health state.
@@ -40,26 +40,26 @@ impl RiseFall {
     }
 
     /// Counts one result. Returns the new health state if it has changed.
-    pub fn record(&mut self, success: bool) -> Option<Health> {
+    pub fn record_check_result(&mut self, success: bool) -> Option<Health> {
         let agrees = match self.health {
             Health::Up => success,
             Health::Down => !success,
             Health::Unknown => false,
         };
         if agrees {
-            self.contradicting_results = 0;
+            self.results_toward_state_change = 0;
             return None;
         }
-        self.contradicting_results += 1;
+        self.results_toward_state_change += 1;
         let (needed, next) = match (self.health, success) {
             (Health::Unknown, true) => (1, Health::Up),
             (Health::Unknown, false) | (Health::Up, _) => (self.fall, Health::Down),
             (Health::Down, _) => (self.rise, Health::Up),
         };
-        if self.contradicting_results < needed {
+        if self.results_toward_state_change < needed {
             return None;
         }
-        self.contradicting_results = 0;
+        self.results_toward_state_change = 0;
         self.health = next;
         Some(next)
     }
@@ -70,11 +70,11 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn health_states(mut c: RiseFall, results: &str) -> String {
+    fn health_states_for_results(mut c: RiseFallCounter, results: &str) -> String {
         results
             .chars()
             .map(|r| {
-                c.record(r == '+');
+                c.record_check_result(r == '+');
                 match c.health() {
                     Health::Up => 'u',
                     Health::Down => 'd',
@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn health_state_follows_rise_and_fall() {
-        let counter = |health| RiseFall::new(2, 3, health);
+        let counter = |health| RiseFallCounter::new(2, 3, health);
         for (from, results, expected) in [
             (Health::Unknown, "+", "u"),
             (Health::Unknown, "--+", "??u"),
@@ -98,29 +98,29 @@ mod tests {
             (Health::Down, "++", "du"),
             (Health::Up, "---++---", "uudduuud"),
         ] {
-            assert_eq!(health_states(counter(from), results), expected, "{from} {results}");
+            assert_eq!(health_states_for_results(counter(from), results), expected, "{from} {results}");
         }
     }
 
     #[test]
     fn health_state_change_is_reported_only_once() {
-        let mut c = RiseFall::new(1, 1, Health::Unknown);
-        assert_eq!(c.record(true), Some(Health::Up));
-        assert_eq!(c.record(true), None);
-        assert_eq!(c.record(false), Some(Health::Down));
-        assert_eq!(c.record(false), None);
+        let mut c = RiseFallCounter::new(1, 1, Health::Unknown);
+        assert_eq!(c.record_check_result(true), Some(Health::Up));
+        assert_eq!(c.record_check_result(true), None);
+        assert_eq!(c.record_check_result(false), Some(Health::Down));
+        assert_eq!(c.record_check_result(false), None);
     }
 
     #[test]
     fn rise_and_fall_of_zero_count_as_one() {
-        assert_eq!(health_states(RiseFall::new(0, 0, Health::Up), "-+"), "du");
+        assert_eq!(health_states_for_results(RiseFallCounter::new(0, 0, Health::Up), "-+"), "du");
     }
 
     proptest! {
         /// Compares the counter with a model that inspects the whole history of results.
         #[test]
         fn rise_fall_counter_matches_a_reference_model(rise in 1u32..5, fall in 1u32..5, results in proptest::collection::vec(any::<bool>(), 0..60)) {
-            let mut counter = RiseFall::new(rise, fall, Health::Unknown);
+            let mut counter = RiseFallCounter::new(rise, fall, Health::Unknown);
             let mut model = Health::Unknown;
             for n in 1..=results.len() {
                 let run = results[..n].iter().rev().take_while(|r| **r == results[n - 1]).count();
@@ -131,7 +131,7 @@ mod tests {
                     Health::Up | Health::Unknown if !last && run >= fall as usize => Health::Down,
                     other => other,
                 };
-                counter.record(last);
+                counter.record_check_result(last);
                 prop_assert_eq!(counter.health(), model);
             }
         }

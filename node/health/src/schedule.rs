@@ -6,8 +6,8 @@
 //! task is aborted, which closes the probe's socket.
 //!
 //! **Timing.** First checks start immediately, so that a new cluster serves traffic as soon as its
-//! backends respond. They are [`FIRST_CHECK_SPACING`] apart, and all start within
-//! [`FIRST_CHECK_WINDOW`]. Once all have started, the second check of each backend runs at a random
+//! backends respond. They are [`DELAY_BETWEEN_INITIAL_CHECKS`] apart, and all start within
+//! [`INITIAL_CHECK_SPREAD`]. Once all have started, the second check of each backend runs at a random
 //! point of the next interval. Later checks follow after the interval ±10 %. This keeps the checks
 //! of many backends and of several balancers from synchronising. All timing uses the monotonic
 //! clock.
@@ -15,12 +15,12 @@
 //! **Overload.** At most [`MAX_CHECK_RATE_PER_CPU`] checks start per second and CPU, and at most
 //! [`MAX_ACTIVE_CHECKS`] are active at once. Other checks wait, so intervals grow but no backend
 //! appears slow. A backend whose latest result contradicts its health state skips the queue
-//! ([`MAX_CONFIRMATION_CHECKS`]), and its next checks run early to make up for the delay. A dead backend
+//! ([`EXTRA_CHECKS_FOR_STATE_CHANGES`]), and its next checks run early to make up for the delay. A dead backend
 //! is therefore detected as quickly as in a small installation.
 //!
 //! **Local network failures.** While an interface of the data path has no link, and for
 //! [`LINK_SETTLE_TIME`] afterwards, failed checks are shown but not counted. See
-//! [`HealthChecker::set_disconnected`].
+//! [`HealthChecker::set_network_disconnected`].
 
 use std::collections::{HashMap, HashSet};
 use std::future::Future;
@@ -52,32 +52,32 @@ pub const MAX_CHECK_RATE_PER_CPU: u32 = 2500;
 pub const MAX_ACTIVE_CHECKS: usize = 256;
 /// The number of checks that may run in addition to [`MAX_ACTIVE_CHECKS`], reserved for backends
 /// whose latest result contradicts their health state.
-const MAX_CONFIRMATION_CHECKS: usize = 64;
+const EXTRA_CHECKS_FOR_STATE_CHANGES: usize = 64;
 /// The time after which a check without a response stops counting as active. It then uses only one
 /// or two file descriptors.
-const CHECK_IDLE_THRESHOLD: Duration = Duration::from_millis(20);
+const CHECK_COUNTS_AS_IDLE_AFTER: Duration = Duration::from_millis(20);
 /// The maximum number of checks in flight, including idle ones. It is high so that a rack of dead
 /// backends does not delay other checks. Checks never use more than a quarter of the file
 /// descriptor limit.
-pub const MAX_IN_FLIGHT: usize = 8192;
+pub const MAX_CHECKS_IN_FLIGHT: usize = 8192;
 /// The delay between the first checks of backends that are added together.
-pub const FIRST_CHECK_SPACING: Duration = Duration::from_millis(2);
+pub const DELAY_BETWEEN_INITIAL_CHECKS: Duration = Duration::from_millis(2);
 /// The time within which all first checks start, if the machine is fast enough. With more than 1500
 /// backends, the spacing shrinks.
-pub const FIRST_CHECK_WINDOW: Duration = Duration::from_secs(3);
+pub const INITIAL_CHECK_SPREAD: Duration = Duration::from_secs(3);
 /// The time within which first checks start if another node decides the backends' health state. It
-/// is longer than [`FIRST_CHECK_WINDOW`], so that the backends serve the deciding node's checks
+/// is longer than [`INITIAL_CHECK_SPREAD`], so that the backends serve the deciding node's checks
 /// first.
-const NON_OWNER_FIRST_CHECK_WINDOW: Duration = Duration::from_secs(10);
+const NON_OWNER_INITIAL_CHECK_SPREAD: Duration = Duration::from_secs(10);
 /// The longest time for which a backend's second check waits until the first checks of all other
 /// new backends have started.
-const FIRST_ROUND_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_WAIT_FOR_INITIAL_CHECKS: Duration = Duration::from_secs(10);
 /// The time after a link comes back during which failures are not counted. A Linux neighbour may
 /// keep this node's old MAC address for a second (`net.ipv4.neigh.*.locktime`), and bridges must
 /// learn the port again.
 pub const LINK_SETTLE_TIME: Duration = Duration::from_secs(2);
 /// The fraction by which each interval is randomly shortened or lengthened.
-const JITTER: f64 = 0.1;
+const INTERVAL_JITTER_FRACTION: f64 = 0.1;
 
 /// A backend to check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,7 +93,7 @@ pub struct CheckTarget {
     /// Whether connections begin with a PROXY protocol header.
     pub proxy_protocol: bool,
     /// The type, interval and thresholds of the check.
-    pub check: HealthCheck,
+    pub check_settings: HealthCheck,
     /// The backend's health state in the cluster when this node begins checking. The `rise` and
     /// `fall` counting starts from this state, so a restarted node needs as many failures as any
     /// other node to mark the backend down.
@@ -104,12 +104,12 @@ pub struct CheckTarget {
 
 impl CheckTarget {
     fn rise_and_fall(&self) -> (u32, u32) {
-        (self.check.rise, self.check.fall)
+        (self.check_settings.rise, self.check_settings.fall)
     }
 
     fn has_same_check(&self, other: &CheckTarget) -> bool {
         self.is_same_backend(other)
-            && (self.proxy_protocol, &self.check) == (other.proxy_protocol, &other.check)
+            && (self.proxy_protocol, &self.check_settings) == (other.proxy_protocol, &other.check_settings)
     }
 
     fn is_same_backend(&self, other: &CheckTarget) -> bool {
@@ -117,14 +117,14 @@ impl CheckTarget {
     }
 
     /// Returns the check that this target needs, or `None` if it has no health check.
-    fn shared_check(&self) -> Option<SharedCheck> {
+    fn deduplicated_check(&self) -> Option<DeduplicatedCheck> {
         // Each backend applies its own thresholds, so they must not prevent sharing.
-        let check = HealthCheck { rise: 1, fall: 1, ..self.check.clone() };
-        (check.kind != CheckType::None).then_some(SharedCheck {
+        let check = HealthCheck { rise: 1, fall: 1, ..self.check_settings.clone() };
+        (check.kind != CheckType::None).then_some(DeduplicatedCheck {
             address: self.address,
             tunnel: self.tunnel,
             proxy_protocol: self.proxy_protocol,
-            check,
+            check_settings: check,
         })
     }
 }
@@ -132,7 +132,7 @@ impl CheckTarget {
 /// A health check that several backends can share, and that one task runs: an address and a
 /// [`HealthCheck`] without `rise` and `fall`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct SharedCheck {
+pub struct DeduplicatedCheck {
     /// The address and port to check.
     pub address: SocketAddr,
     /// The backend's tunnel endpoint, if `address` is a VIP.
@@ -140,20 +140,31 @@ pub struct SharedCheck {
     /// Whether connections begin with a PROXY protocol header.
     pub proxy_protocol: bool,
     /// The check settings. `rise` and `fall` are ignored.
-    pub check: HealthCheck,
+    pub check_settings: HealthCheck,
 }
 
 /// Runs health checks. Tests replace the network with scripted results.
 pub trait Probe: Send + Sync + 'static {
     /// Runs the check once.
-    fn check<'a>(&'a self, check: &'a SharedCheck) -> Pin<Box<dyn Future<Output = CheckResult> + Send + 'a>>;
+    fn check<'a>(
+        &'a self,
+        check: &'a DeduplicatedCheck,
+    ) -> Pin<Box<dyn Future<Output = CheckResult> + Send + 'a>>;
 }
 
 impl Probe for NetworkProber {
-    fn check<'a>(&'a self, check: &'a SharedCheck) -> Pin<Box<dyn Future<Output = CheckResult> + Send + 'a>> {
+    fn check<'a>(
+        &'a self,
+        check: &'a DeduplicatedCheck,
+    ) -> Pin<Box<dyn Future<Output = CheckResult> + Send + 'a>> {
         match check.tunnel {
-            Some(server) => Box::pin(self.check_through_tunnel(server, check.address, &check.check)),
-            None => Box::pin(NetworkProber::check(self, check.address, &check.check, check.proxy_protocol)),
+            Some(server) => Box::pin(self.check_through_tunnel(server, check.address, &check.check_settings)),
+            None => Box::pin(NetworkProber::check(
+                self,
+                check.address,
+                &check.check_settings,
+                check.proxy_protocol,
+            )),
         }
     }
 }
@@ -161,21 +172,21 @@ impl Probe for NetworkProber {
 /// Runs the health checks of a set of backends that can change at any time.
 pub struct HealthChecker {
     runtime: Handle,
-    shared: Arc<SharedTaskState>,
-    registry: Mutex<CheckRegistry>,
-    seed: u64,
+    shared_task_state: Arc<SharedTaskState>,
+    check_registry: Mutex<CheckRegistry>,
+    rng_seed: u64,
 }
 
 #[derive(Default)]
 struct CheckRegistry {
     backends: HashMap<BackendId, (CheckTarget, Arc<Mutex<CheckedBackend>>)>,
-    checks: HashMap<SharedCheck, CheckTask>,
+    checks: HashMap<DeduplicatedCheck, CheckTask>,
 }
 
 /// A running check with the backends that use it.
 struct CheckTask {
     subscribers: Arc<CheckSubscribers>,
-    /// The task that runs the check. It is `None` until [`HealthChecker::change_targets`] has
+    /// The task that runs the check. It is `None` until [`HealthChecker::apply_target_changes`] has
     /// registered all new backends.
     task: Option<AbortHandle>,
 }
@@ -185,7 +196,7 @@ struct CheckTask {
 struct CheckSubscribers {
     backends: Mutex<HashMap<BackendId, Arc<Mutex<CheckedBackend>>>>,
     /// Triggers an immediate check, for example when a backend is added.
-    check_requested: Notify,
+    immediate_check_trigger: Notify,
 }
 
 /// The state that all check tasks share.
@@ -198,12 +209,12 @@ struct SharedTaskState {
     check_rate_limiter: CheckRateLimiter,
     /// Failures count only for checks that started at or after this time. If it is `None`, no
     /// failure counts.
-    count_failures_from: Mutex<Option<Instant>>,
+    ignore_failures_before: Mutex<Option<Instant>>,
 }
 
 /// Limits the rate at which checks start.
 struct CheckRateLimiter {
-    start_interval: Duration,
+    interval_between_checks: Duration,
     next_start_at: Mutex<Instant>,
 }
 
@@ -215,7 +226,7 @@ impl CheckRateLimiter {
     fn new() -> CheckRateLimiter {
         let processors = std::thread::available_parallelism().map_or(1, |n| n.get() as u32);
         CheckRateLimiter {
-            start_interval: Duration::from_secs(1) / (MAX_CHECK_RATE_PER_CPU * processors),
+            interval_between_checks: Duration::from_secs(1) / (MAX_CHECK_RATE_PER_CPU * processors),
             next_start_at: Mutex::new(Instant::now()),
         }
     }
@@ -225,7 +236,7 @@ impl CheckRateLimiter {
         let now = Instant::now();
         let mut next = lock(&self.next_start_at);
         let turn = (*next).max(now.checked_sub(Self::MAX_BURST).unwrap_or(now));
-        *next = turn + self.start_interval;
+        *next = turn + self.interval_between_checks;
         turn
     }
 }
@@ -234,7 +245,7 @@ impl SharedTaskState {
     fn should_count_result(&self, outcome: Outcome, began: Instant) -> bool {
         match outcome {
             Outcome::Passed => true,
-            Outcome::Failed => lock(&self.count_failures_from).is_some_and(|from| began >= from),
+            Outcome::Failed => lock(&self.ignore_failures_before).is_some_and(|from| began >= from),
             Outcome::Inconclusive => false,
         }
     }
@@ -247,20 +258,21 @@ impl HealthChecker {
         let common = Arc::new(SharedTaskState {
             probe,
             on_health_change: report,
-            in_flight_permits: Semaphore::new(max_in_flight()),
+            in_flight_permits: Semaphore::new(max_checks_in_flight()),
             active_check_permits: Semaphore::new(MAX_ACTIVE_CHECKS),
-            confirmation_check_permits: Semaphore::new(MAX_CONFIRMATION_CHECKS),
+            confirmation_check_permits: Semaphore::new(EXTRA_CHECKS_FOR_STATE_CHANGES),
             check_rate_limiter: CheckRateLimiter::new(),
-            count_failures_from: Mutex::new(Some(Instant::now())),
+            ignore_failures_before: Mutex::new(Some(Instant::now())),
         });
-        HealthChecker { runtime, shared: common, registry: Mutex::default(), seed }
+        HealthChecker { runtime, shared_task_state: common, check_registry: Mutex::default(), rng_seed: seed }
     }
 
-    /// Replaces the set of checked backends. See [`HealthChecker::change_targets`].
+    /// Replaces the set of checked backends. See [`HealthChecker::apply_target_changes`].
     pub fn set_targets(&self, targets: Vec<CheckTarget>) {
         let stay: HashSet<BackendId> = targets.iter().map(|t| t.backend).collect();
-        let gone = lock(&self.registry).backends.keys().filter(|id| !stay.contains(id)).copied().collect();
-        self.change_targets(targets, gone);
+        let gone =
+            lock(&self.check_registry).backends.keys().filter(|id| !stay.contains(id)).copied().collect();
+        self.apply_target_changes(targets, gone);
     }
 
     /// Adds or updates the backends in `changed`, and removes the ones in `gone`. Backends whose
@@ -269,10 +281,10 @@ impl HealthChecker {
     /// A backend with a new address or port becomes `unknown`, because it may be a different
     /// machine. If only the check settings change, the backend keeps its health state until the new
     /// check changes it. Correcting a path therefore causes no outage.
-    pub fn change_targets(&self, changed: Vec<CheckTarget>, gone: Vec<BackendId>) {
-        let mut running = lock(&self.registry);
+    pub fn apply_target_changes(&self, changed: Vec<CheckTarget>, gone: Vec<BackendId>) {
+        let mut running = lock(&self.check_registry);
         let (mut new, mut elsewhere) = (Vec::new(), Vec::new());
-        let mut left: Vec<SharedCheck> = Vec::new();
+        let mut left: Vec<DeduplicatedCheck> = Vec::new();
         for target in changed {
             let id = target.backend;
             let backend = match running.backends.remove(&id) {
@@ -281,7 +293,8 @@ impl HealthChecker {
                     let has_recovered =
                         before.initial_health == Health::Down && target.initial_health == Health::Up;
                     if has_recovered && target.is_owned_by_other_node {
-                        lock(&backend).handle_recovery_on_owner(&self.shared.on_health_change);
+                        lock(&backend)
+                            .handle_recovery_seen_by_owner(&self.shared_task_state.on_health_change);
                     }
                     running.backends.insert(id, (target, backend));
                     continue;
@@ -294,7 +307,7 @@ impl HealthChecker {
                     changed.update_settings(
                         target.rise_and_fall(),
                         before.is_same_backend(&target),
-                        &self.shared.on_health_change,
+                        &self.shared_task_state.on_health_change,
                     );
                     drop(changed);
                     backend
@@ -305,8 +318,8 @@ impl HealthChecker {
                     Arc::new(Mutex::new(new))
                 }
             };
-            match target.shared_check() {
-                None => lock(&backend).mark_up_without_check(&self.shared.on_health_change),
+            match target.deduplicated_check() {
+                None => lock(&backend).mark_up_without_check(&self.shared_task_state.on_health_change),
                 Some(check) => {
                     let known = running.checks.entry(check).or_insert_with_key(|check| {
                         let new = if target.is_owned_by_other_node { &mut elsewhere } else { &mut new };
@@ -315,7 +328,7 @@ impl HealthChecker {
                     });
                     lock(&known.subscribers.backends).insert(id, backend.clone());
                     if known.task.is_some() {
-                        known.subscribers.check_requested.notify_one();
+                        known.subscribers.immediate_check_trigger.notify_one();
                     }
                 }
             }
@@ -334,24 +347,25 @@ impl HealthChecker {
                 task.abort();
             }
         }
-        self.start_check_tasks(&mut running, new, FIRST_CHECK_WINDOW);
-        self.start_check_tasks(&mut running, elsewhere, NON_OWNER_FIRST_CHECK_WINDOW);
+        self.start_check_tasks(&mut running, new, INITIAL_CHECK_SPREAD);
+        self.start_check_tasks(&mut running, elsewhere, NON_OWNER_INITIAL_CHECK_SPREAD);
     }
 
     /// Starts the tasks of checks that were added together, spread over `within`.
     fn start_check_tasks(
         &self,
         running: &mut CheckRegistry,
-        new: Vec<(SharedCheck, BackendId)>,
+        new: Vec<(DeduplicatedCheck, BackendId)>,
         within: Duration,
     ) {
         let within = within / new.len().max(1) as u32;
-        let spacing = FIRST_CHECK_SPACING.min(within.max(self.shared.check_rate_limiter.start_interval));
+        let spacing = DELAY_BETWEEN_INITIAL_CHECKS
+            .min(within.max(self.shared_task_state.check_rate_limiter.interval_between_checks));
         let (begins, _) = watch::channel(());
         for ((check, id), place) in new.into_iter().zip(1..) {
             if let Some(new) = running.checks.get_mut(&check) {
-                let rng = StdRng::seed_from_u64(self.seed ^ u64::from(id.0));
-                let (common, subscribers) = (self.shared.clone(), new.subscribers.clone());
+                let rng = StdRng::seed_from_u64(self.rng_seed ^ u64::from(id.0));
+                let (common, subscribers) = (self.shared_task_state.clone(), new.subscribers.clone());
                 let task = run_check_task(common, check, subscribers, spacing * place, begins.clone(), rng);
                 new.task = Some(self.runtime.spawn(task).abort_handle());
             }
@@ -361,8 +375,8 @@ impl HealthChecker {
     /// Sets whether this node is disconnected from its networks. Failures during that time are not
     /// counted, because they would mark healthy backends down when the node next owns a group. This
     /// call is idempotent.
-    pub fn set_disconnected(&self, cut_off: bool) {
-        let mut from = lock(&self.shared.count_failures_from);
+    pub fn set_network_disconnected(&self, cut_off: bool) {
+        let mut from = lock(&self.shared_task_state.ignore_failures_before);
         match (cut_off, *from) {
             (true, _) => *from = None,
             (false, None) => *from = Some(Instant::now() + LINK_SETTLE_TIME),
@@ -372,7 +386,7 @@ impl HealthChecker {
 
     /// Returns the check status of all backends, ordered by ID.
     pub fn statuses(&self) -> Vec<CheckStatus> {
-        let backends: Vec<_> = lock(&self.registry).backends.values().map(|(_, b)| b.clone()).collect();
+        let backends: Vec<_> = lock(&self.check_registry).backends.values().map(|(_, b)| b.clone()).collect();
         let mut statuses: Vec<_> = backends.iter().map(|b| lock(b).status().clone()).collect();
         statuses.sort_by_key(|s| s.backend);
         statuses
@@ -380,36 +394,36 @@ impl HealthChecker {
 
     /// Returns the check status of one backend, or `None` if it is not being checked.
     pub fn status(&self, backend: BackendId) -> Option<CheckStatus> {
-        let found = lock(&self.registry).backends.get(&backend)?.1.clone();
+        let found = lock(&self.check_registry).backends.get(&backend)?.1.clone();
         let status = lock(&found).status().clone();
         Some(status)
     }
 
     /// Returns the latest consecutive results of a backend, or `None` if it is not being checked.
-    pub fn streak(&self, backend: BackendId) -> Option<CheckResultStreak> {
-        lock(&self.registry).backends.get(&backend).map(|(_, backend)| lock(backend).streak)
+    pub fn result_streak(&self, backend: BackendId) -> Option<CheckResultStreak> {
+        lock(&self.check_registry).backends.get(&backend).map(|(_, backend)| lock(backend).result_streak)
     }
 
     /// Runs the next check of a backend now, instead of at the end of its interval.
     pub fn check_now(&self, backend: BackendId) {
-        let registry = lock(&self.registry);
-        let check = registry.backends.get(&backend).and_then(|(target, _)| target.shared_check());
+        let registry = lock(&self.check_registry);
+        let check = registry.backends.get(&backend).and_then(|(target, _)| target.deduplicated_check());
         if let Some(running) = check.and_then(|check| registry.checks.get(&check)) {
-            running.subscribers.check_requested.notify_one();
+            running.subscribers.immediate_check_trigger.notify_one();
         }
     }
 
     /// Runs the check of `target` once, without affecting any health state. Returns `None` if the
     /// target has no health check.
     pub async fn check_once(&self, target: &CheckTarget) -> Option<CheckResult> {
-        let check = target.shared_check()?;
-        Some(self.shared.probe.check(&check).await)
+        let check = target.deduplicated_check()?;
+        Some(self.shared_task_state.probe.check(&check).await)
     }
 }
 
 impl Drop for HealthChecker {
     fn drop(&mut self) {
-        for task in lock(&self.registry).checks.values().filter_map(|check| check.task.as_ref()) {
+        for task in lock(&self.check_registry).checks.values().filter_map(|check| check.task.as_ref()) {
             task.abort();
         }
     }
@@ -417,17 +431,17 @@ impl Drop for HealthChecker {
 
 impl CheckRegistry {
     /// Unsubscribes `target` from its check and returns that check.
-    fn unsubscribe(&mut self, target: &CheckTarget) -> Option<SharedCheck> {
-        let check = target.shared_check()?;
+    fn unsubscribe(&mut self, target: &CheckTarget) -> Option<DeduplicatedCheck> {
+        let check = target.deduplicated_check()?;
         lock(&self.checks.get(&check)?.subscribers.backends).remove(&target.backend);
         Some(check)
     }
 }
 
-/// Returns [`MAX_IN_FLIGHT`], reduced to fit the process's file descriptor limit.
-fn max_in_flight() -> usize {
+/// Returns [`MAX_CHECKS_IN_FLIGHT`], reduced to fit the process's file descriptor limit.
+fn max_checks_in_flight() -> usize {
     let descriptors = getrlimit(Resource::RLIMIT_NOFILE).map_or(1024, |(soft, _)| soft);
-    usize::try_from(descriptors / 4).unwrap_or(usize::MAX).clamp(MAX_ACTIVE_CHECKS, MAX_IN_FLIGHT)
+    usize::try_from(descriptors / 4).unwrap_or(usize::MAX).clamp(MAX_ACTIVE_CHECKS, MAX_CHECKS_IN_FLIGHT)
 }
 
 /// Runs one check repeatedly. The task can be aborted at any await, because it counts and reports
@@ -437,13 +451,13 @@ fn max_in_flight() -> usize {
 /// first runs.
 async fn run_check_task(
     common: Arc<SharedTaskState>,
-    check: SharedCheck,
+    check: DeduplicatedCheck,
     subscribers: Arc<CheckSubscribers>,
     first: Duration,
     begins: watch::Sender<()>,
     mut rng: StdRng,
 ) {
-    let interval = Duration::from_millis(check.check.interval_ms.into());
+    let interval = Duration::from_millis(check.check_settings.interval_ms.into());
     let mut next = Instant::now() + first;
     let second = random_start_delay(interval, &mut rng);
     let (mut begins, mut first_round) = (Some(begins), None::<watch::Receiver<()>>);
@@ -455,14 +469,14 @@ async fn run_check_task(
         let due = async {
             if let Some(mut round) = first_round.take() {
                 // No value is ever sent. The channel closes when all first checks have started.
-                let _ = tokio::time::timeout(FIRST_ROUND_TIMEOUT, round.changed()).await;
+                let _ = tokio::time::timeout(MAX_WAIT_FOR_INITIAL_CHECKS, round.changed()).await;
                 next = Instant::now() + second;
             }
             tokio::time::sleep_until(next).await;
         };
         tokio::select! {
             () = due => {}
-            () = subscribers.check_requested.notified() => {}
+            () = subscribers.immediate_check_trigger.notified() => {}
         }
         let _in_flight = common.in_flight_permits.acquire().await.expect("the semaphore is never closed");
         if !is_suspect {
@@ -474,7 +488,7 @@ async fn run_check_task(
         let is_first = begins.take().map(|begins| first_round = Some(begins.subscribe())).is_some();
         let began = Instant::now();
         let mut probe = common.probe.check(&check);
-        let result = match tokio::time::timeout(CHECK_IDLE_THRESHOLD, &mut probe).await {
+        let result = match tokio::time::timeout(CHECK_COUNTS_AS_IDLE_AFTER, &mut probe).await {
             Ok(result) => result,
             Err(_) => {
                 drop(permit);
@@ -497,9 +511,9 @@ async fn run_check_task(
             (false, true) => {
                 let sooner = late.min(interval / 2);
                 late -= sooner;
-                jittered(interval, &mut rng) - sooner
+                add_jitter(interval, &mut rng) - sooner
             }
-            (false, false) => jittered(interval, &mut rng),
+            (false, false) => add_jitter(interval, &mut rng),
         };
         if is_suspect {
             // A check that contradicts the health state does not wait for the other first checks.
@@ -516,8 +530,8 @@ fn random_start_delay(interval: Duration, rng: &mut StdRng) -> Duration {
     interval.mul_f64(rng.random_range(0.2..1.0))
 }
 
-fn jittered(interval: Duration, rng: &mut StdRng) -> Duration {
-    interval.mul_f64(rng.random_range(1.0 - JITTER..=1.0 + JITTER))
+fn add_jitter(interval: Duration, rng: &mut StdRng) -> Duration {
+    interval.mul_f64(rng.random_range(1.0 - INTERVAL_JITTER_FRACTION..=1.0 + INTERVAL_JITTER_FRACTION))
 }
 
 /// Locks `mutex`. The daemon aborts on a panic, so the mutex is never poisoned.

@@ -45,8 +45,11 @@ fn can_forward_to(service: &Service, address: IpAddr) -> bool {
 /// Returns a problem for each backend that gets no address.
 pub async fn resolve_backend_names(state: &State, document: &mut Document) -> Result<(), Vec<ConfigProblem>> {
     let services = document.services.iter_mut().enumerate();
-    assign_addresses(state, services.map(|(i, s)| (format!("service[{i}] \"{}\"", s.name), s)).collect())
-        .await
+    assign_backend_addresses(
+        state,
+        services.map(|(i, s)| (format!("service[{i}] \"{}\"", s.name), s)).collect(),
+    )
+    .await
 }
 
 /// Gives each unresolved backend a unique placeholder address from the benchmarking ranges (RFC
@@ -80,12 +83,13 @@ pub fn assign_placeholder_addresses(document: &mut Document) {
 pub async fn resolve_names_in_change(state: &State, change: &mut Change) -> Result<(), Vec<ConfigProblem>> {
     match change {
         Change::ServiceAdd { service } => {
-            assign_addresses(state, vec![(format!("service \"{}\"", service.name), service.as_mut())]).await
+            assign_backend_addresses(state, vec![(format!("service \"{}\"", service.name), service.as_mut())])
+                .await
         }
         Change::BackendAdd { service, backend } if backend.dns_name.is_some() => {
             let Some(known) = state.service_named(service) else { return Ok(()) };
             let mut alone = Service { backends: vec![backend.clone()], ..known.config.clone() };
-            assign_addresses(state, vec![(format!("service \"{service}\""), &mut alone)]).await?;
+            assign_backend_addresses(state, vec![(format!("service \"{service}\""), &mut alone)]).await?;
             if let Some(resolved) = alone.backends.pop() {
                 *backend = resolved;
             }
@@ -95,7 +99,7 @@ pub async fn resolve_names_in_change(state: &State, change: &mut Change) -> Resu
     }
 }
 
-async fn assign_addresses(
+async fn assign_backend_addresses(
     state: &State,
     mut services: Vec<(String, &mut Service)>,
 ) -> Result<(), Vec<ConfigProblem>> {

@@ -64,7 +64,7 @@ pub fn check_target(service: &Service, backend: &Backend) -> CheckTarget {
         // A separate health check port does not expect the PROXY protocol.
         proxy_protocol: port == backend.port
             && service.http.as_ref().is_some_and(|http| http.backend_proxy_protocol),
-        check: service.health.clone(),
+        check_settings: service.health.clone(),
         initial_health: Health::Unknown,
         is_owned_by_other_node: false,
     }

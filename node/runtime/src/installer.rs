@@ -3,12 +3,12 @@
 //!
 //! Leases take a fast route: the heartbeat thread passes them through [`DataPathAdapter`] straight
 //! to the data path, without blocking. Tables take milliseconds to build (Maglev), so the
-//! [`PlanInstaller`] builds them on its own thread and skips all but the newest pending state.
+//! [`ForwardingTableInstaller`] builds them on its own thread and skips all but the newest pending state.
 //!
 //! The Raft log index links leases and tables: a group's owner gets its lease only when its tables
 //! are at least as new as the log entry that assigned the group. Tables that a lease needs are
 //! installed at once. Other updates are batched when they arrive in quick succession
-//! ([`IDLE_TO_INSTALL_TIME_RATIO`]).
+//! ([`PAUSE_AFTER_INSTALL_FACTOR`]).
 
 pub mod proxy_reachability;
 
@@ -23,7 +23,7 @@ use komainu_cluster::state::State;
 use komainu_http::proxy::ProxyNetwork;
 use komainu_packet::lane::SharedPacketDataPath;
 use komainu_packet::lease::Lease;
-use komainu_packet::plan::Plan;
+use komainu_packet::plan::ForwardingPlan;
 use komainu_packet::time::BootTime;
 use komainu_packet::vip_routes::VipRoutes;
 use komainu_proto::diagnostics::Warning;
@@ -32,7 +32,7 @@ use komainu_system::data_path_state::DataPathState;
 
 use self::proxy_reachability::UnreachableProxies;
 use crate::flow_sync::FlowSync;
-use crate::planner::{self, PlanOutcome};
+use crate::planner::{self, ForwardingPlanOutcome};
 use crate::routing;
 
 /// How long to wait before retrying a forwarding plan that the data path has rejected. The cause,
@@ -40,7 +40,7 @@ use crate::routing;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after installing forwarding tables is this multiple of the time that the installation
 /// took. A stream of changes therefore uses at most a quarter of a CPU.
-const IDLE_TO_INSTALL_TIME_RATIO: u32 = 3;
+const PAUSE_AFTER_INSTALL_FACTOR: u32 = 3;
 /// With fewer services than this, table installations are never delayed. They take only a few
 /// milliseconds, and clients are rejected until new backends are in the tables.
 const MIN_SERVICES_TO_THROTTLE: usize = 200;
@@ -49,7 +49,7 @@ const MAX_PAUSE_BETWEEN_INSTALLS: Duration = Duration::from_millis(300);
 
 /// Implements the cluster layer's [`DataPath`] interface on top of the data path.
 pub struct DataPathAdapter {
-    state: Arc<DataPathState>,
+    data_path_state: Arc<DataPathState>,
     /// The connection synchronisation thread, if this node has one.
     flow_sync: OnceLock<FlowSync>,
     /// The internal network between the data path and this node's HTTP proxy.
@@ -57,7 +57,7 @@ pub struct DataPathAdapter {
     /// Installs the routes that attract client traffic to this node.
     vip_routes: OnceLock<VipRoutes>,
     /// The groups whose addresses the network has not yet moved to the new owner.
-    moving_groups: ArcSwap<Vec<GroupId>>,
+    groups_changing_owner: ArcSwap<Vec<GroupId>>,
     /// The other balancers' proxies that are left out of this node's forwarding plan.
     unreachable_proxies: ArcSwap<UnreachableProxies>,
 }
@@ -66,23 +66,23 @@ impl DataPathAdapter {
     /// Wraps a data path that has no forwarding tables yet.
     pub fn new(lane: SharedPacketDataPath) -> Self {
         DataPathAdapter {
-            state: Arc::new(DataPathState::new(lane)),
+            data_path_state: Arc::new(DataPathState::new(lane)),
             flow_sync: OnceLock::new(),
             proxy_network: OnceLock::new(),
             vip_routes: OnceLock::new(),
-            moving_groups: ArcSwap::default(),
+            groups_changing_owner: ArcSwap::default(),
             unreachable_proxies: ArcSwap::default(),
         }
     }
 
     /// Returns the data path's leases and the Raft log index of its forwarding tables.
-    pub fn state(&self) -> &Arc<DataPathState> {
-        &self.state
+    pub fn data_path_state(&self) -> &Arc<DataPathState> {
+        &self.data_path_state
     }
 
     /// Returns the data path.
     pub fn data_path(&self) -> &SharedPacketDataPath {
-        self.state.data_path()
+        self.data_path_state.data_path()
     }
 
     /// Attaches the connection synchronisation thread. Only the first call has an effect.
@@ -107,8 +107,8 @@ impl DataPathAdapter {
     }
 
     /// Sets the groups whose addresses are being moved to another owner.
-    pub fn set_moving_groups(&self, groups: Vec<GroupId>) {
-        self.moving_groups.store(Arc::new(groups));
+    pub fn set_groups_changing_owner(&self, groups: Vec<GroupId>) {
+        self.groups_changing_owner.store(Arc::new(groups));
     }
 
     /// Returns a warning if the network of this node's proxy could not be set up.
@@ -128,38 +128,38 @@ impl DataPath for DataPathAdapter {
     fn set_lease(&self, group: GroupId, lease: LeaseUpdate) {
         let route_until = BootTime(lease.route_until.0);
         let lease = Lease {
-            epoch: lease.epoch,
+            ownership_epoch: lease.ownership_epoch,
             arp_reply_until: BootTime(lease.answer_arp_until.0),
             forward_until: BootTime(lease.forward_until.0),
         };
-        self.state.set_lease(group, lease);
+        self.data_path_state.set_lease(group, lease);
         if let Some(routes) = self.vip_routes.get() {
             routes.set_lease(group.0, route_until);
         }
     }
 
-    fn announce(&self, group: GroupId) {
-        self.data_path().announce(group.0);
+    fn announce_vips(&self, group: GroupId) {
+        self.data_path().announce_vips(group.0);
     }
 
-    fn installed_index(&self) -> u64 {
-        self.state.installed_log_index()
+    fn installed_tables_log_index(&self) -> u64 {
+        self.data_path_state.installed_raft_log_index()
     }
 
-    fn flow_followers(&self) -> Option<Vec<NodeId>> {
+    fn synced_standbys(&self) -> Option<Vec<NodeId>> {
         self.flow_sync().map(FlowSync::synced_standbys)
     }
 
-    fn synced_groups(&self) -> Vec<GroupOwnership> {
+    fn groups_with_synced_flows(&self) -> Vec<GroupOwnership> {
         self.flow_sync().map(FlowSync::synced_groups).unwrap_or_default()
     }
 
-    fn flow_sources(&self) -> Option<Vec<NodeId>> {
-        self.flow_sync().map(FlowSync::synced_source_nodes)
+    fn flow_sync_source_nodes(&self) -> Option<Vec<NodeId>> {
+        self.flow_sync().map(FlowSync::nodes_fully_synced_from)
     }
 
-    fn moving_groups(&self) -> Vec<GroupId> {
-        self.moving_groups.load().to_vec()
+    fn groups_awaiting_vip_move(&self) -> Vec<GroupId> {
+        self.groups_changing_owner.load().to_vec()
     }
 }
 
@@ -168,7 +168,7 @@ impl DataPath for DataPathAdapter {
 pub struct InstallStatus {
     /// The log index and reason of the last rejected forwarding plan, or `None` if the newest plan
     /// is installed.
-    pub rejected_plan: Option<(u64, String)>,
+    pub rejected_forwarding_plan: Option<(u64, String)>,
     /// A warning for each service that this release cannot forward.
     pub omitted_services: Vec<Warning>,
 }
@@ -177,7 +177,7 @@ impl InstallStatus {
     /// Returns the warnings about a rejected forwarding plan and omitted services.
     pub fn warnings(&self) -> Vec<Warning> {
         let refused = self
-            .rejected_plan
+            .rejected_forwarding_plan
             .iter()
             .map(|(index, reason)| Warning::TablesRejected { index: *index, reason: reason.clone() });
         refused.chain(self.omitted_services.iter().cloned()).collect()
@@ -189,25 +189,25 @@ impl InstallStatus {
 ///
 /// Many log entries, such as events and changes of membership or ownership, do not affect the
 /// tables. For these entries the installer only advances the installed index.
-pub struct PlanInstaller {
+pub struct ForwardingTableInstaller {
     inbox: Arc<InstallerInbox>,
     thread: Option<JoinHandle<()>>,
 }
 
 #[derive(Default)]
 struct InstallerInbox {
-    state: Mutex<InboxState>,
-    changed: Condvar,
+    state: Mutex<InstallerInboxState>,
+    changed_condvar: Condvar,
 }
 
 #[derive(Default)]
-struct InboxState {
+struct InstallerInboxState {
     newest_cluster_state: Option<Arc<State>>,
-    stop: bool,
+    stop_requested: bool,
     status: InstallStatus,
 }
 
-impl PlanInstaller {
+impl ForwardingTableInstaller {
     /// Starts the thread. The thread calls `installed` whenever the installed index advances, and
     /// `report` whenever the status changes.
     ///
@@ -217,19 +217,19 @@ impl PlanInstaller {
         path: Arc<DataPathAdapter>,
         installed: impl Fn() + Send + 'static,
         report: impl Fn(&InstallStatus) + Send + 'static,
-    ) -> std::io::Result<PlanInstaller> {
+    ) -> std::io::Result<ForwardingTableInstaller> {
         let inbox = Arc::new(InstallerInbox::default());
-        let worker = InstallWorker {
+        let worker = TableInstallWorker {
             data_path: path,
             inbox: inbox.clone(),
             on_installed: Box::new(installed),
             on_status_change: Box::new(report),
-            installed_plan: None,
-            install_time: Duration::ZERO,
+            installed_forwarding_plan: None,
+            last_install_duration: Duration::ZERO,
         };
         let thread =
             std::thread::Builder::new().name("komainu-install".to_owned()).spawn(move || worker.run())?;
-        Ok(PlanInstaller { inbox, thread: Some(thread) })
+        Ok(ForwardingTableInstaller { inbox, thread: Some(thread) })
     }
 
     /// Queues a newer cluster state, whose forwarding tables are then installed. Never waits for
@@ -238,7 +238,7 @@ impl PlanInstaller {
         let mut inbox_state = self.inbox.lock();
         if inbox_state.newest_cluster_state.as_ref().is_none_or(|waiting| waiting.index < state.index) {
             inbox_state.newest_cluster_state = Some(state);
-            self.inbox.changed.notify_one();
+            self.inbox.changed_condvar.notify_one();
         }
     }
 
@@ -248,10 +248,10 @@ impl PlanInstaller {
     }
 }
 
-impl Drop for PlanInstaller {
+impl Drop for ForwardingTableInstaller {
     fn drop(&mut self) {
-        self.inbox.lock().stop = true;
-        self.inbox.changed.notify_one();
+        self.inbox.lock().stop_requested = true;
+        self.inbox.changed_condvar.notify_one();
         if let Some(thread) = self.thread.take() {
             // The join cannot fail, because a panic aborts the process.
             let _ = thread.join();
@@ -260,7 +260,7 @@ impl Drop for PlanInstaller {
 }
 
 impl InstallerInbox {
-    fn lock(&self) -> MutexGuard<'_, InboxState> {
+    fn lock(&self) -> MutexGuard<'_, InstallerInboxState> {
         self.state.lock().expect("the installer's lock is not poisoned")
     }
 
@@ -276,7 +276,7 @@ impl InstallerInbox {
     ) -> Option<Arc<State>> {
         let mut inbox_state = self.lock();
         loop {
-            if inbox_state.stop {
+            if inbox_state.stop_requested {
                 return None;
             }
             let pause = paused_until.saturating_duration_since(Instant::now());
@@ -287,22 +287,25 @@ impl InstallerInbox {
                 return Some(state);
             }
             if inbox_state.newest_cluster_state.is_some() {
-                let woken = self.changed.wait_timeout(inbox_state, pause);
+                let woken = self.changed_condvar.wait_timeout(inbox_state, pause);
                 inbox_state = woken.expect("the installer's lock is not poisoned").0;
                 continue;
             }
             match refused {
                 None => {
                     inbox_state =
-                        self.changed.wait(inbox_state).expect("the installer's lock is not poisoned")
+                        self.changed_condvar.wait(inbox_state).expect("the installer's lock is not poisoned")
                 }
                 Some(state) => {
                     let (woken, waited) = self
-                        .changed
+                        .changed_condvar
                         .wait_timeout(inbox_state, RETRY_INTERVAL)
                         .expect("the installer's lock is not poisoned");
                     inbox_state = woken;
-                    if waited.timed_out() && inbox_state.newest_cluster_state.is_none() && !inbox_state.stop {
+                    if waited.timed_out()
+                        && inbox_state.newest_cluster_state.is_none()
+                        && !inbox_state.stop_requested
+                    {
                         return Some(state.clone());
                     }
                 }
@@ -317,51 +320,55 @@ fn lease_needs_newer_tables(state: &State, installed: u64) -> bool {
     state.groups.iter().any(|group| group.owner.is_some() && group.assigned_index > installed)
 }
 
-struct InstallWorker {
+struct TableInstallWorker {
     data_path: Arc<DataPathAdapter>,
     inbox: Arc<InstallerInbox>,
     on_installed: Box<dyn Fn() + Send>,
     on_status_change: Box<dyn Fn(&InstallStatus) + Send>,
     /// The installed forwarding plan. Its revision may be older than the installed index.
-    installed_plan: Option<Plan>,
+    installed_forwarding_plan: Option<ForwardingPlan>,
     /// How long the data path took to install the newest forwarding plan.
-    install_time: Duration,
+    last_install_duration: Duration,
 }
 
-impl InstallWorker {
+impl TableInstallWorker {
     fn run(mut self) {
         let mut refused = None;
         let mut paused_until = Instant::now();
-        while let Some(state) =
-            self.inbox.wait_for_next_state(refused.as_ref(), self.data_path.installed_index(), paused_until)
-        {
+        while let Some(state) = self.inbox.wait_for_next_state(
+            refused.as_ref(),
+            self.data_path.installed_tables_log_index(),
+            paused_until,
+        ) {
             let index = state.index;
-            if index < self.data_path.installed_index() {
+            if index < self.data_path.installed_tables_log_index() {
                 continue;
             }
             if let Some(proxy) = self.data_path.proxy_network.get() {
                 proxy.sync_with_state(&state);
             }
             let began = Instant::now();
-            let PlanOutcome { mut plan, omitted_services: omitted } = planner::build_plan(&state);
-            self.data_path.unreachable_proxies.load().exclude_from(&mut plan, &state);
+            let ForwardingPlanOutcome { forwarding_plan: mut plan, omitted_services: omitted } =
+                planner::build_forwarding_plan(&state);
+            self.data_path.unreachable_proxies.load().remove_from_maglev_tables(&mut plan, &state);
             let (planned, is_large) = (began.elapsed(), plan.services.len() >= MIN_SERVICES_TO_THROTTLE);
             let result = self.install(plan, index);
             if let (Ok(()), Some(routes)) = (&result, self.data_path.vip_routes.get()) {
                 routes.set_groups(routing::route_announced_groups(&state));
             }
             let status = InstallStatus {
-                rejected_plan: result.err().map(|reason| (index, reason)),
+                rejected_forwarding_plan: result.err().map(|reason| (index, reason)),
                 omitted_services: omitted,
             };
-            refused = status.rejected_plan.is_some().then_some(state);
+            refused = status.rejected_forwarding_plan.is_some().then_some(state);
             if refused.is_none() {
-                self.data_path.state.set_installed_log_index(index);
+                self.data_path.data_path_state.set_installed_raft_log_index(index);
                 (self.on_installed)();
             }
             self.publish_status(status);
             let pause = if is_large {
-                ((planned + self.install_time) * IDLE_TO_INSTALL_TIME_RATIO).min(MAX_PAUSE_BETWEEN_INSTALLS)
+                ((planned + self.last_install_duration) * PAUSE_AFTER_INSTALL_FACTOR)
+                    .min(MAX_PAUSE_BETWEEN_INSTALLS)
             } else {
                 Duration::ZERO
             };
@@ -374,10 +381,10 @@ impl InstallWorker {
     /// Before the installation, the standbys receive the flows that the new tables would hash to
     /// another backend. After it, this node imports the flows that were waiting for these tables,
     /// before a lease can depend on them. Both waits are bounded.
-    fn install(&mut self, plan: Plan, index: u64) -> Result<(), String> {
-        self.install_time = Duration::ZERO;
+    fn install(&mut self, plan: ForwardingPlan, index: u64) -> Result<(), String> {
+        self.last_install_duration = Duration::ZERO;
         if self
-            .installed_plan
+            .installed_forwarding_plan
             .as_ref()
             .is_some_and(|p| p.groups == plan.groups && p.services == plan.services)
         {
@@ -387,13 +394,13 @@ impl InstallWorker {
             flow_sync.flush();
         }
         let began = Instant::now();
-        let installed = self.data_path.data_path().install(plan.clone());
-        self.install_time = began.elapsed();
+        let installed = self.data_path.data_path().install_plan(plan.clone());
+        self.last_install_duration = began.elapsed();
         installed.map_err(|e| e.to_string())?;
         if let Some(flow_sync) = self.data_path.flow_sync() {
             flow_sync.wait_for_imports(index);
         }
-        self.installed_plan = Some(plan);
+        self.installed_forwarding_plan = Some(plan);
         Ok(())
     }
 
@@ -401,8 +408,8 @@ impl InstallWorker {
         let mut inbox_state = self.inbox.lock();
         // The same rejection at a later log index does not count as a change.
         let changed = inbox_state.status.omitted_services != status.omitted_services
-            || inbox_state.status.rejected_plan.as_ref().map(|r| &r.1)
-                != status.rejected_plan.as_ref().map(|r| &r.1);
+            || inbox_state.status.rejected_forwarding_plan.as_ref().map(|r| &r.1)
+                != status.rejected_forwarding_plan.as_ref().map(|r| &r.1);
         inbox_state.status = status.clone();
         drop(inbox_state);
         if changed {

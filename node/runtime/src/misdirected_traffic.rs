@@ -67,11 +67,15 @@ impl MisdirectedPacketTimes {
 }
 
 /// Checks for misdirected packets for as long as the node runs, and publishes warnings in `status`.
-pub async fn run(lane: SharedPacketDataPath, cluster: ClusterHandle, status: Arc<MisdirectedTraffic>) {
+pub async fn monitor_misdirected_packets(
+    lane: SharedPacketDataPath,
+    cluster: ClusterHandle,
+    status: Arc<MisdirectedTraffic>,
+) {
     let mut arrivals = MisdirectedPacketTimes::default();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let view = cluster.view().borrow().clone();
+        let view = cluster.cluster_view_watch().borrow().clone();
         let now = Instant::now();
         arrivals.expire(now);
         let mut by_owner: BTreeMap<NodeId, Vec<u32>> = BTreeMap::new();
@@ -106,9 +110,11 @@ pub async fn run(lane: SharedPacketDataPath, cluster: ClusterHandle, status: Arc
             let request = NodeQuery { query: Some(Query::Announce(AnnounceQuery { groups })) };
             // If the owner is unreachable or runs an earlier release, the request is repeated for
             // as long as packets arrive.
-            let _ =
-                tokio::time::timeout(REQUEST_TIMEOUT, cluster.query(owner, request.encode_to_vec().into()))
-                    .await;
+            let _ = tokio::time::timeout(
+                REQUEST_TIMEOUT,
+                cluster.query_node(owner, request.encode_to_vec().into()),
+            )
+            .await;
         }
     }
 }

@@ -55,7 +55,9 @@ pub fn probe_addresses(lane: &SharedPacketDataPath, addresses: &[IpAddr]) -> Vec
 fn probe_link(link: &LinkInfo, addresses: &[IpAddr], gateways: &[IpAddr]) -> Vec<Neighbour> {
     let Some(own) = link.mac else { return Vec::new() };
     let probed = addresses.iter().chain(gateways).copied();
-    let found = match SegmentProbe::open(&link.name).and_then(|s| s.resolve(own, probed, PROBE_TIMEOUT)) {
+    let found = match SegmentProbe::open(&link.name)
+        .and_then(|s| s.resolve_mac_addresses(own, probed, PROBE_TIMEOUT))
+    {
         Ok(found) => found,
         Err(error) => {
             tracing::debug!(interface = link.name, %error, "failed to probe for duplicate addresses");
@@ -77,7 +79,7 @@ fn probe_link(link: &LinkInfo, addresses: &[IpAddr], gateways: &[IpAddr]) -> Vec
 
 /// Returns the addresses that a configuration adds. An address is not new if a group already has
 /// it, or if a previous owner may still reply for it.
-pub fn new_addresses(state: &State, document: &Document) -> Vec<IpAddr> {
+pub fn addresses_added_by_config(state: &State, document: &Document) -> Vec<IpAddr> {
     let known: BTreeSet<IpAddr> =
         state.groups.iter().flat_map(|g| g.addresses()).chain(state.held.iter().map(|h| h.address)).collect();
     let groups = document.groups.iter();
@@ -111,10 +113,10 @@ mod tests {
     use super::*;
     use komainu_config::document;
 
-    const DOCUMENT: &str = "[[group]]\nname = \"web\"\nvips = [\"192.0.2.100\"]\n";
+    const TEST_CONFIG_TOML: &str = "[[group]]\nname = \"web\"\nvips = [\"192.0.2.100\"]\n";
 
     fn test_state() -> State {
-        let document = document::parse("services.toml", DOCUMENT).unwrap().document;
+        let document = document::parse("services.toml", TEST_CONFIG_TOML).unwrap().document;
         let mut state = State::default();
         let change = Change::Apply { document, if_revision: None, confirm_within_ms: None };
         state.apply(1, &Command::from_leader(0, change)).unwrap();
@@ -123,14 +125,14 @@ mod tests {
 
     #[test]
     fn address_counts_as_new_only_if_no_vip_group_has_it() {
-        let text = DOCUMENT.replace("100\"]", "100\", \"192.0.2.7\"]\nsnat = [\"192.0.2.8\"]");
+        let text = TEST_CONFIG_TOML.replace("100\"]", "100\", \"192.0.2.7\"]\nsnat = [\"192.0.2.8\"]");
         let document = document::parse("services.toml", &text).unwrap().document;
         assert_eq!(
-            new_addresses(&test_state(), &document),
+            addresses_added_by_config(&test_state(), &document),
             ["192.0.2.7", "192.0.2.8"].map(|a| a.parse::<IpAddr>().unwrap())
         );
-        assert_eq!(new_addresses(&State::default(), &document).len(), 3);
-        assert!(new_addresses(&test_state(), &test_state().document()).is_empty());
+        assert_eq!(addresses_added_by_config(&State::default(), &document).len(), 3);
+        assert!(addresses_added_by_config(&test_state(), &test_state().document()).is_empty());
     }
 
     #[test]

@@ -55,7 +55,7 @@ impl LocalSubnets {
     }
 
     /// Returns whether `vip` is known to be outside the subnets of all interfaces of the data path.
-    pub fn is_outside(&self, vip: IpAddr) -> bool {
+    pub fn is_vip_outside_subnets(&self, vip: IpAddr) -> bool {
         self.subnets_if_vip_is_outside(vip).is_some()
     }
 
@@ -153,13 +153,13 @@ pub fn outside_subnet_warnings(document: &Document, own: &LocalSubnets) -> Vec<F
 #[derive(Debug, Default)]
 pub struct RoutedTraffic {
     /// The counter of each address when its route ended, or `None` while the address is routed.
-    counts: Mutex<HashMap<IpAddr, Option<u64>>>,
+    counters_at_route_withdrawal: Mutex<HashMap<IpAddr, Option<u64>>>,
 }
 
 impl RoutedTraffic {
     /// Records which addresses are routed, and forgets the addresses that no group has.
-    fn update(&self, state: &State) {
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+    fn update_routed_addresses(&self, state: &State) {
+        let mut counts = self.counters_at_route_withdrawal.lock().unwrap_or_else(PoisonError::into_inner);
         let previous = std::mem::take(&mut *counts);
         for group in &state.groups {
             for address in vips_and_snat_addresses(group) {
@@ -174,8 +174,8 @@ impl RoutedTraffic {
 
     /// Returns whether `count`, the current counter of `address`, has no traffic from after the end
     /// of the address's route.
-    fn has_no_later_traffic(&self, address: IpAddr, count: u64) -> bool {
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+    fn is_idle_since_route_withdrawal(&self, address: IpAddr, count: u64) -> bool {
+        let mut counts = self.counters_at_route_withdrawal.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(routed) = counts.get_mut(&address) else { return count == 0 };
         // A counter decreases when a backend is removed.
         let baseline = routed.map_or(count, |routed| routed.min(count));
@@ -194,7 +194,7 @@ pub fn status_warnings(
     routed: &RoutedTraffic,
     counters: impl FnOnce() -> Vec<BackendCounters>,
 ) -> Vec<Warning> {
-    routed.update(state);
+    routed.update_routed_addresses(state);
     let counters = LazyCell::new(counters);
     let mut warnings = Vec::new();
     for group in state.groups.iter().filter(|g| g.owner == Some(me)) {
@@ -219,10 +219,10 @@ pub fn status_warnings(
             continue;
         }
         // The connections of local programs are not counted, so their warning would never end.
-        for vip in group.config.vips.iter().filter(|_| !group.config.delivers_locally()) {
+        for vip in group.config.vips.iter().filter(|_| !group.config.delivers_to_host_stack()) {
             if let Some(known) = own
                 .subnets_if_vip_is_outside(*vip)
-                .filter(|_| routed.has_no_later_traffic(*vip, sum(Some(*vip), |c| c.new_flows)))
+                .filter(|_| routed.is_idle_since_route_withdrawal(*vip, sum(Some(*vip), |c| c.new_flows)))
             {
                 warnings.push(Warning::VipOutsideNetwork {
                     vip: vip.to_string(),
@@ -233,7 +233,7 @@ pub fn status_warnings(
         }
         for snat in &group.config.snat {
             if let Some(known) = LocalSubnets::list_subnets_if_none_contains(&own.all_subnets, *snat)
-                .filter(|_| routed.has_no_later_traffic(*snat, sum(None, |c| c.return_packets)))
+                .filter(|_| routed.is_idle_since_route_withdrawal(*snat, sum(None, |c| c.return_packets)))
             {
                 warnings.push(Warning::SnatOutsideNetwork {
                     address: snat.to_string(),

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use komainu_cluster::pair::{OrphanedChanges, PairPolicy, ProbeResult, probe_duration};
-use komainu_cluster::shell::{ClusterHandle, ClusterView, PairSettings, SecondPath, wall_ms};
+use komainu_cluster::pair::{OrphanedChanges, PairPolicy, ProbeResult, network_probe_duration};
+use komainu_cluster::shell::{BackupHeartbeatPath, ClusterHandle, ClusterView, PairSettings, unix_time_ms};
 use komainu_cluster::state::{Change, State};
 use komainu_cluster::time::Instant;
 use komainu_config::node::{Fabric, Pair};
@@ -28,15 +28,15 @@ use komainu_view::node_names::node_name;
 /// The subdirectory of `data_dir` in which discarded changes are saved.
 const ORPHANED_CHANGES_DIR: &str = "aside";
 /// The maximum number of files with discarded changes that `komainu status` lists.
-const MAX_LISTED_FILES: usize = 8;
+const MAX_LISTED_ORPHANED_FILES: usize = 8;
 /// The pause after a probe of the service network could not be sent.
-const PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
+const NETWORK_PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The pause before a cluster event about discarded changes is proposed again after a failure.
-const EVENT_RETRY_DELAY: Duration = Duration::from_secs(2);
+const CLUSTER_EVENT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Returns whether the node file describes a balancer with exactly one peer. The file does not show
 /// the peer's role.
-pub fn is_pair(config: &NodeConfig) -> bool {
+pub fn is_two_node_cluster(config: &NodeConfig) -> bool {
     config.role == Role::Balancer && config.service_network.is_some() && config.peers().len() == 1
 }
 
@@ -61,7 +61,11 @@ impl PeerSeenFlag {
 /// Fails if the heartbeat socket on the service interface cannot be opened.
 pub fn pair_settings(config: &NodeConfig, contact: &PeerSeenFlag) -> io::Result<PairSettings> {
     let data_dir = config.data_dir.clone();
-    let keep = move |orphaned: &OrphanedChanges| match save_orphaned_changes(&data_dir, orphaned, wall_ms()) {
+    let keep = move |orphaned: &OrphanedChanges| match save_orphaned_changes(
+        &data_dir,
+        orphaned,
+        unix_time_ms(),
+    ) {
         Ok(path) => {
             tracing::warn!(file = %path.display(), "the cluster continued without this node; this node saved \
                 its own configuration to a file before rejoining");
@@ -73,9 +77,10 @@ pub fn pair_settings(config: &NodeConfig, contact: &PeerSeenFlag) -> io::Result<
             false
         }
     };
-    let settings = PairSettings { save_orphaned_changes: Arc::new(keep), ..PairSettings::unpaired() };
+    let settings =
+        PairSettings { save_orphaned_changes: Arc::new(keep), ..PairSettings::for_unpaired_node() };
     let Some((service, cluster)) =
-        config.service_network.as_ref().zip(config.cluster.as_ref()).filter(|_| is_pair(config))
+        config.service_network.as_ref().zip(config.cluster.as_ref()).filter(|_| is_two_node_cluster(config))
     else {
         return Ok(settings);
     };
@@ -84,7 +89,7 @@ pub fn pair_settings(config: &NodeConfig, contact: &PeerSeenFlag) -> io::Result<
         Pair::Safety => PairPolicy::Safety,
     };
     let second = Arc::new(ServiceNetworkChannel(SegmentSocket::open(&service.interface)?, contact.clone()));
-    Ok(PairSettings { policy, second_path: Some(second), ..settings })
+    Ok(PairSettings { peer_loss_policy: policy, backup_heartbeat_path: Some(second), ..settings })
 }
 
 /// Returns the gateway that this node probes to test its own connectivity: the gateway in the node
@@ -121,7 +126,7 @@ pub fn arbiter_address(
 
 struct ServiceNetworkChannel(SegmentSocket, PeerSeenFlag);
 
-impl SecondPath for ServiceNetworkChannel {
+impl BackupHeartbeatPath for ServiceNetworkChannel {
     fn fd(&self) -> BorrowedFd<'_> {
         self.0.fd()
     }
@@ -142,14 +147,15 @@ impl SecondPath for ServiceNetworkChannel {
 
 /// Probes the service network whenever the cluster layer requests it. Returns when the cluster
 /// layer stops.
-pub async fn serve_probe_requests(
+pub async fn serve_network_probe_requests(
     config: NodeConfig,
     lane: SharedPacketDataPath,
     cluster: ClusterHandle,
     contact: PeerSeenFlag,
 ) {
     let Some(service) = config.service_network.clone() else { return };
-    let (mut wanted, duration) = (cluster.probe_needed(), probe_duration(&config.timing));
+    let (mut wanted, duration) =
+        (cluster.watch_network_probe_needed(), network_probe_duration(&config.failover_timing));
     let mut probe: Option<SegmentProbe> = None;
     loop {
         if !*wanted.borrow_and_update() {
@@ -161,16 +167,16 @@ pub async fn serve_probe_requests(
                 return;
             }
         }
-        let view = cluster.view().borrow().clone();
+        let view = cluster.cluster_view_watch().borrow().clone();
         // Do not probe the VIPs on a routed fabric, where the network itself replies for every
         // address.
-        let groups = view.state.groups.iter().filter(|_| service.fabric == Fabric::Switched);
+        let groups = view.state.groups.iter().filter(|_| service.fabric_type == Fabric::Switched);
         let vips: Vec<IpAddr> = groups.flat_map(|g| g.config.vips.iter().copied()).collect();
         let gateway = arbiter_address(&config, &lane, &view.state, &contact).ok();
         let own = lane.links().into_iter().find(|l| l.name == service.interface).and_then(|l| l.mac);
         let interface = service.interface.clone();
         let opened = probe.take();
-        let began = now();
+        let began = boot_time_now();
         let found = tokio::task::spawn_blocking(move || -> io::Result<(SegmentProbe, SegmentProbeResult)> {
             let own = own.ok_or(io::ErrorKind::NotFound)?;
             let probe = opened.map_or_else(|| SegmentProbe::open(&interface), Ok)?;
@@ -182,7 +188,7 @@ pub async fn serve_probe_requests(
                 probe = Some(used);
                 ProbeResult {
                     started_at: began,
-                    ended_at: now(),
+                    ended_at: boot_time_now(),
                     request_sent: true,
                     gateway_responded: gateway.map(|_| found.gateway_responded),
                     claimed_address: found.conflicting_address.map(|(address, _)| address),
@@ -191,10 +197,10 @@ pub async fn serve_probe_requests(
             // A node that cannot send probes must not enter standalone mode.
             Ok(Err(error)) => {
                 tracing::debug!(%error, "failed to probe the service network");
-                tokio::time::sleep(PROBE_RETRY_DELAY).await;
+                tokio::time::sleep(NETWORK_PROBE_RETRY_DELAY).await;
                 ProbeResult {
                     started_at: began,
-                    ended_at: now(),
+                    ended_at: boot_time_now(),
                     request_sent: false,
                     gateway_responded: gateway.map(|_| false),
                     claimed_address: None,
@@ -202,11 +208,11 @@ pub async fn serve_probe_requests(
             }
             Err(_) => return,
         };
-        cluster.report_probe(result);
+        cluster.report_network_probe(result);
     }
 }
 
-fn now() -> Instant {
+fn boot_time_now() -> Instant {
     Instant(BootTime::now().0)
 }
 
@@ -216,7 +222,7 @@ fn save_orphaned_changes(data_dir: &Path, orphaned: &OrphanedChanges, wall_ms: u
     let dir = data_dir.join(ORPHANED_CHANGES_DIR);
     fs::create_dir_all(&dir)?;
     let name = match orphaned.base_revision {
-        Some(_) => format!("term-{}", orphaned.timeline),
+        Some(_) => format!("term-{}", orphaned.abandoned_timeline_id),
         None => format!("before-term-{}", orphaned.surviving_timeline),
     };
     let (path, temporary) = (dir.join(format!("{name}.toml")), dir.join(format!(".{name}.tmp")));
@@ -233,7 +239,7 @@ fn format_orphaned_changes(orphaned: &OrphanedChanges, wall_ms: u64) -> String {
     use std::fmt::Write as _;
     let moment = komainu_view::render::time::format_timestamp;
     let OrphanedChanges {
-        timeline,
+        abandoned_timeline_id: timeline,
         surviving_node: to,
         surviving_timeline: to_timeline,
         base_revision: base,
@@ -280,7 +286,7 @@ pub fn orphaned_change_files(data_dir: &Path) -> Vec<PathBuf> {
 /// Proposes one cluster event for each file of discarded changes on this node, so that every node
 /// shows it.
 pub async fn report_orphaned_files(data_dir: PathBuf, cluster: ClusterHandle) {
-    let mut views = cluster.view();
+    let mut views = cluster.cluster_view_watch();
     let mut could_propose = false;
     loop {
         let view = views.borrow_and_update().clone();
@@ -294,7 +300,7 @@ pub async fn report_orphaned_files(data_dir: PathBuf, cluster: ClusterHandle) {
             for file in files {
                 if !report_orphaned_file(&file, &view, &cluster).await {
                     could_propose = false;
-                    tokio::time::sleep(EVENT_RETRY_DELAY).await;
+                    tokio::time::sleep(CLUSTER_EVENT_RETRY_DELAY).await;
                 }
             }
         }
@@ -312,7 +318,7 @@ async fn report_orphaned_file(file: &Path, view: &ClusterView, cluster: &Cluster
         return true;
     }
     let change = Change::SetAside { node: view.node.id, file: shown };
-    cluster.propose(change, komainu_cluster::state::CLUSTER_ACTOR).await.is_ok()
+    cluster.propose(change, komainu_cluster::state::AUTOMATIC_CHANGE_AUTHOR).await.is_ok()
 }
 
 /// Returns the warnings about standalone mode, an unreachable peer, a missing arbiter and discarded
@@ -324,7 +330,7 @@ pub fn pair_warnings(
 ) -> Vec<Warning> {
     let name = |node: NodeId| node_name(view, node);
     let mut warnings = Vec::new();
-    let claimed = view.pair_status.last_probe.and_then(|s| s.claimed_address);
+    let claimed = view.pair_status.last_network_probe.and_then(|s| s.claimed_address);
     if let Some((solo, address)) =
         view.state.solo.as_ref().zip(claimed).filter(|(s, _)| s.node == view.node.id)
     {
@@ -342,8 +348,8 @@ pub fn pair_warnings(
         if let Some(advice) = arbiter.err().filter(|_| available) {
             warnings.push(Warning::NoArbiter { reason: advice.to_owned() });
         }
-        if view.pair_status.unreachable_for.is_some() {
-            let probe = view.pair_status.last_probe;
+        if view.pair_status.peer_unreachable_duration.is_some() {
+            let probe = view.pair_status.last_network_probe;
             warnings.push(match probe {
                 _ if !view.pair_status.is_pair => Warning::AllVotersUnreachable { nodes: peer },
                 _ if !available || arbiter.is_err() => Warning::PeerLostWaiting { node: peer },
@@ -357,7 +363,7 @@ pub fn pair_warnings(
             });
         }
     }
-    let named = saved_files.iter().take(MAX_LISTED_FILES).map(|file| {
+    let named = saved_files.iter().take(MAX_LISTED_ORPHANED_FILES).map(|file| {
         let file = file.display();
         Warning::ChangesSetAside { file: file.to_string() }
     });
@@ -400,7 +406,7 @@ pub fn standalone_mode_risks(view: &ClusterView, orphaned: &str) -> Vec<String> 
             ),
         ]
     };
-    if let Some(address) = view.pair_status.last_probe.and_then(|s| s.claimed_address) {
+    if let Some(address) = view.pair_status.last_network_probe.and_then(|s| s.claimed_address) {
         risks.push(format!(
             "another host responded for {address} a moment ago, so that address \
          appears to be in use"
@@ -415,10 +421,10 @@ mod tests {
 
     use super::*;
 
-    const DOCUMENT: &str = "[[group]]\nname = \"web\"\nvips = [\"192.0.2.100\"]\n";
+    const ONE_GROUP_CONFIG_TOML: &str = "[[group]]\nname = \"web\"\nvips = [\"192.0.2.100\"]\n";
 
     fn orphaned_changes() -> OrphanedChanges {
-        let document = document::parse("services.toml", DOCUMENT).unwrap().document;
+        let document = document::parse("services.toml", ONE_GROUP_CONFIG_TOML).unwrap().document;
         let change = Revision {
             revision: 5,
             document: document.clone(),
@@ -427,7 +433,7 @@ mod tests {
             how: "apply".to_owned(),
         };
         OrphanedChanges {
-            timeline: 9,
+            abandoned_timeline_id: 9,
             surviving_node: NodeId(2),
             surviving_timeline: 12,
             base_revision: Some(4),
@@ -451,7 +457,10 @@ mod tests {
     }
 
     /// Returns the view of node 1 when its peer is unreachable and the probe gave this result.
-    fn view_without_peer(policy: PairPolicy, probe: Option<(Option<bool>, Option<&str>)>) -> ClusterView {
+    fn cluster_view_without_peer(
+        policy: PairPolicy,
+        probe: Option<(Option<bool>, Option<&str>)>,
+    ) -> ClusterView {
         use komainu_cluster::api::NodeIdentity;
         use komainu_cluster::core::PairStatus;
         use komainu_cluster::shell::QuorumKind;
@@ -473,19 +482,19 @@ mod tests {
             is_voter: true,
             members: Vec::new(),
             leases: Vec::new(),
-            quorum: QuorumKind::PairAvailability,
-            standalone: false,
+            quorum_kind: QuorumKind::PairAvailability,
+            is_standalone_mode: false,
             pair_status: PairStatus {
                 policy,
                 is_pair: true,
                 peer: Ok(NodeId(2)),
                 other_nodes: vec![NodeId(2)],
-                unreachable_for: silent,
-                last_probe: probe,
+                peer_unreachable_duration: silent,
+                last_network_probe: probe,
             },
             warnings: Vec::new(),
-            stalls: Default::default(),
-            taken_at: Instant(0),
+            heartbeat_stall_stats: Default::default(),
+            snapshot_taken_at: Instant(0),
         }
     }
 
@@ -493,7 +502,7 @@ mod tests {
     fn node_without_its_peer_warns_why_it_does_not_take_over() {
         let gateway = Ok(IpAddr::from([192, 0, 2, 254]));
         let shown = |policy, probe, arbiter| {
-            pair_warnings(&view_without_peer(policy, probe), arbiter, &[])
+            pair_warnings(&cluster_view_without_peer(policy, probe), arbiter, &[])
                 .iter()
                 .map(Warning::code)
                 .collect::<Vec<_>>()
@@ -508,15 +517,18 @@ mod tests {
         let claimed = shown(PairPolicy::Availability, Some((Some(true), Some("192.0.2.100"))), gateway);
         assert!(claimed.contains("peer_lost_vip_claimed"), "{claimed}");
         assert!(shown(PairPolicy::Availability, open, gateway).contains("peer_lost_probing"));
-        let claimed = view_without_peer(PairPolicy::Safety, Some((Some(true), Some("192.0.2.100"))));
+        let claimed = cluster_view_without_peer(PairPolicy::Safety, Some((Some(true), Some("192.0.2.100"))));
         assert_eq!(standalone_mode_risks(&claimed, "aside").len(), 3);
-        assert_eq!(standalone_mode_risks(&view_without_peer(PairPolicy::Safety, None), "aside").len(), 2);
+        assert_eq!(
+            standalone_mode_risks(&cluster_view_without_peer(PairPolicy::Safety, None), "aside").len(),
+            2
+        );
     }
 
     #[test]
     fn routed_pair_may_be_on_different_networks_until_first_contact() {
         let state = |announce| {
-            let text = format!("{DOCUMENT}announce = \"{announce}\"\n");
+            let text = format!("{ONE_GROUP_CONFIG_TOML}announce = \"{announce}\"\n");
             let document = document::parse("services.toml", &text).unwrap().document;
             let mut state = State::default();
             let change = Change::Apply { document, if_revision: None, confirm_within_ms: None };
@@ -545,11 +557,11 @@ mod tests {
             }
             text.parse().unwrap()
         };
-        assert!(is_pair(&file(&[2], "balancer")));
+        assert!(is_two_node_cluster(&file(&[2], "balancer")));
         assert!(
-            !is_pair(&file(&[2, 3], "balancer"))
-                && !is_pair(&file(&[2], "witness"))
-                && !is_pair(&file(&[], "balancer"))
+            !is_two_node_cluster(&file(&[2, 3], "balancer"))
+                && !is_two_node_cluster(&file(&[2], "witness"))
+                && !is_two_node_cluster(&file(&[], "balancer"))
         );
     }
 }

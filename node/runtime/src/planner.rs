@@ -1,6 +1,6 @@
 //! Derives the data path's forwarding plan from the replicated state.
 //!
-//! [`build_plan`] is a pure function that knows nothing about this machine, so every node derives
+//! [`build_forwarding_plan`] is a pure function that knows nothing about this machine, so every node derives
 //! the same tables at the same log index. That is why a standby sends a connection that it has
 //! never seen to the backend that the owner chose. Checks that depend on the machine, such as
 //! [`non_adjacent_dsr_backends`], only produce warnings.
@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use komainu_cluster::state::{BackendState, GroupState, ServiceState, State};
 use komainu_packet::plan::{
-    BackendPlan, ClientRule, DeadBackendPolicy, Encapsulation, GroupPlan, LocalDelivery, Mode, Persistence,
-    Plan, PortRange, Protocol, Scheduler, ServicePlan,
+    BackendPlan, ClientRule, DeadBackendPolicy, Encapsulation, ForwardingPlan, GroupPlan, LocalDelivery,
+    Mode, Persistence, PortRange, Protocol, Scheduler, ServicePlan,
 };
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain;
@@ -20,30 +20,33 @@ use komainu_proto::network::Network;
 
 /// A forwarding plan, and the services that had to be left out of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PlanOutcome {
+pub struct ForwardingPlanOutcome {
     /// The forwarding plan for the data path. Its revision is the Raft log index of the cluster
     /// state.
-    pub plan: Plan,
+    pub forwarding_plan: ForwardingPlan,
     /// A warning for each service that this release cannot forward. A newer member of the cluster
     /// may support a mode that this node does not, and the other services must keep working.
     pub omitted_services: Vec<Warning>,
 }
 
 /// Derives the forwarding plan from a cluster state.
-pub fn build_plan(state: &State) -> PlanOutcome {
+pub fn build_forwarding_plan(state: &State) -> ForwardingPlanOutcome {
     let mut omitted = Vec::new();
     let mut services = Vec::with_capacity(state.services.len());
     for service in state.forwarded_services() {
         match forwarding_mode(&service.config) {
-            Some(mode) => services.push(service_plan(service, mode)),
+            Some(mode) => services.push(service_forwarding_plan(service, mode)),
             None => omitted.push(Warning::ModeUnsupported {
                 service: service.config.name.clone(),
                 mode: service.config.mode.to_string(),
             }),
         }
     }
-    let groups = state.groups.iter().map(|g| group_plan(g)).collect();
-    PlanOutcome { plan: Plan { revision: state.index, groups, services }, omitted_services: omitted }
+    let groups = state.groups.iter().map(|g| group_forwarding_plan(g)).collect();
+    ForwardingPlanOutcome {
+        forwarding_plan: ForwardingPlan { revision: state.index, groups, services },
+        omitted_services: omitted,
+    }
 }
 
 /// Returns a warning for each backend of a `dsr` service that is outside this node's subnets `own`
@@ -80,7 +83,7 @@ pub fn inside_vips_outside_subnets(state: &State, inside: &[Vec<(IpAddr, u8)>]) 
         .collect()
 }
 
-fn group_plan(group: &GroupState) -> GroupPlan {
+fn group_forwarding_plan(group: &GroupState) -> GroupPlan {
     let config = &group.config;
     GroupPlan {
         id: group.id.0,
@@ -89,25 +92,25 @@ fn group_plan(group: &GroupState) -> GroupPlan {
         inside_vips: config.inside_vips.clone(),
         snat_addresses: config.snat.clone(),
         all_active: config.all_active,
-        local_delivery: config.delivers_locally().then(|| LocalDelivery {
-            everything: config.local,
+        local_delivery: config.delivers_to_host_stack().then(|| LocalDelivery {
+            all_ports_and_protocols: config.local,
             ports: config.local_ports.iter().map(port_range).collect(),
         }),
     }
 }
 
 fn port_range(port: &domain::LocalPort) -> PortRange {
-    PortRange { protocol: plan_protocol(port.protocol), first: port.first, last: port.last }
+    PortRange { protocol: to_data_path_protocol(port.protocol), first: port.first, last: port.last }
 }
 
-fn plan_protocol(protocol: domain::Protocol) -> Protocol {
+fn to_data_path_protocol(protocol: domain::Protocol) -> Protocol {
     match protocol {
         domain::Protocol::Tcp => Protocol::Tcp,
         domain::Protocol::Udp => Protocol::Udp,
     }
 }
 
-fn service_plan(service: &ServiceState, mode: Mode) -> ServicePlan {
+fn service_forwarding_plan(service: &ServiceState, mode: Mode) -> ServicePlan {
     let config = &service.config;
     ServicePlan {
         id: service.id.0,
@@ -116,7 +119,7 @@ fn service_plan(service: &ServiceState, mode: Mode) -> ServicePlan {
         vip: config.vip,
         port: config.port,
         last_port: config.last_port,
-        protocol: plan_protocol(config.protocol),
+        protocol: to_data_path_protocol(config.protocol),
         mode,
         scheduler: match config.scheduler {
             _ if balances_per_datagram(config) => Scheduler::PerDatagram,
@@ -133,18 +136,18 @@ fn service_plan(service: &ServiceState, mode: Mode) -> ServicePlan {
         },
         track_udp: config.udp_flows == domain::UdpFlows::Table,
         track_tcp: config.track_connections || config.scheduler == domain::Scheduler::ActiveBackup,
-        persistence: persistence(service),
+        persistence: client_persistence_settings(service),
         tcp_idle_timeout: Duration::from_millis(config.tcp_idle_ms.into()),
         udp_idle_timeout: Duration::from_millis(config.udp_idle_ms.into()),
-        backends: service.backends.iter().map(|b| backend_plan(service, b)).collect(),
-        client_rules: client_rules(config),
+        backends: service.backends.iter().map(|b| backend_forwarding_plan(service, b)).collect(),
+        client_rules: client_access_rules(config),
         client_rate_limit: config.client_rate.unwrap_or(0),
-        always_look_up_flows: service.may_have_flows_in_any_slot(),
+        always_look_up_flows: service.any_maglev_slot_may_have_old_flows(),
         maglev_keyed_by_address: service.tables_keyed_by_address(),
     }
 }
 
-fn persistence(service: &ServiceState) -> Option<Persistence> {
+fn client_persistence_settings(service: &ServiceState) -> Option<Persistence> {
     let config = &service.config;
     let timeout = Duration::from_millis(config.persistence_ms?.into());
     let prefix_len = match config.vip {
@@ -164,7 +167,7 @@ pub fn balances_per_datagram(service: &domain::Service) -> bool {
     service.protocol == domain::Protocol::Udp && service.udp_flows == domain::UdpFlows::Datagram
 }
 
-fn client_rules(service: &domain::Service) -> Vec<ClientRule> {
+fn client_access_rules(service: &domain::Service) -> Vec<ClientRule> {
     let rules = |networks: &[Network], allow| {
         let rule = |n: &Network| ClientRule { network: n.address(), prefix_len: n.prefix_len(), allow };
         networks.iter().map(rule).collect::<Vec<_>>()
@@ -172,16 +175,16 @@ fn client_rules(service: &domain::Service) -> Vec<ClientRule> {
     [rules(&service.allow, true), rules(&service.deny, false)].concat()
 }
 
-fn backend_plan(service: &ServiceState, backend: &BackendState) -> BackendPlan {
+fn backend_forwarding_plan(service: &ServiceState, backend: &BackendState) -> BackendPlan {
     BackendPlan {
         id: backend.id.0,
         name: backend.config.name.clone(),
         address: backend.config.address,
         port: backend.config.port,
         weight: service.weight(backend),
-        base_weight: service.base_weight(backend),
+        previous_maglev_weight: service.weight_before_transition(backend),
         alive: service.keeps_existing_flows(backend),
-        removed: backend.gone,
+        is_removed_from_config: backend.gone,
     }
 }
 

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use komainu_cluster::api::SelfHealth;
 use komainu_cluster::state::State;
 use komainu_health::probe::NetworkProber;
-use komainu_health::rise_fall::RiseFall;
+use komainu_health::rise_fall::RiseFallCounter;
 use komainu_packet::lane::{LinkInfo, SharedPacketDataPath};
 use komainu_packet::segment::SegmentProbe;
 use komainu_proto::domain::{CheckType, Health, HealthCheck};
@@ -34,7 +34,7 @@ use crate::planner::same_prefix;
 /// handover and announcement, so detection should take no longer than a lease. The check is cheap
 /// because the data path keeps the link state in memory.
 const LINK_CHECK_INTERVAL: Duration = Duration::from_millis(25);
-/// The interval between gateway checks. With [`GATEWAY_FALL`], a dead gateway is detected in 1.5 s.
+/// The interval between gateway checks. With [`FAILURES_UNTIL_GATEWAY_DOWN`], a dead gateway is detected in 1.5 s.
 /// Faster detection would move groups because of one lost ping.
 const GATEWAY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout for a ping to the gateway.
@@ -42,14 +42,14 @@ const GATEWAY_TIMEOUT_MS: u32 = 400;
 /// How long to wait for a ping reply before also trying ARP or neighbour discovery.
 const ARP_FALLBACK_DELAY: Duration = Duration::from_millis(100);
 /// The timeout for ARP or neighbour discovery of the gateway.
-const RESOLVE_TIMEOUT: Duration = Duration::from_millis(280);
+const GATEWAY_MAC_RESOLVE_TIMEOUT: Duration = Duration::from_millis(280);
 /// How long a link must be down on all nodes before failed health checks count. When a switch
 /// restarts, the nodes lose and regain their links at slightly different times.
 const LINK_SETTLE_TIME: Duration = Duration::from_secs(1);
 /// The number of consecutive passed checks after which the gateway counts as reachable again.
-const GATEWAY_RISE: u32 = 2;
+const PASSES_UNTIL_GATEWAY_UP: u32 = 2;
 /// The number of consecutive failed checks after which the gateway counts as unreachable.
-const GATEWAY_FALL: u32 = 3;
+const FAILURES_UNTIL_GATEWAY_DOWN: u32 = 3;
 /// The maximum number of backends that are probed if there is no gateway. Several are probed
 /// because one may be down.
 const MAX_PROBED_BACKENDS: usize = 4;
@@ -190,7 +190,7 @@ pub async fn monitor_node_health(
             ticks.tick().await;
             let now = assess_health(
                 &lane.links(),
-                lane.check_forwarding(),
+                lane.check_forwarding_health(),
                 &reachability.status(),
                 announce_failure(),
                 &others_reach,
@@ -246,13 +246,13 @@ fn assess_health(
 /// group again. If no node has all its links, a whole network is down: clients cannot reach the
 /// backends on it, so the failed checks must count.
 #[derive(Debug, Default)]
-pub struct CheckFailureFilter {
+pub struct LinkDownCheckFailureFilter {
     /// The time since which an inside link of this node has been down while no other node has had
     /// all its links.
     link_down_since: Option<Instant>,
 }
 
-impl CheckFailureFilter {
+impl LinkDownCheckFailureFilter {
     /// Returns whether failed health checks count at `now`.
     ///
     /// `other_has_all_links` is true if another balancer has all its links. `cut_off` is true if
@@ -265,7 +265,7 @@ impl CheckFailureFilter {
         cut_off: bool,
         now: Instant,
     ) -> bool {
-        let all_lack_links = !other_has_all_links && health.can_serve_partially() && !health.can_serve();
+        let all_lack_links = !other_has_all_links && health.is_reachable_by_clients() && !health.can_serve();
         self.link_down_since =
             self.link_down_since.filter(|_| all_lack_links).or(all_lack_links.then_some(now));
         !cut_off
@@ -282,11 +282,12 @@ async fn check_gateway(
 ) {
     let mut check = GatewayCheck {
         data_path: lane,
-        probe: NetworkProber::without_root_certificates(),
-        segment_probe: None,
+        ping_prober: NetworkProber::without_root_certificates(),
+        arp_ndp_probe: None,
         last_responder: None,
     };
-    let mut counter = RiseFall::new(GATEWAY_RISE, GATEWAY_FALL, Health::Unknown);
+    let mut counter =
+        RiseFallCounter::new(PASSES_UNTIL_GATEWAY_UP, FAILURES_UNTIL_GATEWAY_DOWN, Health::Unknown);
     let mut ticks = tokio::time::interval(GATEWAY_CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -299,7 +300,8 @@ async fn check_gateway(
         };
         if !service.up && !matches!(asked, ConnectivityArbiter::ConfiguredGateway(_)) {
             // Forget earlier results, because the cable may be plugged into a different port.
-            counter = RiseFall::new(GATEWAY_RISE, GATEWAY_FALL, Health::Unknown);
+            counter =
+                RiseFallCounter::new(PASSES_UNTIL_GATEWAY_UP, FAILURES_UNTIL_GATEWAY_DOWN, Health::Unknown);
             reachability.set_status(ArbiterStatus {
                 arbiter,
                 health: Some(Health::Unknown),
@@ -309,7 +311,7 @@ async fn check_gateway(
         }
         let result = check.run(asked.addresses(), &service).await;
         let latest_failed = result.is_err();
-        if let Some(health) = counter.record(!latest_failed) {
+        if let Some(health) = counter.record_check_result(!latest_failed) {
             let reason = result.unwrap_or_else(|reason| reason);
             tracing::info!(asked = ?asked.addresses(), %health, reason, "gateway health changed");
         }
@@ -325,10 +327,10 @@ async fn check_gateway(
 /// neighbour discovery, to which every host replies.
 struct GatewayCheck {
     data_path: SharedPacketDataPath,
-    probe: NetworkProber,
+    ping_prober: NetworkProber,
     /// The ARP and neighbour discovery socket. It stays open while pings fail, because opening and
     /// closing it takes some milliseconds.
-    segment_probe: Option<SegmentProbe>,
+    arp_ndp_probe: Option<SegmentProbe>,
     /// The address that replied most recently, which is pinged first.
     last_responder: Option<IpAddr>,
 }
@@ -344,14 +346,14 @@ impl GatewayCheck {
             known.or(addresses.first().copied()).ok_or("there is no gateway or backend address to probe")?;
         let check =
             HealthCheck { kind: CheckType::Icmp, timeout_ms: GATEWAY_TIMEOUT_MS, ..HealthCheck::default() };
-        let probe = self.probe.clone();
+        let probe = self.ping_prober.clone();
         let ping = probe.check(SocketAddr::new(address, 0), &check, false);
         tokio::pin!(ping);
         let early = tokio::time::timeout(ARP_FALLBACK_DELAY, &mut ping).await;
         if let Ok(result) = &early
             && result.has_passed()
         {
-            if let Some(used) = self.segment_probe.take() {
+            if let Some(used) = self.arp_ndp_probe.take() {
                 tokio::task::spawn_blocking(move || drop(used));
             }
             return Ok(result.reason.clone());
@@ -375,15 +377,15 @@ impl GatewayCheck {
     async fn resolve_mac(&mut self, addresses: &[IpAddr], service: &LinkInfo) -> Result<String, String> {
         let interface = service.name.clone();
         let own = service.mac.ok_or_else(|| format!("{interface} has no MAC address"))?;
-        let (opened, asked) = (self.segment_probe.take(), addresses.to_vec());
+        let (opened, asked) = (self.arp_ndp_probe.take(), addresses.to_vec());
         let resolved = tokio::task::spawn_blocking(move || -> std::io::Result<_> {
             let segment_probe = opened.map_or_else(|| SegmentProbe::open(&interface), Ok)?;
-            let found = segment_probe.resolve(own, asked, RESOLVE_TIMEOUT)?;
+            let found = segment_probe.resolve_mac_addresses(own, asked, GATEWAY_MAC_RESOLVE_TIMEOUT)?;
             Ok((segment_probe, found.keys().next().copied()))
         });
         match resolved.await {
             Ok(Ok((segment_probe, found))) => {
-                self.segment_probe = Some(segment_probe);
+                self.arp_ndp_probe = Some(segment_probe);
                 self.last_responder = found.or(self.last_responder);
                 match found {
                     Some(address) if address.is_ipv4() => Ok("responds to ARP".to_owned()),
@@ -401,13 +403,13 @@ impl GatewayCheck {
 mod tests {
     use super::*;
 
-    fn link_info(name: &str, up: bool) -> LinkInfo {
+    fn sample_link_info(name: &str, up: bool) -> LinkInfo {
         LinkInfo { name: name.to_owned(), up, mac: None, addresses: vec![] }
     }
 
-    const GATEWAY: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 254));
+    const TEST_GATEWAY_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 254));
 
-    fn arbiter_status(arbiter: ConnectivityArbiter, health: Health) -> ArbiterStatus {
+    fn sample_arbiter_status(arbiter: ConnectivityArbiter, health: Health) -> ArbiterStatus {
         ArbiterStatus {
             arbiter: Some(arbiter),
             health: Some(health),
@@ -417,13 +419,17 @@ mod tests {
 
     #[test]
     fn node_without_faults_is_eligible() {
-        let up = arbiter_status(ConnectivityArbiter::ConfiguredGateway(GATEWAY), Health::Up);
+        let up =
+            sample_arbiter_status(ConnectivityArbiter::ConfiguredGateway(TEST_GATEWAY_ADDRESS), Health::Up);
         for known in [
             ArbiterStatus::default(),
             up,
-            arbiter_status(ConnectivityArbiter::ConfiguredGateway(GATEWAY), Health::Unknown),
+            sample_arbiter_status(
+                ConnectivityArbiter::ConfiguredGateway(TEST_GATEWAY_ADDRESS),
+                Health::Unknown,
+            ),
         ] {
-            let health = assess_health(&[link_info("eth0", true)], Ok(()), &known, None, || true);
+            let health = assess_health(&[sample_link_info("eth0", true)], Ok(()), &known, None, || true);
             assert!(health.is_eligible() && health.ineligible_reason.is_empty(), "{health:?}");
             assert_eq!(health.gateway_reachable, known.arbiter.map(|_| true));
         }
@@ -431,9 +437,10 @@ mod tests {
 
     #[test]
     fn fallback_probe_failure_counts_only_while_another_nodes_probe_succeeds() {
-        for arbiter in
-            [ConnectivityArbiter::DefaultGateway(GATEWAY), ConnectivityArbiter::Backends(vec![GATEWAY])]
-        {
+        for arbiter in [
+            ConnectivityArbiter::DefaultGateway(TEST_GATEWAY_ADDRESS),
+            ConnectivityArbiter::Backends(vec![TEST_GATEWAY_ADDRESS]),
+        ] {
             for (health, others_reach, gateway) in [
                 (Health::Up, false, Some(true)),
                 (Health::Down, true, Some(false)),
@@ -441,8 +448,9 @@ mod tests {
                 (Health::Unknown, true, Some(false)),
                 (Health::Unknown, false, None),
             ] {
-                let known = arbiter_status(arbiter.clone(), health);
-                let found = assess_health(&[link_info("eth0", true)], Ok(()), &known, None, || others_reach);
+                let known = sample_arbiter_status(arbiter.clone(), health);
+                let found =
+                    assess_health(&[sample_link_info("eth0", true)], Ok(()), &known, None, || others_reach);
                 assert_eq!(found.gateway_reachable, gateway, "{arbiter:?}, {health}, {others_reach}");
                 assert_eq!(found.is_eligible(), gateway != Some(false));
                 assert_eq!(
@@ -456,11 +464,13 @@ mod tests {
 
     #[test]
     fn node_without_routing_session_is_ineligible_only_if_another_has_one() {
-        let up = arbiter_status(ConnectivityArbiter::DefaultGateway(GATEWAY), Health::Up);
+        let up = sample_arbiter_status(ConnectivityArbiter::DefaultGateway(TEST_GATEWAY_ADDRESS), Health::Up);
         for (others_reach, gateway) in [(true, Some(false)), (false, None)] {
             let announce_failure = Some("BIRD is down".to_owned());
             let found =
-                assess_health(&[link_info("eth0", true)], Ok(()), &up, announce_failure, || others_reach);
+                assess_health(&[sample_link_info("eth0", true)], Ok(()), &up, announce_failure, || {
+                    others_reach
+                });
             assert_eq!(found.gateway_reachable, gateway);
             assert_eq!(
                 (found.is_eligible(), found.ineligible_reason.contains("BIRD is down")),
@@ -471,9 +481,10 @@ mod tests {
 
     #[test]
     fn every_fault_makes_the_node_ineligible_and_appears_in_the_reason() {
-        let up = [link_info("eth0", true), link_info("eth1", true)];
-        let one_down = [link_info("eth0", true), link_info("eth1", false)];
-        let silent = arbiter_status(ConnectivityArbiter::ConfiguredGateway(GATEWAY), Health::Down);
+        let up = [sample_link_info("eth0", true), sample_link_info("eth1", true)];
+        let one_down = [sample_link_info("eth0", true), sample_link_info("eth1", false)];
+        let silent =
+            sample_arbiter_status(ConnectivityArbiter::ConfiguredGateway(TEST_GATEWAY_ADDRESS), Health::Down);
         for (links, fault, known, reason) in [
             (&one_down, None, &ArbiterStatus::default(), "no link on eth1"),
             (
@@ -496,7 +507,7 @@ mod tests {
     fn node_with_a_link_down_ignores_failed_checks_unless_all_nodes_have_one_down() {
         let with = |eth0, eth1| {
             assess_health(
-                &[link_info("eth0", eth0), link_info("eth1", eth1)],
+                &[sample_link_info("eth0", eth0), sample_link_info("eth1", eth1)],
                 Ok(()),
                 &ArbiterStatus::default(),
                 None,
@@ -505,7 +516,7 @@ mod tests {
         };
         let (in_part, cut_off, whole) = (with(true, false), with(false, true), with(true, true));
         let began = Instant::now();
-        let mut trust = CheckFailureFilter::default();
+        let mut trust = LinkDownCheckFailureFilter::default();
         let mut counts = |health: &SelfHealth, other_has_all_links, ms| {
             trust.should_count_failures(health, other_has_all_links, false, began + Duration::from_millis(ms))
         };

@@ -25,7 +25,7 @@ const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(120);
 /// The interval is this many times as long as the last scan took, because a scan reads all TCP
 /// sockets and routes of the machine.
-const SCAN_INTERVAL_FACTOR: u32 = 100;
+const INTERVAL_TO_SCAN_TIME_RATIO: u32 = 100;
 
 /// A sign that an interface leads to a router. The strongest sign sorts first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -160,7 +160,7 @@ impl UplinkMonitor {
     /// path's interfaces.
     pub async fn run(self: Arc<Self>, listed: Vec<String>, cluster: ClusterHandle) {
         loop {
-            let view = cluster.view().borrow().clone();
+            let view = cluster.cluster_view_watch().borrow().clone();
             let began = Instant::now();
             let mut uplinks = Vec::new();
             if view.state.groups.iter().any(|group| group.config.announce == Announce::Route) {
@@ -184,7 +184,7 @@ impl UplinkMonitor {
                 })
                 .collect();
             *self.0.lock().unwrap_or_else(PoisonError::into_inner) = warnings;
-            let interval = began.elapsed() * SCAN_INTERVAL_FACTOR;
+            let interval = began.elapsed() * INTERVAL_TO_SCAN_TIME_RATIO;
             tokio::time::sleep(interval.clamp(MIN_SCAN_INTERVAL, MAX_SCAN_INTERVAL)).await;
         }
     }
@@ -196,12 +196,15 @@ mod tests {
 
     use super::*;
 
-    fn ip(text: &str) -> IpAddr {
+    fn parse_test_ip(text: &str) -> IpAddr {
         text.parse().unwrap()
     }
 
     /// Returns the evidence against `eth2` on a machine whose data path uses only `eth1`.
-    fn evidence(defaults: &[(u32, u32)], sessions: &[(&str, &str)]) -> Option<UplinkEvidence> {
+    fn uplink_evidence_for_eth2(
+        defaults: &[(u32, u32)],
+        sessions: &[(&str, &str)],
+    ) -> Option<UplinkEvidence> {
         let link = |index| Link {
             index,
             name: format!("eth{index}"),
@@ -211,19 +214,23 @@ mod tests {
             carrier: true,
             mtu: 1500,
             gro_max_len: 0,
-            xdp: XdpState::None,
+            xdp_state: XdpState::None,
         };
         let snapshot = NetworkSnapshot {
             links: Arc::new(vec![link(1), link(2)]),
-            addresses: Arc::new(vec![(1, ip("192.0.2.2"), 24), (2, ip("198.51.100.2"), 24)]),
+            addresses: Arc::new(vec![
+                (1, parse_test_ip("192.0.2.2"), 24),
+                (2, parse_test_ip("198.51.100.2"), 24),
+            ]),
             ..NetworkSnapshot::default()
         };
         let route = |&(ifindex, metric): &(u32, u32)| {
-            let via = RouteTarget::Gateway { ifindex, address: ip("fe80::1") };
-            Route { network: ip("0.0.0.0"), prefix_len: 0, metric, via }
+            let via = RouteTarget::Gateway { ifindex, address: parse_test_ip("fe80::1") };
+            Route { network: parse_test_ip("0.0.0.0"), prefix_len: 0, metric, via }
         };
         let defaults: Vec<Route> = defaults.iter().map(route).collect();
-        let sessions: Vec<_> = sessions.iter().map(|(local, peer)| (ip(local), ip(peer))).collect();
+        let sessions: Vec<_> =
+            sessions.iter().map(|(local, peer)| (parse_test_ip(local), parse_test_ip(peer))).collect();
         let uplinks = unlisted_uplinks(&snapshot, &[1], &defaults, &sessions);
         assert!(uplinks.iter().all(|uplink| uplink.interface == "eth2"), "{uplinks:?}");
         uplinks.first().map(|uplink| uplink.evidence)
@@ -231,23 +238,30 @@ mod tests {
 
     #[test]
     fn direct_bgp_session_or_default_route_reveals_an_uplink() {
-        assert_eq!(evidence(&[(1, 10)], &[("192.0.2.2", "192.0.2.1")]), None);
-        assert_eq!(evidence(&[(1, 10)], &[("198.51.100.2", "203.0.113.1")]), None, "a multihop session");
-        assert_eq!(evidence(&[(1, 10), (2, 20)], &[]), Some(UplinkEvidence::DefaultRoute));
-        assert_eq!(evidence(&[(1, 10), (2, 10)], &[]), Some(UplinkEvidence::EqualCostDefaultRoute));
+        assert_eq!(uplink_evidence_for_eth2(&[(1, 10)], &[("192.0.2.2", "192.0.2.1")]), None);
         assert_eq!(
-            evidence(&[(2, 20)], &[("198.51.100.2", "198.51.100.1")]),
-            Some(UplinkEvidence::BgpSession(ip("198.51.100.1")))
+            uplink_evidence_for_eth2(&[(1, 10)], &[("198.51.100.2", "203.0.113.1")]),
+            None,
+            "a multihop session"
+        );
+        assert_eq!(uplink_evidence_for_eth2(&[(1, 10), (2, 20)], &[]), Some(UplinkEvidence::DefaultRoute));
+        assert_eq!(
+            uplink_evidence_for_eth2(&[(1, 10), (2, 10)], &[]),
+            Some(UplinkEvidence::EqualCostDefaultRoute)
+        );
+        assert_eq!(
+            uplink_evidence_for_eth2(&[(2, 20)], &[("198.51.100.2", "198.51.100.1")]),
+            Some(UplinkEvidence::BgpSession(parse_test_ip("198.51.100.1")))
         );
     }
 
     #[test]
     fn only_established_sockets_on_the_bgp_port_are_sessions() {
         let v4 = |port, state| parse_bgp_session(&format!("  3: 020200C0:9C40 010200C0:{port} {state} 0:0"));
-        assert_eq!(v4("00B3", "01"), Some((ip("192.0.2.2"), ip("192.0.2.1"))));
+        assert_eq!(v4("00B3", "01"), Some((parse_test_ip("192.0.2.2"), parse_test_ip("192.0.2.1"))));
         assert_eq!((v4("00B3", "02"), v4("0050", "01")), (None, None));
         let v6 = "0: B80D0120000000000000000002000000:00B3 B80D0120000000000000000001000000:9C40 01 0:0";
-        assert_eq!(parse_bgp_session(v6), Some((ip("2001:db8::2"), ip("2001:db8::1"))));
+        assert_eq!(parse_bgp_session(v6), Some((parse_test_ip("2001:db8::2"), parse_test_ip("2001:db8::1"))));
         assert_eq!(parse_bgp_session("  sl  local_address rem_address   st tx_queue"), None);
     }
 }

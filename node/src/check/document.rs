@@ -4,7 +4,7 @@
 
 use komainu_admin::api::no_backend;
 use komainu_cluster::state::{State, ValidationContext, validate};
-use komainu_config::document::{self, FieldLines};
+use komainu_config::document::{self, FieldLineNumbers};
 use komainu_http::client_ca;
 use komainu_proto::diagnostics::ChangeWarning;
 use komainu_proto::domain::Document;
@@ -14,25 +14,25 @@ use komainu_view::render::format_count;
 use super::{Finding, Report, proxy};
 
 /// The subject that is printed with each finding.
-const FINDING_SUBJECT: &str = "cluster configuration";
+const CONFIG_CHECK_LABEL: &str = "cluster configuration";
 
 /// Checks the configuration in `text`. `name` is the file name to use in messages.
-pub fn check(name: &str, text: &str) -> Report {
+pub fn check_cluster_config(name: &str, text: &str) -> Report {
     let findings = match document::parse(name, text) {
         Err(error) => super::config_error_findings(&error)
             .into_iter()
-            .map(|f| Finding { subject: FINDING_SUBJECT.to_owned(), ..f })
+            .map(|f| Finding { subject: CONFIG_CHECK_LABEL.to_owned(), ..f })
             .collect(),
         Ok(mut parsed) => {
             backend_dns::assign_placeholder_addresses(&mut parsed.document);
             client_ca::enable_per_host_ca(&mut parsed.document);
-            validation_findings(name, &parsed.document, &parsed.field_lines)
+            validation_findings(name, &parsed.document, &parsed.field_line_numbers)
         }
     };
     Report { findings, data_path_choice: None }
 }
 
-fn validation_findings(name: &str, document: &Document, lines: &FieldLines) -> Vec<Finding> {
+fn validation_findings(name: &str, document: &Document, lines: &FieldLineNumbers) -> Vec<Finding> {
     let at = |path: &str, value: &str, reason: &str| {
         let value = if value.is_empty() { String::new() } else { format!(" = {value}") };
         let line = lines.line_of_field(path).map_or_else(String::new, |line| format!(":{line}"));
@@ -41,7 +41,7 @@ fn validation_findings(name: &str, document: &Document, lines: &FieldLines) -> V
     match validate(document, &ValidationContext::default()) {
         Err(problems) => problems
             .iter()
-            .map(|p| Finding::fail(FINDING_SUBJECT, at(&p.path, &p.value, &p.reason), p.action.clone()))
+            .map(|p| Finding::fail(CONFIG_CHECK_LABEL, at(&p.path, &p.value, &p.reason), p.action.clone()))
             .collect(),
         Ok(warnings) => {
             let backends: usize = document.services.iter().map(|s| s.backends.len()).sum();
@@ -57,10 +57,10 @@ fn validation_findings(name: &str, document: &Document, lines: &FieldLines) -> V
                 .into_iter()
                 .filter(|w| !matches!(w.data, Some(ChangeWarning::PreferredNodeUnknown { .. })));
             let warnings = warnings.chain(no_backend::warnings_for_document(document, &State::default()));
-            let warnings =
-                warnings.map(|w| Finding::warn(FINDING_SUBJECT, at(&w.path, &w.value, &w.reason), w.action));
+            let warnings = warnings
+                .map(|w| Finding::warn(CONFIG_CHECK_LABEL, at(&w.path, &w.value, &w.reason), w.action));
             let haproxy = proxy::check_haproxy_for_config(document);
-            [Finding::ok(FINDING_SUBJECT, text)].into_iter().chain(warnings).chain(haproxy).collect()
+            [Finding::ok(CONFIG_CHECK_LABEL, text)].into_iter().chain(warnings).chain(haproxy).collect()
         }
     }
 }
@@ -74,19 +74,22 @@ mod tests {
 
     #[test]
     fn configuration_is_validated_without_a_cluster() {
-        let report = check("s.toml", EXAMPLE_CONFIG);
+        let report = check_cluster_config("s.toml", EXAMPLE_CONFIG);
         assert!(report.has_passed() && report.findings.len() == 1, "{report}");
         assert!(report.to_string().contains("2 groups, 5 services, 8 backends"), "{report}");
 
-        let report =
-            check("s.toml", &EXAMPLE_CONFIG.replacen("vip = \"192.0.2.100\"", "vip = \"192.0.2.99\"", 1));
+        let report = check_cluster_config(
+            "s.toml",
+            &EXAMPLE_CONFIG.replacen("vip = \"192.0.2.100\"", "vip = \"192.0.2.99\"", 1),
+        );
         assert!(
             !report.has_passed()
                 && report.to_string().contains("s.toml:18: service[0] \"web\".vip = 192.0.2.99"),
             "{report}"
         );
 
-        let report = check("s.toml", &EXAMPLE_CONFIG.replacen("mode = \"nat\"", "mode = nat", 1));
+        let report =
+            check_cluster_config("s.toml", &EXAMPLE_CONFIG.replacen("mode = \"nat\"", "mode = nat", 1));
         assert!(!report.has_passed() && report.to_string().contains("write mode = \"nat\""), "{report}");
     }
 
@@ -108,14 +111,14 @@ mod tests {
             address = "be1.example.com"
             port = 80
         "#;
-        let report = check("s.toml", text);
+        let report = check_cluster_config("s.toml", text);
         assert!(report.has_passed() && report.findings.len() == 1, "{report}");
     }
 
     #[test]
     fn truncated_file_causes_a_warning() {
         let cut = EXAMPLE_CONFIG.find("[[service.backend]]").unwrap();
-        let report = check("s.toml", &EXAMPLE_CONFIG[..cut]);
+        let report = check_cluster_config("s.toml", &EXAMPLE_CONFIG[..cut]);
         assert!(report.has_passed(), "{report}");
         let warning = report.findings.iter().find(|f| f.level == FindingLevel::Warn).unwrap();
         assert!(warning.text.contains("it has no backend"), "{warning}");

@@ -15,7 +15,7 @@ pub(super) fn check_hooks(
     caller: CheckCaller,
     unit: Option<&SystemdUnit>,
 ) -> Vec<Finding> {
-    let Some(hooks) = &config.hooks else { return Vec::new() };
+    let Some(hooks) = &config.group_hooks else { return Vec::new() };
     let scripts = [("hooks.on_gain", &hooks.on_gain_script), ("hooks.on_loss", &hooks.on_loss_script)];
     let findings = scripts.into_iter().filter_map(|(key, path)| {
         let path = path.as_deref()?;

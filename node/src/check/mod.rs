@@ -32,7 +32,7 @@ use std::path::Path;
 
 use komainu_cluster::store;
 use komainu_packet::lane::af_packet::{AfPacketConfig, Severity};
-use komainu_packet::lane::kernel::{self, DataPathChoice, TrialLoad};
+use komainu_packet::lane::kernel::{self, DataPathChoice, EbpfTestLoad};
 use komainu_packet::lane::{self, DataPathKind};
 use komainu_packet::plan::Protocol;
 use komainu_proto::diagnostics::Warning;
@@ -41,7 +41,7 @@ use komainu_config::node::{Fabric, LaneChoice, Pair};
 use komainu_config::{ConfigError, NodeConfig};
 use komainu_runtime::pair;
 pub use report::{CheckCaller, Finding, FindingLevel, Report};
-pub use routing::FINDING_SUBJECT as ROUTING_DAEMON;
+pub use routing::ROUTING_DAEMON_CHECK_LABEL as ROUTING_DAEMON;
 
 use cloud::Cloud;
 use systemd_unit::SystemdUnit;
@@ -73,7 +73,7 @@ pub fn check_node_file(path: &Path, has_http: bool) -> Report {
         Err(error) => Report { findings: config_error_findings(&error), data_path_choice: None },
     };
     match &unit {
-        Some(unit) => unit.run_confined(run),
+        Some(unit) => unit.run_with_unit_restrictions(run),
         None => run(),
     }
 }
@@ -96,14 +96,15 @@ pub fn setup_blockers(config: &NodeConfig) -> Vec<Finding> {
 /// Runs all machine checks. `unit` is the systemd unit that will run the daemon, if the caller is
 /// not the daemon itself.
 fn run_checks(config: &NodeConfig, asker: CheckCaller, unit: Option<&SystemdUnit>) -> Report {
-    let mut findings = vec![Finding::ok("node file", format!("{} is valid", config.file.display()))];
+    let mut findings =
+        vec![Finding::ok("node file", format!("{} is valid", config.config_file_path.display()))];
     if let Some(unit) = unit {
         unit.check_unit(config, &mut findings);
     }
     let running = dirs_and_listeners::daemon_is_running(config);
     let trial = match asker {
-        CheckCaller::Operator => TrialLoad::Load,
-        CheckCaller::Daemon => TrialLoad::Skip,
+        CheckCaller::Operator => EbpfTestLoad::Load,
+        CheckCaller::Daemon => EbpfTestLoad::Skip,
     };
     let choice = choose_data_path(config, trial, asker);
     if let (Some(mut lane), Some(choice)) = (data_path_config(config), &choice) {
@@ -125,7 +126,7 @@ fn run_checks(config: &NodeConfig, asker: CheckCaller, unit: Option<&SystemdUnit
     }
     findings.extend(hooks::check_hooks(config, asker, unit));
     check_two_node_setup(config, &mut findings);
-    findings.extend(config.timing.slew_warning().map(|caution| {
+    findings.extend(config.failover_timing.clock_slew_warning().map(|caution| {
         Finding::warn(
             format!("timing.{}", caution.field),
             format!("{}: {}", caution.value, caution.reason),
@@ -146,14 +147,14 @@ pub fn data_path_config(config: &NodeConfig) -> Option<AfPacketConfig> {
     let service = config.service_network.as_ref()?;
     let mut lane = AfPacketConfig::new(service.interface.clone(), config.inside_interfaces.clone());
     lane.allow_missing_interfaces = store::creator_node_id(&config.data_dir).is_some();
-    lane.announce_interval = service.announce_interval;
-    lane.own_ports = wildcard_ports(config);
+    lane.announce_interval = service.gratuitous_arp_interval;
+    lane.daemon_listen_ports = wildcard_listener_ports(config);
     Some(lane)
 }
 
 /// Returns the ports on which the daemon would also listen on a VIP that the host has. The cluster
 /// ports are not among them, because their address is never a wildcard.
-fn wildcard_ports(config: &NodeConfig) -> Vec<(Protocol, u16)> {
+fn wildcard_listener_ports(config: &NodeConfig) -> Vec<(Protocol, u16)> {
     let admin = config.admin.as_ref().map(|admin| admin.listen);
     let console = config.console.as_ref().map(|console| console.listen);
     let listeners = [admin, console, config.metrics].into_iter().flatten();
@@ -175,7 +176,7 @@ pub fn data_path_interfaces(config: &NodeConfig) -> Vec<&str> {
 /// Returns the data path to run and the reason, or `None` on a witness. If the machine rejects the
 /// configured data path, for example after a kernel update, the daemon falls back to the next best
 /// one.
-fn choose_data_path(config: &NodeConfig, trial: TrialLoad, asker: CheckCaller) -> Option<DataPathChoice> {
+fn choose_data_path(config: &NodeConfig, trial: EbpfTestLoad, asker: CheckCaller) -> Option<DataPathChoice> {
     let kind = match config.service_network.as_ref()?.data_path {
         LaneChoice::Auto => return Some(kernel::choose_data_path(&data_path_config(config)?, trial)),
         LaneChoice::Xdp => DataPathKind::Xdp,
@@ -196,8 +197,13 @@ fn check_network(config: &NodeConfig, findings: &mut Vec<Finding>) {
         let program = hook.script_path.display();
         let runs = hook.script_path.metadata().is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0);
         findings.push(match runs {
-            true => Finding::ok("owner hook", format!("on failover, {program} moves the VIPs to the new \
-                active node")),
+            true => Finding::ok(
+                "owner hook",
+                format!(
+                    "on failover, {program} moves the VIPs to the new \
+                active node"
+                ),
+            ),
             false => {
                 let text = format!(
                     "{program} is not an executable file, so addresses will not \
@@ -207,19 +213,19 @@ fn check_network(config: &NodeConfig, findings: &mut Vec<Finding>) {
             }
         });
     }
-    if service.fabric == Fabric::Routed {
+    if service.fabric_type == Fabric::Routed {
         return;
     }
     let subject = format!("interface {}", service.interface);
     let action = "set fabric = \"routed\" in [service], and see clouds.md for how to move addresses";
     if let Some(cloud) = Cloud::detect_for_interface(&service.interface) {
-        let text =
-            format!("the interface is on a cloud network ({cloud}), where gratuitous ARP cannot move a VIP \
-                to another node");
+        let text = format!(
+            "the interface is on a cloud network ({cloud}), where gratuitous ARP cannot move a VIP \
+                to another node"
+        );
         findings.push(Finding::warn(subject, text, action));
     } else if machine::has_only_host_prefixes(&service.interface) {
-        let text =
-            "the interface has only /32 addresses, so it has no neighbours; gratuitous ARP cannot move a VIP \
+        let text = "the interface has only /32 addresses, so it has no neighbours; gratuitous ARP cannot move a VIP \
              to another node";
         findings.push(Finding::warn(subject, text, action));
     }
@@ -228,11 +234,12 @@ fn check_network(config: &NodeConfig, findings: &mut Vec<Finding>) {
 /// Reports how a pair without a witness reacts to the loss of its peer, and warns if it lacks a
 /// gateway.
 fn check_two_node_setup(config: &NodeConfig, findings: &mut Vec<Finding>) {
-    let Some(cluster) = config.cluster.as_ref().filter(|_| pair::is_pair(config)) else { return };
+    let Some(cluster) = config.cluster.as_ref().filter(|_| pair::is_two_node_cluster(config)) else { return };
     let text = match (cluster.two_node_policy, pair::gateway_to_probe(config, None)) {
         (Pair::Safety, _) => {
             "safety mode: if the peer is unreachable, this node does not take over until you run `komainu \
-             node force`".to_owned()
+             node force`"
+                .to_owned()
         }
         (Pair::Availability, Some(gateway)) => format!(
             "availability mode: if the peer is unreachable on every path, this node takes over in standalone \
@@ -258,7 +265,12 @@ fn config_error_findings(error: &ConfigError) -> Vec<Finding> {
     error.mistakes.iter().map(finding).collect()
 }
 
-fn check_data_path(kind: DataPathKind, lane: &AfPacketConfig, trial: TrialLoad, findings: &mut Vec<Finding>) {
+fn check_data_path(
+    kind: DataPathKind,
+    lane: &AfPacketConfig,
+    trial: EbpfTestLoad,
+    findings: &mut Vec<Finding>,
+) {
     for found in lane::run_preflight_checks(kind, lane, trial) {
         let subject = match &found.interface {
             Some(name) => format!("interface {name}"),

@@ -11,7 +11,7 @@ use komainu_proto::domain::Document;
 use super::Finding;
 use super::systemd_unit::SystemdUnit;
 
-const FINDING_SUBJECT: &str = "haproxy";
+const HAPROXY_CHECK_LABEL: &str = "haproxy";
 /// `CAP_KILL`, `CAP_SETGID` and `CAP_SETUID` (capabilities(7)), which root needs to start HAProxy
 /// as another user and to stop it.
 const REQUIRED_CAPABILITIES: [u32; 3] = [5, 6, 7];
@@ -26,13 +26,14 @@ pub(super) fn check_haproxy(unit: Option<&SystemdUnit>, needed: bool) -> Finding
         .and_then(|version| check_privileges(unit).and_then(|()| check_firewall()).map(|()| version))
     {
         Ok(version) => match confinement::unavailable_reason().filter(|_| needed) {
-            Some(reason) => Finding::warn(FINDING_SUBJECT, format!("{version}; {reason}"), ""),
-            None => {
-                Finding::ok(FINDING_SUBJECT, format!("{version} is available for services in mode \"http\""))
-            }
+            Some(reason) => Finding::warn(HAPROXY_CHECK_LABEL, format!("{version}; {reason}"), ""),
+            None => Finding::ok(
+                HAPROXY_CHECK_LABEL,
+                format!("{version} is available for services in mode \"http\""),
+            ),
         },
         Err((text, action)) if needed => Finding::warn(
-            FINDING_SUBJECT,
+            HAPROXY_CHECK_LABEL,
             format!(
                 "{text}, so this node cannot serve services in mode \
              \"http\""
@@ -40,7 +41,7 @@ pub(super) fn check_haproxy(unit: Option<&SystemdUnit>, needed: bool) -> Finding
             action,
         ),
         Err((text, _)) => {
-            Finding::ok(FINDING_SUBJECT, format!("{text}; only services in mode \"http\" need HAProxy"))
+            Finding::ok(HAPROXY_CHECK_LABEL, format!("{text}; only services in mode \"http\" need HAProxy"))
         }
     }
 }
@@ -52,7 +53,7 @@ pub(super) fn check_haproxy_for_config(document: &Document) -> Option<Finding> {
     let (text, action) = installed_version().err()?;
     let text =
         format!("{text} on this machine, and the balancers need HAProxy for services in mode \"http\"");
-    Some(Finding::warn(FINDING_SUBJECT, text, action))
+    Some(Finding::warn(HAPROXY_CHECK_LABEL, text, action))
 }
 
 /// Checks that this machine's firewall lets client packets reach HAProxy.

@@ -2,32 +2,32 @@
 
 use komainu_config::NodeConfig;
 use komainu_config::node::Routing;
-use komainu_runtime::routing::monitor::{self, DaemonClient, RoutingSessions};
+use komainu_runtime::routing::monitor::{self, RoutingDaemonClient, RoutingSessions};
 use komainu_runtime::uplinks::{UnlistedUplink, find_unlisted_uplinks};
 
 use super::Finding;
 
 /// The subject of the finding about the routing daemon.
-pub const FINDING_SUBJECT: &str = "routing daemon";
+pub const ROUTING_DAEMON_CHECK_LABEL: &str = "routing daemon";
 
 /// Checks the configured or detected routing daemon. A problem is a warning only if the node file
 /// names the daemon.
 pub(super) fn check_routing_daemon(routing: &Routing) -> Option<Finding> {
     let (daemon, sessions) = monitor::query_sessions_blocking(routing)?;
     let (text, action) = match sessions {
-        Ok(RoutingSessions { established: up, .. }) if !up.is_empty() => {
+        Ok(RoutingSessions { established_session_names: up, .. }) if !up.is_empty() => {
             let text = format!(
                 "{daemon} has an established session with {}; VIP groups with announce = \"route\" use it to \
                  advertise their VIPs",
                 up.join(", ")
             );
-            return Some(Finding::ok(FINDING_SUBJECT, text));
+            return Some(Finding::ok(ROUTING_DAEMON_CHECK_LABEL, text));
         }
-        Ok(RoutingSessions { down, .. }) if down.is_empty() => (
+        Ok(RoutingSessions { down_session_names: down, .. }) if down.is_empty() => (
             format!("{daemon} has no BGP or OSPF neighbour configured"),
             "add a router to the routing daemon's configuration (see routed.md)",
         ),
-        Ok(RoutingSessions { down, .. }) => {
+        Ok(RoutingSessions { down_session_names: down, .. }) => {
             let text = format!("{daemon} has no session with a router ({})", down.join("; "));
             (text, "check the configuration of the routing daemon and of the router (see routed.md)")
         }
@@ -35,7 +35,7 @@ pub(super) fn check_routing_daemon(routing: &Routing) -> Option<Finding> {
     };
     Some(match routing.daemon {
         Some(_) => Finding::warn(
-            FINDING_SUBJECT,
+            ROUTING_DAEMON_CHECK_LABEL,
             format!(
                 "{text}, so this node cannot announce VIPs as \
          routes"
@@ -43,7 +43,7 @@ pub(super) fn check_routing_daemon(routing: &Routing) -> Option<Finding> {
             action,
         ),
         None => Finding::ok(
-            FINDING_SUBJECT,
+            ROUTING_DAEMON_CHECK_LABEL,
             format!("{text}; only groups with announce = \"route\" need a routing daemon"),
         ),
     })
@@ -52,7 +52,7 @@ pub(super) fn check_routing_daemon(routing: &Routing) -> Option<Finding> {
 /// Names the interfaces that lead to a router but are not used by the data path. Returns nothing on
 /// a machine without a routing daemon.
 pub(super) fn check_uplinks(config: &NodeConfig) -> Vec<Finding> {
-    if config.routing.daemon.is_none() && DaemonClient::detect(&config.routing).is_none() {
+    if config.routing.daemon.is_none() && RoutingDaemonClient::detect(&config.routing).is_none() {
         return Vec::new();
     }
     let listed: Vec<String> = super::data_path_interfaces(config).into_iter().map(str::to_owned).collect();

@@ -58,7 +58,7 @@ pub(super) struct SystemdUnit {
     capabilities: CapabilitySet,
     may_open_tun: bool,
     /// The access rules by path prefix. The longest matching prefix applies.
-    path_rules: Vec<(PathBuf, PathAccess)>,
+    path_access_rules: Vec<(PathBuf, PathAccess)>,
     /// The directories that systemd creates and assigns to the service's user.
     systemd_created_dirs: Vec<PathBuf>,
     /// True if systemd stops restarting the service after repeated failures.
@@ -103,7 +103,7 @@ impl SystemdUnit {
             user,
             capabilities,
             may_open_tun: may_open_tun(get),
-            path_rules: paths,
+            path_access_rules: paths,
             systemd_created_dirs: created_dirs,
             has_start_limit: !matches!(get("StartLimitIntervalUSec"), "" | "0"),
             needs_daemon_reload: get("NeedDaemonReload") == "yes",
@@ -116,9 +116,9 @@ impl SystemdUnit {
     }
 
     /// Returns the access to `path` that the unit allows. File permissions are not considered.
-    pub(super) fn access_to(&self, path: &Path) -> PathAccess {
+    pub(super) fn allowed_access_to_path(&self, path: &Path) -> PathAccess {
         let path = resolve_symlinks(path);
-        let rules = self.path_rules.iter().filter(|(prefix, _)| path.starts_with(prefix));
+        let rules = self.path_access_rules.iter().filter(|(prefix, _)| path.starts_with(prefix));
         let rule = rules.max_by_key(|(prefix, access)| (prefix.components().count(), *access));
         rule.map_or(PathAccess::Write, |(_, access)| *access)
     }
@@ -131,7 +131,7 @@ impl SystemdUnit {
     /// Returns a failure if the unit denies the `wanted` access to `path`. `field` is the node file
     /// key that holds the path.
     pub(super) fn check_access(&self, field: &str, path: &Path, wanted: PathAccess) -> Option<Finding> {
-        let access = self.access_to(path);
+        let access = self.allowed_access_to_path(path);
         if access <= wanted {
             return None;
         }
@@ -188,13 +188,13 @@ impl SystemdUnit {
                 [("console.cert_file", certificate), ("console.key_file", key)]
             });
         let read = secret.map(|file| ("cluster.secret_file", file)).into_iter().chain(admin).chain(console);
-        let read = read.chain([("node file", &config.file)]);
+        let read = read.chain([("node file", &config.config_file_path)]);
         findings.extend(read.filter_map(|(field, path)| self.check_access(field, path, PathAccess::Read)));
     }
 
     /// Runs `checks` on a thread that has the service's restrictions. If the caller is not root,
     /// the thread keeps the caller's privileges.
-    pub(super) fn run_confined<R: Send>(&self, checks: impl FnOnce() -> R + Send) -> R {
+    pub(super) fn run_with_unit_restrictions<R: Send>(&self, checks: impl FnOnce() -> R + Send) -> R {
         let result = std::thread::scope(|scope| {
             let thread = scope.spawn(|| {
                 if let Err(error) = self.confine_current_thread() {
@@ -209,7 +209,7 @@ impl SystemdUnit {
 
     /// Permanently applies the service's restrictions to the calling thread.
     fn confine_current_thread(&self) -> io::Result<()> {
-        let can_pin = self.access_to(Path::new(BPFFS_PATH)) == PathAccess::Write;
+        let can_pin = self.allowed_access_to_path(Path::new(BPFFS_PATH)) == PathAccess::Write;
         if !can_pin || !self.may_open_tun {
             // Give this thread a private mount namespace.
             unshare(CloneFlags::CLONE_NEWNS)?;
@@ -408,14 +408,14 @@ mod tests {
             ("/home/ops/cluster.key", PathAccess::Hidden),
             ("/tmp/komainu", PathAccess::Hidden),
         ] {
-            assert_eq!(unit.access_to(Path::new(path)), access, "{path}");
+            assert_eq!(unit.allowed_access_to_path(Path::new(path)), access, "{path}");
         }
     }
 
     #[test]
     fn older_systemd_unit_blocks_the_ebpf_data_paths() {
         let unit = sample_unit(true);
-        assert_eq!(unit.access_to(Path::new(BPFFS_PATH)), PathAccess::Read);
+        assert_eq!(unit.allowed_access_to_path(Path::new(BPFFS_PATH)), PathAccess::Read);
         assert!(!unit.may_open_tun && unit.has_start_limit);
     }
 
@@ -453,11 +453,11 @@ mod tests {
     fn confining_one_thread_does_not_affect_others() {
         let before = capabilities(None).unwrap();
         let unit = SystemdUnit {
-            path_rules: vec![(BPFFS_PATH.into(), PathAccess::Write)],
+            path_access_rules: vec![(BPFFS_PATH.into(), PathAccess::Write)],
             may_open_tun: true,
             ..sample_unit(false)
         };
-        let within = unit.run_confined(|| capabilities(None).unwrap());
+        let within = unit.run_with_unit_restrictions(|| capabilities(None).unwrap());
         assert_eq!(within.permitted, before.permitted & unit.capabilities);
         assert_eq!(capabilities(None).unwrap(), before);
     }

@@ -17,8 +17,12 @@ use super::output::Output;
 /// # Errors
 /// The receiver is invalid or unknown, the cluster rejects the change, or a test message is not
 /// delivered.
-pub async fn run(client: &mut Client, output: &Output, command: AlertCommand) -> Result<(), CliError> {
-    let mut admin = client.admin.clone();
+pub async fn run_alert_command(
+    client: &mut Client,
+    output: &Output,
+    command: AlertCommand,
+) -> Result<(), CliError> {
+    let mut admin = client.admin_grpc_client.clone();
     let (name, what, change) = match command {
         AlertCommand::List => return list_receivers(client, output).await,
         AlertCommand::Test { name } => return send_test_alert(client, output, name).await,
@@ -43,11 +47,15 @@ pub async fn run(client: &mut Client, output: &Output, command: AlertCommand) ->
                 trust: trust.transpose()?.unwrap_or_default(),
             };
             let what = format!("now receives alerts; test it with: komainu alert test {name}");
-            (name, what, client.call(admin.alert_add(request)).await?)
+            (name, what, client.await_response_with_timeout(admin.alert_add(request)).await?)
         }
         AlertCommand::Remove { name } => {
             let request = AlertRemoveRequest { name: name.clone() };
-            (name, "removed".to_owned(), client.call(admin.alert_remove(request)).await?)
+            (
+                name,
+                "removed".to_owned(),
+                client.await_response_with_timeout(admin.alert_remove(request)).await?,
+            )
         }
     };
     let value = json!({ "receiver": name, "applied": change.applied });
@@ -55,8 +63,9 @@ pub async fn run(client: &mut Client, output: &Output, command: AlertCommand) ->
 }
 
 async fn list_receivers(client: &mut Client, output: &Output) -> Result<(), CliError> {
-    let mut admin = client.admin.clone();
-    let receivers = client.call(admin.alert_list(AlertListRequest {})).await?.receivers;
+    let mut admin = client.admin_grpc_client.clone();
+    let receivers =
+        client.await_response_with_timeout(admin.alert_list(AlertListRequest {})).await?.receivers;
     if output.is_json() {
         let all =
             receivers.iter().map(|r| json!({ "name": r.name, "address": r.address, "trouble": r.trouble }));
@@ -71,9 +80,9 @@ async fn list_receivers(client: &mut Client, output: &Output) -> Result<(), CliE
 }
 
 async fn send_test_alert(client: &mut Client, output: &Output, name: Option<String>) -> Result<(), CliError> {
-    let mut admin = client.admin.clone();
+    let mut admin = client.admin_grpc_client.clone();
     let request = AlertTestRequest { name: name.unwrap_or_default() };
-    let results = client.call(admin.alert_test(request)).await?.results;
+    let results = client.await_response_with_timeout(admin.alert_test(request)).await?.results;
     let all = results.iter().map(|r| json!({ "name": r.name, "address": r.address, "trouble": r.trouble }));
     let delivered = results.iter().filter(|r| r.trouble.is_empty());
     let delivered: String = delivered.map(|r| format!("{}: sent to {}\n", r.name, r.address)).collect();
@@ -99,7 +108,7 @@ impl SecretReader {
             return rpassword::prompt_password(format!("{what}: ")).map_err(unreadable);
         }
         if self.0.is_none() {
-            let text = files::read_bounded(std::io::stdin().lock()).map_err(unreadable)?;
+            let text = files::read_text_with_size_limit(std::io::stdin().lock()).map_err(unreadable)?;
             self.0 = Some(text.lines().map(str::to_owned).collect::<Vec<_>>().into_iter());
         }
         let next = self.0.as_mut().and_then(Iterator::next);

@@ -13,7 +13,7 @@ use komainu_config::node::DEFAULT_NODE_FILE_PATH;
 use komainu_proto::domain::{
     CheckType, DeadBackend, Encapsulation, Mode, Ports, Protocol, Role, Scheduler, UserRole,
 };
-use komainu_view::completion::{self, NameKind};
+use komainu_view::completion::{self, CompletionKind};
 use komainu_view::render::selection::ServiceSelection;
 
 pub use self::certificate::{AccountArgs, CertificateCommand};
@@ -110,11 +110,9 @@ pub enum Command {
     #[command(hide = true)]
     HookRunner,
     /// Detach the eBPF programs that a terminated daemon left behind
-    #[command(
-        after_help = "The systemd unit runs this command after the daemon exits. It first waits for \
+    #[command(after_help = "The systemd unit runs this command after the daemon exits. It first waits for \
             `lease_ms`, because the eBPF programs may keep forwarding until the VIP leases expire. It also \
-            runs any pending `on_loss` hook scripts. The command fails while the daemon is running."
-    )]
+            runs any pending `on_loss` hook scripts. The command fails while the daemon is running.")]
     Cleanup {
         /// Path of the node file
         #[arg(short, long, value_name = "FILE", default_value = DEFAULT_NODE_FILE_PATH)]
@@ -238,10 +236,10 @@ pub enum Command {
     )]
     Switchover {
         /// Name of the group
-        #[arg(add = completion::completion_candidates(NameKind::Groups))]
+        #[arg(add = completion::completion_candidates(CompletionKind::Groups))]
         group: String,
         /// Name of the new owner [default: any other eligible balancer]
-        #[arg(long, value_name = "NODE", add = completion::completion_candidates(NameKind::Nodes))]
+        #[arg(long, value_name = "NODE", add = completion::completion_candidates(CompletionKind::Nodes))]
         to: Option<String>,
         /// Maximum time to wait for the new owner
         #[arg(long, value_parser = parse_duration, default_value = "15s", value_name = "TIME")]
@@ -259,7 +257,7 @@ pub enum Command {
     /// List tracked connections
     Flows {
         /// List only the connections of this service
-        #[arg(long, value_name = "S", add = completion::completion_candidates(NameKind::Services))]
+        #[arg(long, value_name = "S", add = completion::completion_candidates(CompletionKind::Services))]
         service: Option<String>,
         /// List only the connections to this backend
         #[arg(long, value_name = "B")]
@@ -271,7 +269,7 @@ pub enum Command {
     /// Show which backend a client's connection reaches, and why
     Trace {
         /// Name of the service
-        #[arg(long, value_name = "S", add = completion::completion_candidates(NameKind::Services))]
+        #[arg(long, value_name = "S", add = completion::completion_candidates(CompletionKind::Services))]
         service: String,
         /// Client's address and port
         #[arg(long, value_name = "IP:PORT", value_parser = parse_client_address)]
@@ -310,7 +308,7 @@ pub enum Command {
         #[arg(long, value_name = "TIME", value_parser = parse_time_argument)]
         until: Option<TimeArgument>,
         /// Report only on this service, and show its traffic over time
-        #[arg(long, value_name = "S", add = completion::completion_candidates(NameKind::Services))]
+        #[arg(long, value_name = "S", add = completion::completion_candidates(CompletionKind::Services))]
         service: Option<String>,
         /// Show all rows of every table
         #[arg(long)]
@@ -451,7 +449,7 @@ pub enum ServiceCommand {
     /// Show a virtual service with its settings, backends and counters
     Show {
         /// Name of the service
-        #[arg(add = completion::completion_candidates(NameKind::Services))]
+        #[arg(add = completion::completion_candidates(CompletionKind::Services))]
         service: String,
     },
     /// Add a virtual service
@@ -465,7 +463,7 @@ pub enum ServiceCommand {
     /// Remove a virtual service
     Remove {
         /// Name of the service
-        #[arg(add = completion::completion_candidates(NameKind::Services))]
+        #[arg(add = completion::completion_candidates(CompletionKind::Services))]
         service: String,
         /// Skip the confirmation prompt. Warnings are still printed
         #[arg(short, long)]
@@ -479,7 +477,7 @@ pub struct ServiceAddArgs {
     /// Name of the service
     pub service: String,
     /// Group that the VIP belongs to
-    #[arg(long, add = completion::completion_candidates(NameKind::Groups))]
+    #[arg(long, add = completion::completion_candidates(CompletionKind::Groups))]
     pub group: String,
     /// Virtual IP address from the group. Repeat the option for several addresses
     #[arg(long = "vip", value_name = "VIP", value_parser = parse_ip, required = true)]
@@ -521,7 +519,7 @@ pub enum BackendCommand {
     /// List backends
     List {
         /// List only the backends of this service
-        #[arg(add = completion::completion_candidates(NameKind::Services))]
+        #[arg(add = completion::completion_candidates(CompletionKind::Services))]
         service: Option<String>,
     },
     /// Add a backend
@@ -542,7 +540,7 @@ pub enum BackendCommand {
     /// Remove a backend at once. Drain it first to let its connections finish
     Remove {
         /// The backend, as SERVICE/BACKEND
-        #[arg(add = completion::completion_candidates(NameKind::Backends))]
+        #[arg(add = completion::completion_candidates(CompletionKind::Backends))]
         backend: BackendName,
         /// Skip the confirmation prompt. Warnings are still printed
         #[arg(short, long)]
@@ -551,13 +549,13 @@ pub enum BackendCommand {
     /// Return a drained or disabled backend to service
     Enable {
         /// A backend as SERVICE/BACKEND, or an IP address to select that machine in all services
-        #[arg(value_name = "BACKEND", add = completion::completion_candidates(NameKind::BackendsAndMachines))]
+        #[arg(value_name = "BACKEND", add = completion::completion_candidates(CompletionKind::BackendsAndMachines))]
         selector: BackendSelector,
     },
     /// Stop all traffic to a backend at once, including open connections
     Disable {
         /// A backend as SERVICE/BACKEND, or an IP address to select that machine in all services
-        #[arg(value_name = "BACKEND", add = completion::completion_candidates(NameKind::BackendsAndMachines))]
+        #[arg(value_name = "BACKEND", add = completion::completion_candidates(CompletionKind::BackendsAndMachines))]
         selector: BackendSelector,
         /// Skip the confirmation prompt. Warnings are still printed
         #[arg(short, long)]
@@ -567,7 +565,7 @@ pub enum BackendCommand {
     /// and failovers
     Drain {
         /// A backend as SERVICE/BACKEND, or an IP address to select that machine in all services
-        #[arg(value_name = "BACKEND", add = completion::completion_candidates(NameKind::BackendsAndMachines))]
+        #[arg(value_name = "BACKEND", add = completion::completion_candidates(CompletionKind::BackendsAndMachines))]
         selector: BackendSelector,
         /// Disable the backend after this time
         #[arg(long, value_parser = parse_duration, value_name = "TIME")]
@@ -582,7 +580,7 @@ pub enum BackendCommand {
     /// Change a backend's weight
     Weight {
         /// The backend, as SERVICE/BACKEND
-        #[arg(add = completion::completion_candidates(NameKind::Backends))]
+        #[arg(add = completion::completion_candidates(CompletionKind::Backends))]
         backend: BackendName,
         /// Relative share of new connections, 0 to 1000. A backend with weight 0 gets none
         weight: u32,
@@ -600,7 +598,7 @@ pub enum MachineCommand {
     )]
     Show {
         /// IP address of the machine
-        #[arg(value_parser = parse_ip, add = completion::completion_candidates(NameKind::Machines))]
+        #[arg(value_parser = parse_ip, add = completion::completion_candidates(CompletionKind::Machines))]
         address: IpAddr,
     },
 }
@@ -616,7 +614,7 @@ pub enum NodeCommand {
     /// Show any node's version, resources, traffic, problems and recent log lines
     Show {
         /// Name or ID of the node [default: the queried node]
-        #[arg(value_name = "NODE", value_parser = parse_node_name, add = completion::completion_candidates(NameKind::Nodes))]
+        #[arg(value_name = "NODE", value_parser = parse_node_name, add = completion::completion_candidates(CompletionKind::Nodes))]
         name: Option<String>,
         /// Number of log lines to show
         #[arg(long, value_name = "N", default_value_t = 10)]
@@ -648,7 +646,7 @@ pub enum NodeCommand {
     )]
     Invite {
         /// An unused ID for a new node, or the ID or name of a node that `node list` shows
-        #[arg(value_name = "NODE", value_parser = parse_node_name, add = completion::completion_candidates(NameKind::Nodes))]
+        #[arg(value_name = "NODE", value_parser = parse_node_name, add = completion::completion_candidates(CompletionKind::Nodes))]
         name: String,
         /// Role of the node: balancer | witness [default: the role that the node was set up with,
         /// or else balancer]
@@ -659,7 +657,7 @@ pub enum NodeCommand {
     Leave {
         /// Name or ID of the node
         // This field cannot be named `node`, which is the clap ID of the global option.
-        #[arg(value_name = "NODE", add = completion::completion_candidates(NameKind::Nodes))]
+        #[arg(value_name = "NODE", add = completion::completion_candidates(CompletionKind::Nodes))]
         name: String,
         /// Skip the confirmation prompt. Warnings are still printed
         #[arg(short, long)]
@@ -669,13 +667,13 @@ pub enum NodeCommand {
     /// Open connections continue, except those to programs on a floating IP
     Drain {
         /// Name of the node
-        #[arg(value_name = "NODE", value_parser = parse_node_name, add = completion::completion_candidates(NameKind::Nodes))]
+        #[arg(value_name = "NODE", value_parser = parse_node_name, add = completion::completion_candidates(CompletionKind::Nodes))]
         name: String,
     },
     /// Return a drained balancer to service
     Enable {
         /// Name of the node
-        #[arg(value_name = "NODE", value_parser = parse_node_name, add = completion::completion_candidates(NameKind::Nodes))]
+        #[arg(value_name = "NODE", value_parser = parse_node_name, add = completion::completion_candidates(CompletionKind::Nodes))]
         name: String,
     },
     /// Make the queried node continue without a quorum (standalone mode) when its peers are
@@ -704,13 +702,13 @@ pub enum UserCommand {
     /// Set a new password, and log the user out of all sessions
     Password {
         /// Name of the user
-        #[arg(add = completion::completion_candidates(NameKind::Users))]
+        #[arg(add = completion::completion_candidates(CompletionKind::Users))]
         name: String,
     },
     /// Change the role of a user
     Role {
         /// Name of the user
-        #[arg(add = completion::completion_candidates(NameKind::Users))]
+        #[arg(add = completion::completion_candidates(CompletionKind::Users))]
         name: String,
         /// New role: viewer | operator | admin
         #[arg(value_parser = parse_keyword::<UserRole>)]
@@ -719,7 +717,7 @@ pub enum UserCommand {
     /// Remove a user, and log them out of all sessions
     Remove {
         /// Name of the user
-        #[arg(add = completion::completion_candidates(NameKind::Users))]
+        #[arg(add = completion::completion_candidates(CompletionKind::Users))]
         name: String,
     },
 }
@@ -755,13 +753,13 @@ pub enum AlertCommand {
     /// Send a test alert. The exit status is 1 if a delivery fails
     Test {
         /// Receiver to test [default: all receivers]
-        #[arg(add = completion::completion_candidates(NameKind::Receivers))]
+        #[arg(add = completion::completion_candidates(CompletionKind::Receivers))]
         name: Option<String>,
     },
     /// Remove a receiver
     Remove {
         /// Name of the receiver
-        #[arg(add = completion::completion_candidates(NameKind::Receivers))]
+        #[arg(add = completion::completion_candidates(CompletionKind::Receivers))]
         name: String,
     },
 }

@@ -31,16 +31,24 @@ const ZERO_FLOW_POLLS_UNTIL_DRAINED: u32 = 2;
 ///
 /// # Errors
 /// The backend does not exist, or the cluster rejects the change.
-pub async fn run(client: &mut Client, output: &Output, command: BackendCommand) -> Result<(), CliError> {
-    let mut admin = client.admin.clone();
+pub async fn run_backend_command(
+    client: &mut Client,
+    output: &Output,
+    command: BackendCommand,
+) -> Result<(), CliError> {
+    let mut admin = client.admin_grpc_client.clone();
     let change = match command {
         BackendCommand::List { service } => {
-            return list_backends(output, status::fetch(client).await?, service);
+            return list_backends(output, status::fetch_cluster_status(client).await?, service);
         }
         BackendCommand::Add { backend, addresses, weight, backup } => {
             let address = addresses[0];
             if address.port() == 0 {
-                check_port_is_optional(&status::fetch(client).await?, &backend, address.ip())?;
+                check_port_may_be_omitted(
+                    &status::fetch_cluster_status(client).await?,
+                    &backend,
+                    address.ip(),
+                )?;
             }
             let mut new = domain::Backend {
                 name: backend.backend.clone(),
@@ -51,7 +59,7 @@ pub async fn run(client: &mut Client, output: &Output, command: BackendCommand) 
                 ..domain::Backend::default()
             };
             if addresses.len() > 1 {
-                let state = status::fetch(client).await?;
+                let state = status::fetch_cluster_status(client).await?;
                 let vip = &status::find_service(&state.services, &backend.service)?.vip;
                 new = assign_backend_addresses(new, &addresses, vip.parse().ok()).map_err(|other| {
                     CliError::new(format!(
@@ -66,12 +74,12 @@ pub async fn run(client: &mut Client, output: &Output, command: BackendCommand) 
                 &Change::BackendAdd { service: backend.service, backend: new },
             )
             .await?;
-            client.call(admin.backend_add(request)).await?
+            client.await_response_with_timeout(admin.backend_add(request)).await?
         }
         BackendCommand::Remove { backend, yes } => {
             if confirm::should_prompt(yes) {
-                let state = status::fetch(client).await?;
-                let selector = BackendSelector::Single(backend.clone());
+                let state = status::fetch_cluster_status(client).await?;
+                let selector = BackendSelector::OneBackend(backend.clone());
                 let open: u64 = find_selected_backends(&state, &selector).iter().map(|(_, b)| b.flows).sum();
                 let mut warnings = last_backend_warnings(&state, &selector);
                 if open > 0 {
@@ -83,7 +91,7 @@ pub async fn run(client: &mut Client, output: &Output, command: BackendCommand) 
                 confirm::prompt_if_warnings(output, &warnings)?;
             }
             let request = BackendRemoveRequest { service: backend.service, backend: backend.backend };
-            client.call(admin.backend_remove(request)).await?
+            client.await_response_with_timeout(admin.backend_remove(request)).await?
         }
         BackendCommand::Enable { selector } => {
             let change = set_admin_state(client, &selector, AdminState::Enabled, None).await?;
@@ -106,7 +114,7 @@ pub async fn run(client: &mut Client, output: &Output, command: BackendCommand) 
         BackendCommand::Weight { backend, weight } => {
             let request =
                 BackendSetWeightRequest { service: backend.service, backend: backend.backend, weight };
-            client.call(admin.backend_set_weight(request)).await?
+            client.await_response_with_timeout(admin.backend_set_weight(request)).await?
         }
     };
     document::print_change_result(output, change, false)
@@ -159,7 +167,7 @@ async fn set_admin_state(
     let (admin, drain_deadline_ms) = (state.to_wire(), deadline.map(saturating_millis));
     let request = BackendSetAdminRequest { admin, drain_deadline_ms, ..Default::default() };
     let request = match selector {
-        BackendSelector::Single(BackendName { service, backend }) => {
+        BackendSelector::OneBackend(BackendName { service, backend }) => {
             BackendSetAdminRequest { service: service.clone(), backend: backend.clone(), ..request }
         }
         BackendSelector::Machine(address) => {
@@ -169,8 +177,8 @@ async fn set_admin_state(
             BackendSetAdminRequest { address: Some(address.to_string()), ..request }
         }
     };
-    let mut admin = client.admin.clone();
-    client.call(admin.backend_set_admin(request)).await
+    let mut admin = client.admin_grpc_client.clone();
+    client.await_response_with_timeout(admin.backend_set_admin(request)).await
 }
 
 /// Returns the selected backends, each with its service.
@@ -196,11 +204,14 @@ pub(super) fn assign_backend_addresses(
         return Err(*other);
     }
     let all = domain::Backend { addresses: addresses.iter().map(SocketAddr::ip).collect(), ..backend };
-    Ok(domain::Backend { address: vip.and_then(|vip| all.address_for(vip)).unwrap_or(all.address), ..all })
+    Ok(domain::Backend {
+        address: vip.and_then(|vip| all.address_in_family_of(vip)).unwrap_or(all.address),
+        ..all
+    })
 }
 
 /// Checks that a backend may be added without a port, which only a service on a port range allows.
-fn check_port_is_optional(
+fn check_port_may_be_omitted(
     state: &StatusResponse,
     name: &BackendName,
     address: IpAddr,
@@ -224,7 +235,10 @@ async fn confirm_if_last_backend(
     if !confirm::should_prompt(yes) {
         return Ok(());
     }
-    confirm::prompt_if_warnings(output, &last_backend_warnings(&status::fetch(client).await?, selector))
+    confirm::prompt_if_warnings(
+        output,
+        &last_backend_warnings(&status::fetch_cluster_status(client).await?, selector),
+    )
 }
 
 /// Returns a warning for each service that would accept no new connections without the selected
@@ -287,7 +301,7 @@ enum DrainProgress {
 }
 
 fn drain_progress(state: &StatusResponse, selector: &BackendSelector) -> Result<DrainProgress, CliError> {
-    if let BackendSelector::Single(name) = selector {
+    if let BackendSelector::OneBackend(name) = selector {
         status::find_service(&state.services, &name.service)?;
     }
     let found = find_selected_backends(state, selector);
@@ -334,7 +348,7 @@ async fn wait_for_drain(
     // the counters may already have dropped some of those flows.
     let mut left_before = 0;
     loop {
-        let state = status::fetch(client).await?;
+        let state = status::fetch_cluster_status(client).await?;
         let now = drain_progress(&state, name)?;
         if shown.as_ref() != Some(&now)
             && let DrainProgress::InProgress(flows) = &now

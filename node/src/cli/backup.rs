@@ -43,7 +43,11 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// # Errors
 /// The backup cannot be created or restored. A restore that fails before the daemon starts leaves
 /// no files behind.
-pub async fn run(node: &ClientArgs, output: &Output, command: BackupCommand) -> Result<(), CliError> {
+pub async fn run_backup_subcommand(
+    node: &ClientArgs,
+    output: &Output,
+    command: BackupCommand,
+) -> Result<(), CliError> {
     match command {
         BackupCommand::Create { file, config, passphrase_file } => {
             create_backup(node, output, &file, &config, passphrase_file.as_deref()).await
@@ -53,7 +57,7 @@ pub async fn run(node: &ClientArgs, output: &Output, command: BackupCommand) -> 
             let backup = read_backup(&file, &passphrase)?;
             if dry_run {
                 return output
-                    .print_json_or_text(&summary_json(&file, &backup), || describe_content(&backup));
+                    .print_json_or_text(&summary_json(&file, &backup), || describe_backup_content(&backup));
             }
             if cluster_only {
                 let mut client = Client::connect(node).await?;
@@ -76,7 +80,7 @@ async fn create_backup(
     passphrase_file: Option<&Path>,
 ) -> Result<(), CliError> {
     // Overwrite only an earlier backup. Any other existing file was probably named by mistake.
-    if file.exists() && !is_backup(file) {
+    if file.exists() && !is_backup_file(file) {
         return Err(CliError::new(format!(
             "{}: the file already exists and is not a backup; choose another file name",
             file.display()
@@ -87,9 +91,9 @@ async fn create_backup(
     let here = format!("unix:{}", config.admin_socket_path().display());
     let node = ClientArgs { node: node.node.clone().or(Some(here)), ..node.clone() };
     let client = Client::connect(&node).await?;
-    let mut admin = client.admin.clone();
-    let exported = client.call(admin.export(ExportRequest { revision: None })).await?;
-    let members = client.call(admin.node_list(NodeListRequest {})).await?.members;
+    let mut admin = client.admin_grpc_client.clone();
+    let exported = client.await_response_with_timeout(admin.export(ExportRequest { revision: None })).await?;
+    let members = client.await_response_with_timeout(admin.node_list(NodeListRequest {})).await?.members;
     let secrets = fetch_secrets(&client, output, &config).await?;
     let backup = Backup::new(&config, saved, exported, members, secrets).map_err(|error| {
         CliError::new(format!(
@@ -119,14 +123,18 @@ async fn create_backup(
 
 /// Fetches the users and certificates. The node encrypts them with the cluster secret.
 async fn fetch_secrets(client: &Client, output: &Output, config: &NodeConfig) -> Result<Secrets, CliError> {
-    let mut admin = client.admin.clone();
+    let mut admin = client.admin_grpc_client.clone();
     let file = config.cluster.as_ref().and_then(|cluster| cluster.secret_file.as_deref());
-    let sealed = match client.call(admin.secrets_export(SecretsExportRequest {})).await {
+    let sealed = match client.await_response_with_timeout(admin.secrets_export(SecretsExportRequest {})).await
+    {
         Ok(answer) => answer.sealed,
         Err(error) => {
             // A single node without a cluster secret, or a node of an earlier release, cannot
             // export secrets.
-            let users = client.call(admin.user_list(UserListRequest {})).await.map(|answer| answer.users);
+            let users = client
+                .await_response_with_timeout(admin.user_list(UserListRequest {}))
+                .await
+                .map(|answer| answer.users);
             let users = users.unwrap_or_default().into_iter().filter_map(|user| {
                 Some(SavedUser {
                     name: user.name,
@@ -150,17 +158,17 @@ async fn fetch_secrets(client: &Client, output: &Output, config: &NodeConfig) ->
     secret.and_then(|secret| Secrets::decrypt(&secret, &sealed)).ok_or_else(|| {
         CliError::new(format!(
             "{}: secret_file does not match the secret of the queried node; create the backup on a machine of that cluster",
-            config.file.display()
+            config.config_file_path.display()
         ))
     })
 }
 
-fn is_backup(file: &Path) -> bool {
-    let mut start = [0; encryption::HEADER.len()];
+fn is_backup_file(file: &Path) -> bool {
+    let mut start = [0; encryption::BACKUP_FILE_MAGIC.len()];
     // Read only regular files, because reading a pipe or a device may block forever.
     let is_file = fs::metadata(file).is_ok_and(|about| about.is_file());
     let read = is_file && fs::File::open(file).and_then(|mut file| file.read_exact(&mut start)).is_ok();
-    read && start == *encryption::HEADER
+    read && start == *encryption::BACKUP_FILE_MAGIC
 }
 
 /// Replaces a file atomically. The old content stays until the new content is on disk.
@@ -234,7 +242,7 @@ async fn restore(
     no_start: bool,
     timeout: Duration,
 ) -> Result<(), CliError> {
-    let document_file = backup.document_file();
+    let document_file = backup.restored_config_path();
     let document = SavedFile { path: document_file.clone(), mode: 0o644, text: backup.document.clone() };
     let mut written = CreatedFiles::default();
     for file in backup.files.iter().chain([&document]) {
@@ -269,7 +277,7 @@ async fn restore(
         output.print_progress(&format!("warning: {line}"));
     }
     if no_start {
-        written.keep();
+        written.keep_on_disk();
         return output.print_json_or_text(&summary_json(&backup.node_file, backup), || {
             format!(
                 "the files of {} were restored, and nothing was started\nnext: run `komainu check -c \
@@ -280,10 +288,10 @@ async fn restore(
         });
     }
     let instead = format!("komainu backup restore {} --no-start", file.display());
-    setup::service::start(&backup.node_file, &instead)?;
-    written.keep();
+    setup::service::enable_and_start_systemd_unit(&backup.node_file, &instead)?;
+    written.keep_on_disk();
     let mut client = setup::wait_for_daemon(&config.run_dir).await?;
-    for (id, role, name) in other_nodes(&config, &backup.members) {
+    for (id, role, name) in peers_and_saved_members(&config, &backup.members) {
         match setup::request_join_code(&mut client, id.0, Some(role)).await {
             Ok(invited) => output.print_progress(&format!(
                 "run on {} (a {role}), within {}: sudo komainu setup --name {name} --join {}",
@@ -308,7 +316,7 @@ async fn restore(
 /// Returns the other nodes: the peers in the node file, with which the new cluster starts, followed
 /// by members that joined later. Peers keep their IDs from the node file. They are matched by
 /// address first, because a replacement machine has the same address but a new ID.
-fn other_nodes(config: &NodeConfig, members: &[SavedMember]) -> Vec<(NodeId, Role, String)> {
+fn peers_and_saved_members(config: &NodeConfig, members: &[SavedMember]) -> Vec<(NodeId, Role, String)> {
     let peers = config.cluster.iter().flat_map(|cluster| &cluster.peers);
     let named = peers.map(|peer| {
         let member = members.iter().find(|m| m.address == peer.address.to_string());
@@ -337,7 +345,7 @@ async fn restore_cluster_state(
     timeout: Duration,
 ) -> Result<u64, CliError> {
     let mut quorum_wait =
-        QuorumWait { deadline: tokio::time::Instant::now() + timeout, has_printed_wait_message: false };
+        RetryUntilQuorum { deadline: tokio::time::Instant::now() + timeout, has_printed_wait_message: false };
     restore_revocations(client, output, backup, &mut quorum_wait).await?;
     restore_certificates(client, output, backup, &mut quorum_wait).await?;
     restore_acme_orders(client, output, backup, &mut quorum_wait).await?;
@@ -358,7 +366,7 @@ async fn restore_cluster_state(
             password_hash,
         };
         loop {
-            let mut admin = client.admin.clone();
+            let mut admin = client.admin_grpc_client.clone();
             match admin.user_add(request.clone()).await {
                 Ok(_) => break,
                 Err(status) if status.code() == Code::AlreadyExists => {
@@ -373,12 +381,12 @@ async fn restore_cluster_state(
 }
 
 /// Retries requests while the new cluster has no quorum.
-struct QuorumWait {
+struct RetryUntilQuorum {
     deadline: tokio::time::Instant,
     has_printed_wait_message: bool,
 }
 
-impl QuorumWait {
+impl RetryUntilQuorum {
     /// Sleeps before the next attempt if the request failed only because nodes are missing.
     /// Otherwise, or after the deadline, returns the error.
     async fn sleep_if_retryable(&mut self, output: &Output, status: Status) -> Result<(), CliError> {
@@ -407,13 +415,16 @@ async fn restore_certificates(
     client: &mut Client,
     output: &Output,
     backup: &Backup,
-    quorum_wait: &mut QuorumWait,
+    quorum_wait: &mut RetryUntilQuorum,
 ) -> Result<(), CliError> {
     if backup.certificates.is_empty() {
         return Ok(());
     }
-    let mut admin = client.admin.clone();
-    let known = client.call(admin.certificate_list(CertificateListRequest {})).await?.certificates;
+    let mut admin = client.admin_grpc_client.clone();
+    let known = client
+        .await_response_with_timeout(admin.certificate_list(CertificateListRequest {}))
+        .await?
+        .certificates;
     for saved in backup.certificates.iter().filter(|saved| known.iter().all(|c| c.name != saved.name)) {
         let request = CertificateAddRequest {
             name: saved.name.clone(),
@@ -443,11 +454,12 @@ async fn restore_acme_orders(
     client: &mut Client,
     output: &Output,
     backup: &Backup,
-    quorum_wait: &mut QuorumWait,
+    quorum_wait: &mut RetryUntilQuorum,
 ) -> Result<(), CliError> {
     let Some(account) = &backup.account else { return Ok(()) };
-    let mut admin = client.admin.clone();
-    let known = client.call(admin.certificate_account(CertificateAccountRequest {})).await?;
+    let mut admin = client.admin_grpc_client.clone();
+    let known =
+        client.await_response_with_timeout(admin.certificate_account(CertificateAccountRequest {})).await?;
     if known.directory.is_empty() {
         let email = |contact: &String| contact.strip_prefix("mailto:").map(str::to_owned);
         let request = CertificateAccountSetRequest {
@@ -461,7 +473,10 @@ async fn restore_acme_orders(
             quorum_wait.sleep_if_retryable(output, status).await?;
         }
     }
-    let known = client.call(admin.certificate_list(CertificateListRequest {})).await?.certificates;
+    let known = client
+        .await_response_with_timeout(admin.certificate_list(CertificateListRequest {}))
+        .await?
+        .certificates;
     let is_ordered = |name: &str| known.iter().any(|c| c.name == name && c.next_order_unix_ms.is_some());
     for saved in backup.orders.iter().filter(|saved| !is_ordered(&saved.name)) {
         let request = CertificateOrderRequest {
@@ -484,9 +499,9 @@ async fn restore_revocations(
     client: &mut Client,
     output: &Output,
     backup: &Backup,
-    quorum_wait: &mut QuorumWait,
+    quorum_wait: &mut RetryUntilQuorum,
 ) -> Result<(), CliError> {
-    let mut admin = client.admin.clone();
+    let mut admin = client.admin_grpc_client.clone();
     for saved in &backup.revocations {
         let request = AdminCertificateRevokeRequest {
             serial: saved.serial.clone(),
@@ -504,13 +519,13 @@ async fn restore_alert_receivers(
     client: &mut Client,
     output: &Output,
     backup: &Backup,
-    quorum_wait: &mut QuorumWait,
+    quorum_wait: &mut RetryUntilQuorum,
 ) -> Result<(), CliError> {
     if backup.receivers.is_empty() {
         return Ok(());
     }
-    let mut admin = client.admin.clone();
-    let known = client.call(admin.alert_list(AlertListRequest {})).await?.receivers;
+    let mut admin = client.admin_grpc_client.clone();
+    let known = client.await_response_with_timeout(admin.alert_list(AlertListRequest {})).await?.receivers;
     for saved in backup.receivers.iter().filter(|saved| known.iter().all(|r| r.name != saved.name)) {
         let ReceiverSettings { url, user, password, from, to, trust } = saved.target.clone();
         let request = AlertAddRequest { name: saved.name.clone(), url, user, password, from, to, trust };
@@ -525,22 +540,22 @@ async fn apply_document(
     client: &mut Client,
     output: &Output,
     backup: &Backup,
-    quorum_wait: &mut QuorumWait,
+    quorum_wait: &mut RetryUntilQuorum,
 ) -> Result<u64, CliError> {
     let parsed = document::parse("backup", &backup.document)?.document;
     let request =
         ApplyRequest { document: Some(Document::from(&parsed)), if_revision: Some(0), ..Default::default() };
     loop {
-        let mut admin = client.admin.clone();
+        let mut admin = client.admin_grpc_client.clone();
         let status = match admin.apply(request.clone()).await {
             Ok(answer) => return Ok(answer.into_inner().revision),
             Err(status) => status,
         };
-        let active_revision = status::fetch(client).await?.cluster.map_or(0, |c| c.revision);
+        let active_revision = status::fetch_cluster_status(client).await?.cluster.map_or(0, |c| c.revision);
         if status.code() == Code::FailedPrecondition && active_revision > 0 {
             output.print_progress(&format!(
                 "the cluster already has a configuration, which stays active; to compare it with the backup, run: komainu apply {} --dry-run",
-                backup.document_file().display()
+                backup.restored_config_path().display()
             ));
             return Ok(active_revision);
         }
@@ -556,7 +571,7 @@ fn summary_json(file: &Path, backup: &Backup) -> serde_json::Value {
     })
 }
 
-fn describe_content(backup: &Backup) -> String {
+fn describe_backup_content(backup: &Backup) -> String {
     let mut text = format!(
         "created {} by komainu {} on {}\nrevision {} of the configuration\n",
         format_timestamp(backup.made_ms),

@@ -23,7 +23,7 @@ const ADMIN_PORT: u16 = 7801;
 /// # Errors
 /// Fails if a name or address is invalid, a file exists or cannot be written, or another tool
 /// created the CA.
-pub fn run(output: &Output, command: CertificateCommand) -> Result<(), CliError> {
+pub fn generate_certificate_files(output: &Output, command: CertificateCommand) -> Result<(), CliError> {
     let (purpose, name, addresses, days, dir) = match &command {
         CertificateCommand::Node { name, addresses, dir } => {
             (CertificatePurpose::Node, name, addresses.as_slice(), None, dir)
@@ -35,7 +35,7 @@ pub fn run(output: &Output, command: CertificateCommand) -> Result<(), CliError>
     };
     authority::check_name(name).map_err(CliError::new)?;
     for address in addresses {
-        check_address(address)?;
+        validate_ip_or_host_name(address)?;
     }
     let (certificate, key) = (dir.join(format!("{name}.crt")), dir.join(format!("{name}.key")));
     for file in [&certificate, &key] {
@@ -64,7 +64,7 @@ pub fn run(output: &Output, command: CertificateCommand) -> Result<(), CliError>
 }
 
 /// Checks that `text` is an IP address or a host name, without a scheme or port.
-fn check_address(text: &str) -> Result<(), CliError> {
+fn validate_ip_or_host_name(text: &str) -> Result<(), CliError> {
     let is_label = |label: &str| {
         (1..=63).contains(&label.len())
             && label.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))

@@ -63,14 +63,17 @@ pub async fn hand_over_group(
     to: Option<String>,
     timeout: Duration,
 ) -> Result<SwitchoverResult, CliError> {
-    let mut admin = client.admin.clone();
+    let mut admin = client.admin_grpc_client.clone();
     let started = Instant::now();
     let request = SwitchoverRequest { group: group.to_owned(), to: to.clone() };
-    let response = client.call(admin.switchover(request)).await?;
+    let response = client.await_response_with_timeout(admin.switchover(request)).await?;
     loop {
-        if let Some(owner) =
-            owner_after_switchover(&status::fetch(client).await?, group, to.as_deref(), &response)
-        {
+        if let Some(owner) = owner_after_switchover(
+            &status::fetch_cluster_status(client).await?,
+            group,
+            to.as_deref(),
+            &response,
+        ) {
             let ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
             return Ok(SwitchoverResult {
                 previous_owner: response.from,
@@ -113,13 +116,15 @@ pub async fn run_node_command(
     output: &Output,
     command: NodeCommand,
 ) -> Result<(), CliError> {
-    let mut admin = client.admin.clone();
+    let mut admin = client.admin_grpc_client.clone();
     let members = match command {
         NodeCommand::Show { name, log } => return show_node(client, output, name, log).await,
-        NodeCommand::List => client.call(admin.node_list(NodeListRequest {})).await?.members,
+        NodeCommand::List => {
+            client.await_response_with_timeout(admin.node_list(NodeListRequest {})).await?.members
+        }
         NodeCommand::Join { id, name, address, role } => {
             let request = NodeJoinRequest { id, name, role: role.to_wire(), address: address.to_string() };
-            client.call(admin.node_join(request)).await?.members
+            client.await_response_with_timeout(admin.node_join(request)).await?.members
         }
         NodeCommand::Invite { name, role } => {
             let id = resolve_node_id(client, &name).await?;
@@ -147,10 +152,13 @@ pub async fn run_node_command(
             if confirm::should_prompt(yes) {
                 confirm::prompt_if_warnings(
                     output,
-                    &last_balancer_warning(&status::fetch(client).await?, &name),
+                    &last_balancer_warning(&status::fetch_cluster_status(client).await?, &name),
                 )?;
             }
-            client.call(admin.node_leave(NodeLeaveRequest { node: name })).await?.members
+            client
+                .await_response_with_timeout(admin.node_leave(NodeLeaveRequest { node: name }))
+                .await?
+                .members
         }
         NodeCommand::Drain { name } => {
             let members = set_node_drained(client, &name, true).await?;
@@ -173,9 +181,9 @@ pub async fn run_node_command(
 /// # Errors
 /// The cluster rejects the request.
 pub async fn set_node_drained(client: &Client, name: &str, drained: bool) -> Result<Vec<Member>, CliError> {
-    let mut admin = client.admin.clone();
+    let mut admin = client.admin_grpc_client.clone();
     let request = NodeDrainRequest { node: name.to_owned(), drained };
-    Ok(client.call(admin.node_drain(request)).await?.members)
+    Ok(client.await_response_with_timeout(admin.node_drain(request)).await?.members)
 }
 
 /// Shows one node in detail.
@@ -185,9 +193,9 @@ async fn show_node(
     name: Option<String>,
     log: usize,
 ) -> Result<(), CliError> {
-    let mut admin = client.admin.clone();
+    let mut admin = client.admin_grpc_client.clone();
     let request = NodeShowRequest { node: name.unwrap_or_default() };
-    let mut answer = client.call(admin.node_show(request)).await?;
+    let mut answer = client.await_response_with_timeout(admin.node_show(request)).await?;
     answer.log.drain(..answer.log.len().saturating_sub(log));
     output.print_json_or_text(&json::to_api_json(&answer), || node::format_node(&answer))
 }
@@ -197,8 +205,8 @@ async fn resolve_node_id(client: &Client, name: &str) -> Result<u64, CliError> {
     if let Ok(id) = name.parse() {
         return Ok(id);
     }
-    let mut admin = client.admin.clone();
-    let members = client.call(admin.node_list(NodeListRequest {})).await?.members;
+    let mut admin = client.admin_grpc_client.clone();
+    let members = client.await_response_with_timeout(admin.node_list(NodeListRequest {})).await?.members;
     members.iter().find(|m| m.name == name).map(|m| m.id).ok_or_else(|| {
         let unknown = unknown_name_message("node", name, members.iter().map(|m| m.name.as_str()));
         CliError::new(format!("{unknown}; to add a new node, run `komainu node join`"))
@@ -227,8 +235,9 @@ fn last_balancer_warning(state: &StatusResponse, name: &str) -> Vec<String> {
 
 /// Prints the risks of standalone mode and, if `yes` is set, makes the queried node enter it.
 async fn force_standalone(client: &mut Client, output: &Output, yes: bool) -> Result<(), CliError> {
-    let mut admin = client.admin.clone();
-    let answer = client.call(admin.node_force(NodeForceRequest { confirmed: yes })).await?;
+    let mut admin = client.admin_grpc_client.clone();
+    let answer =
+        client.await_response_with_timeout(admin.node_force(NodeForceRequest { confirmed: yes })).await?;
     for risk in &answer.risks {
         output.print_progress(&format!("risk: {risk}"));
     }

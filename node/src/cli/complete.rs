@@ -11,7 +11,7 @@ use clap_complete::CompleteEnv;
 use clap_complete::env::Shells;
 use komainu_admin::api::backend_machines;
 use komainu_proto::admin::{AlertListRequest, StatusRequest, StatusResponse, UserListRequest};
-use komainu_view::completion::{self, NameKind};
+use komainu_view::completion::{self, CompletionKind};
 use komainu_view::render::format_count;
 use komainu_view::render::keywords::health_keyword;
 
@@ -26,7 +26,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// If the shell is requesting completions, prints them and exits the process.
 pub fn complete_if_requested() {
-    completion::set_lookup(look_up_names);
+    completion::register_name_lookup(look_up_completion_candidates);
     CompleteEnv::with_factory(Cli::command).var(COMPLETION_VARIABLE).complete();
 }
 
@@ -48,69 +48,83 @@ pub fn completion_script(shell: &str) -> Result<Vec<u8>, CliError> {
 
 /// Returns the names of all objects of one kind, such as services, with their descriptions. Returns
 /// an empty list if the node does not respond in time.
-fn look_up_names(names: NameKind) -> Vec<(String, String)> {
+fn look_up_completion_candidates(names: CompletionKind) -> Vec<(String, String)> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let lookup_result = runtime.ok().map(|runtime| {
-        runtime
-            .block_on(async { tokio::time::timeout(LOOKUP_TIMEOUT, fetch_names(names)).await.ok().flatten() })
+        runtime.block_on(async {
+            tokio::time::timeout(LOOKUP_TIMEOUT, connect_and_fetch_candidates(names)).await.ok().flatten()
+        })
     });
     lookup_result.flatten().unwrap_or_default()
 }
 
-async fn fetch_names(names: NameKind) -> Option<Vec<(String, String)>> {
+async fn connect_and_fetch_candidates(names: CompletionKind) -> Option<Vec<(String, String)>> {
     let client = Client::connect(&connection_options(std::env::args_os().collect())).await.ok()?;
-    list_names(&client, names).await
+    fetch_completion_candidates(&client, names).await
 }
 
 /// Returns the names of all objects of one kind, such as services, with their descriptions. Returns
 /// `None` if the request fails.
-pub(super) async fn list_names(client: &Client, names: NameKind) -> Option<Vec<(String, String)>> {
-    let mut admin = client.admin.clone();
+pub(super) async fn fetch_completion_candidates(
+    client: &Client,
+    names: CompletionKind,
+) -> Option<Vec<(String, String)>> {
+    let mut admin = client.admin_grpc_client.clone();
     Some(match names {
-        NameKind::Receivers => {
-            let receivers = client.call(admin.alert_list(AlertListRequest {})).await.ok()?.receivers;
+        CompletionKind::Receivers => {
+            let receivers = client
+                .await_response_with_timeout(admin.alert_list(AlertListRequest {}))
+                .await
+                .ok()?
+                .receivers;
             receivers.into_iter().map(|receiver| (receiver.name, receiver.address)).collect()
         }
-        NameKind::Users => {
-            let users = client.call(admin.user_list(UserListRequest {})).await.ok()?.users;
+        CompletionKind::Users => {
+            let users =
+                client.await_response_with_timeout(admin.user_list(UserListRequest {})).await.ok()?.users;
             users.into_iter().map(|user| (user.name, String::new())).collect()
         }
-        names => {
-            names_in_status(names, &client.call(admin.status(StatusRequest { local_only: true })).await.ok()?)
-        }
+        names => completion_candidates_in_status(
+            names,
+            &client
+                .await_response_with_timeout(admin.status(StatusRequest { local_only: true }))
+                .await
+                .ok()?,
+        ),
     })
 }
 
-fn names_in_status(names: NameKind, status: &StatusResponse) -> Vec<(String, String)> {
+fn completion_candidates_in_status(names: CompletionKind, status: &StatusResponse) -> Vec<(String, String)> {
     let services = status.services.iter();
     match names {
-        NameKind::Services => services.map(|s| (s.name.clone(), s.vip.clone())).collect(),
-        NameKind::Backends => services
+        CompletionKind::Services => services.map(|s| (s.name.clone(), s.vip.clone())).collect(),
+        CompletionKind::Backends => services
             .flat_map(|s| s.backends.iter().map(move |b| (s, b)))
             .map(|(s, b)| {
                 (format!("{}/{}", s.name, b.name), format!("{} {}", b.address, health_keyword(b.health)))
             })
             .collect(),
-        NameKind::Machines => {
+        CompletionKind::Machines => {
             let text = |backends: usize| format_count(backends as u64, "backend");
             backend_machines::group_by_machine(status)
                 .into_iter()
                 .map(|m| (m.address, text(m.backends.len())))
                 .collect()
         }
-        NameKind::BackendsAndMachines => {
-            [names_in_status(NameKind::Backends, status), names_in_status(NameKind::Machines, status)]
-                .concat()
-        }
-        NameKind::Groups => status.groups.iter().map(|g| (g.name.clone(), g.vips.join(" "))).collect(),
-        NameKind::Nodes => {
+        CompletionKind::BackendsAndMachines => [
+            completion_candidates_in_status(CompletionKind::Backends, status),
+            completion_candidates_in_status(CompletionKind::Machines, status),
+        ]
+        .concat(),
+        CompletionKind::Groups => status.groups.iter().map(|g| (g.name.clone(), g.vips.join(" "))).collect(),
+        CompletionKind::Nodes => {
             let members = status.cluster.iter().flat_map(|cluster| &cluster.members);
             members.map(|m| (m.name.clone(), m.address.clone())).collect()
         }
-        NameKind::Certificates => {
+        CompletionKind::Certificates => {
             status.certificates.iter().map(|c| (c.name.clone(), c.hosts.join(" "))).collect()
         }
-        NameKind::Receivers | NameKind::Users => Vec::new(),
+        CompletionKind::Receivers | CompletionKind::Users => Vec::new(),
     }
 }
 
@@ -155,10 +169,11 @@ mod tests {
             BackendStatus { name: "be1".into(), address: "192.0.2.11".into(), ..Default::default() };
         let service = ServiceStatus { name: "web".into(), backends: vec![backend], ..Default::default() };
         let status = StatusResponse { services: vec![service], ..Default::default() };
-        let found: Vec<String> = names_in_status(NameKind::BackendsAndMachines, &status)
-            .into_iter()
-            .map(|(name, _)| name)
-            .collect();
+        let found: Vec<String> =
+            completion_candidates_in_status(CompletionKind::BackendsAndMachines, &status)
+                .into_iter()
+                .map(|(name, _)| name)
+                .collect();
         assert_eq!(found, ["web/be1", "192.0.2.11"]);
     }
 }

@@ -20,8 +20,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A connection to the admin API of a node.
 pub struct Client {
-    /// The generated gRPC client. Wrap its unary calls in [`Client::call`].
-    pub admin: AdminClient<Channel>,
+    /// The generated gRPC client. Wrap its unary calls in [`Client::await_response_with_timeout`].
+    pub admin_grpc_client: AdminClient<Channel>,
     address: String,
 }
 
@@ -62,14 +62,14 @@ impl Client {
         let admin = AdminClient::new(channel)
             .max_decoding_message_size(MAX_MESSAGE_LEN)
             .max_encoding_message_size(MAX_MESSAGE_LEN);
-        Ok(Client { admin, address })
+        Ok(Client { admin_grpc_client: admin, address })
     }
 
     /// Waits for the response to a request, with a timeout.
     ///
     /// # Errors
     /// The node rejects the request or does not respond in time.
-    pub async fn call<T>(
+    pub async fn await_response_with_timeout<T>(
         &self,
         call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     ) -> Result<T, CliError> {
@@ -104,7 +104,7 @@ fn parse_node_address(address: &str) -> Result<NodeAddress, CliError> {
 fn local_socket_path(node_file: &Path) -> PathBuf {
     let run_dir = files::read_text(node_file)
         .ok()
-        .and_then(|text| smart_quotes::normalise(&text).parse::<toml::Table>().ok())
+        .and_then(|text| smart_quotes::normalise_quotes_and_spaces(&text).parse::<toml::Table>().ok())
         .and_then(|table| table.get("run_dir")?.as_str().map(PathBuf::from))
         .unwrap_or_else(|| PathBuf::from(DEFAULT_RUN_DIR));
     run_dir.join(SOCKET_NAME)

@@ -37,10 +37,10 @@ fn dispatch(cli: Cli) -> Result<ExitCode, CliError> {
     match cli.command {
         Command::Run { config } => local::run_daemon(&config),
         Command::Monitor { process, liveness_lock, listen, leases, routes } => {
-            Ok(monitor::run(process, liveness_lock, listen, leases, routes))
+            Ok(monitor::run_monitor_process(process, liveness_lock, listen, leases, routes))
         }
-        Command::HookRunner => Ok(hooks::run()),
-        Command::Check { file: Some(document), .. } => local::check_document(&output, &document),
+        Command::HookRunner => Ok(hooks::run_hook_runner_process()),
+        Command::Check { file: Some(document), .. } => local::check_cluster_config_file(&output, &document),
         Command::Check { config, file: None } => {
             let mut has_http = false;
             // Without a running daemon, assume that the cluster has no HTTP services.
@@ -52,15 +52,17 @@ fn dispatch(cli: Cli) -> Result<ExitCode, CliError> {
         }
         Command::Certificate(
             command @ (CertificateCommand::Node { .. } | CertificateCommand::Client { .. }),
-        ) => certificate::run(&output, command).map(|()| ExitCode::SUCCESS),
+        ) => certificate::generate_certificate_files(&output, command).map(|()| ExitCode::SUCCESS),
         Command::Cleanup { config } => {
-            local::detach_leftover_programs(&output, &config).map(|()| ExitCode::SUCCESS)
+            local::detach_leftover_ebpf_programs(&output, &config).map(|()| ExitCode::SUCCESS)
         }
         Command::Demo => local::run_demo(&output),
         Command::Keygen { output: file } => {
             local::keygen(&output, file.as_deref()).map(|()| ExitCode::SUCCESS)
         }
-        Command::Setup(args) => block_on(setup::run(&output, *args)).map(|()| ExitCode::SUCCESS),
+        Command::Setup(args) => {
+            block_on(setup::run_setup_command(&output, *args)).map(|()| ExitCode::SUCCESS)
+        }
         Command::Completions { shell } => {
             local::print_completions(&output, shell).map(|()| ExitCode::SUCCESS)
         }
@@ -73,15 +75,16 @@ fn dispatch(cli: Cli) -> Result<ExitCode, CliError> {
             Ok(ExitCode::from(state as u8))
         }
         Command::Backup(command) => {
-            block_on(backup::run(&cli.client, &output, command)).map(|()| ExitCode::SUCCESS)
+            block_on(backup::run_backup_subcommand(&cli.client, &output, command)).map(|()| ExitCode::SUCCESS)
         }
         Command::Upgrade { check, timeout, drain } => {
-            block_on(upgrade::run(&cli.client, &output, check, timeout, drain)).map(|()| ExitCode::SUCCESS)
+            block_on(upgrade::upgrade_local_node(&cli.client, &output, check, timeout, drain))
+                .map(|()| ExitCode::SUCCESS)
         }
         command => {
             block_on(async {
                 let mut client = Client::connect(&cli.client).await?;
-                let names = suggest::name_arguments(&command);
+                let names = suggest::object_names_in_command(&command);
                 match run_remote_command(&mut client, &output, command).await {
                     Err(error) => Err(suggest::add_suggestion(&client, &names, error).await),
                     Ok(()) => Ok(()),
@@ -102,28 +105,32 @@ fn block_on<T>(work: impl Future<Output = Result<T, CliError>>) -> Result<T, Cli
 
 async fn run_remote_command(client: &mut Client, output: &Output, command: Command) -> Result<(), CliError> {
     match command {
-        Command::Confirm { revision } => document::confirm(client, output, revision).await,
+        Command::Confirm { revision } => document::confirm_pending_change(client, output, revision).await,
         Command::Rollback { revision } => document::rollback(client, output, revision).await,
         Command::Export { revision, states, no_defaults } => {
             document::export(client, output, revision, states, no_defaults).await
         }
-        Command::History { revision } => history::run(client, output, revision).await,
+        Command::History { revision } => history::run_history_command(client, output, revision).await,
         Command::Group(GroupCommand::Add(args)) => edit::add_group(client, output, args).await,
         Command::Restore { revision, if_revision, dry_run, yes } => {
             let request = RestoreRequest { revision, if_revision, dry_run };
             document::restore(client, output, request, yes).await
         }
-        Command::Status { watch, selection, .. } => status::show(client, output, watch, &selection).await,
-        Command::Service(command) => service::run(client, output, command).await,
-        Command::Backend(command) => backend::run(client, output, command).await,
-        Command::Machine(command) => machine::run(client, output, command).await,
+        Command::Status { watch, selection, .. } => {
+            status::print_cluster_status(client, output, watch, &selection).await
+        }
+        Command::Service(command) => service::run_service_command(client, output, command).await,
+        Command::Backend(command) => backend::run_backend_command(client, output, command).await,
+        Command::Machine(command) => machine::run_machine_command(client, output, command).await,
         Command::Switchover { group, to, timeout } => {
             cluster::switchover(client, output, group, to, timeout).await
         }
         Command::Node(command) => cluster::run_node_command(client, output, command).await,
-        Command::Certificate(command) => http_certificate::run(client, output, command).await,
-        Command::User(command) => user::run(client, output, command).await,
-        Command::Alert(command) => alert::run(client, output, command).await,
+        Command::Certificate(command) => {
+            http_certificate::run_certificate_command(client, output, command).await
+        }
+        Command::User(command) => user::run_user_command(client, output, command).await,
+        Command::Alert(command) => alert::run_alert_command(client, output, command).await,
         Command::Flows { service, backend, limit } => {
             status::list_flows(client, output, service, backend, limit).await
         }

@@ -32,12 +32,16 @@ pub async fn apply(node: &ClientArgs, output: &Output, args: ApplyArgs) -> Resul
     let parsed = document::parse(&name, &text)?;
     let client = Client::connect(node).await?;
     // The node reports problems by field. Only the client can map a field to a line of the file.
-    let describe = |problem: &Problem| match parsed.field_lines.line_of_field(&problem.field) {
+    let describe = |problem: &Problem| match parsed.field_line_numbers.line_of_field(&problem.field) {
         Some(line) => format!("{name}:{line}: {}", error_details::format_problem(problem)),
         None => format!("{name}: {}", error_details::format_problem(problem)),
     };
-    let submission = ConfigSubmission { document: &parsed.document, options: args.options, is_edit: false };
-    submit(&client, output, submission, describe).await
+    let submission = ConfigSubmission {
+        document: &parsed.document,
+        options: args.options,
+        is_edit_of_exported_revision: false,
+    };
+    submit_configuration(&client, output, submission, describe).await
 }
 
 /// A configuration to apply.
@@ -48,7 +52,7 @@ pub struct ConfigSubmission<'a> {
     /// The options for applying the configuration, such as `--dry-run`.
     pub options: ChangeOptions,
     /// True if the configuration is an edited export of the revision in `options.if_revision`.
-    pub is_edit: bool,
+    pub is_edit_of_exported_revision: bool,
 }
 
 /// Applies a configuration and prints the result. At a terminal, prompts first if the change would
@@ -56,10 +60,10 @@ pub struct ConfigSubmission<'a> {
 ///
 /// # Errors
 /// The user declines, the node does not respond, or the cluster rejects the configuration.
-pub async fn submit(
+pub async fn submit_configuration(
     client: &Client,
     output: &Output,
-    ConfigSubmission { document, options, is_edit }: ConfigSubmission<'_>,
+    ConfigSubmission { document, options, is_edit_of_exported_revision: is_edit }: ConfigSubmission<'_>,
     describe: impl Fn(&Problem) -> String,
 ) -> Result<(), CliError> {
     version_compatibility::ensure_document_supported(client, document).await?;
@@ -70,8 +74,11 @@ pub async fn submit(
         confirm_within_ms: options.confirm_within.map(|d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX)),
     };
     let send = async |request: ApplyRequest| -> Result<ChangeResponse, CliError> {
-        let mut admin = client.admin.clone();
-        let status = match client.call(async { Ok(Response::new(admin.apply(request).await)) }).await? {
+        let mut admin = client.admin_grpc_client.clone();
+        let status = match client
+            .await_response_with_timeout(async { Ok(Response::new(admin.apply(request).await)) })
+            .await?
+        {
             Ok(response) => return Ok(response.into_inner()),
             Err(status) => status,
         };
@@ -80,7 +87,7 @@ pub async fn submit(
             return Err(CliError::Failed(problems.iter().map(&describe).collect()));
         }
         if is_edit && status.code() == Code::FailedPrecondition {
-            let active = fetch_export(client, None).await?.revision;
+            let active = fetch_config_export(client, None).await?.revision;
             if Some(active) != options.if_revision {
                 return Err(CliError::new(format!(
                     "the configuration was changed concurrently, so this edit was not applied; \
@@ -114,11 +121,11 @@ pub async fn submit(
 /// # Errors
 /// The revision does not exist, the node does not respond, or this version cannot decode the
 /// configuration.
-pub async fn fetch_revision(
+pub async fn fetch_config_revision(
     client: &Client,
     revision: Option<u64>,
 ) -> Result<(u64, domain::Document), CliError> {
-    let exported = fetch_export(client, revision).await?;
+    let exported = fetch_config_export(client, revision).await?;
     let document = domain::Document::try_from(&exported.document.unwrap_or_default()).map_err(|error| {
         CliError::new(format!(
             "failed to decode the node's configuration: {error}; upgrade komainu on this machine"
@@ -127,22 +134,22 @@ pub async fn fetch_revision(
     Ok((exported.revision, document))
 }
 
-/// Like [`fetch_revision`], but returns `None` for a configuration that only a later release can
+/// Like [`fetch_config_revision`], but returns `None` for a configuration that only a later release can
 /// decode.
 ///
 /// # Errors
 /// The revision does not exist, or the node does not respond.
-pub async fn fetch_if_readable(
+pub async fn fetch_config_if_decodable(
     client: &Client,
     revision: Option<u64>,
 ) -> Result<Option<domain::Document>, CliError> {
-    let exported = fetch_export(client, revision).await?;
+    let exported = fetch_config_export(client, revision).await?;
     Ok(domain::Document::try_from(&exported.document.unwrap_or_default()).ok())
 }
 
-async fn fetch_export(client: &Client, revision: Option<u64>) -> Result<ExportResponse, CliError> {
-    let mut admin = client.admin.clone();
-    client.call(admin.export(ExportRequest { revision })).await
+async fn fetch_config_export(client: &Client, revision: Option<u64>) -> Result<ExportResponse, CliError> {
+    let mut admin = client.admin_grpc_client.clone();
+    client.await_response_with_timeout(admin.export(ExportRequest { revision })).await
 }
 
 /// Prints the warnings about an accepted change.
@@ -156,9 +163,13 @@ pub fn print_warnings(output: &Output, warnings: &[Problem]) {
 ///
 /// # Errors
 /// No revision, or a different revision, is waiting for confirmation.
-pub async fn confirm(client: &mut Client, output: &Output, revision: Option<u64>) -> Result<(), CliError> {
-    let mut admin = client.admin.clone();
-    let change = client.call(admin.confirm(ConfirmRequest { revision })).await?;
+pub async fn confirm_pending_change(
+    client: &mut Client,
+    output: &Output,
+    revision: Option<u64>,
+) -> Result<(), CliError> {
+    let mut admin = client.admin_grpc_client.clone();
+    let change = client.await_response_with_timeout(admin.confirm(ConfirmRequest { revision })).await?;
     let revision = change.revision;
     output.print_json_or_text(&json::to_cli_json(&change), || format!("revision {revision} is confirmed\n"))
 }
@@ -168,8 +179,8 @@ pub async fn confirm(client: &mut Client, output: &Output, revision: Option<u64>
 /// # Errors
 /// No revision, or a different revision, is waiting for confirmation.
 pub async fn rollback(client: &mut Client, output: &Output, revision: Option<u64>) -> Result<(), CliError> {
-    let mut admin = client.admin.clone();
-    let change = client.call(admin.rollback(RollbackRequest { revision })).await?;
+    let mut admin = client.admin_grpc_client.clone();
+    let change = client.await_response_with_timeout(admin.rollback(RollbackRequest { revision })).await?;
     print_change_result(output, change, false)
 }
 
@@ -186,13 +197,13 @@ pub async fn export(
     states: bool,
     no_defaults: bool,
 ) -> Result<(), CliError> {
-    let (revision, document) = fetch_revision(client, revision).await?;
+    let (revision, document) = fetch_config_revision(client, revision).await?;
     output.print_json_or_text(&serde_json::json!({ "revision": revision, "document": document }), || {
         let toml = match (no_defaults, states) {
             (false, false) => document::to_editable_toml(&document),
             (false, true) => document::to_toml(&document),
             (true, false) => edit::to_compact_toml(&document),
-            (true, true) => edit::to_compact_toml_with_states(&document),
+            (true, true) => edit::to_compact_toml_with_admin_states(&document),
         };
         format!("# revision {revision}\n{toml}")
     })
@@ -208,9 +219,11 @@ pub async fn restore(
     mut request: RestoreRequest,
     yes: bool,
 ) -> Result<(), CliError> {
-    let mut admin = client.admin.clone();
+    let mut admin = client.admin_grpc_client.clone();
     if confirm::should_prompt(yes) && !request.dry_run {
-        let effect = client.call(admin.restore(RestoreRequest { dry_run: true, ..request })).await?;
+        let effect = client
+            .await_response_with_timeout(admin.restore(RestoreRequest { dry_run: true, ..request }))
+            .await?;
         if effect.costs_clients {
             confirm::prompt_if_warnings(
                 output,
@@ -220,7 +233,7 @@ pub async fn restore(
         }
     }
     let dry_run = request.dry_run;
-    print_change_result(output, client.call(admin.restore(request)).await?, dry_run)
+    print_change_result(output, client.await_response_with_timeout(admin.restore(request)).await?, dry_run)
 }
 
 /// Prints the warnings and the result of a change.
@@ -262,7 +275,7 @@ fn print_change_summary(output: &Output, change: ChangeResponse, dry_run: bool) 
 /// The file cannot be read.
 pub fn read_file_or_stdin(file: &std::path::Path) -> Result<(String, String), CliError> {
     if file.as_os_str() == "-" {
-        let text = files::read_bounded(std::io::stdin().lock())
+        let text = files::read_text_with_size_limit(std::io::stdin().lock())
             .map_err(|error| komainu_config::ConfigError::unreadable_file("stdin", &error))?;
         return Ok(("stdin".to_owned(), text));
     }

@@ -12,11 +12,11 @@ use super::document;
 /// # Errors
 /// The node does not respond, or this version cannot decode its response.
 pub async fn downgrade_blocker(client: &Client) -> Result<Option<String>, CliError> {
-    let mut admin = client.admin.clone();
-    let history = client.call(admin.history(HistoryRequest {})).await?.entries;
+    let mut admin = client.admin_grpc_client.clone();
+    let history = client.await_response_with_timeout(admin.history(HistoryRequest {})).await?.entries;
     for (newer, entry) in history.iter().enumerate() {
-        let (_, document) = document::fetch_revision(client, Some(entry.revision)).await?;
-        let Some(place) = Command::first_new_setting(document) else { continue };
+        let (_, document) = document::fetch_config_revision(client, Some(entry.revision)).await?;
+        let Some(place) = Command::first_setting_new_in_release(document) else { continue };
         let until = match newer {
             0 => "the setting is in the active configuration".to_owned(),
             _ => format!(

@@ -62,8 +62,8 @@ pub async fn add_group(client: &Client, output: &Output, args: GroupAddArgs) -> 
 }
 
 async fn check_preferred_node(client: &Client, prefer: &str) -> Result<(), CliError> {
-    let mut admin = client.admin.clone();
-    let status = client.call(admin.status(StatusRequest { local_only: true })).await?;
+    let mut admin = client.admin_grpc_client.clone();
+    let status = client.await_response_with_timeout(admin.status(StatusRequest { local_only: true })).await?;
     let members = status.cluster.iter().flat_map(|cluster| &cluster.members);
     let members: Vec<(&str, Role)> =
         members.map(|m| (m.name.as_str(), Role::from_wire(m.role).unwrap_or(Role::Balancer))).collect();
@@ -95,7 +95,7 @@ async fn edit_and_apply(
     options: ChangeOptions,
     edit: impl FnOnce(&Document) -> Result<Document, CliError>,
 ) -> Result<(), CliError> {
-    let (revision, current) = document::fetch_revision(client, None).await?;
+    let (revision, current) = document::fetch_config_revision(client, None).await?;
     if let Some(expected) = options.if_revision.filter(|expected| *expected != revision) {
         return Err(CliError::new(format!(
             "--if-revision {expected}: the active revision is {revision}, so nothing was changed; \
@@ -105,14 +105,14 @@ async fn edit_and_apply(
     let submission = ConfigSubmission {
         document: &edit(&current)?,
         options: ChangeOptions { if_revision: Some(revision), ..options },
-        is_edit: true,
+        is_edit_of_exported_revision: true,
     };
-    document::submit(client, output, submission, describe_problem).await
+    document::submit_configuration(client, output, submission, format_validation_problem).await
 }
 
 /// Formats a validation problem without the array indexes in its field path, because the user has
 /// no file that they could refer to: `service[3] "web".port` becomes `service "web".port`.
-fn describe_problem(problem: &Problem) -> String {
+fn format_validation_problem(problem: &Problem) -> String {
     let mut field = String::new();
     let mut rest = problem.field.as_str();
     while let Some((before, after)) = rest.split_once("] \"") {

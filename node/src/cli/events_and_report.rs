@@ -10,12 +10,12 @@ use super::connect::Client;
 use super::output::Output;
 
 /// The values of `--since` and `--until`.
-type Period<T> = (T, Option<TimeArgument>);
+type SinceAndUntilArgs<T> = (T, Option<TimeArgument>);
 
 /// Returns the start and end of a period in Unix milliseconds. A time of day in `--since` means the
 /// last occurrence of that time before `--until`: at 23:00, "22:00 until 6:00" means last night.
-fn resolve_period(
-    (since, until): Period<Option<TimeArgument>>,
+fn resolve_time_range_unix_ms(
+    (since, until): SinceAndUntilArgs<Option<TimeArgument>>,
 ) -> Result<(Option<u64>, Option<u64>), CliError> {
     let (Some(since), Some(until)) = (&since, &until) else {
         return Ok((since.map(|since| since.unix_ms), until.map(|until| until.unix_ms)));
@@ -42,13 +42,13 @@ pub async fn list_events(
     client: &mut Client,
     output: &Output,
     follow: bool,
-    span: Period<Option<TimeArgument>>,
+    span: SinceAndUntilArgs<Option<TimeArgument>>,
     newest: Option<u32>,
 ) -> Result<(), CliError> {
-    let mut admin = client.admin.clone();
-    let (since_unix_ms, until_unix_ms) = resolve_period(span)?;
+    let mut admin = client.admin_grpc_client.clone();
+    let (since_unix_ms, until_unix_ms) = resolve_time_range_unix_ms(span)?;
     let request = EventsRequest { follow, after: 0, since_unix_ms, until_unix_ms, newest };
-    let mut stream = client.call(admin.events(request)).await?;
+    let mut stream = client.await_response_with_timeout(admin.events(request)).await?;
     while let Some(event) = stream.message().await? {
         if output.is_json() {
             output.print_json(&json::to_cli_json(&event), true)?;
@@ -78,14 +78,14 @@ fn format_event(event: &Event) -> String {
 pub async fn print_report(
     client: &mut Client,
     output: &Output,
-    (since, until): Period<TimeArgument>,
+    (since, until): SinceAndUntilArgs<TimeArgument>,
     service: Option<String>,
     all: bool,
 ) -> Result<(), CliError> {
-    let mut admin = client.admin.clone();
-    let (since_unix_ms, until_unix_ms) = resolve_period((Some(since), until))?;
+    let mut admin = client.admin_grpc_client.clone();
+    let (since_unix_ms, until_unix_ms) = resolve_time_range_unix_ms((Some(since), until))?;
     let request = ReportRequest { since_unix_ms: since_unix_ms.unwrap_or(0), until_unix_ms, service };
-    let answer = client.call(admin.report(request)).await?;
+    let answer = client.await_response_with_timeout(admin.report(request)).await?;
     output.print_json_or_text(&json::to_api_json(&answer), || text::format_report(&answer, all))
 }
 
@@ -101,7 +101,7 @@ mod tests {
             clock::parse(text, now).map(|unix_ms| TimeArgument { unix_ms, text: text.to_owned() })
         };
         let hours = |since, until| {
-            let (since, until) = resolve_period((typed(since), typed(until))).ok()?;
+            let (since, until) = resolve_time_range_unix_ms((typed(since), typed(until))).ok()?;
             Some((until? - since?) / 3_600_000)
         };
         assert_eq!([hours("22:00Z", "6:00Z"), hours("6:00Z", "22:00Z")], [Some(8), Some(16)]);

@@ -19,7 +19,7 @@ use super::output::Output;
 
 /// The text that is shown as the summary of the oldest revision, whose predecessor has been
 /// discarded.
-const UNKNOWN_CHANGES_TEXT: &str = "unknown: the previous revision is no longer available";
+const NO_PREVIOUS_REVISION_TEXT: &str = "unknown: the previous revision is no longer available";
 
 /// A revision as `--json` prints it.
 #[derive(Serialize)]
@@ -37,9 +37,13 @@ struct RevisionJson {
 ///
 /// # Errors
 /// The revision does not exist, or the node does not respond.
-pub async fn run(client: &Client, output: &Output, revision: Option<u64>) -> Result<(), CliError> {
-    let mut admin = client.admin.clone();
-    let entries = client.call(admin.history(HistoryRequest {})).await?.entries;
+pub async fn run_history_command(
+    client: &Client,
+    output: &Output,
+    revision: Option<u64>,
+) -> Result<(), CliError> {
+    let mut admin = client.admin_grpc_client.clone();
+    let entries = client.await_response_with_timeout(admin.history(HistoryRequest {})).await?.entries;
     let Some(revision) = revision else { return list_revisions(client, output, &entries).await };
     let Some(entry) = entries.iter().find(|entry| entry.revision == revision) else {
         let known: Vec<String> = entries.iter().map(|entry| entry.revision.to_string()).collect();
@@ -82,7 +86,7 @@ async fn list_revisions(client: &Client, output: &Output, entries: &[HistoryEntr
             clock::format_local_and_utc(entry.at_unix_ms),
             entry.who.clone(),
             entry.what.clone(),
-            summary.unwrap_or_else(|| UNKNOWN_CHANGES_TEXT.to_owned()),
+            summary.unwrap_or_else(|| NO_PREVIOUS_REVISION_TEXT.to_owned()),
         ]);
     }
     output.print_text(&table.to_string())
@@ -90,18 +94,18 @@ async fn list_revisions(client: &Client, output: &Output, entries: &[HistoryEntr
 
 async fn show_revision(client: &Client, output: &Output, entry: &HistoryEntry) -> Result<(), CliError> {
     let revision = entry.revision;
-    let (_, new) = document::fetch_revision(client, Some(revision)).await?;
+    let (_, new) = document::fetch_config_revision(client, Some(revision)).await?;
     let old = configuration_at(client, revision.saturating_sub(1)).await?;
     let changes = old.map(|old| edit::diff_documents(&old, &new));
     let value = RevisionJson {
         entry: json::to_cli_json(entry),
         summary: changes.as_deref().map(edit::summarize),
-        changes: changes.as_ref().map(|changes| changes.iter().map(change_json).collect()),
+        changes: changes.as_ref().map(|changes| changes.iter().map(config_change_to_json).collect()),
     };
     output.print_json_or_text(&value, || {
         let body: String = match changes.as_deref() {
             None => format!(
-                "The changes are {UNKNOWN_CHANGES_TEXT}. `komainu export --revision {revision}` prints the \
+                "The changes are {NO_PREVIOUS_REVISION_TEXT}. `komainu export --revision {revision}` prints the \
                  whole configuration.\n"
             ),
             Some([]) => format!("{}\n", edit::summarize(&[])),
@@ -118,13 +122,13 @@ async fn configuration_at(client: &Client, revision: u64) -> Result<Option<Docum
     if revision == 0 {
         return Ok(Some(Document::default()));
     }
-    match document::fetch_if_readable(client, Some(revision)).await {
+    match document::fetch_config_if_decodable(client, Some(revision)).await {
         Err(CliError::NotFound(_)) => Ok(None),
         result => result,
     }
 }
 
-fn change_json(change: &ConfigChange) -> serde_json::Value {
+fn config_change_to_json(change: &ConfigChange) -> serde_json::Value {
     let (group, backend) = match &change.object {
         ConfigObject::Group(name) => (Some(name), None),
         ConfigObject::Backend { name, .. } => (None, Some(name)),

@@ -26,7 +26,7 @@ use super::document::print_warnings;
 use super::output::Output;
 
 /// The first version of the cluster's data format that supports ACME profiles.
-const MIN_FORMAT_FOR_ACME_PROFILES: u32 = 6;
+const MIN_DATA_VERSION_FOR_ACME_PROFILES: u32 = 6;
 
 /// The ACME account as `--json` prints it.
 #[derive(Debug, Serialize)]
@@ -40,8 +40,12 @@ struct AcmeAccountJson {
 ///
 /// # Errors
 /// Fails if a file cannot be read or the cluster rejects the request.
-pub async fn run(client: &mut Client, output: &Output, command: CertificateCommand) -> Result<(), CliError> {
-    let mut admin = client.admin.clone();
+pub async fn run_certificate_command(
+    client: &mut Client,
+    output: &Output,
+    command: CertificateCommand,
+) -> Result<(), CliError> {
+    let mut admin = client.admin_grpc_client.clone();
     match command {
         CertificateCommand::Add { name, chain, key_file, dry_run, yes } => {
             // Filter the PEM blocks, so that the private key is only sent in the `key` field.
@@ -52,23 +56,24 @@ pub async fn run(client: &mut Client, output: &Output, command: CertificateComma
             let chain = pem::filter_by_label(&read_pem_file(&chain, CERTIFICATE_LABEL)?, CERTIFICATE_LABEL);
             let request = CertificateAddRequest { name: name.clone(), chain, key };
             if dry_run {
-                let change = client.call(admin.certificate_preview(request)).await?;
+                let change = client.await_response_with_timeout(admin.certificate_preview(request)).await?;
                 print_warnings(output, &change.warnings);
                 let diff: String = change.diff.iter().flat_map(|line| [line.as_str(), "\n"]).collect();
                 let text = || format!("{diff}dry run: certificate {name} was not stored\n");
                 return output.print_json_or_text(&json::to_cli_json(&change), text);
             }
             if confirm::should_prompt(yes) {
-                confirm_replacement(client, output, request.clone()).await?;
+                confirm_certificate_replacement(client, output, request.clone()).await?;
             }
-            let change = client.call(admin.certificate_add(request)).await?;
+            let change = client.await_response_with_timeout(admin.certificate_add(request)).await?;
             print_warnings(output, &change.warnings);
             output.print_json_or_text(&json::to_cli_json(&change), || {
                 format!("certificate {name} is stored on all nodes\n")
             })
         }
         CertificateCommand::List => {
-            let answer = client.call(admin.certificate_list(CertificateListRequest {})).await?;
+            let answer =
+                client.await_response_with_timeout(admin.certificate_list(CertificateListRequest {})).await?;
             for HostsWithoutCertificate { service, hosts } in &answer.missing {
                 let hosts = hosts.join(", ");
                 output.print_progress(&format!("warning: service {service}: no certificate covers {hosts}"));
@@ -80,16 +85,18 @@ pub async fn run(client: &mut Client, output: &Output, command: CertificateComma
         }
         CertificateCommand::Order { name, hosts, dns, profile } => {
             if profile.as_ref().is_some_and(|profile| !profile.is_empty()) {
-                check_profile_support(client).await?;
+                check_acme_profile_support(client).await?;
             }
             let request =
                 CertificateOrderRequest { name: name.clone(), hosts, next_unix_ms: None, dns, profile };
-            let change = client.call(admin.certificate_order(request)).await?;
+            let change = client.await_response_with_timeout(admin.certificate_order(request)).await?;
             print_warnings(output, &change.warnings);
             let message = match change.applied {
                 true => {
-                    format!("certificate {name} is being ordered from the ACME CA; `komainu certificate \
-                        list` shows the progress\n")
+                    format!(
+                        "certificate {name} is being ordered from the ACME CA; `komainu certificate \
+                        list` shows the progress\n"
+                    )
                 }
                 false => format!("certificate {name} is already being ordered\n"),
             };
@@ -98,11 +105,11 @@ pub async fn run(client: &mut Client, output: &Output, command: CertificateComma
         CertificateCommand::Revoke { file, serial } => {
             revocation::revoke(client, output, file.as_deref(), serial).await
         }
-        CertificateCommand::Revoked => revocation::list(client, output).await,
+        CertificateCommand::Revoked => revocation::list_revoked_certificates(client, output).await,
         CertificateCommand::Account(args) => run_account_command(client, output, args).await,
         CertificateCommand::Remove { name } => {
             let request = CertificateRemoveRequest { name: name.clone() };
-            let change = client.call(admin.certificate_remove(request)).await?;
+            let change = client.await_response_with_timeout(admin.certificate_remove(request)).await?;
             print_warnings(output, &change.warnings);
             output.print_json_or_text(&json::to_cli_json(&change), || {
                 format!("certificate {name} is removed\n")
@@ -115,12 +122,12 @@ pub async fn run(client: &mut Client, output: &Output, command: CertificateComma
 }
 
 /// Prompts for confirmation if the request replaces a certificate that is in use.
-async fn confirm_replacement(
+async fn confirm_certificate_replacement(
     client: &Client,
     output: &Output,
     request: CertificateAddRequest,
 ) -> Result<(), CliError> {
-    let mut admin = client.admin.clone();
+    let mut admin = client.admin_grpc_client.clone();
     let preview = async {
         match admin.certificate_preview(request).await {
             // Releases up to 0.4.0 have no preview.
@@ -130,7 +137,7 @@ async fn confirm_replacement(
             other => other,
         }
     };
-    let change = client.call(preview).await?;
+    let change = client.await_response_with_timeout(preview).await?;
     if !change.costs_clients {
         return Ok(());
     }
@@ -142,9 +149,11 @@ async fn confirm_replacement(
 }
 
 /// Fails if the node runs a release that would silently ignore the profile.
-async fn check_profile_support(client: &Client) -> Result<(), CliError> {
-    let node = client.call(client.admin.clone().version(VersionRequest {})).await?;
-    if node.format >= MIN_FORMAT_FOR_ACME_PROFILES {
+async fn check_acme_profile_support(client: &Client) -> Result<(), CliError> {
+    let node = client
+        .await_response_with_timeout(client.admin_grpc_client.clone().version(VersionRequest {}))
+        .await?;
+    if node.format >= MIN_DATA_VERSION_FOR_ACME_PROFILES {
         return Ok(());
     }
     Err(CliError::new(format!(
@@ -178,7 +187,7 @@ fn read_pem_file(path: &Path, kind: &'static str) -> Result<String, CliError> {
 
 /// Shows the ACME account. If any option is given, creates a new account first.
 async fn run_account_command(client: &Client, output: &Output, args: AccountArgs) -> Result<(), CliError> {
-    let mut admin = client.admin.clone();
+    let mut admin = client.admin_grpc_client.clone();
     let AccountArgs { agree_terms, emails, directory, root, external_id, external_key_file } = args;
     let only_show = !agree_terms
         && emails.is_empty()
@@ -186,7 +195,7 @@ async fn run_account_command(client: &Client, output: &Output, args: AccountArgs
         && root.is_none()
         && external_key_file.is_none();
     let answer = if only_show {
-        client.call(admin.certificate_account(CertificateAccountRequest {})).await?
+        client.await_response_with_timeout(admin.certificate_account(CertificateAccountRequest {})).await?
     } else {
         let key = external_key_file.map(|path| {
             read_text(&path)
@@ -201,7 +210,7 @@ async fn run_account_command(client: &Client, output: &Output, args: AccountArgs
             external_key: key.transpose()?.unwrap_or_default(),
             credentials: String::new(),
         };
-        client.call(admin.certificate_account_set(request)).await?
+        client.await_response_with_timeout(admin.certificate_account_set(request)).await?
     };
     let account = AcmeAccountJson {
         directory: answer.directory,
@@ -209,11 +218,9 @@ async fn run_account_command(client: &Client, output: &Output, args: AccountArgs
         own_roots: answer.own_roots,
     };
     output.print_json_or_text(&account, || match account.directory.as_str() {
-        "" => {
-            "there is no account at an ACME CA yet; to create a Let's Encrypt account, run `komainu \
+        "" => "there is no account at an ACME CA yet; to create a Let's Encrypt account, run `komainu \
              certificate account --agree-terms`\n"
-                .to_owned()
-        }
+            .to_owned(),
         directory => {
             let contacts =
                 if account.contacts.is_empty() { "none".to_owned() } else { account.contacts.join(", ") };

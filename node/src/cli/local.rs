@@ -25,7 +25,8 @@ use crate::daemon::RunError;
 pub fn run_daemon(file: &Path) -> Result<ExitCode, CliError> {
     let config = NodeConfig::load_for_startup(file)?;
     let format = config.log.format;
-    let status = daemon::run(config).unwrap_or_else(|error| report_exit(format, &error));
+    let status = daemon::run_until_stop_signal(config)
+        .unwrap_or_else(|error| report_daemon_exit_error(format, &error));
     logging::flush();
     Ok(status)
 }
@@ -33,7 +34,7 @@ pub fn run_daemon(file: &Path) -> Result<ExitCode, CliError> {
 /// Reports why the daemon exited: as a log record if the log format is JSON, and otherwise as a
 /// plain error line. Both go through the log writer, so that a full stderr pipe cannot delay the
 /// exit.
-fn report_exit(format: LogFormat, error: &RunError) -> ExitCode {
+fn report_daemon_exit_error(format: LogFormat, error: &RunError) -> ExitCode {
     for line in error.to_string().lines() {
         match format {
             LogFormat::Human => logging::print_error(&format!("komainu: {line}\n")),
@@ -59,9 +60,9 @@ pub fn check_node_file(output: &Output, file: &Path, has_http: bool) -> Result<E
 ///
 /// # Errors
 /// The file cannot be read, or writing to standard output fails.
-pub fn check_document(output: &Output, file: &Path) -> Result<ExitCode, CliError> {
+pub fn check_cluster_config_file(output: &Output, file: &Path) -> Result<ExitCode, CliError> {
     let (name, text) = super::document::read_file_or_stdin(file)?;
-    let report = check::document::check(&name, &text);
+    let report = check::document::check_cluster_config(&name, &text);
     output.print_json_or_text(&report.to_json(), || report.to_string())?;
     Ok(if report.has_passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -72,7 +73,7 @@ pub fn check_document(output: &Output, file: &Path) -> Result<ExitCode, CliError
 ///
 /// # Errors
 /// The daemon is running, or a system call fails.
-pub fn detach_leftover_programs(output: &Output, file: &Path) -> Result<(), CliError> {
+pub fn detach_leftover_ebpf_programs(output: &Output, file: &Path) -> Result<(), CliError> {
     let config = NodeConfig::load_for_startup(file)?;
     if check::daemon_is_running(&config) {
         return Err(CliError::new(format!(
@@ -85,7 +86,7 @@ pub fn detach_leftover_programs(output: &Output, file: &Path) -> Result<(), CliE
         Err(_) if config.service_network.is_none() => 0,
         found => {
             if found.map_err(CliError::new)? {
-                std::thread::sleep(config.timing.lease_duration);
+                std::thread::sleep(config.failover_timing.lease_duration);
             }
             kernel::remove_abandoned_programs().map_err(CliError::new)?
         }

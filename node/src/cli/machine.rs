@@ -17,14 +17,18 @@ use super::output::Output;
 ///
 /// # Errors
 /// No backend has the given address, or the node does not respond.
-pub async fn run(client: &mut Client, output: &Output, command: MachineCommand) -> Result<(), CliError> {
-    let mut admin = client.admin.clone();
+pub async fn run_machine_command(
+    client: &mut Client,
+    output: &Output,
+    command: MachineCommand,
+) -> Result<(), CliError> {
+    let mut admin = client.admin_grpc_client.clone();
     let address = match command {
         MachineCommand::List => None,
         MachineCommand::Show { address } => Some(address),
     };
     let request = MachineListRequest { address: address.map(|address: IpAddr| address.to_string()) };
-    let answer = client.call(admin.machine_list(request)).await?;
+    let answer = client.await_response_with_timeout(admin.machine_list(request)).await?;
     match (address, answer.machines.first()) {
         (Some(_), Some(machine)) => {
             output.print_json_or_text(&json::to_api_json(machine), || format_machine_details(machine))

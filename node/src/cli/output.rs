@@ -34,7 +34,7 @@ impl Output {
         stdout
             .write_all(escape_control_chars(text).as_bytes())
             .and_then(|()| stdout.flush())
-            .map_err(write_error)
+            .map_err(stdout_write_error)
     }
 
     /// Clears the screen if standard output is a terminal. [`Output::print_text`] would escape the
@@ -48,7 +48,7 @@ impl Output {
             return Ok(());
         }
         // Move to the top left corner and erase the display (ECMA-48 §8.3.21, §8.3.39).
-        stdout.write_all(b"\x1b[H\x1b[2J").map_err(write_error)
+        stdout.write_all(b"\x1b[H\x1b[2J").map_err(stdout_write_error)
     }
 
     /// Writes a line to standard output.
@@ -87,7 +87,7 @@ impl Output {
     }
 }
 
-fn write_error(error: io::Error) -> CliError {
+fn stdout_write_error(error: io::Error) -> CliError {
     match error.kind() {
         io::ErrorKind::BrokenPipe => CliError::StdoutClosed,
         _ => CliError::new(format!(

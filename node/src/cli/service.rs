@@ -24,11 +24,17 @@ use super::version_compatibility;
 ///
 /// # Errors
 /// The service does not exist, or the cluster rejects the change.
-pub async fn run(client: &mut Client, output: &Output, command: ServiceCommand) -> Result<(), CliError> {
-    let mut admin = client.admin.clone();
+pub async fn run_service_command(
+    client: &mut Client,
+    output: &Output,
+    command: ServiceCommand,
+) -> Result<(), CliError> {
+    let mut admin = client.admin_grpc_client.clone();
     match command {
-        ServiceCommand::List => service_view::list(client, output).await,
-        ServiceCommand::Show { service } => service_view::show(client, output, &service).await,
+        ServiceCommand::List => service_view::print_service_list(client, output).await,
+        ServiceCommand::Show { service } => {
+            service_view::print_service_details(client, output, &service).await
+        }
         ServiceCommand::Set(args) => {
             edit::edit_service(client, output, &args.service, &args.edits, args.options).await
         }
@@ -46,13 +52,13 @@ pub async fn run(client: &mut Client, output: &Output, command: ServiceCommand) 
             .await?;
             document::print_change_result(
                 output,
-                client.call(admin.service_add(ServiceAddRequest { service })).await?,
+                client.await_response_with_timeout(admin.service_add(ServiceAddRequest { service })).await?,
                 false,
             )
         }
         ServiceCommand::Remove { service, yes } => {
             if confirm::should_prompt(yes) {
-                let services = status::fetch(client).await?.services;
+                let services = status::fetch_cluster_status(client).await?.services;
                 let open: u64 =
                     status::find_service(&services, &service)?.backends.iter().map(|b| b.flows).sum();
                 let costs = format!(
@@ -64,7 +70,9 @@ pub async fn run(client: &mut Client, output: &Output, command: ServiceCommand) 
                     if open > 0 { std::slice::from_ref(&costs) } else { &[] },
                 )?;
             }
-            let answer = client.call(admin.service_remove(ServiceRemoveRequest { service })).await?;
+            let answer = client
+                .await_response_with_timeout(admin.service_remove(ServiceRemoveRequest { service }))
+                .await?;
             document::print_change_result(output, answer, false)
         }
     }
@@ -89,7 +97,7 @@ fn new_service(args: ServiceAddArgs) -> Result<domain::Service, CliError> {
             })?,
         });
     }
-    let usual = domain::HealthCheck::default_for(args.protocol);
+    let usual = domain::HealthCheck::default_for_protocol(args.protocol);
     let health = domain::HealthCheck { kind: args.check.unwrap_or(usual.kind), ..usual };
     Ok(domain::Service {
         name: args.service,

@@ -19,7 +19,7 @@ use super::output::Output;
 use super::{document, status};
 
 /// Maximum number of hosts or paths that are shown in one row of `service list`.
-const MAX_ITEMS_PER_CELL: usize = 3;
+const MAX_HOSTS_OR_PATHS_PER_ROW: usize = 3;
 
 /// A service as `--json` prints it.
 #[derive(Serialize)]
@@ -51,9 +51,9 @@ impl<'a> ServiceJson<'a> {
 ///
 /// # Errors
 /// The node does not respond.
-pub async fn list(client: &mut Client, output: &Output) -> Result<(), CliError> {
-    let services = status::fetch(client).await?.services;
-    let configs = fetch_configs(client).await?;
+pub async fn print_service_list(client: &mut Client, output: &Output) -> Result<(), CliError> {
+    let services = status::fetch_cluster_status(client).await?.services;
+    let configs = fetch_service_configs(client).await?;
     if output.is_json() {
         let rows = services.iter().map(|service| ServiceJson::new(service, configs.get(&service.name)));
         return output.print_json(&rows.collect::<Vec<_>>(), false);
@@ -90,8 +90,16 @@ pub async fn list(client: &mut Client, output: &Output) -> Result<(), CliError> 
             format!("{up} of {}", service.backends.len()),
             cell(config.map(|config| summarize_health_check(&config.health))),
             cell(http.map(|http| tls_mode_label(http).to_owned())),
-            cell(config.and_then(routing_settings).map(|http| join_items(&http.hosts, MAX_ITEMS_PER_CELL))),
-            cell(config.and_then(routing_settings).map(|http| join_items(&http.paths, MAX_ITEMS_PER_CELL))),
+            cell(
+                config
+                    .and_then(http_routing_settings)
+                    .map(|http| join_hosts_or_paths(&http.hosts, MAX_HOSTS_OR_PATHS_PER_ROW)),
+            ),
+            cell(
+                config
+                    .and_then(http_routing_settings)
+                    .map(|http| join_hosts_or_paths(&http.paths, MAX_HOSTS_OR_PATHS_PER_ROW)),
+            ),
         ]);
     }
     output.print_text(&table.to_string())
@@ -101,16 +109,16 @@ pub async fn list(client: &mut Client, output: &Output) -> Result<(), CliError> 
 ///
 /// # Errors
 /// The service does not exist, or the node does not respond.
-pub async fn show(client: &mut Client, output: &Output, name: &str) -> Result<(), CliError> {
-    let services = status::fetch(client).await?.services;
+pub async fn print_service_details(client: &mut Client, output: &Output, name: &str) -> Result<(), CliError> {
+    let services = status::fetch_cluster_status(client).await?.services;
     let service = status::find_service(&services, name)?;
-    let configs = fetch_configs(client).await?;
+    let configs = fetch_service_configs(client).await?;
     let config = configs.get(name);
     output.print_json_or_text(&ServiceJson::new(service, config), || {
         let mut settings = Vec::new();
-        if let Some(http) = config.and_then(routing_settings) {
-            settings.push(("hosts", join_items(&http.hosts, usize::MAX)));
-            settings.push(("paths", join_items(&http.paths, usize::MAX)));
+        if let Some(http) = config.and_then(http_routing_settings) {
+            settings.push(("hosts", join_hosts_or_paths(&http.hosts, usize::MAX)));
+            settings.push(("paths", join_hosts_or_paths(&http.paths, usize::MAX)));
         }
         settings
             .extend(config.and_then(|config| config.http.as_ref()).map(|http| ("TLS", describe_tls(http))));
@@ -122,8 +130,8 @@ pub async fn show(client: &mut Client, output: &Output, name: &str) -> Result<()
 
 /// Returns the configured services by name. The map is empty if the node runs a later release whose
 /// configuration this version cannot decode.
-async fn fetch_configs(client: &Client) -> Result<BTreeMap<String, Service>, CliError> {
-    let services = document::fetch_if_readable(client, None).await?.unwrap_or_default().services;
+async fn fetch_service_configs(client: &Client) -> Result<BTreeMap<String, Service>, CliError> {
+    let services = document::fetch_config_if_decodable(client, None).await?.unwrap_or_default().services;
     Ok(services
         .into_iter()
         .map(|mut service| {
@@ -137,7 +145,7 @@ async fn fetch_configs(client: &Client) -> Result<BTreeMap<String, Service>, Cli
 
 /// Returns the proxy settings of a service in mode `http`, which routes requests by host and path.
 /// Returns `None` in other modes.
-fn routing_settings(service: &Service) -> Option<&Http> {
+fn http_routing_settings(service: &Service) -> Option<&Http> {
     service.http.as_ref().filter(|_| service.mode == Mode::Http)
 }
 
@@ -158,7 +166,7 @@ fn tls_mode_label(http: &Http) -> &'static str {
 }
 
 /// Joins at most `limit` hosts or paths. An empty list matches every request.
-fn join_items(items: &[String], limit: usize) -> String {
+fn join_hosts_or_paths(items: &[String], limit: usize) -> String {
     match items.len() {
         0 => "(any)".to_owned(),
         count if count <= limit => items.join(", "),

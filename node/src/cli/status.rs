@@ -28,15 +28,18 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The refresh interval of `status --watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// The time limit of `status --check`. It is below the 10 s after which NRPE gives up.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
+const NAGIOS_CHECK_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Fetches the status of the cluster.
 ///
 /// # Errors
 /// The node does not respond.
-pub async fn fetch(client: &mut Client) -> Result<StatusResponse, CliError> {
-    let mut admin = client.admin.clone();
-    client.call(admin.status(StatusRequest::default())).await.map(komainu_view::health::add_missing_health)
+pub async fn fetch_cluster_status(client: &mut Client) -> Result<StatusResponse, CliError> {
+    let mut admin = client.admin_grpc_client.clone();
+    client
+        .await_response_with_timeout(admin.status(StatusRequest::default()))
+        .await
+        .map(komainu_view::health::add_health_to_legacy_status)
 }
 
 /// Returns the service with this name.
@@ -55,14 +58,14 @@ pub fn find_service<'a>(services: &'a [ServiceStatus], name: &str) -> Result<&'a
 ///
 /// # Errors
 /// The node does not respond.
-pub async fn show(
+pub async fn print_cluster_status(
     client: &mut Client,
     output: &Output,
     watch: bool,
     selection: &ServiceSelection,
 ) -> Result<(), CliError> {
     if !watch {
-        let state = fetch(client).await?;
+        let state = fetch_cluster_status(client).await?;
         if output.is_json() {
             return output.print_json(&json::to_cli_json(&state), false);
         }
@@ -74,7 +77,7 @@ pub async fn show(
     let mut ticks = tokio::time::interval(WATCH_INTERVAL);
     loop {
         ticks.tick().await;
-        match fetch(client).await {
+        match fetch_cluster_status(client).await {
             Ok(state) if output.is_json() => output.print_json(&json::to_cli_json(&state), true)?,
             Ok(state) => {
                 output.clear_screen()?;
@@ -89,16 +92,16 @@ pub async fn show(
 
 /// Prints the overall health as a Nagios plugin does, and returns the state for the exit status.
 pub async fn run_nagios_check(node: &ClientArgs, output: &Output) -> PluginState {
-    let query = async { fetch(&mut Client::connect(node).await?).await };
+    let query = async { fetch_cluster_status(&mut Client::connect(node).await?).await };
     // The exit status carries the result even if the output cannot be written.
-    let error = match tokio::time::timeout(CHECK_TIMEOUT, query).await {
+    let error = match tokio::time::timeout(NAGIOS_CHECK_TIMEOUT, query).await {
         Ok(Ok(status)) => {
             let _ = output.print_json_or_text(&json::to_cli_json(&status), || plugin_output(&status));
             return PluginState::from_status(&status);
         }
         Ok(Err(CliError::Failed(lines))) => lines.join("; "),
         Ok(Err(_)) => "the node returned no status".to_owned(),
-        Err(_) => format!("the node did not respond within {} s", CHECK_TIMEOUT.as_secs()),
+        Err(_) => format!("the node did not respond within {} s", NAGIOS_CHECK_TIMEOUT.as_secs()),
     };
     let value = serde_json::json!({ "health": { "state": "unknown", "headline": error } });
     let _ = output.print_json_or_text(&value, || PluginState::Unknown.headline(&error) + "\n");
@@ -112,8 +115,8 @@ pub async fn run_nagios_check(node: &ClientArgs, output: &Output) -> PluginState
 pub async fn has_http_services(file: &Path) -> Result<bool, CliError> {
     let node = Some(format!("unix:{}", NodeConfig::load_for_startup(file)?.admin_socket_path().display()));
     let client = Client::connect(&ClientArgs { node, ..ClientArgs::default() }).await?;
-    let mut admin = client.admin.clone();
-    let exported = client.call(admin.export(ExportRequest { revision: None })).await?;
+    let mut admin = client.admin_grpc_client.clone();
+    let exported = client.await_response_with_timeout(admin.export(ExportRequest { revision: None })).await?;
     let http = |service: &Service| matches!(service.mode(), Mode::Http | Mode::Tcp);
     Ok(exported.document.unwrap_or_default().services.iter().any(http))
 }
@@ -129,8 +132,10 @@ pub async fn list_flows(
     backend: Option<String>,
     limit: u32,
 ) -> Result<(), CliError> {
-    let mut admin = client.admin.clone();
-    let mut stream = client.call(admin.flows(FlowsRequest { service, backend, limit: Some(limit) })).await?;
+    let mut admin = client.admin_grpc_client.clone();
+    let mut stream = client
+        .await_response_with_timeout(admin.flows(FlowsRequest { service, backend, limit: Some(limit) }))
+        .await?;
     let mut flows = Vec::new();
     while let Some(flow) = stream.message().await? {
         flows.push(flow);
@@ -167,10 +172,10 @@ pub async fn trace_connection(
     from: SocketAddr,
     port: Option<u16>,
 ) -> Result<(), CliError> {
-    let mut admin = client.admin.clone();
+    let mut admin = client.admin_grpc_client.clone();
     let request =
         TraceRequest { service: service.clone(), from: from.to_string(), port: port.map(Into::into) };
-    let trace = client.call(admin.trace(request)).await?;
+    let trace = client.await_response_with_timeout(admin.trace(request)).await?;
     let backend = |name: &Option<String>| name.clone().unwrap_or_else(|| "none".to_owned());
     let text = {
         let slot = trace.slot.map_or_else(String::new, |slot| format!(", Maglev slot {slot}"));
@@ -191,13 +196,13 @@ pub async fn trace_connection(
 /// # Errors
 /// The node does not respond.
 pub async fn print_versions(client: &mut Client, output: &Output) -> Result<(), CliError> {
-    let mut admin = client.admin.clone();
-    let answer = client.call(admin.version(VersionRequest {})).await?;
+    let mut admin = client.admin_grpc_client.clone();
+    let answer = client.await_response_with_timeout(admin.version(VersionRequest {})).await?;
     let value = serde_json::json!({
-        "client": VERSION, "client_build": build::id(), "node": answer.version, "node_build": answer.build, "api": answer.api
+        "client": VERSION, "client_build": build::build_id(), "node": answer.version, "node_build": answer.build, "api": answer.api
     });
     output.print_json_or_text(&value, || {
-        let both = [(VERSION, build::id()), (answer.version.as_str(), answer.build.as_str())];
+        let both = [(VERSION, build::build_id()), (answer.version.as_str(), answer.build.as_str())];
         let [own, node] = both.map(|(version, its)| build::format_version(version, its, both.into_iter()));
         format!("komainu {own}, node {node} ({})\n", answer.api)
     })

@@ -5,7 +5,7 @@
 //! also works with a daemon of an earlier release, which makes no suggestions at all.
 
 use komainu_admin::name_hint::unknown_name_message;
-use komainu_view::completion::NameKind;
+use komainu_view::completion::CompletionKind;
 
 use super::CliError;
 use super::args::{
@@ -17,21 +17,26 @@ use super::connect::Client;
 
 /// A command-line argument that must name an existing object, such as a service.
 #[derive(Debug)]
-pub struct NameArgument {
+pub struct ObjectNameArgument {
     /// The noun for messages, such as "service".
-    noun: &'static str,
-    kind: NameKind,
+    object_type_label: &'static str,
+    object_kind: CompletionKind,
     name: String,
 }
 
 /// Returns the names in `command` that must exist, in the order in which to check them.
-pub fn name_arguments(command: &Command) -> Vec<NameArgument> {
-    let named = |noun, kind, name: &String| NameArgument { noun, kind, name: name.clone() };
-    let service = |name: &String| named("service", NameKind::Services, name);
+pub fn object_names_in_command(command: &Command) -> Vec<ObjectNameArgument> {
+    let named = |noun, kind, name: &String| ObjectNameArgument {
+        object_type_label: noun,
+        object_kind: kind,
+        name: name.clone(),
+    };
+    let service = |name: &String| named("service", CompletionKind::Services, name);
     // A node may also be given by its numeric ID, which must not be reported as a misspelt name.
-    let node = |name: &String| name.parse::<u64>().is_err().then(|| named("node", NameKind::Nodes, name));
+    let node =
+        |name: &String| name.parse::<u64>().is_err().then(|| named("node", CompletionKind::Nodes, name));
     let backend = |name: &BackendName| {
-        vec![service(&name.service), named("backend", NameKind::Backends, &name.to_string())]
+        vec![service(&name.service), named("backend", CompletionKind::Backends, &name.to_string())]
     };
     match command {
         Command::Service(ServiceCommand::Remove { service: name, .. })
@@ -42,13 +47,14 @@ pub fn name_arguments(command: &Command) -> Vec<NameArgument> {
         Command::Backend(
             BackendCommand::Remove { backend: name, .. }
             | BackendCommand::Weight { backend: name, .. }
-            | BackendCommand::Enable { selector: BackendSelector::Single(name) }
-            | BackendCommand::Disable { selector: BackendSelector::Single(name), .. }
-            | BackendCommand::Drain { selector: BackendSelector::Single(name), .. },
+            | BackendCommand::Enable { selector: BackendSelector::OneBackend(name) }
+            | BackendCommand::Disable { selector: BackendSelector::OneBackend(name), .. }
+            | BackendCommand::Drain { selector: BackendSelector::OneBackend(name), .. },
         ) => backend(name),
-        Command::Switchover { group, to, .. } => {
-            [named("group", NameKind::Groups, group)].into_iter().chain(to.as_ref().and_then(node)).collect()
-        }
+        Command::Switchover { group, to, .. } => [named("group", CompletionKind::Groups, group)]
+            .into_iter()
+            .chain(to.as_ref().and_then(node))
+            .collect(),
         Command::Node(
             NodeCommand::Show { name: Some(name), .. }
             | NodeCommand::Leave { name, .. }
@@ -57,12 +63,12 @@ pub fn name_arguments(command: &Command) -> Vec<NameArgument> {
         ) => node(name).into_iter().collect(),
         Command::User(
             UserCommand::Password { name } | UserCommand::Role { name, .. } | UserCommand::Remove { name },
-        ) => vec![named("user", NameKind::Users, name)],
+        ) => vec![named("user", CompletionKind::Users, name)],
         Command::Alert(AlertCommand::Remove { name } | AlertCommand::Test { name: Some(name) }) => {
-            vec![named("receiver", NameKind::Receivers, name)]
+            vec![named("receiver", CompletionKind::Receivers, name)]
         }
         Command::Certificate(CertificateCommand::Remove { name, .. }) => {
-            vec![named("certificate", NameKind::Certificates, name)]
+            vec![named("certificate", CompletionKind::Certificates, name)]
         }
         _ => Vec::new(),
     }
@@ -70,14 +76,14 @@ pub fn name_arguments(command: &Command) -> Vec<NameArgument> {
 
 /// If `error` says that something was not found, replaces it with a suggestion for the first of
 /// `names` that does not exist. Any other error is returned unchanged.
-pub async fn add_suggestion(client: &Client, names: &[NameArgument], error: CliError) -> CliError {
+pub async fn add_suggestion(client: &Client, names: &[ObjectNameArgument], error: CliError) -> CliError {
     if !matches!(error, CliError::NotFound(_)) {
         return error;
     }
-    for NameArgument { noun, kind, name } in names {
-        let Some(known) = complete::list_names(client, *kind).await else { break };
+    for ObjectNameArgument { object_type_label: noun, object_kind: kind, name } in names {
+        let Some(known) = complete::fetch_completion_candidates(client, *kind).await else { break };
         let mut known: Vec<&str> = known.iter().map(|(name, _)| name.as_str()).collect();
-        if let (NameKind::Backends, Some((service, _))) = (*kind, name.split_once('/')) {
+        if let (CompletionKind::Backends, Some((service, _))) = (*kind, name.split_once('/')) {
             known.retain(|backend| backend.split_once('/').is_some_and(|(other, _)| other == service));
         }
         if !known.contains(&name.as_str()) {

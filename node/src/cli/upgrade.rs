@@ -51,13 +51,13 @@ impl UpgradePlan {
     fn from_status(state: &StatusResponse) -> UpgradePlan {
         let members = state.cluster.iter().flat_map(|cluster| &cluster.members);
         let mut nodes: Vec<UpgradeStep> =
-            members.filter(|m| is_current_member(m)).map(|m| build_upgrade_step(state, m)).collect();
+            members.filter(|m| is_cluster_member(m)).map(|m| build_upgrade_step(state, m)).collect();
         // Upgrade standby balancers first. An owner then hands over to a node that already runs the
         // new version successfully, and a rollback remains possible.
         nodes.sort_by_key(|step| (step.role != Role::Balancer.as_str(), !step.owns.is_empty()));
         let mut plan = UpgradePlan {
             version: VERSION,
-            build: build::id(),
+            build: build::build_id(),
             nodes,
             obstacles: upgrade_blockers(state),
             way_back_closed: None,
@@ -68,7 +68,7 @@ impl UpgradePlan {
 
     /// Returns the next node to upgrade, which is the first one that does not run this binary yet.
     fn next_step(&self) -> Option<&UpgradeStep> {
-        self.nodes.iter().find(|step| !step.is_done())
+        self.nodes.iter().find(|step| !step.is_node_upgraded())
     }
 
     fn to_text(&self) -> String {
@@ -78,7 +78,7 @@ impl UpgradePlan {
             let version = match step.version.as_str() {
                 "" => "unknown".into(),
                 version => {
-                    build::format_version(version, &step.build, builds.chain([(VERSION, build::id())]))
+                    build::format_version(version, &step.build, builds.chain([(VERSION, build::build_id())]))
                 }
             };
             let owns = if step.owns.is_empty() { "-".to_owned() } else { step.owns.join(", ") };
@@ -91,7 +91,9 @@ impl UpgradePlan {
             ]);
         }
         let next = match self.next_step() {
-            None => format!("every node runs {VERSION} (build {}), the same as this binary\n", build::id()),
+            None => {
+                format!("every node runs {VERSION} (build {}), the same as this binary\n", build::build_id())
+            }
             Some(step) => format!("next: {}\n", upgrade_instruction(step)),
         };
         let closed = self.way_back_closed.iter().map(|why| format!("downgrade is not possible: {why}\n"));
@@ -101,13 +103,13 @@ impl UpgradePlan {
 
 impl UpgradeStep {
     /// Returns whether the node already runs this binary.
-    fn is_done(&self) -> bool {
-        (self.version.as_str(), self.build.as_str()) == (VERSION, build::id())
+    fn is_node_upgraded(&self) -> bool {
+        (self.version.as_str(), self.build.as_str()) == (VERSION, build::build_id())
     }
 }
 
 /// Returns whether the node is a current member. Earlier releases do not report `is_member`.
-fn is_current_member(member: &Member) -> bool {
+fn is_cluster_member(member: &Member) -> bool {
     !member.pending && member.is_member != Some(false)
 }
 
@@ -138,7 +140,7 @@ fn upgrade_blockers(state: &StatusResponse) -> Vec<String> {
     if let Some(pending) = &cluster.pending_confirm {
         found.push(format!("revision {} is waiting for `komainu confirm`", pending.revision));
     }
-    for member in cluster.members.iter().filter(|m| is_current_member(m)) {
+    for member in cluster.members.iter().filter(|m| is_cluster_member(m)) {
         // A node that has never sent a heartbeat is named "node ID".
         let number = format!("node {}", member.id);
         let node = if member.name == number { number } else { format!("node {}", member.name) };
@@ -154,8 +156,11 @@ fn upgrade_blockers(state: &StatusResponse) -> Vec<String> {
         if group.owner.is_none() {
             found.push(format!("group {} has no owner", group.name));
         } else if group.standby_caught_up == Some(false) {
-            found.push(format!("no standby balancer has synchronised the tracked flows of group {} \
-                yet", group.name));
+            found.push(format!(
+                "no standby balancer has synchronised the tracked flows of group {} \
+                yet",
+                group.name
+            ));
         }
     }
     found
@@ -164,7 +169,7 @@ fn upgrade_blockers(state: &StatusResponse) -> Vec<String> {
 /// Returns a reason to postpone the upgrade if services in mode `http` would have no proxy while
 /// `node` restarts. Returns `None` if the queried node does not report the state of the proxies.
 fn check_other_proxy_running(state: &StatusResponse, node: &str) -> Option<String> {
-    let members = state.cluster.iter().flat_map(|cluster| &cluster.members).filter(|m| is_current_member(m));
+    let members = state.cluster.iter().flat_map(|cluster| &cluster.members).filter(|m| is_cluster_member(m));
     let proxies = members.filter_map(|m| Some((m.name.as_str(), m.proxy_serves?)));
     let (own, others): (Vec<_>, Vec<_>) = proxies.partition(|(name, _)| *name == node);
     // If this node's proxy is also down, restarting the node interrupts no traffic.
@@ -180,7 +185,7 @@ fn check_other_proxy_running(state: &StatusResponse, node: &str) -> Option<Strin
 /// # Errors
 /// The cluster is not ready for an upgrade.
 async fn show_upgrade_plan(client: &mut Client, output: &Output) -> Result<(), CliError> {
-    let mut plan = UpgradePlan::from_status(&status::fetch(client).await?);
+    let mut plan = UpgradePlan::from_status(&status::fetch_cluster_status(client).await?);
     plan.way_back_closed = downgrade::downgrade_blocker(client).await?;
     output.print_json_or_text(&plan, || plan.to_text())?;
     if plan.obstacles.is_empty() { Ok(()) } else { Err(CliError::Failed(plan.obstacles)) }
@@ -192,7 +197,7 @@ async fn show_upgrade_plan(client: &mut Client, output: &Output) -> Result<(), C
 /// # Errors
 /// Another node is unhealthy, no other balancer can take the groups, or the node does not rejoin in
 /// time.
-pub async fn run(
+pub async fn upgrade_local_node(
     node: &ClientArgs,
     output: &Output,
     check: bool,
@@ -203,7 +208,7 @@ pub async fn run(
     if check {
         return show_upgrade_plan(&mut client, output).await;
     }
-    let before = status::fetch(&mut client).await?;
+    let before = status::fetch_cluster_status(&mut client).await?;
     let started = Instant::now();
     let own = before.node.as_ref().map(|node| node.name.clone()).unwrap_or_default();
     let mut found = upgrade_blockers(&before);
@@ -234,9 +239,9 @@ pub async fn run(
     if before.services.iter().any(|service| Mode::from_wire(service.mode).is_ok_and(Mode::is_proxied)) {
         wait_for_proxy_connections(&mut client, output, &own, drain).await?;
     }
-    if service::is_running() {
+    if service::is_systemd_unit_running() {
         output.print_progress(&format!("{own}: restarting the service"));
-        service::restart()?;
+        service::restart_systemd_unit()?;
     } else {
         output.print_progress(&format!(
             "{own}: the daemon is not managed by systemd; restart it now. This command continues when the \
@@ -250,11 +255,12 @@ pub async fn run(
     let seconds = started.elapsed().as_secs_f32();
     let plan = UpgradePlan::from_status(&after);
     let (version, build) = after.node.map(|node| (node.version, node.build)).unwrap_or_default();
-    let next = plan.nodes.iter().find(|step| step.node != own && !step.is_done());
-    if (version.as_str(), build.as_str()) != (VERSION, build::id()) {
+    let next = plan.nodes.iter().find(|step| step.node != own && !step.is_node_upgraded());
+    if (version.as_str(), build.as_str()) != (VERSION, build::build_id()) {
         output.print_progress(&format!(
             "warning: {own} runs {version} (build {build}) instead of this binary, {VERSION} (build {}). \
-             Check which binary the node's service starts", build::id()
+             Check which binary the node's service starts",
+            build::build_id()
         ));
     }
     let value = serde_json::json!({
@@ -277,7 +283,7 @@ async fn wait_for_proxy_connections(
     limit: Duration,
 ) -> Result<(), CliError> {
     let began = Instant::now();
-    let mut admin = client.admin.clone();
+    let mut admin = client.admin_grpc_client.clone();
     let mut announced = false;
     loop {
         // In the flow table, a proxy is a backend with the name of its node.
@@ -335,7 +341,7 @@ async fn wait_until_rejoined(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
         let state = match Client::connect(node).await {
-            Ok(mut client) => status::fetch(&mut client).await,
+            Ok(mut client) => status::fetch_cluster_status(&mut client).await,
             Err(error) => Err(error),
         };
         let Ok(state) = state else {
@@ -396,7 +402,7 @@ mod tests {
         assert_eq!(order("lb2"), ["lb1", "lb2", "wit"]);
         let mut half = sample_status("lb1");
         let new = &mut half.cluster.as_mut().unwrap().members[1];
-        (new.version, new.build) = (VERSION.to_owned(), build::id().to_owned());
+        (new.version, new.build) = (VERSION.to_owned(), build::build_id().to_owned());
         let plan = UpgradePlan::from_status(&half);
         assert_eq!(plan.next_step().unwrap().node, "lb1");
         assert!(

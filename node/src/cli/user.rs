@@ -18,8 +18,12 @@ use super::output::Output;
 ///
 /// # Errors
 /// The user does not exist, the password is not acceptable, or the cluster rejects the change.
-pub async fn run(client: &mut Client, output: &Output, command: UserCommand) -> Result<(), CliError> {
-    let mut admin = client.admin.clone();
+pub async fn run_user_command(
+    client: &mut Client,
+    output: &Output,
+    command: UserCommand,
+) -> Result<(), CliError> {
+    let mut admin = client.admin_grpc_client.clone();
     let (name, what, change) = match command {
         UserCommand::List => return list_users(client, output).await,
         UserCommand::Add { name, role } => {
@@ -30,21 +34,33 @@ pub async fn run(client: &mut Client, output: &Output, command: UserCommand) -> 
                 password,
                 password_hash: String::new(),
             };
-            (name, format!("added as {role}"), client.call(admin.user_add(request)).await?)
+            (
+                name,
+                format!("added as {role}"),
+                client.await_response_with_timeout(admin.user_add(request)).await?,
+            )
         }
         UserCommand::Password { name } => {
             let password = Some(read_password(&format!("New password for {name}: "))?);
             let request = UserSetRequest { name: name.clone(), role: None, password };
             let what = "has a new password; existing sessions were logged out".to_owned();
-            (name, what, client.call(admin.user_set(request)).await?)
+            (name, what, client.await_response_with_timeout(admin.user_set(request)).await?)
         }
         UserCommand::Role { name, role } => {
             let request = UserSetRequest { name: name.clone(), role: Some(role.to_wire()), password: None };
-            (name, format!("now has the role {role}"), client.call(admin.user_set(request)).await?)
+            (
+                name,
+                format!("now has the role {role}"),
+                client.await_response_with_timeout(admin.user_set(request)).await?,
+            )
         }
         UserCommand::Remove { name } => {
             let request = UserRemoveRequest { name: name.clone() };
-            (name, "removed".to_owned(), client.call(admin.user_remove(request)).await?)
+            (
+                name,
+                "removed".to_owned(),
+                client.await_response_with_timeout(admin.user_remove(request)).await?,
+            )
         }
     };
     let what = if change.applied { what } else { "nothing to change".to_owned() };
@@ -54,8 +70,8 @@ pub async fn run(client: &mut Client, output: &Output, command: UserCommand) -> 
 }
 
 async fn list_users(client: &mut Client, output: &Output) -> Result<(), CliError> {
-    let mut admin = client.admin.clone();
-    let users = client.call(admin.user_list(UserListRequest {})).await?.users;
+    let mut admin = client.admin_grpc_client.clone();
+    let users = client.await_response_with_timeout(admin.user_list(UserListRequest {})).await?.users;
     let users: Vec<(String, &str)> = users
         .into_iter()
         .map(|user| (user.name, UserRole::from_wire(user.role).map_or("unknown", UserRole::as_str)))
@@ -85,7 +101,7 @@ fn read_password(prompt: &str) -> Result<String, CliError> {
         }
         first
     } else {
-        let text = files::read_bounded(std::io::stdin().lock()).map_err(unreadable)?;
+        let text = files::read_text_with_size_limit(std::io::stdin().lock()).map_err(unreadable)?;
         text.lines().next().unwrap_or_default().to_owned()
     };
     check_password(&password).map_err(CliError::new)?;

@@ -25,11 +25,11 @@ pub async fn ensure_document_supported(client: &Client, document: &domain::Docum
 /// # Errors
 /// See [`ensure_document_supported`].
 pub async fn ensure_change_supported(client: &Client, change: &Change) -> Result<(), CliError> {
-    if change.first_unsupported_setting(formats::FIRST_FORMAT).is_none() {
+    if change.first_unsupported_setting(formats::FIRST_REPLICATION_FORMAT).is_none() {
         return Ok(());
     }
-    let mut admin = client.admin.clone();
-    let node = client.call(admin.version(VersionRequest {})).await?;
+    let mut admin = client.admin_grpc_client.clone();
+    let node = client.await_response_with_timeout(admin.version(VersionRequest {})).await?;
     let format = u8::try_from(node.format).unwrap_or(u8::MAX);
     let Some(setting) = change.first_unsupported_setting(format) else { return Ok(()) };
     Err(CliError::new(format!(

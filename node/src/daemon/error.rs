@@ -10,7 +10,7 @@ pub enum RunError {
     ChecksFailed(Vec<Finding>),
     /// An operating system call failed.
     #[error("{context}: {source}")]
-    System {
+    SystemCallFailed {
         /// The operation that failed.
         context: String,
         /// The underlying error.
@@ -21,13 +21,13 @@ pub enum RunError {
     DataPath(#[from] komainu_packet::lane::DataPathError),
     /// The cluster layer failed to start.
     #[error(transparent)]
-    Cluster(#[from] komainu_cluster::shell::StartError),
+    ClusterStartFailed(#[from] komainu_cluster::shell::StartError),
     /// The cluster secret could not be read.
     #[error("cluster.secret_file: {0}")]
-    Secret(#[from] komainu_cluster::encryption::KeyError),
+    ClusterSecretUnreadable(#[from] komainu_cluster::encryption::KeyError),
     /// The admin API failed to start or to keep running.
     #[error(transparent)]
-    Admin(#[from] komainu_admin::api::ServeError),
+    AdminApiFailed(#[from] komainu_admin::api::ServeError),
     /// The console failed to start.
     #[error("{0}")]
     Console(String),

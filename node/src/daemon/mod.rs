@@ -3,7 +3,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | [`hooks`] | the process that runs scripts when this node gains or loses a group |
+//! | [`group_hooks`] | the process that runs scripts when this node gains or loses a group |
 //! | [`monitor`] | the process that reports the daemon's death to the other nodes |
 //! | `error` | fatal errors |
 //! | `node` | starts, connects and stops the components |
@@ -74,8 +74,8 @@ const OPEN_FILE_LIMIT: u64 = 65_536;
 ///
 /// # Errors
 /// Fails if the node cannot start or a component stops unexpectedly.
-pub fn run(config: NodeConfig) -> Result<ExitCode, RunError> {
-    logging::start(&config.log);
+pub fn run_until_stop_signal(config: NodeConfig) -> Result<ExitCode, RunError> {
+    logging::start_logging(&config.log);
     abort_on_panic();
     let choice = run_startup_checks(&config)?;
     let _claim = claim_interfaces(&config, choice.as_ref())?;
@@ -89,7 +89,7 @@ pub fn run(config: NodeConfig) -> Result<ExitCode, RunError> {
         .thread_name("komainu-tokio")
         .enable_all()
         .build()
-        .map_err(|source| RunError::System {
+        .map_err(|source| RunError::SystemCallFailed {
             context: "failed to start the async runtime".to_owned(),
             source,
         })?;
@@ -101,14 +101,14 @@ pub fn run(config: NodeConfig) -> Result<ExitCode, RunError> {
 
 /// Starts the node, waits for a signal or a failure, and shuts the node down.
 async fn run_node(config: NodeConfig, choice: Option<DataPathChoice>) -> Result<ExitCode, RunError> {
-    let mut signals = Signals::new()?;
+    let mut signals = UnixSignalListeners::new()?;
     let mut node = Node::start(&config, choice).await?;
     tracing::info!(
         id = config.id.0,
         name = config.name,
         role = %config.role,
         version = build::VERSION,
-        build = build::id(),
+        build = build::build_id(),
         "started"
     );
     systemd::notify_ready();
@@ -148,12 +148,15 @@ async fn stop_node(node: &mut Node, config: &NodeConfig, limit: Duration) {
             limit.as_secs()
         );
     }
-    let (Some(supervisor), Some(settings)) = (supervisor, &config.hooks) else { return };
-    let limit = hooks::max_finish_time(settings);
+    let (Some(supervisor), Some(settings)) = (supervisor, &config.group_hooks) else { return };
+    let limit = hooks::max_hook_shutdown_duration(settings);
     systemd::extend_stop_timeout(limit);
-    if tokio::time::timeout(limit, supervisor.finish()).await.is_err() {
-        tracing::warn!("the on_loss hook scripts did not finish within {} s; exiting \
-            anyway", limit.as_secs());
+    if tokio::time::timeout(limit, supervisor.run_loss_hooks_and_stop()).await.is_err() {
+        tracing::warn!(
+            "the on_loss hook scripts did not finish within {} s; exiting \
+            anyway",
+            limit.as_secs()
+        );
     }
 }
 
@@ -209,7 +212,10 @@ fn abort_on_panic() {
             BacktraceStatus::Captured => backtrace.to_string(),
             _ => String::new(),
         };
-        logging::print(&format!("\nthread '{}' {panic}\n{backtrace}", thread.name().unwrap_or("?")));
+        logging::enqueue_raw_text(&format!(
+            "\nthread '{}' {panic}\n{backtrace}",
+            thread.name().unwrap_or("?")
+        ));
         if thread.name() == Some(console::THREAD_NAME) {
             // A console failure must not interrupt client traffic, and nothing else runs on that
             // thread.
@@ -231,21 +237,21 @@ fn abort_on_panic() {
 }
 
 /// The signals that the daemon handles.
-struct Signals {
+struct UnixSignalListeners {
     terminate: Signal,
     interrupt: Signal,
     hangup: Signal,
 }
 
-impl Signals {
-    fn new() -> Result<Signals, RunError> {
+impl UnixSignalListeners {
+    fn new() -> Result<UnixSignalListeners, RunError> {
         let listen = |kind| {
-            signal(kind).map_err(|source| RunError::System {
+            signal(kind).map_err(|source| RunError::SystemCallFailed {
                 context: "failed to install the signal handlers".to_owned(),
                 source,
             })
         };
-        Ok(Signals {
+        Ok(UnixSignalListeners {
             terminate: listen(SignalKind::terminate())?,
             interrupt: listen(SignalKind::interrupt())?,
             hangup: listen(SignalKind::hangup())?,

@@ -15,16 +15,16 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use komainu_admin::api::context::WarningSource;
-use komainu_admin::api::node::local_details as own_details;
-use komainu_admin::api::{Context, FlowSyncProgressFn, Listeners, NodeQueries};
+use komainu_admin::api::node::local_node_details as own_details;
+use komainu_admin::api::{Context, FlowSyncProgressFn, Listeners, NodeQueryHandler};
 use komainu_admin::invitation::{Invitations, JoinService};
 use komainu_admin::metrics;
 use komainu_admin::record::HistoryStore;
 use komainu_cluster::api::{NodeIdentity, SelfHealth, SharedDataPath};
 use komainu_cluster::core::Peer;
 use komainu_cluster::encryption::ClusterKey;
-use komainu_cluster::own_ports::OwnPortGuard;
-use komainu_cluster::shell::{self, ClusterHandle, ClusterView, Settings};
+use komainu_cluster::own_ports::ListenerConnectionFilter;
+use komainu_cluster::shell::{self, ClusterHandle, ClusterNodeSettings, ClusterView};
 use komainu_cluster::store;
 use komainu_config::NodeConfig;
 use komainu_console::Console;
@@ -41,14 +41,16 @@ use komainu_proto::diagnostics::Warning;
 use komainu_runtime::backend_dns::BackendResolver;
 use komainu_runtime::flow_sync::FlowSync;
 use komainu_runtime::health_targets::HealthCheckedServices;
-use komainu_runtime::installer::{DataPathAdapter, InstallStatus, PlanInstaller, proxy_reachability};
+use komainu_runtime::installer::{
+    DataPathAdapter, ForwardingTableInstaller, InstallStatus, proxy_reachability,
+};
 use komainu_runtime::misdirected_traffic;
 use komainu_runtime::owner_hook::{self, AddressMoveTracker};
 use komainu_runtime::pair;
 use komainu_runtime::readiness::{self, ReadinessSources, TrackedChecks};
 use komainu_runtime::routing::monitor::RoutingMonitor;
 use komainu_runtime::self_health;
-use komainu_runtime::self_health::{CheckFailureFilter, ConnectivityArbiter, GatewayReachability};
+use komainu_runtime::self_health::{ConnectivityArbiter, GatewayReachability, LinkDownCheckFailureFilter};
 use komainu_runtime::uplinks::UplinkMonitor;
 use komainu_runtime::vip_probe::{self, VipProbes};
 use komainu_system::listener_retry::UnavailableListeners;
@@ -68,20 +70,20 @@ use crate::daemon::monitor::Monitor;
 
 /// The interval at which this node decides again whether to ignore failed health checks because one
 /// of its own links is down.
-const HEALTH_TRUST_REFRESH_INTERVAL: Duration = Duration::from_millis(250);
+const LINK_DOWN_RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A running node.
 pub(super) struct Node {
     cluster: ClusterHandle,
     data_path: Option<RunningDataPath>,
     /// Sending `true` stops the admin API.
-    stop_admin: watch::Sender<bool>,
+    admin_api_stop_sender: watch::Sender<bool>,
     /// The admin API task, which ends within a bounded time after `stop_admin`. It is `None` once
     /// the task has ended.
     admin_task: Option<JoinHandle<RunError>>,
     tasks: JoinSet<RunError>,
     /// Reports the death of this process to the other nodes.
-    monitor: Option<Monitor>,
+    crash_monitor: Option<Monitor>,
     hook_supervisor: Option<Arc<HookSupervisor>>,
     history_recorder: Arc<HistoryStore>,
 }
@@ -89,10 +91,10 @@ pub(super) struct Node {
 struct RunningDataPath {
     /// Runs the proxy for services in mode `http`.
     proxy: Arc<ProxySupervisor>,
-    adapter: Arc<DataPathAdapter>,
+    data_path_adapter: Arc<DataPathAdapter>,
     health_checker: Arc<HealthChecker>,
     tracked_checks: Arc<TrackedChecks>,
-    table_installer: Arc<PlanInstaller>,
+    table_installer: Arc<ForwardingTableInstaller>,
 }
 
 impl Node {
@@ -105,12 +107,16 @@ impl Node {
         let missing = UnavailableListeners::new(store::creator_node_id(&config.data_dir).is_some());
         let listeners = Listeners::open(config, &missing).await?;
         let of = config.clone();
-        let console = missing.open("console", move || Console::open(&of)).map_err(RunError::Console)?;
+        let console = missing
+            .open_listener_with_retry("console", move || Console::open(&of))
+            .map_err(RunError::Console)?;
         let address = config.metrics;
-        let metrics_listener = missing.open("metrics", move || {
+        let metrics_listener = missing.open_listener_with_retry("metrics", move || {
             let Some(address) = address else { return Ok(None) };
             let context = format!("metrics.listen: failed to listen on {address}");
-            metrics::listen(address).map(Some).map_err(|source| RunError::System { context, source })
+            metrics::listen(address)
+                .map(Some)
+                .map_err(|source| RunError::SystemCallFailed { context, source })
         })?;
         let contact = pair::PeerSeenFlag::default();
         let mut settings = build_cluster_settings(config, &contact)?;
@@ -145,7 +151,7 @@ impl Node {
         let failed_trials = Arc::new(readiness::FailedTrials::default());
         let misdirected_traffic = Arc::new(misdirected_traffic::MisdirectedTraffic::default());
         let uplink_monitor = Arc::new(UplinkMonitor::default());
-        let queries = NodeQueries::new(
+        let queries = NodeQueryHandler::new(
             lane.clone(),
             sync_progress.clone(),
             proxy_stats.clone(),
@@ -153,29 +159,37 @@ impl Node {
             delivery.clone(),
         );
         let queries = Arc::new(queries);
-        let (secret, listen) = (settings.secret.clone(), settings.identity.address);
+        let (secret, listen) = (settings.cluster_secret.clone(), settings.node_identity.address);
         // Without a secret file the cluster secret is random and changes at every start, so it
         // cannot encrypt stored data.
         let named = config.cluster.as_ref().is_some_and(|c| c.secret_file.is_some());
         let persistent_secret = named.then(|| secret.clone());
         let deadline = path.as_ref().map(|path| start_route_announcements(config, path)).transpose()?;
         let monitor = start_monitor(config, lane.as_ref(), deadline);
-        settings.death_notice = monitor.as_ref().ok().and_then(|m| Some(m.as_ref()?.death_notice()));
+        settings.death_notice_memory = monitor.as_ref().ok().and_then(|m| Some(m.as_ref()?.death_notice()));
         let cluster_data_path = path.clone().map(|path| path as SharedDataPath);
         let invitations = Invitations::new(config.clone());
         settings.extra_grpc_routes = Routes::new(InvitationServer::new(JoinService(invitations.clone())));
         let cluster = shell::start(settings, cluster_data_path, queries.clone())?;
         queries.attach_cluster(cluster.clone());
-        stall_detector::start_stall_detector(cluster.clone()).map_err(|source| RunError::System {
-            context: "failed to start the thread that detects a stalled daemon".to_owned(),
-            source,
+        stall_detector::start_stall_detector(cluster.clone()).map_err(|source| {
+            RunError::SystemCallFailed {
+                context: "failed to start the thread that detects a stalled daemon".to_owned(),
+                source,
+            }
         })?;
         invitations.attach_cluster(cluster.clone());
         if let Some(path) = &path {
             // Start connection synchronisation before the first forwarding tables are installed,
             // because installing tables waits until the standby has received the affected flows.
-            let flow_sync = FlowSync::start(config.id, listen, &secret, path.state(), cluster.view());
-            match flow_sync.map_err(|source| RunError::System {
+            let flow_sync = FlowSync::start(
+                config.id,
+                listen,
+                &secret,
+                path.data_path_state(),
+                cluster.cluster_view_watch(),
+            );
+            match flow_sync.map_err(|source| RunError::SystemCallFailed {
                 context: "failed to start connection synchronisation".to_owned(),
                 source,
             })? {
@@ -194,16 +208,17 @@ impl Node {
             None => None,
         };
         let hook_supervisor = match &data_path {
-            Some(d) => HookSupervisor::start(config, &cluster, d.adapter.state()).map_err(|source| {
-                let context = "failed to start the thread that supervises the hooks".to_owned();
-                RunError::System { context, source }
-            })?,
+            Some(d) => HookSupervisor::start(config, &cluster, d.data_path_adapter.data_path_state())
+                .map_err(|source| {
+                    let context = "failed to start the thread that supervises the hooks".to_owned();
+                    RunError::SystemCallFailed { context, source }
+                })?,
             None => None,
         };
         let facts = Arc::new(NodeStatus {
             cluster: cluster.clone(),
             data_path: data_path.as_ref().map(|d| DataPathStatus {
-                adapter: d.adapter.clone(),
+                data_path_adapter: d.data_path_adapter.clone(),
                 proxy: d.proxy.clone(),
                 proxy_statistics: proxy_stats.clone(),
                 routed_traffic: Default::default(),
@@ -224,7 +239,7 @@ impl Node {
             config: config.clone(),
             cluster_secret: persistent_secret.clone(),
             monitor_warning: match &monitor {
-                Ok(Some(monitor)) => Box::new(monitor.warning_source()),
+                Ok(Some(monitor)) => Box::new(monitor.not_running_warning_fn()),
                 Ok(None) => Box::new(|| None),
                 Err(missing) => {
                     let missing = missing.clone();
@@ -245,7 +260,7 @@ impl Node {
             cluster: cluster.clone(),
             data_path: lane,
             data_path_choice_reason: lane_reason.into(),
-            secret: persistent_secret.clone(),
+            cluster_secret: persistent_secret.clone(),
             data_dir: config.data_dir.clone(),
             flow_sync_progress: sync_progress,
             proxy_statistics: proxy_stats,
@@ -253,17 +268,19 @@ impl Node {
             address_move_tracker: delivery.clone(),
             health_checker: data_path.as_ref().map(|d| d.health_checker.clone()),
             tracked_checks: data_path.as_ref().map(|d| d.tracked_checks.clone()),
-            invitations,
+            join_invitations: invitations,
             warning_source: collect_warnings,
             node_details_fn: own_details,
-            history: HistoryStore::start(&config.data_dir).map_err(|source| RunError::System {
-                context: "failed to start the thread that records events and traffic history".to_owned(),
-                source,
+            history_store: HistoryStore::start(&config.data_dir).map_err(|source| {
+                RunError::SystemCallFailed {
+                    context: "failed to start the thread that records events and traffic history".to_owned(),
+                    source,
+                }
             })?,
-            started_at: started,
+            daemon_started_at: started,
         };
         queries.attach_context(context.clone());
-        let record = context.history.clone();
+        let record = context.history_store.clone();
         let recording = komainu_admin::api::recorder::run_recorder(context.clone());
         tasks.spawn(async move {
             recording.await;
@@ -276,14 +293,17 @@ impl Node {
             if let Some(console) = console.await
                 && let Err(source) = console.start(console_context, until)
             {
-                return RunError::System { context: "failed to start the console thread".to_owned(), source };
+                return RunError::SystemCallFailed {
+                    context: "failed to start the console thread".to_owned(),
+                    source,
+                };
             }
             // The console now runs on its own thread.
             std::future::pending().await
         });
         if let (Some(d), Some(service)) = (&data_path, &config.service_network) {
-            let (lane, interface) = (d.adapter.data_path().clone(), service.interface.clone());
-            let probing = vip_probe::run(
+            let (lane, interface) = (d.data_path_adapter.data_path().clone(), service.interface.clone());
+            let probing = vip_probe::run_vip_prober(
                 vip_probes,
                 komainu_admin::api::query::vip_probe_context(&context),
                 lane,
@@ -295,21 +315,29 @@ impl Node {
             });
         }
         if let Some(d) = data_path.as_ref().filter(|_| !delivery.is_routed()) {
-            let watching =
-                misdirected_traffic::run(d.adapter.data_path().clone(), cluster.clone(), misdirected_traffic);
+            let watching = misdirected_traffic::monitor_misdirected_packets(
+                d.data_path_adapter.data_path().clone(),
+                cluster.clone(),
+                misdirected_traffic,
+            );
             tasks.spawn(async move {
                 watching.await;
-                RunError::ComponentStopped("the task that resends gratuitous ARP and neighbour \
-                    advertisements")
+                RunError::ComponentStopped(
+                    "the task that resends gratuitous ARP and neighbour \
+                    advertisements",
+                )
             });
         }
         if let (Some(d), Some(hook)) = (&data_path, config.owner_hook.clone()) {
-            let running = owner_hook::owner::run(hook, delivery.clone(), cluster.clone());
+            let running = owner_hook::owner::run_owner_hook_loop(hook, delivery.clone(), cluster.clone());
             tasks.spawn(async move {
                 running.await;
                 RunError::ComponentStopped("the owner hook task")
             });
-            let following = owner_hook::former_owner::run(d.adapter.clone(), cluster.clone());
+            let following = owner_hook::former_owner::track_outgoing_address_moves(
+                d.data_path_adapter.clone(),
+                cluster.clone(),
+            );
             tasks.spawn(async move {
                 following.await;
                 RunError::ComponentStopped("the task that tracks VIP moves made by the [owner_hook] script")
@@ -334,7 +362,7 @@ impl Node {
                 Err(error) => error.into(),
             }
         });
-        let guard = OwnPortGuard::new(cluster.view());
+        let guard = ListenerConnectionFilter::new(cluster.cluster_view_watch());
         tasks.spawn(async move {
             match metrics_listener.await {
                 Some(listener) => {
@@ -345,7 +373,8 @@ impl Node {
             }
         });
         if let (Some(_), Some(secret)) = (&data_path, &persistent_secret) {
-            let ordering = acme::task::run(cluster.clone(), secret.clone(), config.acme.dns_command.clone());
+            let ordering =
+                acme::task::run_acme_loop(cluster.clone(), secret.clone(), config.acme.dns_command.clone());
             tasks.spawn(async move {
                 ordering.await;
                 // This task ends only when the cluster layer stops, which `follow_cluster_state`
@@ -362,21 +391,24 @@ impl Node {
                 std::future::pending().await
             });
             let sources = ReadinessSources {
-                data_path: d.adapter.clone(),
+                data_path: d.data_path_adapter.clone(),
                 health_checker: d.health_checker.clone(),
                 tracked_checks: d.tracked_checks.clone(),
                 proxy_supervisor: d.proxy.clone(),
                 routing_monitor: speaker.clone(),
-                address_moves: delivery,
+                owner_hook_progress: delivery,
                 failed_trials,
             };
-            let probing_proxies =
-                proxy_reachability::run(d.adapter.clone(), d.table_installer.clone(), cluster.clone());
+            let probing_proxies = proxy_reachability::run_proxy_probe_loop(
+                d.data_path_adapter.clone(),
+                d.table_installer.clone(),
+                cluster.clone(),
+            );
             tasks.spawn(async move {
                 probing_proxies.await;
                 RunError::ComponentStopped("the task that probes the other balancers' proxies")
             });
-            let measuring = readiness::run(sources, cluster.clone());
+            let measuring = readiness::run_readiness_reporter(sources, cluster.clone());
             tasks.spawn(async move {
                 measuring.await;
                 RunError::ComponentStopped("the task that measures this node's readiness")
@@ -390,9 +422,9 @@ impl Node {
             // Probe the service network even if the node file no longer describes a two-node
             // cluster. A node that was in standalone mode must check at startup whether another
             // host claims its VIPs.
-            let watched = pair::serve_probe_requests(
+            let watched = pair::serve_network_probe_requests(
                 config.clone(),
-                d.adapter.data_path().clone(),
+                d.data_path_adapter.data_path().clone(),
                 cluster.clone(),
                 contact,
             );
@@ -402,7 +434,7 @@ impl Node {
                 // reports.
                 std::future::pending().await
             });
-            if pair::is_pair(config) {
+            if pair::is_two_node_cluster(config) {
                 let reporting = pair::report_orphaned_files(config.data_dir.clone(), cluster.clone());
                 tasks.spawn(async move {
                     reporting.await;
@@ -412,8 +444,8 @@ impl Node {
                 });
             }
         }
-        tasks.spawn(follow_cluster_state(
-            cluster.view(),
+        tasks.spawn(propagate_cluster_state_changes(
+            cluster.cluster_view_watch(),
             data_path.as_ref().map(|d| (d.table_installer.clone(), d.health_checker.clone())),
         ));
         let watched = cluster.clone();
@@ -427,10 +459,10 @@ impl Node {
         Ok(Node {
             cluster,
             data_path,
-            stop_admin,
+            admin_api_stop_sender: stop_admin,
             admin_task: Some(admin),
             tasks,
-            monitor,
+            crash_monitor: monitor,
             hook_supervisor,
             history_recorder: record,
         })
@@ -467,7 +499,7 @@ impl Node {
     /// Hands over this node's groups, keeps forwarding until the leases expire, and stops all
     /// components.
     pub(super) async fn stop(&mut self) {
-        let has_proxy = !self.cluster.view().borrow().state.listeners.is_empty();
+        let has_proxy = !self.cluster.cluster_view_watch().borrow().state.listeners.is_empty();
         if let Some(d) = self.data_path.as_ref().filter(|_| has_proxy) {
             // Stop the proxy while this node is still in the cluster, because once a node has left,
             // the other nodes terminate the connections that use its proxy.
@@ -477,7 +509,8 @@ impl Node {
         }
         self.cluster.shutdown().await;
         if let Some(d) = &self.data_path {
-            let rest = d.adapter.state().latest_forwarding_deadline().since(BootTime::now());
+            let rest =
+                d.data_path_adapter.data_path_state().latest_forwarding_deadline().since(BootTime::now());
             if !rest.is_zero() {
                 tracing::info!(
                     "handed over the VIP groups; this node keeps forwarding in-flight packets for another {} \
@@ -487,7 +520,7 @@ impl Node {
                 tokio::time::sleep(rest).await;
             }
         }
-        let _ = self.stop_admin.send(true);
+        let _ = self.admin_api_stop_sender.send(true);
         // The admin API closes its streams and finishes pending calls. It drops an unresponsive
         // client after a short time.
         if let Some(admin) = self.admin_task.take() {
@@ -503,17 +536,17 @@ impl Node {
                 d.tracked_checks.stop();
                 d.proxy.stop();
                 drop(d.table_installer);
-                if let Some(flow_sync) = d.adapter.flow_sync() {
+                if let Some(flow_sync) = d.data_path_adapter.flow_sync() {
                     flow_sync.stop();
                 }
-                if let Some(routes) = d.adapter.vip_routes() {
+                if let Some(routes) = d.data_path_adapter.vip_routes() {
                     routes.stop();
                 }
-                d.adapter.data_path().stop();
+                d.data_path_adapter.data_path().stop();
             })
             .await;
         }
-        if let Some(monitor) = self.monitor.take() {
+        if let Some(monitor) = self.crash_monitor.take() {
             // The handover is complete and the cluster layer has announced the shutdown, so the
             // monitor is no longer needed. `Monitor::stop` blocks while it joins a thread.
             let _ = tokio::task::spawn_blocking(move || monitor.stop()).await;
@@ -543,8 +576,10 @@ fn start_route_announcements(
     config: &NodeConfig,
     path: &DataPathAdapter,
 ) -> Result<Arc<RouteDeadline>, RunError> {
-    let refused =
-        |source| RunError::System { context: "failed to start announcing VIPs as routes".to_owned(), source };
+    let refused = |source| RunError::SystemCallFailed {
+        context: "failed to start announcing VIPs as routes".to_owned(),
+        source,
+    };
     let deadline = Arc::new(RouteDeadline::new(config.routing.table).map_err(refused)?);
     let lane = path.data_path();
     let device = lane.tun_ifindex().ok_or_else(|| lane.local_traffic_error().unwrap_or_default());
@@ -552,7 +587,10 @@ fn start_route_announcements(
     Ok(deadline)
 }
 
-fn build_cluster_settings(config: &NodeConfig, contact: &pair::PeerSeenFlag) -> Result<Settings, RunError> {
+fn build_cluster_settings(
+    config: &NodeConfig,
+    contact: &pair::PeerSeenFlag,
+) -> Result<ClusterNodeSettings, RunError> {
     // No peer contacts a single node, so its sockets need no fixed address.
     let alone = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let address = config.cluster.as_ref().map_or(alone, |c| c.listen);
@@ -560,18 +598,18 @@ fn build_cluster_settings(config: &NodeConfig, contact: &pair::PeerSeenFlag) -> 
         Some(file) => ClusterKey::load(file)?,
         None => ClusterKey::generate()?,
     };
-    Ok(Settings {
-        identity: NodeIdentity { id: config.id, name: config.name.clone(), role: config.role, address },
+    Ok(ClusterNodeSettings {
+        node_identity: NodeIdentity { id: config.id, name: config.name.clone(), role: config.role, address },
         peers: config.peers().iter().map(|p| Peer { id: p.id, address: p.address }).collect(),
-        secret,
+        cluster_secret: secret,
         data_dir: config.data_dir.clone(),
-        timing: config.timing,
-        version: build::full_version(),
-        pair_settings: pair::pair_settings(config, contact).map_err(|source| RunError::System {
+        timing: config.failover_timing,
+        software_version: build::full_version(),
+        pair_settings: pair::pair_settings(config, contact).map_err(|source| RunError::SystemCallFailed {
             context: "failed to listen for the peer's heartbeats on the service network".to_owned(),
             source,
         })?,
-        death_notice: None,
+        death_notice_memory: None,
         extra_grpc_routes: Routes::default(),
     })
 }
@@ -586,16 +624,16 @@ fn start_data_path(
 ) -> Result<RunningDataPath, RunError> {
     // A node with a data path always has a service interface.
     let interface = config.service_network.as_ref().map_or("", |service| &service.interface);
-    let network = Arc::new(ProxyNetwork::new(config.id, path.state().clone(), interface));
+    let network = Arc::new(ProxyNetwork::new(config.id, path.data_path_state().clone(), interface));
     path.set_proxy_network(network.clone());
     let proxy =
         ProxySupervisor::start(config.id, cluster.clone(), network, secret, &config.run_dir, proxy_stats);
-    let proxy = proxy.map_err(|source| RunError::System {
+    let proxy = proxy.map_err(|source| RunError::SystemCallFailed {
         context: "failed to start the thread that supervises HAProxy".to_owned(),
         source,
     })?;
     let notified = cluster.clone();
-    let installer = PlanInstaller::start(
+    let installer = ForwardingTableInstaller::start(
         path.clone(),
         move || notified.notify_tables_installed(),
         move |status| {
@@ -605,7 +643,7 @@ fn start_data_path(
             *install.lock().expect("a panic aborts the process, so no lock is poisoned") = status.clone();
         },
     )
-    .map_err(|source| RunError::System {
+    .map_err(|source| RunError::SystemCallFailed {
         context: "failed to start the thread that installs the forwarding tables".to_owned(),
         source,
     })?;
@@ -616,7 +654,7 @@ fn start_data_path(
         } else {
             tracing::info!(backend = name, health = %seen.health, reason = seen.reason, "health check result");
         }
-        observer.report_observations(vec![seen]);
+        observer.report_health_check_results(vec![seen]);
     });
     let probe = Arc::new(
         NetworkProber::new()
@@ -629,7 +667,7 @@ fn start_data_path(
     let checker = Arc::new(HealthChecker::new(Handle::current(), probe, report, rand::random()));
     Ok(RunningDataPath {
         proxy: Arc::new(proxy),
-        adapter: path,
+        data_path_adapter: path,
         health_checker: checker,
         tracked_checks: Arc::new(TrackedChecks::new(Arc::new(tracked_probe))),
         table_installer: Arc::new(installer),
@@ -646,30 +684,31 @@ fn watch_own_health(
     newest: Arc<Mutex<SelfHealth>>,
 ) -> impl Future<Output = RunError> + use<> {
     let named = config.service_network.as_ref().and_then(|service| service.gateway);
-    let (lane, checker) = (data_path.adapter.data_path().clone(), data_path.health_checker.clone());
+    let (lane, checker) = (data_path.data_path_adapter.data_path().clone(), data_path.health_checker.clone());
     async move {
         let (trust, reachability) =
-            (Mutex::new(CheckFailureFilter::default()), GatewayReachability::default());
+            (Mutex::new(LinkDownCheckFailureFilter::default()), GatewayReachability::default());
         let others_reach = || {
-            let view = cluster.view().borrow().clone();
+            let view = cluster.cluster_view_watch().borrow().clone();
             let mut others = view.members.iter().filter(|m| m.alive && m.node.id != view.node.id);
             others.any(|m| m.health.as_ref().is_some_and(|h| h.gateway_reachable == Some(true)))
         };
         let update_check_trust = |health: &SelfHealth| {
-            let view = cluster.view().borrow().clone();
+            let view = cluster.cluster_view_watch().borrow().clone();
             let others = view.members.iter().filter(|m| m.alive && m.node.id != view.node.id);
             let other_has_all_links = others.filter_map(|m| m.health.as_ref()).any(SelfHealth::can_serve);
             let cut_off = reachability.has_unconfirmed_failure()
                 || (health.gateway_reachable == Some(false) && others_reach());
             let mut trust = trust.lock().expect("a panic aborts the process, so no lock is poisoned");
-            checker.set_disconnected(!trust.should_count_failures(
+            checker.set_network_disconnected(!trust.should_count_failures(
                 health,
                 other_has_all_links,
                 cut_off,
                 Instant::now(),
             ));
         };
-        let arbiter = || ConnectivityArbiter::select(named, &lane, &cluster.view().borrow().state);
+        let arbiter =
+            || ConnectivityArbiter::select(named, &lane, &cluster.cluster_view_watch().borrow().state);
         let watched = self_health::monitor_node_health(
             lane.clone(),
             arbiter,
@@ -695,7 +734,7 @@ fn watch_own_health(
         // links.
         let periodic_update = async {
             loop {
-                tokio::time::sleep(HEALTH_TRUST_REFRESH_INTERVAL).await;
+                tokio::time::sleep(LINK_DOWN_RECHECK_INTERVAL).await;
                 let health =
                     newest.lock().expect("a panic aborts the process, so no lock is poisoned").clone();
                 update_check_trust(&health);
@@ -711,9 +750,9 @@ fn watch_own_health(
 
 /// Passes every new cluster state to the forwarding table installer and the health checker, and
 /// reports the leader and the owned groups to the log and to systemd.
-async fn follow_cluster_state(
+async fn propagate_cluster_state_changes(
     mut views: watch::Receiver<Arc<ClusterView>>,
-    to: Option<(Arc<PlanInstaller>, Arc<HealthChecker>)>,
+    to: Option<(Arc<ForwardingTableInstaller>, Arc<HealthChecker>)>,
 ) -> RunError {
     let mut line = String::new();
     let mut followed = HealthCheckedServices::default();
@@ -723,7 +762,7 @@ async fn follow_cluster_state(
             installer.submit(view.state.clone());
             let (changed, gone) = followed.update_from_state(&view.state, view.node.id);
             if !changed.is_empty() || !gone.is_empty() {
-                checker.change_targets(changed, gone);
+                checker.apply_target_changes(changed, gone);
             }
         }
         let now = NodeStatus::status_line(&view);

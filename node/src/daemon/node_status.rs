@@ -6,7 +6,7 @@ use std::time::Instant;
 use komainu_admin::api::warnings;
 use komainu_admin::metrics;
 use komainu_admin::metrics::flow_sync::FlowSyncSnapshot;
-use komainu_admin::metrics::snapshot::{DataPathSnapshot, Snapshot};
+use komainu_admin::metrics::snapshot::{DataPathSnapshot, MetricsSnapshot};
 use komainu_cluster::api::{DataPath, SelfHealth};
 use komainu_cluster::encryption::ClusterKey;
 use komainu_cluster::flowsync::PeerStatus;
@@ -67,7 +67,7 @@ pub(super) struct NodeStatus {
 
 /// The status sources that only a balancer has.
 pub(super) struct DataPathStatus {
-    pub(super) adapter: Arc<DataPathAdapter>,
+    pub(super) data_path_adapter: Arc<DataPathAdapter>,
     pub(super) proxy: Arc<ProxySupervisor>,
     pub(super) proxy_statistics: Arc<ProxyStatistics>,
     pub(super) health_checker: Arc<HealthChecker>,
@@ -86,7 +86,7 @@ pub(super) struct DataPathStatus {
 impl NodeStatus {
     /// Returns this node's warnings, except for those that the cluster layer produces.
     pub(super) fn warnings(&self) -> Vec<Warning> {
-        let view = self.cluster.view().borrow().clone();
+        let view = self.cluster.cluster_view_watch().borrow().clone();
         let mut warnings: Vec<Warning> = not_a_member_warning(&view)
             .into_iter()
             .chain((self.monitor_warning)())
@@ -101,7 +101,8 @@ impl NodeStatus {
         warnings.extend(acme::order_schedule::order_warnings(state, certificate::now_ms()));
         if let Some(d) = &self.data_path {
             warnings.extend(lock(&d.table_install_status).warnings());
-            let own: Vec<_> = d.adapter.data_path().links().into_iter().map(|l| l.addresses).collect();
+            let own: Vec<_> =
+                d.data_path_adapter.data_path().links().into_iter().map(|l| l.addresses).collect();
             warnings.extend(planner::non_adjacent_dsr_backends(&view.state, &own.concat()));
             warnings.extend(d.tracked_checks.warnings(&view));
             warnings.extend(d.vip_probes.warnings(&view));
@@ -120,13 +121,13 @@ impl NodeStatus {
                 d.proxy
                     .error_warning()
                     .into_iter()
-                    .chain(d.adapter.proxy_network_warning())
+                    .chain(d.data_path_adapter.proxy_network_warning())
                     .chain(d.proxy.crash_warning()),
             );
             warnings.extend(d.proxy.certificate_warnings());
             let backends: usize =
                 view.state.forwarded_services().map(|s| s.configured_backends().count()).sum();
-            let lane = d.adapter.data_path();
+            let lane = d.data_path_adapter.data_path();
             if lane.kind() != DataPathKind::AfPacket && backends > abi::BACKENDS as usize {
                 warnings.push(Warning::TooManyBackends {
                     backends: backends as u64,
@@ -141,20 +142,20 @@ impl NodeStatus {
                     reason: found.reason,
                 }),
             );
-            warnings.extend(d.adapter.vip_routes().and_then(VipRoutes::route_failure).map(|failure| {
-                Warning::RouteNotInstalled {
+            warnings.extend(d.data_path_adapter.vip_routes().and_then(VipRoutes::route_failure).map(
+                |failure| Warning::RouteNotInstalled {
                     address: failure.address.to_string(),
                     group: failure.group_name,
                     table: failure.table_id.into(),
                     reason: failure.reason,
-                }
-            }));
+                },
+            ));
             warnings.extend(d.routing_monitor.warnings());
             warnings.extend(d.misdirected_traffic.warnings());
             warnings.extend(d.uplink_monitor.warnings());
             if !d.address_move_tracker.is_routed() {
-                let networks = networks::LocalSubnets::from_links(d.adapter.data_path().links());
-                let counters = || d.adapter.data_path().counters().backends;
+                let networks = networks::LocalSubnets::from_links(d.data_path_adapter.data_path().links());
+                let counters = || d.data_path_adapter.data_path().counters().backends;
                 warnings.extend(networks::status_warnings(
                     &view.state,
                     view.node.id,
@@ -162,17 +163,17 @@ impl NodeStatus {
                     &d.routed_traffic,
                     counters,
                 ));
-                let claims = d.adapter.data_path().address_conflicts();
+                let claims = d.data_path_adapter.data_path().address_conflicts();
                 warnings.extend(neighbours::address_conflict_warnings(&view.state, &claims, BootTime::now()));
             }
             warnings.extend(d.address_move_tracker.warnings(&view));
             warnings.extend(unsynced_standby_warnings(
                 &view,
-                d.adapter.flow_sync().map(FlowSync::peer_statuses).unwrap_or_default(),
+                d.data_path_adapter.flow_sync().map(FlowSync::peer_statuses).unwrap_or_default(),
             ));
             let arbiter = pair::arbiter_address(
                 &self.config,
-                d.adapter.data_path(),
+                d.data_path_adapter.data_path(),
                 &view.state,
                 &self.has_reached_peer,
             );
@@ -215,8 +216,11 @@ impl NodeStatus {
             (true, _) => format!("standby; {leader}"),
             // Without a leader the leases are not renewed, so they will have expired before anyone
             // reads this status line.
-            (false, None) => format!("no leader: this node cannot renew its VIP lease for \
-                {}", own.join(", ")),
+            (false, None) => format!(
+                "no leader: this node cannot renew its VIP lease for \
+                {}",
+                own.join(", ")
+            ),
             (false, Some(_)) => format!("owner of {}; {leader}", own.join(", ")),
         }
     }
@@ -245,21 +249,21 @@ fn not_a_member_warning(view: &ClusterView) -> Option<Warning> {
 }
 
 impl metrics::MetricsSource for NodeStatus {
-    fn snapshot(&self) -> Snapshot {
-        let view = self.cluster.current_view();
+    fn snapshot(&self) -> MetricsSnapshot {
+        let view = self.cluster.current_cluster_view();
         let data_path = self.data_path.as_ref().map(|d| {
             let http = d.proxy_statistics.poll_backends(&view.state);
-            let mut counters = d.adapter.data_path().counters();
+            let mut counters = d.data_path_adapter.data_path().counters();
             counters.backends.extend(http.iter().map(to_backend_counters));
             DataPathSnapshot {
-                kind: d.adapter.data_path().kind().as_str(),
-                attach_mode: d.adapter.data_path().attach_mode(),
-                links: d.adapter.data_path().links(),
+                kind: d.data_path_adapter.data_path().kind().as_str(),
+                attach_mode: d.data_path_adapter.data_path().attach_mode(),
+                interfaces: d.data_path_adapter.data_path().links(),
                 counters,
                 http_counters: http,
-                installed_index: d.adapter.installed_index(),
-                tables_rejected: lock(&d.table_install_status).rejected_plan.is_some(),
-                flow_sync: d.adapter.flow_sync().map(FlowSyncSnapshot::from_flow_sync),
+                installed_log_index: d.data_path_adapter.installed_tables_log_index(),
+                forwarding_tables_rejected: lock(&d.table_install_status).rejected_forwarding_plan.is_some(),
+                flow_sync: d.data_path_adapter.flow_sync().map(FlowSyncSnapshot::from_flow_sync),
             }
         });
         let now = certificate::now_ms();
@@ -269,7 +273,7 @@ impl metrics::MetricsSource for NodeStatus {
             .iter()
             .filter(|c| certificate::expires_soon(c, self.cluster_secret.as_ref(), now));
         let ending = ending.map(|c| c.name.clone()).collect();
-        Snapshot {
+        MetricsSnapshot {
             tracked_checks: self
                 .data_path
                 .as_ref()
@@ -278,17 +282,17 @@ impl metrics::MetricsSource for NodeStatus {
             warnings: warnings::local_warnings(&view, self.warnings()),
             // A snapshot is taken on a blocking thread of the runtime.
             peer_warnings: Handle::current().block_on(warnings::query_peer_warnings(&self.cluster, &view)),
-            view,
+            cluster_view: view,
             expiring_certificates: ending,
-            is_eligible: self.data_path.is_some() && lock(&self.self_health).is_eligible(),
+            is_eligible_to_own_vips: self.data_path.is_some() && lock(&self.self_health).is_eligible(),
             data_path,
             health_checks: self.data_path.as_ref().map(|d| d.health_checker.statuses()).unwrap_or_default(),
-            address_moves: self
+            vip_move_progress: self
                 .data_path
                 .as_ref()
-                .map(|d| d.address_move_tracker.moves())
+                .map(|d| d.address_move_tracker.move_progress())
                 .unwrap_or_default(),
-            probe_results: self
+            vip_probe_results: self
                 .data_path
                 .as_ref()
                 .map(|d| d.vip_probes.service_results())
@@ -300,13 +304,13 @@ impl metrics::MetricsSource for NodeStatus {
     }
 
     fn not_ready_reasons(&self) -> Vec<String> {
-        let view = self.cluster.view();
+        let view = self.cluster.cluster_view_watch();
         let mut reasons = Vec::new();
         if view.borrow().leader.is_none() {
             reasons.push("the cluster has no leader, or this node cannot reach it".to_owned());
         }
         if let Some(d) = &self.data_path {
-            if d.adapter.installed_index() == 0 {
+            if d.data_path_adapter.installed_tables_log_index() == 0 {
                 reasons.push("the forwarding tables are not installed yet".to_owned());
             }
             reasons.extend(lock(&d.table_install_status).warnings().iter().map(ToString::to_string));
@@ -315,7 +319,7 @@ impl metrics::MetricsSource for NodeStatus {
     }
 
     fn view(&self) -> ClusterView {
-        self.cluster.current_view()
+        self.cluster.current_cluster_view()
     }
 }
 
@@ -326,8 +330,11 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 /// Returns the warnings for a node whose local delivery fails for this reason.
 fn local_delivery_warnings(view: &ClusterView, failure: Option<String>) -> Vec<Warning> {
     let Some(reason) = failure else { return Vec::new() };
-    let owned =
-        view.state.groups.iter().filter(|g| g.owner == Some(view.node.id) && g.config.delivers_locally());
+    let owned = view
+        .state
+        .groups
+        .iter()
+        .filter(|g| g.owner == Some(view.node.id) && g.config.delivers_to_host_stack());
     let outages = owned.map(|group| Warning::LocalDeliveryFailedOnOwner {
         group: group.config.name.clone(),
         reason: reason.clone(),
@@ -345,11 +352,11 @@ mod tests {
     use super::*;
     use komainu_config::document;
 
-    const DOCUMENT: &str = "[[group]]\nname = \"web\"\nvips = [\"192.0.2.100\"]\n";
+    const ONE_GROUP_CONFIG_TOML: &str = "[[group]]\nname = \"web\"\nvips = [\"192.0.2.100\"]\n";
 
     /// Returns the view of node 4 in a cluster in which it owns the only group.
-    fn sample_view(role: Role, leader: Option<u64>) -> ClusterView {
-        let document = document::parse("services.toml", DOCUMENT).unwrap().document;
+    fn sample_cluster_view(role: Role, leader: Option<u64>) -> ClusterView {
+        let document = document::parse("services.toml", ONE_GROUP_CONFIG_TOML).unwrap().document;
         let mut state = State::default();
         let change = Change::Apply { document, if_revision: None, confirm_within_ms: None };
         state.apply(1, &Command::from_leader(0, change)).unwrap();
@@ -366,31 +373,31 @@ mod tests {
             is_voter: false,
             members: vec![],
             leases: vec![],
-            quorum: QuorumKind::Witness,
-            standalone: false,
+            quorum_kind: QuorumKind::Witness,
+            is_standalone_mode: false,
             pair_status: komainu_cluster::core::PairStatus::unpaired("a test"),
             warnings: vec![],
-            stalls: Default::default(),
-            taken_at: komainu_cluster::time::Instant(0),
+            heartbeat_stall_stats: Default::default(),
+            snapshot_taken_at: komainu_cluster::time::Instant(0),
         }
     }
 
     #[test]
     fn an_owner_without_a_leader_is_not_shown_as_owner() {
         assert_eq!(
-            NodeStatus::status_line(&sample_view(Role::Balancer, None)),
+            NodeStatus::status_line(&sample_cluster_view(Role::Balancer, None)),
             "no leader: no lease for web"
         );
         assert!(
-            NodeStatus::status_line(&sample_view(Role::Balancer, Some(1)))
+            NodeStatus::status_line(&sample_cluster_view(Role::Balancer, Some(1)))
                 .starts_with("owner of web; leader")
         );
-        assert_eq!(NodeStatus::status_line(&sample_view(Role::Witness, None)), "witness; no leader");
+        assert_eq!(NodeStatus::status_line(&sample_cluster_view(Role::Witness, None)), "witness; no leader");
     }
 
     #[test]
     fn owner_warns_about_unsynchronised_standbys() {
-        let mut view = sample_view(Role::Balancer, Some(4));
+        let mut view = sample_cluster_view(Role::Balancer, Some(4));
         let other = NodeIdentity {
             id: NodeId(5),
             name: "lb5".to_owned(),
@@ -405,13 +412,13 @@ mod tests {
             since_last_heartbeat: None,
             version: String::new(),
             health: None,
-            forwards_all_active: false,
+            forwards_active_active_groups: false,
         });
         let peer = |caught_up| PeerStatus {
             node: NodeId(5),
             is_reachable: true,
             caught_up,
-            lag: caught_up.then_some(0),
+            unapplied_change_count: caught_up.then_some(0),
             full_sync_count: 1,
             retransmit_count: 0,
         };
@@ -431,11 +438,12 @@ mod tests {
 
     #[test]
     fn non_member_warning_includes_the_join_command() {
-        let warning = not_a_member_warning(&sample_view(Role::Balancer, Some(1))).unwrap().to_string();
+        let warning =
+            not_a_member_warning(&sample_cluster_view(Role::Balancer, Some(1))).unwrap().to_string();
         assert!(warning.contains("komainu node join 4 lb4 192.0.2.4:7800 --role balancer"), "{warning}");
         // While no other node is the leader, this node may still create the cluster, so there is no
         // warning.
-        assert_eq!(not_a_member_warning(&sample_view(Role::Balancer, None)), None);
-        assert_eq!(not_a_member_warning(&sample_view(Role::Balancer, Some(4))), None);
+        assert_eq!(not_a_member_warning(&sample_cluster_view(Role::Balancer, None)), None);
+        assert_eq!(not_a_member_warning(&sample_cluster_view(Role::Balancer, Some(4))), None);
     }
 }

@@ -7,22 +7,22 @@ use std::io;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use komainu_system::output_queue::{Outbox, QueueLimits};
+use komainu_system::output_queue::{OutputQueue, QueueLimits};
 use sd_notify::NotifyState;
 
 /// The capacity of the notification queue. It only needs to hold a state change, a status line and
 /// a few watchdog pings, because later messages supersede earlier ones.
-const QUEUE_LIMITS: QueueLimits = QueueLimits { messages: 16, bytes: 64 << 10 };
+const QUEUE_LIMITS: QueueLimits = QueueLimits { max_messages: 16, max_bytes: 64 << 10 };
 /// How long the exiting process waits for systemd to read the queued messages.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 
-static NOTIFICATION_QUEUE: OnceLock<Option<Outbox>> = OnceLock::new();
+static NOTIFICATION_QUEUE: OnceLock<Option<OutputQueue>> = OnceLock::new();
 
 /// Queues `state` for sending, in call order. Never blocks.
 pub(super) fn send(state: &[NotifyState<'_>]) {
     let outbox = NOTIFICATION_QUEUE.get_or_init(|| {
         std::env::var_os("NOTIFY_SOCKET")?;
-        match Outbox::start("komainu-notify", QUEUE_LIMITS, send_to_systemd, |_| {}) {
+        match OutputQueue::start("komainu-notify", QUEUE_LIMITS, send_to_systemd, |_| {}) {
             Ok(outbox) => Some(outbox),
             Err(error) => {
                 tracing::warn!("failed to notify systemd: {error}");

@@ -32,7 +32,7 @@ pub(super) fn start_stall_detector(cluster: ClusterHandle) -> io::Result<()> {
             let cluster = cluster.clone();
             // Reading the cluster view also tests that the cluster layer responds and that a
             // blocking thread is available.
-            if tokio::task::spawn_blocking(move || drop(cluster.current_view())).await.is_err() {
+            if tokio::task::spawn_blocking(move || drop(cluster.current_cluster_view())).await.is_err() {
                 return;
             }
             task_progress.fetch_add(1, Ordering::Relaxed);

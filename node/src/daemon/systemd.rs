@@ -40,7 +40,7 @@ pub(super) async fn run_watchdog_pings(cluster: ClusterHandle) {
     loop {
         ticks.tick().await;
         let cluster = cluster.clone();
-        if tokio::task::spawn_blocking(move || drop(cluster.current_view())).await.is_ok() {
+        if tokio::task::spawn_blocking(move || drop(cluster.current_cluster_view())).await.is_ok() {
             super::notify::send(&[NotifyState::Watchdog]);
         }
     }

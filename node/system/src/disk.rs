@@ -10,7 +10,7 @@ use nix::sys::statvfs::statvfs;
 /// megabytes.
 const ENOUGH_FREE_BYTES: u64 = 1 << 30;
 /// A small disk counts as nearly full if its free space is below its size divided by this number.
-const MIN_FREE_SPACE_DIVISOR: u64 = 20;
+const MAX_DISK_SIZE_TO_FREE_RATIO: u64 = 20;
 
 /// Returns a warning if the file system of `dir` is nearly full.
 pub fn low_space_warning(dir: &Path) -> Option<Warning> {
@@ -24,7 +24,7 @@ pub fn low_space_warning(dir: &Path) -> Option<Warning> {
 }
 
 fn is_nearly_full(all: u64, free: u64) -> bool {
-    free < ENOUGH_FREE_BYTES.min(all / MIN_FREE_SPACE_DIVISOR)
+    free < ENOUGH_FREE_BYTES.min(all / MAX_DISK_SIZE_TO_FREE_RATIO)
 }
 
 #[cfg(test)]

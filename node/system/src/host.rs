@@ -16,7 +16,7 @@ use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{Document, Mode, Service};
 
 /// The beginning of the name of the device through which the data path reaches this machine.
-const HOST_DEVICE_PREFIX: &str = "kmhost";
+const HOST_INTERFACE_NAME_PREFIX: &str = "kmhost";
 
 /// Returns all addresses of this machine, each with the name of its interface.
 pub fn local_addresses() -> Vec<(String, IpAddr)> {
@@ -29,8 +29,9 @@ pub fn local_addresses() -> Vec<(String, IpAddr)> {
 pub fn address_conflicts(state: &State, own: &[(String, IpAddr)]) -> Vec<Warning> {
     let of_groups = state.groups.iter().flat_map(|g| g.addresses().map(move |address| (g, address)));
     let clash = of_groups.filter_map(|(group, address)| {
-        let (interface, _) =
-            own.iter().find(|(name, own)| *own == address && !name.starts_with(HOST_DEVICE_PREFIX))?;
+        let (interface, _) = own
+            .iter()
+            .find(|(name, own)| *own == address && !name.starts_with(HOST_INTERFACE_NAME_PREFIX))?;
         Some(Warning::AddressOnInterface {
             address: address.to_string(),
             group: group.config.name.clone(),

@@ -21,7 +21,7 @@ use crate::trust_store;
 /// The time limit for connecting. It is divided among the host's addresses of one IP version.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum size of the status line and headers of a response.
-const MAX_HEAD_BYTES: usize = 64 << 10;
+const MAX_RESPONSE_HEADER_BYTES: usize = 64 << 10;
 
 /// The reason why a request got no response. It never contains the URL's path, which may be secret.
 #[derive(Debug)]
@@ -56,7 +56,7 @@ impl HttpClient {
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
         let client = Client::builder(TokioExecutor::new())
             .pool_max_idle_per_host(0)
-            .http1_max_buf_size(MAX_HEAD_BYTES)
+            .http1_max_buf_size(MAX_RESPONSE_HEADER_BYTES)
             // Simple webhook receivers depend on the case of header names, or send malformed
             // headers.
             .http1_title_case_headers(true)

@@ -34,14 +34,14 @@ impl UnavailableListeners {
     ///
     /// # Errors
     /// Fails if the first attempt fails and the node has never run before.
-    pub fn open<T: Send + 'static, E: Display>(
+    pub fn open_listener_with_retry<T: Send + 'static, E: Display>(
         &self,
         listener: &'static str,
         open: impl Fn() -> Result<T, E> + Send + 'static,
     ) -> Result<PendingListener<T>, E> {
         let mut opened = match open() {
             Err(error) if !self.node_has_run_before => return Err(error),
-            first => self.record_attempt(listener, first),
+            first => self.record_open_attempt(listener, first),
         };
         let missing = self.clone();
         Ok(Box::pin(async move {
@@ -50,7 +50,7 @@ impl UnavailableListeners {
                     return opened;
                 }
                 tokio::time::sleep(RETRY_INTERVAL).await;
-                opened = missing.record_attempt(listener, open());
+                opened = missing.record_open_attempt(listener, open());
             }
         }))
     }
@@ -60,7 +60,7 @@ impl UnavailableListeners {
         self.lock().values().cloned().collect()
     }
 
-    fn record_attempt<T, E: Display>(&self, listener: &'static str, opened: Result<T, E>) -> Option<T> {
+    fn record_open_attempt<T, E: Display>(&self, listener: &'static str, opened: Result<T, E>) -> Option<T> {
         match opened {
             Ok(opened) => {
                 if self.lock().remove(listener).is_some() {

@@ -5,7 +5,7 @@
 //! `KOMAINU_LOG_FORMAT` (`human` or `json`).
 //!
 //! The heartbeat, lease and Raft threads log too, and must not block on a slow reader. All output
-//! therefore goes through an [`Outbox`].
+//! therefore goes through an [`OutputQueue`].
 
 use std::collections::VecDeque;
 use std::io::{self, IsTerminal, Write};
@@ -13,8 +13,8 @@ use std::os::fd::AsFd;
 use std::sync::{LazyLock, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-use komainu_cluster::shell::wall_ms;
-use komainu_config::node::{LOG_FILTER_ADVICE, Log, LogFormat, log_filter_error};
+use komainu_cluster::shell::unix_time_ms;
+use komainu_config::node::{LOG_FILTER_ADVICE, LogFormat, LogSettings, log_filter_error};
 use komainu_proto::admin::LogLine;
 use komainu_proto::diagnostics::Warning;
 use nix::errno::Errno;
@@ -26,7 +26,7 @@ use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-use crate::output_queue::{Outbox, QueueLimits};
+use crate::output_queue::{OutputQueue, QueueLimits};
 
 /// The environment variable that overrides the log filter.
 pub const FILTER_ENV_VAR: &str = "KOMAINU_LOG";
@@ -34,13 +34,13 @@ pub const FILTER_ENV_VAR: &str = "KOMAINU_LOG";
 pub const FORMAT_ENV_VAR: &str = "KOMAINU_LOG_FORMAT";
 
 /// The capacity of the log queue. It holds several seconds of output at level `debug`.
-const QUEUE_LIMITS: QueueLimits = QueueLimits { messages: 8192, bytes: 4 << 20 };
+const QUEUE_LIMITS: QueueLimits = QueueLimits { max_messages: 8192, max_bytes: 4 << 20 };
 /// How long the exiting process waits for the log writer if the writer makes no progress.
 const FLUSH_STALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// The longest time that the exiting process waits for the log to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-static OUTBOX: OnceLock<Outbox> = OnceLock::new();
+static LOG_OUTPUT_QUEUE: OnceLock<OutputQueue> = OnceLock::new();
 
 /// The number of recent log lines that are kept in memory for `komainu node show`.
 const MAX_RECENT_LINES: usize = 200;
@@ -58,20 +58,27 @@ static STDERR_IS_JOURNAL: LazyLock<bool> = LazyLock::new(|| {
 });
 
 /// Starts logging. Further calls, as in tests, have no effect.
-pub fn start(log: &Log) {
+pub fn start_logging(log: &LogSettings) {
     let variable = std::env::var(FILTER_ENV_VAR).ok();
     let wrong = variable.as_deref().and_then(log_filter_error);
     // The node file's filter was validated when the file was read.
     let filter = EnvFilter::new(variable.as_ref().filter(|_| wrong.is_none()).unwrap_or(&log.filter));
     let format = std::env::var(FORMAT_ENV_VAR).ok().and_then(|word| word.parse().ok()).unwrap_or(log.format);
-    match Outbox::start("komainu-log", QUEUE_LIMITS, record_and_write, report_dropped) {
-        Ok(outbox) => _ = OUTBOX.set(outbox),
+    match OutputQueue::start(
+        "komainu-log",
+        QUEUE_LIMITS,
+        remember_lines_and_write_stderr,
+        log_dropped_line_count,
+    ) {
+        Ok(outbox) => _ = LOG_OUTPUT_QUEUE.set(outbox),
         // If the logging thread cannot start, other threads will fail too, and the daemon then
         // exits with their error.
         Err(error) => _ = write_stderr(format!("failed to start the logging thread: {error}\n").as_bytes()),
     }
     let registry = tracing_subscriber::registry().with(filter);
-    let layer = tracing_subscriber::fmt::layer().with_writer(|| EventWriter(None)).log_internal_errors(false);
+    let layer = tracing_subscriber::fmt::layer()
+        .with_writer(|| QueuedLogEventWriter(None))
+        .log_internal_errors(false);
     let _ = match format {
         LogFormat::Json => registry.with(layer.json().flatten_event(true)).try_init(),
         LogFormat::Human => {
@@ -93,19 +100,19 @@ pub fn start(log: &Log) {
 
 /// Queues `text` for the log without formatting it. This blocks only if logging has not been
 /// started.
-pub fn print(text: &str) {
-    match OUTBOX.get() {
+pub fn enqueue_raw_text(text: &str) {
+    match LOG_OUTPUT_QUEUE.get() {
         Some(outbox) => outbox.push(text.as_bytes().to_vec()),
         // There is no way to report that stderr is closed.
-        None => _ = record_and_write(text.as_bytes()),
+        None => _ = remember_lines_and_write_stderr(text.as_bytes()),
     }
 }
 
 /// Like [`print()`], but marks the text as an error if the log goes to the journal.
 pub fn print_error(text: &str) {
     match *STDERR_IS_JOURNAL {
-        true => print(&with_priority_prefix(Level::ERROR, text)),
-        false => print(text),
+        true => enqueue_raw_text(&with_priority_prefix(Level::ERROR, text)),
+        false => enqueue_raw_text(text),
     }
 }
 
@@ -126,8 +133,8 @@ pub fn recent_lines() -> Vec<LogLine> {
     RECENT_LINES.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
 }
 
-fn record_and_write(text: &[u8]) -> io::Result<()> {
-    let at_unix_ms = wall_ms();
+fn remember_lines_and_write_stderr(text: &[u8]) -> io::Result<()> {
+    let at_unix_ms = unix_time_ms();
     let mut newest = RECENT_LINES.lock().unwrap_or_else(PoisonError::into_inner);
     for line in String::from_utf8_lossy(text).lines().filter(|line| !line.is_empty()) {
         newest.push_back(LogLine { at_unix_ms, text: strip_prefix_and_timestamp(line).to_owned() });
@@ -149,7 +156,7 @@ fn strip_prefix_and_timestamp(line: &str) -> &str {
 
 /// Waits a limited time for queued lines to be written. Call this before the process exits.
 pub fn flush() {
-    if let Some(outbox) = OUTBOX.get() {
+    if let Some(outbox) = LOG_OUTPUT_QUEUE.get() {
         outbox.flush(FLUSH_STALL_TIMEOUT, FLUSH_TIMEOUT);
     }
 }
@@ -157,16 +164,16 @@ pub fn flush() {
 /// Returns the total number of log lines that were dropped because standard error was read too
 /// slowly.
 pub fn dropped_line_count() -> u64 {
-    OUTBOX.get().map_or(0, Outbox::total_dropped)
+    LOG_OUTPUT_QUEUE.get().map_or(0, OutputQueue::total_dropped)
 }
 
 /// Returns a warning while log lines are being dropped.
 pub fn dropped_lines_warning() -> Option<Warning> {
-    let lines = OUTBOX.get().map_or(0, Outbox::unreported_drops);
+    let lines = LOG_OUTPUT_QUEUE.get().map_or(0, OutputQueue::unreported_drops);
     (lines > 0).then_some(Warning::LogLinesLost { lines })
 }
 
-fn report_dropped(lines: u64) {
+fn log_dropped_line_count(lines: u64) {
     tracing::warn!(
         lines,
         "lines of this log are missing here: they were dropped because the log reader was too slow"
@@ -175,26 +182,26 @@ fn report_dropped(lines: u64) {
 
 /// A writer that queues one event, which `tracing` writes in a single call. If a level is set, each
 /// line gets the journal's priority prefix.
-struct EventWriter(Option<Level>);
+struct QueuedLogEventWriter(Option<Level>);
 
 /// Creates writers that add the journal's priority prefix.
 struct JournalWriter;
 
 impl<'a> MakeWriter<'a> for JournalWriter {
-    type Writer = EventWriter;
+    type Writer = QueuedLogEventWriter;
 
-    fn make_writer(&'a self) -> EventWriter {
-        EventWriter(None)
+    fn make_writer(&'a self) -> QueuedLogEventWriter {
+        QueuedLogEventWriter(None)
     }
 
-    fn make_writer_for(&'a self, event: &Metadata<'_>) -> EventWriter {
-        EventWriter(Some(*event.level()))
+    fn make_writer_for(&'a self, event: &Metadata<'_>) -> QueuedLogEventWriter {
+        QueuedLogEventWriter(Some(*event.level()))
     }
 }
 
-impl Write for EventWriter {
+impl Write for QueuedLogEventWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        if let Some(outbox) = OUTBOX.get() {
+        if let Some(outbox) = LOG_OUTPUT_QUEUE.get() {
             outbox.push(match self.0 {
                 Some(level) => with_priority_prefix(level, &String::from_utf8_lossy(line)).into_bytes(),
                 None => line.to_vec(),

@@ -14,17 +14,17 @@ use std::time::{Duration, Instant};
 #[derive(Clone, Copy, Debug)]
 pub struct QueueLimits {
     /// The maximum number of queued messages.
-    pub messages: usize,
+    pub max_messages: usize,
     /// The maximum total size of the queued messages, in bytes.
-    pub bytes: usize,
+    pub max_bytes: usize,
 }
 
 /// A handle to the queue and its writer thread. Clones share the same queue.
 #[derive(Clone, Debug)]
-pub struct Outbox {
+pub struct OutputQueue {
     queue: SyncSender<Vec<u8>>,
     max_bytes: usize,
-    counts: Arc<MessageCounts>,
+    message_counts: Arc<MessageCounts>,
 }
 
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ struct MessageCounts {
     queued_bytes: AtomicUsize,
 }
 
-impl Outbox {
+impl OutputQueue {
     /// Starts a thread called `name` that passes each message to `write`. When the queue becomes
     /// empty after messages were dropped, the thread calls `caught_up` with their number.
     ///
@@ -50,50 +50,50 @@ impl Outbox {
         limits: QueueLimits,
         write: impl FnMut(&[u8]) -> io::Result<()> + Send + 'static,
         caught_up: impl FnMut(u64) + Send + 'static,
-    ) -> io::Result<Outbox> {
-        let (queue, messages) = sync_channel(limits.messages);
+    ) -> io::Result<OutputQueue> {
+        let (queue, messages) = sync_channel(limits.max_messages);
         let counts = Arc::new(MessageCounts::default());
         let shared = counts.clone();
         std::thread::Builder::new()
             .name(name.to_owned())
             .spawn(move || run_writer_thread(&messages, &shared, write, caught_up))?;
-        Ok(Outbox { queue, max_bytes: limits.bytes, counts })
+        Ok(OutputQueue { queue, max_bytes: limits.max_bytes, message_counts: counts })
     }
 
     /// Queues a message, or drops it if the queue is full. Never blocks.
     pub fn push(&self, message: Vec<u8>) {
         let len = message.len();
-        let waiting = self.counts.queued_bytes.fetch_add(len, Ordering::Relaxed);
+        let waiting = self.message_counts.queued_bytes.fetch_add(len, Ordering::Relaxed);
         // An empty queue accepts a message that exceeds the size limit.
         let fits = waiting == 0 || waiting + len <= self.max_bytes;
         let sent = if fits { self.queue.try_send(message) } else { Err(TrySendError::Full(message)) };
         match sent {
-            Ok(()) => _ = self.counts.enqueued.fetch_add(1, Ordering::Release),
+            Ok(()) => _ = self.message_counts.enqueued.fetch_add(1, Ordering::Release),
             Err(_) => {
-                self.counts.queued_bytes.fetch_sub(len, Ordering::Relaxed);
-                self.counts.dropped.fetch_add(1, Ordering::Relaxed);
+                self.message_counts.queued_bytes.fetch_sub(len, Ordering::Relaxed);
+                self.message_counts.dropped.fetch_add(1, Ordering::Relaxed);
             }
         }
     }
 
     /// Returns the total number of dropped messages.
     pub fn total_dropped(&self) -> u64 {
-        self.counts.dropped.load(Ordering::Relaxed)
+        self.message_counts.dropped.load(Ordering::Relaxed)
     }
 
     /// Returns the number of messages dropped since the writer thread last caught up.
     pub fn unreported_drops(&self) -> u64 {
-        self.total_dropped().saturating_sub(self.counts.reported_drops.load(Ordering::Relaxed))
+        self.total_dropped().saturating_sub(self.message_counts.reported_drops.load(Ordering::Relaxed))
     }
 
     /// Waits until all messages queued so far have been written. Gives up after `stall_timeout`
     /// without progress, or after `timeout` in total.
     pub fn flush(&self, stall_timeout: Duration, timeout: Duration) {
-        let goal = self.counts.enqueued.load(Ordering::Acquire);
+        let goal = self.message_counts.enqueued.load(Ordering::Acquire);
         let started = Instant::now();
         let (mut finished, mut since) = (0, started);
         loop {
-            let now = self.counts.processed.load(Ordering::Acquire);
+            let now = self.message_counts.processed.load(Ordering::Acquire);
             if now != finished {
                 (finished, since) = (now, Instant::now());
             }
@@ -136,7 +136,7 @@ mod tests {
 
     use super::*;
 
-    const TEST_LIMITS: QueueLimits = QueueLimits { messages: 4, bytes: 100 };
+    const TEST_LIMITS: QueueLimits = QueueLimits { max_messages: 4, max_bytes: 100 };
     const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
     #[test]
@@ -149,7 +149,7 @@ mod tests {
             wrote.send(message.to_vec()).map_err(io::Error::other)
         };
         let outbox =
-            Outbox::start("test", TEST_LIMITS, write, move |lost| report.send(lost).unwrap()).unwrap();
+            OutputQueue::start("test", TEST_LIMITS, write, move |lost| report.send(lost).unwrap()).unwrap();
         for n in 0..10 {
             outbox.push(vec![n]);
         }
@@ -173,7 +173,7 @@ mod tests {
     #[test]
     fn queue_enforces_its_byte_limit_but_accepts_a_single_oversized_message() {
         let (read, reading) = channel::<()>();
-        let outbox = Outbox::start(
+        let outbox = OutputQueue::start(
             "test",
             TEST_LIMITS,
             move |_| {
@@ -194,9 +194,13 @@ mod tests {
 
     #[test]
     fn failed_writes_are_counted_but_not_reported() {
-        let outbox =
-            Outbox::start("test", TEST_LIMITS, |_| Err(io::ErrorKind::BrokenPipe.into()), |_| unreachable!())
-                .unwrap();
+        let outbox = OutputQueue::start(
+            "test",
+            TEST_LIMITS,
+            |_| Err(io::ErrorKind::BrokenPipe.into()),
+            |_| unreachable!(),
+        )
+        .unwrap();
         outbox.push(vec![1]);
         outbox.flush(TEST_TIMEOUT, TEST_TIMEOUT);
         assert_eq!((outbox.total_dropped(), outbox.unreported_drops()), (1, 1));

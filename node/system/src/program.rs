@@ -32,22 +32,22 @@ const SCRIPT_NICENESS: i32 = 5;
 /// What happens to the background children of a program that exits within its time limit.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ChildProcessPolicy {
-    Kill,
-    Keep,
+    KillOnExit,
+    KeepRunning,
 }
 
 /// Kills a program's process group when dropped.
-pub struct ProcessGroupGuard(Pid);
+pub struct KillProcessGroupOnDrop(Pid);
 
-impl ProcessGroupGuard {
+impl KillProcessGroupOnDrop {
     /// Creates a guard for `child`, which must be the leader of its own process group. Returns
     /// `None` if the child has already been reaped.
-    pub fn for_child(child: &Child) -> Option<ProcessGroupGuard> {
+    pub fn for_child(child: &Child) -> Option<KillProcessGroupOnDrop> {
         let id = i32::try_from(child.id()?).ok()?;
         // Raising the OOM score needs no privilege. It fails harmlessly if the program has already
         // exited.
         let _ = std::fs::write(format!("/proc/{id}/oom_score_adj"), CHILD_OOM_SCORE_ADJ);
-        Some(ProcessGroupGuard(Pid::from_raw(id)))
+        Some(KillProcessGroupOnDrop(Pid::from_raw(id)))
     }
 
     /// Lowers the priority of the process group, so that packet forwarding and the daemon get the
@@ -58,7 +58,7 @@ impl ProcessGroupGuard {
     }
 }
 
-impl Drop for ProcessGroupGuard {
+impl Drop for KillProcessGroupOnDrop {
     fn drop(&mut self) {
         // ESRCH means that all processes have already exited.
         let _ = killpg(self.0, Signal::SIGKILL);
@@ -70,17 +70,24 @@ impl Drop for ProcessGroupGuard {
 /// # Errors
 /// Fails if the program cannot be started, exits with an error, or exceeds `limit`. The message
 /// includes its last line of output.
-pub async fn run(program: &Path, args: &[&str], env: &[(&str, &str)], limit: Duration) -> Result<(), String> {
+pub async fn run_program_with_timeout(
+    program: &Path,
+    args: &[&str],
+    env: &[(&str, &str)],
+    limit: Duration,
+) -> Result<(), String> {
     let mut command = Command::new(program);
     command.args(args).envs(env.iter().copied());
-    run_to_completion(program, command, OUTPUT_TAIL_LEN, limit, ChildProcessPolicy::Kill).await.map(drop)
+    run_to_completion(program, command, OUTPUT_TAIL_LEN, limit, ChildProcessPolicy::KillOnExit)
+        .await
+        .map(drop)
 }
 
-/// Runs `program` like [`run`], but leaves its background children running if it exits within
+/// Runs `program` like [`run_program_with_timeout`], but leaves its background children running if it exits within
 /// `limit`. The program itself is killed if the thread that started it exits.
 ///
 /// # Errors
-/// Fails like [`run`].
+/// Fails like [`run_program_with_timeout`].
 pub async fn run_keeping_children(
     program: &Path,
     args: &[&str],
@@ -92,15 +99,17 @@ pub async fn run_keeping_children(
     let die_with_parent = || nix::sys::prctl::set_pdeathsig(Signal::SIGKILL).map_err(io::Error::from);
     // SAFETY: between fork and exec the closure only calls prctl(2), and it does not allocate.
     unsafe { command.pre_exec(die_with_parent) };
-    run_to_completion(program, command, OUTPUT_TAIL_LEN, limit, ChildProcessPolicy::Keep).await.map(drop)
+    run_to_completion(program, command, OUTPUT_TAIL_LEN, limit, ChildProcessPolicy::KeepRunning)
+        .await
+        .map(drop)
 }
 
-/// Runs `program` like [`run`] and returns its standard output. If `user` is given, the program
+/// Runs `program` like [`run_program_with_timeout`] and returns its standard output. If `user` is given, the program
 /// runs with that user ID and group ID.
 ///
 /// # Errors
-/// Fails like [`run`], or if the output exceeds [`MAX_OUTPUT_LEN`].
-pub async fn read_output(
+/// Fails like [`run_program_with_timeout`], or if the output exceeds [`MAX_OUTPUT_LEN`].
+pub async fn run_and_read_stdout(
     program: &Path,
     args: &[&str],
     user: Option<(u32, u32)>,
@@ -112,7 +121,7 @@ pub async fn read_output(
         command.uid(user).gid(group);
     }
     let output_tail =
-        run_to_completion(program, command, MAX_OUTPUT_LEN, limit, ChildProcessPolicy::Kill).await?;
+        run_to_completion(program, command, MAX_OUTPUT_LEN, limit, ChildProcessPolicy::KillOnExit).await?;
     if output_tail.len() > MAX_OUTPUT_LEN {
         return Err(format!("{} printed more than {} KB", program.display(), MAX_OUTPUT_LEN / 1024));
     }
@@ -132,14 +141,14 @@ async fn run_to_completion(
     command.current_dir("/").process_group(0);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(|error| describe_spawn_error(program, &error))?;
-    let group = ProcessGroupGuard::for_child(&child);
+    let group = KillProcessGroupOnDrop::for_child(&child);
     let (mut output_tail, mut error_tail) = (Vec::new(), Vec::new());
     let mut output = child.stdout.take().zip(child.stderr.take());
     let read_output = async {
         if let Some((stdout, stderr)) = &mut output {
             tokio::join!(
-                read_tail(stdout, &mut output_tail, kept),
-                read_tail(stderr, &mut error_tail, OUTPUT_TAIL_LEN)
+                read_stream_tail(stdout, &mut output_tail, kept),
+                read_stream_tail(stderr, &mut error_tail, OUTPUT_TAIL_LEN)
             );
         }
     };
@@ -158,7 +167,7 @@ async fn run_to_completion(
         status
     };
     let ended = tokio::time::timeout(limit, work).await;
-    if children == ChildProcessPolicy::Keep && ended.is_ok() {
+    if children == ChildProcessPolicy::KeepRunning && ended.is_ok() {
         std::mem::forget(group);
         // Keep reading, because a background child would die of SIGPIPE when it prints.
         if let Some((stdout, stderr)) = output {
@@ -178,8 +187,10 @@ async fn run_to_completion(
 
 fn describe_spawn_error(program: &Path, error: &io::Error) -> String {
     let advice = match error.kind() {
-        io::ErrorKind::NotFound => "no such file: either the script or the interpreter in its #! line is \
-                                    missing",
+        io::ErrorKind::NotFound => {
+            "no such file: either the script or the interpreter in its #! line is \
+                                    missing"
+        }
         io::ErrorKind::PermissionDenied => "permission denied; make the file executable with chmod 755",
         _ if error.raw_os_error() == Some(nix::libc::ENOEXEC) => {
             "the script's first line must name an interpreter, such as #!/bin/sh"
@@ -198,7 +209,7 @@ pub fn describe_exit(status: ExitStatus) -> String {
 
 /// Reads until the end of the stream, so that the program never blocks, and keeps at least the last
 /// `len` bytes.
-async fn read_tail(mut from: impl AsyncRead + Unpin, kept: &mut Vec<u8>, len: usize) {
+async fn read_stream_tail(mut from: impl AsyncRead + Unpin, kept: &mut Vec<u8>, len: usize) {
     let mut piece = [0; OUTPUT_TAIL_LEN];
     while let Ok(read @ 1..) = from.read(&mut piece).await {
         kept.extend_from_slice(&piece[..read]);
@@ -230,7 +241,8 @@ mod tests {
 
     async fn run_shell_script(text: &str, limit_ms: u64) -> Result<(), String> {
         let (shell, limit) = (Path::new("/bin/sh"), Duration::from_millis(limit_ms));
-        run(shell, &["-c", text, "hook", "add"], &[("KOMAINU_GROUP", "web")], limit).await
+        run_program_with_timeout(shell, &["-c", text, "hook", "add"], &[("KOMAINU_GROUP", "web")], limit)
+            .await
     }
 
     #[tokio::test]
@@ -246,7 +258,9 @@ mod tests {
             "{endless}"
         );
         for (program, advice) in [("/no/such/hook", "no such file"), ("/etc/passwd", "chmod 755")] {
-            let error = run(Path::new(program), &[], &[], Duration::from_secs(1)).await.unwrap_err();
+            let error = run_program_with_timeout(Path::new(program), &[], &[], Duration::from_secs(1))
+                .await
+                .unwrap_err();
             assert!(error.contains(advice), "{error}");
         }
     }
@@ -254,7 +268,7 @@ mod tests {
     #[tokio::test]
     async fn output_is_returned_completely_or_not_at_all() {
         let script_output = async |text: &str| {
-            read_output(Path::new("/bin/sh"), &["-c", text], None, Duration::from_secs(20)).await
+            run_and_read_stdout(Path::new("/bin/sh"), &["-c", text], None, Duration::from_secs(20)).await
         };
         assert_eq!(script_output("echo a; echo b").await.unwrap(), "a\nb\n");
         assert_eq!(script_output("yes | head -c 200000").await.unwrap().len(), 200_000);

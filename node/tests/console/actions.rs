@@ -39,7 +39,7 @@ fn routine_actions_show_a_preview_and_respect_roles() {
     let effect = alice.get("/act?do=drain&service=web&backend=be1&deadline=5m");
     effect.assert_contains(&["Drain web/be1?", "50 %", "100 %", "After 5 m"]);
     assert_eq!(node.admin_state_of("be1"), "enabled", "a preview must not change anything");
-    let done = alice.perform_action("do=drain&service=web&backend=be1&deadline=5m");
+    let done = alice.preview_and_submit_action("do=drain&service=web&backend=be1&deadline=5m");
     assert_eq!((done.status, done.header("location")), (303, "/server?service=web&backend=be1"));
     alice.get("/server?service=web&backend=be1").assert_contains(&["web/be1 is draining."]);
     assert_eq!(node.admin_state_of("be1"), "draining");
@@ -47,14 +47,14 @@ fn routine_actions_show_a_preview_and_respect_roles() {
     alice
         .get("/act?do=disable&service=web&backend=be2")
         .assert_contains(&["web will accept no new connections"]);
-    assert_eq!(alice.perform_action("do=enable&service=web&backend=be1").status, 303);
+    assert_eq!(alice.preview_and_submit_action("do=enable&service=web&backend=be1").status, 303);
     assert_eq!(node.admin_state_of("be1"), "enabled");
 
     // An operator can add a backend and change its weight.
     let add = "do=add&service=web&backend=be3&address=192.0.2.13:8080&weight=2";
     alice.get(&format!("/act?{add}")).assert_contains(&["Configuration changes", "be3"]);
-    assert_eq!(alice.perform_action(add).status, 303);
-    assert_eq!(alice.perform_action("do=weight&service=web&backend=be3&weight=7").status, 303);
+    assert_eq!(alice.preview_and_submit_action(add).status, 303);
+    assert_eq!(alice.preview_and_submit_action("do=weight&service=web&backend=be3&weight=7").status, 303);
     assert!(node.run_cli_ok(&["export"], "").contains("weight = 7"));
     assert_eq!(alice.get("/act?do=weight&service=web&backend=be3&weight=x").status, 400);
     assert_eq!(alice.get("/act?do=weight&service=web&backend=be3&weight=1001").status, 400);
@@ -78,7 +78,7 @@ fn routine_actions_show_a_preview_and_respect_roles() {
     // The history names each user, and a revision can be restored.
     alice.get("/history").assert_contains(&["user alice", "backend weight web/be3 7", "uid "]);
     alice.get("/history/3").assert_contains(&["weight = 7", "backend weight web/be3 7"]);
-    assert_eq!(alice.perform_action("do=restore&which=1").status, 303);
+    assert_eq!(alice.preview_and_submit_action("do=restore&which=1").status, 303);
     assert!(!node.run_cli_ok(&["export"], "").contains("be3"));
     assert!(node.run_cli_ok(&["history"], "").lines().nth(1).unwrap().contains("user alice"));
 
@@ -95,12 +95,12 @@ fn routine_actions_show_a_preview_and_respect_roles() {
     assert_eq!(node.admin_state_of("be1"), "enabled");
     // A role change and the removal of a user take effect at once.
     node.run_cli_ok(&["user", "role", "bob", "operator"], "");
-    assert_eq!(bob.perform_action("do=drain&service=web&backend=be1").status, 303);
+    assert_eq!(bob.preview_and_submit_action("do=drain&service=web&backend=be1").status, 303);
     node.run_cli_ok(&["user", "remove", "bob"], "");
     assert_eq!(bob.get("/").status, 303);
 
     // No output contains a password hash.
-    let log = node.log();
+    let log = node.read_daemon_log();
     for shown in [
         &["export"][..],
         &["history"],

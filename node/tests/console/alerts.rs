@@ -6,7 +6,7 @@ use std::sync::mpsc::{Receiver, channel};
 
 use serde_json::Value;
 
-use crate::node::{Node, TIMEOUT};
+use crate::node::{Node, TEST_WAIT_TIMEOUT};
 
 /// Starts a local webhook server. Returns its address and a channel with each request.
 fn start_webhook_server() -> (SocketAddr, std::sync::mpsc::Receiver<String>) {
@@ -16,7 +16,7 @@ fn start_webhook_server() -> (SocketAddr, std::sync::mpsc::Receiver<String>) {
     std::thread::spawn(move || {
         for stream in listener.incoming() {
             let mut stream = stream.unwrap();
-            stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+            stream.set_read_timeout(Some(TEST_WAIT_TIMEOUT)).unwrap();
             let mut text = String::new();
             let mut piece = [0; 4096];
             // The request is complete at the closing brace of its JSON body.
@@ -49,7 +49,7 @@ fn operators_can_test_alerts_and_no_output_contains_a_secret() {
     assert!(node.run_cli_ok(&["alert", "test", "ops"], "").contains("ops: sent to"));
     // Skip the alerts that the node sends about itself.
     let call_with = |words: &str| loop {
-        let call = calls.recv_timeout(TIMEOUT).unwrap_or_else(|_| panic!("no call with {words}"));
+        let call = calls.recv_timeout(TEST_WAIT_TIMEOUT).unwrap_or_else(|_| panic!("no call with {words}"));
         if call.contains(words) {
             return call;
         }
@@ -93,7 +93,11 @@ fn operators_can_test_alerts_and_no_output_contains_a_secret() {
     ] {
         assert!(!node.run_cli_ok(shown, "").contains("SECRET"), "{shown:?}");
     }
-    assert!(!node.log().contains("SECRET") && !message.contains("SECRET"), "{}", node.log());
+    assert!(
+        !node.read_daemon_log().contains("SECRET") && !message.contains("SECRET"),
+        "{}",
+        node.read_daemon_log()
+    );
     node.run_cli_ok(&["alert", "remove", "gone"], "");
     assert!(!node.run_cli_ok(&["status"], "").contains("[alert_receiver_failing]"));
 }
@@ -120,7 +124,7 @@ fn only_admins_can_add_replace_and_remove_receivers() {
     alice
         .post("/alerts", "", &[("csrf", &csrf), ("name", "ops")])
         .assert_contains(&["The test alert was sent to ops."]);
-    assert!(calls.recv_timeout(TIMEOUT).unwrap().starts_with("POST /PATHSECRET "));
+    assert!(calls.recv_timeout(TEST_WAIT_TIMEOUT).unwrap().starts_with("POST /PATHSECRET "));
 
     // A duplicate name is rejected, and so is replacing a receiver that another user has changed.
     save(&[("url", &url)]).assert_contains(&["ops already exists"]);
@@ -140,8 +144,11 @@ fn only_admins_can_add_replace_and_remove_receivers() {
     bob.post_multipart("/receiver", &fields).assert_contains(&["needs the role admin"]);
     bob.get("/act?do=remove-receiver&receiver=ops").assert_contains(&["Ask an admin"]);
     alice.get("/act?do=remove-receiver&receiver=ops").assert_contains(&["This is the last receiver"]);
-    assert_eq!(alice.perform_action("do=remove-receiver&receiver=ops").status, 303);
-    assert!(!node.run_cli_ok(&["alert", "list"], "").contains("ops") && !node.log().contains("SECRET"));
+    assert_eq!(alice.preview_and_submit_action("do=remove-receiver&receiver=ops").status, 303);
+    assert!(
+        !node.run_cli_ok(&["alert", "list"], "").contains("ops")
+            && !node.read_daemon_log().contains("SECRET")
+    );
 }
 
 /// Returns the text that a chat service would display for `body`, or `None` if it would reject it.
@@ -177,7 +184,7 @@ fn start_mock_chat_services() -> (SocketAddr, Receiver<(String, String)>) {
     let (shows, received) = channel();
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+            stream.set_read_timeout(Some(TEST_WAIT_TIMEOUT)).unwrap();
             let mut reader = BufReader::new(&stream);
             let mut head: Vec<String> = Vec::new();
             while head.last().is_none_or(|line| line != "\r\n") {
@@ -216,7 +223,7 @@ fn each_chat_service_displays_an_alert() {
     let mut waiting = services.to_vec();
     while !waiting.is_empty() {
         let (service, text) =
-            shows.recv_timeout(TIMEOUT).unwrap_or_else(|_| panic!("{waiting:?} show nothing"));
+            shows.recv_timeout(TEST_WAIT_TIMEOUT).unwrap_or_else(|_| panic!("{waiting:?} show nothing"));
         if text.contains("The test was requested by") {
             waiting.retain(|name| *name != service);
         }
@@ -292,7 +299,8 @@ fn rejected_recipient_does_not_block_mail_to_the_others() {
     );
     let mut waiting = vec![to[0], to[2]];
     while !waiting.is_empty() {
-        let commands = mails.recv_timeout(TIMEOUT).unwrap_or_else(|_| panic!("{waiting:?} received no mail"));
+        let commands =
+            mails.recv_timeout(TEST_WAIT_TIMEOUT).unwrap_or_else(|_| panic!("{waiting:?} received no mail"));
         waiting.retain(|recipient| !commands.contains(&format!("RCPT TO:<{recipient}>")));
         // EHLO needs a fully qualified name or an address literal (RFC 5321 §4.1.1.1).
         let name = commands[0].strip_prefix("EHLO ").unwrap();

@@ -61,7 +61,7 @@ fn certificates_are_added_replaced_and_removed_and_no_page_has_a_key() {
     assert!(!node.run_cli_ok(&["certificate", "list"], "").contains("shop"));
     assert_eq!(bob.get(&place).status, 404, "another user made the upload");
     let query = place.strip_prefix("/act?").unwrap();
-    assert_eq!(alice.perform_action(query).status, 303);
+    assert_eq!(alice.preview_and_submit_action(query).status, 303);
     node.run_cli_ok(&["apply", "-f", "-"], &(node.run_cli_ok(&["export"], "") + SHOP_SERVICE_TOML));
     let listed = alice.get("/certificates");
     listed.assert_contains(&[
@@ -76,7 +76,7 @@ fn certificates_are_added_replaced_and_removed_and_no_page_has_a_key() {
     let place = send(&[("chain", &(chain.to_owned() + key))]).header("location").to_owned();
     let replaced = alice.get(&place);
     replaced.assert_contains(&["Replace the certificate shop?"]);
-    let file = node.path("other.pem");
+    let file = node.path_in_temp_dir("other.pem");
     std::fs::write(&file, other.to_owned() + other_key).unwrap();
     node.run_cli_ok(&["certificate", "add", "shop", &file.display().to_string()], "");
     let revision = replaced.input_value("revision");
@@ -86,7 +86,7 @@ fn certificates_are_added_replaced_and_removed_and_no_page_has_a_key() {
     assert_eq!(stale.status, 409);
     stale.assert_contains(&["Another user changed", "No other certificate is valid for blog.example"]);
     // The last certificate cannot be removed while a service needs one.
-    let last = alice.perform_action("do=remove-certificate&certificate=shop");
+    let last = alice.preview_and_submit_action("do=remove-certificate&certificate=shop");
     assert_eq!(last.status, 409);
     last.assert_contains(&["it is the last one"]);
     assert_eq!(alice.get("/act?do=order&certificate=new&hosts=new.example").status, 409, "no account");
@@ -101,5 +101,5 @@ fn certificates_are_added_replaced_and_removed_and_no_page_has_a_key() {
     for page in [effect, listed, one, replaced, stale, page] {
         assert!(!page.body.contains(secret), "{page:?}");
     }
-    assert!(!node.log().contains(secret));
+    assert!(!node.read_daemon_log().contains(secret));
 }

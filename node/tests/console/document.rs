@@ -55,7 +55,7 @@ fn editor_detects_concurrent_changes() {
     assert!(node.run_cli_ok(&["export"], "").contains("beta"));
     bob.get("/").assert_contains(&["is rolled back in", "Confirm"]);
     let pending = alice.get("/").input_value("which");
-    assert_eq!(alice.perform_action(&format!("do=rollback&which={pending}")).status, 303);
+    assert_eq!(alice.preview_and_submit_action(&format!("do=rollback&which={pending}")).status, 303);
     assert!(node.run_cli_ok(&["export"], "").contains("alpha"));
     alice.get("/").assert_contains(&[&format!("Revision {pending} was rolled back.")]);
 

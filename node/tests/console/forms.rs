@@ -45,7 +45,7 @@ fn one_form_creates_group_service_and_backends_and_shows_errors_at_their_fields(
     assert!(!node.run_cli_ok(&["export"], "").contains("db1"), "a review must not change anything");
     assert_eq!(submit_form(&alice, url, &review, &[("step", "apply")]).header("location"), "/confirm");
     alice.get("/confirm").assert_contains(&["is rolled back in", "db2"]);
-    assert_eq!(alice.perform_action("do=confirm&which=2").status, 303);
+    assert_eq!(alice.preview_and_submit_action("do=confirm&which=2").status, 303);
     let exported = node.run_cli_ok(&["export"], "");
     assert!(
         ["192.0.2.111", "least_conn", "weight = 3"].iter().all(|text| exported.contains(text)),
@@ -361,6 +361,6 @@ fn review_does_not_offer_apply_while_another_change_awaits_confirmation() {
     let second = submit_form(&alice, url, &alice.get(url), &[("port", "8001")]);
     second.assert_contains(&["Another change is waiting for confirmation."]);
     assert!(!second.body.contains("id=\"apply\""), "{second:?}");
-    assert_eq!(alice.perform_action("do=confirm&which=2").status, 303);
+    assert_eq!(alice.preview_and_submit_action("do=confirm&which=2").status, 303);
     submit_form(&alice, url, &second, &[("step", "review")]).assert_contains(&["id=\"apply\"", "8001"]);
 }

@@ -53,7 +53,7 @@ fn machine_is_drained_in_all_services_and_exports_omit_the_drain() {
         alice.get("/server?service=web&backend=be1").body.contains("Drain 192.0.2.11 in all its services")
     });
     alice.get("/act?do=drain&address=192.0.2.11").assert_contains(&["web/be1: ", "api/app1: "]);
-    assert_eq!(alice.perform_action("do=drain&address=192.0.2.11&deadline=5m").status, 303);
+    assert_eq!(alice.preview_and_submit_action("do=drain&address=192.0.2.11&deadline=5m").status, 303);
     assert_eq!(["be1", "app1"].map(|name| node.admin_state_of(name)), ["draining", "draining"]);
     // The group has no owner here, so the number of open connections is unknown.
     alice.get("/machine?address=192.0.2.11").assert_contains(&[
@@ -61,7 +61,7 @@ fn machine_is_drained_in_all_services_and_exports_omit_the_drain() {
         "web/be1",
         "api/app1",
     ]);
-    assert_eq!(alice.perform_action("do=disable&address=192.0.2.11").status, 303);
+    assert_eq!(alice.preview_and_submit_action("do=disable&address=192.0.2.11").status, 303);
     alice
         .get("/machine?address=192.0.2.11")
         .assert_contains(&["The machine can be stopped.", "disabled in all its services"]);
@@ -76,7 +76,7 @@ fn removing_services_warns_and_prompts_for_confirmation() {
     let node = Node::start();
     let whole = node.run_cli_ok(&["export"], "");
     let half = whole.split("[[service]]").next().unwrap();
-    let file = node.path("half.toml");
+    let file = node.path_in_temp_dir("half.toml");
     std::fs::write(&file, half).unwrap();
 
     // At a terminal, the command prompts.
@@ -84,7 +84,7 @@ fn removing_services_warns_and_prompts_for_confirmation() {
     let typed = |args: &str, response: &str| {
         let script = format!(
             "printf '{response}\\n' | script -qec \"{program} {args} --node unix:{}\" /dev/null",
-            node.path("run/admin.sock").display()
+            node.path_in_temp_dir("run/admin.sock").display()
         );
         let output = Command::new("sh").args(["-c", &script]).output().unwrap();
         (output.status.code(), String::from_utf8(output.stdout).unwrap())

@@ -13,10 +13,10 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 /// The timeout for every wait. It is long because the machine may be busy.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
+pub const TEST_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 pub const PASSWORD: &str = "correct horse battery";
 
-const DOCUMENT: &str = r#"
+const CLUSTER_CONFIG_TOML: &str = r#"
 [[group]]
 name = "web"
 vips = ["192.0.2.100"]
@@ -87,11 +87,13 @@ impl Node {
         command.arg("run").arg("-c").arg(dir.path().join("node.toml"));
         command.env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         let node = Node { address, daemon: command.spawn().unwrap(), dir };
-        node.wait_until("leads itself", || node.run_cli(&["apply", "-f", "-"], DOCUMENT).status.success());
+        node.wait_until("leads itself", || {
+            node.run_cli(&["apply", "-f", "-"], CLUSTER_CONFIG_TOML).status.success()
+        });
         node
     }
 
-    pub fn path(&self, name: &str) -> PathBuf {
+    pub fn path_in_temp_dir(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
@@ -102,14 +104,18 @@ impl Node {
         line.trim().trim_end_matches(" kB").parse::<usize>().unwrap() << 10
     }
 
-    pub fn log(&self) -> String {
-        std::fs::read_to_string(self.path("log")).unwrap()
+    pub fn read_daemon_log(&self) -> String {
+        std::fs::read_to_string(self.path_in_temp_dir("log")).unwrap()
     }
 
     pub fn wait_until(&self, what: &str, mut holds: impl FnMut() -> bool) {
-        let end = Instant::now() + TIMEOUT;
+        let end = Instant::now() + TEST_WAIT_TIMEOUT;
         while !holds() {
-            assert!(Instant::now() < end, "{what}: not within {TIMEOUT:?}: {}", self.log());
+            assert!(
+                Instant::now() < end,
+                "{what}: not within {TEST_WAIT_TIMEOUT:?}: {}",
+                self.read_daemon_log()
+            );
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -117,7 +123,9 @@ impl Node {
     /// Runs a `komainu` command against this node.
     pub fn run_cli(&self, args: &[&str], input: &str) -> Output {
         let mut command = Command::new(env!("CARGO_BIN_EXE_komainu"));
-        command.args(args).env("KOMAINU_NODE", format!("unix:{}", self.path("run/admin.sock").display()));
+        command
+            .args(args)
+            .env("KOMAINU_NODE", format!("unix:{}", self.path_in_temp_dir("run/admin.sock").display()));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
         // A command that rejects its arguments exits without reading its input.
@@ -136,7 +144,7 @@ impl Node {
     }
 
     pub fn new_browser(&self) -> Browser {
-        Browser::new(self.address, &self.path("data/console.crt"))
+        Browser::new(self.address, &self.path_in_temp_dir("data/console.crt"))
     }
 
     pub fn logged_in_browser(&self, name: &str) -> Browser {
@@ -162,7 +170,7 @@ pub struct Browser {
 
 pub struct HttpResponse {
     pub status: u16,
-    head: String,
+    raw_headers: String,
     /// The body as text, with invalid UTF-8 replaced.
     pub body: String,
     pub body_bytes: Vec<u8>,
@@ -170,13 +178,13 @@ pub struct HttpResponse {
 
 impl std::fmt::Debug for HttpResponse {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}\n\n{}", self.head, self.body)
+        write!(f, "{}\n\n{}", self.raw_headers, self.body)
     }
 }
 
 impl HttpResponse {
     pub fn header(&self, name: &str) -> &str {
-        let lines = self.head.lines().filter_map(|line| line.split_once(": "));
+        let lines = self.raw_headers.lines().filter_map(|line| line.split_once(": "));
         lines.into_iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map_or("", |(_, value)| value)
     }
 
@@ -239,13 +247,13 @@ impl Browser {
     }
 
     fn send_request(&self, head: &str, body: &str) -> HttpResponse {
-        self.request_with_length(head, body.len(), body)
+        self.request_with_content_length(head, body.len(), body)
     }
 
     /// Sends a request whose `Content-Length` is `length`, which may exceed the length of `body`.
-    pub fn request_with_length(&self, head: &str, length: usize, body: &str) -> HttpResponse {
+    pub fn request_with_content_length(&self, head: &str, length: usize, body: &str) -> HttpResponse {
         let stream = TcpStream::connect(self.address).unwrap();
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        stream.set_read_timeout(Some(TEST_WAIT_TIMEOUT)).unwrap();
         let name = ServerName::from(self.address.ip());
         let mut stream = StreamOwned::new(ClientConnection::new(self.tls.clone(), name).unwrap(), stream);
         let cookie = self.cookie.borrow().as_ref().map(|c| format!("cookie: {c}\r\n")).unwrap_or_default();
@@ -263,7 +271,12 @@ impl Browser {
         let head = String::from_utf8(response[..end].to_vec()).unwrap();
         let bytes = response[end + 4..].to_vec();
         let status = head.split(' ').nth(1).unwrap().parse().unwrap();
-        HttpResponse { status, head, body: String::from_utf8_lossy(&bytes).into_owned(), body_bytes: bytes }
+        HttpResponse {
+            status,
+            raw_headers: head,
+            body: String::from_utf8_lossy(&bytes).into_owned(),
+            body_bytes: bytes,
+        }
     }
 
     pub fn get(&self, path: &str) -> HttpResponse {
@@ -297,7 +310,7 @@ impl Browser {
     }
 
     /// Opens the preview of an action and performs the action.
-    pub fn perform_action(&self, query: &str) -> HttpResponse {
+    pub fn preview_and_submit_action(&self, query: &str) -> HttpResponse {
         let page = self.get(&format!("/act?{query}"));
         assert_eq!(page.status, 200, "{page:#?}");
         let (csrf, revision) = (page.input_value("csrf"), page.input_value("revision"));

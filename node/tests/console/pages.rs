@@ -21,7 +21,7 @@ fn node_and_report_pages_render_and_escape_user_input() {
     let part = alice.get("/server?service=web&backend=be1&seen=0");
     assert!(part.status == 200 && !part.body.contains("<html"), "{part:?}");
 
-    assert_eq!(alice.perform_action("do=disable&service=web&backend=be1").status, 303);
+    assert_eq!(alice.preview_and_submit_action("do=disable&service=web&backend=be1").status, 303);
     alice.get("/report").assert_contains(&["Report", "web/be1", "user alice"]);
     alice.get("/report?service=web&hours=1").assert_contains(&["Report for web"]);
     assert_eq!(alice.get("/report?service=nobody").status, 404);

@@ -72,10 +72,10 @@ fn login_and_role_are_checked_before_the_body_is_read() {
     ];
     for path in operator_paths.into_iter().chain(admin_paths) {
         let head = format!("POST {path} HTTP/1.1\r\ncontent-type: multipart/form-data; boundary=x");
-        assert_eq!(node.new_browser().request_with_length(&head, 1000, "").status, 303, "{path}");
-        assert_eq!(viewer.request_with_length(&head, 1000, "").status, 403, "{path}");
+        assert_eq!(node.new_browser().request_with_content_length(&head, 1000, "").status, 303, "{path}");
+        assert_eq!(viewer.request_with_content_length(&head, 1000, "").status, 403, "{path}");
         if admin_paths.contains(&path) {
-            assert_eq!(operator.request_with_length(&head, 1000, "").status, 403, "{path}");
+            assert_eq!(operator.request_with_content_length(&head, 1000, "").status, 403, "{path}");
         }
     }
 }
@@ -103,7 +103,7 @@ fn large_forms_use_a_bounded_amount_of_memory() {
     ] {
         let head = format!("POST {path} HTTP/1.1\r\ncontent-type: {content_type}");
         assert_eq!(
-            alice.request_with_length(&head, body.len(), &body).status,
+            alice.request_with_content_length(&head, body.len(), &body).status,
             expected,
             "{path}, {} bytes",
             body.len()

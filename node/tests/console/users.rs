@@ -6,7 +6,7 @@ use crate::node::{Browser, Node, PASSWORD};
 fn restoring_a_backup_restores_users_with_their_passwords() {
     let node = Node::start_with_secret();
     node.add_user("alice", "operator");
-    let text = |name: &str| node.path(name).display().to_string();
+    let text = |name: &str| node.path_in_temp_dir(name).display().to_string();
     let (config, file, passphrase) = (text("node.toml"), text("site.backup"), text("passphrase"));
     std::fs::write(&passphrase, "correct horse battery staple\n").unwrap();
     node.run_cli_ok(&["backup", "create", &file, "-c", &config, "--passphrase-file", &passphrase], "");
@@ -19,7 +19,7 @@ fn restoring_a_backup_restores_users_with_their_passwords() {
     node.run_cli_ok(&["user", "password", "alice"], "another horse\n");
     node.run_cli_ok(&restore, "");
     assert_eq!(node.new_browser().log_in("alice", "another horse").status, 303);
-    assert!(!node.log().contains("argon2"));
+    assert!(!node.read_daemon_log().contains("argon2"));
 }
 
 #[test]
@@ -48,7 +48,7 @@ fn an_admin_downloads_a_backup() {
         "{response:?}"
     );
     // The downloaded backup has the same format as one from `komainu backup create`.
-    let text = |name: &str| node.path(name).display().to_string();
+    let text = |name: &str| node.path_in_temp_dir(name).display().to_string();
     let (file, passphrase) = (text("site.backup"), text("passphrase"));
     std::fs::write(&file, &response.body_bytes).unwrap();
     std::fs::write(&passphrase, PASSWORD).unwrap();
@@ -93,9 +93,9 @@ fn only_admins_can_manage_users() {
     alice.get("/act?do=remove-user&user=alice").assert_contains(&["This is the last admin"]);
     assert_eq!(alice.get("/act?do=role&user=dave&role=viewer").status, 404);
     assert_eq!(alice.get("/act?do=role&user=carol&role=king").status, 400);
-    assert_eq!(alice.perform_action("do=role&user=carol&role=viewer").status, 303);
+    assert_eq!(alice.preview_and_submit_action("do=role&user=carol&role=viewer").status, 303);
     carol.get("/").assert_contains(&["<small>viewer</small>"]);
-    assert_eq!(alice.perform_action("do=remove-user&user=carol").status, 303);
+    assert_eq!(alice.preview_and_submit_action("do=remove-user&user=carol").status, 303);
     assert_eq!(carol.get("/").status, 303, "a removed user should be logged out");
     assert!(!node.run_cli_ok(&["user", "list"], "").contains("carol"));
 
@@ -126,5 +126,5 @@ fn only_admins_can_manage_users() {
     ];
     assert_eq!(alice.post("/users", "", &password).status, 303);
     assert_eq!((bob.get("/").status, node.new_browser().log_in("bob", "another horse").status), (303, 303));
-    assert!(!node.log().contains("another horse"));
+    assert!(!node.read_daemon_log().contains("another horse"));
 }

@@ -11,19 +11,19 @@ static BUILD_ID: OnceLock<&str> = OnceLock::new();
 
 /// Sets the build ID. The ID is a hash of all sources (see `node/build.rs`), so the binary passes
 /// it in at start: as a constant here it would recompile every crate after each change.
-pub fn set_id(id: &'static str) {
+pub fn set_build_id(id: &'static str) {
     let _ = BUILD_ID.set(id);
 }
 
 /// Returns the ID that distinguishes builds of the same version.
-pub fn id() -> &'static str {
+pub fn build_id() -> &'static str {
     BUILD_ID.get().copied().unwrap_or_default()
 }
 
 /// Returns `VERSION+BUILD`, as sent in heartbeats. This is a valid semantic version, which earlier
 /// releases display unchanged.
 pub fn full_version() -> String {
-    format!("{VERSION}+{}", id())
+    format!("{VERSION}+{}", build_id())
 }
 
 /// Splits a [`full_version`] into version and build ID. The build ID is empty for earlier releases.
@@ -56,7 +56,7 @@ mod tests {
         let all = [("0.3.0", "01234567"), ("0.3.0", "fedcba98"), ("0.2.0", "")];
         let shown = |(version, build)| format_version(version, build, all.into_iter());
         assert_eq!(all.map(shown), ["0.3.0 (build 01234567)", "0.3.0 (build fedcba98)", "0.2.0"]);
-        assert_eq!(split_full_version(&full_version()), (VERSION, id()));
+        assert_eq!(split_full_version(&full_version()), (VERSION, build_id()));
         assert_eq!(split_full_version("0.1.0"), ("0.1.0", ""));
     }
 }

@@ -1,5 +1,5 @@
 //! Tab completion for arguments that name a service, backend, node or other object. The binary
-//! registers the lookup function with [`set_lookup`].
+//! registers the lookup function with [`register_name_lookup`].
 
 use std::sync::OnceLock;
 
@@ -7,7 +7,7 @@ use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
 
 /// The kind of object that an argument names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NameKind {
+pub enum CompletionKind {
     Services,
     /// Backends, as `SERVICE/BACKEND`.
     Backends,
@@ -23,19 +23,19 @@ pub enum NameKind {
 }
 
 /// A function that returns the names of all objects of one kind, each with a short description.
-pub type NameLookupFn = fn(NameKind) -> Vec<(String, String)>;
+pub type NameLookupFn = fn(CompletionKind) -> Vec<(String, String)>;
 
-static NAME_LOOKUP: OnceLock<NameLookupFn> = OnceLock::new();
+static NAME_LOOKUP_CALLBACK: OnceLock<NameLookupFn> = OnceLock::new();
 
 /// Registers the lookup function. Until this is called, no names are offered.
-pub fn set_lookup(look_up: NameLookupFn) {
-    let _ = NAME_LOOKUP.set(look_up);
+pub fn register_name_lookup(look_up: NameLookupFn) {
+    let _ = NAME_LOOKUP_CALLBACK.set(look_up);
 }
 
 /// Returns the completion candidates for an argument that takes this kind of name.
-pub fn completion_candidates(names: NameKind) -> ArgValueCandidates {
+pub fn completion_candidates(names: CompletionKind) -> ArgValueCandidates {
     ArgValueCandidates::new(move || {
-        let found = NAME_LOOKUP.get().map(|look_up| look_up(names)).unwrap_or_default();
+        let found = NAME_LOOKUP_CALLBACK.get().map(|look_up| look_up(names)).unwrap_or_default();
         let candidate = |(name, help): (String, String)| {
             CompletionCandidate::new(name).help((!help.is_empty()).then(|| help.into()))
         };

@@ -50,8 +50,8 @@ pub fn assess_overall_health(warnings: &[Warning], failed_backends: u64) -> Over
 
 /// Returns whether a backend counts as failed. A draining or disabled backend never counts as
 /// failed, because it is under maintenance.
-pub fn counts_as_failed(service: &ServiceState, backend: &BackendState) -> bool {
-    service.is_failed(backend) && backend.admin == AdminState::Enabled
+pub fn is_backend_failed(service: &ServiceState, backend: &BackendState) -> bool {
+    service.is_backend_failed(backend) && backend.admin == AdminState::Enabled
 }
 
 /// Counts the failed backends in the replicated state. A backend that fails at several VIPs of its
@@ -59,11 +59,11 @@ pub fn counts_as_failed(service: &ServiceState, backend: &BackendState) -> bool 
 pub fn count_failed_backends(state: &State) -> u64 {
     let count = |vips: &[std::sync::Arc<ServiceState>]| {
         let failed = vips.iter().flat_map(|service| {
-            service.configured_backends().filter(|backend| counts_as_failed(service, backend))
+            service.configured_backends().filter(|backend| is_backend_failed(service, backend))
         });
         failed.map(|backend| &backend.config.name).collect::<std::collections::BTreeSet<_>>().len() as u64
     };
-    state.grouped_services().map(count).sum()
+    state.services_with_all_vips().map(count).sum()
 }
 
 /// Returns the failed backends of a service in a status response.
@@ -77,7 +77,7 @@ pub fn failed_backends(service: &ServiceStatus) -> impl Iterator<Item = &Backend
 
 /// Adds the warnings and the health to a status response from release 0.4.0 or earlier, which has
 /// neither.
-pub fn add_missing_health(mut status: StatusResponse) -> StatusResponse {
+pub fn add_health_to_legacy_status(mut status: StatusResponse) -> StatusResponse {
     if status.health.is_none() {
         status.warnings = legacy::response_warnings(&status.warnings, &status.notices);
         let failed = status.services.iter().flat_map(failed_backends).count();

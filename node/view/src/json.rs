@@ -30,7 +30,7 @@ pub static PROTO_DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
 });
 
 /// Fields that `--json` leaves out while they are empty or not set.
-const OMITTED_WHEN_EMPTY: [(&str, &str); 6] = [
+const FIELDS_OMITTED_WHEN_EMPTY: [(&str, &str); 6] = [
     ("ServiceStatus", "vips"),
     ("ServiceStatus", "http"),
     ("BackendStatus", "http"),
@@ -39,11 +39,11 @@ const OMITTED_WHEN_EMPTY: [(&str, &str); 6] = [
     ("Event", "why"),
 ];
 /// The only string field that `--json` prints as `null` when it is empty.
-const NULL_WHEN_EMPTY: (&str, &str) = ("ClusterStatus", "leader_name");
+const FIELD_NULL_WHEN_EMPTY: (&str, &str) = ("ClusterStatus", "leader_name");
 /// Fields of a certificate that only `certificate list` fills in. `status --json` leaves them out.
 const CERTIFICATE_LIST_FIELDS: [&str; 2] = ["key", "services"];
 /// Messages that consist of a name and a value. `--json` prints a list of them as one object.
-const NAME_VALUE_MESSAGES: [&str; 2] = ["NamedCount", "Detail"];
+const NAME_VALUE_MESSAGE_TYPES: [&str; 2] = ["NamedCount", "Detail"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum JsonDialect {
@@ -130,8 +130,8 @@ impl Serialize for MessageJson<'_> {
             let name = (descriptor.name(), field.name());
             match self.dialect {
                 JsonDialect::Api if is_unset || is_unspecified(&value, &field) => {}
-                JsonDialect::Cli if is_empty && OMITTED_WHEN_EMPTY.contains(&name) => {}
-                JsonDialect::Cli if is_unset || (is_empty && name == NULL_WHEN_EMPTY) => {
+                JsonDialect::Cli if is_empty && FIELDS_OMITTED_WHEN_EMPTY.contains(&name) => {}
+                JsonDialect::Cli if is_unset || (is_empty && name == FIELD_NULL_WHEN_EMPTY) => {
                     map.serialize_entry(field.name(), &())?
                 }
                 dialect => {
@@ -208,7 +208,7 @@ impl Serialize for ValueJson<'_> {
 }
 
 fn is_name_value_message(kind: &Kind) -> bool {
-    kind.as_message().is_some_and(|message| NAME_VALUE_MESSAGES.contains(&message.name()))
+    kind.as_message().is_some_and(|message| NAME_VALUE_MESSAGE_TYPES.contains(&message.name()))
 }
 
 /// A backend with the name of its service, as `komainu backend list --json` prints it.

@@ -15,7 +15,7 @@ pub fn node_name(view: &ClusterView, node: NodeId) -> String {
 
 /// Returns the name that follows the word "node" in a message. A node that has never sent a
 /// heartbeat has no known name, so its ID is returned.
-pub fn member_label(member: &MemberView) -> String {
+pub fn member_name_or_id(member: &MemberView) -> String {
     let id = member.node.id.0;
     if member.node.name == format!("node {id}") { id.to_string() } else { member.node.name.clone() }
 }
@@ -40,7 +40,7 @@ fn joined_nodes(state: &State) -> impl Iterator<Item = (NodeId, &str)> {
 
 /// Returns the name of the former member that last had this ID, if its "node joined" event is still
 /// in the event log.
-pub fn former_name(state: &State, id: NodeId) -> Option<String> {
+pub fn former_member_name(state: &State, id: NodeId) -> Option<String> {
     if state.member(id).is_some() {
         return None;
     }

@@ -15,21 +15,21 @@ pub const MAX_QUEUED_CONFLICTS: usize = 64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AddressConflict {
     /// VIP group that the address belongs to.
-    pub group: u32,
+    pub vip_group_id: u32,
     pub address: IpAddr,
     /// MAC address of the host that claims the address.
     pub mac: Mac,
     /// Port on which the conflicting message arrived.
-    pub port: Port,
+    pub ingress_port: Port,
 }
 
 /// An address for which the engine answers ARP requests and neighbour solicitations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OwnedAddress {
     /// VIP group that the address belongs to.
-    pub group: u32,
+    pub vip_group_id: u32,
     pub address: IpAddr,
     /// Port on which this node answers ARP or neighbour discovery for the address, and announces
     /// it. `None` means every port.
-    pub port: Option<Port>,
+    pub interface_port: Option<Port>,
 }

@@ -23,19 +23,19 @@ use crate::drops::Reason;
 use crate::flow::{FlowFilter, FlowInfo, FlowKey, FlowTrace};
 use crate::lease::LeaseTable;
 use crate::neighbour::NextHopLookup;
-use crate::plan::Plan;
+use crate::plan::ForwardingPlan;
 use crate::port::{Port, PortConfig};
 use crate::tables::{ForwardingTables, PlanError};
 use crate::time::BootTime;
 
 /// Maximum number of flows and timer ticks that one [`Engine::tick`] examines. That takes a few
 /// tens of microseconds, so frames are not delayed for long.
-const MAX_WORK_PER_TICK: usize = 1000;
+const MAX_EXPIRY_STEPS_PER_TICK: usize = 1000;
 
 /// The packet engine. The [module documentation](super) describes the order of calls.
 pub struct Engine {
     pub(super) leases: Arc<LeaseTable>,
-    pub(super) tables: Arc<ForwardingTables>,
+    pub(super) forwarding_tables: Arc<ForwardingTables>,
     pub(super) pipeline: Pipeline,
 }
 
@@ -44,7 +44,10 @@ pub struct Engine {
 ///
 /// # Errors
 /// The forwarding plan is inconsistent or exceeds a limit.
-pub fn compile_plan(plan: Plan, previous: Option<&ForwardingTables>) -> Result<ForwardingTables, PlanError> {
+pub fn compile_plan(
+    plan: ForwardingPlan,
+    previous: Option<&ForwardingTables>,
+) -> Result<ForwardingTables, PlanError> {
     ForwardingTables::compile(plan, previous)
 }
 
@@ -54,7 +57,7 @@ impl Engine {
     pub fn new(config: EngineConfig, leases: Arc<LeaseTable>) -> Engine {
         let mut pipeline = Pipeline::new(config);
         pipeline.invalidate_snat_cache();
-        Engine { leases, tables: Arc::new(ForwardingTables::default()), pipeline }
+        Engine { leases, forwarding_tables: Arc::new(ForwardingTables::default()), pipeline }
     }
 
     /// Compiles `plan` and activates it atomically. Services and backends that remain in the
@@ -62,25 +65,29 @@ impl Engine {
     ///
     /// # Errors
     /// The forwarding plan is inconsistent or exceeds a limit. The previous tables stay active.
-    pub fn install_plan(&mut self, plan: Plan, now: BootTime) -> Result<(), PlanError> {
-        let tables = compile_plan(plan, Some(&self.tables))?;
-        self.swap_tables(Arc::new(tables), now);
+    pub fn install_plan(&mut self, plan: ForwardingPlan, now: BootTime) -> Result<(), PlanError> {
+        let tables = compile_plan(plan, Some(&self.forwarding_tables))?;
+        self.swap_forwarding_tables(Arc::new(tables), now);
         Ok(())
     }
 
     /// Activates compiled forwarding tables atomically. Services and backends that remain in the
     /// forwarding plan keep their flows and counters.
-    pub fn swap_tables(&mut self, tables: Arc<ForwardingTables>, now: BootTime) {
-        self.pipeline.flows.states.swap_tables(&self.tables, &tables, now);
+    pub fn swap_forwarding_tables(&mut self, tables: Arc<ForwardingTables>, now: BootTime) {
+        self.pipeline.flows.service_and_backend_states.swap_forwarding_tables(
+            &self.forwarding_tables,
+            &tables,
+            now,
+        );
         self.pipeline.invalidate_snat_cache();
         self.pipeline.connection_closer.on_plan_change(&self.pipeline.flows, &tables, now);
         self.pipeline.tunnel_paths.on_plan_change(&tables);
-        self.tables = tables;
+        self.forwarding_tables = tables;
     }
 
     /// Returns the active forwarding tables.
-    pub fn tables(&self) -> &Arc<ForwardingTables> {
-        &self.tables
+    pub fn forwarding_tables(&self) -> &Arc<ForwardingTables> {
+        &self.forwarding_tables
     }
 
     /// Applies a changed interface configuration, such as a new address or MTU.
@@ -102,10 +109,10 @@ impl Engine {
     /// Returns the addresses that the active forwarding plan requires this node to answer for and
     /// announce, with their ports.
     pub fn owned_addresses(&self) -> Vec<OwnedAddress> {
-        let owned = self.tables.addresses().map(|(address, owned)| OwnedAddress {
-            group: owned.group_id,
+        let owned = self.forwarding_tables.vip_group_addresses().map(|(address, owned)| OwnedAddress {
+            vip_group_id: owned.group_id,
             address,
-            port: self.pipeline.ports.port_for_owned_address(owned, address),
+            interface_port: self.pipeline.ports.port_for_owned_address(owned, address),
         });
         owned.collect()
     }
@@ -120,7 +127,7 @@ impl Engine {
         hops: &dyn NextHopLookup,
     ) -> Verdict {
         let cx = FrameContext {
-            tables: &self.tables,
+            forwarding_tables: &self.forwarding_tables,
             leases: &self.leases,
             next_hops: hops,
             ingress_port: port,
@@ -133,7 +140,7 @@ impl Engine {
     /// Does a bounded part of the work of closing the connections to dead backends.
     pub fn close_dead_connections(&mut self, now: BootTime, hops: &dyn NextHopLookup) {
         let cx = FrameContext {
-            tables: &self.tables,
+            forwarding_tables: &self.forwarding_tables,
             leases: &self.leases,
             next_hops: hops,
             ingress_port: Port::Service,
@@ -179,60 +186,63 @@ impl Engine {
     /// until [`Engine::next_deadline`] is later than `now`.
     pub fn tick(&mut self, now: BootTime) {
         self.pipeline.tunnel_paths.expire(now);
-        let mut budget = MAX_WORK_PER_TICK;
+        let mut budget = MAX_EXPIRY_STEPS_PER_TICK;
         let flows = &mut self.pipeline.flows;
         flows.persistence.set_time(now);
-        flows.persistence.expire(MAX_WORK_PER_TICK);
-        let (tables, leases) = (&self.tables, &self.leases);
+        flows.persistence.expire(MAX_EXPIRY_STEPS_PER_TICK);
+        let (tables, leases) = (&self.forwarding_tables, &self.leases);
         // A flow whose service is no longer in the forwarding plan has no VIP group, and therefore
         // no owner.
         let owns = |states: &StateRegistry, service| {
-            states.service_group(tables, service).map(|group| leases.get(group).may_forward(now))
+            states.service_vip_group(tables, service).map(|group| leases.get(group).may_forward(now))
         };
-        while let Some(flow) = flows.expire_next(now, &mut budget, owns) {
-            flows.unregister_expired(&flow);
+        while let Some(flow) = flows.expire_next_flow(now, &mut budget, owns) {
+            flows.unregister_expired_flow(&flow);
         }
-        flows.expire_evicted(now);
+        flows.expire_evicted_half_open_flows(now);
     }
 
     /// Returns when [`Engine::tick`] should be called next, or `None` if nothing can expire.
     pub fn next_deadline(&self) -> Option<BootTime> {
         let flows = &self.pipeline.flows;
         let path_mtu = self.pipeline.tunnel_paths.next_deadline();
-        [flows.table.next_deadline(), flows.persistence.next_deadline(), path_mtu].into_iter().flatten().min()
+        [flows.flow_table.next_deadline(), flows.persistence.next_deadline(), path_mtu]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Returns the counters accumulated since the engine was created.
     pub fn counters(&self, now: BootTime) -> Counters {
         let mut engine_counters = self.pipeline.counters.clone();
         engine_counters
-            .add_events(Event::PersistenceTableFull, self.pipeline.flows.persistence.overflow_count);
+            .add_events(Event::PersistenceTableFull, self.pipeline.flows.persistence.table_full_count);
         Counters {
             backends: self
                 .pipeline
                 .flows
-                .states
-                .counters(&self.tables, |_, own| own.flow_estimator.estimate(now)),
+                .service_and_backend_states
+                .counters(&self.forwarding_tables, |_, own| own.flow_estimator.estimate(now)),
             drops: engine_counters.drops(),
             events: engine_counters.events(),
-            flows: self.pipeline.flows.table.len() as u64,
+            flows: self.pipeline.flows.flow_table.len() as u64,
         }
     }
 
     /// Returns the number of tracked flows.
     pub fn flow_count(&self) -> usize {
-        self.pipeline.flows.table.len()
+        self.pipeline.flows.flow_table.len()
     }
 
     /// Returns at most `limit` tracked flows that match `filter`, in arbitrary order.
     pub fn flows(&self, filter: &FlowFilter, limit: usize, now: BootTime) -> Vec<FlowInfo> {
-        report::list_flows(&self.pipeline.flows, &self.tables, filter, limit, now)
+        report::list_flows(&self.pipeline.flows, &self.forwarding_tables, filter, limit, now)
     }
 
     /// Explains which backend `flow` would be sent to now. `flow.service` is the service ID, and
     /// port 0 selects the service's first port. Returns `None` if the service does not exist.
-    pub fn trace(&self, flow: &FlowKey, now: BootTime) -> Option<FlowTrace> {
-        report::trace_flow(&self.pipeline.flows, &self.tables, flow, now)
+    pub fn trace_backend_selection(&self, flow: &FlowKey, now: BootTime) -> Option<FlowTrace> {
+        report::trace_flow(&self.pipeline.flows, &self.forwarding_tables, flow, now)
     }
 
     /// Returns the lease table that the engine reads.
@@ -247,34 +257,34 @@ impl Engine {
     /// Registers the eBPF program's flow cache, which the engine notifies when tracked flows
     /// change. Call this before the first frame.
     pub fn set_flow_cache(&mut self, cache: Box<dyn FlowCache>) {
-        self.pipeline.flows.cache = Some(cache);
+        self.pipeline.flows.ebpf_flow_cache = Some(cache);
     }
 
     /// Returns the state number (the index of the runtime state) of the service at `index` in the
     /// active forwarding tables. The number is stable while the service exists. It is reused only
     /// after the service has left the forwarding plan and all its flows have been removed.
-    pub fn service_state_number(&self, index: u16) -> u32 {
-        self.pipeline.flows.states.service_state_number(index)
+    pub fn service_state_index(&self, index: u16) -> u32 {
+        self.pipeline.flows.service_and_backend_states.service_state_index(index)
     }
 
     /// Returns the state number (the index of the runtime state) of a backend in the active
-    /// forwarding tables. The number is stable in the same way as [`Engine::service_state_number`].
-    pub fn backend_state_number(&self, service: u16, backend: u16) -> u32 {
-        self.pipeline.flows.states.backend_state_number(service, backend)
+    /// forwarding tables. The number is stable in the same way as [`Engine::service_state_index`].
+    pub fn backend_state_index(&self, service: u16, backend: u16) -> u32 {
+        self.pipeline.flows.service_and_backend_states.backend_state_index(service, backend)
     }
 
     /// Returns the generation of a backend state number. The generation changes when the number is
     /// reused for another backend, and is never 0 while the number is in use.
-    pub fn backend_generation(&self, number: u32) -> u32 {
-        self.pipeline.flows.states.backend(number).generation
+    pub fn backend_state_generation(&self, number: u32) -> u32 {
+        self.pipeline.flows.service_and_backend_states.backend(number).reuse_generation
     }
 
     /// Returns whether the service at `index` has any tracked flows.
     pub fn has_tracked_flows(&self, index: u16) -> bool {
         self.pipeline
             .flows
-            .states
-            .service(self.pipeline.flows.states.service_state_number(index))
+            .service_and_backend_states
+            .service(self.pipeline.flows.service_and_backend_states.service_state_index(index))
             .tracked_flows
             > 0
     }
@@ -293,12 +303,12 @@ impl Engine {
 
     /// Returns one more than the highest backend state number allocated so far.
     pub fn backend_state_count(&self) -> u32 {
-        self.pipeline.flows.states.backend_state_count()
+        self.pipeline.flows.service_and_backend_states.backend_state_count()
     }
 
     /// Returns one more than the highest service state number allocated so far.
     pub fn service_state_count(&self) -> u32 {
-        self.pipeline.flows.states.service_state_count()
+        self.pipeline.flows.service_and_backend_states.service_state_count()
     }
 
     /// Returns [`Engine::counters`] plus the traffic that the eBPF program forwarded. `passed`
@@ -309,11 +319,14 @@ impl Engine {
         mut passed: impl FnMut(u32) -> Option<OffloadedTraffic>,
     ) -> Counters {
         let mut counters = self.counters(now);
-        counters.backends = self.pipeline.flows.states.counters(&self.tables, |number, own| {
-            let Some(passed) = passed(number) else { return own.flow_estimator.estimate(now) };
-            own.add_offloaded(&passed);
-            own.flow_estimator.estimate_merged(now, passed.flow_estimator.as_ref())
-        });
+        counters.backends = self.pipeline.flows.service_and_backend_states.counters(
+            &self.forwarding_tables,
+            |number, own| {
+                let Some(passed) = passed(number) else { return own.flow_estimator.estimate(now) };
+                own.add_offloaded(&passed);
+                own.flow_estimator.estimate_merged(now, passed.flow_estimator.as_ref())
+            },
+        );
         counters
     }
 
@@ -325,7 +338,7 @@ impl Engine {
 
     /// Returns how many flows the eBPF program may still create. The number includes any flows that
     /// the program has created and not yet reported through [`Engine::apply_flow_event`].
-    pub fn new_flow_allowance(&mut self, now: BootTime) -> u64 {
+    pub fn remaining_new_flow_quota(&mut self, now: BootTime) -> u64 {
         self.flow_event_applier(now).new_flow_allowance(now)
     }
 
@@ -333,7 +346,7 @@ impl Engine {
         self.pipeline.flows.persistence.set_time(now);
         FlowEventApplier {
             flows: &mut self.pipeline.flows,
-            tables: &self.tables,
+            tables: &self.forwarding_tables,
             counters: &mut self.pipeline.counters,
         }
     }
@@ -351,7 +364,7 @@ impl Engine {
     /// `into`, scanning a bounded part of the tables from position `from`. Returns the position to
     /// continue at, or `None` at the end.
     pub fn export_flows(&self, groups: &[u32], from: usize, into: &mut Vec<FlowRecord>) -> Option<usize> {
-        flow_sync::export_flows(&self.pipeline.flows, &self.tables, groups, from, into)
+        flow_sync::export_flows(&self.pipeline.flows, &self.forwarding_tables, groups, from, into)
     }
 
     /// Applies flow updates from another node. `current_round` identifies the synchronisation round
@@ -384,7 +397,7 @@ impl Engine {
         self.pipeline.flows.persistence.set_time(now);
         SyncedFlowImporter {
             flows: &mut self.pipeline.flows,
-            tables: &self.tables,
+            forwarding_tables: &self.forwarding_tables,
             leases: &self.leases,
             counters: &mut self.pipeline.counters,
         }

@@ -17,7 +17,7 @@ use super::address::{AddressConflict, MAX_QUEUED_CONFLICTS};
 use super::context::{FrameContext, NotForwarded};
 use super::counters::Event;
 use super::frame::Verdict;
-use super::ports::Ports;
+use super::ports::InterfacePorts;
 use super::replies::ReplyBuilder;
 use crate::drops::Reason;
 use crate::tables::AddressRoles;
@@ -44,7 +44,7 @@ impl NeighbourResponder {
     pub(crate) fn handle_arp(
         &mut self,
         cx: &FrameContext<'_>,
-        ports: &Ports,
+        ports: &InterfacePorts,
         replies: &mut ReplyBuilder,
         frame: &[u8],
         d: &DissectedFrame,
@@ -57,7 +57,7 @@ impl NeighbourResponder {
             return Err(NotForwarded::NotOurs);
         }
         if let Some(claimed) = message.claimed_address()
-            && let Some(owned) = cx.tables.address_roles(claimed.into())
+            && let Some(owned) = cx.forwarding_tables.address_roles(claimed.into())
         {
             return self.record_conflict(cx, owned.group_id, claimed.into(), message.sender_mac);
         }
@@ -67,7 +67,7 @@ impl NeighbourResponder {
         else {
             return Err(NotForwarded::NotOurs);
         };
-        let required_lease = cx.may_respond(owned.group_id)?;
+        let required_lease = cx.require_arp_reply_lease(owned.group_id)?;
         if !ethernet::is_unicast(message.sender_mac) {
             return Err(Reason::BadField.into());
         }
@@ -80,7 +80,7 @@ impl NeighbourResponder {
     pub(crate) fn handle_neighbour_discovery(
         &mut self,
         cx: &FrameContext<'_>,
-        ports: &Ports,
+        ports: &InterfacePorts,
         replies: &mut ReplyBuilder,
         frame: &[u8],
         d: &DissectedFrame,
@@ -93,11 +93,13 @@ impl NeighbourResponder {
             Ok(None) => return Err(NotForwarded::NotOurs),
             Err(malformed) => {
                 let message = bytes::clamped_slice(frame, ip.l4_offset, ip.end_offset);
-                let owned = cx.tables.address_roles(IpAddr::from(bytes::read_array::<16>(message, 8)));
+                let owned =
+                    cx.forwarding_tables.address_roles(IpAddr::from(bytes::read_array::<16>(message, 8)));
                 // Without the lease, another node answers for the address. The kernel must see that
                 // node's advertisement, because the host's own packets are sent there.
                 let is_advertisement = message.first() == Some(&icmpv6::TYPE_NEIGHBOR_ADVERTISEMENT);
-                let ours = owned.is_some_and(|o| !is_advertisement || cx.may_respond(o.group_id).is_ok());
+                let ours = owned
+                    .is_some_and(|o| !is_advertisement || cx.require_arp_reply_lease(o.group_id).is_ok());
                 return Err(if ours { malformed.into() } else { NotForwarded::NotOurs });
             }
         };
@@ -108,7 +110,7 @@ impl NeighbourResponder {
         match message {
             ndp::NdpMessage::Advertisement { target, target_mac, .. } => {
                 let mac = target_mac.unwrap_or(d.src);
-                match cx.tables.address_roles(target.into()) {
+                match cx.forwarding_tables.address_roles(target.into()) {
                     Some(owned) if !ports.is_own_mac(mac) => {
                         self.record_conflict(cx, owned.group_id, target.into(), mac)
                     }
@@ -118,7 +120,7 @@ impl NeighbourResponder {
             ndp::NdpMessage::Solicitation { target, source_mac } => {
                 let owned =
                     find_owned_address_on_ingress(cx, ports, target.into()).ok_or(NotForwarded::NotOurs)?;
-                let required_lease = cx.may_respond(owned.group_id)?;
+                let required_lease = cx.require_arp_reply_lease(owned.group_id)?;
                 // Backends use an inside VIP as their router. The router flag must match the
                 // announcements, because a host deletes its routes through a neighbour that clears
                 // the flag (RFC 4861 §7.2.5).
@@ -147,12 +149,17 @@ impl NeighbourResponder {
         address: IpAddr,
         mac: Mac,
     ) -> Result<(Event, Verdict), NotForwarded> {
-        if cx.may_respond(group).is_err() {
+        if cx.require_arp_reply_lease(group).is_err() {
             return Err(NotForwarded::NotOurs);
         }
         let known = self.conflicts.iter().any(|c| c.address == address);
         if !known && self.conflicts.len() < MAX_QUEUED_CONFLICTS {
-            self.conflicts.push_back(AddressConflict { group, address, mac, port: cx.ingress_port });
+            self.conflicts.push_back(AddressConflict {
+                vip_group_id: group,
+                address,
+                mac,
+                ingress_port: cx.ingress_port,
+            });
         }
         Ok((Event::ForeignClaim, Verdict::NotOurs))
     }
@@ -161,10 +168,10 @@ impl NeighbourResponder {
 /// Looks up `address` if this node answers for it on the port that the frame arrived on.
 fn find_owned_address_on_ingress<'a>(
     cx: &FrameContext<'a>,
-    ports: &Ports,
+    ports: &InterfacePorts,
     address: IpAddr,
 ) -> Option<&'a AddressRoles> {
-    let owned = cx.tables.address_roles(address)?;
+    let owned = cx.forwarding_tables.address_roles(address)?;
     let port = ports.port_for_owned_address(owned, address);
     port.is_none_or(|p| p == cx.ingress_port).then_some(owned)
 }

@@ -9,18 +9,18 @@ use crate::time::BootTime;
 
 /// Number of clients in one hash bucket. A new client replaces the client that has used the least
 /// of its allowance recently.
-const BUCKET_SIZE: usize = 4;
-const BUCKET_COUNT: usize = 1 << 14;
+const CLIENTS_PER_HASH_BUCKET: usize = 4;
+const CLIENT_HASH_BUCKET_COUNT: usize = 1 << 14;
 /// Maximum number of clients whose rate is tracked at the same time.
 #[cfg(test)]
-const MAX_CLIENTS: usize = BUCKET_SIZE * BUCKET_COUNT;
+const MAX_RATE_LIMITED_CLIENTS: usize = CLIENTS_PER_HASH_BUCKET * CLIENT_HASH_BUCKET_COUNT;
 
 /// Burst allowance: a client that was idle for this long may open at once as many connections as
 /// its rate limit allows in this period.
 const BURST_WINDOW: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, Default)]
-struct ClientAllowance {
+struct ClientConnectionAllowance {
     client_network: u128,
     service: u32,
     /// The time at which the client's full allowance of new connections is available again.
@@ -31,7 +31,7 @@ struct ClientAllowance {
 /// allocated on first use.
 #[derive(Debug, Default)]
 pub(super) struct ClientRates {
-    buckets: Vec<[ClientAllowance; BUCKET_SIZE]>,
+    buckets: Vec<[ClientConnectionAllowance; CLIENTS_PER_HASH_BUCKET]>,
     hasher: BuildHasherDefault<FastHasher>,
 }
 
@@ -40,11 +40,14 @@ impl ClientRates {
     /// `false` if the client would exceed `per_second`.
     pub(super) fn try_admit(&mut self, service: u32, client: IpAddr, per_second: u32, now: BootTime) -> bool {
         if self.buckets.is_empty() {
-            self.buckets = vec![[ClientAllowance::default(); BUCKET_SIZE]; BUCKET_COUNT];
+            self.buckets = vec![
+                [ClientConnectionAllowance::default(); CLIENTS_PER_HASH_BUCKET];
+                CLIENT_HASH_BUCKET_COUNT
+            ];
         }
         let network = client_network_key(client);
         let hash = self.hasher.hash_one((network, service));
-        let set = &mut self.buckets[hash as usize % BUCKET_COUNT];
+        let set = &mut self.buckets[hash as usize % CLIENT_HASH_BUCKET_COUNT];
         let known = set.iter().position(|c| (c.client_network, c.service) == (network, service));
         let entry = match known {
             Some(i) => &mut set[i],
@@ -53,7 +56,7 @@ impl ClientRates {
                 let oldest = rest
                     .iter_mut()
                     .fold(first, |a, b| if b.replenished_at < a.replenished_at { b } else { a });
-                *oldest = ClientAllowance { client_network: network, service, replenished_at: now };
+                *oldest = ClientConnectionAllowance { client_network: network, service, replenished_at: now };
                 oldest
             }
         };
@@ -108,7 +111,7 @@ mod tests {
         let busy: IpAddr = "192.0.2.1".parse().unwrap();
         let now = BootTime(10_000 * NANOS_PER_MS);
         assert!((0..10).all(|_| rates.try_admit(1, busy, 10, now)));
-        for n in 0..MAX_CLIENTS as u32 {
+        for n in 0..MAX_RATE_LIMITED_CLIENTS as u32 {
             rates.try_admit(1, Ipv4Addr::from_bits(0x0a00_0000 + n).into(), 10, now);
         }
         assert!(!rates.try_admit(1, busy, 10, now));

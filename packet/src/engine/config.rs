@@ -6,9 +6,9 @@ use crate::port::PortConfig;
 #[derive(Clone, Debug)]
 pub struct EngineConfig {
     /// Interface on the network that the VIPs are on.
-    pub service_port: PortConfig,
+    pub service_interface: PortConfig,
     /// Interfaces on inside networks, at most [`MAX_INSIDE`](crate::port::Port::MAX_INSIDE).
-    pub inside_ports: Vec<PortConfig>,
+    pub inside_interfaces: Vec<PortConfig>,
     /// Capacity of the flow table, from 1 to [`MAX_FLOWS`]. Each flow takes about 130 bytes. Memory
     /// for a 16th of the flows is allocated at start, and the rest on demand.
     pub max_flows: usize,

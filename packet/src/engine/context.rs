@@ -14,7 +14,7 @@ use crate::wire::Malformed;
 /// Inputs that stay constant while one frame is processed.
 #[derive(Clone, Copy)]
 pub(crate) struct FrameContext<'a> {
-    pub(crate) tables: &'a ForwardingTables,
+    pub(crate) forwarding_tables: &'a ForwardingTables,
     pub(crate) leases: &'a LeaseTable,
     pub(crate) next_hops: &'a dyn NextHopLookup,
     pub(crate) ingress_port: Port,
@@ -22,8 +22,8 @@ pub(crate) struct FrameContext<'a> {
 }
 
 impl FrameContext<'_> {
-    pub(crate) fn may_forward(&self, group: u32) -> Result<LeaseCondition, NotForwarded> {
-        let required_lease = LeaseCondition { group, permission: LeasePermission::Forward };
+    pub(crate) fn require_forwarding_lease(&self, group: u32) -> Result<LeaseCondition, NotForwarded> {
+        let required_lease = LeaseCondition { vip_group_id: group, permission: LeasePermission::Forward };
         if required_lease.is_satisfied(self.leases, self.now) {
             return Ok(required_lease);
         }
@@ -31,8 +31,8 @@ impl FrameContext<'_> {
         Err(NotForwarded::Drop(Reason::NoLease))
     }
 
-    pub(crate) fn may_respond(&self, group: u32) -> Result<LeaseCondition, NotForwarded> {
-        let required_lease = LeaseCondition { group, permission: LeasePermission::Respond };
+    pub(crate) fn require_arp_reply_lease(&self, group: u32) -> Result<LeaseCondition, NotForwarded> {
+        let required_lease = LeaseCondition { vip_group_id: group, permission: LeasePermission::Respond };
         if required_lease.is_satisfied(self.leases, self.now) {
             Ok(required_lease)
         } else {

@@ -62,7 +62,7 @@ events! {
 
 impl Event {
     /// The events that are counted in addition to a frame's drop or event.
-    pub const COUNTED_IN_ADDITION_TO_VERDICT: &'static [Event] = &[
+    pub const NON_EXCLUSIVE_EVENTS: &'static [Event] = &[
         Event::IcmpErrorSent,
         Event::AwaitedNeighbour,
         Event::FlowEvicted,

@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 
 use super::frame::{FrameMut, Gso};
-use crate::checksum::{Sum, udp_wire_checksum};
+use crate::checksum::{OnesComplementSum, udp_wire_checksum};
 use crate::wire::ethernet::Mac;
 use crate::wire::tunnel::Encapsulation;
 use crate::wire::{IpInfo, Transport, bytes, fragment, ipv4, ipv6, proto, udp};
@@ -49,12 +49,12 @@ impl EncapsulationBuffer {
 
     /// Segments `frame` if necessary and encapsulates each packet. VLAN tags are preserved.
     pub(crate) fn encapsulate(&mut self, frame: &FrameMut<'_>, ip: &IpInfo, outer: &OuterHeaders) {
-        self.encapsulate_within(frame, ip, outer, usize::MAX);
+        self.encapsulate_and_fragment(frame, ip, outer, usize::MAX);
     }
 
     /// Like [`EncapsulationBuffer::encapsulate`], but fragments packets that would exceed `mtu`.
     /// The caller must have checked that they may be fragmented.
-    pub(crate) fn encapsulate_within(
+    pub(crate) fn encapsulate_and_fragment(
         &mut self,
         frame: &FrameMut<'_>,
         ip: &IpInfo,
@@ -64,7 +64,7 @@ impl EncapsulationBuffer {
         self.frames.clear();
         self.frame_end_offsets.clear();
         let link = bytes::clamped_slice(frame.bytes, 12, ip.l3_offset);
-        let (headers, payload, segment) = split_headers(frame, ip);
+        let (headers, payload, segment) = split_headers_and_payload(frame, ip);
         for n in 0..payload.len().div_ceil(segment).max(1) {
             let part = bytes::clamped_slice(payload, n * segment, (n + 1) * segment);
             let start = self.frames.len();
@@ -126,7 +126,7 @@ impl EncapsulationBuffer {
 
 /// Splits a frame into the headers that every segment repeats, the payload, and the payload size
 /// per segment.
-fn split_headers<'a>(frame: &'a FrameMut<'_>, ip: &IpInfo) -> (&'a [u8], &'a [u8], usize) {
+fn split_headers_and_payload<'a>(frame: &'a FrameMut<'_>, ip: &IpInfo) -> (&'a [u8], &'a [u8], usize) {
     let l4_len = match ip.transport {
         Transport::Tcp { header_len, .. } => header_len,
         Transport::Udp { .. } => udp::HEADER_LEN,
@@ -156,7 +156,7 @@ fn adjust_segment_headers(packet: &mut [u8], ip: &IpInfo, from: usize, (n, is_la
         bytes::put_u16(packet, ipv4::ID_OFFSET, id);
         bytes::put_u16(packet, IPV4_TOTAL_LEN_OFFSET, len as u16);
         bytes::put_u16(packet, ipv4::CHECKSUM_OFFSET, 0);
-        let sum = Sum::ZERO.add_bytes(bytes::clamped_slice(packet, 0, l4)).checksum();
+        let sum = OnesComplementSum::ZERO.add_bytes(bytes::clamped_slice(packet, 0, l4)).checksum();
         bytes::put_u16(packet, ipv4::CHECKSUM_OFFSET, sum);
     }
     if ip.proto == proto::UDP {
@@ -175,7 +175,9 @@ fn fill_checksum(packet: &mut [u8], ip: &IpInfo) {
     let (Some(at), l4) = (ip.l4_checksum_offset(), ip.l4_offset - ip.l3_offset) else { return };
     bytes::put_u16(packet, at - ip.l3_offset, 0);
     let body = bytes::clamped_slice(packet, l4, usize::MAX);
-    let sum = Sum::pseudo_header(ip.src, ip.dst, ip.proto, body.len() as u32).add_bytes(body).checksum();
+    let sum = OnesComplementSum::pseudo_header(ip.src, ip.dst, ip.proto, body.len() as u32)
+        .add_bytes(body)
+        .checksum();
     bytes::put_u16(
         packet,
         at - ip.l3_offset,

@@ -48,7 +48,7 @@ pub trait FlowCache: Send {
     fn remove_flow(&mut self, flow: &Flow, hash: u32);
 
     /// Returns when the eBPF program last forwarded a packet of this flow, if it has forwarded any.
-    fn last_seen(&self, flow: &Flow) -> Option<BootTime>;
+    fn last_forwarded_at(&self, flow: &Flow) -> Option<BootTime>;
 
     /// Sets whether the service with state number `service` has any tracked flows. `true` is
     /// reported before the first [`FlowCache::insert_flow`] for the service, and `false` after the
@@ -74,5 +74,5 @@ pub enum SnatReservation {
 /// This includes closed offloaded flows. The program uses the same timestamp to decide whether to
 /// reopen such a flow, and must not reopen it while the engine removes it.
 pub(crate) fn last_seen_in_cache(cache: &dyn FlowCache, flow: &Flow) -> Option<BootTime> {
-    if flow.is_in_steady_state() || cache.is_offloaded(flow) { cache.last_seen(flow) } else { None }
+    if flow.is_in_steady_state() || cache.is_offloaded(flow) { cache.last_forwarded_at(flow) } else { None }
 }

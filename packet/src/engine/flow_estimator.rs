@@ -9,29 +9,29 @@
 use crate::time::BootTime;
 
 /// Number of HyperLogLog registers per window.
-pub const REGISTER_COUNT: usize = 256;
+pub const HYPERLOGLOG_REGISTER_COUNT: usize = 256;
 /// Number of hash bits that select the HyperLogLog register.
 const REGISTER_INDEX_BITS: u32 = 8;
 /// 2³² divided by the golden ratio (Knuth, The Art of Computer Programming, volume 3, 6.4).
 const GOLDEN_RATIO_MULTIPLIER: u32 = 0x9e37_79b1;
 /// Length of one estimation window in nanoseconds (3 s). This is longer than the pauses of a busy
 /// connection. A flow that is idle for 6 s is not counted.
-const WINDOW_NS: u64 = 3_000_000_000;
+const ESTIMATION_WINDOW_NS: u64 = 3_000_000_000;
 
 /// HyperLogLog registers that the eBPF program fills by the same rules as the engine. Each register
 /// holds the highest rank of the hashes that map to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EstimatorWindows {
     /// Number of the newest window: nanoseconds of `CLOCK_BOOTTIME` divided by 3 s.
-    pub window_number: u64,
+    pub newest_window_number: u64,
     /// Registers of the newest and the previous window, each stored at index `window number & 1`.
-    pub registers: [[u8; REGISTER_COUNT]; 2],
+    pub hyperloglog_registers: [[u8; HYPERLOGLOG_REGISTER_COUNT]; 2],
 }
 
 /// The flow count estimator of one backend. Its registers are allocated on the first packet.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FlowCountEstimator {
-    windows: Option<Box<[[u8; REGISTER_COUNT]; 2]>>,
+    windows: Option<Box<[[u8; HYPERLOGLOG_REGISTER_COUNT]; 2]>>,
     /// Number of the current time window. Its lowest bit is the index into `windows`.
     window_number: u64,
 }
@@ -41,7 +41,7 @@ impl FlowCountEstimator {
     #[inline]
     pub(crate) fn add(&mut self, hash: u32, now: BootTime) {
         self.rotate_windows(now);
-        let windows = self.windows.get_or_insert_with(|| Box::new([[0; REGISTER_COUNT]; 2]));
+        let windows = self.windows.get_or_insert_with(|| Box::new([[0; HYPERLOGLOG_REGISTER_COUNT]; 2]));
         // The upper bits of the flow hash also select the backend, so they are biased here.
         // Multiplying mixes the lower bits into them.
         let hash = hash.wrapping_mul(GOLDEN_RATIO_MULTIPLIER);
@@ -62,11 +62,11 @@ impl FlowCountEstimator {
     /// seen counts once.
     pub(crate) fn estimate_merged(&self, now: BootTime, other: Option<&EstimatorWindows>) -> u64 {
         let own = self.windows.as_deref().map(|windows| (self.window_number, windows));
-        let other = other.map(|w| (w.window_number, &w.registers));
+        let other = other.map(|w| (w.newest_window_number, &w.hyperloglog_registers));
         if own.is_none() && other.is_none() {
             return 0;
         }
-        let here = now.0 / WINDOW_NS;
+        let here = now.0 / ESTIMATION_WINDOW_NS;
         let fresh = |number: u64| here.saturating_sub(number) <= 1;
         let views = [own, other].map(|view| {
             let Some((window, windows)) = view else { return [None; 2] };
@@ -77,7 +77,7 @@ impl FlowCountEstimator {
         let views = views.as_flattened();
         let mut sum = 0.0;
         let mut empty = 0;
-        for i in 0..REGISTER_COUNT {
+        for i in 0..HYPERLOGLOG_REGISTER_COUNT {
             let rank = views.iter().flatten().map(|w| w[i]).max().unwrap_or(0);
             // A valid rank cannot exceed the hash width, but registers from the eBPF map may hold
             // any value.
@@ -85,7 +85,7 @@ impl FlowCountEstimator {
             sum += 1.0 / (1u64 << rank) as f64;
             empty += u32::from(rank == 0);
         }
-        let m = REGISTER_COUNT as f64;
+        let m = HYPERLOGLOG_REGISTER_COUNT as f64;
         let estimate = 0.7213 / (1.0 + 1.079 / m) * m * m / sum;
         let estimate =
             if estimate <= 2.5 * m && empty > 0 { m * (m / f64::from(empty)).ln() } else { estimate };
@@ -94,14 +94,14 @@ impl FlowCountEstimator {
 
     #[inline]
     fn rotate_windows(&mut self, now: BootTime) {
-        let here = now.0 / WINDOW_NS;
+        let here = now.0 / ESTIMATION_WINDOW_NS;
         if here <= self.window_number {
             return;
         }
         if let Some(windows) = &mut self.windows {
-            windows[(here & 1) as usize] = [0; REGISTER_COUNT];
+            windows[(here & 1) as usize] = [0; HYPERLOGLOG_REGISTER_COUNT];
             if here > self.window_number + 1 {
-                windows[(here & 1 ^ 1) as usize] = [0; REGISTER_COUNT];
+                windows[(here & 1 ^ 1) as usize] = [0; HYPERLOGLOG_REGISTER_COUNT];
             }
         }
         self.window_number = here;
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn estimate_is_nearly_exact_for_small_counts_and_close_for_large_ones() {
-        let now = BootTime(100 * WINDOW_NS);
+        let now = BootTime(100 * ESTIMATION_WINDOW_NS);
         for (flows, off) in
             [(0, 0), (1, 0), (3, 0), (10, 1), (100, 12), (10_000, 2_000), (1_000_000, 200_000)]
         {
@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn estimate_is_accurate_for_flows_from_few_maglev_slots() {
-        let now = BootTime(100 * WINDOW_NS);
+        let now = BootTime(100 * ESTIMATION_WINDOW_NS);
         for flows in [30u32, 300, 3000] {
             let mut sketch = FlowCountEstimator::default();
             let mut hashes = (0..)
@@ -152,16 +152,16 @@ mod tests {
 
     #[test]
     fn estimate_falls_to_zero_when_flows_stop() {
-        let start = BootTime(100 * WINDOW_NS);
+        let start = BootTime(100 * ESTIMATION_WINDOW_NS);
         let sketch = estimator_with_flows(50, start);
-        assert!(sketch.estimate(BootTime(start.0 + WINDOW_NS)) > 40);
-        assert_eq!(sketch.estimate(BootTime(start.0 + 2 * WINDOW_NS)), 0);
+        assert!(sketch.estimate(BootTime(start.0 + ESTIMATION_WINDOW_NS)) > 40);
+        assert_eq!(sketch.estimate(BootTime(start.0 + 2 * ESTIMATION_WINDOW_NS)), 0);
     }
 
     #[test]
     fn expired_window_is_cleared_before_reuse() {
-        let mut sketch = estimator_with_flows(50, BootTime(100 * WINDOW_NS));
-        sketch.add(1, BootTime(103 * WINDOW_NS));
-        assert_eq!(sketch.estimate(BootTime(103 * WINDOW_NS)), 1);
+        let mut sketch = estimator_with_flows(50, BootTime(100 * ESTIMATION_WINDOW_NS));
+        sketch.add(1, BootTime(103 * ESTIMATION_WINDOW_NS));
+        assert_eq!(sketch.estimate(BootTime(103 * ESTIMATION_WINDOW_NS)), 1);
     }
 }

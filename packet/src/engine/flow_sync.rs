@@ -24,9 +24,9 @@ use super::config::MAX_FLOWS;
 use super::counters::EngineCounters;
 use super::flow_cache::SnatReservation;
 use super::flow_tracker::FlowTracker;
-use super::flow_update::{FlowBinding, FlowImportCounts, FlowRecord, FlowUpdate};
+use super::flow_update::{FlowImportCounts, FlowRecord, FlowSnatBinding, FlowUpdate};
 use super::persistence;
-use super::snat_port::is_lower_port;
+use super::snat_port::is_in_lower_snat_port_range;
 use crate::flow::{BackendKey, Direction, Flow, FlowId, FlowKey, NewFlow, SegmentKind, State};
 use crate::lease::LeaseTable;
 use crate::plan::Mode;
@@ -37,12 +37,12 @@ use crate::time::BootTime;
 /// [`Engine::export_flows`](super::Engine::export_flows) or
 /// [`Engine::sweep_stale_flows`](super::Engine::sweep_stale_flows) scans. That takes a few tens of
 /// microseconds.
-pub const MAX_SLOTS_PER_SCAN: usize = 1000;
+pub const MAX_FLOW_SLOTS_PER_SCAN: usize = 1000;
 
 /// The first scan position that refers to the persistence table. Lower positions refer to the flow
 /// table. A full synchronisation sends the persistence entries last, so that they override the
 /// entries that the receiver derives from the flows.
-const FIRST_PERSISTENCE_EXPORT_POSITION: usize = MAX_FLOWS;
+const PERSISTENCE_TABLE_SCAN_START: usize = MAX_FLOWS;
 
 enum FlowImportResult {
     Applied,
@@ -58,34 +58,34 @@ pub(crate) fn export_flows(
     from: usize,
     into: &mut Vec<FlowRecord>,
 ) -> Option<usize> {
-    if let Some(from) = from.checked_sub(FIRST_PERSISTENCE_EXPORT_POSITION) {
-        let to = from + MAX_SLOTS_PER_SCAN;
+    if let Some(from) = from.checked_sub(PERSISTENCE_TABLE_SCAN_START) {
+        let to = from + MAX_FLOW_SLOTS_PER_SCAN;
         into.extend(flows.persistence.sync_records(from, to).filter(|record| {
             let service =
                 tables.service_index(record.key.service).map(|i| &tables.services()[usize::from(i)]);
             service.is_some_and(|service| service.persistence.is_some() && groups.contains(&service.group_id))
         }));
-        return (to < flows.persistence.slot_count()).then_some(FIRST_PERSISTENCE_EXPORT_POSITION + to);
+        return (to < flows.persistence.allocated_entry_count()).then_some(PERSISTENCE_TABLE_SCAN_START + to);
     }
-    let to = from + MAX_SLOTS_PER_SCAN;
-    let sent = flows.table.iter_slot_range(from, to).filter(|(_, flow)| {
+    let to = from + MAX_FLOW_SLOTS_PER_SCAN;
+    let sent = flows.flow_table.iter_slot_range(from, to).filter(|(_, flow)| {
         flow.is_synced() && flow_vip_group(flows, tables, flow).is_some_and(|group| groups.contains(&group))
     });
-    into.extend(sent.map(|(_, flow)| FlowRecord::from_flow(&flows.states, flow)));
-    if to < flows.table.slot_count() {
+    into.extend(sent.map(|(_, flow)| FlowRecord::from_flow(&flows.service_and_backend_states, flow)));
+    if to < flows.flow_table.allocated_slot_count() {
         return Some(to);
     }
-    (flows.persistence.slot_count() > 0).then_some(FIRST_PERSISTENCE_EXPORT_POSITION)
+    (flows.persistence.allocated_entry_count() > 0).then_some(PERSISTENCE_TABLE_SCAN_START)
 }
 
 fn flow_vip_group(flows: &FlowTracker, tables: &ForwardingTables, flow: &Flow) -> Option<u32> {
-    flows.states.service_group(tables, flow.service())
+    flows.service_and_backend_states.service_vip_group(tables, flow.service())
 }
 
 /// Applies other nodes' flow updates to the flow table.
 pub(crate) struct SyncedFlowImporter<'a> {
     pub(crate) flows: &'a mut FlowTracker,
-    pub(crate) tables: &'a ForwardingTables,
+    pub(crate) forwarding_tables: &'a ForwardingTables,
     pub(crate) leases: &'a LeaseTable,
     pub(crate) counters: &'a mut EngineCounters,
 }
@@ -102,9 +102,9 @@ impl SyncedFlowImporter<'_> {
         for update in updates {
             let adoption = match update {
                 FlowUpdate::Tracked(record) | FlowUpdate::TrackedUrgent(record) => {
-                    self.adopt_record(record, current_round, now)
+                    self.import_flow_record(record, current_round, now)
                 }
-                FlowUpdate::Removed(name) => self.remove_by_key(name, now),
+                FlowUpdate::Removed(name) => self.remove_by_flow_key(name, now),
                 FlowUpdate::RemovedByBinding(binding) => self.remove_by_snat_binding(binding, now),
             };
             match adoption {
@@ -124,30 +124,35 @@ impl SyncedFlowImporter<'_> {
         from: usize,
         now: BootTime,
     ) -> Option<usize> {
-        let to = from + MAX_SLOTS_PER_SCAN;
-        let stale = self.flows.table.iter_slot_range(from, to).filter(|(_, flow)| {
+        let to = from + MAX_FLOW_SLOTS_PER_SCAN;
+        let stale = self.flows.flow_table.iter_slot_range(from, to).filter(|(_, flow)| {
             // This node's own closed flows are left to expire normally.
-            flow.sync_round() != current_round
-                && !(flow.sync_round() == 0 && flow.state() == State::Closed)
-                && flow_vip_group(self.flows, self.tables, flow)
+            flow.received_in_sync_round() != current_round
+                && !(flow.received_in_sync_round() == 0 && flow.state() == State::Closed)
+                && flow_vip_group(self.flows, self.forwarding_tables, flow)
                     .is_some_and(|group| groups.contains(&group) && !self.may_forward(group, now))
         });
         let stale: Vec<FlowId> = stale.map(|(id, _)| id).collect();
         for id in stale {
             self.remove_adopted_flow(id);
         }
-        (to < self.flows.table.slot_count()).then_some(to)
+        (to < self.flows.flow_table.allocated_slot_count()).then_some(to)
     }
 
     fn may_forward(&self, group: u32, now: BootTime) -> bool {
         self.leases.get(group).may_forward(now)
     }
 
-    fn adopt_record(&mut self, record: &FlowRecord, current_round: u32, now: BootTime) -> FlowImportResult {
-        let Some(index) = self.tables.service_index(record.key.service) else {
+    fn import_flow_record(
+        &mut self,
+        record: &FlowRecord,
+        current_round: u32,
+        now: BootTime,
+    ) -> FlowImportResult {
+        let Some(index) = self.forwarding_tables.service_index(record.key.service) else {
             return FlowImportResult::Rejected;
         };
-        let service = &self.tables.services()[usize::from(index)];
+        let service = &self.forwarding_tables.services()[usize::from(index)];
         let Some(place) = service.backends.iter().position(|b| b.id == record.backend) else {
             return FlowImportResult::Rejected;
         };
@@ -165,11 +170,11 @@ impl SyncedFlowImporter<'_> {
         if (port == 0) != service.last_port.is_none() {
             return FlowImportResult::Rejected;
         }
-        let backend_side = match (service.mode, record.snat) {
+        let backend_side = match (service.mode, record.snat_endpoint) {
             (Mode::Nat, Some(snat)) if service.snat_addresses.contains(&snat.ip()) => Some(BackendKey {
                 protocol: service.protocol.number(),
                 backend_address: backend.address,
-                backend_port: backend.port_for(service.destination_port(port)),
+                backend_port: backend.translate_destination_port(service.destination_port(port)),
                 snat_address: snat.ip(),
                 snat_port: snat.port(),
             }),
@@ -183,22 +188,25 @@ impl SyncedFlowImporter<'_> {
         let is_sole_owner = self.may_forward(service.group_id, now) && !all_active;
         let flows = &mut *self.flows;
         let new = NewFlow {
-            key: FlowKey { service: flows.states.service_state_number(index), ..record.key },
+            key: FlowKey {
+                service: flows.service_and_backend_states.service_state_index(index),
+                ..record.key
+            },
             backend_key: backend_side,
-            backend: flows.states.backend_state_number(index, place as u16),
-            first_segment: SegmentKind::OtherTcp,
+            backend: flows.service_and_backend_states.backend_state_index(index, place as u16),
+            first_segment_kind: SegmentKind::OtherTcp,
             idle_timeout: idle,
         };
-        if let Some(id) = flows.table.find(&new.key) {
-            let known = flows.table.get(id);
-            if known.has_same_route_and_state(&new, record.state_bits) {
+        if let Some(id) = flows.flow_table.find(&new.key) {
+            let known = flows.flow_table.get(id);
+            if known.has_same_route_and_state(&new, record.encoded_flow_state) {
                 match all_active {
-                    true => flows.table.refresh_adopted(id, current_round, now),
-                    false => flows.table.set_sync_round(id, current_round),
+                    true => flows.flow_table.refresh_flow_from_peer(id, current_round, now),
+                    false => flows.flow_table.set_received_in_sync_round(id, current_round),
                 }
                 return FlowImportResult::Applied;
             }
-            if all_active && known.sync_round() == 0 && known.is_confirmed() {
+            if all_active && known.received_in_sync_round() == 0 && known.is_confirmed_by_traffic() {
                 // This node forwards, or has forwarded, the flow's packets, so its own entry takes
                 // precedence.
                 return if known.has_same_route(&new) {
@@ -209,22 +217,23 @@ impl SyncedFlowImporter<'_> {
             }
             // While both nodes forward during a switchover, one may see a flow's first packet and
             // the other the rest.
-            let is_unconfirmed_copy =
-                !flows.table.get(id).is_confirmed() && flows.table.get(id).has_same_route(&new);
+            let is_unconfirmed_copy = !flows.flow_table.get(id).is_confirmed_by_traffic()
+                && flows.flow_table.get(id).has_same_route(&new);
             if is_sole_owner && !is_unconfirmed_copy {
                 return FlowImportResult::Rejected;
             }
             self.remove_adopted_flow(id);
         }
-        if let Some(other) = backend_side.and_then(|bound| self.flows.table.find_by_backend_key(&bound)) {
+        if let Some(other) = backend_side.and_then(|bound| self.flows.flow_table.find_by_backend_key(&bound))
+        {
             if is_sole_owner {
                 return FlowImportResult::Rejected;
             }
             self.remove_adopted_flow(other);
         }
         let flows = &mut *self.flows;
-        let shared = backend_side.filter(|bound| is_lower_port(bound.snat_port));
-        if let (Some(bound), Some(cache)) = (&shared, &mut flows.cache) {
+        let shared = backend_side.filter(|bound| is_in_lower_snat_port_range(bound.snat_port));
+        if let (Some(bound), Some(cache)) = (&shared, &mut flows.ebpf_flow_cache) {
             match cache.reserve_snat_binding(bound) {
                 SnatReservation::Reserved => {}
                 // The eBPF program has just assigned this SNAT address and port to another flow.
@@ -232,11 +241,16 @@ impl SyncedFlowImporter<'_> {
                 SnatReservation::NoCapacity => return FlowImportResult::TableFull,
             }
         }
-        let inserted = match flows.table.insert_adopted(new, protocol, record.state_bits, current_round, now)
-        {
+        let inserted = match flows.flow_table.insert_flow_from_peer(
+            new,
+            protocol,
+            record.encoded_flow_state,
+            current_round,
+            now,
+        ) {
             Ok(Some(inserted)) => inserted,
             refused => {
-                if let (Some(bound), Some(cache)) = (&shared, &mut flows.cache) {
+                if let (Some(bound), Some(cache)) = (&shared, &mut flows.ebpf_flow_cache) {
                     cache.release_snat_binding(bound);
                 }
                 return if refused.is_ok() {
@@ -247,52 +261,56 @@ impl SyncedFlowImporter<'_> {
             }
         };
         if let Some(evicted) = &inserted.evicted {
-            flows.unregister_evicted(evicted, self.counters, now);
+            flows.unregister_evicted_flow(evicted, self.counters, now);
         }
-        flows.register(inserted.id);
-        flows.hold_persistence_entry(inserted.id, !is_sole_owner);
+        flows.register_flow(inserted.flow_id);
+        flows.hold_persistence_entry(inserted.flow_id, !is_sole_owner);
         if is_sole_owner {
             // Pass the flow on to this node's standbys, whose full synchronisation may already be
             // complete.
-            flows.table.set_synced(inserted.id, false);
-            flows.sync_new_flow(inserted.id, now);
+            flows.flow_table.set_synced(inserted.flow_id, false);
+            flows.sync_new_flow(inserted.flow_id, now);
         }
         FlowImportResult::Applied
     }
 
-    fn remove_by_key(&mut self, name: &FlowKey, now: BootTime) -> FlowImportResult {
+    fn remove_by_flow_key(&mut self, name: &FlowKey, now: BootTime) -> FlowImportResult {
         let Some(index) = self.adoptable_service_index(name.service, now) else {
             return FlowImportResult::Rejected;
         };
-        let key = FlowKey { service: self.flows.states.service_state_number(index), ..*name };
-        if let Some(id) = self.flows.table.find(&key) {
+        let key =
+            FlowKey { service: self.flows.service_and_backend_states.service_state_index(index), ..*name };
+        if let Some(id) = self.flows.flow_table.find(&key) {
             self.close_adopted_flow(id, index, now);
         }
         FlowImportResult::Applied
     }
 
-    fn remove_by_snat_binding(&mut self, binding: &FlowBinding, now: BootTime) -> FlowImportResult {
+    fn remove_by_snat_binding(&mut self, binding: &FlowSnatBinding, now: BootTime) -> FlowImportResult {
         let Some(index) = self.adoptable_service_index(binding.service, now) else {
             return FlowImportResult::Rejected;
         };
-        let service = &self.tables.services()[usize::from(index)];
+        let service = &self.forwarding_tables.services()[usize::from(index)];
         let bound = |backend: IpAddr, backend_port: u16| BackendKey {
             protocol: service.protocol.number(),
             backend_address: backend,
-            backend_port: if backend_port == 0 { binding.port } else { backend_port },
-            snat_address: binding.snat.ip(),
-            snat_port: binding.snat.port(),
+            backend_port: if backend_port == 0 { binding.service_port } else { backend_port },
+            snat_address: binding.snat_endpoint.ip(),
+            snat_port: binding.snat_endpoint.port(),
         };
         let flows = &*self.flows;
         let active = service.backends.iter().find(|b| b.id == binding.backend);
-        let id =
-            active.and_then(|b| flows.table.find_by_backend_key(&bound(b.address, b.port))).or_else(|| {
+        let id = active
+            .and_then(|b| flows.flow_table.find_by_backend_key(&bound(b.address, b.port)))
+            .or_else(|| {
                 // This node's forwarding plan may be newer than the sender's, and the backend may
                 // have been removed or readdressed.
-                let earlier =
-                    flows.states.backend_endpoints(flows.states.service_state_number(index), binding.backend);
+                let earlier = flows.service_and_backend_states.backend_endpoints(
+                    flows.service_and_backend_states.service_state_index(index),
+                    binding.backend,
+                );
                 earlier
-                    .filter_map(|(address, port)| flows.table.find_by_backend_key(&bound(address, port)))
+                    .filter_map(|(address, port)| flows.flow_table.find_by_backend_key(&bound(address, port)))
                     .next()
             });
         if let Some(id) = id {
@@ -305,37 +323,41 @@ impl SyncedFlowImporter<'_> {
     /// the backend may hold it in TIME_WAIT, as on the other node. Both nodes then see the same
     /// free SNAT ports and derive the same bindings.
     fn close_adopted_flow(&mut self, id: FlowId, index: u16, now: BootTime) {
-        let flow = self.flows.table.get(id);
+        let flow = self.flows.flow_table.get(id);
         // In an active-active group, the client's response to another node's TCP probe may arrive
         // here, so every node resets the connections of a dead backend itself.
-        let awaits_reset = self.flows.states.service(flow.service()).is_active_active
-            && self.flows.states.service_needing_teardown(self.tables, flow.backend).is_some();
+        let awaits_reset = self.flows.service_and_backend_states.service(flow.service()).is_active_active
+            && self
+                .flows
+                .service_and_backend_states
+                .service_needing_teardown(self.forwarding_tables, flow.backend_state_index)
+                .is_some();
         if flow.is_resetting() || awaits_reset {
             return;
         }
         if flow.backend_key().is_none() || flow.state() == State::Udp {
             return self.remove_adopted_flow(id);
         }
-        let idle = self.tables.services()[usize::from(index)].idle_timeout;
-        self.flows.table.set_synced(id, false);
+        let idle = self.forwarding_tables.services()[usize::from(index)].idle_timeout;
+        self.flows.flow_table.set_synced(id, false);
         for direction in [Direction::ToBackend, Direction::ToClient] {
             self.flows.update_for_packet(id, SegmentKind::Fin, direction, idle, now);
         }
         // Mark the flow as local, because a flow adopted from another node does not expire.
-        self.flows.table.mark_as_local(id);
+        self.flows.flow_table.mark_as_locally_owned(id);
     }
 
     /// Returns the index of a service in the forwarding tables, if this node accepts other nodes'
     /// updates for it.
     fn adoptable_service_index(&self, service: u32, now: BootTime) -> Option<u16> {
-        let index = self.tables.service_index(service)?;
-        let service = &self.tables.services()[usize::from(index)];
+        let index = self.forwarding_tables.service_index(service)?;
+        let service = &self.forwarding_tables.services()[usize::from(index)];
         (service.all_active || !self.may_forward(service.group_id, now)).then_some(index)
     }
 
     /// Removes a flow without notifying other nodes.
     fn remove_adopted_flow(&mut self, id: FlowId) {
-        let flow = self.flows.table.remove(id);
-        self.flows.unregister(&flow);
+        let flow = self.flows.flow_table.remove(id);
+        self.flows.unregister_flow(&flow);
     }
 }

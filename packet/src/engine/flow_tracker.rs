@@ -14,7 +14,7 @@ use super::config::{EngineConfig, MAX_FLOWS};
 use super::counters::{EngineCounters, Event};
 use super::flow_cache::{FlowCache, last_seen_in_cache};
 use super::flow_update::{FlowOutbox, FlowRecord, FlowUpdate};
-use super::half_open::{EvictedHalfOpen, has_lower_snat_port, is_half_open};
+use super::half_open::{EvictedHalfOpenCounts, has_lower_snat_port, is_half_open};
 use super::persistence::PersistenceTable;
 use super::state::StateRegistry;
 use super::token_bucket::TokenBucket;
@@ -32,10 +32,10 @@ pub(crate) const UNCONFIRMED_FLOW_SYNCS_PER_SECOND: u32 = 10_000;
 /// The flow table, together with everything that must be updated when it changes: the counters, the
 /// eBPF flow cache and the outbox for other nodes.
 pub(crate) struct FlowTracker {
-    pub(crate) table: FlowTable,
-    pub(crate) states: StateRegistry,
+    pub(crate) flow_table: FlowTable,
+    pub(crate) service_and_backend_states: StateRegistry,
     pub(super) persistence: PersistenceTable,
-    pub(crate) cache: Option<Box<dyn FlowCache>>,
+    pub(crate) ebpf_flow_cache: Option<Box<dyn FlowCache>>,
     pub(crate) outbox: Option<Box<dyn FlowOutbox>>,
     /// Rate limit on new flows.
     pub(crate) new_flow_limiter: TokenBucket,
@@ -44,21 +44,21 @@ pub(crate) struct FlowTracker {
     /// Number of flows that have a SNAT port in the lower range and no response from their backend
     /// yet, including the flows counted in `evicted_half_open`.
     pub(crate) half_open_count: u32,
-    evicted_half_open: EvictedHalfOpen,
+    evicted_half_open_counts: EvictedHalfOpenCounts,
 }
 
 impl FlowTracker {
     pub(crate) fn new(config: &EngineConfig) -> FlowTracker {
         FlowTracker {
-            table: FlowTable::new(config.max_flows.min(MAX_FLOWS), config.hash_seed),
-            states: StateRegistry::default(),
+            flow_table: FlowTable::new(config.max_flows.min(MAX_FLOWS), config.hash_seed),
+            service_and_backend_states: StateRegistry::default(),
             persistence: PersistenceTable::for_flow_table(config.max_flows.min(MAX_FLOWS)),
-            cache: None,
+            ebpf_flow_cache: None,
             outbox: None,
             new_flow_limiter: TokenBucket::new(config.new_flows_per_second),
             unconfirmed_sync_limiter: TokenBucket::new(UNCONFIRMED_FLOW_SYNCS_PER_SECOND),
             half_open_count: 0,
-            evicted_half_open: EvictedHalfOpen::default(),
+            evicted_half_open_counts: EvictedHalfOpenCounts::default(),
         }
     }
 
@@ -73,12 +73,14 @@ impl FlowTracker {
         now: BootTime,
     ) {
         let idle = self.idle_timeouts(id, idle);
-        let state_change = self.table.update_for_packet(id, segment, direction, idle, now);
-        let flow = self.table.get(id);
-        if flow.sync_round() != 0 && self.states.service(flow.service()).is_active_active {
+        let state_change = self.flow_table.update_for_packet(id, segment, direction, idle, now);
+        let flow = self.flow_table.get(id);
+        if flow.received_in_sync_round() != 0
+            && self.service_and_backend_states.service(flow.service()).is_active_active
+        {
             // A router has moved the flow to this node, which now reports it as active to the other
             // nodes.
-            self.table.mark_as_local(id);
+            self.flow_table.mark_as_locally_owned(id);
         }
         self.update_cache(id, &state_change);
         self.record_state_change(id, &state_change);
@@ -87,26 +89,26 @@ impl FlowTracker {
     /// Returns the idle timeouts of a flow, given its service's configured timeout `open`.
     #[inline]
     pub(super) fn idle_timeouts(&self, id: FlowId, open: Duration) -> IdleTimeouts {
-        self.states.idle_timeouts(self.table.get(id), open)
+        self.service_and_backend_states.idle_timeouts(self.flow_table.get(id), open)
     }
 
     /// Marks a flow as closed before TCP resets are sent to its client and backend. The engine
     /// receives all its further packets.
     pub(super) fn begin_reset(&mut self, id: FlowId, now: BootTime) {
-        let state_change = self.table.begin_reset(id, now);
-        if let Some(cache) = &mut self.cache {
-            cache.update_flow(self.table.get(id));
+        let state_change = self.flow_table.begin_reset(id, now);
+        if let Some(cache) = &mut self.ebpf_flow_cache {
+            cache.update_flow(self.flow_table.get(id));
         }
         self.record_state_change(id, &state_change);
     }
 
     #[inline]
     fn update_cache(&mut self, id: FlowId, state_change: &StateChange) {
-        if let Some(cache) = &mut self.cache
+        if let Some(cache) = &mut self.ebpf_flow_cache
             && state_change.is_changed()
         {
-            let flow = self.table.get(id);
-            if state_change.changes_steady_state() || cache.is_offloaded(flow) {
+            let flow = self.flow_table.get(id);
+            if state_change.enters_or_leaves_steady_state() || cache.is_offloaded(flow) {
                 cache.update_flow(flow);
             }
         }
@@ -115,9 +117,9 @@ impl FlowTracker {
     /// Updates the counters after a flow's state change and notifies other nodes.
     #[inline]
     pub(super) fn record_state_change(&mut self, id: FlowId, state_change: &StateChange) {
-        let flow = self.table.get(id);
+        let flow = self.flow_table.get(id);
         let (before, after) = state_change.before_and_after();
-        self.states.update_closed_flow_count(flow.backend, before, after);
+        self.service_and_backend_states.update_closed_flow_count(flow.backend_state_index, before, after);
         if state_change.is_first_response() && has_lower_snat_port(flow) {
             self.half_open_count = self.half_open_count.saturating_sub(1);
         }
@@ -128,89 +130,90 @@ impl FlowTracker {
     }
 
     /// Registers a newly inserted flow with the counters, the eBPF flow cache and other nodes.
-    pub(crate) fn register_and_sync(&mut self, id: FlowId, now: BootTime) {
-        self.register(id);
+    pub(crate) fn register_and_sync_flow(&mut self, id: FlowId, now: BootTime) {
+        self.register_flow(id);
         self.sync_new_flow(id, now);
     }
 
     /// Registers a newly inserted flow with the counters and the eBPF flow cache, without notifying
     /// other nodes.
-    pub(crate) fn register(&mut self, id: FlowId) {
-        self.register_with_origin(id, false);
+    pub(crate) fn register_flow(&mut self, id: FlowId) {
+        self.register_flow_with_origin(id, false);
     }
 
-    /// Like [`Self::register`]. `made` means that the eBPF program created the flow and already
+    /// Like [`Self::register_flow`]. `made` means that the eBPF program created the flow and already
     /// holds it.
-    pub(super) fn register_with_origin(&mut self, id: FlowId, made: bool) {
-        let flow = self.table.get(id);
-        self.states.add_flow(flow);
+    pub(super) fn register_flow_with_origin(&mut self, id: FlowId, made: bool) {
+        let flow = self.flow_table.get(id);
+        self.service_and_backend_states.add_flow(flow);
         self.half_open_count += u32::from(is_half_open(flow));
-        if let Some(cache) = &mut self.cache {
-            if self.states.service(flow.service()).tracked_flows == 1 {
+        if let Some(cache) = &mut self.ebpf_flow_cache {
+            if self.service_and_backend_states.service(flow.service()).tracked_flows == 1 {
                 cache.set_has_tracked_flows(flow.service(), true);
             }
-            let hash = self.states.flow_hash(flow);
+            let hash = self.service_and_backend_states.flow_hash(flow);
             if made { cache.on_offloaded_flow_tracked(flow, hash) } else { cache.insert_flow(flow, hash) }
         }
     }
 
     /// Unregisters a removed flow from the counters, the eBPF flow cache and other nodes.
-    pub(crate) fn unregister_and_sync(&mut self, flow: &Flow) {
+    pub(crate) fn unregister_and_sync_flow(&mut self, flow: &Flow) {
         self.sync_removal(flow);
-        self.unregister(flow);
+        self.unregister_flow(flow);
     }
 
     /// Unregisters a flow whose idle timeout expired. In an active-active group, other nodes are
     /// not notified about an open flow, because it may continue through one of them.
-    pub(crate) fn unregister_expired(&mut self, flow: &Flow) {
+    pub(crate) fn unregister_expired_flow(&mut self, flow: &Flow) {
         let may_continue = matches!(flow.state(), State::Established | State::Udp);
-        if !(may_continue && self.states.service(flow.service()).is_active_active) {
+        if !(may_continue && self.service_and_backend_states.service(flow.service()).is_active_active) {
             self.sync_removal(flow);
         }
-        self.unregister(flow);
+        self.unregister_flow(flow);
     }
 
     /// Unregisters a flow that was evicted to free its flow table entry for a new flow.
-    pub(crate) fn unregister_evicted(
+    pub(crate) fn unregister_evicted_flow(
         &mut self,
         flow: &Flow,
         engine_counters: &mut EngineCounters,
         now: BootTime,
     ) {
-        self.unregister_and_sync(flow);
+        self.unregister_and_sync_flow(flow);
         engine_counters.count_event(Event::FlowEvicted);
-        if self.cache.is_some() && is_half_open(flow) {
-            self.expire_evicted(now);
+        if self.ebpf_flow_cache.is_some() && is_half_open(flow) {
+            self.expire_evicted_half_open_flows(now);
             self.half_open_count += 1;
-            self.evicted_half_open.add(flow.deadline());
+            self.evicted_half_open_counts.add(flow.expires_at());
         }
     }
 
     /// Stops counting evicted half-open flows whose original timeout has passed.
-    pub(super) fn expire_evicted(&mut self, now: BootTime) {
-        self.half_open_count = self.half_open_count.saturating_sub(self.evicted_half_open.take_expired(now));
+    pub(super) fn expire_evicted_half_open_flows(&mut self, now: BootTime) {
+        self.half_open_count =
+            self.half_open_count.saturating_sub(self.evicted_half_open_counts.take_expired(now));
     }
 
     /// Unregisters a removed flow from the counters and the eBPF flow cache, without notifying
     /// other nodes.
-    pub(crate) fn unregister(&mut self, flow: &Flow) {
+    pub(crate) fn unregister_flow(&mut self, flow: &Flow) {
         self.unregister_with_cause(flow, false);
     }
 
-    /// Like [`Self::unregister`]. `replaced` means that the eBPF program has created a new flow
+    /// Like [`Self::unregister_flow`]. `replaced` means that the eBPF program has created a new flow
     /// with the same keys.
     pub(super) fn unregister_with_cause(&mut self, flow: &Flow, replaced: bool) {
         self.release_persistence_entry(flow);
-        self.states.remove_flow(flow);
+        self.service_and_backend_states.remove_flow(flow);
         self.half_open_count = self.half_open_count.saturating_sub(u32::from(is_half_open(flow)));
-        if let Some(cache) = &mut self.cache {
-            let hash = self.states.flow_hash(flow);
+        if let Some(cache) = &mut self.ebpf_flow_cache {
+            let hash = self.service_and_backend_states.flow_hash(flow);
             if replaced {
                 cache.on_flow_replaced(flow, hash)
             } else {
                 cache.remove_flow(flow, hash)
             }
-            if self.states.service(flow.service()).tracked_flows == 0 {
+            if self.service_and_backend_states.service(flow.service()).tracked_flows == 0 {
                 cache.set_has_tracked_flows(flow.service(), false);
             }
         }
@@ -225,29 +228,31 @@ impl FlowTracker {
     ///
     /// In an active-active group every node ages its own copies. This node therefore refreshes each
     /// of its active flows on the other nodes once per idle timeout.
-    pub(crate) fn expire_next(
+    pub(crate) fn expire_next_flow(
         &mut self,
         now: BootTime,
         budget: &mut usize,
         owns: impl Fn(&StateRegistry, u32) -> Option<bool>,
     ) -> Option<Flow> {
         loop {
-            let (cache, states, outbox) = (&self.cache, &self.states, &mut self.outbox);
+            let (cache, states, outbox) =
+                (&self.ebpf_flow_cache, &self.service_and_backend_states, &mut self.outbox);
             let seen = |flow: &mut Flow| {
-                if flow.sync_round() != 0
+                if flow.received_in_sync_round() != 0
                     && let Some(owned) = owns(states, flow.service())
                 {
                     // In an active-active group no node reports the expiry of an idle flow, so the
                     // flow must age here too.
                     if owned || states.service(flow.service()).is_active_active {
-                        flow.mark_as_local();
+                        flow.mark_as_locally_owned();
                     }
                     return Some(now);
                 }
                 cache.as_ref().and_then(|cache| last_seen_in_cache(&**cache, flow))
             };
-            let leaves =
-                |flow: &Flow| flow.sync_round() == 0 && states.must_leave_draining_backend(flow, now);
+            let leaves = |flow: &Flow| {
+                flow.received_in_sync_round() == 0 && states.must_leave_draining_backend(flow, now)
+            };
             let stays = |flow: &Flow| {
                 if flow.is_synced()
                     && states.service(flow.service()).is_active_active
@@ -256,7 +261,7 @@ impl FlowTracker {
                     outbox.send(FlowUpdate::Tracked(FlowRecord::from_flow(states, flow)));
                 }
             };
-            let expired = self.table.expire_next(now, budget, seen, leaves, stays);
+            let expired = self.flow_table.expire_next_flow(now, budget, seen, leaves, stays);
             match expired? {
                 ExpiryOutcome::Removed(flow) => return Some(flow),
                 // Other nodes are not notified that the flow is presumed closed, because they must
@@ -265,7 +270,11 @@ impl FlowTracker {
                     self.update_cache(id, &state_change);
                     self.update_persistence(id, &state_change);
                     let (before, after) = state_change.before_and_after();
-                    self.states.update_closed_flow_count(self.table.get(id).backend, before, after);
+                    self.service_and_backend_states.update_closed_flow_count(
+                        self.flow_table.get(id).backend_state_index,
+                        before,
+                        after,
+                    );
                 }
             }
         }
@@ -279,9 +288,9 @@ impl FlowTracker {
         engine_counters: &mut EngineCounters,
         now: BootTime,
     ) {
-        for _ in self.table.available_capacity()..wanted {
-            let cache = &self.cache;
-            let idlest = self.table.find_longest_idle(now, |flow| {
+        for _ in self.flow_table.available_capacity()..wanted {
+            let cache = &self.ebpf_flow_cache;
+            let idlest = self.flow_table.find_longest_idle(now, |flow| {
                 cache.as_ref().and_then(|cache| last_seen_in_cache(&**cache, flow))
             });
             let Some(id) = idlest else { return };
@@ -292,8 +301,8 @@ impl FlowTracker {
 
     /// Removes a flow from the table and unregisters it.
     pub(crate) fn remove_flow(&mut self, id: FlowId) {
-        let flow = self.table.remove(id);
-        self.unregister_and_sync(&flow);
+        let flow = self.flow_table.remove(id);
+        self.unregister_and_sync_flow(&flow);
     }
 
     /// Notifies other nodes if a packet confirmed or closed the flow.
@@ -303,26 +312,26 @@ impl FlowTracker {
             return;
         }
         let Some(outbox) = &mut self.outbox else { return };
-        let flow = self.table.get(id);
+        let flow = self.flow_table.get(id);
         if state_change.became_confirmed() {
-            sync_tracked_flow(outbox.as_mut(), &self.states, &self.persistence, flow);
+            sync_tracked_flow(outbox.as_mut(), &self.service_and_backend_states, &self.persistence, flow);
         } else if flow.is_synced() {
-            outbox.send(FlowUpdate::for_ended_flow(&self.states, flow));
+            outbox.send(FlowUpdate::for_ended_flow(&self.service_and_backend_states, flow));
         }
-        self.table.set_synced(id, state_change.became_confirmed());
+        self.flow_table.set_synced(id, state_change.became_confirmed());
     }
 
     /// Sends a new flow to other nodes if it is confirmed. An unconfirmed flow is sent only if they
     /// could not derive its backend from the Maglev tables, and only within a rate limit.
     pub(super) fn sync_new_flow(&mut self, id: FlowId, now: BootTime) {
         let Some(outbox) = &mut self.outbox else { return };
-        let flow = self.table.get(id);
-        let is_exception = self.states.service(flow.service()).may_deviate_from_maglev;
+        let flow = self.flow_table.get(id);
+        let is_exception = self.service_and_backend_states.service(flow.service()).may_deviate_from_maglev;
         if !flow.is_synced()
-            && (flow.is_confirmed() || is_exception && self.unconfirmed_sync_limiter.try_take(now))
+            && (flow.is_confirmed_by_traffic() || is_exception && self.unconfirmed_sync_limiter.try_take(now))
         {
-            sync_tracked_flow(outbox.as_mut(), &self.states, &self.persistence, flow);
-            self.table.set_synced(id, true);
+            sync_tracked_flow(outbox.as_mut(), &self.service_and_backend_states, &self.persistence, flow);
+            self.flow_table.set_synced(id, true);
         }
     }
 
@@ -331,7 +340,7 @@ impl FlowTracker {
         if let Some(outbox) = &mut self.outbox
             && flow.is_synced()
         {
-            outbox.send(FlowUpdate::for_ended_flow(&self.states, flow));
+            outbox.send(FlowUpdate::for_ended_flow(&self.service_and_backend_states, flow));
         }
     }
 }

@@ -7,15 +7,15 @@ use crate::flow::{Flow, FlowKey};
 
 /// Identifies a full-NAT flow by its backend and SNAT binding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct FlowBinding {
+pub struct FlowSnatBinding {
     /// Service id.
     pub service: u32,
     /// Same as [`FlowKey::port`].
-    pub port: u16,
+    pub service_port: u16,
     /// Backend id.
     pub backend: u32,
     /// SNAT address and port.
-    pub snat: SocketAddr,
+    pub snat_endpoint: SocketAddr,
 }
 
 /// A tracked flow, described with cluster-wide IDs so that every node with the same forwarding plan
@@ -27,10 +27,10 @@ pub struct FlowRecord {
     /// Backend id.
     pub backend: u32,
     /// SNAT address and port (`nat` only).
-    pub snat: Option<SocketAddr>,
-    /// The flow's encoded state ([`Flow::state_bits`]). If the highest bit is set, the record
+    pub snat_endpoint: Option<SocketAddr>,
+    /// The flow's encoded state ([`Flow::encoded_state`]). If the highest bit is set, the record
     /// describes a persistence entry instead of a flow.
-    pub state_bits: u8,
+    pub encoded_flow_state: u8,
 }
 
 /// A change to a tracked flow.
@@ -47,16 +47,16 @@ pub enum FlowUpdate {
     Removed(FlowKey),
     /// A shorter encoding of `Removed`, for a full-NAT flow whose backend is still in the
     /// forwarding plan.
-    RemovedByBinding(FlowBinding),
+    RemovedByBinding(FlowSnatBinding),
 }
 
 impl FlowRecord {
     pub(super) fn from_flow(states: &StateRegistry, flow: &Flow) -> FlowRecord {
         FlowRecord {
             key: key_with_service_id(states, flow),
-            backend: states.backend_id(flow.backend),
-            snat: flow.backend_key().map(|b| SocketAddr::new(b.snat_address, b.snat_port)),
-            state_bits: flow.state_bits(),
+            backend: states.backend_id(flow.backend_state_index),
+            snat_endpoint: flow.backend_key().map(|b| SocketAddr::new(b.snat_address, b.snat_port)),
+            encoded_flow_state: flow.encoded_state(),
         }
     }
 }
@@ -78,12 +78,12 @@ impl FlowUpdate {
     /// Returns the update that announces `flow` as closed or removed.
     pub(super) fn for_ended_flow(states: &StateRegistry, flow: &Flow) -> FlowUpdate {
         match flow.backend_key() {
-            Some(bound) if states.backend(flow.backend).table_index.is_some() => {
-                FlowUpdate::RemovedByBinding(FlowBinding {
+            Some(bound) if states.backend(flow.backend_state_index).index_in_service.is_some() => {
+                FlowUpdate::RemovedByBinding(FlowSnatBinding {
                     service: states.service_id(flow.service()),
-                    port: flow.key().port,
-                    backend: states.backend_id(flow.backend),
-                    snat: SocketAddr::new(bound.snat_address, bound.snat_port),
+                    service_port: flow.key().port,
+                    backend: states.backend_id(flow.backend_state_index),
+                    snat_endpoint: SocketAddr::new(bound.snat_address, bound.snat_port),
                 })
             }
             _ => FlowUpdate::Removed(key_with_service_id(states, flow)),

@@ -22,10 +22,10 @@ use crate::wire::{Fragment, IpInfo};
 
 /// Number of hash buckets. The table holds 1024 × 4 packets in 400 kB. At 3 s per entry, that
 /// covers a higher rate of fragmented packets than load-balanced services see.
-pub(super) const BUCKET_COUNT: usize = 1024;
+pub(super) const FRAGMENT_CACHE_BUCKET_COUNT: usize = 1024;
 
 /// Number of entries per bucket. When a bucket is full, its oldest entry is replaced.
-pub(super) const BUCKET_SIZE: usize = 4;
+pub(super) const FRAGMENT_CACHE_BUCKET_SIZE: usize = 4;
 
 /// How long the route of a first fragment is cached. The other fragments follow immediately or not
 /// at all. A 16-bit identification can repeat within seconds (RFC 6864 §4), so a longer lifetime
@@ -37,7 +37,7 @@ pub(super) const CACHE_ENTRY_LIFETIME: Duration = Duration::from_secs(3);
 pub(super) struct FragmentKey {
     pub(super) src: IpAddr,
     pub(super) dst: IpAddr,
-    pub(super) id: u32,
+    pub(super) ip_identification: u32,
     pub(super) proto: u8,
 }
 
@@ -81,7 +81,7 @@ pub(super) struct CachedRoute {
 /// Cache of the routes of recent first fragments.
 #[derive(Debug)]
 pub(crate) struct FragmentCache {
-    buckets: Vec<[Option<CachedRoute>; BUCKET_SIZE]>,
+    buckets: Vec<[Option<CachedRoute>; FRAGMENT_CACHE_BUCKET_SIZE]>,
     /// The most recently assigned IPv4 identification.
     last_ip_id: u16,
 }
@@ -94,10 +94,10 @@ impl FragmentCache {
         FragmentCache { buckets: Vec::new(), last_ip_id: last_id }
     }
 
-    fn bucket_mut(&mut self, key: &FragmentKey) -> &mut [Option<CachedRoute>; BUCKET_SIZE] {
+    fn bucket_mut(&mut self, key: &FragmentKey) -> &mut [Option<CachedRoute>; FRAGMENT_CACHE_BUCKET_SIZE] {
         // Most nodes never see a fragment, so the table is allocated on first use.
         if self.buckets.is_empty() {
-            self.buckets = vec![[None; BUCKET_SIZE]; BUCKET_COUNT];
+            self.buckets = vec![[None; FRAGMENT_CACHE_BUCKET_SIZE]; FRAGMENT_CACHE_BUCKET_COUNT];
         }
         let fold = |a: IpAddr| match a {
             IpAddr::V4(a) => a.to_bits(),
@@ -106,8 +106,9 @@ impl FragmentCache {
                 (bits ^ bits >> 32 ^ bits >> 64 ^ bits >> 96) as u32
             }
         };
-        let hash = fold(key.src).rotate_left(7) ^ fold(key.dst) ^ key.id ^ u32::from(key.proto);
-        &mut self.buckets[(hash.wrapping_mul(0x9e37_79b1) >> 16) as usize % BUCKET_COUNT]
+        let hash =
+            fold(key.src).rotate_left(7) ^ fold(key.dst) ^ key.ip_identification ^ u32::from(key.proto);
+        &mut self.buckets[(hash.wrapping_mul(0x9e37_79b1) >> 16) as usize % FRAGMENT_CACHE_BUCKET_COUNT]
     }
 
     /// Caches the packet's route if `ip` is a first fragment.
@@ -119,14 +120,18 @@ impl FragmentCache {
         route: impl FnOnce() -> FragmentRoute,
     ) {
         if let Fragment::First { id } = ip.fragment {
-            self.insert(FragmentKey { src: ip.src, dst: ip.dst, id, proto: ip.proto }, route(), now);
+            self.insert(
+                FragmentKey { src: ip.src, dst: ip.dst, ip_identification: id, proto: ip.proto },
+                route(),
+                now,
+            );
         }
     }
 
     /// Returns the cached route for a non-first fragment.
     pub(crate) fn cached_route(&mut self, ip: &IpInfo, now: BootTime) -> Option<FragmentRoute> {
         let id = ip.fragment.id().unwrap_or(0);
-        self.find(&FragmentKey { src: ip.src, dst: ip.dst, id, proto: ip.proto }, now)
+        self.find(&FragmentKey { src: ip.src, dst: ip.dst, ip_identification: id, proto: ip.proto }, now)
     }
 
     /// Assigns a new IP identification if `ip` is a first IPv4 fragment whose source is rewritten
@@ -143,10 +148,9 @@ impl FragmentCache {
     fn insert(&mut self, key: FragmentKey, route: FragmentRoute, now: BootTime) {
         let known = CachedRoute { key, expires_at: now.plus(CACHE_ENTRY_LIFETIME), route };
         let set = self.bucket_mut(&key);
-        let place = set
-            .iter()
-            .position(|k| k.is_some_and(|k| k.key == key))
-            .or_else(|| (0..BUCKET_SIZE).min_by_key(|&way| set[way].map_or(BootTime(0), |k| k.expires_at)));
+        let place = set.iter().position(|k| k.is_some_and(|k| k.key == key)).or_else(|| {
+            (0..FRAGMENT_CACHE_BUCKET_SIZE).min_by_key(|&way| set[way].map_or(BootTime(0), |k| k.expires_at))
+        });
         if let Some(place) = place {
             set[place] = Some(known);
         }
@@ -167,11 +171,16 @@ mod tests {
     #[test]
     fn fragment_cache_stays_bounded_and_expires_entries() {
         let mut fragments = FragmentCache::new(0);
-        let key = |id| FragmentKey { src: [192, 0, 2, 1].into(), dst: [192, 0, 2, 2].into(), id, proto: 17 };
+        let key = |id| FragmentKey {
+            src: [192, 0, 2, 1].into(),
+            dst: [192, 0, 2, 2].into(),
+            ip_identification: id,
+            proto: 17,
+        };
         for id in 0..100_000 {
             fragments.insert(key(id), FragmentRoute::EchoReply { group: id }, BootTime(1));
         }
-        assert_eq!(fragments.buckets.len(), BUCKET_COUNT);
+        assert_eq!(fragments.buckets.len(), FRAGMENT_CACHE_BUCKET_COUNT);
         assert_eq!(
             fragments.find(&key(99_999), BootTime(2)),
             Some(FragmentRoute::EchoReply { group: 99_999 })
@@ -179,7 +188,7 @@ mod tests {
         assert_eq!(fragments.find(&key(99_999), BootTime(1).plus(CACHE_ENTRY_LIFETIME)), None);
         let kept = (0..100_000).filter(|&id| fragments.find(&key(id), BootTime(2)).is_some()).count();
         assert!(
-            kept > BUCKET_COUNT * BUCKET_SIZE / 2,
+            kept > FRAGMENT_CACHE_BUCKET_COUNT * FRAGMENT_CACHE_BUCKET_SIZE / 2,
             "only {kept} entries were kept; identifications must spread over the buckets"
         );
     }

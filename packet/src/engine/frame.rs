@@ -72,7 +72,7 @@ pub enum LeasePermission {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseCondition {
     /// VIP group whose lease is checked.
-    pub group: u32,
+    pub vip_group_id: u32,
     /// The permission that the lease must grant.
     pub permission: LeasePermission,
 }
@@ -80,7 +80,7 @@ pub struct LeaseCondition {
 impl LeaseCondition {
     /// Returns whether the lease still permits sending the frame at `now`.
     pub fn is_satisfied(&self, leases: &LeaseTable, now: BootTime) -> bool {
-        let lease = leases.get(self.group);
+        let lease = leases.get(self.vip_group_id);
         match self.permission {
             LeasePermission::Forward => lease.may_forward(now),
             LeasePermission::Respond => lease.may_reply_to_arp(now),

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use super::context::FrameContext;
 use super::encapsulation::{EncapsulationBuffer, OuterHeaders};
 use super::frame::{FrameMut, LeaseCondition, LeasePermission};
-use super::ports::Ports;
+use super::ports::InterfacePorts;
 use crate::plan::{Encapsulation, Mode};
 use crate::port::Port;
 use crate::tables::Service;
@@ -24,7 +24,7 @@ pub struct GeneratedFrame {
     /// The frame. Its destination MAC address is zero if `unresolved_next_hop` is set.
     pub bytes: Vec<u8>,
     /// Egress port.
-    pub port: Port,
+    pub egress_port: Port,
     /// The next hop, if its MAC address must be resolved first.
     pub unresolved_next_hop: Option<IpAddr>,
     /// The lease that must still be valid when the frame is sent.
@@ -34,7 +34,7 @@ pub struct GeneratedFrame {
 /// The addresses and the route of the segments to one end of a connection.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TcpSegmentPath {
-    group: u32,
+    vip_group_id: u32,
     src: SocketAddr,
     dst: SocketAddr,
     /// The host that receives the frame. In `dsr` and `tunnel` mode, `dst` is the VIP instead.
@@ -47,7 +47,7 @@ impl TcpSegmentPath {
     pub(super) fn to_client(service: &Service, client: SocketAddr, port: u16) -> TcpSegmentPath {
         let src = SocketAddr::new(service.vip, port);
         TcpSegmentPath {
-            group: service.group_id,
+            vip_group_id: service.group_id,
             src,
             dst: client,
             receiving_host: client.ip(),
@@ -69,7 +69,7 @@ impl TcpSegmentPath {
             (Mode::Nat | Mode::NatTransparent, (address, own_port)) => SocketAddr::new(address, own_port),
         };
         let encapsulation = service.mode.encapsulation();
-        TcpSegmentPath { group: service.group_id, src, dst, receiving_host: backend.0, encapsulation }
+        TcpSegmentPath { vip_group_id: service.group_id, src, dst, receiving_host: backend.0, encapsulation }
     }
 }
 
@@ -104,7 +104,7 @@ impl GeneratedFrames {
     pub(super) fn push(
         &mut self,
         cx: &FrameContext<'_>,
-        ports: &Ports,
+        ports: &InterfacePorts,
         path: &TcpSegmentPath,
         header: TcpSegmentHeader,
     ) {
@@ -117,7 +117,7 @@ impl GeneratedFrames {
     pub(super) fn push_packet(
         &mut self,
         cx: &FrameContext<'_>,
-        ports: &Ports,
+        ports: &InterfacePorts,
         to: IpAddr,
         packet: &[u8],
         lease_condition: LeaseCondition,
@@ -130,7 +130,7 @@ impl GeneratedFrames {
         let ethertype = if to.is_ipv6() { EtherType::IPV6 } else { EtherType::IPV4 };
         self.frames.push_back(GeneratedFrame {
             bytes: [&macs.0[..], &macs.1[..], &ethertype.0.to_be_bytes()[..], packet].concat(),
-            port: egress.port,
+            egress_port: egress.port,
             unresolved_next_hop: egress.mac.is_none().then_some(egress.next_hop),
             lease_condition,
         });
@@ -140,7 +140,7 @@ impl GeneratedFrames {
 
 fn build_frame(
     cx: &FrameContext<'_>,
-    ports: &Ports,
+    ports: &InterfacePorts,
     path: &TcpSegmentPath,
     TcpSegmentHeader { flags, seq, ack }: TcpSegmentHeader,
 ) -> Option<GeneratedFrame> {
@@ -161,7 +161,7 @@ fn build_frame(
         src,
         dst,
     );
-    ip::Header::new(src, dst, proto::TCP).append(segment.len(), &mut bytes);
+    ip::Header::new(src, dst, proto::TCP).append_to_buffer(segment.len(), &mut bytes);
     bytes.extend_from_slice(&segment);
     if let Some(encapsulation) = path.encapsulation {
         let NetworkLayer::Ip(inner) = wire::dissect(&bytes).ok()?.network_layer else { return None };
@@ -176,8 +176,11 @@ fn build_frame(
     }
     Some(GeneratedFrame {
         bytes,
-        port: egress.port,
+        egress_port: egress.port,
         unresolved_next_hop: egress.mac.is_none().then_some(egress.next_hop),
-        lease_condition: LeaseCondition { group: path.group, permission: LeasePermission::Forward },
+        lease_condition: LeaseCondition {
+            vip_group_id: path.vip_group_id,
+            permission: LeasePermission::Forward,
+        },
     })
 }

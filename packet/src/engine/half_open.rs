@@ -6,41 +6,44 @@
 
 use std::time::Duration;
 
-use super::snat_port::is_lower_port;
+use super::snat_port::is_in_lower_snat_port_range;
 use crate::flow::{Flow, SYN_SENT_TIMEOUT};
 use crate::time::BootTime;
 
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 /// Number of one-second buckets. It must cover more than [`crate::flow::SYN_SENT_TIMEOUT`].
-const BUCKET_COUNT: usize = 32;
+const EXPIRY_SECOND_BUCKET_COUNT: usize = 32;
 
 /// Counts evicted half-open flows by the second (of `CLOCK_BOOTTIME`) in which they would have
 /// timed out.
 #[derive(Debug, Default)]
-pub(super) struct EvictedHalfOpen {
+pub(super) struct EvictedHalfOpenCounts {
     /// Ring of flow counts, indexed by the second of the timeout.
-    counts_by_expiry: [u32; BUCKET_COUNT],
+    counts_by_expiry: [u32; EXPIRY_SECOND_BUCKET_COUNT],
     /// The earliest second whose count has not been removed from the ring yet.
     first_unexpired_second: u64,
 }
 
-impl EvictedHalfOpen {
+impl EvictedHalfOpenCounts {
     /// Records an evicted flow that would have timed out at `until`. Call
-    /// [`EvictedHalfOpen::take_expired`] first, so that the ring is up to date.
+    /// [`EvictedHalfOpenCounts::take_expired`] first, so that the ring is up to date.
     pub(super) fn add(&mut self, until: BootTime) {
-        let second = (until.0 / NANOS_PER_SECOND)
-            .clamp(self.first_unexpired_second, self.first_unexpired_second + BUCKET_COUNT as u64 - 1);
-        self.counts_by_expiry[second as usize % BUCKET_COUNT] += 1;
+        let second = (until.0 / NANOS_PER_SECOND).clamp(
+            self.first_unexpired_second,
+            self.first_unexpired_second + EXPIRY_SECOND_BUCKET_COUNT as u64 - 1,
+        );
+        self.counts_by_expiry[second as usize % EXPIRY_SECOND_BUCKET_COUNT] += 1;
     }
 
     /// Returns the number of recorded flows that have timed out since the previous call.
     pub(super) fn take_expired(&mut self, now: BootTime) -> u32 {
         let now = now.0 / NANOS_PER_SECOND;
-        let passed = now.saturating_sub(self.first_unexpired_second).min(BUCKET_COUNT as u64);
+        let passed = now.saturating_sub(self.first_unexpired_second).min(EXPIRY_SECOND_BUCKET_COUNT as u64);
         let over = (0..passed)
             .map(|i| {
                 std::mem::take(
-                    &mut self.counts_by_expiry[(self.first_unexpired_second + i) as usize % BUCKET_COUNT],
+                    &mut self.counts_by_expiry
+                        [(self.first_unexpired_second + i) as usize % EXPIRY_SECOND_BUCKET_COUNT],
                 )
             })
             .sum();
@@ -72,7 +75,7 @@ pub(super) fn syn_sent_timeout(half_open: u32) -> Duration {
 }
 
 pub(super) fn has_lower_snat_port(flow: &Flow) -> bool {
-    flow.snat_protocol_and_port().is_some_and(|(_, port)| is_lower_port(port))
+    flow.snat_protocol_and_port().is_some_and(|(_, port)| is_in_lower_snat_port_range(port))
 }
 
 /// Returns whether `flow` counts towards [`MAX_HALF_OPEN`].
@@ -87,7 +90,7 @@ mod tests {
     #[test]
     fn evicted_flow_expires_once_at_its_timeout() {
         let at = |second: u64| BootTime(second * NANOS_PER_SECOND + 7);
-        let mut evicted_half_open = EvictedHalfOpen::default();
+        let mut evicted_half_open = EvictedHalfOpenCounts::default();
         assert_eq!(evicted_half_open.take_expired(at(1000)), 0);
         evicted_half_open.add(at(1001));
         evicted_half_open.add(at(1001));

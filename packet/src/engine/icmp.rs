@@ -18,7 +18,7 @@ use std::net::{IpAddr, SocketAddr};
 use super::context::{FrameContext, NotForwarded};
 use super::flow_tracker::FlowTracker;
 use super::frame::LeaseCondition;
-use super::ports::Ports;
+use super::ports::InterfacePorts;
 use super::rewrite::{self, NewEndpoints};
 use crate::checksum::{ChecksumDelta, L4ChecksumState};
 use crate::drops::Reason;
@@ -40,7 +40,7 @@ pub(super) struct IcmpDelivery {
 
 impl IcmpDelivery {
     /// Rewrites the error's outer and quoted headers for its new receiver.
-    pub(super) fn rewrite(&self, data: &mut [u8], ip: &IpInfo, quoted: &QuotedPacket) {
+    pub(super) fn rewrite_error_headers(&self, data: &mut [u8], ip: &IpInfo, quoted: &QuotedPacket) {
         rewrite_quoted_packet(data, quoted, self.quoted_endpoints);
         rewrite::put_addresses(data, ip.l3_offset, ip.is_v6(), self.new_src, self.new_dst);
         rewrite::decrement_ttl(data, ip);
@@ -53,17 +53,17 @@ impl IcmpDelivery {
 /// Finds the backend or client that an ICMP error must be forwarded to.
 pub(super) fn find_error_delivery(
     cx: &FrameContext<'_>,
-    ports: &Ports,
+    ports: &InterfacePorts,
     flows: &FlowTracker,
     ip: &IpInfo,
     quoted: &QuotedPacket,
 ) -> Result<IcmpDelivery, NotForwarded> {
-    let t = cx.tables;
+    let t = cx.forwarding_tables;
     let owned = t.address_roles(ip.dst);
     let unmatched =
         if owned.is_some() { NotForwarded::Drop(Reason::IcmpUnmatched) } else { NotForwarded::NotOurs };
     if let Some(owned) = owned {
-        cx.may_forward(owned.group_id)?;
+        cx.require_forwarding_lease(owned.group_id)?;
     }
     // A valid error is addressed to the source of the packet that it quotes.
     if quoted.src != ip.dst {
@@ -90,12 +90,17 @@ pub(super) fn find_error_delivery(
             snat_address: quoted.src,
             snat_port: src_port,
         };
-        let flow = flows.table.find_by_backend_key(&key).map(|id| flows.table.get(id)).ok_or(unmatched)?;
-        let index = flows.states.service(flow.service()).table_index.ok_or(unmatched)?;
+        let flow =
+            flows.flow_table.find_by_backend_key(&key).map(|id| flows.flow_table.get(id)).ok_or(unmatched)?;
+        let index = flows
+            .service_and_backend_states
+            .service(flow.service())
+            .forwarding_table_index
+            .ok_or(unmatched)?;
         let service = &t.services()[usize::from(index)];
         let FlowKey { port, client, .. } = flow.key();
         return Ok(IcmpDelivery {
-            lease_condition: cx.may_forward(service.group_id)?,
+            lease_condition: cx.require_forwarding_lease(service.group_id)?,
             route_destination: client.ip(),
             decrements_ttl: true,
             encapsulation: None,
@@ -113,7 +118,7 @@ pub(super) fn find_error_delivery(
     }
     let service = &t.services()[usize::from(index)];
     Ok(IcmpDelivery {
-        lease_condition: cx.may_forward(service.group_id)?,
+        lease_condition: cx.require_forwarding_lease(service.group_id)?,
         route_destination: ip.dst,
         decrements_ttl: true,
         encapsulation: None,
@@ -135,14 +140,14 @@ fn delivery_for_quoted_response(
     port: u16,
     client: SocketAddr,
 ) -> Result<IcmpDelivery, NotForwarded> {
-    let service = &cx.tables.services()[usize::from(index)];
-    let required_lease = cx.may_forward(service.group_id)?;
+    let service = &cx.forwarding_tables.services()[usize::from(index)];
+    let required_lease = cx.require_forwarding_lease(service.group_id)?;
     let key = FlowKey {
-        service: flows.states.service_state_number(index),
+        service: flows.service_and_backend_states.service_state_index(index),
         port: service.flow_key_port(port),
         client,
     };
-    let flow = flows.table.find(&key).map(|id| flows.table.get(id));
+    let flow = flows.flow_table.find(&key).map(|id| flows.flow_table.get(id));
     if service.mode == Mode::Nat {
         let bound = flow.and_then(|f| f.backend_key()).ok_or(Reason::IcmpUnmatched)?;
         return Ok(IcmpDelivery {
@@ -159,15 +164,16 @@ fn delivery_for_quoted_response(
         });
     }
     let backend = match flow {
-        Some(flow) => flows.states.backend(flow.backend).table_index,
+        Some(flow) => flows.service_and_backend_states.backend(flow.backend_state_index).index_in_service,
         None => {
-            let slot = service.backends_for_hash(service.hash(client, port));
-            slot.base_backend.or(slot.current_backend)
+            let slot = service.backends_for_hash(service.maglev_hash(client, port));
+            slot.previous_table_backend.or(slot.current_backend)
         }
     };
     let backend = &service.backends[usize::from(backend.ok_or(Reason::NoBackend)?)];
     let routed = service.mode == Mode::NatTransparent;
-    let ends = NewEndpoints { src: Some((backend.address, backend.port_for(port))), dst: None };
+    let ends =
+        NewEndpoints { src: Some((backend.address, backend.translate_destination_port(port))), dst: None };
     Ok(IcmpDelivery {
         lease_condition: required_lease,
         route_destination: backend.address,
@@ -195,7 +201,7 @@ fn rewrite_quoted_packet(data: &mut [u8], quoted: &QuotedPacket, ends: NewEndpoi
         let field = bytes::read_u16(data, at);
         let sum = match quoted.proto {
             proto::UDP => L4ChecksumState::Complete.update_udp(field, pseudo, body),
-            _ => L4ChecksumState::Complete.update(field, pseudo, body),
+            _ => L4ChecksumState::Complete.updated_checksum(field, pseudo, body),
         };
         bytes::put_u16(data, at, sum);
     }

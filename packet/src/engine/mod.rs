@@ -5,7 +5,7 @@
 //!
 //! 1. Call [`Engine::new`], and [`Engine::set_port_config`] whenever an interface changes.
 //! 2. Call [`Engine::install_plan`] for each new forwarding plan, or [`compile_plan`] on another
-//!    thread followed by [`Engine::swap_tables`].
+//!    thread followed by [`Engine::swap_forwarding_tables`].
 //! 3. Call [`Engine::process_frame`] for each frame and act on the [`Verdict`]. Check
 //!    [`LeaseCondition::is_satisfied`] again just before sending.
 //! 4. Call [`Engine::poll_conflict`] after each batch, and announce each conflicting address again.
@@ -57,9 +57,9 @@ pub use self::api::{Engine, compile_plan};
 pub use self::config::{DEFAULT_MAX_FLOWS, DEFAULT_NEW_FLOWS_PER_SECOND, EngineConfig, MAX_FLOWS};
 pub use self::counters::Event;
 pub use self::flow_cache::{FlowCache, SnatReservation};
-pub use self::flow_estimator::{EstimatorWindows, REGISTER_COUNT};
-pub use self::flow_sync::MAX_SLOTS_PER_SCAN;
-pub use self::flow_update::{FlowBinding, FlowImportCounts, FlowOutbox, FlowRecord, FlowUpdate};
+pub use self::flow_estimator::{EstimatorWindows, HYPERLOGLOG_REGISTER_COUNT};
+pub use self::flow_sync::MAX_FLOW_SLOTS_PER_SCAN;
+pub use self::flow_update::{FlowImportCounts, FlowOutbox, FlowRecord, FlowSnatBinding, FlowUpdate};
 pub use self::frame::{FrameMut, Gso, LeaseCondition, LeasePermission, OffloadMetadata, Verdict};
 pub use self::generated_frames::GeneratedFrame;
 pub use self::offloaded::FlowEvent;

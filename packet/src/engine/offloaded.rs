@@ -24,7 +24,7 @@ use crate::time::BootTime;
 /// Number of flow table entries that the engine keeps free for the eBPF program. If the table is
 /// full of established flows, the engine evicts long-idle flows to free them. Without free entries,
 /// every SYN would be passed to the engine.
-const RESERVED_OFFLOAD_ENTRIES: usize = 256;
+const FLOW_ENTRIES_RESERVED_FOR_EBPF: usize = 256;
 
 /// The eBPF program's report that it created an offloaded flow or changed its state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,12 +34,12 @@ pub struct FlowEvent {
     /// State number of the flow's backend.
     pub backend: u32,
     /// The flow's SNAT address and port.
-    pub snat: (IpAddr, u16),
+    pub snat_endpoint: (IpAddr, u16),
     /// `true` if the flow was just created, replacing any flow with the same key. `false` if only
     /// its state changed.
     pub is_new_flow: bool,
-    /// The flow's encoded state ([`crate::flow::Flow::state_bits`]).
-    pub state_bits: u8,
+    /// The flow's encoded state ([`crate::flow::Flow::encoded_state`]).
+    pub encoded_flow_state: u8,
     /// Version of the flow's state ([`crate::flow::Flow::state_version`]).
     pub state_version: u8,
     /// Arrival time of the packet that caused the event.
@@ -49,7 +49,11 @@ pub struct FlowEvent {
 impl FlowEvent {
     /// Derives the flow's protocol from its state.
     fn protocol(&self) -> Protocol {
-        if State::from_bits(self.state_bits) == Some(State::Udp) { Protocol::Udp } else { Protocol::Tcp }
+        if State::from_bits(self.encoded_flow_state) == Some(State::Udp) {
+            Protocol::Udp
+        } else {
+            Protocol::Tcp
+        }
     }
 }
 
@@ -75,18 +79,22 @@ impl FlowEventApplier<'_> {
     /// Returns how many more flows the eBPF program may create.
     pub(crate) fn new_flow_allowance(&mut self, now: BootTime) -> u64 {
         let flows = &mut *self.flows;
-        flows.expire_evicted(now);
-        flows.evict_idle_flows(RESERVED_OFFLOAD_ENTRIES.min(flows.table.capacity() / 64), self.counters, now);
+        flows.expire_evicted_half_open_flows(now);
+        flows.evict_idle_flows(
+            FLOW_ENTRIES_RESERVED_FOR_EBPF.min(flows.flow_table.capacity() / 64),
+            self.counters,
+            now,
+        );
         let half_open = u64::from(MAX_HALF_OPEN.saturating_sub(flows.half_open_count));
-        half_open.min(flows.table.available_capacity() as u64).min(flows.new_flow_limiter.available(now))
+        half_open.min(flows.flow_table.available_capacity() as u64).min(flows.new_flow_limiter.available(now))
     }
 
     fn apply_new_flow(&mut self, event: &FlowEvent, at: BootTime, now: BootTime) {
         let Some((backend_side, idle)) = self.backend_key_or_reject(event) else { return };
         self.flows.new_flow_limiter.force_take(now);
         let mut still_in_cache = true;
-        if let Some(id) = self.flows.table.find(&event.key) {
-            if self.flows.table.get(id).backend_key() == Some(backend_side) {
+        if let Some(id) = self.flows.flow_table.find(&event.key) {
+            if self.flows.flow_table.get(id).backend_key() == Some(backend_side) {
                 self.remove_replaced_flow(id);
             } else {
                 // Removing the old flow from the cache may also remove the new flow's entry.
@@ -94,7 +102,7 @@ impl FlowEventApplier<'_> {
                 still_in_cache = false;
             }
         }
-        if let Some(other) = self.flows.table.find_by_backend_key(&backend_side) {
+        if let Some(other) = self.flows.flow_table.find_by_backend_key(&backend_side) {
             self.flows.remove_flow(other);
             still_in_cache = false;
         }
@@ -102,7 +110,7 @@ impl FlowEventApplier<'_> {
             key: event.key,
             backend_key: Some(backend_side),
             backend: event.backend,
-            first_segment: if event.protocol() == Protocol::Udp {
+            first_segment_kind: if event.protocol() == Protocol::Udp {
                 SegmentKind::Udp
             } else {
                 SegmentKind::Syn
@@ -110,32 +118,38 @@ impl FlowEventApplier<'_> {
             // The backend's first response raises this timeout to the service's idle timeout.
             idle_timeout: idle.min(syn_sent_timeout(self.flows.half_open_count)),
         };
-        let inserted = match self.flows.table.insert(new, at) {
+        let inserted = match self.flows.flow_table.insert(new, at) {
             Ok(inserted) => inserted,
             Err(_) => return self.reject_flow(event, &backend_side),
         };
         if let Some(evicted) = &inserted.evicted {
-            self.flows.unregister_evicted(evicted, self.counters, now);
+            self.flows.unregister_evicted_flow(evicted, self.counters, now);
         }
-        self.flows.table.set_state_version(inserted.id, event.state_version);
-        self.flows.register_with_origin(inserted.id, still_in_cache);
-        self.flows.sync_new_flow(inserted.id, now);
+        self.flows.flow_table.set_flow_state_version(inserted.flow_id, event.state_version);
+        self.flows.register_flow_with_origin(inserted.flow_id, still_in_cache);
+        self.flows.sync_new_flow(inserted.flow_id, now);
     }
 
     fn apply_state_change(&mut self, event: &FlowEvent, at: BootTime) {
-        let Some(id) = self.flows.table.find(&event.key) else { return };
-        let flow = self.flows.table.get(id);
+        let Some(id) = self.flows.flow_table.find(&event.key) else { return };
+        let flow = self.flows.flow_table.get(id);
         if flow.is_resetting()
-            || flow.backend_key().map(|b| (b.snat_address, b.snat_port)) != Some(event.snat)
+            || flow.backend_key().map(|b| (b.snat_address, b.snat_port)) != Some(event.snat_endpoint)
         {
             return;
         }
         // Events are ignored for flows whose service is no longer in the forwarding plan.
-        let Some(index) = self.flows.states.active_service_index(flow.service()) else { return };
+        let Some(index) = self.flows.service_and_backend_states.active_service_index(flow.service()) else {
+            return;
+        };
         let idle = self.flows.idle_timeouts(id, self.tables.services()[usize::from(index)].idle_timeout);
-        if let Some(state_change) =
-            self.flows.table.apply_offloaded_change(id, event.state_bits, event.state_version, idle, at)
-        {
+        if let Some(state_change) = self.flows.flow_table.apply_offloaded_change(
+            id,
+            event.encoded_flow_state,
+            event.state_version,
+            idle,
+            at,
+        ) {
             self.flows.record_state_change(id, &state_change);
         }
     }
@@ -144,13 +158,14 @@ impl FlowEventApplier<'_> {
     /// backend is no longer in the active forwarding plan, rejects the flow and returns `None`.
     fn backend_key_or_reject(&mut self, event: &FlowEvent) -> Option<(BackendKey, Duration)> {
         let service = event.key.service;
-        let (backend, backend_port, active) = self.flows.states.backend_endpoint(service, event.backend)?;
-        let (snat, snat_port) = event.snat;
+        let (backend, backend_port, active) =
+            self.flows.service_and_backend_states.backend_endpoint(service, event.backend)?;
+        let (snat, snat_port) = event.snat_endpoint;
         let backend_port = if backend_port == 0 { event.key.port } else { backend_port };
         let protocol = event.protocol().number();
         let name =
             BackendKey { protocol, backend_address: backend, backend_port, snat_address: snat, snat_port };
-        match self.flows.states.active_service_index(service).filter(|_| active) {
+        match self.flows.service_and_backend_states.active_service_index(service).filter(|_| active) {
             Some(index) => Some((name, self.tables.services()[usize::from(index)].idle_timeout)),
             None => {
                 self.reject_flow(event, &name);
@@ -160,14 +175,14 @@ impl FlowEventApplier<'_> {
     }
 
     fn reject_flow(&mut self, event: &FlowEvent, backend_side: &BackendKey) {
-        if let Some(cache) = &mut self.flows.cache {
+        if let Some(cache) = &mut self.flows.ebpf_flow_cache {
             cache.reject_offloaded_flow(&event.key, backend_side);
         }
     }
 
     /// Removes a flow that the eBPF program has replaced with a new one.
     fn remove_replaced_flow(&mut self, id: FlowId) {
-        let flow = self.flows.table.remove(id);
+        let flow = self.flows.flow_table.remove(id);
         self.flows.sync_removal(&flow);
         self.flows.unregister_with_cause(&flow, true);
     }

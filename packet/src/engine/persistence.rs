@@ -24,12 +24,12 @@ use crate::time::BootTime;
 const FLOWS_PER_PERSISTENCE_ENTRY: [usize; 2] = [8, 4];
 /// The longest delay before an expired persistence entry is removed. It lets one timer event remove
 /// many entries.
-const MAX_ENTRY_REMOVAL_DELAY: Duration = Duration::from_secs(1);
-/// The bit of [`FlowRecord::state_bits`] that marks a persistence entry. No flow state has it, so a
+const MAX_EXPIRED_ENTRY_REMOVAL_DELAY: Duration = Duration::from_secs(1);
+/// The bit of [`FlowRecord::encoded_flow_state`] that marks a persistence entry. No flow state has it, so a
 /// node without persistence rejects such a record. The client's port holds the prefix length.
-const PERSISTENCE_RECORD_BIT: u8 = 0x80;
-/// The bit of [`FlowRecord::state_bits`] that holds [`ClientEntry::confirmed`].
-const CONFIRMED_RECORD_BIT: u8 = 0x01;
+const SYNC_RECORD_IS_PERSISTENCE_BIT: u8 = 0x80;
+/// The bit of [`FlowRecord::encoded_flow_state`] that holds [`ClientPersistenceEntry::has_confirmed_flow`].
+const SYNC_RECORD_IS_CONFIRMED_BIT: u8 = 0x01;
 
 /// Identifies a client, or a network of clients, of one service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,13 +52,13 @@ impl ClientKey {
 
     /// Returns the key of the persistence entry that a flow keeps alive.
     fn for_flow(states: &StateRegistry, flow: &Flow) -> Option<ClientKey> {
-        let prefix_len = flow.persistence_prefix()?;
+        let prefix_len = flow.persistence_prefix_len()?;
         Some(ClientKey::new(states.service_id(flow.service()), prefix_len, flow.key().client.ip()))
     }
 }
 
 #[derive(Clone, Copy, Debug)]
-struct ClientEntry {
+struct ClientPersistenceEntry {
     key: ClientKey,
     /// Backend ID.
     backend: u32,
@@ -68,20 +68,21 @@ struct ClientEntry {
     /// The time at which this persistence entry expires. It applies only while the client has no
     /// open flows.
     expires_at: BootTime,
-    /// Whether one of the client's flows was confirmed (see `Flow::is_confirmed`). Unconfirmed
+    /// Whether one of the client's flows was confirmed (see `Flow::is_confirmed_by_traffic`). Unconfirmed
     /// persistence entries have a separate limit, so a flood from forged addresses displaces only
     /// its own entries.
-    confirmed: bool,
+    has_confirmed_flow: bool,
 }
 
-impl ClientEntry {
+impl ClientPersistenceEntry {
     fn to_sync_record(self) -> FlowRecord {
         let client = SocketAddr::new(self.key.network, self.key.prefix_len.get().into());
         FlowRecord {
             key: FlowKey { service: self.key.service, port: 0, client },
             backend: self.backend,
-            snat: None,
-            state_bits: PERSISTENCE_RECORD_BIT | if self.confirmed { CONFIRMED_RECORD_BIT } else { 0 },
+            snat_endpoint: None,
+            encoded_flow_state: SYNC_RECORD_IS_PERSISTENCE_BIT
+                | if self.has_confirmed_flow { SYNC_RECORD_IS_CONFIRMED_BIT } else { 0 },
         }
     }
 
@@ -92,7 +93,7 @@ impl ClientEntry {
 
 /// Returns whether a record from another node describes a persistence entry.
 pub(super) fn is_persistence_record(record: &FlowRecord) -> bool {
-    record.state_bits & PERSISTENCE_RECORD_BIT != 0
+    record.encoded_flow_state & SYNC_RECORD_IS_PERSISTENCE_BIT != 0
 }
 
 /// The persistence entries of all services.
@@ -100,20 +101,20 @@ pub(super) fn is_persistence_record(record: &FlowRecord) -> bool {
 pub(super) struct PersistenceTable {
     /// The persistence entries. An entry never changes its position (slot), so a full
     /// synchronisation can read the table in batches.
-    slots: Vec<Option<ClientEntry>>,
-    free_slots: Vec<u32>,
+    client_entries: Vec<Option<ClientPersistenceEntry>>,
+    free_entry_indexes: Vec<u32>,
     /// The slot of each client's persistence entry. This is a B-tree because rehashing a hash map
     /// would stall the packet thread.
-    index: BTreeMap<ClientKey, u32>,
+    entry_index_by_client: BTreeMap<ClientKey, u32>,
     /// The slots of the persistence entries without open flows, ordered by expiry time. The first
     /// set holds unconfirmed entries, and the second confirmed ones.
-    idle_by_expiry: [BTreeSet<(BootTime, u32)>; 2],
+    idle_entries_by_expiry: [BTreeSet<(BootTime, u32)>; 2],
     /// The numbers of unconfirmed and confirmed persistence entries. `capacities` has their limits.
-    entry_counts: [usize; 2],
-    capacities: [usize; 2],
+    entry_counts_by_confirmation: [usize; 2],
+    capacities_by_confirmation: [usize; 2],
     /// How often a confirmed client lost or did not get a persistence entry because the table was
     /// full.
-    pub(super) overflow_count: u64,
+    pub(super) table_full_count: u64,
     now: BootTime,
 }
 
@@ -122,13 +123,13 @@ impl PersistenceTable {
     /// on demand.
     pub(super) fn for_flow_table(max_flows: usize) -> PersistenceTable {
         PersistenceTable {
-            slots: Vec::new(),
-            free_slots: Vec::new(),
-            index: BTreeMap::new(),
-            idle_by_expiry: Default::default(),
-            entry_counts: [0; 2],
-            capacities: FLOWS_PER_PERSISTENCE_ENTRY.map(|flows| max_flows.div_ceil(flows)),
-            overflow_count: 0,
+            client_entries: Vec::new(),
+            free_entry_indexes: Vec::new(),
+            entry_index_by_client: BTreeMap::new(),
+            idle_entries_by_expiry: Default::default(),
+            entry_counts_by_confirmation: [0; 2],
+            capacities_by_confirmation: FLOWS_PER_PERSISTENCE_ENTRY.map(|flows| max_flows.div_ceil(flows)),
+            table_full_count: 0,
             now: BootTime(0),
         }
     }
@@ -141,13 +142,13 @@ impl PersistenceTable {
     }
 
     /// Returns the number of slots allocated so far in the persistence table.
-    pub(super) fn slot_count(&self) -> usize {
-        self.slots.len()
+    pub(super) fn allocated_entry_count(&self) -> usize {
+        self.client_entries.len()
     }
 
     /// Returns the persistence entries in the slots `from..to`, as records for another node.
     pub(super) fn sync_records(&self, from: usize, to: usize) -> impl Iterator<Item = FlowRecord> {
-        let slots = self.slots.get(from..to.min(self.slots.len())).unwrap_or_default();
+        let slots = self.client_entries.get(from..to.min(self.client_entries.len())).unwrap_or_default();
         slots.iter().flatten().map(|entry| entry.to_sync_record())
     }
 
@@ -159,7 +160,7 @@ impl PersistenceTable {
         flow: &Flow,
     ) -> Option<FlowRecord> {
         let entry = self.get(&ClientKey::for_flow(states, flow)?)?;
-        (entry.backend != states.backend_id(flow.backend)).then(|| entry.to_sync_record())
+        (entry.backend != states.backend_id(flow.backend_state_index)).then(|| entry.to_sync_record())
     }
 
     /// Stores a persistence entry that was received from another node. An existing entry changes
@@ -175,7 +176,7 @@ impl PersistenceTable {
             return false;
         }
         let key = ClientKey::new(service.id, settings.prefix_len, record.key.client.ip());
-        let confirmed = record.state_bits & CONFIRMED_RECORD_BIT != 0;
+        let confirmed = record.encoded_flow_state & SYNC_RECORD_IS_CONFIRMED_BIT != 0;
         let is_stored = self.add_flow(key, record.backend, reassign, confirmed);
         if is_stored {
             self.remove_flow(&key, settings.timeout);
@@ -186,9 +187,9 @@ impl PersistenceTable {
     /// Removes at most `budget` expired unconfirmed persistence entries, and as many confirmed
     /// ones.
     pub(super) fn expire(&mut self, budget: usize) {
-        for kind in 0..self.idle_by_expiry.len() {
+        for kind in 0..self.idle_entries_by_expiry.len() {
             for _ in 0..budget {
-                if self.idle_by_expiry[kind].first().is_none_or(|(expires, _)| *expires > self.now) {
+                if self.idle_entries_by_expiry[kind].first().is_none_or(|(expires, _)| *expires > self.now) {
                     break;
                 }
                 self.evict_oldest_idle(kind);
@@ -198,28 +199,29 @@ impl PersistenceTable {
 
     /// Returns when [`Self::expire`] should be called next.
     pub(super) fn next_deadline(&self) -> Option<BootTime> {
-        self.idle_by_expiry
+        self.idle_entries_by_expiry
             .iter()
             .filter_map(BTreeSet::first)
-            .map(|(expires, _)| expires.plus(MAX_ENTRY_REMOVAL_DELAY))
+            .map(|(expires, _)| expires.plus(MAX_EXPIRED_ENTRY_REMOVAL_DELAY))
             .min()
     }
 
-    fn get(&self, key: &ClientKey) -> Option<&ClientEntry> {
-        self.slots[*self.index.get(key)? as usize].as_ref()
+    fn get(&self, key: &ClientKey) -> Option<&ClientPersistenceEntry> {
+        self.client_entries[*self.entry_index_by_client.get(key)? as usize].as_ref()
     }
 
     /// Adds a flow to the client's persistence entry, which is created if necessary. Returns
     /// `false` if the table has no capacity for it.
     fn add_flow(&mut self, key: ClientKey, backend: u32, reassign: bool, confirmed: bool) -> bool {
-        if let Some(&slot) = self.index.get(&key)
-            && let Some(entry) = &mut self.slots[slot as usize]
+        if let Some(&slot) = self.entry_index_by_client.get(&key)
+            && let Some(entry) = &mut self.client_entries[slot as usize]
         {
             if reassign || !entry.is_valid(self.now) {
                 entry.backend = backend;
             }
             if entry.flow_count == 0 {
-                self.idle_by_expiry[usize::from(entry.confirmed)].remove(&(entry.expires_at, slot));
+                self.idle_entries_by_expiry[usize::from(entry.has_confirmed_flow)]
+                    .remove(&(entry.expires_at, slot));
             }
             entry.flow_count += 1;
             if confirmed {
@@ -230,13 +232,18 @@ impl PersistenceTable {
         if !self.reserve_entry(confirmed) {
             return false;
         }
-        let slot = self.free_slots.pop().unwrap_or_else(|| {
-            self.slots.push(None);
-            self.slots.len() as u32 - 1
+        let slot = self.free_entry_indexes.pop().unwrap_or_else(|| {
+            self.client_entries.push(None);
+            self.client_entries.len() as u32 - 1
         });
-        self.slots[slot as usize] =
-            Some(ClientEntry { key, backend, flow_count: 1, expires_at: self.now, confirmed });
-        self.index.insert(key, slot);
+        self.client_entries[slot as usize] = Some(ClientPersistenceEntry {
+            key,
+            backend,
+            flow_count: 1,
+            expires_at: self.now,
+            has_confirmed_flow: confirmed,
+        });
+        self.entry_index_by_client.insert(key, slot);
         true
     }
 
@@ -245,49 +252,50 @@ impl PersistenceTable {
     /// flows.
     fn reserve_entry(&mut self, confirmed: bool) -> bool {
         let kind = usize::from(confirmed);
-        if self.entry_counts[kind] >= self.capacities[kind] {
-            self.overflow_count += u64::from(confirmed);
+        if self.entry_counts_by_confirmation[kind] >= self.capacities_by_confirmation[kind] {
+            self.table_full_count += u64::from(confirmed);
             if !self.evict_oldest_idle(kind) {
                 return false;
             }
         }
-        self.entry_counts[kind] += 1;
+        self.entry_counts_by_confirmation[kind] += 1;
         true
     }
 
     /// Marks a persistence entry with open flows as confirmed, if there is capacity for another
     /// confirmed entry.
     fn confirm_entry(&mut self, key: &ClientKey) {
-        let Some(&slot) = self.index.get(key) else { return };
-        if self.slots[slot as usize].is_some_and(|entry| !entry.confirmed)
+        let Some(&slot) = self.entry_index_by_client.get(key) else { return };
+        if self.client_entries[slot as usize].is_some_and(|entry| !entry.has_confirmed_flow)
             && self.reserve_entry(true)
-            && let Some(entry) = &mut self.slots[slot as usize]
+            && let Some(entry) = &mut self.client_entries[slot as usize]
         {
-            entry.confirmed = true;
-            self.entry_counts[0] -= 1;
+            entry.has_confirmed_flow = true;
+            self.entry_counts_by_confirmation[0] -= 1;
         }
     }
 
     /// Removes a flow from the client's persistence entry. The timeout starts if that was the last
     /// flow.
     fn remove_flow(&mut self, key: &ClientKey, timeout: Duration) {
-        let Some(&slot) = self.index.get(key) else { return };
-        let Some(entry) = &mut self.slots[slot as usize] else { return };
+        let Some(&slot) = self.entry_index_by_client.get(key) else { return };
+        let Some(entry) = &mut self.client_entries[slot as usize] else { return };
         entry.flow_count = entry.flow_count.saturating_sub(1);
         if entry.flow_count == 0 {
             entry.expires_at = self.now.plus(timeout);
-            self.idle_by_expiry[usize::from(entry.confirmed)].insert((entry.expires_at, slot));
+            self.idle_entries_by_expiry[usize::from(entry.has_confirmed_flow)]
+                .insert((entry.expires_at, slot));
         }
     }
 
     /// Removes the persistence entry in `self.idle_by_expiry[kind]` that expires first. Returns
     /// whether there was one.
     fn evict_oldest_idle(&mut self, kind: usize) -> bool {
-        let Some((_, slot)) = self.idle_by_expiry[kind].pop_first() else { return false };
-        if let Some(entry) = self.slots[slot as usize].take() {
-            self.index.remove(&entry.key);
-            self.free_slots.push(slot);
-            self.entry_counts[kind] -= 1;
+        let Some((_, slot)) = self.idle_entries_by_expiry[kind].pop_first() else { return false };
+        if let Some(entry) = self.client_entries[slot as usize].take() {
+            self.entry_index_by_client.remove(&entry.key);
+            self.free_entry_indexes.push(slot);
+            self.entry_counts_by_confirmation[kind] -= 1;
         }
         true
     }
@@ -310,7 +318,10 @@ pub(super) fn persistent_backend(
     }
     // A continuous UDP flow must leave a draining backend (`StateRegistry::must_leave_draining_backend`), so
     // persistence must not send it back.
-    let draining_since = flows.states.backend(flows.states.backend_state_number(index, place)).draining_since;
+    let draining_since = flows
+        .service_and_backend_states
+        .backend(flows.service_and_backend_states.backend_state_index(index, place))
+        .draining_since;
     let must_leave = service.protocol == Protocol::Udp
         && draining_since.is_some_and(|since| now.since(since) >= service.idle_timeout);
     (!must_leave && !settings.backup_backend_ids.contains(&backend.id)).then_some(place)
@@ -321,25 +332,32 @@ impl FlowTracker {
     /// Attaches a new flow to its client's persistence entry to keep that entry alive, if its
     /// service has persistence. With `reassign`, an existing entry changes to the flow's backend.
     pub(super) fn hold_persistence_entry(&mut self, id: FlowId, reassign: bool) {
-        let flow = self.table.get(id);
-        let Some((prefix_len, _)) = self.states.service(flow.service()).persistence else { return };
-        let key = ClientKey::new(self.states.service_id(flow.service()), prefix_len, flow.key().client.ip());
-        let backend = self.states.backend_id(flow.backend);
+        let flow = self.flow_table.get(id);
+        let Some((prefix_len, _)) = self.service_and_backend_states.service(flow.service()).persistence
+        else {
+            return;
+        };
+        let key = ClientKey::new(
+            self.service_and_backend_states.service_id(flow.service()),
+            prefix_len,
+            flow.key().client.ip(),
+        );
+        let backend = self.service_and_backend_states.backend_id(flow.backend_state_index);
         if flow.state() != State::Closed
-            && self.persistence.add_flow(key, backend, reassign, flow.is_confirmed())
+            && self.persistence.add_flow(key, backend, reassign, flow.is_confirmed_by_traffic())
         {
-            self.table.set_persistence_prefix(id, Some(prefix_len));
+            self.flow_table.set_persistence_prefix(id, Some(prefix_len));
         }
     }
 
     /// Confirms or releases the persistence entry of a flow whose state has changed.
     pub(super) fn update_persistence(&mut self, id: FlowId, change: &StateChange) {
-        if change.became_closed() && self.table.get(id).persistence_prefix().is_some() {
-            let flow = self.table.get(id).clone();
+        if change.became_closed() && self.flow_table.get(id).persistence_prefix_len().is_some() {
+            let flow = self.flow_table.get(id).clone();
             self.release_persistence_entry(&flow);
-            self.table.set_persistence_prefix(id, None);
+            self.flow_table.set_persistence_prefix(id, None);
         } else if change.became_confirmed() {
-            match ClientKey::for_flow(&self.states, self.table.get(id)) {
+            match ClientKey::for_flow(&self.service_and_backend_states, self.flow_table.get(id)) {
                 Some(key) => self.persistence.confirm_entry(&key),
                 // The flow may have no persistence entry yet because a flood used up the capacity
                 // for unconfirmed entries.
@@ -350,8 +368,8 @@ impl FlowTracker {
 
     /// Releases the persistence entry that a closed or removed flow kept alive, if any.
     pub(super) fn release_persistence_entry(&mut self, flow: &Flow) {
-        if let Some(key) = ClientKey::for_flow(&self.states, flow) {
-            let settings = self.states.service(flow.service()).persistence;
+        if let Some(key) = ClientKey::for_flow(&self.service_and_backend_states, flow) {
+            let settings = self.service_and_backend_states.service(flow.service()).persistence;
             self.persistence.remove_flow(&key, settings.map_or(Duration::ZERO, |(_, timeout)| timeout));
         }
     }

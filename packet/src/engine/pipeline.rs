@@ -28,15 +28,15 @@ use super::frame::{FrameMut, LeaseCondition, Verdict};
 use super::half_open::syn_sent_timeout;
 use super::icmp;
 use super::persistence::persistent_backend;
-use super::ports::{Egress, Ports};
+use super::ports::{Egress, InterfacePorts};
 use super::replies::ReplyBuilder;
 use super::rewrite::{self, Endpoint, NewEndpoints};
 use super::select::{BackendSelection, BackendSelector, FlowTracking, SelectionError};
 use super::snat::SnatAllocator;
-use super::snat_port::is_lower_port;
+use super::snat_port::is_in_lower_snat_port_range;
 use super::teardown::{ConnectionCloser, ConnectionEnd};
 use super::tunnel_mtu::TunnelPaths;
-use super::wire_size::{WireSize, check_offload};
+use super::wire_size::{WireSize, validate_offload_metadata};
 use crate::checksum::{ChecksumDelta, L4ChecksumState};
 use crate::drops::Reason;
 use crate::flow::{BackendKey, Direction, FlowId, FlowKey, NewFlow, SegmentKind};
@@ -50,11 +50,11 @@ use crate::wire::{
 /// The engine's mutable state. It is separate from the forwarding tables so that both can be
 /// borrowed at once.
 pub(crate) struct Pipeline {
-    pub(super) ports: Ports,
+    pub(super) ports: InterfacePorts,
     pub(super) flows: FlowTracker,
     backend_selector: BackendSelector,
     snat_allocator: SnatAllocator,
-    fragments: FragmentCache,
+    fragment_cache: FragmentCache,
     pub(super) reply_builder: ReplyBuilder,
     pub(super) encapsulation_buffer: EncapsulationBuffer,
     pub(super) tunnel_paths: TunnelPaths,
@@ -69,8 +69,8 @@ impl Pipeline {
             flows: FlowTracker::new(&config),
             backend_selector: BackendSelector::default(),
             snat_allocator: SnatAllocator::default(),
-            fragments: FragmentCache::new(config.hash_seed as u16),
-            ports: Ports::new(config.service_port, config.inside_ports),
+            fragment_cache: FragmentCache::new(config.hash_seed as u16),
+            ports: InterfacePorts::new(config.service_interface, config.inside_interfaces),
             reply_builder: ReplyBuilder::new(),
             encapsulation_buffer: EncapsulationBuffer::default(),
             tunnel_paths: TunnelPaths::new(),
@@ -89,7 +89,7 @@ impl Pipeline {
     /// Decides what to do with the frame, rewrites it, and counts it exactly once.
     pub(crate) fn process(&mut self, cx: &FrameContext<'_>, frame: &mut FrameMut<'_>) -> Verdict {
         let stop = match wire::dissect(frame.bytes) {
-            Ok(dissected) => match self.dispatch(cx, frame, &dissected) {
+            Ok(dissected) => match self.dispatch_frame(cx, frame, &dissected) {
                 Ok(verdict) => return verdict,
                 Err(NotForwarded::Reset(required_lease)) => {
                     self.send_reset(cx, frame, &dissected, required_lease)
@@ -117,7 +117,7 @@ impl Pipeline {
         }
     }
 
-    fn dispatch(
+    fn dispatch_frame(
         &mut self,
         cx: &FrameContext<'_>,
         frame: &mut FrameMut<'_>,
@@ -160,7 +160,7 @@ impl Pipeline {
             return self.count_event(answered);
         }
         if is_multicast {
-            let ours = cx.tables.address_roles(ip.dst).is_some();
+            let ours = cx.forwarding_tables.address_roles(ip.dst).is_some();
             return Err(if ours { Reason::LinkBroadcast.into() } else { NotForwarded::NotOurs });
         }
         match ip.transport {
@@ -171,14 +171,14 @@ impl Pipeline {
             Transport::Udp { src_port, dst_port } => {
                 self.handle_tcp_udp(cx, frame, d, ip, Protocol::Udp, (src_port, dst_port), SegmentKind::Udp)
             }
-            Transport::Icmp { icmp_type: kind, .. } | Transport::Icmpv6 { icmp_type: kind, .. } => {
-                self.handle_icmp(cx, frame, d, ip, kind).map_err(|stop| leave_to_host(cx, ip, stop))
-            }
-            Transport::None => {
-                self.forward_later_fragment(cx, frame, d, ip).map_err(|stop| leave_to_host(cx, ip, stop))
-            }
+            Transport::Icmp { icmp_type: kind, .. } | Transport::Icmpv6 { icmp_type: kind, .. } => self
+                .handle_icmp(cx, frame, d, ip, kind)
+                .map_err(|stop| leave_local_delivery_to_host(cx, ip, stop)),
+            Transport::None => self
+                .forward_later_fragment(cx, frame, d, ip)
+                .map_err(|stop| leave_local_delivery_to_host(cx, ip, stop)),
             Transport::Other => {
-                Err(if cx.tables.address_roles(ip.dst).is_some_and(|roles| !roles.is_local) {
+                Err(if cx.forwarding_tables.address_roles(ip.dst).is_some_and(|roles| !roles.is_local) {
                     Reason::Protocol.into()
                 } else {
                     NotForwarded::NotOurs
@@ -208,7 +208,7 @@ impl Pipeline {
         (src_port, dst_port): (u16, u16),
         segment: SegmentKind,
     ) -> Result<Verdict, NotForwarded> {
-        let t = cx.tables;
+        let t = cx.forwarding_tables;
         if let Some(service) = t.find_service(ip.dst, dst_port, protocol) {
             return self.forward_request(cx, frame, d, ip, service, (src_port, dst_port), segment);
         }
@@ -219,7 +219,7 @@ impl Pipeline {
             if owned.is_snat {
                 return self.forward_nat_response(cx, frame, d, ip, protocol, segment);
             }
-            let required_lease = cx.may_forward(owned.group_id)?;
+            let required_lease = cx.require_forwarding_lease(owned.group_id)?;
             if owned.is_local {
                 return Err(NotForwarded::NotOurs);
             }
@@ -263,7 +263,7 @@ impl Pipeline {
             ethernet::EtherType::IPV6 => IpAddr::from(bytes::read_array::<16>(data, l3 + 24)),
             _ => return NotForwarded::NotOurs,
         };
-        if bytes::read_array::<6>(data, 0) == port.mac && cx.tables.address_roles(dst).is_some() {
+        if bytes::read_array::<6>(data, 0) == port.mac && cx.forwarding_tables.address_roles(dst).is_some() {
             malformed.into()
         } else {
             NotForwarded::NotOurs
@@ -294,7 +294,7 @@ impl Pipeline {
     }
 
     /// Returns the verdict that sends the frame to `to`, in a tunnel if `encapsulation` is set.
-    fn send_to(
+    fn send_to_address(
         &mut self,
         frame: &mut FrameMut<'_>,
         ip: &IpInfo,
@@ -312,7 +312,7 @@ impl Pipeline {
         }
         let from = port.source_address(ip.is_v6()).ok_or(Reason::NoRoute)?;
         let macs = (egress.mac.unwrap_or_default(), port.mac);
-        self.encapsulation_buffer.encapsulate_within(
+        self.encapsulation_buffer.encapsulate_and_fragment(
             frame,
             ip,
             &OuterHeaders { encapsulation, tunnel_endpoints: (from, to), macs },
@@ -344,36 +344,42 @@ impl Pipeline {
         (client_port, port): (u16, u16),
         segment: SegmentKind,
     ) -> Result<Verdict, NotForwarded> {
-        let service = &cx.tables.services()[usize::from(index)];
-        let required_lease = cx.may_forward(service.group_id)?;
-        check_offload(frame, ip)?;
+        let service = &cx.forwarding_tables.services()[usize::from(index)];
+        let required_lease = cx.require_forwarding_lease(service.group_id)?;
+        validate_offload_metadata(frame, ip)?;
         let (routed, encapsulation) = (service.mode.rewrites_addresses(), service.mode.encapsulation());
         if routed && ip.ttl <= 1 {
             return Err(NotForwarded::SendIcmpError(required_lease, ip.dst, IcmpError::TtlExceeded));
         }
         let client = SocketAddr::new(ip.src, client_port);
         let key = FlowKey {
-            service: self.flows.states.service_state_number(index),
+            service: self.flows.service_and_backend_states.service_state_index(index),
             port: service.flow_key_port(port),
             client,
         };
-        let chosen =
-            match self.backend_selector.choose(&mut self.flows, cx.tables, index, &key, segment, cx.now) {
-                Ok(chosen) => chosen,
-                Err(SelectionError::Drop(reason)) => return Err(reason.into()),
-                Err(SelectionError::Reset(backend)) => {
-                    if let Some(backend) = backend {
-                        self.reset_untracked_backend(cx, frame, ip, service, backend);
-                    }
-                    return Err(NotForwarded::Reset(required_lease));
+        let chosen = match self.backend_selector.choose_backend(
+            &mut self.flows,
+            cx.forwarding_tables,
+            index,
+            &key,
+            segment,
+            cx.now,
+        ) {
+            Ok(chosen) => chosen,
+            Err(SelectionError::Drop(reason)) => return Err(reason.into()),
+            Err(SelectionError::Reset(backend)) => {
+                if let Some(backend) = backend {
+                    self.reset_untracked_backend(cx, frame, ip, service, backend);
                 }
-                Err(SelectionError::Teardown(id)) => {
-                    return self.handle_teardown_segment(cx, frame, d, ip, id, ConnectionEnd::Client);
-                }
-                Err(SelectionError::Reject) => {
-                    return Err(NotForwarded::Reject(required_lease, Reason::NoBackend));
-                }
-            };
+                return Err(NotForwarded::Reset(required_lease));
+            }
+            Err(SelectionError::Teardown(id)) => {
+                return self.handle_teardown_segment(cx, frame, d, ip, id, ConnectionEnd::Client);
+            }
+            Err(SelectionError::Reject) => {
+                return Err(NotForwarded::Reject(required_lease, Reason::NoBackend));
+            }
+        };
         let backend = &service.backends[usize::from(chosen.backend_index)];
         let egress = self.ports.look_up_egress(cx, d, backend.address)?;
         if service.mode == Mode::Dsr && egress.next_hop != backend.address {
@@ -391,15 +397,16 @@ impl Pipeline {
         let flow = self.track_flow(cx, index, &chosen, key, segment, egress)?;
         let ends = match (service.mode, flow) {
             (Mode::Dsr | Mode::Tunnel(_), _) => NewEndpoints::default(),
-            (Mode::NatTransparent, _) => {
-                NewEndpoints { src: None, dst: Some((backend.address, backend.port_for(port))) }
-            }
+            (Mode::NatTransparent, _) => NewEndpoints {
+                src: None,
+                dst: Some((backend.address, backend.translate_destination_port(port))),
+            },
             (Mode::Nat, flow) => {
                 let bound = match flow {
-                    Some(flow) => self.flows.table.get(flow).backend_key().ok_or(Reason::NoBinding)?,
+                    Some(flow) => self.flows.flow_table.get(flow).backend_key().ok_or(Reason::NoBinding)?,
                     None => self.snat_allocator.allocate_untracked(
                         &mut self.flows,
-                        cx.tables,
+                        cx.forwarding_tables,
                         index,
                         &chosen,
                         &key,
@@ -412,12 +419,12 @@ impl Pipeline {
                 }
             }
         };
-        let id = self.fragments.assign_ip_id(ip, ends.src);
-        self.fragments.cache_first_fragment(ip, cx.now, || FragmentRoute::Forward {
+        let id = self.fragment_cache.assign_ip_id(ip, ends.src);
+        self.fragment_cache.cache_first_fragment(ip, cx.now, || FragmentRoute::Forward {
             group: service.group_id,
             backend: (
-                chosen.backend_state_number,
-                self.flows.states.backend(chosen.backend_state_number).generation,
+                chosen.backend_state_index,
+                self.flows.service_and_backend_states.backend(chosen.backend_state_index).reuse_generation,
             ),
             direction: Direction::ToBackend,
             decrements_ttl: routed,
@@ -432,14 +439,15 @@ impl Pipeline {
             rewrite::set_ipv4_id(frame.bytes, ip, id);
             rewrite::decrement_ttl(frame.bytes, ip);
         }
-        let state = self.flows.states.backend_mut(chosen.backend_state_number);
+        let state = self.flows.service_and_backend_states.backend_mut(chosen.backend_state_index);
         state.new_flows += u64::from(chosen.is_first_packet);
         if flow.is_none() {
-            state.flow_estimator.add(chosen.hash, cx.now);
+            state.flow_estimator.add(chosen.maglev_hash, cx.now);
         }
-        let generation = state.generation;
-        let verdict = self.send_to(frame, ip, (encapsulation, backend.address), egress, required_lease)?;
-        self.count_forwarded(chosen.backend_state_number, generation, size, Direction::ToBackend);
+        let generation = state.reuse_generation;
+        let verdict =
+            self.send_to_address(frame, ip, (encapsulation, backend.address), egress, required_lease)?;
+        self.count_forwarded(chosen.backend_state_index, generation, size, Direction::ToBackend);
         Ok(verdict)
     }
 
@@ -457,14 +465,14 @@ impl Pipeline {
         if chosen.tracked_flow.is_some() {
             return Ok(chosen.tracked_flow);
         }
-        let service = &cx.tables.services()[usize::from(index)];
+        let service = &cx.forwarding_tables.services()[usize::from(index)];
         let bound = service.mode == Mode::Nat && !service.is_per_datagram();
-        if chosen.tracking == FlowTracking::NotNeeded && !bound {
+        if chosen.tracking_requirement == FlowTracking::NotNeeded && !bound {
             return Ok(None);
         }
         match self.insert_flow(cx, index, chosen, key, segment, egress) {
             Ok(id) => Ok(Some(id)),
-            Err(_) if chosen.tracking == FlowTracking::Optional && !bound => {
+            Err(_) if chosen.tracking_requirement == FlowTracking::Optional && !bound => {
                 self.counters.count_event(Event::FlowNotRemembered);
                 Ok(None)
             }
@@ -482,19 +490,19 @@ impl Pipeline {
         egress: Egress,
     ) -> Result<FlowId, Reason> {
         let now = cx.now;
-        let service = &cx.tables.services()[usize::from(index)];
+        let service = &cx.forwarding_tables.services()[usize::from(index)];
         if !self.flows.new_flow_limiter.try_take(now) {
             return Err(Reason::FlowRate);
         }
         self.flows.evict_idle_flows(1, &mut self.counters, now);
-        if self.flows.table.available_capacity() == 0 {
+        if self.flows.flow_table.available_capacity() == 0 {
             return Err(Reason::FlowTableFull);
         }
         let backend_side = match service.mode {
             Mode::Nat => Some(self.snat_allocator.allocate(
                 &mut self.flows,
                 &mut self.counters,
-                cx.tables,
+                cx.forwarding_tables,
                 index,
                 chosen,
                 &key,
@@ -503,8 +511,8 @@ impl Pipeline {
             Mode::Dsr | Mode::NatTransparent | Mode::Tunnel(_) => None,
         };
         // Use the same half-open timeout as for a flow that the eBPF program created.
-        let counts =
-            self.flows.cache.is_some() && backend_side.is_some_and(|side| is_lower_port(side.snat_port));
+        let counts = self.flows.ebpf_flow_cache.is_some()
+            && backend_side.is_some_and(|side| is_in_lower_snat_port_range(side.snat_port));
         let idle = if counts {
             service.idle_timeout.min(syn_sent_timeout(self.flows.half_open_count))
         } else {
@@ -513,20 +521,20 @@ impl Pipeline {
         let new = NewFlow {
             key,
             backend_key: backend_side,
-            backend: chosen.backend_state_number,
-            first_segment: segment,
+            backend: chosen.backend_state_index,
+            first_segment_kind: segment,
             idle_timeout: idle,
         };
-        let inserted = self.flows.table.insert(new, now).map_err(|_| Reason::FlowTableFull)?;
+        let inserted = self.flows.flow_table.insert(new, now).map_err(|_| Reason::FlowTableFull)?;
         if let Some(evicted) = &inserted.evicted {
-            self.flows.unregister_evicted(evicted, &mut self.counters, now);
+            self.flows.unregister_evicted_flow(evicted, &mut self.counters, now);
         }
         if service.persistence.is_some() {
             let reassign = persistent_backend(&self.flows, (service, index), key.client.ip(), now).is_none();
-            self.flows.hold_persistence_entry(inserted.id, reassign);
+            self.flows.hold_persistence_entry(inserted.flow_id, reassign);
         }
-        self.flows.register_and_sync(inserted.id, now);
-        Ok(inserted.id)
+        self.flows.register_and_sync_flow(inserted.flow_id, now);
+        Ok(inserted.flow_id)
     }
 }
 
@@ -543,8 +551,8 @@ impl Pipeline {
         protocol: Protocol,
         segment: SegmentKind,
     ) -> Result<Verdict, NotForwarded> {
-        if let Some(owned) = cx.tables.address_roles(ip.dst) {
-            cx.may_forward(owned.group_id)?;
+        if let Some(owned) = cx.forwarding_tables.address_roles(ip.dst) {
+            cx.require_forwarding_lease(owned.group_id)?;
         }
         let (backend_port, snat_port) = ip.ports().ok_or(Reason::NoBinding)?;
         let key = BackendKey {
@@ -554,14 +562,19 @@ impl Pipeline {
             snat_address: ip.dst,
             snat_port,
         };
-        let id = self.flows.table.find_by_backend_key(&key).ok_or(Reason::NoBinding)?;
-        let flow = self.flows.table.get(id);
-        let (number, FlowKey { port, client, .. }) = (flow.backend, flow.key());
-        let index = self.flows.states.service(flow.service()).table_index.ok_or(Reason::NoService)?;
+        let id = self.flows.flow_table.find_by_backend_key(&key).ok_or(Reason::NoBinding)?;
+        let flow = self.flows.flow_table.get(id);
+        let (number, FlowKey { port, client, .. }) = (flow.backend_state_index, flow.key());
+        let index = self
+            .flows
+            .service_and_backend_states
+            .service(flow.service())
+            .forwarding_table_index
+            .ok_or(Reason::NoService)?;
         if flow.is_resetting() {
             return self.handle_teardown_segment(cx, frame, d, ip, id, ConnectionEnd::Backend);
         }
-        let service = &cx.tables.services()[usize::from(index)];
+        let service = &cx.forwarding_tables.services()[usize::from(index)];
         let ends = NewEndpoints {
             src: Some((service.vip, service.destination_port(port))),
             dst: Some((client.ip(), client.port())),
@@ -584,20 +597,21 @@ impl Pipeline {
         backend: u16,
         segment: SegmentKind,
     ) -> Result<Verdict, NotForwarded> {
-        let service = &cx.tables.services()[usize::from(index)];
-        let number = self.flows.states.backend_state_number(index, backend);
+        let service = &cx.forwarding_tables.services()[usize::from(index)];
+        let number = self.flows.service_and_backend_states.backend_state_index(index, backend);
         let port = service.destination_port_of_response(ip.ports().map_or(0, |(port, _)| port));
         let ends = NewEndpoints { src: Some((service.vip, port)), dst: None };
         // The return path needs no flow entry. If the flow is tracked, its state is still updated
         // so that the engine sees the connection close.
-        let state = self.flows.states.service_state_number(index);
-        let ports = ip.ports().filter(|_| self.flows.states.service(state).tracked_flows > 0);
+        let state = self.flows.service_and_backend_states.service_state_index(index);
+        let ports =
+            ip.ports().filter(|_| self.flows.service_and_backend_states.service(state).tracked_flows > 0);
         let mut tracked = ports.and_then(|(_, client_port)| {
             let client = SocketAddr::new(ip.dst, client_port);
-            self.flows.table.find(&FlowKey { service: state, port: service.flow_key_port(port), client })
+            self.flows.flow_table.find(&FlowKey { service: state, port: service.flow_key_port(port), client })
         });
-        if let Some(id) = tracked.take_if(|id| self.flows.table.get(*id).is_resetting())
-            && self.flows.table.get(id).backend == number
+        if let Some(id) = tracked.take_if(|id| self.flows.flow_table.get(*id).is_resetting())
+            && self.flows.flow_table.get(id).backend_state_index == number
         {
             return self.handle_teardown_segment(cx, frame, d, ip, id, ConnectionEnd::Backend);
         }
@@ -631,8 +645,8 @@ impl Pipeline {
         (client, router): (IpAddr, IpAddr),
         ends: NewEndpoints,
     ) -> Result<Verdict, NotForwarded> {
-        let required_lease = cx.may_forward(service.group_id)?;
-        check_offload(frame, ip)?;
+        let required_lease = cx.require_forwarding_lease(service.group_id)?;
+        validate_offload_metadata(frame, ip)?;
         if ip.ttl <= 1 {
             return Err(NotForwarded::SendIcmpError(required_lease, router, IcmpError::TtlExceeded));
         }
@@ -650,9 +664,9 @@ impl Pipeline {
             ));
         }
         let address = |end: Option<Endpoint>| end.map(|e| e.0);
-        let generation = self.flows.states.backend(number).generation;
-        let id = self.fragments.assign_ip_id(ip, ends.src);
-        self.fragments.cache_first_fragment(ip, cx.now, || FragmentRoute::Forward {
+        let generation = self.flows.service_and_backend_states.backend(number).reuse_generation;
+        let id = self.fragment_cache.assign_ip_id(ip, ends.src);
+        self.fragment_cache.cache_first_fragment(ip, cx.now, || FragmentRoute::Forward {
             group: service.group_id,
             backend: (number, generation),
             direction: Direction::ToClient,
@@ -681,9 +695,10 @@ impl Pipeline {
         d: &DissectedFrame,
         ip: &IpInfo,
     ) -> Result<Verdict, NotForwarded> {
-        let Some(route) = self.fragments.cached_route(ip, cx.now) else {
-            let ours = cx.tables.address_roles(ip.dst).is_some()
-                || cx.tables.is_transparent_backend(ip.src) && self.ports.is_remote_unicast(ip.dst);
+        let Some(route) = self.fragment_cache.cached_route(ip, cx.now) else {
+            let ours = cx.forwarding_tables.address_roles(ip.dst).is_some()
+                || cx.forwarding_tables.is_transparent_backend(ip.src)
+                    && self.ports.is_remote_unicast(ip.dst);
             return Err(if ours { Reason::FragmentBeforeFirst.into() } else { NotForwarded::NotOurs });
         };
         if frame.offload.needs_csum {
@@ -691,7 +706,7 @@ impl Pipeline {
         }
         match route {
             FragmentRoute::EchoReply { group } => {
-                let required_lease = cx.may_forward(group)?;
+                let required_lease = cx.require_forwarding_lease(group)?;
                 swap_source_and_destination(frame.bytes, d, ip);
                 self.counters.count_event(Event::EchoAnswered);
                 Ok(Verdict::Forward { port: cx.ingress_port, lease_condition: required_lease })
@@ -707,7 +722,7 @@ impl Pipeline {
                 encapsulation,
                 new_ip_id: id,
             } => {
-                let required_lease = cx.may_forward(group)?;
+                let required_lease = cx.require_forwarding_lease(group)?;
                 if routed && ip.ttl <= 1 {
                     return Err(Reason::TtlExceeded.into());
                 }
@@ -731,7 +746,8 @@ impl Pipeline {
                 if routed {
                     rewrite::decrement_ttl(frame.bytes, ip);
                 }
-                let verdict = self.send_to(frame, ip, (encapsulation, towards), egress, required_lease)?;
+                let verdict =
+                    self.send_to_address(frame, ip, (encapsulation, towards), egress, required_lease)?;
                 self.count_forwarded(number, generation, size, direction);
                 Ok(verdict)
             }
@@ -742,8 +758,8 @@ impl Pipeline {
     /// backend's counters are skipped if its state number now belongs to another backend.
     #[inline]
     fn count_forwarded(&mut self, number: u32, generation: u32, size: WireSize, direction: Direction) {
-        let state = self.flows.states.backend_mut(number);
-        let counts = state.generation == generation;
+        let state = self.flows.service_and_backend_states.backend_mut(number);
+        let counts = state.reuse_generation == generation;
         match direction {
             Direction::ToBackend => {
                 if counts {
@@ -771,7 +787,7 @@ impl Pipeline {
         ip: &IpInfo,
         kind: u8,
     ) -> Result<Verdict, NotForwarded> {
-        let owned = cx.tables.address_roles(ip.dst);
+        let owned = cx.forwarding_tables.address_roles(ip.dst);
         let not_matched =
             |reason: Reason| if owned.is_some() { NotForwarded::Drop(reason) } else { NotForwarded::NotOurs };
         let deliverable = if ip.is_v6() {
@@ -795,11 +811,11 @@ impl Pipeline {
         match owned {
             Some(owned) if owned.is_local => Err(NotForwarded::NotOurs),
             Some(owned) if kind == echo => {
-                let required_lease = cx.may_forward(owned.group_id)?;
+                let required_lease = cx.require_forwarding_lease(owned.group_id)?;
                 self.handle_echo_request(cx, frame, d, ip, required_lease)
             }
             Some(owned) => {
-                cx.may_forward(owned.group_id)?;
+                cx.require_forwarding_lease(owned.group_id)?;
                 Err(Reason::IcmpUnsupported.into())
             }
             None => Err(NotForwarded::NotOurs),
@@ -817,7 +833,7 @@ impl Pipeline {
         ip: &IpInfo,
         required_lease: LeaseCondition,
     ) -> Result<Verdict, NotForwarded> {
-        check_offload(frame, ip)?;
+        validate_offload_metadata(frame, ip)?;
         let src_is_unicast = match ip.src {
             IpAddr::V4(a) => !(a.is_multicast() || a.is_broadcast() || a.is_unspecified()),
             IpAddr::V6(a) => !(a.is_multicast() || a.is_unspecified()),
@@ -825,8 +841,9 @@ impl Pipeline {
         if !src_is_unicast {
             return Err(Reason::IcmpUnsupported.into());
         }
-        self.fragments
-            .cache_first_fragment(ip, cx.now, || FragmentRoute::EchoReply { group: required_lease.group });
+        self.fragment_cache.cache_first_fragment(ip, cx.now, || FragmentRoute::EchoReply {
+            group: required_lease.vip_group_id,
+        });
         let reply = if ip.is_v6() { icmpv6::TYPE_ECHO_REPLY } else { icmpv4::TYPE_ECHO_REPLY };
         let old = bytes::read_u16(frame.bytes, ip.l4_offset);
         bytes::put_u8(frame.bytes, ip.l4_offset, reply);
@@ -834,7 +851,7 @@ impl Pipeline {
         let kind =
             if frame.offload.needs_csum { L4ChecksumState::Partial } else { L4ChecksumState::Complete };
         let at = ip.l4_offset + wire::icmp::CHECKSUM_OFFSET;
-        let sum = kind.update(bytes::read_u16(frame.bytes, at), ChecksumDelta::NONE, body);
+        let sum = kind.updated_checksum(bytes::read_u16(frame.bytes, at), ChecksumDelta::NONE, body);
         bytes::put_u16(frame.bytes, at, sum);
         swap_source_and_destination(frame.bytes, d, ip);
         self.counters.count_event(Event::EchoAnswered);
@@ -874,9 +891,9 @@ impl Pipeline {
             return Err(Reason::TooBig.into());
         }
         if delivery.decrements_ttl {
-            delivery.rewrite(frame.bytes, ip, quoted);
+            delivery.rewrite_error_headers(frame.bytes, ip, quoted);
         }
-        let verdict = self.send_to(frame, ip, to, egress, delivery.lease_condition)?;
+        let verdict = self.send_to_address(frame, ip, to, egress, delivery.lease_condition)?;
         self.counters.count_event(Event::IcmpErrorForwarded);
         Ok(verdict)
     }
@@ -950,9 +967,9 @@ impl Pipeline {
 
 /// Does not count an ICMP message or a fragment as dropped if it is for an address with local
 /// delivery, because the host's network stack receives it too.
-fn leave_to_host(cx: &FrameContext<'_>, ip: &IpInfo, stop: NotForwarded) -> NotForwarded {
+fn leave_local_delivery_to_host(cx: &FrameContext<'_>, ip: &IpInfo, stop: NotForwarded) -> NotForwarded {
     match stop {
-        NotForwarded::Drop(_) if cx.tables.is_local_address(ip.dst) => NotForwarded::NotOurs,
+        NotForwarded::Drop(_) if cx.forwarding_tables.is_local_address(ip.dst) => NotForwarded::NotOurs,
         stop => stop,
     }
 }

@@ -21,15 +21,15 @@ pub(crate) struct Egress {
 
 /// The interface configuration of each port.
 #[derive(Debug)]
-pub(crate) struct Ports([Option<PortConfig>; Port::COUNT]);
+pub(crate) struct InterfacePorts([Option<PortConfig>; Port::MAX_INTERFACES]);
 
-impl Ports {
-    pub(crate) fn new(service: PortConfig, inside: Vec<PortConfig>) -> Ports {
+impl InterfacePorts {
+    pub(crate) fn new(service: PortConfig, inside: Vec<PortConfig>) -> InterfacePorts {
         let mut ports = std::iter::once(service).chain(inside);
-        Ports(std::array::from_fn(|_| ports.next()))
+        InterfacePorts(std::array::from_fn(|_| ports.next()))
     }
 
-    pub(crate) fn all(&self) -> &[Option<PortConfig>; Port::COUNT] {
+    pub(crate) fn all(&self) -> &[Option<PortConfig>; Port::MAX_INTERFACES] {
         &self.0
     }
 
@@ -44,7 +44,7 @@ impl Ports {
 
     /// Returns the port on which this node answers for `address`. `None` means every port.
     pub(crate) fn port_for_owned_address(&self, owned: &AddressRoles, address: IpAddr) -> Option<Port> {
-        owned.serving_port(address, |port| self.get(port).map(|p| p.addresses.as_slice()))
+        owned.arp_reply_interface(address, |port| self.get(port).map(|p| p.addresses.as_slice()))
     }
 
     pub(crate) fn is_own_mac(&self, mac: Mac) -> bool {
@@ -69,7 +69,7 @@ impl Ports {
         d: &DissectedFrame,
         destination: IpAddr,
     ) -> Result<Egress, Reason> {
-        let (port, next_hop, mac) = match cx.next_hops.lookup(destination) {
+        let (port, next_hop, mac) = match cx.next_hops.look_up_next_hop(destination) {
             NextHop::Resolved { port, next_hop, mac } => (port, next_hop, Some(mac)),
             NextHop::Unresolved { port, next_hop } => (port, next_hop, None),
             NextHop::LocalHost => return self.egress_to_host(d, destination),
@@ -89,7 +89,7 @@ impl Ports {
         hops: &dyn NextHopLookup,
         destination: IpAddr,
     ) -> Option<Egress> {
-        let (port, next_hop, mac) = match hops.lookup(destination) {
+        let (port, next_hop, mac) = match hops.look_up_next_hop(destination) {
             NextHop::Resolved { port, next_hop, mac } => (port, next_hop, Some(mac)),
             NextHop::Unresolved { port, next_hop } => (port, next_hop, None),
             NextHop::LocalHost => (Port::Service, destination, Some(self.get(Port::Service)?.mac)),

@@ -61,7 +61,7 @@ impl ReplyBuilder {
         ip: &IpInfo,
     ) -> Result<(), NotForwarded> {
         let Some(reset) =
-            tcp::SegmentFields::reset_for(bytes::clamped_slice(frame.bytes, ip.l4_offset, ip.end_offset))
+            tcp::SegmentFields::rst_reply_to(bytes::clamped_slice(frame.bytes, ip.l4_offset, ip.end_offset))
         else {
             return Err(Reason::DeadBackend.into());
         };
@@ -83,7 +83,7 @@ impl ReplyBuilder {
         let mut segment = [0; tcp::MIN_HEADER_LEN];
         reset.emit(&mut segment, ip.dst, ip.src);
         let reply = self.begin_frame(frame.bytes, ip.l3_offset, d.src, d.dst);
-        ip::Header::new(ip.dst, ip.src, proto::TCP).append(segment.len(), reply);
+        ip::Header::new(ip.dst, ip.src, proto::TCP).append_to_buffer(segment.len(), reply);
         reply.extend_from_slice(&segment);
     }
 

@@ -17,19 +17,24 @@ pub(crate) fn list_flows(
     limit: usize,
     now: BootTime,
 ) -> Vec<FlowInfo> {
-    let infos = flows.table.iter().filter_map(|flow| {
+    let infos = flows.flow_table.iter().filter_map(|flow| {
         // Flows whose service or backend is no longer in the forwarding plan are only waiting to
         // expire, and are not listed.
-        let service = &tables.services()[usize::from(flows.states.service(flow.service()).table_index?)];
-        let backend = &service.backends[usize::from(flows.states.backend(flow.backend).table_index?)];
+        let service = &tables.services()
+            [usize::from(flows.service_and_backend_states.service(flow.service()).forwarding_table_index?)];
+        let backend = &service.backends[usize::from(
+            flows.service_and_backend_states.backend(flow.backend_state_index).index_in_service?,
+        )];
         if filter.service.is_some_and(|id| id != service.id)
             || filter.backend.is_some_and(|id| id != backend.id)
         {
             return None;
         }
         let FlowKey { port, client, .. } = flow.key();
-        let seen_by_ebpf =
-            flows.cache.as_ref().and_then(|cache| super::flow_cache::last_seen_in_cache(&**cache, flow));
+        let seen_by_ebpf = flows
+            .ebpf_flow_cache
+            .as_ref()
+            .and_then(|cache| super::flow_cache::last_seen_in_cache(&**cache, flow));
         let last_seen = flow.last_seen().max(seen_by_ebpf.unwrap_or_default());
         Some(FlowInfo {
             service: service.id,
@@ -62,18 +67,19 @@ pub(crate) fn trace_flow(
     let alive = |backend: Option<u16>| backend.filter(|&b| service.backends[usize::from(b)].alive);
 
     let port = service.destination_port(port);
-    let hash = service.hash(client, port);
+    let hash = service.maglev_hash(client, port);
     let slot = service.backends_for_hash(hash);
-    let slot_number = service.slot_number(hash);
+    let slot_number = service.maglev_slot_index(hash);
     let hashed = service.scheduler.is_hash_based();
     let persistent = persistent_backend(flows, (service, index as u16), client.ip(), now);
     let new = persistent.or(if hashed { alive(slot.current_backend) } else { None });
     let key = FlowKey {
-        service: flows.states.service_state_number(index as u16),
+        service: flows.service_and_backend_states.service_state_index(index as u16),
         port: service.flow_key_port(port),
         client,
     };
-    let flow = flows.table.find(&key).filter(|_| !service.is_per_datagram()).map(|id| flows.table.get(id));
+    let flow =
+        flows.flow_table.find(&key).filter(|_| !service.is_per_datagram()).map(|id| flows.flow_table.get(id));
     let trace_without_backend = |reason| {
         Some(FlowTrace {
             existing_flow_backend: None,
@@ -97,7 +103,7 @@ pub(crate) fn trace_flow(
     }
     let (flow_backend, mut reason) = match flow {
         Some(flow) => {
-            let backend = flows.states.backend(flow.backend).table_index;
+            let backend = flows.service_and_backend_states.backend(flow.backend_state_index).index_in_service;
             (backend, format!("the flow is tracked on {} ({})", name(backend), flow.state().as_str()))
         }
         None if service.protocol == Protocol::Udp => {
@@ -108,8 +114,8 @@ pub(crate) fn trace_flow(
             };
             (slot.current_backend, format!("the flow is not tracked, so {why}"))
         }
-        None if slot.in_transition() => {
-            let backend = slot.base_backend.or(slot.current_backend);
+        None if slot.has_backend_changed() => {
+            let backend = slot.previous_table_backend.or(slot.current_backend);
             let (was, is) = (name(backend), name(slot.current_backend));
             let earlier = backend.map(|b| &service.backends[usize::from(b)]);
             let was = match earlier.filter(|_| was == is) {
@@ -127,7 +133,7 @@ pub(crate) fn trace_flow(
         None if service.tracks_all_flows => {
             let why = if service.mode == Mode::Nat { "mode nat" } else { "the service" };
             (
-                slot.base_backend,
+                slot.previous_table_backend,
                 format!(
                     "{why} tracks every flow, but this flow is not tracked, so Maglev slot {slot_number} selects its backend"
                 ),

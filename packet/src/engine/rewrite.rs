@@ -125,7 +125,7 @@ pub(crate) fn rewrite_endpoints(data: &mut [u8], ip: &IpInfo, offload: &OffloadM
     let field = bytes::read_u16(data, at);
     let sum = match ip.proto {
         proto::UDP => kind.update_udp(field, pseudo, body),
-        _ => kind.update(field, pseudo, body),
+        _ => kind.updated_checksum(field, pseudo, body),
     };
     bytes::put_u16(data, at, sum);
 }

@@ -7,7 +7,7 @@ use super::persistence::persistent_backend;
 use crate::drops::Reason;
 use crate::flow::{Direction, FlowId, FlowKey, SegmentKind, State};
 use crate::plan::{DeadBackendPolicy, Protocol, Scheduler};
-use crate::tables::{ForwardingTables, Service, SlotBackends};
+use crate::tables::{ForwardingTables, MaglevSlotBackends, Service};
 use crate::time::BootTime;
 
 /// The backend selected for a client's packet.
@@ -16,15 +16,15 @@ pub(crate) struct BackendSelection {
     /// Index of the backend in the service's backend list.
     pub(crate) backend_index: u16,
     /// The backend's state number, which is the index of its runtime state.
-    pub(crate) backend_state_number: u32,
+    pub(crate) backend_state_index: u32,
     /// The flow's entry in the flow table, if the flow is already tracked.
     pub(crate) tracked_flow: Option<FlowId>,
     /// Whether to start tracking the flow, if it is not tracked yet.
-    pub(crate) tracking: FlowTracking,
+    pub(crate) tracking_requirement: FlowTracking,
     /// Whether the packet is the first of its flow.
     pub(crate) is_first_packet: bool,
     /// The hash that selected the Maglev slot.
-    pub(crate) hash: u32,
+    pub(crate) maglev_hash: u32,
 }
 
 /// Whether a flow needs an entry in the flow table.
@@ -69,7 +69,7 @@ impl BackendSelector {
     /// Selects the backend for a client's packet to the service at `index`. An existing flow entry
     /// is updated, or removed if the dead-backend policy requires it. The caller creates any new
     /// entry.
-    pub(crate) fn choose(
+    pub(crate) fn choose_backend(
         &mut self,
         flows: &mut FlowTracker,
         tables: &ForwardingTables,
@@ -79,7 +79,7 @@ impl BackendSelector {
         now: BootTime,
     ) -> Result<BackendSelection, SelectionError> {
         let service = &tables.services()[usize::from(index)];
-        let hash = service.hash(key.client, service.destination_port(key.port));
+        let hash = service.maglev_hash(key.client, service.destination_port(key.port));
         let slot = service.backends_for_hash(hash);
         let number = key.service;
         let tcp = service.protocol == Protocol::Tcp;
@@ -88,9 +88,9 @@ impl BackendSelector {
         let needs_flow_lookup = service.tracks_all_flows
             || service.is_per_datagram()
             || tcp
-                && (slot.in_transition()
+                && (slot.has_backend_changed()
                     || service.always_look_up_flows
-                    || flows.states.service(number).tracked_flows > 0);
+                    || flows.service_and_backend_states.service(number).tracked_flows > 0);
         if !needs_flow_lookup {
             return match (backend_if_alive(service, slot.current_backend), slot.current_backend) {
                 (Some(backend), _) => {
@@ -103,7 +103,7 @@ impl BackendSelector {
                 (None, _) => Err(no_backend_error(service)),
             };
         }
-        if let Some(id) = flows.table.find(key).filter(|_| !service.is_per_datagram()) {
+        if let Some(id) = flows.flow_table.find(key).filter(|_| !service.is_per_datagram()) {
             match select_for_tracked_flow(flows, service, index, id, segment, now, hash) {
                 Some(Ok(chosen)) => return Ok(chosen),
                 Some(Err(no)) => return Err(no),
@@ -126,11 +126,12 @@ impl BackendSelector {
         }
         // The packet belongs to an untracked connection, which is assumed to have started before
         // the Maglev table changed.
-        let backend = slot.base_backend.or(slot.current_backend).ok_or(no_backend_error(service))?;
+        let backend =
+            slot.previous_table_backend.or(slot.current_backend).ok_or(no_backend_error(service))?;
         if service.backends[usize::from(backend)].alive {
             let flow_tracking = if service.tracks_all_flows {
                 FlowTracking::Required
-            } else if slot.in_transition() && segment != SegmentKind::Rst {
+            } else if slot.has_backend_changed() && segment != SegmentKind::Rst {
                 FlowTracking::Optional
             } else {
                 FlowTracking::NotNeeded
@@ -153,7 +154,7 @@ fn select_for_tracked_flow(
     now: BootTime,
     hash: u32,
 ) -> Option<Result<BackendSelection, SelectionError>> {
-    let flow = flows.table.get(id);
+    let flow = flows.flow_table.get(id);
     if segment == SegmentKind::Syn && flow.can_reopen_on_syn() {
         flows.remove_flow(id);
         return None;
@@ -161,8 +162,8 @@ fn select_for_tracked_flow(
     if flow.is_resetting() {
         return Some(Err(SelectionError::Teardown(id)));
     }
-    let number = flow.backend;
-    let backend = flows.states.backend(number).table_index;
+    let number = flow.backend_state_index;
+    let backend = flows.service_and_backend_states.backend(number).index_in_service;
     let keeps = service.dead_backend_policy == DeadBackendPolicy::Keep;
     if let Some(backend) = backend
         && (keeps || service.backends[usize::from(backend)].alive)
@@ -171,11 +172,11 @@ fn select_for_tracked_flow(
         let starts_flow = false;
         return Some(Ok(BackendSelection {
             backend_index: backend,
-            backend_state_number: number,
+            backend_state_index: number,
             tracked_flow: Some(id),
-            tracking: FlowTracking::NotNeeded,
+            tracking_requirement: FlowTracking::NotNeeded,
             is_first_packet: starts_flow,
-            hash,
+            maglev_hash: hash,
         }));
     }
     if keeps {
@@ -206,7 +207,7 @@ fn select_for_new_flow(
     flows: &mut FlowTracker,
     service: &Service,
     index: u16,
-    slot: SlotBackends,
+    slot: MaglevSlotBackends,
     hash: u32,
     persistent: Option<u16>,
 ) -> Result<BackendSelection, SelectionError> {
@@ -217,7 +218,7 @@ fn select_for_new_flow(
         Scheduler::LeastConn => select_least_connections(flows, service, index),
     };
     let backend = backend.ok_or(no_backend_error(service))?;
-    let must_track = !service.is_per_datagram() && (service.tracks_all_flows || slot.in_transition());
+    let must_track = !service.is_per_datagram() && (service.tracks_all_flows || slot.has_backend_changed());
     let flow_tracking = if must_track { FlowTracking::Required } else { FlowTracking::NotNeeded };
     Ok(new_selection(
         flows,
@@ -243,7 +244,7 @@ fn apply_dead_backend_policy(
         DeadBackendPolicy::Rehash => rehash_flow(flows, service, index, hash, persistent),
         DeadBackendPolicy::Keep => {
             let slot = service.backends_for_hash(hash);
-            let flow_tracking = if service.tracks_all_flows || slot.in_transition() {
+            let flow_tracking = if service.tracks_all_flows || slot.has_backend_changed() {
                 FlowTracking::Required
             } else {
                 FlowTracking::NotNeeded
@@ -264,7 +265,7 @@ fn rehash_flow(
 ) -> Result<BackendSelection, SelectionError> {
     let slot = service.backends_for_hash(hash);
     let backend = persistent.or(backend_if_alive(service, slot.current_backend)).ok_or(Reason::NoBackend)?;
-    let flow_tracking = if service.tracks_all_flows || slot.in_transition() {
+    let flow_tracking = if service.tracks_all_flows || slot.has_backend_changed() {
         FlowTracking::Required
     } else {
         FlowTracking::NotNeeded
@@ -276,12 +277,12 @@ fn rehash_flow(
 /// it is still forwarded when the flow table is full.
 fn make_udp_tracking_optional(
     service: &Service,
-    slot: SlotBackends,
+    slot: MaglevSlotBackends,
     flow_tracking: FlowTracking,
 ) -> FlowTracking {
     let hashed = service.scheduler.is_hash_based() && service.persistence.is_none();
     let udp = service.protocol == Protocol::Udp;
-    if flow_tracking == FlowTracking::Required && udp && hashed && !slot.in_transition() {
+    if flow_tracking == FlowTracking::Required && udp && hashed && !slot.has_backend_changed() {
         FlowTracking::Optional
     } else {
         flow_tracking
@@ -296,14 +297,14 @@ fn new_selection(
     starts_flow: bool,
     hash: u32,
 ) -> BackendSelection {
-    let number = flows.states.backend_state_number(index, backend);
+    let number = flows.service_and_backend_states.backend_state_index(index, backend);
     BackendSelection {
         backend_index: backend,
-        backend_state_number: number,
+        backend_state_index: number,
         tracked_flow: None,
-        tracking: flow_tracking,
+        tracking_requirement: flow_tracking,
         is_first_packet: starts_flow,
-        hash,
+        maglev_hash: hash,
     }
 }
 
@@ -313,8 +314,8 @@ fn select_round_robin(flows: &mut FlowTracker, service: &Service, index: u16) ->
     let mut total = 0;
     let mut best: Option<(i64, u16)> = None;
     for (backend, b) in service.backends.iter().enumerate().filter(|(_, b)| b.weight > 0 && b.alive) {
-        let number = flows.states.backend_state_number(index, backend as u16);
-        let state = flows.states.backend_mut(number);
+        let number = flows.service_and_backend_states.backend_state_index(index, backend as u16);
+        let state = flows.service_and_backend_states.backend_mut(number);
         state.round_robin_credit += i64::from(b.weight);
         total += i64::from(b.weight);
         if best.is_none_or(|(credit, _)| state.round_robin_credit > credit) {
@@ -322,8 +323,8 @@ fn select_round_robin(flows: &mut FlowTracker, service: &Service, index: u16) ->
         }
     }
     let (_, backend) = best?;
-    let number = flows.states.backend_state_number(index, backend);
-    flows.states.backend_mut(number).round_robin_credit -= total;
+    let number = flows.service_and_backend_states.backend_state_index(index, backend);
+    flows.service_and_backend_states.backend_mut(number).round_robin_credit -= total;
     Some(backend)
 }
 
@@ -331,8 +332,8 @@ fn select_round_robin(flows: &mut FlowTracker, service: &Service, index: u16) ->
 fn select_least_connections(flows: &FlowTracker, service: &Service, index: u16) -> Option<u16> {
     let mut best: Option<(u64, u64, u16)> = None;
     for (backend, b) in service.backends.iter().enumerate().filter(|(_, b)| b.weight > 0 && b.alive) {
-        let number = flows.states.backend_state_number(index, backend as u16);
-        let flows = u64::from(flows.states.backend(number).open_flows()) + 1;
+        let number = flows.service_and_backend_states.backend_state_index(index, backend as u16);
+        let flows = u64::from(flows.service_and_backend_states.backend(number).open_flows()) + 1;
         let weight = u64::from(b.weight);
         if best.is_none_or(|(f, w, _)| flows * w < f * weight) {
             best = Some((flows, weight, backend as u16));

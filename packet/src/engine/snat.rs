@@ -7,9 +7,9 @@ use super::counters::{EngineCounters, Event};
 use super::flow_cache::SnatReservation;
 use super::flow_tracker::FlowTracker;
 use super::half_open::MAX_HALF_OPEN;
-use super::ports::{Egress, Ports};
+use super::ports::{Egress, InterfacePorts};
 use super::select::BackendSelection;
-use super::snat_port::{FIRST_UPPER_SNAT_PORT, SNAT_PORT_MAX, SNAT_PORT_MIN, is_lower_port};
+use super::snat_port::{FIRST_UPPER_SNAT_PORT, SNAT_PORT_MAX, SNAT_PORT_MIN, is_in_lower_snat_port_range};
 use super::snat_sources::{SnatAddresses, SnatSourceCache};
 use crate::drops::Reason;
 use crate::flow::{BackendKey, FlowKey, State};
@@ -26,8 +26,8 @@ const MAX_ADDRESSES_TRIED: usize = 4;
 
 /// A range of SNAT ports, as its first port and its length.
 type SnatPortRange = (u16, u32);
-const LOWER_PORT_RANGE: SnatPortRange = (SNAT_PORT_MIN, (FIRST_UPPER_SNAT_PORT - SNAT_PORT_MIN) as u32);
-const UPPER_PORT_RANGE: SnatPortRange =
+const LOWER_SNAT_PORT_RANGE: SnatPortRange = (SNAT_PORT_MIN, (FIRST_UPPER_SNAT_PORT - SNAT_PORT_MIN) as u32);
+const UPPER_SNAT_PORT_RANGE: SnatPortRange =
     (FIRST_UPPER_SNAT_PORT, SNAT_PORT_MAX as u32 - FIRST_UPPER_SNAT_PORT as u32 + 1);
 
 /// Generates the candidate SNAT bindings of a flow, in the order in which they are tried.
@@ -42,7 +42,8 @@ struct SnatCandidates {
 impl SnatCandidates {
     fn in_port_range(&self, (start, ports): SnatPortRange) -> impl Iterator<Item = BackendKey> {
         let SnatCandidates { protocol, backend, hash, .. } = *self;
-        let SnatAddresses { by_list_position: by_position, unique_addresses: all } = &*self.source_addresses;
+        let SnatAddresses { by_snat_list_position: by_position, unique_addresses: all } =
+            &*self.source_addresses;
         let first = hash::scale_to_range(hash, by_position.len() as u32 * ports);
         let snat = by_position[(first / ports) as usize];
         let at = all.iter().position(|a| *a == snat).unwrap_or(0);
@@ -54,7 +55,7 @@ impl SnatCandidates {
                 backend_address: backend.0,
                 backend_port: backend.1,
                 snat_address: snat,
-                snat_port: start + ((first % ports + probe_offset(probe)) % ports) as u16,
+                snat_port: start + ((first % ports + quadratic_probe_port_offset(probe)) % ports) as u16,
             })
         })
     }
@@ -63,7 +64,7 @@ impl SnatCandidates {
 /// Returns the offset of the `probe`-th candidate port from the first one. The steps grow so that
 /// used ports do not form long runs (quadratic probing: Knuth, "The Art of Computer Programming" 3,
 /// §6.4).
-fn probe_offset(probe: u32) -> u32 {
+fn quadratic_probe_port_offset(probe: u32) -> u32 {
     probe * (probe + 1) / 2
 }
 
@@ -76,7 +77,7 @@ pub(crate) struct SnatAllocator {
 impl SnatAllocator {
     /// Invalidates the cached SNAT addresses after the forwarding tables or the interface addresses
     /// have changed.
-    pub(crate) fn invalidate_cache(&mut self, ports: &Ports) {
+    pub(crate) fn invalidate_cache(&mut self, ports: &InterfacePorts) {
         self.source_cache.reset(ports.all());
     }
 
@@ -106,19 +107,19 @@ impl SnatAllocator {
         // Once the eBPF program's half-open limit is reached, TCP uses only the upper SNAT port
         // range. UDP backends may never respond, so UDP still falls back to the lower range.
         let parts: &[SnatPortRange] =
-            match (flows.cache.is_some() && flows.half_open_count >= MAX_HALF_OPEN, tcp) {
-                (false, _) => &[LOWER_PORT_RANGE, UPPER_PORT_RANGE],
-                (true, true) => &[UPPER_PORT_RANGE],
-                (true, false) => &[UPPER_PORT_RANGE, LOWER_PORT_RANGE],
+            match (flows.ebpf_flow_cache.is_some() && flows.half_open_count >= MAX_HALF_OPEN, tcp) {
+                (false, _) => &[LOWER_SNAT_PORT_RANGE, UPPER_SNAT_PORT_RANGE],
+                (true, true) => &[UPPER_SNAT_PORT_RANGE],
+                (true, false) => &[UPPER_SNAT_PORT_RANGE, LOWER_SNAT_PORT_RANGE],
             };
         for part in parts {
-            let shared = flows.cache.is_some() && is_lower_port(part.0);
+            let shared = flows.ebpf_flow_cache.is_some() && is_in_lower_snat_port_range(part.0);
             for candidate in candidates.in_port_range(*part) {
-                if serves(&candidate) || flows.table.find_by_backend_key(&candidate).is_some() {
+                if serves(&candidate) || flows.flow_table.find_by_backend_key(&candidate).is_some() {
                     continue;
                 }
                 match flows
-                    .cache
+                    .ebpf_flow_cache
                     .as_mut()
                     .filter(|_| shared)
                     .map(|cache| cache.reserve_snat_binding(&candidate))
@@ -132,23 +133,26 @@ impl SnatAllocator {
         if tcp {
             let ended =
                 parts.iter().flat_map(|part| candidates.in_port_range(*part)).filter_map(|candidate| {
-                    let id = flows.table.find_by_backend_key(&candidate)?;
-                    let flow = flows.table.get(id);
+                    let id = flows.flow_table.find_by_backend_key(&candidate)?;
+                    let flow = flows.flow_table.get(id);
                     (flow.state() == State::Closed).then_some((flow.last_seen(), id, candidate))
                 });
             if let Some((_, id, candidate)) = ended.min_by_key(|(last_seen, ..)| *last_seen) {
                 flows.remove_flow(id);
                 engine_counters.count_event(Event::FlowEvicted);
-                let shared = flows.cache.as_mut().filter(|_| is_lower_port(candidate.snat_port));
+                let shared = flows
+                    .ebpf_flow_cache
+                    .as_mut()
+                    .filter(|_| is_in_lower_snat_port_range(candidate.snat_port));
                 if shared
                     .is_none_or(|cache| cache.reserve_snat_binding(&candidate) == SnatReservation::Reserved)
                 {
                     return Ok(candidate);
                 }
             }
-            let half_open = candidates.in_port_range(UPPER_PORT_RANGE).find_map(|candidate| {
-                let id = flows.table.find_by_backend_key(&candidate)?;
-                (!flows.table.get(id).has_backend_responded()).then_some((id, candidate))
+            let half_open = candidates.in_port_range(UPPER_SNAT_PORT_RANGE).find_map(|candidate| {
+                let id = flows.flow_table.find_by_backend_key(&candidate)?;
+                (!flows.flow_table.get(id).has_backend_responded()).then_some((id, candidate))
             });
             if let Some((id, candidate)) = half_open {
                 flows.remove_flow(id);
@@ -173,10 +177,10 @@ impl SnatAllocator {
         let candidates = self.candidates(flows, tables, index, chosen, key, egress);
         let is_free = |c: &BackendKey| {
             tables.find_service(c.snat_address, c.snat_port, candidates.protocol).is_none()
-                && flows.table.find_by_backend_key(c).is_none()
+                && flows.flow_table.find_by_backend_key(c).is_none()
         };
         // Avoid the lower SNAT port range, because the eBPF program also allocates from it.
-        candidates.in_port_range(UPPER_PORT_RANGE).find(is_free).ok_or(Reason::NoSnatPort)
+        candidates.in_port_range(UPPER_SNAT_PORT_RANGE).find(is_free).ok_or(Reason::NoSnatPort)
     }
 
     fn candidates(
@@ -193,9 +197,10 @@ impl SnatAllocator {
         // Each port of a port-range service is hashed as a separate service.
         let id = service.id ^ u32::from(key.port) << 16;
         let hash = hash::hash_for_snat(HASH_SEED, key.client.ip(), key.client.port(), id, backend.id);
-        let backend = (backend.address, backend.port_for(service.destination_port(key.port)));
+        let backend =
+            (backend.address, backend.translate_destination_port(service.destination_port(key.port)));
         let sources = self.source_cache.snat_addresses(tables, index, egress.port, egress.next_hop);
-        flows.states.backend_mut(chosen.backend_state_number).snat_address_count =
+        flows.service_and_backend_states.backend_mut(chosen.backend_state_index).snat_address_count =
             sources.unique_addresses.len() as u16;
         SnatCandidates { protocol: service.protocol, backend, source_addresses: sources, hash }
     }

@@ -24,13 +24,13 @@ use crate::tables::{ForwardingTables, Service, is_in_network};
 
 /// The addresses and prefix lengths of each interface.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct InterfaceNetworks([Option<Vec<(IpAddr, u8)>>; Port::COUNT]);
+pub(crate) struct InterfaceNetworks([Option<Vec<(IpAddr, u8)>>; Port::MAX_INTERFACES]);
 
 /// The properties of a backend's location that affect the choice of SNAT address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct BackendLocation {
     /// The port that leads to the backend.
-    port: Port,
+    egress_port: Port,
     /// The interface address whose network contains the next hop, as a port and an index into its
     /// addresses. `None` if no interface is on that network.
     network: Option<(Port, usize)>,
@@ -40,13 +40,13 @@ pub(crate) struct BackendLocation {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SnatAddresses {
     /// One usable address for each position in the group's SNAT list.
-    pub(crate) by_list_position: Box<[IpAddr]>,
+    pub(crate) by_snat_list_position: Box<[IpAddr]>,
     /// The usable addresses without duplicates.
     pub(crate) unique_addresses: Box<[IpAddr]>,
 }
 
 impl InterfaceNetworks {
-    pub(crate) fn from_ports(ports: &[Option<PortConfig>; Port::COUNT]) -> InterfaceNetworks {
+    pub(crate) fn from_ports(ports: &[Option<PortConfig>; Port::MAX_INTERFACES]) -> InterfaceNetworks {
         InterfaceNetworks(std::array::from_fn(|port| ports[port].as_ref().map(|p| p.addresses.clone())))
     }
 
@@ -68,7 +68,7 @@ impl InterfaceNetworks {
         let containing = all.filter(|(.., own, len)| is_in_network(*own, *len, next_hop));
         // If networks are nested, the longest prefix wins.
         let network = containing.max_by_key(|(.., len)| *len).map(|(port, place, ..)| (port, place));
-        BackendLocation { port, network }
+        BackendLocation { egress_port: port, network }
     }
 
     /// Returns the SNAT addresses of `service` that are usable for backends at the network location
@@ -84,8 +84,8 @@ impl InterfaceNetworks {
             let on_network = network.is_some_and(|(own, len)| is_in_network(own, len, *snat));
             let port = tables
                 .address_roles(*snat)
-                .and_then(|o| o.serving_port(*snat, |port| self.addresses_on_port(port)));
-            (on_network, port == Some(place.port))
+                .and_then(|o| o.arp_reply_interface(*snat, |port| self.addresses_on_port(port)));
+            (on_network, port == Some(place.egress_port))
         };
         let best = service.snat_addresses.iter().map(fits).max().unwrap_or_default();
         let all: Box<[IpAddr]> =
@@ -93,7 +93,7 @@ impl InterfaceNetworks {
         let by_position = service.snat_addresses.iter().enumerate();
         let by_position =
             by_position.map(|(i, snat)| if fits(snat) == best { *snat } else { all[i % all.len()] });
-        SnatAddresses { by_list_position: by_position.collect(), unique_addresses: all }
+        SnatAddresses { by_snat_list_position: by_position.collect(), unique_addresses: all }
     }
 }
 
@@ -107,7 +107,7 @@ pub(crate) struct SnatSourceCache {
 
 impl SnatSourceCache {
     /// Clears the cache and records the current interface addresses.
-    pub(crate) fn reset(&mut self, ports: &[Option<PortConfig>; Port::COUNT]) {
+    pub(crate) fn reset(&mut self, ports: &[Option<PortConfig>; Port::MAX_INTERFACES]) {
         self.by_service_and_location.clear();
         self.networks = InterfaceNetworks::from_ports(ports);
     }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use super::flow_estimator::FlowCountEstimator;
 use super::traffic::EngineTraffic;
 use crate::counters::BackendCounters;
-use crate::flow::{CLOSED_TIMEOUT, Flow, FlowKey, IdleTimeouts, State, UDP_RESPONDED_TIMEOUT};
+use crate::flow::{CLOSED_TIMEOUT, Flow, FlowKey, IdleTimeouts, State, UDP_TIMEOUT_AFTER_RESPONSE};
 use crate::hash;
 use crate::plan::{Mode, Protocol};
 use crate::tables::{Backend, ForwardingTables, HASH_SEED, Service};
@@ -27,7 +27,7 @@ pub(crate) struct ServiceState {
     /// flows survive a change of the range.
     identity: (u32, IpAddr, u16, Protocol, Mode),
     /// Index of the service in the active forwarding tables, or `None` if it has been removed.
-    pub(crate) table_index: Option<u16>,
+    pub(crate) forwarding_table_index: Option<u16>,
     /// Number of tracked flows.
     pub(crate) tracked_flows: u32,
     /// Copy of [`Service::may_deviate_from_maglev`] from the active forwarding tables.
@@ -37,7 +37,7 @@ pub(crate) struct ServiceState {
     pub(crate) is_active_active: bool,
     /// The prefix length and timeout of [`Service::persistence`] in the active forwarding tables.
     pub(crate) persistence: Option<(NonZeroU8, Duration)>,
-    /// Copy of [`Service::tracks_only_for_nat`] from the active forwarding tables.
+    /// Copy of [`Service::tracks_udp_only_for_nat`] from the active forwarding tables.
     tracks_only_for_nat: bool,
 }
 
@@ -47,11 +47,11 @@ pub(crate) struct BackendState {
     identity: (u32, u32, IpAddr, u16),
     /// Index of the backend in its service's list in the active forwarding tables, or `None` if it
     /// has been removed.
-    pub(crate) table_index: Option<u16>,
+    pub(crate) index_in_service: Option<u16>,
     /// A counter that changes when this state's number is reused for another backend. Code that
     /// stores the number without keeping the state alive, such as the fragment cache, uses it to
     /// detect that reuse.
-    pub(crate) generation: u32,
+    pub(crate) reuse_generation: u32,
     /// Number of tracked flows.
     pub(crate) tracked_flows: u32,
     /// Number of tracked flows that are closed and only wait for late segments.
@@ -107,26 +107,26 @@ fn have_same_backends(a: &Service, b: &Service) -> bool {
 #[derive(Debug, Default)]
 pub(crate) struct StateRegistry {
     services: Vec<ServiceState>,
-    free_services: Vec<u32>,
+    free_service_state_indexes: Vec<u32>,
     backends: Vec<BackendState>,
-    free_backends: Vec<u32>,
+    free_backend_state_indexes: Vec<u32>,
     /// For each service in the active forwarding tables, its state number and those of its
     /// backends.
-    active_state_numbers: Vec<(u32, Box<[u32]>)>,
-    last_generation: u32,
+    active_state_indexes: Vec<(u32, Box<[u32]>)>,
+    last_backend_generation: u32,
 }
 
 impl StateRegistry {
     /// Returns the state number of the service at `index` in the active forwarding tables.
     #[inline]
-    pub(crate) fn service_state_number(&self, index: u16) -> u32 {
-        self.active_state_numbers[usize::from(index)].0
+    pub(crate) fn service_state_index(&self, index: u16) -> u32 {
+        self.active_state_indexes[usize::from(index)].0
     }
 
     /// Returns the state number of a backend in the active forwarding tables.
     #[inline]
-    pub(crate) fn backend_state_number(&self, service: u16, backend: u16) -> u32 {
-        self.active_state_numbers[usize::from(service)].1[usize::from(backend)]
+    pub(crate) fn backend_state_index(&self, service: u16, backend: u16) -> u32 {
+        self.active_state_indexes[usize::from(service)].1[usize::from(backend)]
     }
 
     #[inline]
@@ -166,13 +166,13 @@ impl StateRegistry {
     /// Returns the index in the active forwarding tables of the service with this state number, or
     /// `None` if the number is unknown or the service has been removed.
     pub(crate) fn active_service_index(&self, number: u32) -> Option<u16> {
-        self.services.get(number as usize)?.table_index
+        self.services.get(number as usize)?.forwarding_table_index
     }
 
     /// Returns the VIP group of the service with this state number, if the service is in the active
     /// forwarding tables.
-    pub(crate) fn service_group(&self, tables: &ForwardingTables, service: u32) -> Option<u32> {
-        let index = self.service(service).table_index?;
+    pub(crate) fn service_vip_group(&self, tables: &ForwardingTables, service: u32) -> Option<u32> {
+        let index = self.service(service).forwarding_table_index?;
         Some(tables.services()[usize::from(index)].group_id)
     }
 
@@ -181,7 +181,7 @@ impl StateRegistry {
     pub(crate) fn backend_endpoint(&self, service: u32, number: u32) -> Option<(IpAddr, u16, bool)> {
         let state = self.backends.get(number as usize)?;
         let (of, _, address, port) = state.identity;
-        (of == service).then_some((address, port, state.table_index.is_some()))
+        (of == service).then_some((address, port, state.index_in_service.is_some()))
     }
 
     /// Returns every current or former address and port of backend `id` that still has flows.
@@ -198,7 +198,7 @@ impl StateRegistry {
     /// alive.
     pub(crate) fn is_backend_alive(&self, tables: &ForwardingTables, number: u32) -> bool {
         let state = self.backend(number);
-        let place = self.service(state.identity.0).table_index.zip(state.table_index);
+        let place = self.service(state.identity.0).forwarding_table_index.zip(state.index_in_service);
         place.is_some_and(|(service, backend)| {
             tables.services()[usize::from(service)].backends[usize::from(backend)].alive
         })
@@ -212,8 +212,8 @@ impl StateRegistry {
         number: u32,
     ) -> Option<&'a Service> {
         let state = self.backend(number);
-        let service = &tables.services()[usize::from(self.service(state.identity.0).table_index?)];
-        let is_dead = match state.table_index {
+        let service = &tables.services()[usize::from(self.service(state.identity.0).forwarding_table_index?)];
+        let is_dead = match state.index_in_service {
             Some(index) => !service.backends[usize::from(index)].alive,
             None => state.tracked_flows > 0,
         };
@@ -223,15 +223,15 @@ impl StateRegistry {
     /// Returns the idle timeouts for a flow, given the service's configured timeout `open`.
     #[inline]
     pub(crate) fn idle_timeouts(&self, flow: &Flow, open: Duration) -> IdleTimeouts {
-        let is_short_of_ports = || self.backend(flow.backend).is_short_of_snat_ports();
+        let is_short_of_ports = || self.backend(flow.backend_state_index).is_short_of_snat_ports();
         match flow.state() {
             State::Udp => {
                 let is_brief = self.service(flow.service()).tracks_only_for_nat;
-                let answered = if is_brief { UDP_RESPONDED_TIMEOUT.min(open) } else { open };
+                let answered = if is_brief { UDP_TIMEOUT_AFTER_RESPONSE.min(open) } else { open };
                 let shorten = |idle: Duration| {
                     if is_short_of_ports() { idle / PORT_SHORTAGE_UDP_TIMEOUT_DIVISOR } else { idle }
                 };
-                IdleTimeouts { udp_responded: shorten(answered), ..IdleTimeouts::from(shorten(open)) }
+                IdleTimeouts { udp_after_response: shorten(answered), ..IdleTimeouts::from(shorten(open)) }
             }
             State::Closing | State::Closed if is_short_of_ports() => {
                 IdleTimeouts { time_wait: CLOSED_TIMEOUT, ..IdleTimeouts::from(open) }
@@ -246,7 +246,7 @@ impl StateRegistry {
     pub(crate) fn must_leave_draining_backend(&self, flow: &Flow, now: BootTime) -> bool {
         flow.state() == State::Udp
             && self
-                .backend(flow.backend)
+                .backend(flow.backend_state_index)
                 .draining_since
                 .is_some_and(|since| now.since(since) >= flow.idle_timeout())
     }
@@ -254,7 +254,7 @@ impl StateRegistry {
     /// Counts a newly tracked flow.
     pub(crate) fn add_flow(&mut self, flow: &Flow) {
         self.services[flow.service() as usize].tracked_flows += 1;
-        let backend = &mut self.backends[flow.backend as usize];
+        let backend = &mut self.backends[flow.backend_state_index as usize];
         backend.tracked_flows += 1;
         backend.closed_flows += u32::from(flow.state() == State::Closed);
     }
@@ -263,7 +263,7 @@ impl StateRegistry {
     pub(crate) fn remove_flow(&mut self, flow: &Flow) {
         let service = &mut self.services[flow.service() as usize];
         service.tracked_flows = service.tracked_flows.saturating_sub(1);
-        let backend = &mut self.backends[flow.backend as usize];
+        let backend = &mut self.backends[flow.backend_state_index as usize];
         backend.tracked_flows = backend.tracked_flows.saturating_sub(1);
         if flow.state() == State::Closed {
             backend.closed_flows = backend.closed_flows.saturating_sub(1);
@@ -286,15 +286,20 @@ impl StateRegistry {
 
     /// Finds or creates the states for `tables`, which replace `old`. This runs on the packet
     /// thread, so a service with unchanged backends needs no per-backend lookups.
-    pub(crate) fn swap_tables(&mut self, old: &ForwardingTables, tables: &ForwardingTables, now: BootTime) {
-        let before = old.services().iter().zip(std::mem::take(&mut self.active_state_numbers));
+    pub(crate) fn swap_forwarding_tables(
+        &mut self,
+        old: &ForwardingTables,
+        tables: &ForwardingTables,
+        now: BootTime,
+    ) {
+        let before = old.services().iter().zip(std::mem::take(&mut self.active_state_indexes));
         let mut before: HashMap<u32, (&Service, Box<[u32]>)> =
             before.map(|(service, (number, backends))| (number, (service, backends))).collect();
-        self.services.iter_mut().for_each(|s| s.table_index = None);
-        self.backends.iter_mut().for_each(|b| b.table_index = None);
+        self.services.iter_mut().for_each(|s| s.forwarding_table_index = None);
+        self.backends.iter_mut().for_each(|b| b.index_in_service = None);
         // A freed service state keeps its identity until its number is reused, so it must be
         // excluded from the lookup.
-        let free: HashSet<u32> = self.free_services.iter().copied().collect();
+        let free: HashSet<u32> = self.free_service_state_indexes.iter().copied().collect();
         let numbered = self.services.iter().enumerate().map(|(number, s)| (s.identity, number as u32));
         let known: HashMap<_, u32> = numbered.filter(|(_, number)| !free.contains(number)).collect();
         let mut known_backends = None;
@@ -305,16 +310,16 @@ impl StateRegistry {
             let identity = (service.id, service.vip, port, service.protocol, service.mode);
             let number = known.get(&identity).copied().unwrap_or_else(|| self.new_service(identity));
             let state = &mut self.services[number as usize];
-            (state.table_index, state.may_deviate_from_maglev) =
+            (state.forwarding_table_index, state.may_deviate_from_maglev) =
                 (Some(index as u16), service.may_deviate_from_maglev());
             state.is_active_active = service.all_active;
             state.persistence = service.persistence.as_ref().map(|p| (p.prefix_len, p.timeout));
-            state.tracks_only_for_nat = service.tracks_only_for_nat;
+            state.tracks_only_for_nat = service.tracks_udp_only_for_nat;
             let numbers = match before.remove(&number) {
                 Some((before, numbers)) if have_same_backends(before, service) => numbers,
                 _ => {
                     let known = known_backends.get_or_insert_with(|| self.backends_by_identity());
-                    self.assign_backend_numbers(number, service, known)
+                    self.assign_backend_state_indexes(number, service, known)
                 }
             };
             let has_others = service.backends.iter().any(|b| b.weight > 0);
@@ -322,22 +327,22 @@ impl StateRegistry {
                 let backend = &mut self.backends[number as usize];
                 let is_draining = has_others && service.backends[index].weight == 0;
                 backend.draining_since = is_draining.then(|| backend.draining_since.unwrap_or(now));
-                (backend.table_index, backend.snat_address_count) =
+                (backend.index_in_service, backend.snat_address_count) =
                     (Some(index as u16), service.snat_addresses.len() as u16);
             }
             active.push((number, numbers));
         }
-        self.active_state_numbers = active;
-        self.free_unused();
+        self.active_state_indexes = active;
+        self.free_unused_states();
     }
 
     fn backends_by_identity(&self) -> HashMap<(u32, u32, IpAddr, u16), u32> {
-        let free: HashSet<u32> = self.free_backends.iter().copied().collect();
+        let free: HashSet<u32> = self.free_backend_state_indexes.iter().copied().collect();
         let numbered = self.backends.iter().enumerate().map(|(number, b)| (b.identity, number as u32));
         numbered.filter(|(_, number)| !free.contains(number)).collect()
     }
 
-    fn assign_backend_numbers(
+    fn assign_backend_state_indexes(
         &mut self,
         service_number: u32,
         service: &Service,
@@ -353,14 +358,14 @@ impl StateRegistry {
     fn new_service(&mut self, identity: (u32, IpAddr, u16, Protocol, Mode)) -> u32 {
         let state = ServiceState {
             identity,
-            table_index: None,
+            forwarding_table_index: None,
             tracked_flows: 0,
             may_deviate_from_maglev: false,
             is_active_active: false,
             persistence: None,
             tracks_only_for_nat: false,
         };
-        if let Some(number) = self.free_services.pop() {
+        if let Some(number) = self.free_service_state_indexes.pop() {
             self.services[number as usize] = state;
             return number;
         }
@@ -369,11 +374,11 @@ impl StateRegistry {
     }
 
     fn new_backend(&mut self, identity: (u32, u32, IpAddr, u16)) -> u32 {
-        self.last_generation = self.last_generation.wrapping_add(1);
+        self.last_backend_generation = self.last_backend_generation.wrapping_add(1);
         let state = BackendState {
             identity,
-            table_index: None,
-            generation: self.last_generation,
+            index_in_service: None,
+            reuse_generation: self.last_backend_generation,
             tracked_flows: 0,
             closed_flows: 0,
             snat_address_count: 0,
@@ -386,7 +391,7 @@ impl StateRegistry {
             return_bytes: 0,
             new_flows: 0,
         };
-        if let Some(number) = self.free_backends.pop() {
+        if let Some(number) = self.free_backend_state_indexes.pop() {
             self.backends[number as usize] = state;
             return number;
         }
@@ -395,15 +400,21 @@ impl StateRegistry {
     }
 
     /// Frees the state numbers that are no longer used by the forwarding tables or by any flow.
-    fn free_unused(&mut self) {
-        let services =
-            self.services.iter().enumerate().filter(|(_, s)| s.table_index.is_none() && s.tracked_flows == 0);
-        self.free_services = services.map(|(number, _)| number as u32).collect();
-        let backends =
-            self.backends.iter().enumerate().filter(|(_, b)| b.table_index.is_none() && b.tracked_flows == 0);
-        self.free_backends = backends.map(|(number, _)| number as u32).collect();
-        for &number in &self.free_backends {
-            self.backends[number as usize].generation = 0;
+    fn free_unused_states(&mut self) {
+        let services = self
+            .services
+            .iter()
+            .enumerate()
+            .filter(|(_, s)| s.forwarding_table_index.is_none() && s.tracked_flows == 0);
+        self.free_service_state_indexes = services.map(|(number, _)| number as u32).collect();
+        let backends = self
+            .backends
+            .iter()
+            .enumerate()
+            .filter(|(_, b)| b.index_in_service.is_none() && b.tracked_flows == 0);
+        self.free_backend_state_indexes = backends.map(|(number, _)| number as u32).collect();
+        for &number in &self.free_backend_state_indexes {
+            self.backends[number as usize].reuse_generation = 0;
         }
     }
 
@@ -425,7 +436,7 @@ impl StateRegistry {
         mut untracked_flows: impl FnMut(u32, &mut EngineTraffic<'_>) -> u64,
     ) -> Vec<BackendCounters> {
         let mut counters = Vec::new();
-        for (service, (_, numbers)) in tables.services().iter().zip(&self.active_state_numbers) {
+        for (service, (_, numbers)) in tables.services().iter().zip(&self.active_state_indexes) {
             for (backend, &number) in service.backends.iter().zip(numbers) {
                 let state = self.backend(number);
                 let own = BackendCounters {
@@ -460,13 +471,13 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::plan::{BackendPlan, DeadBackendPolicy, GroupPlan, Plan, Scheduler, ServicePlan};
+    use crate::plan::{BackendPlan, DeadBackendPolicy, ForwardingPlan, GroupPlan, Scheduler, ServicePlan};
 
     /// A list of services as (ID, port, backends), where each backend is (ID, last byte of its
     /// address).
-    type PlanShape = Vec<(u32, u16, Vec<(u32, u8)>)>;
+    type ServicesWithBackends = Vec<(u32, u16, Vec<(u32, u8)>)>;
 
-    fn tables_from_shape(shape: &PlanShape) -> Option<ForwardingTables> {
+    fn tables_from_shape(shape: &ServicesWithBackends) -> Option<ForwardingTables> {
         let vip: IpAddr = Ipv4Addr::new(192, 0, 2, 100).into();
         let group = GroupPlan {
             id: 1,
@@ -483,9 +494,9 @@ mod tests {
             address: Ipv4Addr::new(10, 0, 0, host).into(),
             port: 80,
             weight: 0,
-            base_weight: 0,
+            previous_maglev_weight: 0,
             alive: true,
-            removed: false,
+            is_removed_from_config: false,
         };
         let service = |(id, port, backends): &(u32, u16, Vec<(u32, u8)>)| ServicePlan {
             id: *id,
@@ -510,10 +521,11 @@ mod tests {
             maglev_keyed_by_address: (false, false),
         };
         let services = shape.iter().map(service).collect();
-        ForwardingTables::compile(Plan { revision: 1, groups: vec![group], services }, None).ok()
+        ForwardingTables::compile(ForwardingPlan { revision: 1, groups: vec![group], services }, None).ok()
     }
 
-    fn arbitrary_plan_shapes() -> impl Strategy<Value = Vec<(PlanShape, Vec<prop::sample::Index>)>> {
+    fn arbitrary_plan_shapes() -> impl Strategy<Value = Vec<(ServicesWithBackends, Vec<prop::sample::Index>)>>
+    {
         let backends =
             prop::collection::btree_map(0u32..4, 1u8..3, 0..4).prop_map(|b| b.into_iter().collect());
         let services = prop::collection::btree_map(0u32..4, (80u16..83, backends), 0..4);
@@ -534,16 +546,16 @@ mod tests {
             let mut held: HashMap<u32, (u32, u32, IpAddr, u16)> = HashMap::new();
             for (shape, holds) in shapes {
                 let Some(new) = tables_from_shape(&shape) else { continue };
-                states.swap_tables(&old, &new, BootTime(0));
+                states.swap_forwarding_tables(&old, &new, BootTime(0));
                 let mut here = HashMap::new();
                 for (index, service) in new.services().iter().enumerate() {
                     let index = index as u16;
-                    let number = states.service_state_number(index);
-                    prop_assert_eq!(states.service(number).table_index, Some(index));
+                    let number = states.service_state_index(index);
+                    prop_assert_eq!(states.service(number).forwarding_table_index, Some(index));
                     for (place, backend) in service.backends.iter().enumerate() {
                         let place = place as u16;
-                        let of_backend = states.backend_state_number(index, place);
-                        prop_assert_eq!(states.backend(of_backend).table_index, Some(place));
+                        let of_backend = states.backend_state_index(index, place);
+                        prop_assert_eq!(states.backend(of_backend).index_in_service, Some(place));
                         prop_assert_eq!(
                             states.backend(of_backend).identity,
                             (number, backend.id, backend.address, backend.port)

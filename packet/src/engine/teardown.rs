@@ -8,7 +8,7 @@
 //!
 //! The flow stays in the table meanwhile ([`Flow::is_resetting`]), so its packets reach the engine
 //! and its SNAT port is not reused. A backend that is unreachable keeps its sessions and their
-//! locks, so the engine keeps trying for [`RESETTING_TIMEOUT`].
+//! locks, so the engine keeps trying for [`MAX_CONNECTION_RESET_DURATION`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -24,7 +24,7 @@ use super::generated_frames::{GeneratedFrames, TcpSegmentHeader, TcpSegmentPath}
 use super::pipeline::Pipeline;
 use super::token_bucket::TokenBucket;
 use crate::drops::Reason;
-use crate::flow::{Flow, FlowId, RESETTING_TIMEOUT, State};
+use crate::flow::{Flow, FlowId, MAX_CONNECTION_RESET_DURATION, State};
 use crate::plan::Mode;
 use crate::tables::{ForwardingTables, Service};
 use crate::time::BootTime;
@@ -51,13 +51,13 @@ const CLIENT_AND_BACKEND_CLOSE_ATTEMPTS: u8 = 5;
 const TEARDOWN_RETRY_INTERVAL: Duration = Duration::from_millis(600);
 /// Total rate of attempts for all connections that are still not closed after
 /// [`CLIENT_AND_BACKEND_CLOSE_ATTEMPTS`] attempts.
-const BACKEND_ONLY_ATTEMPTS_PER_SECOND: u32 = 200;
+const BACKEND_ONLY_CLOSES_PER_SECOND: u32 = 200;
 /// In `dsr` and `tunnel` mode, the engine cannot see whether a backend has closed a connection.
 /// After this time it stops sending resets until the backend is alive again.
 const UNCONFIRMED_RESET_RETRY_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum number of connections that are being closed. Beyond it, the engine gives up on the
 /// connection whose next attempt is due first.
-const MAX_TEARDOWNS: usize = 1 << 16;
+const MAX_CONCURRENT_TEARDOWNS: usize = 1 << 16;
 /// Maximum number of TCP segments per second that the engine answers with resets while it closes
 /// connections to dead backends.
 const TEARDOWN_RESPONSES_PER_SECOND: u32 = 50_000;
@@ -66,7 +66,7 @@ const TEARDOWN_RESPONSES_PER_SECOND: u32 = 50_000;
 const UNTRACKED_RESETS_PER_SECOND: u32 = 1000;
 /// Acknowledgment number of a TCP probe. An endpoint that has already closed the connection uses it
 /// as the sequence number of its reset.
-const PROBE_ACK_NUMBER: u32 = 1;
+const TCP_PROBE_ACK_NUMBER: u32 = 1;
 
 /// One end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,11 +97,11 @@ pub(super) struct ConnectionCloser {
     /// The progress of each connection that is being closed. An entry is obsolete if its flow table
     /// slot no longer holds a flow that is being reset.
     teardowns: BTreeMap<FlowId, Teardown>,
-    schedule: BTreeSet<(BootTime, FlowId)>,
+    teardowns_by_due_time: BTreeSet<(BootTime, FlowId)>,
     /// The next flow table slot to scan, while a scan is running.
-    scan_position: Option<usize>,
-    next_check_at: BootTime,
-    next_step_at: BootTime,
+    flow_table_scan_position: Option<usize>,
+    next_dead_backend_check_at: BootTime,
+    next_teardown_step_at: BootTime,
     response_limiter: TokenBucket,
     untracked_reset_limiter: TokenBucket,
 }
@@ -112,10 +112,10 @@ impl ConnectionCloser {
             generated_frames: GeneratedFrames::default(),
             dead_backends: BTreeMap::new(),
             teardowns: BTreeMap::new(),
-            schedule: BTreeSet::new(),
-            scan_position: None,
-            next_check_at: BootTime(0),
-            next_step_at: BootTime(0),
+            teardowns_by_due_time: BTreeSet::new(),
+            flow_table_scan_position: None,
+            next_dead_backend_check_at: BootTime(0),
+            next_teardown_step_at: BootTime(0),
             response_limiter: TokenBucket::new(TEARDOWN_RESPONSES_PER_SECOND),
             untracked_reset_limiter: TokenBucket::new(UNTRACKED_RESETS_PER_SECOND),
         }
@@ -124,19 +124,23 @@ impl ConnectionCloser {
     /// Finds the dead backends in new forwarding tables. If a backend is alive again, the attempts
     /// to close its old connections start again, because the backend is now reachable.
     pub(super) fn on_plan_change(&mut self, flows: &FlowTracker, tables: &ForwardingTables, now: BootTime) {
-        let states = &flows.states;
+        let states = &flows.service_and_backend_states;
         let dead = (0..states.backend_state_count())
             .filter_map(|number| Some((number, states.service_needing_teardown(tables, number)?.group_id)));
         let mut returned = std::mem::replace(&mut self.dead_backends, dead.collect());
         returned.retain(|&number, _| states.is_backend_alive(tables, number));
-        self.next_check_at = now;
+        self.next_dead_backend_check_at = now;
         if returned.is_empty() {
             return;
         }
         for (&id, teardown) in &mut self.teardowns {
-            if flows.table.flow_in_slot(id).is_some_and(|flow| returned.contains_key(&flow.backend)) {
-                self.schedule.remove(&(teardown.next_attempt_at, id));
-                self.schedule.insert((now, id));
+            if flows
+                .flow_table
+                .flow_in_slot(id)
+                .is_some_and(|flow| returned.contains_key(&flow.backend_state_index))
+            {
+                self.teardowns_by_due_time.remove(&(teardown.next_attempt_at, id));
+                self.teardowns_by_due_time.insert((now, id));
                 (teardown.next_attempt_at, teardown.attempts) = (now, 0);
             }
         }
@@ -144,23 +148,24 @@ impl ConnectionCloser {
 
     /// Returns the time at which [`Pipeline::close_dead_connections`] next has work to do.
     pub(super) fn next_deadline(&self, flows: &FlowTracker) -> Option<BootTime> {
-        let scan = self.scan_position.map(|_| self.next_step_at);
-        let check = (!self.dead_backends.is_empty() && !flows.table.is_empty()).then_some(self.next_check_at);
-        let attempt = self.schedule.first().map(|(due, _)| *due);
-        [scan, check, attempt].into_iter().flatten().min().map(|due| due.max(self.next_step_at))
+        let scan = self.flow_table_scan_position.map(|_| self.next_teardown_step_at);
+        let check = (!self.dead_backends.is_empty() && !flows.flow_table.is_empty())
+            .then_some(self.next_dead_backend_check_at);
+        let attempt = self.teardowns_by_due_time.first().map(|(due, _)| *due);
+        [scan, check, attempt].into_iter().flatten().min().map(|due| due.max(self.next_teardown_step_at))
     }
 
-    fn insert(&mut self, id: FlowId, teardown: Teardown) {
+    fn schedule_teardown(&mut self, id: FlowId, teardown: Teardown) {
         if let Some(obsolete) = self.teardowns.insert(id, teardown) {
-            self.schedule.remove(&(obsolete.next_attempt_at, id));
+            self.teardowns_by_due_time.remove(&(obsolete.next_attempt_at, id));
         }
-        self.schedule.insert((teardown.next_attempt_at, id));
+        self.teardowns_by_due_time.insert((teardown.next_attempt_at, id));
     }
 
     /// Removes and returns the teardown that is due first, if it is due by `until`.
-    fn pop_due(&mut self, until: BootTime) -> Option<(FlowId, Teardown)> {
-        self.schedule.first().filter(|(due, _)| *due <= until)?;
-        let (_, id) = self.schedule.pop_first()?;
+    fn pop_due_teardown(&mut self, until: BootTime) -> Option<(FlowId, Teardown)> {
+        self.teardowns_by_due_time.first().filter(|(due, _)| *due <= until)?;
+        let (_, id) = self.teardowns_by_due_time.pop_first()?;
         Some((id, self.teardowns.remove(&id)?))
     }
 
@@ -185,8 +190,10 @@ impl<'a> ConnectionPaths<'a> {
         flow: &Flow,
     ) -> Option<ConnectionPaths<'a>> {
         let key = flow.key();
-        let service = &tables.services()[usize::from(flows.states.active_service_index(key.service)?)];
-        let (address, backend_port, _) = flows.states.backend_endpoint(key.service, flow.backend)?;
+        let service = &tables.services()
+            [usize::from(flows.service_and_backend_states.active_service_index(key.service)?)];
+        let (address, backend_port, _) =
+            flows.service_and_backend_states.backend_endpoint(key.service, flow.backend_state_index)?;
         let port = service.destination_port(key.port);
         let src =
             flow.backend_key().map_or(key.client, |side| SocketAddr::new(side.snat_address, side.snat_port));
@@ -201,7 +208,7 @@ impl<'a> ConnectionPaths<'a> {
 /// Returns the header of a TCP probe with the given flags. The sequence number changes with each
 /// attempt, because an end may ignore a probe that happens to be in its receive window.
 fn build_probe_header(flags: Flags, attempt: u8) -> TcpSegmentHeader {
-    TcpSegmentHeader { flags, seq: u32::from(attempt).wrapping_mul(0x9e37_79b9), ack: PROBE_ACK_NUMBER }
+    TcpSegmentHeader { flags, seq: u32::from(attempt).wrapping_mul(0x9e37_79b9), ack: TCP_PROBE_ACK_NUMBER }
 }
 
 impl Pipeline {
@@ -209,23 +216,24 @@ impl Pipeline {
     /// that are due.
     pub(super) fn close_dead_connections(&mut self, cx: &FrameContext<'_>) {
         let closer = &mut self.connection_closer;
-        if cx.now < closer.next_step_at {
+        if cx.now < closer.next_teardown_step_at {
             return;
         }
-        closer.next_step_at = cx.now.plus(TEARDOWN_STEP_INTERVAL);
-        if closer.scan_position.is_none() && cx.now >= closer.next_check_at {
-            closer.next_check_at = cx.now.plus(DEAD_BACKEND_CHECK_INTERVAL);
+        closer.next_teardown_step_at = cx.now.plus(TEARDOWN_STEP_INTERVAL);
+        if closer.flow_table_scan_position.is_none() && cx.now >= closer.next_dead_backend_check_at {
+            closer.next_dead_backend_check_at = cx.now.plus(DEAD_BACKEND_CHECK_INTERVAL);
             let has_work = |&number: &u32| {
-                self.flows.states.backend(number).open_flows() > 0 && closer.must_close(cx, number)
+                self.flows.service_and_backend_states.backend(number).open_flows() > 0
+                    && closer.must_close(cx, number)
             };
             let has_work = closer.dead_backends.keys().any(has_work);
-            closer.scan_position = has_work.then_some(0);
+            closer.flow_table_scan_position = has_work.then_some(0);
         }
-        if let Some(from) = self.connection_closer.scan_position {
-            self.connection_closer.scan_position = self.scan_flows(cx, from);
+        if let Some(from) = self.connection_closer.flow_table_scan_position {
+            self.connection_closer.flow_table_scan_position = self.scan_flows(cx, from);
         }
         for _ in 0..MAX_TEARDOWNS_PER_STEP {
-            let Some((id, teardown)) = self.connection_closer.pop_due(cx.now) else { break };
+            let Some((id, teardown)) = self.connection_closer.pop_due_teardown(cx.now) else { break };
             self.continue_teardown(cx, id, teardown);
         }
     }
@@ -234,8 +242,8 @@ impl Pipeline {
     /// Returns the slot to continue at, or `None` at the end of the table.
     fn scan_flows(&mut self, cx: &FrameContext<'_>, from: usize) -> Option<usize> {
         let to = from + FLOW_SLOTS_SCANNED_PER_STEP;
-        let found = self.flows.table.iter_slot_range(from, to).filter(|(_, flow)| {
-            flow.state() != State::Closed && self.connection_closer.must_close(cx, flow.backend)
+        let found = self.flows.flow_table.iter_slot_range(from, to).filter(|(_, flow)| {
+            flow.state() != State::Closed && self.connection_closer.must_close(cx, flow.backend_state_index)
         });
         let found: Vec<(FlowId, State)> =
             found.map(|(id, flow)| (id, flow.state())).take(MAX_TEARDOWNS_PER_STEP).collect();
@@ -249,15 +257,15 @@ impl Pipeline {
                 self.continue_teardown(cx, id, teardown);
             }
         }
-        let next = found.get(MAX_TEARDOWNS_PER_STEP - 1).map_or(to, |(id, _)| id.slot_index() + 1);
-        (next < self.flows.table.slot_count()).then_some(next)
+        let next = found.get(MAX_TEARDOWNS_PER_STEP - 1).map_or(to, |(id, _)| id.flow_table_index() + 1);
+        (next < self.flows.flow_table.allocated_slot_count()).then_some(next)
     }
 
     /// Marks a flow as being reset. The caller schedules the returned teardown.
     fn begin_teardown(&mut self, cx: &FrameContext<'_>, id: FlowId) -> Teardown {
-        if self.connection_closer.teardowns.len() >= MAX_TEARDOWNS
-            && let Some((other, _)) = self.connection_closer.pop_due(BootTime(u64::MAX))
-            && self.flows.table.flow_in_slot(other).is_some_and(Flow::is_resetting)
+        if self.connection_closer.teardowns.len() >= MAX_CONCURRENT_TEARDOWNS
+            && let Some((other, _)) = self.connection_closer.pop_due_teardown(BootTime(u64::MAX))
+            && self.flows.flow_table.flow_in_slot(other).is_some_and(Flow::is_resetting)
         {
             self.flows.remove_flow(other);
         }
@@ -276,26 +284,31 @@ impl Pipeline {
     /// Makes the next attempt to close a connection and schedules the following one, or removes the
     /// flow if nothing is left to do.
     fn continue_teardown(&mut self, cx: &FrameContext<'_>, id: FlowId, mut teardown: Teardown) {
-        let Some(flow) = self.flows.table.flow_in_slot(id).filter(|flow| flow.is_resetting()) else { return };
+        let Some(flow) = self.flows.flow_table.flow_in_slot(id).filter(|flow| flow.is_resetting()) else {
+            return;
+        };
         let age = cx.now.since(teardown.started_at);
         let is_two_sided = teardown.attempts < CLIENT_AND_BACKEND_CLOSE_ATTEMPTS;
         let is_done = if is_two_sided {
             teardown.client_closed && teardown.backend_closed
         } else {
             teardown.backend_closed
-                || age >= RESETTING_TIMEOUT
-                || self.flows.states.is_backend_alive(cx.tables, flow.backend)
+                || age >= MAX_CONNECTION_RESET_DURATION
+                || self
+                    .flows
+                    .service_and_backend_states
+                    .is_backend_alive(cx.forwarding_tables, flow.backend_state_index)
         };
-        let paths = ConnectionPaths::for_flow(&self.flows, cx.tables, flow).filter(|_| !is_done);
+        let paths = ConnectionPaths::for_flow(&self.flows, cx.forwarding_tables, flow).filter(|_| !is_done);
         let Some(paths) = paths else { return self.flows.remove_flow(id) };
         if !cx.leases.get(paths.service.group_id).may_forward(cx.now) {
             // Keep the flow, because this node may regain the lease after a short stall. If it gave
             // up now, the backend would keep the connection open.
-            if age >= RESETTING_TIMEOUT {
+            if age >= MAX_CONNECTION_RESET_DURATION {
                 return self.flows.remove_flow(id);
             }
             teardown.next_attempt_at = cx.now.plus(TEARDOWN_RETRY_INTERVAL);
-            return self.connection_closer.insert(id, teardown);
+            return self.connection_closer.schedule_teardown(id, teardown);
         }
 
         let (attempt, sees_responses) = (teardown.attempts, paths.service.mode.rewrites_addresses());
@@ -325,12 +338,12 @@ impl Pipeline {
             cx.now.plus(TEARDOWN_RETRY_INTERVAL)
         } else if sees_responses || age < UNCONFIRMED_RESET_RETRY_PERIOD {
             let round = Duration::from_secs(self.connection_closer.teardowns.len() as u64)
-                / BACKEND_ONLY_ATTEMPTS_PER_SECOND;
+                / BACKEND_ONLY_CLOSES_PER_SECOND;
             cx.now.plus(round.max(TEARDOWN_RETRY_INTERVAL))
         } else {
-            teardown.started_at.plus(RESETTING_TIMEOUT)
+            teardown.started_at.plus(MAX_CONNECTION_RESET_DURATION)
         };
-        self.connection_closer.insert(id, teardown);
+        self.connection_closer.schedule_teardown(id, teardown);
     }
 
     /// Handles a segment from one end of a tracked connection that must be closed: resets the
@@ -345,12 +358,13 @@ impl Pipeline {
         id: FlowId,
         sender: ConnectionEnd,
     ) -> Result<Verdict, NotForwarded> {
-        let paths = ConnectionPaths::for_flow(&self.flows, cx.tables, self.flows.table.get(id));
+        let paths =
+            ConnectionPaths::for_flow(&self.flows, cx.forwarding_tables, self.flows.flow_table.get(id));
         let paths = paths.ok_or(Reason::NoService)?;
-        let required_lease = cx.may_forward(paths.service.group_id)?;
-        if !self.flows.table.get(id).is_resetting() {
+        let required_lease = cx.require_forwarding_lease(paths.service.group_id)?;
+        if !self.flows.flow_table.get(id).is_resetting() {
             let teardown = self.begin_teardown(cx, id);
-            self.connection_closer.insert(id, teardown);
+            self.connection_closer.schedule_teardown(id, teardown);
         }
         let segment = bytes::clamped_slice(frame.bytes, ip.l4_offset, ip.end_offset);
         let header = TcpSlice::from_slice(segment).map_err(|_| Reason::DeadBackend)?;
@@ -358,7 +372,7 @@ impl Pipeline {
         // A reset or a SYN-ACK in response to a TCP probe says nothing about the old connection's
         // sequence numbers.
         let is_closed = header.rst() || header.syn();
-        let has_valid_seq = !(header.syn() || header.rst() && seq <= PROBE_ACK_NUMBER);
+        let has_valid_seq = !(header.syn() || header.rst() && seq <= TCP_PROBE_ACK_NUMBER);
         if let Some(teardown) = self.connection_closer.teardowns.get_mut(&id) {
             match sender {
                 ConnectionEnd::Client => teardown.client_closed |= is_closed,
@@ -380,7 +394,7 @@ impl Pipeline {
                 TcpSegmentHeader::reset(seq),
             );
         }
-        let reset = tcp::SegmentFields::reset_for(segment).ok_or(Reason::DeadBackend)?;
+        let reset = tcp::SegmentFields::rst_reply_to(segment).ok_or(Reason::DeadBackend)?;
         self.reply_builder.build_reset(frame, d, ip, &reset);
         self.counters.count_event(Event::ResetSent);
         Ok(Verdict::Reply { port: cx.ingress_port, lease_condition: required_lease })

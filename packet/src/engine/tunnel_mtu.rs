@@ -50,8 +50,8 @@ pub(crate) struct TunnelPaths {
     /// The MTU and its expiry time, for each path that is narrower than its first link.
     reduced_path_mtus: HashMap<IpAddr, (u32, BootTime)>,
     /// No entry expires before this time.
-    next_expiry: Option<BootTime>,
-    relay_limiter: TokenBucket,
+    next_path_mtu_expiry: Option<BootTime>,
+    icmp_relay_limiter: TokenBucket,
 }
 
 impl TunnelPaths {
@@ -59,8 +59,8 @@ impl TunnelPaths {
         TunnelPaths {
             tunnels: HashSet::new(),
             reduced_path_mtus: HashMap::new(),
-            next_expiry: None,
-            relay_limiter: TokenBucket::new(RELAYED_ERRORS_PER_SECOND),
+            next_path_mtu_expiry: None,
+            icmp_relay_limiter: TokenBucket::new(RELAYED_ERRORS_PER_SECOND),
         }
     }
 
@@ -80,14 +80,15 @@ impl TunnelPaths {
 
     /// Returns when [`TunnelPaths::expire`] should be called next, if at all.
     pub(super) fn next_deadline(&self) -> Option<BootTime> {
-        self.next_expiry
+        self.next_path_mtu_expiry
     }
 
     /// Removes the expired path MTUs.
     pub(super) fn expire(&mut self, now: BootTime) {
-        if self.next_expiry.is_some_and(|at| at <= now) {
+        if self.next_path_mtu_expiry.is_some_and(|at| at <= now) {
             self.reduced_path_mtus.retain(|_, (_, expires_at)| *expires_at > now);
-            self.next_expiry = self.reduced_path_mtus.values().map(|(_, expires_at)| *expires_at).min();
+            self.next_path_mtu_expiry =
+                self.reduced_path_mtus.values().map(|(_, expires_at)| *expires_at).min();
         }
     }
 
@@ -122,7 +123,7 @@ impl TunnelPaths {
         if mtu < self.path_mtu(backend, link_mtu) {
             let expires_at = now.plus(PATH_MTU_LIFETIME);
             self.reduced_path_mtus.insert(backend, (mtu, expires_at));
-            self.next_expiry = self.next_expiry.or(Some(expires_at));
+            self.next_path_mtu_expiry = self.next_path_mtu_expiry.or(Some(expires_at));
         }
     }
 }
@@ -220,7 +221,7 @@ impl Pipeline {
         }
         // Only an IPv4 router may omit the inner header from its quote (RFC 792, RFC 4443 §3.2).
         let is_for_vip = if outer.end_offset >= error.inner_offset + ip_header_len(v6) {
-            cx.tables.address_roles(quoted_destination(frame, error.inner_offset, v6)).is_some()
+            cx.forwarding_tables.address_roles(quoted_destination(frame, error.inner_offset, v6)).is_some()
         } else {
             !v6
         };
@@ -241,17 +242,21 @@ impl Pipeline {
         error: TunnelError,
     ) -> Option<()> {
         let (v6, l3) = (outer.is_v6(), error.inner_offset);
-        let inner = QuotedPacket::parse_at(frame, l3, outer.end_offset, v6).ok()?;
-        let index = cx.tables.find_service(inner.dst, inner.ports?.1, Protocol::from_number(inner.proto)?)?;
-        let service = &cx.tables.services()[usize::from(index)];
-        let lease = LeaseCondition { group: service.group_id, permission: LeasePermission::Forward };
+        let inner = QuotedPacket::parse_at_offset(frame, l3, outer.end_offset, v6).ok()?;
+        let index = cx.forwarding_tables.find_service(
+            inner.dst,
+            inner.ports?.1,
+            Protocol::from_number(inner.proto)?,
+        )?;
+        let service = &cx.forwarding_tables.services()[usize::from(index)];
+        let lease = LeaseCondition { vip_group_id: service.group_id, permission: LeasePermission::Forward };
         let mtu = max_inner_len(frame, l3, v6, error.encapsulation, error.mtu);
         let must_relay = packet_len_from_ip_header(frame, l3, v6) > mtu
             && service.mode.encapsulation() == Some(error.encapsulation)
             && service.backends.iter().any(|backend| backend.address == error.backend)
             && self.ports.is_remote_unicast(inner.src)
             && lease.is_satisfied(cx.leases, cx.now);
-        if !must_relay || !self.tunnel_paths.relay_limiter.try_take(cx.now) {
+        if !must_relay || !self.tunnel_paths.icmp_relay_limiter.try_take(cx.now) {
             return None;
         }
         let mut packet = Vec::new();

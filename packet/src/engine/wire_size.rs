@@ -44,7 +44,7 @@ impl WireSize {
 
 /// Checks that the offload metadata is consistent with the frame's headers. Call this before any
 /// rewrite that relies on the metadata.
-pub(crate) fn check_offload(frame: &FrameMut<'_>, ip: &IpInfo) -> Result<(), Reason> {
+pub(crate) fn validate_offload_metadata(frame: &FrameMut<'_>, ip: &IpInfo) -> Result<(), Reason> {
     let offload = &frame.offload;
     if offload.needs_csum {
         let at = ip.l4_checksum_offset().ok_or(Reason::BadOffload)?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::key::{BackendKey, FlowKey, from_mapped_octets};
 use super::state::{
-    IdleTimeouts, PRESUMED_CLOSED_TIMEOUT, RESETTING_TIMEOUT, SegmentKind, State, TrackingState,
+    IdleTimeouts, MAX_CONNECTION_RESET_DURATION, PRESUMED_CLOSED_TIMEOUT, SegmentKind, State, TrackingState,
 };
 use super::wheel::{HasTimerLinks, TimerLinks};
 use crate::time::BootTime;
@@ -21,7 +21,7 @@ pub struct NewFlow {
     /// The number under which the engine stores the backend's counters and state.
     pub backend: u32,
     /// The kind of the first packet that this node has seen of the flow.
-    pub first_segment: SegmentKind,
+    pub first_segment_kind: SegmentKind,
     /// The service's idle timeout for the flow's protocol.
     pub idle_timeout: Duration,
 }
@@ -32,7 +32,7 @@ pub struct FlowId(pub(super) u32);
 
 impl FlowId {
     /// Returns the flow's position in the flow table.
-    pub fn slot_index(self) -> usize {
+    pub fn flow_table_index(self) -> usize {
         self.0 as usize
     }
 }
@@ -46,7 +46,7 @@ pub struct Flow {
     pub(super) last_seen: BootTime,
     pub(super) service: u32,
     /// The number under which the engine stores the backend's counters and state.
-    pub backend: u32,
+    pub backend_state_index: u32,
     pub(super) idle_timeout_ms: u32,
     /// The destination port if the service has a port range, otherwise 0 ([`FlowKey::port`]).
     pub(super) service_port: u16,
@@ -61,7 +61,7 @@ pub struct Flow {
     pub(super) eviction_prev: u32,
     pub(super) eviction_next: u32,
     /// The synchronisation round in which another node sent this flow, or 0 for a local flow.
-    pub(super) sync_round: u32,
+    pub(super) received_in_sync_round: u32,
     /// Whether this flow has been synchronised to other nodes, and they still consider it open.
     pub(super) is_synced: bool,
     /// The number of state changes, modulo 32 ([`Flow::state_version`]).
@@ -69,7 +69,7 @@ pub struct Flow {
     /// Whether the engine is resetting both ends of the connection.
     pub(super) is_resetting: bool,
     /// The prefix length of the source IP persistence entry that this flow keeps alive, if any.
-    pub(super) persistence_prefix: Option<NonZeroU8>,
+    pub(super) persistence_prefix_len: Option<NonZeroU8>,
 }
 
 /// The number of distinct versions of a flow's state. The version counter wraps around at this
@@ -90,8 +90,8 @@ impl Flow {
     }
 
     /// Returns the prefix length of the persistence entry that this flow keeps alive, if any.
-    pub fn persistence_prefix(&self) -> Option<NonZeroU8> {
-        self.persistence_prefix
+    pub fn persistence_prefix_len(&self) -> Option<NonZeroU8> {
+        self.persistence_prefix_len
     }
 
     /// Returns whether the backend has sent any packet of this flow.
@@ -106,8 +106,8 @@ impl Flow {
 
     /// Returns the synchronisation round in which another node sent this flow, or 0 if it is this
     /// node's own flow.
-    pub fn sync_round(&self) -> u32 {
-        self.sync_round
+    pub fn received_in_sync_round(&self) -> u32 {
+        self.received_in_sync_round
     }
 
     /// Returns whether this flow has been synchronised to other nodes, and they still consider it
@@ -118,18 +118,18 @@ impl Flow {
 
     /// Returns whether the flow is confirmed by further traffic, which protects it from eviction
     /// during a flood. The `state` module has the exact definition.
-    pub fn is_confirmed(&self) -> bool {
-        self.tracking_state.is_confirmed
+    pub fn is_confirmed_by_traffic(&self) -> bool {
+        self.tracking_state.is_confirmed_by_traffic
     }
 
     /// Returns the flow's state as one byte, in an encoding that all nodes share.
-    pub fn state_bits(&self) -> u8 {
+    pub fn encoded_state(&self) -> u8 {
         self.tracking_state.to_bits()
     }
 
     /// Marks a flow that was received from another node as this node's own.
-    pub fn mark_as_local(&mut self) {
-        self.sync_round = 0;
+    pub fn mark_as_locally_owned(&mut self) {
+        self.received_in_sync_round = 0;
     }
 
     /// Returns the flow's client-side key.
@@ -180,18 +180,18 @@ impl Flow {
     }
 
     /// Returns the time at which the flow expires unless another packet arrives.
-    pub fn deadline(&self) -> BootTime {
-        BootTime(self.deadline_ns())
+    pub fn expires_at(&self) -> BootTime {
+        BootTime(self.expires_at_ns())
     }
 
-    pub(super) fn deadline_ns(&self) -> u64 {
+    pub(super) fn expires_at_ns(&self) -> u64 {
         self.last_seen.0.saturating_add(u64::from(self.idle_timeout_ms) * 1_000_000)
     }
 
     /// Returns the time at which the timer wheel must next examine the flow, unless another packet
     /// arrives.
-    pub(super) fn next_timer_ns(&self) -> u64 {
-        let deadline_ns = self.deadline_ns();
+    pub(super) fn next_expiry_check_ns(&self) -> u64 {
+        let deadline_ns = self.expires_at_ns();
         match self.tracking_state.presumed_closed_state() {
             None => deadline_ns,
             Some(_) => deadline_ns.min(self.last_seen.plus(PRESUMED_CLOSED_TIMEOUT).0),
@@ -199,7 +199,11 @@ impl Flow {
     }
 
     pub(super) fn set_idle_timeout(&mut self, idle: IdleTimeouts) {
-        let idle = if self.is_resetting { RESETTING_TIMEOUT } else { self.tracking_state.idle_timeout(idle) };
+        let idle = if self.is_resetting {
+            MAX_CONNECTION_RESET_DURATION
+        } else {
+            self.tracking_state.idle_timeout(idle)
+        };
         self.idle_timeout_ms = u32::try_from(idle.as_millis()).unwrap_or(u32::MAX);
     }
 }
@@ -220,7 +224,7 @@ impl StateChange {
 
     /// Returns whether the flow entered or left the steady state ([`Flow::is_in_steady_state`]).
     #[inline]
-    pub fn changes_steady_state(&self) -> bool {
+    pub fn enters_or_leaves_steady_state(&self) -> bool {
         self.before != self.after && self.before.is_in_steady_state() != self.after.is_in_steady_state()
     }
 
@@ -239,7 +243,7 @@ impl StateChange {
     /// Returns whether this packet confirmed the flow, which protects it from eviction.
     #[inline]
     pub fn became_confirmed(&self) -> bool {
-        self.after.is_confirmed && !self.before.is_confirmed
+        self.after.is_confirmed_by_traffic && !self.before.is_confirmed_by_traffic
     }
 
     /// Returns whether this packet closed the flow.

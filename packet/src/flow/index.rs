@@ -18,16 +18,16 @@ const PAGE_SIZE: usize = 4096;
 /// A hash index that grows incrementally.
 #[derive(Debug)]
 pub(super) struct HashIndex {
-    cells: CellArray,
+    hash_cells: HashCellArray,
     /// The previous, smaller array while its entries are being migrated.
-    migrating_cells: Option<MigratingCells>,
+    old_array_in_migration: Option<HashArrayMigration>,
 }
 
 #[derive(Debug)]
-struct MigratingCells {
-    cells: CellArray,
+struct HashArrayMigration {
+    cells: HashCellArray,
     /// The position of the next cell to migrate. All cells before it are empty.
-    cursor: usize,
+    next_cell_to_migrate: usize,
 }
 
 impl HashIndex {
@@ -35,7 +35,7 @@ impl HashIndex {
     /// immediately.
     pub(super) fn new(entries: usize) -> HashIndex {
         let mut index = HashIndex::with_cell_count((entries * 4).next_power_of_two().max(4));
-        for cell in index.cells.cells.iter_mut().step_by(PAGE_SIZE / size_of::<u64>()) {
+        for cell in index.hash_cells.cells.iter_mut().step_by(PAGE_SIZE / size_of::<u64>()) {
             // The memory must be written, or the kernel would allocate its pages only on first use.
             *std::hint::black_box(cell) = 0;
         }
@@ -43,33 +43,35 @@ impl HashIndex {
     }
 
     fn with_cell_count(size: usize) -> HashIndex {
-        HashIndex { cells: CellArray::new(size), migrating_cells: None }
+        HashIndex { hash_cells: HashCellArray::new(size), old_array_in_migration: None }
     }
 
     /// Returns the first entry with this hash that `is_match` accepts.
     #[inline]
     pub(super) fn find(&self, hash: u32, mut is_match: impl FnMut(u32) -> bool) -> Option<u32> {
-        let found = self.cells.find(hash, &mut is_match);
-        found.or_else(|| self.migrating_cells.as_ref().and_then(|old| old.cells.find(hash, &mut is_match)))
+        let found = self.hash_cells.find(hash, &mut is_match);
+        found.or_else(|| {
+            self.old_array_in_migration.as_ref().and_then(|old| old.cells.find(hash, &mut is_match))
+        })
     }
 
     /// Adds `entry` under `hash`.
     pub(super) fn insert(&mut self, hash: u32, entry: u32) {
-        if self.migrating_cells.is_some() {
+        if self.old_array_in_migration.is_some() {
             self.migrate_step();
-        } else if self.cells.is_half_full() {
-            let larger = CellArray::new(self.cells.cells.len() * 2);
-            let cells = std::mem::replace(&mut self.cells, larger);
-            self.migrating_cells = Some(MigratingCells { cells, cursor: 0 });
+        } else if self.hash_cells.is_half_full() {
+            let larger = HashCellArray::new(self.hash_cells.cells.len() * 2);
+            let cells = std::mem::replace(&mut self.hash_cells, larger);
+            self.old_array_in_migration = Some(HashArrayMigration { cells, next_cell_to_migrate: 0 });
         }
-        self.cells.insert(encode_cell(hash, entry));
+        self.hash_cells.insert(encode_hash_and_entry(hash, entry));
     }
 
     /// Removes `entry`, which was inserted under `hash`.
     pub(super) fn remove(&mut self, hash: u32, entry: u32) {
-        let wanted = encode_cell(hash, entry);
-        if !self.cells.remove(wanted)
-            && let Some(old) = &mut self.migrating_cells
+        let wanted = encode_hash_and_entry(hash, entry);
+        if !self.hash_cells.remove(wanted)
+            && let Some(old) = &mut self.old_array_in_migration
         {
             old.cells.remove(wanted);
         }
@@ -77,18 +79,18 @@ impl HashIndex {
 
     /// Migrates a few entries from the old array to the new one.
     fn migrate_step(&mut self) {
-        let Some(old) = &mut self.migrating_cells else { return };
+        let Some(old) = &mut self.old_array_in_migration else { return };
         for _ in 0..MIGRATION_STEPS_PER_INSERT {
-            match old.cells.cells.get(old.cursor) {
-                Some(0) => old.cursor += 1,
+            match old.cells.cells.get(old.next_cell_to_migrate) {
+                Some(0) => old.next_cell_to_migrate += 1,
                 // The cursor does not advance, because deletion may shift another entry into this
                 // cell.
                 Some(&cell) => {
-                    old.cells.clear_and_shift(old.cursor);
-                    self.cells.insert(cell);
+                    old.cells.remove_with_backward_shift(old.next_cell_to_migrate);
+                    self.hash_cells.insert(cell);
                 }
                 None => {
-                    self.migrating_cells = None;
+                    self.old_array_in_migration = None;
                     return;
                 }
             }
@@ -97,22 +99,22 @@ impl HashIndex {
 }
 
 /// Encodes a cell as `hash << 32 | entry + 1`. The value 0 marks an empty cell.
-fn encode_cell(hash: u32, entry: u32) -> u64 {
+fn encode_hash_and_entry(hash: u32, entry: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(entry + 1)
 }
 
 /// An array of index cells whose length is a power of two.
 #[derive(Debug)]
-struct CellArray {
+struct HashCellArray {
     cells: Vec<u64>,
-    mask: usize,
+    index_mask: usize,
     len: usize,
 }
 
-impl CellArray {
+impl HashCellArray {
     /// Allocates zeroed cells. Pages that are never touched use no memory.
-    fn new(size: usize) -> CellArray {
-        CellArray { cells: vec![0; size], mask: size - 1, len: 0 }
+    fn new(size: usize) -> HashCellArray {
+        HashCellArray { cells: vec![0; size], index_mask: size - 1, len: 0 }
     }
 
     fn is_half_full(&self) -> bool {
@@ -121,7 +123,7 @@ impl CellArray {
 
     #[inline]
     fn find(&self, hash: u32, is_match: &mut impl FnMut(u32) -> bool) -> Option<u32> {
-        let mut at = hash as usize & self.mask;
+        let mut at = hash as usize & self.index_mask;
         loop {
             let cell = self.cells[at];
             if cell == 0 {
@@ -133,16 +135,16 @@ impl CellArray {
                     return Some(entry);
                 }
             }
-            at = (at + 1) & self.mask;
+            at = (at + 1) & self.index_mask;
         }
     }
 
     fn insert(&mut self, cell: u64) {
         // The index grows at half load, so the loop always finds an empty cell.
-        assert!(self.len < self.mask, "the flow index must grow before it is full");
-        let mut at = (cell >> 32) as usize & self.mask;
+        assert!(self.len < self.index_mask, "the flow index must grow before it is full");
+        let mut at = (cell >> 32) as usize & self.index_mask;
         while self.cells[at] != 0 {
-            at = (at + 1) & self.mask;
+            at = (at + 1) & self.index_mask;
         }
         self.cells[at] = cell;
         self.len += 1;
@@ -150,30 +152,30 @@ impl CellArray {
 
     /// Removes the cell value `wanted` and returns whether it was present.
     fn remove(&mut self, wanted: u64) -> bool {
-        let mut at = (wanted >> 32) as usize & self.mask;
+        let mut at = (wanted >> 32) as usize & self.index_mask;
         while self.cells[at] != wanted {
             if self.cells[at] == 0 {
                 return false;
             }
-            at = (at + 1) & self.mask;
+            at = (at + 1) & self.index_mask;
         }
-        self.clear_and_shift(at);
+        self.remove_with_backward_shift(at);
         true
     }
 
     /// Empties the occupied cell `hole` and shifts later cells back to close the gap.
-    fn clear_and_shift(&mut self, mut hole: usize) {
+    fn remove_with_backward_shift(&mut self, mut hole: usize) {
         let mut at = hole;
         loop {
-            at = (at + 1) & self.mask;
+            at = (at + 1) & self.index_mask;
             let cell = self.cells[at];
             if cell == 0 {
                 break;
             }
             // A cell may move into the hole only if the hole lies between its home position and its
             // current one.
-            let home = (cell >> 32) as usize & self.mask;
-            if (at.wrapping_sub(home) & self.mask) >= (at.wrapping_sub(hole) & self.mask) {
+            let home = (cell >> 32) as usize & self.index_mask;
+            if (at.wrapping_sub(home) & self.index_mask) >= (at.wrapping_sub(hole) & self.index_mask) {
                 self.cells[hole] = cell;
                 hole = at;
             }
@@ -230,13 +232,13 @@ mod tests {
         let hash = |n: u32| n.wrapping_mul(0x9e37_79b9);
         for n in 0..100_000 {
             index.insert(hash(n), n);
-            let CellArray { cells, len, .. } = &index.cells;
+            let HashCellArray { cells, len, .. } = &index.hash_cells;
             assert!(len * 2 <= cells.len() + 2, "{len} of {}", cells.len());
             assert!(cells.len() <= (4 * INITIAL_ENTRIES.max(n as usize + 1)).next_power_of_two());
         }
         for n in 0..100_000 {
             assert_eq!(index.find(hash(n), |entry| entry == n), Some(n));
         }
-        assert!(index.migrating_cells.is_none());
+        assert!(index.old_array_in_migration.is_none());
     }
 }

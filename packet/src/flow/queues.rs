@@ -10,15 +10,15 @@ use super::wheel::END_OF_LIST;
 /// 500,000.
 const MIN_HALF_OPEN_LIMIT: usize = 1 << 14;
 
-/// FIFO queues of the flows that are not confirmed ([`Flow::is_confirmed`]) and may be evicted.
+/// FIFO queues of the flows that are not confirmed ([`Flow::is_confirmed_by_traffic`]) and may be evicted.
 #[derive(Debug)]
 pub(super) struct EvictionQueues {
     /// TCP connections whose handshake is not complete.
-    half_open: Queue,
+    half_open: FlowEvictionQueue,
     /// Closed TCP connections.
-    closed: Queue,
+    closed: FlowEvictionQueue,
     /// All other unconfirmed flows, such as half-closed connections and unanswered UDP flows.
-    other_unconfirmed_flows: Queue,
+    other_unconfirmed_flows: FlowEvictionQueue,
     max_half_open: usize,
 }
 
@@ -26,9 +26,9 @@ impl EvictionQueues {
     /// Creates empty queues for a table with a capacity of `max` flows.
     pub(super) fn for_table_capacity(max: usize) -> EvictionQueues {
         EvictionQueues {
-            half_open: Queue::EMPTY,
-            closed: Queue::EMPTY,
-            other_unconfirmed_flows: Queue::EMPTY,
+            half_open: FlowEvictionQueue::EMPTY,
+            closed: FlowEvictionQueue::EMPTY,
+            other_unconfirmed_flows: FlowEvictionQueue::EMPTY,
             max_half_open: (max / 16).max(MIN_HALF_OPEN_LIMIT).min(max),
         }
     }
@@ -86,7 +86,7 @@ impl EvictionQueues {
         }
     }
 
-    fn queue_for_state(&mut self, tracking_state: TrackingState) -> Option<&mut Queue> {
+    fn queue_for_state(&mut self, tracking_state: TrackingState) -> Option<&mut FlowEvictionQueue> {
         match QueueKind::for_state(tracking_state) {
             QueueKind::HalfOpen => Some(&mut self.half_open),
             QueueKind::Closed => Some(&mut self.closed),
@@ -108,7 +108,7 @@ enum QueueKind {
 impl QueueKind {
     fn for_state(tracking_state: TrackingState) -> QueueKind {
         match tracking_state.state {
-            _ if tracking_state.is_confirmed => QueueKind::NotQueued,
+            _ if tracking_state.is_confirmed_by_traffic => QueueKind::NotQueued,
             State::SynSent => QueueKind::HalfOpen,
             State::Closed => QueueKind::Closed,
             _ => QueueKind::OtherUnconfirmed,
@@ -118,14 +118,14 @@ impl QueueKind {
 
 /// A doubly linked list whose links are stored in the flow entries.
 #[derive(Debug)]
-struct Queue {
+struct FlowEvictionQueue {
     oldest: u32,
     newest: u32,
     len: usize,
 }
 
-impl Queue {
-    const EMPTY: Queue = Queue { oldest: END_OF_LIST, newest: END_OF_LIST, len: 0 };
+impl FlowEvictionQueue {
+    const EMPTY: FlowEvictionQueue = FlowEvictionQueue { oldest: END_OF_LIST, newest: END_OF_LIST, len: 0 };
 
     fn oldest(&self) -> Option<u32> {
         (self.oldest != END_OF_LIST).then_some(self.oldest)

@@ -44,9 +44,9 @@ pub const TIME_WAIT_TIMEOUT: Duration = Duration::from_secs(62);
 
 /// Idle timeout of an answered UDP flow that is tracked only to translate its responses. Common
 /// resolvers wait this long for a response, so a second query from the same port is not cut short.
-pub const UDP_RESPONDED_TIMEOUT: Duration = Duration::from_secs(5);
+pub const UDP_TIMEOUT_AFTER_RESPONSE: Duration = Duration::from_secs(5);
 /// Maximum time for which the engine keeps a flow while it tries to reset both ends.
-pub const RESETTING_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+pub const MAX_CONNECTION_RESET_DURATION: Duration = Duration::from_secs(15 * 60);
 
 /// Connection state of a tracked flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -96,13 +96,13 @@ pub struct IdleTimeouts {
     /// Timeout of a full-NAT flow after both FINs, at most [`TIME_WAIT_TIMEOUT`].
     pub time_wait: Duration,
     /// Timeout of a UDP flow after the backend's first response.
-    pub udp_responded: Duration,
+    pub udp_after_response: Duration,
 }
 
 impl From<Duration> for IdleTimeouts {
     /// Returns the timeouts for a service with the idle timeout `open` and enough free SNAT ports.
     fn from(open: Duration) -> IdleTimeouts {
-        IdleTimeouts { service_timeout: open, time_wait: TIME_WAIT_TIMEOUT, udp_responded: open }
+        IdleTimeouts { service_timeout: open, time_wait: TIME_WAIT_TIMEOUT, udp_after_response: open }
     }
 }
 
@@ -155,7 +155,7 @@ pub enum Direction {
 pub(crate) struct TrackingState {
     pub(crate) state: State,
     /// Whether the flow is confirmed, which protects it from eviction by new flows.
-    pub(crate) is_confirmed: bool,
+    pub(crate) is_confirmed_by_traffic: bool,
     client_fin_seen: bool,
     backend_fin_seen: bool,
     /// Whether packets in both directions pass through this node.
@@ -168,7 +168,7 @@ impl TrackingState {
     pub(crate) fn new(first: SegmentKind, two_way: bool) -> TrackingState {
         let mut tracking_state = TrackingState {
             state: State::Established,
-            is_confirmed: false,
+            is_confirmed_by_traffic: false,
             client_fin_seen: false,
             backend_fin_seen: false,
             sees_both_directions: two_way,
@@ -189,7 +189,7 @@ impl TrackingState {
 
     /// Advances the state for one packet. A SYN never reopens a flow here; the caller must remove
     /// the flow instead if [`Self::can_reopen_on_syn`] is true.
-    pub(crate) fn advance(&mut self, segment: SegmentKind, direction: Direction) {
+    pub(crate) fn advance_for_segment(&mut self, segment: SegmentKind, direction: Direction) {
         if direction == Direction::ToClient {
             self.has_backend_responded = true;
         }
@@ -224,8 +224,8 @@ impl TrackingState {
                 _ => {}
             },
         }
-        self.is_confirmed = match self.state {
-            State::Established => confirmed || self.is_confirmed,
+        self.is_confirmed_by_traffic = match self.state {
+            State::Established => confirmed || self.is_confirmed_by_traffic,
             State::Udp => confirmed,
             State::SynSent | State::Closing | State::Closed => false,
         };
@@ -234,7 +234,7 @@ impl TrackingState {
     /// Returns the idle timeout for this state.
     pub(crate) fn idle_timeout(&self, idle: IdleTimeouts) -> Duration {
         let most = match self.state {
-            State::Udp if self.has_backend_responded => idle.udp_responded,
+            State::Udp if self.has_backend_responded => idle.udp_after_response,
             State::Established | State::Udp => return idle.service_timeout,
             State::SynSent => SYN_SENT_TIMEOUT,
             State::Closing => HALF_CLOSED_TIMEOUT,
@@ -262,7 +262,7 @@ impl TrackingState {
         let plain = if self.state == State::Udp { SegmentKind::Udp } else { SegmentKind::OtherTcp };
         [Direction::ToBackend, Direction::ToClient].into_iter().all(|direction| {
             let mut after = *self;
-            after.advance(plain, direction);
+            after.advance_for_segment(plain, direction);
             // If only one direction is visible, a packet from the backend is not significant.
             after.has_backend_responded = if self.sees_both_directions {
                 after.has_backend_responded
@@ -292,7 +292,7 @@ impl TrackingState {
             | u8::from(self.client_fin_seen) << 3
             | u8::from(self.backend_fin_seen) << 4
             | u8::from(self.has_backend_responded) << 5
-            | u8::from(self.is_confirmed) << 6
+            | u8::from(self.is_confirmed_by_traffic) << 6
     }
 
     /// Decodes a byte from [`TrackingState::to_bits`]. Returns `None` if it is not a valid state
@@ -304,7 +304,7 @@ impl TrackingState {
         let sound = bits >> 7 == 0 && (!bit(6) || settled);
         sound.then_some(TrackingState {
             state,
-            is_confirmed: bit(6),
+            is_confirmed_by_traffic: bit(6),
             client_fin_seen: bit(3),
             backend_fin_seen: bit(4),
             sees_both_directions: two_way,
@@ -326,7 +326,7 @@ pub fn advance_two_way_state(
     let protocol = if segment == SegmentKind::Udp { Protocol::Udp } else { Protocol::Tcp };
     let before = TrackingState::from_bits(bits, true, protocol)?;
     let mut after = before;
-    after.advance(segment, direction);
+    after.advance_for_segment(segment, direction);
     Some((after.to_bits(), before.is_in_steady_state(), before.can_reopen_on_syn()))
 }
 
@@ -343,7 +343,7 @@ mod tests {
     ) -> TrackingState {
         let mut tracking_state = TrackingState::new(first, two_way);
         for (segment, direction) in rest {
-            tracking_state.advance(*segment, *direction);
+            tracking_state.advance_for_segment(*segment, *direction);
         }
         tracking_state
     }
@@ -392,7 +392,7 @@ mod tests {
                 for segment in [Syn, Fin, Rst, OtherTcp] {
                     let mut tracking_state = state_after_segments(Syn, true, history);
                     assert_eq!(tracking_state.state, *state);
-                    tracking_state.advance(segment, direction);
+                    tracking_state.advance_for_segment(segment, direction);
                     assert_eq!(
                         Some(&tracking_state.state),
                         column.next(),
@@ -437,7 +437,7 @@ mod tests {
     fn flow_is_confirmed_once_its_peer_has_responded() {
         assert!(
             !state_after_segments(SegmentKind::Syn, true, &[(SegmentKind::OtherTcp, ToBackend); 3])
-                .is_confirmed,
+                .is_confirmed_by_traffic,
             "client ACKs without a backend response must not confirm a flow"
         );
         assert!(
@@ -446,18 +446,24 @@ mod tests {
                 true,
                 &[(SegmentKind::OtherTcp, ToClient), (SegmentKind::OtherTcp, ToBackend)]
             )
-            .is_confirmed
+            .is_confirmed_by_traffic
         );
         assert!(
-            state_after_segments(SegmentKind::Syn, false, &[(SegmentKind::OtherTcp, ToBackend)]).is_confirmed
+            state_after_segments(SegmentKind::Syn, false, &[(SegmentKind::OtherTcp, ToBackend)])
+                .is_confirmed_by_traffic
         );
         assert!(
-            !state_after_segments(SegmentKind::Syn, false, &[(SegmentKind::Syn, ToBackend)]).is_confirmed
+            !state_after_segments(SegmentKind::Syn, false, &[(SegmentKind::Syn, ToBackend)])
+                .is_confirmed_by_traffic
         );
         assert!(
-            !state_after_segments(SegmentKind::Udp, true, &[(SegmentKind::Udp, ToBackend); 3]).is_confirmed
+            !state_after_segments(SegmentKind::Udp, true, &[(SegmentKind::Udp, ToBackend); 3])
+                .is_confirmed_by_traffic
         );
-        assert!(state_after_segments(SegmentKind::Udp, true, &[(SegmentKind::Udp, ToClient)]).is_confirmed);
+        assert!(
+            state_after_segments(SegmentKind::Udp, true, &[(SegmentKind::Udp, ToClient)])
+                .is_confirmed_by_traffic
+        );
     }
 
     /// The timeouts must satisfy RFC 5382 (REQ-5), cover the backend's TIME_WAIT, and never exceed
@@ -491,7 +497,7 @@ mod tests {
             [(SegmentKind::OtherTcp, ToClient), (SegmentKind::Fin, ToClient), (SegmentKind::Fin, ToBackend)];
         let mut tracking_state = state_after_segments(SegmentKind::Syn, true, &fins);
         assert_eq!(tracking_state.state, State::Closed);
-        tracking_state.advance(SegmentKind::OtherTcp, ToClient);
+        tracking_state.advance_for_segment(SegmentKind::OtherTcp, ToClient);
         assert_eq!(tracking_state.state, State::Closed);
         assert!(tracking_state.can_reopen_on_syn());
     }

@@ -9,7 +9,7 @@ use super::entry::{Flow, FlowId, FlowSlab, NewFlow, STATE_VERSION_MODULUS, State
 use super::index::HashIndex;
 use super::key::{BackendKey, FlowKey, to_mapped_octets};
 use super::queues::EvictionQueues;
-use super::state::{Direction, IdleTimeouts, RESETTING_TIMEOUT, SegmentKind, TrackingState};
+use super::state::{Direction, IdleTimeouts, MAX_CONNECTION_RESET_DURATION, SegmentKind, TrackingState};
 use super::wheel::{END_OF_LIST, TimerLinks, TimerWheel};
 use crate::time::BootTime;
 
@@ -17,7 +17,7 @@ use crate::time::BootTime;
 #[derive(Debug)]
 pub struct InsertOutcome {
     /// The ID of the inserted flow.
-    pub id: FlowId,
+    pub flow_id: FlowId,
     /// The unconfirmed flow that was evicted for the new entry, if any.
     pub evicted: Option<Flow>,
 }
@@ -58,7 +58,7 @@ pub struct FlowTable {
     timer_wheel: TimerWheel,
     eviction_queues: EvictionQueues,
     /// Position of the last sample in the search for idle flows, as a fraction of 2^32.
-    sample_position: u32,
+    idle_flow_sample_position: u32,
     len: usize,
     capacity: usize,
     hash_secret: [u64; 3],
@@ -86,7 +86,7 @@ impl FlowTable {
             backend_index: HashIndex::new(flood),
             timer_wheel: TimerWheel::new(),
             eviction_queues: queues,
-            sample_position: 0,
+            idle_flow_sample_position: 0,
             len: 0,
             capacity: max,
             hash_secret: [next(), next(), next()],
@@ -156,7 +156,7 @@ impl FlowTable {
     /// Returns the flow that is now stored at the table position of `id`, if any. The flow that
     /// `id` originally referred to may have been removed.
     pub fn flow_in_slot(&self, id: FlowId) -> Option<&Flow> {
-        self.entries.slots.get(id.slot_index())?.as_ref()
+        self.entries.slots.get(id.flow_table_index())?.as_ref()
     }
 
     /// Closes a flow and marks it with [`Flow::is_resetting`]. The flow then counts as this node's
@@ -167,16 +167,16 @@ impl FlowTable {
     pub fn begin_reset(&mut self, id: FlowId, now: BootTime) -> StateChange {
         let flow = self.entries.get_mut(id.0);
         flow.is_resetting = true;
-        flow.mark_as_local();
-        self.update_for_packet(id, SegmentKind::Rst, Direction::ToBackend, RESETTING_TIMEOUT, now)
+        flow.mark_as_locally_owned();
+        self.update_for_packet(id, SegmentKind::Rst, Direction::ToBackend, MAX_CONNECTION_RESET_DURATION, now)
     }
 
-    /// Sets [`Flow::persistence_prefix`].
+    /// Sets [`Flow::persistence_prefix_len`].
     ///
     /// # Panics
     /// The flow has been removed.
     pub fn set_persistence_prefix(&mut self, id: FlowId, prefix_len: Option<NonZeroU8>) {
-        self.entries.get_mut(id.0).persistence_prefix = prefix_len;
+        self.entries.get_mut(id.0).persistence_prefix_len = prefix_len;
     }
 
     /// Inserts a flow. Neither of its keys may be in the table already.
@@ -189,7 +189,7 @@ impl FlowTable {
     /// The table is full and every flow in it is confirmed.
     pub fn insert(&mut self, new: NewFlow, now: BootTime) -> Result<InsertOutcome, TableFull> {
         debug_assert!(self.find(&new.key).is_none(), "the flow is already in the table");
-        let tracking_state = TrackingState::new(new.first_segment, new.backend_key.is_some());
+        let tracking_state = TrackingState::new(new.first_segment_kind, new.backend_key.is_some());
         let mut evicted = None;
         if self.eviction_queues.exceeds_half_open_limit(tracking_state) {
             evicted = self.eviction_queues.oldest_half_open();
@@ -198,7 +198,7 @@ impl FlowTable {
         }
         let evicted = evicted.map(|oldest| self.remove(FlowId(oldest)));
         if self.len == 0 {
-            self.timer_wheel.skip_to(now.0);
+            self.timer_wheel.skip_to_time(now.0);
         }
         let unbound = BackendKey {
             protocol: 0,
@@ -214,7 +214,7 @@ impl FlowTable {
             backend_address: to_mapped_octets(bound.backend_address),
             last_seen: now,
             service: new.key.service,
-            backend: new.backend,
+            backend_state_index: new.backend,
             idle_timeout_ms: 0,
             service_port: new.key.port,
             client_port: new.key.client.port(),
@@ -226,21 +226,21 @@ impl FlowTable {
             timer_links: TimerLinks::UNLINKED,
             eviction_prev: END_OF_LIST,
             eviction_next: END_OF_LIST,
-            sync_round: 0,
+            received_in_sync_round: 0,
             is_synced: false,
             state_version: 0,
             is_resetting: false,
-            persistence_prefix: None,
+            persistence_prefix_len: None,
         };
         flow.set_idle_timeout(new.idle_timeout.into());
-        Ok(InsertOutcome { id: self.store_and_index(flow), evicted })
+        Ok(InsertOutcome { flow_id: self.store_and_index(flow), evicted })
     }
 
     /// Stores a flow and adds it to the indexes, timer wheel and queues. The table must not be
     /// full.
     fn store_and_index(&mut self, flow: Flow) -> FlowId {
-        let (client_hash, backend_hash) = self.index_hashes(&flow);
-        let due_ns = flow.next_timer_ns();
+        let (client_hash, backend_hash) = self.client_and_backend_hashes(&flow);
+        let due_ns = flow.next_expiry_check_ns();
         let entry = match self.entries.free_slots.pop() {
             Some(entry) => {
                 self.entries.slots[entry as usize] = Some(flow);
@@ -275,7 +275,7 @@ impl FlowTable {
         now: BootTime,
     ) -> StateChange {
         let mut after = self.entries.get(id.0).tracking_state;
-        after.advance(segment, direction);
+        after.advance_for_segment(segment, direction);
         self.set_state(id, after, 1, idle.into(), now)
     }
 
@@ -296,7 +296,7 @@ impl FlowTable {
             flow.state_version = flow.state_version.wrapping_add(versions) % STATE_VERSION_MODULUS;
         }
         flow.set_idle_timeout(idle);
-        let (due, due_ns) = (flow.timer_links.due_tick, flow.next_timer_ns());
+        let (due, due_ns) = (flow.timer_links.due_tick, flow.next_expiry_check_ns());
         if before != after {
             self.eviction_queues.requeue(&mut self.entries, id.0, before);
         }
@@ -314,7 +314,7 @@ impl FlowTable {
     /// The flow has already been removed.
     pub fn remove(&mut self, id: FlowId) -> Flow {
         self.timer_wheel.unlink(&mut self.entries, id.0);
-        self.remove_unscheduled(id.0)
+        self.remove_flow_without_timer(id.0)
     }
 
     /// Handles the next flow whose idle timeout expired before `now`. Each examined flow or timer
@@ -326,7 +326,7 @@ impl FlowTable {
     /// - `leaves` returns whether to remove a flow although it is active. It is called at least
     ///   once per idle timeout.
     /// - `stays` receives each of this node's own flows that is still active.
-    pub fn expire_next(
+    pub fn expire_next_flow(
         &mut self,
         now: BootTime,
         budget: &mut usize,
@@ -335,15 +335,15 @@ impl FlowTable {
         mut stays: impl FnMut(&Flow),
     ) -> Option<ExpiryOutcome> {
         if self.len == 0 {
-            self.timer_wheel.skip_to(now.0);
+            self.timer_wheel.skip_to_time(now.0);
             return None;
         }
         while let Some(entry) = self.timer_wheel.pop_expired(&mut self.entries, now.0, budget) {
             if leaves(self.entries.get(entry)) {
-                return Some(ExpiryOutcome::Removed(self.remove_unscheduled(entry)));
+                return Some(ExpiryOutcome::Removed(self.remove_flow_without_timer(entry)));
             }
-            let is_own = self.entries.get(entry).sync_round == 0;
-            let mut due_ns = self.entries.get(entry).next_timer_ns();
+            let is_own = self.entries.get(entry).received_in_sync_round == 0;
+            let mut due_ns = self.entries.get(entry).next_expiry_check_ns();
             if due_ns <= now.0 {
                 let flow = self.entries.get_mut(entry);
                 if let Some(seen) = seen(flow) {
@@ -351,7 +351,7 @@ impl FlowTable {
                     // flow alive forever.
                     flow.last_seen = flow.last_seen.max(seen.min(now));
                 }
-                due_ns = flow.next_timer_ns();
+                due_ns = flow.next_expiry_check_ns();
             }
             if due_ns > now.0 {
                 if is_own {
@@ -361,10 +361,10 @@ impl FlowTable {
                 continue;
             }
             let flow = self.entries.get_mut(entry);
-            let deadline_ns = flow.deadline_ns();
+            let deadline_ns = flow.expires_at_ns();
             let after = flow.tracking_state.presumed_closed_state().filter(|_| deadline_ns > now.0);
             let Some(after) = after else {
-                return Some(ExpiryOutcome::Removed(self.remove_unscheduled(entry)));
+                return Some(ExpiryOutcome::Removed(self.remove_flow_without_timer(entry)));
             };
             let before = std::mem::replace(&mut flow.tracking_state, after);
             self.eviction_queues.requeue(&mut self.entries, entry, before);
@@ -376,7 +376,7 @@ impl FlowTable {
 
     /// Samples some flows and returns the one that has been idle longest, if it has been idle for
     /// at least [`MIN_IDLE_FOR_EVICTION`]. Each call samples different flows. `seen` works as in
-    /// [`Self::expire_next`].
+    /// [`Self::expire_next_flow`].
     pub fn find_longest_idle(
         &mut self,
         now: BootTime,
@@ -385,8 +385,9 @@ impl FlowTable {
         let places = self.entries.slots.len();
         let mut idlest: Option<(BootTime, FlowId)> = None;
         for _ in 0..EVICTION_SAMPLE_SIZE.min(places) {
-            self.sample_position = self.sample_position.wrapping_add(EVICTION_SAMPLE_STEP);
-            let place = (self.sample_position as usize * places) >> 32;
+            self.idle_flow_sample_position =
+                self.idle_flow_sample_position.wrapping_add(EVICTION_SAMPLE_STEP);
+            let place = (self.idle_flow_sample_position as usize * places) >> 32;
             let Some(flow) = &self.entries.slots[place] else { continue };
             let last = flow.last_seen.max(seen(flow).unwrap_or(flow.last_seen).min(now));
             if now.since(last) >= MIN_IDLE_FOR_EVICTION && idlest.is_none_or(|(before, _)| last < before) {
@@ -396,7 +397,7 @@ impl FlowTable {
         idlest.map(|(_, id)| id)
     }
 
-    /// Returns the time at which [`Self::expire_next`] should be called next, or `None` if the
+    /// Returns the time at which [`Self::expire_next_flow`] should be called next, or `None` if the
     /// table is empty.
     pub fn next_deadline(&self) -> Option<BootTime> {
         (self.len > 0).then(|| BootTime(self.timer_wheel.deadline_ns()))
@@ -407,12 +408,12 @@ impl FlowTable {
         self.entries.slots.iter().flatten()
     }
 
-    fn remove_unscheduled(&mut self, entry: u32) -> Flow {
+    fn remove_flow_without_timer(&mut self, entry: u32) -> Flow {
         self.eviction_queues.unlink(&mut self.entries, entry);
         let flow = self.entries.slots[entry as usize]
             .take()
             .expect("flow indexes and lists must refer only to occupied entries");
-        let (client_hash, backend_hash) = self.index_hashes(&flow);
+        let (client_hash, backend_hash) = self.client_and_backend_hashes(&flow);
         self.client_index.remove(client_hash, entry);
         if let Some(hash) = backend_hash {
             self.backend_index.remove(hash, entry);
@@ -422,7 +423,7 @@ impl FlowTable {
         flow
     }
 
-    fn index_hashes(&self, flow: &Flow) -> (u32, Option<u32>) {
+    fn client_and_backend_hashes(&self, flow: &Flow) -> (u32, Option<u32>) {
         let ports = (flow.protocol, flow.backend_port, flow.snat_port);
         (
             self.client_hash(&flow.client, flow.service, (flow.service_port, flow.client_port)),

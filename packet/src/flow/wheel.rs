@@ -5,11 +5,11 @@
 //! is examined at least once per revolution.
 
 /// A tick lasts 2^28 ns, about 268 ms. Idle timeouts are whole seconds, so this is precise enough.
-const TICK_SHIFT: u32 = 28;
+const TICK_DURATION_LOG2_NS: u32 = 28;
 /// The number of slots in one revolution of the timer wheel (about 275 s). Flows with longer
 /// timeouts are examined once per revolution, which is 4,000 flows per second for a table of one
 /// million.
-const SLOT_COUNT: usize = 1024;
+const TIMER_WHEEL_SLOT_COUNT: usize = 1024;
 /// Marks the end of a linked list.
 pub(super) const END_OF_LIST: u32 = u32::MAX;
 
@@ -32,7 +32,7 @@ impl TimerLinks {
 pub(super) struct TimerWheel {
     slot_heads: Box<[u32]>,
     /// The first tick whose wheel slot has not been emptied yet.
-    cursor: u64,
+    next_tick_to_expire: u64,
 }
 
 /// Gives the timer wheel access to the list links that are stored in each flow entry.
@@ -42,33 +42,37 @@ pub(super) trait HasTimerLinks {
 
 impl TimerWheel {
     pub(super) fn new() -> TimerWheel {
-        TimerWheel { slot_heads: vec![END_OF_LIST; SLOT_COUNT].into_boxed_slice(), cursor: 0 }
+        TimerWheel {
+            slot_heads: vec![END_OF_LIST; TIMER_WHEEL_SLOT_COUNT].into_boxed_slice(),
+            next_tick_to_expire: 0,
+        }
     }
 
     /// Returns the tick that contains `time_ns`.
     pub(super) fn tick_containing(time_ns: u64) -> u64 {
-        time_ns >> TICK_SHIFT
+        time_ns >> TICK_DURATION_LOG2_NS
     }
 
     /// Returns the time at which the cursor's tick ends.
     pub(super) fn deadline_ns(&self) -> u64 {
-        (self.cursor + 1) << TICK_SHIFT
+        (self.next_tick_to_expire + 1) << TICK_DURATION_LOG2_NS
     }
 
     /// Advances the cursor of an empty wheel to `time_ns`, so that empty slots need not be visited.
-    pub(super) fn skip_to(&mut self, time_ns: u64) {
-        self.cursor = self.cursor.max(Self::tick_containing(time_ns));
+    pub(super) fn skip_to_time(&mut self, time_ns: u64) {
+        self.next_tick_to_expire = self.next_tick_to_expire.max(Self::tick_containing(time_ns));
     }
 
     /// Schedules an unlinked entry for the tick of `deadline_ns`, or for the last slot of the
     /// current revolution if the deadline is further away.
     pub(super) fn schedule(&mut self, entries: &mut impl HasTimerLinks, entry: u32, deadline_ns: u64) {
-        let tick = Self::tick_containing(deadline_ns).clamp(self.cursor, self.cursor + SLOT_COUNT as u64 - 1);
-        self.link(entries, entry, tick);
+        let tick = Self::tick_containing(deadline_ns)
+            .clamp(self.next_tick_to_expire, self.next_tick_to_expire + TIMER_WHEEL_SLOT_COUNT as u64 - 1);
+        self.link_entry_at_tick(entries, entry, tick);
     }
 
-    fn link(&mut self, entries: &mut impl HasTimerLinks, entry: u32, tick: u64) {
-        let head = &mut self.slot_heads[tick as usize % SLOT_COUNT];
+    fn link_entry_at_tick(&mut self, entries: &mut impl HasTimerLinks, entry: u32, tick: u64) {
+        let head = &mut self.slot_heads[tick as usize % TIMER_WHEEL_SLOT_COUNT];
         let next = *head;
         *head = entry;
         *entries.links(entry) = TimerLinks { prev: END_OF_LIST, next, due_tick: tick as u32 };
@@ -81,7 +85,7 @@ impl TimerWheel {
     pub(super) fn unlink(&mut self, entries: &mut impl HasTimerLinks, entry: u32) {
         let TimerLinks { prev, next, due_tick: due } = *entries.links(entry);
         if prev == END_OF_LIST {
-            self.slot_heads[due as usize % SLOT_COUNT] = next;
+            self.slot_heads[due as usize % TIMER_WHEEL_SLOT_COUNT] = next;
         } else {
             entries.links(prev).next = next;
         }
@@ -94,8 +98,8 @@ impl TimerWheel {
     /// Returns whether an entry scheduled for tick `due` would be examined only after
     /// `deadline_ns`.
     pub(super) fn is_scheduled_too_late(&self, due: u32, deadline_ns: u64) -> bool {
-        let ahead = due.wrapping_sub(self.cursor as u32);
-        Self::tick_containing(deadline_ns) < self.cursor + u64::from(ahead)
+        let ahead = due.wrapping_sub(self.next_tick_to_expire as u32);
+        Self::tick_containing(deadline_ns) < self.next_tick_to_expire + u64::from(ahead)
     }
 
     /// Removes and returns an entry whose tick ended before `now_ns`. Each step costs one unit of
@@ -107,14 +111,14 @@ impl TimerWheel {
         budget: &mut usize,
     ) -> Option<u32> {
         let now = Self::tick_containing(now_ns);
-        while self.cursor < now && *budget > 0 {
+        while self.next_tick_to_expire < now && *budget > 0 {
             *budget -= 1;
-            let head = self.slot_heads[self.cursor as usize % SLOT_COUNT];
+            let head = self.slot_heads[self.next_tick_to_expire as usize % TIMER_WHEEL_SLOT_COUNT];
             if head != END_OF_LIST {
                 self.unlink(entries, head);
                 return Some(head);
             }
-            self.cursor += 1;
+            self.next_tick_to_expire += 1;
         }
         None
     }

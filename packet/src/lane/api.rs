@@ -11,7 +11,7 @@ use crate::counters::Counters;
 use crate::engine::{FlowImportCounts, FlowRecord, FlowUpdate};
 use crate::flow::{FlowFilter, FlowInfo, FlowKey, FlowTrace};
 use crate::lease::Lease;
-use crate::plan::Plan;
+use crate::plan::ForwardingPlan;
 
 /// The implementation of the data path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -38,7 +38,7 @@ impl DataPathKind {
 /// Reports that the kernel's IP forwarding sends a second copy of each packet that the data path
 /// forwards.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DoubleForwarding {
+pub struct DuplicateKernelForwarding {
     /// The sysctl that enables IP forwarding.
     pub sysctl: String,
     /// The reason why the tc filter that normally prevents the duplicates is not attached.
@@ -59,10 +59,10 @@ pub trait PacketDataPath: Send + Sync {
     ///
     /// # Errors
     /// The data path cannot apply the plan. The previous plan stays active.
-    fn install(&self, plan: Plan) -> Result<(), DataPathError>;
+    fn install_plan(&self, plan: ForwardingPlan) -> Result<(), DataPathError>;
 
     /// Returns the revision of the active forwarding plan, or 0 before the first plan.
-    fn installed_revision(&self) -> u64;
+    fn installed_plan_revision(&self) -> u64;
 
     /// Writes a VIP group's lease. The heartbeat thread calls this every few milliseconds, so it
     /// never blocks.
@@ -71,7 +71,7 @@ pub trait PacketDataPath: Send + Sync {
     /// Starts announcing the VIP group's addresses: immediately, then a few more times, and then
     /// periodically. Announcements are sent only while the lease allows ARP/ND replies, so call
     /// this after writing the lease. Never blocks.
-    fn announce(&self, group: u32);
+    fn announce_vips(&self, group: u32);
 
     /// Announces the group's addresses one more time, unless they were just announced
     /// ([`crate::announce::MIN_ANNOUNCE_INTERVAL`]) or the lease does not allow it. Never blocks.
@@ -92,7 +92,7 @@ pub trait PacketDataPath: Send + Sync {
 
     /// Returns where a flow would be forwarded now, and why. `flow` identifies the service by its
     /// ID.
-    fn trace(&self, flow: &FlowKey) -> Option<FlowTrace>;
+    fn trace_backend_selection(&self, flow: &FlowKey) -> Option<FlowTrace>;
 
     /// Returns the state of the interfaces that the data path uses.
     fn links(&self) -> Vec<LinkInfo>;
@@ -103,7 +103,7 @@ pub trait PacketDataPath: Send + Sync {
     ///
     /// # Errors
     /// Returns the reason as a message for the node's own health status.
-    fn check_forwarding(&self) -> Result<(), String> {
+    fn check_forwarding_health(&self) -> Result<(), String> {
         Ok(())
     }
 
@@ -133,7 +133,7 @@ pub trait PacketDataPath: Send + Sync {
 
     /// Returns a warning with advice if the kernel forwards a second copy of the data path's
     /// packets.
-    fn double_forwarding(&self) -> Option<DoubleForwarding> {
+    fn double_forwarding(&self) -> Option<DuplicateKernelForwarding> {
         None
     }
 
@@ -144,7 +144,7 @@ pub trait PacketDataPath: Send + Sync {
 
     /// Returns the registry of health checks that go through tunnels, or `None` if such checks are
     /// not possible.
-    fn tunnelled_checks(&self) -> Option<&TunnelledChecks> {
+    fn tunnelled_health_checks(&self) -> Option<&TunnelledChecks> {
         None
     }
 

@@ -13,14 +13,14 @@ use crate::port::Port;
 pub const DEFAULT_RING_SLOTS: usize = 4 * ring::SLOTS_PER_BLOCK;
 
 /// The names of the data path's interfaces, indexed by [`Port`].
-pub type InterfaceNames = [Option<String>; Port::COUNT];
+pub type InterfaceNames = [Option<String>; Port::MAX_INTERFACES];
 
 /// Settings of the data path. They apply to `xdp` and `tc` as well as to `af_packet`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AfPacketConfig {
     /// The interface on the network that the VIPs are in.
     pub service_interface: String,
-    /// The interfaces on inside networks for the NAT modes, at most [`Port::MAX_INSIDE`].
+    /// The interfaces on inside networks for the NAT modes, at most [`Port::MAX_INSIDE_NETWORKS`].
     pub inside_interfaces: Vec<String>,
     /// The maximum number of tracked flows, in 1..=[`crate::engine::MAX_FLOWS`].
     pub max_flows: usize,
@@ -37,7 +37,7 @@ pub struct AfPacketConfig {
     /// links. Tests use this to cover older kernels.
     pub force_clsact_filter: bool,
     /// The ports on which the daemon listens on every address. Local delivery leaves them out.
-    pub own_ports: Vec<(Protocol, u16)>,
+    pub daemon_listen_ports: Vec<(Protocol, u16)>,
 }
 
 impl AfPacketConfig {
@@ -52,7 +52,7 @@ impl AfPacketConfig {
             allow_missing_interfaces: false,
             announce_interval: DEFAULT_REFRESH_INTERVAL,
             force_clsact_filter: false,
-            own_ports: Vec::new(),
+            daemon_listen_ports: Vec::new(),
         }
     }
 

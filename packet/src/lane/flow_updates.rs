@@ -17,7 +17,7 @@ const MAX_QUEUED_UPDATES: usize = 1 << 15;
 #[derive(Debug)]
 pub struct FlowUpdateReceiver {
     queue: Receiver<FlowUpdate>,
-    signal: Arc<WakeSignal>,
+    wake_signal: Arc<WakeSignal>,
 }
 
 /// The kinds of flow update that wake the flow synchronisation thread.
@@ -32,7 +32,7 @@ pub enum WakeCondition {
 
 #[derive(Debug)]
 struct WakeSignal {
-    overflowed: AtomicBool,
+    has_queue_overflowed: AtomicBool,
     /// Whether the queue may contain an urgent update that [`FlowUpdateReceiver::take_updates`] has
     /// not returned yet.
     has_urgent_updates: AtomicBool,
@@ -44,7 +44,7 @@ struct WakeSignal {
 /// The engine's end of the queue.
 struct FlowUpdateSender {
     queue: Sender<FlowUpdate>,
-    signal: Arc<WakeSignal>,
+    wake_signal: Arc<WakeSignal>,
 }
 
 impl FlowUpdateReceiver {
@@ -56,14 +56,14 @@ impl FlowUpdateReceiver {
         let (sender, queue) = bounded(MAX_QUEUED_UPDATES);
         let wake = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;
         let signal = Arc::new(WakeSignal {
-            overflowed: AtomicBool::new(false),
+            has_queue_overflowed: AtomicBool::new(false),
             has_urgent_updates: AtomicBool::new(false),
             wake_condition: AtomicU8::new(0),
             wake_fd: wake,
         });
         Ok((
-            FlowUpdateReceiver { queue, signal: Arc::clone(&signal) },
-            Box::new(FlowUpdateSender { queue: sender, signal }),
+            FlowUpdateReceiver { queue, wake_signal: Arc::clone(&signal) },
+            Box::new(FlowUpdateSender { queue: sender, wake_signal: signal }),
         ))
     }
 
@@ -71,11 +71,11 @@ impl FlowUpdateReceiver {
     pub fn take_updates(&self, most: usize, into: &mut Vec<FlowUpdate>) {
         // Clear the flag before reading the queue. An urgent update that arrives in between then
         // causes at worst a spurious wake-up, and is never missed.
-        self.signal.has_urgent_updates.store(false, Ordering::SeqCst);
+        self.wake_signal.has_urgent_updates.store(false, Ordering::SeqCst);
         let before = into.len();
         into.extend(self.queue.try_iter().take(most));
         if into.len() - before >= most {
-            self.signal.has_urgent_updates.store(true, Ordering::SeqCst);
+            self.wake_signal.has_urgent_updates.store(true, Ordering::SeqCst);
         }
     }
 
@@ -87,50 +87,50 @@ impl FlowUpdateReceiver {
     /// Returns whether the queue has overflowed since the last call. If so, all flows must be sent
     /// again. A later overflow is reported by the next call.
     pub fn take_overflow_flag(&self) -> bool {
-        self.signal.overflowed.swap(false, Ordering::SeqCst)
+        self.wake_signal.has_queue_overflowed.swap(false, Ordering::SeqCst)
     }
 
     /// Requests a single wake-up: [`FlowUpdateReceiver::fd`] becomes readable when the next flow
     /// update of this kind is queued. Returns `true`, without requesting anything, if such updates
     /// are already queued.
     pub fn arm_wakeup(&self, awaited: WakeCondition) -> bool {
-        self.signal.wake_condition.store(awaited as u8, Ordering::SeqCst);
+        self.wake_signal.wake_condition.store(awaited as u8, Ordering::SeqCst);
         let there = match awaited {
-            WakeCondition::UrgentUpdate => self.signal.has_urgent_updates.load(Ordering::SeqCst),
+            WakeCondition::UrgentUpdate => self.wake_signal.has_urgent_updates.load(Ordering::SeqCst),
             WakeCondition::AnyUpdate => !self.queue.is_empty(),
         };
         if there {
-            self.signal.wake_condition.store(0, Ordering::SeqCst);
+            self.wake_signal.wake_condition.store(0, Ordering::SeqCst);
         }
         there
     }
 
     /// Cancels the wake-up request and clears the readiness of [`FlowUpdateReceiver::fd`].
     pub fn disarm_wakeup(&self) {
-        self.signal.wake_condition.store(0, Ordering::SeqCst);
-        let _ = self.signal.wake_fd.read();
+        self.wake_signal.wake_condition.store(0, Ordering::SeqCst);
+        let _ = self.wake_signal.wake_fd.read();
     }
 
     /// Returns the descriptor that signals updates. See [`FlowUpdateReceiver::arm_wakeup`].
     pub fn fd(&self) -> BorrowedFd<'_> {
-        self.signal.wake_fd.as_fd()
+        self.wake_signal.wake_fd.as_fd()
     }
 }
 
 impl FlowOutbox for FlowUpdateSender {
     fn send(&mut self, update: FlowUpdate) {
         if let Err(TrySendError::Full(_)) = self.queue.try_send(update) {
-            self.signal.overflowed.store(true, Ordering::SeqCst);
+            self.wake_signal.has_queue_overflowed.store(true, Ordering::SeqCst);
         }
         let exception = matches!(update, FlowUpdate::TrackedUrgent(_));
         if exception {
-            self.signal.has_urgent_updates.store(true, Ordering::SeqCst);
+            self.wake_signal.has_urgent_updates.store(true, Ordering::SeqCst);
         }
         let least = if exception { WakeCondition::UrgentUpdate } else { WakeCondition::AnyUpdate } as u8;
-        if self.signal.wake_condition.load(Ordering::SeqCst) >= least
-            && self.signal.wake_condition.swap(0, Ordering::SeqCst) != 0
+        if self.wake_signal.wake_condition.load(Ordering::SeqCst) >= least
+            && self.wake_signal.wake_condition.swap(0, Ordering::SeqCst) != 0
         {
-            let _ = self.signal.wake_fd.write(1);
+            let _ = self.wake_signal.wake_fd.write(1);
         }
     }
 }
@@ -151,7 +151,7 @@ mod tests {
         assert!(!inbox.arm_wakeup(WakeCondition::AnyUpdate));
         outbox.send(make_flow_update(1));
         outbox.send(make_flow_update(2));
-        assert_eq!(inbox.signal.wake_fd.read().unwrap(), 1);
+        assert_eq!(inbox.wake_signal.wake_fd.read().unwrap(), 1);
         assert!(
             inbox.arm_wakeup(WakeCondition::AnyUpdate),
             "arm_wakeup() must report updates that are already queued"
@@ -172,16 +172,16 @@ mod tests {
         let exception = FlowUpdate::TrackedUrgent(FlowRecord {
             key: FlowKey { service: 1, port: 0, client: ([192, 0, 2, 1], 3).into() },
             backend: 1,
-            snat: None,
-            state_bits: 0,
+            snat_endpoint: None,
+            encoded_flow_state: 0,
         });
         let (inbox, mut outbox) = FlowUpdateReceiver::new().unwrap();
         outbox.send(make_flow_update(1));
         assert!(!inbox.arm_wakeup(WakeCondition::UrgentUpdate));
         outbox.send(make_flow_update(2));
-        assert!(inbox.signal.wake_fd.read().is_err(), "an ordinary update must not wake the consumer");
+        assert!(inbox.wake_signal.wake_fd.read().is_err(), "an ordinary update must not wake the consumer");
         outbox.send(exception);
-        assert_eq!(inbox.signal.wake_fd.read().unwrap(), 1);
+        assert_eq!(inbox.wake_signal.wake_fd.read().unwrap(), 1);
         assert!(
             inbox.arm_wakeup(WakeCondition::UrgentUpdate),
             "arm_wakeup() must report an urgent update that is already queued"

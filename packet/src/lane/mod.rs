@@ -25,6 +25,6 @@ pub use self::fence::remove_fence;
 pub use self::flow_updates::{FlowUpdateReceiver, WakeCondition};
 pub use self::host::checks::{HEALTH_CHECK_FWMARK as CHECK_MARK, TunnelTarget, TunnelledChecks};
 pub use self::host::proxy_probe::probe_proxy_reachability;
-pub use self::start::{run_preflight_checks, start_with_fallback, start_with_kind};
+pub use self::start::{run_preflight_checks, start_data_path_of_kind, start_with_fallback};
 pub use crate::counters::{BackendCounters, Counters};
 pub use crate::flow::{FlowFilter, FlowInfo, FlowKey, FlowTrace};

@@ -8,14 +8,14 @@ use super::config::AfPacketConfig;
 use super::finding::PreflightFinding;
 use super::kernel;
 use super::kernel::lane::EbpfDataPath;
-use super::kernel::program::check::{DataPathChoice, TrialLoad};
+use super::kernel::program::check::{DataPathChoice, EbpfTestLoad};
 use super::kernel::program::hook::Hook;
 
 /// Checks whether this machine can run a data path. Returns the findings, most severe first.
 pub fn run_preflight_checks(
     kind: DataPathKind,
     config: &AfPacketConfig,
-    trial: TrialLoad,
+    trial: EbpfTestLoad,
 ) -> Vec<PreflightFinding> {
     match kind {
         DataPathKind::AfPacket => AfPacketDataPath::run_preflight_checks(config),
@@ -28,7 +28,7 @@ pub fn run_preflight_checks(
 ///
 /// # Errors
 /// A preflight check or a system call failed.
-pub fn start_with_kind(
+pub fn start_data_path_of_kind(
     kind: DataPathKind,
     config: AfPacketConfig,
 ) -> Result<SharedPacketDataPath, DataPathError> {
@@ -50,13 +50,13 @@ pub fn start_with_kind(
 /// failure unless the operator configured `xdp`.
 ///
 /// # Errors
-/// The same as for [`start_with_kind`].
+/// The same as for [`start_data_path_of_kind`].
 pub fn start_with_fallback(
     mut choice: DataPathChoice,
     config: &AfPacketConfig,
 ) -> Result<(SharedPacketDataPath, DataPathChoice), DataPathError> {
     loop {
-        let started = start_with_kind(choice.kind, config.clone());
+        let started = start_data_path_of_kind(choice.kind, config.clone());
         if choice.kind == DataPathKind::AfPacket {
             return Ok((started?, choice));
         }

@@ -16,7 +16,7 @@ const TUNSETOFFLOAD: libc::Ioctl = 0x4004_54d0_u32 as libc::Ioctl;
 #[derive(Debug)]
 pub struct TunTapDevice {
     /// The interface index.
-    pub index: u32,
+    pub ifindex: u32,
     /// The interface name.
     pub name: String,
     /// The user-space end of the device, in non-blocking mode.
@@ -45,7 +45,7 @@ impl TunTapDevice {
         let name: Vec<u8> = request.ifr_name.iter().take_while(|b| **b != 0).map(|b| *b as u8).collect();
         let name = String::from_utf8(name).map_err(io::Error::other)?;
         let index = nix::net::if_::if_nametoindex(name.as_str())?;
-        Ok(TunTapDevice { index, name, file })
+        Ok(TunTapDevice { ifindex: index, name, file })
     }
 
     /// Declares the offloads (`TUN_F_*`) that the user-space end supports.

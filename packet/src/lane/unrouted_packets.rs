@@ -11,10 +11,10 @@ use std::sync::{Mutex, PoisonError};
 
 /// Counts unrouted packets since its creation, in the calling thread's network namespace.
 #[derive(Debug)]
-pub(super) struct UnroutedPacketCounter(Mutex<DropCount>);
+pub(super) struct UnroutedPacketCounter(Mutex<UnroutedDropTotals>);
 
 #[derive(Debug, Default)]
-struct DropCount {
+struct UnroutedDropTotals {
     /// The sum of the kernel's counters at the last reading.
     last_kernel_total: u64,
     total: u64,
@@ -22,7 +22,10 @@ struct DropCount {
 
 impl UnroutedPacketCounter {
     pub(super) fn new() -> UnroutedPacketCounter {
-        UnroutedPacketCounter(Mutex::new(DropCount { last_kernel_total: read_kernel_counters(), total: 0 }))
+        UnroutedPacketCounter(Mutex::new(UnroutedDropTotals {
+            last_kernel_total: read_kernel_counters(),
+            total: 0,
+        }))
     }
 
     /// Returns the total so far. The increase since the last call counts only if `guarded` is set,
@@ -32,7 +35,7 @@ impl UnroutedPacketCounter {
     }
 }
 
-impl DropCount {
+impl UnroutedDropTotals {
     fn record_reading(&mut self, now: u64, guarded: bool) -> u64 {
         if guarded {
             self.total += now.saturating_sub(self.last_kernel_total);
@@ -76,7 +79,7 @@ mod tests {
 
     #[test]
     fn copies_of_forwarded_frames_are_not_counted() {
-        let mut count = DropCount { last_kernel_total: 100, total: 0 };
+        let mut count = UnroutedDropTotals { last_kernel_total: 100, total: 0 };
         let readings = [(103, true), (5000, false), (5000, true), (5002, true)];
         assert_eq!(readings.map(|(now, guarded)| count.record_reading(now, guarded)), [3, 3, 3, 5]);
     }

@@ -31,7 +31,7 @@ const GSO_ECN: u8 = 0x80;
 /// forwarded.
 ///
 /// The fields are in host byte order, because `PACKET_VNET_HDR` uses the legacy layout.
-pub fn decode(head: &[u8; VNET_HDR_LEN]) -> Option<OffloadMetadata> {
+pub fn decode_vnet_header(head: &[u8; VNET_HDR_LEN]) -> Option<OffloadMetadata> {
     let [flags, gso_type, h0, h1, s0, s1, c0, c1, o0, o1] = *head;
     let gso = match gso_type & !GSO_ECN {
         0 => Gso::None,
@@ -51,7 +51,7 @@ pub fn decode(head: &[u8; VNET_HDR_LEN]) -> Option<OffloadMetadata> {
 }
 
 /// Overwrites a received frame's header with the header for sending it. The ECN flag is preserved.
-pub fn encode(offload: &OffloadMetadata, head: &mut [u8; VNET_HDR_LEN]) {
+pub fn encode_vnet_header(offload: &OffloadMetadata, head: &mut [u8; VNET_HDR_LEN]) {
     let ecn = head[1] & GSO_ECN;
     *head = [0; VNET_HDR_LEN];
     if offload.needs_csum {
@@ -82,10 +82,10 @@ mod tests {
         head[4..6].copy_from_slice(&1448u16.to_ne_bytes());
         head[6..8].copy_from_slice(&34u16.to_ne_bytes());
         head[8..10].copy_from_slice(&16u16.to_ne_bytes());
-        let offload = decode(&head).unwrap();
+        let offload = decode_vnet_header(&head).unwrap();
         assert_eq!((offload.gso, offload.gso_size, offload.csum_start), (Gso::TcpV4, 1448, 34));
         let before = head;
-        encode(&offload, &mut head);
+        encode_vnet_header(&offload, &mut head);
         assert_eq!(head, before);
     }
 
@@ -93,17 +93,17 @@ mod tests {
     fn data_valid_flag_is_not_forwarded() {
         // VIRTIO_NET_HDR_F_DATA_VALID.
         let mut head = [2, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-        let offload = decode(&head).unwrap();
-        encode(&offload, &mut head);
+        let offload = decode_vnet_header(&head).unwrap();
+        encode_vnet_header(&offload, &mut head);
         assert_eq!(head, [0; VNET_HDR_LEN]);
     }
 
     #[test]
     fn completed_checksum_clears_the_offload_request() {
         let mut head = [1, 0, 0, 0, 0, 0, 34, 0, 16, 0];
-        let mut offload = decode(&head).unwrap();
+        let mut offload = decode_vnet_header(&head).unwrap();
         offload.needs_csum = false;
-        encode(&offload, &mut head);
+        encode_vnet_header(&offload, &mut head);
         assert_eq!(head, [0; VNET_HDR_LEN]);
     }
 
@@ -111,6 +111,6 @@ mod tests {
     fn unknown_gso_type_is_rejected() {
         // VIRTIO_NET_HDR_GSO_UDP requests IP fragmentation of a datagram. Kernels since 4.14 do not
         // produce it.
-        assert_eq!(decode(&[0, 3, 0, 0, 0, 0, 0, 0, 0, 0]), None);
+        assert_eq!(decode_vnet_header(&[0, 3, 0, 0, 0, 0, 0, 0, 0, 0]), None);
     }
 }

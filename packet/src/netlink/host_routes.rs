@@ -23,7 +23,7 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use super::wire::{OWN_ROUTE_PROTOCOL, RequestSocket};
 
 /// `RT_TABLE_LOCAL`.
-const LOCAL_TABLE: u8 = 255;
+const LOCAL_ROUTE_TABLE_ID: u8 = 255;
 /// The routing table for sockets with a firewall mark. Its rule has the priority
 /// `FWMARK_RULE_PRIORITY`, which comes before the administrator's rules.
 const FWMARK_ROUTE_TABLE: u32 = 10_799;
@@ -34,7 +34,7 @@ const RP_FILTER_LOOSE: i32 = 2;
 
 /// The TUN device's address. It is reachable only from this host and is never selected as a source
 /// address.
-const DEVICE_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 107, 109, 1);
+const TUN_DEVICE_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 107, 109, 1);
 
 /// Adds and removes host routes through one device.
 #[derive(Debug)]
@@ -95,7 +95,7 @@ impl HostRoutes {
         let header = &mut message.header;
         (header.family, header.prefix_len) = (AddressFamily::Inet, 32);
         (header.index, header.scope) = (self.ifindex, AddressScope::Host);
-        message.attributes.push(AddressAttribute::Local(DEVICE_ADDRESS.into()));
+        message.attributes.push(AddressAttribute::Local(TUN_DEVICE_ADDRESS.into()));
         let create = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
         self.socket.request(RouteNetlinkMessage::NewAddress(message), create)
     }
@@ -181,7 +181,7 @@ impl HostRoutes {
     /// The kernel rejects the request.
     pub fn add(&mut self, address: IpAddr, source: Option<IpAddr>) -> io::Result<()> {
         let replace = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
-        let route = self.route_message(address, source, LOCAL_TABLE);
+        let route = self.route_message(address, source, LOCAL_ROUTE_TABLE_ID);
         self.socket.request(RouteNetlinkMessage::NewRoute(route), replace)?;
         if address.is_ipv6() {
             // A socket caches its IPv6 route until the table that it came from changes
@@ -201,7 +201,7 @@ impl HostRoutes {
     /// # Errors
     /// The route does not exist, or the kernel rejects the request.
     pub fn remove(&mut self, address: IpAddr) -> io::Result<()> {
-        let route = self.route_message(address, None, LOCAL_TABLE);
+        let route = self.route_message(address, None, LOCAL_ROUTE_TABLE_ID);
         self.socket.request(RouteNetlinkMessage::DelRoute(route), NLM_F_REQUEST | NLM_F_ACK)
     }
 

@@ -65,14 +65,14 @@ const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 /// Owns the thread that mirrors the kernel's tables. Dropping it stops the thread.
 #[derive(Debug)]
 pub struct NetlinkWatcher {
-    shared: Arc<NetlinkThreadShared>,
+    shared_state: Arc<NetlinkThreadShared>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 /// A handle for reading snapshots and requesting neighbour resolution. It is cheap to clone.
 #[derive(Clone, Debug)]
 pub struct NetlinkHandle {
-    shared: Arc<NetlinkThreadShared>,
+    shared_state: Arc<NetlinkThreadShared>,
 }
 
 #[derive(Debug)]
@@ -84,7 +84,7 @@ struct NetlinkThreadShared {
     /// Signals to the reader that a new snapshot has been published.
     new_snapshot_fd: EventFd,
     stop_requested: AtomicBool,
-    alive: AtomicBool,
+    is_thread_alive: AtomicBool,
 }
 
 impl NetlinkWatcher {
@@ -102,10 +102,10 @@ impl NetlinkWatcher {
             wake_fd: EventFd::from_flags(flags)?,
             new_snapshot_fd: EventFd::from_flags(flags)?,
             stop_requested: AtomicBool::new(false),
-            alive: AtomicBool::new(true),
+            is_thread_alive: AtomicBool::new(true),
         });
         // Subscribe before the dump, so that no change between the two is missed.
-        let notifications = wire::subscribe()?;
+        let notifications = wire::open_notification_socket()?;
         // Try to exceed the buffer limit for unprivileged processes. If that fails, the default
         // size works too, with more frequent resynchronisations.
         let _ = nix::sys::socket::setsockopt(
@@ -114,11 +114,11 @@ impl NetlinkWatcher {
             &RECEIVE_BUFFER_BYTES,
         );
         let mut worker = NetlinkThread {
-            shared: Arc::clone(&shared),
+            shared_state: Arc::clone(&shared),
             notification_socket: notifications,
             request_socket: RequestSocket::new()?,
             neighbour_requests: waiting,
-            interfaces,
+            watched_interface_names: interfaces,
             next_snapshot: NetworkSnapshot::default(),
             pending_changes: Vec::new(),
         };
@@ -126,18 +126,18 @@ impl NetlinkWatcher {
         worker.publish_snapshot();
         let thread =
             std::thread::Builder::new().name("komainu-netlink".to_owned()).spawn(move || worker.run())?;
-        Ok(NetlinkWatcher { shared, thread: Mutex::new(Some(thread)) })
+        Ok(NetlinkWatcher { shared_state: shared, thread: Mutex::new(Some(thread)) })
     }
 
     /// Returns a handle for reading snapshots.
     pub fn handle(&self) -> NetlinkHandle {
-        NetlinkHandle { shared: Arc::clone(&self.shared) }
+        NetlinkHandle { shared_state: Arc::clone(&self.shared_state) }
     }
 
     /// Stops the thread. It is idempotent and returns after the thread has exited.
     pub fn stop(&self) {
-        self.shared.stop_requested.store(true, Ordering::SeqCst);
-        let _ = self.shared.wake_fd.write(1);
+        self.shared_state.stop_requested.store(true, Ordering::SeqCst);
+        let _ = self.shared_state.wake_fd.write(1);
         let thread = self.thread.lock().unwrap_or_else(|e| e.into_inner()).take();
         if let Some(thread) = thread {
             let _ = thread.join();
@@ -154,25 +154,25 @@ impl Drop for NetlinkWatcher {
 impl NetlinkHandle {
     /// Returns the current snapshot.
     pub fn snapshot(&self) -> Arc<NetworkSnapshot> {
-        self.shared.snapshot.load_full()
+        self.shared_state.snapshot.load_full()
     }
 
     /// Returns the generation number of the current snapshot.
-    pub fn generation(&self) -> u64 {
-        self.shared.snapshot.load().generation
+    pub fn snapshot_generation(&self) -> u64 {
+        self.shared_state.snapshot.load().generation
     }
 
     /// Returns whether the thread is running. If it is not, the snapshot is no longer updated and
     /// must not be trusted for long.
     pub fn is_alive(&self) -> bool {
-        self.shared.alive.load(Ordering::Relaxed)
+        self.shared_state.is_thread_alive.load(Ordering::Relaxed)
     }
 
     /// Asks the kernel to resolve or confirm a neighbour. Never blocks, and returns whether the
     /// request was queued.
     pub fn resolve_neighbour(&self, index: u32, address: IpAddr) -> bool {
-        match self.shared.neighbour_requests.try_send((index, address)) {
-            Ok(()) => self.shared.wake_fd.write(1).is_ok(),
+        match self.shared_state.neighbour_requests.try_send((index, address)) {
+            Ok(()) => self.shared_state.wake_fd.write(1).is_ok(),
             Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) => false,
         }
     }
@@ -180,13 +180,13 @@ impl NetlinkHandle {
     /// Returns a descriptor that is readable if a snapshot was published since
     /// [`NetlinkHandle::clear_new_snapshot_signal`].
     pub fn new_snapshot_fd(&self) -> BorrowedFd<'_> {
-        self.shared.new_snapshot_fd.as_fd()
+        self.shared_state.new_snapshot_fd.as_fd()
     }
 
     /// Clears the readiness of [`NetlinkHandle::new_snapshot_fd`]. Call this before reading the
     /// snapshot.
     pub fn clear_new_snapshot_signal(&self) {
-        let _ = self.shared.new_snapshot_fd.read();
+        let _ = self.shared_state.new_snapshot_fd.read();
     }
 }
 
@@ -217,28 +217,28 @@ pub fn read_default_routes(prefer: impl Fn(u32) -> bool) -> io::Result<Vec<Route
 }
 
 struct NetlinkThread {
-    shared: Arc<NetlinkThreadShared>,
+    shared_state: Arc<NetlinkThreadShared>,
     notification_socket: Socket,
     request_socket: RequestSocket,
     neighbour_requests: Receiver<(u32, IpAddr)>,
-    interfaces: Vec<String>,
+    watched_interface_names: Vec<String>,
     next_snapshot: NetworkSnapshot,
     pending_changes: Vec<NetlinkChange>,
 }
 
 /// Clears the `alive` flag when the thread exits, even if it panics.
-struct AliveGuard(Arc<NetlinkThreadShared>);
+struct ClearAliveFlagOnDrop(Arc<NetlinkThreadShared>);
 
-impl Drop for AliveGuard {
+impl Drop for ClearAliveFlagOnDrop {
     fn drop(&mut self) {
-        self.0.alive.store(false, Ordering::SeqCst);
+        self.0.is_thread_alive.store(false, Ordering::SeqCst);
         let _ = self.0.new_snapshot_fd.write(1);
     }
 }
 
 impl NetlinkThread {
     fn run(mut self) {
-        let _guard = AliveGuard(Arc::clone(&self.shared));
+        let _guard = ClearAliveFlagOnDrop(Arc::clone(&self.shared_state));
         // After a failover, the first replies to clients wait for neighbour resolution, which this
         // thread requests. It therefore gets the same priority as the engine thread. If that is not
         // permitted, the engine thread has already logged it.
@@ -249,8 +249,8 @@ impl NetlinkThread {
         loop {
             let now = Instant::now();
             let until = if reread || resync { reread_not_before.min(resync_at) } else { resync_at };
-            self.wait(until.saturating_duration_since(now));
-            if self.shared.stop_requested.load(Ordering::SeqCst) {
+            self.wait_for_events(until.saturating_duration_since(now));
+            if self.shared_state.stop_requested.load(Ordering::SeqCst) {
                 return;
             }
             let mut changed = false;
@@ -277,7 +277,7 @@ impl NetlinkThread {
                 resync_at = now + RESYNC_INTERVAL;
                 changed = true;
             } else if reread && now >= reread_not_before {
-                match self.read_tables() {
+                match self.read_kernel_network_tables() {
                     Ok(()) => reread = false,
                     Err(e) => tracing::warn!(error = %e, "failed to read the kernel's routing tables"),
                 }
@@ -291,14 +291,14 @@ impl NetlinkThread {
         }
     }
 
-    fn wait(&self, time: Duration) {
+    fn wait_for_events(&self, time: Duration) {
         let mut fds = [
             PollFd::new(self.notification_socket.as_fd(), PollFlags::POLLIN),
-            PollFd::new(self.shared.wake_fd.as_fd(), PollFlags::POLLIN),
+            PollFd::new(self.shared_state.wake_fd.as_fd(), PollFlags::POLLIN),
         ];
         // If the wait is interrupted, the loop simply runs early.
         let _ = ppoll(&mut fds, Some(TimeSpec::from_duration(time)), None);
-        let _ = self.shared.wake_fd.read();
+        let _ = self.shared_state.wake_fd.read();
     }
 
     fn read_changes(&mut self) -> io::Result<ChangeSummary> {
@@ -313,7 +313,7 @@ impl NetlinkThread {
                     seen.links_or_routes_changed = true
                 }
                 NetlinkChange::Neighbour { ifindex: index, address, neighbour_entry: entry } => {
-                    if !is_watched_interface(&self.next_snapshot, &self.interfaces, index) {
+                    if !is_watched_interface(&self.next_snapshot, &self.watched_interface_names, index) {
                         continue;
                     }
                     if self.next_snapshot.neighbours.get(&(index, address)).copied() == entry {
@@ -333,15 +333,15 @@ impl NetlinkThread {
     }
 
     fn read_full_snapshot(&mut self) -> io::Result<()> {
-        self.read_tables()?;
+        self.read_kernel_network_tables()?;
         self.read_neighbours()
     }
 
-    fn read_tables(&mut self) -> io::Result<()> {
-        let before: Vec<u32> = self.watched_indexes();
+    fn read_kernel_network_tables(&mut self) -> io::Result<()> {
+        let before: Vec<u32> = self.watched_ifindexes();
         self.next_snapshot.links = Arc::new(self.request_socket.links()?);
         self.next_snapshot.addresses = Arc::new(self.request_socket.addresses()?);
-        let ours = self.watched_indexes();
+        let ours = self.watched_ifindexes();
         let routes = self.request_socket.routes(|index| ours.contains(&index))?;
         self.next_snapshot.routes =
             Arc::new(Routes::preferring_interfaces(routes, |index| ours.contains(&index)));
@@ -353,7 +353,7 @@ impl NetlinkThread {
     }
 
     fn read_neighbours(&mut self) -> io::Result<()> {
-        let ours = self.watched_indexes();
+        let ours = self.watched_ifindexes();
         let all = self.request_socket.neighbours()?;
         self.next_snapshot.neighbours = Arc::new(
             all.into_iter()
@@ -364,14 +364,18 @@ impl NetlinkThread {
         Ok(())
     }
 
-    fn watched_indexes(&self) -> Vec<u32> {
-        self.interfaces.iter().filter_map(|name| self.next_snapshot.link(name)).map(|l| l.index).collect()
+    fn watched_ifindexes(&self) -> Vec<u32> {
+        self.watched_interface_names
+            .iter()
+            .filter_map(|name| self.next_snapshot.link(name))
+            .map(|l| l.index)
+            .collect()
     }
 
     fn publish_snapshot(&mut self) {
         self.next_snapshot.generation += 1;
-        self.shared.snapshot.store(Arc::new(self.next_snapshot.clone()));
-        let _ = self.shared.new_snapshot_fd.write(1);
+        self.shared_state.snapshot.store(Arc::new(self.next_snapshot.clone()));
+        let _ = self.shared_state.new_snapshot_fd.write(1);
     }
 
     fn send_neighbour_requests(&mut self) {

@@ -33,7 +33,7 @@ use super::wire::RequestSocket;
 /// routes to other balancers' proxies instead of ignoring them.
 const PROXY_ROUTE_PROTOCOL: u8 = 108;
 /// The routing table of group 0. The tables of the other groups follow it.
-const FIRST_GROUP_TABLE: u32 = 10_800;
+const FIRST_GROUP_ROUTE_TABLE_ID: u32 = 10_800;
 /// The priority of the rules: after the table `local` and before the administrator's rules.
 const RULE_PRIORITY: u32 = 108;
 /// The index of the loopback interface in every network namespace.
@@ -84,7 +84,7 @@ impl ProxyRoutes {
     ///
     /// # Errors
     /// The kernel rejects a request.
-    pub fn add(&mut self, address: IpAddr, group: u32) -> io::Result<()> {
+    pub fn add_address_and_rule(&mut self, address: IpAddr, group: u32) -> io::Result<()> {
         let own = self.proxy_address_message(address);
         self.socket.request(RouteNetlinkMessage::NewAddress(own), REPLACE_FLAGS)?;
         self.create_if_missing(RouteNetlinkMessage::NewRule(source_rule_message(
@@ -114,7 +114,7 @@ impl ProxyRoutes {
         }
     }
 
-    /// Restores any missing address, rule or route from [`ProxyRoutes::add`],
+    /// Restores any missing address, rule or route from [`ProxyRoutes::add_address_and_rule`],
     /// [`ProxyRoutes::set_reply_route`] and [`ProxyRoutes::add_peer_proxy_route`], without changing
     /// existing ones. Returns whether anything was missing.
     ///
@@ -177,9 +177,9 @@ impl ProxyRoutes {
         route
     }
 
-    /// Removes the address, rule and routes that [`ProxyRoutes::add`] and
+    /// Removes the address, rule and routes that [`ProxyRoutes::add_address_and_rule`] and
     /// [`ProxyRoutes::set_reply_route`] created.
-    pub fn remove(&mut self, address: IpAddr, group: u32) {
+    pub fn remove_address_and_routes(&mut self, address: IpAddr, group: u32) {
         // Errors are ignored, because some of these may already be gone.
         let own = self.proxy_address_message(address);
         let _ = self.socket.request(
@@ -217,7 +217,7 @@ impl ProxyRoutes {
                 IpAddr::V4(a) => u32::from(a.octets()[1]),
                 IpAddr::V6(a) => u32::from(a.segments()[3]),
             };
-            self.remove(address, group);
+            self.remove_address_and_routes(address, group);
             let others = self.peer_proxy_route(address);
             let _ = self.socket.request(RouteNetlinkMessage::DelRoute(others), REMOVE_FLAGS);
         }
@@ -260,7 +260,7 @@ impl ProxyRoutes {
 }
 
 fn group_route_table(group: u32) -> u32 {
-    FIRST_GROUP_TABLE + group % 256
+    FIRST_GROUP_ROUTE_TABLE_ID + group % 256
 }
 
 fn address_family_of(address: IpAddr) -> AddressFamily {

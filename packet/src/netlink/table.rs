@@ -26,7 +26,7 @@ pub struct Link {
     /// The maximum size in bytes of a frame merged by GRO, or 0 if the kernel does not report it.
     pub gro_max_len: u32,
     /// Whether any XDP program is attached, ours or another one.
-    pub xdp: XdpState,
+    pub xdp_state: XdpState,
 }
 
 /// The mode in which an XDP program is attached to an interface.
@@ -319,71 +319,72 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn ip(s: &str) -> IpAddr {
+    fn parse_ip(s: &str) -> IpAddr {
         s.parse().unwrap()
     }
 
-    fn route(network: &str, prefix_len: u8, metric: u32, via: RouteTarget) -> Route {
-        Route { network: ip(network), prefix_len, metric, via }
+    fn test_route(network: &str, prefix_len: u8, metric: u32, via: RouteTarget) -> Route {
+        Route { network: parse_ip(network), prefix_len, metric, via }
     }
 
     #[test]
     fn the_longest_prefix_wins_over_the_metric() {
-        let gw = RouteTarget::Gateway { ifindex: 1, address: ip("192.0.2.1") };
+        let gw = RouteTarget::Gateway { ifindex: 1, address: parse_ip("192.0.2.1") };
         let routes = Routes::new([
-            route("0.0.0.0", 0, 1, gw),
-            route("10.0.0.0", 8, 1, RouteTarget::OnLink { ifindex: 2 }),
-            route("10.1.0.0", 16, 900, RouteTarget::OnLink { ifindex: 3 }),
+            test_route("0.0.0.0", 0, 1, gw),
+            test_route("10.0.0.0", 8, 1, RouteTarget::OnLink { ifindex: 2 }),
+            test_route("10.1.0.0", 16, 900, RouteTarget::OnLink { ifindex: 3 }),
         ]);
-        assert_eq!(routes.lookup(ip("10.1.2.3")), Some(RouteTarget::OnLink { ifindex: 3 }));
-        assert_eq!(routes.lookup(ip("10.2.2.3")), Some(RouteTarget::OnLink { ifindex: 2 }));
-        assert_eq!(routes.lookup(ip("8.8.8.8")), Some(gw));
-        assert_eq!(routes.lookup(ip("2001:db8::1")), None);
+        assert_eq!(routes.lookup(parse_ip("10.1.2.3")), Some(RouteTarget::OnLink { ifindex: 3 }));
+        assert_eq!(routes.lookup(parse_ip("10.2.2.3")), Some(RouteTarget::OnLink { ifindex: 2 }));
+        assert_eq!(routes.lookup(parse_ip("8.8.8.8")), Some(gw));
+        assert_eq!(routes.lookup(parse_ip("2001:db8::1")), None);
     }
 
     #[test]
     fn lowest_metric_wins_and_the_first_route_breaks_ties() {
         let routes = Routes::new([
-            route("::", 0, 1024, RouteTarget::Gateway { ifindex: 2, address: ip("fe80::2") }),
-            route("::", 0, 100, RouteTarget::Gateway { ifindex: 1, address: ip("fe80::1") }),
-            route("::", 0, 100, RouteTarget::Gateway { ifindex: 3, address: ip("fe80::3") }),
+            test_route("::", 0, 1024, RouteTarget::Gateway { ifindex: 2, address: parse_ip("fe80::2") }),
+            test_route("::", 0, 100, RouteTarget::Gateway { ifindex: 1, address: parse_ip("fe80::1") }),
+            test_route("::", 0, 100, RouteTarget::Gateway { ifindex: 3, address: parse_ip("fe80::3") }),
         ]);
         assert_eq!(
-            routes.lookup(ip("2001:db8::1")),
-            Some(RouteTarget::Gateway { ifindex: 1, address: ip("fe80::1") })
+            routes.lookup(parse_ip("2001:db8::1")),
+            Some(RouteTarget::Gateway { ifindex: 1, address: parse_ip("fe80::1") })
         );
-        assert_eq!(routes.default_gateways(2), vec![ip("fe80::2")]);
+        assert_eq!(routes.default_gateways(2), vec![parse_ip("fe80::2")]);
         assert_eq!(routes.default_gateways(9), Vec::<IpAddr>::new());
     }
 
     #[test]
     fn management_default_route_does_not_shadow_the_service_route() {
-        let via = |index, address| RouteTarget::Gateway { ifindex: index, address: ip(address) };
+        let via = |index, address| RouteTarget::Gateway { ifindex: index, address: parse_ip(address) };
         let (service, management) = (via(2, "192.0.2.1"), via(9, "198.51.100.1"));
         let ours = |index| index == 2;
-        let near = route("198.51.100.0", 24, 0, RouteTarget::OnLink { ifindex: 9 });
-        let all = vec![route("0.0.0.0", 0, 50, management), route("0.0.0.0", 0, 100, service), near];
+        let near = test_route("198.51.100.0", 24, 0, RouteTarget::OnLink { ifindex: 9 });
+        let all =
+            vec![test_route("0.0.0.0", 0, 50, management), test_route("0.0.0.0", 0, 100, service), near];
         let routes = Routes::preferring_interfaces(all, ours);
-        assert_eq!(routes.lookup(ip("203.0.113.1")), Some(service));
-        assert_eq!(routes.lookup(ip("198.51.100.7")), Some(near.via));
+        assert_eq!(routes.lookup(parse_ip("203.0.113.1")), Some(service));
+        assert_eq!(routes.lookup(parse_ip("198.51.100.7")), Some(near.via));
         // Without an alternative the management route is kept, which shows that the data path has
         // no usable route.
-        let routes = Routes::preferring_interfaces(vec![route("0.0.0.0", 0, 50, management)], ours);
-        assert_eq!(routes.lookup(ip("203.0.113.1")), Some(management));
+        let routes = Routes::preferring_interfaces(vec![test_route("0.0.0.0", 0, 50, management)], ours);
+        assert_eq!(routes.lookup(parse_ip("203.0.113.1")), Some(management));
     }
 
     #[test]
     fn iter_returns_the_preferred_route_of_each_network() {
-        let gw = RouteTarget::Gateway { ifindex: 1, address: ip("192.0.2.1") };
+        let gw = RouteTarget::Gateway { ifindex: 1, address: parse_ip("192.0.2.1") };
         let all = [
-            route("0.0.0.0", 0, 1, gw),
-            route("10.1.0.0", 16, 9, RouteTarget::OnLink { ifindex: 3 }),
-            route("10.1.0.7", 32, 9, RouteTarget::Unreachable),
-            route("::", 0, 1, RouteTarget::OnLink { ifindex: 2 }),
-            route("2001:db8::", 32, 9, RouteTarget::OnLink { ifindex: 3 }),
-            route("2001:db8::7", 128, 9, RouteTarget::Unreachable),
+            test_route("0.0.0.0", 0, 1, gw),
+            test_route("10.1.0.0", 16, 9, RouteTarget::OnLink { ifindex: 3 }),
+            test_route("10.1.0.7", 32, 9, RouteTarget::Unreachable),
+            test_route("::", 0, 1, RouteTarget::OnLink { ifindex: 2 }),
+            test_route("2001:db8::", 32, 9, RouteTarget::OnLink { ifindex: 3 }),
+            test_route("2001:db8::7", 128, 9, RouteTarget::Unreachable),
         ];
-        let higher_metric = route("10.1.0.0", 16, 10, RouteTarget::Unreachable);
+        let higher_metric = test_route("10.1.0.0", 16, 10, RouteTarget::Unreachable);
         let mut listed: Vec<_> = Routes::new(all.into_iter().chain([higher_metric])).iter().collect();
         let mut given: Vec<_> = all.iter().map(|r| (r.network, r.prefix_len, r.via)).collect();
         listed.sort_by_key(|(network, len, _)| (*network, *len));
@@ -395,15 +396,15 @@ mod tests {
     fn blackhole_route_shadows_a_shorter_prefix() {
         let snapshot = NetworkSnapshot {
             routes: Arc::new(Routes::new([
-                route("0.0.0.0", 0, 0, RouteTarget::OnLink { ifindex: 1 }),
-                route("198.51.100.0", 24, 0, RouteTarget::Unreachable),
+                test_route("0.0.0.0", 0, 0, RouteTarget::OnLink { ifindex: 1 }),
+                test_route("198.51.100.0", 24, 0, RouteTarget::Unreachable),
             ])),
             ..NetworkSnapshot::default()
         };
-        assert_eq!(snapshot.next_hop(ip("198.51.100.7")), NextHopState::NoRoute);
+        assert_eq!(snapshot.next_hop(parse_ip("198.51.100.7")), NextHopState::NoRoute);
         assert_eq!(
-            snapshot.next_hop(ip("198.51.101.7")),
-            NextHopState::Unresolved { ifindex: 1, neighbour: ip("198.51.101.7") }
+            snapshot.next_hop(parse_ip("198.51.101.7")),
+            NextHopState::Unresolved { ifindex: 1, neighbour: parse_ip("198.51.101.7") }
         );
     }
 

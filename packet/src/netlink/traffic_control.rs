@@ -49,11 +49,11 @@ pub enum Direction {
 ///
 /// # Errors
 /// The kernel rejects the qdisc or the filter.
-pub fn attach(ifindex: u32, program: FilterProgram<'_>, direction: Direction) -> io::Result<()> {
+pub fn attach_tc_filter(ifindex: u32, program: FilterProgram<'_>, direction: Direction) -> io::Result<()> {
     attach_with_priority(ifindex, program, direction, FILTER_PRIORITY)
 }
 
-/// Like [`attach`], but for a program of the fence, which has a filter of its own.
+/// Like [`attach_tc_filter`], but for a program of the fence, which has a filter of its own.
 ///
 /// # Errors
 /// The kernel rejects the qdisc or the filter.
@@ -116,7 +116,7 @@ fn attach_with_priority(
 ///
 /// # Errors
 /// The filter does not exist, or the kernel rejects the request.
-pub fn detach(ifindex: u32) -> io::Result<()> {
+pub fn detach_ingress_filter(ifindex: u32) -> io::Result<()> {
     delete_filter(filter_message(ifindex, Direction::Ingress, FILTER_PRIORITY))
 }
 

@@ -64,7 +64,7 @@ pub enum NetlinkChange {
 ///
 /// # Errors
 /// socket(2) or bind(2) failed.
-pub fn subscribe() -> io::Result<Socket> {
+pub fn open_notification_socket() -> io::Result<Socket> {
     const MULTICAST_GROUPS: [u32; 6] = [
         libc::RTNLGRP_LINK,
         libc::RTNLGRP_NEIGH,
@@ -348,7 +348,7 @@ fn parse_link(message: &LinkMessage) -> Link {
         carrier: flags.contains(LinkFlags::LowerUp),
         mtu: 0,
         gro_max_len: 0,
-        xdp: XdpState::None,
+        xdp_state: XdpState::None,
     };
     for attribute in &message.attributes {
         match attribute {
@@ -361,7 +361,7 @@ fn parse_link(message: &LinkMessage) -> Link {
             LinkAttribute::Xdp(facts) => {
                 for fact in facts {
                     if let LinkXdp::Attached(attached) = fact {
-                        link.xdp = match attached {
+                        link.xdp_state = match attached {
                             XdpAttached::None => XdpState::None,
                             XdpAttached::SocketBuffer => XdpState::Generic,
                             _ => XdpState::Native,

@@ -20,7 +20,7 @@ const NETDEV_CMD_DEV_GET: u8 = 1;
 const NETDEV_A_DEV_IFINDEX: u16 = 1;
 const NETDEV_A_DEV_XDP_FEATURES: u16 = 3;
 
-const HEADERS_LEN: usize = 16 + 4;
+const NETLINK_AND_GENL_HEADER_LEN: usize = 16 + 4;
 /// Timeout in seconds for the kernel's response, which normally comes immediately.
 const RESPONSE_TIMEOUT_SECS: i64 = 5;
 
@@ -82,7 +82,7 @@ fn request_attribute(
     value: &[u8],
     wanted: u16,
 ) -> io::Result<Vec<u8>> {
-    let len = HEADERS_LEN + 4 + value.len().next_multiple_of(4);
+    let len = NETLINK_AND_GENL_HEADER_LEN + 4 + value.len().next_multiple_of(4);
     let mut request = Vec::with_capacity(len);
     request.extend((len as u32).to_ne_bytes());
     request.extend(family.to_ne_bytes());
@@ -103,7 +103,7 @@ fn request_attribute(
         let code = field(16).ok_or(io::ErrorKind::InvalidData)? as i32;
         return Err(io::Error::from_raw_os_error(-code));
     }
-    find_attribute(answer.get(HEADERS_LEN..).unwrap_or_default(), wanted)
+    find_attribute(answer.get(NETLINK_AND_GENL_HEADER_LEN..).unwrap_or_default(), wanted)
         .map(<[u8]>::to_vec)
         .ok_or_else(|| io::ErrorKind::NotFound.into())
 }

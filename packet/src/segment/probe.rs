@@ -21,13 +21,13 @@ use crate::wire::{NetworkLayer, arp, dissect, ndp, proto};
 pub const MAX_PROBED_ADDRESSES: usize = 1024;
 /// Number of requests per address, in case one is lost. Each round waits equally long for
 /// responses.
-const PROBE_ROUNDS: u32 = 4;
+const REQUESTS_PER_ADDRESS: u32 = 4;
 /// Number of frames sent without a pause, small enough to fit into a send queue.
 const FRAMES_PER_BURST: usize = 64;
 const BURST_PAUSE: Duration = Duration::from_millis(2);
 /// Maximum number of old frames discarded from each socket before a probe. It exceeds what the
 /// receive buffer holds.
-const MAX_STALE_FRAMES: usize = 16_384;
+const MAX_STALE_FRAMES_TO_DISCARD: usize = 16_384;
 /// Size of the receive buffer for one frame. ARP and neighbour discovery messages are shorter than
 /// this.
 const MAX_FRAME_LEN: usize = 512;
@@ -91,7 +91,7 @@ impl SegmentProbe {
     ///
     /// # Errors
     /// The interface is missing or down.
-    pub fn resolve(
+    pub fn resolve_mac_addresses(
         &self,
         own: Mac,
         addresses: impl IntoIterator<Item = IpAddr>,
@@ -100,8 +100,8 @@ impl SegmentProbe {
         let targets: BTreeSet<IpAddr> = addresses.into_iter().take(MAX_PROBED_ADDRESSES).collect();
         for socket in &self.sockets {
             let mut frame = [0; MAX_FRAME_LEN];
-            for _ in 0..MAX_STALE_FRAMES {
-                if receive(socket.as_fd(), &mut frame).is_none() {
+            for _ in 0..MAX_STALE_FRAMES_TO_DISCARD {
+                if receive_frame(socket.as_fd(), &mut frame).is_none() {
                     break;
                 }
             }
@@ -109,7 +109,7 @@ impl SegmentProbe {
         self.send_probes(own, &targets, timeout, targets.len())
     }
 
-    /// Probes all addresses up to [`PROBE_ROUNDS`] times, and stops early once `enough` of them
+    /// Probes all addresses up to [`REQUESTS_PER_ADDRESS`] times, and stops early once `enough` of them
     /// have responded.
     fn send_probes(
         &self,
@@ -122,22 +122,22 @@ impl SegmentProbe {
         let mut collector = ResponseCollector {
             own_mac: own,
             probed_addresses: targets,
-            required_responses: enough,
+            required_response_count: enough,
             mac_by_address: BTreeMap::new(),
         };
-        let every = timeout / PROBE_ROUNDS;
-        for _ in 0..PROBE_ROUNDS {
+        let every = timeout / REQUESTS_PER_ADDRESS;
+        for _ in 0..REQUESTS_PER_ADDRESS {
             let mut until = Instant::now() + every;
             for (i, burst) in requests.chunks(FRAMES_PER_BURST).enumerate() {
                 if i > 0 {
-                    collector.listen(&self.sockets, BURST_PAUSE);
+                    collector.receive_responses(&self.sockets, BURST_PAUSE);
                     until = Instant::now() + every;
                 }
                 for frame in burst {
-                    send(self.sockets[0].as_fd(), self.ifindex, frame)?;
+                    send_frame(self.sockets[0].as_fd(), self.ifindex, frame)?;
                 }
             }
-            collector.listen(&self.sockets, until.saturating_duration_since(Instant::now()));
+            collector.receive_responses(&self.sockets, until.saturating_duration_since(Instant::now()));
             if collector.mac_by_address.len() >= enough {
                 break;
             }
@@ -162,19 +162,19 @@ struct ResponseCollector<'a> {
     own_mac: Mac,
     probed_addresses: &'a BTreeSet<IpAddr>,
     /// Number of resolved addresses at which collection stops.
-    required_responses: usize,
+    required_response_count: usize,
     /// For each address, the host that most recently answered for it or announced it.
     mac_by_address: BTreeMap<IpAddr, Mac>,
 }
 
 impl ResponseCollector<'_> {
     /// Receives responses for up to `limit`.
-    fn listen(&mut self, sockets: &[OwnedFd; 2], limit: Duration) {
+    fn receive_responses(&mut self, sockets: &[OwnedFd; 2], limit: Duration) {
         let until = Instant::now() + limit;
         loop {
             for socket in sockets {
                 let mut frame = [0; MAX_FRAME_LEN];
-                while let Some(n) = receive(socket.as_fd(), &mut frame) {
+                while let Some(n) = receive_frame(socket.as_fd(), &mut frame) {
                     let claim = parse_advertised_address(&frame[..n]).filter(|(_, mac)| *mac != self.own_mac);
                     if let Some((address, mac)) =
                         claim.filter(|(address, _)| self.probed_addresses.contains(address))
@@ -184,7 +184,7 @@ impl ResponseCollector<'_> {
                 }
             }
             let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() || self.mac_by_address.len() >= self.required_responses {
+            if left.is_zero() || self.mac_by_address.len() >= self.required_response_count {
                 return;
             }
             let wait = PollTimeout::try_from(left.max(Duration::from_millis(1))).unwrap_or(PollTimeout::ZERO);
@@ -228,7 +228,7 @@ fn open_probe_socket(ifindex: i32, ethertype: i32) -> io::Result<OwnedFd> {
         set_socket_option(fd.as_fd(), libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &head)?;
         // Responses to a probe go to the all-nodes group, which a host without IPv6 has not joined.
         let mut group = [0; 8];
-        group[..6].copy_from_slice(&ndp::multicast_mac(ndp::ALL_NODES));
+        group[..6].copy_from_slice(&ndp::multicast_mac(ndp::ALL_NODES_MULTICAST));
         let request = libc::packet_mreq {
             mr_ifindex: ifindex,
             mr_type: libc::PACKET_MR_MULTICAST as u16,
@@ -284,7 +284,7 @@ fn set_socket_option<T>(fd: BorrowedFd<'_>, level: i32, name: i32, value: &T) ->
     if r < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-fn send(fd: BorrowedFd<'_>, ifindex: i32, frame: &[u8]) -> io::Result<()> {
+fn send_frame(fd: BorrowedFd<'_>, ifindex: i32, frame: &[u8]) -> io::Result<()> {
     let to = link_socket_address(ifindex, 0);
     // SAFETY: both pointers are to live values of the given lengths, and the kernel keeps neither.
     let n = unsafe {
@@ -300,7 +300,7 @@ fn send(fd: BorrowedFd<'_>, ifindex: i32, frame: &[u8]) -> io::Result<()> {
     if n < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-fn receive(fd: BorrowedFd<'_>, frame: &mut [u8]) -> Option<usize> {
+fn receive_frame(fd: BorrowedFd<'_>, frame: &mut [u8]) -> Option<usize> {
     // SAFETY: the pointer and length describe `frame`, which outlives the call.
     let n = unsafe { libc::recv(fd.as_raw_fd(), frame.as_mut_ptr().cast(), frame.len(), libc::MSG_DONTWAIT) };
     usize::try_from(n).ok()

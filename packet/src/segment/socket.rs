@@ -40,7 +40,7 @@ struct SocketState {
     /// Index of the interface that the socket is bound to, or 0 if it is not bound.
     ifindex: i32,
     last_bind_attempt: Option<Instant>,
-    peer: Option<(Mac, Instant)>,
+    last_seen_peer_mac: Option<(Mac, Instant)>,
 }
 
 impl SegmentSocket {
@@ -80,7 +80,7 @@ impl SegmentSocket {
             mr_address: group,
         };
         set_packet_option(self.fd.as_fd(), libc::PACKET_ADD_MEMBERSHIP, &request)?;
-        let address = link_address(ifindex, MULTICAST_MAC);
+        let address = build_sockaddr_ll(ifindex, MULTICAST_MAC);
         // SAFETY: the pointer and length describe `address`, which outlives the call.
         let r = unsafe { libc::bind(self.fd.as_raw_fd(), (&raw const address).cast(), SOCKADDR_LL_LEN) };
         if r < 0 { Err(io::Error::last_os_error()) } else { Ok(ifindex) }
@@ -92,7 +92,7 @@ impl SegmentSocket {
 
     /// Returns the interface index and the destination MAC address. Retries binding if the
     /// interface was missing.
-    fn destination(&self) -> Option<(i32, Mac)> {
+    fn destination_ifindex_and_mac(&self) -> Option<(i32, Mac)> {
         let mut segment = self.lock_state();
         if segment.ifindex == 0 {
             if segment.last_bind_attempt.is_some_and(|at| at.elapsed() < REBIND_INTERVAL) {
@@ -101,7 +101,7 @@ impl SegmentSocket {
             segment.last_bind_attempt = Some(Instant::now());
             segment.ifindex = self.bind().ok()?;
         }
-        let known = segment.peer.filter(|(_, at)| at.elapsed() <= PEER_TIMEOUT);
+        let known = segment.last_seen_peer_mac.filter(|(_, at)| at.elapsed() <= PEER_TIMEOUT);
         Some((segment.ifindex, known.map_or(MULTICAST_MAC, |(mac, _)| mac)))
     }
 
@@ -117,8 +117,8 @@ impl SegmentSocket {
         if payload.len() > MAX_PAYLOAD_LEN {
             return;
         }
-        let Some((ifindex, to)) = self.destination() else { return };
-        let address = link_address(ifindex, to);
+        let Some((ifindex, to)) = self.destination_ifindex_and_mac() else { return };
+        let address = build_sockaddr_ll(ifindex, to);
         let mut frame = [0; LENGTH_PREFIX_LEN + MAX_PAYLOAD_LEN];
         frame[..LENGTH_PREFIX_LEN].copy_from_slice(&length.to_be_bytes());
         frame[LENGTH_PREFIX_LEN..LENGTH_PREFIX_LEN + payload.len()].copy_from_slice(payload);
@@ -145,7 +145,7 @@ impl SegmentSocket {
     pub fn receive(&self, buffer: &mut [u8]) -> Option<(usize, Mac)> {
         let mut frame = [0u8; LENGTH_PREFIX_LEN + MAX_PAYLOAD_LEN];
         loop {
-            let mut from = link_address(0, MULTICAST_MAC);
+            let mut from = build_sockaddr_ll(0, MULTICAST_MAC);
             let mut from_len = SOCKADDR_LL_LEN;
             // SAFETY: the pointers and lengths describe `frame` and `from`, which outlive the call.
             let n = unsafe {
@@ -165,7 +165,8 @@ impl SegmentSocket {
                 }
                 return None;
             };
-            let Some((payload, mac)) = payload(&frame[..n.min(frame.len())]).zip(from.sll_addr.first_chunk())
+            let Some((payload, mac)) =
+                frame_payload(&frame[..n.min(frame.len())]).zip(from.sll_addr.first_chunk())
             else {
                 continue;
             };
@@ -177,19 +178,19 @@ impl SegmentSocket {
 
     /// Records the peer's MAC address, so that further frames are sent to it by unicast.
     pub fn record_peer(&self, mac: Mac) {
-        self.lock_state().peer = Some((mac, Instant::now()));
+        self.lock_state().last_seen_peer_mac = Some((mac, Instant::now()));
     }
 }
 
 /// Returns the payload of a frame, without the length prefix and padding.
-fn payload(frame: &[u8]) -> Option<&[u8]> {
+fn frame_payload(frame: &[u8]) -> Option<&[u8]> {
     let (length, rest) = frame.split_first_chunk::<LENGTH_PREFIX_LEN>()?;
     rest.get(..usize::from(u16::from_be_bytes(*length)))
 }
 
 const SOCKADDR_LL_LEN: libc::socklen_t = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
 
-fn link_address(ifindex: i32, mac: Mac) -> libc::sockaddr_ll {
+fn build_sockaddr_ll(ifindex: i32, mac: Mac) -> libc::sockaddr_ll {
     let mut address = [0; 8];
     address[..6].copy_from_slice(&mac);
     libc::sockaddr_ll {
@@ -223,10 +224,10 @@ mod tests {
 
     #[test]
     fn payload_excludes_padding_and_truncated_frames_are_rejected() {
-        assert_eq!(payload(&[0, 2, 7, 8, 0, 0, 0]), Some(&[7, 8][..]));
-        assert_eq!(payload(&[0, 0, 0]), Some(&[][..]));
+        assert_eq!(frame_payload(&[0, 2, 7, 8, 0, 0, 0]), Some(&[7, 8][..]));
+        assert_eq!(frame_payload(&[0, 0, 0]), Some(&[][..]));
         for short in [&[][..], &[0], &[0, 2, 7]] {
-            assert_eq!(payload(short), None);
+            assert_eq!(frame_payload(short), None);
         }
     }
 }

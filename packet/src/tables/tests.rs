@@ -1,41 +1,41 @@
 use super::*;
 use crate::plan::BackendPlan;
 
-fn ip(s: &str) -> IpAddr {
+fn parse_ip(s: &str) -> IpAddr {
     s.parse().unwrap()
 }
 
-fn group(id: u32) -> GroupPlan {
+fn test_group_plan(id: u32) -> GroupPlan {
     GroupPlan {
         id,
         name: format!("g{id}"),
-        vips: vec![ip("192.0.2.100"), ip("2001:db8::100")],
-        inside_vips: vec![ip("10.0.0.1")],
-        snat_addresses: vec![ip("192.0.2.101")],
+        vips: vec![parse_ip("192.0.2.100"), parse_ip("2001:db8::100")],
+        inside_vips: vec![parse_ip("10.0.0.1")],
+        snat_addresses: vec![parse_ip("192.0.2.101")],
         all_active: false,
         local_delivery: None,
     }
 }
 
-fn backend(id: u32, address: &str) -> BackendPlan {
+fn test_backend_plan(id: u32, address: &str) -> BackendPlan {
     BackendPlan {
         id,
         name: format!("be{id}"),
-        address: ip(address),
+        address: parse_ip(address),
         port: 80,
         weight: 1,
-        base_weight: 1,
+        previous_maglev_weight: 1,
         alive: true,
-        removed: false,
+        is_removed_from_config: false,
     }
 }
 
-fn service(id: u32, port: u16) -> ServicePlan {
+fn test_service_plan(id: u32, port: u16) -> ServicePlan {
     ServicePlan {
         id,
         name: format!("s{id}"),
         group_id: 1,
-        vip: ip("192.0.2.100"),
+        vip: parse_ip("192.0.2.100"),
         port,
         last_port: None,
         protocol: Protocol::Tcp,
@@ -47,7 +47,7 @@ fn service(id: u32, port: u16) -> ServicePlan {
         persistence: None,
         tcp_idle_timeout: Duration::from_secs(900),
         udp_idle_timeout: Duration::from_secs(60),
-        backends: vec![backend(1, "10.0.0.11"), backend(2, "10.0.0.12")],
+        backends: vec![test_backend_plan(1, "10.0.0.11"), test_backend_plan(2, "10.0.0.12")],
         client_rules: Vec::new(),
         client_rate_limit: 0,
         always_look_up_flows: false,
@@ -55,29 +55,30 @@ fn service(id: u32, port: u16) -> ServicePlan {
     }
 }
 
-pub(crate) fn plan() -> Plan {
-    Plan { revision: 3, groups: vec![group(1)], services: vec![service(1, 80)] }
+pub(crate) fn test_forwarding_plan() -> ForwardingPlan {
+    ForwardingPlan { revision: 3, groups: vec![test_group_plan(1)], services: vec![test_service_plan(1, 80)] }
 }
 
-fn compile_error_after(change: impl FnOnce(&mut Plan)) -> String {
-    let mut plan = plan();
+fn compile_error_after(change: impl FnOnce(&mut ForwardingPlan)) -> String {
+    let mut plan = test_forwarding_plan();
     change(&mut plan);
     ForwardingTables::compile(plan, None).unwrap_err().to_string()
 }
 
 #[test]
 fn lookups_find_addresses_services_and_backends() {
-    let tables = ForwardingTables::compile(plan(), None).unwrap();
+    let tables = ForwardingTables::compile(test_forwarding_plan(), None).unwrap();
     assert_eq!(tables.revision(), 3);
-    assert_eq!(tables.find_service(ip("192.0.2.100"), 80, Protocol::Tcp), Some(0));
-    assert_eq!(tables.find_service(ip("192.0.2.100"), 80, Protocol::Udp), None);
-    assert_eq!(tables.transparent_backend(ip("10.0.0.12"), 80, Protocol::Tcp), Some((0, 1)));
+    assert_eq!(tables.find_service(parse_ip("192.0.2.100"), 80, Protocol::Tcp), Some(0));
+    assert_eq!(tables.find_service(parse_ip("192.0.2.100"), 80, Protocol::Udp), None);
+    assert_eq!(tables.transparent_backend(parse_ip("10.0.0.12"), 80, Protocol::Tcp), Some((0, 1)));
     assert!(
-        tables.is_transparent_backend(ip("10.0.0.11")) && !tables.is_transparent_backend(ip("10.0.0.13"))
+        tables.is_transparent_backend(parse_ip("10.0.0.11"))
+            && !tables.is_transparent_backend(parse_ip("10.0.0.13"))
     );
-    assert_eq!(tables.services()[0].backend_icmp_source, ip("10.0.0.1"));
-    assert!(tables.address_roles(ip("192.0.2.100")).unwrap().is_vip);
-    assert!(tables.address_roles(ip("192.0.2.102")).is_none());
+    assert_eq!(tables.services()[0].backend_icmp_source, parse_ip("10.0.0.1"));
+    assert!(tables.address_roles(parse_ip("192.0.2.100")).unwrap().is_vip);
+    assert!(tables.address_roles(parse_ip("192.0.2.102")).is_none());
 }
 
 #[test]
@@ -90,10 +91,13 @@ fn invalid_plans_are_rejected_with_a_specific_reason() {
                 p.groups[0].snat_addresses.clear();
             }),
         ),
-        ("same address, port", compile_error_after(|p| p.services.push(service(2, 80)))),
-        ("cannot be distinguished", compile_error_after(|p| p.services.push(service(2, 81)))),
-        ("same family", compile_error_after(|p| p.services[0].backends[0].address = ip("2001:db8::1"))),
-        ("not a VIP of the service's group", compile_error_after(|p| p.services[0].vip = ip("192.0.2.7"))),
+        ("same address, port", compile_error_after(|p| p.services.push(test_service_plan(2, 80)))),
+        ("cannot be distinguished", compile_error_after(|p| p.services.push(test_service_plan(2, 81)))),
+        ("same family", compile_error_after(|p| p.services[0].backends[0].address = parse_ip("2001:db8::1"))),
+        (
+            "not a VIP of the service's group",
+            compile_error_after(|p| p.services[0].vip = parse_ip("192.0.2.7")),
+        ),
         ("no VIP group has this ID", compile_error_after(|p| p.services[0].group_id = 2)),
         (
             "does not rewrite ports",
@@ -109,13 +113,13 @@ fn invalid_plans_are_rejected_with_a_specific_reason() {
                     vips: vec![],
                     inside_vips: vec![],
                     snat_addresses: vec![],
-                    ..group(1 + MAX_GROUPS as u32)
+                    ..test_group_plan(1 + MAX_GROUPS as u32)
                 })
             }),
         ),
         (
             "cannot be used as a backend",
-            compile_error_after(|p| p.services[0].backends[0].address = ip("192.0.2.101")),
+            compile_error_after(|p| p.services[0].backends[0].address = parse_ip("192.0.2.101")),
         ),
     ];
     for (part, message) in cases {
@@ -126,25 +130,27 @@ fn invalid_plans_are_rejected_with_a_specific_reason() {
 /// Returns a port-range service whose backends receive each packet on its original destination
 /// port.
 fn port_range_service(id: u32, port: u16, last: u16) -> ServicePlan {
-    let mut service = ServicePlan { last_port: Some(last), ..service(id, port) };
+    let mut service = ServicePlan { last_port: Some(last), ..test_service_plan(id, port) };
     service.backends.iter_mut().for_each(|b| b.port = 0);
     service
 }
 
 #[test]
 fn single_port_takes_precedence_and_then_the_smallest_range() {
-    let services = vec![service(1, 80), port_range_service(2, 1, 65535), port_range_service(3, 5000, 5999)];
-    let tables = ForwardingTables::compile(Plan { services, ..plan() }, None).unwrap();
+    let services =
+        vec![test_service_plan(1, 80), port_range_service(2, 1, 65535), port_range_service(3, 5000, 5999)];
+    let tables =
+        ForwardingTables::compile(ForwardingPlan { services, ..test_forwarding_plan() }, None).unwrap();
     for (port, index) in [(80, 0), (81, 1), (4999, 1), (5000, 2), (5999, 2), (6000, 1), (65535, 1)] {
-        assert_eq!(tables.find_service(ip("192.0.2.100"), port, Protocol::Tcp), Some(index), "{port}");
+        assert_eq!(tables.find_service(parse_ip("192.0.2.100"), port, Protocol::Tcp), Some(index), "{port}");
         assert_eq!(
-            tables.transparent_backend(ip("10.0.0.12"), port, Protocol::Tcp),
+            tables.transparent_backend(parse_ip("10.0.0.12"), port, Protocol::Tcp),
             Some((index, 1)),
             "{port}"
         );
     }
-    assert_eq!(tables.find_service(ip("192.0.2.100"), 5000, Protocol::Udp), None);
-    assert_eq!(tables.find_service(ip("192.0.2.100"), 0, Protocol::Tcp), None);
+    assert_eq!(tables.find_service(parse_ip("192.0.2.100"), 5000, Protocol::Udp), None);
+    assert_eq!(tables.find_service(parse_ip("192.0.2.100"), 0, Protocol::Tcp), None);
 }
 
 #[test]
@@ -152,10 +158,10 @@ fn conflicting_port_ranges_are_rejected() {
     let with = |services: Vec<ServicePlan>| compile_error_after(|p| p.services.extend(services));
     let elsewhere = |service: ServicePlan| {
         compile_error_after(|p| {
-            p.groups[0].vips.push(ip("192.0.2.103"));
+            p.groups[0].vips.push(parse_ip("192.0.2.103"));
             p.services.extend([
                 port_range_service(2, 5000, 5999),
-                ServicePlan { vip: ip("192.0.2.103"), ..service },
+                ServicePlan { vip: parse_ip("192.0.2.103"), ..service },
             ]);
         })
     };
@@ -165,7 +171,7 @@ fn conflicting_port_ranges_are_rejected() {
         service
     };
     let answering_from = |port: u16| {
-        let mut service = service(3, 7000);
+        let mut service = test_service_plan(3, 7000);
         service.backends.iter_mut().for_each(|b| b.port = port);
         service
     };
@@ -191,22 +197,28 @@ fn conflicting_port_ranges_are_rejected() {
 
 #[test]
 fn previous_table_becomes_the_base_table_after_a_change() {
-    let settled = ForwardingTables::compile(plan(), None).unwrap();
-    assert!(!settled.services()[0].in_transition());
+    let settled = ForwardingTables::compile(test_forwarding_plan(), None).unwrap();
+    assert!(!settled.services()[0].is_in_maglev_transition());
 
-    let mut drained = plan();
+    let mut drained = test_forwarding_plan();
     drained.services[0].backends[1].weight = 0;
     let moving = ForwardingTables::compile(drained, Some(&settled)).unwrap();
     let service = &moving.services()[0];
-    assert!(service.in_transition());
+    assert!(service.is_in_maglev_transition());
     assert!(
-        Arc::ptr_eq(service.base_table.as_ref().unwrap(), &settled.services()[0].current_table),
+        Arc::ptr_eq(
+            service.previous_maglev_table.as_ref().unwrap(),
+            &settled.services()[0].current_maglev_table
+        ),
         "the previous Maglev table must be reused"
     );
     for hash in (0..u32::MAX).step_by(1 << 20) {
         let slot = service.backends_for_hash(hash);
         assert_eq!(slot.current_backend, Some(0));
-        assert_eq!(slot.base_backend, settled.services()[0].backends_for_hash(hash).current_backend);
+        assert_eq!(
+            slot.previous_table_backend,
+            settled.services()[0].backends_for_hash(hash).current_backend
+        );
     }
 }
 
@@ -218,26 +230,27 @@ fn services_with_the_same_backends_share_a_maglev_table_keyed_by_address() {
         let backends = [14, 12, 13, 11].iter().zip(0..);
         let backend = |(host, n): (&u32, u32)| BackendPlan {
             port: 8000 + port,
-            ..backend(10 * id + n, &format!("10.0.0.{host}"))
+            ..test_backend_plan(10 * id + n, &format!("10.0.0.{host}"))
         };
         let mut service = ServicePlan {
             scheduler: Scheduler::SourceIp,
             maglev_keyed_by_address: (by_address, by_address),
             backends: backends.map(backend).collect(),
-            ..service(id, port)
+            ..test_service_plan(id, port)
         };
         service.backends.rotate_left(id as usize % 4);
         service
     };
     let alike = |by_address| {
         let services = vec![of(1, 80, by_address), of(2, 443, by_address)];
-        let tables = ForwardingTables::compile(Plan { services, ..plan() }, None).unwrap();
+        let tables =
+            ForwardingTables::compile(ForwardingPlan { services, ..test_forwarding_plan() }, None).unwrap();
         let server = |service: &Service, client: SocketAddr| {
-            let slot = service.backends_for_hash(service.hash(client, service.port));
-            assert_eq!(slot.current_backend, slot.base_backend);
+            let slot = service.backends_for_hash(service.maglev_hash(client, service.port));
+            assert_eq!(slot.current_backend, slot.previous_table_backend);
             service.backends[usize::from(slot.current_backend.unwrap())].address
         };
-        let clients = (0..200).map(|n| SocketAddr::new(ip(&format!("198.51.100.{n}")), 1000 + n));
+        let clients = (0..200).map(|n| SocketAddr::new(parse_ip(&format!("198.51.100.{n}")), 1000 + n));
         clients
             .filter(|client| tables.services().iter().map(|s| server(s, *client)).is_sorted_by(|a, b| a == b))
             .count()
@@ -253,23 +266,23 @@ fn services_with_the_same_backends_share_a_maglev_table_keyed_by_address() {
 
 #[test]
 fn address_is_answered_on_the_port_of_its_network() {
-    let tables = ForwardingTables::compile(plan(), None).unwrap();
-    let service = [(ip("192.0.2.1"), 24)];
-    let inside = [(ip("10.0.0.2"), 24)];
+    let tables = ForwardingTables::compile(test_forwarding_plan(), None).unwrap();
+    let service = [(parse_ip("192.0.2.1"), 24)];
+    let inside = [(parse_ip("10.0.0.2"), 24)];
     let port = |address: &str| {
         let networks: [&[(IpAddr, u8)]; 2] = [&service, &inside];
         tables
-            .address_roles(ip(address))
+            .address_roles(parse_ip(address))
             .unwrap()
-            .serving_port(ip(address), |port| networks.get(port as usize).copied())
+            .arp_reply_interface(parse_ip(address), |port| networks.get(port as usize).copied())
     };
     assert_eq!(port("192.0.2.100"), Some(Port::Service));
     assert_eq!(port("10.0.0.1"), Some(Port::Inside));
     assert_eq!(port("192.0.2.101"), Some(Port::Service), "a SNAT address belongs to the port on its network");
-    let owned = tables.address_roles(ip("10.0.0.1")).unwrap();
+    let owned = tables.address_roles(parse_ip("10.0.0.1")).unwrap();
     let alone = |port| (port == Port::Service).then_some(&service[..]);
     assert_eq!(
-        owned.serving_port(ip("10.0.0.1"), alone),
+        owned.arp_reply_interface(parse_ip("10.0.0.1"), alone),
         Some(Port::Service),
         "a node without an inside port uses the service port"
     );
@@ -279,21 +292,22 @@ fn address_is_answered_on_the_port_of_its_network() {
 fn address_belongs_to_the_inside_network_that_contains_it() {
     let inside_vips = ["10.1.0.1", "10.2.0.1", "10.9.0.1"];
     let snat = ["10.1.0.5", "10.2.0.5", "192.0.2.5", "10.9.0.5"];
-    let mut plan = plan();
-    plan.groups[0].inside_vips = inside_vips.map(ip).to_vec();
-    plan.groups[0].snat_addresses = snat.map(ip).to_vec();
+    let mut plan = test_forwarding_plan();
+    plan.groups[0].inside_vips = inside_vips.map(parse_ip).to_vec();
+    plan.groups[0].snat_addresses = snat.map(parse_ip).to_vec();
     let tables = ForwardingTables::compile(plan, None).unwrap();
     let networks = [
-        vec![(ip("192.0.2.1"), 24)],
-        vec![(ip("10.1.0.2"), 16)],
+        vec![(parse_ip("192.0.2.1"), 24)],
+        vec![(parse_ip("10.1.0.2"), 16)],
         // This interface has no address at the moment, as during renumbering.
         vec![],
         // The /13 contains the first inside network.
-        vec![(ip("10.0.0.2"), 13), (ip("10.2.0.2"), 16)],
+        vec![(parse_ip("10.0.0.2"), 13), (parse_ip("10.2.0.2"), 16)],
     ];
     let addresses = |port: Port| networks.get(port as usize).map(Vec::as_slice);
-    let port =
-        |address: &str| tables.address_roles(ip(address)).unwrap().serving_port(ip(address), addresses);
+    let port = |address: &str| {
+        tables.address_roles(parse_ip(address)).unwrap().arp_reply_interface(parse_ip(address), addresses)
+    };
     assert_eq!(port("192.0.2.100"), Some(Port::Service));
     assert_eq!(inside_vips.map(port), [Some(Port::Inside), Some(Port::Inside3), None]);
     // The first SNAT address is in two networks, so the node answers for it on every interface.

@@ -61,48 +61,48 @@ impl RouteDeadline {
     }
 
     /// Returns the number of the routing table.
-    pub fn table_id(&self) -> u8 {
-        u8::try_from(self.read_word(TABLE_ID_OFFSET)).unwrap_or_default()
+    pub fn route_table_id(&self) -> u8 {
+        u8::try_from(self.read_shared_u64(TABLE_ID_OFFSET)).unwrap_or_default()
     }
 
     /// Sets the time until which the routes may exist. 0 means that there are no routes.
     pub fn set(&self, until: BootTime) {
-        self.write_word(DEADLINE_OFFSET, until.0);
+        self.write_shared_u64(DEADLINE_OFFSET, until.0);
     }
 
     /// Returns the time until which the VIP routes may exist, or 0 if there are no routes.
     pub fn get(&self) -> BootTime {
-        BootTime(self.read_word(DEADLINE_OFFSET))
+        BootTime(self.read_shared_u64(DEADLINE_OFFSET))
     }
 
     /// Records whether this node is the only one that announces some of the VIPs.
     pub fn set_sole_announcer(&self, alone: bool) {
-        self.write_word(SOLE_ANNOUNCER_OFFSET, alone.into());
+        self.write_shared_u64(SOLE_ANNOUNCER_OFFSET, alone.into());
     }
 
     /// Returns whether this node is the only one that announces some of the VIPs.
     pub fn is_sole_announcer(&self) -> bool {
-        self.read_word(SOLE_ANNOUNCER_OFFSET) != 0
+        self.read_shared_u64(SOLE_ANNOUNCER_OFFSET) != 0
     }
 
     /// Records that the monitor process has withdrawn the VIP routes.
     pub fn record_withdrawal(&self) {
         self.set(BootTime(0));
-        self.write_word(WITHDRAWAL_COUNT_OFFSET, self.withdrawal_count().wrapping_add(1));
+        self.write_shared_u64(WITHDRAWAL_COUNT_OFFSET, self.withdrawal_count().wrapping_add(1));
     }
 
     /// Returns how many times the monitor process has withdrawn the VIP routes.
     pub fn withdrawal_count(&self) -> u64 {
-        self.read_word(WITHDRAWAL_COUNT_OFFSET)
+        self.read_shared_u64(WITHDRAWAL_COUNT_OFFSET)
     }
 
     /// Writes a word. Errors are ignored, because access to already allocated memfd memory does not
     /// fail.
-    fn write_word(&self, word: u64, value: u64) {
+    fn write_shared_u64(&self, word: u64, value: u64) {
         let _ = self.0.write_all_at(&value.to_ne_bytes(), word);
     }
 
-    fn read_word(&self, word: u64) -> u64 {
+    fn read_shared_u64(&self, word: u64) -> u64 {
         let mut value = [0; 8];
         let _ = self.0.read_exact_at(&mut value, word);
         u64::from_ne_bytes(value)
@@ -117,7 +117,7 @@ mod tests {
     fn daemon_and_monitor_see_each_others_writes() {
         let own = RouteDeadline::new(177).unwrap();
         let monitor = RouteDeadline::open(own.0.try_clone().unwrap().into()).unwrap();
-        assert_eq!((monitor.table_id(), monitor.get(), own.withdrawal_count()), (177, BootTime(0), 0));
+        assert_eq!((monitor.route_table_id(), monitor.get(), own.withdrawal_count()), (177, BootTime(0), 0));
         own.set(BootTime(u64::MAX));
         assert_eq!(monitor.get(), BootTime(u64::MAX));
         monitor.record_withdrawal();

@@ -4,7 +4,7 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | this module | The thread that adds and removes the routes |
-//! | [`deadline`] | The routes' expiry time, shared with the monitor process |
+//! | [`route_deadline`] | The routes' expiry time, shared with the monitor process |
 //! | [`crate::netlink::VipRouteTable`] | Access to the routing table |
 //!
 //! A route is added or removed within a millisecond of the start or end of its lease. If this
@@ -73,7 +73,7 @@ pub struct RouteFailure {
 /// withdraws the routes.
 #[derive(Debug)]
 pub struct VipRoutes {
-    shared: Arc<RouteThreadShared>,
+    shared_state: Arc<RouteThreadShared>,
     thread: Thread,
     join_handle: Mutex<Option<JoinHandle<()>>>,
 }
@@ -83,13 +83,13 @@ struct RouteThreadShared {
     /// The lease expiry time of each group, indexed by `id % MAX_GROUPS` like the data path's
     /// leases.
     lease_deadlines: Box<[AtomicU64]>,
-    groups: Mutex<Arc<Vec<AnnouncedGroup>>>,
+    groups_to_announce: Mutex<Arc<Vec<AnnouncedGroup>>>,
     /// The IDs of the VIP groups whose routes are withdrawn although this node holds their lease.
     withdrawn_groups: Mutex<BTreeSet<u32>>,
     /// Whether any route exists, in which case the deadline for the monitor process must be kept up
     /// to date.
     has_routes: AtomicBool,
-    deadline: Arc<RouteDeadline>,
+    route_deadline: Arc<RouteDeadline>,
     route_failure: Mutex<Option<RouteFailure>>,
     stop_requested: AtomicBool,
 }
@@ -102,19 +102,19 @@ impl VipRoutes {
     /// # Errors
     /// The netlink socket or the thread could not be created.
     pub fn start(deadline: Arc<RouteDeadline>, device: Result<u32, String>) -> io::Result<VipRoutes> {
-        let table = VipRouteTable::open(deadline.table_id())?;
+        let table = VipRouteTable::open(deadline.route_table_id())?;
         let shared = Arc::new(RouteThreadShared {
             lease_deadlines: (0..MAX_GROUPS).map(|_| AtomicU64::new(0)).collect(),
-            groups: Mutex::default(),
+            groups_to_announce: Mutex::default(),
             withdrawn_groups: Mutex::default(),
             has_routes: AtomicBool::new(false),
-            deadline,
+            route_deadline: deadline,
             route_failure: Mutex::default(),
             stop_requested: AtomicBool::new(false),
         });
         let worker = RouteThread {
-            shared: Arc::clone(&shared),
-            table,
+            shared_state: Arc::clone(&shared),
+            route_table: table,
             tun_ifindex: device,
             installed_routes: HashSet::new(),
             announced_groups: BTreeSet::new(),
@@ -124,12 +124,16 @@ impl VipRoutes {
         };
         let handle =
             std::thread::Builder::new().name("komainu-routes".to_owned()).spawn(move || worker.run())?;
-        Ok(VipRoutes { shared, thread: handle.thread().clone(), join_handle: Mutex::new(Some(handle)) })
+        Ok(VipRoutes {
+            shared_state: shared,
+            thread: handle.thread().clone(),
+            join_handle: Mutex::new(Some(handle)),
+        })
     }
 
     /// Sets the groups to announce, according to the active forwarding plan.
     pub fn set_groups(&self, groups: Vec<AnnouncedGroup>) {
-        let mut known = lock_ignoring_poison(&self.shared.groups);
+        let mut known = lock_ignoring_poison(&self.shared_state.groups_to_announce);
         if **known != groups {
             *known = Arc::new(groups);
             self.thread.unpark();
@@ -139,7 +143,7 @@ impl VipRoutes {
     /// Sets the IDs of the VIP groups whose routes are withdrawn although this node holds their
     /// lease.
     pub fn set_withdrawn_groups(&self, groups: BTreeSet<u32>) {
-        let mut known = lock_ignoring_poison(&self.shared.withdrawn_groups);
+        let mut known = lock_ignoring_poison(&self.shared_state.withdrawn_groups);
         if *known != groups {
             *known = groups;
             self.thread.unpark();
@@ -149,10 +153,11 @@ impl VipRoutes {
     /// Allows the routes of `group` to exist until `until`. It is called for every lease renewal
     /// and never blocks.
     pub fn set_lease(&self, group: u32, until: BootTime) {
-        let before = self.shared.lease_deadlines[group as usize % MAX_GROUPS].swap(until.0, Ordering::SeqCst);
+        let before =
+            self.shared_state.lease_deadlines[group as usize % MAX_GROUPS].swap(until.0, Ordering::SeqCst);
         let now = BootTime::now();
-        if until > now && self.shared.has_routes.load(Ordering::SeqCst) {
-            self.shared.deadline.set(until);
+        if until > now && self.shared_state.has_routes.load(Ordering::SeqCst) {
+            self.shared_state.route_deadline.set(until);
         }
         if until.0 < before || before <= now.0 {
             self.thread.unpark();
@@ -161,13 +166,13 @@ impl VipRoutes {
 
     /// Returns the reason why a VIP could not be announced, if there is one.
     pub fn route_failure(&self) -> Option<RouteFailure> {
-        lock_ignoring_poison(&self.shared.route_failure).clone()
+        lock_ignoring_poison(&self.shared_state.route_failure).clone()
     }
 
     /// Withdraws the routes and stops the thread. It is idempotent and returns after the thread has
     /// exited.
     pub fn stop(&self) {
-        self.shared.stop_requested.store(true, Ordering::SeqCst);
+        self.shared_state.stop_requested.store(true, Ordering::SeqCst);
         self.thread.unpark();
         let handle = lock_ignoring_poison(&self.join_handle).take();
         if let Some(handle) = handle {
@@ -188,8 +193,8 @@ fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// The state of the thread that maintains the VIP routes.
 struct RouteThread {
-    shared: Arc<RouteThreadShared>,
-    table: VipRouteTable,
+    shared_state: Arc<RouteThreadShared>,
+    route_table: VipRouteTable,
     tun_ifindex: Result<u32, String>,
     /// The addresses that currently have a route.
     installed_routes: HashSet<IpAddr>,
@@ -208,23 +213,23 @@ impl RouteThread {
         // owner until its route exists, so this thread gets a high priority. If that is not
         // permitted, the engine thread has already logged it.
         let _ = crate::thread::raise_thread_priority();
-        if let Err(error) = self.table.clear() {
-            tracing::warn!(table = self.table.table_id(), %error, "failed to remove the VIP routes that an earlier process left behind");
+        if let Err(error) = self.route_table.clear() {
+            tracing::warn!(table = self.route_table.table_id(), %error, "failed to remove the VIP routes that an earlier process left behind");
         }
-        while !self.shared.stop_requested.load(Ordering::SeqCst) {
+        while !self.shared_state.stop_requested.load(Ordering::SeqCst) {
             let next = self.reconcile(BootTime::now());
             std::thread::park_timeout(next);
         }
         for address in std::mem::take(&mut self.installed_routes) {
-            let _ = self.table.remove(address);
+            let _ = self.route_table.remove(address);
         }
         self.clear_deadline();
     }
 
     /// Adds and removes routes to match the leases. Returns the time until the next reconciliation.
     fn reconcile(&mut self, now: BootTime) -> Duration {
-        let groups = Arc::clone(&lock_ignoring_poison(&self.shared.groups));
-        let withdrawals = self.shared.deadline.withdrawal_count();
+        let groups = Arc::clone(&lock_ignoring_poison(&self.shared_state.groups_to_announce));
+        let withdrawals = self.shared_state.route_deadline.withdrawal_count();
         let rewrite_all = self.rewrite_routes_at <= now || withdrawals != self.last_withdrawal_count;
         if rewrite_all {
             let intervals = 1 + (self.installed_routes.len() / MAX_ROUTE_REWRITES_PER_INTERVAL) as u32;
@@ -232,9 +237,9 @@ impl RouteThread {
                 (withdrawals, now.plus(ROUTE_REWRITE_INTERVAL * intervals));
         }
         let until = |group: &AnnouncedGroup| {
-            BootTime(self.shared.lease_deadlines[group.id as usize % MAX_GROUPS].load(Ordering::SeqCst))
+            BootTime(self.shared_state.lease_deadlines[group.id as usize % MAX_GROUPS].load(Ordering::SeqCst))
         };
-        let withdrawn = lock_ignoring_poison(&self.shared.withdrawn_groups).clone();
+        let withdrawn = lock_ignoring_poison(&self.shared_state.withdrawn_groups).clone();
         let leased: Vec<(BootTime, &AnnouncedGroup)> = groups
             .iter()
             .filter(|group| !withdrawn.contains(&group.id))
@@ -242,15 +247,15 @@ impl RouteThread {
             .filter(|(until, _)| *until > now)
             .collect();
         if let Some(last) = leased.iter().map(|(until, _)| *until).max()
-            && !self.shared.has_routes.swap(true, Ordering::SeqCst)
+            && !self.shared_state.has_routes.swap(true, Ordering::SeqCst)
         {
             // Set the deadline before the first route is added, so that the monitor process can
             // withdraw the route.
-            self.shared.deadline.set(last);
+            self.shared_state.route_deadline.set(last);
         }
         let alone = leased.iter().any(|(_, group)| !group.all_active);
         if alone != self.is_sole_announcer {
-            self.shared.deadline.set_sole_announcer(alone);
+            self.shared_state.route_deadline.set_sole_announcer(alone);
             self.is_sole_announcer = alone;
         }
         let mut next = if groups.is_empty() { IDLE_RECONCILE_INTERVAL } else { MAX_RECONCILE_INTERVAL };
@@ -266,7 +271,7 @@ impl RouteThread {
                 match self.add_route(address) {
                     Ok(()) => _ = self.installed_routes.insert(address),
                     Err(why) => {
-                        let number = self.table.table_id();
+                        let number = self.route_table.table_id();
                         route_failure.get_or_insert(RouteFailure {
                             address,
                             group_name: group.name.clone(),
@@ -279,22 +284,22 @@ impl RouteThread {
         }
         for address in gone {
             // The monitor may already have removed the route.
-            let _ = self.table.remove(address);
+            let _ = self.route_table.remove(address);
         }
         if self.installed_routes.is_empty() {
             self.clear_deadline();
         }
         self.log_announcement_changes(&groups, leased.iter().map(|(_, group)| group.id).collect());
-        *lock_ignoring_poison(&self.shared.route_failure) = route_failure;
+        *lock_ignoring_poison(&self.shared_state.route_failure) = route_failure;
         next
     }
 
     fn add_route(&mut self, address: IpAddr) -> Result<(), String> {
         let device = self.tun_ifindex.clone()?;
-        let added = match self.table.add(address, device) {
+        let added = match self.route_table.add(address, device) {
             // Another program has set the device down, which removed its routes.
             Err(error) if error.kind() == io::ErrorKind::NetworkDown => {
-                self.table.set_device_up(device).and_then(|()| self.table.add(address, device))
+                self.route_table.set_device_up(device).and_then(|()| self.route_table.add(address, device))
             }
             added => added,
         };
@@ -302,8 +307,8 @@ impl RouteThread {
     }
 
     fn clear_deadline(&self) {
-        if self.shared.has_routes.swap(false, Ordering::SeqCst) {
-            self.shared.deadline.set(BootTime(0));
+        if self.shared_state.has_routes.swap(false, Ordering::SeqCst) {
+            self.shared_state.route_deadline.set(BootTime(0));
         }
     }
 
@@ -311,7 +316,7 @@ impl RouteThread {
         if announced == self.announced_groups {
             return;
         }
-        let table = self.table.table_id();
+        let table = self.route_table.table_id();
         for group in groups {
             match (self.announced_groups.contains(&group.id), announced.contains(&group.id)) {
                 (false, true) => {
@@ -328,8 +333,8 @@ impl RouteThread {
 /// Runs in the monitor process, and withdraws the routes of a daemon that has died or stalled.
 #[derive(Debug)]
 pub struct RouteWatchdog {
-    deadline: RouteDeadline,
-    table: VipRouteTable,
+    route_deadline: RouteDeadline,
+    route_table: VipRouteTable,
 }
 
 impl RouteWatchdog {
@@ -338,19 +343,19 @@ impl RouteWatchdog {
     /// # Errors
     /// The netlink socket could not be opened.
     pub fn new(deadline: RouteDeadline) -> io::Result<RouteWatchdog> {
-        let table = VipRouteTable::open(deadline.table_id())?;
-        Ok(RouteWatchdog { deadline, table })
+        let table = VipRouteTable::open(deadline.route_table_id())?;
+        Ok(RouteWatchdog { route_deadline: deadline, route_table: table })
     }
 
     /// Withdraws the routes if no lease was renewed in time. Returns the time until the next check.
     pub fn withdraw_if_expired(&mut self) -> Duration {
-        let until = self.deadline.get();
+        let until = self.route_deadline.get();
         if until == BootTime(0) {
             return MONITOR_IDLE_INTERVAL;
         }
         let left = until.plus(MONITOR_GRACE_PERIOD).since(BootTime::now());
         if left.is_zero() {
-            self.withdraw();
+            self.withdraw_all_routes();
             return MONITOR_IDLE_INTERVAL;
         }
         left
@@ -358,18 +363,18 @@ impl RouteWatchdog {
 
     /// Returns whether this node is the only one that announces some of the VIPs.
     pub fn is_sole_announcer(&self) -> bool {
-        self.deadline.is_sole_announcer()
+        self.route_deadline.is_sole_announcer()
     }
 
     /// Returns the remaining lease time of a daemon that no longer renews its leases.
     pub fn remaining_lease_time(&self) -> Duration {
-        self.deadline.get().since(BootTime::now())
+        self.route_deadline.get().since(BootTime::now())
     }
 
     /// Withdraws all VIP routes.
-    pub fn withdraw(&mut self) {
+    pub fn withdraw_all_routes(&mut self) {
         // The kernel may already have removed the routes together with their device.
-        let _ = self.table.clear();
-        self.deadline.record_withdrawal();
+        let _ = self.route_table.clear();
+        self.route_deadline.record_withdrawal();
     }
 }

@@ -114,7 +114,7 @@ impl ArpMessage {
 
     /// Returns a gratuitous ARP request, whose sender and target are both `address` (RFC 5227
     /// §2.3). Send it as a broadcast.
-    pub fn announcement(address: Ipv4Addr, mac: Mac) -> ArpMessage {
+    pub fn gratuitous_request(address: Ipv4Addr, mac: Mac) -> ArpMessage {
         ArpMessage {
             operation: Operation::Request,
             sender_mac: mac,
@@ -131,7 +131,7 @@ impl ArpMessage {
         ArpMessage {
             operation: Operation::Reply,
             target_mac: BROADCAST,
-            ..ArpMessage::announcement(address, mac)
+            ..ArpMessage::gratuitous_request(address, mac)
         }
     }
 
@@ -193,7 +193,9 @@ mod tests {
     #[test]
     fn announcement_claims_an_address_and_probe_does_not() {
         let vip = Ipv4Addr::new(192, 0, 2, 100);
-        for repr in [ArpMessage::announcement(vip, OWN_MAC), ArpMessage::unsolicited_reply(vip, OWN_MAC)] {
+        for repr in
+            [ArpMessage::gratuitous_request(vip, OWN_MAC), ArpMessage::unsolicited_reply(vip, OWN_MAC)]
+        {
             assert_eq!(repr.claimed_address(), Some(vip));
         }
         let probe = ArpMessage::request(vip, None, OWN_MAC);

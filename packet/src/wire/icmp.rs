@@ -11,7 +11,7 @@ use etherparse::icmpv6::{self, DestUnreachableCode};
 use etherparse::{Icmpv4Header, Icmpv4Type, Icmpv6Header, Icmpv6Type};
 
 use super::{bytes, ip, ipv4, ipv6, proto};
-use crate::checksum::Sum;
+use crate::checksum::OnesComplementSum;
 
 /// Length of the header of ICMP echo and error messages.
 pub const HEADER_LEN: usize = 8;
@@ -26,8 +26,8 @@ const MAX_QUOTED_LEN_V6: usize = 1280 - ipv6::HEADER_LEN - HEADER_LEN;
 /// correct.
 pub fn compute_checksum(message: &[u8], src: IpAddr, dst: IpAddr) -> u16 {
     let pseudo = match src {
-        IpAddr::V4(_) => Sum::ZERO,
-        IpAddr::V6(_) => Sum::pseudo_header(src, dst, proto::ICMPV6, message.len() as u32),
+        IpAddr::V4(_) => OnesComplementSum::ZERO,
+        IpAddr::V6(_) => OnesComplementSum::pseudo_header(src, dst, proto::ICMPV6, message.len() as u32),
     };
     pseudo.add_bytes(message).checksum()
 }
@@ -74,7 +74,7 @@ impl IcmpErrorKind {
     /// `quoted` as the RFCs allow. Appends nothing if the addresses belong to different families.
     pub fn append_packet(self, src: IpAddr, dst: IpAddr, quoted: &[u8], out: &mut Vec<u8>) {
         let mut append = |protocol, header: &[u8], quoted: &[u8]| {
-            ip::Header::new(src, dst, protocol).append(header.len() + quoted.len(), out);
+            ip::Header::new(src, dst, protocol).append_to_buffer(header.len() + quoted.len(), out);
             out.extend_from_slice(header);
             out.extend_from_slice(quoted);
         };

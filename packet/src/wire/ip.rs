@@ -30,7 +30,7 @@ impl Header {
 
     /// Appends the header for a payload of `payload_len` bytes to `out`. Appends nothing if the two
     /// addresses belong to different families.
-    pub fn append(self, payload_len: usize, out: &mut Vec<u8>) {
+    pub fn append_to_buffer(self, payload_len: usize, out: &mut Vec<u8>) {
         let Header { protocol, ttl, traffic_class, .. } = self;
         match (self.src, self.dst) {
             (IpAddr::V4(src), IpAddr::V4(dst)) => {

@@ -16,12 +16,12 @@ pub const ID_OFFSET: usize = 4;
 pub const CHECKSUM_OFFSET: usize = 10;
 
 mod field {
-    pub const VERSION_IHL: usize = 0;
-    pub const TOS: usize = 1;
-    pub const TOTAL_LEN: usize = 2;
+    pub const VERSION_IHL_OFFSET: usize = 0;
+    pub const TOS_OFFSET: usize = 1;
+    pub const TOTAL_LEN_OFFSET: usize = 2;
     pub const FLAGS_OFFSET: usize = 6;
-    pub const TTL: usize = 8;
-    pub const PROTOCOL: usize = 9;
+    pub const TTL_OFFSET: usize = 8;
+    pub const PROTOCOL_OFFSET: usize = 9;
     pub const SRC_ADDRESS_OFFSET: usize = 12;
     pub const DST_ADDRESS_OFFSET: usize = 16;
 }
@@ -78,22 +78,22 @@ impl<T: AsRef<[u8]>> Packet<T> {
 
     /// Returns the IP version field.
     pub fn version(&self) -> u8 {
-        bytes::read_u8(self.data(), field::VERSION_IHL) >> 4
+        bytes::read_u8(self.data(), field::VERSION_IHL_OFFSET) >> 4
     }
 
     /// Returns the header length in bytes.
     pub fn header_len(&self) -> usize {
-        usize::from(bytes::read_u8(self.data(), field::VERSION_IHL) & 0x0f) * 4
+        usize::from(bytes::read_u8(self.data(), field::VERSION_IHL_OFFSET) & 0x0f) * 4
     }
 
     /// Returns the type of service (DSCP and ECN).
     pub fn tos(&self) -> u8 {
-        bytes::read_u8(self.data(), field::TOS)
+        bytes::read_u8(self.data(), field::TOS_OFFSET)
     }
 
     /// Returns the length of header and payload in bytes.
     pub fn total_len(&self) -> u16 {
-        bytes::read_u16(self.data(), field::TOTAL_LEN)
+        bytes::read_u16(self.data(), field::TOTAL_LEN_OFFSET)
     }
 
     /// Returns the identification field.
@@ -114,12 +114,12 @@ impl<T: AsRef<[u8]>> Packet<T> {
 
     /// Returns the time to live.
     pub fn ttl(&self) -> u8 {
-        bytes::read_u8(self.data(), field::TTL)
+        bytes::read_u8(self.data(), field::TTL_OFFSET)
     }
 
     /// Returns the L4 protocol number.
     pub fn protocol(&self) -> u8 {
-        bytes::read_u8(self.data(), field::PROTOCOL)
+        bytes::read_u8(self.data(), field::PROTOCOL_OFFSET)
     }
 
     /// Returns whether the header checksum is correct.

@@ -16,10 +16,10 @@ pub const MAX_EXTENSION_HEADERS: usize = 8;
 pub const FRAGMENT_HEADER_LEN: usize = 8;
 
 mod field {
-    pub const VERSION_CLASS_FLOW: usize = 0;
-    pub const PAYLOAD_LEN: usize = 4;
-    pub const NEXT_HEADER: usize = 6;
-    pub const HOP_LIMIT: usize = 7;
+    pub const VERSION_CLASS_FLOW_OFFSET: usize = 0;
+    pub const PAYLOAD_LEN_OFFSET: usize = 4;
+    pub const NEXT_HEADER_OFFSET: usize = 6;
+    pub const HOP_LIMIT_OFFSET: usize = 7;
     pub const SRC_ADDRESS_OFFSET: usize = 8;
     pub const DST_ADDRESS_OFFSET: usize = 24;
 }
@@ -65,27 +65,27 @@ impl<T: AsRef<[u8]>> Packet<T> {
 
     /// Returns the IP version field.
     pub fn version(&self) -> u8 {
-        bytes::read_u8(self.data(), field::VERSION_CLASS_FLOW) >> 4
+        bytes::read_u8(self.data(), field::VERSION_CLASS_FLOW_OFFSET) >> 4
     }
 
     /// Returns the traffic class (DSCP and ECN).
     pub fn traffic_class(&self) -> u8 {
-        (bytes::read_u16(self.data(), field::VERSION_CLASS_FLOW) >> 4) as u8
+        (bytes::read_u16(self.data(), field::VERSION_CLASS_FLOW_OFFSET) >> 4) as u8
     }
 
     /// Returns the payload length in bytes, including extension headers.
     pub fn payload_len(&self) -> u16 {
-        bytes::read_u16(self.data(), field::PAYLOAD_LEN)
+        bytes::read_u16(self.data(), field::PAYLOAD_LEN_OFFSET)
     }
 
     /// Returns the protocol number of the next header.
     pub fn next_header(&self) -> u8 {
-        bytes::read_u8(self.data(), field::NEXT_HEADER)
+        bytes::read_u8(self.data(), field::NEXT_HEADER_OFFSET)
     }
 
     /// Returns the hop limit.
     pub fn hop_limit(&self) -> u8 {
-        bytes::read_u8(self.data(), field::HOP_LIMIT)
+        bytes::read_u8(self.data(), field::HOP_LIMIT_OFFSET)
     }
 
     /// Returns the source address.

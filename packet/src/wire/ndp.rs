@@ -16,13 +16,13 @@ use super::malformed::Malformed;
 use super::{bytes, icmp, ip, proto};
 
 /// Length of the target address, which precedes the options.
-const TARGET_LEN: usize = 16;
+const TARGET_ADDRESS_LEN: usize = 16;
 /// Length of a link-layer address option for Ethernet.
 pub const ADDRESS_OPTION_LEN: usize = 8;
 /// The required hop limit, which proves that no router has forwarded the message (RFC 4861 §7.1).
-pub const HOP_LIMIT: u8 = 255;
+pub const REQUIRED_HOP_LIMIT: u8 = 255;
 /// The link-local all-nodes multicast address.
-pub const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+pub const ALL_NODES_MULTICAST: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 /// Maximum number of options examined per message. Real messages have far fewer, but a 64 KiB
 /// packet could hold eight thousand.
 pub const MAX_OPTIONS: usize = 16;
@@ -91,7 +91,7 @@ impl NdpMessage {
         // The payload of an advertisement has the same layout as that of a solicitation.
         let payload = NeighborSolicitationPayloadSlice::from_slice(message.payload())
             .map_err(|_| Malformed::Truncated)?;
-        if hop_limit != HOP_LIMIT || message.code_u8() != 0 {
+        if hop_limit != REQUIRED_HOP_LIMIT || message.code_u8() != 0 {
             return Err(Malformed::BadField);
         }
         if !message.is_checksum_valid(src.octets(), dst.octets()) {
@@ -146,12 +146,12 @@ impl NdpMessage {
             override_flag: true,
             target_mac: Some(mac),
         };
-        Some((answer, if probe { ALL_NODES } else { src }))
+        Some((answer, if probe { ALL_NODES_MULTICAST } else { src }))
     }
 
     /// Returns an unsolicited advertisement with the override flag, to be sent to all nodes (RFC
     /// 4861 §7.2.6).
-    pub fn announcement(target: Ipv6Addr, mac: Mac, router: bool) -> NdpMessage {
+    pub fn unsolicited_advertisement(target: Ipv6Addr, mac: Mac, router: bool) -> NdpMessage {
         NdpMessage::Advertisement {
             target,
             is_router: router,
@@ -182,21 +182,22 @@ impl NdpMessage {
                 (kind, target, NdpOptionType::TARGET_LINK_LAYER_ADDRESS, target_mac)
             }
         };
-        let mut payload = [0; TARGET_LEN + ADDRESS_OPTION_LEN];
+        let mut payload = [0; TARGET_ADDRESS_LEN + ADDRESS_OPTION_LEN];
         bytes::put_array(&mut payload, 0, target.octets());
         bytes::put_array(
             &mut payload,
-            TARGET_LEN,
+            TARGET_ADDRESS_LEN,
             NdpOptionHeader { option_type, length_units: 1 }.to_bytes(),
         );
-        bytes::put_array(&mut payload, TARGET_LEN + NdpOptionHeader::LEN, mac.unwrap_or_default());
-        let payload = bytes::clamped_slice(&payload, 0, if mac.is_some() { usize::MAX } else { TARGET_LEN });
+        bytes::put_array(&mut payload, TARGET_ADDRESS_LEN + NdpOptionHeader::LEN, mac.unwrap_or_default());
+        let payload =
+            bytes::clamped_slice(&payload, 0, if mac.is_some() { usize::MAX } else { TARGET_ADDRESS_LEN });
         // This fails only for a payload of 4 GiB or more.
         let Ok(header) = Icmpv6Header::with_checksum(kind, src.octets(), dst.octets(), payload) else {
             return;
         };
-        ip::Header { ttl: HOP_LIMIT, ..ip::Header::new(src.into(), dst.into(), proto::ICMPV6) }
-            .append(icmp::HEADER_LEN + payload.len(), out);
+        ip::Header { ttl: REQUIRED_HOP_LIMIT, ..ip::Header::new(src.into(), dst.into(), proto::ICMPV6) }
+            .append_to_buffer(icmp::HEADER_LEN + payload.len(), out);
         out.extend_from_slice(&header.to_bytes());
         out.extend_from_slice(payload);
     }

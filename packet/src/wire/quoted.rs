@@ -73,7 +73,7 @@ impl QuotedPacket {
     ///
     /// # Errors
     /// The same as for [`QuotedPacket::parse`].
-    pub fn parse_at(frame: &[u8], l3: usize, end: usize, v6: bool) -> Result<QuotedPacket, Malformed> {
+    pub fn parse_at_offset(frame: &[u8], l3: usize, end: usize, v6: bool) -> Result<QuotedPacket, Malformed> {
         if v6 { parse_quoted_v6(frame, l3, end) } else { parse_quoted_v4(frame, l3, end) }
     }
 }

@@ -15,8 +15,8 @@ pub const MIN_HEADER_LEN: usize = 20;
 pub const CHECKSUM_OFFSET: usize = 16;
 
 mod field {
-    pub const SRC_PORT: usize = 0;
-    pub const DST_PORT: usize = 2;
+    pub const SRC_PORT_OFFSET: usize = 0;
+    pub const DST_PORT_OFFSET: usize = 2;
     pub const DATA_OFFSET: usize = 12;
     pub const FLAGS_OFFSET: usize = 13;
 }
@@ -127,12 +127,12 @@ impl<T: AsRef<[u8]>> Segment<T> {
 
     /// Returns the source port.
     pub fn src_port(&self) -> u16 {
-        bytes::read_u16(self.data(), field::SRC_PORT)
+        bytes::read_u16(self.data(), field::SRC_PORT_OFFSET)
     }
 
     /// Returns the destination port.
     pub fn dst_port(&self) -> u16 {
-        bytes::read_u16(self.data(), field::DST_PORT)
+        bytes::read_u16(self.data(), field::DST_PORT_OFFSET)
     }
 
     /// Returns the header length in bytes.
@@ -164,7 +164,7 @@ pub struct SegmentFields {
 impl SegmentFields {
     /// Returns the reset that a host without the connection sends in response to `segment`
     /// (RFC 9293 §3.10.7.1). Returns `None` if `segment` is malformed or is itself a reset.
-    pub fn reset_for(segment: &[u8]) -> Option<SegmentFields> {
+    pub fn rst_reply_to(segment: &[u8]) -> Option<SegmentFields> {
         let segment = TcpSlice::from_slice(segment).ok().filter(|segment| !segment.rst())?;
         let (src_port, dst_port) = (segment.destination_port(), segment.source_port());
         if segment.ack() {

@@ -40,10 +40,10 @@ impl Encapsulation {
             |protocol| ip::Header { traffic_class: ip.traffic_class, ..ip::Header::new(src, dst, protocol) };
         let (start, hash) = (into.len(), flow_hash(ip));
         match self {
-            Encapsulation::Ipip => outer(inner).append(len, into),
+            Encapsulation::Ipip => outer(inner).append_to_buffer(len, into),
             Encapsulation::Gue => {
                 let udp_len = udp::HEADER_LEN + GUE_HEADER_LEN + len;
-                outer(proto::UDP).append(udp_len, into);
+                outer(proto::UDP).append_to_buffer(udp_len, into);
                 // The outer checksum is omitted because the inner packet has its own (RFC 6935 for
                 // IPv6).
                 let udp = UdpHeader {

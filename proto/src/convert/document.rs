@@ -128,7 +128,7 @@ group_keys!(convert {
     from_message(group) {
         name: group.name.clone(),
         vips: parse_addresses("vips", &group.vips)?,
-        track: tracked_checks(group)?
+        track: convert_tracked_checks(group)?
     }
 });
 
@@ -154,7 +154,7 @@ impl TryFrom<&wire::TrackedCheck> for domain::TrackedCheck {
     }
 }
 
-fn tracked_checks(group: &wire::Group) -> Result<Vec<domain::TrackedCheck>, ConvertError> {
+fn convert_tracked_checks(group: &wire::Group) -> Result<Vec<domain::TrackedCheck>, ConvertError> {
     let converted = group.track.iter().enumerate().map(|(i, tracked)| {
         domain::TrackedCheck::try_from(tracked).map_err(|e| e.with_parent_field(&format!("track[{i}]")))
     });
@@ -198,7 +198,7 @@ service_keys!(convert {
             .iter()
             .map(|b| b.try_into().map_err(|e: ConvertError| e.with_parent_field(&format!("backend[{}]", b.name))))
             .collect::<Result<_, _>>()?,
-        http: proxy_settings(service)?
+        http: convert_proxy_settings(service)?
     }
 });
 
@@ -246,7 +246,7 @@ backend_keys!(convert {
 http_keys!(convert { Http, to_message(http) {} from_message(http) {} });
 
 /// Converts the field `tcp` of a service in mode `tcp`, and the field `http` in any other mode.
-fn proxy_settings(service: &wire::Service) -> Result<Option<domain::Http>, ConvertError> {
+fn convert_proxy_settings(service: &wire::Service) -> Result<Option<domain::Http>, ConvertError> {
     let mode = domain::Mode::from_wire(service.mode)?;
     let (settings, other, other_name) = match mode {
         domain::Mode::Tcp => (&service.tcp, &service.http, "http"),
@@ -280,29 +280,29 @@ mod tests {
 
     use super::*;
 
-    fn any_name() -> impl Strategy<Value = String> {
+    fn arbitrary_name() -> impl Strategy<Value = String> {
         "[a-z][a-z0-9-]{0,12}"
     }
 
-    fn any_address() -> impl Strategy<Value = IpAddr> {
+    fn arbitrary_address() -> impl Strategy<Value = IpAddr> {
         prop_oneof![any::<[u8; 4]>().prop_map(IpAddr::from), any::<[u8; 16]>().prop_map(IpAddr::from)]
     }
 
-    fn any_addresses() -> impl Strategy<Value = Vec<IpAddr>> {
-        proptest::collection::vec(any_address(), 0..3)
+    fn arbitrary_addresses() -> impl Strategy<Value = Vec<IpAddr>> {
+        proptest::collection::vec(arbitrary_address(), 0..3)
     }
 
-    fn any_group() -> impl Strategy<Value = domain::Group> {
+    fn arbitrary_group() -> impl Strategy<Value = domain::Group> {
         (
-            any_name(),
-            any_addresses(),
-            any_addresses(),
-            any_addresses(),
-            proptest::option::of(any_name()),
+            arbitrary_name(),
+            arbitrary_addresses(),
+            arbitrary_addresses(),
+            arbitrary_addresses(),
+            proptest::option::of(arbitrary_name()),
             any::<bool>(),
             proptest::option::of(any::<u32>()),
             select(Announce::ALL),
-            (any::<bool>(), proptest::collection::vec(any_check(), 0..3)),
+            (any::<bool>(), proptest::collection::vec(arbitrary_health_check(), 0..3)),
         )
             .prop_map(
                 |(
@@ -341,22 +341,22 @@ mod tests {
             )
     }
 
-    fn any_check() -> impl Strategy<Value = domain::HealthCheck> {
+    fn arbitrary_health_check() -> impl Strategy<Value = domain::HealthCheck> {
         (
             (
                 select(domain::CheckType::ALL),
                 proptest::option::of(1..=u16::MAX),
                 "/[a-z]{0,8}",
-                proptest::option::of(any_name()),
+                proptest::option::of(arbitrary_name()),
                 any::<(u16, u16)>(),
             ),
             (any::<bool>(), any::<u32>(), any::<u32>(), any::<u32>(), any::<u32>()),
             (
-                proptest::option::of(any_name()),
-                proptest::collection::vec(any_name(), 0..3),
-                proptest::option::of(any_name()),
-                proptest::option::of(any_name()),
-                proptest::option::of(any_name()),
+                proptest::option::of(arbitrary_name()),
+                proptest::collection::vec(arbitrary_name(), 0..3),
+                proptest::option::of(arbitrary_name()),
+                proptest::option::of(arbitrary_name()),
+                proptest::option::of(arbitrary_name()),
             ),
         )
             .prop_map(
@@ -394,10 +394,10 @@ mod tests {
             )
     }
 
-    fn any_backend() -> impl Strategy<Value = domain::Backend> {
+    fn arbitrary_backend() -> impl Strategy<Value = domain::Backend> {
         (
-            any_name(),
-            any_address(),
+            arbitrary_name(),
+            arbitrary_address(),
             1..=u16::MAX,
             any::<u32>(),
             proptest::option::of(select(domain::AdminState::ALL)),
@@ -415,9 +415,9 @@ mod tests {
             })
     }
 
-    fn any_service() -> impl Strategy<Value = domain::Service> {
+    fn arbitrary_service() -> impl Strategy<Value = domain::Service> {
         (
-            (any_name(), any_name(), any_address(), 1..=u16::MAX),
+            (arbitrary_name(), arbitrary_name(), arbitrary_address(), 1..=u16::MAX),
             (
                 select(domain::Protocol::ALL),
                 select(domain::Mode::ALL),
@@ -426,7 +426,7 @@ mod tests {
                 select(domain::UdpFlows::ALL),
             ),
             (any::<u32>(), any::<u32>(), proptest::option::of(any::<u32>())),
-            (any_check(), proptest::collection::vec(any_backend(), 0..3)),
+            (arbitrary_health_check(), proptest::collection::vec(arbitrary_backend(), 0..3)),
         )
             .prop_map(
                 |(
@@ -491,8 +491,8 @@ mod tests {
     proptest! {
         #[test]
         fn configuration_round_trips_through_protobuf(
-            groups in proptest::collection::vec(any_group(), 0..3),
-            services in proptest::collection::vec(any_service(), 0..3),
+            groups in proptest::collection::vec(arbitrary_group(), 0..3),
+            services in proptest::collection::vec(arbitrary_service(), 0..3),
         ) {
             use prost::Message;
             let document = domain::Document { groups, services };
@@ -502,7 +502,7 @@ mod tests {
         }
     }
 
-    fn service() -> wire::Service {
+    fn test_wire_service() -> wire::Service {
         wire::Service {
             name: "web".into(),
             vip: "192.0.2.100".into(),
@@ -520,7 +520,7 @@ mod tests {
 
     #[test]
     fn absent_fields_take_their_default() {
-        let service = domain::Service::try_from(&service()).unwrap();
+        let service = domain::Service::try_from(&test_wire_service()).unwrap();
         assert_eq!(service.protocol, domain::Protocol::Tcp);
         assert_eq!(service.scheduler, domain::Scheduler::Maglev);
         assert_eq!(service.health, domain::HealthCheck::default());
@@ -531,7 +531,7 @@ mod tests {
 
     #[test]
     fn explicit_weight_zero_is_not_replaced_by_the_default() {
-        let mut wire = service();
+        let mut wire = test_wire_service();
         wire.backends[0].weight = Some(0);
         assert_eq!(domain::Service::try_from(&wire).unwrap().backends[0].weight, 0);
     }
@@ -554,7 +554,7 @@ mod tests {
             ),
         ];
         for (spoil, field, value) in rows {
-            let mut wrong = service();
+            let mut wrong = test_wire_service();
             spoil(&mut wrong);
             let document = wire::Document { groups: vec![], services: vec![wrong] };
             let error = domain::Document::try_from(&document).unwrap_err();

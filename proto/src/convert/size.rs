@@ -8,7 +8,7 @@ use prost::Message as _;
 use super::ConvertError;
 use crate::admin as wire;
 
-/// The maximum [`expanded_service_bytes`] of all services together.
+/// The maximum [`service_bytes_for_all_vips`] of all services together.
 pub const MAX_EXPANDED_CONFIG_BYTES: usize = 8 << 20;
 /// The approximate memory use of one HTTP route (a pair of host and path), in bytes.
 const ESTIMATED_ROUTE_BYTES: usize = 64;
@@ -17,7 +17,7 @@ const ESTIMATED_ROUTE_BYTES: usize = 64;
 const MAX_SERVICE_NAME_LEN: usize = 256;
 
 /// Returns the size in bytes of `service` and its routes, counted once for each VIP.
-pub fn expanded_service_bytes(service: &wire::Service) -> usize {
+pub fn service_bytes_for_all_vips(service: &wire::Service) -> usize {
     let vips = service.vips.len().max(1);
     let routes = service.http.as_ref().map_or(0, |http| http.hosts.len().saturating_mul(http.paths.len()));
     // Validation limits the number of routes before it builds them, but does not limit the copies
@@ -38,7 +38,7 @@ pub fn check_size_limits(services: &[wire::Service]) -> Result<(), ConvertError>
         );
         return Err(ConvertError::new(format!("service[{i}].name"), "", reason));
     }
-    let len = services.iter().map(expanded_service_bytes).fold(0, usize::saturating_add);
+    let len = services.iter().map(service_bytes_for_all_vips).fold(0, usize::saturating_add);
     if len > MAX_EXPANDED_CONFIG_BYTES {
         let reason = format!(
             "the service definitions take {len} bytes, and the limit is {} MiB; a service counts once for \

@@ -15,8 +15,10 @@ fn describe_service_at_vip(service: &str, vip: &str) -> String {
 fn describe_backoff(seconds: u64) -> String {
     match seconds {
         0 => "The retry delay has ended. This warning clears when the node serves the group.".to_owned(),
-        _ => format!("A backoff timer delays the next automatic trial (an attempt to make this node active) \
-                      for another {seconds} s."),
+        _ => format!(
+            "A backoff timer delays the next automatic trial (an attempt to make this node active) \
+                      for another {seconds} s."
+        ),
     }
 }
 

@@ -52,7 +52,7 @@ impl AddressRole {
             AddressRole::Backend(n) => (2, u16::from(n % 6) + 10),
             AddressRole::Host => (1, 2),
             AddressRole::Any(n) => ((n >> 8) % 4, n & 0xff),
-            AddressRole::Multicast if v6 => return IpAddr::V6(ndp::ALL_NODES),
+            AddressRole::Multicast if v6 => return IpAddr::V6(ndp::ALL_NODES_MULTICAST),
             AddressRole::Multicast => return IpAddr::V4(Ipv4Addr::new(224, 0, 0, 1)),
             AddressRole::Broadcast if v6 => return IpAddr::V6(Ipv6Addr::UNSPECIFIED),
             AddressRole::Broadcast => return IpAddr::V4(Ipv4Addr::BROADCAST),
@@ -120,7 +120,7 @@ const SECOND_GROUP_SNAT_COUNT: u8 = 6;
 /// IDs of the first and the second VIP group.
 pub const GROUP_IDS: [u32; 2] = [1, 2];
 
-pub fn build_plan(revision: u64, services: &[ServiceSpec]) -> Plan {
+pub fn build_plan(revision: u64, services: &[ServiceSpec]) -> ForwardingPlan {
     let both_families = |role: AddressRole| vec![role.address(false), role.address(true)];
     let group = |second: bool| GroupPlan {
         id: GROUP_IDS[usize::from(second)],
@@ -133,7 +133,7 @@ pub fn build_plan(revision: u64, services: &[ServiceSpec]) -> Plan {
         all_active: second,
         local_delivery: None,
     };
-    Plan {
+    ForwardingPlan {
         revision,
         groups: vec![group(false), group(true)],
         services: services.iter().take(SERVICE_LIMIT).map(build_service_plan).collect(),
@@ -160,9 +160,9 @@ fn build_service_plan(spec: &ServiceSpec) -> ServicePlan {
             _ => 8080 + u16::from(b.second_port),
         },
         weight: u32::from(b.weight % 4),
-        base_weight: u32::from(b.base_weight % 4),
+        previous_maglev_weight: u32::from(b.base_weight % 4),
         alive: b.alive,
-        removed: false,
+        is_removed_from_config: false,
     };
     ServicePlan {
         id: u32::from(spec.id % 8),
@@ -203,7 +203,7 @@ fn build_service_plan(spec: &ServiceSpec) -> ServicePlan {
 
 /// Returns the initial plan, with `nat`, `dsr` and `nat-transparent` services in both address
 /// families.
-pub fn initial_plan() -> Plan {
+pub fn initial_plan() -> ForwardingPlan {
     let mut services = Vec::new();
     for (n, (mode, udp)) in [(0, false), (1, false), (2, false), (0, true)].into_iter().enumerate() {
         for v6 in [false, true] {
@@ -232,7 +232,7 @@ pub fn initial_plan() -> Plan {
             }));
         }
     }
-    Plan { services, ..build_plan(1, &[]) }
+    ForwardingPlan { services, ..build_plan(1, &[]) }
 }
 
 #[derive(Arbitrary, Clone, Debug)]
@@ -360,12 +360,12 @@ impl FrameSpec {
 
 /// Converts the L4 checksum of an untagged TCP or UDP frame into a partial checksum.
 fn make_checksum_partial(frame: &mut [u8], gso: Gso, gso_size: u16) -> Option<OffloadMetadata> {
-    use komainu_packet::checksum::Sum;
+    use komainu_packet::checksum::OnesComplementSum;
     use komainu_packet::wire::{NetworkLayer, dissect};
     let NetworkLayer::Ip(ip) = dissect(frame).ok()?.network_layer else { return None };
     ip.ports()?;
     let at = ip.l4_checksum_offset()?;
-    let sum = Sum::pseudo_header(ip.src, ip.dst, ip.proto, ip.l4_len() as u32).fold();
+    let sum = OnesComplementSum::pseudo_header(ip.src, ip.dst, ip.proto, ip.l4_len() as u32).fold();
     frame[at..at + 2].copy_from_slice(&sum.to_be_bytes());
     let (start, offset) = (ip.l4_offset as u16, (at - ip.l4_offset) as u16);
     let gso_size = if gso == Gso::None { 0 } else { gso_size };
@@ -424,7 +424,7 @@ impl FramePayload {
                     override_flag: true,
                     target_mac: Some(OTHER_MAC),
                 };
-                message.to_frame(dst_mac, OTHER_MAC, target, ndp::ALL_NODES)
+                message.to_frame(dst_mac, OTHER_MAC, target, ndp::ALL_NODES_MULTICAST)
             }
             FramePayload::Raw(bytes) => bytes.clone(),
         }

@@ -55,7 +55,7 @@ const START: BootTime = BootTime(1_000_000_000_000);
 struct MockNeighbourTable;
 
 impl NextHopLookup for MockNeighbourTable {
-    fn lookup(&self, destination: IpAddr) -> NextHop {
+    fn look_up_next_hop(&self, destination: IpAddr) -> NextHop {
         let (net, host) = match destination {
             IpAddr::V4(a) => (u16::from(a.octets()[2]), u16::from(a.octets()[3])),
             IpAddr::V6(a) => (a.segments()[3], a.segments()[7]),

@@ -23,8 +23,9 @@ const ADD_FLOWTABLE_COMMAND: &str =
 
 /// Runs a shell script in `host`, and fails with its error output if one of its commands fails.
 pub(super) fn run_script(host: &Host, script: &str) -> Result<()> {
-    let output =
-        host.run(|| Command::new("sh").args(["-ec", script]).output()).context("failed to run sh")?;
+    let output = host
+        .run_in_namespace(|| Command::new("sh").args(["-ec", script]).output())
+        .context("failed to run sh")?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(())
 }
@@ -114,7 +115,7 @@ pub(super) fn configure_flowtable(host: &Host) -> Result<()> {
 /// Returns the number of packets that took the kernel's normal forwarding path, which a flowtable
 /// bypasses.
 pub(super) fn routed_packet_count(host: &Host) -> Result<u64> {
-    let snmp = host.run(|| fs::read_to_string("/proc/thread-self/net/snmp"))?;
+    let snmp = host.run_in_namespace(|| fs::read_to_string("/proc/thread-self/net/snmp"))?;
     parse_routed_packet_count(&snmp).context("found no ForwDatagrams counter in /proc/net/snmp")
 }
 

@@ -18,7 +18,7 @@ const CONNTRACK_BUCKETS_PATH: &str = "/proc/sys/net/netfilter/nf_conntrack_bucke
 #[derive(Debug)]
 pub struct RaisedConntrackLimit {
     /// A shell that restores the original limit when its standard input is closed.
-    restore_shell: Child,
+    limit_restoring_process: Child,
 }
 
 impl RaisedConntrackLimit {
@@ -46,7 +46,7 @@ impl RaisedConntrackLimit {
             .process_group(0)
             .spawn()
             .context("failed to start the process that restores the conntrack limit")?;
-        let raised_limit = RaisedConntrackLimit { restore_shell: holder };
+        let raised_limit = RaisedConntrackLimit { limit_restoring_process: holder };
         for (path, value) in
             [(CONNTRACK_BUCKETS_PATH, connections.max(buckets)), (CONNTRACK_MAX_PATH, connections)]
         {
@@ -58,8 +58,8 @@ impl RaisedConntrackLimit {
 
 impl Drop for RaisedConntrackLimit {
     fn drop(&mut self) {
-        drop(self.restore_shell.stdin.take());
+        drop(self.limit_restoring_process.stdin.take());
         // The wait is short, because the shell only has two values left to write.
-        let _ = self.restore_shell.wait();
+        let _ = self.limit_restoring_process.wait();
     }
 }

@@ -21,7 +21,7 @@ use crate::offline_data_path::{GROUP_ID, TestDataPath, healthy_backend};
 
 /// Name of this benchmark, and prefix of its result names.
 pub const METRIC_PREFIX: &str = "engine_thread";
-/// Name and unit of each value that [`measure_round`] returns.
+/// Name and unit of each value that [`measure_flow_rates_once`] returns.
 const RESULT_NAMES_AND_UNITS: [(&str, &str); 4] = [
     ("flow_events", "events/s"),
     ("sync_export", "flows/s"),
@@ -37,9 +37,9 @@ const CONNECTION_COUNT: u32 = 800 * BATCH_SIZE;
 const TIME_UNTIL_FLOWS_EXPIRE: Duration = Duration::from_secs(3600);
 
 /// Takes the place of the queue to the flow synchronisation thread.
-struct UpdateQueue(SyncSender<FlowUpdate>);
+struct FlowUpdateQueue(SyncSender<FlowUpdate>);
 
-impl FlowOutbox for UpdateQueue {
+impl FlowOutbox for FlowUpdateQueue {
     fn send(&mut self, update: FlowUpdate) {
         // The queue has capacity for all updates of a round.
         let _ = self.0.try_send(update);
@@ -51,7 +51,7 @@ impl FlowOutbox for UpdateQueue {
 /// # Errors
 /// Fails if the engine leaves some of the work undone.
 pub fn measure_engine_thread(runs: usize) -> Result<Vec<BenchResult>> {
-    let rounds = (0..runs).map(|_| measure_round()).collect::<Result<Vec<_>>>()?;
+    let rounds = (0..runs).map(|_| measure_flow_rates_once()).collect::<Result<Vec<_>>>()?;
     let lines = RESULT_NAMES_AND_UNITS.into_iter().enumerate().map(|(index, (name, unit))| {
         let values: Vec<f64> = rounds.iter().map(|round| round[index]).collect();
         BenchResult::new(format!("{METRIC_PREFIX}/{name}"), unit, &values, None)
@@ -59,13 +59,13 @@ pub fn measure_engine_thread(runs: usize) -> Result<Vec<BenchResult>> {
     Ok(lines.collect())
 }
 
-fn measure_round() -> Result<[f64; 4]> {
+fn measure_flow_rates_once() -> Result<[f64; 4]> {
     let mut owner = start_data_path();
     let (sender, queue) = sync_channel(2 * CONNECTION_COUNT as usize);
-    owner.engine_mut().set_flow_outbox(Box::new(UpdateQueue(sender)));
+    owner.engine_mut().set_flow_outbox(Box::new(FlowUpdateQueue(sender)));
     let flow_events = measure_flow_events(&mut owner)?;
-    let sync_export = measure_export(&mut owner)?;
-    let sync_apply = measure_standby(&queue.try_iter().collect::<Vec<_>>())?;
+    let sync_export = measure_flow_export_rate(&mut owner)?;
+    let sync_apply = measure_standby_flow_import_rate(&queue.try_iter().collect::<Vec<_>>())?;
 
     let mut time = Duration::ZERO;
     add_cpu_time(&mut time, || owner.run_timers_after(TIME_UNTIL_FLOWS_EXPIRE))?;
@@ -99,7 +99,7 @@ fn measure_flow_events(owner: &mut TestDataPath) -> Result<f64> {
 }
 
 /// Returns the rate at which the owner lists its flows for a full synchronisation.
-fn measure_export(owner: &mut TestDataPath) -> Result<f64> {
+fn measure_flow_export_rate(owner: &mut TestDataPath) -> Result<f64> {
     let (mut exported, mut time) = (0, Duration::ZERO);
     let mut position = Some(0);
     while let Some(from) = position {
@@ -116,9 +116,9 @@ fn measure_export(owner: &mut TestDataPath) -> Result<f64> {
 }
 
 /// Returns the rate at which a standby stores the owner's flows, in its engine and its BPF maps.
-fn measure_standby(updates: &[FlowUpdate]) -> Result<f64> {
+fn measure_standby_flow_import_rate(updates: &[FlowUpdate]) -> Result<f64> {
     let mut standby = start_data_path();
-    let expired = Lease { epoch: 1, arp_reply_until: BootTime(0), forward_until: BootTime(0) };
+    let expired = Lease { ownership_epoch: 1, arp_reply_until: BootTime(0), forward_until: BootTime(0) };
     standby.engine_mut().leases().set(GROUP_ID, expired);
     let mut time = Duration::ZERO;
     for batch in updates.chunks(BATCH_SIZE as usize) {

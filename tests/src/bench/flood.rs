@@ -7,23 +7,23 @@
 
 use anyhow::Result;
 use komainu_packet::lane::kernel::abi::Bench;
-use komainu_packet::lane::kernel::program::harness::Harness;
+use komainu_packet::lane::kernel::program::harness::EbpfTestHarness;
 use komainu_packet::plan::Mode;
 
 use super::program::{
-    self, ACK, FLOW_COUNTS, LoadedProgram, SYN, XDP_TX, time_expecting_action, time_program,
+    self, ACK, FLOW_COUNTS, LoadedProgram, SYN, XDP_TX, time_program, time_program_and_check_action,
 };
 use super::report::{BenchResult, median};
 
 /// Prefix of this benchmark's result names.
 pub const METRIC_PREFIX: &str = "syn_flood_ns";
 const ESTABLISHED_FLOWS: u32 = FLOW_COUNTS[1];
-const FLOOD_FLOWS: u32 = FLOW_COUNTS[3];
+const SYN_FLOOD_FLOW_COUNT: u32 = FLOW_COUNTS[3];
 /// Maximum number of half-open flows that a flood can create. It equals the user-space engine's
 /// `MAX_HALF_OPEN`.
 const MAX_HALF_OPEN_FLOWS: u32 = 8192;
 /// Capacity of the eBPF flow maps after they have grown once.
-const GROWN_MAP_CAPACITY: u32 = 1 << 16;
+const FLOW_MAP_CAPACITY_AFTER_RESIZE: u32 = 1 << 16;
 /// Number of packets between two batches of the flood.
 const PACKETS_BETWEEN_FLOOD_BATCHES: u32 = 1000;
 /// Number of separate measurements in a benchmark round. The round's result is their median.
@@ -34,12 +34,12 @@ const MEASUREMENTS_PER_ROUND: u32 = 9;
 /// # Errors
 /// Fails if the kernel rejects the eBPF program or the program returns an unexpected action.
 pub fn measure_syn_flood(runs: usize, packets: u32) -> Result<Vec<BenchResult>> {
-    let harness = Harness::load()?;
+    let harness = EbpfTestHarness::load()?;
     let mut lines = Vec::new();
     for (mode, name) in [(Mode::Dsr, "dsr"), (Mode::NatTransparent, "nat_transparent"), (Mode::Nat, "nat")] {
         let (mut baseline, mut flooded) = (Vec::new(), Vec::new());
         for _ in 0..runs {
-            let (without, with) = measure_round(&harness, mode, packets)?;
+            let (without, with) = time_with_and_without_flood(&harness, mode, packets)?;
             baseline.push(without);
             flooded.push(with);
         }
@@ -53,16 +53,18 @@ pub fn measure_syn_flood(runs: usize, packets: u32) -> Result<Vec<BenchResult>> 
 
 /// Returns the nanoseconds per packet without and with a flood. Each round loads new eBPF programs
 /// and maps, because their location in memory also affects the result.
-fn measure_round(harness: &Harness, mode: Mode, packets: u32) -> Result<(f64, f64)> {
+fn time_with_and_without_flood(harness: &EbpfTestHarness, mode: Mode, packets: u32) -> Result<(f64, f64)> {
     // In full NAT, the eBPF flow maps are grown beforehand and filled with all the flows that a
     // flood can create.
     let (baseline, flooded) = (
         LoadedProgram::new(mode, false, false)?,
-        LoadedProgram::with_capacity(mode, false, false, GROWN_MAP_CAPACITY)?,
+        LoadedProgram::with_capacity(mode, false, false, FLOW_MAP_CAPACITY_AFTER_RESIZE)?,
     );
-    let packet =
-        |flows, flags, runs: u32| Bench { runs: runs.into(), ..program::client_traffic(false, flags, flows) };
-    let flood = |runs| packet(FLOOD_FLOWS, SYN, runs);
+    let packet = |flows, flags, runs: u32| Bench {
+        runs: runs.into(),
+        ..program::client_tcp_traffic_params(false, flags, flows)
+    };
+    let flood = |runs| packet(SYN_FLOOD_FLOW_COUNT, SYN, runs);
     for loaded in [&baseline, &flooded] {
         loaded.insert_flows(0..ESTABLISHED_FLOWS)?;
         loaded.warm_up(harness, packet(ESTABLISHED_FLOWS, ACK, 0), XDP_TX)?;
@@ -85,7 +87,7 @@ fn measure_round(harness: &Harness, mode: Mode, packets: u32) -> Result<(f64, f6
                         PACKETS_BETWEEN_FLOOD_BATCHES,
                     )?;
                 }
-                *sum += time_expecting_action(
+                *sum += time_program_and_check_action(
                     harness,
                     &packet(ESTABLISHED_FLOWS, ACK, slice * PACKETS_BETWEEN_FLOOD_BATCHES),
                     program,

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use komainu_lab::cluster::document::http_check_toml;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Cluster, Document};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Cluster, ClusterConfigBuilder};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, HTTP_PORT};
 use komainu_lab::traffic::server::Server;
 use komainu_lab::{Lab, StandardTopology};
@@ -28,7 +28,7 @@ pub const METRIC_PREFIX: &str = "idle";
 const NODE_ROLES: [&str; 3] = ["owner", "standby", "witness"];
 const CHECK_INTERVAL_MS: u32 = 1000;
 /// Time for the work that follows a start and a configuration change, which is not measured.
-const SETTLING_TIME: Duration = Duration::from_secs(5);
+const WARM_UP_DURATION: Duration = Duration::from_secs(5);
 
 /// The values of one node in each round.
 #[derive(Clone, Default)]
@@ -50,13 +50,14 @@ impl IdleCluster {
         let mut service =
             standard::standard_service(&lab, "web", vip(0), HTTP_PORT, "tcp", "nat", BACKEND_HTTP_PORT);
         service.health_toml = http_check_toml(BACKEND_HTTP_PORT, CHECK_INTERVAL_MS);
-        let document = Document::default().with_group(standard::web_group(&lab)).with_service(service);
+        let document =
+            ClusterConfigBuilder::default().with_group(standard::web_group(&lab)).with_service(service);
         let mut cluster = Cluster::new(lab, std::path::absolute(binary)?)?;
         cluster.start_all()?;
-        cluster.wait_until_formed(CONDITION_TIMEOUT)?;
-        cluster.apply("lb1", &document)?;
-        cluster.wait_for_all_backends_up(CONDITION_TIMEOUT)?;
-        let owner = cluster.wait_for_owner(GROUP_NAME, CONDITION_TIMEOUT)?;
+        cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT)?;
+        cluster.apply_config("lb1", &document)?;
+        cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT)?;
+        let owner = cluster.wait_for_owner(GROUP_NAME, CLUSTER_STATE_WAIT_TIMEOUT)?;
         Ok(IdleCluster { cluster, _backends: backends, owner })
     }
 
@@ -64,7 +65,9 @@ impl IdleCluster {
     fn processes(&self) -> [Vec<i32>; 3] {
         let standby = if self.owner == "lb1" { "lb2" } else { "lb1" };
         [self.owner.as_str(), standby, "wit"].map(|node| {
-            std::iter::once(self.cluster.process(node).pid()).chain(self.cluster.monitor_pid(node)).collect()
+            std::iter::once(self.cluster.node_process(node).pid())
+                .chain(self.cluster.monitor_pid(node))
+                .collect()
         })
     }
 }
@@ -84,7 +87,7 @@ pub fn measure_idle_daemons(
         let started = IdleCluster::start(binary);
         clusters.push(started.with_context(|| format!("failed to start a cluster of {}", binary.display()))?);
     }
-    thread::sleep(SETTLING_TIME);
+    thread::sleep(WARM_UP_DURATION);
     let nodes: Vec<Vec<i32>> = clusters.iter().flat_map(IdleCluster::processes).collect();
     let mut samples = vec![NodeSamples::default(); nodes.len()];
     for _ in 0..runs {
@@ -98,7 +101,7 @@ pub fn measure_idle_daemons(
         }
     }
     for idle in &clusters {
-        let owner = idle.cluster.wait_for_owner(GROUP_NAME, CONDITION_TIMEOUT)?;
+        let owner = idle.cluster.wait_for_owner(GROUP_NAME, CLUSTER_STATE_WAIT_TIMEOUT)?;
         ensure!(owner == idle.owner, "the owner changed during the measurement: run it on a quiet machine");
     }
     let cpu: Vec<_> = samples.iter().map(|node| node.cpu_ms_per_second.as_slice()).collect();

@@ -22,7 +22,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::paths::NetworkPath;
 
 /// Bytes per send or read call, typical for a file server.
-const CHUNK_BYTES: usize = 256 * 1024;
+const SOCKET_IO_CHUNK_BYTES: usize = 256 * 1024;
 /// UDP payload size that yields a minimum-size Ethernet frame.
 const UDP_PAYLOAD_LEN: usize = 18;
 /// UDP receive buffer size, enough for tens of thousands of datagrams.
@@ -81,7 +81,7 @@ impl Metric {
 
     /// Returns the number of rounds for `--runs runs`. Single-connection metrics vary more, so they
     /// get more rounds.
-    pub fn round_count(self, runs: usize) -> usize {
+    pub fn measurement_round_count(self, runs: usize) -> usize {
         match self {
             Metric::TcpBulk | Metric::TcpBulkOneCpu | Metric::TcpBulkToClient => 2 * runs + 1,
             Metric::UdpPackets | Metric::TcpConnections => runs,
@@ -99,9 +99,9 @@ impl Metric {
     /// Fails if the path forwards nothing or too many operations fail.
     pub fn measure(self, lab: &Lab, path: &NetworkPath, time: Duration) -> Result<f64> {
         match self {
-            Metric::TcpBulk => measure_tcp_bulk(lab, path, time, BulkMode::ToServer),
-            Metric::TcpBulkOneCpu => measure_tcp_bulk(lab, path, time, BulkMode::OnOneCpu),
-            Metric::TcpBulkToClient => measure_tcp_bulk(lab, path, time, BulkMode::ToClient),
+            Metric::TcpBulk => measure_tcp_bulk(lab, path, time, BulkTransferMode::ToServer),
+            Metric::TcpBulkOneCpu => measure_tcp_bulk(lab, path, time, BulkTransferMode::OnOneCpu),
+            Metric::TcpBulkToClient => measure_tcp_bulk(lab, path, time, BulkTransferMode::ToClient),
             Metric::UdpPackets => measure_udp_packets(lab, path, time),
             Metric::TcpConnections => measure_tcp_connections(lab, path, time),
         }
@@ -125,18 +125,19 @@ pub(super) fn pin_to_cpus(cpus: Range<usize>) -> Result<()> {
 
 /// The direction of a bulk transfer, and whether both ends share one CPU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum BulkMode {
+enum BulkTransferMode {
     ToServer,
     OnOneCpu,
     ToClient,
 }
 
-fn measure_tcp_bulk(lab: &Lab, path: &NetworkPath, time: Duration, bulk: BulkMode) -> Result<f64> {
-    let stay = move || if bulk == BulkMode::OnOneCpu { pin_to_first_cpu() } else { Ok(()) };
-    let listener = lab.host(path.server_host).run(|| TcpListener::bind(path.listen_address))?;
-    let at_client = lab.host("client").run(|| connect(path.client_address, path.target_address))?;
+fn measure_tcp_bulk(lab: &Lab, path: &NetworkPath, time: Duration, bulk: BulkTransferMode) -> Result<f64> {
+    let stay = move || if bulk == BulkTransferMode::OnOneCpu { pin_to_first_cpu() } else { Ok(()) };
+    let listener = lab.host(path.server_host).run_in_namespace(|| TcpListener::bind(path.listen_address))?;
+    let at_client =
+        lab.host("client").run_in_namespace(|| connect(path.client_address, path.target_address))?;
     let (at_server, _) = listener.accept()?;
-    let ((sender, from), (mut receiver, to)) = if bulk == BulkMode::ToClient {
+    let ((sender, from), (mut receiver, to)) = if bulk == BulkTransferMode::ToClient {
         ((at_server, path.server_host), (at_client, "client"))
     } else {
         ((at_client, "client"), (at_server, path.server_host))
@@ -144,7 +145,7 @@ fn measure_tcp_bulk(lab: &Lab, path: &NetworkPath, time: Duration, bulk: BulkMod
     receiver.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     let sink = lab.host(to).spawn_thread("sink", move || -> Result<(u64, Duration)> {
         stay()?;
-        let mut buffer = vec![0; CHUNK_BYTES];
+        let mut buffer = vec![0; SOCKET_IO_CHUNK_BYTES];
         let (mut bytes, mut first, mut last) = (0u64, None, Instant::now());
         loop {
             let n = receiver.read(&mut buffer)?;
@@ -161,18 +162,18 @@ fn measure_tcp_bulk(lab: &Lab, path: &NetworkPath, time: Duration, bulk: BulkMod
         }
         Ok((bytes, last - first.context("the receiver got no data")?))
     });
-    let sent = lab.host(from).run(move || -> Result<()> {
+    let sent = lab.host(from).run_in_namespace(move || -> Result<()> {
         stay()?;
         sender.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
         // Use `sendfile` like a file server, so that the sender's copying does not dominate the
         // result.
         let mut file = File::from(memfd_create("bulk", MFdFlags::empty())?);
-        file.write_all(&[0x5a; CHUNK_BYTES])?;
+        file.write_all(&[0x5a; SOCKET_IO_CHUNK_BYTES])?;
         let end = Instant::now() + time;
         while Instant::now() < end {
             let mut at = 0;
-            while at < CHUNK_BYTES as i64 {
-                let rest = CHUNK_BYTES - at as usize;
+            while at < SOCKET_IO_CHUNK_BYTES as i64 {
+                let rest = SOCKET_IO_CHUNK_BYTES - at as usize;
                 sendfile64(&sender, &file, Some(&mut at), rest)?;
             }
         }
@@ -186,12 +187,12 @@ fn measure_tcp_bulk(lab: &Lab, path: &NetworkPath, time: Duration, bulk: BulkMod
 }
 
 fn measure_udp_packets(lab: &Lab, path: &NetworkPath, time: Duration) -> Result<f64> {
-    let receiver = lab.host(path.server_host).run(|| UdpSocket::bind(path.listen_address))?;
+    let receiver = lab.host(path.server_host).run_in_namespace(|| UdpSocket::bind(path.listen_address))?;
     receiver.set_read_timeout(Some(Duration::from_millis(200)))?;
     // The receiver shares the CPUs with everything else. A large buffer prevents drops while it
     // waits for a CPU.
     setsockopt(&receiver, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES)?;
-    let sender = lab.host("client").run(|| -> std::io::Result<UdpSocket> {
+    let sender = lab.host("client").run_in_namespace(|| -> std::io::Result<UdpSocket> {
         let s = UdpSocket::bind((path.client_address, 0))?;
         s.connect(path.target_address)?;
         Ok(s)
@@ -217,7 +218,7 @@ fn measure_udp_packets(lab: &Lab, path: &NetworkPath, time: Duration) -> Result<
         }
         (packets, last - start)
     });
-    lab.host("client").run(|| {
+    lab.host("client").run_in_namespace(|| {
         let end = Instant::now() + time;
         while Instant::now() < end {
             for _ in 0..32 {
@@ -234,7 +235,7 @@ fn measure_udp_packets(lab: &Lab, path: &NetworkPath, time: Duration) -> Result<
 }
 
 fn measure_tcp_connections(lab: &Lab, path: &NetworkPath, time: Duration) -> Result<f64> {
-    let listener = Arc::new(lab.host(path.server_host).run(|| listen(path.listen_address))?);
+    let listener = Arc::new(lab.host(path.server_host).run_in_namespace(|| listen(path.listen_address))?);
     let stop = Arc::new(AtomicBool::new(false));
     let acceptors: Vec<_> = (0..SERVER_THREADS)
         .map(|_| {

@@ -32,73 +32,78 @@ const MIB: f64 = (1 << 20) as f64;
 
 /// One memory measurement. `name` appears in the results.
 #[derive(Clone, Copy, Debug)]
-struct MemoryCase {
+struct MemoryBenchmark {
     name: &'static str,
-    hook: Option<Hook>,
-    mode: Mode,
+    ebpf_hook: Option<Hook>,
+    forwarding_mode: Mode,
     workload: Workload,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Workload {
     /// Connections to a service whose backends do not change.
-    Flows,
+    FlowsWithStableBackends,
     /// Connections to a service in which one of 100 backends is draining.
     FlowsWithDrainingBackend,
     /// A SYN flood to which the backends do not reply.
-    Flood,
+    UnansweredSynFlood,
     /// A SYN flood in which the backends reply to every SYN, as they do with SYN cookies.
     FloodWithSynAcks,
 }
 
-const CASES: [MemoryCase; 9] = [
-    MemoryCase { name: "flow_memory/af_packet_nat", hook: None, mode: Mode::Nat, workload: Workload::Flows },
-    MemoryCase {
+const MEMORY_BENCHMARKS: [MemoryBenchmark; 9] = [
+    MemoryBenchmark {
+        name: "flow_memory/af_packet_nat",
+        ebpf_hook: None,
+        forwarding_mode: Mode::Nat,
+        workload: Workload::FlowsWithStableBackends,
+    },
+    MemoryBenchmark {
         name: "flow_memory/xdp_nat",
-        hook: Some(Hook::Xdp),
-        mode: Mode::Nat,
-        workload: Workload::Flows,
+        ebpf_hook: Some(Hook::Xdp),
+        forwarding_mode: Mode::Nat,
+        workload: Workload::FlowsWithStableBackends,
     },
-    MemoryCase {
+    MemoryBenchmark {
         name: "flow_memory/xdp_dsr",
-        hook: Some(Hook::Xdp),
-        mode: Mode::Dsr,
-        workload: Workload::Flows,
+        ebpf_hook: Some(Hook::Xdp),
+        forwarding_mode: Mode::Dsr,
+        workload: Workload::FlowsWithStableBackends,
     },
-    MemoryCase {
+    MemoryBenchmark {
         name: "flow_memory/xdp_dsr_in_transition",
-        hook: Some(Hook::Xdp),
-        mode: Mode::Dsr,
+        ebpf_hook: Some(Hook::Xdp),
+        forwarding_mode: Mode::Dsr,
         workload: Workload::FlowsWithDrainingBackend,
     },
-    MemoryCase {
+    MemoryBenchmark {
         name: "syn_flood_memory/xdp_dsr",
-        hook: Some(Hook::Xdp),
-        mode: Mode::Dsr,
-        workload: Workload::Flood,
+        ebpf_hook: Some(Hook::Xdp),
+        forwarding_mode: Mode::Dsr,
+        workload: Workload::UnansweredSynFlood,
     },
-    MemoryCase {
+    MemoryBenchmark {
         name: "syn_flood_memory/xdp_nat",
-        hook: Some(Hook::Xdp),
-        mode: Mode::Nat,
-        workload: Workload::Flood,
+        ebpf_hook: Some(Hook::Xdp),
+        forwarding_mode: Mode::Nat,
+        workload: Workload::UnansweredSynFlood,
     },
-    MemoryCase {
+    MemoryBenchmark {
         name: "syn_flood_memory/xdp_nat_answered",
-        hook: Some(Hook::Xdp),
-        mode: Mode::Nat,
+        ebpf_hook: Some(Hook::Xdp),
+        forwarding_mode: Mode::Nat,
         workload: Workload::FloodWithSynAcks,
     },
-    MemoryCase {
+    MemoryBenchmark {
         name: "syn_flood_memory/af_packet_nat",
-        hook: None,
-        mode: Mode::Nat,
-        workload: Workload::Flood,
+        ebpf_hook: None,
+        forwarding_mode: Mode::Nat,
+        workload: Workload::UnansweredSynFlood,
     },
-    MemoryCase {
+    MemoryBenchmark {
         name: "syn_flood_memory/af_packet_nat_answered",
-        hook: None,
-        mode: Mode::Nat,
+        ebpf_hook: None,
+        forwarding_mode: Mode::Nat,
         workload: Workload::FloodWithSynAcks,
     },
 ];
@@ -109,7 +114,7 @@ const CASES: [MemoryCase; 9] = [
 /// Fails if any case fails.
 pub fn measure_all_cases(program: &std::path::Path) -> Result<Vec<BenchResult>> {
     let mut lines = Vec::new();
-    for case in CASES {
+    for case in MEMORY_BENCHMARKS {
         let output = Command::new(program).args(["--memory-of", case.name]).output()?;
         if !output.status.success() {
             bail!("{}: {}", case.name, String::from_utf8_lossy(&output.stderr));
@@ -138,8 +143,11 @@ pub fn measure_all_cases(program: &std::path::Path) -> Result<Vec<BenchResult>> 
 /// # Errors
 /// Fails if the case does not exist or the memory usage cannot be read.
 pub fn measure_case(name: &str) -> Result<f64> {
-    let case = CASES.into_iter().find(|c| c.name == name).with_context(|| format!("unknown case {name}"))?;
-    let mut path = TestDataPath::new(case.hook, case.mode, DEFAULT_MAX_FLOWS);
+    let case = MEMORY_BENCHMARKS
+        .into_iter()
+        .find(|c| c.name == name)
+        .with_context(|| format!("unknown case {name}"))?;
+    let mut path = TestDataPath::new(case.ebpf_hook, case.forwarding_mode, DEFAULT_MAX_FLOWS);
     let mut backends: Vec<BackendPlan> = (1..=BACKEND_COUNT).map(healthy_backend).collect();
     path.install_plan(&backends);
     for flow in 0..BASELINE_FLOWS {
@@ -150,7 +158,7 @@ pub fn measure_case(name: &str) -> Result<f64> {
         path.install_plan(&backends);
     }
     let before = memory_used()?;
-    if matches!(case.workload, Workload::Flood | Workload::FloodWithSynAcks) {
+    if matches!(case.workload, Workload::UnansweredSynFlood | Workload::FloodWithSynAcks) {
         for flow in BASELINE_FLOWS..BASELINE_FLOWS + FLOOD_SYNS {
             let there = path.send_client_segment(flow, SegmentFlags::Syn);
             if case.workload == Workload::FloodWithSynAcks

@@ -17,7 +17,7 @@ use komainu_lab::topology::{HostSpec, INSIDE_SEGMENT, LinkSpec, RouteSpec, SERVI
 use komainu_lab::{Host, Lab, Process, Topology};
 use komainu_packet::lane::af_packet::AfPacketConfig;
 use komainu_packet::lane::{DataPathKind, SharedPacketDataPath};
-use komainu_packet::plan::{Mode, Plan, Protocol};
+use komainu_packet::plan::{ForwardingPlan, Mode, Protocol};
 
 use crate::data_path::{self, LeaseRenewer};
 
@@ -48,7 +48,7 @@ pub struct NetworkPath {
     /// The path's name in the benchmark results.
     pub name: String,
     /// Names of the paths to compare with. Each comparison is one line in the results.
-    pub compared_paths: Vec<&'static str>,
+    pub baseline_path_names: Vec<&'static str>,
     /// Name of the server host.
     pub server_host: &'static str,
     /// The client's source address.
@@ -66,7 +66,7 @@ pub const DIRECT_PATH: &str = "direct";
 /// Name of the benchmark path with kernel forwarding in both directions.
 pub const KERNEL_FORWARDING_PATH: &str = "kernel_forwarding";
 /// Name of the benchmark path with kernel forwarding towards the server and direct server return.
-pub const KERNEL_ONE_WAY_PATH: &str = "kernel_forwarding_one_way";
+pub const KERNEL_DSR_PATH_NAME: &str = "kernel_forwarding_one_way";
 /// Name of the benchmark path through nftables DNAT.
 pub const NFTABLES_DNAT_PATH: &str = "nftables_dnat";
 /// Name of the benchmark path through HAProxy in TCP mode.
@@ -77,36 +77,39 @@ pub const HAPROXY_TCP_PATH: &str = "haproxy_tcp";
 struct BalancerHost {
     data_path_kind: DataPathKind,
     host: &'static str,
-    host_number: u8,
+    address_last_octet_offset: u8,
 }
 
 /// The data paths under test, in report order.
 const BALANCER_HOSTS: [BalancerHost; 2] = [
-    BalancerHost { data_path_kind: DataPathKind::AfPacket, host: "lbaf", host_number: 5 },
-    BalancerHost { data_path_kind: DataPathKind::Tc, host: "lbtc", host_number: 6 },
+    BalancerHost { data_path_kind: DataPathKind::AfPacket, host: "lbaf", address_last_octet_offset: 5 },
+    BalancerHost { data_path_kind: DataPathKind::Tc, host: "lbtc", address_last_octet_offset: 6 },
 ];
 
 impl BalancerHost {
     fn host_addresses(&self) -> [IpAddr; 2] {
-        [ipv4_address(192, 0, 2, self.host_number), ipv4_address(10, 20, 0, self.host_number)]
+        [
+            ipv4_address(192, 0, 2, self.address_last_octet_offset),
+            ipv4_address(10, 20, 0, self.address_last_octet_offset),
+        ]
     }
 
     fn vip(&self) -> IpAddr {
-        ipv4_address(192, 0, 2, 100 + self.host_number)
+        ipv4_address(192, 0, 2, 100 + self.address_last_octet_offset)
     }
 
     fn inside_vip(&self) -> IpAddr {
-        ipv4_address(10, 20, 0, 100 + self.host_number)
+        ipv4_address(10, 20, 0, 100 + self.address_last_octet_offset)
     }
 
     fn snat_address(&self) -> IpAddr {
-        ipv4_address(10, 20, 0, 150 + self.host_number)
+        ipv4_address(10, 20, 0, 150 + self.address_last_octet_offset)
     }
 
     /// Returns the client's address for `nat-transparent`. The server routes replies to this
     /// address through this balancer.
     fn transparent_client_address(&self) -> IpAddr {
-        ipv4_address(192, 0, 2, 40 + self.host_number)
+        ipv4_address(192, 0, 2, 40 + self.address_last_octet_offset)
     }
 }
 
@@ -188,9 +191,9 @@ impl BenchNetwork {
                     &[INSIDE_BACKEND_ADDRESS],
                 );
             }
-            lane.install(plan)?;
+            lane.install_plan(plan)?;
             renewers.push(LeaseRenewer::start(Arc::clone(&lane)));
-            lane.announce(data_path::GROUP_ID);
+            lane.announce_vips(data_path::GROUP_ID);
             lanes.push(lane);
         }
         Ok(BenchNetwork {
@@ -205,7 +208,7 @@ impl BenchNetwork {
 
 /// Returns a forwarding plan with `services` services of `backends` backends each. Each service's
 /// first backend has the weight `weight`.
-pub fn large_plan(revision: u64, services: u16, backends: u16, weight: u32) -> Plan {
+pub fn large_forwarding_plan(revision: u64, services: u16, backends: u16, weight: u32) -> ForwardingPlan {
     let vip = ipv4_address(192, 0, 2, 200);
     let mut plan = data_path::plan_without_services(revision, &[vip], &[], &[]);
     // Use full NAT, because this many backend addresses do not fit into the service network.
@@ -217,7 +220,7 @@ pub fn large_plan(revision: u64, services: u16, backends: u16, weight: u32) -> P
     }
     for service in &mut plan.services {
         service.backends[0].weight = weight;
-        service.backends[0].base_weight = weight;
+        service.backends[0].previous_maglev_weight = weight;
     }
     plan
 }
@@ -227,7 +230,7 @@ fn network_paths() -> Vec<NetworkPath> {
         |name: &str, peers: &[&'static str], server, from, to: (IpAddr, u16), listen: (IpAddr, u16)| {
             NetworkPath {
                 name: name.to_owned(),
-                compared_paths: peers.to_vec(),
+                baseline_path_names: peers.to_vec(),
                 server_host: server,
                 client_address: from,
                 target_address: to.into(),
@@ -246,7 +249,7 @@ fn network_paths() -> Vec<NetworkPath> {
             (INSIDE_BACKEND_ADDRESS, 5010),
         ),
         path(
-            KERNEL_ONE_WAY_PATH,
+            KERNEL_DSR_PATH_NAME,
             &[DIRECT_PATH],
             "be1",
             CLIENT_ADDRESS,
@@ -285,7 +288,7 @@ fn network_paths() -> Vec<NetworkPath> {
         paths.extend([
             path(
                 &name("dsr"),
-                &peers(KERNEL_ONE_WAY_PATH),
+                &peers(KERNEL_DSR_PATH_NAME),
                 "be1",
                 CLIENT_ADDRESS,
                 (vip, PORT_DSR),
@@ -402,7 +405,7 @@ pub(super) fn start_haproxy(
         .context("failed to run haproxy: install it with \"deploy/setup.sh bench\"")?;
     // Wait until HAProxy accepts connections. No backend is running yet.
     let end = Instant::now() + Duration::from_secs(5);
-    while lab.host(host).run(|| TcpStream::connect(bind)).is_err() {
+    while lab.host(host).run_in_namespace(|| TcpStream::connect(bind)).is_err() {
         if Instant::now() > end {
             let log = std::fs::read_to_string(process.log_path()).unwrap_or_default();
             bail!("haproxy did not start listening: {log}");
@@ -417,7 +420,7 @@ pub(super) fn start_haproxy(
 /// # Errors
 /// Fails if `nft` is missing or rejects the rules.
 pub fn load_nftables_rules(host: &Host, rules: &str) -> Result<()> {
-    host.run(|| {
+    host.run_in_namespace(|| {
         let mut child = Command::new("nft")
             .args(["-f", "-"])
             .stdin(Stdio::piped())

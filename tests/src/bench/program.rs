@@ -22,11 +22,11 @@ use komainu_packet::lane::kernel::flow_table::FlowEventConsumer;
 use komainu_packet::lane::kernel::flow_table::GrowthStatus;
 use komainu_packet::lane::kernel::maps::FlowLookup;
 use komainu_packet::lane::kernel::plan::{PlanSnapshot, PlanWriter};
-use komainu_packet::lane::kernel::program::harness::Harness;
+use komainu_packet::lane::kernel::program::harness::EbpfTestHarness;
 use komainu_packet::lane::kernel::program::{Hook, LoadedEbpfProgram, MapCapacities};
 use komainu_packet::lease::LeaseTable;
 use komainu_packet::plan::{
-    BackendPlan, DeadBackendPolicy, GroupPlan, Mode, Plan, Protocol, Scheduler, ServicePlan,
+    BackendPlan, DeadBackendPolicy, ForwardingPlan, GroupPlan, Mode, Protocol, Scheduler, ServicePlan,
 };
 use komainu_packet::tables::HASH_SEED;
 use komainu_packet::time::BootTime;
@@ -47,14 +47,14 @@ const NEW_FLOWS_PER_BATCH: u32 = 4096;
 /// turn.
 const TIMED_BATCHES_PER_ROUND: u32 = 16;
 /// Time since the last packet of each pre-populated flow.
-const FLOW_AGE: Duration = Duration::from_secs(1);
-/// The `Flow::state_bits` value of an established flow whose backend has replied.
+const PRELOADED_FLOW_IDLE_TIME: Duration = Duration::from_secs(1);
+/// The `Flow::encoded_state` value of an established flow whose backend has replied.
 const ESTABLISHED_STATE_BITS: u8 = 0x61;
 const OWN_MAC: [u8; 6] = [2, 0, 0, 0, 0, 0xaa];
 const GROUP_ID: u32 = 1;
 /// Index of the filter that tells the eBPF program which flows of the benchmark's service may be
 /// tracked.
-const FLOW_FILTER_INDEX: u32 = 0;
+const TRACKED_FLOW_FILTER_INDEX: u32 = 0;
 pub(super) const SYN: u8 = 0x02;
 pub(super) const ACK: u8 = 0x10;
 /// XDP actions: `XDP_PASS` hands the packet to user space, and `XDP_TX` sends it out of the port it
@@ -68,8 +68,8 @@ pub(super) const XDP_TX: u32 = 3;
 /// # Errors
 /// Fails if the kernel rejects the eBPF program or the program does not forward the packets.
 pub fn measure_all_modes(flows: &[u32], runs: usize, packets: u32) -> Result<Vec<BenchResult>> {
-    let harness = Harness::load()?;
-    let mut lines = measure_clocks(&harness, runs, packets)?;
+    let harness = EbpfTestHarness::load()?;
+    let mut lines = measure_clock_helper_cost(&harness, runs, packets)?;
     for (mode, v6) in [
         (Mode::Dsr, false),
         (Mode::Dsr, true),
@@ -84,14 +84,18 @@ pub fn measure_all_modes(flows: &[u32], runs: usize, packets: u32) -> Result<Vec
                 continue;
             }
             let loaded = LoadedProgram::new(mode, v6, in_transition)?;
-            lines.extend(loaded.measure(&harness, flows, runs, packets)?);
+            lines.extend(loaded.measure_cost_per_packet(&harness, flows, runs, packets)?);
         }
     }
     Ok(lines)
 }
 
 /// Measures an empty eBPF program, and the additional cost of each clock helper.
-fn measure_clocks(harness: &Harness, runs: usize, packets: u32) -> Result<Vec<BenchResult>> {
+fn measure_clock_helper_cost(
+    harness: &EbpfTestHarness,
+    runs: usize,
+    packets: u32,
+) -> Result<Vec<BenchResult>> {
     let frame = [0; 96];
     let names = ["clock_boot", "clock_monotonic", "clock_coarse", "clock_jiffies"];
     let (mut floors, mut values) = (Vec::new(), vec![Vec::new(); names.len()]);
@@ -114,9 +118,9 @@ pub(super) struct LoadedProgram {
     ebpf_program: LoadedEbpfProgram,
     flow_events: Mutex<FlowEventConsumer>,
     engine: Engine,
-    mode: Mode,
+    forwarding_mode: Mode,
     is_ipv6: bool,
-    in_transition: bool,
+    has_two_maglev_tables: bool,
 }
 
 impl LoadedProgram {
@@ -152,43 +156,46 @@ impl LoadedProgram {
         maps.leases().write(GROUP_ID, &lease);
         let service = PortConfig { mac: OWN_MAC, ifindex: 1, mtu: 1500, addresses: vec![] };
         let config = EngineConfig {
-            service_port: service,
-            inside_ports: vec![],
+            service_interface: service,
+            inside_interfaces: vec![],
             max_flows: 16,
             new_flows_per_second: 0,
             hash_seed: 1,
         };
         let mut engine = Engine::new(config, Arc::new(LeaseTable::new()));
-        engine.install_plan(build_plan(mode, v6, in_transition), BootTime(0))?;
+        engine.install_plan(build_forwarding_plan(mode, v6, in_transition), BootTime(0))?;
         PlanWriter::new(Arc::clone(&maps))
             .install(&PlanSnapshot::from_engine(&engine), &SingleNextHop([2, 0, 0, 1, 0, 1]))?;
         Ok(LoadedProgram {
             ebpf_program: kernel,
             flow_events: events,
             engine,
-            mode,
+            forwarding_mode: mode,
             is_ipv6: v6,
-            in_transition,
+            has_two_maglev_tables: in_transition,
         })
     }
 
     /// Inserts the flows in the given range into the flow table, if the mode would track them.
     pub(super) fn insert_flows(&self, flows: Range<u32>) -> Result<()> {
         let maps = self.ebpf_program.maps();
-        let all = self.mode == Mode::Nat;
-        if !all && !self.in_transition {
+        let all = self.forwarding_mode == Mode::Nat;
+        if !all && !self.has_two_maglev_tables {
             return Ok(());
         }
-        let number = self.engine.service_state_number(0);
-        let service = &self.engine.tables().services()[0];
-        let begun = BootTime(BootTime::now().0.saturating_sub(FLOW_AGE.as_nanos() as u64));
+        let number = self.engine.service_state_index(0);
+        let service = &self.engine.forwarding_tables().services()[0];
+        let begun = BootTime(BootTime::now().0.saturating_sub(PRELOADED_FLOW_IDLE_TIME.as_nanos() as u64));
         for flow in flows {
             let (client, port) = client_endpoint(self.is_ipv6, flow);
-            let hash = service.hash((client, port).into(), service.port);
+            let hash = service.maglev_hash((client, port).into(), service.port);
             let slot = service.backends_for_hash(hash);
-            let Some(backend) = slot.base_backend.filter(|_| all || slot.in_transition()) else { continue };
+            let Some(backend) = slot.previous_table_backend.filter(|_| all || slot.has_backend_changed())
+            else {
+                continue;
+            };
             if !all {
-                maps.set_flow_filter_bit(FLOW_FILTER_INDEX, hash, true);
+                maps.set_flow_filter_bit(TRACKED_FLOW_FILTER_INDEX, hash, true);
             }
             // Derive the SNAT port as every node does.
             let id = service.backends[usize::from(backend)].id;
@@ -197,7 +204,7 @@ impl LoadedProgram {
                 + hash::scale_to_range(from, u32::from(FIRST_UPPER_SNAT_PORT - SNAT_PORT_MIN)) as u16;
             let cell = FlowCell {
                 last_seen: begun.0,
-                backend: self.engine.backend_state_number(0, backend),
+                backend: self.engine.backend_state_index(0, backend),
                 flags: abi::FLOW_STEADY | if all { abi::FLOW_BOUND } else { 0 },
                 progress: ESTABLISHED_STATE_BITS,
                 snat_port: snat_port.to_be_bytes(),
@@ -211,14 +218,17 @@ impl LoadedProgram {
         }
         maps.set_flow_lookup(
             number,
-            FlowLookup::Enabled { all_flows_mirrored: true, filter_id: (!all).then_some(FLOW_FILTER_INDEX) },
+            FlowLookup::Enabled {
+                all_flows_mirrored: true,
+                filter_id: (!all).then_some(TRACKED_FLOW_FILTER_INDEX),
+            },
         );
         Ok(())
     }
 
     /// Prepares reply packets from a backend to `flows` clients, and a route to those clients. In
     /// full NAT, each flow gets its own SNAT port, counting up from the lowest.
-    pub(super) fn prepare_replies(&self, flows: u32) -> Result<Bench> {
+    pub(super) fn prepare_backend_reply_packets(&self, flows: u32) -> Result<Bench> {
         let maps = self.ebpf_program.maps();
         let any: IpAddr =
             if self.is_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
@@ -226,22 +236,22 @@ impl LoadedProgram {
         maps.put_route(any, 0, router)?;
         maps.write_route_summary([(&(any, 0), &router)].into_iter());
         let (backend, snat) = (host_address(self.is_ipv6, 10, 1001), snat_address(self.is_ipv6));
-        if self.mode != Mode::Nat {
+        if self.forwarding_mode != Mode::Nat {
             let frame = build_tcp_frame((backend, 80), client_endpoint(self.is_ipv6, 0), ACK);
-            return Ok(Bench { back: 1, frame, ..client_traffic(self.is_ipv6, ACK, flows) });
+            return Ok(Bench { back: 1, frame, ..client_tcp_traffic_params(self.is_ipv6, ACK, flows) });
         }
         for flow in 0..flows {
             let (client, port) = client_endpoint(self.is_ipv6, flow);
             let snat_port = SNAT_PORT_MIN + flow as u16;
             let cell = FlowCell {
                 last_seen: BootTime::now().0,
-                backend: self.engine.backend_state_number(0, 0),
+                backend: self.engine.backend_state_index(0, 0),
                 flags: abi::FLOW_STEADY | abi::FLOW_BOUND,
                 progress: ESTABLISHED_STATE_BITS,
                 snat_port: snat_port.to_be_bytes(),
                 snat: abi::wide(snat),
                 client: abi::wide(client),
-                service: self.engine.service_state_number(0),
+                service: self.engine.service_state_index(0),
                 client_port: port.to_be_bytes(),
                 ..FlowCell::zeroed()
             };
@@ -255,7 +265,7 @@ impl LoadedProgram {
             maps.put_flow(&cell, Some(&name)).context("failed to insert a flow into the eBPF flow table")?;
         }
         let frame = build_tcp_frame((backend, 80), (snat, SNAT_PORT_MIN), ACK);
-        Ok(Bench { back: 1, frame, ..client_traffic(self.is_ipv6, ACK, flows) })
+        Ok(Bench { back: 1, frame, ..client_tcp_traffic_params(self.is_ipv6, ACK, flows) })
     }
 
     /// Returns the descriptor of the eBPF program.
@@ -265,14 +275,16 @@ impl LoadedProgram {
 
     /// Makes the eBPF program create at least `flows` new full NAT flows, and removes them again.
     /// Returns the nanoseconds per flow.
-    fn measure_flow_creation(&self, harness: &Harness, flows: u32) -> Result<f64> {
+    fn measure_flow_creation(&self, harness: &EbpfTestHarness, flows: u32) -> Result<f64> {
         let mut made = 0;
         let (mut floor, mut cost, mut slices) = (0.0, 0.0, 0);
         while made < flows {
             // Each SYN comes from a different client that has no flow yet.
-            let bench =
-                Bench { frame: new_flow_syn(self.is_ipv6), ..client_traffic(self.is_ipv6, SYN, 1 << 31) };
-            floor += time_expecting_action(
+            let bench = Bench {
+                frame: new_flow_syn(self.is_ipv6),
+                ..client_tcp_traffic_params(self.is_ipv6, SYN, 1 << 31)
+            };
+            floor += time_program_and_check_action(
                 harness,
                 &bench,
                 harness.program("nothing")?,
@@ -280,7 +292,13 @@ impl LoadedProgram {
                 XDP_TX,
             )?;
             self.allow_new_flows(u64::from(NEW_FLOWS_PER_BATCH))?;
-            cost += time_expecting_action(harness, &bench, self.program_fd()?, NEW_FLOWS_PER_BATCH, XDP_TX)?;
+            cost += time_program_and_check_action(
+                harness,
+                &bench,
+                self.program_fd()?,
+                NEW_FLOWS_PER_BATCH,
+                XDP_TX,
+            )?;
             slices += 1;
             let taken = self.remove_new_flows()?;
             ensure!(
@@ -297,7 +315,7 @@ impl LoadedProgram {
     pub(super) fn allow_new_flows(&self, flows: u64) -> Result<()> {
         let maps = self.ebpf_program.maps();
         while maps.grow_flow_table() != GrowthStatus::Idle {}
-        self.flow_events.lock().unwrap_or_else(PoisonError::into_inner).grant_flows_to_each_cpu(flows);
+        self.flow_events.lock().unwrap_or_else(PoisonError::into_inner).set_flow_quota_of_each_cpu(flows);
         Ok(())
     }
 
@@ -318,29 +336,29 @@ impl LoadedProgram {
         Ok(made.len())
     }
 
-    fn measure(
+    fn measure_cost_per_packet(
         &self,
-        harness: &Harness,
+        harness: &EbpfTestHarness,
         numbers: &[u32],
         runs: usize,
         packets: u32,
     ) -> Result<Vec<BenchResult>> {
         let mut lines = Vec::new();
-        let mode = match self.mode {
+        let mode = match self.forwarding_mode {
             Mode::Dsr => "dsr",
             Mode::Nat => "nat",
             Mode::NatTransparent => "nat_transparent",
             Mode::Tunnel(_) => "tunnel",
         };
         let family = if self.is_ipv6 { "v6" } else { "v4" };
-        let state = if self.in_transition { "in_transition" } else { "steady" };
+        let state = if self.has_two_maglev_tables { "in_transition" } else { "steady" };
         let mut known = 0;
         for &flows in numbers {
             self.insert_flows(known..flows)?;
             known = flows;
             let full = |kind: &str| format!("{METRIC_PREFIX}/{mode}_{family}/{state}/{kind}/{flows}");
             // A SYN whose flow must be tracked is passed to the user-space engine.
-            let kinds: &[(&str, u8, u32)] = match (self.mode, self.in_transition) {
+            let kinds: &[(&str, u8, u32)] = match (self.forwarding_mode, self.has_two_maglev_tables) {
                 (Mode::Nat, _) => &[("established", ACK, XDP_TX), ("new_goes_up", SYN, XDP_PASS)],
                 (_, false) => &[("established", ACK, XDP_TX), ("new", SYN, XDP_TX)],
                 (_, true) => &[("established", ACK, XDP_TX)],
@@ -348,20 +366,22 @@ impl LoadedProgram {
             // Do not interleave the packet kinds in full NAT. There is no ratio to compute, and a
             // SYN touches data that established flows do not need, which would pollute the CPU
             // caches between their slices.
-            let together = if self.mode == Mode::Nat { 1 } else { kinds.len() };
+            let together = if self.forwarding_mode == Mode::Nat { 1 } else { kinds.len() };
             let mut values = Vec::new();
             for kinds in kinds.chunks(together) {
                 let kinds: Vec<_> = kinds
                     .iter()
-                    .map(|(_, flags, expected)| (client_traffic(self.is_ipv6, *flags, flows), *expected))
+                    .map(|(_, flags, expected)| {
+                        (client_tcp_traffic_params(self.is_ipv6, *flags, flows), *expected)
+                    })
                     .collect();
-                values.extend(self.measure_rounds(harness, &kinds, runs, packets)?);
+                values.extend(self.time_packets_per_round(harness, &kinds, runs, packets)?);
             }
             for ((kind, ..), costs) in kinds.iter().zip(&values) {
                 let peer = (*kind == "new").then(|| (full("established"), values[0].as_slice()));
                 lines.push(BenchResult::new(full(kind), "ns", costs, peer));
             }
-            if self.mode == Mode::Nat {
+            if self.forwarding_mode == Mode::Nat {
                 let mut values = Vec::new();
                 for _ in 0..runs {
                     values.push(self.measure_flow_creation(harness, packets.min(NEW_FLOWS_PER_ROUND))?);
@@ -374,9 +394,9 @@ impl LoadedProgram {
 
     /// Warms up by sending one packet per flow, repeating until the flow cache is large enough for
     /// all of them. This models established flows that have been active for a while.
-    pub(super) fn warm_up(&self, harness: &Harness, bench: Bench, expected: u32) -> Result<()> {
+    pub(super) fn warm_up(&self, harness: &EbpfTestHarness, bench: Bench, expected: u32) -> Result<()> {
         loop {
-            time_expecting_action(harness, &bench, self.program_fd()?, bench.flows, expected)?;
+            time_program_and_check_action(harness, &bench, self.program_fd()?, bench.flows, expected)?;
             if !self.ebpf_program.maps().resize_flow_cache() {
                 return Ok(());
             }
@@ -389,9 +409,9 @@ impl LoadedProgram {
     /// A round's result is the median of [`TIMED_BATCHES_PER_ROUND`] slices, in which all kinds alternate.
     /// Slow periods of the machine then affect all kinds equally, which makes their ratios
     /// meaningful.
-    pub(super) fn measure_rounds(
+    pub(super) fn time_packets_per_round(
         &self,
-        harness: &Harness,
+        harness: &EbpfTestHarness,
         kinds: &[(Bench, u32)],
         runs: usize,
         packets: u32,
@@ -409,10 +429,16 @@ impl LoadedProgram {
                     // Start where the previous batch stopped, so that even small batches eventually
                     // cover all flows.
                     let bench = Bench { runs: sent, ..*bench };
-                    let floor =
-                        time_expecting_action(harness, &bench, harness.program("nothing")?, slice, XDP_TX)?;
+                    let floor = time_program_and_check_action(
+                        harness,
+                        &bench,
+                        harness.program("nothing")?,
+                        slice,
+                        XDP_TX,
+                    )?;
                     costs.push(
-                        time_expecting_action(harness, &bench, self.program_fd()?, slice, *expected)? - floor,
+                        time_program_and_check_action(harness, &bench, self.program_fd()?, slice, *expected)?
+                            - floor,
                     );
                 }
                 sent += u64::from(slice);
@@ -427,8 +453,8 @@ impl LoadedProgram {
 
 /// Runs `program` on `packets` packets, checks that it returns `expected`, and returns the
 /// nanoseconds per packet.
-pub(super) fn time_expecting_action(
-    harness: &Harness,
+pub(super) fn time_program_and_check_action(
+    harness: &EbpfTestHarness,
     bench: &Bench,
     program: std::os::fd::BorrowedFd<'_>,
     packets: u32,
@@ -442,7 +468,7 @@ pub(super) fn time_expecting_action(
 /// Runs `program` on `packets` packets. Returns the nanoseconds per packet and the XDP action for
 /// the last packet.
 pub(super) fn time_program(
-    harness: &Harness,
+    harness: &EbpfTestHarness,
     bench: &Bench,
     program: std::os::fd::BorrowedFd<'_>,
     packets: u32,
@@ -480,7 +506,7 @@ fn client_endpoint(v6: bool, flow: u32) -> (IpAddr, u16) {
     (host_address(v6, 9, 1 + flow / 50_000), (1024 + flow % 50_000) as u16)
 }
 
-fn build_plan(mode: Mode, v6: bool, in_transition: bool) -> Plan {
+fn build_forwarding_plan(mode: Mode, v6: bool, in_transition: bool) -> ForwardingPlan {
     let group = GroupPlan {
         id: GROUP_ID,
         name: "g".to_owned(),
@@ -496,9 +522,9 @@ fn build_plan(mode: Mode, v6: bool, in_transition: bool) -> Plan {
         address: host_address(v6, 10, 1000 + n),
         port: 80,
         weight: u32::from(!(in_transition && n == 1)),
-        base_weight: 1,
+        previous_maglev_weight: 1,
         alive: true,
-        removed: false,
+        is_removed_from_config: false,
     };
     let service = ServicePlan {
         id: 1,
@@ -522,24 +548,24 @@ fn build_plan(mode: Mode, v6: bool, in_transition: bool) -> Plan {
         always_look_up_flows: false,
         maglev_keyed_by_address: (false, false),
     };
-    Plan { revision: 1, groups: vec![group], services: vec![service] }
+    ForwardingPlan { revision: 1, groups: vec![group], services: vec![service] }
 }
 
 /// Returns a SYN from the first client that has no pre-populated flow.
 fn new_flow_syn(v6: bool) -> [u8; 96] {
-    let mut frame = first_flow_segment(v6, SYN);
+    let mut frame = tcp_segment_of_first_flow(v6, SYN);
     // Use an address above those of the pre-populated flows.
     frame[if v6 { 35 } else { 27 }] = 0x80;
     frame
 }
 
 /// Returns the harness parameters for client TCP segments spread over `flows` flows.
-pub(super) fn client_traffic(v6: bool, flags: u8, flows: u32) -> Bench {
-    Bench { runs: 0, flows, v4: u16::from(!v6), back: 0, frame: first_flow_segment(v6, flags) }
+pub(super) fn client_tcp_traffic_params(v6: bool, flags: u8, flows: u32) -> Bench {
+    Bench { runs: 0, flows, v4: u16::from(!v6), back: 0, frame: tcp_segment_of_first_flow(v6, flags) }
 }
 
 /// Returns a TCP segment of the first flow.
-fn first_flow_segment(v6: bool, flags: u8) -> [u8; 96] {
+fn tcp_segment_of_first_flow(v6: bool, flags: u8) -> [u8; 96] {
     build_tcp_frame(client_endpoint(v6, 0), (vip(v6), 80), flags)
 }
 

@@ -2,7 +2,7 @@
 //! `program`. The clients are behind a router, as most real clients are.
 
 use anyhow::Result;
-use komainu_packet::lane::kernel::program::harness::Harness;
+use komainu_packet::lane::kernel::program::harness::EbpfTestHarness;
 use komainu_packet::plan::Mode;
 
 use super::program::{LoadedProgram, METRIC_PREFIX, XDP_TX};
@@ -17,14 +17,14 @@ const FLOW_COUNTS: [u32; 2] = [1, 10_000];
 /// # Errors
 /// Fails if the kernel rejects the eBPF program or the program does not forward the packets.
 pub fn measure_replies(runs: usize, packets: u32) -> Result<Vec<BenchResult>> {
-    let harness = Harness::load()?;
+    let harness = EbpfTestHarness::load()?;
     let mut lines = Vec::new();
     for (mode, name) in [(Mode::NatTransparent, "nat_transparent"), (Mode::Nat, "nat")] {
         for (v6, family) in [(false, "v4"), (true, "v6")] {
             let loaded = LoadedProgram::new(mode, v6, false)?;
             for flows in FLOW_COUNTS {
-                let answer = loaded.prepare_replies(flows)?;
-                let values = loaded.measure_rounds(&harness, &[(answer, XDP_TX)], runs, packets)?;
+                let answer = loaded.prepare_backend_reply_packets(flows)?;
+                let values = loaded.time_packets_per_round(&harness, &[(answer, XDP_TX)], runs, packets)?;
                 lines.push(BenchResult::new(
                     format!("{METRIC_PREFIX}/{name}_{family}/steady/answer/{flows}"),
                     "ns",

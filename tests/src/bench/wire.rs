@@ -48,7 +48,7 @@ const MAX_SINGLE_BACKEND_FLOWS: u32 = 10_000;
 /// Source network of the flows, from the benchmarking range (RFC 2544 appendix C.2.2). The XDP
 /// program fills in the lower 16 bits.
 const CLIENT_NETWORK: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 0);
-const PORT: u16 = 80;
+const SERVICE_PORT: u16 = 80;
 /// Port of the discard protocol (RFC 863).
 const DISCARD_PORT: u16 = 9;
 /// Length of the Ethernet, IPv4 and TCP headers.
@@ -82,7 +82,7 @@ const UNLIMITED_NEW_FLOWS: u32 = 100_000_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CpuLayout {
     /// CPU 0 forwards the frames. With new connections, Komainu's threads may use any CPU.
-    Standard,
+    ForwardOnCpuZero,
     /// CPU 0 forwards the frames and runs Komainu's threads. New flows have no rate limit.
     OneCpu,
     /// CPUs 0 and 1 forward the frames and run Komainu's threads. New flows have no rate limit.
@@ -108,20 +108,20 @@ enum GeneratorMode {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TrafficLoad {
     /// ACKs of this many established connections (1..=2^31), in random order.
-    Established(u32),
+    EstablishedConnections(u32),
     /// New connections, each consisting of a handshake and a reset. For Komainu, all connections of
     /// a run are distinct. For nftables, addresses and ports are reused to stay below the
     /// machine-wide conntrack limit. Conntrack still creates a new entry each time, because the
     /// previous connection was reset. The same applies to IPVS.
-    Connections,
+    NewConnections,
 }
 
 impl TrafficLoad {
     fn flow_count(self, path: Forwarder) -> u32 {
         match self {
-            TrafficLoad::Established(flows) => flows,
-            TrafficLoad::Connections if path.is_kernel_balancer() => 1 << 17,
-            TrafficLoad::Connections => 1 << 22,
+            TrafficLoad::EstablishedConnections(flows) => flows,
+            TrafficLoad::NewConnections if path.is_kernel_balancer() => 1 << 17,
+            TrafficLoad::NewConnections => 1 << 22,
         }
     }
 }
@@ -152,26 +152,28 @@ pub enum Forwarder {
 
 impl Forwarder {
     /// Returns all implementations that support `load`, in report order.
-    pub fn all_supporting_load(load: TrafficLoad) -> Vec<Forwarder> {
+    pub fn all_that_support_traffic_load(load: TrafficLoad) -> Vec<Forwarder> {
         let mut paths = match load {
-            TrafficLoad::Established(_) => {
+            TrafficLoad::EstablishedConnections(_) => {
                 vec![Forwarder::XdpReflector, Forwarder::TcReflector, Forwarder::Nftables]
             }
             // Reflectors cannot establish connections. HAProxy appears only here, because it
             // generates its own segments and so has no comparable packet rate.
-            TrafficLoad::Connections => {
+            TrafficLoad::NewConnections => {
                 vec![Forwarder::Nftables, Forwarder::Haproxy, Forwarder::PersistentNat]
             }
         };
         // With many connections, a flowtable would slow nftables down by filling the conntrack hash
         // table, which all namespaces share.
-        if !matches!(load, TrafficLoad::Established(flows) if flows > MAX_SINGLE_BACKEND_FLOWS) {
+        if !matches!(load, TrafficLoad::EstablishedConnections(flows) if flows > MAX_SINGLE_BACKEND_FLOWS) {
             paths.push(Forwarder::Flowtable);
         }
         paths.extend([Forwarder::IpvsNat, Forwarder::IpvsDirect]);
         for kind in [DataPathKind::AfPacket, DataPathKind::Tc, DataPathKind::Xdp] {
             // The user-space engine would take minutes to establish this many flows.
-            if kind == DataPathKind::AfPacket && matches!(load, TrafficLoad::Established(1_000_000..)) {
+            if kind == DataPathKind::AfPacket
+                && matches!(load, TrafficLoad::EstablishedConnections(1_000_000..))
+            {
                 continue;
             }
             paths.extend(
@@ -185,8 +187,8 @@ impl Forwarder {
     /// the machine itself scales.
     pub fn all_for_cpu_scaling(load: TrafficLoad) -> Vec<Forwarder> {
         let mut paths = match load {
-            TrafficLoad::Established(_) => vec![Forwarder::XdpReflector],
-            TrafficLoad::Connections => vec![Forwarder::Nftables],
+            TrafficLoad::EstablishedConnections(_) => vec![Forwarder::XdpReflector],
+            TrafficLoad::NewConnections => vec![Forwarder::Nftables],
         };
         for kind in [DataPathKind::Tc, DataPathKind::Xdp] {
             paths.extend([Mode::Dsr, Mode::Nat].map(|mode| Forwarder::Komainu(kind, mode)));
@@ -273,12 +275,12 @@ impl Forwarder {
 pub struct WireBench {
     _haproxy: Option<Process>,
     lab: Lab,
-    programs: Ebpf,
+    ebpf_programs: Ebpf,
     data_path: Option<SharedPacketDataPath>,
     _conntrack_limit: Option<RaisedConntrackLimit>,
     forwarder: Forwarder,
-    load: TrafficLoad,
-    layout: CpuLayout,
+    traffic_load: TrafficLoad,
+    cpu_layout: CpuLayout,
     /// Whether the connections for the packet benchmark have been established.
     connections_established: bool,
 }
@@ -296,23 +298,27 @@ impl WireBench {
             add_queue_per_cpu(balancer)?;
         }
         let backends = match load {
-            TrafficLoad::Established(..=MAX_SINGLE_BACKEND_FLOWS) => vec![BACKEND_ADDRESS],
+            TrafficLoad::EstablishedConnections(..=MAX_SINGLE_BACKEND_FLOWS) => vec![BACKEND_ADDRESS],
             _ => (0..BACKEND_COUNT).map(|n| Ipv4Addr::new(192, 0, 2, 11 + n).into()).collect(),
         };
         for backend in &backends {
-            balancer.set_neighbour(SEGMENT_NAME, *backend, ends.interface_on(SEGMENT_NAME).mac)?;
+            balancer.set_neighbour(SEGMENT_NAME, *backend, ends.interface_on_segment(SEGMENT_NAME).mac)?;
         }
-        balancer.set_neighbour(SEGMENT_NAME, GENERATOR_ADDRESS, ends.interface_on(SEGMENT_NAME).mac)?;
+        balancer.set_neighbour(
+            SEGMENT_NAME,
+            GENERATOR_ADDRESS,
+            ends.interface_on_segment(SEGMENT_NAME).mac,
+        )?;
         let payload = if path == Forwarder::Haproxy { 0 } else { TCP_PAYLOAD_LEN };
         let template = header_template(
-            ends.interface_on(SEGMENT_NAME).mac,
-            balancer.interface_on(SEGMENT_NAME).mac,
+            ends.interface_on_segment(SEGMENT_NAME).mac,
+            balancer.interface_on_segment(SEGMENT_NAME).mac,
             payload,
         );
         let mut programs = EbpfLoader::new()
             .override_global("template", &template, true)
             .override_global("flows", &load.flow_count(path), true)
-            .override_global("service", &PORT, true)
+            .override_global("service", &SERVICE_PORT, true)
             .override_global("answered", &u32::from(!path.uses_direct_server_return()), true)
             .override_global("translated", &u32::from(path.translates_destination()), true)
             .override_global("two_cpus", &u32::from(layout == CpuLayout::TwoCpus), true)
@@ -327,23 +333,23 @@ impl WireBench {
             if kind != DataPathKind::Xdp {
                 attach_xdp(programs, "pass", balancer)?;
             }
-            let data_path = balancer.run(|| -> Result<SharedPacketDataPath> {
+            let data_path = balancer.run_in_namespace(|| -> Result<SharedPacketDataPath> {
                 // The data path's threads inherit the pinning. With new full NAT connections they
                 // are busy enough to need a second CPU.
-                if load != TrafficLoad::Connections || layout != CpuLayout::Standard {
+                if load != TrafficLoad::NewConnections || layout != CpuLayout::ForwardOnCpuZero {
                     pin_to_cpus(0..layout.forwarding_cpu_count())?;
                 }
                 let mut config = AfPacketConfig::new("eth0", None);
-                if layout != CpuLayout::Standard {
+                if layout != CpuLayout::ForwardOnCpuZero {
                     config.new_flows_per_second = UNLIMITED_NEW_FLOWS;
                 }
-                komainu_packet::lane::start_with_kind(kind, config)
+                komainu_packet::lane::start_data_path_of_kind(kind, config)
                     .with_context(|| format!("failed to start the {} data path", kind.as_str()))
             })?;
             let mut plan = data_path::plan_without_services(1, &[VIP.into()], &[], &[SNAT_ADDRESS]);
-            data_path::add_service(&mut plan, VIP.into(), PORT, Protocol::Tcp, mode, &backends);
+            data_path::add_service(&mut plan, VIP.into(), SERVICE_PORT, Protocol::Tcp, mode, &backends);
             plan.services[0].persistence = persistence;
-            data_path.install(plan)?;
+            data_path.install_plan(plan)?;
             data_path::grant_lease(&data_path, LEASE_DURATION);
             Ok(data_path)
         };
@@ -358,11 +364,11 @@ impl WireBench {
                 for option in ["timestamps", "sack", "window_scaling"] {
                     balancer.set_sysctl(&format!("ipv4/tcp_{option}"), "0")?;
                 }
-                let servers: Vec<_> = backends.iter().map(|b| SocketAddr::new(*b, PORT)).collect();
+                let servers: Vec<_> = backends.iter().map(|b| SocketAddr::new(*b, SERVICE_PORT)).collect();
                 haproxy = Some(super::paths::start_haproxy(
                     &lab,
                     "lb",
-                    (VIP, PORT).into(),
+                    (VIP, SERVICE_PORT).into(),
                     &servers,
                     HAPROXY_OPTIONS,
                 )?);
@@ -379,7 +385,7 @@ impl WireBench {
             }
             Forwarder::Nftables | Forwarder::Flowtable => {
                 attach_xdp(&mut programs, "pass", balancer)?;
-                baselines::configure_dnat(balancer, (VIP, PORT).into(), &backends)?;
+                baselines::configure_dnat(balancer, (VIP, SERVICE_PORT).into(), &backends)?;
                 if path == Forwarder::Flowtable {
                     baselines::configure_flowtable(balancer)?;
                 }
@@ -392,7 +398,7 @@ impl WireBench {
                 attach_xdp(&mut programs, "pass", balancer)?;
                 balancer.add_address(SEGMENT_NAME, VIP.into(), 32)?;
                 let method = if path == Forwarder::IpvsNat { "-m" } else { "-g" };
-                baselines::configure_ipvs(balancer, (VIP, PORT).into(), &backends, method)?;
+                baselines::configure_ipvs(balancer, (VIP, SERVICE_PORT).into(), &backends, method)?;
                 None
             }
             Forwarder::Komainu(kind, mode) => Some(start_komainu(&mut programs, kind, mode, None)?),
@@ -408,12 +414,12 @@ impl WireBench {
         Ok(WireBench {
             _haproxy: haproxy,
             lab,
-            programs,
+            ebpf_programs: programs,
             data_path: lane,
             _conntrack_limit: conntrack_limit,
             forwarder: path,
-            load,
-            layout,
+            traffic_load: load,
+            cpu_layout: layout,
             connections_established: false,
         })
     }
@@ -424,8 +430,8 @@ impl WireBench {
     /// # Errors
     /// Fails if nothing is forwarded, or if the frames do not take the path that is to be measured.
     pub fn measure_rate(&mut self, time: Duration) -> Result<f64> {
-        let (order, which) = match self.load {
-            TrafficLoad::Established(flows) => {
+        let (order, which) = match self.traffic_load {
+            TrafficLoad::EstablishedConnections(flows) => {
                 if !self.connections_established {
                     let all = u64::from(flows);
                     let (received, _) =
@@ -443,7 +449,7 @@ impl WireBench {
                 }
                 (GeneratorMode::Packets, 0)
             }
-            TrafficLoad::Connections => (GeneratorMode::Connections, 1),
+            TrafficLoad::NewConnections => (GeneratorMode::Connections, 1),
         };
         let routed_before = self.flowtable_misses()?;
         let (received, took) = self.circulate_frames_until(order, which, |_, took| took >= time)?;
@@ -452,7 +458,7 @@ impl WireBench {
         }
         let routed = self.flowtable_misses()? - routed_before;
         ensure!(routed <= received / 10, "{routed} of {received} packets missed the flowtable");
-        if self.layout == CpuLayout::TwoCpus {
+        if self.cpu_layout == CpuLayout::TwoCpus {
             let counts = self.read_counters(which)?;
             ensure!(
                 counts.iter().take(2).all(|count| *count > 0),
@@ -465,8 +471,8 @@ impl WireBench {
     /// Returns the number of packets that were routed without the flowtable, or 0 unless established
     /// connections in a flowtable are being measured.
     fn flowtable_misses(&self) -> Result<u64> {
-        match (self.forwarder, self.load) {
-            (Forwarder::Flowtable, TrafficLoad::Established(_)) => {
+        match (self.forwarder, self.traffic_load) {
+            (Forwarder::Flowtable, TrafficLoad::EstablishedConnections(_)) => {
                 baselines::routed_packet_count(self.lab.host("lb"))
             }
             _ => Ok(0),
@@ -482,7 +488,7 @@ impl WireBench {
         done: impl Fn(u64, Duration) -> bool,
     ) -> Result<(u64, Duration)> {
         self.set_generator_mode(order)?;
-        let cpus = self.layout.forwarding_cpu_count();
+        let cpus = self.cpu_layout.forwarding_cpu_count();
         for cpu in 0..cpus {
             self.inject_initial_frames(cpu)?;
         }
@@ -512,19 +518,19 @@ impl WireBench {
     }
 
     fn set_generator_mode(&mut self, order: GeneratorMode) -> Result<()> {
-        let map = self.programs.map_mut("order").context("the eBPF object has no map called order")?;
+        let map = self.ebpf_programs.map_mut("order").context("the eBPF object has no map called order")?;
         Ok(Array::try_from(map)?.set(0, order as u32, 0)?)
     }
 
     /// Returns the value of the XDP program's counter `which` on each CPU.
     fn read_counters(&self, which: u32) -> Result<Vec<u64>> {
-        let map = self.programs.map("counted").context("the eBPF object has no map called counted")?;
+        let map = self.ebpf_programs.map("counted").context("the eBPF object has no map called counted")?;
         Ok(PerCpuArray::<_, u64>::try_from(map)?.get(&which, 0)?.to_vec())
     }
 
     /// Injects frames to start the circulation on `cpu`. Their content does not matter.
     fn inject_initial_frames(&self, cpu: usize) -> Result<()> {
-        self.lab.host("lb").run(|| {
+        self.lab.host("lb").run_in_namespace(|| {
             pin_to_cpus(cpu..cpu + 1)?;
             let socket = UdpSocket::bind((BALANCER_ADDRESS, 0))?;
             // Send many datagrams per call (udp(7), UDP_SEGMENT), because after each call the
@@ -571,8 +577,8 @@ fn attach_xdp(programs: &mut Ebpf, name: &str, host: &Host) -> Result<()> {
     let program: &mut Xdp =
         programs.program_mut(name).context("the eBPF object has no such program")?.try_into()?;
     program.load().with_context(|| format!("failed to load the eBPF program {name}"))?;
-    let index = host.interface_on(SEGMENT_NAME).index;
-    host.run(|| program.attach_to_if_index(index, XdpMode::Driver))
+    let index = host.interface_on_segment(SEGMENT_NAME).index;
+    host.run_in_namespace(|| program.attach_to_if_index(index, XdpMode::Driver))
         .with_context(|| format!("failed to attach the eBPF program {name} in {}", host.name()))?;
     Ok(())
 }
@@ -582,7 +588,7 @@ fn attach_tc(programs: &mut Ebpf, name: &str, host: &Host) -> Result<()> {
     let program: &mut SchedClassifier =
         programs.program_mut(name).context("the eBPF object has no such program")?.try_into()?;
     program.load().with_context(|| format!("failed to load the eBPF program {name}"))?;
-    host.run(|| {
+    host.run_in_namespace(|| {
         // Linux before 6.6 needs a clsact qdisc for this.
         tc::qdisc_add_clsact("eth0")?;
         program.attach("eth0", TcAttachType::Ingress)
@@ -628,7 +634,7 @@ fn header_template(from: [u8; 6], to: [u8; 6], payload: usize) -> [u8; HEADER_TE
     t[23] = 6;
     t[26..30].copy_from_slice(&CLIENT_NETWORK.octets());
     t[30..34].copy_from_slice(&VIP.octets());
-    t[36..38].copy_from_slice(&PORT.to_be_bytes());
+    t[36..38].copy_from_slice(&SERVICE_PORT.to_be_bytes());
     t[38..46].copy_from_slice(&[0, 0, 0, 2, 0, 0, 0, 2]);
     t[46] = 5 << 4;
     t[47] = 0x10; // ACK

@@ -14,7 +14,7 @@ use komainu_lab::{Host, Lab, StandardTopology};
 use komainu_packet::lane::DataPathKind;
 use komainu_packet::lane::af_packet::{AfPacketConfig, DEFAULT_RING_SLOTS};
 use komainu_tests::bench::measure::Metric;
-use komainu_tests::bench::paths::{BenchNetwork, large_plan};
+use komainu_tests::bench::paths::{BenchNetwork, large_forwarding_plan};
 use komainu_tests::bench::report::{self, BenchResult};
 use komainu_tests::bench::wire::{CpuLayout, Forwarder, TrafficLoad, WireBench};
 use komainu_tests::bench::{engine_thread, flood, idle, memory, program, return_path};
@@ -44,23 +44,23 @@ const SLOW_METRICS: [&str; 5] = [
     "wire_packets_1m",
 ];
 /// Number of services in the large forwarding plan, and number of backends per service.
-const LARGE_PLAN_SIZE: (u16, u16) = (1000, 100);
+const LARGE_SERVICE_AND_BACKEND_COUNTS: (u16, u16) = (1000, 100);
 /// Result names of the measurements in [`measure_without_traffic`].
-const PLAN_CHANGE_METRIC: &str = "plan_change";
+const FORWARDING_PLAN_UPDATE_METRIC: &str = "plan_change";
 const IDLE_CPU_METRIC: &str = "cpu_at_rest";
 /// The benchmarks with the in-kernel generator: result name, load, unit, and the divisor for that
 /// unit.
-const WIRE_BENCHMARKS: [(&str, TrafficLoad, &str, f64); 4] = [
-    ("wire_packets", TrafficLoad::Established(10_000), "Mpps", 1e6),
+const XDP_GENERATOR_BENCHMARKS: [(&str, TrafficLoad, &str, f64); 4] = [
+    ("wire_packets", TrafficLoad::EstablishedConnections(10_000), "Mpps", 1e6),
     // 200 000 connections fit into the default conntrack limit of 262 144.
-    ("wire_packets_200k", TrafficLoad::Established(200_000), "Mpps", 1e6),
-    ("wire_packets_1m", TrafficLoad::Established(1_000_000), "Mpps", 1e6),
-    ("wire_connections", TrafficLoad::Connections, "connections/s", 1.0),
+    ("wire_packets_200k", TrafficLoad::EstablishedConnections(200_000), "Mpps", 1e6),
+    ("wire_packets_1m", TrafficLoad::EstablishedConnections(1_000_000), "Mpps", 1e6),
+    ("wire_connections", TrafficLoad::NewConnections, "connections/s", 1.0),
 ];
-/// The benchmarks that compare two CPUs with one, in the form of [`WIRE_BENCHMARKS`].
+/// The benchmarks that compare two CPUs with one, in the form of [`XDP_GENERATOR_BENCHMARKS`].
 const SCALING_BENCHMARKS: [(&str, TrafficLoad, &str, f64); 2] = [
-    ("scaling_packets", TrafficLoad::Established(10_000), "Mpps", 1e6),
-    ("scaling_connections", TrafficLoad::Connections, "connections/s", 1.0),
+    ("scaling_packets", TrafficLoad::EstablishedConnections(10_000), "Mpps", 1e6),
+    ("scaling_connections", TrafficLoad::NewConnections, "connections/s", 1.0),
 ];
 /// Number of rounds per run for each data path in the `wire_packets` benchmarks.
 const PACKET_ROUNDS_PER_RUN: usize = 10;
@@ -72,13 +72,13 @@ const IDLE_DURATION: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
 struct Options {
-    runs: usize,
+    run_count: usize,
     round_duration: Duration,
     write_markdown_page: bool,
-    quick: bool,
+    skip_slow_benchmarks: bool,
     /// The benchmarks selected by `--only`. Empty means all.
     selected_benchmarks: Vec<String>,
-    ring_slots: usize,
+    packet_ring_slot_count: usize,
     baseline_binary: Option<PathBuf>,
 }
 
@@ -86,7 +86,7 @@ impl Options {
     /// Returns whether any result of `metric` is selected.
     fn is_metric_selected(&self, metric: &str) -> bool {
         if self.selected_benchmarks.is_empty() {
-            return !self.quick || !SLOW_METRICS.contains(&metric);
+            return !self.skip_slow_benchmarks || !SLOW_METRICS.contains(&metric);
         }
         self.selected_benchmarks.iter().any(|only| only.split('/').next() == Some(metric))
     }
@@ -114,7 +114,7 @@ fn main() -> ExitCode {
             }
         };
     }
-    match parse_options().and_then(|o| compare_ebpf_with_engine(&o)) {
+    match parse_options().and_then(|o| run_selected_benchmarks(&o)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
             eprintln!("bench: {e:#}");
@@ -123,20 +123,20 @@ fn main() -> ExitCode {
     }
 }
 
-fn compare_ebpf_with_engine(options: &Options) -> Result<()> {
+fn run_selected_benchmarks(options: &Options) -> Result<()> {
     let mut lines = Vec::new();
     if options.is_metric_selected(program::METRIC_PREFIX) {
         print_progress("measuring the eBPF program's cost per packet");
         // Short runs skip the large flow counts, because inserting millions of flows is slow.
-        let flows = if options.runs < 5 { &program::FLOW_COUNTS[..2] } else { &program::FLOW_COUNTS };
+        let flows = if options.run_count < 5 { &program::FLOW_COUNTS[..2] } else { &program::FLOW_COUNTS };
         let packets = program::packet_count_for_duration(options.round_duration / 4);
-        lines = program::measure_all_modes(flows, options.runs, packets)?;
-        lines.extend(return_path::measure_replies(options.runs, packets)?);
+        lines = program::measure_all_modes(flows, options.run_count, packets)?;
+        lines.extend(return_path::measure_replies(options.run_count, packets)?);
     }
     if options.is_metric_selected(flood::METRIC_PREFIX) {
         print_progress("measuring the effect of a SYN flood");
         // Use more rounds, because the median of five was sometimes off by 15 %.
-        let runs = if options.quick { options.runs } else { 4 * options.runs + 1 };
+        let runs = if options.skip_slow_benchmarks { options.run_count } else { 4 * options.run_count + 1 };
         lines.extend(flood::measure_syn_flood(
             runs,
             program::packet_count_for_duration(options.round_duration / 4),
@@ -148,21 +148,23 @@ fn compare_ebpf_with_engine(options: &Options) -> Result<()> {
         print_progress("measuring the memory used by flows");
         lines.extend(memory::measure_all_cases(&std::env::current_exe()?)?);
     }
-    if options.is_metric_selected(PLAN_CHANGE_METRIC) || options.is_metric_selected(IDLE_CPU_METRIC) {
+    if options.is_metric_selected(FORWARDING_PLAN_UPDATE_METRIC)
+        || options.is_metric_selected(IDLE_CPU_METRIC)
+    {
         print_progress("measuring forwarding plan changes and idle CPU time");
         lines.extend(measure_without_traffic(options)?);
     }
     if options.is_metric_selected(idle::METRIC_PREFIX) {
         print_progress("measuring the CPU time and memory of idle daemons");
         let (binary, baseline) = (find_test_binary()?, options.baseline_binary.as_deref());
-        lines.extend(idle::measure_idle_daemons(&binary, baseline, options.runs, IDLE_DURATION)?);
+        lines.extend(idle::measure_idle_daemons(&binary, baseline, options.run_count, IDLE_DURATION)?);
     }
     if options.is_metric_selected(engine_thread::METRIC_PREFIX) {
         print_progress("measuring the engine thread's maximum rates");
-        lines.extend(engine_thread::measure_engine_thread(options.runs)?);
+        lines.extend(engine_thread::measure_engine_thread(options.run_count)?);
     }
     if Metric::ALL.iter().any(|m| options.is_metric_selected(m.name())) {
-        let stage = BenchNetwork::build(options.ring_slots)?;
+        let stage = BenchNetwork::build(options.packet_ring_slot_count)?;
         lines.extend(measure_end_to_end(&stage, options)?);
         for lane in &stage.data_paths {
             let (name, counters) = (lane.kind().as_str(), lane.counters());
@@ -175,7 +177,7 @@ fn compare_ebpf_with_engine(options: &Options) -> Result<()> {
             lane.stop();
         }
     }
-    for (metric, load, unit, one) in WIRE_BENCHMARKS {
+    for (metric, load, unit, one) in XDP_GENERATOR_BENCHMARKS {
         if options.is_metric_selected(metric) {
             print_progress(metric);
             lines.extend(measure_with_xdp_generator(options, metric, load, unit, one)?);
@@ -213,7 +215,7 @@ fn measure_end_to_end(stage: &BenchNetwork, options: &Options) -> Result<Vec<Ben
         let paths: Vec<_> =
             stage.paths.iter().filter(|p| wanted(&p.name) && metric.is_supported_by(p)).collect();
         let mut values: BTreeMap<&str, Vec<f64>> = BTreeMap::new();
-        let rounds = metric.round_count(options.runs);
+        let rounds = metric.measurement_round_count(options.run_count);
         for round in 1..=rounds {
             print_progress(&format!("{} on {} paths, round {round} of {rounds}", metric.name(), paths.len()));
             for path in &paths {
@@ -227,7 +229,7 @@ fn measure_end_to_end(stage: &BenchNetwork, options: &Options) -> Result<Vec<Ben
         for path in &paths {
             let full = |name: &str| format!("{}/{name}", metric.name());
             let peers: Vec<_> =
-                path.compared_paths.iter().filter_map(|p| Some((full(p), values.get(p)?))).collect();
+                path.baseline_path_names.iter().filter_map(|p| Some((full(p), values.get(p)?))).collect();
             let ours = &values[path.name.as_str()];
             if peers.is_empty() {
                 lines.push(BenchResult::new(full(&path.name), metric.unit(), ours, None));
@@ -243,18 +245,18 @@ fn measure_end_to_end(stage: &BenchNetwork, options: &Options) -> Result<Vec<Ben
 /// Measures each data path without traffic: its idle CPU time, and the time to apply a forwarding
 /// plan that changes many services.
 fn measure_without_traffic(options: &Options) -> Result<Vec<BenchResult>> {
-    let (services, backends) = LARGE_PLAN_SIZE;
+    let (services, backends) = LARGE_SERVICE_AND_BACKEND_COUNTS;
     let (mut rest, mut changes) = (Vec::new(), Vec::new());
     for kind in [DataPathKind::AfPacket, DataPathKind::Tc, DataPathKind::Xdp] {
         let topology = StandardTopology {
-            service_backends: 1,
-            inside_backends: 0,
-            balancers: 1,
+            service_segment_backend_count: 1,
+            inside_segment_backend_count: 0,
+            balancer_count: 1,
             ..StandardTopology::default()
         };
         let lab = Lab::build(&topology.topology())?;
         let lane = data_path::start_data_path(&lab, "lb1", kind, AfPacketConfig::new("eth0", None))?;
-        lane.install(data_path::dsr_plan(80))?;
+        lane.install_plan(data_path::dsr_plan(80))?;
         let renewer = LeaseRenewer::start(Arc::clone(&lane));
         rest.push(BenchResult::new(
             format!("{IDLE_CPU_METRIC}/{}", kind.as_str()),
@@ -264,12 +266,13 @@ fn measure_without_traffic(options: &Options) -> Result<Vec<BenchResult>> {
         ));
         drop(renewer);
         let mut milliseconds = Vec::new();
-        for revision in 0..options.runs as u64 {
+        for revision in 0..options.run_count as u64 {
             // Alternate the weight, so that every service's lookup table changes.
             for weight in [1, 2] {
-                let plan = large_plan(2 * revision + u64::from(weight) + 1, services, backends, weight);
+                let plan =
+                    large_forwarding_plan(2 * revision + u64::from(weight) + 1, services, backends, weight);
                 let start = Instant::now();
-                lane.install(plan)?;
+                lane.install_plan(plan)?;
                 let took = start.elapsed();
                 if weight == 2 {
                     milliseconds.push(took.as_secs_f64() * 1000.0);
@@ -278,7 +281,7 @@ fn measure_without_traffic(options: &Options) -> Result<Vec<BenchResult>> {
         }
         lane.stop();
         changes.push(BenchResult::new(
-            format!("{PLAN_CHANGE_METRIC}/{}", kind.as_str()),
+            format!("{FORWARDING_PLAN_UPDATE_METRIC}/{}", kind.as_str()),
             "ms",
             &milliseconds,
             None,
@@ -300,13 +303,13 @@ fn measure_with_xdp_generator(
     let full = |name: &str| format!("{metric}/{name}");
     let wanted = |path: &Forwarder| options.is_path_selected(metric, &path.name());
     let (mut paths, mut wires) = (Vec::new(), Vec::new());
-    for path in Forwarder::all_supporting_load(load).into_iter().filter(wanted) {
+    for path in Forwarder::all_that_support_traffic_load(load).into_iter().filter(wanted) {
         let name = full(&path.name());
         if let Some(reason) = path.reason_to_skip()? {
             println!("skipping {name}, which \"make vm-bench\" can measure: {reason}");
             continue;
         }
-        let wire = WireBench::build(path, load, CpuLayout::Standard).with_context(|| name.clone())?;
+        let wire = WireBench::build(path, load, CpuLayout::ForwardOnCpuZero).with_context(|| name.clone())?;
         paths.push(path);
         wires.push((name, wire));
     }
@@ -367,8 +370,8 @@ fn measure_setups_alternately(
     // Use many short rounds. Background load changes within seconds, and short rounds spread it
     // evenly over all paths.
     let turns =
-        if load == TrafficLoad::Connections { CONNECTION_ROUNDS_PER_RUN } else { PACKET_ROUNDS_PER_RUN };
-    let (rounds, time) = (turns * options.runs + 1, options.round_duration / turns as u32);
+        if load == TrafficLoad::NewConnections { CONNECTION_ROUNDS_PER_RUN } else { PACKET_ROUNDS_PER_RUN };
+    let (rounds, time) = (turns * options.run_count + 1, options.round_duration / turns as u32);
     let mut rates = vec![Vec::new(); wires.len()];
     for round in 1..=rounds {
         if round % turns == 1 {
@@ -398,12 +401,12 @@ fn measure_idle_cpu(host: &Host) -> Result<f64> {
 
 fn parse_options() -> Result<Options> {
     let mut options = Options {
-        runs: 5,
+        run_count: 5,
         round_duration: Duration::from_secs(1),
         write_markdown_page: false,
-        quick: false,
+        skip_slow_benchmarks: false,
         selected_benchmarks: vec![],
-        ring_slots: DEFAULT_RING_SLOTS,
+        packet_ring_slot_count: DEFAULT_RING_SLOTS,
         baseline_binary: None,
     };
     let mut args = std::env::args().skip(1);
@@ -414,13 +417,14 @@ fn parse_options() -> Result<Options> {
         };
         match arg.as_str() {
             "--quick" => {
-                (options.quick, options.runs, options.round_duration) = (true, 3, Duration::from_millis(250));
+                (options.skip_slow_benchmarks, options.run_count, options.round_duration) =
+                    (true, 3, Duration::from_millis(250));
             }
             "--docs" => options.write_markdown_page = true,
             "--only" => options.selected_benchmarks = value()?.split(',').map(str::to_owned).collect(),
-            "--runs" => options.runs = value()?.parse()?,
+            "--runs" => options.run_count = value()?.parse()?,
             "--ms" => options.round_duration = Duration::from_millis(value()?.parse()?),
-            "--slots" => options.ring_slots = value()?.parse()?,
+            "--slots" => options.packet_ring_slot_count = value()?.parse()?,
             "--baseline" => options.baseline_binary = Some(value()?.into()),
             _ => bail!("unknown option {arg}\n{USAGE}"),
         }

@@ -40,14 +40,14 @@ const OUTPUT_DIR: &str = "target/chaos";
 
 #[derive(Debug)]
 struct Options {
-    cases: Vec<ChaosCase>,
-    rounds: usize,
+    chaos_cases: Vec<ChaosCase>,
+    rounds_per_case: usize,
     data_paths: Vec<String>,
     cluster_types: Vec<ClusterType>,
     timing_profile: String,
     keepalived_intervals: Vec<AdvertInterval>,
-    modes: Vec<String>,
-    connections: usize,
+    forwarding_modes: Vec<String>,
+    client_connection_count: usize,
     extra_node_config: String,
     check_outage_limits: bool,
     only_missing_results: bool,
@@ -60,18 +60,18 @@ struct ClusterUnderLoad {
     requirements: LabRequirements,
     // Declared before `product`, so that the connections are closed before their lab is dropped.
     clients: LongLivedClients,
-    product: Box<dyn ProductUnderTest>,
+    product_under_test: Box<dyn ProductUnderTest>,
 }
 
 /// The special features that a chaos case needs in its test network (lab).
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct LabRequirements {
-    small_disks: bool,
-    preload: Option<PreloadLibrary>,
+    needs_small_disks: bool,
+    ld_preload_library: Option<PreloadLibrary>,
 }
 
 fn main() -> ExitCode {
-    match parse_options().and_then(|o| o.map_or(Ok(true), |o| compare_ebpf_with_engine(&o))) {
+    match parse_options().and_then(|o| o.map_or(Ok(true), |o| run_selected_chaos_cases(&o))) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(e) => {
@@ -81,7 +81,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn compare_ebpf_with_engine(options: &Options) -> Result<bool> {
+fn run_selected_chaos_cases(options: &Options) -> Result<bool> {
     // Find the binary first. It is located through this executable's path, which is valid only in
     // the original mount namespace.
     let binary = if options.data_paths.is_empty() { PathBuf::new() } else { find_test_binary()? };
@@ -105,22 +105,22 @@ fn compare_ebpf_with_engine(options: &Options) -> Result<bool> {
         .truncate(options.discard_old_results)
         .open(directory.join("rounds.jsonl"))?;
     let (mut passed, mut failed) = (0, 0);
-    for (subject, advert) in test_subjects(options, &binary) {
+    for (subject, advert) in balancer_setups_to_test(options, &binary) {
         // Reuse the lab between cases, because building one takes as long as several rounds.
         let mut bench = None;
-        for case in &options.cases {
+        for case in &options.chaos_cases {
             let suits = subject
                 .cluster_type
                 .map_or_else(|| case.applies_to_keepalived(), |shape| case.applies_to_cluster(shape));
             let has_result =
-                || entries.iter().any(|e| e.matches(*case, &subject) && e.rounds >= options.rounds);
+                || entries.iter().any(|e| e.matches(*case, &subject) && e.rounds >= options.rounds_per_case);
             if !suits || options.only_missing_results && has_result() {
                 continue;
             }
             let begun = Instant::now();
             let runner = CaseRunner {
                 case: *case,
-                subject: &subject,
+                setup_under_test: &subject,
                 advert_interval: advert,
                 binary: &binary,
                 options,
@@ -149,7 +149,7 @@ fn compare_ebpf_with_engine(options: &Options) -> Result<bool> {
 }
 
 /// Returns every Komainu and keepalived configuration on which the cases run.
-fn test_subjects(options: &Options, binary: &Path) -> Vec<(TestSubject, Option<AdvertInterval>)> {
+fn balancer_setups_to_test(options: &Options, binary: &Path) -> Vec<(TestSubject, Option<AdvertInterval>)> {
     let commit = current_commit();
     let mut subjects = Vec::new();
     for shape in &options.cluster_types {
@@ -182,7 +182,7 @@ fn test_subjects(options: &Options, binary: &Path) -> Vec<(TestSubject, Option<A
 /// Runs one chaos case on one Komainu or keepalived configuration.
 struct CaseRunner<'a> {
     case: ChaosCase,
-    subject: &'a TestSubject,
+    setup_under_test: &'a TestSubject,
     advert_interval: Option<AdvertInterval>,
     binary: &'a Path,
     options: &'a Options,
@@ -196,19 +196,19 @@ impl CaseRunner<'_> {
         bench: &mut Option<ClusterUnderLoad>,
         log: &mut fs::File,
     ) -> Result<(Option<String>, Vec<RoundResult>)> {
-        let (case, subject) = (self.case, self.subject);
+        let (case, subject) = (self.case, self.setup_under_test);
         let preload = match case {
             ChaosCase::SlowDisk | ChaosCase::PowerOffSlowDisks => Some(PreloadLibrary::SlowFsync),
             ChaosCase::ClockSetBack => Some(PreloadLibrary::WallClock),
             _ => None,
         };
         let needs = LabRequirements {
-            small_disks: case == ChaosCase::DiskFull && self.advert_interval.is_none(),
-            preload: preload.filter(|_| self.advert_interval.is_none()),
+            needs_small_disks: case == ChaosCase::DiskFull && self.advert_interval.is_none(),
+            ld_preload_library: preload.filter(|_| self.advert_interval.is_none()),
         };
         *bench = bench.take().filter(|s| s.requirements == needs);
         if let Some(used) = bench
-            && let Err(e) = used.product.revert_changes()
+            && let Err(e) = used.product_under_test.revert_changes()
         {
             eprintln!(
                 "{} on {}: failed to reset the lab, building a new one: {e:#}",
@@ -219,7 +219,7 @@ impl CaseRunner<'_> {
         }
         let mut rounds: Vec<RoundResult> = Vec::new();
         let mut lane = None;
-        while rounds.len() < self.options.rounds {
+        while rounds.len() < self.options.rounds_per_case {
             // Build a new lab for the first round and after a failed round. The failed lab's files
             // are kept for debugging, and its state is not reused.
             let on = match bench.take() {
@@ -227,13 +227,13 @@ impl CaseRunner<'_> {
                 None => match self.build_cluster(needs) {
                     Ok(built) => bench.insert(built),
                     Err(e) => {
-                        rounds.push(failed_start_round(&e));
+                        rounds.push(round_result_for_failed_start(&e));
                         break;
                     }
                 },
             };
-            lane = on.product.data_path_name().or(lane);
-            let round = on.clients.run_round(on.product.as_mut(), case, rounds.len());
+            lane = on.product_under_test.data_path_name().or(lane);
+            let round = on.clients.run_round(on.product_under_test.as_mut(), case, rounds.len());
             let line = serde_json::json!({
                 "case": case.name(), "subject": subject.name, "cluster": subject.cluster_type.map(ClusterType::name),
                 "profile": subject.timing_profile, "commit": subject.commit, "round": rounds.len() + 1, "result": &round,
@@ -242,13 +242,13 @@ impl CaseRunner<'_> {
             let wrong = self.round_failed(&round);
             rounds.push(round);
             if wrong {
-                on.product.lab().keep_dir();
+                on.product_under_test.lab().keep_dir();
                 eprintln!(
                     "{} on {}: round {} failed\n{}",
                     case.name(),
                     subject.name,
                     rounds.len(),
-                    on.product.log_tails()
+                    on.product_under_test.log_tails()
                 );
                 *bench = None;
             }
@@ -257,7 +257,7 @@ impl CaseRunner<'_> {
     }
 
     fn round_failed(&self, round: &RoundResult) -> bool {
-        let Some(shape) = self.subject.cluster_type else { return !round.wrong.is_empty() };
+        let Some(shape) = self.setup_under_test.cluster_type else { return !round.wrong.is_empty() };
         let bounds = self.case.pass_criteria(shape);
         let two_owners = match bounds.split_brain_limit {
             Some(end) => u128::from(round.two_owners_after_ms) > end.as_millis(),
@@ -268,7 +268,8 @@ impl CaseRunner<'_> {
     }
 
     fn build_cluster(&self, needs: LabRequirements) -> Result<ClusterUnderLoad> {
-        let side: Box<dyn ProductUnderTest> = match (self.advert_interval, self.subject.cluster_type) {
+        let side: Box<dyn ProductUnderTest> = match (self.advert_interval, self.setup_under_test.cluster_type)
+        {
             (Some(advert), _) => Box::new(KeepalivedPair::start(advert)?),
             (None, shape) => {
                 let profile = match self.options.timing_profile.as_str() {
@@ -278,24 +279,24 @@ impl CaseRunner<'_> {
                 Box::new(KomainuCluster::start(&ClusterSetup {
                     binary: self.binary.to_owned(),
                     cluster_type: shape.unwrap_or(ClusterType::PairWithWitness),
-                    data_path: self.subject.name.clone(),
-                    modes: self.options.modes.clone(),
+                    data_path: self.setup_under_test.name.clone(),
+                    forwarding_modes: self.options.forwarding_modes.clone(),
                     health_checks_enabled: true,
                     extra_node_config: format!("{profile}{}", self.options.extra_node_config),
-                    small_disks: needs.small_disks,
-                    preload: needs.preload,
+                    small_disks: needs.needs_small_disks,
+                    preload_library: needs.ld_preload_library,
                 })?)
             }
         };
         Ok(ClusterUnderLoad {
             requirements: needs,
-            clients: LongLivedClients::new(side.as_ref(), self.options.connections)?,
-            product: side,
+            clients: LongLivedClients::new(side.as_ref(), self.options.client_connection_count)?,
+            product_under_test: side,
         })
     }
 }
 
-fn failed_start_round(e: &anyhow::Error) -> RoundResult {
+fn round_result_for_failed_start(e: &anyhow::Error) -> RoundResult {
     RoundResult { wrong: vec![format!("the cluster failed to start: {e:#}")], ..RoundResult::default() }
 }
 
@@ -320,14 +321,14 @@ fn build_profile(binary: &Path) -> &'static str {
 
 fn parse_options() -> Result<Option<Options>> {
     let mut options = Options {
-        cases: ChaosCase::ALL.to_vec(),
-        rounds: 20,
+        chaos_cases: ChaosCase::ALL.to_vec(),
+        rounds_per_case: 20,
         data_paths: ["af_packet", "tc", "xdp"].map(str::to_owned).to_vec(),
         cluster_types: vec![ClusterType::PairWithWitness],
         timing_profile: "default".to_owned(),
         keepalived_intervals: AdvertInterval::ALL.to_vec(),
-        modes: ["nat", "dsr", "nat-transparent"].map(str::to_owned).to_vec(),
-        connections: 1000,
+        forwarding_modes: ["nat", "dsr", "nat-transparent"].map(str::to_owned).to_vec(),
+        client_connection_count: 1000,
         extra_node_config: String::new(),
         check_outage_limits: true,
         only_missing_results: false,
@@ -344,7 +345,7 @@ fn parse_options() -> Result<Option<Options>> {
             "--cases" => {
                 let text = value()?;
                 if text != "all" {
-                    options.cases = list(&text)
+                    options.chaos_cases = list(&text)
                         .iter()
                         .map(|name| {
                             ChaosCase::from_name(name)
@@ -353,7 +354,7 @@ fn parse_options() -> Result<Option<Options>> {
                         .collect::<Result<_>>()?;
                 }
             }
-            "--rounds" => options.rounds = value()?.parse().context("--rounds needs a number")?,
+            "--rounds" => options.rounds_per_case = value()?.parse().context("--rounds needs a number")?,
             "--lanes" => options.data_paths = list(&value()?),
             "--clusters" => {
                 options.cluster_types = list(&value()?)
@@ -383,18 +384,18 @@ fn parse_options() -> Result<Option<Options>> {
                 }
             }
             "--modes" => {
-                options.modes = list(&value()?);
+                options.forwarding_modes = list(&value()?);
                 let known = |m: &String| ["nat", "dsr", "nat-transparent"].contains(&m.as_str());
-                if options.modes.is_empty() || !options.modes.iter().all(known) {
+                if options.forwarding_modes.is_empty() || !options.forwarding_modes.iter().all(known) {
                     bail!(
                         "invalid --modes {:?}: expected one or more of nat, dsr, \
                          nat-transparent\n{USAGE}",
-                        options.modes
+                        options.forwarding_modes
                     );
                 }
             }
             "--connections" => {
-                options.connections = value()?.parse().context("--connections needs a number")?
+                options.client_connection_count = value()?.parse().context("--connections needs a number")?
             }
             "--node-extra" => options.extra_node_config = fs::read_to_string(value()?)?,
             "--no-timing" => options.check_outage_limits = false,
@@ -410,7 +411,7 @@ fn parse_options() -> Result<Option<Options>> {
             _ => bail!("unknown option {arg}\n{USAGE}"),
         }
     }
-    if options.rounds == 0 {
+    if options.rounds_per_case == 0 {
         bail!("--rounds must be at least 1");
     }
     Ok(Some(options))

@@ -18,19 +18,19 @@ fn main() -> ExitCode {
         eprintln!("usage: lane-child PORT af_packet|tc|xdp");
         return ExitCode::from(2);
     };
-    let lane = match lane::start_with_kind(kind, AfPacketConfig::new("eth0", None)) {
+    let lane = match lane::start_data_path_of_kind(kind, AfPacketConfig::new("eth0", None)) {
         Ok(lane) => lane,
         Err(error) => {
             eprintln!("failed to start the data path: {error}");
             return ExitCode::FAILURE;
         }
     };
-    if let Err(error) = lane.install(dsr_plan(port)) {
+    if let Err(error) = lane.install_plan(dsr_plan(port)) {
         eprintln!("failed to install the forwarding plan: {error}");
         return ExitCode::FAILURE;
     }
     let _renewer = LeaseRenewer::start(lane.clone());
-    lane.announce(GROUP_ID);
+    lane.announce_vips(GROUP_ID);
     loop {
         std::thread::park();
     }

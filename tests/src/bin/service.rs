@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use komainu_lab::cluster::find_test_binary;
 use komainu_tests::service::{
-    CASES, CaseCounts, DebianRelease, RELEASES, ServiceTestCase, enter_private_mount_namespace, package,
-    run_cases,
+    CASES, CaseCounts, DEBIAN_RELEASES, DebianRelease, ServiceTestCase, enter_private_mount_namespace,
+    package, run_cases,
 };
 
 const USAGE: &str = "usage: service [option VALUE]…
@@ -15,7 +15,7 @@ const USAGE: &str = "usage: service [option VALUE]…
   --list              list the cases and exit";
 
 fn main() -> ExitCode {
-    match compare_ebpf_with_engine() {
+    match run_selected_cases() {
         Ok(Some(count)) => {
             println!("{} passed, {} failed", count.passed, count.failed);
             if count.failed == 0 && count.passed > 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
@@ -29,8 +29,8 @@ fn main() -> ExitCode {
 }
 
 /// Runs the selected cases. Returns `None` for `--list` and `--help`.
-fn compare_ebpf_with_engine() -> Result<Option<CaseCounts>> {
-    let mut releases: Vec<&DebianRelease> = RELEASES.iter().collect();
+fn run_selected_cases() -> Result<Option<CaseCounts>> {
+    let mut releases: Vec<&DebianRelease> = DEBIAN_RELEASES.iter().collect();
     let mut cases: Vec<&ServiceTestCase> = CASES.iter().collect();
     let mut args = std::env::args().skip(1);
     while let Some(arg) = args.next() {

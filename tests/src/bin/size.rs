@@ -14,7 +14,7 @@ const USAGE: &str = "usage: size [option VALUE]…
 const OUTPUT_DIR: &str = "target/size";
 
 fn main() -> ExitCode {
-    match compare_ebpf_with_engine() {
+    match run_scale_tests() {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
             eprintln!("size: {e:#}");
@@ -23,7 +23,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn compare_ebpf_with_engine() -> Result<()> {
+fn run_scale_tests() -> Result<()> {
     let mut servers = vec![60, 2000, 20_000];
     let mut hogs = std::thread::available_parallelism().map_or(1, usize::from);
     let mut interval_ms = 1000;

@@ -20,7 +20,7 @@ const USAGE: &str = "usage: soak [option VALUE]…
 const OUTPUT_DIR: &str = "target/soak";
 
 fn main() -> ExitCode {
-    match parse_options().and_then(|o| o.map_or(Ok(true), |o| compare_ebpf_with_engine(&o))) {
+    match parse_options().and_then(|o| o.map_or(Ok(true), |o| run_soak_test(&o))) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(e) => {
@@ -30,11 +30,14 @@ fn main() -> ExitCode {
     }
 }
 
-fn compare_ebpf_with_engine(soak: &SoakTest) -> Result<bool> {
+fn run_soak_test(soak: &SoakTest) -> Result<bool> {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard)?;
     komainu_lab::clean_up_on_signals();
-    println!("soak: {} minutes, {} CPU-bound background processes", soak.interval_count, soak.cpu_hog_count);
+    println!(
+        "soak: {} minutes, {} CPU-bound background processes",
+        soak.measurement_interval_count, soak.cpu_hog_count
+    );
     let report = soak.run(print_interval_result)?;
     fs::create_dir_all(OUTPUT_DIR)?;
     fs::write(format!("{OUTPUT_DIR}/results.json"), serde_json::to_string_pretty(&report)?)?;
@@ -86,14 +89,18 @@ fn parse_options() -> Result<Option<SoakTest>> {
         binary: find_test_binary()?,
         cluster_type: ClusterType::PairWithWitness,
         data_path: "auto".to_owned(),
-        modes: vec!["nat".to_owned(), "dsr".to_owned()],
+        forwarding_modes: vec!["nat".to_owned(), "dsr".to_owned()],
         health_checks_enabled: true,
         extra_node_config: String::new(),
         small_disks: false,
-        preload: None,
+        preload_library: None,
     };
-    let mut soak =
-        SoakTest { setup, interval_count: 10, cpu_hog_count: processors, connections_per_mode: 1000 };
+    let mut soak = SoakTest {
+        cluster_setup: setup,
+        measurement_interval_count: 10,
+        cpu_hog_count: processors,
+        connections_per_mode: 1000,
+    };
     let mut args = std::env::args().skip(1);
     while let Some(arg) = args.next() {
         let mut value = || args.next().with_context(|| format!("{arg} needs a value\n{USAGE}"));
@@ -101,16 +108,18 @@ fn parse_options() -> Result<Option<SoakTest>> {
             text.parse::<u32>().with_context(|| format!("invalid {arg} {text}: expected a number"))
         };
         match arg.as_str() {
-            "--minutes" => soak.interval_count = number(value()?)?,
+            "--minutes" => soak.measurement_interval_count = number(value()?)?,
             "--profile" => match value()?.as_str() {
-                "default" => soak.setup.extra_node_config.clear(),
-                name @ "fast" => soak.setup.extra_node_config = format!("[timing]\nprofile = \"{name}\"\n"),
+                "default" => soak.cluster_setup.extra_node_config.clear(),
+                name @ "fast" => {
+                    soak.cluster_setup.extra_node_config = format!("[timing]\nprofile = \"{name}\"\n")
+                }
                 other => bail!("invalid --profile {other}: expected default or fast"),
             },
-            "--lane" => soak.setup.data_path = value()?,
+            "--lane" => soak.cluster_setup.data_path = value()?,
             "--cluster" => {
                 let name = value()?;
-                soak.setup.cluster_type = ClusterType::from_name(&name)
+                soak.cluster_setup.cluster_type = ClusterType::from_name(&name)
                     .with_context(|| format!("unknown cluster type {name}\n{USAGE}"))?;
             }
             "--hogs" => soak.cpu_hog_count = number(value()?)? as usize,
@@ -122,7 +131,7 @@ fn parse_options() -> Result<Option<SoakTest>> {
             _ => bail!("unknown option {arg}\n{USAGE}"),
         }
     }
-    if soak.interval_count == 0 {
+    if soak.measurement_interval_count == 0 {
         bail!("--minutes must be at least 1");
     }
     Ok(Some(soak))

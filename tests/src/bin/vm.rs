@@ -43,14 +43,14 @@ struct Options {
     data_paths: Vec<String>,
     cases: Vec<VmCase>,
     image_dir: Option<PathBuf>,
-    rounds: u32,
+    rounds_per_case: u32,
     pause_duration: Duration,
     lease_ms: Option<u64>,
-    modes: Vec<String>,
-    connections: usize,
-    binary: Option<PathBuf>,
+    forwarding_modes: Vec<String>,
+    connection_count: usize,
+    komainu_binary: Option<PathBuf>,
     baseline_binary: Option<PathBuf>,
-    throughput_duration: Option<Duration>,
+    throughput_test_duration: Option<Duration>,
     bench_binary: Option<PathBuf>,
     json: bool,
 }
@@ -64,7 +64,7 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    match compare_ebpf_with_engine(&options) {
+    match run_vm_tests(&options) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(e) => {
@@ -74,18 +74,18 @@ fn main() -> ExitCode {
     }
 }
 
-fn compare_ebpf_with_engine(options: &Options) -> Result<bool> {
+fn run_vm_tests(options: &Options) -> Result<bool> {
     komainu_lab::clean_up_on_signals();
     let directory = Path::new(OUTPUT_DIR);
     let kernel = Kernel::fetch_debian(directory)?;
     let accelerator = Accelerator::detect(&kernel.image);
     if let Some(binary) = &options.bench_binary {
-        let results = bench::run_in_vm(binary, &kernel, accelerator, options.rounds)?;
+        let results = bench::run_in_vm(binary, &kernel, accelerator, options.rounds_per_case)?;
         print!("{results}");
         std::fs::write(directory.join("bench.md"), results)?;
         return Ok(true);
     }
-    let binary = match &options.binary {
+    let binary = match &options.komainu_binary {
         Some(binary) => binary.clone(),
         None => find_test_binary()?,
     };
@@ -108,7 +108,7 @@ fn compare_ebpf_with_engine(options: &Options) -> Result<bool> {
     };
     let runner = RoundRunner {
         pause_duration: options.pause_duration,
-        connections_per_mode: options.connections,
+        connections_per_mode: options.connection_count,
         lease_duration: Duration::from_millis(lease_ms),
     };
     let mut builds = vec![(BinaryVersion::Tested, binary)];
@@ -122,13 +122,13 @@ fn compare_ebpf_with_engine(options: &Options) -> Result<bool> {
                 accelerator,
                 data_path: lane.clone(),
                 lease_ms,
-                modes: options.modes.clone(),
+                forwarding_modes: options.forwarding_modes.clone(),
             };
             eprintln!("{lane}: starting two VMs ({}) with {}", accelerator.as_str(), binary.display());
             let mut cluster = VmCluster::start(&setup)
                 .with_context(|| format!("failed to start the cluster with data path {lane}"))?;
-            if let Some(time) = options.throughput_duration {
-                for (round, (mode, at)) in (1..=options.rounds)
+            if let Some(time) = options.throughput_test_duration {
+                for (round, (mode, at)) in (1..=options.rounds_per_case)
                     .flat_map(|round| cluster.echo_targets().into_iter().map(move |target| (round, target)))
                 {
                     let client = cluster.lab().host("client");
@@ -145,7 +145,7 @@ fn compare_ebpf_with_engine(options: &Options) -> Result<bool> {
                 continue;
             }
             for case in &options.cases {
-                for number in 1..=options.rounds {
+                for number in 1..=options.rounds_per_case {
                     eprintln!("{lane}: {}", case.description(options.pause_duration));
                     let round = runner.run_round(&mut cluster, *build, lane, *case, number);
                     let (held, gap) = (round.connections.iter().all(|c| c.broken == 0), round.gap_ms);
@@ -161,7 +161,7 @@ fn compare_ebpf_with_engine(options: &Options) -> Result<bool> {
             cluster.save_consoles(directory, &prefix)?;
         }
     }
-    if options.throughput_duration.is_some() {
+    if options.throughput_test_duration.is_some() {
         return Ok(true);
     }
     if options.json {
@@ -182,14 +182,14 @@ fn parse_options() -> Result<Option<Options>> {
         data_paths: ["af_packet", "tc", "xdp"].map(str::to_owned).to_vec(),
         cases: VmCase::ALL.to_vec(),
         image_dir: None,
-        rounds: 1,
+        rounds_per_case: 1,
         pause_duration: Duration::from_secs(5),
         lease_ms: None,
-        modes: ["nat", "dsr"].map(str::to_owned).to_vec(),
-        connections: 20,
-        binary: None,
+        forwarding_modes: ["nat", "dsr"].map(str::to_owned).to_vec(),
+        connection_count: 20,
+        komainu_binary: None,
         baseline_binary: None,
-        throughput_duration: None,
+        throughput_test_duration: None,
         bench_binary: None,
         json: false,
     };
@@ -203,20 +203,20 @@ fn parse_options() -> Result<Option<Options>> {
                 options.cases = names.iter().filter_map(|name| VmCase::from_name(name)).collect();
             }
             "--image" => options.image_dir = Some(value()?.into()),
-            "--rounds" => options.rounds = parse_number_option(&arg, &value()?, 1..=1000)? as u32,
+            "--rounds" => options.rounds_per_case = parse_number_option(&arg, &value()?, 1..=1000)? as u32,
             "--pause-ms" => {
                 options.pause_duration =
                     Duration::from_millis(parse_number_option(&arg, &value()?, 1..=600_000)?)
             }
             "--lease-ms" => options.lease_ms = Some(parse_number_option(&arg, &value()?, LEASE_RANGE_MS)?),
-            "--modes" => options.modes = parse_list(&arg, &value()?, &["nat", "dsr"])?,
+            "--modes" => options.forwarding_modes = parse_list(&arg, &value()?, &["nat", "dsr"])?,
             "--connections" => {
-                options.connections = parse_number_option(&arg, &value()?, 1..=10_000)? as usize
+                options.connection_count = parse_number_option(&arg, &value()?, 1..=10_000)? as usize
             }
-            "--binary" => options.binary = Some(parse_file_option(&arg, &value()?)?),
+            "--binary" => options.komainu_binary = Some(parse_file_option(&arg, &value()?)?),
             "--before" => options.baseline_binary = Some(parse_file_option(&arg, &value()?)?),
             "--speed" => {
-                options.throughput_duration =
+                options.throughput_test_duration =
                     Some(Duration::from_secs(parse_number_option(&arg, &value()?, 1..=600)?))
             }
             "--bench" => options.bench_binary = Some(parse_file_option(&arg, &value()?)?),

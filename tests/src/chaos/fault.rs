@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Cluster, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Cluster, ClusterConfigBuilder, wait_for};
 use komainu_lab::topology::{CLUSTER_SEGMENT, INSIDE_SEGMENT, SERVICE_SEGMENT};
 use komainu_lab::traffic::connection_pool::ConnectionPool;
 use komainu_lab::traffic::stream::UdpStream;
@@ -25,7 +25,7 @@ use crate::GROUP_NAME;
 /// repair.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of datagrams that must be answered before service counts as restored.
-const RECOVERY_DATAGRAMS: u64 = 200;
+const REPLIES_TO_CONFIRM_RECOVERY: u64 = 200;
 /// How long a killed node stays down.
 const KILLED_NODE_DOWNTIME: Duration = Duration::from_millis(600);
 /// How long network partitions and unplugged cables last.
@@ -56,9 +56,9 @@ const MAX_KILL_DELAY_MS: u64 = 60;
 /// The state of one round of a case.
 pub struct CaseRun<'a> {
     /// The product under test.
-    pub product: &'a mut dyn ProductUnderTest,
+    pub product_under_test: &'a mut dyn ProductUnderTest,
     /// The owner before the fault.
-    pub owner: String,
+    pub owner_before_fault: String,
     /// The balancer that was not the owner before the fault.
     pub other_balancer: String,
     /// Records which node answers ARP and neighbour discovery for each VIP.
@@ -76,7 +76,7 @@ pub struct CaseRun<'a> {
     /// Descriptions of failed checks.
     pub failures: Vec<String>,
     /// Other observations, which do not fail the case.
-    pub notes: Vec<String>,
+    pub non_fatal_observations: Vec<String>,
 }
 
 impl CaseRun<'_> {
@@ -85,7 +85,7 @@ impl CaseRun<'_> {
     /// # Errors
     /// Fails if the case cannot be run or service is not restored.
     pub fn run(&mut self, case: ChaosCase) -> Result<()> {
-        let owner = self.owner.clone();
+        let owner = self.owner_before_fault.clone();
         match case {
             ChaosCase::KillOwner => self.kill_and_restart(&owner),
             ChaosCase::KillOwnerAfterBackendChange => self.kill_after_backend_change(&owner),
@@ -95,7 +95,7 @@ impl CaseRun<'_> {
                 self.kill_and_restart(&owner)?;
                 let first = self.injected_at;
                 let second = self
-                    .product
+                    .product_under_test
                     .wait_until_healthy()
                     .context("the cluster did not recover after the first kill")?;
                 self.kill_and_restart(&second)?;
@@ -134,16 +134,16 @@ impl CaseRun<'_> {
     /// Returns the node to send CLI commands to: the witness, or else the balancer that is not
     /// initially affected.
     fn cli_node(&self) -> String {
-        let witness = self.product.nodes().into_iter().find(|n| n == "wit");
+        let witness = self.product_under_test.nodes().into_iter().find(|n| n == "wit");
         witness.unwrap_or_else(|| self.other_balancer.clone())
     }
 
     /// Leaves the fault in place for `least`, or longer if the product needs more time to react.
     /// Then waits until clients are served, unless the outage is expected to last until the repair.
-    fn hold_fault(&self, least: Duration) -> Result<()> {
-        let until = self.injected_at + least.max(self.product.reaction_time());
+    fn wait_with_fault_active(&self, least: Duration) -> Result<()> {
+        let until = self.injected_at + least.max(self.product_under_test.fault_reaction_time());
         std::thread::sleep(until.saturating_duration_since(Instant::now()));
-        if self.product.outage_lasts_until_repair() { Ok(()) } else { self.wait_until_served() }
+        if self.product_under_test.outage_lasts_until_repair() { Ok(()) } else { self.wait_until_served() }
     }
 
     /// Waits until clients are served.
@@ -151,7 +151,7 @@ impl CaseRun<'_> {
     /// # Errors
     /// Times out after [`RECOVERY_TIMEOUT`].
     pub fn wait_until_served(&self) -> Result<()> {
-        if self.udp_stream.wait_for_replies(RECOVERY_DATAGRAMS, RECOVERY_TIMEOUT) {
+        if self.udp_stream.wait_for_replies(REPLIES_TO_CONFIRM_RECOVERY, RECOVERY_TIMEOUT) {
             return Ok(());
         }
         bail!(
@@ -161,17 +161,17 @@ impl CaseRun<'_> {
     }
 
     fn kill_and_restart(&mut self, node: &str) -> Result<()> {
-        self.injected_at = self.product.kill(node);
-        self.hold_fault(KILLED_NODE_DOWNTIME)?;
-        self.product.start_node(node)
+        self.injected_at = self.product_under_test.kill(node);
+        self.wait_with_fault_active(KILLED_NODE_DOWNTIME)?;
+        self.product_under_test.start_node(node)
     }
 
     /// Drains one backend of each service, adds another, and then kills `node`. Half of the
     /// connections are opened before the change and half after it.
     fn kill_after_backend_change(&mut self, node: &str) -> Result<()> {
         let cli_node = self.cli_node();
-        let spares = self.product.spare_backends();
-        let cluster = komainu_cluster(self.product)?;
+        let spares = self.product_under_test.spare_backends();
+        let cluster = komainu_cluster(self.product_under_test)?;
         let drained: Vec<String> = cluster
             .status(&cli_node)?
             .services
@@ -193,10 +193,13 @@ impl CaseRun<'_> {
         for (backend, at) in &spares {
             cluster.cli_expect_success(&cli_node, &["backend", "add", backend, &at.to_string()])?;
         }
-        cluster.wait_for_all_backends_up(CONDITION_TIMEOUT)?;
-        cluster.wait_for_status(node, "the backend change to take effect", CONDITION_TIMEOUT, |s| {
-            !s.has_no_transitions()
-        })?;
+        cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT)?;
+        cluster.wait_for_status(
+            node,
+            "the backend change to take effect",
+            CLUSTER_STATE_WAIT_TIMEOUT,
+            |s| !s.has_no_transitions(),
+        )?;
         self.replace_half_of_the_connections()?;
         self.kill_and_restart(node)
     }
@@ -204,14 +207,14 @@ impl CaseRun<'_> {
     /// Replaces every other long-lived connection with a new one.
     fn replace_half_of_the_connections(&self) -> Result<()> {
         for pool in &self.connection_pools {
-            pool.close_half();
-            pool.fill(CONDITION_TIMEOUT)?;
+            pool.close_every_second_connection();
+            pool.open_missing_connections(CLUSTER_STATE_WAIT_TIMEOUT)?;
         }
         Ok(())
     }
 
     fn power_off_with_slow_disks(&mut self, node: &str) -> Result<()> {
-        let cluster = komainu_cluster(self.product)?;
+        let cluster = komainu_cluster(self.product_under_test)?;
         let files: Vec<_> = cluster
             .node_names()
             .iter()
@@ -228,62 +231,62 @@ impl CaseRun<'_> {
     }
 
     fn power_off(&mut self, node: &str) -> Result<()> {
-        let segments = node_segments(self.product, node);
+        let segments = node_segments(self.product_under_test, node);
         // Pause the process first, so that it cannot notice the lost links and step down cleanly.
         self.injected_at = Instant::now();
-        self.product.pause(node);
+        self.product_under_test.pause(node);
         for segment in &segments {
-            self.product.lab().unplug_cable(node, segment)?;
+            self.product_under_test.lab().unplug_cable(node, segment)?;
         }
-        self.product.kill_without_notice(node);
-        self.hold_fault(KILLED_NODE_DOWNTIME)?;
-        self.product.clear_kernel_state(node)?;
+        self.product_under_test.kill_without_notifying_peers(node);
+        self.wait_with_fault_active(KILLED_NODE_DOWNTIME)?;
+        self.product_under_test.clear_kernel_state(node)?;
         for segment in &segments {
-            self.product.lab().plug_cable(node, segment)?;
+            self.product_under_test.lab().plug_cable(node, segment)?;
         }
-        self.product.start_node(node)
+        self.product_under_test.start_node(node)
     }
 
     fn pause_process(&mut self, node: &str, time: Duration) -> Result<()> {
         self.injected_at = Instant::now();
-        self.product.pause(node);
+        self.product_under_test.pause(node);
         std::thread::sleep(time);
-        self.product.resume(node);
-        self.hold_fault(time + Duration::from_millis(700))
+        self.product_under_test.resume(node);
+        self.wait_with_fault_active(time + Duration::from_millis(700))
     }
 
     fn unplug_cables(&mut self, node: &str, segments: &[&str]) -> Result<()> {
-        let on = node_segments(self.product, node);
+        let on = node_segments(self.product_under_test, node);
         let segments: Vec<&str> = segments.iter().copied().filter(|s| on.iter().any(|o| o == s)).collect();
         self.injected_at = Instant::now();
         for segment in &segments {
-            self.product.lab().unplug_cable(node, segment)?;
+            self.product_under_test.lab().unplug_cable(node, segment)?;
         }
-        let result = self.hold_fault(PARTITION_DURATION);
+        let result = self.wait_with_fault_active(PARTITION_DURATION);
         self.repair_started_at = Some(Instant::now());
         for segment in &segments {
-            self.product.lab().plug_cable(node, segment)?;
+            self.product_under_test.lab().plug_cable(node, segment)?;
         }
         result
     }
 
     fn block_switch_port(&mut self, node: &str) -> Result<()> {
         self.injected_at = Instant::now();
-        self.product.lab().block_port(node, SERVICE_SEGMENT)?;
-        let result = self.hold_fault(BLOCKED_PORT_DURATION);
+        self.product_under_test.lab().block_switch_port(node, SERVICE_SEGMENT)?;
+        let result = self.wait_with_fault_active(BLOCKED_PORT_DURATION);
         self.repair_started_at = Some(Instant::now());
-        self.product.lab().unblock_port(node, SERVICE_SEGMENT)?;
+        self.product_under_test.lab().unblock_switch_port(node, SERVICE_SEGMENT)?;
         result
     }
 
     /// Drops frames between `node` and the other nodes: to it (`inbound`), from it (`outbound`), or
     /// both.
     fn partition_node(&mut self, node: &str, inbound: bool, outbound: bool) -> Result<()> {
-        let lab = self.product.lab();
+        let lab = self.product_under_test.lab();
         let mut links = Vec::new();
-        for segment in node_segments(self.product, node) {
-            for other in self.product.nodes().iter().filter(|n| *n != node) {
-                if node_segments(self.product, other).contains(&segment) {
+        for segment in node_segments(self.product_under_test, node) {
+            for other in self.product_under_test.nodes().iter().filter(|n| *n != node) {
+                if node_segments(self.product_under_test, other).contains(&segment) {
                     links.push((other.clone(), segment.clone()));
                 }
             }
@@ -297,7 +300,7 @@ impl CaseRun<'_> {
                 lab.partition_one_way(node, other, segment)?;
             }
         }
-        let result = self.hold_fault(PARTITION_DURATION);
+        let result = self.wait_with_fault_active(PARTITION_DURATION);
         self.repair_started_at = Some(Instant::now());
         for (other, segment) in &links {
             lab.heal_partition(node, other, segment)?;
@@ -308,46 +311,46 @@ impl CaseRun<'_> {
     fn flap_link(&mut self, node: &str) -> Result<()> {
         self.injected_at = Instant::now();
         for _ in 0..LINK_FLAP_COUNT {
-            self.product.lab().unplug_cable(node, SERVICE_SEGMENT)?;
+            self.product_under_test.lab().unplug_cable(node, SERVICE_SEGMENT)?;
             std::thread::sleep(FLAP_DOWN_TIME);
-            self.product.lab().plug_cable(node, SERVICE_SEGMENT)?;
+            self.product_under_test.lab().plug_cable(node, SERVICE_SEGMENT)?;
             std::thread::sleep(FLAP_UP_TIME);
         }
-        self.hold_fault((FLAP_DOWN_TIME + FLAP_UP_TIME) * LINK_FLAP_COUNT)
+        self.wait_with_fault_active((FLAP_DOWN_TIME + FLAP_UP_TIME) * LINK_FLAP_COUNT)
     }
 
     fn restart_all_at_once(&mut self) -> Result<()> {
-        let nodes = self.product.nodes();
+        let nodes = self.product_under_test.nodes();
         self.injected_at = Instant::now();
         for node in &nodes {
-            self.product.kill(node);
+            self.product_under_test.kill(node);
         }
         std::thread::sleep(Duration::from_millis(500));
         for node in &nodes {
-            self.product.start_node(node)?;
+            self.product_under_test.start_node(node)?;
         }
         self.wait_until_served()
     }
 
     fn rolling_restart(&mut self) -> Result<()> {
-        let mut nodes = self.product.nodes();
+        let mut nodes = self.product_under_test.nodes();
         // Restart the owner after the other balancer, so that the group moves to a node that has
         // already been restarted.
-        nodes.retain(|n| *n != self.owner && *n != self.other_balancer);
-        nodes.insert(0, self.owner.clone());
+        nodes.retain(|n| *n != self.owner_before_fault && *n != self.other_balancer);
+        nodes.insert(0, self.owner_before_fault.clone());
         nodes.insert(0, self.other_balancer.clone());
         self.injected_at = Instant::now();
         for node in &nodes {
-            self.product.stop_node(node)?;
-            self.product.start_node(node)?;
-            self.product.wait_until_healthy()?;
+            self.product_under_test.stop_node(node)?;
+            self.product_under_test.start_node(node)?;
+            self.product_under_test.wait_until_healthy()?;
         }
         self.wait_until_served()
     }
 
     /// Switches to a new copy of the binary and restarts every node.
     fn upgrade(&mut self) -> Result<()> {
-        let cluster = komainu_cluster(self.product)?;
+        let cluster = komainu_cluster(self.product_under_test)?;
         // Alternate between two file names, because a running binary cannot be overwritten.
         let names = ["komainu-a", "komainu-b"].map(|name| cluster.lab.dir().join(name));
         let [a, b] = names;
@@ -359,9 +362,9 @@ impl CaseRun<'_> {
         cluster.set_binary(file.clone());
         self.rolling_restart()?;
         let file = fs::canonicalize(file)?;
-        let cluster = komainu_cluster(self.product)?;
+        let cluster = komainu_cluster(self.product_under_test)?;
         for node in cluster.running_nodes() {
-            let runs = fs::read_link(format!("/proc/{}/exe", cluster.process(&node).pid()))?;
+            let runs = fs::read_link(format!("/proc/{}/exe", cluster.node_process(&node).pid()))?;
             if runs != file {
                 self.failures.push(format!("{node} runs {}, expected {}", runs.display(), file.display()));
             }
@@ -370,8 +373,8 @@ impl CaseRun<'_> {
     }
 
     fn apply_memory_pressure(&mut self, node: &str) -> Result<()> {
-        let cluster = komainu_cluster(self.product)?;
-        let mut pids = vec![cluster.process(node).pid()];
+        let cluster = komainu_cluster(self.product_under_test)?;
+        let mut pids = vec![cluster.node_process(node).pid()];
         pids.extend(cluster.monitor_pid(node));
         let log = cluster.lab.dir().join("hog.log");
         let cgroup = MemoryCgroup::with_processes(&pids)?;
@@ -391,16 +394,16 @@ impl CaseRun<'_> {
         if killed == 0 {
             bail!("the cgroup never ran out of memory");
         }
-        self.notes.push(format!("memory ran out {killed} times"));
+        self.non_fatal_observations.push(format!("memory ran out {killed} times"));
         self.wait_until_served()?;
         // The OOM killer may pick the daemon instead if it allocates at that moment. Restart it, as
         // systemd would.
-        match komainu_cluster(self.product)?.process(node).try_wait() {
+        match komainu_cluster(self.product_under_test)?.node_process(node).try_wait() {
             None => Ok(()),
             Some(status) if status.signal() == Some(Signal::SIGKILL as i32) => {
-                self.notes.push(format!("the OOM killer killed {node}"));
-                self.product.kill(node);
-                self.product.start_node(node)
+                self.non_fatal_observations.push(format!("the OOM killer killed {node}"));
+                self.product_under_test.kill(node);
+                self.product_under_test.start_node(node)
             }
             Some(status) => bail!("{node} exited unexpectedly: {status}"),
         }
@@ -409,10 +412,11 @@ impl CaseRun<'_> {
     fn switchover(&mut self) -> Result<()> {
         self.injected_at = Instant::now();
         let cli_node = self.cli_node();
-        komainu_cluster(self.product)?.cli_expect_success(&cli_node, &["switchover", GROUP_NAME])?;
+        komainu_cluster(self.product_under_test)?
+            .cli_expect_success(&cli_node, &["switchover", GROUP_NAME])?;
         self.wait_for_takeover()?;
         // The old owner keeps forwarding for a grace period of one second.
-        self.hold_fault(Duration::from_millis(1300))
+        self.wait_with_fault_active(Duration::from_millis(1300))
     }
 
     fn wait_for_takeover(&self) -> Result<()> {
@@ -428,10 +432,11 @@ impl CaseRun<'_> {
     }
 
     fn kill_leader(&mut self) -> Result<()> {
-        let leader = leader_name(komainu_cluster(self.product)?)?;
-        if leader == self.owner {
+        let leader = leader_name(komainu_cluster(self.product_under_test)?)?;
+        if leader == self.owner_before_fault {
             self.injected_at = Instant::now();
-            komainu_cluster(self.product)?.cli_expect_success("wit", &["switchover", GROUP_NAME])?;
+            komainu_cluster(self.product_under_test)?
+                .cli_expect_success("wit", &["switchover", GROUP_NAME])?;
             self.wait_for_takeover()?;
         }
         self.kill_and_restart(&leader)
@@ -442,7 +447,7 @@ impl CaseRun<'_> {
         let port = (!self.round_number.is_multiple_of(3))
             .then(|| EXTRA_SERVICE_PORT + (self.round_number % 100) as u16);
         let text = self.document(port)?.to_toml();
-        let cluster = komainu_cluster(self.product)?;
+        let cluster = komainu_cluster(self.product_under_test)?;
         let before = cluster.status("wit")?.cluster.revision;
         let leader = leader_name(cluster)?;
         let delay = Duration::from_millis((self.round_number as u64 * 7) % MAX_KILL_DELAY_MS);
@@ -451,22 +456,22 @@ impl CaseRun<'_> {
         let asked = if leader == "wit" { "lb1" } else { "wit" };
         let shared: &Cluster = cluster;
         let (at, answer) = std::thread::scope(|scope| {
-            let applying = scope.spawn(|| shared.try_apply(asked, &text));
+            let applying = scope.spawn(|| shared.try_apply_config(asked, &text));
             std::thread::sleep(delay);
             let at = Instant::now();
-            shared.signal(&leader, Signal::SIGKILL);
+            shared.send_signal_to_node(&leader, Signal::SIGKILL);
             (at, applying.join())
         });
         self.injected_at = at;
-        self.product.kill(&leader);
+        self.product_under_test.kill(&leader);
         let acknowledged = match answer {
             Ok(output) => output?.status.success(),
             Err(_) => bail!("the thread that ran apply panicked"),
         };
-        self.hold_fault(KILLED_NODE_DOWNTIME)?;
-        self.product.start_node(&leader)?;
-        self.product.wait_until_healthy()?;
-        let cluster = komainu_cluster(self.product)?;
+        self.wait_with_fault_active(KILLED_NODE_DOWNTIME)?;
+        self.product_under_test.start_node(&leader)?;
+        self.product_under_test.wait_until_healthy()?;
+        let cluster = komainu_cluster(self.product_under_test)?;
         let documents = wait_for_same_config(cluster)?;
         let has = |p: u16| documents.contains(&format!("port = {p}"));
         let in_force = port.map_or_else(|| !documents.contains("\"extra\""), has);
@@ -481,77 +486,77 @@ impl CaseRun<'_> {
     }
 
     fn inject_disk_full(&mut self, node: &str) -> Result<()> {
-        let dir = komainu_cluster(self.product)?.data_dir_path(node).to_owned();
+        let dir = komainu_cluster(self.product_under_test)?.data_dir_path(node).to_owned();
         let filler = dir.join("filler");
         self.injected_at = Instant::now();
         fill_file_system(&filler)?;
         // `apply` may get no response if the node with the full disk is the leader.
-        if let Err(e) = self.change_document() {
-            self.notes.push(format!("{e:#}"));
+        if let Err(e) = self.apply_config_change() {
+            self.non_fatal_observations.push(format!("{e:#}"));
         }
-        let result = self.hold_fault(DISK_FAULT_DURATION);
+        let result = self.wait_with_fault_active(DISK_FAULT_DURATION);
         fs::remove_file(&filler).context("failed to free disk space")?;
         result?;
         // After a failed write, a node stops using its store until it is restarted.
-        self.product.kill(node);
-        self.product.start_node(node)?;
-        self.product.wait_until_healthy()?;
-        wait_for_same_config(komainu_cluster(self.product)?).map(drop)
+        self.product_under_test.kill(node);
+        self.product_under_test.start_node(node)?;
+        self.product_under_test.wait_until_healthy()?;
+        wait_for_same_config(komainu_cluster(self.product_under_test)?).map(drop)
     }
 
     fn inject_slow_disk(&mut self, node: &str) -> Result<()> {
-        let file = komainu_cluster(self.product)?.data_dir_path(node).join(FSYNC_DELAY_FILE);
+        let file = komainu_cluster(self.product_under_test)?.data_dir_path(node).join(FSYNC_DELAY_FILE);
         self.injected_at = Instant::now();
         fs::write(&file, FSYNC_DELAY_MS.to_string())?;
-        let changed = self.change_document();
-        let result = changed.and_then(|()| self.hold_fault(DISK_FAULT_DURATION));
+        let changed = self.apply_config_change();
+        let result = changed.and_then(|()| self.wait_with_fault_active(DISK_FAULT_DURATION));
         fs::remove_file(&file)?;
         result
     }
 
     fn set_clock_back(&mut self, node: &str) -> Result<()> {
-        let cluster = komainu_cluster(self.product)?;
+        let cluster = komainu_cluster(self.product_under_test)?;
         let clock = WallClockControl::open(cluster.lab.dir())?;
-        let pid = cluster.process(node).pid();
+        let pid = cluster.node_process(node).pid();
         self.injected_at = Instant::now();
         clock.set_back(pid, CLOCK_SETBACK)?;
-        let changed = self.change_document();
-        let result = changed.and_then(|()| self.hold_fault(WRONG_CLOCK_DURATION));
+        let changed = self.apply_config_change();
+        let result = changed.and_then(|()| self.wait_with_fault_active(WRONG_CLOCK_DURATION));
         let asked = clock.restore()?;
         result?;
         if asked == 0 {
             bail!("{node} never read the wall clock while it was set back");
         }
-        self.notes.push(format!("the node read the wall clock {asked} times"));
+        self.non_fatal_observations.push(format!("the node read the wall clock {asked} times"));
         // Correcting the clock is a second time jump, so keep observing.
-        self.hold_fault(WRONG_CLOCK_DURATION * 2)?;
-        wait_for_same_config(komainu_cluster(self.product)?).map(drop)
+        self.wait_with_fault_active(WRONG_CLOCK_DURATION * 2)?;
+        wait_for_same_config(komainu_cluster(self.product_under_test)?).map(drop)
     }
 
     /// Applies a changed configuration through the witness.
-    fn change_document(&mut self) -> Result<()> {
+    fn apply_config_change(&mut self) -> Result<()> {
         let port = EXTRA_SERVICE_PORT + (self.round_number % 100) as u16;
         let document = self.document(Some(port))?;
-        Ok(komainu_cluster(self.product)?.apply("wit", &document)?)
+        Ok(komainu_cluster(self.product_under_test)?.apply_config("wit", &document)?)
     }
 
     fn corrupt_store(&mut self, node: &str) -> Result<()> {
-        self.injected_at = self.product.kill(node);
-        self.hold_fault(KILLED_NODE_DOWNTIME)?;
-        let dir = komainu_cluster(self.product)?.data_dir_path(node).to_owned();
+        self.injected_at = self.product_under_test.kill(node);
+        self.wait_with_fault_active(KILLED_NODE_DOWNTIME)?;
+        let dir = komainu_cluster(self.product_under_test)?.data_dir_path(node).to_owned();
         let changed = corrupt_files(&dir, self.round_number as u64)?;
         if changed == 0 {
             bail!("found no data to corrupt in {}", dir.display());
         }
-        self.product.start_node(node)
+        self.product_under_test.start_node(node)
     }
 
-    fn document(&self, port: Option<u16>) -> Result<Document> {
-        self.product.document(port).context("this case is for Komainu only")
+    fn document(&self, port: Option<u16>) -> Result<ClusterConfigBuilder> {
+        self.product_under_test.cluster_config(port).context("this case is for Komainu only")
     }
 
     fn vip(&self) -> IpAddr {
-        self.product.exclusive_addresses()[0]
+        self.product_under_test.exclusive_addresses()[0]
     }
 }
 
@@ -565,7 +570,7 @@ fn node_segments(product: &dyn ProductUnderTest, node: &str) -> Vec<String> {
 
 /// Returns the name of the leader.
 fn leader_name(cluster: &Cluster) -> Result<String> {
-    Ok(wait_for("a leader", CONDITION_TIMEOUT, || {
+    Ok(wait_for("a leader", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let status = cluster.status("wit").map_err(|e| e.to_string())?;
         let leader = status.cluster.leader.ok_or("no leader is known")?;
         let member = status.cluster.members.iter().find(|m| m.id == leader && m.alive);

@@ -14,7 +14,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Cluster, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Cluster, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, ECHO_PORT};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology, addr};
 use komainu_lab::traffic::server::Server;
@@ -32,7 +32,7 @@ const NODE_PRIORITIES: [(&str, u8); 2] = [("lb1", 150), ("lb2", 100)];
 /// Number of backends of the single service.
 const BACKEND_COUNT: u8 = 3;
 /// Time to wait for conntrackd to synchronise flows to the standby.
-const RESYNC_DELAY: Duration = Duration::from_millis(300);
+const CONNTRACKD_SYNC_DELAY: Duration = Duration::from_millis(300);
 /// Number of lines shown from each log.
 const LOG_TAIL_LINES: usize = 20;
 
@@ -92,7 +92,7 @@ impl KeepalivedPair {
         lines: impl Fn(&Lab, &str) -> String,
     ) -> Result<KeepalivedPair> {
         let sizes = StandardTopology {
-            service_backends: BACKEND_COUNT,
+            service_segment_backend_count: BACKEND_COUNT,
             has_witness: false,
             ..StandardTopology::default()
         };
@@ -120,7 +120,7 @@ impl KeepalivedPair {
         let dir = self.lab.dir().join(name);
         std::fs::create_dir_all(&dir)?;
         let host = self.lab.host(name);
-        for key in ["all", &host.interface_on(SERVICE_SEGMENT).name] {
+        for key in ["all", &host.interface_on_segment(SERVICE_SEGMENT).name] {
             // Clients and backends share one network, so a router would otherwise send them ICMP
             // redirects.
             host.set_sysctl(&format!("ipv4/conf/{key}/send_redirects"), "0")?;
@@ -139,7 +139,7 @@ impl KeepalivedPair {
     }
 
     fn keepalived_conf(&self, name: &str, priority: u8, lines: &str) -> String {
-        let interface = &self.lab.host(name).interface_on(SERVICE_SEGMENT).name;
+        let interface = &self.lab.host(name).interface_on_segment(SERVICE_SEGMENT).name;
         let [vip, snat] = vip_and_snat_addresses();
         format!(
             "global_defs {{\n  router_id {name}\n  script_user root\n  vrrp_version 3\n  vrrp_rt_priority 50\n  vrrp_rlimit_rttime 2000000\n}}\n\
@@ -163,7 +163,7 @@ impl KeepalivedPair {
              NetlinkBufferSize 2097152\n  NetlinkBufferSizeMaxGrowth 8388608\n  \
              Filter From Userspace {{\n    Protocol Accept {{\n      TCP\n      UDP\n    }}\n    \
              Address Ignore {{\n      IPv4_address 127.0.0.1\n      IPv4_address {own}\n      IPv4_address {peer}\n    }}\n  }}\n}}\n",
-            self.lab.host(name).interface_on(CLUSTER_SEGMENT).name,
+            self.lab.host(name).interface_on_segment(CLUSTER_SEGMENT).name,
             file("conntrackd.log"),
             file("conntrackd.lock"),
             file("conntrackd.sock"),
@@ -195,9 +195,9 @@ impl KeepalivedPair {
     /// Runs a command inside a node's host and waits for it to exit.
     fn run_command(&self, node: &str, program: &str, args: &[&str]) -> Result<()> {
         let output =
-            self.lab.host(node).run(|| Command::new(program).args(args).output()).with_context(|| {
-                format!("failed to run {program}: install it with \"deploy/setup.sh chaos\"")
-            })?;
+            self.lab.host(node).run_in_namespace(|| Command::new(program).args(args).output()).with_context(
+                || format!("failed to run {program}: install it with \"deploy/setup.sh chaos\""),
+            )?;
         if !output.status.success() {
             bail!(
                 "{program} {} failed on {node}: {}",
@@ -248,8 +248,8 @@ impl KeepalivedPair {
 /// Returns the VIP and the SNAT address, both of which belong to the master.
 fn vip_and_snat_addresses() -> [IpAddr; 2] {
     [
-        addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER)[0],
-        addr::service_addresses(addr::FIRST_SNAT_HOST_NUMBER)[0],
+        addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER)[0],
+        addr::service_segment_addresses(addr::FIRST_SNAT_HOST_NUMBER)[0],
     ]
 }
 
@@ -268,7 +268,7 @@ impl ProductUnderTest for KeepalivedPair {
 
     fn service_targets(&self) -> Vec<ServiceTarget> {
         vec![ServiceTarget {
-            mode: "nat".to_owned(),
+            forwarding_mode: "nat".to_owned(),
             address: (vip_and_snat_addresses()[0], NAT_PORT).into(),
         }]
     }
@@ -283,7 +283,7 @@ impl ProductUnderTest for KeepalivedPair {
         let window = self.takeover_time();
         let watch = VipMonitor::start(&self.lab, &[vip], VIP_PROBE_INTERVAL)?;
         let mut since = Instant::now();
-        let owner = wait_for("exactly one VRRP master", CONDITION_TIMEOUT, || {
+        let owner = wait_for("exactly one VRRP master", CLUSTER_STATE_WAIT_TIMEOUT, || {
             let seen = watch.claimants_since(vip, since);
             if since.elapsed() < window {
                 return Err(format!("{seen:?} answered for the VIP so far"));
@@ -304,14 +304,14 @@ impl ProductUnderTest for KeepalivedPair {
             let config = self.node(node).dir.join("conntrackd.conf").display().to_string();
             let _ = self.run_command(node, "conntrackd", &["-C", &config, "-n"]);
         }
-        std::thread::sleep(RESYNC_DELAY);
+        std::thread::sleep(CONNTRACKD_SYNC_DELAY);
     }
 
     fn kill(&mut self, node: &str) -> Instant {
         let at = Instant::now();
         self.send_signal(node, Signal::SIGKILL);
         if let Some(process) = self.node_mut(node).keepalived_process.take() {
-            process.wait(CONDITION_TIMEOUT);
+            process.wait(CLUSTER_STATE_WAIT_TIMEOUT);
         }
         at
     }
@@ -327,7 +327,9 @@ impl ProductUnderTest for KeepalivedPair {
     fn stop_node(&mut self, node: &str) -> Result<()> {
         if let Some(process) = self.node_mut(node).keepalived_process.take() {
             process.signal(Signal::SIGTERM);
-            process.wait(CONDITION_TIMEOUT).with_context(|| format!("keepalived on {node} did not exit"))?;
+            process
+                .wait(CLUSTER_STATE_WAIT_TIMEOUT)
+                .with_context(|| format!("keepalived on {node} did not exit"))?;
         }
         Ok(())
     }
@@ -377,7 +379,7 @@ impl ProductUnderTest for KeepalivedPair {
         self.run_command(node, "conntrack", &["-F"])
     }
 
-    fn reaction_time(&self) -> Duration {
+    fn fault_reaction_time(&self) -> Duration {
         (self.takeover_time() + Duration::from_millis(500)).max(Duration::from_secs(1))
     }
 
@@ -385,7 +387,7 @@ impl ProductUnderTest for KeepalivedPair {
         None
     }
 
-    fn document(&self, _: Option<u16>) -> Option<Document> {
+    fn cluster_config(&self, _: Option<u16>) -> Option<ClusterConfigBuilder> {
         None
     }
 

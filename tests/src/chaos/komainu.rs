@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use komainu_lab::Lab;
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Cluster, Document, Status};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Cluster, ClusterConfigBuilder, Status};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, ECHO_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology, addr};
 use komainu_lab::traffic::server::Server;
@@ -22,14 +22,14 @@ use crate::GROUP_NAME;
 /// Port of the `nat` service. The `nat-transparent` service uses the next port.
 pub const NAT_PORT: u16 = 7007;
 /// Health check settings. They are relaxed, because the health checks are not being measured.
-pub(crate) const HEALTH_CHECK: &str = "type = \"http\"\npath = \"/healthz\"\nport = 8080\ninterval_ms = 500\ntimeout_ms = 400\nrise = 2\nfall = 3\n";
+pub(crate) const HEALTH_CHECK_TOML: &str = "type = \"http\"\npath = \"/healthz\"\nport = 8080\ninterval_ms = 500\ntimeout_ms = 400\nrise = 2\nfall = 3\n";
 /// TCP idle timeout, which also determines how long the Maglev table transition after a backend
 /// change lasts. It is short so that rounds do not wait long, but longer than any pause on the
 /// measured connections.
 const TCP_IDLE_SETTING: &str = "tcp_idle_ms = 8000";
 /// Timeout for the Maglev table transition to end after a backend change. Connections are measured
 /// afterwards, because the standby may not yet have the flows that are tracked during a transition.
-const TRANSITION_TIMEOUT: Duration = Duration::from_secs(12);
+const MAGLEV_TRANSITION_TIMEOUT: Duration = Duration::from_secs(12);
 /// Number of backends per service. The lab has one more for cases that add a backend.
 const BACKENDS_PER_SERVICE: u8 = 3;
 /// tmpfs size of a data directory that a case will fill.
@@ -49,7 +49,7 @@ pub struct ClusterSetup {
     /// The balancers' data path.
     pub data_path: String,
     /// Forwarding modes to create services for: any of `nat`, `dsr` and `nat-transparent`.
-    pub modes: Vec<String>,
+    pub forwarding_modes: Vec<String>,
     /// Whether health checks are enabled. Without them, a busy machine cannot make a backend appear
     /// down.
     pub health_checks_enabled: bool,
@@ -59,7 +59,7 @@ pub struct ClusterSetup {
     /// namespace.
     pub small_disks: bool,
     /// A library to load into every node with `LD_PRELOAD`.
-    pub preload: Option<PreloadLibrary>,
+    pub preload_library: Option<PreloadLibrary>,
 }
 
 /// A running Komainu cluster with its backends.
@@ -67,7 +67,7 @@ pub struct ClusterSetup {
 pub struct KomainuCluster {
     cluster: Cluster,
     cluster_type: ClusterType,
-    modes: Vec<String>,
+    forwarding_modes: Vec<String>,
     health_checks_enabled: bool,
     _servers: std::collections::BTreeMap<String, Server>,
 }
@@ -78,13 +78,16 @@ impl KomainuCluster {
     /// # Errors
     /// Fails if any step fails or the cluster does not become healthy.
     pub fn start(setup: &ClusterSetup) -> Result<KomainuCluster> {
-        let inside_backends =
-            if setup.modes.iter().any(|m| m == "nat-transparent") { BACKENDS_PER_SERVICE + 1 } else { 0 };
+        let inside_backends = if setup.forwarding_modes.iter().any(|m| m == "nat-transparent") {
+            BACKENDS_PER_SERVICE + 1
+        } else {
+            0
+        };
         let witness = setup.cluster_type == ClusterType::PairWithWitness;
         let lab = Lab::build(
             &StandardTopology {
-                service_backends: BACKENDS_PER_SERVICE + 1,
-                inside_backends,
+                service_segment_backend_count: BACKENDS_PER_SERVICE + 1,
+                inside_segment_backend_count: inside_backends,
                 has_witness: witness,
                 ..StandardTopology::default()
             }
@@ -94,7 +97,7 @@ impl KomainuCluster {
         let servers = standard::start_backend_servers(&lab)?;
         let arbiter = lab.host("client").ipv4_address(SERVICE_SEGMENT);
         let mut cluster = Cluster::with_data_path(lab, setup.binary.clone(), Some(&setup.data_path))?;
-        if let Some(preload) = &setup.preload {
+        if let Some(preload) = &setup.preload_library {
             let library = preload.build(cluster.lab.dir())?;
             cluster.set_env("LD_PRELOAD", &library.display().to_string());
             if *preload == PreloadLibrary::WallClock {
@@ -113,22 +116,23 @@ impl KomainuCluster {
             }
         }
         cluster.start_all()?;
-        cluster.wait_until_formed(CONDITION_TIMEOUT)?;
-        let (shape, modes, checks) = (setup.cluster_type, setup.modes.clone(), setup.health_checks_enabled);
+        cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT)?;
+        let (shape, modes, checks) =
+            (setup.cluster_type, setup.forwarding_modes.clone(), setup.health_checks_enabled);
         let mut komainu = KomainuCluster {
             cluster,
             cluster_type: shape,
-            modes,
+            forwarding_modes: modes,
             health_checks_enabled: checks,
             _servers: servers,
         };
-        komainu.cluster.apply("lb1", &komainu.document_without_spares(None))?;
+        komainu.cluster.apply_config("lb1", &komainu.config_without_spare_backends(None))?;
         komainu.wait_until_healthy()?;
         Ok(komainu)
     }
 
-    fn document_without_spares(&self, port: Option<u16>) -> Document {
-        let mut document = self.document_with_spares(port);
+    fn config_without_spare_backends(&self, port: Option<u16>) -> ClusterConfigBuilder {
+        let mut document = self.config_with_spare_backends(port);
         for service in document.services_mut() {
             service.backends.retain(|(name, _)| !is_spare_backend(name));
         }
@@ -136,17 +140,22 @@ impl KomainuCluster {
     }
 
     /// Returns the configuration with all backends, including the spares.
-    fn document_with_spares(&self, port: Option<u16>) -> Document {
-        let health = if self.health_checks_enabled { HEALTH_CHECK } else { "type = \"none\"\n" };
-        document(&self.cluster.lab, &self.modes, health, port)
+    fn config_with_spare_backends(&self, port: Option<u16>) -> ClusterConfigBuilder {
+        let health = if self.health_checks_enabled { HEALTH_CHECK_TOML } else { "type = \"none\"\n" };
+        config_for_modes(&self.cluster.lab, &self.forwarding_modes, health, port)
     }
 }
 
 /// Returns a configuration with a TCP and a UDP service for each of `modes`, plus the service
 /// `extra` on `port` if given.
-pub(crate) fn document(lab: &Lab, modes: &[String], health: &str, port: Option<u16>) -> Document {
-    let vip = addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER)[0];
-    let mut document = Document::default().with_group(standard::web_group(lab));
+pub(crate) fn config_for_modes(
+    lab: &Lab,
+    modes: &[String],
+    health: &str,
+    port: Option<u16>,
+) -> ClusterConfigBuilder {
+    let vip = addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER)[0];
+    let mut document = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
     for mode in modes {
         let mode = static_mode_name(mode);
         for protocol in ["tcp", "udp"] {
@@ -215,24 +224,24 @@ impl ProductUnderTest for KomainuCluster {
     }
 
     fn exclusive_addresses(&self) -> Vec<IpAddr> {
-        let mut all = addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER).to_vec();
-        all.extend(addr::service_addresses(addr::FIRST_SNAT_HOST_NUMBER));
+        let mut all = addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER).to_vec();
+        all.extend(addr::service_segment_addresses(addr::FIRST_SNAT_HOST_NUMBER));
         all
     }
 
     fn service_targets(&self) -> Vec<ServiceTarget> {
-        let vip = addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER)[0];
-        self.modes
+        let vip = addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER)[0];
+        self.forwarding_modes
             .iter()
-            .map(|m| ServiceTarget { mode: m.clone(), address: (vip, port_for_mode(m)).into() })
+            .map(|m| ServiceTarget { forwarding_mode: m.clone(), address: (vip, port_for_mode(m)).into() })
             .collect()
     }
 
     fn wait_until_healthy(&mut self) -> Result<String> {
         self.cluster.start_all()?;
-        self.cluster.wait_until_formed(CONDITION_TIMEOUT)?;
-        let owner = self.cluster.wait_for_owner(GROUP_NAME, CONDITION_TIMEOUT)?;
-        self.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT)?;
+        self.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT)?;
+        let owner = self.cluster.wait_for_owner(GROUP_NAME, CLUSTER_STATE_WAIT_TIMEOUT)?;
+        self.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT)?;
         // Wait only briefly and ignore a timeout. If a lagging standby breaks connections, the
         // results should show it.
         let _ = self.cluster.wait_for_status(&owner, "the standby to catch up", STANDBY_SYNC_TIMEOUT, |s| {
@@ -247,7 +256,7 @@ impl ProductUnderTest for KomainuCluster {
         let _ = self.cluster.wait_for_status(
             owner,
             "all services to leave the transition",
-            TRANSITION_TIMEOUT,
+            MAGLEV_TRANSITION_TIMEOUT,
             Status::has_no_transitions,
         );
     }
@@ -256,20 +265,20 @@ impl ProductUnderTest for KomainuCluster {
         self.cluster.sigkill(node)
     }
 
-    fn kill_without_notice(&mut self, node: &str) -> Instant {
+    fn kill_without_notifying_peers(&mut self, node: &str) -> Instant {
         self.cluster.kill_without_death_notice(node)
     }
 
     fn pause(&self, node: &str) {
-        self.cluster.signal(node, Signal::SIGSTOP);
+        self.cluster.send_signal_to_node(node, Signal::SIGSTOP);
     }
 
     fn resume(&self, node: &str) {
-        self.cluster.signal(node, Signal::SIGCONT);
+        self.cluster.send_signal_to_node(node, Signal::SIGCONT);
     }
 
     fn stop_node(&mut self, node: &str) -> Result<()> {
-        let status = self.cluster.terminate(node, CONDITION_TIMEOUT)?;
+        let status = self.cluster.terminate(node, CLUSTER_STATE_WAIT_TIMEOUT)?;
         if !status.success() {
             bail!("{node} exited with {status}");
         }
@@ -285,7 +294,7 @@ impl ProductUnderTest for KomainuCluster {
         Ok(())
     }
 
-    fn reaction_time(&self) -> Duration {
+    fn fault_reaction_time(&self) -> Duration {
         FAULT_REACTION_TIME
     }
 
@@ -294,7 +303,7 @@ impl ProductUnderTest for KomainuCluster {
     }
 
     fn revert_changes(&mut self) -> Result<()> {
-        self.cluster.apply("lb1", &self.document_without_spares(None))?;
+        self.cluster.apply_config("lb1", &self.config_without_spare_backends(None))?;
         // The applied configuration omits the administrative state, so drained backends stay
         // drained. Enable them explicitly.
         for service in self.cluster.status("lb1")?.services {
@@ -314,8 +323,8 @@ impl ProductUnderTest for KomainuCluster {
         Some(&mut self.cluster)
     }
 
-    fn document(&self, port: Option<u16>) -> Option<Document> {
-        Some(self.document_without_spares(port))
+    fn cluster_config(&self, port: Option<u16>) -> Option<ClusterConfigBuilder> {
+        Some(self.config_without_spare_backends(port))
     }
 
     fn spare_backends(&self) -> Vec<(String, SocketAddr)> {
@@ -323,7 +332,7 @@ impl ProductUnderTest for KomainuCluster {
             let (name, at) = s.backends.iter().find(|(name, _)| is_spare_backend(name))?;
             Some((format!("{}/{name}", s.name), *at))
         };
-        self.document_with_spares(None).services().iter().filter_map(of).collect()
+        self.config_with_spare_backends(None).services().iter().filter_map(of).collect()
     }
 
     fn log_tails(&self) -> String {

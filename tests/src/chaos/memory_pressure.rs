@@ -18,7 +18,7 @@ const CGROUP_PREFIX: &str = "komainu-chaos-";
 pub struct MemoryCgroup {
     dir: PathBuf,
     /// Each member's PID and the `cgroup.procs` file of its original cgroup.
-    members: Vec<(i32, PathBuf)>,
+    member_processes: Vec<(i32, PathBuf)>,
 }
 
 /// The cgroup hierarchy that has the memory controller.
@@ -40,7 +40,7 @@ impl MemoryCgroup {
         hierarchy.remove_stale_cgroups();
         let dir = hierarchy.mount_point.join(format!("{CGROUP_PREFIX}{}", std::process::id()));
         fs::create_dir(&dir).with_context(|| format!("failed to create {}", dir.display()))?;
-        let mut cgroup = MemoryCgroup { dir, members: Vec::new() };
+        let mut cgroup = MemoryCgroup { dir, member_processes: Vec::new() };
         let limits = if hierarchy.is_cgroup_v2 {
             // Not every machine has swap.
             let _ = fs::write(cgroup.dir.join("memory.swap.max"), "0");
@@ -55,7 +55,7 @@ impl MemoryCgroup {
             let original_cgroup = hierarchy.procs_file_of(*pid)?;
             fs::write(cgroup.procs_file(), pid.to_string())
                 .context("failed to move a process into the cgroup")?;
-            cgroup.members.push((*pid, original_cgroup));
+            cgroup.member_processes.push((*pid, original_cgroup));
         }
         Ok(cgroup)
     }
@@ -77,7 +77,7 @@ impl MemoryCgroup {
 
 impl Drop for MemoryCgroup {
     fn drop(&mut self) {
-        for (pid, original_cgroup) in &self.members {
+        for (pid, original_cgroup) in &self.member_processes {
             // This fails only if the process has died.
             let _ = fs::write(original_cgroup, pid.to_string());
         }

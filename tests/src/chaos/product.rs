@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use komainu_lab::Lab;
-use komainu_lab::cluster::{Cluster, Document};
+use komainu_lab::cluster::{Cluster, ClusterConfigBuilder};
 
 /// A forwarding mode and the address at which clients reach a service in that mode.
 #[derive(Clone, Debug)]
 pub struct ServiceTarget {
     /// `nat`, `dsr`, `nat-transparent`.
-    pub mode: String,
+    pub forwarding_mode: String,
     /// Address of the TCP and UDP echo service.
     pub address: SocketAddr,
 }
@@ -44,7 +44,7 @@ pub trait ProductUnderTest {
     fn kill(&mut self, node: &str) -> Instant;
 
     /// Like `kill`, but prevents the node from notifying its peers that it has died.
-    fn kill_without_notice(&mut self, node: &str) -> Instant {
+    fn kill_without_notifying_peers(&mut self, node: &str) -> Instant {
         self.kill(node)
     }
 
@@ -73,7 +73,7 @@ pub trait ProductUnderTest {
     fn clear_kernel_state(&mut self, node: &str) -> Result<()>;
 
     /// Returns the minimum duration of a fault that makes this product react.
-    fn reaction_time(&self) -> Duration;
+    fn fault_reaction_time(&self) -> Duration;
 
     /// Returns whether an outage is expected to last until the fault is repaired.
     fn outage_lasts_until_repair(&self) -> bool {
@@ -99,7 +99,7 @@ pub trait ProductUnderTest {
 
     /// Returns Komainu's cluster configuration, with an additional service `extra` on `port` if
     /// given.
-    fn document(&self, port: Option<u16>) -> Option<Document>;
+    fn cluster_config(&self, port: Option<u16>) -> Option<ClusterConfigBuilder>;
 
     /// Returns spare backends that can be added to the configuration, as `SERVICE/NAME` and
     /// address.

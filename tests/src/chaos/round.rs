@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::traffic::churn::ChurnClient;
 use komainu_lab::traffic::connection_pool::ConnectionPool;
 use komainu_lab::traffic::stream::{StreamReport, StreamSpec, UdpStream};
-use komainu_lab::vip_monitor::{ClaimLog, VipMonitor};
+use komainu_lab::vip_monitor::{VipClaimLog, VipMonitor};
 use serde::{Deserialize, Serialize};
 
 use super::case::ChaosCase;
@@ -24,17 +24,17 @@ const WARM_UP_DATAGRAMS: u64 = 200;
 const NEW_CONNECTION_INTERVAL: Duration = Duration::from_millis(10);
 const NEW_CONNECTION_TIMEOUT: Duration = Duration::from_secs(4);
 /// How often a long-lived connection exchanges a byte.
-const EXCHANGE_INTERVAL: Duration = Duration::from_secs(2);
+const ECHO_EXCHANGE_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeouts for opening all long-lived connections and for their liveness check.
-const CONNECT_ALL_TIMEOUT: Duration = Duration::from_secs(30);
-const LIVENESS_TIMEOUT: Duration = Duration::from_secs(8);
+const OPEN_CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(30);
+const CONNECTION_LIVENESS_TIMEOUT: Duration = Duration::from_secs(8);
 /// A VIP has a single owner when no other node has answered for this long.
-const SINGLE_OWNER_WINDOW: Duration = Duration::from_millis(150);
+const MIN_SINGLE_OWNER_DURATION: Duration = Duration::from_millis(150);
 /// Maximum number of client outages recorded per round.
 const MAX_RECORDED_OUTAGES: usize = 12;
 /// A host has stopped answering for a VIP after this long without a reply. Probes are sent every
 /// few milliseconds.
-const OWNERSHIP_END_SILENCE: Duration = Duration::from_millis(30);
+const VIP_REPLY_SILENCE_THRESHOLD: Duration = Duration::from_millis(30);
 /// Maximum number of ownership periods recorded per round.
 const MAX_OWNERSHIP_PERIODS: usize = 60;
 
@@ -164,8 +164,8 @@ impl LongLivedClients {
         if size > 0 {
             for target in product.service_targets() {
                 crowds.push((
-                    target.mode,
-                    ConnectionPool::start(client, target.address, size, EXCHANGE_INTERVAL)?,
+                    target.forwarding_mode,
+                    ConnectionPool::start(client, target.address, size, ECHO_EXCHANGE_INTERVAL)?,
                 ));
             }
         }
@@ -180,13 +180,13 @@ impl LongLivedClients {
         number: usize,
     ) -> RoundResult {
         let mut round = RoundResult::default();
-        if let Err(e) = self.run_and_measure(product, case, number, &mut round) {
+        if let Err(e) = self.run_and_measure_fault(product, case, number, &mut round) {
             round.wrong.push(format!("{e:#}"));
         }
         round
     }
 
-    fn run_and_measure(
+    fn run_and_measure_fault(
         &self,
         product: &mut dyn ProductUnderTest,
         case: ChaosCase,
@@ -209,13 +209,13 @@ impl LongLivedClients {
         let vip = addresses[0];
         let watch = VipMonitor::start(product.lab(), &addresses, VIP_PROBE_INTERVAL)?;
         for (mode, pool) in &self.connection_pools {
-            pool.fill(CONNECT_ALL_TIMEOUT)
+            pool.open_missing_connections(OPEN_CONNECTIONS_TIMEOUT)
                 .with_context(|| format!("failed to open the connections in mode {mode}"))?;
         }
         let target = product.service_targets().remove(0).address;
         let client = product.lab().host("client").clone();
         let stream = UdpStream::start(&client, target, StreamSpec::default())?;
-        if !stream.wait_for_replies(WARM_UP_DATAGRAMS, CONDITION_TIMEOUT) {
+        if !stream.wait_for_replies(WARM_UP_DATAGRAMS, CLUSTER_STATE_WAIT_TIMEOUT) {
             bail!("the client received no replies before the fault: {:?}", stream.report());
         }
         let churn = ChurnClient::start(&client, target, NEW_CONNECTION_INTERVAL, NEW_CONNECTION_TIMEOUT)?;
@@ -228,8 +228,8 @@ impl LongLivedClients {
         };
         let other = if owner == "lb1" { "lb2" } else { "lb1" }.to_owned();
         let mut run = CaseRun {
-            product,
-            owner: owner.clone(),
+            product_under_test: product,
+            owner_before_fault: owner.clone(),
             other_balancer: other,
             vip_monitor: &watch,
             udp_stream: &stream,
@@ -238,19 +238,19 @@ impl LongLivedClients {
             repair_started_at: None,
             round_number: number,
             failures: Vec::new(),
-            notes: Vec::new(),
+            non_fatal_observations: Vec::new(),
         };
         round.phase_durations.preparation_ms = lap();
         let finished = run.run(case);
         round.phase_durations.fault_ms = lap();
         let (at, healed) = (run.injected_at, run.repair_started_at);
         round.wrong.append(&mut run.failures);
-        round.notes.append(&mut run.notes);
+        round.notes.append(&mut run.non_fatal_observations);
         let repaired = finished.and_then(|()| {
             wait_for_single_owner(&watch, vip)?;
             // Wait for service again, because some cases allow the outage to last until the repair.
             run.wait_until_served()?;
-            run.product
+            run.product_under_test
                 .wait_until_healthy()
                 .context("the cluster did not recover after the fault was repaired")
         });
@@ -262,12 +262,12 @@ impl LongLivedClients {
 
         // Report the measurements even if the case failed.
         for (mode, pool) in &self.connection_pools {
-            let liveness = pool.check_liveness(LIVENESS_TIMEOUT);
+            let liveness = pool.check_liveness(CONNECTION_LIVENESS_TIMEOUT);
             pool.close_unresponsive();
             let mut reasons = liveness.failure_reasons;
             if liveness.unresponsive > 0 {
                 reasons.push(format!(
-                    "{} connections did not respond within {LIVENESS_TIMEOUT:?}",
+                    "{} connections did not respond within {CONNECTION_LIVENESS_TIMEOUT:?}",
                     liveness.unresponsive
                 ));
             }
@@ -292,7 +292,7 @@ impl LongLivedClients {
         (round.tcp_attempts, round.tcp_failed) = (churned.attempted, churned.failed);
         round.tcp_failures = churned.failures;
         round.two_owners_ms = wire.worst_vip_overlap_ms();
-        let last = wire.overlaps().iter().map(|o| o.ended_at).max();
+        let last = wire.split_brain_periods().iter().map(|o| o.ended_at).max();
         round.two_owners_after_ms = last
             .zip(healed)
             .map_or(0, |(last, healed)| last.saturating_duration_since(healed).as_millis() as u64);
@@ -306,7 +306,7 @@ impl LongLivedClients {
 fn wait_for_single_owner(watch: &VipMonitor, vip: IpAddr) -> Result<()> {
     wait_for("exactly one host to answer for the VIP", RECOVERY_TIMEOUT, || {
         let since = Instant::now();
-        std::thread::sleep(SINGLE_OWNER_WINDOW);
+        std::thread::sleep(MIN_SINGLE_OWNER_DURATION);
         let seen = watch.claimants_since(vip, since);
         if seen.len() == 1 { Ok(()) } else { Err(format!("{seen:?} answered for the VIP")) }
     })?;
@@ -334,8 +334,8 @@ fn signed_ms_between(at: Instant, t: Instant) -> i64 {
     }
 }
 
-pub(crate) fn ownership_periods(wire: &ClaimLog, vip: IpAddr, at: Instant) -> Vec<OwnershipPeriod> {
-    let all = wire.claim_periods(vip, OWNERSHIP_END_SILENCE).into_iter().take(MAX_OWNERSHIP_PERIODS);
+pub(crate) fn ownership_periods(wire: &VipClaimLog, vip: IpAddr, at: Instant) -> Vec<OwnershipPeriod> {
+    let all = wire.claim_periods(vip, VIP_REPLY_SILENCE_THRESHOLD).into_iter().take(MAX_OWNERSHIP_PERIODS);
     all.map(|(host, from, to)| OwnershipPeriod {
         host,
         from_ms: signed_ms_between(at, from),

@@ -5,12 +5,12 @@ use std::os::unix::fs::chown;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard;
 use komainu_lab::topology::SERVICE_SEGMENT;
 
 use super::environment::{
-    KEY_FILE, MAKE_INSTALL_FILES, NODE_FILE, NODE_NAME, SYSTEMD_DROP_IN_PATH, ServiceTestEnv,
+    CLUSTER_KEY_PATH, MAKE_INSTALL_FILES, NODE_CONFIG_PATH, NODE_NAME, SYSTEMD_DROP_IN_PATH, ServiceTestEnv,
 };
 use crate::pki::CertificateAuthority;
 use crate::{GROUP_NAME, http_service, vip};
@@ -141,9 +141,9 @@ fn running_binary_path(test_env: &ServiceTestEnv) -> Result<String> {
 
 fn check_fastest_data_path_is_used(test_env: &mut ServiceTestEnv) -> Result<()> {
     // Generating a key must work on a machine that has no /etc/komainu yet.
-    let node_file = std::fs::read_to_string(test_env.container.host_path(NODE_FILE))?;
+    let node_file = std::fs::read_to_string(test_env.container.host_path(NODE_CONFIG_PATH))?;
     test_env.container.run_shell("rm -r /etc/komainu && komainu keygen -o /etc/komainu/cluster.key")?;
-    test_env.container.write_file(NODE_FILE, &node_file)?;
+    test_env.container.write_file(NODE_CONFIG_PATH, &node_file)?;
     let (check_passed, found) = test_env.run_komainu_check()?;
     ensure!(check_passed && !found.contains("warn"), "check: {found}");
     ensure!(found.contains("checked with the privileges of komainu.service"), "check: {found}");
@@ -197,7 +197,7 @@ fn check_restart_after_kill(test_env: &mut ServiceTestEnv) -> Result<()> {
 fn kill_daemon(test_env: &ServiceTestEnv) -> Result<()> {
     let killed = test_env.container.service_property("MainPID")?;
     test_env.container.run_shell(&format!("kill -9 {killed}"))?;
-    wait_for("systemd to restart the daemon", CONDITION_TIMEOUT, || {
+    wait_for("systemd to restart the daemon", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let [state, pid] = ["ActiveState", "MainPID"]
             .map(|name| test_env.container.service_property(name).unwrap_or_default());
         if state == "active" && pid != killed { Ok(()) } else { Err(format!("{state}, process {pid}")) }
@@ -208,31 +208,34 @@ fn kill_daemon(test_env: &ServiceTestEnv) -> Result<()> {
 /// Checks that HAProxy runs as its own user, without the daemon's capabilities, and inside the
 /// unit's sandbox.
 fn check_https_service(test_env: &mut ServiceTestEnv) -> Result<()> {
-    const HOST: &str = "shop.example";
+    const SITE_HOST_NAME: &str = "shop.example";
     // Run `komainu setup` to get a cluster secret, which certificates require.
-    test_env.container.run_shell(&format!("rm {NODE_FILE}; komainu setup --yes --name {NODE_NAME}"))?;
+    test_env
+        .container
+        .run_shell(&format!("rm {NODE_CONFIG_PATH}; komainu setup --yes --name {NODE_NAME}"))?;
     test_env.wait_for_status("a leader", |s| s.cluster.leader.is_some())?;
     let authority = CertificateAuthority::new("web authority");
     let ca = test_env.cluster.lab.dir().join(http_service::CA_FILE);
     std::fs::write(&ca, authority.certificate_pem())?;
-    test_env
-        .container
-        .write_file("/etc/komainu/shop.pem", &http_service::issue_pem_bundle(&authority, "shop", HOST))?;
+    test_env.container.write_file(
+        "/etc/komainu/shop.pem",
+        &http_service::issue_pem_bundle(&authority, "shop", SITE_HOST_NAME),
+    )?;
     test_env.container.run_shell("komainu certificate add shop /etc/komainu/shop.pem")?;
 
     let lab = &test_env.cluster.lab;
     let document = |http: &str| {
         let shop = http_service::https_service(lab, "shop", 0, http);
-        Document::default().with_group(standard::web_group(lab)).with_service(shop).to_toml()
+        ClusterConfigBuilder::default().with_group(standard::web_group(lab)).with_service(shop).to_toml()
     };
     let apply = |http: &str| -> Result<()> {
         test_env.container.write_file("/etc/komainu/services.toml", &document(http))?;
         test_env.container.run_shell("komainu apply -f /etc/komainu/services.toml").map(drop)
     };
     let served = |what: &str| -> Result<()> {
-        let url = format!("https://{HOST}/whoami");
+        let url = format!("https://{SITE_HOST_NAME}/whoami");
         let ask = || http_service::curl_from_host(lab.host("client"), &ca, vip(0), &url, &["--http2"]);
-        let answer = wait_for(what, CONDITION_TIMEOUT, ask)?;
+        let answer = wait_for(what, CLUSTER_STATE_WAIT_TIMEOUT, ask)?;
         ensure!(answer.ends_with("\n200 2 "), "{what}: {answer}");
         Ok(())
     };
@@ -261,7 +264,7 @@ fn check_https_service(test_env: &mut ServiceTestEnv) -> Result<()> {
     // which requires CAP_KILL.
     let second = proxies()?;
     apply("cookie = \"SRV\"")?;
-    wait_for("a new proxy to replace the old one", CONDITION_TIMEOUT, || match proxies() {
+    wait_for("a new proxy to replace the old one", CLUSTER_STATE_WAIT_TIMEOUT, || match proxies() {
         Ok(now) if now.len() == 1 && now != second && now != first => Ok(()),
         other => Err(format!("{second:?}, then {other:?}")),
     })?;
@@ -291,7 +294,7 @@ fn check_failover_after_kill(test_env: &mut ServiceTestEnv) -> Result<()> {
     kill_daemon(test_env)?;
     // The monitor process, in the same cgroup, must survive the daemon long enough to notify the
     // peers that the daemon has died.
-    test_env.cluster.wait_for_log_line("lb2", &[crate::DEATH_NOTICE_LOG], CONDITION_TIMEOUT)?;
+    test_env.cluster.wait_for_log_line("lb2", &[crate::DEATH_NOTICE_LOG], CLUSTER_STATE_WAIT_TIMEOUT)?;
     test_env.wait_for_status("lb2 to own the VIPs, and three voters", |s| {
         is_formed(s) && s.owner(GROUP_NAME) == Some("lb2")
     })?;
@@ -306,7 +309,7 @@ fn check_start_before_interface_exists(test_env: &mut ServiceTestEnv) -> Result<
     test_env.cluster.lab.remove_interface(NODE_NAME, SERVICE_SEGMENT)?;
     test_env.container.run_shell("systemctl start --no-block komainu")?;
     let began = Instant::now();
-    let tried = wait_for("more restarts than systemd's default limit", CONDITION_TIMEOUT, || {
+    let tried = wait_for("more restarts than systemd's default limit", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let restarts = test_env.container.service_property("NRestarts").unwrap_or_default();
         if restarts.parse::<u32>().is_ok_and(|n| n > DEFAULT_START_LIMIT) {
             Ok(())
@@ -373,29 +376,32 @@ fn check_blocked_devices(test_env: &mut ServiceTestEnv) -> Result<()> {
 fn check_unreadable_key(test_env: &mut ServiceTestEnv) -> Result<()> {
     const OTHER_UID: u32 = 1000;
     test_env.add_peers()?;
-    let key = test_env.container.host_path(KEY_FILE);
+    let key = test_env.container.host_path(CLUSTER_KEY_PATH);
     chown(&key, Some(OTHER_UID), Some(OTHER_UID))?;
     let (check_passed, found) = test_env.run_komainu_check()?;
-    ensure!(!check_passed && found.contains(KEY_FILE) && found.contains("chown root"), "check: {found}");
+    ensure!(
+        !check_passed && found.contains(CLUSTER_KEY_PATH) && found.contains("chown root"),
+        "check: {found}"
+    );
     test_env.container.run_shell("systemctl start --no-block komainu")?;
-    wait_for("the service to fail", CONDITION_TIMEOUT, || {
+    wait_for("the service to fail", CLUSTER_STATE_WAIT_TIMEOUT, || {
         match test_env.container.service_property("NRestarts") {
             Ok(restarts) if restarts != "0" => Ok(()),
             other => Err(format!("{other:?}")),
         }
     })?;
-    test_env.container.run_shell(&format!("chown root {KEY_FILE}"))?;
+    test_env.container.run_shell(&format!("chown root {CLUSTER_KEY_PATH}"))?;
     test_env.wait_for_status("the daemon to respond", |_| true)?;
 
-    test_env.container.run_shell(&format!("systemctl stop komainu; rm {KEY_FILE}"))?;
+    test_env.container.run_shell(&format!("systemctl stop komainu; rm {CLUSTER_KEY_PATH}"))?;
     let (check_passed, found) = test_env.run_komainu_check()?;
     ensure!(!check_passed && found.contains("copy the file of another node"), "check: {found}");
     Ok(())
 }
 
 fn check_custom_data_dir(test_env: &mut ServiceTestEnv) -> Result<()> {
-    let text = std::fs::read_to_string(test_env.container.host_path(NODE_FILE))?;
-    test_env.container.write_file(NODE_FILE, &format!("data_dir = \"/srv/komainu\"\n{text}"))?;
+    let text = std::fs::read_to_string(test_env.container.host_path(NODE_CONFIG_PATH))?;
+    test_env.container.write_file(NODE_CONFIG_PATH, &format!("data_dir = \"/srv/komainu\"\n{text}"))?;
     let line = "ReadWritePaths=/srv/komainu";
     let (check_passed, found) = test_env.run_komainu_check()?;
     ensure!(!check_passed && found.contains(line), "check: {found}");

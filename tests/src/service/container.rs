@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use komainu_lab::cluster::{CONDITION_TIMEOUT, CliOutput, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, CliOutput, wait_for};
 use komainu_lab::{Host, Process};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::Signal;
@@ -92,7 +92,7 @@ impl Container {
         let container = self.host.start_process("systemd-nspawn", command, &self.log_path)?;
         let nspawn = container.pid();
         self.process = Some(container);
-        self.init_pid = wait_for("the container's PID 1", CONDITION_TIMEOUT, || {
+        self.init_pid = wait_for("the container's PID 1", CLUSTER_STATE_WAIT_TIMEOUT, || {
             let children =
                 fs::read_to_string(format!("/proc/{nspawn}/task/{nspawn}/children")).unwrap_or_default();
             let init = children.split_whitespace().next().map(str::to_owned);
@@ -106,7 +106,7 @@ impl Container {
             init.filter(is_init).ok_or_else(|| fs::read_to_string(&self.log_path).unwrap_or_default())
         })?;
         // The system bus becomes available shortly after PID 1 starts.
-        let state = wait_for("the container to boot", CONDITION_TIMEOUT, || {
+        let state = wait_for("the container to boot", CLUSTER_STATE_WAIT_TIMEOUT, || {
             let asked = self.run(&["systemctl", "is-system-running", "--wait"]).map_err(|e| e.to_string())?;
             match asked.stdout.trim() {
                 state @ ("running" | "degraded") => Ok(state.to_owned()),
@@ -133,7 +133,7 @@ impl Container {
         // The shutdown may terminate the command before it returns.
         let _ = self.run(&["systemctl", "reboot"]);
         ensure!(
-            container.wait(CONDITION_TIMEOUT).is_some(),
+            container.wait(CLUSTER_STATE_WAIT_TIMEOUT).is_some(),
             "the container did not shut down: {}",
             self.journal_tail()
         );

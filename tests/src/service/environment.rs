@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Cluster, NodeSpec, Status, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Cluster, NodeSpec, Status, wait_for};
 use komainu_lab::standard;
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::send_requests;
@@ -18,7 +18,7 @@ use crate::{GROUP_NAME, RESPONSE_TIMEOUT, http_address, web_document};
 /// The lab host that the container replaces.
 pub const NODE_NAME: &str = "lb1";
 /// Path of the node configuration file in the container.
-pub const NODE_FILE: &str = "/etc/komainu/node.toml";
+pub const NODE_CONFIG_PATH: &str = "/etc/komainu/node.toml";
 /// Path of the binary installed by the package.
 const BINARY_PATH: &str = "/usr/bin/komainu";
 /// Files that `make install` installs and the package does not.
@@ -27,7 +27,7 @@ pub const MAKE_INSTALL_FILES: [&str; 2] =
 /// Path to which the package is copied in the container.
 const PACKAGE_PATH: &str = "/srv/komainu.deb";
 /// Path of the cluster key in the container.
-pub const KEY_FILE: &str = "/etc/komainu/cluster.key";
+pub const CLUSTER_KEY_PATH: &str = "/etc/komainu/cluster.key";
 /// Path of a systemd drop-in file, as an administrator would create it.
 pub const SYSTEMD_DROP_IN_PATH: &str = "/etc/systemd/system/komainu.service.d/here.conf";
 
@@ -55,7 +55,7 @@ impl ServiceTestEnv {
         let servers = standard::start_backend_servers(&lab)?;
         // Always prepare the network for XDP, because this does not affect the other data paths.
         lab.prepare_for_xdp(&[NODE_NAME])?;
-        let cluster = Cluster::empty(lab, binary.to_owned(), None)?;
+        let cluster = Cluster::without_nodes(lab, binary.to_owned(), None)?;
         let machine =
             Container::boot(cluster.lab.host(NODE_NAME), &tree, &cluster.lab.dir().join("machine"))?;
         let stage =
@@ -123,11 +123,11 @@ impl ServiceTestEnv {
     /// # Errors
     /// Fails if the file cannot be written.
     pub fn write_node_config(&self, service: &str) -> Result<()> {
-        let interface = &self.host().interface_on(SERVICE_SEGMENT).name;
+        let interface = &self.host().interface_on_segment(SERVICE_SEGMENT).name;
         let file = format!(
             "id = 1\nname = \"{NODE_NAME}\"\nrole = \"balancer\"\n[service]\ninterface = \"{interface}\"\n{service}\n"
         );
-        self.container.write_file(NODE_FILE, &file)
+        self.container.write_file(NODE_CONFIG_PATH, &file)
     }
 
     /// Returns the lab host that the container replaces.
@@ -146,9 +146,9 @@ impl ServiceTestEnv {
     /// Waits until the daemon responds with a status that satisfies `good`.
     ///
     /// # Errors
-    /// Times out after [`CONDITION_TIMEOUT`].
+    /// Times out after [`CLUSTER_STATE_WAIT_TIMEOUT`].
     pub fn wait_for_status(&self, what: &str, good: impl Fn(&Status) -> bool) -> Result<Status> {
-        let found = wait_for(what, CONDITION_TIMEOUT, || match self.status() {
+        let found = wait_for(what, CLUSTER_STATE_WAIT_TIMEOUT, || match self.status() {
             Ok(status) if good(&status) => Ok(status),
             Ok(status) => Err(format!("{status:?}")),
             Err(error) => Err(format!("{error:#}")),
@@ -171,12 +171,12 @@ impl ServiceTestEnv {
     /// Waits until the node owns the VIPs and serves clients, and returns its status.
     ///
     /// # Errors
-    /// Times out after [`CONDITION_TIMEOUT`].
+    /// Times out after [`CLUSTER_STATE_WAIT_TIMEOUT`].
     pub fn wait_until_served(&self) -> Result<Status> {
         let status = self.wait_for_status("the node to own the VIPs, all backends up", |s| {
             s.owner(GROUP_NAME) == Some(NODE_NAME) && s.all_backends_up()
         })?;
-        wait_for("client requests to succeed", CONDITION_TIMEOUT, || {
+        wait_for("client requests to succeed", CLUSTER_STATE_WAIT_TIMEOUT, || {
             let tally = send_requests(self.cluster.lab.host("client"), http_address(0), 20, RESPONSE_TIMEOUT);
             if tally.failed == 0 { Ok(()) } else { Err(format!("{tally:?}")) }
         })?;
@@ -209,7 +209,7 @@ impl ServiceTestEnv {
             let spec = NodeSpec {
                 host: host.clone(),
                 id: *id,
-                witness: host == "wit",
+                is_witness: host == "wit",
                 peers,
                 extra_toml: String::new(),
             };
@@ -222,8 +222,9 @@ impl ServiceTestEnv {
         let text = text.lines().filter(|line| !line.starts_with("data_dir") && !line.starts_with("run_dir"));
         let text = text.collect::<Vec<_>>().join("\n");
         let key = lab.join("cluster.key");
-        self.container.write_file(NODE_FILE, &text.replace(&key.display().to_string(), KEY_FILE))?;
-        install_key(&key, &self.container.host_path(KEY_FILE))
+        self.container
+            .write_file(NODE_CONFIG_PATH, &text.replace(&key.display().to_string(), CLUSTER_KEY_PATH))?;
+        install_key(&key, &self.container.host_path(CLUSTER_KEY_PATH))
     }
 }
 

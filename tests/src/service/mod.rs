@@ -29,7 +29,7 @@ use nix::sched::{CloneFlags, unshare};
 
 pub use cases::{CASES, ServiceTestCase};
 use environment::ServiceTestEnv;
-pub use root_fs::{DebianRelease, RELEASES};
+pub use root_fs::{DEBIAN_RELEASES, DebianRelease};
 
 /// Numbers of passed and failed cases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -23,7 +23,7 @@ pub struct DebianRelease {
 }
 
 /// The releases to test.
-pub const RELEASES: [DebianRelease; 2] = [
+pub const DEBIAN_RELEASES: [DebianRelease; 2] = [
     DebianRelease { codename: "bookworm", systemd_version: 252 },
     DebianRelease { codename: "trixie", systemd_version: 257 },
 ];

@@ -13,7 +13,7 @@ use komainu_lab::{Host, Process, mac_string};
 use serde_json::{Map, Value, json};
 
 use super::machine::Disk;
-use super::run_tool;
+use super::run_system_command;
 
 /// Debian's default user, for whom cloud-init installs the SSH key and enables sudo.
 const SSH_USER: &str = "debian";
@@ -34,7 +34,7 @@ pub struct Appliance {
     dir: PathBuf,
     package: PathBuf,
     /// The qcow2 image for KVM, and the VMDK image from the OVA for VMware and VirtualBox.
-    images: [Disk; 2],
+    disk_images: [Disk; 2],
 }
 
 impl Appliance {
@@ -49,14 +49,16 @@ impl Appliance {
         let mut files = fs::read_dir(&build_dir)?.flatten().map(|entry| entry.path());
         let package = files.find(|path| path.extension().is_some_and(|end| end == "deb"));
         let package = package.with_context(|| format!("found no .deb package in {}", build_dir.display()))?;
-        run_tool(Command::new("tar").arg("-C").arg(dir).arg("-xf").arg(build_dir.join("komainu.ova")))?;
+        run_system_command(
+            Command::new("tar").arg("-C").arg(dir).arg("-xf").arg(build_dir.join("komainu.ova")),
+        )?;
         let disk = dir.join("komainu-disk1.vmdk");
         let size = format!("ovf:size=\"{}\"", fs::metadata(&disk)?.len());
         ensure!(
             fs::read_to_string(dir.join("komainu.ovf"))?.contains(&size),
             "komainu.ovf does not match its disk: expected {size}"
         );
-        run_tool(
+        run_system_command(
             Command::new("ssh-keygen")
                 .args(["-q", "-t", "ed25519", "-N", "", "-f"])
                 .arg(dir.join(SSH_KEY_FILE)),
@@ -65,7 +67,7 @@ impl Appliance {
             Disk { file: build_dir.join("komainu.qcow2"), format: "qcow2" },
             Disk { file: disk, format: "vmdk" },
         ];
-        Ok(Appliance { ssh_host: ssh_host.clone(), dir: dir.to_owned(), package, images })
+        Ok(Appliance { ssh_host: ssh_host.clone(), dir: dir.to_owned(), package, disk_images: images })
     }
 
     /// Creates the disks for the VM that replaces `host`: a copy-on-write overlay on the image with
@@ -76,10 +78,10 @@ impl Appliance {
     pub fn create_disks(&self, host: &Host, image: usize, command: Option<&str>) -> Result<Vec<Disk>> {
         let of_host = |end: &str| self.dir.join(format!("{}.{end}", host.name()));
         let (disk, seed, files) = (of_host("disk"), of_host("seed"), of_host("files"));
-        let image = &self.images[image];
+        let image = &self.disk_images[image];
         let mut create = Command::new("qemu-img");
         create.args(["create", "-q", "-f", "qcow2", "-F", image.format, "-b"]);
-        run_tool(create.arg(&image.file).arg(&disk))?;
+        run_system_command(create.arg(&image.file).arg(&disk))?;
 
         let key = fs::read_to_string(self.dir.join(SSH_KEY_FILE).with_extension("pub"))?;
         let mut user = json!({ "hostname": host.name(), "ssh_authorized_keys": [key.trim()] });
@@ -101,10 +103,10 @@ impl Appliance {
         // cloud-init finds its seed disk by the label CIDATA. The size is in KiB.
         let mut format = Command::new("mkfs.vfat");
         format.env("PATH", "/usr/sbin:/sbin").args(["-C", "-n", "CIDATA"]);
-        run_tool(format.arg(&seed).arg("1024"))?;
+        run_system_command(format.arg(&seed).arg("1024"))?;
         let mut fill = Command::new("mcopy");
         fill.arg("-i").arg(&seed);
-        run_tool(
+        run_system_command(
             fill.args(["user-data", "meta-data", "network-config"].map(|name| files.join(name))).arg("::"),
         )?;
         Ok(vec![Disk { file: disk, format: "qcow2" }, Disk { file: seed, format: "raw" }])
@@ -147,7 +149,7 @@ impl Appliance {
         command.stdin(input);
         let output = self
             .ssh_host
-            .run(|| run_tool(&mut command))
+            .run_in_namespace(|| run_system_command(&mut command))
             .with_context(|| format!("failed to run a command on {}", host.name()))?;
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }

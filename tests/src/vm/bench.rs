@@ -15,13 +15,13 @@ use super::machine::{Accelerator, Disk, VirtualMachine, VmFiles};
 use super::{disk, initramfs};
 use crate::bench::baselines::IPVS_TABLE_BITS;
 
-const HOST_NAME: &str = "bench";
+const VM_HOST_NAME: &str = "bench";
 /// Modules for the benchmark's network and for the kernel's load balancers.
 const KERNEL_MODULES: [&str; 7] =
     ["veth", "ip_vs_rr", "nft_chain_nat", "nft_nat", "nft_hash", "nft_flow_offload", "nf_flow_table_inet"];
-const METRICS: [&str; 2] = ["wire_packets", "wire_connections"];
+const BENCH_METRIC_NAMES: [&str; 2] = ["wire_packets", "wire_connections"];
 /// The forwarders to measure. Each must appear in the results.
-const FORWARDERS: [&str; 10] = [
+const BENCHMARKED_FORWARDERS: [&str; 10] = [
     "nftables_dnat",
     "nftables_flowtable",
     "ipvs_nat",
@@ -38,9 +38,9 @@ const CPU_COUNT: u32 = 2;
 /// All data paths of a metric exist at the same time.
 const MEMORY_MIB: u32 = 3072;
 /// The start script prints this text, followed by the exit status of `bench`.
-const EXIT_MARKER: &str = "bench exited with status ";
+const EXIT_STATUS_LINE_PREFIX: &str = "bench exited with status ";
 /// The run fails if the VM prints nothing for this long.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(600);
+const CONSOLE_SILENCE_TIMEOUT: Duration = Duration::from_secs(600);
 const CONSOLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs the binary `bench` with `--runs runs` in a VM, and returns its results as Markdown. The
@@ -49,11 +49,13 @@ const CONSOLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// # Errors
 /// Fails if the VM does not start, the benchmark fails, or a result is missing.
 pub fn run_in_vm(bench: &Path, kernel: &Kernel, accelerator: Accelerator, runs: u32) -> Result<String> {
-    let host = HostSpec { name: HOST_NAME.to_owned(), ..HostSpec::default() };
+    let host = HostSpec { name: VM_HOST_NAME.to_owned(), ..HostSpec::default() };
     let lab = Lab::build(&Topology { hosts: vec![host], ..Topology::default() })?;
     let dir = lab.dir();
-    let results: Vec<String> =
-        METRICS.iter().flat_map(|metric| FORWARDERS.map(|name| format!("{metric}/{name}"))).collect();
+    let results: Vec<String> = BENCH_METRIC_NAMES
+        .iter()
+        .flat_map(|metric| BENCHMARKED_FORWARDERS.map(|name| format!("{metric}/{name}")))
+        .collect();
 
     let (contents, image, archive) = (dir.join("files"), dir.join("disk"), dir.join("initramfs"));
     fs::create_dir_all(&contents)?;
@@ -70,11 +72,11 @@ pub fn run_in_vm(bench: &Path, kernel: &Kernel, accelerator: Accelerator, runs: 
         disks: vec![Disk { file: image, format: "raw" }],
         dir: dir.to_owned(),
     };
-    let mut machine = VirtualMachine::new(lab.host(HOST_NAME), files, accelerator)?;
-    machine.set_size(CPU_COUNT, MEMORY_MIB);
+    let mut machine = VirtualMachine::new(lab.host(VM_HOST_NAME), files, accelerator)?;
+    machine.set_cpus_and_memory(CPU_COUNT, MEMORY_MIB);
     machine.start()?;
 
-    let table = collect_table(&machine)?;
+    let table = read_results_from_console(&machine)?;
     for name in &results {
         ensure!(table.contains(&format!("| `{name}` |")), "the VM did not measure {name}");
     }
@@ -95,16 +97,16 @@ fn render_start_script(results: &[String], runs: u32) -> String {
          insmod /modules/*-ip_vs.ko conn_tab_bits={IPVS_TABLE_BITS}\n\
          insmod /modules/*-ip_vs_rr.ko\n\
          bench --runs {runs} --only {}\n\
-         echo \"{EXIT_MARKER}$?\"\n\
+         echo \"{EXIT_STATUS_LINE_PREFIX}$?\"\n\
          while :; do sleep 3600; done\n",
         results.join(",")
     )
 }
 
 /// Follows the VM's console until `bench` exits. Returns the table rows, and prints all other lines.
-fn collect_table(machine: &VirtualMachine) -> Result<String> {
+fn read_results_from_console(machine: &VirtualMachine) -> Result<String> {
     let (mut table, mut lines_read, mut last_output_at) = (String::new(), 0, Instant::now());
-    while last_output_at.elapsed() < SILENCE_TIMEOUT {
+    while last_output_at.elapsed() < CONSOLE_SILENCE_TIMEOUT {
         thread::sleep(CONSOLE_POLL_INTERVAL);
         let console = fs::read(machine.console_log_path())?;
         let console = String::from_utf8_lossy(&console);
@@ -112,7 +114,7 @@ fn collect_table(machine: &VirtualMachine) -> Result<String> {
             lines_read += 1;
             last_output_at = Instant::now();
             let line = line.trim_end();
-            if let Some(status) = line.strip_prefix(EXIT_MARKER) {
+            if let Some(status) = line.strip_prefix(EXIT_STATUS_LINE_PREFIX) {
                 ensure!(status == "0", "the benchmark failed in the VM with status {status}");
                 return Ok(table);
             }
@@ -124,5 +126,5 @@ fn collect_table(machine: &VirtualMachine) -> Result<String> {
             }
         }
     }
-    bail!("the VM has printed nothing for {SILENCE_TIMEOUT:?}")
+    bail!("the VM has printed nothing for {CONSOLE_SILENCE_TIMEOUT:?}")
 }

@@ -22,23 +22,23 @@ use super::initramfs::{self, KOMAINU_PATH};
 use super::kernel::Kernel;
 use super::machine::{Accelerator, Disk, VirtualMachine, VmFiles};
 use crate::GROUP_NAME;
-use crate::chaos::komainu::{cap_tcp_retransmission_timeout, document, port_for_mode};
+use crate::chaos::komainu::{cap_tcp_retransmission_timeout, config_for_modes, port_for_mode};
 
 /// The hosts that are virtual machines.
-pub const BALANCERS: [&str; 2] = ["lb1", "lb2"];
+pub const BALANCER_NAMES: [&str; 2] = ["lb1", "lb2"];
 /// Lease duration in the default timing profile.
 pub const DEFAULT_LEASE: Duration = Duration::from_millis(80);
 /// Health check settings that an emulated VM on a busy host can meet.
-const HEALTH_CHECK: &str = "type = \"http\"\npath = \"/healthz\"\nport = 8080\ninterval_ms = 2000\ntimeout_ms = 1900\nrise = 1\nfall = 3\n";
+const HEALTH_CHECK_TOML: &str = "type = \"http\"\npath = \"/healthz\"\nport = 8080\ninterval_ms = 2000\ntimeout_ms = 1900\nrise = 1\nfall = 3\n";
 /// The node that CLI commands are sent to. It runs on the host, and no case affects it.
-const WITNESS: &str = "wit";
+const WITNESS_NODE_NAME: &str = "wit";
 /// Timeout for the cluster to form or to recover from a fault. An emulated Debian VM takes minutes
 /// to boot.
-const CLUSTER_TIMEOUT: Duration = Duration::from_secs(400);
+const CLUSTER_READY_TIMEOUT: Duration = Duration::from_secs(400);
 /// Timeout for Maglev table transitions to end. Flows that are tracked only during a transition
 /// then need no synchronisation to the standby. A timeout is ignored, because on a busy host a
 /// health check may fail at any time.
-const TRANSITION_TIMEOUT: Duration = Duration::from_secs(15);
+const MAGLEV_TRANSITION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Directory for a node's admin socket, next to its configuration file. Its contents do not survive
 /// a reboot.
 const RUN_DIR: &str = "run";
@@ -48,7 +48,7 @@ const METRICS_PORT: u16 = 7802;
 const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
 /// If this environment variable is set, the service network is captured to the lab's directory, as
 /// in the system tests.
-const CAPTURE_ENV_VAR: &str = "KOMAINU_LAB_PCAP";
+const PACKET_CAPTURE_ENV_VAR: &str = "KOMAINU_LAB_PCAP";
 
 /// The configuration of a VM cluster.
 #[derive(Clone, Debug)]
@@ -68,7 +68,7 @@ pub struct VmClusterSetup {
     /// profile by the same factor.
     pub lease_ms: u64,
     /// Forwarding modes to create services for: `nat`, `dsr` or both.
-    pub modes: Vec<String>,
+    pub forwarding_modes: Vec<String>,
 }
 
 /// A running cluster. Dropping it kills the VMs.
@@ -78,7 +78,7 @@ pub struct VmCluster {
     appliance: Option<Appliance>,
     _capture: Option<Capture>,
     _servers: BTreeMap<String, Server>,
-    modes: Vec<String>,
+    forwarding_modes: Vec<String>,
     cluster: Cluster,
 }
 
@@ -91,7 +91,7 @@ impl VmCluster {
         let lab = Lab::build(&StandardTopology::default().topology())?;
         cap_tcp_retransmission_timeout(&lab)?;
         let servers = standard::start_backend_servers(&lab)?;
-        let capture = match std::env::var_os(CAPTURE_ENV_VAR) {
+        let capture = match std::env::var_os(PACKET_CAPTURE_ENV_VAR) {
             Some(_) => Some(Capture::start(&lab, SERVICE_SEGMENT, &lab.dir().join("service.pcap"))?),
             None => None,
         };
@@ -101,7 +101,7 @@ impl VmCluster {
             appliance: None,
             _capture: capture,
             _servers: servers,
-            modes: setup.modes.clone(),
+            forwarding_modes: setup.forwarding_modes.clone(),
             cluster,
         };
         vms.form_cluster(setup).map_err(|e| e.context(vms.log_tails()))?;
@@ -114,9 +114,12 @@ impl VmCluster {
             None => self.start_minimal_vms(setup)?,
             Some(made) => self.set_up_from_images(setup, made)?,
         }
-        self.cluster.start(WITNESS)?;
+        self.cluster.start(WITNESS_NODE_NAME)?;
         self.wait_for_all_voters()?;
-        self.cluster.apply(WITNESS, &document(self.lab(), &self.modes, HEALTH_CHECK, None))?;
+        self.cluster.apply_config(
+            WITNESS_NODE_NAME,
+            &config_for_modes(self.lab(), &self.forwarding_modes, HEALTH_CHECK_TOML, None),
+        )?;
         self.wait_until_healthy()?;
         eprintln!("the VIP was served {:.0} s after the VMs were started", began.elapsed().as_secs_f32());
         Ok(())
@@ -130,7 +133,7 @@ impl VmCluster {
         let dir = self.lab().dir().to_owned();
         let initramfs = dir.join("initramfs");
         fs::write(&initramfs, initramfs::build(&setup.kernel, &[], &setup.binary, KOMAINU_PATH, &dir)?)?;
-        for name in BALANCERS {
+        for name in BALANCER_NAMES {
             self.cluster.append_node_config(name, &self.metrics_config_section(name))?;
             self.cluster.append_to_config_table(
                 name,
@@ -160,11 +163,14 @@ impl VmCluster {
     /// Boots VMs from the images in `made` and sets them up as the manual describes: cloud-init
     /// runs `komainu setup` on the first, and the other nodes use its join codes.
     fn set_up_from_images(&mut self, setup: &VmClusterSetup, made: &Path) -> Result<()> {
-        let appliance = Appliance::new(made, self.lab().host(WITNESS), self.lab().dir())?;
-        let [lb1, lb2] = BALANCERS.map(|name| self.lab().host(name).clone());
+        let appliance = Appliance::new(made, self.lab().host(WITNESS_NODE_NAME), self.lab().dir())?;
+        let [lb1, lb2] = BALANCER_NAMES.map(|name| self.lab().host(name).clone());
         let address = |name: &str| self.lab().host(name).ipv4_address(CLUSTER_SEGMENT);
-        let first =
-            format!("komainu setup --yes --peer {} --witness {}", address(lb2.name()), address(WITNESS));
+        let first = format!(
+            "komainu setup --yes --peer {} --witness {}",
+            address(lb2.name()),
+            address(WITNESS_NODE_NAME)
+        );
         for (number, (host, command)) in [(&lb1, Some(&*first)), (&lb2, None)].into_iter().enumerate() {
             let disks = appliance.create_disks(host, number, command)?;
             self.power_on_vm(host.name(), setup, None, disks)?;
@@ -191,7 +197,7 @@ impl VmCluster {
             let append = format!("echo '{lines}' | sudo tee -a /etc/komainu/node.toml");
             appliance.run_shell(host, &format!("sudo systemctl stop komainu && {append}"))?;
         }
-        self.cluster.append_node_config(WITNESS, &timing_config_section(setup.lease_ms))?;
+        self.cluster.append_node_config(WITNESS_NODE_NAME, &timing_config_section(setup.lease_ms))?;
         for host in [&lb1, &lb2] {
             appliance.run_shell(host, "sudo systemctl start komainu")?;
         }
@@ -201,14 +207,17 @@ impl VmCluster {
 
     /// Joins the witness, which runs as a plain process without a VM or systemd.
     fn join_witness(&self, code: &str) -> Result<()> {
-        let file = self.cluster.node_file_path(WITNESS);
+        let file = self.cluster.node_file_path(WITNESS_NODE_NAME);
         fs::remove_file(file)?;
-        let paths =
-            [file.to_owned(), self.cluster.data_dir_path(WITNESS).to_owned(), file.with_file_name(RUN_DIR)];
+        let paths = [
+            file.to_owned(),
+            self.cluster.data_dir_path(WITNESS_NODE_NAME).to_owned(),
+            file.with_file_name(RUN_DIR),
+        ];
         let [file, data, run] = paths.map(|path| path.display().to_string());
-        let mut args = vec!["setup", "--yes", "--no-start", "--name", WITNESS, "--join", code];
+        let mut args = vec!["setup", "--yes", "--no-start", "--name", WITNESS_NODE_NAME, "--join", code];
         args.extend(["--config", &file, "--data-dir", &data, "--run-dir", &run]);
-        self.cluster.cli_offline(WITNESS, &args)?.require_success("setup")?;
+        self.cluster.run_offline_cli_command(WITNESS_NODE_NAME, &args)?.require_success("setup")?;
         Ok(())
     }
 
@@ -226,7 +235,7 @@ impl VmCluster {
     /// # Errors
     /// Fails if the upgrade fails or times out. The error includes its output.
     pub fn wait_for_upgrade(&self, upgrade: &Process) -> Result<()> {
-        let ended = upgrade.wait(CLUSTER_TIMEOUT).is_some_and(|status| status.success());
+        let ended = upgrade.wait(CLUSTER_READY_TIMEOUT).is_some_and(|status| status.success());
         ensure!(
             ended,
             "komainu upgrade failed: {}",
@@ -273,7 +282,10 @@ impl VmCluster {
 
     /// Returns each forwarding mode with the address of its TCP and UDP echo service.
     pub fn echo_targets(&self) -> Vec<(String, SocketAddr)> {
-        self.modes.iter().map(|mode| (mode.clone(), (crate::vip(0), port_for_mode(mode)).into())).collect()
+        self.forwarding_modes
+            .iter()
+            .map(|mode| (mode.clone(), (crate::vip(0), port_for_mode(mode)).into()))
+            .collect()
     }
 
     /// Returns the cluster status as reported by the witness.
@@ -281,7 +293,7 @@ impl VmCluster {
     /// # Errors
     /// Fails if the witness does not respond.
     pub fn status(&self) -> Result<Status> {
-        Ok(self.cluster.status(WITNESS)?)
+        Ok(self.cluster.status(WITNESS_NODE_NAME)?)
     }
 
     /// Waits until every node is a live voter, the group has an owner, and every backend is up.
@@ -292,28 +304,34 @@ impl VmCluster {
     pub fn wait_until_healthy(&self) -> Result<String> {
         self.wait_for_all_voters()?;
         let status = self.cluster.wait_for_status(
-            WITNESS,
+            WITNESS_NODE_NAME,
             "an owner, and every backend up",
-            CLUSTER_TIMEOUT,
+            CLUSTER_READY_TIMEOUT,
             |s| s.owner(GROUP_NAME).is_some() && !s.services.is_empty() && s.all_backends_up(),
         )?;
         Ok(status.owner(GROUP_NAME).context("the group has no owner")?.to_owned())
     }
 
     fn wait_for_all_voters(&self) -> Result<()> {
-        self.cluster.wait_for_status(WITNESS, "every node to be a voter", CLUSTER_TIMEOUT, |s| {
-            let votes = |name: &str| s.cluster.members.iter().any(|m| m.name == name && m.alive && m.voter);
-            s.cluster.leader.is_some() && BALANCERS.into_iter().all(votes)
-        })?;
+        self.cluster.wait_for_status(
+            WITNESS_NODE_NAME,
+            "every node to be a voter",
+            CLUSTER_READY_TIMEOUT,
+            |s| {
+                let votes =
+                    |name: &str| s.cluster.members.iter().any(|m| m.name == name && m.alive && m.voter);
+                s.cluster.leader.is_some() && BALANCER_NAMES.into_iter().all(votes)
+            },
+        )?;
         Ok(())
     }
 
     /// Waits for a limited time until no service is in a Maglev table transition.
     pub fn wait_for_transitions_to_end(&self) {
         let _ = self.cluster.wait_for_status(
-            WITNESS,
+            WITNESS_NODE_NAME,
             "all services to leave the transition",
-            TRANSITION_TIMEOUT,
+            MAGLEV_TRANSITION_TIMEOUT,
             Status::has_no_transitions,
         );
     }
@@ -324,7 +342,7 @@ impl VmCluster {
     /// Fails on timeout.
     pub fn wait_for_flow_sync(&self, owner: &str) -> Result<()> {
         let lag = format!("komainu_flow_sync_lag_flows{{node=\"{}\"}}", other_balancer(owner));
-        wait_for("the standby to have the owner's flows", CLUSTER_TIMEOUT, || {
+        wait_for("the standby to have the owner's flows", CLUSTER_READY_TIMEOUT, || {
             match self.metric_value(owner, &lag) {
                 Ok(0.0) => Ok(()),
                 Ok(lag) => Err(format!("the standby is missing {lag} flows")),
@@ -340,7 +358,10 @@ impl VmCluster {
     /// Fails if the VM does not respond or does not have the series.
     pub fn metric_value(&self, name: &str, series: &str) -> Result<f64> {
         let target = self.metrics_address(name);
-        let page = self.lab().host(WITNESS).run(|| http::get(target, "/metrics", METRICS_TIMEOUT))?;
+        let page = self
+            .lab()
+            .host(WITNESS_NODE_NAME)
+            .run_in_namespace(|| http::get(target, "/metrics", METRICS_TIMEOUT))?;
         let page = String::from_utf8_lossy(&page.body).into_owned();
         let value = page.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
         let Some(value) = value else { bail!("{name} has no metric {series}") };
@@ -379,7 +400,7 @@ impl VmCluster {
 
 /// Returns the name of the other balancer.
 pub fn other_balancer(name: &str) -> &'static str {
-    if name == BALANCERS[0] { BALANCERS[1] } else { BALANCERS[0] }
+    if name == BALANCER_NAMES[0] { BALANCER_NAMES[1] } else { BALANCER_NAMES[0] }
 }
 
 /// Returns a `[timing]` table with the default profile scaled to a lease of `lease_ms`.

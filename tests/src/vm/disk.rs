@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::Result;
 
-use super::run_tool;
+use super::run_system_command;
 
 /// Size of the disk. The file is sparse.
 const DISK_SIZE: &str = "256M";
@@ -17,6 +17,6 @@ const DISK_SIZE: &str = "256M";
 pub fn create_image(image: &Path, contents: &Path) -> Result<()> {
     let mut command = Command::new("mkfs.ext4");
     command.env("PATH", "/usr/sbin:/sbin:/usr/bin:/bin");
-    run_tool(command.args(["-q", "-F", "-d"]).arg(contents).arg(image).arg(DISK_SIZE))?;
+    run_system_command(command.args(["-q", "-F", "-d"]).arg(contents).arg(image).arg(DISK_SIZE))?;
     Ok(())
 }

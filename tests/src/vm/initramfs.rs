@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 
 use super::cpio::Archive;
 use super::kernel::Kernel;
-use super::run_tool;
+use super::run_system_command;
 
 /// Kernel modules for the virtual hardware and the data paths, which are not built into Debian's
 /// kernel.
@@ -66,7 +66,7 @@ pub fn build_with_programs(
     for &(binary, at) in programs {
         // Strip the debug symbols, which make up half of a debug build and are not needed in the VM.
         let stripped = scratch.join("stripped");
-        run_tool(Command::new("strip").arg("--strip-debug").arg("-o").arg(&stripped).arg(binary))?;
+        run_system_command(Command::new("strip").arg("--strip-debug").arg("-o").arg(&stripped).arg(binary))?;
         archive.add_file(at, 0o755, &read(&stripped)?);
         fs::remove_file(&stripped)?;
         libraries.extend(shared_libraries(binary)?);

@@ -44,7 +44,7 @@ pub fn create_tap_bridges(host: &Host) -> Result<Vec<VmInterface>> {
         );
         cards.push(VmInterface { tap_device: tap, mac: mac_string(link.mac) });
     }
-    host.run(|| run_ip_batch(&batch))
+    host.run_in_namespace(|| run_ip_batch(&batch))
         .with_context(|| format!("failed to replace {} with a VM", host.name()))?;
     Ok(cards)
 }

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 
-use super::run_tool;
+use super::run_system_command;
 
 /// The metapackage that depends on the latest kernel for the host's Debian release.
 const KERNEL_METAPACKAGE: &str = "linux-image-cloud-amd64";
@@ -43,7 +43,7 @@ impl Kernel {
         fs::create_dir_all(dir)?;
         let root = match find_unpacked_kernel(dir)? {
             Some(root) => root,
-            None => download(dir)?,
+            None => download_kernel_package(dir)?,
         };
         let boot = fs::read_dir(root.join("boot"))?.flatten().map(|entry| entry.path());
         let is_image =
@@ -131,8 +131,8 @@ fn find_unpacked_kernel(dir: &Path) -> Result<Option<PathBuf>> {
         .max())
 }
 
-fn download(dir: &Path) -> Result<PathBuf> {
-    let depends = run_tool(Command::new("apt-cache").args(["depends", KERNEL_METAPACKAGE]))?;
+fn download_kernel_package(dir: &Path) -> Result<PathBuf> {
+    let depends = run_system_command(Command::new("apt-cache").args(["depends", KERNEL_METAPACKAGE]))?;
     let depends = String::from_utf8_lossy(&depends.stdout).into_owned();
     let package = depends.lines().find_map(|line| line.trim().strip_prefix("Depends: "));
     let package = package.with_context(|| {
@@ -141,7 +141,7 @@ fn download(dir: &Path) -> Result<PathBuf> {
     // Unpack under a temporary name, so that an incomplete directory is never used.
     let partial = dir.join(format!("partial-{}", std::process::id()));
     fs::create_dir_all(&partial)?;
-    let fetched = unpack(package, &partial);
+    let fetched = download_and_unpack_package(package, &partial);
     let root = dir.join(package);
     let moved = fetched.and_then(|()| Ok(fs::rename(partial.join("root"), &root)?));
     let _ = fs::remove_dir_all(&partial);
@@ -149,17 +149,19 @@ fn download(dir: &Path) -> Result<PathBuf> {
     Ok(root)
 }
 
-fn unpack(package: &str, dir: &Path) -> Result<()> {
+fn download_and_unpack_package(package: &str, dir: &Path) -> Result<()> {
     // When run as root, apt would download as an unprivileged user who cannot write here, and print
     // a warning.
     let mut download = Command::new("apt-get");
-    run_tool(download.args(["-o", "APT::Sandbox::User=root", "download", package]).current_dir(dir))?;
+    run_system_command(
+        download.args(["-o", "APT::Sandbox::User=root", "download", package]).current_dir(dir),
+    )?;
     let file = fs::read_dir(dir)?
         .flatten()
         .map(|entry| entry.path())
         .next()
         .context("apt-get downloaded no file")?;
-    run_tool(Command::new("dpkg-deb").arg("-x").arg(file).arg(dir.join("root")))?;
+    run_system_command(Command::new("dpkg-deb").arg("-x").arg(file).arg(dir.join("root")))?;
     Ok(())
 }
 

@@ -10,13 +10,13 @@ use komainu_lab::{Host, Process};
 
 use super::interfaces::{VmInterface, create_tap_bridges};
 use super::qmp::QmpConnection;
-use super::run_tool;
+use super::run_system_command;
 
 const QEMU_BINARY: &str = "qemu-system-x86_64";
 /// QEMU arguments for a VM without any default devices.
 const MINIMAL_VM_ARGS: [&str; 6] = ["-nodefaults", "-no-user-config", "-display", "none", "-machine", "q35"];
 /// Timeout in seconds for the trial boot under KVM, which normally takes about 1 s.
-const TRIAL_BOOT_SECONDS: &str = "5";
+const KVM_TEST_BOOT_TIMEOUT_SECONDS: &str = "5";
 /// Default VM memory size, the same as in `deploy/image/komainu.ovf`.
 const MEMORY_MIB: u32 = 1024;
 /// Nice value of the QEMU processes.
@@ -53,11 +53,11 @@ impl Accelerator {
     fn can_boot(self, kernel: &Path) -> bool {
         let mut command = Command::new("timeout");
         command
-            .args(["-k", "1", TRIAL_BOOT_SECONDS, QEMU_BINARY])
+            .args(["-k", "1", KVM_TEST_BOOT_TIMEOUT_SECONDS, QEMU_BINARY])
             .args(MINIMAL_VM_ARGS)
             .args(self.qemu_arguments());
         command.arg("-kernel").arg(kernel).args(["-append", "panic=-1", "-no-reboot"]);
-        run_tool(&mut command).is_ok()
+        run_system_command(&mut command).is_ok()
     }
 
     /// Returns the name shown in reports.
@@ -127,7 +127,7 @@ impl VirtualMachine {
     }
 
     /// Sets the number of CPUs and the memory size for the VM's next start.
-    pub fn set_size(&mut self, cpu_count: u32, memory_mib: u32) {
+    pub fn set_cpus_and_memory(&mut self, cpu_count: u32, memory_mib: u32) {
         (self.cpu_count, self.memory_mib) = (cpu_count, memory_mib);
     }
 
@@ -151,7 +151,7 @@ impl VirtualMachine {
                 fs::read_to_string(self.qemu_log_path()).unwrap_or_default()
             )
         })?;
-        raise_priority(process.pid());
+        raise_process_priority(process.pid());
         self.running_qemu = Some((process, qmp));
         Ok(())
     }
@@ -259,7 +259,7 @@ impl VirtualMachine {
 /// Raises a process's scheduling priority, so that other work on the host does not delay an
 /// emulated CPU for longer than a lease. Linux first divides CPU time between sessions (sched(7),
 /// autogroup), so the process's own nice value is not enough.
-fn raise_priority(pid: i32) {
+fn raise_process_priority(pid: i32) {
     // Without the privilege or autogroup support, the process keeps its normal priority.
     let _ = fs::write(format!("/proc/{pid}/autogroup"), QEMU_NICENESS);
 }

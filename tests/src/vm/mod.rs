@@ -44,7 +44,7 @@ use anyhow::{Context, Result, bail};
 ///
 /// # Errors
 /// Fails if the tool is not installed or fails. The error includes its output.
-pub(crate) fn run_tool(command: &mut Command) -> Result<Output> {
+pub(crate) fn run_system_command(command: &mut Command) -> Result<Output> {
     let name = command.get_program().to_string_lossy().into_owned();
     let output = command
         .output()

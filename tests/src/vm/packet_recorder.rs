@@ -27,14 +27,14 @@ pub struct ForwardedPacket {
     /// The host that sent the packet.
     pub sender: String,
     /// The group's address that is the packet's source or destination.
-    pub group_address: IpAddr,
+    pub vip_group_address: IpAddr,
 }
 
 /// A running capture on the service network. It stops when dropped.
 #[derive(Debug)]
 pub struct PacketRecorder {
     packets: Arc<Mutex<Vec<ForwardedPacket>>>,
-    stop: Arc<AtomicBool>,
+    stop_requested: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -57,14 +57,14 @@ impl PacketRecorder {
             while !stopped.load(Ordering::Relaxed) {
                 let Some(tapped) = tap.next_frame() else { continue };
                 let Some((_, own)) = hosts.iter().find(|(host, _)| host == tapped.host) else { continue };
-                if find_group_address(tapped.frame, own).is_some() {
+                if find_vip_group_address(tapped.frame, own).is_some() {
                     continue;
                 }
-                let Some(address) = find_group_address(tapped.frame, &addresses) else { continue };
+                let Some(address) = find_vip_group_address(tapped.frame, &addresses) else { continue };
                 let forwarded = ForwardedPacket {
                     captured_at: tapped.received_at,
                     sender: tapped.host.to_owned(),
-                    group_address: address,
+                    vip_group_address: address,
                 };
                 let mut seen = shared.lock().unwrap_or_else(PoisonError::into_inner);
                 if seen.len() < MAX_FRAMES {
@@ -72,7 +72,7 @@ impl PacketRecorder {
                 }
             }
         });
-        Ok(PacketRecorder { packets: seen, stop, thread: Some(thread) })
+        Ok(PacketRecorder { packets: seen, stop_requested: stop, thread: Some(thread) })
     }
 
     /// Returns the packets recorded so far that `host` sent at or after `since`.
@@ -84,7 +84,7 @@ impl PacketRecorder {
 
 impl Drop for PacketRecorder {
     fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
+        self.stop_requested.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
@@ -93,7 +93,7 @@ impl Drop for PacketRecorder {
 
 /// Returns the member of `addresses` that is the source or destination of the packet in an Ethernet
 /// frame. Neighbour discovery packets are ignored.
-fn find_group_address(frame: &[u8], addresses: &[IpAddr]) -> Option<IpAddr> {
+fn find_vip_group_address(frame: &[u8], addresses: &[IpAddr]) -> Option<IpAddr> {
     let ethertype = u16::from_be_bytes(*frame.get(12..14)?.first_chunk()?);
     let ends: [IpAddr; 2] = match ethertype {
         ETHERTYPE_IPV4 => {
@@ -118,8 +118,10 @@ fn find_group_address(frame: &[u8], addresses: &[IpAddr]) -> Option<IpAddr> {
 mod tests {
     use super::*;
 
-    const VIP: [IpAddr; 2] = komainu_lab::addr::service_addresses(komainu_lab::addr::FIRST_VIP_HOST_NUMBER);
-    const CLIENT: [IpAddr; 2] = komainu_lab::addr::service_addresses(komainu_lab::addr::CLIENT_HOST_NUMBER);
+    const VIP: [IpAddr; 2] =
+        komainu_lab::addr::service_segment_addresses(komainu_lab::addr::FIRST_VIP_HOST_NUMBER);
+    const CLIENT_ADDRESSES: [IpAddr; 2] =
+        komainu_lab::addr::service_segment_addresses(komainu_lab::addr::CLIENT_HOST_NUMBER);
 
     fn build_frame(source: IpAddr, destination: IpAddr, next: u8, first: u8) -> Vec<u8> {
         let mut frame = vec![0; 12];
@@ -145,23 +147,26 @@ mod tests {
     #[test]
     fn only_packets_to_or_from_a_vip_are_recorded() {
         for family in 0..2 {
-            let (vip, client) = (VIP[family], CLIENT[family]);
-            assert_eq!(find_group_address(&build_frame(vip, client, 17, 0), &VIP), Some(vip));
-            assert_eq!(find_group_address(&build_frame(client, vip, 17, 0), &VIP), Some(vip));
-            assert_eq!(find_group_address(&build_frame(client, client, 17, 0), &VIP), None);
+            let (vip, client) = (VIP[family], CLIENT_ADDRESSES[family]);
+            assert_eq!(find_vip_group_address(&build_frame(vip, client, 17, 0), &VIP), Some(vip));
+            assert_eq!(find_vip_group_address(&build_frame(client, vip, 17, 0), &VIP), Some(vip));
+            assert_eq!(find_vip_group_address(&build_frame(client, client, 17, 0), &VIP), None);
         }
     }
 
     #[test]
     fn neighbour_discovery_and_truncated_frames_are_ignored() {
-        assert_eq!(find_group_address(&build_frame(VIP[1], CLIENT[1], IPPROTO_ICMPV6, 136), &VIP), None);
+        assert_eq!(
+            find_vip_group_address(&build_frame(VIP[1], CLIENT_ADDRESSES[1], IPPROTO_ICMPV6, 136), &VIP),
+            None
+        );
         // An echo request is not neighbour discovery, so it counts.
         assert_eq!(
-            find_group_address(&build_frame(VIP[1], CLIENT[1], IPPROTO_ICMPV6, 128), &VIP),
+            find_vip_group_address(&build_frame(VIP[1], CLIENT_ADDRESSES[1], IPPROTO_ICMPV6, 128), &VIP),
             Some(VIP[1])
         );
-        let whole = build_frame(VIP[0], CLIENT[0], 17, 0);
-        assert_eq!(find_group_address(&whole[..29], &VIP), None);
-        assert_eq!(find_group_address(&[], &VIP), None);
+        let whole = build_frame(VIP[0], CLIENT_ADDRESSES[0], 17, 0);
+        assert_eq!(find_vip_group_address(&whole[..29], &VIP), None);
+        assert_eq!(find_vip_group_address(&[], &VIP), None);
     }
 }

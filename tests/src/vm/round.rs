@@ -9,11 +9,11 @@ use komainu_lab::cluster::wait_for;
 use komainu_lab::topology::{SERVICE_SEGMENT, addr};
 use komainu_lab::traffic::connection_pool::ConnectionPool;
 use komainu_lab::traffic::stream::{StreamSpec, UdpStream};
-use komainu_lab::vip_monitor::{ClaimKind, ClaimLog, VipMonitor};
+use komainu_lab::vip_monitor::{ClaimKind, VipClaimLog, VipMonitor};
 use serde::Serialize;
 
 use super::case::VmCase;
-use super::cluster::{BALANCERS, DEFAULT_LEASE, VmCluster, other_balancer};
+use super::cluster::{BALANCER_NAMES, DEFAULT_LEASE, VmCluster, other_balancer};
 use super::packet_recorder::{ForwardedPacket, PacketRecorder};
 use crate::chaos::round::{ConnectionPoolResult, OwnershipPeriod, ownership_periods};
 use crate::{GROUP_NAME, VIP_PROBE_INTERVAL};
@@ -23,18 +23,18 @@ const WARM_UP_DATAGRAMS: u64 = 200;
 /// Timeout for the warm-up, and for the other node to start answering for the VIP.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the old owner is observed after it resumes. This spans many leases.
-const OBSERVATION_TIME: Duration = Duration::from_secs(3);
+const OLD_OWNER_OBSERVATION_TIME: Duration = Duration::from_secs(3);
 /// Interval at which a long-lived connection exchanges a byte, and the timeouts for opening all
 /// connections and for their liveness check.
-const EXCHANGE_INTERVAL: Duration = Duration::from_secs(2);
-const CONNECT_ALL_TIMEOUT: Duration = Duration::from_secs(60);
-const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
+const ECHO_EXCHANGE_INTERVAL: Duration = Duration::from_secs(2);
+const OPEN_CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(60);
+const CONNECTION_LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// `lease_ms` is four times `beat_ms` in the default profile.
 const HEARTBEATS_PER_LEASE: u32 = 4;
 /// `grace_ms` of the default profile. It is not scaled with the lease.
-const GRACE_PERIOD: Duration = Duration::from_secs(1);
+const DEFAULT_PROFILE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Maximum number of the old owner's frames that are listed individually.
-const MAX_LISTED_FRAMES: usize = 2000;
+const MAX_REPORTED_STALE_FRAMES: usize = 2000;
 /// The host whose neighbour entry for the VIP keeps pointing at the old owner.
 const STALE_ARP_CLIENT: &str = "watch";
 
@@ -144,7 +144,7 @@ pub struct RoundRunner {
 }
 
 /// The times of the fault, the takeover and the VM's resumption in one round.
-struct EventTimes {
+struct FailoverEventTimes {
     fault_at: Instant,
     takeover_at: Instant,
     resumed_at: Instant,
@@ -168,7 +168,7 @@ impl RoundRunner {
             round: number,
             ..RoundResult::default()
         };
-        if let Err(e) = self.run_and_measure(cluster, case, &mut round) {
+        if let Err(e) = self.run_and_measure_fault(cluster, case, &mut round) {
             round.failed_checks.push(format!("{e:#}"));
         }
         round
@@ -176,29 +176,36 @@ impl RoundRunner {
 
     /// Scales a client's send interval by the same factor as the lease, because an emulated VM
     /// forwards correspondingly less.
-    fn scale_interval(&self, interval: Duration) -> Duration {
+    fn scale_interval_to_lease(&self, interval: Duration) -> Duration {
         interval.mul_f64((self.lease_duration.as_secs_f64() / DEFAULT_LEASE.as_secs_f64()).max(1.0))
     }
 
-    fn run_and_measure(&self, cluster: &mut VmCluster, case: VmCase, round: &mut RoundResult) -> Result<()> {
+    fn run_and_measure_fault(
+        &self,
+        cluster: &mut VmCluster,
+        case: VmCase,
+        round: &mut RoundResult,
+    ) -> Result<()> {
         let owner = cluster.wait_until_healthy().context("the cluster was not healthy before the fault")?;
         round.owner.clone_from(&owner);
         cluster.wait_for_transitions_to_end();
         let client = cluster.lab().host("client").clone();
         let mut crowds = Vec::new();
         for (mode, target) in cluster.echo_targets() {
-            let pool = ConnectionPool::start(&client, target, self.connections_per_mode, EXCHANGE_INTERVAL)?;
-            pool.fill(CONNECT_ALL_TIMEOUT)
+            let pool =
+                ConnectionPool::start(&client, target, self.connections_per_mode, ECHO_EXCHANGE_INTERVAL)?;
+            pool.open_missing_connections(OPEN_CONNECTIONS_TIMEOUT)
                 .with_context(|| format!("failed to open the connections in mode {mode}"))?;
             crowds.push((mode, pool));
         }
         cluster.wait_for_flow_sync(&owner)?;
-        let mut addresses = addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER).to_vec();
-        addresses.extend(addr::service_addresses(addr::FIRST_SNAT_HOST_NUMBER));
-        let watch = VipMonitor::start(cluster.lab(), &addresses, self.scale_interval(VIP_PROBE_INTERVAL))?;
-        let recorder = PacketRecorder::start(cluster.lab(), &BALANCERS, &addresses)?;
+        let mut addresses = addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER).to_vec();
+        addresses.extend(addr::service_segment_addresses(addr::FIRST_SNAT_HOST_NUMBER));
+        let watch =
+            VipMonitor::start(cluster.lab(), &addresses, self.scale_interval_to_lease(VIP_PROBE_INTERVAL))?;
+        let recorder = PacketRecorder::start(cluster.lab(), &BALANCER_NAMES, &addresses)?;
         let spec = StreamSpec::default();
-        let spec = StreamSpec { interval: self.scale_interval(spec.interval), ..spec };
+        let spec = StreamSpec { interval: self.scale_interval_to_lease(spec.interval), ..spec };
         let target = cluster.echo_targets().first().context("the cluster has no service")?.1;
         let stream = UdpStream::start(&client, target, spec)?;
         if !stream.wait_for_replies(WARM_UP_DATAGRAMS, REPLY_TIMEOUT) {
@@ -211,20 +218,20 @@ impl RoundRunner {
         stale_client.set_neighbour(
             SERVICE_SEGMENT,
             target.ip(),
-            cluster.lab().host(&owner).interface_on(SERVICE_SEGMENT).mac,
+            cluster.lab().host(&owner).interface_on_segment(SERVICE_SEGMENT).mac,
         )?;
         let stale_stream = UdpStream::start(&stale_client, target, spec)?;
         let times = self.inject_fault(cluster, case, &owner, &watch)?;
         round.takeover_ms = Some((times.takeover_at - times.fault_at).as_millis() as u64);
         round.resumed_ms = (times.resumed_at - times.fault_at).as_millis() as u64;
-        let epoch = current_epoch(cluster)?;
-        sleep(OBSERVATION_TIME);
+        let epoch = current_ownership_epoch(cluster)?;
+        sleep(OLD_OWNER_OBSERVATION_TIME);
         let whole = cluster.wait_until_healthy().context("the cluster did not recover after the fault");
-        round.owner_changed_again = whole.is_err() || self::current_epoch(cluster)? != epoch;
+        round.owner_changed_again = whole.is_err() || self::current_ownership_epoch(cluster)? != epoch;
         drop(stale_stream);
 
         for (mode, pool) in &crowds {
-            let liveness = pool.check_liveness(LIVENESS_TIMEOUT);
+            let liveness = pool.check_liveness(CONNECTION_LIVENESS_TIMEOUT);
             let broken = liveness.broken + liveness.unresponsive;
             let result = ConnectionPoolResult {
                 mode: mode.clone(),
@@ -245,7 +252,7 @@ impl RoundRunner {
         let since = times.resumed_at.max(times.takeover_at);
         // After a planned handover, the old owner may forward packets for a grace period but must
         // not claim the addresses.
-        let grace = if case == VmCase::Upgrade { GRACE_PERIOD } else { Duration::ZERO };
+        let grace = if case == VmCase::Upgrade { DEFAULT_PROFILE_GRACE_PERIOD } else { Duration::ZERO };
         let forwarded = recorder.packets_sent_since(&owner, since + grace);
         round.stale_traffic = StaleTraffic::new(&wire, &forwarded, &owner, since, self.lease_duration);
         round.reannounced_after_ms = round.stale_traffic.last_reply_at(since).and_then(|last| {
@@ -267,7 +274,7 @@ impl RoundRunner {
         case: VmCase,
         owner: &str,
         watch: &VipMonitor,
-    ) -> Result<EventTimes> {
+    ) -> Result<FailoverEventTimes> {
         let successor = other_balancer(owner);
         let mut upgrade = None;
         let fault = match case {
@@ -302,17 +309,17 @@ impl RoundRunner {
                 fault
             }
         };
-        Ok(EventTimes { fault_at: fault, takeover_at: takeover, resumed_at: resumed })
+        Ok(FailoverEventTimes { fault_at: fault, takeover_at: takeover, resumed_at: resumed })
     }
 }
 
-fn current_epoch(cluster: &VmCluster) -> Result<u64> {
+fn current_ownership_epoch(cluster: &VmCluster) -> Result<u64> {
     Ok(cluster.status()?.group(GROUP_NAME).context("the group is missing from the status")?.epoch)
 }
 
 impl StaleTraffic {
     fn new(
-        wire: &ClaimLog,
+        wire: &VipClaimLog,
         forwarded: &[ForwardedPacket],
         owner: &str,
         resumed: Instant,
@@ -329,14 +336,14 @@ impl StaleTraffic {
         frames.extend(forwarded.iter().map(|f| StaleFrame {
             at_ms: ms(f.captured_at),
             kind: "forwarded",
-            address: f.group_address,
+            address: f.vip_group_address,
         }));
         frames.sort_by(|a, b| a.at_ms.total_cmp(&b.at_ms));
         let of = |what: &str| frames.iter().filter(|f| f.kind == what).count();
         let last_ms = frames.last().map(|f| f.at_ms);
         let (answers, announcements, forwarded) = (of("answer"), of("announcement"), of("forwarded"));
         let last_leases = last_ms.map(|ms| ms / (lease.as_secs_f64() * 1e3));
-        frames.truncate(MAX_LISTED_FRAMES);
+        frames.truncate(MAX_REPORTED_STALE_FRAMES);
         StaleTraffic {
             neighbour_replies: answers,
             announcements,
@@ -404,7 +411,7 @@ mod tests {
 
     use super::*;
 
-    const VIP: IpAddr = addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER)[0];
+    const VIP: IpAddr = addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER)[0];
 
     #[test]
     fn stale_frames_are_counted_from_the_resume_command() {
@@ -423,9 +430,9 @@ mod tests {
             claim("lb2", after(3), ClaimKind::SolicitedReply),
             claim("lb1", after(60), ClaimKind::GarpRequest),
         ];
-        let wire = ClaimLog { started_at: resumed, claims };
+        let wire = VipClaimLog { started_at: resumed, claims };
         let forwarded =
-            [ForwardedPacket { captured_at: after(40), sender: "lb1".to_owned(), group_address: VIP }];
+            [ForwardedPacket { captured_at: after(40), sender: "lb1".to_owned(), vip_group_address: VIP }];
         let stale = StaleTraffic::new(&wire, &forwarded, "lb1", resumed, Duration::from_millis(80));
         assert_eq!(
             (stale.neighbour_replies, stale.announcements, stale.forwarded, stale.frame_count()),

@@ -20,7 +20,7 @@ const CHUNK_BYTES: usize = 1 << 16;
 /// # Errors
 /// Fails if the client cannot send or receive.
 pub fn measure_datagram_rate(client: &Host, target: SocketAddr, time: Duration) -> Result<f64> {
-    client.run(|| {
+    client.run_in_namespace(|| {
         let socket = UdpSocket::bind(if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
         socket.connect(target)?;
         socket.set_read_timeout(Some(LOSS_TIMEOUT))?;
@@ -48,7 +48,7 @@ pub fn measure_datagram_rate(client: &Host, target: SocketAddr, time: Duration) 
 /// # Errors
 /// Fails if no backend responds.
 pub fn measure_tcp_throughput(client: &Host, target: SocketAddr, time: Duration) -> Result<f64> {
-    let mut stream = client.run(|| TcpStream::connect(target))?;
+    let mut stream = client.run_in_namespace(|| TcpStream::connect(target))?;
     stream.set_read_timeout(Some(Duration::from_secs(5)))?;
     let mut writer = stream.try_clone()?;
     // The thread exits when the connection is shut down.

@@ -5,27 +5,29 @@ use std::net::TcpListener;
 use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
-use komainu_lab::cluster::CONDITION_TIMEOUT;
+use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::topology::StandardTopology;
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{MachineUsage, TestBed, web_document};
 use serde_json::Value;
 
-use super::upgrade::release_binary_for_format;
+use super::upgrade::binary_for_replication_format;
 
 const WEBHOOK_PORT: u16 = 8099;
-const DAY: Duration = Duration::from_secs(86_400);
+const ONE_DAY: Duration = Duration::from_secs(86_400);
 /// Timeout for an alert message. It exceeds the minimum interval between two messages plus all
 /// delays before a message is sent.
-const MESSAGE_TIMEOUT: Duration = Duration::from_secs(120);
+const ALERT_MESSAGE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Starts a plain HTTP webhook on the loopback interface of each balancer. Returns the alerts that
 /// arrive.
-fn webhook(bed: &TestBed) -> Receiver<Value> {
+fn start_webhook_receiver(bed: &TestBed) -> Receiver<Value> {
     let (sender, alerts) = mpsc::channel();
     for node in ["lb1", "lb2"] {
-        let (sender, listener) =
-            (sender.clone(), bed.host(node).run(|| TcpListener::bind(("127.0.0.1", WEBHOOK_PORT)).unwrap()));
+        let (sender, listener) = (
+            sender.clone(),
+            bed.host(node).run_in_namespace(|| TcpListener::bind(("127.0.0.1", WEBHOOK_PORT)).unwrap()),
+        );
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten() {
                 let mut reader = BufReader::new(&stream);
@@ -49,7 +51,7 @@ fn webhook(bed: &TestBed) -> Receiver<Value> {
 
 fn add_expiring_certificate(bed: &TestBed, name: &str) {
     let issued =
-        CertificateAuthority::new("test").issue_with_lifetime(name, &format!("{name}.example"), 9 * DAY);
+        CertificateAuthority::new("test").issue_with_lifetime(name, &format!("{name}.example"), 9 * ONE_DAY);
     let file = bed.cluster.lab.dir().join(format!("{name}.pem"));
     std::fs::write(&file, issued.cert + &issued.key).unwrap();
     bed.cluster
@@ -62,7 +64,7 @@ fn flush_alerts(bed: &TestBed, alerts: &Receiver<Value>, marker: &str, seen: &mu
     add_expiring_certificate(bed, marker);
     while !seen.iter().any(|alert| alert.contains(marker)) {
         let first = alerts
-            .recv_timeout(MESSAGE_TIMEOUT)
+            .recv_timeout(ALERT_MESSAGE_TIMEOUT)
             .unwrap_or_else(|_| panic!("no alert for {marker}: {seen:#?}"));
         let message = [first]
             .into_iter()
@@ -77,13 +79,13 @@ fn flush_alerts(bed: &TestBed, alerts: &Receiver<Value>, marker: &str, seen: &mu
 /// CI does not build 0.4.0, so run this test with `make upgrade-test`.
 #[test]
 fn rolling_upgrade_from_0_4_0_neither_resolves_nor_repeats_an_alert() {
-    let Some(old) = release_binary_for_format("5") else { return };
+    let Some(old) = binary_for_replication_format("5") else { return };
     let mut bed = TestBed::new_stopped(MachineUsage::MostlyIdle, StandardTopology::default());
     for node in bed.cluster.node_names() {
         bed.cluster.set_node_binary(&node, Some(old.clone()));
     }
     let owner = bed.form_cluster(web_document);
-    let alerts = webhook(&bed);
+    let alerts = start_webhook_receiver(&bed);
     bed.cluster
         .cli_expect_success("wit", &["alert", "add", "ops", &format!("http://127.0.0.1:{WEBHOOK_PORT}/")])
         .unwrap();
@@ -96,10 +98,10 @@ fn rolling_upgrade_from_0_4_0_neither_resolves_nor_repeats_an_alert() {
     let standby = bed.other_balancer(&owner);
     for (nodes, marker) in [(vec!["wit", &standby], "marker-b"), (vec![&owner], "marker-c")] {
         for node in nodes {
-            bed.cluster.terminate(node, MESSAGE_TIMEOUT).unwrap();
+            bed.cluster.terminate(node, ALERT_MESSAGE_TIMEOUT).unwrap();
             bed.cluster.set_node_binary(node, None);
             bed.cluster.start(node).unwrap();
-            bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+            bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         }
         flush_alerts(&bed, &alerts, marker, &mut seen);
     }

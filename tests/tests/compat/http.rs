@@ -2,7 +2,7 @@
 //! them.
 
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::topology::StandardTopology;
 use komainu_lab::traffic::http::send_requests;
@@ -41,7 +41,7 @@ fn http_settings_are_rejected_until_the_old_node_is_upgraded() {
         &["apply", &document],
     ];
     for command in all {
-        let refused = bed.cluster.cli("lb1", command).unwrap();
+        let refused = bed.cluster.run_cli_on_node("lb1", command).unwrap();
         let words = ["not every member", "lb2", "upgrade first"];
         let has_expected_text = words.iter().all(|word| refused.stderr.contains(word));
         assert!(!refused.status.success() && has_expected_text, "{command:?}: {refused:?}");
@@ -49,13 +49,13 @@ fn http_settings_are_rejected_until_the_old_node_is_upgraded() {
     let tally = send_requests(bed.client(), http_address(0), 30, RESPONSE_TIMEOUT);
     assert_eq!(tally.failed, 0, "{tally:?}");
 
-    bed.cluster.terminate("lb2", CONDITION_TIMEOUT).unwrap();
+    bed.cluster.terminate("lb2", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.cluster.set_node_binary("lb2", None);
     bed.cluster.start("lb2").unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     for command in all {
         // The node's first heartbeat reports its new release, so the command may need a retry.
-        wait_for(command[0], CONDITION_TIMEOUT, || {
+        wait_for(command[0], CLUSTER_STATE_WAIT_TIMEOUT, || {
             bed.cluster.cli_expect_success("lb1", command).map_err(|e| e.to_string())
         })
         .unwrap();

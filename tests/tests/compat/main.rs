@@ -14,14 +14,14 @@ mod restored_nodes;
 mod settings;
 mod upgrade;
 
-use komainu_lab::cluster::CONDITION_TIMEOUT;
+use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_tests::TestBed;
 
 /// Waits until a node's status has a warning with this code, and returns its text.
 fn wait_for_warning(bed: &TestBed, node: &str, code: &str) -> String {
     let status = bed
         .cluster
-        .wait_for_status(node, code, CONDITION_TIMEOUT, |status| status.has_warning(code))
+        .wait_for_status(node, code, CLUSTER_STATE_WAIT_TIMEOUT, |status| status.has_warning(code))
         .unwrap();
     status.warning(code).unwrap().text.clone()
 }

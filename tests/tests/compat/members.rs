@@ -1,6 +1,6 @@
 //! Nodes that were removed from the cluster.
 
-use komainu_lab::cluster::CONDITION_TIMEOUT;
+use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_tests::{GROUP_NAME, MachineUsage, TestBed};
 
 use super::wait_for_warning;
@@ -32,11 +32,11 @@ fn node_removed_while_down_shows_a_warning_and_can_rejoin() {
     let words: Vec<String> = command(&there).split(' ').map(str::to_owned).collect();
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     bed.cluster.cli_expect_success(&stays, &words).unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     for node in [&gone, &stays] {
         let quiet = |s: &komainu_lab::cluster::status::Status| {
             !s.has_warning("node_not_member") && !s.has_warning("not_admitted")
         };
-        bed.cluster.wait_for_status(node, "the warning to clear", CONDITION_TIMEOUT, quiet).unwrap();
+        bed.cluster.wait_for_status(node, "the warning to clear", CLUSTER_STATE_WAIT_TIMEOUT, quiet).unwrap();
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, NodeSpec, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, NodeSpec, wait_for};
 use komainu_lab::topology::StandardTopology;
 use komainu_tests::{MachineUsage, TestBed, toml_with_extra_service};
 
@@ -18,10 +18,10 @@ fn copy_directory(from: &Path, to: &Path) {
 }
 
 /// Applies `times` different configurations so that the nodes' Raft stores grow.
-fn apply_changes(bed: &TestBed, node: &str, times: u16) {
+fn apply_config_changes(bed: &TestBed, node: &str, times: u16) {
     for n in 0..times {
         let document = toml_with_extra_service(&bed.cluster.lab, |s| s.address.set_port(8100 + n));
-        bed.cluster.try_apply(node, &document).unwrap().require_success("apply").unwrap();
+        bed.cluster.try_apply_config(node, &document).unwrap().require_success("apply").unwrap();
     }
 }
 
@@ -36,25 +36,30 @@ fn node_detects_a_restored_data_directory_and_rejoins() {
     copy_directory(bed.cluster.data_dir_path(&owner), &backup);
     assert_eq!(bed.wait_for_owner_other_than(&owner), standby);
     bed.cluster.start(&owner).unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
-    apply_changes(&bed, &standby, 5);
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    apply_config_changes(&bed, &standby, 5);
     // The other two nodes suffice to commit the changes, so this node may not have them yet.
     let applied = bed.cluster.status(&standby).unwrap().cluster.revision;
     bed.cluster
-        .wait_for_status(&owner, "the changes to arrive", CONDITION_TIMEOUT, |s| {
+        .wait_for_status(&owner, "the changes to arrive", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
             s.cluster.revision >= applied
         })
         .unwrap();
     bed.cluster.sigkill(&owner);
     copy_directory(&backup, bed.cluster.data_dir_path(&owner));
     bed.cluster.start(&owner).unwrap();
-    bed.cluster.wait_for_log_line(&owner, &["restored to an earlier state"], CONDITION_TIMEOUT).unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster
+        .wait_for_log_line(&owner, &["restored to an earlier state"], CLUSTER_STATE_WAIT_TIMEOUT)
+        .unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let revision = bed.cluster.status(&standby).unwrap().cluster.revision;
     bed.cluster
-        .wait_for_status(&owner, "the restored node to reach the latest revision", CONDITION_TIMEOUT, |s| {
-            s.cluster.revision == revision
-        })
+        .wait_for_status(
+            &owner,
+            "the restored node to reach the latest revision",
+            CLUSTER_STATE_WAIT_TIMEOUT,
+            |s| s.cluster.revision == revision,
+        )
         .unwrap();
 }
 
@@ -63,7 +68,7 @@ fn node_detects_a_restored_data_directory_and_rejoins() {
 fn cloned_node_is_reported_and_neither_votes_nor_owns_a_group() {
     let mut bed = TestBed::new_stopped(
         MachineUsage::Shared,
-        StandardTopology { balancers: 3, ..StandardTopology::default() },
+        StandardTopology { balancer_count: 3, ..StandardTopology::default() },
     );
     let peers = |bed: &TestBed, except: &str| -> Vec<(String, u64)> {
         let all = bed.cluster.node_names().into_iter().filter(|n| n != "lb3" && n != except);
@@ -76,13 +81,15 @@ fn cloned_node_is_reported_and_neither_votes_nor_owns_a_group() {
     for (host, id) in [("lb1", 1), ("lb2", 2), ("wit", 3), ("lb3", 1)] {
         let peers = peers(&bed, if host == "lb3" { "lb1" } else { host });
         let (host, witness) = (host.to_owned(), host == "wit");
-        bed.cluster.add_node(&NodeSpec { host, id, witness, peers, extra_toml: String::new() }).unwrap();
+        bed.cluster
+            .add_node(&NodeSpec { host, id, is_witness: witness, peers, extra_toml: String::new() })
+            .unwrap();
     }
     for node in ["lb1", "lb2", "wit"] {
         bed.cluster.start(node).unwrap();
     }
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
-    bed.cluster.apply("lb1", &komainu_tests::web_document(&bed.cluster.lab)).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.apply_config("lb1", &komainu_tests::web_document(&bed.cluster.lab)).unwrap();
     bed.wait_for_owner();
     // Copy the Raft store while its node is down, so that the copy is consistent like a disk
     // snapshot.
@@ -91,7 +98,7 @@ fn cloned_node_is_reported_and_neither_votes_nor_owns_a_group() {
         (bed.cluster.data_dir_path("lb1").to_owned(), bed.cluster.data_dir_path("lb3").to_owned());
     copy_directory(&from, &to);
     bed.cluster.start("lb1").unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let owner = bed.wait_for_owner();
     bed.cluster.start("lb3").unwrap();
     wait_for_warning(&bed, "lb3", "node_superseded");
@@ -100,9 +107,11 @@ fn cloned_node_is_reported_and_neither_votes_nor_owns_a_group() {
     // The original cluster keeps working, even when it has to elect a new leader.
     bed.cluster.sigkill(&owner);
     let other = if owner == "lb1" { "lb2" } else { "lb1" };
-    wait_for("the other balancer to own the group", CONDITION_TIMEOUT, || match bed.cluster.status("wit") {
-        Ok(status) if status.owner(komainu_tests::GROUP_NAME) == Some(other) => Ok(()),
-        seen => Err(format!("{seen:?}")),
+    wait_for("the other balancer to own the group", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        match bed.cluster.status("wit") {
+            Ok(status) if status.owner(komainu_tests::GROUP_NAME) == Some(other) => Ok(()),
+            seen => Err(format!("{seen:?}")),
+        }
     })
     .unwrap();
 }

@@ -1,10 +1,10 @@
 //! Settings that earlier releases do not support.
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::StandardTopology;
 use komainu_tests::{MachineUsage, TestBed, toml_with_extra_service, vip, web_document};
 
-use super::upgrade::{first_release_binary, release_binary_for_format};
+use super::upgrade::{binary_for_replication_format, first_release_binary};
 
 /// While one node runs the first release, every node rejects a newer setting and names it in the
 /// error. A configuration without newer settings is accepted.
@@ -25,17 +25,17 @@ fn new_setting_is_rejected_until_every_node_is_upgraded() {
             toml_with_extra_service(&bed.cluster.lab, |s| s.extra_toml += "slow_start_ms = 5000\n"),
         ),
         ("backup", format!("{known}backup = true\n")),
-        ("last_port", toml_with_extra_service(&bed.cluster.lab, |s| s.last_port = Some(8090))),
+        ("last_port", toml_with_extra_service(&bed.cluster.lab, |s| s.port_range_end = Some(8090))),
     ] {
         for (asked, words) in [("lb1", "earlier release"), ("lb2", "lb1"), ("wit", "lb1")] {
-            let refused = bed.cluster.try_apply(asked, &text).unwrap();
+            let refused = bed.cluster.try_apply_config(asked, &text).unwrap();
             assert!(!refused.status.success(), "{asked} accepted {setting}: {refused:?}");
             for word in [setting, words, "upgrade"] {
                 assert!(refused.stderr.contains(word), "{asked}: {word} is not in {}", refused.stderr);
             }
         }
     }
-    bed.cluster.try_apply("lb1", &known).unwrap().require_success("apply").unwrap();
+    bed.cluster.try_apply_config("lb1", &known).unwrap().require_success("apply").unwrap();
 }
 
 /// Regression test: these settings were replicated in the format of 0.3.0. Nodes of 0.3.0 stopped
@@ -43,7 +43,7 @@ fn new_setting_is_rejected_until_every_node_is_upgraded() {
 /// applied it.
 #[test]
 fn settings_newer_than_0_3_0_are_rejected_until_every_node_is_upgraded() {
-    let Some(old) = release_binary_for_format("4") else { return };
+    let Some(old) = binary_for_replication_format("4") else { return };
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
     bed.cluster.set_node_binary("lb1", Some(old));
     bed.form_cluster(web_document);
@@ -64,20 +64,20 @@ fn settings_newer_than_0_3_0_are_rejected_until_every_node_is_upgraded() {
         ("announce", &["apply", &routed]),
     ];
     for (setting, command) in all {
-        let refused = bed.cluster.cli("lb2", command).unwrap();
+        let refused = bed.cluster.run_cli_on_node("lb2", command).unwrap();
         let has_expected_text = [setting, "lb1", "upgrade"].iter().all(|word| refused.stderr.contains(word));
         assert!(!refused.status.success() && has_expected_text, "{command:?}: {refused:?}");
     }
-    let refused = bed.cluster.cli("lb1", &["apply", &vips]).unwrap();
+    let refused = bed.cluster.run_cli_on_node("lb1", &["apply", &vips]).unwrap();
     assert!(refused.stderr.contains("the queried node runs an earlier release (0.3.0"), "{refused:?}");
 
-    bed.cluster.terminate("lb1", CONDITION_TIMEOUT).unwrap();
+    bed.cluster.terminate("lb1", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.cluster.set_node_binary("lb1", None);
     bed.cluster.start("lb1").unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     for (setting, command) in all {
         // The node's first heartbeat reports its new release, so the command may need a retry.
-        wait_for(setting, CONDITION_TIMEOUT, || {
+        wait_for(setting, CLUSTER_STATE_WAIT_TIMEOUT, || {
             bed.cluster.cli_expect_success("lb2", command).map_err(|e| e.to_string())
         })
         .unwrap();

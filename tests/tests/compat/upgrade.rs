@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, find_test_binary};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, find_test_binary};
 use komainu_lab::topology::StandardTopology;
 use komainu_lab::traffic::connection_pool::ConnectionPool;
 use komainu_tests::{
@@ -17,20 +17,20 @@ use komainu_tests::{
 use super::wait_for_warning;
 
 /// One line per release: replication format, version and commit.
-const RELEASES: &str = include_str!("../../golden/releases.txt");
+const RELEASE_LIST_TEXT: &str = include_str!("../../golden/releases.txt");
 /// Number of connections that must survive every step of a test.
 const CONNECTION_COUNT: usize = 300;
 /// Interval at which each connection exchanges data.
-const EXCHANGE_INTERVAL: Duration = Duration::from_secs(2);
+const ECHO_EXCHANGE_INTERVAL: Duration = Duration::from_secs(2);
 /// Time limit for opening all connections on a busy machine.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
+const OPEN_CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for a connection to respond. It is long because TCP retransmits at growing intervals.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time limit for a graceful shutdown, which includes handing over the VIP.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns the binary of the release that introduced `format`, if it has been built.
-pub(super) fn release_binary_for_format(format: &str) -> Option<PathBuf> {
+pub(super) fn binary_for_replication_format(format: &str) -> Option<PathBuf> {
     let path = find_test_binary().ok()?.ancestors().nth(2)?.join("released").join(format).join("komainu");
     if !path.is_file() {
         println!("skipped: {} is missing; build it with `make upgrade-test`", path.display());
@@ -41,13 +41,13 @@ pub(super) fn release_binary_for_format(format: &str) -> Option<PathBuf> {
 
 /// Returns the binary of the first release, if it has been built.
 pub(super) fn first_release_binary() -> Option<PathBuf> {
-    release_binary_for_format("1")
+    binary_for_replication_format("1")
 }
 
 /// Returns the binaries of all releases that have been built.
 fn released_binaries() -> Vec<PathBuf> {
-    let formats = RELEASES.lines().filter_map(|line| line.split(' ').next());
-    let all: Vec<PathBuf> = formats.filter_map(release_binary_for_format).collect();
+    let formats = RELEASE_LIST_TEXT.lines().filter_map(|line| line.split(' ').next());
+    let all: Vec<PathBuf> = formats.filter_map(binary_for_replication_format).collect();
     let may_lack = std::env::var_os("CI").is_none() || std::env::var_os("KOMAINU_NO_HISTORY").is_some();
     assert!(!all.is_empty() || may_lack, "no released binaries found; build them with tests/golden/build.sh");
     all
@@ -61,9 +61,10 @@ fn start_cluster_under_load(old: &Path, is_old: impl Fn(&str) -> bool) -> (TestB
         bed.cluster.set_node_binary(&node, is_old(&node).then(|| old.to_owned()));
     }
     let owner = bed.form_cluster(web_document);
-    let pool = ConnectionPool::start(bed.client(), tcp_echo_address(0), CONNECTION_COUNT, EXCHANGE_INTERVAL)
-        .unwrap();
-    pool.fill(OPEN_TIMEOUT).unwrap();
+    let pool =
+        ConnectionPool::start(bed.client(), tcp_echo_address(0), CONNECTION_COUNT, ECHO_EXCHANGE_INTERVAL)
+            .unwrap();
+    pool.open_missing_connections(OPEN_CONNECTIONS_TIMEOUT).unwrap();
     wait_for_flow_sync(&bed, &owner);
     (bed, pool, owner)
 }
@@ -75,7 +76,7 @@ fn wait_for_flow_sync(bed: &TestBed, owner: &str) {
             && !s.has_warning("standby_not_synchronised")
     };
     bed.cluster
-        .wait_for_status(owner, "the standby to have all flows", CONDITION_TIMEOUT, is_synchronised)
+        .wait_for_status(owner, "the standby to have all flows", CLUSTER_STATE_WAIT_TIMEOUT, is_synchronised)
         .unwrap();
 }
 
@@ -96,7 +97,7 @@ fn restart_with_binary(
     bed.cluster.terminate(node, SHUTDOWN_TIMEOUT).unwrap();
     bed.cluster.set_node_binary(node, binary);
     bed.cluster.start(node).unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let owner = bed.wait_for_owner();
     wait_for_flow_sync(bed, &owner);
     assert_connections_alive(pool, &format!("{when}, {node} replaced"));
@@ -121,9 +122,9 @@ fn upgrade_and_downgrade(old: PathBuf) {
             // In a mixed-release cluster, nodes of both releases accept changes.
             for (asked, port) in [(&standby, 8082), (&owner, 8083)] {
                 let document = toml_with_extra_service(&bed.cluster.lab, |s| s.address.set_port(port));
-                bed.cluster.try_apply(asked, &document).unwrap().require_success("apply").unwrap();
+                bed.cluster.try_apply_config(asked, &document).unwrap().require_success("apply").unwrap();
             }
-            bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
+            bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         }
     }
     let status = bed.cluster.status(&standby).unwrap();
@@ -153,7 +154,7 @@ fn kill_each_owner_in_turn(old: PathBuf) {
         assert_connections_alive(&pool, &format!("{owner} killed"));
         bed.cluster.set_node_binary(&owner, next);
         bed.cluster.start(&owner).unwrap();
-        bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         wait_for_flow_sync(&bed, &successor);
         owner = successor;
     }

@@ -9,9 +9,9 @@ use komainu_tests::offline_data_path::{TestDataPath, healthy_backend};
 
 const BACKEND_COUNT: u8 = 100;
 /// Number of connections that are established before the first change.
-const ESTABLISHED_FLOWS: u32 = 100_000;
+const ESTABLISHED_FLOW_COUNT: u32 = 100_000;
 /// Number of connections that are opened after the drain has started.
-const NEW_FLOWS: u32 = 10_000;
+const NEW_FLOW_COUNT: u32 = 10_000;
 /// The backends that the scenario drains, fails and adds.
 const DRAINED_BACKEND: u8 = 37;
 const FAILED_BACKEND: u8 = 61;
@@ -26,15 +26,15 @@ fn assert_no_flow_moves(path: &mut TestDataPath, what: &str, flow_backends: &[u8
 }
 
 /// Drains, adds and fails a backend in turn. Returns the backend of each flow.
-fn run_scenario(hook: Option<Hook>, mode: Mode) -> Vec<u8> {
+fn drain_add_and_fail_backends(hook: Option<Hook>, mode: Mode) -> Vec<u8> {
     let mut path = TestDataPath::new(hook, mode, 1 << 18);
     let mut backends: Vec<BackendPlan> = (1..=BACKEND_COUNT).map(healthy_backend).collect();
     path.install_plan(&backends);
-    let mut flow_backends: Vec<u8> = (0..ESTABLISHED_FLOWS).map(|flow| path.connect(flow)).collect();
+    let mut flow_backends: Vec<u8> = (0..ESTABLISHED_FLOW_COUNT).map(|flow| path.connect(flow)).collect();
     let on_drained = flow_backends.iter().filter(|b| **b == DRAINED_BACKEND).count();
     assert!(
         (500..2000).contains(&on_drained),
-        "{on_drained} of {ESTABLISHED_FLOWS} flows on one of {BACKEND_COUNT}"
+        "{on_drained} of {ESTABLISHED_FLOW_COUNT} flows on one of {BACKEND_COUNT}"
     );
 
     // Drain the backend: its weight becomes 0 and a transition from the previous Maglev table
@@ -47,8 +47,11 @@ fn run_scenario(hook: Option<Hook>, mode: Mode) -> Vec<u8> {
     // The eBPF program passes to user space only the flows that must be tracked during the Maglev
     // table transition.
     let up = path.punted_frames() - up;
-    assert!(up < u64::from(ESTABLISHED_FLOWS) / 10, "{up} of {ESTABLISHED_FLOWS} segments were punted");
-    for flow in ESTABLISHED_FLOWS..ESTABLISHED_FLOWS + NEW_FLOWS {
+    assert!(
+        up < u64::from(ESTABLISHED_FLOW_COUNT) / 10,
+        "{up} of {ESTABLISHED_FLOW_COUNT} segments were punted"
+    );
+    for flow in ESTABLISHED_FLOW_COUNT..ESTABLISHED_FLOW_COUNT + NEW_FLOW_COUNT {
         let backend = path.connect(flow);
         assert_ne!(backend, DRAINED_BACKEND, "new flow {flow} went to the drained backend");
         flow_backends.push(backend);
@@ -57,15 +60,15 @@ fn run_scenario(hook: Option<Hook>, mode: Mode) -> Vec<u8> {
 
     // The Maglev table transition ends before the drain deadline. The drained backend keeps only
     // its existing flows.
-    backends[drained].base_weight = 0;
+    backends[drained].previous_maglev_weight = 0;
     path.install_plan(&backends);
     assert_no_flow_moves(&mut path, "settled", &flow_backends, &[]);
 
     // Add a backend.
-    backends.push(BackendPlan { base_weight: 0, ..healthy_backend(ADDED_BACKEND) });
+    backends.push(BackendPlan { previous_maglev_weight: 0, ..healthy_backend(ADDED_BACKEND) });
     path.install_plan(&backends);
     assert_no_flow_moves(&mut path, "while a backend is being added", &flow_backends, &[]);
-    backends[usize::from(BACKEND_COUNT)].base_weight = 1;
+    backends[usize::from(BACKEND_COUNT)].previous_maglev_weight = 1;
     path.install_plan(&backends);
     assert_no_flow_moves(&mut path, "after a backend was added", &flow_backends, &[]);
 
@@ -96,9 +99,9 @@ fn run_scenario(hook: Option<Hook>, mode: Mode) -> Vec<u8> {
 }
 
 fn run_on_every_data_path(mode: Mode) {
-    let alone = run_scenario(None, mode);
+    let alone = drain_add_and_fail_backends(None, mode);
     for hook in [Hook::Xdp, Hook::Tc] {
-        let same = run_scenario(Some(hook), mode) == alone;
+        let same = drain_add_and_fail_backends(Some(hook), mode) == alone;
         assert!(same, "{hook:?}: the program and the engine selected different backends");
     }
 }

@@ -18,25 +18,25 @@ use crate::build::{self, AddressRole, BackendSpec, GROUP_IDS, OTHER_MAC, SERVICE
 
 /// Must match `FRAMES_PER_CLOCK_READING` in `packet/bpf/clock.h`.
 const FRAMES_PER_CLOCK_READING: usize = 16;
-const HOOKS: [Hook; 2] = [Hook::Xdp, Hook::Tc];
+const EBPF_HOOKS: [Hook; 2] = [Hook::Xdp, Hook::Tc];
 
 /// A loaded eBPF program with one service, and a frame addressed to that service.
-struct LoadedProgram {
+struct EbpfProgramFixture {
     hook: Hook,
     ebpf_program: LoadedEbpfProgram,
     test_frame: Vec<u8>,
 }
 
-impl LoadedProgram {
-    fn new(hook: Hook) -> LoadedProgram {
+impl EbpfProgramFixture {
+    fn new(hook: Hook) -> EbpfProgramFixture {
         let sizes = MapCapacities { max_flows: 16, ..MapCapacities::default() };
         let kernel = LoadedEbpfProgram::load(hook, sizes).unwrap_or_else(|e| panic!("{e}"));
         let maps = Arc::clone(kernel.maps());
         maps.set_port(Port::Service, SERVICE_MAC, 1, 1500, 2000);
         let service = PortConfig { mac: SERVICE_MAC, ifindex: 1, mtu: 1500, addresses: vec![] };
         let config = EngineConfig {
-            service_port: service,
-            inside_ports: vec![],
+            service_interface: service,
+            inside_interfaces: vec![],
             max_flows: 16,
             new_flows_per_second: 0,
             hash_seed: 1,
@@ -76,7 +76,7 @@ impl LoadedProgram {
             .ack(1)
             .write(&mut frame, b"")
             .unwrap();
-        LoadedProgram { hook, ebpf_program: kernel, test_frame: frame }
+        EbpfProgramFixture { hook, ebpf_program: kernel, test_frame: frame }
     }
 
     fn grant_lease_until(&self, until: u64) {
@@ -104,11 +104,11 @@ impl LoadedProgram {
 
 #[test]
 fn lease_expires_at_the_exact_nanosecond() {
-    for hook in HOOKS {
-        let bed = LoadedProgram::new(hook);
+    for hook in EBPF_HOOKS {
+        let bed = EbpfProgramFixture::new(hook);
         let slack = bed.ebpf_program.maps().config().slack;
         for slack in [slack, 0] {
-            bed.ebpf_program.maps().set_max_clock_age(slack);
+            bed.ebpf_program.maps().set_max_cached_clock_age(slack);
             // Some lease durations are shorter and some are longer than the maximum age of a cached
             // clock reading.
             for lease in [1_000_000, 10_000_000, 40_000_000, 90_000_000] {
@@ -154,8 +154,8 @@ fn resumed_machine_forwards_only_a_few_frames_on_an_expired_lease() {
     let mut one = CpuSet::new();
     one.set((0..CpuSet::count()).find(|&n| mine.is_set(n).unwrap()).unwrap()).unwrap();
     sched_setaffinity(Pid::from_raw(0), &one).unwrap();
-    for hook in HOOKS {
-        let bed = LoadedProgram::new(hook);
+    for hook in EBPF_HOOKS {
+        let bed = EbpfProgramFixture::new(hook);
         let maps = bed.ebpf_program.maps();
         let mut worst = 0;
         for _ in 0..200 {
@@ -173,7 +173,7 @@ fn resumed_machine_forwards_only_a_few_frames_on_an_expired_lease() {
         assert_eq!(worst, FRAMES_PER_CLOCK_READING, "{hook:?}");
         // With a maximum clock age of 0, the eBPF program reads the clock for every packet, so a
         // stale reading forwards no frame.
-        maps.set_max_clock_age(0);
+        maps.set_max_cached_clock_age(0);
         let clock = maps.total_counters().clock;
         bed.grant_lease_until(clock.now - 1);
         maps.set_cached_clocks(&Clock { now: clock.now - 1_000_000_000, uses: 0, ..clock });

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use komainu_packet::flow::{BackendKey, Direction, SegmentKind, advance_two_way_state};
 use komainu_packet::hash;
 use komainu_packet::lane::kernel::abi::{self, FlowCell, FlowKey, Plain};
-use komainu_packet::lane::kernel::program::harness::Harness;
+use komainu_packet::lane::kernel::program::harness::EbpfTestHarness;
 use komainu_packet::lane::kernel::program::{Hook, LoadedEbpfProgram, MapCapacities};
 
 use crate::rng::Rng;
@@ -131,7 +131,7 @@ fn encode_hash_input(
 
 #[test]
 fn ebpf_hashes_match_the_engine() {
-    let harness = Harness::load().unwrap_or_else(|e| panic!("{e}"));
+    let harness = EbpfTestHarness::load().unwrap_or_else(|e| panic!("{e}"));
     let ask = |seed, client: (IpAddr, u16), vip: (IpAddr, u16), protocol, size| {
         let ran = harness.run("hashes", &encode_hash_input(seed, client, vip, protocol, size), 1).unwrap();
         assert_eq!(ran.action, 3);
@@ -157,7 +157,7 @@ fn ebpf_hashes_match_the_engine() {
     let mut rng = Rng::new(1);
     for _ in 0..1000 {
         let (a, b) = (rng.next(), rng.next());
-        let (client, vip): (IpAddr, IpAddr) = if rng.one_in(2) {
+        let (client, vip): (IpAddr, IpAddr) = if rng.one_in_n_chance(2) {
             (Ipv4Addr::from_bits(a as u32).into(), Ipv4Addr::from_bits(b as u32).into())
         } else {
             // Avoid IPv4-mapped addresses, which never appear on the wire.
@@ -167,7 +167,7 @@ fn ebpf_hashes_match_the_engine() {
         };
         let (seed, protocol) = (rng.next() as u32, rng.choose(&[6, 17]));
         let (client, vip) = ((client, rng.next() as u16), (vip, rng.next() as u16));
-        let size = 1 + rng.below(200_000) as u32;
+        let size = 1 + rng.random_below(200_000) as u32;
         let flow = hash::hash_flow(seed, client.0, client.1, vip.0, vip.1, protocol);
         let expected = (flow, hash::hash_client(seed, client.0), hash::scale_to_range(flow, size));
         assert_eq!(ask(seed, client, vip, protocol, size), expected, "{client:?} {vip:?}");
@@ -178,7 +178,7 @@ fn ebpf_hashes_match_the_engine() {
 /// program must make the same transitions as `flow/state.rs`.
 #[test]
 fn ebpf_flow_state_transitions_match_the_engine() {
-    let harness = Harness::load().unwrap_or_else(|e| panic!("{e}"));
+    let harness = EbpfTestHarness::load().unwrap_or_else(|e| panic!("{e}"));
     let mut steps = 0;
     for progress in 0..=u8::MAX {
         let segments =

@@ -7,7 +7,7 @@ use komainu_packet::lane::kernel::program::Hook;
 use komainu_packet::plan::{Mode, Protocol};
 use komainu_tests::offline_data_path::{SegmentFlags, TestDataPath, healthy_backend};
 
-const HOOKS: [Hook; 2] = [Hook::Xdp, Hook::Tc];
+const EBPF_HOOKS: [Hook; 2] = [Hook::Xdp, Hook::Tc];
 const FLOW_COUNT: u32 = 500;
 /// The UDP idle timeout of the services in [`TestDataPath`].
 const UDP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -46,7 +46,7 @@ fn address_and_port_bytes(segment: &[u8]) -> &[u8] {
 
 #[test]
 fn cached_packets_keep_the_addresses_and_ports_of_their_flow() {
-    for hook in HOOKS {
+    for hook in EBPF_HOOKS {
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             let (mut path, begun) = open_cached_flows(hook, protocol);
             for (flow, first) in (0..).zip(&begun) {
@@ -68,7 +68,7 @@ fn cached_packets_keep_the_addresses_and_ports_of_their_flow() {
 /// connection is still open, so that segment must not bypass state tracking through the cache.
 #[test]
 fn client_that_ignores_a_reset_keeps_its_connection() {
-    for hook in HOOKS {
+    for hook in EBPF_HOOKS {
         let (mut path, begun) = open_cached_flows(hook, Protocol::Tcp);
         for (flow, first) in (0..).zip(&begun) {
             path.send_backend_reply(first, SegmentFlags::Rst).expect("the reset should be forwarded");
@@ -81,7 +81,7 @@ fn client_that_ignores_a_reset_keeps_its_connection() {
 
 #[test]
 fn closed_connection_has_no_flow_cache_entry() {
-    for hook in HOOKS {
+    for hook in EBPF_HOOKS {
         let (mut path, begun) = open_cached_flows(hook, Protocol::Tcp);
         for (flow, first) in (0..).zip(&begun) {
             path.send_client_segment(flow, SegmentFlags::Fin).expect("the client's FIN should be forwarded");
@@ -103,7 +103,7 @@ fn closed_connection_has_no_flow_cache_entry() {
 /// Packets that hit the flow cache do not update the flow's last-seen time.
 #[test]
 fn cached_flow_expires_shortly_after_its_idle_timeout() {
-    for hook in HOOKS {
+    for hook in EBPF_HOOKS {
         let (mut path, _) = open_cached_flows(hook, Protocol::Udp);
         // Send for half the lifetime of a cache entry, so that most packets hit the cache.
         let begun = Instant::now();
@@ -127,7 +127,7 @@ fn cached_flow_expires_shortly_after_its_idle_timeout() {
 /// must keep its address.
 #[test]
 fn flows_keep_their_snat_address_when_the_snat_addresses_change() {
-    for hook in HOOKS {
+    for hook in EBPF_HOOKS {
         let (mut path, begun) = open_cached_flows(hook, Protocol::Tcp);
         for sources in [3, 1, 2] {
             path.set_snat_address_count(sources);

@@ -5,23 +5,23 @@ use std::net::{IpAddr, SocketAddr};
 
 use arbitrary::{Arbitrary, Unstructured};
 use komainu_packet::engine::{Gso, OffloadMetadata, Port};
-use komainu_packet::plan::{Mode, Plan, Protocol, ServicePlan};
+use komainu_packet::plan::{ForwardingPlan, Mode, Protocol, ServicePlan};
 use komainu_packet::wire::{arp, ndp};
 
 use crate::build::{AddressRole, FrameSpec, OTHER_MAC, TransportSpec};
-use crate::network::{PORTS, own_mac};
+use crate::network::{DATA_PATH_PORTS, own_mac};
 use crate::rng::Rng;
 
 /// An incoming frame.
 pub struct Frame {
     pub bytes: Vec<u8>,
-    pub port: Port,
+    pub data_path_port: Port,
     /// Payload size of each segment of a GSO super-frame, or 0 for an ordinary frame.
     pub gso_size: u16,
 }
 
 impl Frame {
-    pub fn offload(&self) -> OffloadMetadata {
+    pub fn offload_metadata(&self) -> OffloadMetadata {
         if self.gso_size == 0 {
             return OffloadMetadata::default();
         }
@@ -42,7 +42,12 @@ pub struct ForwardedPacket {
     pub destination: SocketAddr,
 }
 
-pub fn random_frame(rng: &mut Rng, plan: &Plan, seen: &[ForwardedPacket], super_frames: bool) -> Frame {
+pub fn random_frame(
+    rng: &mut Rng,
+    plan: &ForwardingPlan,
+    seen: &[ForwardedPacket],
+    super_frames: bool,
+) -> Frame {
     let mut frame = match rng.weighted_index(&[50, 30, 4, 5, 4, 7]) {
         0 => client_request(rng, plan, super_frames),
         1 => backend_reply(rng, plan, seen, super_frames),
@@ -51,7 +56,7 @@ pub fn random_frame(rng: &mut Rng, plan: &Plan, seen: &[ForwardedPacket], super_
         4 => random_fragment(rng, plan),
         _ => arbitrary_frame(rng),
     };
-    if rng.one_in(12) {
+    if rng.one_in_n_chance(12) {
         corrupt_frame(rng, &mut frame);
     }
     frame
@@ -72,38 +77,38 @@ fn random_tcp_flags(rng: &mut Rng) -> u8 {
 
 fn random_payload_length(rng: &mut Rng) -> usize {
     match rng.weighted_index(&[40, 40, 10, 3]) {
-        0 => rng.below(30) as usize,
-        1 => rng.below(600) as usize,
-        2 => 1200 + rng.below(260) as usize,
-        _ => 1400 + rng.below(400) as usize,
+        0 => rng.random_below(30) as usize,
+        1 => rng.random_below(600) as usize,
+        2 => 1200 + rng.random_below(260) as usize,
+        _ => 1400 + rng.random_below(400) as usize,
     }
 }
 
 fn random_ttl(rng: &mut Rng) -> u8 {
     match rng.weighted_index(&[90, 4, 2]) {
         0 => 64,
-        1 => 1 + rng.below(3) as u8,
+        1 => 1 + rng.random_below(3) as u8,
         _ => rng.byte(),
     }
 }
 
-fn client_request(rng: &mut Rng, plan: &Plan, super_frames: bool) -> Frame {
+fn client_request(rng: &mut Rng, plan: &ForwardingPlan, super_frames: bool) -> Frame {
     if plan.services.is_empty() {
         return arbitrary_frame(rng);
     }
-    let service = &plan.services[rng.below(plan.services.len() as u64) as usize];
+    let service = &plan.services[rng.random_below(plan.services.len() as u64) as usize];
     let v6 = service.vip.is_ipv6();
-    let client = AddressRole::Client(rng.below(3) as u8).address(v6);
+    let client = AddressRole::Client(rng.random_below(3) as u8).address(v6);
     // The eBPF program creates full NAT flows itself, so use more client ports and more SYNs for
     // them.
     let bound = service.mode == Mode::Nat && service.protocol == Protocol::Tcp;
-    let from = SocketAddr::new(client, 40_000 + rng.below(if bound { 40 } else { 5 }) as u16);
-    let flags = if bound && rng.one_in(3) { 0x02 } else { random_tcp_flags(rng) };
+    let from = SocketAddr::new(client, 40_000 + rng.random_below(if bound { 40 } else { 5 }) as u16);
+    let flags = if bound && rng.one_in_n_chance(3) { 0x02 } else { random_tcp_flags(rng) };
     let mut to = SocketAddr::new(service.vip, backend_or_service_port(rng, service, 0));
-    if rng.one_in(25) {
+    if rng.one_in_n_chance(25) {
         to.set_port(rng.choose(&[80, 81, 8080, 1024, 22]));
     }
-    if rng.one_in(40) {
+    if rng.one_in_n_chance(40) {
         to.set_ip(
             rng.choose(&[
                 AddressRole::Snat(false, 0),
@@ -114,8 +119,9 @@ fn client_request(rng: &mut Rng, plan: &Plan, super_frames: bool) -> Frame {
             .address(v6),
         );
     }
-    let port = if rng.one_in(20) { rng.choose(&PORTS[1..]) } else { Port::Service };
-    let protocol = if rng.one_in(30) { swap_tcp_and_udp(service.protocol) } else { service.protocol };
+    let port = if rng.one_in_n_chance(20) { rng.choose(&DATA_PATH_PORTS[1..]) } else { Port::Service };
+    let protocol =
+        if rng.one_in_n_chance(30) { swap_tcp_and_udp(service.protocol) } else { service.protocol };
     tcp_or_udp_frame(rng, (protocol, flags), from, to, port, super_frames)
 }
 
@@ -130,22 +136,27 @@ fn backend_or_service_port(rng: &mut Rng, service: &ServicePlan, own: u16) -> u1
     }
 }
 
-fn backend_reply(rng: &mut Rng, plan: &Plan, seen: &[ForwardedPacket], super_frames: bool) -> Frame {
-    let port = rng.choose(&PORTS);
+fn backend_reply(
+    rng: &mut Rng,
+    plan: &ForwardingPlan,
+    seen: &[ForwardedPacket],
+    super_frames: bool,
+) -> Frame {
+    let port = rng.choose(&DATA_PATH_PORTS);
     let transparent: Vec<_> = plan.services.iter().filter(|s| s.mode == Mode::NatTransparent).collect();
-    if !transparent.is_empty() && rng.one_in(3) {
-        let service = transparent[rng.below(transparent.len() as u64) as usize];
+    if !transparent.is_empty() && rng.one_in_n_chance(3) {
+        let service = transparent[rng.random_below(transparent.len() as u64) as usize];
         if !service.backends.is_empty() {
-            let backend = &service.backends[rng.below(service.backends.len() as u64) as usize];
+            let backend = &service.backends[rng.random_below(service.backends.len() as u64) as usize];
             let v6 = backend.address.is_ipv6();
             let to = match rng.weighted_index(&[20, 1, 1, 1]) {
-                0 => AddressRole::Client(rng.below(3) as u8).address(v6),
+                0 => AddressRole::Client(rng.random_below(3) as u8).address(v6),
                 1 => AddressRole::Any(rng.next() as u16).address(v6),
                 2 => AddressRole::Host.address(v6),
                 _ => rng.choose(&[AddressRole::Multicast, AddressRole::Broadcast]).address(v6),
             };
             let from = SocketAddr::new(backend.address, backend_or_service_port(rng, service, backend.port));
-            let to = SocketAddr::new(to, 40_000 + rng.below(5) as u16);
+            let to = SocketAddr::new(to, 40_000 + rng.random_below(5) as u16);
             let flags = random_tcp_flags(rng);
             return tcp_or_udp_frame(rng, (service.protocol, flags), from, to, port, super_frames);
         }
@@ -154,10 +165,10 @@ fn backend_reply(rng: &mut Rng, plan: &Plan, seen: &[ForwardedPacket], super_fra
         return client_request(rng, plan, super_frames);
     }
     // Prefer recent packets, because the flows of older ones may have been evicted.
-    let back = rng.below(seen.len() as u64).min(rng.below(seen.len() as u64));
+    let back = rng.random_below(seen.len() as u64).min(rng.random_below(seen.len() as u64));
     let forwarded = seen[seen.len() - 1 - back as usize];
     let mut from = forwarded.destination;
-    if rng.one_in(30) {
+    if rng.one_in_n_chance(30) {
         from.set_port(from.port() ^ 1);
     }
     let flags = random_tcp_flags(rng);
@@ -183,15 +194,16 @@ fn tcp_or_udp_frame(
         (IpAddr::V6(src), IpAddr::V6(dst)) => ethernet.ipv6(src.octets(), dst.octets(), ttl),
         _ => return arbitrary_frame(rng),
     };
-    let gso_size = if super_frames && rng.one_in(10) { 100 + rng.below(900) as u16 } else { 0 };
-    let len = if gso_size > 0 { rng.below(3000) as usize } else { random_payload_length(rng) };
+    let gso_size =
+        if super_frames && rng.one_in_n_chance(10) { 100 + rng.random_below(900) as u16 } else { 0 };
+    let len = if gso_size > 0 { rng.random_below(3000) as usize } else { random_payload_length(rng) };
     let payload = rng.bytes(len);
     let mut bytes = Vec::with_capacity(len + 90);
     let written = match protocol {
         Protocol::Udp => ip.udp(from.port(), to.port()).write(&mut bytes, &payload),
         Protocol::Tcp => {
             let mut tcp = etherparse::TcpHeader::new(from.port(), to.port(), rng.next() as u32, 65_535);
-            if rng.one_in(3) {
+            if rng.one_in_n_chance(3) {
                 let _ = tcp.set_options(&[etherparse::TcpOptionElement::Timestamp(1, 2)]);
             }
             (tcp.fin, tcp.syn, tcp.rst) = (flags & 1 != 0, flags & 2 != 0, flags & 4 != 0);
@@ -200,18 +212,18 @@ fn tcp_or_udp_frame(
         }
     };
     written.expect("writing to a Vec cannot fail");
-    if protocol == Protocol::Udp && rng.one_in(8) {
+    if protocol == Protocol::Udp && rng.one_in_n_chance(8) {
         // Omit the UDP checksum. Only IPv4 allows that, but checking it is left to the backend.
         let at = if from.is_ipv4() { 14 + 20 + 6 } else { 14 + 40 + 6 };
         bytes[at] = 0;
         bytes[at + 1] = 0;
     }
-    if rng.one_in(6) {
+    if rng.one_in_n_chance(6) {
         // Add Ethernet padding after the packet.
-        let pad = rng.below(30) as usize;
+        let pad = rng.random_below(30) as usize;
         bytes.extend(rng.bytes(pad));
     }
-    Frame { bytes, port, gso_size }
+    Frame { bytes, data_path_port: port, gso_size }
 }
 
 fn ipv4_address(place: AddressRole) -> std::net::Ipv4Addr {
@@ -229,7 +241,7 @@ fn ipv6_address(place: AddressRole) -> std::net::Ipv6Addr {
 }
 
 fn random_balancer_address(rng: &mut Rng) -> AddressRole {
-    let b = rng.one_in(2);
+    let b = rng.one_in_n_chance(2);
     match rng.weighted_index(&[4, 3, 2, 1, 1]) {
         0 => AddressRole::Vip(b),
         1 => AddressRole::Snat(b, rng.byte()),
@@ -240,20 +252,20 @@ fn random_balancer_address(rng: &mut Rng) -> AddressRole {
 }
 
 fn arp_frame(rng: &mut Rng) -> Frame {
-    let port = rng.choose(&PORTS);
+    let port = rng.choose(&DATA_PATH_PORTS);
     let sender = match rng.weighted_index(&[8, 1, 1]) {
         0 => AddressRole::Client(rng.byte()),
         1 => AddressRole::Broadcast,
         _ => random_balancer_address(rng),
     };
-    let sender_ip = Some(ipv4_address(sender)).filter(|_| !rng.one_in(10));
+    let sender_ip = Some(ipv4_address(sender)).filter(|_| !rng.one_in_n_chance(10));
     let mac = match rng.weighted_index(&[20, 1, 1]) {
         0 => OTHER_MAC,
         1 => own_mac(port),
         _ => [rng.byte(), 0, 0, 0, 0, 0],
     };
     let to = rng.choose(&[arp::ArpMessage::BROADCAST_DESTINATION, own_mac(port), own_mac(port), OTHER_MAC]);
-    let repr = if rng.one_in(6) {
+    let repr = if rng.one_in_n_chance(6) {
         let mut repr = arp::ArpMessage::unsolicited_reply(ipv4_address(sender), mac);
         repr.target_ip = ipv4_address(random_balancer_address(rng));
         repr
@@ -261,14 +273,14 @@ fn arp_frame(rng: &mut Rng) -> Frame {
         arp::ArpMessage::request(ipv4_address(random_balancer_address(rng)), sender_ip, mac)
     };
     let mut bytes = repr.to_frame(to, OTHER_MAC).to_vec();
-    if rng.one_in(2) {
+    if rng.one_in_n_chance(2) {
         bytes.resize(60, 0);
     }
-    Frame { bytes, port, gso_size: 0 }
+    Frame { bytes, data_path_port: port, gso_size: 0 }
 }
 
 fn neighbour_discovery_frame(rng: &mut Rng) -> Frame {
-    let port = rng.choose(&PORTS);
+    let port = rng.choose(&DATA_PATH_PORTS);
     let target = ipv6_address(random_balancer_address(rng));
     let src = match rng.weighted_index(&[8, 1, 1]) {
         0 => ipv6_address(AddressRole::Client(rng.byte())),
@@ -280,34 +292,39 @@ fn neighbour_discovery_frame(rng: &mut Rng) -> Frame {
         1 => own_mac(port),
         _ => [rng.byte(), 0, 0, 0, 0, 0],
     };
-    let bytes = if rng.one_in(5) {
+    let bytes = if rng.one_in_n_chance(5) {
         let repr = ndp::NdpMessage::Advertisement {
             target,
-            is_router: rng.one_in(2),
-            solicited: rng.one_in(2),
+            is_router: rng.one_in_n_chance(2),
+            solicited: rng.one_in_n_chance(2),
             override_flag: true,
-            target_mac: Some(mac).filter(|_| !rng.one_in(3)),
+            target_mac: Some(mac).filter(|_| !rng.one_in_n_chance(3)),
         };
-        repr.to_frame(rng.choose(&[own_mac(port), [0x33, 0x33, 0, 0, 0, 1]]), mac, src, ndp::ALL_NODES)
+        repr.to_frame(
+            rng.choose(&[own_mac(port), [0x33, 0x33, 0, 0, 0, 1]]),
+            mac,
+            src,
+            ndp::ALL_NODES_MULTICAST,
+        )
     } else {
-        let source_mac = Some(mac).filter(|_| !src.is_unspecified() && !rng.one_in(8));
+        let source_mac = Some(mac).filter(|_| !src.is_unspecified() && !rng.one_in_n_chance(8));
         let group = ndp::solicited_node_address(target);
         let (to, dst) =
-            if rng.one_in(3) { (own_mac(port), target) } else { (ndp::multicast_mac(group), group) };
+            if rng.one_in_n_chance(3) { (own_mac(port), target) } else { (ndp::multicast_mac(group), group) };
         ndp::NdpMessage::Solicitation { target, source_mac }.to_frame(to, mac, src, dst)
     };
-    Frame { bytes, port, gso_size: 0 }
+    Frame { bytes, data_path_port: port, gso_size: 0 }
 }
 
 /// Returns a fragment of a request to a service, or an IPv6 request with an extension header.
-fn random_fragment(rng: &mut Rng, plan: &Plan) -> Frame {
+fn random_fragment(rng: &mut Rng, plan: &ForwardingPlan) -> Frame {
     let mut frame = client_request(rng, plan, false);
     frame.gso_size = 0;
     if frame.bytes.len() > 34 && frame.bytes[12..14] == [8, 0] {
         let word = rng.choose(&[0x2000u16, 0x2001, 0x0001, 0x0010, 0x8000, 0x4000]);
         frame.bytes[20..22].copy_from_slice(&word.to_be_bytes());
         frame.bytes[18] = 0;
-        frame.bytes[19] = rng.below(3) as u8;
+        frame.bytes[19] = rng.random_below(3) as u8;
         fill_checksum(&mut frame.bytes);
     } else if frame.bytes.len() > 54 {
         // Insert an IPv6 extension header before the payload.
@@ -333,17 +350,19 @@ fn arbitrary_frame(rng: &mut Rng) -> Frame {
     let random = rng.bytes(200);
     let mut data = Unstructured::new(&random);
     let spec = FrameSpec::arbitrary(&mut data).expect("exhausted input is padded with zeros");
-    let mut spec =
-        FrameSpec { dst_mac_selector: if rng.one_in(5) { spec.dst_mac_selector } else { 0 }, ..spec };
+    let mut spec = FrameSpec {
+        dst_mac_selector: if rng.one_in_n_chance(5) { spec.dst_mac_selector } else { 0 },
+        ..spec
+    };
     spec.checksums = crate::build::Checksums::Complete;
     if let crate::build::FramePayload::Ip(ip) = &mut spec.payload
         && let TransportSpec::IcmpError { .. } | TransportSpec::Echo { .. } = ip.transport
-        && rng.one_in(2)
+        && rng.one_in_n_chance(2)
     {
         ip.dst = random_balancer_address(rng);
     }
     let (bytes, _) = spec.build();
-    Frame { bytes, port: spec.port(), gso_size: 0 }
+    Frame { bytes, data_path_port: spec.port(), gso_size: 0 }
 }
 
 fn corrupt_frame(rng: &mut Rng, frame: &mut Frame) {
@@ -351,11 +370,11 @@ fn corrupt_frame(rng: &mut Rng, frame: &mut Frame) {
     if len == 0 {
         return;
     }
-    match rng.below(7) {
-        0 => frame.bytes.truncate(rng.below(len) as usize),
-        1 => frame.bytes.truncate(14 + rng.below(80) as usize),
+    match rng.random_below(7) {
+        0 => frame.bytes.truncate(rng.random_below(len) as usize),
+        1 => frame.bytes.truncate(14 + rng.random_below(80) as usize),
         2 => {
-            let tags = 1 + rng.below(3);
+            let tags = 1 + rng.random_below(3);
             for _ in 0..tags {
                 let tci = rng.choose(&[[0x00, 0x00], [0xe0, 0x00], [0x00, 0x07]]);
                 if frame.bytes.len() >= 14 {
@@ -374,17 +393,20 @@ fn corrupt_frame(rng: &mut Rng, frame: &mut Frame) {
         }
         4 => {
             // Corrupt one header byte, then correct the IPv4 checksum.
-            let at = rng.below(len.min(74)) as usize;
+            let at = rng.random_below(len.min(74)) as usize;
             frame.bytes[at] = rng.byte();
             if frame.bytes.len() > 34 && frame.bytes[12..14] == [8, 0] {
                 fill_checksum(&mut frame.bytes);
             }
         }
         _ => {
-            for _ in 0..=rng.below(3) {
-                let at = rng.below(len.min(90)) as usize;
-                frame.bytes[at] =
-                    if rng.one_in(2) { rng.byte() } else { frame.bytes[at] ^ 1 << rng.below(8) };
+            for _ in 0..=rng.random_below(3) {
+                let at = rng.random_below(len.min(90)) as usize;
+                frame.bytes[at] = if rng.one_in_n_chance(2) {
+                    rng.byte()
+                } else {
+                    frame.bytes[at] ^ 1 << rng.random_below(8)
+                };
             }
         }
     }

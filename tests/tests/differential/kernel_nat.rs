@@ -14,7 +14,7 @@ use komainu_packet::lane::kernel::program::Hook;
 use komainu_packet::plan::{Mode, Protocol};
 use komainu_tests::offline_data_path::{FIRST_SNAT_ADDRESS, SegmentFlags, TestDataPath, healthy_backend};
 
-const HOOKS: [Hook; 2] = [Hook::Xdp, Hook::Tc];
+const EBPF_HOOKS: [Hook; 2] = [Hook::Xdp, Hook::Tc];
 /// Must match the user-space engine's `MAX_HALF_OPEN`.
 const MAX_HALF_OPEN: usize = 8192;
 /// A duration after which all closed connections have expired from the flow table.
@@ -57,7 +57,7 @@ fn source_address_and_port(segment: &[u8]) -> (&[u8], &[u8]) {
 
 #[test]
 fn ordinary_tcp_connection_never_reaches_user_space() {
-    for hook in HOOKS {
+    for hook in EBPF_HOOKS {
         let mut path = tcp_data_path(hook, 3, 1 << 14);
         for flow in 0..2000 {
             open_and_close_connection(&mut path, flow, flow % 2 == 0);
@@ -69,7 +69,7 @@ fn ordinary_tcp_connection_never_reaches_user_space() {
 
 #[test]
 fn reused_client_port_opens_a_new_connection_immediately() {
-    for hook in HOOKS {
+    for hook in EBPF_HOOKS {
         let mut path = tcp_data_path(hook, 3, 1 << 14);
         for flow in 0..500 {
             let first = open_and_close_connection(&mut path, flow, flow % 2 == 0);
@@ -89,7 +89,7 @@ fn reused_client_port_opens_a_new_connection_immediately() {
 
 #[test]
 fn snat_ports_are_unique_and_are_released() {
-    for hook in HOOKS {
+    for hook in EBPF_HOOKS {
         // There are more flows than lower SNAT ports, so the user-space engine allocates upper
         // ports. The eBPF program and the engine must see each other's allocations.
         const FLOW_COUNT: u32 = 51_000;
@@ -133,7 +133,7 @@ fn snat_ports_are_unique_and_are_released() {
 /// second for 262,000 flows.
 #[test]
 fn no_flow_update_is_lost_while_the_table_grows() {
-    for hook in HOOKS {
+    for hook in EBPF_HOOKS {
         const FLOWS_PER_BATCH: u32 = 2000;
         let mut path = tcp_data_path(hook, 3, 1 << 17);
         for flow in 0..FLOWS_PER_BATCH {
@@ -203,12 +203,12 @@ fn no_flow_update_is_lost_while_the_table_grows() {
 /// different slots of the flow table's hash index.
 #[test]
 fn concurrent_cpus_and_engine_never_allocate_the_same_nat_tuple() {
-    const ROUNDS: u32 = 60;
+    const ROUND_COUNT: u32 = 60;
     const FLOWS_PER_BATCH: u32 = 4000;
     let mut path = tcp_data_path(Hook::Xdp, 1, 1 << 17);
     let (mut reserved, mut taken, mut n) = (0, 0, 0u32);
     let to = healthy_backend(1);
-    for round in 0..ROUNDS {
+    for round in 0..ROUND_COUNT {
         let events = path.create_flows_on_two_cpus(2 * round * FLOWS_PER_BATCH, FLOWS_PER_BATCH, |maps| {
             n = n.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
             let name = BackendKey {
@@ -246,7 +246,7 @@ fn concurrent_cpus_and_engine_never_allocate_the_same_nat_tuple() {
 
 #[test]
 fn syn_flood_neither_fills_the_maps_nor_blocks_other_clients() {
-    for hook in HOOKS {
+    for hook in EBPF_HOOKS {
         const ESTABLISHED_FLOWS: u32 = 1000;
         const FLOOD_SYNS: u32 = 60_000;
         let mut path = tcp_data_path(hook, 2, 1 << 18);
@@ -285,7 +285,7 @@ fn syn_flood_neither_fills_the_maps_nor_blocks_other_clients() {
 /// flows. The rate fell from 600,000 to 150,000 connections per second.
 #[test]
 fn closed_connections_are_evicted_from_a_full_table() {
-    for hook in HOOKS {
+    for hook in EBPF_HOOKS {
         // Stay well below a power of two. At that size the flow table's hash index is at its
         // maximum load, and one tuple in 100,000 finds no slot.
         const FLOW_TABLE_CAPACITY: usize = 10_000;
@@ -307,7 +307,7 @@ fn closed_connections_are_evicted_from_a_full_table() {
 
 #[test]
 fn ordinary_udp_exchange_never_reaches_user_space() {
-    for hook in HOOKS {
+    for hook in EBPF_HOOKS {
         let mut path = udp_data_path(hook, 3, 1 << 14);
         for flow in 0..2000 {
             let (backend, there) = path
@@ -341,7 +341,7 @@ fn ordinary_udp_exchange_never_reaches_user_space() {
 /// half-open flows, and more than there are upper SNAT ports.
 #[test]
 fn unanswered_udp_flows_can_use_all_snat_ports() {
-    for hook in HOOKS {
+    for hook in EBPF_HOOKS {
         const FLOW_COUNT: u32 = 40_000;
         let mut path = udp_data_path(hook, 1, 1 << 17);
         for flow in 0..FLOW_COUNT {
@@ -362,7 +362,7 @@ fn unanswered_udp_flows_can_use_all_snat_ports() {
 
 #[test]
 fn flows_are_created_and_reopened_with_several_snat_addresses() {
-    for hook in HOOKS {
+    for hook in EBPF_HOOKS {
         const FLOW_COUNT: u32 = 3000;
         const SNAT_ADDRESS_COUNT: u8 = 7;
         let mut path = TestDataPath::new(Some(hook), Mode::Nat, 1 << 14);

@@ -83,7 +83,7 @@ fn compare_ebpf_with_engine(hook: Hook) {
             if n % FRAMES_PER_PLAN == 0 {
                 world.change_plan(&mut rng);
             }
-            if rng.one_in(50) {
+            if rng.one_in_n_chance(50) {
                 world.change_lease(&mut rng);
             }
             world.compare_random_frame(&mut rng);

@@ -11,7 +11,7 @@ use komainu_packet::neighbour::{Mac, NextHop, NextHopLookup};
 use crate::build::{AddressRole, INSIDE_MAC, SERVICE_MAC};
 
 /// The data path ports of the simulation. The third is on a separate network with one backend.
-pub const PORTS: [Port; 3] = [Port::Service, Port::Inside, Port::Inside2];
+pub const DATA_PATH_PORTS: [Port; 3] = [Port::Service, Port::Inside, Port::Inside2];
 pub const SECOND_INSIDE_MAC: Mac = [2, 0, 0, 0, 0, 0xcc];
 
 pub fn own_mac(port: Port) -> Mac {
@@ -36,7 +36,7 @@ pub fn router_address(v6: bool) -> IpAddr {
 }
 
 impl NextHopLookup for SimulatedNextHops {
-    fn lookup(&self, destination: IpAddr) -> NextHop {
+    fn look_up_next_hop(&self, destination: IpAddr) -> NextHop {
         let (net, host) = match destination {
             IpAddr::V4(a) if a.octets()[..2] == [10, 0] => (a.octets()[2].into(), a.octets()[3].into()),
             IpAddr::V6(a) if a.segments()[..3] == [0xfd00, 0, 0] => {

@@ -18,7 +18,7 @@ impl Rng {
     }
 
     /// Returns a random number in `0..n`.
-    pub fn below(&mut self, n: u64) -> u64 {
+    pub fn random_below(&mut self, n: u64) -> u64 {
         self.next() % n.max(1)
     }
 
@@ -26,17 +26,17 @@ impl Rng {
         self.next() as u8
     }
 
-    pub fn one_in(&mut self, n: u64) -> bool {
-        self.below(n) == 0
+    pub fn one_in_n_chance(&mut self, n: u64) -> bool {
+        self.random_below(n) == 0
     }
 
     pub fn choose<T: Copy>(&mut self, choices: &[T]) -> T {
-        choices[self.below(choices.len() as u64) as usize]
+        choices[self.random_below(choices.len() as u64) as usize]
     }
 
     /// Returns a random index into `weights`, with a probability proportional to its weight.
     pub fn weighted_index(&mut self, weights: &[u64]) -> usize {
-        let mut at = self.below(weights.iter().sum());
+        let mut at = self.random_below(weights.iter().sum());
         for (i, weight) in weights.iter().enumerate() {
             if at < *weight {
                 return i;

@@ -13,46 +13,46 @@ use komainu_packet::engine::{
 use komainu_packet::flow::{BackendKey, FlowKey};
 use komainu_packet::hash;
 use komainu_packet::lane::kernel::abi::{self, Config, LeaseCell, Plain, Punt, Tally, Traffic};
+use komainu_packet::lane::kernel::flow_table::EbpfFlowTableWriter;
 use komainu_packet::lane::kernel::flow_table::FlowEventConsumer;
-use komainu_packet::lane::kernel::flow_table::FlowMirror;
 use komainu_packet::lane::kernel::maps::BpfMaps;
 use komainu_packet::lane::kernel::plan::{PlanSnapshot, PlanWriter};
 use komainu_packet::lane::kernel::program::{Hook, LoadedEbpfProgram, MapCapacities};
 use komainu_packet::lane::kernel::sys::TestRunResult;
 use komainu_packet::lane::{Counters, FlowFilter, FlowInfo};
 use komainu_packet::lease::{Lease, LeaseTable};
-use komainu_packet::plan::{DeadBackendPolicy, Mode, Plan, Protocol, Scheduler};
+use komainu_packet::plan::{DeadBackendPolicy, ForwardingPlan, Mode, Protocol, Scheduler};
 use komainu_packet::tables::{ForwardingTables, HASH_SEED, Service};
 use komainu_packet::time::BootTime;
 use komainu_packet::wire::{FrameSummary, IpInfo, NetworkLayer, dissect};
 
 use crate::build::{self, GROUP_IDS, INSIDE_MAC, ServiceSpec};
 use crate::frames::{self, ForwardedPacket};
-use crate::network::{PORTS, SimulatedNextHops, port_config, write_next_hops};
+use crate::network::{DATA_PATH_PORTS, SimulatedNextHops, port_config, write_next_hops};
 use crate::random_services::{mutate_service, random_service};
 use crate::rng::Rng;
-use crate::slow_path_rules::{self, PuntContext};
+use crate::slow_path_rules::{self, SlowPathFrameContext};
 
 /// Capacity of the flow table. It is small so that flows evict each other.
 const MAX_FLOWS: usize = 64;
 /// The maximum number of per-backend state entries that one scenario uses in the eBPF maps.
-const MAX_BACKEND_STATE_SLOTS: u32 = 1024;
+const MAX_BACKEND_STATE_ENTRIES: u32 = 1024;
 const FLOW_ESTIMATE_WINDOW_NS: u64 = 3_000_000_000;
 
 pub struct Simulation {
-    hook: Hook,
+    ebpf_hook: Hook,
     ebpf_program: LoadedEbpfProgram,
     /// Whether `BPF_PROG_TEST_RUN` can verify the device checksum of a frame on this kernel.
     verifies_checksums: bool,
     maps: Arc<BpfMaps>,
     flow_events: FlowEventConsumer,
     plan_writer: PlanWriter,
-    leases: Arc<LeaseTable>,
+    lease_table: Arc<LeaseTable>,
     reference_engine: Engine,
     slow_path_engine: Engine,
     mtus: [u32; 3],
     service_specs: Vec<ServiceSpec>,
-    plan: Plan,
+    plan: ForwardingPlan,
     plan_revision: u64,
     forwarded_packets: Vec<ForwardedPacket>,
     /// The generation of each backend state slot. When a slot gets a new generation, its eBPF
@@ -63,7 +63,7 @@ pub struct Simulation {
     ebpf_counters: Tally,
     initial_ebpf_counters: Tally,
     /// The maximum age of the eBPF program's cached clock readings, in nanoseconds.
-    max_clock_age_ns: u64,
+    max_cached_clock_age_ns: u64,
     /// Until this time (in nanoseconds) the estimates of active flows may differ, because the eBPF
     /// program's clock reading fell into a different time window than the user-space engine's.
     flow_counts_may_differ_until_ns: u64,
@@ -77,8 +77,8 @@ pub struct Simulation {
 
 fn new_engine(leases: &Arc<LeaseTable>, mtus: [u32; 3]) -> Engine {
     let config = EngineConfig {
-        service_port: port_config(Port::Service, mtus[0]),
-        inside_ports: vec![port_config(Port::Inside, mtus[1]), port_config(Port::Inside2, mtus[2])],
+        service_interface: port_config(Port::Service, mtus[0]),
+        inside_interfaces: vec![port_config(Port::Inside, mtus[1]), port_config(Port::Inside2, mtus[2])],
         max_flows: MAX_FLOWS,
         new_flows_per_second: 10_000_000,
         hash_seed: 7,
@@ -107,12 +107,12 @@ impl Simulation {
         let events = kernel.take_flow_events().unwrap();
         let maps = Arc::clone(kernel.maps());
         write_next_hops(&maps);
-        let own = PORTS.map(|p| port_config(p, 0).addresses);
+        let own = DATA_PATH_PORTS.map(|p| port_config(p, 0).addresses);
         maps.set_host_addresses(own.iter().flatten().map(|(a, _)| *a)).unwrap();
         let leases = Arc::new(LeaseTable::new());
         let maps_slack = maps.config().slack;
         Simulation {
-            hook,
+            ebpf_hook: hook,
             verifies_checksums: hook == Hook::Tc && kernel.test_run_checksum_complete(&[0; 64], None).is_ok(),
             plan_writer: PlanWriter::new(Arc::clone(&maps)),
             reference_engine: new_engine(&leases, [1500; 3]),
@@ -122,16 +122,16 @@ impl Simulation {
             ebpf_program: kernel,
             maps,
             flow_events: events,
-            leases,
+            lease_table: leases,
             mtus: [1500; 3],
             service_specs: Vec::new(),
-            plan: Plan::default(),
+            plan: ForwardingPlan::default(),
             plan_revision: 0,
             forwarded_packets: Vec::new(),
             backend_generations: HashMap::new(),
             seed: 0,
             frame_count: 0,
-            max_clock_age_ns: maps_slack,
+            max_cached_clock_age_ns: maps_slack,
             flow_counts_may_differ_until_ns: 0,
             flow_cache_entry_total: 0,
             outcome_counts: BTreeMap::new(),
@@ -143,31 +143,35 @@ impl Simulation {
     pub fn begin_scenario(&mut self, seed: u64, rng: &mut Rng) {
         (self.seed, self.frame_count) = (seed, 0);
         // Sometimes simulate a machine on which the age of a cached clock reading is unknown.
-        self.maps.set_max_clock_age(if rng.one_in(4) { 0 } else { self.max_clock_age_ns });
+        self.maps.set_max_cached_clock_age(if rng.one_in_n_chance(4) {
+            0
+        } else {
+            self.max_cached_clock_age_ns
+        });
         // Disable the rate limit on packets for closed ports, because frames arrive here faster
         // than the user-space engine would answer them.
-        self.maps.set_closed_port_punt_limit(u64::MAX);
-        self.maps.set_flow_cache_insert_delay(Duration::from_nanos(if rng.one_in(4) {
+        self.maps.set_closed_port_packet_limit(u64::MAX);
+        self.maps.set_flow_cache_insert_delay(Duration::from_nanos(if rng.one_in_n_chance(4) {
             134_000_000
         } else {
             0
         }));
-        self.mtus = PORTS.map(|_| rng.choose(&[1500, 1500, 1280]));
-        self.reference_engine = new_engine(&self.leases, self.mtus);
-        self.slow_path_engine = new_engine(&self.leases, self.mtus);
+        self.mtus = DATA_PATH_PORTS.map(|_| rng.choose(&[1500, 1500, 1280]));
+        self.reference_engine = new_engine(&self.lease_table, self.mtus);
+        self.slow_path_engine = new_engine(&self.lease_table, self.mtus);
         self.flow_cache_entry_total += self.maps.count_flow_cache_entries();
         self.maps.clear_flows().unwrap();
-        for number in 0..MAX_BACKEND_STATE_SLOTS {
+        for number in 0..MAX_BACKEND_STATE_ENTRIES {
             self.maps.reset_backend_counters(number);
         }
         self.initial_ebpf_counters = self.maps.total_counters();
         self.ebpf_counters = self.initial_ebpf_counters;
-        self.slow_path_engine.set_flow_cache(Box::new(FlowMirror::new(Arc::clone(&self.maps))));
+        self.slow_path_engine.set_flow_cache(Box::new(EbpfFlowTableWriter::new(Arc::clone(&self.maps))));
         self.forwarded_packets.clear();
         self.backend_generations.clear();
         self.flow_counts_may_differ_until_ns = 0;
         loop {
-            let services = 1 + rng.below(4);
+            let services = 1 + rng.random_below(4);
             self.service_specs = (0..services).map(|n| random_service(rng, n as u8)).collect();
             if compile_plan(build::build_plan(self.plan_revision, &self.service_specs), None).is_ok() {
                 break;
@@ -180,19 +184,19 @@ impl Simulation {
 
     pub fn change_lease(&mut self, rng: &mut Rng) {
         let group = rng.choose(&GROUP_IDS);
-        let held = !rng.one_in(7);
-        self.set_lease(group, held && !rng.one_in(4), held);
+        let held = !rng.one_in_n_chance(7);
+        self.set_lease(group, held && !rng.one_in_n_chance(4), held);
     }
 
     fn set_lease(&self, group: u32, answer: bool, forward: bool) {
         let until = |may| if may { u64::MAX } else { 0 };
         let (answer_until, forward_until) = (until(answer), until(forward));
         let lease = Lease {
-            epoch: 1,
+            ownership_epoch: 1,
             arp_reply_until: BootTime(answer_until),
             forward_until: BootTime(forward_until),
         };
-        self.leases.set(group, lease);
+        self.lease_table.set(group, lease);
         let group = u64::from(group) + 1;
         let cell =
             LeaseCell { group, epoch: 1, answer_until, forward_until, misdirected: 0, reserved: [0; 3] };
@@ -206,22 +210,24 @@ impl Simulation {
             for spec in &mut self.service_specs {
                 mutate_service(rng, spec);
             }
-            if rng.one_in(6) {
-                let n = rng.below(self.service_specs.len() as u64) as usize;
+            if rng.one_in_n_chance(6) {
+                let n = rng.random_below(self.service_specs.len() as u64) as usize;
                 self.service_specs[n] = random_service(rng, n as u8);
             }
         }
         self.plan_revision += 1;
         let plan = build::build_plan(self.plan_revision, &self.service_specs);
-        let Ok(tables) = compile_plan(plan.clone(), Some(self.slow_path_engine.tables())) else { return };
+        let Ok(tables) = compile_plan(plan.clone(), Some(self.slow_path_engine.forwarding_tables())) else {
+            return;
+        };
         self.plan = plan;
         let tables = Arc::new(tables);
         let now = BootTime::now();
-        self.reference_engine.swap_tables(Arc::clone(&tables), now);
-        self.slow_path_engine.swap_tables(tables, now);
+        self.reference_engine.swap_forwarding_tables(Arc::clone(&tables), now);
+        self.slow_path_engine.swap_forwarding_tables(tables, now);
         let snapshot = PlanSnapshot::from_engine(&self.slow_path_engine);
         for (number, _) in snapshot.backends() {
-            let life = self.slow_path_engine.backend_generation(number);
+            let life = self.slow_path_engine.backend_state_generation(number);
             if self.backend_generations.insert(number, life) != Some(life) {
                 self.maps.reset_backend_counters(number);
             }
@@ -233,11 +239,12 @@ impl Simulation {
     /// Sends one random frame through the eBPF program and the reference engine, and compares the
     /// results.
     pub fn compare_random_frame(&mut self, rng: &mut Rng) {
-        let mut frame = frames::random_frame(rng, &self.plan, &self.forwarded_packets, self.hook == Hook::Tc);
+        let mut frame =
+            frames::random_frame(rng, &self.plan, &self.forwarded_packets, self.ebpf_hook == Hook::Tc);
         self.frame_count += 1;
-        for port in PORTS {
+        for port in DATA_PATH_PORTS {
             // In a test run every frame arrives on interface index 1.
-            let ifindex = if port == frame.port { 1 } else { 1000 + port as u32 };
+            let ifindex = if port == frame.data_path_port { 1 } else { 1000 + port as u32 };
             let config = port_config(port, self.mtus[port as usize]);
             self.maps.set_port(port, config.mac, ifindex, config.mtu, 2000);
         }
@@ -249,12 +256,13 @@ impl Simulation {
         }
         let counted_before = self.reference_engine.counters(BootTime(0));
         let now = BootTime::now();
-        self.flow_events.renew_grants(&mut self.slow_path_engine, now);
+        self.flow_events.renew_cpu_flow_quotas(&mut self.slow_path_engine, now);
 
         let mut expected = frame.bytes.clone();
-        let mut view = FrameMut { bytes: &mut expected, offload: frame.offload() };
-        let verdict = self.reference_engine.process_frame(&mut view, frame.port, now, &SimulatedNextHops);
-        let expected = frame_for_verdict(&self.reference_engine, verdict, expected);
+        let mut view = FrameMut { bytes: &mut expected, offload: frame.offload_metadata() };
+        let verdict =
+            self.reference_engine.process_frame(&mut view, frame.data_path_port, now, &SimulatedNextHops);
+        let expected = engine_output_frame(&self.reference_engine, verdict, expected);
 
         let is_forwarded = matches!(verdict, Verdict::Forward { .. });
         let ran = self.run_ebpf_program(
@@ -263,11 +271,11 @@ impl Simulation {
             self.verifies_checksums && is_forwarded && !lacks_checksum(&frame.bytes),
         );
         if BootTime::now().0 / FLOW_ESTIMATE_WINDOW_NS
-            != now.0.saturating_sub(self.max_clock_age_ns) / FLOW_ESTIMATE_WINDOW_NS
+            != now.0.saturating_sub(self.max_cached_clock_age_ns) / FLOW_ESTIMATE_WINDOW_NS
         {
             self.flow_counts_may_differ_until_ns = now.0 + 3 * FLOW_ESTIMATE_WINDOW_NS;
         }
-        let learned = self.flow_events.apply_to(&mut self.slow_path_engine, now);
+        let learned = self.flow_events.apply_events_to_engine(&mut self.slow_path_engine, now);
         let tally = self.maps.total_counters();
         let moved = |now: &[u64], then: &[u64]| -> Vec<usize> {
             (0..now.len()).flat_map(|i| std::iter::repeat_n(i, (now[i] - then[i]) as usize)).collect()
@@ -281,9 +289,9 @@ impl Simulation {
                 "history {} frame {} at {}: {} by {:?}: alone {verdict:?}, the program {:?} drops {drops:?} ups {:?}\nin {:02x?}\nalone {:02x?}\nprogram {:02x?}\nplan {:#?}",
                 self.seed,
                 self.frame_count,
-                self.hook.as_str(),
+                self.ebpf_hook.as_str(),
                 FrameSummary(&frame.bytes),
-                frame.port,
+                frame.data_path_port,
                 ran.action,
                 ups.iter().map(|&i| Punt::ALL[i]).collect::<Vec<_>>(),
                 frame.bytes,
@@ -315,7 +323,7 @@ impl Simulation {
                     assert_eq!(ran.frame[..expected.len()], expected, "{}", what());
                 }
                 if let Some(back) = back {
-                    assert_eq!(back, port == frame.port, "{}", what());
+                    assert_eq!(back, port == frame.data_path_port, "{}", what());
                 }
                 match (verdict, facts_before.mode_and_direction) {
                     (Verdict::Reply { .. }, _) => "reply".to_owned(),
@@ -341,7 +349,7 @@ impl Simulation {
                         let up = Punt::ALL[up];
                         let after = self.reference_engine.counters(BootTime(0));
                         let facts =
-                            facts_before.to_punt_context(&frame.bytes, verdict, &counted_before, &after);
+                            facts_before.to_slow_path_context(&frame.bytes, verdict, &counted_before, &after);
                         assert!(
                             slow_path_rules::may_pass_to_user_space(up, &facts)
                                 || matches!(up, Punt::TooBig)
@@ -363,11 +371,15 @@ impl Simulation {
                 // The slow path engine processes the frame that the eBPF program passed to user
                 // space.
                 let mut bytes = frame.bytes.clone();
-                let mut view = FrameMut { bytes: &mut bytes, offload: frame.offload() };
-                let second =
-                    self.slow_path_engine.process_frame(&mut view, frame.port, now, &SimulatedNextHops);
+                let mut view = FrameMut { bytes: &mut bytes, offload: frame.offload_metadata() };
+                let second = self.slow_path_engine.process_frame(
+                    &mut view,
+                    frame.data_path_port,
+                    now,
+                    &SimulatedNextHops,
+                );
                 assert_eq!(second, verdict, "the slow path reached a different verdict: {}", what());
-                let bytes = frame_for_verdict(&self.slow_path_engine, second, bytes);
+                let bytes = engine_output_frame(&self.slow_path_engine, second, bytes);
                 assert_eq!(bytes, expected, "the slow path produced a different frame: {}", what());
                 class
             }
@@ -397,7 +409,7 @@ impl Simulation {
     fn run_ebpf_program(&self, frame: &[u8], gso_size: u16, summed: bool) -> TestRunResult {
         // A real device never delivers a frame without an Ethernet header.
         if frame.len() < 14 {
-            let action = if self.hook == Hook::Xdp { 2 } else { u32::MAX };
+            let action = if self.ebpf_hook == Hook::Xdp { 2 } else { u32::MAX };
             return TestRunResult { action, frame: frame.to_vec(), mean_duration_ns: 0 };
         }
         let mut context = [0u8; 192];
@@ -413,15 +425,15 @@ impl Simulation {
             Ok(ran) => ran,
             // The kernel does not build a socket buffer from a frame that is too short for the IP
             // header that its EtherType announces.
-            Err(e) if self.hook == Hook::Tc && frame.len() < 14 + 40 && e.raw_os_error() == Some(22) => {
+            Err(e) if self.ebpf_hook == Hook::Tc && frame.len() < 14 + 40 && e.raw_os_error() == Some(22) => {
                 TestRunResult { action: u32::MAX, frame: frame.to_vec(), mean_duration_ns: 0 }
             }
-            Err(e) => panic!("test run of {} bytes at {}: {e}", frame.len(), self.hook.as_str()),
+            Err(e) => panic!("test run of {} bytes at {}: {e}", frame.len(), self.ebpf_hook.as_str()),
         }
     }
 
     fn decode_action(&self, action: u32) -> EbpfAction {
-        match (self.hook, action) {
+        match (self.ebpf_hook, action) {
             (Hook::Xdp, 1) | (Hook::Tc, 2) => EbpfAction::Drop,
             (Hook::Xdp, 2) | (Hook::Tc, u32::MAX) => EbpfAction::Pass,
             (Hook::Xdp, 3) => EbpfAction::Transmit(Some(true)),
@@ -455,7 +467,7 @@ impl Simulation {
         else {
             return facts;
         };
-        let tables = self.slow_path_engine.tables();
+        let tables = self.slow_path_engine.forwarding_tables();
         if let Some(index) = tables.find_service(ip.dst, dst_port, protocol) {
             self.fill_client_flow_context(
                 &mut facts,
@@ -486,10 +498,13 @@ impl Simulation {
         port: u16,
     ) {
         let service: &Service = &tables.services()[usize::from(index)];
-        let number = self.slow_path_engine.service_state_number(index);
+        let number = self.slow_path_engine.service_state_index(index);
         let flow = FlowKey { service: service.id, port: service.flow_key_port(port), client };
-        let trace = self.slow_path_engine.trace(&flow, BootTime(0)).expect("the service is in the plan");
-        let slot = service.backends_for_hash(service.hash(client, port));
+        let trace = self
+            .slow_path_engine
+            .trace_backend_selection(&flow, BootTime(0))
+            .expect("the service is in the plan");
+        let slot = service.backends_for_hash(service.maglev_hash(client, port));
         let cell = self.maps.flow(&(&FlowKey { service: number, ..flow }).into());
         let steady = cell.is_some_and(|c| c.flags & abi::FLOW_STEADY != 0);
         let offloaded = cell.is_some_and(|c| c.flags & abi::FLOW_OFFLOADED != 0);
@@ -499,13 +514,13 @@ impl Simulation {
         *facts = FlowContext {
             mode_and_direction: Some((service.mode, true)),
             is_tracked: trace.is_tracked && cell.is_some(),
-            is_steady_flow: steady,
-            must_be_tracked: service.tracks_all_flows || slot.in_transition(),
+            only_updates_last_seen: steady,
+            must_be_tracked: service.tracks_all_flows || slot.has_backend_changed(),
             has_dead_backend: gone
                 || service.backends.iter().any(|b| !b.alive)
                 // The user-space engine rejects packets whose Maglev slot has no backend.
                 || slot.current_backend.is_none() && service.dead_backend_policy == DeadBackendPolicy::Reset,
-            is_offloaded: offloaded,
+            is_offloaded_to_ebpf: offloaded,
             is_closing: closing,
             would_create_flow: !trace.is_tracked || closing,
             has_port_range: service.last_port.is_some(),
@@ -530,10 +545,10 @@ impl Simulation {
         *facts = FlowContext {
             mode_and_direction: Some((Mode::Nat, false)),
             is_tracked: cell.is_some(),
-            is_steady_flow: cell.is_some_and(|c| c.flags & abi::FLOW_STEADY != 0),
+            only_updates_last_seen: cell.is_some_and(|c| c.flags & abi::FLOW_STEADY != 0),
             must_be_tracked: true,
             has_dead_backend: false,
-            is_offloaded: cell.is_some_and(|c| c.flags & abi::FLOW_OFFLOADED != 0),
+            is_offloaded_to_ebpf: cell.is_some_and(|c| c.flags & abi::FLOW_OFFLOADED != 0),
             has_port_range: cell.is_some_and(|c| c.service != abi::NOBODY && c.service >> 16 != 0),
             ..FlowContext::default()
         };
@@ -554,8 +569,8 @@ impl Simulation {
                 return_bytes: t.return_bytes,
                 new_flows: t.new_flows,
                 flow_estimator: Some(EstimatorWindows {
-                    window_number: seen.window,
-                    registers: seen.registers,
+                    newest_window_number: seen.window,
+                    hyperloglog_registers: seen.registers,
                 }),
             })
         });
@@ -597,9 +612,9 @@ impl Simulation {
 
     /// Asserts that each service's lookup filter matches all tracked flows and few others.
     fn check_flow_lookup_filters(&self, now: BootTime) {
-        let tables = self.slow_path_engine.tables();
+        let tables = self.slow_path_engine.forwarding_tables();
         for (index, service) in (0..).zip(tables.services()) {
-            let cell = self.maps.service(self.slow_path_engine.service_state_number(index)).unwrap();
+            let cell = self.maps.service(self.slow_path_engine.service_state_index(index)).unwrap();
             if cell.filter == 0 {
                 continue;
             }
@@ -622,7 +637,7 @@ impl Simulation {
     /// Prints the number of frames per outcome, and asserts that every kind of outcome was covered.
     pub fn report_coverage(&self) {
         let total: u64 = self.outcome_counts.values().sum();
-        println!("{}: {total} cases", self.hook.as_str());
+        println!("{}: {total} cases", self.ebpf_hook.as_str());
         for (outcome, n) in &self.outcome_counts {
             println!("  {n:>9}  {outcome}");
         }
@@ -683,7 +698,7 @@ impl Simulation {
 
 /// Returns the frame that the user-space engine sends for a verdict, or the first frame if there
 /// are several.
-fn frame_for_verdict(engine: &Engine, verdict: Verdict, rewritten: Vec<u8>) -> Vec<u8> {
+fn engine_output_frame(engine: &Engine, verdict: Verdict, rewritten: Vec<u8>) -> Vec<u8> {
     match verdict {
         Verdict::Reply { .. } => engine.reply_frame().to_vec(),
         Verdict::Encapsulated { .. } => {
@@ -706,11 +721,11 @@ struct FlowContext {
     /// The service's forwarding mode, and whether the packet is a request to the service.
     mode_and_direction: Option<(Mode, bool)>,
     is_tracked: bool,
-    is_steady_flow: bool,
+    only_updates_last_seen: bool,
     must_be_tracked: bool,
     has_dead_backend: bool,
     /// Whether the flow is offloaded, which means that the eBPF program maintains its state.
-    is_offloaded: bool,
+    is_offloaded_to_ebpf: bool,
     /// Whether the flow is offloaded and closing.
     is_closing: bool,
     /// Whether the eBPF program creates new flows for this service itself.
@@ -723,13 +738,13 @@ struct FlowContext {
 }
 
 impl FlowContext {
-    fn to_punt_context<'a>(
+    fn to_slow_path_context<'a>(
         &self,
         frame: &'a [u8],
         verdict: Verdict,
         before: &Counters,
         after: &Counters,
-    ) -> PuntContext<'a> {
+    ) -> SlowPathFrameContext<'a> {
         let moved = after.drops.iter().zip(&before.drops).map(|(a, b)| a.1 - b.1);
         let dropped: Vec<Reason> =
             moved.zip(Reason::ALL).filter(|(n, _)| *n > 0).map(|(_, reason)| *reason).collect();
@@ -740,22 +755,22 @@ impl FlowContext {
             verdict,
             Verdict::AwaitNeighbour { .. } | Verdict::Encapsulated { next_hop: Some(_), .. }
         );
-        PuntContext {
+        SlowPathFrameContext {
             frame,
-            verdict,
-            address_conflict: event(after, "foreign_claim") > event(before, "foreign_claim"),
+            reference_engine_verdict: verdict,
+            has_address_conflict: event(after, "foreign_claim") > event(before, "foreign_claim"),
             is_tracked: self.is_tracked,
-            is_steady_flow: self.is_steady_flow,
-            must_be_tracked: self.must_be_tracked,
+            only_updates_last_seen: self.only_updates_last_seen,
+            flow_must_be_tracked: self.must_be_tracked,
             has_dead_backend: self.has_dead_backend,
-            is_offloaded: self.is_offloaded,
+            is_offloaded_to_ebpf: self.is_offloaded_to_ebpf,
             is_closing: self.is_closing,
             ebpf_creates_flows: self.ebpf_creates_flows,
             schedules_per_datagram: self.schedules_per_datagram,
             // The eBPF program looks up the next hop before it checks the packet size.
             next_hop_unresolved: waits
                 || dropped.contains(&Reason::TooBig)
-                || self.is_offloaded && dropped.contains(&Reason::NoRoute),
+                || self.is_offloaded_to_ebpf && dropped.contains(&Reason::NoRoute),
             drop_reasons: dropped,
         }
     }
@@ -785,7 +800,7 @@ fn ebpf_configuration_reads_back_as_written() {
         "the slack is too small for a timer tick of at least 1 ms: {}",
         config.slack
     );
-    kernel.maps().set_max_clock_age(3);
+    kernel.maps().set_max_cached_clock_age(3);
     assert_eq!(kernel.maps().config().slack, 3);
     assert_eq!(kernel.maps().total_counters(), Tally::zeroed());
 }

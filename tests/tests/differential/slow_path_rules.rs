@@ -7,28 +7,28 @@ use komainu_packet::lane::kernel::abi::Punt;
 use komainu_packet::wire::{Fragment, IpInfo, NetworkLayer, Transport, dissect};
 
 /// The context of a frame that the eBPF program passed to the user-space engine.
-pub struct PuntContext<'a> {
+pub struct SlowPathFrameContext<'a> {
     /// The frame as it was received.
     pub frame: &'a [u8],
     /// The reference engine's verdict for the frame.
-    pub verdict: Verdict,
+    pub reference_engine_verdict: Verdict,
     /// The drop counters that the frame incremented in the reference engine.
     pub drop_reasons: Vec<Reason>,
     /// Whether the reference engine reported that another host claims one of our addresses.
-    pub address_conflict: bool,
+    pub has_address_conflict: bool,
     /// Whether the packet's flow was tracked, both by the user-space engine and in the eBPF
     /// program's map.
     pub is_tracked: bool,
     /// Whether the eBPF flow map marks the flow as steady, so that ordinary packets update only its
     /// last-seen time.
-    pub is_steady_flow: bool,
+    pub only_updates_last_seen: bool,
     /// Whether the flow must be tracked, because its service tracks all flows or its Maglev slot is
     /// in transition.
-    pub must_be_tracked: bool,
+    pub flow_must_be_tracked: bool,
     /// Whether the service has a backend that is down, or the flow's backend was removed.
     pub has_dead_backend: bool,
     /// Whether the flow is offloaded, which means that the eBPF program maintains its state.
-    pub is_offloaded: bool,
+    pub is_offloaded_to_ebpf: bool,
     /// Whether the flow is offloaded and closing.
     pub is_closing: bool,
     /// Whether the eBPF program creates new flows for this service itself.
@@ -56,7 +56,7 @@ pub fn is_fragmented_for_tunnel(verdict: Verdict, sent: &[u8]) -> bool {
 
 /// Returns whether the eBPF program was allowed to pass the frame to user space for the given
 /// reason.
-pub fn may_pass_to_user_space(up: Punt, facts: &PuntContext<'_>) -> bool {
+pub fn may_pass_to_user_space(up: Punt, facts: &SlowPathFrameContext<'_>) -> bool {
     let ip = match dissect(facts.frame).map(|d| d.network_layer) {
         Ok(NetworkLayer::Ip(ip)) => Some(ip),
         _ => None,
@@ -73,7 +73,7 @@ pub fn may_pass_to_user_space(up: Punt, facts: &PuntContext<'_>) -> bool {
         }
         Punt::Vlan => dissect(facts.frame).is_ok_and(|d| !d.vlan.is_empty()),
         Punt::Discovery => is_unusual_arp_or_nd(facts),
-        Punt::Claim => facts.address_conflict,
+        Punt::Claim => facts.has_address_conflict,
         Punt::Ttl => facts.drop_reasons.contains(&Reason::TtlExceeded),
         Punt::TooBig => facts.drop_reasons.contains(&Reason::TooBig),
         Punt::Neighbour => facts.next_hop_unresolved,
@@ -83,17 +83,17 @@ pub fn may_pass_to_user_space(up: Punt, facts: &PuntContext<'_>) -> bool {
         Punt::Segment => {
             facts.is_tracked
                 && !lacks_tcp_control_flags(ip)
-                && (!facts.is_offloaded || facts.is_closing && is_syn_or_datagram(ip))
+                && (!facts.is_offloaded_to_ebpf || facts.is_closing && is_syn_or_datagram(ip))
         }
         Punt::Flow => {
-            facts.must_be_tracked
+            facts.flow_must_be_tracked
                 && !facts.is_tracked
                 && !(facts.ebpf_creates_flows && is_syn_or_datagram(ip))
         }
-        Punt::Unsteady => facts.is_tracked && !facts.is_steady_flow && !facts.is_offloaded,
+        Punt::Unsteady => facts.is_tracked && !facts.only_updates_last_seen && !facts.is_offloaded_to_ebpf,
         Punt::DeadBackend => facts.has_dead_backend,
         // `Simulation::report_coverage` checks that this reason is rare.
-        Punt::Note => facts.is_offloaded || facts.ebpf_creates_flows,
+        Punt::Note => facts.is_offloaded_to_ebpf || facts.ebpf_creates_flows,
         Punt::Closed => facts.drop_reasons.contains(&Reason::NoService) && is_syn_or_datagram(ip),
         // In this test the eBPF maps always have capacity, and a forwarding plan is always
         // installed.
@@ -131,10 +131,10 @@ fn is_syn_or_datagram(ip: Option<&IpInfo>) -> bool {
 
 /// Returns whether the frame is an ARP or neighbour discovery message other than a simple request
 /// with a single reply.
-fn is_unusual_arp_or_nd(facts: &PuntContext<'_>) -> bool {
+fn is_unusual_arp_or_nd(facts: &SlowPathFrameContext<'_>) -> bool {
     match dissect(facts.frame).map(|d| d.network_layer) {
         // The request has a sender address that cannot be replied to.
-        Ok(NetworkLayer::Arp) => matches!(facts.verdict, Verdict::Drop(Reason::BadField)),
+        Ok(NetworkLayer::Arp) => matches!(facts.reference_engine_verdict, Verdict::Drop(Reason::BadField)),
         Ok(NetworkLayer::Ip(ip)) => {
             let solicitation = matches!(ip.transport, Transport::Icmpv6 { icmp_type: 135, .. });
             let from_nowhere = ip.src.is_unspecified();
@@ -146,7 +146,7 @@ fn is_unusual_arp_or_nd(facts: &PuntContext<'_>) -> bool {
                 || ip.src.is_multicast()
                 || facts.frame[ip.l4_offset + 26] & 1 != 0
                 || facts.frame[ip.l4_offset + 26..ip.l4_offset + 32] == [0; 6]
-                || matches!(facts.verdict, Verdict::Drop(_))
+                || matches!(facts.reference_engine_verdict, Verdict::Drop(_))
         }
         _ => true,
     }

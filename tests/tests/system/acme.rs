@@ -7,22 +7,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_tests::acme::{AcmeBehaviour, AcmeServer, now_ms};
 use komainu_tests::http_service::curl_from_host;
-use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_checks};
+use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_health_checks};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::Value;
 
-const HOST: &str = "shop.example";
+const SITE_HOST_NAME: &str = "shop.example";
 const NINETY_DAYS: Duration = Duration::from_secs(90 * 86_400);
 
 /// A cluster, and an ACME CA that runs on the client host.
-struct AcmeSite {
+struct AcmeFixture {
     test_bed: TestBed,
     acme_server: AcmeServer,
 }
@@ -30,40 +30,41 @@ struct AcmeSite {
 /// A TLS client connection.
 type TlsStream = StreamOwned<ClientConnection, TcpStream>;
 
-impl AcmeSite {
+impl AcmeFixture {
     /// Starts a cluster without certificate orders or services.
-    fn new() -> AcmeSite {
+    fn new() -> AcmeFixture {
         let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
         bed.cluster.start_all().unwrap();
-        bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         let authority = AcmeServer::start(bed.client(), NINETY_DAYS);
-        authority.set_dns_record(HOST, vip(0));
+        authority.set_dns_record(SITE_HOST_NAME, vip(0));
         std::fs::write(bed.cluster.lab.dir().join("root.pem"), authority.root_ca_pem()).unwrap();
-        AcmeSite { test_bed: bed, acme_server: authority }
+        AcmeFixture { test_bed: bed, acme_server: authority }
     }
 
     /// Starts a cluster with an ACME account, a certificate order and the service that uses the
     /// certificate.
-    fn with_certificate_order(behaviour: AcmeBehaviour) -> AcmeSite {
-        let mut site = AcmeSite::new();
+    fn with_certificate_order(behaviour: AcmeBehaviour) -> AcmeFixture {
+        let mut site = AcmeFixture::new();
         site.acme_server.set_behaviour(behaviour);
         site.create_account(&["--agree-terms"]).unwrap();
-        site.order_certificate(&["--host", HOST]);
+        site.order_certificate(&["--host", SITE_HOST_NAME]);
         site.test_bed.form_cluster(|lab| {
-            let http = format!("[service.http]\ntls = true\nhosts = [\"{HOST}\"]\nredirect_from = 80\n");
-            Document::default().with_group(standard::web_group(lab)).with_service(with_tolerant_checks(
-                Service {
+            let http =
+                format!("[service.http]\ntls = true\nhosts = [\"{SITE_HOST_NAME}\"]\nredirect_from = 80\n");
+            ClusterConfigBuilder::default().with_group(standard::web_group(lab)).with_service(
+                with_tolerant_health_checks(Service {
                     extra_toml: http,
                     ..standard::standard_service(lab, "shop", vip(0), 443, "tcp", "http", BACKEND_HTTP_PORT)
-                },
-            ))
+                }),
+            )
         });
         site
     }
 
     /// Runs a command and returns its output, as an error if the command failed.
     fn run_cli(&self, args: &[&str]) -> Result<String, String> {
-        let output = self.test_bed.cluster.cli("lb2", args).unwrap();
+        let output = self.test_bed.cluster.run_cli_on_node("lb2", args).unwrap();
         let text = output.stdout.clone() + &output.stderr;
         if output.status.success() { Ok(text) } else { Err(text) }
     }
@@ -80,9 +81,10 @@ impl AcmeSite {
     }
 
     /// Waits until the certificate that `node` lists satisfies `wanted`, and returns it.
-    fn wait_for_listing(&self, node: &str, what: &str, wanted: impl Fn(&Value) -> bool) -> Value {
-        wait_for(&format!("{node} to list {what}"), CONDITION_TIMEOUT * 2, || {
-            let all: Value = self.test_bed.cluster.cli_json(node, &["certificate", "list"]).unwrap();
+    fn wait_for_listed_certificate(&self, node: &str, what: &str, wanted: impl Fn(&Value) -> bool) -> Value {
+        wait_for(&format!("{node} to list {what}"), CLUSTER_STATE_WAIT_TIMEOUT * 2, || {
+            let all: Value =
+                self.test_bed.cluster.run_cli_and_parse_json(node, &["certificate", "list"]).unwrap();
             if wanted(&all[0]) { Ok(all[0].clone()) } else { Err(all.to_string()) }
         })
         .unwrap()
@@ -100,10 +102,11 @@ impl AcmeSite {
             ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
         let config = Arc::new(config.with_root_certificates(roots).with_no_client_auth());
         let at = SocketAddr::new(vip(0), 443);
-        let stream = self.test_bed.client().run(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT));
+        let stream =
+            self.test_bed.client().run_in_namespace(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT));
         let stream = stream.map_err(|e| e.to_string())?;
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
-        let name = ServerName::try_from(HOST).unwrap();
+        let name = ServerName::try_from(SITE_HOST_NAME).unwrap();
         let mut tls = StreamOwned::new(ClientConnection::new(config, name).unwrap(), stream);
         send_request(&mut tls).map_err(|e| e.to_string())?;
         let shown = tls.conn.peer_certificates().unwrap()[0].to_vec();
@@ -112,10 +115,12 @@ impl AcmeSite {
 
     /// Waits until the VIP presents a certificate other than `old`, and returns it.
     fn wait_for_certificate_other_than(&self, old: &[u8]) -> Vec<u8> {
-        wait_for("another certificate to be served", CONDITION_TIMEOUT * 2, || match self.connect() {
-            Ok((_, shown)) if shown != old => Ok(shown),
-            Ok(_) => Err("the old certificate is still presented".to_owned()),
-            Err(why) => Err(why),
+        wait_for("another certificate to be served", CLUSTER_STATE_WAIT_TIMEOUT * 2, || {
+            match self.connect() {
+                Ok((_, shown)) if shown != old => Ok(shown),
+                Ok(_) => Err("the old certificate is still presented".to_owned()),
+                Err(why) => Err(why),
+            }
         })
         .unwrap()
     }
@@ -123,7 +128,7 @@ impl AcmeSite {
 
 /// Sends one request on a keep-alive connection. Fails unless the status is 200.
 fn send_request(tls: &mut TlsStream) -> std::io::Result<()> {
-    write!(tls, "GET /bytes/10 HTTP/1.1\r\nHost: {HOST}\r\n\r\n")?;
+    write!(tls, "GET /bytes/10 HTTP/1.1\r\nHost: {SITE_HOST_NAME}\r\n\r\n")?;
     let (mut answer, mut buffer) = (Vec::new(), [0; 4096]);
     while answer.windows(4).position(|w| w == b"\r\n\r\n").is_none_or(|end| answer.len() < end + 14) {
         let len = tls.read(&mut buffer)?;
@@ -140,12 +145,12 @@ fn send_request(tls: &mut TlsStream) -> std::io::Result<()> {
 
 #[test]
 fn invalid_acme_orders_and_accounts_are_rejected_with_advice() {
-    let site = AcmeSite::new();
+    let site = AcmeFixture::new();
     let refused = |args: &[&str], words: &[&str]| {
         let output_text = site.run_cli(&[&["certificate"][..], args].concat()).unwrap_err();
         assert!(words.iter().all(|word| output_text.contains(word)), "{args:?}: {output_text}");
     };
-    refused(&["order", "shop", "--host", HOST], &["no account", "komainu certificate account"]);
+    refused(&["order", "shop", "--host", SITE_HOST_NAME], &["no account", "komainu certificate account"]);
     let output_text = site.create_account(&["--email", "ops@example.org"]).unwrap_err();
     assert!(
         output_text.contains("https://ca.example/terms") && output_text.contains("--agree-terms"),
@@ -182,19 +187,22 @@ fn invalid_acme_orders_and_accounts_are_rejected_with_advice() {
     refused(&many, &["101 hosts", "several certificates"]);
 
     // No order is sent to the CA until a service makes the host reachable for validation.
-    let output_text = site.order_certificate(&["--host", HOST]);
-    assert!(output_text.contains(&format!("no service in mode http has the host {HOST}")), "{output_text}");
-    site.wait_for_listing("lb1", "the order error", |c| {
+    let output_text = site.order_certificate(&["--host", SITE_HOST_NAME]);
+    assert!(
+        output_text.contains(&format!("no service in mode http has the host {SITE_HOST_NAME}")),
+        "{output_text}"
+    );
+    site.wait_for_listed_certificate("lb1", "the order error", |c| {
         c["stands_in"] == true && c["order_error"].as_str().is_some_and(|e| e.contains("redirect_from = 80"))
     });
-    assert_eq!(site.acme_server.order_counts(), (0, 0));
+    assert_eq!(site.acme_server.accepted_and_issued_order_counts(), (0, 0));
 }
 
 #[test]
 fn acme_certificate_reaches_both_nodes_and_is_renewed_while_one_is_down() {
-    let mut site = AcmeSite::with_certificate_order(AcmeBehaviour::Normal);
+    let mut site = AcmeFixture::with_certificate_order(AcmeBehaviour::Normal);
     for node in ["lb1", "lb2", "wit"] {
-        site.wait_for_listing(node, "the issued certificate", |c| {
+        site.wait_for_listed_certificate(node, "the issued certificate", |c| {
             c["issuer"] == "acme authority" && c["stands_in"] == false
         });
     }
@@ -207,7 +215,7 @@ fn acme_certificate_reaches_both_nodes_and_is_renewed_while_one_is_down() {
         first,
         "both nodes should present the same certificate"
     );
-    assert_eq!(site.acme_server.order_counts(), (1, 1));
+    assert_eq!(site.acme_server.accepted_and_issued_order_counts(), (1, 1));
 
     // The next certificate is valid for 40 s, and the CA suggests renewing it immediately.
     let (mut held, _) = site.connect().unwrap();
@@ -215,22 +223,26 @@ fn acme_certificate_reaches_both_nodes_and_is_renewed_while_one_is_down() {
     site.order_certificate(&[]);
     let second = site.wait_for_certificate_other_than(&first);
     site.acme_server.set_certificate_lifetime(NINETY_DAYS);
-    site.test_bed.cluster.terminate(&owner, CONDITION_TIMEOUT).unwrap();
+    site.test_bed.cluster.terminate(&owner, CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let third = site.wait_for_certificate_other_than(&second);
-    assert_eq!(site.acme_server.order_counts(), (3, 3));
+    assert_eq!(site.acme_server.accepted_and_issued_order_counts(), (3, 3));
     send_request(&mut held).expect("an open connection should survive a certificate renewal");
     site.test_bed
         .cluster
-        .wait_for_log_line(&other, &["updated a certificate in the running proxy"], CONDITION_TIMEOUT)
+        .wait_for_log_line(
+            &other,
+            &["updated a certificate in the running proxy"],
+            CLUSTER_STATE_WAIT_TIMEOUT,
+        )
         .unwrap();
 
     site.test_bed.cluster.start(&owner).unwrap();
-    site.test_bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
-    site.wait_for_listing(&owner, "the newest certificate", |c| {
+    site.test_bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    site.wait_for_listed_certificate(&owner, "the newest certificate", |c| {
         c["not_after_unix_ms"].as_u64().is_some_and(|end| end > now_ms() + 80 * 86_400_000)
     });
     let serves = format!("proxy on {owner}");
-    wait_for("the restarted node's proxy to be up", CONDITION_TIMEOUT, || {
+    wait_for("the restarted node's proxy to be up", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let events = site.run_cli(&["events"]).unwrap();
         let last = events.lines().rev().find(|line| line.contains(&serves)).unwrap_or_default().to_owned();
         if last.contains("down -> up") { Ok(()) } else { Err(events) }
@@ -258,12 +270,13 @@ fn acme_certificate_reaches_both_nodes_and_is_renewed_while_one_is_down() {
 
 #[test]
 fn failed_renewal_is_reported_and_the_old_certificate_stays_in_use() {
-    let site = AcmeSite::with_certificate_order(AcmeBehaviour::Normal);
+    let site = AcmeFixture::with_certificate_order(AcmeBehaviour::Normal);
     let first = site.wait_for_certificate_other_than(&[]);
     let failed = |word: &str| {
         site.order_certificate(&[]);
-        let wait_for_listing = site
-            .wait_for_listing("lb1", word, |c| c["order_error"].as_str().is_some_and(|e| e.contains(word)));
+        let wait_for_listing = site.wait_for_listed_certificate("lb1", word, |c| {
+            c["order_error"].as_str().is_some_and(|e| e.contains(word))
+        });
         assert_eq!(site.connect().unwrap().1, first, "{word}");
         wait_for_listing["next_order_unix_ms"].as_u64().unwrap().saturating_sub(now_ms()) / 1000
     };
@@ -279,22 +292,22 @@ fn failed_renewal_is_reported_and_the_old_certificate_stays_in_use() {
     assert!((200..=300).contains(&failed("the request to")));
     // The host name now resolves to a server that does not know the ACME challenge.
     site.acme_server.set_behaviour(AcmeBehaviour::Normal);
-    site.acme_server.set_dns_record(HOST, site.test_bed.host("be1").ipv4_address(SERVICE_SEGMENT));
+    site.acme_server.set_dns_record(SITE_HOST_NAME, site.test_bed.host("be1").ipv4_address(SERVICE_SEGMENT));
     failed("unauthorized");
-    site.acme_server.set_dns_record(HOST, vip(0));
+    site.acme_server.set_dns_record(SITE_HOST_NAME, vip(0));
     site.order_certificate(&[]);
     site.wait_for_certificate_other_than(&first);
-    site.wait_for_listing("lb2", "no error", |c| c["order_error"] == "");
+    site.wait_for_listed_certificate("lb2", "no error", |c| c["order_error"] == "");
 }
 
 #[test]
 fn second_node_completes_an_order_after_the_first_node_dies() {
-    let mut site = AcmeSite::with_certificate_order(AcmeBehaviour::DefersValidation);
-    wait_for("the CA to start processing the order", CONDITION_TIMEOUT, || {
+    let mut site = AcmeFixture::with_certificate_order(AcmeBehaviour::DefersValidation);
+    wait_for("the CA to start processing the order", CLUSTER_STATE_WAIT_TIMEOUT, || {
         if site.acme_server.has_deferred_challenge() {
             Ok(())
         } else {
-            Err(format!("{:?}", site.acme_server.order_counts()))
+            Err(format!("{:?}", site.acme_server.accepted_and_issued_order_counts()))
         }
     })
     .unwrap();
@@ -302,25 +315,29 @@ fn second_node_completes_an_order_after_the_first_node_dies() {
     site.test_bed.cluster.sigkill("lb1");
     site.test_bed.wait_for_owner_other_than("lb1");
     // The CA fetches the challenge only once, so the VIP must be served again by then.
-    let (root, url) = (site.test_bed.cluster.lab.dir().join("root.pem"), format!("http://{HOST}/"));
-    wait_for("lb2 to serve port 80", CONDITION_TIMEOUT, || {
+    let (root, url) = (site.test_bed.cluster.lab.dir().join("root.pem"), format!("http://{SITE_HOST_NAME}/"));
+    wait_for("lb2 to serve port 80", CLUSTER_STATE_WAIT_TIMEOUT, || {
         curl_from_host(site.test_bed.client(), &root, vip(0), &url, &[])
     })
     .unwrap();
     site.acme_server.set_behaviour(AcmeBehaviour::Normal);
-    site.wait_for_listing("lb2", "the issued certificate", |c| c["issuer"] == "acme authority");
+    site.wait_for_listed_certificate("lb2", "the issued certificate", |c| c["issuer"] == "acme authority");
     site.wait_for_certificate_other_than(&[]);
-    assert_eq!(site.acme_server.order_counts(), (1, 1), "the certificate should be ordered only once");
+    assert_eq!(
+        site.acme_server.accepted_and_issued_order_counts(),
+        (1, 1),
+        "the certificate should be ordered only once"
+    );
 }
 
 /// A backup must include the ACME account and orders. Creating them again after every restore would
 /// hit the CA's rate limits.
 #[test]
 fn backup_restores_the_acme_account_and_orders() {
-    let mut site = AcmeSite::with_certificate_order(AcmeBehaviour::Normal);
+    let mut site = AcmeFixture::with_certificate_order(AcmeBehaviour::Normal);
     let month = 30 * 86_400_000;
     // Wait until the CA has suggested a renewal time.
-    let before = site.wait_for_listing("lb1", "the renewal time", |c| {
+    let before = site.wait_for_listed_certificate("lb1", "the renewal time", |c| {
         c["issuer"] == "acme authority" && c["next_order_unix_ms"].as_u64() < Some(now_ms() + month)
     });
     let first = site.wait_for_certificate_other_than(&[]);
@@ -337,14 +354,22 @@ fn backup_restores_the_acme_account_and_orders() {
         site.test_bed.cluster.wipe_data_dir(&node).unwrap();
     }
     site.test_bed.cluster.start_all().unwrap();
-    site.test_bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    site.test_bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let restore = [&["backup", "restore", &file, "--cluster-only"], &secret[..]].concat();
     site.test_bed.cluster.cli_expect_success("lb1", &restore).unwrap();
     // The restore consists of several changes, and lb2 may not have applied all of them yet.
-    site.wait_for_listing("lb2", &format!("the restored certificate {before}"), |c| *c == before);
+    site.wait_for_listed_certificate("lb2", &format!("the restored certificate {before}"), |c| *c == before);
     assert_eq!(site.wait_for_certificate_other_than(&[]), first);
-    assert_eq!(site.acme_server.order_counts(), (1, 1), "a restored certificate must not be ordered again");
+    assert_eq!(
+        site.acme_server.accepted_and_issued_order_counts(),
+        (1, 1),
+        "a restored certificate must not be ordered again"
+    );
     site.order_certificate(&[]);
     site.wait_for_certificate_other_than(&first);
-    assert_eq!(site.acme_server.order_counts(), (2, 2), "the renewal should use the restored account");
+    assert_eq!(
+        site.acme_server.accepted_and_issued_order_counts(),
+        (2, 2),
+        "the renewal should use the restored account"
+    );
 }

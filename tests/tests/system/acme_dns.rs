@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use komainu_lab::Process;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{MachineUsage, TestBed};
 use serde_json::{Value, json};
 
-const HOSTS: [&str; 2] = ["*.intern.example", "intern.example"];
+const CERTIFICATE_HOST_NAMES: [&str; 2] = ["*.intern.example", "intern.example"];
 
 /// Starts Pebble on the client host, using the DNS server on that host. Also returns its directory
 /// URL.
@@ -59,19 +59,19 @@ fn check_order_and_renewal(mut bed: TestBed, command: &Path, records: impl Fn(&T
         .unwrap();
     let (_pebble, directory) = start_pebble(&bed);
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let root = bed.cluster.lab.dir().join("root.pem").display().to_string();
     let account = ["certificate", "account", "--agree-terms", "--directory", &directory, "--root", &root];
-    wait_for("the ACME account to be created", CONDITION_TIMEOUT, || {
-        match bed.cluster.cli("lb1", &account).unwrap() {
+    wait_for("the ACME account to be created", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        match bed.cluster.run_cli_on_node("lb1", &account).unwrap() {
             output if output.status.success() => Ok(()),
             output => Err(output.stderr),
         }
     })
     .unwrap();
     let listed = |bed: &TestBed, node: &str, what: &str, wanted: &dyn Fn(&Value) -> bool| {
-        wait_for(&format!("{node} to list {what}"), CONDITION_TIMEOUT * 2, || {
-            match bed.cluster.cli_json::<Value>(node, &["certificate", "list"]) {
+        wait_for(&format!("{node} to list {what}"), CLUSTER_STATE_WAIT_TIMEOUT * 2, || {
+            match bed.cluster.run_cli_and_parse_json::<Value>(node, &["certificate", "list"]) {
                 Ok(all) if wanted(&all[0]) => Ok(all[0].clone()),
                 Ok(all) => Err(all.to_string()),
                 // The node may not respond yet because it has just been started.
@@ -81,20 +81,28 @@ fn check_order_and_renewal(mut bed: TestBed, command: &Path, records: impl Fn(&T
         .unwrap()
     };
     let issued = |c: &Value| c["issuer"].as_str().is_some_and(|issuer| issuer.contains("Pebble"));
-    let order = ["certificate", "order", "intern", "--host", HOSTS[0], "--host", HOSTS[1]];
+    let order = [
+        "certificate",
+        "order",
+        "intern",
+        "--host",
+        CERTIFICATE_HOST_NAMES[0],
+        "--host",
+        CERTIFICATE_HOST_NAMES[1],
+    ];
     bed.cluster.cli_expect_success("wit", &order).unwrap();
     let first = listed(&bed, "lb1", "the issued certificate", &issued);
-    assert_eq!(first["hosts"], json!(HOSTS));
+    assert_eq!(first["hosts"], json!(CERTIFICATE_HOST_NAMES));
     assert_eq!(first["order_error"], "");
     let events = bed.cluster.cli_expect_success("lb1", &["events"]).unwrap().stdout;
     assert!(events.contains("node lb1 has no dns_command"), "lb1 should have tried first: {events}");
-    wait_for("the TXT records to be removed", CONDITION_TIMEOUT, || match records(&bed) {
+    wait_for("the TXT records to be removed", CLUSTER_STATE_WAIT_TIMEOUT, || match records(&bed) {
         0 => Ok(()),
         left => Err(format!("{left} records remain")),
     })
     .unwrap();
 
-    bed.cluster.terminate("lb1", CONDITION_TIMEOUT).unwrap();
+    bed.cluster.terminate("lb1", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.cluster.cli_expect_success("lb2", &["certificate", "order", "intern"]).unwrap();
     let newer = |c: &Value| issued(c) && c["not_after_unix_ms"] != first["not_after_unix_ms"];
     let second = listed(&bed, "lb2", "the renewed certificate", &newer);
@@ -176,7 +184,7 @@ fn nsupdate_example_completes_dns_challenges_with_bind9() {
     check_order_and_renewal(bed, &command, |bed| {
         let mut dig = Command::new("dig");
         dig.args(["+short", &format!("@{at}"), "_acme-challenge.intern.example", "TXT"]);
-        let output = bed.client().run(|| dig.output()).unwrap();
+        let output = bed.client().run_in_namespace(|| dig.output()).unwrap();
         assert!(output.status.success(), "{output:?}");
         output.stdout.split(|b| *b == b'\n').filter(|line| !line.is_empty()).count()
     });

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, web_document};
@@ -20,19 +20,19 @@ use serde_json::Value;
 
 use crate::cluster::SmallDisk;
 
-/// The port on which the test's HTTPS webhook receiver ([`webhook`]) listens.
+/// The port on which the test's HTTPS webhook receiver ([`start_webhook_receiver`]) listens.
 pub const WEBHOOK_PORT: u16 = 8443;
 /// The port of the test's SMTP server ([`start_mail_server`]), which runs on the balancers.
 const SMTP_PORT: u16 = 2525;
 /// One day, for certificate lifetimes.
-pub const DAY: Duration = Duration::from_secs(86_400);
+pub const ONE_DAY: Duration = Duration::from_secs(86_400);
 /// How long to wait for an alert message. This exceeds the minimum interval between two messages
 /// plus all delays before a message is sent.
-const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
+const ALERT_MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts an HTTPS webhook on the client host. Returns a channel with the messages that it
 /// receives.
-pub fn webhook(bed: &TestBed, authority: &CertificateAuthority) -> Receiver<Value> {
+pub fn start_webhook_receiver(bed: &TestBed, authority: &CertificateAuthority) -> Receiver<Value> {
     let address = bed.client().ipv4_address(SERVICE_SEGMENT);
     let issued = authority.issue("hook", &address.to_string());
     let certificate = CertificateDer::from_pem_slice(issued.cert.as_bytes()).unwrap();
@@ -45,12 +45,12 @@ pub fn webhook(bed: &TestBed, authority: &CertificateAuthority) -> Receiver<Valu
         .unwrap();
     let tls = Arc::new(tls);
     let (calls, received) = mpsc::channel();
-    let listener = bed.client().run(|| TcpListener::bind((address, WEBHOOK_PORT)).unwrap());
+    let listener = bed.client().run_in_namespace(|| TcpListener::bind((address, WEBHOOK_PORT)).unwrap());
     // The thread runs until the test process exits. It gets no connections after the lab is
     // removed.
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            let _ = stream.set_read_timeout(Some(CONDITION_TIMEOUT));
+            let _ = stream.set_read_timeout(Some(CLUSTER_STATE_WAIT_TIMEOUT));
             let mut stream = StreamOwned::new(ServerConnection::new(tls.clone()).unwrap(), stream);
             let mut text = String::new();
             let mut piece = [0; 4096];
@@ -79,7 +79,7 @@ pub fn webhook(bed: &TestBed, authority: &CertificateAuthority) -> Receiver<Valu
 fn failover_alert_is_sent_once_even_if_another_receiver_hangs() {
     let mut bed = TestBed::start_web_cluster(MachineUsage::MostlyIdle);
     let authority = CertificateAuthority::new("the receiver's");
-    let messages = webhook(&bed, &authority);
+    let messages = start_webhook_receiver(&bed, &authority);
     let trust = bed.cluster.lab.dir().join("receiver.pem");
     std::fs::write(&trust, authority.certificate_pem()).unwrap();
     let trust = trust.display().to_string();
@@ -90,7 +90,7 @@ fn failover_alert_is_sent_once_even_if_another_receiver_hangs() {
     };
     add(&bed, "ops", WEBHOOK_PORT);
     // The kernel accepts connections on this port, but no process ever responds.
-    let silent = bed.client().run(|| TcpListener::bind((client, WEBHOOK_PORT + 1)).unwrap());
+    let silent = bed.client().run_in_namespace(|| TcpListener::bind((client, WEBHOOK_PORT + 1)).unwrap());
     add(&bed, "silent", WEBHOOK_PORT + 1);
 
     let owner = bed.wait_for_owner();
@@ -102,7 +102,8 @@ fn failover_alert_is_sent_once_even_if_another_receiver_hangs() {
     while expected.iter().any(|key| matching_alerts(&alerts, *key).is_empty())
         || !alerts.iter().any(|alert: &Value| alert["code"] == "no_standby")
     {
-        let message = messages.recv_timeout(MESSAGE_TIMEOUT * 2).unwrap_or_else(|_| panic!("{alerts:#?}"));
+        let message =
+            messages.recv_timeout(ALERT_MESSAGE_TIMEOUT * 2).unwrap_or_else(|_| panic!("{alerts:#?}"));
         assert!(message["text"].as_str().unwrap().len() > 10, "{message}");
         assert!(message["health"]["state"].is_string(), "{message}");
         alerts.extend(alerts_in_message(&message));
@@ -111,7 +112,7 @@ fn failover_alert_is_sent_once_even_if_another_receiver_hangs() {
     assert!(moved["kind"] == "owner" && moved["details"]["node"] == next.as_str(), "{moved}");
     let unreachable = matching_alerts(&alerts, expected[1])[0];
     assert!(unreachable["state"] == "begun" && unreachable["severity"] == "warning", "{unreachable}");
-    wait_for("a warning about the hanging receiver", MESSAGE_TIMEOUT * 2, || {
+    wait_for("a warning about the hanging receiver", ALERT_MESSAGE_TIMEOUT * 2, || {
         let warnings = bed.cluster.status("wit").unwrap().warnings;
         let is_named = warnings.iter().any(|w| w.code == "alert_receiver_failing" && w.subject == "silent");
         if is_named { Ok(()) } else { Err(format!("{warnings:?}")) }
@@ -142,7 +143,7 @@ fn matching_alerts<'a>(alerts: &'a [Value], (code, about): (&str, &str)) -> Vec<
 /// Starts an SMTP server (RFC 5321) on the loopback interface of `node`. It passes each received
 /// message to `mails`.
 fn start_mail_server(bed: &TestBed, node: &str, mails: mpsc::Sender<String>) {
-    let listener = bed.host(node).run(|| TcpListener::bind(("127.0.0.1", SMTP_PORT)).unwrap());
+    let listener = bed.host(node).run_in_namespace(|| TcpListener::bind(("127.0.0.1", SMTP_PORT)).unwrap());
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             let mut lines = BufReader::new(stream.try_clone().unwrap()).lines().map_while(Result::ok);
@@ -177,7 +178,7 @@ fn dead_backend_expiring_certificate_and_full_disk_raise_alerts_with_advice() {
     let disk = SmallDisk::mount(bed.cluster.data_dir_path("wit"));
     bed.form_cluster(web_document);
     let authority = CertificateAuthority::new("the receiver's");
-    let messages = webhook(&bed, &authority);
+    let messages = start_webhook_receiver(&bed, &authority);
     let dir = bed.cluster.lab.dir().to_owned();
     let file = |name: &str, text: &str| {
         std::fs::write(dir.join(name), text).unwrap();
@@ -193,11 +194,11 @@ fn dead_backend_expiring_certificate_and_full_disk_raise_alerts_with_advice() {
     bed.cluster.cli_expect_success("wit", &[&by_mail[..], &["--to", "ops@example.com"]].concat()).unwrap();
 
     bed.backends.get_mut("be2").unwrap().kill();
-    let issued = authority.issue_with_lifetime("shop", "shop.example", 9 * DAY);
+    let issued = authority.issue_with_lifetime("shop", "shop.example", 9 * ONE_DAY);
     let shop = file("shop.pem", &(issued.cert + &issued.key));
     bed.cluster.cli_expect_success("lb1", &["certificate", "add", "shop", &shop]).unwrap();
     // This certificate is not yet in the last quarter of its lifetime.
-    let young = authority.issue_backdated("young", "young.example", 16 * DAY, 29 * DAY);
+    let young = authority.issue_backdated("young", "young.example", 16 * ONE_DAY, 29 * ONE_DAY);
     let young = file("young.pem", &(young.cert + &young.key));
     bed.cluster.cli_expect_success("lb1", &["certificate", "add", "young", &young]).unwrap();
     // Fill the disk, but leave enough free space for the node's Raft log until the test ends.
@@ -213,7 +214,8 @@ fn dead_backend_expiring_certificate_and_full_disk_raise_alerts_with_advice() {
     ];
     let mut alerts = Vec::new();
     while expected.iter().any(|key| matching_alerts(&alerts, *key).is_empty()) {
-        let message = messages.recv_timeout(MESSAGE_TIMEOUT * 2).unwrap_or_else(|_| panic!("{alerts:#?}"));
+        let message =
+            messages.recv_timeout(ALERT_MESSAGE_TIMEOUT * 2).unwrap_or_else(|_| panic!("{alerts:#?}"));
         alerts.extend(alerts_in_message(&message));
     }
     let [backend, certificate, full_disk] = expected.map(|key| matching_alerts(&alerts, key)[0]);
@@ -226,7 +228,7 @@ fn dead_backend_expiring_certificate_and_full_disk_raise_alerts_with_advice() {
     // Alert e-mails contain no alert codes, but they name the same backend, certificate and disk.
     let mut received = String::new();
     while !expected.iter().all(|(_, about)| received.contains(about)) {
-        let mail = mails.recv_timeout(MESSAGE_TIMEOUT * 2).unwrap_or_else(|_| panic!("{received}"));
+        let mail = mails.recv_timeout(ALERT_MESSAGE_TIMEOUT * 2).unwrap_or_else(|_| panic!("{received}"));
         // The `Subject` header is encoded only if it is not plain ASCII.
         let has_subject = mail.contains("Subject: komainu lb") || mail.contains("Subject: =?utf-8?");
         assert!(mail.contains("<ops@example.com>") && has_subject, "{mail}");

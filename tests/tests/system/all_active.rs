@@ -10,7 +10,7 @@ use std::str::FromStr;
 use std::time::{Duration, Instant};
 
 use komainu_lab::cluster::document::{Group, http_check_toml};
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::process::Process;
 use komainu_lab::standard::{self, CHECK_INTERVAL_MS, ECHO_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology, Topology};
@@ -20,11 +20,11 @@ use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_tests::bench::paths::load_nftables_rules;
 use komainu_tests::bird::{self, ROUTED_VIPS};
 use komainu_tests::tunnel_endpoint::TunnelEndpoint;
-use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, with_tolerant_checks};
+use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, with_tolerant_health_checks};
 use nix::sys::signal::Signal;
 
 /// For each service: its name, forwarding mode, port and the name prefix of its backends.
-const SERVICES: [(&str, &str, u16, &str); 3] = [
+const TEST_SERVICE_SPECS: [(&str, &str, u16, &str); 3] = [
     ("direct", "dsr", ECHO_PORT, "be"),
     ("through", "nat-transparent", ECHO_PORT + 1, "bi"),
     ("tunnelled", "tunnel", ECHO_PORT + 2, "be"),
@@ -32,12 +32,12 @@ const SERVICES: [(&str, &str, u16, &str); 3] = [
 /// The port on which backends are health-checked through their tunnels.
 const HEALTH_CHECK_PORT: u16 = 8001;
 /// Interval at which a long-lived connection exchanges a byte.
-const EXCHANGE_INTERVAL: Duration = Duration::from_secs(2);
+const ECHO_EXCHANGE_INTERVAL: Duration = Duration::from_secs(2);
 /// Connect timeout for new connections. It allows for two lost SYNs.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Balancers behind a router, and the clients that connect through them.
-struct EcmpSite {
+struct EcmpFixture {
     test_bed: TestBed,
     bird_processes: BTreeMap<String, Process>,
     connection_pools: Vec<(&'static str, ConnectionPool)>,
@@ -45,42 +45,50 @@ struct EcmpSite {
 }
 
 /// Returns a configuration in which each service has `servers` backends.
-fn document(bed: &TestBed, servers: usize) -> Document {
+fn config_with_backend_count(bed: &TestBed, servers: usize) -> ClusterConfigBuilder {
     document_with_vips(bed, servers, &ROUTED_VIPS)
 }
 
-/// Like [`document`], but the group has only the given VIPs. The services use the first one.
-fn document_with_vips(bed: &TestBed, servers: usize, vips: &[IpAddr]) -> Document {
+/// Like [`config_with_backend_count`], but the group has only the given VIPs. The services use the first one.
+fn document_with_vips(bed: &TestBed, servers: usize, vips: &[IpAddr]) -> ClusterConfigBuilder {
     let lab = &bed.cluster.lab;
     let extra = "announce = \"route\"\nall_active = true".to_owned();
-    let group =
-        Group { vips: vips.to_vec(), snat: Vec::new(), extra_toml: extra, ..standard::web_group(lab) };
-    SERVICES.iter().fold(Document::default().with_group(group), |document, (name, mode, port, _)| {
-        let is_tunnel = *mode == "tunnel";
-        let own_port = if is_tunnel { *port } else { ECHO_PORT };
-        let mut service = standard::standard_service(lab, name, ROUTED_VIPS[0], *port, "tcp", mode, own_port);
-        if is_tunnel {
-            service.extra_toml = "encapsulation = \"ipip\"".to_owned();
-            service.health_toml = http_check_toml(HEALTH_CHECK_PORT, CHECK_INTERVAL_MS);
-        }
-        service.backends.truncate(servers);
-        document.with_service(with_tolerant_checks(service))
-    })
+    let group = Group {
+        vips: vips.to_vec(),
+        snat_addresses: Vec::new(),
+        extra_toml: extra,
+        ..standard::web_group(lab)
+    };
+    TEST_SERVICE_SPECS.iter().fold(
+        ClusterConfigBuilder::default().with_group(group),
+        |document, (name, mode, port, _)| {
+            let is_tunnel = *mode == "tunnel";
+            let own_port = if is_tunnel { *port } else { ECHO_PORT };
+            let mut service =
+                standard::standard_service(lab, name, ROUTED_VIPS[0], *port, "tcp", mode, own_port);
+            if is_tunnel {
+                service.extra_toml = "encapsulation = \"ipip\"".to_owned();
+                service.health_toml = http_check_toml(HEALTH_CHECK_PORT, CHECK_INTERVAL_MS);
+            }
+            service.backends.truncate(servers);
+            document.with_service(with_tolerant_health_checks(service))
+        },
+    )
 }
 
-impl EcmpSite {
+impl EcmpFixture {
     /// Starts `balancers` active balancers and prepares one more that has not joined yet. Opens
     /// `held` connections per mode, half of them before a change of backends.
-    fn start(machine: MachineUsage, balancers: u8, held: usize) -> EcmpSite {
+    fn start(machine: MachineUsage, balancers: u8, held: usize) -> EcmpFixture {
         let sizes = StandardTopology {
-            service_backends: 4,
-            inside_backends: 4,
+            service_segment_backend_count: 4,
+            inside_segment_backend_count: 4,
             has_remote_client: true,
-            balancers: balancers + 1,
+            balancer_count: balancers + 1,
             has_witness: false,
         };
         let mut topology: Topology = sizes.into();
-        for n in 1..=sizes.service_backends {
+        for n in 1..=sizes.service_segment_backend_count {
             topology.host_mut(&format!("be{n}")).loopback_addresses.extend(ROUTED_VIPS);
         }
         let mut bed = TestBed::new_stopped(machine, topology);
@@ -94,7 +102,7 @@ impl EcmpSite {
             ListenSpec::TcpEcho((ROUTED_VIPS[0], ECHO_PORT + 2).into()),
             ListenSpec::Http((ROUTED_VIPS[0], HEALTH_CHECK_PORT).into()),
         ];
-        let servers = (1..=sizes.service_backends).map(|n| {
+        let servers = (1..=sizes.service_segment_backend_count).map(|n| {
             let host = bed.host(&format!("be{n}"));
             (Server::start(host, "vip", &listens).unwrap(), TunnelEndpoint::open(host, ROUTED_VIPS).unwrap())
         });
@@ -103,7 +111,7 @@ impl EcmpSite {
         let names = bed.cluster.node_names();
         let mut birds = BTreeMap::new();
         for host in names.iter().map(String::as_str).chain(["router"]) {
-            birds.insert(host.to_owned(), bird::start(&bed.cluster.lab, host));
+            birds.insert(host.to_owned(), bird::start_bird(&bed.cluster.lab, host));
         }
         for node in &names {
             let section = bird::routing_config_section(&bed.cluster.lab, node);
@@ -121,10 +129,10 @@ impl EcmpSite {
             std::fs::write(file, known.replace(&peer, "")).unwrap();
             bed.cluster.start(node).unwrap();
         }
-        bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
-        bed.cluster.apply("lb1", &document(&bed, 3)).unwrap();
-        bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
-        let mut site = EcmpSite {
+        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.cluster.apply_config("lb1", &config_with_backend_count(&bed, 3)).unwrap();
+        bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        let mut site = EcmpFixture {
             test_bed: bed,
             bird_processes: birds,
             connection_pools: Vec::new(),
@@ -133,29 +141,29 @@ impl EcmpSite {
         site.wait_for_active_balancers(balancers.into());
         site.open_connections(held / 2);
         // After this change the Maglev tables map some existing connections to a different backend.
-        site.test_bed.cluster.apply("lb1", &document(&site.test_bed, 4)).unwrap();
-        for (service, _, _, kind) in SERVICES {
+        site.test_bed.cluster.apply_config("lb1", &config_with_backend_count(&site.test_bed, 4)).unwrap();
+        for (service, _, _, kind) in TEST_SERVICE_SPECS {
             site.test_bed
                 .cluster
                 .cli_expect_success("lb1", &["backend", "drain", &format!("{service}/{kind}1")])
                 .unwrap();
         }
-        site.test_bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
+        site.test_bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         site.open_connections(held - held / 2);
         site
     }
 
     /// Opens `count` more long-lived connections per mode.
     fn open_connections(&mut self, count: usize) {
-        for (service, _, port, _) in SERVICES {
+        for (service, _, port, _) in TEST_SERVICE_SPECS {
             let pool = ConnectionPool::start(
                 self.test_bed.host("far"),
                 (ROUTED_VIPS[0], port).into(),
                 count,
-                EXCHANGE_INTERVAL,
+                ECHO_EXCHANGE_INTERVAL,
             )
             .unwrap();
-            pool.fill(CONDITION_TIMEOUT).unwrap();
+            pool.open_missing_connections(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
             self.connection_pools.push((service, pool));
         }
     }
@@ -167,9 +175,14 @@ impl EcmpSite {
         let forwards = |s: &komainu_lab::cluster::Status| s.groups.iter().any(|g| g.active.len() == count);
         self.test_bed
             .cluster
-            .wait_for_status(&asked, &format!("{count} balancers to forward"), CONDITION_TIMEOUT, forwards)
+            .wait_for_status(
+                &asked,
+                &format!("{count} balancers to forward"),
+                CLUSTER_STATE_WAIT_TIMEOUT,
+                forwards,
+            )
             .unwrap();
-        wait_for(&format!("{count} routes"), CONDITION_TIMEOUT, || match self.next_hop_count() {
+        wait_for(&format!("{count} routes"), CLUSTER_STATE_WAIT_TIMEOUT, || match self.next_hop_count() {
             ways if ways == count => Ok(()),
             ways => Err(format!("the router has {ways} routes")),
         })
@@ -178,7 +191,7 @@ impl EcmpSite {
 
     /// Returns the number of next hops that the router has for the first VIP.
     fn next_hop_count(&self) -> usize {
-        let shown = self.test_bed.host("router").run(|| {
+        let shown = self.test_bed.host("router").run_in_namespace(|| {
             Command::new("ip")
                 .args(["-4", "route", "show", &ROUTED_VIPS[0].to_string()])
                 .output()
@@ -190,15 +203,16 @@ impl EcmpSite {
 
     /// Runs `event` and asserts that no existing connection breaks and no new connection fails.
     /// Then restarts every balancer that the event removed.
-    fn check_connections_during(
+    fn assert_connections_survive(
         &mut self,
         what: &str,
-        event: impl FnOnce(&mut EcmpSite),
+        event: impl FnOnce(&mut EcmpFixture),
     ) -> Vec<ChurnReport> {
         let before = self.next_hop_count();
-        let new = SERVICES.map(|(_, _, port, _)| {
-            let every =
-                Duration::from_millis(number_from_env("KOMAINU_EVERY_MS", 10) * SERVICES.len() as u64);
+        let new = TEST_SERVICE_SPECS.map(|(_, _, port, _)| {
+            let every = Duration::from_millis(
+                number_from_env("KOMAINU_EVERY_MS", 10) * TEST_SERVICE_SPECS.len() as u64,
+            );
             ChurnClient::start(
                 self.test_bed.host("far"),
                 (ROUTED_VIPS[0], port).into(),
@@ -210,8 +224,9 @@ impl EcmpSite {
         let began = Instant::now();
         event(self);
         self.assert_no_connection_broke(what);
-        let reports: Vec<ChurnReport> = new.into_iter().map(ChurnClient::finish).collect();
-        for (report, (service, ..)) in reports.iter().zip(SERVICES) {
+        let reports: Vec<ChurnReport> =
+            new.into_iter().map(ChurnClient::stop_after_pending_connects).collect();
+        for (report, (service, ..)) in reports.iter().zip(TEST_SERVICE_SPECS) {
             println!(
                 "{what}: {service}: {} of {} new connections failed, none for {:?}; {} were late, begun within {:?}; {:?} in all",
                 report.failed,
@@ -236,7 +251,7 @@ impl EcmpSite {
             self.test_bed.cluster.start(&node).unwrap();
             self.bird_processes
                 .entry(node.clone())
-                .or_insert_with(|| bird::start(&self.test_bed.cluster.lab, &node));
+                .or_insert_with(|| bird::start_bird(&self.test_bed.cluster.lab, &node));
         }
         self.wait_for_active_balancers(before.max(running));
         self.assert_no_connection_broke(&format!("{what}, after recovery"));
@@ -245,7 +260,7 @@ impl EcmpSite {
 
     fn assert_no_connection_broke(&self, what: &str) {
         for (service, pool) in &self.connection_pools {
-            let liveness = pool.check_liveness(CONDITION_TIMEOUT);
+            let liveness = pool.check_liveness(CLUSTER_STATE_WAIT_TIMEOUT);
             println!(
                 "{what}: {service}: {} alive, {} broken, {} silent",
                 liveness.alive, liveness.broken, liveness.unresponsive
@@ -256,7 +271,7 @@ impl EcmpSite {
 
     /// Returns the group's owner if `owner` is set, and otherwise another balancer.
     fn pick_balancer(&self, owner: bool) -> String {
-        let now = self.test_bed.cluster.wait_for_owner(GROUP_NAME, CONDITION_TIMEOUT).unwrap();
+        let now = self.test_bed.cluster.wait_for_owner(GROUP_NAME, CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         if owner {
             now
         } else {
@@ -269,16 +284,16 @@ impl EcmpSite {
     fn restart_after_vip_removal(&mut self, is_owner: bool) {
         let (victim, survivor) = (self.pick_balancer(is_owner), self.pick_balancer(!is_owner));
         let count = self.test_bed.cluster.running_nodes().len();
-        self.test_bed.cluster.apply(&survivor, &document(&self.test_bed, 4)).unwrap();
+        self.test_bed.cluster.apply_config(&survivor, &config_with_backend_count(&self.test_bed, 4)).unwrap();
         self.test_bed.cluster.sigkill(&victim);
         let reduced = document_with_vips(&self.test_bed, 4, &ROUTED_VIPS[..1]);
         // The killed balancer may have been the Raft leader.
-        wait_for("the VIP to be removed", CONDITION_TIMEOUT, || {
-            self.test_bed.cluster.apply(&survivor, &reduced).map_err(|error| error.to_string())
+        wait_for("the VIP to be removed", CLUSTER_STATE_WAIT_TIMEOUT, || {
+            self.test_bed.cluster.apply_config(&survivor, &reduced).map_err(|error| error.to_string())
         })
         .unwrap();
         self.test_bed.cluster.start(&victim).unwrap();
-        self.test_bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+        self.test_bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         self.wait_for_active_balancers(count);
     }
 
@@ -287,11 +302,12 @@ impl EcmpSite {
         let names = self.test_bed.cluster.node_names();
         let (number, name) = (names.len().to_string(), names.last().unwrap());
         let address = self.test_bed.cluster.cluster_address(name).to_string();
-        let joined = self.test_bed.cluster.cli("lb1", &["node", "join", &number, name, &address]).unwrap();
+        let joined =
+            self.test_bed.cluster.run_cli_on_node("lb1", &["node", "join", &number, name, &address]).unwrap();
         assert!(joined.stderr.contains("will join as soon as it sends heartbeats"), "{joined:?}");
         self.test_bed.cluster.start(name).unwrap();
         let count = self.test_bed.cluster.running_nodes().len();
-        self.test_bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+        self.test_bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         self.wait_for_active_balancers(count);
     }
 }
@@ -299,20 +315,20 @@ impl EcmpSite {
 /// Connections must survive when one balancer is killed, one joins, and one is stopped.
 #[test]
 fn connections_survive_balancers_joining_and_leaving() {
-    let mut site = EcmpSite::start(MachineUsage::Exclusive, 3, 120);
-    site.check_connections_during("the owner is killed", |site| {
+    let mut site = EcmpFixture::start(MachineUsage::Exclusive, 3, 120);
+    site.assert_connections_survive("the owner is killed", |site| {
         let owner = site.pick_balancer(true);
         site.test_bed.cluster.sigkill(&owner);
     });
     for is_owner in [false, true] {
-        site.check_connections_during("a balancer restarts after missing the removal of a VIP", |site| {
+        site.assert_connections_survive("a balancer restarts after missing the removal of a VIP", |site| {
             site.restart_after_vip_removal(is_owner)
         });
     }
-    site.check_connections_during("a fourth balancer joins", EcmpSite::join_last_balancer);
-    site.check_connections_during("a balancer is stopped", |site| {
+    site.assert_connections_survive("a fourth balancer joins", EcmpFixture::join_last_balancer);
+    site.assert_connections_survive("a balancer is stopped", |site| {
         let other = site.pick_balancer(false);
-        assert!(site.test_bed.cluster.terminate(&other, CONDITION_TIMEOUT).unwrap().success());
+        assert!(site.test_bed.cluster.terminate(&other, CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success());
     });
 }
 
@@ -326,33 +342,33 @@ fn number_from_env<N: FromStr>(variable: &str, otherwise: N) -> N {
 #[test]
 #[ignore = "benchmark that takes several minutes"]
 fn thousand_connections_survive_every_kind_of_balancer_failure() {
-    let mut site = EcmpSite::start(
+    let mut site = EcmpFixture::start(
         MachineUsage::Exclusive,
         number_from_env("KOMAINU_BALANCERS", 4),
         number_from_env("KOMAINU_HELD", 1000),
     );
     for owner in [false, true] {
         let who = if owner { "the owner" } else { "another" };
-        site.check_connections_during(&format!("{who} is killed"), |site| {
+        site.assert_connections_survive(&format!("{who} is killed"), |site| {
             let name = site.pick_balancer(owner);
             site.test_bed.cluster.sigkill(&name);
         });
-        site.check_connections_during(&format!("{who} loses power"), |site| {
+        site.assert_connections_survive(&format!("{who} loses power"), |site| {
             let name = site.pick_balancer(owner);
             bird::power_off(&mut site.test_bed.cluster, site.bird_processes.remove(&name).unwrap(), &name);
         });
-        site.check_connections_during(&format!("{who} is paused for 5 s"), |site| {
+        site.assert_connections_survive(&format!("{who} is paused for 5 s"), |site| {
             let name = site.pick_balancer(owner);
-            site.test_bed.cluster.signal(&name, Signal::SIGSTOP);
+            site.test_bed.cluster.send_signal_to_node(&name, Signal::SIGSTOP);
             std::thread::sleep(Duration::from_secs(5));
-            site.test_bed.cluster.signal(&name, Signal::SIGCONT);
+            site.test_bed.cluster.send_signal_to_node(&name, Signal::SIGCONT);
         });
-        site.check_connections_during(&format!("{who} is upgraded"), |site| {
+        site.assert_connections_survive(&format!("{who} is upgraded"), |site| {
             let name = site.pick_balancer(owner);
-            assert!(site.test_bed.cluster.terminate(&name, CONDITION_TIMEOUT).unwrap().success());
+            assert!(site.test_bed.cluster.terminate(&name, CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success());
         });
     }
-    site.check_connections_during("another balancer joins", EcmpSite::join_last_balancer);
+    site.assert_connections_survive("another balancer joins", EcmpFixture::join_last_balancer);
 }
 
 /// Measures, for comparison, how many connections break when a node leaves a setup like that of
@@ -364,9 +380,9 @@ fn node_local_random_selection_breaks_connections_when_a_node_leaves() {
     const NODE_COUNT: u8 = 4;
     let held = number_from_env("KOMAINU_HELD", 1000);
     let sizes = StandardTopology {
-        service_backends: 4,
+        service_segment_backend_count: 4,
         has_remote_client: true,
-        balancers: NODE_COUNT,
+        balancer_count: NODE_COUNT,
         ..StandardTopology::default()
     };
     let bed = TestBed::new_stopped(MachineUsage::Exclusive, sizes);
@@ -394,16 +410,20 @@ fn node_local_random_selection_breaks_connections_when_a_node_leaves() {
         for node in nodes {
             ip.args(["nexthop", "via", &bed.host(node).ipv4_address(SERVICE_SEGMENT).to_string()]);
         }
-        assert!(router.run(|| ip.status().unwrap().success()));
+        assert!(router.run_in_namespace(|| ip.status().unwrap().success()));
     };
     spread_over(&nodes);
-    let pool =
-        ConnectionPool::start(bed.host("far"), (ROUTED_VIPS[0], ECHO_PORT).into(), held, EXCHANGE_INTERVAL)
-            .unwrap();
-    pool.fill(CONDITION_TIMEOUT).unwrap();
-    assert_eq!(pool.check_liveness(CONDITION_TIMEOUT).alive, held);
+    let pool = ConnectionPool::start(
+        bed.host("far"),
+        (ROUTED_VIPS[0], ECHO_PORT).into(),
+        held,
+        ECHO_EXCHANGE_INTERVAL,
+    )
+    .unwrap();
+    pool.open_missing_connections(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    assert_eq!(pool.check_liveness(CLUSTER_STATE_WAIT_TIMEOUT).alive, held);
     spread_over(&nodes[1..]);
-    let liveness = pool.check_liveness(CONDITION_TIMEOUT);
+    let liveness = pool.check_liveness(CLUSTER_STATE_WAIT_TIMEOUT);
     println!(
         "one of {NODE_COUNT} nodes leaves: {} of {held} connections survive, {} break, {} hang",
         liveness.alive, liveness.broken, liveness.unresponsive

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, find_test_binary, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, find_test_binary, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_tests::{MachineUsage, TestBed, toml_with_extra_service};
 
@@ -64,7 +64,7 @@ fn playbooks_apply_idempotently_and_update_backends_one_at_a_time() {
         assert!(drained.clone().all(|backend| backend["address"] == *machine), "{then:?}");
         assert_eq!(drained.count(), 4, "expected a drain in web, talk, echo and extra: {then:?}");
     }
-    wait_for("all backends to be enabled again", CONDITION_TIMEOUT, || {
+    wait_for("all backends to be enabled again", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let status = bed.cluster.status("lb1").unwrap();
         let out = status.services.iter().flat_map(|s| &s.backends).find(|b| b.admin != "enabled");
         out.map_or(Ok(()), |out| Err(format!("{out:?}")))

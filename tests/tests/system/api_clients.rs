@@ -5,9 +5,9 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::input_limits::{ADMIN_ADDRESS, ApiCluster};
+use crate::input_limits::{ADMIN_ADDRESS, AdminApiFixture};
 
-fn get_json(api: &ApiCluster, path: &str) -> Value {
+fn get_json(api: &AdminApiFixture, path: &str) -> Value {
     let reply = api.curl("viewer", path, &["--header", "accept: application/json"]);
     serde_json::from_str(reply.body()).unwrap_or_else(|error| Value::String(format!("not JSON: {error}")))
 }
@@ -26,7 +26,7 @@ fn visit_objects(value: &Value, visit: &mut impl FnMut(&Value)) {
 
 #[test]
 fn openapi_description_and_streaming_calls_suit_generated_clients() {
-    let api = ApiCluster::start();
+    let api = AdminApiFixture::start();
     let mut failures = Vec::new();
     let description = get_json(&api, "/openapi.json");
     let schemas = &description["components"]["schemas"];
@@ -87,7 +87,7 @@ fn run_command(command: &mut Command) -> Result<(), String> {
 #[test]
 #[ignore = "needs openapi-generator-cli, Java, Go and Python; run `make api-clients`"]
 fn generated_go_and_python_clients_decode_real_responses() {
-    let api = ApiCluster::start();
+    let api = AdminApiFixture::start();
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("api_clients");
     std::fs::write(api.certificate_dir.join("openapi.json"), get_json(&api, "/openapi.json").to_string())
         .unwrap();
@@ -115,8 +115,8 @@ fn generated_go_and_python_clients_decode_real_responses() {
     let go = command(api.certificate_dir.join("go-check").to_str().unwrap(), &[&url]);
     let mut python = command("python3", &[sources.join("check.py").to_str().unwrap(), &url]);
     python.env("PYTHONPATH", "python");
-    let failures =
-        [go, python].map(|mut client| api.test_bed.host(&api.owner).run(|| run_command(&mut client)).err());
+    let failures = [go, python]
+        .map(|mut client| api.test_bed.host(&api.owner).run_in_namespace(|| run_command(&mut client)).err());
     let failures: Vec<String> = failures.into_iter().flatten().collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }

@@ -6,10 +6,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
-use komainu_tests::{MachineUsage, TestBed, vip, with_tolerant_checks};
+use komainu_tests::{MachineUsage, TestBed, vip, with_tolerant_health_checks};
 use serde_json::Value;
 
 const BACKEND_HOST_NAME: &str = "app.example";
@@ -34,7 +34,7 @@ fn use_private_hosts_file(bed: &mut TestBed) -> PathBuf {
 
 /// Returns the address of a backend, or an error if the backend is not up.
 fn backend_address(bed: &TestBed, server: &str) -> Result<IpAddr, String> {
-    let status: Value = bed.cluster.cli_json("lb1", &["status"]).map_err(|e| e.to_string())?;
+    let status: Value = bed.cluster.run_cli_and_parse_json("lb1", &["status"]).map_err(|e| e.to_string())?;
     let all = status["services"][0]["backends"].as_array().ok_or("no backends")?;
     let found = all.iter().find(|b| b["name"] == server).ok_or("no such backend")?;
     let address = found["address"].as_str().and_then(|at| at.parse().ok());
@@ -42,7 +42,7 @@ fn backend_address(bed: &TestBed, server: &str) -> Result<IpAddr, String> {
 }
 
 fn wait_for_backend_address(bed: &TestBed, server: &str, address: IpAddr) {
-    wait_for(&format!("{server} to serve at {address}"), CONDITION_TIMEOUT * 2, || {
+    wait_for(&format!("{server} to serve at {address}"), CLUSTER_STATE_WAIT_TIMEOUT * 2, || {
         match backend_address(bed, server)? {
             at if at == address => Ok(()),
             at => Err(format!("the backend is at {at}")),
@@ -55,7 +55,7 @@ fn wait_for_backend_address(bed: &TestBed, server: &str, address: IpAddr) {
 fn backends_follow_their_dns_name_and_keep_their_address_if_it_does_not_resolve() {
     let mut bed = TestBed::new_stopped(
         MachineUsage::Shared,
-        StandardTopology { service_backends: 4, ..StandardTopology::default() },
+        StandardTopology { service_segment_backend_count: 4, ..StandardTopology::default() },
     );
     let hosts = use_private_hosts_file(&mut bed);
     let resolve_to = |all: &[IpAddr]| {
@@ -65,16 +65,16 @@ fn backends_follow_their_dns_name_and_keep_their_address_if_it_does_not_resolve(
     let [first, second, third, fourth] =
         ["be1", "be2", "be3", "be4"].map(|name| bed.host(name).ipv4_address(SERVICE_SEGMENT));
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let lab = &bed.cluster.lab;
     // All backends use the same DNS name.
     let document = |servers: &[(&str, IpAddr)]| {
         let mut service = standard::standard_service(lab, "app", vip(0), 80, "tcp", "nat", BACKEND_HTTP_PORT);
         service.backends =
             servers.iter().map(|(name, at)| ((*name).to_owned(), (*at, BACKEND_HTTP_PORT).into())).collect();
-        let text = Document::default()
+        let text = ClusterConfigBuilder::default()
             .with_group(standard::web_group(lab))
-            .with_service(with_tolerant_checks(service))
+            .with_service(with_tolerant_health_checks(service))
             .to_toml();
         let named = |text: String, (_, at): &(&str, IpAddr)| {
             text.replace(&format!("\"{at}\""), &format!("\"{BACKEND_HOST_NAME}\""))
@@ -83,24 +83,24 @@ fn backends_follow_their_dns_name_and_keep_their_address_if_it_does_not_resolve(
     };
     let alone = document(&[("old", first)]);
 
-    let refused = bed.cluster.try_apply("lb1", &alone).unwrap();
+    let refused = bed.cluster.try_apply_config("lb1", &alone).unwrap();
     assert!(!refused.status.success() && refused.stderr.contains(BACKEND_HOST_NAME), "{refused:?}");
     resolve_to(&[first]);
-    bed.cluster.try_apply("lb1", &alone).unwrap().require_success("apply").unwrap();
+    bed.cluster.try_apply_config("lb1", &alone).unwrap().require_success("apply").unwrap();
     let revision = bed.cluster.status("lb1").unwrap().cluster.revision.to_string();
     wait_for_backend_address(&bed, "old", first);
     // Applying the configuration again changes nothing, even if the name has gained addresses.
     resolve_to(&[second, first]);
-    let again = bed.cluster.try_apply("lb2", &alone).unwrap().require_success("apply").unwrap();
+    let again = bed.cluster.try_apply_config("lb2", &alone).unwrap().require_success("apply").unwrap();
     assert!(again.stdout.contains("nothing"), "{again:?}");
     // Regression test: a new backend listed before an existing one took over its address.
     let both = document(&[("new", second), ("old", first)]);
-    bed.cluster.try_apply("lb1", &both).unwrap().require_success("apply").unwrap();
+    bed.cluster.try_apply_config("lb1", &both).unwrap().require_success("apply").unwrap();
     wait_for_backend_address(&bed, "new", second);
     wait_for_backend_address(&bed, "old", first);
 
     resolve_to(&[]);
-    wait_for("a warning about the unresolvable name", CONDITION_TIMEOUT * 2, || {
+    wait_for("a warning about the unresolvable name", CLUSTER_STATE_WAIT_TIMEOUT * 2, || {
         let notices = bed.cluster.status("lb2").map_err(|e| e.to_string())?.notices;
         let about =
             notices.iter().any(|n| n.contains(BACKEND_HOST_NAME) && n.contains(&format!("stays at {first}")));
@@ -115,14 +115,14 @@ fn backends_follow_their_dns_name_and_keep_their_address_if_it_does_not_resolve(
     let moved =
         || ["new", "old"].iter().filter(|s| backend_address(&bed, s).is_ok_and(|at| at > second)).count();
     let some = || if moved() > 0 { Ok(()) } else { Err("no backend has moved".to_owned()) };
-    wait_for("a backend to move", CONDITION_TIMEOUT * 2, some).unwrap();
+    wait_for("a backend to move", CLUSTER_STATE_WAIT_TIMEOUT * 2, some).unwrap();
     let all = || if moved() == 2 { Ok(()) } else { Err("only one backend has moved".to_owned()) };
     wait_for("the second backend to move too", Duration::from_secs(7), all).unwrap();
     let now = backend_address(&bed, "old").unwrap();
     let exported = bed.cluster.cli_expect_success("lb1", &["export"]).unwrap().stdout;
     assert!(exported.contains(&format!("dns_name = \"{BACKEND_HOST_NAME}\"")), "{exported}");
     bed.cluster
-        .try_apply("lb1", &exported)
+        .try_apply_config("lb1", &exported)
         .unwrap()
         .require_success("apply the exported configuration")
         .unwrap();

@@ -7,7 +7,7 @@ mod name_server;
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::TcpStream;
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::StandardTopology;
 use komainu_tests::{LONG_LEASE_TIMING, MachineUsage, RESPONSE_TIMEOUT, TestBed, vip};
 use serde_json::Value;
@@ -16,7 +16,7 @@ use serde_json::Value;
 fn stopped_test_bed(service_backends: u8) -> TestBed {
     let bed = TestBed::new_stopped(
         MachineUsage::Shared,
-        StandardTopology { service_backends, ..StandardTopology::default() },
+        StandardTopology { service_segment_backend_count: service_backends, ..StandardTopology::default() },
     );
     bed.cluster
         .node_names()
@@ -27,24 +27,25 @@ fn stopped_test_bed(service_backends: u8) -> TestBed {
 
 /// Returns a service from the output of `status --json`.
 fn service_status(bed: &TestBed, node: &str, service: &str) -> Value {
-    let status: Value = bed.cluster.cli_json(node, &["status"]).unwrap();
+    let status: Value = bed.cluster.run_cli_and_parse_json(node, &["status"]).unwrap();
     status["services"].as_array().unwrap().iter().find(|s| s["name"] == service).unwrap().clone()
 }
 
 /// An open connection to the TCP echo server of a backend.
 #[derive(Debug)]
-struct Session {
+struct EchoConnection {
     stream: BufReader<TcpStream>,
     /// The lab host that accepted the connection.
     backend: String,
 }
 
-impl Session {
-    fn open(bed: &TestBed, port: u16) -> io::Result<Session> {
-        let stream =
-            bed.client().run(|| TcpStream::connect_timeout(&(vip(0), port).into(), RESPONSE_TIMEOUT))?;
+impl EchoConnection {
+    fn open(bed: &TestBed, port: u16) -> io::Result<EchoConnection> {
+        let stream = bed
+            .client()
+            .run_in_namespace(|| TcpStream::connect_timeout(&(vip(0), port).into(), RESPONSE_TIMEOUT))?;
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-        let mut session = Session { stream: BufReader::new(stream), backend: String::new() };
+        let mut session = EchoConnection { stream: BufReader::new(stream), backend: String::new() };
         session.backend = session.read_line()?;
         Ok(session)
     }
@@ -66,10 +67,10 @@ impl Session {
 /// Waits until a batch of new connections to `port` reaches exactly the backends in `hosts`, and
 /// returns those connections.
 #[track_caller]
-fn wait_until_served_by(bed: &TestBed, port: u16, hosts: &[&str]) -> Vec<Session> {
-    wait_for(&format!("port {port} to be served by {hosts:?}"), CONDITION_TIMEOUT * 2, || {
-        let sessions: io::Result<Vec<Session>> =
-            (0..10 * hosts.len()).map(|_| Session::open(bed, port)).collect();
+fn wait_until_served_by(bed: &TestBed, port: u16, hosts: &[&str]) -> Vec<EchoConnection> {
+    wait_for(&format!("port {port} to be served by {hosts:?}"), CLUSTER_STATE_WAIT_TIMEOUT * 2, || {
+        let sessions: io::Result<Vec<EchoConnection>> =
+            (0..10 * hosts.len()).map(|_| EchoConnection::open(bed, port)).collect();
         let sessions = sessions.map_err(|error| error.to_string())?;
         let reached: std::collections::BTreeSet<&str> = sessions.iter().map(|s| s.backend.as_str()).collect();
         if reached != hosts.iter().copied().collect() {

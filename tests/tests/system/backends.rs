@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Status, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Status, wait_for};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::{RequestLoop, send_requests};
 use komainu_lab::traffic::pinger::Pingers;
@@ -33,12 +33,12 @@ fn dead_backend_gets_no_requests_until_it_recovers() {
     let mut bed = TestBed::start_web_cluster(MachineUsage::Shared);
     let load = RequestLoop::start(bed.client(), http_address(0), Duration::from_millis(5), RESPONSE_TIMEOUT);
     bed.backends.get_mut("be2").unwrap().kill();
-    bed.cluster.wait_for_backend_health("web", "be2", "down", CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_backend_health("web", "be2", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let counts = bed.send_requests_until("be2 to get no requests", |t| t.failed == 0);
     assert!(counts.count_for_backend("be2") == 0 && counts.per_backend.len() == 2, "{counts:?}");
     load.take_counts();
     let mut answered = 0;
-    wait_for("50 more requests to be answered", CONDITION_TIMEOUT, || {
+    wait_for("50 more requests to be answered", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let meanwhile = load.take_counts();
         assert_eq!(meanwhile.failed, 0, "{meanwhile:?}");
         answered += meanwhile.success_count();
@@ -47,7 +47,7 @@ fn dead_backend_gets_no_requests_until_it_recovers() {
     .unwrap();
 
     bed.backends.get_mut("be2").unwrap().restart().unwrap();
-    bed.cluster.wait_for_backend_health("web", "be2", "up", CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_backend_health("web", "be2", "up", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let counts = bed.send_requests_until("be2 to get requests again", |t| t.count_for_backend("be2") > 0);
     assert_eq!(counts.failed, 0, "{counts:?}");
 }
@@ -72,7 +72,7 @@ fn owner_applies_health_changes_while_its_log_output_is_blocked() {
         .collect();
     bed.form_cluster(web_document);
     bed.backends.get_mut("be2").unwrap().kill();
-    bed.cluster.wait_for_backend_health("web", "be2", "down", CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_backend_health("web", "be2", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.send_requests_until("be2 to get no requests", |t| t.failed == 0 && t.count_for_backend("be2") == 0);
     drop(pipes);
 }
@@ -81,15 +81,15 @@ fn owner_applies_health_changes_while_its_log_output_is_blocked() {
 fn backend_that_returns_503_is_down_and_status_shows_the_reason() {
     let bed = TestBed::start_web_cluster(MachineUsage::Shared);
     bed.backends["be1"].set_healthy(false);
-    bed.cluster.wait_for_backend_health("web", "be1", "down", CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_backend_health("web", "be1", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     // Each node shows the result of its own latest health check, which may predate the failure or
     // may have timed out.
     let shows_reason = |s: &Status| s.backend("web", "be1").is_some_and(|b| b.reason.contains("503"));
     bed.cluster
-        .wait_for_status("lb2", "the reason to name status 503", CONDITION_TIMEOUT, shows_reason)
+        .wait_for_status("lb2", "the reason to name status 503", CLUSTER_STATE_WAIT_TIMEOUT, shows_reason)
         .unwrap();
     bed.backends["be1"].set_healthy(true);
-    bed.cluster.wait_for_backend_health("web", "be1", "up", CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_backend_health("web", "be1", "up", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 }
 
 fn connections_to_healthy_backends_survive_the_failure_of_another() {
@@ -97,12 +97,12 @@ fn connections_to_healthy_backends_survive_the_failure_of_another() {
     let old =
         Pingers::start(bed.client(), tcp_echo_address(0), CONNECTION_COUNT, PING_INTERVAL, RESPONSE_TIMEOUT)
             .unwrap();
-    assert!(old.wait_for_replies(3, CONDITION_TIMEOUT));
+    assert!(old.wait_for_replies(3, CLUSTER_STATE_WAIT_TIMEOUT));
     bed.backends.get_mut("be1").unwrap().kill();
-    bed.cluster.wait_for_backend_health("talk", "be1", "down", CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_backend_health("talk", "be1", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.backends.get_mut("be1").unwrap().restart().unwrap();
-    bed.cluster.wait_for_backend_health("talk", "be1", "up", CONDITION_TIMEOUT).unwrap();
-    assert!(old.wait_for_replies(10, CONDITION_TIMEOUT));
+    bed.cluster.wait_for_backend_health("talk", "be1", "up", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    assert!(old.wait_for_replies(10, CLUSTER_STATE_WAIT_TIMEOUT));
     for c in old.stop() {
         assert_eq!(c.error.is_some(), c.backend == "be1", "{c:?}");
     }
@@ -120,7 +120,7 @@ fn draining_backend_keeps_its_connections_and_gets_no_new_ones_even_after_failov
     let drained = |bed: &TestBed| {
         for name in bed.cluster.running_nodes() {
             bed.cluster
-                .wait_for_status(&name, "the backend to be draining", CONDITION_TIMEOUT, |s| {
+                .wait_for_status(&name, "the backend to be draining", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
                     s.backend("talk", "be3").is_some_and(|b| b.admin == "draining" && b.health == "up")
                 })
                 .unwrap();
@@ -137,13 +137,13 @@ fn draining_backend_keeps_its_connections_and_gets_no_new_ones_even_after_failov
             let report = new.report();
             if report.iter().all(|c| c.backend != "be3") { Ok(()) } else { Err(format!("{report:?}")) }
         };
-        wait_for("new connections to avoid be3", CONDITION_TIMEOUT, spared).unwrap();
+        wait_for("new connections to avoid be3", CLUSTER_STATE_WAIT_TIMEOUT, spared).unwrap();
         // Once the drain has taken effect, new connections must avoid the backend on the first
         // attempt.
         spared().unwrap();
     };
     drained(&bed);
-    assert!(old.wait_for_replies(20, CONDITION_TIMEOUT));
+    assert!(old.wait_for_replies(20, CLUSTER_STATE_WAIT_TIMEOUT));
     let report = old.stop();
     assert!(report.iter().all(|c| c.error.is_none()), "{report:?}");
     assert!(report.iter().filter(|c| c.backend == "be3").all(|c| c.reply_count >= 20), "{report:?}");
@@ -154,7 +154,7 @@ fn draining_backend_keeps_its_connections_and_gets_no_new_ones_even_after_failov
     drained(&bed);
 
     bed.cluster.cli_expect_success("wit", &["backend", "enable", "talk/be3"]).unwrap();
-    wait_for("be3 to take new connections", CONDITION_TIMEOUT, || {
+    wait_for("be3 to take new connections", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let new = Pingers::start(
             bed.client(),
             tcp_echo_address(0),
@@ -178,11 +178,11 @@ fn drain_wait_returns_when_the_last_connection_closes() {
         let waiting = scope
             .spawn(|| bed.cluster.cli_expect_success("lb1", &["backend", "drain", "talk/be2", "--wait"]));
         bed.cluster
-            .wait_for_status("lb2", "the backend to be draining", CONDITION_TIMEOUT, |s| {
+            .wait_for_status("lb2", "the backend to be draining", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
                 s.backend("talk", "be2").is_some_and(|b| b.admin == "draining")
             })
             .unwrap();
-        assert!(connections.wait_for_replies(30, CONDITION_TIMEOUT));
+        assert!(connections.wait_for_replies(30, CLUSTER_STATE_WAIT_TIMEOUT));
         assert!(!waiting.is_finished(), "drain --wait did not wait for the connections");
         drop(connections);
         waiting.join().unwrap().unwrap();
@@ -197,16 +197,18 @@ fn drain_exits_with_status_3_if_its_deadline_closes_connections() {
     let connections =
         Pingers::start(bed.client(), tcp_echo_address(0), CONNECTION_COUNT, PING_INTERVAL, RESPONSE_TIMEOUT)
             .unwrap();
-    assert!(connections.wait_for_replies(3, CONDITION_TIMEOUT));
+    assert!(connections.wait_for_replies(3, CLUSTER_STATE_WAIT_TIMEOUT));
     // The deadline must be long enough for `backend drain` to count the connections once before
     // they are closed.
     let drain = ["backend", "drain", "talk/be1", "--wait", "--deadline", "3s"];
-    let cut = bed.cluster.cli("lb1", &drain).unwrap();
+    let cut = bed.cluster.run_cli_on_node("lb1", &drain).unwrap();
     assert_eq!(cut.status.code(), Some(3), "{cut:?}");
     assert!(cut.stdout.contains("the deadline has passed with"), "{cut:?}");
     drop(connections);
-    let spared =
-        bed.cluster.cli("lb1", &["backend", "drain", "web/be1", "--wait", "--deadline", "30s"]).unwrap();
+    let spared = bed
+        .cluster
+        .run_cli_on_node("lb1", &["backend", "drain", "web/be1", "--wait", "--deadline", "30s"])
+        .unwrap();
     assert_eq!(spared.status.code(), Some(0), "{spared:?}");
 
     // Regression test: `backend drain` said that the backend's machine could be stopped although
@@ -226,7 +228,7 @@ fn backend_with_weight_0_or_disabled_gets_no_new_connections() {
     let bed = TestBed::start_web_cluster(MachineUsage::Shared);
     bed.cluster.cli_expect_success("lb2", &["backend", "weight", "web/be1", "0"]).unwrap();
     let without = |backend: &str, also: &str| {
-        wait_for(&format!("no request to go to {backend}"), CONDITION_TIMEOUT, || {
+        wait_for(&format!("no request to go to {backend}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
             let counts = send_requests(bed.client(), http_address(0), 40, RESPONSE_TIMEOUT);
             if counts.failed == 0
                 && counts.count_for_backend(backend) == 0
@@ -246,7 +248,7 @@ fn backend_with_weight_0_or_disabled_gets_no_new_connections() {
     assert_eq!((counts.count_for_backend("be3"), counts.failed), (40, 0), "{counts:?}");
     bed.cluster.cli_expect_success("lb2", &["backend", "enable", "web/be2"]).unwrap();
     bed.cluster.cli_expect_success("lb2", &["backend", "weight", "web/be1", "1"]).unwrap();
-    wait_for("all backends to get requests again", CONDITION_TIMEOUT, || {
+    wait_for("all backends to get requests again", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let counts = send_requests(bed.client(), http_address(0), 60, RESPONSE_TIMEOUT);
         if counts.per_backend.len() == 3 && counts.failed == 0 { Ok(()) } else { Err(format!("{counts:?}")) }
     })

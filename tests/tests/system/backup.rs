@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, CliOutput, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, CliOutput, wait_for};
 use komainu_tests::{MachineUsage, TestBed};
 
 fn run_backup_command(bed: &TestBed, node: &str, args: &[&str]) -> CliOutput {
     let all: Vec<&str> = ["backup"].iter().chain(args).copied().collect();
-    bed.cluster.cli(node, &all).unwrap()
+    bed.cluster.run_cli_on_node(node, &all).unwrap()
 }
 
 #[test]
@@ -53,7 +53,7 @@ fn cluster_is_restored_from_one_encrypted_backup_file() {
 
     let restore = |bed: &TestBed, passphrase: &str, more: &[&str]| {
         let args = [&["backup", "restore", &file, "--passphrase-file", passphrase], more].concat();
-        bed.cluster.cli_offline("lb1", &args).unwrap()
+        bed.cluster.run_offline_cli_command("lb1", &args).unwrap()
     };
     let refused = restore(&bed, &wrong, &["--no-start"]);
     assert!(refused.status.code() == Some(1) && refused.stderr.contains("passphrase"), "{refused:?}");
@@ -69,12 +69,14 @@ fn cluster_is_restored_from_one_encrypted_backup_file() {
     assert_eq!(std::fs::read_to_string(&key_file).unwrap(), key);
 
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let document = node_file.with_file_name("services.toml").display().to_string();
     bed.cluster.cli_expect_success("lb1", &["apply", &document]).unwrap();
     let body = |text: &str| text.lines().skip(1).collect::<Vec<_>>().join("\n");
     bed.cluster
-        .wait_for_status("wit", "the configuration to arrive", CONDITION_TIMEOUT, |s| !s.services.is_empty())
+        .wait_for_status("wit", "the configuration to arrive", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
+            !s.services.is_empty()
+        })
         .unwrap();
     assert_eq!(body(&bed.cluster.cli_expect_success("wit", &["export"]).unwrap().stdout), body(&exported));
     // Restore the users, which no configuration file contains. The active configuration is kept.
@@ -82,12 +84,12 @@ fn cluster_is_restored_from_one_encrypted_backup_file() {
     restore(&bed, &passphrase, &["--cluster-only", "--node", &socket])
         .require_success("backup restore")
         .unwrap();
-    wait_for("the witness to list the restored user", CONDITION_TIMEOUT, || {
+    wait_for("the witness to list the restored user", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let users = bed.cluster.cli_expect_success("wit", &["user", "list"]).unwrap().stdout;
         if users.contains("alice") && users.contains("operator") { Ok(()) } else { Err(users) }
     })
     .unwrap();
     bed.wait_for_owner();
-    bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.send_requests_until("the restored cluster to serve", |counts| counts.failed == 0);
 }

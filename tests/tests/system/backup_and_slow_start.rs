@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use komainu_lab::Lab;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, Status, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, Status, wait_for};
 use komainu_lab::traffic::http::send_requests;
 use komainu_lab::traffic::pinger::Pingers;
 use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address, tcp_echo_address, web_document};
@@ -21,8 +21,8 @@ const REQUESTS_PER_MEASUREMENT: u32 = 240;
 const SLOW_START_SETTING: &str = "slow_start_ms = 15000\n";
 
 /// Returns a field of a backend of the service `web` from `backend list --json`.
-fn backend_field(bed: &TestBed, backend: &str, name: &str) -> Value {
-    let list: Value = bed.cluster.cli_json("lb1", &["backend", "list", "web"]).unwrap();
+fn backend_json_field(bed: &TestBed, backend: &str, name: &str) -> Value {
+    let list: Value = bed.cluster.run_cli_and_parse_json("lb1", &["backend", "list", "web"]).unwrap();
     let found = list.as_array().unwrap().iter().find(|b| b["name"] == backend).unwrap();
     found[name].clone()
 }
@@ -35,10 +35,10 @@ fn backup_backend_serves_only_while_no_primary_backend_is_available() {
     let (before, after) = document.split_at(talk);
     let document =
         format!("{before}{}", after.replacen("name = \"be3\"\n", "name = \"be3\"\nbackup = true\n", 1));
-    bed.cluster.try_apply("wit", &document).unwrap().require_success("apply").unwrap();
+    bed.cluster.try_apply_config("wit", &document).unwrap().require_success("apply").unwrap();
 
     let all_at = |expected: &[&str]| {
-        wait_for(&format!("new connections at {expected:?} only"), CONDITION_TIMEOUT, || {
+        wait_for(&format!("new connections at {expected:?} only"), CLUSTER_STATE_WAIT_TIMEOUT, || {
             let new = Pingers::start(
                 bed.client(),
                 tcp_echo_address(0),
@@ -60,19 +60,19 @@ fn backup_backend_serves_only_while_no_primary_backend_is_available() {
     bed.cluster.cli_expect_success("lb1", &["backend", "disable", "talk/be2"]).unwrap();
     let on_backup = all_at(&["be3"]);
     bed.cluster
-        .wait_for_status("lb2", "a warning about the backup backend", CONDITION_TIMEOUT, notice)
+        .wait_for_status("lb2", "a warning about the backup backend", CLUSTER_STATE_WAIT_TIMEOUT, notice)
         .unwrap();
     bed.cluster.cli_expect_success("lb1", &["backend", "enable", "talk/be1"]).unwrap();
     drop(all_at(&["be1"]));
     // Existing connections stay on the backup backend.
-    assert!(on_backup.wait_for_replies(5, CONDITION_TIMEOUT));
+    assert!(on_backup.wait_for_replies(5, CLUSTER_STATE_WAIT_TIMEOUT));
     let report = on_backup.stop();
     assert!(report.iter().all(|c| c.error.is_none() && c.backend == "be3"), "{report:?}");
 }
 
 /// Returns [`web_document`] with health checks that survive a stall, but detect a dead backend
 /// within a few seconds.
-fn config_with_lenient_checks(lab: &Lab) -> Document {
+fn config_with_lenient_checks(lab: &Lab) -> ClusterConfigBuilder {
     let mut document = web_document(lab);
     for service in document.services_mut() {
         service.health_toml = service.health_toml.replace("fall = 3", "fall = 7");
@@ -85,22 +85,22 @@ fn slow_start_gives_a_recovered_backend_a_growing_share() {
     let mut bed = start_forwarding_cluster(MachineUsage::MostlyIdle, config_with_lenient_checks);
     let mut document = config_with_lenient_checks(&bed.cluster.lab);
     document.services_mut().iter_mut().for_each(|service| service.extra_toml += SLOW_START_SETTING);
-    bed.cluster.apply("lb2", &document).unwrap();
-    assert_eq!(backend_field(&bed, "be2", "slow_start_percent"), Value::Null);
+    bed.cluster.apply_config("lb2", &document).unwrap();
+    assert_eq!(backend_json_field(&bed, "be2", "slow_start_percent"), Value::Null);
     let held =
         Pingers::start(bed.client(), tcp_echo_address(0), CONNECTION_COUNT, PING_INTERVAL, RESPONSE_TIMEOUT)
             .unwrap();
     bed.backends.get_mut("be2").unwrap().kill();
-    bed.cluster.wait_for_backend_health("web", "be2", "down", CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_backend_health("web", "be2", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.backends.get_mut("be2").unwrap().restart().unwrap();
-    bed.cluster.wait_for_backend_health("web", "be2", "up", CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_backend_health("web", "be2", "up", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 
     // Measure the share of `be2` in rounds, and record its weight percentage before and after each,
     // because a round may span several steps on a busy machine. Run only one round per step. More
     // rounds would reuse the client's first ports, and the ports that its kernel does not reuse yet
     // are not spread evenly over the backends.
     let mut rounds: Vec<(f64, f64, f64)> = Vec::new();
-    let percent = || backend_field(&bed, "be2", "slow_start_percent").as_f64();
+    let percent = || backend_json_field(&bed, "be2", "slow_start_percent").as_f64();
     while let Some(before) = percent() {
         if rounds.last().is_some_and(|(_, last, _)| *last == before) {
             std::thread::sleep(SLOW_START_POLL_INTERVAL);
@@ -124,7 +124,7 @@ fn slow_start_gives_a_recovered_backend_a_growing_share() {
     let counts = bed.send_requests_until("be2 to have its full share", |t| t.count_for_backend("be2") >= 10);
     assert_eq!(counts.failed, 0, "{counts:?}");
     // No slow start step has moved an existing connection.
-    assert!(held.wait_for_replies(5, CONDITION_TIMEOUT));
+    assert!(held.wait_for_replies(5, CLUSTER_STATE_WAIT_TIMEOUT));
     for c in held.stop() {
         assert_eq!(c.error.is_some(), c.backend == "be2", "{c:?}");
     }

@@ -11,25 +11,29 @@ use std::time::{Duration, Instant};
 
 use komainu_lab::Lab;
 use komainu_lab::cluster::document::{Service, http_check_toml};
-use komainu_lab::cluster::{CONDITION_TIMEOUT, CliOutput, Document, Status, find_test_binary, wait_for};
+use komainu_lab::cluster::{
+    CLUSTER_STATE_WAIT_TIMEOUT, CliOutput, ClusterConfigBuilder, Status, find_test_binary, wait_for,
+};
 use komainu_lab::standard::{self, CHECK_INTERVAL_MS};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_tests::http_service::{self, PendingRequest, assert_response_ends_with, curl, proxy_pids};
 use komainu_tests::pki::{CertificateAuthority, IssuedCertificate};
-use komainu_tests::{GROUP_NAME, TestBed, vip, with_tolerant_checks};
+use komainu_tests::{GROUP_NAME, TestBed, vip, with_tolerant_health_checks};
 
-const HOST: &str = "shop.example";
-const URL: &str = "https://shop.example/";
+const SITE_HOST_NAME: &str = "shop.example";
+const SITE_URL: &str = "https://shop.example/";
 
-fn document(lab: &Lab) -> Document {
+fn https_site_config(lab: &Lab) -> ClusterConfigBuilder {
     let site = http_service::https_service(lab, "shop", 0, "hosts = [\"shop.example\"]");
-    Document::default().with_group(standard::web_group(lab)).with_service(with_tolerant_checks(site))
+    ClusterConfigBuilder::default()
+        .with_group(standard::web_group(lab))
+        .with_service(with_tolerant_health_checks(site))
 }
 
 /// Waits until `request` gets status 200. A proxy learns that a backend is up shortly after
 /// `status` shows it.
 fn wait_until_served(request: impl Fn() -> Result<String, String>) {
-    wait_for("a response with status 200", CONDITION_TIMEOUT, || {
+    wait_for("a response with status 200", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let response = request()?;
         if response.ends_with("\n200 2 ") { Ok(()) } else { Err(response) }
     })
@@ -44,16 +48,16 @@ fn run_openssl(dir: &Path, args: &str) {
 fn add_certificate(bed: &TestBed, node: &str, name: &str, files: &[PathBuf]) -> CliOutput {
     let files: Vec<String> = files.iter().map(|file| file.display().to_string()).collect();
     let args = ["certificate", "add", name].into_iter().chain(files.iter().map(String::as_str));
-    bed.cluster.cli(node, &args.collect::<Vec<_>>()).unwrap()
+    bed.cluster.run_cli_on_node(node, &args.collect::<Vec<_>>()).unwrap()
 }
 
 /// Changes the configuration so that the balancers start new proxy processes.
 fn restart_proxies(bed: &TestBed, cookie: &str) {
     let old = http_service::all_proxy_pids(bed);
-    let changed = document(&bed.cluster.lab)
+    let changed = https_site_config(&bed.cluster.lab)
         .to_toml()
         .replace("tls = true", &format!("tls = true\ncookie = \"{cookie}\""));
-    bed.cluster.try_apply("lb1", &changed).unwrap().require_success("apply").unwrap();
+    bed.cluster.try_apply_config("lb1", &changed).unwrap().require_success("apply").unwrap();
     http_service::wait_for_replaced_proxies(bed, &old);
 }
 
@@ -61,9 +65,9 @@ fn restart_proxies(bed: &TestBed, cookie: &str) {
 /// either accepted and then left HAProxy without any certificate, or rejected for the wrong reason.
 #[test]
 fn certificate_files_from_other_tools_are_accepted_or_rejected_with_advice() {
-    let (bed, authority) = http_service::start_cluster(&[HOST], |_| (), document);
+    let (bed, authority) = http_service::start_cluster(&[SITE_HOST_NAME], |_| (), https_site_config);
     let dir = bed.cluster.lab.dir().to_owned();
-    let IssuedCertificate { cert, key } = authority.issue("a", HOST);
+    let IssuedCertificate { cert, key } = authority.issue("a", SITE_HOST_NAME);
     let ca = authority.certificate_pem();
     let write = |name: &str, text: &str| {
         let file = dir.join(name);
@@ -120,7 +124,7 @@ fn certificate_files_from_other_tools_are_accepted_or_rejected_with_advice() {
 
     // A new proxy process loads all of these certificates.
     restart_proxies(&bed, "A");
-    assert_response_ends_with(&bed, vip(0), URL, &[], "\n200 2 ");
+    assert_response_ends_with(&bed, vip(0), SITE_URL, &[], "\n200 2 ");
 
     for (files, words) in [
         (vec![dir.join("own.pfx")], "openssl pkcs12 -in"),
@@ -140,7 +144,8 @@ fn certificate_files_from_other_tools_are_accepted_or_rejected_with_advice() {
     let large = write("large.pem", &(ca.repeat((8 << 20) / ca.len()) + &all));
     let refused = add_certificate(&bed, "lb1", "large", &[large]);
     assert!(!refused.status.success() && refused.stderr.contains("MiB"), "{refused:?}");
-    let refused = bed.cluster.cli("lb1", &["certificate", "remove", &"x".repeat(100_000)]).unwrap();
+    let refused =
+        bed.cluster.run_cli_on_node("lb1", &["certificate", "remove", &"x".repeat(100_000)]).unwrap();
     assert!(
         refused.stderr.contains("has 100000 bytes") && refused.stderr.len() < 1000,
         "{}",
@@ -158,7 +163,10 @@ fn certificate_files_from_other_tools_are_accepted_or_rejected_with_advice() {
             )
         })
         .collect();
-    let refused = bed.cluster.try_apply("lb1", &(document(&bed.cluster.lab).to_toml() + &servers)).unwrap();
+    let refused = bed
+        .cluster
+        .try_apply_config("lb1", &(https_site_config(&bed.cluster.lab).to_toml() + &servers))
+        .unwrap();
     assert!(refused.stderr.contains("n0") && refused.stderr.contains("more; fix these first"), "{refused:?}");
 }
 
@@ -173,7 +181,7 @@ fn directory_size(dir: &Path) -> u64 {
 }
 
 /// Makes `node` run with a private directory mounted over `/usr/sbin`, and returns that directory.
-fn use_private_sbin(bed: &mut TestBed, node: &str) -> PathBuf {
+fn mount_private_sbin(bed: &mut TestBed, node: &str) -> PathBuf {
     let dir = bed.cluster.lab.dir().join(format!("sbin-{node}"));
     fs::create_dir(&dir).unwrap();
     let program = dir.with_extension("sh");
@@ -196,11 +204,11 @@ fn certificate_rejected_by_haproxy_is_isolated_and_an_upgraded_haproxy_is_starte
     let mut sbin = PathBuf::new();
     let prepare = |bed: &mut TestBed| {
         // The witness has no HAProxy to validate certificates with. `lb1` gets a private copy.
-        use_private_sbin(bed, "wit");
-        sbin = use_private_sbin(bed, "lb1");
+        mount_private_sbin(bed, "wit");
+        sbin = mount_private_sbin(bed, "lb1");
         fs::copy("/usr/sbin/haproxy", sbin.join("haproxy")).unwrap();
     };
-    let (mut bed, _) = http_service::start_cluster(&[HOST], prepare, document);
+    let (mut bed, _) = http_service::start_cluster(&[SITE_HOST_NAME], prepare, https_site_config);
     let dir = bed.cluster.lab.dir().to_owned();
     run_openssl(
         &dir,
@@ -214,42 +222,52 @@ fn certificate_rejected_by_haproxy_is_isolated_and_an_upgraded_haproxy_is_starte
     for node in ["lb1", "lb2"] {
         let named = |s: &Status| s.has_warning_about("certificate_not_loaded", "short");
         bed.cluster
-            .wait_for_status(node, "a warning about the rejected certificate", CONDITION_TIMEOUT, named)
+            .wait_for_status(
+                node,
+                "a warning about the rejected certificate",
+                CLUSTER_STATE_WAIT_TIMEOUT,
+                named,
+            )
             .unwrap();
     }
     restart_proxies(&bed, "A");
-    assert_response_ends_with(&bed, vip(0), URL, &[], "\n200 2 ");
+    assert_response_ends_with(&bed, vip(0), SITE_URL, &[], "\n200 2 ");
     // Restart the owner, as after an upgrade.
     let owner = bed.wait_for_owner();
     bed.cluster.sigkill(&owner);
     bed.cluster.start(&owner).unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     http_service::wait_for_proxy_up(&bed, &owner, 2);
     for _ in 0..2 {
         let before = bed.wait_for_owner();
         bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME]).unwrap();
         bed.wait_for_owner_other_than(&before);
-        wait_for("the new owner's proxy to respond", CONDITION_TIMEOUT, || {
-            curl(&bed, vip(0), URL, &["--max-time", "1"])
+        wait_for("the new owner's proxy to respond", CLUSTER_STATE_WAIT_TIMEOUT, || {
+            curl(&bed, vip(0), SITE_URL, &["--max-time", "1"])
         })
         .unwrap();
     }
     bed.cluster.cli_expect_success("lb1", &["certificate", "remove", "short"]).unwrap();
     let is_gone = |s: &Status| !s.has_warning("certificate_not_loaded");
-    bed.cluster.wait_for_status(&owner, "the warning to clear", CONDITION_TIMEOUT, is_gone).unwrap();
+    bed.cluster.wait_for_status(&owner, "the warning to clear", CLUSTER_STATE_WAIT_TIMEOUT, is_gone).unwrap();
 
-    let old =
-        wait_for("exactly one proxy process", CONDITION_TIMEOUT, || match proxy_pids(&bed, "lb1")[..] {
+    let old = wait_for("exactly one proxy process", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        match proxy_pids(&bed, "lb1")[..] {
             [pid] => Ok(pid),
             ref more => Err(format!("{more:?}")),
-        });
+        }
+    });
     let old = old.unwrap();
     fs::copy("/usr/sbin/haproxy", sbin.join("haproxy.new")).unwrap();
     fs::rename(sbin.join("haproxy.new"), sbin.join("haproxy")).unwrap();
-    wait_for("the upgraded HAProxy to run", CONDITION_TIMEOUT, || match proxy_pids(&bed, "lb1")[..] {
-        [pid] if pid != old => Ok(()),
-        ref found => Err(format!("{found:?}")),
-    })
+    wait_for(
+        "the upgraded HAProxy to run",
+        CLUSTER_STATE_WAIT_TIMEOUT,
+        || match proxy_pids(&bed, "lb1")[..] {
+            [pid] if pid != old => Ok(()),
+            ref found => Err(format!("{found:?}")),
+        },
+    )
     .unwrap();
 }
 
@@ -275,29 +293,30 @@ fn latest_expiring_certificate_is_presented_and_an_intermediate_client_ca_works(
     let document = |lab: &Lab| {
         let issuing = fs::read_to_string(lab.dir().join("known.crt")).unwrap();
         let http = format!("hosts = [\"shop.example\"]\nclient_ca = '''{issuing}'''");
-        document(lab).with_service(with_tolerant_checks(http_service::https_service(lab, "staff", 1, &http)))
+        https_site_config(lab)
+            .with_service(with_tolerant_health_checks(http_service::https_service(lab, "staff", 1, &http)))
     };
-    let (bed, _) = http_service::start_cluster(&[HOST], prepare, document);
+    let (bed, _) = http_service::start_cluster(&[SITE_HOST_NAME], prepare, document);
     let dir = bed.cluster.lab.dir().to_owned();
     let as_client = |name: &str| {
         let [cert, key] = ["crt", "key"].map(|end| dir.join(format!("{name}.{end}")).display().to_string());
-        curl(&bed, vip(1), URL, &["--cert", &cert, "--key", &key])
+        curl(&bed, vip(1), SITE_URL, &["--cert", &cert, "--key", &key])
     };
     wait_until_served(|| as_client("anna"));
     assert!(as_client("mallory").is_err() && as_client("root").is_err());
-    assert!(curl(&bed, vip(1), URL, &[]).is_err());
+    assert!(curl(&bed, vip(1), SITE_URL, &[]).is_err());
 
     let newer = CertificateAuthority::new("newer authority");
     fs::write(dir.join("newer.pem"), newer.certificate_pem()).unwrap();
     let shown = |ca: &str| {
         let ca = dir.join(ca);
-        wait_for("the expected certificate to be presented", CONDITION_TIMEOUT, || {
-            http_service::curl_from_host(bed.client(), &ca, vip(0), URL, &[])
+        wait_for("the expected certificate to be presented", CLUSTER_STATE_WAIT_TIMEOUT, || {
+            http_service::curl_from_host(bed.client(), &ca, vip(0), SITE_URL, &[])
         })
         .unwrap();
     };
     shown(http_service::CA_FILE);
-    let IssuedCertificate { cert, key } = newer.issue_with_expiry_year("a", HOST, 5000);
+    let IssuedCertificate { cert, key } = newer.issue_with_expiry_year("a", SITE_HOST_NAME, 5000);
     fs::write(dir.join("renewed.pem"), cert + &newer.certificate_pem() + &key).unwrap();
     add_certificate(&bed, "lb1", "z-renewed", &[dir.join("renewed.pem")])
         .require_success("certificate add")
@@ -322,17 +341,20 @@ fn latest_expiring_certificate_is_presented_and_an_intermediate_client_ca_works(
         http_service::curl_from_host(bed.client(), &dir.join(ca), vip(0), "https://rsa.example/", &[])
     };
     // The host's own certificate is presented until the new proxy is running.
-    wait_for("the wildcard certificate to be presented", CONDITION_TIMEOUT, || match fetch("newer.pem") {
-        Err(why) if !why.contains("expired") => Err(why),
-        _ => Ok(()),
+    wait_for("the wildcard certificate to be presented", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        match fetch("newer.pem") {
+            Err(why) if !why.contains("expired") => Err(why),
+            _ => Ok(()),
+        }
     })
     .unwrap();
-    wait_for("the wildcard certificate to expire", CONDITION_TIMEOUT, || match fetch("newer.pem") {
+    wait_for("the wildcard certificate to expire", CLUSTER_STATE_WAIT_TIMEOUT, || match fetch("newer.pem") {
         Err(why) if why.contains("expired") || fetch("rsa.crt").is_ok() => Ok(()),
         other => Err(format!("{other:?}")),
     })
     .unwrap();
-    wait_for("the host's own certificate to be presented", CONDITION_TIMEOUT, || fetch("rsa.crt")).unwrap();
+    wait_for("the host's own certificate to be presented", CLUSTER_STATE_WAIT_TIMEOUT, || fetch("rsa.crt"))
+        .unwrap();
 }
 
 /// Regression test: a pending request kept waiting after its backend had died, was disabled or had
@@ -364,16 +386,16 @@ fn pending_requests_are_closed_when_their_backend_is_down_or_disabled() {
         ..http_service::https_service(lab, name, 0, "")
     };
     let document = |lab: &Lab| {
-        Document::default()
+        ClusterConfigBuilder::default()
             .with_group(standard::web_group(lab))
-            .with_service(with_tolerant_checks(silent(lab, "first", "be1", "")))
+            .with_service(with_tolerant_health_checks(silent(lab, "first", "be1", "")))
             .with_service(silent(lab, "second", "be2", ""))
-            .with_service(with_tolerant_checks(silent(lab, "kept", "be1", "dead_backend = \"keep\"")))
+            .with_service(with_tolerant_health_checks(silent(lab, "kept", "be1", "dead_backend = \"keep\"")))
     };
     let (bed, authority) =
         http_service::start_cluster(&["first.example", "second.example", "kept.example"], prepare, document);
     for (service, server) in [("first", "be1"), ("second", "be2"), ("kept", "be1")] {
-        bed.cluster.wait_for_backend_health(service, server, "up", CONDITION_TIMEOUT).unwrap();
+        bed.cluster.wait_for_backend_health(service, server, "up", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         wait_until_served(|| curl(&bed, vip(0), &format!("https://{service}.example/"), &[]));
     }
     let hold = |host| PendingRequest::start(&bed, &authority, host, &seen);
@@ -390,8 +412,8 @@ fn pending_requests_are_closed_when_their_backend_is_down_or_disabled() {
     let owner = bed.wait_for_owner();
     let old = proxy_pids(&bed, &owner);
     let more = document(&bed.cluster.lab).to_toml().replacen("tls = true", "tls = true\ncookie = \"A\"", 1);
-    bed.cluster.try_apply("lb1", &more).unwrap().require_success("apply").unwrap();
-    wait_for("a new proxy process", CONDITION_TIMEOUT, || {
+    bed.cluster.try_apply_config("lb1", &more).unwrap().require_success("apply").unwrap();
+    wait_for("a new proxy process", CLUSTER_STATE_WAIT_TIMEOUT, || {
         if proxy_pids(&bed, &owner).len() > old.len() { Ok(()) } else { Err(String::new()) }
     })
     .unwrap();
@@ -400,9 +422,10 @@ fn pending_requests_are_closed_when_their_backend_is_down_or_disabled() {
     for service in ["first/be1", "kept/be1"] {
         bed.cluster.cli_expect_success("lb1", &["backend", "disable", service]).unwrap();
     }
-    let took = ends(&disabled, CONDITION_TIMEOUT).max(ends(&also_disabled, CONDITION_TIMEOUT));
+    let took =
+        ends(&disabled, CLUSTER_STATE_WAIT_TIMEOUT).max(ends(&also_disabled, CLUSTER_STATE_WAIT_TIMEOUT));
     println!("backend disabled: request ended after {took:?}");
     bed.host("be2").set_link_up(SERVICE_SEGMENT, false).unwrap();
-    println!("backend down: request ended after {:?}", ends(&dead, CONDITION_TIMEOUT));
+    println!("backend down: request ended after {:?}", ends(&dead, CLUSTER_STATE_WAIT_TIMEOUT));
     assert!(!kept.has_ended());
 }

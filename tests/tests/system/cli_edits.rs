@@ -3,24 +3,24 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use komainu_lab::StandardTopology;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, HTTP_PORT};
 use komainu_lab::topology::addr;
 use komainu_lab::traffic::http::send_requests;
 use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, vip};
 use serde_json::{Value, json};
 
-type CheckFn = fn(&TestBed);
+type TestCaseFn = fn(&TestBed);
 
 /// Runs a command line on lb1, expects `code` as its exit status, and returns all its output.
 fn run_cli(bed: &TestBed, code: i32, line: &str) -> String {
-    let output = bed.cluster.cli("lb1", &line.split(' ').collect::<Vec<_>>()).unwrap();
+    let output = bed.cluster.run_cli_on_node("lb1", &line.split(' ').collect::<Vec<_>>()).unwrap();
     assert_eq!(output.status.code(), Some(code), "komainu {line}: {output:?}");
     output.stdout + &output.stderr
 }
 
 fn run_cli_json(bed: &TestBed, line: &str) -> Value {
-    bed.cluster.cli_json("lb1", &line.split(' ').collect::<Vec<_>>()).unwrap()
+    bed.cluster.run_cli_and_parse_json("lb1", &line.split(' ').collect::<Vec<_>>()).unwrap()
 }
 
 #[track_caller]
@@ -35,7 +35,7 @@ fn config_revision(bed: &TestBed) -> u64 {
 }
 
 fn wait_until_served(bed: &TestBed, port: u16) {
-    wait_for(&format!("responses on port {port}"), CONDITION_TIMEOUT, || {
+    wait_for(&format!("responses on port {port}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
         let counts = send_requests(bed.client(), (vip(0), port).into(), 5, RESPONSE_TIMEOUT);
         if counts.failed == 0 { Ok(()) } else { Err(format!("{counts:?}")) }
     })
@@ -46,8 +46,8 @@ fn wait_until_served(bed: &TestBed, port: u16) {
 fn cli_commands_alone_configure_a_working_service_on_an_empty_cluster() {
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
-    let (vip, snat) = (vip(0), addr::service_addresses(addr::FIRST_SNAT_HOST_NUMBER)[0]);
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    let (vip, snat) = (vip(0), addr::service_segment_addresses(addr::FIRST_SNAT_HOST_NUMBER)[0]);
     let add_group = format!("group add web --vip {vip} --snat {snat}");
 
     assert_contains(&run_cli(&bed, 0, &format!("{add_group} --dry-run")), &["+ group \"web\"", "dry run"]);
@@ -73,7 +73,7 @@ fn cli_commands_alone_configure_a_working_service_on_an_empty_cluster() {
 #[test]
 fn cli_edits_and_shows_individual_service_settings() {
     let bed = TestBed::start_web_cluster(MachineUsage::Shared);
-    let checks: [(&str, CheckFn); 8] = [
+    let checks: [(&str, TestCaseFn); 8] = [
         ("set and unset", set_and_unset_change_only_the_named_keys),
         ("invalid edits", invalid_edits_name_the_key_and_change_nothing),
         ("concurrent edits", concurrent_edits_are_never_lost),
@@ -136,7 +136,9 @@ fn concurrent_edits_are_never_lost(bed: &TestBed) {
         let outputs = std::thread::scope(|scope| {
             let value = value.as_str();
             let start = |(node, service): (&'static str, &'static str)| {
-                scope.spawn(move || cluster.cli(node, &["service", "set", service, value]).unwrap())
+                scope.spawn(move || {
+                    cluster.run_cli_on_node(node, &["service", "set", service, value]).unwrap()
+                })
             };
             edits.map(start).map(|thread| thread.join().unwrap())
         });
@@ -149,8 +151,8 @@ fn concurrent_edits_are_never_lost(bed: &TestBed) {
             assert!(is_conflict, "{output:?}");
         }
         for node in ["lb1", "lb2"] {
-            wait_for("exactly the successful edits to be active", CONDITION_TIMEOUT, || {
-                let export: Value = cluster.cli_json(node, &["export"]).unwrap();
+            wait_for("exactly the successful edits to be active", CLUSTER_STATE_WAIT_TIMEOUT, || {
+                let export: Value = cluster.run_cli_and_parse_json(node, &["export"]).unwrap();
                 let services = export["document"]["services"].as_array().unwrap();
                 let active = edits.map(|(_, name)| {
                     services.iter().any(|service| service["name"] == name && service["client_rate"] == rate)
@@ -189,7 +191,7 @@ fn export_without_defaults_applies_without_changes(bed: &TestBed) {
     let (full, compact) = (run_cli(bed, 0, "export"), run_cli(bed, 0, "export --no-defaults"));
     assert!(full.contains("udp_idle_ms") && !compact.contains("udp_idle_ms"), "{compact}");
     assert!(compact.lines().count() * 2 < full.lines().count(), "{compact}");
-    let applied = bed.cluster.try_apply("lb1", &compact).unwrap().require_success("apply").unwrap();
+    let applied = bed.cluster.try_apply_config("lb1", &compact).unwrap().require_success("apply").unwrap();
     assert_contains(&applied.stdout, &["nothing to change"]);
 }
 
@@ -225,7 +227,7 @@ fn misspelt_names_get_a_suggestion(bed: &TestBed) {
 
 fn drained_backend_is_labelled_and_survives_edits(bed: &TestBed) {
     run_cli(bed, 0, "backend drain talk/be1 --wait");
-    wait_for("the backend to be shown as drained", CONDITION_TIMEOUT, || {
+    wait_for("the backend to be shown as drained", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let listed = run_cli(bed, 0, "backend list talk");
         if listed.contains(" drained ") { Ok(()) } else { Err(listed) }
     })

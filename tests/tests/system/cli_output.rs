@@ -1,6 +1,6 @@
 //! Command output: every command reports what it did, and shows no stale information.
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_tests::{GROUP_NAME, MachineUsage, TestBed};
 
 use crate::cluster::start_with_lenient_health_checks;
@@ -22,8 +22,10 @@ fn backend_commands_print_the_new_state_deadline_and_revision() {
         let output = bed.cluster.cli_expect_success("lb2", args).unwrap();
         assert_eq!(output.stdout, text.replace('R', &revision.to_string()), "{args:?}");
     }
-    let json: serde_json::Value =
-        bed.cluster.cli_json("lb2", &["backend", "drain", "web/be3", "--deadline", "5m"]).unwrap();
+    let json: serde_json::Value = bed
+        .cluster
+        .run_cli_and_parse_json("lb2", &["backend", "drain", "web/be3", "--deadline", "5m"])
+        .unwrap();
     assert_eq!(json["backend"], "web/be3");
     assert_eq!(json["admin"], "draining");
     assert_eq!(json["deadline_ms"], 300_000);
@@ -60,7 +62,7 @@ fn eligibility_of_a_dead_node_is_shown_as_unknown() {
     let events = bed.cluster.cli_expect_success("wit", &["events"]).unwrap().stdout;
     let moved = events.lines().rfind(|line| line.contains(&format!("assigned to {next}"))).unwrap();
     assert!(moved.contains(&format!(": {owner} is ")) && moved.ends_with("  [cluster]"), "{moved}");
-    wait_for("the node's eligibility to be unknown", CONDITION_TIMEOUT, || match row(&bed) {
+    wait_for("the node's eligibility to be unknown", CLUSTER_STATE_WAIT_TIMEOUT, || match row(&bed) {
         text if text == "-" => Ok(()),
         text => Err(text),
     })
@@ -82,7 +84,7 @@ fn node_removed_while_down_is_reported_on_both_sides_and_can_rejoin() {
     bed.cluster.cli_expect_success("wit", &["node", "leave", &gone]).unwrap();
     bed.cluster.start(&gone).unwrap();
     let wait_for_warning = |bed: &TestBed, node: &str, code: &str| {
-        wait_for(&format!("{node} to warn: {code}"), CONDITION_TIMEOUT, || {
+        wait_for(&format!("{node} to warn: {code}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
             let warnings = bed.cluster.status(node).map_err(|e| e.to_string())?.warnings;
             let join = format!("komainu node join {id} {gone} {address} --role balancer");
             let is_shown = warnings.iter().any(|w| w.code == code && w.text.contains(&join));
@@ -91,12 +93,12 @@ fn node_removed_while_down_is_reported_on_both_sides_and_can_rejoin() {
         .unwrap();
     };
     // A removed node's ID cannot be given to a different node.
-    let other = bed.cluster.cli("wit", &["node", "join", id, "lb9", "192.0.2.250:7800"]).unwrap();
+    let other = bed.cluster.run_cli_on_node("wit", &["node", "join", id, "lb9", "192.0.2.250:7800"]).unwrap();
     assert!(other.status.code() == Some(1) && other.stderr.contains("that no node has had"), "{other:?}");
     wait_for_warning(&bed, &gone, "node_removed");
     wait_for_warning(&bed, "wit", "node_not_member");
     bed.cluster.cli_expect_success("wit", &["node", "join", id, &gone, &address]).unwrap();
-    wait_for("the warnings to clear", CONDITION_TIMEOUT, || {
+    wait_for("the warnings to clear", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let left = [gone.as_str(), "wit"].map(|node| bed.cluster.status(node).map(|s| s.warnings));
         let text = format!("{left:?}");
         if text.contains("node_removed") || text.contains("node_not_member") { Err(text) } else { Ok(()) }

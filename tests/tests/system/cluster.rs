@@ -3,23 +3,25 @@
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Cluster, Document, NodeSpec, find_test_binary, wait_for};
+use komainu_lab::cluster::{
+    CLUSTER_STATE_WAIT_TIMEOUT, Cluster, ClusterConfigBuilder, NodeSpec, find_test_binary, wait_for,
+};
 use komainu_lab::topology::StandardTopology;
 use komainu_lab::traffic::http::send_requests;
 use komainu_lab::vip_monitor::VipMonitor;
 use komainu_lab::{Lab, standard};
 use komainu_tests::{
-    GROUP_NAME, MachineUsage, RELAXED_TIMING, RESPONSE_TIMEOUT, RunPermit, TestBed, VIP_PROBE_INTERVAL,
-    configured_data_path, http_address, vip, web_document, with_tolerant_checks,
+    GROUP_NAME, MachineUsage, RELAXED_TIMING_TOML, RESPONSE_TIMEOUT, TestBed, TestRunPermit,
+    VIP_PROBE_INTERVAL, configured_data_path, http_address, vip, web_document, with_tolerant_health_checks,
 };
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 /// Returns the standard configuration ([`web_document`]) with health checks that tolerate a busy
 /// test machine.
-pub fn web_config_with_lenient_checks(lab: &Lab) -> Document {
+pub fn web_config_with_lenient_checks(lab: &Lab) -> ClusterConfigBuilder {
     let mut document = web_document(lab);
     for service in document.services_mut() {
-        *service = with_tolerant_checks(service.clone());
+        *service = with_tolerant_health_checks(service.clone());
     }
     document
 }
@@ -51,29 +53,29 @@ fn configuration_survives_a_restart_of_the_whole_cluster() {
     for gracefully in [false, true] {
         for name in bed.cluster.node_names() {
             if gracefully {
-                bed.cluster.terminate(&name, CONDITION_TIMEOUT).unwrap();
+                bed.cluster.terminate(&name, CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
             } else {
                 bed.cluster.sigkill(&name);
             }
         }
         bed.cluster.start_all().unwrap();
-        bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         for name in bed.cluster.node_names() {
             bed.cluster
-                .wait_for_status(&name, "the configuration to be restored", CONDITION_TIMEOUT, |s| {
+                .wait_for_status(&name, "the configuration to be restored", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
                     s.cluster.revision >= revision
                 })
                 .unwrap();
             // Draining a backend creates no configuration revision, so the node may not have
             // applied the drain yet.
-            wait_for(&format!("{name} to export the same configuration"), CONDITION_TIMEOUT, || {
+            wait_for(&format!("{name} to export the same configuration"), CLUSTER_STATE_WAIT_TIMEOUT, || {
                 let exported = export_config(&bed, &name);
                 if exported == before { Ok(()) } else { Err(exported) }
             })
             .unwrap();
         }
         bed.wait_for_owner();
-        bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
+        bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         let counts = send_requests(bed.client(), http_address(0), 40, RESPONSE_TIMEOUT);
         assert_eq!((counts.failed, counts.count_for_backend("be2")), (0, 0), "{counts:?}");
     }
@@ -110,7 +112,7 @@ fn killing_nodes_during_writes_loses_no_acknowledged_change() {
         for round in 0..9 {
             let victim = ["lb1", "lb2", "wit"][round % 3];
             let before = acknowledged.load(Ordering::SeqCst);
-            wait_for("another change to be acknowledged", CONDITION_TIMEOUT, || {
+            wait_for("another change to be acknowledged", CLUSTER_STATE_WAIT_TIMEOUT, || {
                 let now = acknowledged.load(Ordering::SeqCst);
                 if now > before || tried.load(Ordering::SeqCst) >= 1000 {
                     Ok(())
@@ -121,7 +123,7 @@ fn killing_nodes_during_writes_loses_no_acknowledged_change() {
             .unwrap();
             bed.cluster.sigkill(victim);
             bed.cluster.start(victim).unwrap();
-            bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+            bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         }
         stop.store(true, Ordering::Relaxed);
         writer.join().unwrap();
@@ -131,11 +133,11 @@ fn killing_nodes_during_writes_loses_no_acknowledged_change() {
         bed.cluster.sigkill(&name);
     }
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let (least, most) = (acknowledged.load(Ordering::SeqCst), tried.load(Ordering::SeqCst));
     assert!(least > 5, "only {least} changes were acknowledged");
     for name in bed.cluster.node_names() {
-        wait_for(&format!("{name} to have the last change"), CONDITION_TIMEOUT, || {
+        wait_for(&format!("{name} to have the last change"), CLUSTER_STATE_WAIT_TIMEOUT, || {
             let weight = weight_of_be1(&bed, &name);
             if (least..=most).contains(&weight) {
                 Ok(())
@@ -148,7 +150,8 @@ fn killing_nodes_during_writes_loses_no_acknowledged_change() {
 }
 
 fn weight_of_be1(bed: &TestBed, name: &str) -> u32 {
-    let all: serde_json::Value = bed.cluster.cli_json(name, &["backend", "list", "web"]).unwrap();
+    let all: serde_json::Value =
+        bed.cluster.run_cli_and_parse_json(name, &["backend", "list", "web"]).unwrap();
     let backends = all.as_array().or_else(|| all["backends"].as_array()).expect("a list of backends");
     let be1 = backends.iter().find(|b| b["name"] == "be1").expect("be1");
     be1["weight"].as_u64().expect("a number") as u32
@@ -156,7 +159,7 @@ fn weight_of_be1(bed: &TestBed, name: &str) -> u32 {
 
 #[test]
 fn single_node_serves_and_keeps_its_configuration_across_a_restart() {
-    let alone = StandardTopology { balancers: 1, has_witness: false, ..StandardTopology::default() };
+    let alone = StandardTopology { balancer_count: 1, has_witness: false, ..StandardTopology::default() };
     let mut bed = TestBed::start(MachineUsage::Shared, alone, web_config_with_lenient_checks);
     wait_until_all_backends_serve(&bed);
     for _ in 0..2 {
@@ -168,9 +171,9 @@ fn single_node_serves_and_keeps_its_configuration_across_a_restart() {
         }
         bed.cluster.sigkill("lb1");
         bed.cluster.start("lb1").unwrap();
-        bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         bed.wait_for_owner();
-        bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
+        bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     }
 }
 
@@ -195,7 +198,7 @@ impl Drop for SmallDisk {
 /// unreachable, and `check` advised granting write permission.
 #[test]
 fn full_disk_is_reported_by_the_failed_command_and_by_komainu_check() {
-    let alone = StandardTopology { balancers: 1, has_witness: false, ..StandardTopology::default() };
+    let alone = StandardTopology { balancer_count: 1, has_witness: false, ..StandardTopology::default() };
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, alone);
     let disk = SmallDisk::mount(bed.cluster.data_dir_path("lb1"));
     bed.form_cluster(web_document);
@@ -204,7 +207,10 @@ fn full_disk_is_reported_by_the_failed_command_and_by_komainu_check() {
     assert_eq!(full.kind(), std::io::ErrorKind::StorageFull);
     // A few more changes may fit into disk space that the Raft log has already allocated.
     let change = |weight: u32| {
-        let output = bed.cluster.cli("lb1", &["backend", "weight", "web/be1", &weight.to_string()]).unwrap();
+        let output = bed
+            .cluster
+            .run_cli_on_node("lb1", &["backend", "weight", "web/be1", &weight.to_string()])
+            .unwrap();
         (!output.status.success()).then_some(output.stderr)
     };
     let refused: Vec<String> = (1..=1000).filter_map(change).take(2).collect();
@@ -214,7 +220,7 @@ fn full_disk_is_reported_by_the_failed_command_and_by_komainu_check() {
         assert!(!error.contains("majority"), "{error}");
     }
     let file = bed.cluster.node_file_path("lb1").display().to_string();
-    let checked = bed.cluster.cli_offline("lb1", &["check", "-c", &file]).unwrap();
+    let checked = bed.cluster.run_offline_cli_command("lb1", &["check", "-c", &file]).unwrap();
     assert_eq!(checked.status.code(), Some(1), "{checked:?}");
     let line = checked.stdout.lines().find(|l| l.starts_with("fail")).unwrap();
     assert!(line.contains("data_dir") && line.contains("free some space"), "{line}");
@@ -227,10 +233,14 @@ fn every_node_accepts_queries_and_changes() {
         let weight = (i + 2).to_string();
         bed.cluster.cli_expect_success(name, &["backend", "weight", "web/be1", &weight]).unwrap();
         for reader in ["lb1", "lb2", "wit"] {
-            wait_for(&format!("{reader} to see the change made through {name}"), CONDITION_TIMEOUT, || {
-                let seen = weight_of_be1(&bed, reader).to_string();
-                if seen == weight { Ok(()) } else { Err(seen) }
-            })
+            wait_for(
+                &format!("{reader} to see the change made through {name}"),
+                CLUSTER_STATE_WAIT_TIMEOUT,
+                || {
+                    let seen = weight_of_be1(&bed, reader).to_string();
+                    if seen == weight { Ok(()) } else { Err(seen) }
+                },
+            )
             .unwrap();
         }
         for args in [
@@ -254,7 +264,7 @@ fn every_node_accepts_queries_and_changes() {
                     "{lines}"
                 );
             } else {
-                let _: serde_json::Value = bed.cluster.cli_json(name, args).unwrap();
+                let _: serde_json::Value = bed.cluster.run_cli_and_parse_json(name, args).unwrap();
             }
         }
     }
@@ -266,7 +276,7 @@ fn trace_predicts_the_backend_of_a_flow() {
     wait_until_all_backends_serve(&bed);
     let target = http_address(0);
     for _ in 0..10 {
-        let (local, backend) = bed.client().run(|| {
+        let (local, backend) = bed.client().run_in_namespace(|| {
             use std::io::{Read, Write};
             let mut stream = std::net::TcpStream::connect_timeout(&target, RESPONSE_TIMEOUT).unwrap();
             stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
@@ -277,29 +287,37 @@ fn trace_predicts_the_backend_of_a_flow() {
             (stream.local_addr().unwrap(), backend)
         });
         let args = ["trace", "--service", "web", "--from", &local.to_string()];
-        let trace: serde_json::Value = bed.cluster.cli_json("wit", &args).unwrap();
+        let trace: serde_json::Value = bed.cluster.run_cli_and_parse_json("wit", &args).unwrap();
         assert_eq!(trace["new"], backend.as_str(), "{trace} for {local}");
     }
     let mut document = web_config_with_lenient_checks(&bed.cluster.lab);
     document.services_mut()[0].extra_toml += "scheduler = \"round_robin\"\n";
-    bed.cluster.apply("lb1", &document).unwrap();
+    bed.cluster.apply_config("lb1", &document).unwrap();
     let args = ["trace", "--service", "web", "--from", "198.51.100.7:1"];
-    wait_for("the witness and the owner's data path to have the new scheduler", CONDITION_TIMEOUT, || {
-        let shown = bed.cluster.cli_expect_success("wit", &args).unwrap().stdout;
-        if shown.contains("a new flow goes to the backend whose turn it is,") { Ok(()) } else { Err(shown) }
-    })
+    wait_for(
+        "the witness and the owner's data path to have the new scheduler",
+        CLUSTER_STATE_WAIT_TIMEOUT,
+        || {
+            let shown = bed.cluster.cli_expect_success("wit", &args).unwrap().stdout;
+            if shown.contains("a new flow goes to the backend whose turn it is,") {
+                Ok(())
+            } else {
+                Err(shown)
+            }
+        },
+    )
     .unwrap();
 }
 
 #[test]
 fn nodes_leave_and_join_while_the_others_serve() {
-    let three = StandardTopology { balancers: 3, has_witness: true, ..StandardTopology::default() };
-    let _permit = RunPermit::acquire(MachineUsage::Shared);
+    let three = StandardTopology { balancer_count: 3, has_witness: true, ..StandardTopology::default() };
+    let _permit = TestRunPermit::acquire(MachineUsage::Shared);
     let lab = Lab::build(&three.topology()).unwrap();
     let _servers = standard::start_backend_servers(&lab).unwrap();
     let watch = VipMonitor::start(&lab, &[vip(0), vip(1)], VIP_PROBE_INTERVAL).unwrap();
     let mut cluster =
-        Cluster::empty(lab, find_test_binary().unwrap(), configured_data_path().as_deref()).unwrap();
+        Cluster::without_nodes(lab, find_test_binary().unwrap(), configured_data_path().as_deref()).unwrap();
     let founders = [("lb1", 1), ("lb2", 2), ("wit", 3)];
     let peers_of = |own: &str| -> Vec<(String, u64)> {
         founders.iter().filter(|(h, _)| *h != own).map(|(h, id)| ((*h).to_owned(), *id)).collect()
@@ -308,54 +326,54 @@ fn nodes_leave_and_join_while_the_others_serve() {
         let spec = NodeSpec {
             host: host.into(),
             id,
-            witness: host == "wit",
+            is_witness: host == "wit",
             peers: peers_of(host),
-            extra_toml: RELAXED_TIMING.to_owned(),
+            extra_toml: RELAXED_TIMING_TOML.to_owned(),
         };
         cluster.add_node(&spec).unwrap();
     }
     cluster.start_all().unwrap();
-    cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let document = web_config_with_lenient_checks(&cluster.lab);
-    cluster.apply("lb1", &document).unwrap();
-    cluster.wait_for_owner(GROUP_NAME, CONDITION_TIMEOUT).unwrap();
-    cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
+    cluster.apply_config("lb1", &document).unwrap();
+    cluster.wait_for_owner(GROUP_NAME, CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let stream = komainu_lab::traffic::stream::UdpStream::start(
         cluster.lab.host("client"),
         komainu_tests::udp_echo_address(0),
         komainu_lab::traffic::stream::StreamSpec::default(),
     )
     .unwrap();
-    assert!(stream.wait_for_replies(200, CONDITION_TIMEOUT));
+    assert!(stream.wait_for_replies(200, CLUSTER_STATE_WAIT_TIMEOUT));
 
     // Add `lb3` to the cluster.
     let address = cluster.cluster_address("lb3").to_string();
     let spec = NodeSpec {
         host: "lb3".into(),
         id: 4,
-        witness: false,
+        is_witness: false,
         peers: peers_of("lb3"),
-        extra_toml: RELAXED_TIMING.to_owned(),
+        extra_toml: RELAXED_TIMING_TOML.to_owned(),
     };
     cluster.add_node(&spec).unwrap();
     cluster.start("lb3").unwrap();
     // `node join` waits 10 s for the new node's first heartbeat. On a busy machine, loading the
     // eBPF program alone can take that long.
-    cluster.wait_for_log_line("lb3", &["data path started"], CONDITION_TIMEOUT).unwrap();
+    cluster.wait_for_log_line("lb3", &["data path started"], CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     cluster.cli_expect_success("wit", &["node", "join", "4", "lb3", &address]).unwrap();
-    cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
-    cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
+    cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 
     // The new node can become the owner.
     cluster.cli_expect_success("lb1", &["switchover", GROUP_NAME, "--to", "lb3"]).unwrap();
-    wait_for("lb3 to own the group", CONDITION_TIMEOUT, || {
-        match cluster.wait_for_owner(GROUP_NAME, CONDITION_TIMEOUT) {
+    wait_for("lb3 to own the group", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        match cluster.wait_for_owner(GROUP_NAME, CLUSTER_STATE_WAIT_TIMEOUT) {
             Ok(owner) if owner == "lb3" => Ok(()),
             other => Err(format!("{other:?}")),
         }
     })
     .unwrap();
-    assert!(stream.wait_for_replies(200, CONDITION_TIMEOUT));
+    assert!(stream.wait_for_replies(200, CLUSTER_STATE_WAIT_TIMEOUT));
 
     // Remove `lb1`; traffic must continue. If `lb1` is the leader, it may leave before it can
     // respond. Even then, `node leave` must not fail with "no such member".
@@ -363,17 +381,17 @@ fn nodes_leave_and_join_while_the_others_serve() {
     for name in ["lb2", "lb3", "wit"] {
         cluster
             // The removed node still runs and sends heartbeats, but it is no longer a voter.
-            .wait_for_status(name, "lb1 to stop being a voter", CONDITION_TIMEOUT, |s| {
+            .wait_for_status(name, "lb1 to stop being a voter", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
                 s.cluster.members.iter().all(|m| m.name != "lb1" || !m.voter)
             })
             .unwrap();
     }
     cluster.sigkill("lb1");
-    assert_eq!(cluster.wait_for_owner(GROUP_NAME, CONDITION_TIMEOUT).unwrap(), "lb3");
+    assert_eq!(cluster.wait_for_owner(GROUP_NAME, CLUSTER_STATE_WAIT_TIMEOUT).unwrap(), "lb3");
     // The remaining cluster still tolerates the loss of one node.
     cluster.sigkill("lb3");
-    assert_eq!(cluster.wait_for_owner(GROUP_NAME, CONDITION_TIMEOUT).unwrap(), "lb2");
-    assert!(stream.wait_for_replies(200, CONDITION_TIMEOUT));
+    assert_eq!(cluster.wait_for_owner(GROUP_NAME, CLUSTER_STATE_WAIT_TIMEOUT).unwrap(), "lb2");
+    assert!(stream.wait_for_replies(200, CLUSTER_STATE_WAIT_TIMEOUT));
     watch.stop().assert_one_owner();
 }
 
@@ -385,12 +403,12 @@ fn node_that_lost_its_disk_rejoins_as_a_new_member() {
     bed.cluster.sigkill(&victim);
     bed.cluster.wipe_data_dir(&victim).unwrap();
     bed.cluster.start(&victim).unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     assert_eq!(export_config(&bed, &victim), export_config(&bed, &owner));
-    bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.cluster.sigkill(&owner);
     assert_eq!(bed.wait_for_owner_other_than(&owner), victim);
-    assert!(bed.start_udp_stream().wait_for_replies(100, CONDITION_TIMEOUT));
+    assert!(bed.start_udp_stream().wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT));
 }
 
 #[test]
@@ -401,14 +419,16 @@ fn cluster_without_quorum_stops_serving_when_the_lease_expires() {
     let stream = bed.start_udp_stream();
     bed.cluster.sigkill("wit");
     bed.cluster.sigkill(&other);
-    wait_for("the owner to stop answering for the VIP", CONDITION_TIMEOUT, || {
-        let claims = bed.count_claims_during(75);
+    wait_for("the owner to stop answering for the VIP", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        let claims = bed.count_vip_claims_over_probes(75);
         if claims == 0 { Ok(()) } else { Err(format!("{claims} claims")) }
     })
     .unwrap();
     // The lease expires before the node stops reporting a leader.
     bed.cluster
-        .wait_for_status(&owner, "the leader to be lost", CONDITION_TIMEOUT, |s| s.cluster.leader.is_none())
+        .wait_for_status(&owner, "the leader to be lost", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
+            s.cluster.leader.is_none()
+        })
         .unwrap();
     let shown = bed.cluster.cli_expect_success(&owner, &["status"]).unwrap().stdout;
     let group = shown.lines().find(|line| line.starts_with(&format!("{GROUP_NAME} "))).unwrap();
@@ -416,16 +436,16 @@ fn cluster_without_quorum_stops_serving_when_the_lease_expires() {
     assert!(shown.contains("has no leader") && !shown.contains("no standby"), "{shown}");
     bed.cluster.start("wit").unwrap();
     assert_eq!(bed.wait_for_owner(), owner);
-    assert!(stream.wait_for_replies(300, CONDITION_TIMEOUT));
+    assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT));
 
     // Regression test: if the owner was one of the dead nodes, the surviving node reported it as
     // the owner indefinitely.
     bed.cluster.start(&other).unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.cluster.sigkill("wit");
     bed.cluster.sigkill(&owner);
     bed.cluster
-        .wait_for_status(&other, "the group to have no owner", CONDITION_TIMEOUT, |s| {
+        .wait_for_status(&other, "the group to have no owner", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
             s.owner(GROUP_NAME).is_none()
         })
         .unwrap();

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{BACKEND_HTTP_PORT, ECHO_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::{RequestLoop, download, get, send_requests, upload};
@@ -12,21 +12,21 @@ use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_lab::traffic::stream::{StreamSpec, UdpStream};
 use komainu_lab::{Host, Lab};
 use komainu_tests::{
-    GROUP_NAME, MachineUsage, RELAXED_TIMING, RESPONSE_TIMEOUT, TestBed, configured_data_path, http_address,
-    tcp_echo_address, udp_echo_address, vip, web_document,
+    GROUP_NAME, MachineUsage, RELAXED_TIMING_TOML, RESPONSE_TIMEOUT, TestBed, configured_data_path,
+    http_address, tcp_echo_address, udp_echo_address, vip, web_document,
 };
 
 use crate::flow_sync::{METRICS_ADDRESS, metric_value};
 use crate::traffic::{
-    TOPOLOGY_WITH_INSIDE_AND_ROUTER, UDP_FLOWS, assert_fragmented_datagrams_are_answered, ports_for_mode,
-    start_all_modes_cluster, wait_for_backends,
+    TOPOLOGY_WITH_INSIDE_AND_ROUTER, UDP_FLOW_COUNT, assert_fragmented_datagrams_are_answered,
+    ports_for_mode, start_all_modes_cluster, wait_for_backends,
 };
 
-const BALANCERS: [&str; 2] = ["lb1", "lb2"];
+const BALANCER_NAMES: [&str; 2] = ["lb1", "lb2"];
 /// The hosts that connect to the VIPs.
-const CLIENTS: [&str; 3] = ["client", "lb1", "lb2"];
+const CLIENT_HOST_NAMES: [&str; 3] = ["client", "lb1", "lb2"];
 /// The backends, sorted by name.
-const BACKENDS: [&str; 3] = ["be1", "lb1", "lb2"];
+const BACKEND_NAMES: [&str; 3] = ["be1", "lb1", "lb2"];
 /// Time limit for refusing a connection that cannot be served.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Tolerant health check settings, so that CPU load from other tests does not mark a backend as
@@ -37,11 +37,11 @@ const LENIENT_HEALTH_CHECK_TOML: &str = "interval_ms = 1000\ntimeout_ms = 1000\n
 const FLOW_SYNC_DELAY: Duration = Duration::from_millis(100);
 
 /// Returns [`web_document`] with an additional backend on each balancer.
-fn config_with_backends_on_balancers(lab: &Lab) -> Document {
-    let mut document = Document::default().with_group(komainu_lab::standard::web_group(lab));
+fn config_with_backends_on_balancers(lab: &Lab) -> ClusterConfigBuilder {
+    let mut document = ClusterConfigBuilder::default().with_group(komainu_lab::standard::web_group(lab));
     for mut service in web_document(lab).services().to_vec() {
         let port = service.backends[0].1.port();
-        for name in BALANCERS {
+        for name in BALANCER_NAMES {
             let host = lab.host(name);
             let ip = if service.address.is_ipv4() {
                 host.ipv4_address(SERVICE_SEGMENT)
@@ -62,9 +62,9 @@ fn config_with_backends_on_balancers(lab: &Lab) -> Document {
 fn start_cluster(machine: MachineUsage) -> TestBed {
     let mut bed = TestBed::new_stopped(
         machine,
-        StandardTopology { service_backends: 1, ..StandardTopology::default() },
+        StandardTopology { service_segment_backend_count: 1, ..StandardTopology::default() },
     );
-    for name in BALANCERS {
+    for name in BALANCER_NAMES {
         let host = bed.host(name);
         let listens = [host.ipv4_address(SERVICE_SEGMENT), host.ipv6_address(SERVICE_SEGMENT)]
             .into_iter()
@@ -79,13 +79,13 @@ fn start_cluster(machine: MachineUsage) -> TestBed {
         let server = Server::start(host, name, &listens.collect::<Vec<_>>()).unwrap();
         bed.backends.insert(name.to_owned(), server);
     }
-    for name in BALANCERS {
-        bed.cluster.append_node_config(name, RELAXED_TIMING).unwrap();
+    for name in BALANCER_NAMES {
+        bed.cluster.append_node_config(name, RELAXED_TIMING_TOML).unwrap();
         bed.cluster
             .append_node_config(name, &format!("[metrics]\nlisten = \"{METRICS_ADDRESS}\"\n"))
             .unwrap();
     }
-    bed.cluster.append_node_config("wit", RELAXED_TIMING).unwrap();
+    bed.cluster.append_node_config("wit", RELAXED_TIMING_TOML).unwrap();
     bed.form_cluster(config_with_backends_on_balancers);
     bed
 }
@@ -93,21 +93,25 @@ fn start_cluster(machine: MachineUsage) -> TestBed {
 /// Asserts that every client reaches every backend over TCP and UDP, in both address families.
 fn assert_all_clients_reach_all_backends(bed: &TestBed, when: &str) {
     // On a busy machine, a late health check may have marked a healthy backend as down.
-    bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
-    for client in CLIENTS {
+    bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    for client in CLIENT_HOST_NAMES {
         for family in [0, 1] {
             let host = bed.host(client);
             let what = format!("{when}: {client} to {}", vip(family));
             let counts = send_requests(host, http_address(family), 60, RESPONSE_TIMEOUT);
             assert_eq!(counts.failed, 0, "{what}: {counts:?}");
-            assert!(counts.per_backend.keys().eq(BACKENDS), "{what}: {counts:?}");
+            assert!(counts.per_backend.keys().eq(BACKEND_NAMES), "{what}: {counts:?}");
 
-            let spec = StreamSpec { flow_count: UDP_FLOWS, ..StreamSpec::default() };
+            let spec = StreamSpec { flow_count: UDP_FLOW_COUNT, ..StreamSpec::default() };
             let stream = UdpStream::start(host, udp_echo_address(family), spec).unwrap();
-            assert!(stream.wait_for_replies(300, CONDITION_TIMEOUT), "{what}: {:?}", stream.report());
+            assert!(
+                stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT),
+                "{what}: {:?}",
+                stream.report()
+            );
             let report = stream.stop();
-            assert!(report.per_backend.keys().eq(BACKENDS), "{what}: {report:?}");
-            assert!(report.lost() * 20 <= report.sent, "{what}: {report:?}");
+            assert!(report.per_backend.keys().eq(BACKEND_NAMES), "{what}: {report:?}");
+            assert!(report.lost_datagrams() * 20 <= report.sent, "{what}: {report:?}");
             assert_eq!(report.duplicates, 0, "{what}: {report:?}");
         }
     }
@@ -116,7 +120,7 @@ fn assert_all_clients_reach_all_backends(bed: &TestBed, when: &str) {
 /// Opens long-lived connections from every client, enough for each backend to get some from each.
 fn open_connections(bed: &TestBed) -> Vec<(String, Pingers)> {
     let mut all = Vec::new();
-    for client in CLIENTS {
+    for client in CLIENT_HOST_NAMES {
         for family in [0, 1] {
             let host = bed.host(client);
             let connections = Pingers::start(
@@ -147,7 +151,7 @@ fn open_connections(bed: &TestBed) -> Vec<(String, Pingers)> {
 
 fn assert_connections_alive(connections: &[(String, Pingers)], when: &str) {
     for (what, connections) in connections {
-        let answered = connections.wait_for_replies(10, CONDITION_TIMEOUT);
+        let answered = connections.wait_for_replies(10, CLUSTER_STATE_WAIT_TIMEOUT);
         let report = connections.report();
         assert!(answered && report.iter().all(|c| c.error.is_none()), "{when}: {what}: {report:?}");
     }
@@ -158,7 +162,7 @@ fn start_request_loops(bed: &TestBed) -> Vec<(&'static str, RequestLoop)> {
     let start = |client| {
         RequestLoop::start(bed.host(client), http_address(0), Duration::from_millis(5), RESPONSE_TIMEOUT)
     };
-    CLIENTS.into_iter().map(|client| (client, start(client))).collect()
+    CLIENT_HOST_NAMES.into_iter().map(|client| (client, start(client))).collect()
 }
 
 fn assert_no_request_failed(loops: Vec<(&'static str, RequestLoop)>, when: &str) {
@@ -196,8 +200,10 @@ fn assert_only_unsynchronised_requests_failed(loops: Vec<(&'static str, RequestL
 /// Asserts that reverse path filtering dropped nothing. Such drops are not visible in a packet
 /// capture.
 fn assert_no_reverse_path_drops(bed: &TestBed, when: &str) {
-    for name in BALANCERS {
-        let all = bed.host(name).run(|| std::fs::read_to_string("/proc/thread-self/net/netstat").unwrap());
+    for name in BALANCER_NAMES {
+        let all = bed
+            .host(name)
+            .run_in_namespace(|| std::fs::read_to_string("/proc/thread-self/net/netstat").unwrap());
         let mut lines = all.lines().filter(|line| line.starts_with("TcpExt:")).map(str::split_whitespace);
         let (names, values) = (lines.next().unwrap(), lines.next().unwrap());
         let dropped = names.zip(values).find(|(name, _)| *name == "IPReversePathFilter").unwrap().1;
@@ -233,7 +239,7 @@ fn backends_and_clients_on_balancers_survive_switchover_and_failover() {
     );
 
     bed.cluster.start(&second).unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME, "--to", &second]).unwrap();
     assert_eq!(bed.wait_for_owner_other_than(&first), second);
     assert_connections_alive(&connections, "after the killed node returned");
@@ -245,7 +251,7 @@ fn backends_and_clients_on_balancers_survive_switchover_and_failover() {
             .filter(|t| !t.starts_with("device"))
             .collect::<Vec<_>>()
     };
-    wait_for("the routes to be removed", CONDITION_TIMEOUT, || match left() {
+    wait_for("the routes to be removed", CLUSTER_STATE_WAIT_TIMEOUT, || match left() {
         left if left.is_empty() => Ok(()),
         left => Err(format!("{left:?}")),
     })
@@ -255,7 +261,7 @@ fn backends_and_clients_on_balancers_survive_switchover_and_failover() {
 /// Lists the kernel state that connects the balancer's own network stack to the data path: the
 /// `kmhost` device and the routes to VIPs.
 fn list_host_device_and_vip_routes(host: &Host) -> Vec<String> {
-    host.run(|| {
+    host.run_in_namespace(|| {
         let all = nix::net::if_::if_nameindex().unwrap();
         let names = all.iter().map(|i| i.name().to_string_lossy().into_owned());
         let devices = names.filter(|name| name.starts_with("kmhost")).map(|name| format!("device {name}"));
@@ -273,17 +279,17 @@ fn list_host_device_and_vip_routes(host: &Host) -> Vec<String> {
 fn large_transfers_to_and_from_a_balancer_arrive_intact() {
     let bed = start_cluster(MachineUsage::Shared);
     for family in [0, 1] {
-        wait_for_backends(bed.client(), http_address(family), BACKENDS.len());
+        wait_for_backends(bed.client(), http_address(family), BACKEND_NAMES.len());
     }
     let owner = bed.wait_for_owner();
-    for client in CLIENTS {
+    for client in CLIENT_HOST_NAMES {
         for family in [0, 1] {
             // Repeat the transfer so that the hash is likely to select every backend.
             for _ in 0..8 {
                 let host = bed.host(client);
                 let at = http_address(family);
-                let down = host.run(|| download(at, 4 << 20, RESPONSE_TIMEOUT));
-                let up = host.run(|| upload(at, 4 << 20, RESPONSE_TIMEOUT));
+                let down = host.run_in_namespace(|| download(at, 4 << 20, RESPONSE_TIMEOUT));
+                let up = host.run_in_namespace(|| upload(at, 4 << 20, RESPONSE_TIMEOUT));
                 let (down, up) = (down.unwrap_or_else(|e| panic!("{client}: {e}")), up.unwrap());
                 println!("{client} to {at}, owner {owner}: 4 MiB down in {down:?}, up in {up:?}");
             }
@@ -309,14 +315,14 @@ fn large_transfers_to_and_from_a_balancer_arrive_intact() {
 fn clients_on_balancers_reach_backends_in_every_supported_mode() {
     let bed = start_all_modes_cluster();
     let owner = bed.wait_for_owner();
-    for client in BALANCERS {
+    for client in BALANCER_NAMES {
         for family in [0, 1] {
             for mode in ["nat", "dsr", "nat-transparent"] {
                 let at: SocketAddr = (vip(family), ports_for_mode(mode).0).into();
                 let what = format!("{mode} to {at} from {client}, owner {owner}");
                 if mode == "nat-transparent" && client == owner {
                     let begun = Instant::now();
-                    let refused = bed.host(client).run(|| get(at, "/", RESPONSE_TIMEOUT));
+                    let refused = bed.host(client).run_in_namespace(|| get(at, "/", RESPONSE_TIMEOUT));
                     assert!(refused.is_err() && begun.elapsed() < REJECTION_TIMEOUT, "{what}: {refused:?}");
                     continue;
                 }
@@ -342,7 +348,7 @@ fn backend_on_a_balancer_is_rejected_in_dsr_and_transparent_nat() {
             service.mode = mode;
             service.backends = vec![("here".to_owned(), SocketAddr::new(own, service.address.port()))];
         });
-        let refused = bed.cluster.try_apply("lb1", &document).unwrap();
+        let refused = bed.cluster.try_apply_config("lb1", &document).unwrap();
         assert!(!refused.status.success(), "{refused:?}");
         for word in [&own.to_string(), "\"here\"", "lb1", "mode \"nat\""] {
             assert!(refused.stderr.contains(word), "{word}: {refused:?}");
@@ -353,12 +359,15 @@ fn backend_on_a_balancer_is_rejected_in_dsr_and_transparent_nat() {
 #[test]
 fn trace_reports_a_backend_on_the_balancer_itself() {
     let bed = start_cluster(MachineUsage::Shared);
-    wait_for_backends(bed.client(), http_address(0), BACKENDS.len());
+    wait_for_backends(bed.client(), http_address(0), BACKEND_NAMES.len());
     let owner = bed.wait_for_owner();
     let traces = (40_000..40_100).map(|port| {
         let from = format!("192.0.2.10:{port}");
         bed.cluster
-            .cli_json::<serde_json::Value>(&owner, &["trace", "--service", "web", "--from", &from])
+            .run_cli_and_parse_json::<serde_json::Value>(
+                &owner,
+                &["trace", "--service", "web", "--from", &from],
+            )
             .unwrap()
     });
     let (mut here, mut elsewhere) = (0, 0);

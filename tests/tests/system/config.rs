@@ -5,22 +5,24 @@ use std::time::Duration;
 use komainu_lab::Lab;
 use komainu_lab::StandardTopology;
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Cluster, Document, NodeSpec, find_test_binary, wait_for};
+use komainu_lab::cluster::{
+    CLUSTER_STATE_WAIT_TIMEOUT, Cluster, ClusterConfigBuilder, NodeSpec, find_test_binary, wait_for,
+};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, HTTP_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, addr};
 use komainu_lab::traffic::http::send_requests;
 use komainu_lab::traffic::pinger::{PingerReport, Pingers};
 use komainu_tests::{
-    MachineUsage, RESPONSE_TIMEOUT, RunPermit, TestBed, http_address, tcp_echo_address,
+    MachineUsage, RESPONSE_TIMEOUT, TestBed, TestRunPermit, http_address, tcp_echo_address,
     toml_with_extra_service, vip, web_document,
 };
 
 use crate::cluster::{start_with_lenient_health_checks, web_config_with_lenient_checks};
 
-type ServiceEdit = fn(&mut Service);
+type ServiceEditFn = fn(&mut Service);
 
 /// For each case: a description, the invalid change, and strings that the error must contain.
-const INVALID_SERVICES: &[(&str, ServiceEdit, &[&str])] = &[
+const INVALID_SERVICES: &[(&str, ServiceEditFn, &[&str])] = &[
     (
         "a VIP outside the group",
         |s| s.address.set_ip("192.0.2.99".parse().expect("an address")),
@@ -66,10 +68,10 @@ fn changed_sorry_page_is_applied_even_if_its_length_is_the_same() {
             s.extra_toml = format!("[service.http]\nsorry_page = \"{text}\"");
         })
     };
-    bed.cluster.try_apply("lb1", &page("closed until 10")).unwrap().require_success("apply").unwrap();
+    bed.cluster.try_apply_config("lb1", &page("closed until 10")).unwrap().require_success("apply").unwrap();
     let message = bed
         .cluster
-        .try_apply("lb1", &page("closed until 11"))
+        .try_apply_config("lb1", &page("closed until 11"))
         .unwrap()
         .require_success("apply")
         .unwrap()
@@ -84,22 +86,26 @@ fn changed_sorry_page_is_applied_even_if_its_length_is_the_same() {
 fn forwarding_mode_and_ports_can_change_in_one_apply() {
     let document = |lab: &Lab, (port, mode, backend_port)| {
         let service = standard::standard_service(lab, "web", vip(0), port, "tcp", mode, backend_port);
-        Document::default().with_group(standard::web_group(lab)).with_service(service)
+        ClusterConfigBuilder::default().with_group(standard::web_group(lab)).with_service(service)
     };
     let steps =
         [(8081, "nat", BACKEND_HTTP_PORT), (HTTP_PORT, "dsr", HTTP_PORT), (8082, "nat", BACKEND_HTTP_PORT)];
     let bed =
         TestBed::start(MachineUsage::Shared, StandardTopology::default(), |lab| document(lab, steps[0]));
     for step in steps {
-        bed.cluster.apply("lb1", &document(&bed.cluster.lab, step)).unwrap();
-        wait_for(&format!("every backend to respond with the settings {step:?}"), CONDITION_TIMEOUT, || {
-            let counts = send_requests(bed.client(), (vip(0), step.0).into(), 30, RESPONSE_TIMEOUT);
-            if counts.failed == 0 && counts.per_backend.len() == 3 {
-                Ok(())
-            } else {
-                Err(format!("{counts:?}"))
-            }
-        })
+        bed.cluster.apply_config("lb1", &document(&bed.cluster.lab, step)).unwrap();
+        wait_for(
+            &format!("every backend to respond with the settings {step:?}"),
+            CLUSTER_STATE_WAIT_TIMEOUT,
+            || {
+                let counts = send_requests(bed.client(), (vip(0), step.0).into(), 30, RESPONSE_TIMEOUT);
+                if counts.failed == 0 && counts.per_backend.len() == 3 {
+                    Ok(())
+                } else {
+                    Err(format!("{counts:?}"))
+                }
+            },
+        )
         .unwrap();
     }
 }
@@ -110,7 +116,7 @@ fn invalid_configuration_is_rejected_with_the_field_name_and_changes_nothing() {
     let before = bed.cluster.cli_expect_success("lb1", &["export"]).unwrap().stdout;
     let revision = bed.cluster.status("lb1").unwrap().cluster.revision;
     let refused = |what: &str, toml: &str, words: &[&str]| {
-        let output = bed.cluster.try_apply("lb2", toml).unwrap();
+        let output = bed.cluster.try_apply_config("lb2", toml).unwrap();
         assert_eq!(output.status.code(), Some(1), "{what}: {output:?}");
         for word in words {
             assert!(output.stderr.contains(word), "{what}: no \"{word}\" in: {}", output.stderr);
@@ -152,7 +158,7 @@ fn invalid_configuration_is_rejected_with_the_field_name_and_changes_nothing() {
     );
     let stale = bed
         .cluster
-        .cli(
+        .run_cli_on_node(
             "lb1",
             &[
                 "apply",
@@ -189,8 +195,8 @@ fn apply_warns_exactly_when_a_change_closes_connections() {
         edit(document.services_mut().iter_mut().find(|s| s.name == "talk").unwrap());
         document.to_toml()
     };
-    let [snat, other] =
-        [addr::FIRST_SNAT_HOST_NUMBER, 109].map(|host| format!("\"{}\"", addr::service_addresses(host)[0]));
+    let [snat, other] = [addr::FIRST_SNAT_HOST_NUMBER, 109]
+        .map(|host| format!("\"{}\"", addr::service_segment_addresses(host)[0]));
     let base = web_config_with_lenient_checks(lab).to_toml();
     assert!(base.contains(&snat), "{snat}: {base}");
     // For each case: the new configuration, the expected warning, and the backends whose
@@ -214,7 +220,7 @@ fn apply_warns_exactly_when_a_change_closes_connections() {
     for (i, (toml, message, hit)) in cases.iter().enumerate() {
         let (ping, patience) = (Duration::from_millis(10), Duration::from_secs(2));
         // The data path may still have the tables of the previous case.
-        let open = wait_for("connections to every backend", CONDITION_TIMEOUT, || {
+        let open = wait_for("connections to every backend", CLUSTER_STATE_WAIT_TIMEOUT, || {
             let open = Pingers::start(bed.client(), tcp_echo_address(0), 32, ping, patience)
                 .map_err(|e| e.to_string())?;
             let report = open.report();
@@ -222,26 +228,26 @@ fn apply_warns_exactly_when_a_change_closes_connections() {
             if ["be1", "be2", "be3"].iter().all(is_used) { Ok(open) } else { Err(format!("{report:?}")) }
         })
         .unwrap();
-        assert!(open.wait_for_replies(3, CONDITION_TIMEOUT));
+        assert!(open.wait_for_replies(3, CLUSTER_STATE_WAIT_TIMEOUT));
         let path = write_lab_file(&bed, "change.toml", toml);
         for args in [&["apply", "--dry-run", "-f", &path][..], &["apply", "-f", &path]] {
             let output = bed.cluster.cli_expect_success("lb1", args).unwrap();
             let warns = output.stderr.contains("open connections");
             assert!(warns != message.is_empty() && output.stderr.contains(message), "case {i}: {output:?}");
         }
-        wait_for("the affected connections to close", CONDITION_TIMEOUT, || {
+        wait_for("the affected connections to close", CLUSTER_STATE_WAIT_TIMEOUT, || {
             let lives = |c: &PingerReport| c.backend.starts_with(hit) && c.error.is_none();
             if open.report().iter().any(lives) { Err(format!("case {i}")) } else { Ok(()) }
         })
         .unwrap();
-        assert!(open.wait_for_replies(20, CONDITION_TIMEOUT));
+        assert!(open.wait_for_replies(20, CLUSTER_STATE_WAIT_TIMEOUT));
         for c in open.stop() {
             assert_eq!(c.error.is_some(), c.backend.starts_with(hit), "case {i}: {c:?}");
         }
         bed.cluster
             .cli_expect_success("lb1", &["apply", "-f", &write_lab_file(&bed, "base.toml", &base)])
             .unwrap();
-        bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
+        bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     }
 }
 
@@ -259,7 +265,7 @@ fn address_of_a_node_is_rejected_as_a_vip() {
         let group = format!("[[group]]\nname = \"own\"\nvips = [\"{address}\"]\n");
         let path = write_lab_file(&bed, "own.toml", &format!("{group}{base}"));
         for args in [&["apply", "-f", &path][..], &["apply", "--dry-run", "-f", &path]] {
-            let output = bed.cluster.cli("lb1", args).unwrap();
+            let output = bed.cluster.run_cli_on_node("lb1", args).unwrap();
             assert_eq!(output.status.code(), Some(1), "{output:?}");
             assert!(
                 output.stderr.contains(words) && output.stderr.contains("not assigned to any machine"),
@@ -273,7 +279,7 @@ fn address_of_a_node_is_rejected_as_a_vip() {
     bed.host(&owner).add_address(SERVICE_SEGMENT, vip(0), 32).unwrap();
     // `status` omits a node's warnings if it cannot collect them in time.
     bed.cluster
-        .wait_for_status(&owner, "the conflict to be shown", CONDITION_TIMEOUT, |s| {
+        .wait_for_status(&owner, "the conflict to be shown", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
             s.has_warning("address_on_interface")
         })
         .unwrap();
@@ -305,28 +311,30 @@ fn rejected_commands_exit_with_1_and_usage_errors_with_2() {
         (&["service", "show", "nothing"], "nothing"),
         (&["node", "leave", "lb9"], "lb9"),
     ] {
-        let output = bed.cluster.cli("lb1", args).unwrap();
+        let output = bed.cluster.run_cli_on_node("lb1", args).unwrap();
         assert_eq!(output.status.code(), Some(1), "{args:?}: {output:?}");
         assert!(output.stderr.contains(word), "{args:?}: {output:?}");
         assert!(output.stdout.is_empty(), "{args:?}: {output:?}");
     }
     for args in [&["backend", "drain", "web"][..], &["nonsense"], &["apply"]] {
-        let output = bed.cluster.cli("lb1", args).unwrap();
+        let output = bed.cluster.run_cli_on_node("lb1", args).unwrap();
         assert_eq!(output.status.code(), Some(2), "{args:?}: {output:?}");
     }
 }
 
 #[test]
 fn check_and_run_commands_reject_an_invalid_node_file() {
-    let _permit = RunPermit::acquire(MachineUsage::Shared);
-    let lab = Lab::build(&StandardTopology { service_backends: 0, ..StandardTopology::default() }.topology())
-        .unwrap();
-    let mut cluster = Cluster::empty(lab, find_test_binary().unwrap(), None).unwrap();
+    let _permit = TestRunPermit::acquire(MachineUsage::Shared);
+    let lab = Lab::build(
+        &StandardTopology { service_segment_backend_count: 0, ..StandardTopology::default() }.topology(),
+    )
+    .unwrap();
+    let mut cluster = Cluster::without_nodes(lab, find_test_binary().unwrap(), None).unwrap();
     cluster
         .add_node(&NodeSpec {
             host: "lb1".into(),
             id: 1,
-            witness: false,
+            is_witness: false,
             peers: vec![("lb2".into(), 2)],
             extra_toml: String::new(),
         })
@@ -336,7 +344,7 @@ fn check_and_run_commands_reject_an_invalid_node_file() {
     let path = file.display().to_string();
     let check = |cluster: &Cluster, text: &str| {
         std::fs::write(&file, text).unwrap();
-        cluster.cli_offline("lb1", &["check", "-c", &path]).unwrap()
+        cluster.run_offline_cli_command("lb1", &["check", "-c", &path]).unwrap()
     };
     let output = check(&cluster, &good);
     assert!(output.status.success(), "{output:?}\n{good}");
@@ -371,7 +379,7 @@ fn check_and_run_commands_reject_an_invalid_node_file() {
         let named = |message: &str| words.iter().all(|w| message.contains(w));
         assert!(named(&output.stdout), "not all of {words:?} in: {}\n{text}", output.stdout);
         cluster.start("lb1").unwrap();
-        let ended = cluster.process("lb1").wait(CONDITION_TIMEOUT);
+        let ended = cluster.node_process("lb1").wait(CLUSTER_STATE_WAIT_TIMEOUT);
         assert!(ended.is_some_and(|s| s.code() == Some(1)), "run: {ended:?}\n{text}");
         let message = cluster.node_log("lb1");
         assert!(named(&message), "not all of {words:?} in: {message}\n{text}");

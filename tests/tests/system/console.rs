@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use komainu_lab::cluster::document::{Service, http_check_toml};
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, find_test_binary, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, find_test_binary, wait_for};
 use komainu_lab::process::Process;
 use komainu_lab::standard::BACKEND_HTTP_PORT;
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology, addr};
@@ -19,10 +19,10 @@ use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{MachineUsage, TestBed, http_service, vip, web_document};
 
 use crate::acme_dns::start_pebble;
-use crate::alerts::{self, webhook};
+use crate::alerts::{self, start_webhook_receiver};
 
-const PORT: u16 = 7803;
-const PASSWORD: &str = "correct horse battery";
+const CONSOLE_PORT: u16 = 7803;
+const CONSOLE_PASSWORD: &str = "correct horse battery";
 
 /// The port of a failing alert receiver that runs on the balancers.
 const FAILING_RECEIVER_PORT: u16 = 9000;
@@ -36,20 +36,23 @@ fn start_cluster(machine: MachineUsage, more: &str) -> TestBed {
         let listen = match node.as_str() {
             "wit" => String::new(),
             _ => {
-                format!("[console]\nlisten = \"{}:{PORT}\"\n", bed.host(&node).ipv4_address(SERVICE_SEGMENT))
+                format!(
+                    "[console]\nlisten = \"{}:{CONSOLE_PORT}\"\n",
+                    bed.host(&node).ipv4_address(SERVICE_SEGMENT)
+                )
             }
         };
         bed.cluster.append_node_config(&node, &format!("{more}{listen}")).unwrap();
     }
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     for (name, role) in [("alice", "admin"), ("bob", "operator"), ("carol", "viewer")] {
         let mut command = Command::new(find_test_binary().unwrap());
         command
             .args(["user", "add", name, "--role", role, "--node", &admin_socket_address(&bed)])
             .stdin(Stdio::piped());
         let mut child = command.spawn().unwrap();
-        writeln!(child.stdin.take().unwrap(), "{PASSWORD}").unwrap();
+        writeln!(child.stdin.take().unwrap(), "{CONSOLE_PASSWORD}").unwrap();
         assert!(child.wait().unwrap().success(), "{name}");
     }
     bed
@@ -65,19 +68,19 @@ fn browser_script_command(bed: &TestBed, name: &str) -> Command {
     let here = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
     let out = here.join("../target/console");
     std::fs::create_dir_all(&out).unwrap();
-    let url = |node: &str| format!("https://{}:{PORT}", bed.host(node).ipv4_address(SERVICE_SEGMENT));
+    let url = |node: &str| format!("https://{}:{CONSOLE_PORT}", bed.host(node).ipv4_address(SERVICE_SEGMENT));
     let mut command = Command::new("node");
-    command.arg(here.join("browser").join(name)).env("OUT", out).env("PASSWORD", PASSWORD);
+    command.arg(here.join("browser").join(name)).env("OUT", out).env("PASSWORD", CONSOLE_PASSWORD);
     command.env("URL1", url("lb1")).env("URL2", url("lb2")).env("VIP", vip(0).to_string());
     command
 }
 
 /// Returns a configuration with one HTTP service and two Layer 4 services.
-fn document(lab: &Lab) -> Document {
+fn build_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
     let others = web_document(lab);
     let other = |name: &str| others.services().iter().find(|s| s.name == name).unwrap().clone();
     let shop = http_service::https_service(lab, "shop", 0, "hosts = [\"shop.example\"]");
-    Document::default()
+    ClusterConfigBuilder::default()
         .with_group(standard::web_group(lab))
         .with_service(shop)
         .with_service(other("web"))
@@ -86,7 +89,8 @@ fn document(lab: &Lab) -> Document {
 
 /// Starts an alert receiver on `node` that always responds with an error whose text contains HTML.
 fn start_failing_receiver(bed: &TestBed, node: &str) {
-    let listener = bed.host(node).run(|| TcpListener::bind(("127.0.0.1", FAILING_RECEIVER_PORT)).unwrap());
+    let listener =
+        bed.host(node).run_in_namespace(|| TcpListener::bind(("127.0.0.1", FAILING_RECEIVER_PORT)).unwrap());
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let _ = stream.read(&mut [0; 4096]);
@@ -106,14 +110,14 @@ fn common_console_tasks_work_in_a_browser() {
         std::fs::write(&path, text).unwrap();
         path.display().to_string()
     };
-    let issued = authority.issue_with_lifetime("shop", "shop.example", 80 * alerts::DAY);
+    let issued = authority.issue_with_lifetime("shop", "shop.example", 80 * alerts::ONE_DAY);
     let shop = file("shop.pem", &(issued.cert + &issued.key));
     let trust = file("ca.pem", &authority.certificate_pem());
-    let issued = authority.issue_with_lifetime("blog", "blog.example", 80 * alerts::DAY);
+    let issued = authority.issue_with_lifetime("blog", "blog.example", 80 * alerts::ONE_DAY);
     let blog = file("blog.pem", &(issued.cert + &issued.key));
     bed.cluster.cli_expect_success("lb1", &["certificate", "add", "shop", &shop]).unwrap();
-    bed.form_cluster(document);
-    let messages = webhook(&bed, &authority);
+    bed.form_cluster(build_cluster_config);
+    let messages = start_webhook_receiver(&bed, &authority);
     let hook =
         format!("https://{}:{}/hook", bed.client().ipv4_address(SERVICE_SEGMENT), alerts::WEBHOOK_PORT);
     bed.cluster.cli_expect_success("lb1", &["alert", "add", "ops", &hook, "--trust", &trust]).unwrap();
@@ -127,7 +131,7 @@ fn common_console_tasks_work_in_a_browser() {
         .env("BLOG", blog)
         .env("TRUST", &trust)
         .env("HOOK", &hook);
-    let status = bed.client().run(|| command.status().unwrap());
+    let status = bed.client().run_in_namespace(|| command.status().unwrap());
     assert!(status.success(), "the browser script failed; see its output and target/console/last-*.png");
     if std::env::var_os("PARTS").is_some() {
         return;
@@ -169,7 +173,7 @@ fn query_through_vip(bed: &TestBed, directory: &Path, sql: &str) -> String {
     let server = format!("host={} user=trusted dbname=postgres connect_timeout=30", vip(0));
     let mut command = packaged_servers_command(directory);
     command.args(["sh", "-c", psql, "sh", &server, sql]);
-    let output = bed.client().run(|| command.output().unwrap());
+    let output = bed.client().run_in_namespace(|| command.output().unwrap());
     assert!(output.status.success(), "{output:?}");
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
@@ -188,13 +192,13 @@ fn site_is_set_up_from_an_empty_cluster_with_forms_only() {
     let (_pebble, directory) = start_pebble(&bed);
     let data = tempfile::tempdir().unwrap();
     let _postgresql = start_postgresql(&bed, data.path());
-    let snat = addr::service_addresses(addr::FIRST_SNAT_HOST_NUMBER)[0].to_string();
+    let snat = addr::service_segment_addresses(addr::FIRST_SNAT_HOST_NUMBER)[0].to_string();
     let mut command = browser_script_command(&bed, "console.cjs");
     command.env("PARTS", "setup").env("DIRECTORY", directory).env("ACME_ROOT", dir.join("root.pem"));
     command.env("SNAT", &snat);
     command.env("BACKEND1", bed.host("be1").ipv4_address(SERVICE_SEGMENT).to_string());
     command.env("BACKEND2", bed.host("be2").ipv4_address(SERVICE_SEGMENT).to_string());
-    let status = bed.client().run(|| command.status().unwrap());
+    let status = bed.client().run_in_namespace(|| command.status().unwrap());
     assert!(status.success(), "the browser script failed; see its output and target/console/last-*.png");
     // PostgreSQL sees the SNAT address that was typed into the console's form.
     assert_eq!(query_through_vip(&bed, data.path(), "SELECT host(inet_client_addr())"), snat);
@@ -210,15 +214,15 @@ fn five_hundred_open_console_pages_cause_no_failover() {
     let epoch = bed.cluster.status(&owner).unwrap().groups[0].epoch;
     let stream = bed.start_udp_stream();
     let mut command = browser_script_command(&bed, "pages.cjs");
-    let url = format!("https://{}:{PORT}", bed.host(&owner).ipv4_address(SERVICE_SEGMENT));
+    let url = format!("https://{}:{CONSOLE_PORT}", bed.host(&owner).ipv4_address(SERVICE_SEGMENT));
     command.env("URL1", url).env("PAGES", "500").env("SECONDS", "20");
-    let output = bed.client().run(|| command.output().unwrap());
+    let output = bed.client().run_in_namespace(|| command.output().unwrap());
     let report = stream.stop();
     println!("{}{report:?}", String::from_utf8_lossy(&output.stdout));
     assert!(output.status.success(), "{output:?}");
     let pages: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     assert!(pages["answers"].as_u64().unwrap() > 1000, "{pages}");
-    bed.cluster.wait_for_owner(komainu_tests::GROUP_NAME, CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_owner(komainu_tests::GROUP_NAME, CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let now = bed.cluster.status(&owner).unwrap().groups[0].epoch;
     assert_eq!((bed.wait_for_owner(), now), (owner, epoch), "the group's owner changed unexpectedly");
 }
@@ -228,27 +232,39 @@ fn five_hundred_open_console_pages_cause_no_failover() {
 #[ignore = "benchmark: make console-test"]
 fn two_thousand_services_are_shown_within_a_second() {
     const SERVICE_COUNT: u16 = 2000;
-    const TIME_LIMIT: Duration = Duration::from_secs(1);
+    const PAGE_LOAD_TIME_LIMIT: Duration = Duration::from_secs(1);
     let mut bed = start_cluster(MachineUsage::Exclusive, "");
     let owner = bed.form_cluster(|lab| {
-        (0..SERVICE_COUNT).fold(Document::default().with_group(standard::web_group(lab)), |document, n| {
-            let name = format!("s{n}");
-            let service =
-                standard::standard_service(lab, &name, vip(0), 10_000 + n, "tcp", "nat", BACKEND_HTTP_PORT);
-            document
-                .with_service(Service { health_toml: http_check_toml(BACKEND_HTTP_PORT, 5000), ..service })
-        })
+        (0..SERVICE_COUNT).fold(
+            ClusterConfigBuilder::default().with_group(standard::web_group(lab)),
+            |document, n| {
+                let name = format!("s{n}");
+                let service = standard::standard_service(
+                    lab,
+                    &name,
+                    vip(0),
+                    10_000 + n,
+                    "tcp",
+                    "nat",
+                    BACKEND_HTTP_PORT,
+                );
+                document.with_service(Service {
+                    health_toml: http_check_toml(BACKEND_HTTP_PORT, 5000),
+                    ..service
+                })
+            },
+        )
     });
-    let url = format!("https://{}:{PORT}", bed.host(&owner).ipv4_address(SERVICE_SEGMENT));
+    let url = format!("https://{}:{CONSOLE_PORT}", bed.host(&owner).ipv4_address(SERVICE_SEGMENT));
     let jar = bed.cluster.lab.dir().join("jar");
     let curl = |args: &[&str]| {
         let mut curl = Command::new("curl");
         curl.args(["-sk", "-H", &format!("Origin: {url}"), "-b"]).arg(&jar).arg("-c").arg(&jar).args(args);
         let begun = Instant::now();
-        let output = bed.client().run(|| curl.output()).unwrap();
+        let output = bed.client().run_in_namespace(|| curl.output()).unwrap();
         (String::from_utf8_lossy(&output.stdout).into_owned(), begun.elapsed())
     };
-    let password = format!("password={PASSWORD}");
+    let password = format!("password={CONSOLE_PASSWORD}");
     curl(&[
         "--data-urlencode",
         "name=alice",
@@ -264,5 +280,5 @@ fn two_thousand_services_are_shown_within_a_second() {
     let shown = bed.cluster.cli_expect_success(&owner, &["status"]).unwrap();
     let status = begun.elapsed();
     println!("first page: {first:?}, {} bytes; status: {status:?}, {} bytes", page.len(), shown.stdout.len());
-    assert!(first < TIME_LIMIT && status < TIME_LIMIT);
+    assert!(first < PAGE_LOAD_TIME_LIMIT && status < PAGE_LOAD_TIME_LIMIT);
 }

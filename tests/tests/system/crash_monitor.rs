@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::process::{is_monitor, process_exists};
 use komainu_lab::topology::StandardTopology;
 use komainu_tests::{DEATH_NOTICE_LOG, GROUP_NAME, LONG_LEASE_TIMING, MachineUsage, TestBed, web_document};
@@ -21,7 +21,7 @@ fn start_with_long_leases() -> (TestBed, String) {
     }
     let owner = bed.form_cluster(web_document);
     bed.cluster
-        .wait_for_status(&owner, "the owner to become the leader", CONDITION_TIMEOUT, |s| {
+        .wait_for_status(&owner, "the owner to become the leader", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
             s.cluster.leader == Some(s.node.id)
         })
         .unwrap();
@@ -29,13 +29,17 @@ fn start_with_long_leases() -> (TestBed, String) {
 }
 
 /// Waits until the monitor process of `node` is ready, and returns its PID.
-fn wait_for_monitor(bed: &TestBed, node: &str) -> i32 {
-    let pid = wait_for("a monitor process", CONDITION_TIMEOUT, || {
+fn wait_for_crash_monitor(bed: &TestBed, node: &str) -> i32 {
+    let pid = wait_for("a monitor process", CLUSTER_STATE_WAIT_TIMEOUT, || {
         bed.cluster.monitor_pid(node).ok_or("no monitor process is running".to_owned())
     });
     let pid = pid.unwrap();
     bed.cluster
-        .wait_for_log_line(node, &["the monitor process is ready", &format!("pid={pid}")], CONDITION_TIMEOUT)
+        .wait_for_log_line(
+            node,
+            &["the monitor process is ready", &format!("pid={pid}")],
+            CLUSTER_STATE_WAIT_TIMEOUT,
+        )
         .unwrap();
     pid
 }
@@ -43,7 +47,7 @@ fn wait_for_monitor(bed: &TestBed, node: &str) -> i32 {
 fn wait_for_monitor_exit(pid: i32) {
     let left =
         || if is_monitor(pid) { Err("the monitor process is still running".to_owned()) } else { Ok(()) };
-    wait_for("the monitor process to exit", CONDITION_TIMEOUT, left).unwrap();
+    wait_for("the monitor process to exit", CLUSTER_STATE_WAIT_TIMEOUT, left).unwrap();
 }
 
 fn count_death_notices(bed: &TestBed, node: &str) -> usize {
@@ -52,13 +56,13 @@ fn count_death_notices(bed: &TestBed, node: &str) -> usize {
 
 /// Asserts that `node` receives exactly one death notice. Its log is written asynchronously.
 fn assert_one_death_notice(bed: &TestBed, node: &str) {
-    bed.cluster.wait_for_log_line(node, &[DEATH_NOTICE_LOG], CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_log_line(node, &[DEATH_NOTICE_LOG], CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     assert_eq!(count_death_notices(bed, node), 1, "{node}: {}", bed.cluster.node_log(node));
 }
 
 /// Waits until `node` answers for the VIP on the network, and returns the time of its first answer.
 fn wait_for_vip_claim(bed: &TestBed, node: &str, since: Instant) -> Instant {
-    wait_for("the other balancer to answer", CONDITION_TIMEOUT, || {
+    wait_for("the other balancer to answer", CLUSTER_STATE_WAIT_TIMEOUT, || {
         bed.vip_claims()
             .first_claim_since(node, since)
             .map(|c| c.received_at)
@@ -70,7 +74,7 @@ fn wait_for_vip_claim(bed: &TestBed, node: &str, since: Instant) -> Instant {
 fn death_notice_from_the_leader_allows_an_immediate_election() {
     let (mut bed, owner) = start_with_long_leases();
     let other = bed.other_balancer(&owner);
-    let pid = wait_for_monitor(&bed, &owner);
+    let pid = wait_for_crash_monitor(&bed, &owner);
     let stream = bed.start_udp_stream();
     let killed = bed.cluster.sigkill(&owner);
     let taken = wait_for_vip_claim(&bed, &other, killed);
@@ -90,12 +94,12 @@ fn death_notice_from_the_leader_allows_an_immediate_election() {
         claim_log.format_claims_near_time(taken, VOTE_PROMISE_DURATION)
     );
     wait_for_monitor_exit(pid);
-    assert!(stream.wait_for_replies(300, CONDITION_TIMEOUT), "{:?}", stream.report());
+    assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
     println!("longest gap {:?}", stream.stop().longest_gap_after(killed));
     // The node rejoins normally, and the notice about its old process's death does not affect the
     // new process.
     bed.cluster.start(&owner).unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     assert_eq!(bed.wait_for_owner(), other);
 }
 
@@ -103,20 +107,20 @@ fn death_notice_from_the_leader_allows_an_immediate_election() {
 /// longer than a lease. The death notice must not wait for the teardown, only until no thread of
 /// the process can run again.
 fn death_notice_is_sent_before_the_kernel_has_freed_the_process() {
-    let sizes = StandardTopology { inside_backends: 1, ..StandardTopology::default() };
+    let sizes = StandardTopology { inside_segment_backend_count: 1, ..StandardTopology::default() };
     // Run without other tests, because the death notice must be logged and read while the kernel
     // tears down the process, which takes only tens of milliseconds.
     let mut bed = TestBed::new_stopped(MachineUsage::Exclusive, sizes);
     let owner = bed.form_cluster(web_document);
     let other = bed.other_balancer(&owner);
-    wait_for_monitor(&bed, &owner);
-    let pid = bed.cluster.process(&owner).pid();
+    wait_for_crash_monitor(&bed, &owner);
+    let pid = bed.cluster.node_process(&owner).pid();
     let begun = Instant::now();
     // Do not reap the process, because it would then disappear from `/proc`.
     kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
     // Poll every millisecond, because `wait_for` is too slow to observe the process teardown.
     while count_death_notices(&bed, &other) == 0 {
-        assert!(begun.elapsed() < CONDITION_TIMEOUT, "{other} did not receive the death notice");
+        assert!(begun.elapsed() < CLUSTER_STATE_WAIT_TIMEOUT, "{other} did not receive the death notice");
         std::thread::sleep(Duration::from_millis(1));
     }
     let notice_first = process_exists(pid);
@@ -155,9 +159,9 @@ fn immediate_restart_of_a_killed_owner_never_causes_two_owners() {
         let owner = bed.wait_for_owner();
         bed.cluster.sigkill(&owner);
         bed.cluster.start(&owner).unwrap();
-        bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         bed.wait_for_owner();
-        assert!(bed.start_udp_stream().wait_for_replies(100, CONDITION_TIMEOUT));
+        assert!(bed.start_udp_stream().wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT));
         bed.vip_claims().assert_one_owner();
     }
 }
@@ -165,7 +169,7 @@ fn immediate_restart_of_a_killed_owner_never_causes_two_owners() {
 #[test]
 fn graceful_shutdown_notifies_the_peers_and_leaves_no_monitor() {
     let mut bed = TestBed::start_web_cluster(MachineUsage::Shared);
-    let pids: Vec<i32> = ["lb1", "lb2", "wit"].map(|node| wait_for_monitor(&bed, node)).into();
+    let pids: Vec<i32> = ["lb1", "lb2", "wit"].map(|node| wait_for_crash_monitor(&bed, node)).into();
     // The monitor processes ignore signals that are sent to the whole service.
     for pid in &pids {
         kill(Pid::from_raw(*pid), Signal::SIGTERM).unwrap();
@@ -174,7 +178,7 @@ fn graceful_shutdown_notifies_the_peers_and_leaves_no_monitor() {
     let owner = bed.wait_for_owner();
     let last = bed.other_balancer(&owner);
     for node in [owner.as_str(), "wit", last.as_str()] {
-        assert!(bed.cluster.terminate(node, CONDITION_TIMEOUT).unwrap().success());
+        assert!(bed.cluster.terminate(node, CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success());
     }
     // Each node received one death notice for every node that stopped before it.
     for (node, ends) in [(owner.as_str(), 0), ("wit", 1), (last.as_str(), 2)] {
@@ -194,16 +198,16 @@ fn graceful_shutdown_notifies_the_peers_and_leaves_no_monitor() {
 fn killed_monitor_process_is_restarted() {
     let (mut bed, owner) = start_with_long_leases();
     let other = bed.other_balancer(&owner);
-    let first = wait_for_monitor(&bed, &owner);
+    let first = wait_for_crash_monitor(&bed, &owner);
     kill(Pid::from_raw(first), Signal::SIGKILL).unwrap();
     bed.cluster
         .wait_for_log_line(
             &owner,
             &["monitor process is not running", "wait until its leases"],
-            CONDITION_TIMEOUT,
+            CLUSTER_STATE_WAIT_TIMEOUT,
         )
         .unwrap();
-    let second = wait_for("another monitor process", CONDITION_TIMEOUT, || {
+    let second = wait_for("another monitor process", CLUSTER_STATE_WAIT_TIMEOUT, || {
         bed.cluster
             .monitor_pid(&owner)
             .filter(|pid| *pid != first)
@@ -214,7 +218,7 @@ fn killed_monitor_process_is_restarted() {
         .wait_for_log_line(
             &owner,
             &["the monitor process is ready", &format!("pid={second}")],
-            CONDITION_TIMEOUT,
+            CLUSTER_STATE_WAIT_TIMEOUT,
         )
         .unwrap();
     assert_eq!(
@@ -235,7 +239,7 @@ fn killed_monitor_process_is_restarted() {
 fn failover_without_a_death_notice_waits_until_voters_may_vote_again() {
     let (mut bed, owner) = start_with_long_leases();
     let other = bed.other_balancer(&owner);
-    wait_for_monitor(&bed, &owner);
+    wait_for_crash_monitor(&bed, &owner);
     let killed = bed.cluster.kill_without_death_notice(&owner);
     let taken = wait_for_vip_claim(&bed, &other, killed);
     // The promise not to vote started with the last heartbeat, which may have been sent one

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, CliOutput, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, CliOutput, wait_for};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{MachineUsage, TestBed, vip};
@@ -23,22 +23,22 @@ const CURL_TIMEOUT_EXIT_CODE: i32 = 28;
 
 /// A cluster whose balancers serve the remote admin API, with certificates from
 /// `komainu certificate`.
-struct AdminSite {
+struct AdminApiFixture {
     test_bed: TestBed,
     /// The directory with the CA and all certificates.
     tls_dir: PathBuf,
 }
 
-impl AdminSite {
-    fn start() -> AdminSite {
+impl AdminApiFixture {
+    fn start() -> AdminApiFixture {
         let bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
         let tls = bed.cluster.lab.dir().join("admin-tls");
-        let mut site = AdminSite { test_bed: bed, tls_dir: tls };
+        let mut site = AdminApiFixture { test_bed: bed, tls_dir: tls };
         for node in ["lb1", "lb2"] {
             let address = site.test_bed.host(node).ipv4_address(SERVICE_SEGMENT).to_string();
             site.generate_certificate(&["node", node, &address]);
             let [certificate, key, ca] = [format!("{node}.crt"), format!("{node}.key"), "ca.crt".to_owned()]
-                .map(|name| site.path(&name));
+                .map(|name| site.tls_file_path(&name));
             let section = format!(
                 "[admin]\nlisten = \"{address}:7801\"\ncert_file = {certificate:?}\nkey_file = {key:?}\nclient_ca_file = {ca:?}\n"
             );
@@ -46,16 +46,16 @@ impl AdminSite {
         }
         // Clients use their own copy of the CA certificate, because one test replaces the nodes'
         // copy.
-        fs::copy(site.path("ca.crt"), site.path("server-ca.pem")).unwrap();
+        fs::copy(site.tls_file_path("ca.crt"), site.tls_file_path("server-ca.pem")).unwrap();
         for role in ["viewer", "operator", "admin"] {
             site.generate_certificate(&["client", role, "--role", role]);
         }
         site.test_bed.cluster.start_all().unwrap();
-        site.test_bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+        site.test_bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         site
     }
 
-    fn path(&self, name: &str) -> String {
+    fn tls_file_path(&self, name: &str) -> String {
         self.tls_dir.join(name).display().to_string()
     }
 
@@ -71,8 +71,9 @@ impl AdminSite {
 
     /// Runs the CLI against `node` with the certificate of `user`.
     fn run_cli(&self, user: &str, node: &str, args: &[&str]) -> CliOutput {
-        let (url, ca) = (self.url(node), self.path("server-ca.pem"));
-        let (certificate, key) = (self.path(&format!("{user}.crt")), self.path(&format!("{user}.key")));
+        let (url, ca) = (self.url(node), self.tls_file_path("server-ca.pem"));
+        let (certificate, key) =
+            (self.tls_file_path(&format!("{user}.crt")), self.tls_file_path(&format!("{user}.key")));
         let connection = ["--node", &url, "--ca", &ca, "--cert", &certificate, "--key", &key];
         self.test_bed.cluster.cli_on_host("client", &[args, &connection[..]].concat()).unwrap()
     }
@@ -85,13 +86,13 @@ impl AdminSite {
     }
 
     fn apply(&self, succeeds: bool, user: &str, configuration: &str, options: &[&str]) -> String {
-        let file = self.path("services.toml");
+        let file = self.tls_file_path("services.toml");
         fs::write(&file, configuration).unwrap();
         self.run_cli_expecting(succeeds, user, &[&["apply", "-f", &file][..], options].concat())
     }
 
-    fn wait_for_access(&self, expected: bool, user: &str, node: &str) {
-        wait_for(&format!("access of {user} to {node} to be {expected}"), CONDITION_TIMEOUT, || {
+    fn wait_for_user_access(&self, expected: bool, user: &str, node: &str) {
+        wait_for(&format!("access of {user} to {node} to be {expected}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
             let output = self.run_cli(user, node, &["history"]);
             if output.status.success() == expected { Ok(()) } else { Err(format!("{output:?}")) }
         })
@@ -101,9 +102,9 @@ impl AdminSite {
     /// Opens a connection to lb1 with the certificate of `user`, and sends one request over it.
     fn open_connection(&self, user: &str) -> TlsConnection {
         let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_file(self.path("server-ca.pem")).unwrap()).unwrap();
-        let certificate = CertificateDer::from_pem_file(self.path(&format!("{user}.crt"))).unwrap();
-        let key = PrivateKeyDer::from_pem_file(self.path(&format!("{user}.key"))).unwrap();
+        roots.add(CertificateDer::from_pem_file(self.tls_file_path("server-ca.pem")).unwrap()).unwrap();
+        let certificate = CertificateDer::from_pem_file(self.tls_file_path(&format!("{user}.crt"))).unwrap();
+        let key = PrivateKeyDer::from_pem_file(self.tls_file_path(&format!("{user}.key"))).unwrap();
         let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_safe_default_protocol_versions()
             .unwrap()
@@ -111,8 +112,9 @@ impl AdminSite {
             .with_client_auth_cert(vec![certificate], key)
             .unwrap();
         let address = self.test_bed.host("lb1").ipv4_address(SERVICE_SEGMENT);
-        let socket = self.test_bed.client().run(move || TcpStream::connect((address, 7801)).unwrap());
-        socket.set_read_timeout(Some(CONDITION_TIMEOUT)).unwrap();
+        let socket =
+            self.test_bed.client().run_in_namespace(move || TcpStream::connect((address, 7801)).unwrap());
+        socket.set_read_timeout(Some(CLUSTER_STATE_WAIT_TIMEOUT)).unwrap();
         socket.set_nodelay(true).unwrap();
         let session = ClientConnection::new(Arc::new(config), address.into()).unwrap();
         let mut connection = StreamOwned::new(session, socket);
@@ -138,10 +140,12 @@ impl AdminSite {
                 ]);
                 curl.args(["--cert", &format!("{user}.crt"), "--key", &format!("{user}.key"), &url]);
                 curl.arg("-o").arg(&events);
-                let stream = scope.spawn(move || client.run(|| curl.output().unwrap()));
-                wait_for("the first event", CONDITION_TIMEOUT, || match fs::read_to_string(&events) {
-                    Ok(text) if text.contains("\"index\"") => Ok(()),
-                    other => Err(format!("{other:?}")),
+                let stream = scope.spawn(move || client.run_in_namespace(|| curl.output().unwrap()));
+                wait_for("the first event", CLUSTER_STATE_WAIT_TIMEOUT, || {
+                    match fs::read_to_string(&events) {
+                        Ok(text) if text.contains("\"index\"") => Ok(()),
+                        other => Err(format!("{other:?}")),
+                    }
                 })
                 .unwrap();
                 stream
@@ -168,11 +172,11 @@ fn serves_request(connection: &mut TlsConnection) -> bool {
         && BufReader::new(connection).lines().map_while(Result::ok).any(|line| line.starts_with('{'))
 }
 
-type NamedCheck = (&'static str, fn(&mut AdminSite));
+type NamedTestCase = (&'static str, fn(&mut AdminApiFixture));
 
 /// Runs several test cases on one cluster and reports all that fail.
-fn run_checks(checks: &[NamedCheck]) {
-    let mut site = AdminSite::start();
+fn run_test_cases(checks: &[NamedTestCase]) {
+    let mut site = AdminApiFixture::start();
     let failed =
         checks.iter().filter(|(_, check)| catch_unwind(AssertUnwindSafe(|| check(&mut site))).is_err());
     let failed: Vec<&str> = failed.map(|(name, _)| *name).collect();
@@ -181,7 +185,7 @@ fn run_checks(checks: &[NamedCheck]) {
 
 #[test]
 fn admin_certificates_expire_and_can_be_withdrawn() {
-    run_checks(&[
+    run_test_cases(&[
         ("lifetime", check_certificate_lifetime),
         ("revocation", check_revocation),
         ("CA reload", check_ca_reload),
@@ -190,7 +194,7 @@ fn admin_certificates_expire_and_can_be_withdrawn() {
 
 #[test]
 fn roles_limit_what_callers_see_and_change() {
-    run_checks(&[
+    run_test_cases(&[
         ("role spelling", check_role_name_parsing),
         ("removed protection", check_removing_access_control),
         ("hidden tokens", check_secrets_are_redacted),
@@ -199,7 +203,7 @@ fn roles_limit_what_callers_see_and_change() {
     ]);
 }
 
-fn check_connection_limit(site: &mut AdminSite) {
+fn check_connection_limit(site: &mut AdminApiFixture) {
     let mut admin = site.open_connection("admin");
     let mut viewers: Vec<TlsConnection> = (0..=128).map(|_| site.open_connection("viewer")).collect();
     assert!(!serves_request(&mut viewers[0]), "the oldest of 129 connections is still open");
@@ -207,10 +211,17 @@ fn check_connection_limit(site: &mut AdminSite) {
     assert!(serves_request(&mut admin), "a viewer displaced an admin");
 }
 
-fn check_certificate_lifetime(site: &mut AdminSite) {
+fn check_certificate_lifetime(site: &mut AdminApiFixture) {
     let is_valid_in = |name: &str, days: u32| {
         let mut openssl = Command::new("openssl");
-        openssl.args(["x509", "-noout", "-checkend", &(days * 86_400).to_string(), "-in", &site.path(name)]);
+        openssl.args([
+            "x509",
+            "-noout",
+            "-checkend",
+            &(days * 86_400).to_string(),
+            "-in",
+            &site.tls_file_path(name),
+        ]);
         openssl.output().unwrap().status.success()
     };
     assert!(is_valid_in("admin.crt", 729) && !is_valid_in("admin.crt", 731));
@@ -218,18 +229,19 @@ fn check_certificate_lifetime(site: &mut AdminSite) {
     assert!(is_valid_in("guest.crt", 6) && !is_valid_in("guest.crt", 8));
 }
 
-fn check_revocation(site: &mut AdminSite) {
+fn check_revocation(site: &mut AdminApiFixture) {
     site.generate_certificate(&["client", "alice"]);
     site.generate_certificate(&["client", "bob"]);
-    let alice = site.path("alice.crt");
+    let alice = site.tls_file_path("alice.crt");
     let revoke = ["certificate", "revoke", &alice];
     assert!(site.run_cli_expecting(false, "operator", &revoke).contains("needs admin"));
     assert!(site.run_cli_expecting(false, "alice", &revoke).contains("cannot revoke itself"));
     assert!(
-        site.run_cli_expecting(false, "admin", &["certificate", "revoke", &site.path("ca.crt")])
+        site.run_cli_expecting(false, "admin", &["certificate", "revoke", &site.tls_file_path("ca.crt")])
             .contains("client_ca_file")
     );
-    let error = site.run_cli_expecting(false, "admin", &["certificate", "revoke", &site.path("lb1.crt")]);
+    let error =
+        site.run_cli_expecting(false, "admin", &["certificate", "revoke", &site.tls_file_path("lb1.crt")]);
     assert!(error.contains("found a server certificate"), "{error}");
     assert!(
         site.run_cli_expecting(false, "admin", &["certificate", "revoke", "--serial", "alice"])
@@ -244,14 +256,15 @@ fn check_revocation(site: &mut AdminSite) {
         );
         site.test_bed
             .cluster
-            .wait_for_log_line(node, &["rejected a client", "is revoked"], CONDITION_TIMEOUT)
+            .wait_for_log_line(node, &["rejected a client", "is revoked"], CLUSTER_STATE_WAIT_TIMEOUT)
             .unwrap();
-        site.wait_for_access(true, "bob", node);
+        site.wait_for_user_access(true, "bob", node);
     }
     assert!(site.run_cli_expecting(true, "admin", &revoke).contains("already revoked"));
 
-    let serial =
-        Command::new("openssl").args(["x509", "-noout", "-serial", "-in", &site.path("bob.crt")]).output();
+    let serial = Command::new("openssl")
+        .args(["x509", "-noout", "-serial", "-in", &site.tls_file_path("bob.crt")])
+        .output();
     let serial = String::from_utf8(serial.unwrap().stdout).unwrap();
     site.run_cli_expecting(true, "admin", &["certificate", "revoke", "--serial", serial.trim()]);
     site.run_cli_expecting(false, "bob", &["history"]);
@@ -262,7 +275,7 @@ fn check_revocation(site: &mut AdminSite) {
     assert!(listed.iter().any(|c| c["name"] == "alice" && c["revoked_by"] == "cn admin"), "{listed:?}");
 
     // The revocations are restored after every node has lost its disk.
-    let (backup, passphrase) = (site.path("backup"), site.path("passphrase"));
+    let (backup, passphrase) = (site.tls_file_path("backup"), site.tls_file_path("passphrase"));
     fs::write(&passphrase, "correct horse battery\n").unwrap();
     let cluster = &mut site.test_bed.cluster;
     let node_file = cluster.node_file_path("lb1").display().to_string();
@@ -277,35 +290,35 @@ fn check_revocation(site: &mut AdminSite) {
         cluster.wipe_data_dir(&node).unwrap();
     }
     cluster.start_all().unwrap();
-    cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
-    site.wait_for_access(true, "alice", "lb1");
+    cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    site.wait_for_user_access(true, "alice", "lb1");
     let restore = ["backup", "restore", &backup, "--cluster-only", "--passphrase-file", &passphrase];
     site.test_bed.cluster.cli_expect_success("lb1", &restore).unwrap();
     site.run_cli_expecting(false, "alice", &["history"]);
-    site.wait_for_access(false, "bob", "lb2");
+    site.wait_for_user_access(false, "bob", "lb2");
 }
 
-fn check_ca_reload(site: &mut AdminSite) {
+fn check_ca_reload(site: &mut AdminApiFixture) {
     let new_ca = CertificateAuthority::new("new CA");
     let carol = new_ca.issue("carol", "client");
-    fs::write(site.path("carol.crt"), carol.cert).unwrap();
-    fs::write(site.path("carol.key"), carol.key).unwrap();
+    fs::write(site.tls_file_path("carol.crt"), carol.cert).unwrap();
+    fs::write(site.tls_file_path("carol.key"), carol.key).unwrap();
     site.run_cli_expecting(false, "carol", &["history"]);
 
-    let ca_file = site.path("ca.crt");
+    let ca_file = site.tls_file_path("ca.crt");
     fs::write(&ca_file, fs::read_to_string(&ca_file).unwrap() + &new_ca.certificate_pem()).unwrap();
-    site.wait_for_access(true, "carol", "lb2");
+    site.wait_for_user_access(true, "carol", "lb2");
 
     fs::write(&ca_file, "not a certificate").unwrap();
     site.test_bed
         .cluster
-        .wait_for_log_line("lb2", &["failed to reload the TLS files"], CONDITION_TIMEOUT)
+        .wait_for_log_line("lb2", &["failed to reload the TLS files"], CLUSTER_STATE_WAIT_TIMEOUT)
         .unwrap();
-    site.wait_for_access(true, "carol", "lb2");
+    site.wait_for_user_access(true, "carol", "lb2");
 
     site.expect_streams_closed_by("admin", || fs::write(&ca_file, new_ca.certificate_pem()).unwrap());
     assert!(!site.run_cli("admin", "lb2", &["history"]).status.success(), "the old CA is still trusted");
-    site.wait_for_access(true, "carol", "lb2");
+    site.wait_for_user_access(true, "carol", "lb2");
 }
 
 /// Returns a configuration with one HTTP service. `keys` follow the service's required keys.
@@ -317,8 +330,8 @@ fn http_service_config(keys: &str) -> String {
     )
 }
 
-fn check_role_name_parsing(site: &mut AdminSite) {
-    let read = |name: &str| fs::read_to_string(site.path(name)).unwrap();
+fn check_role_name_parsing(site: &mut AdminApiFixture) {
+    let read = |name: &str| fs::read_to_string(site.tls_file_path(name)).unwrap();
     let ca =
         rcgen::Issuer::from_ca_cert_pem(&read("ca.crt"), rcgen::KeyPair::from_pem(&read("ca.key")).unwrap())
             .unwrap();
@@ -326,14 +339,14 @@ fn check_role_name_parsing(site: &mut AdminSite) {
         let mut params = rcgen::CertificateParams::default();
         params.distinguished_name.push(rcgen::DnType::OrganizationalUnitName, unit);
         let key = rcgen::KeyPair::generate().unwrap();
-        fs::write(site.path("dave.crt"), params.signed_by(&key, &ca).unwrap().pem()).unwrap();
-        fs::write(site.path("dave.key"), key.serialize_pem()).unwrap();
+        fs::write(site.tls_file_path("dave.crt"), params.signed_by(&key, &ca).unwrap().pem()).unwrap();
+        fs::write(site.tls_file_path("dave.key"), key.serialize_pem()).unwrap();
         let output = site.apply(is_admin, "dave", &http_service_config(""), &[]);
         assert!(is_admin || output.contains("has the role viewer"), "{unit}: {output}");
     }
 }
 
-fn check_removing_access_control(site: &mut AdminSite) {
+fn check_removing_access_control(site: &mut AdminApiFixture) {
     let ca = CertificateAuthority::new("site CA");
     let (certificate, key) = ca.issue("shop", "shop.example").write(&site.tls_dir, "shop");
     site.run_cli_expecting(
@@ -362,7 +375,7 @@ fn check_removing_access_control(site: &mut AdminSite) {
     }
 }
 
-fn check_secrets_are_redacted(site: &mut AdminSite) {
+fn check_secrets_are_redacted(site: &mut AdminApiFixture) {
     let with_tokens = http_service_config(&format!(
         r#"
         health = {{ type = "http", headers = ["Authorization: s3cret-1"], path = "/?key=s3cret-2" }}
@@ -376,7 +389,7 @@ fn check_secrets_are_redacted(site: &mut AdminSite) {
     ));
     site.apply(true, "admin", &with_tokens, &[]);
     let revision =
-        site.test_bed.cluster.cli_json::<Value>("lb1", &["status"]).unwrap()["cluster"]["revision"]
+        site.test_bed.cluster.run_cli_and_parse_json::<Value>("lb1", &["status"]).unwrap()["cluster"]["revision"]
             .to_string();
     let full_export = site.run_cli("operator", "lb1", &["export"]).stdout;
     assert_eq!(full_export.matches("s3cret").count(), 6, "{full_export}");
@@ -412,7 +425,7 @@ fn check_secrets_are_redacted(site: &mut AdminSite) {
     }
 }
 
-fn check_unconfirmed_rules_need_admin(site: &mut AdminSite) {
+fn check_unconfirmed_rules_need_admin(site: &mut AdminApiFixture) {
     let rule = "http.haproxy = [\"http-request set-header X-Rule 1\"]";
     let pending = ["--confirm-within", "10m"];
     site.apply(true, "admin", &http_service_config(""), &[]);

@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use komainu_lab::Lab;
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard;
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{MachineUsage, TestBed, vip};
 
-const BALANCERS: [&str; 2] = ["lb1", "lb2"];
+const BALANCER_NAMES: [&str; 2] = ["lb1", "lb2"];
 const ADMIN_PORT: u16 = 7801;
 const METRICS_PORT: u16 = 7802;
 const CONSOLE_PORT: u16 = 7803;
 /// The port of the VIP on which the metrics endpoint is published deliberately.
-const PUBLISHED_PORT: u16 = 80;
+const VIP_METRICS_PORT: u16 = 80;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns a `nat` service whose only backend is `node`. Backend port 0 keeps the client's port.
@@ -30,10 +30,10 @@ fn nat_service_with_node_backend(lab: &Lab, node: &str, name: &str, port: u16, b
     }
 }
 
-fn all_ports_document(lab: &Lab, node: &str) -> Document {
+fn all_ports_document(lab: &Lab, node: &str) -> ClusterConfigBuilder {
     let service =
-        Service { last_port: Some(u16::MAX), ..nat_service_with_node_backend(lab, node, "all", 1, 0) };
-    Document::default().with_group(standard::web_group(lab)).with_service(service)
+        Service { port_range_end: Some(u16::MAX), ..nat_service_with_node_backend(lab, node, "all", 1, 0) };
+    ClusterConfigBuilder::default().with_group(standard::web_group(lab)).with_service(service)
 }
 
 /// Sends a plain HTTP request. Returns whether the listener replies, if only with a TLS alert, or
@@ -51,9 +51,11 @@ fn gets_reply(address: SocketAddr) -> std::io::Result<bool> {
 
 fn wait_for_listener(bed: &TestBed, address: SocketAddr, replies: bool) {
     let what = format!("{address} to {}", if replies { "reply" } else { "close the connection" });
-    wait_for(&what, CONDITION_TIMEOUT, || match bed.client().run(|| gets_reply(address)) {
-        Ok(replied) if replied == replies => Ok(()),
-        other => Err(format!("{other:?}")),
+    wait_for(&what, CLUSTER_STATE_WAIT_TIMEOUT, || {
+        match bed.client().run_in_namespace(|| gets_reply(address)) {
+            Ok(replied) if replied == replies => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
     })
     .unwrap();
 }
@@ -64,7 +66,7 @@ fn port_range_does_not_publish_the_daemons_listeners() {
     let (authority, dir) = (CertificateAuthority::new("lab"), bed.cluster.lab.dir().to_owned());
     let ca = dir.join("ca.pem");
     std::fs::write(&ca, authority.certificate_pem()).unwrap();
-    for node in BALANCERS {
+    for node in BALANCER_NAMES {
         let address = bed.host(node).ipv4_address(SERVICE_SEGMENT);
         let (cert, key) = authority.issue(node, &address.to_string()).write(&dir, node);
         // The metrics endpoint has a dual-stack socket, which reports IPv4 peers as mapped addresses.
@@ -76,21 +78,21 @@ fn port_range_does_not_publish_the_daemons_listeners() {
         bed.cluster.append_node_config(node, &tables).unwrap();
     }
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 
     // One of the two backends is the owner itself, and the other is the standby.
-    for node in BALANCERS {
+    for node in BALANCER_NAMES {
         let (lab, address) = (&bed.cluster.lab, bed.host(node).ipv4_address(SERVICE_SEGMENT));
-        bed.cluster.apply("lb1", &all_ports_document(lab, node)).unwrap();
+        bed.cluster.apply_config("lb1", &all_ports_document(lab, node)).unwrap();
         bed.wait_for_owner();
         for port in [METRICS_PORT, CONSOLE_PORT, ADMIN_PORT] {
             wait_for_listener(&bed, (address, port).into(), true);
             wait_for_listener(&bed, (vip(0), port).into(), false);
         }
 
-        let published = nat_service_with_node_backend(lab, node, "metrics", PUBLISHED_PORT, METRICS_PORT);
-        bed.cluster.apply("lb1", &all_ports_document(lab, node).with_service(published)).unwrap();
-        wait_for_listener(&bed, (vip(0), PUBLISHED_PORT).into(), true);
+        let published = nat_service_with_node_backend(lab, node, "metrics", VIP_METRICS_PORT, METRICS_PORT);
+        bed.cluster.apply_config("lb1", &all_ports_document(lab, node).with_service(published)).unwrap();
+        wait_for_listener(&bed, (vip(0), VIP_METRICS_PORT).into(), true);
         wait_for_listener(&bed, (vip(0), CONSOLE_PORT).into(), false);
     }
 }

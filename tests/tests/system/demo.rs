@@ -10,7 +10,7 @@ fn demo_succeeds_and_prints_its_measurements_in_the_last_line() {
     // This `TestBed` only keeps other tests from running, because the demo measures failover times.
     let _alone = TestBed::new_stopped(
         MachineUsage::Exclusive,
-        komainu_lab::StandardTopology { service_backends: 0, ..Default::default() },
+        komainu_lab::StandardTopology { service_segment_backend_count: 0, ..Default::default() },
     );
     let start = Instant::now();
     let output = Command::new(komainu_lab::cluster::find_test_binary().unwrap())

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::traffic::http::{RequestCounts, send_requests};
 use komainu_lab::traffic::pinger::Pingers;
 use komainu_lab::{Lab, standard};
 use komainu_tests::{
     MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address, tcp_echo_address, vip, web_document,
-    with_tolerant_checks,
+    with_tolerant_health_checks,
 };
 
 use crate::traffic::start_forwarding_cluster;
@@ -21,18 +21,18 @@ const CONNECTION_COUNT: usize = 48;
 
 /// Returns [`web_document`] with tolerant health checks, so that connections survive on a busy
 /// machine.
-fn document(lab: &Lab) -> Document {
+fn tolerant_web_config(lab: &Lab) -> ClusterConfigBuilder {
     let mut document = web_document(lab);
     for service in document.services_mut().iter_mut().filter(|s| s.name.starts_with("talk")) {
-        *service = with_tolerant_checks(service.clone());
+        *service = with_tolerant_health_checks(service.clone());
     }
     document
 }
 
 /// Returns the same services as TOML, each with both an IPv4 and an IPv6 VIP.
 fn dual_stack_toml(lab: &Lab) -> String {
-    let mut both = Document::default().with_group(standard::web_group(lab));
-    for service in document(lab).services().iter().filter(|s| s.address.is_ipv4()) {
+    let mut both = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
+    for service in tolerant_web_config(lab).services().iter().filter(|s| s.address.is_ipv4()) {
         let extra = format!("vips = [\"{}\", \"{}\"]", vip(0), vip(1));
         both = both.with_service(Service { extra_toml: extra, ..service.clone() });
     }
@@ -46,7 +46,7 @@ fn dual_stack_toml(lab: &Lab) -> String {
 
 /// Sends batches of requests over one address family until all succeed and satisfy `good`.
 fn wait_until_served(bed: &TestBed, family: usize, what: &str, good: impl Fn(&RequestCounts) -> bool) {
-    wait_for(what, CONDITION_TIMEOUT, || {
+    wait_for(what, CLUSTER_STATE_WAIT_TIMEOUT, || {
         let counts = send_requests(bed.client(), http_address(family), 60, RESPONSE_TIMEOUT);
         if counts.failed == 0 && good(&counts) {
             Ok(())
@@ -59,16 +59,16 @@ fn wait_until_served(bed: &TestBed, family: usize, what: &str, good: impl Fn(&Re
 
 #[test]
 fn dual_stack_service_serves_and_drains_both_families_together() {
-    let bed = start_forwarding_cluster(MachineUsage::Shared, document);
+    let bed = start_forwarding_cluster(MachineUsage::Shared, tolerant_web_config);
     let by_ipv6 =
         Pingers::start(bed.client(), tcp_echo_address(1), CONNECTION_COUNT, PING_INTERVAL, RESPONSE_TIMEOUT)
             .unwrap();
     let text = dual_stack_toml(&bed.cluster.lab);
-    let applied = bed.cluster.try_apply("lb1", &text).unwrap().require_success("apply").unwrap();
+    let applied = bed.cluster.try_apply_config("lb1", &text).unwrap().require_success("apply").unwrap();
     assert!(!applied.stderr.contains("warning"), "merging the services should cause no warning: {applied:?}");
-    let again = bed.cluster.try_apply("lb2", &text).unwrap();
+    let again = bed.cluster.try_apply_config("lb2", &text).unwrap();
     assert!(again.stdout.contains("nothing to change"), "{again:?}");
-    bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     for family in [0, 1] {
         wait_until_served(&bed, family, "all backends to respond", |counts| counts.per_backend.len() == 3);
     }
@@ -77,13 +77,13 @@ fn dual_stack_service_serves_and_drains_both_families_together() {
     let (be2, prefix) = (bed.host("be2"), 64);
     let lost = be2.ipv6_address(SERVICE_SEGMENT);
     be2.remove_address(SERVICE_SEGMENT, lost, prefix).unwrap();
-    bed.cluster.wait_for_backend_health("web", "be2", "down", CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_backend_health("web", "be2", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let reason = bed.cluster.status("lb1").unwrap().backend("web", "be2").unwrap().reason.clone();
     assert!(reason.starts_with(&format!("{lost}: ")), "{reason}");
     wait_until_served(&bed, 1, "no IPv6 request to go to be2", |counts| counts.count_for_backend("be2") == 0);
     wait_until_served(&bed, 0, "be2 to respond over IPv4", |counts| counts.count_for_backend("be2") > 0);
     be2.add_address(SERVICE_SEGMENT, lost, prefix).unwrap();
-    bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 
     let by_ipv4 =
         Pingers::start(bed.client(), tcp_echo_address(0), CONNECTION_COUNT, PING_INTERVAL, RESPONSE_TIMEOUT)
@@ -92,7 +92,9 @@ fn dual_stack_service_serves_and_drains_both_families_together() {
     let held = on_be1(&by_ipv4) + on_be1(&by_ipv6);
     let counted =
         |s: &komainu_lab::cluster::Status| s.backend("talk", "be1").is_some_and(|b| b.flows == held);
-    bed.cluster.wait_for_status("lb1", &format!("{held} flows of be1"), CONDITION_TIMEOUT, counted).unwrap();
+    bed.cluster
+        .wait_for_status("lb1", &format!("{held} flows of be1"), CLUSTER_STATE_WAIT_TIMEOUT, counted)
+        .unwrap();
     let flows = bed
         .cluster
         .cli_expect_success("lb1", &["flows", "--service", "talk", "--backend", "be1"])
@@ -115,10 +117,10 @@ fn dual_stack_service_serves_and_drains_both_families_together() {
             s.backend("talk", "be1").is_some_and(|b| b.admin == "draining")
         };
         bed.cluster
-            .wait_for_status("lb2", "the backend to be draining", CONDITION_TIMEOUT, draining)
+            .wait_for_status("lb2", "the backend to be draining", CLUSTER_STATE_WAIT_TIMEOUT, draining)
             .unwrap();
         drop(by_ipv4);
-        assert!(by_ipv6.wait_for_replies(20, CONDITION_TIMEOUT));
+        assert!(by_ipv6.wait_for_replies(20, CLUSTER_STATE_WAIT_TIMEOUT));
         assert!(!waiting.is_finished(), "the drain did not wait for the IPv6 connections");
         let report = by_ipv6.stop();
         // The connections to `be2` broke when it lost its address. All others survived the merge of

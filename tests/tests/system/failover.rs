@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Cluster, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Cluster, wait_for};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::{RequestLoop, send_requests};
 use komainu_lab::traffic::stream::{StreamReport, StreamSpec, UdpStream};
@@ -36,11 +36,11 @@ const TIMING_TOLERANCE: Duration = Duration::from_millis(150);
 /// Packet loss in repeated rounds of an operation that must be lossless. A bug shows in more than
 /// one round, whereas a single lossy round may be caused by a stall of the test machine.
 #[derive(Default)]
-struct LossByRound(Vec<(u64, String)>);
+struct PacketLossByRound(Vec<(u64, String)>);
 
-impl LossByRound {
+impl PacketLossByRound {
     fn add(&mut self, bed: &TestBed, report: &StreamReport, what: &str) {
-        println!("{what}: {} of {} lost", report.lost(), report.sent);
+        println!("{what}: {} of {} lost", report.lost_datagrams(), report.sent);
         let account = report.gaps.first().map_or_else(String::new, |first| {
             let around =
                 bed.vip_claims().format_claims_near_time(first.started_at, Duration::from_millis(60));
@@ -50,7 +50,7 @@ impl LossByRound {
             });
             format!("{what}: {:?}\n{}{around}", report.gaps, drops.collect::<String>())
         });
-        self.0.push((report.lost(), account));
+        self.0.push((report.lost_datagrams(), account));
     }
 
     fn assert_nothing_lost(&self) {
@@ -80,13 +80,13 @@ fn measure_outages_after_kills(bed: &mut TestBed, kill: fn(&mut Cluster, &str) -
         let stream = bed.start_udp_stream();
         let killed = kill(&mut bed.cluster, &owner);
         let after = bed.wait_for_owner_other_than(&owner);
-        assert!(stream.wait_for_replies(300, CONDITION_TIMEOUT), "{:?}", stream.report());
+        assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
         let report = stream.stop();
         let gap = report.longest_gap_after(killed);
-        println!("{owner} -> {after}: {gap:?}, {} lost", report.lost());
+        println!("{owner} -> {after}: {gap:?}, {} lost", report.lost_datagrams());
         gaps.push(gap);
         bed.cluster.start(&owner).unwrap();
-        bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         assert_eq!(bed.wait_for_owner(), after, "the VIPs moved back without a switchover");
     }
     gaps.sort();
@@ -132,7 +132,7 @@ fn fast_timing_profile_replaces_a_dead_owner_within_150_ms() {
 /// Covers both `switchover` and a graceful shutdown of the owner.
 fn switchover_and_graceful_shutdown_lose_no_datagrams() {
     let mut bed = TestBed::start_web_cluster(MachineUsage::Exclusive);
-    let mut rounds = LossByRound::default();
+    let mut rounds = PacketLossByRound::default();
     for to in [None, Some("lb1"), Some("lb2")] {
         let before = bed.wait_for_owner();
         let stream = bed.start_udp_stream();
@@ -144,13 +144,13 @@ fn switchover_and_graceful_shutdown_lose_no_datagrams() {
         };
         let after = match to {
             None => bed.wait_for_owner_other_than(&before),
-            Some(to) => wait_for("the target node to own the group", CONDITION_TIMEOUT, || {
+            Some(to) => wait_for("the target node to own the group", CLUSTER_STATE_WAIT_TIMEOUT, || {
                 let owner = bed.wait_for_owner();
                 if owner == to { Ok(owner) } else { Err(owner) }
             })
             .unwrap(),
         };
-        assert!(stream.wait_for_replies(500, CONDITION_TIMEOUT));
+        assert!(stream.wait_for_replies(500, CLUSTER_STATE_WAIT_TIMEOUT));
         let report = stream.stop();
         rounds.add(&bed, &report, &format!("{before} -> {after}"));
     }
@@ -158,15 +158,15 @@ fn switchover_and_graceful_shutdown_lose_no_datagrams() {
         let owner = bed.wait_for_owner();
         let stream = bed.start_udp_stream();
         let asked = Instant::now();
-        let status = bed.cluster.terminate(&owner, CONDITION_TIMEOUT).unwrap();
+        let status = bed.cluster.terminate(&owner, CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         let ended = Instant::now();
         assert!(status.success(), "{owner} exited with {status}");
         bed.wait_for_owner_other_than(&owner);
-        assert!(stream.wait_for_replies(500, CONDITION_TIMEOUT), "{:?}", stream.report());
+        assert!(stream.wait_for_replies(500, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
         let report = stream.stop();
         rounds.add(&bed, &report, &format!("{owner} took {:?} to shut down", ended - asked));
         bed.cluster.start(&owner).unwrap();
-        bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     }
     rounds.assert_nothing_lost();
 }
@@ -197,11 +197,11 @@ fn slow_requests_survive_a_switchover() {
 #[test]
 fn failure_of_the_standby_or_the_witness_loses_no_datagrams() {
     let mut bed = TestBed::start_web_cluster(MachineUsage::Exclusive);
-    let mut rounds = LossByRound::default();
+    let mut rounds = PacketLossByRound::default();
     let owner = bed.wait_for_owner();
     // Raft leadership moves to the owner once the cluster is stable.
     bed.cluster
-        .wait_for_status(&owner, "the owner to become the leader", CONDITION_TIMEOUT, |s| {
+        .wait_for_status(&owner, "the owner to become the leader", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
             s.cluster.leader == Some(s.node.id)
         })
         .unwrap();
@@ -210,11 +210,11 @@ fn failure_of_the_standby_or_the_witness_loses_no_datagrams() {
         let stream = bed.start_udp_stream();
         bed.cluster.sigkill(victim);
         std::thread::sleep(Duration::from_millis(600));
-        assert!(stream.wait_for_replies(300, CONDITION_TIMEOUT));
+        assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT));
         let report = stream.stop();
         rounds.add(&bed, &report, &format!("{victim} died"));
         bed.cluster.start(victim).unwrap();
-        bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         assert_eq!(bed.wait_for_owner(), owner);
     }
     rounds.assert_nothing_lost();
@@ -226,17 +226,20 @@ fn owner_that_loses_its_service_link_is_replaced() {
     let stream = bed.start_udp_stream();
     bed.cluster.lab.unplug_cable(&owner, SERVICE_SEGMENT).unwrap();
     let after = bed.wait_for_owner_other_than(&owner);
-    assert!(stream.wait_for_replies(300, CONDITION_TIMEOUT), "{:?}", stream.report());
+    assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
     let counts = send_requests(bed.client(), http_address(0), 30, RESPONSE_TIMEOUT);
     assert_eq!(counts.failed, 0, "{counts:?}");
     bed.cluster.lab.plug_cable(&owner, SERVICE_SEGMENT).unwrap();
     // The old owner is healthy again, but the VIPs must not move back on their own.
     bed.cluster
-        .wait_for_status(&owner, "the former owner to report the new owner", CONDITION_TIMEOUT, |s| {
-            s.owner(GROUP_NAME) == Some(after.as_str())
-        })
+        .wait_for_status(
+            &owner,
+            "the former owner to report the new owner",
+            CLUSTER_STATE_WAIT_TIMEOUT,
+            |s| s.owner(GROUP_NAME) == Some(after.as_str()),
+        )
         .unwrap();
-    assert!(stream.wait_for_replies(300, CONDITION_TIMEOUT));
+    assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT));
 }
 
 fn partitioned_owner_stops_serving_when_its_lease_expires() {
@@ -247,14 +250,14 @@ fn partitioned_owner_stops_serving_when_its_lease_expires() {
     // Disconnect the owner only from the cluster network. Clients can still reach the old owner.
     bed.cluster.lab.unplug_cable(&owner, CLUSTER_SEGMENT).unwrap();
     let cut = Instant::now();
-    let taken = wait_for("the other balancer to answer", CONDITION_TIMEOUT, || {
+    let taken = wait_for("the other balancer to answer", CLUSTER_STATE_WAIT_TIMEOUT, || {
         bed.vip_claims()
             .first_claim_since(&other, cut)
             .map(|c| c.received_at)
             .ok_or_else(|| "no ARP or ND reply".to_owned())
     })
     .unwrap();
-    assert!(stream.wait_for_replies(300, CONDITION_TIMEOUT));
+    assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT));
     let claim_log = bed.vip_claims();
     let last = claim_log
         .last_claim_by_host(&owner)
@@ -280,7 +283,7 @@ fn partitioned_owner_stops_serving_when_its_lease_expires() {
     // The old owner must not forward for a client that still uses its MAC address.
     let pinned_client = bed.host("watch");
     pinned_client
-        .set_neighbour(SERVICE_SEGMENT, vip(0), bed.host(&owner).interface_on(SERVICE_SEGMENT).mac)
+        .set_neighbour(SERVICE_SEGMENT, vip(0), bed.host(&owner).interface_on_segment(SERVICE_SEGMENT).mac)
         .unwrap();
     let stream = UdpStream::start(pinned_client, udp_echo_address(0), StreamSpec::default()).unwrap();
     std::thread::sleep(Duration::from_millis(500));
@@ -288,7 +291,7 @@ fn partitioned_owner_stops_serving_when_its_lease_expires() {
     assert!(report.sent > 100 && report.answered == 0, "a node forwarded without a lease: {report:?}");
 
     bed.cluster.lab.plug_cable(&owner, CLUSTER_SEGMENT).unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     assert_eq!(bed.wait_for_owner(), other);
 }
 
@@ -303,7 +306,7 @@ fn one_way_partitions_never_cause_two_owners() {
             bed.cluster.lab.partition_one_way(from, to, CLUSTER_SEGMENT).unwrap();
         }
         let cut = Instant::now();
-        wait_for("the other balancer to answer", CONDITION_TIMEOUT, || {
+        wait_for("the other balancer to answer", CLUSTER_STATE_WAIT_TIMEOUT, || {
             bed.vip_claims()
                 .first_claim_since(&other, cut)
                 .map(drop)
@@ -313,7 +316,7 @@ fn one_way_partitions_never_cause_two_owners() {
         for peer in [other.as_str(), "wit"] {
             bed.cluster.lab.heal_partition(&owner, peer, CLUSTER_SEGMENT).unwrap();
         }
-        bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         bed.wait_for_owner();
         bed.vip_claims().assert_one_owner();
     }
@@ -326,13 +329,13 @@ fn partitioned_balancers_that_both_reach_the_witness_have_one_owner() {
     let stream = bed.start_udp_stream();
     bed.cluster.lab.partition("lb1", "lb2", CLUSTER_SEGMENT).unwrap();
     std::thread::sleep(Duration::from_secs(2));
-    assert!(stream.wait_for_replies(300, CONDITION_TIMEOUT), "{:?}", stream.report());
+    assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
     bed.vip_claims().assert_one_owner();
     bed.cluster.lab.heal_partition("lb1", "lb2", CLUSTER_SEGMENT).unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let after = bed.wait_for_owner();
     println!("{owner} owned before, {after} after");
-    assert!(stream.wait_for_replies(300, CONDITION_TIMEOUT));
+    assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT));
 }
 
 #[test]
@@ -347,9 +350,9 @@ fn packet_loss_between_nodes_never_causes_two_owners() {
     for (a, b) in [("lb1", "lb2"), ("lb1", "wit"), ("lb2", "wit")] {
         bed.cluster.lab.heal_partition(a, b, CLUSTER_SEGMENT).unwrap();
     }
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.wait_for_owner();
-    assert!(bed.start_udp_stream().wait_for_replies(100, CONDITION_TIMEOUT));
+    assert!(bed.start_udp_stream().wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT));
 }
 
 /// How long the owner is paused with SIGSTOP.
@@ -363,14 +366,14 @@ fn paused_owner_is_replaced_and_does_not_serve_after_it_resumes() {
     // This client has a static neighbour entry for the paused owner and ignores announcements.
     let pinned_client = bed.host("watch");
     pinned_client
-        .set_neighbour(SERVICE_SEGMENT, vip(0), bed.host(&owner).interface_on(SERVICE_SEGMENT).mac)
+        .set_neighbour(SERVICE_SEGMENT, vip(0), bed.host(&owner).interface_on_segment(SERVICE_SEGMENT).mac)
         .unwrap();
     let pinned_stream = UdpStream::start(pinned_client, udp_echo_address(0), StreamSpec::default()).unwrap();
-    assert!(pinned_stream.wait_for_replies(100, CONDITION_TIMEOUT), "{:?}", pinned_stream.report());
+    assert!(pinned_stream.wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", pinned_stream.report());
 
     let stopped = Instant::now();
-    bed.cluster.signal(&owner, Signal::SIGSTOP);
-    let taken = wait_for("the other balancer to answer", CONDITION_TIMEOUT, || {
+    bed.cluster.send_signal_to_node(&owner, Signal::SIGSTOP);
+    let taken = wait_for("the other balancer to answer", CLUSTER_STATE_WAIT_TIMEOUT, || {
         bed.vip_claims()
             .first_claim_since(&other, stopped)
             .map(|c| c.received_at)
@@ -378,10 +381,10 @@ fn paused_owner_is_replaced_and_does_not_serve_after_it_resumes() {
     })
     .unwrap();
     std::thread::sleep(PAUSE_DURATION.saturating_sub(stopped.elapsed()));
-    assert!(stream.wait_for_replies(300, CONDITION_TIMEOUT), "{:?}", stream.report());
+    assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
     let resumed_at = Instant::now();
-    bed.cluster.signal(&owner, Signal::SIGCONT);
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.send_signal_to_node(&owner, Signal::SIGCONT);
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     std::thread::sleep(Duration::from_millis(500));
     assert_eq!(bed.wait_for_owner(), other);
 
@@ -418,16 +421,16 @@ fn paused_owner_is_replaced_and_does_not_serve_after_it_resumes() {
             && silence.started_at + silence.duration >= resumed_at,
         "{owner} forwarded without a lease; paused at {stopped:?}, resumed at {resumed_at:?}: {report:?}"
     );
-    assert!(stream.wait_for_replies(300, CONDITION_TIMEOUT));
+    assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT));
     // The resumed node answers for the VIP again once it owns the group again.
     bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME, "--to", &owner]).unwrap();
-    wait_for("the group to move back", CONDITION_TIMEOUT, || {
+    wait_for("the group to move back", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let now = bed.wait_for_owner();
         if now == owner { Ok(()) } else { Err(now) }
     })
     .unwrap();
-    assert!(stream.wait_for_replies(300, CONDITION_TIMEOUT), "{:?}", stream.report());
-    let granted = wait_for("the resumed node to answer for the VIP", CONDITION_TIMEOUT, || {
+    assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
+    let granted = wait_for("the resumed node to answer for the VIP", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let last = bed.vip_claims().last_claim_by_host(&owner).map(|c| c.received_at);
         last.filter(|at| *at > resumed_at).ok_or_else(|| "no ARP or ND reply".to_owned())
     });
@@ -453,12 +456,12 @@ fn balancers_started_simultaneously_elect_one_owner() {
         let claim_log = bed.vip_claims();
         assert!(
             claim_log.first_claim_since(&owner, booted).is_some()
-                || bed.start_udp_stream().wait_for_replies(1, CONDITION_TIMEOUT)
+                || bed.start_udp_stream().wait_for_replies(1, CLUSTER_STATE_WAIT_TIMEOUT)
         );
         bed.cluster.start_all().unwrap();
-        bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
-        bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
-        assert!(bed.start_udp_stream().wait_for_replies(100, CONDITION_TIMEOUT));
+        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        assert!(bed.start_udp_stream().wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT));
         bed.vip_claims().assert_one_owner();
     }
 }
@@ -469,7 +472,7 @@ fn new_owner_announces_its_vips_repeatedly() {
     let killed = bed.cluster.sigkill(&owner);
     let after = bed.wait_for_owner_other_than(&owner);
     for family in [0, 1] {
-        wait_for("three announcements", CONDITION_TIMEOUT, || {
+        wait_for("three announcements", CLUSTER_STATE_WAIT_TIMEOUT, || {
             let claim_log = bed.vip_claims();
             let seen: Vec<_> = claim_log
                 .announcements(&after, vip(family))

@@ -5,19 +5,19 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use komainu_lab::Lab;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, ECHO_PORT};
 use komainu_lab::topology::StandardTopology;
 use komainu_lab::traffic::connection_pool::ConnectionPool;
-use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, vip, with_tolerant_checks};
+use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, vip, with_tolerant_health_checks};
 use serde_json::Value;
 
 /// Number of connections per forwarding mode.
 const CONNECTIONS_PER_MODE: usize = 1000;
 /// Interval at which each connection exchanges data.
-const EXCHANGE_INTERVAL: Duration = Duration::from_secs(4);
+const ECHO_EXCHANGE_INTERVAL: Duration = Duration::from_secs(4);
 /// Time limit for opening all connections on a busy machine.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
+const OPEN_CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for a connection to respond after a failover. It is long because TCP retransmits at
 /// growing intervals.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,24 +26,24 @@ pub const METRICS_ADDRESS: &str = "127.0.0.1:7802";
 /// The metric that counts the flows that a node has received from other nodes.
 const RECEIVED_FLOWS_METRIC: &str = "komainu_flow_sync_flows_total{what=\"adopted\"}";
 /// The forwarding modes and the ports of their echo services. `dsr` cannot translate ports.
-const MODES: [(&str, u16); 3] = [("nat", 71), ("nat-transparent", 72), ("dsr", ECHO_PORT)];
-const TOPOLOGY: StandardTopology = StandardTopology {
-    service_backends: 4,
-    inside_backends: 3,
+const FORWARDING_MODE_PORTS: [(&str, u16); 3] = [("nat", 71), ("nat-transparent", 72), ("dsr", ECHO_PORT)];
+const LAB_TOPOLOGY: StandardTopology = StandardTopology {
+    service_segment_backend_count: 4,
+    inside_segment_backend_count: 3,
     has_remote_client: false,
-    balancers: 2,
+    balancer_count: 2,
     has_witness: true,
 };
 
 /// Returns a TCP echo service per mode, with all of the lab's backends or all but the last.
-fn document(lab: &Lab, all: bool) -> Document {
-    let mut document = Document::default().with_group(standard::web_group(lab));
-    for (mode, port) in MODES {
+fn echo_services_config(lab: &Lab, all: bool) -> ClusterConfigBuilder {
+    let mut document = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
+    for (mode, port) in FORWARDING_MODE_PORTS {
         let mut service = standard::standard_service(lab, mode, vip(0), port, "tcp", mode, ECHO_PORT);
         if !all {
             service.backends.pop();
         }
-        document = document.with_service(with_tolerant_checks(service));
+        document = document.with_service(with_tolerant_health_checks(service));
     }
     document
 }
@@ -51,19 +51,20 @@ fn document(lab: &Lab, all: bool) -> Document {
 fn open_connections(bed: &TestBed) -> Vec<(&'static str, ConnectionPool)> {
     let open = |(mode, port): (&'static str, u16)| {
         let at: SocketAddr = (vip(0), port).into();
-        (mode, ConnectionPool::start(bed.client(), at, CONNECTIONS_PER_MODE, EXCHANGE_INTERVAL).unwrap())
+        (mode, ConnectionPool::start(bed.client(), at, CONNECTIONS_PER_MODE, ECHO_EXCHANGE_INTERVAL).unwrap())
     };
-    let pools: Vec<_> = MODES.into_iter().map(open).collect();
+    let pools: Vec<_> = FORWARDING_MODE_PORTS.into_iter().map(open).collect();
     for (mode, pool) in &pools {
-        pool.fill(OPEN_TIMEOUT).unwrap_or_else(|e| panic!("{mode}: {e}"));
+        pool.open_missing_connections(OPEN_CONNECTIONS_TIMEOUT).unwrap_or_else(|e| panic!("{mode}: {e}"));
     }
     pools
 }
 
 /// Waits until the standby has all of the owner's flows.
 pub fn wait_for_flow_sync(bed: &TestBed, owner: &str) {
-    wait_for("the standby to have all flows", CONDITION_TIMEOUT, || {
-        let status: Value = bed.cluster.cli_json(owner, &["status"]).map_err(|e| e.to_string())?;
+    wait_for("the standby to have all flows", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        let status: Value =
+            bed.cluster.run_cli_and_parse_json(owner, &["status"]).map_err(|e| e.to_string())?;
         let group = status["groups"].as_array().unwrap().iter().find(|g| g["name"] == GROUP_NAME).unwrap();
         let warnings = status["warnings"].as_array().map_or(&[][..], Vec::as_slice);
         let warns = warnings.iter().any(|w| w["code"] == "standby_not_synchronised");
@@ -80,7 +81,7 @@ pub fn wait_for_flow_sync(bed: &TestBed, owner: &str) {
 
 /// Creates a test bed whose balancers have a metrics endpoint, but starts no node.
 fn stopped_bed_with_metrics() -> TestBed {
-    let bed = TestBed::new_stopped(MachineUsage::Shared, TOPOLOGY);
+    let bed = TestBed::new_stopped(MachineUsage::Shared, LAB_TOPOLOGY);
     for node in ["lb1", "lb2"] {
         bed.cluster
             .append_node_config(node, &format!("[metrics]\nlisten = \"{METRICS_ADDRESS}\"\n"))
@@ -103,7 +104,7 @@ fn assert_connections_alive(pools: &[(&str, ConnectionPool)], when: &str) {
 
 /// The backends never change here, so only connections in mode `nat` are in the flow table.
 fn thousand_connections_per_mode_survive_a_failover() {
-    let mut bed = TestBed::start(MachineUsage::Shared, TOPOLOGY, |lab| document(lab, true));
+    let mut bed = TestBed::start(MachineUsage::Shared, LAB_TOPOLOGY, |lab| echo_services_config(lab, true));
     let pools = open_connections(&bed);
     assert_connections_alive(&pools, "before the failover");
     let owner = bed.wait_for_owner();
@@ -114,7 +115,7 @@ fn thousand_connections_per_mode_survive_a_failover() {
     // Fail over in the other direction, using the flows that the new owner received from the old
     // one.
     bed.cluster.start(&owner).unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     wait_for_flow_sync(&bed, &after);
     bed.cluster.sigkill(&after);
     bed.wait_for_owner_other_than(&after);
@@ -124,19 +125,19 @@ fn thousand_connections_per_mode_survive_a_failover() {
 /// The failover happens while the services have both an old and a new Maglev table. Older flows are
 /// on the drained backend, and only the flow table records the backend of newer flows.
 fn connections_survive_a_failover_right_after_a_backend_change() {
-    let mut bed = TestBed::start(MachineUsage::Shared, TOPOLOGY, |lab| document(lab, false));
+    let mut bed = TestBed::start(MachineUsage::Shared, LAB_TOPOLOGY, |lab| echo_services_config(lab, false));
     let pools = open_connections(&bed);
     let owner = bed.wait_for_owner();
-    let whole = document(&bed.cluster.lab, true);
-    bed.cluster.apply(&owner, &whole).unwrap();
-    bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
-    for (mode, _) in MODES {
+    let whole = echo_services_config(&bed.cluster.lab, true);
+    bed.cluster.apply_config(&owner, &whole).unwrap();
+    bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    for (mode, _) in FORWARDING_MODE_PORTS {
         let first = if mode == "nat-transparent" { "bi1" } else { "be1" };
         bed.cluster.cli_expect_success(&owner, &["backend", "drain", &format!("{mode}/{first}")]).unwrap();
     }
     for (mode, pool) in &pools {
-        pool.close_half();
-        pool.fill(OPEN_TIMEOUT).unwrap_or_else(|e| panic!("{mode}: {e}"));
+        pool.close_every_second_connection();
+        pool.open_missing_connections(OPEN_CONNECTIONS_TIMEOUT).unwrap_or_else(|e| panic!("{mode}: {e}"));
     }
     assert_connections_alive(&pools, "before the failover");
     wait_for_flow_sync(&bed, &owner);
@@ -155,28 +156,30 @@ komainu_tests::system_on_every_lane!(
 #[test]
 fn dead_standby_is_reported_as_lagging_and_catches_up_after_a_restart() {
     let mut bed = stopped_bed_with_metrics();
-    bed.form_cluster(|lab| document(lab, true));
-    let pool = ConnectionPool::start(bed.client(), (vip(0), 71).into(), 200, EXCHANGE_INTERVAL).unwrap();
-    pool.fill(OPEN_TIMEOUT).unwrap();
+    bed.form_cluster(|lab| echo_services_config(lab, true));
+    let pool = ConnectionPool::start(bed.client(), (vip(0), 71).into(), 200, ECHO_EXCHANGE_INTERVAL).unwrap();
+    pool.open_missing_connections(OPEN_CONNECTIONS_TIMEOUT).unwrap();
     let owner = bed.wait_for_owner();
     wait_for_flow_sync(&bed, &owner);
     let standby = bed.other_balancer(&owner);
     bed.cluster.sigkill(&standby);
     bed.cluster
-        .wait_for_status(&owner, "the dead standby's lag to be reported", CONDITION_TIMEOUT, |s| {
+        .wait_for_status(&owner, "the dead standby's lag to be reported", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
             s.group(GROUP_NAME).is_some_and(|g| g.standby_lag_flows >= 200)
         })
         .unwrap();
     bed.cluster.start(&standby).unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     // Until the restarted standby has completed its handshake, the owner reports the flow
     // synchronisation progress of the standby's previous process.
-    wait_for("the restarted standby to receive the flows", CONDITION_TIMEOUT, || {
-        match metric_value(&bed, &standby, RECEIVED_FLOWS_METRIC) {
+    wait_for(
+        "the restarted standby to receive the flows",
+        CLUSTER_STATE_WAIT_TIMEOUT,
+        || match metric_value(&bed, &standby, RECEIVED_FLOWS_METRIC) {
             200.. => Ok(()),
             flows => Err(format!("it has {flows} flows")),
-        }
-    })
+        },
+    )
     .unwrap();
     wait_for_flow_sync(&bed, &owner);
     bed.cluster.sigkill(&owner);
@@ -187,7 +190,7 @@ fn dead_standby_is_reported_as_lagging_and_catches_up_after_a_restart() {
 
 /// Returns the value of a series from a node's metrics endpoint.
 pub fn metric_value(bed: &TestBed, node: &str, series: &str) -> u64 {
-    let page = bed.host(node).run(|| {
+    let page = bed.host(node).run_in_namespace(|| {
         let mut stream = TcpStream::connect(METRICS_ADDRESS).unwrap();
         stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
         let mut page = String::new();
@@ -205,7 +208,7 @@ pub fn metric_value(bed: &TestBed, node: &str, series: &str) -> u64 {
 fn only_flows_that_hashing_cannot_reproduce_are_synchronised() {
     let mut bed = stopped_bed_with_metrics();
     let owner = bed.form_cluster(|lab| {
-        let mut document = document(lab, true);
+        let mut document = echo_services_config(lab, true);
         // A backend whose first health check is late would count as a change of backends.
         document.services_mut().iter_mut().for_each(|s| s.health_toml = "type = \"none\"\n".to_owned());
         document
@@ -222,17 +225,17 @@ fn only_flows_that_hashing_cannot_reproduce_are_synchronised() {
     let adopted = |bed: &TestBed| metric_value(bed, &standby, RECEIVED_FLOWS_METRIC);
     // Measure `nat` last. The closing of its connections is synchronised too, and would be counted
     // for the next mode.
-    for (mode, port) in MODES.into_iter().rev() {
+    for (mode, port) in FORWARDING_MODE_PORTS.into_iter().rev() {
         let (bytes, flows) = (sent(&bed), adopted(&bed));
         let pool = ConnectionPool::start(
             bed.client(),
             (vip(0), port).into(),
             CONNECTIONS_PER_MODE,
-            EXCHANGE_INTERVAL,
+            ECHO_EXCHANGE_INTERVAL,
         )
         .unwrap();
         let began = std::time::Instant::now();
-        pool.fill(OPEN_TIMEOUT).unwrap();
+        pool.open_missing_connections(OPEN_CONNECTIONS_TIMEOUT).unwrap();
         let took = began.elapsed();
         wait_for_flow_sync(&bed, &owner);
         let (bytes, flows) = (sent(&bed) - bytes, adopted(&bed) - flows);

@@ -11,7 +11,7 @@ use std::thread::{JoinHandle, sleep};
 use std::time::{Duration, Instant};
 
 use komainu_lab::cluster::document::{Group, Service};
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::pcap::Capture;
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::topology::{INSIDE_SEGMENT, SERVICE_SEGMENT, StandardTopology, addr};
@@ -22,8 +22,8 @@ use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, web_document};
 use socket2::{Domain, SockRef, Socket, Type};
 
 use crate::traffic::{
-    MODES, TOPOLOGY_WITH_INSIDE_AND_ROUTER, all_modes_document, ports_for_mode, wait_for_all_modes,
-    wait_for_backends, with_lenient_health_checks,
+    FORWARDING_MODES, TOPOLOGY_WITH_INSIDE_AND_ROUTER, all_modes_document, ports_for_mode,
+    wait_for_all_modes, wait_for_backends, with_lenient_health_checks,
 };
 
 /// The port of the backends that respond slowly.
@@ -39,7 +39,7 @@ impl TcpServer {
     /// Starts the server. It is listening on all of the host's addresses when this function
     /// returns.
     fn start(host: &Host, port: u16, serve: fn(TcpStream)) -> TcpServer {
-        let listener = host.run(|| {
+        let listener = host.run_in_namespace(|| {
             let socket = Socket::new(Domain::IPV6, Type::STREAM, None)?;
             socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)).into())?;
             socket.listen(4096).map(|()| TcpListener::from(socket))
@@ -62,19 +62,23 @@ impl Drop for TcpServer {
 /// Regression test: with backends on two networks and a SNAT address on each, 11 of 40 connections
 /// used the other network's address, to which the backends had no route.
 fn each_backend_sees_the_snat_address_of_its_own_network() {
-    let sizes = StandardTopology { service_backends: 2, inside_backends: 2, ..StandardTopology::default() };
+    let sizes = StandardTopology {
+        service_segment_backend_count: 2,
+        inside_segment_backend_count: 2,
+        ..StandardTopology::default()
+    };
     let mut topology = sizes.topology();
     for name in ["bi1", "bi2"] {
         topology.host_mut(name).routes.clear();
     }
     let document = |lab: &Lab| {
         let snat = [
-            addr::service_addresses(addr::FIRST_SNAT_HOST_NUMBER),
-            addr::inside_addresses(addr::FIRST_SNAT_HOST_NUMBER),
+            addr::service_segment_addresses(addr::FIRST_SNAT_HOST_NUMBER),
+            addr::inside_segment_addresses(addr::FIRST_SNAT_HOST_NUMBER),
         ]
         .concat();
-        let group = Group { inside_vips: vec![], snat, ..standard::web_group(lab) };
-        let mut document = Document::default().with_group(group);
+        let group = Group { inside_vips: vec![], snat_addresses: snat, ..standard::web_group(lab) };
+        let mut document = ClusterConfigBuilder::default().with_group(group);
         for family in [0, 1] {
             let mut service = standard::standard_service(
                 lab,
@@ -135,7 +139,7 @@ fn assert_snat_ports_are_not_reused_during_time_wait(bed: &TestBed) {
         stream.read_to_string(&mut seen_as)?;
         Ok(seen_as)
     };
-    let again = bed.client().run(|| {
+    let again = bed.client().run_in_namespace(|| {
         let mut seen: HashMap<String, Instant> = HashMap::new();
         let mut again = Vec::new();
         // Use a new client port each time, because a balancer treats a repeated client port as the
@@ -185,8 +189,9 @@ fn half_closed_connections_stay_tracked_and_snat_ports_are_not_reused_in_time_wa
             SHORT_SERVICE_PORT,
         );
         short.backends.retain(|(name, _)| name == "be1");
-        let mut document = Document::default().with_group(standard::web_group(lab)).with_service(short);
-        for (i, mode) in MODES.into_iter().enumerate() {
+        let mut document =
+            ClusterConfigBuilder::default().with_group(standard::web_group(lab)).with_service(short);
+        for (i, mode) in FORWARDING_MODES.into_iter().enumerate() {
             for family in [0, 1] {
                 let name = format!("jobs{family}-{mode}");
                 let service = standard::standard_service(
@@ -209,12 +214,15 @@ fn half_closed_connections_stay_tracked_and_snat_ports_are_not_reused_in_time_wa
     let bed = TestBed::start(MachineUsage::MostlyIdle, TOPOLOGY_WITH_INSIDE_AND_ROUTER, document);
     let _servers = ["be1", "be2", "be3", "bi1", "bi2"]
         .map(|name| TcpServer::start(bed.host(name), SLOW_BACKEND_PORT, serve_slow_request));
-    let all = MODES.into_iter().enumerate().flat_map(|(i, mode)| [0, 1].map(|family| (i, mode, family)));
+    let all =
+        FORWARDING_MODES.into_iter().enumerate().flat_map(|(i, mode)| [0, 1].map(|family| (i, mode, family)));
     // The owner rejects clients until it has installed the tables in which the backends are up.
     for (i, mode, family) in all.clone() {
         let at = SocketAddr::from((vip(family), port(mode, i)));
-        wait_for(&format!("{at} to accept a connection"), CONDITION_TIMEOUT, || {
-            bed.client().run(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT)).map_err(|e| e.to_string())
+        wait_for(&format!("{at} to accept a connection"), CLUSTER_STATE_WAIT_TIMEOUT, || {
+            bed.client()
+                .run_in_namespace(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT))
+                .map_err(|e| e.to_string())
         })
         .unwrap();
     }
@@ -249,7 +257,7 @@ fn clients_are_refused_immediately_when_no_backend_is_up() {
     bed.backends.values_mut().for_each(|server| server.kill());
     // Take the backend hosts offline, because their kernels would also refuse connections.
     for name in bed.backends.keys() {
-        bed.host(name).run(|| {
+        bed.host(name).run_in_namespace(|| {
             for interface in nix::net::if_::if_nameindex().unwrap().iter().map(|i| i.name().to_owned()) {
                 let name = interface.to_str().unwrap();
                 let down = Command::new("ip").args(["link", "set", name, "down"]).status().unwrap();
@@ -267,16 +275,20 @@ fn clients_are_refused_immediately_when_no_backend_is_up() {
     };
     type RequestFn<'a> = &'a (dyn Fn(SocketAddr) -> io::Result<()> + Sync);
     let protocols: [(&str, RequestFn<'_>); 2] = [("TCP", &tcp), ("UDP", &udp)];
-    for mode in MODES {
+    for mode in FORWARDING_MODES {
         for family in [0, 1] {
             for (protocol, send_request) in protocols {
                 let at = SocketAddr::from((vip(family), ports_for_mode(mode).1));
-                let refused = || match bed.client().run(|| send_request(at)) {
+                let refused = || match bed.client().run_in_namespace(|| send_request(at)) {
                     Err(e) if e.kind() == ErrorKind::ConnectionRefused => Ok(()),
                     other => Err(format!("{other:?}")),
                 };
-                wait_for(&format!("{mode} to refuse {protocol} at {at}"), CONDITION_TIMEOUT, refused)
-                    .unwrap();
+                wait_for(
+                    &format!("{mode} to refuse {protocol} at {at}"),
+                    CLUSTER_STATE_WAIT_TIMEOUT,
+                    refused,
+                )
+                .unwrap();
                 // Every attempt must be refused, not only one that matched an earlier flow.
                 for _ in 0..5 {
                     refused().unwrap_or_else(|e| panic!("{mode}, {protocol} at {at}: {e}"));
@@ -291,8 +303,8 @@ fn clients_are_refused_immediately_when_no_backend_is_up() {
 #[test]
 fn allow_and_deny_lists_restrict_clients() {
     let document = |lab: &Lab| {
-        let [v4, v6] = addr::remote_addresses(addr::CLIENT_HOST_NUMBER);
-        let start = Document::default().with_group(standard::web_group(lab));
+        let [v4, v6] = addr::remote_segment_addresses(addr::CLIENT_HOST_NUMBER);
+        let start = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
         with_lenient_health_checks(all_modes_document(lab)).services().iter().cloned().fold(
             start,
             |document, service| {
@@ -307,7 +319,7 @@ fn allow_and_deny_lists_restrict_clients() {
     let bed = TestBed::start(MachineUsage::Shared, TOPOLOGY_WITH_INSIDE_AND_ROUTER, document);
     wait_for_all_modes(bed.client());
     let owner = bed.wait_for_owner();
-    for mode in MODES {
+    for mode in FORWARDING_MODES {
         for family in [0, 1] {
             let at = SocketAddr::from((vip(family), ports_for_mode(mode).0));
             let counts = send_requests(bed.client(), at, 40, RESPONSE_TIMEOUT);
@@ -315,9 +327,11 @@ fn allow_and_deny_lists_restrict_clients() {
             let denied =
                 || bed.cluster.status(&owner).unwrap().drops.get("client_denied").copied().unwrap_or(0);
             let before = denied();
-            let refused = bed.host("far").run(|| TcpStream::connect_timeout(&at, Duration::from_millis(900)));
+            let refused = bed
+                .host("far")
+                .run_in_namespace(|| TcpStream::connect_timeout(&at, Duration::from_millis(900)));
             assert_eq!(refused.map(drop).unwrap_err().kind(), ErrorKind::TimedOut, "{mode} at {at}");
-            wait_for("the drop to be counted", CONDITION_TIMEOUT, || {
+            wait_for("the drop to be counted", CLUSTER_STATE_WAIT_TIMEOUT, || {
                 if denied() > before { Ok(()) } else { Err(format!("the counter is still {}", denied())) }
             })
             .unwrap();
@@ -330,7 +344,7 @@ fn allow_and_deny_lists_restrict_clients() {
 fn connection_rate_limit_affects_only_the_offending_client() {
     const CLIENT_RATE_LIMIT: u32 = 20;
     let document = |lab: &Lab| {
-        let start = Document::default().with_group(standard::web_group(lab));
+        let start = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
         with_lenient_health_checks(all_modes_document(lab)).services().iter().cloned().fold(
             start,
             |document, service| {
@@ -344,18 +358,21 @@ fn connection_rate_limit_affects_only_the_offending_client() {
     let bed = TestBed::start(MachineUsage::Shared, TOPOLOGY_WITH_INSIDE_AND_ROUTER, document);
     // Requests from `client` would count towards the rate limit that is measured below.
     wait_for_all_modes(bed.host("far"));
-    for mode in MODES {
+    for mode in FORWARDING_MODES {
         for family in [0, 1] {
             let at = SocketAddr::from((vip(family), ports_for_mode(mode).0));
             let start = Instant::now();
             let connects = || TcpStream::connect_timeout(&at, Duration::from_millis(20)).is_ok();
-            let served = bed.client().run(|| (0..3 * CLIENT_RATE_LIMIT).filter(|_| connects()).count());
+            let served =
+                bed.client().run_in_namespace(|| (0..3 * CLIENT_RATE_LIMIT).filter(|_| connects()).count());
             let most = f64::from(CLIENT_RATE_LIMIT) * (1.0 + start.elapsed().as_secs_f64());
             assert!(
                 served > 0 && served as f64 <= most + 1.0,
                 "{mode} at {at}: {served} connections served, limit {most}"
             );
-            let other = bed.host("far").run(|| TcpStream::connect_timeout(&at, Duration::from_millis(900)));
+            let other = bed
+                .host("far")
+                .run_in_namespace(|| TcpStream::connect_timeout(&at, Duration::from_millis(900)));
             assert!(other.is_ok(), "{mode} at {at}: {other:?}");
         }
     }
@@ -374,7 +391,7 @@ fn inside_vip_has_the_router_flag_in_every_neighbour_advertisement() {
     // satisfied by an unsolicited advertisement.
     for server in ["bi1", "bi2"] {
         let flush = || Command::new("ip").args(["-6", "neigh", "flush", "all"]).status();
-        assert!(bed.host(server).run(flush).unwrap().success());
+        assert!(bed.host(server).run_in_namespace(flush).unwrap().success());
     }
     for from in ["client", "far"] {
         assert_eq!(send_requests(bed.host(from), at, 20, RESPONSE_TIMEOUT).failed, 0);
@@ -392,7 +409,7 @@ fn inside_vip_has_the_router_flag_in_every_neighbour_advertisement() {
         else {
             continue;
         };
-        if IpAddr::V6(target) == addr::inside_addresses(addr::FIRST_VIP_HOST_NUMBER)[1] {
+        if IpAddr::V6(target) == addr::inside_segment_addresses(addr::FIRST_VIP_HOST_NUMBER)[1] {
             assert!(router, "the router flag is missing (solicited: {solicited})");
             seen[usize::from(solicited)] += 1;
         }
@@ -416,7 +433,7 @@ fn shared_source_ip_hash_selects_the_same_backend_in_all_services() {
     for client in 1..=20 {
         let [web, talk] = ["web", "talk"].map(|service| {
             let args = ["trace", "--service", service, "--from", &format!("198.51.100.{client}:5000")];
-            let trace: serde_json::Value = bed.cluster.cli_json("lb1", &args).unwrap();
+            let trace: serde_json::Value = bed.cluster.run_cli_and_parse_json("lb1", &args).unwrap();
             trace["new"].as_str().unwrap().to_owned()
         });
         assert_eq!(web, talk, "client {client}");
@@ -444,16 +461,16 @@ fn drain_finishes_despite_a_continuous_udp_flow() {
         let found = echo.backends.iter().find(|b| b.flows > 0);
         found.map(|b| format!("echo/{}", b.name)).ok_or_else(|| format!("{echo:?}"))
     };
-    let server = wait_for("the stream's backend to be listed", CONDITION_TIMEOUT, server).unwrap();
+    let server = wait_for("the stream's backend to be listed", CLUSTER_STATE_WAIT_TIMEOUT, server).unwrap();
     bed.cluster.cli_expect_success("lb1", &["backend", "drain", &server, "--wait"]).unwrap();
-    wait_for("another backend to respond", CONDITION_TIMEOUT, || match stream.report() {
+    wait_for("another backend to respond", CLUSTER_STATE_WAIT_TIMEOUT, || match stream.report() {
         report if report.per_backend.len() == 2 => Ok(()),
         report => Err(format!("{report:?}")),
     })
     .unwrap();
     let report = stream.stop();
     // The reply that the old backend was sending when the flow moved may be lost.
-    assert!(report.lost() <= 1, "{report:?}");
+    assert!(report.lost_datagrams() <= 1, "{report:?}");
 }
 
 komainu_tests::system_on_every_lane!(

@@ -4,14 +4,14 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Status, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Status, wait_for};
 use komainu_lab::process::process_exists;
 use komainu_lab::topology::StandardTopology;
 use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, vip, web_document};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-const BALANCERS: [&str; 2] = ["lb1", "lb2"];
+const BALANCER_NAMES: [&str; 2] = ["lb1", "lb2"];
 
 /// Logs its arguments and reason, or a line that starts with `wrong`. It hangs once, in a child
 /// process, if the file `hang` exists.
@@ -28,16 +28,16 @@ echo "$* $KOMAINU_REASON" >> log
 wait
 "#;
 
-fn hook_file(bed: &TestBed, node: &str, name: &str) -> PathBuf {
+fn hook_file_path(bed: &TestBed, node: &str, name: &str) -> PathBuf {
     bed.cluster.lab.dir().join(format!("{node}-hooks")).join(name)
 }
 
 fn read_hook_file(bed: &TestBed, node: &str, name: &str) -> String {
-    fs::read_to_string(hook_file(bed, node, name)).unwrap_or_default()
+    fs::read_to_string(hook_file_path(bed, node, name)).unwrap_or_default()
 }
 
 fn install_hooks(bed: &TestBed, node: &str) {
-    let [gain, loss] = ["gain", "loss"].map(|event| hook_file(bed, node, event));
+    let [gain, loss] = ["gain", "loss"].map(|event| hook_file_path(bed, node, event));
     fs::create_dir(gain.parent().unwrap()).unwrap();
     for script in [&gain, &loss] {
         fs::write(script, HOOK_SCRIPT).unwrap();
@@ -48,7 +48,7 @@ fn install_hooks(bed: &TestBed, node: &str) {
 }
 
 fn wait_for_hook(bed: &TestBed, node: &str, part: &str) {
-    wait_for(&format!("the hook \"{part}\" on {node}"), CONDITION_TIMEOUT, || {
+    wait_for(&format!("the hook \"{part}\" on {node}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
         let log = read_hook_file(bed, node, "log");
         if log.contains(part) { Ok(()) } else { Err(log) }
     })
@@ -62,7 +62,9 @@ fn loss_hook_log_line(epoch: u64, reason: &str) -> String {
 /// Waits until `node` owns the group and its gain hook has started, and returns the epoch.
 fn wait_for_gain_hook(bed: &TestBed, node: &str) -> u64 {
     let is_owner = |status: &Status| status.owner(GROUP_NAME) == Some(node);
-    bed.cluster.wait_for_status(node, "the node to own the group", CONDITION_TIMEOUT, is_owner).unwrap();
+    bed.cluster
+        .wait_for_status(node, "the node to own the group", CLUSTER_STATE_WAIT_TIMEOUT, is_owner)
+        .unwrap();
     let epoch = bed.cluster.status(node).unwrap().group(GROUP_NAME).unwrap().epoch;
     wait_for_hook(bed, node, &format!("gain {GROUP_NAME} {epoch} acquired\n"));
     epoch
@@ -72,15 +74,15 @@ fn switch_over(bed: &TestBed, to: &str) {
     bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME, "--to", to]).unwrap();
 }
 
-fn restart(bed: &mut TestBed, node: &str) {
+fn start_node_and_wait(bed: &mut TestBed, node: &str) {
     bed.cluster.start(node).unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 }
 
 /// Kills a daemon together with the process that runs its hooks, as a power failure does.
 fn kill_with_hook_runner(bed: &mut TestBed, node: &str) {
     let runner = read_hook_file(bed, node, "runner").trim().parse().unwrap();
-    bed.cluster.signal(node, Signal::SIGSTOP);
+    bed.cluster.send_signal_to_node(node, Signal::SIGSTOP);
     kill(Pid::from_raw(runner), Signal::SIGKILL).unwrap();
     bed.cluster.sigkill(node);
 }
@@ -98,7 +100,7 @@ fn assert_hooks_alternate(log: &str) {
 #[test]
 fn gain_and_loss_hooks_run_on_switchover_pause_crash_and_shutdown() {
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
-    BALANCERS.iter().for_each(|node| install_hooks(&bed, node));
+    BALANCER_NAMES.iter().for_each(|node| install_hooks(&bed, node));
     let first = bed.form_cluster(web_document);
     let second = bed.other_balancer(&first);
     let epoch = wait_for_gain_hook(&bed, &first);
@@ -106,19 +108,21 @@ fn gain_and_loss_hooks_run_on_switchover_pause_crash_and_shutdown() {
     wait_for_hook(&bed, &second, " start\n");
 
     // A hook that hangs is killed with its child, and the node keeps the group.
-    fs::write(hook_file(&bed, &second, "hang"), "").unwrap();
+    fs::write(hook_file_path(&bed, &second, "hang"), "").unwrap();
     switch_over(&bed, &second);
     wait_for_hook(&bed, &first, &loss_hook_log_line(epoch, "moved"));
     let epoch = wait_for_gain_hook(&bed, &second);
     let has_timed_out = |s: &Status| s.warning("hook_failed").is_some_and(|w| w.text.contains("timed out"));
-    bed.cluster.wait_for_status(&second, "the hook to time out", CONDITION_TIMEOUT, has_timed_out).unwrap();
+    bed.cluster
+        .wait_for_status(&second, "the hook to time out", CLUSTER_STATE_WAIT_TIMEOUT, has_timed_out)
+        .unwrap();
     let child: i32 = read_hook_file(&bed, &second, "child").trim().parse().unwrap();
     let is_gone = || if process_exists(child) { Err("it is running".to_owned()) } else { Ok(()) };
-    wait_for("the hook's child to be killed", CONDITION_TIMEOUT, is_gone).unwrap();
+    wait_for("the hook's child to be killed", CLUSTER_STATE_WAIT_TIMEOUT, is_gone).unwrap();
     assert_eq!(wait_for_gain_hook(&bed, &second), epoch);
 
     // The group returns while the loss hook hangs, so the gain hook has to wait.
-    fs::write(hook_file(&bed, &second, "hang"), "").unwrap();
+    fs::write(hook_file_path(&bed, &second, "hang"), "").unwrap();
     switch_over(&bed, &first);
     wait_for_hook(&bed, &second, &loss_hook_log_line(epoch, "moved"));
     wait_for_gain_hook(&bed, &first);
@@ -126,32 +130,34 @@ fn gain_and_loss_hooks_run_on_switchover_pause_crash_and_shutdown() {
     assert_eq!(bed.wait_for_owner_other_than(&first), second);
     let epoch = wait_for_gain_hook(&bed, &second);
     let is_cleared = |s: &Status| !s.has_warning("hook_failed");
-    bed.cluster.wait_for_status(&second, "the warning to end", CONDITION_TIMEOUT, is_cleared).unwrap();
+    bed.cluster
+        .wait_for_status(&second, "the warning to end", CLUSTER_STATE_WAIT_TIMEOUT, is_cleared)
+        .unwrap();
 
     // The loss hook runs while the daemon is still paused.
-    bed.cluster.signal(&second, Signal::SIGSTOP);
+    bed.cluster.send_signal_to_node(&second, Signal::SIGSTOP);
     wait_for_hook(&bed, &second, &loss_hook_log_line(epoch, "expired"));
     let epoch = wait_for_gain_hook(&bed, &first);
-    bed.cluster.signal(&second, Signal::SIGCONT);
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.send_signal_to_node(&second, Signal::SIGCONT);
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     assert_eq!(bed.wait_for_owner(), first);
 
     // After a crash, the loss hook runs without a restart.
     bed.cluster.sigkill(&first);
     wait_for_hook(&bed, &first, &loss_hook_log_line(epoch, "crash"));
     let epoch = wait_for_gain_hook(&bed, &second);
-    restart(&mut bed, &first);
+    start_node_and_wait(&mut bed, &first);
 
     // After a power failure, the next start runs it.
     kill_with_hook_runner(&mut bed, &second);
     let lost_at_next_start = loss_hook_log_line(epoch, "crash");
     let epoch = wait_for_gain_hook(&bed, &first);
     assert!(!read_hook_file(&bed, &second, "log").contains(&lost_at_next_start));
-    restart(&mut bed, &second);
+    start_node_and_wait(&mut bed, &second);
     wait_for_hook(&bed, &second, &lost_at_next_start);
 
     // A clean stop waits for the loss hook.
-    assert!(bed.cluster.terminate(&first, CONDITION_TIMEOUT).unwrap().success());
+    assert!(bed.cluster.terminate(&first, CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success());
     let log = read_hook_file(&bed, &first, "log");
     assert!(log.ends_with(&loss_hook_log_line(epoch, "stop")), "{log}");
 
@@ -159,7 +165,7 @@ fn gain_and_loss_hooks_run_on_switchover_pause_crash_and_shutdown() {
     let epoch = wait_for_gain_hook(&bed, &second);
     kill_with_hook_runner(&mut bed, &second);
     let node_file = bed.cluster.node_file_path(&second).to_str().unwrap();
-    let output = bed.cluster.cli_offline(&second, &["cleanup", "-c", node_file]).unwrap();
+    let output = bed.cluster.run_offline_cli_command(&second, &["cleanup", "-c", node_file]).unwrap();
     let log = read_hook_file(&bed, &second, "log");
     assert!(
         output.status.success() && log.ends_with(&loss_hook_log_line(epoch, "crash")),
@@ -167,5 +173,5 @@ fn gain_and_loss_hooks_run_on_switchover_pause_crash_and_shutdown() {
         output.stderr
     );
 
-    BALANCERS.iter().for_each(|node| assert_hooks_alternate(&read_hook_file(&bed, node, "log")));
+    BALANCER_NAMES.iter().for_each(|node| assert_hooks_alternate(&read_hook_file(&bed, node, "log")));
 }

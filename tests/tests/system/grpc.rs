@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use komainu_lab::cluster::CONDITION_TIMEOUT;
+use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_tests::grpc::{block_on_in_host, connect_unix};
 use komainu_tests::{MachineUsage, TestBed};
 use prost::Message;
@@ -154,7 +154,7 @@ fn grpc_streams_end_cleanly_when_the_node_stops() {
         })
     });
     is_watching.recv().unwrap();
-    let status = bed.cluster.terminate(&owner, CONDITION_TIMEOUT).unwrap();
+    let status = bed.cluster.terminate(&owner, CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     assert_eq!(status.code(), Some(0));
     let seen = watcher.join().unwrap().expect("the stream should end without an error");
     assert_eq!(seen, [ServingStatus::Serving, ServingStatus::NotServing]);

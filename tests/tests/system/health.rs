@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::mac_string;
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, vip, web_document};
@@ -17,23 +17,23 @@ fn backends_on_closed_udp_ports_of_one_host_are_marked_down_and_stay_down() {
     let bed = TestBed::start_web_cluster(MachineUsage::MostlyIdle);
     let server = bed.host("be1").ipv4_address(SERVICE_SEGMENT);
     // Restore the kernel's default ICMP rate limit, which the lab disables.
-    bed.host("be1").run(|| std::fs::write("/proc/sys/net/ipv4/icmp_ratelimit", "1000").unwrap());
+    bed.host("be1").run_in_namespace(|| std::fs::write("/proc/sys/net/ipv4/icmp_ratelimit", "1000").unwrap());
     let ports = 6001..=6004u16;
     let closed = Service {
         name: "closed".to_owned(),
         group: GROUP_NAME.to_owned(),
         address: (vip(0), 6000).into(),
-        last_port: None,
+        port_range_end: None,
         protocol: "udp",
         mode: "nat",
         extra_toml: String::new(),
         health_toml: "type = \"udp\"\ninterval_ms = 400\ntimeout_ms = 300\nrise = 2\nfall = 3\n".to_owned(),
         backends: ports.clone().map(|port| (format!("p{port}"), SocketAddr::new(server, port))).collect(),
     };
-    bed.cluster.apply("lb1", &web_document(&bed.cluster.lab).with_service(closed)).unwrap();
+    bed.cluster.apply_config("lb1", &web_document(&bed.cluster.lab).with_service(closed)).unwrap();
     let names: Vec<String> = ports.map(|port| format!("p{port}")).collect();
     for name in &names {
-        bed.cluster.wait_for_backend_health("closed", name, "down", CONDITION_TIMEOUT).unwrap();
+        bed.cluster.wait_for_backend_health("closed", name, "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     }
     let stay = |names: &[String], duration: Duration| {
         let until = Instant::now() + duration;
@@ -48,11 +48,11 @@ fn backends_on_closed_udp_ports_of_one_host_are_marked_down_and_stay_down() {
     };
     stay(&names, Duration::from_secs(8));
     // Open one of the UDP ports, but do not reply to the health check probes.
-    let socket = bed.host("be1").run(|| UdpSocket::bind((server, 6001)).unwrap());
-    bed.cluster.wait_for_backend_health("closed", "p6001", "up", CONDITION_TIMEOUT).unwrap();
+    let socket = bed.host("be1").run_in_namespace(|| UdpSocket::bind((server, 6001)).unwrap());
+    bed.cluster.wait_for_backend_health("closed", "p6001", "up", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     stay(&names[1..], Duration::from_secs(3));
     drop(socket);
-    bed.cluster.wait_for_backend_health("closed", "p6001", "down", CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_backend_health("closed", "p6001", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 }
 
 fn start_with_gateway(gateway: IpAddr) -> TestBed {
@@ -68,9 +68,12 @@ fn start_with_gateway(gateway: IpAddr) -> TestBed {
 /// false.
 fn wait_for_eligibility(bed: &TestBed, is_eligible: bool) {
     bed.cluster
-        .wait_for_status("wit", "both balancers to report the expected eligibility", CONDITION_TIMEOUT, |s| {
-            s.cluster.members.iter().filter(|m| m.fit == Some(is_eligible)).count() == 2
-        })
+        .wait_for_status(
+            "wit",
+            "both balancers to report the expected eligibility",
+            CLUSTER_STATE_WAIT_TIMEOUT,
+            |s| s.cluster.members.iter().filter(|m| m.fit == Some(is_eligible)).count() == 2,
+        )
         .unwrap();
 }
 
@@ -100,21 +103,21 @@ fn failover_works_when_no_node_reaches_the_gateway() {
     assert_eq!(bed.wait_for_owner_other_than(&owner), other);
     bed.cluster.sigkill(&other);
     assert_eq!(bed.wait_for_owner_other_than(&other), owner);
-    assert!(bed.start_udp_stream().wait_for_replies(100, CONDITION_TIMEOUT));
+    assert!(bed.start_udp_stream().wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT));
 }
 
 /// Simulates a mistyped VIP that is the address of a running host.
 #[test]
 fn vip_used_by_another_host_is_rejected_with_its_mac_address() {
     let bed = TestBed::start_web_cluster(MachineUsage::Shared);
-    let client = bed.client().interface_on(SERVICE_SEGMENT);
+    let client = bed.client().interface_on_segment(SERVICE_SEGMENT);
     let own = web_document(&bed.cluster.lab).to_toml();
     let document = |address: IpAddr| format!("{own}\n[[group]]\nname = \"typo\"\nvips = [\"{address}\"]\n");
     for address in [bed.client().ipv4_address(SERVICE_SEGMENT), bed.client().ipv6_address(SERVICE_SEGMENT)] {
         // The witness is not on the service network, so it asks a balancer to probe for the
         // address.
         for node in ["lb1", "wit"] {
-            let refused = bed.cluster.try_apply(node, &document(address)).unwrap();
+            let refused = bed.cluster.try_apply_config(node, &document(address)).unwrap();
             assert!(!refused.status.success(), "{refused:?}");
             for part in [address.to_string(), mac_string(client.mac), "is in use by another host".to_owned()]
             {
@@ -123,11 +126,11 @@ fn vip_used_by_another_host_is_rejected_with_its_mac_address() {
         }
     }
     let free = document(IpAddr::from([192, 0, 2, 201]));
-    bed.cluster.try_apply("wit", &free).unwrap().require_success("apply").unwrap();
+    bed.cluster.try_apply_config("wit", &free).unwrap().require_success("apply").unwrap();
     // An active VIP that this cluster answers for is not an address conflict.
-    bed.cluster.wait_for_owner("typo", CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_owner("typo", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     for node in ["lb1", "lb2"] {
-        bed.cluster.try_apply(node, &free).unwrap().require_success("apply again").unwrap();
+        bed.cluster.try_apply_config(node, &free).unwrap().require_success("apply again").unwrap();
     }
 }
 
@@ -139,12 +142,12 @@ fn status_names_a_machine_that_claims_a_vip() {
     bed.stop_vip_monitor();
     let client = bed.client();
     client.add_address(SERVICE_SEGMENT, vip(0), 24).unwrap();
-    let mac = mac_string(client.interface_on(SERVICE_SEGMENT).mac);
+    let mac = mac_string(client.interface_on_segment(SERVICE_SEGMENT).mac);
     let mut next = 210u8;
-    wait_for("status to name the other machine", CONDITION_TIMEOUT, || {
+    wait_for("status to name the other machine", CLUSTER_STATE_WAIT_TIMEOUT, || {
         // Trigger an ARP request for an unused address, with the VIP as the sender address.
         next = if next == 250 { 210 } else { next + 1 };
-        client.run(|| {
+        client.run_in_namespace(|| {
             let socket = UdpSocket::bind((vip(0), 0)).unwrap();
             match socket.send_to(b"x", (IpAddr::from([192, 0, 2, next]), 9)) {
                 Err(e) if e.kind() != ErrorKind::HostUnreachable => panic!("{e}"),
@@ -169,9 +172,9 @@ fn flapping_link_causes_a_limited_number_of_failovers() {
         "[[group]]\nprefer = \"lb1\"\npreempt = true\npreempt_delay_ms = 500\n",
         1,
     );
-    bed.cluster.try_apply("wit", &preferring).unwrap().require_success("apply").unwrap();
+    bed.cluster.try_apply_config("wit", &preferring).unwrap().require_success("apply").unwrap();
     let epoch = |bed: &TestBed| bed.cluster.status("wit").unwrap().group(GROUP_NAME).unwrap().epoch;
-    wait_for("the preferred node to own the group", CONDITION_TIMEOUT, || {
+    wait_for("the preferred node to own the group", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let owner = bed.wait_for_owner();
         if owner == "lb1" { Ok(()) } else { Err(owner) }
     })

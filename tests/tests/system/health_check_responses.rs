@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use komainu_lab::Host;
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Status};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Status};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, toml_with_extra_service, vip, web_document};
 use rustls::pki_types::pem::PemObject;
@@ -19,8 +19,8 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
-const PORT: u16 = 9000;
-const HEALTH_CHECK: &str = r#"type = "http"
+const BACKEND_BASE_PORT: u16 = 9000;
+const HEALTH_CHECK_TOML: &str = r#"type = "http"
 method = "POST"
 path = "/rpc"
 headers = ["X-Token: secret", "Content-Type: application/json"]
@@ -44,7 +44,7 @@ struct TcpServer(Arc<AtomicBool>);
 
 impl TcpServer {
     fn start(host: &Host, at: SocketAddr, serve: impl Fn(TcpStream) + Send + 'static) -> TcpServer {
-        let listener = host.run(|| TcpListener::bind(at).unwrap());
+        let listener = host.run_in_namespace(|| TcpListener::bind(at).unwrap());
         listener.set_nonblocking(true).unwrap();
         let ended = Arc::new(AtomicBool::new(false));
         let server = TcpServer(ended.clone());
@@ -85,7 +85,7 @@ impl RecordingWebServer {
         let server = TcpServer::start(host, at, move |stream| {
             let body = shown.lock().unwrap().clone();
             // A client that disconnects early is not an error.
-            if let Ok(request) = respond(stream, &body) {
+            if let Ok(request) = record_and_serve_request(stream, &body) {
                 kept.lock().unwrap().push(request);
             }
         });
@@ -114,7 +114,7 @@ fn read_head(reader: &mut impl BufRead) -> std::io::Result<Vec<String>> {
     }
 }
 
-fn respond(stream: TcpStream, body: &str) -> std::io::Result<RecordedRequest> {
+fn record_and_serve_request(stream: TcpStream, body: &str) -> std::io::Result<RecordedRequest> {
     let mut reader = BufReader::new(&stream);
     let mut request = RecordedRequest { head: read_head(&mut reader)?, body: String::new() };
     let length =
@@ -132,13 +132,13 @@ fn respond(stream: TcpStream, body: &str) -> std::io::Result<RecordedRequest> {
 
 /// Waits until the health check reason of `backend` in the service `extra` contains `words`. Each
 /// node shows the result of its own latest check, which may lag behind the cluster's health state.
-fn wait_for_reason(bed: &TestBed, backend: &str, words: &str) {
+fn wait_for_health_reason(bed: &TestBed, backend: &str, words: &str) {
     let shows = |s: &Status| s.backend("extra", backend).is_some_and(|b| b.reason.contains(words));
     bed.cluster
         .wait_for_status(
             "lb1",
             &format!("the reason of {backend} to contain {words}"),
-            CONDITION_TIMEOUT,
+            CLUSTER_STATE_WAIT_TIMEOUT,
             shows,
         )
         .unwrap();
@@ -151,11 +151,11 @@ fn udp_check_marks_an_offline_host_down_and_a_silent_backend_up() {
     let bed = TestBed::start_web_cluster(MachineUsage::Shared);
     let backends = ["be1", "be2"].map(|name| {
         let host = bed.host(name);
-        let at = SocketAddr::new(host.ipv4_address(SERVICE_SEGMENT), PORT);
-        (name, at, host.run(|| UdpSocket::bind(at)).unwrap())
+        let at = SocketAddr::new(host.ipv4_address(SERVICE_SEGMENT), BACKEND_BASE_PORT);
+        (name, at, host.run_in_namespace(|| UdpSocket::bind(at)).unwrap())
     });
     let ignores_pings = |host: &Host| {
-        host.run(|| std::fs::write("/proc/sys/net/ipv4/icmp_echo_ignore_all", "1")).unwrap();
+        host.run_in_namespace(|| std::fs::write("/proc/sys/net/ipv4/icmp_echo_ignore_all", "1")).unwrap();
     };
     ignores_pings(bed.host("be1"));
     // Without a `health` table, the check uses the service's protocol.
@@ -165,16 +165,16 @@ fn udp_check_marks_an_offline_host_down_and_a_silent_backend_up() {
         service.backends = backends.iter().map(|(name, at, _)| ((*name).to_owned(), *at)).collect();
     });
     let document = document.replace("[service.health]\n\n", "");
-    bed.cluster.try_apply("lb1", &document).unwrap().require_success("apply").unwrap();
+    bed.cluster.try_apply_config("lb1", &document).unwrap().require_success("apply").unwrap();
     for name in ["be1", "be2"] {
-        bed.cluster.wait_for_backend_health("extra", name, "up", CONDITION_TIMEOUT).unwrap();
+        bed.cluster.wait_for_backend_health("extra", name, "up", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     }
-    let interface = bed.host("be2").interface_on(SERVICE_SEGMENT).name.clone();
+    let interface = bed.host("be2").interface_on_segment(SERVICE_SEGMENT).name.clone();
     let down = || Command::new("ip").args(["link", "set", &interface, "down"]).status().unwrap();
-    assert!(bed.host("be2").run(down).success());
-    bed.cluster.wait_for_backend_health("extra", "be2", "down", CONDITION_TIMEOUT).unwrap();
-    wait_for_reason(&bed, "be2", "neither ping nor ARP");
-    wait_for_reason(&bed, "be1", "not refused");
+    assert!(bed.host("be2").run_in_namespace(down).success());
+    bed.cluster.wait_for_backend_health("extra", "be2", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    wait_for_health_reason(&bed, "be2", "neither ping nor ARP");
+    wait_for_health_reason(&bed, "be1", "not refused");
 }
 
 /// Two services share a backend. One health check request serves both, and the response body
@@ -183,25 +183,25 @@ fn udp_check_marks_an_offline_host_down_and_a_silent_backend_up() {
 fn http_check_is_shared_between_services_and_matches_the_response_body() {
     let bed = TestBed::start_web_cluster(MachineUsage::Shared);
     let host = bed.host("be1");
-    let server = SocketAddr::new(host.ipv4_address(SERVICE_SEGMENT), PORT);
+    let server = SocketAddr::new(host.ipv4_address(SERVICE_SEGMENT), BACKEND_BASE_PORT);
     let page = RecordingWebServer::start(host, server, r#"{"state": "ok"}"#);
     let service = |name: &str, port: u16| Service {
         name: name.to_owned(),
         group: GROUP_NAME.to_owned(),
         address: (vip(0), port).into(),
-        last_port: None,
+        port_range_end: None,
         protocol: "tcp",
         mode: "nat",
         extra_toml: String::new(),
-        health_toml: HEALTH_CHECK.to_owned(),
+        health_toml: HEALTH_CHECK_TOML.to_owned(),
         backends: vec![("rpc".to_owned(), server)],
     };
     let document =
         web_document(&bed.cluster.lab).with_service(service("one", 9001)).with_service(service("two", 9002));
-    bed.cluster.apply("lb1", &document).unwrap();
+    bed.cluster.apply_config("lb1", &document).unwrap();
     let both = |health: &str| {
         for name in ["one", "two"] {
-            bed.cluster.wait_for_backend_health(name, "rpc", health, CONDITION_TIMEOUT).unwrap();
+            bed.cluster.wait_for_backend_health(name, "rpc", health, CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         }
     };
     both("up");
@@ -229,13 +229,15 @@ fn http_check_is_shared_between_services_and_matches_the_response_body() {
         let reason = &s.backend("two", "rpc").unwrap().reason;
         reason.contains("does not match") && reason.contains("broken")
     };
-    bed.cluster.wait_for_status("lb1", "the latest failure reason", CONDITION_TIMEOUT, newest).unwrap();
+    bed.cluster
+        .wait_for_status("lb1", "the latest failure reason", CLUSTER_STATE_WAIT_TIMEOUT, newest)
+        .unwrap();
     page.set_body(r#"{"state": "degraded"}"#);
     both("up");
 
     // `export` returns the health check as it was applied.
     let exported = bed.cluster.cli_expect_success("lb2", &["export"]).unwrap().stdout;
-    for line in HEALTH_CHECK.lines().filter(|l| l.starts_with("method") || l.starts_with("body")) {
+    for line in HEALTH_CHECK_TOML.lines().filter(|l| l.starts_with("method") || l.starts_with("body")) {
         assert!(exported.contains(line), "{line} is not in {exported}");
     }
 }
@@ -263,8 +265,9 @@ const GREETING_CASES: [(&str, &str, &str); 4] = [
 fn checks_accept_nonconforming_http_responses_and_interpret_greetings() {
     let bed = TestBed::start_web_cluster(MachineUsage::Shared);
     let host = bed.host("be1");
-    let server =
-        |i: usize| (format!("odd{i}"), SocketAddr::new(host.ipv4_address(SERVICE_SEGMENT), PORT + i as u16));
+    let server = |i: usize| {
+        (format!("odd{i}"), SocketAddr::new(host.ipv4_address(SERVICE_SEGMENT), BACKEND_BASE_PORT + i as u16))
+    };
     let servers: Vec<(String, SocketAddr)> = (0..NONCONFORMING_RESPONSES.len()).map(server).collect();
     let running = servers.iter().zip(NONCONFORMING_RESPONSES).map(|((_, at), response)| {
         TcpServer::start(host, *at, move |mut stream| {
@@ -277,9 +280,9 @@ fn checks_accept_nonconforming_http_responses_and_interpret_greetings() {
         service.health_toml = "type = \"http\"\ninterval_ms = 400\ntimeout_ms = 400\n".to_owned();
         service.backends = servers.clone();
     });
-    bed.cluster.try_apply("lb1", &document).unwrap().require_success("apply").unwrap();
+    bed.cluster.try_apply_config("lb1", &document).unwrap().require_success("apply").unwrap();
     for (name, _) in &servers {
-        bed.cluster.wait_for_backend_health("extra", name, "up", CONDITION_TIMEOUT).unwrap();
+        bed.cluster.wait_for_backend_health("extra", name, "up", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     }
 
     let servers: Vec<(String, SocketAddr)> = (10..10 + GREETING_CASES.len()).map(server).collect();
@@ -301,20 +304,20 @@ fn checks_accept_nonconforming_http_responses_and_interpret_greetings() {
             "type = \"greeting\"\ninterval_ms = 2000\ntimeout_ms = 2000\nfall = 1\n".to_owned();
         service.backends = servers.clone();
     });
-    bed.cluster.try_apply("lb1", &document).unwrap().require_success("apply").unwrap();
+    bed.cluster.try_apply_config("lb1", &document).unwrap().require_success("apply").unwrap();
     for (((name, _), (greeting, goodbye, health)), (_, goodbye_channel)) in
         servers.iter().zip(GREETING_CASES).zip(&greeting)
     {
-        bed.cluster.wait_for_backend_health("extra", name, health, CONDITION_TIMEOUT).unwrap();
+        bed.cluster.wait_for_backend_health("extra", name, health, CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         let last = greeting.lines().last().unwrap();
-        wait_for_reason(&bed, name, &format!("greeted with \"{last}"));
-        assert_eq!(goodbye_channel.recv_timeout(CONDITION_TIMEOUT).unwrap(), goodbye, "{greeting}");
+        wait_for_health_reason(&bed, name, &format!("greeted with \"{last}"));
+        assert_eq!(goodbye_channel.recv_timeout(CLUSTER_STATE_WAIT_TIMEOUT).unwrap(), goodbye, "{greeting}");
     }
 }
 
 /// An expired X.509 version 1 certificate with a SHA-1 signature, as found on old appliances.
-const OLD_CERTIFICATE: &[u8] = include_bytes!("../../../node/health/src/probe/testdata/old.pem");
-const OLD_KEY: &[u8] = include_bytes!("../../../node/health/src/probe/testdata/old.key");
+const LEGACY_SHA1_CERTIFICATE: &[u8] = include_bytes!("../../../node/health/src/probe/testdata/old.pem");
+const LEGACY_CERTIFICATE_KEY: &[u8] = include_bytes!("../../../node/health/src/probe/testdata/old.key");
 
 /// Presents a certificate without parsing it.
 #[derive(Debug)]
@@ -330,16 +333,16 @@ impl ResolvesServerCert for UnparsedCertificate {
 fn backend_with_a_legacy_certificate_is_up_unless_tls_verify_is_set() {
     let bed = TestBed::start_web_cluster(MachineUsage::Shared);
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let key = PrivateKeyDer::from_pem_slice(OLD_KEY).unwrap();
+    let key = PrivateKeyDer::from_pem_slice(LEGACY_CERTIFICATE_KEY).unwrap();
     let key = provider.key_provider.load_private_key(key).unwrap();
-    let chain = CertificateDer::pem_slice_iter(OLD_CERTIFICATE).collect::<Result<_, _>>().unwrap();
+    let chain = CertificateDer::pem_slice_iter(LEGACY_SHA1_CERTIFICATE).collect::<Result<_, _>>().unwrap();
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(UnparsedCertificate(Arc::new(CertifiedKey::new(chain, key)))));
     let (config, host) = (Arc::new(config), bed.host("be1"));
-    let at = SocketAddr::new(host.ipv4_address(SERVICE_SEGMENT), PORT);
+    let at = SocketAddr::new(host.ipv4_address(SERVICE_SEGMENT), BACKEND_BASE_PORT);
     let _server = TcpServer::start(host, at, move |stream| {
         let connection = ServerConnection::new(config.clone()).unwrap();
         let mut reader = BufReader::new(StreamOwned::new(connection, stream));
@@ -359,8 +362,8 @@ fn backend_with_a_legacy_certificate_is_up_unless_tls_verify_is_set() {
         })
     };
     for (verify, health) in [(false, "up"), (true, "down")] {
-        bed.cluster.try_apply("lb1", &document(verify)).unwrap().require_success("apply").unwrap();
-        bed.cluster.wait_for_backend_health("extra", "old", health, CONDITION_TIMEOUT).unwrap();
+        bed.cluster.try_apply_config("lb1", &document(verify)).unwrap().require_success("apply").unwrap();
+        bed.cluster.wait_for_backend_health("extra", "old", health, CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     }
 }
 
@@ -380,7 +383,7 @@ fn invalid_health_check_is_rejected_with_the_reason() {
             std::fs::write(&file, &document).unwrap();
             let mut args = vec!["apply", "-f", file.to_str().unwrap()];
             args.extend(dry_run.then_some("--dry-run"));
-            let refused = bed.cluster.cli("lb1", &args).unwrap();
+            let refused = bed.cluster.run_cli_on_node("lb1", &args).unwrap();
             assert!(!refused.status.success(), "{refused:?}");
             for word in words {
                 assert!(refused.stderr.contains(word), "{word} is not in {}", refused.stderr);

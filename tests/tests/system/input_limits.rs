@@ -7,16 +7,16 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, find_test_binary};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, find_test_binary};
 use komainu_lab::topology::StandardTopology;
-use komainu_tests::{GROUP_NAME, LONG_LEASE_TIMING, MachineUsage, RELAXED_TIMING, TestBed};
+use komainu_tests::{GROUP_NAME, LONG_LEASE_TIMING, MachineUsage, RELAXED_TIMING_TOML, TestBed};
 use serde_json::Value;
 
 /// The resident memory that handling any input may add to a process.
 const MAX_MEMORY_GROWTH: usize = 256 << 20;
 /// The target for a release build is 2 s per case. Tests run an unoptimised build on a busy
 /// machine, so this bound only detects quadratic behaviour.
-const TIME_LIMIT: Duration = Duration::from_secs(60);
+const TIME_LIMIT_PER_INPUT: Duration = Duration::from_secs(60);
 /// The maximum size of an error message, in bytes.
 const MAX_ERROR_LEN: usize = 128 << 10;
 const MAX_REQUEST_LEN: usize = 16 << 20;
@@ -24,7 +24,7 @@ const MAX_TOML_LEN: usize = 8 << 20;
 /// The address of the admin API, inside each balancer's network namespace.
 pub const ADMIN_ADDRESS: &str = "127.0.0.1:7801";
 
-/// The configuration of an [`ApiCluster`]. These tests send no traffic, so it has no health checks.
+/// The configuration of an [`AdminApiFixture`]. These tests send no traffic, so it has no health checks.
 const INITIAL_CONFIG_TOML: &str = r#"
 [[group]]
 name = "web"
@@ -48,7 +48,7 @@ enum RequestFormat {
 }
 
 /// A running cluster whose owner serves the admin API, with a client certificate for each role.
-pub struct ApiCluster {
+pub struct AdminApiFixture {
     pub test_bed: TestBed,
     pub owner: String,
     /// The directory with `ca.crt`, and with `ROLE.crt` and `ROLE.key` for each role.
@@ -68,19 +68,23 @@ impl HttpResponse {
     }
 }
 
-impl ApiCluster {
-    pub fn start() -> ApiCluster {
-        ApiCluster::with_timing(RELAXED_TIMING)
+impl AdminApiFixture {
+    pub fn start() -> AdminApiFixture {
+        AdminApiFixture::with_timing(RELAXED_TIMING_TOML)
     }
 
-    fn with_timing(timing: &str) -> ApiCluster {
+    fn with_timing(timing: &str) -> AdminApiFixture {
         let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
         let dir = bed.cluster.lab.dir().join("api");
         std::fs::create_dir(&dir).unwrap();
         let at = dir.to_str().unwrap();
         let issue = |args: &[&str]| {
             let args = [&["certificate"][..], args, &["--dir", at]].concat();
-            bed.cluster.cli_offline("lb1", &args).unwrap().require_success("certificate").unwrap();
+            bed.cluster
+                .run_offline_cli_command("lb1", &args)
+                .unwrap()
+                .require_success("certificate")
+                .unwrap();
         };
         issue(&["node", "lb", "127.0.0.1"]);
         for role in ["viewer", "operator", "admin"] {
@@ -97,10 +101,10 @@ impl ApiCluster {
             bed.cluster.append_node_config(&node, timing).unwrap();
         }
         bed.cluster.start_all().unwrap();
-        bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
-        bed.cluster.try_apply("lb1", INITIAL_CONFIG_TOML).unwrap().require_success("apply").unwrap();
+        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        bed.cluster.try_apply_config("lb1", INITIAL_CONFIG_TOML).unwrap().require_success("apply").unwrap();
         let owner = bed.wait_for_owner();
-        ApiCluster { test_bed: bed, owner, certificate_dir: dir }
+        AdminApiFixture { test_bed: bed, owner, certificate_dir: dir }
     }
 
     /// Requests `path` from the owner with the certificate of `role`. The status is 0 if curl
@@ -108,10 +112,10 @@ impl ApiCluster {
     pub fn curl(&self, role: &str, path: &str, args: &[&str]) -> HttpResponse {
         let mut curl = Command::new("curl");
         curl.current_dir(&self.certificate_dir).args(["--silent", "--show-error", "--include", "--http2"]);
-        curl.args(["--max-time", &TIME_LIMIT.as_secs().to_string(), "--write-out", "%{http_code}"]);
+        curl.args(["--max-time", &TIME_LIMIT_PER_INPUT.as_secs().to_string(), "--write-out", "%{http_code}"]);
         curl.args(["--cacert", "ca.crt", "--cert", &format!("{role}.crt"), "--key", &format!("{role}.key")]);
         curl.args(args).arg(format!("https://{ADMIN_ADDRESS}{path}"));
-        let output = self.test_bed.host(&self.owner).run(|| curl.output().unwrap());
+        let output = self.test_bed.host(&self.owner).run_in_namespace(|| curl.output().unwrap());
         if !output.status.success() {
             return HttpResponse {
                 status: 0,
@@ -142,9 +146,12 @@ impl ApiCluster {
 
     /// Runs `komainu check -f` on the file `body` with limited memory and time. Returns the exit
     /// code and the output.
-    fn run_check_on_body_file(&self) -> (Option<i32>, String) {
+    fn run_komainu_check_on_body(&self) -> (Option<i32>, String) {
         let mut check = Command::new("prlimit");
-        check.args([format!("--data={MAX_MEMORY_GROWTH}"), format!("--cpu={}", TIME_LIMIT.as_secs())]);
+        check.args([
+            format!("--data={MAX_MEMORY_GROWTH}"),
+            format!("--cpu={}", TIME_LIMIT_PER_INPUT.as_secs()),
+        ]);
         check
             .arg("--core=0")
             .arg(find_test_binary().unwrap())
@@ -157,7 +164,7 @@ impl ApiCluster {
     /// Returns a memory field of the owner's daemon from `/proc/PID/status`, such as `VmData`, in
     /// bytes.
     fn daemon_memory_bytes(&self, name: &str) -> Option<usize> {
-        let pid = self.test_bed.cluster.process(&self.owner).pid();
+        let pid = self.test_bed.cluster.node_process(&self.owner).pid();
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
         let line = status.lines().find(|line| line.starts_with(name))?;
         Some(line.split_whitespace().nth(1)?.parse::<usize>().ok()? << 10)
@@ -167,7 +174,7 @@ impl ApiCluster {
     /// The limit counts address space that was never touched or has been released, so it is higher
     /// than [`MAX_MEMORY_GROWTH`].
     fn limit_memory(&self) {
-        let pid = self.test_bed.cluster.process(&self.owner).pid();
+        let pid = self.test_bed.cluster.node_process(&self.owner).pid();
         let limit = self.daemon_memory_bytes("VmData").unwrap() + 2 * MAX_MEMORY_GROWTH;
         let args = [format!("--pid={pid}"), format!("--data={limit}"), "--core=0".to_owned()];
         assert!(Command::new("prlimit").args(args).status().unwrap().success());
@@ -333,14 +340,14 @@ fn largest_configuration() -> String {
     text
 }
 
-fn excerpt(text: &str) -> String {
+fn truncate_text(text: &str) -> String {
     text.chars().take(600).collect()
 }
 
 /// Regression test: a 3 MB request from a viewer aborted the daemon.
 #[test]
 fn hostile_input_is_rejected_in_bounded_memory() {
-    const SELECTED_INPUTS: [&str; 8] = [
+    const SELECTED_HOSTILE_INPUTS: [&str; 8] = [
         "empty services",
         "empty strings",
         "deep nesting",
@@ -350,20 +357,20 @@ fn hostile_input_is_rejected_in_bounded_memory() {
         "one letter per line",
         "addresses",
     ];
-    send_hostile_inputs(&ApiCluster::with_timing(LONG_LEASE_TIMING), &["viewer"], |name| {
-        SELECTED_INPUTS.contains(&name)
+    send_hostile_inputs(&AdminApiFixture::with_timing(LONG_LEASE_TIMING), &["viewer"], |name| {
+        SELECTED_HOSTILE_INPUTS.contains(&name)
     });
 }
 
 #[test]
 #[ignore = "takes minutes of CPU time; run `make limits-test`"]
 fn every_hostile_input_from_every_role_is_rejected_in_bounded_memory() {
-    send_hostile_inputs(&ApiCluster::start(), &["viewer", "operator", "admin"], |_| true);
+    send_hostile_inputs(&AdminApiFixture::start(), &["viewer", "operator", "admin"], |_| true);
 }
 
 /// Sends the selected inputs and then the largest valid configuration, and checks the responses,
 /// the daemon's peak memory and its lease.
-fn send_hostile_inputs(api: &ApiCluster, roles: &[&str], is_selected: impl Fn(&str) -> bool) {
+fn send_hostile_inputs(api: &AdminApiFixture, roles: &[&str], is_selected: impl Fn(&str) -> bool) {
     let epoch = || api.test_bed.cluster.status("wit").unwrap().group(GROUP_NAME).unwrap().epoch;
     let (first_epoch, idle_memory) = (epoch(), api.daemon_memory_bytes("VmRSS").unwrap());
     api.limit_memory();
@@ -381,16 +388,16 @@ fn send_hostile_inputs(api: &ApiCluster, roles: &[&str], is_selected: impl Fn(&s
                 failures.push(format!(
                     "{format:?}, {name}, {role}: {} {}",
                     reply.status,
-                    excerpt(&reply.headers_and_body)
+                    truncate_text(&reply.headers_and_body)
                 ));
             }
         }
         if format == RequestFormat::Toml {
             let start = Instant::now();
-            let (code, output) = api.run_check_on_body_file();
+            let (code, output) = api.run_komainu_check_on_body();
             let _ = write!(times, " check {:.2?}", start.elapsed());
             if code != Some(1) || !is_good(&output) {
-                failures.push(format!("check -f, {name}: exit code {code:?}: {}", excerpt(&output)));
+                failures.push(format!("check -f, {name}: exit code {code:?}: {}", truncate_text(&output)));
             }
         }
         let growth = api.daemon_memory_bytes("VmHWM").map(|peak| peak.saturating_sub(idle_memory) >> 20);
@@ -401,23 +408,26 @@ fn send_hostile_inputs(api: &ApiCluster, roles: &[&str], is_selected: impl Fn(&s
     // The largest valid configuration must be accepted under the same memory limit.
     api.write_body(largest_configuration());
     let reply = api.post("viewer", RequestFormat::Toml, "Apply");
-    assert_eq!(reply.status, 200, "{}", excerpt(&reply.headers_and_body));
-    let (code, output) = api.run_check_on_body_file();
-    assert!(code == Some(0) && output.contains("20480 backends"), "{}", excerpt(&output));
+    assert_eq!(reply.status, 200, "{}", truncate_text(&reply.headers_and_body));
+    let (code, output) = api.run_komainu_check_on_body();
+    assert!(code == Some(0) && output.contains("20480 backends"), "{}", truncate_text(&output));
 
     let growth = api.daemon_memory_bytes("VmHWM").unwrap().saturating_sub(idle_memory);
     assert!(growth < MAX_MEMORY_GROWTH, "the daemon's memory grew by {} MB", growth >> 20);
-    assert_eq!(api.test_bed.cluster.wait_for_owner(GROUP_NAME, CONDITION_TIMEOUT).unwrap(), api.owner);
+    assert_eq!(
+        api.test_bed.cluster.wait_for_owner(GROUP_NAME, CLUSTER_STATE_WAIT_TIMEOUT).unwrap(),
+        api.owner
+    );
     assert_eq!(epoch(), first_epoch, "the owner lost its lease");
 }
 
 #[test]
 fn requests_are_authorized_first_and_errors_repeat_no_secret() {
-    let api = ApiCluster::start();
+    let api = AdminApiFixture::start();
     let mut failures = Vec::new();
     let mut expect = |case: &str, holds: bool, text: &str| {
         if !holds {
-            failures.push(format!("{case}: {}", excerpt(text)));
+            failures.push(format!("{case}: {}", truncate_text(text)));
         }
     };
 
@@ -454,7 +464,7 @@ fn requests_are_authorized_first_and_errors_repeat_no_secret() {
         "auth_url = \"ftp://anna:hunter2@192.0.2.1/\"",
     ] {
         api.write_body(format!("{GROUP_TOML}{SERVICE_TOML}[service.http]\n{lines}\n"));
-        let (code, output) = api.run_check_on_body_file();
+        let (code, output) = api.run_komainu_check_on_body();
         expect(lines, code == Some(1) && !output.contains("hunter2"), &output);
         let reply = api.post("viewer", RequestFormat::Toml, "Apply");
         expect(
@@ -479,7 +489,7 @@ fn requests_are_authorized_first_and_errors_repeat_no_secret() {
 #[test]
 #[ignore = "takes minutes of CPU time; run `make limits-test`"]
 fn largest_configuration_applies_and_its_exports_apply_again() {
-    let _permit = komainu_tests::RunPermit::acquire(MachineUsage::Shared);
+    let _permit = komainu_tests::TestRunPermit::acquire(MachineUsage::Shared);
     komainu_lab::clean_up_on_signals();
     let lab = komainu_lab::Lab::build(&StandardTopology::default().topology()).unwrap();
     let dir = lab.dir().to_owned();
@@ -499,7 +509,7 @@ fn largest_configuration_applies_and_its_exports_apply_again() {
         curl.args(["--unix-socket", "run/admin.sock"]).args(args).arg(format!("http://localhost/v1/{path}"));
         let output = curl.output().unwrap();
         let text = String::from_utf8(output.stdout).unwrap();
-        if output.status.success() { Ok(text) } else { Err(excerpt(&text)) }
+        if output.status.success() { Ok(text) } else { Err(truncate_text(&text)) }
     };
     let apply = |media_type: &str, body: &str| {
         std::fs::write(dir.join("body"), body).unwrap();
@@ -507,7 +517,7 @@ fn largest_configuration_applies_and_its_exports_apply_again() {
         let reply = curl("Apply", &["--header", &header, "--data-binary", "@body"])?;
         Ok::<Value, String>(serde_json::from_str(&reply).unwrap())
     };
-    komainu_lab::cluster::wait_for("the node to accept changes", CONDITION_TIMEOUT, || {
+    komainu_lab::cluster::wait_for("the node to accept changes", CLUSTER_STATE_WAIT_TIMEOUT, || {
         apply("toml", GROUP_TOML)
     })
     .unwrap();
@@ -525,6 +535,6 @@ fn largest_configuration_applies_and_its_exports_apply_again() {
     let mut cli = Command::new(find_test_binary().unwrap());
     cli.current_dir(&dir).args(["apply", "-f", "body", "--node", &format!("unix:{at}/run/admin.sock")]);
     let output = cli.output().unwrap();
-    assert!(output.status.success(), "{}", excerpt(&String::from_utf8_lossy(&output.stderr)));
+    assert!(output.status.success(), "{}", truncate_text(&String::from_utf8_lossy(&output.stderr)));
     println!("the export has {} bytes as TOML and {} as indented JSON", toml.len(), json.len());
 }

@@ -5,15 +5,15 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Cluster, Document, find_test_binary};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Cluster, ClusterConfigBuilder, find_test_binary};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::pattern;
 use komainu_lab::traffic::stream::{StreamSpec, UdpStream};
 use komainu_lab::{Lab, standard};
 use komainu_packet::lane::DataPathKind;
 use komainu_tests::{
-    GROUP_NAME, MachineUsage, RELAXED_LEASE, RunPermit, TestBed, http_service, udp_echo_address, vip,
-    web_document, with_data_path,
+    GROUP_NAME, MachineUsage, RELAXED_LEASE_DURATION, TestBed, TestRunPermit, http_service, udp_echo_address,
+    vip, web_document, with_data_path,
 };
 
 use crate::flow_sync::{METRICS_ADDRESS, metric_value};
@@ -24,13 +24,14 @@ const TIMING_TOLERANCE: Duration = Duration::from_millis(150);
 /// Returns the directory in which the BPF links of a host's network namespace are pinned.
 fn bpf_pin_directory(bed: &TestBed, host: &str) -> PathBuf {
     use std::os::unix::fs::MetadataExt;
-    let namespace = bed.host(host).run(|| std::fs::metadata("/proc/thread-self/ns/net").unwrap().ino());
+    let namespace =
+        bed.host(host).run_in_namespace(|| std::fs::metadata("/proc/thread-self/ns/net").unwrap().ino());
     PathBuf::from(format!("/sys/fs/bpf/komainu/net-{namespace}"))
 }
 
 /// Returns the names of the interfaces that the data path created on a host.
 fn data_path_devices(bed: &TestBed, host: &str) -> Vec<String> {
-    bed.host(host).run(|| {
+    bed.host(host).run_in_namespace(|| {
         let all = nix::net::if_::if_nameindex().unwrap();
         let names = all.iter().map(|i| i.name().to_string_lossy().into_owned());
         names.filter(|name| name.starts_with("komainu")).collect()
@@ -55,18 +56,20 @@ fn status_and_check_commands_explain_the_choice_of_data_path() {
         });
     }
     // Automatic selection prefers `tc` on a veth, because XDP would disable its offloads.
-    let _permit = RunPermit::acquire(MachineUsage::Shared);
-    let lab = Lab::build(&StandardTopology { service_backends: 0, ..StandardTopology::default() }.topology())
-        .unwrap();
+    let _permit = TestRunPermit::acquire(MachineUsage::Shared);
+    let lab = Lab::build(
+        &StandardTopology { service_segment_backend_count: 0, ..StandardTopology::default() }.topology(),
+    )
+    .unwrap();
     let mut cluster = Cluster::with_data_path(lab, find_test_binary().unwrap(), Some("auto")).unwrap();
     let file = cluster.node_file_path("lb1").display().to_string();
-    let checked = cluster.cli_offline("lb1", &["check", "-c", &file]).unwrap();
+    let checked = cluster.run_offline_cli_command("lb1", &["check", "-c", &file]).unwrap();
     assert!(checked.status.success(), "{checked:?}");
     let line = checked.stdout.lines().find(|l| l.contains("lane")).unwrap_or_else(|| panic!("{checked:?}"));
     assert!(line.contains("tc: eth0 (veth)"), "{line}");
     assert!(checked.stdout.contains("tcx"), "{checked:?}");
     cluster.start_all().unwrap();
-    cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     // Regression test: the eBPF program was loaded two extra times to probe for kernel support,
     // which tripled the startup time.
     let log = cluster.node_log("lb1");
@@ -96,11 +99,14 @@ fn restarted_daemon_forwards_in_the_kernel_again() {
             bed.cluster.sigkill(&owner);
             bed.wait_for_owner_other_than(&owner);
             bed.cluster.start(&owner).unwrap();
-            bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+            bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
             bed.cluster
-                .wait_for_status("wit", "the restarted node to be eligible", CONDITION_TIMEOUT, |s| {
-                    s.cluster.members.iter().any(|m| m.name == owner && m.fit == Some(true))
-                })
+                .wait_for_status(
+                    "wit",
+                    "the restarted node to be eligible",
+                    CLUSTER_STATE_WAIT_TIMEOUT,
+                    |s| s.cluster.members.iter().any(|m| m.name == owner && m.fit == Some(true)),
+                )
                 .unwrap();
             bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME, "--to", &owner]).unwrap();
             assert_eq!(bed.wait_for_owner_other_than(&bed.other_balancer(&owner)), owner);
@@ -108,7 +114,7 @@ fn restarted_daemon_forwards_in_the_kernel_again() {
             let stream = bed.start_udp_stream();
             let punted = || metric_value(&bed, &owner, "komainu_lane_events_total{event=\"up_neighbour\"}");
             let before = punted();
-            assert!(stream.wait_for_replies(500, CONDITION_TIMEOUT));
+            assert!(stream.wait_for_replies(500, CLUSTER_STATE_WAIT_TIMEOUT));
             let up = punted() - before;
             assert!(up < 100, "{up} of about 500 replies went through user space ({})", lane.as_str());
             stream.stop();
@@ -120,11 +126,11 @@ fn restarted_daemon_forwards_in_the_kernel_again() {
 /// a third of the request rate.
 #[test]
 fn tc_program_forwards_local_proxy_traffic_without_user_space() {
-    const HOST: &str = "shop.example";
+    const SITE_HOST_NAME: &str = "shop.example";
     let document = |lab: &Lab| {
         let family =
             |family, name| http_service::https_service(lab, name, family, "hosts = [\"shop.example\"]");
-        Document::default()
+        ClusterConfigBuilder::default()
             .with_group(standard::web_group(lab))
             .with_service(family(0, "shop"))
             .with_service(family(1, "shop6"))
@@ -137,7 +143,7 @@ fn tc_program_forwards_local_proxy_traffic_without_user_space() {
         }
     };
     with_data_path(DataPathKind::Tc, || {
-        let (bed, _) = http_service::start_cluster(&[HOST], metrics, document);
+        let (bed, _) = http_service::start_cluster(&[SITE_HOST_NAME], metrics, document);
         let owner = bed.wait_for_owner();
         let frames = || {
             let count = |way| {
@@ -150,7 +156,7 @@ fn tc_program_forwards_local_proxy_traffic_without_user_space() {
             count("to") + count("from")
         };
         let file = bed.cluster.lab.dir().join("upload");
-        std::fs::write(&file, pattern::bytes_at(0, 500_000)).unwrap();
+        std::fs::write(&file, pattern::pattern_bytes_at_offset(0, 500_000)).unwrap();
         for family in 0..2 {
             let transfer = || {
                 http_service::assert_response_ends_with(
@@ -192,12 +198,12 @@ fn restart_on_another_data_path_removes_the_ebpf_program_left_by_a_crash() {
             let text = std::fs::read_to_string(&file).unwrap();
             std::fs::write(&file, text.replace("lane = \"xdp\"", "lane = \"af_packet\"")).unwrap();
             bed.cluster.start(name).unwrap();
-            bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+            bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
             assert_eq!(bed.cluster.status(name).unwrap().node.lane, "af_packet");
             assert!(!bpf_pin_directory(bed, name).exists(), "{name}");
         }
         bed.wait_for_owner();
-        assert!(bed.start_udp_stream().wait_for_replies(100, CONDITION_TIMEOUT));
+        assert!(bed.start_udp_stream().wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT));
     });
 }
 
@@ -211,7 +217,7 @@ fn graceful_shutdown_leaves_no_bpf_pins_or_network_devices() {
                 "{lane:?}: nothing is pinned while the daemon runs"
             );
             assert_eq!(data_path_devices(bed, &owner).len(), usize::from(lane == DataPathKind::Tc));
-            assert!(bed.cluster.terminate(&owner, CONDITION_TIMEOUT).unwrap().success());
+            assert!(bed.cluster.terminate(&owner, CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success());
             assert!(!bpf_pin_directory(bed, &owner).exists(), "{lane:?}");
             assert_eq!(data_path_devices(bed, &owner), Vec::<String>::new());
         });
@@ -227,23 +233,28 @@ fn ebpf_program_of_a_killed_owner_stops_at_lease_expiry_and_cleanup_removes_it()
             // announcements.
             let pinned_client = bed.host("watch");
             pinned_client
-                .set_neighbour(SERVICE_SEGMENT, vip(0), bed.host(&owner).interface_on(SERVICE_SEGMENT).mac)
+                .set_neighbour(
+                    SERVICE_SEGMENT,
+                    vip(0),
+                    bed.host(&owner).interface_on_segment(SERVICE_SEGMENT).mac,
+                )
                 .unwrap();
             let stream = UdpStream::start(pinned_client, udp_echo_address(0), StreamSpec::default()).unwrap();
-            assert!(stream.wait_for_replies(100, CONDITION_TIMEOUT), "{:?}", stream.report());
+            assert!(stream.wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
             let killed = bed.cluster.sigkill(&owner);
             bed.wait_for_owner_other_than(&owner);
-            std::thread::sleep(RELAXED_LEASE + TIMING_TOLERANCE + Duration::from_millis(500));
+            std::thread::sleep(RELAXED_LEASE_DURATION + TIMING_TOLERANCE + Duration::from_millis(500));
             let report = stream.stop();
             let silence = report.gaps.last().expect("the killed owner should have stopped forwarding");
             assert!(
-                silence.started_at <= killed + RELAXED_LEASE + TIMING_TOLERANCE && silence.lost >= 500,
+                silence.started_at <= killed + RELAXED_LEASE_DURATION + TIMING_TOLERANCE
+                    && silence.lost >= 500,
                 "{lane:?}: forwarded without a lease; killed at {killed:?}: {report:?}"
             );
             let claim_log = bed.vip_claims();
             let last = claim_log.last_claim_by_host(&owner).map_or(killed, |c| c.received_at);
             assert!(
-                last <= killed + RELAXED_LEASE + TIMING_TOLERANCE,
+                last <= killed + RELAXED_LEASE_DURATION + TIMING_TOLERANCE,
                 "{lane:?}: answered {:?} after the daemon was killed",
                 last - killed
             );
@@ -253,7 +264,7 @@ fn ebpf_program_of_a_killed_owner_stops_at_lease_expiry_and_cleanup_removes_it()
                 "{lane:?}: the program should stay pinned after a crash"
             );
             let file = bed.cluster.node_file_path(&owner).display().to_string();
-            let cleaned = bed.cluster.cli_offline(&owner, &["cleanup", "-c", &file]).unwrap();
+            let cleaned = bed.cluster.run_offline_cli_command(&owner, &["cleanup", "-c", &file]).unwrap();
             assert!(cleaned.status.success(), "{cleaned:?}");
             assert!(!bpf_pin_directory(bed, &owner).exists(), "{lane:?}");
         });
@@ -272,8 +283,10 @@ fn cleanup_removes_only_orphaned_programs_regardless_of_the_configured_interface
             let other = bed.cluster.lab.dir().join("other.toml");
             let cleanup = |bed: &TestBed, text: &str| {
                 std::fs::write(&other, text).unwrap();
-                let cleaned =
-                    bed.cluster.cli_offline("lb1", &["cleanup", "-c", &other.display().to_string()]).unwrap();
+                let cleaned = bed
+                    .cluster
+                    .run_offline_cli_command("lb1", &["cleanup", "-c", &other.display().to_string()])
+                    .unwrap();
                 assert!(cleaned.status.success(), "{lane:?}: {cleaned:?}");
                 cleaned.stdout
             };
@@ -317,7 +330,7 @@ fn second_daemon_cannot_use_the_interface_of_a_running_daemon() {
                 );
                 std::fs::write(&file, text).unwrap();
                 let path = file.display().to_string();
-                let refused = bed.cluster.cli_offline(&owner, &["check", "-c", &path]).unwrap();
+                let refused = bed.cluster.run_offline_cli_command(&owner, &["check", "-c", &path]).unwrap();
                 assert_eq!(refused.status.code(), Some(1), "{refused:?}");
                 let output_text = refused.stdout + &refused.stderr;
                 assert!(output_text.contains("interface eth0: another running komainu"), "{output_text}");
@@ -325,16 +338,20 @@ fn second_daemon_cannot_use_the_interface_of_a_running_daemon() {
                 command.args(["run", "-c", &path]);
                 let log = dir.join("log");
                 let process = bed.host(&owner).start_process("second", command, &log).unwrap();
-                let ended = process.wait(CONDITION_TIMEOUT);
+                let ended = process.wait(CLUSTER_STATE_WAIT_TIMEOUT);
                 let output_text = std::fs::read_to_string(&log).unwrap();
                 assert_eq!(ended.and_then(|status| status.code()), Some(1), "{output_text}");
                 assert!(output_text.contains("interface eth0: another running komainu"), "{output_text}");
             }
             // The first daemon's node file still passes the check, and the daemon keeps forwarding.
             let own = bed.cluster.node_file_path(&owner).display().to_string();
-            let checked = bed.cluster.cli_offline(&owner, &["check", "-c", &own]).unwrap();
+            let checked = bed.cluster.run_offline_cli_command(&owner, &["check", "-c", &own]).unwrap();
             assert!(checked.status.success(), "{checked:?}");
-            assert!(stream.wait_for_replies(300, CONDITION_TIMEOUT), "{lane:?}: {:?}", stream.report());
+            assert!(
+                stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT),
+                "{lane:?}: {:?}",
+                stream.report()
+            );
             assert_eq!(bed.wait_for_owner(), owner);
         });
     }
@@ -349,9 +366,13 @@ fn restart_replaces_the_ebpf_program_left_by_a_crash() {
                 let stream = bed.start_udp_stream();
                 bed.cluster.sigkill(&owner);
                 bed.cluster.start(&owner).unwrap();
-                bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+                bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
                 bed.wait_for_owner();
-                assert!(stream.wait_for_replies(300, CONDITION_TIMEOUT), "{lane:?}: {:?}", stream.report());
+                assert!(
+                    stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT),
+                    "{lane:?}: {:?}",
+                    stream.report()
+                );
             }
             let pinned = std::fs::read_dir(bpf_pin_directory(bed, "lb1")).unwrap().count();
             assert_eq!(pinned, 1, "{lane:?}");

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::standard::BACKEND_HTTP_PORT;
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::server::{ListenSpec, Server};
@@ -16,7 +16,7 @@ const KEEPALIVED_MIGRATION_PAGE: &str = include_str!("../../../docs/migrate-keep
 const HAPROXY_MIGRATION_PAGE: &str = include_str!("../../../docs/migrate-haproxy.md");
 const LOADMASTER_MIGRATION_PAGE: &str = include_str!("../../../docs/migrate-loadmaster.md");
 
-const HOST: &str = "www.example.com";
+const SITE_HOST_NAME: &str = "www.example.com";
 const HTTP_URL: &str = "http://www.example.com/";
 const HTTPS_URL: &str = "https://www.example.com/";
 /// Requests per round. A round must be long enough that it cannot miss a backend by chance, or a
@@ -29,7 +29,7 @@ fn tutorial_site_survives_a_drain_a_switchover_and_a_power_failure() {
     let topology = StandardTopology {
         has_witness: false,
         has_remote_client: true,
-        service_backends: 0,
+        service_segment_backend_count: 0,
         ..StandardTopology::default()
     };
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, topology);
@@ -94,25 +94,26 @@ fn cluster_with_example(page: &str) -> TestBed {
     bed
 }
 
-/// Starts the nodes, adds a certificate for [`HOST`], and applies the page's first TOML example.
+/// Starts the nodes, adds a certificate for [`SITE_HOST_NAME`], and applies the page's first TOML example.
 fn apply_example(bed: &mut TestBed, page: &str) {
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 
     let authority = CertificateAuthority::new("example CA");
     let dir = bed.cluster.lab.dir();
     let certificate = dir.join("www.pem");
     fs::write(dir.join(http_service::CA_FILE), authority.certificate_pem()).unwrap();
-    fs::write(&certificate, http_service::issue_pem_bundle(&authority, HOST, HOST)).unwrap();
+    fs::write(&certificate, http_service::issue_pem_bundle(&authority, SITE_HOST_NAME, SITE_HOST_NAME))
+        .unwrap();
     bed.cluster
         .cli_expect_success("lb1", &["certificate", "add", "www", certificate.to_str().unwrap()])
         .unwrap();
 
     let (_, rest) = page.split_once("```toml\n").unwrap();
     let (example, _) = rest.split_once("```").unwrap();
-    bed.cluster.try_apply("lb1", example).unwrap().require_success("apply").unwrap();
+    bed.cluster.try_apply_config("lb1", example).unwrap().require_success("apply").unwrap();
     bed.wait_for_owner();
-    bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 }
 
 fn run_tutorial_command(bed: &TestBed, command: &str) {
@@ -127,7 +128,7 @@ fn run_tutorial_command(bed: &TestBed, command: &str) {
 /// each of which responds with its name.
 fn wait_for_backends(bed: &TestBed, url: &str, curl_options: &[&str], expected: &[&str]) {
     let expected: BTreeSet<String> = expected.iter().map(|name| (*name).to_owned()).collect();
-    wait_for(&format!("responses for {url} from {expected:?}"), CONDITION_TIMEOUT, || {
+    wait_for(&format!("responses for {url} from {expected:?}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
         let mut seen = BTreeSet::new();
         for _ in 0..REQUESTS_PER_ROUND {
             let response = http_service::curl(bed, vip(0), url, curl_options)?;

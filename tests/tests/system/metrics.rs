@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::StandardTopology;
 use komainu_tests::openmetrics::{self, SeriesValues};
 use komainu_tests::{MachineUsage, TestBed, web_document};
@@ -28,7 +28,7 @@ fn start_cluster() -> TestBed {
 
 /// Fetches a node's metrics and returns the response headers and body.
 fn fetch_metrics(bed: &TestBed, node: &str, accept: &str) -> (String, String) {
-    let answer = bed.host(node).run(|| {
+    let answer = bed.host(node).run_in_namespace(|| {
         let mut stream = TcpStream::connect(METRICS_ADDRESS).unwrap();
         stream.write_all(format!("GET /metrics HTTP/1.0\r\n{accept}\r\n").as_bytes()).unwrap();
         let mut answer = String::new();
@@ -89,9 +89,12 @@ fn strict_parsers_accept_the_metrics_of_every_node() {
             let differ: Vec<_> = own.symmetric_difference(&names).collect();
             if differ.is_empty() { Ok(series) } else { Err(format!("{differ:?}")) }
         };
-        let series =
-            wait_for(&format!("both formats on {node} to have the same series"), CONDITION_TIMEOUT, same)
-                .unwrap();
+        let series = wait_for(
+            &format!("both formats on {node} to have the same series"),
+            CLUSTER_STATE_WAIT_TIMEOUT,
+            same,
+        )
+        .unwrap();
         assert_eq!(series.contains_key("komainu_node_fit"), balancer, "{node}");
         assert_eq!(series.contains_key(r#"komainu_drops_total{reason="truncated"}"#), balancer, "{node}");
     }
@@ -109,16 +112,17 @@ fn strict_parsers_accept_the_metrics_of_every_node() {
 #[test]
 fn idle_clients_are_disconnected_and_metrics_stay_available() {
     let bed = start_cluster();
-    let silent: Vec<TcpStream> =
-        bed.host("lb1").run(|| (0..40).map(|_| TcpStream::connect(METRICS_ADDRESS).unwrap()).collect());
+    let silent: Vec<TcpStream> = bed
+        .host("lb1")
+        .run_in_namespace(|| (0..40).map(|_| TcpStream::connect(METRICS_ADDRESS).unwrap()).collect());
     let (head, _) = fetch_metrics(&bed, "lb1", "");
     assert!(head.lines().next().unwrap().contains(" 200 "), "{head}");
     for mut stream in silent {
-        stream.set_read_timeout(Some(CONDITION_TIMEOUT)).unwrap();
+        stream.set_read_timeout(Some(CLUSTER_STATE_WAIT_TIMEOUT)).unwrap();
         // A reset counts as a disconnect, but a timeout does not.
         match stream.read_to_end(&mut Vec::new()) {
             Err(e) if matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
-                panic!("an idle connection stayed open for more than {CONDITION_TIMEOUT:?}")
+                panic!("an idle connection stayed open for more than {CLUSTER_STATE_WAIT_TIMEOUT:?}")
             }
             _ => {}
         }
@@ -137,7 +141,7 @@ fn lease_metric_shows_one_holder_with_an_owner_and_none_without() {
         left.filter(|left| *left > 0.0).count()
     };
     let wait = |bed: &TestBed, expected: usize| {
-        wait_for("the expected number of lease holders", CONDITION_TIMEOUT, || match holders(bed) {
+        wait_for("the expected number of lease holders", CLUSTER_STATE_WAIT_TIMEOUT, || match holders(bed) {
             n if n == expected => Ok(()),
             n => Err(format!("{n} nodes hold the group")),
         })

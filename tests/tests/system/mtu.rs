@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use komainu_lab::cluster::document::Group;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, HTTP_PORT};
 use komainu_lab::topology::{
     CLUSTER_SEGMENT, HostSpec, INSIDE_SEGMENT, REMOTE_SEGMENT, RouteSpec, SERVICE_SEGMENT, StandardTopology,
@@ -20,9 +20,9 @@ use komainu_lab::traffic::ping::ping;
 use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_lab::{Host, Lab};
 use komainu_tests::bird::ROUTED_VIPS;
-use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_checks};
+use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_health_checks};
 
-use super::traffic::{MODES, ports_for_mode, start_all_modes_cluster, wait_for_backends};
+use super::traffic::{FORWARDING_MODES, ports_for_mode, start_all_modes_cluster, wait_for_backends};
 
 /// The MTU of the bottleneck link. It is above the IPv6 minimum.
 const SMALL_MTU: u32 = 1300;
@@ -38,7 +38,7 @@ fn count_icmp_too_big_sent(host: &Host, family: usize) -> u64 {
 
 /// Returns the kernel's count of these errors in the `direction` `In` or `Out`.
 fn count_icmp_too_big(host: &Host, family: usize, direction: &str) -> u64 {
-    let read = |path: &str| host.run(|| std::fs::read_to_string(path)).unwrap();
+    let read = |path: &str| host.run_in_namespace(|| std::fs::read_to_string(path)).unwrap();
     if family == 1 {
         let text = read("/proc/thread-self/net/snmp6");
         let line = text.lines().find_map(|l| l.strip_prefix(&format!("Icmp6{direction}PktTooBigs"))).unwrap();
@@ -56,12 +56,12 @@ fn path_mtu_towards_the_client_is_discovered_in_every_mode() {
     // Reduce the MTU of the router's link to the client.
     let router = bed.host("router");
     router.set_mtu(REMOTE_SEGMENT, SMALL_MTU).unwrap();
-    for mode in MODES {
+    for mode in FORWARDING_MODES {
         for family in [0, 1] {
             let at: SocketAddr = (vip(family), ports_for_mode(mode).0).into();
             let before = count_icmp_too_big_sent(router, family);
             bed.host("far")
-                .run(|| download(at, TRANSFER_BYTES, TRANSFER_TIMEOUT))
+                .run_in_namespace(|| download(at, TRANSFER_BYTES, TRANSFER_TIMEOUT))
                 .unwrap_or_else(|e| panic!("{mode} to {at} over the small MTU link: {e}"));
             assert!(
                 count_icmp_too_big_sent(router, family) > before,
@@ -90,8 +90,8 @@ fn routed_inside_addresses(host: u8) -> [IpAddr; 2] {
 /// behind `rt2` on the inside network. The links from the routers to the backends have a small MTU.
 fn backends_behind_routers() -> Topology {
     let mut t = Topology::from(StandardTopology {
-        service_backends: 0,
-        inside_backends: 1,
+        service_segment_backend_count: 0,
+        inside_segment_backend_count: 1,
         ..StandardTopology::default()
     });
     for (number, own, behind, net, near, routes) in [
@@ -100,7 +100,7 @@ fn backends_behind_routers() -> Topology {
             SERVICE_SEGMENT,
             ROUTED_SEGMENT,
             routed_addresses as fn(u8) -> [IpAddr; 2],
-            addr::service_addresses(ROUTER_HOST_NUMBER),
+            addr::service_segment_addresses(ROUTER_HOST_NUMBER),
             Vec::new(),
         ),
         (
@@ -108,8 +108,8 @@ fn backends_behind_routers() -> Topology {
             INSIDE_SEGMENT,
             ROUTED_INSIDE_SEGMENT,
             routed_inside_addresses,
-            addr::inside_addresses(ROUTER_HOST_NUMBER),
-            addr::inside_addresses(addr::FIRST_VIP_HOST_NUMBER).map(RouteSpec::default_via).to_vec(),
+            addr::inside_segment_addresses(ROUTER_HOST_NUMBER),
+            addr::inside_segment_addresses(addr::FIRST_VIP_HOST_NUMBER).map(RouteSpec::default_via).to_vec(),
         ),
     ] {
         t.segments.push(behind.into());
@@ -141,7 +141,7 @@ fn backends_behind_routers() -> Topology {
 fn path_mtu_towards_the_backend_is_discovered_in_both_nat_modes() {
     let mut servers = Vec::new();
     let document = |lab: &Lab| {
-        let mut document = Document::default().with_group(standard::web_group(lab));
+        let mut document = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
         for (mode, host, [v4, v6]) in [
             ("nat", "far1", routed_addresses(addr::FIRST_BACKEND_HOST_NUMBER)),
             ("nat-transparent", "far2", routed_inside_addresses(addr::FIRST_BACKEND_HOST_NUMBER)),
@@ -154,7 +154,7 @@ fn path_mtu_towards_the_backend_is_discovered_in_both_nat_modes() {
                 let mut service =
                     standard::standard_service(lab, &name, vip(family), port, "tcp", mode, BACKEND_HTTP_PORT);
                 service.backends = vec![(host.to_owned(), (ip, BACKEND_HTTP_PORT).into())];
-                document = document.with_service(with_tolerant_checks(service));
+                document = document.with_service(with_tolerant_health_checks(service));
             }
         }
         document
@@ -168,7 +168,7 @@ fn path_mtu_towards_the_backend_is_discovered_in_both_nat_modes() {
             let router = bed.host(router);
             let before = count_icmp_too_big_sent(router, family);
             bed.host(client)
-                .run(|| upload(at, TRANSFER_BYTES, TRANSFER_TIMEOUT))
+                .run_in_namespace(|| upload(at, TRANSFER_BYTES, TRANSFER_TIMEOUT))
                 .unwrap_or_else(|e| panic!("{mode} to {at} over the small MTU link: {e}"));
             assert!(
                 count_icmp_too_big_sent(router, family) > before,
@@ -179,13 +179,16 @@ fn path_mtu_towards_the_backend_is_discovered_in_both_nat_modes() {
 }
 
 fn balancer_reports_its_own_smaller_mtu_to_the_client() {
-    let only_inside =
-        StandardTopology { service_backends: 0, inside_backends: 2, ..StandardTopology::default() };
+    let only_inside = StandardTopology {
+        service_segment_backend_count: 0,
+        inside_segment_backend_count: 2,
+        ..StandardTopology::default()
+    };
     let bed = TestBed::start(MachineUsage::Shared, only_inside, |lab| {
         let service = |family: usize| {
             let port = ports_for_mode("nat-transparent").0;
             let name = format!("http-{family}");
-            with_tolerant_checks(standard::standard_service(
+            with_tolerant_health_checks(standard::standard_service(
                 lab,
                 &name,
                 vip(family),
@@ -195,7 +198,7 @@ fn balancer_reports_its_own_smaller_mtu_to_the_client() {
                 BACKEND_HTTP_PORT,
             ))
         };
-        Document::default()
+        ClusterConfigBuilder::default()
             .with_group(standard::web_group(lab))
             .with_service(service(0))
             .with_service(service(1))
@@ -210,25 +213,32 @@ fn balancer_reports_its_own_smaller_mtu_to_the_client() {
         wait_for_backends(bed.client(), at, 2);
         let before = too_big();
         bed.client()
-            .run(|| upload(at, TRANSFER_BYTES, TRANSFER_TIMEOUT))
+            .run_in_namespace(|| upload(at, TRANSFER_BYTES, TRANSFER_TIMEOUT))
             .unwrap_or_else(|e| panic!("to {at} over the small MTU link: {e}"));
         assert!(too_big() > before, "to {at}: no packet was dropped as too big");
     }
 }
 
 fn icmp_reaches_the_proxy_of_another_active_balancer() {
-    let topology =
-        StandardTopology { service_backends: 1, has_remote_client: true, ..StandardTopology::default() };
+    let topology = StandardTopology {
+        service_segment_backend_count: 1,
+        has_remote_client: true,
+        ..StandardTopology::default()
+    };
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, topology);
     for node in ["lb1", "lb2"] {
         bed.cluster.append_node_config(node, "[routing]\ndaemon = \"other\"\n").unwrap();
     }
     bed.form_cluster(|lab| {
         let extra_toml = "announce = \"route\"\nall_active = true".to_owned();
-        let group =
-            Group { vips: ROUTED_VIPS.to_vec(), snat: Vec::new(), extra_toml, ..standard::web_group(lab) };
+        let group = Group {
+            vips: ROUTED_VIPS.to_vec(),
+            snat_addresses: Vec::new(),
+            extra_toml,
+            ..standard::web_group(lab)
+        };
         let service = |name, vip| {
-            with_tolerant_checks(standard::standard_service(
+            with_tolerant_health_checks(standard::standard_service(
                 lab,
                 name,
                 vip,
@@ -238,7 +248,7 @@ fn icmp_reaches_the_proxy_of_another_active_balancer() {
                 BACKEND_HTTP_PORT,
             ))
         };
-        let document = Document::default().with_group(group);
+        let document = ClusterConfigBuilder::default().with_group(group);
         document.with_service(service("web", ROUTED_VIPS[0])).with_service(service("web6", ROUTED_VIPS[1]))
     });
     let (router, lb1, lb2, far) = (bed.host("router"), bed.host("lb1"), bed.host("lb2"), bed.host("far"));
@@ -253,8 +263,8 @@ fn icmp_reaches_the_proxy_of_another_active_balancer() {
                 .unwrap();
         }
         let at = SocketAddr::new(ROUTED_VIPS[family], HTTP_PORT);
-        wait_for("ten responses in a row", CONDITION_TIMEOUT, || {
-            (0..10).try_for_each(|_| match far.run(|| get(at, "/", RESPONSE_TIMEOUT)) {
+        wait_for("ten responses in a row", CLUSTER_STATE_WAIT_TIMEOUT, || {
+            (0..10).try_for_each(|_| match far.run_in_namespace(|| get(at, "/", RESPONSE_TIMEOUT)) {
                 Ok(response) if response.status == 200 => Ok(()),
                 Ok(response) => Err(format!("status {}", response.status)),
                 Err(error) => Err(error.to_string()),
@@ -262,15 +272,15 @@ fn icmp_reaches_the_proxy_of_another_active_balancer() {
         })
         .unwrap();
         let before = count_icmp_too_big(lb2, family, "In");
-        wait_for("a download from the proxy of lb2", CONDITION_TIMEOUT, || {
-            far.run(|| download(at, 128 << 10, TRANSFER_TIMEOUT))
+        wait_for("a download from the proxy of lb2", CLUSTER_STATE_WAIT_TIMEOUT, || {
+            far.run_in_namespace(|| download(at, 128 << 10, TRANSFER_TIMEOUT))
                 .unwrap_or_else(|e| panic!("from {at} over the small MTU link: {e}"));
             let has_error = count_icmp_too_big(lb2, family, "In") > before;
             has_error.then_some(()).ok_or_else(|| "lb2 has received no ICMP error".to_owned())
         })
         .unwrap();
         // Like the proxy's address, this address is not on an interface of the data path.
-        router.run(|| ping(other_addresses[family], 1, 56, RESPONSE_TIMEOUT)).unwrap();
+        router.run_in_namespace(|| ping(other_addresses[family], 1, 56, RESPONSE_TIMEOUT)).unwrap();
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use komainu_lab::Lab;
 use komainu_lab::cluster::document::{Group, Service};
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, ECHO_PORT, HTTP_PORT};
 use komainu_lab::topology::{
     CLUSTER_SEGMENT, HostSpec, INSIDE_SEGMENT, RouteSpec, SERVICE_SEGMENT, StandardTopology, Topology, addr,
@@ -19,10 +19,12 @@ use komainu_lab::traffic::pinger::Pingers;
 use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_packet::segment::SegmentProbe;
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, web_document, with_tolerant_checks};
+use komainu_tests::{
+    MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, web_document, with_tolerant_health_checks,
+};
 
 use crate::flow_sync::wait_for_flow_sync;
-use crate::traffic::{MODES, ports_for_mode, wait_for_backends};
+use crate::traffic::{FORWARDING_MODES, ports_for_mode, wait_for_backends};
 
 /// Maps a host number to its IPv4 and IPv6 addresses on one network.
 type HostAddresses = fn(u8) -> [IpAddr; 2];
@@ -48,9 +50,9 @@ fn routed_addresses(host: u8) -> [IpAddr; 2] {
 
 /// For each backend: its name, its segment, its network, and the balancer network through which it
 /// is reached.
-const BACKENDS: [(&str, &str, HostAddresses, HostAddresses); 5] = [
-    ("be1", SERVICE_SEGMENT, addr::service_addresses, addr::service_addresses),
-    ("bi1", INSIDE_SEGMENT, addr::inside_addresses, addr::inside_addresses),
+const BACKEND_NETWORK_SPECS: [(&str, &str, HostAddresses, HostAddresses); 5] = [
+    ("be1", SERVICE_SEGMENT, addr::service_segment_addresses, addr::service_segment_addresses),
+    ("bi1", INSIDE_SEGMENT, addr::inside_segment_addresses, addr::inside_segment_addresses),
     ("in2", SECOND_INSIDE_SEGMENT, second_inside_addresses, second_inside_addresses),
     ("in3", THIRD_INSIDE_SEGMENT, third_inside_addresses, third_inside_addresses),
     ("far3", ROUTED_SEGMENT, routed_addresses, third_inside_addresses),
@@ -59,8 +61,12 @@ const BACKENDS: [(&str, &str, HostAddresses, HostAddresses); 5] = [
 /// Returns the standard topology plus two inside networks and one behind a router. Backends use the
 /// inside VIP of their network as their gateway.
 fn multi_network_topology() -> Topology {
-    let mut t = StandardTopology { service_backends: 1, inside_backends: 1, ..StandardTopology::default() }
-        .topology();
+    let mut t = StandardTopology {
+        service_segment_backend_count: 1,
+        inside_segment_backend_count: 1,
+        ..StandardTopology::default()
+    }
+    .topology();
     t.segments.extend([SECOND_INSIDE_SEGMENT, THIRD_INSIDE_SEGMENT, ROUTED_SEGMENT].map(str::to_owned));
     for id in 1..=2 {
         let number = addr::node_host_number(id);
@@ -110,33 +116,34 @@ fn multi_network_topology() -> Topology {
 
 /// Returns HTTP and TCP echo services for every mode and address family, each with all backends
 /// that the mode can reach.
-fn document(lab: &Lab) -> Document {
+fn multi_network_config(lab: &Lab) -> ClusterConfigBuilder {
     let on =
         |host: u8, networks: &[HostAddresses]| networks.iter().flat_map(|net| net(host)).collect::<Vec<_>>();
     let group = Group {
         inside_vips: on(
             addr::FIRST_VIP_HOST_NUMBER,
-            &[addr::inside_addresses, second_inside_addresses, third_inside_addresses],
+            &[addr::inside_segment_addresses, second_inside_addresses, third_inside_addresses],
         ),
-        snat: on(
+        snat_addresses: on(
             addr::FIRST_SNAT_HOST_NUMBER,
             &[
-                addr::service_addresses,
-                addr::inside_addresses,
+                addr::service_segment_addresses,
+                addr::inside_segment_addresses,
                 second_inside_addresses,
                 third_inside_addresses,
             ],
         ),
         ..standard::web_group(lab)
     };
-    let mut document = Document::default().with_group(group);
+    let mut document = ClusterConfigBuilder::default().with_group(group);
     for mode in ["nat", "nat-transparent", "dsr"] {
         for family in [0, 1] {
             let backend_http = if mode == "nat" { BACKEND_HTTP_PORT } else { HTTP_PORT };
             for (what, port, backend_port) in
                 [("http", ports_for_mode(mode).0, backend_http), ("talk", ports_for_mode(mode).1, ECHO_PORT)]
             {
-                let backends = BACKENDS.iter().filter(|(name, ..)| mode_supports_backend(mode, name));
+                let backends =
+                    BACKEND_NETWORK_SPECS.iter().filter(|(name, ..)| mode_supports_backend(mode, name));
                 let backends = backends.map(|(name, _, net, _)| {
                     ((*name).to_owned(), (net(addr::FIRST_BACKEND_HOST_NUMBER)[family], backend_port).into())
                 });
@@ -151,7 +158,7 @@ fn document(lab: &Lab) -> Document {
                 document = document.with_service(if detects_failures {
                     service
                 } else {
-                    with_tolerant_checks(service)
+                    with_tolerant_health_checks(service)
                 });
             }
         }
@@ -170,7 +177,7 @@ fn mode_supports_backend(mode: &str, server: &str) -> bool {
 
 fn start_cluster() -> (TestBed, Vec<Server>) {
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, multi_network_topology());
-    let servers = BACKENDS.iter().skip(2).map(|(name, _, net, _)| {
+    let servers = BACKEND_NETWORK_SPECS.iter().skip(2).map(|(name, _, net, _)| {
         let listens = net(addr::FIRST_BACKEND_HOST_NUMBER).map(|ip| {
             [
                 ListenSpec::Http((ip, BACKEND_HTTP_PORT).into()),
@@ -181,9 +188,10 @@ fn start_cluster() -> (TestBed, Vec<Server>) {
         Server::start(bed.host(name), name, listens.as_flattened()).unwrap()
     });
     let servers = servers.collect();
-    bed.form_cluster(document);
-    for mode in MODES {
-        let count = BACKENDS.iter().filter(|(name, ..)| mode_supports_backend(mode, name)).count();
+    bed.form_cluster(multi_network_config);
+    for mode in FORWARDING_MODES {
+        let count =
+            BACKEND_NETWORK_SPECS.iter().filter(|(name, ..)| mode_supports_backend(mode, name)).count();
         for family in [0, 1] {
             wait_for_backends(bed.client(), (vip(family), ports_for_mode(mode).0).into(), count);
         }
@@ -199,17 +207,19 @@ fn backends_on_several_networks_and_behind_a_router_are_reached_in_every_mode() 
         for family in [0, 1] {
             let at = SocketAddr::from((vip(family), ports_for_mode(mode).0));
             let counts = send_requests(client, at, 80, RESPONSE_TIMEOUT);
-            let expected = BACKENDS.iter().filter(|(name, ..)| mode_supports_backend(mode, name)).count();
+            let expected =
+                BACKEND_NETWORK_SPECS.iter().filter(|(name, ..)| mode_supports_backend(mode, name)).count();
             assert_eq!(
                 (counts.failed, counts.per_backend.len()),
                 (0, expected),
                 "{mode} at {at}: {counts:?}"
             );
             for _ in 0..10 {
-                let seen = client.run(|| get(at, "/whoami", RESPONSE_TIMEOUT)).unwrap();
+                let seen = client.run_in_namespace(|| get(at, "/whoami", RESPONSE_TIMEOUT)).unwrap();
                 let body = String::from_utf8(seen.body).unwrap();
                 let peer: SocketAddr = body.split_whitespace().nth(1).unwrap().parse().unwrap();
-                let (.., near) = BACKENDS.iter().find(|(name, ..)| *name == seen.backend).unwrap();
+                let (.., near) =
+                    BACKEND_NETWORK_SPECS.iter().find(|(name, ..)| *name == seen.backend).unwrap();
                 let own = if family == 0 {
                     client.ipv4_address(SERVICE_SEGMENT)
                 } else {
@@ -227,30 +237,33 @@ fn backends_on_several_networks_and_behind_a_router_are_reached_in_every_mode() 
         ("in3", THIRD_INSIDE_SEGMENT, third_inside_addresses),
     ] {
         let host = bed.host(server);
-        let asked: Vec<IpAddr> =
-            [addr::inside_addresses as HostAddresses, second_inside_addresses, third_inside_addresses]
-                .iter()
-                .flat_map(|net| {
-                    [net(addr::FIRST_VIP_HOST_NUMBER), net(addr::FIRST_SNAT_HOST_NUMBER)].concat()
-                })
-                .chain([vip(0), vip(1)])
-                .collect();
-        let link = host.interface_on(segment);
+        let asked: Vec<IpAddr> = [
+            addr::inside_segment_addresses as HostAddresses,
+            second_inside_addresses,
+            third_inside_addresses,
+        ]
+        .iter()
+        .flat_map(|net| [net(addr::FIRST_VIP_HOST_NUMBER), net(addr::FIRST_SNAT_HOST_NUMBER)].concat())
+        .chain([vip(0), vip(1)])
+        .collect();
+        let link = host.interface_on_segment(segment);
         let mut expected = [net(addr::FIRST_VIP_HOST_NUMBER), net(addr::FIRST_SNAT_HOST_NUMBER)].concat();
         expected.sort_unstable();
         // A stalled data path can miss a probe, so repeat the probe until all replies are
         // collected.
         let mut found: BTreeMap<IpAddr, [u8; 6]> = BTreeMap::new();
-        wait_for(&format!("replies on {segment}"), CONDITION_TIMEOUT, || {
-            found.extend(host.run(|| {
+        wait_for(&format!("replies on {segment}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
+            found.extend(host.run_in_namespace(|| {
                 let probe = SegmentProbe::open(&link.name).unwrap();
-                probe.resolve(link.mac, asked.iter().copied(), Duration::from_millis(600)).unwrap()
+                probe
+                    .resolve_mac_addresses(link.mac, asked.iter().copied(), Duration::from_millis(600))
+                    .unwrap()
             }));
             if found.len() >= expected.len() { Ok(()) } else { Err(format!("{found:02x?}")) }
         })
         .unwrap();
         assert_eq!(found.keys().copied().collect::<Vec<_>>(), expected, "{segment}");
-        let mac = bed.host(&owner).interface_on(segment).mac;
+        let mac = bed.host(&owner).interface_on_segment(segment).mac;
         assert!(found.values().all(|m| *m == mac), "{segment}: {found:02x?}");
     }
     let status = bed.cluster.status(&owner).unwrap();
@@ -283,7 +296,7 @@ fn open_synchronised_connections(bed: &TestBed) -> Vec<Pingers> {
 
 fn assert_connections_alive(held: &[Pingers], when: &str) {
     for pingers in held {
-        assert!(pingers.wait_for_replies(3, CONDITION_TIMEOUT), "{when}: {:?}", pingers.report());
+        assert!(pingers.wait_for_replies(3, CLUSTER_STATE_WAIT_TIMEOUT), "{when}: {:?}", pingers.report());
         let broken: Vec<_> = pingers.report().into_iter().filter(|c| c.error.is_some()).collect();
         assert!(broken.is_empty(), "{when}: {broken:?}");
     }
@@ -308,10 +321,12 @@ fn network_failure_affects_only_the_backends_on_that_network() {
     bed.cluster.lab.unplug_cable(&first, SECOND_INSIDE_SEGMENT).unwrap();
     let other = bed.wait_for_owner_other_than(&first);
     assert_connections_alive(&held, "after one node lost a network");
-    let link_down_status =
-        bed.cluster.wait_for_status(&first, "the interface to be reported as down", CONDITION_TIMEOUT, |s| {
-            s.node.interfaces.iter().any(|i| i.name == "eth3" && !i.up)
-        });
+    let link_down_status = bed.cluster.wait_for_status(
+        &first,
+        "the interface to be reported as down",
+        CLUSTER_STATE_WAIT_TIMEOUT,
+        |s| s.node.interfaces.iter().any(|i| i.name == "eth3" && !i.up),
+    );
     let members = link_down_status.unwrap().cluster.members;
     let why = &members.iter().find(|m| m.name == first).unwrap().unfit_reason;
     assert!(why.contains("no link on eth3"), "{why}");
@@ -321,7 +336,7 @@ fn network_failure_affects_only_the_backends_on_that_network() {
     let at = |mode| SocketAddr::from((vip(0), ports_for_mode(mode).0));
     let serves = |bed: &TestBed, servers: usize| {
         for (mode, fewer) in [("nat", 0), ("nat-transparent", 1)] {
-            wait_for(&format!("{servers} backends in mode {mode}"), CONDITION_TIMEOUT, || {
+            wait_for(&format!("{servers} backends in mode {mode}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
                 let counts = send_requests(bed.client(), at(mode), 60, Duration::from_millis(500));
                 let good = (counts.failed, counts.per_backend.len()) == (0, servers - fewer);
                 if good { Ok(()) } else { Err(format!("{counts:?}")) }
@@ -363,8 +378,8 @@ fn inside_vip_is_served_once_its_interface_gets_an_address() {
         .services()
         .iter()
         .cloned()
-        .fold(Document::default().with_group(group), Document::with_service);
-    bed.cluster.apply("lb1", &document).unwrap();
+        .fold(ClusterConfigBuilder::default().with_group(group), ClusterConfigBuilder::with_service);
+    bed.cluster.apply_config("lb1", &document).unwrap();
     let owner = bed.wait_for_owner();
     let says = |s: &komainu_lab::cluster::Status| {
         s.has_warning_about(
@@ -372,7 +387,9 @@ fn inside_vip_is_served_once_its_interface_gets_an_address() {
             &third_inside_addresses(addr::FIRST_VIP_HOST_NUMBER)[0].to_string(),
         )
     };
-    bed.cluster.wait_for_status(&owner, "a warning about the inside VIP", CONDITION_TIMEOUT, says).unwrap();
+    bed.cluster
+        .wait_for_status(&owner, "a warning about the inside VIP", CLUSTER_STATE_WAIT_TIMEOUT, says)
+        .unwrap();
     for node in ["lb1", "lb2"] {
         let host = bed.host(node);
         host.add_address(
@@ -382,21 +399,24 @@ fn inside_vip_is_served_once_its_interface_gets_an_address() {
         )
         .unwrap();
     }
-    bed.cluster.wait_for_status(&owner, "the warning to clear", CONDITION_TIMEOUT, |s| !says(s)).unwrap();
+    bed.cluster
+        .wait_for_status(&owner, "the warning to clear", CLUSTER_STATE_WAIT_TIMEOUT, |s| !says(s))
+        .unwrap();
     let answers = |server: &str, segment: &str| {
         let (host, asked) = (bed.host(server), third_inside_addresses(addr::FIRST_VIP_HOST_NUMBER)[0]);
-        let link = host.interface_on(segment);
-        host.run(|| {
+        let link = host.interface_on_segment(segment);
+        host.run_in_namespace(|| {
             let probe = SegmentProbe::open(&link.name).unwrap();
-            let found = probe.resolve(link.mac, [asked], Duration::from_millis(400)).unwrap();
+            let found = probe.resolve_mac_addresses(link.mac, [asked], Duration::from_millis(400)).unwrap();
             found.contains_key(&asked)
         })
     };
-    wait_for("the inside VIP to be answered only on its own network", CONDITION_TIMEOUT, || {
-        match (answers("in3", THIRD_INSIDE_SEGMENT), answers("in2", SECOND_INSIDE_SEGMENT)) {
-            (true, false) => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
+    wait_for("the inside VIP to be answered only on its own network", CLUSTER_STATE_WAIT_TIMEOUT, || match (
+        answers("in3", THIRD_INSIDE_SEGMENT),
+        answers("in2", SECOND_INSIDE_SEGMENT),
+    ) {
+        (true, false) => Ok(()),
+        other => Err(format!("{other:?}")),
     })
     .unwrap();
 }
@@ -415,8 +435,8 @@ komainu_tests::system_on_every_lane!(
 fn management_network_failure_causes_no_failover() {
     const METRICS_PORT: u16 = 7802;
     let mut topology =
-        StandardTopology { balancers: 2, has_witness: false, ..StandardTopology::default() }.topology();
-    let number = addr::cluster_addresses(addr::CLIENT_HOST_NUMBER);
+        StandardTopology { balancer_count: 2, has_witness: false, ..StandardTopology::default() }.topology();
+    let number = addr::cluster_segment_addresses(addr::CLIENT_HOST_NUMBER);
     let links = vec![dual_stack_link(CLUSTER_SEGMENT, 0, number)];
     topology.hosts.push(HostSpec { name: "ops".into(), links, ..HostSpec::default() });
     let mut bed = TestBed::new_stopped(MachineUsage::Exclusive, topology);
@@ -435,7 +455,7 @@ fn management_network_failure_causes_no_failover() {
         bed.cluster.append_node_config(node, &text).unwrap();
         bed.cluster.append_to_config_table(node, "service", &format!("gateway = \"{gateway}\"")).unwrap();
         let file = bed.cluster.node_file_path(node).display().to_string();
-        let checked = bed.cluster.cli_offline(node, &["check", "-c", &file]).unwrap();
+        let checked = bed.cluster.run_offline_cli_command(node, &["check", "-c", &file]).unwrap();
         let complaints = checked.stdout.lines().filter(|l| l.contains("eth2") || l.contains("listen"));
         assert_eq!(complaints.filter(|l| !l.starts_with("ok")).collect::<Vec<_>>(), [""; 0], "{checked:?}");
         assert!(checked.status.success(), "{checked:?}");
@@ -453,7 +473,7 @@ fn management_network_failure_causes_no_failover() {
         let url = format!("{scheme}://{}:{port}/metrics", bed.host(&owner).ipv4_address(CLUSTER_SEGMENT));
         let run_curl =
             || Command::new("curl").args(["-sk", "-o", "/dev/null", "-w", "%{http_code}", &url]).output();
-        String::from_utf8(bed.host("ops").run(run_curl).unwrap().stdout).unwrap()
+        String::from_utf8(bed.host("ops").run_in_namespace(run_curl).unwrap().stdout).unwrap()
     };
     assert_eq!(fetch(METRICS_PORT, "http"), "200");
     assert_ne!(fetch(7803, "https"), "000", "the console does not respond on the management network");
@@ -464,7 +484,7 @@ fn management_network_failure_causes_no_failover() {
         bed.cluster.lab.unplug_cable(node, CLUSTER_SEGMENT).unwrap();
     }
     std::thread::sleep(Duration::from_secs(3));
-    assert!(stream.wait_for_replies(300, CONDITION_TIMEOUT), "{:?}", stream.report());
+    assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
     for node in ["lb1", "lb2"] {
         let status = bed.cluster.status(node).unwrap();
         assert!(!status.cluster.solo, "{node}");
@@ -480,6 +500,6 @@ fn management_network_failure_causes_no_failover() {
     for node in ["lb1", "lb2"] {
         bed.cluster.lab.plug_cable(node, CLUSTER_SEGMENT).unwrap();
     }
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     assert_eq!(bed.wait_for_owner(), owner);
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::traffic::http::send_requests;
 use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address};
@@ -16,7 +16,7 @@ use crate::cluster::{start_with_lenient_health_checks, wait_until_all_backends_s
 fn history_survives_a_restart_of_every_daemon() {
     let mut bed = TestBed::start_web_cluster(MachineUsage::MostlyIdle);
     let report = |bed: &TestBed, node: &str, more: &[&str]| -> Value {
-        bed.cluster.cli_json(node, &[&["report", "--since", "1h"], more].concat()).unwrap()
+        bed.cluster.run_cli_and_parse_json(node, &[&["report", "--since", "1h"], more].concat()).unwrap()
     };
     wait_until_all_backends_serve(&bed);
     // The first `report` starts the counting of traffic. The count may be a few connections too
@@ -24,31 +24,31 @@ fn history_survives_a_restart_of_every_daemon() {
     report(&bed, "lb1", &[]);
     assert_eq!(send_requests(bed.client(), http_address(0), 70, RESPONSE_TIMEOUT).failed, 0);
     bed.backends.get_mut("be2").unwrap().kill();
-    bed.cluster.wait_for_backend_health("web", "be2", "down", CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_backend_health("web", "be2", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.backends.get_mut("be2").unwrap().restart().unwrap();
-    bed.cluster.wait_for_backend_health("web", "be2", "up", CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_backend_health("web", "be2", "up", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let backend = |bed: &TestBed| -> Value {
-        let all: Value = bed.cluster.cli_json("lb1", &["backend", "list", "web"]).unwrap();
+        let all: Value = bed.cluster.run_cli_and_parse_json("lb1", &["backend", "list", "web"]).unwrap();
         all.as_array().unwrap().iter().find(|b| b["name"] == "be2").unwrap().clone()
     };
     let counted = |bed: &TestBed| {
         let report = report(bed, "lb1", &["--service", "web"]);
         report["services"][0]["traffic"]["connections"].as_u64().unwrap_or(0)
     };
-    let before = wait_for("the requests to be counted", CONDITION_TIMEOUT, || {
+    let before = wait_for("the requests to be counted", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let now = counted(&bed);
         if now >= 60 { Ok(now) } else { Err(now.to_string()) }
     })
     .unwrap();
     let owner = bed.wait_for_owner();
-    bed.cluster.terminate(&owner, CONDITION_TIMEOUT).unwrap();
+    bed.cluster.terminate(&owner, CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let successor = bed.wait_for_owner_other_than(&owner);
     bed.cluster.start(&owner).unwrap();
     for node in [&successor, "wit"] {
-        bed.cluster.terminate(node, CONDITION_TIMEOUT).unwrap();
+        bed.cluster.terminate(node, CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         bed.cluster.start(node).unwrap();
     }
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.wait_for_owner();
 
     assert!(
@@ -87,9 +87,9 @@ fn history_survives_a_restart_of_every_daemon() {
 
     // Regression test: a backend that was removed while it was down had an outage that never ended.
     bed.backends.get_mut("be3").unwrap().kill();
-    bed.cluster.wait_for_backend_health("web", "be3", "down", CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_backend_health("web", "be3", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.cluster.cli_expect_success("lb1", &["backend", "remove", "web/be3"]).unwrap();
-    wait_for("the outage to have ended", CONDITION_TIMEOUT, || {
+    wait_for("the outage to have ended", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let report = report(&bed, "lb1", &["--service", "web"]);
         let outage = report["outages"].as_array().unwrap().iter().find(|o| o["server"] == "web/be3");
         let last = outage.and_then(|outage| outage["spans"].as_array()?.last());
@@ -103,7 +103,8 @@ fn history_survives_a_restart_of_every_daemon() {
 #[test]
 fn drained_balancer_hands_over_its_vips_unless_it_is_the_last_balancer() {
     let bed = start_with_lenient_health_checks(MachineUsage::MostlyIdle);
-    let report = || -> Value { bed.cluster.cli_json("lb1", &["report", "--service", "web"]).unwrap() };
+    let report =
+        || -> Value { bed.cluster.run_cli_and_parse_json("lb1", &["report", "--service", "web"]).unwrap() };
     let connections = |report: &Value| report["services"][0]["traffic"]["connections"].as_u64().unwrap_or(0);
     let before = connections(&report());
     let first = bed.wait_for_owner();
@@ -112,8 +113,9 @@ fn drained_balancer_hands_over_its_vips_unless_it_is_the_last_balancer() {
     let second = bed.wait_for_owner_other_than(&first);
     // Wait for VIP probes from the drained balancer, which sends them while no report reads the
     // counters.
-    wait_for("the VIP probes to be counted", CONDITION_TIMEOUT, || {
-        let status = bed.cluster.cli_json::<Value>(&second, &["service", "show", "web"]).unwrap();
+    wait_for("the VIP probes to be counted", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        let status =
+            bed.cluster.run_cli_and_parse_json::<Value>(&second, &["service", "show", "web"]).unwrap();
         let new: u64 =
             status["backends"].as_array().unwrap().iter().filter_map(|b| b["new_flows"].as_u64()).sum();
         if new >= 6 { Ok(()) } else { Err(status.to_string()) }
@@ -125,7 +127,7 @@ fn drained_balancer_hands_over_its_vips_unless_it_is_the_last_balancer() {
     assert_eq!(send_requests(bed.client(), http_address(0), 30, RESPONSE_TIMEOUT).failed, 0);
     bed.cluster.cli_expect_success("wit", &["node", "enable", &first]).unwrap();
     bed.wait_for_owner_other_than(&second);
-    let report = wait_for("only client connections to be counted", CONDITION_TIMEOUT, || {
+    let report = wait_for("only client connections to be counted", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let report = report();
         // Allow a small difference: probes may be in flight at either reading, or lost during an
         // ownership change.
@@ -160,14 +162,15 @@ fn bash_completions(bed: &TestBed, words: &str) -> String {
 fn cli_shows_machines_and_nodes_and_completes_in_the_shell() {
     let mut bed = TestBed::start_web_cluster(MachineUsage::MostlyIdle);
     let address = bed.host("be1").ipv4_address(SERVICE_SEGMENT).to_string();
-    let machine =
-        |bed: &TestBed| -> Value { bed.cluster.cli_json("wit", &["machine", "show", &address]).unwrap() };
+    let machine = |bed: &TestBed| -> Value {
+        bed.cluster.run_cli_and_parse_json("wit", &["machine", "show", &address]).unwrap()
+    };
     let found = machine(&bed);
     assert!(found["backends"].as_array().unwrap().len() >= 3 && found["can_be_stopped"] == false, "{found}");
     bed.cluster.cli_expect_success("wit", &["backend", "drain", &address, "--wait"]).unwrap();
     // Retry, because `machine show` treats a backend machine as still needed if the owner does not
     // report its counters in time.
-    let found = wait_for("the owner's counters", CONDITION_TIMEOUT, || {
+    let found = wait_for("the owner's counters", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let found = machine(&bed);
         let is_unknown = found["backends"].as_array().unwrap().iter().any(|b| b["counters_known"] == false);
         if is_unknown { Err(found.to_string()) } else { Ok(found) }
@@ -175,12 +178,13 @@ fn cli_shows_machines_and_nodes_and_completes_in_the_shell() {
     .unwrap();
     assert_eq!(found["can_be_stopped"], true, "{found}");
     assert!(found["backends"][0]["backend"]["admin_since_unix_ms"].is_u64(), "{found}");
-    let unknown = bed.cluster.cli("wit", &["machine", "show", "198.51.100.77"]).unwrap();
+    let unknown = bed.cluster.run_cli_on_node("wit", &["machine", "show", "198.51.100.77"]).unwrap();
     assert!(unknown.status.code() == Some(1) && unknown.stderr.contains("does not exist"), "{unknown:?}");
 
     for name in ["lb1", "lb2"] {
-        let node = wait_for("the node to report nothing missing", CONDITION_TIMEOUT, || {
-            let node: Value = bed.cluster.cli_json("wit", &["node", "show", name, "--log", "200"]).unwrap();
+        let node = wait_for("the node to report nothing missing", CLUSTER_STATE_WAIT_TIMEOUT, || {
+            let node: Value =
+                bed.cluster.run_cli_and_parse_json("wit", &["node", "show", name, "--log", "200"]).unwrap();
             if node["lacks"] == serde_json::json!([]) { Ok(node) } else { Err(node.to_string()) }
         })
         .unwrap();
@@ -207,7 +211,7 @@ fn cli_shows_machines_and_nodes_and_completes_in_the_shell() {
         ("komainu status --service talk", "talk talk6"),
     ] {
         // Shell completion offers no names if the node does not respond within a second.
-        let offered = wait_for("names to be offered", CONDITION_TIMEOUT, || {
+        let offered = wait_for("names to be offered", CLUSTER_STATE_WAIT_TIMEOUT, || {
             let offered = bash_completions(&bed, words);
             if offered.trim().is_empty() { Err(format!("none for {words:?}")) } else { Ok(offered) }
         })

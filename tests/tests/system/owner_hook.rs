@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use komainu_lab::Lab;
 use komainu_lab::cluster::document::{Group, Service};
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, Status, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, Status, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, ECHO_PORT, HTTP_PORT};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology, addr};
 use komainu_lab::traffic::connection_pool::ConnectionPool;
@@ -19,7 +19,7 @@ use komainu_lab::traffic::http;
 use komainu_lab::traffic::stream::{StreamSpec, UdpStream};
 use komainu_packet::lane::DataPathKind;
 use komainu_tests::bench::paths::load_nftables_rules;
-use komainu_tests::{MachineUsage, TestBed, vip, with_data_path, with_tolerant_checks};
+use komainu_tests::{MachineUsage, TestBed, vip, with_data_path, with_tolerant_health_checks};
 use nix::sys::signal::Signal;
 
 use self::cloud::{InjectedFailure, SimulatedCloud};
@@ -28,7 +28,8 @@ const HOOKS_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/hooks");
 /// The VIP groups, each with the cloud provider whose owner hook it uses first. AWS is not used for
 /// IPv6 here, because it unassigns an address before it reassigns it, which clients would notice.
 /// The addresses that Azure and Hetzner Cloud move are outside the balancers' networks.
-const GROUPS: [(&str, &str); 3] = [("web", "aws"), ("web6", "azure"), ("outside", "azure")];
+const VIP_GROUP_CLOUD_PROVIDERS: [(&str, &str); 3] =
+    [("web", "aws"), ("web6", "azure"), ("outside", "azure")];
 /// The environment variable that sets the duration of a slow API call, in milliseconds.
 const API_DELAY_ENV_VAR: &str = "KOMAINU_MOVE_MS";
 
@@ -39,7 +40,8 @@ const MAX_OUTAGE: Duration = Duration::from_secs(1);
 
 /// Returns the VIP and the SNAT address of a group.
 fn group_addresses(group: &str) -> [IpAddr; 2] {
-    let of_family = |family| [vip(family), addr::service_addresses(addr::FIRST_SNAT_HOST_NUMBER)[family]];
+    let of_family =
+        |family| [vip(family), addr::service_segment_addresses(addr::FIRST_SNAT_HOST_NUMBER)[family]];
     match group {
         "web" => of_family(0),
         "web6" => of_family(1),
@@ -51,18 +53,19 @@ fn echo_address(group: &str) -> SocketAddr {
     (group_addresses(group)[0], ECHO_PORT).into()
 }
 
-fn document(lab: &Lab) -> Document {
-    let mut document = Document::default();
-    for (name, _) in GROUPS {
+fn build_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
+    let mut document = ClusterConfigBuilder::default();
+    for (name, _) in VIP_GROUP_CLOUD_PROVIDERS {
         let [vip, snat] = group_addresses(name);
-        let group = Group { name: name.to_owned(), vips: vec![vip], snat: vec![snat], ..Group::default() };
+        let group =
+            Group { name: name.to_owned(), vips: vec![vip], snat_addresses: vec![snat], ..Group::default() };
         document = document.with_group(group);
         for protocol in ["tcp", "udp"] {
             let service = format!("{protocol}-{name}");
             let service =
                 standard::standard_service(lab, &service, vip, ECHO_PORT, protocol, "nat", ECHO_PORT);
-            document =
-                document.with_service(with_tolerant_checks(Service { group: name.to_owned(), ..service }));
+            document = document
+                .with_service(with_tolerant_health_checks(Service { group: name.to_owned(), ..service }));
         }
         let site = standard::standard_service(
             lab,
@@ -73,31 +76,35 @@ fn document(lab: &Lab) -> Document {
             "http",
             BACKEND_HTTP_PORT,
         );
-        document = document.with_service(with_tolerant_checks(Service { group: name.to_owned(), ..site }));
+        document =
+            document.with_service(with_tolerant_health_checks(Service { group: name.to_owned(), ..site }));
     }
     document
 }
 
 /// Selects the owner hook of the cloud provider `provider` for moving the addresses of `group`.
-fn select_hook(bed: &TestBed, group: &str, provider: &str) {
+fn select_cloud_provider_hook(bed: &TestBed, group: &str, provider: &str) {
     std::fs::write(bed.cluster.lab.dir().join(format!("hook-{group}")), provider).unwrap();
 }
 
 /// Starts a simulated cloud network without ARP, and configures owner hooks on both balancers.
 fn start_simulated_cloud(bed: &TestBed) -> SimulatedCloud {
     let lab = &bed.cluster.lab;
-    let movable =
-        GROUPS.iter().flat_map(|(group, _)| group_addresses(group).map(|a| (a, (*group).to_owned())));
+    let movable = VIP_GROUP_CLOUD_PROVIDERS
+        .iter()
+        .flat_map(|(group, _)| group_addresses(group).map(|a| (a, (*group).to_owned())));
     let cloud = SimulatedCloud::start(lab, movable.collect());
     for host in lab
         .hosts()
         .map(|(_, host)| host)
         .filter(|h| h.interfaces().iter().any(|i| i.segment == SERVICE_SEGMENT))
     {
-        let route = ["route", "add", "10.77.0.0/24", "dev", &host.interface_on(SERVICE_SEGMENT).name];
-        assert!(host.run(|| Command::new("ip").args(route).status()).unwrap().success());
+        let route = ["route", "add", "10.77.0.0/24", "dev", &host.interface_on_segment(SERVICE_SEGMENT).name];
+        assert!(host.run_in_namespace(|| Command::new("ip").args(route).status()).unwrap().success());
     }
-    GROUPS.iter().for_each(|(group, provider)| select_hook(bed, group, provider));
+    VIP_GROUP_CLOUD_PROVIDERS
+        .iter()
+        .for_each(|(group, provider)| select_cloud_provider_hook(bed, group, provider));
     let files = lab.dir().display().to_string();
     for node in ["lb1", "lb2"] {
         let hook = format!("{files}/{node}-hook");
@@ -116,18 +123,19 @@ fn start_simulated_cloud(bed: &TestBed) -> SimulatedCloud {
 
 /// Waits until the HTTP service of every group responds.
 fn wait_for_all_sites(bed: &TestBed) {
-    for (group, _) in GROUPS {
+    for (group, _) in VIP_GROUP_CLOUD_PROVIDERS {
         let at = (group_addresses(group)[0], HTTP_PORT).into();
-        let served = || match bed.client().run(|| http::get(at, "/bytes/10", Duration::from_secs(2))) {
-            Ok(answer) if answer.status == 200 => Ok(()),
-            other => Err(format!("{group}: {other:?}")),
-        };
-        wait_for("the site to respond", CONDITION_TIMEOUT, served).unwrap();
+        let served =
+            || match bed.client().run_in_namespace(|| http::get(at, "/bytes/10", Duration::from_secs(2))) {
+                Ok(answer) if answer.status == 200 => Ok(()),
+                other => Err(format!("{group}: {other:?}")),
+            };
+        wait_for("the site to respond", CLUSTER_STATE_WAIT_TIMEOUT, served).unwrap();
     }
 }
 
 fn wait_for_addresses_at(cloud: &SimulatedCloud, group: &str, at: &str) {
-    wait_for("the addresses to move", CONDITION_TIMEOUT, || match cloud.address_holder(group) {
+    wait_for("the addresses to move", CLUSTER_STATE_WAIT_TIMEOUT, || match cloud.address_holder(group) {
         Some(holder) if holder == at => Ok(()),
         holder => Err(format!("{group} is at {holder:?}, not at {at}")),
     })
@@ -137,7 +145,9 @@ fn wait_for_addresses_at(cloud: &SimulatedCloud, group: &str, at: &str) {
 fn switch_over_group(bed: &TestBed, group: &str, to: &str) {
     bed.cluster.cli_expect_success("wit", &["switchover", group, "--to", to]).unwrap();
     bed.cluster
-        .wait_for_status(to, "the new owner to take over", CONDITION_TIMEOUT, |s| s.owner(group) == Some(to))
+        .wait_for_status(to, "the new owner to take over", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
+            s.owner(group) == Some(to)
+        })
         .unwrap();
 }
 
@@ -146,7 +156,7 @@ fn switch_over_group(bed: &TestBed, group: &str, to: &str) {
 fn wait_for_warning(bed: &TestBed, node: &str, code: &str, subject: &str, is_present: bool) {
     let has =
         |s: &Status| s.warnings.iter().any(|w| w.code == code && w.subject.contains(subject)) == is_present;
-    bed.cluster.wait_for_status(node, code, CONDITION_TIMEOUT * 3, has).unwrap();
+    bed.cluster.wait_for_status(node, code, CLUSTER_STATE_WAIT_TIMEOUT * 3, has).unwrap();
 }
 
 /// An owner hook that cannot query the cloud API must fail, because success would make the former
@@ -160,7 +170,7 @@ fn assert_hooks_fail_without_api_access(bed: &TestBed, cloud: &SimulatedCloud) {
         hook.env("KOMAINU_CLOUD_ENV", &file).env("KOMAINU_GROUP", "web").env("KOMAINU_EPOCH", "1");
         let [vip, snat] = group_addresses("web").map(|a| a.to_string());
         hook.env("KOMAINU_VIPS", vip).env("KOMAINU_SNAT", snat);
-        let ended = bed.host("lb1").run(|| hook.output()).unwrap();
+        let ended = bed.host("lb1").run_in_namespace(|| hook.output()).unwrap();
         assert!(!ended.status.success() && !ended.stderr.is_empty(), "{provider}: {ended:?}");
     }
 }
@@ -197,10 +207,10 @@ fn check_addresses_follow_the_owner() {
     let slow = Duration::from_millis(slow);
     let began = Instant::now();
     let phase = |done: &str| println!("{done} after {:?}", began.elapsed());
-    let first = bed.form_cluster(document);
+    let first = bed.form_cluster(build_cluster_config);
     phase("formed");
     let second = bed.other_balancer(&first);
-    for (group, _) in GROUPS {
+    for (group, _) in VIP_GROUP_CLOUD_PROVIDERS {
         switch_over_group(&bed, group, &first);
         wait_for_addresses_at(&cloud, group, &first);
     }
@@ -209,31 +219,32 @@ fn check_addresses_follow_the_owner() {
     phase("addresses at one owner");
 
     // During a planned switchover with a slow cloud API, the former owner keeps forwarding.
-    let streams = GROUPS.map(|(group, _)| {
+    let streams = VIP_GROUP_CLOUD_PROVIDERS.map(|(group, _)| {
         let stream = UdpStream::start(bed.client(), echo_address(group), StreamSpec::default()).unwrap();
-        assert!(stream.wait_for_replies(300, CONDITION_TIMEOUT), "{group}: {:?}", stream.report());
+        assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT), "{group}: {:?}", stream.report());
         stream
     });
-    let pools = GROUPS
+    let pools = VIP_GROUP_CLOUD_PROVIDERS
         .map(|(group, _)| ConnectionPool::start(bed.client(), echo_address(group), 50, slow / 10).unwrap());
-    pools.iter().for_each(|pool| pool.fill(CONDITION_TIMEOUT).unwrap());
+    pools.iter().for_each(|pool| pool.open_missing_connections(CLUSTER_STATE_WAIT_TIMEOUT).unwrap());
     cloud.delay_calls_from(&second, slow);
-    for (group, _) in GROUPS {
+    for (group, _) in VIP_GROUP_CLOUD_PROVIDERS {
         switch_over_group(&bed, group, &second);
     }
     wait_for_warning(&bed, &first, "addresses_moving", "outside", true);
-    for (group, _) in GROUPS {
+    for (group, _) in VIP_GROUP_CLOUD_PROVIDERS {
         wait_for_addresses_at(&cloud, group, &second);
     }
     wait_for_warning(&bed, &first, "addresses_moving", "", false);
     // Wait for longer than the former owner keeps forwarding after the move.
     std::thread::sleep(Duration::from_millis(1500));
-    for ((group, _), (stream, pool)) in GROUPS.iter().zip(streams.into_iter().zip(&pools)) {
-        let (liveness, report) = (pool.check_liveness(CONDITION_TIMEOUT), stream.stop());
+    for ((group, _), (stream, pool)) in VIP_GROUP_CLOUD_PROVIDERS.iter().zip(streams.into_iter().zip(&pools))
+    {
+        let (liveness, report) = (pool.check_liveness(CLUSTER_STATE_WAIT_TIMEOUT), stream.stop());
         assert_eq!((liveness.alive, liveness.broken), (50, 0), "{group}: {report:?} {liveness:?}");
         println!(
             "{group}: {} of {} lost, longest gap {:?}",
-            report.lost(),
+            report.lost_datagrams(),
             report.sent,
             report.longest_gap()
         );
@@ -244,11 +255,11 @@ fn check_addresses_follow_the_owner() {
     phase("switchover with a slow provider");
 
     // Make the former owner's cloud API call take effect after the new owner's call.
-    cloud.delay_calls_from(&first, CONDITION_TIMEOUT * 10);
+    cloud.delay_calls_from(&first, CLUSTER_STATE_WAIT_TIMEOUT * 10);
     cloud.delay_calls_from(&second, Duration::ZERO);
     switch_over_group(&bed, "web", &first);
     let called = || cloud.has_pending_call_from(&first).then_some(()).ok_or_else(|| "none".to_owned());
-    wait_for("the former owner's API call", CONDITION_TIMEOUT, called).unwrap();
+    wait_for("the former owner's API call", CLUSTER_STATE_WAIT_TIMEOUT, called).unwrap();
     switch_over_group(&bed, "web", &second);
     wait_for_addresses_at(&cloud, "web", &second);
     assert!(cloud.has_pending_call_from(&first));
@@ -263,7 +274,7 @@ fn check_addresses_follow_the_owner() {
 
     // AWS cannot reassign an IPv6 address in one step.
     cloud.delay_calls_from(&first, Duration::ZERO);
-    select_hook(&bed, "web6", "aws");
+    select_cloud_provider_hook(&bed, "web6", "aws");
     switch_over_group(&bed, "web6", &first);
     wait_for_addresses_at(&cloud, "web6", &first);
     switch_over_group(&bed, "web6", &second);
@@ -273,7 +284,9 @@ fn check_addresses_follow_the_owner() {
 
     // The cloud API rejects several calls, and one response is lost. The groups move one at a time,
     // because a group moves back if the retries after several failures delay its hook for 10 s.
-    GROUPS.iter().for_each(|(group, _)| select_hook(&bed, group, "hetzner"));
+    VIP_GROUP_CLOUD_PROVIDERS
+        .iter()
+        .for_each(|(group, _)| select_cloud_provider_hook(&bed, group, "hetzner"));
     for (group, failures) in [
         ("web", &[InjectedFailure::Rejected(422)][..]),
         ("web6", &[InjectedFailure::Rejected(423)]),
@@ -287,10 +300,10 @@ fn check_addresses_follow_the_owner() {
     phase("refusals");
 
     // A missing owner hook raises a warning, and clients are still served.
-    select_hook(&bed, "web", "gone");
+    select_cloud_provider_hook(&bed, "web", "gone");
     wait_for_warning(&bed, &second, "owner_hook_unconfirmed", "web", true);
     let stream = UdpStream::start(bed.client(), echo_address("web"), StreamSpec::default()).unwrap();
-    assert!(stream.wait_for_replies(300, CONDITION_TIMEOUT), "{:?}", stream.report());
+    assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
 }
 
 fn number_from_env(variable: &str) -> Option<u64> {
@@ -298,7 +311,7 @@ fn number_from_env(variable: &str) -> Option<u64> {
 }
 
 /// Returns the number of rounds of random faults.
-fn round_count() -> u64 {
+fn fault_round_count() -> u64 {
     number_from_env("KOMAINU_MOVES").unwrap_or(20)
 }
 
@@ -312,7 +325,7 @@ impl Rng {
         Rng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
 
-    fn below(&mut self, limit: u64) -> u64 {
+    fn random_below(&mut self, limit: u64) -> u64 {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
         self.0 ^= self.0 >> 27;
@@ -328,25 +341,25 @@ fn cloud_addresses_reach_the_owner_after_random_faults() {
     let mut random = Rng::new();
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
     let cloud = start_simulated_cloud(&bed);
-    bed.form_cluster(document);
+    bed.form_cluster(build_cluster_config);
     let mut longest = Duration::ZERO;
-    for round in 0..round_count() {
+    for round in 0..fault_round_count() {
         let owner = bed.wait_for_owner();
         for node in ["lb1", "lb2"] {
-            cloud.delay_calls_from(node, Duration::from_millis(random.below(3000)));
+            cloud.delay_calls_from(node, Duration::from_millis(random.random_below(3000)));
         }
         let answers =
             [InjectedFailure::Rejected(423), InjectedFailure::Rejected(429), InjectedFailure::ResponseLost];
-        cloud.queue_failures(&answers[random.below(4).min(2) as usize..]);
-        select_hook(&bed, "web6", ["azure", "aws"][random.below(2) as usize]);
-        let fault = ["switchover", "pause", "cut", "death"][random.below(4) as usize];
-        let duration = Duration::from_millis(200 + random.below(2000));
+        cloud.queue_failures(&answers[random.random_below(4).min(2) as usize..]);
+        select_cloud_provider_hook(&bed, "web6", ["azure", "aws"][random.random_below(2) as usize]);
+        let fault = ["switchover", "pause", "cut", "death"][random.random_below(4) as usize];
+        let duration = Duration::from_millis(200 + random.random_below(2000));
         match fault {
             "switchover" => switch_over_group(&bed, "web", &bed.other_balancer(&owner)),
             "pause" => {
-                bed.cluster.signal(&owner, Signal::SIGSTOP);
+                bed.cluster.send_signal_to_node(&owner, Signal::SIGSTOP);
                 std::thread::sleep(duration);
-                bed.cluster.signal(&owner, Signal::SIGCONT);
+                bed.cluster.send_signal_to_node(&owner, Signal::SIGCONT);
             }
             "cut" => {
                 bed.cluster.lab.unplug_cable(&owner, CLUSTER_SEGMENT).unwrap();
@@ -363,7 +376,7 @@ fn cloud_addresses_reach_the_owner_after_random_faults() {
         let settled = || {
             let status = bed.cluster.status("wit").map_err(|e| e.to_string())?;
             let calls = ["lb1", "lb2"].iter().any(|node| cloud.has_pending_call_from(node));
-            let misplaced_group = GROUPS.iter().find(|(group, _)| {
+            let misplaced_group = VIP_GROUP_CLOUD_PROVIDERS.iter().find(|(group, _)| {
                 let holder = cloud.address_holder(group);
                 holder.is_none() || holder.as_deref() != status.owner(group)
             });

@@ -3,9 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
-use komainu_lab::vip_monitor::ClaimLog;
+use komainu_lab::vip_monitor::VipClaimLog;
 use komainu_tests::{
     DEATH_NOTICE_LOG, GROUP_NAME, LONG_LEASE_TIMING, MachineUsage, TestBed, toml_with_extra_service, vip,
     web_document,
@@ -21,7 +21,7 @@ fn start_pair(policy: &str) -> TestBed {
 }
 
 fn start_pair_with_timing(policy: &str, timing: &str) -> TestBed {
-    let topology = StandardTopology { balancers: 2, has_witness: false, ..StandardTopology::default() };
+    let topology = StandardTopology { balancer_count: 2, has_witness: false, ..StandardTopology::default() };
     let mut bed = TestBed::new_stopped(MachineUsage::Exclusive, topology);
     let gateway = bed.client().ipv4_address(SERVICE_SEGMENT);
     for node in ["lb1", "lb2"] {
@@ -45,7 +45,7 @@ fn heal_partition(bed: &TestBed, networks: &[&str]) {
 fn wait_for_standalone_mode(bed: &TestBed, node: &str, solo: bool) {
     let what = if solo { "the node to enter standalone mode" } else { "the node to leave standalone mode" };
     bed.cluster
-        .wait_for_status(node, what, CONDITION_TIMEOUT, |s| {
+        .wait_for_status(node, what, CLUSTER_STATE_WAIT_TIMEOUT, |s| {
             s.cluster.solo == solo && s.cluster.leader.is_some()
         })
         .unwrap();
@@ -53,10 +53,10 @@ fn wait_for_standalone_mode(bed: &TestBed, node: &str, solo: bool) {
 
 /// Applies a configuration through `node` with a service that is named after that node. Returns the
 /// service's name.
-fn apply_unique_service(bed: &TestBed, node: &str) -> String {
+fn apply_service_named_for_node(bed: &TestBed, node: &str) -> String {
     let name = format!("from-{node}");
     let toml = toml_with_extra_service(&bed.cluster.lab, |service| service.name.clone_from(&name));
-    bed.cluster.try_apply(node, &toml).unwrap().require_success("apply").unwrap();
+    bed.cluster.try_apply_config(node, &toml).unwrap().require_success("apply").unwrap();
     name
 }
 
@@ -70,7 +70,7 @@ fn survivor_enters_standalone_mode_and_leaves_it_when_its_peer_returns() {
     let owner = bed.wait_for_owner();
     let other = bed.other_balancer(&owner);
     assert_eq!(bed.cluster.status(&owner).unwrap().cluster.quorum, "pair-availability");
-    let refused = bed.cluster.cli(&other, &["node", "force", "--yes"]).unwrap();
+    let refused = bed.cluster.run_cli_on_node(&other, &["node", "force", "--yes"]).unwrap();
     assert!(!refused.status.success() && refused.stderr.contains("is reachable"), "{refused:?}");
 
     let stream = bed.start_udp_stream();
@@ -79,24 +79,24 @@ fn survivor_enters_standalone_mode_and_leaves_it_when_its_peer_returns() {
     }
     let died = bed.cluster.sigkill(&owner);
     wait_for_standalone_mode(&bed, &other, true);
-    assert!(stream.wait_for_replies(300, CONDITION_TIMEOUT), "{:?}", stream.report());
+    assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
     println!("replaced after {:?}", stream.stop().longest_gap_after(died));
     let status = bed.cluster.status(&other).unwrap();
     assert!(status.has_warning("standalone_mode"), "{:?}", status.notices);
-    let service = apply_unique_service(&bed, &other);
+    let service = apply_service_named_for_node(&bed, &other);
 
     for network in [SERVICE_SEGMENT, CLUSTER_SEGMENT] {
         bed.cluster.lab.plug_cable(&owner, network).unwrap();
     }
     bed.cluster.start(&owner).unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     wait_for_standalone_mode(&bed, &other, false);
-    wait_for("the returning node to receive the change", CONDITION_TIMEOUT, || {
+    wait_for("the returning node to receive the change", CLUSTER_STATE_WAIT_TIMEOUT, || {
         if has_service(&bed, &owner, &service) { Ok(()) } else { Err("not yet".to_owned()) }
     })
     .unwrap();
     assert_eq!(bed.wait_for_owner(), other);
-    assert!(bed.start_udp_stream().wait_for_replies(100, CONDITION_TIMEOUT));
+    assert!(bed.start_udp_stream().wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT));
 }
 
 /// Regression test: a survivor was restarted with a future witness in its node file. It then waited
@@ -106,20 +106,20 @@ fn restarted_survivor_becomes_leader_although_its_config_lists_a_third_node() {
     let mut bed = start_pair("availability");
     let owner = bed.wait_for_owner();
     let other = bed.other_balancer(&owner);
-    assert!(bed.cluster.terminate(&other, CONDITION_TIMEOUT).unwrap().success());
+    assert!(bed.cluster.terminate(&other, CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success());
     wait_for_standalone_mode(&bed, &owner, true);
-    assert!(bed.cluster.terminate(&owner, CONDITION_TIMEOUT).unwrap().success());
+    assert!(bed.cluster.terminate(&owner, CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success());
     let file = bed.cluster.node_file_path(&owner).to_owned();
     let text = std::fs::read_to_string(&file).unwrap();
     let third = "[[cluster.peer]]\nid = 9\naddress = \"10.254.254.9:7800\"\n";
     std::fs::write(&file, format!("{text}\n{third}")).unwrap();
     bed.cluster.start(&owner).unwrap();
     bed.cluster
-        .wait_for_status(&owner, "the node to have a leader", CONDITION_TIMEOUT, |s| {
+        .wait_for_status(&owner, "the node to have a leader", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
             s.cluster.leader.is_some()
         })
         .unwrap();
-    assert!(bed.start_udp_stream().wait_for_replies(100, CONDITION_TIMEOUT));
+    assert!(bed.start_udp_stream().wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT));
 }
 
 /// Regression test: after the cluster key was changed on only one node, each node saw the other as
@@ -130,11 +130,11 @@ fn nodes_with_different_keys_never_both_serve_and_report_the_mismatch() {
     let mut bed = start_pair("availability");
     let first = bed.wait_for_owner();
     let second = bed.other_balancer(&first);
-    assert!(bed.cluster.terminate(&second, CONDITION_TIMEOUT).unwrap().success());
+    assert!(bed.cluster.terminate(&second, CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success());
     let file = bed.cluster.node_file_path(&second).to_owned();
     let key = file.with_extension("key").display().to_string();
     bed.cluster
-        .cli_offline(&second, &["keygen", "--output", &key])
+        .run_offline_cli_command(&second, &["keygen", "--output", &key])
         .unwrap()
         .require_success("keygen")
         .unwrap();
@@ -147,28 +147,28 @@ fn nodes_with_different_keys_never_both_serve_and_report_the_mismatch() {
     bed.cluster.start(&second).unwrap();
     let wait_for_warning = |bed: &TestBed, node: &str, what: &str| {
         let has = |s: &komainu_lab::cluster::Status| s.has_warning(what);
-        bed.cluster.wait_for_status(node, what, CONDITION_TIMEOUT, has).unwrap();
+        bed.cluster.wait_for_status(node, what, CLUSTER_STATE_WAIT_TIMEOUT, has).unwrap();
     };
     wait_for_warning(&bed, &first, "secret_mismatch");
     wait_for_warning(&bed, &second, "secret_mismatch");
 
-    assert!(bed.cluster.terminate(&first, CONDITION_TIMEOUT).unwrap().success());
+    assert!(bed.cluster.terminate(&first, CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success());
     wait_for_standalone_mode(&bed, &second, true);
     let stream = bed.start_udp_stream();
-    assert!(stream.wait_for_replies(100, CONDITION_TIMEOUT), "{:?}", stream.report());
+    assert!(stream.wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
     bed.cluster.start(&first).unwrap();
     wait_for_warning(&bed, &first, "standalone_conflict");
     assert!(bed.cluster.status(&first).unwrap().cluster.leader.is_none(), "both nodes are leaders");
-    assert!(stream.wait_for_replies(300, CONDITION_TIMEOUT), "{:?}", stream.report());
+    assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
     drop(stream);
     // When the active node stops answering for the VIP, the waiting node takes over.
-    assert!(bed.cluster.terminate(&second, CONDITION_TIMEOUT).unwrap().success());
+    assert!(bed.cluster.terminate(&second, CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success());
     bed.cluster
-        .wait_for_status(&first, "the node to have a leader", CONDITION_TIMEOUT, |s| {
+        .wait_for_status(&first, "the node to have a leader", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
             s.cluster.leader.is_some()
         })
         .unwrap();
-    assert!(bed.start_udp_stream().wait_for_replies(100, CONDITION_TIMEOUT));
+    assert!(bed.start_udp_stream().wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT));
 }
 
 /// Regression test: a node that was stopped for maintenance did not notify its peer. The peer then
@@ -181,17 +181,17 @@ fn owner_does_not_wait_for_a_gracefully_stopped_standby() {
     let other = bed.other_balancer(&owner);
     let stream = bed.start_udp_stream();
     let ended = Instant::now();
-    assert!(bed.cluster.terminate(&other, CONDITION_TIMEOUT).unwrap().success());
+    assert!(bed.cluster.terminate(&other, CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success());
     wait_for_standalone_mode(&bed, &owner, true);
-    bed.cluster.wait_for_log_line(&owner, &[DEATH_NOTICE_LOG], CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_log_line(&owner, &[DEATH_NOTICE_LOG], CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     // At one datagram per millisecond, 2000 replies outlast the lease that the owner had when its
     // peer stopped.
-    assert!(stream.wait_for_replies(2000, CONDITION_TIMEOUT), "{:?}", stream.report());
+    assert!(stream.wait_for_replies(2000, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
     let gap = stream.stop().longest_gap_after(ended);
     println!("longest gap {gap:?}");
     assert!(gap < Duration::from_secs(1), "the owner waited for its peer's vote promise: {gap:?}");
     bed.cluster.start(&other).unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     wait_for_standalone_mode(&bed, &owner, false);
     assert_eq!(bed.wait_for_owner(), owner);
 }
@@ -204,7 +204,7 @@ fn cluster_network_partition_alone_causes_no_failover() {
     let begun = Instant::now();
     partition_balancers(&bed, &[CLUSTER_SEGMENT]);
     std::thread::sleep(STANDALONE_MODE_WAIT);
-    assert!(stream.wait_for_replies(300, CONDITION_TIMEOUT), "{:?}", stream.report());
+    assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
     for node in ["lb1", "lb2"] {
         assert!(!bed.cluster.status(node).unwrap().cluster.solo, "{node}");
     }
@@ -212,7 +212,7 @@ fn cluster_network_partition_alone_causes_no_failover() {
     assert_eq!(bed.vip_claims().count_claims_since(&other, begun), 0);
     println!("longest gap {:?}", stream.stop().longest_gap_after(begun));
     heal_partition(&bed, &[CLUSTER_SEGMENT]);
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     assert_eq!(bed.wait_for_owner(), owner);
 }
 
@@ -222,9 +222,9 @@ fn split_brain_ends_within_a_second_and_no_change_is_lost() {
     partition_balancers(&bed, &[CLUSTER_SEGMENT, SERVICE_SEGMENT]);
     wait_for_standalone_mode(&bed, "lb1", true);
     wait_for_standalone_mode(&bed, "lb2", true);
-    let services = ["lb1", "lb2"].map(|node| apply_unique_service(&bed, node));
+    let services = ["lb1", "lb2"].map(|node| apply_service_named_for_node(&bed, node));
     for node in ["lb1", "lb2"] {
-        wait_for("both nodes to answer for the VIP", CONDITION_TIMEOUT, || {
+        wait_for("both nodes to answer for the VIP", CLUSTER_STATE_WAIT_TIMEOUT, || {
             let since = Instant::now() - Duration::from_millis(200);
             bed.vip_claims()
                 .first_claim_since(node, since)
@@ -235,13 +235,13 @@ fn split_brain_ends_within_a_second_and_no_change_is_lost() {
     }
     let healed = Instant::now();
     heal_partition(&bed, &[SERVICE_SEGMENT, CLUSTER_SEGMENT]);
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let winner = bed.wait_for_owner();
     let loser = bed.other_balancer(&winner);
     wait_for_standalone_mode(&bed, &winner, false);
 
     // On the network, the losing node soon stops answering and the winning node announces the VIP.
-    let claim_log: ClaimLog = bed.stop_vip_monitor();
+    let claim_log: VipClaimLog = bed.stop_vip_monitor();
     let last = claim_log
         .last_claim_by_host(&loser)
         .expect("the losing node should have answered during the partition")
@@ -266,13 +266,13 @@ fn split_brain_ends_within_a_second_and_no_change_is_lost() {
     assert!(!has_service(&bed, &loser, &services[mine]) && has_service(&bed, &winner, &services[1 - mine]));
     let status = bed
         .cluster
-        .wait_for_status(&loser, "a warning about the saved changes", CONDITION_TIMEOUT, |s| {
+        .wait_for_status(&loser, "a warning about the saved changes", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
             s.has_warning("changes_set_aside")
         })
         .unwrap();
     let file = status.warning("changes_set_aside").unwrap().subject.clone();
     let events = |node: &str| bed.cluster.cli_expect_success(node, &["events"]).unwrap().stdout;
-    wait_for("an event about the saved changes", CONDITION_TIMEOUT, || {
+    wait_for("an event about the saved changes", CLUSTER_STATE_WAIT_TIMEOUT, || {
         if events(&winner).contains(&file) { Ok(()) } else { Err(events(&winner)) }
     })
     .unwrap();
@@ -289,11 +289,11 @@ fn survivor_under_the_safety_policy_serves_only_after_the_force_command() {
         let owner = bed.wait_for_owner();
         let other = bed.other_balancer(&owner);
         let (stopped, stays) = if stops_owner { (owner, other) } else { (other, owner) };
-        assert!(bed.cluster.terminate(&stopped, CONDITION_TIMEOUT).unwrap().success());
+        assert!(bed.cluster.terminate(&stopped, CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success());
         wait_for_standalone_mode(&bed, &stays, true);
-        assert!(bed.start_udp_stream().wait_for_replies(100, CONDITION_TIMEOUT));
+        assert!(bed.start_udp_stream().wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT));
         bed.cluster.start(&stopped).unwrap();
-        bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         wait_for_standalone_mode(&bed, &stays, false);
     }
     let owner = bed.wait_for_owner();
@@ -301,14 +301,17 @@ fn survivor_under_the_safety_policy_serves_only_after_the_force_command() {
     assert_eq!(bed.cluster.status(&other).unwrap().cluster.quorum, "pair-safety");
     let died = bed.cluster.sigkill(&owner);
     bed.cluster
-        .wait_for_status(&other, "the survivor's warning that it is waiting", CONDITION_TIMEOUT, |s| {
-            s.has_warning("peer_lost_waiting")
-        })
+        .wait_for_status(
+            &other,
+            "the survivor's warning that it is waiting",
+            CLUSTER_STATE_WAIT_TIMEOUT,
+            |s| s.has_warning("peer_lost_waiting"),
+        )
         .unwrap();
     std::thread::sleep(STANDALONE_MODE_WAIT.saturating_sub(died.elapsed()));
     assert_eq!(bed.vip_claims().count_claims_since(&other, died), 0);
 
-    let refused = bed.cluster.cli(&other, &["node", "force"]).unwrap();
+    let refused = bed.cluster.run_cli_on_node(&other, &["node", "force"]).unwrap();
     assert!(
         !refused.status.success()
             && refused.stderr.contains("risk:")
@@ -318,12 +321,12 @@ fn survivor_under_the_safety_policy_serves_only_after_the_force_command() {
     assert!(!bed.cluster.status(&other).unwrap().cluster.solo);
     bed.cluster.cli_expect_success(&other, &["node", "force", "--yes"]).unwrap();
     wait_for_standalone_mode(&bed, &other, true);
-    assert!(bed.start_udp_stream().wait_for_replies(100, CONDITION_TIMEOUT));
-    let again = bed.cluster.cli(&other, &["node", "force", "--yes"]).unwrap();
+    assert!(bed.start_udp_stream().wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT));
+    let again = bed.cluster.run_cli_on_node(&other, &["node", "force", "--yes"]).unwrap();
     assert!(again.stderr.contains("is already the only voter"), "{again:?}");
 
     bed.cluster.start(&owner).unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     wait_for_standalone_mode(&bed, &other, false);
-    assert_eq!(bed.cluster.wait_for_owner(GROUP_NAME, CONDITION_TIMEOUT).unwrap(), other);
+    assert_eq!(bed.cluster.wait_for_owner(GROUP_NAME, CLUSTER_STATE_WAIT_TIMEOUT).unwrap(), other);
 }

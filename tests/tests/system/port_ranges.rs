@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, ECHO_PORT, HTTP_PORT};
 use komainu_lab::topology::{INSIDE_SEGMENT, SERVICE_SEGMENT, StandardTopology, addr};
 use komainu_lab::traffic::http::send_requests;
@@ -33,32 +33,36 @@ const PORT_RANGE_SERVICES: [(&str, u16, &str); 4] = [
     ("nat", 13_000, "scheduler = \"source_ip\""),
 ];
 /// The number of ports in a range, and the offsets at which the backends listen.
-const RANGE_LENGTH: u16 = 100;
-const TESTED_PORT_OFFSETS: [u16; 3] = [0, 50, RANGE_LENGTH - 1];
+const PORT_RANGE_LENGTH: u16 = 100;
+const TESTED_PORT_OFFSETS: [u16; 3] = [0, 50, PORT_RANGE_LENGTH - 1];
 /// Ports that only the all-ports service covers.
 const PORTS_OUTSIDE_RANGES: [u16; 3] = [5060, 9999, 65_535];
 const TOPOLOGY_WITH_INSIDE: StandardTopology = StandardTopology {
-    service_backends: 3,
-    inside_backends: 2,
+    service_segment_backend_count: 3,
+    inside_segment_backend_count: 2,
     has_remote_client: false,
-    balancers: 2,
+    balancer_count: 2,
     has_witness: true,
 };
 
-fn range_document(lab: &Lab) -> Document {
-    let mut document = Document::default().with_group(standard::web_group(lab));
+fn port_range_config(lab: &Lab) -> ClusterConfigBuilder {
+    let mut document = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
     for family in [0, 1] {
         for protocol in ["tcp", "udp"] {
             for (mode, first, extra) in PORT_RANGE_SERVICES {
                 let name = format!("{protocol}-{first}-{family}");
                 let service = standard::standard_service(lab, &name, vip(family), first, protocol, mode, 0);
-                let (last_port, extra) = (Some(first + RANGE_LENGTH - 1), extra.to_owned());
-                document = document.with_service(Service { last_port, extra_toml: extra, ..service });
+                let (last_port, extra) = (Some(first + PORT_RANGE_LENGTH - 1), extra.to_owned());
+                document = document.with_service(Service {
+                    port_range_end: last_port,
+                    extra_toml: extra,
+                    ..service
+                });
             }
             // This service maps every port to a single backend port.
             let name = format!("{protocol}-all-{family}");
             let service = standard::standard_service(lab, &name, vip(family), 1, protocol, "nat", ECHO_PORT);
-            document = document.with_service(Service { last_port: Some(u16::MAX), ..service });
+            document = document.with_service(Service { port_range_end: Some(u16::MAX), ..service });
         }
         let name = format!("web-{family}");
         document = document.with_service(standard::standard_service(
@@ -74,9 +78,9 @@ fn range_document(lab: &Lab) -> Document {
     with_lenient_health_checks(document)
 }
 
-/// Starts a cluster that forwards to the backends of [`range_document`].
+/// Starts a cluster that forwards to the backends of [`port_range_config`].
 fn start_port_range_cluster() -> TestBed {
-    let bed = TestBed::start(MachineUsage::Shared, TOPOLOGY_WITH_INSIDE, range_document);
+    let bed = TestBed::start(MachineUsage::Shared, TOPOLOGY_WITH_INSIDE, port_range_config);
     for family in [0, 1] {
         wait_for_backends(bed.client(), (vip(family), HTTP_PORT).into(), 3);
     }
@@ -95,7 +99,7 @@ fn start_backends(bed: &TestBed) -> Vec<Server> {
             PORT_RANGE_SERVICES.into_iter().filter(|(mode, ..)| on_service != (*mode == "nat-transparent"))
         {
             let addresses = if mode == "dsr" {
-                addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER).to_vec()
+                addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER).to_vec()
             } else {
                 own.clone()
             };
@@ -125,8 +129,13 @@ fn wildcard_address(family: usize, port: u16) -> SocketAddr {
 }
 
 /// Connects from `port` and checks the echo. Returns the connection and the name of the backend.
-fn connect(client: &Host, family: usize, port: u16, to: SocketAddr) -> io::Result<(TcpStream, String)> {
-    client.run(|| {
+fn connect_and_check_echo(
+    client: &Host,
+    family: usize,
+    port: u16,
+    to: SocketAddr,
+) -> io::Result<(TcpStream, String)> {
+    client.run_in_namespace(|| {
         let socket = Socket::new(
             if family == 0 { Domain::IPV4 } else { Domain::IPV6 },
             Type::STREAM,
@@ -151,7 +160,7 @@ fn connect(client: &Host, family: usize, port: u16, to: SocketAddr) -> io::Resul
 fn query_all_addresses(socket: &UdpSocket, all: &[SocketAddr]) -> BTreeMap<SocketAddr, String> {
     socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
     let mut answers = BTreeMap::new();
-    wait_for("datagrams to be answered", CONDITION_TIMEOUT, || {
+    wait_for("datagrams to be answered", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let missing: Vec<_> = all.iter().filter(|at| !answers.contains_key(*at)).copied().collect();
         if missing.is_empty() {
             return Ok(());
@@ -179,12 +188,13 @@ fn every_port_of_a_range_is_served_in_every_mode() {
     let (client, owner) = (bed.client(), bed.wait_for_owner());
     for family in [0, 1] {
         let all = tested_addresses(family);
-        let socket =
-            client.run(|| UdpSocket::bind(wildcard_address(family, CLIENT_SOURCE_PORTS[family]))).unwrap();
+        let socket = client
+            .run_in_namespace(|| UdpSocket::bind(wildcard_address(family, CLIENT_SOURCE_PORTS[family])))
+            .unwrap();
         let datagrams = query_all_addresses(&socket, &all);
         let mut connections = BTreeMap::new();
         for at in &all {
-            let greeted = connect(client, family, CLIENT_SOURCE_PORTS[family], *at)
+            let greeted = connect_and_check_echo(client, family, CLIENT_SOURCE_PORTS[family], *at)
                 .unwrap_or_else(|e| panic!("{at}: {e}"));
             connections.insert(*at, greeted);
         }
@@ -212,7 +222,7 @@ fn every_port_of_a_range_is_served_in_every_mode() {
             },
             CLIENT_SOURCE_PORTS[family],
         );
-        let flows: Vec<Value> = bed.cluster.cli_json(&owner, &["flows"]).unwrap();
+        let flows: Vec<Value> = bed.cluster.run_cli_and_parse_json(&owner, &["flows"]).unwrap();
         let of_client = flows.iter().filter(|f| f["client"] == own.to_string());
         let ports: BTreeSet<u64> = of_client.filter_map(|f| f["port"].as_u64()).collect();
         let expected =
@@ -229,7 +239,10 @@ fn connections_to_a_port_range_survive_a_failover() {
     let mut bed = start_port_range_cluster();
     let _servers = start_backends(&bed);
     let owner = bed.wait_for_owner();
-    let socket = bed.client().run(|| UdpSocket::bind(wildcard_address(0, CLIENT_SOURCE_PORTS[0]))).unwrap();
+    let socket = bed
+        .client()
+        .run_in_namespace(|| UdpSocket::bind(wildcard_address(0, CLIENT_SOURCE_PORTS[0])))
+        .unwrap();
     let datagrams = query_all_addresses(&socket, &tested_addresses(0));
     let start = |at: SocketAddr| {
         let pause = Duration::from_millis(50);
@@ -239,7 +252,11 @@ fn connections_to_a_port_range_survive_a_failover() {
     let pools: Vec<_> = [0, 1].into_iter().flat_map(tested_addresses).map(start).collect();
     let all_answer = |when: &str| {
         for (at, pingers) in &pools {
-            assert!(pingers.wait_for_replies(2, CONDITION_TIMEOUT), "{at}, {when}: {:?}", pingers.report());
+            assert!(
+                pingers.wait_for_replies(2, CLUSTER_STATE_WAIT_TIMEOUT),
+                "{at}, {when}: {:?}",
+                pingers.report()
+            );
             let broken = pingers.report().into_iter().find(|c| c.error.is_some());
             assert_eq!(broken, None, "{at}, {when}");
         }
@@ -266,7 +283,7 @@ fn cli_shows_port_ranges_and_rejects_invalid_ones() {
     let bed = TestBed::start_web_cluster(MachineUsage::Shared);
     let range = |first: u16, last: u16| {
         toml_with_extra_service(&bed.cluster.lab, |s| {
-            (s.last_port, s.extra_toml) = (Some(last), "scheduler = \"source_ip\"".to_owned());
+            (s.port_range_end, s.extra_toml) = (Some(last), "scheduler = \"source_ip\"".to_owned());
             s.address.set_port(first);
             s.backends.iter_mut().for_each(|(_, at)| at.set_port(0));
         })
@@ -281,7 +298,8 @@ fn cli_shows_port_ranges_and_rejects_invalid_ones() {
             "nat",
             BACKEND_HTTP_PORT,
         );
-        let document = Document::default().with_service(Service { last_port: Some(last), ..service });
+        let document =
+            ClusterConfigBuilder::default().with_service(Service { port_range_end: Some(last), ..service });
         document.to_toml()
     };
     let good = range(5060, 5069);
@@ -299,36 +317,42 @@ fn cli_shows_port_ranges_and_rejects_invalid_ones() {
             ["health.port", "be1", "icmp"],
         ),
     ] {
-        let refused = bed.cluster.try_apply("lb2", &text).unwrap();
+        let refused = bed.cluster.try_apply_config("lb2", &text).unwrap();
         assert_eq!(refused.status.code(), Some(1), "{what}: {refused:?}");
         for word in words {
             assert!(refused.stderr.contains(word), "{what}: no {word} in {}", refused.stderr);
         }
     }
-    bed.cluster.try_apply("lb2", &(good + &other(1, 65_535))).unwrap().require_success("apply").unwrap();
+    bed.cluster
+        .try_apply_config("lb2", &(good + &other(1, 65_535)))
+        .unwrap()
+        .require_success("apply")
+        .unwrap();
 
     let shown = |args: &[&str]| bed.cluster.cli_expect_success("lb1", args).unwrap().stdout;
-    let status = wait_for("the range to be applied", CONDITION_TIMEOUT, || {
+    let status = wait_for("the range to be applied", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let status = shown(&["status"]);
         if status.contains(":5060-5069") { Ok(status) } else { Err(status) }
     });
     assert!(status.as_ref().is_ok_and(|s| s.contains(&format!("{}:all", vip(0)))), "{status:?}");
     assert!(shown(&["service", "list"]).contains(&format!("{}:5060-5069", vip(0))));
-    let service: Value = bed.cluster.cli_json("lb1", &["service", "show", "extra"]).unwrap();
+    let service: Value = bed.cluster.run_cli_and_parse_json("lb1", &["service", "show", "extra"]).unwrap();
     assert_eq!((&service["port"], &service["last_port"]), (&5060.into(), &5069.into()));
     let exported = shown(&["export"]);
     assert!(exported.contains("port = \"5060-5069\"") && exported.contains("port = \"all\""), "{exported}");
     // Applying the exported configuration changes nothing.
-    let again = bed.cluster.try_apply("lb1", &exported).unwrap().require_success("apply").unwrap();
+    let again = bed.cluster.try_apply_config("lb1", &exported).unwrap().require_success("apply").unwrap();
     assert!(again.stdout.contains("nothing to change"), "{again:?}");
 
     let trace = |port: &'static str| {
         let from = "198.51.100.7:40000";
-        bed.cluster.cli("lb1", &["trace", "--service", "extra", "--from", from, "--port", port]).unwrap()
+        bed.cluster
+            .run_cli_on_node("lb1", &["trace", "--service", "extra", "--from", from, "--port", port])
+            .unwrap()
     };
     let named = |output: String| output.split("a new flow goes to ").nth(1).map(|s| s[..3].to_owned());
-    bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
-    wait_for("the owner to install the range's backends", CONDITION_TIMEOUT, || {
+    bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    wait_for("the owner to install the range's backends", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let output = trace("5060");
         named(output.stdout.clone()).filter(|be| be.starts_with("be")).ok_or_else(|| format!("{output:?}"))
     })
@@ -354,9 +378,9 @@ fn cli_shows_port_ranges_and_rejects_invalid_ones() {
     ];
     let more = ["--mode", "nat", "--check", "icmp", "--backend", &format!("be1={server}")];
     bed.cluster.cli_expect_success("lb1", &[&add[..], &more[..]].concat()).unwrap();
-    bed.cluster.wait_for_backend_health("games", "be1", "up", CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_backend_health("games", "be1", "up", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let second = bed.host("be2").ipv4_address(SERVICE_SEGMENT).to_string();
     bed.cluster.cli_expect_success("lb1", &["backend", "add", "games/be2", &second]).unwrap();
-    let refused = bed.cluster.cli("lb1", &["backend", "add", "web/be9", "192.0.2.99"]).unwrap();
+    let refused = bed.cluster.run_cli_on_node("lb1", &["backend", "add", "web/be9", "192.0.2.99"]).unwrap();
     assert!(!refused.status.success() && refused.stderr.contains("port"), "{refused:?}");
 }

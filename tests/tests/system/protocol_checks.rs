@@ -10,7 +10,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use fixture::{CheckLab, PASSWORD, failing_check, passing_check};
+use fixture::{HealthCheckFixture, SERVER_USER_PASSWORD, failing_check, passing_check};
 use komainu_lab::standard::ECHO_PORT;
 
 const PRIMARY_PORT: u16 = 6379;
@@ -22,12 +22,12 @@ const TLS_PORT_OFFSET: u16 = 100;
 const PROXY_PROTOCOL_PORT: u16 = 9000;
 const CLOSED_PORT: u16 = 9001;
 
-fn start_redis(lab: &mut CheckLab, port: u16, options: &str) {
+fn start_redis(lab: &mut HealthCheckFixture, port: u16, options: &str) {
     let name = format!("redis-{port}");
     let directory = lab.directory.path();
     let settings = format!(
         "port {port}\ntls-port {}\ntls-cert-file server.pem\ntls-key-file server.key\ntls-auth-clients no\n\
-         requirepass '{PASSWORD}'\nmasterauth '{PASSWORD}'\nuser limited on '>{PASSWORD}' +ping\n\
+         requirepass '{SERVER_USER_PASSWORD}'\nmasterauth '{SERVER_USER_PASSWORD}'\nuser limited on '>{SERVER_USER_PASSWORD}' +ping\n\
          save ''\ndbfilename {port}.rdb\nrepl-diskless-sync-delay 0\n{options}\n",
         port + TLS_PORT_OFFSET
     );
@@ -40,8 +40,9 @@ fn start_redis(lab: &mut CheckLab, port: u16, options: &str) {
 }
 
 /// Starts a server that greets only clients that send a PROXY protocol header.
-fn start_proxy_protocol_server(lab: &CheckLab) {
-    let listener = lab.host().run(|| TcpListener::bind(("0.0.0.0", PROXY_PROTOCOL_PORT))).unwrap();
+fn start_proxy_protocol_server(lab: &HealthCheckFixture) {
+    let listener =
+        lab.host().run_in_namespace(|| TcpListener::bind(("0.0.0.0", PROXY_PROTOCOL_PORT))).unwrap();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             std::thread::spawn(move || {
@@ -56,7 +57,7 @@ fn start_proxy_protocol_server(lab: &CheckLab) {
 
 #[test]
 fn send_expect_redis_and_script_health_checks_work_in_every_mode() {
-    let mut lab = CheckLab::start();
+    let mut lab = HealthCheckFixture::start();
     start_redis(&mut lab, PRIMARY_PORT, "");
     start_redis(&mut lab, REPLICA_PORT, &format!("replicaof 127.0.0.1 {PRIMARY_PORT}"));
     start_redis(&mut lab, EMPTY_REPLICA_PORT, &format!("replicaof 127.0.0.1 {CLOSED_PORT}"));
@@ -117,7 +118,7 @@ fn send_expect_redis_and_script_health_checks_work_in_every_mode() {
     assert!(!log.contains("Error"), "{log}");
 
     let mut connection = lab.connect(REPLICA_PORT);
-    write!(connection, "AUTH '{PASSWORD}'\r\nREPLICAOF NO ONE\r\n").unwrap();
+    write!(connection, "AUTH '{SERVER_USER_PASSWORD}'\r\nREPLICAOF NO ONE\r\n").unwrap();
     assert!(BufReader::new(connection).lines().take(2).all(|line| line.unwrap() == "+OK"));
     cases[0] = passing_check(REPLICA_PORT, &primary);
     cases[1] = failing_check(REPLICA_PORT, &replica, "role is primary, expected replica");
@@ -132,11 +133,11 @@ fn send_expect_redis_and_script_health_checks_work_in_every_mode() {
         let output = lab
             .test_bed
             .cluster
-            .try_apply("lb1", &lab.document(&[passing_check(PRIMARY_PORT, keys)]))
+            .try_apply_config("lb1", &lab.document(&[passing_check(PRIMARY_PORT, keys)]))
             .unwrap();
         assert!(!output.status.success() && output.stderr.contains(error), "{output:?}");
     }
     for node in ["lb1", "lb2"] {
-        assert!(!lab.test_bed.cluster.node_log(node).contains(PASSWORD));
+        assert!(!lab.test_bed.cluster.node_log(node).contains(SERVER_USER_PASSWORD));
     }
 }

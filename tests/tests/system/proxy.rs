@@ -10,25 +10,25 @@ use std::time::Duration;
 
 use komainu_lab::Lab;
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard;
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::traffic::http::get;
 use komainu_tests::http_service::{self, assert_response_ends_with, curl};
 use komainu_tests::https::{self, HttpsConnection, RequestRepeater, check_connections_survive_switchovers};
 use komainu_tests::{
-    GROUP_NAME, MachineUsage, TestBed, http_address, vip, web_document, with_tolerant_checks,
+    GROUP_NAME, MachineUsage, TestBed, http_address, vip, web_document, with_tolerant_health_checks,
 };
 
 /// The host whose backend echoes the request headers.
 const HEADER_ECHO_HOST: &str = "heads.example";
-const HOSTS: [&str; 3] = ["shop.example", "*.api.example", HEADER_ECHO_HOST];
+const SITE_HOST_NAMES: [&str; 3] = ["shop.example", "*.api.example", HEADER_ECHO_HOST];
 
-fn document(lab: &Lab) -> Document {
-    let mut document = Document::default().with_group(standard::web_group(lab));
+fn build_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
+    let mut document = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
     // Include a Layer 4 service next to the HTTP services.
     let talk = web_document(lab).services().iter().find(|s| s.name == "talk").cloned();
-    document = document.with_service(with_tolerant_checks(talk.unwrap()));
+    document = document.with_service(with_tolerant_health_checks(talk.unwrap()));
     let shop = http_service::https_service(
         lab,
         "shop",
@@ -36,8 +36,8 @@ fn document(lab: &Lab) -> Document {
         "hosts = [\"shop.example\"]\nredirect_from = 80\ncookie = \"SRV\"",
     );
     let extra = format!("vips = [\"{}\", \"{}\"]\n{}", vip(0), vip(1), shop.extra_toml);
-    document = document.with_service(with_tolerant_checks(Service { extra_toml: extra, ..shop }));
-    document = document.with_service(with_tolerant_checks(http_service::https_service(
+    document = document.with_service(with_tolerant_health_checks(Service { extra_toml: extra, ..shop }));
+    document = document.with_service(with_tolerant_health_checks(http_service::https_service(
         lab,
         "any6",
         1,
@@ -49,7 +49,7 @@ fn document(lab: &Lab) -> Document {
         "hosts = [\"{HEADER_ECHO_HOST}\"]\nrequest_headers = [\"X-Odd: 100%% 'a' \\\"b\\\" %[src] #c\", \"Accept:\"]"
     );
     let api = http_service::https_service(lab, "api", 0, "hosts = [\"*.api.example\"]\npaths = [\"/who\"]");
-    document.with_service(with_tolerant_checks(api)).with_service(Service {
+    document.with_service(with_tolerant_health_checks(api)).with_service(Service {
         health_toml: "type = \"none\"".to_owned(),
         backends: vec![("heads".to_owned(), heads)],
         ..http_service::https_service(lab, "heads", 0, &http)
@@ -58,7 +58,7 @@ fn document(lab: &Lab) -> Document {
 
 fn start_cluster() -> TestBed {
     let heads = |bed: &mut TestBed| _ = http_service::serve_request_headers(bed.host("be1"));
-    http_service::start_cluster(&HOSTS, heads, document).0
+    http_service::start_cluster(&SITE_HOST_NAMES, heads, build_cluster_config).0
 }
 
 fn assert_all_sites_are_served(bed: &TestBed) {
@@ -129,15 +129,15 @@ fn https_is_served_through_the_vip_by_either_balancer() {
     }
 
     // A witness has no proxy, so its upgrade does not wait for connections to drain.
-    wait_for("the request to restart the witness", CONDITION_TIMEOUT, || {
-        let upgrade = bed.cluster.cli("wit", &["upgrade", "--timeout", "1s"]).unwrap();
+    wait_for("the request to restart the witness", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        let upgrade = bed.cluster.run_cli_on_node("wit", &["upgrade", "--timeout", "1s"]).unwrap();
         if upgrade.stderr.contains("restart it now") { Ok(()) } else { Err(upgrade.stderr) }
     })
     .unwrap();
 
     bed.cluster.sigkill(&second);
     assert_eq!(bed.wait_for_owner_other_than(&second), first);
-    wait_for("requests to be served again", CONDITION_TIMEOUT, || {
+    wait_for("requests to be served again", CLUSTER_STATE_WAIT_TIMEOUT, || {
         curl(&bed, vip(0), "https://shop.example/", &[])
     })
     .unwrap();
@@ -153,7 +153,7 @@ fn switchover_breaks_no_https_connection_or_download() {
 }
 
 /// Timeout for each step of the repeated connection attempts.
-const STEP_TIMEOUT: Duration = Duration::from_millis(100);
+const CONNECTION_STEP_TIMEOUT: Duration = Duration::from_millis(100);
 /// The default of `lease_ms`. A dead daemon's eBPF program keeps forwarding until the lease
 /// expires, whereas its proxy exits immediately.
 const DEFAULT_LEASE: Duration = Duration::from_millis(80);
@@ -162,7 +162,7 @@ const TIMING_TOLERANCE: Duration = Duration::from_millis(150);
 
 #[test]
 fn https_failover_takes_at_most_one_lease_longer_than_layer_4_failover() {
-    const HOST: &str = "shop.example";
+    const SITE_HOST_NAME: &str = "shop.example";
     let document = |lab: &Lab| {
         web_document(lab).with_service(http_service::https_service(
             lab,
@@ -171,18 +171,22 @@ fn https_failover_takes_at_most_one_lease_longer_than_layer_4_failover() {
             "hosts = [\"shop.example\"]",
         ))
     };
-    let (mut bed, _) =
-        http_service::start_cluster_with_usage(MachineUsage::Exclusive, &[HOST], |_| (), document);
+    let (mut bed, _) = http_service::start_cluster_with_machine_usage(
+        MachineUsage::Exclusive,
+        &[SITE_HOST_NAME],
+        |_| (),
+        document,
+    );
     let config = https::tls_config_with_ca(&bed.cluster.lab.dir().join(http_service::CA_FILE));
     let mut longer = Vec::new();
     for round in 0..3 {
         let owner = bed.wait_for_owner();
         let config = config.clone();
         let plain = RequestRepeater::start(bed.client(), || {
-            get(http_address(0), "/", STEP_TIMEOUT).is_ok_and(|answer| answer.status == 200)
+            get(http_address(0), "/", CONNECTION_STEP_TIMEOUT).is_ok_and(|answer| answer.status == 200)
         });
         let tls = RequestRepeater::start(bed.client(), move || {
-            HttpsConnection::open(HOST, &config, STEP_TIMEOUT)
+            HttpsConnection::open(SITE_HOST_NAME, &config, CONNECTION_STEP_TIMEOUT)
                 .and_then(|mut c| c.get_and_verify(100, |_| true))
                 .is_ok()
         });
@@ -194,7 +198,7 @@ fn https_failover_takes_at_most_one_lease_longer_than_layer_4_failover() {
         println!("{owner} killed: outage of {tls:?} for HTTPS, {plain:?} for mode nat");
         longer.push(tls.saturating_sub(plain));
         bed.cluster.start(&owner).unwrap();
-        bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         assert_eq!(bed.wait_for_owner(), other);
         http_service::wait_for_proxy_up(&bed, &owner, 2 + round / 2);
     }

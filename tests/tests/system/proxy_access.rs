@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, find_test_binary, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, find_test_binary, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, standard};
 use komainu_tests::http_service::{self, assert_response_ends_with, curl};
@@ -18,7 +18,7 @@ use komainu_tests::{RESPONSE_TIMEOUT, TestBed, vip};
 
 /// `bücher.example` in Punycode, as clients send it.
 const IDN_HOST: &str = "xn--bcher-kva.example";
-const HOSTS: [&str; 7] = [
+const SITE_HOST_NAMES: [&str; 7] = [
     "shop.example",
     "team.example",
     "busy.example",
@@ -46,12 +46,12 @@ fn header_echo_service(lab: &Lab, name: &str, family: usize, more: &str, http: &
     }
 }
 
-fn document(lab: &Lab, staff: &CertificateAuthority) -> Document {
+fn access_control_config(lab: &Lab, staff: &CertificateAuthority) -> ClusterConfigBuilder {
     let client = lab.host("client").ipv4_address(SERVICE_SEGMENT);
     let around = "192.0.2.0/24";
     let shop = "hosts = [\"shop.example\"]";
     let moved = "hosts = [\"old.example\"]\nredirect_to = \"https://shop.example/100%25\"";
-    Document::default()
+    ClusterConfigBuilder::default()
         .with_group(standard::web_group(lab))
         .with_service(header_echo_service(lab, "shop", 0, "", &format!("{shop}\nredirect_from = 80")))
         .with_service(Service {
@@ -212,7 +212,7 @@ fn assert_rate_limit_returns_429(bed: &TestBed) {
     // Other services are not limited, and the limit lifts after a moment.
     assert_response_ends_with(bed, vip(0), "https://shop.example/", &[], "\n200 2 ");
     let answered = || Some(send_request()).filter(|a| a.ends_with("\n200 2 ")).ok_or("429".to_owned());
-    wait_for("the rate limit to lift", CONDITION_TIMEOUT, answered).unwrap();
+    wait_for("the rate limit to lift", CLUSTER_STATE_WAIT_TIMEOUT, answered).unwrap();
 }
 
 /// An invalid configuration is rejected with an error that names the field.
@@ -246,7 +246,7 @@ fn assert_invalid_settings_are_rejected(bed: &TestBed, document: &str) {
         wrong.push((document.replace(host, &format!("{line}\n{host}")), field));
     }
     for (text, field) in wrong {
-        let refused = bed.cluster.try_apply("lb1", &text).unwrap();
+        let refused = bed.cluster.try_apply_config("lb1", &text).unwrap();
         let reported = refused.stderr.contains(field) && !refused.stderr.contains("/proc/");
         assert!(!refused.status.success() && reported, "{field}: {refused:?}");
     }
@@ -256,7 +256,8 @@ fn assert_invalid_settings_are_rejected(bed: &TestBed, document: &str) {
 /// Sends an incomplete request. Returns how long the proxy took to respond, and the response.
 fn send_incomplete_request(bed: &TestBed) -> (Duration, String) {
     let at = SocketAddr::new(vip(0), 80);
-    let mut stream = bed.client().run(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT)).unwrap();
+    let mut stream =
+        bed.client().run_in_namespace(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT)).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
     let began = Instant::now();
     stream.write_all(b"GET / HTTP/1.1\r\nHost: shop.exa").unwrap();
@@ -273,7 +274,7 @@ fn assert_expired_certificate_is_reported(bed: &TestBed, authority: &Certificate
     let file = file.display().to_string();
     let added = bed.cluster.cli_expect_success("lb1", &["certificate", "add", "brief", &file]).unwrap();
     assert!(added.stderr.contains("expires on"), "{added:?}");
-    wait_for("the certificate to expire", CONDITION_TIMEOUT, || {
+    wait_for("the certificate to expire", CLUSTER_STATE_WAIT_TIMEOUT, || {
         match curl(bed, vip(0), "https://brief.example/", &[]) {
             Err(why) if why.contains("expired") => Ok(()),
             other => Err(format!("{other:?}")),
@@ -303,7 +304,7 @@ fn haproxy_check_line(bed: &TestBed, version: Option<&str>) -> String {
         .arg(&sbin)
         .arg(find_test_binary().unwrap());
     command.args(["check", "-c"]).arg(bed.cluster.node_file_path("lb1"));
-    let output = bed.host("lb1").run(|| command.output()).unwrap();
+    let output = bed.host("lb1").run_in_namespace(|| command.output()).unwrap();
     let reported = String::from_utf8_lossy(&output.stdout).into_owned();
     reported
         .lines()
@@ -319,7 +320,7 @@ fn assert_session_resumption_cannot_bypass_mtls(bed: &TestBed) {
         let at = SocketAddr::new(vip(family), 443).to_string();
         command.args(["s_client", "-connect", &at, "-servername", host, "-ign_eof"]).args(more);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
-        let mut client = bed.client().run(|| command.spawn()).unwrap();
+        let mut client = bed.client().run_in_namespace(|| command.spawn()).unwrap();
         let request = format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
         // The client may already have exited if the handshake was rejected.
         let _ = client.stdin.take().unwrap().write_all(request.as_bytes());
@@ -347,7 +348,8 @@ fn access_control_is_enforced_and_cannot_be_bypassed() {
             Some("late".to_owned())
         });
     };
-    let (bed, authority) = http_service::start_cluster(&HOSTS, heads, |lab| document(lab, &staff));
+    let (bed, authority) =
+        http_service::start_cluster(&SITE_HOST_NAMES, heads, |lab| access_control_config(lab, &staff));
     let slow_client = std::thread::scope(|scope| {
         let slow_client = scope.spawn(|| send_incomplete_request(&bed));
         assert_expired_certificate_is_reported(&bed, &authority);
@@ -363,7 +365,7 @@ fn access_control_is_enforced_and_cannot_be_bypassed() {
         let long = format!("X-Long: {}", "a".repeat(len));
         assert_response_ends_with(&bed, vip(0), "https://shop.example/", &["--http1.1", "-H", &long], end);
     }
-    assert_invalid_settings_are_rejected(&bed, &document(&bed.cluster.lab, &staff).to_toml());
+    assert_invalid_settings_are_rejected(&bed, &access_control_config(&bed.cluster.lab, &staff).to_toml());
 
     assert!(haproxy_check_line(&bed, Some("2.6.12-1")).starts_with("ok    haproxy: HAProxy 2.6.12, for"));
     for (version, words) in

@@ -7,14 +7,15 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::process::Command;
 
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, Process, standard};
 use komainu_tests::http_service::{self, assert_response_ends_with, curl};
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{TestBed, vip};
 
-const HOSTS: [&str; 5] = ["www.example", "files.example", "inner.example", "team.example", "plain.example"];
+const SITE_HOST_NAMES: [&str; 5] =
+    ["www.example", "files.example", "inner.example", "team.example", "plain.example"];
 /// Apache's port for HTTP/1.1, with the client address in `X-Forwarded-For`.
 const PLAIN_PORT: u16 = 9601;
 /// Apache's port for TLS and HTTP/2.
@@ -130,7 +131,7 @@ Header always set X-Client "expr=%{{REMOTE_ADDR}}"
 }
 
 /// Returns a service for `name`.example whose backend is Apache at `port`.
-fn service(lab: &Lab, name: &str, port: u16, http: &str) -> Service {
+fn apache_backed_service(lab: &Lab, name: &str, port: u16, http: &str) -> Service {
     let server = (lab.host("be1").ipv4_address(SERVICE_SEGMENT), port);
     Service {
         health_toml: String::new(),
@@ -152,20 +153,30 @@ fn apache_works_unchanged_behind_the_proxy() {
             format!("backend_tls = \"verified\"\nbackend_tls_ca = '''{ca}'''\nbackend_protocol = \"h2\"");
         let below = Service {
             name: "wiki".to_owned(),
-            ..service(lab, "www", PLAIN_PORT, "paths = [\"/wiki\"]\nbackend_path = \"/\"")
+            ..apache_backed_service(lab, "www", PLAIN_PORT, "paths = [\"/wiki\"]\nbackend_path = \"/\"")
         };
-        Document::default()
+        ClusterConfigBuilder::default()
             .with_group(standard::web_group(lab))
-            .with_service(service(lab, "www", PLAIN_PORT, "redirect_from = 80"))
+            .with_service(apache_backed_service(lab, "www", PLAIN_PORT, "redirect_from = 80"))
             .with_service(below)
-            .with_service(service(lab, "files", PLAIN_PORT, &format!("users = [\"anna:{}\"]", hash.trim())))
-            .with_service(service(lab, "inner", TLS_PORT, &inner))
-            .with_service(service(lab, "team", PLAIN_PORT, &login))
-            .with_service(service(lab, "plain", PROXY_PROTOCOL_PORT, "backend_proxy_protocol = true"))
+            .with_service(apache_backed_service(
+                lab,
+                "files",
+                PLAIN_PORT,
+                &format!("users = [\"anna:{}\"]", hash.trim()),
+            ))
+            .with_service(apache_backed_service(lab, "inner", TLS_PORT, &inner))
+            .with_service(apache_backed_service(lab, "team", PLAIN_PORT, &login))
+            .with_service(apache_backed_service(
+                lab,
+                "plain",
+                PROXY_PROTOCOL_PORT,
+                "backend_proxy_protocol = true",
+            ))
     };
     let mut server = None;
     let prepare = |bed: &mut TestBed| server = Some(start_apache(bed, &authority));
-    let (bed, _) = http_service::start_cluster(&HOSTS, prepare, document);
+    let (bed, _) = http_service::start_cluster(&SITE_HOST_NAMES, prepare, document);
     let at = vip(0);
     let client = bed.client().ipv4_address(SERVICE_SEGMENT);
     let heads = |url: &str, more: &[&str]| {
@@ -209,10 +220,10 @@ fn apache_works_unchanged_behind_the_proxy() {
 
     // A restarted backend returns to service automatically.
     drop(server.take());
-    bed.cluster.wait_for_backend_health("www", "apache", "down", CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_backend_health("www", "apache", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     assert_response_ends_with(&bed, at, "https://www.example/", &["--max-time", "20"], "\n503 2 ");
     let _server = start_apache(&bed, &authority);
-    wait_for("Apache to serve again", CONDITION_TIMEOUT, || {
+    wait_for("Apache to serve again", CLUSTER_STATE_WAIT_TIMEOUT, || {
         match curl(&bed, at, "https://www.example/", &[]) {
             Ok(answer) if answer.ends_with("\n200 2 ") => Ok(()),
             other => Err(format!("{other:?}")),

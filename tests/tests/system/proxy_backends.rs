@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, Process, standard};
 use komainu_tests::grpc;
@@ -25,7 +25,7 @@ const SLOW_RESPONSE_TIME: Duration = Duration::from_millis(300);
 const CURL_LONG_TIMEOUT_ARGS: [&str; 2] = ["--max-time", "20"];
 
 /// Returns a service for `name`.example with the given backends and no health check.
-fn service(lab: &Lab, name: &str, servers: &[(&str, u16)], http: &str) -> Service {
+fn service_with_backends(lab: &Lab, name: &str, servers: &[(&str, u16)], http: &str) -> Service {
     let at = |(host, port): &(&str, u16)| {
         ((*host).to_owned(), SocketAddr::new(lab.host(host).ipv4_address(SERVICE_SEGMENT), *port))
     };
@@ -36,7 +36,7 @@ fn service(lab: &Lab, name: &str, servers: &[(&str, u16)], http: &str) -> Servic
     }
 }
 
-fn url(name: &str) -> String {
+fn site_url(name: &str) -> String {
     format!("https://{name}.example/")
 }
 
@@ -45,17 +45,27 @@ fn proxy_limits_queues_and_retries_requests_and_serves_the_sorry_page() {
     const HOSTS: [&str; 4] = ["slow.example", "moved.example", "flaky.example", "hurried.example"];
     let document = |lab: &Lab| {
         let page = "sorry_page = '''<h1>Back \"soon\"\n%[src]</h1>\n'''\naccess_log = true";
-        Document::default()
+        ClusterConfigBuilder::default()
             .with_group(standard::web_group(lab))
-            .with_service(service(lab, "slow", &[("be1", 9301)], &format!("max_connections = 1\n{page}")))
-            .with_service(service(
+            .with_service(service_with_backends(
+                lab,
+                "slow",
+                &[("be1", 9301)],
+                &format!("max_connections = 1\n{page}"),
+            ))
+            .with_service(service_with_backends(
                 lab,
                 "hurried",
                 &[("be1", 9301)],
                 &format!("max_connections = 1\nqueue_ms = 50\n{page}"),
             ))
-            .with_service(service(lab, "moved", &[("be1", 9399)], "sorry_page = \"https://status.example/\""))
-            .with_service(service(lab, "flaky", &[("be1", 9302), ("be2", 9303)], ""))
+            .with_service(service_with_backends(
+                lab,
+                "moved",
+                &[("be1", 9399)],
+                "sorry_page = \"https://status.example/\"",
+            ))
+            .with_service(service_with_backends(lab, "flaky", &[("be1", 9302), ("be2", 9303)], ""))
     };
     let (now, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let total = Arc::new(AtomicUsize::new(0));
@@ -77,13 +87,13 @@ fn proxy_limits_queues_and_retries_requests_and_serves_the_sorry_page() {
         std::thread::scope(|scope| {
             let bed = &bed;
             let all: Vec<_> = (0..count)
-                .map(|_| scope.spawn(move || curl(bed, vip(0), &url(name), &[]).unwrap()))
+                .map(|_| scope.spawn(move || curl(bed, vip(0), &site_url(name), &[]).unwrap()))
                 .collect();
             all.into_iter().map(|thread| thread.join().unwrap()).collect()
         })
     };
     let wait_for_more_requests_than = |count: usize| {
-        wait_for("the request to reach the backend", CONDITION_TIMEOUT, || {
+        wait_for("the request to reach the backend", CLUSTER_STATE_WAIT_TIMEOUT, || {
             match total.load(Ordering::SeqCst) {
                 received if received > count => Ok(()),
                 received => Err(format!("{received} requests")),
@@ -113,16 +123,16 @@ fn proxy_limits_queues_and_retries_requests_and_serves_the_sorry_page() {
     assert_response_ends_with(
         &bed,
         vip(0),
-        &url("moved"),
+        &site_url("moved"),
         &CURL_LONG_TIMEOUT_ARGS,
         "\n302 2 https://status.example/",
     );
     // Idempotent requests are retried.
     for _ in 0..6 {
-        assert_response_ends_with(&bed, vip(0), &url("flaky"), &[], "fine\n200 2 ");
+        assert_response_ends_with(&bed, vip(0), &site_url("flaky"), &[], "fine\n200 2 ");
     }
     // Use HTTP/1.1. With HTTP/2, HAProxy resets the stream instead, and curl retries on its own.
-    let post = || curl(&bed, vip(0), &url("flaky"), &["--http1.1", "-d", "x"]).unwrap();
+    let post = || curl(&bed, vip(0), &site_url("flaky"), &["--http1.1", "-d", "x"]).unwrap();
     let posts: Vec<String> = (0..6).map(|_| post()).collect();
     assert!(posts.iter().any(|a| a.ends_with("\n502 1.1 ")), "{posts:?}");
 
@@ -137,7 +147,7 @@ fn proxy_limits_queues_and_retries_requests_and_serves_the_sorry_page() {
     });
     assert_eq!(long, ["slow\n200 2 "]);
     assert_eq!(pending, 0, "the drain did not wait for the pending request");
-    assert_response_ends_with(&bed, vip(0), &url("slow"), &[], "\n503 2 ");
+    assert_response_ends_with(&bed, vip(0), &site_url("slow"), &[], "\n503 2 ");
 
     assert_counters_and_access_log(&bed);
 }
@@ -147,10 +157,10 @@ fn proxy_limits_queues_and_retries_requests_and_serves_the_sorry_page() {
 #[test]
 fn drain_waits_for_the_requests_of_a_replaced_proxy() {
     let document = |lab: &Lab| {
-        Document::default()
+        ClusterConfigBuilder::default()
             .with_group(standard::web_group(lab))
-            .with_service(service(lab, "long", &[("be1", 9311)], ""))
-            .with_service(service(lab, "other", &[("be1", 9312)], ""))
+            .with_service(service_with_backends(lab, "long", &[("be1", 9311)], ""))
+            .with_service(service_with_backends(lab, "other", &[("be1", 9312)], ""))
     };
     let (asked, answer) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let (has, may) = (asked.clone(), answer.clone());
@@ -166,8 +176,8 @@ fn drain_waits_for_the_requests_of_a_replaced_proxy() {
     };
     let (mut bed, _) = http_service::start_cluster(&["long.example", "other.example"], prepare, document);
     std::thread::scope(|scope| {
-        let request = scope.spawn(|| curl(&bed, vip(0), &url("long"), &["--max-time", "40"]));
-        wait_for("the request to reach the backend", CONDITION_TIMEOUT, || {
+        let request = scope.spawn(|| curl(&bed, vip(0), &site_url("long"), &["--max-time", "40"]));
+        wait_for("the request to reach the backend", CLUSTER_STATE_WAIT_TIMEOUT, || {
             match asked.load(Ordering::SeqCst) {
                 0 => Err("none".to_owned()),
                 _ => Ok(()),
@@ -177,12 +187,12 @@ fn drain_waits_for_the_requests_of_a_replaced_proxy() {
         let text = document(&bed.cluster.lab).to_toml();
         let header = "tls = true\nresponse_headers = [\"X-New: yes\"]";
         bed.cluster
-            .try_apply("lb1", &text.replace("tls = true", header))
+            .try_apply_config("lb1", &text.replace("tls = true", header))
             .unwrap()
             .require_success("apply")
             .unwrap();
-        wait_for("the new proxy to serve", CONDITION_TIMEOUT, || {
-            match curl(&bed, vip(0), &url("other"), &["-i"]) {
+        wait_for("the new proxy to serve", CLUSTER_STATE_WAIT_TIMEOUT, || {
+            match curl(&bed, vip(0), &site_url("other"), &["-i"]) {
                 Ok(answer) if answer.contains("x-new: yes") => Ok(()),
                 other => Err(format!("{other:?}")),
             }
@@ -200,7 +210,7 @@ fn drain_waits_for_the_requests_of_a_replaced_proxy() {
     // Both responses are counted, and the old proxy process exits.
     let status = http_service::status_with_counters(&bed);
     assert_eq!(status["services"][0]["backends"][0]["http"]["answers_2xx"], 1, "{status}");
-    wait_for("the replaced proxy to exit", CONDITION_TIMEOUT, || {
+    wait_for("the replaced proxy to exit", CLUSTER_STATE_WAIT_TIMEOUT, || {
         match http_service::proxy_pids(&bed, &bed.wait_for_owner())[..] {
             [_] => Ok(()),
             ref all => Err(format!("{all:?}")),
@@ -213,8 +223,8 @@ fn drain_waits_for_the_requests_of_a_replaced_proxy() {
     bed.cluster.cli_expect_success("lb1", &["backend", "enable", "long/be1"]).unwrap();
     // The proxy enables the backend slightly later than the cluster does, and responds with 503
     // until then.
-    wait_for("the backend to get requests again", CONDITION_TIMEOUT, || {
-        match curl(&bed, vip(0), &url("long"), &[]) {
+    wait_for("the backend to get requests again", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        match curl(&bed, vip(0), &site_url("long"), &[]) {
             Ok(answer) if answer == "long\n200 2 " => Ok(()),
             other => Err(format!("{other:?}")),
         }
@@ -229,13 +239,15 @@ fn drain_waits_for_the_requests_of_a_replaced_proxy() {
         "20",
         "--resolve",
         &format!("long.example:443:{}", vip(0)),
-        &url("long"),
+        &site_url("long"),
     ]);
     curl.stdout(Stdio::piped()).stderr(Stdio::piped());
-    let request = bed.client().run(|| curl.spawn()).unwrap();
-    wait_for("the request to reach the backend", CONDITION_TIMEOUT, || match asked.load(Ordering::SeqCst) {
-        0 => Err("none".to_owned()),
-        _ => Ok(()),
+    let request = bed.client().run_in_namespace(|| curl.spawn()).unwrap();
+    wait_for("the request to reach the backend", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        match asked.load(Ordering::SeqCst) {
+            0 => Err("none".to_owned()),
+            _ => Ok(()),
+        }
     })
     .unwrap();
     let owner = bed.wait_for_owner();
@@ -243,7 +255,7 @@ fn drain_waits_for_the_requests_of_a_replaced_proxy() {
         std::thread::sleep(Duration::from_millis(1500));
         answer.store(1, Ordering::SeqCst);
     });
-    assert!(bed.cluster.terminate(&owner, CONDITION_TIMEOUT).unwrap().success());
+    assert!(bed.cluster.terminate(&owner, CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success());
     let output = request.wait_with_output().unwrap();
     assert_eq!(String::from_utf8_lossy(&output.stdout), "long", "{output:?}");
     let events = bed.cluster.cli_expect_success("wit", &["events"]).unwrap().stdout;
@@ -266,7 +278,7 @@ fn assert_counters_and_access_log(bed: &TestBed) {
     let odd = ["-A", "quo\"te\\", "-H", "Host: slow.example"];
     assert_response_ends_with(bed, vip(0), "https://slow.example/a%22b?c=\"d", &odd, "\n503 2 ");
     let owner = bed.wait_for_owner();
-    let line = wait_for("a line of the access log", CONDITION_TIMEOUT, || {
+    let line = wait_for("a line of the access log", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let log = bed.cluster.node_log(&owner);
         log.lines()
             .rfind(|line| line.starts_with("{\"at_unix_ms\"") && line.contains("quo"))
@@ -289,7 +301,7 @@ fn assert_counters_and_access_log(bed: &TestBed) {
     // A long path is truncated, and the log line stays valid JSON.
     let long = format!("https://slow.example/{}", "\"".repeat(9000));
     assert_response_ends_with(bed, vip(0), &long, &["-A", "patient"], "\n503 2 ");
-    let line = wait_for("the access log line for the long path", CONDITION_TIMEOUT, || {
+    let line = wait_for("the access log line for the long path", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let log = bed.cluster.node_log(&owner);
         log.lines().rfind(|line| line.contains("patient")).map(str::to_owned).ok_or_else(|| "none".to_owned())
     })
@@ -316,18 +328,23 @@ fn backend_tls_works_and_the_proxy_protocol_carries_client_addresses() {
                 "[service.http]\nproxy_protocol_from = [\"{}\"]\n",
                 lab.host("client").ipv4_address(SERVICE_SEGMENT)
             ),
-            ..service(lab, "front", &[("be1", http_service::HEADER_ECHO_PORT)], "")
+            ..service_with_backends(lab, "front", &[("be1", http_service::HEADER_ECHO_PORT)], "")
         };
         // These backends require the PROXY protocol on every connection, including health checks.
         let address = |name: &str, port, check: &str, http: &str| Service {
             health_toml: format!("type = \"{check}\"\ninterval_ms = 400\ntimeout_ms = 400\nfall = 20\n"),
-            ..service(lab, name, &[("be1", port)], &format!("backend_proxy_protocol = true\n{http}"))
+            ..service_with_backends(
+                lab,
+                name,
+                &[("be1", port)],
+                &format!("backend_proxy_protocol = true\n{http}"),
+            )
         };
-        Document::default()
+        ClusterConfigBuilder::default()
             .with_group(standard::web_group(lab))
-            .with_service(service(lab, "tls", &[("be1", 9401)], &verified("app.internal")))
-            .with_service(service(lab, "other", &[("be1", 9401)], &verified("db.internal")))
-            .with_service(service(lab, "any", &[("be1", 9401)], "backend_tls = \"unverified\""))
+            .with_service(service_with_backends(lab, "tls", &[("be1", 9401)], &verified("app.internal")))
+            .with_service(service_with_backends(lab, "other", &[("be1", 9401)], &verified("db.internal")))
+            .with_service(service_with_backends(lab, "any", &[("be1", 9401)], "backend_tls = \"unverified\""))
             .with_service(address("address", 9402, "http", ""))
             .with_service(address("secret", 9403, "https", "backend_tls = \"unverified\""))
             .with_service(address("calls", 9404, "grpc", "backend_protocol = \"h2\""))
@@ -361,18 +378,19 @@ fn backend_tls_works_and_the_proxy_protocol_carries_client_addresses() {
         servers.push(be1.start_process("haproxy", haproxy, &dir.join("haproxy.log")).unwrap());
     };
     let (bed, _) = http_service::start_cluster(&HOSTS, prepare, document);
-    assert_response_ends_with(&bed, vip(0), &url("tls"), &[], "\n200 2 ");
-    assert_response_ends_with(&bed, vip(0), &url("any"), &[], "\n200 2 ");
+    assert_response_ends_with(&bed, vip(0), &site_url("tls"), &[], "\n200 2 ");
+    assert_response_ends_with(&bed, vip(0), &site_url("any"), &[], "\n200 2 ");
     // This backend's certificate is not valid for the configured name.
-    assert_response_ends_with(&bed, vip(0), &url("other"), &CURL_LONG_TIMEOUT_ARGS, "\n503 2 ");
+    assert_response_ends_with(&bed, vip(0), &site_url("other"), &CURL_LONG_TIMEOUT_ARGS, "\n503 2 ");
     let own = bed.client().ipv4_address(SERVICE_SEGMENT);
     for name in ["address", "secret"] {
-        assert_response_ends_with(&bed, vip(0), &url(name), &[], format!("from {own}\n200 2 "));
+        assert_response_ends_with(&bed, vip(0), &site_url(name), &[], format!("from {own}\n200 2 "));
     }
 
     let fetch = |before: &str| -> std::io::Result<String> {
         let at = SocketAddr::new(vip(0), 8081);
-        let mut stream = bed.client().run(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT))?;
+        let mut stream =
+            bed.client().run_in_namespace(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT))?;
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         let request = format!("{before}GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes())?;

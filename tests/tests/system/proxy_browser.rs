@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, standard};
 use komainu_tests::http_service::{self, CA_FILE, curl};
@@ -15,7 +15,7 @@ use komainu_tests::websocket;
 use komainu_tests::{GROUP_NAME, TestBed, vip};
 use serde_json::Value;
 
-const HOST: &str = "shop.example";
+const SITE_HOST_NAME: &str = "shop.example";
 const PAGE_PORT: u16 = 9500;
 const WEBSOCKET_PORT: u16 = 9200;
 /// The TLS 1.2 ciphers of Mozilla's intermediate profile
@@ -35,17 +35,17 @@ const INTERMEDIATE_CIPHERS: [&str; 12] = [
     "DHE-RSA-CHACHA20-POLY1305",
 ];
 
-fn document(lab: &Lab) -> Document {
+fn build_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
     let at = |host: &str, port| {
         (host.to_owned(), SocketAddr::new(lab.host(host).ipv4_address(SERVICE_SEGMENT), port))
     };
     let service = |name: &str, http: &str, backends| Service {
         health_toml: "type = \"none\"".to_owned(),
         backends,
-        ..http_service::https_service(lab, name, 0, &format!("hosts = [\"{HOST}\"]\n{http}"))
+        ..http_service::https_service(lab, name, 0, &format!("hosts = [\"{SITE_HOST_NAME}\"]\n{http}"))
     };
     let shop = "redirect_from = 80\ncookie = \"SRV\"\nresponse_headers = [\"Strict-Transport-Security: max-age=63072000\"]";
-    Document::default()
+    ClusterConfigBuilder::default()
         .with_group(standard::web_group(lab))
         .with_service(service("shop", shop, vec![at("be1", PAGE_PORT), at("be2", PAGE_PORT)]))
         .with_service(service("sockets", "paths = [\"/socket\"]", vec![at("be1", WEBSOCKET_PORT)]))
@@ -63,9 +63,9 @@ fn start_cluster() -> (TestBed, komainu_lab::Process) {
         }
         sockets = Some(websocket::start_echo_server(bed.host("be1"), WEBSOCKET_PORT, bed.cluster.lab.dir()));
     };
-    let (bed, _) = http_service::start_cluster(&[HOST], prepare, document);
-    wait_for("the site to respond", CONDITION_TIMEOUT, || {
-        curl(&bed, vip(0), &format!("https://{HOST}/"), &[])
+    let (bed, _) = http_service::start_cluster(&[SITE_HOST_NAME], prepare, build_cluster_config);
+    wait_for("the site to respond", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        curl(&bed, vip(0), &format!("https://{SITE_HOST_NAME}/"), &[])
     })
     .unwrap();
     (bed, sockets.unwrap())
@@ -96,7 +96,7 @@ fn browser_session_survives_a_switchover() {
     command.arg(PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("browser/site.cjs"));
     command.env("VIP", vip(0).to_string()).env("PROFILE", &home);
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut browser = bed.client().run(|| command.spawn()).unwrap();
+    let mut browser = bed.client().run_in_namespace(|| command.spawn()).unwrap();
     for line in BufReader::new(browser.stdout.take().unwrap()).lines() {
         let line = line.unwrap();
         println!("{line}");
@@ -124,8 +124,8 @@ fn testssl_reports_no_weakness() {
         .arg(&findings);
     // Test protocols, cipher categories, forward secrecy and all vulnerabilities. The cipher order
     // is not tested, because all ciphers are strong and the client chooses.
-    command.args(["-p", "-s", "-f", "-U", &format!("https://{HOST}")]).stdin(Stdio::null());
-    let output = bed.client().run(|| command.output()).unwrap();
+    command.args(["-p", "-s", "-f", "-U", &format!("https://{SITE_HOST_NAME}")]).stdin(Stdio::null());
+    let output = bed.client().run_in_namespace(|| command.output()).unwrap();
     let output_text = String::from_utf8_lossy(&output.stdout);
     println!("{output_text}");
     let findings: Vec<Value> = serde_json::from_slice(&std::fs::read(&findings).unwrap()).unwrap();

@@ -7,12 +7,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::process::{Command, Stdio};
 
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, Process, standard};
 use komainu_tests::grpc::{self, block_on_in_host};
 use komainu_tests::http_service::{self, CA_FILE, assert_response_ends_with};
-use komainu_tests::{GROUP_NAME, TestBed, vip, websocket, with_tolerant_checks};
+use komainu_tests::{GROUP_NAME, TestBed, vip, websocket, with_tolerant_health_checks};
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -24,7 +24,7 @@ const GRPC_PORT: u16 = 9100;
 const WEBSOCKET_PORT: u16 = 9200;
 
 /// Returns a service with one backend on `be1` and a TCP health check.
-fn service(lab: &Lab, host: &str, port: u16, http: &str) -> Service {
+fn single_backend_service(lab: &Lab, host: &str, port: u16, http: &str) -> Service {
     let name = host.split('.').next().unwrap();
     Service {
         health_toml: "type = \"tcp\"\ninterval_ms = 400\ntimeout_ms = 400\nfall = 20\n".to_owned(),
@@ -36,12 +36,12 @@ fn service(lab: &Lab, host: &str, port: u16, http: &str) -> Service {
     }
 }
 
-fn document(lab: &Lab) -> Document {
-    Document::default()
+fn build_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
+    ClusterConfigBuilder::default()
         .with_group(standard::web_group(lab))
-        .with_service(service(lab, GRPC_HOST, GRPC_PORT, "backend_protocol = \"h2\""))
-        .with_service(service(lab, WEBSOCKET_HOST, WEBSOCKET_PORT, ""))
-        .with_service(with_tolerant_checks(http_service::https_service(
+        .with_service(single_backend_service(lab, GRPC_HOST, GRPC_PORT, "backend_protocol = \"h2\""))
+        .with_service(single_backend_service(lab, WEBSOCKET_HOST, WEBSOCKET_PORT, ""))
+        .with_service(with_tolerant_health_checks(http_service::https_service(
             lab,
             "shop",
             0,
@@ -57,8 +57,11 @@ fn start_cluster() -> (TestBed, Process) {
         grpc::start_health_service(be1, GRPC_PORT);
         server = Some(websocket::start_echo_server(be1, WEBSOCKET_PORT, bed.cluster.lab.dir()));
     };
-    let (bed, _) =
-        http_service::start_cluster(&[GRPC_HOST, WEBSOCKET_HOST, "shop.example"], prepare, document);
+    let (bed, _) = http_service::start_cluster(
+        &[GRPC_HOST, WEBSOCKET_HOST, "shop.example"],
+        prepare,
+        build_cluster_config,
+    );
     (bed, server.unwrap())
 }
 
@@ -92,7 +95,7 @@ fn websockets_and_grpc_work_and_a_websocket_survives_a_switchover() {
 
     let mut command = websocket::client_command(WEBSOCKET_HOST, &vip(0).to_string(), &ca);
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut client = bed.client().run(|| command.spawn()).unwrap();
+    let mut client = bed.client().run_in_namespace(|| command.spawn()).unwrap();
     let mut output_text = BufReader::new(client.stdout.take().unwrap()).lines();
     assert_eq!(output_text.next().unwrap().unwrap(), "held");
     bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME]).unwrap();
@@ -107,7 +110,8 @@ fn assert_h2load_succeeds(bed: &TestBed) {
     assert_response_ends_with(bed, vip(0), "https://shop.example/bytes/1000", &[], "\n200 2 ");
     let mut command = Command::new("h2load");
     command.args(["-n", "3000", "-c", "30", "-m", "10", &format!("--connect-to={}:443", vip(0))]);
-    let output = bed.client().run(|| command.arg("https://shop.example/bytes/1000").output()).unwrap();
+    let output =
+        bed.client().run_in_namespace(|| command.arg("https://shop.example/bytes/1000").output()).unwrap();
     let output_text = String::from_utf8_lossy(&output.stdout);
     for words in
         ["Application protocol: h2", "3000 succeeded, 0 failed, 0 errored, 0 timeout", "3000 2xx, 0 3xx"]
@@ -121,7 +125,7 @@ fn run_openssl_s_client(bed: &TestBed, at: IpAddr, options: &[&str]) -> String {
     let mut command = Command::new("openssl");
     command.args(["s_client", "-connect", &format!("{at}:443"), "-verify_return_error", "-CAfile"]);
     command.arg(bed.cluster.lab.dir().join(CA_FILE)).args(options).stdin(Stdio::null());
-    let output = bed.client().run(|| command.output()).unwrap();
+    let output = bed.client().run_in_namespace(|| command.output()).unwrap();
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
 }
 
@@ -130,7 +134,7 @@ fn proxy_accepts_only_modern_tls_versions_and_ciphers() {
     let (bed, _server) = start_cluster();
     let name = ["-servername", GRPC_HOST, "-verify_hostname", GRPC_HOST];
     let handshake = |more: &[&str]| run_openssl_s_client(&bed, vip(0), &[&name[..], more].concat());
-    wait_for("a verified TLS connection", CONDITION_TIMEOUT, || match handshake(&[]) {
+    wait_for("a verified TLS connection", CLUSTER_STATE_WAIT_TIMEOUT, || match handshake(&[]) {
         output_text if output_text.contains("Verify return code: 0 (ok)") => Ok(()),
         output_text => Err(output_text),
     })

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::{Host, Lab};
@@ -19,7 +19,7 @@ use nix::unistd::Pid;
 const BACKEND_REPLACEMENTS: u16 = 30;
 /// The number of WebSockets that are opened at the start, to the two permanent backends. Each
 /// replacement adds one more.
-const INITIAL_WEBSOCKETS: usize = 100;
+const INITIAL_WEBSOCKET_COUNT: usize = 100;
 /// The port of the first temporary backend. Each backend has its own port.
 const FIRST_BACKEND_PORT: u16 = 9500;
 /// The ports of the services with a sticky cookie, with source IP hashing, and with HTTP/2
@@ -31,11 +31,11 @@ const H2_PORT: u16 = 8083;
 const SOURCE_IP_BACKENDS: u16 = 4;
 
 /// The current and the maximum number of concurrent slow requests at the backends.
-static SLOW_REQUESTS: [AtomicUsize; 2] = [AtomicUsize::new(0), AtomicUsize::new(0)];
+static SLOW_REQUEST_CONCURRENCY: [AtomicUsize; 2] = [AtomicUsize::new(0), AtomicUsize::new(0)];
 
 /// Returns the configuration after `step` replacements. The shop's newest backend takes requests
 /// while the previous one drains. The HTTP/2 backend is added after the last step.
-fn document(lab: &Lab, step: u16) -> String {
+fn config_after_replacements(lab: &Lab, step: u16) -> String {
     let service = |name: &str, port, extra: String, backends| Service {
         extra_toml: extra,
         health_toml: "type = \"none\"".to_owned(),
@@ -54,7 +54,7 @@ fn document(lab: &Lab, step: u16) -> String {
     let all = (step..step + SOURCE_IP_BACKENDS).map(|i| server(format!("h{i}"), FIRST_BACKEND_PORT + i));
     let calls = (step > BACKEND_REPLACEMENTS).then(|| server("calls".to_owned(), FIRST_BACKEND_PORT - 3));
     let h2 = "[service.http]\nbackend_protocol = \"h2\"\n".to_owned();
-    let text = Document::default()
+    let text = ClusterConfigBuilder::default()
         .with_group(standard::web_group(lab))
         .with_service(service("shop", SHOP_PORT, shop, staying.chain(coming).collect()))
         .with_service(service("hashed", SOURCE_IP_PORT, hashed, all.collect()))
@@ -67,7 +67,8 @@ fn document(lab: &Lab, step: u16) -> String {
 /// Starts a backend that responds with its port and the cookies that it received. It echoes data on
 /// WebSockets.
 fn start_backend(host: &Host, port: u16) {
-    let listener = host.run(|| TcpListener::bind((host.ipv4_address(SERVICE_SEGMENT), port))).unwrap();
+    let listener =
+        host.run_in_namespace(|| TcpListener::bind((host.ipv4_address(SERVICE_SEGMENT), port))).unwrap();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().map_while(Result::ok) {
             std::thread::spawn(move || {
@@ -85,10 +86,12 @@ fn start_backend(host: &Host, port: u16) {
                     return;
                 }
                 if head.starts_with("GET /slow") {
-                    SLOW_REQUESTS[1]
-                        .fetch_max(SLOW_REQUESTS[0].fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+                    SLOW_REQUEST_CONCURRENCY[1].fetch_max(
+                        SLOW_REQUEST_CONCURRENCY[0].fetch_add(1, Ordering::SeqCst) + 1,
+                        Ordering::SeqCst,
+                    );
                     std::thread::sleep(Duration::from_millis(500));
-                    SLOW_REQUESTS[0].fetch_sub(1, Ordering::SeqCst);
+                    SLOW_REQUEST_CONCURRENCY[0].fetch_sub(1, Ordering::SeqCst);
                 }
                 let head = head.to_ascii_lowercase();
                 let cookie = head.lines().find(|line| line.starts_with("cookie:"));
@@ -103,16 +106,16 @@ fn start_backend(host: &Host, port: u16) {
     });
 }
 
-fn connect(bed: &TestBed, port: u16) -> io::Result<TcpStream> {
+fn connect_to_vip(bed: &TestBed, port: u16) -> io::Result<TcpStream> {
     let at = (vip(0), port).into();
-    let stream = bed.client().run(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT))?;
+    let stream = bed.client().run_in_namespace(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT))?;
     stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     Ok(stream)
 }
 
 /// Sends `before`, followed by a request, and returns the response.
 fn send_request(bed: &TestBed, port: u16, before: &str, path: &str, headers: &str) -> io::Result<String> {
-    let mut stream = connect(bed, port)?;
+    let mut stream = connect_to_vip(bed, port)?;
     write!(stream, "{before}GET {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n{headers}\r\n")?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
@@ -127,7 +130,7 @@ fn request_with_cookie(bed: &TestBed, cookie: &str) -> String {
 /// Opens a WebSocket with a sticky cookie for `server`, in the cookie format of the releases that
 /// could not add backends at run time.
 fn open_websocket(bed: &TestBed, server: &str) -> TcpStream {
-    let mut stream = connect(bed, SHOP_PORT).unwrap();
+    let mut stream = connect_to_vip(bed, SHOP_PORT).unwrap();
     write!(
         stream,
         "GET / HTTP/1.1\r\nHost: a\r\nCookie: SRV={server}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
@@ -164,10 +167,10 @@ fn thirty_backends_are_replaced_without_restarting_the_proxy() {
         .for_each(|port| start_backend(bed.host("be1"), port));
     grpc::start_health_service(bed.host("be1"), FIRST_BACKEND_PORT - 3);
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let apply = |bed: &TestBed, step| {
         bed.cluster
-            .try_apply("lb1", &document(&bed.cluster.lab, step))
+            .try_apply_config("lb1", &config_after_replacements(&bed.cluster.lab, step))
             .unwrap()
             .require_success("apply")
             .unwrap();
@@ -178,11 +181,11 @@ fn thirty_backends_are_replaced_without_restarting_the_proxy() {
     let owner = bed.wait_for_owner();
     let proxies = http_service::proxy_pids(&bed, &owner);
     let hold = |i: usize| open_websocket(&bed, &format!("stay{}", i % 2 + 1));
-    let mut held: Vec<TcpStream> = (0..INITIAL_WEBSOCKETS).map(hold).collect();
+    let mut held: Vec<TcpStream> = (0..INITIAL_WEBSOCKET_COUNT).map(hold).collect();
 
     for step in 1..=BACKEND_REPLACEMENTS {
         apply(&bed, step);
-        wait_for("the new backend to respond", CONDITION_TIMEOUT, || {
+        wait_for("the new backend to respond", CLUSTER_STATE_WAIT_TIMEOUT, || {
             let answer = send_request(&bed, SHOP_PORT, "", "/", &format!("Cookie: a=1; SRV=v{step}\r\n"));
             let stays = |answer: &String| {
                 answer.ends_with(&format!("\r\n{} cookie: a=1", FIRST_BACKEND_PORT + step))
@@ -223,13 +226,17 @@ fn thirty_backends_are_replaced_without_restarting_the_proxy() {
     // free connection slot for requests that arrive at the same instant.
     std::thread::scope(|scope| {
         scope.spawn(|| request_from_client(&bed, 1, "/slow"));
-        wait_for("the first slow request to reach its backend", CONDITION_TIMEOUT, || {
-            (SLOW_REQUESTS[1].load(Ordering::SeqCst) > 0).then_some(()).ok_or_else(String::new)
+        wait_for("the first slow request to reach its backend", CLUSTER_STATE_WAIT_TIMEOUT, || {
+            (SLOW_REQUEST_CONCURRENCY[1].load(Ordering::SeqCst) > 0).then_some(()).ok_or_else(String::new)
         })
         .unwrap();
         request_from_client(&bed, 1, "/slow");
     });
-    assert_eq!(SLOW_REQUESTS[1].load(Ordering::SeqCst), 1, "maximum number of concurrent requests");
+    assert_eq!(
+        SLOW_REQUEST_CONCURRENCY[1].load(Ordering::SeqCst),
+        1,
+        "maximum number of concurrent requests"
+    );
     // Both balancers select the same backend for each client, although one proxy has seen thirty
     // changes and the other starts with the current backends.
     let selected_backends =
@@ -239,9 +246,11 @@ fn thirty_backends_are_replaced_without_restarting_the_proxy() {
     let other = bed.other_balancer(&owner);
     let old = http_service::proxy_pids(&bed, &other);
     old.iter().for_each(|pid| kill(Pid::from_raw(*pid), Signal::SIGKILL).unwrap());
-    wait_for("a new proxy process", CONDITION_TIMEOUT, || match http_service::proxy_pids(&bed, &other) {
-        new if new.is_empty() || new == old => Err(format!("{new:?}")),
-        _ => Ok(()),
+    wait_for("a new proxy process", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        match http_service::proxy_pids(&bed, &other) {
+            new if new.is_empty() || new == old => Err(format!("{new:?}")),
+            _ => Ok(()),
+        }
     })
     .unwrap();
     bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME]).unwrap();
@@ -251,7 +260,7 @@ fn thirty_backends_are_replaced_without_restarting_the_proxy() {
     // HAProxy 2 cannot add an HTTP/2 backend reliably at run time, so a new proxy process is
     // started for it.
     apply(&bed, BACKEND_REPLACEMENTS + 1);
-    wait_for("the HTTP/2 backend to respond", CONDITION_TIMEOUT, || {
+    wait_for("the HTTP/2 backend to respond", CLUSTER_STATE_WAIT_TIMEOUT, || {
         match send_request(&bed, H2_PORT, "", "/", "") {
             Ok(answer) if answer.starts_with("HTTP/1.1 ") && !answer.contains(" 503 ") => Ok(()),
             other => Err(format!("{other:?}")),

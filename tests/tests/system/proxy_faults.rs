@@ -12,37 +12,43 @@ use std::time::Duration;
 
 use komainu_lab::Lab;
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, Status, find_test_binary, wait_for};
+use komainu_lab::cluster::{
+    CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, Status, find_test_binary, wait_for,
+};
 use komainu_lab::standard;
 use komainu_tests::http_service::{self, KeepAliveConnection, assert_response_ends_with, curl, proxy_pids};
 use komainu_tests::{
-    GROUP_NAME, RESPONSE_TIMEOUT, TestBed, tcp_echo_address, vip, web_document, with_tolerant_checks,
+    GROUP_NAME, RESPONSE_TIMEOUT, TestBed, tcp_echo_address, vip, web_document, with_tolerant_health_checks,
 };
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-const HOST: &str = "shop.example";
-const URL: &str = "https://shop.example/";
+const SITE_HOST_NAME: &str = "shop.example";
+const SITE_URL: &str = "https://shop.example/";
 
-fn document(lab: &Lab) -> Document {
+fn build_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
     let beside = web_document(lab)
         .services()
         .iter()
         .filter(|s| ["talk", "echo"].contains(&s.name.as_str()))
         .cloned()
-        .map(with_tolerant_checks)
+        .map(with_tolerant_health_checks)
         .collect::<Vec<_>>();
-    let site =
-        with_tolerant_checks(http_service::https_service(lab, "shop", 0, "hosts = [\"shop.example\"]"));
+    let site = with_tolerant_health_checks(http_service::https_service(
+        lab,
+        "shop",
+        0,
+        "hosts = [\"shop.example\"]",
+    ));
     beside.into_iter().fold(
-        Document::default().with_group(standard::web_group(lab)).with_service(site),
-        Document::with_service,
+        ClusterConfigBuilder::default().with_group(standard::web_group(lab)).with_service(site),
+        ClusterConfigBuilder::with_service,
     )
 }
 
 /// Waits until `node` runs exactly one proxy process that is not in `old`, and returns its PID.
 fn wait_for_new_proxy(bed: &TestBed, node: &str, old: &[i32]) -> i32 {
-    wait_for("a new proxy process", CONDITION_TIMEOUT, || match proxy_pids(bed, node)[..] {
+    wait_for("a new proxy process", CLUSTER_STATE_WAIT_TIMEOUT, || match proxy_pids(bed, node)[..] {
         [pid] if !old.contains(&pid) => Ok(pid),
         ref found => Err(format!("{found:?}, {old:?} before")),
     })
@@ -51,8 +57,8 @@ fn wait_for_new_proxy(bed: &TestBed, node: &str, old: &[i32]) -> i32 {
 
 /// Waits until a process has stopped or exited. Its other threads keep running until one thread has
 /// handled SIGSTOP.
-fn wait_until_halted(pid: i32) {
-    wait_for("the proxy to halt", CONDITION_TIMEOUT, || {
+fn wait_until_process_stopped(pid: i32) {
+    wait_for("the proxy to halt", CLUSTER_STATE_WAIT_TIMEOUT, || {
         match fs::read_to_string(format!("/proc/{pid}/stat")) {
             Ok(stat) if !stat.contains(") T ") && !stat.contains(") Z ") => Err(stat),
             _ => Ok(()),
@@ -63,11 +69,13 @@ fn wait_until_halted(pid: i32) {
 
 #[test]
 fn dead_or_hung_proxy_is_replaced_without_affecting_other_services() {
-    let (bed, _) = http_service::start_cluster(&[HOST], |_| (), document);
+    let (bed, _) = http_service::start_cluster(&[SITE_HOST_NAME], |_| (), build_cluster_config);
     let owner = bed.wait_for_owner();
     let stream = bed.start_udp_stream();
     let mut talk = BufReader::new(
-        bed.client().run(|| TcpStream::connect_timeout(&tcp_echo_address(0), RESPONSE_TIMEOUT)).unwrap(),
+        bed.client()
+            .run_in_namespace(|| TcpStream::connect_timeout(&tcp_echo_address(0), RESPONSE_TIMEOUT))
+            .unwrap(),
     );
     talk.get_ref().set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
     let mut line = String::new();
@@ -75,7 +83,8 @@ fn dead_or_hung_proxy_is_replaced_without_affecting_other_services() {
 
     // The daemon forks to start a proxy. The fork blocks every thread that touches a new page,
     // including the lease renewal thread. Large mappings are therefore marked "do not copy" (`dc`).
-    let memory = fs::read_to_string(format!("/proc/{}/smaps", bed.cluster.process(&owner).pid())).unwrap();
+    let memory =
+        fs::read_to_string(format!("/proc/{}/smaps", bed.cluster.node_process(&owner).pid())).unwrap();
     let (_, ring) = memory.split_once(" socket:[").unwrap();
     let flags = ring.lines().find(|line| line.starts_with("VmFlags:")).unwrap();
     assert!(flags.contains(" dc"), "the packet ring is copied on fork: {flags}");
@@ -84,10 +93,10 @@ fn dead_or_hung_proxy_is_replaced_without_affecting_other_services() {
     assert_eq!(old.len(), 1, "{old:?}");
     for signal in [Signal::SIGKILL, Signal::SIGSTOP] {
         kill(Pid::from_raw(old[old.len() - 1]), signal).unwrap();
-        wait_until_halted(old[old.len() - 1]);
+        wait_until_process_stopped(old[old.len() - 1]);
         // The daemon keeps the listening socket open, so the request waits there until a new proxy
         // accepts it.
-        assert_response_ends_with(&bed, vip(0), URL, &["--max-time", "20"], "\n200 2 ");
+        assert_response_ends_with(&bed, vip(0), SITE_URL, &["--max-time", "20"], "\n200 2 ");
         old.push(wait_for_new_proxy(&bed, &owner, &old));
     }
     let log = bed.cluster.node_log(&owner);
@@ -112,11 +121,12 @@ fn dead_or_hung_proxy_is_replaced_without_affecting_other_services() {
 fn removed_proxy_routes_rules_and_addresses_are_restored() {
     let both = |lab: &Lab| {
         let six = http_service::https_service(lab, "shop6", 1, "hosts = [\"shop.example\"]");
-        document(lab).with_service(six)
+        build_cluster_config(lab).with_service(six)
     };
-    let (bed, _) = http_service::start_cluster(&[HOST], |_| (), both);
+    let (bed, _) = http_service::start_cluster(&[SITE_HOST_NAME], |_| (), both);
     let owner = bed.host(&bed.wait_for_owner());
-    let ip = |args: &str| owner.run(|| Command::new("ip").args(args.split(' ')).output()).unwrap();
+    let ip =
+        |args: &str| owner.run_in_namespace(|| Command::new("ip").args(args.split(' ')).output()).unwrap();
     let is_there = |what: &str| ip(what).stdout.windows(3).any(|word| word == b"108");
     for family in ["-4", "-6"] {
         for (show, remove) in [
@@ -131,8 +141,8 @@ fn removed_proxy_routes_rules_and_addresses_are_restored() {
     let removed = ip("-6 address flush to fd6b:6f6d:6169::/48");
     assert!(removed.status.success(), "{removed:?}");
     for family in 0..2 {
-        wait_for("the site to respond again", CONDITION_TIMEOUT, || {
-            curl(&bed, vip(family), URL, &["--max-time", "1"])
+        wait_for("the site to respond again", CLUSTER_STATE_WAIT_TIMEOUT, || {
+            curl(&bed, vip(family), SITE_URL, &["--max-time", "1"])
         })
         .unwrap();
     }
@@ -141,23 +151,23 @@ fn removed_proxy_routes_rules_and_addresses_are_restored() {
 /// Another process occupies a port that the proxy needs for a new service.
 #[test]
 fn old_proxy_keeps_serving_and_applies_backend_changes_if_its_replacement_fails() {
-    let (bed, _) = http_service::start_cluster(&[HOST], |_| (), document);
+    let (bed, _) = http_service::start_cluster(&[SITE_HOST_NAME], |_| (), build_cluster_config);
     let name = bed.wait_for_owner();
     let owner = bed.host(&name);
-    let listening = owner.run(|| Command::new("ss").arg("-Hltn").output()).unwrap().stdout;
+    let listening = owner.run_in_namespace(|| Command::new("ss").arg("-Hltn").output()).unwrap().stdout;
     let listening = String::from_utf8(listening).unwrap();
     let at = listening.split_whitespace().find(|word| word.starts_with("240.")).unwrap();
     let at: SocketAddr = at.parse().unwrap();
-    let taken: Vec<TcpListener> =
-        owner.run(|| (1..=8).map(|n| TcpListener::bind((at.ip(), at.port() + n)).unwrap()).collect());
+    let taken: Vec<TcpListener> = owner
+        .run_in_namespace(|| (1..=8).map(|n| TcpListener::bind((at.ip(), at.port() + n)).unwrap()).collect());
 
-    let usual = document(&bed.cluster.lab);
+    let usual = build_cluster_config(&bed.cluster.lab);
     let more = Service {
         address: (vip(0), 8443).into(),
         ..http_service::https_service(&bed.cluster.lab, "more", 0, "")
     };
     bed.cluster
-        .try_apply("lb1", &usual.clone().with_service(more).to_toml())
+        .try_apply_config("lb1", &usual.clone().with_service(more).to_toml())
         .unwrap()
         .require_success("apply")
         .unwrap();
@@ -167,19 +177,19 @@ fn old_proxy_keeps_serving_and_applies_backend_changes_if_its_replacement_fails(
             .any(|w| w.code == "proxy_failed" && w.text.contains("the proxy failed to listen on 240."))
     };
     bed.cluster
-        .wait_for_status(&name, "a warning about the occupied port", CONDITION_TIMEOUT, has_warning)
+        .wait_for_status(&name, "a warning about the occupied port", CLUSTER_STATE_WAIT_TIMEOUT, has_warning)
         .unwrap();
-    let asked = || (0..6).map(|_| curl(&bed, vip(0), URL, &[]).unwrap()).collect::<BTreeSet<_>>();
+    let asked = || (0..6).map(|_| curl(&bed, vip(0), SITE_URL, &[]).unwrap()).collect::<BTreeSet<_>>();
     assert_eq!(asked().len(), 3);
     bed.cluster.cli_expect_success("lb1", &["backend", "drain", "shop/be1"]).unwrap();
-    wait_for("the proxy to avoid the draining backend", CONDITION_TIMEOUT, || match asked() {
+    wait_for("the proxy to avoid the draining backend", CLUSTER_STATE_WAIT_TIMEOUT, || match asked() {
         servers if servers.len() == 2 => Ok(()),
         servers => Err(format!("{servers:?}")),
     })
     .unwrap();
-    bed.cluster.try_apply("lb1", &usual.to_toml()).unwrap().require_success("apply").unwrap();
+    bed.cluster.try_apply_config("lb1", &usual.to_toml()).unwrap().require_success("apply").unwrap();
     bed.cluster
-        .wait_for_status(&name, "the warning to clear", CONDITION_TIMEOUT, |s| !has_warning(s))
+        .wait_for_status(&name, "the warning to clear", CLUSTER_STATE_WAIT_TIMEOUT, |s| !has_warning(s))
         .unwrap();
     drop(taken);
 }
@@ -221,18 +231,20 @@ fn haproxy_errors_reject_a_change_and_the_peer_serves_while_haproxy_is_missing()
         let program = write_sbin_mount_wrapper(bed, &sbin);
         bed.cluster.set_node_binary("lb1", Some(program));
     };
-    let (bed, _) = http_service::start_cluster(&[HOST], prepare, document);
+    let (bed, _) = http_service::start_cluster(&[SITE_HOST_NAME], prepare, build_cluster_config);
     if bed.wait_for_owner() != "lb1" {
         bed.cluster.cli_expect_success("wit", &["switchover", GROUP_NAME, "--to", "lb1"]).unwrap();
         assert_eq!(bed.wait_for_owner_other_than("lb2"), "lb1");
     }
-    assert_response_ends_with(&bed, vip(0), URL, &[], "\n200 2 ");
+    assert_response_ends_with(&bed, vip(0), SITE_URL, &[], "\n200 2 ");
 
     let old = proxy_pids(&bed, "lb1");
     write_executable(&sbin.join("haproxy"), OLDER_HAPROXY_SCRIPT);
-    let changed = document(&bed.cluster.lab).to_toml().replace("tls = true", "tls = true\ncookie = \"SRV\"");
+    let changed = build_cluster_config(&bed.cluster.lab)
+        .to_toml()
+        .replace("tls = true", "tls = true\ncookie = \"SRV\"");
     let revision = bed.cluster.status("lb1").unwrap().cluster.revision;
-    let refused = bed.cluster.try_apply("lb1", &changed).unwrap();
+    let refused = bed.cluster.try_apply_config("lb1", &changed).unwrap();
     for words in
         ["service[0] \"shop\"", "HAProxy on this node rejects the configuration", "unknown keyword 'x'"]
     {
@@ -240,7 +252,7 @@ fn haproxy_errors_reject_a_change_and_the_peer_serves_while_haproxy_is_missing()
     }
     assert!(!refused.stderr.contains("/proc/"), "{}", refused.stderr);
     assert_eq!(bed.cluster.status("lb1").unwrap().cluster.revision, revision);
-    assert_response_ends_with(&bed, vip(0), URL, &[], "\n200 2 ");
+    assert_response_ends_with(&bed, vip(0), SITE_URL, &[], "\n200 2 ");
     // A newly installed HAProxy is started within seconds. Wait for that, so that it is not killed
     // while starting.
     wait_for_new_proxy(&bed, "lb1", &old);
@@ -263,30 +275,33 @@ fn haproxy_errors_reject_a_change_and_the_peer_serves_while_haproxy_is_missing()
     die();
     let has_warning = warning("apt-get install haproxy");
     bed.cluster
-        .wait_for_status("lb1", "a warning that HAProxy is missing", CONDITION_TIMEOUT, has_warning)
+        .wait_for_status("lb1", "a warning that HAProxy is missing", CLUSTER_STATE_WAIT_TIMEOUT, has_warning)
         .unwrap();
-    wait_for("the other balancer's proxy to serve", CONDITION_TIMEOUT, || curl(&bed, vip(0), URL, &[]))
-        .unwrap();
+    wait_for("the other balancer's proxy to serve", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        curl(&bed, vip(0), SITE_URL, &[])
+    })
+    .unwrap();
     assert_eq!(bed.wait_for_owner_other_than("lb1"), "lb2");
-    wait_for("the event about the missing HAProxy", CONDITION_TIMEOUT, || {
+    wait_for("the event about the missing HAProxy", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let events = bed.cluster.cli_expect_success("lb2", &["events"]).unwrap().stdout;
         if events.contains("up -> down: HAProxy is not installed") { Ok(()) } else { Err(events) }
     })
     .unwrap();
     // Regression test: an upgrade of the other balancer stopped the last working proxy.
-    let refused = bed.cluster.cli("lb2", &["upgrade", "--timeout", "1s", "--drain", "1s"]).unwrap();
+    let refused =
+        bed.cluster.run_cli_on_node("lb2", &["upgrade", "--timeout", "1s", "--drain", "1s"]).unwrap();
     assert_eq!(refused.status.code(), Some(1), "{refused:?}");
     assert!(refused.stderr.contains("the proxy on lb1 is not running"), "{refused:?}");
 
     write_executable(&sbin.join("haproxy"), REAL_HAPROXY_SCRIPT);
     bed.cluster
-        .wait_for_status("lb1", "the warning to clear", CONDITION_TIMEOUT, |s| !has_warning(s))
+        .wait_for_status("lb1", "the warning to clear", CLUSTER_STATE_WAIT_TIMEOUT, |s| !has_warning(s))
         .unwrap();
     wait_for_new_proxy(&bed, "lb1", &[]);
-    assert_response_ends_with(&bed, vip(0), URL, &[], "\n200 2 ");
+    assert_response_ends_with(&bed, vip(0), SITE_URL, &[], "\n200 2 ");
 
     // Break the owner's HAProxy so that it cannot start, then kill it.
-    wait_for("lb1 to accept the group", CONDITION_TIMEOUT, || {
+    wait_for("lb1 to accept the group", CLUSTER_STATE_WAIT_TIMEOUT, || {
         bed.cluster
             .cli_expect_success("wit", &["switchover", GROUP_NAME, "--to", "lb1"])
             .map_err(|e| e.to_string())
@@ -297,16 +312,23 @@ fn haproxy_errors_reject_a_change_and_the_peer_serves_while_haproxy_is_missing()
     die();
     let does_not_start = warning("the proxy does not start: it is broken");
     bed.cluster
-        .wait_for_status("lb1", "a warning that the proxy does not start", CONDITION_TIMEOUT, does_not_start)
+        .wait_for_status(
+            "lb1",
+            "a warning that the proxy does not start",
+            CLUSTER_STATE_WAIT_TIMEOUT,
+            does_not_start,
+        )
         .unwrap();
-    wait_for("the other balancer's proxy to serve", CONDITION_TIMEOUT, || curl(&bed, vip(0), URL, &[]))
-        .unwrap();
+    wait_for("the other balancer's proxy to serve", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        curl(&bed, vip(0), SITE_URL, &[])
+    })
+    .unwrap();
     write_executable(&sbin.join("haproxy"), REAL_HAPROXY_SCRIPT);
     bed.cluster
-        .wait_for_status("lb1", "the warning to clear", CONDITION_TIMEOUT, |s| !does_not_start(s))
+        .wait_for_status("lb1", "the warning to clear", CLUSTER_STATE_WAIT_TIMEOUT, |s| !does_not_start(s))
         .unwrap();
     wait_for_new_proxy(&bed, "lb1", &[]);
-    assert_response_ends_with(&bed, vip(0), URL, &[], "\n200 2 ");
+    assert_response_ends_with(&bed, vip(0), SITE_URL, &[], "\n200 2 ");
     let report = stream.stop();
     assert!(
         report.longest_gap() < Duration::from_secs(1),
@@ -317,14 +339,16 @@ fn haproxy_errors_reject_a_change_and_the_peer_serves_while_haproxy_is_missing()
 
 #[test]
 fn invalid_certificates_and_injected_directives_are_rejected_without_an_outage() {
-    let (bed, authority) = http_service::start_cluster(&[HOST], |_| (), document);
+    let (bed, authority) = http_service::start_cluster(&[SITE_HOST_NAME], |_| (), build_cluster_config);
     let add = |name: &str, text: &str| {
         let file = bed.cluster.lab.dir().join("new.pem");
         fs::write(&file, text).unwrap();
-        bed.cluster.cli("lb1", &["certificate", "add", name, &file.display().to_string()]).unwrap()
+        bed.cluster
+            .run_cli_on_node("lb1", &["certificate", "add", name, &file.display().to_string()])
+            .unwrap()
     };
-    let (good, other) = (authority.issue("a", HOST), authority.issue("b", HOST));
-    let old = authority.issue_with_expiry_year("c", HOST, 2020);
+    let (good, other) = (authority.issue("a", SITE_HOST_NAME), authority.issue("b", SITE_HOST_NAME));
+    let old = authority.issue_with_expiry_year("c", SITE_HOST_NAME, 2020);
     for (text, words) in [
         (old.cert.clone() + &authority.certificate_pem() + &old.key, "expired on"),
         (
@@ -356,9 +380,9 @@ fn invalid_certificates_and_injected_directives_are_rejected_without_an_outage()
     let first_proxies = http_service::all_proxy_pids(&bed);
     let alone = add("alone", &(good.cert.clone() + &good.key));
     assert!(alone.status.success() && format!("{alone:?}").contains("fullchain.pem"), "{alone:?}");
-    assert_response_ends_with(&bed, vip(0), URL, &[], "\n200 2 ");
+    assert_response_ends_with(&bed, vip(0), SITE_URL, &[], "\n200 2 ");
 
-    let text = document(&bed.cluster.lab).to_toml();
+    let text = build_cluster_config(&bed.cluster.lab).to_toml();
     let revision = bed.cluster.status("lb1").unwrap().cluster.revision;
     for (line, words) in [
         ("hosts = [\"shop.example\\nglobal\"]", "hosts[0]"),
@@ -373,7 +397,7 @@ fn invalid_certificates_and_injected_directives_are_rejected_without_an_outage()
         ("hosts = [\"shop.example\"]\ncookie = \"a insert\"", "cookie"),
     ] {
         let refused =
-            bed.cluster.try_apply("lb1", &text.replace("hosts = [\"shop.example\"]", line)).unwrap();
+            bed.cluster.try_apply_config("lb1", &text.replace("hosts = [\"shop.example\"]", line)).unwrap();
         assert!(!refused.status.success() && refused.stderr.contains(words), "{line}: {refused:?}");
     }
     assert_eq!(bed.cluster.status("lb1").unwrap().cluster.revision, revision);
@@ -388,23 +412,26 @@ fn invalid_certificates_and_injected_directives_are_rejected_without_an_outage()
     http_service::wait_for_replaced_proxies(&bed, &first_proxies);
     let owner = bed.wait_for_owner();
     let old_socket = http_service::control_socket(&bed, &owner).unwrap();
-    let mut idle = KeepAliveConnection::open(&bed, &authority, HOST);
+    let mut idle = KeepAliveConnection::open(&bed, &authority, SITE_HOST_NAME);
     assert_eq!(idle.send_request().unwrap(), "HTTP/1.1 200 OK");
-    bed.cluster.try_apply("lb1", &taken).unwrap().require_success("apply").unwrap();
+    bed.cluster.try_apply_config("lb1", &taken).unwrap().require_success("apply").unwrap();
     let header = format!("x-odd: {}\r", odd.replace(r"\\", r"\").replace(r#"\""#, "\""));
     // The old process may still accept a later request, so check all headers in this response.
-    let twice =
-        wait_for("the new header to appear", CONDITION_TIMEOUT, || match curl(&bed, vip(0), URL, &["-i"]) {
+    let twice = wait_for("the new header to appear", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        match curl(&bed, vip(0), SITE_URL, &["-i"]) {
             Ok(answer) if answer.contains(&header) => Ok(answer),
-            other => Err(format!("{other:?}")),
-        })
-        .unwrap();
-    wait_for("the old proxy to be stopped", CONDITION_TIMEOUT, || {
-        match http_service::control_socket(&bed, &owner) {
-            Ok(socket) if socket != old_socket => Ok(()),
             other => Err(format!("{other:?}")),
         }
     })
+    .unwrap();
+    wait_for(
+        "the old proxy to be stopped",
+        CLUSTER_STATE_WAIT_TIMEOUT,
+        || match http_service::control_socket(&bed, &owner) {
+            Ok(socket) if socket != old_socket => Ok(()),
+            other => Err(format!("{other:?}")),
+        },
+    )
     .unwrap();
     assert!(twice.contains("x-two: 1\r") && twice.contains("x-two: 2\r"), "{twice}");
     assert_eq!(

@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, Process};
 use komainu_tests::http_service::{self, assert_response_ends_with, curl, curl_from_host};
 use komainu_tests::pki::CertificateAuthority;
-use komainu_tests::{GROUP_NAME, RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_checks};
+use komainu_tests::{GROUP_NAME, RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_health_checks};
 use rustls::Stream;
 
 /// Returns a service that adds its name as a request header, and whose backend echoes the request
@@ -34,11 +34,11 @@ fn header_echo_service(lab: &Lab, name: &str, family: usize, http: &str) -> Serv
     }
 }
 
-fn header_routing_document(lab: &Lab) -> Document {
+fn header_routing_document(lab: &Lab) -> ClusterConfigBuilder {
     let shop = "hosts = [\"shop.example\"]";
     let client = lab.host("client").ipv6_address(SERVICE_SEGMENT);
     let known = format!("forwarded_from = [\"{client}\"]");
-    let same = with_tolerant_checks(http_service::https_service(
+    let same = with_tolerant_health_checks(http_service::https_service(
         lab,
         "same",
         1,
@@ -49,7 +49,7 @@ fn header_routing_document(lab: &Lab) -> Document {
         "[[service.backend]]\nname = \"be3\"\naddress = \"{}\"\nport = {BACKEND_HTTP_PORT}\nbackup = true",
         lab.host("be3").ipv4_address(SERVICE_SEGMENT)
     );
-    Document::default()
+    ClusterConfigBuilder::default()
         .with_group(standard::web_group(lab))
         .with_service(header_echo_service(lab, "shop", 0, shop))
         .with_service(header_echo_service(lab, "beta", 0, &format!("{shop}\nmatch_headers = [\"X-Beta:\"]")))
@@ -210,7 +210,7 @@ fn headers_select_the_service_and_clients_keep_their_backend() {
     for name in ["be1", "be2"] {
         bed.backends.get_mut(name).unwrap().kill();
     }
-    wait_for("the backup backend to serve", CONDITION_TIMEOUT, || match send_request(&bed) {
+    wait_for("the backup backend to serve", CLUSTER_STATE_WAIT_TIMEOUT, || match send_request(&bed) {
         answer if answer == "be3\n\n200 2 " => Ok(()),
         answer => Err(answer),
     })
@@ -219,7 +219,7 @@ fn headers_select_the_service_and_clients_keep_their_backend() {
     for name in ["be1", "be2"] {
         bed.backends.get_mut(name).unwrap().restart().unwrap();
     }
-    wait_for("the primary backends to serve again", CONDITION_TIMEOUT, || match six(&bed) {
+    wait_for("the primary backends to serve again", CLUSTER_STATE_WAIT_TIMEOUT, || match six(&bed) {
         answers if answers == usual => Ok(()),
         answers => Err(format!("{answers:?}")),
     })
@@ -233,7 +233,8 @@ fn request_with_split_client_hello(bed: &TestBed, authority: &CertificateAuthori
     tls.write_tls(&mut hello).unwrap();
 
     let at = SocketAddr::new(vip(0), 443);
-    let mut stream = bed.client().run(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT)).unwrap();
+    let mut stream =
+        bed.client().run_in_namespace(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT)).unwrap();
     stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
     stream.set_nodelay(true).unwrap();
     for piece in [&hello[..40], &hello[40..]] {
@@ -268,7 +269,7 @@ fn tls_passthrough_and_tls_termination_share_a_listener() {
     let document = |lab: &Lab| {
         let hosts = "hosts = [\"own.example\", \"*.own.example\"]";
         let client = lab.host("client").ipv4_address(SERVICE_SEGMENT);
-        Document::default()
+        ClusterConfigBuilder::default()
             .with_group(standard::web_group(lab))
             .with_service(header_echo_service(
                 lab,
@@ -311,7 +312,7 @@ fn tls_passthrough_and_tls_termination_share_a_listener() {
     let send_request =
         |at: IpAddr, url: &str, more: &[&str]| curl_from_host(bed.client(), &ca, at, url, more);
     let its_own = format!("its own, for {v4}\n200 1.1 ");
-    wait_for("the passthrough backend to respond", CONDITION_TIMEOUT, || {
+    wait_for("the passthrough backend to respond", CLUSTER_STATE_WAIT_TIMEOUT, || {
         match send_request(vip(0), "https://own.example/", &[]) {
             Ok(answer) if answer == its_own => Ok(()),
             other => Err(format!("{other:?}")),
@@ -359,18 +360,20 @@ fn tls_passthrough_and_tls_termination_share_a_listener() {
         });
         for round in 0..3 {
             let changed = toml.replace("X-Service: shop", &format!("X-Service: shop{round}"));
-            bed.cluster.try_apply("lb1", &changed).unwrap().require_success("apply").unwrap();
+            bed.cluster.try_apply_config("lb1", &changed).unwrap().require_success("apply").unwrap();
             let named = format!("x-service: shop{round}\r");
-            wait_for("the change to take effect", CONDITION_TIMEOUT, || {
+            wait_for("the change to take effect", CLUSTER_STATE_WAIT_TIMEOUT, || {
                 match curl(&bed, vip(0), "https://shop.example/", &[]) {
                     Ok(answer) if answer.to_ascii_lowercase().contains(&named) => Ok(()),
                     other => Err(format!("{other:?}")),
                 }
             })
             .unwrap();
-            wait_for("the client to keep pace", CONDITION_TIMEOUT, || match asked.load(Ordering::Relaxed) {
-                count if count > round + 1 || asking.is_finished() => Ok(()),
-                count => Err(format!("{count} rounds of requests")),
+            wait_for("the client to keep pace", CLUSTER_STATE_WAIT_TIMEOUT, || {
+                match asked.load(Ordering::Relaxed) {
+                    count if count > round + 1 || asking.is_finished() => Ok(()),
+                    count => Err(format!("{count} rounds of requests")),
+                }
             })
             .unwrap();
         }
@@ -391,7 +394,7 @@ fn tls_passthrough_and_tls_termination_share_a_listener() {
             "the proxy cannot read requests",
         ),
     ] {
-        let refused = bed.cluster.try_apply("lb1", &toml.replace(from, to)).unwrap();
+        let refused = bed.cluster.try_apply_config("lb1", &toml.replace(from, to)).unwrap();
         assert!(!refused.status.success() && refused.stderr.contains(words), "{refused:?}");
     }
 }

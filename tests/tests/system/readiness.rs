@@ -19,12 +19,12 @@ use std::panic::catch_unwind;
 use std::thread::sleep;
 use std::time::Duration;
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::INSIDE_SEGMENT;
 use komainu_tests::GROUP_NAME;
 
 use self::fixture::ReadinessFixture;
-use self::matrix::{DeadlineMode, Family, Fault, Layout, Location, Mode, Scenario};
+use self::matrix::{DeadlineStrictness, Family, Fault, Layout, Location, Mode, Scenario};
 
 /// Generates one test for each fault scenario that runs by default.
 macro_rules! covering_subset {
@@ -39,7 +39,7 @@ macro_rules! covering_subset {
                 fault_location: Location::$location,
             };
             assert!(Scenario::all().contains(&scenario), "{scenario} is not in the matrix");
-            println!("{}", expectations::run_and_check_scenario(scenario, DeadlineMode::Generous).unwrap_or_else(|why| panic!("{why}")));
+            println!("{}", expectations::run_and_check_scenario(scenario, DeadlineStrictness::Generous).unwrap_or_else(|why| panic!("{why}")));
         })+
     };
 }
@@ -64,7 +64,8 @@ fn fault_matrix() {
     assert!(!scenarios.is_empty(), "KOMAINU_MATRIX={filter} selects no scenario");
     let mut failed = Vec::new();
     for (number, &scenario) in (1..).zip(&scenarios) {
-        let result = catch_unwind(|| expectations::run_and_check_scenario(scenario, DeadlineMode::Strict));
+        let result =
+            catch_unwind(|| expectations::run_and_check_scenario(scenario, DeadlineStrictness::Strict));
         let result = result.unwrap_or_else(|_| Err("panicked".to_owned()));
         println!("{number}/{} {scenario}: {result:?}", scenarios.len());
         failed.extend(result.err().map(|why| format!("{scenario}: {why}")));
@@ -92,7 +93,7 @@ fn flapping_or_partly_unreachable_backend_causes_no_failover() {
     let before = epoch();
 
     cluster.lab.partition(&owner, "bi1", INSIDE_SEGMENT).unwrap();
-    cluster.wait_for_backend_health("web", "bi1", "down", CONDITION_TIMEOUT).unwrap();
+    cluster.wait_for_backend_health("web", "bi1", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     // The last backend flaps. Its outages range from less than `fall` checks to many more.
     site.test_bed.backends["bi1"].set_healthy(false);
     for ms in [300, 500, 700, 1500, 600, 400] {
@@ -101,7 +102,7 @@ fn flapping_or_partly_unreachable_backend_causes_no_failover() {
             sleep(Duration::from_millis(ms));
         }
     }
-    cluster.wait_for_backend_health("web", "bi2", "up", CONDITION_TIMEOUT).unwrap();
+    cluster.wait_for_backend_health("web", "bi2", "up", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     assert_eq!(epoch(), before, "{}", cluster.cli_expect_success("wit", &["events"]).unwrap().stdout);
 }
 
@@ -112,10 +113,11 @@ fn anycast_route_is_withdrawn_only_while_all_backends_are_down() {
     let owner = site.test_bed.wait_for_owner();
     let wait_for_route = |expected: bool| {
         let check = || (site.has_route(&owner) == expected).then_some(()).ok_or_else(String::new);
-        wait_for(&format!("the presence of the route to be {expected}"), CONDITION_TIMEOUT, check).unwrap();
+        wait_for(&format!("the presence of the route to be {expected}"), CLUSTER_STATE_WAIT_TIMEOUT, check)
+            .unwrap();
     };
     site.test_bed.backends["bi1"].set_healthy(false);
-    site.test_bed.cluster.wait_for_backend_health("web", "bi1", "down", CONDITION_TIMEOUT).unwrap();
+    site.test_bed.cluster.wait_for_backend_health("web", "bi1", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     assert!(site.has_route(&owner));
     site.test_bed.backends["bi2"].set_healthy(false);
     wait_for_route(false);

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, CliOutput, Status};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, CliOutput, Status};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::pinger::Pingers;
 use komainu_tests::grpc::{block_on_in_host, connect_tls};
@@ -17,11 +17,11 @@ use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
 use crate::cluster::{wait_until_all_backends_serve, web_config_with_lenient_checks};
 
-const PORT: u16 = 7801;
+const ADMIN_API_PORT: u16 = 7801;
 const PEER_PORT: u16 = 7800;
 /// The number of idle connections that the test opens. They may delay another client by at most
 /// [`MAX_CLIENT_DELAY`], which is shorter than the TLS handshake timeout.
-const IDLE_CONNECTIONS: usize = 161;
+const IDLE_CONNECTION_COUNT: usize = 161;
 const MAX_CLIENT_DELAY: Duration = Duration::from_secs(4);
 
 /// Starts a cluster whose balancers serve the admin API on the service network. Also returns the CA
@@ -35,20 +35,20 @@ fn start_cluster() -> (TestBed, CertificateAuthority) {
         let address = bed.host(node).ipv4_address(SERVICE_SEGMENT);
         let (cert, key) = ours.issue(node, &address.to_string()).write(&dir, node);
         let text = format!(
-            "[admin]\nlisten = \"{address}:{PORT}\"\ncert_file = {cert:?}\nkey_file = {key:?}\nclient_ca_file = {:?}\n",
+            "[admin]\nlisten = \"{address}:{ADMIN_API_PORT}\"\ncert_file = {cert:?}\nkey_file = {key:?}\nclient_ca_file = {:?}\n",
             dir.join("ca.pem")
         );
         bed.cluster.append_node_config(node, &text).unwrap();
     }
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let document = web_config_with_lenient_checks(&bed.cluster.lab);
-    bed.cluster.apply("lb1", &document).unwrap();
+    bed.cluster.apply_config("lb1", &document).unwrap();
     (bed, ours)
 }
 
 fn admin_address(bed: &TestBed, node: &str) -> SocketAddr {
-    (bed.host(node).ipv4_address(SERVICE_SEGMENT), PORT).into()
+    (bed.host(node).ipv4_address(SERVICE_SEGMENT), ADMIN_API_PORT).into()
 }
 
 /// Runs the CLI on the client host against a balancer.
@@ -69,7 +69,9 @@ fn run_remote_cli(
 /// Waits until `node` logs that it rejected a connection from the client host for `reason`.
 fn wait_for_rejection_log(bed: &TestBed, node: &str, reason: &str) {
     let peer = format!("{}:", bed.client().ipv4_address(SERVICE_SEGMENT));
-    bed.cluster.wait_for_log_line(node, &["rejected a client", &peer, reason], CONDITION_TIMEOUT).unwrap();
+    bed.cluster
+        .wait_for_log_line(node, &["rejected a client", &peer, reason], CLUSTER_STATE_WAIT_TIMEOUT)
+        .unwrap();
 }
 
 #[test]
@@ -86,9 +88,9 @@ fn trusted_certificate_allows_remote_administration_through_either_balancer() {
     let usual = query_node();
     // Regression test: a client waited 24 s for the handshakes of idle connections to time out.
     let at = admin_address(&bed, "lb1");
-    let silent = bed
-        .client()
-        .run(|| (0..IDLE_CONNECTIONS).map(|_| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT)).collect());
+    let silent = bed.client().run_in_namespace(|| {
+        (0..IDLE_CONNECTION_COUNT).map(|_| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT)).collect()
+    });
     let silent: std::io::Result<Vec<TcpStream>> = silent;
     let took = query_node();
     assert!(took < usual + MAX_CLIENT_DELAY, "{took:?}, {usual:?} before");
@@ -96,7 +98,8 @@ fn trusted_certificate_allows_remote_administration_through_either_balancer() {
     // Regression test: unauthenticated connections to the peer port were never closed.
     let peers = SocketAddr::new(bed.host("lb1").ipv4_address(CLUSTER_SEGMENT), PEER_PORT);
     let connect = |_| TcpStream::connect_timeout(&peers, RESPONSE_TIMEOUT).unwrap();
-    let silent: Vec<TcpStream> = bed.host("lb2").run(|| (0..IDLE_CONNECTIONS).map(connect).collect());
+    let silent: Vec<TcpStream> =
+        bed.host("lb2").run_in_namespace(|| (0..IDLE_CONNECTION_COUNT).map(connect).collect());
     let mut oldest = &silent[0];
     oldest.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
     let closed = oldest.read_to_end(&mut Vec::new());
@@ -159,7 +162,7 @@ fn client_without_a_trusted_certificate_is_rejected_and_logged() {
         [&b"GET / HTTP/1.1\r\nHost: lb1\r\n\r\n"[..], b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"]
     {
         let target = admin_address(&bed, "lb1");
-        let answer = bed.client().run(|| {
+        let answer = bed.client().run_in_namespace(|| {
             let mut stream = TcpStream::connect_timeout(&target, RESPONSE_TIMEOUT).unwrap();
             stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
             stream.write_all(plaintext_request).unwrap();
@@ -181,7 +184,7 @@ fn maintenance_script_from_the_manual_drains_and_re_enables_a_machine() {
     const API_MANUAL_PAGE: &str = include_str!("../../../docs/api.md");
     let (bed, ours) = start_cluster();
     bed.wait_for_owner();
-    bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     wait_until_all_backends_serve(&bed);
     let dir = bed.cluster.lab.dir();
     let admin = ours.issue("admin", "client");
@@ -216,14 +219,14 @@ fn maintenance_script_from_the_manual_drains_and_re_enables_a_machine() {
         let all = |s: &Status| {
             ["web", "talk", "echo"].iter().all(|service| s.backend(service, "be1").unwrap().admin == admin)
         };
-        bed.cluster.wait_for_status("lb2", admin, CONDITION_TIMEOUT, all).unwrap();
+        bed.cluster.wait_for_status("lb2", admin, CLUSTER_STATE_WAIT_TIMEOUT, all).unwrap();
     };
     let client = bed.client();
     let run = || Command::new("sh").args(["-c", &script]).current_dir(dir).env("PATH", &path).output();
     let output = std::thread::scope(|scope| {
-        let running = scope.spawn(|| client.run(run));
+        let running = scope.spawn(|| client.run_in_namespace(run));
         is("draining");
-        assert!(connections.wait_for_replies(10, CONDITION_TIMEOUT));
+        assert!(connections.wait_for_replies(10, CLUSTER_STATE_WAIT_TIMEOUT));
         assert!(!worked.exists(), "the script did not wait for the connections");
         drop(connections);
         running.join().unwrap().unwrap()

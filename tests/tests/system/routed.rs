@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use komainu_lab::Lab;
 use komainu_lab::cluster::document::Group;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, Status, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, Status, wait_for};
 use komainu_lab::process::Process;
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, ECHO_PORT, HTTP_PORT};
 use komainu_lab::topology::StandardTopology;
@@ -23,16 +23,16 @@ mod lost_traffic;
 /// The maximum number of datagrams that may be lost to scheduling delays in a planned switchover.
 const MAX_LOST_DATAGRAMS: u64 = 2;
 /// Limit for the outage after the owner dies, on an overloaded machine.
-const FAILOVER_LIMIT: Duration = Duration::from_secs(4);
+const MAX_FAILOVER_OUTAGE: Duration = Duration::from_secs(4);
 
 /// Returns HTTP and UDP echo services in mode `nat`, for both address families.
-fn document(lab: &Lab) -> Document {
+fn nat_services_config(lab: &Lab) -> ClusterConfigBuilder {
     let group = Group {
         vips: ROUTED_VIPS.to_vec(),
         extra_toml: "announce = \"route\"".to_owned(),
         ..standard::web_group(lab)
     };
-    let mut document = Document::default().with_group(group);
+    let mut document = ClusterConfigBuilder::default().with_group(group);
     for (vip, suffix) in ROUTED_VIPS.into_iter().zip(["", "6"]) {
         for (name, port, protocol, backend_port) in
             [("web", HTTP_PORT, "tcp", BACKEND_HTTP_PORT), ("echo", ECHO_PORT, "udp", ECHO_PORT)]
@@ -54,7 +54,7 @@ fn document(lab: &Lab) -> Document {
 
 /// Returns the number of VIPs in the routing table that the host exports to its routing daemon.
 fn count_announced_vips(bed: &TestBed, host: &str) -> usize {
-    let shown = bed.host(host).run(|| {
+    let shown = bed.host(host).run_in_namespace(|| {
         ["-4", "-6"].map(|family| {
             let mut ip = Command::new("ip");
             ip.args([family, "route", "show", "table", "177"]).output().unwrap().stdout
@@ -70,7 +70,7 @@ fn wait_for_routes_at(bed: &TestBed, here: &str, there: &str) {
         (2, 0) => Ok(()),
         announced => Err(format!("{here} and {there} have {announced:?} routes")),
     };
-    wait_for("the routes to follow the owner", CONDITION_TIMEOUT, check_routes).unwrap();
+    wait_for("the routes to follow the owner", CLUSTER_STATE_WAIT_TIMEOUT, check_routes).unwrap();
 }
 
 /// Runs `change`, which moves the group to the other balancer. Returns the traffic report of a
@@ -83,14 +83,22 @@ fn measure_ownership_change(
     let before = bed.wait_for_owner();
     let to: SocketAddr = (ROUTED_VIPS[0], ECHO_PORT).into();
     let stream = UdpStream::start(bed.host("far"), to, StreamSpec::default()).unwrap();
-    assert!(stream.wait_for_replies(300, CONDITION_TIMEOUT), "{what}: no replies: {:?}", stream.report());
+    assert!(
+        stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT),
+        "{what}: no replies: {:?}",
+        stream.report()
+    );
     let at = change(bed, &before);
     let after = bed.wait_for_owner_other_than(&before);
     wait_for_routes_at(bed, &after, &before);
-    assert!(stream.wait_for_replies(300, CONDITION_TIMEOUT), "{what}: {:?}", stream.report());
+    assert!(stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT), "{what}: {:?}", stream.report());
     let report = stream.stop();
-    println!("{what}: {before} -> {after}, {} lost, {:?}", report.lost(), report.longest_gap_after(at));
-    assert!(report.longest_gap() < FAILOVER_LIMIT, "{what}: {:?}", report.gaps);
+    println!(
+        "{what}: {before} -> {after}, {} lost, {:?}",
+        report.lost_datagrams(),
+        report.longest_gap_after(at)
+    );
+    assert!(report.longest_gap() < MAX_FAILOVER_OUTAGE, "{what}: {:?}", report.gaps);
     report
 }
 
@@ -102,17 +110,18 @@ fn bgp_routes_follow_the_owner_of_a_vip() {
     );
     let mut birds: BTreeMap<String, Process> = BTreeMap::new();
     for host in ["router", "lb1", "lb2"] {
-        birds.insert(host.to_owned(), bird::start(&bed.cluster.lab, host));
+        birds.insert(host.to_owned(), bird::start_bird(&bed.cluster.lab, host));
     }
     for node in ["lb1", "lb2"] {
         let section = bird::routing_config_section(&bed.cluster.lab, node);
         bed.cluster.append_node_config(node, &section).unwrap();
     }
-    let owner = bed.form_cluster(document);
+    let owner = bed.form_cluster(nat_services_config);
     let answers = |bed: &TestBed| {
         for vip in ROUTED_VIPS {
-            wait_for(&format!("a response from {vip}"), CONDITION_TIMEOUT, || {
-                let answer = bed.host("far").run(|| get((vip, HTTP_PORT).into(), "/", RESPONSE_TIMEOUT));
+            wait_for(&format!("a response from {vip}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
+                let answer =
+                    bed.host("far").run_in_namespace(|| get((vip, HTTP_PORT).into(), "/", RESPONSE_TIMEOUT));
                 answer.map_err(|e| e.to_string())
             })
             .unwrap();
@@ -124,18 +133,18 @@ fn bgp_routes_follow_the_owner_of_a_vip() {
     birds.remove(&owner);
     let status = bed
         .cluster
-        .wait_for_status(&owner, "a warning about the routing daemon", CONDITION_TIMEOUT, |s| {
+        .wait_for_status(&owner, "a warning about the routing daemon", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
             s.warning("routes_not_announced").is_some_and(|w| w.text.contains("BIRD"))
         })
         .unwrap();
     assert_eq!(status.owner(GROUP_NAME), Some(owner.as_str()));
-    birds.insert(owner.clone(), bird::start(&bed.cluster.lab, &owner));
+    birds.insert(owner.clone(), bird::start_bird(&bed.cluster.lab, &owner));
     let is_over = |s: &Status| {
         !s.has_warning("routes_not_announced")
             && !s.has_warning("standby_cannot_announce")
             && !s.has_warning("vip_not_exported")
     };
-    bed.cluster.wait_for_status(&owner, "the warning to clear", CONDITION_TIMEOUT, is_over).unwrap();
+    bed.cluster.wait_for_status(&owner, "the warning to clear", CLUSTER_STATE_WAIT_TIMEOUT, is_over).unwrap();
     answers(&bed);
 
     // Try up to three times, because a stall of the test machine can cause loss too.
@@ -144,28 +153,28 @@ fn bgp_routes_follow_the_owner_of_a_vip() {
             bed.cluster.cli_expect_success("lb1", &["switchover", GROUP_NAME]).unwrap();
             Instant::now()
         });
-        ordered.lost()
+        ordered.lost_datagrams()
     });
     assert!(lost.any(|lost| lost <= MAX_LOST_DATAGRAMS), "every switchover lost datagrams");
 
     // The monitor process withdraws the routes of a daemon that is dead or paused.
     measure_ownership_change(&mut bed, "kill -9", |bed, owner| bed.cluster.sigkill(owner));
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     measure_ownership_change(&mut bed, "SIGSTOP", |bed, owner| {
         let (at, other) = (Instant::now(), bed.other_balancer(owner));
-        bed.cluster.signal(owner, Signal::SIGSTOP);
+        bed.cluster.send_signal_to_node(owner, Signal::SIGSTOP);
         wait_for_routes_at(bed, &other, owner);
-        bed.cluster.signal(owner, Signal::SIGCONT);
+        bed.cluster.send_signal_to_node(owner, Signal::SIGCONT);
         at
     });
     measure_ownership_change(&mut bed, "SIGTERM", |bed, owner| {
         let at = Instant::now();
-        assert!(bed.cluster.terminate(owner, CONDITION_TIMEOUT).unwrap().success());
+        assert!(bed.cluster.terminate(owner, CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success());
         at
     });
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 
     // After a power loss the router withdraws the routes when BFD times out.
     measure_ownership_change(&mut bed, "power off", |bed, owner| {

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use komainu_lab::cluster::status::Status;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, CliOutput, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, CliOutput, wait_for};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::RequestLoop;
-use komainu_tests::{GROUP_NAME, MachineUsage, RELAXED_TIMING, RESPONSE_TIMEOUT, TestBed, http_address};
+use komainu_tests::{GROUP_NAME, MachineUsage, RELAXED_TIMING_TOML, RESPONSE_TIMEOUT, TestBed, http_address};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -30,7 +30,7 @@ pub fn unconfigured_test_bed() -> TestBed {
 pub fn run_setup(bed: &TestBed, node: &str, name: &str, options: &[&str]) -> CliOutput {
     let args = setup_arguments(bed, node, name, options);
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    bed.cluster.cli_offline(node, &args).unwrap()
+    bed.cluster.run_offline_cli_command(node, &args).unwrap()
 }
 
 /// Returns the command line arguments for [`run_setup`].
@@ -56,7 +56,7 @@ pub fn start_first_machine() -> (TestBed, String, String) {
 /// Like [`start_first_machine`], but with the given peer options.
 fn set_up_first_machine(others: &[(&str, &str)]) -> (TestBed, String, String) {
     let mut bed = unconfigured_test_bed();
-    let interface = bed.host("lb1").interface_on(SERVICE_SEGMENT).name.clone();
+    let interface = bed.host("lb1").interface_on_segment(SERVICE_SEGMENT).name.clone();
     let mut options = vec!["--interface".to_owned(), interface];
     // The node derives its own cluster address from the peers' addresses, which are not on the
     // service network.
@@ -66,10 +66,10 @@ fn set_up_first_machine(others: &[(&str, &str)]) -> (TestBed, String, String) {
     let options: Vec<&str> = options.iter().map(String::as_str).collect();
     run_setup(&bed, "lb1", "lb1", &options).require_success("setup").unwrap();
     // The join codes pass this timing on to the other machines.
-    bed.cluster.append_node_config("lb1", RELAXED_TIMING).unwrap();
+    bed.cluster.append_node_config("lb1", RELAXED_TIMING_TOML).unwrap();
     bed.cluster.start("lb1").unwrap();
-    bed.cluster.wait_for_status("lb1", "the node to respond", CONDITION_TIMEOUT, |_| true).unwrap();
-    let interface = bed.host("lb2").interface_on(SERVICE_SEGMENT).name.clone();
+    bed.cluster.wait_for_status("lb1", "the node to respond", CLUSTER_STATE_WAIT_TIMEOUT, |_| true).unwrap();
+    let interface = bed.host("lb2").interface_on_segment(SERVICE_SEGMENT).name.clone();
     let balancer = create_join_code(&bed, "2", "balancer");
     (bed, interface, balancer)
 }
@@ -83,7 +83,8 @@ fn set_up_all_machines() -> (TestBed, String) {
         .unwrap();
     // Without --role, the join code carries the role that was specified when the first machine was
     // set up.
-    let witness: serde_json::Value = bed.cluster.cli_json("lb1", &["node", "invite", "3"]).unwrap();
+    let witness: serde_json::Value =
+        bed.cluster.run_cli_and_parse_json("lb1", &["node", "invite", "3"]).unwrap();
     assert_eq!(witness["role"], "witness");
     run_setup(&bed, "wit", "wit", &["--join", witness["code"].as_str().unwrap()])
         .require_success("setup")
@@ -94,7 +95,7 @@ fn set_up_all_machines() -> (TestBed, String) {
 
 pub fn create_join_code(bed: &TestBed, id: &str, role: &str) -> String {
     let invited: serde_json::Value =
-        bed.cluster.cli_json("lb1", &["node", "invite", id, "--role", role]).unwrap();
+        bed.cluster.run_cli_and_parse_json("lb1", &["node", "invite", id, "--role", role]).unwrap();
     invited["code"].as_str().unwrap().to_owned()
 }
 
@@ -112,7 +113,7 @@ fn one_command_per_machine_sets_up_a_pair_with_a_witness() {
         assert!(status.stdout.contains(&owner), "{}", status.stdout);
         // The console presents a certificate from the same CA.
         let console = (bed.host(node).ipv4_address(CLUSTER_SEGMENT), 7803).into();
-        let answer = bed.host("lb1").run(|| https_get(console, &tls.join("ca.crt"), "/login"));
+        let answer = bed.host("lb1").run_in_namespace(|| https_get(console, &tls.join("ca.crt"), "/login"));
         assert!(answer.contains("komainu user add"), "{node}: {answer}");
     }
 }
@@ -126,11 +127,11 @@ fn witness_can_be_added_later_with_a_join_code() {
         .require_success("setup")
         .unwrap();
     bed.cluster.start("lb2").unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 
     let address = bed.cluster.cluster_address("wit").to_string();
     let join = ["node", "join", "3", "wit", &address, "--role", "witness"];
-    let waits = bed.cluster.cli("lb1", &join).unwrap();
+    let waits = bed.cluster.run_cli_on_node("lb1", &join).unwrap();
     assert!(waits.status.code() == Some(1) && waits.stderr.contains("komainu node invite 3"), "{waits:?}");
     // The node's role is already known, so the role requested for the join code is ignored.
     let code = create_join_code(&bed, "3", "balancer");
@@ -138,8 +139,8 @@ fn witness_can_be_added_later_with_a_join_code() {
     assert!(other.status.code() == Some(1) && other.stderr.contains("--name wit"), "{other:?}");
     run_setup(&bed, "wit", "wit", &["--join", &code]).require_success("setup").unwrap();
     bed.cluster.start("wit").unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
-    let members: serde_json::Value = bed.cluster.cli_json("lb2", &["node", "list"]).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    let members: serde_json::Value = bed.cluster.run_cli_and_parse_json("lb2", &["node", "list"]).unwrap();
     let witness = members.as_array().unwrap().iter().find(|m| m["name"] == "wit").unwrap();
     assert!(witness["role"] == "witness" && witness["voter"] == true, "{members}");
 }
@@ -151,13 +152,13 @@ fn join_code_alone_adds_a_node_that_the_cluster_does_not_know() {
         .require_success("setup")
         .unwrap();
     bed.cluster.start("lb2").unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 
     let code = create_join_code(&bed, "3", "witness");
     run_setup(&bed, "wit", "wit", &["--join", &code]).require_success("setup").unwrap();
     bed.cluster.start("wit").unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
-    let members: serde_json::Value = bed.cluster.cli_json("lb2", &["node", "list"]).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    let members: serde_json::Value = bed.cluster.run_cli_and_parse_json("lb2", &["node", "list"]).unwrap();
     let witness = members.as_array().unwrap().iter().find(|m| m["name"] == "wit").unwrap();
     assert!(witness["role"] == "witness" && witness["voter"] == true, "{members}");
 }
@@ -173,7 +174,7 @@ fn https_get(address: SocketAddr, authority: &Path, path: &str) -> String {
         .with_root_certificates(roots)
         .with_no_client_auth();
     let stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(CONDITION_TIMEOUT)).unwrap();
+    stream.set_read_timeout(Some(CLUSTER_STATE_WAIT_TIMEOUT)).unwrap();
     let name = ServerName::from(address.ip());
     let mut stream = StreamOwned::new(ClientConnection::new(Arc::new(tls), name).unwrap(), stream);
     write!(stream, "GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n").unwrap();
@@ -195,7 +196,7 @@ fn replace_lb2(bed: &mut TestBed) {
     if bed.wait_for_owner() != "lb1" {
         bed.cluster.cli_expect_success("lb1", &["switchover", GROUP_NAME, "--to", "lb1"]).unwrap();
     }
-    let interface = bed.host("lb2").interface_on(SERVICE_SEGMENT).name.clone();
+    let interface = bed.host("lb2").interface_on_segment(SERVICE_SEGMENT).name.clone();
     let document = bed.cluster.cli_expect_success("lb1", &["export"]).unwrap().stdout;
     wait_until_all_backends_serve(bed);
     let load = RequestLoop::start(bed.client(), http_address(0), Duration::from_millis(5), RESPONSE_TIMEOUT);
@@ -208,7 +209,9 @@ fn replace_lb2(bed: &mut TestBed) {
             && s.cluster.leader.is_some_and(|id| id != 2)
             && (s.cluster.solo || s.cluster.members.len() > 2)
     };
-    bed.cluster.wait_for_status("lb1", "a leader other than lb2", CONDITION_TIMEOUT, has_new_leader).unwrap();
+    bed.cluster
+        .wait_for_status("lb1", "a leader other than lb2", CLUSTER_STATE_WAIT_TIMEOUT, has_new_leader)
+        .unwrap();
     let shown = bed.cluster.cli_expect_success("lb1", &["node", "invite", "lb2"]).unwrap().stdout;
     assert!(shown.contains("--replace lb2"), "{shown}");
     let code = create_join_code(bed, "2", "balancer");
@@ -223,21 +226,23 @@ fn replace_lb2(bed: &mut TestBed) {
     };
     // A node that was only down briefly cannot be replaced.
     bed.cluster.start("lb2").unwrap();
-    bed.cluster.wait_for_status("lb1", "lb2 to be back", CONDITION_TIMEOUT, |s| !silent(s)).unwrap();
+    bed.cluster.wait_for_status("lb1", "lb2 to be back", CLUSTER_STATE_WAIT_TIMEOUT, |s| !silent(s)).unwrap();
     let file = bed.cluster.node_file_path("lb2").to_owned();
     let aside = file.with_extension("aside");
     std::fs::rename(&file, &aside).unwrap();
     refused(bed, "lb2", &code, "is alive at");
     std::fs::rename(&aside, &file).unwrap();
     bed.cluster.kill_without_death_notice("lb2");
-    bed.cluster.wait_for_status("lb1", "a leader other than lb2", CONDITION_TIMEOUT, has_new_leader).unwrap();
+    bed.cluster
+        .wait_for_status("lb1", "a leader other than lb2", CLUSTER_STATE_WAIT_TIMEOUT, has_new_leader)
+        .unwrap();
     wipe_node(bed, "lb2");
     refused(bed, "lb9", &code, "no node lb9 to replace");
     refused(bed, "lb2", &code[1..], "invalid join code");
     // A port conflict is reported before the cluster is changed.
-    let taken = bed
-        .host("lb2")
-        .run(|| TcpListener::bind((bed.host("lb2").ipv4_address(CLUSTER_SEGMENT), 7803)).unwrap());
+    let taken = bed.host("lb2").run_in_namespace(|| {
+        TcpListener::bind((bed.host("lb2").ipv4_address(CLUSTER_SEGMENT), 7803)).unwrap()
+    });
     refused(bed, "lb2", &code, "7803 (TCP):");
     drop(taken);
     let ids = |s: &Status| s.cluster.members.iter().map(|m| (m.name.clone(), m.id)).collect::<Vec<_>>();
@@ -249,7 +254,7 @@ fn replace_lb2(bed: &mut TestBed) {
     wipe_node(bed, "lb2");
     run_setup(bed, "lb2", "lb2", &options).require_success("setup --replace").unwrap();
     bed.cluster.start("lb2").unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let status = bed.cluster.status("lb1").unwrap();
     let members = ids(&status);
     let new = members.iter().find(|(name, _)| name == "lb2").unwrap().1;
@@ -261,7 +266,7 @@ fn replace_lb2(bed: &mut TestBed) {
     assert_eq!((counts.failed, bed.wait_for_owner().as_str()), (0, "lb1"), "{counts:?}");
 
     // The new node can take over like the one that it replaced.
-    wait_for("the new standby to have the owner's flows", CONDITION_TIMEOUT, || {
+    wait_for("the new standby to have the owner's flows", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let behind =
             bed.cluster.status("lb1").unwrap().warning("standby_not_synchronised").map(|w| w.text.clone());
         behind.map_or(Ok(()), Err)
@@ -282,7 +287,7 @@ fn new_machine_replaces_a_dead_node_without_an_outage() {
 /// Raft configuration.
 #[test]
 fn new_machine_replaces_a_dead_node_in_a_pair() {
-    let topology = StandardTopology { balancers: 2, has_witness: false, ..StandardTopology::default() };
+    let topology = StandardTopology { balancer_count: 2, has_witness: false, ..StandardTopology::default() };
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, topology);
     let gateway = bed.client().ipv4_address(SERVICE_SEGMENT);
     for node in ["lb1", "lb2"] {

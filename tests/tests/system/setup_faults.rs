@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use komainu_lab::cluster::status::Status;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, CliOutput};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, CliOutput};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT};
 use komainu_tests::TestBed;
 
@@ -34,7 +34,7 @@ fn set_up_with_modified_command(
     change: impl Fn(&mut Command) + Sync,
 ) -> CliOutput {
     let args = setup_arguments(bed, node, node, options);
-    let output = bed.host(node).run(|| {
+    let output = bed.host(node).run_in_namespace(|| {
         let mut command = Command::new(binary);
         command.args(&args).stdin(Stdio::null());
         change(&mut command);
@@ -70,7 +70,7 @@ fn failed_setup_gives_advice_and_leaves_no_files() {
     );
     // The intended machine may use the join code again, but not with a different name.
     refused(&bed, "lb2", "lb9", &join, &["was used by lb2", "komainu node invite 2"]);
-    let empty = bed.host("lb2").run(|| {
+    let empty = bed.host("lb2").run_in_namespace(|| {
         Command::new("ip")
             .args(["link", "add", "empty0", "type", "veth", "peer", "name", "empty1"])
             .status()
@@ -81,9 +81,9 @@ fn failed_setup_gives_advice_and_leaves_no_files() {
     let without = ["--join", &good, "--interface", "empty0"];
     refused(&bed, "lb2", "lb2", &without, &["empty0 has no address", &interface]);
     for port in [7800, 7801, 7803] {
-        let listener = bed
-            .host("lb2")
-            .run(|| TcpListener::bind((bed.host("lb2").ipv4_address(CLUSTER_SEGMENT), port)).unwrap());
+        let listener = bed.host("lb2").run_in_namespace(|| {
+            TcpListener::bind((bed.host("lb2").ipv4_address(CLUSTER_SEGMENT), port)).unwrap()
+        });
         refused(&bed, "lb2", "lb2", &join, &[&format!("{port} (TCP):"), "find it with `ss -lpn`"]);
         drop(listener);
     }
@@ -96,7 +96,7 @@ fn failed_setup_gives_advice_and_leaves_no_files() {
         assert_eq!(list_node_files(&bed, node), [] as [PathBuf; 0]);
     }
     bed.cluster.start("lb1").unwrap();
-    bed.cluster.wait_for_status("lb1", "the node to respond", CONDITION_TIMEOUT, |_| true).unwrap();
+    bed.cluster.wait_for_status("lb1", "the node to respond", CLUSTER_STATE_WAIT_TIMEOUT, |_| true).unwrap();
     // A join code expires when the daemon that issued it exits.
     let output = run_setup(&bed, "lb2", "lb2", &join);
     assert!(output.stderr.contains("does not know this code"), "{output:?}");
@@ -116,7 +116,9 @@ fn failed_setup_gives_advice_and_leaves_no_files() {
     assert!(authority("lb1") == authority("lb2"));
     bed.cluster.start("lb2").unwrap();
     let present = |s: &Status| s.cluster.members.iter().filter(|m| m.alive).count() == 2;
-    bed.cluster.wait_for_status("lb1", "the second balancer to join", CONDITION_TIMEOUT, present).unwrap();
+    bed.cluster
+        .wait_for_status("lb1", "the second balancer to join", CLUSTER_STATE_WAIT_TIMEOUT, present)
+        .unwrap();
 }
 
 /// The machine's network has never been configured.
@@ -195,7 +197,7 @@ fn interrupted_setup_can_be_run_again() {
     let bed = unconfigured_test_bed();
     let file = bed.cluster.node_file_path("lb1").to_owned();
     let unfinished = file.with_file_name("setup.unfinished");
-    let interface = bed.host("lb1").interface_on(SERVICE_SEGMENT).name.clone();
+    let interface = bed.host("lb1").interface_on_segment(SERVICE_SEGMENT).name.clone();
     let own = bed.cluster.cluster_address("lb1").to_string();
     let options = ["--interface", &interface, "--listen", &own];
     let args = setup_arguments(&bed, "lb1", "lb1", &options);
@@ -203,7 +205,7 @@ fn interrupted_setup_can_be_run_again() {
     for until in [&unfinished, &file] {
         let mut killed = false;
         for _ in 0..20 {
-            let mut child = bed.host("lb1").run(|| {
+            let mut child = bed.host("lb1").run_in_namespace(|| {
                 let mut command = Command::new(bed.cluster.binary());
                 command.args(&args).stdin(Stdio::null()).stderr(Stdio::null()).stdout(Stdio::null());
                 command.spawn().unwrap()

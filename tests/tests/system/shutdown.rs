@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::os::unix::net::UnixStream;
 
-use komainu_lab::cluster::CONDITION_TIMEOUT;
+use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_tests::{MachineUsage, TestBed};
 use nix::sys::signal::Signal;
 
@@ -21,18 +21,21 @@ fn second_signal_terminates_the_node_immediately() {
         let head = "POST /v1/Status HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\ncontent-length: 2\r\n\r\n";
         unfinished.write_all(head.as_bytes()).unwrap();
         for other in bed.cluster.node_names().iter().filter(|n| **n != owner) {
-            bed.cluster.signal(other, Signal::SIGSTOP);
+            bed.cluster.send_signal_to_node(other, Signal::SIGSTOP);
         }
-        bed.cluster.signal(&owner, first);
-        bed.cluster.wait_for_log_line(&owner, &["stopping: handing over"], CONDITION_TIMEOUT).unwrap();
-        bed.cluster.signal(&owner, second);
-        let status = bed.cluster.process(&owner).wait(CONDITION_TIMEOUT).expect("the node should exit");
+        bed.cluster.send_signal_to_node(&owner, first);
+        bed.cluster
+            .wait_for_log_line(&owner, &["stopping: handing over"], CLUSTER_STATE_WAIT_TIMEOUT)
+            .unwrap();
+        bed.cluster.send_signal_to_node(&owner, second);
+        let status =
+            bed.cluster.node_process(&owner).wait(CLUSTER_STATE_WAIT_TIMEOUT).expect("the node should exit");
         let log = bed.cluster.node_log(&owner);
         assert_eq!(status.code(), Some(1), "{log}");
         assert!(log.contains("received a second signal"), "{log}");
         assert!(!log.contains("exiting anyway"), "{log}");
         for other in bed.cluster.node_names().iter().filter(|n| **n != owner) {
-            bed.cluster.signal(other, Signal::SIGCONT);
+            bed.cluster.send_signal_to_node(other, Signal::SIGCONT);
         }
     }
 }

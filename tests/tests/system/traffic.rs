@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, Status, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, Status, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, ECHO_PORT, HTTP_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::{download, send_requests};
@@ -13,13 +13,15 @@ use komainu_lab::traffic::ping::ping;
 use komainu_lab::traffic::pinger::Pingers;
 use komainu_lab::traffic::stream::{StreamSpec, UdpStream};
 use komainu_lab::{Host, Lab};
-use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, web_document, with_tolerant_checks};
+use komainu_tests::{
+    MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, web_document, with_tolerant_health_checks,
+};
 
 const SYSLOG_PORT: u16 = 514;
 /// Enough UDP flows that each of three backends gets some. A given backend gets none in only one of
 /// 10⁸ runs.
-pub(crate) const UDP_FLOWS: usize = 48;
-pub(crate) const MODES: [&str; 3] = ["nat", "nat-transparent", "dsr"];
+pub(crate) const UDP_FLOW_COUNT: usize = 48;
+pub(crate) const FORWARDING_MODES: [&str; 3] = ["nat", "nat-transparent", "dsr"];
 /// Returns the HTTP and echo ports of a mode's services. `dsr` cannot translate ports, so it uses
 /// the backends' ports.
 pub(crate) const fn ports_for_mode(mode: &str) -> (u16, u16) {
@@ -31,17 +33,17 @@ pub(crate) const fn ports_for_mode(mode: &str) -> (u16, u16) {
 }
 
 pub(crate) const TOPOLOGY_WITH_INSIDE_AND_ROUTER: StandardTopology = StandardTopology {
-    service_backends: 3,
-    inside_backends: 2,
+    service_segment_backend_count: 3,
+    inside_segment_backend_count: 2,
     has_remote_client: true,
-    balancers: 2,
+    balancer_count: 2,
     has_witness: true,
 };
 
 /// Returns HTTP, TCP echo and UDP echo services for every mode and address family.
-pub(crate) fn all_modes_document(lab: &Lab) -> Document {
-    let mut document = Document::default().with_group(standard::web_group(lab));
-    for mode in MODES {
+pub(crate) fn all_modes_document(lab: &Lab) -> ClusterConfigBuilder {
+    let mut document = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
+    for mode in FORWARDING_MODES {
         let (http, echo) = ports_for_mode(mode);
         let backend_http = if mode == "dsr" { HTTP_PORT } else { BACKEND_HTTP_PORT };
         for (family, word) in ["v4", "v6"].into_iter().enumerate() {
@@ -67,10 +69,10 @@ pub(crate) fn all_modes_document(lab: &Lab) -> Document {
 }
 
 /// Makes the health checks of every service tolerate a busy test machine
-/// ([`with_tolerant_checks`]).
-pub(crate) fn with_lenient_health_checks(mut document: Document) -> Document {
+/// ([`with_tolerant_health_checks`]).
+pub(crate) fn with_lenient_health_checks(mut document: ClusterConfigBuilder) -> ClusterConfigBuilder {
     for service in document.services_mut() {
-        *service = with_tolerant_checks(service.clone());
+        *service = with_tolerant_health_checks(service.clone());
     }
     document
 }
@@ -80,7 +82,7 @@ pub(crate) fn with_lenient_health_checks(mut document: Document) -> Document {
 /// then.
 pub(crate) fn wait_for_backends(client: &Host, at: SocketAddr, count: usize) {
     let mut seen = BTreeSet::new();
-    wait_for(&format!("{count} backends to respond at {at}"), CONDITION_TIMEOUT, || {
+    wait_for(&format!("{count} backends to respond at {at}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
         let counts = send_requests(client, at, 6, RESPONSE_TIMEOUT);
         seen.extend(counts.per_backend.keys().cloned());
         if seen.len() == count { Ok(()) } else { Err(format!("{seen:?}, {counts:?}")) }
@@ -90,14 +92,18 @@ pub(crate) fn wait_for_backends(client: &Host, at: SocketAddr, count: usize) {
 
 /// Waits until the owner forwards to every backend of [`all_modes_document`].
 pub(crate) fn wait_for_all_modes(client: &Host) {
-    for mode in MODES {
+    for mode in FORWARDING_MODES {
         for family in [0, 1] {
-            wait_for_backends(client, (vip(family), ports_for_mode(mode).0).into(), backend_count(mode));
+            wait_for_backends(
+                client,
+                (vip(family), ports_for_mode(mode).0).into(),
+                backend_count_for_mode(mode),
+            );
         }
     }
 }
 
-fn backend_count(mode: &str) -> usize {
+fn backend_count_for_mode(mode: &str) -> usize {
     if mode == "nat-transparent" { 2 } else { 3 }
 }
 
@@ -105,7 +111,7 @@ fn backend_count(mode: &str) -> usize {
 /// [`web_document`].
 pub(crate) fn start_forwarding_cluster(
     machine: MachineUsage,
-    document: impl FnOnce(&Lab) -> Document,
+    document: impl FnOnce(&Lab) -> ClusterConfigBuilder,
 ) -> TestBed {
     let bed = TestBed::start(machine, StandardTopology::default(), document);
     for family in [0, 1] {
@@ -137,7 +143,7 @@ pub(crate) fn assert_fragmented_datagrams_are_answered(client: &Host, at: Socket
     const DATAGRAM_LEN: usize = 4000;
     let any: IpAddr = if at.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let open = |_: u8| {
-        let socket = client.run(|| UdpSocket::bind((any, 0))).unwrap();
+        let socket = client.run_in_namespace(|| UdpSocket::bind((any, 0))).unwrap();
         socket.connect(at).unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
         socket
@@ -164,9 +170,9 @@ pub(crate) fn assert_fragmented_datagrams_are_answered(client: &Host, at: Socket
 /// Tests every mode, address family and protocol from `client`. Each service must reach all of its
 /// backends.
 fn check_all_services(bed: &TestBed, client: &Host) {
-    for mode in MODES {
+    for mode in FORWARDING_MODES {
         let (http, echo) = ports_for_mode(mode);
-        let backends = backend_count(mode);
+        let backends = backend_count_for_mode(mode);
         for family in [0, 1] {
             let what = format!("{mode} to {} from {}", vip(family), client.name());
             let counts = send_requests(client, (vip(family), http).into(), 60, RESPONSE_TIMEOUT);
@@ -176,16 +182,20 @@ fn check_all_services(bed: &TestBed, client: &Host) {
             let at: SocketAddr = (vip(family), echo).into();
             let talks = Pingers::start(client, at, 4, Duration::from_millis(2), RESPONSE_TIMEOUT)
                 .unwrap_or_else(|e| panic!("{what}: {e}"));
-            assert!(talks.wait_for_replies(20, CONDITION_TIMEOUT), "{what}: {:?}", talks.report());
+            assert!(talks.wait_for_replies(20, CLUSTER_STATE_WAIT_TIMEOUT), "{what}: {:?}", talks.report());
             let ends = talks.stop();
             assert!(ends.iter().all(|c| c.error.is_none()), "{what}: {ends:?}");
 
-            let spec = StreamSpec { flow_count: UDP_FLOWS, ..StreamSpec::default() };
+            let spec = StreamSpec { flow_count: UDP_FLOW_COUNT, ..StreamSpec::default() };
             let stream = UdpStream::start(client, at, spec).unwrap();
-            assert!(stream.wait_for_replies(300, CONDITION_TIMEOUT), "{what}: {:?}", stream.report());
+            assert!(
+                stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT),
+                "{what}: {:?}",
+                stream.report()
+            );
             let report = stream.stop();
             assert_eq!(report.per_backend.len(), backends, "{what}: {report:?}");
-            assert!(report.lost() * 20 <= report.sent, "{what}: {report:?}");
+            assert!(report.lost_datagrams() * 20 <= report.sent, "{what}: {report:?}");
             assert_eq!(report.duplicates, 0, "{what}: {report:?}");
         }
     }
@@ -200,12 +210,12 @@ fn every_mode_forwards_tcp_and_udp_over_ipv4_and_ipv6() {
 
 fn download_of_100_mib_arrives_intact_in_every_mode() {
     let bed = start_all_modes_cluster();
-    for mode in MODES {
+    for mode in FORWARDING_MODES {
         for family in [0, 1] {
             let at: SocketAddr = (vip(family), ports_for_mode(mode).0).into();
             let took = bed
                 .client()
-                .run(|| download(at, 100 << 20, Duration::from_secs(60)))
+                .run_in_namespace(|| download(at, 100 << 20, Duration::from_secs(60)))
                 .unwrap_or_else(|e| panic!("{mode} to {at}: {e}"));
             println!("{mode} {at}: 100 MiB in {took:?}");
         }
@@ -222,7 +232,7 @@ fn vip_answers_icmp_echo_requests() {
         for family in [0, 1] {
             for size in [0, 56, 1400] {
                 bed.host(from)
-                    .run(|| ping(vip(family), 1, size, RESPONSE_TIMEOUT))
+                    .run_in_namespace(|| ping(vip(family), 1, size, RESPONSE_TIMEOUT))
                     .unwrap_or_else(|e| panic!("{size} bytes from {from} to {}: {e}", vip(family)));
             }
         }
@@ -231,7 +241,7 @@ fn vip_answers_icmp_echo_requests() {
 
 fn fragmented_datagrams_are_answered_in_every_mode() {
     let bed = start_all_modes_cluster();
-    for mode in MODES {
+    for mode in FORWARDING_MODES {
         for family in [0, 1] {
             let at: SocketAddr = (vip(family), ports_for_mode(mode).1).into();
             assert_fragmented_datagrams_are_answered(bed.client(), at, 8);
@@ -246,9 +256,11 @@ fn fragmented_datagrams_are_answered_in_every_mode() {
             if client.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         let count = || bed.cluster.status(&owner).unwrap().drops["not_routed"];
         let before = count();
-        wait_for("the unrouted datagram to be counted", CONDITION_TIMEOUT, || {
+        wait_for("the unrouted datagram to be counted", CLUSTER_STATE_WAIT_TIMEOUT, || {
             server
-                .run(|| UdpSocket::bind((any, 0)).unwrap().send_to(b"what time is it?", (client, 123)))
+                .run_in_namespace(|| {
+                    UdpSocket::bind((any, 0)).unwrap().send_to(b"what time is it?", (client, 123))
+                })
                 .unwrap();
             if count() > before { Ok(()) } else { Err(format!("the counter is still {before}")) }
         })
@@ -264,21 +276,21 @@ fn per_datagram_scheduling_spreads_one_sender_over_all_backends() {
             extra_toml: "udp_flows = \"datagram\"".to_owned(),
             ..standard::standard_service(lab, mode, vip(0), port, "udp", mode, ECHO_PORT)
         };
-        Document::default()
+        ClusterConfigBuilder::default()
             .with_group(standard::web_group(lab))
-            .with_service(with_tolerant_checks(service("dsr", ECHO_PORT)))
-            .with_service(with_tolerant_checks(service("nat", SYSLOG_PORT)))
+            .with_service(with_tolerant_health_checks(service("dsr", ECHO_PORT)))
+            .with_service(with_tolerant_health_checks(service("nat", SYSLOG_PORT)))
     });
     let spec = StreamSpec { flow_count: 1, ..StreamSpec::default() };
     let stream = UdpStream::start(bed.client(), (vip(0), ECHO_PORT).into(), spec).unwrap();
-    assert!(stream.wait_for_replies(1000, CONDITION_TIMEOUT), "{:?}", stream.report());
+    assert!(stream.wait_for_replies(1000, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
     let report = stream.stop();
     // Compare with the number of answered datagrams, because a busy machine loses some.
     let least = report.per_backend.values().min().copied().unwrap_or_default();
     assert!(report.per_backend.len() == 3 && least * 4 > report.answered, "{report:?}");
 
     // Syslog traffic gets no replies.
-    let sender = bed.client().run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))).unwrap();
+    let sender = bed.client().run_in_namespace(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))).unwrap();
     sender.connect((vip(0), SYSLOG_PORT)).unwrap();
     for _ in 0..300 {
         sender.send(b"<13>a message").unwrap();
@@ -292,7 +304,7 @@ fn per_datagram_scheduling_spreads_one_sender_over_all_backends() {
         .wait_for_status(
             &owner,
             "every backend to get a share of the log messages",
-            CONDITION_TIMEOUT,
+            CLUSTER_STATE_WAIT_TIMEOUT,
             spread,
         )
         .unwrap();
@@ -303,7 +315,7 @@ fn packets_are_counted_for_each_backend_that_received_them() {
     let owner = bed.wait_for_owner();
     let counts = send_requests(bed.client(), komainu_tests::http_address(0), 30, RESPONSE_TIMEOUT);
     assert_eq!(counts.failed, 0, "{counts:?}");
-    wait_for("counters to show the requests", CONDITION_TIMEOUT, || {
+    wait_for("counters to show the requests", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let status = bed.cluster.status(&owner).map_err(|e| e.to_string())?;
         let counted: Vec<_> = counts
             .per_backend

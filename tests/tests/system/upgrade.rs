@@ -4,10 +4,12 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, find_test_binary, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, find_test_binary, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT};
 use komainu_lab::traffic::http::RequestLoop;
-use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address, vip, with_tolerant_checks};
+use komainu_tests::{
+    MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address, vip, with_tolerant_health_checks,
+};
 
 use crate::cluster::{start_with_lenient_health_checks, web_config_with_lenient_checks};
 
@@ -16,8 +18,8 @@ fn upgrade_hands_over_the_vip_and_waits_until_the_restarted_node_has_caught_up()
     let mut bed = start_with_lenient_health_checks(MachineUsage::Shared);
     let owner = bed.wait_for_owner();
     // `upgrade --check` passes only after the standby has received the owner's flows.
-    let plan = wait_for("the upgrade check to pass", CONDITION_TIMEOUT, || {
-        let plan = bed.cluster.cli("wit", &["upgrade", "--check"]).unwrap();
+    let plan = wait_for("the upgrade check to pass", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        let plan = bed.cluster.run_cli_on_node("wit", &["upgrade", "--check"]).unwrap();
         if plan.status.success() { Ok(plan.stdout) } else { Err(plan.stderr) }
     })
     .unwrap();
@@ -28,8 +30,8 @@ fn upgrade_hands_over_the_vip_and_waits_until_the_restarted_node_has_caught_up()
     // release can read revoked certificates and `expected_backends`, but not `track`.
     assert!(!plan.contains("downgrade is not possible"), "{plan}");
     let check_plan = |bed: &TestBed| {
-        wait_for("the upgrade check to pass", CONDITION_TIMEOUT, || {
-            let plan = bed.cluster.cli("lb1", &["upgrade", "--check"]).unwrap();
+        wait_for("the upgrade check to pass", CLUSTER_STATE_WAIT_TIMEOUT, || {
+            let plan = bed.cluster.run_cli_on_node("lb1", &["upgrade", "--check"]).unwrap();
             if plan.status.success() { Ok(plan.stdout) } else { Err(plan.stderr) }
         })
         .unwrap()
@@ -38,19 +40,20 @@ fn upgrade_hands_over_the_vip_and_waits_until_the_restarted_node_has_caught_up()
     let lab = &bed.cluster.lab;
     let mut service = standard::standard_service(lab, "extra", vip(0), 8081, "tcp", "nat", BACKEND_HTTP_PORT);
     service.extra_toml = "expected_backends = 1".to_owned();
-    let document = web_config_with_lenient_checks(lab).with_service(with_tolerant_checks(service)).to_toml();
+    let document =
+        web_config_with_lenient_checks(lab).with_service(with_tolerant_health_checks(service)).to_toml();
     for (group_setting, obstacle) in [
         ("", None),
         ("track = [{ type = \"icmp\" }]\n", Some("is in the active configuration")),
         ("", Some("stays in the history")),
     ] {
         let text = document.replacen("[[group]]\n", &format!("[[group]]\n{group_setting}"), 1);
-        bed.cluster.try_apply("lb1", &text).unwrap().require_success("apply").unwrap();
+        bed.cluster.try_apply_config("lb1", &text).unwrap().require_success("apply").unwrap();
         let plan = check_plan(&bed);
         assert_eq!(plan.contains("downgrade is not possible"), obstacle.is_some(), "{plan}");
         assert!(obstacle.is_none_or(|text| plan.contains("groups[].track") && plan.contains(text)), "{plan}");
     }
-    bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 
     let load = RequestLoop::start(bed.client(), http_address(0), Duration::from_millis(5), RESPONSE_TIMEOUT);
     let dir = bed.cluster.node_file_path(&owner).parent().unwrap().to_owned();
@@ -67,13 +70,13 @@ fn upgrade_hands_over_the_vip_and_waits_until_the_restarted_node_has_caught_up()
     let text = || std::fs::read_to_string(&log).unwrap_or_default();
     // The lab has no systemd, so the command asks the operator to restart the daemon and waits.
     bed.wait_for_owner_other_than(&owner);
-    wait_for("the request to restart the daemon", CONDITION_TIMEOUT, || {
+    wait_for("the request to restart the daemon", CLUSTER_STATE_WAIT_TIMEOUT, || {
         if text().contains("restart it now") { Ok(()) } else { Err(text()) }
     })
     .unwrap();
-    bed.cluster.terminate(&owner, CONDITION_TIMEOUT).unwrap();
+    bed.cluster.terminate(&owner, CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.cluster.start(&owner).unwrap();
-    let ended = upgrade.wait(CONDITION_TIMEOUT);
+    let ended = upgrade.wait(CLUSTER_STATE_WAIT_TIMEOUT);
     assert!(ended.is_some_and(|status| status.success()), "{ended:?}: {}", text());
     assert!(text().contains("has caught up with the cluster"), "{}", text());
     let counts = load.take_counts();
@@ -81,14 +84,14 @@ fn upgrade_hands_over_the_vip_and_waits_until_the_restarted_node_has_caught_up()
 
     // Regression test: once one node ran a different build of the same version, all nodes were
     // reported to run that build.
-    let version: serde_json::Value = bed.cluster.cli_json("lb1", &["version"]).unwrap();
+    let version: serde_json::Value = bed.cluster.run_cli_and_parse_json("lb1", &["version"]).unwrap();
     let build = version["node_build"].as_str().unwrap();
     bed.cluster.set_node_binary("wit", Some(copy_binary_with_build_id(&bed, build)));
-    bed.cluster.terminate("wit", CONDITION_TIMEOUT).unwrap();
+    bed.cluster.terminate("wit", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     bed.cluster.start("wit").unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
-    let plan = wait_for("the witness to be next", CONDITION_TIMEOUT, || {
-        let plan = bed.cluster.cli("lb1", &["upgrade", "--check"]).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    let plan = wait_for("the witness to be next", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        let plan = bed.cluster.run_cli_on_node("lb1", &["upgrade", "--check"]).unwrap();
         if plan.stdout.contains("next: on wit") { Ok(plan.stdout) } else { Err(format!("{plan:?}")) }
     })
     .unwrap();
@@ -115,12 +118,12 @@ fn upgrade_is_rejected_while_another_node_is_down() {
     let standby = bed.other_balancer(&owner);
     bed.cluster.sigkill(&standby);
     bed.cluster
-        .wait_for_status(&owner, "the standby to be unreachable", CONDITION_TIMEOUT, |s| {
+        .wait_for_status(&owner, "the standby to be unreachable", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
             s.cluster.members.iter().any(|m| m.name == standby && !m.alive)
         })
         .unwrap();
     for args in [&["upgrade"][..], &["upgrade", "--check"]] {
-        let refused = bed.cluster.cli(&owner, args).unwrap();
+        let refused = bed.cluster.run_cli_on_node(&owner, args).unwrap();
         assert_eq!(refused.status.code(), Some(1), "{refused:?}");
         assert!(refused.stderr.contains(&format!("node {standby} is unreachable")), "{refused:?}");
     }

@@ -29,9 +29,9 @@ fn detected_pause_ends_all_leases_before_any_other_output() {
     assert!(p.has_urgent_output() && !answers_for_any_group(&p, at_ms(305)));
     let out = drain_outputs(&mut p);
     assert!(is_cleared_lease(&out[0]), "{out:?}");
-    assert!(out.iter().all(|o| !matches!(o, Output::Announce { .. })), "{out:?}");
+    assert!(out.iter().all(|o| !matches!(o, Output::AnnounceVips { .. })), "{out:?}");
     let next_beat = heartbeat_sent_to(&out, 2).expect("expected an immediate heartbeat");
-    assert_eq!((&next_beat.held_leases[..], next_beat.contact_deadline), (&[][..], None));
+    assert_eq!((&next_beat.held_leases[..], next_beat.leader_contact_deadline), (&[][..], None));
     assert_eq!(p.lease_expires_at(), Instant::default());
     assert!(
         !p.may_vote(at_ms(379)),
@@ -58,7 +58,7 @@ fn heartbeats_with_equal_timestamps_are_accepted_unless_identical() {
     assert!(heartbeat_sent_to(&drain_outputs(&mut p), 2).is_some());
     assert_eq!(
         p.handle_heartbeat(node_address(2), leader_heartbeat(2, 4, at_ms(300)), at_ms(303)),
-        Err(IgnoreReason::Outdated)
+        Err(HeartbeatIgnoreReason::Outdated)
     );
 }
 
@@ -73,10 +73,10 @@ fn new_acknowledgement_restores_the_lease_after_a_pause() {
     assert!(
         p.is_leading() && answers_for_any_group(&p, at_ms(384)) && !answers_for_any_group(&p, at_ms(385))
     );
-    assert!(drain_outputs(&mut p).contains(&Output::Announce { group: GROUP }));
+    assert!(drain_outputs(&mut p).contains(&Output::AnnounceVips { group: TEST_GROUP_ID }));
     // Node 2's clock was 1 ms behind and is now 45 ms ahead.
     let lasted = p.take_pause_duration().expect("the length of the pause should be known");
-    assert!((ms(40)..=ms(50)).contains(&lasted), "{lasted:?}");
+    assert!((duration_ms(40)..=duration_ms(50)).contains(&lasted), "{lasted:?}");
     assert_eq!(p.take_pause_duration(), None, "a pause must be reported only once");
     // The new clock offset does not count as another pause.
     receive_heartbeat(&mut p, heartbeat_from(2, at_ms(371)), at_ms(326));
@@ -88,8 +88,12 @@ fn follower_ignores_grants_from_before_its_pause() {
     let mut p = test_node(2);
     assign_group(&mut p, 2, 1);
     let grant = |stamp, sent| Heartbeat {
-        grants: vec![OWNERSHIP_EPOCH_1],
-        contact_deadline: Some(ContactDeadline { instance_id: 102, base_time: stamp, valid_for: ms(70) }),
+        lease_grants: vec![OWNERSHIP_EPOCH_1],
+        leader_contact_deadline: Some(LeaderContactDeadline {
+            instance_id: 102,
+            receiver_heartbeat_sent_at: stamp,
+            valid_for: duration_ms(70),
+        }),
         ..leader_heartbeat(1, 4, sent)
     };
     receive_heartbeat(&mut p, grant(at_ms(300), at_ms(301)), at_ms(302));
@@ -129,7 +133,7 @@ fn network_delay_and_peer_restarts_are_not_detected_as_pauses() {
         at_ms(4_000),
     );
     receive_heartbeat(&mut p, Heartbeat { sent_at: at_ms(1_000_010), ..other }, at_ms(4_010));
-    assert_eq!(p.pause_count(), 0);
+    assert_eq!(p.machine_pause_count(), 0);
 }
 
 /// The clocks drift apart at chrony's maximum slew rate for ten minutes.
@@ -141,7 +145,7 @@ fn clock_slewing_is_not_detected_as_a_pause() {
         let theirs = at_ms(302 + beats * 20 * 1_083_333 / 916_667);
         receive_heartbeat(&mut p, ack_heartbeat(2, theirs, 1, 4, Instant(now.0 - 1_000_000)), now);
     }
-    assert_eq!(p.pause_count(), 0);
+    assert_eq!(p.machine_pause_count(), 0);
 }
 
 #[test]
@@ -156,7 +160,7 @@ fn jumping_peer_clock_is_rate_limited_and_reported() {
         drain_outputs(&mut p);
         receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(theirs), 1, 4, Instant(now.0 - 1_000_000)), now);
     }
-    assert!(p.pause_count() <= 60 + 120, "{}", p.pause_count());
+    assert!(p.machine_pause_count() <= 60 + 120, "{}", p.machine_pause_count());
     assert!(
         p.warnings().iter().any(|n| n.code() == "clock_jumps" && n.subject() == "2"),
         "{:?}",
@@ -175,7 +179,7 @@ fn heartbeat_from_a_successor_ends_the_lease() {
     receive_heartbeat(
         &mut p,
         Heartbeat {
-            held_leases: vec![(GroupOwnership { group: GROUP, epoch: 2 }, ms(60))],
+            held_leases: vec![(GroupOwnership { group: TEST_GROUP_ID, ownership_epoch: 2 }, duration_ms(60))],
             ..heartbeat_from(3, at_ms(302))
         },
         at_ms(303),
@@ -184,7 +188,10 @@ fn heartbeat_from_a_successor_ends_the_lease() {
     let mut p = owner_node();
     receive_heartbeat(
         &mut p,
-        Heartbeat { held_leases: vec![(OWNERSHIP_EPOCH_1, ms(60))], ..heartbeat_from(3, at_ms(302)) },
+        Heartbeat {
+            held_leases: vec![(OWNERSHIP_EPOCH_1, duration_ms(60))],
+            ..heartbeat_from(3, at_ms(302))
+        },
         at_ms(303),
     );
     assert!(answers_for_any_group(&p, at_ms(303)), "a lease under the same epoch must not end this one");
@@ -198,12 +205,12 @@ fn ignored_heartbeat_from_a_successor_still_ends_the_lease() {
     let started_meanwhile = |b: Heartbeat| Heartbeat { instance_id: 999, ..b };
     let mut p = owner_node();
     let first = started_meanwhile(leader_heartbeat(2, 5, at_ms(303)));
-    assert_eq!(p.handle_heartbeat(node_address(2), first, at_ms(303)), Err(IgnoreReason::Outdated));
+    assert_eq!(p.handle_heartbeat(node_address(2), first, at_ms(303)), Err(HeartbeatIgnoreReason::Outdated));
     assert!(p.has_urgent_output() && !answers_for_any_group(&p, at_ms(303)));
     let mut p = owner_node();
-    let held = vec![(GroupOwnership { group: GROUP, epoch: 2 }, ms(60))];
+    let held = vec![(GroupOwnership { group: TEST_GROUP_ID, ownership_epoch: 2 }, duration_ms(60))];
     let first = started_meanwhile(Heartbeat { held_leases: held, ..heartbeat_from(2, at_ms(303)) });
-    assert_eq!(p.handle_heartbeat(node_address(2), first, at_ms(303)), Err(IgnoreReason::Outdated));
+    assert_eq!(p.handle_heartbeat(node_address(2), first, at_ms(303)), Err(HeartbeatIgnoreReason::Outdated));
     assert!(p.has_urgent_output() && !answers_for_any_group(&p, at_ms(303)));
 }
 
@@ -213,13 +220,20 @@ fn ignored_heartbeat_from_a_successor_still_ends_the_lease() {
 fn grants_of_the_previous_leader_are_ignored_after_an_election() {
     let elected = Heartbeat { instance_id: 999, ..leader_heartbeat(2, 5, at_ms(303)) };
     let mut p = owner_node();
-    assert_eq!(p.handle_heartbeat(node_address(2), elected.clone(), at_ms(303)), Err(IgnoreReason::Outdated));
+    assert_eq!(
+        p.handle_heartbeat(node_address(2), elected.clone(), at_ms(303)),
+        Err(HeartbeatIgnoreReason::Outdated)
+    );
     receive_heartbeat(&mut p, heartbeat_from(3, at_ms(304)), at_ms(304));
     assert!(!answers_for_any_group(&p, at_ms(304)), "the previous leader must not renew its own lease");
 
     let grant = |stamp, sent| Heartbeat {
-        grants: vec![OWNERSHIP_EPOCH_1],
-        contact_deadline: Some(ContactDeadline { instance_id: 102, base_time: stamp, valid_for: ms(70) }),
+        lease_grants: vec![OWNERSHIP_EPOCH_1],
+        leader_contact_deadline: Some(LeaderContactDeadline {
+            instance_id: 102,
+            receiver_heartbeat_sent_at: stamp,
+            valid_for: duration_ms(70),
+        }),
         ..leader_heartbeat(1, 4, sent)
     };
     let mut p = test_node(2);
@@ -228,7 +242,10 @@ fn grants_of_the_previous_leader_are_ignored_after_an_election() {
     receive_heartbeat(&mut p, grant(at_ms(300), at_ms(301)), at_ms(302));
     assert!(answers_for_any_group(&p, at_ms(302)));
     let elected = Heartbeat { instance_id: 999, ..leader_heartbeat(3, 5, at_ms(303)) };
-    assert_eq!(p.handle_heartbeat(node_address(3), elected, at_ms(303)), Err(IgnoreReason::Outdated));
+    assert_eq!(
+        p.handle_heartbeat(node_address(3), elected, at_ms(303)),
+        Err(HeartbeatIgnoreReason::Outdated)
+    );
     receive_heartbeat(&mut p, grant(at_ms(302), at_ms(304)), at_ms(304));
     assert!(!answers_for_any_group(&p, at_ms(304)), "a grant from the previous leader must be ignored");
 }
@@ -243,7 +260,7 @@ fn late_heartbeat_from_an_earlier_process_does_not_hide_a_pause() {
     let late = ack_heartbeat(2, at_ms(302), 1, 4, at_ms(301));
     let _ = p.handle_heartbeat(node_address(2), late, at_ms(502));
     let _ = p.handle_heartbeat(node_address(2), restarted(heartbeat_from(2, at_ms(603))), at_ms(503));
-    assert_eq!(p.pause_count(), 1, "the pause of 100 ms must be detected");
+    assert_eq!(p.machine_pause_count(), 1, "the pause of 100 ms must be detected");
 }
 
 /// Regression test from the simulation: after a pause, the node kept the groups that the first
@@ -252,12 +269,12 @@ fn late_heartbeat_from_an_earlier_process_does_not_hide_a_pause() {
 fn unnoticed_loss_of_one_group_ends_all_leases() {
     const OTHER_GROUP: GroupId = GroupId(2);
     let mut p = leader_node();
-    let a = Assignment { owner: Some(NodeId(1)), epoch: 1, log_index: 5 };
-    p.set_assignments([(GROUP, a), (OTHER_GROUP, a)].into(), 5);
-    p.set_installed_index(5, at_ms(300));
+    let a = GroupOwnerAssignment { owner: Some(NodeId(1)), ownership_epoch: 1, log_index: 5 };
+    p.set_assignments([(TEST_GROUP_ID, a), (OTHER_GROUP, a)].into(), 5);
+    p.set_installed_tables_log_index(5, at_ms(300));
     receive_heartbeat(&mut p, ack_heartbeat(3, at_ms(300), 1, 4, at_ms(299)), at_ms(301));
     assert_eq!(p.leases().filter(|(_, l)| l.answer_arp_until > at_ms(301)).count(), 2);
-    let held = vec![(GroupOwnership { group: OTHER_GROUP, epoch: 2 }, ms(60))];
+    let held = vec![(GroupOwnership { group: OTHER_GROUP, ownership_epoch: 2 }, duration_ms(60))];
     receive_heartbeat(&mut p, Heartbeat { held_leases: held, ..heartbeat_from(2, at_ms(302)) }, at_ms(303));
     assert!(p.has_urgent_output() && !answers_for_any_group(&p, at_ms(303)));
 }
@@ -280,12 +297,12 @@ fn addresses_are_announced_again_when_the_former_owner_returns() {
     receive_heartbeat(&mut p, ack_heartbeat(3, at_ms(400), 1, 4, at_ms(399)), at_ms(401));
     assign_group(&mut p, 1, 2);
     receive_heartbeat(&mut p, ack_heartbeat(3, at_ms(420), 1, 4, at_ms(419)), at_ms(421));
-    assert!(drain_outputs(&mut p).contains(&Output::Announce { group: GROUP }));
+    assert!(drain_outputs(&mut p).contains(&Output::AnnounceVips { group: TEST_GROUP_ID }));
     let announces = |p: &mut LeaseCore, b: Heartbeat, now| {
         receive_heartbeat(p, b, now);
-        drain_outputs(p).contains(&Output::Announce { group: GROUP })
+        drain_outputs(p).contains(&Output::AnnounceVips { group: TEST_GROUP_ID })
     };
-    let held = vec![(OWNERSHIP_EPOCH_1, ms(60))];
+    let held = vec![(OWNERSHIP_EPOCH_1, duration_ms(60))];
     assert!(
         !announces(&mut p, Heartbeat { held_leases: held, ..heartbeat_from(2, at_ms(440)) }, at_ms(441)),
         "no announcement while the former owner still answers"

@@ -8,27 +8,27 @@ use std::net::{IpAddr, SocketAddr};
 
 use komainu_proto::domain::{Backend, Document, Mode, Ports, Service};
 
-use super::{PoolRecord, backend_name, pool_limit};
+use super::{PoolRecord, backend_name, max_dns_backends};
 use crate::state::change::ConfigProblem;
 use crate::state::model::{ServiceState, State};
 use crate::state::validate::{ValidationContext, validate};
 
 /// The outcome of [`State::select_pool_records`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PoolSelection {
+pub struct DnsRecordSelection {
     /// The records that become backends, sorted by endpoint.
     pub records: Vec<PoolRecord>,
     /// The endpoints that the service cannot use, each with the reason.
-    pub rejected: BTreeMap<SocketAddr, String>,
+    pub rejected_endpoints: BTreeMap<SocketAddr, String>,
     /// Whether usable records were left out because of `backend_dns_max`.
-    pub is_full: bool,
+    pub hit_backend_limit: bool,
 }
 
 impl State {
     /// Selects the records that `service` can use, up to its `backend_dns_max`. Records with a
     /// lower priority value come first. Within a priority, records that are already in use come
     /// first. A record that repeats a configured backend is skipped.
-    pub fn select_pool_records(&self, service: &ServiceState, records: &[PoolRecord]) -> PoolSelection {
+    pub fn select_pool_records(&self, service: &ServiceState, records: &[PoolRecord]) -> DnsRecordSelection {
         let in_use: BTreeSet<SocketAddr> = service.pool_records().iter().map(|r| r.endpoint).collect();
         let mut records = records.to_vec();
         records.sort_by_key(|r| (r.priority, !in_use.contains(&r.endpoint), *r));
@@ -37,11 +37,11 @@ impl State {
         records.retain(|r| taken.insert(&config, r.endpoint));
         let rejected = self.unusable_endpoints(service, records.iter().map(|r| r.endpoint).collect());
         records.retain(|r| !rejected.contains_key(&r.endpoint));
-        let limit = pool_limit(&service.config);
+        let limit = max_dns_backends(&service.config);
         let is_full = records.len() > limit;
         records.truncate(limit);
         records.sort_unstable();
-        PoolSelection { records, rejected, is_full }
+        DnsRecordSelection { records, rejected_endpoints: rejected, hit_backend_limit: is_full }
     }
 
     /// Returns the endpoints that cannot be backends of `service`, each with the reason why.
@@ -54,14 +54,15 @@ impl State {
         let own: BTreeSet<IpAddr> = self.groups.iter().flat_map(|g| g.addresses()).collect();
         let shared = self.other_transparent_backends(&service.config);
         endpoints.retain(|endpoint| {
-            let ports = reply_ports(&service.config, endpoint.port());
+            let ports = backend_reply_ports(&service.config, endpoint.port());
             let mut users = shared.get(&endpoint.ip()).into_iter().flatten();
             let reason = match users.find(|(other, _)| other.overlaps(ports)) {
                 Some((_, other)) => {
                     format!("service \"{other}\" has the same backend in mode nat-transparent")
                 }
                 None if own.contains(&endpoint.ip()) => "the load balancers use this address \
-                     themselves".to_owned(),
+                     themselves"
+                    .to_owned(),
                 // A configured backend may have a loopback address, but DNS must not select one.
                 None if endpoint.ip().is_loopback() => "it is a loopback address".to_owned(),
                 None => return true,
@@ -74,7 +75,8 @@ impl State {
         let mut trial = Document { groups, services: vec![config] };
         let unrelated = validate_with_endpoints(&mut trial, &[]);
         // Validate many endpoints at once, and split the list only where that fails.
-        let mut lists: Vec<&[SocketAddr]> = endpoints.chunks(crate::state::MAX_BACKENDS).collect();
+        let mut lists: Vec<&[SocketAddr]> =
+            endpoints.chunks(crate::state::MAX_BACKENDS_PER_SERVICE).collect();
         while let Some(list) = lists.pop() {
             let problem =
                 validate_with_endpoints(&mut trial, list).into_iter().find(|p| !unrelated.contains(p));
@@ -100,7 +102,7 @@ impl State {
         };
         for other in self.services.iter().filter(|other| may_conflict(&other.config)) {
             for backend in other.configured_backends() {
-                let ports = reply_ports(&other.config, backend.config.port);
+                let ports = backend_reply_ports(&other.config, backend.config.port);
                 found.entry(backend.config.address).or_default().push((ports, other.config.name.as_str()));
             }
         }
@@ -131,7 +133,7 @@ impl UsedNamesAndEndpoints {
 }
 
 /// Returns the source ports of the replies from a backend whose configured port is `port`.
-fn reply_ports(service: &Service, port: u16) -> Ports {
+fn backend_reply_ports(service: &Service, port: u16) -> Ports {
     if port == 0 { service.ports() } else { Ports::new(port, None) }
 }
 

@@ -5,7 +5,7 @@ use komainu_proto::diagnostics::EventData;
 use super::*;
 
 fn configured_document(edit: impl FnOnce(&mut Service)) -> Document {
-    let mut document = document();
+    let mut document = three_backend_document();
     document.services[0].scheduler = Scheduler::ActiveBackup;
     edit(&mut document.services[0]);
     document
@@ -98,12 +98,12 @@ fn active_backend_survives_configuration_changes_and_a_new_owner() {
     m.apply_document(configured_document(|s| {
         s.backends.reverse();
         s.backends[1].name = "renamed".into();
-        s.backends.insert(0, backend("be4", 4));
+        s.backends.insert(0, test_backend("be4", 4));
     }));
     assert_backends_in_use(&m, &["renamed"], &["renamed"]);
     m.apply_ok(Change::Restore { revision: 1 });
     assert_backends_in_use(&m, &["be2"], &["be2"]);
-    m.apply_document(document());
+    m.apply_document(three_backend_document());
     assert_backends_in_use(&m, &["be1", "be2", "be3"], &["be1", "be2", "be3"]);
     assert!(m.web_service().active_backend().is_none());
 }
@@ -131,7 +131,7 @@ fn all_vips_of_a_service_use_the_same_active_backend() {
 fn backends_count_as_failed_only_while_fewer_than_expected_are_up() {
     let mut m = running_state_machine(|s| s.expected_backends = Some(2));
     let status = |m: &TestStateMachine| {
-        (m.web_service().missing_backends(), m.web_service().is_failed(m.backend("be1")))
+        (m.web_service().missing_backend_count(), m.web_service().is_backend_failed(m.backend_named("be1")))
     };
     m.set_health("be1", Health::Down);
     assert_eq!(status(&m), (0, false));

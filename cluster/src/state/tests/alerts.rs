@@ -16,7 +16,7 @@ fn put_receiver_change(name: &str) -> Change {
 #[test]
 fn receivers_are_added_and_removed_and_outdated_reports_are_ignored() {
     let mut m = TestStateMachine::with_backends_up();
-    assert_eq!(m.state.encode()[0], formats::FIRST_FORMAT, "who has none needs no newer reader");
+    assert_eq!(m.state.encode()[0], formats::FIRST_REPLICATION_FORMAT, "who has none needs no newer reader");
     let reported = |index: u64, standing: &[&str]| Change::AlertReported {
         reported: ReportedAlerts {
             index,

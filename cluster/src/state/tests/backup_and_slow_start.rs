@@ -9,7 +9,7 @@ const SLOW_START_STEP: Duration = Duration::from_secs(10);
 
 fn state_machine_with_service(change: impl FnOnce(&mut Service)) -> TestStateMachine {
     let mut m = TestStateMachine::new();
-    let mut d = document();
+    let mut d = three_backend_document();
     change(&mut d.services[0]);
     m.apply_document(d);
     m.mark_all_backends_up();
@@ -19,25 +19,25 @@ fn state_machine_with_service(change: impl FnOnce(&mut Service)) -> TestStateMac
 #[test]
 fn backups_take_flows_only_while_no_other_backend_can() {
     let mut m = state_machine_with_service(|web| web.backends[2].backup = true);
-    assert_eq!(m.weights(), [("be1", 1, 1), ("be2", 1, 1), ("be3", 0, 0)]);
+    assert_eq!(m.backend_weights(), [("be1", 1, 1), ("be2", 1, 1), ("be3", 0, 0)]);
     m.set_health("be1", Health::Down);
-    assert_eq!(m.weights()[2], ("be3", 0, 0));
+    assert_eq!(m.backend_weights()[2], ("be3", 0, 0));
     assert!(!m.web_service().is_using_backups());
     m.set_admin_state("be2", AdminState::Draining);
-    assert_eq!(m.weights(), [("be1", 0, 1), ("be2", 0, 1), ("be3", 1, 0)]);
+    assert_eq!(m.backend_weights(), [("be1", 0, 1), ("be2", 0, 1), ("be3", 1, 0)]);
     assert!(
-        m.web_service().is_using_backups() && m.web_service().keeps_existing_flows(m.backend("be2")),
+        m.web_service().is_using_backups() && m.web_service().keeps_existing_flows(m.backend_named("be2")),
         "the drained one keeps its flows"
     );
     m.set_health("be1", Health::Up);
-    assert_eq!(m.weights(), [("be1", 1, 1), ("be2", 0, 1), ("be3", 0, 0)]);
+    assert_eq!(m.backend_weights(), [("be1", 1, 1), ("be2", 0, 1), ("be3", 0, 0)]);
     assert!(
-        !m.web_service().is_using_backups() && m.web_service().keeps_existing_flows(m.backend("be3")),
+        !m.web_service().is_using_backups() && m.web_service().keeps_existing_flows(m.backend_named("be3")),
         "the backup keeps its flows"
     );
     // If all backends are backups, they serve normally.
     let m = state_machine_with_service(|web| web.backends.iter_mut().for_each(|b| b.backup = true));
-    assert_eq!(m.weights(), [("be1", 1, 1), ("be2", 1, 1), ("be3", 1, 1)]);
+    assert_eq!(m.backend_weights(), [("be1", 1, 1), ("be2", 1, 1), ("be3", 1, 1)]);
     assert!(!m.web_service().is_using_backups());
 }
 
@@ -45,7 +45,7 @@ fn backups_take_flows_only_while_no_other_backend_can() {
 fn recovered_backend_gains_weight_in_steps() {
     let mut m = state_machine_with_service(|web| web.slow_start_ms = Some(30_000));
     // The first backends skip slow start, because no other backend could take their load.
-    assert_eq!(m.weights(), [("be1", 4, 4), ("be2", 4, 4), ("be3", 4, 4)]);
+    assert_eq!(m.backend_weights(), [("be1", 4, 4), ("be2", 4, 4), ("be3", 4, 4)]);
     for name in ["be1", "be2"] {
         m.set_health(name, Health::Down);
     }
@@ -53,12 +53,12 @@ fn recovered_backend_gains_weight_in_steps() {
     let mut timers = Timers::new();
     let mut now = Instant(1);
     for (weight, percent) in [(1, Some(25)), (2, Some(50)), (3, Some(75)), (4, None)] {
-        assert_eq!(m.weights(), [("be1", weight, 4), ("be2", weight, 4), ("be3", 4, 4)]);
-        assert_eq!(m.web_service().slow_start_percent(m.backend("be1")), percent);
+        assert_eq!(m.backend_weights(), [("be1", weight, 4), ("be2", weight, 4), ("be3", 4, 4)]);
+        assert_eq!(m.web_service().slow_start_percent(m.backend_named("be1")), percent);
         assert!(m.web_service().transition.is_some(), "flows from before stay where they are");
-        assert_eq!(timers.update(&m.state, now, None).changes, []);
+        assert_eq!(timers.update_from_state(&m.state, now, None).changes, []);
         now = now.saturating_add(SLOW_START_STEP);
-        let due = timers.update(&m.state, now, None).changes;
+        let due = timers.update_from_state(&m.state, now, None).changes;
         // One change raises the weights of both backends.
         assert_eq!(due.len(), usize::from(percent.is_some()), "{due:?}");
         due.into_iter().for_each(|change| assert!(m.apply_ok(change).changed));
@@ -73,34 +73,38 @@ fn slow_start_ends_when_the_backend_becomes_unusable_or_the_setting_is_removed()
     let mut m = state_machine_with_service(|web| web.slow_start_ms = Some(30_000));
     m.set_health("be1", Health::Down);
     m.set_health("be1", Health::Up);
-    assert_eq!(m.weights()[0], ("be1", 1, 4));
+    assert_eq!(m.backend_weights()[0], ("be1", 1, 4));
     m.set_health("be1", Health::Down);
-    assert_eq!(m.backend("be1").slow_start, None);
+    assert_eq!(m.backend_named("be1").slow_start, None);
     m.set_health("be1", Health::Up);
-    let mut d = document();
+    let mut d = three_backend_document();
     m.apply_document(d.clone());
-    assert_eq!(m.weights().iter().map(|w| w.1).collect::<Vec<_>>(), [1, 1, 1]);
-    m.finish_transition();
+    assert_eq!(m.backend_weights().iter().map(|w| w.1).collect::<Vec<_>>(), [1, 1, 1]);
+    m.finish_weight_transition();
     // Enabling slow start does not change the ratio of the weights, so no flow moves.
     d.services[0].slow_start_ms = Some(1_000);
     m.apply_document(d.clone());
-    assert_eq!((m.weights()[0], m.web_service().transition), (("be1", 4, 4), None));
+    assert_eq!((m.backend_weights()[0], m.web_service().transition), (("be1", 4, 4), None));
     d.services[0].slow_start_ms = None;
     m.apply_document(d);
-    assert_eq!((m.weights()[0], m.web_service().transition), (("be1", 1, 1), None));
+    assert_eq!((m.backend_weights()[0], m.web_service().transition), (("be1", 1, 1), None));
 }
 
 /// A command needs the newer replication format only if it uses one of the new settings.
 #[test]
 fn backup_backends_and_slow_start_need_a_newer_replication_format() {
     let format = |change: fn(&mut Service)| {
-        let mut document = document();
+        let mut document = three_backend_document();
         change(&mut document.services[0]);
         let change = Change::Apply { document, if_revision: None, confirm_within_ms: None };
         let encoded = Command::from_leader(0, change).encode();
-        (encoded[0], Command::first_unsupported_setting(&encoded, formats::FIRST_FORMAT).unwrap_or_default())
+        (
+            encoded[0],
+            Command::first_unsupported_setting(&encoded, formats::FIRST_REPLICATION_FORMAT)
+                .unwrap_or_default(),
+        )
     };
-    assert_eq!(format(|_| ()), (formats::FIRST_FORMAT, String::new()));
+    assert_eq!(format(|_| ()), (formats::FIRST_REPLICATION_FORMAT, String::new()));
     for (change, needs, key) in [
         ((|s| s.backends[1].backup = true) as fn(&mut Service), 2, "backends[].backup"),
         (|s| s.slow_start_ms = Some(5_000), 2, "slow_start_ms"),

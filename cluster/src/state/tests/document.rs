@@ -1,7 +1,7 @@
 //! Tests of configuration diffs, the history, snapshots and formats.
 
 use super::*;
-use crate::state::formats::NEWEST_FORMAT;
+use crate::state::formats::NEWEST_REPLICATION_FORMAT;
 
 fn diff_lines(m: &TestStateMachine, d: &Document) -> Vec<String> {
     m.state.check_document(d).expect("is good").lines.iter().map(DiffLine::to_string).collect()
@@ -10,13 +10,13 @@ fn diff_lines(m: &TestStateMachine, d: &Document) -> Vec<String> {
 #[test]
 fn config_diff_names_the_object_and_field() {
     let m = TestStateMachine::with_backends_up();
-    assert_eq!(diff_lines(&m, &document()), [""; 0]);
-    let mut d = document();
+    assert_eq!(diff_lines(&m, &three_backend_document()), [""; 0]);
+    let mut d = three_backend_document();
     d.groups[0].preempt = true;
     d.services[0].backends[0].weight = 5;
     d.services[0].backends.pop();
     d.services[0].health.rise = 5;
-    d.services.push(Service { backends: vec![backend("x", 9)], ..service("two", "web", 100, 443) });
+    d.services.push(Service { backends: vec![test_backend("x", 9)], ..test_service("two", "web", 100, 443) });
     assert_eq!(
         diff_lines(&m, &d),
         [
@@ -28,7 +28,7 @@ fn config_diff_names_the_object_and_field() {
             "+ service \"two\".backend \"x\": 203.0.113.9:8080, weight 1",
         ]
     );
-    let mut d = document();
+    let mut d = three_backend_document();
     d.services[0].backends.reverse();
     assert_eq!(diff_lines(&m, &d), ["~ service \"web\".backends: be1, be2, be3 -> be3, be2, be1"]);
     assert_eq!(diff_lines(&m, &Document::default()).len(), 2);
@@ -70,7 +70,7 @@ fn config_diff_has_a_line_for_every_changed_field() {
     ];
     let m = TestStateMachine::with_backends_up();
     for (i, edit) in edits.iter().enumerate() {
-        let mut d = document();
+        let mut d = three_backend_document();
         edit(&mut d);
         assert!(!super::super::document::diff_document(&m.state, &d).is_empty(), "edit {i}");
     }
@@ -113,22 +113,22 @@ fn data_in_a_newer_format_is_rejected() {
     assert!(error.contains("format 9") && error.contains("upgrade"), "{error}");
     assert!(State::decode(b"").is_err() && State::decode(b"\x01{").is_err());
     assert!(Command::decode(b"").is_err() && Command::decode(b"\x01{}").is_err());
-    let next = NEWEST_FORMAT + 1;
+    let next = NEWEST_REPLICATION_FORMAT + 1;
     let error = Command::decode(&[next, b'{', b'}']).expect_err("the request must be rejected");
-    assert_eq!(error, DecodeError::UnsupportedFormat { format: next, known: NEWEST_FORMAT });
+    assert_eq!(error, DecodeError::UnsupportedFormat { format: next, known: NEWEST_REPLICATION_FORMAT });
 }
 
 #[test]
 #[should_panic(expected = "log entry 4 applied after 4")]
 fn applying_log_entries_out_of_order_panics() {
     let mut state = State { index: 4, ..State::default() };
-    state.advance_index(4);
+    state.skip_empty_log_entry(4);
 }
 
 #[test]
 fn config_diff_shows_local_delivery_and_tracked_checks() {
     let mut m = TestStateMachine::with_backends_up();
-    let mut d = document();
+    let mut d = three_backend_document();
     d.groups[0].local_ports.push("udp/53".parse().unwrap());
     d.groups[0].track.push(Default::default());
     d.groups[0].track[0].check.port = Some(53);

@@ -8,8 +8,8 @@ use crate::time::Instant;
 #[test]
 fn backend_takes_flows_only_after_its_first_health_result() {
     let mut m = TestStateMachine::new();
-    m.apply_document(document());
-    assert_eq!(m.weights(), [("be1", 0, 0), ("be2", 0, 0), ("be3", 0, 0)]);
+    m.apply_document(three_backend_document());
+    assert_eq!(m.backend_weights(), [("be1", 0, 0), ("be2", 0, 0), ("be3", 0, 0)]);
     assert!(
         m.web_service().configured_backends().all(|b| m.web_service().keeps_existing_flows(b)),
         "nothing says that they are dead"
@@ -17,28 +17,28 @@ fn backend_takes_flows_only_after_its_first_health_result() {
     // No backend was eligible, so no older flow exists and the first health results need no
     // transition.
     m.mark_all_backends_up();
-    assert_eq!(m.weights(), [("be1", 1, 1), ("be2", 1, 1), ("be3", 1, 1)]);
+    assert_eq!(m.backend_weights(), [("be1", 1, 1), ("be2", 1, 1), ("be3", 1, 1)]);
     assert_eq!(m.web_service().transition, None);
 }
 
 #[test]
 fn backends_without_a_health_check_are_up() {
     let mut m = TestStateMachine::new();
-    let mut d = document();
+    let mut d = three_backend_document();
     d.services[0].health.kind = CheckType::None;
     m.apply_document(d.clone());
-    assert_eq!(m.weights(), [("be1", 1, 1), ("be2", 1, 1), ("be3", 1, 1)]);
+    assert_eq!(m.backend_weights(), [("be1", 1, 1), ("be2", 1, 1), ("be3", 1, 1)]);
     // Adding a health check leaves the backends up, so it causes no outage.
     d.services[0].health.kind = CheckType::Tcp;
     m.apply_document(d);
-    assert_eq!(m.weights(), [("be1", 1, 1), ("be2", 1, 1), ("be3", 1, 1)]);
+    assert_eq!(m.backend_weights(), [("be1", 1, 1), ("be2", 1, 1), ("be3", 1, 1)]);
 }
 
 #[test]
 fn scheduler_change_that_rekeys_the_maglev_table_starts_a_weight_transition() {
     let mut m = TestStateMachine::with_backends_up();
     let schedule = |m: &mut TestStateMachine, scheduler| {
-        let mut d = document();
+        let mut d = three_backend_document();
         d.services[0].scheduler = scheduler;
         m.apply_document(d);
         m.web_service().tables_keyed_by_address()
@@ -47,9 +47,9 @@ fn scheduler_change_that_rekeys_the_maglev_table_starts_a_weight_transition() {
     assert_eq!(m.web_service().transition, None);
     assert_eq!(schedule(&mut m, Scheduler::SourceIpShared), (true, false), "older flows go by the old table");
     assert_eq!(schedule(&mut m, Scheduler::SourceIp), (false, false));
-    assert!(m.web_service().may_have_flows_in_any_slot());
+    assert!(m.web_service().any_maglev_slot_may_have_old_flows());
     assert_eq!(schedule(&mut m, Scheduler::SourceIpShared), (true, false));
-    m.finish_transition();
+    m.finish_weight_transition();
     assert_eq!(m.web_service().tables_keyed_by_address(), (true, true));
 }
 
@@ -57,17 +57,20 @@ fn scheduler_change_that_rekeys_the_maglev_table_starts_a_weight_transition() {
 fn weight_changes_start_and_extend_a_transition_until_it_is_finished() {
     let mut m = TestStateMachine::with_backends_up();
     m.set_health("be1", Health::Down);
-    assert_eq!(m.weights(), [("be1", 0, 1), ("be2", 1, 1), ("be3", 1, 1)]);
-    assert!(!m.web_service().may_have_flows_in_any_slot());
-    assert!(!m.web_service().keeps_existing_flows(m.backend("be1")));
+    assert_eq!(m.backend_weights(), [("be1", 0, 1), ("be2", 1, 1), ("be3", 1, 1)]);
+    assert!(!m.web_service().any_maglev_slot_may_have_old_flows());
+    assert!(!m.web_service().keeps_existing_flows(m.backend_named("be1")));
     m.apply_ok(Change::BackendWeight { service: "web".into(), backend: "be2".into(), weight: 7 });
-    assert_eq!(m.weights(), [("be1", 0, 1), ("be2", 7, 1), ("be3", 1, 1)]);
-    assert!(m.web_service().may_have_flows_in_any_slot(), "flows from in between may be remembered anywhere");
+    assert_eq!(m.backend_weights(), [("be1", 0, 1), ("be2", 7, 1), ("be3", 1, 1)]);
+    assert!(
+        m.web_service().any_maglev_slot_may_have_old_flows(),
+        "flows from in between may be remembered anywhere"
+    );
     // Restoring the original weights does not end the transition, because flows that began between
     // the two changes are still tracked.
     m.apply_ok(Change::BackendWeight { service: "web".into(), backend: "be2".into(), weight: 1 });
     m.set_health("be1", Health::Up);
-    assert_eq!(m.weights(), [("be1", 1, 1), ("be2", 1, 1), ("be3", 1, 1)]);
+    assert_eq!(m.backend_weights(), [("be1", 1, 1), ("be2", 1, 1), ("be3", 1, 1)]);
     assert!(m.web_service().transition.is_some());
     let stale = m.web_service().transition.expect("open").changed_index - 1;
     let service = m.web_service().id;
@@ -75,7 +78,7 @@ fn weight_changes_start_and_extend_a_transition_until_it_is_finished() {
         m.expect_rejection(Change::Settle { service, changed_index: stale }),
         Rejection::Superseded { .. }
     ));
-    m.finish_transition();
+    m.finish_weight_transition();
     assert_eq!(m.web_service().transition, None);
     assert!(matches!(
         m.expect_rejection(Change::Settle { service, changed_index: stale }),
@@ -86,49 +89,56 @@ fn weight_changes_start_and_extend_a_transition_until_it_is_finished() {
 #[test]
 fn removed_backend_stays_in_the_old_maglev_table_until_the_weight_transition_ends() {
     let mut m = TestStateMachine::with_backends_up();
-    let be2 = m.backend("be2").id;
+    let be2 = m.backend_named("be2").id;
     m.apply_ok(Change::BackendRemove { service: "web".into(), backend: "be2".into() });
-    assert_eq!(m.weights(), [("be1", 1, 1), ("be3", 1, 1), ("be2", 0, 1)]);
+    assert_eq!(m.backend_weights(), [("be1", 1, 1), ("be3", 1, 1), ("be2", 0, 1)]);
     let gone = m.web_service().backends.last().expect("the entry exists");
     assert!(gone.gone && !m.web_service().keeps_existing_flows(gone));
     assert_eq!(m.state.document().services[0].backends.len(), 2);
     // A backend that returns with the same name and address keeps its ID, and must be checked
     // again.
-    m.apply_ok(Change::BackendAdd { service: "web".into(), backend: backend("be2", 2) });
-    assert_eq!((m.backend("be2").id, m.backend("be2").health), (be2, Health::Unknown));
+    m.apply_ok(Change::BackendAdd { service: "web".into(), backend: test_backend("be2", 2) });
+    assert_eq!((m.backend_named("be2").id, m.backend_named("be2").health), (be2, Health::Unknown));
     m.set_health("be2", Health::Up);
-    m.finish_transition();
+    m.finish_weight_transition();
     m.apply_ok(Change::BackendRemove { service: "web".into(), backend: "be2".into() });
-    m.finish_transition();
+    m.finish_weight_transition();
     assert_eq!(m.web_service().backends.len(), 2);
-    m.apply_ok(Change::BackendAdd { service: "web".into(), backend: backend("be2", 2) });
-    assert_ne!(m.backend("be2").id, be2, "numbers are never used again");
+    m.apply_ok(Change::BackendAdd { service: "web".into(), backend: test_backend("be2", 2) });
+    assert_ne!(m.backend_named("be2").id, be2, "numbers are never used again");
 }
 
 #[test]
 fn address_change_creates_a_new_backend_with_the_same_admin_state() {
     let mut m = TestStateMachine::with_backends_up();
     m.set_admin_state("be1", AdminState::Disabled);
-    let (be1, be2) = (m.backend("be1").id, m.backend("be2").id);
+    let (be1, be2) = (m.backend_named("be1").id, m.backend_named("be2").id);
     let mut d = m.state.document();
     d.services[0].backends[0].address = ip("203.0.113.77");
     d.services[0].backends[1].name = "renamed".to_owned();
     m.apply_document(d);
-    assert_ne!(m.backend("be1").id, be1);
-    assert_eq!((m.backend("be1").admin, m.backend("be1").health), (AdminState::Disabled, Health::Unknown));
-    assert_eq!((m.backend("renamed").id, m.backend("renamed").health), (be2, Health::Up), "the same server");
+    assert_ne!(m.backend_named("be1").id, be1);
+    assert_eq!(
+        (m.backend_named("be1").admin, m.backend_named("be1").health),
+        (AdminState::Disabled, Health::Unknown)
+    );
+    assert_eq!(
+        (m.backend_named("renamed").id, m.backend_named("renamed").health),
+        (be2, Health::Up),
+        "the same server"
+    );
 }
 
 #[test]
 fn untracked_udp_flows_need_no_weight_transition() {
     let mut m = TestStateMachine::new();
-    let mut d = document();
+    let mut d = three_backend_document();
     d.services[0].protocol = Protocol::Udp;
     d.services[0].udp_flows = UdpFlows::Hash;
     m.apply_document(d);
     m.mark_all_backends_up();
     m.set_health("be1", Health::Down);
-    assert_eq!(m.weights(), [("be1", 0, 0), ("be2", 1, 1), ("be3", 1, 1)]);
+    assert_eq!(m.backend_weights(), [("be1", 0, 0), ("be2", 1, 1), ("be3", 1, 1)]);
     assert_eq!(m.web_service().transition, None);
 }
 
@@ -142,21 +152,22 @@ fn draining_backend_keeps_its_flows_and_is_disabled_at_the_deadline() {
         deadline_ms,
     };
     m.apply_ok(drain(Some(5_000)));
-    assert_eq!(m.weights()[0], ("be1", 0, 1));
-    assert!(m.web_service().keeps_existing_flows(m.backend("be1")), "its flows go on");
-    let first = m.backend("be1").drain.expect("drains").started_index;
+    assert_eq!(m.backend_weights()[0], ("be1", 0, 1));
+    assert!(m.web_service().keeps_existing_flows(m.backend_named("be1")), "its flows go on");
+    let first = m.backend_named("be1").drain.expect("drains").started_index;
     m.apply_ok(drain(Some(9_000)));
-    let (backend, second) = (m.backend("be1").id, m.backend("be1").drain.expect("drains").started_index);
+    let (backend, second) =
+        (m.backend_named("be1").id, m.backend_named("be1").drain.expect("drains").started_index);
     assert!(matches!(
         m.expect_rejection(Change::DrainExpired { backend, started_index: first }),
         Rejection::Superseded { .. }
     ));
     m.apply_ok(Change::DrainExpired { backend, started_index: second });
-    assert_eq!((m.backend("be1").admin, m.backend("be1").drain), (AdminState::Disabled, None));
-    assert!(!m.web_service().keeps_existing_flows(m.backend("be1")));
+    assert_eq!((m.backend_named("be1").admin, m.backend_named("be1").drain), (AdminState::Disabled, None));
+    assert!(!m.web_service().keeps_existing_flows(m.backend_named("be1")));
     // Applying the same file again leaves the backend disabled, but an explicit `admin` state
     // enables it.
-    let mut d = document();
+    let mut d = three_backend_document();
     assert!(!m.apply_document(d.clone()).changed);
     d.services[0].backends[0].admin = Some(AdminState::Enabled);
     let outcome = m.apply_document(d);
@@ -164,7 +175,7 @@ fn draining_backend_keeps_its_flows_and_is_disabled_at_the_deadline() {
         outcome.diff.lines[0].to_string(),
         "~ service \"web\".backend \"be1\".admin: disabled -> enabled"
     );
-    assert_eq!((m.backend("be1").admin, outcome.revision), (AdminState::Enabled, 1));
+    assert_eq!((m.backend_named("be1").admin, outcome.revision), (AdminState::Enabled, 1));
 }
 
 #[test]
@@ -199,7 +210,7 @@ fn unknown_names_are_rejected_with_a_list_of_existing_ones() {
     let refusal = m.expect_rejection(remove("web", "be9")).to_string();
     assert_eq!(refusal, "backend: \"web/be9\": does not exist; name one of: web/be1, web/be2, web/be3");
     let refusal =
-        m.expect_rejection(Change::BackendAdd { service: "web".into(), backend: backend("be1", 9) });
+        m.expect_rejection(Change::BackendAdd { service: "web".into(), backend: test_backend("be1", 9) });
     assert!(matches!(refusal, Rejection::Exists { .. }));
     let refusal = m.expect_rejection(Change::BackendWeight {
         service: "web".into(),
@@ -217,7 +228,7 @@ fn unknown_names_are_rejected_with_a_list_of_existing_ones() {
 #[test]
 fn apply_honours_if_revision_and_earlier_revisions_can_be_restored() {
     let mut m = TestStateMachine::with_backends_up();
-    let mut d = document();
+    let mut d = three_backend_document();
     d.services[0].port = 81;
     let apply = |document: &Document, if_revision| Change::Apply {
         document: document.clone(),
@@ -227,7 +238,7 @@ fn apply_honours_if_revision_and_earlier_revisions_can_be_restored() {
     assert_eq!(m.expect_rejection(apply(&d, 7)), Rejection::Revision { expected: 7, actual: 1 });
     assert_eq!(m.apply_ok(apply(&d, 1)).revision, 2);
     assert_eq!(m.apply_ok(Change::Restore { revision: 1 }).revision, 3);
-    assert_eq!(m.state.document(), document());
+    assert_eq!(m.state.document(), three_backend_document());
     assert_eq!(m.web_service().id.0, 1, "the service is the same all the time");
     let how: Vec<_> = m.state.history.iter().map(|r| r.how.as_str()).collect();
     assert_eq!(how, ["apply", "apply", "restore of 1"]);
@@ -243,7 +254,10 @@ fn rollback_restores_the_configuration_and_admin_states() {
     let within =
         |document: Document| Change::Apply { document, if_revision: None, confirm_within_ms: Some(60_000) };
     assert_eq!(m.apply_ok(within(d.clone())).revision, 2);
-    assert_eq!(m.expect_rejection(within(document())), Rejection::AwaitingConfirm { revision: 2 });
+    assert_eq!(
+        m.expect_rejection(within(three_backend_document())),
+        Rejection::AwaitingConfirm { revision: 2 }
+    );
     let refusal =
         m.expect_rejection(Change::BackendWeight { service: "web".into(), backend: "be1".into(), weight: 3 });
     assert_eq!(refusal, Rejection::AwaitingConfirm { revision: 2 });
@@ -251,7 +265,7 @@ fn rollback_restores_the_configuration_and_admin_states() {
     // Backends can be drained while a change awaits confirmation.
     m.set_admin_state("be3", AdminState::Draining);
     m.apply_ok(Change::Rollback { revision: 2 });
-    assert_eq!(m.state.document(), document());
+    assert_eq!(m.state.document(), three_backend_document());
     let states: Vec<_> = m.web_service().configured_backends().map(|b| b.admin).collect();
     assert_eq!(states, [AdminState::Enabled, AdminState::Disabled, AdminState::Draining]);
     // A change that has been confirmed can no longer be rolled back.
@@ -321,7 +335,7 @@ fn switchover_to_the_current_owner_only_cancels_a_pending_move_or_preemption() {
     // A switchover to the current owner keeps the preferred node from preempting the group.
     let mut m = TestStateMachine::with_backends_up();
     m.assign_owner("web", 1);
-    let mut preempted = document();
+    let mut preempted = three_backend_document();
     preempted.groups[0].prefer = Some("lb2".into());
     preempted.groups[0].preempt = true;
     m.apply_ok(Change::Apply { document: preempted, if_revision: None, confirm_within_ms: None });
@@ -345,13 +359,13 @@ fn balancers_can_be_drained_but_witnesses_cannot() {
 fn address_moves_to_another_group_only_after_it_is_freed() {
     let mut m = TestStateMachine::with_backends_up();
     m.assign_owner("web", 1);
-    let mut moved = document();
+    let mut moved = three_backend_document();
     moved.groups[0].vips.pop();
     moved.groups.push(Group {
         vips: vec![ip("2001:db8::64")],
         inside_vips: vec![],
         snat: vec![],
-        ..group("two", 9)
+        ..test_vip_group("two", 9)
     });
     let problems = m.validation_errors(&moved);
     assert_eq!(problems.len(), 1, "{problems:#?}");
@@ -364,11 +378,10 @@ fn address_moves_to_another_group_only_after_it_is_freed() {
     m.apply_document(without);
     let index = m.state.index;
     assert_eq!(m.state.held, [ReservedAddress { address: ip("2001:db8::64"), node: NodeId(1), index }]);
-    assert!(
-        m.validation_errors(&moved)[0]
-            .contains("lb1 was the previous owner of this address and may still answer for it; try again in \
-                 a moment")
-    );
+    assert!(m.validation_errors(&moved)[0].contains(
+        "lb1 was the previous owner of this address and may still answer for it; try again in \
+                 a moment"
+    ));
     m.apply_ok(Change::Free { node: NodeId(1), up_to_index: index - 1 });
     assert_eq!(m.state.held.len(), 1);
     m.apply_ok(Change::Free { node: NodeId(1), up_to_index: index });
@@ -390,7 +403,7 @@ fn address_moves_to_another_group_only_after_it_is_freed() {
 fn a_renamed_group_keeps_its_owner_and_a_renamed_service_its_flows() {
     let mut m = TestStateMachine::with_backends_up();
     m.assign_owner("web", 1);
-    let mut d = document();
+    let mut d = three_backend_document();
     d.groups[0].name = "front".to_owned();
     d.services[0].group = "front".to_owned();
     d.services[0].name = "site".to_owned();
@@ -406,14 +419,18 @@ fn a_renamed_group_keeps_its_owner_and_a_renamed_service_its_flows() {
 #[test]
 fn existing_groups_never_share_a_lease_table_slot() {
     let mut m = TestStateMachine::new();
-    m.apply_document(Document { groups: vec![group("first", 1)], services: vec![] });
+    m.apply_document(Document { groups: vec![test_vip_group("first", 1)], services: vec![] });
     for i in 0..300u16 {
-        let mut d = Document { groups: vec![group("first", 1), group("other", 2)], services: vec![] };
+        let mut d = Document {
+            groups: vec![test_vip_group("first", 1), test_vip_group("other", 2)],
+            services: vec![],
+        };
         d.groups[1].name = format!("g{i}");
         m.apply_document(d);
-        m.apply_document(Document { groups: vec![group("first", 1)], services: vec![] });
+        m.apply_document(Document { groups: vec![test_vip_group("first", 1)], services: vec![] });
     }
-    let mut d = Document { groups: vec![group("first", 1), group("last", 2)], services: vec![] };
+    let mut d =
+        Document { groups: vec![test_vip_group("first", 1), test_vip_group("last", 2)], services: vec![] };
     d.groups[1].name = "last".to_owned();
     m.apply_document(d);
     let ids: Vec<_> = m.state.groups.iter().map(|g| g.id.0).collect();
@@ -434,14 +451,14 @@ fn retried_proposal_returns_the_first_result_and_changes_nothing() {
     assert_eq!(propose(1, 5), Ok(first), "and it does not undo what came after");
     let refusal = propose(3, 5000).expect_err("the request must be rejected");
     assert_eq!(propose(3, 5000), Err(refusal));
-    assert_eq!(m.backend("be1").config.weight, 6);
+    assert_eq!(m.backend_named("be1").config.weight, 6);
 }
 
 #[test]
 fn members_are_added_changed_and_removed() {
     let mut m = TestStateMachine::new();
     let put = |id, f: fn(&mut Member)| {
-        let mut member = member(id, Role::Balancer);
+        let mut member = test_cluster_member(id, Role::Balancer);
         f(&mut member);
         Change::MemberPut { member }
     };
@@ -465,7 +482,7 @@ fn members_are_added_changed_and_removed() {
 #[test]
 fn unknown_preferred_node_causes_a_warning() {
     let mut m = TestStateMachine::new();
-    let mut d = document();
+    let mut d = three_backend_document();
     d.groups[0].prefer = Some("lb9".to_owned());
     let outcome = m.apply_document(d);
     assert_eq!(outcome.warnings.len(), 1);
@@ -476,13 +493,13 @@ fn unknown_preferred_node_causes_a_warning() {
 #[test]
 fn stored_warning_needs_no_newer_format_and_is_readable_without_its_code() {
     let mut m = TestStateMachine::new();
-    let mut d = document();
+    let mut d = three_backend_document();
     d.groups[0].prefer = Some("lb9".to_owned());
     let outcome = m.apply_document(d);
     let json = serde_json::to_string(&outcome).unwrap();
     assert_eq!(serde_json::from_str::<CommandOutcome>(&json).unwrap(), outcome);
     let state = format!(r#"{{"results":[{{"result":{{"Ok":{json}}}}}]}}"#);
-    assert_eq!(crate::state::formats::STATE_FORMATS.first_unknown_key(state.as_bytes(), 1), None);
+    assert_eq!(crate::state::formats::STATE_KEYS_BY_FORMAT.first_unknown_key(state.as_bytes(), 1), None);
 
     // An earlier release sends a warning without its `data` field, and a later release may send an
     // unknown warning code.
@@ -504,47 +521,58 @@ fn timers_run_on_the_monotonic_clock_and_on_the_wall_clock_only_across_a_restart
         admin: AdminState::Draining,
         deadline_ms: Some(100_000),
     });
-    let (backend, started) = (m.backend("be1").id, m.backend("be1").drain.expect("drains"));
+    let (backend, started) = (m.backend_named("be1").id, m.backend_named("be1").drain.expect("drains"));
     let expired = Change::DrainExpired { backend, started_index: started.started_index };
     assert_eq!(
-        timers.update(&m.state, at(0), None),
+        timers.update_from_state(&m.state, at(0), None),
         DueChanges { changes: vec![], next_due_at: Some(at(100)) }
     );
     assert_eq!(timers.drain_time_left(&m.state, backend, at(30)), Some(Duration::from_secs(70)));
     // The weight transition's 60 s have passed, but it cannot end before the drain's deadline.
-    assert_eq!(timers.update(&m.state, at(99), None).changes, []);
+    assert_eq!(timers.update_from_state(&m.state, at(99), None).changes, []);
     assert_eq!(
-        timers.update(&m.state, at(100), None),
+        timers.update_from_state(&m.state, at(100), None),
         DueChanges { changes: vec![expired.clone()], next_due_at: Some(at(101)) }
     );
-    assert_eq!(timers.update(&m.state, at(100), None).changes, [], "asked already");
-    assert_eq!(timers.update(&m.state, at(101), None).changes, std::slice::from_ref(&expired), "asked again");
+    assert_eq!(timers.update_from_state(&m.state, at(100), None).changes, [], "asked already");
+    assert_eq!(
+        timers.update_from_state(&m.state, at(101), None).changes,
+        std::slice::from_ref(&expired),
+        "asked again"
+    );
     // After a restart the wall clock gives the elapsed time, clamped to the deadline.
     for (wall_ms, due) in [
         (started.started_ms + 40_000, at(60)),
         (started.started_ms - 3_600_000, at(100)),
         (started.started_ms + 3_600_000_000, at(1)),
     ] {
-        let restarted = Timers::new().update(&m.state, at(0), Some(wall_ms));
+        let restarted = Timers::new().update_from_state(&m.state, at(0), Some(wall_ms));
         assert_eq!(restarted.next_due_at, Some(due));
     }
     m.apply_ok(expired);
-    let due = timers.update(&m.state, at(102), None);
+    let due = timers.update_from_state(&m.state, at(102), None);
     assert!(matches!(due.changes[..], [Change::Settle { .. }]), "{due:?}");
     for change in due.changes {
         m.apply_ok(change);
     }
-    assert_eq!(timers.update(&m.state, at(103), None), DueChanges::default());
+    assert_eq!(timers.update_from_state(&m.state, at(103), None), DueChanges::default());
     assert_eq!(timers.drain_time_left(&m.state, backend, at(103)), None);
 }
 
 #[test]
 fn unconfirmed_apply_is_due_for_rollback_after_its_timeout() {
     let mut m = TestStateMachine::new();
-    m.apply_ok(Change::Apply { document: document(), if_revision: None, confirm_within_ms: Some(30_000) });
+    m.apply_ok(Change::Apply {
+        document: three_backend_document(),
+        if_revision: None,
+        confirm_within_ms: Some(30_000),
+    });
     let mut timers = Timers::new();
-    assert_eq!(timers.update(&m.state, Instant(0), None).next_due_at, Some(Instant(30_000_000_000)));
-    let due = timers.update(&m.state, Instant(30_000_000_000), None);
+    assert_eq!(
+        timers.update_from_state(&m.state, Instant(0), None).next_due_at,
+        Some(Instant(30_000_000_000))
+    );
+    let due = timers.update_from_state(&m.state, Instant(30_000_000_000), None);
     assert_eq!(due.changes, [Change::Rollback { revision: 1 }]);
     m.apply_ok(due.changes[0].clone());
     assert_eq!(m.state.document(), Document::default());
@@ -554,9 +582,9 @@ fn unconfirmed_apply_is_due_for_rollback_after_its_timeout() {
 fn replaced_node_is_recognised_by_its_address() {
     let mut m = TestStateMachine::with_backends_up();
     let old = m.state.members[0].node.clone();
-    assert!(!m.state.is_replaced(old.id, old.address));
-    assert!(m.state.is_replaced(NodeId(999), old.address));
-    assert!(!m.state.is_replaced(NodeId(999), "192.0.2.250:7800".parse().expect("an address")));
+    assert!(!m.state.is_node_replaced(old.id, old.address));
+    assert!(m.state.is_node_replaced(NodeId(999), old.address));
+    assert!(!m.state.is_node_replaced(NodeId(999), "192.0.2.250:7800".parse().expect("an address")));
     let node = NodeIdentity {
         id: NodeId(77),
         name: "new".to_owned(),
@@ -564,5 +592,5 @@ fn replaced_node_is_recognised_by_its_address() {
         ..old
     };
     m.apply_ok(Change::NodeJoin { node: node.clone() });
-    assert!(m.state.is_replaced(NodeId(999), node.address), "also before it is there");
+    assert!(m.state.is_node_replaced(NodeId(999), node.address), "also before it is there");
 }

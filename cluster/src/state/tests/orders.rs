@@ -87,7 +87,7 @@ fn replacing_or_removing_a_certificate_cancels_its_order() {
 #[test]
 fn acme_orders_need_a_newer_replication_format() {
     let mut m = TestStateMachine::with_backends_up();
-    assert_eq!(m.state.encode()[0], formats::FIRST_FORMAT);
+    assert_eq!(m.state.encode()[0], formats::FIRST_REPLICATION_FORMAT);
     let seen = CertificateOrder {
         name: "shop".to_owned(),
         hosts: vec![],

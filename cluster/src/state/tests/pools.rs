@@ -11,7 +11,7 @@ use crate::time::Instant;
 const POOL_DNS_NAME: &str = "app.example:8080";
 
 fn configured_document(edit: impl FnOnce(&mut Service)) -> Document {
-    let mut document = document();
+    let mut document = three_backend_document();
     document.services[0].backends.clear();
     document.services[0].backend_dns = Some(POOL_DNS_NAME.to_owned());
     edit(&mut document.services[0]);
@@ -64,9 +64,11 @@ impl TestStateMachine {
     /// Removes the backends that have left DNS and whose drain ends within `seconds`.
     fn expire_pool_drains(&mut self, seconds: u64) {
         let (mut timers, start) = (Timers::new(), Instant(0));
-        let mut due = timers.update(&self.state, start, None).changes;
+        let mut due = timers.update_from_state(&self.state, start, None).changes;
         due.extend(
-            timers.update(&self.state, start.saturating_add(Duration::from_secs(seconds)), None).changes,
+            timers
+                .update_from_state(&self.state, start.saturating_add(Duration::from_secs(seconds)), None)
+                .changes,
         );
         for change in due.into_iter().filter(|change| matches!(change, Change::PoolDrainExpired { .. })) {
             self.apply_ok(change);
@@ -77,13 +79,17 @@ impl TestStateMachine {
 #[test]
 fn address_that_leaves_dns_is_drained_and_then_removed() {
     let mut m = TestStateMachine::with_pool(&[1, 2, 3], |_| {});
-    let id = m.backend(&backend_name_for_host(1)).id;
+    let id = m.backend_named(&backend_name_for_host(1)).id;
     m.apply_dns_records(pool_records(&[4]));
     assert_eq!(m.pool_weights(), [(1, 0), (2, 0), (3, 0), (4, 1)]);
     m.apply_dns_records(pool_records(&[1, 4]));
-    assert_eq!(m.backend(&backend_name_for_host(1)).id, id, "a backend that returns keeps its connections");
+    assert_eq!(
+        m.backend_named(&backend_name_for_host(1)).id,
+        id,
+        "a backend that returns keeps its connections"
+    );
     m.set_health(&backend_name_for_host(2), Health::Down);
-    assert!(!m.web_service().is_failed(m.backend(&backend_name_for_host(2))));
+    assert!(!m.web_service().is_backend_failed(m.backend_named(&backend_name_for_host(2))));
     m.expire_pool_drains(59);
     assert!(
         m.web_service().backend_named(&backend_name_for_host(2)).is_none(),
@@ -110,7 +116,7 @@ fn apply_restore_and_rollback_keep_the_discovered_backends() {
     m.set_admin_state(&backend_name_for_host(2), AdminState::Draining);
     assert_eq!(m.state.export_document(), configured_document(|_| {}));
     assert!(!m.apply_document(configured_document(|_| {})).changed);
-    let document = configured_document(|s| s.backends.push(backend("fixed", 9)));
+    let document = configured_document(|s| s.backends.push(test_backend("fixed", 9)));
     m.apply_ok(Change::Apply { document, if_revision: None, confirm_within_ms: Some(5000) });
     m.apply_dns_records(pool_records(&[1, 2, 3]));
     assert_eq!(m.pool_weights(), [(9, 1), (1, 1), (2, 0), (3, 1)]);
@@ -134,13 +140,13 @@ fn conversion_between_configured_backends_and_a_pool_keeps_them_running() {
     assert_eq!(m.pool_weights(), [(1, 1), (2, 1), (3, 0)]);
     m.apply_ok(Change::Restore { revision: 1 });
     assert_eq!((ids(&m), m.pool_weights()), (before, vec![(1, 1), (2, 1), (3, 1)]));
-    assert_eq!(m.state.export_document(), document());
+    assert_eq!(m.state.export_document(), three_backend_document());
 }
 
 #[test]
 fn full_dns_pool_keeps_its_backends_and_limits_those_that_left_dns() {
     let mut m = TestStateMachine::with_pool(&[5, 6], |s| s.backend_dns_max = Some(2));
-    assert!(m.state.select_pool_records(m.web_service(), &pool_records(&[1, 5, 6])).is_full);
+    assert!(m.state.select_pool_records(m.web_service(), &pool_records(&[1, 5, 6])).hit_backend_limit);
     m.apply_dns_records(pool_records(&[1, 5, 6]));
     assert_eq!(m.pool_weights(), [(5, 1), (6, 1)]);
     m.apply_dns_records(pool_records(&[3, 4]));
@@ -169,20 +175,20 @@ fn records_that_would_be_invalid_backends_are_skipped() {
     let mut m = TestStateMachine::new();
     let mut document = configured_document(|s| {
         s.mode = Mode::NatTransparent;
-        s.backends.push(backend("fixed", 9));
+        s.backends.push(test_backend("fixed", 9));
     });
-    document.services.push(Service { mode: Mode::NatTransparent, ..service("other", "web", 100, 81) });
+    document.services.push(Service { mode: Mode::NatTransparent, ..test_service("other", "web", 100, 81) });
     m.apply_document(document.clone());
     let bad =
         ["0.0.0.0", "127.0.0.1", "192.0.2.100", "203.0.113.1", "224.0.0.1", "240.1.0.1", "2001:db8:1::1"];
     let mut found = pool_records(&[7, 8, 8, 9]);
     found.extend(bad.map(pool_record));
-    let rejected = m.state.select_pool_records(m.web_service(), &found).rejected;
+    let rejected = m.state.select_pool_records(m.web_service(), &found).rejected_endpoints;
     assert_eq!(rejected.keys().map(|at| at.ip().to_string()).collect::<Vec<_>>(), bad);
     m.apply_dns_records(found);
     assert_eq!(m.pool_weights(), [(9, 1), (7, 1), (8, 1)]);
     // The configuration takes precedence over DNS.
-    document.services[1].backends.push(backend("be7", 7));
+    document.services[1].backends.push(test_backend("be7", 7));
     m.apply_document(document);
     assert_eq!(m.pool_weights(), [(9, 1), (8, 1)]);
 }

@@ -19,7 +19,7 @@ fn any_backend() -> impl Strategy<Value = Backend> {
             weight,
             admin,
             backup,
-            ..backend(&format!("be{name}"), address + 1)
+            ..test_backend(&format!("be{name}"), address + 1)
         },
     )
 }
@@ -43,7 +43,7 @@ fn any_service() -> impl Strategy<Value = Service> {
                     .into_iter()
                     .map(|(i, b)| Backend { name: format!("be{i}"), ..b })
                     .collect(),
-                ..service(&format!("s{name}"), &format!("g{group}"), 100 + group, port)
+                ..test_service(&format!("s{name}"), &format!("g{group}"), 100 + group, port)
             };
             if mode == Mode::Dsr {
                 s.backends.iter_mut().for_each(|b| b.port = port);
@@ -66,7 +66,10 @@ fn any_document() -> impl Strategy<Value = Document> {
         1 => prop::collection::vec(any_service(), 0..4),
     ];
     (groups, services).prop_map(|(groups, services)| Document {
-        groups: groups.into_iter().map(|(name, address)| group(&format!("g{name}"), 100 + address)).collect(),
+        groups: groups
+            .into_iter()
+            .map(|(name, address)| test_vip_group(&format!("g{name}"), 100 + address))
+            .collect(),
         services,
     })
 }
@@ -111,7 +114,7 @@ fn any_change() -> impl Strategy<Value = Change> {
 struct SeenIds {
     backends: BTreeSet<u32>,
     removed_backends: BTreeSet<u32>,
-    epochs: BTreeMap<GroupId, u64>,
+    ownership_epoch_by_group: BTreeMap<GroupId, u64>,
 }
 
 fn check_invariants(state: &State, seen: &mut SeenIds) -> Result<(), TestCaseError> {
@@ -135,7 +138,7 @@ fn check_invariants(state: &State, seen: &mut SeenIds) -> Result<(), TestCaseErr
     let mut cells = BTreeSet::new();
     for g in &state.groups {
         prop_assert!(cells.insert(g.id.0 % 256), "a lease cell of its own");
-        let epoch = seen.epochs.entry(g.id).or_default();
+        let epoch = seen.ownership_epoch_by_group.entry(g.id).or_default();
         prop_assert!(g.epoch >= *epoch, "epochs rise");
         *epoch = g.epoch;
         // No other node may still answer for an address that has an owner.
@@ -174,7 +177,7 @@ proptest! {
         let mut replayed = State::default();
         let mut log = Vec::new();
         for (i, role) in [(1, Role::Balancer), (2, Role::Balancer), (3, Role::Witness)] {
-            let change = Change::MemberPut { member: member(i, role) };
+            let change = Change::MemberPut { member: test_cluster_member(i, role) };
             log.push(Command { id: None, who: "admin".into(), wall_ms: START_WALL_MS + 10 * log.len() as u64 + 10, change });
         }
         for change in changes {

@@ -18,7 +18,7 @@ fn required_format(change: Change) -> u8 {
 
 #[test]
 fn several_vips_outside_mode_http_need_format_5() {
-    let mut d = document();
+    let mut d = three_backend_document();
     d.groups[0].vips.push(ip("192.0.2.101"));
     d.services[0].vips = vec![ip("192.0.2.100"), ip("192.0.2.101")];
     for change in [apply_document_change(&d), add_service_change(&d.services[0])] {
@@ -38,14 +38,14 @@ fn default_client_ca_needs_format_5_only_if_the_port_has_a_different_one() {
     let site = |name: &str, port, http| Service {
         mode: Mode::Http,
         http: Some(http),
-        ..service(name, "web", 100, port)
+        ..test_service(name, "web", 100, port)
     };
     let tls = Http { tls: true, ..Http::default() };
     let client_ca = Some("-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n".to_owned());
     let closed =
         site("closed", 443, Http { client_ca, tls_profile: Some(TlsProfile::Modern), ..tls.clone() });
     let open = |port| site("open", port, Http { hosts: vec!["shop.example".to_owned()], ..tls.clone() });
-    let with = |other| Document { services: vec![closed.clone(), other], ..document() };
+    let with = |other| Document { services: vec![closed.clone(), other], ..three_backend_document() };
     assert_eq!([8443, 443].map(|port| required_format(apply_document_change(&with(open(port))))), [4, 5]);
 
     // The format of a command that adds only one of the two services cannot show that they
@@ -60,7 +60,7 @@ fn default_client_ca_needs_format_5_only_if_the_port_has_a_different_one() {
         sealed: "00".to_owned(),
     };
     m.apply_ok(Change::CertificatePut { certificate });
-    m.apply_document(Document { services: vec![closed.clone()], ..document() });
+    m.apply_document(Document { services: vec![closed.clone()], ..three_backend_document() });
     assert!(
         m.expect_rejection(add_service_change(&open(443)))
             .to_string()
@@ -73,7 +73,7 @@ fn default_client_ca_needs_format_5_only_if_the_port_has_a_different_one() {
 
 #[test]
 fn acls_for_another_address_family_behind_a_trusted_proxy_need_format_6() {
-    let mut d = document();
+    let mut d = three_backend_document();
     let http = Http { forwarded_from: vec!["198.51.100.0/24".parse().unwrap()], ..Http::default() };
     (d.services[0].mode, d.services[0].http) = (Mode::Http, Some(http));
     d.services[0].deny = vec!["203.0.113.0/24".parse().unwrap()];
@@ -87,7 +87,7 @@ fn acls_for_another_address_family_behind_a_trusted_proxy_need_format_6() {
 
 #[test]
 fn loopback_backends_and_local_delivery_need_format_7() {
-    let mut d = document();
+    let mut d = three_backend_document();
     d.services[0].backends[0].address = ip("127.0.0.1");
     let add_backend =
         Change::BackendAdd { service: "web".to_owned(), backend: d.services[0].backends[0].clone() };
@@ -105,7 +105,7 @@ fn loopback_backends_and_local_delivery_need_format_7() {
         |group| group.track.push(Default::default()),
     ];
     for edit in edits {
-        let mut d = document();
+        let mut d = three_backend_document();
         edit(&mut d.groups[0]);
         assert_eq!(required_format(apply_document_change(&d)), 7);
     }

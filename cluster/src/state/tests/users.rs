@@ -71,11 +71,11 @@ fn password_hash_is_never_printed() {
 #[test]
 fn state_needs_a_newer_format_only_if_it_has_users() {
     let mut m = TestStateMachine::with_backends_up();
-    assert_eq!(m.state.encode()[0], formats::FIRST_FORMAT);
+    assert_eq!(m.state.encode()[0], formats::FIRST_REPLICATION_FORMAT);
     let command = Command::from_leader(0, add_user_change("alice", UserRole::Admin)).encode();
     assert_eq!(command[0], 2);
     assert_eq!(
-        Command::first_unsupported_setting(&command, formats::FIRST_FORMAT).as_deref(),
+        Command::first_unsupported_setting(&command, formats::FIRST_REPLICATION_FORMAT).as_deref(),
         Some("user_add")
     );
     m.apply_ok(add_user_change("alice", UserRole::Admin));

@@ -6,7 +6,7 @@ use super::*;
 
 /// Modifies the valid configuration, and expects exactly one problem with this path and text.
 fn assert_single_problem(break_it: impl FnOnce(&mut Document), path: &str, text: &str) {
-    let mut d = document();
+    let mut d = three_backend_document();
     break_it(&mut d);
     let problems = TestStateMachine::new().validation_errors(&d);
     assert_eq!(problems.len(), 1, "{path}: {problems:#?}");
@@ -20,7 +20,7 @@ const GROUP_PATH: &str = "group[0] \"web\"";
 
 #[test]
 fn example_configuration_is_valid() {
-    assert_eq!(validate(&document(), &ValidationContext::default()), Ok(vec![]));
+    assert_eq!(validate(&three_backend_document(), &ValidationContext::default()), Ok(vec![]));
 }
 
 #[test]
@@ -56,14 +56,15 @@ fn invalid_groups_are_rejected() {
         "vips[0] is the same address",
     );
     assert_single_problem(
-        |d| d.groups.push(group("web", 9)),
+        |d| d.groups.push(test_vip_group("web", 9)),
         "group[1] \"web\".name",
         "group[0] has the same name",
     );
-    let twice = |d: &mut Document| d.groups.push(Group { vips: vec![ip("192.0.2.100")], ..group("two", 9) });
+    let twice =
+        |d: &mut Document| d.groups.push(Group { vips: vec![ip("192.0.2.100")], ..test_vip_group("two", 9) });
     assert_single_problem(twice, "group[1] \"two\".vips[0]", "group[0] \"web\".vips[0] is the same address");
     assert_single_problem(
-        |d| d.groups.push(Group { vips: vec![], ..group("two", 9) }),
+        |d| d.groups.push(Group { vips: vec![], ..test_vip_group("two", 9) }),
         "group[1] \"two\".vips",
         "needs at least one VIP",
     );
@@ -77,7 +78,7 @@ fn invalid_groups_are_rejected() {
         &format!("{WEB_SERVICE_PATH}.mode"),
         "nat-transparent, dsr or http",
     );
-    let many = |d: &mut Document| d.groups.extend((1..=64u8).map(|i| group(&format!("g{i}"), i)));
+    let many = |d: &mut Document| d.groups.extend((1..=64u8).map(|i| test_vip_group(&format!("g{i}"), i)));
     assert_single_problem(many, "group", "at most 64");
 }
 
@@ -189,13 +190,16 @@ fn invalid_backends_are_rejected() {
         "snat[0] is the same",
     );
     assert_single_problem(
-        |d| d.services[0].backends[1] = backend("be2", 1),
+        |d| d.services[0].backends[1] = test_backend("be2", 1),
         "service[0] \"web\".backend[1] \"be2\"",
         "backend \"be1\" of this service",
     );
     let many = |d: &mut Document| {
-        let more =
-            (0..998u32).map(|i| Backend { name: format!("x{i}"), port: 9000 + i as u16, ..backend("", 9) });
+        let more = (0..998u32).map(|i| Backend {
+            name: format!("x{i}"),
+            port: 9000 + i as u16,
+            ..test_backend("", 9)
+        });
         d.services[0].backends.extend(more);
     };
     assert_single_problem(many, &format!("{WEB_SERVICE_PATH}.backend"), "at most 1000");
@@ -210,7 +214,7 @@ fn invalid_backends_are_rejected() {
 
 #[test]
 fn dsr_backends_must_be_in_a_local_subnet_of_the_node() {
-    let mut d = document();
+    let mut d = three_backend_document();
     d.services[0].mode = Mode::Dsr;
     for (i, b) in d.services[0].backends.iter_mut().enumerate() {
         (b.port, b.address) = (80, ip(&format!("192.0.2.{}", 120 + 4 * i)));
@@ -231,8 +235,8 @@ fn a_transparent_backend_belongs_to_one_service() {
         d.services[0].mode = Mode::NatTransparent;
         d.services.push(Service {
             mode,
-            backends: vec![backend("other", 1)],
-            ..service("two", "web", 100, 81)
+            backends: vec![test_backend("other", 1)],
+            ..test_service("two", "web", 100, 81)
         });
     };
     let text = "service \"web\" has the same backend";
@@ -241,7 +245,7 @@ fn a_transparent_backend_belongs_to_one_service() {
         "service[1] \"two\".backend[0] \"other\"",
         text,
     );
-    let mut d = document();
+    let mut d = three_backend_document();
     share(&mut d, Mode::Nat);
     assert_eq!(validate(&d, &ValidationContext::default()), Ok(vec![]), "full NAT has another way back");
 }
@@ -279,7 +283,7 @@ fn invalid_health_checks_are_rejected() {
 
 /// Returns a service with a port range whose backends have no port of their own.
 fn port_range_service(name: &str, first: u16, last: u16, mode: Mode) -> Service {
-    let mut service = service(name, "web", 100, first);
+    let mut service = test_service(name, "web", 100, first);
     (service.last_port, service.mode) = (Some(last), mode);
     service.health.port = Some(80);
     service.backends.iter_mut().for_each(|b| b.port = 0);
@@ -289,7 +293,7 @@ fn port_range_service(name: &str, first: u16, last: u16, mode: Mode) -> Service 
 #[test]
 fn invalid_port_ranges_are_rejected() {
     let with = |services: Vec<Service>| move |d: &mut Document| d.services.extend(services);
-    let mut good = document();
+    let mut good = three_backend_document();
     let all =
         [port_range_service("all", 1, 65_535, Mode::Nat), port_range_service("some", 5000, 6000, Mode::Nat)];
     good.services.extend(all);
@@ -344,14 +348,14 @@ fn transparent_port_ranges_with_ambiguous_responses_are_rejected() {
         ..port_range_service(name, first, last, Mode::NatTransparent)
     };
     let problems = |services: Vec<Service>| {
-        let mut d = document();
+        let mut d = three_backend_document();
         d.groups[0].vips.push(ip("192.0.2.120"));
         d.groups[0].inside_vips = vec![ip("10.0.0.1")];
         d.services = services;
         let found = validate(&d, &ValidationContext::default()).err().unwrap_or_default();
         found.iter().map(ToString::to_string).collect::<Vec<_>>()
     };
-    let mut web = service("web", "web", 100, 80);
+    let mut web = test_service("web", "web", 100, 80);
     web.mode = Mode::NatTransparent;
     web.backends.iter_mut().for_each(|b| b.port = 80);
     let all = transparent("all", 1, 65_535, 100);
@@ -371,7 +375,7 @@ fn transparent_port_ranges_with_ambiguous_responses_are_rejected() {
 
 #[test]
 fn all_problems_are_reported_together() {
-    let mut d = document();
+    let mut d = three_backend_document();
     d.groups[0].vips[0] = ip("127.0.0.1");
     d.services[0].port = 0;
     d.services[0].backends[0].weight = 5000;
@@ -383,7 +387,7 @@ fn all_problems_are_reported_together() {
 
 #[test]
 fn local_delivery_is_rejected_where_it_cannot_work() {
-    let mut valid = document();
+    let mut valid = three_backend_document();
     valid.groups[0].local_ports = vec!["tcp/80".parse().unwrap()];
     assert_eq!(validate(&valid, &ValidationContext::default()), Ok(vec![]), "other VIPs deliver the port");
     let ports_path = format!("{GROUP_PATH}.local_ports");
@@ -420,8 +424,8 @@ fn invalid_tracked_checks_are_rejected() {
         check: HealthCheck { port: Some(80), ..HealthCheck::default() },
         ..TrackedCheck::default()
     };
-    type Edit = fn(&mut TrackedCheck);
-    let cases: [(Edit, &str, &str); 6] = [
+    type TrackedCheckEditFn = fn(&mut TrackedCheck);
+    let cases: [(TrackedCheckEditFn, &str, &str); 6] = [
         (|t| t.name = Some("a b".to_owned()), "name", "not a valid name"),
         (|t| t.address = Some(ip("192.0.2.100")), "address", "VIP of this group"),
         (|t| t.check.port = None, "port", "needs a port"),
@@ -450,7 +454,7 @@ fn invalid_tracked_checks_are_rejected() {
 #[test]
 fn loopback_backends_need_a_suitable_mode_and_no_dns_name() {
     for (mode, address) in [(Mode::Nat, "127.0.0.2"), (Mode::Http, "127.0.0.1"), (Mode::Tcp, "::1")] {
-        let mut d = document();
+        let mut d = three_backend_document();
         (d.services[0].mode, d.services[0].backends[0].address) = (mode, ip(address));
         assert_eq!(validate(&d, &ValidationContext::default()).err(), None, "{mode}");
     }
@@ -458,7 +462,8 @@ fn loopback_backends_need_a_suitable_mode_and_no_dns_name() {
     let with_loopback = |mode: Mode, dns_name: Option<String>| {
         move |d: &mut Document| {
             d.services[0].mode = mode;
-            d.services[0].backends[0] = Backend { address: ip("127.0.0.1"), dns_name, ..backend("be1", 1) };
+            d.services[0].backends[0] =
+                Backend { address: ip("127.0.0.1"), dns_name, ..test_backend("be1", 1) };
         }
     };
     assert_single_problem(with_loopback(Mode::NatTransparent, None), &path, "cannot forward");

@@ -12,7 +12,7 @@ const IPV6_VIP: &str = "2001:db8::64";
 
 /// Returns the service `web` on IPv4 and IPv6, with `be3` on IPv4 only.
 fn dual_stack_document() -> Document {
-    let mut d = document();
+    let mut d = three_backend_document();
     d.groups[0].snat.push(ip("2001:db8::65"));
     let web = &mut d.services[0];
     web.vips = vec![ip(IPV4_VIP), ip(IPV6_VIP)];
@@ -91,8 +91,8 @@ fn drain_deadline_expires_on_all_vips_with_one_command() {
     m.apply_ok(Change::BackendAdmin { service, backend, admin, deadline_ms: Some(5_000) });
     let later = crate::time::Instant(10_000_000_000);
     let mut timers = Timers::new();
-    timers.update(&m.state, crate::time::Instant(0), None);
-    let due = timers.update(&m.state, later, None).changes;
+    timers.update_from_state(&m.state, crate::time::Instant(0), None);
+    let due = timers.update_from_state(&m.state, later, None).changes;
     assert_eq!(due.len(), 1, "{due:?}");
     m.apply_ok(due[0].clone());
     let admin = |s: &Arc<ServiceState>| s.backend_named("be1").map(|b| b.admin);
@@ -182,7 +182,7 @@ fn problem_at_several_vips_is_reported_once() {
         "belongs to the balancers",
     );
     let other = |d: &mut Document| {
-        let mut other = service("other", "web", 100, 80);
+        let mut other = test_service("other", "web", 100, 80);
         other.vip = ip(IPV6_VIP);
         other.backends.clear();
         d.services.push(other);

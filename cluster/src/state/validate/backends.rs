@@ -65,7 +65,7 @@ impl Validator<'_> {
                 );
             }
             if matches!(service.mode, Mode::Dsr | Mode::Tunnel) {
-                self.check_same_port(&path, service, backend);
+                self.check_backend_uses_service_port(&path, service, backend);
             }
             if service.mode == Mode::Dsr {
                 self.check_dsr_backend(&path, service, backend);
@@ -121,12 +121,13 @@ impl Validator<'_> {
 
     /// Checks that the backend uses the service's port, because `dsr` and `tunnel` forward the
     /// client's packet unchanged.
-    fn check_same_port(&mut self, path: &str, service: &Service, backend: &Backend) {
+    fn check_backend_uses_service_port(&mut self, path: &str, service: &Service, backend: &Backend) {
         if backend.port != service.port && service.last_port.is_none() {
             let (mode, port) = (service.mode, service.port);
-            let reason =
-                format!("in mode {mode} the port is not rewritten, so the backend must use the service's \
-                     port ({port})");
+            let reason = format!(
+                "in mode {mode} the port is not rewritten, so the backend must use the service's \
+                     port ({port})"
+            );
             self.reject(&format!("{path}.port"), backend.port, reason, "use the service's port, or mode nat");
         }
     }
@@ -137,7 +138,8 @@ impl Validator<'_> {
         let is_routed = |g: &Group| g.name == service.group && g.announce == Announce::Route;
         let routed = self.document.groups.iter().any(is_routed);
         let on_segment = |&(prefix, len): &(IpAddr, u8)| {
-            in_prefix(backend.address, prefix, len) && (routed || in_prefix(service.vip, prefix, len))
+            is_address_in_prefix(backend.address, prefix, len)
+                && (routed || is_address_in_prefix(service.vip, prefix, len))
         };
         if !segments.iter().any(on_segment) {
             let segment = if routed {
@@ -145,8 +147,10 @@ impl Validator<'_> {
             } else {
                 format!("the segment of the VIP {}", service.vip)
             };
-            let reason = format!("in mode dsr a backend must be on {segment}, because only the MAC address \
-                 is rewritten");
+            let reason = format!(
+                "in mode dsr a backend must be on {segment}, because only the MAC address \
+                 is rewritten"
+            );
             self.reject(
                 &format!("{path}.address"),
                 backend.address,
@@ -191,7 +195,7 @@ impl Validator<'_> {
     }
 }
 
-fn in_prefix(address: IpAddr, prefix: IpAddr, len: u8) -> bool {
+fn is_address_in_prefix(address: IpAddr, prefix: IpAddr, len: u8) -> bool {
     match (address, prefix) {
         (IpAddr::V4(a), IpAddr::V4(p)) => {
             let mask = u32::MAX.checked_shl(32 - u32::from(len.min(32))).unwrap_or(0);

@@ -50,8 +50,11 @@ impl Validator<'_> {
         let Some(timeout) = service.persistence_ms else { return };
         let path = format!("{path}.persistence_ms");
         if service.protocol == Protocol::Udp && service.udp_flows != UdpFlows::Table {
-            let reason = format!("udp_flows = \"{}\" does not support source IP \
-                 persistence", service.udp_flows);
+            let reason = format!(
+                "udp_flows = \"{}\" does not support source IP \
+                 persistence",
+                service.udp_flows
+            );
             self.reject(&path, timeout, reason, "use udp_flows = \"table\", or remove this key");
         }
         if self.document.groups.iter().any(|group| group.name == service.group && group.all_active) {

@@ -50,7 +50,7 @@ impl Validator<'_> {
                 self.reject(&format!("{path}.withdraw_when_down"), true, reason, action);
             }
             let has_service = || self.document.services.iter().any(|service| service.group == group.name);
-            if !group.track.is_empty() && !group.delivers_locally() && !has_service() {
+            if !group.track.is_empty() && !group.delivers_to_host_stack() && !has_service() {
                 let data = ChangeWarning::TrackWithoutLocalDelivery { group: group.name.clone() };
                 self.warn(format!("{path}.local"), false, data);
             }
@@ -92,8 +92,10 @@ impl Validator<'_> {
         });
         for (path, address) in backends.take(MAX_PROBLEMS).collect::<Vec<_>>() {
             if let Some(other) = used.get(&address) {
-                let reason = format!("{other} is the same address; an address that belongs to the balancers \
-                     cannot be a backend");
+                let reason = format!(
+                    "{other} is the same address; an address that belongs to the balancers \
+                     cannot be a backend"
+                );
                 self.reject(&format!("{path}.address"), address, reason, "use the backend's own address");
             }
         }
@@ -120,10 +122,13 @@ impl Validator<'_> {
             }
         }
         for &(_, node) in
-            context.held_addresses.iter().filter(|(a, node)| *a == address && owner != Some(node))
+            context.addresses_held_by_nodes.iter().filter(|(a, node)| *a == address && owner != Some(node))
         {
-            let reason = format!("{} was the previous owner of this address and may still answer for \
-                 it", context.node_name(node));
+            let reason = format!(
+                "{} was the previous owner of this address and may still answer for \
+                 it",
+                context.node_name(node)
+            );
             self.reject(path, address, reason, "try again in a moment");
         }
     }

@@ -1,20 +1,20 @@
 //! Validates the keys of send/expect, database, LDAP and script health checks.
 
-use komainu_proto::check_steps::{CheckStep, TemplatePart};
+use komainu_proto::check_steps::{CheckStep, PayloadTemplatePart};
 use komainu_proto::domain::{CheckType, HealthCheck};
 
 use super::request::FieldError;
-use super::{Validator, quoted};
+use super::{Validator, quote_for_error_message};
 
 /// The maximum number of steps in a send/expect health check.
-const MAX_STEPS: usize = 32;
+const MAX_SEND_EXPECT_STEPS: usize = 32;
 /// The maximum length of a send/expect step in bytes, which is enough for a full-size datagram in
 /// hexadecimal.
-const MAX_STEP_LEN: usize = 8 * 1024;
+const MAX_SEND_EXPECT_STEP_LEN: usize = 8 * 1024;
 /// The maximum length of `user`, `password`, `database` and of a script argument, in bytes.
-const MAX_VALUE_LEN: usize = 1024;
+const MAX_CHECK_SETTING_LEN: usize = 1024;
 /// The maximum number of script arguments.
-const MAX_ARGS: usize = 32;
+const MAX_SCRIPT_ARGS: usize = 32;
 /// The maximum length of a script's file name (`NAME_MAX`).
 const MAX_SCRIPT_NAME_LEN: usize = 255;
 
@@ -31,7 +31,7 @@ impl Validator<'_> {
 /// step or an argument, which may hold a secret.
 fn find_protocol_errors(check: &HealthCheck) -> Vec<FieldError> {
     let mut errors = FieldErrors(Vec::new());
-    errors.check_key_types(check);
+    errors.check_keys_apply_to_check_type(check);
     if !errors.0.is_empty() {
         return errors.0;
     }
@@ -51,11 +51,14 @@ fn find_protocol_errors(check: &HealthCheck) -> Vec<FieldError> {
         errors.add("password", reason, "enter the password");
     }
     match check.kind {
-        CheckType::Tcp | CheckType::Udp => errors.check_steps(check),
+        CheckType::Tcp | CheckType::Udp => errors.check_send_expect_steps(check),
         CheckType::Mysql | CheckType::Postgresql if check.user.is_none() => errors.add(
             "user",
-            format!("a check of type {} needs a user; without one, the database server logs each check as an \
-                 error", check.kind),
+            format!(
+                "a check of type {} needs a user; without one, the database server logs each check as an \
+                 error",
+                check.kind
+            ),
             "create a database user without privileges, and set user and password",
         ),
         CheckType::Ldap if check.user.is_some() != password.is_some() => errors.add(
@@ -92,7 +95,7 @@ impl FieldErrors {
     }
 
     /// Rejects each key that does not apply to this type of health check.
-    fn check_key_types(&mut self, check: &HealthCheck) {
+    fn check_keys_apply_to_check_type(&mut self, check: &HealthCheck) {
         use CheckType::{Greeting, Http, Https, Ldap, Mysql, Postgresql, Redis, Script, Tcp, Udp};
         let with_credentials = &[Tcp, Udp, Mysql, Postgresql, Redis, Ldap, Script];
         let keys: [(&str, bool, &[CheckType]); 8] = [
@@ -124,24 +127,26 @@ impl FieldErrors {
     }
 
     fn check_text(&mut self, field: &str, text: &str) {
-        if text.len() > MAX_VALUE_LEN {
-            let reason = format!("the value has {} bytes, more than {MAX_VALUE_LEN}", text.len());
+        if text.len() > MAX_CHECK_SETTING_LEN {
+            let reason = format!("the value has {} bytes, more than {MAX_CHECK_SETTING_LEN}", text.len());
             self.add(field, reason, "shorten it");
         } else if text.chars().any(char::is_control) {
             self.add(field, "the value contains a line break or another control character", "remove it");
         }
     }
 
-    fn check_steps(&mut self, check: &HealthCheck) {
-        if check.steps.len() > MAX_STEPS {
-            let reason = format!("the check has {} steps, more than {MAX_STEPS}", check.steps.len());
+    fn check_send_expect_steps(&mut self, check: &HealthCheck) {
+        if check.steps.len() > MAX_SEND_EXPECT_STEPS {
+            let reason =
+                format!("the check has {} steps, more than {MAX_SEND_EXPECT_STEPS}", check.steps.len());
             return self.add("steps", reason, "remove some steps, or use type = \"script\"");
         }
         let mut steps: Vec<CheckStep> = Vec::new();
         for (i, step) in check.steps.iter().enumerate() {
             let field = format!("steps[{i}]");
-            if step.len() > MAX_STEP_LEN {
-                let reason = format!("the step has {} bytes, more than {MAX_STEP_LEN}", step.len());
+            if step.len() > MAX_SEND_EXPECT_STEP_LEN {
+                let reason =
+                    format!("the step has {} bytes, more than {MAX_SEND_EXPECT_STEP_LEN}", step.len());
                 self.add(&field, reason, "shorten it");
                 continue;
             }
@@ -154,8 +159,8 @@ impl FieldErrors {
             return;
         }
         for (key, placeholder, is_set) in [
-            ("user", TemplatePart::User, check.user.is_some()),
-            ("password", TemplatePart::Password, check.password.is_some()),
+            ("user", PayloadTemplatePart::User, check.user.is_some()),
+            ("password", PayloadTemplatePart::Password, check.password.is_some()),
         ] {
             match (steps.iter().position(|step| step.uses_placeholder(placeholder)), is_set) {
                 (Some(i), false) => self.add(
@@ -186,15 +191,16 @@ impl FieldErrors {
             None => self.add("script", "a check of type script needs this key", action),
             Some(name) if !is_plain_file_name(name) => self.0.push(FieldError {
                 field: "script".to_owned(),
-                value: quoted(name),
+                value: quote_for_error_message(name),
                 reason: "expected a file name of letters, digits, '.', '-' and '_', without a directory"
                     .to_owned(),
                 suggested_action: format!("{action}, and put its arguments into args"),
             }),
             Some(_) => {}
         }
-        if check.args.len() > MAX_ARGS {
-            let reason = format!("the script has {} arguments, more than {MAX_ARGS}", check.args.len());
+        if check.args.len() > MAX_SCRIPT_ARGS {
+            let reason =
+                format!("the script has {} arguments, more than {MAX_SCRIPT_ARGS}", check.args.len());
             return self.add("args", reason, "remove some arguments");
         }
         for (i, argument) in check.args.iter().enumerate() {
@@ -216,19 +222,22 @@ mod tests {
 
     use super::*;
 
-    fn check_of_type(kind: CheckType) -> HealthCheck {
+    fn health_check_of_type(kind: CheckType) -> HealthCheck {
         HealthCheck { kind, ..HealthCheck::default() }
     }
 
-    fn check_with_steps(kind: CheckType, steps: &[&str]) -> HealthCheck {
-        HealthCheck { steps: steps.iter().map(|step| (*step).to_owned()).collect(), ..check_of_type(kind) }
+    fn send_expect_health_check(kind: CheckType, steps: &[&str]) -> HealthCheck {
+        HealthCheck {
+            steps: steps.iter().map(|step| (*step).to_owned()).collect(),
+            ..health_check_of_type(kind)
+        }
     }
 
     fn script_check(name: &str) -> HealthCheck {
-        HealthCheck { script: Some(name.to_owned()), ..check_of_type(CheckType::Script) }
+        HealthCheck { script: Some(name.to_owned()), ..health_check_of_type(CheckType::Script) }
     }
 
-    fn password(text: &str) -> Option<Password> {
+    fn test_password(text: &str) -> Option<Password> {
         Some(Password::new(text.to_owned()))
     }
 
@@ -236,16 +245,20 @@ mod tests {
     fn typical_checks_are_accepted() {
         let user = Some("komainu".to_owned());
         for check in [
-            HealthCheck { tls_verify: true, ..check_of_type(CheckType::Tcp) },
-            HealthCheck { tls: true, tls_verify: true, ..check_of_type(CheckType::Tcp) },
+            HealthCheck { tls_verify: true, ..health_check_of_type(CheckType::Tcp) },
+            HealthCheck { tls: true, tls_verify: true, ..health_check_of_type(CheckType::Tcp) },
             HealthCheck {
-                password: password("x"),
-                ..check_with_steps(CheckType::Tcp, &["send ${password}"])
+                password: test_password("x"),
+                ..send_expect_health_check(CheckType::Tcp, &["send ${password}"])
             },
-            check_with_steps(CheckType::Udp, &["send-hex 00", "expect-regex ."]),
-            HealthCheck { user, role: Some(ReplicationRole::Replica), ..check_of_type(CheckType::Mysql) },
-            HealthCheck { password: password("x"), ..check_of_type(CheckType::Redis) },
-            check_of_type(CheckType::Ldap),
+            send_expect_health_check(CheckType::Udp, &["send-hex 00", "expect-regex ."]),
+            HealthCheck {
+                user,
+                role: Some(ReplicationRole::Replica),
+                ..health_check_of_type(CheckType::Mysql)
+            },
+            HealthCheck { password: test_password("x"), ..health_check_of_type(CheckType::Redis) },
+            health_check_of_type(CheckType::Ldap),
             HealthCheck {
                 args: vec![String::new(), "$(id)".to_owned()],
                 ..script_check("check_radius-2.sh")
@@ -258,33 +271,54 @@ mod tests {
     #[test]
     fn each_error_names_its_field_and_hides_secrets() {
         for (check, field) in [
-            (check_with_steps(CheckType::Http, &["send secret"]), "steps"),
-            (check_with_steps(CheckType::Tcp, &["send a", "sned secret"]), "steps[1]"),
-            (check_with_steps(CheckType::Tcp, &["send secret ${user}"]), "steps[0]"),
-            (check_with_steps(CheckType::Tcp, &["send a"; MAX_STEPS + 1]), "steps"),
-            (check_with_steps(CheckType::Tcp, &[&format!("send {}", "a".repeat(MAX_STEP_LEN))]), "steps[0]"),
-            (check_with_steps(CheckType::Udp, &["send a"]), "steps"),
-            (check_with_steps(CheckType::Udp, &["expect a", "send a"]), "steps"),
-            (HealthCheck { password: password("secret"), ..check_of_type(CheckType::Tcp) }, "password"),
-            (HealthCheck { password: password("secret\n"), ..check_of_type(CheckType::Redis) }, "password"),
-            (HealthCheck { password: password("secret"), ..check_of_type(CheckType::Ldap) }, "user"),
-            (HealthCheck { tls: true, ..check_of_type(CheckType::Udp) }, "tls"),
-            (HealthCheck { tls_verify: true, ..check_of_type(CheckType::Redis) }, "tls_verify"),
-            (HealthCheck { role: Some(ReplicationRole::Primary), ..check_of_type(CheckType::Ldap) }, "role"),
+            (send_expect_health_check(CheckType::Http, &["send secret"]), "steps"),
+            (send_expect_health_check(CheckType::Tcp, &["send a", "sned secret"]), "steps[1]"),
+            (send_expect_health_check(CheckType::Tcp, &["send secret ${user}"]), "steps[0]"),
+            (send_expect_health_check(CheckType::Tcp, &["send a"; MAX_SEND_EXPECT_STEPS + 1]), "steps"),
             (
-                HealthCheck { password: Some(Password::redacted()), ..check_of_type(CheckType::Redis) },
+                send_expect_health_check(
+                    CheckType::Tcp,
+                    &[&format!("send {}", "a".repeat(MAX_SEND_EXPECT_STEP_LEN))],
+                ),
+                "steps[0]",
+            ),
+            (send_expect_health_check(CheckType::Udp, &["send a"]), "steps"),
+            (send_expect_health_check(CheckType::Udp, &["expect a", "send a"]), "steps"),
+            (
+                HealthCheck { password: test_password("secret"), ..health_check_of_type(CheckType::Tcp) },
                 "password",
             ),
-            (check_of_type(CheckType::Mysql), "user"),
-            (check_of_type(CheckType::Postgresql), "user"),
-            (check_of_type(CheckType::Script), "script"),
+            (
+                HealthCheck { password: test_password("secret\n"), ..health_check_of_type(CheckType::Redis) },
+                "password",
+            ),
+            (
+                HealthCheck { password: test_password("secret"), ..health_check_of_type(CheckType::Ldap) },
+                "user",
+            ),
+            (HealthCheck { tls: true, ..health_check_of_type(CheckType::Udp) }, "tls"),
+            (HealthCheck { tls_verify: true, ..health_check_of_type(CheckType::Redis) }, "tls_verify"),
+            (
+                HealthCheck { role: Some(ReplicationRole::Primary), ..health_check_of_type(CheckType::Ldap) },
+                "role",
+            ),
+            (
+                HealthCheck {
+                    password: Some(Password::redacted()),
+                    ..health_check_of_type(CheckType::Redis)
+                },
+                "password",
+            ),
+            (health_check_of_type(CheckType::Mysql), "user"),
+            (health_check_of_type(CheckType::Postgresql), "user"),
+            (health_check_of_type(CheckType::Script), "script"),
             (script_check("../sh"), "script"),
             (script_check("/bin/sh"), "script"),
             (script_check(".."), "script"),
             (script_check("check --now"), "script"),
             (script_check(""), "script"),
             (HealthCheck { args: vec!["secret\0".to_owned()], ..script_check("check") }, "args[0]"),
-            (HealthCheck { args: vec![String::new(); MAX_ARGS + 1], ..script_check("check") }, "args"),
+            (HealthCheck { args: vec![String::new(); MAX_SCRIPT_ARGS + 1], ..script_check("check") }, "args"),
         ] {
             let errors = find_protocol_errors(&check);
             let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();

@@ -11,7 +11,7 @@ use komainu_proto::domain::{BackendTls, Http, Mode, Protocol, Service, TlsProfil
 use komainu_proto::http::{FRAMING_HEADERS, is_url, parse_header_match, split_header};
 use komainu_proto::http_keys;
 
-use super::{State, Validator, quoted};
+use super::{State, Validator, quote_for_error_message};
 use crate::state::paths;
 
 /// Maximum number of host names in one service.
@@ -39,17 +39,17 @@ const MAX_HEADER_RULES: usize = 1000;
 
 /// Maximum length of a sorry page. With its headers it must fit into HAProxy's `tune.bufsize`
 /// (`node/http/src/proxy/config.rs`).
-const MAX_PAGE_LEN: usize = 16_384;
+const MAX_SORRY_PAGE_LEN: usize = 16_384;
 /// Maximum length of a URL.
 pub(super) const MAX_URL_LEN: usize = 2048;
 /// Maximum length of the PEM text in `client_ca`, `client_crl` and `backend_tls_ca`.
 const MAX_CA_LEN: usize = 65_536;
 /// Maximum number of networks in `proxy_protocol_from` and in `forwarded_from`.
-const MAX_PROXY_NETWORKS: usize = 100;
+const MAX_TRUSTED_PROXY_NETWORKS: usize = 100;
 /// Maximum number of custom HAProxy lines in one service.
-const MAX_CUSTOM_LINES: usize = 100;
+const MAX_CUSTOM_HAPROXY_LINES: usize = 100;
 /// Maximum length of a custom HAProxy line in bytes.
-const MAX_CUSTOM_LINE_LEN: usize = 1000;
+const MAX_CUSTOM_HAPROXY_LINE_LEN: usize = 1000;
 
 /// The settings of a service without an `http` table, which matches all hosts and paths.
 static DEFAULT_HTTP_SETTINGS: LazyLock<Http> = LazyLock::new(Http::default);
@@ -106,9 +106,10 @@ impl Validator<'_> {
             header_rules += http.paths.len().max(1) * http.match_headers.len();
         }
         if header_rules > MAX_HEADER_RULES {
-            let reason =
-                format!("all services together can have at most {MAX_HEADER_RULES} combinations of path and \
-                     header");
+            let reason = format!(
+                "all services together can have at most {MAX_HEADER_RULES} combinations of path and \
+                     header"
+            );
             return self.reject(
                 "service.http",
                 header_rules,
@@ -117,8 +118,10 @@ impl Validator<'_> {
             );
         }
         if count > MAX_ROUTES {
-            let reason = format!("all services together can have at most {MAX_ROUTES} combinations of host \
-                 and path");
+            let reason = format!(
+                "all services together can have at most {MAX_ROUTES} combinations of host \
+                 and path"
+            );
             return self.reject("service.http", count, reason, "use *.example.com, or fewer paths");
         }
         for (i, service) in document.services.iter().enumerate().filter(|(_, s)| s.mode == Mode::Http) {
@@ -137,32 +140,52 @@ impl Validator<'_> {
                 self.reject(&format!("{path}.{field}"), count, reason, "use several services");
             }
         }
-        for (j, host) in http.hosts.iter().enumerate().filter(|(_, host)| !is_host(host)) {
+        for (j, host) in http.hosts.iter().enumerate().filter(|(_, host)| !is_valid_host(host)) {
             let action =
                 "use a lower-case name like www.example.com or *.example.com, without scheme, port or path";
-            self.reject(&format!("{path}.hosts[{j}]"), quoted(host), "invalid host name", action);
+            self.reject(
+                &format!("{path}.hosts[{j}]"),
+                quote_for_error_message(host),
+                "invalid host name",
+                action,
+            );
         }
-        for (j, prefix) in http.paths.iter().enumerate().filter(|(_, path)| !is_path(path)) {
+        for (j, prefix) in http.paths.iter().enumerate().filter(|(_, path)| !is_valid_path(path)) {
             let action = format!(
                 "start the path with / and use at most {MAX_PATH_LEN} printable ASCII characters, without spaces, ? or #"
             );
-            self.reject(&format!("{path}.paths[{j}]"), quoted(prefix), "invalid path prefix", action);
+            self.reject(
+                &format!("{path}.paths[{j}]"),
+                quote_for_error_message(prefix),
+                "invalid path prefix",
+                action,
+            );
         }
         for (j, prefix) in http.paths.iter().enumerate().filter(|(_, path)| path.contains('*')) {
             let data =
                 ChangeWarning::PathWildcardLiteral { service: service.name.clone(), path: prefix.clone() };
-            self.warn(format!("{path}.paths[{j}]"), quoted(prefix), data);
+            self.warn(format!("{path}.paths[{j}]"), quote_for_error_message(prefix), data);
         }
-        if let Some(backend_path) = http.backend_path.as_ref().filter(|path| !is_path(path)) {
+        if let Some(backend_path) = http.backend_path.as_ref().filter(|path| !is_valid_path(path)) {
             let action = "use \"/\", or the path that the backends expect, such as \"/shop\"";
-            self.reject(&format!("{path}.backend_path"), quoted(backend_path), "invalid path", action);
+            self.reject(
+                &format!("{path}.backend_path"),
+                quote_for_error_message(backend_path),
+                "invalid path",
+                action,
+            );
         }
         for (j, text) in http.match_headers.iter().enumerate().filter(|(_, text)| !is_header_match(text)) {
             let action = format!(
                 "write \"Name: value\", or \"Name:\" to match any value; use at most {MAX_PATH_LEN} \
                  printable ASCII characters; the name may contain only A-Z a-z 0-9 - _"
             );
-            self.reject(&format!("{path}.match_headers[{j}]"), quoted(text), "invalid header", action);
+            self.reject(
+                &format!("{path}.match_headers[{j}]"),
+                quote_for_error_message(text),
+                "invalid header",
+                action,
+            );
         }
         for (field, headers) in
             [("request_headers", &http.request_headers), ("response_headers", &http.response_headers)]
@@ -178,16 +201,21 @@ impl Validator<'_> {
                     "remove or shorten some headers",
                 );
             }
-            for (j, text) in headers.iter().enumerate().filter(|(_, text)| !is_header(text)) {
+            for (j, text) in headers.iter().enumerate().filter(|(_, text)| !is_valid_header(text)) {
                 let action = "write \"Name: value\" in printable ASCII characters";
-                self.reject(&format!("{path}.{field}[{j}]"), quoted(text), "invalid header", action);
+                self.reject(
+                    &format!("{path}.{field}[{j}]"),
+                    quote_for_error_message(text),
+                    "invalid header",
+                    action,
+                );
             }
             for (j, text) in headers.iter().enumerate() {
                 let path = format!("{path}.{field}[{j}]");
                 let Some((name, value)) = split_header(text) else { continue };
                 if FRAMING_HEADERS.iter().any(|own| name.eq_ignore_ascii_case(own)) {
                     let reason = "this header controls message framing, so only the proxy may set it";
-                    self.reject(&path, quoted(text), reason, "remove it");
+                    self.reject(&path, quote_for_error_message(text), reason, "remove it");
                 }
                 if value.contains("%[") {
                     let data = ChangeWarning::HeaderVariableLiteral {
@@ -195,13 +223,18 @@ impl Validator<'_> {
                         key: format!("http.{field}"),
                         header: name.to_owned(),
                     };
-                    self.warn(path, quoted(text), data);
+                    self.warn(path, quote_for_error_message(text), data);
                 }
             }
         }
-        if let Some(cookie) = http.cookie.as_ref().filter(|cookie| !is_cookie(cookie)) {
+        if let Some(cookie) = http.cookie.as_ref().filter(|cookie| !is_valid_cookie(cookie)) {
             let action = format!("use 1 to {MAX_COOKIE_LEN} of A-Z a-z 0-9 - _");
-            self.reject(&format!("{path}.cookie"), quoted(cookie), "invalid cookie name", action);
+            self.reject(
+                &format!("{path}.cookie"),
+                quote_for_error_message(cookie),
+                "invalid cookie name",
+                action,
+            );
         }
         if let Some(port) = http.redirect_from {
             let path = format!("{path}.redirect_from");
@@ -218,11 +251,12 @@ impl Validator<'_> {
                 self.reject(&path, port, "the service itself uses this port", "use another port, usually 80");
             }
         }
-        if http.haproxy.len() > MAX_CUSTOM_LINES
-            || http.haproxy.iter().any(|line| line.len() > MAX_CUSTOM_LINE_LEN)
+        if http.haproxy.len() > MAX_CUSTOM_HAPROXY_LINES
+            || http.haproxy.iter().any(|line| line.len() > MAX_CUSTOM_HAPROXY_LINE_LEN)
         {
-            let reason =
-                format!("there can be at most {MAX_CUSTOM_LINES} lines of {MAX_CUSTOM_LINE_LEN} bytes");
+            let reason = format!(
+                "there can be at most {MAX_CUSTOM_HAPROXY_LINES} lines of {MAX_CUSTOM_HAPROXY_LINE_LEN} bytes"
+            );
             self.reject(
                 &format!("{path}.haproxy"),
                 http.haproxy.len(),
@@ -251,7 +285,7 @@ impl Validator<'_> {
             }
             return;
         }
-        let missing = uncovered_hosts(http, &lower_case_names(certificates.iter().flatten()));
+        let missing = hosts_not_in_certificates(http, &lower_case_names(certificates.iter().flatten()));
         if let Some(first) = missing.first() {
             let data = ChangeWarning::HostWithoutCertificate {
                 service: service.name.clone(),
@@ -275,10 +309,15 @@ impl Validator<'_> {
             }
         }
         if let Some(name) =
-            http.backend_tls_name.as_ref().filter(|name| name.starts_with('*') || !is_host(name))
+            http.backend_tls_name.as_ref().filter(|name| name.starts_with('*') || !is_valid_host(name))
         {
             let action = "use the name in the backends' certificates, such as app.example.com";
-            self.reject(&format!("{path}.backend_tls_name"), quoted(name), "invalid host name", action);
+            self.reject(
+                &format!("{path}.backend_tls_name"),
+                quote_for_error_message(name),
+                "invalid host name",
+                action,
+            );
         }
         for (field, text, label, what) in [
             ("backend_tls_ca", &http.backend_tls_ca, "CERTIFICATE", "certificates"),
@@ -354,19 +393,19 @@ impl Validator<'_> {
                 let action = format!(
                     "use at most {MAX_URL_LEN} printable ASCII characters without spaces; the text of a page must not start with http:// or https://"
                 );
-                self.reject(&path, quoted(page), "invalid URL", action);
+                self.reject(&path, quote_for_error_message(page), "invalid URL", action);
             }
             if page.starts_with('/') && !page.contains(char::is_whitespace) {
                 let action = "give the text of the page, or a URL to redirect to";
                 self.reject(
                     &path,
-                    quoted(page),
+                    quote_for_error_message(page),
                     "this looks like a file name, which clients would receive as the text of the page",
                     action,
                 );
             }
-            if page.is_empty() || page.len() > MAX_PAGE_LEN {
-                let reason = format!("the page must have 1 to {MAX_PAGE_LEN} bytes");
+            if page.is_empty() || page.len() > MAX_SORRY_PAGE_LEN {
+                let reason = format!("the page must have 1 to {MAX_SORRY_PAGE_LEN} bytes");
                 self.reject(
                     &path,
                     format!("{} bytes", page.len()),
@@ -378,7 +417,12 @@ impl Validator<'_> {
         if let Some(url) = http.redirect_to.as_ref().filter(|url| !is_redirect_target(url)) {
             let action =
                 "use a URL like https://www.example.com, with an optional path and without a trailing /";
-            self.reject(&format!("{path}.redirect_to"), quoted(url), "invalid URL prefix", action);
+            self.reject(
+                &format!("{path}.redirect_to"),
+                quote_for_error_message(url),
+                "invalid URL prefix",
+                action,
+            );
         }
         if http.client_ca.is_some() && !http.clients_use_tls() {
             let reason = "client certificates require TLS";
@@ -400,8 +444,8 @@ impl Validator<'_> {
         for (field, networks) in
             [("proxy_protocol_from", &http.proxy_protocol_from), ("forwarded_from", &http.forwarded_from)]
         {
-            if networks.len() > MAX_PROXY_NETWORKS {
-                let reason = format!("there can be at most {MAX_PROXY_NETWORKS} networks");
+            if networks.len() > MAX_TRUSTED_PROXY_NETWORKS {
+                let reason = format!("there can be at most {MAX_TRUSTED_PROXY_NETWORKS} networks");
                 let action = "merge adjacent networks";
                 self.reject(&format!("{path}.{field}"), networks.len(), reason, action);
             }
@@ -540,7 +584,7 @@ impl Validator<'_> {
 
 /// Returns whether `host` is a lower-case host name (RFC 952, RFC 1123 §2.1), a wildcard, or an
 /// IPv4 address. Underscores are allowed because real names contain them.
-fn is_host(host: &str) -> bool {
+fn is_valid_host(host: &str) -> bool {
     let name = host.strip_prefix("*.").unwrap_or(host);
     let label = |label: &str| {
         (1..=63).contains(&label.len())
@@ -549,7 +593,7 @@ fn is_host(host: &str) -> bool {
     host.len() <= MAX_HOST_LEN && name.split('.').all(label)
 }
 
-fn is_path(path: &str) -> bool {
+fn is_valid_path(path: &str) -> bool {
     path.starts_with('/')
         && path.len() <= MAX_PATH_LEN
         && path.bytes().all(|b| b.is_ascii_graphic() && !matches!(b, b'?' | b'#'))
@@ -565,7 +609,7 @@ fn is_redirect_target(url: &str) -> bool {
 }
 
 /// Returns whether `text` is a valid header line (RFC 9110 §5).
-fn is_header(text: &str) -> bool {
+fn is_valid_header(text: &str) -> bool {
     let token = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
     text.bytes().all(|b| matches!(b, b' '..=b'~'))
         && split_header(text).is_some_and(|(name, _)| !name.is_empty() && name.bytes().all(token))
@@ -575,22 +619,24 @@ fn is_header(text: &str) -> bool {
 /// than usual, because it becomes an argument in a HAProxy rule.
 fn is_header_match(text: &str) -> bool {
     let name = |name: &str| name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'));
-    text.len() <= MAX_PATH_LEN && is_header(text) && split_header(text).is_some_and(|(found, _)| name(found))
+    text.len() <= MAX_PATH_LEN
+        && is_valid_header(text)
+        && split_header(text).is_some_and(|(found, _)| name(found))
 }
 
-fn is_cookie(cookie: &str) -> bool {
+fn is_valid_cookie(cookie: &str) -> bool {
     (1..=MAX_COOKIE_LEN).contains(&cookie.len())
         && cookie.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
 }
 
-/// Returns certificate host names in lower case, as [`uncovered_hosts`] expects them.
+/// Returns certificate host names in lower case, as [`hosts_not_in_certificates`] expects them.
 fn lower_case_names<'a>(names: impl Iterator<Item = &'a String>) -> HashSet<String> {
     names.map(|name| name.to_ascii_lowercase()).collect()
 }
 
 /// Returns the hosts that none of the certificate `names` covers. A wildcard covers exactly one
 /// label (RFC 9525 §6.3).
-fn uncovered_hosts<'a>(http: &'a Http, names: &HashSet<String>) -> Vec<&'a str> {
+fn hosts_not_in_certificates<'a>(http: &'a Http, names: &HashSet<String>) -> Vec<&'a str> {
     let lacks = |host: &&str| {
         let host = host.to_ascii_lowercase();
         let wildcard = host.split_once('.').map(|(_, parent)| format!("*.{parent}"));
@@ -605,7 +651,7 @@ impl State {
         let names = lower_case_names(self.certificates.iter().flat_map(|c| &c.hosts));
         let services = self.services.iter().filter_map(|s| {
             let http = s.config.http.as_ref().filter(|http| http.tls)?;
-            Some((s.config.name.as_str(), uncovered_hosts(http, &names)))
+            Some((s.config.name.as_str(), hosts_not_in_certificates(http, &names)))
         });
         services.filter(|(_, hosts)| !hosts.is_empty()).collect()
     }
@@ -618,7 +664,7 @@ mod tests {
     #[test]
     fn invalid_hosts_paths_headers_and_cookies_are_rejected() {
         for host in ["www.example.com", "*.example.com", "192.0.2.1", "a", "_x.example"] {
-            assert!(is_host(host), "{host}");
+            assert!(is_valid_host(host), "{host}");
         }
         let hostile = [
             "",
@@ -637,21 +683,26 @@ mod tests {
             "%[env(HOME)]",
         ];
         for host in hostile {
-            assert!(!is_host(host), "{host:?}");
+            assert!(!is_valid_host(host), "{host:?}");
         }
-        assert!(is_path("/") && is_path("/api/v1-%20'\""));
+        assert!(is_valid_path("/") && is_valid_path("/api/v1-%20'\""));
         for path in ["", "api", "/a b", "/a\nb", "/a?b", "/é", "/a#b"] {
-            assert!(!is_path(path), "{path:?}");
+            assert!(!is_valid_path(path), "{path:?}");
         }
-        assert!(is_header("X-A: 'b' %[src] \\") && is_header("X-Empty:"));
+        assert!(is_valid_header("X-A: 'b' %[src] \\") && is_valid_header("X-Empty:"));
         for text in ["", "X-A", "X A: b", ": b", "X-A: b\nX-B: c", "X-A: é", "X-A : b"] {
-            assert!(!is_header(text), "{text:?}");
+            assert!(!is_valid_header(text), "{text:?}");
         }
         assert!(is_header_match("X-Beta:") && is_header_match("X-Version: } %[src] 'a'"));
         for text in ["X-Beta", "X(a): b", "X'a: b", "X.a,b: c", "X-A: b\nX-B: c"] {
             assert!(!is_header_match(text), "{text:?}");
         }
-        assert!(is_cookie("SRV_1") && !is_cookie("a;b") && !is_cookie("") && !is_cookie("a b"));
+        assert!(
+            is_valid_cookie("SRV_1")
+                && !is_valid_cookie("a;b")
+                && !is_valid_cookie("")
+                && !is_valid_cookie("a b")
+        );
     }
 
     #[test]
@@ -705,7 +756,7 @@ mod tests {
             (|h| h.redirect_to = Some("https://a.example/?b=".to_owned()), "redirect_to"),
             (|h| h.client_ca = Some("-----BEGIN CERTIFICATE-----".to_owned()), "client_ca"),
             (|h| h.sorry_page = Some(String::new()), "sorry_page"),
-            (|h| h.sorry_page = Some("x".repeat(MAX_PAGE_LEN + 1)), "sorry_page"),
+            (|h| h.sorry_page = Some("x".repeat(MAX_SORRY_PAGE_LEN + 1)), "sorry_page"),
             (|h| h.sorry_page = Some("https://a.example/ b\r\nSet-Cookie: c".to_owned()), "sorry_page"),
             (|h| h.max_connections = Some(0), "max_connections"),
             (|h| h.queue_ms = Some(600_001), "queue_ms"),
@@ -735,7 +786,7 @@ mod tests {
     fn wildcard_certificate_covers_exactly_one_label() {
         let lacks = |name: &str, host: &str| {
             let http = Http { hosts: vec![host.to_owned()], ..Http::default() };
-            !uncovered_hosts(&http, &lower_case_names([name.to_owned()].iter())).is_empty()
+            !hosts_not_in_certificates(&http, &lower_case_names([name.to_owned()].iter())).is_empty()
         };
         assert!(!lacks("*.example.com", "www.example.com") && !lacks("Example.com", "example.com"));
         assert!(lacks("*.example.com", "example.com") && lacks("*.example.com", "a.b.example.com"));

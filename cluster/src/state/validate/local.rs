@@ -5,13 +5,15 @@ use std::net::IpAddr;
 
 use komainu_proto::domain::{CheckType, Group, LocalPort, Mode, Service, TrackedCheck};
 
-use super::{Validator, group_path, quoted};
+use super::{Validator, group_path, quote_for_error_message};
 
 impl Validator<'_> {
     /// Checks the groups with `local` or `local_ports`.
     pub(super) fn check_local_delivery(&mut self) {
         let document = self.document;
-        for (i, group) in document.groups.iter().enumerate().filter(|(_, group)| group.delivers_locally()) {
+        for (i, group) in
+            document.groups.iter().enumerate().filter(|(_, group)| group.delivers_to_host_stack())
+        {
             let path = group_path(i, group);
             if group.all_active {
                 let reason = "delivering traffic to local programs requires each VIP to have one owner, but \
@@ -26,7 +28,7 @@ impl Validator<'_> {
                     let reason = format!(
                         "group {} has local delivery (VIP traffic goes to programs on the balancer); this \
                          conflicts with mode {}, in which the backends also have the VIP",
-                        quoted(&group.name),
+                        quote_for_error_message(&group.name),
                         service.mode
                     );
                     let action = "use another mode, or put the service into a group without local delivery";
@@ -41,7 +43,7 @@ impl Validator<'_> {
                 } else if let Some(service) = service_shadowing_local_port(group, &services, port) {
                     let reason = format!(
                         "service {} receives all traffic on this port, so none would reach local programs",
-                        quoted(&service.name)
+                        quote_for_error_message(&service.name)
                     );
                     self.reject(&path, port, reason, "remove the port from the list, or remove the service");
                 }
@@ -62,7 +64,7 @@ impl Validator<'_> {
                     let reason = format!("track[{first}] has the same name");
                     self.reject(
                         &format!("{path}.name"),
-                        quoted(&name),
+                        quote_for_error_message(&name),
                         reason,
                         "give each check its own name",
                     );
@@ -93,7 +95,7 @@ impl Validator<'_> {
             let reason = format!("a tracked health check of type {} needs a port", check.kind);
             self.reject(&format!("{path}.port"), "", reason, "add the port on which the program listens");
         }
-        self.check_health(path, check);
+        self.check_health_check_settings(path, check);
         self.check_protocol_settings(path, check);
     }
 }

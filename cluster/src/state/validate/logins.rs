@@ -7,7 +7,7 @@ use komainu_proto::diagnostics::ChangeWarning;
 use komainu_proto::domain::{Http, Service};
 
 use super::http::MAX_URL_LEN;
-use super::{Validator, quoted};
+use super::{Validator, quote_for_error_message};
 use crate::state::user::is_user_name;
 
 /// Maximum number of users in one service.
@@ -32,15 +32,14 @@ impl Validator<'_> {
         let mut names = BTreeSet::new();
         for (i, login) in http.users.iter().enumerate() {
             // Report only the user name, because the rest of the string may be a password.
-            let name = quoted(login.name());
+            let name = quote_for_error_message(login.name());
             let place = format!("{path}[{i}]");
             if !is_user_name(login.name()) {
                 let action = "write a user name, a colon and a password hash, as in \"anna:$6$…\"; the name \
                      may contain letters, digits and -_.@; generate the hash with `openssl passwd -6`";
                 self.reject(&place, name, "the entry does not begin with a name and a colon", action);
             } else if login.is_redacted() {
-                let reason =
-                    "the password hash is the redaction placeholder \"(hidden)\", but the service has no \
+                let reason = "the password hash is the redaction placeholder \"(hidden)\", but the service has no \
                      stored hash for this user";
                 self.reject(&place, name, reason, "give the hash that `openssl passwd -6` prints");
             } else if let Err(reason) = check_hash(login.hash()) {
@@ -74,7 +73,7 @@ impl Validator<'_> {
         if !is_host || url.len() > MAX_URL_LEN || !url.bytes().all(|b| b.is_ascii_graphic() && b != b'#') {
             let action = "use the forward authentication endpoint, with an IPv4 address or a host name: \
                           http://10.0.0.5:9091/api/authz/forward-auth";
-            self.reject(&path, quoted(url), "invalid URL", action);
+            self.reject(&path, quote_for_error_message(url), "invalid URL", action);
             return;
         }
         let Ok(address) = name.parse::<IpAddr>() else { return };

@@ -4,9 +4,9 @@
 use komainu_proto::diagnostics::ChangeWarning;
 use komainu_proto::domain::{DeadBackend, Mode, Scheduler, Service};
 
-use super::{Validator, quoted};
-use crate::state::limits::{MAX_BACKENDS, MAX_POOL_BACKENDS_TOTAL};
-use crate::state::pool::{PoolName, pool_limit};
+use super::{Validator, quote_for_error_message};
+use crate::state::limits::{MAX_BACKENDS_PER_SERVICE, MAX_POOL_BACKENDS_TOTAL};
+use crate::state::pool::{PoolName, max_dns_backends};
 
 /// The advice for a value of `backend_dns` that has the wrong form.
 const DNS_NAME_FORMAT_HINT: &str =
@@ -28,7 +28,8 @@ impl Validator<'_> {
                 }
             }
         }
-        let most = service.backends.len() + service.backend_dns.as_ref().map_or(0, |_| pool_limit(service));
+        let most =
+            service.backends.len() + service.backend_dns.as_ref().map_or(0, |_| max_dns_backends(service));
         // This is only a warning, so that a high `expected_backends` does not prevent the removal
         // of a backend.
         if let Some(expected) = service.expected_backends.filter(|expected| *expected as usize > most) {
@@ -63,11 +64,20 @@ impl Validator<'_> {
     fn check_pool_name(&mut self, path: &str, service: &Service, name: &str) {
         let (mode, is_range) = (service.mode, service.last_port.is_some());
         let wrong_port = match PoolName::parse(name) {
-            Err(error) => return self.reject(path, quoted(name), error.to_string(), DNS_NAME_FORMAT_HINT),
-            Ok(PoolName::Addresses { port: 0, .. }) if !is_range => {
-                Some(("the port of the backends is missing from the DNS \
-                     name".to_owned(), DNS_NAME_FORMAT_HINT))
+            Err(error) => {
+                return self.reject(
+                    path,
+                    quote_for_error_message(name),
+                    error.to_string(),
+                    DNS_NAME_FORMAT_HINT,
+                );
             }
+            Ok(PoolName::Addresses { port: 0, .. }) if !is_range => Some((
+                "the port of the backends is missing from the DNS \
+                     name"
+                    .to_owned(),
+                DNS_NAME_FORMAT_HINT,
+            )),
             Ok(PoolName::Addresses { port: 0, .. }) => {
                 (service.health.kind.has_port() && service.health.port.is_none()).then(|| {
                     let reason = "the backends have no port for the health check".to_owned();
@@ -82,33 +92,34 @@ impl Validator<'_> {
                 if matches!(mode, Mode::Dsr | Mode::Tunnel) && port != service.port =>
             {
                 let own = service.port;
-                let reason =
-                    format!("in mode {mode} the port is not rewritten, so the backends must use the \
-                         service's port ({own})");
+                let reason = format!(
+                    "in mode {mode} the port is not rewritten, so the backends must use the \
+                         service's port ({own})"
+                );
                 Some((reason, "use the service's port, or mode nat"))
             }
             Ok(_) => None,
         };
         if let Some((reason, action)) = wrong_port {
-            self.reject(path, quoted(name), reason, action);
+            self.reject(path, quote_for_error_message(name), reason, action);
         }
         let vips = service.addresses();
         if !mode.is_proxied() && vips.iter().any(|vip| vip.is_ipv4() != service.vip.is_ipv4()) {
             let reason = "DNS does not say which IPv4 and IPv6 addresses belong to the same backend";
             let action = "use one service for each address family, or mode tcp or http";
-            self.reject(path, quoted(name), reason, action);
+            self.reject(path, quote_for_error_message(name), reason, action);
         } else if mode == Mode::NatTransparent && vips.len() > 1 {
             let reason =
                 "with several VIPs, mode nat-transparent cannot tell which VIP a backend's reply belongs to";
-            self.reject(path, quoted(name), reason, "use one VIP, or mode nat");
+            self.reject(path, quote_for_error_message(name), reason, "use one VIP, or mode nat");
         }
     }
 
     fn check_pool_size(&mut self, path: &str, service: &Service) {
-        let (limit, configured) = (pool_limit(service), service.backends.len());
-        if limit <= MAX_BACKENDS && configured + limit > MAX_BACKENDS {
+        let (limit, configured) = (max_dns_backends(service), service.backends.len());
+        if limit <= MAX_BACKENDS_PER_SERVICE && configured + limit > MAX_BACKENDS_PER_SERVICE {
             let reason = format!(
-                "a service can have at most {MAX_BACKENDS} backends, and {configured} are configured"
+                "a service can have at most {MAX_BACKENDS_PER_SERVICE} backends, and {configured} are configured"
             );
             self.reject(path, limit, reason, "lower backend_dns_max");
         }
@@ -116,7 +127,7 @@ impl Validator<'_> {
         let document = self.document;
         let pools = || document.services.iter().filter(|s| s.backend_dns.is_some());
         if pools().next().is_some_and(|first| std::ptr::eq(first, service)) {
-            let total: usize = pools().map(|s| pool_limit(s).min(MAX_BACKENDS)).sum();
+            let total: usize = pools().map(|s| max_dns_backends(s).min(MAX_BACKENDS_PER_SERVICE)).sum();
             if total > MAX_POOL_BACKENDS_TOTAL {
                 let reason = format!(
                     "DNS discovery could add {total} backends to all services together, but the limit is \

@@ -33,12 +33,12 @@ fn find_overlapping_ranges<T: Copy>(
 /// A backend of a `nat-transparent` service, with the data that distinguishes its replies from
 /// those of other services. The service and the backend are given by index.
 #[derive(Clone, Copy)]
-struct ReplySource {
-    service: usize,
-    backend: usize,
+struct TransparentBackendRef {
+    service_index: usize,
+    backend_index: usize,
     vip: IpAddr,
     /// Whether the backend replies from the port that the client connected to.
-    keeps_port: bool,
+    replies_from_vip_port: bool,
 }
 
 impl Validator<'_> {
@@ -109,7 +109,7 @@ impl Validator<'_> {
     /// their service by the backend's address and port alone.
     fn check_overlapping_backends(&mut self) {
         let document = self.document;
-        let mut backends: BTreeMap<(IpAddr, Protocol), Vec<(Ports, ReplySource)>> = BTreeMap::new();
+        let mut backends: BTreeMap<(IpAddr, Protocol), Vec<(Ports, TransparentBackendRef)>> = BTreeMap::new();
         let transparent =
             document.services.iter().enumerate().filter(|(_, s)| s.mode == Mode::NatTransparent);
         if transparent.clone().all(|(_, s)| s.last_port.is_none()) {
@@ -119,27 +119,34 @@ impl Validator<'_> {
             for (j, backend) in service.backends.iter().enumerate() {
                 let ports = if backend.port == 0 { service.ports() } else { Ports::new(backend.port, None) };
                 let keeps_port = backend.port == 0 || backend.port == service.port;
-                let source = ReplySource { service: i, backend: j, vip: service.vip, keeps_port };
+                let source = TransparentBackendRef {
+                    service_index: i,
+                    backend_index: j,
+                    vip: service.vip,
+                    replies_from_vip_port: keeps_port,
+                };
                 backends.entry((backend.address, service.protocol)).or_default().push((ports, source));
             }
         }
         // A smaller port range on the same VIP takes precedence for requests to its ports, and
         // therefore also for the replies.
-        let may_nest = |outer: ReplySource, inner: ReplySource| outer.vip == inner.vip && inner.keeps_port;
+        let may_nest = |outer: TransparentBackendRef, inner: TransparentBackendRef| {
+            outer.vip == inner.vip && inner.replies_from_vip_port
+        };
         for (a, b) in backends.into_values().flat_map(|ranges| find_overlapping_ranges(ranges, may_nest)) {
-            let (first, second) = (&document.services[a.service], &document.services[b.service]);
+            let (first, second) = (&document.services[a.service_index], &document.services[b.service_index]);
             if first.last_port.is_none() && second.last_port.is_none() {
                 // `check_shared_transparent_backends` reports two single-port services that share a
                 // backend.
                 continue;
             }
-            let backend = &second.backends[b.backend];
+            let backend = &second.backends[b.backend_index];
             let reason = format!(
                 "service \"{}\" uses the same backend on some of these ports; mode nat-transparent cannot \
                  tell which service a reply from that backend belongs to",
                 first.name
             );
-            let path = backend_path(&self.service_path(b.service), b.backend, backend);
+            let path = backend_path(&self.service_path(b.service_index), b.backend_index, backend);
             self.reject(
                 &path,
                 backend.endpoint(),

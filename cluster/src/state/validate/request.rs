@@ -9,7 +9,7 @@ const MAX_HEADER_LEN: usize = 8 * 1024;
 /// Maximum length of a request body in bytes. A typical health check needs a few hundred.
 const MAX_BODY_LEN: usize = 64 * 1024;
 /// Maximum length of `expect_body` and `expect_body_regex` in bytes.
-const MAX_EXPECTED_LEN: usize = 1024;
+const MAX_EXPECTED_BODY_LEN: usize = 1024;
 /// Maximum length of a method. The longest registered one (RFC 9110 §16.1) has 17 characters.
 const MAX_METHOD_LEN: usize = 32;
 /// Headers that the health check generates, each with advice for a user who sets it.
@@ -41,8 +41,8 @@ pub(super) fn find_http_errors(check: &HealthCheck, quoted: fn(&str) -> String) 
     let texts = [
         ("method", check.method.as_deref(), MAX_METHOD_LEN),
         ("body", check.body.as_deref(), MAX_BODY_LEN),
-        ("expect_body", check.expect_body.as_deref(), MAX_EXPECTED_LEN),
-        ("expect_body_regex", check.expect_body_regex.as_deref(), MAX_EXPECTED_LEN),
+        ("expect_body", check.expect_body.as_deref(), MAX_EXPECTED_BODY_LEN),
+        ("expect_body_regex", check.expect_body_regex.as_deref(), MAX_EXPECTED_BODY_LEN),
     ];
     let is_http = check.kind.is_http();
     for (field, text, limit) in texts {

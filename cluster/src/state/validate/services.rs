@@ -8,7 +8,7 @@ use komainu_proto::{health_keys, service_keys};
 
 use super::{
     MAX_CHECK_TEXT_LEN, MAX_CLIENT_NETWORKS, MAX_NAME_LEN, Validator, address_family_name, group_path,
-    quoted, request,
+    quote_for_error_message, request,
 };
 
 impl Validator<'_> {
@@ -20,7 +20,7 @@ impl Validator<'_> {
                 return;
             }
             let path = self.service_path(i);
-            let place = self.original_indexes[i];
+            let place = self.original_service_indexes[i];
             self.check_name(&format!("{path}.name"), &service.name);
             if let Some(first) = names.insert(service.name.as_str(), place).filter(|first| *first != place) {
                 self.reject_duplicate_name(
@@ -46,13 +46,13 @@ impl Validator<'_> {
                     "change the vip, port or protocol, or merge the two services",
                 );
             }
-            self.check_mode(&path, service, self.is_vip_copy(i));
-            if !self.is_vip_copy(i) {
+            self.check_forwarding_mode(&path, service, self.is_service_copy_for_extra_vip(i));
+            if !self.is_service_copy_for_extra_vip(i) {
                 self.check_vips(&path, service);
             }
             service_keys!(ranges { self, &path, service });
             self.check_client_acls(&path, service);
-            self.check_health(&format!("{path}.health"), &service.health);
+            self.check_health_check_settings(&format!("{path}.health"), &service.health);
             self.check_backends(&path, service);
             self.check_protocol_settings(&format!("{path}.health"), &service.health);
             self.check_connection_settings(&path, service);
@@ -64,8 +64,10 @@ impl Validator<'_> {
     fn check_client_acls(&mut self, path: &str, service: &Service) {
         let count = service.allow.len() + service.deny.len();
         if count > MAX_CLIENT_NETWORKS {
-            let reason = format!("the allow and deny lists together can have at most {MAX_CLIENT_NETWORKS} \
-                 networks");
+            let reason = format!(
+                "the allow and deny lists together can have at most {MAX_CLIENT_NETWORKS} \
+                 networks"
+            );
             return self.reject(&format!("{path}.deny"), count, reason, "merge adjacent networks");
         }
         // A trusted proxy can report clients of either family.
@@ -117,7 +119,7 @@ impl Validator<'_> {
 
     /// Checks a service's forwarding mode and group. `is_copy` marks a copy of the service for an
     /// additional VIP, whose VIP list has already been checked.
-    fn check_mode(&mut self, path: &str, service: &Service, is_copy: bool) {
+    fn check_forwarding_mode(&mut self, path: &str, service: &Service, is_copy: bool) {
         let document = self.document;
         // `encapsulation` is required and has no default. Earlier releases can decode mode `tunnel`
         // but reject it. Requiring this new key ensures that they never receive a tunnel service
@@ -141,7 +143,12 @@ impl Validator<'_> {
             let names = document.groups.iter().map(|g| g.name.as_str());
             let known: Vec<_> = names.filter(|name| name.len() <= MAX_NAME_LEN).take(10).collect();
             let action = format!("use one of: {}, or add the group", known.join(", "));
-            self.reject(&format!("{path}.group"), quoted(&service.group), "there is no such group", action);
+            self.reject(
+                &format!("{path}.group"),
+                quote_for_error_message(&service.group),
+                "there is no such group",
+                action,
+            );
             return;
         };
         let group_path = group_path(i, group);
@@ -198,7 +205,7 @@ impl Validator<'_> {
     }
 
     /// Checks the port, the timing and the HTTP keys of a health check.
-    pub(super) fn check_health(&mut self, path: &str, h: &HealthCheck) {
+    pub(super) fn check_health_check_settings(&mut self, path: &str, h: &HealthCheck) {
         if h.port == Some(0) {
             self.check_port(&format!("{path}.port"), 0);
         }
@@ -218,16 +225,26 @@ impl Validator<'_> {
             let action = format!(
                 "start it with / and use at most {MAX_CHECK_TEXT_LEN} printable ASCII characters, without spaces"
             );
-            self.reject(&format!("{path}.path"), quoted(&h.path), "the value is not a request path", action);
+            self.reject(
+                &format!("{path}.path"),
+                quote_for_error_message(&h.path),
+                "the value is not a request path",
+                action,
+            );
         }
         if let Some(host) = &h.host
             && (host.is_empty() || is_invalid_text(host))
         {
             let action = "give a host name, or leave it out to use the backend's address";
-            self.reject(&format!("{path}.host"), quoted(host), "the value is not a host name", action);
+            self.reject(
+                &format!("{path}.host"),
+                quote_for_error_message(host),
+                "the value is not a host name",
+                action,
+            );
         }
         for request::FieldError { field, value, reason, suggested_action: action } in
-            request::find_http_errors(h, quoted)
+            request::find_http_errors(h, quote_for_error_message)
         {
             self.reject(&format!("{path}.{field}"), value, reason, action);
         }

@@ -44,7 +44,7 @@ pub(crate) fn run_command(
     limit: Duration,
 ) -> Result<CliOutput> {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let failed = |e| LabError::system(format!("run komainu {what}"), e);
+    let failed = |e| LabError::from_io_error(format!("run komainu {what}"), e);
     let mut child = spawn_in_namespace(ns, command).map_err(failed)?;
     let reader = |stream: Option<Box<dyn Read + Send>>| {
         std::thread::spawn(move || {

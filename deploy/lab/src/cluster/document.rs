@@ -3,9 +3,9 @@
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 
-/// A builder for a cluster configuration. [`Document::to_toml`] renders the file.
+/// A builder for a cluster configuration. [`ClusterConfigBuilder::to_toml`] renders the file.
 #[derive(Clone, Debug, Default)]
-pub struct Document {
+pub struct ClusterConfigBuilder {
     groups: Vec<Group>,
     services: Vec<Service>,
 }
@@ -20,7 +20,7 @@ pub struct Group {
     /// VIPs on the inside network.
     pub inside_vips: Vec<IpAddr>,
     /// SNAT addresses.
-    pub snat: Vec<IpAddr>,
+    pub snat_addresses: Vec<IpAddr>,
     /// Name of the preferred owner.
     pub preferred_owner: Option<String>,
     /// Extra TOML lines for the group's table, e.g. `announce = "route"`.
@@ -37,7 +37,7 @@ pub struct Service {
     /// VIP and port. For a port range, this is the first port.
     pub address: SocketAddr,
     /// Last port, if the service has a port range.
-    pub last_port: Option<u16>,
+    pub port_range_end: Option<u16>,
     /// The transport protocol: `tcp` or `udp`.
     pub protocol: &'static str,
     /// Forwarding mode.
@@ -59,7 +59,7 @@ pub fn http_check_toml(port: u16, interval_ms: u32) -> String {
     )
 }
 
-impl Document {
+impl ClusterConfigBuilder {
     /// Returns the services.
     pub fn services(&self) -> &[Service] {
         &self.services
@@ -72,14 +72,14 @@ impl Document {
 
     /// Adds a group.
     #[must_use]
-    pub fn with_group(mut self, group: Group) -> Document {
+    pub fn with_group(mut self, group: Group) -> ClusterConfigBuilder {
         self.groups.push(group);
         self
     }
 
     /// Adds a service.
     #[must_use]
-    pub fn with_service(mut self, service: Service) -> Document {
+    pub fn with_service(mut self, service: Service) -> ClusterConfigBuilder {
         self.services.push(service);
         self
     }
@@ -96,8 +96,8 @@ impl Document {
             if !g.inside_vips.is_empty() {
                 let _ = writeln!(t, "inside_vips = {}", list(&g.inside_vips));
             }
-            if !g.snat.is_empty() {
-                let _ = writeln!(t, "snat = {}", list(&g.snat));
+            if !g.snat_addresses.is_empty() {
+                let _ = writeln!(t, "snat = {}", list(&g.snat_addresses));
             }
             if let Some(prefer) = &g.preferred_owner {
                 let _ = writeln!(t, "prefer = \"{prefer}\"");
@@ -105,7 +105,7 @@ impl Document {
             let _ = writeln!(t, "{}", g.extra_toml);
         }
         for s in &self.services {
-            let port = match (s.address.port(), s.last_port) {
+            let port = match (s.address.port(), s.port_range_end) {
                 (port, None) => port.to_string(),
                 (1, Some(u16::MAX)) => "\"all\"".to_owned(),
                 (first, Some(last)) => format!("\"{first}-{last}\""),

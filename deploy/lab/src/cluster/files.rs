@@ -8,7 +8,7 @@ use crate::error::{LabError, Result};
 impl Cluster {
     /// Sets a variable in the environment of nodes started from now on.
     pub fn set_env(&mut self, key: &str, value: &str) {
-        self.environment.push((key.to_owned(), value.to_owned()));
+        self.node_env_vars.push((key.to_owned(), value.to_owned()));
     }
 
     /// Appends lines to a node's configuration file, effective at its next start. If the lines
@@ -19,7 +19,7 @@ impl Cluster {
     pub fn append_node_config(&self, name: &str, lines: &str) -> Result<()> {
         let path = &self.node(name).config_path;
         let text = std::fs::read_to_string(path)
-            .map_err(|e| LabError::system(format!("read {}", path.display()), e))?;
+            .map_err(|e| LabError::from_io_error(format!("read {}", path.display()), e))?;
         let text = match lines.lines().next() {
             Some(head) if head.starts_with('[') && !head.starts_with("[[") => remove_toml_table(&text, head),
             _ => text,
@@ -35,11 +35,11 @@ impl Cluster {
     pub fn append_to_config_table(&self, name: &str, table: &str, lines: &str) -> Result<()> {
         let path = &self.node(name).config_path;
         let text = std::fs::read_to_string(path)
-            .map_err(|e| LabError::system(format!("read {}", path.display()), e))?;
+            .map_err(|e| LabError::from_io_error(format!("read {}", path.display()), e))?;
         let head = format!("[{table}]\n");
         if !text.contains(&head) {
             let none = std::io::Error::other("there is no such table");
-            return Err(LabError::system(format!("find [{table}] in {}", path.display()), none));
+            return Err(LabError::from_io_error(format!("find [{table}] in {}", path.display()), none));
         }
         write_file(path, &text.replacen(&head, &format!("{head}{lines}\n"), 1))
     }

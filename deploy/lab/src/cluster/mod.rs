@@ -21,7 +21,7 @@ use serde::de::DeserializeOwned;
 
 pub use self::command::CliOutput;
 use self::command::run_command;
-pub use self::document::Document;
+pub use self::document::ClusterConfigBuilder;
 pub use self::status::Status;
 pub use self::wait::wait_for;
 use crate::error::{LabError, Result};
@@ -43,7 +43,7 @@ const KEEP_FILES_ENV_VAR: &str = "KOMAINU_LAB_KEEP";
 
 /// Timeout for waiting until the cluster reaches a state. On an idle machine, this takes less than
 /// a second.
-pub const CONDITION_TIMEOUT: Duration = Duration::from_secs(30);
+pub const CLUSTER_STATE_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The nodes in a lab. Dropping the cluster kills them. If it is dropped during a panic, their logs
 /// are printed and kept.
@@ -55,7 +55,7 @@ pub struct Cluster {
     key_path: PathBuf,
     /// The `lane` (data path) in the node configuration files. `None` uses the default.
     data_path: Option<String>,
-    environment: Vec<(String, String)>,
+    node_env_vars: Vec<(String, String)>,
     /// The lab that the nodes run in.
     pub lab: Lab,
 }
@@ -82,7 +82,7 @@ pub struct NodeSpec {
     /// Node ID.
     pub id: u64,
     /// Whether the node is a witness.
-    pub witness: bool,
+    pub is_witness: bool,
     /// Host names and node IDs of the other nodes.
     pub peers: Vec<(String, u64)>,
     /// Extra TOML tables for the node's configuration file.
@@ -108,12 +108,12 @@ impl Cluster {
         let hosts: Vec<String> = lab.hosts().map(|(name, _)| name.to_owned()).collect();
         let members: Vec<(String, u64)> =
             hosts.iter().filter(|h| h.starts_with("lb") || *h == "wit").cloned().zip(1..).collect();
-        let mut cluster = Cluster::empty(lab, binary, lane)?;
+        let mut cluster = Cluster::without_nodes(lab, binary, lane)?;
         for (host, id) in &members {
             cluster.add_node(&NodeSpec {
                 host: host.clone(),
                 id: *id,
-                witness: host == "wit",
+                is_witness: host == "wit",
                 peers: members.iter().filter(|(other, _)| other != host).cloned().collect(),
                 extra_toml: String::new(),
             })?;
@@ -127,7 +127,7 @@ impl Cluster {
     /// # Errors
     /// Fails if the binary is missing, the key cannot be generated, or the kernel rejects the
     /// preparation for XDP.
-    pub fn empty(lab: Lab, binary: PathBuf, lane: Option<&str>) -> Result<Cluster> {
+    pub fn without_nodes(lab: Lab, binary: PathBuf, lane: Option<&str>) -> Result<Cluster> {
         if !binary.is_file() {
             return Err(LabError::NoBinary { path: binary });
         }
@@ -143,7 +143,7 @@ impl Cluster {
             binary,
             key_path: key,
             data_path: lane,
-            environment: Vec::new(),
+            node_env_vars: Vec::new(),
             lab,
         };
         let key = cluster.key_path.display().to_string();
@@ -169,7 +169,7 @@ impl Cluster {
         };
         for dir in [&dir, &node.run_dir, &node.data_dir] {
             std::fs::create_dir_all(dir)
-                .map_err(|e| LabError::system(format!("create {}", dir.display()), e))?;
+                .map_err(|e| LabError::from_io_error(format!("create {}", dir.display()), e))?;
         }
         write_file(&node.config_path, &self.render_node_file(spec, &node))?;
         self.nodes.insert(spec.host.clone(), node);
@@ -182,12 +182,13 @@ impl Cluster {
             "id = {}\nname = \"{}\"\nrole = \"{}\"\ndata_dir = \"{}\"\nrun_dir = \"{}\"\n",
             spec.id,
             spec.host,
-            if spec.witness { "witness" } else { "balancer" },
+            if spec.is_witness { "witness" } else { "balancer" },
             node.data_dir.display(),
             node.run_dir.display()
         );
-        if !spec.witness {
-            let _ = writeln!(t, "[service]\ninterface = \"{}\"", host.interface_on(SERVICE_SEGMENT).name);
+        if !spec.is_witness {
+            let _ =
+                writeln!(t, "[service]\ninterface = \"{}\"", host.interface_on_segment(SERVICE_SEGMENT).name);
             if let Some(lane) = &self.data_path {
                 let _ = writeln!(t, "lane = \"{lane}\"");
             }
@@ -247,7 +248,7 @@ impl Cluster {
         }
         command.env("RUST_LOG", std::env::var("RUST_LOG").unwrap_or_else(|_| "info".to_owned()));
         command.env("RUST_BACKTRACE", "1").env_remove("NOTIFY_SOCKET");
-        command.envs(self.environment.iter().map(|(k, v)| (k, v)));
+        command.envs(self.node_env_vars.iter().map(|(k, v)| (k, v)));
         let process = self.lab.host(&node.host).start_process(name, command, &node.log_path)?;
         self.node_mut(name).process = Some(process);
         Ok(())
@@ -274,14 +275,14 @@ impl Cluster {
     ///
     /// # Panics
     /// Panics if the node is not running.
-    pub fn process(&self, name: &str) -> &Process {
+    pub fn node_process(&self, name: &str) -> &Process {
         self.node(name).process.as_ref().unwrap_or_else(|| panic!("node \"{name}\" is not running"))
     }
 
     /// Returns the PID of a node's monitor process, or `None` if no monitor is running. The monitor
     /// notifies the other nodes when the daemon dies.
     pub fn monitor_pid(&self, name: &str) -> Option<i32> {
-        monitor_pids(self.process(name).pid()).first().copied()
+        monitor_pids(self.node_process(name).pid()).first().copied()
     }
 
     /// Kills a node and its monitor process with SIGKILL, so that the other nodes are not notified,
@@ -295,7 +296,7 @@ impl Cluster {
             let signalled = Instant::now();
             while is_monitor(monitor) {
                 assert!(
-                    signalled.elapsed() < CONDITION_TIMEOUT,
+                    signalled.elapsed() < CLUSTER_STATE_WAIT_TIMEOUT,
                     "monitor process {monitor} of {name} is still running after SIGKILL"
                 );
                 std::thread::sleep(Duration::from_millis(1));
@@ -328,8 +329,8 @@ impl Cluster {
     }
 
     /// Sends a signal to a running node.
-    pub fn signal(&self, name: &str, signal: Signal) {
-        self.process(name).signal(signal);
+    pub fn send_signal_to_node(&self, name: &str, signal: Signal) {
+        self.node_process(name).signal(signal);
     }
 
     /// Empties a stopped node's data directory to simulate the loss of its disk.
@@ -342,7 +343,7 @@ impl Cluster {
         let dir = &node.data_dir;
         std::fs::remove_dir_all(dir)
             .and_then(|()| std::fs::create_dir(dir))
-            .map_err(|e| LabError::system(format!("empty {}", dir.display()), e))
+            .map_err(|e| LabError::from_io_error(format!("empty {}", dir.display()), e))
     }
 
     /// Runs a CLI command against a node's admin socket and returns its output, whatever the exit
@@ -350,7 +351,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the command cannot be started or times out.
-    pub fn cli(&self, name: &str, args: &[&str]) -> Result<CliOutput> {
+    pub fn run_cli_on_node(&self, name: &str, args: &[&str]) -> Result<CliOutput> {
         let socket = format!("unix:{}", self.node(name).run_dir.join("admin.sock").display());
         let mut all = args.to_vec();
         all.extend(["--node", &socket]);
@@ -361,7 +362,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the command cannot be started or times out.
-    pub fn cli_offline(&self, name: &str, args: &[&str]) -> Result<CliOutput> {
+    pub fn run_offline_cli_command(&self, name: &str, args: &[&str]) -> Result<CliOutput> {
         self.run_cli(Some(&self.node(name).host), args)
     }
 
@@ -373,19 +374,19 @@ impl Cluster {
         self.run_cli(Some(host), args)
     }
 
-    /// Like [`Cluster::cli`], but treats a non-zero exit status as an error.
+    /// Like [`Cluster::run_cli_on_node`], but treats a non-zero exit status as an error.
     ///
     /// # Errors
     /// Fails if the command cannot be started, times out or exits with an error.
     pub fn cli_expect_success(&self, name: &str, args: &[&str]) -> Result<CliOutput> {
-        self.cli(name, args)?.require_success(&args.join(" "))
+        self.run_cli_on_node(name, args)?.require_success(&args.join(" "))
     }
 
     /// Like [`Cluster::cli_expect_success`], but adds `--json` and parses the output.
     ///
     /// # Errors
     /// Fails if the command fails or its output cannot be parsed as `T`.
-    pub fn cli_json<T: DeserializeOwned>(&self, name: &str, args: &[&str]) -> Result<T> {
+    pub fn run_cli_and_parse_json<T: DeserializeOwned>(&self, name: &str, args: &[&str]) -> Result<T> {
         let mut all = args.to_vec();
         all.push("--json");
         let output = self.cli_expect_success(name, &all)?;
@@ -401,7 +402,7 @@ impl Cluster {
     /// # Errors
     /// Fails if the node does not respond.
     pub fn status(&self, name: &str) -> Result<Status> {
-        self.cli_json(name, &["status"])
+        self.run_cli_and_parse_json(name, &["status"])
     }
 
     /// Writes `toml` to a file and runs `komainu apply` against a node. A rejected configuration is
@@ -409,18 +410,18 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the command cannot be run.
-    pub fn try_apply(&self, name: &str, toml: &str) -> Result<CliOutput> {
+    pub fn try_apply_config(&self, name: &str, toml: &str) -> Result<CliOutput> {
         let file = self.lab.dir().join(format!("apply-{name}.toml"));
         write_file(&file, toml)?;
-        self.cli(name, &["apply", "-f", &file.display().to_string()])
+        self.run_cli_on_node(name, &["apply", "-f", &file.display().to_string()])
     }
 
     /// Applies a cluster configuration through a node.
     ///
     /// # Errors
     /// Fails if the configuration is rejected.
-    pub fn apply(&self, name: &str, document: &Document) -> Result<()> {
-        self.try_apply(name, &document.to_toml())?.require_success("apply").map(drop)
+    pub fn apply_config(&self, name: &str, document: &ClusterConfigBuilder) -> Result<()> {
+        self.try_apply_config(name, &document.to_toml())?.require_success("apply").map(drop)
     }
 
     /// Returns a node's whole log.
@@ -491,7 +492,8 @@ pub fn find_test_binary() -> Result<PathBuf> {
         let path = std::path::absolute(path).unwrap_or_default();
         return if path.is_file() { Ok(path) } else { Err(LabError::NoBinary { path }) };
     }
-    let own = std::env::current_exe().map_err(|e| LabError::system("find the running executable", e))?;
+    let own =
+        std::env::current_exe().map_err(|e| LabError::from_io_error("find the running executable", e))?;
     // The running executable is, for example, target/debug/deps/test-… or target/debug/bench.
     let near = own.ancestors().skip(1).take(2).map(|dir| dir.join("komainu"));
     let mut last = own.clone();
@@ -505,7 +507,7 @@ pub fn find_test_binary() -> Result<PathBuf> {
 }
 
 fn write_file(path: &Path, text: &str) -> Result<()> {
-    std::fs::write(path, text).map_err(|e| LabError::system(format!("write {}", path.display()), e))
+    std::fs::write(path, text).map_err(|e| LabError::from_io_error(format!("write {}", path.display()), e))
 }
 
 fn read_last_lines(path: &Path, lines: usize) -> String {

@@ -12,19 +12,19 @@ use super::summary::Summary;
 /// finishes and cleans up if stdout is closed.
 #[derive(Debug)]
 pub struct Output {
-    json: bool,
+    is_json: bool,
     started_at: Instant,
-    passed: Cell<bool>,
+    all_checks_passed: Cell<bool>,
 }
 
 impl Output {
     pub fn new(json: bool) -> Output {
-        Output { json, started_at: Instant::now(), passed: Cell::new(true) }
+        Output { is_json: json, started_at: Instant::now(), all_checks_passed: Cell::new(true) }
     }
 
     /// Prints a section heading.
     pub fn print_heading(&self, title: &str) {
-        if self.json {
+        if self.is_json {
             self.print_json_event("chapter", title, json!({}))
         } else {
             print_line(&format!("\n{title}"))
@@ -34,7 +34,7 @@ impl Output {
     /// Prints an event. Text output shows only `sentence`. JSON output also contains the event name
     /// `word` and the measurements in `figures`.
     pub fn print_event(&self, word: &str, sentence: &str, figures: Value) {
-        if self.json {
+        if self.is_json {
             self.print_json_event(word, sentence, figures);
         } else {
             let at = self.started_at.elapsed();
@@ -44,14 +44,14 @@ impl Output {
 
     /// Prints a diagram, in text output only.
     pub fn print_diagram(&self, text: &str) {
-        if !self.json {
+        if !self.is_json {
             print_line(text);
         }
     }
 
     /// Reports a failure if `holds` is false. The demo continues and exits with an error at the
     /// end.
-    pub fn fail_unless(&self, holds: bool, otherwise: &str) {
+    pub fn report_failure_unless(&self, holds: bool, otherwise: &str) {
         if !holds {
             self.report_failure(otherwise);
         }
@@ -59,17 +59,17 @@ impl Output {
 
     /// Reports a failure and marks the demo as failed.
     pub fn report_failure(&self, what: &str) {
-        self.passed.set(false);
+        self.all_checks_passed.set(false);
         self.print_event("failed", &format!("FAILED: {what}"), json!({}));
     }
 
     pub fn all_passed(&self) -> bool {
-        self.passed.get()
+        self.all_checks_passed.get()
     }
 
     /// Prints the final summary.
     pub fn print_summary(&self, s: &Summary) {
-        if self.json {
+        if self.is_json {
             match serde_json::to_string(s) {
                 Ok(text) => print_line(&text),
                 Err(e) => eprintln!("komainu demo: {e}"),

@@ -10,7 +10,7 @@ use serde_json::json;
 use super::output::{Output, pluralize};
 use super::summary::Summary;
 use crate::cluster::document::http_check_toml;
-use crate::cluster::{CONDITION_TIMEOUT, Cluster, Document, wait_for};
+use crate::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Cluster, ClusterConfigBuilder, wait_for};
 use crate::error::{LabError, Result};
 use crate::host::Host;
 use crate::lab::Lab;
@@ -25,14 +25,14 @@ use crate::vip_monitor::VipMonitor;
 /// Interval between ARP and neighbour discovery probes for each VIP.
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 /// Health check interval, short enough to detect a failed backend within half a second.
-const CHECK_INTERVAL_MS: u32 = 160;
+const HEALTH_CHECK_INTERVAL_MS: u32 = 160;
 /// How long a client waits for one response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest failover outage that still passes. It is far above the typical value, to allow for busy
 /// machines.
 const MAX_FAILOVER_OUTAGE: Duration = Duration::from_secs(2);
 /// Number of datagrams that a switchover may lose, to allow for scheduling delays.
-const MAX_SWITCHOVER_LOSS: u64 = 2;
+const MAX_SWITCHOVER_LOST_DATAGRAMS: u64 = 2;
 
 const TOPOLOGY_DIAGRAM: &str = "
      client            be1   be2   be3      backends: HTTP and echo
@@ -78,10 +78,10 @@ impl<'a> Scenario<'a> {
         let cluster = self.cluster.insert(Cluster::new(lab, self.binary.clone())?);
 
         start_cluster(output, cluster)?;
-        let vips = addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER);
+        let vips = addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER);
         let watch = VipMonitor::start(&cluster.lab, &vips, PROBE_INTERVAL)?;
         let result = (|| {
-            show_requests(output, cluster);
+            demonstrate_load_balancing(output, cluster);
             summary.backend_excluded_ms = kill_a_backend(output, cluster, &mut servers)?;
             drain_a_backend(output, cluster)?;
             summary.switchover_lost = run_switchover(output, cluster)?;
@@ -103,25 +103,28 @@ impl<'a> Scenario<'a> {
             ),
             json!({ "claims": wire.claims.len(), "two_owners_ms": summary.two_owners_ms }),
         );
-        output.fail_unless(summary.two_owners_ms == 0, "two nodes answered for a VIP at the same time");
-        output.fail_unless(!wire.claims.is_empty(), "no node ever answered for a VIP");
+        output.report_failure_unless(
+            summary.two_owners_ms == 0,
+            "two nodes answered for a VIP at the same time",
+        );
+        output.report_failure_unless(!wire.claims.is_empty(), "no node ever answered for a VIP");
         Ok(())
     }
 }
 
 fn web_address(family: usize) -> SocketAddr {
-    (addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER)[family], HTTP_PORT).into()
+    (addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER)[family], HTTP_PORT).into()
 }
 
 fn echo_address() -> SocketAddr {
-    (addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER)[0], ECHO_PORT).into()
+    (addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER)[0], ECHO_PORT).into()
 }
 
 fn start_cluster(output: &Output, cluster: &mut Cluster) -> Result<()> {
     output.print_heading("Starting the cluster");
     let begun = Instant::now();
     cluster.start_all()?;
-    cluster.wait_until_formed(CONDITION_TIMEOUT)?;
+    cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT)?;
     let status = cluster.status("lb1")?;
     output.print_event(
         "formed",
@@ -134,20 +137,20 @@ fn start_cluster(output: &Output, cluster: &mut Cluster) -> Result<()> {
         ),
         json!({ "ms": begun.elapsed().as_millis() as u64, "leader": status.cluster.leader, "lane": status.node.lane }),
     );
-    let [v4, v6] = addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER);
+    let [v4, v6] = addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER);
     let lab = &cluster.lab;
-    let mut document = Document::default()
+    let mut document = ClusterConfigBuilder::default()
         .with_group(standard::web_group(lab))
         .with_service(standard::standard_service(lab, "web", v4, HTTP_PORT, "tcp", "nat", BACKEND_HTTP_PORT))
         .with_service(standard::standard_service(lab, "web6", v6, HTTP_PORT, "tcp", "dsr", HTTP_PORT))
         .with_service(standard::standard_service(lab, "talk", v4, ECHO_PORT, "tcp", "dsr", ECHO_PORT))
         .with_service(standard::standard_service(lab, "echo", v4, ECHO_PORT, "udp", "nat", ECHO_PORT));
     for service in document.services_mut() {
-        service.health_toml = http_check_toml(BACKEND_HTTP_PORT, CHECK_INTERVAL_MS);
+        service.health_toml = http_check_toml(BACKEND_HTTP_PORT, HEALTH_CHECK_INTERVAL_MS);
     }
-    cluster.apply("lb1", &document)?;
-    let owner = cluster.wait_for_owner("web", CONDITION_TIMEOUT)?;
-    cluster.wait_for_all_backends_up(CONDITION_TIMEOUT)?;
+    cluster.apply_config("lb1", &document)?;
+    let owner = cluster.wait_for_owner("web", CLUSTER_STATE_WAIT_TIMEOUT)?;
+    cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT)?;
     output.print_event(
         "applied",
         &format!(
@@ -159,13 +162,13 @@ fn start_cluster(output: &Output, cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-fn show_requests(output: &Output, cluster: &Cluster) {
+fn demonstrate_load_balancing(output: &Output, cluster: &Cluster) {
     output.print_heading("Load balancing requests through the VIPs");
     let client = cluster.lab.host("client");
     for (family, words) in ["IPv4, full NAT", "IPv6, direct server return"].into_iter().enumerate() {
         let counts = send_requests(client, web_address(family), 150, REQUEST_TIMEOUT);
         print_request_counts(output, &format!("150 requests to {} ({words})", web_address(family)), &counts);
-        output.fail_unless(
+        output.report_failure_unless(
             counts.failed == 0 && counts.per_backend.len() == 3,
             "some requests failed, or a backend received none",
         );
@@ -189,17 +192,18 @@ fn print_request_counts(output: &Output, what: &str, counts: &RequestCounts) {
 fn kill_a_backend(output: &Output, cluster: &Cluster, servers: &mut BTreeMap<String, Server>) -> Result<u64> {
     output.print_heading("Backend failure");
     let client = cluster.lab.host("client");
-    let owner = cluster.wait_for_owner("web", CONDITION_TIMEOUT)?;
+    let owner = cluster.wait_for_owner("web", CLUSTER_STATE_WAIT_TIMEOUT)?;
     let load = RequestLoop::start(client, web_address(0), Duration::from_millis(5), REQUEST_TIMEOUT);
     let server = servers.get_mut("be2").ok_or_else(|| unknown_backend_error("be2"))?;
     let died = Instant::now();
     server.kill();
     output.print_event("backend_killed", "killed backend be2", json!({ "backend": "be2" }));
-    let status = cluster.wait_for_status(&owner, "be2 to be marked down", CONDITION_TIMEOUT, |s| {
-        ["web", "web6", "talk", "echo"]
-            .iter()
-            .all(|s2| s.backend(s2, "be2").is_some_and(|b| b.health == "down"))
-    })?;
+    let status =
+        cluster.wait_for_status(&owner, "be2 to be marked down", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
+            ["web", "web6", "talk", "echo"]
+                .iter()
+                .all(|s2| s.backend(s2, "be2").is_some_and(|b| b.health == "down"))
+        })?;
     let excluded_ms = died.elapsed().as_millis() as u64;
     let meanwhile = load.take_counts();
     let reason = status.backend("web", "be2").map(|b| b.reason.clone()).unwrap_or_default();
@@ -215,20 +219,23 @@ fn kill_a_backend(output: &Output, cluster: &Cluster, servers: &mut BTreeMap<Str
     );
     drop(load);
     // A committed change reaches the data path with a short delay.
-    let counts = request_until(client, |counts| counts.failed == 0)?;
+    let counts = send_request_batches_until(client, |counts| counts.failed == 0)?;
     print_request_counts(output, "100 requests without be2", &counts);
-    output.fail_unless(counts.count_for_backend("be2") == 0, "the failed backend still receives requests");
+    output.report_failure_unless(
+        counts.count_for_backend("be2") == 0,
+        "the failed backend still receives requests",
+    );
     server.restart()?;
-    cluster.wait_for_all_backends_up(CONDITION_TIMEOUT)?;
-    let counts = request_until(client, |counts| counts.count_for_backend("be2") > 0)?;
+    cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT)?;
+    let counts = send_request_batches_until(client, |counts| counts.count_for_backend("be2") > 0)?;
     print_request_counts(output, "100 requests after restarting be2", &counts);
-    output.fail_unless(counts.failed == 0, "requests failed although all backends are up");
+    output.report_failure_unless(counts.failed == 0, "requests failed although all backends are up");
     Ok(excluded_ms)
 }
 
 /// Sends rounds of 100 requests until a round satisfies `good`.
-fn request_until(client: &Host, good: impl Fn(&RequestCounts) -> bool) -> Result<RequestCounts> {
-    wait_for("the change to reach the data path", CONDITION_TIMEOUT, || {
+fn send_request_batches_until(client: &Host, good: impl Fn(&RequestCounts) -> bool) -> Result<RequestCounts> {
+    wait_for("the change to reach the data path", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let counts = send_requests(client, web_address(0), 100, REQUEST_TIMEOUT);
         if good(&counts) { Ok(counts) } else { Err(format!("{counts:?}")) }
     })
@@ -246,11 +253,11 @@ fn drain_a_backend(output: &Output, cluster: &Cluster) -> Result<()> {
         json!({ "connections": 12, "to_be3": held(&old) }),
     );
     cluster.cli_expect_success("lb2", &["backend", "drain", "talk/be3"])?;
-    let owner = cluster.wait_for_owner("web", CONDITION_TIMEOUT)?;
-    cluster.wait_for_status(&owner, "be3 to start draining", CONDITION_TIMEOUT, |s| {
+    let owner = cluster.wait_for_owner("web", CLUSTER_STATE_WAIT_TIMEOUT)?;
+    cluster.wait_for_status(&owner, "be3 to start draining", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
         s.backend("talk", "be3").is_some_and(|b| b.admin == "draining")
     })?;
-    let new = wait_for("the change to reach the data path", CONDITION_TIMEOUT, || {
+    let new = wait_for("the change to reach the data path", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let new =
             Pingers::start(client, echo_address(), 24, ping, REQUEST_TIMEOUT).map_err(|e| e.to_string())?;
         if held(&new) == 0 {
@@ -259,7 +266,8 @@ fn drain_a_backend(output: &Output, cluster: &Cluster) -> Result<()> {
             Err(format!("{} went to be3", pluralize(held(&new) as u64, "new connection")))
         }
     })?;
-    let alive = old.wait_for_replies(5, CONDITION_TIMEOUT) && old.report().iter().all(|c| c.error.is_none());
+    let alive =
+        old.wait_for_replies(5, CLUSTER_STATE_WAIT_TIMEOUT) && old.report().iter().all(|c| c.error.is_none());
     output.print_event(
         "drained",
         &format!(
@@ -269,7 +277,7 @@ fn drain_a_backend(output: &Output, cluster: &Cluster) -> Result<()> {
         ),
         json!({ "new_to_be3": held(&new), "old_alive": alive }),
     );
-    output.fail_unless(
+    output.report_failure_unless(
         held(&new) == 0 && alive,
         "the draining backend received new connections, or existing connections broke",
     );
@@ -280,7 +288,7 @@ fn drain_a_backend(output: &Output, cluster: &Cluster) -> Result<()> {
 
 fn start_udp_stream(cluster: &Cluster) -> Result<UdpStream> {
     let stream = UdpStream::start(cluster.lab.host("client"), echo_address(), StreamSpec::default())?;
-    if stream.wait_for_replies(300, CONDITION_TIMEOUT) {
+    if stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT) {
         Ok(stream)
     } else {
         Err(no_reply_error("before any failure was injected"))
@@ -289,14 +297,14 @@ fn start_udp_stream(cluster: &Cluster) -> Result<UdpStream> {
 
 fn run_switchover(output: &Output, cluster: &Cluster) -> Result<u64> {
     output.print_heading("Planned switchover, while a client sends one UDP datagram per millisecond");
-    let before = cluster.wait_for_owner("web", CONDITION_TIMEOUT)?;
+    let before = cluster.wait_for_owner("web", CLUSTER_STATE_WAIT_TIMEOUT)?;
     let stream = start_udp_stream(cluster)?;
     cluster.cli_expect_success("lb1", &["switchover", "web"])?;
-    let after = wait_for("the group to move to the other balancer", CONDITION_TIMEOUT, || {
-        let owner = cluster.wait_for_owner("web", CONDITION_TIMEOUT).map_err(|e| e.to_string())?;
+    let after = wait_for("the group to move to the other balancer", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        let owner = cluster.wait_for_owner("web", CLUSTER_STATE_WAIT_TIMEOUT).map_err(|e| e.to_string())?;
         if owner == before { Err(format!("{owner} is still the owner")) } else { Ok(owner) }
     })?;
-    if !stream.wait_for_replies(300, CONDITION_TIMEOUT) {
+    if !stream.wait_for_replies(300, CLUSTER_STATE_WAIT_TIMEOUT) {
         return Err(no_reply_error("after the switchover"));
     }
     let report = stream.stop();
@@ -304,23 +312,26 @@ fn run_switchover(output: &Output, cluster: &Cluster) -> Result<u64> {
         "switchover",
         &format!(
             "moved the VIPs from {before} to {after}: {} of {} datagrams lost",
-            report.lost(),
+            report.lost_datagrams(),
             report.sent
         ),
-        json!({ "from": before, "to": after, "lost": report.lost(), "sent": report.sent }),
+        json!({ "from": before, "to": after, "lost": report.lost_datagrams(), "sent": report.sent }),
     );
-    output.fail_unless(report.lost() <= MAX_SWITCHOVER_LOSS, "the switchover lost datagrams");
-    Ok(report.lost())
+    output.report_failure_unless(
+        report.lost_datagrams() <= MAX_SWITCHOVER_LOST_DATAGRAMS,
+        "the switchover lost datagrams",
+    );
+    Ok(report.lost_datagrams())
 }
 
 fn kill_the_owner(output: &Output, cluster: &mut Cluster) -> Result<u64> {
     output.print_heading("Failover: killing the active balancer with SIGKILL");
-    let owner = cluster.wait_for_owner("web", CONDITION_TIMEOUT)?;
+    let owner = cluster.wait_for_owner("web", CLUSTER_STATE_WAIT_TIMEOUT)?;
     let stream = start_udp_stream(cluster)?;
     let killed = cluster.sigkill(&owner);
     output.print_event("owner_killed", &format!("killed {owner}"), json!({ "node": owner }));
-    let after = cluster.wait_for_owner("web", CONDITION_TIMEOUT)?;
-    if !stream.wait_for_replies(500, CONDITION_TIMEOUT) {
+    let after = cluster.wait_for_owner("web", CLUSTER_STATE_WAIT_TIMEOUT)?;
+    if !stream.wait_for_replies(500, CLUSTER_STATE_WAIT_TIMEOUT) {
         return Err(no_reply_error("after the owner was killed"));
     }
     let report = stream.stop();
@@ -330,24 +341,24 @@ fn kill_the_owner(output: &Output, cluster: &mut Cluster) -> Result<u64> {
         &format!(
             "{after} has taken over; the client received no reply for {} ms and lost {}",
             gap.as_millis(),
-            pluralize(report.lost(), "datagram")
+            pluralize(report.lost_datagrams(), "datagram")
         ),
-        json!({ "from": owner, "to": after, "gap_ms": gap.as_millis() as u64, "lost": report.lost() }),
+        json!({ "from": owner, "to": after, "gap_ms": gap.as_millis() as u64, "lost": report.lost_datagrams() }),
     );
-    output.fail_unless(gap <= MAX_FAILOVER_OUTAGE, "the failover took too long");
+    output.report_failure_unless(gap <= MAX_FAILOVER_OUTAGE, "the failover took too long");
     let counts = send_requests(cluster.lab.host("client"), web_address(0), 60, REQUEST_TIMEOUT);
     print_request_counts(output, "60 requests through the new owner", &counts);
-    output.fail_unless(counts.failed == 0, "requests failed after the failover");
+    output.report_failure_unless(counts.failed == 0, "requests failed after the failover");
     Ok(gap.as_millis() as u64)
 }
 
 fn rejoin_node(output: &Output, cluster: &mut Cluster) -> Result<()> {
     output.print_heading("Restarting the killed balancer");
-    let owner = cluster.wait_for_owner("web", CONDITION_TIMEOUT)?;
+    let owner = cluster.wait_for_owner("web", CLUSTER_STATE_WAIT_TIMEOUT)?;
     let begun = Instant::now();
     cluster.start_all()?;
-    cluster.wait_until_formed(CONDITION_TIMEOUT)?;
-    let still = cluster.wait_for_owner("web", CONDITION_TIMEOUT)?;
+    cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT)?;
+    let still = cluster.wait_for_owner("web", CLUSTER_STATE_WAIT_TIMEOUT)?;
     output.print_event(
         "rejoined",
         &format!(
@@ -356,14 +367,14 @@ fn rejoin_node(output: &Output, cluster: &mut Cluster) -> Result<()> {
         ),
         json!({ "ms": begun.elapsed().as_millis() as u64, "owner": still }),
     );
-    output.fail_unless(still == owner, "the VIPs moved unexpectedly when the balancer rejoined");
+    output.report_failure_unless(still == owner, "the VIPs moved unexpectedly when the balancer rejoined");
     Ok(())
 }
 
 fn no_reply_error(when: &str) -> LabError {
     LabError::Timeout {
         what: format!("replies to the client's datagrams {when}"),
-        waited: CONDITION_TIMEOUT,
+        waited: CLUSTER_STATE_WAIT_TIMEOUT,
         last: "none".to_owned(),
     }
 }

@@ -68,7 +68,7 @@ pub struct ChurnClient {
     state: Arc<Mutex<ChurnState>>,
     stop_requested: Arc<AtomicBool>,
     /// Whether stopping waits for pending attempts to complete.
-    wait_for_pending: Arc<AtomicBool>,
+    await_pending_connects_on_stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -86,7 +86,7 @@ impl ChurnClient {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
-            .map_err(|e| LabError::system("start a client's runtime", e))?;
+            .map_err(|e| LabError::from_io_error("start a client's runtime", e))?;
         let start = Instant::now();
         let state = ChurnState {
             report: ChurnReport::default(),
@@ -118,7 +118,12 @@ impl ChurnClient {
                 }
             });
         });
-        Ok(ChurnClient { state, stop_requested: stop, wait_for_pending, thread: Some(thread) })
+        Ok(ChurnClient {
+            state,
+            stop_requested: stop,
+            await_pending_connects_on_stop: wait_for_pending,
+            thread: Some(thread),
+        })
     }
 
     /// Stops the client and returns its results. Pending attempts count as neither opened nor
@@ -129,8 +134,8 @@ impl ChurnClient {
     }
 
     /// Stops the client after all pending attempts have completed, and returns its results.
-    pub fn finish(self) -> ChurnReport {
-        self.wait_for_pending.store(true, Ordering::Relaxed);
+    pub fn stop_after_pending_connects(self) -> ChurnReport {
+        self.await_pending_connects_on_stop.store(true, Ordering::Relaxed);
         self.stop()
     }
 

@@ -60,12 +60,12 @@ type ConnectionStates = Arc<Mutex<Vec<ConnectionState>>>;
 pub struct ConnectionPool {
     connections: ConnectionStates,
     liveness_check_sender: watch::Sender<u64>,
-    open_requests: Option<mpsc::UnboundedSender<usize>>,
+    connect_request_sender: Option<mpsc::UnboundedSender<usize>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl ConnectionPool {
-    /// Creates a pool of `size` connections from `host` to `target`, which [`ConnectionPool::fill`] opens.
+    /// Creates a pool of `size` connections from `host` to `target`, which [`ConnectionPool::open_missing_connections`] opens.
     /// Each open connection exchanges one byte every `interval`.
     ///
     /// # Errors
@@ -77,7 +77,7 @@ impl ConnectionPool {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
-            .map_err(|e| LabError::system("start the connection pool's runtime", e))?;
+            .map_err(|e| LabError::from_io_error("start the connection pool's runtime", e))?;
         let shared = states.clone();
         let thread = host.spawn_thread("crowd", move || {
             runtime.block_on(run_connection_pool(target, interval, &shared, check_receiver, taken));
@@ -86,7 +86,7 @@ impl ConnectionPool {
         Ok(ConnectionPool {
             connections: states,
             liveness_check_sender: check_sender,
-            open_requests: Some(open_requests),
+            connect_request_sender: Some(open_requests),
             thread: Some(thread),
         })
     }
@@ -95,7 +95,7 @@ impl ConnectionPool {
     ///
     /// # Errors
     /// Times out after `limit`.
-    pub fn fill(&self, limit: Duration) -> Result<()> {
+    pub fn open_missing_connections(&self, limit: Duration) -> Result<()> {
         let deadline = Instant::now() + limit;
         loop {
             let mut missing = Vec::new();
@@ -114,7 +114,8 @@ impl ConnectionPool {
                 return Ok(());
             }
             for number in &missing {
-                let open_requests = self.open_requests.as_ref().expect("the sender is only taken on drop");
+                let open_requests =
+                    self.connect_request_sender.as_ref().expect("the sender is only taken on drop");
                 let _ = open_requests.send(*number);
             }
             if Instant::now() > deadline {
@@ -146,20 +147,20 @@ impl ConnectionPool {
         }
     }
 
-    /// Closes every second connection, so that [`ConnectionPool::fill`] replaces it.
-    pub fn close_half(&self) {
+    /// Closes every second connection, so that [`ConnectionPool::open_missing_connections`] replaces it.
+    pub fn close_every_second_connection(&self) {
         for state in self.lock().iter_mut().step_by(2) {
             *state = ConnectionState::Closed;
         }
     }
 
-    /// Closes all connections, so that [`ConnectionPool::fill`] replaces them.
+    /// Closes all connections, so that [`ConnectionPool::open_missing_connections`] replaces them.
     pub fn close_all(&self) {
         self.lock().fill(ConnectionState::Closed);
     }
 
     /// Closes the connections that did not respond to the latest liveness check, so that
-    /// [`ConnectionPool::fill`] replaces them.
+    /// [`ConnectionPool::open_missing_connections`] replaces them.
     pub fn close_unresponsive(&self) {
         let check_number = *self.liveness_check_sender.borrow();
         for state in self.lock().iter_mut() {
@@ -199,7 +200,7 @@ impl ConnectionPool {
 
 impl Drop for ConnectionPool {
     fn drop(&mut self) {
-        self.open_requests = None;
+        self.connect_request_sender = None;
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
@@ -232,7 +233,8 @@ async fn run_connection_pool(
                 return;
             };
             set_connection_state(&states, number, ConnectionState::Alive { id, last_passed_check: 0 });
-            let slot = PoolSlot { connections: states, index: number, connection_id: id };
+            let slot =
+                PooledConnectionHandle { connections: states, index_in_pool: number, connection_id: id };
             if let Some(why) = exchange_until_closed(stream, &slot, check_receiver, interval, phase).await {
                 slot.update_state(|state| *state = ConnectionState::Broken(why));
             }
@@ -254,18 +256,18 @@ async fn open_connection(target: SocketAddr) -> io::Result<TcpStream> {
 
 /// The position of one connection in the pool. Another connection may later take over this
 /// position.
-struct PoolSlot {
+struct PooledConnectionHandle {
     connections: ConnectionStates,
-    index: usize,
+    index_in_pool: usize,
     connection_id: u64,
 }
 
-impl PoolSlot {
+impl PooledConnectionHandle {
     /// Updates the connection's state unless the connection has been closed or replaced. Returns
     /// whether the state was updated.
     fn update_state(&self, change: impl FnOnce(&mut ConnectionState)) -> bool {
         let mut states = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
-        let state = &mut states[self.index];
+        let state = &mut states[self.index_in_pool];
         let is_current = matches!(state, ConnectionState::Alive { id, .. } if *id == self.connection_id);
         if is_current {
             change(state);
@@ -278,7 +280,7 @@ impl PoolSlot {
 /// closed the connection.
 async fn exchange_until_closed(
     mut stream: TcpStream,
-    slot: &PoolSlot,
+    slot: &PooledConnectionHandle,
     mut check_receiver: watch::Receiver<u64>,
     interval: Duration,
     phase: Duration,

@@ -34,7 +34,7 @@ pub struct Response {
 /// Fails if the connection is refused, is reset or times out, or if the response is not HTTP.
 pub fn get(target: SocketAddr, path: &str, timeout: Duration) -> io::Result<Response> {
     let (mut stream, head, mut body) = send_get(target, path, timeout)?;
-    let length = head.length as usize;
+    let length = head.content_length as usize;
     while body.len() < length {
         let mut buf = [0; 16 * 1024];
         match stream.read(&mut buf)? {
@@ -53,10 +53,10 @@ pub fn get(target: SocketAddr, path: &str, timeout: Duration) -> io::Result<Resp
 pub fn download(target: SocketAddr, length: u64, timeout: Duration) -> io::Result<Duration> {
     let start = Instant::now();
     let (mut stream, head, first) = send_get(target, &format!("/bytes/{length}"), timeout)?;
-    if head.status != 200 || head.length != length {
+    if head.status != 200 || head.content_length != length {
         return Err(io::Error::other(format!(
             "unexpected response: status {}, Content-Length {}",
-            head.status, head.length
+            head.status, head.content_length
         )));
     }
     let wrong = |at: u64| {
@@ -115,7 +115,7 @@ pub fn upload(target: SocketAddr, length: u64, timeout: Duration) -> io::Result<
                 format!("sent only {sent} of {length} bytes in {timeout:?}"),
             ));
         }
-        let chunk = pattern::bytes_at(sent, (length - sent).min(64 * 1024));
+        let chunk = pattern::pattern_bytes_at_offset(sent, (length - sent).min(64 * 1024));
         stream.write_all(chunk)?;
         sent += chunk.len() as u64;
     }
@@ -134,7 +134,7 @@ pub fn upload(target: SocketAddr, length: u64, timeout: Duration) -> io::Result<
 struct ResponseHead {
     status: u16,
     backend: String,
-    length: u64,
+    content_length: u64,
 }
 
 fn send_get(
@@ -188,11 +188,11 @@ fn parse_head(text: &str) -> io::Result<ResponseHead> {
     let mut lines = text.lines();
     let status =
         lines.next().and_then(|l| l.split(' ').nth(1)).and_then(|s| s.parse().ok()).ok_or_else(bad)?;
-    let mut head = ResponseHead { status, backend: String::new(), length: 0 };
+    let mut head = ResponseHead { status, backend: String::new(), content_length: 0 };
     for (key, value) in lines.filter_map(|l| l.split_once(": ")) {
         match key.to_ascii_lowercase().as_str() {
             "x-backend" => value.clone_into(&mut head.backend),
-            "content-length" => head.length = value.parse().map_err(|_| bad())?,
+            "content-length" => head.content_length = value.parse().map_err(|_| bad())?,
             _ => {}
         }
     }
@@ -248,7 +248,7 @@ impl RequestCounts {
 
 /// Sends `count` sequential requests for `/`, each on a new connection.
 pub fn send_requests(host: &Host, target: SocketAddr, count: u32, timeout: Duration) -> RequestCounts {
-    host.run(|| {
+    host.run_in_namespace(|| {
         let mut request_counts = RequestCounts::default();
         for _ in 0..count {
             request_counts.record_result(get(target, "/", timeout));

@@ -49,10 +49,11 @@ impl Pingers {
         let mut pingers = Pingers { stop_requested: stop.clone(), connections: Vec::with_capacity(count) };
         for _ in 0..count {
             let (stream, backend) = host
-                .run(|| open_connection(target, timeout))
-                .map_err(|e| LabError::system(format!("open a connection to {target}"), e))?;
-            let local =
-                stream.local_addr().map_err(|e| LabError::system("read the socket's local address", e))?;
+                .run_in_namespace(|| open_connection(target, timeout))
+                .map_err(|e| LabError::from_io_error(format!("open a connection to {target}"), e))?;
+            let local = stream
+                .local_addr()
+                .map_err(|e| LabError::from_io_error("read the socket's local address", e))?;
             let pinger_report = PingerReport {
                 backend,
                 local_address: local,

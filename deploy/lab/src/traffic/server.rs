@@ -33,7 +33,7 @@ const MAX_REQUEST_HEAD_LEN: usize = 8 * 1024;
 const MAX_RESPONSE_DELAY: Duration = Duration::from_secs(60);
 /// Number of leading bytes in a UDP echo reply that carry the client's data. The server's name
 /// comes after them.
-pub(crate) const ECHO_PREFIX_LEN: usize = 8;
+pub(crate) const ECHOED_CLIENT_DATA_LEN: usize = 8;
 /// Longest datagram that is echoed.
 pub(crate) const MAX_DATAGRAM_LEN: usize = 8000;
 
@@ -142,7 +142,7 @@ impl Server {
             let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
                 Ok(runtime) => runtime,
                 Err(e) => {
-                    let _ = ready.send(Err(LabError::system("start a server's runtime", e)));
+                    let _ = ready.send(Err(LabError::from_io_error("start a server's runtime", e)));
                     return;
                 }
             };
@@ -187,7 +187,7 @@ impl Drop for Server {
 
 async fn bind_listeners(listens: &[ListenSpec], shared: &Arc<ServerState>) -> Result<()> {
     for &listen in listens {
-        let refused = |e| LabError::system(format!("make {} listen on {listen:?}", shared.name), e);
+        let refused = |e| LabError::from_io_error(format!("make {} listen on {listen:?}", shared.name), e);
         match listen {
             ListenSpec::Http(address) => {
                 let listener = bind_with_retry(|| TcpListener::bind(address)).await.map_err(refused)?;
@@ -358,7 +358,7 @@ async fn send_response(
             stream.write_all(&answer).await?;
             let mut sent = 0;
             while sent < total {
-                let chunk = pattern::bytes_at(sent, (total - sent).min(256 * 1024));
+                let chunk = pattern::pattern_bytes_at_offset(sent, (total - sent).min(256 * 1024));
                 stream.write_all(chunk).await?;
                 sent += chunk.len() as u64;
                 // Yield, so that a fast download does not delay health checks on this single

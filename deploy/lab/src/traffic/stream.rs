@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use super::server::{ECHO_PREFIX_LEN, MAX_DATAGRAM_LEN};
+use super::server::{ECHOED_CLIENT_DATA_LEN, MAX_DATAGRAM_LEN};
 use crate::error::{LabError, Result};
 use crate::host::Host;
 
@@ -54,7 +54,7 @@ struct StreamState {
     // For each datagram, the index of the replying backend plus 1, or 0 if there was no reply.
     replying_backends: Vec<u16>,
     backends: Vec<String>,
-    duplicates: u64,
+    duplicate_replies: u64,
 }
 
 impl UdpStream {
@@ -63,7 +63,7 @@ impl UdpStream {
     /// # Errors
     /// Fails if a socket cannot be opened.
     pub fn start(host: &Host, target: SocketAddr, spec: StreamSpec) -> Result<UdpStream> {
-        let sockets = host.run(|| {
+        let sockets = host.run_in_namespace(|| {
             (0..spec.flow_count.clamp(1, 64))
                 .map(|_| {
                     let any: SocketAddr = if target.is_ipv4() {
@@ -77,7 +77,7 @@ impl UdpStream {
                     Ok(Arc::new(socket))
                 })
                 .collect::<std::io::Result<Vec<_>>>()
-                .map_err(|e| LabError::system(format!("open a stream to {target}"), e))
+                .map_err(|e| LabError::from_io_error(format!("open a stream to {target}"), e))
         })?;
         let state = Arc::new(Mutex::new(StreamState::default()));
         let stop_sending = Arc::new(AtomicBool::new(false));
@@ -166,13 +166,13 @@ fn send_datagrams(
     spec: StreamSpec,
 ) {
     super::set_realtime_priority();
-    let mut payload = vec![0; spec.payload_len.clamp(ECHO_PREFIX_LEN, MAX_DATAGRAM_LEN)];
+    let mut payload = vec![0; spec.payload_len.clamp(ECHOED_CLIENT_DATA_LEN, MAX_DATAGRAM_LEN)];
     let mut next = Instant::now();
     for number in 0..MAX_SENT_DATAGRAMS {
         if stop.load(Ordering::Relaxed) {
             return;
         }
-        payload[..ECHO_PREFIX_LEN].copy_from_slice(&(number as u64).to_be_bytes());
+        payload[..ECHOED_CLIENT_DATA_LEN].copy_from_slice(&(number as u64).to_be_bytes());
         {
             let mut state = state.lock().unwrap_or_else(PoisonError::into_inner);
             state.send_times.push(Instant::now());
@@ -200,7 +200,7 @@ fn receive_replies(socket: &UdpSocket, state: &Mutex<StreamState>, stop: &Atomic
     let mut buf = vec![0; MAX_DATAGRAM_LEN + 256];
     while !stop.load(Ordering::Relaxed) {
         let Ok(n) = socket.recv(&mut buf) else { continue };
-        let Some((head, rest)) = buf[..n].split_first_chunk::<ECHO_PREFIX_LEN>() else { continue };
+        let Some((head, rest)) = buf[..n].split_first_chunk::<ECHOED_CLIENT_DATA_LEN>() else { continue };
         let number = u64::from_be_bytes(*head) as usize;
         let name: String = rest.iter().skip_while(|b| **b == 0).map(|&b| char::from(b)).collect();
         let mut state = state.lock().unwrap_or_else(PoisonError::into_inner);
@@ -213,7 +213,7 @@ fn receive_replies(socket: &UdpSocket, state: &Mutex<StreamState>, stop: &Atomic
         };
         match state.replying_backends.get_mut(number) {
             Some(slot) if *slot == 0 => *slot = backend as u16 + 1,
-            Some(_) => state.duplicates += 1,
+            Some(_) => state.duplicate_replies += 1,
             None => {}
         }
     }
@@ -251,7 +251,7 @@ impl StreamReport {
         let mut report = StreamReport {
             sent: settled as u64,
             answered: 0,
-            duplicates: state.duplicates,
+            duplicates: state.duplicate_replies,
             per_backend: BTreeMap::new(),
             gaps: Vec::new(),
         };
@@ -286,7 +286,7 @@ impl StreamReport {
     }
 
     /// Returns the number of unanswered datagrams.
-    pub fn lost(&self) -> u64 {
+    pub fn lost_datagrams(&self) -> u64 {
         self.sent - self.answered
     }
 
@@ -314,21 +314,21 @@ impl StreamReport {
 mod tests {
     use super::*;
 
-    fn stream_state(answered: &[u16]) -> StreamState {
+    fn sample_stream_state(answered: &[u16]) -> StreamState {
         let start = Instant::now();
         StreamState {
             send_times: (0..answered.len() as u64).map(|i| start + Duration::from_millis(i)).collect(),
             replying_backends: answered.to_vec(),
             backends: vec!["be1".into(), "be2".into()],
-            duplicates: 0,
+            duplicate_replies: 0,
         }
     }
 
     #[test]
     fn loss_gap_lasts_from_one_reply_to_the_next() {
-        let state = stream_state(&[1, 0, 0, 2, 1, 0, 1]);
+        let state = sample_stream_state(&[1, 0, 0, 2, 1, 0, 1]);
         let report = StreamReport::new(&state, 7);
-        assert_eq!((report.sent, report.answered, report.lost()), (7, 4, 3));
+        assert_eq!((report.sent, report.answered, report.lost_datagrams()), (7, 4, 3));
         let gaps: Vec<_> = report.gaps.iter().map(|g| (g.duration.as_millis(), g.lost)).collect();
         assert_eq!(gaps, [(3, 2), (2, 1)]);
         assert_eq!(report.per_backend, BTreeMap::from([("be1".into(), 3), ("be2".into(), 1)]));
@@ -336,10 +336,10 @@ mod tests {
 
     #[test]
     fn unanswered_datagrams_at_the_end_count_as_a_gap() {
-        let report = StreamReport::new(&stream_state(&[1, 1, 0, 0]), 4);
+        let report = StreamReport::new(&sample_stream_state(&[1, 1, 0, 0]), 4);
         assert_eq!(report.gaps.len(), 1);
         assert_eq!((report.gaps[0].lost, report.longest_gap().as_millis()), (2, 2));
-        let report = StreamReport::new(&stream_state(&[0, 0, 0]), 3);
+        let report = StreamReport::new(&sample_stream_state(&[0, 0, 0]), 3);
         assert_eq!((report.gaps.len(), report.gaps[0].lost), (1, 3));
     }
 }

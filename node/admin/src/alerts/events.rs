@@ -17,10 +17,10 @@ use crate::record::line;
 #[derive(Debug, Default)]
 pub(crate) struct AlertEventFilter {
     /// The drained nodes, and the draining or disabled backends.
-    pub(super) in_maintenance: BTreeSet<String>,
+    pub(super) names_in_maintenance: BTreeSet<String>,
     /// The backends and nodes whose health changes raise no alert. These are backends that are
     /// expected to go down, and nodes whose proxy no service uses.
-    pub(super) health_ignored: BTreeSet<String>,
+    pub(super) names_without_health_alerts: BTreeSet<String>,
 }
 
 impl AlertEventFilter {
@@ -28,20 +28,20 @@ impl AlertEventFilter {
         let mut scope = AlertEventFilter::default();
         for node in state.members.iter().map(|member| &member.node) {
             if state.drained.contains(&node.id) {
-                scope.in_maintenance.insert(node.name.clone());
+                scope.names_in_maintenance.insert(node.name.clone());
             }
             if state.listeners.is_empty() {
-                scope.health_ignored.insert(node.name.clone());
+                scope.names_without_health_alerts.insert(node.name.clone());
             }
         }
         for service in &state.services {
             for backend in service.configured_backends() {
                 let name = || format!("{}/{}", service.config.name, backend.config.name);
                 if backend.admin != AdminState::Enabled {
-                    scope.in_maintenance.insert(name());
+                    scope.names_in_maintenance.insert(name());
                 }
-                if service.config.expected_backends.is_some() || backend.is_withdrawn() {
-                    scope.health_ignored.insert(name());
+                if service.config.expected_backends.is_some() || backend.is_withdrawn_from_dns() {
+                    scope.names_without_health_alerts.insert(name());
                 }
             }
         }
@@ -50,7 +50,7 @@ impl AlertEventFilter {
 
     fn should_alert_on(&self, event: &Event) -> bool {
         line::health_change(event).is_none()
-            || !self.health_ignored.contains(node_or_backend_name(&event.subject))
+            || !self.names_without_health_alerts.contains(node_or_backend_name(&event.subject))
     }
 }
 
@@ -96,7 +96,7 @@ fn node_or_backend_name(subject: &str) -> &str {
 
 /// For an event that drains, disables or enables a node or backend, returns whether that node or
 /// backend was in maintenance before the event and after it.
-fn maintenance_change(event: &Event) -> Option<(bool, bool)> {
+fn maintenance_before_and_after(event: &Event) -> Option<(bool, bool)> {
     match event.data {
         EventData::NodeDrained {} => Some((false, true)),
         EventData::NodeEnabled {} => Some((true, false)),
@@ -111,8 +111,8 @@ fn maintenance_change(event: &Event) -> Option<(bool, bool)> {
 /// nodes and backends in maintenance.
 #[derive(Debug, Default)]
 struct EventReplay<'e> {
-    owners: BTreeMap<&'e str, &'e str>,
-    in_maintenance: BTreeSet<&'e str>,
+    owner_by_group: BTreeMap<&'e str, &'e str>,
+    names_in_maintenance: BTreeSet<&'e str>,
     /// The unresolved failures that began during maintenance, by event subject. If the maintenance
     /// has ended, the value includes the log index at which it ended.
     failures_in_maintenance: BTreeMap<&'e str, (&'e Event, Option<u64>)>,
@@ -121,10 +121,10 @@ struct EventReplay<'e> {
 impl<'e> EventReplay<'e> {
     /// Reconstructs which nodes and backends were in maintenance before the first event.
     fn before_first_event(events: &[&'e Event], scope: &'e AlertEventFilter) -> Self {
-        let in_maintenance = scope.in_maintenance.iter().map(String::as_str).collect();
-        let mut replay = EventReplay { in_maintenance, ..EventReplay::default() };
+        let in_maintenance = scope.names_in_maintenance.iter().map(String::as_str).collect();
+        let mut replay = EventReplay { names_in_maintenance: in_maintenance, ..EventReplay::default() };
         for &event in events.iter().rev() {
-            if let Some((before, _)) = maintenance_change(event) {
+            if let Some((before, _)) = maintenance_before_and_after(event) {
                 replay.set_maintenance(&event.subject, before);
             }
         }
@@ -133,16 +133,16 @@ impl<'e> EventReplay<'e> {
 
     fn set_maintenance(&mut self, object: &'e str, is_active: bool) {
         if is_active {
-            self.in_maintenance.insert(object);
+            self.names_in_maintenance.insert(object);
         } else {
-            self.in_maintenance.remove(object);
+            self.names_in_maintenance.remove(object);
         }
     }
 
     /// Applies `event` to the replayed state. Returns the event's description if the event is new
     /// and raises an alert.
     fn apply_event(&mut self, event: &'e Event, reported: u64) -> Option<(AlertKind, String)> {
-        if let Some((_, is_active)) = maintenance_change(event) {
+        if let Some((_, is_active)) = maintenance_before_and_after(event) {
             self.set_maintenance(&event.subject, is_active);
             for (subject, (_, ended)) in &mut self.failures_in_maintenance {
                 if node_or_backend_name(subject) == event.subject {
@@ -153,16 +153,16 @@ impl<'e> EventReplay<'e> {
         let subject = event.subject.as_str();
         let is_planned = match &event.data {
             EventData::GroupAssigned { node, epoch } => {
-                let before = self.owners.insert(subject, node);
+                let before = self.owner_by_group.insert(subject, node);
                 // The assignment of a group's first owner does not count as a move.
                 let is_move = before.map_or(*epoch != 1, |before| before != node);
-                let is_planned = before.is_some_and(|before| self.in_maintenance.contains(before));
+                let is_planned = before.is_some_and(|before| self.names_in_maintenance.contains(before));
                 let raises_alert = is_move && !is_planned && event.index > reported;
                 return raises_alert
                     .then(|| (AlertKind::OwnerChange, describe_owner_change(event, before, node)));
             }
             EventData::BackendDown { .. } | EventData::ProxyDown { .. } => {
-                let is_planned = self.in_maintenance.contains(node_or_backend_name(subject));
+                let is_planned = self.names_in_maintenance.contains(node_or_backend_name(subject));
                 if is_planned {
                     self.failures_in_maintenance.insert(subject, (event, None));
                 }
@@ -175,7 +175,7 @@ impl<'e> EventReplay<'e> {
                 .remove(subject)
                 .is_some_and(|(_, ended)| ended.is_none_or(|at| at > reported)),
             EventData::ActiveBackendChanged { previous, .. } => {
-                self.in_maintenance.contains(format!("{subject}/{previous}").as_str())
+                self.names_in_maintenance.contains(format!("{subject}/{previous}").as_str())
             }
             _ => return None,
         };

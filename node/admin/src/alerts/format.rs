@@ -49,7 +49,7 @@ impl Format {
     /// them are disabled.
     pub(super) fn render_body(self, message: &Message) -> String {
         let body = match self {
-            Format::Json => return message.json.clone(),
+            Format::Json => return message.webhook_json.clone(),
             Format::Slack => {
                 let text = message
                     .truncated_text(MAX_CHAT_CHARS)
@@ -81,7 +81,7 @@ fn adaptive_card(message: &Message) -> Value {
         "version": "1.4",
         "body": shown.lines().map(line).collect::<Vec<_>>(),
     });
-    let mut body: Value = serde_json::from_str(&message.json).unwrap_or_default();
+    let mut body: Value = serde_json::from_str(&message.webhook_json).unwrap_or_default();
     body["type"] = "message".into();
     body["attachments"] =
         json!([{ "contentType": "application/vnd.microsoft.card.adaptive", "content": content }]);

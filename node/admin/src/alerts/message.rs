@@ -17,9 +17,9 @@ const MAX_LINE_CHARS: usize = 1000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
     /// The payload of a webhook in the format `json`.
-    pub json: String,
+    pub webhook_json: String,
     /// One line of text for each alert.
-    pub lines: Vec<String>,
+    pub alert_lines: Vec<String>,
     /// The number of alerts that did not fit into `lines`.
     pub omitted_count: usize,
     /// The subject of the e-mail.
@@ -78,19 +78,21 @@ impl Message {
         let json = serde_json::to_string(&body)
             .expect("the webhook payload serialises to JSON, because all its map keys are strings");
         let text = format!("{text}\n\n-- \nSent by node {node} of the cluster {}.\n", members.join(", "));
-        Message { json, lines, omitted_count: report.omitted_count, subject, text }
+        Message { webhook_json: json, alert_lines: lines, omitted_count: report.omitted_count, subject, text }
     }
 
     /// Returns as many lines as fit into `max_chars` characters, followed by the number of omitted
     /// lines.
     pub(crate) fn truncated_text(&self, max_chars: usize) -> String {
-        truncated_text(&self.lines, self.omitted_count, max_chars)
+        truncated_text(&self.alert_lines, self.omitted_count, max_chars)
     }
 
     /// Creates the message for `komainu alert test`, requested by the user `who`.
     pub(crate) fn test_message(who: &str, node: &str, members: &[String], at_unix_ms: u64) -> Message {
-        let text = format!("This is a test alert. The cluster sends its alerts to this receiver. The test \
-            was requested by {who}.");
+        let text = format!(
+            "This is a test alert. The cluster sends its alerts to this receiver. The test \
+            was requested by {who}."
+        );
         let item = Alert::test_alert(text);
         let report = AlertBatch { alerts: vec![item], omitted_count: 0, reported_alerts: Default::default() };
         Message::new(&report, None, node, members, at_unix_ms)
@@ -99,8 +101,8 @@ impl Message {
 
 fn truncated_text(lines: &[String], mut more: usize, max_chars: usize) -> String {
     /// The number of characters reserved for the final line, which counts the omitted alerts.
-    const SUMMARY_CHARS: usize = 80;
-    let mut left = max_chars - SUMMARY_CHARS;
+    const OMITTED_COUNT_LINE_CHARS: usize = 80;
+    let mut left = max_chars - OMITTED_COUNT_LINE_CHARS;
     let mut truncated_text: Vec<String> = Vec::new();
     for line in lines {
         let line = if truncated_text.is_empty() { sanitize_text(line, left - 1) } else { line.clone() };
@@ -133,7 +135,7 @@ pub(crate) fn sanitize_text(text: &str, max_chars: usize) -> String {
 mod tests {
     use super::*;
 
-    fn report(texts: &[&str], more: usize) -> AlertBatch {
+    fn test_alert_batch(texts: &[&str], more: usize) -> AlertBatch {
         let item = |text: &&str| Alert::test_alert((*text).to_owned());
         AlertBatch {
             alerts: texts.iter().map(item).collect(),
@@ -145,10 +147,10 @@ mod tests {
     #[test]
     fn untrusted_text_cannot_inject_headers_or_json() {
         let untrusted = "server is out: \r\nBcc: all@example.com\r\n\r\n\",\"x\":\"<!channel>\u{1b}[2J";
-        let message = Message::new(&report(&[untrusted], 0), None, "lb1", &["lb1".to_owned()], 1);
+        let message = Message::new(&test_alert_batch(&[untrusted], 0), None, "lb1", &["lb1".to_owned()], 1);
         assert!(!message.subject.contains(char::is_control), "{:?}", message.subject);
         assert_eq!(message.text.lines().next().unwrap().matches("Bcc").count(), 1);
-        let json: serde_json::Value = serde_json::from_str(&message.json).unwrap();
+        let json: serde_json::Value = serde_json::from_str(&message.webhook_json).unwrap();
         assert_eq!(json["alerts"][0]["text"], untrusted);
         assert_eq!(json.as_object().unwrap().len(), 7);
     }
@@ -156,7 +158,7 @@ mod tests {
     #[test]
     fn subject_is_truncated_and_counts_further_alerts() {
         let long = "x".repeat(500);
-        let message = Message::new(&report(&[&long, "b"], 3), None, "lb1", &[], 1);
+        let message = Message::new(&test_alert_batch(&[&long, "b"], 3), None, "lb1", &[], 1);
         assert!(message.subject.ends_with("… (and 4 more)"), "{}", message.subject);
         assert!(message.text.contains("and 3 more"));
         let short = message.truncated_text(200);

@@ -28,8 +28,8 @@ use std::sync::{Arc, Condvar, LazyLock, Mutex, PoisonError};
 use std::time::Duration;
 
 use komainu_cluster::encryption::ClusterKey;
-use komainu_cluster::shell::{ClusterHandle, ClusterView, wall_ms};
-use komainu_cluster::state::{CLUSTER_ACTOR, Change, Receiver};
+use komainu_cluster::shell::{ClusterHandle, ClusterView, unix_time_ms};
+use komainu_cluster::state::{AUTOMATIC_CHANGE_AUTHOR, Change, Receiver};
 use komainu_system::priority::lower_thread_priority;
 use tokio::sync::oneshot;
 
@@ -47,7 +47,7 @@ const DELIVERY_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a message waits for earlier messages to the same receiver. This is longer than three
 /// delivery attempts to an unresponsive receiver.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(120);
+const SEND_QUEUE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The ticket numbers of the threads that are sending or waiting. Each receiver has one queue for
 /// alerts and one for test messages.
@@ -60,7 +60,7 @@ pub struct AlertContext {
     pub cluster: ClusterHandle,
     /// The cluster key, which decrypts the receivers' settings. It is `None` if the node file has
     /// no `secret_file`.
-    pub secret: Option<ClusterKey>,
+    pub cluster_secret: Option<ClusterKey>,
 }
 
 pub(crate) fn member_names(view: &ClusterView) -> Vec<String> {
@@ -69,7 +69,11 @@ pub(crate) fn member_names(view: &ClusterView) -> Vec<String> {
 
 /// Sends a message to all receivers. Returns when all deliveries have finished, or after
 /// [`DELIVERY_WAIT_TIMEOUT`]. A slow delivery continues in the background and records its result later.
-pub(crate) async fn deliver_to_all(context: &AlertContext, receivers: &[Receiver], message: &Arc<Message>) {
+pub(crate) async fn deliver_to_all_receivers(
+    context: &AlertContext,
+    receivers: &[Receiver],
+    message: &Arc<Message>,
+) {
     let deliveries: Vec<_> = receivers
         .iter()
         .map(|receiver| {
@@ -102,7 +106,7 @@ async fn try_deliver(
     let turn = format!("{} {}", receiver.name, retry_delays.len());
     match decrypt_settings(context, receiver) {
         Err(why) => why,
-        Ok(target) => match deliver(turn, target, message, retry_delays).await {
+        Ok(target) => match deliver_with_retries(turn, target, message, retry_delays).await {
             Ok(Ok(())) => String::new(),
             Ok(Err(why)) => why,
             Err(_) => "the thread that sends alerts failed; see this node's log".to_owned(),
@@ -111,7 +115,8 @@ async fn try_deliver(
 }
 
 fn decrypt_settings(context: &AlertContext, receiver: &Receiver) -> Result<ReceiverSettings, String> {
-    let target = context.secret.as_ref().and_then(|secret| ReceiverSettings::decrypt(secret, receiver));
+    let target =
+        context.cluster_secret.as_ref().and_then(|secret| ReceiverSettings::decrypt(secret, receiver));
     target.ok_or_else(|| {
         "the receiver's settings were encrypted with a different cluster secret; add the receiver again"
             .to_owned()
@@ -119,7 +124,7 @@ fn decrypt_settings(context: &AlertContext, receiver: &Receiver) -> Result<Recei
 }
 
 /// Sends a message on a new thread. After a failure, it retries after each delay in `retry_delays`.
-fn deliver(
+fn deliver_with_retries(
     turn: String,
     mut target: ReceiverSettings,
     message: &Arc<Message>,
@@ -128,10 +133,10 @@ fn deliver(
     let (done, result) = oneshot::channel();
     let message = message.clone();
     // A test message fails instead of queueing, because a user is waiting for the result.
-    let limit = if retry_delays.is_empty() { Duration::ZERO } else { QUEUE_TIMEOUT };
+    let limit = if retry_delays.is_empty() { Duration::ZERO } else { SEND_QUEUE_TIMEOUT };
     let work = move || {
         lower_thread_priority();
-        let Some(turn) = QueueTicket::wait_for_turn(turn, limit) else {
+        let Some(turn) = SendQueuePosition::wait_for_turn(turn, limit) else {
             let _ = done.send(Err("the previous message to this receiver is still being sent".to_owned()));
             return;
         };
@@ -156,17 +161,17 @@ fn deliver(
 
 /// A thread's place in the queue of messages to one alert receiver. Dropping it lets the next
 /// thread send, even during a panic.
-struct QueueTicket(String, u64);
+struct SendQueuePosition(String, u64);
 
-impl QueueTicket {
+impl SendQueuePosition {
     /// Joins the queue `name` and waits to reach its front. Returns `None` after `limit`.
-    fn wait_for_turn(name: String, limit: Duration) -> Option<QueueTicket> {
+    fn wait_for_turn(name: String, limit: Duration) -> Option<SendQueuePosition> {
         let (queues, moved) = &*SEND_QUEUES;
         let mut all = queues.lock().unwrap_or_else(PoisonError::into_inner);
         let queue = all.entry(name.clone()).or_default();
         let number = queue.back().map_or(0, |last| last + 1);
         queue.push_back(number);
-        let turn = QueueTicket(name, number);
+        let turn = SendQueuePosition(name, number);
         let waits = |all: &mut SendQueues| all[&turn.0].front() != Some(&number);
         let (all, waited) =
             moved.wait_timeout_while(all, limit, waits).unwrap_or_else(PoisonError::into_inner);
@@ -176,7 +181,7 @@ impl QueueTicket {
     }
 }
 
-impl Drop for QueueTicket {
+impl Drop for SendQueuePosition {
     fn drop(&mut self) {
         let (queues, moved) = &*SEND_QUEUES;
         let mut all = queues.lock().unwrap_or_else(PoisonError::into_inner);
@@ -196,15 +201,15 @@ async fn replicate_delivery_error(context: &AlertContext, receiver: &Receiver, t
     if receiver.trouble != trouble {
         let change = Change::AlertTrouble { receiver: receiver.name.clone(), trouble };
         // If replication fails, the error is still in this node's log.
-        let _ = context.cluster.propose(change, CLUSTER_ACTOR).await;
+        let _ = context.cluster.propose(change, AUTOMATIC_CHANGE_AUTHOR).await;
     }
 }
 
 /// Sends a test message to `receiver` on behalf of the user `who`. Returns the error, or an empty
 /// string on success.
 pub async fn send_test_alert(context: &AlertContext, receiver: &Receiver, who: &str) -> String {
-    let view = context.cluster.current_view();
-    let message = Arc::new(Message::test_message(who, &view.node.name, &member_names(&view), wall_ms()));
+    let view = context.cluster.current_cluster_view();
+    let message = Arc::new(Message::test_message(who, &view.node.name, &member_names(&view), unix_time_ms()));
     let trouble = try_deliver(context, receiver, &message, &[]).await;
     replicate_delivery_error(context, receiver, trouble.clone()).await;
     trouble
@@ -218,16 +223,16 @@ mod tests {
     /// even after it recovered.
     #[test]
     fn messages_to_one_receiver_wait_for_each_other_and_go_in_order() {
-        let take = |limit| QueueTicket::wait_for_turn("a".to_owned(), limit);
-        let first = take(QUEUE_TIMEOUT).unwrap();
+        let take = |limit| SendQueuePosition::wait_for_turn("a".to_owned(), limit);
+        let first = take(SEND_QUEUE_TIMEOUT).unwrap();
         assert!(take(Duration::ZERO).is_none(), "a test does not wait");
-        assert!(QueueTicket::wait_for_turn("b".to_owned(), Duration::ZERO).is_some());
+        assert!(SendQueuePosition::wait_for_turn("b".to_owned(), Duration::ZERO).is_some());
         let (done, order) = std::sync::mpsc::channel();
         let others: Vec<_> = (0..3)
             .map(|number| {
                 let done = done.clone();
                 let other = std::thread::spawn(move || {
-                    let _turn = QueueTicket::wait_for_turn("a".to_owned(), QUEUE_TIMEOUT).unwrap();
+                    let _turn = SendQueuePosition::wait_for_turn("a".to_owned(), SEND_QUEUE_TIMEOUT).unwrap();
                     done.send(number).unwrap();
                 });
                 while SEND_QUEUES.0.lock().unwrap()["a"].len() < number + 2 {

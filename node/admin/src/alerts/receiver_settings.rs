@@ -113,7 +113,8 @@ impl ReceiverSettings {
                 if !self.from.is_empty() || !self.to.is_empty() {
                     return Err(
                         "the sender (`from`) and the recipients (`to`) apply only to e-mail (smtp://…); \
-                         omit them for a webhook".to_owned()
+                         omit them for a webhook"
+                            .to_owned(),
                     );
                 }
                 if scheme == "http" && !is_local {

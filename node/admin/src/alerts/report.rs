@@ -27,14 +27,14 @@ const BATCH_DELAY: Duration = Duration::from_secs(3);
 /// The minimum interval between two alert messages.
 const MIN_MESSAGE_INTERVAL: Duration = Duration::from_secs(30);
 /// The maximum number of alerts in one message. Further alerts are only counted.
-const MAX_ALERTS: usize = 50;
+const MAX_ALERTS_PER_MESSAGE: usize = 50;
 
 /// A warning that is active on at least one node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct ActiveWarning {
     pub(crate) warning: Warning,
     /// The nodes that report the warning. It is empty for a warning about the whole cluster.
-    pub(crate) nodes: BTreeSet<String>,
+    pub(crate) reporting_nodes: BTreeSet<String>,
 }
 
 /// The category of an [`Alert`].
@@ -94,7 +94,7 @@ impl Alert {
     fn from_active_warning(active_warning: &ActiveWarning) -> Alert {
         let Warning { code, severity, subject: source_subject, text, details, .. } =
             active_warning.warning.clone();
-        let subject = active_warning.nodes.iter().cloned().collect::<Vec<_>>().join(", ");
+        let subject = active_warning.reporting_nodes.iter().cloned().collect::<Vec<_>>().join(", ");
         let text = if subject.is_empty() { text } else { format!("{subject}: {text}") };
         Alert {
             kind: AlertKind::Warning,
@@ -180,12 +180,12 @@ struct UnreportedOutage {
 pub(crate) struct AlertBatcher {
     reported_alerts: ReportedAlerts,
     /// The time at which each active warning was first seen.
-    active_since: BTreeMap<AlertKey, Instant>,
+    warning_first_seen_at: BTreeMap<AlertKey, Instant>,
     /// The time at which each reported warning disappeared.
-    absent_since: BTreeMap<AlertKey, Instant>,
+    warning_cleared_at: BTreeMap<AlertKey, Instant>,
     unreported_outages: BTreeMap<AlertKey, UnreportedOutage>,
     /// The time at which the oldest unsent alert became due.
-    pending_since: Option<Instant>,
+    oldest_unsent_due_at: Option<Instant>,
     last_sent_at: Option<Instant>,
 }
 
@@ -193,10 +193,10 @@ impl AlertBatcher {
     pub(crate) fn new(reported: ReportedAlerts) -> Self {
         AlertBatcher {
             reported_alerts: reported,
-            active_since: BTreeMap::new(),
-            absent_since: BTreeMap::new(),
+            warning_first_seen_at: BTreeMap::new(),
+            warning_cleared_at: BTreeMap::new(),
             unreported_outages: BTreeMap::new(),
-            pending_since: None,
+            oldest_unsent_due_at: None,
             last_sent_at: None,
         }
     }
@@ -214,17 +214,17 @@ impl AlertBatcher {
             .iter()
             .map(|n| ((n.warning.code.clone(), n.warning.subject.clone()), n))
             .collect();
-        self.active_since.retain(|key, _| current.contains_key(key));
+        self.warning_first_seen_at.retain(|key, _| current.contains_key(key));
         let known: BTreeMap<AlertKey, (ActiveAlert, &str)> = self
             .reported_alerts
             .alerts()
             .into_iter()
             .map(|alert| ((alert.0.code.clone(), alert.0.subject.clone()), alert))
             .collect();
-        self.absent_since.retain(|key, _| known.contains_key(key) && !current.contains_key(key));
+        self.warning_cleared_at.retain(|key, _| known.contains_key(key) && !current.contains_key(key));
         let (mut items, mut warnings) = (Vec::new(), Vec::new());
         for (key, active_warning) in &current {
-            let since = *self.active_since.entry(key.clone()).or_insert(now);
+            let since = *self.warning_first_seen_at.entry(key.clone()).or_insert(now);
             let is_known = known.contains_key(key);
             let severity = active_warning.warning.level();
             let is_due = match severity {
@@ -247,10 +247,10 @@ impl AlertBatcher {
         }
         let past_outages = self.unreported_outages.values().filter(|outage| outage.last_seen < now);
         items.extend(past_outages.flat_map(Alert::past_outage));
-        let mut standing = self.reported_alerts.legacy_sentences(&warnings);
+        let mut standing = self.reported_alerts.legacy_alert_texts(&warnings);
         let mut active: Vec<ActiveAlert> = warnings.iter().map(ActiveAlert::from).collect();
         for (key, (alert, sentence)) in known.iter().filter(|(key, _)| !current.contains_key(*key)) {
-            let since = *self.absent_since.entry(key.clone()).or_insert(now);
+            let since = *self.warning_cleared_at.entry(key.clone()).or_insert(now);
             if now.duration_since(since) < DEBOUNCE_TIME {
                 standing.push((*sentence).to_owned());
                 active.push(alert.clone());
@@ -262,18 +262,18 @@ impl AlertBatcher {
         let index = events.iter().map(|event| event.index).fold(self.reported_alerts.index, u64::max);
         if items.is_empty() {
             self.reported_alerts.index = index;
-            self.pending_since = None;
+            self.oldest_unsent_due_at = None;
             return None;
         }
-        let gathered = now.duration_since(*self.pending_since.get_or_insert(now)) >= BATCH_DELAY;
+        let gathered = now.duration_since(*self.oldest_unsent_due_at.get_or_insert(now)) >= BATCH_DELAY;
         if !gathered || self.last_sent_at.is_some_and(|at| now.duration_since(at) < MIN_MESSAGE_INTERVAL) {
             return None;
         }
         // Sort critical alerts first, because the first alert becomes the subject line of the
         // message.
         items.sort_by_key(|item| item.severity != Severity::Critical.as_str());
-        let more = items.len().saturating_sub(MAX_ALERTS);
-        items.truncate(MAX_ALERTS);
+        let more = items.len().saturating_sub(MAX_ALERTS_PER_MESSAGE);
+        items.truncate(MAX_ALERTS_PER_MESSAGE);
         Some(AlertBatch {
             alerts: items,
             omitted_count: more,
@@ -285,7 +285,7 @@ impl AlertBatcher {
     pub(crate) fn mark_sent(&mut self, report: &AlertBatch, now: Instant) {
         self.reported_alerts = report.reported_alerts.clone();
         self.unreported_outages.clear();
-        self.pending_since = None;
+        self.oldest_unsent_due_at = None;
         self.last_sent_at = Some(now);
     }
 }

@@ -19,7 +19,7 @@ use super::context::Context;
 use super::errors;
 
 /// The time limit for creating an account at the CA. The CLI's own timeout is slightly longer.
-const ACCOUNT_TIMEOUT: Duration = Duration::from_secs(17);
+const ACCOUNT_CREATION_TIMEOUT: Duration = Duration::from_secs(17);
 /// The maximum length of a host name (RFC 1035 §2.3.4).
 const MAX_HOST_LEN: usize = 253;
 /// The maximum length of an ACME profile name.
@@ -36,18 +36,18 @@ pub async fn add_order(
     who: &str,
 ) -> Result<CommandOutcome, Status> {
     let CertificateOrderRequest { name, hosts, next_unix_ms, dns, profile } = request;
-    let secret = certificates::check_name_and_get_key(context, &name)?;
-    let state = context.state();
+    let secret = certificates::check_name_and_get_cluster_key(context, &name)?;
+    let state = context.replicated_state();
     let (hosts, dns) = resolve_order_hosts(&state, &name, &hosts, dns)?;
     let profile = match profile {
-        Some(profile) => check_profile(profile)?,
+        Some(profile) => check_acme_profile_name(profile)?,
         None => state.certificate_order(&name).map(|order| order.profile.clone()).unwrap_or_default(),
     };
-    let stand_in =
-        certificate::create_placeholder(secret, &name, &hosts).map_err(Status::invalid_argument)?;
+    let stand_in = certificate::create_placeholder_certificate(secret, &name, &hosts)
+        .map_err(Status::invalid_argument)?;
     let change = Change::CertificateOrder { hosts, dns, profile, stand_in };
     let mut outcome = propose(context, change, who).await?;
-    let state = context.state();
+    let state = context.replicated_state();
     if let (Some(next_ms), Some(order)) = (next_unix_ms, state.certificate_order(&name)) {
         let order = CertificateOrder { next_ms, ..CertificateOrder::clone(order) };
         return propose(context, Change::OrderProgress { order, issued: None }, who).await;
@@ -96,7 +96,7 @@ pub async fn set_account(
     request: CertificateAccountSetRequest,
     who: &str,
 ) -> Result<CertificateAccountResponse, Status> {
-    let secret = certificates::check_name_and_get_key(context, "account")?;
+    let secret = certificates::check_name_and_get_cluster_key(context, "account")?;
     let is_invalid_email = |email: &&String| {
         let part = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_graphic() && b != b',');
         !email.split_once('@').is_some_and(|(name, host)| part(name) && part(host))
@@ -118,8 +118,9 @@ pub async fn set_account(
     };
     let made = match request.credentials.as_str() {
         "" => {
-            let made = tokio::time::timeout(ACCOUNT_TIMEOUT, account::create(&settings, secret)).await;
-            let late = || format!("the CA did not respond within {} s", ACCOUNT_TIMEOUT.as_secs());
+            let made =
+                tokio::time::timeout(ACCOUNT_CREATION_TIMEOUT, account::create(&settings, secret)).await;
+            let late = || format!("the CA did not respond within {} s", ACCOUNT_CREATION_TIMEOUT.as_secs());
             made.unwrap_or_else(|_| Err(late()))
         }
         credentials => account::import(&settings, credentials, secret),
@@ -131,7 +132,7 @@ pub async fn set_account(
 
 /// Returns the ACME account without its private key.
 pub fn account_response(context: &Context) -> CertificateAccountResponse {
-    context.state().account.as_ref().map_or_else(CertificateAccountResponse::default, |account| {
+    context.replicated_state().account.as_ref().map_or_else(CertificateAccountResponse::default, |account| {
         CertificateAccountResponse {
             directory: account.directory.clone(),
             contacts: account.contacts.clone(),
@@ -172,7 +173,7 @@ fn normalize_hosts(hosts: &[String]) -> Result<Vec<String>, Status> {
     Ok(all)
 }
 
-fn check_profile(profile: String) -> Result<String, Status> {
+fn check_acme_profile_name(profile: String) -> Result<String, Status> {
     if profile.len() <= MAX_PROFILE_LEN && profile.bytes().all(|b| b.is_ascii_graphic()) {
         return Ok(profile);
     }

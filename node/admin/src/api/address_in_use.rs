@@ -8,7 +8,7 @@ use komainu_cluster::state::{ConfigProblem, State};
 use komainu_proto::cluster::{NeighboursQuery, node_answer::Answer, node_query::Query};
 use komainu_proto::diagnostics::{ChangeWarning, FieldWarning};
 use komainu_proto::domain::{Document, NodeId, Role};
-use komainu_runtime::neighbours::new_addresses;
+use komainu_runtime::neighbours::addresses_added_by_config;
 use komainu_runtime::networks::{self, LocalSubnets};
 
 use super::context::Context;
@@ -39,7 +39,7 @@ pub(super) async fn find_conflicts(
 ) -> AddressConflicts {
     let (probed, subnet_problems) = tokio::join!(
         probe_new_addresses(context, state, document),
-        separate_subnets::new_subnet_problems(context, state, document)
+        separate_subnets::subnet_problems_added_by(context, state, document)
     );
     let mut conflicts = AddressConflicts { subnet_problems, ..probed };
     if let Some(lane) = &context.data_path {
@@ -54,7 +54,8 @@ pub(super) async fn find_conflicts(
 }
 
 async fn probe_new_addresses(context: &Context, state: &State, document: &Document) -> AddressConflicts {
-    let addresses: Vec<String> = new_addresses(state, document).iter().map(IpAddr::to_string).collect();
+    let addresses: Vec<String> =
+        addresses_added_by_config(state, document).iter().map(IpAddr::to_string).collect();
     let Some(node) = choose_probing_balancer(context).filter(|_| !addresses.is_empty()) else {
         return AddressConflicts::default();
     };
@@ -82,7 +83,7 @@ async fn probe_new_addresses(context: &Context, state: &State, document: &Docume
 }
 
 fn choose_probing_balancer(context: &Context) -> Option<NodeId> {
-    let view = context.cluster.view().borrow().clone();
+    let view = context.cluster.cluster_view_watch().borrow().clone();
     if context.data_path.is_some() {
         return Some(view.node.id);
     }

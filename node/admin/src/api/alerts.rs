@@ -55,7 +55,7 @@ pub fn list_receivers(context: &Context) -> AlertListResponse {
         address: receiver.shown.clone(),
         trouble: receiver.trouble.clone(),
     };
-    AlertListResponse { receivers: context.state().receivers().iter().map(shown).collect() }
+    AlertListResponse { receivers: context.replicated_state().receivers().iter().map(shown).collect() }
 }
 
 /// Sends a test message from this node to one receiver, or to all if no name is given.
@@ -67,7 +67,7 @@ pub async fn test_receivers(
     request: AlertTestRequest,
     who: &str,
 ) -> Result<AlertTestResponse, Status> {
-    let state = context.state();
+    let state = context.replicated_state();
     let all = || state.receivers().iter();
     let wanted: Vec<Receiver> =
         all().filter(|r| request.name.is_empty() || r.name == request.name).cloned().collect();

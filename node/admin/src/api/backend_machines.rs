@@ -22,7 +22,7 @@ pub fn shared_machine_warning(state: &State, service: &str, backend: &str) -> Op
     let drained = &state.service_named(service)?.backend_named(backend)?.config;
     let address = drained.address;
     let others = state
-        .grouped_services()
+        .services_with_all_vips()
         .flat_map(|s| s[0].configured_backends().map(move |b| (s[0].config.name.as_str(), b)));
     let others = others.filter(|(of, b)| {
         b.config.all_addresses().iter().any(|at| drained.all_addresses().contains(at))
@@ -41,7 +41,7 @@ pub fn shared_machine_warning(state: &State, service: &str, backend: &str) -> Op
 }
 
 /// Returns whether `address` is one of the backend's addresses.
-pub fn has_address(backend: &BackendStatus, address: IpAddr) -> bool {
+pub fn backend_has_address(backend: &BackendStatus, address: IpAddr) -> bool {
     let further = backend.addresses.iter().map(|at| &at.address);
     further.chain([&backend.address]).any(|at| at.parse() == Ok(address))
 }
@@ -49,7 +49,8 @@ pub fn has_address(backend: &BackendStatus, address: IpAddr) -> bool {
 /// Returns the backends that still need the machine with this address, because they accept new
 /// connections or have open ones.
 pub fn backends_using_machine(status: &StatusResponse, address: IpAddr) -> Vec<String> {
-    let has_address = |b: &MachineBackend| b.backend.as_ref().is_some_and(|b| has_address(b, address));
+    let has_address =
+        |b: &MachineBackend| b.backend.as_ref().is_some_and(|b| backend_has_address(b, address));
     let machines = group_by_machine(status).into_iter().filter(|m| m.backends.iter().any(has_address));
     machines.flat_map(|machine| machine.needed_by).collect()
 }
@@ -110,7 +111,7 @@ pub fn group_by_machine(status: &StatusResponse) -> Vec<Machine> {
 ///
 /// # Errors
 /// Fails if no backend has the requested address.
-pub fn list(
+pub fn list_backend_machines(
     status: &StatusResponse,
     MachineListRequest { address }: MachineListRequest,
 ) -> Result<MachineListResponse, Status> {
@@ -119,8 +120,9 @@ pub fn list(
         // Parse the address so that any notation matches, and compare it with all addresses of the
         // machine.
         let wanted = address.parse::<IpAddr>().ok();
-        let has_address =
-            |b: &MachineBackend| b.backend.as_ref().zip(wanted).is_some_and(|(b, at)| has_address(b, at));
+        let has_address = |b: &MachineBackend| {
+            b.backend.as_ref().zip(wanted).is_some_and(|(b, at)| backend_has_address(b, at))
+        };
         let is_requested = |machine: &Machine| machine.backends.iter().any(has_address);
         if !machines.iter().any(is_requested) {
             return Err(errors::not_found("machine", &address, machines.iter().map(|m| m.address.as_str())));
@@ -144,7 +146,7 @@ mod tests {
 
     use super::*;
 
-    fn service(name: &str, admin: AdminState, addresses: &[&str]) -> ServiceStatus {
+    fn test_service_status(name: &str, admin: AdminState, addresses: &[&str]) -> ServiceStatus {
         let address = |at: &&str| AddressStatus { address: (*at).to_owned(), ..Default::default() };
         let backend = BackendStatus {
             name: "be1".to_owned(),
@@ -164,9 +166,9 @@ mod tests {
     #[test]
     fn backends_that_share_any_address_form_one_machine() {
         let services = vec![
-            service("old", AdminState::Draining, &["192.0.2.11"]),
-            service("new", AdminState::Enabled, &["2001:db8::11", "192.0.2.11"]),
-            service("inside", AdminState::Draining, &["2001:db8::11", "10.0.0.11"]),
+            test_service_status("old", AdminState::Draining, &["192.0.2.11"]),
+            test_service_status("new", AdminState::Enabled, &["2001:db8::11", "192.0.2.11"]),
+            test_service_status("inside", AdminState::Draining, &["2001:db8::11", "10.0.0.11"]),
         ];
         let status = StatusResponse { services, ..StatusResponse::default() };
         let found = group_by_machine(&status);

@@ -18,7 +18,7 @@ pub(super) async fn preview_certificate(
 ) -> Result<ChangeResponse, Status> {
     let ValidatedCertificate { certificate: new, warnings } =
         certificates::validate_and_encrypt(context, &request).await?;
-    let (state, secret) = (context.state(), context.secret.clone());
+    let (state, secret) = (context.replicated_state(), context.cluster_secret.clone());
     let listed = {
         let state = state.clone();
         tokio::task::spawn_blocking(move || certificates::list(&state, secret.as_ref())).await

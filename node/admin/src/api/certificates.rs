@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use komainu_cluster::encryption::ClusterKey;
 use komainu_cluster::state::{self, Change, CommandOutcome, State};
 use komainu_http::acme::order_schedule;
-use komainu_http::proxy::sni::{self, OfferedCertificate};
+use komainu_http::proxy::sni::{self, CandidateCertificate};
 use komainu_http::proxy::{self, certificate};
 use komainu_proto::admin::{
     Certificate, CertificateAddRequest, CertificateListResponse, HostsWithoutCertificate,
@@ -36,11 +36,11 @@ pub async fn validate_and_encrypt(
     request: &CertificateAddRequest,
 ) -> Result<ValidatedCertificate, Status> {
     let CertificateAddRequest { name, chain, key } = request;
-    let secret = check_name_and_get_key(context, name)?;
+    let secret = check_name_and_get_cluster_key(context, name)?;
     let reject = |reason: String| {
         Status::invalid_argument(error_details::truncate_text(&format!("certificate {name}: {reason}")))
     };
-    let inspected = certificate::inspect(chain, key, certificate::now_ms()).map_err(reject)?;
+    let inspected = certificate::validate_chain_and_key(chain, key, certificate::now_ms()).map_err(reject)?;
     let pem = inspected.pem.clone();
     let proxy_check = tokio::task::spawn_blocking(move || proxy::check::certificate_error(&pem)).await;
     if let Ok(Some(reason)) = proxy_check {
@@ -71,7 +71,10 @@ pub async fn add(
 }
 
 /// Validates a certificate name, and returns the cluster secret that encrypts private keys.
-pub(super) fn check_name_and_get_key<'a>(context: &'a Context, name: &str) -> Result<&'a ClusterKey, Status> {
+pub(super) fn check_name_and_get_cluster_key<'a>(
+    context: &'a Context,
+    name: &str,
+) -> Result<&'a ClusterKey, Status> {
     errors::check_name(name)?;
     context.encryption_key("failed to encrypt the certificate's private key: this node has no cluster secret")
 }
@@ -105,7 +108,7 @@ pub fn list(state: &State, secret: Option<&ClusterKey>) -> CertificateListRespon
         certificate::describe_key_type(&certificate::decrypt_certificate(secret?, stored)?)
     };
     let keys: Vec<String> = state.certificates.iter().map(|stored| key(stored).unwrap_or_default()).collect();
-    let offered = state.certificates.iter().zip(&keys).map(|(stored, key)| OfferedCertificate {
+    let offered = state.certificates.iter().zip(&keys).map(|(stored, key)| CandidateCertificate {
         certificate: stored,
         is_rsa: key.starts_with(certificate::RSA_KEY_PREFIX),
         file: &stored.name,
@@ -127,9 +130,9 @@ pub fn list(state: &State, secret: Option<&ClusterKey>) -> CertificateListRespon
 /// Maps each certificate to the services that present it to at least some clients.
 fn services_by_certificate<'s>(
     state: &'s State,
-    offered: &[OfferedCertificate<'s>],
+    offered: &[CandidateCertificate<'s>],
 ) -> BTreeMap<&'s str, BTreeSet<&'s str>> {
-    let mut by_host: BTreeMap<&str, Vec<OfferedCertificate<'s>>> = BTreeMap::new();
+    let mut by_host: BTreeMap<&str, Vec<CandidateCertificate<'s>>> = BTreeMap::new();
     for one in offered {
         for host in &one.certificate.hosts {
             by_host.entry(host).or_default().push(*one);
@@ -139,14 +142,14 @@ fn services_by_certificate<'s>(
     let mut services: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for service in state.services.iter().map(|service| &service.config) {
         let Some(http) = service.http.as_ref().filter(|http| http.tls) else { continue };
-        let mut record_presented = |all: &[OfferedCertificate<'s>], host: &str| {
+        let mut record_presented = |all: &[CandidateCertificate<'s>], host: &str| {
             for one in sni::presented_certificates(all, host, now) {
                 services.entry(&one.certificate.name).or_default().insert(&service.name);
             }
         };
         for host in &http.hosts {
             let named = [Some(host.clone()), sni::covering_wildcard(host)].into_iter().flatten();
-            let matching: Vec<OfferedCertificate<'s>> =
+            let matching: Vec<CandidateCertificate<'s>> =
                 named.filter_map(|host| by_host.get(host.as_str())).flatten().copied().collect();
             record_presented(&matching, host);
         }

@@ -26,7 +26,7 @@ use tracing::info;
 use super::access_control_warnings;
 use super::address_in_use::{self, AddressConflicts};
 use super::backend_machines;
-use super::check_trial::{predicts_outage, try_changed_checks};
+use super::check_trial::{predicts_outage, test_changed_health_checks};
 use super::context::Context;
 use super::custom_rules;
 use super::disruption;
@@ -46,7 +46,7 @@ use crate::identity::Caller;
 /// Fails if the change is rejected or the cluster has no quorum.
 pub async fn propose(context: &Context, mut change: Change, who: &str) -> Result<CommandOutcome, Status> {
     let mut trial = Vec::new();
-    let state = context.state();
+    let state = context.replicated_state();
     backend_dns::resolve_names_in_change(&state, &mut change).await.map_err(errors::invalid_config)?;
     let mut extra_warnings = side_effect_warnings(&state, &change);
     if let Some(document) = resulting_document(&state, &change) {
@@ -56,7 +56,7 @@ pub async fn propose(context: &Context, mut change: Change, who: &str) -> Result
         validate_locally(context, &state, &document, &conflicts).map_err(errors::invalid_config)?;
         validate_proxy_config(context, &state, &document).await.map_err(errors::invalid_config)?;
         extra_warnings.extend(conflicts.warnings);
-        trial = try_changed_checks(context, &state, &document).await;
+        trial = test_changed_health_checks(context, &state, &document).await;
     }
     let what = describe_change(&change);
     let affected = affected_services(&change);
@@ -70,10 +70,12 @@ pub async fn propose(context: &Context, mut change: Change, who: &str) -> Result
         info!(target: AUDIT_LOG_TARGET, who, index = outcome.index, revision = outcome.revision, "{what}");
     }
     context.wait_until_applied(outcome.index).await;
-    let state = context.state();
+    let state = context.replicated_state();
     // Skip these warnings if this node has not applied the change yet.
     if let Some(affected) = affected.filter(|_| state.index >= outcome.index) {
-        outcome.warnings.extend(no_backend::warnings(&state, |service| affected.includes(service)));
+        outcome
+            .warnings
+            .extend(no_backend::no_backend_warnings(&state, |service| affected.includes(service)));
     }
     if affects_certificates {
         outcome.warnings.extend(missing_certificate_warnings(&state));
@@ -103,7 +105,7 @@ pub async fn apply(
     })?;
     let mut document = Document::try_from(&document).map_err(errors::from_convert_error)?;
     size_limits::check_address_counts(&document).map_err(errors::invalid_config)?;
-    let state = context.state();
+    let state = context.replicated_state();
     password_masking::restore_passwords(&mut document, &state);
     token_masking::restore_secrets(&mut document.services, &state)
         .and_then(|()| token_masking::restore_tracked_check_secrets(&mut document.groups, &state))
@@ -114,10 +116,10 @@ pub async fn apply(
         return dry_run_change(context, &document, request.if_revision, caller).await;
     }
     let confirm_within_ms = request.confirm_within_ms;
-    let state = context.state();
+    let state = context.replicated_state();
     let if_revision = custom_rules::revision_precondition(&state, request.if_revision, caller)?;
     let change = Change::Apply { document, if_revision, confirm_within_ms };
-    custom_rules::authorize(&state, &change, caller)?;
+    custom_rules::authorize_custom_rule_change(&state, &change, caller)?;
     let outcome = propose(context, change, &caller.name).await?;
     let waits = outcome.changed;
     Ok(ChangeResponse {
@@ -139,7 +141,7 @@ pub async fn restore(
     if !dry_run {
         roles::require_role(caller, UserRole::Operator)?;
     }
-    let state = context.state();
+    let state = context.replicated_state();
     let older = state.revision(revision).map(|older| older.document.clone());
     let known = || history::unknown_revision_error(&state, revision);
     let (document, disabled) = match older {
@@ -168,7 +170,7 @@ pub async fn restore(
                 Change::Apply { document, if_revision, confirm_within_ms: None }
             }
         };
-        custom_rules::authorize(&state, &change, caller)?;
+        custom_rules::authorize_custom_rule_change(&state, &change, caller)?;
         to_change_response(propose(context, change, &caller.name).await?)
     };
     add_warnings(&mut answer, disabled);
@@ -182,7 +184,7 @@ async fn dry_run_change(
     if_revision: Option<u64>,
     caller: &Caller,
 ) -> Result<ChangeResponse, Status> {
-    let state = context.state();
+    let state = context.replicated_state();
     if let Some(expected) = if_revision.filter(|&revision| revision != state.revision) {
         return Err(errors::from_rejection(Rejection::Revision { expected, actual: state.revision }));
     }
@@ -190,24 +192,25 @@ async fn dry_run_change(
     let is_viewer = caller.role < UserRole::Operator;
     let reject = |mut problems: Vec<state::ConfigProblem>| {
         if is_viewer {
-            token_masking::hide_in_problems(&mut problems);
+            token_masking::hide_secrets_in_problems(&mut problems);
         }
         errors::invalid_config(problems)
     };
     validate_locally(context, &state, document, &conflicts).map_err(reject)?;
     if let Err(mut problems) = validate_proxy_config(context, &state, document).await {
         if is_viewer {
-            token_masking::hide_in_proxy_problems(&mut problems, document, &state);
+            token_masking::hide_secrets_in_proxy_problems(&mut problems, document, &state);
         }
         return Err(errors::invalid_config(problems));
     }
     let mut diff = state.check_document(document).map_err(reject)?;
     if is_viewer {
-        token_masking::hide_in_diff(&mut diff.lines);
-        token_masking::hide_in_warnings(&mut diff.warnings);
+        token_masking::hide_secrets_in_diff(&mut diff.lines);
+        token_masking::hide_secrets_in_warnings(&mut diff.warnings);
     }
     let mut warnings = disruption::disruption_warnings(&state, document);
-    let trial = if is_viewer { Vec::new() } else { try_changed_checks(context, &state, document).await };
+    let trial =
+        if is_viewer { Vec::new() } else { test_changed_health_checks(context, &state, document).await };
     let costs_clients = !warnings.is_empty() || predicts_outage(&trial);
     warnings.extend(trial);
     warnings
@@ -264,7 +267,7 @@ async fn validate_proxy_config(
         return Ok(());
     }
     let (document, certificates, secret) =
-        (document.clone(), state.certificates.clone(), context.secret.clone());
+        (document.clone(), state.certificates.clone(), context.cluster_secret.clone());
     let proxy_check = tokio::task::spawn_blocking(move || {
         // Check the custom rules first, because an error for the whole proxy configuration would
         // not identify the rule.
@@ -288,7 +291,7 @@ async fn validate_proxy_config(
 
 /// Returns the balancer addresses that this node knows, each with the balancer's name.
 fn balancer_addresses(context: &Context) -> Vec<(IpAddr, String)> {
-    let view = context.cluster.view().borrow().clone();
+    let view = context.cluster.cluster_view_watch().borrow().clone();
     let listens = view.members.iter().map(|m| (m.node.address.ip(), &m.node));
     let own = host::local_addresses().into_iter().map(|(_, address)| (address, &view.node));
     let balancers =
@@ -298,7 +301,7 @@ fn balancer_addresses(context: &Context) -> Vec<(IpAddr, String)> {
 
 /// Returns the node addresses that this node knows, each with a description of its use.
 fn node_addresses(context: &Context) -> Vec<(IpAddr, String)> {
-    let view = context.cluster.view().borrow().clone();
+    let view = context.cluster.cluster_view_watch().borrow().clone();
     let nodes = view.members.iter().map(|m| &m.node).chain([&view.node]);
     let listens = nodes.map(|n| (n.address.ip(), format!("node {} uses it for cluster traffic", n.name)));
     let own = host::local_addresses().into_iter().map(|(interface, address)| {

@@ -26,12 +26,12 @@ use super::query::query_node;
 
 /// The maximum number of services whose changed health checks get a trial run for one configuration
 /// change.
-const MAX_TRIAL_SERVICES: usize = 32;
+const MAX_TRIAL_CHECKED_SERVICES: usize = 32;
 /// The maximum number of backends per service in the trial run of a health check.
 const MAX_TRIAL_BACKENDS_PER_SERVICE: usize = 8;
 /// The time limit for the trial run of changed health checks. A query between nodes must finish
 /// within 3 s.
-const TRIAL_TIMEOUT: Duration = Duration::from_millis(2500);
+const HEALTH_CHECK_TRIAL_TIMEOUT: Duration = Duration::from_millis(2500);
 /// How long the remaining health checks may keep running after the result of the trial run is
 /// known.
 const REMAINING_CHECKS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,34 +43,34 @@ pub(super) fn predicts_outage(warnings: &[FieldWarning]) -> bool {
 }
 
 /// Returns a warning that the changed health checks of several services got no trial run.
-fn not_tried_warning(reason: &str) -> FieldWarning {
+fn checks_not_tested_warning(reason: &str) -> FieldWarning {
     let data = ChangeWarning::HealthCheckNotTried { service: String::new(), reason: reason.to_owned() };
     FieldWarning::new("service.health", "", data)
 }
 
 /// Tries the health checks that `document` changes. The caller must be an operator, because the
 /// checks connect to addresses and run scripts that the document names.
-pub(super) async fn try_changed_checks(
+pub(super) async fn test_changed_health_checks(
     context: &Context,
     state: &State,
     document: &Document,
 ) -> Vec<FieldWarning> {
     let mut warnings = Vec::new();
     let changed: Vec<(NodeId, Service)> =
-        document.services.iter().filter_map(|s| plan_trial(state, s)).collect();
+        document.services.iter().filter_map(|s| plan_health_check_trial(state, s)).collect();
     if changed.is_empty() || state.check_document(document).is_err() {
         return warnings;
     }
-    if changed.len() > MAX_TRIAL_SERVICES {
+    if changed.len() > MAX_TRIAL_CHECKED_SERVICES {
         let reason = format!(
-            "the health checks are tested in advance for only the first {MAX_TRIAL_SERVICES} of the {} \
+            "the health checks are tested in advance for only the first {MAX_TRIAL_CHECKED_SERVICES} of the {} \
              changed services",
             changed.len()
         );
-        warnings.push(not_tried_warning(&reason));
+        warnings.push(checks_not_tested_warning(&reason));
     }
     let mut by_owner: BTreeMap<NodeId, Document> = BTreeMap::new();
-    for (owner, service) in changed.into_iter().take(MAX_TRIAL_SERVICES) {
+    for (owner, service) in changed.into_iter().take(MAX_TRIAL_CHECKED_SERVICES) {
         by_owner.entry(owner).or_default().services.push(service);
     }
     let mut queries = JoinSet::new();
@@ -79,30 +79,34 @@ pub(super) async fn try_changed_checks(
         let context = context.clone();
         queries.spawn(async move { (owner, query_node(&context, owner, query).await) });
     }
-    let view = context.cluster.current_view();
+    let view = context.cluster.current_cluster_view();
     for (owner, response) in queries.join_all().await {
         match response {
             Ok(Answer::CheckTrial(answer)) => {
                 for failure in answer.failures {
-                    warnings.push(failure_warning(document, &node_name(&view, owner), failure));
+                    warnings.push(failed_health_check_warning(document, &node_name(&view, owner), failure));
                 }
             }
-            Ok(_) => warnings.push(not_tried_warning("the group's owner sent an unexpected response")),
-            Err(status) => warnings.push(not_tried_warning(status.message())),
+            Ok(_) => {
+                warnings.push(checks_not_tested_warning("the group's owner sent an unexpected response"))
+            }
+            Err(status) => warnings.push(checks_not_tested_warning(status.message())),
         }
     }
     warnings
 }
 
-fn failure_warning(document: &Document, owner: &str, failure: CheckTrialFailure) -> FieldWarning {
+fn failed_health_check_warning(document: &Document, owner: &str, failure: CheckTrialFailure) -> FieldWarning {
     let CheckTrialFailure { service, reason } = failure;
     let position = document.services.iter().position(|s| s.name == service).unwrap_or_default();
     let path = format!("service[{position}] \"{service}\".health");
     let data = match reason {
         Some(reason) => ChangeWarning::HealthCheckFails { service, node: owner.to_owned(), reason },
         None => {
-            let reason =
-                format!("the health check returned no result within {} ms", TRIAL_TIMEOUT.as_millis());
+            let reason = format!(
+                "the health check returned no result within {} ms",
+                HEALTH_CHECK_TRIAL_TIMEOUT.as_millis()
+            );
             ChangeWarning::HealthCheckNotTried { service, reason }
         }
     };
@@ -111,7 +115,7 @@ fn failure_warning(document: &Document, owner: &str, failure: CheckTrialFailure)
 
 /// Plans a trial run if a working service gets a different health check. Returns the owner of the
 /// service's group, and a copy of the service with only the backends to check.
-fn plan_trial(state: &State, service: &Service) -> Option<(NodeId, Service)> {
+fn plan_health_check_trial(state: &State, service: &Service) -> Option<(NodeId, Service)> {
     let current = state.service_named(&service.name)?;
     let request = |check: &HealthCheck| HealthCheck { interval_ms: 0, rise: 0, fall: 0, ..check.clone() };
     let is_changed = request(&service.health) != request(&current.config.health);
@@ -139,8 +143,8 @@ fn plan_trial(state: &State, service: &Service) -> Option<(NodeId, Service)> {
     Some((owner, Service { backends, ..service.clone() }))
 }
 
-/// Runs the requested health checks once on this node, and blocks for up to [`TRIAL_TIMEOUT`].
-pub(super) fn handle_trial_query(
+/// Runs the requested health checks once on this node, and blocks for up to [`HEALTH_CHECK_TRIAL_TIMEOUT`].
+pub(super) fn run_requested_health_checks(
     context: &Context,
     query: &CheckTrialQuery,
 ) -> Result<CheckTrialAnswer, String> {
@@ -166,7 +170,7 @@ pub(super) fn handle_trial_query(
 
 /// The progress of the trial run of a service's health check at one of its VIPs.
 #[derive(Debug, Default)]
-struct TrialProgress {
+struct HealthCheckTrialProgress {
     /// The number of backends that have not failed the health check so far.
     undecided_backends: usize,
     last_failure: Option<String>,
@@ -184,8 +188,8 @@ async fn run_checks(
     checks: &mut JoinSet<FinishedCheck>,
 ) -> Vec<CheckTrialFailure> {
     // A service and VIP are removed from this map as soon as one backend passes.
-    let mut without_pass: BTreeMap<(String, IpAddr), TrialProgress> = BTreeMap::new();
-    for service in services.iter().take(MAX_TRIAL_SERVICES).flat_map(Service::per_vip_services) {
+    let mut without_pass: BTreeMap<(String, IpAddr), HealthCheckTrialProgress> = BTreeMap::new();
+    for service in services.iter().take(MAX_TRIAL_CHECKED_SERVICES).flat_map(Service::split_by_vip) {
         for backend in service.backends.iter().take(MAX_TRIAL_BACKENDS_PER_SERVICE) {
             let key = (service.name.clone(), service.vip);
             without_pass.entry(key.clone()).or_default().undecided_backends += 1;
@@ -193,7 +197,7 @@ async fn run_checks(
             checks.spawn(async move { (key, checker.check_once(&target).await, target) });
         }
     }
-    let deadline = tokio::time::Instant::now() + TRIAL_TIMEOUT;
+    let deadline = tokio::time::Instant::now() + HEALTH_CHECK_TRIAL_TIMEOUT;
     while !without_pass.is_empty() {
         let Ok(Some(Ok((key, result, target)))) = tokio::time::timeout_at(deadline, checks.join_next()).await
         else {
@@ -209,9 +213,10 @@ async fn run_checks(
             _ => _ = without_pass.remove(&key),
         }
     }
-    let to_failure = |((service, _), progress): ((String, IpAddr), TrialProgress)| CheckTrialFailure {
-        service,
-        reason: progress.last_failure.filter(|_| progress.undecided_backends == 0),
-    };
+    let to_failure =
+        |((service, _), progress): ((String, IpAddr), HealthCheckTrialProgress)| CheckTrialFailure {
+            service,
+            reason: progress.last_failure.filter(|_| progress.undecided_backends == 0),
+        };
     without_pass.into_iter().map(to_failure).collect()
 }

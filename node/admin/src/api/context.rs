@@ -46,7 +46,7 @@ pub struct Context {
     pub data_path_choice_reason: Arc<str>,
     /// The cluster key, which encrypts the private keys of certificates. It is `None` if the node
     /// file has no `secret_file`.
-    pub secret: Option<ClusterKey>,
+    pub cluster_secret: Option<ClusterKey>,
     /// The node's data directory.
     pub data_dir: std::path::PathBuf,
     /// The flow synchronisation progress of the other balancers.
@@ -62,21 +62,21 @@ pub struct Context {
     /// The tracked checks that this node runs, or `None` on a witness.
     pub tracked_checks: Option<Arc<TrackedChecks>>,
     /// The invitations, which provide the join codes for new nodes.
-    pub invitations: Arc<Invitations>,
+    pub join_invitations: Arc<Invitations>,
     /// The source of the daemon's warnings, which `Status` shows with those of the cluster layer.
     pub warning_source: WarningSource,
     /// Builds the response when another node requests this node's details.
     pub node_details_fn: NodeDetailsFn,
     /// The history of events and traffic.
-    pub history: Arc<HistoryStore>,
+    pub history_store: Arc<HistoryStore>,
     /// When the daemon was started.
-    pub started_at: Instant,
+    pub daemon_started_at: Instant,
 }
 
 impl Context {
     /// Waits until this node has applied the log entry `index`, for a limited time.
     pub async fn wait_until_applied(&self, index: u64) {
-        let mut view = self.cluster.view();
+        let mut view = self.cluster.cluster_view_watch();
         let seen = view.wait_for(|view| view.state.index >= index);
         // Ignore a timeout or a shutdown, because the change is already committed.
         let _ = tokio::time::timeout(LOCAL_APPLY_TIMEOUT, seen).await;
@@ -88,18 +88,18 @@ impl Context {
     /// Fails if this node has no cluster key. The error message starts with `missing_key_message`.
     pub fn encryption_key(&self, missing_key_message: &str) -> Result<&ClusterKey, Status> {
         let how = "add [cluster] with secret_file to the node file (`komainu keygen -o FILE` generates the key file)";
-        self.secret
+        self.cluster_secret
             .as_ref()
             .ok_or_else(|| Status::failed_precondition(format!("{missing_key_message}; {how}")))
     }
 
     /// Returns the parts of the daemon that are needed to send an alert.
     pub fn alert_context(&self) -> AlertContext {
-        AlertContext { cluster: self.cluster.clone(), secret: self.secret.clone() }
+        AlertContext { cluster: self.cluster.clone(), cluster_secret: self.cluster_secret.clone() }
     }
 
     /// Returns this node's copy of the replicated state.
-    pub fn state(&self) -> Arc<State> {
-        self.cluster.view().borrow().state.clone()
+    pub fn replicated_state(&self) -> Arc<State> {
+        self.cluster.cluster_view_watch().borrow().state.clone()
     }
 }

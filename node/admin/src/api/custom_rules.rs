@@ -20,12 +20,12 @@ type RulesByService<'a> = BTreeMap<&'a str, &'a [String]>;
 /// or would confirm or roll back a revision that did so. Also fails if the change refers to a
 /// revision or service that is not in `state`: an admin may be creating it at this moment, so the
 /// change must not reach the leader unchecked.
-pub fn authorize(state: &State, change: &Change, caller: &Caller) -> Result<(), Status> {
+pub fn authorize_custom_rule_change(state: &State, change: &Change, caller: &Caller) -> Result<(), Status> {
     if caller.role == UserRole::Admin {
         return Ok(());
     }
-    exposure::authorize(state, change, caller)?;
-    let active = active_rules(state);
+    exposure::authorize_local_program_exposure(state, change, caller)?;
+    let active = active_haproxy_rules(state);
     let requested = match change {
         Change::Apply { document, .. } => rules_by_service(&document.services),
         Change::Restore { revision } => {
@@ -88,12 +88,12 @@ pub fn revision_precondition(
             Err(errors::from_rejection(Rejection::Revision { expected, actual: state.revision }))
         }
         Some(_) => Ok(requested),
-        None => Ok((!active_rules(state).is_empty() || exposure::exposes_local_programs(state))
+        None => Ok((!active_haproxy_rules(state).is_empty() || exposure::exposes_local_programs(state))
             .then_some(state.revision)),
     }
 }
 
-fn active_rules(state: &State) -> RulesByService<'_> {
+fn active_haproxy_rules(state: &State) -> RulesByService<'_> {
     rules_by_service(state.services.iter().map(|service| &service.config))
 }
 

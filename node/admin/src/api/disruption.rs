@@ -21,9 +21,9 @@ const MAX_WARNINGS: usize = 20;
 pub fn disruption_warnings(state: &State, document: &Document) -> Vec<FieldWarning> {
     let new: BTreeMap<&str, &Service> = document.services.iter().map(|s| (s.name.as_str(), s)).collect();
     let endpoints: BTreeSet<_> =
-        document.services.iter().flat_map(|s| s.per_vip_services().map(|s| service_endpoint(&s))).collect();
+        document.services.iter().flat_map(|s| s.split_by_vip().map(|s| service_endpoint(&s))).collect();
     let (mut gone, mut found) = (Vec::new(), Vec::new());
-    for vips in state.grouped_services() {
+    for vips in state.services_with_all_vips() {
         let old = &vips[0];
         match new.get(old.config.name.as_str()) {
             Some(new) => found.extend(service_warnings(vips, new)),
@@ -64,7 +64,7 @@ fn removed_services_warning(state: &State, gone: &[&ServiceState]) -> Option<Fie
     let data = ChangeWarning::ServicesRemoved {
         services: join_names(&names),
         count: names.len() as u64,
-        all: names.len() == state.grouped_services().count(),
+        all: names.len() == state.services_with_all_vips().count(),
         backends: gone.iter().map(|s| s.configured_backends().count() as u64).sum(),
     };
     Some(FieldWarning::new("service", "", data))

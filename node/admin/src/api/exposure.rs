@@ -62,7 +62,11 @@ impl LocalProgramExposure<'_> {
 /// # Errors
 /// Returns `PERMISSION_DENIED` if another caller would add or change local delivery or a loopback
 /// backend, would confirm a revision that did so, or would roll back its removal.
-pub fn authorize(state: &State, change: &Change, caller: &Caller) -> Result<(), Status> {
+pub fn authorize_local_program_exposure(
+    state: &State,
+    change: &Change,
+    caller: &Caller,
+) -> Result<(), Status> {
     if caller.role == UserRole::Admin {
         return Ok(());
     }
@@ -96,16 +100,19 @@ pub fn authorize(state: &State, change: &Change, caller: &Caller) -> Result<(), 
 
 /// Returns whether the active configuration publishes programs on the balancers.
 pub fn exposes_local_programs(state: &State) -> bool {
-    !exposures(&state.document()).is_empty()
+    !local_program_exposures(&state.document()).is_empty()
 }
 
 /// Describes the first setting that publishes programs in `after` but not in `before`.
 fn first_new_exposure(before: &Document, after: &Document) -> Option<String> {
-    let known = exposures(before);
-    exposures(after).into_iter().find(|found| !known.contains(found)).map(LocalProgramExposure::describe)
+    let known = local_program_exposures(before);
+    local_program_exposures(after)
+        .into_iter()
+        .find(|found| !known.contains(found))
+        .map(LocalProgramExposure::describe)
 }
 
-fn exposures(document: &Document) -> BTreeSet<LocalProgramExposure<'_>> {
+fn local_program_exposures(document: &Document) -> BTreeSet<LocalProgramExposure<'_>> {
     let mut found: BTreeSet<LocalProgramExposure<'_>> =
         document.services.iter().flat_map(service_exposures).collect();
     for group in &document.groups {
@@ -115,7 +122,7 @@ fn exposures(document: &Document) -> BTreeSet<LocalProgramExposure<'_>> {
             group.track.iter().map(|check| LocalProgramExposure::TrackedCheck(&group.name, hash(check))),
         );
     }
-    for group in document.groups.iter().filter(|group| group.delivers_locally()) {
+    for group in document.groups.iter().filter(|group| group.delivers_to_host_stack()) {
         let name = group.name.as_str();
         found.extend(group.local.then_some(LocalProgramExposure::AllPorts(name)));
         found.extend(group.local_ports.iter().map(|port| LocalProgramExposure::LocalPort(name, *port)));
@@ -154,7 +161,7 @@ mod tests {
 
     use super::*;
 
-    const CONFIG: &str = r#"
+    const TEST_CONFIG_TOML: &str = r#"
         [[group]]
         name = "web"
         vips = ["192.0.2.100"]
@@ -170,15 +177,16 @@ mod tests {
 
     #[test]
     fn operator_may_reduce_but_not_extend_exposure_of_local_programs() {
-        let active = document::parse("services.toml", CONFIG).unwrap().document;
+        let active = document::parse("services.toml", TEST_CONFIG_TOML).unwrap().document;
         let apply = |document| Change::Apply { document, if_revision: None, confirm_within_ms: None };
         let mut state = State::default();
         state.apply(1, &Command::from_leader(0, apply(active.clone()))).unwrap();
         let is_allowed = |change: &Change, role| {
-            authorize(&state, change, &Caller { name: "anna".to_owned(), role }).is_ok()
+            authorize_local_program_exposure(&state, change, &Caller { name: "anna".to_owned(), role })
+                .is_ok()
         };
-        type Edit = fn(&mut Document);
-        let edits: [(Edit, bool); 9] = [
+        type DocumentEditFn = fn(&mut Document);
+        let edits: [(DocumentEditFn, bool); 9] = [
             (|d| d.services[0].backends[0].weight = 5, true),
             (|d| d.services[0].backends.clear(), true),
             (|d| d.groups[0].local_ports.clear(), true),

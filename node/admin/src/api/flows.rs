@@ -30,7 +30,7 @@ pub(super) async fn list(context: &Context, request: FlowsRequest) -> Result<Vec
             &format!("use a value from 1 to {MAX_FLOWS}"),
         ));
     }
-    let view = context.cluster.current_view();
+    let view = context.cluster.current_cluster_view();
     let state = &view.state;
     let services: Vec<&ServiceState> = match &service {
         Some(name) => data_path_services(state, name)?,
@@ -98,7 +98,7 @@ pub(super) async fn trace(context: &Context, request: TraceRequest) -> Result<Tr
             "use a value such as 198.51.100.7:40000",
         )
     })?;
-    let view = context.cluster.current_view();
+    let view = context.cluster.current_cluster_view();
     let vips = data_path_services(&view.state, &service)?;
     let Some(&found) = vips.iter().find(|s| s.config.vip.is_ipv4() == client.is_ipv4()) else {
         let reason =
@@ -208,7 +208,7 @@ fn backend_name(service: &ServiceState, id: u32) -> Option<String> {
 }
 
 fn service_named<'a>(state: &'a State, name: &str) -> Result<&'a ServiceState, Status> {
-    let known = state.grouped_services().map(|s| s[0].config.name.as_str());
+    let known = state.services_with_all_vips().map(|s| s[0].config.name.as_str());
     state.service_named(name).map(AsRef::as_ref).ok_or_else(|| errors::not_found("service", name, known))
 }
 

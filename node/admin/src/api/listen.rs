@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::middleware;
-use komainu_config::limits::MAX_REQUEST_LEN;
+use komainu_config::limits::MAX_API_REQUEST_BYTES;
 use komainu_config::node::{NodeConfig, RemoteAdmin};
 use komainu_proto::admin::admin_server::{AdminServer, SERVICE_NAME};
 use komainu_proto::{FILE_DESCRIPTOR_SET, MAX_MESSAGE_LEN};
@@ -39,7 +39,7 @@ const SOCKET_MODE: u32 = 0o660;
 /// Komainu's own clients use.
 const MAX_CALLS_PER_CONNECTION: usize = 64;
 /// The maximum number of open HTTP/2 streams on one connection, including streaming responses.
-const MAX_STREAMS: u32 = 64;
+const MAX_STREAMS_PER_CONNECTION: u32 = 64;
 /// The HTTP/2 receive window of one stream. The connection's window covers all streams, so that
 /// queued requests cannot stall the request that is being read.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
@@ -86,10 +86,10 @@ impl Drop for SocketFile {
 
 /// The open listeners of the admin API.
 pub struct Listeners {
-    socket: UnixListener,
+    unix_listener: UnixListener,
     socket_file: SocketFile,
     tls_listener: PendingListener<Option<TlsListener>>,
-    threads: LargeRequestThreads,
+    large_request_threads: LargeRequestThreads,
 }
 
 impl Listeners {
@@ -105,11 +105,17 @@ impl Listeners {
                 .map_err(|reason| ServeError::TlsListener { address: remote.listen, reason })
         };
         let admin = config.admin.clone();
-        let remote = missing.open("admin", move || admin.as_ref().map(open).transpose())?;
+        let remote =
+            missing.open_listener_with_retry("admin", move || admin.as_ref().map(open).transpose())?;
         let threads = LargeRequestThreads::start()?;
         let path = config.admin_socket_path();
         let socket = open_socket(&path).await?;
-        Ok(Listeners { socket, socket_file: SocketFile(path), tls_listener: remote, threads })
+        Ok(Listeners {
+            unix_listener: socket,
+            socket_file: SocketFile(path),
+            tls_listener: remote,
+            large_request_threads: threads,
+        })
     }
 
     /// Serves requests until `stop` becomes true or its sender is dropped.
@@ -117,7 +123,12 @@ impl Listeners {
     /// # Errors
     /// Fails if a listener fails.
     pub async fn serve(self, context: Context, stop: watch::Receiver<bool>) -> Result<(), ServeError> {
-        let Listeners { socket, socket_file: _file, tls_listener: remote, threads } = self;
+        let Listeners {
+            unix_listener: socket,
+            socket_file: _file,
+            tls_listener: remote,
+            large_request_threads: threads,
+        } = self;
         serve(socket, remote, threads, context, stop).await
     }
 }
@@ -132,11 +143,11 @@ async fn serve(
     let (mut health, health_service) = tonic_health::server::health_reporter();
     health.set_service_status("", ServingStatus::Serving).await;
     health.set_service_status(SERVICE_NAME, ServingStatus::Serving).await;
-    let view = context.cluster.view();
+    let view = context.cluster.cluster_view_watch();
     heap::unmap_large_allocations();
     let admission = Arc::new(AdmissionControl::new(view.borrow().node.name.clone(), threads));
     let admin = AdminServer::new(AdminService::new(context, stop.clone()))
-        .max_decoding_message_size(MAX_REQUEST_LEN)
+        .max_decoding_message_size(MAX_API_REQUEST_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_LEN);
     let reflection = || {
         tonic_reflection::server::Builder::configure()
@@ -158,9 +169,9 @@ async fn serve(
         Server::builder()
             .accept_http1(true)
             .concurrency_limit_per_connection(MAX_CALLS_PER_CONNECTION)
-            .max_concurrent_streams(MAX_STREAMS)
+            .max_concurrent_streams(MAX_STREAMS_PER_CONNECTION)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(MAX_STREAMS * STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(MAX_STREAMS_PER_CONNECTION * STREAM_WINDOW_BYTES)
     };
 
     let local = server()

@@ -6,21 +6,21 @@ use komainu_proto::diagnostics::Severity;
 use komainu_proto::domain::Role;
 
 /// The codes of the warnings that a balancer raises when no other balancer is available.
-const NO_PARTNER_WARNING_CODES: [&str; 2] = ["no_standby", "standalone_mode"];
+const NO_STANDBY_WARNING_CODES: [&str; 2] = ["no_standby", "standalone_mode"];
 /// The codes of warnings that a drain never explains. A loss hook runs because of the drain, and
 /// must succeed.
-const UNRELATED_WARNING_CODES: [&str; 2] = ["hook_failed", "hooks_unavailable"];
+const DRAIN_UNRELATED_WARNING_CODES: [&str; 2] = ["hook_failed", "hooks_unavailable"];
 
 /// The balancers that are under maintenance, which means that they are drained and own no group.
 #[derive(Debug)]
 pub(crate) struct Maintenance<'v> {
     drained_balancers: Vec<&'v str>,
     /// The number of balancers that are not under maintenance.
-    in_service_count: usize,
+    undrained_balancer_count: usize,
 }
 
 impl<'v> Maintenance<'v> {
-    pub(crate) fn from_view(view: &'v ClusterView) -> Self {
+    pub(crate) fn from_cluster_view(view: &'v ClusterView) -> Self {
         let state = &view.state;
         let balancers = view.members.iter().filter(|m| m.raft_id.is_some() && m.node.role == Role::Balancer);
         let (drained, in_service): (Vec<_>, Vec<_>) = balancers.map(|m| &m.node).partition(|node| {
@@ -28,7 +28,7 @@ impl<'v> Maintenance<'v> {
         });
         Maintenance {
             drained_balancers: drained.into_iter().map(|node| node.name.as_str()).collect(),
-            in_service_count: in_service.len(),
+            undrained_balancer_count: in_service.len(),
         }
     }
 
@@ -46,15 +46,15 @@ impl<'v> Maintenance<'v> {
     }
 
     fn explains_warning(&self, warning: &Warning) -> bool {
-        if UNRELATED_WARNING_CODES.contains(&warning.code.as_str()) {
+        if DRAIN_UNRELATED_WARNING_CODES.contains(&warning.code.as_str()) {
             return false;
         }
         let is_drained = |node: &String| self.drained_balancers.contains(&node.as_str());
         let named = warning.details.iter().find(|detail| detail.name == "node").and_then(|d| d.text.as_ref());
-        let is_alone = self.in_service_count == 1 && !self.drained_balancers.is_empty();
+        let is_alone = self.undrained_balancer_count == 1 && !self.drained_balancers.is_empty();
         named.is_some_and(is_drained)
             || (!warning.nodes.is_empty() && warning.nodes.iter().all(is_drained))
-            || (is_alone && NO_PARTNER_WARNING_CODES.contains(&warning.code.as_str()))
+            || (is_alone && NO_STANDBY_WARNING_CODES.contains(&warning.code.as_str()))
     }
 }
 
@@ -69,7 +69,7 @@ mod tests {
         let severity = |in_service: usize, condition: &Condition, nodes: &[&str]| {
             let nodes = nodes.iter().map(ToString::to_string).collect();
             let mut warning = Warning { nodes, ..condition.to_wire() };
-            Maintenance { drained_balancers: vec!["lb2"], in_service_count: in_service }
+            Maintenance { drained_balancers: vec!["lb2"], undrained_balancer_count: in_service }
                 .downgrade_warning(&mut warning);
             warning.level()
         };

@@ -66,7 +66,7 @@ pub mod warnings;
 
 pub use context::{Context, FlowSyncProgressFn};
 pub use listen::{Listeners, ServeError};
-pub use query::NodeQueries;
+pub use query::NodeQueryHandler;
 
 #[cfg(test)]
 mod tests;

@@ -27,14 +27,14 @@ pub fn unavailable_reason(service: &ServiceState) -> Option<String> {
         return None;
     }
     match service.is_further && service.configured_backends().next().is_none() {
-        true => Some(describe_missing_family(service.config.vip)),
-        false => describe_unavailable(&backends_in_state(service)),
+        true => Some(describe_missing_address_family(service.config.vip)),
+        false => describe_unavailable_backends(&backend_availability_from_state(service)),
     }
 }
 
 /// Returns the reason why an additional VIP cannot be served: no backend has an address of the
 /// VIP's address family.
-fn describe_missing_family(vip: IpAddr) -> String {
+fn describe_missing_address_family(vip: IpAddr) -> String {
     format!("none of the service's backends has an {} address", if vip.is_ipv4() { "IPv4" } else { "IPv6" })
 }
 
@@ -45,28 +45,29 @@ fn is_redirect_only(service: &Service) -> bool {
 }
 
 /// Returns a warning for each selected service that accepts no new connections.
-pub fn warnings(state: &State, is_selected: impl Fn(&ServiceState) -> bool) -> Vec<FieldWarning> {
+pub fn no_backend_warnings(state: &State, is_selected: impl Fn(&ServiceState) -> bool) -> Vec<FieldWarning> {
     let services =
-        state.grouped_services().enumerate().flat_map(|(i, vips)| vips.iter().map(move |s| (i, s)));
+        state.services_with_all_vips().enumerate().flat_map(|(i, vips)| vips.iter().map(move |s| (i, s)));
     let services = services.filter(|(_, s)| is_selected(s) && !is_redirect_only(&s.config));
     services
-        .filter_map(|(i, s)| no_backend_warning(i, &s.config, s.is_further, &backends_in_state(s)))
+        .filter_map(|(i, s)| {
+            no_backend_warning(i, &s.config, s.is_further, &backend_availability_from_state(s))
+        })
         .collect()
 }
 
-/// Like [`warnings`], but for a configuration that has not been applied. The current states of its
+/// Like [`no_backend_warnings`], but for a configuration that has not been applied. The current states of its
 /// backends are taken from `state`.
 pub fn warnings_for_document(document: &Document, state: &State) -> Vec<FieldWarning> {
     let services = document.services.iter().enumerate().filter(|(_, s)| !is_redirect_only(s));
-    let vips =
-        services.flat_map(|(i, s)| s.per_vip_services().enumerate().map(move |(at, s)| (i, at > 0, s)));
+    let vips = services.flat_map(|(i, s)| s.split_by_vip().enumerate().map(move |(at, s)| (i, at > 0, s)));
     vips.filter_map(|(i, is_further, s)| {
-        no_backend_warning(i, &s, is_further, &backends_in_document(&s, state))
+        no_backend_warning(i, &s, is_further, &backend_availability_from_document(&s, state))
     })
     .collect()
 }
 
-fn backends_in_state(service: &ServiceState) -> Vec<BackendAvailability<'_>> {
+fn backend_availability_from_state(service: &ServiceState) -> Vec<BackendAvailability<'_>> {
     let backends = service.configured_backends().map(|b| BackendAvailability {
         name: &b.config.name,
         admin_state: b.admin,
@@ -76,7 +77,10 @@ fn backends_in_state(service: &ServiceState) -> Vec<BackendAvailability<'_>> {
     backends.collect()
 }
 
-fn backends_in_document<'a>(service: &'a Service, state: &State) -> Vec<BackendAvailability<'a>> {
+fn backend_availability_from_document<'a>(
+    service: &'a Service,
+    state: &State,
+) -> Vec<BackendAvailability<'a>> {
     let at_vip = |s: &&Arc<ServiceState>| (&s.config.name, s.config.vip) == (&service.name, service.vip);
     let now = state.services.iter().find(at_vip).or_else(|| state.service_named(&service.name));
     let backends = service.backends.iter().map(|b| {
@@ -103,11 +107,11 @@ fn no_backend_warning(
         let data = ChangeWarning::VipWithoutBackend {
             service: name.clone(),
             vip: service.vip.to_string(),
-            reason: describe_missing_family(service.vip),
+            reason: describe_missing_address_family(service.vip),
         };
         return Some(FieldWarning::new(format!("service[{at}] \"{name}\".vips"), service.vip, data));
     }
-    let reason = describe_unavailable(backends)?;
+    let reason = describe_unavailable_backends(backends)?;
     let is_one_of_several = service.vips.len() > 1 && !service.mode.is_proxied();
     let disabled = backends.iter().find(|b| b.admin_state != AdminState::Enabled && b.health != Health::Down);
     let data = ChangeWarning::ServiceWithoutBackend {
@@ -120,7 +124,7 @@ fn no_backend_warning(
     Some(FieldWarning::new(format!("service[{at}] \"{name}\""), "", data))
 }
 
-fn describe_unavailable(backends: &[BackendAvailability<'_>]) -> Option<String> {
+fn describe_unavailable_backends(backends: &[BackendAvailability<'_>]) -> Option<String> {
     let why = |b: &BackendAvailability<'_>| match (b.admin_state, b.weight, b.health) {
         (AdminState::Enabled, 0, _) => Some("has weight 0".to_owned()),
         (AdminState::Enabled, _, Health::Down) => Some("is down".to_owned()),
@@ -149,15 +153,15 @@ mod tests {
         let draining = backend("be2", AdminState::Draining, 1, Health::Up);
         let zero_weight = backend("be3", AdminState::Enabled, 0, Health::Up);
         let good = backend("be4", AdminState::Enabled, 1, Health::Unknown);
-        assert_eq!(describe_unavailable(&[]).unwrap(), "it has no backend");
+        assert_eq!(describe_unavailable_backends(&[]).unwrap(), "it has no backend");
         let all = [down, draining, zero_weight, good];
-        assert_eq!(describe_unavailable(&all), None);
+        assert_eq!(describe_unavailable_backends(&all), None);
         assert_eq!(
-            describe_unavailable(&all[..3]).unwrap(),
+            describe_unavailable_backends(&all[..3]).unwrap(),
             "be1 is down, be2 is draining, be3 has weight 0"
         );
         let many = vec![all[0].clone(); 7];
-        assert!(describe_unavailable(&many).unwrap().ends_with("be1 is down and 2 more"));
+        assert!(describe_unavailable_backends(&many).unwrap().ends_with("be1 is down and 2 more"));
         let web = Service { name: "web".to_owned(), ..Service::default() };
         assert!(
             no_backend_warning(0, &web, false, &all[..3]).unwrap().action.contains("backend enable web/be2")

@@ -25,14 +25,14 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the details of the local node. This reads files and blocks briefly, so do not call it
 /// from an async task.
-pub fn local_details(context: &Context) -> NodeShowResponse {
-    let view = context.cluster.current_view();
+pub fn local_node_details(context: &Context) -> NodeShowResponse {
+    let view = context.cluster.current_cluster_view();
     let mut warnings = view.warnings.clone();
     warnings.extend((context.warning_source)());
     NodeShowResponse {
         node: Some(status::local_node_status(context, &view)),
         machine: Some(load::read_machine_info()),
-        traffic: load::measure_traffic(&interfaces(context, &view)),
+        traffic: load::measure_traffic(&interface_networks(context, &view)),
         haproxy: if view.node.role == Role::Balancer { version::describe_version() } else { String::new() },
         notices: warnings.iter().map(ToString::to_string).collect(),
         warnings: warnings.iter().map(|warning| warning.to_wire()).collect(),
@@ -43,7 +43,7 @@ pub fn local_details(context: &Context) -> NodeShowResponse {
 
 /// Returns the name and the network (`service`, `inside` or `cluster`) of each interface that the
 /// node uses.
-fn interfaces(context: &Context, view: &ClusterView) -> Vec<(String, String)> {
+fn interface_networks(context: &Context, view: &ClusterView) -> Vec<(String, String)> {
     let data_path_interfaces =
         status::interfaces_to_wire(context.data_path.as_ref().map(|lane| lane.links()).unwrap_or_default());
     let mut all: Vec<(String, String)> =
@@ -65,9 +65,9 @@ pub async fn show_node(
     NodeShowRequest { node }: NodeShowRequest,
     role: UserRole,
 ) -> Result<NodeShowResponse, Status> {
-    let view = context.cluster.current_view();
+    let view = context.cluster.current_cluster_view();
     let id = if node.is_empty() { view.node.id } else { find_node(&view, &node)? };
-    let member = status::members(&view).into_iter().find(|m| m.id == id.0).unwrap_or_default();
+    let member = status::member_statuses(&view).into_iter().find(|m| m.id == id.0).unwrap_or_default();
     let (mut shown, no_answer) = if member.alive {
         let query = query_node(context, id, Query::Details(DetailsQuery {}));
         match tokio::time::timeout(QUERY_TIMEOUT, query).await {
@@ -148,7 +148,7 @@ fn takeover_obstacles(
     let owners =
         view.state.groups.iter().filter_map(|g| Some((g, ownership::effective_owner(g, view, None)?)));
     for (group, owner) in owners.filter(|(_, owner)| *owner != member.node.id) {
-        if let Some(signals) = view.signals_blocking_switchover(group, member.node.id) {
+        if let Some(signals) = view.failures_blocking_switchover(group, member.node.id) {
             lacks.push(format!("the node is not ready to serve group {}: {signals}", group.config.name));
         }
         let Some((_, answer)) = counters.iter().find(|(node, _)| *node == owner) else { continue };

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use komainu_cluster::shell::{ClusterView, wall_ms};
+use komainu_cluster::shell::{ClusterView, unix_time_ms};
 use komainu_cluster::state::{Event, State};
 use komainu_proto::cluster::{OutagesQuery, node_answer::Answer, node_query::Query};
 use komainu_proto::diagnostics::{EventData, Severity, Warning};
@@ -50,9 +50,9 @@ enum OutageEvidence {
 #[derive(Debug, Default)]
 struct OutageTracker {
     /// Each ongoing outage with the time at which it was last saved.
-    ongoing: BTreeMap<(OutageEvidence, &'static str, String), (Outage, u64)>,
+    ongoing_outages: BTreeMap<(OutageEvidence, &'static str, String), (Outage, u64)>,
     /// Outages that have ended, but count only if a change of owner confirms them.
-    unconfirmed: Vec<Outage>,
+    unconfirmed_outages: Vec<Outage>,
     /// The Raft term in which this node last knew a leader.
     last_leader_term: u64,
     /// Whether this node knew no leader at the previous poll.
@@ -67,21 +67,21 @@ impl OutageTracker {
         let had_lost_leader = std::mem::replace(&mut self.has_lost_leader, term.is_none());
         let Some(term) = term else { return };
         if had_lost_leader && term == self.last_leader_term && are_balancers_alive {
-            self.ongoing.retain(|(evidence, ..), _| *evidence != OutageEvidence::OwnerUnreachable);
-            self.unconfirmed.clear();
+            self.ongoing_outages.retain(|(evidence, ..), _| *evidence != OutageEvidence::OwnerUnreachable);
+            self.unconfirmed_outages.clear();
         }
         self.last_leader_term = term;
     }
 
     /// Updates the ongoing outages from the latest warnings, and returns the outages that must be
     /// written to disk.
-    fn update(
+    fn update_from_warnings(
         &mut self,
         observed: Vec<(OutageEvidence, Warning)>,
         state: &State,
         now_ms: u64,
     ) -> Vec<Outage> {
-        let mut ended = std::mem::take(&mut self.ongoing);
+        let mut ended = std::mem::take(&mut self.ongoing_outages);
         let mut to_save = Vec::new();
         for (evidence, warning) in observed.into_iter().take(MAX_ONGOING_OUTAGES) {
             let key = (evidence, warning.code(), warning.subject());
@@ -101,16 +101,16 @@ impl OutageTracker {
                 to_save.push(outage.clone());
                 saved_ms = now_ms;
             }
-            self.ongoing.insert(key, (outage, saved_ms));
+            self.ongoing_outages.insert(key, (outage, saved_ms));
         }
         for ((evidence, ..), (outage, _)) in ended {
             match evidence {
                 _ if outage.until_ms.saturating_sub(outage.at_ms) < MIN_OUTAGE_MS / 2 => {}
-                OutageEvidence::OwnerUnreachable => self.unconfirmed.push(outage),
+                OutageEvidence::OwnerUnreachable => self.unconfirmed_outages.push(outage),
                 _ => to_save.push(Outage { until_ms: now_ms, ..outage }),
             }
         }
-        self.unconfirmed.retain(|outage| match next_owner_event(state, outage) {
+        self.unconfirmed_outages.retain(|outage| match owner_change_after_outage(state, outage) {
             Some(event) => {
                 let earliest_ms = outage.until_ms.saturating_sub(MAX_CLOCK_SKEW_MS);
                 if (earliest_ms..=outage.until_ms + OUTAGE_CONFIRMATION_WINDOW_MS).contains(&event.wall_ms) {
@@ -125,14 +125,16 @@ impl OutageTracker {
 
     /// Returns the ongoing outages that need no confirmation.
     fn confirmed_outages(&self) -> Vec<Outage> {
-        let certain =
-            self.ongoing.iter().filter(|((evidence, ..), _)| *evidence != OutageEvidence::OwnerUnreachable);
+        let certain = self
+            .ongoing_outages
+            .iter()
+            .filter(|((evidence, ..), _)| *evidence != OutageEvidence::OwnerUnreachable);
         certain.map(|(_, (outage, _))| Outage { ongoing: true, ..outage.clone() }).collect()
     }
 }
 
 /// Returns the first event that released or assigned a VIP group after the group's outage began.
-fn next_owner_event<'s>(state: &'s State, outage: &Outage) -> Option<&'s Event> {
+fn owner_change_after_outage<'s>(state: &'s State, outage: &Outage) -> Option<&'s Event> {
     let later = state.events.iter().filter(|event| Some(event.index) > outage.leader_lost_at);
     let mut of_group = later.filter(|event| event.subject == outage.subject).map(|event| &**event);
     of_group
@@ -176,20 +178,23 @@ pub(super) async fn record_outages(context: &Context) {
     let mut tracker = OutageTracker::default();
     loop {
         ticks.tick().await;
-        let view = context.cluster.current_view();
+        let view = context.cluster.current_cluster_view();
         let are_balancers_alive = view.members.iter().all(|m| m.alive || m.node.role != Role::Balancer);
         tracker.observe_leader(view.leader.is_some().then_some(view.term), are_balancers_alive);
-        let to_save = tracker.update(observe_outages(context, &view), &view.state, wall_ms());
+        let to_save =
+            tracker.update_from_warnings(observe_outages(context, &view), &view.state, unix_time_ms());
         if !to_save.is_empty() {
-            context.history.queue_lines(to_save.into_iter().map(HistoryLine::Outage).collect());
+            context
+                .history_store
+                .queue_lines_for_writing(to_save.into_iter().map(HistoryLine::Outage).collect());
         }
-        context.history.set_ongoing_outages(tracker.confirmed_outages());
+        context.history_store.set_ongoing_outages(tracker.confirmed_outages());
     }
 }
 
 /// Returns the outages that this node and the other reachable nodes have observed.
 pub(super) async fn collect_cluster_outages(context: &Context) -> Vec<Outage> {
-    let view = context.cluster.current_view();
+    let view = context.cluster.current_cluster_view();
     let mut queries = tokio::task::JoinSet::new();
     for peer in view.members.iter().filter(|m| m.alive && m.raft_id.is_some() && m.node.id != view.node.id) {
         let (context, node) = (context.clone(), peer.node.id);
@@ -207,7 +212,7 @@ pub(super) async fn collect_cluster_outages(context: &Context) -> Vec<Outage> {
             HistoryLine::Outage(outage) => Some(outage),
             _ => None,
         });
-    of_peers.chain(context.history.client_outages()).collect()
+    of_peers.chain(context.history_store.client_outages()).collect()
 }
 
 #[cfg(test)]
@@ -237,14 +242,16 @@ mod isolation_tests {
             let warning = Warning::GroupWithoutOwner { group: "web".to_owned() };
             tracker.observe_leader(None, false);
             assert!(
-                tracker.update(vec![(OutageEvidence::OwnerUnreachable, warning)], &state, now_ms).is_empty()
+                tracker
+                    .update_from_warnings(vec![(OutageEvidence::OwnerUnreachable, warning)], &state, now_ms)
+                    .is_empty()
             );
         }
         let (group, epoch) = (state.groups[0].id, state.groups[0].epoch + 1);
         let assign = Change::Assign { group, node: NodeId(1), epoch };
         state.apply(3, &Command::from_leader(assigned_ms, assign)).unwrap();
         tracker.observe_leader(Some(term_afterwards), true);
-        tracker.update(Vec::new(), &state, 31_000).len()
+        tracker.update_from_warnings(Vec::new(), &state, 31_000).len()
     }
 
     #[test]

@@ -8,7 +8,7 @@ use super::query::saturating_millis;
 
 /// Returns the remaining milliseconds of the owner's lease, if this node knows them. A node knows
 /// its own leases, and the leader knows all leases.
-pub(super) fn known_lease_left_ms(group: &GroupState, view: &ClusterView) -> Option<u64> {
+pub(super) fn lease_remaining_ms_if_known(group: &GroupState, view: &ClusterView) -> Option<u64> {
     let lease = view.leases.iter().find(|l| l.group == group.id && Some(l.node) == group.owner);
     lease.map(|l| saturating_millis(l.time_left))
 }
@@ -24,7 +24,9 @@ pub fn effective_owner(group: &GroupState, view: &ClusterView, lease_left_ms: Op
     let owner = group.owner.filter(|owner| view.raft_id != 0 || *owner != view.node.id)?;
     let holds = || match lease_left_ms {
         Some(left) => left > 0,
-        None if owner == view.node.id => known_lease_left_ms(group, view).is_some_and(|left| left > 0),
+        None if owner == view.node.id => {
+            lease_remaining_ms_if_known(group, view).is_some_and(|left| left > 0)
+        }
         None => view.members.iter().any(|m| m.node.id == owner && m.alive),
     };
     (view.leader.is_some() || holds()).then_some(owner)

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use komainu_cluster::flowsync::PeerStatus;
-use komainu_cluster::shell::{ClusterHandle, QueryError, QueryHandler};
+use komainu_cluster::shell::{ClusterHandle, PeerQueryHandler, QueryError};
 use komainu_http::proxy::ProxyStatistics;
 use komainu_http::proxy::statistics::{BackendStatisticsEntry, to_backend_counters};
 use komainu_packet::lane::{Counters, FlowFilter, FlowKey, SharedPacketDataPath};
@@ -27,7 +27,7 @@ use komainu_proto::domain::NodeId;
 use komainu_runtime::neighbours;
 use komainu_runtime::owner_hook::AddressMoveTracker;
 use komainu_runtime::vip_probe::{
-    ProbeContext, ServiceProbeResult as ProbeResult, TraceBackendFn, VipProbes,
+    ConnectionBackendLookupFn, ProbeContext, ServiceProbeResult as ProbeResult, VipProbes,
 };
 use prost::Message;
 use tonic::Status;
@@ -41,7 +41,7 @@ use crate::record::line::HistoryLine;
 pub const MAX_FLOWS: u32 = 65536;
 
 /// Handles the queries that other nodes send to this node.
-pub struct NodeQueries {
+pub struct NodeQueryHandler {
     data_path: Option<SharedPacketDataPath>,
     flow_sync_progress: FlowSyncProgressFn,
     proxy_statistics: Arc<ProxyStatistics>,
@@ -49,10 +49,10 @@ pub struct NodeQueries {
     address_move_tracker: Arc<AddressMoveTracker>,
     cluster: OnceLock<ClusterHandle>,
     warning_source: OnceLock<WarningSource>,
-    context: OnceLock<Context>,
+    api_context: OnceLock<Context>,
 }
 
-impl NodeQueries {
+impl NodeQueryHandler {
     /// Creates the query handler. `lane` is the data path, or `None` on a witness. `followers`
     /// reports the flow synchronisation progress, `counted` holds the proxy's counters, and
     /// `delivery` tracks whether the network delivers the groups' addresses to this node.
@@ -64,7 +64,7 @@ impl NodeQueries {
         delivery: Arc<AddressMoveTracker>,
     ) -> Self {
         let (cluster, warnings, context) = (OnceLock::new(), OnceLock::new(), OnceLock::new());
-        NodeQueries {
+        NodeQueryHandler {
             data_path: lane,
             flow_sync_progress: followers,
             proxy_statistics: counted,
@@ -72,7 +72,7 @@ impl NodeQueries {
             address_move_tracker: delivery,
             cluster,
             warning_source: warnings,
-            context,
+            api_context: context,
         }
     }
 
@@ -91,11 +91,11 @@ impl NodeQueries {
     /// Sets the API context, so that the handler can respond to queries for node details and
     /// history.
     pub fn attach_context(&self, context: Context) {
-        let _ = self.context.set(context);
+        let _ = self.api_context.set(context);
     }
 }
 
-impl QueryHandler for NodeQueries {
+impl PeerQueryHandler for NodeQueryHandler {
     fn query(&self, _from: NodeId, request: Bytes) -> Bytes {
         let answer = match NodeQuery::decode(request) {
             Ok(NodeQuery { query: Some(Query::Notices(NoticesQuery {})) }) => {
@@ -109,7 +109,7 @@ impl QueryHandler for NodeQueries {
                         | Query::Outages(_)
                         | Query::CheckTrial(_)),
                     ),
-            }) => match self.context.get() {
+            }) => match self.api_context.get() {
                 Some(context) => handle_node_query(context, &query),
                 None => Answer::Refused("the node is still starting; try again in a moment".to_owned()),
             },
@@ -122,7 +122,7 @@ impl QueryHandler for NodeQueries {
                 );
                 let answer =
                     handle_data_path_query(self.data_path.as_ref(), known, self.cluster.get(), query);
-                with_tracked_checks(answer, self.context.get())
+                add_tracked_check_states(answer, self.api_context.get())
             }
             Ok(NodeQuery { query: None }) => {
                 Answer::Refused("the node's release does not support this query; upgrade the node".to_owned())
@@ -139,7 +139,7 @@ pub fn vip_probe_context(context: &Context) -> ProbeContext {
     let proxy_statistics = context.proxy_statistics.clone();
     let (cluster, delivery, context) =
         (context.cluster.clone(), context.address_move_tracker.clone(), context.clone());
-    let trace: TraceBackendFn = Arc::new(move |node, query| {
+    let trace: ConnectionBackendLookupFn = Arc::new(move |node, query| {
         let context = context.clone();
         Box::pin(async move {
             match query_node(&context, node, Query::Trace(query)).await {
@@ -148,12 +148,17 @@ pub fn vip_probe_context(context: &Context) -> ProbeContext {
             }
         })
     });
-    ProbeContext { cluster, address_move_tracker: delivery, trace_backend: trace, proxy_statistics }
+    ProbeContext {
+        cluster,
+        address_move_tracker: delivery,
+        look_up_connection_backend: trace,
+        proxy_statistics,
+    }
 }
 
 /// Returns the warnings about this node itself.
 fn local_warnings(cluster: Option<&ClusterHandle>, warnings: Option<&WarningSource>) -> Answer {
-    let view = cluster.map(ClusterHandle::current_view);
+    let view = cluster.map(ClusterHandle::current_cluster_view);
     let about_peers = view.iter().flat_map(super::warnings::membership_warnings);
     let peer_warnings = about_peers.map(|warning| warning.to_wire()).collect();
     let mut all = view.map(|view| view.warnings).unwrap_or_default();
@@ -169,8 +174,10 @@ fn encode_for_peers(
     warnings: &[Warning],
 ) -> (Vec<admin::Warning>, Vec<String>) {
     let warnings: Vec<admin::Warning> = warnings.iter().map(Warning::to_wire).collect();
-    let alerts = cluster.and_then(|cluster| cluster.view().borrow().state.alerts.clone()).unwrap_or_default();
-    let sentences = alerts.reported.legacy_sentences(&warnings);
+    let alerts = cluster
+        .and_then(|cluster| cluster.cluster_view_watch().borrow().state.alerts.clone())
+        .unwrap_or_default();
+    let sentences = alerts.reported.legacy_alert_texts(&warnings);
     (warnings, sentences)
 }
 
@@ -178,20 +185,22 @@ fn encode_for_peers(
 fn handle_node_query(context: &Context, query: &Query) -> Answer {
     match query {
         Query::Record(RecordQuery { since_ms, until_ms }) => {
-            let Some(HistoryChunk { mut text, until_ms }) = context.history.read(*since_ms, *until_ms) else {
+            let Some(HistoryChunk { json_lines: mut text, complete_until_unix_ms: until_ms }) =
+                context.history_store.read(*since_ms, *until_ms)
+            else {
                 return Answer::Refused("failed to read the node's history from disk".to_owned());
             };
-            let current_slot = context.history.current_slot();
+            let current_slot = context.history_store.current_time_slot();
             if (*since_ms..until_ms).contains(&current_slot.at_ms) {
                 text += &HistoryLine::Slot(current_slot).to_text();
             }
             Answer::Record(RecordAnswer { lines: text.into_bytes(), until_ms })
         }
         Query::Outages(_) => {
-            let lines = context.history.client_outages().into_iter().map(HistoryLine::Outage);
+            let lines = context.history_store.client_outages().into_iter().map(HistoryLine::Outage);
             Answer::Outages(lines.map(|line| line.to_text()).collect())
         }
-        Query::CheckTrial(query) => match check_trial::handle_trial_query(context, query) {
+        Query::CheckTrial(query) => match check_trial::run_requested_health_checks(context, query) {
             Ok(answer) => Answer::CheckTrial(answer),
             Err(reason) => Answer::Refused(reason),
         },
@@ -200,17 +209,18 @@ fn handle_node_query(context: &Context, query: &Query) -> Answer {
 }
 
 /// Adds the states of this node's tracked checks to the response to a counters query.
-fn with_tracked_checks(mut answer: Answer, context: Option<&Context>) -> Answer {
+fn add_tracked_check_states(mut answer: Answer, context: Option<&Context>) -> Answer {
     if let Answer::Counters(counters) = &mut answer
         && let Some(context) = context
         && let Some(checks) = &context.tracked_checks
     {
-        let results = checks.results(&context.state()).into_iter().map(|result| TrackedCheckAnswer {
-            group: result.group.0,
-            name: result.name,
-            health: result.health.to_wire(),
-            reason: result.reason,
-        });
+        let results =
+            checks.results(&context.replicated_state()).into_iter().map(|result| TrackedCheckAnswer {
+                group: result.group.0,
+                name: result.name,
+                health: result.health.to_wire(),
+                reason: result.reason,
+            });
         counters.tracked_checks = results.collect();
     }
     answer
@@ -234,20 +244,20 @@ fn handle_data_path_query(
         Query::Counters(CountersQuery {}) => {
             // Read the index first, so that the counters include every request that the proxy sent
             // before it applied those changes.
-            let proxy_applied_index = Some(counted.applied_index());
+            let proxy_applied_index = Some(counted.applied_raft_index());
             let counted_by_lane = lane.counters();
             let mut backends: Vec<_> =
                 counted_by_lane.backends.iter().map(backend_counters_to_wire).collect();
-            let state = cluster.map(|cluster| cluster.view().borrow().state.clone());
+            let state = cluster.map(|cluster| cluster.cluster_view_watch().borrow().state.clone());
             backends.extend(
                 state.iter().flat_map(|state| counted.poll_backends(state)).map(http_counters_to_wire),
             );
             let follower = |p: PeerStatus| FlowFollower {
                 node: p.node.0,
                 caught_up: p.caught_up,
-                lag: p.lag.unwrap_or(0),
+                lag: p.unapplied_change_count.unwrap_or(0),
             };
-            let view = cluster.map(ClusterHandle::current_view);
+            let view = cluster.map(ClusterHandle::current_cluster_view);
             let found = view.map(|view| [vip_probes.warnings(&view), delivery.warnings(&view)].concat());
             let (answer_warnings, answer_notices) = encode_for_peers(cluster, &found.unwrap_or_default());
             Answer::Counters(CountersAnswer {
@@ -279,11 +289,14 @@ fn handle_data_path_query(
         Query::Subnets(_) => {
             Answer::Subnets(super::separate_subnets::subnets_response(&lane.links(), delivery.is_routed()))
         }
-        Query::Persistence(query) => Answer::Persistence(counted.persistence().changes_since(&query)),
-        Query::Moves(MovesQuery {}) => match delivery.moves_response() {
+        Query::Persistence(query) => Answer::Persistence(counted.stick_table_store().changes_since(&query)),
+        Query::Moves(MovesQuery {}) => match delivery.move_progress_response() {
             Some(moves) => Answer::Moves(moves),
-            None => Answer::Refused("this node has no owner hook (a script that moves the VIPs to \
-                it)".to_owned()),
+            None => Answer::Refused(
+                "this node has no owner hook (a script that moves the VIPs to \
+                it)"
+                .to_owned(),
+            ),
         },
         // On a routed network, the network itself responds to ARP for any address, so a reply
         // proves nothing.
@@ -308,7 +321,8 @@ fn handle_data_path_query(
             Err(_) => {
                 Answer::Refused(format!("invalid client \"{client}\": expected an IP address and a port"))
             }
-            Ok(client) => match lane.trace(&FlowKey { service, port: port as u16, client }) {
+            Ok(client) => match lane.trace_backend_selection(&FlowKey { service, port: port as u16, client })
+            {
                 None => Answer::Refused("the service is not installed in the data path yet".to_owned()),
                 Some(trace) => Answer::Trace(TraceAnswer {
                     existing: trace.existing_flow_backend,
@@ -337,7 +351,7 @@ fn probe_result_to_wire(of: ProbeResult) -> ServiceAnswer {
 
 /// Returns the leases that this node holds.
 fn held_leases(cluster: &ClusterHandle) -> Vec<GroupLease> {
-    let view = cluster.current_view();
+    let view = cluster.current_cluster_view();
     let own = view.leases.iter().filter(|lease| lease.node == view.node.id);
     own.map(|lease| GroupLease { group: lease.group.0, left_ms: saturating_millis(lease.time_left) })
         .collect()
@@ -396,7 +410,7 @@ pub fn saturating_millis(duration: Duration) -> u64 {
 /// # Errors
 /// Fails if the node is unreachable or rejects the query.
 pub async fn query_node(context: &Context, node: NodeId, query: Query) -> Result<Answer, Status> {
-    let view = context.cluster.view();
+    let view = context.cluster.cluster_view_watch();
     let (own, name) = {
         let view = view.borrow();
         let name = view.members.iter().find(|m| m.node.id == node).map(|m| m.node.name.clone());
@@ -417,7 +431,7 @@ pub async fn query_node(context: &Context, node: NodeId, query: Query) -> Result
             query => {
                 let known = (&followers, &*counted, &*vip_probes, &*delivery);
                 let answer = handle_data_path_query(lane.as_ref(), known, Some(&cluster), query);
-                with_tracked_checks(answer, Some(&context))
+                add_tracked_check_states(answer, Some(&context))
             }
         };
         tokio::task::spawn_blocking(run_query)
@@ -425,7 +439,7 @@ pub async fn query_node(context: &Context, node: NodeId, query: Query) -> Result
             .map_err(|error| Status::internal(format!("failed to query the local data path: {error}")))?
     } else {
         let request = NodeQuery { query: Some(query) }.encode_to_vec().into();
-        let bytes = context.cluster.query(node, request).await.map_err(|error| match error {
+        let bytes = context.cluster.query_node(node, request).await.map_err(|error| match error {
             QueryError::UnknownNode(_) => errors::from_query_error(&error),
             QueryError::Unreachable { reason, .. } => Status::unavailable(format!(
                 "{name}: {reason}; check in `komainu status` that the node is reachable, and try again"

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use komainu_cluster::shell::wall_ms;
+use komainu_cluster::shell::unix_time_ms;
 use komainu_cluster::state::Event;
 use komainu_view::node_names::node_name;
 use tokio::time::MissedTickBehavior;
@@ -29,17 +29,17 @@ pub async fn run_recorder(context: Context) {
 }
 
 async fn record_events_and_traffic(context: &Context) {
-    let record = context.history.clone();
+    let record = context.history_store.clone();
     let newest = tokio::task::spawn_blocking(move || record.newest_event()).await;
     let mut last = newest.ok().flatten().map(|event| (event.index, event.wall_ms));
-    let mut views = context.cluster.view();
+    let mut views = context.cluster.cluster_view_watch();
     let mut sample_timer = tokio::time::interval(SAMPLE_INTERVAL);
     sample_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let state = views.borrow_and_update().state.clone();
         let new: Vec<HistoryLine> =
             new_events(&state.events, last).map(|event| HistoryLine::Event((**event).clone())).collect();
-        if !new.is_empty() && context.history.queue_lines(new) {
+        if !new.is_empty() && context.history_store.queue_lines_for_writing(new) {
             last = state.events.back().map(|event| (event.index, event.wall_ms));
         }
         tokio::select! {
@@ -58,19 +58,19 @@ pub async fn sample_counters(context: &Context) {
     if context.data_path.is_none() {
         return;
     }
-    let mut counting = context.history.accumulator.lock().await;
+    let mut counting = context.history_store.traffic_accumulator.lock().await;
     if counting.last_sample_at.is_some_and(|at| at.elapsed() < MIN_SAMPLE_INTERVAL) {
         return;
     }
     let answers = status::query_all_counters(context).await;
-    let view = context.cluster.current_view();
+    let view = context.cluster.current_cluster_view();
     let owned =
         view.state.groups.iter().filter_map(|g| Some((g, ownership::effective_owner(g, &view, None)?)));
     let owners = owned.map(|(g, owner)| (g.config.name.clone(), node_name(&view, owner))).collect();
-    if let Some(slot) = counting.add_sample(&view, owners, &answers, Instant::now(), wall_ms()) {
-        context.history.queue_lines(vec![HistoryLine::Slot(slot)]);
+    if let Some(slot) = counting.add_sample(&view, owners, &answers, Instant::now(), unix_time_ms()) {
+        context.history_store.queue_lines_for_writing(vec![HistoryLine::Slot(slot)]);
     }
-    context.history.set_current_slot(&counting.current_slot);
+    context.history_store.set_current_time_slot(&counting.current_time_slot);
 }
 
 /// Returns the events after `last`, which is the log index and time of the newest recorded event.

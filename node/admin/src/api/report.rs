@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use komainu_cluster::shell::wall_ms;
+use komainu_cluster::shell::unix_time_ms;
 use komainu_proto::admin::{Event, EventsRequest, ReportRequest, ReportResponse};
 use komainu_proto::cluster::{RecordAnswer, RecordQuery, node_answer::Answer, node_query::Query};
 use komainu_proto::domain::Role;
@@ -13,7 +13,7 @@ use super::context::Context;
 use super::errors;
 use super::query::query_node;
 use crate::api::{outages, recorder};
-use crate::record::line::{self, HistoryLine, SLOT_DURATION_MS};
+use crate::record::line::{self, HistoryLine, TIME_SLOT_DURATION_MS};
 use crate::record::report::ReportBuilder;
 use crate::record::{HistoryChunk, RETENTION_DAYS};
 
@@ -29,9 +29,9 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// # Errors
 /// Fails if the service is unknown or the period is empty.
 pub async fn build_report(context: &Context, request: ReportRequest) -> Result<ReportResponse, Status> {
-    let state = context.state();
+    let state = context.replicated_state();
     if let Some(service) = request.service.as_ref().filter(|name| state.service_named(name).is_none()) {
-        let known = state.grouped_services().map(|s| s[0].config.name.as_str());
+        let known = state.services_with_all_vips().map(|s| s[0].config.name.as_str());
         return Err(errors::not_found("service", service, known));
     }
     let (since_ms, until_ms) = clamp_period(Some(request.since_unix_ms), request.until_unix_ms)?;
@@ -53,8 +53,9 @@ pub fn needs_history(request: &EventsRequest) -> bool {
 /// Fails if the period is empty.
 pub async fn events_in_period(context: &Context, request: &EventsRequest) -> Result<Vec<Event>, Status> {
     let (since_ms, until_ms) = clamp_period(request.since_unix_ms, request.until_unix_ms)?;
-    let mut events =
-        collect_history(context, since_ms, until_ms, None, true).await.into_events(&context.state());
+    let mut events = collect_history(context, since_ms, until_ms, None, true)
+        .await
+        .into_events(&context.replicated_state());
     let newest = request.newest.map_or(usize::MAX, |newest| newest as usize);
     events.drain(..events.len().saturating_sub(newest));
     Ok(events.iter().map(line::event_to_wire).collect())
@@ -64,18 +65,19 @@ pub async fn events_in_period(context: &Context, request: &EventsRequest) -> Res
 /// quorum during the same period.
 pub async fn recent_events(context: &Context) -> Vec<Event> {
     let observed = outages::collect_cluster_outages(context).await;
-    let state = context.state();
+    let state = context.replicated_state();
     let mut builder = ReportBuilder::new(0, u64::MAX, None);
     let oldest = state.events.front().map(|event| event.index);
-    builder
-        .add(observed.into_iter().filter(|outage| outage.leader_lost_at >= oldest).map(HistoryLine::Outage));
-    builder.add(state.events.iter().map(|event| HistoryLine::Event((**event).clone())));
+    builder.add_history_lines(
+        observed.into_iter().filter(|outage| outage.leader_lost_at >= oldest).map(HistoryLine::Outage),
+    );
+    builder.add_history_lines(state.events.iter().map(|event| HistoryLine::Event((**event).clone())));
     builder.into_events(&state).iter().map(line::event_to_wire).collect()
 }
 
 /// Limits a requested period to the time between the start of the retention period and now.
 fn clamp_period(since_ms: Option<u64>, until_ms: Option<u64>) -> Result<(u64, u64), Status> {
-    let now = wall_ms();
+    let now = unix_time_ms();
     // Add 1 ms to include events of the current millisecond.
     let until = until_ms.unwrap_or(u64::MAX).min(now + 1);
     let since = since_ms.unwrap_or(0).max(now.saturating_sub(RETENTION_DAYS * DAY_MS));
@@ -84,8 +86,10 @@ fn clamp_period(since_ms: Option<u64>, until_ms: Option<u64>) -> Result<(u64, u6
     }
     let reason = match since_ms > Some(now) {
         true => "the report period starts in the future",
-        false => "the report period must start before `until_unix_ms`, and must not have ended more than 14 \
-            days ago",
+        false => {
+            "the report period must start before `until_unix_ms`, and must not have ended more than 14 \
+            days ago"
+        }
     };
     Err(errors::invalid_argument(
         "since_unix_ms",
@@ -103,37 +107,40 @@ async fn collect_history(
     service: Option<String>,
     only_events: bool,
 ) -> ReportBuilder {
-    let _reading = context.history.report_lock.lock().await;
+    let _reading = context.history_store.report_lock.lock().await;
     let mut builder = ReportBuilder::new(since_ms, until_ms, service);
     // Read beyond the period, because an outage may have begun before it and ended after it.
     let (from, to) = match only_events {
         true => (since_ms, until_ms),
-        false => (since_ms.saturating_sub(DAY_MS), wall_ms() + 1),
+        false => (since_ms.saturating_sub(DAY_MS), unix_time_ms() + 1),
     };
     // An earlier five-minute time slot records who owned each VIP group at the start of the period.
-    let slots = since_ms.saturating_sub(3 * SLOT_DURATION_MS)..until_ms;
-    let lines = move |chunk: &HistoryChunk| line::parse_lines_filtered(&chunk.text, &slots, !only_events);
+    let slots = since_ms.saturating_sub(3 * TIME_SLOT_DURATION_MS)..until_ms;
+    let lines =
+        move |chunk: &HistoryChunk| line::parse_lines_filtered(&chunk.json_lines, &slots, !only_events);
     let mut at = from;
     while at < to {
-        let (record, lines) = (context.history.clone(), lines.clone());
-        let read = move || record.read(at, to).map(|chunk| (lines(&chunk), chunk.until_ms));
+        let (record, lines) = (context.history_store.clone(), lines.clone());
+        let read = move || record.read(at, to).map(|chunk| (lines(&chunk), chunk.complete_until_unix_ms));
         let Ok(Some((lines, until))) = tokio::task::spawn_blocking(read).await else { break };
-        builder.add(lines);
+        builder.add_history_lines(lines);
         at = until;
     }
     // The latest events and the current five-minute time slot are not on disk yet.
-    let state = context.state();
+    let state = context.replicated_state();
     let events = state.events.iter().filter(|event| (from..to).contains(&event.wall_ms));
-    builder.add(events.map(|event| HistoryLine::Event((**event).clone())));
-    builder.add([HistoryLine::Slot(context.history.current_slot())]);
-    builder.add(outages::collect_cluster_outages(context).await.into_iter().map(HistoryLine::Outage));
+    builder.add_history_lines(events.map(|event| HistoryLine::Event((**event).clone())));
+    builder.add_history_lines([HistoryLine::Slot(context.history_store.current_time_slot())]);
+    builder.add_history_lines(
+        outages::collect_cluster_outages(context).await.into_iter().map(HistoryLine::Outage),
+    );
     builder.finish_node_history();
-    let view = context.cluster.current_view();
+    let view = context.cluster.current_cluster_view();
     let others = view.members.iter().filter(|m| m.alive && m.node.id != view.node.id);
     let mut others: Vec<_> = others.map(|m| (m.node.role != Role::Balancer, m.node.id)).collect();
     others.sort_unstable();
     for (_, other) in others {
-        'gaps: for (begin, end) in builder.uncovered_periods().into_iter().take(MAX_HISTORY_GAPS) {
+        'gaps: for (begin, end) in builder.periods_without_traffic_data().into_iter().take(MAX_HISTORY_GAPS) {
             let mut at = begin.max(from);
             while at < end {
                 let query =
@@ -144,10 +151,13 @@ async fn collect_history(
                 let Ok(Ok(Answer::Record(RecordAnswer { lines: text, until_ms }))) = answer else {
                     break 'gaps;
                 };
-                let chunk = HistoryChunk { text: String::from_utf8_lossy(&text).into_owned(), until_ms };
+                let chunk = HistoryChunk {
+                    json_lines: String::from_utf8_lossy(&text).into_owned(),
+                    complete_until_unix_ms: until_ms,
+                };
                 let lines = lines.clone();
                 let Ok(lines) = tokio::task::spawn_blocking(move || lines(&chunk)).await else { break };
-                builder.add(lines);
+                builder.add_history_lines(lines);
                 if until_ms <= at {
                     break;
                 }

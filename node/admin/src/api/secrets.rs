@@ -17,9 +17,11 @@ use crate::backup::secrets::{
 /// # Errors
 /// Fails if this node has no cluster secret.
 pub fn export(context: &Context) -> Result<SecretsExportResponse, Status> {
-    let secret = context.encryption_key("failed to encrypt the backup data: this node has no cluster \
-        secret")?;
-    let state = context.state();
+    let secret = context.encryption_key(
+        "failed to encrypt the backup data: this node has no cluster \
+        secret",
+    )?;
+    let state = context.replicated_state();
     let users = state.users.iter().map(|user| SavedUser {
         name: user.name.clone(),
         role: user.role,

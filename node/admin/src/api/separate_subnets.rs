@@ -32,7 +32,7 @@ struct Balancer {
     /// The subnets on which the balancer serves inside VIPs.
     gateway_subnets: Vec<Subnet>,
     /// Whether the network delivers any address to the balancer (`fabric = "routed"`).
-    has_routed_fabric: bool,
+    is_on_routed_network: bool,
 }
 
 impl Balancer {
@@ -45,7 +45,7 @@ impl Balancer {
             name,
             service_subnets: answer.service.iter().filter_map(parse).collect(),
             gateway_subnets: answer.gateway.iter().filter_map(parse).collect(),
-            has_routed_fabric: answer.routed_fabric,
+            is_on_routed_network: answer.routed_fabric,
         }
     }
 }
@@ -67,12 +67,12 @@ pub(super) fn subnets_response(links: &[LinkInfo], routed_fabric: bool) -> Subne
 }
 
 /// Returns the problems that `document` would add to the active configuration.
-pub(super) async fn new_subnet_problems(
+pub(super) async fn subnet_problems_added_by(
     context: &Context,
     state: &State,
     document: &Document,
 ) -> Vec<ConfigProblem> {
-    let view = context.cluster.current_view();
+    let view = context.cluster.current_cluster_view();
     let members = || state.members.iter().map(|m| &m.node).filter(|node| node.role == Role::Balancer);
     let balancer_count = members().count();
     if balancer_count < 2 {
@@ -143,7 +143,7 @@ fn find_problems(document: &Document, balancers: &[Balancer], balancer_count: us
     let mut reject = |path: String, value: IpAddr, reason: String, action: &str| {
         problems.push(ConfigProblem { path, value: value.to_string(), reason, action: action.to_owned() });
     };
-    let has_routed_fabric = balancers.iter().any(|b| b.has_routed_fabric);
+    let has_routed_fabric = balancers.iter().any(|b| b.is_on_routed_network);
     for (i, group) in document.groups.iter().enumerate().filter(|_| !has_routed_fabric) {
         let path = format!("group[{i}] \"{}\"", group.name);
         if group.announce == Announce::Arp {
@@ -232,7 +232,7 @@ fn find_problems(document: &Document, balancers: &[Balancer], balancer_count: us
 mod tests {
     use super::*;
 
-    fn balancer(name: &str, service: &str, inside: &str) -> Balancer {
+    fn test_balancer(name: &str, service: &str, inside: &str) -> Balancer {
         let link = |subnet: &str| LinkInfo {
             name: "eth0".to_owned(),
             up: true,
@@ -259,7 +259,7 @@ mod tests {
     #[test]
     fn settings_that_need_a_common_subnet_are_rejected_only_without_one() {
         let with_second = |service: &str, inside: &str| {
-            [balancer("lb1", "192.0.2.2", "10.1.0.2"), balancer("lb2", service, inside)]
+            [test_balancer("lb1", "192.0.2.2", "10.1.0.2"), test_balancer("lb2", service, inside)]
         };
         let together = with_second("192.0.2.3", "10.1.0.3");
         let shared_inside = with_second("198.51.100.3", "10.1.0.3");
@@ -277,10 +277,11 @@ mod tests {
         assert!(rejected_addresses("route", "nat", &apart).is_empty());
         // The VIP is in no balancer's subnet.
         for (second, is_accepted) in [("203.0.113.3", true), ("198.51.100.3", false)] {
-            let balancers = [balancer("lb1", "203.0.113.2", "10.1.0.2"), balancer("lb2", second, "10.1.0.3")];
+            let balancers =
+                [test_balancer("lb1", "203.0.113.2", "10.1.0.2"), test_balancer("lb2", second, "10.1.0.3")];
             assert_eq!(rejected_addresses("arp", "nat", &balancers).is_empty(), is_accepted, "{second}");
         }
-        apart[0].has_routed_fabric = true;
+        apart[0].is_on_routed_network = true;
         assert!(rejected_addresses("arp", "nat", &apart).is_empty());
     }
 }

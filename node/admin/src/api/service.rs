@@ -13,7 +13,7 @@ use komainu_proto::admin::*;
 use komainu_proto::domain::{self, NodeId, UserRole};
 use komainu_runtime::pair;
 use komainu_view::build;
-use komainu_view::node_names::{former_name, node_name};
+use komainu_view::node_names::{former_member_name, node_name};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
@@ -66,7 +66,7 @@ impl AdminService {
     }
 
     fn caller<T>(&self, request: &Request<T>) -> Caller {
-        identity::caller_from_request(request, &self.context.cluster.view().borrow().node.name)
+        identity::caller_from_request(request, &self.context.cluster.cluster_view_watch().borrow().node.name)
     }
 
     /// Identifies the caller, and checks that the caller's role allows the API method `call`.
@@ -85,7 +85,7 @@ impl AdminService {
         change: Change,
         caller: &Caller,
     ) -> Result<Response<ChangeResponse>, Status> {
-        custom_rules::authorize(&self.context.state(), &change, caller)?;
+        custom_rules::authorize_custom_rule_change(&self.context.replicated_state(), &change, caller)?;
         self.propose_change(change, &caller.name).await
     }
 
@@ -98,12 +98,12 @@ impl AdminService {
     async fn pending_revision(&self, requested: Option<u64>) -> Result<u64, Status> {
         if let Some(revision) = requested {
             // The revision may have been applied through another node a moment ago.
-            let mut view = self.context.cluster.view();
+            let mut view = self.context.cluster.cluster_view_watch();
             let arrived = view.wait_for(|view| view.state.revision >= revision);
             let _ = tokio::time::timeout(REPLICATION_TIMEOUT, arrived).await;
             return Ok(revision);
         }
-        self.context.state().pending.as_ref().map(|pending| pending.revision).ok_or_else(|| {
+        self.context.replicated_state().pending.as_ref().map(|pending| pending.revision).ok_or_else(|| {
             Status::failed_precondition(
                 "no change awaits confirmation; run `komainu history` to see whether the change was already \
                  confirmed or rolled back",
@@ -121,8 +121,8 @@ impl Admin for AdminService {
         Ok(Response::new(VersionResponse {
             version: build::VERSION.to_owned(),
             api: "komainu.admin.v1".to_owned(),
-            format: formats::NEWEST_FORMAT.into(),
-            build: build::id().to_owned(),
+            format: formats::NEWEST_REPLICATION_FORMAT.into(),
+            build: build::build_id().to_owned(),
         }))
     }
 
@@ -148,7 +148,7 @@ impl Admin for AdminService {
     }
 
     async fn export(&self, request: Request<ExportRequest>) -> Result<Response<ExportResponse>, Status> {
-        let state = self.context.state();
+        let state = self.context.replicated_state();
         let caller = self.caller(&request);
         let (revision, mut document) = match request.into_inner().revision {
             None => (state.revision, state.export_document()),
@@ -168,7 +168,7 @@ impl Admin for AdminService {
     }
 
     async fn history(&self, _: Request<HistoryRequest>) -> Result<Response<HistoryResponse>, Status> {
-        let state = self.context.state();
+        let state = self.context.replicated_state();
         let entries = state.history.iter().rev().map(|r| HistoryEntry {
             revision: r.revision,
             at_unix_ms: r.wall_ms,
@@ -199,7 +199,7 @@ impl Admin for AdminService {
         let mut service = domain::Service::try_from(&service).map_err(|error| {
             errors::from_convert_error(error.with_parent_field(&format!("service[{}]", service.name)))
         })?;
-        token_masking::restore_secrets(std::slice::from_mut(&mut service), &self.context.state())
+        token_masking::restore_secrets(std::slice::from_mut(&mut service), &self.context.replicated_state())
             .map_err(|problem| errors::invalid_config(vec![problem]))?;
         self.propose_service_change(Change::ServiceAdd { service: Box::new(service) }, &caller).await
     }
@@ -301,7 +301,7 @@ impl Admin for AdminService {
         &self,
         _: Request<CertificateListRequest>,
     ) -> Result<Response<CertificateListResponse>, Status> {
-        let (state, secret) = (self.context.state(), self.context.secret.clone());
+        let (state, secret) = (self.context.replicated_state(), self.context.cluster_secret.clone());
         let listed = tokio::task::spawn_blocking(move || certificates::list(&state, secret.as_ref()));
         Ok(Response::new(listed.await.map_err(|error| Status::internal(error.to_string()))?))
     }
@@ -350,7 +350,7 @@ impl Admin for AdminService {
         &self,
         _: Request<AdminCertificateListRevokedRequest>,
     ) -> Result<Response<AdminCertificateListRevokedResponse>, Status> {
-        Ok(Response::new(revocations::list(&self.context.state())))
+        Ok(Response::new(revocations::list(&self.context.replicated_state())))
     }
 
     async fn switchover(
@@ -359,7 +359,7 @@ impl Admin for AdminService {
     ) -> Result<Response<SwitchoverResponse>, Status> {
         let who = self.authorize(&request, "Switchover")?.name;
         let SwitchoverRequest { group, to } = request.into_inner();
-        let view = self.context.cluster.current_view();
+        let view = self.context.cluster.current_cluster_view();
         let before = group_named(&view.state, &group)?;
         let (owner, epoch) = (before.owner, before.epoch);
         let to = switchover_target(&view, before, to.as_deref())?;
@@ -374,7 +374,9 @@ impl Admin for AdminService {
     }
 
     async fn node_list(&self, _: Request<NodeListRequest>) -> Result<Response<NodeListResponse>, Status> {
-        Ok(Response::new(NodeListResponse { members: status::members(&self.context.cluster.current_view()) }))
+        Ok(Response::new(NodeListResponse {
+            members: status::member_statuses(&self.context.cluster.current_cluster_view()),
+        }))
     }
 
     async fn machine_list(
@@ -382,7 +384,7 @@ impl Admin for AdminService {
         request: Request<MachineListRequest>,
     ) -> Result<Response<MachineListResponse>, Status> {
         let status = status::build_status(&self.context, false).await;
-        Ok(Response::new(backend_machines::list(&status, request.into_inner())?))
+        Ok(Response::new(backend_machines::list_backend_machines(&status, request.into_inner())?))
     }
 
     async fn node_show(
@@ -433,7 +435,7 @@ impl Admin for AdminService {
                 action,
             ));
         }
-        let state = self.context.state();
+        let state = self.context.replicated_state();
         if let Some(group) = state.groups.iter().find(|g| g.addresses().any(|a| a == address.ip())) {
             let reason = format!(
                 "the address is a floating address of VIP group {}, so it moves to another node in a \
@@ -447,10 +449,13 @@ impl Admin for AdminService {
                 "give the machine's own address",
             ));
         }
-        if let Some(former) = former_name(&self.context.state(), NodeId(id)).filter(|former| *former != name)
+        if let Some(former) =
+            former_member_name(&self.context.replicated_state(), NodeId(id)).filter(|former| *former != name)
         {
-            let reason = format!("this ID cannot be reused: it belonged to the removed node {former}, and \
-                that node might come back online");
+            let reason = format!(
+                "this ID cannot be reused: it belonged to the removed node {former}, and \
+                that node might come back online"
+            );
             return Err(errors::invalid_argument(
                 "id",
                 id,
@@ -468,7 +473,7 @@ impl Admin for AdminService {
         info!(target: AUDIT_LOG_TARGET, who, index = outcome.index, node = node.name, "node join");
         self.context.wait_until_applied(outcome.index).await;
         Ok(Response::new(NodeChangeResponse {
-            members: status::members(&self.context.cluster.current_view()),
+            members: status::member_statuses(&self.context.cluster.current_cluster_view()),
         }))
     }
 
@@ -478,16 +483,17 @@ impl Admin for AdminService {
     ) -> Result<Response<NodeInviteResponse>, Status> {
         let who = self.authorize(&request, "NodeInvite")?.name;
         let NodeInviteRequest { id, role, keep_known_role } = request.into_inner();
-        let role = match self.context.invitations.known_role(NodeId(id)).filter(|_| keep_known_role) {
-            Some(known) => known,
-            None => domain::Role::from_wire(role).map_err(errors::from_convert_error)?,
-        };
+        let role =
+            match self.context.join_invitations.existing_node_role(NodeId(id)).filter(|_| keep_known_role) {
+                Some(known) => known,
+                None => domain::Role::from_wire(role).map_err(errors::from_convert_error)?,
+            };
         let made = self
             .context
-            .invitations
+            .join_invitations
             .create_code(NodeId(id), role, &who)
             .map_err(Status::failed_precondition)?;
-        let CreatedJoinCode { code, address, replaced_member: replaces, role } = made;
+        let CreatedJoinCode { code, joining_node_address: address, replaced_member: replaces, role } = made;
         info!(target: AUDIT_LOG_TARGET, who, node = id, %address, "created a join code");
         let valid_ms = u64::try_from(invitation::JOIN_CODE_LIFETIME.as_millis()).unwrap_or(u64::MAX);
         Ok(Response::new(NodeInviteResponse {
@@ -505,7 +511,7 @@ impl Admin for AdminService {
     ) -> Result<Response<NodeChangeResponse>, Status> {
         let who = self.authorize(&request, "NodeLeave")?.name;
         let name = request.into_inner().node;
-        let view = self.context.cluster.current_view();
+        let view = self.context.cluster.current_cluster_view();
         // A node that was admitted but has sent no heartbeat yet is not a member.
         let awaited =
             view.state.joining.iter().find(|j| node::matches_name_or_id(&j.node, &name)).map(|j| j.node.id);
@@ -514,7 +520,7 @@ impl Admin for AdminService {
         info!(target: AUDIT_LOG_TARGET, who, index = outcome.index, node = name, "node leave");
         self.context.wait_until_applied(outcome.index).await;
         Ok(Response::new(NodeChangeResponse {
-            members: status::members(&self.context.cluster.current_view()),
+            members: status::member_statuses(&self.context.cluster.current_cluster_view()),
         }))
     }
 
@@ -524,7 +530,7 @@ impl Admin for AdminService {
     ) -> Result<Response<NodeChangeResponse>, Status> {
         let who = self.authorize(&request, "NodeDrain")?.name;
         let NodeDrainRequest { node: name, drained } = request.into_inner();
-        let view = self.context.cluster.current_view();
+        let view = self.context.cluster.current_cluster_view();
         let node = node::find_node(&view, &name)?;
         if view.state.member(node).is_none_or(|m| m.node.role != domain::Role::Balancer) {
             let action = "see `komainu node list`";
@@ -542,7 +548,7 @@ impl Admin for AdminService {
         }
         self.context.wait_until_applied(outcome.index).await;
         Ok(Response::new(NodeChangeResponse {
-            members: status::members(&self.context.cluster.current_view()),
+            members: status::member_statuses(&self.context.cluster.current_cluster_view()),
         }))
     }
 
@@ -551,14 +557,18 @@ impl Admin for AdminService {
         request: Request<NodeForceRequest>,
     ) -> Result<Response<NodeForceResponse>, Status> {
         let who = self.authorize(&request, "NodeForce")?.name;
-        let view = self.context.cluster.current_view();
-        let refuse = |reason: &str| Err(Status::failed_precondition(format!("failed to force standalone \
-            mode: {reason}")));
+        let view = self.context.cluster.current_cluster_view();
+        let refuse = |reason: &str| {
+            Err(Status::failed_precondition(format!(
+                "failed to force standalone \
+            mode: {reason}"
+            )))
+        };
         let peer = match &view.pair_status.peer {
             Err(reason) => return refuse(reason),
             Ok(peer) => node_name(&view, *peer),
         };
-        if view.pair_status.unreachable_for.is_none() {
+        if view.pair_status.peer_unreachable_duration.is_none() {
             return refuse(&format!(
                 "the peer {peer} is reachable, or was a moment ago; the peer must be unreachable on every \
                  network path"
@@ -582,12 +592,12 @@ impl Admin for AdminService {
             warn!(target: AUDIT_LOG_TARGET, who, index = outcome.index, "node force");
             self.context.wait_until_applied(outcome.index).await;
         }
-        let members = status::members(&self.context.cluster.current_view());
+        let members = status::member_statuses(&self.context.cluster.current_cluster_view());
         Ok(Response::new(NodeForceResponse { members, risks, forced }))
     }
 
     async fn user_list(&self, _: Request<UserListRequest>) -> Result<Response<UserListResponse>, Status> {
-        Ok(Response::new(users::list(&self.context.state())))
+        Ok(Response::new(users::list(&self.context.replicated_state())))
     }
 
     async fn user_add(
@@ -603,7 +613,7 @@ impl Admin for AdminService {
         request: Request<UserSetRequest>,
     ) -> Result<Response<UserChangeResponse>, Status> {
         let who = self.authorize(&request, "UserSet")?.name;
-        Ok(Response::new(users::set(&self.context, request.into_inner(), &who).await?))
+        Ok(Response::new(users::set_role_or_password(&self.context, request.into_inner(), &who).await?))
     }
 
     async fn user_remove(
@@ -667,7 +677,7 @@ impl Admin for AdminService {
         let (mut past, mut from) = (None, after);
         if report::needs_history(&request) {
             // Earlier events come from the event history, and later ones from the replicated state.
-            from = self.context.state().index;
+            from = self.context.replicated_state().index;
             let mut events = report::events_in_period(&self.context, &request).await?;
             events.retain(|event| event.index > after && (!follow || event.index <= from));
             past = Some(events);
@@ -711,7 +721,7 @@ async fn send_events(
     if !sends_replicated {
         return;
     }
-    let mut view = context.cluster.view();
+    let mut view = context.cluster.cluster_view_watch();
     let mut after = after;
     loop {
         let state = view.borrow_and_update().state.clone();
@@ -746,7 +756,7 @@ fn switchover_target(
     let alive = view.members.iter().filter(|m| m.alive && m.node.role == domain::Role::Balancer);
     let healths: Vec<&SelfHealth> = alive.filter_map(|m| m.health.as_ref()).collect();
     let whole = healths.iter().any(|h| h.can_serve());
-    let serves = |h: &SelfHealth| if whole { h.can_serve() } else { h.can_serve_partially() };
+    let serves = |h: &SelfHealth| if whole { h.can_serve() } else { h.is_reachable_by_clients() };
     let reached = healths.iter().any(|h| serves(h) && h.gateway_reachable != Some(false));
     let ineligibility = |node: NodeId| {
         let member = view.members.iter().find(|m| m.node.id == node)?;
@@ -763,7 +773,7 @@ fn switchover_target(
                 .or_else(|| {
                     Some(format!(
                         "{name} is not ready to serve this group: {}",
-                        view.signals_blocking_switchover(group, node)?
+                        view.failures_blocking_switchover(group, node)?
                     ))
                 })
         }

@@ -6,18 +6,18 @@
 //! before it proposes the change.
 
 use komainu_cluster::state::{
-    ConfigProblem, MAX_GROUP_ADDRESSES, MAX_GROUPS, MAX_LOCAL_PORTS, MAX_TRACKED_CHECKS, State,
+    ConfigProblem, MAX_GROUP_ADDRESSES, MAX_GROUPS, MAX_LOCAL_PORTS_PER_GROUP, MAX_TRACKED_CHECKS, State,
     ValidationContext, validate,
 };
 use komainu_proto::admin;
-use komainu_proto::convert::size::{MAX_EXPANDED_CONFIG_BYTES, expanded_service_bytes};
+use komainu_proto::convert::size::{MAX_EXPANDED_CONFIG_BYTES, service_bytes_for_all_vips};
 use komainu_proto::domain::Document;
 use prost::Message as _;
 
 /// The number of services that a configuration may grow to.
-const MAX_SITE_SERVICES: usize = 2048;
+const MAX_CONFIGURED_SERVICES: usize = 2048;
 /// The total number of backends that a configuration may grow to.
-const MAX_SITE_BACKENDS: usize = 20_480;
+const MAX_CONFIGURED_BACKENDS: usize = 20_480;
 
 /// Rejects a configuration with more groups, group addresses, local ports or tracked checks than
 /// validation allows. Call this before any work that is done for each of them, such as probing
@@ -30,7 +30,7 @@ pub fn check_address_counts(document: &Document) -> Result<(), Vec<ConfigProblem
     let has_long_list = document
         .groups
         .iter()
-        .any(|g| g.local_ports.len() > MAX_LOCAL_PORTS || g.track.len() > MAX_TRACKED_CHECKS);
+        .any(|g| g.local_ports.len() > MAX_LOCAL_PORTS_PER_GROUP || g.track.len() > MAX_TRACKED_CHECKS);
     if document.groups.len() > MAX_GROUPS || has_long_list || counts.any(|count| count > MAX_GROUP_ADDRESSES)
     {
         validate(document, &ValidationContext::default())?;
@@ -43,11 +43,17 @@ pub fn check_address_counts(document: &Document) -> Result<(), Vec<ConfigProblem
 pub fn size_limit_problems(state: &State, document: &Document) -> Vec<ConfigProblem> {
     let has: usize = state.services.iter().map(|s| s.configured_backends().count()).sum();
     // A service counts once for each of its VIPs, as it does in the data path.
-    let at_vips = || document.services.iter().flat_map(|s| s.per_vip_services());
+    let at_vips = || document.services.iter().flat_map(|s| s.split_by_vip());
     let new_backend_count = at_vips().map(|s| s.backends.len()).sum();
     let all = [
-        ("service", at_vips().count(), state.services.len(), MAX_SITE_SERVICES, "services"),
-        ("service.backend", new_backend_count, has, MAX_SITE_BACKENDS, "backends in all services together"),
+        ("service", at_vips().count(), state.services.len(), MAX_CONFIGURED_SERVICES, "services"),
+        (
+            "service.backend",
+            new_backend_count,
+            has,
+            MAX_CONFIGURED_BACKENDS,
+            "backends in all services together",
+        ),
     ];
     let too_many = all.into_iter().filter(|(_, count, applied, most, _)| count > most && count > applied);
     too_many
@@ -65,10 +71,10 @@ pub fn size_limit_problems(state: &State, document: &Document) -> Vec<ConfigProb
 /// no larger than in the applied configuration or in a stored revision are accepted, so that every
 /// revision can be restored.
 fn oversized_settings(state: &State, document: &Document) -> Option<ConfigProblem> {
-    let len = settings_len(document);
+    let len = service_and_check_bytes(document);
     let is_allowed = len <= MAX_EXPANDED_CONFIG_BYTES
-        || len <= settings_len(&state.export_document())
-        || state.history.iter().any(|revision| len <= settings_len(&revision.document));
+        || len <= service_and_check_bytes(&state.export_document())
+        || state.history.iter().any(|revision| len <= service_and_check_bytes(&revision.document));
     (!is_allowed).then(|| ConfigProblem {
         path: "service".to_owned(),
         value: format!("{len} bytes"),
@@ -83,11 +89,11 @@ fn oversized_settings(state: &State, document: &Document) -> Option<ConfigProble
 
 /// Returns the size in bytes of all services, counted once for each VIP, and of all tracked checks.
 /// Backends are excluded, because their number has its own limit.
-fn settings_len(document: &Document) -> usize {
+fn service_and_check_bytes(document: &Document) -> usize {
     let services = document.services.iter().map(|s| admin::Service { backends: Vec::new(), ..s.into() });
     let checks = document.groups.iter().flat_map(|group| &group.track);
     let checks = checks.map(|tracked| admin::TrackedCheck::from(tracked).encoded_len());
-    services.map(|service| expanded_service_bytes(&service)).chain(checks).sum()
+    services.map(|service| service_bytes_for_all_vips(&service)).chain(checks).sum()
 }
 
 #[cfg(test)]
@@ -128,7 +134,7 @@ mod tests {
         assert_eq!(
             size_limit_problems(
                 &state,
-                &document_of_size(MAX_SITE_SERVICES, MAX_SITE_BACKENDS / MAX_SITE_SERVICES)
+                &document_of_size(MAX_CONFIGURED_SERVICES, MAX_CONFIGURED_BACKENDS / MAX_CONFIGURED_SERVICES)
             ),
             []
         );
@@ -139,7 +145,7 @@ mod tests {
                 .collect::<Vec<_>>()
                 .join("; ")
         };
-        let grown = named(&state, document_of_size(MAX_SITE_SERVICES + 1, 1));
+        let grown = named(&state, document_of_size(MAX_CONFIGURED_SERVICES + 1, 1));
         assert_eq!(grown, "service: 2049: there can be at most 2048 services; use several clusters");
         assert!(
             named(&state, document_of_size(21, 1000))

@@ -4,9 +4,9 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use komainu_cluster::shell::{ClusterView, MemberView, QuorumKind, wall_ms};
+use komainu_cluster::shell::{ClusterView, MemberView, QuorumKind, unix_time_ms};
 use komainu_cluster::state::{BackendState, EventKind, GroupState, ServiceState, State};
-use komainu_http::proxy::PROXY_BACKEND_ID;
+use komainu_http::proxy::PROXY_PSEUDO_BACKEND_ID;
 use komainu_packet::engine::Port;
 use komainu_packet::lane::LinkInfo;
 use komainu_proto::admin::{
@@ -24,7 +24,7 @@ use super::certificates;
 use super::context::Context;
 use super::drains::has_unconfirmed_drain;
 use super::multi_vip_status;
-use super::ownership::{effective_owner, known_lease_left_ms};
+use super::ownership::{effective_owner, lease_remaining_ms_if_known};
 use super::query::{query_node, saturating_millis};
 use super::warnings;
 use crate::record::OutageSummary;
@@ -34,7 +34,7 @@ use crate::record::line::TrafficTotals;
 const QUERY_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// The counters and leases that each queried node reported.
-type OwnerCounters = HashMap<NodeId, NodeCounters>;
+type CountersByNode = HashMap<NodeId, NodeCounters>;
 /// The latest result of each of this node's health checks. The replicated state has only the reason
 /// for the last state change.
 type LatestCheckResults = HashMap<BackendId, String>;
@@ -54,8 +54,8 @@ impl<'s> BackendHistory<'s> {
     fn collect(context: &Context, state: &'s State) -> BackendHistory<'s> {
         let changes = state.events.iter().filter(|event| event.kind == EventKind::Admin);
         BackendHistory {
-            outages_last_day: context.history.outages_last_day(),
-            traffic_last_hour: context.history.traffic_last_hour(),
+            outages_last_day: context.history_store.outages_last_day(),
+            traffic_last_hour: context.history_store.traffic_last_hour(),
             admin_changed_at: changes.map(|event| (event.subject.as_str(), event.wall_ms)).collect(),
         }
     }
@@ -63,10 +63,10 @@ impl<'s> BackendHistory<'s> {
 
 /// A node's response to a counters query, indexed by service and backend.
 struct NodeCounters {
-    response: CountersAnswer,
-    by_backend: HashMap<(u32, u32), BackendCounters>,
+    counters_response: CountersAnswer,
+    counters_by_backend: HashMap<(u32, u32), BackendCounters>,
     /// The results of the node's end-to-end probes, by service ID.
-    probe_results: HashMap<u32, ServiceAnswer>,
+    vip_probe_results: HashMap<u32, ServiceAnswer>,
 }
 
 impl NodeCounters {
@@ -74,19 +74,23 @@ impl NodeCounters {
         // Collect in reverse so that the first of several duplicate entries wins.
         let by_backend = answer.backends.iter().rev().map(|b| ((b.service, b.backend), *b)).collect();
         let answered = answer.answers.iter().map(|a| (a.service, a.clone())).collect();
-        NodeCounters { response: answer, by_backend, probe_results: answered }
+        NodeCounters {
+            counters_response: answer,
+            counters_by_backend: by_backend,
+            vip_probe_results: answered,
+        }
     }
 }
 
 /// Returns the status of the cluster as this node sees it. With `local_only`, no other node is
 /// queried.
 pub async fn build_status(context: &Context, local_only: bool) -> StatusResponse {
-    let view = context.cluster.current_view();
+    let view = context.cluster.current_cluster_view();
     let query_peers = async {
         if local_only { Vec::new() } else { warnings::query_peer_warnings(&context.cluster, &view).await }
     };
     let (owners, peer_warnings, own_warnings) = tokio::join!(
-        query_owners(context, &view, local_only),
+        query_owner_counters(context, &view, local_only),
         query_peers,
         warnings::collect_daemon_warnings(context, QUERY_TIMEOUT)
     );
@@ -104,7 +108,7 @@ pub async fn build_status(context: &Context, local_only: bool) -> StatusResponse
         groups: view.state.groups.iter().map(|g| group_status(g, &view, &owners)).collect(),
         services: view
             .state
-            .grouped_services()
+            .services_with_all_vips()
             .map(|s| service_status(s, &view, &owners, &latest, &history))
             .collect(),
         drops: named(&counters.drops),
@@ -123,7 +127,7 @@ fn latest_check_results(context: &Context) -> LatestCheckResults {
 
 /// Queries the counters and leases of the group owners, and of all balancers if there are services
 /// or tracked checks. Nodes that do not respond are omitted.
-async fn query_owners(context: &Context, view: &ClusterView, local_only: bool) -> OwnerCounters {
+async fn query_owner_counters(context: &Context, view: &ClusterView, local_only: bool) -> CountersByNode {
     let mut owners: Vec<NodeId> = view.state.groups.iter().filter_map(|g| g.owner).collect();
     if !view.state.services.is_empty() || view.state.groups.iter().any(|g| !g.config.track.is_empty()) {
         // The standby runs the end-to-end probes, and a former owner's proxy may still have
@@ -142,7 +146,7 @@ async fn query_owners(context: &Context, view: &ClusterView, local_only: bool) -
 
 /// Returns the counters of every balancer that responds.
 pub async fn query_all_counters(context: &Context) -> Vec<(NodeId, CountersAnswer)> {
-    let view = context.cluster.current_view();
+    let view = context.cluster.current_cluster_view();
     let balancers = view.members.iter().filter(|m| m.alive && m.node.role == Role::Balancer);
     query_counters(context, balancers.map(|m| m.node.id).collect()).await
 }
@@ -171,11 +175,11 @@ pub(super) fn local_node_status(context: &Context, view: &ClusterView) -> NodeSt
         name: view.node.name.clone(),
         role: view.node.role.to_wire(),
         version: build::VERSION.to_owned(),
-        build: build::id().to_owned(),
+        build: build::build_id().to_owned(),
         lane: context.data_path.as_ref().map(|lane| lane.kind().as_str().to_owned()).unwrap_or_default(),
         lane_mode: context.data_path.as_ref().map(|lane| lane.attach_mode()).unwrap_or_default(),
         lane_reason: context.data_path_choice_reason.to_string(),
-        uptime_ms: saturating_millis(context.started_at.elapsed()).max(1),
+        uptime_ms: saturating_millis(context.daemon_started_at.elapsed()).max(1),
         fit: balancer && health.is_some_and(|h| h.is_eligible()),
         unfit_reason: health
             .filter(|h| balancer && !h.is_eligible())
@@ -206,7 +210,7 @@ fn cluster_status(view: &ClusterView) -> ClusterStatus {
         leader_name: view.leader.map(|leader| node_name(view, leader)).unwrap_or_default(),
         term: view.term,
         quorum: quorum_mode(view).as_str().to_owned(),
-        solo: view.standalone,
+        solo: view.is_standalone_mode,
         solo_term: view.state.solo.as_ref().map(|solo| solo.term),
         solo_since_unix_ms: view.state.solo.as_ref().map(|solo| solo.since_ms),
         revision: view.state.revision,
@@ -220,9 +224,9 @@ fn cluster_status(view: &ClusterView) -> ClusterStatus {
                 .filter(|&revision| revision < pending.revision)
                 .max()
                 .unwrap_or(0),
-            left_ms: remaining_ms(pending.started_ms, pending.within_ms),
+            left_ms: period_remaining_ms(pending.started_ms, pending.within_ms),
         }),
-        members: members(view),
+        members: member_statuses(view),
     }
 }
 
@@ -230,13 +234,15 @@ fn cluster_status(view: &ClusterView) -> ClusterStatus {
 /// have.
 fn quorum_mode(view: &ClusterView) -> QuorumKind {
     match warnings::not_formed_warning(view) {
-        Some(_) => QuorumKind::from_voter_count(view.members.len(), view.standalone, &view.pair_status),
-        None => view.quorum,
+        Some(_) => {
+            QuorumKind::from_voter_count(view.members.len(), view.is_standalone_mode, &view.pair_status)
+        }
+        None => view.quorum_kind,
     }
 }
 
 /// Returns the members and the nodes that are expected to join, as API messages sorted by ID.
-pub fn members(view: &ClusterView) -> Vec<Member> {
+pub fn member_statuses(view: &ClusterView) -> Vec<Member> {
     let mut members: Vec<Member> =
         view.members.iter().map(|m| member_status(m, m.node.id == view.node.id)).collect();
     let has_http = !view.state.listeners.is_empty();
@@ -269,7 +275,7 @@ fn member_status(member: &MemberView, own: bool) -> Member {
     // The last health report of an unreachable node is outdated.
     let health = member.health.as_ref().filter(|_| balancer && member.alive);
     let (version, build) =
-        if own { (build::VERSION, build::id()) } else { build::split_full_version(&member.version) };
+        if own { (build::VERSION, build::build_id()) } else { build::split_full_version(&member.version) };
     Member {
         id: member.node.id.0,
         name: member.node.name.clone(),
@@ -292,19 +298,20 @@ fn member_status(member: &MemberView, own: bool) -> Member {
     }
 }
 
-fn group_status(group: &GroupState, view: &ClusterView, owners: &OwnerCounters) -> GroupStatus {
-    let counters = group.owner.and_then(|owner| owners.get(&owner)).map(|counters| &counters.response);
+fn group_status(group: &GroupState, view: &ClusterView, owners: &CountersByNode) -> GroupStatus {
+    let counters =
+        group.owner.and_then(|owner| owners.get(&owner)).map(|counters| &counters.counters_response);
     let theirs = counters.and_then(|c| c.leases.iter().find(|l| l.group == group.id.0)).map(|l| l.left_ms);
     // Prefer the remaining lease time that the owner reports. Otherwise use the time that this node
     // knows as the Raft leader.
-    let lease_left_ms = theirs.or_else(|| known_lease_left_ms(group, view)).unwrap_or(0);
+    let lease_left_ms = theirs.or_else(|| lease_remaining_ms_if_known(group, view)).unwrap_or(0);
     let owner = effective_owner(group, view, counters.map(|_| lease_left_ms));
     GroupStatus {
         name: group.config.name.clone(),
         vips: group.config.vips.iter().map(ToString::to_string).collect(),
         owner: owner.map(|owner| node_name(view, owner)),
         epoch: group.epoch,
-        failing_signals: failing_signals(group, view),
+        failing_signals: failing_readiness_signals(group, view),
         local: group.config.local,
         local_ports: group.config.local_ports.iter().map(ToString::to_string).collect(),
         tracked_checks: tracked_checks(group, view, owners),
@@ -319,12 +326,20 @@ fn group_status(group: &GroupState, view: &ClusterView, owners: &OwnerCounters) 
 }
 
 /// Returns the state of each of the group's tracked checks on each balancer.
-fn tracked_checks(group: &GroupState, view: &ClusterView, owners: &OwnerCounters) -> Vec<TrackedCheckStatus> {
+fn tracked_checks(
+    group: &GroupState,
+    view: &ClusterView,
+    owners: &CountersByNode,
+) -> Vec<TrackedCheckStatus> {
     let mut all = Vec::new();
     for name in group.config.track.iter().map(|tracked| tracked.effective_name()) {
         for member in view.members.iter().filter(|m| m.raft_id.is_some() && m.node.role == Role::Balancer) {
             let reported = owners.get(&member.node.id).and_then(|counters| {
-                counters.response.tracked_checks.iter().find(|c| c.group == group.id.0 && c.name == name)
+                counters
+                    .counters_response
+                    .tracked_checks
+                    .iter()
+                    .find(|c| c.group == group.id.0 && c.name == name)
             });
             all.push(TrackedCheckStatus {
                 name: name.clone(),
@@ -339,9 +354,9 @@ fn tracked_checks(group: &GroupState, view: &ClusterView, owners: &OwnerCounters
     all
 }
 
-fn failing_signals(group: &GroupState, view: &ClusterView) -> Vec<FailingSignals> {
+fn failing_readiness_signals(group: &GroupState, view: &ClusterView) -> Vec<FailingSignals> {
     let of_member = |member: &MemberView| {
-        let failing = view.failing_signals(member.node.id, group.id);
+        let failing = view.failing_readiness_signals(member.node.id, group.id);
         let signals = failing.iter().map(|signal| signal.as_str().to_owned()).collect();
         FailingSignals { node: member.node.name.clone(), signals }
     };
@@ -384,7 +399,7 @@ fn standby_lag(group: &GroupState, view: &ClusterView, counters: Option<&Counter
 fn service_status(
     vips: &[Arc<ServiceState>],
     view: &ClusterView,
-    owners: &OwnerCounters,
+    owners: &CountersByNode,
     latest: &LatestCheckResults,
     history: &BackendHistory<'_>,
 ) -> ServiceStatus {
@@ -394,7 +409,7 @@ fn service_status(
     let counters = group.and_then(|g| g.owner).and_then(|owner| owners.get(&owner));
     let of = |service: &ServiceState, id: BackendId| {
         let on = |counters: &NodeCounters| {
-            let found = counters.by_backend.get(&(service.id.0, id.0));
+            let found = counters.counters_by_backend.get(&(service.id.0, id.0));
             // A backend that has received no packets may have no counters yet.
             found.copied().unwrap_or_default()
         };
@@ -421,7 +436,7 @@ fn service_status(
         service,
         view,
         |backend| of(service, backend.id).is_none_or(|counted| counted.active == 0),
-        |node| owners.get(&node).map(|counters| &counters.response),
+        |node| owners.get(&node).map(|counters| &counters.counters_response),
     );
     let (answered, answer) = probe_result(vips, owners);
     ServiceStatus {
@@ -438,7 +453,7 @@ fn service_status(
         in_transition: vips.iter().any(|s| s.transition.is_some()),
         counters_known: counters.is_some() && !is_drain_unconfirmed,
         on_backups: vips.iter().any(|s| s.is_using_backups()),
-        http: of(service, BackendId(PROXY_BACKEND_ID))
+        http: of(service, BackendId(PROXY_PSEUDO_BACKEND_ID))
             .filter(|_| config.mode == Mode::Http)
             .map(|own| http_counters(&own)),
         answered,
@@ -454,9 +469,9 @@ fn service_status(
 
 /// Returns whether the end-to-end probes succeed on all VIPs of a service, and a description of the
 /// result. One balancer probes each group.
-fn probe_result(vips: &[Arc<ServiceState>], owners: &OwnerCounters) -> (Option<bool>, String) {
+fn probe_result(vips: &[Arc<ServiceState>], owners: &CountersByNode) -> (Option<bool>, String) {
     let of = |s: &Arc<ServiceState>| {
-        let answer = owners.values().find_map(|counters| counters.probe_results.get(&s.id.0))?;
+        let answer = owners.values().find_map(|counters| counters.vip_probe_results.get(&s.id.0))?;
         Some((answer.answered, s.config.vip, answer.reason.as_str()))
     };
     let found: Vec<_> = vips.iter().filter_map(of).collect();
@@ -516,7 +531,7 @@ fn backend_status(
     let name = format!("{}/{}", service.config.name, backend.config.name);
     let downs = history
         .outages_last_day
-        .get(&backend.health_subject(&service.config.name))
+        .get(&backend.health_event_subject(&service.config.name))
         .copied()
         .unwrap_or_default();
     let reason = latest.get(&backend.id).unwrap_or(&backend.reason);
@@ -532,7 +547,7 @@ fn backend_status(
         packets: counters.packets,
         bytes: counters.bytes,
         reason: if service.has_health_check() { reason.clone() } else { "not checked".to_owned() },
-        drain_left_ms: deadline.map(|(started_ms, deadline_ms)| remaining_ms(started_ms, deadline_ms)),
+        drain_left_ms: deadline.map(|(started_ms, deadline_ms)| period_remaining_ms(started_ms, deadline_ms)),
         new_flows: counters.new_flows,
         return_packets: counters.return_packets,
         return_bytes: counters.return_bytes,
@@ -553,9 +568,9 @@ fn backend_status(
         addresses: Vec::new(),
         active: service.active_backend().is_some_and(|active| active.id == backend.id),
         discovered: backend.is_discovered(),
-        withdrawn: backend.is_withdrawn(),
+        withdrawn: backend.is_withdrawn_from_dns(),
         down_is_expected: service.health(backend) == Health::Down
-            && !health::counts_as_failed(service, backend),
+            && !health::is_backend_failed(service, backend),
     }
 }
 
@@ -573,6 +588,6 @@ fn http_counters(counters: &BackendCounters) -> HttpCounters {
 
 /// Returns the remaining time of a period that began at `started_ms`, by the wall clock. The result
 /// is for display only, because the leader uses the cluster clock.
-fn remaining_ms(started_ms: u64, length_ms: u64) -> u64 {
-    (started_ms.saturating_add(length_ms)).saturating_sub(wall_ms()).min(length_ms)
+fn period_remaining_ms(started_ms: u64, length_ms: u64) -> u64 {
+    (started_ms.saturating_add(length_ms)).saturating_sub(unix_time_ms()).min(length_ms)
 }

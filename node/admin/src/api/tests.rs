@@ -8,7 +8,7 @@ use std::time::Duration;
 use komainu_cluster::api::{DataPath, LeaseUpdate, NodeIdentity, SelfHealth, SharedDataPath};
 use komainu_cluster::core::Peer;
 use komainu_cluster::encryption::ClusterKey;
-use komainu_cluster::shell::{self, ClusterHandle, Settings};
+use komainu_cluster::shell::{self, ClusterHandle, ClusterNodeSettings};
 use komainu_cluster::timing::Timing;
 use komainu_config::NodeConfig;
 use komainu_config::document;
@@ -17,7 +17,7 @@ use komainu_packet::lane::{
     SharedPacketDataPath,
 };
 use komainu_packet::lease::Lease;
-use komainu_packet::plan::{Plan, Protocol};
+use komainu_packet::plan::{ForwardingPlan, Protocol};
 use komainu_proto::admin::admin_client::AdminClient;
 use komainu_proto::admin::*;
 use komainu_proto::domain::{GroupId, NodeId, Role};
@@ -36,7 +36,7 @@ const CONDITION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A fake data path that reports traffic for the first backend of the first service.
 struct FakeDataPath {
-    packets: u64,
+    packet_count: u64,
 }
 
 impl PacketDataPath for FakeDataPath {
@@ -46,16 +46,16 @@ impl PacketDataPath for FakeDataPath {
     fn attach_mode(&self) -> String {
         "pretended".to_owned()
     }
-    fn install(&self, _: Plan) -> Result<(), DataPathError> {
+    fn install_plan(&self, _: ForwardingPlan) -> Result<(), DataPathError> {
         Ok(())
     }
-    fn installed_revision(&self) -> u64 {
+    fn installed_plan_revision(&self) -> u64 {
         u64::MAX
     }
     fn set_lease(&self, _: u32, _: Lease) {}
-    fn announce(&self, _: u32) {}
+    fn announce_vips(&self, _: u32) {}
     fn counters(&self) -> Counters {
-        let (packets, active, flows) = (self.packets, 3, 2);
+        let (packets, active, flows) = (self.packet_count, 3, 2);
         let one = lane::BackendCounters {
             service: 1,
             backend: 1,
@@ -86,7 +86,7 @@ impl PacketDataPath for FakeDataPath {
         let all = [one, other].into_iter();
         all.filter(|f| filter.backend.is_none_or(|b| b == f.backend)).take(limit).collect()
     }
-    fn trace(&self, flow: &lane::FlowKey) -> Option<lane::FlowTrace> {
+    fn trace_backend_selection(&self, flow: &lane::FlowKey) -> Option<lane::FlowTrace> {
         (flow.service == 1).then(|| lane::FlowTrace {
             existing_flow_backend: Some(1),
             new_flow_backend: Some(2),
@@ -104,8 +104,8 @@ impl PacketDataPath for FakeDataPath {
 
 impl DataPath for FakeDataPath {
     fn set_lease(&self, _: GroupId, _: LeaseUpdate) {}
-    fn announce(&self, _: GroupId) {}
-    fn installed_index(&self) -> u64 {
+    fn announce_vips(&self, _: GroupId) {}
+    fn installed_tables_log_index(&self) -> u64 {
         u64::MAX
     }
 }
@@ -148,26 +148,26 @@ impl TestCluster {
         let config: NodeConfig = text.parse().unwrap();
         let own = self.addresses[id as usize - 1];
         let peers = (1..).map(NodeId).zip(&self.addresses).filter(|(peer, _)| peer.0 != id);
-        let settings = Settings {
-            identity: NodeIdentity { id: NodeId(id), name: config.name.clone(), role, address: own },
+        let settings = ClusterNodeSettings {
+            node_identity: NodeIdentity { id: NodeId(id), name: config.name.clone(), role, address: own },
             peers: peers.map(|(id, &address)| Peer { id, address }).collect(),
-            secret: ClusterKey::from_bytes([7; 32]),
+            cluster_secret: ClusterKey::from_bytes([7; 32]),
             data_dir: dir.join("data"),
             // The timing is generous, because concurrent builds delay threads.
             timing: Timing {
                 heartbeat_interval: Duration::from_millis(30),
                 lease_duration: Duration::from_millis(250),
-                election_min: Duration::from_millis(400),
-                election_max: Duration::from_millis(700),
+                min_election_timeout: Duration::from_millis(400),
+                max_election_timeout: Duration::from_millis(700),
                 ..Timing::default()
             },
-            version: "test".to_owned(),
-            pair_settings: shell::PairSettings::unpaired(),
-            death_notice: None,
+            software_version: "test".to_owned(),
+            pair_settings: shell::PairSettings::for_unpaired_node(),
+            death_notice_memory: None,
             extra_grpc_routes: Default::default(),
         };
-        let lane = (role == Role::Balancer).then(|| Arc::new(FakeDataPath { packets: 100 * id }));
-        let queries = Arc::new(NodeQueries::new(
+        let lane = (role == Role::Balancer).then(|| Arc::new(FakeDataPath { packet_count: 100 * id }));
+        let queries = Arc::new(NodeQueryHandler::new(
             lane.clone().map(|lane| lane as SharedPacketDataPath),
             Arc::new(Vec::new),
             Default::default(),
@@ -182,7 +182,7 @@ impl TestCluster {
             cluster: cluster.clone(),
             data_path: lane.map(|lane| lane as SharedPacketDataPath),
             data_path_choice_reason: "as the test says".into(),
-            secret: None,
+            cluster_secret: None,
             data_dir: dir.clone(),
             flow_sync_progress: Arc::new(Vec::new),
             proxy_statistics: Default::default(),
@@ -190,11 +190,11 @@ impl TestCluster {
             address_move_tracker: Default::default(),
             health_checker: None,
             tracked_checks: None,
-            invitations: Invitations::new(config.clone()),
+            join_invitations: Invitations::new(config.clone()),
             warning_source: Arc::new(|| vec![komainu_proto::diagnostics::Warning::LogLinesLost { lines: 3 }]),
-            node_details_fn: node::local_details,
-            history: HistoryStore::start(&dir).unwrap(),
-            started_at: std::time::Instant::now(),
+            node_details_fn: node::local_node_details,
+            history_store: HistoryStore::start(&dir).unwrap(),
+            daemon_started_at: std::time::Instant::now(),
         };
         queries.attach_context(context.clone());
         let listeners = Listeners::open(&config, &UnavailableListeners::default()).await.unwrap();
@@ -240,7 +240,7 @@ impl Node {
     }
 }
 
-const DOCUMENT: &str = r#"
+const TEST_CONFIG_TOML: &str = r#"
 [[group]]
 name = "web"
 vips = ["192.0.2.100"]
@@ -284,25 +284,29 @@ async fn api_changes_the_configuration_and_rejected_requests_have_no_effect() {
     node.wait_for_status("leads", |s| s.cluster.as_ref().unwrap().leader == Some(1)).await;
 
     // A dry run reports what would change and changes nothing.
-    let dry =
-        client.apply(ApplyRequest { dry_run: true, ..apply_request(DOCUMENT) }).await.unwrap().into_inner();
+    let dry = client
+        .apply(ApplyRequest { dry_run: true, ..apply_request(TEST_CONFIG_TOML) })
+        .await
+        .unwrap()
+        .into_inner();
     assert!(!dry.applied && dry.revision == 0 && !dry.diff.is_empty(), "{dry:?}");
-    let change = client.apply(apply_request(DOCUMENT)).await.unwrap().into_inner();
+    let change = client.apply(apply_request(TEST_CONFIG_TOML)).await.unwrap().into_inner();
     assert!(change.applied && change.revision == 1, "{change:?}");
     assert_eq!(change.diff, dry.diff);
     // Applying the same configuration again changes nothing.
-    let again = client.apply(apply_request(DOCUMENT)).await.unwrap().into_inner();
+    let again = client.apply(apply_request(TEST_CONFIG_TOML)).await.unwrap().into_inner();
     assert!(!again.applied && again.revision == 1 && again.diff.is_empty(), "{again:?}");
 
     // Every error is reported with its field.
-    let wrong = DOCUMENT.replace("group = \"web\"", "group = \"wbe\"").replace("192.0.2.12", "2001:db8::1");
+    let wrong =
+        TEST_CONFIG_TOML.replace("group = \"web\"", "group = \"wbe\"").replace("192.0.2.12", "2001:db8::1");
     let status =
         assert_rejected(client.apply(apply_request(&wrong)).await, Code::InvalidArgument, &["service[0]"]);
     let problems = error_details::problems_from_status(&status);
     assert!(problems.iter().any(|p| p.field.ends_with(".group") && !p.action.is_empty()), "{problems:?}");
     assert!(problems.iter().any(|p| p.field.ends_with(".address")), "{problems:?}");
     // The backends of a `dsr` service must be on a segment of this node.
-    let off_segment = DOCUMENT
+    let off_segment = TEST_CONFIG_TOML
         .replace("mode = \"nat\"", "mode = \"dsr\"")
         .replace("port = 8080", "port = 80")
         .replace("192.0.2.12", "203.0.113.12");
@@ -365,7 +369,7 @@ async fn api_changes_the_configuration_and_rejected_requests_have_no_effect() {
     assert_eq!((pending.revision, pending.rollback_to), (4, 3));
     // Use other addresses, because on a busy machine the data path may still hold the addresses of
     // the removed group.
-    let other = DOCUMENT.replace("192.0.2.10", "192.0.2.20");
+    let other = TEST_CONFIG_TOML.replace("192.0.2.10", "192.0.2.20");
     assert_rejected(client.apply(apply_request(&other)).await, Code::FailedPrecondition, &["confirm"]);
     assert!(client.rollback(RollbackRequest::default()).await.unwrap().into_inner().applied);
     assert_rejected(
@@ -422,7 +426,7 @@ async fn any_node_reports_the_owners_counters_and_forwards_changes() {
     witness.wait_for_status("is whole", is_whole).await;
     // The witness forwards a change to the leader.
     let mut client = witness.client().await;
-    assert!(client.apply(apply_request(DOCUMENT)).await.unwrap().into_inner().applied);
+    assert!(client.apply(apply_request(TEST_CONFIG_TOML)).await.unwrap().into_inner().applied);
     let owned =
         |s: &StatusResponse| s.groups.first().is_some_and(|g| g.owner.is_some() && g.lease_left_ms > 0);
     let status = witness.wait_for_status("is owned", owned).await;
@@ -616,11 +620,11 @@ impl TestCa {
 
     /// Returns a certificate and its key in PEM format.
     fn issue(&self, name: &str) -> (String, String) {
-        self.issue_with_unit(name, None)
+        self.issue_with_org_unit(name, None)
     }
 
     /// Returns a certificate with an organizational unit, and its key.
-    fn issue_with_unit(&self, name: &str, unit: Option<&str>) -> (String, String) {
+    fn issue_with_org_unit(&self, name: &str, unit: Option<&str>) -> (String, String) {
         let mut params = rcgen::CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
         params.distinguished_name.push(rcgen::DnType::CommonName, name);
         if let Some(unit) = unit {
@@ -660,9 +664,10 @@ async fn remote_administration_requires_a_trusted_certificate_and_enforces_its_r
         let channel = Endpoint::from_shared(url).unwrap().tls_config(tls).unwrap().connect().await;
         // With TLS 1.3 a client learns that it was rejected only when it reads (RFC 8446 §4.4.2.4).
         match channel {
-            Ok(channel) => {
-                AdminClient::new(channel).apply(apply_request(DOCUMENT)).await.map_err(|e| e.to_string())
-            }
+            Ok(channel) => AdminClient::new(channel)
+                .apply(apply_request(TEST_CONFIG_TOML))
+                .await
+                .map_err(|e| e.to_string()),
             Err(error) => Err(error.to_string()),
         }
     };
@@ -673,7 +678,7 @@ async fn remote_administration_requires_a_trusted_certificate_and_enforces_its_r
     assert_eq!(history[0].who, "cn alice");
 
     let client = async |unit: &str| {
-        let (cert, key) = ours.issue_with_unit("bob", Some(unit));
+        let (cert, key) = ours.issue_with_org_unit("bob", Some(unit));
         let tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ours.certificate.pem()));
         let url = format!("https://localhost:{}", address.port());
         let endpoint =
@@ -756,7 +761,7 @@ async fn remote_administration_requires_a_trusted_certificate_and_enforces_its_r
         assert_eq!(http.users, [format!("anna:{shown}")]);
     }
     // Viewers do not see log lines, which may contain anything.
-    komainu_system::logging::print("a line of the log\n");
+    komainu_system::logging::enqueue_raw_text("a line of the log\n");
     for (client, sees) in [(&mut viewer, false), (&mut operator, true)] {
         let shown = client.node_show(NodeShowRequest::default()).await.unwrap().into_inner();
         assert_eq!(shown.log.iter().any(|line| line.text == "a line of the log"), sees, "{shown:?}");

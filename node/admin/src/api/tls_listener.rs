@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use komainu_cluster::connections::{ConnectionLimit, ConnectionSlot};
-use komainu_cluster::own_ports::OwnPortGuard;
+use komainu_cluster::own_ports::ListenerConnectionFilter;
 use komainu_cluster::shell::ClusterView;
 use komainu_config::node::RemoteAdmin;
 use rustls::CertificateError;
@@ -56,8 +56,8 @@ pub type IncomingConnections = ReceiverStream<io::Result<AdminConnection>>;
 /// The bound socket of the remote admin API, with its certificate, key and client CA.
 pub struct TlsListener {
     listener: std::net::TcpListener,
-    remote_config: RemoteAdmin,
-    files: TlsFiles,
+    remote_admin_config: RemoteAdmin,
+    tls_files: TlsFiles,
 }
 
 impl TlsListener {
@@ -79,7 +79,7 @@ impl TlsListener {
                 "failed to listen for remote administration: {error}; check that the address belongs to this machine and is not in use"
             )
         })?;
-        Ok(TlsListener { listener, remote_config: remote.clone(), files })
+        Ok(TlsListener { listener, remote_admin_config: remote.clone(), tls_files: files })
     }
 
     /// Accepts clients until the returned stream is dropped. `view` provides the revoked
@@ -88,7 +88,7 @@ impl TlsListener {
     /// # Errors
     /// Fails if the socket cannot be registered with the runtime.
     pub fn incoming(self, view: watch::Receiver<Arc<ClusterView>>) -> io::Result<IncomingConnections> {
-        let TlsListener { listener, remote_config: remote, files } = self;
+        let TlsListener { listener, remote_admin_config: remote, tls_files: files } = self;
         let listener = TcpListener::from_std(listener)?;
         let (reloaded, settings) =
             watch::channel(files.load(&remote, Some(view.clone())).map_err(io::Error::other)?);
@@ -107,18 +107,18 @@ async fn accept_clients(
     view: watch::Receiver<Arc<ClusterView>>,
     accepted: mpsc::Sender<io::Result<AdminConnection>>,
 ) {
-    let guard = OwnPortGuard::new(view.clone());
+    let guard = ListenerConnectionFilter::new(view.clone());
     let mut handshakes = JoinSet::new();
-    let mut log = ClientLog::default();
+    let mut log = ClientAuditLogger::default();
     let limit = ConnectionLimit::new(MAX_HANDSHAKES, HANDSHAKE_TIMEOUT);
     let mut limit_by_role = BTreeMap::new();
     loop {
         tokio::select! {
             () = accepted.closed() => return,
             next = listener.accept() => match next {
-                Ok((stream, _)) if !guard.allows(&stream) => {}
+                Ok((stream, _)) if !guard.allows_connection(&stream) => {}
                 Ok((stream, peer)) => {
-                    let acceptor = TlsAcceptor::from(settings.borrow().config.clone());
+                    let acceptor = TlsAcceptor::from(settings.borrow().server_config.clone());
                     let slot = limit.allocate_slot();
                     handshakes.spawn(async move { (peer, handshake(acceptor, stream, slot).await) });
                 }
@@ -201,15 +201,15 @@ fn describe_tls_error(error: &rustls::Error) -> String {
 
 /// Writes accepted and rejected clients to the audit log, at a limited rate.
 #[derive(Default)]
-struct ClientLog {
-    window_start: Option<Instant>,
+struct ClientAuditLogger {
+    rate_limit_window_start: Option<Instant>,
     logged_count: u32,
     suppressed_count: u64,
     /// The serial numbers and issuers of the accepted certificates that have been logged.
     logged_certificates: BTreeSet<(String, String)>,
 }
 
-impl ClientLog {
+impl ClientAuditLogger {
     /// Logs the first use of a certificate, so that it can be revoked even if its file is lost.
     fn log_accepted(&mut self, peer: SocketAddr, client: &CertificateIdentity) {
         if self.logged_certificates.len() >= MAX_LOGGED_CERTIFICATES {
@@ -222,8 +222,8 @@ impl ClientLog {
     }
 
     fn log_rejected(&mut self, peer: SocketAddr, reason: &str) {
-        if self.window_start.is_none_or(|start| start.elapsed() >= REJECTION_LOG_WINDOW) {
-            (self.window_start, self.logged_count) = (Some(Instant::now()), 0);
+        if self.rate_limit_window_start.is_none_or(|start| start.elapsed() >= REJECTION_LOG_WINDOW) {
+            (self.rate_limit_window_start, self.logged_count) = (Some(Instant::now()), 0);
         }
         if self.logged_count == MAX_REJECTIONS_LOGGED {
             self.suppressed_count += 1;
@@ -244,14 +244,14 @@ mod tests {
 
     #[test]
     fn rejections_beyond_the_limit_are_only_counted() {
-        let mut log = ClientLog::default();
+        let mut log = ClientAuditLogger::default();
         let peer = SocketAddr::from(([192, 0, 2, 1], 1));
         for _ in 0..MAX_REJECTIONS_LOGGED + 5 {
             log.log_rejected(peer, "the client presented no certificate");
         }
         assert_eq!((log.logged_count, log.suppressed_count), (MAX_REJECTIONS_LOGGED, 5));
 
-        log.window_start = Instant::now().checked_sub(REJECTION_LOG_WINDOW);
+        log.rate_limit_window_start = Instant::now().checked_sub(REJECTION_LOG_WINDOW);
         log.log_rejected(peer, "the client presented no certificate");
         assert_eq!((log.logged_count, log.suppressed_count), (1, 0));
     }

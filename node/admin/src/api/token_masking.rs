@@ -18,7 +18,7 @@ const HIDDEN_PLACEHOLDER: &str = "(hidden)";
 struct SensitiveKey {
     /// The key's path within a service.
     path: &'static str,
-    values: fn(&mut Service) -> &mut [String],
+    values_in_service: fn(&mut Service) -> &mut [String],
     /// Returns how many leading bytes of a value are shown to users with the `viewer` role.
     unmasked_prefix_len: fn(&str) -> usize,
 }
@@ -26,44 +26,52 @@ struct SensitiveKey {
 const SENSITIVE_KEYS: [SensitiveKey; 9] = [
     SensitiveKey {
         path: "http.request_headers",
-        values: |s| s.http.as_mut().map(|http| http.request_headers.as_mut_slice()).unwrap_or_default(),
+        values_in_service: |s| {
+            s.http.as_mut().map(|http| http.request_headers.as_mut_slice()).unwrap_or_default()
+        },
         unmasked_prefix_len: header_name_len,
     },
     SensitiveKey {
         path: "http.match_headers",
-        values: |s| s.http.as_mut().map(|http| http.match_headers.as_mut_slice()).unwrap_or_default(),
+        values_in_service: |s| {
+            s.http.as_mut().map(|http| http.match_headers.as_mut_slice()).unwrap_or_default()
+        },
         unmasked_prefix_len: header_name_len,
     },
     SensitiveKey {
         path: "http.auth_url",
-        values: |s| s.http.as_mut().map(|http| http.auth_url.as_mut_slice()).unwrap_or_default(),
+        values_in_service: |s| s.http.as_mut().map(|http| http.auth_url.as_mut_slice()).unwrap_or_default(),
         // The scheme, host and port end at the third slash. Validation rejects a user name.
         unmasked_prefix_len: |url| url.match_indices('/').nth(2).map_or(url.len(), |(at, _)| at + 1),
     },
     SensitiveKey {
         path: "http.haproxy",
-        values: |s| s.http.as_mut().map(|http| http.haproxy.as_mut_slice()).unwrap_or_default(),
+        values_in_service: |s| s.http.as_mut().map(|http| http.haproxy.as_mut_slice()).unwrap_or_default(),
         unmasked_prefix_len: |_| 0,
     },
     SensitiveKey {
         path: "health.headers",
-        values: |s| &mut s.health.headers,
+        values_in_service: |s| &mut s.health.headers,
         unmasked_prefix_len: header_name_len,
     },
     SensitiveKey {
         path: "health.steps",
-        values: |s| &mut s.health.steps,
+        values_in_service: |s| &mut s.health.steps,
         unmasked_prefix_len: unmasked_check_step_len,
     },
-    SensitiveKey { path: "health.args", values: |s| &mut s.health.args, unmasked_prefix_len: |_| 0 },
+    SensitiveKey {
+        path: "health.args",
+        values_in_service: |s| &mut s.health.args,
+        unmasked_prefix_len: |_| 0,
+    },
     SensitiveKey {
         path: "health.body",
-        values: |s| s.health.body.as_mut_slice(),
+        values_in_service: |s| s.health.body.as_mut_slice(),
         unmasked_prefix_len: |_| 0,
     },
     SensitiveKey {
         path: "health.path",
-        values: |s| std::slice::from_mut(&mut s.health.path),
+        values_in_service: |s| std::slice::from_mut(&mut s.health.path),
         unmasked_prefix_len: |path| path.find('?').map_or(path.len(), |at| at + 1),
     },
 ];
@@ -112,7 +120,7 @@ fn is_placeholder(value: &str) -> bool {
 pub fn hide_secrets(document: &mut Document) {
     document.services.iter_mut().for_each(hide_service_secrets);
     for tracked in document.groups.iter_mut().flat_map(|group| &mut group.track) {
-        let mut service = service_with_check(tracked.check.clone());
+        let mut service = wrap_health_check_in_service(tracked.check.clone());
         hide_service_secrets(&mut service);
         tracked.check = service.health;
     }
@@ -120,14 +128,14 @@ pub fn hide_secrets(document: &mut Document) {
 
 fn hide_service_secrets(service: &mut Service) {
     for key in &SENSITIVE_KEYS {
-        let values = (key.values)(service);
+        let values = (key.values_in_service)(service);
         let masked = key.mask_values(values);
         values.clone_from_slice(&masked);
     }
 }
 
 /// Wraps a tracked check in a service, so that the `health` entries of [`SENSITIVE_KEYS`] apply.
-fn service_with_check(health: HealthCheck) -> Service {
+fn wrap_health_check_in_service(health: HealthCheck) -> Service {
     Service { health, ..Service::default() }
 }
 
@@ -139,7 +147,10 @@ fn service_with_check(health: HealthCheck) -> Service {
 /// stored, because the proxy would use it literally.
 pub fn restore_secrets(services: &mut [Service], state: &State) -> Result<(), ConfigProblem> {
     for (i, service) in services.iter_mut().enumerate() {
-        if !SENSITIVE_KEYS.iter().any(|key| (key.values)(service).iter().any(|v| is_placeholder(v))) {
+        if !SENSITIVE_KEYS
+            .iter()
+            .any(|key| (key.values_in_service)(service).iter().any(|v| is_placeholder(v)))
+        {
             continue;
         }
         let active = state.service_named(&service.name).map(|s| s.config.clone()).unwrap_or_default();
@@ -159,8 +170,9 @@ pub fn restore_tracked_check_secrets(groups: &mut [Group], state: &State) -> Res
         let active_group = state.groups.iter().find(|active| active.config.name == group.name);
         for (j, tracked) in group.track.iter_mut().enumerate() {
             let active = active_group.and_then(|g| g.config.tracked_check_named(&tracked.effective_name()));
-            let active = service_with_check(active.map(|known| known.check.clone()).unwrap_or_default());
-            let mut service = service_with_check(tracked.check.clone());
+            let active =
+                wrap_health_check_in_service(active.map(|known| known.check.clone()).unwrap_or_default());
+            let mut service = wrap_health_check_in_service(tracked.check.clone());
             if let Err(key) = restore_service_secrets(&mut service, active) {
                 let key = key.trim_start_matches("health.");
                 return Err(unknown_placeholder_problem(format!(
@@ -178,9 +190,11 @@ pub fn restore_tracked_check_secrets(groups: &mut [Group], state: &State) -> Res
 /// key whose placeholder matches no value.
 fn restore_service_secrets(service: &mut Service, mut active: Service) -> Result<(), &'static str> {
     for key in &SENSITIVE_KEYS {
-        let active = &*(key.values)(&mut active);
+        let active = &*(key.values_in_service)(&mut active);
         let masked = key.mask_values(active);
-        for value in (key.values)(service).iter_mut().filter(|v| is_placeholder(v) && !active.contains(v)) {
+        for value in
+            (key.values_in_service)(service).iter_mut().filter(|v| is_placeholder(v) && !active.contains(v))
+        {
             let at = masked.iter().position(|placeholder| placeholder == value).ok_or(key.path)?;
             value.clone_from(&active[at]);
         }
@@ -193,9 +207,11 @@ fn unknown_placeholder_problem(path: String) -> ConfigProblem {
         path,
         value: HIDDEN_PLACEHOLDER.to_owned(),
         reason: "this value is a placeholder for a masked secret, but the active configuration has no \
-            matching secret".to_owned(),
+            matching secret"
+            .to_owned(),
         action: "replace the placeholder with the secret, or export the configuration as an operator to get \
-            it unmasked".to_owned(),
+            it unmasked"
+            .to_owned(),
     }
 }
 
@@ -211,7 +227,7 @@ fn is_sensitive_tracked_check_key(path: &str) -> bool {
 }
 
 /// Hides the old and new values of sensitive keys in a list of differences.
-pub fn hide_in_diff(lines: &mut [DiffLine]) {
+pub fn hide_secrets_in_diff(lines: &mut [DiffLine]) {
     let is_sensitive = |path: &str| {
         is_sensitive_tracked_check_key(path) || SENSITIVE_KEYS.iter().any(|key| path.ends_with(key.path))
     };
@@ -225,14 +241,14 @@ pub fn hide_in_diff(lines: &mut [DiffLine]) {
 }
 
 /// Hides the values of sensitive keys in the errors of a dry run.
-pub fn hide_in_problems(problems: &mut [ConfigProblem]) {
+pub fn hide_secrets_in_problems(problems: &mut [ConfigProblem]) {
     for problem in problems {
         hide_value(&problem.path, &mut problem.value);
     }
 }
 
 /// Hides the values of sensitive keys in the warnings of a dry run.
-pub fn hide_in_warnings(warnings: &mut [FieldWarning]) {
+pub fn hide_secrets_in_warnings(warnings: &mut [FieldWarning]) {
     for warning in warnings {
         hide_value(&warning.path, &mut warning.value);
     }
@@ -248,7 +264,7 @@ fn hide_value(path: &str, value: &mut String) {
 
 /// Removes the details from problems that the proxy's checks found, because HAProxy quotes the
 /// lines that it rejects. Does nothing unless `document` uses a stored sensitive value.
-pub fn hide_in_proxy_problems(problems: &mut [ConfigProblem], document: &Document, state: &State) {
+pub fn hide_secrets_in_proxy_problems(problems: &mut [ConfigProblem], document: &Document, state: &State) {
     let stored = secret_values(state.history.iter().flat_map(|revision| &revision.document.services));
     if secret_values(&document.services).is_disjoint(&stored) {
         return;
@@ -269,7 +285,10 @@ fn secret_values<'a>(services: impl IntoIterator<Item = &'a Service>) -> BTreeSe
             Service { http: service.http.clone(), health: service.health.clone(), ..Service::default() };
         for key in &SENSITIVE_KEYS {
             found.extend(
-                (key.values)(&mut copy).iter().filter(|v| (key.unmasked_prefix_len)(v) < v.len()).cloned(),
+                (key.values_in_service)(&mut copy)
+                    .iter()
+                    .filter(|v| (key.unmasked_prefix_len)(v) < v.len())
+                    .cloned(),
             );
         }
     }
@@ -301,17 +320,17 @@ mod tests {
         let mut state = State::default();
         let change = Change::Apply { document: document.clone(), if_revision: None, confirm_within_ms: None };
         state.apply(1, &Command::from_leader(0, change)).unwrap();
-        fn headers(document: &mut Document) -> &mut Vec<String> {
+        fn match_headers_mut(document: &mut Document) -> &mut Vec<String> {
             &mut document.services[0].http.as_mut().unwrap().match_headers
         }
 
         hide_secrets(&mut document);
-        assert_eq!(*headers(&mut document), ["X-Key: (hidden)", "X-Any:", "X-Key: (hidden 2)"]);
-        headers(&mut document).remove(0);
+        assert_eq!(*match_headers_mut(&mut document), ["X-Key: (hidden)", "X-Any:", "X-Key: (hidden 2)"]);
+        match_headers_mut(&mut document).remove(0);
         restore_secrets(&mut document.services, &state).unwrap();
-        assert_eq!(*headers(&mut document), ["X-Any:", "X-Key: secret2"]);
+        assert_eq!(*match_headers_mut(&mut document), ["X-Any:", "X-Key: secret2"]);
 
-        headers(&mut document).push("X-Other: (hidden)".to_owned());
+        match_headers_mut(&mut document).push("X-Other: (hidden)".to_owned());
         assert!(restore_secrets(&mut document.services, &state).unwrap_err().path.ends_with("match_headers"));
     }
 
@@ -341,7 +360,7 @@ mod tests {
 
         let changed = document::parse("services.toml", &text.replace("secret", "other")).unwrap().document;
         let mut lines = state.check_document(&changed).unwrap().lines;
-        hide_in_diff(&mut lines);
+        hide_secrets_in_diff(&mut lines);
         assert!(lines.len() == 3 && !format!("{lines:?}").contains("secret"), "{lines:?}");
     }
 }

@@ -117,7 +117,7 @@ pub async fn add(
 ///
 /// # Errors
 /// Fails if the user does not exist, a value is invalid, or the cluster has no quorum.
-pub async fn set(
+pub async fn set_role_or_password(
     context: &Context,
     request: UserSetRequest,
     who: &str,

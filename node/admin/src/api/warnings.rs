@@ -12,7 +12,7 @@ use komainu_proto::cluster::{NodeAnswer, NodeQuery, NoticesQuery, node_answer::A
 use komainu_proto::diagnostics::{Warning, legacy};
 use komainu_proto::domain::Role;
 use komainu_view::health;
-use komainu_view::node_names::member_label;
+use komainu_view::node_names::member_name_or_id;
 use prost::Message;
 
 use super::context::Context;
@@ -22,7 +22,7 @@ use super::ownership::effective_owner;
 use super::query::saturating_millis;
 
 /// How long a status request or a scrape waits for the warnings of a peer.
-const PEER_TIMEOUT: Duration = Duration::from_millis(800);
+const PEER_QUERY_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// Returns all warnings that this node detects without querying its peers. `own` holds the warnings
 /// of the local daemon.
@@ -54,8 +54,10 @@ pub async fn query_peer_warnings(cluster: &ClusterHandle, view: &ClusterView) ->
     for peer in view.members.iter().filter(|m| m.alive && m.raft_id.is_some() && m.node.id != view.node.id) {
         let (cluster, request, node) = (cluster.clone(), request.clone(), peer.node.id);
         let query = async move {
-            let response =
-                tokio::time::timeout(PEER_TIMEOUT, cluster.query(node, request)).await.ok()?.ok()?;
+            let response = tokio::time::timeout(PEER_QUERY_TIMEOUT, cluster.query_node(node, request))
+                .await
+                .ok()?
+                .ok()?;
             match NodeAnswer::decode(response).ok()?.answer? {
                 Answer::Notices(answer) => Some(
                     [legacy::response_warnings(&answer.warnings, &answer.notices), answer.peer_warnings]
@@ -97,7 +99,7 @@ pub fn merge_warnings(
             Some(known) => known.nodes.extend(warning.nodes.iter().cloned()),
         }
     }
-    let maintenance = Maintenance::from_view(view);
+    let maintenance = Maintenance::from_cluster_view(view);
     for warning in &mut merged {
         warning.nodes.sort();
         warning.nodes.dedup();
@@ -166,8 +168,9 @@ pub(super) fn not_formed_warning(view: &ClusterView) -> Option<Warning> {
         return Some(Warning::ClusterForming { running, nodes });
     }
     let missing = view.members.iter().filter(|member| !member.alive);
-    let missing: Vec<String> =
-        missing.map(|member| format!("node {} at {}", member_label(member), member.node.address)).collect();
+    let missing: Vec<String> = missing
+        .map(|member| format!("node {} at {}", member_name_or_id(member), member.node.address))
+        .collect();
     Some(Warning::ClusterNotFormed { running, nodes, needed, missing: missing.join(", ") })
 }
 
@@ -192,7 +195,7 @@ fn warning_about_peer(view: &ClusterView, peer: &MemberView) -> Option<Warning> 
     let belongs = peer.raft_id.is_some() || view.leader.is_none() || is_joining;
     let has_same_name =
         |other: &MemberView| other.node.id != peer.node.id && other.node.name == peer.node.name;
-    let node = member_label(peer);
+    let node = member_name_or_id(peer);
     match (peer.alive, belongs) {
         (true, true) => None,
         // A node with a duplicate name cannot be admitted, and it reports that itself.
@@ -220,7 +223,7 @@ fn no_standby_warnings(view: &ClusterView) -> impl Iterator<Item = Warning> {
             .map(no_standby_reason)
             .collect::<Option<_>>()?;
         (!reasons.is_empty())
-            .then(|| Warning::NoStandby { node: member_label(owner), reason: reasons.join(", ") })
+            .then(|| Warning::NoStandby { node: member_name_or_id(owner), reason: reasons.join(", ") })
     })
 }
 
@@ -230,9 +233,9 @@ fn not_ready_warnings(view: &ClusterView) -> impl Iterator<Item = Warning> {
     let balancers = view.members.iter().filter(|m| m.raft_id.is_some() && m.node.role == Role::Balancer);
     balancers.flat_map(move |member| {
         view.state.groups.iter().filter_map(move |group| {
-            let reason = view.signals_worse_than_peers(member.node.id, group.id)?.to_string();
+            let reason = view.readiness_failures_if_peer_better(member.node.id, group.id)?.to_string();
             Some(Warning::NodeNotReady {
-                node: member_label(member),
+                node: member_name_or_id(member),
                 group: group.config.name.clone(),
                 reason,
             })
@@ -244,10 +247,10 @@ fn not_ready_warnings(view: &ClusterView) -> impl Iterator<Item = Warning> {
 /// no reason, because the balancer can still take over if no other node reaches a gateway.
 fn no_standby_reason(balancer: &MemberView) -> Option<String> {
     if !balancer.alive {
-        return Some(format!("node {} is unreachable", member_label(balancer)));
+        return Some(format!("node {} is unreachable", member_name_or_id(balancer)));
     }
     let health = balancer.health.as_ref().filter(|health| !health.can_serve())?;
-    Some(format!("node {} is ineligible: {}", member_label(balancer), health.ineligible_reason))
+    Some(format!("node {} is ineligible: {}", member_name_or_id(balancer), health.ineligible_reason))
 }
 
 /// Returns a warning for each alert receiver to which the latest delivery failed. These warnings

@@ -2,7 +2,7 @@
 //!
 //! | Bytes | Contents |
 //! |---|---|
-//! | 17 | [`HEADER`] |
+//! | 17 | [`BACKUP_FILE_MAGIC`] |
 //! | 16 | Salt |
 //! | 24 | Nonce |
 //! | Remainder | XChaCha20-Poly1305 ciphertext (draft-irtf-cfrg-xchacha-03) |
@@ -15,7 +15,7 @@ use chacha20poly1305::aead::{Aead, Payload};
 use chacha20poly1305::{KeyInit, XChaCha20Poly1305, XNonce};
 
 /// The first bytes of every backup file.
-pub const HEADER: &[u8; 17] = b"komainu backup 1\n";
+pub const BACKUP_FILE_MAGIC: &[u8; 17] = b"komainu backup 1\n";
 const SALT_LEN: usize = 16;
 const NONCE_LEN: usize = 24;
 const KEY_LEN: usize = 32;
@@ -32,10 +32,10 @@ pub fn encrypt(plain: &[u8], passphrase: &str) -> Result<Vec<u8>, String> {
     let mut random = [0; SALT_LEN + NONCE_LEN];
     getrandom::fill(&mut random).map_err(|error| format!("failed to generate random numbers: {error}"))?;
     let (salt, nonce) = random.split_at(SALT_LEN);
-    let payload = Payload { msg: plain, aad: HEADER };
+    let payload = Payload { msg: plain, aad: BACKUP_FILE_MAGIC };
     let sealed = derive_cipher(passphrase, salt)?.encrypt(XNonce::from_slice(nonce), payload);
     let sealed = sealed.map_err(|_| "the backup is too large to encrypt".to_owned())?;
-    Ok([HEADER.as_slice(), &random, &sealed].concat())
+    Ok([BACKUP_FILE_MAGIC.as_slice(), &random, &sealed].concat())
 }
 
 /// Decrypts the output of [`encrypt`].
@@ -43,8 +43,8 @@ pub fn encrypt(plain: &[u8], passphrase: &str) -> Result<Vec<u8>, String> {
 /// # Errors
 /// Fails if the file is not a backup, the passphrase is wrong, or the file is damaged.
 pub fn decrypt(file: &[u8], passphrase: &str) -> Result<Vec<u8>, String> {
-    let Some(rest) = file.strip_prefix(HEADER.as_slice()) else {
-        return Err(match file.starts_with(&HEADER[..HEADER.len() - 2]) {
+    let Some(rest) = file.strip_prefix(BACKUP_FILE_MAGIC.as_slice()) else {
+        return Err(match file.starts_with(&BACKUP_FILE_MAGIC[..BACKUP_FILE_MAGIC.len() - 2]) {
             true => {
                 "the backup was created by a newer version of Komainu; open it with that version".to_owned()
             }
@@ -54,7 +54,7 @@ pub fn decrypt(file: &[u8], passphrase: &str) -> Result<Vec<u8>, String> {
     let cut = || "is truncated; use another copy".to_owned();
     let (salt, rest) = rest.split_at_checked(SALT_LEN).ok_or_else(cut)?;
     let (nonce, sealed) = rest.split_at_checked(NONCE_LEN).ok_or_else(cut)?;
-    let payload = Payload { msg: sealed, aad: HEADER };
+    let payload = Payload { msg: sealed, aad: BACKUP_FILE_MAGIC };
     let opened = derive_cipher(passphrase, salt)?.decrypt(XNonce::from_slice(nonce), payload);
     opened.map_err(|_| "failed to decrypt: the passphrase is wrong, or the file is damaged".to_owned())
 }
@@ -86,7 +86,7 @@ mod tests {
         assert!(decrypt(&damaged, "correct horse").unwrap_err().contains("damaged"));
         assert!(decrypt(&file[..30], "correct horse").unwrap_err().contains("truncated"));
         assert!(decrypt(b"[[group]]", "x").unwrap_err().contains("is not a backup"));
-        let newer = [b"komainu backup 2\n".as_slice(), &file[HEADER.len()..]].concat();
+        let newer = [b"komainu backup 2\n".as_slice(), &file[BACKUP_FILE_MAGIC.len()..]].concat();
         assert!(decrypt(&newer, "correct horse").unwrap_err().contains("newer version"));
     }
 }

@@ -12,7 +12,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use komainu_cluster::shell::wall_ms;
+use komainu_cluster::shell::unix_time_ms;
 use komainu_config::{NodeConfig, document};
 use komainu_proto::admin::{ExportResponse, Member};
 use komainu_proto::convert::ConvertError;
@@ -125,11 +125,12 @@ impl Backup {
         });
         let Secrets { users, certificates, receivers, account, orders, revocations } = secrets;
         Ok(Backup {
-            made_ms: wall_ms(),
+            made_ms: unix_time_ms(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             node: config.name.clone(),
             // The path must be absolute to match its entry in `files`.
-            node_file: std::path::absolute(&config.file).unwrap_or_else(|_| config.file.clone()),
+            node_file: std::path::absolute(&config.config_file_path)
+                .unwrap_or_else(|_| config.config_file_path.clone()),
             revision: exported.revision,
             document: document::to_toml(&document),
             members: members.collect::<Result<_, _>>()?,
@@ -154,7 +155,7 @@ impl Backup {
     }
 
     /// Returns the path to which a restore writes the cluster configuration.
-    pub fn document_file(&self) -> PathBuf {
+    pub fn restored_config_path(&self) -> PathBuf {
         self.node_file.with_file_name("services.toml")
     }
 }
@@ -178,7 +179,7 @@ pub fn check_passphrase(passphrase: &str) -> Result<(), String> {
 /// # Errors
 /// Fails if a file cannot be read, or if there are too many files.
 pub fn read_node_files(config: &NodeConfig) -> Result<Vec<SavedFile>, String> {
-    let mut paths = BTreeSet::from([absolute_path(&config.file)?]);
+    let mut paths = BTreeSet::from([absolute_path(&config.config_file_path)?]);
     paths.extend(config.cluster.iter().filter_map(|c| c.secret_file.clone()));
     if let Some((certificate, key)) =
         config.console.as_ref().and_then(|console| console.certificate_files.clone())

@@ -8,12 +8,14 @@ use komainu_proto::login::Login;
 use komainu_proto::password::Password;
 use toml::{Table, Value};
 
-use super::tables::{clear_admin_states, group_table, service_table, take_table, take_tables};
+use super::tables::{
+    clear_admin_states, group_table, remove_toml_table, remove_toml_table_array, service_table,
+};
 
 /// The number of characters after which a value is truncated in a [`ConfigChange`].
 const MAX_VALUE_CHARS: usize = 200;
 /// The maximum number of groups, services and backends that a change summary names.
-const MAX_SUMMARY_OBJECTS: usize = 3;
+const MAX_OBJECTS_NAMED_IN_SUMMARY: usize = 3;
 /// The maximum number of keys that a change summary names for each group, service or backend.
 const MAX_SUMMARY_KEYS: usize = 4;
 
@@ -111,7 +113,9 @@ impl fmt::Display for ConfigChange {
 /// contains a password or a password hash.
 pub fn diff_documents(old: &Document, new: &Document) -> Vec<ConfigChange> {
     let mut found = ChangeList::default();
-    for (name, before, after) in pair_by_name(&old.groups, &new.groups, |group| group.name.as_str()) {
+    for (name, before, after) in
+        pair_old_and_new_by_name(&old.groups, &new.groups, |group| group.name.as_str())
+    {
         let object = ConfigObject::Group(name.to_owned());
         match (before, after) {
             (Some(before), Some(after)) if before == after => {}
@@ -119,7 +123,9 @@ pub fn diff_documents(old: &Document, new: &Document) -> Vec<ConfigChange> {
             _ => found.push_added_or_removed(object, after.is_some()),
         }
     }
-    for (name, before, after) in pair_by_name(&old.services, &new.services, |service| service.name.as_str()) {
+    for (name, before, after) in
+        pair_old_and_new_by_name(&old.services, &new.services, |service| service.name.as_str())
+    {
         match (before, after) {
             (Some(before), Some(after)) if before == after => {}
             (Some(before), Some(after)) => found.compare_services(before, after),
@@ -141,8 +147,11 @@ pub fn diff_documents(old: &Document, new: &Document) -> Vec<ConfigChange> {
 /// `changed service shop (health.path); added backend web/be3`.
 pub fn summarize(changes: &[ConfigChange]) -> String {
     let by_object: Vec<&[ConfigChange]> = changes.chunk_by(|a, b| a.object == b.object).collect();
-    let mut parts: Vec<String> =
-        by_object.iter().take(MAX_SUMMARY_OBJECTS).map(|changes| summarize_object(changes)).collect();
+    let mut parts: Vec<String> = by_object
+        .iter()
+        .take(MAX_OBJECTS_NAMED_IN_SUMMARY)
+        .map(|changes| summarize_object(changes))
+        .collect();
     if by_object.len() > parts.len() {
         parts.push(format!("and {} more", by_object.len() - parts.len()));
     }
@@ -194,7 +203,7 @@ impl ChangeList {
             let mut table = group_table(group);
             let names: Vec<String> = group.track.iter().map(TrackedCheck::effective_name).collect();
             let checks: BTreeMap<String, Table> =
-                names.iter().cloned().zip(take_tables(&mut table, "track")).collect();
+                names.iter().cloned().zip(remove_toml_table_array(&mut table, "track")).collect();
             if !names.is_empty() {
                 table.insert("track".to_owned(), names.into());
             }
@@ -217,9 +226,10 @@ impl ChangeList {
         };
         let (mut before, mut after) = (table_without_states(old), table_without_states(new));
         let object = ConfigObject::Service(new.name.clone());
-        let backends = (take_tables(&mut before, "backend"), take_tables(&mut after, "backend"));
+        let backends =
+            (remove_toml_table_array(&mut before, "backend"), remove_toml_table_array(&mut after, "backend"));
         let nested = ["health", "http", "tcp"].map(|key| {
-            let take = |table: &mut Table| take_table(table, key).unwrap_or_default();
+            let take = |table: &mut Table| remove_toml_table(table, key).unwrap_or_default();
             (format!("{key}."), take(&mut before), take(&mut after))
         });
         self.compare_keys(&object, "", &before, &after);
@@ -228,7 +238,7 @@ impl ChangeList {
         }
 
         let count_before_backends = self.0.len();
-        for (name, before, after) in pair_by_name(&backends.0, &backends.1, backend_name) {
+        for (name, before, after) in pair_old_and_new_by_name(&backends.0, &backends.1, backend_name) {
             let object = ConfigObject::Backend { service: new.name.clone(), name: name.to_owned() };
             match (before, after) {
                 (Some(before), Some(after)) => self.compare_keys(&object, "", before, after),
@@ -270,7 +280,7 @@ fn backend_name(backend: &Table) -> &str {
 }
 
 /// Pairs the items of two lists by name: first all items of `new`, then the items only in `old`.
-fn pair_by_name<'a, T>(
+fn pair_old_and_new_by_name<'a, T>(
     old: &'a [T],
     new: &'a [T],
     name: fn(&T) -> &str,

@@ -7,7 +7,9 @@ use komainu_config::document;
 use komainu_proto::domain::{Backend, Document, Group, HealthCheck, Scheduler, Service};
 use toml::{Table, Value};
 
-use super::tables::{group_table, parse_export, service_table, take_table, take_tables};
+use super::tables::{
+    group_table, parse_exported_toml, remove_toml_table, remove_toml_table_array, service_table,
+};
 
 /// A list that would be wider than this is written with one item per line.
 const MAX_LIST_WIDTH: usize = 80;
@@ -21,7 +23,7 @@ pub fn to_compact_toml(document: &Document) -> String {
 }
 
 /// Like [`to_compact_toml`], but writes the administrative states of backends as keys.
-pub fn to_compact_toml_with_states(document: &Document) -> String {
+pub fn to_compact_toml_with_admin_states(document: &Document) -> String {
     omit_defaults(document, document::to_toml(document))
 }
 
@@ -31,21 +33,21 @@ fn omit_defaults(document: &Document, full: String) -> String {
         return full;
     }
     let mut text: String = full.split_inclusive('\n').take_while(|line| line.starts_with('#')).collect();
-    let mut root = parse_export(&full);
+    let mut root = parse_exported_toml(&full);
 
     let group_defaults = group_table(&Group::default());
-    for mut group in take_tables(&mut root, "group") {
+    for mut group in remove_toml_table_array(&mut root, "group") {
         remove_defaults(&mut group, &group_defaults, &["name", "vips"]);
         write_table(&mut text, "[[group]]", &group);
     }
 
     let mut defaults = service_table(&Service { backends: vec![Backend::default()], ..Service::default() });
-    let health_defaults = take_table(&mut defaults, "health").unwrap_or_default();
-    let backend_defaults = take_tables(&mut defaults, "backend").pop().unwrap_or_default();
-    for (service, mut table) in document.services.iter().zip(take_tables(&mut root, "service")) {
-        let health = take_table(&mut table, "health");
-        let http = take_table(&mut table, service.mode.proxy_table());
-        let mut backends = take_tables(&mut table, "backend");
+    let health_defaults = remove_toml_table(&mut defaults, "health").unwrap_or_default();
+    let backend_defaults = remove_toml_table_array(&mut defaults, "backend").pop().unwrap_or_default();
+    for (service, mut table) in document.services.iter().zip(remove_toml_table_array(&mut root, "service")) {
+        let health = remove_toml_table(&mut table, "health");
+        let http = remove_toml_table(&mut table, service.mode.proxy_table());
+        let mut backends = remove_toml_table_array(&mut table, "backend");
 
         defaults.insert("scheduler".to_owned(), Scheduler::usual(service.mode).as_str().into());
         remove_defaults(&mut table, &defaults, &["name", "group", "vip", "port", "mode"]);
@@ -57,7 +59,7 @@ fn omit_defaults(document: &Document, full: String) -> String {
             write_long_list(&mut text, "backend", backends.into_iter().map(Value::Table));
         }
         if let Some(mut health) =
-            health.filter(|_| service.health != HealthCheck::default_for(service.protocol))
+            health.filter(|_| service.health != HealthCheck::default_for_protocol(service.protocol))
         {
             remove_defaults(&mut health, &health_defaults, &[]);
             // Always write the health check's type. Without it, the table would mean a TCP check

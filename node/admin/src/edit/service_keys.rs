@@ -211,7 +211,7 @@ fn apply_edit(table: &mut Table, service: &Service, edit: &KeyEdit) -> Result<()
         ("vips", None) => drop(table.entry("vip").or_insert(service.vip.to_string().into())),
         // A `health` table without a type would mean a TCP check even for a UDP service.
         ("health.type", None) => {
-            value = Some(HealthCheck::default_for(service.protocol).kind.as_str().into())
+            value = Some(HealthCheck::default_for_protocol(service.protocol).kind.as_str().into())
         }
         _ => {}
     }

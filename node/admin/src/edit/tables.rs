@@ -8,19 +8,19 @@ use komainu_proto::domain::{Document, Group, Service};
 use toml::{Table, Value};
 
 /// Parses the text of a full export.
-pub fn parse_export(text: &str) -> Table {
+pub fn parse_exported_toml(text: &str) -> Table {
     text.parse().expect("an exported configuration is valid TOML")
 }
 
 /// Removes the list of tables `[[key]]` from `parent` and returns it.
-pub fn take_tables(parent: &mut Table, key: &str) -> Vec<Table> {
+pub fn remove_toml_table_array(parent: &mut Table, key: &str) -> Vec<Table> {
     let Some(Value::Array(items)) = parent.remove(key) else { return Vec::new() };
     let as_table = |item| if let Value::Table(table) = item { Some(table) } else { None };
     items.into_iter().filter_map(as_table).collect()
 }
 
 /// Removes the table `[key]` from `parent` and returns it.
-pub fn take_table(parent: &mut Table, key: &str) -> Option<Table> {
+pub fn remove_toml_table(parent: &mut Table, key: &str) -> Option<Table> {
     if let Value::Table(table) = parent.remove(key)? { Some(table) } else { None }
 }
 
@@ -35,7 +35,9 @@ pub fn service_table(service: &Service) -> Table {
 }
 
 fn export_single_table(document: &Document, key: &str) -> Table {
-    take_tables(&mut parse_export(&document::to_toml(document)), key).pop().unwrap_or_default()
+    remove_toml_table_array(&mut parse_exported_toml(&document::to_toml(document)), key)
+        .pop()
+        .unwrap_or_default()
 }
 
 /// Removes the administrative states of a service's backends.

@@ -42,7 +42,11 @@ fn parse(text: &str) -> Document {
 }
 
 /// Edits a service. An argument without `=` unsets the key.
-fn edit(document: &Document, service: &str, arguments: &[&str]) -> Result<Document, EditError> {
+fn edit_service_with_args(
+    document: &Document,
+    service: &str,
+    arguments: &[&str],
+) -> Result<Document, EditError> {
     let to_edit = |argument: &&str| match argument.split_once('=') {
         Some((key, value)) => KeyEdit::Set { key: key.to_owned(), value: value.to_owned() },
         None => KeyEdit::Unset { key: (*argument).to_owned() },
@@ -50,7 +54,7 @@ fn edit(document: &Document, service: &str, arguments: &[&str]) -> Result<Docume
     edit_service(document, service, &arguments.iter().map(to_edit).collect::<Vec<_>>())
 }
 
-fn change_lines(old: &Document, new: &Document) -> Vec<String> {
+fn document_diff_lines(old: &Document, new: &Document) -> Vec<String> {
     diff_documents(old, new).iter().map(ToString::to_string).collect()
 }
 
@@ -73,7 +77,7 @@ fn compact_export_parses_back_to_the_same_configuration() {
         ("dns", &[&long_list]),
     ];
     for (service, arguments) in variants {
-        let document = edit(&site, service, arguments).unwrap();
+        let document = edit_service_with_args(&site, service, arguments).unwrap();
         assert_ne!(document, site);
         assert_eq!(parse(&to_compact_toml(&document)), document, "{arguments:?}");
     }
@@ -87,10 +91,10 @@ fn administrative_states_are_exported_only_on_request_and_are_not_changes() {
     drained.services[0].backends[0].admin = Some(AdminState::Draining);
     assert!(to_compact_toml(&drained).starts_with("# shop/be1 "));
     assert_eq!(parse(&to_compact_toml(&drained)), site);
-    assert_eq!(parse(&to_compact_toml_with_states(&drained)), drained);
+    assert_eq!(parse(&to_compact_toml_with_admin_states(&drained)), drained);
     assert_eq!(diff_documents(&site, &drained), []);
-    assert_eq!(edit(&drained, "shop", &[]).unwrap(), site);
-    let renamed = edit(&drained, "shop", &["name=store"]).unwrap();
+    assert_eq!(edit_service_with_args(&drained, "shop", &[]).unwrap(), site);
+    let renamed = edit_service_with_args(&drained, "shop", &["name=store"]).unwrap();
     assert_eq!(renamed.services[0].backends[0].admin, Some(AdminState::Draining));
 }
 
@@ -110,13 +114,16 @@ fn edits_change_only_the_named_keys() {
         ("http.users=admin:$6$salt$second", r#".http.users: ["admin"] -> ["admin"] (changed)"#),
         ("backend.be.2.weight", r#".backend "be.2".weight: 3 -> 1"#),
     ] {
-        let edited = edit(&site, "shop", &[argument]).unwrap();
-        assert_eq!(change_lines(&site, &edited), [format!("~ service \"shop\"{expected}")]);
+        let edited = edit_service_with_args(&site, "shop", &[argument]).unwrap();
+        assert_eq!(document_diff_lines(&site, &edited), [format!("~ service \"shop\"{expected}")]);
     }
     for arguments in [["health.rise=5"], ["health.type"], ["health"]] {
-        assert_eq!(edit(&site, "dns", &arguments).unwrap().services[1].health.kind, CheckType::Udp);
+        assert_eq!(
+            edit_service_with_args(&site, "dns", &arguments).unwrap().services[1].health.kind,
+            CheckType::Udp
+        );
     }
-    assert_eq!(edit(&site, "dns", &["http.tls", "vips"]).unwrap(), site);
+    assert_eq!(edit_service_with_args(&site, "dns", &["http.tls", "vips"]).unwrap(), site);
 }
 
 #[test]
@@ -125,7 +132,8 @@ fn every_listed_key_is_known_to_the_parser() {
     for key in service_key_names() {
         let mode: &[&str] = if key.starts_with("tcp.") { &["mode=tcp", "http"] } else { &[] };
         let accepts = |value: &&str| {
-            edit(&site, "shop", &[mode, &[format!("{key}={value}").as_str()]].concat()).is_ok()
+            edit_service_with_args(&site, "shop", &[mode, &[format!("{key}={value}").as_str()]].concat())
+                .is_ok()
         };
         let values = ["1", "true", "192.0.2.1", "udp", "http", "maglev", "gue", "keep", "hash", "h2"];
         assert!(values.iter().chain(&["verified", "modern", "primary"]).any(accepts), "{key}");
@@ -148,7 +156,7 @@ fn errors_name_the_key_and_suggest_a_similar_one() {
         ("shop", &["mode"], "mode: "),
         ("shpo", &["port=1"], r#"did you mean "shop"?"#),
     ] {
-        let message = edit(&site, service, arguments).unwrap_err().to_string();
+        let message = edit_service_with_args(&site, service, arguments).unwrap_err().to_string();
         assert!(message.contains(expected) && !message.contains("service["), "{arguments:?}: {message}");
         assert!(!message.contains("without quotes"), "{arguments:?}: {message}");
     }
@@ -157,7 +165,8 @@ fn errors_name_the_key_and_suggest_a_similar_one() {
 #[test]
 fn change_summary_names_services_and_keys_and_has_a_bounded_length() {
     let site = parse(SITE_TOML);
-    let mut new = edit(&site, "shop", &["health.path=/fail", "http.hosts=a.example.com"]).unwrap();
+    let mut new =
+        edit_service_with_args(&site, "shop", &["health.path=/fail", "http.hosts=a.example.com"]).unwrap();
     new.services[0].backends.pop();
     new.services.pop();
     let found = diff_documents(&site, &new);
@@ -183,8 +192,12 @@ fn change_summary_names_services_and_keys_and_has_a_bounded_length() {
 
 #[test]
 fn health_check_and_tls_settings_are_described_on_one_line() {
-    let site =
-        edit(&parse(SITE_TOML), "shop", &["health.interval_ms=1500", "http.redirect_from=80"]).unwrap();
+    let site = edit_service_with_args(
+        &parse(SITE_TOML),
+        "shop",
+        &["health.interval_ms=1500", "http.redirect_from=80"],
+    )
+    .unwrap();
     let shop = &site.services[0];
     assert_eq!(
         describe_check(&shop.health),
@@ -195,19 +208,23 @@ fn health_check_and_tls_settings_are_described_on_one_line() {
 
 #[test]
 fn diff_names_the_changed_keys_of_a_tcp_mode_service() {
-    let old = edit(&parse(SITE_TOML), "shop", &["mode=tcp", "http", "tcp.retries=1"]).unwrap();
-    let new = edit(&old, "shop", &["tcp.retries=2"]).unwrap();
-    assert_eq!(change_lines(&old, &new), [r#"~ service "shop".tcp.retries: 1 -> 2"#]);
+    let old =
+        edit_service_with_args(&parse(SITE_TOML), "shop", &["mode=tcp", "http", "tcp.retries=1"]).unwrap();
+    let new = edit_service_with_args(&old, "shop", &["tcp.retries=2"]).unwrap();
+    assert_eq!(document_diff_lines(&old, &new), [r#"~ service "shop".tcp.retries: 1 -> 2"#]);
 }
 
 #[test]
 fn changes_hide_the_password_of_a_health_check() {
     let site = parse(SITE_TOML);
-    let first = edit(&site, "shop", &["health.password=first"]).unwrap();
-    let second = edit(&site, "shop", &["health.password=second"]).unwrap();
-    assert_eq!(change_lines(&site, &first), [r#"~ service "shop".health.password: not set -> (hidden)"#]);
+    let first = edit_service_with_args(&site, "shop", &["health.password=first"]).unwrap();
+    let second = edit_service_with_args(&site, "shop", &["health.password=second"]).unwrap();
     assert_eq!(
-        change_lines(&first, &second),
+        document_diff_lines(&site, &first),
+        [r#"~ service "shop".health.password: not set -> (hidden)"#]
+    );
+    assert_eq!(
+        document_diff_lines(&first, &second),
         [r#"~ service "shop".health.password: (hidden) -> (hidden) (changed)"#]
     );
 }

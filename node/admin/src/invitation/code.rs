@@ -22,13 +22,13 @@ static CROCKFORD_BASE32: LazyLock<Encoding> = LazyLock::new(|| {
     specification.translate.to.push_str("011");
     specification.encoding().expect("the Base32 alphabet has 32 distinct symbols")
 });
-const VERSION: u8 = 1;
+const JOIN_CODE_FORMAT_VERSION: u8 = 1;
 /// The flag in the first byte that marks an IPv6 address.
 const IPV6_FLAG: u8 = 0x80;
 /// The length of the one-time key in bytes.
 pub const KEY_LEN: usize = 16;
 /// The number of symbols between two dashes.
-const SYMBOLS_PER_GROUP: usize = 6;
+const SYMBOLS_BETWEEN_DASHES: usize = 6;
 /// The maximum length of a typed join code. It allows for an IPv6 code with a space after every
 /// symbol.
 const MAX_INPUT_LEN: usize = 256;
@@ -55,7 +55,7 @@ impl fmt::Debug for JoinCode {
 
 impl JoinCode {
     /// Returns the key that encrypts the join request and its response.
-    pub fn key(&self) -> ClusterKey {
+    pub fn encryption_key(&self) -> ClusterKey {
         // ChaCha expands 128-bit keys in the same way.
         let mut key = [0; 2 * KEY_LEN];
         key[..KEY_LEN].copy_from_slice(&self.secret);
@@ -69,11 +69,11 @@ impl fmt::Display for JoinCode {
         let mut bytes = Vec::new();
         match self.inviter_address.ip() {
             IpAddr::V4(ip) => {
-                bytes.push(VERSION);
+                bytes.push(JOIN_CODE_FORMAT_VERSION);
                 bytes.extend(ip.octets());
             }
             IpAddr::V6(ip) => {
-                bytes.push(VERSION | IPV6_FLAG);
+                bytes.push(JOIN_CODE_FORMAT_VERSION | IPV6_FLAG);
                 bytes.extend(ip.octets());
             }
         }
@@ -85,7 +85,7 @@ impl fmt::Display for JoinCode {
         let text = CROCKFORD_BASE32.encode(&bytes);
         let groups: Vec<&str> = text
             .as_bytes()
-            .chunks(SYMBOLS_PER_GROUP)
+            .chunks(SYMBOLS_BETWEEN_DASHES)
             .map(|g| std::str::from_utf8(g).expect("ASCII"))
             .collect();
         f.write_str(&groups.join("-"))
@@ -103,7 +103,7 @@ impl FromStr for JoinCode {
         if checksum(body) != *sum {
             return Err(INVALID_CODE_MESSAGE);
         }
-        if first & !IPV6_FLAG != VERSION {
+        if first & !IPV6_FLAG != JOIN_CODE_FORMAT_VERSION {
             return Err(
                 "the join code was created by a newer version of Komainu; install the same version here first",
             );
@@ -143,7 +143,7 @@ fn decode(text: &str) -> Option<Vec<u8>> {
 mod tests {
     use super::*;
 
-    fn code(inviter: &str) -> JoinCode {
+    fn test_join_code(inviter: &str) -> JoinCode {
         JoinCode {
             inviter_address: inviter.parse().unwrap(),
             node_id: NodeId(65535),
@@ -154,7 +154,7 @@ mod tests {
     #[test]
     fn parsing_tolerates_case_spacing_and_similar_letters() {
         for address in ["192.0.2.1:7800", "[2001:db8::1]:65535"] {
-            let code = code(address);
+            let code = test_join_code(address);
             let text = code.to_string();
             for copied in [
                 text.clone(),
@@ -166,7 +166,7 @@ mod tests {
                 assert_eq!(copied.parse(), Ok(code), "{copied}");
             }
         }
-        assert_eq!(code("192.0.2.1:7800").to_string().replace('-', "").len(), 44);
+        assert_eq!(test_join_code("192.0.2.1:7800").to_string().replace('-', "").len(), 44);
     }
 
     #[test]
@@ -178,14 +178,14 @@ mod tests {
                 "G4G023-DR0000-000000-000000-000ZZZ-ZZZWR3-2CHK6G-TKCDSR-75GP4R-V4CNK1-6BG",
             ),
         ] {
-            assert_eq!(code(address).to_string(), text);
-            assert_eq!(text.parse(), Ok(code(address)));
+            assert_eq!(test_join_code(address).to_string(), text);
+            assert_eq!(text.parse(), Ok(test_join_code(address)));
         }
     }
 
     #[test]
     fn join_code_with_a_wrong_character_is_rejected() {
-        let text = code("192.0.2.1:7800").to_string();
+        let text = test_join_code("192.0.2.1:7800").to_string();
         for at in 0..text.len() {
             for other in ["7", "X", ""] {
                 let mut wrong = text.clone();

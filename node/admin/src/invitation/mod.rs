@@ -13,14 +13,14 @@ use std::time::{Duration, Instant};
 
 use komainu_cluster::api::NodeIdentity;
 use komainu_cluster::encryption::{ClusterKey, MessageCipher, MessageKind};
-use komainu_cluster::shell::{ClusterHandle, ClusterView, wall_ms};
+use komainu_cluster::shell::{ClusterHandle, ClusterView, unix_time_ms};
 use komainu_cluster::timing::Timing;
 use komainu_config::NodeConfig;
 use komainu_config::node::is_node_name;
 use komainu_proto::cluster::invitation_server::Invitation;
 use komainu_proto::cluster::{AcceptRequest, AcceptResponse, NodeRecord, Sealed};
 use komainu_proto::domain::{NodeId, Role};
-use komainu_view::node_names::former_name;
+use komainu_view::node_names::former_member_name;
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 use tracing::{info, warn};
@@ -39,7 +39,7 @@ pub const ASSOCIATED_DATA: &[u8] = b"invitation";
 
 /// The join codes that this node has created.
 pub struct Invitations {
-    config: NodeConfig,
+    node_config: NodeConfig,
     cluster: OnceLock<ClusterHandle>,
     pending: Mutex<Vec<PendingInvitation>>,
 }
@@ -49,7 +49,7 @@ struct PendingInvitation {
     code: JoinCode,
     role: Role,
     /// The node's cluster address, or `None` if the joining machine chooses it.
-    address: Option<SocketAddr>,
+    joining_node_address: Option<SocketAddr>,
     /// The admin who requested the join code.
     requested_by: String,
     expires_at: Instant,
@@ -63,7 +63,7 @@ pub struct CreatedJoinCode {
     /// The join code as the operator copies it.
     pub code: String,
     /// The address of the machine that may join. It is empty if the machine chooses its address.
-    pub address: String,
+    pub joining_node_address: String,
     /// The name of the unreachable member that the code can replace. It is empty if the node is not
     /// a member yet.
     pub replaced_member: String,
@@ -74,7 +74,7 @@ pub struct CreatedJoinCode {
 impl Invitations {
     /// Creates an empty list of join codes.
     pub fn new(config: NodeConfig) -> Arc<Self> {
-        Arc::new(Invitations { config, cluster: OnceLock::new(), pending: Mutex::default() })
+        Arc::new(Invitations { node_config: config, cluster: OnceLock::new(), pending: Mutex::default() })
     }
 
     /// Sets the handle of the running cluster layer. Until it is set, joining machines are asked to
@@ -89,13 +89,16 @@ impl Invitations {
     /// # Errors
     /// Returns the reason why the node cannot join, and what to do.
     pub fn create_code(&self, id: NodeId, role: Role, who: &str) -> Result<CreatedJoinCode, String> {
-        let network = self.config.cluster.as_ref().filter(|c| c.secret_file.is_some()).ok_or(
+        let network = self.node_config.cluster.as_ref().filter(|c| c.secret_file.is_some()).ok_or(
             "this node is not part of a cluster; add a [cluster] section with secret_file to its node file, \
              then restart the node and try again",
         )?;
-        let view =
-            self.cluster.get().ok_or("this node is still starting; try again in a moment")?.current_view();
-        if view.leader.is_none() && view.pair_status.unreachable_for.is_some() {
+        let view = self
+            .cluster
+            .get()
+            .ok_or("this node is still starting; try again in a moment")?
+            .current_cluster_view();
+        if view.leader.is_none() && view.pair_status.peer_unreachable_duration.is_some() {
             return Err("adding a node needs a quorum, but no other voter is reachable. Start one of the \
                 other nodes. If they are all permanently lost, run `komainu node force` first"
                 .to_owned());
@@ -119,7 +122,7 @@ impl Invitations {
         let code = JoinCode { inviter_address: network.listen, node_id: id, secret };
         let replaces =
             member.filter(|m| m.raft_id.is_some()).map(|m| m.node.name.clone()).unwrap_or_default();
-        let mut live = self.lock();
+        let mut live = self.lock_pending_invitations();
         live.retain(|l| l.code.node_id != id && l.expires_at > Instant::now());
         if live.len() >= MAX_JOIN_CODES {
             live.remove(0);
@@ -128,28 +131,33 @@ impl Invitations {
         live.push(PendingInvitation {
             code,
             role,
-            address,
+            joining_node_address: address,
             requested_by: who,
             expires_at: until,
             bound_node_name: None,
         });
         let address = address.map(|address| address.to_string()).unwrap_or_default();
-        Ok(CreatedJoinCode { code: code.to_string(), address, replaced_member: replaces, role })
+        Ok(CreatedJoinCode {
+            code: code.to_string(),
+            joining_node_address: address,
+            replaced_member: replaces,
+            role,
+        })
     }
 
     /// Returns the role that node `id` has in the cluster, or else in this node's file.
-    pub fn known_role(&self, id: NodeId) -> Option<Role> {
-        let view = self.cluster.get()?.current_view();
+    pub fn existing_node_role(&self, id: NodeId) -> Option<Role> {
+        let view = self.cluster.get()?.current_cluster_view();
         // Ignore peers that are not members and have never sent a heartbeat, because the cluster
         // view has only a placeholder role for them.
         let seen = view
             .members
             .iter()
             .find(|m| m.node.id == id && (m.raft_id.is_some() || m.since_last_heartbeat.is_some()));
-        seen.map(|m| m.node.role).or_else(|| self.config.peers().iter().find(|peer| peer.id == id)?.role)
+        seen.map(|m| m.node.role).or_else(|| self.node_config.peers().iter().find(|peer| peer.id == id)?.role)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<PendingInvitation>> {
+    fn lock_pending_invitations(&self) -> MutexGuard<'_, Vec<PendingInvitation>> {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -161,11 +169,14 @@ impl Invitations {
         request: &AcceptRequest,
     ) -> Result<NodeIdentity, String> {
         let cluster = self.cluster.get().ok_or("the inviting node is still starting; try again")?;
-        let view =
-            if request.replace { replace::view_with_leader(cluster).await } else { cluster.current_view() };
-        let address = match live.address {
+        let view = if request.replace {
+            replace::wait_for_view_with_leader(cluster).await
+        } else {
+            cluster.current_cluster_view()
+        };
+        let address = match live.joining_node_address {
             Some(address) => address,
-            None => proposed_address(live.code.node_id, request, &view)?,
+            None => joining_node_address(live.code.node_id, request, &view)?,
         };
         let invited = replace::invited_identity(live.code.node_id, live.role, address);
         if !request.replace {
@@ -173,7 +184,7 @@ impl Invitations {
             let node = NodeIdentity { name: request.name.clone(), ..invited };
             if !request.dry_run {
                 self.bind_code_to_node_name(&live.code, &request.name)?;
-                if live.address.is_none() {
+                if live.joining_node_address.is_none() {
                     replace::allow_join(cluster, node.clone(), &live.requested_by).await?;
                 }
             }
@@ -189,7 +200,7 @@ impl Invitations {
 
     /// Binds a join code to a node name, so that no machine with another name can use it.
     fn bind_code_to_node_name(&self, code: &JoinCode, name: &str) -> Result<(), String> {
-        let mut all = self.lock();
+        let mut all = self.lock_pending_invitations();
         let Some(live) = all.iter_mut().find(|l| l.code == *code) else { return Ok(()) };
         match live.bound_node_name.get_or_insert_with(|| name.to_owned()) {
             used if used == name => Ok(()),
@@ -202,10 +213,10 @@ impl Invitations {
 
     fn build_accept_response(&self, node: &NodeIdentity, replaces: bool) -> AcceptResponse {
         let refused = |refused: String| AcceptResponse { refused, ..AcceptResponse::default() };
-        let Some(view) = self.cluster.get().map(ClusterHandle::current_view) else {
+        let Some(view) = self.cluster.get().map(ClusterHandle::current_cluster_view) else {
             return refused("the inviting node is still starting; try again".to_owned());
         };
-        let secret = self.config.cluster.as_ref().and_then(|c| c.secret_file.as_deref());
+        let secret = self.node_config.cluster.as_ref().and_then(|c| c.secret_file.as_deref());
         let secret = match secret.map(ClusterKey::load) {
             Some(Ok(key)) => key.to_text(),
             Some(Err(error)) => {
@@ -214,7 +225,7 @@ impl Invitations {
             None => return refused("the inviting node has no secret_file".to_owned()),
         };
         // Only a CA that Komainu created can be passed on to the new node.
-        let files = self.config.admin.as_ref().and_then(|admin| admin.client_ca_file.parent());
+        let files = self.node_config.admin.as_ref().and_then(|admin| admin.client_ca_file.parent());
         let authority = files.and_then(|dir| CertificateAuthority::load(dir).ok().flatten());
         let (authority_certificate, authority_key) = authority
             .map(|a| (a.certificate_and_key.certificate, a.certificate_and_key.key))
@@ -223,7 +234,7 @@ impl Invitations {
         // The peers include neither the new node nor the node that it replaces.
         let others = others.filter(|other| other.id != node.id && other.address != node.address);
         let with_known_role = |peer: &NodeIdentity| NodeIdentity {
-            role: self.known_role(peer.id).unwrap_or(peer.role),
+            role: self.existing_node_role(peer.id).unwrap_or(peer.role),
             ..peer.clone()
         };
         AcceptResponse {
@@ -231,10 +242,15 @@ impl Invitations {
             secret,
             node: Some(to_node_record(node)),
             peers: others.map(with_known_role).map(|node| to_node_record(&node)).collect(),
-            pair: self.config.cluster.as_ref().map(|c| c.two_node_policy.to_string()).unwrap_or_default(),
-            timing: timing_table(self.config.timing),
+            pair: self
+                .node_config
+                .cluster
+                .as_ref()
+                .map(|c| c.two_node_policy.to_string())
+                .unwrap_or_default(),
+            timing: timing_toml_section(self.node_config.failover_timing),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            wall_ms: wall_ms().cast_signed(),
+            wall_ms: unix_time_ms().cast_signed(),
             authority_certificate,
             authority_key,
             replaces,
@@ -252,7 +268,7 @@ fn to_node_record(node: &NodeIdentity) -> NodeRecord {
 }
 
 /// Returns the `[timing]` table for a node file, or an empty string for the default timing.
-pub fn timing_table(timing: Timing) -> String {
+pub fn timing_toml_section(timing: Timing) -> String {
     if timing == Timing::default() {
         return String::new();
     }
@@ -260,10 +276,10 @@ pub fn timing_table(timing: Timing) -> String {
         "# The same on every node.\n[timing]\nbeat_ms = {}\nlease_ms = {}\nelection_ms = [{}, {}]\ngrace_ms = {}\ndrift_ppm = {}\n",
         timing.heartbeat_interval.as_millis(),
         timing.lease_duration.as_millis(),
-        timing.election_min.as_millis(),
-        timing.election_max.as_millis(),
-        timing.handover_grace.as_millis(),
-        timing.drift_ppm
+        timing.min_election_timeout.as_millis(),
+        timing.max_election_timeout.as_millis(),
+        timing.handover_grace_period.as_millis(),
+        timing.max_clock_drift_ppm
     )
 }
 
@@ -278,7 +294,7 @@ fn check_unused_id(id: NodeId, view: &ClusterView) -> Result<(), String> {
     if id.0 == 0 || id.0 > u64::from(u16::MAX) {
         return Err(format!("invalid node ID {}; expected a number from 1 to 65535", id.0));
     }
-    match former_name(&view.state, id) {
+    match former_member_name(&view.state, id) {
         Some(former) => Err(format!(
             "node ID {} belonged to the removed node {former}, and that node might come back online; give \
              the new machine an ID that no node has had",
@@ -289,7 +305,11 @@ fn check_unused_id(id: NodeId, view: &ClusterView) -> Result<(), String> {
 }
 
 /// Returns the cluster address that the joining machine proposes for node `id`.
-fn proposed_address(id: NodeId, request: &AcceptRequest, view: &ClusterView) -> Result<SocketAddr, String> {
+fn joining_node_address(
+    id: NodeId,
+    request: &AcceptRequest,
+    view: &ClusterView,
+) -> Result<SocketAddr, String> {
     let is_unicast = |at: &SocketAddr| !at.ip().is_unspecified() && !at.ip().is_multicast() && at.port() != 0;
     let Some(address) = request.address.parse::<SocketAddr>().ok().filter(is_unicast) else {
         return Err(format!(
@@ -340,12 +360,12 @@ impl Invitation for JoinService {
         let unknown = || Status::unauthenticated("no such join code");
         let sealed = request.into_inner().data;
         let live: Vec<PendingInvitation> = {
-            let mut all = self.0.lock();
+            let mut all = self.0.lock_pending_invitations();
             all.retain(|l| l.expires_at > Instant::now());
             all.clone()
         };
         let found = live.iter().find_map(|live| {
-            let cipher = MessageCipher::new(&live.code.key()).ok()?;
+            let cipher = MessageCipher::new(&live.code.encryption_key()).ok()?;
             let plain = cipher.decrypt(MessageKind::Request, ASSOCIATED_DATA, &sealed).ok()?.plaintext;
             Some((live, cipher, AcceptRequest::decode(plain.as_slice()).ok()?))
         });

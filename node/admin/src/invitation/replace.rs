@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use komainu_cluster::api::NodeIdentity;
 use komainu_cluster::shell::{ClusterHandle, ClusterView, ProposeError};
 use komainu_proto::domain::{NodeId, Role};
-use komainu_view::node_names::{former_name, next_node_id};
+use komainu_view::node_names::{former_member_name, next_node_id};
 
 /// How long to wait for a committed change to appear in this node's view.
-const VIEW_TIMEOUT: Duration = Duration::from_secs(5);
+const CLUSTER_VIEW_UPDATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval at which this node checks whether a Raft leader has been elected.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -25,12 +25,12 @@ pub(super) struct Replacement {
     pub(super) new_node: NodeIdentity,
 }
 
-/// Returns this node's view, after waiting up to [`VIEW_TIMEOUT`] for a leader. If the failed node
+/// Returns this node's view, after waiting up to [`CLUSTER_VIEW_UPDATE_TIMEOUT`] for a leader. If the failed node
 /// was the leader, an election is in progress.
-pub(super) async fn view_with_leader(cluster: &ClusterHandle) -> ClusterView {
-    let until = Instant::now() + VIEW_TIMEOUT;
+pub(super) async fn wait_for_view_with_leader(cluster: &ClusterHandle) -> ClusterView {
+    let until = Instant::now() + CLUSTER_VIEW_UPDATE_TIMEOUT;
     loop {
-        let view = cluster.current_view();
+        let view = cluster.current_cluster_view();
         if view.leader.is_some() || Instant::now() >= until {
             return view;
         }
@@ -79,7 +79,7 @@ pub(super) fn plan_replacement(
     if let Some(joining) = state.joining.iter().find(|j| j.node.name == name) {
         return Ok(Replacement { failed_node: None, new_node: joining.node.clone() });
     }
-    if former_name(state, invited.id).as_deref() == Some(name) {
+    if former_member_name(state, invited.id).as_deref() == Some(name) {
         let node = NodeIdentity { id: id()?, name: name.to_owned(), ..invited.clone() };
         return Ok(Replacement { failed_node: None, new_node: node });
     }
@@ -96,11 +96,11 @@ pub(super) async fn replace_node(
     place: &Replacement,
     who: &str,
 ) -> Result<(), String> {
-    let mut view = cluster.view();
+    let mut view = cluster.cluster_view_watch();
     if let Some(dead) = place.failed_node {
         cluster.leave(dead, who).await.map_err(|error| format!("failed to remove the old node: {error}"))?;
         let gone = view.wait_for(|view| view.state.member(dead).is_none());
-        let gone = tokio::time::timeout(VIEW_TIMEOUT, gone).await;
+        let gone = tokio::time::timeout(CLUSTER_VIEW_UPDATE_TIMEOUT, gone).await;
         gone.map_err(|_| "the old node is being removed; run the same command again in a moment".to_owned())?
             .map_err(|_| "the inviting node is stopping".to_owned())?;
     }
@@ -112,7 +112,7 @@ pub(super) async fn replace_node(
 /// # Errors
 /// Returns a message if the cluster rejects the node or has no quorum.
 pub(super) async fn allow_join(cluster: &ClusterHandle, node: NodeIdentity, who: &str) -> Result<(), String> {
-    let mut view = cluster.view();
+    let mut view = cluster.cluster_view_watch();
     let known = |view: &ClusterView| {
         view.state
             .joining
@@ -125,7 +125,7 @@ pub(super) async fn allow_join(cluster: &ClusterHandle, node: NodeIdentity, who:
     // So wait only until the request is replicated.
     let (cluster_handle, wanted, who) = (cluster.clone(), node.clone(), who.to_owned());
     let mut join = tokio::spawn(async move { cluster_handle.join(wanted, &who).await });
-    let seen = tokio::time::timeout(VIEW_TIMEOUT, view.wait_for(|view| known(view)));
+    let seen = tokio::time::timeout(CLUSTER_VIEW_UPDATE_TIMEOUT, view.wait_for(|view| known(view)));
     tokio::select! {
         seen = seen => match seen {
             Ok(Ok(_)) => Ok(()),

@@ -5,11 +5,12 @@ use komainu_cluster::state::ServiceState;
 use komainu_proto::domain::Role;
 
 use super::family::{MetricDefinition, MetricFamily, add_family, bool_value};
-use super::snapshot::Snapshot;
+use super::snapshot::MetricsSnapshot;
 
-pub(super) fn add_metrics(snapshot: &Snapshot, into: &mut Vec<MetricFamily>) {
-    let state = &snapshot.view.state;
-    let balancers = snapshot.view.members.iter().map(|m| &m.node).filter(|node| node.role == Role::Balancer);
+pub(super) fn add_metrics(snapshot: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
+    let state = &snapshot.cluster_view.state;
+    let balancers =
+        snapshot.cluster_view.members.iter().map(|m| &m.node).filter(|node| node.role == Role::Balancer);
     let drained =
         balancers.map(|node| (vec![node.name.clone()], bool_value(state.drained.contains(&node.id))));
     let help = "1 if an operator has drained the balancer.";
@@ -17,7 +18,7 @@ pub(super) fn add_metrics(snapshot: &Snapshot, into: &mut Vec<MetricFamily>) {
 
     let labels = |service: &ServiceState| vec![service.config.name.clone()];
     let with_key =
-        || state.grouped_services().filter_map(|vips| Some((vips, vips[0].config.expected_backends?)));
+        || state.services_with_all_vips().filter_map(|vips| Some((vips, vips[0].config.expected_backends?)));
     let expected = with_key().map(|(vips, expected)| (labels(&vips[0]), f64::from(expected)));
     let help = "The number of backends that must be up. Absent without expected_backends.";
     add_family(
@@ -26,7 +27,7 @@ pub(super) fn add_metrics(snapshot: &Snapshot, into: &mut Vec<MetricFamily>) {
         into,
     );
     let missing = with_key().map(|(vips, _)| {
-        (labels(&vips[0]), f64::from(vips.iter().map(|s| s.missing_backends()).max().unwrap_or(0)))
+        (labels(&vips[0]), f64::from(vips.iter().map(|s| s.missing_backend_count()).max().unwrap_or(0)))
     });
     let help = "The number of additional backends that must come up for the service to reach \
         expected_backends.";
@@ -36,7 +37,8 @@ pub(super) fn add_metrics(snapshot: &Snapshot, into: &mut Vec<MetricFamily>) {
         into,
     );
 
-    let services = state.grouped_services().map(|vips| &vips[0]).filter(|service| service.is_active_backup());
+    let services =
+        state.services_with_all_vips().map(|vips| &vips[0]).filter(|service| service.is_active_backup());
     let active = services.flat_map(|service| {
         let active = service.active_backend().map(|backend| backend.id);
         service.configured_backends().map(move |backend| {

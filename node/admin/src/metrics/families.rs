@@ -1,4 +1,4 @@
-//! Defines the metrics and reads their values from a [`Snapshot`].
+//! Defines the metrics and reads their values from a [`MetricsSnapshot`].
 
 use std::collections::HashMap;
 
@@ -10,12 +10,12 @@ use prometheus_client::registry::Unit;
 
 use super::family::{MetricDefinition, MetricFamily, add_family, bool_value, unlabelled_sample};
 use super::flow_sync;
-use super::snapshot::Snapshot;
+use super::snapshot::MetricsSnapshot;
 use crate::api::ownership;
 
 /// Returns every metric with its samples. A metric that has no value in the snapshot has no
 /// samples.
-pub(super) fn all_metrics(s: &Snapshot) -> Vec<MetricFamily> {
+pub(super) fn all_metrics(s: &MetricsSnapshot) -> Vec<MetricFamily> {
     let mut families = Vec::new();
     add_node_metrics(s, &mut families);
     add_cluster_metrics(s, &mut families);
@@ -24,14 +24,14 @@ pub(super) fn all_metrics(s: &Snapshot) -> Vec<MetricFamily> {
     add_backend_metrics(s, &mut families);
     add_data_path_metrics(s, &mut families);
     let sharing = s.data_path.as_ref().and_then(|d| d.flow_sync.as_ref());
-    flow_sync::add_metrics(sharing, &s.view.members, &mut families);
+    flow_sync::add_metrics(sharing, &s.cluster_view.members, &mut families);
     super::http::add_metrics(s, &mut families);
     super::expected_state::add_metrics(s, &mut families);
     add_health_check_metrics(s, &mut families);
     families
 }
 
-fn add_node_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
+fn add_node_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
     let build = MetricDefinition::gauge(
         "komainu_build_info",
         &["version"],
@@ -44,13 +44,13 @@ fn add_node_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
         "Always 1. The labels hold the name, role and data path of this node.",
     );
     let (lane, mode) = s.data_path.as_ref().map_or(("", ""), |d| (d.kind, d.attach_mode.as_str()));
-    let node = &s.view.node;
+    let node = &s.cluster_view.node;
     let labels = vec![node.name.clone(), node.role.to_string(), lane.to_owned(), mode.to_owned()];
     add_family(info, [(labels, 1.0)], into);
     let uptime = MetricDefinition::gauge("komainu_uptime", &[], "Time since the daemon was started.")
         .with_unit(Unit::Seconds);
     add_family(uptime, unlabelled_sample(s.uptime.as_secs_f64()), into);
-    let stalls = s.view.stalls;
+    let stalls = s.cluster_view.heartbeat_stall_stats;
     let times = MetricDefinition::counter(
         "komainu_held_up",
         &[],
@@ -59,7 +59,11 @@ fn add_node_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
     add_family(times, unlabelled_sample(stalls.count as f64), into);
     let longest =
         MetricDefinition::gauge("komainu_held_up_longest", &[], "Duration of the machine's longest stall.");
-    add_family(longest.with_unit(Unit::Seconds), unlabelled_sample(stalls.longest.as_secs_f64()), into);
+    add_family(
+        longest.with_unit(Unit::Seconds),
+        unlabelled_sample(stalls.longest_duration.as_secs_f64()),
+        into,
+    );
     let help = "Log lines dropped because the log was not read fast enough.";
     add_family(
         MetricDefinition::counter("komainu_log_lines_dropped", &[], help),
@@ -73,13 +77,15 @@ fn add_node_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
     );
     add_family(
         fit,
-        unlabelled_sample(bool_value(s.is_eligible)).into_iter().filter(|_| node.role == Role::Balancer),
+        unlabelled_sample(bool_value(s.is_eligible_to_own_vips))
+            .into_iter()
+            .filter(|_| node.role == Role::Balancer),
         into,
     );
 }
 
-fn add_cluster_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
-    let view = &s.view;
+fn add_cluster_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
+    let view = &s.cluster_view;
     let mut gauge = |name, help, value| {
         add_family(MetricDefinition::gauge(name, &[], help), unlabelled_sample(value), into)
     };
@@ -101,8 +107,12 @@ fn add_cluster_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
         view.state.index as f64,
     );
     gauge("komainu_document_revision", "Revision of the cluster configuration.", view.state.revision as f64);
-    gauge("komainu_solo", "1 if this node is in standalone mode, in which it runs without its \
-        peer.", bool_value(view.standalone));
+    gauge(
+        "komainu_solo",
+        "1 if this node is in standalone mode, in which it runs without its \
+        peer.",
+        bool_value(view.is_standalone_mode),
+    );
     let others = || view.members.iter().filter(|m| m.node.id != view.node.id);
     let alive =
         MetricDefinition::gauge("komainu_member_alive", &["node"], "1 if heartbeats arrive from the node.");
@@ -118,9 +128,9 @@ fn add_cluster_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
     add_family(since, ages, into);
 }
 
-fn add_group_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
-    let state = &s.view.state;
-    let name_of = |node: NodeId| match s.view.members.iter().find(|m| m.node.id == node) {
+fn add_group_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
+    let state = &s.cluster_view.state;
+    let name_of = |node: NodeId| match s.cluster_view.members.iter().find(|m| m.node.id == node) {
         Some(member) => member.node.name.clone(),
         None => node.0.to_string(),
     };
@@ -130,7 +140,10 @@ fn add_group_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
         "1 for the node that owns the VIP group.",
     );
     let owners = state.groups.iter().filter_map(|g| {
-        Some((vec![g.config.name.clone(), name_of(ownership::effective_owner(g, &s.view, None)?)], 1.0))
+        Some((
+            vec![g.config.name.clone(), name_of(ownership::effective_owner(g, &s.cluster_view, None)?)],
+            1.0,
+        ))
     });
     add_family(owner, owners, into);
     let active = MetricDefinition::gauge(
@@ -139,7 +152,8 @@ fn add_group_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
         "1 for each balancer that forwards for a VIP group with `all_active`.",
     );
     let shared = state.groups.iter().filter(|g| g.config.all_active);
-    let forwarding = shared.flat_map(|g| s.view.forwarding_nodes(g).into_iter().map(move |node| (g, node)));
+    let forwarding =
+        shared.flat_map(|g| s.cluster_view.forwarding_nodes(g).into_iter().map(move |node| (g, node)));
     add_family(active, forwarding.map(|(g, node)| (vec![g.config.name.clone(), name_of(node)], 1.0)), into);
     let epoch = MetricDefinition::gauge(
         "komainu_group_epoch",
@@ -152,8 +166,10 @@ fn add_group_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
         &["group"],
         "1 if the VIP group delivers traffic to local programs on the node that owns the group.",
     );
-    let groups =
-        state.groups.iter().map(|g| (vec![g.config.name.clone()], bool_value(g.config.delivers_locally())));
+    let groups = state
+        .groups
+        .iter()
+        .map(|g| (vec![g.config.name.clone()], bool_value(g.config.delivers_to_host_stack())));
     add_family(local, groups, into);
     let tracked = MetricDefinition::gauge(
         "komainu_tracked_check_up",
@@ -173,8 +189,13 @@ fn add_group_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
         "Remaining time of this node's lease on the VIP group, or 0 if it holds no lease.",
     )
     .with_unit(Unit::Seconds);
-    let own: HashMap<_, _> =
-        s.view.leases.iter().filter(|l| l.node == s.view.node.id).map(|l| (l.group, l.time_left)).collect();
+    let own: HashMap<_, _> = s
+        .cluster_view
+        .leases
+        .iter()
+        .filter(|l| l.node == s.cluster_view.node.id)
+        .map(|l| (l.group, l.time_left))
+        .collect();
     let left = state.groups.iter().map(|g| {
         let left = own.get(&g.id).copied().unwrap_or_default();
         (vec![g.config.name.clone()], left.as_secs_f64())
@@ -187,7 +208,7 @@ fn add_group_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
     );
     add_family(
         here,
-        s.address_moves.iter().map(|m| (vec![m.owned_group.name.clone()], bool_value(m.is_confirmed))),
+        s.vip_move_progress.iter().map(|m| (vec![m.owned_group.name.clone()], bool_value(m.is_confirmed))),
         into,
     );
 }
@@ -212,9 +233,9 @@ fn merge_by_labels(
     all
 }
 
-fn add_backend_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
-    const LABELS: &[&str] = &["service", "backend"];
-    let services = &s.view.state.services;
+fn add_backend_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
+    const BACKEND_METRIC_LABELS: &[&str] = &["service", "backend"];
+    let services = &s.cluster_view.state.services;
     let each = |join: fn(f64, f64) -> f64, value: &dyn Fn(&ServiceState, &BackendState) -> f64| {
         let all = services.iter().flat_map(|s| s.configured_backends().map(move |b| (s, b)));
         merge_by_labels(
@@ -224,17 +245,21 @@ fn add_backend_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
     };
     let up = MetricDefinition::gauge(
         "komainu_backend_up",
-        LABELS,
+        BACKEND_METRIC_LABELS,
         "1 if the cluster considers the backend healthy.",
     );
     add_family(up, each(f64::min, &|s, b| bool_value(s.health(b) == Health::Up)), into);
     let weight = MetricDefinition::gauge(
         "komainu_backend_weight",
-        LABELS,
+        BACKEND_METRIC_LABELS,
         "Effective weight of the backend. The weight is reduced during slow start. It is 0 for a backend \
          that is draining, disabled or not up, and for a backup backend that is not in use.",
     );
-    add_family(weight, each(f64::min, &|s, b| f64::from(s.weight(b)) / f64::from(s.weight_unit())), into);
+    add_family(
+        weight,
+        each(f64::min, &|s, b| f64::from(s.weight(b)) / f64::from(s.weight_scale_factor())),
+        into,
+    );
     let on_backups = MetricDefinition::gauge(
         "komainu_service_on_backups",
         &["service"],
@@ -250,7 +275,7 @@ fn add_backend_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
     );
     let names: HashMap<_, _> = services.iter().map(|s| (s.id, &s.config.name)).collect();
     let known = s
-        .probe_results
+        .vip_probe_results
         .iter()
         .filter_map(|a| Some((vec![(*names.get(&a.service)?).clone()], bool_value(a.is_responding?))));
     add_family(answered, merge_by_labels(known, f64::min), into);
@@ -259,8 +284,11 @@ fn add_backend_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
         &["service", "backend", "admin"],
         "1 if the backend is in the administrative state that the `admin` label names.",
     );
-    let living =
-        s.view.state.grouped_services().flat_map(|s| s[0].configured_backends().map(move |b| (&s[0], b)));
+    let living = s
+        .cluster_view
+        .state
+        .services_with_all_vips()
+        .flat_map(|s| s[0].configured_backends().map(move |b| (&s[0], b)));
     let states = living.flat_map(|(s, b)| {
         AdminState::ALL.iter().map(move |state| {
             let labels = vec![s.config.name.clone(), b.config.name.clone(), state.to_string()];
@@ -280,24 +308,35 @@ fn add_backend_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
         add_family(definition, if s.data_path.is_some() { values } else { Vec::new() }, into);
     };
     let counter = MetricDefinition::counter;
-    counted(counter("komainu_backend_packets", LABELS, "Packets that this node sent to the backend."), |c| {
-        c.packets
-    });
+    counted(
+        counter(
+            "komainu_backend_packets",
+            BACKEND_METRIC_LABELS,
+            "Packets that this node sent to the backend.",
+        ),
+        |c| c.packets,
+    );
     let bytes = "Layer 3 bytes that this node sent to the backend.";
-    counted(counter("komainu_backend", LABELS, bytes).with_unit(Unit::Bytes), |c| c.bytes);
+    counted(counter("komainu_backend", BACKEND_METRIC_LABELS, bytes).with_unit(Unit::Bytes), |c| c.bytes);
     let packets = "Packets from the backend that this node sent to clients (not in dsr).";
-    counted(counter("komainu_backend_return_packets", LABELS, packets), |c| c.return_packets);
+    counted(counter("komainu_backend_return_packets", BACKEND_METRIC_LABELS, packets), |c| c.return_packets);
     let bytes = "Layer 3 bytes from the backend that this node sent to clients (not in dsr).";
-    counted(counter("komainu_backend_return", LABELS, bytes).with_unit(Unit::Bytes), |c| c.return_bytes);
+    counted(counter("komainu_backend_return", BACKEND_METRIC_LABELS, bytes).with_unit(Unit::Bytes), |c| {
+        c.return_bytes
+    });
     let flows = "New flows: TCP SYNs and new UDP flows that this node sent to the backend.";
-    counted(counter("komainu_backend_new_flows", LABELS, flows), |c| c.new_flows);
+    counted(counter("komainu_backend_new_flows", BACKEND_METRIC_LABELS, flows), |c| c.new_flows);
     let flows = "Current flows to the backend through this node, including an estimate of untracked flows.";
-    counted(MetricDefinition::gauge("komainu_backend_flows", LABELS, flows), |c| c.active_flows);
+    counted(MetricDefinition::gauge("komainu_backend_flows", BACKEND_METRIC_LABELS, flows), |c| {
+        c.active_flows
+    });
     let flows = "Flows to the backend that this node tracks.";
-    counted(MetricDefinition::gauge("komainu_backend_remembered_flows", LABELS, flows), |c| c.flows);
+    counted(MetricDefinition::gauge("komainu_backend_remembered_flows", BACKEND_METRIC_LABELS, flows), |c| {
+        c.flows
+    });
 }
 
-fn add_data_path_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
+fn add_data_path_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
     let d = s.data_path.as_ref();
     let named = |of: &[(&'static str, u64)]| -> Vec<(Vec<String>, f64)> {
         of.iter().map(|(name, value)| (vec![(*name).to_owned()], *value as f64)).collect()
@@ -310,7 +349,7 @@ fn add_data_path_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
         &["interface", "network"],
         "1 if the data path interface exists, is up and has a carrier.",
     );
-    let states = d.iter().flat_map(|d| Port::ALL.into_iter().zip(&d.links));
+    let states = d.iter().flat_map(|d| Port::ALL.into_iter().zip(&d.interfaces));
     let states = states
         .map(|(port, link)| (vec![link.name.clone(), port.network_name().to_owned()], bool_value(link.up)));
     add_family(links, states, into);
@@ -328,17 +367,17 @@ fn add_data_path_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
         &[],
         "Raft log index of the installed forwarding tables.",
     );
-    add_family(index, optional(d.map(|d| d.installed_index as f64)), into);
+    add_family(index, optional(d.map(|d| d.installed_log_index as f64)), into);
     let refused = MetricDefinition::gauge(
         "komainu_install_refused",
         &[],
         "1 if the data path rejected the latest forwarding tables and uses older ones.",
     );
-    add_family(refused, optional(d.map(|d| bool_value(d.tables_rejected))), into);
+    add_family(refused, optional(d.map(|d| bool_value(d.forwarding_tables_rejected))), into);
 }
 
-fn add_health_check_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
-    let names: HashMap<BackendId, (String, String)> = (s.view.state.services.iter())
+fn add_health_check_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
+    let names: HashMap<BackendId, (String, String)> = (s.cluster_view.state.services.iter())
         .flat_map(|s| {
             s.configured_backends().map(move |b| (b.id, (s.config.name.clone(), b.config.name.clone())))
         })
@@ -364,7 +403,7 @@ fn add_health_check_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
         "Total duration of this node's health checks. Divide it by the number of checks for the mean.",
     )
     .with_unit(Unit::Seconds);
-    add_family(took, checked.iter().map(|(l, c)| (l.clone(), c.total_duration.as_secs_f64())), into);
+    add_family(took, checked.iter().map(|(l, c)| (l.clone(), c.total_check_duration.as_secs_f64())), into);
     let seen = MetricDefinition::gauge(
         "komainu_check_up",
         &["service", "backend"],

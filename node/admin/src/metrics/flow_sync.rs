@@ -12,11 +12,11 @@ use super::family::{MetricDefinition, MetricFamily, add_family, bool_value};
 #[derive(Clone, Debug, Default)]
 pub struct FlowSyncSnapshot {
     /// The synchronisation progress of each other balancer.
-    pub peers: Vec<PeerStatus>,
+    pub peer_statuses: Vec<PeerStatus>,
     /// The numbers of datagrams that were sent, received and rejected.
-    pub datagrams: [(&'static str, u64); 3],
+    pub datagram_counts: [(&'static str, u64); 3],
     /// Bytes sent and received.
-    pub bytes: [(&'static str, u64); 2],
+    pub byte_counts: [(&'static str, u64); 2],
     /// The numbers of received flow updates, by outcome.
     pub flow_updates: [(&'static str, u64); 3],
 }
@@ -24,16 +24,16 @@ pub struct FlowSyncSnapshot {
 impl FlowSyncSnapshot {
     /// Reads the current counters.
     pub fn from_flow_sync(flow_sync: &FlowSync) -> FlowSyncSnapshot {
-        let t = flow_sync.totals();
+        let t = flow_sync.total_counters();
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         FlowSyncSnapshot {
-            peers: flow_sync.peer_statuses(),
-            datagrams: [
+            peer_statuses: flow_sync.peer_statuses(),
+            datagram_counts: [
                 ("sent", get(&t.sent_datagrams)),
                 ("received", get(&t.received_datagrams)),
                 ("refused", get(&t.rejected_datagrams)),
             ],
-            bytes: [("sent", get(&t.sent_bytes)), ("received", get(&t.received_bytes))],
+            byte_counts: [("sent", get(&t.sent_bytes)), ("received", get(&t.received_bytes))],
             flow_updates: [
                 ("adopted", get(&t.imported_flows)),
                 ("rejected", get(&t.rejected_flows)),
@@ -51,7 +51,7 @@ pub(super) fn add_metrics(
     into: &mut Vec<MetricFamily>,
 ) {
     let peers = |value: fn(&PeerStatus) -> Option<f64>| -> Vec<(Vec<String>, f64)> {
-        let all = sharing.iter().flat_map(|sharing| &sharing.peers);
+        let all = sharing.iter().flat_map(|sharing| &sharing.peer_statuses);
         let named = all.filter_map(|p| {
             let name = members.iter().find(|m| m.node.id == p.node)?.node.name.clone();
             Some((vec![name], value(p)?))
@@ -75,7 +75,7 @@ pub(super) fn add_metrics(
         node,
         "Flow updates that the balancer does not have yet. Absent until the balancer has caught up.",
     );
-    add_family(lag, peers(|p| p.lag.map(|lag| lag as f64)), into);
+    add_family(lag, peers(|p| p.unapplied_change_count.map(|lag| lag as f64)), into);
     let full = MetricDefinition::counter(
         "komainu_flow_sync_full",
         node,
@@ -93,13 +93,13 @@ pub(super) fn add_metrics(
         &["what"],
         "Flow synchronisation datagrams, including acknowledgements.",
     );
-    add_family(datagrams, named(|s| &s.datagrams), into);
+    add_family(datagrams, named(|s| &s.datagram_counts), into);
     let bytes = MetricDefinition::counter(
         "komainu_flow_sync_bytes",
         &["what"],
         "Bytes of flow synchronisation datagrams, without UDP and IP headers.",
     );
-    add_family(bytes, named(|s| &s.bytes), into);
+    add_family(bytes, named(|s| &s.byte_counts), into);
     let flows = MetricDefinition::counter(
         "komainu_flow_sync_flows",
         &["what"],

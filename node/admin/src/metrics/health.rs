@@ -6,13 +6,13 @@ use komainu_view::health::HealthState;
 use prometheus_client::registry::Unit;
 
 use super::family::{MetricDefinition, MetricFamily, add_family, bool_value};
-use super::snapshot::Snapshot;
+use super::snapshot::MetricsSnapshot;
 use crate::api::warnings::{merge_warnings, overall_health};
 
-pub(super) fn add_metrics(snapshot: &Snapshot, into: &mut Vec<MetricFamily>) {
-    let state = &snapshot.view.state;
-    let warnings = merge_warnings(&snapshot.view, &snapshot.warnings, &snapshot.peer_warnings);
-    let health = overall_health(&snapshot.view, &warnings);
+pub(super) fn add_metrics(snapshot: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
+    let state = &snapshot.cluster_view.state;
+    let warnings = merge_warnings(&snapshot.cluster_view, &snapshot.warnings, &snapshot.peer_warnings);
+    let health = overall_health(&snapshot.cluster_view, &warnings);
     let states =
         HealthState::ALL.iter().map(|s| (vec![s.to_string()], bool_value(s.as_str() == health.state)));
     let help = "Overall cluster health as seen by this node. The series for the current state is 1, and the \
@@ -20,7 +20,8 @@ pub(super) fn add_metrics(snapshot: &Snapshot, into: &mut Vec<MetricFamily>) {
     add_family(MetricDefinition::gauge("komainu_health", &["state"], help), states, into);
 
     // Each peer exports its own warnings.
-    let local = warnings.iter().filter(|w| w.nodes.is_empty() || w.nodes.contains(&snapshot.view.node.name));
+    let local =
+        warnings.iter().filter(|w| w.nodes.is_empty() || w.nodes.contains(&snapshot.cluster_view.node.name));
     let warnings = local.map(|w| vec![w.code.clone(), w.severity.clone(), w.subject.clone()]);
     let warnings = warnings.collect::<BTreeSet<_>>().into_iter().map(|labels| (labels, 1.0));
     let help = "1 for each active warning about the cluster or about this node.";

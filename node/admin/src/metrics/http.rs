@@ -1,14 +1,14 @@
 //! Metrics for the proxies and certificates of services in mode `http`.
 
-use komainu_http::proxy::PROXY_BACKEND_ID;
+use komainu_http::proxy::PROXY_PSEUDO_BACKEND_ID;
 use komainu_proto::domain::{BackendId, Health, Mode, ServiceId};
 use prometheus_client::registry::Unit;
 
 use super::family::{MetricDefinition, MetricFamily, add_family, bool_value};
-use super::snapshot::Snapshot;
+use super::snapshot::MetricsSnapshot;
 
-pub(super) fn add_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
-    let state = &s.view.state;
+pub(super) fn add_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
+    let state = &s.cluster_view.state;
     let serves = MetricDefinition::gauge(
         "komainu_proxy_up",
         &["node"],
@@ -65,13 +65,13 @@ pub(super) fn add_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
 
 /// Adds the backend metrics that exist only in mode `http`. `families.rs` has the backend metrics
 /// that all modes share.
-fn add_backend_metrics(s: &Snapshot, into: &mut Vec<MetricFamily>) {
+fn add_backend_metrics(s: &MetricsSnapshot, into: &mut Vec<MetricFamily>) {
     let http = s.data_path.iter().flat_map(|d| &d.http_counters);
     let named = http.filter_map(|of| {
-        let service = s.view.state.service(ServiceId(of.service_id))?;
+        let service = s.cluster_view.state.service(ServiceId(of.service_id))?;
         let backend = match of.backend_id {
             // Responses that the proxy generated use `-`, which stands for no backend.
-            PROXY_BACKEND_ID => "-".to_owned(),
+            PROXY_PSEUDO_BACKEND_ID => "-".to_owned(),
             id => service.configured_backends().find(|b| b.id == BackendId(id))?.config.name.clone(),
         };
         Some((vec![service.config.name.clone(), backend], of.statistics, service.config.mode))

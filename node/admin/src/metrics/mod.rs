@@ -39,7 +39,7 @@ use axum::http::header::{ACCEPT, CONTENT_TYPE, VARY};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use komainu_cluster::own_ports::OwnPortGuard;
+use komainu_cluster::own_ports::ListenerConnectionFilter;
 use komainu_cluster::shell::{ClusterView, LeaseView};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
@@ -49,13 +49,13 @@ use tokio::net::TcpListener;
 
 pub use exposition_format::ExpositionFormat;
 use server::Limits;
-use snapshot::Snapshot;
+use snapshot::MetricsSnapshot;
 
 /// Provides the data for the monitoring endpoints.
 pub trait MetricsSource: Send + Sync + 'static {
     /// Returns the current values of all metrics. May block briefly while it waits for the data
     /// path thread.
-    fn snapshot(&self) -> Snapshot;
+    fn snapshot(&self) -> MetricsSnapshot;
 
     /// Returns the reasons why the node is not a working cluster member. The list is empty if the
     /// node is ready.
@@ -72,9 +72,10 @@ pub trait MetricsSource: Send + Sync + 'static {
 pub async fn serve(
     listener: TcpListener,
     source: Arc<dyn MetricsSource>,
-    guard: OwnPortGuard,
+    guard: ListenerConnectionFilter,
 ) -> std::io::Result<()> {
-    server::serve(listener, router(source), Limits::default(), move |stream| guard.allows(stream)).await
+    server::serve(listener, router(source), Limits::default(), move |stream| guard.allows_connection(stream))
+        .await
 }
 
 /// Binds the metrics listener.
@@ -138,7 +139,7 @@ async fn handle_owner(Shared(source): Shared<Arc<dyn MetricsSource>>, Path(group
 ///
 /// # Errors
 /// Does not fail in practice, because it writes to memory.
-pub fn encode(snapshot: Snapshot, form: ExpositionFormat) -> Result<String, fmt::Error> {
+pub fn encode(snapshot: MetricsSnapshot, form: ExpositionFormat) -> Result<String, fmt::Error> {
     if form == ExpositionFormat::PrometheusText {
         return prometheus_text::encode(&families::all_metrics(&snapshot));
     }
@@ -150,7 +151,7 @@ pub fn encode(snapshot: Snapshot, form: ExpositionFormat) -> Result<String, fmt:
 }
 
 #[derive(Debug)]
-struct SnapshotCollector(Snapshot);
+struct SnapshotCollector(MetricsSnapshot);
 
 impl Collector for SnapshotCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {

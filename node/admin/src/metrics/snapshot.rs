@@ -14,9 +14,9 @@ use super::flow_sync::FlowSyncSnapshot;
 
 /// The values of all metrics at one point in time.
 #[derive(Clone, Debug)]
-pub struct Snapshot {
+pub struct MetricsSnapshot {
     /// The cluster as this node sees it.
-    pub view: ClusterView,
+    pub cluster_view: ClusterView,
     /// The warnings about the cluster and about this node.
     pub warnings: Vec<komainu_proto::admin::Warning>,
     /// The warnings of the other nodes about themselves, which count towards the overall health.
@@ -28,12 +28,12 @@ pub struct Snapshot {
     /// The states of the groups' tracked checks on this node.
     pub tracked_checks: Vec<TrackedCheckResult>,
     /// The results of the end-to-end probes that this node runs.
-    pub probe_results: Vec<ServiceProbeResult>,
+    pub vip_probe_results: Vec<ServiceProbeResult>,
     /// The progress of the owner hook, the script that moves the addresses of this node's VIP
     /// groups to this node. It is empty without an owner hook.
-    pub address_moves: Vec<AddressMoveProgress>,
+    pub vip_move_progress: Vec<AddressMoveProgress>,
     /// Whether this node is eligible to own a VIP group.
-    pub is_eligible: bool,
+    pub is_eligible_to_own_vips: bool,
     /// The names of the certificates that expire soon.
     pub expiring_certificates: Vec<String>,
     /// Time since the daemon was started.
@@ -52,15 +52,15 @@ pub struct DataPathSnapshot {
     /// How the data path is attached to its interfaces.
     pub attach_mode: String,
     /// The data path's interfaces, starting with the service interface.
-    pub links: Vec<LinkInfo>,
+    pub interfaces: Vec<LinkInfo>,
     /// The traffic counters, including those of backends in mode `http`.
     pub counters: Counters,
     /// The HTTP request counters that the proxy keeps for each backend.
     pub http_counters: Vec<BackendStatisticsEntry>,
     /// The Raft log index of the installed forwarding tables.
-    pub installed_index: u64,
+    pub installed_log_index: u64,
     /// Whether the data path rejected the latest forwarding tables.
-    pub tables_rejected: bool,
+    pub forwarding_tables_rejected: bool,
     /// The flow synchronisation counters, or `None` if this node does not synchronise flows.
     pub flow_sync: Option<FlowSyncSnapshot>,
 }

@@ -25,7 +25,7 @@ use super::flow_sync::FlowSyncSnapshot;
 use super::snapshot::DataPathSnapshot;
 use super::*;
 
-fn identity(id: u64, role: Role) -> NodeIdentity {
+fn test_node_identity(id: u64, role: Role) -> NodeIdentity {
     NodeIdentity {
         id: NodeId(id),
         name: format!("lb{id}"),
@@ -35,11 +35,11 @@ fn identity(id: u64, role: Role) -> NodeIdentity {
 }
 
 /// Returns a fake network interface. Only `eth0` has a carrier.
-fn link(name: &str) -> LinkInfo {
+fn fake_interface(name: &str) -> LinkInfo {
     LinkInfo { name: name.to_owned(), up: name == "eth0", mac: None, addresses: vec![] }
 }
 
-fn state() -> State {
+fn test_cluster_state() -> State {
     let document = Document {
         groups: vec![Group {
             name: "web".to_owned(),
@@ -102,12 +102,12 @@ fn state() -> State {
 }
 
 /// Returns a snapshot in which every metric has a value.
-fn port_guard() -> OwnPortGuard {
-    OwnPortGuard::new(tokio::sync::watch::channel(Arc::new(full_snapshot().view)).1)
+fn port_guard() -> ListenerConnectionFilter {
+    ListenerConnectionFilter::new(tokio::sync::watch::channel(Arc::new(full_snapshot().cluster_view)).1)
 }
 
-fn full_snapshot() -> Snapshot {
-    let state = state();
+fn full_snapshot() -> MetricsSnapshot {
+    let state = test_cluster_state();
     let (group, service) = (state.groups[0].id, &state.services[0]);
     let backend = service.backends[0].id;
     let counters = Counters {
@@ -132,14 +132,14 @@ fn full_snapshot() -> Snapshot {
         },
     }];
     let member = |id, role, since: Duration| MemberView {
-        node: identity(id, role),
+        node: test_node_identity(id, role),
         raft_id: Some(id),
         is_voter: true,
         alive: true,
         since_last_heartbeat: Some(since),
         version: String::new(),
         health: None,
-        forwards_all_active: role == Role::Balancer,
+        forwards_active_active_groups: role == Role::Balancer,
     };
     let mut owned = state.clone();
     let mut owned_group = (*owned.groups[0]).clone();
@@ -167,13 +167,13 @@ fn full_snapshot() -> Snapshot {
         attempt: None,
         ..CertificateOrder::default()
     })];
-    Snapshot {
+    MetricsSnapshot {
         expiring_certificates: vec!["shop".to_owned()],
         peer_warnings: Vec::new(),
         warnings: vec![komainu_proto::diagnostics::Warning::NodeUnreachable { node: "lb2".into() }.to_wire()],
-        view: ClusterView {
+        cluster_view: ClusterView {
             state: Arc::new(owned),
-            node: identity(1, Role::Balancer),
+            node: test_node_identity(1, Role::Balancer),
             raft_id: 1,
             leader: Some(NodeId(1)),
             term: 7,
@@ -185,35 +185,35 @@ fn full_snapshot() -> Snapshot {
             leases: vec![LeaseView {
                 group,
                 node: NodeId(1),
-                epoch: 3,
+                ownership_epoch: 3,
                 time_left: Duration::from_millis(61),
             }],
-            quorum: QuorumKind::Witness,
-            standalone: false,
+            quorum_kind: QuorumKind::Witness,
+            is_standalone_mode: false,
             pair_status: komainu_cluster::core::PairStatus::unpaired("a test"),
             warnings: vec![],
-            stalls: StallStats { count: 2, longest: Duration::from_millis(95) },
-            taken_at: Instant(0),
+            heartbeat_stall_stats: StallStats { count: 2, longest_duration: Duration::from_millis(95) },
+            snapshot_taken_at: Instant(0),
         },
         data_path: Some(DataPathSnapshot {
             kind: "af_packet",
             attach_mode: "ring+vnet_hdr".to_owned(),
-            links: ["eth0", "eth1"].map(link).to_vec(),
+            interfaces: ["eth0", "eth1"].map(fake_interface).to_vec(),
             counters,
             http_counters: http,
-            installed_index: 1,
-            tables_rejected: false,
+            installed_log_index: 1,
+            forwarding_tables_rejected: false,
             flow_sync: Some(FlowSyncSnapshot {
-                peers: vec![PeerStatus {
+                peer_statuses: vec![PeerStatus {
                     node: NodeId(2),
                     is_reachable: true,
                     caught_up: true,
-                    lag: Some(3),
+                    unapplied_change_count: Some(3),
                     full_sync_count: 1,
                     retransmit_count: 0,
                 }],
-                datagrams: [("sent", 9), ("received", 8), ("refused", 0)],
-                bytes: [("sent", 900), ("received", 800)],
+                datagram_counts: [("sent", 9), ("received", 8), ("refused", 0)],
+                byte_counts: [("sent", 900), ("received", 800)],
                 flow_updates: [("adopted", 7), ("rejected", 0), ("full", 0)],
             }),
         }),
@@ -224,8 +224,8 @@ fn full_snapshot() -> Snapshot {
             reason: "fine".to_owned(),
             passed_count: 3,
             failed_count: 1,
-            last_duration: Duration::from_millis(2),
-            total_duration: Duration::from_millis(1500),
+            last_check_duration: Duration::from_millis(2),
+            total_check_duration: Duration::from_millis(1500),
         }],
         tracked_checks: vec![komainu_runtime::readiness::TrackedCheckResult {
             group,
@@ -234,19 +234,19 @@ fn full_snapshot() -> Snapshot {
             is_uncertain: false,
             reason: "port unreachable".to_owned(),
         }],
-        probe_results: vec![ServiceProbeResult {
+        vip_probe_results: vec![ServiceProbeResult {
             service: service.id,
             is_responding: Some(true),
             reason: String::new(),
         }],
-        address_moves: {
+        vip_move_progress: {
             let mut schedule = OwnerHookSchedule::new(Duration::from_secs(30));
             let (name, vips) = ("web".to_owned(), vec![[192, 0, 2, 100].into()]);
-            let owned = OwnedGroup { group, epoch: 3, name, vips, snat: vec![] };
+            let owned = OwnedGroup { group, ownership_epoch: 3, name, vips, snat_addresses: vec![] };
             schedule.set_owned_groups(vec![owned], tokio::time::Instant::now());
-            schedule.progress().cloned().collect()
+            schedule.address_move_progress().cloned().collect()
         },
-        is_eligible: true,
+        is_eligible_to_own_vips: true,
         uptime: Duration::from_secs(9),
         log_lines_dropped: 0,
         version: "0.1.0",
@@ -287,8 +287,8 @@ fn snapshot_values_are_exported_with_the_right_metric_names_and_labels() {
 
 #[test]
 fn witness_exports_no_data_path_metrics() {
-    let page =
-        encode(Snapshot { data_path: None, ..full_snapshot() }, ExpositionFormat::OpenMetrics).unwrap();
+    let page = encode(MetricsSnapshot { data_path: None, ..full_snapshot() }, ExpositionFormat::OpenMetrics)
+        .unwrap();
     for name in ["komainu_drops", "komainu_backend_packets", "komainu_flows", "komainu_installed_index"] {
         assert!(!page.contains(name), "{name}");
     }
@@ -324,7 +324,7 @@ fn documented_metrics_match_the_exported_metrics() {
 struct FakeMetricsSource(Mutex<Vec<String>>);
 
 impl MetricsSource for FakeMetricsSource {
-    fn snapshot(&self) -> Snapshot {
+    fn snapshot(&self) -> MetricsSnapshot {
         full_snapshot()
     }
 
@@ -333,7 +333,7 @@ impl MetricsSource for FakeMetricsSource {
     }
 
     fn view(&self) -> ClusterView {
-        full_snapshot().view
+        full_snapshot().cluster_view
     }
 }
 
@@ -341,7 +341,7 @@ impl MetricsSource for FakeMetricsSource {
 struct FakeLeaseSource(u64, Duration);
 
 impl MetricsSource for FakeLeaseSource {
-    fn snapshot(&self) -> Snapshot {
+    fn snapshot(&self) -> MetricsSnapshot {
         full_snapshot()
     }
 
@@ -350,7 +350,7 @@ impl MetricsSource for FakeLeaseSource {
     }
 
     fn view(&self) -> ClusterView {
-        let mut view = full_snapshot().view;
+        let mut view = full_snapshot().cluster_view;
         view.leases[0] = LeaseView { node: NodeId(self.0), time_left: self.1, ..view.leases[0] };
         // Turn `all_active` off, because every forwarding balancer would then respond with 200.
         let mut state = (*view.state).clone();
@@ -506,11 +506,11 @@ fn grafana_dashboard_is_well_formed() {
 #[test]
 fn witness_exports_no_eligibility_metric() {
     let mut witness = full_snapshot();
-    let fit = |s: &Snapshot| {
+    let fit = |s: &MetricsSnapshot| {
         encode(s.clone(), ExpositionFormat::PrometheusText).unwrap().contains("komainu_node_fit")
     };
     assert!(fit(&witness));
-    witness.view.node.role = Role::Witness;
+    witness.cluster_view.node.role = Role::Witness;
     assert!(!fit(&witness));
 }
 

@@ -13,7 +13,7 @@ use super::line::{self, HistoryLine};
 pub const RETENTION_DAYS: u64 = 14;
 /// The maximum size of one day's file. 2000 busy services use almost half of it, and a backend that
 /// flaps every second uses a third.
-pub(super) const MAX_DAY_BYTES: u64 = 48 << 20;
+pub(super) const MAX_DAILY_FILE_BYTES: u64 = 48 << 20;
 /// The maximum size of all files together. The oldest files are deleted first. The limit is small
 /// compared with the free space that the Raft store needs.
 const MAX_TOTAL_BYTES: u64 = 96 << 20;
@@ -40,7 +40,7 @@ impl DailyFiles {
     /// Fails if the disk is full or the write is rejected.
     pub(super) fn append_lines(&self, lines: &[HistoryLine], now_ms: u64) -> io::Result<()> {
         let kept = retained_days(now_ms);
-        let day = |line: &HistoryLine| line.at_ms() / DAY_MS;
+        let day = |line: &HistoryLine| line.timestamp_unix_ms() / DAY_MS;
         for same in lines.chunk_by(|a, b| day(a) == day(b)) {
             let day = day(&same[0]);
             if kept.contains(&day) {
@@ -52,9 +52,9 @@ impl DailyFiles {
 
     fn append_to_day(&self, day: u64, text: &str) -> io::Result<()> {
         fs::create_dir_all(&self.0)?;
-        let mut file = OpenOptions::new().append(true).create(true).open(self.path(day))?;
+        let mut file = OpenOptions::new().append(true).create(true).open(self.path_for_day(day))?;
         let len = file.metadata()?.len();
-        if len + text.len() as u64 > MAX_DAY_BYTES {
+        if len + text.len() as u64 > MAX_DAILY_FILE_BYTES {
             return Ok(());
         }
         // Each batch is one write that starts on a new line, so a line that a power failure cut
@@ -63,7 +63,7 @@ impl DailyFiles {
         file.write_all(format!("{begin}{}", text.trim_end_matches('\n')).as_bytes())
     }
 
-    fn path(&self, day: u64) -> PathBuf {
+    fn path_for_day(&self, day: u64) -> PathBuf {
         self.0.join(format!("{}{FILE_EXTENSION}", &time::format_timestamp(day * DAY_MS)[..10]))
     }
 
@@ -83,7 +83,7 @@ impl DailyFiles {
 
     /// Deletes the oldest files until the retention period and the total size limit are met.
     pub(super) fn prune(&self, now_ms: u64) {
-        let oldest = self.path(*retained_days(now_ms).start());
+        let oldest = self.path_for_day(*retained_days(now_ms).start());
         let all = self.list_files();
         let mut size: u64 = all.iter().map(|(_, len)| len).sum();
         for (name, len) in all {
@@ -105,7 +105,7 @@ impl DailyFiles {
         let requested = since_ms / DAY_MS..=until_ms / DAY_MS;
         for day in retained_days(now_ms).filter(|day| requested.contains(day)) {
             // A file is missing if nothing happened on that day or the daemon was not running.
-            let Ok(bytes) = fs::read(self.path(day)) else { continue };
+            let Ok(bytes) = fs::read(self.path_for_day(day)) else { continue };
             let text = String::from_utf8_lossy(&bytes);
             let is_requested = |line: &&str| {
                 line::parse_timestamp(line).is_some_and(|at| (since_ms..until_ms).contains(&at))
@@ -164,7 +164,7 @@ mod tests {
 
     const NOW_MS: u64 = 20_000 * DAY_MS + DAY_MS / 2;
 
-    fn event(index: u64, wall_ms: u64) -> HistoryLine {
+    fn test_event_line(index: u64, wall_ms: u64) -> HistoryLine {
         let (who, subject, text) = ("cluster".to_owned(), "web/be1".to_owned(), "up -> down: t".to_owned());
         HistoryLine::Event(Event::new(
             index,
@@ -181,13 +181,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let files = DailyFiles::new(dir.path().join("record"));
         let slot = HistoryLine::Slot(TimeSlot { at_ms: NOW_MS, sampled_ms: 1, ..TimeSlot::default() });
-        let lines =
-            [event(1, NOW_MS - 30 * DAY_MS), event(2, NOW_MS - DAY_MS), event(3, NOW_MS), slot.clone()];
+        let lines = [
+            test_event_line(1, NOW_MS - 30 * DAY_MS),
+            test_event_line(2, NOW_MS - DAY_MS),
+            test_event_line(3, NOW_MS),
+            slot.clone(),
+        ];
         files.append_lines(&lines, NOW_MS).unwrap();
         // Simulate a write that a power failure cut short.
-        let mut file = OpenOptions::new().append(true).open(files.path(NOW_MS / DAY_MS)).unwrap();
+        let mut file = OpenOptions::new().append(true).open(files.path_for_day(NOW_MS / DAY_MS)).unwrap();
         file.write_all(b"\n{\"event\":{\"index\":4,\"wall_ms\":12").unwrap();
-        files.append_lines(&[event(5, NOW_MS + 1)], NOW_MS).unwrap();
+        files.append_lines(&[test_event_line(5, NOW_MS + 1)], NOW_MS).unwrap();
         let read = |since, until| {
             let (text, complete) = files.read(since, until, 1 << 20, NOW_MS);
             assert_eq!(complete, until);
@@ -195,9 +199,14 @@ mod tests {
         };
         assert_eq!(
             read(0, u64::MAX),
-            [event(2, NOW_MS - DAY_MS), event(3, NOW_MS), slot.clone(), event(5, NOW_MS + 1)]
+            [
+                test_event_line(2, NOW_MS - DAY_MS),
+                test_event_line(3, NOW_MS),
+                slot.clone(),
+                test_event_line(5, NOW_MS + 1)
+            ]
         );
-        assert_eq!(read(NOW_MS, NOW_MS + 1), [event(3, NOW_MS), slot]);
+        assert_eq!(read(NOW_MS, NOW_MS + 1), [test_event_line(3, NOW_MS), slot]);
         assert!(matches!(files.newest_event(), Some(Event { index: 5, .. })));
         let (text, complete) = files.read(0, NOW_MS + 1, 1, NOW_MS);
         assert_eq!(
@@ -212,10 +221,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let files = DailyFiles::new(dir.path().to_owned());
         for day in 0..40 {
-            files.append_lines(&[event(day, NOW_MS + day * DAY_MS)], NOW_MS + day * DAY_MS).unwrap();
+            files
+                .append_lines(&[test_event_line(day, NOW_MS + day * DAY_MS)], NOW_MS + day * DAY_MS)
+                .unwrap();
             files.prune(NOW_MS + day * DAY_MS);
         }
         assert_eq!(files.list_files().len() as u64, RETENTION_DAYS + 1);
-        assert!(files.path(NOW_MS / DAY_MS + 39).exists());
+        assert!(files.path_for_day(NOW_MS / DAY_MS + 39).exists());
     }
 }

@@ -7,7 +7,7 @@ use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use komainu_cluster::shell::wall_ms;
+use komainu_cluster::shell::unix_time_ms;
 use komainu_cluster::state::Event;
 use komainu_system::disk;
 use komainu_system::priority::lower_thread_priority;
@@ -37,9 +37,9 @@ const DAY_MS: u64 = 86_400_000;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HistoryChunk {
     /// The JSON lines.
-    pub text: String,
+    pub json_lines: String,
     /// The time up to which the lines are complete, in Unix milliseconds.
-    pub until_ms: u64,
+    pub complete_until_unix_ms: u64,
 }
 
 enum HistoryThreadRequest {
@@ -51,9 +51,9 @@ enum HistoryThreadRequest {
 /// A handle to this node's history of events and traffic.
 #[derive(Debug)]
 pub struct HistoryStore {
-    requests: SyncSender<HistoryThreadRequest>,
+    request_sender: SyncSender<HistoryThreadRequest>,
     recent_history: Arc<Mutex<RecentHistory>>,
-    pub(crate) accumulator: tokio::sync::Mutex<TrafficAccumulator>,
+    pub(crate) traffic_accumulator: tokio::sync::Mutex<TrafficAccumulator>,
     /// Allows only one report to be built at a time, because a report over a long period needs a
     /// lot of memory.
     pub(crate) report_lock: tokio::sync::Mutex<()>,
@@ -75,18 +75,18 @@ impl HistoryStore {
         std::thread::Builder::new().name(THREAD_NAME.to_owned()).spawn(run)?;
         let (counting, reading) = Default::default();
         Ok(Arc::new(HistoryStore {
-            requests,
+            request_sender: requests,
             recent_history: recent,
-            accumulator: counting,
+            traffic_accumulator: counting,
             report_lock: reading,
         }))
     }
 
     /// Queues lines for writing, without waiting for the disk. Returns `false` if the queue is
     /// full, in which case the lines are lost unless the caller adds them again.
-    pub(crate) fn queue_lines(&self, lines: Vec<HistoryLine>) -> bool {
+    pub(crate) fn queue_lines_for_writing(&self, lines: Vec<HistoryLine>) -> bool {
         let mut recent = lock_recent_history(&self.recent_history);
-        match self.requests.try_send(HistoryThreadRequest::Add(lines.clone())) {
+        match self.request_sender.try_send(HistoryThreadRequest::Add(lines.clone())) {
             Err(TrySendError::Full(_)) => return false,
             // The in-memory history keeps working even if the thread has died.
             Ok(()) | Err(TrySendError::Disconnected(_)) => {}
@@ -96,8 +96,8 @@ impl HistoryStore {
     }
 
     /// Updates the in-memory totals of the current five-minute time slot.
-    pub(crate) fn set_current_slot(&self, slot: &TimeSlot) {
-        lock_recent_history(&self.recent_history).set_current_slot(slot);
+    pub(crate) fn set_current_time_slot(&self, slot: &TimeSlot) {
+        lock_recent_history(&self.recent_history).set_current_time_slot(slot);
     }
 
     /// Replaces the in-memory list of ongoing outages.
@@ -112,8 +112,8 @@ impl HistoryStore {
     }
 
     /// Returns the totals of the current five-minute time slot, which are not on disk yet.
-    pub fn current_slot(&self) -> TimeSlot {
-        lock_recent_history(&self.recent_history).current_slot().clone()
+    pub fn current_time_slot(&self) -> TimeSlot {
+        lock_recent_history(&self.recent_history).current_time_slot().clone()
     }
 
     /// Returns the lines of a period, or only the first part of a long period. Returns `None` if
@@ -122,21 +122,22 @@ impl HistoryStore {
     /// This blocks on the disk, so do not call it from an async task.
     pub fn read(&self, since_ms: u64, until_ms: u64) -> Option<HistoryChunk> {
         let (reply, response) = sync_channel(1);
-        self.requests.try_send(HistoryThreadRequest::Read { since_ms, until_ms, reply }).ok()?;
+        self.request_sender.try_send(HistoryThreadRequest::Read { since_ms, until_ms, reply }).ok()?;
         response.recv_timeout(READ_TIMEOUT).ok()
     }
 
     /// Writes the current time slot and the ongoing outages to disk before the daemon exits. Waits
     /// briefly for the disk.
     pub fn close(&self) {
-        let slot = Some(self.current_slot()).filter(|slot| slot.sampled_ms > 0).map(HistoryLine::Slot);
+        let slot = Some(self.current_time_slot()).filter(|slot| slot.sampled_ms > 0).map(HistoryLine::Slot);
         let ongoing = std::mem::take(&mut lock_recent_history(&self.recent_history).ongoing_outages);
         let outages =
             ongoing.into_iter().map(|outage| HistoryLine::Outage(Outage { ongoing: false, ..outage }));
         let lines: Vec<HistoryLine> = slot.into_iter().chain(outages).collect();
-        if !lines.is_empty() && self.queue_lines(lines) {
+        if !lines.is_empty() && self.queue_lines_for_writing(lines) {
             let (reply, response) = sync_channel(1);
-            let sent = self.requests.try_send(HistoryThreadRequest::Read { since_ms: 0, until_ms: 0, reply });
+            let sent =
+                self.request_sender.try_send(HistoryThreadRequest::Read { since_ms: 0, until_ms: 0, reply });
             // The empty read is queued behind the time slot, so its reply means that the write is
             // done.
             _ = sent.is_ok() && response.recv_timeout(CLOSE_TIMEOUT).is_ok();
@@ -146,13 +147,13 @@ impl HistoryStore {
     /// Returns the newest event on disk. Like [`HistoryStore::read`], this blocks on the disk.
     pub(crate) fn newest_event(&self) -> Option<Event> {
         let (reply, response) = sync_channel(1);
-        self.requests.try_send(HistoryThreadRequest::NewestEvent { reply }).ok()?;
+        self.request_sender.try_send(HistoryThreadRequest::NewestEvent { reply }).ok()?;
         response.recv().ok()?
     }
 
     /// Returns the outages of the last 24 hours, keyed by `service/backend`.
     pub fn outages_last_day(&self) -> HashMap<String, OutageSummary> {
-        lock_recent_history(&self.recent_history).outages_last_day(wall_ms())
+        lock_recent_history(&self.recent_history).outages_last_day(unix_time_ms())
     }
 
     /// Returns each service's traffic in the last hour. Returns `None` on a witness and before the
@@ -171,7 +172,7 @@ fn serve_requests(
     requests: &Receiver<HistoryThreadRequest>,
     recent: &Mutex<RecentHistory>,
 ) {
-    let mut now = wall_ms();
+    let mut now = unix_time_ms();
     files.prune(now);
     files.for_each_outage(|line| lock_recent_history(recent).add(&line));
     let (text, _) = files.read(now.saturating_sub(DAY_MS), now, usize::MAX, now);
@@ -179,7 +180,7 @@ fn serve_requests(
     drop(text);
     let (mut day, mut is_failing) = (now / DAY_MS, false);
     while let Ok(request) = requests.recv() {
-        now = wall_ms();
+        now = unix_time_ms();
         match request {
             HistoryThreadRequest::Add(lines) => {
                 if now / DAY_MS != day {
@@ -204,7 +205,7 @@ fn serve_requests(
             // The reply is discarded if the reader has timed out.
             HistoryThreadRequest::Read { since_ms, until_ms, reply } => {
                 let (text, until_ms) = files.read(since_ms, until_ms, MAX_CHUNK_BYTES, now);
-                _ = reply.try_send(HistoryChunk { text, until_ms });
+                _ = reply.try_send(HistoryChunk { json_lines: text, complete_until_unix_ms: until_ms });
             }
             HistoryThreadRequest::NewestEvent { reply } => _ = reply.try_send(files.newest_event()),
         }

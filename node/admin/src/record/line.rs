@@ -14,7 +14,7 @@ use super::outages::Outage;
 
 /// The length of one time slot of the traffic history. Slots start at the same wall-clock times on
 /// every node, so the slots of different nodes can be merged.
-pub const SLOT_DURATION_MS: u64 = 300_000;
+pub const TIME_SLOT_DURATION_MS: u64 = 300_000;
 
 /// One line of a history file.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -28,10 +28,10 @@ pub enum HistoryLine {
     Outage(Outage),
 }
 
-/// The traffic and node availability that were observed in one period of [`SLOT_DURATION_MS`].
+/// The traffic and node availability that were observed in one period of [`TIME_SLOT_DURATION_MS`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct TimeSlot {
-    /// The start of the time slot in Unix milliseconds, a multiple of [`SLOT_DURATION_MS`].
+    /// The start of the time slot in Unix milliseconds, a multiple of [`TIME_SLOT_DURATION_MS`].
     pub at_ms: u64,
     /// The number of milliseconds in the time slot during which this node was collecting samples.
     #[serde(rename = "seen_ms")]
@@ -94,7 +94,7 @@ impl TimeSlot {
 
 impl HistoryLine {
     /// Returns the time of the event or the start of the period, in Unix milliseconds.
-    pub fn at_ms(&self) -> u64 {
+    pub fn timestamp_unix_ms(&self) -> u64 {
         match self {
             HistoryLine::Event(event) => event.wall_ms,
             HistoryLine::Slot(slot) => slot.at_ms,
@@ -125,7 +125,7 @@ pub fn parse_lines_filtered(text: &str, slots: &Range<u64>, with_counts: bool) -
             Some(at_ms) if is_slot && !with_counts => {
                 lines.push(HistoryLine::Slot(TimeSlot {
                     at_ms,
-                    sampled_ms: SLOT_DURATION_MS,
+                    sampled_ms: TIME_SLOT_DURATION_MS,
                     ..TimeSlot::default()
                 }));
             }
@@ -189,21 +189,28 @@ mod tests {
 
     #[test]
     fn damaged_and_unknown_lines_are_skipped() {
-        let slot =
-            TimeSlot { at_ms: SLOT_DURATION_MS, sampled_ms: 7, no_backend_drops: 3, ..TimeSlot::default() };
+        let slot = TimeSlot {
+            at_ms: TIME_SLOT_DURATION_MS,
+            sampled_ms: 7,
+            no_backend_drops: 3,
+            ..TimeSlot::default()
+        };
         let text = HistoryLine::Slot(slot.clone()).to_text();
         let all = format!("{text}{{\"slot\":{{\"at_\n{{\"later\":{{}}}}\n\0\0\0\n{text}");
         assert_eq!(
             parse_lines(&all).collect::<Vec<_>>(),
             [HistoryLine::Slot(slot.clone()), HistoryLine::Slot(slot.clone())]
         );
-        assert_eq!(parse_lines_filtered(&text, &(0..SLOT_DURATION_MS), true), []);
-        assert_eq!(parse_lines_filtered(&text, &(0..SLOT_DURATION_MS + 1), true), [HistoryLine::Slot(slot)]);
-        let times = parse_lines_filtered(&text, &(0..SLOT_DURATION_MS + 1), false);
+        assert_eq!(parse_lines_filtered(&text, &(0..TIME_SLOT_DURATION_MS), true), []);
+        assert_eq!(
+            parse_lines_filtered(&text, &(0..TIME_SLOT_DURATION_MS + 1), true),
+            [HistoryLine::Slot(slot)]
+        );
+        let times = parse_lines_filtered(&text, &(0..TIME_SLOT_DURATION_MS + 1), false);
         assert!(
             matches!(
                 &times[..],
-                [HistoryLine::Slot(TimeSlot { at_ms: SLOT_DURATION_MS, no_backend_drops: 0, .. })]
+                [HistoryLine::Slot(TimeSlot { at_ms: TIME_SLOT_DURATION_MS, no_backend_drops: 0, .. })]
             ),
             "{times:?}"
         );
@@ -214,6 +221,6 @@ mod tests {
         let services =
             (0..2000).map(|i| (format!("service-{i}"), TrafficTotals(123_456, 1 << 32, 0, 0))).collect();
         let line = HistoryLine::Slot(TimeSlot { services, ..TimeSlot::default() }).to_text();
-        assert!(line.len() as u64 * 288 < super::super::files::MAX_DAY_BYTES, "{} bytes", line.len());
+        assert!(line.len() as u64 * 288 < super::super::files::MAX_DAILY_FILE_BYTES, "{} bytes", line.len());
     }
 }

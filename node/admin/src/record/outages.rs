@@ -1,7 +1,7 @@
 //! The periods in which clients were not served. Each node records the outages that it observes,
 //! which needs no quorum. A report combines the observations of all nodes.
 
-use komainu_cluster::state::{CLUSTER_ACTOR, Event, EventKind};
+use komainu_cluster::state::{AUTOMATIC_CHANGE_AUTHOR, Event, EventKind};
 use komainu_proto::admin::{ClientOutage, Ownership};
 use komainu_proto::diagnostics::EventData;
 use komainu_proto::domain::Service;
@@ -43,7 +43,7 @@ impl Outage {
     }
 
     /// Returns whether the outage concerns a service.
-    pub(super) fn affects(&self, service: &Service) -> bool {
+    pub(super) fn affects_service(&self, service: &Service) -> bool {
         match self.code.as_str() {
             "group_without_owner" => self.subject == service.group,
             "tracked_check_failed_on_owner" => self.subject.split(' ').next() == Some(service.group.as_str()),
@@ -57,7 +57,7 @@ impl Outage {
 
     /// Sets the end of the outage to the time at which another node took over the VIP group. A node
     /// that was cut off from the majority learns of the takeover only later.
-    fn end_at_takeover(&mut self, events: &[&Event]) {
+    fn set_end_to_takeover_time(&mut self, events: &[&Event]) {
         let Some(index) = self.leader_lost_at else { return };
         let assignments = events.iter().filter(|event| {
             event.index > index
@@ -94,7 +94,7 @@ impl Outage {
 pub fn merge_observations(mut observed: Vec<Outage>, events: &[&Event]) -> Vec<Outage> {
     let of_owners: Vec<&Event> =
         events.iter().copied().filter(|event| event.kind == EventKind::Owner).collect();
-    observed.iter_mut().for_each(|outage| outage.end_at_takeover(&of_owners));
+    observed.iter_mut().for_each(|outage| outage.set_end_to_takeover_time(&of_owners));
     observed.retain(|outage| outage.duration_ms() >= MIN_OUTAGE_MS);
     observed.sort_by(|a, b| (&a.code, &a.subject, a.at_ms).cmp(&(&b.code, &b.subject, b.at_ms)));
     observed.dedup_by(|next, known| {
@@ -114,7 +114,8 @@ pub fn merge_observations(mut observed: Vec<Outage>, events: &[&Event]) -> Vec<O
 /// start time. The periods do not overlap.
 pub(super) fn unreachable_periods(outages: &[Outage], service: &Service) -> Vec<(u64, u64)> {
     // A service that returns errors is reachable, and its errors are counted separately.
-    let relevant = outages.iter().filter(|o| o.code != "service_returns_errors" && o.affects(service));
+    let relevant =
+        outages.iter().filter(|o| o.code != "service_returns_errors" && o.affects_service(service));
     let mut periods: Vec<(u64, u64)> = Vec::new();
     for outage in relevant {
         match periods.last_mut() {
@@ -135,10 +136,10 @@ pub fn insert_ownerless_periods(owners: &mut Vec<Ownership>, outages: &[Outage])
 }
 
 fn split_period(period: Ownership, outage: &Outage) -> Vec<Ownership> {
-    const OPEN_ENDED_MS: u64 = u64::MAX;
-    let end = period.until_unix_ms.unwrap_or(OPEN_ENDED_MS);
+    const ONGOING_OUTAGE_END_MS: u64 = u64::MAX;
+    let end = period.until_unix_ms.unwrap_or(ONGOING_OUTAGE_END_MS);
     let (from, until) =
-        (outage.at_ms.max(period.from_unix_ms), outage.end_ms().unwrap_or(OPEN_ENDED_MS).min(end));
+        (outage.at_ms.max(period.from_unix_ms), outage.end_ms().unwrap_or(ONGOING_OUTAGE_END_MS).min(end));
     if period.group != outage.subject || period.owner.is_empty() || from >= until {
         return vec![period];
     }
@@ -152,7 +153,7 @@ fn split_period(period: Ownership, outage: &Outage) -> Vec<Ownership> {
         group: period.group.clone(),
         owner: owner.to_owned(),
         from_unix_ms,
-        until_unix_ms: Some(until).filter(|until| *until != OPEN_ENDED_MS),
+        until_unix_ms: Some(until).filter(|until| *until != ONGOING_OUTAGE_END_MS),
         why: why.to_owned(),
     };
     parts.map(to_period).collect()
@@ -164,7 +165,8 @@ pub fn insert_lease_events(events: &mut Vec<Event>, outages: &[Outage]) {
     for outage in outages {
         let Some(index) = outage.leader_lost_at else { continue };
         let data = EventData::LeaseExpired { seconds: outage.duration_ms() / 1000 };
-        let event = Event::new(index, outage.at_ms, CLUSTER_ACTOR, EventKind::Owner, &outage.subject, data);
+        let event =
+            Event::new(index, outage.at_ms, AUTOMATIC_CHANGE_AUTHOR, EventKind::Owner, &outage.subject, data);
         events.insert(events.partition_point(|earlier| earlier.index <= index), event);
     }
 }
@@ -196,7 +198,7 @@ mod tests {
     #[test]
     fn isolated_owner_reports_no_outage_if_the_majority_took_over() {
         let data = EventData::GroupAssigned { node: "lb2".to_owned(), epoch: 2 };
-        let takeover = Event::new(8, 9_800, CLUSTER_ACTOR, EventKind::Owner, "web", data);
+        let takeover = Event::new(8, 9_800, AUTOMATIC_CHANGE_AUTHOR, EventKind::Owner, "web", data);
         assert_eq!(merge_observations(vec![ownerless_outage(10, 85)], &[&takeover]), []);
     }
 }

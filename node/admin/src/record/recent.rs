@@ -4,7 +4,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-use super::line::{self, HistoryLine, SLOT_DURATION_MS, TimeSlot, TrafficTotals};
+use super::line::{self, HistoryLine, TIME_SLOT_DURATION_MS, TimeSlot, TrafficTotals};
 use super::outages::{MAX_CLIENT_OUTAGES, Outage};
 
 const HOUR_MS: u64 = 3_600_000;
@@ -26,9 +26,9 @@ pub struct OutageSummary {
 pub(super) struct RecentHistory {
     /// The start and end of each outage, keyed by `service/backend`. An ongoing outage has no end.
     backend_outages: HashMap<String, VecDeque<(u64, Option<u64>)>>,
-    slots: VecDeque<TimeSlot>,
+    time_slots: VecDeque<TimeSlot>,
     /// The traffic totals of the current five-minute time slot.
-    current_slot: TimeSlot,
+    current_time_slot: TimeSlot,
     /// The traffic totals of the last hour, by service name.
     traffic_last_hour: Option<Arc<HashMap<String, TrafficTotals>>>,
     /// The recorded periods in which clients were not served, from all days of the history.
@@ -41,8 +41,8 @@ impl RecentHistory {
     pub(super) fn add(&mut self, line: &HistoryLine) {
         match line {
             HistoryLine::Slot(slot) => {
-                self.slots.push_back(slot.clone());
-                self.expire(slot.at_ms);
+                self.time_slots.push_back(slot.clone());
+                self.remove_expired_history(slot.at_ms);
             }
             HistoryLine::Outage(outage) => {
                 let is_same =
@@ -73,8 +73,8 @@ impl RecentHistory {
         }
     }
 
-    fn expire(&mut self, now_ms: u64) {
-        self.slots.retain(|slot| slot.at_ms + SLOT_DURATION_MS + HOUR_MS > now_ms);
+    fn remove_expired_history(&mut self, now_ms: u64) {
+        self.time_slots.retain(|slot| slot.at_ms + TIME_SLOT_DURATION_MS + HOUR_MS > now_ms);
         self.backend_outages.retain(|_, outages| {
             outages.retain(|(_, end)| end.is_none_or(|end| end + DAY_MS > now_ms));
             !outages.is_empty()
@@ -82,9 +82,9 @@ impl RecentHistory {
     }
 
     /// Stores the current five-minute time slot and recomputes the totals of the last hour.
-    pub(super) fn set_current_slot(&mut self, current_slot: &TimeSlot) {
+    pub(super) fn set_current_time_slot(&mut self, current_slot: &TimeSlot) {
         let mut hour: HashMap<String, TrafficTotals> = HashMap::new();
-        let slots = self.slots.iter().filter(|slot| slot.at_ms + HOUR_MS > current_slot.at_ms);
+        let slots = self.time_slots.iter().filter(|slot| slot.at_ms + HOUR_MS > current_slot.at_ms);
         for (service, traffic) in slots.chain([current_slot]).flat_map(|slot| &slot.services) {
             match hour.get_mut(service) {
                 Some(sum) => sum.add(*traffic),
@@ -92,11 +92,11 @@ impl RecentHistory {
             }
         }
         self.traffic_last_hour = Some(Arc::new(hour));
-        self.current_slot = current_slot.clone();
+        self.current_time_slot = current_slot.clone();
     }
 
-    pub(super) fn current_slot(&self) -> &TimeSlot {
-        &self.current_slot
+    pub(super) fn current_time_slot(&self) -> &TimeSlot {
+        &self.current_time_slot
     }
 
     /// Returns the traffic totals of the last hour, or `None` before the first sample.
@@ -161,11 +161,11 @@ mod tests {
         let mut recent = RecentHistory::default();
         let slot = |at: u64| {
             let services = [("web".to_owned(), TrafficTotals(1, 10, 0, 0))].into();
-            TimeSlot { at_ms: at * SLOT_DURATION_MS, services, ..TimeSlot::default() }
+            TimeSlot { at_ms: at * TIME_SLOT_DURATION_MS, services, ..TimeSlot::default() }
         };
         assert!(recent.traffic_last_hour().is_none());
         (0..30).for_each(|at| recent.add(&HistoryLine::Slot(slot(at))));
-        recent.set_current_slot(&slot(30));
+        recent.set_current_time_slot(&slot(30));
         assert_eq!(recent.traffic_last_hour().unwrap()["web"], TrafficTotals(12, 120, 0, 0));
     }
 }

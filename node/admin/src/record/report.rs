@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use komainu_cluster::state::{CLUSTER_ACTOR, Event, EventKind, State};
+use komainu_cluster::state::{AUTOMATIC_CHANGE_AUTHOR, Event, EventKind, State};
 use komainu_proto::admin::{
     NodeSilence, Ownership, ReportResponse, ServerOutage, ServiceReport, TimeSpan, TrafficPoint,
 };
@@ -11,7 +11,7 @@ use komainu_proto::diagnostics::EventData;
 use komainu_proto::diagnostics::legacy::PROXY_SUBJECT_PREFIX;
 use komainu_proto::domain::{Document, Health};
 
-use super::line::{self, HistoryLine, SLOT_DURATION_MS, TimeSlot, TrafficTotals};
+use super::line::{self, HistoryLine, TIME_SLOT_DURATION_MS, TimeSlot, TrafficTotals};
 use super::outages::{self, MAX_CLIENT_OUTAGES, Outage};
 
 /// The maximum number of backends whose outages one report lists.
@@ -26,27 +26,27 @@ const MAX_EVENTS: usize = 300_000;
 /// Collects and merges the history lines of a period.
 #[derive(Debug, Default)]
 pub struct ReportBuilder {
-    since_ms: u64,
-    until_ms: u64,
+    period_start_ms: u64,
+    period_end_ms: u64,
     /// If set, the report covers only this service.
-    service: Option<String>,
+    service_filter: Option<String>,
     events: Vec<Event>,
     /// Hashes of the collected events, to skip duplicates from other nodes.
     event_hashes: HashSet<u64>,
     /// The outages as each node observed them.
     observed_outages: Vec<Outage>,
     /// The start times of the time slots that are already included in the totals.
-    counted_slots: BTreeSet<u64>,
+    counted_time_slot_starts: BTreeSet<u64>,
     /// Time slots during which a node collected samples for less than half of the time. They are
     /// used only if no node has more complete data.
-    partial_slots: BTreeMap<u64, TimeSlot>,
+    undersampled_time_slots: BTreeMap<u64, TimeSlot>,
     /// The incomplete time slots of the node whose history is being read. A restart splits a slot
     /// into parts, which are merged here.
-    slot_fragments: BTreeMap<u64, TimeSlot>,
+    unmerged_time_slots: BTreeMap<u64, TimeSlot>,
     unreachable_ms_by_node: BTreeMap<String, u64>,
     no_backend_drops: u64,
     traffic_by_service: BTreeMap<String, TrafficTotals>,
-    traffic_by_slot: BTreeMap<u64, TrafficTotals>,
+    traffic_by_time_slot: BTreeMap<u64, TrafficTotals>,
     /// The start of the last time slot before `since_ms`, and the group owners in that slot.
     initial_owners: (u64, BTreeMap<String, String>),
 }
@@ -54,12 +54,17 @@ pub struct ReportBuilder {
 impl ReportBuilder {
     /// Creates a builder for a period, optionally restricted to one service.
     pub fn new(since_ms: u64, until_ms: u64, service: Option<String>) -> ReportBuilder {
-        ReportBuilder { since_ms, until_ms, service, ..ReportBuilder::default() }
+        ReportBuilder {
+            period_start_ms: since_ms,
+            period_end_ms: until_ms,
+            service_filter: service,
+            ..ReportBuilder::default()
+        }
     }
 
     /// Adds lines from one node's history. Add the local node's lines first. The lines of other
     /// nodes then fill the gaps.
-    pub fn add(&mut self, lines: impl IntoIterator<Item = HistoryLine>) {
+    pub fn add_history_lines(&mut self, lines: impl IntoIterator<Item = HistoryLine>) {
         for line in lines {
             match line {
                 HistoryLine::Event(event) => {
@@ -70,12 +75,12 @@ impl ReportBuilder {
                     }
                 }
                 HistoryLine::Outage(outage) => self.observed_outages.push(outage),
-                HistoryLine::Slot(slot) if slot.sampled_ms * 10 >= SLOT_DURATION_MS * 9 => {
+                HistoryLine::Slot(slot) if slot.sampled_ms * 10 >= TIME_SLOT_DURATION_MS * 9 => {
                     self.add_time_slot(slot)
                 }
-                HistoryLine::Slot(slot) => match self.slot_fragments.get_mut(&slot.at_ms) {
+                HistoryLine::Slot(slot) => match self.unmerged_time_slots.get_mut(&slot.at_ms) {
                     Some(known) => known.merge(slot),
-                    None => _ = self.slot_fragments.insert(slot.at_ms, slot),
+                    None => _ = self.unmerged_time_slots.insert(slot.at_ms, slot),
                 },
             }
         }
@@ -86,40 +91,44 @@ impl ReportBuilder {
     /// Adds the incomplete time slots of one node's history to the totals. Call this after adding
     /// that node's last history line.
     pub fn finish_node_history(&mut self) {
-        for slot in std::mem::take(&mut self.slot_fragments).into_values() {
+        for slot in std::mem::take(&mut self.unmerged_time_slots).into_values() {
             self.add_time_slot(slot);
         }
     }
 
     fn add_time_slot(&mut self, slot: TimeSlot) {
-        if slot.at_ms + SLOT_DURATION_MS <= self.since_ms {
+        if slot.at_ms + TIME_SLOT_DURATION_MS <= self.period_start_ms {
             if slot.at_ms >= self.initial_owners.0 && !slot.owners.is_empty() {
                 self.initial_owners = (slot.at_ms, slot.owners);
             }
             return;
         }
-        if slot.at_ms >= self.until_ms || self.counted_slots.contains(&slot.at_ms) {
+        if slot.at_ms >= self.period_end_ms || self.counted_time_slot_starts.contains(&slot.at_ms) {
             return;
         }
-        if slot.sampled_ms * 2 >= SLOT_DURATION_MS {
-            self.add_slot_to_totals(slot);
-        } else if self.partial_slots.get(&slot.at_ms).is_none_or(|known| known.sampled_ms < slot.sampled_ms) {
-            self.partial_slots.insert(slot.at_ms, slot);
+        if slot.sampled_ms * 2 >= TIME_SLOT_DURATION_MS {
+            self.add_time_slot_to_totals(slot);
+        } else if self
+            .undersampled_time_slots
+            .get(&slot.at_ms)
+            .is_none_or(|known| known.sampled_ms < slot.sampled_ms)
+        {
+            self.undersampled_time_slots.insert(slot.at_ms, slot);
         }
     }
 
-    fn add_slot_to_totals(&mut self, slot: TimeSlot) {
-        self.counted_slots.insert(slot.at_ms);
+    fn add_time_slot_to_totals(&mut self, slot: TimeSlot) {
+        self.counted_time_slot_starts.insert(slot.at_ms);
         self.no_backend_drops += slot.no_backend_drops;
         for (node, ms) in slot.unreachable_ms_by_node {
             *self.unreachable_ms_by_node.entry(node).or_default() += ms;
         }
         for (service, traffic) in slot.services {
-            match &self.service {
+            match &self.service_filter {
                 Some(wanted) if *wanted != service => {}
                 wanted => {
                     if wanted.is_some() {
-                        self.traffic_by_slot.insert(slot.at_ms, traffic);
+                        self.traffic_by_time_slot.insert(slot.at_ms, traffic);
                     }
                     self.traffic_by_service.entry(service).or_default().add(traffic);
                 }
@@ -129,17 +138,19 @@ impl ReportBuilder {
 
     /// Returns the start and end of each period that has no traffic totals. For the last time slot,
     /// which may be in progress, a partial slot is enough.
-    pub fn uncovered_periods(&self) -> Vec<(u64, u64)> {
+    pub fn periods_without_traffic_data(&self) -> Vec<(u64, u64)> {
         let mut gaps: Vec<(u64, u64)> = Vec::new();
-        let slots = self.since_ms / SLOT_DURATION_MS..self.until_ms.div_ceil(SLOT_DURATION_MS);
+        let slots =
+            self.period_start_ms / TIME_SLOT_DURATION_MS..self.period_end_ms.div_ceil(TIME_SLOT_DURATION_MS);
         let is_known = |at: u64| {
-            self.counted_slots.contains(&at)
-                || (at + SLOT_DURATION_MS > self.until_ms && self.partial_slots.contains_key(&at))
+            self.counted_time_slot_starts.contains(&at)
+                || (at + TIME_SLOT_DURATION_MS > self.period_end_ms
+                    && self.undersampled_time_slots.contains_key(&at))
         };
-        for at in slots.map(|slot| slot * SLOT_DURATION_MS).filter(|at| !is_known(*at)) {
+        for at in slots.map(|slot| slot * TIME_SLOT_DURATION_MS).filter(|at| !is_known(*at)) {
             match gaps.last_mut() {
-                Some((_, end)) if *end == at => *end = at + SLOT_DURATION_MS,
-                _ => gaps.push((at, at + SLOT_DURATION_MS)),
+                Some((_, end)) if *end == at => *end = at + TIME_SLOT_DURATION_MS,
+                _ => gaps.push((at, at + TIME_SLOT_DURATION_MS)),
             }
         }
         gaps
@@ -150,7 +161,7 @@ impl ReportBuilder {
         let client_outages = self.client_outages(state);
         self.events.sort_by_key(|event| event.index);
         outages::insert_lease_events(&mut self.events, &client_outages);
-        let requested = self.since_ms..self.until_ms;
+        let requested = self.period_start_ms..self.period_end_ms;
         self.events.retain(|event| requested.contains(&event.wall_ms));
         self.events
     }
@@ -159,28 +170,28 @@ impl ReportBuilder {
     fn client_outages(&mut self, state: &State) -> Vec<Outage> {
         let events: Vec<&Event> = self.events.iter().chain(state.events.iter().map(|e| &**e)).collect();
         let mut all = outages::merge_observations(std::mem::take(&mut self.observed_outages), &events);
-        all.retain(|outage| outage.at_ms < self.until_ms && outage.until_ms > self.since_ms);
-        if let Some(service) = self.service.as_ref().and_then(|name| state.service_named(name)) {
-            all.retain(|outage| outage.affects(&service.config));
+        all.retain(|outage| outage.at_ms < self.period_end_ms && outage.until_ms > self.period_start_ms);
+        if let Some(service) = self.service_filter.as_ref().and_then(|name| state.service_named(name)) {
+            all.retain(|outage| outage.affects_service(&service.config));
         }
         all.split_off(all.len().saturating_sub(MAX_CLIENT_OUTAGES))
     }
 
     /// Builds the report. `state` is the current cluster state.
     pub fn build(mut self, state: &State) -> ReportResponse {
-        for (_, slot) in std::mem::take(&mut self.partial_slots) {
-            if !self.counted_slots.contains(&slot.at_ms) {
-                self.add_slot_to_totals(slot);
+        for (_, slot) in std::mem::take(&mut self.undersampled_time_slots) {
+            if !self.counted_time_slot_starts.contains(&slot.at_ms) {
+                self.add_time_slot_to_totals(slot);
             }
         }
-        let (since_ms, until_ms) = (self.since_ms, self.until_ms);
+        let (since_ms, until_ms) = (self.period_start_ms, self.period_end_ms);
         let gaps = self
-            .uncovered_periods()
+            .periods_without_traffic_data()
             .into_iter()
             .map(|(from, until)| (from.max(since_ms), until.min(until_ms)));
         // A gap shorter than a time slot is only the time before the first sample, so it is not
         // reported.
-        let gaps = gaps.filter(|(from, until)| until - from >= SLOT_DURATION_MS);
+        let gaps = gaps.filter(|(from, until)| until - from >= TIME_SLOT_DURATION_MS);
         let gaps =
             gaps.map(|(from_unix_ms, until)| TimeSpan { from_unix_ms, until_unix_ms: Some(until) }).collect();
         // Sort by log index instead of time, because the nodes' clocks differ.
@@ -193,7 +204,7 @@ impl ReportBuilder {
         let more_outages = outages.len().saturating_sub(MAX_BACKENDS_WITH_OUTAGES);
         outages.truncate(MAX_BACKENDS_WITH_OUTAGES);
         let points = self
-            .traffic_by_slot
+            .traffic_by_time_slot
             .iter()
             .map(|(&from_unix_ms, &traffic)| TrafficPoint { from_unix_ms, traffic: Some(traffic.into()) });
         let mut points = Some(points.collect());
@@ -223,7 +234,7 @@ impl ReportBuilder {
                 .map(|(node, &silent_ms)| NodeSilence { node: node.clone(), silent_ms })
                 .collect(),
             // Packets dropped for lack of a backend are not counted per service.
-            turned_away: if self.service.is_none() { self.no_backend_drops } else { 0 },
+            turned_away: if self.service_filter.is_none() { self.no_backend_drops } else { 0 },
             changes,
             gaps,
         }
@@ -234,15 +245,15 @@ impl ReportBuilder {
     fn add_unreachable_time(&mut self, state: &State, client_outages: &[Outage]) {
         for service in &state.services {
             let name = &service.config.name;
-            if self.service.as_ref().is_some_and(|wanted| wanted != name) {
+            if self.service_filter.as_ref().is_some_and(|wanted| wanted != name) {
                 continue;
             }
             let mut ms_by_slot: BTreeMap<u64, u64> = BTreeMap::new();
             for (from, until) in outages::unreachable_periods(client_outages, &service.config) {
-                let (mut from, until) = (from.max(self.since_ms), until.min(self.until_ms));
+                let (mut from, until) = (from.max(self.period_start_ms), until.min(self.period_end_ms));
                 while from < until {
-                    let slot = from / SLOT_DURATION_MS * SLOT_DURATION_MS;
-                    let end = until.min(slot + SLOT_DURATION_MS);
+                    let slot = from / TIME_SLOT_DURATION_MS * TIME_SLOT_DURATION_MS;
+                    let end = until.min(slot + TIME_SLOT_DURATION_MS);
                     *ms_by_slot.entry(slot).or_default() += end - from;
                     from = end;
                 }
@@ -252,9 +263,9 @@ impl ReportBuilder {
             }
             let totals = self.traffic_by_service.entry(name.clone()).or_default();
             totals.3 = totals.3.max(ms_by_slot.values().sum::<u64>());
-            if self.service.is_some() {
+            if self.service_filter.is_some() {
                 for (slot, ms) in ms_by_slot {
-                    let totals = self.traffic_by_slot.entry(slot).or_default();
+                    let totals = self.traffic_by_time_slot.entry(slot).or_default();
                     totals.3 = totals.3.max(ms);
                 }
             }
@@ -263,11 +274,11 @@ impl ReportBuilder {
 
     /// Returns whether an event is an operator's change that belongs in this report.
     fn is_operator_change(&self, event: &Event) -> bool {
-        let of_service = self.service.as_ref().is_none_or(|service| {
+        let of_service = self.service_filter.as_ref().is_none_or(|service| {
             event.subject.is_empty() || event.subject.split('/').next() == Some(service.as_str())
         });
         of_service
-            && event.actor_and_reason().0 != CLUSTER_ACTOR
+            && event.actor_and_reason().0 != AUTOMATIC_CHANGE_AUTHOR
             && !matches!(event.kind, EventKind::Health | EventKind::Owner)
     }
 
@@ -279,7 +290,7 @@ impl ReportBuilder {
             .iter()
             .flat_map(|service| service.configured_backends().map(move |backend| (service, backend)))
             .filter(|(service, backend)| service.health(backend) == Health::Down)
-            .map(|(s, b)| (b.health_subject(&s.config.name), b.health_since_ms, b.reason.as_str()))
+            .map(|(s, b)| (b.health_event_subject(&s.config.name), b.health_since_ms, b.reason.as_str()))
             .collect();
         let mut known: BTreeMap<&str, BackendOutages<'_>> = BTreeMap::new();
         for event in &self.events {
@@ -287,18 +298,18 @@ impl ReportBuilder {
             let outages = known.entry(&event.subject).or_insert_with(|| BackendOutages {
                 // The outage began before the first recorded event. This does not apply to proxies,
                 // whose first start is not the end of an outage.
-                periods: match health_change.was_down && event.subject.contains('/') {
-                    true => vec![(self.since_ms, None)],
+                start_and_end_times: match health_change.was_down && event.subject.contains('/') {
+                    true => vec![(self.period_start_ms, None)],
                     false => Vec::new(),
                 },
                 reason: "",
             });
-            if let Some((_, end @ None)) = outages.periods.last_mut() {
+            if let Some((_, end @ None)) = outages.start_and_end_times.last_mut() {
                 *end = Some(event.wall_ms);
             }
             if health_change.is_down {
-                outages.periods.push((event.wall_ms, None));
-                if event.wall_ms < self.until_ms {
+                outages.start_and_end_times.push((event.wall_ms, None));
+                if event.wall_ms < self.period_end_ms {
                     outages.reason = health_change.reason;
                 }
             }
@@ -306,26 +317,32 @@ impl ReportBuilder {
         for (server, outages) in &mut known {
             if server.starts_with(PROXY_SUBJECT_PREFIX) {
                 let needs_proxy = |document: &Document| document.services.iter().any(|s| s.mode.is_proxied());
-                for (from, end) in &mut outages.periods {
+                for (from, end) in &mut outages.start_and_end_times {
                     *end = end
                         .iter()
                         .copied()
                         .chain(first_absent_from_config_at(state, *from, needs_proxy))
                         .min();
                 }
-            } else if let Some((from, end @ None)) = outages.periods.last_mut() {
+            } else if let Some((from, end @ None)) = outages.start_and_end_times.last_mut() {
                 *end = backend_removed_at(state, server, *from);
             }
         }
         for &(ref name, since, reason) in &names {
-            known.entry(name).or_insert_with(|| BackendOutages { periods: vec![(since, None)], reason });
+            known
+                .entry(name)
+                .or_insert_with(|| BackendOutages { start_and_end_times: vec![(since, None)], reason });
         }
         let is_requested = |server: &str| {
-            self.service.as_ref().is_none_or(|service| server.split('/').next() == Some(service.as_str()))
+            self.service_filter
+                .as_ref()
+                .is_none_or(|service| server.split('/').next() == Some(service.as_str()))
         };
         let found = known.into_iter().filter(|(server, _)| is_requested(server));
         let mut found: Vec<ServerOutage> = found
-            .filter_map(|(server, outages)| outages.summarise_period(server, self.since_ms, self.until_ms))
+            .filter_map(|(server, outages)| {
+                outages.summarise_period(server, self.period_start_ms, self.period_end_ms)
+            })
             .collect();
         found.sort_by_key(|outage| std::cmp::Reverse(outage.down_ms));
         found
@@ -349,7 +366,10 @@ impl ReportBuilder {
             let all = known.entry(&event.subject).or_insert_with(|| {
                 let before = self.initial_owners.1.get(&event.subject).cloned();
                 let before = before.or_else(|| given.is_none().then(|| released.clone()));
-                before.map(|owner| owned(&event.subject, &owner, self.since_ms, "")).into_iter().collect()
+                before
+                    .map(|owner| owned(&event.subject, &owner, self.period_start_ms, ""))
+                    .into_iter()
+                    .collect()
             });
             if let Some(last) = all.last_mut() {
                 last.until_unix_ms = Some(event.wall_ms);
@@ -372,18 +392,18 @@ impl ReportBuilder {
             let owner = self.initial_owners.1.get(name).cloned();
             let owner = owner.or_else(|| Some(state.member(group.owner?)?.node.name.clone()));
             known.entry(name).or_insert_with(|| {
-                owner.map(|owner| owned(name, &owner, self.since_ms, "")).into_iter().collect()
+                owner.map(|owner| owned(name, &owner, self.period_start_ms, "")).into_iter().collect()
             });
         }
         let group = self
-            .service
+            .service_filter
             .as_ref()
             .and_then(|service| state.service_named(service))
             .map(|s| s.config.group.as_str());
         let requested = known.into_iter().filter(|(name, _)| group.is_none_or(|group| group == *name));
         let is_within = |o: &Ownership| {
-            o.from_unix_ms < self.until_ms
-                && o.until_unix_ms.is_none_or(|until| until > self.since_ms && until > o.from_unix_ms)
+            o.from_unix_ms < self.period_end_ms
+                && o.until_unix_ms.is_none_or(|until| until > self.period_start_ms && until > o.from_unix_ms)
         };
         requested.flat_map(|(_, all)| all).filter(is_within).collect()
     }
@@ -416,7 +436,7 @@ fn first_absent_from_config_at(state: &State, from_ms: u64, has: impl Fn(&Docume
 #[derive(Debug)]
 struct BackendOutages<'e> {
     /// The start and end of each outage. An ongoing outage has no end.
-    periods: Vec<(u64, Option<u64>)>,
+    start_and_end_times: Vec<(u64, Option<u64>)>,
     reason: &'e str,
 }
 
@@ -426,7 +446,8 @@ impl BackendOutages<'_> {
         let is_within = |&&(from, until): &&(u64, Option<u64>)| {
             from < until_ms && until.is_none_or(|until| until > since_ms && until > from)
         };
-        let spans: Vec<(u64, Option<u64>)> = self.periods.iter().filter(is_within).copied().collect();
+        let spans: Vec<(u64, Option<u64>)> =
+            self.start_and_end_times.iter().filter(is_within).copied().collect();
         let down = |&(from, until): &(u64, Option<u64>)| {
             until.unwrap_or(until_ms).min(until_ms).saturating_sub(from.max(since_ms))
         };
@@ -449,16 +470,16 @@ mod tests {
 
     const MIDNIGHT_MS: u64 = 20_000 * 86_400_000;
 
-    fn event_line(index: u64, kind: EventKind, subject: &str, text: &str, who: &str) -> HistoryLine {
+    fn test_event_line(index: u64, kind: EventKind, subject: &str, text: &str, who: &str) -> HistoryLine {
         let data = komainu_proto::diagnostics::legacy::parse_event(subject, text);
         HistoryLine::Event(Event::new(index, MIDNIGHT_MS + index * 60_000, who, kind, subject, data))
     }
 
-    fn slot_line(at: u64, sampled_ms: u64, errors: u64) -> HistoryLine {
+    fn test_time_slot_line(at: u64, sampled_ms: u64, errors: u64) -> HistoryLine {
         let services = [("web".to_owned(), TrafficTotals(100, 1000, errors, 0))].into();
         let owners = [("web".to_owned(), "lb1".to_owned())].into();
         HistoryLine::Slot(TimeSlot {
-            at_ms: MIDNIGHT_MS + at * SLOT_DURATION_MS,
+            at_ms: MIDNIGHT_MS + at * TIME_SLOT_DURATION_MS,
             sampled_ms,
             owners,
             services,
@@ -471,30 +492,35 @@ mod tests {
         use EventKind::{Admin, Health, Owner};
         let mut builder = ReportBuilder::new(MIDNIGHT_MS + 10 * 60_000, MIDNIGHT_MS + 60 * 60_000, None);
         let own = vec![
-            slot_line(0, SLOT_DURATION_MS, 99),
-            event_line(12, Owner, "web", "released by lb1, epoch 1", "cluster: lb1 is silent"),
-            event_line(13, Owner, "web", "given to lb2, epoch 2", "cluster: lb1 is silent"),
-            event_line(20, Health, "web/be1", "up -> down: timeout", "cluster"),
-            event_line(25, Health, "web/be1", "down -> up: 200 OK", "cluster"),
-            event_line(30, Health, "web/be2", "down -> up: 200 OK", "cluster"),
-            event_line(40, Health, "web/be1", "up -> down: refused", "cluster"),
-            event_line(41, Admin, "web/be1", "enabled -> draining", "cn alice"),
-            event_line(70, Health, "web/be1", "down -> up: 200 OK", "cluster"),
-            event_line(71, Health, "web/be3", "up -> down: later", "cluster"),
-            slot_line(2, SLOT_DURATION_MS, 1),
-            slot_line(3, 1000, 5),
+            test_time_slot_line(0, TIME_SLOT_DURATION_MS, 99),
+            test_event_line(12, Owner, "web", "released by lb1, epoch 1", "cluster: lb1 is silent"),
+            test_event_line(13, Owner, "web", "given to lb2, epoch 2", "cluster: lb1 is silent"),
+            test_event_line(20, Health, "web/be1", "up -> down: timeout", "cluster"),
+            test_event_line(25, Health, "web/be1", "down -> up: 200 OK", "cluster"),
+            test_event_line(30, Health, "web/be2", "down -> up: 200 OK", "cluster"),
+            test_event_line(40, Health, "web/be1", "up -> down: refused", "cluster"),
+            test_event_line(41, Admin, "web/be1", "enabled -> draining", "cn alice"),
+            test_event_line(70, Health, "web/be1", "down -> up: 200 OK", "cluster"),
+            test_event_line(71, Health, "web/be3", "up -> down: later", "cluster"),
+            test_time_slot_line(2, TIME_SLOT_DURATION_MS, 1),
+            test_time_slot_line(3, 1000, 5),
         ];
-        builder.add(own.clone());
+        builder.add_history_lines(own.clone());
         // The node restarted and recorded a second part of the same time slot.
-        builder.add([slot_line(3, 1000, 5)]);
+        builder.add_history_lines([test_time_slot_line(3, 1000, 5)]);
         builder.finish_node_history();
-        assert_eq!(builder.partial_slots.values().map(|slot| slot.sampled_ms).collect::<Vec<_>>(), [2000]);
         assert_eq!(
-            builder.uncovered_periods(),
-            [(MIDNIGHT_MS + 3 * SLOT_DURATION_MS, MIDNIGHT_MS + 12 * SLOT_DURATION_MS)]
+            builder.undersampled_time_slots.values().map(|slot| slot.sampled_ms).collect::<Vec<_>>(),
+            [2000]
+        );
+        assert_eq!(
+            builder.periods_without_traffic_data(),
+            [(MIDNIGHT_MS + 3 * TIME_SLOT_DURATION_MS, MIDNIGHT_MS + 12 * TIME_SLOT_DURATION_MS)]
         );
         // Another node has the same lines and also the missing time slots.
-        builder.add(own.into_iter().chain((2..11).map(|at| slot_line(at, SLOT_DURATION_MS, 2))));
+        builder.add_history_lines(
+            own.into_iter().chain((2..11).map(|at| test_time_slot_line(at, TIME_SLOT_DURATION_MS, 2))),
+        );
         builder.finish_node_history();
         let report = builder.build(&State::default());
         let outages: Vec<_> = report

@@ -7,15 +7,15 @@ use komainu_cluster::shell::ClusterView;
 use komainu_proto::cluster::{BackendCounters, CountersAnswer};
 use komainu_proto::domain::NodeId;
 
-use super::line::{SLOT_DURATION_MS, TimeSlot, TrafficTotals};
+use super::line::{TIME_SLOT_DURATION_MS, TimeSlot, TrafficTotals};
 
 /// The interval at which the counters are sampled.
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum size in bytes of a VIP probe's TCP handshake, in both directions together.
-const PROBE_BYTES: u64 = 400;
+const MAX_VIP_PROBE_BYTES: u64 = 400;
 /// The maximum number of VIP probes that can be carried over to the next sample because the VIP's
 /// owner has not counted their connections yet.
-const MAX_UNCOUNTED_PROBES: u64 = 3;
+const MAX_CARRIED_OVER_VIP_PROBES: u64 = 3;
 
 /// The counters of one backend: new connections, bytes and 5xx responses.
 type TrafficCounts = [u64; 3];
@@ -25,15 +25,15 @@ type CountsByBackend = HashMap<(u32, u32), TrafficCounts>;
 /// Adds the differences between successive counter samples to the current time slot.
 #[derive(Debug, Default)]
 pub(crate) struct TrafficAccumulator {
-    pub(crate) current_slot: TimeSlot,
+    pub(crate) current_time_slot: TimeSlot,
     /// The time of the latest sample.
     pub(crate) last_sample_at: Option<Instant>,
-    previous_counts: HashMap<NodeId, (u64, CountsByBackend)>,
+    previous_counts_by_node: HashMap<NodeId, (u64, CountsByBackend)>,
     /// Each node's cumulative number of VIP probes at the latest sample, by service ID.
     previous_probe_counts: HashMap<NodeId, HashMap<u32, u64>>,
     /// The number of VIP probes that have not appeared in an owner's connection counters yet, by
     /// service name.
-    uncounted_probes: HashMap<String, u64>,
+    uncounted_vip_probes: HashMap<String, u64>,
 }
 
 impl TrafficAccumulator {
@@ -52,11 +52,11 @@ impl TrafficAccumulator {
         let elapsed = self.last_sample_at.map_or(Duration::ZERO, |at| now - at).min(2 * SAMPLE_INTERVAL);
         let elapsed = saturating_millis(elapsed);
         self.last_sample_at = Some(now);
-        let begin = wall_ms / SLOT_DURATION_MS * SLOT_DURATION_MS;
-        if self.current_slot.at_ms == 0 {
-            self.current_slot.at_ms = begin;
+        let begin = wall_ms / TIME_SLOT_DURATION_MS * TIME_SLOT_DURATION_MS;
+        if self.current_time_slot.at_ms == 0 {
+            self.current_time_slot.at_ms = begin;
         }
-        self.current_slot.sampled_ms += elapsed;
+        self.current_time_slot.sampled_ms += elapsed;
         let names: HashMap<u32, &str> =
             view.state.services.iter().map(|s| (s.id.0, s.config.name.as_str())).collect();
         for (node, answer) in answers {
@@ -74,33 +74,34 @@ impl TrafficAccumulator {
         for member in view.members.iter().filter(|m| m.raft_id.is_some() && !m.alive && elapsed > 0) {
             let silent =
                 member.since_last_heartbeat.map_or(elapsed, |silent| elapsed.min(saturating_millis(silent)));
-            *self.current_slot.unreachable_ms_by_node.entry(member.node.name.clone()).or_default() += silent;
+            *self.current_time_slot.unreachable_ms_by_node.entry(member.node.name.clone()).or_default() +=
+                silent;
         }
-        self.current_slot.owners = owners;
+        self.current_time_slot.owners = owners;
         let next = TimeSlot { at_ms: begin, ..TimeSlot::default() };
-        (begin != self.current_slot.at_ms).then(|| std::mem::replace(&mut self.current_slot, next))
+        (begin != self.current_time_slot.at_ms).then(|| std::mem::replace(&mut self.current_time_slot, next))
     }
 
     fn count_probes(&mut self, node: NodeId, answer: &CountersAnswer, names: &HashMap<u32, &str>) {
-        let is_first_sample = !self.previous_counts.contains_key(&node);
+        let is_first_sample = !self.previous_counts_by_node.contains_key(&node);
         let before = self.previous_probe_counts.insert(node, answer.probes.clone()).unwrap_or_default();
         for (service, made) in answer.probes.iter().filter(|_| !is_first_sample) {
             let new = made.checked_sub(before.get(service).copied().unwrap_or(0)).unwrap_or(*made);
             if let Some(name) = names.get(service).filter(|_| new > 0) {
-                *self.uncounted_probes.entry((*name).to_owned()).or_default() += new;
+                *self.uncounted_vip_probes.entry((*name).to_owned()).or_default() += new;
             }
         }
     }
 
     /// Subtracts the balancers' own probe connections, which are not client traffic.
     fn subtract_probes(&mut self) {
-        let services = &mut self.current_slot.services;
-        self.uncounted_probes.retain(|name, probes| {
+        let services = &mut self.current_time_slot.services;
+        self.uncounted_vip_probes.retain(|name, probes| {
             if let Some(traffic) = services.get_mut(name) {
                 let counted = traffic.0.min(*probes);
                 traffic.0 -= counted;
                 *probes -= counted;
-                if traffic.0 == 0 && traffic.1 <= counted * PROBE_BYTES {
+                if traffic.0 == 0 && traffic.1 <= counted * MAX_VIP_PROBE_BYTES {
                     traffic.1 = 0;
                 }
                 if traffic.is_empty() {
@@ -108,13 +109,13 @@ impl TrafficAccumulator {
                 }
             }
             // Some probes never reach the VIP's owner, so limit the number that is carried over.
-            *probes = (*probes).min(MAX_UNCOUNTED_PROBES);
+            *probes = (*probes).min(MAX_CARRIED_OVER_VIP_PROBES);
             *probes > 0
         });
     }
 
     fn service_totals_mut(&mut self, name: &str) -> &mut TrafficTotals {
-        self.current_slot.services.entry(name.to_owned()).or_default()
+        self.current_time_slot.services.entry(name.to_owned()).or_default()
     }
 
     /// Adds the increase of a node's counters since the previous sample to the current time slot.
@@ -122,13 +123,13 @@ impl TrafficAccumulator {
         let counts = |b: &BackendCounters| [b.new_flows, b.bytes + b.return_bytes, b.answers_5xx];
         let now: CountsByBackend =
             answer.backends.iter().map(|b| ((b.service, b.backend), counts(b))).collect();
-        let Some((turned_away, before)) = self.previous_counts.remove(&node) else {
-            self.previous_counts.insert(node, (answer.turned_away, now));
+        let Some((turned_away, before)) = self.previous_counts_by_node.remove(&node) else {
+            self.previous_counts_by_node.insert(node, (answer.turned_away, now));
             return;
         };
         // A counter that decreased was reset by a restart, so its whole value is new.
         let since = |now: u64, before: u64| now.checked_sub(before).unwrap_or(now);
-        self.current_slot.no_backend_drops += since(answer.turned_away, turned_away);
+        self.current_time_slot.no_backend_drops += since(answer.turned_away, turned_away);
         let mut sums: BTreeMap<&str, TrafficTotals> = BTreeMap::new();
         for (backend, now) in &now {
             let Some(name) = names.get(&backend.0) else { continue };
@@ -143,7 +144,7 @@ impl TrafficAccumulator {
         for (name, traffic) in sums {
             self.service_totals_mut(name).add(traffic);
         }
-        self.previous_counts.insert(node, (answer.turned_away, now));
+        self.previous_counts_by_node.insert(node, (answer.turned_away, now));
     }
 }
 
@@ -171,8 +172,8 @@ mod tests {
             let answer = CountersAnswer { backends, turned_away, ..CountersAnswer::default() };
             counting.add_counter_deltas(NodeId(node), &answer, &names);
             (
-                counting.current_slot.services.get("web").map_or(0, |web| web.0),
-                counting.current_slot.no_backend_drops,
+                counting.current_time_slot.services.get("web").map_or(0, |web| web.0),
+                counting.current_time_slot.no_backend_drops,
             )
         };
         assert_eq!(count(1, 7, &[(1, 100), (2, 50)]), (0, 0), "the first sample is only the baseline");
@@ -186,11 +187,11 @@ mod tests {
             let answer = CountersAnswer { probes: [(1, probes)].into(), ..CountersAnswer::default() };
             counting.count_probes(NodeId(1), &answer, &names);
             counting.subtract_probes();
-            counting.current_slot.services.get("web").map(|web| (web.0, web.1))
+            counting.current_time_slot.services.get("web").map(|web| (web.0, web.1))
         };
         assert_eq!(probed(5), Some((16, 210)), "the first probes of a service are subtracted too");
         assert_eq!(probed(20), Some((1, 210)));
         assert_eq!(probed(23), None, "only probes remain, and two of them are not counted yet");
-        assert_eq!(counting.uncounted_probes["web"], 2);
+        assert_eq!(counting.uncounted_vip_probes["web"], 2);
     }
 }

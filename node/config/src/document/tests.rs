@@ -7,7 +7,7 @@ use komainu_cluster::state::{ValidationContext, validate};
 
 use super::*;
 
-const VALID_FILE: &str = r#"
+const VALID_CONFIG_TOML: &str = r#"
 [[group]]
 name = "web"
 vips = ["192.0.2.100", "2001:db8::100"]
@@ -35,7 +35,7 @@ weight = 0
 
 #[test]
 fn omitted_keys_get_their_default_values() {
-    let document = parse("s.toml", VALID_FILE).unwrap().document;
+    let document = parse("s.toml", VALID_CONFIG_TOML).unwrap().document;
     let service = &document.services[0];
     assert_eq!(service.protocol, Protocol::Tcp);
     assert_eq!(service.scheduler, Scheduler::Maglev);
@@ -49,13 +49,13 @@ fn omitted_keys_get_their_default_values() {
 
 #[test]
 fn single_expected_status_becomes_a_range() {
-    let text = VALID_FILE.replace("path = \"/healthz\"", "expect_status = 204");
+    let text = VALID_CONFIG_TOML.replace("path = \"/healthz\"", "expect_status = 204");
     assert_eq!(parse("s", &text).unwrap().document.services[0].health.expect_status, (204, 204));
 }
 
 #[test]
 fn unknown_key_in_the_tcp_table_lists_only_keys_of_mode_tcp() {
-    let text = VALID_FILE.replace("mode = \"nat\"", "mode = \"tcp\"\n[service.tcp]\nzzz = 1");
+    let text = VALID_CONFIG_TOML.replace("mode = \"nat\"", "mode = \"tcp\"\n[service.tcp]\nzzz = 1");
     let error = parse("s", &text).unwrap_err();
     assert_eq!(error.mistakes[0].suggested_fix, format!("valid keys are: {}", TCP_KEYS.join(", ")));
 }
@@ -153,11 +153,11 @@ const ERROR_CASES: &[ErrorCase] = &[
 #[test]
 fn errors_include_line_field_value_reason_and_fix() {
     for (from, to, line, field, value, reason, action) in ERROR_CASES {
-        assert!(VALID_FILE.contains(from), "{from}");
+        assert!(VALID_CONFIG_TOML.contains(from), "{from}");
         let error = match from {
             // Subtable headers contain the parent's name, so they must be renamed too.
-            &"[[service]]" => parse("s.toml", &VALID_FILE.replace("service", "services")),
-            from => parse("s.toml", &VALID_FILE.replacen(from, to, 1)),
+            &"[[service]]" => parse("s.toml", &VALID_CONFIG_TOML.replace("service", "services")),
+            from => parse("s.toml", &VALID_CONFIG_TOML.replacen(from, to, 1)),
         }
         .expect_err(to);
         let found =
@@ -171,8 +171,9 @@ fn errors_include_line_field_value_reason_and_fix() {
 
 #[test]
 fn service_accepts_a_port_range() {
-    let read =
-        |port: &str| parse("s.toml", &VALID_FILE.replacen("port = 80\n", &format!("port = {port}\n"), 1));
+    let read = |port: &str| {
+        parse("s.toml", &VALID_CONFIG_TOML.replacen("port = 80\n", &format!("port = {port}\n"), 1))
+    };
     for (port, first, last) in
         [("\"80\"", 80, None), ("\"10000-20000\"", 10_000, Some(20_000)), ("\"all\"", 1, Some(65_535))]
     {
@@ -188,7 +189,7 @@ fn service_accepts_a_port_range() {
     assert!(mistake.reason.contains("ends before") && mistake.suggested_fix.contains("\"all\""), "{error}");
     // A backend's port is optional only if the service has a port range.
     let without = |port: &str| {
-        let text = VALID_FILE.replacen("port = 80\n", &format!("port = {port}\n"), 1);
+        let text = VALID_CONFIG_TOML.replacen("port = 80\n", &format!("port = {port}\n"), 1);
         parse("s.toml", &text.replace("port = 8080\n", ""))
     };
     assert_eq!(without("\"80-90\"").unwrap().document.services[0].backends[0].port, 0);
@@ -207,7 +208,7 @@ fn empty_file_is_rejected_but_empty_group_list_is_accepted() {
 
 #[test]
 fn field_paths_map_to_line_numbers() {
-    let lines = parse("s.toml", VALID_FILE).unwrap().field_lines;
+    let lines = parse("s.toml", VALID_CONFIG_TOML).unwrap().field_line_numbers;
     assert_eq!(lines.line_of_field("service[0] \"web\".backend[1] \"be2\".weight"), Some(24));
     assert_eq!(lines.line_of_field("service[0].vip"), Some(10));
     // An omitted field maps to the line of its table.

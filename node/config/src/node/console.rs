@@ -24,7 +24,7 @@ pub(super) fn read_console_config(root: &mut TomlSection<'_>, check_files: bool)
         section.reject_value("listen", "the address has port 0", "give a port, e.g. 7803");
     }
     let both = "set both cert_file and key_file, or neither to use a self-signed certificate";
-    let certificate = if section.has("cert_file") || section.has("key_file") {
+    let certificate = if section.contains_key("cert_file") || section.contains_key("key_file") {
         let cert_file = read_pem_path(&mut section, "cert_file", both, check_files, files::CERTIFICATE_LABEL);
         let key_file = read_pem_path(&mut section, "key_file", both, check_files, files::PRIVATE_KEY_LABEL);
         Some((cert_file?, key_file?))

@@ -32,7 +32,7 @@ pub(super) fn read_hooks(root: &mut TomlSection<'_>, role: Option<Role>) -> Opti
         );
     }
     let (on_gain, on_loss) = (section.read_optional("on_gain"), section.read_optional("on_loss"));
-    if !section.has("on_gain") && !section.has("on_loss") {
+    if !section.contains_key("on_gain") && !section.contains_key("on_loss") {
         section.record_missing_key("on_gain", "add on_gain = \"/…\" or on_loss = \"/…\", or remove [hooks]");
     }
     let timeout = section.read_millis("timeout_ms", DEFAULT_TIMEOUT);

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use komainu_proto::domain::Role;
 use komainu_proto::words;
 
-use crate::reader::{Keyword, TomlSection};
+use crate::reader::{ParsedKeyword, TomlSection};
 
 /// The default kernel routing table from which the routing daemon imports the VIPs.
 const DEFAULT_ROUTING_TABLE: u8 = 177;
@@ -60,9 +60,9 @@ pub(super) fn read_routing_config(root: &mut TomlSection<'_>, role: Option<Role>
         );
         section.reject_value("table", "the routing table number is outside the allowed range", action);
     }
-    let daemon: Option<Option<Keyword<RoutingDaemon>>> = section.read_if_present("daemon");
+    let daemon: Option<Option<ParsedKeyword<RoutingDaemon>>> = section.read_if_present("daemon");
     let socket: Option<Option<PathBuf>> = section.read_if_present("socket");
-    if section.has("socket") && !section.has("daemon") {
+    if section.contains_key("socket") && !section.contains_key("daemon") {
         section.record_missing_key(
             "daemon",
             "add daemon = \"bird\" or \"frr\" to say which daemon the socket belongs to",

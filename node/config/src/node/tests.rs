@@ -49,7 +49,7 @@ fn complete_node_file_is_parsed() {
         config.peers(),
         [Peer { id: NodeId(2), address: "192.0.2.2:7800".parse().unwrap(), role: None }]
     );
-    assert_eq!(config.timing, Timing::default());
+    assert_eq!(config.failover_timing, Timing::default());
     assert_eq!(config.metrics, Some("127.0.0.1:7802".parse().unwrap()));
     let console = config.console.as_ref().unwrap();
     assert_eq!((console.listen, &console.certificate_files), ("0.0.0.0:7803".parse().unwrap(), &None));

@@ -21,7 +21,7 @@ use crate::page::LoggedInUser;
 #[derive(Debug)]
 pub(super) struct PlannedCertificateOrder {
     account: Option<CertificateAccountSetRequest>,
-    order: CertificateOrderRequest,
+    order_request: CertificateOrderRequest,
 }
 
 impl PlannedCertificateOrder {
@@ -47,7 +47,7 @@ impl PlannedCertificateOrder {
             .map_err(|e| field_error_from_status("http.hosts", &e))?;
         let order = CertificateOrderRequest { name, hosts, dns, ..CertificateOrderRequest::default() };
         if state.account.is_some() {
-            return Ok(Some(PlannedCertificateOrder { account: None, order }));
+            return Ok(Some(PlannedCertificateOrder { account: None, order_request: order }));
         }
         if !values.has("acme.terms") {
             return Err(FieldError::new(
@@ -67,12 +67,12 @@ impl PlannedCertificateOrder {
             roots,
             ..CertificateAccountSetRequest::default()
         };
-        Ok(Some(PlannedCertificateOrder { account: Some(account), order }))
+        Ok(Some(PlannedCertificateOrder { account: Some(account), order_request: order }))
     }
 
     /// Describes the certificate order for the review page.
     pub(super) fn describe(&self, state: &State) -> Vec<String> {
-        let CertificateOrderRequest { name, hosts, .. } = &self.order;
+        let CertificateOrderRequest { name, hosts, .. } = &self.order_request;
         let mut lines = Vec::new();
         if let Some(account) = &self.account {
             let ca = if account.directory.is_empty() { "Let's Encrypt" } else { &account.directory };
@@ -94,7 +94,7 @@ impl PlannedCertificateOrder {
     /// TLS while it has no certificate, so the dry run before the first order uses this variant.
     pub(super) fn document_without_tls(&self, document: &Document) -> Document {
         let mut document = document.clone();
-        let service = document.services.iter_mut().find(|service| service.name == self.order.name);
+        let service = document.services.iter_mut().find(|service| service.name == self.order_request.name);
         if let Some(http) = service.and_then(|service| service.http.as_mut()) {
             http.tls = false;
             (http.redirect_from, http.tls_profile, http.client_ca, http.client_crl) =
@@ -113,7 +113,7 @@ impl PlannedCertificateOrder {
                 .await
                 .map_err(|e| field_error_from_status("acme.directory", &e))?;
         }
-        call!(site, visitor, certificate_order, self.order)
+        call!(site, visitor, certificate_order, self.order_request)
             .await
             .map_err(|e| field_error_from_status("acme.order", &e))?;
         Ok(())

@@ -12,26 +12,26 @@ use komainu_proto::domain::{Document, Group, Mode, Scheduler, Service};
 use toml::{Table, Value};
 use tonic::Status;
 
-use super::errors::{FieldError, ItemPosition};
-use super::field::{FormField, ItemKind};
+use super::errors::{ConfigItemLocation, FieldError};
+use super::field::{ConfigItemKind, FormField};
 use super::value::{self, InputKind};
 use crate::form::{FormFields, split_words};
 
 /// The group, service or backend that a form edits.
 #[derive(Clone, Debug)]
 pub(super) struct EditedItem {
-    pub(super) kind: ItemKind,
+    pub(super) kind: ConfigItemKind,
     /// The current name of the group, service or backend. It is empty for a new one.
     pub(super) name: String,
     /// The service that a backend belongs to.
-    pub(super) service: String,
+    pub(super) parent_service: String,
 }
 
 /// A copy of the cluster configuration that includes the changes from a submitted form.
 #[derive(Debug)]
 pub(super) struct ConfigDraft {
     pub(super) document: Document,
-    pub(super) position: ItemPosition,
+    pub(super) item_location: ConfigItemLocation,
 }
 
 impl EditedItem {
@@ -40,17 +40,17 @@ impl EditedItem {
     }
 
     /// Returns the index of the group or service. For a backend, this is the index of its service.
-    fn index(&self, document: &Document) -> Result<usize, Status> {
+    fn group_or_service_index(&self, document: &Document) -> Result<usize, Status> {
         match self.kind {
-            ItemKind::Group => {
+            ConfigItemKind::Group => {
                 find_index_by_name("group", &self.name, document.groups.iter().map(|g| g.name.as_str()))
             }
-            ItemKind::Service => {
+            ConfigItemKind::Service => {
                 find_index_by_name("service", &self.name, document.services.iter().map(|s| s.name.as_str()))
             }
-            ItemKind::Backend => find_index_by_name(
+            ConfigItemKind::Backend => find_index_by_name(
                 "service",
-                &self.service,
+                &self.parent_service,
                 document.services.iter().map(|s| s.name.as_str()),
             ),
         }
@@ -66,13 +66,13 @@ impl EditedItem {
     /// # Errors
     /// The item, or the service of a backend, does not exist.
     pub(super) fn to_toml_table(&self, document: &Document) -> Result<Table, Status> {
-        if self.is_new() && self.kind != ItemKind::Backend {
+        if self.is_new() && self.kind != ConfigItemKind::Backend {
             return Ok(Table::new());
         }
-        let index = self.index(document)?;
+        let index = self.group_or_service_index(document)?;
         Ok(match self.kind {
-            ItemKind::Group => value::group_table(&document.groups[index]),
-            ItemKind::Service => {
+            ConfigItemKind::Group => value::group_table(&document.groups[index]),
+            ConfigItemKind::Service => {
                 let service = &document.services[index];
                 let mut table = value::service_table(service);
                 table.insert("vip".to_owned(), service.vip.to_string().into());
@@ -84,8 +84,8 @@ impl EditedItem {
                 }
                 table
             }
-            ItemKind::Backend if self.is_new() => Table::new(),
-            ItemKind::Backend => {
+            ConfigItemKind::Backend if self.is_new() => Table::new(),
+            ConfigItemKind::Backend => {
                 let service = &document.services[index];
                 value::backend_tables(&value::service_table(service))
                     .swap_remove(self.backend_index(service)?)
@@ -95,11 +95,11 @@ impl EditedItem {
 
     /// Converts an item's TOML table to the texts of its form fields. A text field is left empty if
     /// its key has the default value.
-    pub(super) fn values(&self, table: &Table) -> FormFields {
+    pub(super) fn form_field_values(&self, table: &Table) -> FormFields {
         let text = |field: &FormField| {
-            let text = value::get_at_path(table, &field.name)
-                .map(|stored| value::format_field_text(field.input, stored));
-            match field.input {
+            let text = value::get_at_dotted_path(table, &field.name)
+                .map(|stored| value::format_field_text(field.input_kind, stored));
+            match field.input_kind {
                 InputKind::Select(_) => text.unwrap_or_else(|| field.default.clone()),
                 _ => text.filter(|text| *text != field.default).unwrap_or_default(),
             }
@@ -120,18 +120,19 @@ impl EditedItem {
         base: &Table,
         current: &Table,
     ) -> Vec<String> {
-        let (base, current) = (self.values(base), self.values(current));
+        let (base, current) = (self.form_field_values(base), self.form_field_values(current));
         let mut conflicts = Vec::new();
         for field in self.config_key_fields() {
             let (base, current) = (base.get_untrimmed(&field.name), current.get_untrimmed(&field.name));
-            let is_submitted =
-                |text: &str| value::is_same_text(field.input, submitted.get_untrimmed(&field.name), text);
+            let is_submitted = |text: &str| {
+                value::is_same_field_text(field.input_kind, submitted.get_untrimmed(&field.name), text)
+            };
             if base == current || is_submitted(current) {
                 continue;
             }
             if is_submitted(base) {
                 submitted.0.insert(field.name.clone(), current.to_owned());
-            } else if field.input == InputKind::BackendList {
+            } else if field.input_kind == InputKind::BackendList {
                 let (merged, has_conflict) =
                     value::merge_backends(base, current, submitted.get_untrimmed(&field.name));
                 submitted.0.insert(field.name.clone(), merged);
@@ -148,18 +149,18 @@ impl EditedItem {
     /// # Errors
     /// The item does not exist.
     pub(super) fn remove_from_document(&self, mut document: Document) -> Result<ConfigDraft, Status> {
-        let index = self.index(&document)?;
+        let index = self.group_or_service_index(&document)?;
         match self.kind {
-            ItemKind::Group => drop(document.groups.remove(index)),
-            ItemKind::Service => drop(document.services.remove(index)),
-            ItemKind::Backend => {
+            ConfigItemKind::Group => drop(document.groups.remove(index)),
+            ConfigItemKind::Service => drop(document.services.remove(index)),
+            ConfigItemKind::Backend => {
                 let backend = self.backend_index(&document.services[index])?;
                 document.services[index].backends.remove(backend);
             }
         }
         Ok(ConfigDraft {
             document,
-            position: ItemPosition {
+            item_location: ConfigItemLocation {
                 kind: self.kind,
                 path: String::new(),
                 group_path: None,
@@ -179,12 +180,16 @@ impl EditedItem {
         before: &Table,
         submitted: &FormFields,
     ) -> Result<ConfigDraft, Vec<FieldError>> {
-        let mut table = self.updated_table(before, submitted)?;
-        let index = self.index(&document).ok();
-        let position =
-            |path: String| ItemPosition { kind: self.kind, path, group_path: None, creates_group: false };
+        let mut table = self.updated_toml_table(before, submitted)?;
+        let index = self.group_or_service_index(&document).ok();
+        let position = |path: String| ConfigItemLocation {
+            kind: self.kind,
+            path,
+            group_path: None,
+            creates_group: false,
+        };
         let position = match self.kind {
-            ItemKind::Group => {
+            ConfigItemKind::Group => {
                 let group =
                     parse_item_table("group", table, &position("group[0]".to_owned()))?.groups.remove(0);
                 for service in document.services.iter_mut().filter(|service| service.group == self.name) {
@@ -192,7 +197,7 @@ impl EditedItem {
                 }
                 position(format!("group[{}]", replace_or_append(&mut document.groups, index, group)))
             }
-            ItemKind::Service => {
+            ConfigItemKind::Service => {
                 table.entry("group").or_insert_with(|| "".into());
                 let mut service = parse_item_table("service", table, &position("service[0]".to_owned()))?
                     .services
@@ -201,12 +206,12 @@ impl EditedItem {
                     service.http = None;
                 }
                 let groups_before = document.groups.len();
-                let group_path = assign_group(&mut document.groups, &mut service, submitted)?;
+                let group_path = assign_to_vip_group(&mut document.groups, &mut service, submitted)?;
                 let creates_group = document.groups.len() > groups_before;
                 let index = replace_or_append(&mut document.services, index, service);
-                ItemPosition { group_path, creates_group, ..position(format!("service[{index}]")) }
+                ConfigItemLocation { group_path, creates_group, ..position(format!("service[{index}]")) }
             }
-            ItemKind::Backend => {
+            ConfigItemKind::Backend => {
                 let index =
                     index.ok_or_else(|| vec![FieldError::new("", "The service no longer exists.")])?;
                 let service = &mut document.services[index];
@@ -223,24 +228,25 @@ impl EditedItem {
                 position(format!("service[{index}].backend[{at}]"))
             }
         };
-        Ok(ConfigDraft { document, position })
+        Ok(ConfigDraft { document, item_location: position })
     }
 
-    fn updated_table(&self, before: &Table, submitted: &FormFields) -> Result<Table, Vec<FieldError>> {
-        let shown = self.values(before);
+    fn updated_toml_table(&self, before: &Table, submitted: &FormFields) -> Result<Table, Vec<FieldError>> {
+        let shown = self.form_field_values(before);
         let (mut table, mut errors) = (before.clone(), Vec::new());
         for field in self.config_key_fields() {
             let (name, text) = (field.name.as_str(), submitted.get_untrimmed(&field.name));
             if !field.visible_when.is_met(submitted) {
                 // Remove the key of a hidden field only if the field was visible before this edit.
                 if field.visible_when.is_met(&shown) {
-                    value::set_at_path(&mut table, name, None);
+                    value::set_at_dotted_path(&mut table, name, None);
                 }
             } else if field.required && text.trim().is_empty() {
                 errors.push(FieldError::new(name, "This field is required."));
-            } else if !value::is_same_text(field.input, text, shown.get_untrimmed(name)) {
-                match value::parse_field_text(field.input, text, value::get_at_path(before, name)) {
-                    Ok(parsed) => value::set_at_path(&mut table, name, parsed),
+            } else if !value::is_same_field_text(field.input_kind, text, shown.get_untrimmed(name)) {
+                match value::parse_field_text(field.input_kind, text, value::get_at_dotted_path(before, name))
+                {
+                    Ok(parsed) => value::set_at_dotted_path(&mut table, name, parsed),
                     Err(text) => errors.push(FieldError::new(name, text)),
                 }
             }
@@ -277,9 +283,9 @@ fn replace_or_append<T>(list: &mut Vec<T>, index: Option<usize>, entry: T) -> us
 fn parse_item_table(
     key: &str,
     mut table: Table,
-    position: &ItemPosition,
+    position: &ConfigItemLocation,
 ) -> Result<Document, Vec<FieldError>> {
-    value::restore_tcp_table(&mut table);
+    value::move_proxy_keys_to_tcp_table(&mut table);
     let root = Table::from_iter([(key.to_owned(), Value::from(vec![table]))]);
     let parsed = document::parse("form", &root.to_string()).map_err(|error| {
         let errors = error.mistakes.into_iter().map(|mistake| {
@@ -299,7 +305,7 @@ fn parse_item_table(
 
 /// Puts a service into the group that has its VIP, and creates that group if there is none. Adds
 /// the form's SNAT addresses to the group. Returns the group's path if the group was changed.
-fn assign_group(
+fn assign_to_vip_group(
     groups: &mut Vec<Group>,
     service: &mut Service,
     submitted: &FormFields,
@@ -331,7 +337,7 @@ fn assign_group(
         );
         let error = FieldError::new("snat", text);
         return Err(vec![if existing.is_some() {
-            error.with_link_to(ItemKind::Group, &group.name)
+            error.with_link_to(ConfigItemKind::Group, &group.name)
         } else {
             error
         }]);

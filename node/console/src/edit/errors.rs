@@ -3,7 +3,7 @@
 use komainu_proto::admin::Problem;
 use komainu_proto::domain::Document;
 
-use super::field::ItemKind;
+use super::field::ConfigItemKind;
 use crate::page::encode_query;
 
 /// The code of the warning that no certificate covers a host of a service.
@@ -25,7 +25,7 @@ impl FieldError {
     }
 
     /// Adds a link to the form of a group or service.
-    pub(super) fn with_link_to(self, kind: ItemKind, name: &str) -> FieldError {
+    pub(super) fn with_link_to(self, kind: ConfigItemKind, name: &str) -> FieldError {
         let kind = kind.as_str();
         let url = format!("/edit/{kind}?{}", encode_query(&[(kind, name)]));
         FieldError { link: Some((url, format!("Edit the {kind} {name}"))), ..self }
@@ -41,8 +41,8 @@ impl FieldError {
 
 /// The location in the configuration of the group, service or backend that a form edits.
 #[derive(Clone, Debug)]
-pub(super) struct ItemPosition {
-    pub(super) kind: ItemKind,
+pub(super) struct ConfigItemLocation {
+    pub(super) kind: ConfigItemKind,
     /// The item's path in errors, such as `service[3]`. It is empty for an item that is removed.
     pub(super) path: String,
     /// The path of the group that a service form creates or adds a SNAT address to.
@@ -52,14 +52,14 @@ pub(super) struct ItemPosition {
     pub(super) creates_group: bool,
 }
 
-impl ItemPosition {
+impl ConfigItemLocation {
     /// Converts a validation error in `document` to a form error.
     pub(super) fn to_field_error(&self, problem: &Problem, document: &Document) -> FieldError {
         let (path, names) = split_names_from_path(&problem.field);
         // Both proxy modes use the form fields `http.KEY`.
         let mut path = path.replace(".tcp.", ".http.");
         let service_config =
-            parse_index_after(&path, "service[").and_then(|index| document.services.get(index));
+            parse_index_after_prefix(&path, "service[").and_then(|index| document.services.get(index));
         // The error of a DNS lookup identifies its backend by name only.
         if let Some(service) = service_config
             && let Some(index) = service.backends.iter().position(|b| Some(&b.name) == names.get(1))
@@ -67,7 +67,7 @@ impl ItemPosition {
             path = path.replace(".backend.", &format!(".backend[{index}]."));
         }
         let field = self.field_name_for_path(&path);
-        let own_key = key_under_path(&self.path, &path);
+        let own_key = key_within_item_path(&self.path, &path);
         let mut text = match problem.value.as_str() {
             "" | "true" => problem.reason.clone(),
             value => format!("{value}: {}", problem.reason),
@@ -77,7 +77,7 @@ impl ItemPosition {
             let backend = names
                 .get(1)
                 .cloned()
-                .or_else(|| Some((parse_index_after(&path, ".backend[")? + 1).to_string()));
+                .or_else(|| Some((parse_index_after_prefix(&path, ".backend[")? + 1).to_string()));
             text = format!("Backend {}: {key} {text}", backend.unwrap_or_default());
         } else if field.is_empty() && !problem.field.is_empty() {
             let subject = own_key.filter(|key| !key.is_empty()).unwrap_or(problem.field.as_str());
@@ -98,22 +98,27 @@ impl ItemPosition {
         let own_group = service_config
             .filter(|_| path.ends_with(".mode") || path.ends_with(".vip"))
             .map(|service| service.group.as_str());
-        let group = parse_index_after(other_item, "group[").and_then(group).or(own_group);
+        let group = parse_index_after_prefix(other_item, "group[").and_then(group).or(own_group);
         let new_group = document.groups.last().filter(|_| self.creates_group).map(|new| new.name.as_str());
         let group = group.filter(|name| Some(*name) != new_group);
         if needs_certificate {
             error.with_link_to_certificates()
-        } else if let Some(name) = parse_index_after(other_item, "service[").and_then(service) {
-            error.with_link_to(ItemKind::Service, name)
-        } else if let Some(name) = group.filter(|_| self.kind != ItemKind::Group) {
-            error.with_link_to(ItemKind::Group, name)
+        } else if let Some(name) = parse_index_after_prefix(other_item, "service[").and_then(service) {
+            error.with_link_to(ConfigItemKind::Service, name)
+        } else if let Some(name) = group.filter(|_| self.kind != ConfigItemKind::Group) {
+            error.with_link_to(ConfigItemKind::Group, name)
         } else {
             error
         }
     }
 
-    /// Works like [`ItemPosition::to_field_error`] for a warning with the given code.
-    pub(super) fn locate_warning(&self, problem: &Problem, code: &str, document: &Document) -> FieldError {
+    /// Works like [`ConfigItemLocation::to_field_error`] for a warning with the given code.
+    pub(super) fn warning_to_field_error(
+        &self,
+        problem: &Problem,
+        code: &str,
+        document: &Document,
+    ) -> FieldError {
         if code != HOST_WITHOUT_CERTIFICATE {
             return self.to_field_error(problem, document);
         }
@@ -124,8 +129,8 @@ impl ItemPosition {
     /// Returns the name of the form's field for a path such as `service[0].port`, or an empty
     /// string if the form has no such field.
     fn field_name_for_path(&self, path: &str) -> String {
-        let group_key = self.group_path.as_deref().and_then(|group| key_under_path(group, path));
-        let name = match (key_under_path(&self.path, path), group_key) {
+        let group_key = self.group_path.as_deref().and_then(|group| key_within_item_path(group, path));
+        let name = match (key_within_item_path(&self.path, path), group_key) {
             // An error that names no key means that another item uses the same address and port.
             (Some(""), _) => "port",
             // An error on the whole `http` table means that another service uses the same host and
@@ -143,13 +148,13 @@ impl ItemPosition {
 
 /// Returns the key that `path` names within `item`, such as `snat` for `group[2].snat[0]` within
 /// `group[2]`. Returns `None` if the path belongs to another item.
-fn key_under_path<'p>(item: &str, path: &'p str) -> Option<&'p str> {
+fn key_within_item_path<'p>(item: &str, path: &'p str) -> Option<&'p str> {
     let rest = path.strip_prefix(item).filter(|_| !item.is_empty())?;
     Some(rest.trim_start_matches('.').split('[').next().unwrap_or_default())
 }
 
 /// Returns the index that follows `opening` in a text, such as 2 for `group[` in `group[2].snat`.
-fn parse_index_after(text: &str, opening: &str) -> Option<usize> {
+fn parse_index_after_prefix(text: &str, opening: &str) -> Option<usize> {
     text.split_once(opening)?.1.split_once(']')?.0.parse().ok()
 }
 

@@ -23,19 +23,19 @@ use crate::form::FormFields;
 
 /// The kind of configuration item that a form edits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ItemKind {
+pub(super) enum ConfigItemKind {
     Group,
     Service,
     Backend,
 }
 
-impl ItemKind {
+impl ConfigItemKind {
     /// Returns the name of the kind in URLs, messages and the configuration.
     pub(super) fn as_str(self) -> &'static str {
         match self {
-            ItemKind::Group => "group",
-            ItemKind::Service => "service",
-            ItemKind::Backend => "backend",
+            ConfigItemKind::Group => "group",
+            ConfigItemKind::Service => "service",
+            ConfigItemKind::Backend => "backend",
         }
     }
 
@@ -45,9 +45,9 @@ impl ItemKind {
         static SERVICE_FIELDS: LazyLock<Vec<FormField>> = LazyLock::new(service_fields);
         static BACKEND_FIELDS: LazyLock<Vec<FormField>> = LazyLock::new(backend_fields);
         match self {
-            ItemKind::Group => &GROUP_FIELDS,
-            ItemKind::Service => &SERVICE_FIELDS,
-            ItemKind::Backend => &BACKEND_FIELDS,
+            ConfigItemKind::Group => &GROUP_FIELDS,
+            ConfigItemKind::Service => &SERVICE_FIELDS,
+            ConfigItemKind::Backend => &BACKEND_FIELDS,
         }
     }
 
@@ -187,7 +187,7 @@ pub(super) struct FormField {
     pub(super) name: String,
     pub(super) label: String,
     pub(super) help: String,
-    pub(super) input: InputKind,
+    pub(super) input_kind: InputKind,
     /// The text of the default value. It is empty if the key is absent by default.
     pub(super) default: String,
     pub(super) required: bool,
@@ -204,7 +204,7 @@ impl FormField {
             name: name.to_owned(),
             label: label.to_owned(),
             help: help.to_owned(),
-            input,
+            input_kind: input,
             default: String::new(),
             required: false,
             is_key: true,
@@ -214,12 +214,7 @@ impl FormField {
     }
 
     /// Creates the form field for a configuration key from the key's doc comment, type and range.
-    fn from_declared_key(
-        name: &str,
-        doc: &[&str],
-        input: InputKind,
-        range: Option<&(u64, u64)>,
-    ) -> FormField {
+    fn from_config_key(name: &str, doc: &[&str], input: InputKind, range: Option<&(u64, u64)>) -> FormField {
         let mut lines = doc.iter().map(|line| line.trim()).filter(|line| !line.is_empty());
         let mut label = lines.next().unwrap_or(name).to_owned();
         let mut help = lines.collect::<Vec<_>>().join(" ");
@@ -301,7 +296,7 @@ macro_rules! declared_fields {
         vec![$({
             let range: &[(u64, u64)] = &[$(($least, $most))?];
             let name = concat!($prefix, stringify!($key));
-            FormField::from_declared_key(name, &[$($doc),*], <$type as HasInputKind>::INPUT_KIND, range.first())
+            FormField::from_config_key(name, &[$($doc),*], <$type as HasInputKind>::INPUT_KIND, range.first())
         }),*]
     };
 }
@@ -317,8 +312,7 @@ fn name_field() -> FormField {
 }
 
 fn group_fields() -> Vec<FormField> {
-    let vips =
-        "The IPv4 and IPv6 addresses that clients connect to. Do not configure these addresses on any \
+    let vips = "The IPv4 and IPv6 addresses that clients connect to. Do not configure these addresses on any \
          machine's interface.";
     let mut fields = vec![name_field(), FormField::new("vips", "VIPs", InputKind::WordList, vips).required()];
     fields.extend(group_keys!(declared_fields { "" }));
@@ -334,7 +328,7 @@ fn group_fields() -> Vec<FormField> {
             field.section = FormSection::Advanced;
         }
     }
-    with_defaults(fields, &value::group_table(&Group::default()))
+    fill_in_field_defaults(fields, &value::group_table(&Group::default()))
 }
 
 fn backend_fields() -> Vec<FormField> {
@@ -356,7 +350,7 @@ fn backend_fields() -> Vec<FormField> {
     let service = Service { backends: vec![Backend::default()], ..Service::default() };
     let mut defaults = value::backend_tables(&value::service_table(&service)).pop().unwrap_or_default();
     defaults.remove("address");
-    with_defaults(fields, &defaults)
+    fill_in_field_defaults(fields, &defaults)
 }
 
 fn service_fields() -> Vec<FormField> {
@@ -417,7 +411,7 @@ fn service_fields() -> Vec<FormField> {
     for key in ["vip", "port", "scheduler"] {
         defaults.remove(key);
     }
-    with_defaults(fields, &defaults)
+    fill_in_field_defaults(fields, &defaults)
 }
 
 /// Returns where a field of the service form is shown. A key that is not named here goes into the
@@ -473,10 +467,10 @@ fn service_field_placement(name: &str) -> (FormSection, VisibleWhen) {
 }
 
 /// Copies the default value of each optional form field from the TOML table `defaults`.
-fn with_defaults(mut fields: Vec<FormField>, defaults: &Table) -> Vec<FormField> {
+fn fill_in_field_defaults(mut fields: Vec<FormField>, defaults: &Table) -> Vec<FormField> {
     for field in fields.iter_mut().filter(|field| !field.required) {
-        field.default = value::get_at_path(defaults, &field.name)
-            .map(|v| value::format_field_text(field.input, v))
+        field.default = value::get_at_dotted_path(defaults, &field.name)
+            .map(|v| value::format_field_text(field.input_kind, v))
             .unwrap_or_default();
     }
     fields

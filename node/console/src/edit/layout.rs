@@ -1,7 +1,7 @@
 //! Arranges the fields of a form in sections, with their values and errors, for `edit.html`.
 
 use super::errors::FieldError;
-use super::field::{FormField, FormSection, ItemKind};
+use super::field::{ConfigItemKind, FormField, FormSection};
 use super::service_templates::ServiceTemplate;
 use super::value::InputKind;
 use crate::form::FormFields;
@@ -38,8 +38,8 @@ pub(super) struct FieldView {
 }
 
 /// Returns the sections of a form. The ACME account's fields are left out if there is an account.
-pub(super) fn sections(
-    kind: ItemKind,
+pub(super) fn build_form_sections(
+    kind: ConfigItemKind,
     values: &FormFields,
     errors: &[FieldError],
     recipe: Option<&ServiceTemplate>,
@@ -52,7 +52,8 @@ pub(super) fn sections(
         let views: Vec<FieldView> =
             fields().map(|field| FieldView::new(field, values, errors, recipe)).collect();
         let has_error = views.iter().any(|view| !view.errors.is_empty());
-        let has_example = fields().any(|field| recipe.is_some_and(|r| r.example(&field.name).is_some()));
+        let has_example =
+            fields().any(|field| recipe.is_some_and(|r| r.example_for_field(&field.name).is_some()));
         let customised = fields().filter(|field| {
             field.visible_when.is_met(values)
                 && values.has(&field.name)
@@ -80,9 +81,9 @@ impl FieldView {
         let value = values.get_untrimmed(&field.name);
         let errors: Vec<FieldError> =
             errors.iter().filter(|error| error.field == field.name).cloned().collect();
-        let example = recipe.and_then(|recipe| recipe.example(&field.name));
+        let example = recipe.and_then(|recipe| recipe.example_for_field(&field.name));
         let mut options = Vec::new();
-        if let InputKind::Select(choices) = field.input {
+        if let InputKind::Select(choices) = field.input_kind {
             let unset = (field.default.is_empty() && !field.required).then_some(("", "Default"));
             let choices = unset.into_iter().chain(choices.iter().copied());
             options.extend(choices.map(|(keyword, label)| (keyword, label, keyword == value)));
@@ -93,7 +94,7 @@ impl FieldView {
             is_key: field.is_key,
             tcp_key: field.tcp_key(),
             help: field.help.split('`').enumerate().map(|(i, piece)| (i % 2 == 1, piece)).collect(),
-            control: match field.input {
+            control: match field.input_kind {
                 InputKind::Checkbox => "checkbox",
                 InputKind::Select(_) => "select",
                 InputKind::Multiline

@@ -1,6 +1,6 @@
 //! The templates from which a user creates a service: common cases, and the manual's recipes.
 
-use super::field::ItemKind;
+use super::field::ConfigItemKind;
 use super::value::InputKind;
 use crate::form::FormFields;
 
@@ -15,11 +15,11 @@ pub(super) struct ServiceTemplate {
     pub(super) title: &'static str,
     pub(super) description: &'static str,
     /// The values that the template shares with similar templates.
-    shared_values: FieldValues,
+    common_field_values: FieldValues,
     /// The form values that are specific to this template.
-    values: FieldValues,
+    own_field_values: FieldValues,
     /// The fields that the user is expected to fill in, each with an example.
-    pub(super) examples: FieldValues,
+    pub(super) field_examples: FieldValues,
 }
 
 const HTTPS_PRESET: FieldValues = &[
@@ -65,21 +65,21 @@ pub(super) const WEB_TEMPLATES: &[ServiceTemplate] = &[
         id: "https",
         title: "HTTPS site",
         description: "Terminates TLS with a certificate from Let's Encrypt or another ACME CA, and redirects HTTP to HTTPS.",
-        shared_values: HTTPS_PRESET,
-        values: &[("health.type", "http")],
-        examples: &[EXAMPLE_HOSTS, EXAMPLE_BACKENDS],
+        common_field_values: HTTPS_PRESET,
+        own_field_values: &[("health.type", "http")],
+        field_examples: &[EXAMPLE_HOSTS, EXAMPLE_BACKENDS],
     },
     ServiceTemplate {
         id: "shop",
         title: "Shop behind a CDN",
         description: "Adds sticky sessions, HSTS and a sorry page, and trusts X-Forwarded-For from the CDN's networks.",
-        shared_values: HTTPS_PRESET,
-        values: &[
+        common_field_values: HTTPS_PRESET,
+        own_field_values: &[
             ("http.cookie", "SERVER"),
             ("http.response_headers", "Strict-Transport-Security: max-age=31536000"),
             ("http.sorry_page", "<h1>Back in a few minutes</h1>"),
         ],
-        examples: &[EXAMPLE_HOSTS, EXAMPLE_BACKENDS, ("http.forwarded_from", "198.51.100.0/24")],
+        field_examples: &[EXAMPLE_HOSTS, EXAMPLE_BACKENDS, ("http.forwarded_from", "198.51.100.0/24")],
     },
     ServiceTemplate {
         id: "prefix",
@@ -87,17 +87,17 @@ pub(super) const WEB_TEMPLATES: &[ServiceTemplate] = &[
         description: "Routes a path prefix of an existing site to other backends, and removes the prefix. \
                       For a single-page application, add an HTTPS site first. Then use this template to add \
                       the application's API.",
-        shared_values: HTTPS_PATH_PRESET,
-        values: &[("http.backend_path", "/")],
-        examples: &[EXAMPLE_HOSTS, EXAMPLE_BACKENDS, ("http.paths", "/api")],
+        common_field_values: HTTPS_PATH_PRESET,
+        own_field_values: &[("http.backend_path", "/")],
+        field_examples: &[EXAMPLE_HOSTS, EXAMPLE_BACKENDS, ("http.paths", "/api")],
     },
     ServiceTemplate {
         id: "authelia",
         title: "Single sign-on with Authelia",
         description: "Protects a site with forward authentication. Publish Authelia's login page as an HTTPS site first.",
-        shared_values: HTTPS_PRESET,
-        values: &[],
-        examples: &[
+        common_field_values: HTTPS_PRESET,
+        own_field_values: &[],
+        field_examples: &[
             EXAMPLE_HOSTS,
             EXAMPLE_BACKENDS,
             ("http.auth_url", "http://10.0.0.41:9091/api/authz/forward-auth"),
@@ -107,31 +107,31 @@ pub(super) const WEB_TEMPLATES: &[ServiceTemplate] = &[
         id: "oauth2-proxy",
         title: "Single sign-on with oauth2-proxy",
         description: "Protects a site with forward authentication. Afterwards, add the oauth2-proxy login path to the same host.",
-        shared_values: HTTPS_PRESET,
-        values: &[],
-        examples: &[EXAMPLE_HOSTS, EXAMPLE_BACKENDS, ("http.auth_url", "http://10.0.0.51:4180/")],
+        common_field_values: HTTPS_PRESET,
+        own_field_values: &[],
+        field_examples: &[EXAMPLE_HOSTS, EXAMPLE_BACKENDS, ("http.auth_url", "http://10.0.0.51:4180/")],
     },
     ServiceTemplate {
         id: "oauth2-login",
         title: "oauth2-proxy login path",
         description: "Routes /oauth2 of a protected site to oauth2-proxy.",
-        shared_values: HTTPS_PATH_PRESET,
-        values: &[("http.paths", "/oauth2")],
-        examples: &[EXAMPLE_HOSTS, ("backend", "oauth2-proxy 10.0.0.51:4180")],
+        common_field_values: HTTPS_PATH_PRESET,
+        own_field_values: &[("http.paths", "/oauth2")],
+        field_examples: &[EXAMPLE_HOSTS, ("backend", "oauth2-proxy 10.0.0.51:4180")],
     },
     ServiceTemplate {
         id: "nextcloud",
         title: "Nextcloud",
         description: "Allows long uploads and downloads. In config.php, set trusted_proxies to the balancers' addresses.",
-        shared_values: HTTPS_PRESET,
-        values: &[
+        common_field_values: HTTPS_PRESET,
+        own_field_values: &[
             ("health.type", "http"),
             ("health.path", "/status.php"),
             ("http.response_ms", "3600000"),
             ("http.client_ms", "600000"),
             ("http.response_headers", "Strict-Transport-Security: max-age=15552000"),
         ],
-        examples: &[
+        field_examples: &[
             ("http.hosts", "cloud.example.com"),
             EXAMPLE_BACKENDS,
             ("health.host", "cloud.example.com"),
@@ -141,9 +141,9 @@ pub(super) const WEB_TEMPLATES: &[ServiceTemplate] = &[
         id: "grpc",
         title: "gRPC",
         description: "Uses HTTP/2 to the backends, and keeps idle streams open for an hour.",
-        shared_values: HTTPS_PRESET,
-        values: &[("http.backend_protocol", "h2"), ("http.response_ms", "3600000")],
-        examples: &[EXAMPLE_HOSTS, ("backend", "grpc1 10.0.0.71:50051")],
+        common_field_values: HTTPS_PRESET,
+        own_field_values: &[("http.backend_protocol", "h2"), ("http.response_ms", "3600000")],
+        field_examples: &[EXAMPLE_HOSTS, ("backend", "grpc1 10.0.0.71:50051")],
     },
 ];
 
@@ -153,39 +153,39 @@ pub(super) const LAYER4_TEMPLATES: &[ServiceTemplate] = &[
         id: "tcp",
         title: "Plain TCP",
         description: "Forwards any TCP protocol with NAT. The backends need no change.",
-        shared_values: TCP_PRESET,
-        values: &[],
-        examples: &[EXAMPLE_BACKENDS],
+        common_field_values: TCP_PRESET,
+        own_field_values: &[],
+        field_examples: &[EXAMPLE_BACKENDS],
     },
     ServiceTemplate {
         id: "ldap",
         title: "LDAP",
         description: "Balances LDAP servers on port 389.",
-        shared_values: TCP_PRESET,
-        values: &[("port", "389")],
-        examples: &[("backend", "dc1 10.0.0.11:389")],
+        common_field_values: TCP_PRESET,
+        own_field_values: &[("port", "389")],
+        field_examples: &[("backend", "dc1 10.0.0.11:389")],
     },
     ServiceTemplate {
         id: "kubernetes",
         title: "Kubernetes API servers",
         description: "Balances the Kubernetes control plane, and checks /readyz. Add it before you run kubeadm init.",
-        shared_values: TCP_PRESET,
-        values: &[
+        common_field_values: TCP_PRESET,
+        own_field_values: &[
             ("port", "6443"),
             ("scheduler", "least_conn"),
             ("health.type", "https"),
             ("health.path", "/readyz"),
             ("health.timeout_ms", "1000"),
         ],
-        examples: &[("backend", "cp1 10.0.0.11:6443")],
+        field_examples: &[("backend", "cp1 10.0.0.11:6443")],
     },
     ServiceTemplate {
         id: "rdp",
         title: "Remote Desktop (RDP)",
         description: "Uses source IP persistence for eight hours, and checks each backend with an RDP \
                       handshake.",
-        shared_values: TCP_PRESET,
-        values: &[
+        common_field_values: TCP_PRESET,
+        own_field_values: &[
             ("port", "3389"),
             ("scheduler", "least_conn"),
             ("persistence_ms", "28800000"),
@@ -197,29 +197,29 @@ pub(super) const LAYER4_TEMPLATES: &[ServiceTemplate] = &[
             ("health.interval_ms", "2000"),
             ("health.timeout_ms", "2000"),
         ],
-        examples: &[("backend", "rds1 10.0.0.11:3389")],
+        field_examples: &[("backend", "rds1 10.0.0.11:3389")],
     },
     ServiceTemplate {
         id: "ftp",
         title: "FTP",
         description: "Uses source IP hashing to keep each client on one backend, across all ports of a \
                       dedicated VIP. The FTP server must advertise the VIP for passive mode.",
-        shared_values: TCP_PRESET,
-        values: &[
+        common_field_values: TCP_PRESET,
+        own_field_values: &[
             ("port", "all"),
             ("scheduler", "source_ip"),
             ("health.type", "greeting"),
             ("health.port", "21"),
         ],
-        examples: &[("backend", "ftp1 10.0.0.11")],
+        field_examples: &[("backend", "ftp1 10.0.0.11")],
     },
     ServiceTemplate {
         id: "dual-stack",
         title: "Dual-stack TCP",
         description: "Serves IPv4 and IPv6 clients. It needs a VIP, a SNAT address and a backend address of each family.",
-        shared_values: TCP_PRESET,
-        values: &[],
-        examples: &[
+        common_field_values: TCP_PRESET,
+        own_field_values: &[],
+        field_examples: &[
             ("vips", "192.0.2.100 2001:db8::100"),
             ("backend", "be1 192.0.2.11:8080,[2001:db8::11]:8080"),
         ],
@@ -228,44 +228,44 @@ pub(super) const LAYER4_TEMPLATES: &[ServiceTemplate] = &[
         id: "udp",
         title: "Plain UDP",
         description: "Keeps each flow on its backend, as RADIUS, SIP, VPNs and games require.",
-        shared_values: UDP_PRESET,
-        values: &[],
-        examples: &[("backend", "radius1 10.0.0.11:1812")],
+        common_field_values: UDP_PRESET,
+        own_field_values: &[],
+        field_examples: &[("backend", "radius1 10.0.0.11:1812")],
     },
     ServiceTemplate {
         id: "dns",
         title: "DNS",
         description: "Balances DNS over UDP, and checks each backend with a query. Also add a service with \
                       the template for DNS over TCP.",
-        shared_values: UDP_PRESET,
-        values: &[("port", "53"), ("udp_flows", "hash"), ("health.type", "dns")],
-        examples: DNS_EXAMPLES,
+        common_field_values: UDP_PRESET,
+        own_field_values: &[("port", "53"), ("udp_flows", "hash"), ("health.type", "dns")],
+        field_examples: DNS_EXAMPLES,
     },
     ServiceTemplate {
         id: "dns-tcp",
         title: "DNS over TCP",
         description: "Serves the DNS queries whose responses are too large for UDP.",
-        shared_values: TCP_PRESET,
-        values: &[("port", "53"), ("health.type", "dns")],
-        examples: DNS_EXAMPLES,
+        common_field_values: TCP_PRESET,
+        own_field_values: &[("port", "53"), ("health.type", "dns")],
+        field_examples: DNS_EXAMPLES,
     },
     ServiceTemplate {
         id: "syslog",
         title: "Syslog",
         description: "Balances individual datagrams in round-robin order. Use this template if senders use a \
                       single source port.",
-        shared_values: UDP_PRESET,
-        values: &[("port", "514"), ("udp_flows", "datagram")],
-        examples: &[("backend", "log1 10.0.0.11:514")],
+        common_field_values: UDP_PRESET,
+        own_field_values: &[("port", "514"), ("udp_flows", "datagram")],
+        field_examples: &[("backend", "log1 10.0.0.11:514")],
     },
     ServiceTemplate {
         id: "rtp",
         title: "RTP port range",
         description: "Uses source IP hashing to keep each client on one backend, across a range of UDP \
                       ports.",
-        shared_values: UDP_PRESET,
-        values: &[("port", "10000-20000"), ("scheduler", "source_ip"), ("health.type", "icmp")],
-        examples: &[("backend", "sip1 10.0.0.31")],
+        common_field_values: UDP_PRESET,
+        own_field_values: &[("port", "10000-20000"), ("scheduler", "source_ip"), ("health.type", "icmp")],
+        field_examples: &[("backend", "sip1 10.0.0.31")],
     },
 ];
 
@@ -276,73 +276,73 @@ const DATABASE_AND_MAIL_TEMPLATES: &[ServiceTemplate] = &[
         title: "PostgreSQL",
         description: "Sends each connection to the backend with the fewest connections. List only backends that clients may \
                       use interchangeably. For a primary with replicas, use a Patroni template.",
-        shared_values: TCP_PRESET,
-        values: &[("port", "5432"), ("scheduler", "least_conn"), ("tcp_idle_ms", "86400000")],
-        examples: &[("backend", "db1 10.0.0.21:5432")],
+        common_field_values: TCP_PRESET,
+        own_field_values: &[("port", "5432"), ("scheduler", "least_conn"), ("tcp_idle_ms", "86400000")],
+        field_examples: &[("backend", "db1 10.0.0.21:5432")],
     },
     ServiceTemplate {
         id: "patroni",
         title: "Patroni primary",
         description: "Sends all connections to the current PostgreSQL primary. List all members of the Patroni cluster.",
-        shared_values: PATRONI_PRESET,
-        values: &[("port", "5432"), ("expected_backends", "1"), ("health.path", "/primary")],
-        examples: &[("backend", "pg1 10.0.0.21:5432")],
+        common_field_values: PATRONI_PRESET,
+        own_field_values: &[("port", "5432"), ("expected_backends", "1"), ("health.path", "/primary")],
+        field_examples: &[("backend", "pg1 10.0.0.21:5432")],
     },
     ServiceTemplate {
         id: "patroni-replicas",
         title: "Patroni replicas",
         description: "Balances read-only connections. List all members of the Patroni cluster, and set the \
                       expected number of backends to the number of replicas.",
-        shared_values: PATRONI_PRESET,
-        values: &[("port", "5433"), ("scheduler", "least_conn"), ("health.path", "/replica")],
-        examples: &[("backend", "pg1 10.0.0.21:5432"), ("expected_backends", "1")],
+        common_field_values: PATRONI_PRESET,
+        own_field_values: &[("port", "5433"), ("scheduler", "least_conn"), ("health.path", "/replica")],
+        field_examples: &[("backend", "pg1 10.0.0.21:5432"), ("expected_backends", "1")],
     },
     ServiceTemplate {
         id: "galera",
         title: "MariaDB or MySQL with Galera",
         description: "Sends all connections to one node, which prevents deadlocks between nodes. The check needs \
                       a database user without privileges.",
-        shared_values: SINGLE_WRITER_PRESET,
-        values: &[
+        common_field_values: SINGLE_WRITER_PRESET,
+        own_field_values: &[
             ("port", "3306"),
             ("tcp_idle_ms", "86400000"),
             ("health.type", "mysql"),
             ("health.interval_ms", "2000"),
             ("health.timeout_ms", "2000"),
         ],
-        examples: &[("backend", "db1 10.0.0.21:3306"), EXAMPLE_CHECK_USER, EXAMPLE_CHECK_PASSWORD],
+        field_examples: &[("backend", "db1 10.0.0.21:3306"), EXAMPLE_CHECK_USER, EXAMPLE_CHECK_PASSWORD],
     },
     ServiceTemplate {
         id: "redis",
         title: "Redis",
         description: "Sends all connections to the current Redis primary. List the primary and its replicas. If Redis uses requirepass, enter the \
                       password and leave the user empty.",
-        shared_values: SINGLE_WRITER_PRESET,
-        values: &[
+        common_field_values: SINGLE_WRITER_PRESET,
+        own_field_values: &[
             ("port", "6379"),
             ("expected_backends", "1"),
             ("health.type", "redis"),
             ("health.timeout_ms", "1000"),
         ],
-        examples: &[("backend", "redis1 10.0.0.21:6379"), EXAMPLE_CHECK_USER, EXAMPLE_CHECK_PASSWORD],
+        field_examples: &[("backend", "redis1 10.0.0.21:6379"), EXAMPLE_CHECK_USER, EXAMPLE_CHECK_PASSWORD],
     },
     ServiceTemplate {
         id: "smtp",
         title: "SMTP with Postfix",
         description: "Passes client addresses with the PROXY protocol. Postfix needs a listener with \
                       smtpd_upstream_proxy_protocol=haproxy that only the balancers can reach.",
-        shared_values: MAIL_PRESET,
-        values: &[("port", "25")],
-        examples: &[("backend", "mail1 10.0.0.11:10025")],
+        common_field_values: MAIL_PRESET,
+        own_field_values: &[("port", "25")],
+        field_examples: &[("backend", "mail1 10.0.0.11:10025")],
     },
     ServiceTemplate {
         id: "imaps",
         title: "IMAPS with Dovecot",
         description: "Sends all sessions to one active backend, and passes client addresses with the PROXY \
                       protocol. Dovecot needs a listener with ssl = yes and haproxy = yes.",
-        shared_values: MAIL_PRESET,
-        values: &[("port", "993"), ("scheduler", "active_backup"), ("health.tls", "yes")],
-        examples: &[("backend", "mail1 10.0.0.11:10993")],
+        common_field_values: MAIL_PRESET,
+        own_field_values: &[("port", "993"), ("scheduler", "active_backup"), ("health.tls", "yes")],
+        field_examples: &[("backend", "mail1 10.0.0.11:10993")],
     },
 ];
 
@@ -364,13 +364,15 @@ impl ServiceTemplate {
 
     /// Returns the initial values of the service form.
     pub(super) fn initial_values(&self) -> FormFields {
-        let choices =
-            ItemKind::Service.fields().iter().filter(|field| matches!(field.input, InputKind::Select(_)));
+        let choices = ConfigItemKind::Service
+            .fields()
+            .iter()
+            .filter(|field| matches!(field.input_kind, InputKind::Select(_)));
         let defaults = choices.map(|field| (field.name.clone(), field.default.clone()));
         let own = self
-            .shared_values
+            .common_field_values
             .iter()
-            .chain(self.values)
+            .chain(self.own_field_values)
             .map(|(name, text)| ((*name).to_owned(), (*text).to_owned()));
         FormFields(defaults.chain(own).collect())
     }
@@ -382,11 +384,11 @@ impl ServiceTemplate {
             (self.id, field),
             (_, "http.hosts" | "backend") | ("redis", "health.user" | "health.password")
         );
-        !is_optional && self.example(field).is_some()
+        !is_optional && self.example_for_field(field).is_some()
     }
 
     /// Returns the template's example for a field.
-    pub(super) fn example(&self, field: &str) -> Option<&'static str> {
-        self.examples.iter().find(|(name, _)| *name == field).map(|(_, example)| *example)
+    pub(super) fn example_for_field(&self, field: &str) -> Option<&'static str> {
+        self.field_examples.iter().find(|(name, _)| *name == field).map(|(_, example)| *example)
     }
 }

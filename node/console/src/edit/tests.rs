@@ -7,7 +7,7 @@ use komainu_proto::admin::Problem;
 use komainu_proto::diagnostics::{ChangeWarning, FieldWarning};
 use komainu_proto::keys::TCP_KEYS;
 
-use super::errors::ItemPosition;
+use super::errors::ConfigItemLocation;
 use super::field::{FormField, VisibleWhen};
 use super::value::InputKind;
 use super::*;
@@ -68,20 +68,21 @@ fn repository_path(path: &str) -> PathBuf {
 }
 
 /// Returns the cluster configurations in a TOML file, or in the TOML blocks of a manual page.
-fn configurations_in(path: &Path) -> Vec<Document> {
+fn load_configs_from_file(path: &Path) -> Vec<Document> {
     let text = fs::read_to_string(path).unwrap_or_default();
     let blocks = text.split("```toml\n").map(|rest| rest.split("```").next().unwrap());
     blocks.filter_map(|block| parse("example", block).ok()).map(|parsed| parsed.document).collect()
 }
 
-fn edited_item(kind: ItemKind, name: &str, service: &str) -> EditedItem {
-    EditedItem { kind, name: name.to_owned(), service: service.to_owned() }
+fn edited_item(kind: ConfigItemKind, name: &str, service: &str) -> EditedItem {
+    EditedItem { kind, name: name.to_owned(), parent_service: service.to_owned() }
 }
 
 /// Returns the values that a browser submits for the rendered form if the user changes nothing.
-fn browser_submission(kind: ItemKind, values: &FormFields) -> FormFields {
-    let fields =
-        layout::sections(kind, values, &[], None, false).into_iter().flat_map(|section| section.fields);
+fn unchanged_form_values(kind: ConfigItemKind, values: &FormFields) -> FormFields {
+    let fields = layout::build_form_sections(kind, values, &[], None, false)
+        .into_iter()
+        .flat_map(|section| section.fields);
     let submit = |field: layout::FieldView| {
         let text = field.value.replace("\r\n", "\n").replace('\r', "\n");
         let text = match field.control {
@@ -103,7 +104,7 @@ fn edit_and_save(
     typed: &[(&str, &str)],
 ) -> Result<Document, Vec<FieldError>> {
     let before = item.to_toml_table(document).unwrap();
-    let mut values = browser_submission(item.kind, &item.values(&before));
+    let mut values = unchanged_form_values(item.kind, &item.form_field_values(&before));
     values.0.extend(typed.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())));
     item.save_to_document(document.clone(), &before, &values).map(|draft| draft.document)
 }
@@ -114,17 +115,17 @@ fn edit_and_save(
 fn every_configuration_key_has_a_form_field() {
     let manual = fs::read_to_string(repository_path("docs/configuration.md")).unwrap();
     for (heading, kind, prefix) in [
-        ("`[[group]]`", ItemKind::Group, ""),
-        ("`[[service]]`", ItemKind::Service, ""),
-        ("`[service.health]`", ItemKind::Service, "health."),
-        ("`[service.http]`", ItemKind::Service, "http."),
-        ("`[[service.backend]]`", ItemKind::Backend, ""),
+        ("`[[group]]`", ConfigItemKind::Group, ""),
+        ("`[[service]]`", ConfigItemKind::Service, ""),
+        ("`[service.health]`", ConfigItemKind::Service, "health."),
+        ("`[service.http]`", ConfigItemKind::Service, "http."),
+        ("`[[service.backend]]`", ConfigItemKind::Backend, ""),
     ] {
         let section = manual.split("\n### ").find(|section| section.starts_with(heading)).unwrap();
         let first_cells = section.lines().filter_map(|line| line.strip_prefix("| ")?.split(" | ").next());
         let keys: Vec<&str> = first_cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
         assert!(keys.len() >= 8, "{heading}: found only {keys:?}");
-        let sections = layout::sections(kind, &FormFields::default(), &[], None, true);
+        let sections = layout::build_form_sections(kind, &FormFields::default(), &[], None, true);
         for key in keys {
             let name = format!("{prefix}{key}");
             let has_field =
@@ -142,7 +143,7 @@ fn form_for_mode_tcp_shows_exactly_the_tcp_settings() {
             .map(|(k, v)| (k.to_owned(), v.to_owned()))
             .collect(),
     );
-    let fields = ItemKind::Service.fields().iter();
+    let fields = ConfigItemKind::Service.fields().iter();
     let shown = fields.filter(|field| field.name.starts_with("http.") && field.visible_when.is_met(&values));
     let mut labels: Vec<String> = shown.map(|field| field.tcp_key().unwrap_or_default()).collect();
     let mut expected = TCP_KEYS.map(|key| format!("tcp.{key}"));
@@ -155,8 +156,8 @@ fn form_for_mode_tcp_shows_exactly_the_tcp_settings() {
 #[test]
 fn every_field_has_a_label_a_help_text_and_a_css_rule() {
     let css = include_str!("../static/console.css");
-    for kind in [ItemKind::Group, ItemKind::Service, ItemKind::Backend] {
-        for FormField { name, label, help, input, visible_when: condition, .. } in kind.fields() {
+    for kind in [ConfigItemKind::Group, ConfigItemKind::Service, ConfigItemKind::Backend] {
+        for FormField { name, label, help, input_kind: input, visible_when: condition, .. } in kind.fields() {
             assert!(label.len() < 45 && !label.ends_with('.'), "{name}: invalid label {label:?}");
             assert!(help.ends_with('.') || matches!(input, InputKind::Select(_)), "{name}: no help text");
             assert_eq!(kind.fields().iter().filter(|other| other.name == *name).count(), 1, "{name}");
@@ -165,7 +166,7 @@ fn every_field_has_a_label_a_help_text_and_a_css_rule() {
             }
         }
     }
-    let rise = ItemKind::Service.field("health.rise").unwrap();
+    let rise = ConfigItemKind::Service.field("health.rise").unwrap();
     assert!(rise.help.ends_with("Range: 1 to 100.") && rise.default == "2", "{rise:?}");
     assert_eq!(rise.visible_when, VisibleWhen::Always);
 }
@@ -175,7 +176,7 @@ fn saving_an_unchanged_form_changes_nothing() {
     let files =
         ["docs", "deploy/examples"].into_iter().flat_map(|dir| fs::read_dir(repository_path(dir)).unwrap());
     let mut documents: Vec<Document> =
-        files.flat_map(|file| configurations_in(&file.unwrap().path())).collect();
+        files.flat_map(|file| load_configs_from_file(&file.unwrap().path())).collect();
     assert!(documents.len() >= 20, "found only {} example configurations", documents.len());
     documents.push(edge_case_document());
     for mut document in documents {
@@ -188,11 +189,11 @@ fn saving_an_unchanged_form_changes_nothing() {
             }
         }
         let mut items: Vec<EditedItem> =
-            document.groups.iter().map(|g| edited_item(ItemKind::Group, &g.name, "")).collect();
+            document.groups.iter().map(|g| edited_item(ConfigItemKind::Group, &g.name, "")).collect();
         for service in &document.services {
-            items.push(edited_item(ItemKind::Service, &service.name, ""));
+            items.push(edited_item(ConfigItemKind::Service, &service.name, ""));
             items.extend(
-                service.backends.iter().map(|b| edited_item(ItemKind::Backend, &b.name, &service.name)),
+                service.backends.iter().map(|b| edited_item(ConfigItemKind::Backend, &b.name, &service.name)),
             );
         }
         for item in items {
@@ -203,7 +204,7 @@ fn saving_an_unchanged_form_changes_nothing() {
 
 #[test]
 fn editing_changes_only_the_edited_keys() {
-    let (document, shop) = (edge_case_document(), edited_item(ItemKind::Service, "shop", ""));
+    let (document, shop) = (edge_case_document(), edited_item(ConfigItemKind::Service, "shop", ""));
     let typed = [
         ("http.hosts", "shop.example, WWW.shop.example"),
         ("http.paths", ""),
@@ -227,21 +228,21 @@ fn editing_changes_only_the_edited_keys() {
 #[test]
 fn invalid_input_is_reported_at_its_field() {
     for (kind, name, field, text) in [
-        (ItemKind::Service, "shop", "name", " "),
-        (ItemKind::Service, "shop", "port", "https"),
-        (ItemKind::Service, "shop", "allow", "10.0.0.0/8 intranet"),
-        (ItemKind::Service, "shop", "health.fall", "often"),
-        (ItemKind::Service, "shop", "health.expect_status", "2xx"),
-        (ItemKind::Service, "shop", "backend", "app1"),
-        (ItemKind::Service, "shop", "backend", "10.0.0.11"),
-        (ItemKind::Service, "shop", "backend", "app1 10.0.0.11"),
-        (ItemKind::Service, "shop", "backend", "app1 10.0.0.11:http"),
-        (ItemKind::Service, "range", "snat", "192.0.2.300"),
-        (ItemKind::Group, "front", "vips", "192.0.2.300"),
-        (ItemKind::Group, "front", "local_ports", "53"),
-        (ItemKind::Group, "front", "track", "tcp 80"),
-        (ItemKind::Group, "front", "track", "{ type = \"smtp\", port = 25 }"),
-        (ItemKind::Backend, "app1", "weight", "-1"),
+        (ConfigItemKind::Service, "shop", "name", " "),
+        (ConfigItemKind::Service, "shop", "port", "https"),
+        (ConfigItemKind::Service, "shop", "allow", "10.0.0.0/8 intranet"),
+        (ConfigItemKind::Service, "shop", "health.fall", "often"),
+        (ConfigItemKind::Service, "shop", "health.expect_status", "2xx"),
+        (ConfigItemKind::Service, "shop", "backend", "app1"),
+        (ConfigItemKind::Service, "shop", "backend", "10.0.0.11"),
+        (ConfigItemKind::Service, "shop", "backend", "app1 10.0.0.11"),
+        (ConfigItemKind::Service, "shop", "backend", "app1 10.0.0.11:http"),
+        (ConfigItemKind::Service, "range", "snat", "192.0.2.300"),
+        (ConfigItemKind::Group, "front", "vips", "192.0.2.300"),
+        (ConfigItemKind::Group, "front", "local_ports", "53"),
+        (ConfigItemKind::Group, "front", "track", "tcp 80"),
+        (ConfigItemKind::Group, "front", "track", "{ type = \"smtp\", port = 25 }"),
+        (ConfigItemKind::Backend, "app1", "weight", "-1"),
     ] {
         let errors = edit_and_save(&edge_case_document(), &edited_item(kind, name, "shop"), &[(field, text)])
             .unwrap_err();
@@ -252,8 +253,8 @@ fn invalid_input_is_reported_at_its_field() {
 
 #[test]
 fn errors_of_other_items_link_to_their_forms() {
-    let position = ItemPosition {
-        kind: ItemKind::Group,
+    let position = ConfigItemLocation {
+        kind: ConfigItemKind::Group,
         path: "group[0]".to_owned(),
         group_path: None,
         creates_group: false,
@@ -265,8 +266,8 @@ fn errors_of_other_items_link_to_their_forms() {
 
 #[test]
 fn errors_of_a_new_service_mark_its_fields_and_do_not_link_to_missing_pages() {
-    let position = ItemPosition {
-        kind: ItemKind::Service,
+    let position = ConfigItemLocation {
+        kind: ConfigItemKind::Service,
         path: "service[0]".to_owned(),
         group_path: Some("group[0]".to_owned()),
         creates_group: true,
@@ -294,13 +295,13 @@ fn warning_about_a_missing_certificate_links_to_the_certificates_page() {
     };
     let code = data.code();
     let problem = FieldWarning::new(r#"service[0] "shop".http.hosts"#, "shop.example", data).to_problem();
-    let position = ItemPosition {
-        kind: ItemKind::Service,
+    let position = ConfigItemLocation {
+        kind: ConfigItemKind::Service,
         path: "service[0]".to_owned(),
         group_path: None,
         creates_group: false,
     };
-    let warning = position.locate_warning(&problem, code, &document);
+    let warning = position.warning_to_field_error(&problem, code, &document);
     assert!(is_about_missing_certificate(&warning) && !warning.text.contains("komainu"), "{warning:?}");
 }
 
@@ -308,7 +309,8 @@ fn warning_about_a_missing_certificate_links_to_the_certificates_page() {
 fn backend_without_a_name_is_named_after_its_address() {
     let typed = [("backend", "10.0.0.11:80\r\n[2001:db8::11]:80 3\r\n10.0.0.12 10.0.0.13:80")];
     let document =
-        edit_and_save(&edge_case_document(), &edited_item(ItemKind::Service, "shop", ""), &typed).unwrap();
+        edit_and_save(&edge_case_document(), &edited_item(ConfigItemKind::Service, "shop", ""), &typed)
+            .unwrap();
     let backends = document.services[0].backends.iter();
     let backends: Vec<String> =
         backends.map(|b| format!("{} {} {}", b.name, b.endpoint(), b.weight)).collect();
@@ -320,7 +322,7 @@ fn backend_without_a_name_is_named_after_its_address() {
 
 #[test]
 fn concurrent_changes_to_the_backend_list_are_merged_by_name() {
-    const BASE: &str = "a x:1\nb x:2";
+    const BASE_BACKEND_LIST: &str = "a x:1\nb x:2";
     for (current, submitted, merged, has_conflict) in [
         ("a x:1", "a x:1\r\nb x:2\r\nc x:3", "a x:1\nc x:3", false),
         ("a x:1\nb x:2\nc x:3", "b x:2", "b x:2\nc x:3", false),
@@ -330,20 +332,24 @@ fn concurrent_changes_to_the_backend_list_are_merged_by_name() {
         ("b x:2", "a x:8\r\nb x:2", "a x:8\nb x:2", true),
     ] {
         let expected = (merged.to_owned(), has_conflict);
-        assert_eq!(value::merge_backends(BASE, current, submitted), expected, "{current:?}, {submitted:?}");
+        assert_eq!(
+            value::merge_backends(BASE_BACKEND_LIST, current, submitted),
+            expected,
+            "{current:?}, {submitted:?}"
+        );
     }
 }
 
 #[test]
 fn every_template_creates_a_valid_site_in_an_empty_cluster() {
     for recipe in ServiceTemplate::all() {
-        let mut values = browser_submission(ItemKind::Service, &recipe.initial_values());
+        let mut values = unchanged_form_values(ConfigItemKind::Service, &recipe.initial_values());
         let own = [("name", "new"), ("vip", "192.0.2.100"), ("snat", "192.0.2.101 2001:db8::101")];
         let port = (!values.has("port")).then_some(("port", "8000"));
-        for (name, text) in own.iter().chain(recipe.examples).chain(&port) {
+        for (name, text) in own.iter().chain(recipe.field_examples).chain(&port) {
             values.0.insert((*name).to_owned(), (*text).to_owned());
         }
-        let draft = edited_item(ItemKind::Service, "", "").save_to_document(
+        let draft = edited_item(ConfigItemKind::Service, "", "").save_to_document(
             Document::default(),
             &toml::Table::new(),
             &values,
@@ -356,18 +362,20 @@ fn every_template_creates_a_valid_site_in_an_empty_cluster() {
 #[test]
 fn every_recipe_of_the_manual_has_a_template() {
     let documents = ["docs/sites.md", "docs/tcp-udp.md", "docs/recipes.md"]
-        .map(|page| configurations_in(&repository_path(page)));
+        .map(|page| load_configs_from_file(&repository_path(page)));
     let mut services = 0;
     for document in documents.iter().flatten() {
         for service in &document.services {
-            let item = edited_item(ItemKind::Service, &service.name, "");
-            let values = item.values(&item.to_toml_table(document).unwrap());
+            let item = edited_item(ConfigItemKind::Service, &service.name, "");
+            let values = item.form_field_values(&item.to_toml_table(document).unwrap());
             let covers = |recipe: &ServiceTemplate| {
                 let initial = recipe.initial_values();
                 values.0.iter().filter(|(_, text)| !text.is_empty()).all(|(name, text)| {
                     let is_users_choice =
                         ["name", "vip"].contains(&name.as_str()) || (name == "port" && !initial.has(name));
-                    is_users_choice || recipe.example(name).is_some() || initial.get_untrimmed(name) == text
+                    is_users_choice
+                        || recipe.example_for_field(name).is_some()
+                        || initial.get_untrimmed(name) == text
                 })
             };
             assert!(
@@ -383,8 +391,8 @@ fn every_recipe_of_the_manual_has_a_template() {
 
 #[test]
 fn adding_a_tracked_check_keeps_the_other_checks_exactly() {
-    let (document, front) = (edge_case_document(), edited_item(ItemKind::Group, "front", ""));
-    let shown = front.values(&front.to_toml_table(&document).unwrap());
+    let (document, front) = (edge_case_document(), edited_item(ConfigItemKind::Group, "front", ""));
+    let shown = front.form_field_values(&front.to_toml_table(&document).unwrap());
     let typed = format!("{}\r\n{{ type = \"dns\", port = 53 }},", shown.get("track"));
     let saved = edit_and_save(&document, &front, &[("track", typed.as_str())]).unwrap();
     assert_eq!(saved.groups[0].track[0], document.groups[0].track[0]);

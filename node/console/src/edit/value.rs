@@ -38,21 +38,23 @@ pub(super) enum InputKind {
 
 /// Returns a group as the table that `komainu export` writes.
 pub(super) fn group_table(group: &Group) -> Table {
-    extract_single_table(&Document { groups: vec![group.clone()], services: Vec::new() }, "group")
+    extract_single_toml_table(&Document { groups: vec![group.clone()], services: Vec::new() }, "group")
 }
 
 /// Returns a service as the table that `komainu export` writes, except that the proxy settings are
 /// always under `http`, because both proxy modes share those form fields.
 pub(super) fn service_table(service: &Service) -> Table {
-    let mut table =
-        extract_single_table(&Document { groups: Vec::new(), services: vec![service.clone()] }, "service");
+    let mut table = extract_single_toml_table(
+        &Document { groups: Vec::new(), services: vec![service.clone()] },
+        "service",
+    );
     rename_key(&mut table, "tcp", "http");
     table
 }
 
 /// Moves the proxy settings of a service in mode `tcp` from the `http` table back to the `tcp`
 /// table, where a configuration file has them.
-pub(super) fn restore_tcp_table(service: &mut Table) {
+pub(super) fn move_proxy_keys_to_tcp_table(service: &mut Table) {
     if service.get("mode").and_then(Value::as_str) == Some("tcp") {
         rename_key(service, "http", "tcp");
     }
@@ -64,7 +66,7 @@ fn rename_key(table: &mut Table, from: &str, to: &str) {
     }
 }
 
-fn extract_single_table(document: &Document, key: &str) -> Table {
+fn extract_single_toml_table(document: &Document, key: &str) -> Table {
     let root: Table = to_toml(document).parse().unwrap_or_default();
     tables_in_array(root.get(key)).pop().unwrap_or_default()
 }
@@ -78,7 +80,7 @@ fn tables_in_array(list: Option<&Value>) -> Vec<Table> {
 }
 
 /// Returns the value at a path such as `http.hosts`.
-pub(super) fn get_at_path<'t>(table: &'t Table, path: &str) -> Option<&'t Value> {
+pub(super) fn get_at_dotted_path<'t>(table: &'t Table, path: &str) -> Option<&'t Value> {
     match path.split_once('.') {
         Some((inner, key)) => table.get(inner)?.get(key),
         None => table.get(path),
@@ -86,14 +88,14 @@ pub(super) fn get_at_path<'t>(table: &'t Table, path: &str) -> Option<&'t Value>
 }
 
 /// Sets or removes the value at a path such as `http.hosts`.
-pub(super) fn set_at_path(table: &mut Table, path: &str, value: Option<Value>) {
+pub(super) fn set_at_dotted_path(table: &mut Table, path: &str, value: Option<Value>) {
     match (path.split_once('.'), value) {
         (None, Some(value)) => _ = table.insert(path.to_owned(), value),
         (None, None) => _ = table.remove(path),
         (Some((inner, _)), None) if !table.contains_key(inner) => {}
         (Some((inner, key)), value) => {
             if let Value::Table(inner) = table.entry(inner).or_insert_with(|| Table::new().into()) {
-                set_at_path(inner, key, value);
+                set_at_dotted_path(inner, key, value);
             }
         }
     }
@@ -104,7 +106,7 @@ pub(super) fn format_field_text(input: InputKind, value: &Value) -> String {
     let Value::Array(list) = value else { return scalar_text(value) };
     let mut entries: Vec<String> = match input {
         InputKind::BackendList => tables_in_array(Some(value)).iter().map(format_backend_line).collect(),
-        InputKind::TableList => list.iter().map(format_inline).collect(),
+        InputKind::TableList => list.iter().map(format_inline_toml).collect(),
         _ => list.iter().map(scalar_text).collect(),
     };
     match input {
@@ -133,7 +135,7 @@ fn scalar_text(value: &Value) -> String {
 
 /// Returns whether two texts of a field are equal apart from the changes that browsers make to line
 /// breaks and NUL characters.
-pub(super) fn is_same_text(input: InputKind, a: &str, b: &str) -> bool {
+pub(super) fn is_same_field_text(input: InputKind, a: &str, b: &str) -> bool {
     let normalise = |text: &str| {
         let text = text.replace("\r\n", "\n").replace('\r', "\n").replace('\0', "\u{fffd}");
         match input {
@@ -188,7 +190,7 @@ pub(super) fn parse_field_text(
 
 /// Formats a value as TOML on one line. The TOML library would write a string that has line breaks
 /// on several lines.
-fn format_inline(value: &Value) -> String {
+fn format_inline_toml(value: &Value) -> String {
     match value {
         Value::String(text) => {
             let escaped = text.chars().map(|c| match c {
@@ -199,11 +201,11 @@ fn format_inline(value: &Value) -> String {
             format!("\"{}\"", escaped.collect::<String>())
         }
         Value::Array(items) => {
-            format!("[{}]", items.iter().map(format_inline).collect::<Vec<_>>().join(", "))
+            format!("[{}]", items.iter().map(format_inline_toml).collect::<Vec<_>>().join(", "))
         }
         Value::Table(table) => {
             let keys: Vec<String> =
-                table.iter().map(|(key, value)| format!("{key} = {}", format_inline(value))).collect();
+                table.iter().map(|(key, value)| format!("{key} = {}", format_inline_toml(value))).collect();
             format!("{{ {} }}", keys.join(", "))
         }
         other => other.to_string(),
@@ -301,12 +303,12 @@ fn parse_backend(line: &str, before: &[Table]) -> Result<Table, String> {
     let (hosts, mut ports): (Vec<String>, Vec<Option<Value>>) = endpoints.split(',').map(split_port).unzip();
     ports.dedup();
     let [port] = &ports[..] else { return Err(invalid("the same port for both addresses")) };
-    set_at_path(&mut backend, "name", Some(name.into()));
-    set_at_path(&mut backend, "dns_name", None);
-    set_at_path(&mut backend, "address", (hosts.len() == 1).then(|| hosts[0].as_str().into()));
-    set_at_path(&mut backend, "addresses", (hosts.len() > 1).then(|| hosts.clone().into()));
-    set_at_path(&mut backend, "port", port.clone());
-    set_at_path(&mut backend, "weight", weight.map(integer_or_string));
+    set_at_dotted_path(&mut backend, "name", Some(name.into()));
+    set_at_dotted_path(&mut backend, "dns_name", None);
+    set_at_dotted_path(&mut backend, "address", (hosts.len() == 1).then(|| hosts[0].as_str().into()));
+    set_at_dotted_path(&mut backend, "addresses", (hosts.len() > 1).then(|| hosts.clone().into()));
+    set_at_dotted_path(&mut backend, "port", port.clone());
+    set_at_dotted_path(&mut backend, "weight", weight.map(integer_or_string));
     Ok(backend)
 }
 

@@ -54,7 +54,7 @@ impl ActionEffect {
         name: &str,
         new: Option<ValidatedCertificate>,
     ) -> Result<ActionEffect, ErrorPage> {
-        let (state, secret) = (site.api.state(), site.api.cluster_secret().cloned());
+        let (state, secret) = (site.api.replicated_state(), site.api.cluster_secret().cloned());
         let mut then = State::clone(&state);
         let before = state.certificates.iter().find(|c| c.name == name);
         then.certificates.retain(|c| c.name != name);

@@ -10,11 +10,11 @@ use regex::bytes::{Regex, RegexBuilder};
 /// The number of body bytes that a check searches. The rest is ignored.
 pub(super) const MAX_BODY_BYTES: usize = 64 * 1024;
 /// The memory limit for one compiled pattern, in bytes. A typical pattern needs a few KiB.
-const MAX_PATTERN_SIZE: usize = 1 << 20;
+const MAX_COMPILED_REGEX_BYTES: usize = 1 << 20;
 /// The capacity of the pattern cache: one pattern for each service.
-const MAX_PATTERNS: usize = 4096;
+const MAX_CACHED_REGEXES: usize = 4096;
 /// The number of bytes of an unexpected body that are quoted in the failure reason.
-const MAX_QUOTED_BYTES: usize = 40;
+const MAX_BODY_EXCERPT_BYTES: usize = 40;
 
 /// How the end of a body is determined (RFC 9112 §6.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,7 +130,7 @@ impl<'a> BodyExpectation<'a> {
     /// Returns a message with the unmet expectation and the start of the body.
     pub(super) fn check_body(&self, content: &[u8]) -> Result<(), String> {
         let lacks = |what: String| {
-            Err(format!("the response body {what}; it starts with \"{}\"", escaped_prefix(content)))
+            Err(format!("the response body {what}; it starts with \"{}\"", escaped_body_excerpt(content)))
         };
         if let Some(text) = self.text
             && !contains_bytes(content, text.as_bytes())
@@ -151,8 +151,8 @@ pub(super) fn contains_bytes(content: &[u8], text: &[u8]) -> bool {
 }
 
 /// Returns the start of `content` with non-printable bytes escaped.
-pub(super) fn escaped_prefix(content: &[u8]) -> String {
-    let begins = content.trim_ascii_start().iter().take(MAX_QUOTED_BYTES);
+pub(super) fn escaped_body_excerpt(content: &[u8]) -> String {
+    let begins = content.trim_ascii_start().iter().take(MAX_BODY_EXCERPT_BYTES);
     begins.flat_map(|b| b.escape_ascii()).map(char::from).collect()
 }
 
@@ -162,7 +162,7 @@ pub fn pattern_error(pattern: &str) -> Option<String> {
 }
 
 fn compile_pattern(pattern: &str) -> Result<Regex, String> {
-    RegexBuilder::new(pattern).size_limit(MAX_PATTERN_SIZE).build().map_err(|error| match error {
+    RegexBuilder::new(pattern).size_limit(MAX_COMPILED_REGEX_BYTES).build().map_err(|error| match error {
         regex::Error::CompiledTooBig(_) => {
             "the regular expression needs too much memory: use smaller repetition counts".to_owned()
         }
@@ -187,7 +187,7 @@ impl PatternCache {
         }
         let compiled = compile_pattern(pattern)
             .map_err(|e| format!("this node failed to compile the regular expression: {e}"))?;
-        if known.len() >= MAX_PATTERNS {
+        if known.len() >= MAX_CACHED_REGEXES {
             known.clear();
         }
         let compiled = Arc::new(compiled);

@@ -7,7 +7,7 @@
 use tokio::time::Instant;
 
 use super::endpoint::CheckEndpoint;
-use super::icmp_rate_limit::{CheckPermit, IcmpRateLimits};
+use super::icmp_rate_limit::{IcmpRateLimits, RateLimitDecision};
 use super::outcome::ElapsedTime;
 use super::udp::describe_udp_error;
 
@@ -27,7 +27,7 @@ pub(super) async fn probe(
     let describe_udp_error = |error: &std::io::Error| {
         if error.kind() == std::io::ErrorKind::ConnectionRefused {
             // This error uses up part of the host's ICMP rate limit, which `udp` checks also need.
-            refusals.record_port_unreachable(server.backend_address(), CheckPermit::WithoutIcmpToken);
+            refusals.record_port_unreachable(server.backend_address(), RateLimitDecision::WithoutIcmpToken);
         }
         describe_udp_error(error)
     };

@@ -8,7 +8,7 @@ use komainu_proto::domain::HealthCheck;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::time::Instant;
 
-use super::body::escaped_prefix;
+use super::body::escaped_body_excerpt;
 use super::endpoint::CheckEndpoint;
 use super::http::discard_remaining_data;
 use super::outcome::{ElapsedTime, describe_io_error};
@@ -19,7 +19,7 @@ use super::tls::TlsClientConfigs;
 /// may include a long list of capabilities.
 const MAX_LINE_LEN: u64 = 4096;
 /// The maximum number of lines in a greeting. FTP banners often have about 20.
-const MAX_LINES: usize = 200;
+const MAX_GREETING_LINES: usize = 200;
 
 pub(super) async fn probe(
     server: &CheckEndpoint<'_>,
@@ -40,18 +40,18 @@ async fn read_greeting(
     started: Instant,
 ) -> Result<String, String> {
     let mut stream = BufReader::new(stream);
-    for _ in 0..MAX_LINES {
+    for _ in 0..MAX_GREETING_LINES {
         let mut line = Vec::new();
         (&mut stream)
             .take(MAX_LINE_LEN)
             .read_until(b'\n', &mut line)
             .await
             .map_err(|e| describe_io_error(&e))?;
-        let quoted_line = escaped_prefix(line.trim_ascii_end());
+        let quoted_line = escaped_body_excerpt(line.trim_ascii_end());
         if !line.ends_with(b"\n") {
             return Err(format!("incomplete greeting: \"{quoted_line}\""));
         }
-        if rejects_client(&line) {
+        if greeting_rejects_client(&line) {
             return Err(format!("the server rejected the connection with the greeting \"{quoted_line}\""));
         }
         if reply_code(&line).is_some() && line[3] == b'-' {
@@ -65,7 +65,7 @@ async fn read_greeting(
         }
         return Ok(format!("greeted with \"{quoted_line}\" in {took}"));
     }
-    Err(format!("the server's greeting is longer than {MAX_LINES} lines"))
+    Err(format!("the server's greeting is longer than {MAX_GREETING_LINES} lines"))
 }
 
 /// Returns the code of an SMTP, FTP or NNTP reply: `220 ready`, or `220-ready` if more lines follow
@@ -78,7 +78,7 @@ fn reply_code(line: &[u8]) -> Option<&[u8]> {
 
 /// Returns whether the greeting rejects the client. See RFC 1939 §3 for POP3 and RFC 3501 §7.1.5
 /// for IMAP.
-fn rejects_client(line: &[u8]) -> bool {
+fn greeting_rejects_client(line: &[u8]) -> bool {
     reply_code(line).is_some_and(|code| code[0] != b'2')
         || line.starts_with(b"-ERR")
         || line.to_ascii_uppercase().starts_with(b"* BYE")
@@ -116,7 +116,7 @@ mod tests {
             (b"* Bye shutting down\r\n", true, b"1 LOGOUT\r\n"),
         ] {
             assert_eq!(
-                (rejects_client(line), quit_command(line)),
+                (greeting_rejects_client(line), quit_command(line)),
                 (refused, leave),
                 "{}",
                 line.escape_ascii()

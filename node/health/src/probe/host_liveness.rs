@@ -24,13 +24,19 @@ pub(super) async fn host_down_reason(address: IpAddr, within: Duration) -> Optio
     let resolution = tokio::task::spawn_blocking(move || {
         let (interface, mac) = local_interface_for(address)?;
         // Without permission to open a packet socket, the host's state stays unknown.
-        let found = SegmentProbe::open(&interface).and_then(|s| s.resolve(mac, [address], each)).ok()?;
+        let found = SegmentProbe::open(&interface)
+            .and_then(|s| s.resolve_mac_addresses(mac, [address], each))
+            .ok()?;
         Some(found.contains_key(&address))
     });
     let has_responded = resolution.await.ok().flatten()?;
     let protocol = if address.is_ipv4() { "ARP" } else { "neighbour discovery" };
-    (!has_responded).then(|| format!("the health check got no response, and the host responds to neither \
-                                      ping nor {protocol}"))
+    (!has_responded).then(|| {
+        format!(
+            "the health check got no response, and the host responds to neither \
+                                      ping nor {protocol}"
+        )
+    })
 }
 
 /// Returns the name and MAC address of the local interface whose subnet contains `address`.

@@ -15,7 +15,7 @@ use super::body::{BodyExpectation, Framing, MAX_BODY_BYTES, PatternCache};
 use super::endpoint::CheckEndpoint;
 use super::outcome::{ElapsedTime, describe_io_error};
 use super::request::encode;
-use super::response::{ParsedHead, needs_reparse, parse_head};
+use super::response::{ParsedHead, head_needs_reparse, parse_head};
 use super::tcp::connect;
 use super::tls::TlsClientConfigs;
 
@@ -24,13 +24,13 @@ use super::tls::TlsClientConfigs;
 const MAX_HEADER_BYTES: usize = 256 * 1024;
 /// The number of bytes that are read and discarded after the result is known, so that the backend
 /// logs a complete response instead of a reset.
-const MAX_DISCARDED_BYTES: usize = 64 * 1024;
+const MAX_DRAINED_RESPONSE_BYTES: usize = 64 * 1024;
 /// The time limit for discarding the rest of a response. It does not affect the result.
-const DISCARD_TIMEOUT: Duration = Duration::from_millis(50);
+const RESPONSE_DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
 /// The maximum size of a body before decoding. A chunk with one byte of content takes six bytes.
 const MAX_ENCODED_BODY_BYTES: usize = 6 * MAX_BODY_BYTES;
 /// The buffer space reserved for each read, in bytes.
-const READ_SIZE: usize = 8 * 1024;
+const READ_BUFFER_BYTES: usize = 8 * 1024;
 
 pub(super) async fn probe(
     server: &CheckEndpoint<'_>,
@@ -75,12 +75,12 @@ async fn send_and_check_response(
     let mut response = Vec::new();
     let result = loop {
         let before = response.len();
-        let ended = match read_more(&mut stream, &mut response).await {
+        let ended = match read_more_response_bytes(&mut stream, &mut response).await {
             Ok(more) => !more,
             Err(e) if response.is_empty() => return Err(describe_io_error(&e)),
             Err(_) => true,
         };
-        if !ended && response.len() <= MAX_HEADER_BYTES && !needs_reparse(&response, before) {
+        if !ended && response.len() <= MAX_HEADER_BYTES && !head_needs_reparse(&response, before) {
             continue;
         }
         match parse_head(&response, ended) {
@@ -107,8 +107,11 @@ async fn send_and_check_response(
 }
 
 /// Reads more of the response. Returns `false` if the connection has closed.
-async fn read_more(stream: &mut (impl AsyncRead + Unpin), into: &mut Vec<u8>) -> io::Result<bool> {
-    into.reserve(READ_SIZE);
+async fn read_more_response_bytes(
+    stream: &mut (impl AsyncRead + Unpin),
+    into: &mut Vec<u8>,
+) -> io::Result<bool> {
+    into.reserve(READ_BUFFER_BYTES);
     match stream.read_buf(into).await {
         Ok(n) => Ok(n > 0),
         // The server closed a TLS connection without sending close_notify.
@@ -135,7 +138,7 @@ async fn read_body(
         if expected.matches_partial_body(&content) {
             return Ok(());
         }
-        ended = !read_more(stream, &mut response).await.unwrap_or(false);
+        ended = !read_more_response_bytes(stream, &mut response).await.unwrap_or(false);
     }
 }
 
@@ -153,8 +156,8 @@ fn check_status(code: u16, expected: (u16, u16)) -> Result<String, String> {
 /// Reads and discards the remaining data from the server, within a size and time limit.
 pub(super) async fn discard_remaining_data(mut stream: impl AsyncRead + Unpin) {
     let rest = async {
-        let mut piece = vec![0; READ_SIZE];
-        let mut left = MAX_DISCARDED_BYTES;
+        let mut piece = vec![0; READ_BUFFER_BYTES];
+        let mut left = MAX_DRAINED_RESPONSE_BYTES;
         while let Ok(n @ 1..) = stream.read(&mut piece).await {
             left = left.saturating_sub(n);
             if left == 0 {
@@ -162,5 +165,5 @@ pub(super) async fn discard_remaining_data(mut stream: impl AsyncRead + Unpin) {
             }
         }
     };
-    let _ = tokio::time::timeout(DISCARD_TIMEOUT, rest).await;
+    let _ = tokio::time::timeout(RESPONSE_DRAIN_TIMEOUT, rest).await;
 }

@@ -20,19 +20,19 @@ const ECHO_REQUEST_V6: u8 = 128;
 const ECHO_REPLY_V6: u8 = 129;
 const HEADER_LEN: usize = 8;
 /// The length of the random payload that the reply must echo.
-const TOKEN_LEN: usize = 16;
+const ECHO_PAYLOAD_LEN: usize = 16;
 /// The maximum size of a reply: an IPv4 header with options, the ICMP header and the payload.
-const MAX_REPLY_LEN: usize = 60 + HEADER_LEN + TOKEN_LEN;
+const MAX_REPLY_LEN: usize = 60 + HEADER_LEN + ECHO_PAYLOAD_LEN;
 
 struct Echo {
     id: u16,
     seq: u16,
-    token: [u8; TOKEN_LEN],
+    random_payload: [u8; ECHO_PAYLOAD_LEN],
 }
 
 pub(super) async fn probe(address: IpAddr) -> Result<String, String> {
     let started = Instant::now();
-    let echo = Echo { id: rand::random(), seq: rand::random(), token: rand::random() };
+    let echo = Echo { id: rand::random(), seq: rand::random(), random_payload: rand::random() };
     send_and_await_reply(address, &echo).await.map_err(|e| describe_io_error(&e))?;
     Ok(format!("echo reply in {}", ElapsedTime::since(started)))
 }
@@ -80,7 +80,7 @@ impl Echo {
         let mut packet = vec![if v6 { ECHO_REQUEST_V6 } else { ECHO_REQUEST_V4 }, 0, 0, 0];
         packet.extend(self.id.to_be_bytes());
         packet.extend(self.seq.to_be_bytes());
-        packet.extend(self.token);
+        packet.extend(self.random_payload);
         if !v6 {
             // The kernel computes the ICMPv6 checksum, which depends on the source address (RFC
             // 3542 §3.1).
@@ -98,7 +98,7 @@ impl Echo {
         header[0] == if v6 { ECHO_REPLY_V6 } else { ECHO_REPLY_V4 }
             && (!raw || header[4..6] == self.id.to_be_bytes())
             && header[6..8] == self.seq.to_be_bytes()
-            && payload == self.token
+            && payload == self.random_payload
     }
 }
 
@@ -119,31 +119,35 @@ fn checksum(bytes: &[u8]) -> u16 {
 mod tests {
     use super::*;
 
-    const ECHO: Echo = Echo { id: 0x0102, seq: 0x0304, token: [0xaa; TOKEN_LEN] };
+    const SAMPLE_ECHO_REQUEST: Echo =
+        Echo { id: 0x0102, seq: 0x0304, random_payload: [0xaa; ECHO_PAYLOAD_LEN] };
 
     #[test]
     fn echo_request_has_a_valid_checksum() {
-        let request = ECHO.encode(false);
+        let request = SAMPLE_ECHO_REQUEST.encode(false);
         assert_eq!(&request[..2], &[8, 0]);
         assert_eq!(checksum(&request), 0);
-        assert_eq!(ECHO.encode(true)[0], 128);
+        assert_eq!(SAMPLE_ECHO_REQUEST.encode(true)[0], 128);
     }
 
     #[test]
     fn only_the_matching_echo_reply_is_accepted() {
-        let mut reply = ECHO.encode(false);
-        assert!(!ECHO.matches_reply(&reply, false, false), "our own request, seen on loopback");
+        let mut reply = SAMPLE_ECHO_REQUEST.encode(false);
+        assert!(
+            !SAMPLE_ECHO_REQUEST.matches_reply(&reply, false, false),
+            "our own request, seen on loopback"
+        );
         reply[0] = ECHO_REPLY_V4;
-        assert!(ECHO.matches_reply(&reply, false, false));
+        assert!(SAMPLE_ECHO_REQUEST.matches_reply(&reply, false, false));
         let with_header = [&[0x45u8; 20][..], &reply].concat();
-        assert!(ECHO.matches_reply(&with_header, false, true));
+        assert!(SAMPLE_ECHO_REQUEST.matches_reply(&with_header, false, true));
         for (at, what) in [(4, "identifier"), (7, "sequence number"), (8, "payload")] {
             let mut other = with_header.clone();
             other[20 + at] ^= 1;
-            assert!(!ECHO.matches_reply(&other, false, true), "{what}");
+            assert!(!SAMPLE_ECHO_REQUEST.matches_reply(&other, false, true), "{what}");
         }
         for len in 0..with_header.len() {
-            assert!(!ECHO.matches_reply(&with_header[..len], false, true));
+            assert!(!SAMPLE_ECHO_REQUEST.matches_reply(&with_header[..len], false, true));
         }
     }
 }

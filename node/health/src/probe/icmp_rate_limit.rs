@@ -6,7 +6,7 @@
 //!
 //! | State of the host | Action |
 //! |---|---|
-//! | It has sent no error for `BURST_REFILL_TIME`. | Check the port. No response is a pass, unless the host reported another closed port during the check. |
+//! | It has sent no error for `ICMP_BURST_REFILL_TIME`. | Check the port. No response is a pass, unless the host reported another closed port during the check. |
 //! | Its rate limit allows an error for this port. | Check the port. No response is a pass, and the reserved error is released for the next port. |
 //! | Its rate limit allows no error. | Skip the check. It fails if the port was closed last time, and is inconclusive otherwise. |
 //!
@@ -26,11 +26,11 @@ const ICMP_ERROR_INTERVAL: Duration = Duration::from_millis(1100);
 /// traffic from this node.
 const ICMP_ERROR_BURST: u32 = 5;
 /// After this time without an ICMP error, a host may send a full burst of errors again.
-const BURST_REFILL_TIME: Duration = Duration::from_millis(1100 * (ICMP_ERROR_BURST as u64 + 1));
+const ICMP_BURST_REFILL_TIME: Duration = Duration::from_millis(1100 * (ICMP_ERROR_BURST as u64 + 1));
 
 /// Whether the host's ICMP rate limit allows a port to be checked now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum CheckPermit {
+pub(super) enum RateLimitDecision {
     /// The port may be checked without reserving an ICMP error in the host's rate limit. See
     /// [`IcmpRateLimits::no_response_means_port_open`].
     WithoutIcmpToken,
@@ -47,71 +47,71 @@ pub(super) enum CheckPermit {
 #[derive(Debug)]
 pub(super) struct IcmpRateLimits {
     /// The time at which tracking began. Earlier errors are unknown.
-    tracking_since: Instant,
+    tracking_started_at: Instant,
     hosts: Mutex<HashMap<IpAddr, HostRateLimit>>,
 }
 
 impl Default for IcmpRateLimits {
     fn default() -> Self {
-        IcmpRateLimits { tracking_since: Instant::now(), hosts: Mutex::default() }
+        IcmpRateLimits { tracking_started_at: Instant::now(), hosts: Mutex::default() }
     }
 }
 
 #[derive(Debug)]
 struct HostRateLimit {
     /// The time of the latest ICMP error.
-    last_error_at: Instant,
+    last_icmp_error_at: Instant,
     /// The estimated level of the host's token bucket at `refilled_at`. One token corresponds to
     /// [`ICMP_ERROR_INTERVAL`].
-    token_level: Duration,
+    token_bucket_level: Duration,
     refilled_at: Instant,
     /// The ports that were closed at their latest check.
     closed_ports: HashSet<SocketAddr>,
     /// The ports that are waiting for the rate limit, each with the deadline for its next check.
-    waiting_ports: VecDeque<(SocketAddr, Instant)>,
+    ports_awaiting_check: VecDeque<(SocketAddr, Instant)>,
 }
 
 impl HostRateLimit {
     fn refill(&mut self, now: Instant) {
-        self.token_level =
-            (self.token_level + (now - self.refilled_at)).min(ICMP_ERROR_INTERVAL * ICMP_ERROR_BURST);
+        self.token_bucket_level =
+            (self.token_bucket_level + (now - self.refilled_at)).min(ICMP_ERROR_INTERVAL * ICMP_ERROR_BURST);
         self.refilled_at = now;
     }
 }
 
 impl IcmpRateLimits {
     /// Decides whether `address` may be checked now. `again` is the time until its next check.
-    pub(super) fn acquire_permit(&self, address: SocketAddr, again: Duration) -> CheckPermit {
+    pub(super) fn acquire_permit(&self, address: SocketAddr, again: Duration) -> RateLimitDecision {
         let now = Instant::now();
         let mut hosts = self.hosts.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(host) = hosts.get_mut(&address.ip()) else { return CheckPermit::WithoutIcmpToken };
-        if now - host.last_error_at > BURST_REFILL_TIME {
+        let Some(host) = hosts.get_mut(&address.ip()) else { return RateLimitDecision::WithoutIcmpToken };
+        if now - host.last_icmp_error_at > ICMP_BURST_REFILL_TIME {
             hosts.remove(&address.ip());
-            return CheckPermit::WithoutIcmpToken;
+            return RateLimitDecision::WithoutIcmpToken;
         }
         host.refill(now);
         // Keep the port in the queue for two check intervals, because intervals vary and responses
         // take time.
         let until = now + again * 2 + ICMP_ERROR_INTERVAL;
-        host.waiting_ports.retain(|(port, until)| *port == address || *until >= now);
-        let place = match host.waiting_ports.iter().position(|(port, _)| *port == address) {
+        host.ports_awaiting_check.retain(|(port, until)| *port == address || *until >= now);
+        let place = match host.ports_awaiting_check.iter().position(|(port, _)| *port == address) {
             Some(place) => place,
             None => {
-                host.waiting_ports.push_back((address, until));
-                host.waiting_ports.len() - 1
+                host.ports_awaiting_check.push_back((address, until));
+                host.ports_awaiting_check.len() - 1
             }
         };
-        if ICMP_ERROR_INTERVAL * (place as u32 + 1) <= host.token_level {
-            host.waiting_ports.remove(place);
-            host.token_level -= ICMP_ERROR_INTERVAL;
-            return CheckPermit::WithIcmpToken;
+        if ICMP_ERROR_INTERVAL * (place as u32 + 1) <= host.token_bucket_level {
+            host.ports_awaiting_check.remove(place);
+            host.token_bucket_level -= ICMP_ERROR_INTERVAL;
+            return RateLimitDecision::WithIcmpToken;
         }
-        host.waiting_ports[place].1 = until;
-        CheckPermit::Skip { was_closed: host.closed_ports.contains(&address) }
+        host.ports_awaiting_check[place].1 = until;
+        RateLimitDecision::Skip { was_closed: host.closed_ports.contains(&address) }
     }
 
     /// Records an ICMP port unreachable error for `address`.
-    pub(super) fn record_port_unreachable(&self, address: SocketAddr, permit: CheckPermit) {
+    pub(super) fn record_port_unreachable(&self, address: SocketAddr, permit: RateLimitDecision) {
         // Linux does not rate limit ICMP errors on the loopback interface.
         if address.ip().is_loopback() {
             return;
@@ -119,20 +119,22 @@ impl IcmpRateLimits {
         let now = Instant::now();
         let mut hosts = self.hosts.lock().unwrap_or_else(PoisonError::into_inner);
         // Forget hosts that have sent no recent error.
-        hosts.retain(|ip, host| *ip == address.ip() || now - host.last_error_at <= BURST_REFILL_TIME);
-        let rested = now - self.tracking_since > BURST_REFILL_TIME;
+        hosts.retain(|ip, host| {
+            *ip == address.ip() || now - host.last_icmp_error_at <= ICMP_BURST_REFILL_TIME
+        });
+        let rested = now - self.tracking_started_at > ICMP_BURST_REFILL_TIME;
         let host = hosts.entry(address.ip()).or_insert_with(|| HostRateLimit {
-            last_error_at: now,
-            token_level: if rested { ICMP_ERROR_INTERVAL * ICMP_ERROR_BURST } else { Duration::ZERO },
+            last_icmp_error_at: now,
+            token_bucket_level: if rested { ICMP_ERROR_INTERVAL * ICMP_ERROR_BURST } else { Duration::ZERO },
             refilled_at: now,
             closed_ports: HashSet::new(),
-            waiting_ports: VecDeque::new(),
+            ports_awaiting_check: VecDeque::new(),
         });
-        host.last_error_at = now;
+        host.last_icmp_error_at = now;
         host.closed_ports.insert(address);
-        if permit != CheckPermit::WithIcmpToken {
+        if permit != RateLimitDecision::WithIcmpToken {
             host.refill(now);
-            host.token_level = host.token_level.saturating_sub(ICMP_ERROR_INTERVAL);
+            host.token_bucket_level = host.token_bucket_level.saturating_sub(ICMP_ERROR_INTERVAL);
         }
     }
 
@@ -141,19 +143,19 @@ impl IcmpRateLimits {
     pub(super) fn no_response_means_port_open(
         &self,
         address: SocketAddr,
-        permit: CheckPermit,
+        permit: RateLimitDecision,
         sent_at: Instant,
     ) -> bool {
         let now = Instant::now();
         let mut hosts = self.hosts.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(host) = hosts.get_mut(&address.ip()) else { return true };
-        if permit != CheckPermit::WithIcmpToken && host.last_error_at >= sent_at {
+        if permit != RateLimitDecision::WithIcmpToken && host.last_icmp_error_at >= sent_at {
             return false;
         }
-        if permit == CheckPermit::WithIcmpToken {
+        if permit == RateLimitDecision::WithIcmpToken {
             host.refill(now);
-            host.token_level =
-                (host.token_level + ICMP_ERROR_INTERVAL).min(ICMP_ERROR_INTERVAL * ICMP_ERROR_BURST);
+            host.token_bucket_level =
+                (host.token_bucket_level + ICMP_ERROR_INTERVAL).min(ICMP_ERROR_INTERVAL * ICMP_ERROR_BURST);
         }
         host.closed_ports.remove(&address);
         true
@@ -172,15 +174,15 @@ impl IcmpRateLimits {
 mod tests {
     use super::*;
 
-    const INTERVAL: Duration = Duration::from_secs(2);
-    const TIMEOUT: Duration = Duration::from_millis(500);
+    const TEST_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+    const TEST_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
     /// Simulates a host with Linux's ICMP rate limit, and checks its ports.
     struct RateLimitedHost {
         rate_limits: IcmpRateLimits,
         open_ports: HashSet<u16>,
         /// The level of the host's token bucket, expressed as time.
-        token_level: Duration,
+        token_bucket_level: Duration,
         refilled_at: Instant,
     }
 
@@ -190,7 +192,7 @@ mod tests {
             RateLimitedHost {
                 rate_limits: IcmpRateLimits::default(),
                 open_ports: HashSet::new(),
-                token_level: Duration::from_secs(6),
+                token_bucket_level: Duration::from_secs(6),
                 refilled_at: now,
             }
         }
@@ -198,19 +200,20 @@ mod tests {
         /// Checks a port. Returns whether it passed, or `None` if the check was inconclusive.
         async fn check_port(&mut self, port: u16) -> Option<bool> {
             let address = SocketAddr::from(([192, 0, 2, 1], port));
-            let permit = self.rate_limits.acquire_permit(address, INTERVAL);
-            if let CheckPermit::Skip { was_closed: refused } = permit {
+            let permit = self.rate_limits.acquire_permit(address, TEST_CHECK_INTERVAL);
+            if let RateLimitDecision::Skip { was_closed: refused } = permit {
                 return refused.then_some(false);
             }
             let sent_at = Instant::now();
-            self.token_level = (self.token_level + (sent_at - self.refilled_at)).min(Duration::from_secs(6));
+            self.token_bucket_level =
+                (self.token_bucket_level + (sent_at - self.refilled_at)).min(Duration::from_secs(6));
             self.refilled_at = sent_at;
-            if !self.open_ports.contains(&port) && self.token_level >= Duration::from_secs(1) {
-                self.token_level -= Duration::from_secs(1);
+            if !self.open_ports.contains(&port) && self.token_bucket_level >= Duration::from_secs(1) {
+                self.token_bucket_level -= Duration::from_secs(1);
                 self.rate_limits.record_port_unreachable(address, permit);
                 return Some(false);
             }
-            tokio::time::advance(TIMEOUT / 10).await;
+            tokio::time::advance(TEST_CHECK_TIMEOUT / 10).await;
             self.rate_limits.no_response_means_port_open(address, permit, sent_at).then_some(true)
         }
     }
@@ -225,9 +228,9 @@ mod tests {
                 let mut results = Vec::new();
                 for port in 0..ports {
                     results.push(b.check_port(port).await);
-                    tokio::time::advance(INTERVAL / (2 * u32::from(ports))).await;
+                    tokio::time::advance(TEST_CHECK_INTERVAL / (2 * u32::from(ports))).await;
                 }
-                tokio::time::advance(INTERVAL / 2).await;
+                tokio::time::advance(TEST_CHECK_INTERVAL / 2).await;
                 results
             };
             for _ in 0..100 {
@@ -257,17 +260,17 @@ mod tests {
             assert_eq!(b.check_port(port).await, Some(true));
         }
         assert_eq!(b.check_port(200).await, Some(false));
-        tokio::time::advance(BURST_REFILL_TIME * 2).await;
+        tokio::time::advance(ICMP_BURST_REFILL_TIME * 2).await;
         assert_eq!(
-            b.rate_limits.acquire_permit(([192, 0, 2, 1], 7).into(), INTERVAL),
-            CheckPermit::WithoutIcmpToken
+            b.rate_limits.acquire_permit(([192, 0, 2, 1], 7).into(), TEST_CHECK_INTERVAL),
+            RateLimitDecision::WithoutIcmpToken
         );
     }
 
     #[tokio::test]
     async fn closed_loopback_port_does_not_delay_the_next_check() {
         let (limits, address) = (IcmpRateLimits::default(), SocketAddr::from(([127, 0, 0, 1], 53)));
-        limits.record_port_unreachable(address, CheckPermit::WithoutIcmpToken);
-        assert_eq!(limits.acquire_permit(address, INTERVAL), CheckPermit::WithoutIcmpToken);
+        limits.record_port_unreachable(address, RateLimitDecision::WithoutIcmpToken);
+        assert_eq!(limits.acquire_permit(address, TEST_CHECK_INTERVAL), RateLimitDecision::WithoutIcmpToken);
     }
 }

@@ -18,7 +18,7 @@ const UNBIND: &[u8] = &[SEQUENCE, 5, INTEGER, 1, 2, 0x42, 0];
 const MAX_HEADER_LEN: usize = 6;
 
 pub(super) async fn probe(session: &mut CheckSession<'_>) -> Result<String, String> {
-    let check = session.check;
+    let check = session.check_settings;
     if check.tls {
         session.start_tls().await?;
     }
@@ -41,16 +41,16 @@ pub(super) async fn probe(session: &mut CheckSession<'_>) -> Result<String, Stri
     match parse_result(&response[header_len..]).ok_or("invalid bind response")? {
         (BIND_RESPONSE, 0, _) if user.is_empty() => Ok("bound anonymously".to_owned()),
         (BIND_RESPONSE, 0, _) => Ok("bound".to_owned()),
-        (_, code, []) => Err(format!("LDAP bind failed with result {code}{}", explain_result(code))),
+        (_, code, []) => Err(format!("LDAP bind failed with result {code}{}", explain_result_code(code))),
         (_, code, text) => Err(format!(
             "LDAP bind failed with result {code}{}: {}",
-            explain_result(code),
+            explain_result_code(code),
             quote_response(check, text)
         )),
     }
 }
 
-fn explain_result(code: u8) -> &'static str {
+fn explain_result_code(code: u8) -> &'static str {
     match code {
         8 | 13 => " (encryption required: set tls = true and check the LDAPS port)",
         34 => " (invalid DN in user)",
@@ -65,17 +65,18 @@ fn explain_result(code: u8) -> &'static str {
 
 /// Returns the operation, the result code and the diagnostic text of a response.
 fn parse_result(mut message: &[u8]) -> Option<(u8, u8, &[u8])> {
-    let (INTEGER, _message_id) = next_element(&mut message)? else { return None };
-    let (operation @ (BIND_RESPONSE | EXTENDED_RESPONSE), mut result) = next_element(&mut message)? else {
+    let (INTEGER, _message_id) = read_ber_element(&mut message)? else { return None };
+    let (operation @ (BIND_RESPONSE | EXTENDED_RESPONSE), mut result) = read_ber_element(&mut message)?
+    else {
         return None;
     };
-    let (ENUMERATED, &[code]) = next_element(&mut result)? else { return None };
-    let _matched_dn = next_element(&mut result)?;
-    Some((operation, code, next_element(&mut result)?.1))
+    let (ENUMERATED, &[code]) = read_ber_element(&mut result)? else { return None };
+    let _matched_dn = read_ber_element(&mut result)?;
+    Some((operation, code, read_ber_element(&mut result)?.1))
 }
 
 /// Consumes one BER element and returns its tag and content.
-fn next_element<'a>(bytes: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
+fn read_ber_element<'a>(bytes: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
     let (tag, header_len, len) = parse_header(bytes)?;
     let (content, rest) = bytes.get(header_len..)?.split_at_checked(len)?;
     *bytes = rest;

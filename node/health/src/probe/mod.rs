@@ -57,11 +57,11 @@ pub use steps::step_pattern_error;
 /// Runs health checks over the network.
 #[derive(Clone)]
 pub struct NetworkProber {
-    tls: tls::TlsClientConfigs,
+    tls_configs: tls::TlsClientConfigs,
     icmp_rate_limits: Arc<icmp_rate_limit::IcmpRateLimits>,
-    patterns: Arc<body::PatternCache>,
+    regex_cache: Arc<body::PatternCache>,
     scram_keys: postgresql::ScramKeyCache,
-    scripts: Arc<script::ScriptRunner>,
+    script_runner: Arc<script::ScriptRunner>,
     data_path: Option<SharedPacketDataPath>,
 }
 
@@ -86,11 +86,11 @@ impl NetworkProber {
     fn with_root_certificates(roots: tls::RootCertificateSource) -> Self {
         let tls = tls::TlsClientConfigs::new(roots);
         NetworkProber {
-            tls,
+            tls_configs: tls,
             icmp_rate_limits: Arc::default(),
-            patterns: Arc::default(),
+            regex_cache: Arc::default(),
             scram_keys: postgresql::ScramKeyCache::new(),
-            scripts: Arc::new(script::ScriptRunner::new(None)),
+            script_runner: Arc::new(script::ScriptRunner::new(None)),
             data_path: None,
         }
     }
@@ -105,7 +105,7 @@ impl NetworkProber {
     /// fail.
     #[must_use]
     pub fn with_script_dir(self, directory: Option<PathBuf>) -> Self {
-        NetworkProber { scripts: Arc::new(script::ScriptRunner::new(directory)), ..self }
+        NetworkProber { script_runner: Arc::new(script::ScriptRunner::new(directory)), ..self }
     }
 
     /// Runs `check` against `address` and returns within `check.timeout_ms`, unless a `script`
@@ -123,7 +123,7 @@ impl NetworkProber {
         address: SocketAddr,
         check: &HealthCheck,
     ) -> CheckResult {
-        let Some(checks) = self.data_path.as_ref().and_then(|lane| lane.tunnelled_checks()) else {
+        let Some(checks) = self.data_path.as_ref().and_then(|lane| lane.tunnelled_health_checks()) else {
             return CheckResult::failed(
                 "this node cannot send health checks through a tunnel: run `komainu check`",
             );
@@ -140,9 +140,9 @@ impl NetworkProber {
                 udp::probe(server, check, &self.icmp_rate_limits).await
             }
             CheckType::Udp => {
-                steps::run_over_udp(server, check, &self.patterns, &self.icmp_rate_limits).await.into()
+                steps::run_over_udp(server, check, &self.regex_cache, &self.icmp_rate_limits).await.into()
             }
-            CheckType::Script => self.scripts.run(server.backend_address(), check).await.into(),
+            CheckType::Script => self.script_runner.run(server.backend_address(), check).await.into(),
             CheckType::Tcp if check.steps.is_empty() && !check.tls => {
                 run_with_timeout(check, tcp::probe(server)).await
             }
@@ -152,11 +152,12 @@ impl NetworkProber {
             | CheckType::Redis
             | CheckType::Ldap => {
                 // Boxing keeps the futures of the simpler checks small.
-                Box::pin(self.run_session_check(server, check)).await
+                Box::pin(self.run_multi_message_check(server, check)).await
             }
-            CheckType::Http => run_with_timeout(check, http::probe(server, check, &self.patterns)).await,
+            CheckType::Http => run_with_timeout(check, http::probe(server, check, &self.regex_cache)).await,
             CheckType::Https => {
-                run_with_timeout(check, http::probe_tls(server, check, &self.tls, &self.patterns)).await
+                run_with_timeout(check, http::probe_tls(server, check, &self.tls_configs, &self.regex_cache))
+                    .await
             }
             CheckType::Icmp => run_with_timeout(check, icmp::probe(server.backend_address().ip())).await,
             CheckType::Dns => {
@@ -164,14 +165,16 @@ impl NetworkProber {
                     .await
             }
             CheckType::Grpc => run_with_timeout(check, grpc::probe(server, check.host.as_deref())).await,
-            CheckType::Greeting => run_with_timeout(check, greeting::probe(server, check, &self.tls)).await,
+            CheckType::Greeting => {
+                run_with_timeout(check, greeting::probe(server, check, &self.tls_configs)).await
+            }
             CheckType::None => CheckResult::passed("not checked"),
         }
     }
 
     /// Runs a check that exchanges several messages with the backend over one TCP connection.
-    async fn run_session_check(&self, server: &CheckEndpoint<'_>, check: &HealthCheck) -> CheckResult {
-        let mut session = match CheckSession::open(server, check, &self.tls).await {
+    async fn run_multi_message_check(&self, server: &CheckEndpoint<'_>, check: &HealthCheck) -> CheckResult {
+        let mut session = match CheckSession::open(server, check, &self.tls_configs).await {
             Ok(session) => session,
             Err(reason) => return CheckResult::failed(reason),
         };
@@ -182,11 +185,11 @@ impl NetworkProber {
                 CheckType::Postgresql => postgresql::probe(&mut session, &self.scram_keys).await,
                 CheckType::Redis => redis::probe(&mut session).await,
                 CheckType::Ldap => ldap::probe(&mut session).await,
-                _ => steps::run_over_tcp(&mut session, &self.patterns).await,
+                _ => steps::run_over_tcp(&mut session, &self.regex_cache).await,
             }
         };
         let outcome = tokio::time::timeout_at(deadline, dialogue).await.ok();
-        session.finish(outcome).await
+        session.close_with_result(outcome).await
     }
 }
 

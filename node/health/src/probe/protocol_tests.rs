@@ -11,21 +11,21 @@ use tokio::task::JoinHandle;
 
 use super::*;
 
-const SESSION_CHECK_TYPES: [CheckType; 4] =
+const MULTI_MESSAGE_CHECK_TYPES: [CheckType; 4] =
     [CheckType::Mysql, CheckType::Postgresql, CheckType::Redis, CheckType::Ldap];
 const MYSQL_GREETING: &[u8] =
     b"\x0av\0\0\0\0\0noncenon\0\xff\xf7\x2d\0\0\0\0\x15\0\0\0\0\0\0\0\0\0\0cenoncenonce\0mysql_native_password\0";
 const MYSQL_OK: &[u8] = b"\0\0\0\x02\0\0\0";
 
-fn check_of_type(kind: CheckType) -> HealthCheck {
+fn health_check_of_type(kind: CheckType) -> HealthCheck {
     HealthCheck { kind, timeout_ms: 30_000, ..HealthCheck::default() }
 }
 
-fn check_with_steps(kind: CheckType, steps: &[&str]) -> HealthCheck {
-    HealthCheck { steps: steps.iter().map(|step| (*step).to_owned()).collect(), ..check_of_type(kind) }
+fn health_check_with_steps(kind: CheckType, steps: &[&str]) -> HealthCheck {
+    HealthCheck { steps: steps.iter().map(|step| (*step).to_owned()).collect(), ..health_check_of_type(kind) }
 }
 
-fn with_login(check: HealthCheck) -> HealthCheck {
+fn with_test_credentials(check: HealthCheck) -> HealthCheck {
     HealthCheck { user: Some("me".to_owned()), password: Some(Password::new("s3cr\"et".to_owned())), ..check }
 }
 
@@ -45,7 +45,7 @@ where
 
 /// Runs `check` against a server that sends `response` one byte at a time. Also returns the bytes
 /// that the server received.
-async fn run_with_response(check: &HealthCheck, response: &[u8]) -> (CheckResult, Vec<u8>) {
+async fn run_check_with_canned_response(check: &HealthCheck, response: &[u8]) -> (CheckResult, Vec<u8>) {
     let response = response.to_vec();
     let (result, server) = run_against_server(check, async move |mut stream: TcpStream| {
         stream.set_nodelay(true).unwrap();
@@ -87,18 +87,18 @@ fn postgresql_authentication(code: u8, data: &[u8]) -> Vec<u8> {
 #[tokio::test]
 async fn tcp_steps_match_across_segments_and_name_the_failed_step() {
     let dialogue = ["send-hex 00ff", "expect ready", r"expect-regex ^\xfe.*\r\n", r"send ${user}\r\n"];
-    let dialogue = with_login(check_with_steps(CheckType::Tcp, &dialogue));
-    let (result, request) = run_with_response(&dialogue, b"\xfe\xff ready\r\n").await;
+    let dialogue = with_test_credentials(health_check_with_steps(CheckType::Tcp, &dialogue));
+    let (result, request) = run_check_with_canned_response(&dialogue, b"\xfe\xff ready\r\n").await;
     assert_result(&result, true, "passed all send/expect steps in ");
     assert_eq!(request, b"\0\xffme\r\n");
-    let (result, _) = run_with_response(&dialogue, b"busy\r\n").await;
+    let (result, _) = run_check_with_canned_response(&dialogue, b"busy\r\n").await;
     assert_result(&result, false, r#"connection closed while waiting for steps[1]; received "busy\r\n""#);
 }
 
 #[tokio::test]
 async fn expect_ignores_data_from_before_the_last_send() {
-    let dialogue = check_with_steps(CheckType::Tcp, &["expect 220", "send NOOP", "expect 220"]);
-    let (result, _) = run_with_response(&dialogue, b"220").await;
+    let dialogue = health_check_with_steps(CheckType::Tcp, &["expect 220", "send NOOP", "expect 220"]);
+    let (result, _) = run_check_with_canned_response(&dialogue, b"220").await;
     assert_result(&result, false, "steps[2]");
 }
 
@@ -106,17 +106,21 @@ async fn expect_ignores_data_from_before_the_last_send() {
 async fn reason_hides_a_password_that_the_server_repeats() {
     let echo = b"-ERR unknown command, with args: 's3cr\"et'\r\n";
     for check in [
-        check_of_type(CheckType::Redis),
-        check_with_steps(CheckType::Tcp, &["send ${password}", "expect +OK"]),
+        health_check_of_type(CheckType::Redis),
+        health_check_with_steps(CheckType::Tcp, &["send ${password}", "expect +OK"]),
     ] {
-        assert_result(&run_with_response(&with_login(check), echo).await.0, false, "args: '(hidden)'");
+        assert_result(
+            &run_check_with_canned_response(&with_test_credentials(check), echo).await.0,
+            false,
+            "args: '(hidden)'",
+        );
     }
 }
 
 #[tokio::test]
 async fn udp_steps_skip_other_datagrams_up_to_a_limit() {
     let dialogue =
-        check_with_steps(CheckType::Udp, &["send ping", "expect pong", r"expect-regex ^pong\x01$"]);
+        health_check_with_steps(CheckType::Udp, &["send ping", "expect pong", r"expect-regex ^pong\x01$"]);
     for (others, last, timeout_ms, passed, reason) in [
         (3, "pong\x01", 30_000, true, "passed all send/expect steps"),
         (
@@ -149,12 +153,12 @@ async fn udp_steps_skip_other_datagrams_up_to_a_limit() {
 async fn endless_responses_are_cut_off() {
     let logged_in = postgresql_authentication(0, b"");
     let cases: [(HealthCheck, Vec<u8>, &[u8]); 6] = [
-        (check_with_steps(CheckType::Tcp, &["expect-regex never"]), Vec::new(), b"x"),
-        (check_of_type(CheckType::Redis), b"+".to_vec(), b"x"),
-        (check_of_type(CheckType::Redis), format!("${}\r\n", usize::MAX).into_bytes(), b"x"),
-        (check_of_type(CheckType::Ldap), b"\x30\x84\xff\xff\xff\xff".to_vec(), b"x"),
-        (check_of_type(CheckType::Postgresql), logged_in, b"N\0\0\0\x04"),
-        (check_of_type(CheckType::Mysql), mysql_responses(&[]), b"\x01\0\0\0\x02"),
+        (health_check_with_steps(CheckType::Tcp, &["expect-regex never"]), Vec::new(), b"x"),
+        (health_check_of_type(CheckType::Redis), b"+".to_vec(), b"x"),
+        (health_check_of_type(CheckType::Redis), format!("${}\r\n", usize::MAX).into_bytes(), b"x"),
+        (health_check_of_type(CheckType::Ldap), b"\x30\x84\xff\xff\xff\xff".to_vec(), b"x"),
+        (health_check_of_type(CheckType::Postgresql), logged_in, b"N\0\0\0\x04"),
+        (health_check_of_type(CheckType::Mysql), mysql_responses(&[]), b"\x01\0\0\0\x02"),
     ];
     for (check, start, repeated) in cases {
         let (result, _) = run_against_server(&check, async move |mut stream: TcpStream| {
@@ -168,10 +172,12 @@ async fn endless_responses_are_cut_off() {
 
 #[tokio::test]
 async fn silent_servers_and_other_protocols_fail() {
-    for kind in SESSION_CHECK_TYPES {
-        let (result, _) = run_with_response(&check_of_type(kind), b"HTTP/1.1 400 Bad Request\r\n\r\n").await;
+    for kind in MULTI_MESSAGE_CHECK_TYPES {
+        let (result, _) =
+            run_check_with_canned_response(&health_check_of_type(kind), b"HTTP/1.1 400 Bad Request\r\n\r\n")
+                .await;
         assert_result(&result, false, "the response is not ");
-        let impatient = HealthCheck { timeout_ms: 100, ..check_of_type(kind) };
+        let impatient = HealthCheck { timeout_ms: 100, ..health_check_of_type(kind) };
         // The task's output keeps the connection open.
         let (result, _server) = run_against_server(&impatient, async |stream: TcpStream| stream).await;
         assert_result(&result, false, "timeout after 100 ms");
@@ -193,15 +199,21 @@ async fn corrupted_responses_cause_no_panic() {
         b"\x30\x84\0\0\0\x10\x02\x01\x01\x61\x84\0\0\0\x07\x0a\x01\0\x04\0\x04\0".to_vec(),
     ];
     let mut rng = StdRng::seed_from_u64(1);
-    for (kind, response) in SESSION_CHECK_TYPES.into_iter().zip(valid) {
-        let check = with_login(HealthCheck { role: Some(ReplicationRole::Primary), ..check_of_type(kind) });
-        assert_result(&run_with_response(&check, &response).await.0, true, " in ");
+    for (kind, response) in MULTI_MESSAGE_CHECK_TYPES.into_iter().zip(valid) {
+        let check = with_test_credentials(HealthCheck {
+            role: Some(ReplicationRole::Primary),
+            ..health_check_of_type(kind)
+        });
+        assert_result(&run_check_with_canned_response(&check, &response).await.0, true, " in ");
         for i in 0..response.len() {
-            assert!(!run_with_response(&check, &response[..i]).await.0.has_passed(), "{kind} cut at {i}");
+            assert!(
+                !run_check_with_canned_response(&check, &response[..i]).await.0.has_passed(),
+                "{kind} cut at {i}"
+            );
             for byte in [0, 0xff, rng.random()] {
                 let mut corrupted = response.clone();
                 corrupted[i] = byte;
-                let (result, _) = run_with_response(&check, &corrupted).await;
+                let (result, _) = run_check_with_canned_response(&check, &corrupted).await;
                 assert!(!result.reason.contains(char::is_control), "{result:?}");
             }
         }
@@ -219,14 +231,17 @@ async fn mysql_check_follows_the_galera_state_and_always_quits() {
     ] {
         let status =
             [("wsrep_cluster_status", cluster), ("wsrep_local_state_comment", state), ("wsrep_ready", "ON")];
-        let (result, request) =
-            run_with_response(&check_of_type(CheckType::Mysql), &mysql_responses(&[&galera, &status])).await;
+        let (result, request) = run_check_with_canned_response(
+            &health_check_of_type(CheckType::Mysql),
+            &mysql_responses(&[&galera, &status]),
+        )
+        .await;
         assert_result(&result, passed, reason);
         assert!(request.ends_with(&[1, 0, 0, 0, 1]));
     }
     let maintenance = mysql_responses(&[&[("wsrep_reject_queries", "ALL")]]);
     assert_result(
-        &run_with_response(&check_of_type(CheckType::Mysql), &maintenance).await.0,
+        &run_check_with_canned_response(&health_check_of_type(CheckType::Mysql), &maintenance).await.0,
         false,
         "is ALL",
     );
@@ -234,15 +249,18 @@ async fn mysql_check_follows_the_galera_state_and_always_quits() {
 
 #[tokio::test]
 async fn redis_check_fails_while_the_server_is_loading() {
-    let (result, _) =
-        run_with_response(&check_of_type(CheckType::Redis), b"-LOADING Redis is loading\r\n").await;
+    let (result, _) = run_check_with_canned_response(
+        &health_check_of_type(CheckType::Redis),
+        b"-LOADING Redis is loading\r\n",
+    )
+    .await;
     assert_result(&result, false, "PING failed: LOADING");
 }
 
 #[tokio::test]
 async fn postgresql_check_limits_scram_iterations_and_verifies_the_server() {
     for (iterations, reason) in [(u32::MAX, "SCRAM iterations, more than"), (1, "invalid SCRAM signature")] {
-        let check = with_login(check_of_type(CheckType::Postgresql));
+        let check = with_test_credentials(health_check_of_type(CheckType::Postgresql));
         let (result, _server) = run_against_server(&check, async move |mut stream: TcpStream| {
             let mut request = [0; 1024];
             assert!(stream.read(&mut request).await.unwrap() > 0);

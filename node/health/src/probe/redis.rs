@@ -3,11 +3,11 @@
 //!
 //! A server that is loading its data responds to `PING` with an error, so it fails the check.
 
-use super::role::require_role;
+use super::role::verify_replication_role;
 use super::session::{CheckSession, credentials, quote_response};
 
 pub(super) async fn probe(session: &mut CheckSession<'_>) -> Result<String, String> {
-    let check = session.check;
+    let check = session.check_settings;
     if check.tls {
         session.start_tls().await?;
     }
@@ -29,7 +29,7 @@ pub(super) async fn probe(session: &mut CheckSession<'_>) -> Result<String, Stri
     let role = field("role").ok_or(
         "the Redis command INFO replication reports no role: remove the setting `role` from the health check",
     )?;
-    let reason = require_role(check, role != "master")?;
+    let reason = verify_replication_role(check, role != "master")?;
     // A replica has no data until its first synchronisation. It keeps its data if the primary
     // fails.
     if field("master_sync_in_progress") == Some("1") || field("master_link_down_since_seconds") == Some("-1")
@@ -65,7 +65,7 @@ async fn run_command(session: &mut CheckSession<'_>, words: &[&str]) -> Result<V
         b'-' if text.starts_with(b"NOAUTH") => {
             Err("the server requires a password: set password in the health check".to_owned())
         }
-        b'-' => Err(format!("{name} failed: {}", quote_response(session.check, text))),
+        b'-' => Err(format!("{name} failed: {}", quote_response(session.check_settings, text))),
         _ => {
             let len = str::from_utf8(text).ok().and_then(|digits| digits.parse().ok());
             let value = session.read_bytes(len.ok_or(format!("invalid reply to {name}"))?).await?;

@@ -75,13 +75,13 @@ fn host_header(address: SocketAddr, default_port: u16, host: Option<&str>) -> St
 mod tests {
     use super::*;
 
-    fn request_text(check: &HealthCheck) -> Result<String, String> {
+    fn encode_request_as_text(check: &HealthCheck) -> Result<String, String> {
         encode(([192, 0, 2, 1], 80).into(), 80, check).map(|r| String::from_utf8(r).unwrap())
     }
 
     #[test]
     fn request_follows_the_check_settings() {
-        let plain = request_text(&HealthCheck::default()).unwrap();
+        let plain = encode_request_as_text(&HealthCheck::default()).unwrap();
         assert!(plain.starts_with("GET / HTTP/1.1\r\nHost: 192.0.2.1\r\n") && plain.ends_with("\r\n\r\n"));
         assert!(plain.contains("\r\nUser-Agent: komainu/") && !plain.contains("Content-Length"), "{plain}");
         let own = HealthCheck {
@@ -92,7 +92,7 @@ mod tests {
             ..HealthCheck::default()
         };
         assert_eq!(
-            request_text(&own).unwrap(),
+            encode_request_as_text(&own).unwrap(),
             "POST /rpc HTTP/1.1\r\nHost: 192.0.2.1\r\nConnection: close\r\nContent-Type: application/json\r\nuser-agent: probe\r\n\
              Content-Length: 8\r\n\r\n{\"é\":1}"
         );
@@ -101,7 +101,7 @@ mod tests {
     #[test]
     fn path_is_percent_encoded_as_in_browsers() {
         let of = |path: &str| {
-            request_text(&HealthCheck { path: path.to_owned(), ..HealthCheck::default() }).unwrap()
+            encode_request_as_text(&HealthCheck { path: path.to_owned(), ..HealthCheck::default() }).unwrap()
         };
         assert!(of("/status?who=<lb>&b=%20").starts_with("GET /status?who=%3Clb%3E&b=%20 HTTP/1.1\r\n"));
         assert!(
@@ -121,7 +121,7 @@ mod tests {
             HealthCheck { headers: vec!["a\r\nx: y".to_owned()], ..plain() },
             HealthCheck { headers: vec!["no colon".to_owned()], ..plain() },
         ] {
-            assert!(request_text(&wrong).is_err(), "{wrong:?}");
+            assert!(encode_request_as_text(&wrong).is_err(), "{wrong:?}");
         }
     }
 }

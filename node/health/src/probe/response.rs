@@ -4,17 +4,17 @@
 //! status, so headers are not validated. The parser accepts:
 //!
 //! * any version, a missing reason phrase, bare line feeds, and `ICY` for `HTTP/1.0` (SHOUTcast);
-//! * blank lines and up to [`MAX_STRAY_BYTES`] stray bytes, such as a byte-order mark, before the status;
+//! * blank lines and up to [`MAX_BYTES_BEFORE_STATUS_LINE`] stray bytes, such as a byte-order mark, before the status;
 //! * interim responses (1xx) before the final response;
 //! * a connection that closes anywhere after the status;
 //! * markup without a status line, which is an HTTP/0.9 response.
 
 /// The maximum number of stray bytes before the status line.
-const MAX_STRAY_BYTES: usize = 4;
+const MAX_BYTES_BEFORE_STATUS_LINE: usize = 4;
 /// The length in bytes at which an unterminated status line is parsed anyway.
 const MAX_STATUS_LINE_LEN: usize = 8 * 1024;
 /// The number of bytes of a non-HTTP response that are quoted in the failure reason.
-const MAX_QUOTED_BYTES: usize = 24;
+const MAX_RESPONSE_EXCERPT_BYTES: usize = 24;
 
 /// The result of parsing the bytes received so far.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,13 +41,15 @@ pub(super) fn parse_head(response: &[u8], ended: bool) -> ParsedHead {
         if rest.first() == Some(&b'<') {
             return ParsedHead::Complete { status_code: 200, body_offset: at };
         }
-        let Some(junk) = (0..=MAX_STRAY_BYTES.min(rest.len())).find(|&n| starts_with_http(&rest[n..])) else {
+        let Some(junk) =
+            (0..=MAX_BYTES_BEFORE_STATUS_LINE.min(rest.len())).find(|&n| starts_with_http(&rest[n..]))
+        else {
             // Wait for enough bytes to hold the stray bytes, "HTTP" and the character after it.
-            let undecided = !ended && rest.len() < MAX_STRAY_BYTES + 5;
+            let undecided = !ended && rest.len() < MAX_BYTES_BEFORE_STATUS_LINE + 5;
             return if undecided {
                 ParsedHead::Incomplete
             } else {
-                ParsedHead::NotHttp(escaped_prefix(rest))
+                ParsedHead::NotHttp(escaped_response_excerpt(rest))
             };
         };
         let rest = &rest[junk..];
@@ -56,7 +58,9 @@ pub(super) fn parse_head(response: &[u8], ended: bool) -> ParsedHead {
             None if ended || rest.len() > MAX_STATUS_LINE_LEN => rest,
             None => return ParsedHead::Incomplete,
         };
-        let Some(code) = parse_status_code(line) else { return ParsedHead::NotHttp(escaped_prefix(rest)) };
+        let Some(code) = parse_status_code(line) else {
+            return ParsedHead::NotHttp(escaped_response_excerpt(rest));
+        };
         let body = match end_of_head(&rest[line.len()..]) {
             Some(end) => at + junk + line.len() + end,
             None if ended => response.len(),
@@ -77,7 +81,7 @@ pub(super) fn parse_head(response: &[u8], ended: bool) -> ParsedHead {
 /// Returns whether the bytes from offset `before` onwards can change the result of [`parse_head`].
 /// That function always parses from the start, so calling it for every small piece of a long header
 /// section would take seconds.
-pub(super) fn needs_reparse(response: &[u8], before: usize) -> bool {
+pub(super) fn head_needs_reparse(response: &[u8], before: usize) -> bool {
     // The empty line that ends the headers may have started in the previous read.
     response.len() <= 2 * MAX_STATUS_LINE_LEN || end_of_head(&response[before.saturating_sub(3)..]).is_some()
 }
@@ -110,10 +114,10 @@ fn end_of_head(rest: &[u8]) -> Option<usize> {
     })
 }
 
-fn escaped_prefix(bytes: &[u8]) -> String {
+fn escaped_response_excerpt(bytes: &[u8]) -> String {
     bytes
         .iter()
-        .take(MAX_QUOTED_BYTES)
+        .take(MAX_RESPONSE_EXCERPT_BYTES)
         .take_while(|b| !matches!(b, b'\r' | b'\n'))
         .flat_map(|b| b.escape_ascii())
         .map(char::from)
@@ -193,7 +197,7 @@ mod tests {
     fn long_headers_are_reparsed_only_at_an_empty_line() {
         let long = [b"HTTP/1.1 200 OK\r\na: ", &[b'x'; 20_000][..], b"\r\n\r\nbody"].concat();
         let reparse_offsets: Vec<usize> =
-            (17_000..=long.len()).filter(|end| needs_reparse(&long[..*end], end - 1)).collect();
+            (17_000..=long.len()).filter(|end| head_needs_reparse(&long[..*end], end - 1)).collect();
         let end = long.len() - 4;
         assert_eq!(reparse_offsets, [end, end + 1]);
         assert!(matches!(parse_head(&long[..end], false), ParsedHead::Complete { status_code: 200, .. }));

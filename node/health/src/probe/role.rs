@@ -4,7 +4,7 @@ use komainu_proto::domain::{HealthCheck, ReplicationRole};
 
 /// Returns a description of the server's replication role. The result is an error if the check
 /// requires the other role.
-pub(super) fn require_role(check: &HealthCheck, is_replica: bool) -> Result<String, String> {
+pub(super) fn verify_replication_role(check: &HealthCheck, is_replica: bool) -> Result<String, String> {
     let actual = if is_replica { ReplicationRole::Replica } else { ReplicationRole::Primary };
     match check.role {
         Some(required) if required != actual => Err(format!("role is {actual}, expected {required}")),

@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use komainu_proto::domain::HealthCheck;
-use komainu_system::program::{ProcessGroupGuard, describe_exit};
+use komainu_system::program::{KillProcessGroupOnDrop, describe_exit};
 use nix::unistd::{User, geteuid};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
@@ -49,13 +49,13 @@ const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sb
 /// Runs check scripts with bounded concurrency.
 pub(super) struct ScriptRunner {
     directory: Option<PathBuf>,
-    permits: Arc<Semaphore>,
+    concurrency_permits: Arc<Semaphore>,
     permits_by_script: Mutex<HashMap<String, Arc<Semaphore>>>,
 }
 
 /// A started script. Dropping it kills the script's process group.
 struct RunningScript {
-    process_group: Option<ProcessGroupGuard>,
+    process_group: Option<KillProcessGroupOnDrop>,
     child: Child,
     output: pipe::Receiver,
     _permits: [OwnedSemaphorePermit; 2],
@@ -66,7 +66,7 @@ impl ScriptRunner {
     pub(super) fn new(directory: Option<PathBuf>) -> Self {
         ScriptRunner {
             directory,
-            permits: Arc::new(Semaphore::new(MAX_RUNNING_SCRIPTS)),
+            concurrency_permits: Arc::new(Semaphore::new(MAX_RUNNING_SCRIPTS)),
             permits_by_script: Mutex::default(),
         }
     }
@@ -84,7 +84,7 @@ impl ScriptRunner {
         }
         let permits = [
             acquire_permit(self.permits_for_script(&name)).await?,
-            acquire_permit(self.permits.clone()).await?,
+            acquire_permit(self.concurrency_permits.clone()).await?,
         ];
         let started = Instant::now();
         let deadline = started + Duration::from_millis(check.timeout_ms.into());
@@ -160,18 +160,18 @@ fn start_script(
     permits: [OwnedSemaphorePermit; 2],
 ) -> Result<RunningScript, String> {
     let path = directory.join(name);
-    read_trusted_metadata("script_dir", directory)?;
-    let metadata = read_trusted_metadata("script", &path)?;
+    metadata_if_securely_owned("script_dir", directory)?;
+    let metadata = metadata_if_securely_owned("script", &path)?;
     if !metadata.is_file() || metadata.mode() & 0o111 == 0 {
         return Err(format!("script {} is not an executable file: run chmod 755 on it", path.display()));
     }
     let mut command = unprivileged_command()?;
-    command.arg(&path).args(&check.args).env_clear().envs(environment(backend, check));
+    command.arg(&path).args(&check.args).env_clear().envs(script_environment(backend, check));
     command.current_dir("/").process_group(0).stdin(Stdio::null());
     let (child, output) =
         spawn_with_output(command).map_err(|error| format!("failed to start {}: {error}", path.display()))?;
-    let group = ProcessGroupGuard::for_child(&child);
-    group.iter().for_each(ProcessGroupGuard::lower_priority);
+    let group = KillProcessGroupOnDrop::for_child(&child);
+    group.iter().for_each(KillProcessGroupOnDrop::lower_priority);
     Ok(RunningScript { process_group: group, child, output, _permits: permits })
 }
 
@@ -186,7 +186,7 @@ fn spawn_with_output(mut command: Command) -> io::Result<(Child, pipe::Receiver)
 }
 
 /// Returns the metadata of `path`, unless it is missing or another user could change the file.
-fn read_trusted_metadata(what: &str, path: &Path) -> Result<Metadata, String> {
+fn metadata_if_securely_owned(what: &str, path: &Path) -> Result<Metadata, String> {
     let shown = path.display();
     let metadata = path.metadata().map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => format!("{what} {shown} does not exist: install it on every balancer"),
@@ -218,7 +218,7 @@ fn unprivileged_command() -> Result<Command, String> {
 
 /// Returns the script's whole environment. The daemon's environment is not inherited, because it
 /// may hold credentials for hooks.
-fn environment(backend: SocketAddr, check: &HealthCheck) -> [(&'static str, String); 9] {
+fn script_environment(backend: SocketAddr, check: &HealthCheck) -> [(&'static str, String); 9] {
     let (user, password) = credentials(check);
     [
         ("PATH", SEARCH_PATH.to_owned()),

@@ -14,7 +14,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// A script directory with a subdirectory `out`, to which scripts may write.
 struct ScriptFixture {
     directory: TempDir,
-    probe: NetworkProber,
+    prober: NetworkProber,
 }
 
 impl ScriptFixture {
@@ -22,7 +22,7 @@ impl ScriptFixture {
         let directory = TempDir::new().unwrap();
         let probe =
             NetworkProber::without_root_certificates().with_script_dir(Some(directory.path().to_owned()));
-        let created = ScriptFixture { directory, probe };
+        let created = ScriptFixture { directory, prober: probe };
         fs::create_dir(created.path("out")).unwrap();
         created.chmod("", 0o755);
         created.chmod("out", 0o777);
@@ -60,13 +60,13 @@ impl ScriptFixture {
     }
 
     async fn failure_reason(&self, name: &str) -> String {
-        let result = run_check(self.probe.clone(), script_check(name)).await;
+        let result = run_check(self.prober.clone(), script_health_check(name)).await;
         assert!(!result.has_passed(), "{result:?}");
         result.reason
     }
 }
 
-fn script_check(name: &str) -> HealthCheck {
+fn script_health_check(name: &str) -> HealthCheck {
     HealthCheck {
         kind: CheckType::Script,
         script: Some(name.to_owned()),
@@ -93,9 +93,12 @@ async fn script_gets_the_backend_and_literal_arguments() {
     let scripts = ScriptFixture::new(&[("check", text)]);
     for (status, start) in [("0", "check passed in "), ("2", "check failed with status 2")] {
         let args = vec!["--help $(id) *".to_owned(), status.to_owned()];
-        let check =
-            HealthCheck { args, password: Some(Password::new("secret".to_owned())), ..script_check("check") };
-        let result = run_check(scripts.probe.clone(), check).await;
+        let check = HealthCheck {
+            args,
+            password: Some(Password::new("secret".to_owned())),
+            ..script_health_check("check")
+        };
+        let result = run_check(scripts.prober.clone(), check).await;
         assert_eq!(result.has_passed(), status == "0");
         assert!(result.reason.starts_with(start), "{result:?}");
         assert!(result.reason.ends_with(": ::1 1812 (hidden) [] 2:--help $(id) *"), "{result:?}");
@@ -135,7 +138,7 @@ async fn unusable_scripts_give_a_reason() {
     {
         let result = run_check(
             NetworkProber::without_root_certificates().with_script_dir(directory),
-            script_check("good"),
+            script_health_check("good"),
         )
         .await;
         assert!(!result.has_passed() && result.reason.contains(expected), "{result:?}");
@@ -148,10 +151,11 @@ async fn misbehaving_scripts_are_killed_with_their_children() {
     let [forks, prints, hangs] =
         ["exit 0", "yes", "trap '' TERM; sleep 100"].map(|end| format!("{child} {end}"));
     let scripts = ScriptFixture::new(&[("forks", &forks), ("prints", &prints), ("hangs", &hangs)]);
-    assert!(run_check(scripts.probe.clone(), script_check("forks")).await.has_passed());
+    assert!(run_check(scripts.prober.clone(), script_health_check("forks")).await.has_passed());
     assert_eq!(scripts.failure_reason("prints").await, "the script printed more than 256 KiB and was killed");
     let result =
-        run_check(scripts.probe.clone(), HealthCheck { timeout_ms: 1000, ..script_check("hangs") }).await;
+        run_check(scripts.prober.clone(), HealthCheck { timeout_ms: 1000, ..script_health_check("hangs") })
+            .await;
     assert_eq!(result, CheckResult::failed("hangs timed out after 1000 ms and was killed"));
     scripts.wait_until_all_exited().await;
 }
@@ -161,10 +165,10 @@ async fn hanging_script_is_limited_and_does_not_delay_another() {
     let scripts = ScriptFixture::new(&[("hangs", "echo $$ >>pids; exec sleep 100"), ("quick", "")]);
     let mut hanging = tokio::task::JoinSet::new();
     for _ in 0..200 {
-        hanging.spawn(run_check(scripts.probe.clone(), script_check("hangs")));
+        hanging.spawn(run_check(scripts.prober.clone(), script_health_check("hangs")));
     }
     wait_until(|| scripts.pids().len() >= 32).await;
-    assert!(run_check(scripts.probe.clone(), script_check("quick")).await.has_passed());
+    assert!(run_check(scripts.prober.clone(), script_health_check("quick")).await.has_passed());
     assert!(hanging.try_join_next().is_none());
     assert_eq!(scripts.pids().len(), 32);
     // Removing a check from the configuration aborts its task in the same way.

@@ -24,9 +24,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
 /// that sees the connection close before it has processed that message logs a lost connection.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The buffer space for each read, in bytes.
-const READ_SIZE: usize = 4096;
+const READ_BUFFER_BYTES: usize = 4096;
 /// The maximum number of characters of a backend's response that a check result quotes.
-const MAX_QUOTED_CHARS: usize = 160;
+const MAX_RESPONSE_EXCERPT_CHARS: usize = 160;
 
 trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 
@@ -35,7 +35,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 /// An open connection to a backend.
 pub(super) struct CheckSession<'a> {
     /// The settings of the check.
-    pub(super) check: &'a HealthCheck,
+    pub(super) check_settings: &'a HealthCheck,
     /// The bytes that have been received and not yet consumed.
     pub(super) receive_buffer: Vec<u8>,
     /// A description of the expected response, for the error after a timeout or a closed
@@ -44,9 +44,9 @@ pub(super) struct CheckSession<'a> {
     /// The quit message that ends the session. It is empty if the protocol has none at this point.
     pub(super) quit_message: &'static [u8],
     stream: Box<dyn Stream>,
-    received_total: usize,
+    total_received_bytes: usize,
     address: IpAddr,
-    tls: &'a TlsClientConfigs,
+    tls_configs: &'a TlsClientConfigs,
     started_at: Instant,
 }
 
@@ -63,21 +63,21 @@ impl<'a> CheckSession<'a> {
         // Otherwise the second of two small writes would wait for a delayed acknowledgement.
         stream.set_nodelay(true).map_err(|error| describe_io_error(&error))?;
         Ok(CheckSession {
-            check,
+            check_settings: check,
             receive_buffer: Vec::new(),
             expected_response: "a response".to_owned(),
             quit_message: b"",
             stream: Box::new(stream),
-            received_total: 0,
+            total_received_bytes: 0,
             address: server.address.ip(),
-            tls,
+            tls_configs: tls,
             started_at: started,
         })
     }
 
     /// Returns the time at which the check times out.
     pub(super) fn deadline(&self) -> Instant {
-        self.started_at + Duration::from_millis(self.check.timeout_ms.into())
+        self.started_at + Duration::from_millis(self.check_settings.timeout_ms.into())
     }
 
     /// Performs the TLS handshake. Unconsumed plaintext is discarded.
@@ -85,8 +85,8 @@ impl<'a> CheckSession<'a> {
         let awaited = std::mem::replace(&mut self.expected_response, "the TLS handshake".to_owned());
         self.receive_buffer.clear();
         let plain = std::mem::replace(&mut self.stream, Box::new(tokio::io::empty()));
-        let (host, verify) = (self.check.host.as_deref(), self.check.tls_verify);
-        self.stream = Box::new(self.tls.connect(plain, self.address, host, verify).await?);
+        let (host, verify) = (self.check_settings.host.as_deref(), self.check_settings.tls_verify);
+        self.stream = Box::new(self.tls_configs.connect(plain, self.address, host, verify).await?);
         self.expected_response = awaited;
         Ok(())
     }
@@ -99,8 +99,8 @@ impl<'a> CheckSession<'a> {
 
     /// Reads at least one byte from the backend and appends it to `receive_buffer`.
     pub(super) async fn receive(&mut self) -> Result<(), String> {
-        let mut piece = [0; READ_SIZE];
-        let capacity = READ_SIZE.min(MAX_RECEIVED_BYTES - self.received_total);
+        let mut piece = [0; READ_BUFFER_BYTES];
+        let capacity = READ_BUFFER_BYTES.min(MAX_RECEIVED_BYTES - self.total_received_bytes);
         if capacity == 0 {
             return Err(
                 self.describe_interrupted_wait(&format!("more than {MAX_RECEIVED_BYTES} bytes arrived"))
@@ -108,7 +108,7 @@ impl<'a> CheckSession<'a> {
         }
         match self.stream.read(&mut piece[..capacity]).await {
             Ok(len @ 1..) => {
-                self.received_total += len;
+                self.total_received_bytes += len;
                 self.receive_buffer.extend_from_slice(&piece[..len]);
                 Ok(())
             }
@@ -141,21 +141,23 @@ impl<'a> CheckSession<'a> {
     pub(super) fn wrong_protocol_reason(&self, protocol: &str) -> String {
         format!(
             "the response is not {protocol}: it starts with \"{}\"",
-            quote_response(self.check, &self.receive_buffer)
+            quote_response(self.check_settings, &self.receive_buffer)
         )
     }
 
     /// Closes the connection and returns the check's result. `outcome` is `None` after a timeout.
-    pub(super) async fn finish(mut self, outcome: Option<Result<String, String>>) -> CheckResult {
-        let result = match outcome {
-            Some(Ok(reason)) => {
-                CheckResult::passed(format!("{reason} in {}", ElapsedTime::since(self.started_at)))
-            }
-            Some(Err(reason)) => CheckResult::failed(reason),
-            None => CheckResult::failed(
-                self.describe_interrupted_wait(&format!("timeout after {} ms", self.check.timeout_ms)),
-            ),
-        };
+    pub(super) async fn close_with_result(mut self, outcome: Option<Result<String, String>>) -> CheckResult {
+        let result =
+            match outcome {
+                Some(Ok(reason)) => {
+                    CheckResult::passed(format!("{reason} in {}", ElapsedTime::since(self.started_at)))
+                }
+                Some(Err(reason)) => CheckResult::failed(reason),
+                None => CheckResult::failed(self.describe_interrupted_wait(&format!(
+                    "timeout after {} ms",
+                    self.check_settings.timeout_ms
+                ))),
+            };
         let wait = if self.quit_message.is_empty() { CLOSE_TIMEOUT } else { QUIT_TIMEOUT };
         let deadline = self.deadline().min(Instant::now() + wait);
         let _ = timeout_at(deadline, self.close()).await;
@@ -176,7 +178,7 @@ impl<'a> CheckSession<'a> {
     }
 
     fn describe_interrupted_wait(&self, event: &str) -> String {
-        describe_interrupted_wait(self.check, event, &self.expected_response, &self.receive_buffer)
+        describe_interrupted_wait(self.check_settings, event, &self.expected_response, &self.receive_buffer)
     }
 }
 
@@ -205,7 +207,7 @@ pub(super) fn credentials(check: &HealthCheck) -> (&str, &str) {
 pub(super) fn quote_response(check: &HealthCheck, text: &[u8]) -> String {
     let password = credentials(check).1.as_bytes();
     let (mut quoted, mut rest) = (String::new(), text);
-    while quoted.len() < MAX_QUOTED_CHARS
+    while quoted.len() < MAX_RESPONSE_EXCERPT_CHARS
         && let Some((&byte, after)) = rest.split_first()
     {
         if !password.is_empty() && rest.starts_with(password) {

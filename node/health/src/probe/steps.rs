@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::body::{PatternCache, contains_bytes, pattern_error};
 use super::endpoint::CheckEndpoint;
-use super::icmp_rate_limit::{CheckPermit, IcmpRateLimits};
+use super::icmp_rate_limit::{IcmpRateLimits, RateLimitDecision};
 use super::outcome::ElapsedTime;
 use super::session::{CheckSession, MAX_RECEIVED_BYTES, credentials, describe_interrupted_wait};
 use super::udp::describe_udp_error;
@@ -46,7 +46,7 @@ pub(super) async fn run_over_tcp(
     session: &mut CheckSession<'_>,
     patterns: &PatternCache,
 ) -> Result<String, String> {
-    let check = session.check;
+    let check = session.check_settings;
     if check.tls {
         session.start_tls().await?;
     }
@@ -78,7 +78,7 @@ pub(super) async fn run_over_udp(
     let describe_error = |error: io::Error| {
         if error.kind() == io::ErrorKind::ConnectionRefused {
             // This error uses up part of the host's ICMP rate limit, which other checks also need.
-            refusals.record_port_unreachable(server.backend_address(), CheckPermit::WithoutIcmpToken);
+            refusals.record_port_unreachable(server.backend_address(), RateLimitDecision::WithoutIcmpToken);
         }
         describe_udp_error(&error)
     };
@@ -124,13 +124,13 @@ pub(super) async fn run_over_udp(
 /// Returns the reason why the pattern of an `expect-regex` step cannot be compiled.
 pub fn step_pattern_error(step: &str) -> Option<String> {
     match step.parse() {
-        Ok(CheckStep::ExpectRegex(pattern)) => pattern_error(&byte_pattern(&pattern)),
+        Ok(CheckStep::ExpectRegex(pattern)) => pattern_error(&to_byte_regex(&pattern)),
         _ => None,
     }
 }
 
 /// Makes `pattern` match bytes instead of UTF-8 characters, so that it works on binary protocols.
-fn byte_pattern(pattern: &str) -> String {
+fn to_byte_regex(pattern: &str) -> String {
     format!("(?-u){pattern}")
 }
 
@@ -142,7 +142,7 @@ fn prepare_step(step: &str, check: &HealthCheck, patterns: &PatternCache) -> Res
             PreparedStep::Expect(Expectation::Bytes(template.render(user, password)))
         }
         CheckStep::ExpectRegex(pattern) => {
-            PreparedStep::Expect(Expectation::Pattern(patterns.get_or_compile(&byte_pattern(&pattern))?))
+            PreparedStep::Expect(Expectation::Pattern(patterns.get_or_compile(&to_byte_regex(&pattern))?))
         }
     })
 }

@@ -12,7 +12,7 @@ use super::*;
 
 const LOOPBACK_ADDRESSES: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
 
-fn check_of_type(kind: CheckType) -> HealthCheck {
+fn health_check_of_type(kind: CheckType) -> HealthCheck {
     HealthCheck { kind, timeout_ms: 2000, ..HealthCheck::default() }
 }
 
@@ -66,11 +66,11 @@ async fn tcp_connects_or_is_refused() {
     for ip in LOOPBACK_ADDRESSES {
         let listener = TcpListener::bind((ip, 0)).await.unwrap();
         assert_passed(
-            &run_check(listener.local_addr().unwrap(), &check_of_type(CheckType::Tcp)).await,
+            &run_check(listener.local_addr().unwrap(), &health_check_of_type(CheckType::Tcp)).await,
             "connected in ",
         );
         assert_failed(
-            &run_check(closed_port(ip).await, &check_of_type(CheckType::Tcp)).await,
+            &run_check(closed_port(ip).await, &health_check_of_type(CheckType::Tcp)).await,
             "connection refused",
         );
     }
@@ -80,17 +80,17 @@ async fn tcp_connects_or_is_refused() {
 async fn http_check_verifies_the_status() {
     for ip in LOOPBACK_ADDRESSES {
         let (address, _rx) = http_server(ip, b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi").await;
-        assert_passed(&run_check(address, &check_of_type(CheckType::Http)).await, "200 OK in ");
+        assert_passed(&run_check(address, &health_check_of_type(CheckType::Http)).await, "200 OK in ");
         let (address, _rx) =
             http_server(ip, b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n").await;
         assert_failed(
-            &run_check(address, &check_of_type(CheckType::Http)).await,
+            &run_check(address, &health_check_of_type(CheckType::Http)).await,
             "status 503, expected 200–399",
         );
-        let only_503 = HealthCheck { expect_status: (503, 503), ..check_of_type(CheckType::Http) };
+        let only_503 = HealthCheck { expect_status: (503, 503), ..health_check_of_type(CheckType::Http) };
         assert_passed(&run_check(address, &only_503).await, "503 Service Unavailable in ");
         assert_failed(
-            &run_check(closed_port(ip).await, &check_of_type(CheckType::Http)).await,
+            &run_check(closed_port(ip).await, &health_check_of_type(CheckType::Http)).await,
             "connection refused",
         );
     }
@@ -102,13 +102,13 @@ async fn http_sends_path_and_host() {
     let named = HealthCheck {
         path: "/healthz?deep=1".to_owned(),
         host: Some("www.example.org".to_owned()),
-        ..check_of_type(CheckType::Http)
+        ..health_check_of_type(CheckType::Http)
     };
     assert_passed(&run_check(address, &named).await, "204 No Content in ");
     let request = rx.recv().await.unwrap().to_lowercase();
     assert!(request.starts_with("get /healthz?deep=1 http/1.1\r\n"), "{request}");
     assert!(request.contains("host: www.example.org\r\n"), "{request}");
-    run_check(address, &check_of_type(CheckType::Http)).await;
+    run_check(address, &health_check_of_type(CheckType::Http)).await;
     let request = rx.recv().await.unwrap().to_lowercase();
     assert!(request.contains(&format!("host: {address}\r\n")), "{request}");
 }
@@ -123,7 +123,7 @@ async fn non_http_response_fails_with_a_reason() {
         (b"", "connection closed without a response"),
     ] {
         let (address, _rx) = http_server(LOOPBACK_ADDRESSES[0], response).await;
-        assert_failed(&run_check(address, &check_of_type(CheckType::Http)).await, reason);
+        assert_failed(&run_check(address, &health_check_of_type(CheckType::Http)).await, reason);
     }
 }
 
@@ -144,7 +144,7 @@ async fn nonstandard_responses_pass() {
         giant,
     ] {
         let (address, _rx) = http_server(LOOPBACK_ADDRESSES[0], response).await;
-        assert_passed(&run_check(address, &check_of_type(CheckType::Http)).await, "200 OK in ");
+        assert_passed(&run_check(address, &health_check_of_type(CheckType::Http)).await, "200 OK in ");
     }
 }
 
@@ -157,13 +157,16 @@ async fn response_before_the_request_is_evaluated() {
         let (mut stream, _) = listener.accept().await.unwrap();
         stream.write_all(b"HTTP/1.0 503 Busy\r\n\r\n").await.unwrap();
     });
-    assert_failed(&run_check(address, &check_of_type(CheckType::Http)).await, "status 503, expected 200–399");
+    assert_failed(
+        &run_check(address, &health_check_of_type(CheckType::Http)).await,
+        "status 503, expected 200–399",
+    );
 }
 
 #[tokio::test]
 async fn path_and_host_cannot_inject_header_lines() {
     let (address, _rx) = http_server(LOOPBACK_ADDRESSES[0], b"HTTP/1.1 200 OK\r\n\r\n").await;
-    let http = check_of_type(CheckType::Http);
+    let http = health_check_of_type(CheckType::Http);
     for wrong in [
         HealthCheck { path: "/ HTTP/1.1\r\nx: y".to_owned(), ..http.clone() },
         HealthCheck { host: Some("a\r\nx: y".to_owned()), ..http },
@@ -204,7 +207,7 @@ async fn http_check_sends_a_custom_request_and_verifies_the_body() {
         path: "/rpc".to_owned(),
         headers: vec!["X-Token: abc".to_owned()],
         body: Some("{\"method\":\"health\"}".to_owned()),
-        ..check_of_type(CheckType::Http)
+        ..health_check_of_type(CheckType::Http)
     };
     let expecting = |text: &str| HealthCheck { expect_body: Some(text.to_owned()), ..own.clone() };
     assert_passed(&run_check(address, &expecting("POST /rpc HTTP/1.1\r\n")).await, "200 OK in ");
@@ -228,11 +231,12 @@ async fn http_check_sends_a_custom_request_and_verifies_the_body() {
 async fn a_body_is_read_up_to_its_limit() {
     let long = [&b"HTTP/1.1 200 OK\r\n\r\n"[..], &vec![b'x'; body::MAX_BODY_BYTES], b"late"].concat();
     let (address, _rx) = http_server(LOOPBACK_ADDRESSES[0], long.leak()).await;
-    let late = HealthCheck { expect_body: Some("late".to_owned()), ..check_of_type(CheckType::Http) };
+    let late = HealthCheck { expect_body: Some("late".to_owned()), ..health_check_of_type(CheckType::Http) };
     assert!(
         run_check(address, &late).await.reason.starts_with("the response body does not contain \"late\"")
     );
-    let in_time = HealthCheck { expect_body: Some("xxx".to_owned()), ..check_of_type(CheckType::Http) };
+    let in_time =
+        HealthCheck { expect_body: Some("xxx".to_owned()), ..health_check_of_type(CheckType::Http) };
     assert_passed(&run_check(address, &in_time).await, "200 OK in ");
 }
 
@@ -245,7 +249,7 @@ async fn endless_headers_fail_before_the_timeout() {
         let _ = stream.write_all(b"HTTP/1.1 200 OK\r\n").await;
         while stream.write_all(b"x-more: yes, there is always more to come\r\n").await.is_ok() {}
     });
-    let result = run_check(address, &check_of_type(CheckType::Http)).await;
+    let result = run_check(address, &health_check_of_type(CheckType::Http)).await;
     assert!(!result.has_passed(), "{result:?}");
     assert!(!result.reason.starts_with("timeout"), "{result:?}");
 }
@@ -259,7 +263,7 @@ async fn endless_body_does_not_delay_the_result() {
         let _ = stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 1000000000\r\n\r\n").await;
         std::future::pending::<()>().await;
     });
-    assert_passed(&run_check(address, &check_of_type(CheckType::Http)).await, "200 OK in ");
+    assert_passed(&run_check(address, &health_check_of_type(CheckType::Http)).await, "200 OK in ");
 }
 
 #[tokio::test]
@@ -267,11 +271,11 @@ async fn missing_response_times_out() {
     let listener = TcpListener::bind((LOOPBACK_ADDRESSES[0], 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     for kind in [CheckType::Http, CheckType::Https, CheckType::Grpc] {
-        let hasty = HealthCheck { timeout_ms: 40, ..check_of_type(kind) };
+        let hasty = HealthCheck { timeout_ms: 40, ..health_check_of_type(kind) };
         assert_failed(&run_check(address, &hasty).await, "timeout after 40 ms");
     }
     let silent = UdpSocket::bind((LOOPBACK_ADDRESSES[0], 0)).await.unwrap();
-    let hasty = HealthCheck { timeout_ms: 40, ..check_of_type(CheckType::Dns) };
+    let hasty = HealthCheck { timeout_ms: 40, ..health_check_of_type(CheckType::Dns) };
     assert_failed(&run_check(silent.local_addr().unwrap(), &hasty).await, "timeout after 40 ms");
 }
 
@@ -279,7 +283,7 @@ async fn missing_response_times_out() {
 async fn a_dropped_probe_closes_its_connection() {
     let listener = TcpListener::bind((LOOPBACK_ADDRESSES[0], 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
-    let probe = tokio::spawn(async move { run_check(address, &check_of_type(CheckType::Http)).await });
+    let probe = tokio::spawn(async move { run_check(address, &health_check_of_type(CheckType::Http)).await });
     let (mut stream, _) = listener.accept().await.unwrap();
     read_request(&mut stream).await;
     probe.abort();
@@ -291,7 +295,7 @@ async fn udp_check_fails_only_for_a_closed_port() {
     for ip in LOOPBACK_ADDRESSES {
         let server = UdpSocket::bind((ip, 0)).await.unwrap();
         let address = server.local_addr().unwrap();
-        let quick = HealthCheck { timeout_ms: 50, ..check_of_type(CheckType::Udp) };
+        let quick = HealthCheck { timeout_ms: 50, ..health_check_of_type(CheckType::Udp) };
         assert_passed(&run_check(address, &quick).await, "not refused within 50 ms");
         let echo = tokio::spawn(async move {
             let mut buffer = [0; 100];
@@ -300,10 +304,10 @@ async fn udp_check_fails_only_for_a_closed_port() {
                 server.send_to(&buffer[..len], from).await.unwrap();
             }
         });
-        assert_passed(&run_check(address, &check_of_type(CheckType::Udp)).await, "responded in ");
+        assert_passed(&run_check(address, &health_check_of_type(CheckType::Udp)).await, "responded in ");
         echo.abort();
         let _ = echo.await;
-        assert_failed(&run_check(address, &check_of_type(CheckType::Udp)).await, "port unreachable");
+        assert_failed(&run_check(address, &health_check_of_type(CheckType::Udp)).await, "port unreachable");
     }
 }
 
@@ -323,11 +327,15 @@ async fn dns_check_verifies_the_response_code() {
             server.send_to(&buffer[..len], from).await.unwrap();
         }
     });
-    let named = |name: &str| HealthCheck { host: Some(name.to_owned()), ..check_of_type(CheckType::Dns) };
+    let named =
+        |name: &str| HealthCheck { host: Some(name.to_owned()), ..health_check_of_type(CheckType::Dns) };
     assert_passed(&run_check(address, &named("0.example")).await, "responded in ");
     assert_failed(&run_check(address, &named("2.example")).await, "DNS response: server failure");
     assert_failed(&run_check(address, &named("3.example")).await, "DNS response: no such name");
-    assert_passed(&run_check(address, &check_of_type(CheckType::Dns)).await, "DNS response: refused in ");
+    assert_passed(
+        &run_check(address, &health_check_of_type(CheckType::Dns)).await,
+        "DNS response: refused in ",
+    );
 }
 
 #[tokio::test]
@@ -341,11 +349,11 @@ async fn grpc_check_requires_the_status_serving() {
                 .add_service(service)
                 .serve_with_incoming(tokio_stream::wrappers::TcpListenerStream::new(listener)),
         );
-        assert_passed(&run_check(address, &check_of_type(CheckType::Grpc)).await, "SERVING in ");
+        assert_passed(&run_check(address, &health_check_of_type(CheckType::Grpc)).await, "SERVING in ");
         reporter.set_service_status("", tonic_health::ServingStatus::NotServing).await;
-        assert_failed(&run_check(address, &check_of_type(CheckType::Grpc)).await, "NOT_SERVING");
+        assert_failed(&run_check(address, &health_check_of_type(CheckType::Grpc)).await, "NOT_SERVING");
         assert_failed(
-            &run_check(closed_port(ip).await, &check_of_type(CheckType::Grpc)).await,
+            &run_check(closed_port(ip).await, &health_check_of_type(CheckType::Grpc)).await,
             "connection refused",
         );
     }
@@ -354,7 +362,7 @@ async fn grpc_check_requires_the_status_serving() {
 #[tokio::test]
 async fn icmp_check_passes_on_loopback() {
     for ip in LOOPBACK_ADDRESSES {
-        let result = run_check(SocketAddr::new(ip, 0), &check_of_type(CheckType::Icmp)).await;
+        let result = run_check(SocketAddr::new(ip, 0), &health_check_of_type(CheckType::Icmp)).await;
         if result.reason.starts_with("this node may not send ICMP") {
             eprintln!("skipped: {}", result.reason);
             return;
@@ -363,8 +371,8 @@ async fn icmp_check_passes_on_loopback() {
     }
 }
 
-const CERTIFICATE: &[u8] = include_bytes!("testdata/server.pem");
-const KEY: &[u8] = include_bytes!("testdata/server.key");
+const TEST_SERVER_CERTIFICATE: &[u8] = include_bytes!("testdata/server.pem");
+const TEST_SERVER_KEY: &[u8] = include_bytes!("testdata/server.key");
 
 /// An expired X.509 version 1 certificate that is signed with SHA-1.
 const EXPIRED_V1_CERTIFICATE: &[u8] = include_bytes!("testdata/old.pem");
@@ -416,8 +424,9 @@ async fn tls_server(
 
 #[tokio::test]
 async fn https_check_accepts_any_certificate_without_tls_verify() {
-    let (address, mut names) = tls_server(CERTIFICATE, KEY, rustls::ALL_VERSIONS).await;
-    let https = check_of_type(CheckType::Https);
+    let (address, mut names) =
+        tls_server(TEST_SERVER_CERTIFICATE, TEST_SERVER_KEY, rustls::ALL_VERSIONS).await;
+    let https = health_check_of_type(CheckType::Https);
     let named = HealthCheck { host: Some("check.example".to_owned()), ..https.clone() };
     assert_passed(&run_check(address, &https).await, "200 OK in ");
     assert_eq!(names.recv().await.unwrap(), None);
@@ -425,7 +434,7 @@ async fn https_check_accepts_any_certificate_without_tls_verify() {
     assert_eq!(names.recv().await.unwrap().as_deref(), Some("check.example"));
 
     let probe = NetworkProber::with_root_certificates(tls::RootCertificateSource::Certificate(
-        CertificateDer::from_pem_slice(CERTIFICATE).unwrap(),
+        CertificateDer::from_pem_slice(TEST_SERVER_CERTIFICATE).unwrap(),
     ));
     let verified = HealthCheck { tls_verify: true, ..named };
     assert_passed(&probe.check(address, &verified, false).await, "200 OK in ");
@@ -442,11 +451,11 @@ async fn https_check_accepts_any_certificate_without_tls_verify() {
 async fn https_check_accepts_obsolete_certificates_without_tls_verify() {
     for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
         let (address, _names) = tls_server(EXPIRED_V1_CERTIFICATE, EXPIRED_V1_KEY, &[version]).await;
-        assert_passed(&run_check(address, &check_of_type(CheckType::Https)).await, "200 OK in ");
+        assert_passed(&run_check(address, &health_check_of_type(CheckType::Https)).await, "200 OK in ");
         let probe = NetworkProber::with_root_certificates(tls::RootCertificateSource::Certificate(
-            CertificateDer::from_pem_slice(CERTIFICATE).unwrap(),
+            CertificateDer::from_pem_slice(TEST_SERVER_CERTIFICATE).unwrap(),
         ));
-        let verified = HealthCheck { tls_verify: true, ..check_of_type(CheckType::Https) };
+        let verified = HealthCheck { tls_verify: true, ..health_check_of_type(CheckType::Https) };
         let result = probe.check(address, &verified, false).await;
         assert!(
             !result.has_passed() && result.reason.starts_with("TLS: invalid peer certificate"),
@@ -467,7 +476,7 @@ async fn https_check_reports_obsolete_tls_versions() {
             let _ = stream.write_all(&[21, 3, 1, 0, 2, 2, 70]).await;
         }
     });
-    let result = run_check(address, &check_of_type(CheckType::Https)).await;
+    let result = run_check(address, &health_check_of_type(CheckType::Https)).await;
     assert!(!result.has_passed() && result.reason.contains("only versions before TLS 1.2"), "{result:?}");
     assert!(result.reason.contains("type = \"tcp\""), "{result:?}");
 }
@@ -481,6 +490,6 @@ async fn https_check_of_a_plaintext_server_reports_a_tls_error() {
         let _ = stream.write_all(b"220 mail.example ESMTP\r\n").await;
         std::future::pending::<()>().await;
     });
-    let result = run_check(address, &check_of_type(CheckType::Https)).await;
+    let result = run_check(address, &health_check_of_type(CheckType::Https)).await;
     assert!(!result.has_passed() && result.reason.starts_with("TLS: "), "{result:?}");
 }

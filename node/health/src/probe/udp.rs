@@ -14,11 +14,11 @@ use tokio::time::Instant;
 
 use super::endpoint::CheckEndpoint;
 use super::host_liveness;
-use super::icmp_rate_limit::{CheckPermit, IcmpRateLimits};
+use super::icmp_rate_limit::{IcmpRateLimits, RateLimitDecision};
 use super::outcome::{CheckResult, ElapsedTime, describe_io_error};
 
 /// The payload, which identifies the sender in a packet capture.
-const PAYLOAD: &[u8] = b"komainu health check\n";
+const PROBE_PAYLOAD: &[u8] = b"komainu health check\n";
 /// The number of response bytes that are read. Their content is ignored.
 const MAX_RESPONSE_BYTES: usize = 64;
 
@@ -31,22 +31,22 @@ pub(super) async fn probe(
     let timeout = Duration::from_millis(check.timeout_ms.into());
     let permit = refusals.acquire_permit(address, Duration::from_millis(check.interval_ms.into()));
     match permit {
-        CheckPermit::Skip { was_closed: true } => {
+        RateLimitDecision::Skip { was_closed: true } => {
             return CheckResult::failed(
                 "port unreachable; the next UDP check is delayed because the backend host rate-limits its ICMP errors",
             );
         }
-        CheckPermit::Skip { was_closed: false } => {
+        RateLimitDecision::Skip { was_closed: false } => {
             return CheckResult::inconclusive(
                 "UDP check skipped: checks of other closed ports have used up the backend host's ICMP rate limit",
             );
         }
-        CheckPermit::WithoutIcmpToken | CheckPermit::WithIcmpToken => {}
+        RateLimitDecision::WithoutIcmpToken | RateLimitDecision::WithIcmpToken => {}
     }
     let started = Instant::now();
     let answered = async {
         let socket = server.open_udp_socket().await?;
-        socket.send(PAYLOAD).await?;
+        socket.send(PROBE_PAYLOAD).await?;
         socket.recv(&mut [0; MAX_RESPONSE_BYTES]).await
     };
     let mut response = pin!(tokio::time::timeout(timeout, answered));

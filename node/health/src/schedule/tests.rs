@@ -11,36 +11,39 @@ use super::*;
 #[derive(Default)]
 struct ScriptedProbe {
     /// The backends that fail their checks.
-    down: Mutex<Vec<BackendId>>,
+    failing_backends: Mutex<Vec<BackendId>>,
     /// The backends whose checks are inconclusive.
-    inconclusive: Mutex<Vec<BackendId>>,
+    inconclusive_backends: Mutex<Vec<BackendId>>,
     /// The duration of each check.
     check_duration: Mutex<Duration>,
     check_times: Mutex<Vec<(BackendId, Instant)>>,
-    in_flight: AtomicUsize,
-    max_in_flight: AtomicUsize,
+    checks_in_flight: AtomicUsize,
+    peak_checks_in_flight: AtomicUsize,
 }
 
-struct InFlightGuard<'a>(&'a AtomicUsize);
+struct InFlightCountGuard<'a>(&'a AtomicUsize);
 
-impl Drop for InFlightGuard<'_> {
+impl Drop for InFlightCountGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
 impl Probe for ScriptedProbe {
-    fn check<'a>(&'a self, check: &'a SharedCheck) -> Pin<Box<dyn Future<Output = CheckResult> + Send + 'a>> {
+    fn check<'a>(
+        &'a self,
+        check: &'a DeduplicatedCheck,
+    ) -> Pin<Box<dyn Future<Output = CheckResult> + Send + 'a>> {
         Box::pin(async move {
             let backend = BackendId(u32::from(check.address.port()) - FIRST_PORT);
             lock(&self.check_times).push((backend, Instant::now()));
-            let now = self.in_flight.fetch_add(1, Ordering::SeqCst) + 1;
-            let _in_flight = InFlightGuard(&self.in_flight);
-            self.max_in_flight.fetch_max(now, Ordering::SeqCst);
+            let now = self.checks_in_flight.fetch_add(1, Ordering::SeqCst) + 1;
+            let _in_flight = InFlightCountGuard(&self.checks_in_flight);
+            self.peak_checks_in_flight.fetch_max(now, Ordering::SeqCst);
             let takes = *lock(&self.check_duration);
             tokio::time::sleep(takes).await;
-            let success = !lock(&self.down).contains(&backend);
-            if lock(&self.inconclusive).contains(&backend) {
+            let success = !lock(&self.failing_backends).contains(&backend);
+            if lock(&self.inconclusive_backends).contains(&backend) {
                 return CheckResult::inconclusive("inconclusive");
             }
             if success { CheckResult::passed("fine") } else { CheckResult::failed("not fine") }
@@ -51,7 +54,7 @@ impl Probe for ScriptedProbe {
 struct Fixture {
     probe: Arc<ScriptedProbe>,
     checker: HealthChecker,
-    reports: Arc<Mutex<Vec<(u32, Health)>>>,
+    health_reports: Arc<Mutex<Vec<(u32, Health)>>>,
 }
 
 impl Fixture {
@@ -62,15 +65,15 @@ impl Fixture {
         let report: HealthCallback =
             Arc::new(move |_: &str, o: HealthObservation| lock(&sink).push((o.backend.0, o.health)));
         let checker = HealthChecker::new(Handle::current(), script.clone(), report, 7);
-        Fixture { probe: script, checker, reports }
+        Fixture { probe: script, checker, health_reports: reports }
     }
 
-    fn set_down(&self, ids: &[u32]) {
-        *lock(&self.probe.down) = ids.iter().map(|id| BackendId(*id)).collect();
+    fn set_failing_backends(&self, ids: &[u32]) {
+        *lock(&self.probe.failing_backends) = ids.iter().map(|id| BackendId(*id)).collect();
     }
 
-    fn reports(&self) -> Vec<(u32, Health)> {
-        std::mem::take(&mut lock(&self.reports))
+    fn health_reports(&self) -> Vec<(u32, Health)> {
+        std::mem::take(&mut lock(&self.health_reports))
     }
 
     fn check_times(&self, id: u32) -> Vec<Instant> {
@@ -88,7 +91,7 @@ fn check_target(id: u32) -> CheckTarget {
         name: format!("web/be{id}"),
         address: SocketAddr::from(([127, 0, 0, 1], (FIRST_PORT + id) as u16)),
         proxy_protocol: false,
-        check: HealthCheck::default(),
+        check_settings: HealthCheck::default(),
         initial_health: Health::Unknown,
         is_owned_by_other_node: false,
     }
@@ -103,7 +106,7 @@ async fn new_backend_is_up_before_one_check_interval_has_passed() {
     let fixture = Fixture::new();
     fixture.checker.set_targets(vec![check_target(1), check_target(2)]);
     sleep_ms(100).await;
-    let mut reports = fixture.reports();
+    let mut reports = fixture.health_reports();
     reports.sort();
     assert_eq!(reports, [(1, Health::Up), (2, Health::Up)]);
     assert_eq!(fixture.checker.status(BackendId(1)).unwrap().reason, "fine");
@@ -114,16 +117,16 @@ async fn only_changes_of_health_state_are_reported() {
     let fixture = Fixture::new();
     fixture.checker.set_targets(vec![check_target(1)]);
     sleep_ms(5000).await;
-    assert_eq!(fixture.reports(), [(1, Health::Up)]);
-    fixture.set_down(&[1]);
+    assert_eq!(fixture.health_reports(), [(1, Health::Up)]);
+    fixture.set_failing_backends(&[1]);
     sleep_ms(2500).await;
-    assert_eq!(fixture.reports(), [], "fall = 3");
+    assert_eq!(fixture.health_reports(), [], "fall = 3");
     sleep_ms(2000).await;
-    assert_eq!(fixture.reports(), [(1, Health::Down)]);
+    assert_eq!(fixture.health_reports(), [(1, Health::Down)]);
     assert_eq!(fixture.checker.status(BackendId(1)).unwrap().reason, "not fine");
-    fixture.set_down(&[]);
+    fixture.set_failing_backends(&[]);
     sleep_ms(3500).await;
-    assert_eq!(fixture.reports(), [(1, Health::Up)]);
+    assert_eq!(fixture.health_reports(), [(1, Health::Up)]);
 }
 
 /// Regression test: a node that had lost its interface marked healthy backends down when it became
@@ -134,42 +137,42 @@ async fn failures_during_and_just_after_a_link_outage_do_not_count() {
     let fixture = Fixture::new();
     fixture.checker.set_targets(vec![check_target(1), check_target(2)]);
     sleep_ms(5000).await;
-    assert_eq!(fixture.reports().len(), 2);
-    fixture.set_down(&[1, 2]);
-    fixture.checker.set_disconnected(true);
+    assert_eq!(fixture.health_reports().len(), 2);
+    fixture.set_failing_backends(&[1, 2]);
+    fixture.checker.set_network_disconnected(true);
     sleep_ms(20_000).await;
-    assert_eq!(fixture.reports(), []);
+    assert_eq!(fixture.health_reports(), []);
     let status = fixture.checker.status(BackendId(1)).unwrap();
     assert_eq!((status.health, status.reason.as_str()), (Health::Up, "not fine"));
-    fixture.checker.set_disconnected(false);
+    fixture.checker.set_network_disconnected(false);
     sleep_ms(LINK_SETTLE_TIME.as_millis() as u64).await;
-    fixture.set_down(&[2]);
+    fixture.set_failing_backends(&[2]);
     sleep_ms(2500).await;
-    assert_eq!(fixture.reports(), [], "failures while disconnected must not count");
+    assert_eq!(fixture.health_reports(), [], "failures while disconnected must not count");
     sleep_ms(2000).await;
-    assert_eq!(fixture.reports(), [(2, Health::Down)], "later failures must count");
+    assert_eq!(fixture.health_reports(), [(2, Health::Down)], "later failures must count");
     // Passed checks count even while the node is disconnected.
-    fixture.checker.set_disconnected(true);
-    fixture.set_down(&[]);
+    fixture.checker.set_network_disconnected(true);
+    fixture.set_failing_backends(&[]);
     sleep_ms(5000).await;
-    assert_eq!(fixture.reports(), [(2, Health::Up)]);
+    assert_eq!(fixture.health_reports(), [(2, Health::Up)]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_inconclusive_check_does_not_count() {
     let fixture = Fixture::new();
-    *lock(&fixture.probe.inconclusive) = vec![BackendId(1), BackendId(2)];
+    *lock(&fixture.probe.inconclusive_backends) = vec![BackendId(1), BackendId(2)];
     fixture
         .checker
         .set_targets(vec![check_target(1), CheckTarget { initial_health: Health::Up, ..check_target(2) }]);
     sleep_ms(20_000).await;
-    assert_eq!(fixture.reports(), []);
+    assert_eq!(fixture.health_reports(), []);
     let status = fixture.checker.status(BackendId(1)).unwrap();
     assert_eq!((status.health, status.passed_count, status.failed_count), (Health::Unknown, 0, 0));
     assert_eq!(status.reason, "inconclusive");
-    lock(&fixture.probe.inconclusive).clear();
+    lock(&fixture.probe.inconclusive_backends).clear();
     sleep_ms(5_000).await;
-    assert_eq!(fixture.reports().len(), 2);
+    assert_eq!(fixture.health_reports().len(), 2);
 }
 
 #[tokio::test(start_paused = true)]
@@ -205,16 +208,16 @@ async fn checks_spread_over_the_interval() {
 #[tokio::test(start_paused = true)]
 async fn concurrent_checks_stay_within_the_limit() {
     let fixture = Fixture::new();
-    *lock(&fixture.probe.check_duration) = CHECK_IDLE_THRESHOLD / 2;
+    *lock(&fixture.probe.check_duration) = CHECK_COUNTS_AS_IDLE_AFTER / 2;
     let often = |id| {
         let mut target = check_target(id);
-        (target.check.interval_ms, target.check.timeout_ms) = (50, 50);
+        (target.check_settings.interval_ms, target.check_settings.timeout_ms) = (50, 50);
         target
     };
     fixture.checker.set_targets((1..=3000).map(often).collect());
     sleep_ms(5000).await;
-    assert!(fixture.probe.max_in_flight.load(Ordering::SeqCst) <= MAX_ACTIVE_CHECKS);
-    assert_eq!(fixture.reports().len(), 3000, "every backend must be checked");
+    assert!(fixture.probe.peak_checks_in_flight.load(Ordering::SeqCst) <= MAX_ACTIVE_CHECKS);
+    assert_eq!(fixture.health_reports().len(), 3000, "every backend must be checked");
 }
 
 /// Regression test: 256 unresponsive backends delayed all other checks.
@@ -227,9 +230,9 @@ async fn unresponsive_backends_do_not_delay_other_checks() {
     *lock(&fixture.probe.check_duration) = Duration::from_secs(2);
     fixture.checker.set_targets((1..=1000).map(check_target).collect());
     sleep_ms(2100).await;
-    assert!(fixture.probe.max_in_flight.load(Ordering::SeqCst) > 2 * MAX_ACTIVE_CHECKS);
+    assert!(fixture.probe.peak_checks_in_flight.load(Ordering::SeqCst) > 2 * MAX_ACTIVE_CHECKS);
     *lock(&fixture.probe.check_duration) = Duration::ZERO;
-    fixture.checker.change_targets(vec![check_target(1001)], vec![BackendId(1)]);
+    fixture.checker.apply_target_changes(vec![check_target(1001)], vec![BackendId(1)]);
     sleep_ms(100).await;
     assert_eq!(fixture.checker.status(BackendId(1001)).unwrap().health, Health::Up);
     assert_eq!(fixture.checker.status(BackendId(1)), None);
@@ -241,12 +244,12 @@ async fn many_new_backends_are_all_checked_within_seconds() {
     let fixture = Fixture::new();
     fixture.checker.set_targets((1..=10_000).map(check_target).collect());
     sleep_ms(6_000).await;
-    assert_eq!(fixture.reports().len(), 10_000);
+    assert_eq!(fixture.health_reports().len(), 10_000);
     // One backend fails. Its first failing check is delayed by the rate limit, but its following
     // checks bypass the limit.
-    fixture.set_down(&[7]);
+    fixture.set_failing_backends(&[7]);
     sleep_ms(9_000).await;
-    assert_eq!(fixture.reports(), [(7, Health::Down)]);
+    assert_eq!(fixture.health_reports(), [(7, Health::Down)]);
 }
 
 /// Regression test: second checks competed with first checks, so the last of 20,000 backends waited
@@ -258,10 +261,10 @@ async fn first_checks_run_before_second_checks() {
     fixture.checker.set_targets((1..=count).map(check_target).collect());
     let checks_per_second =
         MAX_CHECK_RATE_PER_CPU * std::thread::available_parallelism().map_or(1, |n| n.get() as u32);
-    let all_asked = Duration::from_secs(u64::from(count / checks_per_second)).max(FIRST_CHECK_WINDOW);
+    let all_asked = Duration::from_secs(u64::from(count / checks_per_second)).max(INITIAL_CHECK_SPREAD);
     sleep_ms((all_asked + Duration::from_millis(100)).as_millis() as u64).await;
     let check_times = lock(&fixture.probe.check_times).len();
-    let known = fixture.reports().len();
+    let known = fixture.health_reports().len();
     assert!(known + 200 >= check_times, "{check_times} checks for {known} servers");
 }
 
@@ -273,11 +276,11 @@ async fn first_checks_are_spread_over_more_time_on_a_non_owner() {
     let elsewhere = |id| CheckTarget { is_owned_by_other_node: true, ..check_target(id) };
     fixture.checker.set_targets((1..=10_000).map(elsewhere).chain([check_target(10_001)]).collect());
     sleep_ms(2_000).await;
-    let known = fixture.reports();
+    let known = fixture.health_reports();
     assert!(known.contains(&(10_001, Health::Up)));
     assert!((1_500..2_500).contains(&known.len()), "{}", known.len());
     sleep_ms(9_000).await;
-    assert_eq!(known.len() + fixture.reports().len(), 10_001);
+    assert_eq!(known.len() + fixture.health_reports().len(), 10_001);
 }
 
 #[tokio::test(start_paused = true)]
@@ -286,13 +289,13 @@ async fn removing_a_backend_cancels_its_checks() {
     *lock(&fixture.probe.check_duration) = Duration::from_millis(400);
     fixture.checker.set_targets(vec![check_target(1), check_target(2)]);
     sleep_ms(100).await;
-    assert_eq!(fixture.probe.in_flight.load(Ordering::SeqCst), 2);
+    assert_eq!(fixture.probe.checks_in_flight.load(Ordering::SeqCst), 2);
     fixture.checker.set_targets(vec![check_target(2)]);
     sleep_ms(10).await;
-    assert_eq!(fixture.probe.in_flight.load(Ordering::SeqCst), 1);
+    assert_eq!(fixture.probe.checks_in_flight.load(Ordering::SeqCst), 1);
     sleep_ms(5000).await;
     assert_eq!(fixture.check_times(1).len(), 1);
-    assert_eq!(fixture.reports(), [(2, Health::Up)]);
+    assert_eq!(fixture.health_reports(), [(2, Health::Up)]);
     assert_eq!(fixture.checker.status(BackendId(1)), None);
 }
 
@@ -312,16 +315,16 @@ async fn backend_health_is_unknown_after_an_address_change_until_checked() {
     let fixture = Fixture::new();
     fixture.checker.set_targets(vec![check_target(1)]);
     sleep_ms(100).await;
-    fixture.reports();
-    fixture.set_down(&[1]);
+    fixture.health_reports();
+    fixture.set_failing_backends(&[1]);
     let moved = CheckTarget {
         address: SocketAddr::from(([127, 0, 0, 2], (FIRST_PORT + 1) as u16)),
         ..check_target(1)
     };
     fixture.checker.set_targets(vec![moved]);
-    assert_eq!(fixture.reports(), [(1, Health::Unknown)]);
+    assert_eq!(fixture.health_reports(), [(1, Health::Unknown)]);
     sleep_ms(4000).await;
-    assert_eq!(fixture.reports(), [(1, Health::Down)]);
+    assert_eq!(fixture.health_reports(), [(1, Health::Down)]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -329,27 +332,27 @@ async fn changed_check_settings_keep_the_health_state() {
     let fixture = Fixture::new();
     fixture.checker.set_targets(vec![check_target(1)]);
     sleep_ms(100).await;
-    fixture.reports();
-    fixture.set_down(&[1]);
+    fixture.health_reports();
+    fixture.set_failing_backends(&[1]);
     let mut asked_otherwise = check_target(1);
-    asked_otherwise.check.path = "/other".to_owned();
+    asked_otherwise.check_settings.path = "/other".to_owned();
     fixture.checker.set_targets(vec![asked_otherwise]);
     sleep_ms(1500).await;
     assert_eq!(fixture.checker.status(BackendId(1)).unwrap().health, Health::Up);
     sleep_ms(2500).await;
-    assert_eq!(fixture.reports(), [(1, Health::Down)]);
+    assert_eq!(fixture.health_reports(), [(1, Health::Down)]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn inherited_health_state_is_confirmed_or_changes_after_fall_failures() {
     let fixture = Fixture::new();
-    fixture.set_down(&[2]);
+    fixture.set_failing_backends(&[2]);
     let seeded = |id| CheckTarget { initial_health: Health::Up, ..check_target(id) };
     fixture.checker.set_targets(vec![seeded(1), seeded(2)]);
     sleep_ms(100).await;
-    assert_eq!(fixture.reports(), [(1, Health::Up)]);
+    assert_eq!(fixture.health_reports(), [(1, Health::Up)]);
     sleep_ms(4000).await;
-    assert_eq!(fixture.reports(), [(2, Health::Down)]);
+    assert_eq!(fixture.health_reports(), [(2, Health::Down)]);
 }
 
 /// Services with the same backend share one check, and each applies its own thresholds.
@@ -358,28 +361,28 @@ async fn backend_shared_by_services_is_checked_once() {
     let fixture = Fixture::new();
     let patient = |id| {
         let mut target = CheckTarget { backend: BackendId(id), name: format!("s{id}/be"), ..check_target(1) };
-        target.check.fall = 5;
+        target.check_settings.fall = 5;
         target
     };
     fixture.checker.set_targets(vec![check_target(1), patient(2), patient(3)]);
     sleep_ms(10_000).await;
-    let mut reports = fixture.reports();
+    let mut reports = fixture.health_reports();
     reports.sort();
     assert_eq!(reports, [(1, Health::Up), (2, Health::Up), (3, Health::Up)]);
     let check_times = fixture.check_times(1).len();
     assert!((9..=12).contains(&check_times), "{check_times} checks");
-    fixture.set_down(&[1]);
+    fixture.set_failing_backends(&[1]);
     sleep_ms(3_500).await;
-    assert_eq!(fixture.reports(), [(1, Health::Down)], "fall = 3");
+    assert_eq!(fixture.health_reports(), [(1, Health::Down)], "fall = 3");
     sleep_ms(2_500).await;
-    assert_eq!(fixture.reports().len(), 2, "fall = 5");
+    assert_eq!(fixture.health_reports().len(), 2, "fall = 5");
     // A new backend gets its health state immediately. The check continues until its last backend
     // is removed.
-    fixture.set_down(&[]);
+    fixture.set_failing_backends(&[]);
     let check_times = fixture.check_times(1).len();
     fixture.checker.set_targets(vec![patient(3), patient(4)]);
     sleep_ms(50).await;
-    assert_eq!(fixture.reports(), [(4, Health::Up)]);
+    assert_eq!(fixture.health_reports(), [(4, Health::Up)]);
     assert_eq!(fixture.check_times(1).len(), check_times + 1);
     fixture.checker.set_targets(vec![]);
     sleep_ms(5_000).await;
@@ -390,9 +393,9 @@ async fn backend_shared_by_services_is_checked_once() {
 async fn backend_without_a_check_is_up_and_never_probed() {
     let fixture = Fixture::new();
     let mut unchecked = check_target(1);
-    unchecked.check.kind = CheckType::None;
+    unchecked.check_settings.kind = CheckType::None;
     fixture.checker.set_targets(vec![unchecked]);
-    assert_eq!(fixture.reports(), [(1, Health::Up)]);
+    assert_eq!(fixture.health_reports(), [(1, Health::Up)]);
     sleep_ms(5000).await;
     assert!(fixture.check_times(1).is_empty());
 }

@@ -14,7 +14,7 @@ use super::https::AcmeHttpClient;
 
 /// The label that binds the encrypted account credentials to their purpose, so that they cannot be
 /// decrypted as another kind of secret.
-const ENCRYPTION_PURPOSE: &str = "acme account";
+const ENCRYPTION_CONTEXT_LABEL: &str = "acme account";
 
 /// The settings for a new ACME account.
 #[derive(Clone, Debug, Default)]
@@ -119,7 +119,7 @@ pub fn import(
         .map(drop)
         .map_err(|_| "invalid credentials; expected the ACME account from a backup")?;
     let sealed = secret
-        .encrypt_stored_secret(ENCRYPTION_PURPOSE, credentials.as_bytes())
+        .encrypt_stored_secret(ENCRYPTION_CONTEXT_LABEL, credentials.as_bytes())
         .map_err(|error| error.to_string())?;
     Ok(AcmeAccount {
         directory: settings.directory_url.clone(),
@@ -133,7 +133,7 @@ pub fn import(
 /// secret.
 pub fn decrypt_credentials(account: &AcmeAccount, secret: &ClusterKey) -> Option<String> {
     String::from_utf8(
-        secret.decrypt_stored_secret(ENCRYPTION_PURPOSE, &STANDARD.decode(&account.sealed).ok()?)?,
+        secret.decrypt_stored_secret(ENCRYPTION_CONTEXT_LABEL, &STANDARD.decode(&account.sealed).ok()?)?,
     )
     .ok()
 }

@@ -20,8 +20,8 @@ use instant_acme::{
 use komainu_cluster::encryption::ClusterKey;
 use komainu_cluster::shell::{ClusterHandle, ClusterView};
 use komainu_cluster::state::{
-    AcmeAccount, CLUSTER_ACTOR, Certificate, CertificateOrder, Change, Http01Response, OrderAttempt,
-    TxtRecord,
+    AUTOMATIC_CHANGE_AUTHOR, AcmeAccount, Certificate, CertificateOrder, Change, Http01Response,
+    OrderAttempt, TxtRecord,
 };
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 
@@ -33,7 +33,7 @@ use crate::proxy::certificate::{self, now_ms};
 /// The time that all proxies get to load the challenge responses before the CA fetches them. They
 /// check for changes every 50 ms, but a reload or a busy machine can delay that, and a failed
 /// validation postpones the order by minutes.
-const PROXY_UPDATE_DELAY: Duration = Duration::from_secs(3);
+const CHALLENGE_PROPAGATION_DELAY: Duration = Duration::from_secs(3);
 /// How often and for how long the order's status is polled.
 const ORDER_POLL_POLICY: RetryPolicy = RetryPolicy::new()
     .initial_delay(Duration::from_millis(500))
@@ -50,7 +50,7 @@ enum AttemptError {
     /// The CA rejected the order. The next attempt starts a new one.
     Rejected(String),
     /// This balancer cannot handle the order, so the next balancer tries immediately.
-    NeedsOtherBalancer(String),
+    RetryOnOtherBalancer(String),
 }
 
 impl From<Error> for AttemptError {
@@ -81,13 +81,13 @@ struct AcmeOrderAttempt<'a> {
     balancer_count: usize,
     /// The certificate order as it was last replicated.
     order: CertificateOrder,
-    attempt: OrderAttempt,
+    attempt_state: OrderAttempt,
     /// The most recent HTTPS client, which knows the CA's `Retry-After` time.
     http_client: Option<AcmeHttpClient>,
 }
 
 /// Tries to obtain the certificate, and replicates the outcome.
-pub async fn run(
+pub async fn run_order_attempt(
     cluster: &ClusterHandle,
     secret: &ClusterKey,
     dns_command: Option<&Path>,
@@ -105,13 +105,13 @@ pub async fn run(
         dns_command,
         balancer_count: workers,
         order: order.clone(),
-        attempt,
+        attempt_state: attempt,
         http_client: None,
     };
     let before = state.certificates.iter().find(|c| c.name == order.name && !c.stands_in);
     let outcome = match (order.dns, dns_command) {
         // Nodes that run 0.4.0 search the replicated error for "has no dns_command".
-        (true, None) => Err(AttemptError::NeedsOtherBalancer(format!(
+        (true, None) => Err(AttemptError::RetryOnOtherBalancer(format!(
             "the ACME order uses the dns-01 challenge, but node {} has no dns_command in the [acme] section \
              of its node file",
             node.name
@@ -132,7 +132,7 @@ pub async fn run(
         }
         Err(AttemptError::Temporary(why)) => (why, true),
         Err(AttemptError::Rejected(why)) => (why, false),
-        Err(AttemptError::NeedsOtherBalancer(why)) => {
+        Err(AttemptError::RetryOnOtherBalancer(why)) => {
             work.hand_over_order(why).await;
             return;
         }
@@ -154,12 +154,12 @@ impl AcmeOrderAttempt<'_> {
         self.http_client = Some(https);
         let mut order = self.resume_order(&acme).await?;
         if order.is_none() {
-            self.check_profile(&acme)?;
+            self.verify_ca_offers_profile(&acme)?;
             let replaced =
                 before.and_then(|before| certificate::decrypt_certificate(self.cluster_secret, before));
             let new = self.create_order(&acme, replaced.as_deref().and_then(renewal::ari_identifier)).await?;
-            self.attempt =
-                OrderAttempt { url: new.url().to_owned(), answers: Vec::new(), ..self.attempt.clone() };
+            self.attempt_state =
+                OrderAttempt { url: new.url().to_owned(), answers: Vec::new(), ..self.attempt_state.clone() };
             self.save_progress().await?;
             order = Some(new);
         }
@@ -181,7 +181,7 @@ impl AcmeOrderAttempt<'_> {
     /// Returns the private key of a resumed attempt, or generates a new key.
     fn load_or_generate_key(&mut self) -> Result<KeyPair, AttemptError> {
         let purpose = format!("key of certificate {}", self.order.name);
-        let sealed = STANDARD.decode(&self.attempt.sealed).ok();
+        let sealed = STANDARD.decode(&self.attempt_state.sealed).ok();
         let opened = sealed.and_then(|sealed| self.cluster_secret.decrypt_stored_secret(&purpose, &sealed));
         let known = opened.and_then(|pem| KeyPair::from_pem(std::str::from_utf8(&pem).ok()?).ok());
         if let Some(known) = known {
@@ -193,18 +193,18 @@ impl AcmeOrderAttempt<'_> {
         let new = KeyPair::generate().map_err(|error| failed(&error))?;
         let sealed = self.cluster_secret.encrypt_stored_secret(&purpose, new.serialize_pem().as_bytes());
         let sealed = STANDARD.encode(sealed.map_err(|error| failed(&error))?);
-        self.attempt =
-            OrderAttempt { sealed, url: String::new(), answers: Vec::new(), ..self.attempt.clone() };
+        self.attempt_state =
+            OrderAttempt { sealed, url: String::new(), answers: Vec::new(), ..self.attempt_state.clone() };
         Ok(new)
     }
 
     /// Fetches the order of a resumed attempt from the CA. Returns `None` if there is no such
     /// order, or if the CA has forgotten or rejected it.
     async fn resume_order(&self, acme: &Account) -> Result<Option<Order>, AttemptError> {
-        if self.attempt.url.is_empty() {
+        if self.attempt_state.url.is_empty() {
             return Ok(None);
         }
-        match acme.order(self.attempt.url.clone()).await.map_err(AttemptError::from) {
+        match acme.order(self.attempt_state.url.clone()).await.map_err(AttemptError::from) {
             Ok(mut order) => Ok((order.state().status != OrderStatus::Invalid).then_some(order)),
             Err(AttemptError::Rejected(_)) => Ok(None),
             Err(stop) => Err(stop),
@@ -212,7 +212,7 @@ impl AcmeOrderAttempt<'_> {
     }
 
     /// Checks that the CA offers the order's profile. A CA without profiles would ignore it.
-    fn check_profile(&self, acme: &Account) -> Result<(), AttemptError> {
+    fn verify_ca_offers_profile(&self, acme: &Account) -> Result<(), AttemptError> {
         let profile = &self.order.profile;
         let offered: Vec<&str> = acme.profiles().map(|offered| offered.name).collect();
         if profile.is_empty() || offered.contains(&profile.as_str()) {
@@ -280,11 +280,11 @@ impl AcmeOrderAttempt<'_> {
                 });
             }
         }
-        self.attempt.answers = answers;
+        self.attempt_state.answers = answers;
         // Keep the TXT records that another node left behind, so that they are removed with the new
         // ones.
-        self.attempt.records.retain(|record| !records.contains(record));
-        self.attempt.records.extend(records.iter().cloned());
+        self.attempt_state.records.retain(|record| !records.contains(record));
+        self.attempt_state.records.extend(records.iter().cloned());
         self.save_progress().await?;
         match self.dns_command {
             Some(command) if self.order.dns => {
@@ -294,7 +294,7 @@ impl AcmeOrderAttempt<'_> {
                         .map_err(AttemptError::Temporary)?;
                 }
             }
-            _ => tokio::time::sleep(PROXY_UPDATE_DELAY).await,
+            _ => tokio::time::sleep(CHALLENGE_PROPAGATION_DELAY).await,
         }
         let mut all = order.authorizations();
         while let Some(authorization) = all.next().await {
@@ -329,25 +329,25 @@ impl AcmeOrderAttempt<'_> {
         let unusable =
             |why: String| AttemptError::Rejected(format!("the CA issued an unusable certificate: {why}"));
         let now = now_ms();
-        let inspected = certificate::inspect(chain, &key, now).map_err(unusable)?;
+        let inspected = certificate::validate_chain_and_key(chain, &key, now).map_err(unusable)?;
         let sealed = certificate::encrypt_certificate(self.cluster_secret, &self.order.name, &inspected);
         let sealed = sealed.map_err(|error| AttemptError::Temporary(error.to_string()))?;
         let ends = inspected.not_after_ms;
         (self.order.failures, self.order.error, self.order.error_from_attempt) = (0, String::new(), false);
-        self.order.next_ms = renewal::default_renewal_ms(now, ends);
-        self.propose_progress(None, Some(sealed)).await?;
+        self.order.next_ms = renewal::default_renewal_time_ms(now, ends);
+        self.replicate_progress(None, Some(sealed)).await?;
         if let Some(own) = renewal::ari_identifier(chain)
             && let Some(window) = renewal::fetch_renewal_window(acme, &own).await
         {
-            self.order.next_ms = renewal::pick_renewal_ms(now, ends, window);
-            self.propose_progress(None, None).await?;
+            self.order.next_ms = renewal::pick_renewal_time_ms(now, ends, window);
+            self.replicate_progress(None, None).await?;
         }
         Ok(())
     }
 
     async fn remove_dns_records(&mut self) {
         let Some(command) = self.dns_command else { return };
-        for record in std::mem::take(&mut self.attempt.records) {
+        for record in std::mem::take(&mut self.attempt_state.records) {
             if let Err(why) = dns::remove_txt_record(command, &self.order.hosts, &record).await {
                 tracing::warn!(
                     name = ?record.name, value = ?record.value,
@@ -368,7 +368,7 @@ impl AcmeOrderAttempt<'_> {
         let all_declined = previous_node_declined
             && (self.order.failures as usize).is_multiple_of(self.balancer_count.max(1));
         self.order.next_ms = if all_declined {
-            order_schedule::next_attempt_ms(now_ms(), self.order.failures, Duration::ZERO)
+            order_schedule::next_attempt_at_unix_ms(now_ms(), self.order.failures, Duration::ZERO)
         } else {
             now_ms()
         };
@@ -376,7 +376,7 @@ impl AcmeOrderAttempt<'_> {
         // Let another node resume the attempt, in case this node started it before `dns_command`
         // was removed.
         let attempt = self.order.attempt.clone().map(|attempt| OrderAttempt { node: None, ..attempt });
-        if let Err(AttemptError::Superseded(why)) = self.propose_progress(attempt, None).await {
+        if let Err(AttemptError::Superseded(why)) = self.replicate_progress(attempt, None).await {
             tracing::info!(
                 certificate = self.order.name,
                 why,
@@ -389,10 +389,10 @@ impl AcmeOrderAttempt<'_> {
         self.order.failures = self.order.failures.saturating_add(1);
         (self.order.error, self.order.error_from_attempt) = (why, true);
         let rest = self.http_client.as_ref().map(AcmeHttpClient::retry_after).unwrap_or_default();
-        self.order.next_ms = order_schedule::next_attempt_ms(now_ms(), self.order.failures, rest);
-        let kept = OrderAttempt { node: None, answers: Vec::new(), ..self.attempt.clone() };
+        self.order.next_ms = order_schedule::next_attempt_at_unix_ms(now_ms(), self.order.failures, rest);
+        let kept = OrderAttempt { node: None, answers: Vec::new(), ..self.attempt_state.clone() };
         let kept = (is_resumable && !kept.url.is_empty()).then_some(kept);
-        if let Err(AttemptError::Superseded(why)) = self.propose_progress(kept, None).await {
+        if let Err(AttemptError::Superseded(why)) = self.replicate_progress(kept, None).await {
             tracing::info!(
                 certificate = self.order.name,
                 why,
@@ -402,17 +402,17 @@ impl AcmeOrderAttempt<'_> {
     }
 
     async fn save_progress(&mut self) -> Result<(), AttemptError> {
-        self.propose_progress(Some(self.attempt.clone()), None).await
+        self.replicate_progress(Some(self.attempt_state.clone()), None).await
     }
 
-    async fn propose_progress(
+    async fn replicate_progress(
         &mut self,
         attempt: Option<OrderAttempt>,
         issued: Option<Certificate>,
     ) -> Result<(), AttemptError> {
         let order = CertificateOrder { attempt, ..self.order.clone() };
         let change = Change::OrderProgress { order, issued };
-        let outcome = self.cluster.propose(change, CLUSTER_ACTOR).await;
+        let outcome = self.cluster.propose(change, AUTOMATIC_CHANGE_AUTHOR).await;
         self.order.index = outcome.map_err(|error| AttemptError::Superseded(error.to_string()))?.index;
         Ok(())
     }

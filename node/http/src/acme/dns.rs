@@ -9,7 +9,7 @@ use komainu_system::program;
 /// The time limit for `dns_command`. It is long because the command waits for DNS propagation.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 /// The length of a challenge's TXT record value, which is a SHA-256 digest in unpadded base64url.
-const VALUE_LEN: usize = 43;
+const TXT_RECORD_VALUE_LEN: usize = 43;
 
 /// Returns the name of the TXT record that validates `host` (RFC 8555 §8.4). A domain and its
 /// wildcard share one name.
@@ -43,17 +43,18 @@ async fn run_dns_command(
     hosts: &[String],
     record: &TxtRecord,
 ) -> Result<(), String> {
-    if !is_challenge_for(hosts, record) {
+    if !is_challenge_record_for_hosts(hosts, record) {
         return Err(
             "the TXT record is not a valid dns-01 challenge for any host of this ACME order".to_owned()
         );
     }
-    program::run(command, &[action, &record.name, &record.value], &[], COMMAND_TIMEOUT).await
+    program::run_program_with_timeout(command, &[action, &record.name, &record.value], &[], COMMAND_TIMEOUT)
+        .await
 }
 
-fn is_challenge_for(hosts: &[String], record: &TxtRecord) -> bool {
+fn is_challenge_record_for_hosts(hosts: &[String], record: &TxtRecord) -> bool {
     hosts.iter().any(|host| txt_record_name(host) == record.name)
-        && record.value.len() == VALUE_LEN
+        && record.value.len() == TXT_RECORD_VALUE_LEN
         && record.value.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
 }
 
@@ -64,12 +65,12 @@ mod tests {
     #[test]
     fn only_well_formed_records_for_ordered_hosts_are_valid() {
         let is_valid = |host: &str, value: &str| {
-            is_challenge_for(
+            is_challenge_record_for_hosts(
                 &["*.example.com".to_owned()],
                 &TxtRecord { name: txt_record_name(host), value: value.to_owned() },
             )
         };
-        let digest = "a".repeat(VALUE_LEN);
+        let digest = "a".repeat(TXT_RECORD_VALUE_LEN);
         assert!(is_valid("example.com", &digest));
         assert!(!is_valid("other.example.com", &digest));
         assert!(!is_valid("example.com\nsend", &digest));

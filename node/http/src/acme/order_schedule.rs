@@ -20,11 +20,11 @@ const FIRST_RETRY_DELAY_MS: u64 = 5 * 60_000;
 /// expires.
 const MAX_RETRY_DELAY_MS: u64 = 12 * 3_600_000;
 /// How long a certificate order may be overdue before `status` warns about it.
-const OVERDUE_WARNING_MS: u64 = 3_600_000;
+const OVERDUE_ORDER_WARNING_DELAY_MS: u64 = 3_600_000;
 
 /// Returns the time of the next attempt after `failures` consecutive failures, in ms since the Unix
 /// epoch. `rest` is the CA's `Retry-After` time.
-pub fn next_attempt_ms(now_ms: u64, failures: u32, rest: Duration) -> u64 {
+pub fn next_attempt_at_unix_ms(now_ms: u64, failures: u32, rest: Duration) -> u64 {
     let pause = FIRST_RETRY_DELAY_MS << failures.saturating_sub(1).min(10);
     let rest = u64::try_from(rest.as_millis()).unwrap_or(u64::MAX).min(7 * 86_400_000);
     now_ms + pause.min(MAX_RETRY_DELAY_MS).max(rest)
@@ -123,8 +123,11 @@ fn challenge_vips(state: &State, host: &str) -> Result<Vec<IpAddr>, String> {
             other.name, other.mode
         ),
         None => {
-            format!("{requirement}, but no service listens on that port: set redirect_from = 80 in service \
-                     {}", first.name)
+            format!(
+                "{requirement}, but no service listens on that port: set redirect_from = 80 in service \
+                     {}",
+                first.name
+            )
         }
     })
 }
@@ -152,7 +155,7 @@ pub fn describe_order_problem(state: &State, order: &CertificateOrder, now_ms: u
 pub fn order_warnings(state: &State, now_ms: u64) -> Vec<Warning> {
     let warning = |order: &Arc<CertificateOrder>| {
         let mut why = describe_order_problem(state, order, now_ms);
-        if why.is_empty() && order.next_ms.saturating_add(OVERDUE_WARNING_MS) < now_ms {
+        if why.is_empty() && order.next_ms.saturating_add(OVERDUE_ORDER_WARNING_DELAY_MS) < now_ms {
             why = "no balancer has completed the ACME order for an hour; see the balancers' logs".to_owned();
         }
         if why.is_empty() {
@@ -235,7 +238,8 @@ mod tests {
 
     #[test]
     fn retry_delay_grows_and_honours_retry_after() {
-        let minutes = |failures, rest| next_attempt_ms(0, failures, Duration::from_secs(rest)) / 60_000;
+        let minutes =
+            |failures, rest| next_attempt_at_unix_ms(0, failures, Duration::from_secs(rest)) / 60_000;
         assert_eq!([1, 2, 3, 8, 9, 4_000_000_000].map(|n| minutes(n, 0)), [5, 10, 20, 640, 720, 720]);
         assert_eq!(minutes(1, 7200), 120);
         assert_eq!(minutes(1, u64::MAX), 7 * 1440);

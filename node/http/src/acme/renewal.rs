@@ -9,7 +9,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
 /// Returns the default renewal time of a certificate that is issued at `now_ms`.
-pub fn default_renewal_ms(now_ms: u64, ends_ms: u64) -> u64 {
+pub fn default_renewal_time_ms(now_ms: u64, ends_ms: u64) -> u64 {
     now_ms.saturating_add(ends_ms.saturating_sub(now_ms) / 3 * 2)
 }
 
@@ -17,7 +17,7 @@ pub fn default_renewal_ms(now_ms: u64, ends_ms: u64) -> u64 {
 ///
 /// The result lies between 25 % and 90 % of the certificate's lifetime, so that a CA that always
 /// suggests "now" cannot cause an endless series of orders.
-pub fn pick_renewal_ms(now_ms: u64, ends_ms: u64, window: RangeInclusive<u64>) -> u64 {
+pub fn pick_renewal_time_ms(now_ms: u64, ends_ms: u64, window: RangeInclusive<u64>) -> u64 {
     let life = ends_ms.saturating_sub(now_ms);
     let (first, last) = (now_ms + life / 4, now_ms + life / 10 * 9);
     rand::rng().random_range(window).clamp(first, last)
@@ -48,9 +48,9 @@ mod tests {
 
     #[test]
     fn renewal_time_is_clamped_to_the_certificate_lifetime() {
-        assert_eq!(default_renewal_ms(1000, 91_000), 61_000);
-        assert_eq!(pick_renewal_ms(1000, 101_000, 0..=0), 26_000);
-        assert_eq!(pick_renewal_ms(1000, 101_000, u64::MAX..=u64::MAX), 91_000);
-        assert!((50_000..=60_000).contains(&pick_renewal_ms(1000, 101_000, 50_000..=60_000)));
+        assert_eq!(default_renewal_time_ms(1000, 91_000), 61_000);
+        assert_eq!(pick_renewal_time_ms(1000, 101_000, 0..=0), 26_000);
+        assert_eq!(pick_renewal_time_ms(1000, 101_000, u64::MAX..=u64::MAX), 91_000);
+        assert!((50_000..=60_000).contains(&pick_renewal_time_ms(1000, 101_000, 50_000..=60_000)));
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use komainu_cluster::encryption::ClusterKey;
 use komainu_cluster::shell::{ClusterHandle, ClusterView};
-use komainu_cluster::state::{CLUSTER_ACTOR, CertificateOrder, Change};
+use komainu_cluster::state::{AUTOMATIC_CHANGE_AUTHOR, CertificateOrder, Change};
 use komainu_proto::domain::NodeId;
 use tokio::time::Instant;
 
@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const DELAY_AFTER_ATTEMPT: Duration = Duration::from_secs(1);
 /// How long a node must be unreachable before another node takes over its certificate order. A node
 /// that only paused briefly may still receive the CA's responses.
-const TAKEOVER_DELAY: Duration = Duration::from_secs(5);
+const ORDER_TAKEOVER_DELAY: Duration = Duration::from_secs(5);
 /// The delay from start-up to the first check for early renewals.
 const FIRST_RENEWAL_CHECK_DELAY: Duration = Duration::from_secs(600);
 /// The interval between checks for early renewals. RFC 9773 §4.3.2 suggests several hours.
@@ -30,8 +30,8 @@ const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 
 /// Runs until the cluster layer stops. This is cancel-safe, because any balancer can resume an
 /// attempt.
-pub async fn run(cluster: ClusterHandle, secret: ClusterKey, dns_command: Option<PathBuf>) {
-    let mut views = cluster.view();
+pub async fn run_acme_loop(cluster: ClusterHandle, secret: ClusterKey, dns_command: Option<PathBuf>) {
+    let mut views = cluster.cluster_view_watch();
     let mut renewal_check_at = Instant::now() + FIRST_RENEWAL_CHECK_DELAY;
     let mut unreachable_since: BTreeMap<NodeId, Instant> = BTreeMap::new();
     loop {
@@ -46,12 +46,12 @@ pub async fn run(cluster: ClusterHandle, secret: ClusterKey, dns_command: Option
         }
         let gone: Vec<NodeId> = unreachable_since
             .iter()
-            .filter(|(_, since)| now - **since >= TAKEOVER_DELAY)
+            .filter(|(_, since)| now - **since >= ORDER_TAKEOVER_DELAY)
             .map(|(node, _)| *node)
             .collect();
         let can_propose = view.leader.is_some() && view.raft_id != 0;
         if can_propose && let Some(order) = order_schedule::next_due_order(&view, now_ms(), &gone) {
-            attempt::run(&cluster, &secret, dns_command.as_deref(), &view, &order).await;
+            attempt::run_order_attempt(&cluster, &secret, dns_command.as_deref(), &view, &order).await;
             tokio::time::sleep(DELAY_AFTER_ATTEMPT).await;
             continue;
         }
@@ -87,7 +87,7 @@ async fn check_early_renewals(cluster: &ClusterHandle, secret: &ClusterKey, view
         let next_ms = (*window.start()).max(now_ms());
         let order = CertificateOrder { next_ms, ..CertificateOrder::clone(order) };
         let name = order.name.clone();
-        match cluster.propose(Change::OrderProgress { order, issued: None }, CLUSTER_ACTOR).await {
+        match cluster.propose(Change::OrderProgress { order, issued: None }, AUTOMATIC_CHANGE_AUTHOR).await {
             Ok(_) => tracing::info!(
                 certificate = name,
                 "scheduled an early certificate renewal at the CA's request"

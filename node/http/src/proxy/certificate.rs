@@ -6,7 +6,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use komainu_cluster::encryption::{ClusterKey, KeyError};
-pub use komainu_cluster::shell::wall_ms as now_ms;
+pub use komainu_cluster::shell::unix_time_ms as now_ms;
 use komainu_cluster::state::{Certificate, MAX_ENCRYPTED_LEN, State};
 use komainu_config::pem::{self, PemBlock};
 use komainu_proto::diagnostics::{ChangeWarning, Warning};
@@ -27,7 +27,7 @@ const MAX_ISSUER_LEN: usize = 128;
 const WEAK_SIGNATURES: [&str; 4] =
     ["1.2.840.113549.1.1.4", "1.2.840.113549.1.1.5", "1.2.840.10045.4.1", "1.2.840.10040.4.3"];
 /// Size in bits of the largest elliptic curve that all browsers support.
-const MAX_BROWSER_CURVE_BITS: usize = 384;
+const MAX_BROWSER_EC_KEY_BITS: usize = 384;
 /// Minimum size of an RSA key in bits.
 const MIN_RSA_BITS: usize = 2048;
 
@@ -64,7 +64,7 @@ impl fmt::Debug for InspectedCertificate {
 ///
 /// # Errors
 /// Returns a message for the user if the certificate cannot be used.
-pub fn inspect(chain: &str, key: &str, now_ms: u64) -> Result<InspectedCertificate, String> {
+pub fn validate_chain_and_key(chain: &str, key: &str, now_ms: u64) -> Result<InspectedCertificate, String> {
     let chain = CertificateChain::new(chain, key)?;
     let parsed = chain::parse_certificates(&chain.certificates)?;
     let own = parsed
@@ -86,7 +86,7 @@ pub fn inspect(chain: &str, key: &str, now_ms: u64) -> Result<InspectedCertifica
     if ends < now_ms.saturating_add(certificate_expiry::warning_period_ms(begins, ends)) {
         warnings.push(ChangeWarning::UploadExpiresSoon { not_after: own.validity().not_after.to_string() });
     }
-    if let Some((certificate, what)) = parsed.iter().find_map(|c| Some((c, describe_weakness(c)?))) {
+    if let Some((certificate, what)) = parsed.iter().find_map(|c| Some((c, describe_weak_cryptography(c)?))) {
         return Err(format!(
             "the certificate of \"{}\" is too weak for clients and HAProxy: {what}. Request a new \
              certificate. If it is a root certificate, remove it from the chain instead",
@@ -101,7 +101,7 @@ pub fn inspect(chain: &str, key: &str, now_ms: u64) -> Result<InspectedCertifica
         warnings.push(ChangeWarning::UploadWithoutHosts {});
     }
     if let Ok(PublicKey::EC(key)) = own.public_key().parsed()
-        && key.key_size() > MAX_BROWSER_CURVE_BITS
+        && key.key_size() > MAX_BROWSER_EC_KEY_BITS
     {
         warnings.push(ChangeWarning::UploadCurveUnsupported {});
     }
@@ -117,7 +117,7 @@ pub fn inspect(chain: &str, key: &str, now_ms: u64) -> Result<InspectedCertifica
 
 /// Describes a weakness that OpenSSL rejects at security level 2 (SSL_CTX_set_security_level(3)).
 /// One such certificate keeps HAProxy from starting.
-fn describe_weakness(certificate: &X509Certificate<'_>) -> Option<&'static str> {
+fn describe_weak_cryptography(certificate: &X509Certificate<'_>) -> Option<&'static str> {
     let signature = certificate.signature_algorithm.algorithm.to_id_string();
     // The signature of a self-signed certificate is never verified.
     if certificate.issuer() != certificate.subject() && WEAK_SIGNATURES.contains(&signature.as_str()) {
@@ -163,8 +163,8 @@ pub fn encrypt_certificate(
     name: &str,
     inspected: &InspectedCertificate,
 ) -> Result<Certificate, KeyError> {
-    let sealed =
-        STANDARD.encode(secret.encrypt_stored_secret(&encryption_purpose(name), inspected.pem.as_bytes())?);
+    let sealed = STANDARD
+        .encode(secret.encrypt_stored_secret(&encryption_context_label(name), inspected.pem.as_bytes())?);
     let InspectedCertificate { hosts, not_after_ms, issuer, .. } = inspected.clone();
     Ok(Certificate { name: name.to_owned(), hosts, not_after_ms, issuer, stands_in: false, sealed })
 }
@@ -173,7 +173,11 @@ pub fn encrypt_certificate(
 ///
 /// # Errors
 /// Fails if a host name is invalid, or if the system provides no random numbers.
-pub fn create_placeholder(secret: &ClusterKey, name: &str, hosts: &[String]) -> Result<Certificate, String> {
+pub fn create_placeholder_certificate(
+    secret: &ClusterKey,
+    name: &str,
+    hosts: &[String],
+) -> Result<Certificate, String> {
     let inspected = generate_self_signed(hosts)?;
     let sealed = encrypt_certificate(secret, name, &inspected).map_err(|error| error.to_string())?;
     Ok(Certificate { stands_in: true, issuer: String::new(), ..sealed })
@@ -183,7 +187,7 @@ pub fn create_placeholder(secret: &ClusterKey, name: &str, hosts: &[String]) -> 
 /// start.
 ///
 /// # Errors
-/// Fails for the same reasons as [`create_placeholder`].
+/// Fails for the same reasons as [`create_placeholder_certificate`].
 pub fn generate_self_signed(hosts: &[String]) -> Result<InspectedCertificate, String> {
     let failed = |error: rcgen::Error| format!("failed to generate a certificate for these hosts: {error}");
     let mut params = CertificateParams::new(hosts.to_vec()).map_err(failed)?;
@@ -191,16 +195,17 @@ pub fn generate_self_signed(hosts: &[String]) -> Result<InspectedCertificate, St
     params.distinguished_name.push(DnType::CommonName, "not issued yet");
     let key = KeyPair::generate().map_err(failed)?;
     let chain = params.self_signed(&key).map_err(failed)?.pem();
-    inspect(&chain, &key.serialize_pem(), now_ms())
+    validate_chain_and_key(&chain, &key.serialize_pem(), now_ms())
 }
 
 /// Decrypts the chain and key into one PEM text. Returns `None` if they were encrypted with another
 /// secret.
 pub fn decrypt_certificate(secret: &ClusterKey, certificate: &Certificate) -> Option<String> {
     let sealed = STANDARD.decode(&certificate.sealed).ok()?;
-    let text =
-        String::from_utf8(secret.decrypt_stored_secret(&encryption_purpose(&certificate.name), &sealed)?)
-            .ok()?;
+    let text = String::from_utf8(
+        secret.decrypt_stored_secret(&encryption_context_label(&certificate.name), &sealed)?,
+    )
+    .ok()?;
     // Releases up to 0.2.0 stored the text as it was uploaded, which OpenSSL may be unable to read.
     Some(pem::parse_blocks(&text).iter().map(PemBlock::to_string).collect())
 }
@@ -226,7 +231,7 @@ pub fn is_rsa(pem: &str) -> bool {
     describe_key_type(pem).is_some_and(|kind| kind.starts_with(RSA_KEY_PREFIX))
 }
 
-fn encryption_purpose(name: &str) -> String {
+fn encryption_context_label(name: &str) -> String {
     format!("certificate {name}")
 }
 
@@ -307,17 +312,18 @@ mod tests {
         let (own, ca, key) = issue_test_certificate("a", "*.Example.com");
         let (_, other_ca, other_key) = issue_test_certificate("b", "b.example");
         let now = now_ms();
-        let good = inspect(&(own.clone() + &ca), &key, now).unwrap();
+        let good = validate_chain_and_key(&(own.clone() + &ca), &key, now).unwrap();
         assert_eq!((good.hosts, good.warnings), (vec!["*.example.com".to_owned()], vec![]));
         // Order, duplicates and unrelated blocks make no difference.
         let mixed =
-            inspect(&(ca.clone() + &other_ca + &own + &own), &(other_key.clone() + &key), now).unwrap();
+            validate_chain_and_key(&(ca.clone() + &other_ca + &own + &own), &(other_key.clone() + &key), now)
+                .unwrap();
         assert_eq!(mixed.pem, good.pem);
         assert!(good.issuer.ends_with('a'), "{}", good.issuer);
-        let alone = inspect(&own, &key, now).unwrap();
+        let alone = validate_chain_and_key(&own, &key, now).unwrap();
         assert!(alone.warnings[0].summary().contains("fullchain"), "{:?}", alone.warnings);
         let wrong = |chain: &str, key: &str, now, text: &str| {
-            let error = inspect(chain, key, now).unwrap_err();
+            let error = validate_chain_and_key(chain, key, now).unwrap_err();
             assert!(error.contains(text), "{error}");
         };
         wrong(&own, &other_key, now, "another certificate");
@@ -362,7 +368,7 @@ kDikNnDkSWQF65NnHGUJf6q1l9qpsDFv
         let found: Vec<_> = chain::parse_certificates(&all)
             .unwrap()
             .iter()
-            .map(|c| describe_weakness(c).unwrap_or_default())
+            .map(|c| describe_weak_cryptography(c).unwrap_or_default())
             .collect();
         assert!(
             found[..2] == ["", ""] && found[2].contains("SHA-1") && found[3].contains("RSA"),
@@ -374,7 +380,7 @@ kDikNnDkSWQF65NnHGUJf6q1l9qpsDFv
     fn decryption_requires_the_same_secret_and_name() {
         let (own, ca, key) = issue_test_certificate("a", "a.example");
         let secret = ClusterKey::from_bytes([7; 32]);
-        let inspected = inspect(&(own.clone() + &ca), &key, now_ms()).unwrap();
+        let inspected = validate_chain_and_key(&(own.clone() + &ca), &key, now_ms()).unwrap();
         let sealed = encrypt_certificate(&secret, "a", &inspected).unwrap();
         let shown = format!("{sealed:?}");
         assert!(!shown.contains("PRIVATE") && !shown.contains(key.lines().nth(1).unwrap()));
@@ -392,7 +398,8 @@ kDikNnDkSWQF65NnHGUJf6q1l9qpsDFv
         assert_eq!(decrypt_certificate(&ClusterKey::from_bytes([8; 32]), &sealed), None);
         assert_eq!(decrypt_certificate(&secret, &Certificate { name: "b".to_owned(), ..sealed }), None);
         let own =
-            create_placeholder(&secret, "c", &["a.example".to_owned(), "b.example".to_owned()]).unwrap();
+            create_placeholder_certificate(&secret, "c", &["a.example".to_owned(), "b.example".to_owned()])
+                .unwrap();
         assert!(
             own.stands_in && own.hosts.len() == 2 && decrypt_certificate(&secret, &own).is_some(),
             "{own:?}"

@@ -14,7 +14,7 @@ use x509_parser::x509::SubjectPublicKeyInfo;
 
 /// Maximum length of a PEM text in bytes. A chain takes a few kilobytes, and a bundle of all public
 /// CAs about a fifth of this limit.
-const MAX_TEXT_LEN: usize = 1 << 20;
+const MAX_PEM_TEXT_LEN: usize = 1 << 20;
 
 /// A certificate chain in the order in which clients receive it, with the private key.
 pub struct CertificateChain {
@@ -101,7 +101,7 @@ fn find_next_issuer(
 /// # Errors
 /// Returns a message if the text is too long or contains an invalid certificate.
 pub fn read_certificates(text: &str) -> Result<Vec<CertificateDer<'static>>, String> {
-    if text.len() > MAX_TEXT_LEN {
+    if text.len() > MAX_PEM_TEXT_LEN {
         let mib = text.len().div_ceil(1 << 20);
         return Err(format!(
             "the PEM text has {mib} MiB, but certificates take only a few KB: check that this is the right file"
@@ -133,7 +133,7 @@ pub fn parse_certificates<'a>(ders: &'a [CertificateDer<'_>]) -> Result<Vec<X509
 }
 
 fn read_private_keys(text: &str) -> Result<Vec<PrivateKeyDer<'static>>, String> {
-    let blocks = if text.len() > MAX_TEXT_LEN { Vec::new() } else { pem::parse_blocks(text) };
+    let blocks = if text.len() > MAX_PEM_TEXT_LEN { Vec::new() } else { pem::parse_blocks(text) };
     let (encrypted, plain): (Vec<_>, Vec<_>) = blocks
         .iter()
         .filter(|block| block.has_label_suffix(PRIVATE_KEY_LABEL))

@@ -10,7 +10,7 @@ use komainu_cluster::state::{Certificate, ConfigProblem};
 use komainu_proto::domain::{Document, Mode, Service};
 
 use super::files::{ProxyFiles, RejectedCertificates};
-use super::model::{Listener, ProxyModel};
+use super::model::{HaproxyConfigModel, Listener};
 use super::process::{self, HaproxyAlert};
 use super::runtime_certificates::ChallengeResponses;
 use super::servers::{self, HaproxyServers};
@@ -24,7 +24,7 @@ pub fn check_document(
     certificates: &[Arc<Certificate>],
     secret: Option<&ClusterKey>,
 ) -> Vec<ConfigProblem> {
-    let mut model = ProxyModel::from_document(document);
+    let mut model = HaproxyConfigModel::from_document(document);
     if model.listeners.is_empty() {
         return Vec::new();
     }
@@ -35,19 +35,21 @@ pub fn check_document(
     }
     // Leave out the users. Their password hashes are already validated, and HAProxy would spend the
     // whole timeout computing them.
-    model.pools.iter_mut().for_each(|pool| pool.http.users.clear());
+    model.pools.iter_mut().for_each(|pool| pool.proxy_settings.users.clear());
     let certificates = if model.terminates_tls() { certificates } else { &[] };
     match run_haproxy_check(&model, &servers::servers_from_document(document), certificates, secret) {
-        Ok(alerts) => alerts.iter().map(|alert| problem_from_alert(document, &alert.message)).collect(),
-        Err(reason) => vec![process::incomplete_check_error(&reason)],
+        Ok(alerts) => {
+            alerts.iter().map(|alert| config_error_from_haproxy_alert(document, &alert.message)).collect()
+        }
+        Err(reason) => vec![process::unfinished_config_check_error(&reason)],
     }
 }
 
-fn check_password_hash_cost(model: &ProxyModel) -> Option<ConfigProblem> {
+fn check_password_hash_cost(model: &HaproxyConfigModel) -> Option<ConfigProblem> {
     let total = hash_cost::total_hash_time(model);
     (total > hash_cost::MAX_TOTAL_HASH_TIME).then(|| ConfigProblem {
         path: "service.http.users".to_owned(),
-        value: format!("{} users", model.pools.iter().map(|pool| pool.http.users.len()).sum::<usize>()),
+        value: format!("{} users", model.pools.iter().map(|pool| pool.proxy_settings.users.len()).sum::<usize>()),
         reason: format!(
             "HAProxy would need about {} s to compute the password hashes at each start, and the limit is {} s",
             total.as_secs_f64().ceil(),
@@ -58,7 +60,7 @@ fn check_password_hash_cost(model: &ProxyModel) -> Option<ConfigProblem> {
 }
 
 fn run_haproxy_check(
-    model: &ProxyModel,
+    model: &HaproxyConfigModel,
     servers: &HaproxyServers,
     certificates: &[Arc<Certificate>],
     secret: Option<&ClusterKey>,
@@ -137,7 +139,7 @@ fn rejected_certificate_files(files: &[&OwnedFd]) -> Result<BTreeMap<usize, Stri
 }
 
 /// Converts a HAProxy alert into a configuration error for the service that the alert names.
-fn problem_from_alert(document: &Document, alert: &str) -> ConfigProblem {
+fn config_error_from_haproxy_alert(document: &Document, alert: &str) -> ConfigProblem {
     // Alerts contain 'service:shop' or 'server service:shop/be1'.
     let name = alert.split_once("service:").and_then(|(_, rest)| rest.split(['\'', '/', ' ']).next());
     let is_named = |(_, s): &(usize, &Service)| s.mode.is_proxied() && Some(s.name.as_str()) == name;

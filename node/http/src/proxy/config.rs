@@ -23,7 +23,7 @@ use komainu_proto::http::{
 };
 
 use self::tls::{CIPHERS, deny_client_ca_mismatch, ignored_verify_errors, require_matching_sni};
-use super::model::{ClientPolicy, Listener, Pool, ProxyModel, RouteTarget, SuspensionReason};
+use super::model::{ClientPolicy, HaproxyConfigModel, Listener, Pool, RouteTarget, SuspensionReason};
 use super::quote::quote;
 use super::redirect::render_redirect;
 use super::routes::target_name;
@@ -33,13 +33,13 @@ use super::{passthrough, persistence, routes, stick_table};
 /// Maximum number of file descriptors of a HAProxy process. A connection takes two, and about 40
 /// KiB with TLS. Without this limit HAProxy allocates memory for as many descriptors as the system
 /// allows, which may be a billion.
-const MAX_DESCRIPTORS: u32 = 65_536;
+const MAX_FILE_DESCRIPTORS: u32 = 65_536;
 /// The stick table for a client rate limit. It tracks as many clients as the data path, and each
 /// takes about 100 bytes.
 const RATE_LIMIT_STICK_TABLE: &str = "stick-table type ipv6 size 65536 expire 10s store gpc0,gpc0_rate(1s)";
 /// HTTP/2 flow control window in bytes. HAProxy's default of 64 KiB limits an upload to 1.3 MB/s at
 /// a round-trip time of 50 ms.
-const H2_WINDOW: u32 = 1 << 20;
+const H2_WINDOW_BYTES: u32 = 1 << 20;
 /// Maximum number of headers in a request or response. Some applications exceed HAProxy's default
 /// of 101.
 const MAX_HEADERS: u32 = 256;
@@ -53,7 +53,7 @@ pub(super) const CONNECT_TIMEOUT_MS: u32 = 5000;
 
 /// Maximum length in bytes of the host, the path and the user agent in the access log. The limit
 /// keeps a line with escaped characters below the 8192 bytes at which HAProxy truncates it.
-const MAX_LOGGED_BYTES: usize = 1024;
+const MAX_LOG_FIELD_BYTES: usize = 1024;
 /// The format of an access log line. The variables that hold client text are already JSON-escaped.
 const ACCESS_LOG_FORMAT: &str = r#"{"at_unix_ms":%Ts%ms,"service":"%[var(txn.log_service)]","server":"%s","client":"%ci","client_port":%cp,"method":"%HM","host":"%[var(txn.log_host)]","path":"%[var(txn.log_path)]","version":"HTTP/%[var(txn.log_version)]","status":%ST,"bytes":%B,"queue_ms":%Tw,"connect_ms":%Tc,"response_ms":%Tr,"total_ms":%Ta,"end":"%ts","user_agent":"%[var(txn.log_agent)]"}"#;
 
@@ -71,10 +71,10 @@ pub struct HaproxyConfigPaths {
     pub acme_challenge_map: String,
     /// Path of [`LUA_SCRIPT`], if any service needs it.
     pub lua_script: Option<String>,
-    /// The sockets and files of each listener, in the order of [`ProxyModel::listeners`].
-    pub listeners: Vec<ListenerPaths>,
-    /// The files of each service, in the order of [`ProxyModel::pools`].
-    pub pools: Vec<PoolPaths>,
+    /// The sockets and files of each listener, in the order of [`HaproxyConfigModel::listeners`].
+    pub listener_paths: Vec<ListenerPaths>,
+    /// The files of each service, in the order of [`HaproxyConfigModel::pools`].
+    pub pool_paths: Vec<PoolPaths>,
 }
 
 /// The socket and files of a listener.
@@ -89,7 +89,7 @@ pub struct ListenerPaths {
     pub passthrough_map: Option<String>,
     /// The internal socket from the SNI frontend to the HTTP frontend: its `bind` argument and its
     /// `server` address.
-    pub internal_socket: Option<(String, String)>,
+    pub sni_to_http_socket: Option<(String, String)>,
     /// Additional TLS arguments of `bind`.
     pub tls_options: String,
     /// Path of the listener's own certificate list, if its hosts have different TLS settings.
@@ -97,12 +97,16 @@ pub struct ListenerPaths {
 }
 
 /// Returns the complete HAProxy configuration.
-pub fn render(model: &ProxyModel, locations: &HaproxyConfigPaths, servers: &HaproxyServers) -> String {
+pub fn render(
+    model: &HaproxyConfigModel,
+    locations: &HaproxyConfigPaths,
+    servers: &HaproxyServers,
+) -> String {
     let hard_stop_after =
         if model.pools.iter().any(Pool::is_tcp) { HARD_STOP_AFTER_WITH_TCP } else { HARD_STOP_AFTER };
     let mut out = format!(
-        "global\n  fd-hard-limit {MAX_DESCRIPTORS}\n  no strict-limits\n  hard-stop-after {hard_stop_after}\n  \
-         tune.bufsize 32768\n  tune.maxrewrite 8192\n  tune.http.maxhdr {MAX_HEADERS}\n  tune.h2.initial-window-size {H2_WINDOW}\n  \
+        "global\n  fd-hard-limit {MAX_FILE_DESCRIPTORS}\n  no strict-limits\n  hard-stop-after {hard_stop_after}\n  \
+         tune.bufsize 32768\n  tune.maxrewrite 8192\n  tune.http.maxhdr {MAX_HEADERS}\n  tune.h2.initial-window-size {H2_WINDOW_BYTES}\n  \
          ssl-default-bind-options ssl-min-ver TLSv1.2 no-tls-tickets prefer-client-ciphers\n  \
          ssl-default-bind-ciphers {CIPHERS}\n  tune.ssl.default-dh-param 2048\n  ssl-default-server-options ssl-min-ver TLSv1.2\n"
     );
@@ -120,7 +124,7 @@ pub fn render(model: &ProxyModel, locations: &HaproxyConfigPaths, servers: &Hapr
         out += ".if version_atleast(3.2)\n  tune.lua.bool-sample-conversion normal\n.endif\n";
         let _ = writeln!(out, "  lua-load-per-thread {script}");
     }
-    headers::render_case_adjustments(&mut out, model);
+    headers::render_header_case_adjustments(&mut out, model);
     if let Some(control) = &locations.runtime_api_socket {
         // The daemon keeps one connection open to a replaced process until that process exits.
         let _ = writeln!(out, "  stats socket {control} level admin\n  stats timeout {hard_stop_after}");
@@ -138,13 +142,13 @@ pub fn render(model: &ProxyModel, locations: &HaproxyConfigPaths, servers: &Hapr
          option h1-case-adjust-bogus-client\n  option h1-case-adjust-bogus-server\n"
     );
     let count = model.listeners.values().filter(|listener| listener.has_passthrough()).count();
-    for (i, ((at, listener), own)) in model.listeners.iter().zip(&locations.listeners).enumerate() {
+    for (i, ((at, listener), own)) in model.listeners.iter().zip(&locations.listener_paths).enumerate() {
         if listener.tcp_service.is_some() {
             continue;
         }
         if let Some(names) = &own.passthrough_map {
             let proxy = own
-                .internal_socket
+                .sni_to_http_socket
                 .as_ref()
                 .map(|(_, address)| address.as_str())
                 .filter(|_| listener.terminates_tls);
@@ -154,7 +158,7 @@ pub fn render(model: &ProxyModel, locations: &HaproxyConfigPaths, servers: &Hapr
                 bind_address: &own.bind_address,
                 passthrough_map: names,
                 http_frontend_address: proxy,
-                frontend_count: count,
+                total_sni_frontends: count,
             };
             passthrough::render_sni_frontend(&mut out, listener, &way);
             if proxy.is_none() {
@@ -169,7 +173,7 @@ pub fn render(model: &ProxyModel, locations: &HaproxyConfigPaths, servers: &Hapr
             &mut out,
             model,
             pool,
-            locations.pools.get(i).unwrap_or(&PoolPaths::default()),
+            locations.pool_paths.get(i).unwrap_or(&PoolPaths::default()),
             servers,
         );
     }
@@ -188,7 +192,7 @@ fn render_frontend(
         bind_address: listen,
         routing_map: file,
         tls_options: options,
-        internal_socket: hop,
+        sni_to_http_socket: hop,
         ..
     } = own;
     let mut tls = String::new();
@@ -218,7 +222,7 @@ fn render_frontend(
             quote(ACCESS_LOG_FORMAT)
         );
     }
-    request::render_rules(out, listener);
+    request::render_initial_request_rules(out, listener);
     // ACME challenges take precedence over redirects and access rules.
     let response = format!("path,map({})", locations.acme_challenge_map);
     let _ = writeln!(
@@ -227,19 +231,19 @@ fn render_frontend(
     );
     headers::render_frontend_rules(out, listener.terminates_tls);
     identity::render_frontend_rules(out, listener, vip.port());
-    routes::render_rules(out, listener, file);
+    routes::render_routing_rules(out, listener, file);
 }
 
 /// Returns the HAProxy condition that matches denied clients. `table` is the path of the client ACL
 /// map.
 fn denied_client_condition(pool: &Pool, table: &str) -> String {
-    let other = if pool.client_policy.allow.is_empty() { "allow" } else { "deny" };
+    let other = if pool.client_policy.allowed_networks.is_empty() { "allow" } else { "deny" };
     format!("{{ src,map_ip({table},{other}) -m str deny }}")
 }
 
 /// Writes the rules for `allow`, `deny` and `client_rate`.
 fn render_client_policy(out: &mut String, pool: &Pool, table: Option<&String>) {
-    let (rule, forbidden, too_often) = match pool.http.tls_passthrough {
+    let (rule, forbidden, too_often) = match pool.proxy_settings.tls_passthrough {
         true => ("tcp-request content", "reject", "reject"),
         false => (
             "http-request",
@@ -264,7 +268,7 @@ fn render_client_policy(out: &mut String, pool: &Pool, table: Option<&String>) {
 }
 
 /// Opens the `backend` section of a service, with the settings that all modes share.
-fn render_backend_header(out: &mut String, pool: &Pool) {
+fn render_backend_section_start(out: &mut String, pool: &Pool) {
     stick_table::render_table(out, pool);
     let _ = writeln!(out, "backend {}", quote(&target_name(&RouteTarget::Pool(pool.name.clone()))));
     let balance = match pool.scheduler {
@@ -274,28 +278,28 @@ fn render_backend_header(out: &mut String, pool: &Pool) {
             "source\n  hash-type consistent"
         }
     };
-    let queue_ms = pool.http.queue_ms.unwrap_or(DEFAULT_QUEUE_TIMEOUT_MS);
+    let queue_ms = pool.proxy_settings.queue_ms.unwrap_or(DEFAULT_QUEUE_TIMEOUT_MS);
     let _ = writeln!(out, "  balance {balance}\n  timeout queue {queue_ms}ms");
-    if let Some(retries) = pool.http.retries {
+    if let Some(retries) = pool.proxy_settings.retries {
         let _ = writeln!(out, "  retries {retries}");
     }
 }
 
 fn render_backend(
     out: &mut String,
-    model: &ProxyModel,
+    model: &HaproxyConfigModel,
     pool: &Pool,
     locations: &PoolPaths,
     servers: &HaproxyServers,
 ) {
-    let http = &pool.http;
+    let http = &pool.proxy_settings;
     access::render_auth_sections(out, pool);
-    render_backend_header(out, pool);
+    render_backend_section_start(out, pool);
     let _ = writeln!(out, "  timeout server {}ms", http.response_ms.unwrap_or(DEFAULT_RESPONSE_TIMEOUT_MS));
     if http.tls_passthrough {
         *out += "  mode tcp\n  retry-on conn-failure\n";
         render_client_policy(out, pool, locations.client_acl_map.as_ref());
-        stick_table::render_rules(out, pool, "tcp-request content", locations);
+        stick_table::render_stick_rules(out, pool, "tcp-request content", locations);
         return servers::render(out, pool, locations, servers);
     }
     // HAProxy 3.1 renamed the option that tolerates invalid header names in responses.
@@ -311,9 +315,9 @@ fn render_backend(
             out,
             "  http-request set-log-level info\n  http-request set-var(txn.log_service) {name}\n  \
              http-request set-var(txn.log_version) req.ver\n  \
-             http-request set-var(txn.log_host) req.hdr(host),bytes(0,{MAX_LOGGED_BYTES}),json(utf8s)\n  \
-             http-request set-var(txn.log_path) pathq,bytes(0,{MAX_LOGGED_BYTES}),json(utf8s)\n  \
-             http-request set-var(txn.log_agent) req.hdr(user-agent),bytes(0,{MAX_LOGGED_BYTES}),json(utf8s)"
+             http-request set-var(txn.log_host) req.hdr(host),bytes(0,{MAX_LOG_FIELD_BYTES}),json(utf8s)\n  \
+             http-request set-var(txn.log_path) pathq,bytes(0,{MAX_LOG_FIELD_BYTES}),json(utf8s)\n  \
+             http-request set-var(txn.log_agent) req.hdr(user-agent),bytes(0,{MAX_LOG_FIELD_BYTES}),json(utf8s)"
         );
     }
     // Custom lines depend on each other and may be access rules, so they apply completely or not at
@@ -325,7 +329,7 @@ fn render_backend(
     if let Some(suspension) = suspension {
         let text = match suspension {
             SuspensionReason::InvalidCustomLine => "the configuration of this service is invalid",
-            SuspensionReason::LoadingPasswords => "this service is starting",
+            SuspensionReason::LoadingPasswordHashes => "this service is starting",
         };
         let _ = writeln!(
             out,
@@ -333,7 +337,7 @@ fn render_backend(
         );
         return servers::render(out, pool, locations, servers);
     }
-    if pool.shares_host_with_auth {
+    if pool.shares_host_with_auth_service {
         identity::remove_login_headers(out);
     }
     if pool.requires_matching_sni {
@@ -360,7 +364,7 @@ fn render_backend(
     if let Some(url) = &http.redirect_to {
         render_redirect(out, &quote(&url.replace('%', "%%")), "");
     }
-    paths::render_rules(out, http);
+    paths::render_path_rewrite_rules(out, http);
     access::render_auth_cookie_rule(out, http);
     headers::render_service_rules(out, http);
     for line in custom_lines.unwrap_or_default() {
@@ -368,9 +372,9 @@ fn render_backend(
     }
     identity::remove_header_aliases(out, http);
     if let Some(cookie) = &http.cookie {
-        persistence::render_rules(out, cookie, http.tls);
+        persistence::render_sticky_cookie_rules(out, cookie, http.tls);
     }
-    stick_table::render_rules(out, pool, "http-request", locations);
+    stick_table::render_stick_rules(out, pool, "http-request", locations);
     servers::render(out, pool, locations, servers);
 }
 
@@ -391,7 +395,7 @@ pub fn sorry_page_response(text: &str) -> String {
 
 /// Returns the map from each network to `allow` or `deny`, or `None` if all clients are allowed.
 pub fn client_acl_map(clients: &ClientPolicy) -> Option<String> {
-    let lists = [("allow", &clients.allow), ("deny", &clients.deny)];
+    let lists = [("allow", &clients.allowed_networks), ("deny", &clients.denied_networks)];
     let lines =
         lists.iter().flat_map(|(word, list)| list.iter().map(move |network| format!("{network} {word}\n")));
     Some(lines.collect()).filter(|table: &String| !table.is_empty())
@@ -422,7 +426,7 @@ mod tests {
     ];
 
     /// Returns a model that has `text` in every text field.
-    fn model_with_text(text: &str) -> ProxyModel {
+    fn model_with_injected_text(text: &str) -> HaproxyConfigModel {
         let server: SocketAddr = ([192, 0, 2, 1], 80).into();
         let header = ((text.to_owned(), text.to_owned()), RouteTarget::Pool(text.to_owned()));
         // Hyphens in the name would add rules for its aliases.
@@ -431,19 +435,19 @@ mod tests {
             (
                 (text.to_owned(), format!("/{text}")),
                 Route {
-                    header_targets: vec![header],
+                    targets_by_header_match: vec![header],
                     default_target: Some(RouteTarget::Pool(text.to_owned())),
                 },
             ),
             (
                 (text.to_owned(), "/".to_owned()),
                 Route {
-                    header_targets: vec![],
+                    targets_by_header_match: vec![],
                     default_target: Some(RouteTarget::Passthrough(text.to_owned())),
                 },
             ),
         ]);
-        ProxyModel {
+        HaproxyConfigModel {
             listeners: BTreeMap::from([(
                 server,
                 Listener { terminates_tls: true, routes, ..Listener::default() },
@@ -453,7 +457,7 @@ mod tests {
                 scheduler: Scheduler::RoundRobin,
                 tcp_idle_ms: None,
                 persistence: None,
-                http: Http {
+                proxy_settings: Http {
                     paths: vec![text.to_owned()],
                     backend_path: Some(text.to_owned()),
                     users: vec![Login::new(format!("{text}:{text}"))],
@@ -470,20 +474,20 @@ mod tests {
                 },
                 client_policy: ClientPolicy::default(),
                 requires_matching_sni: true,
-                shares_host_with_auth: true,
+                shares_host_with_auth_service: true,
                 suspension_reason: None,
             }],
         }
     }
 
-    fn servers_with_text(text: &str) -> HaproxyServers {
+    fn servers_with_injected_text(text: &str) -> HaproxyServers {
         let server =
-            HaproxyServer { address: ([192, 0, 2, 1], 80).into(), ring_id: Some(1), weight: Some(1) };
+            HaproxyServer { address: ([192, 0, 2, 1], 80).into(), hash_ring_id: Some(1), weight: Some(1) };
         HaproxyServers::from([((text.to_owned(), text.to_owned()), server)])
     }
 
     /// Returns the first word of every line.
-    fn directives(config: &str) -> Vec<&str> {
+    fn directive_keywords(config: &str) -> Vec<&str> {
         config.lines().filter_map(|line| line.split_whitespace().next()).collect()
     }
 
@@ -492,17 +496,19 @@ mod tests {
         let own = ListenerPaths {
             bind_address: "127.0.0.1:1".to_owned(),
             passthrough_map: Some("names".to_owned()),
-            internal_socket: Some(("fd@8".to_owned(), "unix@a".to_owned())),
+            sni_to_http_socket: Some(("fd@8".to_owned(), "unix@a".to_owned())),
             ..ListenerPaths::default()
         };
-        let locations = HaproxyConfigPaths { listeners: vec![own], ..HaproxyConfigPaths::default() };
+        let locations = HaproxyConfigPaths { listener_paths: vec![own], ..HaproxyConfigPaths::default() };
         for text in INJECTION_STRINGS {
-            let config = render(&model_with_text(text), &locations, &servers_with_text(text));
+            let config =
+                render(&model_with_injected_text(text), &locations, &servers_with_injected_text(text));
             // A URL path that contains # produces different rules.
             let plain = if text.contains('#') { "a#" } else { "a" };
-            let harmless = render(&model_with_text(plain), &locations, &servers_with_text(plain));
-            assert_eq!(directives(&config), directives(&harmless), "{text:?}");
-            let listener = model_with_text(text).listeners.into_values().next().unwrap();
+            let harmless =
+                render(&model_with_injected_text(plain), &locations, &servers_with_injected_text(plain));
+            assert_eq!(directive_keywords(&config), directive_keywords(&harmless), "{text:?}");
+            let listener = model_with_injected_text(text).listeners.into_values().next().unwrap();
             let (table, names) = (
                 routes::render_routing_map(&listener),
                 passthrough::render_passthrough_map(&listener).unwrap(),
@@ -513,10 +519,10 @@ mod tests {
 
     #[test]
     fn one_invalid_custom_line_disables_all_lines_and_the_service() {
-        let mut model = model_with_text("a");
+        let mut model = model_with_injected_text("a");
         let lines = ["acl staff src -f /etc/staff", "http-request deny unless staff"];
-        model.pools[0].http.haproxy = lines.map(str::to_owned).to_vec();
-        let config = render(&model, &HaproxyConfigPaths::default(), &servers_with_text("a"));
+        model.pools[0].proxy_settings.haproxy = lines.map(str::to_owned).to_vec();
+        let config = render(&model, &HaproxyConfigPaths::default(), &servers_with_injected_text("a"));
         assert!(config.contains("this service is invalid") && !config.contains("staff"), "{config}");
     }
 

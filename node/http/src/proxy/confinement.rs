@@ -16,14 +16,14 @@ use super::upgrade_detection;
 // These values and structures are those of <linux/landlock.h>.
 const CREATE_RULESET_VERSION: libc::c_uint = 1;
 const RULE_PATH_BENEATH: libc::c_uint = 1;
-const EXECUTE: u64 = 1;
-const WRITE_FILE: u64 = 1 << 1;
-const READ_FILE: u64 = 1 << 2;
-const READ_DIR: u64 = 1 << 3;
+const ACCESS_FS_EXECUTE: u64 = 1;
+const ACCESS_FS_WRITE_FILE: u64 = 1 << 1;
+const ACCESS_FS_READ_FILE: u64 = 1 << 2;
+const ACCESS_FS_READ_DIR: u64 = 1 << 3;
 /// All access rights of Landlock ABI version 1.
 const ABI_1_RIGHTS: u64 = (1 << 13) - 1;
 /// The right to truncate files, which is available from Landlock ABI version 3 (Linux 6.2).
-const TRUNCATE: u64 = 1 << 14;
+const ACCESS_FS_TRUNCATE: u64 = 1 << 14;
 
 #[repr(C, packed)]
 struct PathBeneath {
@@ -106,7 +106,7 @@ impl Ruleset {
             UNAVAILABLE_WARNING.call_once(|| tracing::warn!("{}", unavailable_reason().unwrap_or_default()));
             return Ok(None);
         };
-        let handled = if version >= 3 { ABI_1_RIGHTS | TRUNCATE } else { ABI_1_RIGHTS };
+        let handled = if version >= 3 { ABI_1_RIGHTS | ACCESS_FS_TRUNCATE } else { ABI_1_RIGHTS };
         // SAFETY: the first version of `struct landlock_ruleset_attr` consists of this one field.
         let fd = check_syscall_result(unsafe {
             libc::syscall(libc::SYS_landlock_create_ruleset, &raw const handled, size_of::<u64>(), 0_u32)
@@ -115,18 +115,18 @@ impl Ruleset {
         let ruleset = Ruleset(unsafe { OwnedFd::from_raw_fd(fd as RawFd) });
         let directories = PROGRAM_DIRECTORIES.iter().map(Into::into);
         for path in upgrade_detection::binary_and_libraries(program).into_iter().chain(directories) {
-            ruleset.allow(&path, READ_FILE | EXECUTE)?;
+            ruleset.allow(&path, ACCESS_FS_READ_FILE | ACCESS_FS_EXECUTE)?;
         }
         for path in SYSTEM_FILES.iter().chain(&CA_DIRECTORIES) {
-            ruleset.allow(Path::new(path), READ_FILE | READ_DIR)?;
+            ruleset.allow(Path::new(path), ACCESS_FS_READ_FILE | ACCESS_FS_READ_DIR)?;
         }
         // Most entries of these directories are symbolic links to files elsewhere.
         for entry in CA_DIRECTORIES.iter().flat_map(fs::read_dir).flatten().flatten() {
             if entry.path().is_file() {
-                ruleset.allow(&entry.path(), READ_FILE)?;
+                ruleset.allow(&entry.path(), ACCESS_FS_READ_FILE)?;
             }
         }
-        ruleset.allow(Path::new("/dev/null"), READ_FILE | WRITE_FILE)?;
+        ruleset.allow(Path::new("/dev/null"), ACCESS_FS_READ_FILE | ACCESS_FS_WRITE_FILE)?;
         Ok(Some(ruleset))
     }
 
@@ -135,7 +135,7 @@ impl Ruleset {
         let Ok(file) = OpenOptions::new().read(true).custom_flags(libc::O_PATH).open(path) else {
             return Ok(());
         };
-        let allowed_access = if file.metadata()?.is_dir() { rights } else { rights & !READ_DIR };
+        let allowed_access = if file.metadata()?.is_dir() { rights } else { rights & !ACCESS_FS_READ_DIR };
         let rule = PathBeneath { allowed_access, parent_fd: file.as_raw_fd() };
         // SAFETY: `rule` has the layout that the kernel expects, and both descriptors are open.
         let result = unsafe {

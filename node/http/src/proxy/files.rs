@@ -9,10 +9,10 @@ use komainu_cluster::state::Certificate;
 use komainu_config::pem::{self, CERTIFICATE_LABEL};
 
 use super::config::{self, HaproxyConfigPaths, ListenerPaths, tls};
-use super::model::{Pool, ProxyModel};
+use super::model::{HaproxyConfigModel, Pool};
 use super::runtime_certificates::{self, ChallengeResponses, LoadedCertificate, RuntimeCertificates};
 use super::servers::PoolPaths;
-use super::sni::{self, OfferedCertificate};
+use super::sni::{self, CandidateCertificate};
 use super::{certificate, passthrough, process, routes};
 
 /// Certificates that HAProxy rejects, each with the reason.
@@ -49,7 +49,7 @@ impl ProxyFiles {
     /// # Errors
     /// Returns a message if memory or file descriptors are exhausted.
     pub fn new(
-        model: &ProxyModel,
+        model: &HaproxyConfigModel,
         certificates: &[Arc<Certificate>],
         secret: Option<&ClusterKey>,
         answers: &ChallengeResponses,
@@ -71,7 +71,7 @@ impl ProxyFiles {
         let paths: Vec<_> =
             given.iter().map(|given| given.file.as_ref().ok().map(process::fd_path)).collect();
         let offered = given.iter().zip(&paths).filter_map(|(given, file)| {
-            Some(OfferedCertificate {
+            Some(CandidateCertificate {
                 certificate: &given.certificate,
                 is_rsa: given.is_rsa,
                 file: file.as_deref()?,
@@ -113,7 +113,12 @@ impl ProxyFiles {
                 .then(|| process::memory_file("komainu-script", config::LUA_SCRIPT))
                 .transpose()
                 .map_err(failed)?,
-            files_by_pool: model.pools.iter().map(pool_files).collect::<io::Result<_>>().map_err(failed)?,
+            files_by_pool: model
+                .pools
+                .iter()
+                .map(create_pool_files)
+                .collect::<io::Result<_>>()
+                .map_err(failed)?,
         })
     }
 
@@ -161,7 +166,7 @@ impl ProxyFiles {
     }
 
     /// Returns the paths of the files for the configuration. `listens` supplies
-    /// [`ListenerPaths::bind_address`] and [`ListenerPaths::internal_socket`] for each listener.
+    /// [`ListenerPaths::bind_address`] and [`ListenerPaths::sni_to_http_socket`] for each listener.
     pub fn config_paths(
         &self,
         control: Option<String>,
@@ -173,7 +178,7 @@ impl ProxyFiles {
             bind_address: listen,
             routing_map: process::fd_path(routes),
             passthrough_map: path(names),
-            internal_socket: hop,
+            sni_to_http_socket: hop,
             tls_options: tls.bind_options.clone(),
             certificate_list: tls.certificate_list.clone(),
         });
@@ -192,24 +197,24 @@ impl ProxyFiles {
             certificate_list: process::fd_path(&self.certificate_list_file),
             acme_challenge_map: answers,
             lua_script: path(&self.lua_script),
-            listeners: listeners.collect(),
-            pools: pools.collect(),
+            listener_paths: listeners.collect(),
+            pool_paths: pools.collect(),
         }
     }
 }
 
-fn pool_files(pool: &Pool) -> io::Result<[Option<OwnedFd>; 4]> {
-    let sorry_page = pool.http.sorry_page.as_ref().map(|text| config::sorry_page_response(text));
+fn create_pool_files(pool: &Pool) -> io::Result<[Option<OwnedFd>; 4]> {
+    let sorry_page = pool.proxy_settings.sorry_page.as_ref().map(|text| config::sorry_page_response(text));
     Ok([
         optional_memory_file("komainu-page", sorry_page.as_ref())?,
         optional_memory_file(
             "komainu-authorities",
-            ca_certificates(pool.http.backend_tls_ca.as_ref()).as_ref(),
+            ca_certificates(pool.proxy_settings.backend_tls_ca.as_ref()).as_ref(),
         )?,
         optional_memory_file("komainu-clients", config::client_acl_map(&pool.client_policy).as_ref())?,
         optional_memory_file(
             "komainu-persistence",
-            pool.persistence.as_ref().map(|own| &own.initial_client_map),
+            pool.persistence.as_ref().map(|own| &own.initial_client_to_server_map),
         )?,
     ])
 }

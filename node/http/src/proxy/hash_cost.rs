@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::model::ProxyModel;
+use super::model::HaproxyConfigModel;
 
 /// Maximum estimated time for computing all password hashes of a configuration. Every reload spends
 /// that time again.
@@ -11,8 +11,13 @@ pub const MAX_TOTAL_HASH_TIME: Duration = Duration::from_secs(120);
 
 /// Returns the estimated time that HAProxy needs to compute all password hashes. The estimate does
 /// not depend on the machine, so all nodes accept the same configurations.
-pub fn total_hash_time(model: &ProxyModel) -> Duration {
-    model.pools.iter().flat_map(|pool| &pool.http.users).map(|login| estimate_hash_time(login.hash())).sum()
+pub fn total_hash_time(model: &HaproxyConfigModel) -> Duration {
+    model
+        .pools
+        .iter()
+        .flat_map(|pool| &pool.proxy_settings.users)
+        .map(|login| estimate_hash_time(login.hash()))
+        .sum()
 }
 
 fn estimate_hash_time(hash: &str) -> Duration {

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::files::ProxyFiles;
-use super::model::ProxyModel;
-use super::passthrough::InternalSocket;
+use super::model::HaproxyConfigModel;
+use super::passthrough::InterFrontendSocket;
 use super::process::{self, HaproxyProcess};
 use super::servers::HaproxyServers;
 use super::{config, hash_cost};
@@ -22,9 +22,9 @@ use super::{config, hash_cost};
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// [`START_TIMEOUT`] is extended by this multiple of the estimated time for password hashes, which
 /// allows for a slow or busy machine.
-const HASH_TIME_MARGIN: u32 = 10;
+const PASSWORD_HASH_TIME_SAFETY_FACTOR: u32 = 10;
 /// Length of the accept queue of each listening socket.
-const BACKLOG: i32 = 4096;
+const LISTEN_BACKLOG: i32 = 4096;
 
 /// The sockets that every HAProxy process inherits, keyed by the proxy's internal address.
 pub(super) struct ListenSockets<'a> {
@@ -32,7 +32,7 @@ pub(super) struct ListenSockets<'a> {
     pub(super) client_sockets: &'a BTreeMap<SocketAddr, OwnedFd>,
     /// The sockets between the SNI frontend and the HTTP frontend, for listeners with TLS
     /// passthrough.
-    pub(super) internal_sockets: &'a BTreeMap<SocketAddr, InternalSocket>,
+    pub(super) sni_to_http_sockets: &'a BTreeMap<SocketAddr, InterFrontendSocket>,
 }
 
 /// A HAProxy process that is loading its configuration. Dropping this value kills the process.
@@ -52,7 +52,8 @@ impl StartingProcess {
     pub(super) fn poll(&mut self) -> Option<Result<HaproxyProcess, String>> {
         let process = self.process.as_mut()?;
         let reason = if !matches!(process.child.try_wait(), Ok(None)) {
-            let alerts: Vec<String> = process.final_alerts().into_iter().map(|alert| alert.message).collect();
+            let alerts: Vec<String> =
+                process.alerts_after_exit().into_iter().map(|alert| alert.message).collect();
             if alerts.is_empty() {
                 "HAProxy exited without an error message".to_owned()
             } else {
@@ -98,7 +99,7 @@ impl Drop for StartingProcess {
 /// # Errors
 /// Returns a message if HAProxy is missing or cannot be started.
 pub(super) fn start_haproxy(
-    model: &ProxyModel,
+    model: &HaproxyConfigModel,
     servers: &HaproxyServers,
     binds: &[SocketAddr],
     files: &ProxyFiles,
@@ -128,10 +129,10 @@ pub(super) fn start_haproxy(
             .listeners
             .values()
             .zip(binds)
-            .map(|(l, at)| sockets.internal_sockets.get(at).filter(|_| l.has_passthrough()))
+            .map(|(l, at)| sockets.sni_to_http_sockets.get(at).filter(|_| l.has_passthrough()))
     };
     let number = |fd: &OwnedFd| format!("fd@{}", fd.as_raw_fd());
-    let ends = |hop: &InternalSocket| {
+    let ends = |hop: &InterFrontendSocket| {
         (number(&hop.listen_fd), format!("unix@{}", process::fd_path(&hop.connect_fd)))
     };
     let ways = listens.iter().map(|fd| number(fd)).zip(hops().map(|hop| hop.map(ends)));
@@ -141,7 +142,8 @@ pub(super) fn start_haproxy(
     let hops = hops().flatten().flat_map(|hop| [&hop.listen_fd, &hop.connect_fd]);
     let all: Vec<&OwnedFd> = files.inherited_fds().chain(listens).chain(hops).chain([&api]).collect();
     let process = Some(HaproxyProcess::start(&config, &all, false).map_err(failed)?);
-    let deadline = Instant::now() + START_TIMEOUT + hash_cost::total_hash_time(model) * HASH_TIME_MARGIN;
+    let deadline =
+        Instant::now() + START_TIMEOUT + hash_cost::total_hash_time(model) * PASSWORD_HASH_TIME_SAFETY_FACTOR;
     Ok(StartingProcess { process, readiness_probe: probe, runtime_api_socket: control.to_owned(), deadline })
 }
 
@@ -154,13 +156,13 @@ pub(super) fn open_listener_sockets(
     has_passthrough: bool,
     run_dir: &Path,
     listens: &mut BTreeMap<SocketAddr, OwnedFd>,
-    hops: &mut BTreeMap<SocketAddr, InternalSocket>,
+    hops: &mut BTreeMap<SocketAddr, InterFrontendSocket>,
 ) -> io::Result<()> {
     if let Entry::Vacant(place) = listens.entry(at) {
         place.insert(bind_listener(at)?);
     }
     if has_passthrough && let Entry::Vacant(place) = hops.entry(at) {
-        place.insert(InternalSocket::new(run_dir)?);
+        place.insert(InterFrontendSocket::new(run_dir)?);
     }
     Ok(())
 }
@@ -173,6 +175,6 @@ fn bind_listener(at: SocketAddr) -> io::Result<OwnedFd> {
     }
     socket.set_nonblocking(true)?;
     socket.bind(&at.into())?;
-    socket.listen(BACKLOG)?;
+    socket.listen(LISTEN_BACKLOG)?;
     Ok(TcpListener::from(socket).into())
 }

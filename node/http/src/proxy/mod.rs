@@ -63,5 +63,5 @@ mod upgrade_detection;
 pub mod version;
 
 pub use network::ProxyNetwork;
-pub use statistics::{PROXY_BACKEND_ID, ProxyStatistics};
+pub use statistics::{PROXY_PSEUDO_BACKEND_ID, ProxyStatistics};
 pub use supervisor::ProxySupervisor;

@@ -18,7 +18,7 @@ use super::stick_table::SourcePersistence;
 
 /// Everything that determines HAProxy's configuration, except backends and certificates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ProxyModel {
+pub struct HaproxyConfigModel {
     /// The listeners, keyed by VIP and port.
     pub listeners: BTreeMap<SocketAddr, Listener>,
     /// One pool (a HAProxy `backend` section) for each service.
@@ -33,7 +33,7 @@ pub struct Listener {
     /// Whether the proxy terminates TLS.
     pub terminates_tls: bool,
     /// Networks whose connections begin with the PROXY protocol.
-    pub proxy_protocol_from: BTreeSet<Network>,
+    pub proxy_protocol_sources: BTreeSet<Network>,
     /// Networks of HTTP proxies whose `X-Forwarded-*` headers are trusted.
     pub trusted_proxies: BTreeSet<Network>,
     /// Whether any service on this listener has an access log.
@@ -87,7 +87,7 @@ pub type HeaderMatch = (String, String);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Route {
     /// The targets that require a header, in configuration order. The first match wins.
-    pub header_targets: Vec<(HeaderMatch, RouteTarget)>,
+    pub targets_by_header_match: Vec<(HeaderMatch, RouteTarget)>,
     /// The target of all other requests. With `None`, they fall through to a shorter prefix or a
     /// wildcard host.
     pub default_target: Option<RouteTarget>,
@@ -118,14 +118,14 @@ pub struct Pool {
     pub persistence: Option<SourcePersistence>,
     /// The proxy settings. `hosts` and `match_headers` are empty here because the listeners hold
     /// them, and so is `paths` unless the service has a `backend_path`.
-    pub http: Http,
+    pub proxy_settings: Http,
     /// The client ACL and rate limit.
     pub client_policy: ClientPolicy,
     /// Whether the host of a request must equal the server name of the TLS handshake.
     pub requires_matching_sni: bool,
     /// Whether the service can receive requests for a host that has `users` or `auth_url` in any
     /// service.
-    pub shares_host_with_auth: bool,
+    pub shares_host_with_auth_service: bool,
     /// The reason why the service responds to every request with status 503, or `None` if it works
     /// normally.
     pub suspension_reason: Option<SuspensionReason>,
@@ -137,7 +137,7 @@ pub enum SuspensionReason {
     /// One of the service's custom HAProxy lines is invalid.
     InvalidCustomLine,
     /// The HAProxy process that has the service's password hashes is still starting.
-    LoadingPasswords,
+    LoadingPasswordHashes,
 }
 
 impl Pool {
@@ -150,8 +150,8 @@ impl Pool {
     /// prevent the start of HAProxy.
     pub fn suspend(&mut self, reason: SuspensionReason) {
         self.suspension_reason = Some(reason);
-        self.http.users.clear();
-        self.http.haproxy.clear();
+        self.proxy_settings.users.clear();
+        self.proxy_settings.haproxy.clear();
     }
 }
 
@@ -159,36 +159,36 @@ impl Pool {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientPolicy {
     /// Allowed networks.
-    pub allow: Vec<Network>,
+    pub allowed_networks: Vec<Network>,
     /// Denied networks. The most specific network in either list decides. A client that matches
     /// neither list is allowed only if `allow` is empty.
-    pub deny: Vec<Network>,
+    pub denied_networks: Vec<Network>,
     /// Maximum number of requests per second from one client, or of connections in mode `tcp`.
     pub rate_limit: Option<u32>,
 }
 
-impl ProxyModel {
+impl HaproxyConfigModel {
     /// Builds the model of any configuration, even one that has not been applied.
-    pub fn from_document(document: &Document) -> ProxyModel {
-        ProxyModel::new(document.services.iter().map(|s| (s, s.backends.iter().collect())))
+    pub fn from_document(document: &Document) -> HaproxyConfigModel {
+        HaproxyConfigModel::new(document.services.iter().map(|s| (s, s.backends.iter().collect())))
     }
 
     /// Builds the model of the active configuration.
-    pub fn from_state(state: &State) -> ProxyModel {
-        ProxyModel::new(
+    pub fn from_state(state: &State) -> HaproxyConfigModel {
+        HaproxyConfigModel::new(
             state.services.iter().map(|s| (&s.config, s.configured_backends().map(|b| &b.config).collect())),
         )
     }
 
-    fn new<'a>(services: impl Iterator<Item = (&'a Service, Vec<&'a Backend>)>) -> ProxyModel {
-        let (mut model, mut cookies) = (ProxyModel::default(), CookieNames::default());
+    fn new<'a>(services: impl Iterator<Item = (&'a Service, Vec<&'a Backend>)>) -> HaproxyConfigModel {
+        let (mut model, mut cookies) = (HaproxyConfigModel::default(), CookieNames::default());
         let (any, mut tls) = (["*".to_owned()], Vec::new());
         for (service, backends) in services.filter(|(s, _)| s.mode.is_proxied()) {
             let is_tcp = service.mode == Mode::Tcp;
             let http = service.http.clone().unwrap_or_default();
             let clients = ClientPolicy {
-                allow: service.allow.clone(),
-                deny: service.deny.clone(),
+                allowed_networks: service.allow.clone(),
+                denied_networks: service.deny.clone(),
                 rate_limit: service.client_rate,
             };
             let mut own_tls = Vec::new();
@@ -202,7 +202,7 @@ impl ProxyModel {
                 let listener = model.listeners.entry(at).or_default();
                 listener.tcp_service = is_tcp.then(|| service.name.clone());
                 listener.terminates_tls |= own && http.tls;
-                listener.proxy_protocol_from.extend(http.proxy_protocol_from.iter().copied());
+                listener.proxy_protocol_sources.extend(http.proxy_protocol_from.iter().copied());
                 listener.trusted_proxies.extend(http.forwarded_from.iter().copied());
                 listener.access_log |= http.access_log;
                 let is_confined_to_path = http.backend_path.as_ref().is_some_and(|path| path != "/");
@@ -228,7 +228,7 @@ impl ProxyModel {
                         route.default_target = Some(target.clone());
                     }
                     route
-                        .header_targets
+                        .targets_by_header_match
                         .extend(headers.iter().map(|header| (header.clone(), target.clone())));
                 }
             }
@@ -242,10 +242,10 @@ impl ProxyModel {
                 scheduler: service.scheduler,
                 tcp_idle_ms: is_tcp.then_some(service.tcp_idle_ms),
                 persistence: SourcePersistence::from_service(service),
-                http: Http { hosts: Vec::new(), paths, match_headers: Vec::new(), cookie, ..http },
+                proxy_settings: Http { hosts: Vec::new(), paths, match_headers: Vec::new(), cookie, ..http },
                 client_policy: clients,
                 requires_matching_sni: false,
-                shares_host_with_auth: false,
+                shares_host_with_auth_service: false,
                 suspension_reason: None,
             });
             tls.push(own_tls);
@@ -261,7 +261,7 @@ impl ProxyModel {
         }
         let on_login_hosts = login_hosts::services_on_auth_hosts(&model);
         for (pool, own) in model.pools.iter_mut().zip(tls) {
-            pool.shares_host_with_auth = on_login_hosts.contains(&pool.name);
+            pool.shares_host_with_auth_service = on_login_hosts.contains(&pool.name);
             pool.requires_matching_sni = own.iter().any(|(at, tls)| {
                 let differs =
                     model.listeners.get(at).is_some_and(|listener| !listener.tls_by_host.is_empty());
@@ -278,7 +278,9 @@ impl ProxyModel {
 
     /// Returns whether any service needs [`super::config::LUA_SCRIPT`].
     pub fn needs_lua_script(&self) -> bool {
-        self.pools.iter().any(|pool| pool.http.backend_path.is_some() || pool.http.auth_url.is_some())
+        self.pools
+            .iter()
+            .any(|pool| pool.proxy_settings.backend_path.is_some() || pool.proxy_settings.auth_url.is_some())
     }
 }
 
@@ -295,7 +297,7 @@ impl Listener {
 
     /// Returns whether any host uses TLS passthrough.
     pub fn has_passthrough(&self) -> bool {
-        self.targets().any(|target| matches!(target, RouteTarget::Passthrough(_)))
+        self.route_targets().any(|target| matches!(target, RouteTarget::Passthrough(_)))
     }
 
     /// Returns the HTTPS ports that this listener redirects to.
@@ -304,13 +306,13 @@ impl Listener {
             RouteTarget::TlsRedirect(port) => Some(*port),
             RouteTarget::Pool(_) | RouteTarget::Passthrough(_) => None,
         };
-        self.targets().filter_map(port).collect()
+        self.route_targets().filter_map(port).collect()
     }
 
-    fn targets(&self) -> impl Iterator<Item = &RouteTarget> {
-        self.routes
-            .values()
-            .flat_map(|route| route.header_targets.iter().map(|(_, to)| to).chain(&route.default_target))
+    fn route_targets(&self) -> impl Iterator<Item = &RouteTarget> {
+        self.routes.values().flat_map(|route| {
+            route.targets_by_header_match.iter().map(|(_, to)| to).chain(&route.default_target)
+        })
     }
 }
 

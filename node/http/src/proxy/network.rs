@@ -13,13 +13,13 @@ use komainu_packet::netlink::{ProxyReplyRoute, ProxyRoutes};
 use komainu_packet::time::BootTime;
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{GroupId, NodeId};
-use komainu_proto::http::proxy_address;
+use komainu_proto::http::internal_proxy_address;
 use komainu_system::data_path_state::DataPathState;
 
 /// Interval between checks that all addresses, rules and routes still exist. systemd-networkd
 /// removes foreign rules and routes when it restarts, and the kernel removes the routes of an
 /// interface that goes down.
-const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
+const ROUTE_REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The network configuration that connects the data path with this node's proxy.
 pub struct ProxyNetwork {
@@ -37,7 +37,7 @@ struct InstalledRoutes {
     netlink: Option<ProxyRoutes>,
     /// The proxy's address for each group and address family, and where its responses are routed.
     routes: ReplyRoutes,
-    repaired_at: Option<Instant>,
+    last_repair_at: Option<Instant>,
     warning: Option<Warning>,
     is_shut_down: bool,
 }
@@ -64,14 +64,14 @@ impl ProxyNetwork {
         }
         let wanted = self.desired_routes(state, &installed.routes);
         let is_changed = wanted != installed.routes;
-        if !is_changed && installed.repaired_at.is_some_and(|at| at.elapsed() < REPAIR_INTERVAL) {
+        if !is_changed && installed.last_repair_at.is_some_and(|at| at.elapsed() < ROUTE_REPAIR_INTERVAL) {
             return;
         }
-        let result = self.take_netlink(installed).and_then(|mut kernel| {
+        let result = self.take_or_open_netlink(installed).and_then(|mut kernel| {
             if is_changed {
                 apply_route_changes(&mut kernel, &mut installed.routes, &wanted)?;
             } else {
-                installed.repaired_at = Some(Instant::now());
+                installed.last_repair_at = Some(Instant::now());
                 repair_routes(&mut kernel, &installed.routes)?;
             }
             installed.netlink = Some(kernel);
@@ -95,7 +95,7 @@ impl ProxyNetwork {
     pub fn close(&self) {
         let mut installed = self.installed_routes.lock().unwrap_or_else(PoisonError::into_inner);
         if !installed.routes.is_empty()
-            && let Ok(mut kernel) = self.take_netlink(&mut installed)
+            && let Ok(mut kernel) = self.take_or_open_netlink(&mut installed)
         {
             let _ = kernel.remove_all();
         }
@@ -109,7 +109,7 @@ impl ProxyNetwork {
         let leases = self.data_path.leases();
         for listener in &state.listeners {
             let vip = listener.config.vip;
-            let key = (listener.group, proxy_address(self.node, listener.group, vip.is_ipv4()));
+            let key = (listener.group, internal_proxy_address(self.node, listener.group, vip.is_ipv4()));
             let group = state.group(listener.group);
             let forwards =
                 || leases.iter().any(|l| l.group == listener.group && l.forward_until > BootTime::now());
@@ -131,7 +131,7 @@ impl ProxyNetwork {
 
     /// Takes the netlink handle, or opens a new one. The handle is dropped after an error, because
     /// a recreated interface has a new index.
-    fn take_netlink(&self, installed: &mut InstalledRoutes) -> io::Result<ProxyRoutes> {
+    fn take_or_open_netlink(&self, installed: &mut InstalledRoutes) -> io::Result<ProxyRoutes> {
         installed.netlink.take().map_or_else(|| ProxyRoutes::new(&self.service_interface), Ok)
     }
 }
@@ -144,7 +144,7 @@ fn apply_route_changes(
     for (&(group, address), &answers) in wanted {
         let before = routes.get(&(group, address));
         if before.is_none() {
-            kernel.add(address, group.0)?;
+            kernel.add_address_and_rule(address, group.0)?;
             kernel.add_peer_proxy_route(address)?;
         }
         if before != Some(&answers) {
@@ -154,7 +154,7 @@ fn apply_route_changes(
     }
     let gone: Vec<_> = routes.keys().filter(|key| !wanted.contains_key(key)).copied().collect();
     for (group, address) in gone {
-        kernel.remove(address, group.0);
+        kernel.remove_address_and_routes(address, group.0);
         routes.remove(&(group, address));
     }
     if routes.is_empty() {
@@ -185,7 +185,7 @@ mod tests {
     fn data_path_recognises_every_proxy_address() {
         for (node, group) in [(1, 1), (65_535, 255), (7, 300)] {
             for ipv4 in [true, false] {
-                let address = proxy_address(NodeId(node), GroupId(group), ipv4);
+                let address = internal_proxy_address(NodeId(node), GroupId(group), ipv4);
                 assert!(komainu_packet::netlink::is_proxy_address(address), "{address}");
             }
         }

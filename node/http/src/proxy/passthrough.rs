@@ -2,7 +2,7 @@
 //! terminate it for other hosts.
 //!
 //! A TCP frontend reads only the server name (SNI) from the ClientHello. It passes the connection
-//! either to the backends of that name, or through an [`InternalSocket`] to the HTTP frontend. The
+//! either to the backends of that name, or through an [`InterFrontendSocket`] to the HTTP frontend. The
 //! PROXY protocol carries the client's address across that socket.
 
 use std::collections::BTreeMap;
@@ -39,7 +39,7 @@ pub struct SniFrontend<'a> {
     /// The `server` address of the HTTP frontend, or `None` if all hosts use passthrough.
     pub http_frontend_address: Option<&'a str>,
     /// The number of SNI frontends in the configuration.
-    pub frontend_count: usize,
+    pub total_sni_frontends: usize,
 }
 
 /// Writes the frontend that routes connections by server name.
@@ -50,7 +50,7 @@ pub fn render_sni_frontend(out: &mut String, listener: &Listener, settings: &Sni
         bind_address: listen,
         passthrough_map: names,
         http_frontend_address: proxy,
-        frontend_count: count,
+        total_sni_frontends: count,
     } = settings;
     let limit = (MAX_CONNECTIONS / count.max(&1)).min(MAX_CONNECTIONS_PER_FRONTEND);
     let _ = writeln!(out, "frontend names-{number}\n  mode tcp\n  maxconn {limit}\n  bind {listen}");
@@ -89,7 +89,7 @@ pub fn render_connection_rules(out: &mut String, listener: &Listener, vip: Socke
         out,
         "  tcp-request connection set-dst {family}({address})\n  tcp-request connection set-dst-port int({port})\n"
     );
-    for network in &listener.proxy_protocol_from {
+    for network in &listener.proxy_protocol_sources {
         let _ = writeln!(out, "  tcp-request connection expect-proxy layer4 if {{ src {network} }}");
     }
 }
@@ -119,19 +119,19 @@ pub fn render_passthrough_map(listener: &Listener) -> Option<String> {
 /// A Unix socket between two frontends of the proxy. It has no name in the file system, so no other
 /// process can connect to it and forge a client address.
 #[derive(Debug)]
-pub struct InternalSocket {
+pub struct InterFrontendSocket {
     /// The socket on which the HTTP frontend accepts connections.
     pub listen_fd: OwnedFd,
     /// A path descriptor of the socket. The SNI frontend connects to its [`process::fd_path`].
     pub connect_fd: OwnedFd,
 }
 
-impl InternalSocket {
+impl InterFrontendSocket {
     /// Creates the socket, which briefly has a name in `run_dir`.
     ///
     /// # Errors
     /// Fails if the socket cannot be created.
-    pub fn new(run_dir: &Path) -> io::Result<InternalSocket> {
+    pub fn new(run_dir: &Path) -> io::Result<InterFrontendSocket> {
         let name = run_dir.join("proxy-hop.sock");
         let _ = fs::remove_file(&name);
         let listener = UnixListener::bind(&name)?;
@@ -140,7 +140,7 @@ impl InternalSocket {
         fs::remove_file(&name)?;
         // The proxy runs as another user.
         fs::set_permissions(process::fd_path(&connect), Permissions::from_mode(0o666))?;
-        Ok(InternalSocket { listen_fd: listener.into(), connect_fd: connect })
+        Ok(InterFrontendSocket { listen_fd: listener.into(), connect_fd: connect })
     }
 }
 
@@ -157,7 +157,7 @@ mod tests {
             ("shop.a.example", RouteTarget::Pool("shop".to_owned())),
             ("*.a.example", RouteTarget::Passthrough("own".to_owned())),
         ] {
-            let route = Route { header_targets: vec![], default_target: Some(to) };
+            let route = Route { targets_by_header_match: vec![], default_target: Some(to) };
             listener.routes.insert((host.to_owned(), "/".to_owned()), route);
         }
         assert_eq!(

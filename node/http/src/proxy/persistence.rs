@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 use super::quote::quote;
 
 /// Writes the rules for a service whose session cookie is named `cookie`.
-pub fn render_rules(out: &mut String, cookie: &str, is_tls: bool) {
+pub fn render_sticky_cookie_rules(out: &mut String, cookie: &str, is_tls: bool) {
     let secure = if is_tls { "; Secure" } else { "" };
     let set = format!("{}=%[var(txn.new_server)]; path=/; HttpOnly{secure}", cookie.replace('%', "%%"));
     let (name, sent, received) =

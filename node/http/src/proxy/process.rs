@@ -26,7 +26,7 @@ const RUN_AS_USERS: [&str; 2] = ["haproxy", "nobody"];
 /// Maximum time to wait for the last log lines of a process that has exited.
 const LOG_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of alerts that are kept for each process.
-const MAX_ALERTS: usize = 20;
+const MAX_KEPT_HAPROXY_ALERTS: usize = 20;
 /// Time limit for a configuration check, which loads every certificate. It is below the 20 s that
 /// the CLI waits, so that the user sees the reason for the failure.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
@@ -51,7 +51,7 @@ pub fn fd_path(fd: &OwnedFd) -> String {
 #[derive(Clone, Debug)]
 pub struct HaproxyAlert {
     /// The line of the HAProxy configuration that the alert refers to, counted from 1.
-    pub line: Option<usize>,
+    pub config_line_number: Option<usize>,
     /// The text, without the process ID and the location.
     pub message: String,
 }
@@ -69,7 +69,7 @@ impl HaproxyAlert {
             Some((Some(number.parse().ok()?), rest.trim_start_matches([' ', ':'])))
         };
         let (line, message) = location().unwrap_or((None, text));
-        Some(HaproxyAlert { line, message: message.trim().to_owned() })
+        Some(HaproxyAlert { config_line_number: line, message: message.trim().to_owned() })
     }
 }
 
@@ -97,7 +97,7 @@ pub fn check_config(config: &str, files: &[&OwnedFd]) -> Result<Vec<HaproxyAlert
     if status.success() {
         return Ok(Vec::new());
     }
-    let alerts = process.final_alerts();
+    let alerts = process.alerts_after_exit();
     if alerts.is_empty() {
         Err(format!("HAProxy failed without an error message ({status})"))
     } else {
@@ -106,7 +106,7 @@ pub fn check_config(config: &str, files: &[&OwnedFd]) -> Result<Vec<HaproxyAlert
 }
 
 /// Returns the error for a configuration whose [`check_config`] did not complete.
-pub fn incomplete_check_error(reason: &str) -> ConfigProblem {
+pub fn unfinished_config_check_error(reason: &str) -> ConfigProblem {
     ConfigProblem {
         path: "service".to_owned(),
         value: "mode = \"http\"".to_owned(),
@@ -166,7 +166,7 @@ impl HaproxyProcess {
     }
 
     /// Returns the alerts of a process that has exited, after its log has been read to the end.
-    pub fn final_alerts(&self) -> Vec<HaproxyAlert> {
+    pub fn alerts_after_exit(&self) -> Vec<HaproxyAlert> {
         let until = Instant::now() + LOG_DRAIN_TIMEOUT;
         while self.log_reader.as_ref().is_some_and(|reader| !reader.is_finished()) && Instant::now() < until {
             std::thread::sleep(Duration::from_millis(2));
@@ -202,14 +202,14 @@ fn read_log(mut stderr: impl BufRead, alerts: &Mutex<Vec<HaproxyAlert>>, only_ch
         bytes.clear();
         if line.starts_with('{') {
             // Access log lines are JSON, and are passed on unchanged.
-            logging::print(&(line + "\n"));
+            logging::enqueue_raw_text(&(line + "\n"));
             continue;
         }
         if !only_check {
             tracing::info!(target: "komainu::proxy", "{line}");
         }
         let mut alerts = alerts.lock().unwrap_or_else(PoisonError::into_inner);
-        if alerts.len() < MAX_ALERTS {
+        if alerts.len() < MAX_KEPT_HAPROXY_ALERTS {
             alerts.extend(HaproxyAlert::parse(&line));
         }
     }

@@ -14,14 +14,14 @@ use super::redirect::render_redirect;
 /// Writes the rules that route each request to its service, or respond if there is none. `file` is
 /// the path of the routing map ([`render_routing_map`]). The rules expect the validated host name
 /// in `txn.host`.
-pub fn render_rules(out: &mut String, listener: &Listener, file: &str) {
+pub fn render_routing_rules(out: &mut String, listener: &Listener, file: &str) {
     // Look up the exact host, then its wildcard, then the default service. Within each, the longest
     // path wins. Regular expressions are not an option: HAProxy compiles them to machine code,
     // which the systemd unit forbids.
     *out += "  http-request set-var(txn.domain) var(txn.host),field(2,.,0)\n";
     render_path_rules(out, listener, file);
     let choices = HeaderRoutes::from_listener(listener);
-    for (i, (name, value)) in choices.tested_headers().into_iter().enumerate() {
+    for (i, (name, value)) in choices.header_match_conditions().into_iter().enumerate() {
         let name = quote(&format!("req.fhdr({name})"));
         let _ = match value.is_empty() {
             true => writeln!(out, "  acl header-{i} {name} -m found"),
@@ -157,15 +157,15 @@ struct HeaderRoute<'a> {
 /// [`HeaderRoute`].
 #[derive(Default)]
 struct HeaderRoutes<'a> {
-    index_by_route: BTreeMap<HeaderRoute<'a>, usize>,
+    route_numbers: BTreeMap<HeaderRoute<'a>, usize>,
     /// The index of the [`HeaderRoute`] for each host and path.
-    index_by_host_path: BTreeMap<&'a (String, String), usize>,
+    route_number_by_host_path: BTreeMap<&'a (String, String), usize>,
 }
 
 impl<'a> HeaderRoutes<'a> {
     fn from_listener(listener: &'a Listener) -> HeaderRoutes<'a> {
         let mut choices = HeaderRoutes::default();
-        for (at, _) in listener.routes.iter().filter(|(_, route)| !route.header_targets.is_empty()) {
+        for (at, _) in listener.routes.iter().filter(|(_, route)| !route.targets_by_header_match.is_empty()) {
             let (host, path) = (&at.0, canonical_path(&at.1));
             let of_host = listener.routes.range((host.clone(), String::new())..);
             // A request without the header continues to the routes of shorter prefixes.
@@ -182,22 +182,26 @@ impl<'a> HeaderRoutes<'a> {
             };
             let mut choice = HeaderRoute { host_match, header_targets: Vec::new(), default_target: None };
             for (_, route) in paths {
-                choice.header_targets.extend(route.header_targets.iter().map(|(header, to)| (header, to)));
+                choice
+                    .header_targets
+                    .extend(route.targets_by_header_match.iter().map(|(header, to)| (header, to)));
                 choice.default_target = route.default_target.as_ref();
                 if choice.default_target.is_some() {
                     break;
                 }
             }
-            let next = choices.index_by_route.len();
-            choices.index_by_host_path.insert(at, *choices.index_by_route.entry(choice).or_insert(next));
+            let next = choices.route_numbers.len();
+            choices
+                .route_number_by_host_path
+                .insert(at, *choices.route_numbers.entry(choice).or_insert(next));
         }
         choices
     }
 
     /// Returns all headers that any header-dependent route tests. The position of each is the
     /// number of its ACL.
-    fn tested_headers(&self) -> BTreeSet<&'a HeaderMatch> {
-        self.index_by_route
+    fn header_match_conditions(&self) -> BTreeSet<&'a HeaderMatch> {
+        self.route_numbers
             .keys()
             .flat_map(|choice| choice.header_targets.iter().map(|(header, _)| *header))
             .collect()
@@ -205,9 +209,10 @@ impl<'a> HeaderRoutes<'a> {
 
     /// Writes the rules of the header-dependent routes that the lookup `host_match` can return.
     fn render_rules(&self, out: &mut String, host_match: HostMatch) {
-        let headers: BTreeMap<&HeaderMatch, usize> = self.tested_headers().into_iter().zip(0..).collect();
+        let headers: BTreeMap<&HeaderMatch, usize> =
+            self.header_match_conditions().into_iter().zip(0..).collect();
         for (choice, number) in
-            self.index_by_route.iter().filter(|(choice, _)| choice.host_match == host_match)
+            self.route_numbers.iter().filter(|(choice, _)| choice.host_match == host_match)
         {
             let chosen = format!("{{ var(txn.to) -m str choice:{number} }}");
             let to = |to: &RouteTarget| quote(&format!("str({})", target_name(to)));
@@ -235,7 +240,7 @@ pub fn render_routing_map(listener: &Listener) -> String {
         let (host, path) = at;
         // A validated host contains no slash, so a request cannot fake the separator.
         let key = format!("{host}/{}", canonical_path(path));
-        let to = match (choices.index_by_host_path.get(at), &route.default_target) {
+        let to = match (choices.route_number_by_host_path.get(at), &route.default_target) {
             (Some(number), _) => format!("choice:{number}"),
             (None, Some(to)) => target_name(to),
             (None, None) => continue,
@@ -326,8 +331,8 @@ mod tests {
         let mut listener = Listener::default();
         for host in ["a.example", "b.example", "*"] {
             for (path, route) in [
-                ("/", Route { header_targets: vec![], default_target: Some(to("shop")) }),
-                ("/api", Route { header_targets: vec![beta.clone()], default_target: None }),
+                ("/", Route { targets_by_header_match: vec![], default_target: Some(to("shop")) }),
+                ("/api", Route { targets_by_header_match: vec![beta.clone()], default_target: None }),
             ] {
                 listener.routes.insert((host.to_owned(), path.to_owned()), route);
             }
@@ -338,13 +343,13 @@ mod tests {
         }
         let choices = HeaderRoutes::from_listener(&listener);
         assert_eq!(
-            choices.index_by_route.len(),
+            choices.route_numbers.len(),
             2,
             "expected one choice for both hosts and one for the default"
         );
         assert!(
             choices
-                .index_by_route
+                .route_numbers
                 .keys()
                 .all(|c| c.header_targets.len() == 1 && c.default_target == Some(&to("shop")))
         );

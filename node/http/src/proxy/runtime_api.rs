@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// Timeout for a response. HAProxy responds from memory, so a longer delay means that it hangs.
-const TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum length in bytes of a line of commands, which must fit into one buffer (`tune.bufsize`).
 const MAX_LINE_LEN: usize = 8 << 10;
 /// Fragments of the responses to successful commands. Most commands print nothing on success.
@@ -17,7 +17,7 @@ const SUCCESS_MESSAGES: [&str; 3] =
 /// Checks that the HAProxy process responds on its runtime API.
 ///
 /// # Errors
-/// Fails if there is no response within [`TIMEOUT`].
+/// Fails if there is no response within [`RESPONSE_TIMEOUT`].
 pub fn ping(socket: &Path) -> io::Result<()> {
     query(socket, "show version").map(drop)
 }
@@ -42,7 +42,7 @@ pub(super) fn execute(socket: &Path, commands: Vec<String>) -> io::Result<()> {
 ///
 /// # Errors
 /// Fails if the process does not respond.
-pub(super) fn execute_unchecked(socket: &Path, commands: Vec<String>) -> io::Result<()> {
+pub(super) fn execute_ignoring_rejections(socket: &Path, commands: Vec<String>) -> io::Result<()> {
     join_commands(commands).try_for_each(|line| query(socket, &line).map(drop))
 }
 
@@ -148,7 +148,7 @@ impl CliSession {
     }
 
     /// Returns for how long all queries have failed at the time `now`.
-    pub(super) fn failing_for(&self, now: Instant) -> Duration {
+    pub(super) fn failure_duration(&self, now: Instant) -> Duration {
         self.failing_since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
     }
 
@@ -191,17 +191,18 @@ impl CliSession {
 /// Replaces `EAGAIN`, with which a socket reports its timeout, by an error that says so.
 fn describe_timeout(error: io::Error) -> io::Error {
     match error.kind() {
-        io::ErrorKind::WouldBlock => {
-            io::Error::new(io::ErrorKind::TimedOut, format!("timed out after {} s", TIMEOUT.as_secs()))
-        }
+        io::ErrorKind::WouldBlock => io::Error::new(
+            io::ErrorKind::TimedOut,
+            format!("timed out after {} s", RESPONSE_TIMEOUT.as_secs()),
+        ),
         _ => error,
     }
 }
 
 fn connect(socket: &Path) -> io::Result<UnixStream> {
     let stream = UnixStream::connect(socket)?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
-    stream.set_write_timeout(Some(TIMEOUT))?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+    stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
     Ok(stream)
 }
 
@@ -235,7 +236,7 @@ mod tests {
         session.stream.set_read_timeout(Some(timeout)).unwrap();
         assert_eq!(session.query("second").unwrap_err().kind(), io::ErrorKind::TimedOut);
         assert!(started.elapsed() < timeout / 2, "the query waited for the outstanding response");
-        assert!(session.failing_for(started + timeout) >= timeout);
+        assert!(session.failure_duration(started + timeout) >= timeout);
 
         process.write_all(b"> ").unwrap();
         let responder = std::thread::spawn(move || {
@@ -246,6 +247,6 @@ mod tests {
         });
         assert_eq!(session.query("third").unwrap(), "timely");
         assert_eq!(responder.join().unwrap(), ["first", "third"]);
-        assert_eq!(session.failing_for(started + timeout), Duration::ZERO);
+        assert_eq!(session.failure_duration(started + timeout), Duration::ZERO);
     }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use komainu_cluster::encryption::ClusterKey;
 use komainu_cluster::state::{Certificate, State};
 
-use super::sni::{self, OfferedCertificate};
+use super::sni::{self, CandidateCertificate};
 use super::{certificate, runtime_api};
 
 /// The path prefix that a CA requests for an `http-01` challenge.
@@ -70,7 +70,7 @@ pub struct RuntimeCertificates {
 impl RuntimeCertificates {
     /// Sends changed certificates and challenge responses to the process. Returns `false` if a
     /// reload is needed, because certificates were added or removed or an update failed.
-    pub fn update(
+    pub fn update_without_reload(
         &mut self,
         socket: &Path,
         certificates: &[Arc<Certificate>],
@@ -119,7 +119,7 @@ impl RuntimeCertificates {
         if (sent || now >= self.certificate_list.1) && !self.certificates.is_empty() {
             let offered = self.certificates.iter().filter_map(|known| {
                 let (certificate, is_rsa) = (&*known.certificate, known.is_rsa);
-                Some(OfferedCertificate { certificate, is_rsa, file: known.file.as_deref()? })
+                Some(CandidateCertificate { certificate, is_rsa, file: known.file.as_deref()? })
             });
             let (text, until) = sni::render_certificate_list(&offered.collect::<Vec<_>>(), now);
             // Ignore the order of the lines, which only determines the default certificate.

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use komainu_cluster::state::{ServiceState, State};
 use komainu_proto::domain::{Backend, BackendProtocol, BackendTls, Document, Health, Scheduler, Service};
 
-use super::model::{Pool, ProxyModel};
+use super::model::{HaproxyConfigModel, Pool};
 use super::quote::quote;
 use super::runtime_api;
 
@@ -23,13 +23,13 @@ use super::runtime_api;
 const MAX_WEIGHT: u32 = 256;
 /// Target sum of the weights in a service with a hash scheduler. Each unit of weight is 16 points
 /// on HAProxy's hash ring, and fewer points would distribute clients unevenly.
-const HASH_WEIGHT_SUM: u32 = 4096;
+const HASH_RING_TOTAL_WEIGHT: u32 = 4096;
 /// Number of usable server IDs. HAProxy multiplies an ID by 4096 in 32 bits to place the server on
 /// the hash ring.
-const RING_POSITIONS: u32 = 1 << 20;
+const HASH_RING_POSITIONS: u32 = 1 << 20;
 /// Maximum number of removed servers in a process before it is reloaded. Each takes about 4 KB, or
 /// 100 KB with a hash scheduler.
-const MAX_REMOVED_SERVERS: usize = 500;
+const MAX_REMOVED_SERVERS_UNTIL_RELOAD: usize = 500;
 
 /// The settings of one HAProxy server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub struct HaproxyServer {
     /// The server ID, which determines the position on the hash ring and identifies the server in
     /// a stick table. It is derived from the name, so both balancers agree on it. `None` unless the
     /// service has a hash scheduler or source IP persistence.
-    pub ring_id: Option<u32>,
+    pub hash_ring_id: Option<u32>,
     /// The weight, from 0 to 256. With 0 the server gets only sticky sessions, and with `None` it
     /// gets no requests.
     pub weight: Option<u32>,
@@ -61,7 +61,7 @@ pub fn servers_from_document(document: &Document) -> HaproxyServers {
 pub fn servers_from_state(state: &State) -> HaproxyServers {
     let proxied = state.services.iter().filter(|s| s.config.mode.is_proxied());
     let all = proxied.flat_map(|service| {
-        let (times, by) = weight_scale(service);
+        let (times, by) = weight_scaling_fraction(service);
         let weighted = service.configured_backends().map(move |b| {
             let serves = service.keeps_existing_flows(b) && service.health(b) == Health::Up;
             // Only the ratio between the weights matters. Round up so that a small weight does not
@@ -79,37 +79,37 @@ fn servers_from_service<'a>(
 ) -> HaproxyServers {
     let server = |(b, weight): (&Backend, Option<u32>)| {
         let at = SocketAddr::new(b.address, b.port);
-        ((service.name.clone(), b.name.clone()), HaproxyServer { address: at, ring_id: None, weight })
+        ((service.name.clone(), b.name.clone()), HaproxyServer { address: at, hash_ring_id: None, weight })
     };
     let mut servers: HaproxyServers = backends.map(server).collect();
-    if uses_hash(service) || service.persistence_ms.is_some() {
+    if uses_hash_scheduler(service) || service.persistence_ms.is_some() {
         let mut taken = BTreeSet::new();
         for ((_, name), server) in &mut servers {
             // This is the FNV-1a hash.
             let hash =
                 name.bytes().fold(0x811c_9dc5_u32, |h, b| (h ^ u32::from(b)).wrapping_mul(0x0100_0193));
-            let mut ring_id = hash % RING_POSITIONS + 1;
+            let mut ring_id = hash % HASH_RING_POSITIONS + 1;
             while !taken.insert(ring_id) {
-                ring_id = ring_id % RING_POSITIONS + 1;
+                ring_id = ring_id % HASH_RING_POSITIONS + 1;
             }
-            server.ring_id = Some(ring_id);
+            server.hash_ring_id = Some(ring_id);
         }
     }
     servers
 }
 
-fn uses_hash(service: &Service) -> bool {
+fn uses_hash_scheduler(service: &Service) -> bool {
     matches!(service.scheduler, Scheduler::Maglev | Scheduler::SourceIp | Scheduler::SourceIpShared)
 }
 
 /// Returns the numerator and denominator that convert the weights of a service to HAProxy's range.
 /// The factor does not depend on health, and changes only when the number of backends passes a
 /// power of two, because a change would move clients on the hash ring.
-fn weight_scale(service: &ServiceState) -> (u32, u32) {
+fn weight_scaling_fraction(service: &ServiceState) -> (u32, u32) {
     let largest = service.configured_backends().map(|b| b.config.weight).max().unwrap_or(1).max(1)
-        * service.weight_unit();
+        * service.weight_scale_factor();
     let count = service.configured_backends().count().max(1).next_power_of_two() as u32;
-    let spread = if uses_hash(&service.config) { HASH_WEIGHT_SUM / count } else { 1 };
+    let spread = if uses_hash_scheduler(&service.config) { HASH_RING_TOTAL_WEIGHT / count } else { 1 };
     match largest > MAX_WEIGHT {
         true => (MAX_WEIGHT, largest),
         false => ((spread.min(MAX_WEIGHT) / largest).max(1), 1),
@@ -145,12 +145,12 @@ pub fn render(out: &mut String, pool: &Pool, locations: &PoolPaths, servers: &Ha
 }
 
 fn id_option(server: &HaproxyServer) -> String {
-    server.ring_id.map(|ring_id| format!(" id {ring_id}")).unwrap_or_default()
+    server.hash_ring_id.map(|ring_id| format!(" id {ring_id}")).unwrap_or_default()
 }
 
 /// Returns the options that follow the address in each `server` line of a service.
 fn server_options(pool: &Pool, locations: &PoolPaths) -> Vec<String> {
-    let http = &pool.http;
+    let http = &pool.proxy_settings;
     // Without these options, HAProxy 2.6 does not reuse connections to a server that was added at
     // run time.
     let mut out = "pool-max-conn -1 pool-purge-delay 5s".to_owned();
@@ -193,9 +193,9 @@ pub(super) struct RuntimeServers {
     /// All servers in the process, including those of removed backends.
     all_servers: HaproxyServers,
     /// The desired servers of the latest update that succeeded completely.
-    last_applied: Arc<HaproxyServers>,
+    last_applied_servers: Arc<HaproxyServers>,
     /// The server options of each service.
-    options: BTreeMap<String, Vec<String>>,
+    server_options_by_service: BTreeMap<String, Vec<String>>,
     /// The services with the scheduler `active_backup`.
     active_backup_services: BTreeSet<String>,
 }
@@ -203,7 +203,7 @@ pub(super) struct RuntimeServers {
 impl RuntimeServers {
     /// Returns the state of a process that was started with `servers`.
     pub(super) fn new(
-        model: &ProxyModel,
+        model: &HaproxyConfigModel,
         locations: &[PoolPaths],
         servers: &Arc<HaproxyServers>,
     ) -> RuntimeServers {
@@ -213,8 +213,8 @@ impl RuntimeServers {
         RuntimeServers {
             active_backup_services: active_backup.map(|pool| pool.name.clone()).collect(),
             all_servers: HaproxyServers::clone(servers),
-            last_applied: servers.clone(),
-            options: model.pools.iter().zip(locations).map(options).collect(),
+            last_applied_servers: servers.clone(),
+            server_options_by_service: model.pools.iter().zip(locations).map(options).collect(),
         }
     }
 
@@ -225,17 +225,17 @@ impl RuntimeServers {
     /// Fails if the process does not respond or the change cannot be made at run time. A reload is
     /// then needed.
     pub(super) fn update(&mut self, socket: &Path, wanted: &Arc<HaproxyServers>) -> io::Result<()> {
-        if Arc::ptr_eq(&self.last_applied, wanted) {
+        if Arc::ptr_eq(&self.last_applied_servers, wanted) {
             return Ok(());
         }
         let removed = self.all_servers.keys().filter(|name| !wanted.contains_key(*name)).count();
-        if removed > MAX_REMOVED_SERVERS {
+        if removed > MAX_REMOVED_SERVERS_UNTIL_RELOAD {
             return Err(io::Error::other(format!(
                 "the running HAProxy process still holds {removed} backends that were removed from the configuration"
             )));
         }
         let has_moved = |(name, known): (&(String, String), &HaproxyServer)| {
-            wanted.get(name).is_some_and(|server| server.ring_id != known.ring_id)
+            wanted.get(name).is_some_and(|server| server.hash_ring_id != known.hash_ring_id)
         };
         if self.all_servers.iter().any(has_moved) {
             return Err(io::Error::other(
@@ -245,14 +245,14 @@ impl RuntimeServers {
         let new: HaproxyServers = wanted
             .iter()
             .filter(|(name, _)| !self.all_servers.contains_key(*name))
-            .map(clone_entry)
+            .map(clone_server_entry)
             .collect();
         runtime_api::execute(socket, self.add_server_commands(socket, &new)?)?;
         // HAProxy adds servers in maintenance mode.
         self.all_servers
             .extend(new.into_iter().map(|(name, server)| (name, HaproxyServer { weight: None, ..server })));
-        self.update_existing(socket, wanted)?;
-        self.last_applied = wanted.clone();
+        self.update_existing_servers(socket, wanted)?;
+        self.last_applied_servers = wanted.clone();
         Ok(())
     }
 
@@ -262,7 +262,11 @@ impl RuntimeServers {
         for ((service, name), server) in new {
             // No quoting is needed: validation restricts names to letters, digits and -_.
             // (`cluster/src/state/validate.rs`), and the options contain no other user text.
-            let options = self.options.get(service).map(|options| options.join(" ")).unwrap_or_default();
+            let options = self
+                .server_options_by_service
+                .get(service)
+                .map(|options| options.join(" "))
+                .unwrap_or_default();
             if options.contains("proto h2") && runtime_api::query(socket, "show version")?.starts_with("2.") {
                 // With a server that is added at run time, HAProxy 2 would open a new connection
                 // for every request.
@@ -284,23 +288,27 @@ impl RuntimeServers {
     ///
     /// # Errors
     /// Fails if the process does not respond or rejects a command.
-    pub(super) fn update_existing(&mut self, socket: &Path, wanted: &HaproxyServers) -> io::Result<()> {
-        runtime_api::execute(socket, self.update_commands(wanted))
+    pub(super) fn update_existing_servers(
+        &mut self,
+        socket: &Path,
+        wanted: &HaproxyServers,
+    ) -> io::Result<()> {
+        runtime_api::execute(socket, self.server_update_commands(wanted))
     }
 
-    /// Like [`RuntimeServers::update_existing`], but leaves the servers that are not in `wanted`
+    /// Like [`RuntimeServers::update_existing_servers`], but leaves the servers that are not in `wanted`
     /// unchanged.
     ///
     /// # Errors
     /// Fails if the process does not respond or rejects a command.
-    pub(super) fn update_without_disabling(
+    pub(super) fn update_only_listed_servers(
         &mut self,
         socket: &Path,
         wanted: &HaproxyServers,
     ) -> io::Result<()> {
         let mut merged = self.all_servers.clone();
-        merged.extend(wanted.iter().map(clone_entry));
-        self.update_existing(socket, &merged)
+        merged.extend(wanted.iter().map(clone_server_entry));
+        self.update_existing_servers(socket, &merged)
     }
 
     /// Disables the backends that are no longer the active one of their service. A process that is
@@ -321,14 +329,14 @@ impl RuntimeServers {
                 server.weight = None;
             }
         }
-        self.update_existing(socket, &merged)
+        self.update_existing_servers(socket, &merged)
     }
 
-    /// Returns the commands for [`RuntimeServers::update_existing`]. Servers are enabled before
+    /// Returns the commands for [`RuntimeServers::update_existing_servers`]. Servers are enabled before
     /// others are disabled, so replacing the only backend of a service causes no outage. The
     /// scheduler `active_backup` needs the opposite order, so that two backends never take
     /// connections at once.
-    fn update_commands(&mut self, wanted: &HaproxyServers) -> Vec<String> {
+    fn server_update_commands(&mut self, wanted: &HaproxyServers) -> Vec<String> {
         let (mut first, mut then) = (Vec::new(), Vec::new());
         for (name, known) in &mut self.all_servers {
             let HaproxyServer { address: at, weight, .. } =
@@ -357,7 +365,9 @@ impl RuntimeServers {
     }
 }
 
-fn clone_entry((name, server): (&(String, String), &HaproxyServer)) -> ((String, String), HaproxyServer) {
+fn clone_server_entry(
+    (name, server): (&(String, String), &HaproxyServer),
+) -> ((String, String), HaproxyServer) {
     (name.clone(), *server)
 }
 
@@ -424,32 +434,35 @@ mod tests {
 
     #[test]
     fn new_server_is_enabled_before_the_old_is_disabled_except_with_active_backup() {
-        let server =
-            |last, weight| HaproxyServer { address: ([10, 0, 0, last], 80).into(), ring_id: None, weight };
+        let server = |last, weight| HaproxyServer {
+            address: ([10, 0, 0, last], 80).into(),
+            hash_ring_id: None,
+            weight,
+        };
         let named = |name: &str, server| (("a".to_owned(), name.to_owned()), server);
         let mut live = RuntimeServers {
             all_servers: HaproxyServers::from([
                 named("old", server(1, Some(1))),
                 named("young", server(2, None)),
             ]),
-            last_applied: Arc::default(),
-            options: BTreeMap::new(),
+            last_applied_servers: Arc::default(),
+            server_options_by_service: BTreeMap::new(),
             active_backup_services: BTreeSet::new(),
         };
         let wanted = HaproxyServers::from([named("young", server(3, Some(2)))]);
         let expected =
             ["young addr 10.0.0.3 port 80", "young weight 2", "young state ready", "old state maint"];
         assert_eq!(
-            live.update_commands(&wanted),
+            live.server_update_commands(&wanted),
             expected.map(|command| format!("set server service:a/{command}"))
         );
-        assert!(live.update_commands(&wanted).is_empty());
+        assert!(live.server_update_commands(&wanted).is_empty());
 
         live.active_backup_services.insert("a".to_owned());
         let wanted = HaproxyServers::from([named("old", server(1, Some(1)))]);
         let expected = ["young state maint", "old weight 1", "old state ready"];
         assert_eq!(
-            live.update_commands(&wanted),
+            live.server_update_commands(&wanted),
             expected.map(|command| format!("set server service:a/{command}"))
         );
     }
@@ -461,7 +474,7 @@ mod tests {
             let servers: Vec<_> = names.iter().map(|name| (*name, "")).collect();
             let servers =
                 servers_from_document(&document_with_backends("scheduler = \"source_ip\"", &servers));
-            names.iter().map(|name| servers[&("a".to_owned(), (*name).to_owned())].ring_id).collect()
+            names.iter().map(|name| servers[&("a".to_owned(), (*name).to_owned())].hash_ring_id).collect()
         };
         assert_eq!(locations(&["app-7"]), [Some(20_525)]);
         // These two names have the same hash.

@@ -16,7 +16,7 @@ const MAX_HOSTS_PER_LINE: usize = 100;
 
 /// A certificate that the proxy can present.
 #[derive(Clone, Copy, Debug)]
-pub struct OfferedCertificate<'a> {
+pub struct CandidateCertificate<'a> {
     /// The stored certificate.
     pub certificate: &'a Certificate,
     /// Whether the certificate has an RSA key. HAProxy keeps one certificate per key type, and
@@ -27,10 +27,10 @@ pub struct OfferedCertificate<'a> {
 }
 
 /// Whether a certificate is a real one rather than a placeholder, and whether it is unexpired.
-type Validity = (bool, bool);
+type CertificateValidityFlags = (bool, bool);
 /// The preference of a certificate; higher is better. Validity counts first, then the later expiry,
 /// then the alphabetically first name.
-type CertificateRank<'a> = (Validity, u64, Reverse<&'a str>);
+type CertificateRank<'a> = (CertificateValidityFlags, u64, Reverse<&'a str>);
 
 fn rank_certificate(of: &Certificate, now_ms: u64) -> CertificateRank<'_> {
     ((!of.stands_in, of.not_after_ms > now_ms), of.not_after_ms, Reverse(&of.name))
@@ -38,7 +38,7 @@ fn rank_certificate(of: &Certificate, now_ms: u64) -> CertificateRank<'_> {
 
 /// Returns the certificate list, and the time in Unix milliseconds until which it is correct. The
 /// first line is the default certificate.
-pub fn render_certificate_list(offered: &[OfferedCertificate<'_>], now_ms: u64) -> (String, u64) {
+pub fn render_certificate_list(offered: &[CandidateCertificate<'_>], now_ms: u64) -> (String, u64) {
     let mut best: BTreeMap<(&str, bool), CertificateRank<'_>> = BTreeMap::new();
     for one in offered {
         for host in &one.certificate.hosts {
@@ -47,7 +47,7 @@ pub fn render_certificate_list(offered: &[OfferedCertificate<'_>], now_ms: u64) 
             *place = (*place).max(rank_certificate(one.certificate, now_ms));
         }
     }
-    let is_presented = |one: &OfferedCertificate<'_>, host: &str| {
+    let is_presented = |one: &CandidateCertificate<'_>, host: &str| {
         let own = rank_certificate(one.certificate, now_ms);
         let wildcard = host.split_once('.').map(|(_, parent)| format!("*.{parent}"));
         [Some(host), wildcard.as_deref()].into_iter().flatten().all(|host| {
@@ -58,7 +58,7 @@ pub fn render_certificate_list(offered: &[OfferedCertificate<'_>], now_ms: u64) 
     };
     // Returns the hosts under a wildcard that have a better certificate with the other key type.
     // They must be excluded, because HAProxy prefers an ECDSA wildcard even to an exact RSA match.
-    let better_below = |one: &OfferedCertificate<'_>, host: &str| -> Vec<&str> {
+    let better_below = |one: &CandidateCertificate<'_>, host: &str| -> Vec<&str> {
         let own = rank_certificate(one.certificate, now_ms).0;
         let Some(parent) = host.strip_prefix("*.").filter(|_| own != (true, true)) else { return Vec::new() };
         let is_below =
@@ -68,7 +68,7 @@ pub fn render_certificate_list(offered: &[OfferedCertificate<'_>], now_ms: u64) 
         });
         better.map(|((single, _), _)| *single).collect()
     };
-    let mut lines: Vec<(Reverse<Validity>, String)> = Vec::new();
+    let mut lines: Vec<(Reverse<CertificateValidityFlags>, String)> = Vec::new();
     for one in offered {
         let all = &one.certificate.hosts;
         let order = Reverse(rank_certificate(one.certificate, now_ms).0);
@@ -107,7 +107,7 @@ pub fn render_certificate_list(offered: &[OfferedCertificate<'_>], now_ms: u64) 
 /// Returns the certificate list for a listener with per-host TLS `options`, which are keyed by host
 /// name or wildcard. The lines for these hosts precede the common list `listed`.
 pub fn render_list_with_options(
-    offered: &[OfferedCertificate<'_>],
+    offered: &[CandidateCertificate<'_>],
     listed: &str,
     options: &BTreeMap<String, String>,
     now_ms: u64,
@@ -144,12 +144,12 @@ pub fn covering_wildcard(host: &str) -> Option<String> {
 }
 
 /// Returns the certificates that are presented for `host`: the best one of each key type, unless
-/// the certificate of the other key type has a better [`Validity`].
+/// the certificate of the other key type has a better [`CertificateValidityFlags`].
 pub fn presented_certificates<'a>(
-    offered: &[OfferedCertificate<'a>],
+    offered: &[CandidateCertificate<'a>],
     host: &str,
     now_ms: u64,
-) -> impl Iterator<Item = OfferedCertificate<'a>> {
+) -> impl Iterator<Item = CandidateCertificate<'a>> {
     let parent = covering_wildcard(host);
     let best = |is_rsa: bool| {
         let is_good = |name: &String| name == host || Some(name) == parent.as_ref();
@@ -158,7 +158,7 @@ pub fn presented_certificates<'a>(
         covering.max_by_key(|one| rank_certificate(one.certificate, now_ms)).copied()
     };
     let kinds = [best(false), best(true)];
-    let valid = move |one: &OfferedCertificate<'_>| rank_certificate(one.certificate, now_ms).0;
+    let valid = move |one: &CandidateCertificate<'_>| rank_certificate(one.certificate, now_ms).0;
     let most = kinds.iter().flatten().map(valid).max();
     kinds.into_iter().flatten().filter(move |one| Some(valid(one)) == most)
 }
@@ -181,10 +181,10 @@ mod tests {
                 sealed: String::new(),
             })
             .collect();
-        let offered: Vec<OfferedCertificate<'_>> = certificates
+        let offered: Vec<CandidateCertificate<'_>> = certificates
             .iter()
             .zip(all)
-            .map(|(certificate, (name, is_rsa, ..))| OfferedCertificate {
+            .map(|(certificate, (name, is_rsa, ..))| CandidateCertificate {
                 certificate,
                 is_rsa: *is_rsa,
                 file: name,

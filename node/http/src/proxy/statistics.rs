@@ -19,12 +19,12 @@ use self::sessions::SessionFilter;
 use super::runtime_api::CliSession;
 use super::stick_table::PersistenceStore;
 
-/// A service name and a backend name. An empty backend name stands for [`PROXY_BACKEND_ID`].
+/// A service name and a backend name. An empty backend name stands for [`PROXY_PSEUDO_BACKEND_ID`].
 pub(super) type ServerKey = (String, String);
 
 /// The pseudo backend ID for responses that the proxy generated itself, and for requests in the
 /// queue of the service.
-pub const PROXY_BACKEND_ID: u32 = 0;
+pub const PROXY_PSEUDO_BACKEND_ID: u32 = 0;
 
 /// How long an old HAProxy process may remain unresponsive after its first timeout before it is
 /// killed.
@@ -49,10 +49,10 @@ pub struct BackendStatistics {
     pub responses_by_class: [u64; 5],
     /// Mean response time of the last 1024 requests, in ms.
     pub mean_response_ms: u64,
-    /// Attempts to connect to the backend, including retries. For [`PROXY_BACKEND_ID`], each client
+    /// Attempts to connect to the backend, including retries. For [`PROXY_PSEUDO_BACKEND_ID`], each client
     /// connection of the service counts once. This number is meaningful only in mode `tcp`.
     pub connect_attempts: u64,
-    /// The connection attempts that have failed. For [`PROXY_BACKEND_ID`], these are the client
+    /// The connection attempts that have failed. For [`PROXY_PSEUDO_BACKEND_ID`], these are the client
     /// connections that reached no backend, even after all retries.
     pub failed_connect_attempts: u64,
 }
@@ -62,7 +62,7 @@ pub struct BackendStatistics {
 pub struct BackendStatisticsEntry {
     /// The service ID.
     pub service_id: u32,
-    /// The backend ID, or [`PROXY_BACKEND_ID`].
+    /// The backend ID, or [`PROXY_PSEUDO_BACKEND_ID`].
     pub backend_id: u32,
     /// The statistics of the backend.
     pub statistics: BackendStatistics,
@@ -72,21 +72,21 @@ pub struct BackendStatisticsEntry {
 #[derive(Debug, Default)]
 pub struct ProxyStatistics {
     /// This lock is never held during I/O.
-    registry: Mutex<ProcessRegistry>,
+    process_registry: Mutex<ProcessRegistry>,
     /// Old HAProxy processes that still have connections. This lock is held while they are polled,
     /// and must be taken before `registry`.
     replaced_processes: Mutex<Vec<ReplacedProcess>>,
-    persistence: Arc<PersistenceStore>,
+    stick_table_store: Arc<PersistenceStore>,
 }
 
 #[derive(Debug, Default)]
 struct ProcessRegistry {
     /// The runtime API socket of the newest HAProxy process.
-    newest_socket: Option<PathBuf>,
+    newest_runtime_api_socket: Option<PathBuf>,
     /// The number of times that the newest HAProxy process has been replaced.
-    replacement_count: u64,
+    process_replacement_count: u64,
     /// The Raft log index of the state from which the newest HAProxy process has its backends.
-    applied_index: u64,
+    applied_raft_index: u64,
     /// The totals of all processes that have exited, for backends that still exist.
     exited_process_totals: BTreeMap<ServerKey, BackendStatistics>,
 }
@@ -94,7 +94,7 @@ struct ProcessRegistry {
 #[derive(Debug)]
 struct ReplacedProcess {
     pid: u32,
-    session: CliSession,
+    runtime_api_session: CliSession,
     /// The statistics from the last poll.
     last_statistics: Vec<(ServerKey, BackendStatistics)>,
     /// The filters that select the client sessions which this process still has to close.
@@ -109,9 +109,9 @@ impl ReplacedProcess {
         self.close_pending_sessions()?;
         let jobs = |line: &str| line.strip_prefix("Jobs: ")?.trim().parse::<u32>().ok();
         // HAProxy counts this runtime API session as one job.
-        let is_busy = self.session.query("show info")?.lines().find_map(jobs) > Some(1);
+        let is_busy = self.runtime_api_session.query("show info")?.lines().find_map(jobs) > Some(1);
         if !is_busy {
-            self.last_statistics = query_statistics(&mut self.session)?;
+            self.last_statistics = query_statistics(&mut self.runtime_api_session)?;
         }
         Ok(is_busy)
     }
@@ -129,35 +129,40 @@ impl ProxyStatistics {
         newest: Option<&Path>,
         previous_pid: Option<u32>,
     ) -> io::Result<()> {
-        let socket = lock(&self.registry).newest_socket.clone();
+        let socket = lock(&self.process_registry).newest_runtime_api_socket.clone();
         let open = |(socket, pid): (PathBuf, u32)| -> io::Result<ReplacedProcess> {
             let mut session = CliSession::open(&socket)?;
             let last = query_statistics(&mut session).unwrap_or_default();
-            Ok(ReplacedProcess { pid, session, last_statistics: last, sessions_to_close: Vec::new() })
+            Ok(ReplacedProcess {
+                pid,
+                runtime_api_session: session,
+                last_statistics: last,
+                sessions_to_close: Vec::new(),
+            })
         };
         let previous = socket.zip(previous_pid).map(open).transpose();
         let mut old = lock(&self.replaced_processes);
         let result = previous.map(|process| old.extend(process));
-        let mut known = lock(&self.registry);
-        known.newest_socket = newest.map(Path::to_owned);
-        known.replacement_count += 1;
+        let mut known = lock(&self.process_registry);
+        known.newest_runtime_api_socket = newest.map(Path::to_owned);
+        known.process_replacement_count += 1;
         result
     }
 
     /// Records that the newest HAProxy process has the backends of the state at Raft log index
     /// `index`.
-    pub(super) fn set_applied_index(&self, index: u64) {
-        lock(&self.registry).applied_index = index;
+    pub(super) fn set_applied_raft_index(&self, index: u64) {
+        lock(&self.process_registry).applied_raft_index = index;
     }
 
     /// Returns the Raft log index up to which HAProxy has applied the changes of backends.
-    pub fn applied_index(&self) -> u64 {
-        lock(&self.registry).applied_index
+    pub fn applied_raft_index(&self) -> u64 {
+        lock(&self.process_registry).applied_raft_index
     }
 
     /// Records that the newest HAProxy process has died.
     pub(super) fn unregister_newest_process(&self) {
-        lock(&self.registry).newest_socket = None;
+        lock(&self.process_registry).newest_runtime_api_socket = None;
     }
 
     /// Records that the replaced process `pid` has exited.
@@ -173,7 +178,7 @@ impl ProxyStatistics {
     ///
     /// Returns the ID and the last error of each process that can no longer be controlled at the
     /// time `now`. The caller must kill these processes.
-    pub(super) fn release_idle_processes(&self, now: Instant) -> Vec<(u32, io::Error)> {
+    pub(super) fn let_idle_old_processes_exit(&self, now: Instant) -> Vec<(u32, io::Error)> {
         let mut uncontrolled = Vec::new();
         lock(&self.replaced_processes).retain_mut(|process| {
             match process.poll() {
@@ -185,7 +190,7 @@ impl ProxyStatistics {
                     } else {
                         PROCESS_EXIT_TIMEOUT
                     };
-                    if process.session.failing_for(now) < limit {
+                    if process.runtime_api_session.failure_duration(now) < limit {
                         return true;
                     }
                     uncontrolled.push((process.pid, error));
@@ -201,20 +206,20 @@ impl ProxyStatistics {
     pub(super) fn query_replaced_processes(&self, command: &str) -> Vec<String> {
         lock(&self.replaced_processes)
             .iter_mut()
-            .filter_map(|process| process.session.query(command).ok())
+            .filter_map(|process| process.runtime_api_session.query(command).ok())
             .collect()
     }
 
     /// Returns the entries of source IP persistence, which outlive the processes.
-    pub fn persistence(&self) -> &Arc<PersistenceStore> {
-        &self.persistence
+    pub fn stick_table_store(&self) -> &Arc<PersistenceStore> {
+        &self.stick_table_store
     }
 
     /// Adds the final statistics of a process to the totals.
     fn add_final_statistics(&self, last: Vec<(ServerKey, BackendStatistics)>) {
-        let mut known = lock(&self.registry);
+        let mut known = lock(&self.process_registry);
         for (name, counts) in last {
-            add_totals(known.exited_process_totals.entry(name).or_default(), &counts);
+            add_backend_totals(known.exited_process_totals.entry(name).or_default(), &counts);
         }
     }
 
@@ -231,12 +236,14 @@ impl ProxyStatistics {
             "" => state.service_named(service).is_some(),
             _ => known.contains(&(service, server)),
         };
-        lock(&self.registry).exited_process_totals.retain(|(service, server), _| is_known(service, server));
+        lock(&self.process_registry)
+            .exited_process_totals
+            .retain(|(service, server), _| is_known(service, server));
         let proxied = state.services.iter().filter(|s| s.config.mode.is_proxied());
         let own: Vec<_> = proxied
             .map(|s| BackendStatisticsEntry {
                 service_id: s.id.0,
-                backend_id: PROXY_BACKEND_ID,
+                backend_id: PROXY_PSEUDO_BACKEND_ID,
                 statistics: all.remove(&(s.config.name.clone(), String::new())).unwrap_or_default(),
             })
             .collect();
@@ -251,8 +258,8 @@ impl ProxyStatistics {
     fn poll_all_processes(&self) -> BTreeMap<ServerKey, BackendStatistics> {
         loop {
             let (newest, replaced) = {
-                let known = lock(&self.registry);
-                (known.newest_socket.clone(), known.replacement_count)
+                let known = lock(&self.process_registry);
+                (known.newest_runtime_api_socket.clone(), known.process_replacement_count)
             };
             // No lock is held here, because a hung process would block all other callers.
             let new = newest.and_then(|socket| query_statistics(&mut CliSession::open(&socket).ok()?).ok());
@@ -260,8 +267,8 @@ impl ProxyStatistics {
             // exits meanwhile would be counted twice.
             let mut old = lock(&self.replaced_processes);
             poll_replaced_processes(&mut old);
-            let known = lock(&self.registry);
-            if known.replacement_count != replaced {
+            let known = lock(&self.process_registry);
+            if known.process_replacement_count != replaced {
                 // A reload happened meanwhile. Start again, or the process that was just replaced
                 // would be counted twice.
                 continue;
@@ -270,7 +277,7 @@ impl ProxyStatistics {
             let of_old = old.iter().flat_map(|process| process.last_statistics.iter().cloned());
             for (name, counts) in of_old.chain(new.unwrap_or_default()) {
                 let sum = all.entry(name).or_default();
-                add_totals(sum, &counts);
+                add_backend_totals(sum, &counts);
                 sum.active_requests += counts.active_requests;
                 sum.queued_requests += counts.queued_requests;
                 // The newest process comes last, so its value wins.
@@ -284,7 +291,7 @@ impl ProxyStatistics {
 /// Polls the statistics of the replaced processes. One that does not respond keeps its last values.
 fn poll_replaced_processes(old: &mut [ReplacedProcess]) {
     for process in old {
-        if let Ok(counts) = query_statistics(&mut process.session) {
+        if let Ok(counts) = query_statistics(&mut process.runtime_api_session) {
             process.last_statistics = counts;
         }
     }
@@ -308,7 +315,7 @@ pub fn to_backend_counters(of: &BackendStatisticsEntry) -> BackendCounters {
     }
 }
 
-fn add_totals(to: &mut BackendStatistics, of: &BackendStatistics) {
+fn add_backend_totals(to: &mut BackendStatistics, of: &BackendStatistics) {
     to.requests += of.requests;
     to.sent_bytes += of.sent_bytes;
     to.received_bytes += of.received_bytes;
@@ -443,7 +450,7 @@ mod tests {
             let counted = ProxyStatistics::default();
             lock(&counted.replaced_processes).push(ReplacedProcess {
                 pid: 7,
-                session: CliSession::new(stream),
+                runtime_api_session: CliSession::new(stream),
                 last_statistics: last,
                 sessions_to_close: Vec::new(),
             });
@@ -454,9 +461,9 @@ mod tests {
                     .map(|counts| (counts.active_requests, counts.requests))
             };
 
-            assert!(counted.release_idle_processes(Instant::now() + limit / 2).is_empty());
+            assert!(counted.let_idle_old_processes_exit(Instant::now() + limit / 2).is_empty());
             assert_eq!(counts(), Some((1, 5)));
-            let uncontrolled = counted.release_idle_processes(Instant::now() + limit);
+            let uncontrolled = counted.let_idle_old_processes_exit(Instant::now() + limit);
             assert!(matches!(uncontrolled[..], [(7, _)]), "{uncontrolled:?}");
             assert_eq!(counts(), Some((0, 5)));
         }
@@ -470,6 +477,6 @@ mod tests {
             BackendStatistics::default(),
         )]);
         assert_eq!(counted.poll_backends(&State::default()), []);
-        assert!(lock(&counted.registry).exited_process_totals.is_empty());
+        assert!(lock(&counted.process_registry).exited_process_totals.is_empty());
     }
 }

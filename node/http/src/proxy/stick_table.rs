@@ -35,7 +35,7 @@ pub struct SourcePersistence {
     /// The prefix lengths that identify an IPv4 client and an IPv6 client.
     pub client_prefix_lengths: (u32, u32),
     /// The map from clients to server names that a new HAProxy process starts with.
-    pub initial_client_map: String,
+    pub initial_client_to_server_map: String,
 }
 
 impl SourcePersistence {
@@ -48,7 +48,7 @@ impl SourcePersistence {
         Some(SourcePersistence {
             timeout_ms,
             client_prefix_lengths: prefix_lengths,
-            initial_client_map: String::new(),
+            initial_client_to_server_map: String::new(),
         })
     }
 }
@@ -71,7 +71,7 @@ pub(super) fn render_table(out: &mut String, pool: &Pool) {
 
 /// Writes the backend rules of a service with persistence. `rule_set` is `http-request` or
 /// `tcp-request content`.
-pub(super) fn render_rules(out: &mut String, pool: &Pool, rule_set: &str, locations: &PoolPaths) {
+pub(super) fn render_stick_rules(out: &mut String, pool: &Pool, rule_set: &str, locations: &PoolPaths) {
     let Some(SourcePersistence { client_prefix_lengths: (v4, v6), .. }) = &pool.persistence else { return };
     let (client, table) = (format!("src,ipmask({v4},{v6})"), quote(&table_name(&pool.name)));
     // A tracked stick table entry does not expire while its connection is open.

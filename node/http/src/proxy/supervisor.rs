@@ -1,6 +1,6 @@
 //! Keeps a HAProxy process running that matches the replicated state.
 //!
-//! A thread compares the state with the process every [`TICK`]. A change of hosts, paths or
+//! A thread compares the state with the process every [`LOOP_INTERVAL`]. A change of hosts, paths or
 //! certificates causes a reload: a new process starts, and both accept from the same sockets until
 //! the new one is ready. The old one then stops accepting and exits after its last connection. A
 //! change of backends is sent through the runtime API instead.
@@ -33,9 +33,9 @@ use tokio::sync::watch;
 use self::reload::StartingProxy;
 use self::session_closer::SessionCloser;
 use super::files::RejectedCertificates;
-use super::model::ProxyModel;
+use super::model::HaproxyConfigModel;
 use super::network::ProxyNetwork;
-use super::passthrough::InternalSocket;
+use super::passthrough::InterFrontendSocket;
 use super::process::HaproxyProcess;
 use super::runtime_certificates::{self, RuntimeCertificates};
 use super::servers::{self, HaproxyServers, RuntimeServers};
@@ -45,9 +45,9 @@ use super::upgrade_detection::HaproxyBinarySnapshot;
 use super::{launch, runtime_api};
 
 /// Interval of the supervisor loop. A dead process is detected within this time.
-const TICK: Duration = Duration::from_millis(50);
+const LOOP_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval of the supervisor loop while no service needs a proxy.
-const IDLE_TICK: Duration = Duration::from_millis(500);
+const IDLE_LOOP_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between checks that HAProxy still responds.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks whether an old HAProxy process still has connections.
@@ -55,7 +55,7 @@ const OLD_PROCESS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Delay before HAProxy is started again after a failed start.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// How long this node still counts as serving while its proxy restarts.
-const RESTART_GRACE: Duration = Duration::from_secs(1);
+const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Maximum number of old HAProxy processes that may keep their connections after reloads. Beyond
 /// it, the oldest is killed.
 const MAX_REPLACED_PROCESSES: usize = 16;
@@ -67,7 +67,7 @@ const CRASH_WARNING_PERIOD: Duration = Duration::from_secs(3600);
 /// Maximum number of crashes that are recorded.
 const MAX_RECORDED_CRASHES: usize = 1000;
 /// How long a shutdown waits for requests in progress.
-const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
+const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// A handle to the supervisor thread. Dropping it stops the proxy gracefully.
 pub struct ProxySupervisor {
@@ -104,8 +104,8 @@ struct SupervisorThread {
     /// The listening sockets, keyed by the proxy's internal address.
     client_sockets: BTreeMap<SocketAddr, OwnedFd>,
     /// The internal sockets of listeners with TLS passthrough, with the same keys.
-    internal_sockets: BTreeMap<SocketAddr, InternalSocket>,
-    desired: Option<DesiredState>,
+    sni_to_http_sockets: BTreeMap<SocketAddr, InterFrontendSocket>,
+    desired_state: Option<DesiredState>,
     running_proxy: Option<RunningProxy>,
     /// A HAProxy process that is starting in the background.
     starting_proxy: Option<StartingProxy>,
@@ -113,10 +113,10 @@ struct SupervisorThread {
     replaced_processes: Vec<HaproxyProcess>,
     /// The time of the latest check for old HAProxy processes that are idle and may exit.
     old_processes_checked_at: Instant,
-    start_count: u64,
-    retry_at: Option<Instant>,
+    haproxy_start_count: u64,
+    next_retry_at: Option<Instant>,
     /// The time since which HAProxy has been needed but has not been running.
-    down_since: Option<Instant>,
+    haproxy_down_since: Option<Instant>,
     status_reported_at: Option<Instant>,
     session_closer: SessionCloser,
     stick_tables: StickTableSync,
@@ -127,7 +127,7 @@ struct SupervisorThread {
 struct DesiredState {
     services: Vec<Arc<ServiceState>>,
     certificates: Vec<Arc<Certificate>>,
-    model: Arc<ProxyModel>,
+    config_model: Arc<HaproxyConfigModel>,
     servers: Arc<HaproxyServers>,
 }
 
@@ -136,13 +136,13 @@ struct RunningProxy {
     runtime_api_socket: PathBuf,
     /// The listeners, routes and pools that the HAProxy process was started with. `None` forces a
     /// reload.
-    model: Option<Arc<ProxyModel>>,
+    config_model: Option<Arc<HaproxyConfigModel>>,
     /// Whether services with `users` are suspended until the next process is ready.
     has_suspended_auth_services: bool,
     bind_addresses: Vec<SocketAddr>,
     certificates: RuntimeCertificates,
     servers: RuntimeServers,
-    pinged_at: Instant,
+    last_ping_at: Instant,
     binary_snapshot: HaproxyBinarySnapshot,
 }
 
@@ -164,7 +164,7 @@ impl ProxySupervisor {
         let (stop, stopped) = mpsc::sync_channel(1);
         let mut worker = SupervisorThread {
             node,
-            cluster_view_rx: cluster.view(),
+            cluster_view_rx: cluster.cluster_view_watch(),
             cluster,
             runtime: Handle::current(),
             network,
@@ -177,24 +177,24 @@ impl ProxySupervisor {
             unserved_certificates: unserved.clone(),
             rejected_certificates: RejectedCertificates::new(),
             client_sockets: BTreeMap::new(),
-            internal_sockets: BTreeMap::new(),
-            desired: None,
+            sni_to_http_sockets: BTreeMap::new(),
+            desired_state: None,
             running_proxy: None,
             starting_proxy: None,
             replaced_processes: Vec::new(),
             old_processes_checked_at: Instant::now(),
-            start_count: 0,
-            retry_at: None,
-            down_since: None,
+            haproxy_start_count: 0,
+            next_retry_at: None,
+            haproxy_down_since: None,
             status_reported_at: None,
             session_closer: SessionCloser::default(),
         };
         let run = move || {
-            let mut tick = IDLE_TICK;
+            let mut tick = IDLE_LOOP_INTERVAL;
             while stopped.recv_timeout(tick) == Err(RecvTimeoutError::Timeout) {
                 let state = worker.cluster_view_rx.borrow_and_update().state.clone();
                 worker.tick(&state);
-                tick = if worker.client_sockets.is_empty() { IDLE_TICK } else { TICK };
+                tick = if worker.client_sockets.is_empty() { IDLE_LOOP_INTERVAL } else { LOOP_INTERVAL };
             }
             worker.shut_down();
         };
@@ -254,21 +254,25 @@ impl SupervisorThread {
         self.reap_replaced_processes();
         self.check_running_process();
         self.update_desired_state(state);
-        let result = match self.desired.as_ref().is_some_and(|desired| !desired.model.listeners.is_empty()) {
+        let result = match self
+            .desired_state
+            .as_ref()
+            .is_some_and(|desired| !desired.config_model.listeners.is_empty())
+        {
             true => self.reconcile(state),
             false => {
                 self.client_sockets.clear();
-                self.internal_sockets.clear();
+                self.sni_to_http_sockets.clear();
                 self.starting_proxy = None;
                 self.replace_process(None);
-                self.down_since = None;
+                self.haproxy_down_since = None;
                 self.clear_error();
                 self.unserved_certificates.lock().unwrap_or_else(PoisonError::into_inner).clear();
                 Ok(())
             }
         };
         if let Err(error) = result {
-            self.retry_at = Some(Instant::now() + RETRY_DELAY);
+            self.next_retry_at = Some(Instant::now() + RETRY_DELAY);
             let mut shared_error = self.last_error.lock().unwrap_or_else(PoisonError::into_inner);
             if shared_error.as_ref() != Some(&error) {
                 tracing::warn!("{error}");
@@ -276,7 +280,7 @@ impl SupervisorThread {
             }
         }
         if self.running_proxy.is_none()
-            && self.down_since.is_some_and(|since| since.elapsed() >= RESTART_GRACE)
+            && self.haproxy_down_since.is_some_and(|since| since.elapsed() >= RESTART_GRACE_PERIOD)
         {
             // Closing the sockets resets the queued connections, so their clients reconnect.
             self.client_sockets.clear();
@@ -309,7 +313,7 @@ impl SupervisorThread {
     /// controlled.
     fn release_idle_old_processes(&mut self) {
         self.old_processes_checked_at = Instant::now();
-        for (pid, error) in self.statistics.release_idle_processes(self.old_processes_checked_at) {
+        for (pid, error) in self.statistics.let_idle_old_processes_exit(self.old_processes_checked_at) {
             if let Some(process) =
                 self.replaced_processes.iter_mut().find(|process| process.child.id() == pid)
             {
@@ -323,16 +327,16 @@ impl SupervisorThread {
         let Some(running) = &mut self.running_proxy else { return };
         let now = Instant::now();
         let ended = match running.process.child.try_wait() {
-            Ok(None) if now.duration_since(running.pinged_at) < PING_INTERVAL => return,
+            Ok(None) if now.duration_since(running.last_ping_at) < PING_INTERVAL => return,
             Ok(None) => {
-                running.pinged_at = now;
+                running.last_ping_at = now;
                 match runtime_api::ping(&running.runtime_api_socket) {
                     Ok(()) => {
-                        if running.model.is_some() && running.binary_snapshot.is_outdated() {
+                        if running.config_model.is_some() && running.binary_snapshot.is_outdated() {
                             tracing::info!(
                                 "HAProxy or one of its libraries was upgraded: reloading the proxy"
                             );
-                            running.model = None;
+                            running.config_model = None;
                             // The new version may accept certificates that the old one rejected.
                             self.rejected_certificates.clear();
                         }
@@ -357,16 +361,16 @@ impl SupervisorThread {
         let _ = std::fs::remove_file(&running.runtime_api_socket);
         self.running_proxy = None;
         self.statistics.unregister_newest_process();
-        self.down_since = Some(now);
+        self.haproxy_down_since = Some(now);
     }
 
     /// Updates the desired state, and schedules closing the sessions of backends that are no longer
     /// usable.
     fn update_desired_state(&mut self, state: &State) {
         let proxied = || state.services.iter().filter(|s| s.config.mode.is_proxied());
-        let same = self.desired.as_ref().is_some_and(|desired| {
-            same_pointers(desired.services.iter(), proxied())
-                && same_pointers(desired.certificates.iter(), state.certificates.iter())
+        let same = self.desired_state.as_ref().is_some_and(|desired| {
+            are_all_pointers_equal(desired.services.iter(), proxied())
+                && are_all_pointers_equal(desired.certificates.iter(), state.certificates.iter())
         });
         if same {
             return;
@@ -374,11 +378,11 @@ impl SupervisorThread {
         let new = DesiredState {
             services: proxied().cloned().collect(),
             certificates: state.certificates.clone(),
-            model: Arc::new(ProxyModel::from_state(state)),
+            config_model: Arc::new(HaproxyConfigModel::from_state(state)),
             servers: Arc::new(servers::servers_from_state(state)),
         };
         self.stick_tables.update_services(&new.services);
-        if let Some(before) = self.desired.replace(new) {
+        if let Some(before) = self.desired_state.replace(new) {
             self.session_closer.schedule_session_closes(before.services.iter().map(Arc::as_ref), state);
         }
     }
@@ -387,61 +391,69 @@ impl SupervisorThread {
     /// necessary.
     fn reconcile(&mut self, state: &State) -> Result<(), String> {
         if self.running_proxy.is_none() {
-            self.down_since.get_or_insert_with(Instant::now);
+            self.haproxy_down_since.get_or_insert_with(Instant::now);
         }
         // The data path forwards to this proxy only after its addresses exist.
         self.network.sync_with_state(state);
-        let Some(desired) = &self.desired else { return Ok(()) };
+        let Some(desired) = &self.desired_state else { return Ok(()) };
         let listeners: BTreeMap<(IpAddr, u16), &Arc<ServiceState>> =
             state.listeners.iter().map(|l| ((l.config.vip, l.config.port), l)).collect();
         let own = |at: &SocketAddr| {
             let found = listeners.get(&(at.ip(), at.port()))?;
-            let address = komainu_proto::http::proxy_address(self.node, found.group, at.is_ipv4());
+            let address = komainu_proto::http::internal_proxy_address(self.node, found.group, at.is_ipv4());
             Some(SocketAddr::new(address, found.backends.first()?.config.port))
         };
-        let binds: Option<Vec<SocketAddr>> = desired.model.listeners.keys().map(own).collect();
+        let binds: Option<Vec<SocketAddr>> = desired.config_model.listeners.keys().map(own).collect();
         // A balancer has no proxy address until it has joined the cluster.
         let Some(binds) = binds else { return Ok(()) };
         let wanted: BTreeSet<&SocketAddr> = binds.iter().collect();
         let mut result = Ok(());
-        for (at, listener) in binds.iter().zip(desired.model.listeners.values()) {
+        for (at, listener) in binds.iter().zip(desired.config_model.listeners.values()) {
             let opened = launch::open_listener_sockets(
                 *at,
                 listener.has_passthrough(),
                 &self.run_dir,
                 &mut self.client_sockets,
-                &mut self.internal_sockets,
+                &mut self.sni_to_http_sockets,
             );
             if let Err(error) = opened {
                 result = Err(format!("the proxy failed to listen on {at}: {error}"));
             }
         }
         self.client_sockets.retain(|at, _| wanted.contains(at));
-        self.internal_sockets.retain(|at, _| wanted.contains(at));
-        let certificates = if desired.model.terminates_tls() { desired.certificates.as_slice() } else { &[] };
+        self.sni_to_http_sockets.retain(|at, _| wanted.contains(at));
+        let certificates =
+            if desired.config_model.terminates_tls() { desired.certificates.as_slice() } else { &[] };
         let (answers, secret) =
             (runtime_certificates::challenge_responses(state), self.cluster_secret.as_ref());
         let up_to_date = self.running_proxy.as_mut().is_some_and(|running| {
-            let is_same =
-                |model: &Arc<ProxyModel>| Arc::ptr_eq(model, &desired.model) || **model == *desired.model;
-            let serves = running.model.as_ref().is_some_and(is_same);
+            let is_same = |model: &Arc<HaproxyConfigModel>| {
+                Arc::ptr_eq(model, &desired.config_model) || **model == *desired.config_model
+            };
+            let serves = running.config_model.as_ref().is_some_and(is_same);
             if serves {
                 // Keep the new pointer, so that the next tick needs no deep comparison.
-                running.model = Some(desired.model.clone());
+                running.config_model = Some(desired.config_model.clone());
             }
             serves
                 && running.bind_addresses == binds
-                && running.certificates.update(&running.runtime_api_socket, certificates, &answers, secret)
+                && running.certificates.update_without_reload(
+                    &running.runtime_api_socket,
+                    certificates,
+                    &answers,
+                    secret,
+                )
                 && running.update_servers(&desired.servers)
         });
         if up_to_date {
-            self.statistics.set_applied_index(state.index);
+            self.statistics.set_applied_raft_index(state.index);
             self.starting_proxy = None;
             self.clear_error();
-        } else if result.is_ok() && self.retry_at.is_none_or(|at| Instant::now() >= at) {
+        } else if result.is_ok() && self.next_retry_at.is_none_or(|at| Instant::now() >= at) {
             self.reload(&binds, &answers)?;
         }
-        let (Some(running), Some(desired), false) = (&mut self.running_proxy, &self.desired, up_to_date)
+        let (Some(running), Some(desired), false) =
+            (&mut self.running_proxy, &self.desired_state, up_to_date)
         else {
             return result;
         };
@@ -451,17 +463,17 @@ impl SupervisorThread {
             // Removed backends keep serving, because their replacements exist only in the new
             // process.
             Some(_) => {
-                running.servers.update_without_disabling(&running.runtime_api_socket, &desired.servers)
+                running.servers.update_only_listed_servers(&running.runtime_api_socket, &desired.servers)
             }
-            None => running.servers.update_existing(&running.runtime_api_socket, &desired.servers),
+            None => running.servers.update_existing_servers(&running.runtime_api_socket, &desired.servers),
         };
         if let Err(error) = updated {
-            running.model = None;
+            running.config_model = None;
             return Err(format!(
                 "failed to update the backends in the proxy, so it is being reloaded: {error}"
             ));
         }
-        self.statistics.set_applied_index(state.index);
+        self.statistics.set_applied_raft_index(state.index);
         result
     }
 
@@ -472,7 +484,7 @@ impl SupervisorThread {
     /// Makes `new` the running process. The previous one exits after its last connection.
     fn replace_process(&mut self, new: Option<RunningProxy>) {
         if new.is_some() {
-            self.start_count += 1;
+            self.haproxy_start_count += 1;
         }
         let old = std::mem::replace(&mut self.running_proxy, new);
         if old.is_none() && self.running_proxy.is_none() {
@@ -499,7 +511,8 @@ impl SupervisorThread {
     /// Reports to the cluster whether this node's proxy can accept clients.
     fn report_proxy_status(&mut self, state: &State) {
         let now = Instant::now();
-        let gap = self.down_since.is_some_and(|since| now.duration_since(since) < RESTART_GRACE);
+        let gap =
+            self.haproxy_down_since.is_some_and(|since| now.duration_since(since) < RESTART_GRACE_PERIOD);
         let is_listed = state.proxies.contains(&self.node);
         // A process whose services with `users` are suspended must not take clients away from
         // another node's fully working proxy.
@@ -508,7 +521,7 @@ impl SupervisorThread {
         };
         let serves = self.running_proxy.as_ref().is_some_and(is_usable) || gap && is_listed;
         let reported_recently =
-            self.status_reported_at.is_some_and(|at| now.duration_since(at) < RESTART_GRACE / 2);
+            self.status_reported_at.is_some_and(|at| now.duration_since(at) < RESTART_GRACE_PERIOD / 2);
         // A cluster without proxied services does not track the state of proxies.
         if is_listed == serves || reported_recently || state.listeners.is_empty() {
             return;
@@ -519,7 +532,7 @@ impl SupervisorThread {
         let cluster = self.cluster.clone();
         self.runtime.spawn(async move {
             // If the cluster does not accept the status, a later tick reports it again.
-            let _ = cluster.propose(change, komainu_cluster::state::CLUSTER_ACTOR).await;
+            let _ = cluster.propose(change, komainu_cluster::state::AUTOMATIC_CHANGE_AUTHOR).await;
         });
     }
 
@@ -527,7 +540,7 @@ impl SupervisorThread {
         self.starting_proxy = None;
         self.client_sockets.clear();
         self.replace_process(None);
-        let until = Instant::now() + SHUTDOWN_GRACE;
+        let until = Instant::now() + SHUTDOWN_GRACE_PERIOD;
         while !self.replaced_processes.is_empty() && Instant::now() < until {
             self.release_idle_old_processes();
             self.reap_replaced_processes();
@@ -545,7 +558,7 @@ impl RunningProxy {
             tracing::info!(
                 "reloading the proxy because a backend change cannot be applied at run time: {error}"
             );
-            self.model = None;
+            self.config_model = None;
         }
         result.is_ok()
     }
@@ -564,7 +577,7 @@ fn kill_unresponsive_process(process: &mut HaproxyProcess, error: &io::Error) {
 }
 
 /// Returns whether both iterators yield the same allocations, without comparing their contents.
-fn same_pointers<'a, T: 'a>(
+fn are_all_pointers_equal<'a, T: 'a>(
     a: impl Iterator<Item = &'a Arc<T>>,
     b: impl Iterator<Item = &'a Arc<T>>,
 ) -> bool {

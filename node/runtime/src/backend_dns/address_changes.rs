@@ -10,11 +10,11 @@ use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::Health;
 
 use super::lookup::DnsSource;
-use super::refresh::{BackendUpdate, DnsComparison, DnsNameStates, EndpointsInUse};
+use super::refresh::{BackendDnsDiff, BackendUpdate, DnsNameStates, EndpointsInUse};
 use super::{can_forward_to, choose_address};
 
 /// Returns each backend that has a DNS name, with its service and that name.
-fn named_backends(state: &State) -> Vec<(&ServiceState, &BackendState, &String)> {
+fn backends_with_dns_names(state: &State) -> Vec<(&ServiceState, &BackendState, &String)> {
     let mut named = Vec::new();
     for service in &state.services {
         let backends = service.configured_backends();
@@ -26,7 +26,7 @@ fn named_backends(state: &State) -> Vec<(&ServiceState, &BackendState, &String)>
 /// Adds the addresses of the backends with a DNS name to `in_use`. Their port is irrelevant, and is
 /// given as 0.
 pub(super) fn add_endpoints_in_use(state: &State, in_use: &mut EndpointsInUse) {
-    for (_, backend, name) in named_backends(state) {
+    for (_, backend, name) in backends_with_dns_names(state) {
         let endpoint = SocketAddr::new(backend.config.address, 0);
         in_use.entry(DnsSource::Host(name.clone(), 0)).or_default().insert(endpoint);
     }
@@ -34,13 +34,13 @@ pub(super) fn add_endpoints_in_use(state: &State, in_use: &mut EndpointsInUse) {
 
 /// Finds the backends whose DNS name no longer resolves to their address, and chooses new
 /// addresses.
-pub(super) fn find_moved_backends(
+pub(super) fn find_backends_with_stale_address(
     state: &State,
     names: &DnsNameStates,
     now: Instant,
-    findings: &mut DnsComparison,
+    findings: &mut BackendDnsDiff,
 ) {
-    let backends = named_backends(state);
+    let backends = backends_with_dns_names(state);
     // An address change applies to all services, so an address counts as down only if it is down in
     // all.
     let working = backends.iter().filter(|(service, backend, _)| service.health(backend) != Health::Down);
@@ -83,7 +83,7 @@ pub(super) fn find_moved_backends(
         };
         if moves.insert(key, to).is_none() {
             let change = Change::ServerMoved { dns_name: name.clone(), from, to };
-            findings.updates.push(BackendUpdate { change, unresolved_warning: unresolved("") });
+            findings.backend_updates.push(BackendUpdate { change, unresolved_warning: unresolved("") });
         }
     }
 }

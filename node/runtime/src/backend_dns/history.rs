@@ -15,14 +15,14 @@ use super::lookup::RecordsByEndpoint;
 const MISSED_LOOKUPS_BEFORE_REMOVAL: u32 = 3;
 /// The minimum time for which an address must be absent from DNS before it counts as removed. It
 /// gives new backends time to pass their first health checks before the old ones are drained.
-const MIN_ABSENCE_TIME: Duration = Duration::from_secs(9);
+const MIN_ABSENCE_BEFORE_REMOVAL: Duration = Duration::from_secs(9);
 /// The number of different DNS responses that must lack an address if the name returns a rotating
 /// subset of its addresses. With 3 of 10 addresses in each response, that happens by chance about
 /// once in a million times.
-const ROTATING_NAME_MIN_RESPONSES: u32 = 40;
+const ROUND_ROBIN_MISSES_UNTIL_REMOVAL: u32 = 40;
 /// If a DNS name returns a rotating subset of its addresses, an address counts as removed after
 /// being absent for this long, however few responses there were.
-const ROTATING_NAME_MAX_ABSENCE: Duration = Duration::from_secs(600);
+const ROUND_ROBIN_REMOVAL_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long to remember that an address disappeared from the DNS responses, or that the responses
 /// rotated.
 const HISTORY_RETENTION: Duration = Duration::from_secs(3600);
@@ -38,14 +38,14 @@ pub(super) struct DnsResponseHistory {
     endpoint_disappeared_at: BTreeMap<SocketAddr, Instant>,
     /// The times of the last two rotations, the older one first. In a rotation, one endpoint
     /// returns while another disappears.
-    last_rotation_times: [Option<Instant>; 2],
+    last_record_rotation_times: [Option<Instant>; 2],
     /// The endpoints that backends use but that were missing from the latest round of DNS lookups.
-    absences: BTreeMap<SocketAddr, MissingAddress>,
+    missing_endpoints: BTreeMap<SocketAddr, MissingAddress>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct MissingAddress {
-    since: Instant,
+    missing_since: Instant,
     missed_lookup_rounds: u32,
     /// The number of responses that differed from the response before them.
     changed_response_count: u32,
@@ -68,7 +68,7 @@ impl DnsResponseHistory {
                 .any(|at| self.endpoint_disappeared_at.contains_key(at));
             // A DNS name whose only address is switched back and forth does not count as rotating.
             if has_returned && current.len() > 1 && !self.latest_endpoints.is_subset(&current) {
-                self.last_rotation_times = [self.last_rotation_times[1], Some(now)];
+                self.last_record_rotation_times = [self.last_record_rotation_times[1], Some(now)];
             }
             let room = MAX_REMEMBERED_ADDRESSES.saturating_sub(self.endpoint_disappeared_at.len());
             self.endpoint_disappeared_at
@@ -78,28 +78,29 @@ impl DnsResponseHistory {
         }
         let absent = in_use.iter().filter(|at| responses.iter().all(|response| !response.contains_key(at)));
         let absences = absent.map(|at| {
-            let first = MissingAddress { since: now, missed_lookup_rounds: 0, changed_response_count: 0 };
-            let mut absence = self.absences.get(at).copied().unwrap_or(first);
+            let first =
+                MissingAddress { missing_since: now, missed_lookup_rounds: 0, changed_response_count: 0 };
+            let mut absence = self.missing_endpoints.get(at).copied().unwrap_or(first);
             absence.missed_lookup_rounds = absence.missed_lookup_rounds.saturating_add(1);
             absence.changed_response_count =
                 absence.changed_response_count.saturating_add(different_responses);
             (*at, absence)
         });
-        self.absences = absences.collect();
+        self.missing_endpoints = absences.collect();
     }
 
     /// Returns whether `endpoint` was missing from the latest round of DNS lookups but does not
     /// count as removed yet. A backend that `is_down` has no connections to lose, so it gets no
     /// extra time.
     pub(super) fn is_in_grace_period(&self, endpoint: SocketAddr, is_down: bool, now: Instant) -> bool {
-        let Some(absence) = self.absences.get(&endpoint) else { return false };
-        let absent_for = now.duration_since(absence.since);
+        let Some(absence) = self.missing_endpoints.get(&endpoint) else { return false };
+        let absent_for = now.duration_since(absence.missing_since);
         let is_rotating =
-            self.last_rotation_times[0].is_some_and(|at| now.duration_since(at) < HISTORY_RETENTION);
-        let may_be_chance = absence.changed_response_count < ROTATING_NAME_MIN_RESPONSES
-            && absent_for < ROTATING_NAME_MAX_ABSENCE;
+            self.last_record_rotation_times[0].is_some_and(|at| now.duration_since(at) < HISTORY_RETENTION);
+        let may_be_chance = absence.changed_response_count < ROUND_ROBIN_MISSES_UNTIL_REMOVAL
+            && absent_for < ROUND_ROBIN_REMOVAL_TIMEOUT;
         absence.missed_lookup_rounds < MISSED_LOOKUPS_BEFORE_REMOVAL
-            || absent_for < MIN_ABSENCE_TIME
+            || absent_for < MIN_ABSENCE_BEFORE_REMOVAL
             || (is_rotating && may_be_chance && !is_down)
     }
 }
@@ -110,7 +111,7 @@ mod tests {
 
     use super::*;
 
-    fn endpoint(host: u8) -> SocketAddr {
+    fn test_endpoint(host: u8) -> SocketAddr {
         SocketAddr::from(([192, 0, 2, host], 80))
     }
 
@@ -123,20 +124,20 @@ mod tests {
         }
 
         /// Runs rounds with the same response, and returns whether endpoint 1 is then gone.
-        fn is_gone_after(&mut self, rounds: usize, hosts: &[u8]) -> bool {
-            let record = |host: &u8| PoolRecord { endpoint: endpoint(*host), priority: 0, weight: 1 };
+        fn is_endpoint_gone_after_lookups(&mut self, rounds: usize, hosts: &[u8]) -> bool {
+            let record = |host: &u8| PoolRecord { endpoint: test_endpoint(*host), priority: 0, weight: 1 };
             let response: RecordsByEndpoint = hosts.iter().map(record).map(|r| (r.endpoint, r)).collect();
             for _ in 0..rounds {
                 self.1 += Duration::from_secs(5);
-                self.0.record(std::slice::from_ref(&response), &[endpoint(1)].into(), self.1);
+                self.0.record(std::slice::from_ref(&response), &[test_endpoint(1)].into(), self.1);
             }
-            !hosts.contains(&1) && !self.0.is_in_grace_period(endpoint(1), false, self.1)
+            !hosts.contains(&1) && !self.0.is_in_grace_period(test_endpoint(1), false, self.1)
         }
 
         fn with_rotating_records() -> SimulatedDnsName {
             let mut name = SimulatedDnsName::new();
             for hosts in [[1, 2], [2, 3], [1, 3], [1, 2]] {
-                name.is_gone_after(1, &hosts);
+                name.is_endpoint_gone_after_lookups(1, &hosts);
             }
             name
         }
@@ -146,27 +147,27 @@ mod tests {
     fn address_counts_as_removed_after_three_dns_lookup_rounds_without_it() {
         let mut name = SimulatedDnsName::new();
         for _ in 0..3 {
-            assert!(!name.is_gone_after(1, &[1, 2, 3]));
-            assert!(!name.is_gone_after(2, &[2, 3]));
-            assert!(name.is_gone_after(1, &[2, 3]));
+            assert!(!name.is_endpoint_gone_after_lookups(1, &[1, 2, 3]));
+            assert!(!name.is_endpoint_gone_after_lookups(2, &[2, 3]));
+            assert!(name.is_endpoint_gone_after_lookups(1, &[2, 3]));
         }
     }
 
     #[test]
     fn cached_partial_response_keeps_a_healthy_address_for_ten_minutes() {
         let mut name = SimulatedDnsName::with_rotating_records();
-        assert!(!name.is_gone_after(120, &[2, 3]));
+        assert!(!name.is_endpoint_gone_after_lookups(120, &[2, 3]));
         assert!(
-            !name.0.is_in_grace_period(endpoint(1), true, name.1),
+            !name.0.is_in_grace_period(test_endpoint(1), true, name.1),
             "a backend that is down gets no extra time"
         );
-        assert!(name.is_gone_after(1, &[2, 3]));
+        assert!(name.is_endpoint_gone_after_lookups(1, &[2, 3]));
     }
 
     #[test]
     fn address_counts_as_removed_when_many_different_dns_responses_lack_it() {
         let mut name = SimulatedDnsName::with_rotating_records();
-        let rounds = (0..100).position(|round| name.is_gone_after(1, &[2, 3 + round % 2]));
+        let rounds = (0..100).position(|round| name.is_endpoint_gone_after_lookups(1, &[2, 3 + round % 2]));
         assert_eq!(rounds, Some(39));
     }
 
@@ -174,8 +175,8 @@ mod tests {
     fn single_address_that_is_switched_back_and_forth_is_followed_promptly() {
         let mut name = SimulatedDnsName::new();
         for _ in 0..4 {
-            name.is_gone_after(1, &[1]);
-            assert!(name.is_gone_after(3, &[2]));
+            name.is_endpoint_gone_after_lookups(1, &[1]);
+            assert!(name.is_endpoint_gone_after_lookups(3, &[2]));
         }
     }
 }

@@ -19,7 +19,7 @@ const MAX_CONCURRENT_LOOKUPS: usize = 16;
 /// The maximum number of lookups of one DNS name in one refresh round.
 const MAX_LOOKUPS_PER_ROUND: usize = 16;
 /// The time budget for repeating the lookup of one DNS name in one refresh round.
-const MAX_SAMPLING_TIME: Duration = Duration::from_secs(2);
+const REPEATED_LOOKUP_TIME_BUDGET: Duration = Duration::from_secs(2);
 /// The number of equal responses in a row after which further lookups are pointless.
 const MAX_IDENTICAL_RESPONSES: usize = 4;
 /// The maximum number of records that are taken from one DNS response.
@@ -30,7 +30,7 @@ pub(super) type LookupResults = BTreeMap<String, Result<BTreeSet<IpAddr>, String
 /// The records of one DNS response, by endpoint.
 pub(super) type RecordsByEndpoint = BTreeMap<SocketAddr, PoolRecord>;
 /// The last known addresses of the targets of an SRV name.
-pub(super) type TargetAddresses = BTreeMap<String, BTreeSet<IpAddr>>;
+pub(super) type SrvTargetAddresses = BTreeMap<String, BTreeSet<IpAddr>>;
 
 /// A DNS name that the balancers resolve periodically.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,7 +45,7 @@ pub(super) enum DnsSource {
 #[derive(Debug, Default)]
 pub(super) struct SampledResponses {
     pub(super) responses: Vec<RecordsByEndpoint>,
-    pub(super) targets: TargetAddresses,
+    pub(super) srv_target_addresses: SrvTargetAddresses,
 }
 
 /// Runs `jobs`, at most [`MAX_CONCURRENT_LOOKUPS`] at a time, and collects their results by key.
@@ -102,17 +102,19 @@ fn describe_timeout(timeout: Duration) -> String {
 pub(super) async fn sample_dns_responses(
     source: &DnsSource,
     in_use: &BTreeSet<SocketAddr>,
-    known_targets: &TargetAddresses,
+    known_targets: &SrvTargetAddresses,
 ) -> Result<SampledResponses, String> {
     let (started, mut samples, mut seen) = (Instant::now(), SampledResponses::default(), BTreeSet::new());
     loop {
         let records = match source {
             DnsSource::Host(name, port) => {
                 let addresses = look_up_host(name).await?;
-                to_records(addresses.into_iter().map(|address| (SocketAddr::new(address, *port), 0, 1)))
+                collect_records_by_endpoint(
+                    addresses.into_iter().map(|address| (SocketAddr::new(address, *port), 0, 1)),
+                )
             }
             DnsSource::Srv(name) => {
-                let lookup = look_up_srv(name, known_targets, &mut samples.targets);
+                let lookup = look_up_srv(name, known_targets, &mut samples.srv_target_addresses);
                 tokio::time::timeout(SRV_TIMEOUT, lookup)
                     .await
                     .map_err(|_| describe_timeout(SRV_TIMEOUT))??
@@ -125,7 +127,7 @@ pub(super) async fn sample_dns_responses(
         if (!has_news && in_use.is_subset(&seen))
             || repeats + 1 >= MAX_IDENTICAL_RESPONSES
             || samples.responses.len() >= MAX_LOOKUPS_PER_ROUND
-            || started.elapsed() >= MAX_SAMPLING_TIME
+            || started.elapsed() >= REPEATED_LOOKUP_TIME_BUDGET
         {
             return Ok(samples);
         }
@@ -134,7 +136,7 @@ pub(super) async fn sample_dns_responses(
 
 /// Builds a response from endpoints with their priority and weight. If an endpoint is listed twice,
 /// the lower priority value counts.
-fn to_records(found: impl Iterator<Item = (SocketAddr, u16, u16)>) -> RecordsByEndpoint {
+fn collect_records_by_endpoint(found: impl Iterator<Item = (SocketAddr, u16, u16)>) -> RecordsByEndpoint {
     let mut records = RecordsByEndpoint::new();
     for (endpoint, priority, weight) in found.take(MAX_RECORDS) {
         let record = PoolRecord { endpoint, priority, weight };
@@ -147,8 +149,8 @@ fn to_records(found: impl Iterator<Item = (SocketAddr, u16, u16)>) -> RecordsByE
 /// whose lookup fails keeps its addresses from `known_targets`.
 async fn look_up_srv(
     name: &str,
-    known_targets: &TargetAddresses,
-    targets: &mut TargetAddresses,
+    known_targets: &SrvTargetAddresses,
+    targets: &mut SrvTargetAddresses,
 ) -> Result<RecordsByEndpoint, String> {
     let response = srv::look_up_srv_records(name).await.map_err(|error| error.to_string())?;
     targets.extend(response.addresses);
@@ -174,5 +176,5 @@ async fn look_up_srv(
             targets.get(target).into_iter().flatten().take(MAX_RECORDS.saturating_sub(found.len()));
         found.extend(addresses.map(|address| (SocketAddr::new(*address, *port), *priority, *weight)));
     }
-    Ok(to_records(found.into_iter()))
+    Ok(collect_records_by_endpoint(found.into_iter()))
 }

@@ -2,12 +2,12 @@
 
 use std::time::Instant;
 
-use komainu_cluster::state::{Change, PoolName, PoolRecord, ServiceState, State, pool_limit};
+use komainu_cluster::state::{Change, PoolName, PoolRecord, ServiceState, State, max_dns_backends};
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{Health, Service};
 
 use super::lookup::{DnsSource, RecordsByEndpoint};
-use super::refresh::{BackendUpdate, DnsComparison, DnsNameState, DnsNameStates, EndpointsInUse};
+use super::refresh::{BackendDnsDiff, BackendUpdate, DnsNameState, DnsNameStates, EndpointsInUse};
 
 /// Returns each service that discovers backends through DNS, with its `backend_dns` both as text
 /// and parsed.
@@ -34,7 +34,7 @@ pub(super) fn find_changed_pools(
     state: &State,
     names: &DnsNameStates,
     now: Instant,
-    findings: &mut DnsComparison,
+    findings: &mut BackendDnsDiff,
 ) {
     for (service, name, source) in services_with_pools(state) {
         let Some(known) = names.get(&source) else { continue };
@@ -45,7 +45,7 @@ pub(super) fn find_changed_pools(
         };
         match desired_pool_records(state, service, name, known, now, findings) {
             Ok(records) if records == service.pool_records() => {}
-            Ok(records) => findings.updates.push(BackendUpdate {
+            Ok(records) => findings.backend_updates.push(BackendUpdate {
                 change: Change::PoolResolved { service: service.id, name: name.clone(), records },
                 unresolved_warning: unresolved(String::new()),
             }),
@@ -64,12 +64,12 @@ fn desired_pool_records(
     name: &str,
     known: &DnsNameState,
     now: Instant,
-    findings: &mut DnsComparison,
+    findings: &mut BackendDnsDiff,
 ) -> Result<Vec<PoolRecord>, String> {
     let mut records =
         records_in_usable_family(&service.config, known.latest_records.as_ref().map_err(String::clone)?)?;
     let found = records.len();
-    for backend in service.configured_backends().filter(|backend| !backend.is_withdrawn()) {
+    for backend in service.configured_backends().filter(|backend| !backend.is_withdrawn_from_dns()) {
         let is_down = service.health(backend) == Health::Down;
         let record = backend.discovery.map(|discovery| discovery.record);
         records
@@ -77,18 +77,18 @@ fn desired_pool_records(
     }
     let selection = state.select_pool_records(service, &records);
     let (service_name, name) = (service.config.name.clone(), name.to_owned());
-    if let Some((endpoint, reason)) = selection.rejected.first_key_value() {
+    if let Some((endpoint, reason)) = selection.rejected_endpoints.first_key_value() {
         let address = if endpoint.port() == 0 { endpoint.ip().to_string() } else { endpoint.to_string() };
-        if selection.rejected.len() >= found {
+        if selection.rejected_endpoints.len() >= found {
             return Err(format!("the DNS name has no usable address ({address}: {reason})"));
         }
         let (service, name, reason) = (service_name.clone(), name.clone(), reason.clone());
         findings.warnings.insert(Warning::BackendPoolAddressUnusable { service, name, address, reason });
     }
-    let limit = pool_limit(&service.config);
+    let limit = max_dns_backends(&service.config);
     // Backends that are about to be removed also count towards the pool limit, but only briefly. So
     // warn only if DNS itself returns too many records.
-    if selection.is_full && found > limit {
+    if selection.hit_backend_limit && found > limit {
         findings.warnings.insert(Warning::BackendPoolFull {
             service: service_name,
             name,

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use komainu_cluster::shell::{ClusterHandle, ClusterView};
-use komainu_cluster::state::{CLUSTER_ACTOR, Change, State};
+use komainu_cluster::state::{AUTOMATIC_CHANGE_AUTHOR, Change, State};
 use komainu_proto::cluster::node_answer::Answer;
 use komainu_proto::cluster::node_query::Query;
 use komainu_proto::cluster::{NodeAnswer, NodeQuery, NoticesQuery};
@@ -22,7 +22,7 @@ use tokio::sync::watch;
 
 use super::history::DnsResponseHistory;
 use super::lookup::{
-    DnsSource, RecordsByEndpoint, TargetAddresses, run_with_concurrency_limit, sample_dns_responses,
+    DnsSource, RecordsByEndpoint, SrvTargetAddresses, run_with_concurrency_limit, sample_dns_responses,
 };
 use super::{address_changes, pools};
 
@@ -38,7 +38,7 @@ pub(super) struct DnsNameState {
     /// All records from the latest round of DNS lookups, or the reason why a lookup failed.
     pub(super) latest_records: Result<RecordsByEndpoint, String>,
     pub(super) history: DnsResponseHistory,
-    targets: TargetAddresses,
+    srv_target_addresses: SrvTargetAddresses,
 }
 
 /// The lookup results for each DNS name that is in use.
@@ -55,8 +55,8 @@ pub(super) struct BackendUpdate {
 
 /// The outcome of comparing the backends with DNS.
 #[derive(Debug, Default)]
-pub(super) struct DnsComparison {
-    pub(super) updates: Vec<BackendUpdate>,
+pub(super) struct BackendDnsDiff {
+    pub(super) backend_updates: Vec<BackendUpdate>,
     /// The warnings are a set, because a service with two VIPs of one family produces each warning
     /// twice.
     pub(super) warnings: BTreeSet<Warning>,
@@ -75,7 +75,7 @@ impl BackendResolver {
     /// Periodically resolves the names in the active configuration. Returns when the cluster layer
     /// stops.
     pub async fn run(self: Arc<Self>, cluster: ClusterHandle) {
-        let mut views = cluster.view();
+        let mut views = cluster.cluster_view_watch();
         let mut names = DnsNameStates::new();
         loop {
             let state = views.borrow_and_update().state.clone();
@@ -84,10 +84,10 @@ impl BackendResolver {
             pools::add_endpoints_in_use(&state, &mut in_use);
             refresh_names(&mut names, in_use).await;
 
-            let (mut findings, now) = (DnsComparison::default(), Instant::now());
-            address_changes::find_moved_backends(&state, &names, now, &mut findings);
+            let (mut findings, now) = (BackendDnsDiff::default(), Instant::now());
+            address_changes::find_backends_with_stale_address(&state, &names, now, &mut findings);
             pools::find_changed_pools(&state, &names, now, &mut findings);
-            let DnsComparison { updates, mut warnings } = findings;
+            let BackendDnsDiff { backend_updates: updates, mut warnings } = findings;
             if !updates.is_empty() {
                 let view = views.borrow().clone();
                 warnings.extend(propose_updates(&cluster, &view, updates).await);
@@ -107,7 +107,7 @@ async fn refresh_names(names: &mut DnsNameStates, in_use: EndpointsInUse) {
     names.retain(|source, _| in_use.contains_key(source));
     let mut jobs = Vec::new();
     for (source, endpoints) in in_use {
-        let targets = names.get(&source).map(|name| name.targets.clone()).unwrap_or_default();
+        let targets = names.get(&source).map(|name| name.srv_target_addresses.clone()).unwrap_or_default();
         jobs.push(async move {
             let samples = sample_dns_responses(&source, &endpoints, &targets).await;
             (source, (samples, endpoints))
@@ -117,11 +117,11 @@ async fn refresh_names(names: &mut DnsNameStates, in_use: EndpointsInUse) {
         let name = names.entry(source).or_insert_with(|| DnsNameState {
             latest_records: Ok(RecordsByEndpoint::new()),
             history: DnsResponseHistory::default(),
-            targets: TargetAddresses::new(),
+            srv_target_addresses: SrvTargetAddresses::new(),
         });
         name.latest_records = samples.map(|samples| {
             name.history.record(&samples.responses, &endpoints, Instant::now());
-            name.targets = samples.targets;
+            name.srv_target_addresses = samples.srv_target_addresses;
             samples.responses.into_iter().flatten().collect()
         });
     }
@@ -141,7 +141,7 @@ async fn propose_updates(
     let mut earlier_balancers = Vec::new();
     for member in &view.members {
         if member.alive && member.node.role == Role::Balancer && member.node.id < view.node.id {
-            earlier_balancers.push(query_warnings(cluster, member.node.id).await.unwrap_or_default());
+            earlier_balancers.push(query_peer_warnings(cluster, member.node.id).await.unwrap_or_default());
         }
     }
     for BackendUpdate { change, unresolved_warning: when_unresolved } in updates {
@@ -149,7 +149,7 @@ async fn propose_updates(
         if !earlier_balancers.iter().all(|warnings| warnings.contains(&unresolved)) {
             continue;
         }
-        let result = cluster.propose(change.clone(), CLUSTER_ACTOR).await;
+        let result = cluster.propose(change.clone(), AUTOMATIC_CHANGE_AUTHOR).await;
         match (change, result) {
             (Change::ServerMoved { dns_name: name, from, to }, Ok(_)) => {
                 tracing::info!(name, %from, %to, "moved backends to the new address of their DNS name");
@@ -166,9 +166,9 @@ async fn propose_updates(
 }
 
 /// Returns the code and subject of each warning of another node, or `None` if it does not respond.
-async fn query_warnings(cluster: &ClusterHandle, node: NodeId) -> Option<BTreeSet<(String, String)>> {
+async fn query_peer_warnings(cluster: &ClusterHandle, node: NodeId) -> Option<BTreeSet<(String, String)>> {
     let request = NodeQuery { query: Some(Query::Notices(NoticesQuery {})) }.encode_to_vec().into();
-    let response = cluster.query(node, request).await.ok()?;
+    let response = cluster.query_node(node, request).await.ok()?;
     let Answer::Notices(answer) = NodeAnswer::decode(response).ok()?.answer? else { return None };
     let warnings = legacy::response_warnings(&answer.warnings, &answer.notices);
     Some(warnings.into_iter().map(|warning| (warning.code, warning.subject)).collect())

@@ -27,13 +27,13 @@ use komainu_system::data_path_state::DataPathState;
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use tokio::sync::watch;
 
-use self::shared::{FlowSyncShared, InstallerRequest};
+use self::shared::{FlowSyncShared, TableInstallerRequest};
 pub use self::shared::{FlowSyncTotals, flow_sync_address};
 
 /// How long the table installer waits for the standbys to acknowledge tracked flows that the new
 /// forwarding tables would hash to another backend. This allows for a few round trips, and bounds
 /// the delay that a dead or slow standby can cause.
-const FLUSH_WAIT: Duration = Duration::from_millis(50);
+const FLUSH_ACK_TIMEOUT: Duration = Duration::from_millis(50);
 /// How long a lease may be delayed while this node imports the flows that were waiting for the
 /// newly installed forwarding tables.
 const FLOW_IMPORT_TIMEOUT: Duration = Duration::from_millis(20);
@@ -43,8 +43,8 @@ const REQUEST_QUEUE_LEN: usize = 8;
 /// A handle to the connection synchronisation thread.
 #[derive(Debug)]
 pub struct FlowSync {
-    shared: Arc<FlowSyncShared>,
-    requests: SyncSender<InstallerRequest>,
+    shared_state: Arc<FlowSyncShared>,
+    request_tx: SyncSender<TableInstallerRequest>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -73,14 +73,14 @@ impl FlowSync {
         let wake = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;
         let shared = Arc::new(FlowSyncShared {
             wake_fd: wake,
-            stop: AtomicBool::new(false),
+            stop_requested: AtomicBool::new(false),
             peer_statuses: Mutex::default(),
             synced_standbys: Default::default(),
             synced_source_nodes: Default::default(),
             synced_groups: ArcSwap::default(),
             totals: FlowSyncTotals::default(),
         });
-        let (requests, requests_rx): (_, Receiver<InstallerRequest>) = sync_channel(REQUEST_QUEUE_LEN);
+        let (requests, requests_rx): (_, Receiver<TableInstallerRequest>) = sync_channel(REQUEST_QUEUE_LEN);
         let worker = thread::SyncWorker::new(
             id,
             socket,
@@ -92,62 +92,62 @@ impl FlowSync {
         );
         let thread =
             std::thread::Builder::new().name("komainu-flows".to_owned()).spawn(move || worker.run())?;
-        Ok(Some(FlowSync { shared, requests, thread: Mutex::new(Some(thread)) }))
+        Ok(Some(FlowSync { shared_state: shared, request_tx: requests, thread: Mutex::new(Some(thread)) }))
     }
 
     /// Returns the synchronisation status of each other balancer.
     pub fn peer_statuses(&self) -> Vec<PeerStatus> {
-        self.shared.peer_statuses.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.shared_state.peer_statuses.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Returns the nodes that have received all flows of the groups that this node owns, apart from
     /// updates in flight. Never blocks.
     pub fn synced_standbys(&self) -> Vec<NodeId> {
-        load_node_ids(&self.shared.synced_standbys)
+        load_node_ids(&self.shared_state.synced_standbys)
     }
 
     /// Returns the nodes that have sent this node all flows of the groups that they forward, apart
     /// from updates in flight. Never blocks.
-    pub fn synced_source_nodes(&self) -> Vec<NodeId> {
-        load_node_ids(&self.shared.synced_source_nodes)
+    pub fn nodes_fully_synced_from(&self) -> Vec<NodeId> {
+        load_node_ids(&self.shared_state.synced_source_nodes)
     }
 
     /// Returns the groups whose flows this node has received in full, each with its epoch. Never
     /// blocks.
     pub fn synced_groups(&self) -> Vec<GroupOwnership> {
-        self.shared.synced_groups.load().to_vec()
+        self.shared_state.synced_groups.load().to_vec()
     }
 
     /// Returns the traffic and import counters.
-    pub fn totals(&self) -> &FlowSyncTotals {
-        &self.shared.totals
+    pub fn total_counters(&self) -> &FlowSyncTotals {
+        &self.shared_state.totals
     }
 
     /// Blocks until every synchronised standby has acknowledged all flows reported so far, or for
-    /// at most [`FLUSH_WAIT`]. The table installer calls this before it changes the forwarding
+    /// at most [`FLUSH_ACK_TIMEOUT`]. The table installer calls this before it changes the forwarding
     /// tables.
     pub fn flush(&self) {
-        self.send_request(InstallerRequest::Flush, FLUSH_WAIT);
+        self.send_request(TableInstallerRequest::Flush, FLUSH_ACK_TIMEOUT);
     }
 
     /// Blocks until the flows that were waiting for the forwarding tables of Raft log index `index`
     /// have been imported, or for at most [`FLOW_IMPORT_TIMEOUT`].
     pub fn wait_for_imports(&self, index: u64) {
-        self.send_request(|reply| InstallerRequest::WaitForImports(index, reply), FLOW_IMPORT_TIMEOUT);
+        self.send_request(|reply| TableInstallerRequest::WaitForImports(index, reply), FLOW_IMPORT_TIMEOUT);
     }
 
-    fn send_request(&self, request: impl FnOnce(SyncSender<()>) -> InstallerRequest, limit: Duration) {
+    fn send_request(&self, request: impl FnOnce(SyncSender<()>) -> TableInstallerRequest, limit: Duration) {
         let (reply, replies) = sync_channel(1);
-        if self.requests.try_send(request(reply)).is_ok() {
-            let _ = self.shared.wake_fd.write(1);
+        if self.request_tx.try_send(request(reply)).is_ok() {
+            let _ = self.shared_state.wake_fd.write(1);
             let _ = replies.recv_timeout(limit);
         }
     }
 
     /// Stops the thread. Calling this again has no effect.
     pub fn stop(&self) {
-        self.shared.stop.store(true, Ordering::SeqCst);
-        let _ = self.shared.wake_fd.write(1);
+        self.shared_state.stop_requested.store(true, Ordering::SeqCst);
+        let _ = self.shared_state.wake_fd.write(1);
         let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(thread) = thread {
             // The join cannot fail, because a panic aborts the process.

@@ -13,7 +13,7 @@ use komainu_cluster::state::MAX_MEMBERS;
 use nix::sys::eventfd::EventFd;
 
 /// Connection synchronisation uses the cluster address, with this offset added to the port.
-pub const PORT_OFFSET: u16 = 1;
+pub const OFFSET_FROM_CLUSTER_PORT: u16 = 1;
 
 /// Connection synchronisation counters since the daemon started.
 #[derive(Debug, Default)]
@@ -41,7 +41,7 @@ pub struct FlowSyncTotals {
 #[derive(Debug)]
 pub(super) struct FlowSyncShared {
     pub(super) wake_fd: EventFd,
-    pub(super) stop: AtomicBool,
+    pub(super) stop_requested: AtomicBool,
     pub(super) peer_statuses: Mutex<Vec<PeerStatus>>,
     /// The IDs of the peers that have caught up, with 0 in unused elements. These are atomics
     /// because the heartbeat thread reads them and must never wait for a lock.
@@ -55,7 +55,7 @@ pub(super) struct FlowSyncShared {
 
 /// A request from the thread that installs forwarding tables. That thread waits for the reply.
 #[derive(Debug)]
-pub(super) enum InstallerRequest {
+pub(super) enum TableInstallerRequest {
     /// Asks for a reply once every synchronised standby has acknowledged all updates so far.
     Flush(SyncSender<()>),
     /// Asks for a reply once the flows that were waiting for the forwarding tables of this Raft log
@@ -66,7 +66,7 @@ pub(super) enum InstallerRequest {
 /// Returns the connection synchronisation address for a member's cluster address, or `None` if the
 /// cluster port is 0 or 65535.
 pub fn flow_sync_address(member: SocketAddr) -> Option<SocketAddr> {
-    let port = member.port().checked_add(PORT_OFFSET).filter(|_| member.port() != 0)?;
+    let port = member.port().checked_add(OFFSET_FROM_CLUSTER_PORT).filter(|_| member.port() != 0)?;
     Some(SocketAddr::new(member.ip(), port))
 }
 

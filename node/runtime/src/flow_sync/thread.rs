@@ -12,11 +12,12 @@ use std::time::Duration;
 use komainu_cluster::encryption::{MessageCipher, MessageKind, ReplayGuard};
 use komainu_cluster::flowsync::{
     AckReport, BATCH_DELAY, Change, DataDatagram, FlowExchange, FlowSyncKey, FlowSyncRecord, GroupOwnership,
-    ReceivedChanges, SnatBinding, SyncBarrier, SyncStep, URGENT_BATCH_DELAY, Urgency, data_aad, report_aad,
+    ReceivedChanges, SnatBinding, SyncBarrier, SyncStep, SyncUrgency, URGENT_BATCH_DELAY,
+    ack_report_associated_data, flow_datagram_associated_data,
 };
 use komainu_cluster::shell::ClusterView;
 use komainu_cluster::time::Instant;
-use komainu_packet::engine::{FlowBinding, FlowRecord, FlowUpdate};
+use komainu_packet::engine::{FlowRecord, FlowSnatBinding, FlowUpdate};
 use komainu_packet::lane::{FlowKey, FlowSynchronisation, MAX_FLOW_UPDATES_PER_BATCH, WakeCondition};
 use komainu_packet::time::BootTime;
 use komainu_proto::domain::{BackendId, GroupId, NodeId, Role, ServiceId};
@@ -25,13 +26,13 @@ use nix::poll::{PollFd, PollFlags, ppoll};
 use nix::sys::time::TimeSpec;
 use tokio::sync::watch;
 
-use super::shared::{FlowSyncShared, InstallerRequest, flow_sync_address};
+use super::shared::{FlowSyncShared, TableInstallerRequest, flow_sync_address};
 
 /// The size of the receive buffer, and therefore of the largest datagram.
 const MAX_DATAGRAM_LEN: usize = 2048;
 /// The maximum number of datagrams, flow table chunks or import steps that one iteration of the
 /// thread's loop handles. The limit keeps one kind of work from starving the others.
-const MAX_BATCH: usize = 64;
+const MAX_BATCH_SIZE: usize = 64;
 /// The maximum number of flow updates that one iteration of the thread's loop takes from the data
 /// path.
 const MAX_UPDATES_PER_ROUND: usize = 1 << 15;
@@ -39,21 +40,21 @@ const MAX_UPDATES_PER_ROUND: usize = 1 << 15;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) struct SyncWorker {
-    id: NodeId,
+    own_node_id: NodeId,
     socket: UdpSocket,
     encryptor: MessageCipher,
-    replay_guard: ReplayGuard,
+    replay_filter: ReplayGuard,
     data_path_state: Arc<DataPathState>,
-    view: watch::Receiver<Arc<ClusterView>>,
-    shared: Arc<FlowSyncShared>,
-    requests_rx: Receiver<InstallerRequest>,
-    exchange: FlowExchange,
+    cluster_view_rx: watch::Receiver<Arc<ClusterView>>,
+    shared_state: Arc<FlowSyncShared>,
+    requests_rx: Receiver<TableInstallerRequest>,
+    flow_exchange: FlowExchange,
     peer_addresses: BTreeMap<NodeId, SocketAddr>,
     /// The group of each service, by service ID.
     group_by_service: HashMap<u32, GroupId>,
     owned_groups: Vec<GroupOwnership>,
     pending_flushes: Vec<(SyncBarrier, SyncSender<()>)>,
-    updates: Vec<FlowUpdate>,
+    flow_updates: Vec<FlowUpdate>,
     /// The time of the latest flow update. The thread uses it, together with
     /// `last_urgent_update_at`, to batch updates instead of waking for each.
     last_update_at: Option<Instant>,
@@ -68,25 +69,25 @@ impl SyncWorker {
         state: Arc<DataPathState>,
         mut view: watch::Receiver<Arc<ClusterView>>,
         shared: Arc<FlowSyncShared>,
-        requests_rx: Receiver<InstallerRequest>,
+        requests_rx: Receiver<TableInstallerRequest>,
     ) -> SyncWorker {
-        let exchange = FlowExchange::new(id, sealer.session());
+        let exchange = FlowExchange::new(id, sealer.session_id());
         view.mark_changed();
         SyncWorker {
-            id,
+            own_node_id: id,
             socket,
             encryptor: sealer,
-            replay_guard: ReplayGuard::default(),
+            replay_filter: ReplayGuard::default(),
             data_path_state: state,
-            view,
-            shared,
+            cluster_view_rx: view,
+            shared_state: shared,
             requests_rx,
-            exchange,
+            flow_exchange: exchange,
             peer_addresses: BTreeMap::new(),
             group_by_service: HashMap::new(),
             owned_groups: Vec::new(),
             pending_flushes: Vec::new(),
-            updates: Vec::new(),
+            flow_updates: Vec::new(),
             last_update_at: None,
             last_urgent_update_at: None,
         }
@@ -97,28 +98,28 @@ impl SyncWorker {
         let state = Arc::clone(&self.data_path_state);
         let Some(lane) = state.data_path().flow_sync() else { return };
         let mut buffer = [0; MAX_DATAGRAM_LEN];
-        while !self.shared.stop.load(Ordering::SeqCst) {
-            let more = self.run_round(lane, &mut buffer);
+        while !self.shared_state.stop_requested.load(Ordering::SeqCst) {
+            let more = self.run_sync_iteration(lane, &mut buffer);
             self.sleep(lane, more);
         }
     }
 
     /// Runs one round of receiving, importing and sending. Returns whether more work is pending.
-    fn run_round(&mut self, lane: &dyn FlowSynchronisation, buffer: &mut [u8]) -> bool {
-        let now = now();
-        if self.view.has_changed().unwrap_or(false) {
+    fn run_sync_iteration(&mut self, lane: &dyn FlowSynchronisation, buffer: &mut [u8]) -> bool {
+        let now = boottime_now();
+        if self.cluster_view_rx.has_changed().unwrap_or(false) {
             self.apply_cluster_view(now);
         }
         self.update_owned_groups(now);
         let mut more = self.receive(buffer, now);
-        self.take_updates(lane, now);
-        self.exchange.set_installed_index(self.data_path_state.installed_log_index());
+        self.collect_local_flow_updates(lane, now);
+        self.flow_exchange.set_installed_tables_log_index(self.data_path_state.installed_raft_log_index());
         self.handle_requests(now);
         more |= self.dump_flows(lane);
         more |= self.apply_peer_updates(lane, now);
-        self.exchange.handle_timeout(now);
+        self.flow_exchange.handle_timeout(now);
         self.transmit(now);
-        let exchange = &self.exchange;
+        let exchange = &self.flow_exchange;
         self.pending_flushes.retain(|(moment, reply)| {
             let past = exchange.is_barrier_reached(moment);
             if past {
@@ -126,38 +127,56 @@ impl SyncWorker {
             }
             !past
         });
-        let peers = self.exchange.status(now);
-        store_node_ids(&self.shared.synced_standbys, peers.iter().filter(|p| p.caught_up).map(|p| p.node));
-        store_node_ids(&self.shared.synced_source_nodes, self.exchange.synced_sources());
-        *self.shared.peer_statuses.lock().unwrap_or_else(PoisonError::into_inner) = peers;
-        if !self.exchange.synced_groups().eq(self.shared.synced_groups.load().iter().copied()) {
-            self.shared.synced_groups.store(Arc::new(self.exchange.synced_groups().collect()));
+        let peers = self.flow_exchange.peer_statuses(now);
+        store_node_ids(
+            &self.shared_state.synced_standbys,
+            peers.iter().filter(|p| p.caught_up).map(|p| p.node),
+        );
+        store_node_ids(
+            &self.shared_state.synced_source_nodes,
+            self.flow_exchange.fully_synced_source_peers(),
+        );
+        *self.shared_state.peer_statuses.lock().unwrap_or_else(PoisonError::into_inner) = peers;
+        if !self.flow_exchange.groups_with_synced_flows().eq(self
+            .shared_state
+            .synced_groups
+            .load()
+            .iter()
+            .copied())
+        {
+            self.shared_state
+                .synced_groups
+                .store(Arc::new(self.flow_exchange.groups_with_synced_flows().collect()));
         }
         more
     }
 
     fn apply_cluster_view(&mut self, now: Instant) {
-        let view = self.view.borrow_and_update().clone();
-        let others =
-            view.state.members.iter().filter(|m| m.node.role == Role::Balancer && m.node.id != self.id);
+        let view = self.cluster_view_rx.borrow_and_update().clone();
+        let others = view
+            .state
+            .members
+            .iter()
+            .filter(|m| m.node.role == Role::Balancer && m.node.id != self.own_node_id);
         self.peer_addresses =
             others.filter_map(|m| Some((m.node.id, flow_sync_address(m.node.address)?))).collect();
-        self.exchange.set_peers(self.peer_addresses.keys().copied(), now);
+        self.flow_exchange.set_peers(self.peer_addresses.keys().copied(), now);
         self.group_by_service = view.state.forwarded_services().map(|s| (s.id.0, s.group)).collect();
         let active = view.state.groups.iter().filter(|g| g.config.all_active);
-        self.exchange.set_all_active_groups(active.map(|g| g.id));
+        self.flow_exchange.set_all_active_groups(active.map(|g| g.id));
     }
 
     /// Updates the list of groups for which this node holds a forwarding lease.
     fn update_owned_groups(&mut self, now: Instant) {
         let leases = self.data_path_state.leases();
         let mine = leases.iter().filter(|l| l.forward_until.0 > now.0);
-        self.owned_groups = mine.map(|l| GroupOwnership { group: l.group, epoch: l.epoch }).collect();
-        self.exchange.set_owned_groups(self.owned_groups.clone());
+        self.owned_groups =
+            mine.map(|l| GroupOwnership { group: l.group, ownership_epoch: l.ownership_epoch }).collect();
+        self.flow_exchange.set_owned_groups(self.owned_groups.clone());
     }
 
     fn receive(&mut self, buffer: &mut [u8], now: Instant) -> bool {
-        for _ in 0..MAX_BATCH {
+        for _ in 0..MAX_BATCH_SIZE {
             match self.socket.recv_from(buffer) {
                 Ok((len, _)) => self.handle_datagram(&buffer[..len], now),
                 Err(e) if e.kind() == std::io::ErrorKind::WouldBlock => return false,
@@ -169,20 +188,27 @@ impl SyncWorker {
     }
 
     fn handle_datagram(&mut self, sealed: &[u8], now: Instant) {
-        let totals = &self.shared.totals;
+        let totals = &self.shared_state.totals;
         let opened = self.encryptor.peek_kind(sealed).and_then(|kind| match kind {
-            MessageKind::Flows => {
-                self.encryptor.decrypt(kind, &data_aad(self.id, self.encryptor.session()), sealed)
-            }
-            _ => self.encryptor.decrypt(MessageKind::FlowReport, &report_aad(self.id), sealed),
+            MessageKind::Flows => self.encryptor.decrypt(
+                kind,
+                &flow_datagram_associated_data(self.own_node_id, self.encryptor.session_id()),
+                sealed,
+            ),
+            _ => self.encryptor.decrypt(
+                MessageKind::FlowReport,
+                &ack_report_associated_data(self.own_node_id),
+                sealed,
+            ),
         });
-        let opened = opened.and_then(|opened| self.replay_guard.accept(&opened).map(|()| opened));
+        let opened =
+            opened.and_then(|opened| self.replay_filter.accept_unless_replayed(&opened).map(|()| opened));
         let read = match opened {
             Err(_) => false,
             Ok(opened) if opened.kind == MessageKind::Flows => {
                 match DataDatagram::decode(&opened.plaintext) {
                     Ok(data) => {
-                        self.exchange.handle_data(opened.session, data, now);
+                        self.flow_exchange.handle_data_datagram(opened.sender_session_id, data, now);
                         true
                     }
                     Err(_) => false,
@@ -190,7 +216,12 @@ impl SyncWorker {
             }
             Ok(opened) => match AckReport::decode(&opened.plaintext) {
                 Ok(report) => {
-                    self.exchange.handle_report(opened.session, opened.counter, report, now);
+                    self.flow_exchange.handle_ack_report(
+                        opened.sender_session_id,
+                        opened.nonce_counter,
+                        report,
+                        now,
+                    );
                     true
                 }
                 Err(_) => false,
@@ -204,33 +235,34 @@ impl SyncWorker {
         }
     }
 
-    fn take_updates(&mut self, lane: &dyn FlowSynchronisation, now: Instant) {
+    fn collect_local_flow_updates(&mut self, lane: &dyn FlowSynchronisation, now: Instant) {
         // Read the overflow flag before taking the updates, so that a later loss is reported in the
         // next round.
         let lost = lane.updates().take_overflow_flag();
-        self.updates.clear();
-        lane.updates().take_updates(MAX_UPDATES_PER_ROUND, &mut self.updates);
+        self.flow_updates.clear();
+        lane.updates().take_updates(MAX_UPDATES_PER_ROUND, &mut self.flow_updates);
         // Read the forwarding tables' revision after taking the updates, so that no update comes
         // from newer tables than this revision.
-        self.exchange.set_table_index(self.data_path_state.data_path().installed_revision());
-        if !self.updates.is_empty() {
+        self.flow_exchange
+            .set_outgoing_tables_log_index(self.data_path_state.data_path().installed_plan_revision());
+        if !self.flow_updates.is_empty() {
             self.last_update_at = Some(now);
         }
-        for update in &self.updates {
+        for update in &self.flow_updates {
             let urgency = match update {
-                FlowUpdate::TrackedUrgent(_) => Urgency::Urgent,
+                FlowUpdate::TrackedUrgent(_) => SyncUrgency::Urgent,
                 FlowUpdate::Tracked(_) | FlowUpdate::Removed(_) | FlowUpdate::RemovedByBinding(_) => {
-                    Urgency::Normal
+                    SyncUrgency::Normal
                 }
             };
-            if urgency == Urgency::Urgent {
+            if urgency == SyncUrgency::Urgent {
                 self.last_urgent_update_at = Some(now);
             }
             let change = to_flow_change(update);
             let group = self.group_by_service.get(&update.service());
             // Send only the flows of groups that this node forwards.
             if group.is_some_and(|group| self.owned_groups.iter().any(|o| o.group == *group)) {
-                self.exchange.push_change(change, urgency);
+                self.flow_exchange.push_change(change, urgency);
             }
         }
         if lost {
@@ -238,18 +270,18 @@ impl SyncWorker {
                 "the connection synchronisation queue overflowed; resending all tracked connections \
              to the standbys"
             );
-            self.exchange.restart_full_sync();
+            self.flow_exchange.restart_full_sync();
         }
     }
 
     fn handle_requests(&mut self, now: Instant) {
         while let Ok(request) = self.requests_rx.try_recv() {
             match request {
-                InstallerRequest::Flush(reply) => {
-                    self.pending_flushes.push((self.exchange.create_barrier(), reply))
+                TableInstallerRequest::Flush(reply) => {
+                    self.pending_flushes.push((self.flow_exchange.create_barrier(), reply))
                 }
-                InstallerRequest::WaitForImports(index, reply) => {
-                    self.exchange.set_installed_index(index);
+                TableInstallerRequest::WaitForImports(index, reply) => {
+                    self.flow_exchange.set_installed_tables_log_index(index);
                     let state = Arc::clone(&self.data_path_state);
                     if let Some(lane) = state.data_path().flow_sync() {
                         while self.apply_peer_updates(lane, now) {}
@@ -263,38 +295,42 @@ impl SyncWorker {
     /// Reads the chunks of the flow table that a full synchronisation needs. Returns whether more
     /// chunks may be pending.
     fn dump_flows(&mut self, lane: &dyn FlowSynchronisation) -> bool {
-        for _ in 0..MAX_BATCH {
-            let Some(dump) = self.exchange.next_dump_request() else { return false };
+        for _ in 0..MAX_BATCH_SIZE {
+            let Some(dump) = self.flow_exchange.next_dump_request() else { return false };
             let groups: Arc<[u32]> = dump.groups.iter().map(|g| g.0).collect();
             // If the data path does not respond, try again after the next sleep.
-            let Some((records, next)) = lane.export_flows(groups, dump.start_slot) else { return false };
+            let Some((records, next)) = lane.export_flows(groups, dump.flow_table_start_slot) else {
+                return false;
+            };
             let changes = records.iter().map(|record| to_flow_change(&FlowUpdate::Tracked(*record)));
-            self.exchange.queue_dump_batch(&dump, changes, next);
+            self.flow_exchange.queue_dump_batch(&dump, changes, next);
         }
         true
     }
 
     /// Applies the updates that peers have sent. Returns whether more may be pending.
     fn apply_peer_updates(&mut self, lane: &dyn FlowSynchronisation, now: Instant) -> bool {
-        for _ in 0..MAX_BATCH {
+        for _ in 0..MAX_BATCH_SIZE {
             let owned = &self.owned_groups;
             // During a graceful handover this node keeps forwarding for a while. The new owner must
             // not overwrite its flows until then.
             let blocked = |theirs: &[GroupOwnership]| {
-                theirs.iter().any(|t| owned.iter().any(|o| o.group == t.group && o.epoch < t.epoch))
+                theirs.iter().any(|t| {
+                    owned.iter().any(|o| o.group == t.group && o.ownership_epoch < t.ownership_epoch)
+                })
             };
-            let Some(work) = self.exchange.poll_received_changes(blocked) else { return false };
+            let Some(work) = self.flow_exchange.poll_received_changes(blocked) else { return false };
             if !self.apply_received_changes(lane, &work) {
                 return false;
             }
-            self.exchange.mark_changes_applied(work.peer, now);
+            self.flow_exchange.mark_changes_applied(work.peer, now);
         }
         true
     }
 
     fn apply_received_changes(&self, lane: &dyn FlowSynchronisation, work: &ReceivedChanges) -> bool {
-        let totals = &self.shared.totals;
-        for step in &work.steps {
+        let totals = &self.shared_state.totals;
+        for step in &work.steps_to_apply {
             match step {
                 SyncStep::ApplyChanges(changes) => {
                     let stale = |change: &Change| {
@@ -304,7 +340,7 @@ impl SyncWorker {
                     for some in changes.chunks(MAX_FLOW_UPDATES_PER_BATCH) {
                         let some = some.iter().filter(|c| work.stale_groups.is_empty() || !stale(c));
                         let Some(adopted) =
-                            lane.import_flow_updates(some.map(to_flow_update).collect(), work.generation_tag)
+                            lane.import_flow_updates(some.map(to_flow_update).collect(), work.full_sync_tag)
                         else {
                             return false;
                         };
@@ -319,7 +355,7 @@ impl SyncWorker {
                     let groups: Arc<[u32]> = groups.iter().map(|g| g.0).collect();
                     let mut from = 0;
                     loop {
-                        match lane.remove_stale_flows(Arc::clone(&groups), work.generation_tag, from) {
+                        match lane.remove_stale_flows(Arc::clone(&groups), work.full_sync_tag, from) {
                             None => return false,
                             Some(None) => break,
                             Some(Some(next)) => from = next,
@@ -332,14 +368,14 @@ impl SyncWorker {
     }
 
     fn transmit(&mut self, now: Instant) {
-        while let Some(transmit) = self.exchange.poll_transmit(now) {
+        while let Some(transmit) = self.flow_exchange.poll_transmit(now) {
             let Some(address) = self.peer_addresses.get(&transmit.to) else { continue };
             let sealed =
                 self.encryptor.encrypt(transmit.kind, &transmit.associated_data, &transmit.plaintext);
             // If sending fails, the protocol retransmits the datagram.
             if self.socket.send_to(&sealed, address).is_ok() {
-                self.shared.totals.sent_datagrams.fetch_add(1, Ordering::Relaxed);
-                self.shared.totals.sent_bytes.fetch_add(sealed.len() as u64, Ordering::Relaxed);
+                self.shared_state.totals.sent_datagrams.fetch_add(1, Ordering::Relaxed);
+                self.shared_state.totals.sent_bytes.fetch_add(sealed.len() as u64, Ordering::Relaxed);
             }
         }
     }
@@ -348,9 +384,9 @@ impl SyncWorker {
         if more {
             return;
         }
-        let now = now();
+        let now = boottime_now();
         let mut wait = POLL_INTERVAL;
-        if let Some(deadline) = self.exchange.next_deadline() {
+        if let Some(deadline) = self.flow_exchange.next_deadline() {
             wait = wait.min(deadline.duration_since(now));
         }
         let left = |since: Option<Instant>, gather| {
@@ -369,13 +405,13 @@ impl SyncWorker {
         wait = wait.min(until);
         let mut fds = [
             PollFd::new(self.socket.as_fd(), PollFlags::POLLIN),
-            PollFd::new(self.shared.wake_fd(), PollFlags::POLLIN),
+            PollFd::new(self.shared_state.wake_fd(), PollFlags::POLLIN),
             PollFd::new(lane.updates().fd(), PollFlags::POLLIN),
         ];
         // An interruption or a spurious wakeup is harmless, because the next round checks
         // everything.
         let _ = ppoll(&mut fds, Some(TimeSpec::from_duration(wait)), None);
-        let _ = self.shared.wake_fd.read();
+        let _ = self.shared_state.wake_fd.read();
         lane.updates().disarm_wakeup();
     }
 }
@@ -389,7 +425,7 @@ fn store_node_ids(cells: &[AtomicU64], nodes: impl Iterator<Item = NodeId>) {
 
 /// Returns the current time. The data path and the cluster layer both count nanoseconds of
 /// `CLOCK_BOOTTIME`.
-fn now() -> Instant {
+fn boottime_now() -> Instant {
     Instant(BootTime::now().0)
 }
 
@@ -400,15 +436,15 @@ fn to_flow_change(update: &FlowUpdate) -> Change {
         FlowUpdate::Tracked(r) | FlowUpdate::TrackedUrgent(r) => Change::Upsert(FlowSyncRecord {
             key: name(&r.key),
             backend: BackendId(r.backend),
-            snat: r.snat,
-            flow_state: r.state_bits,
+            snat: r.snat_endpoint,
+            flow_state: r.encoded_flow_state,
         }),
         FlowUpdate::Removed(n) => Change::Remove(name(n)),
         FlowUpdate::RemovedByBinding(b) => Change::RemoveByBinding(SnatBinding {
             service: ServiceId(b.service),
-            port: b.port,
+            port: b.service_port,
             backend: BackendId(b.backend),
-            snat: b.snat,
+            snat: b.snat_endpoint,
         }),
     }
 }
@@ -420,13 +456,18 @@ fn to_flow_update(change: &Change) -> FlowUpdate {
         Change::Upsert(r) => FlowUpdate::Tracked(FlowRecord {
             key: name(&r.key),
             backend: r.backend.0,
-            snat: r.snat,
-            state_bits: r.flow_state,
+            snat_endpoint: r.snat,
+            encoded_flow_state: r.flow_state,
         }),
         Change::Remove(n) => FlowUpdate::Removed(name(n)),
         Change::RemoveByBinding(b) => {
             let (service, backend) = (b.service.0, b.backend.0);
-            FlowUpdate::RemovedByBinding(FlowBinding { service, port: b.port, backend, snat: b.snat })
+            FlowUpdate::RemovedByBinding(FlowSnatBinding {
+                service,
+                service_port: b.port,
+                backend,
+                snat_endpoint: b.snat,
+            })
         }
     }
 }

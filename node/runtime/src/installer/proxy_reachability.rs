@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 use komainu_cluster::shell::ClusterHandle;
 use komainu_cluster::state::{ServiceState, State};
 use komainu_packet::lane::LinkInfo;
-use komainu_packet::plan::{BackendPlan, Plan};
+use komainu_packet::plan::{BackendPlan, ForwardingPlan};
 use komainu_packet::segment::SegmentProbe;
 use komainu_proto::domain::{Announce, NodeId, Role};
-use komainu_proto::http::proxy_address;
+use komainu_proto::http::internal_proxy_address;
 use komainu_view::node_names::node_name;
 
-use super::{DataPathAdapter, PlanInstaller};
+use super::{DataPathAdapter, ForwardingTableInstaller};
 
 /// The interval at which this node looks for newly started proxies, which it probes at once.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -41,16 +41,17 @@ pub(super) struct UnreachableProxies {
 
 impl UnreachableProxies {
     /// Removes the unreachable proxies from the Maglev tables of the listeners in `plan`.
-    pub(super) fn exclude_from(&self, plan: &mut Plan, state: &State) {
+    pub(super) fn remove_from_maglev_tables(&self, plan: &mut ForwardingPlan, state: &State) {
         let Some(own_node) = self.own_node else { return };
-        let listeners: BTreeMap<u32, &ServiceState> = routed_listeners(state).map(|l| (l.id.0, l)).collect();
+        let listeners: BTreeMap<u32, &ServiceState> =
+            listeners_of_routed_groups(state).map(|l| (l.id.0, l)).collect();
         for service in &mut plan.services {
             let Some(listener) = listeners.get(&service.id) else { continue };
             let address_of = |node: NodeId| listener_proxy_address(listener, node);
             let unreachable: Vec<IpAddr> = self.nodes.iter().map(|node| address_of(*node)).collect();
             let own = address_of(own_node);
             exclude_from_table(&mut service.backends, own, &unreachable, |b| &mut b.weight);
-            exclude_from_table(&mut service.backends, own, &unreachable, |b| &mut b.base_weight);
+            exclude_from_table(&mut service.backends, own, &unreachable, |b| &mut b.previous_maglev_weight);
         }
     }
 }
@@ -81,13 +82,13 @@ fn exclude_from_table(
 
 /// Returns the listeners of the groups that are announced as routes. The balancers of any other
 /// group share a network.
-fn routed_listeners(state: &State) -> impl Iterator<Item = &ServiceState> {
+fn listeners_of_routed_groups(state: &State) -> impl Iterator<Item = &ServiceState> {
     let listeners = state.listeners.iter().map(Arc::as_ref);
     listeners.filter(move |l| state.group(l.group).is_some_and(|g| g.config.announce == Announce::Route))
 }
 
 fn listener_proxy_address(listener: &ServiceState, node: NodeId) -> IpAddr {
-    proxy_address(node, listener.group, listener.config.vip.is_ipv4())
+    internal_proxy_address(node, listener.group, listener.config.vip.is_ipv4())
 }
 
 /// The number of consecutive probes that each proxy has missed.
@@ -110,7 +111,9 @@ impl ProbeHistory {
 /// Returns the addresses that reply on a link, or `None` if the link cannot be probed.
 fn probe_link(link: &LinkInfo, addresses: Vec<IpAddr>) -> Option<BTreeSet<IpAddr>> {
     let own = link.mac.filter(|_| link.up)?;
-    match SegmentProbe::open(&link.name).and_then(|probe| probe.resolve(own, addresses, PROBE_TIMEOUT)) {
+    match SegmentProbe::open(&link.name)
+        .and_then(|probe| probe.resolve_mac_addresses(own, addresses, PROBE_TIMEOUT))
+    {
         Ok(found) => Some(found.into_keys().collect()),
         Err(error) => {
             tracing::debug!(interface = link.name, %error, "failed to probe the other balancers' proxies");
@@ -121,15 +124,19 @@ fn probe_link(link: &LinkInfo, addresses: Vec<IpAddr>) -> Option<BTreeSet<IpAddr
 
 /// Probes the other balancers' proxies, and has a new forwarding plan installed whenever the result
 /// changes. Never returns, and is cancel-safe.
-pub async fn run(data_path: Arc<DataPathAdapter>, installer: Arc<PlanInstaller>, cluster: ClusterHandle) {
+pub async fn run_proxy_probe_loop(
+    data_path: Arc<DataPathAdapter>,
+    installer: Arc<ForwardingTableInstaller>,
+    cluster: ClusterHandle,
+) {
     let mut history = ProbeHistory::default();
     let mut last_probe: Option<(Instant, Vec<NodeId>)> = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let view = cluster.view().borrow().clone();
+        let view = cluster.cluster_view_watch().borrow().clone();
         let (state, me) = (&view.state, view.node.id);
         // One listener is enough, because all proxy addresses are on the same network.
-        let Some(listener) = routed_listeners(state).next() else { continue };
+        let Some(listener) = listeners_of_routed_groups(state).next() else { continue };
         let peers =
             view.members.iter().filter(|m| m.alive && m.node.role == Role::Balancer && m.node.id != me);
         let targets: Vec<(NodeId, IpAddr)> =
@@ -159,7 +166,7 @@ pub async fn run(data_path: Arc<DataPathAdapter>, installer: Arc<PlanInstaller>,
             let names: Vec<String> = nodes.iter().map(|node| node_name(&view, *node)).collect();
             tracing::info!(unreachable = ?names, "the set of proxies that this node can reach has changed");
             data_path.unreachable_proxies.store(Arc::new(UnreachableProxies { own_node: Some(me), nodes }));
-            let newest = cluster.view().borrow().state.clone();
+            let newest = cluster.cluster_view_watch().borrow().state.clone();
             installer.submit(newest);
         }
     }
@@ -169,36 +176,36 @@ pub async fn run(data_path: Arc<DataPathAdapter>, installer: Arc<PlanInstaller>,
 mod tests {
     use super::*;
 
-    fn address(node: u8) -> IpAddr {
+    fn test_proxy_address(node: u8) -> IpAddr {
         [240, 1, 0, node].into()
     }
 
     /// Returns the weights that node 1 gives the proxies of the nodes 1, 2 and 3.
-    fn local_weights(weights: [u32; 3], unreachable: &[u8], is_own_alive: bool) -> Vec<u32> {
+    fn proxy_weights_on_node_1(weights: [u32; 3], unreachable: &[u8], is_own_alive: bool) -> Vec<u32> {
         let proxy = |(node, weight): (u8, u32)| BackendPlan {
             id: node.into(),
             name: format!("lb{node}"),
-            address: address(node),
+            address: test_proxy_address(node),
             port: 1024,
             weight,
-            base_weight: weight,
+            previous_maglev_weight: weight,
             alive: node != 1 || is_own_alive,
-            removed: false,
+            is_removed_from_config: false,
         };
         let mut proxies: Vec<BackendPlan> = (1..=3).zip(weights).map(proxy).collect();
-        let unreachable: Vec<IpAddr> = unreachable.iter().copied().map(address).collect();
-        exclude_from_table(&mut proxies, address(1), &unreachable, |b| &mut b.weight);
+        let unreachable: Vec<IpAddr> = unreachable.iter().copied().map(test_proxy_address).collect();
+        exclude_from_table(&mut proxies, test_proxy_address(1), &unreachable, |b| &mut b.weight);
         proxies.iter().map(|proxy| proxy.weight).collect()
     }
 
     #[test]
     fn local_proxy_is_the_fallback_only_if_all_other_proxies_are_unreachable() {
-        assert_eq!(local_weights([1, 1, 1], &[], true), [1, 1, 1]);
-        assert_eq!(local_weights([1, 1, 1], &[2, 3], true), [1, 0, 0]);
-        assert_eq!(local_weights([0, 1, 1], &[2], true), [0, 0, 1]);
-        assert_eq!(local_weights([0, 1, 0], &[2], true), [1, 0, 0]);
-        assert_eq!(local_weights([0, 1, 0], &[2], false), [0, 0, 0]);
-        assert_eq!(local_weights([0, 0, 0], &[2], true), [0, 0, 0]);
+        assert_eq!(proxy_weights_on_node_1([1, 1, 1], &[], true), [1, 1, 1]);
+        assert_eq!(proxy_weights_on_node_1([1, 1, 1], &[2, 3], true), [1, 0, 0]);
+        assert_eq!(proxy_weights_on_node_1([0, 1, 1], &[2], true), [0, 0, 1]);
+        assert_eq!(proxy_weights_on_node_1([0, 1, 0], &[2], true), [1, 0, 0]);
+        assert_eq!(proxy_weights_on_node_1([0, 1, 0], &[2], false), [0, 0, 0]);
+        assert_eq!(proxy_weights_on_node_1([0, 0, 0], &[2], true), [0, 0, 0]);
     }
 
     #[test]

@@ -15,7 +15,7 @@ use super::*;
 
 #[derive(Default)]
 struct RecordingDataPath {
-    plan_revisions: Mutex<Vec<u64>>,
+    installed_revisions: Mutex<Vec<u64>>,
     leases: Mutex<Vec<(u32, Lease)>>,
     announced_groups: Mutex<Vec<u32>>,
     rejection_reason: Mutex<Option<String>>,
@@ -32,24 +32,24 @@ impl PacketDataPath for RecordingDataPath {
         "recorder".to_owned()
     }
 
-    fn install(&self, plan: Plan) -> Result<(), DataPathError> {
+    fn install_plan(&self, plan: ForwardingPlan) -> Result<(), DataPathError> {
         let _gate = self.install_lock.lock().unwrap();
         if let Some(reason) = self.rejection_reason.lock().unwrap().clone() {
             return Err(DataPathError::InvalidPlan { revision: plan.revision, reason });
         }
-        self.plan_revisions.lock().unwrap().push(plan.revision);
+        self.installed_revisions.lock().unwrap().push(plan.revision);
         Ok(())
     }
 
-    fn installed_revision(&self) -> u64 {
-        self.plan_revisions.lock().unwrap().last().copied().unwrap_or(0)
+    fn installed_plan_revision(&self) -> u64 {
+        self.installed_revisions.lock().unwrap().last().copied().unwrap_or(0)
     }
 
     fn set_lease(&self, group: u32, lease: Lease) {
         self.leases.lock().unwrap().push((group, lease));
     }
 
-    fn announce(&self, group: u32) {
+    fn announce_vips(&self, group: u32) {
         self.announced_groups.lock().unwrap().push(group);
     }
 
@@ -61,7 +61,7 @@ impl PacketDataPath for RecordingDataPath {
         Vec::new()
     }
 
-    fn trace(&self, _flow: &FlowKey) -> Option<FlowTrace> {
+    fn trace_backend_selection(&self, _flow: &FlowKey) -> Option<FlowTrace> {
         None
     }
 
@@ -75,9 +75,9 @@ impl PacketDataPath for RecordingDataPath {
 struct InstallerFixture {
     data_path: Arc<RecordingDataPath>,
     adapter: Arc<DataPathAdapter>,
-    installer: PlanInstaller,
-    statuses: mpsc::Receiver<InstallStatus>,
-    state: State,
+    installer: ForwardingTableInstaller,
+    install_status_rx: mpsc::Receiver<InstallStatus>,
+    cluster_state: State,
 }
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -88,8 +88,15 @@ impl InstallerFixture {
         let path = Arc::new(DataPathAdapter::new(lane.clone()));
         let (tx, statuses) = mpsc::channel();
         let installer =
-            PlanInstaller::start(path.clone(), || {}, move |s| tx.send(s.clone()).unwrap()).unwrap();
-        InstallerFixture { data_path: lane, adapter: path, installer, statuses, state: State::default() }
+            ForwardingTableInstaller::start(path.clone(), || {}, move |s| tx.send(s.clone()).unwrap())
+                .unwrap();
+        InstallerFixture {
+            data_path: lane,
+            adapter: path,
+            installer,
+            install_status_rx: statuses,
+            cluster_state: State::default(),
+        }
     }
 
     fn apply_groups(&mut self, names: &[&str]) -> u64 {
@@ -102,25 +109,25 @@ impl InstallerFixture {
         };
         let document = Document { groups: names.iter().enumerate().map(group).collect(), services: vec![] };
         let change = Change::Apply { document, if_revision: None, confirm_within_ms: None };
-        let index = self.state.index + 1;
-        self.state.apply(index, &Command::from_leader(0, change)).unwrap();
+        let index = self.cluster_state.index + 1;
+        self.cluster_state.apply(index, &Command::from_leader(0, change)).unwrap();
         index
     }
 
     fn submit(&self) {
-        self.installer.submit(Arc::new(self.state.clone()));
+        self.installer.submit(Arc::new(self.cluster_state.clone()));
     }
 
-    fn wait_for_index(&self, index: u64) {
+    fn wait_for_installed_raft_index(&self, index: u64) {
         let end = std::time::Instant::now() + TEST_TIMEOUT;
-        while self.adapter.installed_index() < index {
+        while self.adapter.installed_tables_log_index() < index {
             assert!(std::time::Instant::now() < end, "index {index} was not installed");
             std::thread::yield_now();
         }
     }
 
-    fn plan_revisions(&self) -> Vec<u64> {
-        self.data_path.plan_revisions.lock().unwrap().clone()
+    fn installed_revisions(&self) -> Vec<u64> {
+        self.data_path.installed_revisions.lock().unwrap().clone()
     }
 }
 
@@ -128,29 +135,29 @@ impl InstallerFixture {
 fn adapter_passes_leases_and_announcements_to_the_data_path() {
     let fixture = InstallerFixture::new();
     let lease = LeaseUpdate {
-        epoch: 7,
+        ownership_epoch: 7,
         answer_arp_until: Instant(10),
         forward_until: Instant(20),
         ..LeaseUpdate::default()
     };
     fixture.adapter.set_lease(GroupId(3), lease);
-    fixture.adapter.announce(GroupId(3));
-    let expected = Lease { epoch: 7, arp_reply_until: BootTime(10), forward_until: BootTime(20) };
+    fixture.adapter.announce_vips(GroupId(3));
+    let expected = Lease { ownership_epoch: 7, arp_reply_until: BootTime(10), forward_until: BootTime(20) };
     assert_eq!(*fixture.data_path.leases.lock().unwrap(), [(3, expected)]);
     assert_eq!(*fixture.data_path.announced_groups.lock().unwrap(), [3]);
-    assert_eq!(fixture.adapter.state().latest_forwarding_deadline(), BootTime(20));
+    assert_eq!(fixture.adapter.data_path_state().latest_forwarding_deadline(), BootTime(20));
     fixture.adapter.set_lease(GroupId(3), LeaseUpdate::default());
-    assert_eq!(fixture.adapter.state().latest_forwarding_deadline(), BootTime(0));
+    assert_eq!(fixture.adapter.data_path_state().latest_forwarding_deadline(), BootTime(0));
 }
 
 #[test]
 fn installed_index_advances_after_tables_are_installed() {
     let mut fixture = InstallerFixture::new();
-    assert_eq!(fixture.adapter.installed_index(), 0);
+    assert_eq!(fixture.adapter.installed_tables_log_index(), 0);
     let index = fixture.apply_groups(&["a"]);
     fixture.submit();
-    fixture.wait_for_index(index);
-    assert_eq!(fixture.plan_revisions(), [index]);
+    fixture.wait_for_installed_raft_index(index);
+    assert_eq!(fixture.installed_revisions(), [index]);
 }
 
 #[test]
@@ -158,11 +165,11 @@ fn entry_without_table_changes_only_advances_the_index() {
     let mut fixture = InstallerFixture::new();
     let index = fixture.apply_groups(&["a"]);
     fixture.submit();
-    fixture.wait_for_index(index);
-    fixture.state.advance_index(index + 5);
+    fixture.wait_for_installed_raft_index(index);
+    fixture.cluster_state.skip_empty_log_entry(index + 5);
     fixture.submit();
-    fixture.wait_for_index(index + 5);
-    assert_eq!(fixture.plan_revisions(), [index]);
+    fixture.wait_for_installed_raft_index(index + 5);
+    assert_eq!(fixture.installed_revisions(), [index]);
 }
 
 #[test]
@@ -178,11 +185,15 @@ fn only_the_newest_queued_state_is_installed() {
         fixture.apply_groups(names);
         fixture.submit();
     }
-    let last = fixture.state.index;
-    assert_eq!(fixture.adapter.installed_index(), 0, "the index advanced before the tables were installed");
+    let last = fixture.cluster_state.index;
+    assert_eq!(
+        fixture.adapter.installed_tables_log_index(),
+        0,
+        "the index advanced before the tables were installed"
+    );
     drop(busy);
-    fixture.wait_for_index(last);
-    let plans = fixture.plan_revisions();
+    fixture.wait_for_installed_raft_index(last);
+    let plans = fixture.installed_revisions();
     assert!(plans.len() <= 2 && plans.last() == Some(&last), "{plans:?}, last {last}");
 }
 
@@ -198,16 +209,16 @@ fn installation_is_delayed_unless_a_lease_needs_it() {
         assert_eq!(inbox.wait_for_next_state(None, 0, began + pause).unwrap().index, state.index);
         began.elapsed()
     };
-    assert!(next(&fixture.state, pause) >= pause);
+    assert!(next(&fixture.cluster_state, pause) >= pause);
     let address = ([192, 0, 2, 9], 7800).into();
     let node = NodeIdentity { id: NodeId(1), name: "lb1".to_owned(), role: Role::Balancer, address };
-    let group = fixture.state.groups[0].id;
+    let group = fixture.cluster_state.groups[0].id;
     let join = Change::MemberPut { member: Member { raft_id: 1, node, voter: true } };
     for change in [join, Change::Assign { group, node: NodeId(1), epoch: 1 }] {
-        let index = fixture.state.index + 1;
-        fixture.state.apply(index, &Command::from_leader(0, change)).unwrap();
+        let index = fixture.cluster_state.index + 1;
+        fixture.cluster_state.apply(index, &Command::from_leader(0, change)).unwrap();
     }
-    assert!(next(&fixture.state, TEST_TIMEOUT) < TEST_TIMEOUT);
+    assert!(next(&fixture.cluster_state, TEST_TIMEOUT) < TEST_TIMEOUT);
 }
 
 #[test]
@@ -215,45 +226,45 @@ fn rejected_plan_keeps_the_index_and_is_retried() {
     let mut fixture = InstallerFixture::new();
     let good = fixture.apply_groups(&["a"]);
     fixture.submit();
-    fixture.wait_for_index(good);
+    fixture.wait_for_installed_raft_index(good);
     *fixture.data_path.rejection_reason.lock().unwrap() = Some("no room".to_owned());
     let bad = fixture.apply_groups(&["a", "b"]);
     fixture.submit();
-    let status = fixture.statuses.recv_timeout(TEST_TIMEOUT).unwrap();
+    let status = fixture.install_status_rx.recv_timeout(TEST_TIMEOUT).unwrap();
     assert!(
         status.warnings()[0].to_string().contains("no room")
-            && status.rejected_plan.as_ref().unwrap().0 == bad,
+            && status.rejected_forwarding_plan.as_ref().unwrap().0 == bad,
         "{status:?}"
     );
     assert_eq!(fixture.installer.status(), status);
-    assert_eq!(fixture.adapter.installed_index(), good);
+    assert_eq!(fixture.adapter.installed_tables_log_index(), good);
     *fixture.data_path.rejection_reason.lock().unwrap() = None;
-    fixture.wait_for_index(bad);
-    assert_eq!(fixture.statuses.recv_timeout(TEST_TIMEOUT).unwrap(), InstallStatus::default());
-    assert_eq!(fixture.plan_revisions(), [good, bad]);
+    fixture.wait_for_installed_raft_index(bad);
+    assert_eq!(fixture.install_status_rx.recv_timeout(TEST_TIMEOUT).unwrap(), InstallStatus::default());
+    assert_eq!(fixture.installed_revisions(), [good, bad]);
 }
 
 #[test]
 fn installer_ignores_an_older_cluster_state() {
     let mut fixture = InstallerFixture::new();
     fixture.apply_groups(&["a"]);
-    let old = Arc::new(fixture.state.clone());
+    let old = Arc::new(fixture.cluster_state.clone());
     let index = fixture.apply_groups(&["b"]);
     fixture.submit();
-    fixture.wait_for_index(index);
+    fixture.wait_for_installed_raft_index(index);
     fixture.installer.submit(old);
     let index = fixture.apply_groups(&["c"]);
     fixture.submit();
-    fixture.wait_for_index(index);
-    assert_eq!(fixture.plan_revisions().len(), 2);
+    fixture.wait_for_installed_raft_index(index);
+    assert_eq!(fixture.installed_revisions().len(), 2);
 }
 
 #[test]
 fn leases_are_listed_with_their_group_and_epoch() {
     let path = DataPathAdapter::new(Arc::new(RecordingDataPath::default()));
-    assert_eq!(path.state().leases(), []);
+    assert_eq!(path.data_path_state().leases(), []);
     let lease = |epoch, until| LeaseUpdate {
-        epoch,
+        ownership_epoch: epoch,
         answer_arp_until: Instant(1),
         forward_until: Instant(until),
         ..LeaseUpdate::default()
@@ -263,8 +274,12 @@ fn leases_are_listed_with_their_group_and_epoch() {
     // These two groups share one element of the lease array.
     path.set_lease(GroupId(5), lease(9, 10));
     path.set_lease(GroupId(5 + MAX_GROUPS as u32), lease(4, 60));
-    let held: Vec<_> =
-        path.state().leases().iter().map(|l| (l.group.0, l.epoch, l.forward_until.0)).collect();
+    let held: Vec<_> = path
+        .data_path_state()
+        .leases()
+        .iter()
+        .map(|l| (l.group.0, l.ownership_epoch, l.forward_until.0))
+        .collect();
     assert_eq!(held, [(3, 2, 70), (5 + MAX_GROUPS as u32, 4, 60)]);
-    assert_eq!(path.state().latest_forwarding_deadline(), BootTime(70));
+    assert_eq!(path.data_path_state().latest_forwarding_deadline(), BootTime(70));
 }

@@ -19,14 +19,14 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Keeps the data path informed of the groups whose addresses are moving to another owner. Never
 /// returns.
-pub async fn run(path: Arc<DataPathAdapter>, cluster: ClusterHandle) {
+pub async fn track_outgoing_address_moves(path: Arc<DataPathAdapter>, cluster: ClusterHandle) {
     // For each group, the latest epoch in which the owner confirmed that the addresses had moved to
     // it.
     let mut arrived: BTreeMap<GroupId, u64> = BTreeMap::new();
     loop {
-        let view = cluster.view().borrow().clone();
-        let moving = moving_groups(&view, &path, &arrived);
-        path.set_moving_groups(moving.iter().map(|(group, ..)| *group).collect());
+        let view = cluster.cluster_view_watch().borrow().clone();
+        let moving = groups_moving_to_new_owner(&view, &path, &arrived);
+        path.set_groups_changing_owner(moving.iter().map(|(group, ..)| *group).collect());
         let mut owners: Vec<NodeId> = moving.iter().filter_map(|(_, _, owner)| *owner).collect();
         owners.sort_unstable();
         owners.dedup();
@@ -45,15 +45,15 @@ pub async fn run(path: Arc<DataPathAdapter>, cluster: ClusterHandle) {
 
 /// Returns the groups that this node owned earlier and whose traffic may still arrive here, each
 /// with its current epoch and owner.
-fn moving_groups(
+fn groups_moving_to_new_owner(
     view: &ClusterView,
     path: &DataPathAdapter,
     arrived: &BTreeMap<GroupId, u64>,
 ) -> Vec<(GroupId, u64, Option<NodeId>)> {
-    let past_leases = path.state().leases();
+    let past_leases = path.data_path_state().leases();
     let moved = view.state.groups.iter().filter(|g| g.owner != Some(view.node.id));
     moved
-        .filter(|g| past_leases.iter().any(|held| held.group == g.id && held.epoch < g.epoch))
+        .filter(|g| past_leases.iter().any(|held| held.group == g.id && held.ownership_epoch < g.epoch))
         .filter(|g| arrived.get(&g.id).is_none_or(|epoch| *epoch < g.epoch))
         .map(|g| (g.id, g.epoch, g.owner))
         .collect()
@@ -63,7 +63,7 @@ fn moving_groups(
 /// unreachable.
 pub async fn query_address_moves(cluster: &ClusterHandle, owner: NodeId) -> Option<Answer> {
     let request = NodeQuery { query: Some(Query::Moves(MovesQuery {})) }.encode_to_vec().into();
-    let answer = tokio::time::timeout(QUERY_TIMEOUT, cluster.query(owner, request)).await;
+    let answer = tokio::time::timeout(QUERY_TIMEOUT, cluster.query_node(owner, request)).await;
     NodeAnswer::decode(answer.ok()?.ok()?).ok()?.answer
 }
 

@@ -35,17 +35,17 @@ const SLOW_MOVE_THRESHOLD: Duration = Duration::from_secs(15);
 pub struct AddressMoveTracker {
     is_routed_network: bool,
     has_hook: bool,
-    moves: Mutex<Vec<AddressMoveProgress>>,
+    move_progress: Mutex<Vec<AddressMoveProgress>>,
 }
 
 impl AddressMoveTracker {
     /// Creates the tracker from the node file's settings.
     pub fn new(config: &NodeConfig) -> Self {
-        let routed = config.service_network.as_ref().is_some_and(|s| s.fabric == Fabric::Routed);
+        let routed = config.service_network.as_ref().is_some_and(|s| s.fabric_type == Fabric::Routed);
         AddressMoveTracker {
             is_routed_network: routed,
             has_hook: config.owner_hook.is_some(),
-            moves: Mutex::default(),
+            move_progress: Mutex::default(),
         }
     }
 
@@ -57,16 +57,16 @@ impl AddressMoveTracker {
 
     /// Returns the progress of the address moves for the groups that this node owns. It is empty
     /// without an owner hook.
-    pub fn moves(&self) -> Vec<AddressMoveProgress> {
+    pub fn move_progress(&self) -> Vec<AddressMoveProgress> {
         self.lock().clone()
     }
 
     /// Returns the progress of the address moves as the response to a former owner's query, or
     /// `None` without an owner hook.
-    pub fn moves_response(&self) -> Option<MovesAnswer> {
+    pub fn move_progress_response(&self) -> Option<MovesAnswer> {
         let as_sent = |p: &AddressMoveProgress| GroupMove {
             group: p.owned_group.group.0,
-            epoch: p.owned_group.epoch,
+            epoch: p.owned_group.ownership_epoch,
             here: p.is_confirmed,
         };
         self.has_hook.then(|| MovesAnswer { moves: self.lock().iter().map(as_sent).collect() })
@@ -75,23 +75,23 @@ impl AddressMoveTracker {
     /// Returns a warning for each owned group whose addresses are not confirmed to be on this node.
     pub fn warnings(&self, view: &ClusterView) -> Vec<Warning> {
         let me = node_name(view, view.node.id);
-        self.lock().iter().filter_map(|progress| move_warning(progress, &me)).collect()
+        self.lock().iter().filter_map(|progress| address_move_warning(progress, &me)).collect()
     }
 
-    fn set_moves(&self, moves: Vec<AddressMoveProgress>) {
+    fn set_move_progress(&self, moves: Vec<AddressMoveProgress>) {
         *self.lock() = moves;
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<AddressMoveProgress>> {
-        self.moves.lock().expect("a panic aborts the process, so the lock is never poisoned")
+        self.move_progress.lock().expect("a panic aborts the process, so the lock is never poisoned")
     }
 }
 
-fn move_warning(progress: &AddressMoveProgress, me: &str) -> Option<Warning> {
+fn address_move_warning(progress: &AddressMoveProgress, me: &str) -> Option<Warning> {
     let AddressMoveProgress {
         owned_group: owned,
         is_confirmed: here,
-        failures,
+        consecutive_hook_failures: failures,
         last_error: reason,
         owner_since: since,
         ..
@@ -119,12 +119,19 @@ mod tests {
 
     #[test]
     fn warning_lasts_until_the_owner_hook_confirms_the_address_move() {
-        let owned =
-            OwnedGroup { group: GroupId(1), epoch: 3, name: "web".to_owned(), vips: vec![], snat: vec![] };
+        let owned = OwnedGroup {
+            group: GroupId(1),
+            ownership_epoch: 3,
+            name: "web".to_owned(),
+            vips: vec![],
+            snat_addresses: vec![],
+        };
         let mut schedule = OwnerHookSchedule::new(Duration::from_secs(30));
         let now = Instant::now();
         schedule.set_owned_groups(vec![owned.clone()], now);
-        let warning = |schedule: &OwnerHookSchedule| schedule.progress().find_map(|p| move_warning(p, "lb1"));
+        let warning = |schedule: &OwnerHookSchedule| {
+            schedule.address_move_progress().find_map(|p| address_move_warning(p, "lb1"))
+        };
         assert_eq!(warning(&schedule).unwrap().code(), "addresses_moving");
         schedule.start_due_runs(now);
         schedule.record_result(&owned, Err("/hook failed with status 3: HTTP 401".to_owned()), now);

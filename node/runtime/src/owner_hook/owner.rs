@@ -20,7 +20,7 @@ use super::schedule::{OwnedGroup, OwnerHookSchedule};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs the owner hook whenever it is due. Never returns.
-pub async fn run(hook: OwnerHook, delivery: Arc<AddressMoveTracker>, cluster: ClusterHandle) {
+pub async fn run_owner_hook_loop(hook: OwnerHook, delivery: Arc<AddressMoveTracker>, cluster: ClusterHandle) {
     let mut schedule = OwnerHookSchedule::new(hook.interval);
     let mut runs = JoinSet::new();
     let mut running: BTreeMap<GroupId, (OwnedGroup, AbortHandle)> = BTreeMap::new();
@@ -28,7 +28,7 @@ pub async fn run(hook: OwnerHook, delivery: Arc<AddressMoveTracker>, cluster: Cl
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            _ = ticks.tick() => schedule.set_owned_groups(owned_groups(&cluster.current_view()), Instant::now()),
+            _ = ticks.tick() => schedule.set_owned_groups(owned_groups(&cluster.current_cluster_view()), Instant::now()),
             // An aborted run of the hook has no result.
             Some(ended) = runs.join_next() => if let Ok((owned, result)) = ended {
                 log_result(&owned, &result);
@@ -36,7 +36,7 @@ pub async fn run(hook: OwnerHook, delivery: Arc<AddressMoveTracker>, cluster: Cl
             }
         }
         running.retain(|_, (owned, run)| {
-            let wanted = schedule.is_run_current(owned) && !run.is_finished();
+            let wanted = schedule.is_hook_run_still_valid(owned) && !run.is_finished();
             if !wanted {
                 run.abort();
             }
@@ -50,12 +50,12 @@ pub async fn run(hook: OwnerHook, delivery: Arc<AddressMoveTracker>, cluster: Cl
             });
             running.insert(owned.group, (owned, run));
         }
-        delivery.set_moves(schedule.progress().cloned().collect());
+        delivery.set_move_progress(schedule.address_move_progress().cloned().collect());
     }
 }
 
 fn log_result(owned: &OwnedGroup, result: &Result<(), String>) {
-    let (group, epoch) = (&owned.name, owned.epoch);
+    let (group, epoch) = (&owned.name, owned.ownership_epoch);
     match result {
         Ok(()) => {
             tracing::debug!(
@@ -74,7 +74,13 @@ fn owned_groups(view: &ClusterView) -> Vec<OwnedGroup> {
     let owned = held.filter_map(|lease| {
         let config = &view.state.group(lease.group)?.config;
         let (name, vips, snat) = (config.name.clone(), config.vips.clone(), config.snat.clone());
-        Some(OwnedGroup { group: lease.group, epoch: lease.epoch, name, vips, snat })
+        Some(OwnedGroup {
+            group: lease.group,
+            ownership_epoch: lease.ownership_epoch,
+            name,
+            vips,
+            snat_addresses: snat,
+        })
     });
     owned.collect()
 }
@@ -84,12 +90,13 @@ async fn run_hook_once(hook: &OwnerHook, owned: &OwnedGroup) -> Result<(), Strin
         let texts: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
         texts.join(" ")
     };
-    let (epoch, vips, snat) = (owned.epoch.to_string(), list(&owned.vips), list(&owned.snat));
+    let (epoch, vips, snat) =
+        (owned.ownership_epoch.to_string(), list(&owned.vips), list(&owned.snat_addresses));
     let env = [
         ("KOMAINU_GROUP", owned.name.as_str()),
         ("KOMAINU_EPOCH", epoch.as_str()),
         ("KOMAINU_VIPS", vips.as_str()),
         ("KOMAINU_SNAT", snat.as_str()),
     ];
-    program::run(&hook.script_path, &[], &env, hook.timeout).await
+    program::run_program_with_timeout(&hook.script_path, &[], &env, hook.timeout).await
 }

@@ -24,7 +24,7 @@ const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// The delay before the owner hook runs again after its first success. It doubles with each further
 /// success.
-const FIRST_RECHECK_DELAY: Duration = Duration::from_secs(5);
+const FIRST_HOOK_RERUN_DELAY: Duration = Duration::from_secs(5);
 
 /// A group that this node owns, with the values that are passed to the hook.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,13 +32,13 @@ pub struct OwnedGroup {
     /// The group's ID.
     pub group: GroupId,
     /// The epoch of this node's ownership.
-    pub epoch: u64,
+    pub ownership_epoch: u64,
     /// The group's name.
     pub name: String,
     /// The group's VIPs.
     pub vips: Vec<IpAddr>,
     /// The group's SNAT addresses.
-    pub snat: Vec<IpAddr>,
+    pub snat_addresses: Vec<IpAddr>,
 }
 
 /// The progress of moving an owned group's addresses to this node.
@@ -49,12 +49,12 @@ pub struct AddressMoveProgress {
     /// Whether the hook has confirmed that the addresses are on this node.
     pub is_confirmed: bool,
     /// The number of consecutive failures of the owner hook.
-    pub failures: u32,
+    pub consecutive_hook_failures: u32,
     /// The error message of the latest failure.
     pub last_error: String,
     /// The time at which this node became the owner.
     pub owner_since: Instant,
-    successes: u32,
+    hook_success_count: u32,
     /// The time of the hook's next run, or `None` while the hook is running.
     next_run_at: Option<Instant>,
 }
@@ -62,14 +62,14 @@ pub struct AddressMoveProgress {
 /// The schedule of the owner hook for all owned groups. See the [module documentation](self).
 #[derive(Debug)]
 pub struct OwnerHookSchedule {
-    max_interval: Duration,
+    max_run_interval: Duration,
     groups: BTreeMap<GroupId, AddressMoveProgress>,
 }
 
 impl OwnerHookSchedule {
     /// Creates an empty schedule. `every` is the longest interval between runs after a success.
     pub fn new(every: Duration) -> Self {
-        OwnerHookSchedule { max_interval: every, groups: BTreeMap::new() }
+        OwnerHookSchedule { max_run_interval: every, groups: BTreeMap::new() }
     }
 
     /// Sets the groups for which this node holds a lease.
@@ -79,10 +79,10 @@ impl OwnerHookSchedule {
             self.groups.entry(owned.group).or_insert_with(|| AddressMoveProgress {
                 owned_group: owned,
                 is_confirmed: false,
-                failures: 0,
+                consecutive_hook_failures: 0,
                 last_error: String::new(),
                 owner_since: now,
-                successes: 0,
+                hook_success_count: 0,
                 next_run_at: Some(now),
             });
         }
@@ -102,14 +102,14 @@ impl OwnerHookSchedule {
 
     /// Returns whether a run of the hook that was started for `owned` may continue, because the
     /// lease, epoch and addresses are unchanged.
-    pub fn is_run_current(&self, owned: &OwnedGroup) -> bool {
+    pub fn is_hook_run_still_valid(&self, owned: &OwnedGroup) -> bool {
         self.groups.get(&owned.group).is_some_and(|progress| progress.owned_group == *owned)
     }
 
     /// Records the result of a hook run and schedules the next one. The result of an obsolete run
     /// is ignored.
     pub fn record_result(&mut self, owned: &OwnedGroup, result: Result<(), String>, now: Instant) {
-        let every = self.max_interval;
+        let every = self.max_run_interval;
         let Some(progress) =
             self.groups.get_mut(&owned.group).filter(|progress| progress.owned_group == *owned)
         else {
@@ -118,15 +118,15 @@ impl OwnerHookSchedule {
         let doubled = |first: Duration, times: u32| first.saturating_mul(1 << times.min(16));
         let wait = match result {
             Ok(()) => {
-                (progress.is_confirmed, progress.failures) = (true, 0);
+                (progress.is_confirmed, progress.consecutive_hook_failures) = (true, 0);
                 progress.last_error.clear();
-                progress.successes += 1;
-                doubled(FIRST_RECHECK_DELAY, progress.successes - 1).min(every)
+                progress.hook_success_count += 1;
+                doubled(FIRST_HOOK_RERUN_DELAY, progress.hook_success_count - 1).min(every)
             }
             Err(reason) => {
-                progress.failures += 1;
+                progress.consecutive_hook_failures += 1;
                 progress.last_error = reason;
-                doubled(FIRST_RETRY_DELAY, progress.failures - 1).min(MAX_RETRY_DELAY)
+                doubled(FIRST_RETRY_DELAY, progress.consecutive_hook_failures - 1).min(MAX_RETRY_DELAY)
             }
         };
         progress.next_run_at = Some(now + wait);
@@ -138,7 +138,7 @@ impl OwnerHookSchedule {
     }
 
     /// Returns the progress of the address moves for all owned groups.
-    pub fn progress(&self) -> impl Iterator<Item = &AddressMoveProgress> {
+    pub fn address_move_progress(&self) -> impl Iterator<Item = &AddressMoveProgress> {
         self.groups.values()
     }
 }

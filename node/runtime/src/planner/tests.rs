@@ -60,11 +60,11 @@ fn test_document(kind: CheckType, mode: domain::Mode, backends: u8) -> Document 
     }
 }
 
-struct TestState(State);
+struct ClusterStateFixture(State);
 
-impl TestState {
-    fn new(kind: CheckType) -> TestState {
-        let mut world = TestState(State::default());
+impl ClusterStateFixture {
+    fn new(kind: CheckType) -> ClusterStateFixture {
+        let mut world = ClusterStateFixture(State::default());
         world.apply_document(test_document(kind, domain::Mode::Nat, 3));
         world
     }
@@ -97,15 +97,14 @@ impl TestState {
     }
 
     fn service_plan(&self) -> ServicePlan {
-        build_plan(&self.0).plan.services.remove(0)
+        build_forwarding_plan(&self.0).forwarding_plan.services.remove(0)
     }
 
     /// Formats each backend as `name weight/base_weight`, followed by `†` if it is not alive.
     fn format_backends(&self) -> String {
-        let words =
-            self.service_plan().backends.into_iter().map(|b| {
-                format!("{} {}/{}{}", b.name, b.weight, b.base_weight, if b.alive { "" } else { "†" })
-            });
+        let words = self.service_plan().backends.into_iter().map(|b| {
+            format!("{} {}/{}{}", b.name, b.weight, b.previous_maglev_weight, if b.alive { "" } else { "†" })
+        });
         words.collect::<Vec<_>>().join(", ")
     }
 
@@ -113,8 +112,8 @@ impl TestState {
         self.service_plan().backends.iter().map(|b| b.id).collect()
     }
 
-    fn with_all_backends_up() -> TestState {
-        let mut world = TestState::new(CheckType::Http);
+    fn with_all_backends_up() -> ClusterStateFixture {
+        let mut world = ClusterStateFixture::new(CheckType::Http);
         let ids = world.backend_ids();
         world.set_health(&ids.iter().map(|id| (*id, Health::Up)).collect::<Vec<_>>());
         let service = world.0.services[0].id;
@@ -127,14 +126,14 @@ impl TestState {
 
 #[test]
 fn backends_get_weight_only_when_unchecked_or_up() {
-    assert_eq!(TestState::new(CheckType::None).format_backends(), "be1 1/1, be2 1/1, be3 1/1");
-    assert_eq!(TestState::new(CheckType::Http).format_backends(), "be1 0/0, be2 0/0, be3 0/0");
-    assert_eq!(TestState::with_all_backends_up().format_backends(), "be1 1/1, be2 1/1, be3 1/1");
+    assert_eq!(ClusterStateFixture::new(CheckType::None).format_backends(), "be1 1/1, be2 1/1, be3 1/1");
+    assert_eq!(ClusterStateFixture::new(CheckType::Http).format_backends(), "be1 0/0, be2 0/0, be3 0/0");
+    assert_eq!(ClusterStateFixture::with_all_backends_up().format_backends(), "be1 1/1, be2 1/1, be3 1/1");
 }
 
 #[test]
 fn a_draining_backend_keeps_its_flows_and_takes_no_new_ones() {
-    let mut world = TestState::with_all_backends_up();
+    let mut world = ClusterStateFixture::with_all_backends_up();
     world.set_admin_state("be2", AdminState::Draining);
     assert_eq!(world.format_backends(), "be1 1/1, be2 0/1, be3 1/1");
     assert!(!world.service_plan().always_look_up_flows);
@@ -144,7 +143,7 @@ fn a_draining_backend_keeps_its_flows_and_takes_no_new_ones() {
 
 #[test]
 fn down_backend_stays_in_the_base_hash_table_and_is_marked_dead() {
-    let mut world = TestState::with_all_backends_up();
+    let mut world = ClusterStateFixture::with_all_backends_up();
     let ids = world.backend_ids();
     world.set_health(&[(ids[0], Health::Down)]);
     assert_eq!(world.format_backends(), "be1 0/1†, be2 1/1, be3 1/1");
@@ -158,7 +157,7 @@ fn down_backend_stays_in_the_base_hash_table_and_is_marked_dead() {
 
 #[test]
 fn weight_change_affects_the_current_hash_table_but_not_the_base_table() {
-    let mut world = TestState::with_all_backends_up();
+    let mut world = ClusterStateFixture::with_all_backends_up();
     for (weight, expected) in [(5, "be1 5/1, be2 1/1, be3 1/1"), (0, "be1 0/1, be2 1/1, be3 1/1")] {
         world.apply_change(Change::BackendWeight {
             service: "web".to_owned(),
@@ -171,7 +170,7 @@ fn weight_change_affects_the_current_hash_table_but_not_the_base_table() {
 
 #[test]
 fn added_backend_waits_for_its_check_and_removed_backend_stays_in_the_base_table() {
-    let mut world = TestState::with_all_backends_up();
+    let mut world = ClusterStateFixture::with_all_backends_up();
     world.apply_change(Change::BackendAdd { service: "web".to_owned(), backend: test_backend(4) });
     assert_eq!(world.format_backends(), "be1 1/1, be2 1/1, be3 1/1, be4 0/0");
     world.apply_change(Change::BackendRemove { service: "web".to_owned(), backend: "be1".to_owned() });
@@ -183,23 +182,23 @@ fn added_backend_waits_for_its_check_and_removed_backend_stays_in_the_base_table
 
 #[test]
 fn advancing_the_log_index_changes_only_the_revision() {
-    let mut world = TestState::with_all_backends_up();
-    let before = build_plan(&world.0).plan;
-    world.0.advance_index(world.0.index + 1);
-    let after = build_plan(&world.0).plan;
+    let mut world = ClusterStateFixture::with_all_backends_up();
+    let before = build_forwarding_plan(&world.0).forwarding_plan;
+    world.0.skip_empty_log_entry(world.0.index + 1);
+    let after = build_forwarding_plan(&world.0).forwarding_plan;
     assert_eq!(after.revision, before.revision + 1);
-    assert_eq!(Plan { revision: before.revision, ..after }, before);
+    assert_eq!(ForwardingPlan { revision: before.revision, ..after }, before);
 }
 
 #[test]
 fn unsupported_mode_omits_only_its_own_service() {
-    let mut world = TestState::with_all_backends_up();
+    let mut world = ClusterStateFixture::with_all_backends_up();
     let mut other = (*world.0.services[0]).clone();
     other.config.mode = domain::Mode::Tunnel;
     other.config.name = "far".to_owned();
     world.0.services.push(other.into());
-    let planned = build_plan(&world.0);
-    assert_eq!(planned.plan.services.len(), 1);
+    let planned = build_forwarding_plan(&world.0);
+    assert_eq!(planned.forwarding_plan.services.len(), 1);
     assert_eq!(planned.omitted_services.len(), 1);
     assert!(
         planned.omitted_services[0].to_string().contains("\"far\"")
@@ -209,7 +208,7 @@ fn unsupported_mode_omits_only_its_own_service() {
 
 #[test]
 fn dsr_backend_behind_a_router_causes_a_warning() {
-    let mut world = TestState(State::default());
+    let mut world = ClusterStateFixture(State::default());
     world.apply_document(test_document(CheckType::None, domain::Mode::Dsr, 2));
     let address = |last| IpAddr::from([192, 0, 2, last]);
     assert_eq!(non_adjacent_dsr_backends(&world.0, &[(address(1), 24)]), []);
@@ -220,7 +219,7 @@ fn dsr_backend_behind_a_router_causes_a_warning() {
     );
     assert_eq!(non_adjacent_dsr_backends(&world.0, &[]).len(), 2);
     assert_eq!(
-        non_adjacent_dsr_backends(&TestState::with_all_backends_up().0, &[]).len(),
+        non_adjacent_dsr_backends(&ClusterStateFixture::with_all_backends_up().0, &[]).len(),
         0,
         "only mode dsr needs adjacent backends"
     );
@@ -228,7 +227,7 @@ fn dsr_backend_behind_a_router_causes_a_warning() {
 
 #[test]
 fn stray_inside_vip_causes_a_warning_only_with_several_interfaces() {
-    let mut world = TestState(State::default());
+    let mut world = ClusterStateFixture(State::default());
     let mut document = test_document(CheckType::None, domain::Mode::Nat, 2);
     document.groups[0].inside_vips = vec![[10, 1, 0, 1].into(), [10, 3, 0, 1].into()];
     world.apply_document(document);
@@ -260,7 +259,7 @@ fn prefixes_are_compared_bit_by_bit() {
 
 /// Generates configurations from a small pool of addresses and ports, so that a service often
 /// reuses a value that another service had in the previous configuration.
-fn any_document() -> impl Strategy<Value = Document> {
+fn any_cluster_config() -> impl Strategy<Value = Document> {
     let modes = [domain::Mode::Nat, domain::Mode::NatTransparent, domain::Mode::Dsr, domain::Mode::Http];
     let servers = prop::collection::btree_set((1u8..5, 0u16..2), 0..4);
     let service = (prop::sample::select(modes.to_vec()), any::<[bool; 3]>(), servers);
@@ -315,8 +314,8 @@ proptest! {
     /// Regression test: the data path rejected a valid configuration when a service's base Maglev
     /// table still held backends that were no longer valid for it.
     #[test]
-    fn every_accepted_configuration_compiles_to_tables(documents in prop::collection::vec(any_document(), 2..8)) {
-        let mut world = TestState(State::default());
+    fn every_accepted_configuration_compiles_to_tables(documents in prop::collection::vec(any_cluster_config(), 2..8)) {
+        let mut world = ClusterStateFixture(State::default());
         for (id, name) in [(1, "lb1"), (2, "lb2")] {
             let address = std::net::SocketAddr::from(([198, 51, 100, id], 7800));
             let id = NodeId(id.into());
@@ -329,7 +328,7 @@ proptest! {
             let change = Change::Apply { document, if_revision: None, confirm_within_ms: None };
             let index = world.0.index + 1;
             if world.0.apply(index, &Command::from_leader(0, change)).is_ok() {
-                let compiled = ForwardingTables::compile(build_plan(&world.0).plan, tables.as_ref());
+                let compiled = ForwardingTables::compile(build_forwarding_plan(&world.0).forwarding_plan, tables.as_ref());
                 prop_assert!(compiled.is_ok(), "{:?}", compiled.err());
                 tables = compiled.ok();
             }
@@ -340,7 +339,7 @@ proptest! {
     #[test]
     fn same_state_gives_the_same_plan(steps in proptest::collection::vec((0u8..4, 0usize..3, 0u32..5), 0..40)) {
         let run = || {
-            let mut world = TestState::with_all_backends_up();
+            let mut world = ClusterStateFixture::with_all_backends_up();
             let ids = world.backend_ids();
             for (what, which, weight) in &steps {
                 let name = format!("be{}", which + 1);
@@ -360,10 +359,10 @@ proptest! {
         };
         let state = run();
         let restored = State::decode(&state.encode()).unwrap();
-        prop_assert_eq!(build_plan(&state), build_plan(&run()));
-        prop_assert_eq!(build_plan(&state), build_plan(&restored));
+        prop_assert_eq!(build_forwarding_plan(&state), build_forwarding_plan(&run()));
+        prop_assert_eq!(build_forwarding_plan(&state), build_forwarding_plan(&restored));
         // A draining or disabled backend never gets new connections.
-        for (b, p) in state.services[0].backends.iter().zip(&build_plan(&state).plan.services[0].backends) {
+        for (b, p) in state.services[0].backends.iter().zip(&build_forwarding_plan(&state).forwarding_plan.services[0].backends) {
             prop_assert!(b.admin == AdminState::Enabled || p.weight == 0);
             prop_assert!(p.weight == 0 || p.alive);
         }
@@ -372,7 +371,7 @@ proptest! {
 
 #[test]
 fn persistence_uses_the_prefix_length_of_the_vips_family() {
-    let mut world = TestState::new(CheckType::None);
+    let mut world = ClusterStateFixture::new(CheckType::None);
     assert_eq!(world.service_plan().persistence, None);
     let mut document = test_document(CheckType::None, domain::Mode::Nat, 3);
     let service = &mut document.services[0];
@@ -387,7 +386,7 @@ fn persistence_uses_the_prefix_length_of_the_vips_family() {
 
 #[test]
 fn active_backup_tracks_connections_and_keeps_only_the_active_backend_alive() {
-    let mut world = TestState(State::default());
+    let mut world = ClusterStateFixture(State::default());
     let mut document = test_document(CheckType::None, domain::Mode::Dsr, 2);
     document.services[0].scheduler = domain::Scheduler::ActiveBackup;
     world.apply_document(document);

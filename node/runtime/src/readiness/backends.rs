@@ -2,7 +2,7 @@
 //!
 //! The nodes run their checks at different times. So when a backend fails for all of them, or
 //! flaps, one node sees it first. The results "reachable" and "unreachable" therefore both need
-//! [`MIN_CONSECUTIVE_RESULTS`] equal checks in a row. They span more than a check interval, so
+//! [`MIN_CONSECUTIVE_CHECK_RESULTS`] equal checks in a row. They span more than a check interval, so
 //! every other node has seen the same event at least once by then, and none appears to be clearly
 //! better.
 
@@ -11,7 +11,7 @@ use komainu_health::schedule::CheckResultStreak;
 use komainu_proto::domain::{AdminState, BackendId};
 
 /// The number of consecutive equal results that decide whether a backend is reachable.
-const MIN_CONSECUTIVE_RESULTS: u32 = 3;
+const MIN_CONSECUTIVE_CHECK_RESULTS: u32 = 3;
 
 /// Whether a node reaches at least one backend of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,19 +32,23 @@ pub(super) fn service_reachability(
     }
     let used =
         service.configured_backends().filter(|b| b.admin == AdminState::Enabled && b.config.weight > 0);
-    reachability_from_streaks(used.map(|b| streak(b.id).unwrap_or_default()), service.config.health.fall)
+    reachability_from_check_streaks(
+        used.map(|b| streak(b.id).unwrap_or_default()),
+        service.config.health.fall,
+    )
 }
 
-fn reachability_from_streaks(
+fn reachability_from_check_streaks(
     streaks: impl Iterator<Item = CheckResultStreak>,
     fall: u32,
 ) -> BackendReachability {
     let mut path = None;
     for streak in streaks {
-        if streak.consecutive_passes >= if streak.has_ever_failed { MIN_CONSECUTIVE_RESULTS } else { 1 } {
+        if streak.consecutive_passes >= if streak.has_ever_failed { MIN_CONSECUTIVE_CHECK_RESULTS } else { 1 }
+        {
             return BackendReachability::Reachable;
         }
-        let is_broken = streak.consecutive_failures >= fall.max(MIN_CONSECUTIVE_RESULTS)
+        let is_broken = streak.consecutive_failures >= fall.max(MIN_CONSECUTIVE_CHECK_RESULTS)
             && path != Some(BackendReachability::Uncertain);
         path =
             Some(if is_broken { BackendReachability::Unreachable } else { BackendReachability::Uncertain });
@@ -57,7 +61,7 @@ mod tests {
     use super::BackendReachability::{Reachable, Uncertain, Unreachable};
     use super::*;
 
-    fn parse_streak(results: &str) -> CheckResultStreak {
+    fn parse_check_result_streak(results: &str) -> CheckResultStreak {
         let trailing = |result| results.chars().rev().take_while(|c| *c == result).count() as u32;
         CheckResultStreak {
             consecutive_passes: trailing('+'),
@@ -82,7 +86,7 @@ mod tests {
             (&["---", "---"], 3, Unreachable),
         ] {
             assert_eq!(
-                reachability_from_streaks(backends.iter().map(|b| parse_streak(b)), fall),
+                reachability_from_check_streaks(backends.iter().map(|b| parse_check_result_streak(b)), fall),
                 expected,
                 "{backends:?}"
             );

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use komainu_cluster::readiness::{
-    GroupReadiness, GroupTracker, Readiness, ReadinessSignal, RouteWithdrawal, ServingRole,
+    GroupReadiness, GroupReadinessTracker, Readiness, ReadinessSignal, RouteWithdrawal, ServingRole,
 };
 use komainu_cluster::shell::{ClusterHandle, ClusterView};
 use komainu_cluster::state::GroupState;
@@ -37,7 +37,7 @@ const MAX_MEASUREMENT_PAUSE: Duration = Duration::from_millis(400);
 /// This node's recent readiness and route withdrawal state for one VIP group.
 #[derive(Default)]
 struct GroupReadinessState {
-    tracker: GroupTracker,
+    readiness_tracker: GroupReadinessTracker,
     route_withdrawal: RouteWithdrawal,
     /// The latest result of [`find_peers_failing_checks`].
     peers_failing_tracked_checks: Vec<GroupReadiness>,
@@ -49,22 +49,23 @@ struct GroupReadinessState {
 
 /// Reports this node's readiness whenever it changes, and withdraws the routes of `all_active`
 /// groups that other balancers serve better. Never returns, and is cancel-safe.
-pub async fn run(sources: ReadinessSources, cluster: ClusterHandle) {
+pub async fn run_readiness_reporter(sources: ReadinessSources, cluster: ClusterHandle) {
     let mut histories: BTreeMap<GroupId, GroupReadinessState> = BTreeMap::new();
     let mut reported: Option<Arc<Readiness>> = None;
     loop {
-        let (view, began) = (cluster.view().borrow().clone(), BootTime::now());
+        let (view, began) = (cluster.cluster_view_watch().borrow().clone(), BootTime::now());
         let subnets = LocalSubnets::from_links(sources.data_path.data_path().links());
         sources.tracked_checks.update_from_state(&view.state);
         histories.retain(|id, _| view.state.group(*id).is_some());
-        let mut readiness = Readiness { revision: view.state.revision, unready_groups: BTreeMap::new() };
+        let mut readiness =
+            Readiness { config_revision: view.state.revision, unready_groups: BTreeMap::new() };
         let mut warnings = Vec::new();
         for group in &view.state.groups {
             let history = histories.entry(group.id).or_default();
-            let now = history.update(&sources, &view, group, &subnets, Instant(began.0));
+            let now = history.reassess_readiness(&sources, &view, group, &subnets, Instant(began.0));
             warnings.extend(history.failed_trial_warning(&view, group, Instant(began.0)));
             let before = reported.as_ref().and_then(|r| r.unready_groups.get(&group.id)).copied();
-            log_change(group, &before.unwrap_or_default(), &now);
+            log_readiness_change(group, &before.unwrap_or_default(), &now);
             if now != GroupReadiness::default() {
                 readiness.unready_groups.insert(group.id, now);
             }
@@ -86,7 +87,7 @@ pub async fn run(sources: ReadinessSources, cluster: ClusterHandle) {
 }
 
 impl GroupReadinessState {
-    fn update(
+    fn reassess_readiness(
         &mut self,
         sources: &ReadinessSources,
         view: &ClusterView,
@@ -95,7 +96,7 @@ impl GroupReadinessState {
         now: Instant,
     ) -> GroupReadiness {
         let me = view.node.id;
-        let is_active = view.members.iter().any(|m| m.node.id == me && m.forwards_all_active);
+        let is_active = view.members.iter().any(|m| m.node.id == me && m.forwards_active_active_groups);
         let is_serving = match group.config.all_active {
             true => is_active && !self.route_withdrawal.is_withdrawn(),
             false => group.owner == Some(me),
@@ -112,29 +113,34 @@ impl GroupReadinessState {
         if switchover.is_some() && switchover != self.last_switchover {
             self.last_switchover = switchover;
             if !is_serving {
-                self.tracker.reset_backoff();
+                self.readiness_tracker.reset_backoff();
             }
         }
         let reconfigurations = sources.routing_monitor.reconfigurations();
         if std::mem::replace(&mut self.routing_reconfigurations, reconfigurations) != reconfigurations {
-            self.tracker.allow_trial(ReadinessSignal::RouteIpv4, now);
-            self.tracker.allow_trial(ReadinessSignal::RouteIpv6, now);
+            self.readiness_tracker.allow_trial(ReadinessSignal::RouteIpv4, now);
+            self.readiness_tracker.allow_trial(ReadinessSignal::RouteIpv6, now);
         }
         let peer_track_problems = find_peers_failing_checks(view, group.id);
         if peer_track_problems != self.peers_failing_tracked_checks {
             self.peers_failing_tracked_checks = peer_track_problems;
-            sources.tracked_checks.repeat_checks(group);
+            sources.tracked_checks.rerun_group_checks_now(group);
         }
-        let mut readiness = self.tracker.update(tenure, &sources.measure(view, group, subnets), now);
+        let mut readiness = self.readiness_tracker.update_readiness(
+            tenure,
+            &sources.measure_group_signals(view, group, subnets),
+            now,
+        );
         if group.config.all_active {
             let others = peer_balancer_readiness(view, group.id);
-            readiness.routes_withdrawn = self.route_withdrawal.update(&readiness, is_active, &others, now);
+            readiness.routes_withdrawn =
+                self.route_withdrawal.update_from_peer_readiness(&readiness, is_active, &others, now);
         }
         readiness
     }
 
     fn failed_trial_warning(&self, view: &ClusterView, group: &GroupState, now: Instant) -> Option<Warning> {
-        let (signals, backoff) = self.tracker.failed_trial(now)?;
+        let (signals, backoff) = self.readiness_tracker.failed_trial(now)?;
         Some(Warning::NodeFailedToServe {
             node: node_name(view, view.node.id),
             group: group.config.name.clone(),
@@ -147,7 +153,7 @@ impl GroupReadinessState {
 /// Returns the readiness of the other balancers that forward for `all_active` groups and will keep
 /// doing so. Balancers that report no readiness are omitted.
 fn peer_balancer_readiness(view: &ClusterView, group: GroupId) -> Vec<Option<GroupReadiness>> {
-    let others = view.members.iter().filter(|m| m.forwards_all_active && m.node.id != view.node.id);
+    let others = view.members.iter().filter(|m| m.forwards_active_active_groups && m.node.id != view.node.id);
     let staying = others.filter(|m| !view.state.drained.contains(&m.node.id));
     let reports = staying.filter_map(|m| m.health.as_ref().filter(|h| h.is_eligible())?.readiness.as_deref());
     reports.map(|readiness| readiness.for_group(group, view.state.revision)).collect()
@@ -161,7 +167,7 @@ fn find_peers_failing_checks(view: &ClusterView, group: GroupId) -> Vec<GroupRea
     reports.filter(|readiness| readiness.unready_signals.contains(ReadinessSignal::Track)).collect()
 }
 
-fn log_change(group: &GroupState, before: &GroupReadiness, now: &GroupReadiness) {
+fn log_readiness_change(group: &GroupState, before: &GroupReadiness, now: &GroupReadiness) {
     let group = group.config.name.as_str();
     if now.failing_signals != before.failing_signals {
         match now.failing_signals.is_empty() {

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use komainu_cluster::readiness::{Measurement, ReadinessSignal};
+use komainu_cluster::readiness::{ReadinessMeasurement, ReadinessSignal};
 use komainu_cluster::shell::ClusterView;
 use komainu_cluster::state::{GroupState, ServiceState};
 use komainu_health::schedule::HealthChecker;
@@ -17,16 +17,16 @@ use super::warnings::FailedTrials;
 use crate::installer::DataPathAdapter;
 use crate::networks::LocalSubnets;
 use crate::owner_hook::AddressMoveTracker;
-use crate::routing::monitor::{self, AnnouncementState, RoutingMonitor, SESSION_GRACE_PERIOD};
+use crate::routing::monitor::{self, AnnouncementState, RoutingMonitor, SESSION_DOWN_GRACE_PERIOD};
 
 /// How long an owner's proxy may be down before the owner counts as not ready. The supervisor has
 /// already tried to restart it for a second when this time starts.
-const PROXY_GRACE_PERIOD: Duration = Duration::from_secs(1);
+const PROXY_DOWN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// How long the routing daemon may fail to announce a VIP before the owner counts as not ready.
 /// This covers at least two queries.
 const ROUTE_EXPORT_GRACE_PERIOD: Duration = Duration::from_secs(4);
 /// How long a new owner may retry a failing owner hook. This covers four attempts.
-const HOOK_GRACE_PERIOD: Duration = Duration::from_secs(10);
+const OWNER_HOOK_FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The components whose state determines this node's readiness.
 pub struct ReadinessSources {
@@ -41,51 +41,56 @@ pub struct ReadinessSources {
     /// The status of the routing daemon.
     pub routing_monitor: Arc<RoutingMonitor>,
     /// The progress of the owner hook.
-    pub address_moves: Arc<AddressMoveTracker>,
+    pub owner_hook_progress: Arc<AddressMoveTracker>,
     /// Receives the warnings about the groups that this node failed to serve.
     pub failed_trials: Arc<FailedTrials>,
 }
 
 impl ReadinessSources {
     /// Measures every readiness signal that applies to `group`.
-    pub(super) fn measure(
+    pub(super) fn measure_group_signals(
         &self,
         view: &ClusterView,
         group: &GroupState,
         subnets: &LocalSubnets,
-    ) -> Vec<Measurement> {
+    ) -> Vec<ReadinessMeasurement> {
         let services: Vec<&ServiceState> =
             view.state.services.iter().filter(|s| s.group == group.id).map(Arc::as_ref).collect();
         // Each tracked check stands for one program, and there is at least one.
-        let local_programs = match group.config.delivers_locally() {
+        let local_programs = match group.config.delivers_to_host_stack() {
             true => group.config.track.len().max(1) as u32,
             false => 0,
         };
-        let mut measurements = vec![self.measure_backends(&services), self.tracked_checks.measure(group)];
+        let mut measurements =
+            vec![self.measure_backends(&services), self.tracked_checks.count_failing_checks(group)];
         measurements.extend(self.measure_proxy(view, &services));
         measurements.extend(self.measure_owner_hook(group, &services));
         if group.config.announce == Announce::Route {
             measurements.extend(
                 [true, false].into_iter().filter_map(|ipv4| self.measure_route(view, group, &services, ipv4)),
             );
-        } else if !self.address_moves.is_routed() {
+        } else if !self.owner_hook_progress.is_routed() {
             // The kernel needs a subnet on an interface to route the replies of local programs.
             let mut local_vips = group.config.vips.iter().chain(&group.config.inside_vips);
             let is_local_vip_outside = local_vips.any(|vip| !subnets.contains(*vip));
-            let outside = count_affected_services(&services, |s| subnets.is_outside(s.config.vip))
-                + if is_local_vip_outside { local_programs } else { 0 };
-            measurements.push(Measurement::failing(ReadinessSignal::Network, outside));
+            let outside =
+                count_affected_services(&services, |s| subnets.is_vip_outside_subnets(s.config.vip))
+                    + if is_local_vip_outside { local_programs } else { 0 };
+            measurements.push(ReadinessMeasurement::with_failing_services(ReadinessSignal::Network, outside));
         }
         if local_programs > 0 && self.data_path.data_path().local_delivery_failure().is_some() {
-            measurements.push(Measurement::failing(ReadinessSignal::LocalDelivery, local_programs));
+            measurements.push(ReadinessMeasurement::with_failing_services(
+                ReadinessSignal::LocalDelivery,
+                local_programs,
+            ));
         }
         measurements
     }
 
-    fn measure_backends(&self, services: &[&ServiceState]) -> Measurement {
-        let mut measured = Measurement::failing(ReadinessSignal::Backends, 0);
+    fn measure_backends(&self, services: &[&ServiceState]) -> ReadinessMeasurement {
+        let mut measured = ReadinessMeasurement::with_failing_services(ReadinessSignal::Backends, 0);
         for service in services {
-            match service_reachability(service, |backend| self.health_checker.streak(backend)) {
+            match service_reachability(service, |backend| self.health_checker.result_streak(backend)) {
                 BackendReachability::Reachable => {}
                 BackendReachability::Uncertain => measured.uncertain_services += 1,
                 BackendReachability::Unreachable => measured.failing_services += 1,
@@ -94,42 +99,50 @@ impl ReadinessSources {
         measured
     }
 
-    fn measure_proxy(&self, view: &ClusterView, services: &[&ServiceState]) -> Option<Measurement> {
+    fn measure_proxy(&self, view: &ClusterView, services: &[&ServiceState]) -> Option<ReadinessMeasurement> {
         let proxied = count_affected_services(services, |s| s.config.mode.is_proxied());
         // Clients reach the proxy through the TUN device.
         if proxied > 0 && self.data_path.data_path().local_traffic_error().is_some() {
-            return Some(Measurement::failing(ReadinessSignal::Proxy, proxied));
+            return Some(ReadinessMeasurement::with_failing_services(ReadinessSignal::Proxy, proxied));
         }
         let is_running = view.state.proxies.contains(&view.node.id);
         if proxied == 0 || is_running {
             return None;
         }
         Some(match self.proxy_supervisor.error_warning() {
-            Some(_) => Measurement {
-                grace_period: PROXY_GRACE_PERIOD,
-                ..Measurement::failing(ReadinessSignal::Proxy, proxied)
+            Some(_) => ReadinessMeasurement {
+                grace_period: PROXY_DOWN_GRACE_PERIOD,
+                ..ReadinessMeasurement::with_failing_services(ReadinessSignal::Proxy, proxied)
             },
             // The proxy is still starting.
-            None => Measurement::uncertain(ReadinessSignal::Proxy, proxied),
+            None => ReadinessMeasurement::with_uncertain_services(ReadinessSignal::Proxy, proxied),
         })
     }
 
     /// Measures the readiness signal of the owner hook. A hook that fails after it has moved the
     /// addresses does not count, because clients are still served.
-    fn measure_owner_hook(&self, group: &GroupState, services: &[&ServiceState]) -> Option<Measurement> {
+    fn measure_owner_hook(
+        &self,
+        group: &GroupState,
+        services: &[&ServiceState],
+    ) -> Option<ReadinessMeasurement> {
         let progress = self
-            .address_moves
-            .moves()
+            .owner_hook_progress
+            .move_progress()
             .into_iter()
             .find(|p| p.owned_group.group == group.id && !p.is_confirmed)?;
         let affected = count_affected_services(services, |_| true).max(1);
-        Some(match progress.failures > 0 && progress.owner_since.elapsed() >= HOOK_GRACE_PERIOD {
-            true => Measurement {
-                visible_only_to_owner: true,
-                ..Measurement::failing(ReadinessSignal::OwnerHook, affected)
+        Some(
+            match progress.consecutive_hook_failures > 0
+                && progress.owner_since.elapsed() >= OWNER_HOOK_FAILURE_GRACE_PERIOD
+            {
+                true => ReadinessMeasurement {
+                    visible_only_to_owner: true,
+                    ..ReadinessMeasurement::with_failing_services(ReadinessSignal::OwnerHook, affected)
+                },
+                false => ReadinessMeasurement::with_uncertain_services(ReadinessSignal::OwnerHook, affected),
             },
-            false => Measurement::uncertain(ReadinessSignal::OwnerHook, affected),
-        })
+        )
     }
 
     fn measure_route(
@@ -138,22 +151,24 @@ impl ReadinessSources {
         group: &GroupState,
         services: &[&ServiceState],
         ipv4: bool,
-    ) -> Option<Measurement> {
+    ) -> Option<ReadinessMeasurement> {
         group.config.vips.iter().find(|vip| vip.is_ipv4() == ipv4)?;
         let signal = if ipv4 { ReadinessSignal::RouteIpv4 } else { ReadinessSignal::RouteIpv6 };
         let affected = count_affected_services(services, |s| s.config.vip.is_ipv4() == ipv4).max(1);
-        let failing = Measurement::failing(signal, affected);
+        let failing = ReadinessMeasurement::with_failing_services(signal, affected);
         let rejected = self.data_path.vip_routes().and_then(|routes| routes.route_failure());
         let is_rejected =
             rejected.is_some_and(|r| r.group_name == group.config.name && r.address.is_ipv4() == ipv4);
         match self.routing_monitor.announcement_state(group, ipv4) {
-            AnnouncementState::Unknown => Some(Measurement::uncertain(signal, affected)),
+            AnnouncementState::Unknown => {
+                Some(ReadinessMeasurement::with_uncertain_services(signal, affected))
+            }
             AnnouncementState::NoSession => {
-                Some(Measurement { grace_period: SESSION_GRACE_PERIOD, ..failing })
+                Some(ReadinessMeasurement { grace_period: SESSION_DOWN_GRACE_PERIOD, ..failing })
             }
             AnnouncementState::Working if !is_rejected => None,
             AnnouncementState::Working | AnnouncementState::NotExported => {
-                monitor::should_have_routes(view, group).then_some(Measurement {
+                monitor::should_have_vip_routes(view, group).then_some(ReadinessMeasurement {
                     grace_period: ROUTE_EXPORT_GRACE_PERIOD,
                     visible_only_to_owner: true,
                     ..failing

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use komainu_cluster::api::HealthObservation;
-use komainu_cluster::readiness::{Measurement, ReadinessSignal};
+use komainu_cluster::readiness::{ReadinessMeasurement, ReadinessSignal};
 use komainu_cluster::shell::ClusterView;
 use komainu_cluster::state::{GroupState, State};
 use komainu_health::schedule::{CheckTarget, HealthChecker, Probe};
@@ -22,7 +22,7 @@ use tokio::sync::Notify;
 pub struct TrackedChecks {
     checker: HealthChecker,
     registry: Mutex<TrackedCheckRegistry>,
-    health_changed: Arc<Notify>,
+    health_change_notifier: Arc<Notify>,
 }
 
 #[derive(Default)]
@@ -30,8 +30,8 @@ struct TrackedCheckRegistry {
     /// The groups from which the running checks were derived.
     groups: Vec<Arc<GroupState>>,
     /// The health checker's ID for each check, by group and name.
-    ids: BTreeMap<(GroupId, String), BackendId>,
-    last_id: u32,
+    check_ids_by_group_and_name: BTreeMap<(GroupId, String), BackendId>,
+    last_assigned_check_id: u32,
 }
 
 /// The state of one tracked check on this node.
@@ -63,7 +63,7 @@ impl TrackedChecks {
             notify.notify_one();
         });
         let checker = HealthChecker::new(Handle::current(), probe, report, rand::random());
-        TrackedChecks { checker, registry: Mutex::default(), health_changed }
+        TrackedChecks { checker, registry: Mutex::default(), health_change_notifier: health_changed }
     }
 
     /// Starts and stops checks to match `state`. A check keeps its health state as long as its name
@@ -74,14 +74,14 @@ impl TrackedChecks {
             return;
         }
         registry.groups.clone_from(&state.groups);
-        let previous = std::mem::take(&mut registry.ids);
+        let previous = std::mem::take(&mut registry.check_ids_by_group_and_name);
         let mut targets = Vec::new();
         for group in &state.groups {
             for tracked in &group.config.track {
                 let key = (group.id, tracked.effective_name());
                 let id = previous.get(&key).copied().unwrap_or_else(|| {
-                    registry.last_id = registry.last_id.wrapping_add(1);
-                    BackendId(registry.last_id)
+                    registry.last_assigned_check_id = registry.last_assigned_check_id.wrapping_add(1);
+                    BackendId(registry.last_assigned_check_id)
                 });
                 targets.push(CheckTarget {
                     backend: id,
@@ -89,11 +89,11 @@ impl TrackedChecks {
                     address: tracked.endpoint(),
                     tunnel: None,
                     proxy_protocol: false,
-                    check: tracked.check.clone(),
+                    check_settings: tracked.check.clone(),
                     initial_health: Health::Unknown,
                     is_owned_by_other_node: false,
                 });
-                registry.ids.insert(key, id);
+                registry.check_ids_by_group_and_name.insert(key, id);
             }
         }
         self.checker.set_targets(targets);
@@ -106,7 +106,7 @@ impl TrackedChecks {
 
     /// Waits until the health state of a check changes. Cancel-safe.
     pub(super) async fn wait_for_health_change(&self) {
-        self.health_changed.notified().await;
+        self.health_change_notifier.notified().await;
     }
 
     /// Returns the state of every tracked check in `state`.
@@ -117,8 +117,8 @@ impl TrackedChecks {
     fn group_results(&self, group: &GroupState) -> Vec<TrackedCheckResult> {
         let results = group.config.track.iter().map(|tracked| {
             let name = tracked.effective_name();
-            let id = self.id_of(group.id, &name);
-            let streak = id.and_then(|id| self.checker.streak(id)).unwrap_or_default();
+            let id = self.find_check_id(group.id, &name);
+            let streak = id.and_then(|id| self.checker.result_streak(id)).unwrap_or_default();
             let (health, reason) = match id.and_then(|id| self.checker.status(id)) {
                 Some(status) => (status.health, status.reason),
                 None => (Health::Unknown, "not checked yet".to_owned()),
@@ -134,8 +134,8 @@ impl TrackedChecks {
     }
 
     /// Measures the readiness signal `track`, in which each check counts once.
-    pub(super) fn measure(&self, group: &GroupState) -> Measurement {
-        let mut measured = Measurement::failing(ReadinessSignal::Track, 0);
+    pub(super) fn count_failing_checks(&self, group: &GroupState) -> ReadinessMeasurement {
+        let mut measured = ReadinessMeasurement::with_failing_services(ReadinessSignal::Track, 0);
         for result in self.group_results(group) {
             if result.is_uncertain {
                 measured.uncertain_services += 1;
@@ -149,9 +149,9 @@ impl TrackedChecks {
     /// Runs a group's checks now, because another balancer has seen a change that may also affect
     /// this node. Uncertain checks keep their interval, so that `rise` and `fall` take their usual
     /// time.
-    pub(super) fn repeat_checks(&self, group: &GroupState) {
+    pub(super) fn rerun_group_checks_now(&self, group: &GroupState) {
         for result in self.group_results(group).iter().filter(|result| !result.is_uncertain) {
-            if let Some(id) = self.id_of(group.id, &result.name) {
+            if let Some(id) = self.find_check_id(group.id, &result.name) {
                 self.checker.check_now(id);
             }
         }
@@ -180,8 +180,8 @@ impl TrackedChecks {
         warnings
     }
 
-    fn id_of(&self, group: GroupId, name: &str) -> Option<BackendId> {
-        self.lock_registry().ids.get(&(group, name.to_owned())).copied()
+    fn find_check_id(&self, group: GroupId, name: &str) -> Option<BackendId> {
+        self.lock_registry().check_ids_by_group_and_name.get(&(group, name.to_owned())).copied()
     }
 
     fn lock_registry(&self) -> MutexGuard<'_, TrackedCheckRegistry> {
@@ -198,17 +198,17 @@ mod tests {
     use komainu_cluster::state::{Change, Command};
     use komainu_config::document;
     use komainu_health::probe::CheckResult;
-    use komainu_health::schedule::SharedCheck;
+    use komainu_health::schedule::DeduplicatedCheck;
 
     use super::*;
 
     /// A program on port 53 that can be stopped. All other ports always pass.
-    struct StoppableProgram(AtomicBool);
+    struct StoppableFakeDnsServer(AtomicBool);
 
-    impl Probe for StoppableProgram {
+    impl Probe for StoppableFakeDnsServer {
         fn check<'a>(
             &'a self,
-            check: &'a SharedCheck,
+            check: &'a DeduplicatedCheck,
         ) -> Pin<Box<dyn Future<Output = CheckResult> + Send + 'a>> {
             Box::pin(std::future::ready(match check.address.port() != 53 || self.0.load(Ordering::SeqCst) {
                 true => CheckResult::passed("connected"),
@@ -217,18 +217,23 @@ mod tests {
         }
     }
 
-    async fn wait_for_counts(checks: &TrackedChecks, group: &GroupState, failing: u32, uncertain: u32) {
-        let expected = Measurement {
+    async fn wait_for_failing_check_counts(
+        checks: &TrackedChecks,
+        group: &GroupState,
+        failing: u32,
+        uncertain: u32,
+    ) {
+        let expected = ReadinessMeasurement {
             uncertain_services: uncertain,
-            ..Measurement::failing(ReadinessSignal::Track, failing)
+            ..ReadinessMeasurement::with_failing_services(ReadinessSignal::Track, failing)
         };
         let reached = async {
-            while checks.measure(group) != expected {
+            while checks.count_failing_checks(group) != expected {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
         };
         let outcome = tokio::time::timeout(Duration::from_secs(30), reached).await;
-        assert!(outcome.is_ok(), "expected {expected:?}, found {:?}", checks.measure(group));
+        assert!(outcome.is_ok(), "expected {expected:?}, found {:?}", checks.count_failing_checks(group));
     }
 
     #[tokio::test]
@@ -245,21 +250,24 @@ mod tests {
         let change = Change::Apply { document, if_revision: None, confirm_within_ms: None };
         state.apply(1, &Command::from_leader(0, change)).unwrap();
         let group = &state.groups[0];
-        let program = Arc::new(StoppableProgram(AtomicBool::new(true)));
+        let program = Arc::new(StoppableFakeDnsServer(AtomicBool::new(true)));
         let checks = TrackedChecks::new(program.clone());
 
         checks.update_from_state(&state);
-        assert_eq!(checks.measure(group), Measurement::uncertain(ReadinessSignal::Track, 2));
-        wait_for_counts(&checks, group, 0, 0).await;
+        assert_eq!(
+            checks.count_failing_checks(group),
+            ReadinessMeasurement::with_uncertain_services(ReadinessSignal::Track, 2)
+        );
+        wait_for_failing_check_counts(&checks, group, 0, 0).await;
 
         program.0.store(false, Ordering::SeqCst);
-        checks.repeat_checks(group);
-        wait_for_counts(&checks, group, 1, 0).await;
+        checks.rerun_group_checks_now(group);
+        wait_for_failing_check_counts(&checks, group, 1, 0).await;
         assert_eq!(checks.results(&state)[0].reason, "connection refused");
 
         program.0.store(true, Ordering::SeqCst);
-        checks.repeat_checks(group);
-        wait_for_counts(&checks, group, 0, 1).await;
+        checks.rerun_group_checks_now(group);
+        wait_for_failing_check_counts(&checks, group, 0, 1).await;
         assert_eq!(checks.results(&state)[0].health, Health::Down, "one pass is below `rise`");
     }
 }

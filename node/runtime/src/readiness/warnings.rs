@@ -42,7 +42,7 @@ pub fn add_backend_warnings(warnings: &mut Vec<Warning>, view: &ClusterView, che
                 b.admin == AdminState::Enabled
                     && b.config.weight > 0
                     && b.health == Health::Up
-                    && checker.streak(b.id).is_some_and(|streak| streak.consecutive_failures >= limit)
+                    && checker.result_streak(b.id).is_some_and(|streak| streak.consecutive_failures >= limit)
             });
             for backend in failing {
                 let name = format!("{}/{}", service.config.name, backend.config.name);

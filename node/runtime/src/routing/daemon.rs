@@ -18,20 +18,20 @@ const MAX_CHECKED_SESSIONS: usize = 8;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RoutingSessions {
     /// The names of the established sessions.
-    pub established: Vec<String>,
+    pub established_session_names: Vec<String>,
     /// The names of the sessions that are not established, each with its last error if that is
     /// known.
-    pub down: Vec<String>,
+    pub down_session_names: Vec<String>,
     /// Whether an established session carries IPv4 routes.
-    pub has_ipv4: bool,
+    pub carries_ipv4_routes: bool,
     /// Whether an established session carries IPv6 routes.
-    pub has_ipv6: bool,
+    pub carries_ipv6_routes: bool,
 }
 
 /// Queries the configured or detected routing daemon, and returns its name and sessions. This
 /// function blocks, and is meant for CLI commands.
 pub fn query_sessions_blocking(routing: &Routing) -> Option<(&'static str, Result<RoutingSessions, String>)> {
-    let daemon = DaemonClient::detect(routing)?;
+    let daemon = RoutingDaemonClient::detect(routing)?;
     // Use a separate thread, because the caller may be inside a Tokio runtime, where `block_on` is
     // not allowed.
     let joined = std::thread::scope(|scope| {
@@ -46,27 +46,31 @@ pub fn query_sessions_blocking(routing: &Routing) -> Option<(&'static str, Resul
 
 /// A routing daemon and the location of its control socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DaemonClient {
-    kind: RoutingDaemon,
+pub struct RoutingDaemonClient {
+    daemon_kind: RoutingDaemon,
     socket: PathBuf,
 }
 
-impl DaemonClient {
+impl RoutingDaemonClient {
     /// Returns the routing daemon that the node file names. If it names none, returns the routing
     /// daemon that is running.
-    pub fn detect(routing: &Routing) -> Option<DaemonClient> {
-        let daemon = |kind| DaemonClient { kind, socket: default_socket(kind) };
+    pub fn detect(routing: &Routing) -> Option<RoutingDaemonClient> {
+        let daemon = |kind| RoutingDaemonClient { daemon_kind: kind, socket: default_socket(kind) };
         match (routing.daemon, &routing.socket) {
             (Some(RoutingDaemon::Other), _) => None,
-            (Some(kind), Some(socket)) => Some(DaemonClient { kind, socket: socket.clone() }),
+            (Some(kind), Some(socket)) => {
+                Some(RoutingDaemonClient { daemon_kind: kind, socket: socket.clone() })
+            }
             (Some(kind), None) => Some(daemon(kind)),
-            (None, _) => RoutingDaemon::ALL.iter().map(|kind| daemon(*kind)).find(DaemonClient::is_running),
+            (None, _) => {
+                RoutingDaemon::ALL.iter().map(|kind| daemon(*kind)).find(RoutingDaemonClient::is_running)
+            }
         }
     }
 
     /// Returns the routing daemon's product name.
     pub fn name(&self) -> &'static str {
-        match self.kind {
+        match self.daemon_kind {
             RoutingDaemon::Bird => "BIRD",
             RoutingDaemon::Frr => "FRR",
             RoutingDaemon::Other => "the routing daemon",
@@ -83,7 +87,7 @@ impl DaemonClient {
     /// # Errors
     /// Fails if the daemon is not running or does not respond.
     pub async fn query_sessions(&self) -> Result<RoutingSessions, String> {
-        match self.kind {
+        match self.daemon_kind {
             RoutingDaemon::Bird => Ok(parse_bird_sessions(&self.query("show protocols all").await?)),
             _ => parse_frr_sessions(&self.query("show bgp summary json").await?),
         }
@@ -97,13 +101,13 @@ impl DaemonClient {
     ) -> Result<bool, String> {
         let (family, len) = if vip.is_ipv4() { ("ipv4", 32) } else { ("ipv6", 128) };
         let prefix = format!("{vip}/{len}");
-        if self.kind == RoutingDaemon::Frr {
+        if self.daemon_kind == RoutingDaemon::Frr {
             let shown = self.query(&format!("show bgp {family} unicast {prefix} json")).await?;
             // FRR responds with plain text if the address family is not configured.
             let shown: Value = serde_json::from_str(&shown).unwrap_or_default();
             return Ok(shown["advertisedTo"].as_object().is_some_and(|to| !to.is_empty()));
         }
-        for session in sessions.established.iter().take(MAX_CHECKED_SESSIONS) {
+        for session in sessions.established_session_names.iter().take(MAX_CHECKED_SESSIONS) {
             let began = Instant::now();
             match self.query(&format!("show route {prefix} export {session}")).await {
                 Ok(shown) if shown.contains(&prefix) => return Ok(true),
@@ -120,7 +124,7 @@ impl DaemonClient {
     /// Returns the time of day at which BIRD last loaded its configuration. FRR does not report such
     /// a time.
     pub(super) async fn query_reconfiguration_time(&self) -> Option<Duration> {
-        match self.kind {
+        match self.daemon_kind {
             RoutingDaemon::Bird => parse_bird_reconfiguration_time(&self.query("show status").await.ok()?),
             _ => None,
         }
@@ -138,14 +142,14 @@ impl DaemonClient {
         let user = owner.ok().filter(|(user, _)| nix::unistd::geteuid().is_root() && *user != 0);
         let socket = self.socket.to_string_lossy();
         let socket: &str = &socket;
-        let answer = match self.kind {
+        let answer = match self.daemon_kind {
             RoutingDaemon::Bird => {
                 let args: Vec<&str> = ["-s", socket, "-r"].into_iter().chain(command.split(' ')).collect();
-                program::read_output(Path::new("birdc"), &args, user, QUERY_TIMEOUT).await
+                program::run_and_read_stdout(Path::new("birdc"), &args, user, QUERY_TIMEOUT).await
             }
             _ => {
                 let args = ["--vty_socket", socket, "-c", command];
-                program::read_output(Path::new("vtysh"), &args, user, QUERY_TIMEOUT).await
+                program::run_and_read_stdout(Path::new("vtysh"), &args, user, QUERY_TIMEOUT).await
             }
         };
         answer.map_err(|why| format!("failed to query {}: {why}", self.name()))
@@ -153,7 +157,7 @@ impl DaemonClient {
 
     /// Returns the path of the control socket, which exists while the daemon runs.
     fn control_socket(&self) -> PathBuf {
-        match self.kind {
+        match self.daemon_kind {
             RoutingDaemon::Frr => self.socket.join("bgpd.vty"),
             _ => self.socket.clone(),
         }
@@ -190,8 +194,8 @@ fn parse_bird_sessions(shown: &str) -> RoutingSessions {
         if line.starts_with(' ') {
             match (&words[..], channel) {
                 (["Channel", name], _) => channel = Some(*name),
-                (["State:", "UP"], Some("ipv4")) => sessions.has_ipv4 |= is_established,
-                (["State:", "UP"], Some("ipv6")) => sessions.has_ipv6 |= is_established,
+                (["State:", "UP"], Some("ipv4")) => sessions.carries_ipv4_routes |= is_established,
+                (["State:", "UP"], Some("ipv6")) => sessions.carries_ipv6_routes |= is_established,
                 _ => {}
             }
             continue;
@@ -205,16 +209,16 @@ fn parse_bird_sessions(shown: &str) -> RoutingSessions {
         };
         is_established = state.contains(&exchanges);
         if is_established {
-            sessions.established.push(name.to_owned());
+            sessions.established_session_names.push(name.to_owned());
         } else {
             // Keep only the error, because the session state changes with every retry.
             let error = state.iter().skip_while(|word| !word.ends_with(':')).copied().collect::<Vec<_>>();
-            sessions.down.push(format!("{name} {}", error.join(" ")).trim_end().to_owned());
+            sessions.down_session_names.push(format!("{name} {}", error.join(" ")).trim_end().to_owned());
         }
     }
-    if channel.is_none() && !sessions.established.is_empty() {
+    if channel.is_none() && !sessions.established_session_names.is_empty() {
         // BIRD 1 has no channels, so the address families are unknown.
-        (sessions.has_ipv4, sessions.has_ipv6) = (true, true);
+        (sessions.carries_ipv4_routes, sessions.carries_ipv6_routes) = (true, true);
     }
     sessions
 }
@@ -229,7 +233,11 @@ fn parse_frr_sessions(shown: &str) -> Result<RoutingSessions, String> {
             "FRR's BGP summary has no session state; FRR 7 \
          or later is required",
         )?;
-        let list = if state == "Established" { &mut sessions.established } else { &mut sessions.down };
+        let list = if state == "Established" {
+            &mut sessions.established_session_names
+        } else {
+            &mut sessions.down_session_names
+        };
         if !list.contains(peer) {
             list.push(peer.clone());
         }
@@ -238,7 +246,8 @@ fn parse_frr_sessions(shown: &str) -> Result<RoutingSessions, String> {
         let peers = families.get(family).and_then(|family| family["peers"].as_object());
         peers.is_some_and(|peers| peers.values().any(|facts| facts["state"] == "Established"))
     };
-    (sessions.has_ipv4, sessions.has_ipv6) = (is_established("ipv4Unicast"), is_established("ipv6Unicast"));
+    (sessions.carries_ipv4_routes, sessions.carries_ipv6_routes) =
+        (is_established("ipv4Unicast"), is_established("ipv6Unicast"));
     Ok(sessions)
 }
 
@@ -256,10 +265,10 @@ mod tests {
                     r2         BGP        ---        start  21:13:01.123  Active        Socket: \
                     Connection refused\n";
         let of = |up: &[&str], down: &[&str]| RoutingSessions {
-            established: up.iter().map(|name| (*name).to_owned()).collect(),
-            down: down.iter().map(|name| (*name).to_owned()).collect(),
-            has_ipv4: true,
-            has_ipv6: true,
+            established_session_names: up.iter().map(|name| (*name).to_owned()).collect(),
+            down_session_names: down.iter().map(|name| (*name).to_owned()).collect(),
+            carries_ipv4_routes: true,
+            carries_ipv6_routes: true,
         };
         assert_eq!(parse_bird_sessions(bird), of(&["r1"], &["r2 Socket: Connection refused"]));
         assert_eq!(parse_bird_sessions(""), RoutingSessions::default());
@@ -286,7 +295,11 @@ mod tests {
         let frr = r#"{"ipv4Unicast":{"peers":{"r1":{"state":"Established"}}},"ipv6Unicast":{"peers":{"r2":{"state":"Idle"}}}}"#;
         for sessions in [parse_bird_sessions(&bird.join("\n")), parse_frr_sessions(frr).unwrap()] {
             assert_eq!(
-                (sessions.established, sessions.has_ipv4, sessions.has_ipv6),
+                (
+                    sessions.established_session_names,
+                    sessions.carries_ipv4_routes,
+                    sessions.carries_ipv6_routes
+                ),
                 (vec!["r1".to_owned()], true, false)
             );
         }

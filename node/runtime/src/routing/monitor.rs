@@ -15,15 +15,15 @@ use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{Announce, GroupId};
 use komainu_view::node_names::node_name;
 
-pub use super::daemon::{DaemonClient, RoutingSessions, query_sessions_blocking};
+pub use super::daemon::{RoutingDaemonClient, RoutingSessions, query_sessions_blocking};
 
 /// The interval between queries to the routing daemon.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the routing daemon may be down before an owner reports that it cannot announce routes.
 /// This is longer than BGP needs to reconnect after a restart (BIRD waits 5 s).
-pub(crate) const SESSION_GRACE_PERIOD: Duration = Duration::from_secs(8);
+pub(crate) const SESSION_DOWN_GRACE_PERIOD: Duration = Duration::from_secs(8);
 /// How long a routing daemon may take to announce a new VIP.
-const ANNOUNCE_DELAY: Duration = Duration::from_millis(500);
+const MAX_VIP_ANNOUNCE_DELAY: Duration = Duration::from_millis(500);
 /// BIRD computes the time of its last reconfiguration again for each query, so the time varies
 /// slightly. Only a difference above this one means another reconfiguration.
 const RECONFIGURATION_TIME_TOLERANCE: Duration = Duration::from_millis(1100);
@@ -67,7 +67,7 @@ impl ReconfigurationWatch {
         if status.announce_failure.is_some() || (!is_vip_missing && self.faulty_config_time.is_none()) {
             return;
         }
-        let Some(daemon) = DaemonClient::detect(routing) else { return };
+        let Some(daemon) = RoutingDaemonClient::detect(routing) else { return };
         let Some(time) = daemon.query_reconfiguration_time().await else { return };
         if is_vip_missing {
             self.faulty_config_time = Some(time);
@@ -103,7 +103,7 @@ impl RoutingMonitor {
     pub fn announce_failure(&self) -> Option<String> {
         let status = self.lock();
         let (since, why) = status.announce_failure.as_ref().filter(|_| status.has_older_release_member)?;
-        (since.elapsed() >= SESSION_GRACE_PERIOD).then(|| why.clone())
+        (since.elapsed() >= SESSION_DOWN_GRACE_PERIOD).then(|| why.clone())
     }
 
     /// Returns whether this node can announce the group's IPv4 or IPv6 VIPs.
@@ -135,9 +135,9 @@ impl RoutingMonitor {
     /// Polls the routing daemon for as long as the node runs. Sends no queries while no group is
     /// announced as routes.
     pub async fn poll_daemon(self: Arc<Self>, routing: Routing, cluster: ClusterHandle) {
-        let mut views = cluster.view();
+        let mut views = cluster.cluster_view_watch();
         let expected_routes = |view: &ClusterView| -> Vec<(GroupId, bool)> {
-            routed_groups(view).map(|group| (group.id, should_have_routes(view, group))).collect()
+            routed_groups(view).map(|group| (group.id, should_have_vip_routes(view, group))).collect()
         };
         let mut reconfigurations = ReconfigurationWatch::default();
         loop {
@@ -182,7 +182,7 @@ fn routed_groups(view: &ClusterView) -> impl Iterator<Item = &GroupState> {
 }
 
 /// Returns whether this node should currently have routes to the group's VIPs.
-pub(crate) fn should_have_routes(view: &ClusterView, group: &GroupState) -> bool {
+pub(crate) fn should_have_vip_routes(view: &ClusterView, group: &GroupState) -> bool {
     let me = view.node.id;
     let has_lease =
         group.config.all_active || view.leases.iter().any(|l| l.group == group.id && l.node == me);
@@ -202,7 +202,7 @@ async fn check_announcements(routing: &Routing, view: &ClusterView) -> RoutingSt
     }
     let (me, names) = (node_name(view, view.node.id), names.join(", "));
     let owned: Vec<&GroupState> =
-        routed_groups(view).filter(|group| should_have_routes(view, group)).collect();
+        routed_groups(view).filter(|group| should_have_vip_routes(view, group)).collect();
     let fails = |why: String| {
         let (node, groups, reason) = (me.clone(), names.clone(), why.clone());
         let warning = match owned.is_empty() {
@@ -216,15 +216,16 @@ async fn check_announcements(routing: &Routing, view: &ClusterView) -> RoutingSt
             ..RoutingStatus::default()
         }
     };
-    let Some(daemon) = DaemonClient::detect(routing) else {
+    let Some(daemon) = RoutingDaemonClient::detect(routing) else {
         return fails("neither BIRD nor FRR is running on this machine (see routed.md)".to_owned());
     };
     let sessions = match daemon.query_sessions().await {
         Ok(sessions) => sessions,
         Err(why) => return fails(why),
     };
-    if sessions.established.is_empty() {
-        let down: Vec<&str> = sessions.down.iter().take(MAX_LISTED_SESSIONS).map(String::as_str).collect();
+    if sessions.established_session_names.is_empty() {
+        let down: Vec<&str> =
+            sessions.down_session_names.iter().take(MAX_LISTED_SESSIONS).map(String::as_str).collect();
         return fails(match &down[..] {
             [] => format!("{} has no BGP or OSPF neighbour configured", daemon.name()),
             down => format!("{} has no established session ({})", daemon.name(), down.join("; ")),
@@ -235,7 +236,7 @@ async fn check_announcements(routing: &Routing, view: &ClusterView) -> RoutingSt
         Err(why) => return fails(why),
     };
     let mut status = RoutingStatus {
-        can_announce_v4_v6: Some((sessions.has_ipv4, sessions.has_ipv6)),
+        can_announce_v4_v6: Some((sessions.carries_ipv4_routes, sessions.carries_ipv6_routes)),
         ..RoutingStatus::default()
     };
     for (group, vip) in missing {
@@ -257,7 +258,7 @@ async fn check_announcements(routing: &Routing, view: &ClusterView) -> RoutingSt
 /// # Errors
 /// Fails if the daemon has stopped responding.
 async fn find_missing_vips<'a>(
-    daemon: &DaemonClient,
+    daemon: &RoutingDaemonClient,
     sessions: &RoutingSessions,
     groups: &[&'a GroupState],
 ) -> Result<Vec<(&'a GroupState, IpAddr)>, String> {
@@ -270,7 +271,7 @@ async fn find_missing_vips<'a>(
     }
     // This node may have become the group's owner only a moment ago, so check a missing VIP a
     // second time.
-    for delay in [Duration::ZERO, ANNOUNCE_DELAY] {
+    for delay in [Duration::ZERO, MAX_VIP_ANNOUNCE_DELAY] {
         if missing.is_empty() {
             break;
         }

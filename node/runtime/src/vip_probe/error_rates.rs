@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use komainu_cluster::state::{ServiceState, State};
-use komainu_http::proxy::PROXY_BACKEND_ID;
+use komainu_http::proxy::PROXY_PSEUDO_BACKEND_ID;
 use komainu_http::proxy::statistics::BackendStatisticsEntry;
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{BackendId, Mode, ServiceId};
@@ -19,7 +19,7 @@ use super::{ProbeContext, VipProbes};
 /// The interval at which the proxy's counters are sampled.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// With many backends, the interval grows to this multiple of the time that a sample takes.
-const SAMPLE_INTERVAL_FACTOR: u32 = 30;
+const INTERVAL_TO_SAMPLE_TIME_RATIO: u32 = 30;
 /// The longest interval between two samples.
 const MAX_SAMPLE_INTERVAL: Duration = Duration::from_secs(20);
 /// The share of server errors from which a sample counts as failed.
@@ -30,11 +30,11 @@ const ERROR_THRESHOLD_PERCENT: u64 = 90;
 const MIN_FAILED_ATTEMPTS_PERCENT: u64 = 50;
 /// The number of consecutive failed samples that a warning requires, so that a single burst of
 /// errors raises none.
-const MIN_FAILED_SAMPLES: u32 = 2;
+const MIN_FAILED_SAMPLES_FOR_WARNING: u32 = 2;
 /// The minimum number of errors that consecutive failed samples must contain to raise a warning.
 const MIN_ERRORS_FOR_WARNING: u64 = 5;
 /// The time without any response after which earlier errors are forgotten.
-const MAX_IDLE_TIME: Duration = Duration::from_secs(60);
+const ERROR_STREAK_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The numbers of server errors and of other responses. In mode `tcp`, the errors are failed
 /// connection attempts.
@@ -44,7 +44,7 @@ struct ResponseCounts {
     other_responses: u64,
     /// All connection attempts in mode `tcp`. HAProxy counts an attempt when it starts, and its
     /// failure up to seconds later, so the two are compared over a whole streak.
-    attempts: u64,
+    connection_attempts: u64,
 }
 
 impl ResponseCounts {
@@ -54,16 +54,16 @@ impl ResponseCounts {
             return ResponseCounts {
                 server_errors: counts.failed_connect_attempts,
                 other_responses: 0,
-                attempts: counts.connect_attempts,
+                connection_attempts: counts.connect_attempts,
             };
         }
         let [informational, successful, redirects, client_errors, errors] = counts.responses_by_class;
         // A request that the proxy rejects does not show that the service works.
-        let client_errors = if server.backend_id == PROXY_BACKEND_ID { 0 } else { client_errors };
+        let client_errors = if server.backend_id == PROXY_PSEUDO_BACKEND_ID { 0 } else { client_errors };
         ResponseCounts {
             server_errors: errors,
             other_responses: informational + successful + redirects + client_errors,
-            attempts: 0,
+            connection_attempts: 0,
         }
     }
 }
@@ -73,11 +73,11 @@ impl ResponseCounts {
 #[derive(Clone, Copy, Debug)]
 struct ErrorStreak {
     failed_samples: u32,
-    errors: u64,
-    attempts: u64,
+    error_count: u64,
+    connection_attempts: u64,
     last_failed_at: Instant,
     /// The epoch of the service's group. After a failover, another proxy has the clients.
-    epoch: u64,
+    ownership_epoch: u64,
 }
 
 /// The recent server errors of this node's proxy.
@@ -87,7 +87,7 @@ pub(super) struct ErrorStreaks {
     previous_counts: HashMap<(u32, u32), ResponseCounts>,
     /// The error streak of each service and of each backend. The key of a service has no backend
     /// ID.
-    streaks: BTreeMap<(ServiceId, Option<BackendId>), ErrorStreak>,
+    by_service_and_backend: BTreeMap<(ServiceId, Option<BackendId>), ErrorStreak>,
 }
 
 impl ErrorStreaks {
@@ -104,59 +104,66 @@ impl ErrorStreaks {
             // The counters decrease if the proxy crashes or does not respond.
             if total.server_errors < before.server_errors
                 || total.other_responses < before.other_responses
-                || total.attempts < before.attempts
+                || total.connection_attempts < before.connection_attempts
             {
                 continue;
             }
-            let backend = (of.backend_id != PROXY_BACKEND_ID).then_some(Some(BackendId(of.backend_id)));
+            let backend =
+                (of.backend_id != PROXY_PSEUDO_BACKEND_ID).then_some(Some(BackendId(of.backend_id)));
             // A failed connection attempt to one backend does not count against the service,
             // because a retry may succeed.
-            let service = (!is_tcp || of.backend_id == PROXY_BACKEND_ID).then_some(None);
+            let service = (!is_tcp || of.backend_id == PROXY_PSEUDO_BACKEND_ID).then_some(None);
             for backend in service.into_iter().chain(backend) {
                 let increase = increases.entry((ServiceId(of.service_id), backend)).or_default();
                 increase.server_errors += total.server_errors - before.server_errors;
                 increase.other_responses += total.other_responses - before.other_responses;
-                increase.attempts += total.attempts - before.attempts;
+                increase.connection_attempts += total.connection_attempts - before.connection_attempts;
             }
         }
-        for (key, ResponseCounts { server_errors: errors, other_responses: others, attempts }) in increases {
+        for (
+            key,
+            ResponseCounts { server_errors: errors, other_responses: others, connection_attempts: attempts },
+        ) in increases
+        {
             if errors * 100 < (errors + others) * ERROR_THRESHOLD_PERCENT {
-                self.streaks.remove(&key);
+                self.by_service_and_backend.remove(&key);
             } else if errors > 0 {
-                let epoch = group_epoch_if_serving(state, key).unwrap_or_default();
-                let streak = self.streaks.entry(key).or_insert(ErrorStreak {
+                let epoch = ownership_epoch_if_serving(state, key).unwrap_or_default();
+                let streak = self.by_service_and_backend.entry(key).or_insert(ErrorStreak {
                     failed_samples: 0,
-                    errors: 0,
-                    attempts: 0,
+                    error_count: 0,
+                    connection_attempts: 0,
                     last_failed_at: now,
-                    epoch,
+                    ownership_epoch: epoch,
                 });
                 *streak = ErrorStreak {
                     failed_samples: streak.failed_samples.saturating_add(1),
-                    errors: streak.errors + errors,
+                    error_count: streak.error_count + errors,
                     last_failed_at: now,
                     ..*streak
                 };
             }
-            self.streaks.entry(key).and_modify(|streak| streak.attempts += attempts);
+            self.by_service_and_backend
+                .entry(key)
+                .and_modify(|streak| streak.connection_attempts += attempts);
         }
-        self.streaks.retain(|key, streak| {
-            now.duration_since(streak.last_failed_at) < MAX_IDLE_TIME
-                && streak.errors * 100 >= streak.attempts * MIN_FAILED_ATTEMPTS_PERCENT
-                && group_epoch_if_serving(state, *key) == Some(streak.epoch)
+        self.by_service_and_backend.retain(|key, streak| {
+            now.duration_since(streak.last_failed_at) < ERROR_STREAK_IDLE_TIMEOUT
+                && streak.error_count * 100 >= streak.connection_attempts * MIN_FAILED_ATTEMPTS_PERCENT
+                && ownership_epoch_if_serving(state, *key) == Some(streak.ownership_epoch)
         });
     }
 
     /// Returns a warning for each failing service, and for each failing backend of other services.
     pub(super) fn warnings(&self, state: &State) -> Vec<Warning> {
         let is_failing = |streak: &ErrorStreak| {
-            streak.failed_samples >= MIN_FAILED_SAMPLES
-                && streak.errors >= MIN_ERRORS_FOR_WARNING
-                && streak.errors * 100 >= streak.attempts * ERROR_THRESHOLD_PERCENT
+            streak.failed_samples >= MIN_FAILED_SAMPLES_FOR_WARNING
+                && streak.error_count >= MIN_ERRORS_FOR_WARNING
+                && streak.error_count * 100 >= streak.connection_attempts * ERROR_THRESHOLD_PERCENT
         };
-        let failing = self.streaks.iter().filter(|(_, streak)| is_failing(streak));
+        let failing = self.by_service_and_backend.iter().filter(|(_, streak)| is_failing(streak));
         failing
-            .filter_map(|(&(id, backend), &ErrorStreak { errors, .. })| {
+            .filter_map(|(&(id, backend), &ErrorStreak { error_count: errors, .. })| {
                 let config = &state.service(id)?.config;
                 let (service, is_tcp) = (config.name.clone(), config.mode == Mode::Tcp);
                 let Some(backend) = backend else {
@@ -166,7 +173,7 @@ impl ErrorStreaks {
                     });
                 };
                 let backend = format!("{service}/{}", state.backend(backend)?.1.config.name);
-                let is_covered = self.streaks.get(&(id, None)).is_some_and(is_failing);
+                let is_covered = self.by_service_and_backend.get(&(id, None)).is_some_and(is_failing);
                 (!is_covered).then_some(match is_tcp {
                     true => Warning::BackendConnectionsFail { backend, errors },
                     false => Warning::BackendReturnsErrors { backend, errors },
@@ -178,7 +185,10 @@ impl ErrorStreaks {
 
 /// Returns the epoch of a service's group, unless the service or the backend takes no requests. In
 /// that case the health state already explains the errors.
-fn group_epoch_if_serving(state: &State, (service, backend): (ServiceId, Option<BackendId>)) -> Option<u64> {
+fn ownership_epoch_if_serving(
+    state: &State,
+    (service, backend): (ServiceId, Option<BackendId>),
+) -> Option<u64> {
     let service: &ServiceState = state.service(service)?;
     let mut serving = service.configured_backends().filter(|b| service.weight(b) > 0);
     let takes_requests = serving.any(|b| backend.is_none_or(|id| id == b.id));
@@ -188,7 +198,7 @@ fn group_epoch_if_serving(state: &State, (service, backend): (ServiceId, Option<
 /// Samples the proxy's counters for as long as the node runs.
 pub(super) async fn watch_server_errors(probes: Arc<VipProbes>, context: ProbeContext) {
     loop {
-        let (started, state) = (Instant::now(), context.state());
+        let (started, state) = (Instant::now(), context.cluster_state());
         if state.services.iter().any(|service| service.config.mode.is_proxied()) {
             let (probes, statistics) = (probes.clone(), context.proxy_statistics.clone());
             let sample = move || {
@@ -200,7 +210,7 @@ pub(super) async fn watch_server_errors(probes: Arc<VipProbes>, context: ProbeCo
         } else {
             *probes.error_streaks() = ErrorStreaks::default();
         }
-        let interval = started.elapsed() * SAMPLE_INTERVAL_FACTOR;
+        let interval = started.elapsed() * INTERVAL_TO_SAMPLE_TIME_RATIO;
         tokio::time::sleep(interval.clamp(SAMPLE_INTERVAL, MAX_SAMPLE_INTERVAL)).await;
     }
 }

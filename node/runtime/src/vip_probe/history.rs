@@ -18,7 +18,7 @@ pub struct ServiceProbeResult {
 }
 
 /// The number of consecutive failures after which a service or a backend counts as unresponsive.
-const FAILURE_THRESHOLD: u32 = 3;
+const FAILURES_UNTIL_UNRESPONSIVE: u32 = 3;
 /// The number of consecutive failures after which a service with several backends counts as
 /// unresponsive if all failed probes went to the same backend.
 const ONE_BACKEND_FAILURE_THRESHOLD: u32 = 8;
@@ -28,7 +28,7 @@ const SUCCESSES_TO_CLEAR_FAILURES: u32 = 32;
 
 /// The state of a service according to its probes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum ProbeVerdict {
+pub enum ServiceResponsiveness {
     /// There are too few results so far, or no probe could be sent.
     #[default]
     Unknown,
@@ -90,30 +90,31 @@ impl ProbeHistory {
     }
 
     /// Returns whether there are recent failures that further probes must confirm or clear.
-    pub fn needs_confirmation(&self) -> bool {
+    pub fn has_unconfirmed_failures(&self) -> bool {
         self.consecutive_failures > 0 || !self.failures_by_backend.is_empty()
     }
 
     /// Returns the state of the service according to the recent probe results.
-    pub fn verdict(&self) -> ProbeVerdict {
+    pub fn service_responsiveness(&self) -> ServiceResponsiveness {
         let failing: Vec<BackendId> = self
             .failures_by_backend
             .iter()
-            .filter(|(_, failures)| **failures >= FAILURE_THRESHOLD)
+            .filter(|(_, failures)| **failures >= FAILURES_UNTIL_UNRESPONSIVE)
             .map(|(id, _)| *id)
             .collect();
         // With two backends, three consecutive probes often go to the broken one by chance.
         let only_one_backend_fails = self.failures_by_backend.len() == 1 && self.backend_count > 1;
-        let fall = if only_one_backend_fails { ONE_BACKEND_FAILURE_THRESHOLD } else { FAILURE_THRESHOLD };
+        let fall =
+            if only_one_backend_fails { ONE_BACKEND_FAILURE_THRESHOLD } else { FAILURES_UNTIL_UNRESPONSIVE };
         match &self.newest_failure {
             Some(failure) if self.consecutive_failures >= fall => {
-                ProbeVerdict::NotResponding(failure.clone())
+                ServiceResponsiveness::NotResponding(failure.clone())
             }
             Some(failure) if !failing.is_empty() && self.has_succeeded => {
-                ProbeVerdict::SomeBackendsFail(failing, failure.clone())
+                ServiceResponsiveness::SomeBackendsFail(failing, failure.clone())
             }
-            _ if self.has_succeeded => ProbeVerdict::Responding,
-            _ => ProbeVerdict::Unknown,
+            _ if self.has_succeeded => ServiceResponsiveness::Responding,
+            _ => ServiceResponsiveness::Unknown,
         }
     }
 }
@@ -124,7 +125,7 @@ mod tests {
 
     /// Builds a history from a string in which `.` is a success and `x` is a failure. A preceding
     /// digit names the backend.
-    fn history_from_pattern(results: &str) -> ProbeHistory {
+    fn probe_history_from_string(results: &str) -> ProbeHistory {
         let (mut record, mut backend) = (ProbeHistory::default(), None);
         record.set_backends(&[1, 2, 3].map(BackendId));
         for result in results.chars() {
@@ -139,33 +140,37 @@ mod tests {
 
     #[test]
     fn vip_is_reported_unresponsive_only_after_consecutive_probe_failures() {
-        let partly = |id| ProbeVerdict::SomeBackendsFail(vec![BackendId(id)], ProbeFailure::TimedOut);
+        let partly =
+            |id| ServiceResponsiveness::SomeBackendsFail(vec![BackendId(id)], ProbeFailure::TimedOut);
         for (results, verdict) in [
-            ("", ProbeVerdict::Unknown),
-            ("xx", ProbeVerdict::Unknown),
-            ("xxx", ProbeVerdict::NotResponding(ProbeFailure::TimedOut)),
-            ("xxx.", ProbeVerdict::Responding),
-            (".xx.xx.", ProbeVerdict::Responding),
-            ("1.2x1.2x1.", ProbeVerdict::Responding),
+            ("", ServiceResponsiveness::Unknown),
+            ("xx", ServiceResponsiveness::Unknown),
+            ("xxx", ServiceResponsiveness::NotResponding(ProbeFailure::TimedOut)),
+            ("xxx.", ServiceResponsiveness::Responding),
+            (".xx.xx.", ServiceResponsiveness::Responding),
+            ("1.2x1.2x1.", ServiceResponsiveness::Responding),
             ("1.2x1.2x1.2x", partly(2)),
             ("1.2x1.2x1.2x1.2x", partly(2)),
             ("1.2x2x2x", partly(2)),
-            ("1.2x3x2x", ProbeVerdict::NotResponding(ProbeFailure::TimedOut)),
-            ("2x2x2x2x2x2x2x2x", ProbeVerdict::NotResponding(ProbeFailure::TimedOut)),
-            ("1.2x1.2x1.2x1.2.", ProbeVerdict::Responding),
-            ("1x2x3x", ProbeVerdict::NotResponding(ProbeFailure::TimedOut)),
+            ("1.2x3x2x", ServiceResponsiveness::NotResponding(ProbeFailure::TimedOut)),
+            ("2x2x2x2x2x2x2x2x", ServiceResponsiveness::NotResponding(ProbeFailure::TimedOut)),
+            ("1.2x1.2x1.2x1.2.", ServiceResponsiveness::Responding),
+            ("1x2x3x", ServiceResponsiveness::NotResponding(ProbeFailure::TimedOut)),
         ] {
-            assert_eq!(history_from_pattern(results).verdict(), verdict, "{results}");
+            assert_eq!(probe_history_from_string(results).service_responsiveness(), verdict, "{results}");
         }
-        let mut out = history_from_pattern("2x2x1.2x1.");
+        let mut out = probe_history_from_string("2x2x1.2x1.");
         out.set_backends(&[BackendId(1)]);
-        assert!(out.verdict() == ProbeVerdict::Responding && !out.needs_confirmation());
+        assert!(
+            out.service_responsiveness() == ServiceResponsiveness::Responding
+                && !out.has_unconfirmed_failures()
+        );
     }
 
     #[test]
     fn local_error_does_not_count_as_a_failure() {
-        let mut record = history_from_pattern("xx");
+        let mut record = probe_history_from_string("xx");
         record.add_result(Err(ProbeFailure::NotProbed("no socket".to_owned())), None);
-        assert_eq!(record.verdict(), ProbeVerdict::Unknown);
+        assert_eq!(record.service_responsiveness(), ServiceResponsiveness::Unknown);
     }
 }

@@ -59,21 +59,21 @@ use schedule::DueProbe;
 use targets::{LocalNetwork, ProbeSpec, select_probe_targets};
 
 /// The maximum number of concurrent VIP probes.
-const MAX_IN_FLIGHT: usize = 64;
+const MAX_CONCURRENT_PROBES: usize = 64;
 /// The interval at which the probe targets are refreshed from the cluster state and the local
 /// network.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+const TARGET_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for querying the owner about a connection's backend. The handshake stays half open
 /// for only 200 ms.
-const TRACE_TIMEOUT: Duration = Duration::from_millis(120);
+const BACKEND_LOOKUP_TIMEOUT: Duration = Duration::from_millis(120);
 /// The minimum interval between checks whether any host claims an unresponsive VIP.
 const VIP_ARP_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long to wait after a VIP has moved to its owner, so that a new probe can succeed before the
 /// VIP is reported as unresponsive.
-const REPROBE_WINDOW: Duration = Duration::from_secs(3);
+const GRACE_PERIOD_AFTER_VIP_MOVE: Duration = Duration::from_secs(3);
 
 /// Queries a node for the backend that it chose for a connection. Yields `None` without a response.
-pub type TraceBackendFn = Arc<
+pub type ConnectionBackendLookupFn = Arc<
     dyn Fn(NodeId, TraceQuery) -> Pin<Box<dyn Future<Output = Option<TraceAnswer>> + Send>> + Send + Sync,
 >;
 
@@ -83,26 +83,26 @@ pub struct ProbeContext {
     pub cluster: ClusterHandle,
     /// Whether the network delivers each group's addresses to its owner.
     pub address_move_tracker: Arc<AddressMoveTracker>,
-    pub trace_backend: TraceBackendFn,
+    pub look_up_connection_backend: ConnectionBackendLookupFn,
     /// The counters of this node's proxy.
     pub proxy_statistics: Arc<ProxyStatistics>,
 }
 
 impl ProbeContext {
-    fn state(&self) -> Arc<State> {
-        self.cluster.view().borrow().state.clone()
+    fn cluster_state(&self) -> Arc<State> {
+        self.cluster.cluster_view_watch().borrow().state.clone()
     }
 }
 
 /// The outcome of one probe.
 struct ProbeOutcome {
-    spec: ProbeSpec,
+    probe_spec: ProbeSpec,
     result: Result<(), ProbeFailure>,
     backend: Option<BackendId>,
 }
 
 /// Probes the VIPs for as long as the node runs. `interface` is the service interface.
-pub async fn run(
+pub async fn run_vip_prober(
     probes: Arc<VipProbes>,
     context: ProbeContext,
     lane: SharedPacketDataPath,
@@ -121,16 +121,16 @@ async fn send_probes(
     interface: String,
 ) {
     let mut local = LocalNetwork::default();
-    let mut refreshes = tokio::time::interval(REFRESH_INTERVAL);
+    let mut refreshes = tokio::time::interval(TARGET_REFRESH_INTERVAL);
     refreshes.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut in_flight = JoinSet::new();
     let mut presence_check: Option<tokio::task::JoinHandle<Vec<(IpAddr, bool)>>> = None;
     let mut presence_checked_at: Option<Instant> = None;
     loop {
-        let next = probes.lock_schedule().next_probe_at().filter(|_| in_flight.len() < MAX_IN_FLIGHT);
+        let next = probes.lock_schedule().next_probe_at().filter(|_| in_flight.len() < MAX_CONCURRENT_PROBES);
         tokio::select! {
             _ = refreshes.tick() => {
-                let view = context.cluster.current_view();
+                let view = context.cluster.current_cluster_view();
                 local = read_local_network(&lane, &interface, context.address_move_tracker.is_routed());
                 probes.lock_schedule().update_targets(&view, &local, Instant::now(), || select_probe_targets(&view, &local));
                 let unresponsive = probes.lock_schedule().unresponsive_vips();
@@ -155,12 +155,12 @@ async fn send_probes(
                 }
             }
             Some(Ok(done)) = in_flight.join_next(), if !in_flight.is_empty() => {
-                let ProbeOutcome { spec, result, backend } = done;
+                let ProbeOutcome { probe_spec: spec, result, backend } = done;
                 probes.lock_schedule().record_result(&spec, result, backend, Instant::now());
             }
             () = tokio::time::sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => {
                 let Some(due) = probes.lock_schedule().take_due_probe(Instant::now()) else { continue };
-                let view = context.cluster.view().borrow().clone();
+                let view = context.cluster.cluster_view_watch().borrow().clone();
                 match routed::reason_to_skip_probe(&view, &local, &due.spec) {
                     Some(reason) => probes.lock_schedule().skip_probe(&due.spec, reason, Instant::now()),
                     None => _ = in_flight.spawn(run_probe(context.clone(), due)),
@@ -175,7 +175,7 @@ async fn send_probes(
 ///
 /// This replaces the ARP check on networks that reply for every address.
 async fn vips_moved_to_owner(context: ProbeContext, unresponsive: Vec<IpAddr>) -> Vec<(IpAddr, bool)> {
-    let state = context.state();
+    let state = context.cluster_state();
     let mut answers = BTreeMap::new();
     let mut here = Vec::new();
     for vip in unresponsive {
@@ -188,7 +188,7 @@ async fn vips_moved_to_owner(context: ProbeContext, unresponsive: Vec<IpAddr>) -
             here.push((vip, false));
         }
     }
-    tokio::time::sleep(REPROBE_WINDOW).await;
+    tokio::time::sleep(GRACE_PERIOD_AFTER_VIP_MOVE).await;
     here
 }
 
@@ -203,41 +203,42 @@ fn read_local_network(lane: &SharedPacketDataPath, interface: &str, has_routed_f
 }
 
 async fn run_probe(context: ProbeContext, due: DueProbe) -> ProbeOutcome {
-    let DueProbe { spec, service, needs_confirmation: in_doubt } = due;
+    let DueProbe { spec, service, has_unconfirmed_failures: in_doubt } = due;
     let (from, to) = (spec.source, spec.destination);
     if let Some(name) = spec.dns_query_name.clone() {
         let result = probe_dns(to, name).await;
-        return ProbeOutcome { spec, result, backend: None };
+        return ProbeOutcome { probe_spec: spec, result, backend: None };
     }
     let socket = match connect::create_probe_socket(from, to) {
         Ok(socket) => socket,
         Err(error) => {
             let result = Err(ProbeFailure::NotProbed(error.to_string()));
-            return ProbeOutcome { spec, result, backend: None };
+            return ProbeOutcome { probe_spec: spec, result, backend: None };
         }
     };
     let client = socket.local_addr();
     let connected = connect::connect(socket, to).await;
     let backend = match (client, service) {
         (Ok(client), Some(service)) if in_doubt || connected.is_err() => {
-            trace_backend(&context, service, client, to.port()).await
+            query_connection_backend(&context, service, client, to.port()).await
         }
         _ => None,
     };
-    ProbeOutcome { spec, result: connected.map(drop), backend }
+    ProbeOutcome { probe_spec: spec, result: connected.map(drop), backend }
 }
 
 /// Returns the backend to which the owner sent a connection, if the owner responds in time.
-async fn trace_backend(
+async fn query_connection_backend(
     context: &ProbeContext,
     service: ServiceId,
     client: SocketAddr,
     port: u16,
 ) -> Option<BackendId> {
-    let group = context.state().service(service)?.group;
-    let owner = context.state().group(group)?.owner?;
+    let group = context.cluster_state().service(service)?.group;
+    let owner = context.cluster_state().group(group)?.owner?;
     let query = TraceQuery { service: service.0, client: client.to_string(), port: port.into() };
-    let response = tokio::time::timeout(TRACE_TIMEOUT, (context.trace_backend)(owner, query));
+    let response =
+        tokio::time::timeout(BACKEND_LOOKUP_TIMEOUT, (context.look_up_connection_backend)(owner, query));
     match response.await {
         Ok(Some(trace)) => trace.existing.or(trace.new).map(BackendId),
         _ => None,

@@ -2,13 +2,13 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
-use komainu_cluster::shell::{ClusterView, wall_ms};
+use komainu_cluster::shell::{ClusterView, unix_time_ms};
 use komainu_proto::diagnostics::EventData;
 
 use super::targets::{LocalNetwork, ProbeSpec};
 
 /// How long this machine may follow an ICMP redirect to a former owner. Linux keeps one for 300 s.
-const REDIRECT_LIFETIME_MS: u64 = 330_000;
+const ICMP_REDIRECT_LIFETIME_MS: u64 = 330_000;
 
 /// Returns why a probe through the router must be skipped now.
 pub(super) fn reason_to_skip_probe(
@@ -16,19 +16,19 @@ pub(super) fn reason_to_skip_probe(
     place: &LocalNetwork,
     spec: &ProbeSpec,
 ) -> Option<&'static str> {
-    if !(spec.is_routed && spec.via_network) {
+    if !(spec.is_routed && spec.is_sent_over_network) {
         return None;
     }
-    let source = route_source(spec.destination);
+    let source = source_address_for_destination(spec.destination);
     if !place.addresses.iter().any(|(own, _)| Some(*own) == source) {
         return Some("the probing node has no route to the VIP through its service interface");
     }
-    may_be_redirected(view, spec.destination.ip())
+    may_have_stale_icmp_redirect(view, spec.destination.ip())
         .then_some("a cached ICMP redirect may still send this node's probes to the previous VIP owner")
 }
 
 /// Returns the source address that the kernel selects for `to`. No packet is sent.
-fn route_source(to: SocketAddr) -> Option<IpAddr> {
+fn source_address_for_destination(to: SocketAddr) -> Option<IpAddr> {
     let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).ok()?;
     socket.connect(to).ok()?;
@@ -37,7 +37,7 @@ fn route_source(to: SocketAddr) -> Option<IpAddr> {
 
 /// Returns whether the VIP recently had an owner other than this node and the current owner. A
 /// router in the same subnet may have redirected earlier probes to that former owner.
-fn may_be_redirected(view: &ClusterView, vip: IpAddr) -> bool {
+fn may_have_stale_icmp_redirect(view: &ClusterView, vip: IpAddr) -> bool {
     let state = &view.state;
     let Some(group) = state.groups.iter().find(|group| group.config.vips.contains(&vip)) else {
         return false;
@@ -50,7 +50,7 @@ fn may_be_redirected(view: &ClusterView, vip: IpAddr) -> bool {
         })
         .collect();
     let Some(&(current, _)) = owners.last() else { return false };
-    let since_ms = wall_ms().saturating_sub(REDIRECT_LIFETIME_MS);
+    let since_ms = unix_time_ms().saturating_sub(ICMP_REDIRECT_LIFETIME_MS);
     owners.windows(2).any(|pair| {
         let (former, left_ms) = (pair[0].0, pair[1].1);
         left_ms > since_ms && former != current && *former != view.node.name

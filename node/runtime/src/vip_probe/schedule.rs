@@ -11,17 +11,17 @@ use komainu_proto::domain::{BackendId, NodeId, ServiceId};
 use tokio::time::Instant;
 
 use super::connect::ProbeFailure;
-use super::history::{ProbeHistory, ProbeVerdict, ServiceProbeResult};
+use super::history::{ProbeHistory, ServiceProbeResult, ServiceResponsiveness};
 use super::targets::{LocalNetwork, ProbeSpec, ProbeTarget};
 
 /// The interval between probes of a working address.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// The interval between probes while a failure is being confirmed or cleared.
-const CONFIRM_INTERVAL: Duration = Duration::from_millis(1200);
+const FAILURE_RECHECK_INTERVAL: Duration = Duration::from_millis(1200);
 /// The minimum time between the starts of any two probes. Probing 4096 services takes 41 s.
 const MIN_PROBE_SPACING: Duration = Duration::from_millis(10);
 
-/// When a service gets new backends, it is probed this many times per backend, [`CONFIRM_INTERVAL`]
+/// When a service gets new backends, it is probed this many times per backend, [`FAILURE_RECHECK_INTERVAL`]
 /// apart, up to [`MAX_INITIAL_PROBES`] times in total. That usually reaches every backend, so a
 /// configuration error shows quickly.
 const INITIAL_PROBES_PER_BACKEND: usize = 3;
@@ -39,7 +39,7 @@ pub struct DueProbe {
     pub service: Option<ServiceId>,
     /// True while failures are being confirmed, in which case the probe also finds out which
     /// backend it reached.
-    pub needs_confirmation: bool,
+    pub has_unconfirmed_failures: bool,
 }
 
 /// The probe schedule and results for one VIP and port.
@@ -63,13 +63,13 @@ type TargetSelectionInputs = (Arc<State>, Option<NodeId>, Vec<(NodeId, bool, boo
 /// The schedule and results of all VIP probes of this node.
 #[derive(Debug, Default)]
 pub struct ProbeSchedule {
-    last_inputs: Option<TargetSelectionInputs>,
+    last_target_selection_inputs: Option<TargetSelectionInputs>,
     targets: Vec<ProbeTarget>,
     scheduled_probes: BTreeMap<ProbeSpec, ScheduledProbe>,
     /// The number of probes per service that the data path has counted. These counts outlive the
     /// entries in `scheduled_probes`, which are removed when another node takes over the probing.
     probe_counts: BTreeMap<ServiceId, u64>,
-    earliest_probe_at: Option<Instant>,
+    next_probe_allowed_at: Option<Instant>,
     /// The unresponsive VIPs that were checked on the network, each with `true` if no host claims
     /// it.
     is_unclaimed_by_vip: BTreeMap<IpAddr, bool>,
@@ -92,11 +92,12 @@ impl ProbeSchedule {
         let same = |old: &TargetSelectionInputs| {
             Arc::ptr_eq(&old.0, &seen.0) && (old.1, &old.2, &old.3) == (seen.1, &seen.2, &seen.3)
         };
-        if self.last_inputs.as_ref().is_some_and(same) {
+        if self.last_target_selection_inputs.as_ref().is_some_and(same) {
             return;
         }
-        let changed = self.last_inputs.as_ref().is_some_and(|old| old.0.revision != seen.0.revision);
-        self.last_inputs = Some(seen);
+        let changed =
+            self.last_target_selection_inputs.as_ref().is_some_and(|old| old.0.revision != seen.0.revision);
+        self.last_target_selection_inputs = Some(seen);
         self.targets = targets();
         let services: BTreeSet<ServiceId> = view.state.services.iter().map(|s| s.id).collect();
         self.probe_counts.retain(|service, _| services.contains(service));
@@ -141,7 +142,7 @@ impl ProbeSchedule {
             .filter(|probe| !probe.in_flight)
             .map(|probe| probe.next_probe_at)
             .min()?;
-        Some(self.earliest_probe_at.map_or(due, |at| at.max(due)))
+        Some(self.next_probe_allowed_at.map_or(due, |at| at.max(due)))
     }
 
     /// Returns the most overdue probe, if any, and marks it as in flight.
@@ -155,11 +156,11 @@ impl ProbeSchedule {
         if let Some(service) = probe.service {
             *self.probe_counts.entry(service).or_default() += 1;
         }
-        self.earliest_probe_at = Some(now + MIN_PROBE_SPACING);
+        self.next_probe_allowed_at = Some(now + MIN_PROBE_SPACING);
         Some(DueProbe {
             spec: spec.clone(),
             service: probe.service,
-            needs_confirmation: probe.history.needs_confirmation(),
+            has_unconfirmed_failures: probe.history.has_unconfirmed_failures(),
         })
     }
 
@@ -178,8 +179,8 @@ impl ProbeSchedule {
         probe.history.add_result(result, backend);
         probe.initial_probes_left = probe.initial_probes_left.saturating_sub(1);
         probe.next_probe_at = now
-            + if probe.initial_probes_left > 0 || probe.history.needs_confirmation() {
-                CONFIRM_INTERVAL
+            + if probe.initial_probes_left > 0 || probe.history.has_unconfirmed_failures() {
+                FAILURE_RECHECK_INTERVAL
             } else {
                 PROBE_INTERVAL
             };
@@ -201,8 +202,8 @@ impl ProbeSchedule {
     fn unresponsive_addresses(&self) -> impl Iterator<Item = IpAddr> + '_ {
         let is_unresponsive = |probe: &ScheduledProbe| {
             matches!(
-                probe.history.verdict(),
-                ProbeVerdict::NotResponding(ProbeFailure::TimedOut | ProbeFailure::Unreachable(_))
+                probe.history.service_responsiveness(),
+                ServiceResponsiveness::NotResponding(ProbeFailure::TimedOut | ProbeFailure::Unreachable(_))
             )
         };
         self.scheduled_probes
@@ -245,11 +246,15 @@ impl ProbeSchedule {
         if let Some(reason) = self.scheduled_probes.get(spec).and_then(|probe| probe.skip_reason) {
             return ProbeStatus::NotProbed(reason);
         }
-        let verdict =
-            self.scheduled_probes.get(spec).map(|probe| probe.history.verdict()).unwrap_or_default();
-        if matches!(&verdict, ProbeVerdict::NotResponding(failure) if *failure != ProbeFailure::Refused) {
+        let verdict = self
+            .scheduled_probes
+            .get(spec)
+            .map(|probe| probe.history.service_responsiveness())
+            .unwrap_or_default();
+        if matches!(&verdict, ServiceResponsiveness::NotResponding(failure) if *failure != ProbeFailure::Refused)
+        {
             match self.is_vip_unclaimed(spec) {
-                None => return ProbeStatus::Probed(ProbeVerdict::Unknown),
+                None => return ProbeStatus::Probed(ServiceResponsiveness::Unknown),
                 Some(true) => return ProbeStatus::VipUnclaimed,
                 Some(false) => {}
             }
@@ -262,16 +267,18 @@ impl ProbeSchedule {
         let answer = |(target, known): (&ProbeTarget, ProbeStatus)| {
             let (answered, reason) = match known {
                 ProbeStatus::NotProbed(why) => (None, format!("not probed: {why}")),
-                ProbeStatus::VipUnclaimed => {
-                    (None, "ARP or neighbour discovery for the VIP gets no response on the probing node's \
-                            network".to_owned())
-                }
-                ProbeStatus::Probed(ProbeVerdict::Unknown) => (None, "not known yet".to_owned()),
-                ProbeStatus::Probed(ProbeVerdict::Responding) => (Some(true), "answered".to_owned()),
-                ProbeStatus::Probed(ProbeVerdict::SomeBackendsFail(_, failure)) => {
+                ProbeStatus::VipUnclaimed => (
+                    None,
+                    "ARP or neighbour discovery for the VIP gets no response on the probing node's \
+                            network"
+                        .to_owned(),
+                ),
+                ProbeStatus::Probed(ServiceResponsiveness::Unknown) => (None, "not known yet".to_owned()),
+                ProbeStatus::Probed(ServiceResponsiveness::Responding) => (Some(true), "answered".to_owned()),
+                ProbeStatus::Probed(ServiceResponsiveness::SomeBackendsFail(_, failure)) => {
                     (Some(false), format!("a connection to some backends {failure}"))
                 }
-                ProbeStatus::Probed(ProbeVerdict::NotResponding(failure)) => {
+                ProbeStatus::Probed(ServiceResponsiveness::NotResponding(failure)) => {
                     (Some(false), failure.to_string())
                 }
             };
@@ -290,7 +297,7 @@ impl ProbeSchedule {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProbeStatus {
     /// The service is probed, with this verdict.
-    Probed(ProbeVerdict),
+    Probed(ServiceResponsiveness),
     /// No host claims the VIP on the probing node's network, so either that node or the owner is
     /// cut off.
     VipUnclaimed,

@@ -45,12 +45,12 @@ pub struct ProbeSpec {
     /// The source address, which is an address of the service interface.
     pub source: IpAddr,
     /// The group's epoch, so that the results start afresh when the owner changes.
-    pub epoch: u64,
+    pub ownership_epoch: u64,
     /// If set, the probe is a DNS query for this name (or the default name) instead of a TCP
     /// connection.
     pub dns_query_name: Option<Option<String>>,
     /// True if the probe crosses the network, and false if it uses the host port.
-    pub via_network: bool,
+    pub is_sent_over_network: bool,
     /// True if the VIP is outside this node's subnets, so that clients reach it through a router.
     pub is_routed: bool,
 }
@@ -58,7 +58,7 @@ pub struct ProbeSpec {
 impl ProbeSpec {
     /// Returns whether the probe finds the VIP by ARP or neighbour discovery.
     pub fn is_on_link(&self) -> bool {
-        self.via_network && !self.is_routed
+        self.is_sent_over_network && !self.is_routed
     }
 }
 
@@ -84,7 +84,7 @@ pub fn select_probe_targets(view: &ClusterView, place: &LocalNetwork) -> Vec<Pro
         for service in state.services.iter().filter(|s| s.group == group.id) {
             let backends =
                 service.configured_backends().filter(|b| service.weight(b) > 0).map(|b| b.id).collect();
-            let spec = build_spec(state, group, service, side, place);
+            let spec = build_probe_spec(state, group, service, side, place);
             let proxied = service.config.mode.is_proxied();
             targets.push(ProbeTarget { service: service.id, is_proxied: proxied, backends, spec });
         }
@@ -95,8 +95,8 @@ pub fn select_probe_targets(view: &ClusterView, place: &LocalNetwork) -> Vec<Pro
 /// The path that this node's probes take: across the network or through the host port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ProbePath {
-    Network,
-    Host,
+    OverNetwork,
+    ThroughLocalHostPort,
 }
 
 /// Returns how this node probes a group, or `None` if another node probes it or it has no owner.
@@ -112,12 +112,12 @@ fn probe_path(view: &ClusterView, group: &GroupState) -> Option<ProbePath> {
         .min();
     // In an active/active group, the router could send a probe back to the node that sent it.
     match standby.filter(|_| !group.config.all_active) {
-        Some(standby) => (standby == view.node.id).then_some(ProbePath::Network),
-        None => (owner == view.node.id).then_some(ProbePath::Host),
+        Some(standby) => (standby == view.node.id).then_some(ProbePath::OverNetwork),
+        None => (owner == view.node.id).then_some(ProbePath::ThroughLocalHostPort),
     }
 }
 
-fn build_spec(
+fn build_probe_spec(
     state: &State,
     group: &GroupState,
     service: &ServiceState,
@@ -129,7 +129,7 @@ fn build_spec(
     let own = place.addresses.iter().find(|(own, len)| same_prefix(*own, config.vip, *len));
     // A VIP that is announced by ARP needs a static route if it is outside the subnets. Only a probe
     // that crosses the network tests that route.
-    let needs_static_route = side == ProbePath::Network && !place.has_routed_fabric;
+    let needs_static_route = side == ProbePath::OverNetwork && !place.has_routed_fabric;
     let is_routed = own.is_none() && (group.config.announce == Announce::Route || needs_static_route);
     let routable = place.addresses.iter().find(|(own, _)| is_routed && is_routable_to(*own, config.vip));
     let &(from, _) = own.or(routable).ok_or("the VIP is outside the probing node's networks")?;
@@ -138,7 +138,7 @@ fn build_spec(
     if !is_redirect && (!service.has_health_check() || serving().next().is_none()) {
         return Err("no backend is known to be up");
     }
-    if side == ProbePath::Host && place.cannot_reach_own_vips {
+    if side == ProbePath::ThroughLocalHostPort && place.cannot_reach_own_vips {
         return Err("the active node cannot connect to its own VIPs, and there is no standby to probe them");
     }
     if !config.allows_client(from) && !config.mode.is_proxied() {
@@ -147,16 +147,18 @@ fn build_spec(
     let own_port = |port: Option<u16>| port.is_none_or(|port| serving().all(|b| b.config.port == port));
     let backends_see_source = matches!(config.mode, Mode::Dsr | Mode::NatTransparent | Mode::Tunnel);
     if backends_see_source && !(own_port(config.health.port) && config.health.kind.is_answered()) {
-        return Err("the health check does not test the port that clients use, so it is unknown whether the \
-                    backends accept probes from this node on that port");
+        return Err(
+            "the health check does not test the port that clients use, so it is unknown whether the \
+                    backends accept probes from this node on that port",
+        );
     }
     match (config.mode, side) {
         (Mode::Nat, _) => {}
-        (Mode::Http | Mode::Tcp, ProbePath::Network) if is_owner_proxy_ready(state, group.owner) => {}
-        (Mode::Http | Mode::Tcp, ProbePath::Network) => {
+        (Mode::Http | Mode::Tcp, ProbePath::OverNetwork) if is_owner_proxy_ready(state, group.owner) => {}
+        (Mode::Http | Mode::Tcp, ProbePath::OverNetwork) => {
             return Err("the VIP owner's HTTP proxy is not serving");
         }
-        (Mode::Dsr | Mode::Tunnel, ProbePath::Host) if place.has_strict_rp_filter => {
+        (Mode::Dsr | Mode::Tunnel, ProbePath::ThroughLocalHostPort) if place.has_strict_rp_filter => {
             return Err(
                 "strict rp_filter keeps the active node from probing its own VIP, and there is no standby \
                  node to send the probe",
@@ -164,8 +166,8 @@ fn build_spec(
         }
         (Mode::Tunnel, _) => {}
         (Mode::Dsr, _) if serving().all(|b| shares(b.config.address)) => {}
-        (Mode::NatTransparent, ProbePath::Network) if !serving().any(|b| shares(b.config.address)) => {}
-        (Mode::Http | Mode::Tcp | Mode::NatTransparent, ProbePath::Host) => {
+        (Mode::NatTransparent, ProbePath::OverNetwork) if !serving().any(|b| shares(b.config.address)) => {}
+        (Mode::Http | Mode::Tcp | Mode::NatTransparent, ProbePath::ThroughLocalHostPort) => {
             return Err(
                 "a service in this forwarding mode can be probed only from a standby node, and no standby \
                  node is available",
@@ -187,9 +189,9 @@ fn build_spec(
     Ok(ProbeSpec {
         destination: SocketAddr::new(config.vip, port),
         source: from,
-        epoch: group.epoch,
+        ownership_epoch: group.epoch,
         dns_query_name: dns,
-        via_network: side == ProbePath::Network,
+        is_sent_over_network: side == ProbePath::OverNetwork,
         is_routed,
     })
 }

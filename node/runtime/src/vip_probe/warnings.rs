@@ -10,7 +10,7 @@ use komainu_proto::domain::{BackendId, GroupId, Mode, Ports};
 use komainu_view::node_names::node_name;
 
 use super::connect::ProbeFailure;
-use super::history::ProbeVerdict;
+use super::history::ServiceResponsiveness;
 use super::schedule::ProbeStatus;
 use super::targets::ProbeTarget;
 
@@ -40,7 +40,8 @@ pub(super) fn build_probe_warnings<'a>(
         // Most services work, so they are skipped before any lookup.
         if matches!(
             known,
-            ProbeStatus::NotProbed(_) | ProbeStatus::Probed(ProbeVerdict::Unknown | ProbeVerdict::Responding)
+            ProbeStatus::NotProbed(_)
+                | ProbeStatus::Probed(ServiceResponsiveness::Unknown | ServiceResponsiveness::Responding)
         ) {
             continue;
         }
@@ -50,13 +51,15 @@ pub(super) fn build_probe_warnings<'a>(
         let owner = group.owner.map_or_else(|| "its owner".to_owned(), |owner| node_name(view, owner));
         let fault = match known {
             ProbeStatus::VipUnclaimed => ProbeFault::VipNotFound { vip: config.vip, owner },
-            ProbeStatus::Probed(ProbeVerdict::NotResponding(failure)) => ProbeFault::AllBackendsFail {
-                group: group.id,
-                reason: format!("a connection from {me} {failure}"),
-                advice: route_advice(target, &owner, &failure)
-                    + &failure_advice(service, group, &owner, &failure),
-            },
-            ProbeStatus::Probed(ProbeVerdict::SomeBackendsFail(backends, failure)) => {
+            ProbeStatus::Probed(ServiceResponsiveness::NotResponding(failure)) => {
+                ProbeFault::AllBackendsFail {
+                    group: group.id,
+                    reason: format!("a connection from {me} {failure}"),
+                    advice: router_troubleshooting_advice(target, &owner, &failure)
+                        + &failure_advice(service, group, &owner, &failure),
+                }
+            }
+            ProbeStatus::Probed(ServiceResponsiveness::SomeBackendsFail(backends, failure)) => {
                 let names =
                     backends.iter().map(|id| backend_name(service, *id)).collect::<Vec<_>>().join(", ");
                 ProbeFault::SomeBackendsFail {
@@ -67,7 +70,7 @@ pub(super) fn build_probe_warnings<'a>(
                     advice: failure_advice(service, group, &owner, &failure),
                 }
             }
-            ProbeStatus::Probed(ProbeVerdict::Unknown | ProbeVerdict::Responding)
+            ProbeStatus::Probed(ServiceResponsiveness::Unknown | ServiceResponsiveness::Responding)
             | ProbeStatus::NotProbed(_) => continue,
         };
         let ports = Ports::new(config.port, config.last_port);
@@ -107,9 +110,9 @@ fn backend_name(service: &ServiceState, id: BackendId) -> String {
 }
 
 /// Returns advice about the router if the probe went through one, and otherwise an empty string.
-fn route_advice(target: &ProbeTarget, owner: &str, failure: &ProbeFailure) -> String {
+fn router_troubleshooting_advice(target: &ProbeTarget, owner: &str, failure: &ProbeFailure) -> String {
     match &target.spec {
-        Ok(spec) if spec.is_routed && spec.via_network && *failure != ProbeFailure::Refused => {
+        Ok(spec) if spec.is_routed && spec.is_sent_over_network && *failure != ProbeFailure::Refused => {
             format!("Check that the router has a route to the VIP through {owner}. ")
         }
         _ => String::new(),
@@ -128,7 +131,8 @@ fn failure_advice(service: &ServiceState, group: &GroupState, owner: &str, failu
             format!("The proxy on {owner} is not listening: run `komainu status` there.")
         }
         (Mode::Http | Mode::Tcp, _) => {
-            let (family, network) = if vip.is_ipv4() { PROXY_NETWORKS[0] } else { PROXY_NETWORKS[1] };
+            let (family, network) =
+                if vip.is_ipv4() { PROXY_INTERNAL_SUBNETS[0] } else { PROXY_INTERNAL_SUBNETS[1] };
             format!(
                 "A firewall on {owner} may block the proxy: allow {network} as a destination. With nftables, \
                  add `{family} daddr {network} accept` to the input chain."
@@ -152,4 +156,4 @@ fn failure_advice(service: &ServiceState, group: &GroupState, owner: &str, failu
 }
 
 /// The nftables family keyword and the internal network of the proxies, for IPv4 and IPv6.
-const PROXY_NETWORKS: [(&str, &str); 2] = [("ip", "240.0.0.0/8"), ("ip6", "fd6b:6f6d:6169::/48")];
+const PROXY_INTERNAL_SUBNETS: [(&str, &str); 2] = [("ip", "240.0.0.0/8"), ("ip6", "fd6b:6f6d:6169::/48")];

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use komainu_admin::authority::DEFAULT_CLIENT_CERT_DAYS;
 use komainu_proto::domain::UserRole;
-use komainu_view::completion::{self, NameKind};
+use komainu_view::completion::{self, CompletionKind};
 
 use super::value::parse_keyword;
 
@@ -34,7 +34,7 @@ pub enum CertificateCommand {
     #[command(after_help = "Run the command again without `--host` to retry or renew immediately.")]
     Order {
         /// Name of the certificate
-        #[arg(add = completion::completion_candidates(NameKind::Certificates))]
+        #[arg(add = completion::completion_candidates(CompletionKind::Certificates))]
         name: String,
         /// Host name to include; repeat for more [default: the hosts of the previous order]
         #[arg(long = "host", value_name = "HOST")]
@@ -53,7 +53,7 @@ pub enum CertificateCommand {
     /// Remove a TLS certificate and stop renewing it
     Remove {
         /// Name of the certificate
-        #[arg(add = completion::completion_candidates(NameKind::Certificates))]
+        #[arg(add = completion::completion_candidates(CompletionKind::Certificates))]
         name: String,
     },
     /// Generate a node's certificate for remote administration, and a CA if DIR has none

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use komainu_admin::edit::{KeyEdit, service_key_names};
 use komainu_config::duration::parse_duration;
 use komainu_proto::domain::{Announce, LocalPort};
-use komainu_view::completion::{self, NameKind};
+use komainu_view::completion::{self, CompletionKind};
 
 use super::value::{parse_ip, parse_keyword};
 
@@ -51,7 +51,7 @@ pub struct GroupAddArgs {
     #[arg(long = "inside-vip", value_name = "IP", value_parser = parse_ip)]
     pub inside_vips: Vec<IpAddr>,
     /// Balancer that should own the group when it can
-    #[arg(long, value_name = "NODE", add = completion::completion_candidates(NameKind::Nodes))]
+    #[arg(long, value_name = "NODE", add = completion::completion_candidates(CompletionKind::Nodes))]
     pub prefer: Option<String>,
     /// Let the preferred node take the group back from a healthy owner
     #[arg(long, requires = "prefer")]
@@ -78,7 +78,7 @@ pub struct GroupAddArgs {
 #[derive(Debug, Args)]
 pub struct ServiceSetArgs {
     /// Name of the service
-    #[arg(add = completion::completion_candidates(NameKind::Services))]
+    #[arg(add = completion::completion_candidates(CompletionKind::Services))]
     pub service: String,
     /// Keys with their new values, such as health.path=/healthz. They are applied as one change
     #[arg(value_name = "KEY=VALUE", value_parser = parse_key_value, required = true)]
@@ -92,7 +92,7 @@ pub struct ServiceSetArgs {
 #[derive(Debug, Args)]
 pub struct ServiceUnsetArgs {
     /// Name of the service
-    #[arg(add = completion::completion_candidates(NameKind::Services))]
+    #[arg(add = completion::completion_candidates(CompletionKind::Services))]
     pub service: String,
     /// Keys to reset, such as http.cookie. `health` and `http` reset a whole table
     #[arg(value_name = "KEY", required = true)]

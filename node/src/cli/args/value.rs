@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use komainu_admin::api::backend_machines;
-use komainu_cluster::shell::wall_ms;
+use komainu_cluster::shell::unix_time_ms;
 use komainu_config::node::is_node_name;
 use komainu_config::{address, reader};
 use komainu_proto::admin::BackendStatus;
@@ -43,7 +43,7 @@ impl std::fmt::Display for BackendName {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BackendSelector {
     /// One backend, given as `SERVICE/BACKEND`.
-    Single(BackendName),
+    OneBackend(BackendName),
     /// All backends with this address.
     Machine(IpAddr),
 }
@@ -52,10 +52,10 @@ impl BackendSelector {
     /// Returns whether this selects the given backend of `service`.
     pub fn matches(&self, service: &str, backend: &BackendStatus) -> bool {
         match self {
-            BackendSelector::Single(name) => {
+            BackendSelector::OneBackend(name) => {
                 (name.service.as_str(), &name.backend) == (service, &backend.name)
             }
-            BackendSelector::Machine(address) => backend_machines::has_address(backend, *address),
+            BackendSelector::Machine(address) => backend_machines::backend_has_address(backend, *address),
         }
     }
 }
@@ -65,7 +65,7 @@ impl FromStr for BackendSelector {
 
     fn from_str(text: &str) -> Result<Self, String> {
         if text.contains('/') {
-            return text.parse().map(BackendSelector::Single);
+            return text.parse().map(BackendSelector::OneBackend);
         }
         let wrong = |_| "expected SERVICE/BACKEND, or the IP address of a machine".to_owned();
         text.parse().map(BackendSelector::Machine).map_err(wrong)
@@ -75,7 +75,7 @@ impl FromStr for BackendSelector {
 impl std::fmt::Display for BackendSelector {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            BackendSelector::Single(name) => name.fmt(f),
+            BackendSelector::OneBackend(name) => name.fmt(f),
             BackendSelector::Machine(address) => address.fmt(f),
         }
     }
@@ -100,23 +100,23 @@ impl FromStr for NamedBackend {
     }
 }
 
-fn format_advice((reason, action): address::ReasonAndFix) -> String {
+fn format_reason_and_fix((reason, action): address::ReasonAndFix) -> String {
     format!("{reason}; {action}")
 }
 
 /// Parses an IP address.
 pub(super) fn parse_ip(text: &str) -> Result<IpAddr, String> {
-    address::parse_ip(text).map_err(format_advice)
+    address::parse_ip(text).map_err(format_reason_and_fix)
 }
 
 /// Parses the address of a backend.
 pub(super) fn parse_backend_address(text: &str) -> Result<SocketAddr, String> {
-    address::parse_backend_address(text).map_err(format_advice)
+    address::parse_backend_address(text).map_err(format_reason_and_fix)
 }
 
 /// Parses the cluster address of a node.
 pub(super) fn parse_peer_address(text: &str) -> Result<SocketAddr, String> {
-    address::parse_socket_address(text, 7800).map_err(format_advice)
+    address::parse_socket_address(text, 7800).map_err(format_reason_and_fix)
 }
 
 /// Parses a node name or ID.
@@ -130,7 +130,7 @@ pub(super) fn parse_node_name(text: &str) -> Result<String, String> {
 
 /// Parses the address and port of a client.
 pub(super) fn parse_client_address(text: &str) -> Result<SocketAddr, String> {
-    address::parse_socket_address(text, 40000).map_err(format_advice)
+    address::parse_socket_address(text, 40000).map_err(format_reason_and_fix)
 }
 
 /// Parses one of a fixed list of keywords.
@@ -149,7 +149,7 @@ pub struct TimeArgument {
 /// Parses a duration before now (`2h`), or any format of [`clock::parse`], such as `22:00` or
 /// `2026-03-01 22:00`.
 pub(super) fn parse_time_argument(text: &str) -> Result<TimeArgument, String> {
-    let now = wall_ms();
+    let now = unix_time_ms();
     let ago = komainu_config::duration::parse_duration(text)
         .ok()
         .and_then(|ago| now.checked_sub(u64::try_from(ago.as_millis()).ok()?));

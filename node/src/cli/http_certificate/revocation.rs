@@ -29,9 +29,14 @@ pub async fn revoke(
         None => AdminCertificateRevokeRequest { serial: serial.unwrap_or_default(), ..Default::default() },
     };
     let call = async {
-        client.admin.clone().admin_certificate_revoke(request).await.map_err(explain_unsupported_request)
+        client
+            .admin_grpc_client
+            .clone()
+            .admin_certificate_revoke(request)
+            .await
+            .map_err(explain_unsupported_request)
     };
-    let response = client.call(call).await?;
+    let response = client.await_response_with_timeout(call).await?;
     let serial = &response.serial;
     output.print_json_or_text(&json!({ "serial": serial, "applied": response.applied }), || {
         match response.applied {
@@ -65,11 +70,11 @@ fn revoke_request_from_file(file: &Path) -> Result<AdminCertificateRevokeRequest
 }
 
 /// Prints the revoked certificates.
-pub async fn list(client: &Client, output: &Output) -> Result<(), CliError> {
+pub async fn list_revoked_certificates(client: &Client, output: &Output) -> Result<(), CliError> {
     let request = AdminCertificateListRevokedRequest {};
     let call = async {
         client
-            .admin
+            .admin_grpc_client
             .clone()
             .admin_certificate_list_revoked(request)
             .await
@@ -77,7 +82,7 @@ pub async fn list(client: &Client, output: &Output) -> Result<(), CliError> {
     };
     let mut table = Table::new(["SERIAL", "NAME", "ISSUER", "REVOKED", "BY"]);
     let mut entries = Vec::new();
-    for c in client.call(call).await?.certificates {
+    for c in client.await_response_with_timeout(call).await?.certificates {
         entries.push(json!({
             "serial": c.serial, "name": c.name, "issuer": c.issuer,
             "revoked_unix_ms": c.revoked_unix_ms, "revoked_by": c.revoked_by,

@@ -44,7 +44,7 @@ pub struct NodeFile {
     /// The router on the service network.
     pub gateway: Option<IpAddr>,
     /// The cloud provider, if VIPs cannot be moved by gratuitous ARP on the service network.
-    pub cloud: Option<Cloud>,
+    pub cloud_provider: Option<Cloud>,
     /// The address at which the other nodes reach this node.
     pub listen: SocketAddr,
     /// The path of the cluster secret.
@@ -114,7 +114,7 @@ impl NodeFile {
             if let Some(gateway) = self.gateway {
                 let _ = writeln!(t, "gateway = \"{gateway}\"");
             }
-            if let Some(cloud) = self.cloud {
+            if let Some(cloud) = self.cloud_provider {
                 t += "fabric = \"routed\"\n";
                 t += &match cloud.owner_hook_path() {
                     Some(hook) => format!(
@@ -189,7 +189,7 @@ const CREATED_FILES_JOURNAL: &str = "setup.unfinished";
 /// clean-up keeps it.
 const MANUAL_EDIT_MTIME_THRESHOLD: Duration = Duration::from_secs(5);
 
-/// The files that setup has created so far. Unless [`CreatedFiles::keep`] is called, dropping this
+/// The files that setup has created so far. Unless [`CreatedFiles::keep_on_disk`] is called, dropping this
 /// value removes them, so that a failed setup leaves the machine unchanged.
 #[derive(Debug, Default)]
 pub struct CreatedFiles {
@@ -233,7 +233,7 @@ impl CreatedFiles {
     }
 
     /// Keeps the created files.
-    pub fn keep(mut self) {
+    pub fn keep_on_disk(mut self) {
         self.files.clear();
     }
 }
@@ -276,7 +276,7 @@ mod tests {
     use komainu_cluster::timing::Profile;
 
     use super::*;
-    use komainu_admin::invitation::timing_table;
+    use komainu_admin::invitation::timing_toml_section;
     use komainu_config::NodeConfig;
     use komainu_config::node::Fabric;
 
@@ -290,7 +290,7 @@ mod tests {
             interface: Some("eth0".into()),
             inside_interfaces: vec!["eth1".into()],
             gateway: Some("192.0.2.254".parse().unwrap()),
-            cloud: None,
+            cloud_provider: None,
             listen: "192.0.2.1:7800".parse().unwrap(),
             secret_file: "/etc/komainu/cluster.key".into(),
             two_node_policy: Some("safety".into()),
@@ -299,7 +299,7 @@ mod tests {
                 address: "192.0.2.2:7800".parse().unwrap(),
                 role: Role::Witness,
             }],
-            timing_toml: timing_table(Profile::Fast.timing()),
+            timing_toml: timing_toml_section(Profile::Fast.timing()),
             admin: None,
             console: Some(ConsoleSection { listen: "192.0.2.1:7803".parse().unwrap(), certificate: None }),
         }
@@ -323,17 +323,20 @@ mod tests {
             (cluster.listen, cluster.two_node_policy.as_str(), cluster.peers.len()),
             (file.listen, "safety", 1)
         );
-        assert_eq!(config.timing, Profile::Fast.timing());
+        assert_eq!(config.failover_timing, Profile::Fast.timing());
         assert_eq!(config.console.unwrap().listen, "192.0.2.1:7803".parse().unwrap());
     }
 
     #[test]
     fn cloud_provider_selects_its_owner_hook() {
         for (cloud, hook, announce_s) in [(Cloud::Hetzner, Some("hetzner"), 60), (Cloud::Google, None, 10)] {
-            let file = NodeFile { cloud: Some(cloud), ..sample_node_file() };
+            let file = NodeFile { cloud_provider: Some(cloud), ..sample_node_file() };
             let config = NodeConfig::parse("node.toml", &file.to_toml()).unwrap();
             let service = config.service_network.unwrap();
-            assert_eq!((service.fabric, service.announce_interval.as_secs()), (Fabric::Routed, announce_s));
+            assert_eq!(
+                (service.fabric_type, service.gratuitous_arp_interval.as_secs()),
+                (Fabric::Routed, announce_s)
+            );
             let found = config.owner_hook.map(|h| h.script_path.file_name().unwrap().to_owned());
             assert_eq!(found, hook.map(Into::into));
         }
@@ -359,7 +362,7 @@ mod tests {
         let (kept, gone) = (dir.path().join("a/kept"), dir.path().join("a/gone"));
         let mut first = CreatedFiles::default();
         first.write(&kept, "x", 0o600).unwrap();
-        first.keep();
+        first.keep_on_disk();
         let mut second = CreatedFiles::default();
         second.write(&gone, "x", 0o600).unwrap();
         assert!(second.write(&kept, "y", 0o600).is_err(), "an existing file is never overwritten");
@@ -394,7 +397,7 @@ mod tests {
             clean_up_interrupted_setup(&node, true).unwrap() && key.exists(),
             "the files of a running node must stay"
         );
-        CreatedFiles::with_journal(&node).keep();
+        CreatedFiles::with_journal(&node).keep_on_disk();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 3, "no list is left");
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use komainu_admin::invitation::code::JoinCode;
 use komainu_admin::invitation::{ASSOCIATED_DATA, JOIN_CODE_LIFETIME};
 use komainu_cluster::encryption::{MessageCipher, MessageKind};
-use komainu_cluster::shell::wall_ms;
+use komainu_cluster::shell::unix_time_ms;
 use komainu_proto::cluster::invitation_client::InvitationClient;
 use komainu_proto::cluster::{AcceptRequest, AcceptResponse, Sealed};
 use prost::Message as _;
@@ -19,7 +19,7 @@ use crate::cli::connect::root_cause_message;
 /// response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the remaining nodes to agree on replacing a failed node.
-const REPLACE_TIMEOUT: Duration = Duration::from_secs(40);
+const NODE_REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The action that a machine with a join code requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,18 +52,19 @@ pub async fn request_join_settings(
             inviter.port()
         ))
     };
-    let cipher = MessageCipher::new(&code.key()).map_err(|error| CliError::new(error.to_string()))?;
+    let cipher =
+        MessageCipher::new(&code.encryption_key()).map_err(|error| CliError::new(error.to_string()))?;
     let request = AcceptRequest {
         id: code.node_id.0,
         name: name.to_owned(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        wall_ms: wall_ms().cast_signed(),
+        wall_ms: unix_time_ms().cast_signed(),
         replace: matches!(action, JoinAction::PreviewReplacement | JoinAction::Replace),
         dry_run: matches!(action, JoinAction::Preview | JoinAction::PreviewReplacement),
         address: address.map(|address| address.to_string()).unwrap_or_default(),
     };
     // The failed node is removed first, which may require a leader election.
-    let timeout = if action == JoinAction::Replace { REPLACE_TIMEOUT } else { REQUEST_TIMEOUT };
+    let timeout = if action == JoinAction::Replace { NODE_REPLACEMENT_TIMEOUT } else { REQUEST_TIMEOUT };
     let data = cipher.encrypt(MessageKind::Request, ASSOCIATED_DATA, &request.encode_to_vec());
     let endpoint =
         Endpoint::from_shared(format!("http://{inviter}")).map_err(|e| unreachable(&e.to_string()))?;

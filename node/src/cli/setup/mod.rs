@@ -5,7 +5,7 @@
 //! |---|---|
 //! | [`prompt`] | Prompts with defaults. |
 //! | [`machine`] | Detects the host name, interfaces and default route. |
-//! | [`file`] | The node file, and the removal of created files after a failure. |
+//! | [`node_file`] | The node file, and the removal of created files after a failure. |
 //! | [`join_request`] | Redeems a join code. The server side is [`komainu_admin::invitation`]. |
 //! | `listeners` | The addresses for remote administration and the console. |
 //! | [`service`] | The systemd service. |
@@ -30,7 +30,7 @@ use std::time::Duration;
 use komainu_admin::authority::{self, CertificateAndKey, CertificateAuthority, CertificatePurpose};
 use komainu_admin::invitation::code::JoinCode;
 use komainu_cluster::encryption::ClusterKey;
-use komainu_cluster::shell::wall_ms;
+use komainu_cluster::shell::unix_time_ms;
 use komainu_config::node::is_node_name;
 use komainu_proto::admin::{NodeInviteRequest, NodeInviteResponse};
 use komainu_proto::cluster::AcceptResponse;
@@ -49,13 +49,13 @@ use machine::DetectedMachine;
 use prompt::{PromptMode, Question};
 
 /// The default port of `cluster.listen`.
-const DEFAULT_PORT: u16 = 7800;
+const DEFAULT_CLUSTER_PORT: u16 = 7800;
 /// The name of the secret file beside the node file.
-const KEY_FILE: &str = "cluster.key";
+const CLUSTER_KEY_FILE_NAME: &str = "cluster.key";
 /// The name of the client certificate that setup issues on the first machine.
 const ADMIN_CERTIFICATE_NAME: &str = "admin";
 /// How long setup waits for a newly started daemon to respond.
-const START_TIMEOUT: Duration = Duration::from_secs(20);
+const DAEMON_START_TIMEOUT: Duration = Duration::from_secs(20);
 /// Setup warns if the clocks of this machine and the inviting node differ by more than this,
 /// because event times become confusing.
 const MAX_CLOCK_DIFFERENCE_MS: u64 = 60_000;
@@ -69,7 +69,9 @@ impl FromStr for PeerAddress {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let address = text.parse::<SocketAddr>().or_else(|_| {
-            text.trim_matches(['[', ']']).parse::<IpAddr>().map(|ip| SocketAddr::new(ip, DEFAULT_PORT))
+            text.trim_matches(['[', ']'])
+                .parse::<IpAddr>()
+                .map(|ip| SocketAddr::new(ip, DEFAULT_CLUSTER_PORT))
         });
         match address {
             Ok(a) if a.ip().is_unspecified() || a.ip().is_multicast() || a.port() == 0 => Err(
@@ -78,7 +80,7 @@ impl FromStr for PeerAddress {
             ),
             Ok(address) => Ok(PeerAddress(address)),
             Err(_) => {
-                Err(format!("the value is not a valid address; expected e.g. 192.0.2.2 or 192.0.2.2:{DEFAULT_PORT}"))
+                Err(format!("the value is not a valid address; expected e.g. 192.0.2.2 or 192.0.2.2:{DEFAULT_CLUSTER_PORT}"))
             }
         }
     }
@@ -86,8 +88,8 @@ impl FromStr for PeerAddress {
 
 /// The node file, secret and CA that setup will write.
 struct SetupPlan {
-    file: NodeFile,
-    secret: ClusterKey,
+    node_file: NodeFile,
+    cluster_key: ClusterKey,
     /// The CA for remote administration, or `None` if the node that issued the join code has no CA.
     ca: Option<CertificateAuthority>,
 }
@@ -96,14 +98,16 @@ struct SetupPlan {
 ///
 /// # Errors
 /// A step fails. If that happens before the daemon starts, the machine is left unchanged.
-pub async fn run(output: &Output, args: SetupArgs) -> Result<(), CliError> {
+pub async fn run_setup_command(output: &Output, args: SetupArgs) -> Result<(), CliError> {
     let machine = DetectedMachine::detect();
-    let left = file::clean_up_interrupted_setup(&args.config, service::is_running()).map_err(|error| {
-        CliError::new(format!(
-            "{}: failed to remove the files of an interrupted setup: {error}; run as root",
-            args.config.with_file_name("").display()
-        ))
-    })?;
+    let left = file::clean_up_interrupted_setup(&args.config, service::is_systemd_unit_running()).map_err(
+        |error| {
+            CliError::new(format!(
+                "{}: failed to remove the files of an interrupted setup: {error}; run as root",
+                args.config.with_file_name("").display()
+            ))
+        },
+    )?;
     if args.config.exists() {
         return Err(already_set_up_error(&args.config));
     }
@@ -120,21 +124,21 @@ pub async fn run(output: &Output, args: SetupArgs) -> Result<(), CliError> {
         None => plan_first_node(&args, &machine, prompt_mode)?,
         Some(code) => plan_joining_node(output, &args, &machine, prompt_mode, code).await?,
     };
-    listeners::choose_listeners(&args, &machine, &args.config, plan.ca.is_some(), &mut plan.file)?;
-    listeners::check_ports_available(&args.config, &plan.file, args.join.is_some())?;
+    listeners::choose_listeners(&args, &machine, &args.config, plan.ca.is_some(), &mut plan.node_file)?;
+    listeners::check_ports_available(&args.config, &plan.node_file, args.join.is_some())?;
     check_no_conflicting_files(&args.config, &plan)?;
     if let (Some(code), Some(dead)) = (&args.join, &args.replace) {
         // All local checks have passed, so it is now safe to remove the failed node.
         output
             .print_progress(&format!("removing {dead} from the cluster and replacing it with this machine"));
         let answer = request_join_settings(&parse_join_code(code)?, dead, None, JoinAction::Replace).await?;
-        plan.file.id = answer.node.map_or(plan.file.id, |node| NodeId(node.id));
+        plan.node_file.id = answer.node.map_or(plan.node_file.id, |node| NodeId(node.id));
     }
     let written = write_setup_files(output, &args.config, &plan, args.join.is_none())?;
-    let file = plan.file;
+    let file = plan.node_file;
     let console = listeners::console_url(&file);
     if args.no_start {
-        written.keep();
+        written.keep_on_disk();
         output.print_progress(&format!(
             "wrote {}; nothing was started; start the daemon with `komainu run -c {}`",
             args.config.display(),
@@ -145,10 +149,10 @@ pub async fn run(output: &Output, args: SetupArgs) -> Result<(), CliError> {
             console.map(|url| console_instructions(&url)).unwrap_or_default()
         });
     }
-    service::start(&args.config, "komainu setup --no-start")?;
+    service::enable_and_start_systemd_unit(&args.config, "komainu setup --no-start")?;
     // The node is running now, so keep its files even if a later step fails. `node invite` can
     // generate any missing join code.
-    written.keep();
+    written.keep_on_disk();
     let run_dir = file.run_dir.clone().unwrap_or_else(|| komainu_config::node::DEFAULT_RUN_DIR.into());
     let mut client = wait_for_daemon(&run_dir).await?;
     let mut codes = Vec::new();
@@ -174,7 +178,7 @@ fn already_set_up_error(path: &Path) -> CliError {
         format!("{path} already exists, so this machine is already set up; nothing was changed"),
         "for another join code, run: komainu node invite ID (`komainu node list` shows the IDs)".to_owned(),
         format!(
-            "to start again, stop the daemon and remove {path}. Also remove {KEY_FILE} and {CERTIFICATE_DIR} \
+            "to start again, stop the daemon and remove {path}. Also remove {CLUSTER_KEY_FILE_NAME} and {CERTIFICATE_DIR} \
              from the same directory, and remove the node's data_dir"
         ),
     ])
@@ -195,7 +199,7 @@ fn parse_join_code(text: &str) -> Result<JoinCode, CliError> {
 fn format_next_steps(file: &NodeFile, codes: &[(Peer, NodeInviteResponse)], joined: bool) -> String {
     let mut text = format!("{} is running.\n", file.name);
     for (peer, invited) in codes {
-        let cloud = file.cloud.filter(|_| peer.role == Role::Balancer);
+        let cloud = file.cloud_provider.filter(|_| peer.role == Role::Balancer);
         text += &format!(
             "\nOn {} (a {}), run this command within {} minutes:\n\n    sudo komainu setup --join {}{}\n",
             peer.address.ip(),
@@ -205,7 +209,7 @@ fn format_next_steps(file: &NodeFile, codes: &[(Peer, NodeInviteResponse)], join
             cloud.map(|cloud| format!(" --cloud {cloud}")).unwrap_or_default()
         );
     }
-    if file.cloud.is_some_and(|cloud| cloud.owner_hook_path().is_some()) {
+    if file.cloud_provider.is_some_and(|cloud| cloud.owner_hook_path().is_some()) {
         text += "\nOn each balancer, configure the owner hook in /etc/komainu/cloud.env; see clouds.md in /usr/share/doc/komainu\n";
     }
     text += match (joined, codes.is_empty()) {
@@ -281,7 +285,7 @@ fn plan_first_node(
         interface: Some(interface),
         inside_interfaces: inside,
         gateway,
-        cloud,
+        cloud_provider: cloud,
         listen,
         secret_file: key_file_path(&args.config),
         two_node_policy: None,
@@ -294,7 +298,7 @@ fn plan_first_node(
     let known =
         CertificateAuthority::load(&args.config.with_file_name(CERTIFICATE_DIR)).map_err(CliError::new)?;
     let authority = known.map_or_else(CertificateAuthority::generate, Ok).map_err(CliError::new)?;
-    Ok(SetupPlan { file, secret, ca: Some(authority) })
+    Ok(SetupPlan { node_file: file, cluster_key: secret, ca: Some(authority) })
 }
 
 /// Returns the local address on the route to `peer`, which may be on a different network from the
@@ -349,8 +353,10 @@ async fn plan_joining_node(
     machine.check_has_address(listen.ip()).map_err(|wrong| {
         CliError::new(match &args.replace {
             None if proposed == Some(listen) => format!("--listen: {wrong}"),
-            None => format!("--join: this code is for another machine: {wrong}. Log in to that machine and \
-                use it there"),
+            None => format!(
+                "--join: this code is for another machine: {wrong}. Log in to that machine and \
+                use it there"
+            ),
             Some(dead) => format!(
                 "--replace: the replacement for {dead} must have the same address: {wrong}. Add {} to this \
                  machine and run this command again",
@@ -380,7 +386,7 @@ async fn plan_joining_node(
                 .map_err(|_| invalid_response("certificate authority"))?,
         ),
     };
-    for warning in version_and_clock_warnings(&answer, wall_ms().cast_signed()) {
+    for warning in version_and_clock_warnings(&answer, unix_time_ms().cast_signed()) {
         output.print_progress(&format!("warning: {warning}"));
     }
     let networks = match role {
@@ -401,7 +407,7 @@ async fn plan_joining_node(
         interface,
         inside_interfaces: inside,
         gateway,
-        cloud,
+        cloud_provider: cloud,
         listen,
         secret_file: key_file_path(&args.config),
         two_node_policy: Some(answer.pair).filter(|pair| !pair.is_empty() && pair != "availability"),
@@ -410,7 +416,7 @@ async fn plan_joining_node(
         admin: None,
         console: None,
     };
-    Ok(SetupPlan { file, secret, ca: authority })
+    Ok(SetupPlan { node_file: file, cluster_key: secret, ca: authority })
 }
 
 /// Returns warnings about differences in version and clock between this machine and the inviting
@@ -556,7 +562,7 @@ fn choose_cloud_provider(
 }
 
 fn key_file_path(config: &Path) -> PathBuf {
-    config.with_file_name(KEY_FILE)
+    config.with_file_name(CLUSTER_KEY_FILE_NAME)
 }
 
 /// Returns the paths of the CA certificate and key for the node file at `config`.
@@ -576,8 +582,9 @@ fn is_ca_stored(config: &Path, authority: &CertificateAuthority) -> bool {
 /// # Errors
 /// Lists all conflicting files. Nothing has been changed at this point.
 fn check_no_conflicting_files(config: &Path, plan: &SetupPlan) -> Result<(), CliError> {
-    let mut files = vec![plan.file.secret_file.clone()];
-    files.extend(plan.file.admin.iter().flat_map(|admin| [admin.certificate.clone(), admin.key.clone()]));
+    let mut files = vec![plan.node_file.secret_file.clone()];
+    files
+        .extend(plan.node_file.admin.iter().flat_map(|admin| [admin.certificate.clone(), admin.key.clone()]));
     if plan.ca.as_ref().is_some_and(|authority| !is_ca_stored(config, authority)) {
         files.extend(ca_file_paths(config));
     }
@@ -624,15 +631,15 @@ fn write_setup_files(
             put(files.0, &pair.certificate, 0o644)?;
             put(files.1, &pair.key, 0o600)
         };
-        if let Some(admin) = &plan.file.admin {
+        if let Some(admin) = &plan.node_file.admin {
             // Remote administration and the console share this certificate, and the console may
             // listen on a different address.
-            let console = plan.file.console.as_ref().map(|console| console.listen.ip());
-            let mut addresses = vec![plan.file.listen.ip()];
-            addresses.extend(console.filter(|ip| !ip.is_unspecified() && *ip != plan.file.listen.ip()));
+            let console = plan.node_file.console.as_ref().map(|console| console.listen.ip());
+            let mut addresses = vec![plan.node_file.listen.ip()];
+            addresses.extend(console.filter(|ip| !ip.is_unspecified() && *ip != plan.node_file.listen.ip()));
             let mut names: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-            names.push(plan.file.name.clone());
-            let node = format!("node-{}", plan.file.name);
+            names.push(plan.node_file.name.clone());
+            let node = format!("node-{}", plan.node_file.name);
             issue(CertificatePurpose::Node, &node, &names, (&admin.certificate, &admin.key))?;
         }
         let [certificate, key] =
@@ -646,8 +653,8 @@ fn write_setup_files(
             )?;
         }
     }
-    put(&plan.file.secret_file, &plan.secret.to_text(), 0o600)?;
-    put(path, &plan.file.to_toml(), 0o644)?;
+    put(&plan.node_file.secret_file, &plan.cluster_key.to_text(), 0o600)?;
+    put(path, &plan.node_file.to_toml(), 0o644)?;
     let report = check::check_node_file(path, false);
     let bad = |level| report.findings.iter().filter(move |f| f.level == level);
     for finding in bad(check::FindingLevel::Warn) {
@@ -672,7 +679,7 @@ fn write_setup_files(
 pub async fn wait_for_daemon(run_dir: &Path) -> Result<Client, CliError> {
     let socket = run_dir.join(komainu_config::node::SOCKET_NAME);
     let args = ClientArgs { node: Some(format!("unix:{}", socket.display())), ..ClientArgs::default() };
-    let deadline = tokio::time::Instant::now() + START_TIMEOUT;
+    let deadline = tokio::time::Instant::now() + DAEMON_START_TIMEOUT;
     loop {
         match Client::connect(&args).await {
             Ok(client) => return Ok(client),
@@ -682,7 +689,7 @@ pub async fn wait_for_daemon(run_dir: &Path) -> Result<Client, CliError> {
             Err(_) => {
                 return Err(CliError::new(format!(
                     "the daemon was started but did not respond within {} s; see `systemctl status komainu` and `journalctl -u komainu`",
-                    START_TIMEOUT.as_secs()
+                    DAEMON_START_TIMEOUT.as_secs()
                 )));
             }
         }
@@ -698,9 +705,11 @@ pub async fn request_join_code(
     id: u64,
     role: Option<Role>,
 ) -> Result<NodeInviteResponse, CliError> {
-    let mut admin = client.admin.clone();
+    let mut admin = client.admin_grpc_client.clone();
     let (keep_known_role, role) = (role.is_none(), role.unwrap_or(Role::Balancer).to_wire());
-    client.call(admin.node_invite(NodeInviteRequest { id, role, keep_known_role })).await
+    client
+        .await_response_with_timeout(admin.node_invite(NodeInviteRequest { id, role, keep_known_role }))
+        .await
 }
 
 #[cfg(test)]
@@ -732,13 +741,13 @@ mod tests {
     fn setup_error_text(options: &[&str]) -> String {
         match plan_first_node(&parse_setup_args(options), &sample_machine(), PromptMode::Unattended) {
             Err(CliError::Failed(lines)) => lines.join("\n"),
-            other => panic!("{:?}", other.map(|plan| plan.file)),
+            other => panic!("{:?}", other.map(|plan| plan.node_file)),
         }
     }
 
     #[test]
     fn defaults_produce_a_complete_node_file() {
-        let SetupPlan { file, .. } = plan_first_node(
+        let SetupPlan { node_file: file, .. } = plan_first_node(
             &parse_setup_args(&["--peer", "192.0.2.2", "--witness", "198.51.100.3:7900"]),
             &sample_machine(),
             PromptMode::Unattended,

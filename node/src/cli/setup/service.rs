@@ -27,7 +27,7 @@ const DISABLE_UNUSED_HAPROXY_SCRIPT: &str = include_str!("../../../../deploy/deb
 /// # Errors
 /// The machine does not run systemd, the service cannot access the binary, or the service fails to
 /// start.
-pub fn start(config: &Path, instead: &str) -> Result<(), CliError> {
+pub fn enable_and_start_systemd_unit(config: &Path, instead: &str) -> Result<(), CliError> {
     let manual_start_error = |why: &str| {
         CliError::new(format!(
             "{why}; run `{instead}` and start the daemon yourself: komainu run -c {}",
@@ -60,7 +60,7 @@ pub fn start(config: &Path, instead: &str) -> Result<(), CliError> {
 }
 
 /// Returns whether the daemon is running as a systemd service.
-pub fn is_running() -> bool {
+pub fn is_systemd_unit_running() -> bool {
     Path::new(SYSTEMD_RUNTIME_DIR).exists() && systemctl(&["is-active", "--quiet", "komainu.service"]).is_ok()
 }
 
@@ -68,7 +68,7 @@ pub fn is_running() -> bool {
 ///
 /// # Errors
 /// The service fails to start.
-pub fn restart() -> Result<(), CliError> {
+pub fn restart_systemd_unit() -> Result<(), CliError> {
     systemctl(&["restart", "komainu.service"])
 }
 

@@ -5,10 +5,10 @@ use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use super::protocol::HookGroup;
+use super::protocol::VipGroupForHook;
 
-const DIRECTORY_NAME: &str = "hooks";
-const EXTENSION: &str = "json";
+const STORE_DIRECTORY_NAME: &str = "hooks";
+const GROUP_FILE_EXTENSION: &str = "json";
 
 /// The directory of the record.
 #[derive(Clone, Debug)]
@@ -16,7 +16,7 @@ pub(super) struct AcquiredGroupStore(PathBuf);
 
 impl AcquiredGroupStore {
     pub(super) fn new(data_dir: &Path) -> AcquiredGroupStore {
-        AcquiredGroupStore(data_dir.join(DIRECTORY_NAME))
+        AcquiredGroupStore(data_dir.join(STORE_DIRECTORY_NAME))
     }
 
     /// Creates the directory if necessary, and locks it until the returned file is closed. Returns
@@ -35,17 +35,17 @@ impl AcquiredGroupStore {
     }
 
     /// Returns the recorded groups, and skips unreadable files.
-    pub(super) fn groups(&self) -> Vec<HookGroup> {
+    pub(super) fn groups(&self) -> Vec<VipGroupForHook> {
         let paths = fs::read_dir(&self.0).into_iter().flatten().flatten().map(|entry| entry.path());
         paths
-            .filter(|path| path.extension().is_some_and(|extension| extension == EXTENSION))
+            .filter(|path| path.extension().is_some_and(|extension| extension == GROUP_FILE_EXTENSION))
             .filter_map(|path| serde_json::from_slice(&fs::read(path).ok()?).ok())
             .collect()
     }
 
     /// Adds a group, and returns when the file is on disk.
-    pub(super) fn add(&self, group: &HookGroup) -> io::Result<()> {
-        let path = self.path_of(group);
+    pub(super) fn add(&self, group: &VipGroupForHook) -> io::Result<()> {
+        let path = self.group_file_path(group);
         let temporary = path.with_extension("new");
         let mut file = File::create(&temporary)?;
         file.write_all(&serde_json::to_vec(group)?)?;
@@ -55,15 +55,15 @@ impl AcquiredGroupStore {
     }
 
     /// Removes a group. If a power failure undoes the removal, the loss hook only runs once more.
-    pub(super) fn remove(&self, group: &HookGroup) -> io::Result<()> {
-        match fs::remove_file(self.path_of(group)) {
+    pub(super) fn remove(&self, group: &VipGroupForHook) -> io::Result<()> {
+        match fs::remove_file(self.group_file_path(group)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             result => result,
         }
     }
 
-    fn path_of(&self, group: &HookGroup) -> PathBuf {
-        self.0.join(format!("{}.{EXTENSION}", group.id))
+    fn group_file_path(&self, group: &VipGroupForHook) -> PathBuf {
+        self.0.join(format!("{}.{GROUP_FILE_EXTENSION}", group.id))
     }
 }
 
@@ -78,7 +78,7 @@ mod tests {
         assert!(record.groups().is_empty());
         let _lock = record.try_lock().unwrap().unwrap();
         assert!(record.try_lock().unwrap().is_none(), "the lock was acquired twice");
-        let group = HookGroup { id: 7, name: "web".to_owned(), epoch: 3, ..HookGroup::default() };
+        let group = VipGroupForHook { id: 7, name: "web".to_owned(), epoch: 3, ..VipGroupForHook::default() };
         record.add(&group).unwrap();
         fs::write(dir.path().join("hooks/8.json"), "{").unwrap();
         assert_eq!(record.groups(), std::slice::from_ref(&group));

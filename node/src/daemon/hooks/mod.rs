@@ -27,5 +27,5 @@ mod runner;
 mod schedule;
 mod supervisor;
 
-pub use runner::{run, run_pending_loss_hooks};
-pub(super) use supervisor::{HookSupervisor, max_finish_time};
+pub use runner::{run_hook_runner_process, run_pending_loss_hooks};
+pub(super) use supervisor::{HookSupervisor, max_hook_shutdown_duration};

@@ -30,7 +30,7 @@ impl RunnerSettings {
             on_gain: hooks.on_gain_script.clone(),
             on_loss: hooks.on_loss_script.clone(),
             timeout: hooks.timeout,
-            lease_duration: config.timing.lease_duration,
+            lease_duration: config.failover_timing.lease_duration,
             data_dir: config.data_dir.clone(),
             log_format: config.log.format.to_string(),
             log_filter: config.log.filter.clone(),
@@ -41,7 +41,7 @@ impl RunnerSettings {
 /// A VIP group in one epoch, as a hook sees it. The record stores this type, so a new field needs a
 /// default value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct HookGroup {
+pub(super) struct VipGroupForHook {
     pub(super) id: u32,
     pub(super) name: String,
     pub(super) epoch: u64,
@@ -52,7 +52,7 @@ pub(super) struct HookGroup {
 
 /// This node's relation to a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Ownership {
+pub(super) enum GroupOwnershipStatus {
     /// This node is the owner and has a valid lease.
     Leased,
     /// This node is the owner as far as it knows, but has no valid lease.
@@ -78,7 +78,7 @@ pub(super) enum DaemonPhase {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct OwnershipReport {
     pub(super) phase: DaemonPhase,
-    pub(super) groups: Vec<(HookGroup, Ownership)>,
+    pub(super) groups: Vec<(VipGroupForHook, GroupOwnershipStatus)>,
 }
 
 /// The failure of the latest hook of a group.
@@ -91,7 +91,7 @@ pub(super) struct HookFailure {
 }
 
 /// Encodes a message, including its line terminator.
-pub(super) fn encode_line(message: &impl Serialize) -> std::io::Result<Vec<u8>> {
+pub(super) fn encode_message_line(message: &impl Serialize) -> std::io::Result<Vec<u8>> {
     let mut line = serde_json::to_vec(message)?;
     line.push(b'\n');
     Ok(line)

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use komainu_config::NodeConfig;
-use komainu_config::node::Log;
+use komainu_config::node::LogSettings;
 use komainu_system::{logging, program};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::UnixStream;
@@ -18,16 +18,16 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::acquired_groups::AcquiredGroupStore;
-use super::max_finish_time;
-use super::protocol::{DaemonPhase, OwnershipReport, RunnerSettings, encode_line};
+use super::max_hook_shutdown_duration;
+use super::protocol::{DaemonPhase, OwnershipReport, RunnerSettings, encode_message_line};
 use super::schedule::{HookReason, HookRun, HookSchedule, MAX_POLLS_WITHOUT_LEASE, POLL_INTERVAL};
 
 type DaemonLineReader = Lines<BufReader<OwnedReadHalf>>;
 
 /// Runs hooks until the daemon has exited or stopped and the last loss hook has finished. Standard
 /// input is the socket that leads to the daemon.
-pub fn run() -> ExitCode {
-    let result = block_on(serve_daemon());
+pub fn run_hook_runner_process() -> ExitCode {
+    let result = block_on(run_hooks_for_daemon());
     if let Err(error) = &result {
         logging::print_error(&format!("komainu: the hook runner failed: {error}\n"));
     }
@@ -41,14 +41,17 @@ pub fn run() -> ExitCode {
 /// # Errors
 /// Fails if the runner does not exit. The failure of a hook is only logged.
 pub fn run_pending_loss_hooks(config: &NodeConfig) -> io::Result<()> {
-    let Some(hooks) = &config.hooks else { return Ok(()) };
+    let Some(hooks) = &config.group_hooks else { return Ok(()) };
     if AcquiredGroupStore::new(&config.data_dir).groups().is_empty() {
         return Ok(());
     }
-    logging::start(&config.log);
+    logging::start_logging(&config.log);
     let result = block_on(async {
-        let deadline = Instant::now() + max_finish_time(hooks);
-        HookRunner::start(RunnerSettings::new(config, hooks), Some(deadline)).await?.finish().await;
+        let deadline = Instant::now() + max_hook_shutdown_duration(hooks);
+        HookRunner::start(RunnerSettings::new(config, hooks), Some(deadline))
+            .await?
+            .run_remaining_hooks()
+            .await;
         Ok(())
     });
     logging::flush();
@@ -60,7 +63,7 @@ fn block_on(work: impl Future<Output = io::Result<()>>) -> io::Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work)
 }
 
-async fn serve_daemon() -> io::Result<()> {
+async fn run_hooks_for_daemon() -> io::Result<()> {
     // These signals are meant for the daemon. They are caught instead of ignored, because a hook
     // would inherit an ignored signal. The handlers stay installed after the streams are dropped.
     for kind in [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()] {
@@ -73,11 +76,11 @@ async fn serve_daemon() -> io::Result<()> {
     let Some(line) = lines.next_line().await? else { return Ok(()) };
     let settings: RunnerSettings = serde_json::from_str(&line)?;
     let format = settings.log_format.parse().map_err(|_| io::Error::other("invalid log format"))?;
-    logging::start(&Log { format, filter: settings.log_filter.clone() });
+    logging::start_logging(&LogSettings { format, filter: settings.log_filter.clone() });
     let mut runner = HookRunner::start(settings, None).await?;
     let reason = runner.poll_daemon_ownership(lines, writer).await;
     runner.schedule.schedule_all_loss_hooks(reason);
-    runner.finish().await;
+    runner.run_remaining_hooks().await;
     Ok(())
 }
 
@@ -127,14 +130,14 @@ impl HookRunner {
                 line = lines.next_line() => {
                     let line = line.ok().flatten().unwrap_or_default();
                     let Ok(report) = serde_json::from_str::<OwnershipReport>(&line) else {
-                        return HookReason::Crash;
+                        return HookReason::DaemonCrashed;
                     };
                     if report.phase == DaemonPhase::Stopped {
-                        return HookReason::Stop;
+                        return HookReason::DaemonStopped;
                     }
                     // A late reply may describe the time before the daemon was paused.
                     if waited.take().is_some_and(|time| time < max_silence) {
-                        self.schedule.update(report);
+                        self.schedule.apply_ownership_report(report);
                     }
                 }
                 Some(Ok((run, result))) = self.running_hooks.join_next() => self.schedule.record_result(run, result),
@@ -144,7 +147,7 @@ impl HookRunner {
                         if *time >= max_silence {
                             self.schedule.schedule_all_loss_hooks(HookReason::LeaseExpired);
                         }
-                    } else if let Ok(request) = encode_line(&self.schedule.failures()) {
+                    } else if let Ok(request) = encode_message_line(&self.schedule.failures()) {
                         // If the daemon has exited, the next read reports it.
                         let _ = writer.write_all(&request).await;
                         waited = Some(Duration::ZERO);
@@ -155,7 +158,7 @@ impl HookRunner {
     }
 
     /// Runs the remaining hooks.
-    async fn finish(mut self) {
+    async fn run_remaining_hooks(mut self) {
         self.start_due_runs();
         while let Some(Ok((run, result))) = self.running_hooks.join_next().await {
             self.schedule.record_result(run, result);
@@ -167,7 +170,7 @@ impl HookRunner {
         for run in self.schedule.start_due_runs() {
             let settings = self.settings.clone();
             self.running_hooks.spawn(async move {
-                let result = run_and_record(&settings, &run).await;
+                let result = run_hook_and_record_ownership(&settings, &run).await;
                 (run, result)
             });
         }
@@ -175,7 +178,7 @@ impl HookRunner {
 }
 
 /// Runs a hook. The record lists the group from before its gain hook until after its loss hook.
-async fn run_and_record(settings: &RunnerSettings, run: &HookRun) -> Result<(), String> {
+async fn run_hook_and_record_ownership(settings: &RunnerSettings, run: &HookRun) -> Result<(), String> {
     let is_gain = run.reason == HookReason::LeaseAcquired;
     let update_record = || {
         let (record, group) = (AcquiredGroupStore::new(&settings.data_dir), run.group.clone());
@@ -205,7 +208,7 @@ async fn run_script(settings: &RunnerSettings, run: &HookRun) -> Result<(), Stri
         let texts: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
         texts.join(" ")
     };
-    let (event, reason, group) = (run.reason.event(), run.reason.as_str(), run.group.name.as_str());
+    let (event, reason, group) = (run.reason.event_env_value(), run.reason.as_str(), run.group.name.as_str());
     let (epoch, vips) = (run.group.epoch.to_string(), list(&run.group.vips));
     let (inside_vips, snat) = (list(&run.group.inside_vips), list(&run.group.snat));
     let env = [

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::protocol::{DaemonPhase, HookFailure, HookGroup, Ownership, OwnershipReport};
+use super::protocol::{DaemonPhase, GroupOwnershipStatus, HookFailure, OwnershipReport, VipGroupForHook};
 
 /// The interval at which the runner requests a report.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -23,10 +23,10 @@ pub(super) enum HookReason {
     OwnerChanged,
     LeaseExpired,
     GroupRemoved,
-    Stop,
-    Crash,
+    DaemonStopped,
+    DaemonCrashed,
     /// The daemon has started, and another node owns the group.
-    Start,
+    StartedAsStandby,
 }
 
 impl HookReason {
@@ -37,14 +37,14 @@ impl HookReason {
             HookReason::OwnerChanged => "moved",
             HookReason::LeaseExpired => "expired",
             HookReason::GroupRemoved => "removed",
-            HookReason::Stop => "stop",
-            HookReason::Crash => "crash",
-            HookReason::Start => "start",
+            HookReason::DaemonStopped => "stop",
+            HookReason::DaemonCrashed => "crash",
+            HookReason::StartedAsStandby => "start",
         }
     }
 
     /// Returns the value of `KOMAINU_EVENT`.
-    pub(super) fn event(self) -> &'static str {
+    pub(super) fn event_env_value(self) -> &'static str {
         if self == HookReason::LeaseAcquired { "gain" } else { "loss" }
     }
 }
@@ -52,21 +52,21 @@ impl HookReason {
 /// One run of a hook.
 #[derive(Clone, Debug)]
 pub(super) struct HookRun {
-    pub(super) group: HookGroup,
+    pub(super) group: VipGroupForHook,
     pub(super) reason: HookReason,
 }
 
 #[derive(Default)]
 struct GroupHookState {
     /// The group as it was when this node gained it. `None` if this node does not own it.
-    owned_group: Option<HookGroup>,
+    owned_group: Option<VipGroupForHook>,
     /// Whether the gain hook for `owned` has yet to start.
     is_gain_hook_pending: bool,
     pending_loss_hook: Option<HookRun>,
     running_hook_reason: Option<HookReason>,
     has_run_any_hook: bool,
     polls_without_lease: u32,
-    failure: Option<HookFailure>,
+    hook_failure: Option<HookFailure>,
 }
 
 impl GroupHookState {
@@ -77,23 +77,31 @@ impl GroupHookState {
         }
     }
 
-    fn update(&mut self, group: HookGroup, ownership: Ownership, moved: HookReason) {
-        let is_assigned = matches!(ownership, Ownership::Leased | Ownership::Unleased);
+    fn update_ownership(
+        &mut self,
+        group: VipGroupForHook,
+        ownership: GroupOwnershipStatus,
+        moved: HookReason,
+    ) {
+        let is_assigned = matches!(ownership, GroupOwnershipStatus::Leased | GroupOwnershipStatus::Unleased);
         if !is_assigned || self.owned_group.as_ref().is_some_and(|owned| owned.epoch != group.epoch) {
             self.schedule_loss_hook(moved);
         }
-        self.polls_without_lease =
-            if ownership == Ownership::Unleased { self.polls_without_lease.saturating_add(1) } else { 0 };
+        self.polls_without_lease = if ownership == GroupOwnershipStatus::Unleased {
+            self.polls_without_lease.saturating_add(1)
+        } else {
+            0
+        };
         match ownership {
-            Ownership::Leased if self.owned_group.is_none() => {
+            GroupOwnershipStatus::Leased if self.owned_group.is_none() => {
                 self.owned_group = Some(group);
                 self.is_gain_hook_pending = true;
             }
-            Ownership::Unleased if self.polls_without_lease >= MAX_POLLS_WITHOUT_LEASE => {
+            GroupOwnershipStatus::Unleased if self.polls_without_lease >= MAX_POLLS_WITHOUT_LEASE => {
                 self.schedule_loss_hook(HookReason::LeaseExpired);
             }
-            Ownership::Standby if !self.has_run_any_hook && self.pending_loss_hook.is_none() => {
-                self.pending_loss_hook = Some(HookRun { group, reason: HookReason::Start });
+            GroupOwnershipStatus::Standby if !self.has_run_any_hook && self.pending_loss_hook.is_none() => {
+                self.pending_loss_hook = Some(HookRun { group, reason: HookReason::StartedAsStandby });
             }
             _ => {}
         }
@@ -117,8 +125,8 @@ impl GroupHookState {
     }
 
     fn is_recovering_from_crash(&self) -> bool {
-        self.running_hook_reason == Some(HookReason::Crash)
-            || self.pending_loss_hook.as_ref().is_some_and(|loss| loss.reason == HookReason::Crash)
+        self.running_hook_reason == Some(HookReason::DaemonCrashed)
+            || self.pending_loss_hook.as_ref().is_some_and(|loss| loss.reason == HookReason::DaemonCrashed)
     }
 }
 
@@ -131,21 +139,21 @@ pub(super) struct HookSchedule {
 impl HookSchedule {
     /// Creates a schedule that starts with the loss hooks of the groups that an earlier process
     /// never gave up. No gain hook starts before all of them have finished.
-    pub(super) fn new(leftover: Vec<HookGroup>) -> HookSchedule {
+    pub(super) fn new(leftover: Vec<VipGroupForHook>) -> HookSchedule {
         let mut schedule = HookSchedule::default();
         for group in leftover {
             let entry = schedule.groups.entry(group.id).or_default();
-            entry.pending_loss_hook = Some(HookRun { group, reason: HookReason::Crash });
+            entry.pending_loss_hook = Some(HookRun { group, reason: HookReason::DaemonCrashed });
         }
         schedule
     }
 
     /// Updates the schedule with the result of one poll.
-    pub(super) fn update(&mut self, report: OwnershipReport) {
+    pub(super) fn apply_ownership_report(&mut self, report: OwnershipReport) {
         let moved = match report.phase {
             DaemonPhase::Running => HookReason::OwnerChanged,
-            DaemonPhase::Stopping => HookReason::Stop,
-            DaemonPhase::Stopped => return self.schedule_all_loss_hooks(HookReason::Stop),
+            DaemonPhase::Stopping => HookReason::DaemonStopped,
+            DaemonPhase::Stopped => return self.schedule_all_loss_hooks(HookReason::DaemonStopped),
         };
         let configured: BTreeSet<u32> = report.groups.iter().map(|(group, _)| group.id).collect();
         self.groups.retain(|id, entry| {
@@ -156,7 +164,7 @@ impl HookSchedule {
             entry.running_hook_reason.is_some() || entry.pending_loss_hook.is_some()
         });
         for (group, ownership) in report.groups {
-            self.groups.entry(group.id).or_default().update(group, ownership, moved);
+            self.groups.entry(group.id).or_default().update_ownership(group, ownership, moved);
         }
     }
 
@@ -176,32 +184,32 @@ impl HookSchedule {
     pub(super) fn record_result(&mut self, run: HookRun, result: Result<(), String>) {
         let Some(entry) = self.groups.get_mut(&run.group.id) else { return };
         entry.running_hook_reason = None;
-        let event = run.reason.event().to_owned();
-        entry.failure = result.err().map(|reason| HookFailure { group: run.group.name, event, reason });
+        let event = run.reason.event_env_value().to_owned();
+        entry.hook_failure = result.err().map(|reason| HookFailure { group: run.group.name, event, reason });
     }
 
     /// Returns a failure for each group whose latest hook has failed.
     pub(super) fn failures(&self) -> Vec<HookFailure> {
-        self.groups.values().filter_map(|entry| entry.failure.clone()).collect()
+        self.groups.values().filter_map(|entry| entry.hook_failure.clone()).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Ownership::{Leased, Standby, Unassigned, Unleased};
+    use super::GroupOwnershipStatus::{Leased, Standby, Unassigned, Unleased};
     use super::*;
 
-    fn group(id: u32, epoch: u64) -> HookGroup {
-        HookGroup { id, name: format!("g{id}"), epoch, ..HookGroup::default() }
+    fn sample_hook_group(id: u32, epoch: u64) -> VipGroupForHook {
+        VipGroupForHook { id, name: format!("g{id}"), epoch, ..VipGroupForHook::default() }
     }
 
-    fn report(schedule: &mut HookSchedule, epoch: u64, ownership: Ownership) {
-        let groups = vec![(group(1, epoch), ownership)];
-        schedule.update(OwnershipReport { phase: DaemonPhase::Running, groups });
+    fn report_group_ownership(schedule: &mut HookSchedule, epoch: u64, ownership: GroupOwnershipStatus) {
+        let groups = vec![(sample_hook_group(1, epoch), ownership)];
+        schedule.apply_ownership_report(OwnershipReport { phase: DaemonPhase::Running, groups });
     }
 
     /// Lets all due hooks succeed, and lists the reason and epoch of each in the order of starting.
-    fn run_all(schedule: &mut HookSchedule) -> String {
+    fn complete_all_due_hooks(schedule: &mut HookSchedule) -> String {
         let mut started = Vec::new();
         loop {
             let runs = schedule.start_due_runs();
@@ -219,8 +227,8 @@ mod tests {
     fn standby_runs_the_loss_hook_once_at_startup() {
         let mut schedule = HookSchedule::default();
         for (epoch, ownership, expected) in [(0, Unassigned, ""), (1, Standby, "start 1"), (2, Standby, "")] {
-            report(&mut schedule, epoch, ownership);
-            assert_eq!(run_all(&mut schedule), expected);
+            report_group_ownership(&mut schedule, epoch, ownership);
+            assert_eq!(complete_all_due_hooks(&mut schedule), expected);
         }
     }
 
@@ -235,48 +243,51 @@ mod tests {
             (4, Standby, "moved 3"),
             (5, Leased, "acquired 5"),
         ] {
-            report(&mut schedule, epoch, ownership);
-            assert_eq!(run_all(&mut schedule), expected);
+            report_group_ownership(&mut schedule, epoch, ownership);
+            assert_eq!(complete_all_due_hooks(&mut schedule), expected);
         }
-        schedule.update(OwnershipReport { phase: DaemonPhase::Running, groups: Vec::new() });
-        assert_eq!(run_all(&mut schedule), "removed 5");
+        schedule.apply_ownership_report(OwnershipReport { phase: DaemonPhase::Running, groups: Vec::new() });
+        assert_eq!(complete_all_due_hooks(&mut schedule), "removed 5");
     }
 
     #[test]
     fn failovers_during_a_slow_hook_queue_only_one_loss_hook_and_one_gain_hook() {
         let mut schedule = HookSchedule::default();
-        report(&mut schedule, 1, Leased);
+        report_group_ownership(&mut schedule, 1, Leased);
         let slow = schedule.start_due_runs().remove(0);
         for epoch in 2..=1001 {
-            report(&mut schedule, epoch, if epoch % 2 == 0 { Standby } else { Leased });
+            report_group_ownership(&mut schedule, epoch, if epoch % 2 == 0 { Standby } else { Leased });
             assert!(schedule.start_due_runs().is_empty());
         }
         schedule.record_result(slow, Err("timed out".to_owned()));
         assert_eq!(schedule.failures()[0].event, "gain");
-        assert_eq!(run_all(&mut schedule), "moved 1, acquired 1001");
+        assert_eq!(complete_all_due_hooks(&mut schedule), "moved 1, acquired 1001");
         assert!(schedule.failures().is_empty());
     }
 
     #[test]
     fn loss_hook_runs_only_after_a_long_gap_between_leases() {
         let mut schedule = HookSchedule::default();
-        report(&mut schedule, 1, Leased);
-        assert_eq!(run_all(&mut schedule), "acquired 1");
+        report_group_ownership(&mut schedule, 1, Leased);
+        assert_eq!(complete_all_due_hooks(&mut schedule), "acquired 1");
         for (polls, expected) in
             [(MAX_POLLS_WITHOUT_LEASE - 1, ""), (MAX_POLLS_WITHOUT_LEASE, "expired 1, acquired 1")]
         {
-            (0..polls).for_each(|_| report(&mut schedule, 1, Unleased));
-            report(&mut schedule, 1, Leased);
-            assert_eq!(run_all(&mut schedule), expected);
+            (0..polls).for_each(|_| report_group_ownership(&mut schedule, 1, Unleased));
+            report_group_ownership(&mut schedule, 1, Leased);
+            assert_eq!(complete_all_due_hooks(&mut schedule), expected);
         }
     }
 
     #[test]
     fn loss_hooks_left_by_a_crash_run_before_any_gain_hook() {
-        let mut schedule = HookSchedule::new(vec![group(2, 7)]);
-        report(&mut schedule, 1, Leased);
-        assert_eq!(run_all(&mut schedule), "crash 7, acquired 1");
-        schedule.update(OwnershipReport { phase: DaemonPhase::Stopped, groups: vec![(group(1, 1), Leased)] });
-        assert_eq!(run_all(&mut schedule), "stop 1");
+        let mut schedule = HookSchedule::new(vec![sample_hook_group(2, 7)]);
+        report_group_ownership(&mut schedule, 1, Leased);
+        assert_eq!(complete_all_due_hooks(&mut schedule), "crash 7, acquired 1");
+        schedule.apply_ownership_report(OwnershipReport {
+            phase: DaemonPhase::Stopped,
+            groups: vec![(sample_hook_group(1, 1), Leased)],
+        });
+        assert_eq!(complete_all_due_hooks(&mut schedule), "stop 1");
     }
 }

@@ -18,7 +18,8 @@ use komainu_system::data_path_state::DataPathState;
 use tokio::sync::watch;
 
 use super::protocol::{
-    DaemonPhase, HookFailure, HookGroup, Ownership, OwnershipReport, RunnerSettings, encode_line,
+    DaemonPhase, GroupOwnershipStatus, HookFailure, OwnershipReport, RunnerSettings, VipGroupForHook,
+    encode_message_line,
 };
 
 /// The delay before restarting the hook runner.
@@ -28,7 +29,7 @@ const HOOK_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 
 /// Returns the longest time that the runner needs to finish: a running gain hook and then the loss
 /// hook may both time out.
-pub(in crate::daemon) fn max_finish_time(hooks: &GroupHooks) -> Duration {
+pub(in crate::daemon) fn max_hook_shutdown_duration(hooks: &GroupHooks) -> Duration {
     hooks.timeout * 2 + HOOK_TIMEOUT_MARGIN
 }
 
@@ -45,7 +46,7 @@ pub(in crate::daemon) struct HookSupervisor {
 
 #[derive(Default)]
 struct SupervisorState {
-    phase: DaemonPhase,
+    daemon_phase: DaemonPhase,
     warnings: Vec<Warning>,
 }
 
@@ -59,7 +60,7 @@ impl HookSupervisor {
         cluster: &ClusterHandle,
         data_path: &Arc<DataPathState>,
     ) -> io::Result<Option<Arc<HookSupervisor>>> {
-        let Some(hooks) = &config.hooks else { return Ok(None) };
+        let Some(hooks) = &config.group_hooks else { return Ok(None) };
         let supervisor = Arc::new(HookSupervisor {
             state: Mutex::default(),
             is_finished: watch::Sender::new(false),
@@ -80,12 +81,12 @@ impl HookSupervisor {
 
     /// Marks the losses from now on as caused by a shutdown.
     pub(in crate::daemon) fn begin_shutdown(&self) {
-        self.lock().phase = DaemonPhase::Stopping;
+        self.lock().daemon_phase = DaemonPhase::Stopping;
     }
 
     /// Has the runner run the loss hooks of all remaining groups, and waits for it to exit.
-    pub(in crate::daemon) async fn finish(&self) {
-        self.lock().phase = DaemonPhase::Stopped;
+    pub(in crate::daemon) async fn run_loss_hooks_and_stop(&self) {
+        self.lock().daemon_phase = DaemonPhase::Stopped;
         let mut is_finished = self.is_finished.subscribe();
         // Waiting cannot fail, because `self` holds the sender.
         let _ = is_finished.wait_for(|is_finished| *is_finished).await;
@@ -95,15 +96,15 @@ impl HookSupervisor {
         self.state.lock().expect("a panic aborts the process, so no lock is poisoned")
     }
 
-    fn phase(&self) -> DaemonPhase {
-        self.lock().phase
+    fn daemon_phase(&self) -> DaemonPhase {
+        self.lock().daemon_phase
     }
 
     fn supervise(&self) {
         loop {
             let reason =
                 self.run_hook_process_once().map_or_else(|e| e.to_string(), |status| status.to_string());
-            if self.phase() == DaemonPhase::Stopped {
+            if self.daemon_phase() == DaemonPhase::Stopped {
                 break;
             }
             let warning = Warning::HooksUnavailable { node: self.node_name.clone(), reason };
@@ -135,37 +136,39 @@ impl HookSupervisor {
     }
 
     fn serve_runner_requests(&self, mut socket: &UnixStream) -> io::Result<()> {
-        socket.write_all(&encode_line(&self.settings)?)?;
+        socket.write_all(&encode_message_line(&self.settings)?)?;
         for line in BufReader::new(socket).lines() {
             let failures: Vec<HookFailure> = serde_json::from_str(&line?)?;
             let warnings = failures.into_iter().map(|HookFailure { group, event, reason }| {
                 Warning::HookFailed { group, node: self.node_name.clone(), event, reason }
             });
             self.lock().warnings = warnings.collect();
-            socket.write_all(&encode_line(&self.report())?)?;
+            socket.write_all(&encode_message_line(&self.build_ownership_report())?)?;
         }
         Ok(())
     }
 
-    fn report(&self) -> OwnershipReport {
-        let (view, now) = (self.cluster.current_view(), BootTime::now());
+    fn build_ownership_report(&self) -> OwnershipReport {
+        let (view, now) = (self.cluster.current_cluster_view(), BootTime::now());
         let forwarding = self.data_path.leases();
         // The view may briefly attribute a new owner's lease to the former owner, and the data path
         // forwards for a while after a handover. A lease therefore counts only if both have it.
         let is_leased = |group: &GroupState| {
             view.leases.iter().any(|lease| lease.group == group.id)
                 && forwarding.iter().any(|lease| {
-                    lease.group == group.id && lease.epoch == group.epoch && now < lease.forward_until
+                    lease.group == group.id
+                        && lease.ownership_epoch == group.epoch
+                        && now < lease.forward_until
                 })
         };
         let groups = view.state.groups.iter().map(|group| {
             let ownership = match group.owner {
-                None => Ownership::Unassigned,
-                Some(owner) if owner != view.node.id => Ownership::Standby,
-                Some(_) if is_leased(group.as_ref()) => Ownership::Leased,
-                Some(_) => Ownership::Unleased,
+                None => GroupOwnershipStatus::Unassigned,
+                Some(owner) if owner != view.node.id => GroupOwnershipStatus::Standby,
+                Some(_) if is_leased(group.as_ref()) => GroupOwnershipStatus::Leased,
+                Some(_) => GroupOwnershipStatus::Unleased,
             };
-            let hook_group = HookGroup {
+            let hook_group = VipGroupForHook {
                 id: group.id.0,
                 name: group.config.name.clone(),
                 epoch: group.epoch,
@@ -175,6 +178,6 @@ impl HookSupervisor {
             };
             (hook_group, ownership)
         });
-        OwnershipReport { groups: groups.collect(), phase: self.phase() }
+        OwnershipReport { groups: groups.collect(), phase: self.daemon_phase() }
     }
 }

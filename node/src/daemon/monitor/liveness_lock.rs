@@ -100,8 +100,10 @@ impl LivenessLock {
         // lives.
         match unsafe { libc::pthread_mutex_lock(self.mutex.as_ptr()) } {
             libc::EOWNERDEAD | libc::ENOTRECOVERABLE => Ok(()),
-            0 => Err(io::Error::other("failed to monitor the daemon for crashes: the daemon does not hold \
-                the crash detection lock")),
+            0 => Err(io::Error::other(
+                "failed to monitor the daemon for crashes: the daemon does not hold \
+                the crash detection lock",
+            )),
             error => Err(io::Error::from_raw_os_error(error)),
         }
     }

@@ -47,5 +47,5 @@ mod process;
 mod supervisor;
 mod threads;
 
-pub use process::run;
+pub use process::run_monitor_process;
 pub use supervisor::Monitor;

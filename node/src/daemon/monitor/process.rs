@@ -19,13 +19,13 @@ use super::liveness_lock::LivenessLock;
 use super::threads::ProcessThreads;
 
 /// The line that the monitor writes to standard error when its setup is complete.
-pub(super) const READY_LINE: &str = "ready";
+pub(super) const SETUP_COMPLETE_MESSAGE: &str = "ready";
 
 /// Waits for the parent process `daemon` to die, and notifies the other nodes.
 ///
 /// `liveness_lock` and `routes` are the inherited file descriptors of the liveness lock and the
 /// route deadline. `leases` is true if standard output is the eBPF lease map.
-pub fn run(
+pub fn run_monitor_process(
     daemon: i32,
     liveness_lock: RawFd,
     listen: IpAddr,
@@ -36,7 +36,7 @@ pub fn run(
     match DaemonWatcher::set_up(daemon, liveness_lock, listen, leases, routes) {
         Ok(mut watch) => {
             // The write fails if the daemon is already dead.
-            let _ = writeln!(stderr, "{READY_LINE}");
+            let _ = writeln!(stderr, "{SETUP_COMPLETE_MESSAGE}");
             watch.run();
             ExitCode::SUCCESS
         }
@@ -67,7 +67,7 @@ struct DaemonWatcher {
     arp_ndp_suppressor: Option<ArpNdpSuppressor>,
     /// Withdraws the daemon's VIP routes when it dies or stalls. Only a balancer has this.
     route_watchdog: Option<vip_routes::RouteWatchdog>,
-    socket: UdpSocket,
+    death_notice_socket: UdpSocket,
 }
 
 impl DaemonWatcher {
@@ -96,17 +96,19 @@ impl DaemonWatcher {
             ),
             false => None,
         };
-        let routes =
-            routes.map(watch_routes).transpose().map_err(with_context("failed to watch the VIP routes"))?;
+        let routes = routes
+            .map(start_vip_route_watchdog)
+            .transpose()
+            .map_err(with_context("failed to watch the VIP routes"))?;
         // Use an ephemeral port, because the next daemon must be able to bind the cluster port at
         // once.
         let socket = UdpSocket::bind(SocketAddr::new(listen, 0))
             .map_err(with_context("failed to bind a UDP socket"))?;
         socket.set_nonblocking(true)?;
-        let thread = watch_lock(liveness_lock)
+        let thread = watch_liveness_lock(liveness_lock)
             .map_err(with_context("failed to watch the lock that detects a daemon crash"))?;
         let threads = ProcessThreads::for_process(daemon);
-        let daemon = watch_parent(daemon)?;
+        let daemon = open_parent_pidfd(daemon)?;
         let watch = DaemonWatcher {
             daemon_pidfd: daemon,
             thread_exit_pipe: thread,
@@ -114,7 +116,7 @@ impl DaemonWatcher {
             death_notice,
             arp_ndp_suppressor: suppressor,
             route_watchdog: routes,
-            socket,
+            death_notice_socket: socket,
         };
         // Read the prepared crash notification once now, so that no page fault delays sending it
         // when the daemon dies.
@@ -132,7 +134,7 @@ impl DaemonWatcher {
         let datagrams = self.death_notice.read();
         for pause in iter::once(0).chain(RETRANSMIT_DELAYS_MS) {
             std::thread::sleep(Duration::from_millis(pause));
-            self.send_datagrams(&datagrams);
+            self.send_death_notice(&datagrams);
             self.withdraw_routes(ROUTE_WITHDRAWAL_MARGIN);
         }
         self.withdraw_routes(Duration::MAX);
@@ -146,7 +148,7 @@ impl DaemonWatcher {
         if let Some(mut routes) = self.route_watchdog.take_if(|routes| {
             !forwards || !routes.is_sole_announcer() || routes.remaining_lease_time() <= before
         }) {
-            routes.withdraw();
+            routes.withdraw_all_routes();
         }
     }
 
@@ -190,11 +192,11 @@ impl DaemonWatcher {
         }
     }
 
-    fn send_datagrams(&self, datagrams: &[DeathNoticeDatagram]) {
+    fn send_death_notice(&self, datagrams: &[DeathNoticeDatagram]) {
         for datagram in datagrams {
             // Sending fails if the network is down, but the crash notification is sent several
             // times.
-            let _ = self.socket.send_to(&datagram.ciphertext, datagram.to);
+            let _ = self.death_notice_socket.send_to(&datagram.ciphertext, datagram.to);
         }
     }
 }
@@ -206,14 +208,14 @@ fn duplicate_inherited_fd(fd: BorrowedFd<'_>) -> io::Result<OwnedFd> {
 
 /// Starts watching the deadline for withdrawing the VIP routes, which is stored in the shared
 /// memory behind this file descriptor.
-fn watch_routes(deadline: RawFd) -> io::Result<vip_routes::RouteWatchdog> {
+fn start_vip_route_watchdog(deadline: RawFd) -> io::Result<vip_routes::RouteWatchdog> {
     // SAFETY: the daemon passes the number of an inherited file descriptor, and nothing else in
     // this process owns it.
     vip_routes::RouteWatchdog::new(RouteDeadline::open(unsafe { OwnedFd::from_raw_fd(deadline) })?)
 }
 
 /// Returns a pipe that becomes readable when the thread that holds the liveness lock has exited.
-fn watch_lock(fd: RawFd) -> io::Result<PipeReader> {
+fn watch_liveness_lock(fd: RawFd) -> io::Result<PipeReader> {
     // SAFETY: the daemon passes the number of an inherited file descriptor, and nothing else in
     // this process owns it.
     let lock = LivenessLock::open(unsafe { OwnedFd::from_raw_fd(fd) })?;
@@ -232,7 +234,7 @@ fn watch_lock(fd: RawFd) -> io::Result<PipeReader> {
 ///
 /// Fails if `parent` is no longer the parent after the call, because the PID may then have been
 /// reused.
-fn watch_parent(parent: i32) -> io::Result<OwnedFd> {
+fn open_parent_pidfd(parent: i32) -> io::Result<OwnedFd> {
     // SAFETY: the system call takes only integers, and returns a new file descriptor or an error.
     let fd = unsafe { libc::syscall(libc::SYS_pidfd_open, parent, 0) };
     let fd = match i32::try_from(fd) {

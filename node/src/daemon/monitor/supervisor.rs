@@ -15,7 +15,7 @@ use komainu_packet::vip_routes::RouteDeadline;
 use komainu_proto::diagnostics::Warning;
 
 use super::liveness_lock::LivenessLock;
-use super::process::READY_LINE;
+use super::process::SETUP_COMPLETE_MESSAGE;
 
 /// The initial delay before restarting the monitor. It doubles after each early exit, up to
 /// [`MAX_BACKOFF`].
@@ -30,19 +30,19 @@ const MAX_STDERR_BYTES: u64 = 1024;
 /// A handle to the monitor process and the thread that restarts it. If it is dropped without
 /// [`Monitor::stop`], the monitor keeps running and reports the exit of this process.
 pub struct Monitor {
-    shared: Arc<SupervisorShared>,
+    shared_supervisor_state: Arc<SharedSupervisorState>,
     death_notice: Arc<DeathNoticeMemory>,
     thread: Option<JoinHandle<()>>,
 }
 
-struct SupervisorShared {
+struct SharedSupervisorState {
     state: Mutex<SupervisorState>,
     state_changed: Condvar,
 }
 
 #[derive(Default)]
 struct SupervisorState {
-    child: Option<Child>,
+    monitor_process: Option<Child>,
     stop_requested: bool,
     /// The warning that is shown while no monitor process is running.
     not_running_warning: Option<Warning>,
@@ -53,7 +53,7 @@ struct MonitorArguments {
     death_notice: Arc<DeathNoticeMemory>,
     liveness_lock: LivenessLock,
     lease_map_fd: Option<OwnedFd>,
-    route_deadline: Option<Arc<RouteDeadline>>,
+    route_withdrawal_deadline: Option<Arc<RouteDeadline>>,
     listen_address: IpAddr,
 }
 
@@ -63,7 +63,7 @@ impl Monitor {
     /// routes.
     ///
     /// If the monitor process fails to start, the node runs without it, and the failure appears in
-    /// the log and in [`Monitor::warning_source`].
+    /// the log and in [`Monitor::not_running_warning_fn`].
     ///
     /// # Errors
     /// Fails if the shared memory or the thread cannot be created.
@@ -77,10 +77,11 @@ impl Monitor {
             death_notice: death_notice.clone(),
             liveness_lock: LivenessLock::new()?,
             lease_map_fd: leases.map(OwnedFd::try_clone).transpose()?,
-            route_deadline: routes,
+            route_withdrawal_deadline: routes,
             listen_address: listen,
         };
-        let shared = Arc::new(SupervisorShared { state: Mutex::default(), state_changed: Condvar::new() });
+        let shared =
+            Arc::new(SharedSupervisorState { state: Mutex::default(), state_changed: Condvar::new() });
         let supervised = shared.clone();
         let thread = std::thread::Builder::new().name("komainu-monitor".to_owned()).spawn(move || {
             // The lock is held until this thread exits, either with the process or after
@@ -93,7 +94,7 @@ impl Monitor {
             }
             supervised.supervise(&arguments);
         })?;
-        Ok(Monitor { shared, death_notice, thread: Some(thread) })
+        Ok(Monitor { shared_supervisor_state: shared, death_notice, thread: Some(thread) })
     }
 
     /// Returns the shared memory for the death notice, the message that the monitor sends to the
@@ -103,22 +104,22 @@ impl Monitor {
     }
 
     /// Returns a function that yields a warning while no monitor is running.
-    pub fn warning_source(&self) -> impl Fn() -> Option<Warning> + Send + Sync + 'static {
-        let shared = self.shared.clone();
+    pub fn not_running_warning_fn(&self) -> impl Fn() -> Option<Warning> + Send + Sync + 'static {
+        let shared = self.shared_supervisor_state.clone();
         move || shared.lock().not_running_warning.clone()
     }
 
     /// Stops the monitor during a graceful shutdown, which the cluster layer has already announced.
     pub fn stop(mut self) {
         self.death_notice.revoke();
-        let mut state = self.shared.lock();
+        let mut state = self.shared_supervisor_state.lock();
         state.stop_requested = true;
-        if let Some(child) = &mut state.child {
+        if let Some(child) = &mut state.monitor_process {
             // The kill fails harmlessly if the monitor process has just exited.
             let _ = child.kill();
         }
         drop(state);
-        self.shared.state_changed.notify_all();
+        self.shared_supervisor_state.state_changed.notify_all();
         if let Some(thread) = self.thread.take() {
             // The join cannot fail, because a panic aborts the process.
             let _ = thread.join();
@@ -126,7 +127,7 @@ impl Monitor {
     }
 }
 
-impl SupervisorShared {
+impl SharedSupervisorState {
     fn lock(&self) -> MutexGuard<'_, SupervisorState> {
         self.state.lock().expect("a panic aborts the process, so no lock is poisoned")
     }
@@ -177,22 +178,22 @@ impl SupervisorShared {
             }
             let mut child = arguments.command()?.spawn()?;
             let stderr = child.stderr.take();
-            state.child = Some(child);
+            state.monitor_process = Some(child);
             stderr
         };
         let mut last = String::new();
         let lines = stderr.into_iter().flat_map(|pipe| BufReader::new(pipe.take(MAX_STDERR_BYTES)).lines());
         for line in lines.map_while(Result::ok) {
-            if line == READY_LINE {
+            if line == SETUP_COMPLETE_MESSAGE {
                 let mut state = self.lock();
-                let pid = state.child.as_ref().map_or(0, Child::id);
+                let pid = state.monitor_process.as_ref().map_or(0, Child::id);
                 tracing::info!(pid, "the monitor process is ready to detect a daemon crash");
                 state.not_running_warning = None;
             } else {
                 last = line;
             }
         }
-        let Some(mut child) = self.lock().child.take() else { return Ok(last) };
+        let Some(mut child) = self.lock().monitor_process.take() else { return Ok(last) };
         // The monitor has either exited or written more output than expected.
         let _ = child.kill();
         let status = child.wait()?.to_string();
@@ -212,7 +213,7 @@ impl MonitorArguments {
             Some(fd) => command.arg("--leases").stdout(File::from(fd.try_clone()?)),
             None => command.stdout(Stdio::null()),
         };
-        if let Some(deadline) = &self.route_deadline {
+        if let Some(deadline) = &self.route_withdrawal_deadline {
             command.arg("--routes").arg(deadline.raw_fd().to_string());
         }
         // Use a separate process group, so that signals sent to the daemon's group by a terminal or

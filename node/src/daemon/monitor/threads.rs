@@ -10,20 +10,20 @@ use std::path::PathBuf;
 /// (proc_pid_stat(5)). A thread with this flag never returns to user space.
 const PF_EXITING: u64 = 0x4;
 /// The index of the flags field, counted from the end of the parenthesised command name.
-const FLAGS_FIELD_INDEX: usize = 6;
+const PROC_STAT_FLAGS_FIELD_INDEX: usize = 6;
 
 /// The threads of a process.
 #[derive(Debug)]
 pub(super) struct ProcessThreads {
     /// The directory `/proc/PID/task`.
-    directory: PathBuf,
+    proc_task_dir: PathBuf,
 }
 
 impl ProcessThreads {
     /// Creates a handle for checking the threads of process `pid`. The process must not be reaped
     /// while they are checked, because its PID could then be reused.
     pub(super) fn for_process(pid: i32) -> ProcessThreads {
-        ProcessThreads { directory: format!("/proc/{pid}/task").into() }
+        ProcessThreads { proc_task_dir: format!("/proc/{pid}/task").into() }
     }
 
     /// Returns true if no thread can run again, and false if one can or the state is unknown.
@@ -38,13 +38,14 @@ impl ProcessThreads {
 
     /// Returns the IDs of all threads if every one of them is exiting.
     fn ids_if_all_exiting(&self) -> Option<BTreeSet<OsString>> {
-        let entries = fs::read_dir(&self.directory).ok()?;
+        let entries = fs::read_dir(&self.proc_task_dir).ok()?;
         let threads: BTreeSet<OsString> =
             entries.map(|e| Some(e.ok()?.file_name())).collect::<Option<_>>()?;
-        let ending = |thread: &OsString| match fs::read_to_string(self.directory.join(thread).join("stat")) {
-            Ok(stat) => is_exiting(&stat),
-            Err(e) => is_thread_gone_error(&e),
-        };
+        let ending =
+            |thread: &OsString| match fs::read_to_string(self.proc_task_dir.join(thread).join("stat")) {
+                Ok(stat) => is_exiting(&stat),
+                Err(e) => is_thread_gone_error(&e),
+            };
         // The main thread is listed until the process is reaped, so an empty list is not valid.
         (!threads.is_empty() && threads.iter().all(ending)).then_some(threads)
     }
@@ -57,7 +58,8 @@ fn is_thread_gone_error(e: &io::Error) -> bool {
 /// Returns whether a line from `/proc/PID/task/TID/stat` has the exiting flag. The command name may
 /// contain any character, including parentheses.
 fn is_exiting(stat: &str) -> bool {
-    let flags = stat.rsplit_once(')').and_then(|(_, rest)| rest.split_whitespace().nth(FLAGS_FIELD_INDEX));
+    let flags =
+        stat.rsplit_once(')').and_then(|(_, rest)| rest.split_whitespace().nth(PROC_STAT_FLAGS_FIELD_INDEX));
     flags.and_then(|f| f.parse::<u64>().ok()).is_some_and(|flags| flags & PF_EXITING != 0)
 }
 

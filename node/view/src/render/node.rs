@@ -47,7 +47,7 @@ pub fn format_node(shown: &NodeShowResponse) -> String {
         line("proxy", &shown.haproxy);
     }
     if let Some(machine) = &shown.machine {
-        line("machine", &self::format_machine(machine));
+        line("machine", &self::format_host_resources(machine));
     }
     let mut traffic =
         Table::new(["NETWORK", "INTERFACE", "IN", "OUT", "TOTAL IN", "TOTAL OUT", "ERRORS", "DROPPED"]);
@@ -87,7 +87,7 @@ fn format_data_path(node: &NodeStatus) -> String {
     format!("{} ({}){why}", node.lane, node.lane_mode)
 }
 
-fn format_machine(machine: &NodeMachine) -> String {
+fn format_host_resources(machine: &NodeMachine) -> String {
     format!(
         "{}, load {:.2}; {} of {} memory free, {} used by the daemon; {}, up for {}",
         format_count(machine.processors.into(), "CPU"),

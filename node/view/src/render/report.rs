@@ -74,12 +74,12 @@ pub fn format_report(report: &ReportResponse, all: bool) -> String {
     let mut services =
         Table::new(["SERVICE", "NEW CONNECTIONS", "TRAFFIC", "ERRORS (5XX)", "UNREACHABLE FOR"]);
     for ServiceReport { service, traffic, .. } in report.services.iter().take(rows) {
-        let [connections, traffic, errors, unanswered] = traffic_cells(traffic.as_ref());
+        let [connections, traffic, errors, unanswered] = traffic_table_cells(traffic.as_ref());
         services.row([service.clone(), connections, traffic, errors, unanswered]);
     }
     append_table(&mut out, &services, report.services.len().saturating_sub(rows));
     if let Some(service) = report.services.first().filter(|service| !service.points.is_empty()) {
-        append_table(&mut out, &traffic_over_time(&service.points, (since, until), all), 0);
+        append_table(&mut out, &traffic_over_time_table(&service.points, (since, until), all), 0);
     }
 
     if !report.changes.is_empty() {
@@ -204,7 +204,7 @@ fn format_time_span(span: &TimeSpan, since_ms: u64, until_ms: u64) -> Option<Str
     (end > span.from_unix_ms).then(|| format!("from {} to {}", at(span.from_unix_ms), at(end)))
 }
 
-fn traffic_cells(traffic: Option<&ServiceTraffic>) -> [String; 4] {
+fn traffic_table_cells(traffic: Option<&ServiceTraffic>) -> [String; 4] {
     let traffic = traffic.copied().unwrap_or_default();
     let unanswered =
         if traffic.unanswered_ms > 0 { format_duration(traffic.unanswered_ms) } else { "-".to_owned() };
@@ -212,7 +212,7 @@ fn traffic_cells(traffic: Option<&ServiceTraffic>) -> [String; 4] {
 }
 
 /// Returns a table of one service's traffic, with an interval that makes it fit on one screen.
-fn traffic_over_time(points: &[TrafficPoint], (since_ms, until_ms): (u64, u64), all: bool) -> Table {
+fn traffic_over_time_table(points: &[TrafficPoint], (since_ms, until_ms): (u64, u64), all: bool) -> Table {
     const MINUTE_MS: u64 = 60_000;
     let steps = [5, 15, 30, 60, 120, 360, 720, 1440].map(|minutes| minutes * MINUTE_MS);
     let fits = |step: &u64| all || (until_ms - since_ms) / step <= MAX_TRAFFIC_INTERVALS;
@@ -227,7 +227,7 @@ fn traffic_over_time(points: &[TrafficPoint], (since_ms, until_ms): (u64, u64), 
                 unanswered_ms: a.unanswered_ms + b.unanswered_ms,
             }
         });
-        let [connections, traffic, errors, unanswered] = traffic_cells(Some(&sum));
+        let [connections, traffic, errors, unanswered] = traffic_table_cells(Some(&sum));
         table.row([
             format_report_time(step[0].from_unix_ms, since_ms, until_ms),
             connections,

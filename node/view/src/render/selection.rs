@@ -6,7 +6,7 @@ use komainu_proto::admin::{BackendStatus, ServiceStatus};
 use komainu_proto::domain::{AdminState, Health};
 
 use super::format_count;
-use crate::completion::{self, NameKind};
+use crate::completion::{self, CompletionKind};
 
 /// Maximum number of services, groups, certificates or warnings that `status` lists without
 /// `--all`.
@@ -16,7 +16,7 @@ const MAX_LISTED_ROWS: usize = 30;
 #[derive(Clone, Debug, Default, Args)]
 pub struct ServiceSelection {
     /// Show only this service. Repeat the option for several services
-    #[arg(long = "service", value_name = "S", add = completion::completion_candidates(NameKind::Services))]
+    #[arg(long = "service", value_name = "S", add = completion::completion_candidates(CompletionKind::Services))]
     pub services: Vec<String>,
     /// Show only services with a backend that is down, drained or disabled
     #[arg(long)]
@@ -31,14 +31,15 @@ impl ServiceSelection {
     /// those that need attention.
     pub fn services<'s>(&self, all: &'s [ServiceStatus]) -> (Vec<&'s ServiceStatus>, String) {
         if !self.services.is_empty() {
-            let is_wanted =
-                |s: &&ServiceStatus| self.services.contains(&s.name) && (!self.down || needs_attention(s));
+            let is_wanted = |s: &&ServiceStatus| {
+                self.services.contains(&s.name) && (!self.down || service_has_problem(s))
+            };
             return (all.iter().filter(is_wanted).collect(), String::new());
         }
         if self.all || (all.len() <= MAX_LISTED_ROWS && !self.down) {
             return (all.iter().collect(), String::new());
         }
-        let mut shown: Vec<&ServiceStatus> = all.iter().filter(|s| needs_attention(s)).collect();
+        let mut shown: Vec<&ServiceStatus> = all.iter().filter(|s| service_has_problem(s)).collect();
         let found = shown.len();
         shown.truncate(MAX_LISTED_ROWS);
         let backends = || all.iter().flat_map(|s| &s.backends);
@@ -85,7 +86,7 @@ impl ServiceSelection {
     }
 }
 
-fn needs_attention(service: &ServiceStatus) -> bool {
+fn service_has_problem(service: &ServiceStatus) -> bool {
     let is_healthy = |b: &BackendStatus| {
         b.admin == AdminState::Enabled.to_wire() && (b.health != Health::Down.to_wire() || b.down_is_expected)
     };

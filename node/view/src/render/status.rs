@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use komainu_cluster::shell::wall_ms;
+use komainu_cluster::shell::unix_time_ms;
 use komainu_proto::admin as wire;
 use komainu_proto::domain::{AdminState, Ports};
 
@@ -22,7 +22,7 @@ pub fn format_status(status: &wire::StatusResponse, selection: &ServiceSelection
     if let Some(health) = &status.health {
         append_line(&mut out, format_args!("state    {}: {}", health.state, health.headline));
     }
-    append_line(&mut out, format_args!("         {}", format_totals(status)));
+    append_line(&mut out, format_args!("         {}", format_cluster_totals(status)));
     let (warnings, all) = selection.visible_rows(&status.warnings, |_| true);
     for warning in &warnings {
         append_line(&mut out, format_args!("{:8} {} [{}]", warning.severity, warning.text, warning.code));
@@ -141,7 +141,7 @@ pub fn format_status(status: &wire::StatusResponse, selection: &ServiceSelection
 }
 
 /// Returns the numbers of services, backends and groups, and the recent traffic, in one line.
-fn format_totals(status: &wire::StatusResponse) -> String {
+fn format_cluster_totals(status: &wire::StatusResponse) -> String {
     let owned = status.groups.iter().filter(|g| g.owner.is_some()).count();
     let local = status.groups.iter().filter(|g| describe_local_delivery(g).is_some()).count();
     let local = if local > 0 { format!(", {local} with local delivery") } else { String::new() };
@@ -361,7 +361,7 @@ pub fn add_backend_row(table: &mut Table, name: String, backend: &wire::BackendS
         },
         format_weight(backend),
         format_admin_state(backend, counters_known),
-        health_with_history(backend, wall_ms()),
+        format_health_with_history(backend, unix_time_ms()),
         backend.flows.to_string(),
         backend.new_flows.to_string(),
         backend.packets.to_string(),
@@ -383,7 +383,7 @@ fn format_admin_state(backend: &wire::BackendStatus, counters_known: bool) -> St
 }
 
 /// Formats a backend's health: `up`, `up (was down 3 times in 24 h)` or `down for 5 m`.
-fn health_with_history(backend: &wire::BackendStatus, now_ms: u64) -> String {
+fn format_health_with_history(backend: &wire::BackendStatus, now_ms: u64) -> String {
     let is_down = health_keyword(backend.health) == "down";
     let since = backend.health_since_unix_ms.filter(|_| is_down);
     let since = since
@@ -472,7 +472,7 @@ mod tests {
                 downs_last_day,
                 ..Default::default()
             };
-            health_with_history(&backend, 360_000)
+            format_health_with_history(&backend, 360_000)
         };
         assert_eq!(shown(Health::Up, 0), "up");
         assert_eq!(shown(Health::Up, 1), "up (was down 1 time in 24 h)");
@@ -497,7 +497,7 @@ mod tests {
             ..Default::default()
         };
         let status = wire::StatusResponse { groups: vec![group], ..Default::default() };
-        assert_eq!(format_totals(&status), "1 of 1 VIP group owned, 1 with local delivery");
+        assert_eq!(format_cluster_totals(&status), "1 of 1 VIP group owned, 1 with local delivery");
         let groups = [&status.groups[0]];
         assert!(group_table(&groups).to_string().contains("192.0.2.53 (local: udp/53)"));
         let checks = tracked_check_table(&groups).to_string();

@@ -47,7 +47,7 @@ fn arp_request_is_answered_on_its_interface_while_the_lease_is_held() {
     let mut world = new_test_node();
     for dst in [[0xff; 6], OWN_MAC] {
         let frame = arp_request_frame(vip(false), Some("192.0.2.9"), dst);
-        let reply = world.send(&frame).expect_reply();
+        let reply = world.send_frame(&frame).expect_reply();
         assert_eq!((&reply[..6], &reply[6..12]), (&REQUESTER_MAC[..], &OWN_MAC[..]));
         let message = arp::ArpMessage::parse(&reply[14..]).unwrap();
         assert_eq!(message.operation, arp::Operation::Reply);
@@ -62,21 +62,25 @@ fn arp_request_is_answered_on_its_interface_while_the_lease_is_held() {
         "a VIP must not be answered on the inside port"
     );
     let inside = arp_request_frame(inside_vip(false), Some("10.0.0.9"), [0xff; 6]);
-    assert_eq!(world.send(&inside), FrameOutcome::NotOurs);
+    assert_eq!(world.send_frame(&inside), FrameOutcome::NotOurs);
     assert_eq!(world.send_on_port(&inside, Port::Inside).expect_reply()[6..12], INSIDE_MAC);
     let frame = arp_request_frame(service_network_address(false, 2), Some("192.0.2.9"), [0xff; 6]);
-    assert_eq!(world.send(&frame), FrameOutcome::NotOurs, "the host's own address is left to the kernel");
+    assert_eq!(
+        world.send_frame(&frame),
+        FrameOutcome::NotOurs,
+        "the host's own address is left to the kernel"
+    );
 
     // During a switchover the old owner still forwards, but no longer answers ARP.
     world.set_lease(false, true);
     let frame = arp_request_frame(vip(false), Some("192.0.2.9"), [0xff; 6]);
-    assert_eq!(world.send(&frame), FrameOutcome::Dropped("no_lease"));
+    assert_eq!(world.send_frame(&frame), FrameOutcome::Dropped("no_lease"));
 }
 
 #[test]
 fn arp_probe_for_a_vip_is_answered() {
     let mut world = new_test_node();
-    let reply = world.send(&arp_request_frame(vip(false), None, [0xff; 6])).expect_reply();
+    let reply = world.send_frame(&arp_request_frame(vip(false), None, [0xff; 6])).expect_reply();
     let message = arp::ArpMessage::parse(&reply[14..]).unwrap();
     assert_eq!((message.sender_ip, message.target_ip), (expect_ipv4(vip(false)), Ipv4Addr::UNSPECIFIED));
 }
@@ -90,7 +94,7 @@ fn multicast_and_unicast_solicitations_are_answered() {
         solicitation_frame(target, "2001:db8::9", Some(target), Some(OWN_MAC)),
     ];
     for frame in frames {
-        let reply = world.send(&frame).expect_reply();
+        let reply = world.send_frame(&frame).expect_reply();
         assert_eq!((&reply[..6], &reply[6..12]), (&REQUESTER_MAC[..], &OWN_MAC[..]));
         let message = ndp::NdpMessage::parse_message(
             &reply[54..],
@@ -109,12 +113,12 @@ fn multicast_and_unicast_solicitations_are_answered() {
     }
     world.set_lease(false, true);
     assert_eq!(
-        world.send(&solicitation_frame(target, "2001:db8::9", None, None)),
+        world.send_frame(&solicitation_frame(target, "2001:db8::9", None, None)),
         FrameOutcome::Dropped("no_lease")
     );
     let inside = solicitation_frame(inside_vip(true), "fd00::9", None, None);
     assert_eq!(
-        world.send(&inside),
+        world.send_frame(&inside),
         FrameOutcome::NotOurs,
         "an inside VIP must not be answered on the service port"
     );
@@ -130,23 +134,24 @@ fn every_advertisement_of_an_inside_vip_has_the_router_flag() {
         Ok(ndp::NdpMessage::Advertisement { is_router: router, .. }) => router,
         other => panic!("{other:?}"),
     };
-    for (asker, to) in [("fd00::9", "fd00::9".parse().unwrap()), ("::", ndp::ALL_NODES)] {
+    for (asker, to) in [("fd00::9", "fd00::9".parse().unwrap()), ("::", ndp::ALL_NODES_MULTICAST)] {
         let reply = world
             .send_on_port(&solicitation_frame(target.into(), asker, None, None), Port::Inside)
             .expect_reply();
         assert!(flag(&reply[54..], to), "the router flag is missing in the response to {asker}");
     }
     let announced = crate::announce::neighbour_advertisement(target, OWN_MAC, true);
-    assert!(flag(&announced[54..], ndp::ALL_NODES));
+    assert!(flag(&announced[54..], ndp::ALL_NODES_MULTICAST));
 }
 
 #[test]
 fn duplicate_address_detection_is_answered_to_all_nodes() {
     let mut world = new_test_node();
-    let reply = world.send(&solicitation_frame(vip(true), "::", None, None)).expect_reply();
+    let reply = world.send_frame(&solicitation_frame(vip(true), "::", None, None)).expect_reply();
     assert_eq!(reply[..6], [0x33, 0x33, 0, 0, 0, 1]);
     let message =
-        ndp::NdpMessage::parse_message(&reply[54..], expect_ipv6(vip(true)), ndp::ALL_NODES, 255).unwrap();
+        ndp::NdpMessage::parse_message(&reply[54..], expect_ipv6(vip(true)), ndp::ALL_NODES_MULTICAST, 255)
+            .unwrap();
     let ndp::NdpMessage::Advertisement { solicited: false, override_flag: true, target, .. } = message else {
         panic!("{message:?}")
     };
@@ -158,43 +163,52 @@ fn routed_or_corrupted_solicitation_is_dropped() {
     let mut world = new_test_node();
     let mut frame = solicitation_frame(vip(true), "2001:db8::9", None, None);
     frame[21] = 254;
-    assert_eq!(world.send(&frame), FrameOutcome::Dropped("bad_field"), "a hop limit below 255 is invalid");
+    assert_eq!(
+        world.send_frame(&frame),
+        FrameOutcome::Dropped("bad_field"),
+        "a hop limit below 255 is invalid"
+    );
     frame[21] = 255;
     *frame.last_mut().unwrap() ^= 1;
-    assert_eq!(world.send(&frame), FrameOutcome::Dropped("bad_checksum"));
+    assert_eq!(world.send_frame(&frame), FrameOutcome::Dropped("bad_checksum"));
 }
 
 #[test]
 fn address_conflict_is_reported_while_the_lease_is_held() {
     let mut world = new_test_node();
-    let garp = arp::ArpMessage::announcement(expect_ipv4(vip(false)), REQUESTER_MAC)
+    let garp = arp::ArpMessage::gratuitous_request(expect_ipv4(vip(false)), REQUESTER_MAC)
         .to_frame([0xff; 6], REQUESTER_MAC)
         .to_vec();
-    let all = ndp::multicast_mac(ndp::ALL_NODES);
+    let all = ndp::multicast_mac(ndp::ALL_NODES_MULTICAST);
     let target = expect_ipv6(vip(true));
-    let na = ndp::NdpMessage::announcement(target, REQUESTER_MAC, false).to_frame(
+    let na = ndp::NdpMessage::unsolicited_advertisement(target, REQUESTER_MAC, false).to_frame(
         all,
         REQUESTER_MAC,
         target,
-        ndp::ALL_NODES,
+        ndp::ALL_NODES_MULTICAST,
     );
     for _ in 0..3 {
-        assert_eq!(world.send(&garp), FrameOutcome::NotOurs);
-        assert_eq!(world.send(&na), FrameOutcome::NotOurs);
+        assert_eq!(world.send_frame(&garp), FrameOutcome::NotOurs);
+        assert_eq!(world.send_frame(&na), FrameOutcome::NotOurs);
     }
     let claims: Vec<AddressConflict> = std::iter::from_fn(|| world.engine.poll_conflict()).collect();
-    let claim =
-        |address| AddressConflict { group: GROUP_ID, address, mac: REQUESTER_MAC, port: Port::Service };
+    let claim = |address| AddressConflict {
+        vip_group_id: GROUP_ID,
+        address,
+        mac: REQUESTER_MAC,
+        ingress_port: Port::Service,
+    };
     assert_eq!(claims, [claim(vip(false)), claim(vip(true))], "each address must be reported once");
     assert_eq!(world.counter_value("foreign_claim"), 6);
 
     // This node's own announcement is not a conflict, and neither is the owner's while this node is
     // the standby.
-    let own =
-        arp::ArpMessage::announcement(expect_ipv4(vip(false)), OWN_MAC).to_frame([0xff; 6], OWN_MAC).to_vec();
-    assert_eq!(world.send(&own), FrameOutcome::NotOurs);
+    let own = arp::ArpMessage::gratuitous_request(expect_ipv4(vip(false)), OWN_MAC)
+        .to_frame([0xff; 6], OWN_MAC)
+        .to_vec();
+    assert_eq!(world.send_frame(&own), FrameOutcome::NotOurs);
     world.set_lease(false, false);
-    assert_eq!(world.send(&garp), FrameOutcome::NotOurs);
+    assert_eq!(world.send_frame(&garp), FrameOutcome::NotOurs);
     assert_eq!(world.engine.poll_conflict(), None);
 }
 
@@ -205,7 +219,7 @@ fn owned_addresses_are_listed_with_their_ports() {
     assert_eq!(owned.len(), 6);
     for address in owned {
         let inside = [inside_vip(false), inside_vip(true)].contains(&address.address);
-        assert_eq!(address.port, Some(if inside { Port::Inside } else { Port::Service }));
-        assert_eq!(address.group, GROUP_ID);
+        assert_eq!(address.interface_port, Some(if inside { Port::Inside } else { Port::Service }));
+        assert_eq!(address.vip_group_id, GROUP_ID);
     }
 }

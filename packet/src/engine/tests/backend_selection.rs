@@ -21,7 +21,7 @@ fn node_with_service(change: impl FnOnce(&mut ServicePlan)) -> TestNode {
 
 fn install_service(world: &mut TestNode, service: &ServicePlan) {
     let mut plan = plan_with_services(vec![service.clone()]);
-    plan.revision = world.engine.tables().revision() + 1;
+    plan.revision = world.engine.forwarding_tables().revision() + 1;
     world.engine.install_plan(plan, world.now).unwrap();
 }
 
@@ -52,7 +52,7 @@ fn service_with_unchanged_backends_spreads_flows_without_tracking_them() {
 fn deny_rule_blocks_new_connections_and_keeps_existing_ones() {
     for mode in [Mode::Dsr, Mode::Nat, Mode::NatTransparent] {
         let mut service = service_plan(mode, false, Protocol::Tcp, 2);
-        let allowed = |network: &str| ClientRule { network: ip(network), prefix_len: 8, allow: true };
+        let allowed = |network: &str| ClientRule { network: parse_ip(network), prefix_len: 8, allow: true };
         service.client_rules = vec![allowed("198.0.0.0")];
         let mut world = TestNode::new(vec![service.clone()]);
         let backend =
@@ -66,14 +66,14 @@ fn deny_rule_blocks_new_connections_and_keeps_existing_ones() {
         install_service(&mut world, &service);
         assert_eq!(world.send_and_get_backend(&ack_frame(1000)), Some(backend), "{mode:?}");
         for refused in [syn_frame(1001), ack_frame(1002)] {
-            assert!(matches!(world.send(&refused), FrameOutcome::Dropped("client_denied")), "{mode:?}");
+            assert!(matches!(world.send_frame(&refused), FrameOutcome::Dropped("client_denied")), "{mode:?}");
         }
         assert_eq!(world.counters().flows, 1);
 
         service.client_rules = vec![allowed("203.0.0.0")];
         install_service(&mut world, &service);
         assert!(
-            matches!(world.send(&syn_frame(1003)), FrameOutcome::Dropped("client_denied")),
+            matches!(world.send_frame(&syn_frame(1003)), FrameOutcome::Dropped("client_denied")),
             "a client outside the allow list must be denied"
         );
     }
@@ -100,7 +100,7 @@ fn per_datagram_scheduler_spreads_one_sender_over_all_backends() {
         }
         assert_eq!(served, BTreeMap::from([(1, 200), (2, 100), (3, 100)]), "{mode:?}");
         let flow = FlowKey { service: SERVICE_ID, port: 0, client: client_address(false) };
-        let traced = world.engine.trace(&flow, world.now).unwrap();
+        let traced = world.engine.trace_backend_selection(&flow, world.now).unwrap();
         assert_eq!(
             (traced.existing_flow_backend, traced.new_flow_backend, traced.maglev_slot),
             (None, None, None),
@@ -156,7 +156,7 @@ fn drain_moves_only_new_flows() {
     assert_eq!(drained.flows, before.values().filter(|&&b| b == 1).count() as u64);
     assert!(world.counters().flows < 2 * 120, "only flows of slots in transition may be tracked");
 
-    service.backends[0].base_weight = 0;
+    service.backends[0].previous_maglev_weight = 0;
     install_service(&mut world, &service);
     for port in CLIENT_PORTS {
         assert_eq!(
@@ -195,13 +195,13 @@ fn draining_backend_has_no_active_flows_after_they_close() {
     );
     for &port in &ports {
         world
-            .send(&client_request_from_port(Protocol::Tcp, false, port).flags(FIN_ACK).build())
+            .send_frame(&client_request_from_port(Protocol::Tcp, false, port).flags(FIN_ACK).build())
             .expect_sent();
         let from = SocketAddr::new(backend_address(Mode::NatTransparent, false, 1), 8080);
         let to = SocketAddr::new(client_address(false).ip(), port);
         let fin = TestPacket::new(Protocol::Tcp, from, to).via_inside_interface().flags(FIN_ACK);
         world.send_on_port(&fin.build(), Port::Inside).expect_sent();
-        world.send(&ack_frame(port)).expect_sent();
+        world.send_frame(&ack_frame(port)).expect_sent();
     }
     assert_eq!(world.counters().backends[0].active_flows, 0, "a flow is not active after both FINs");
 }
@@ -210,7 +210,7 @@ fn draining_backend_has_no_active_flows_after_they_close() {
 fn untracked_flows_are_estimated_until_they_stop() {
     let mut world = node_with_service(|s| s.backends.truncate(1));
     for port in CLIENT_PORTS {
-        world.send(&ack_frame(port)).expect_sent();
+        world.send_frame(&ack_frame(port)).expect_sent();
     }
     let active = world.counters().backends[0].active_flows;
     assert!((160..240).contains(&active), "{active}");
@@ -233,7 +233,7 @@ fn dead_backend_policy_resets_rehashes_or_keeps_a_flow() {
             install_service(&mut world, &service);
             match policy {
                 DeadBackendPolicy::Reset => {
-                    let reset = world.send(&ack_frame(port)).expect_reply();
+                    let reset = world.send_frame(&ack_frame(port)).expect_reply();
                     let seen = ParsedFrame::parse(&reset);
                     assert_eq!(seen.src, SocketAddr::new(vip(false), 80));
                     assert_eq!(seen.dst, SocketAddr::new(client_address(false).ip(), port));
@@ -242,7 +242,7 @@ fn dead_backend_policy_resets_rehashes_or_keeps_a_flow() {
                     assert_eq!((reset[47], &reset[38..42]), (RST, &2_000u32.to_be_bytes()[..]));
                     let rst = client_request_from_port(Protocol::Tcp, false, port).flags(RST).build();
                     assert_eq!(
-                        world.send(&rst),
+                        world.send_frame(&rst),
                         FrameOutcome::Dropped("dead_backend"),
                         "a reset must not be answered with a reset"
                     );
@@ -271,7 +271,7 @@ fn udp_flow_moves_off_a_dead_backend() {
     service.backends[0].weight = 0;
     install_service(&mut world, &service);
     assert_eq!(
-        world.send(&datagram(port)),
+        world.send_frame(&datagram(port)),
         FrameOutcome::Dropped("dead_backend"),
         "the reset policy drops the datagram and removes the flow"
     );
@@ -314,7 +314,7 @@ fn service_without_a_live_backend_rejects_like_a_closed_port() {
         .flat_map(|mode| [Scheduler::Maglev, Scheduler::RoundRobin].map(|scheduler| (mode, scheduler)));
     let nobody: [fn(&mut ServicePlan); 3] = [
         |s| s.backends.clear(),
-        |s| s.backends.iter_mut().for_each(|b| (b.weight, b.base_weight) = (0, 0)),
+        |s| s.backends.iter_mut().for_each(|b| (b.weight, b.previous_maglev_weight) = (0, 0)),
         // All backends have just failed.
         |s| s.backends.iter_mut().for_each(|b| (b.weight, b.alive) = (0, false)),
     ];
@@ -328,7 +328,7 @@ fn service_without_a_live_backend_rejects_like_a_closed_port() {
             };
             let mut world = world_of(Protocol::Tcp, DeadBackendPolicy::Reset);
             let reset = world
-                .send(&client_request(Protocol::Tcp, v6).flags(SYN).payload_len(0).build())
+                .send_frame(&client_request(Protocol::Tcp, v6).flags(SYN).payload_len(0).build())
                 .expect_reply();
             let seen = ParsedFrame::parse(&reset);
             assert_eq!((seen.src, seen.dst), (SocketAddr::new(vip(v6), 80), client_address(v6)));
@@ -342,7 +342,7 @@ fn service_without_a_live_backend_rejects_like_a_closed_port() {
 
             let mut world = world_of(Protocol::Udp, DeadBackendPolicy::Reset);
             let datagram = client_request(Protocol::Udp, v6).build();
-            let error = super::icmp::parse_icmp_error(&world.send(&datagram).expect_reply());
+            let error = super::icmp::parse_icmp_error(&world.send_frame(&datagram).expect_reply());
             assert_eq!((error.icmp_type, error.code), if v6 { (1, 4) } else { (3, 3) }, "port unreachable");
             assert_eq!(world.counter_value("no_backend"), 1);
 
@@ -351,7 +351,7 @@ fn service_without_a_live_backend_rejects_like_a_closed_port() {
                     let mut world = world_of(protocol, policy);
                     let first = client_request(protocol, v6).flags(SYN).build();
                     assert_eq!(
-                        world.send(&first),
+                        world.send_frame(&first),
                         FrameOutcome::Dropped("no_backend"),
                         "the keep and rehash policies drop without a response"
                     );
@@ -373,14 +373,14 @@ fn snat_port_is_not_reused_during_time_wait() {
         let client = SocketAddr::from(([198, 51, 100, (n % 32) as u8 + 1], 20_000 + (n / 32) as u16));
         let packet =
             |flags| TestPacket::new(Protocol::Tcp, client, SocketAddr::new(vip(false), 80)).flags(flags);
-        let (_, there) = world.send(&packet(SYN).build()).expect_sent();
+        let (_, there) = world.send_frame(&packet(SYN).build()).expect_sent();
         let answer = |flags| {
             TestPacket::new(Protocol::Tcp, there.dst, there.src).via_inside_interface().flags(flags).build()
         };
         world.send_on_port(&answer(SYN_ACK), Port::Inside).expect_sent();
         // The backend closes first.
         world.send_on_port(&answer(FIN_ACK), Port::Inside).expect_sent();
-        world.send(&packet(FIN_ACK).build()).expect_sent();
+        world.send_frame(&packet(FIN_ACK).build()).expect_sent();
         there.src.port()
     };
     for n in 0..CONNECTION_COUNT {
@@ -410,13 +410,13 @@ fn closed_flows_are_evicted_when_snat_ports_run_out() {
     for n in 0..90_000u32 {
         let client = SocketAddr::from(([198, 51, (n >> 12) as u8, 1], 20_000 + (n % 4096) as u16));
         let packet = |flags| TestPacket::new(Protocol::Tcp, client, to).flags(flags).build();
-        let (_, there) = world.send(&packet(SYN)).expect_sent();
+        let (_, there) = world.send_frame(&packet(SYN)).expect_sent();
         for flags in [SYN_ACK, FIN_ACK] {
             let answer =
                 TestPacket::new(Protocol::Tcp, there.dst, there.src).via_inside_interface().flags(flags);
             world.send_on_port(&answer.build(), Port::Inside).expect_sent();
         }
-        world.send(&packet(FIN_ACK)).expect_sent();
+        world.send_frame(&packet(FIN_ACK)).expect_sent();
     }
     assert!(world.counter_value("flow_evicted") > 20_000 && world.counters().flows <= 64_512);
 }
@@ -430,18 +430,18 @@ fn flow_uses_a_snat_address_on_the_backend_network() {
     };
     let mut service = service_plan(Mode::Nat, false, Protocol::Tcp, 2);
     service.backends.extend([3, 4].map(service_net_too));
-    let far = BackendPlan { address: ip("203.0.113.9"), ..backend_plan(Mode::Nat, false, 5) };
+    let far = BackendPlan { address: parse_ip("203.0.113.9"), ..backend_plan(Mode::Nat, false, 5) };
     service.backends.push(far);
     let with = |snat: &[&str]| {
         let mut world = TestNode::new(vec![]);
         let mut plan = plan_with_services(vec![service.clone()]);
-        plan.groups[0].snat_addresses = snat.iter().map(|a| ip(a)).collect();
+        plan.groups[0].snat_addresses = snat.iter().map(|a| parse_ip(a)).collect();
         world.engine.install_plan(plan, world.now).unwrap();
         world
     };
     let bindings = |world: &mut TestNode| {
         let bindings = (2000..4000).map(|port| {
-            let (out, seen) = world.send(&syn_frame(port)).expect_sent();
+            let (out, seen) = world.send_frame(&syn_frame(port)).expect_sent();
             (port, (out, seen.dst.ip(), seen.src))
         });
         bindings.collect::<BTreeMap<u16, _>>()
@@ -465,7 +465,7 @@ fn flow_uses_a_snat_address_on_the_backend_network() {
     let mut standby = with(&addresses);
     let mut moved = 0;
     for (port, (_, _, snat)) in bound.iter().rev() {
-        let derived = standby.send(&ack_frame(*port)).expect_sent().1.src;
+        let derived = standby.send_frame(&ack_frame(*port)).expect_sent().1.src;
         assert_eq!(derived.ip(), snat.ip());
         moved += u32::from(derived != *snat);
     }
@@ -479,7 +479,7 @@ fn flow_uses_a_snat_address_on_the_backend_network() {
             crate::hash::hash_for_snat(HASH_SEED, client_address(false).ip(), *port, SERVICE_ID, backend.id);
         let lower = u32::from(FIRST_UPPER_SNAT_PORT - SNAT_PORT_MIN);
         let first = crate::hash::scale_to_range(hash, 4 * lower);
-        let before = (ip(addresses[(first / lower) as usize]), SNAT_PORT_MIN + (first % lower) as u16);
+        let before = (parse_ip(addresses[(first / lower) as usize]), SNAT_PORT_MIN + (first % lower) as u16);
         if (first / lower < 2) == (*out == Port::Inside) {
             same += u32::from((snat.ip(), snat.port()) == before);
         } else {
@@ -489,7 +489,7 @@ fn flow_uses_a_snat_address_on_the_backend_network() {
     assert!(same > 900, "only {same} of about 1000 bindings are unchanged");
     // If the VIP group has a SNAT address on only one network, all backends use that address.
     for (_, _, snat) in bindings(&mut with(&["192.0.2.50"])).values() {
-        assert_eq!(snat.ip(), ip("192.0.2.50"));
+        assert_eq!(snat.ip(), parse_ip("192.0.2.50"));
     }
 }
 
@@ -498,9 +498,9 @@ fn round_robin_follows_weights_and_tracks_flows() {
     let mut world = node_with_service(|s| {
         s.scheduler = Scheduler::RoundRobin;
         s.backends[0].weight = 3;
-        s.backends[0].base_weight = 3;
+        s.backends[0].previous_maglev_weight = 3;
         s.backends[3].weight = 0;
-        s.backends[3].base_weight = 0;
+        s.backends[3].previous_maglev_weight = 0;
     });
     let turns: Vec<u32> = (0..10).map(|p| world.send_and_get_backend(&syn_frame(p + 1)).unwrap()).collect();
     assert_eq!(turns.iter().filter(|&&b| b == 1).count(), 6);
@@ -520,7 +520,7 @@ fn least_conn_balances_open_connections() {
     assert!(of.len() == 4 && of.values().all(|ports| ports.len() == 10), "{of:?}");
     // Close all flows of backend 2, so that it receives the next ten flows.
     for &port in &of[&2] {
-        world.send(&client_request_from_port(Protocol::Tcp, false, port).flags(RST).build());
+        world.send_frame(&client_request_from_port(Protocol::Tcp, false, port).flags(RST).build());
     }
     for port in 50..60 {
         assert_eq!(world.send_and_get_backend(&syn_frame(port)), Some(2));
@@ -541,7 +541,7 @@ fn syn_after_a_reset_starts_a_new_flow() {
     let mut service = service_plan(Mode::Nat, false, Protocol::Tcp, 2);
     let mut world = TestNode::new(vec![service.clone()]);
     let port = CLIENT_PORTS.clone().find(|&p| world.send_and_get_backend(&syn_frame(p)) == Some(1)).unwrap();
-    world.send(&client_request_from_port(Protocol::Tcp, false, port).flags(RST).build());
+    world.send_frame(&client_request_from_port(Protocol::Tcp, false, port).flags(RST).build());
     service.backends[0].weight = 0;
     install_service(&mut world, &service);
     assert_eq!(world.send_and_get_backend(&syn_frame(port)), Some(2));
@@ -554,10 +554,10 @@ fn a_node_that_takes_over_rebuilds_the_same_snat_bindings() {
         let (mut owner, mut standby) = (TestNode::new(vec![service.clone()]), TestNode::new(vec![service]));
         for port in CLIENT_PORTS {
             let (_, first) = owner
-                .send(&client_request_from_port(Protocol::Tcp, v6, port).flags(SYN).build())
+                .send_frame(&client_request_from_port(Protocol::Tcp, v6, port).flags(SYN).build())
                 .expect_sent();
             let (_, then) =
-                standby.send(&client_request_from_port(Protocol::Tcp, v6, port).build()).expect_sent();
+                standby.send_frame(&client_request_from_port(Protocol::Tcp, v6, port).build()).expect_sent();
             assert_eq!((first.src, first.dst), (then.src, then.dst));
         }
     }
@@ -572,7 +572,7 @@ fn trace_predicts_the_selected_backend() {
     let flow = |client| FlowKey { service: SERVICE_ID, port: 0, client };
     for port in CLIENT_PORTS {
         let client = SocketAddr::new(client_address(false).ip(), port);
-        let trace = world.engine.trace(&flow(client), world.now).unwrap();
+        let trace = world.engine.trace_backend_selection(&flow(client), world.now).unwrap();
         assert!(!trace.is_tracked && trace.maglev_slot.is_some());
         assert_eq!(
             world.send_and_get_backend(&ack_frame(port)),
@@ -580,13 +580,18 @@ fn trace_predicts_the_selected_backend() {
             "{}",
             trace.reason
         );
-        let trace = world.engine.trace(&flow(client), world.now).unwrap();
+        let trace = world.engine.trace_backend_selection(&flow(client), world.now).unwrap();
         assert_eq!(
             trace.is_tracked,
             trace.existing_flow_backend != trace.new_flow_backend || trace.existing_flow_backend == Some(1)
         );
     }
-    assert!(world.engine.trace(&FlowKey { service: 99, ..flow(client_address(false)) }, world.now).is_none());
+    assert!(
+        world
+            .engine
+            .trace_backend_selection(&FlowKey { service: 99, ..flow(client_address(false)) }, world.now)
+            .is_none()
+    );
     let filter = FlowFilter { service: Some(SERVICE_ID), backend: Some(1) };
     let flows = world.engine.flows(&filter, 1000, world.now);
     assert!(!flows.is_empty() && flows.iter().all(|f| f.backend == 1 && f.state == "established"));
@@ -598,7 +603,7 @@ fn counters_survive_plan_changes_until_the_backend_is_removed() {
     let mut service = service_plan(Mode::Dsr, false, Protocol::Tcp, 2);
     let mut world = TestNode::new(vec![service.clone()]);
     for port in CLIENT_PORTS {
-        world.send(&syn_frame(port)).expect_sent();
+        world.send_frame(&syn_frame(port)).expect_sent();
     }
     let before = world.counters();
     service.backends[1].weight = 5;
@@ -663,7 +668,7 @@ proptest! {
                 TestOperation::OpenFlow => {
                     next_port += 1;
                     let frame = client_request_from_port(protocol, false, next_port).flags(SYN).build();
-                    if let FrameOutcome::Sent(_, there) = world.send(&frame) {
+                    if let FrameOutcome::Sent(_, there) = world.send_frame(&frame) {
                         let backend = u32::from(there.eth_dst[5]);
                         if mode == Mode::Nat {
                             let answer = TestPacket::new(protocol, there.dst, there.src).via_inside_interface().flags(SYN_ACK);
@@ -711,7 +716,7 @@ proptest! {
                 }
                 TestOperation::AddBackend if plan.backends.len() < 12 => {
                     let id = plan.backends.len() as u32 + 1;
-                    plan.backends.push(BackendPlan { base_weight: 0, ..backend_plan(mode, false, id) });
+                    plan.backends.push(BackendPlan { previous_maglev_weight: 0, ..backend_plan(mode, false, id) });
                     changed = true;
                 }
                 TestOperation::AddBackend => {}
@@ -720,7 +725,7 @@ proptest! {
                         let seen = world.send_and_get_backend(&client_request_from_port(protocol, false, *port).build());
                         prop_assert_eq!(seen, Some(*backend));
                     }
-                    plan.backends.iter_mut().for_each(|b| b.base_weight = b.weight);
+                    plan.backends.iter_mut().for_each(|b| b.previous_maglev_weight = b.weight);
                     (changes, plan.always_look_up_flows) = (0, false);
                     install_service(&mut world, &plan);
                 }

@@ -44,13 +44,13 @@ pub const SYN_ACK: u8 = 0x12;
 pub const FIN_ACK: u8 = 0x11;
 pub const RST: u8 = 0x04;
 
-pub fn ip(s: &str) -> IpAddr {
+pub fn parse_ip(s: &str) -> IpAddr {
     s.parse().unwrap()
 }
 
 /// Returns host address `n` on the service network.
 pub fn service_network_address(v6: bool, n: u16) -> IpAddr {
-    if v6 { ip(&format!("2001:db8::{n:x}")) } else { ip(&format!("192.0.2.{n}")) }
+    if v6 { parse_ip(&format!("2001:db8::{n:x}")) } else { parse_ip(&format!("192.0.2.{n}")) }
 }
 
 pub fn vip(v6: bool) -> IpAddr {
@@ -62,12 +62,12 @@ pub fn snat_address(v6: bool) -> IpAddr {
 }
 
 pub fn inside_vip(v6: bool) -> IpAddr {
-    if v6 { ip("fd00::1") } else { ip("10.0.0.1") }
+    if v6 { parse_ip("fd00::1") } else { parse_ip("10.0.0.1") }
 }
 
 /// Returns the address of a client behind the router.
 pub fn client_address(v6: bool) -> SocketAddr {
-    SocketAddr::new(if v6 { ip("2001:db8:9::7") } else { ip("198.51.100.7") }, 40_000)
+    SocketAddr::new(if v6 { parse_ip("2001:db8:9::7") } else { parse_ip("198.51.100.7") }, 40_000)
 }
 
 pub fn backend_mac(n: u32) -> Mac {
@@ -79,8 +79,8 @@ pub fn backend_mac(n: u32) -> Mac {
 pub fn backend_address(mode: Mode, v6: bool, n: u32) -> IpAddr {
     match (mode, v6) {
         (Mode::Dsr, _) => service_network_address(v6, 10 + n as u16),
-        (_, false) => ip(&format!("10.0.0.{}", 10 + n)),
-        (_, true) => ip(&format!("fd00::{:x}", 10 + n)),
+        (_, false) => parse_ip(&format!("10.0.0.{}", 10 + n)),
+        (_, true) => parse_ip(&format!("fd00::{:x}", 10 + n)),
     }
 }
 
@@ -91,9 +91,9 @@ pub fn backend_plan(mode: Mode, v6: bool, n: u32) -> BackendPlan {
         address: backend_address(mode, v6, n),
         port: if mode == Mode::Dsr { 80 } else { 8080 },
         weight: 1,
-        base_weight: 1,
+        previous_maglev_weight: 1,
         alive: true,
-        removed: false,
+        is_removed_from_config: false,
     }
 }
 
@@ -130,7 +130,7 @@ pub fn with_port_range(mut service: ServicePlan) -> ServicePlan {
     service
 }
 
-pub fn plan_with_services(services: Vec<ServicePlan>) -> Plan {
+pub fn plan_with_services(services: Vec<ServicePlan>) -> ForwardingPlan {
     let group = GroupPlan {
         id: GROUP_ID,
         name: "g".to_owned(),
@@ -140,7 +140,7 @@ pub fn plan_with_services(services: Vec<ServicePlan>) -> Plan {
         all_active: false,
         local_delivery: None,
     };
-    Plan { revision: 1, groups: vec![group], services }
+    ForwardingPlan { revision: 1, groups: vec![group], services }
 }
 
 /// Mock neighbour table. Unlisted destinations are reached through the router on the service
@@ -148,7 +148,7 @@ pub fn plan_with_services(services: Vec<ServicePlan>) -> Plan {
 pub struct MockNeighbours(pub HashMap<IpAddr, NextHop>);
 
 impl NextHopLookup for MockNeighbours {
-    fn lookup(&self, destination: IpAddr) -> NextHop {
+    fn look_up_next_hop(&self, destination: IpAddr) -> NextHop {
         let router = service_network_address(destination.is_ipv6(), 1);
         let default = NextHop::Resolved { port: Port::Service, next_hop: router, mac: ROUTER_MAC };
         self.0.get(&destination).copied().unwrap_or(default)
@@ -172,12 +172,12 @@ impl TestNode {
             mac,
             ifindex: 1,
             mtu: 1500,
-            addresses: vec![(ip(addresses[0]), 24), (ip(addresses[1]), 64)],
+            addresses: vec![(parse_ip(addresses[0]), 24), (parse_ip(addresses[1]), 64)],
         };
         let leases = Arc::new(LeaseTable::new());
         let config = EngineConfig {
-            service_port: port(OWN_MAC, ["192.0.2.2", "2001:db8::2"]),
-            inside_ports: vec![port(INSIDE_MAC, ["10.0.0.2", "fd00::2"])],
+            service_interface: port(OWN_MAC, ["192.0.2.2", "2001:db8::2"]),
+            inside_interfaces: vec![port(INSIDE_MAC, ["10.0.0.2", "fd00::2"])],
             max_flows,
             new_flows_per_second,
             hash_seed: 1,
@@ -206,7 +206,8 @@ impl TestNode {
 
     pub fn set_lease(&mut self, answer: bool, forward: bool) {
         let until = |may| if may { BootTime(u64::MAX) } else { BootTime(0) };
-        let lease = Lease { epoch: 1, arp_reply_until: until(answer), forward_until: until(forward) };
+        let lease =
+            Lease { ownership_epoch: 1, arp_reply_until: until(answer), forward_until: until(forward) };
         self.leases.set(GROUP_ID, lease);
     }
 
@@ -241,7 +242,7 @@ impl TestNode {
     }
 
     fn total_counted_frames(&self) -> u64 {
-        let besides = Event::COUNTED_IN_ADDITION_TO_VERDICT;
+        let besides = Event::NON_EXCLUSIVE_EVENTS;
         let counters = self.counters();
         let drops: u64 = counters.drops.iter().map(|d| d.1).sum();
         let events = counters.events.iter().filter(|(n, _)| !besides.iter().any(|b| b.as_str() == *n));
@@ -249,7 +250,7 @@ impl TestNode {
     }
 
     /// Sends a frame on the service port and parses the engine's output.
-    pub fn send(&mut self, frame: &[u8]) -> FrameOutcome {
+    pub fn send_frame(&mut self, frame: &[u8]) -> FrameOutcome {
         self.send_on_port(frame, Port::Service)
     }
 
@@ -257,7 +258,7 @@ impl TestNode {
         let mut frame = frame.to_vec();
         match self.process(&mut frame, OffloadMetadata::default(), port) {
             Verdict::Forward { port, lease_condition } => {
-                assert_eq!(lease_condition.group, GROUP_ID);
+                assert_eq!(lease_condition.vip_group_id, GROUP_ID);
                 FrameOutcome::Sent(port, ParsedFrame::parse(&frame))
             }
             Verdict::Reply { port, .. } => FrameOutcome::Reply(port, self.engine.reply_frame().to_vec()),
@@ -276,7 +277,7 @@ impl TestNode {
 
     /// Sends a client's packet and returns the number of the backend that receives it.
     pub fn send_and_get_backend(&mut self, frame: &[u8]) -> Option<u32> {
-        match self.send(frame) {
+        match self.send_frame(frame) {
             FrameOutcome::Sent(_, seen) => Some(u32::from(seen.eth_dst[5])),
             _ => None,
         }
@@ -488,7 +489,7 @@ pub const PROTOCOLS: [Protocol; 2] = [Protocol::Tcp, Protocol::Udp];
 impl TestNode {
     /// Sends a frame on the service port without checking counters or output. This is faster for
     /// tests that send many frames.
-    pub fn send_unchecked(&mut self, frame: &[u8]) -> Verdict {
+    pub fn send_frame_without_assertions(&mut self, frame: &[u8]) -> Verdict {
         let mut frame = frame.to_vec();
         self.engine.process_frame(&mut FrameMut::new(&mut frame), Port::Service, self.now, &self.next_hops)
     }

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::engine::flow_tracker::UNCONFIRMED_FLOW_SYNCS_PER_SECOND;
-use crate::engine::{FlowBinding, FlowImportCounts, FlowUpdate, MAX_SLOTS_PER_SCAN, Port};
+use crate::engine::{FlowImportCounts, FlowSnatBinding, FlowUpdate, MAX_FLOW_SLOTS_PER_SCAN, Port};
 use crate::lane::FlowFilter;
 use crate::plan::*;
 
@@ -47,14 +47,16 @@ fn fail_over(owner: &mut TestNode, standby: &mut TestNode) {
 /// Sends a packet of a flow and returns the backend number and the source address that the backend
 /// sees.
 fn observe_flow_path(world: &mut TestNode, port: u16) -> (u8, SocketAddr) {
-    let (_, seen) = world.send(&client_request_from_port(Protocol::Tcp, false, port).build()).expect_sent();
+    let (_, seen) =
+        world.send_frame(&client_request_from_port(Protocol::Tcp, false, port).build()).expect_sent();
     (seen.eth_dst[5], seen.src)
 }
 
 /// Opens a flow with a SYN and an ACK. In `nat` mode the backend responds in between.
 fn open_flow(world: &mut TestNode, port: u16, mode: Mode) -> (u8, SocketAddr) {
-    let (_, seen) =
-        world.send(&client_request_from_port(Protocol::Tcp, false, port).flags(SYN).build()).expect_sent();
+    let (_, seen) = world
+        .send_frame(&client_request_from_port(Protocol::Tcp, false, port).flags(SYN).build())
+        .expect_sent();
     if mode == Mode::Nat {
         send_backend_response(world, seen.dst, seen.src, SYN_ACK);
     }
@@ -75,7 +77,7 @@ fn send_backend_response(world: &mut TestNode, backend: SocketAddr, snat: Socket
 fn service_in_transition(mode: Mode) -> ServicePlan {
     let mut service = service_plan(mode, false, Protocol::Tcp, 4);
     service.backends[0].weight = 0;
-    service.backends[3].base_weight = 0;
+    service.backends[3].previous_maglev_weight = 0;
     service
 }
 
@@ -107,7 +109,7 @@ fn syn_flood_is_not_synchronised() {
             owner_and_standby(vec![service_plan(mode, false, Protocol::Tcp, 4)]);
         for port in 2000..3000 {
             owner
-                .send(&client_request_from_port(Protocol::Tcp, false, port).flags(SYN).build())
+                .send_frame(&client_request_from_port(Protocol::Tcp, false, port).flags(SYN).build())
                 .expect_sent();
         }
         assert_eq!(outbox.take(), []);
@@ -122,7 +124,7 @@ fn syn_flood_during_a_maglev_table_change_is_synchronised_at_a_limited_rate() {
     for mode in [Mode::Dsr, Mode::NatTransparent, Mode::Nat] {
         let (mut owner, outbox, mut standby) = owner_and_standby(vec![service_in_transition(mode)]);
         for port in 2000..20_000 {
-            owner.send(&client_request_from_port(Protocol::Tcp, false, port).flags(SYN).build());
+            owner.send_frame(&client_request_from_port(Protocol::Tcp, false, port).flags(SYN).build());
         }
         let sent = outbox
             .take()
@@ -151,7 +153,7 @@ fn flow_of_a_reassigned_maglev_slot_is_synchronised_on_its_first_packet() {
         let mut paths = Vec::new();
         for port in 2000..2400 {
             owner
-                .send(&client_request_from_port(Protocol::Tcp, false, port).flags(SYN).build())
+                .send_frame(&client_request_from_port(Protocol::Tcp, false, port).flags(SYN).build())
                 .expect_sent();
             standby.engine.adopt_flow_updates(&outbox.take(), 1, standby.now);
             paths.push((port, open_flow(&mut owner, port, mode)));
@@ -170,7 +172,9 @@ fn flow_of_a_reassigned_maglev_slot_is_synchronised_on_its_first_packet() {
 fn new_owner_accepts_handshake_completion_from_the_old_owner() {
     let (mut owner, outbox, mut standby) = owner_and_standby(vec![service_in_transition(Mode::Dsr)]);
     for port in 2000..2100 {
-        owner.send(&client_request_from_port(Protocol::Tcp, false, port).flags(SYN).build()).expect_sent();
+        owner
+            .send_frame(&client_request_from_port(Protocol::Tcp, false, port).flags(SYN).build())
+            .expect_sent();
     }
     let begun = outbox.take();
     assert!(!begun.is_empty());
@@ -220,11 +224,13 @@ fn flow_closure_is_sent_once() {
     standby.engine.adopt_flow_updates(&outbox.take(), 1, standby.now);
     assert_eq!(standby.counters().flows, 1);
     let backend = SocketAddr::new(backend_address(Mode::Nat, false, 1), 8080);
-    owner.send(&client_request_from_port(Protocol::Tcp, false, 4000).flags(FIN_ACK).build()).expect_sent();
+    owner
+        .send_frame(&client_request_from_port(Protocol::Tcp, false, 4000).flags(FIN_ACK).build())
+        .expect_sent();
     assert_eq!(outbox.take(), [], "a half-closed flow must not be reported as closed");
     send_backend_response(&mut owner, backend, snat, FIN_ACK);
     let updates = outbox.take();
-    let binding = FlowBinding { service: SERVICE_ID, port: 0, backend: 1, snat };
+    let binding = FlowSnatBinding { service: SERVICE_ID, service_port: 0, backend: 1, snat_endpoint: snat };
     assert_eq!(updates, [FlowUpdate::RemovedByBinding(binding)]);
     owner.advance_seconds(60);
     assert_eq!(outbox.take(), []);
@@ -246,7 +252,7 @@ fn standby_skips_the_same_time_wait_ports_as_the_owner() {
         let (_, snat) = open_flow(&mut owner, port, Mode::Nat);
         send_backend_response(&mut owner, backend, snat, FIN_ACK);
         owner
-            .send(&client_request_from_port(Protocol::Tcp, false, port).flags(FIN_ACK).build())
+            .send_frame(&client_request_from_port(Protocol::Tcp, false, port).flags(FIN_ACK).build())
             .expect_sent();
     }
     standby.engine.adopt_flow_updates(&outbox.take(), 1, standby.now);
@@ -277,10 +283,13 @@ fn flow_closure_is_applied_when_the_plans_differ() {
             let newer = if owner_first { &mut owner } else { &mut standby };
             newer
                 .engine
-                .install_plan(Plan { revision: 2, ..plan_with_services(vec![after.clone()]) }, newer.now)
+                .install_plan(
+                    ForwardingPlan { revision: 2, ..plan_with_services(vec![after.clone()]) },
+                    newer.now,
+                )
                 .unwrap();
             for port in ports {
-                owner.send(&client_request_from_port(Protocol::Tcp, false, port).flags(RST).build());
+                owner.send_frame(&client_request_from_port(Protocol::Tcp, false, port).flags(RST).build());
             }
             owner.advance_seconds(3600);
             let ends = outbox.take();
@@ -303,7 +312,12 @@ fn idle_timeout_is_reported_to_the_standby() {
     owner.advance_seconds(1800);
     assert_eq!(
         outbox.take(),
-        [FlowUpdate::RemovedByBinding(FlowBinding { service: SERVICE_ID, port: 0, backend: 1, snat })]
+        [FlowUpdate::RemovedByBinding(FlowSnatBinding {
+            service: SERVICE_ID,
+            service_port: 0,
+            backend: 1,
+            snat_endpoint: snat
+        })]
     );
 
     let (mut owner, outbox, _) = owner_and_standby(vec![service_in_transition(Mode::Dsr)]);
@@ -367,7 +381,8 @@ fn active_active_flows_keep_their_backend_on_any_node() {
         // The end of a connection is synchronised too, whichever node sees it.
         from_b.take();
         for port in paths.keys() {
-            b.send(&client_request_from_port(Protocol::Tcp, false, *port).flags(RST).build()).expect_sent();
+            b.send_frame(&client_request_from_port(Protocol::Tcp, false, *port).flags(RST).build())
+                .expect_sent();
         }
         a.engine.adopt_flow_updates(&from_b.take(), 1, a.now);
         a.advance_seconds(10);
@@ -448,16 +463,16 @@ fn full_sync_removes_stale_flows() {
         owner_and_standby(vec![service_plan(Mode::Nat, false, Protocol::Tcp, 2)]);
     // The standby has stale flows from when it was the owner.
     standby.set_lease(true, true);
-    for port in 5000..5000 + 2 * MAX_SLOTS_PER_SCAN as u16 {
+    for port in 5000..5000 + 2 * MAX_FLOW_SLOTS_PER_SCAN as u16 {
         open_flow(&mut standby, port, Mode::Nat);
     }
     standby.set_lease(false, false);
-    for port in 2000..2000 + 3 * MAX_SLOTS_PER_SCAN as u16 {
+    for port in 2000..2000 + 3 * MAX_FLOW_SLOTS_PER_SCAN as u16 {
         open_flow(&mut owner, port, Mode::Nat);
     }
     let adopted = full_sync(&owner, &mut standby, 7);
-    assert_eq!((adopted.applied, adopted.rejected), (3 * MAX_SLOTS_PER_SCAN as u32, 0));
-    assert_eq!(standby.counters().flows, 3 * MAX_SLOTS_PER_SCAN as u64);
+    assert_eq!((adopted.applied, adopted.rejected), (3 * MAX_FLOW_SLOTS_PER_SCAN as u32, 0));
+    assert_eq!(standby.counters().flows, 3 * MAX_FLOW_SLOTS_PER_SCAN as u64);
     assert_eq!(sorted_flows(&owner), sorted_flows(&standby));
 }
 
@@ -517,10 +532,10 @@ fn update_that_does_not_match_the_plan_is_rejected() {
     record.backend = 99;
     refuses(vec![service_plan(Mode::Nat, false, Protocol::Tcp, 2)], &[FlowUpdate::Tracked(record)]);
     let FlowUpdate::Tracked(mut record) = updates[0] else { panic!() };
-    record.snat = Some("203.0.113.1:5000".parse().unwrap());
+    record.snat_endpoint = Some("203.0.113.1:5000".parse().unwrap());
     refuses(vec![service_plan(Mode::Nat, false, Protocol::Tcp, 2)], &[FlowUpdate::Tracked(record)]);
     let FlowUpdate::Tracked(mut record) = updates[0] else { panic!() };
-    record.state_bits = 0xff;
+    record.encoded_flow_state = 0xff;
     refuses(vec![service_plan(Mode::Nat, false, Protocol::Tcp, 2)], &[FlowUpdate::Tracked(record)]);
 }
 
@@ -544,7 +559,7 @@ proptest! {
                     open_flows.insert(port, open_flow(&mut owner, port, mode));
                 }
                 4 => {
-                    owner.send(&request.flags(RST).build());
+                    owner.send_frame(&request.flags(RST).build());
                     open_flows.remove(&port);
                 }
                 5 => {

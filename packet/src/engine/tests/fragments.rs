@@ -81,7 +81,7 @@ fn fragments_follow_the_first_fragment_in_both_directions() {
                 let mut world = TestNode::new(vec![service_plan(mode, v6, protocol, 3)]);
                 let whole = client_request(protocol, v6).flags(SYN).payload_len(1300).build();
                 let [first, second] = split_into_fragments(&whole, v6, 77, 800);
-                assert_eq!(world.send(&second), FrameOutcome::Dropped("fragment_before_first"));
+                assert_eq!(world.send_frame(&second), FrameOutcome::Dropped("fragment_before_first"));
                 let (first, second) = (
                     expect_forwarded(&mut world, &first, Port::Service),
                     expect_forwarded(&mut world, &second, Port::Service),
@@ -150,17 +150,17 @@ fn later_fragments_need_the_lease_and_a_recent_first_fragment() {
         split_into_fragments(&client_request(Protocol::Udp, false).payload_len(1300).build(), false, 5, 800);
     expect_forwarded(&mut world, &first, Port::Service);
     world.set_lease(true, false);
-    assert_eq!(world.send(&second), FrameOutcome::Dropped("no_lease"));
+    assert_eq!(world.send_frame(&second), FrameOutcome::Dropped("no_lease"));
     world.set_lease(true, true);
     expect_forwarded(&mut world, &second, Port::Service);
     world.advance_seconds(4);
-    assert_eq!(world.send(&second), FrameOutcome::Dropped("fragment_before_first"));
+    assert_eq!(world.send_frame(&second), FrameOutcome::Dropped("fragment_before_first"));
     let mut elsewhere = second.clone();
     elsewhere[30..34].copy_from_slice(&[192, 0, 2, 2]);
     elsewhere[24..26].fill(0);
     let sum = crate::checksum::checksum(&elsewhere[14..34]);
     elsewhere[24..26].copy_from_slice(&sum.to_be_bytes());
-    assert_eq!(world.send(&elsewhere), FrameOutcome::NotOurs);
+    assert_eq!(world.send_frame(&elsewhere), FrameOutcome::NotOurs);
 }
 
 #[test]

@@ -69,7 +69,7 @@ fn packet_too_big_frame(src: IpAddr, dst: IpAddr, eth_dst: crate::neighbour::Mac
 }
 
 fn router_address(v6: bool) -> IpAddr {
-    if v6 { ip("2001:db8:5::5") } else { ip("203.0.113.5") }
+    if v6 { parse_ip("2001:db8:5::5") } else { parse_ip("203.0.113.5") }
 }
 
 /// Returns the source and destination of a quoted packet. Verifies its checksums if it is quoted in
@@ -118,7 +118,7 @@ fn icmp_error_about_a_response_reaches_the_backend() {
                 for port in 3000..3020 {
                     let client = SocketAddr::new(client_address(v6).ip(), port);
                     let (_, there) = world
-                        .send(&client_request_from_port(protocol, v6, port).flags(SYN).build())
+                        .send_frame(&client_request_from_port(protocol, v6, port).flags(SYN).build())
                         .expect_sent();
                     // A router on the client's side sees the response as coming from the VIP.
                     let answer = TestPacket::new(protocol, SocketAddr::new(vip(v6), 80), client)
@@ -193,13 +193,13 @@ fn icmp_error_without_a_matching_flow_is_not_forwarded() {
             .to_vec();
         let error = packet_too_big_frame(router_address(v6), vip(v6), OWN_MAC, &answer);
         assert_eq!(
-            world.send(&error),
+            world.send_frame(&error),
             FrameOutcome::Dropped("icmp_unmatched"),
             "the quoted flow has no SNAT binding"
         );
         let error = packet_too_big_frame(router_address(v6), snat_address(v6), OWN_MAC, &answer);
         assert_eq!(
-            world.send(&error),
+            world.send_frame(&error),
             FrameOutcome::Dropped("icmp_unmatched"),
             "the error is not addressed to the quoted packet's source"
         );
@@ -207,19 +207,19 @@ fn icmp_error_without_a_matching_flow_is_not_forwarded() {
         let host = TestPacket::new(Protocol::Tcp, SocketAddr::new(own, 9), client_address(v6)).build()[14..]
             .to_vec();
         assert_eq!(
-            world.send(&packet_too_big_frame(router_address(v6), own, OWN_MAC, &host)),
+            world.send_frame(&packet_too_big_frame(router_address(v6), own, OWN_MAC, &host)),
             FrameOutcome::NotOurs,
             "an error about the host's own packet is left to the kernel"
         );
 
-        world.send(&client_request(Protocol::Tcp, v6).flags(SYN).build()).expect_sent();
+        world.send_frame(&client_request(Protocol::Tcp, v6).flags(SYN).build()).expect_sent();
         let mut error = packet_too_big_frame(router_address(v6), vip(v6), OWN_MAC, &answer);
         expect_forwarded(&mut world, &error.clone(), Port::Service);
         world.set_lease(true, false);
-        assert_eq!(world.send(&error), FrameOutcome::Dropped("no_lease"));
+        assert_eq!(world.send_frame(&error), FrameOutcome::Dropped("no_lease"));
         world.set_lease(true, true);
         *error.last_mut().unwrap() ^= 1;
-        assert_eq!(world.send(&error), FrameOutcome::Dropped("bad_checksum"));
+        assert_eq!(world.send_frame(&error), FrameOutcome::Dropped("bad_checksum"));
     }
 }
 
@@ -251,6 +251,6 @@ fn echo_request_to_the_vip_is_answered_while_the_lease_is_held() {
         assert_eq!((&reply[..6], &reply[6..12]), (&ROUTER_MAC[..], &OWN_MAC[..]));
         assert_eq!(reply[if v6 { 21 } else { 22 }], 64, "the reply must have a fresh TTL");
         world.set_lease(true, false);
-        assert_eq!(world.send(&frame), FrameOutcome::Dropped("no_lease"));
+        assert_eq!(world.send_frame(&frame), FrameOutcome::Dropped("no_lease"));
     }
 }

@@ -14,11 +14,12 @@ fn flood_frame(protocol: Protocol, n: u32) -> Vec<u8> {
 /// Establishes 50 flows with traffic in both directions.
 fn establish_flows(world: &mut TestNode, protocol: Protocol) {
     for port in 1..=50 {
-        let (_, there) =
-            world.send(&client_request_from_port(protocol, false, port).flags(SYN).build()).expect_sent();
+        let (_, there) = world
+            .send_frame(&client_request_from_port(protocol, false, port).flags(SYN).build())
+            .expect_sent();
         let answer = TestPacket::new(protocol, there.dst, there.src).via_inside_interface().flags(SYN_ACK);
         world.send_on_port(&answer.build(), Port::Inside).expect_sent();
-        world.send(&client_request_from_port(protocol, false, port).build()).expect_sent();
+        world.send_frame(&client_request_from_port(protocol, false, port).build()).expect_sent();
     }
 }
 
@@ -29,7 +30,7 @@ fn a_flood_of_new_flows_leaves_established_ones_alone() {
             TestNode::with_limits(vec![service_plan(Mode::Nat, false, protocol, 2)], 200, 1_000_000);
         establish_flows(&mut world, protocol);
         for n in 0..5000 {
-            world.send(&flood_frame(protocol, n)).expect_sent();
+            world.send_frame(&flood_frame(protocol, n)).expect_sent();
         }
         assert_eq!(world.counters().flows, 200);
         assert_eq!(world.counter_value("flow_evicted"), 5000 - 150);
@@ -37,7 +38,7 @@ fn a_flood_of_new_flows_leaves_established_ones_alone() {
         assert_eq!(counted, 200, "per-backend flow counts must match the table");
         let before = world.counter_value("flow_evicted");
         for port in 1..=50 {
-            world.send(&client_request_from_port(protocol, false, port).build()).expect_sent();
+            world.send_frame(&client_request_from_port(protocol, false, port).build()).expect_sent();
         }
         assert_eq!(
             world.counter_value("flow_evicted"),
@@ -52,7 +53,7 @@ fn table_full_of_established_flows_drops_new_flows() {
     let mut world =
         TestNode::with_limits(vec![service_plan(Mode::Nat, false, Protocol::Tcp, 2)], 50, 1_000_000);
     establish_flows(&mut world, Protocol::Tcp);
-    assert_eq!(world.send(&flood_frame(Protocol::Tcp, 1)), FrameOutcome::Dropped("flow_table_full"));
+    assert_eq!(world.send_frame(&flood_frame(Protocol::Tcp, 1)), FrameOutcome::Dropped("flow_table_full"));
 }
 
 /// Memory use is bounded by the size of the flow table, so idle timeouts can be as long as
@@ -64,14 +65,14 @@ fn full_table_evicts_long_idle_flows() {
     establish_flows(&mut world, Protocol::Tcp);
     world.advance_seconds(100);
     for port in 1..=40 {
-        world.send(&client_request_from_port(Protocol::Tcp, false, port).build()).expect_sent();
+        world.send_frame(&client_request_from_port(Protocol::Tcp, false, port).build()).expect_sent();
     }
     world.advance_seconds(100);
     for n in 1..=10 {
         let client = 100 + n;
         let syn = client_request_from_port(Protocol::Tcp, false, client).flags(SYN).build();
         // Each eviction samples only some flows, so the client may have to retransmit its SYN.
-        let mut tries = (0..8).map(|_| world.send(&syn));
+        let mut tries = (0..8).map(|_| world.send_frame(&syn));
         let (_, there) = tries
             .find(|o| matches!(o, FrameOutcome::Sent(..)))
             .expect("an idle flow must be evicted for the new one")
@@ -79,12 +80,12 @@ fn full_table_evicts_long_idle_flows() {
         let answer =
             TestPacket::new(Protocol::Tcp, there.dst, there.src).via_inside_interface().flags(SYN_ACK);
         world.send_on_port(&answer.build(), Port::Inside).expect_sent();
-        world.send(&client_request_from_port(Protocol::Tcp, false, client).build()).expect_sent();
+        world.send_frame(&client_request_from_port(Protocol::Tcp, false, client).build()).expect_sent();
     }
     assert_eq!((world.counters().flows, world.counter_value("flow_evicted")), (50, 10));
-    assert_eq!(world.send(&flood_frame(Protocol::Tcp, 1)), FrameOutcome::Dropped("flow_table_full"));
+    assert_eq!(world.send_frame(&flood_frame(Protocol::Tcp, 1)), FrameOutcome::Dropped("flow_table_full"));
     for port in 1..=40 {
-        world.send(&client_request_from_port(Protocol::Tcp, false, port).build()).expect_sent();
+        world.send_frame(&client_request_from_port(Protocol::Tcp, false, port).build()).expect_sent();
     }
     assert_eq!(world.counter_value("flow_evicted"), 10, "recently active flows must not be evicted");
 }
@@ -95,7 +96,7 @@ fn hashed_udp_is_forwarded_when_it_cannot_be_tracked() {
     service.track_udp = true;
     let mut world = TestNode::with_limits(vec![service], 1000, 100);
     for n in 0..1000 {
-        world.send(&flood_frame(Protocol::Udp, n)).expect_sent();
+        world.send_frame(&flood_frame(Protocol::Udp, n)).expect_sent();
     }
     assert!(world.counters().flows <= 126);
     assert!(world.counter_value("flow_not_remembered") >= 874);
@@ -106,12 +107,12 @@ fn new_flows_are_rate_limited() {
     let mut world =
         TestNode::with_limits(vec![service_plan(Mode::Nat, false, Protocol::Tcp, 2)], 10_000, 100);
     for n in 0..1000 {
-        world.send(&flood_frame(Protocol::Tcp, n));
+        world.send_frame(&flood_frame(Protocol::Tcp, n));
     }
     let refused = world.counter_value("flow_rate");
     assert!((960..=980).contains(&refused), "{refused}");
     world.advance_seconds(1);
-    world.send(&flood_frame(Protocol::Tcp, 5000)).expect_sent();
+    world.send_frame(&flood_frame(Protocol::Tcp, 5000)).expect_sent();
 }
 
 #[test]
@@ -121,7 +122,7 @@ fn snat_port_exhaustion_is_counted_and_recovers() {
     let mut world = TestNode::with_limits(vec![service], 100_000, 100_000_000);
     let mut full = 0;
     for n in 0..70_000 {
-        match world.send_unchecked(&flood_frame(Protocol::Udp, n)) {
+        match world.send_frame_without_assertions(&flood_frame(Protocol::Udp, n)) {
             Verdict::Forward { .. } => {}
             verdict => {
                 assert_eq!(verdict, Verdict::Drop(crate::drops::Reason::NoSnatPort));
@@ -138,7 +139,7 @@ fn snat_port_exhaustion_is_counted_and_recovers() {
     assert_eq!(ports.len() as u64, flows, "no two flows may share a SNAT port");
     world.advance_seconds(6);
     assert_eq!(world.counters().flows, 0);
-    world.send(&flood_frame(Protocol::Udp, 1)).expect_sent();
+    world.send_frame(&flood_frame(Protocol::Udp, 1)).expect_sent();
 }
 
 #[test]
@@ -148,7 +149,7 @@ fn resets_are_rate_limited() {
     service.backends[0].weight = 0;
     let mut world = TestNode::new(vec![service]);
     for port in 1..5000 {
-        world.send(&client_request_from_port(Protocol::Tcp, false, port).build());
+        world.send_frame(&client_request_from_port(Protocol::Tcp, false, port).build());
     }
     assert_eq!(world.counter_value("reset_sent"), 250);
     assert!(world.counter_value("answer_rate") > 1000);

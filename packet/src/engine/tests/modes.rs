@@ -18,7 +18,7 @@ fn dsr_changes_the_macs_and_nothing_else() {
                 panic!("{verdict:?}")
             };
             assert_eq!(
-                (lease_condition.group, lease_condition.permission),
+                (lease_condition.vip_group_id, lease_condition.permission),
                 (GROUP_ID, LeasePermission::Forward)
             );
             assert_eq!(sent[12..], frame[12..]);
@@ -39,7 +39,8 @@ fn nat_rewrites_both_directions() {
     for v6 in IS_V6_CASES {
         for protocol in PROTOCOLS {
             let mut world = TestNode::new(vec![service_plan(Mode::Nat, v6, protocol, 3)]);
-            let (port, there) = world.send(&client_request(protocol, v6).flags(SYN).build()).expect_sent();
+            let (port, there) =
+                world.send_frame(&client_request(protocol, v6).flags(SYN).build()).expect_sent();
             assert_eq!(port, Port::Inside);
             assert_eq!((there.eth_src, there.ttl), (INSIDE_MAC, 63));
             assert_eq!(there.src.ip(), snat_address(v6));
@@ -58,7 +59,7 @@ fn nat_rewrites_both_directions() {
             assert_eq!((back.ttl, back.payload.len()), (63, 301));
 
             // Later packets use the same SNAT binding.
-            let (_, again) = world.send(&client_request(protocol, v6).build()).expect_sent();
+            let (_, again) = world.send_frame(&client_request(protocol, v6).build()).expect_sent();
             assert_eq!((again.src, again.dst), (there.src, there.dst));
 
             let counters = world.counters();
@@ -81,7 +82,8 @@ fn nat_transparent_rewrites_both_directions_without_tracking() {
             let mut service = service_plan(Mode::NatTransparent, v6, protocol, 3);
             service.track_udp = false;
             let mut world = TestNode::new(vec![service]);
-            let (port, there) = world.send(&client_request(protocol, v6).flags(SYN).build()).expect_sent();
+            let (port, there) =
+                world.send_frame(&client_request(protocol, v6).flags(SYN).build()).expect_sent();
             assert_eq!((port, there.eth_src, there.ttl), (Port::Inside, INSIDE_MAC, 63));
             let n = u32::from(there.eth_dst[5]);
             assert_eq!(there.src, client_address(v6));
@@ -124,12 +126,13 @@ fn nothing_is_forwarded_without_a_lease() {
         for v6 in IS_V6_CASES {
             for protocol in PROTOCOLS {
                 let mut world = TestNode::new(vec![service_plan(mode, v6, protocol, 2)]);
-                let (_, there) = world.send(&client_request(protocol, v6).flags(SYN).build()).expect_sent();
+                let (_, there) =
+                    world.send_frame(&client_request(protocol, v6).flags(SYN).build()).expect_sent();
                 world.set_lease(true, false);
                 let flows = world.counters().flows;
                 for flags in [SYN, ACK, RST] {
                     let frame = client_request_from_port(protocol, v6, 999).flags(flags).build();
-                    assert_eq!(world.send(&frame), FrameOutcome::Dropped("no_lease"));
+                    assert_eq!(world.send_frame(&frame), FrameOutcome::Dropped("no_lease"));
                 }
                 let leases = world.engine.leases();
                 assert!(leases.take_misdirected_flag(GROUP_ID) && !leases.take_misdirected_flag(GROUP_ID));
@@ -161,14 +164,14 @@ fn queued_frame_is_blocked_when_its_lease_expires() {
 fn frames_for_other_destinations_are_left_to_the_kernel() {
     let mut world = TestNode::new(vec![service_plan(Mode::Dsr, false, Protocol::Tcp, 1)]);
     let other_mac = TestPacket { eth_dst: [2, 9, 9, 9, 9, 9], ..client_request(Protocol::Tcp, false) };
-    assert_eq!(world.send(&other_mac.build()), FrameOutcome::NotOurs);
+    assert_eq!(world.send_frame(&other_mac.build()), FrameOutcome::NotOurs);
     let host = TestPacket::new(Protocol::Tcp, client_address(false), "192.0.2.2:22".parse().unwrap());
-    assert_eq!(world.send(&host.build()), FrameOutcome::NotOurs);
+    assert_eq!(world.send_frame(&host.build()), FrameOutcome::NotOurs);
     let broadcast = TestPacket { eth_dst: [0xff; 6], ..client_request(Protocol::Tcp, false) };
-    assert_eq!(world.send(&broadcast.build()), FrameOutcome::Dropped("link_broadcast"));
+    assert_eq!(world.send_frame(&broadcast.build()), FrameOutcome::Dropped("link_broadcast"));
     let mut port = client_request(Protocol::Tcp, false);
     port.dst.set_port(81);
-    assert_eq!(world.send(&[0; 10]), FrameOutcome::NotOurs);
+    assert_eq!(world.send_frame(&[0; 10]), FrameOutcome::NotOurs);
 }
 
 /// The engine rejects packets as a host would, so clients fail immediately and traceroute shows the
@@ -179,19 +182,19 @@ fn vip_port_without_a_service_behaves_like_a_closed_port() {
         let mut world = TestNode::new(vec![service_plan(Mode::Dsr, v6, Protocol::Tcp, 1)]);
         let mut port = client_request(Protocol::Tcp, v6);
         port.dst.set_port(81);
-        let reset = world.send(&port.clone().flags(SYN).build()).expect_reply();
+        let reset = world.send_frame(&port.clone().flags(SYN).build()).expect_reply();
         let l4 = if v6 { 54 } else { 34 };
         assert_eq!(reset[l4..l4 + 4], [81_u16.to_be_bytes(), port.src.port().to_be_bytes()].concat());
         assert_eq!(reset[l4 + 13] & 0x3f, 0x14, "RST, ACK");
         // A mid-connection segment gets no reset, because its service may be configured again soon.
-        assert_eq!(world.send(&port.flags(ACK).build()), FrameOutcome::Dropped("no_service"));
+        assert_eq!(world.send_frame(&port.flags(ACK).build()), FrameOutcome::Dropped("no_service"));
         let last_hop = TestPacket { ttl: 1, ..client_request(Protocol::Udp, v6) };
-        let error = world.send(&last_hop.build()).expect_reply();
+        let error = world.send_frame(&last_hop.build()).expect_reply();
         assert_eq!(error[l4..l4 + 2], if v6 { [1, 4] } else { [3, 3] }, "port unreachable");
         assert_eq!(world.counter_value("no_service"), 3);
         // A node without the lease does not respond.
         world.set_lease(false, false);
-        assert_eq!(world.send(&last_hop.build()), FrameOutcome::Dropped("no_lease"));
+        assert_eq!(world.send_frame(&last_hop.build()), FrameOutcome::Dropped("no_lease"));
     }
 }
 
@@ -210,14 +213,17 @@ fn unresolved_neighbour_queues_the_frame_and_missing_route_drops_it() {
     let next_hop = backend_address(Mode::Dsr, false, 1);
     world.next_hops.0.insert(next_hop, NextHop::Unresolved { port: Port::Service, next_hop });
     assert_eq!(
-        world.send(&client_request(Protocol::Tcp, false).build()),
+        world.send_frame(&client_request(Protocol::Tcp, false).build()),
         FrameOutcome::AwaitsNeighbour(Port::Service, next_hop)
     );
     world.next_hops.0.insert(next_hop, NextHop::NoRoute);
-    assert_eq!(world.send(&client_request(Protocol::Tcp, false).build()), FrameOutcome::Dropped("no_route"));
+    assert_eq!(
+        world.send_frame(&client_request(Protocol::Tcp, false).build()),
+        FrameOutcome::Dropped("no_route")
+    );
     world.next_hops.0.remove(&next_hop);
     assert_eq!(
-        world.send(&client_request(Protocol::Tcp, false).build()),
+        world.send_frame(&client_request(Protocol::Tcp, false).build()),
         FrameOutcome::Dropped("off_link"),
         "a dsr backend behind a router is unreachable"
     );
@@ -228,7 +234,7 @@ fn expired_ttl_in_nat_mode_triggers_time_exceeded() {
     for v6 in IS_V6_CASES {
         let mut world = TestNode::new(vec![service_plan(Mode::Nat, v6, Protocol::Udp, 1)]);
         let frame = client_request(Protocol::Udp, v6).ttl(1).build();
-        let reply = world.send(&frame).expect_reply();
+        let reply = world.send_frame(&frame).expect_reply();
         assert_eq!((world.counter_value("ttl_exceeded"), world.counter_value("icmp_error_sent")), (1, 1));
         assert_eq!(world.counters().flows, 0);
         assert_eq!((&reply[..6], &reply[6..12]), (&ROUTER_MAC[..], &OWN_MAC[..]));
@@ -249,9 +255,11 @@ fn packet_above_the_egress_mtu_triggers_packet_too_big() {
                 world.engine.set_port_config(port, small);
             }
             let head = if v6 { 60 } else { 40 };
-            world.send(&client_request(Protocol::Tcp, v6).payload_len(1400 - head).build()).expect_sent();
+            world
+                .send_frame(&client_request(Protocol::Tcp, v6).payload_len(1400 - head).build())
+                .expect_sent();
             let reply = world
-                .send(&client_request(Protocol::Tcp, v6).payload_len(1401 - head).build())
+                .send_frame(&client_request(Protocol::Tcp, v6).payload_len(1401 - head).build())
                 .expect_reply();
             let error = super::icmp::parse_icmp_error(&reply);
             assert_eq!(error.mtu, 1400);
@@ -266,7 +274,7 @@ fn gso_frame_is_forwarded_whole_and_counted_as_its_segments() {
     for v6 in IS_V6_CASES {
         for mode in [Mode::Nat, Mode::NatTransparent] {
             let mut world = TestNode::new(vec![service_plan(mode, v6, Protocol::Tcp, 1)]);
-            world.send(&client_request(Protocol::Tcp, v6).flags(SYN).build()).expect_sent();
+            world.send_frame(&client_request(Protocol::Tcp, v6).flags(SYN).build()).expect_sent();
             let before = world.counters().backends[0];
             let mut frame = client_request(Protocol::Tcp, v6).payload_len(10_000).build();
             let l4 = if v6 { 54 } else { 34 };
@@ -274,7 +282,7 @@ fn gso_frame_is_forwarded_whole_and_counted_as_its_segments() {
             // The kernel stores the pseudo-header's sum in a partial checksum field.
             let pseudo = |frame: &[u8]| {
                 let (src, dst) = frame_addresses(frame, v6);
-                crate::checksum::Sum::pseudo_header(src, dst, 6, 10_020).fold()
+                crate::checksum::OnesComplementSum::pseudo_header(src, dst, 6, 10_020).fold()
             };
             let sum = pseudo(&frame);
             frame[l4 + 16..l4 + 18].copy_from_slice(&sum.to_be_bytes());

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use proptest::prelude::*;
 
 use super::*;
-use crate::engine::{EstimatorWindows, FlowCache, OffloadedTraffic, Port, REGISTER_COUNT};
+use crate::engine::{EstimatorWindows, FlowCache, HYPERLOGLOG_REGISTER_COUNT, OffloadedTraffic, Port};
 use crate::flow::{Flow, FlowKey};
 use crate::lane::FlowFilter;
 use crate::plan::*;
@@ -16,7 +16,7 @@ use crate::time::BootTime;
 #[derive(Debug, Default)]
 struct CacheContents {
     flows: HashMap<FlowKey, (bool, Option<BootTime>)>,
-    services_with_lookups: HashSet<u32>,
+    services_with_flow_lookup: HashSet<u32>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -30,7 +30,7 @@ impl FlowCache for MockCache {
     fn update_flow(&mut self, flow: &Flow) {
         let mut contents = self.0.lock().unwrap();
         assert!(
-            contents.services_with_lookups.contains(&flow.service()),
+            contents.services_with_flow_lookup.contains(&flow.service()),
             "lookups must be enabled before a flow is added"
         );
         let steady = flow.is_in_steady_state();
@@ -46,16 +46,16 @@ impl FlowCache for MockCache {
         assert!(contents.flows.remove(&flow.key()).is_some(), "only cached flows may be removed");
     }
 
-    fn last_seen(&self, flow: &Flow) -> Option<BootTime> {
+    fn last_forwarded_at(&self, flow: &Flow) -> Option<BootTime> {
         self.0.lock().unwrap().flows[&flow.key()].1
     }
 
     fn set_has_tracked_flows(&mut self, service: u32, consult: bool) {
         let mut contents = self.0.lock().unwrap();
         let changed = if consult {
-            contents.services_with_lookups.insert(service)
+            contents.services_with_flow_lookup.insert(service)
         } else {
-            contents.services_with_lookups.remove(&service)
+            contents.services_with_flow_lookup.remove(&service)
         };
         assert!(changed, "the cache must be notified only of changes");
     }
@@ -76,13 +76,14 @@ fn backend_response(port: u16, protocol: Protocol) -> TestPacket {
 
 /// Opens a flow of the `nat` service with a three-way handshake and returns its SNAT port.
 fn open_with_handshake(world: &mut TestNode, port: u16) -> u16 {
-    let (_, seen) =
-        world.send(&client_request_from_port(Protocol::Tcp, false, port).flags(SYN).build()).expect_sent();
+    let (_, seen) = world
+        .send_frame(&client_request_from_port(Protocol::Tcp, false, port).flags(SYN).build())
+        .expect_sent();
     let snat = seen.src.port();
     world
         .send_on_port(&backend_response(snat, Protocol::Tcp).flags(SYN_ACK).build(), Port::Inside)
         .expect_sent();
-    world.send(&client_request_from_port(Protocol::Tcp, false, port).build()).expect_sent();
+    world.send_frame(&client_request_from_port(Protocol::Tcp, false, port).build()).expect_sent();
     snat
 }
 
@@ -94,7 +95,7 @@ fn flow_is_in_steady_state_between_its_handshake_and_its_reset() {
     assert_eq!(steady(), 1);
     world.send_on_port(&backend_response(snat, Protocol::Tcp).flags(RST).build(), Port::Inside).expect_sent();
     assert_eq!(steady(), 0, "a reset flow is not steady, because another segment would reopen it");
-    world.send(&client_request_from_port(Protocol::Tcp, false, 4000).build()).expect_sent();
+    world.send_frame(&client_request_from_port(Protocol::Tcp, false, 4000).build()).expect_sent();
     assert_eq!(steady(), 1);
 }
 
@@ -102,11 +103,13 @@ fn flow_is_in_steady_state_between_its_handshake_and_its_reset() {
 fn syn_flood_creates_no_steady_state_flows() {
     let (mut world, cache) = node_with_mock_cache(vec![service_plan(Mode::Nat, false, Protocol::Tcp, 1)]);
     for port in 1000..2000 {
-        world.send(&client_request_from_port(Protocol::Tcp, false, port).flags(SYN).build()).expect_sent();
+        world
+            .send_frame(&client_request_from_port(Protocol::Tcp, false, port).flags(SYN).build())
+            .expect_sent();
     }
     let contents = cache.0.lock().unwrap();
     assert!(contents.flows.len() == 1000 && contents.flows.values().all(|(steady, _)| !steady));
-    assert_eq!(contents.services_with_lookups.len(), 1);
+    assert_eq!(contents.services_with_flow_lookup.len(), 1);
 }
 
 #[test]
@@ -122,19 +125,19 @@ fn packets_forwarded_by_the_ebpf_program_extend_the_idle_timeout() {
     world.advance_seconds(200);
     assert!(world.engine.flows(&FlowFilter::default(), 10, world.now).is_empty());
     let contents = cache.0.lock().unwrap();
-    assert!(contents.flows.is_empty() && contents.services_with_lookups.is_empty(), "{contents:?}");
+    assert!(contents.flows.is_empty() && contents.services_with_flow_lookup.is_empty(), "{contents:?}");
 }
 
 #[test]
 fn ebpf_counters_are_added_to_engine_counters() {
     let (mut world, _) = node_with_mock_cache(vec![service_plan(Mode::Dsr, false, Protocol::Tcp, 1)]);
     for port in 4000..4010 {
-        world.send(&client_request_from_port(Protocol::Tcp, false, port).build()).expect_sent();
+        world.send_frame(&client_request_from_port(Protocol::Tcp, false, port).build()).expect_sent();
     }
-    let number = world.engine.backend_state_number(0, 0);
+    let number = world.engine.backend_state_index(0, 0);
     let before = world.counters().backends[0];
     let window = world.now.0 / (3 * NANOS_PER_SECOND);
-    let mut registers = [[0; REGISTER_COUNT]; 2];
+    let mut registers = [[0; HYPERLOGLOG_REGISTER_COUNT]; 2];
     registers[(window & 1) as usize][7] = 1;
     registers[(window & 1) as usize][9] = 3;
     let passed = OffloadedTraffic {
@@ -143,7 +146,10 @@ fn ebpf_counters_are_added_to_engine_counters() {
         return_packets: 2,
         return_bytes: 200,
         new_flows: 1,
-        flow_estimator: Some(EstimatorWindows { window_number: window, registers }),
+        flow_estimator: Some(EstimatorWindows {
+            newest_window_number: window,
+            hyperloglog_registers: registers,
+        }),
     };
     let after =
         world.engine.counters_with_offloaded(world.now, |n| (n == number).then(|| passed.clone())).backends
@@ -200,7 +206,7 @@ proptest! {
             match step {
                 TestStep::Request(port, flags) => {
                     let frame = client_request_from_port(protocol, false, port).flags(flags).build();
-                    if let FrameOutcome::Sent(_, seen) = world.send(&frame) {
+                    if let FrameOutcome::Sent(_, seen) = world.send_frame(&frame) {
                         bound.push((seen.dst, seen.src));
                     }
                 }
@@ -216,17 +222,17 @@ proptest! {
                     service.backends[0].weight = u32::from(n == 0);
                     service.backends[0].alive = n < 2;
                     let mut plan = plan_with_services(vec![service.clone()]);
-                    plan.revision = world.engine.tables().revision() + 1;
+                    plan.revision = world.engine.forwarding_tables().revision() + 1;
                     world.engine.install_plan(plan, world.now).unwrap();
                 }
             }
             let contents = cache.0.lock().unwrap();
-            let flows = world.engine.pipeline.flows.table.iter();
+            let flows = world.engine.pipeline.flows.flow_table.iter();
             let steady: HashMap<FlowKey, bool> =
                 flows.map(|f| (f.key(), f.is_in_steady_state())).collect();
             let reported = contents.flows.iter().map(|(name, (steady, _))| (*name, *steady));
             prop_assert_eq!(&steady, &reported.collect::<HashMap<_, _>>());
-            prop_assert_eq!(contents.services_with_lookups.is_empty(), world.engine.pipeline.flows.table.is_empty());
+            prop_assert_eq!(contents.services_with_flow_lookup.is_empty(), world.engine.pipeline.flows.flow_table.is_empty());
         }
     }
 }

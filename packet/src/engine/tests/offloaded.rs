@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use super::*;
 use crate::engine::half_open::MAX_HALF_OPEN;
 use crate::engine::{
-    FIRST_UPPER_SNAT_PORT, FlowBinding, FlowCache, FlowEvent, FlowUpdate, Port, SnatReservation, Verdict,
+    FIRST_UPPER_SNAT_PORT, FlowCache, FlowEvent, FlowSnatBinding, FlowUpdate, Port, SnatReservation, Verdict,
 };
 use crate::flow::{BackendKey, Direction, Flow, FlowKey, SegmentKind, advance_two_way_state};
 use crate::lane::FlowFilter;
@@ -23,16 +23,16 @@ struct CacheContents {
 }
 
 #[derive(Clone, Debug, Default)]
-struct MockProgram(Arc<Mutex<CacheContents>>);
+struct MockEbpfProgram(Arc<Mutex<CacheContents>>);
 
-impl FlowCache for MockProgram {
+impl FlowCache for MockEbpfProgram {
     fn insert_flow(&mut self, flow: &Flow, _hash: u32) {
         self.update_flow(flow);
     }
 
     fn update_flow(&mut self, flow: &Flow) {
         if self.is_offloaded(flow) {
-            let state = (flow.state_bits(), flow.state_version());
+            let state = (flow.encoded_state(), flow.state_version());
             self.0.lock().unwrap().snat_bindings.insert(flow.backend_key().unwrap(), Some(state));
         }
     }
@@ -43,7 +43,7 @@ impl FlowCache for MockProgram {
         }
     }
 
-    fn last_seen(&self, _flow: &Flow) -> Option<BootTime> {
+    fn last_forwarded_at(&self, _flow: &Flow) -> Option<BootTime> {
         None
     }
 
@@ -85,17 +85,17 @@ impl FlowCache for MockProgram {
 
 struct OffloadFixture {
     node: TestNode,
-    program: MockProgram,
+    ebpf_program: MockEbpfProgram,
     outbox: MockOutbox,
 }
 
-fn fixture(max_flows: usize) -> OffloadFixture {
+fn new_offload_fixture(max_flows: usize) -> OffloadFixture {
     let services = vec![service_plan(Mode::Nat, false, Protocol::Tcp, 1)];
     let mut world = TestNode::with_limits(services, max_flows, 10_000_000);
-    let (program, outbox) = (MockProgram::default(), MockOutbox::default());
+    let (program, outbox) = (MockEbpfProgram::default(), MockOutbox::default());
     world.engine.set_flow_cache(Box::new(program.clone()));
     world.engine.set_flow_outbox(Box::new(outbox.clone()));
-    OffloadFixture { node: world, program, outbox }
+    OffloadFixture { node: world, ebpf_program: program, outbox }
 }
 
 impl OffloadFixture {
@@ -104,18 +104,23 @@ impl OffloadFixture {
     fn simulate_new_flow(&mut self, port: u16, snat_port: u16) -> FlowEvent {
         let event = FlowEvent {
             key: FlowKey {
-                service: self.node.engine.service_state_number(0),
+                service: self.node.engine.service_state_index(0),
                 port: 0,
                 client: (client_address(false).ip(), port).into(),
             },
-            backend: self.node.engine.backend_state_number(0, 0),
-            snat: (snat_address(false), snat_port),
+            backend: self.node.engine.backend_state_index(0, 0),
+            snat_endpoint: (snat_address(false), snat_port),
             is_new_flow: true,
-            state_bits: 0,
+            encoded_flow_state: 0,
             state_version: 0,
             arrived_at: self.node.now,
         };
-        self.program.0.lock().unwrap().snat_bindings.insert(backend_key_for_port(snat_port), Some((0, 0)));
+        self.ebpf_program
+            .0
+            .lock()
+            .unwrap()
+            .snat_bindings
+            .insert(backend_key_for_port(snat_port), Some((0, 0)));
         self.apply_event(&event);
         event
     }
@@ -143,17 +148,20 @@ fn backend_key_for_port(snat_port: u16) -> BackendKey {
 
 /// Returns the flow event that follows `event` when `segment` arrives on the same flow.
 fn next_flow_event(event: &FlowEvent, segment: SegmentKind, direction: Direction) -> FlowEvent {
-    let (progress, ..) = advance_two_way_state(event.state_bits, segment, direction).unwrap();
-    let version =
-        if progress == event.state_bits { event.state_version } else { (event.state_version + 1) % 32 };
-    FlowEvent { is_new_flow: false, state_bits: progress, state_version: version, ..*event }
+    let (progress, ..) = advance_two_way_state(event.encoded_flow_state, segment, direction).unwrap();
+    let version = if progress == event.encoded_flow_state {
+        event.state_version
+    } else {
+        (event.state_version + 1) % 32
+    };
+    FlowEvent { is_new_flow: false, encoded_flow_state: progress, state_version: version, ..*event }
 }
 
 use Direction::{ToBackend, ToClient};
 
 #[test]
 fn offloaded_flow_is_tracked_synchronised_and_expired() {
-    let mut fixture = fixture(100);
+    let mut fixture = new_offload_fixture(100);
     let syn = fixture.simulate_new_flow(4000, 2000);
     assert_eq!(fixture.flow_states()[&4000], "syn_sent");
     let answered = next_flow_event(&syn, SegmentKind::OtherTcp, ToClient);
@@ -166,26 +174,32 @@ fn offloaded_flow_is_tracked_synchronised_and_expired() {
         panic!("expected exactly one Tracked update")
     };
     assert_eq!(
-        (record.snat, record.state_bits),
-        (Some((snat_address(false), 2000).into()), established.state_bits)
+        (record.snat_endpoint, record.encoded_flow_state),
+        (Some((snat_address(false), 2000).into()), established.encoded_flow_state)
     );
     // A packet that the eBPF program passes to the engine uses the same SNAT binding.
     let (_, seen) =
-        fixture.node.send(&client_request_from_port(Protocol::Tcp, false, 4000).build()).expect_sent();
+        fixture.node.send_frame(&client_request_from_port(Protocol::Tcp, false, 4000).build()).expect_sent();
     assert_eq!(seen.src, SocketAddr::new(snat_address(false), 2000));
     let closed = next_flow_event(&established, SegmentKind::Rst, ToBackend);
     fixture.apply_event(&closed);
-    let flow =
-        FlowBinding { service: SERVICE_ID, port: 0, backend: 1, snat: (snat_address(false), 2000).into() };
+    let flow = FlowSnatBinding {
+        service: SERVICE_ID,
+        service_port: 0,
+        backend: 1,
+        snat_endpoint: (snat_address(false), 2000).into(),
+    };
     assert_eq!(fixture.outbox.take(), [FlowUpdate::RemovedByBinding(flow)]);
     assert_eq!(fixture.node.counters().backends[0].active_flows, 0, "a closed flow is not active");
     fixture.node.advance_seconds(6);
-    assert!(fixture.flow_states().is_empty() && fixture.program.0.lock().unwrap().snat_bindings.is_empty());
+    assert!(
+        fixture.flow_states().is_empty() && fixture.ebpf_program.0.lock().unwrap().snat_bindings.is_empty()
+    );
 }
 
 #[test]
 fn newer_flow_event_wins_over_a_stale_one() {
-    let mut fixture = fixture(100);
+    let mut fixture = new_offload_fixture(100);
     let syn = fixture.simulate_new_flow(4000, 2000);
     let answered = next_flow_event(&syn, SegmentKind::OtherTcp, ToClient);
     let established = next_flow_event(&answered, SegmentKind::OtherTcp, ToBackend);
@@ -207,7 +221,7 @@ fn newer_flow_event_wins_over_a_stale_one() {
 
 #[test]
 fn new_offloaded_flow_replaces_a_conflicting_flow() {
-    let mut fixture = fixture(100);
+    let mut fixture = new_offload_fixture(100);
     let syn = fixture.simulate_new_flow(4000, 2000);
     let established = next_flow_event(
         &next_flow_event(&syn, SegmentKind::OtherTcp, ToClient),
@@ -221,17 +235,17 @@ fn new_offloaded_flow_replaces_a_conflicting_flow() {
     // The new flow has the same keys as the old one.
     fixture.apply_event(&FlowEvent {
         is_new_flow: true,
-        state_bits: 0,
+        encoded_flow_state: 0,
         state_version: closed.state_version + 1,
         ..closed
     });
     assert_eq!((fixture.flow_states().len(), fixture.flow_states()[&4000]), (1, "syn_sent"));
-    assert_eq!(fixture.program.0.lock().unwrap().snat_bindings.len(), 1);
+    assert_eq!(fixture.ebpf_program.0.lock().unwrap().snat_bindings.len(), 1);
     // The new flow has another SNAT port, as if the program had not known the engine's flow.
     fixture.simulate_new_flow(4000, 2001);
     assert_eq!(fixture.flow_states().len(), 1);
     assert_eq!(
-        fixture.program.0.lock().unwrap().snat_bindings.keys().copied().collect::<Vec<_>>(),
+        fixture.ebpf_program.0.lock().unwrap().snat_bindings.keys().copied().collect::<Vec<_>>(),
         [backend_key_for_port(2001)]
     );
     // The new flow takes a SNAT port that the engine had recorded for another flow.
@@ -242,17 +256,17 @@ fn new_offloaded_flow_replaces_a_conflicting_flow() {
 
 #[test]
 fn event_for_a_removed_backend_is_rejected() {
-    let mut fixture = fixture(100);
+    let mut fixture = new_offload_fixture(100);
     let before = fixture.simulate_new_flow(4000, 2000);
     let mut other = plan_with_services(vec![service_plan(Mode::Nat, false, Protocol::Tcp, 1)]);
-    other.services[0].backends[0].address = ip("10.0.0.99");
+    other.services[0].backends[0].address = parse_ip("10.0.0.99");
     other.revision = 2;
     fixture.node.engine.install_plan(other, fixture.node.now).unwrap();
     let late = FlowKey { client: (client_address(false).ip(), 4001).into(), ..before.key };
-    fixture.program.0.lock().unwrap().snat_bindings.insert(backend_key_for_port(2001), Some((0, 0)));
-    fixture.apply_event(&FlowEvent { key: late, snat: (snat_address(false), 2001), ..before });
+    fixture.ebpf_program.0.lock().unwrap().snat_bindings.insert(backend_key_for_port(2001), Some((0, 0)));
+    fixture.apply_event(&FlowEvent { key: late, snat_endpoint: (snat_address(false), 2001), ..before });
     assert_eq!(fixture.node.counters().flows, 1, "only the earlier flow may be tracked");
-    let contents = fixture.program.0.lock().unwrap();
+    let contents = fixture.ebpf_program.0.lock().unwrap();
     assert_eq!(
         (contents.rejected_count, contents.snat_bindings.contains_key(&backend_key_for_port(2001))),
         (1, false)
@@ -261,23 +275,23 @@ fn event_for_a_removed_backend_is_rejected() {
 
 #[test]
 fn engine_skips_snat_ports_allocated_by_the_ebpf_program() {
-    let mut fixture = fixture(100);
+    let mut fixture = new_offload_fixture(100);
     // Find the SNAT port that the engine selects when there is no eBPF program.
     let mut alone =
         TestNode::with_limits(vec![service_plan(Mode::Nat, false, Protocol::Tcp, 1)], 100, 10_000_000);
     let syn = client_request_from_port(Protocol::Tcp, false, 4000).flags(SYN).build();
-    let (_, first) = alone.send(&syn).expect_sent();
+    let (_, first) = alone.send_frame(&syn).expect_sent();
     assert!(first.src.port() < FIRST_UPPER_SNAT_PORT);
     fixture
-        .program
+        .ebpf_program
         .0
         .lock()
         .unwrap()
         .snat_bindings
         .insert(backend_key_for_port(first.src.port()), Some((0, 0)));
-    let (_, seen) = fixture.node.send(&syn).expect_sent();
+    let (_, seen) = fixture.node.send_frame(&syn).expect_sent();
     assert_eq!(seen.src.port(), first.src.port() + 1);
-    let bound = &fixture.program.0.lock().unwrap().snat_bindings;
+    let bound = &fixture.ebpf_program.0.lock().unwrap().snat_bindings;
     assert_eq!(
         bound[&backend_key_for_port(first.src.port() + 1)],
         Some((0, 0)),
@@ -287,31 +301,34 @@ fn engine_skips_snat_ports_allocated_by_the_ebpf_program() {
 
 #[test]
 fn syn_flood_uses_upper_ports_and_then_evicts_its_own_flows() {
-    let mut fixture = fixture(100_000);
+    let mut fixture = new_offload_fixture(100_000);
     let mut answered = Vec::new();
     for n in 0..40_000u32 {
         let src = SocketAddr::new(std::net::Ipv4Addr::from_bits(0x0b00_0000 + n).into(), 4000);
         let syn = TestPacket::new(Protocol::Tcp, src, (vip(false), 80).into()).flags(SYN).build();
         if n % 1000 == 0 {
-            let (_, there) = fixture.node.send(&syn).expect_sent();
+            let (_, there) = fixture.node.send_frame(&syn).expect_sent();
             let answer =
                 TestPacket::new(Protocol::Tcp, there.dst, there.src).via_inside_interface().flags(SYN_ACK);
             fixture.node.send_on_port(&answer.build(), Port::Inside).expect_sent();
             fixture
                 .node
-                .send(&TestPacket::new(Protocol::Tcp, src, (vip(false), 80).into()).build())
+                .send_frame(&TestPacket::new(Protocol::Tcp, src, (vip(false), 80).into()).build())
                 .expect_sent();
             answered.push((src, there.src));
         } else {
-            assert!(matches!(fixture.node.send_unchecked(&syn), Verdict::Forward { .. }), "{n}");
+            assert!(
+                matches!(fixture.node.send_frame_without_assertions(&syn), Verdict::Forward { .. }),
+                "{n}"
+            );
         }
     }
     assert_eq!(
-        fixture.node.engine.new_flow_allowance(fixture.node.now),
+        fixture.node.engine.remaining_new_flow_quota(fixture.node.now),
         0,
         "the half-open limit must be reached"
     );
-    let lower = fixture.program.0.lock().unwrap().snat_bindings.len();
+    let lower = fixture.ebpf_program.0.lock().unwrap().snat_bindings.len();
     assert!(lower <= MAX_HALF_OPEN as usize + answered.len(), "{lower}");
     assert!(
         fixture.node.counter_value("flow_evicted") > 10_000,
@@ -319,18 +336,18 @@ fn syn_flood_uses_upper_ports_and_then_evicts_its_own_flows() {
     );
     for (client, snat) in answered {
         let packet = TestPacket::new(Protocol::Tcp, client, (vip(false), 80).into());
-        assert_eq!(fixture.node.send(&packet.build()).expect_sent().1.src, snat);
+        assert_eq!(fixture.node.send_frame(&packet.build()).expect_sent().1.src, snat);
     }
     fixture.node.advance_seconds(31);
-    assert_eq!(fixture.node.engine.new_flow_allowance(fixture.node.now), u64::from(MAX_HALF_OPEN));
+    assert_eq!(fixture.node.engine.remaining_new_flow_quota(fixture.node.now), u64::from(MAX_HALF_OPEN));
 }
 
 /// With a fixed 30 s timeout, 300 unanswered SYNs per second would use up the eBPF program's whole
 /// quota of half-open connections.
 #[test]
 fn half_open_timeout_shrinks_as_half_open_flows_grow() {
-    let mut fixture = fixture(100_000);
-    let grant = |fixture: &mut OffloadFixture| fixture.node.engine.new_flow_allowance(fixture.node.now);
+    let mut fixture = new_offload_fixture(100_000);
+    let grant = |fixture: &mut OffloadFixture| fixture.node.engine.remaining_new_flow_quota(fixture.node.now);
     for n in 0..MAX_HALF_OPEN as u16 {
         fixture.simulate_new_flow(4000 + n, 2000 + n);
     }
@@ -356,8 +373,8 @@ fn half_open_timeout_shrinks_as_half_open_flows_grow() {
 
 #[test]
 fn flow_allowance_is_limited_by_table_capacity() {
-    let mut fixture = fixture(10);
-    assert_eq!(fixture.node.engine.new_flow_allowance(fixture.node.now), 10);
+    let mut fixture = new_offload_fixture(10);
+    assert_eq!(fixture.node.engine.remaining_new_flow_quota(fixture.node.now), 10);
     for n in 0..4 {
         let syn = fixture.simulate_new_flow(4000 + n, 2000 + n);
         fixture.apply_event(&next_flow_event(
@@ -367,12 +384,16 @@ fn flow_allowance_is_limited_by_table_capacity() {
         ));
     }
     assert_eq!(
-        fixture.node.engine.new_flow_allowance(fixture.node.now),
+        fixture.node.engine.remaining_new_flow_quota(fixture.node.now),
         6,
         "established flows cannot be evicted"
     );
     for n in 0..4 {
         fixture.simulate_new_flow(5000 + n, 3000 + n);
     }
-    assert_eq!(fixture.node.engine.new_flow_allowance(fixture.node.now), 6, "half-open flows can be evicted");
+    assert_eq!(
+        fixture.node.engine.remaining_new_flow_quota(fixture.node.now),
+        6,
+        "half-open flows can be evicted"
+    );
 }

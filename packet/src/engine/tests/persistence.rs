@@ -31,21 +31,21 @@ fn tcp_frame(client: IpAddr, port: u16, flags: u8) -> Vec<u8> {
 
 /// Opens a connection and returns its backend.
 fn open_connection(node: &mut TestNode, client: IpAddr, port: u16) -> u32 {
-    node.send(&tcp_frame(client, port, SYN)).expect_sent();
+    node.send_frame(&tcp_frame(client, port, SYN)).expect_sent();
     node.send_and_get_backend(&tcp_frame(client, port, ACK)).unwrap()
 }
 
 /// Opens and closes a connection, and returns its backend.
 fn open_and_close_connection(node: &mut TestNode, client: IpAddr) -> u32 {
     let backend = open_connection(node, client, 9);
-    node.send(&tcp_frame(client, 9, RST)).expect_sent();
+    node.send_frame(&tcp_frame(client, 9, RST)).expect_sent();
     backend
 }
 
 /// Returns the backend of the client's persistence entry, as `komainu trace` reports it.
 fn persisted_backend(node: &TestNode, client: IpAddr) -> Option<u32> {
     let key = FlowKey { service: SERVICE_ID, port: 0, client: SocketAddr::new(client, 1) };
-    node.engine.trace(&key, node.now).unwrap().new_flow_backend
+    node.engine.trace_backend_selection(&key, node.now).unwrap().new_flow_backend
 }
 
 fn install_service(node: &mut TestNode, service: &ServicePlan) {
@@ -64,7 +64,7 @@ fn entry_lives_until_the_timeout_after_the_last_connection() {
     assert_eq!(open_and_close_connection(&mut node, client), backend);
     node.advance_seconds(5 * PERSISTENCE_TIMEOUT_SECS);
     assert_eq!(persisted_backend(&node, client), Some(backend), "an open connection keeps the entry alive");
-    node.send(&tcp_frame(client, 1000, RST)).expect_sent();
+    node.send_frame(&tcp_frame(client, 1000, RST)).expect_sent();
     node.advance_seconds(PERSISTENCE_TIMEOUT_SECS - 1);
     assert_eq!(persisted_backend(&node, client), Some(backend));
     node.advance_seconds(3);
@@ -79,7 +79,7 @@ fn clients_in_one_prefix_share_a_backend() {
         (true, 64, ["2001:db8:9::1", "2001:db8:9:0:ffff::", "2001:db8:9:1::1"]),
     ] {
         let mut node = TestNode::new(vec![persistent_service(v6, Protocol::Tcp, prefix_len)]);
-        assert_eq!(clients.map(|client| open_and_close_connection(&mut node, ip(client))), [1, 1, 2]);
+        assert_eq!(clients.map(|client| open_and_close_connection(&mut node, parse_ip(client))), [1, 1, 2]);
     }
 }
 
@@ -125,7 +125,7 @@ fn syn_flood_does_not_evict_real_clients() {
     let mut node = TestNode::with_limits(vec![persistent_service(false, Protocol::Tcp, 32)], 400, 1_000_000);
     let backends: Vec<u32> = (0..50).map(|n| open_and_close_connection(&mut node, nth_client(n))).collect();
     for n in 1000..3000 {
-        node.send_unchecked(&tcp_frame(nth_client(n), 1, SYN));
+        node.send_frame_without_assertions(&tcp_frame(nth_client(n), 1, SYN));
     }
     let kept: Vec<_> = (0..50).filter_map(|n| persisted_backend(&node, nth_client(n))).collect();
     assert_eq!(kept, backends);
@@ -160,7 +160,7 @@ fn standby_learns_the_entries_from_flows_and_from_a_full_synchronisation() {
     // Stray segments start flows on other backends. These flows must not change the clients'
     // persistence entries.
     for n in 0..30 {
-        owner.send(&tcp_frame(nth_client(n), 77, ACK)).expect_sent();
+        owner.send_frame(&tcp_frame(nth_client(n), 77, ACK)).expect_sent();
     }
     let mut records = Vec::new();
     let mut from = Some(0);

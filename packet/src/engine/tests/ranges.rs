@@ -33,8 +33,9 @@ fn port_range_service_preserves_the_port_in_both_directions() {
             for protocol in PROTOCOLS {
                 let mut world = TestNode::new(vec![port_range_service(mode, v6, protocol)]);
                 for port in [PORT_RANGE.0, 15_060, PORT_RANGE.1] {
-                    let (_, there) =
-                        world.send(&request_to_port(protocol, v6, port).flags(SYN).build()).expect_sent();
+                    let (_, there) = world
+                        .send_frame(&request_to_port(protocol, v6, port).flags(SYN).build())
+                        .expect_sent();
                     assert_eq!(there.dst.port(), port, "{mode:?}");
                     if mode == Mode::Dsr {
                         continue;
@@ -50,7 +51,7 @@ fn port_range_service_preserves_the_port_in_both_directions() {
                 }
                 for port in [PORT_RANGE.0 - 1, PORT_RANGE.1 + 1] {
                     assert_eq!(
-                        world.send(&request_to_port(protocol, v6, port).build()),
+                        world.send_frame(&request_to_port(protocol, v6, port).build()),
                         FrameOutcome::Dropped("no_service")
                     );
                 }
@@ -70,7 +71,9 @@ fn each_destination_port_gets_its_own_flow() {
         let asked: Vec<u16> = (PORT_RANGE.0..PORT_RANGE.0 + 300).collect();
         let there: Vec<_> = asked
             .iter()
-            .map(|port| world.send(&request_to_port(Protocol::Udp, false, *port).build()).expect_sent().1)
+            .map(|port| {
+                world.send_frame(&request_to_port(Protocol::Udp, false, *port).build()).expect_sent().1
+            })
             .collect();
         let ways: HashSet<_> = there.iter().map(|seen| (seen.src, seen.dst)).collect();
         assert_eq!(ways.len(), asked.len(), "a SNAT binding was assigned twice");
@@ -112,10 +115,13 @@ fn flows_survive_a_port_range_change() {
     let before = port_range_service(Mode::Nat, false, Protocol::Tcp);
     let mut world = TestNode::new(vec![before.clone()]);
     let syn = request_to_port(Protocol::Tcp, false, 15_000).flags(SYN);
-    let (_, first) = world.send(&syn.build()).expect_sent();
+    let (_, first) = world.send_frame(&syn.build()).expect_sent();
     let wider = ServicePlan { port: 9000, last_port: Some(30_000), ..before };
-    world.engine.install_plan(Plan { revision: 2, ..plan_with_services(vec![wider]) }, world.now).unwrap();
-    let (_, then) = world.send(&request_to_port(Protocol::Tcp, false, 15_000).build()).expect_sent();
+    world
+        .engine
+        .install_plan(ForwardingPlan { revision: 2, ..plan_with_services(vec![wider]) }, world.now)
+        .unwrap();
+    let (_, then) = world.send_frame(&request_to_port(Protocol::Tcp, false, 15_000).build()).expect_sent();
     assert_eq!((first.src, first.dst), (then.src, then.dst));
     assert_eq!(world.counters().flows, 1);
 }
@@ -132,18 +138,21 @@ fn flow_updates_include_the_destination_port() {
         let asked = PORT_RANGE.0..PORT_RANGE.0 + 50;
         let mut ways = Vec::new();
         for port in asked.clone() {
-            let (_, there) =
-                owner.send(&request_to_port(Protocol::Tcp, false, port).flags(SYN).build()).expect_sent();
+            let (_, there) = owner
+                .send_frame(&request_to_port(Protocol::Tcp, false, port).flags(SYN).build())
+                .expect_sent();
             let answer =
                 TestPacket::new(Protocol::Tcp, there.dst, there.src).via_inside_interface().flags(SYN_ACK);
             owner.send_on_port(&answer.build(), Port::Inside).expect_sent();
-            owner.send(&request_to_port(Protocol::Tcp, false, port).build()).expect_sent();
+            owner.send_frame(&request_to_port(Protocol::Tcp, false, port).build()).expect_sent();
             ways.push((port, there.src, there.dst));
         }
         let adopted = standby.engine.adopt_flow_updates(&outbox.take(), 1, standby.now);
         assert_eq!((adopted.applied, adopted.rejected), (50, 0));
         // Close one flow. The flow update for the standby identifies it by its SNAT binding.
-        owner.send(&request_to_port(Protocol::Tcp, false, PORT_RANGE.0).flags(RST).build()).expect_sent();
+        owner
+            .send_frame(&request_to_port(Protocol::Tcp, false, PORT_RANGE.0).flags(RST).build())
+            .expect_sent();
         standby.engine.adopt_flow_updates(&outbox.take(), 1, standby.now);
         let open = standby.engine.flows(&FlowFilter::default(), 100, standby.now);
         assert_eq!(open.iter().filter(|f| f.state != "closing").count(), 49);
@@ -164,13 +173,16 @@ fn trace_predicts_the_backend_for_each_port() {
         let mut world = TestNode::new(vec![port_range_service(mode, false, Protocol::Tcp)]);
         for port in PORT_RANGE.0..PORT_RANGE.0 + 50 {
             let flow = FlowKey { service: SERVICE_ID, port, client: client_address(false) };
-            let trace = world.engine.trace(&flow, world.now).unwrap();
+            let trace = world.engine.trace_backend_selection(&flow, world.now).unwrap();
             assert!(!trace.is_tracked);
             assert_eq!(
                 world.send_and_get_backend(&request_to_port(Protocol::Tcp, false, port).flags(SYN).build()),
                 trace.new_flow_backend
             );
-            assert_eq!(world.engine.trace(&flow, world.now).unwrap().is_tracked, mode == Mode::Nat);
+            assert_eq!(
+                world.engine.trace_backend_selection(&flow, world.now).unwrap().is_tracked,
+                mode == Mode::Nat
+            );
         }
     }
 }

@@ -8,9 +8,9 @@ use super::*;
 use crate::engine::Port;
 use crate::plan::*;
 
-const MODES: [Mode; 3] = [Mode::Nat, Mode::NatTransparent, Mode::Dsr];
+const FORWARDING_MODES: [Mode; 3] = [Mode::Nat, Mode::NatTransparent, Mode::Dsr];
 /// The sequence number of every test packet.
-const SEQ: u32 = 1000;
+const TEST_TCP_SEQUENCE_NUMBER: u32 = 1000;
 
 /// A TCP segment that the engine has generated to close a connection.
 #[derive(Debug, PartialEq, Eq)]
@@ -54,11 +54,11 @@ fn tracking_service(mode: Mode, v6: bool) -> ServicePlan {
 /// Opens a connection and returns its source and destination as the backend sees them.
 fn open_connection(node: &mut TestNode, mode: Mode, v6: bool, port: u16) -> (SocketAddr, SocketAddr) {
     let (_, seen) =
-        node.send(&client_request_from_port(Protocol::Tcp, v6, port).flags(SYN).build()).expect_sent();
+        node.send_frame(&client_request_from_port(Protocol::Tcp, v6, port).flags(SYN).build()).expect_sent();
     if mode.rewrites_addresses() {
         send_from_backend(node, (seen.src, seen.dst), SYN_ACK).expect_sent();
     }
-    node.send(&client_request_from_port(Protocol::Tcp, v6, port).build()).expect_sent();
+    node.send_frame(&client_request_from_port(Protocol::Tcp, v6, port).build()).expect_sent();
     (seen.src, seen.dst)
 }
 
@@ -77,7 +77,7 @@ fn set_backend_alive(node: &mut TestNode, service: &ServicePlan, alive: bool) {
 
 #[test]
 fn response_to_a_teardown_probe_resets_client_and_backend() {
-    for (mode, v6) in MODES.into_iter().flat_map(|mode| IS_V6_CASES.map(|v6| (mode, v6))) {
+    for (mode, v6) in FORWARDING_MODES.into_iter().flat_map(|mode| IS_V6_CASES.map(|v6| (mode, v6))) {
         let service = tracking_service(mode, v6);
         let mut node = TestNode::new(vec![service.clone()]);
         let (src, dst) = open_connection(&mut node, mode, v6, client_address(v6).port());
@@ -95,11 +95,11 @@ fn response_to_a_teardown_probe_resets_client_and_backend() {
             (0, 1)
         );
 
-        let reset = node.send(&client_request(Protocol::Tcp, v6).build()).expect_reply();
+        let reset = node.send_frame(&client_request(Protocol::Tcp, v6).build()).expect_reply();
         assert_eq!(ParsedFrame::parse(&reset).dst, client_address(v6));
         assert_eq!(
             take_generated_segments(&mut node),
-            [GeneratedSegment { src, dst, reset_seq: Some(SEQ) }],
+            [GeneratedSegment { src, dst, reset_seq: Some(TEST_TCP_SEQUENCE_NUMBER) }],
             "{mode:?}"
         );
     }
@@ -130,12 +130,16 @@ fn returning_backend_is_reset_and_its_old_connection_stays_closed() {
     let mut node = TestNode::new(vec![service.clone()]);
     let (src, dst) = open_connection(&mut node, Mode::Dsr, false, 40_000);
     set_backend_alive(&mut node, &service, false);
-    node.send(&client_request(Protocol::Tcp, false).build()).expect_reply();
+    node.send_frame(&client_request(Protocol::Tcp, false).build()).expect_reply();
     run_for_ms(&mut node, 70_000);
     assert_eq!(run_for_ms(&mut node, 200_000), []);
     set_backend_alive(&mut node, &service, true);
-    assert!(run_for_ms(&mut node, 10).contains(&GeneratedSegment { src, dst, reset_seq: Some(SEQ) }));
-    node.send(&client_request(Protocol::Tcp, false).build()).expect_reply();
+    assert!(run_for_ms(&mut node, 10).contains(&GeneratedSegment {
+        src,
+        dst,
+        reset_seq: Some(TEST_TCP_SEQUENCE_NUMBER)
+    }));
+    node.send_frame(&client_request(Protocol::Tcp, false).build()).expect_reply();
     run_for_ms(&mut node, 5000);
     assert_eq!((node.counters().flows, node.engine.next_teardown_deadline()), (0, None));
 }
@@ -190,7 +194,7 @@ fn teardown_probes_skip_half_open_connections_and_other_policies() {
     for dead_backend in [DeadBackendPolicy::Keep, DeadBackendPolicy::Rehash, DeadBackendPolicy::Reset] {
         let service = ServicePlan { dead_backend_policy: dead_backend, ..tracking_service(Mode::Nat, false) };
         let mut node = TestNode::new(vec![service.clone()]);
-        node.send(&client_request(Protocol::Tcp, false).flags(SYN).build()).expect_sent();
+        node.send_frame(&client_request(Protocol::Tcp, false).flags(SYN).build()).expect_sent();
         if dead_backend != DeadBackendPolicy::Reset {
             open_connection(&mut node, Mode::Nat, false, 1);
         }
@@ -207,10 +211,10 @@ fn segment_of_an_untracked_connection_resets_its_backend() {
         let (src, dst) = open_connection(&mut node, mode, false, 40_000);
         set_backend_alive(&mut node, &service, false);
         assert_eq!(run_for_ms(&mut node, 1000), []);
-        node.send(&client_request(Protocol::Tcp, false).build()).expect_reply();
+        node.send_frame(&client_request(Protocol::Tcp, false).build()).expect_reply();
         assert_eq!(
             take_generated_segments(&mut node),
-            [GeneratedSegment { src, dst, reset_seq: Some(SEQ) }],
+            [GeneratedSegment { src, dst, reset_seq: Some(TEST_TCP_SEQUENCE_NUMBER) }],
             "{mode:?}"
         );
     }
@@ -223,8 +227,9 @@ fn answered_udp_flow_frees_its_snat_port_unless_track_udp_is_set() {
             track_udp,
             ..service_plan(Mode::Nat, false, Protocol::Udp, 1)
         }]);
-        node.send(&client_request_from_port(Protocol::Udp, false, 1).build()).expect_sent();
-        let (_, seen) = node.send(&client_request_from_port(Protocol::Udp, false, 2).build()).expect_sent();
+        node.send_frame(&client_request_from_port(Protocol::Udp, false, 1).build()).expect_sent();
+        let (_, seen) =
+            node.send_frame(&client_request_from_port(Protocol::Udp, false, 2).build()).expect_sent();
         node.send_on_port(
             &TestPacket::new(Protocol::Udp, seen.dst, seen.src).via_inside_interface().build(),
             Port::Inside,

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use super::*;
-use crate::checksum::{Sum, checksum};
+use crate::checksum::{OnesComplementSum, checksum};
 use crate::engine::*;
 use crate::neighbour::NextHop;
 use crate::plan::*;
@@ -28,7 +28,7 @@ pub(super) fn process_and_decapsulate(
     let Verdict::Encapsulated { port: Port::Inside, next_hop: None, lease_condition } = verdict else {
         panic!("{verdict:?}")
     };
-    assert_eq!(lease_condition.group, GROUP_ID);
+    assert_eq!(lease_condition.vip_group_id, GROUP_ID);
     let frames: Vec<Vec<u8>> = world.engine.encapsulated_frames().map(<[u8]>::to_vec).collect();
     frames.iter().map(|frame| decapsulate(frame, kind)).collect()
 }
@@ -55,7 +55,7 @@ pub(super) fn decapsulate(frame: &[u8], kind: Encapsulation) -> Vec<u8> {
         (outer[9], address(12), address(16), usize::from(u16::from_be_bytes([outer[2], outer[3]])), 20)
     };
     assert_eq!((dst, len), (to, outer.len()));
-    assert_eq!(src, if v6 { ip("fd00::2") } else { ip("10.0.0.2") });
+    assert_eq!(src, if v6 { parse_ip("fd00::2") } else { parse_ip("10.0.0.2") });
     let inner = if v6 { 41 } else { 4 };
     let at = match kind {
         Encapsulation::Ipip => {
@@ -149,7 +149,7 @@ fn oversized_packet_is_rejected_with_the_tunnel_mtu() {
             1
         );
         let reply = world
-            .send(&client_request(Protocol::Tcp, v6).payload_len(most - headers + 1).build())
+            .send_frame(&client_request(Protocol::Tcp, v6).payload_len(most - headers + 1).build())
             .expect_reply();
         let at = if v6 { 14 + 40 + 4 } else { 14 + 20 + 4 };
         assert_eq!(u32::from_be_bytes(reply[at..at + 4].try_into().unwrap()), most as u32);
@@ -166,7 +166,7 @@ fn tunnel_forwards_fragments_together_and_waits_for_unresolved_neighbours() {
         frame[16..18].copy_from_slice(&((20 + to - from) as u16).to_be_bytes());
         frame[18..22].copy_from_slice(&[0, 9, (flags >> 8) as u8, flags as u8]);
         frame[24..26].copy_from_slice(&[0, 0]);
-        let sum = Sum::ZERO.add_bytes(&frame[14..34]).checksum();
+        let sum = OnesComplementSum::ZERO.add_bytes(&frame[14..34]).checksum();
         frame[24..26].copy_from_slice(&sum.to_be_bytes());
         frame
     };

@@ -18,12 +18,12 @@ fn node_with_one_backend(encapsulation: Encapsulation, v6: bool) -> TestNode {
 }
 
 /// Returns a client's frame with an IP packet of `len` bytes.
-fn datagram(v6: bool, len: usize) -> Vec<u8> {
+fn client_frame_with_ip_len(v6: bool, len: usize) -> Vec<u8> {
     client_request(Protocol::Udp, v6).payload_len(len - if v6 { 48 } else { 28 }).build()
 }
 
 /// Replaces the flags and the fragment offset of an IPv4 frame.
-fn with_fragment_field(mut frame: Vec<u8>, field: u16) -> Vec<u8> {
+fn with_ipv4_flags_and_offset(mut frame: Vec<u8>, field: u16) -> Vec<u8> {
     frame[20..22].copy_from_slice(&field.to_be_bytes());
     frame[24..26].fill(0);
     let sum = checksum(&frame[14..34]);
@@ -39,7 +39,7 @@ fn send_through_tunnel(world: &mut TestNode, frame: &[u8]) -> Vec<Vec<u8>> {
 }
 
 /// Returns a router's error about the frame `sent`, which quotes `quote_len` bytes.
-fn router_error(sent: &[u8], mtu: u16, quote_len: usize) -> Vec<u8> {
+fn router_too_big_error(sent: &[u8], mtu: u16, quote_len: usize) -> Vec<u8> {
     let v6 = sent[12] == 0x86;
     let (link, quote) = (PacketBuilder::ethernet2(ROUTER_MAC, INSIDE_MAC), &sent[14..14 + quote_len]);
     let mut frame = Vec::new();
@@ -56,7 +56,7 @@ fn router_error(sent: &[u8], mtu: u16, quote_len: usize) -> Vec<u8> {
 }
 
 /// Delivers an error to the engine, and returns the error that the engine relays.
-fn receive_error(world: &mut TestNode, error: &[u8]) -> Option<Vec<u8>> {
+fn relay_icmp_error(world: &mut TestNode, error: &[u8]) -> Option<Vec<u8>> {
     assert_eq!(world.send_on_port(error, Port::Inside), FrameOutcome::NotOurs);
     world.engine.poll_generated_frame().map(|frame| frame.bytes)
 }
@@ -83,7 +83,7 @@ fn ipv4_packet_without_df_is_fragmented_before_encapsulation() {
         let mut world = node_with_one_backend(kind, false);
         // An unfragmented packet, and then a first, a middle and a last fragment.
         for field in [0, 0x2000, 0x2000 | 185, 370] {
-            let frame = with_fragment_field(datagram(false, 1500), field);
+            let frame = with_ipv4_flags_and_offset(client_frame_with_ip_len(false, 1500), field);
             let sent =
                 process_and_decapsulate(&mut world, &mut frame.clone(), OffloadMetadata::default(), kind);
             let [first, last] = &sent[..] else { panic!("expected two fragments, got {}", sent.len()) };
@@ -104,9 +104,9 @@ fn ipv4_packet_without_df_is_fragmented_before_encapsulation() {
 fn router_error_is_relayed_to_the_client_and_lowers_the_tunnel_mtu() {
     for (kind, v6) in ENCAPSULATIONS.into_iter().flat_map(|kind| IS_V6_CASES.map(|v6| (kind, v6))) {
         let mut world = node_with_one_backend(kind, v6);
-        let (request, inner_mtu) = (datagram(v6, 1440), 1400 - kind.overhead(v6));
+        let (request, inner_mtu) = (client_frame_with_ip_len(v6, 1440), 1400 - kind.overhead(v6));
         let sent = send_through_tunnel(&mut world, &request).remove(0);
-        let relayed = receive_error(&mut world, &router_error(&sent, 1400, 200)).unwrap();
+        let relayed = relay_icmp_error(&mut world, &router_too_big_error(&sent, 1400, 200)).unwrap();
         assert_eq!(relayed[..12], [ROUTER_MAC, OWN_MAC].concat());
         let (addresses_at, quote_at) = if v6 { (22, 62) } else { (26, 42) };
         let addresses = [vip(v6), client_address(v6).ip()].map(address_bytes).concat();
@@ -114,8 +114,8 @@ fn router_error_is_relayed_to_the_client_and_lowers_the_tunnel_mtu() {
         assert_eq!(reported_mtu(&relayed, v6), inner_mtu);
         assert_eq!(relayed[quote_at..], request[14..14 + 200 - kind.overhead(v6)]);
 
-        assert_eq!(reported_mtu(&world.send(&request).expect_reply(), v6), inner_mtu);
-        assert_eq!(send_through_tunnel(&mut world, &datagram(v6, inner_mtu)).len(), 1);
+        assert_eq!(reported_mtu(&world.send_frame(&request).expect_reply(), v6), inner_mtu);
+        assert_eq!(send_through_tunnel(&mut world, &client_frame_with_ip_len(v6, inner_mtu)).len(), 1);
         world.advance_seconds(599);
         assert_eq!(mtu_reduction(&world, v6), 100);
         world.advance_seconds(1);
@@ -127,11 +127,14 @@ fn router_error_is_relayed_to_the_client_and_lowers_the_tunnel_mtu() {
 fn ipv4_error_with_a_minimal_quote_lowers_the_tunnel_mtu() {
     for kind in ENCAPSULATIONS {
         let mut world = node_with_one_backend(kind, false);
-        let request = datagram(false, 1440);
+        let request = client_frame_with_ip_len(false, 1440);
         let sent = send_through_tunnel(&mut world, &request).remove(0);
-        assert_eq!(receive_error(&mut world, &router_error(&sent, 1400, 28)), None);
-        assert_eq!(reported_mtu(&world.send(&request).expect_reply(), false), 1400 - kind.overhead(false));
-        let fragments = send_through_tunnel(&mut world, &with_fragment_field(request, 0));
+        assert_eq!(relay_icmp_error(&mut world, &router_too_big_error(&sent, 1400, 28)), None);
+        assert_eq!(
+            reported_mtu(&world.send_frame(&request).expect_reply(), false),
+            1400 - kind.overhead(false)
+        );
+        let fragments = send_through_tunnel(&mut world, &with_ipv4_flags_and_offset(request, 0));
         assert!(fragments.len() == 2 && fragments.iter().all(|f| f.len() <= 14 + 1400));
     }
 }
@@ -140,13 +143,13 @@ fn ipv4_error_with_a_minimal_quote_lowers_the_tunnel_mtu() {
 fn ipv6_tunnel_carries_1280_bytes_over_any_link() {
     for kind in ENCAPSULATIONS {
         let mut world = node_with_one_backend(kind, true);
-        let request = datagram(true, 1280);
+        let request = client_frame_with_ip_len(true, 1280);
         let whole = send_through_tunnel(&mut world, &request).remove(0);
         assert_eq!(decapsulate(&whole, kind)[14..], request[14..]);
-        let large = send_through_tunnel(&mut world, &datagram(true, 1440)).remove(0);
-        let relayed = receive_error(&mut world, &router_error(&large, 1300, 200)).unwrap();
+        let large = send_through_tunnel(&mut world, &client_frame_with_ip_len(true, 1440)).remove(0);
+        let relayed = relay_icmp_error(&mut world, &router_too_big_error(&large, 1300, 200)).unwrap();
         assert_eq!(reported_mtu(&relayed, true), 1280);
-        assert_eq!(receive_error(&mut world, &router_error(&whole, 1300, 200)), None);
+        assert_eq!(relay_icmp_error(&mut world, &router_too_big_error(&whole, 1300, 200)), None);
 
         let sent = send_through_tunnel(&mut world, &request);
         let [first, last] = &sent[..] else { panic!("expected two fragments, got {}", sent.len()) };
@@ -165,22 +168,30 @@ fn ipv6_tunnel_carries_1280_bytes_over_any_link() {
 fn error_about_a_packet_that_was_never_sent_is_ignored() {
     for v6 in IS_V6_CASES {
         let mut world = node_with_one_backend(Encapsulation::Ipip, v6);
-        let sent = send_through_tunnel(&mut world, &datagram(v6, 1440)).remove(0);
+        let sent = send_through_tunnel(&mut world, &client_frame_with_ip_len(v6, 1440)).remove(0);
         // The last bytes of the tunnel's source, the tunnel's destination, and the VIP.
         let offsets: [usize; 3] = if v6 { [37, 53, 93] } else { [29, 33, 53] };
         let mut errors = Vec::from(offsets.map(|at| {
             let mut forged = sent.clone();
             forged[at] ^= 0x80;
-            router_error(&forged, 1400, 200)
+            router_too_big_error(&forged, 1400, 200)
         }));
-        errors.extend([68, 1490].map(|mtu| router_error(&sent, mtu, 200)));
-        let mut corrupt = router_error(&sent, 1400, 200);
+        errors.extend([68, 1490].map(|mtu| router_too_big_error(&sent, mtu, 200)));
+        let mut corrupt = router_too_big_error(&sent, 1400, 200);
         *corrupt.last_mut().unwrap() ^= 1;
         errors.push(corrupt);
         let mut other = node_with_one_backend(Encapsulation::Gue, v6);
-        errors.push(router_error(&send_through_tunnel(&mut other, &datagram(v6, 1440))[0], 1400, 200));
+        errors.push(router_too_big_error(
+            &send_through_tunnel(&mut other, &client_frame_with_ip_len(v6, 1440))[0],
+            1400,
+            200,
+        ));
         for (n, error) in errors.iter().enumerate() {
-            assert_eq!((receive_error(&mut world, error), mtu_reduction(&world, v6)), (None, 0), "error {n}");
+            assert_eq!(
+                (relay_icmp_error(&mut world, error), mtu_reduction(&world, v6)),
+                (None, 0),
+                "error {n}"
+            );
         }
     }
 }
@@ -188,13 +199,13 @@ fn error_about_a_packet_that_was_never_sent_is_ignored() {
 #[test]
 fn relayed_errors_are_rate_limited_and_need_the_lease() {
     let mut world = node_with_one_backend(Encapsulation::Ipip, false);
-    let sent = send_through_tunnel(&mut world, &datagram(false, 1440)).remove(0);
-    let error = router_error(&sent, 600, 200);
-    assert_eq!((0..400).filter_map(|_| receive_error(&mut world, &error)).count(), 250);
+    let sent = send_through_tunnel(&mut world, &client_frame_with_ip_len(false, 1440)).remove(0);
+    let error = router_too_big_error(&sent, 600, 200);
+    assert_eq!((0..400).filter_map(|_| relay_icmp_error(&mut world, &error)).count(), 250);
     assert_eq!(mtu_reduction(&world, false), 1500 - 1280, "other clients keep a usable MTU");
     world.advance_seconds(1);
     world.set_lease(false, false);
-    assert_eq!(receive_error(&mut world, &error), None);
+    assert_eq!(relay_icmp_error(&mut world, &error), None);
 }
 
 #[test]

@@ -14,7 +14,7 @@ impl FlowTable {
     ///
     /// # Panics
     /// The flow has been removed.
-    pub fn set_state_version(&mut self, id: FlowId, version: u8) {
+    pub fn set_flow_state_version(&mut self, id: FlowId, version: u8) {
         self.entries.get_mut(id.0).state_version = version % STATE_VERSION_MODULUS;
     }
 
@@ -42,13 +42,13 @@ impl FlowTable {
         Some(self.set_state(id, after, ahead, idle.into(), at))
     }
 
-    /// Inserts another node's flow in the state `bits` ([`Flow::state_bits`]), which arrived in the
+    /// Inserts another node's flow in the state `bits` ([`Flow::encoded_state`]), which arrived in the
     /// synchronisation round `sync_round`. Neither of its keys may be in the table already. Returns
     /// `None` if `bits` is not a valid state.
     ///
     /// # Errors
     /// The table is full and every flow in it is confirmed.
-    pub fn insert_adopted(
+    pub fn insert_flow_from_peer(
         &mut self,
         new: NewFlow,
         protocol: Protocol,
@@ -61,15 +61,15 @@ impl FlowTable {
         };
         let idle = new.idle_timeout;
         let inserted = self.insert(new, now)?;
-        let entry = inserted.id.0;
+        let entry = inserted.flow_id.0;
         let flow = self.entries.get_mut(entry);
         let first = std::mem::replace(&mut flow.tracking_state, tracking_state);
         self.eviction_queues.requeue(&mut self.entries, entry, first);
         let flow = self.entries.get_mut(entry);
-        flow.sync_round = sync_round;
+        flow.received_in_sync_round = sync_round;
         flow.is_synced = tracking_state.state != State::Closed;
         flow.set_idle_timeout(idle.into());
-        let due_ns = flow.next_timer_ns();
+        let due_ns = flow.next_expiry_check_ns();
         self.timer_wheel.unlink(&mut self.entries, entry);
         self.timer_wheel.schedule(&mut self.entries, entry, due_ns);
         Ok(Some(inserted))
@@ -79,8 +79,8 @@ impl FlowTable {
     ///
     /// # Panics
     /// The flow has been removed.
-    pub fn set_sync_round(&mut self, id: FlowId, sync_round: u32) {
-        self.entries.get_mut(id.0).sync_round = sync_round;
+    pub fn set_received_in_sync_round(&mut self, id: FlowId, sync_round: u32) {
+        self.entries.get_mut(id.0).received_in_sync_round = sync_round;
     }
 
     /// Records that the flow is still active on another node, as reported in the synchronisation
@@ -88,9 +88,9 @@ impl FlowTable {
     ///
     /// # Panics
     /// The flow has been removed.
-    pub fn refresh_adopted(&mut self, id: FlowId, sync_round: u32, now: BootTime) {
+    pub fn refresh_flow_from_peer(&mut self, id: FlowId, sync_round: u32, now: BootTime) {
         let flow = self.entries.get_mut(id.0);
-        flow.sync_round = sync_round;
+        flow.received_in_sync_round = sync_round;
         flow.last_seen = flow.last_seen.max(now);
     }
 
@@ -98,8 +98,8 @@ impl FlowTable {
     ///
     /// # Panics
     /// The flow has been removed.
-    pub fn mark_as_local(&mut self, id: FlowId) {
-        self.entries.get_mut(id.0).mark_as_local();
+    pub fn mark_as_locally_owned(&mut self, id: FlowId) {
+        self.entries.get_mut(id.0).mark_as_locally_owned();
     }
 
     /// Records whether other nodes have received the flow.
@@ -119,7 +119,7 @@ impl FlowTable {
     }
 
     /// Returns the number of flow table slots that have been allocated so far.
-    pub fn slot_count(&self) -> usize {
+    pub fn allocated_slot_count(&self) -> usize {
         self.entries.slots.len()
     }
 }
@@ -133,6 +133,6 @@ impl Flow {
 
     /// Returns whether another node's flow has the same backend and SNAT binding as this one.
     pub(crate) fn has_same_route(&self, new: &NewFlow) -> bool {
-        self.backend == new.backend && self.backend_key() == new.backend_key
+        self.backend_state_index == new.backend && self.backend_key() == new.backend_key
     }
 }

@@ -33,14 +33,15 @@ fn test_new_flow(n: u8, first: SegmentKind, bound: bool) -> NewFlow {
         key: test_flow_key(n),
         backend_key: bound.then(|| test_backend_key(n)),
         backend: u32::from(n),
-        first_segment: first,
+        first_segment_kind: first,
         idle_timeout: IDLE_TIMEOUT,
     }
 }
 
 fn expire_all(table: &mut FlowTable, now: BootTime) -> Vec<Flow> {
     let mut budget = usize::MAX;
-    let expired = std::iter::from_fn(|| table.expire_next(now, &mut budget, |_| None, |_| false, |_| {}));
+    let expired =
+        std::iter::from_fn(|| table.expire_next_flow(now, &mut budget, |_| None, |_| false, |_| {}));
     expired
         .filter_map(|expired| match expired {
             ExpiryOutcome::Removed(flow) => Some(flow),
@@ -57,20 +58,20 @@ fn flow_entry_stays_within_its_memory_budget() {
 #[test]
 fn flow_is_found_by_both_keys() {
     let mut table = FlowTable::new(8, 1);
-    let id = table.insert(test_new_flow(5, SegmentKind::Syn, true), BootTime(7)).unwrap().id;
+    let id = table.insert(test_new_flow(5, SegmentKind::Syn, true), BootTime(7)).unwrap().flow_id;
     assert_eq!(table.find(&test_flow_key(5)), Some(id));
     assert_eq!(table.find_by_backend_key(&test_backend_key(5)), Some(id));
     assert_eq!(table.find(&test_flow_key(8)), None);
     let flow = table.get(id);
     assert_eq!((flow.key(), flow.backend_key()), (test_flow_key(5), Some(test_backend_key(5))));
-    assert_eq!((flow.backend, flow.service(), flow.last_seen()), (5, 2, BootTime(7)));
+    assert_eq!((flow.backend_state_index, flow.service(), flow.last_seen()), (5, 2, BootTime(7)));
 }
 
 #[test]
 fn syn_flood_does_not_evict_established_flows() {
     let mut table = FlowTable::new(100, 1);
     for n in 0..60 {
-        let id = table.insert(test_new_flow(n, SegmentKind::Syn, false), BootTime(0)).unwrap().id;
+        let id = table.insert(test_new_flow(n, SegmentKind::Syn, false), BootTime(0)).unwrap().flow_id;
         table.update_for_packet(id, SegmentKind::OtherTcp, Direction::ToBackend, IDLE_TIMEOUT, BootTime(0));
     }
     for port in 0..10_000u32 {
@@ -93,7 +94,7 @@ fn syn_flood_does_not_evict_established_flows() {
 fn sampling_finds_long_idle_flows() {
     let mut table = FlowTable::new(200, 1);
     for n in 0..200 {
-        let id = table.insert(test_new_flow(n, SegmentKind::Syn, false), BootTime(0)).unwrap().id;
+        let id = table.insert(test_new_flow(n, SegmentKind::Syn, false), BootTime(0)).unwrap().flow_id;
         table.update_for_packet(
             id,
             SegmentKind::OtherTcp,
@@ -105,8 +106,9 @@ fn sampling_finds_long_idle_flows() {
     let at = |seconds: u64| BootTime(seconds * NANOS_PER_SECOND);
     assert_eq!(table.find_longest_idle(at(100), |_| None), None, "recently active flows must not be evicted");
     // Each call samples only some of the flows.
-    let found = (0..200)
-        .filter_map(|_| table.find_longest_idle(at(230), |_| None).map(|id| table.remove(id).backend));
+    let found = (0..200).filter_map(|_| {
+        table.find_longest_idle(at(230), |_| None).map(|id| table.remove(id).backend_state_index)
+    });
     let found: Vec<u32> = found.collect();
     assert!(found.iter().all(|n| *n <= 110) && found.len() > 60, "{found:?}");
     assert!(found[..10].iter().sum::<u32>() < found[found.len() - 10..].iter().sum(), "{found:?}");
@@ -118,7 +120,7 @@ fn sampling_finds_long_idle_flows() {
 fn insert_fails_when_the_table_is_full_of_established_flows() {
     let mut table = FlowTable::new(2, 1);
     for n in 0..2 {
-        let id = table.insert(test_new_flow(n, SegmentKind::Syn, false), BootTime(0)).unwrap().id;
+        let id = table.insert(test_new_flow(n, SegmentKind::Syn, false), BootTime(0)).unwrap().flow_id;
         table.update_for_packet(id, SegmentKind::OtherTcp, Direction::ToBackend, IDLE_TIMEOUT, BootTime(0));
     }
     assert_eq!(table.insert(test_new_flow(2, SegmentKind::Syn, false), BootTime(0)).unwrap_err(), TableFull);
@@ -136,7 +138,7 @@ fn half_open_flows_are_a_16th_of_the_table_at_most() {
     };
     // Neither established connections nor unanswered UDP flows count as half-open.
     for n in 0..1000 {
-        let id = table.insert(nth(n, SegmentKind::Syn), BootTime(0)).unwrap().id;
+        let id = table.insert(nth(n, SegmentKind::Syn), BootTime(0)).unwrap().flow_id;
         table.update_for_packet(id, SegmentKind::OtherTcp, Direction::ToBackend, IDLE_TIMEOUT, BootTime(0));
         table.insert(nth(n + 1000, SegmentKind::Udp), BootTime(0)).unwrap();
     }
@@ -145,7 +147,7 @@ fn half_open_flows_are_a_16th_of_the_table_at_most() {
         let first = n.checked_sub(MAX as u32 / 16).map(|first| nth(first + 2000, SegmentKind::Syn).key);
         assert_eq!(evicted.map(|flow| flow.key()), first);
     }
-    assert_eq!((table.len(), table.slot_count()), (2000 + MAX / 16, 2000 + MAX / 16));
+    assert_eq!((table.len(), table.allocated_slot_count()), (2000 + MAX / 16, 2000 + MAX / 16));
 }
 
 #[test]
@@ -158,7 +160,7 @@ fn idle_timeout_of_one_day_is_honoured() {
             BootTime(NANOS_PER_SECOND),
         )
         .unwrap()
-        .id;
+        .flow_id;
     table.update_for_packet(id, SegmentKind::OtherTcp, Direction::ToBackend, day, BootTime(NANOS_PER_SECOND));
     for hour in 0..24 {
         assert!(expire_all(&mut table, BootTime(hour * 3600 * NANOS_PER_SECOND)).is_empty());
@@ -176,7 +178,7 @@ fn flow_expiry_stops_at_its_work_limit() {
     let late = BootTime(3600 * NANOS_PER_SECOND);
     let mut budget = 250;
     let mut first = 0;
-    while table.expire_next(late, &mut budget, |_| None, |_| false, |_| {}).is_some() {
+    while table.expire_next_flow(late, &mut budget, |_| None, |_| false, |_| {}).is_some() {
         first += 1;
     }
     assert!(budget == 0 && first < 200, "{first} flows expired with a budget of 250");
@@ -253,13 +255,13 @@ proptest! {
                 TableOperation::Insert(n, segment, bound) if !model.contains_key(&n) => {
                     let oldest = model
                         .iter()
-                        .filter(|(_, k)| !k.tracking_state.is_confirmed)
+                        .filter(|(_, k)| !k.tracking_state.is_confirmed_by_traffic)
                         .min_by_key(|(_, k)| (k.eviction_rank(), k.queued_at))
                         .map(|(n, _)| *n);
                     let full = model.len() == MAX;
                     match table.insert(test_new_flow(n, segment, bound), BootTime(now)) {
                         Ok(InsertOutcome { evicted, .. }) => {
-                            let evicted = evicted.map(|f| f.backend as u8);
+                            let evicted = evicted.map(|f| f.backend_state_index as u8);
                             prop_assert_eq!(evicted, if full { oldest } else { None });
                             if let Some(evicted) = evicted {
                                 model.remove(&evicted);
@@ -274,10 +276,10 @@ proptest! {
                     if let Some(known) = model.get_mut(&n) {
                         let id = table.find(&test_flow_key(n)).unwrap();
                         table.update_for_packet(id, segment, direction, IDLE_TIMEOUT, BootTime(now));
-                        let was = (known.tracking_state.is_confirmed, known.eviction_rank());
-                        known.tracking_state.advance(segment, direction);
+                        let was = (known.tracking_state.is_confirmed_by_traffic, known.eviction_rank());
+                        known.tracking_state.advance_for_segment(segment, direction);
                         known.last_seen = now;
-                        if was != (known.tracking_state.is_confirmed, known.eviction_rank()) {
+                        if was != (known.tracking_state.is_confirmed_by_traffic, known.eviction_rank()) {
                             known.queued_at = waits;
                         }
                         prop_assert_eq!(table.get(id).state(), known.tracking_state.state);
@@ -290,14 +292,14 @@ proptest! {
                 TableOperation::AdvanceTime(time) => {
                     now += time;
                     let mut budget = usize::MAX;
-                    while let Some(expired) = table.expire_next(BootTime(now), &mut budget, |_| None, |_| false, |_| {}) {
+                    while let Some(expired) = table.expire_next_flow(BootTime(now), &mut budget, |_| None, |_| false, |_| {}) {
                         match expired {
                             ExpiryOutcome::Removed(gone) => {
-                                let known = model.remove(&(gone.backend as u8));
+                                let known = model.remove(&(gone.backend_state_index as u8));
                                 prop_assert!(known.is_some_and(|k| k.deadline() <= now), "a flow was removed before its idle timeout");
                             }
                             ExpiryOutcome::PresumedClosed(id, _) => {
-                                let known = model.get_mut(&(table.get(id).backend as u8)).unwrap();
+                                let known = model.get_mut(&(table.get(id).backend_state_index as u8)).unwrap();
                                 prop_assert!(known.last_seen + PRESUMED_CLOSED_TIMEOUT.as_nanos() as u64 <= now);
                                 known.tracking_state = known.tracking_state.presumed_closed_state().unwrap();
                                 waits += 1;

@@ -21,10 +21,10 @@ const CONFLICT_LOG_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub struct Announcements {
     /// The network interfaces of this data path.
-    ports: &'static [Port],
-    schedules: [Announcer; Port::COUNT],
+    interface_ports: &'static [Port],
+    schedules: [Announcer; Port::MAX_INTERFACES],
     /// The addresses of the active forwarding plan, by VIP group and interface.
-    addresses: BTreeMap<u32, [Vec<IpAddr>; Port::COUNT]>,
+    addresses: BTreeMap<u32, [Vec<IpAddr>; Port::MAX_INTERFACES]>,
     /// Addresses that other hosts use as their gateway.
     gateway_addresses: HashSet<IpAddr>,
     /// The VIP groups for which the daemon has requested announcements.
@@ -38,7 +38,7 @@ impl Announcements {
     /// Creates empty schedules for `ports` with the refresh interval `refresh`.
     pub fn new(ports: &'static [Port], refresh: Duration) -> Announcements {
         Announcements {
-            ports,
+            interface_ports: ports,
             schedules: std::array::from_fn(|_| Announcer::new(refresh)),
             addresses: BTreeMap::new(),
             gateway_addresses: HashSet::new(),
@@ -71,8 +71,10 @@ impl Announcements {
     pub fn reassign_ports(&mut self, owned: Vec<OwnedAddress>, now: BootTime) {
         self.addresses.clear();
         for o in owned {
-            let lists = self.addresses.entry(o.group).or_default();
-            for port in self.ports.iter().filter(|p| o.port.is_none_or(|only| only == **p)) {
+            let lists = self.addresses.entry(o.vip_group_id).or_default();
+            for port in
+                self.interface_ports.iter().filter(|p| o.interface_port.is_none_or(|only| only == **p))
+            {
                 lists[*port as usize].push(o.address);
             }
         }
@@ -112,7 +114,7 @@ impl Announcements {
 
     /// Restarts the announcements on `port` as after a failover, because its MAC address has
     /// changed.
-    pub fn restart_port(&mut self, port: Port, now: BootTime) {
+    pub fn restart_on_interface(&mut self, port: Port, now: BootTime) {
         let started = &self.started_groups;
         for (group, lists) in self.addresses.iter().filter(|(group, _)| started.contains(group)) {
             self.schedules[port as usize].start_group(*group, lists[port as usize].iter().copied(), now);
@@ -133,7 +135,7 @@ impl Announcements {
 
     /// Announces an address again after another host has claimed it, and logs the conflict.
     pub fn defend_address(&mut self, claim: &AddressConflict, now: BootTime) {
-        let again = self.schedules[claim.port as usize].announce_again(claim.address, now);
+        let again = self.schedules[claim.ingress_port as usize].announce_again(claim.address, now);
         if self.conflict_logged_at.is_none_or(|t| now.since(t) >= CONFLICT_LOG_INTERVAL) {
             self.conflict_logged_at = Some(now);
 
@@ -156,7 +158,7 @@ impl Announcements {
         mac: impl Fn(Port) -> Option<[u8; 6]>,
         mut send: impl FnMut(Port, LeaseCondition, Vec<u8>),
     ) {
-        for &port in self.ports {
+        for &port in self.interface_ports {
             let schedule = &mut self.schedules[port as usize];
             if schedule.next_deadline().is_none_or(|t| t > now) {
                 continue;
@@ -164,8 +166,10 @@ impl Announcements {
             let Some(mac) = mac(port) else { continue };
             schedule.collect_due(now, &mut self.due_announcements);
             for announcement in self.due_announcements.drain(..) {
-                let lease_condition =
-                    LeaseCondition { group: announcement.group, permission: LeasePermission::Respond };
+                let lease_condition = LeaseCondition {
+                    vip_group_id: announcement.vip_group_id,
+                    permission: LeasePermission::Respond,
+                };
                 if lease_condition.is_satisfied(leases, now) {
                     self.sent_count += 1;
                     send(
@@ -190,7 +194,7 @@ mod tests {
     use crate::lease::Lease;
     use nix::sys::eventfd::EventFd;
 
-    fn ip(s: &str) -> IpAddr {
+    fn parse_ip(s: &str) -> IpAddr {
         s.parse().unwrap()
     }
 
@@ -198,44 +202,57 @@ mod tests {
         BootTime(ms * 1_000_000)
     }
 
-    struct Fixture {
+    struct AnnouncementFixture {
         announcements: Announcements,
-        shared: EngineThreadShared,
+        engine_thread_state: EngineThreadShared,
     }
 
-    impl Fixture {
-        fn new() -> Fixture {
+    impl AnnouncementFixture {
+        fn new() -> AnnouncementFixture {
             let mut announcements = Announcements::new(
                 Port::all_for_inside_networks(1),
                 crate::announce::DEFAULT_REFRESH_INTERVAL,
             );
             announcements.set_addresses(
                 vec![
-                    OwnedAddress { group: 7, address: ip("192.0.2.100"), port: Some(Port::Service) },
-                    OwnedAddress { group: 7, address: ip("10.0.0.100"), port: Some(Port::Inside) },
-                    OwnedAddress { group: 8, address: ip("192.0.2.101"), port: None },
+                    OwnedAddress {
+                        vip_group_id: 7,
+                        address: parse_ip("192.0.2.100"),
+                        interface_port: Some(Port::Service),
+                    },
+                    OwnedAddress {
+                        vip_group_id: 7,
+                        address: parse_ip("10.0.0.100"),
+                        interface_port: Some(Port::Inside),
+                    },
+                    OwnedAddress { vip_group_id: 8, address: parse_ip("192.0.2.101"), interface_port: None },
                 ],
-                HashSet::from([ip("10.0.0.100")]),
+                HashSet::from([parse_ip("10.0.0.100")]),
                 time_at_ms(0),
             );
-            Fixture {
+            AnnouncementFixture {
                 announcements,
-                shared: EngineThreadShared::new(EventFd::new().unwrap(), std::sync::Arc::default()),
+                engine_thread_state: EngineThreadShared::new(
+                    EventFd::new().unwrap(),
+                    std::sync::Arc::default(),
+                ),
             }
         }
 
         fn set_lease(&self, group: u32, until: BootTime) {
-            self.shared.leases.set(group, Lease { epoch: 1, arp_reply_until: until, forward_until: until });
+            self.engine_thread_state
+                .leases
+                .set(group, Lease { ownership_epoch: 1, arp_reply_until: until, forward_until: until });
         }
 
         fn collect_due_frames(&mut self, now: BootTime) -> Vec<(Port, u32)> {
             let mut out = Vec::new();
-            let leases = &self.shared.leases;
+            let leases = &self.engine_thread_state.leases;
             self.announcements.send_due(
                 now,
                 leases,
                 |_| Some([2; 6]),
-                |port, lease_condition, _| out.push((port, lease_condition.group)),
+                |port, lease_condition, _| out.push((port, lease_condition.vip_group_id)),
             );
             out
         }
@@ -243,28 +260,28 @@ mod tests {
 
     #[test]
     fn requested_group_is_announced_on_the_ports_of_its_addresses() {
-        let mut b = Fixture::new();
+        let mut b = AnnouncementFixture::new();
         b.set_lease(7, time_at_ms(100_000));
         b.set_lease(8, time_at_ms(100_000));
         assert_eq!(b.collect_due_frames(time_at_ms(1)), []);
-        b.shared.request_announcement(7);
-        b.announcements.start_requested_groups(&b.shared, time_at_ms(1));
+        b.engine_thread_state.request_announcement(7);
+        b.announcements.start_requested_groups(&b.engine_thread_state, time_at_ms(1));
         // One ARP request and one ARP reply are sent on each interface.
         assert_eq!(
             b.collect_due_frames(time_at_ms(1)),
             [(Port::Service, 7), (Port::Service, 7), (Port::Inside, 7), (Port::Inside, 7)]
         );
-        b.shared.request_announcement(8);
-        b.announcements.start_requested_groups(&b.shared, time_at_ms(2));
+        b.engine_thread_state.request_announcement(8);
+        b.announcements.start_requested_groups(&b.engine_thread_state, time_at_ms(2));
         assert_eq!(b.collect_due_frames(time_at_ms(2)).len(), 4);
     }
 
     #[test]
     fn announcements_pause_without_a_lease_and_resume_with_it() {
-        let mut b = Fixture::new();
+        let mut b = AnnouncementFixture::new();
         b.set_lease(7, time_at_ms(1000));
-        b.shared.request_announcement(7);
-        b.announcements.start_requested_groups(&b.shared, time_at_ms(1));
+        b.engine_thread_state.request_announcement(7);
+        b.announcements.start_requested_groups(&b.engine_thread_state, time_at_ms(1));
         assert_eq!(b.collect_due_frames(time_at_ms(1)).len(), 4);
         assert_eq!(b.collect_due_frames(time_at_ms(1500)), []);
         b.set_lease(7, time_at_ms(100_000));
@@ -273,7 +290,7 @@ mod tests {
 
     #[test]
     fn misdirected_traffic_triggers_a_rate_limited_announcement() {
-        let mut b = Fixture::new();
+        let mut b = AnnouncementFixture::new();
         b.set_lease(7, time_at_ms(1_000_000));
         b.announcements.announce_again(7, time_at_ms(1));
         assert_eq!(
@@ -281,8 +298,8 @@ mod tests {
             None,
             "a group that was never announced must not be scheduled"
         );
-        b.shared.request_announcement(7);
-        b.announcements.start_requested_groups(&b.shared, time_at_ms(1));
+        b.engine_thread_state.request_announcement(7);
+        b.announcements.start_requested_groups(&b.engine_thread_state, time_at_ms(1));
         while let Some(next) = b.announcements.next_deadline().filter(|next| *next < time_at_ms(40_000)) {
             b.collect_due_frames(next);
             // In the first seconds after a failover, the regular announcements are sufficient.
@@ -306,29 +323,33 @@ mod tests {
 
     #[test]
     fn mac_change_restarts_announcements_of_requested_groups() {
-        let mut b = Fixture::new();
+        let mut b = AnnouncementFixture::new();
         b.set_lease(7, time_at_ms(100_000));
         b.set_lease(8, time_at_ms(100_000));
-        b.shared.request_announcement(7);
-        b.announcements.start_requested_groups(&b.shared, time_at_ms(1));
+        b.engine_thread_state.request_announcement(7);
+        b.announcements.start_requested_groups(&b.engine_thread_state, time_at_ms(1));
         while b.announcements.next_deadline().is_some_and(|next| next < time_at_ms(10_000)) {
             let next = b.announcements.next_deadline().unwrap();
             b.collect_due_frames(next);
         }
         assert_eq!(b.collect_due_frames(time_at_ms(10_000)), []);
-        b.announcements.restart_port(Port::Service, time_at_ms(10_000));
+        b.announcements.restart_on_interface(Port::Service, time_at_ms(10_000));
         assert_eq!(b.collect_due_frames(time_at_ms(10_000)), [(Port::Service, 7), (Port::Service, 7)]);
         assert_eq!(b.collect_due_frames(time_at_ms(11_100)).len(), 2, "the announcement must be repeated");
     }
 
     #[test]
     fn addresses_removed_from_the_plan_are_not_announced() {
-        let mut b = Fixture::new();
+        let mut b = AnnouncementFixture::new();
         b.set_lease(7, time_at_ms(100_000));
-        b.shared.request_announcement(7);
-        b.announcements.start_requested_groups(&b.shared, time_at_ms(1));
+        b.engine_thread_state.request_announcement(7);
+        b.announcements.start_requested_groups(&b.engine_thread_state, time_at_ms(1));
         b.announcements.set_addresses(
-            vec![OwnedAddress { group: 7, address: ip("192.0.2.100"), port: Some(Port::Service) }],
+            vec![OwnedAddress {
+                vip_group_id: 7,
+                address: parse_ip("192.0.2.100"),
+                interface_port: Some(Port::Service),
+            }],
             HashSet::new(),
             time_at_ms(2),
         );

@@ -16,7 +16,7 @@ use crate::time::BootTime;
 pub const MAX_BATCH_FRAMES: usize = 64;
 
 /// The data path's sockets, indexed by [`Port`]. A socket is `None` while its interface is missing.
-pub type PortSockets = [Option<PacketSocket>; Port::COUNT];
+pub type PortSockets = [Option<PacketSocket>; Port::MAX_INTERFACES];
 
 /// A batch of frames that are waiting to be sent.
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ pub struct TxBatch {
     items: Vec<BatchEntry>,
     /// Storage for the frames that are not in a receive ring, each preceded by its virtio-net
     /// header.
-    buffer: Vec<u8>,
+    copied_frame_bytes: Vec<u8>,
     frame_buffers: Vec<FrameBuffer>,
 }
 
@@ -85,9 +85,9 @@ impl TxBatch {
 
     /// Adds a complete frame without offload metadata.
     pub fn push_frame(&mut self, frame: &[u8], egress: Port, lease_condition: LeaseCondition) {
-        let start = self.buffer.len();
-        self.buffer.extend_from_slice(&[0; VNET_HDR_LEN]);
-        self.buffer.extend_from_slice(frame);
+        let start = self.copied_frame_bytes.len();
+        self.copied_frame_bytes.extend_from_slice(&[0; VNET_HDR_LEN]);
+        self.copied_frame_bytes.extend_from_slice(frame);
         self.items.push(BatchEntry {
             egress,
             lease_condition,
@@ -97,8 +97,8 @@ impl TxBatch {
 
     /// Adds a frame that is already preceded by its virtio-net header.
     pub fn push_with_vnet_header(&mut self, bytes: &[u8], egress: Port, lease_condition: LeaseCondition) {
-        let start = self.buffer.len();
-        self.buffer.extend_from_slice(bytes);
+        let start = self.copied_frame_bytes.len();
+        self.copied_frame_bytes.extend_from_slice(bytes);
         self.items.push(BatchEntry {
             egress,
             lease_condition,
@@ -124,9 +124,10 @@ impl TxBatch {
                     continue;
                 }
                 self.frame_buffers.push(match &item.storage {
-                    FrameStorage::Buffered { start, len } => {
-                        FrameBuffer { base: self.buffer[*start..*start + *len].as_ptr(), len: *len }
-                    }
+                    FrameStorage::Buffered { start, len } => FrameBuffer {
+                        start_ptr: self.copied_frame_bytes[*start..*start + *len].as_ptr(),
+                        len: *len,
+                    },
                     FrameStorage::RingSlot { ingress, slot } => match &sockets[*ingress as usize] {
                         Some(socket) => socket.frame_buffer(slot, slot.len()),
                         None => continue,
@@ -148,7 +149,7 @@ impl TxBatch {
             flushed.error = sent.error.or(flushed.error);
         }
         self.items.clear();
-        self.buffer.clear();
+        self.copied_frame_bytes.clear();
         flushed
     }
 }

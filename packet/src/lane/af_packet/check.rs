@@ -5,7 +5,7 @@ use std::fs;
 use super::offload::OffloadSettings;
 use super::ring::MAX_FRAME_LEN;
 use crate::lane::api::DataPathError;
-use crate::lane::api::DoubleForwarding;
+use crate::lane::api::DuplicateKernelForwarding;
 use crate::lane::config::AfPacketConfig;
 use crate::lane::finding::{PreflightFinding, Severity};
 use crate::netlink::{self, Link, NetworkSnapshot};
@@ -27,7 +27,7 @@ pub fn run_preflight_checks(config: &AfPacketConfig) -> Vec<PreflightFinding> {
              remove [inside] if there is only one network"
         } else if config.inside_interfaces[..i].contains(name) {
             "the interface is listed twice under [inside]: list each interface once"
-        } else if i >= Port::MAX_INSIDE {
+        } else if i >= Port::MAX_INSIDE_NETWORKS {
             "too many inside interfaces are configured: remove this interface from [inside]"
         } else {
             continue;
@@ -170,7 +170,7 @@ fn check_interface(link: &Link, snapshot: &NetworkSnapshot, findings: &mut Vec<P
             format!(
                 "the network has more addresses than the kernel's neighbour table can hold ({limit}). If the \
                  clients and backends on this network exceed that limit, packets are delayed or lost. Add \
-                 \"net.ipv4.neigh.default.gc_thresh3={wanted}\" to {SYSCTL_FILE}, then run \"sysctl \
+                 \"net.ipv4.neigh.default.gc_thresh3={wanted}\" to {RECOMMENDED_SYSCTL_FILE}, then run \"sysctl \
                  --system\""
             ),
         );
@@ -180,14 +180,14 @@ fn check_interface(link: &Link, snapshot: &NetworkSnapshot, findings: &mut Vec<P
 
 /// Returns a warning if IP forwarding is enabled, so that the kernel forwards a second copy of the
 /// data path's packets. `why` explains why the filter that normally prevents this is missing.
-pub fn detect_double_forwarding(config: &AfPacketConfig, why: &str) -> Option<DoubleForwarding> {
+pub fn detect_double_forwarding(config: &AfPacketConfig, why: &str) -> Option<DuplicateKernelForwarding> {
     let settings = config.interfaces().flat_map(|name| FORWARDING_SYSCTLS.map(|setting| (name, setting)));
     let mut on = settings.filter_map(|(name, (family, scope, key))| {
         let scope = if scope.is_empty() { name } else { scope };
         (read_sysctl(family, scope, key)? == "1").then(|| sysctl_key(family, scope, key))
     });
     let key = on.next()?;
-    Some(DoubleForwarding { sysctl: key, reason: why.to_owned() })
+    Some(DuplicateKernelForwarding { sysctl: key, reason: why.to_owned() })
 }
 
 /// The sysctls that enable IP forwarding for an interface, as (family, scope, key). An empty scope
@@ -199,7 +199,7 @@ const FORWARDING_SYSCTLS: [(&str, &str, &str); 3] =
 /// The recommended file for persistent sysctl settings. systemd-sysctl(8) applies files in name
 /// order, and this name sorts after `99-sysctl.conf`. That file often links to `/etc/sysctl.conf`,
 /// where routers set `ip_forward=1`.
-const SYSCTL_FILE: &str = "/etc/sysctl.d/99-zz-komainu.conf";
+const RECOMMENDED_SYSCTL_FILE: &str = "/etc/sysctl.d/99-zz-komainu.conf";
 /// The largest neighbour table size to recommend. Networks rarely have more hosts, and each entry
 /// takes about 500 bytes of kernel memory.
 const MAX_ADVISED_NEIGHBOURS: u64 = 65_536;

@@ -68,7 +68,7 @@ pub struct EngineThreadShared {
     /// The reason why the engine thread cannot forward, if there is one.
     pub forwarding_error: ArcSwapOption<String>,
     /// The reason why the host's network stack also receives the forwarded frames, if it does.
-    pub stack_guard_error: ArcSwapOption<String>,
+    pub duplicate_filter_error: ArcSwapOption<String>,
     /// Address conflicts: other hosts that have claimed our addresses.
     pub address_conflicts: ConflictLog,
     /// Health checks that are sent through tunnels.
@@ -89,7 +89,7 @@ impl EngineThreadShared {
             iteration_started_at: AtomicU64::new(0),
             plan_revision: AtomicU64::new(0),
             forwarding_error: ArcSwapOption::empty(),
-            stack_guard_error: ArcSwapOption::empty(),
+            duplicate_filter_error: ArcSwapOption::empty(),
             address_conflicts: ConflictLog::default(),
             tunnelled_checks: TunnelledChecks::default(),
             pending_announcements: Default::default(),

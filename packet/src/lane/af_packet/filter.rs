@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crate::plan::{Mode, Plan, Protocol};
+use crate::plan::{ForwardingPlan, Mode, Protocol};
 
 /// Maximum number of addresses per family that the filter compares individually. With more
 /// addresses it accepts the whole family, because a longer chain costs more than it saves and a
@@ -30,13 +30,13 @@ pub struct FilterSpec {
     sources: BTreeSet<IpAddr>,
     /// The backends in `sources`, with the protocols and ports that distinguish their replies from
     /// their other traffic.
-    pub(super) backend_replies: BTreeSet<ReplyMatch>,
+    pub(super) backend_replies: BTreeSet<BackendReplyMatch>,
 }
 
 /// Matches a backend's replies to clients. The sort order lets [`super::stack_guard`] test each
 /// protocol and port range only once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct ReplyMatch {
+pub(super) struct BackendReplyMatch {
     /// The protocol of the replies.
     pub(super) protocol: Protocol,
     /// The first and last source port of the replies.
@@ -47,7 +47,7 @@ pub(super) struct ReplyMatch {
 
 impl FilterSpec {
     /// Returns a filter specification that accepts the frames that the forwarding plan needs.
-    pub fn for_plan(plan: &Plan) -> FilterSpec {
+    pub fn for_plan(plan: &ForwardingPlan) -> FilterSpec {
         let mut filter_spec = FilterSpec { accepts_frames: !plan.groups.is_empty(), ..FilterSpec::default() };
         for group in &plan.groups {
             filter_spec.local_addresses.extend(group.local_addresses());
@@ -62,7 +62,7 @@ impl FilterSpec {
         for service in plan.services.iter().filter(|s| s.mode == Mode::NatTransparent) {
             let ports = (service.port, service.last_port.unwrap_or(service.port));
             filter_spec.sources.extend(service.backends.iter().map(|b| b.address));
-            filter_spec.backend_replies.extend(service.backends.iter().map(|b| ReplyMatch {
+            filter_spec.backend_replies.extend(service.backends.iter().map(|b| BackendReplyMatch {
                 protocol: service.protocol,
                 source_port_range: if b.port == 0 { ports } else { (b.port, b.port) },
                 source: b.address,
@@ -406,7 +406,7 @@ pub(super) mod tests {
 
     #[test]
     fn filter_drops_everything_without_a_plan() {
-        let p = FilterSpec::for_plan(&Plan::default()).to_bpf_program(false);
+        let p = FilterSpec::for_plan(&ForwardingPlan::default()).to_bpf_program(false);
         assert_eq!(run_classic_bpf(&p, &arp_frame(), 0, None), DROP);
     }
 
@@ -487,7 +487,7 @@ pub(super) mod tests {
             all_active: false,
             local_delivery: None,
         };
-        let p = FilterSpec::for_plan(&Plan { revision: 1, groups: vec![group], services: vec![] })
+        let p = FilterSpec::for_plan(&ForwardingPlan { revision: 1, groups: vec![group], services: vec![] })
             .to_bpf_program(false);
         assert!(p.len() <= libc::BPF_MAXINSNS as usize);
         assert_eq!(run_classic_bpf(&p, &ipv4_frame([1, 2, 3, 4], [9, 9, 9, 9], 6), 0, None), ACCEPT);

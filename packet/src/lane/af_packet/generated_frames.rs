@@ -12,8 +12,12 @@ impl EngineThread {
     /// queued for neighbour resolution, or delivered to the local host.
     pub(super) fn queue_generated_frames(&mut self) {
         const NO_OFFLOAD: &[u8; VNET_HDR_LEN] = &[0; VNET_HDR_LEN];
-        while let Some(GeneratedFrame { bytes, port, unresolved_next_hop: unresolved, lease_condition }) =
-            self.engine.poll_generated_frame()
+        while let Some(GeneratedFrame {
+            bytes,
+            egress_port: port,
+            unresolved_next_hop: unresolved,
+            lease_condition,
+        }) = self.engine.poll_generated_frame()
         {
             if let Some(next_hop) = unresolved {
                 // Dropping the frame here is harmless, because the engine sends it again if it gets
@@ -25,13 +29,13 @@ impl EngineThread {
                 }
             } else if is_addressed_to_host(&bytes, own_mac(&self.engine, port)) {
                 let to = HostDelivery {
-                    host_port: &mut self.host_port,
+                    host_port: &mut self.host_tun_device,
                     engine: &mut self.engine,
                     next_hops: &self.next_hops,
                 };
                 to.deliver(&bytes, NO_OFFLOAD, lease_condition);
             } else {
-                self.batch.push_frame(&bytes, port, lease_condition);
+                self.tx_batch.push_frame(&bytes, port, lease_condition);
             }
         }
     }

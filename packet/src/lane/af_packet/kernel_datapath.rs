@@ -28,21 +28,25 @@ pub trait EbpfFastPath: Send {
     /// # Errors
     /// Returns a message that explains why the eBPF program cannot run on an interface. The call is
     /// retried later.
-    fn update_ports(&mut self, ports: [Option<&PortConfig>; Port::COUNT]) -> Result<(), String>;
+    fn update_ports(&mut self, ports: [Option<&PortConfig>; Port::MAX_INTERFACES]) -> Result<(), String>;
 
     /// Installs the engine's active forwarding tables in the eBPF program.
     ///
     /// # Errors
     /// The tables could not be written. The program keeps its previous forwarding plan.
-    fn install(&mut self, engine: &Engine, hops: &NextHopResolver) -> Result<(), DataPathError>;
+    fn install_forwarding_tables(
+        &mut self,
+        engine: &Engine,
+        hops: &NextHopResolver,
+    ) -> Result<(), DataPathError>;
 
     /// Applies the eBPF program's pending flow events to the engine. It is called before each frame
     /// and before flows are queried or removed, so it must be very cheap when there are no events.
-    fn apply_events(&mut self, engine: &mut Engine, now: BootTime);
+    fn apply_flow_events(&mut self, engine: &mut Engine, now: BootTime);
 
     /// Called before the engine thread sleeps. Returns the maximum sleep time, or `None` if the
     /// next event will wake the thread through [`EbpfFastPath::wake_fd`].
-    fn sleep_limit(&mut self, now: BootTime) -> Option<Duration>;
+    fn max_sleep_duration(&mut self, now: BootTime) -> Option<Duration>;
 
     /// Returns a descriptor that is readable when there are flow events, or `None` while the thread
     /// polls for them instead.

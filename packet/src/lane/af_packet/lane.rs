@@ -24,24 +24,24 @@ use super::next_hops;
 use super::offload::{self, OffloadSettings};
 use super::run::{self, EngineThread};
 use super::socket::SocketInterface;
-use super::stack_guard::HostStackGuard;
+use super::stack_guard::DuplicateForwardingFilter;
 use crate::announce::ConflictRecord;
 use crate::counters::Counters;
 use crate::engine::{self, Engine, EngineConfig, FlowCache, FlowImportCounts, FlowRecord, FlowUpdate};
 use crate::flow::{FlowFilter, FlowInfo, FlowKey, FlowTrace};
-use crate::lane::api::DoubleForwarding;
+use crate::lane::api::DuplicateKernelForwarding;
 use crate::lane::api::{DataPathError, DataPathKind, FlowSynchronisation, LinkInfo, PacketDataPath};
 use crate::lane::config::AfPacketConfig;
-use crate::lane::fence::{Fence, LeaseMap};
+use crate::lane::fence::{LeaseMap, LocalVipFence};
 use crate::lane::finding::{PreflightFinding, Severity};
 use crate::lane::flow_updates::FlowUpdateReceiver;
 use crate::lane::host::checks::{TunnelledCheckSender, TunnelledChecks};
-use crate::lane::host::device::{HostFrame, HostPort};
+use crate::lane::host::device::{HostFrameBuffer, HostTunDevice};
 use crate::lane::host::routes::LocalRoutes;
 use crate::lane::unrouted_packets::UnroutedPacketCounter;
 use crate::lease::{Lease, LeaseTable};
 use crate::netlink::{self, NetlinkWatcher};
-use crate::plan::Plan;
+use crate::plan::ForwardingPlan;
 use crate::port::Port;
 use crate::tables::ForwardingTables;
 use crate::time::BootTime;
@@ -62,13 +62,13 @@ const CONFLICT_REPORT_DURATION: Duration = Duration::from_secs(60);
 /// The `af_packet` data path. It stops when dropped.
 pub struct AfPacketDataPath {
     config: AfPacketConfig,
-    shared: Arc<EngineThreadShared>,
+    engine_thread_state: Arc<EngineThreadShared>,
     commands: Sender<EngineCommand>,
     netlink: netlink::NetlinkHandle,
     netlink_watcher: NetlinkWatcher,
     /// The active forwarding tables. The lock is held during an installation, so that forwarding
     /// plans are installed one at a time.
-    tables: Mutex<Arc<ForwardingTables>>,
+    forwarding_tables: Mutex<Arc<ForwardingTables>>,
     last_counters: Mutex<Counters>,
     unrouted_counter: UnroutedPacketCounter,
     flow_updates: FlowUpdateReceiver,
@@ -134,7 +134,8 @@ impl AfPacketDataPath {
         let net = watch.handle();
         let wake = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)
             .map_err(|e| system("failed to create an eventfd")(e.into()))?;
-        let FastPathParts { leases, lease_map, fast_path: kernel, flow_mirror: cache } = kernel(&net)?;
+        let FastPathParts { leases, lease_map, fast_path: kernel, ebpf_flow_table_writer: cache } =
+            kernel(&net)?;
         let shared = Arc::new(EngineThreadShared::new(wake, leases));
         let (commands, receiver) = bounded(MAX_QUEUED_COMMANDS);
         let lease_map_fd = lease_map.as_ref().ok().and_then(|fd| fd.try_clone().ok());
@@ -155,11 +156,11 @@ impl AfPacketDataPath {
             .map_err(system("failed to start the data path thread"))?;
         Ok(AfPacketDataPath {
             config,
-            shared,
+            engine_thread_state: shared,
             commands,
             netlink: net,
             netlink_watcher: watch,
-            tables: Mutex::default(),
+            forwarding_tables: Mutex::default(),
             last_counters: Mutex::default(),
             unrouted_counter: UnroutedPacketCounter::new(),
             flow_updates: updates,
@@ -173,7 +174,7 @@ impl AfPacketDataPath {
     fn query_engine<T>(&self, question: impl FnOnce(Sender<T>) -> EngineCommand) -> Option<T> {
         let (answer, answered) = bounded(1);
         self.commands.send_timeout(question(answer), REQUEST_TIMEOUT).ok()?;
-        let _ = self.shared.wake_fd.write(1);
+        let _ = self.engine_thread_state.wake_fd.write(1);
         answered.recv_timeout(REQUEST_TIMEOUT).ok()
     }
 }
@@ -187,7 +188,7 @@ pub(crate) struct FastPathParts {
     /// The eBPF fast path.
     pub fast_path: Option<Box<dyn EbpfFastPath>>,
     /// The writer that mirrors tracked flows into the eBPF program's flow table.
-    pub flow_mirror: Option<Box<dyn FlowCache>>,
+    pub ebpf_flow_table_writer: Option<Box<dyn FlowCache>>,
 }
 
 impl FastPathParts {
@@ -201,7 +202,7 @@ impl FastPathParts {
                 (LeaseTable::new(), Err(format!("failed to create a BPF map, which needs CAP_BPF: {error}")))
             }
         };
-        FastPathParts { leases: Arc::new(leases), lease_map, fast_path: None, flow_mirror: None }
+        FastPathParts { leases: Arc::new(leases), lease_map, fast_path: None, ebpf_flow_table_writer: None }
     }
 }
 
@@ -211,9 +212,9 @@ fn create_host_port(
     shared: &EngineThreadShared,
     net: &netlink::NetlinkHandle,
     lease_map: Result<OwnedFd, String>,
-) -> std::io::Result<(HostPort, LocalRoutes)> {
+) -> std::io::Result<(HostTunDevice, LocalRoutes)> {
     let mtu = net.snapshot().link(&config.service_interface).map_or(1500, |link| link.mtu);
-    let port = HostPort::new(mtu, |device| Fence::new(config, lease_map, device))?;
+    let port = HostTunDevice::new(mtu, |device| LocalVipFence::new(config, lease_map, device))?;
     let (device, name) = port.ifindex_and_name();
     tracing::debug!(device = name, "created the TUN device for traffic to and from this machine");
     let interfaces = config.interfaces().map(str::to_owned).collect();
@@ -234,14 +235,14 @@ fn build_engine_thread(
     shared: &Arc<EngineThreadShared>,
     commands: Receiver<EngineCommand>,
     net: &netlink::NetlinkHandle,
-    host: Option<HostPort>,
+    host: Option<HostTunDevice>,
     mut kernel: Option<Box<dyn EbpfFastPath>>,
     cache: Option<Box<dyn FlowCache>>,
 ) -> Result<EngineThread, DataPathError> {
     let snapshot = net.snapshot();
     let filter_spec = FilterSpec::default();
     let mut sockets = batch::PortSockets::default();
-    let mut indices = [None; Port::COUNT];
+    let mut indices = [None; Port::MAX_INTERFACES];
     let mut missing = None;
     let mut open = |port: Port, name: &str| {
         let Some(link) = snapshot.link(name) else {
@@ -264,8 +265,8 @@ fn build_engine_thread(
     let inside = inside.collect::<Result<Vec<_>, _>>()?;
     let mut engine = Engine::new(
         EngineConfig {
-            service_port: service,
-            inside_ports: inside,
+            service_interface: service,
+            inside_interfaces: inside,
             max_flows: config.max_flows,
             new_flows_per_second: config.new_flows_per_second,
             // `RandomState` is seeded from the operating system's random source.
@@ -299,26 +300,26 @@ fn build_engine_thread(
     shared.iteration_started_at.store(BootTime::now().0, Ordering::Relaxed);
     let ports = Port::all_for_inside_networks(config.inside_interfaces.len());
     Ok(EngineThread {
-        shared: Arc::clone(shared),
+        shared_state: Arc::clone(shared),
         commands,
         netlink: net.clone(),
         engine,
         sockets,
         fast_path: kernel,
-        reattach_at: None,
+        reattach_fast_path_at: None,
         fast_path_attach_failed: false,
         interface_names: config.names_by_port(),
         ports,
-        host_port: host,
-        host_frame: HostFrame::default(),
-        check_sender: TunnelledCheckSender::default(),
-        iterations_since_host_poll: 0,
+        host_tun_device: host,
+        host_frame_buffer: HostFrameBuffer::default(),
+        tunnelled_check_sender: TunnelledCheckSender::default(),
+        iterations_since_tun_poll: 0,
         next_hops: hops,
-        ring_slots: config.ring_slots,
+        rx_ring_slot_count: config.ring_slots,
         filter_spec,
-        stack_guard: guard.then(HostStackGuard::default),
+        duplicate_forwarding_filter: guard.then(DuplicateForwardingFilter::default),
         neighbour_queue: neighbour_queue::NeighbourQueue::default(),
-        batch: batch::TxBatch::default(),
+        tx_batch: batch::TxBatch::default(),
         multicast_memberships: membership::MulticastMemberships::default(),
         announcements: announce::Announcements::new(ports, config.announce_interval),
         stats: run::DataPathCounters::default(),
@@ -336,12 +337,12 @@ impl PacketDataPath for AfPacketDataPath {
         "ring+vnet_hdr".to_owned()
     }
 
-    fn install(&self, mut plan: Plan) -> Result<(), DataPathError> {
-        let mut tables = lock_ignoring_poison(&self.tables);
+    fn install_plan(&self, mut plan: ForwardingPlan) -> Result<(), DataPathError> {
+        let mut tables = lock_ignoring_poison(&self.forwarding_tables);
         let is_needed = plan.groups.iter().any(|group| group.local_delivery.is_some());
         self.needs_local_delivery.store(is_needed, Ordering::Relaxed);
         match &self.local_routes {
-            Ok(host) => host.local_addresses().prepare(&mut plan, &self.netlink.snapshot()),
+            Ok(host) => host.local_addresses().install_fence_for_plan(&mut plan, &self.netlink.snapshot()),
             Err(_) => plan.groups.iter_mut().for_each(|group| group.local_delivery = None),
         }
         let revision = plan.revision;
@@ -364,23 +365,23 @@ impl PacketDataPath for AfPacketDataPath {
         // There is no timeout, because the caller must know whether the forwarding plan is active.
         // If the engine thread exits, the channel is closed.
         self.commands.send(command).map_err(|_| gone())?;
-        let _ = self.shared.wake_fd.write(1);
+        let _ = self.engine_thread_state.wake_fd.write(1);
         answered.recv().map_err(|_| gone())??;
         if let Ok(host) = &self.local_routes {
-            host.set_tables(&compiled);
+            host.update_vip_group_addresses(&compiled);
         }
         *tables = compiled;
         Ok(())
     }
 
-    fn installed_revision(&self) -> u64 {
-        self.shared.plan_revision.load(Ordering::SeqCst)
+    fn installed_plan_revision(&self) -> u64 {
+        self.engine_thread_state.plan_revision.load(Ordering::SeqCst)
     }
 
     fn set_lease(&self, group: u32, lease: Lease) {
         let now = BootTime::now();
-        let answered = self.shared.leases.get(group).may_reply_to_arp(now);
-        self.shared.leases.set(group, lease);
+        let answered = self.engine_thread_state.leases.get(group).may_reply_to_arp(now);
+        self.engine_thread_state.leases.set(group, lease);
         if let Ok(host) = &self.local_routes
             && answered != lease.may_reply_to_arp(now)
         {
@@ -388,25 +389,25 @@ impl PacketDataPath for AfPacketDataPath {
         }
     }
 
-    fn announce(&self, group: u32) {
-        self.shared.request_announcement(group);
+    fn announce_vips(&self, group: u32) {
+        self.engine_thread_state.request_announcement(group);
     }
 
     fn repeat_announcement(&self, group: u32) {
         // If the queue is full, the request is dropped. The caller repeats it later.
         if self.commands.try_send(EngineCommand::RepeatAnnouncement(group)).is_ok() {
-            let _ = self.shared.wake_fd.write(1);
+            let _ = self.engine_thread_state.wake_fd.write(1);
         }
     }
 
     fn take_misdirected_traffic_flag(&self, group: u32) -> bool {
-        self.shared.leases.take_misdirected_flag(group)
+        self.engine_thread_state.leases.take_misdirected_flag(group)
     }
 
     fn counters(&self) -> Counters {
         match self.query_engine(EngineCommand::ReadCounters) {
             Some(mut counters) => {
-                let guarded = self.shared.stack_guard_error.load().is_none();
+                let guarded = self.engine_thread_state.duplicate_filter_error.load().is_none();
                 counters.add_drops("not_routed", self.unrouted_counter.read_total(guarded));
                 *lock_ignoring_poison(&self.last_counters) = counters.clone();
                 counters
@@ -422,9 +423,10 @@ impl PacketDataPath for AfPacketDataPath {
         self.query_engine(|answer| EngineCommand::ListFlows(filter, limit, answer)).unwrap_or_default()
     }
 
-    fn trace(&self, flow: &FlowKey) -> Option<FlowTrace> {
+    fn trace_backend_selection(&self, flow: &FlowKey) -> Option<FlowTrace> {
         let mut trace = self.query_engine(|answer| EngineCommand::TraceFlow(*flow, answer)).flatten()?;
-        let (tables, snapshot) = (Arc::clone(&lock_ignoring_poison(&self.tables)), self.netlink.snapshot());
+        let (tables, snapshot) =
+            (Arc::clone(&lock_ignoring_poison(&self.forwarding_tables)), self.netlink.snapshot());
         let service = &tables.services()[usize::from(tables.service_index(flow.service)?)];
         let mut goes_to = service
             .backends
@@ -456,18 +458,19 @@ impl PacketDataPath for AfPacketDataPath {
             .collect()
     }
 
-    fn check_forwarding(&self) -> Result<(), String> {
-        if !self.shared.alive.load(Ordering::SeqCst) {
+    fn check_forwarding_health(&self) -> Result<(), String> {
+        if !self.engine_thread_state.alive.load(Ordering::SeqCst) {
             return Err("the data path thread has exited".to_owned());
         }
-        let since = BootTime::now().since(BootTime(self.shared.iteration_started_at.load(Ordering::Relaxed)));
+        let since = BootTime::now()
+            .since(BootTime(self.engine_thread_state.iteration_started_at.load(Ordering::Relaxed)));
         if since > ENGINE_STALL_TIMEOUT {
             return Err(format!("the data path thread has not run for {} s", since.as_secs()));
         }
         if !self.netlink.is_alive() {
             return Err("the thread that monitors the kernel's routes and neighbours has exited".to_owned());
         }
-        match self.shared.forwarding_error.load_full() {
+        match self.engine_thread_state.forwarding_error.load_full() {
             Some(forwarding_error) => Err(forwarding_error.as_str().to_owned()),
             None => Ok(()),
         }
@@ -480,23 +483,26 @@ impl PacketDataPath for AfPacketDataPath {
     fn local_delivery_failure(&self) -> Option<String> {
         let device_error =
             self.local_traffic_error().filter(|_| self.needs_local_delivery.load(Ordering::Relaxed));
-        device_error.or_else(|| self.local_routes.as_ref().ok()?.local_addresses().failure())
+        device_error.or_else(|| self.local_routes.as_ref().ok()?.local_addresses().local_delivery_error())
     }
 
     fn lease_map_fd(&self) -> Option<&OwnedFd> {
         self.lease_map_fd.as_ref()
     }
 
-    fn double_forwarding(&self) -> Option<DoubleForwarding> {
-        check::detect_double_forwarding(&self.config, self.shared.stack_guard_error.load_full()?.as_str())
+    fn double_forwarding(&self) -> Option<DuplicateKernelForwarding> {
+        check::detect_double_forwarding(
+            &self.config,
+            self.engine_thread_state.duplicate_filter_error.load_full()?.as_str(),
+        )
     }
 
     fn tun_ifindex(&self) -> Option<u32> {
         self.local_routes.as_ref().ok().map(LocalRoutes::tun_ifindex)
     }
 
-    fn tunnelled_checks(&self) -> Option<&TunnelledChecks> {
-        self.local_routes.is_ok().then_some(&self.shared.tunnelled_checks)
+    fn tunnelled_health_checks(&self) -> Option<&TunnelledChecks> {
+        self.local_routes.is_ok().then_some(&self.engine_thread_state.tunnelled_checks)
     }
 
     fn flow_sync(&self) -> Option<&dyn FlowSynchronisation> {
@@ -504,7 +510,7 @@ impl PacketDataPath for AfPacketDataPath {
     }
 
     fn address_conflicts(&self) -> Vec<ConflictRecord> {
-        self.shared.address_conflicts.recent(CONFLICT_REPORT_DURATION, BootTime::now())
+        self.engine_thread_state.address_conflicts.recent(CONFLICT_REPORT_DURATION, BootTime::now())
     }
 
     fn gateways(&self) -> Vec<IpAddr> {
@@ -515,8 +521,8 @@ impl PacketDataPath for AfPacketDataPath {
         if let Ok(host) = &self.local_routes {
             host.stop();
         }
-        self.shared.stop_requested.store(true, Ordering::SeqCst);
-        let _ = self.shared.wake_fd.write(1);
+        self.engine_thread_state.stop_requested.store(true, Ordering::SeqCst);
+        let _ = self.engine_thread_state.wake_fd.write(1);
         if let Some(thread) = lock_ignoring_poison(&self.thread).take() {
             // If the thread panicked, the panic has already been reported.
             let _ = thread.join();

@@ -145,7 +145,8 @@ mod tests {
     use super::*;
     use crate::engine::LeasePermission;
 
-    const LEASE_CONDITION: LeaseCondition = LeaseCondition { group: 1, permission: LeasePermission::Forward };
+    const LEASE_CONDITION: LeaseCondition =
+        LeaseCondition { vip_group_id: 1, permission: LeasePermission::Forward };
 
     fn make_queued_frame(tag: u8) -> QueuedFrame {
         QueuedFrame { bytes: vec![tag; 100], lease_condition: LEASE_CONDITION }

@@ -24,9 +24,9 @@ const MAX_STALE_NEIGHBOURS: usize = 256;
 /// Resolves next hops from a netlink snapshot, with a cache.
 #[derive(Debug)]
 pub struct NextHopResolver {
-    snapshot: Arc<NetworkSnapshot>,
-    port_ifindexes: [Option<u32>; Port::COUNT],
-    cleared_at: BootTime,
+    network_snapshot: Arc<NetworkSnapshot>,
+    port_ifindexes: [Option<u32>; Port::MAX_INTERFACES],
+    cache_cleared_at: BootTime,
     /// Whether frames can be delivered to the host itself.
     can_deliver_to_host: bool,
     cache: RefCell<ResolverCache>,
@@ -43,7 +43,7 @@ impl NextHopResolver {
     /// frames can be delivered to the host itself.
     pub fn new(
         snapshot: Arc<NetworkSnapshot>,
-        ports: [Option<u32>; Port::COUNT],
+        ports: [Option<u32>; Port::MAX_INTERFACES],
         host: bool,
     ) -> NextHopResolver {
         let inner = ResolverCache {
@@ -51,24 +51,28 @@ impl NextHopResolver {
             stale_neighbours: Vec::new(),
         };
         NextHopResolver {
-            snapshot,
+            network_snapshot: snapshot,
             port_ifindexes: ports,
-            cleared_at: BootTime(0),
+            cache_cleared_at: BootTime(0),
             can_deliver_to_host: host,
             cache: RefCell::new(inner),
         }
     }
 
     /// Switches to a newer snapshot and clears the cache.
-    pub fn set_snapshot(&mut self, snapshot: Arc<NetworkSnapshot>, ports: [Option<u32>; Port::COUNT]) {
-        self.snapshot = snapshot;
+    pub fn set_network_snapshot(
+        &mut self,
+        snapshot: Arc<NetworkSnapshot>,
+        ports: [Option<u32>; Port::MAX_INTERFACES],
+    ) {
+        self.network_snapshot = snapshot;
         self.port_ifindexes = ports;
         self.cache.get_mut().entries.fill(None);
     }
 
     /// Returns the snapshot of the kernel's routes and neighbours that is in use.
-    pub fn snapshot(&self) -> &Arc<NetworkSnapshot> {
-        &self.snapshot
+    pub fn network_snapshot(&self) -> &Arc<NetworkSnapshot> {
+        &self.network_snapshot
     }
 
     /// Returns the interface index of a port.
@@ -79,13 +83,13 @@ impl NextHopResolver {
     /// Returns the MAC address of a neighbour on a port, if it is known.
     pub fn neighbour_mac(&self, port: Port, next_hop: IpAddr) -> Option<[u8; 6]> {
         let index = self.ifindex(port)?;
-        self.snapshot.neighbours.get(&(index, next_hop)).map(|n| n.mac)
+        self.network_snapshot.neighbours.get(&(index, next_hop)).map(|n| n.mac)
     }
 
     /// Clears the cache if [`CACHE_CLEAR_INTERVAL`] has passed since it was last cleared.
     pub fn clear_cache_if_due(&mut self, now: BootTime) {
-        if now.since(self.cleared_at) >= CACHE_CLEAR_INTERVAL {
-            self.cleared_at = now;
+        if now.since(self.cache_cleared_at) >= CACHE_CLEAR_INTERVAL {
+            self.cache_cleared_at = now;
             self.cache.get_mut().entries.fill(None);
         }
     }
@@ -101,11 +105,12 @@ impl NextHopResolver {
     }
 
     fn resolve_uncached(&self, inner: &mut ResolverCache, destination: IpAddr) -> NextHop {
-        if self.snapshot.is_host_address(destination) || (destination.is_ipv4() && destination.is_loopback())
+        if self.network_snapshot.is_host_address(destination)
+            || (destination.is_ipv4() && destination.is_loopback())
         {
             return if self.can_deliver_to_host { NextHop::LocalHost } else { NextHop::NoRoute };
         }
-        match self.snapshot.next_hop(destination) {
+        match self.network_snapshot.next_hop(destination) {
             NextHopState::NoRoute => NextHop::NoRoute,
             NextHopState::Unresolved { ifindex: index, neighbour } => match self.port_for_ifindex(index) {
                 Some(port) => NextHop::Unresolved { port, next_hop: neighbour },
@@ -127,9 +132,9 @@ impl NextHopResolver {
 }
 
 impl NextHopLookup for NextHopResolver {
-    fn lookup(&self, destination: IpAddr) -> NextHop {
+    fn look_up_next_hop(&self, destination: IpAddr) -> NextHop {
         let inner = &mut *self.cache.borrow_mut();
-        let slot = cache_slot(destination);
+        let slot = cache_index_for_address(destination);
         if let Some((address, hop)) = inner.entries[slot]
             && address == destination
         {
@@ -141,7 +146,7 @@ impl NextHopLookup for NextHopResolver {
     }
 }
 
-fn cache_slot(address: IpAddr) -> usize {
+fn cache_index_for_address(address: IpAddr) -> usize {
     let bits = match address {
         IpAddr::V4(a) => u64::from(a.to_bits()),
         IpAddr::V6(a) => {
@@ -159,50 +164,53 @@ mod tests {
     use super::*;
     use crate::netlink::{Neighbour, Neighbours, Route, RouteTarget, Routes};
 
-    fn ip(s: &str) -> IpAddr {
+    fn parse_ip(s: &str) -> IpAddr {
         s.parse().unwrap()
     }
 
-    fn make_snapshot(neighbours: &[(u32, &str, bool)]) -> Arc<NetworkSnapshot> {
-        let route = |network, prefix_len, via| Route { network: ip(network), prefix_len, metric: 0, via };
+    fn snapshot_with_neighbours(neighbours: &[(u32, &str, bool)]) -> Arc<NetworkSnapshot> {
+        let route =
+            |network, prefix_len, via| Route { network: parse_ip(network), prefix_len, metric: 0, via };
         Arc::new(NetworkSnapshot {
             routes: Arc::new(Routes::new([
                 route("192.0.2.0", 24, RouteTarget::OnLink { ifindex: 2 }),
                 route("10.0.0.0", 8, RouteTarget::OnLink { ifindex: 3 }),
                 route("172.16.0.0", 12, RouteTarget::OnLink { ifindex: 99 }),
-                route("0.0.0.0", 0, RouteTarget::Gateway { ifindex: 2, address: ip("192.0.2.1") }),
+                route("0.0.0.0", 0, RouteTarget::Gateway { ifindex: 2, address: parse_ip("192.0.2.1") }),
             ])),
             neighbours: Arc::new(
                 neighbours
                     .iter()
-                    .map(|(i, a, stale)| ((*i, ip(a)), Neighbour { mac: [*i as u8; 6], stale: *stale }))
+                    .map(|(i, a, stale)| ((*i, parse_ip(a)), Neighbour { mac: [*i as u8; 6], stale: *stale }))
                     .collect::<Neighbours>(),
             ),
             ..NetworkSnapshot::default()
         })
     }
 
-    const PORT_IFINDEXES: [Option<u32>; Port::COUNT] = [Some(2), Some(3), None, None, None, None, None, None];
+    const PORT_IFINDEXES: [Option<u32>; Port::MAX_INTERFACES] =
+        [Some(2), Some(3), None, None, None, None, None, None];
 
     #[test]
     fn routes_resolve_only_to_data_path_interfaces() {
-        let hops = NextHopResolver::new(make_snapshot(&[(3, "10.0.0.5", false)]), PORT_IFINDEXES, true);
+        let hops =
+            NextHopResolver::new(snapshot_with_neighbours(&[(3, "10.0.0.5", false)]), PORT_IFINDEXES, true);
         assert_eq!(
-            hops.lookup(ip("10.0.0.5")),
-            NextHop::Resolved { port: Port::Inside, next_hop: ip("10.0.0.5"), mac: [3; 6] }
+            hops.look_up_next_hop(parse_ip("10.0.0.5")),
+            NextHop::Resolved { port: Port::Inside, next_hop: parse_ip("10.0.0.5"), mac: [3; 6] }
         );
         assert_eq!(
-            hops.lookup(ip("8.8.8.8")),
-            NextHop::Unresolved { port: Port::Service, next_hop: ip("192.0.2.1") }
+            hops.look_up_next_hop(parse_ip("8.8.8.8")),
+            NextHop::Unresolved { port: Port::Service, next_hop: parse_ip("192.0.2.1") }
         );
-        assert_eq!(hops.lookup(ip("172.16.0.1")), NextHop::NoRoute);
-        assert_eq!(hops.lookup(ip("2001:db8::1")), NextHop::NoRoute);
+        assert_eq!(hops.look_up_next_hop(parse_ip("172.16.0.1")), NextHop::NoRoute);
+        assert_eq!(hops.look_up_next_hop(parse_ip("2001:db8::1")), NextHop::NoRoute);
     }
 
     #[test]
     fn host_addresses_resolve_to_the_host() {
-        let mut known = NetworkSnapshot::clone(&make_snapshot(&[]));
-        let own = |index, address, len| (index, ip(address), len);
+        let mut known = NetworkSnapshot::clone(&snapshot_with_neighbours(&[]));
+        let own = |index, address, len| (index, parse_ip(address), len);
         known.addresses = Arc::new(vec![
             own(1, "127.0.0.1", 8),
             own(2, "192.0.2.2", 24),
@@ -218,31 +226,32 @@ mod tests {
             ("127.0.0.1", false),
             ("fe80::2", false),
         ] {
-            assert_eq!(hops.lookup(ip(to)) == NextHop::LocalHost, is_host, "{to}");
+            assert_eq!(hops.look_up_next_hop(parse_ip(to)) == NextHop::LocalHost, is_host, "{to}");
         }
         assert_eq!(
-            NextHopResolver::new(known, PORT_IFINDEXES, false).lookup(ip("192.0.2.2")),
+            NextHopResolver::new(known, PORT_IFINDEXES, false).look_up_next_hop(parse_ip("192.0.2.2")),
             NextHop::NoRoute
         );
     }
 
     #[test]
     fn new_snapshot_invalidates_the_cache() {
-        let mut hops = NextHopResolver::new(make_snapshot(&[]), PORT_IFINDEXES, true);
-        assert!(matches!(hops.lookup(ip("192.0.2.7")), NextHop::Unresolved { .. }));
-        hops.set_snapshot(make_snapshot(&[(2, "192.0.2.7", false)]), PORT_IFINDEXES);
-        assert!(matches!(hops.lookup(ip("192.0.2.7")), NextHop::Resolved { .. }));
+        let mut hops = NextHopResolver::new(snapshot_with_neighbours(&[]), PORT_IFINDEXES, true);
+        assert!(matches!(hops.look_up_next_hop(parse_ip("192.0.2.7")), NextHop::Unresolved { .. }));
+        hops.set_network_snapshot(snapshot_with_neighbours(&[(2, "192.0.2.7", false)]), PORT_IFINDEXES);
+        assert!(matches!(hops.look_up_next_hop(parse_ip("192.0.2.7")), NextHop::Resolved { .. }));
     }
 
     #[test]
     fn stale_neighbour_in_use_is_reported_once_per_second() {
-        let mut hops = NextHopResolver::new(make_snapshot(&[(2, "192.0.2.1", true)]), PORT_IFINDEXES, true);
+        let mut hops =
+            NextHopResolver::new(snapshot_with_neighbours(&[(2, "192.0.2.1", true)]), PORT_IFINDEXES, true);
         for _ in 0..100 {
-            hops.lookup(ip("8.8.8.8"));
+            hops.look_up_next_hop(parse_ip("8.8.8.8"));
         }
-        assert_eq!(hops.take_stale_neighbours().collect::<Vec<_>>(), [(2, ip("192.0.2.1"))]);
+        assert_eq!(hops.take_stale_neighbours().collect::<Vec<_>>(), [(2, parse_ip("192.0.2.1"))]);
         hops.clear_cache_if_due(BootTime(2_000_000_000));
-        hops.lookup(ip("8.8.8.8"));
+        hops.look_up_next_hop(parse_ip("8.8.8.8"));
         assert_eq!(hops.take_stale_neighbours().count(), 1);
     }
 }

@@ -24,17 +24,18 @@ use crate::lane::virtio_net::VNET_HDR_LEN;
 /// preemption (`CONFIG_PREEMPT_NONE`) zeroes the whole ring without yielding the CPU. In a virtual
 /// machine whose host had reclaimed the memory that took 50 to 100 ms, during which not even a
 /// real-time thread could renew a lease.
-const BLOCK_LEN: usize = 8 << 20;
+const RING_BLOCK_BYTES: usize = 8 << 20;
 /// The largest allocation of the page allocator, with `MAX_PAGE_ORDER` 10
 /// (`include/linux/mmzone.h`) and 4 KiB pages.
 const MAX_PAGE_ALLOCATION_BYTES: usize = 4096 << 10;
-const _: () = assert!(BLOCK_LEN > MAX_PAGE_ALLOCATION_BYTES);
+const _: () = assert!(RING_BLOCK_BYTES > MAX_PAGE_ALLOCATION_BYTES);
 /// The number of frame slots in one block of the receive ring. This is the largest number for which
 /// a slot still holds a 64 KiB packet, a link-layer header with a VLAN tag, and the slot's own
 /// headers.
 pub const SLOTS_PER_BLOCK: usize = 127;
 /// The size of a receive ring slot in bytes, a multiple of `TPACKET_ALIGNMENT`.
-pub const SLOT_LEN: usize = BLOCK_LEN / SLOTS_PER_BLOCK / libc::TPACKET_ALIGNMENT * libc::TPACKET_ALIGNMENT;
+pub const RING_SLOT_BYTES: usize =
+    RING_BLOCK_BYTES / SLOTS_PER_BLOCK / libc::TPACKET_ALIGNMENT * libc::TPACKET_ALIGNMENT;
 /// Bytes reserved before the virtio-net header, so that a VLAN tag or an outer header can be added
 /// in place.
 pub const HEADROOM: usize = 64;
@@ -42,7 +43,8 @@ pub const HEADROOM: usize = 64;
 /// header.
 pub const MAX_FRAME_LEN: usize = 65536 + 14;
 
-const _: () = assert!(SLOT_LEN >= MAX_FRAME_LEN + libc::TPACKET2_HDRLEN + 16 + 16 + HEADROOM + VNET_HDR_LEN);
+const _: () =
+    assert!(RING_SLOT_BYTES >= MAX_FRAME_LEN + libc::TPACKET2_HDRLEN + 16 + 16 + HEADROOM + VNET_HDR_LEN);
 
 /// A frame in the ring, valid until [`RxRing::release_slots`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,14 +88,14 @@ impl RxRing {
         let blocks = slots.div_ceil(SLOTS_PER_BLOCK).max(1);
         let slots = blocks * SLOTS_PER_BLOCK;
         let request = libc::tpacket_req {
-            tp_block_size: BLOCK_LEN as u32,
+            tp_block_size: RING_BLOCK_BYTES as u32,
             tp_block_nr: blocks as u32,
-            tp_frame_size: SLOT_LEN as u32,
+            tp_frame_size: RING_SLOT_BYTES as u32,
             tp_frame_nr: slots as u32,
         };
-        sys::set_option(fd, libc::SOL_PACKET, libc::PACKET_RX_RING, &request)?;
+        sys::set_socket_option(fd, libc::SOL_PACKET, libc::PACKET_RX_RING, &request)?;
         Ok(RxRing {
-            mapping: RingMapping::new(fd, blocks * BLOCK_LEN)?,
+            mapping: RingMapping::new(fd, blocks * RING_BLOCK_BYTES)?,
             slot_count: slots,
             next_slot: 0,
             unreleased_slots: 0,
@@ -119,12 +121,12 @@ impl RxRing {
         let mac = usize::from(head.tp_mac);
         // The kernel's header is trusted, but the offset and the length are still clamped so that a
         // wrong value cannot produce an out-of-bounds pointer.
-        let room = SLOT_LEN.saturating_sub(mac);
+        let room = RING_SLOT_BYTES.saturating_sub(mac);
         let len =
             if mac < VNET_HDR_LEN + libc::TPACKET2_HDRLEN { 0 } else { (head.tp_snaplen as usize).min(room) };
         let vlan = (head.tp_status & libc::TP_STATUS_VLAN_VALID != 0).then_some(head.tp_vlan_tci);
         Some(RingSlot {
-            frame_offset: base + mac.min(SLOT_LEN),
+            frame_offset: base + mac.min(RING_SLOT_BYTES),
             len,
             truncated: head.tp_len > head.tp_snaplen,
             vlan,
@@ -161,7 +163,7 @@ impl RxRing {
         );
         // SAFETY: the assertion checked that the pointer stays inside the mapping.
         let base = unsafe { self.ptr_at(slot.frame_offset).sub(VNET_HDR_LEN) };
-        FrameBuffer { base: base.as_ptr(), len: len + VNET_HDR_LEN }
+        FrameBuffer { start_ptr: base.as_ptr(), len: len + VNET_HDR_LEN }
     }
 
     /// Returns all taken slots to the kernel, which invalidates their [`RingSlot`] values.
@@ -176,7 +178,7 @@ impl RxRing {
 
     /// Returns the offset of a slot in the mapping. Slots do not cross block boundaries.
     fn slot_offset(&self, index: usize) -> usize {
-        index / SLOTS_PER_BLOCK * BLOCK_LEN + index % SLOTS_PER_BLOCK * SLOT_LEN
+        index / SLOTS_PER_BLOCK * RING_BLOCK_BYTES + index % SLOTS_PER_BLOCK * RING_SLOT_BYTES
     }
 
     fn ptr_at(&self, offset: usize) -> NonNull<u8> {

@@ -27,7 +27,7 @@ use super::membership::MulticastMemberships;
 use super::neighbour_queue::{NeighbourQueue, QueuedFrame};
 use super::next_hops::NextHopResolver;
 use super::socket::{PacketSocket, SocketInterface};
-use super::stack_guard::HostStackGuard;
+use super::stack_guard::DuplicateForwardingFilter;
 use crate::announce::ConflictRecord;
 use crate::counters::Counters;
 use crate::drops::Reason;
@@ -35,7 +35,7 @@ use crate::engine::{Engine, FrameMut, LeaseCondition, Verdict};
 use crate::lane::api::DataPathError;
 use crate::lane::config::InterfaceNames;
 use crate::lane::host::checks::TunnelledCheckSender;
-use crate::lane::host::device::{DeliveryError, HostFrame, HostPort};
+use crate::lane::host::device::{DeliveryError, HostFrameBuffer, HostTunDevice};
 use crate::lane::host::reject::reject_local_transparent_client;
 use crate::lane::virtio_net::{self, VNET_HDR_LEN};
 use crate::netlink;
@@ -59,7 +59,7 @@ const ITERATIONS_PER_TUN_POLL: u32 = 4;
 
 /// The state of the engine thread.
 pub struct EngineThread {
-    pub(super) shared: Arc<EngineThreadShared>,
+    pub(super) shared_state: Arc<EngineThreadShared>,
     pub(super) commands: Receiver<EngineCommand>,
     pub(super) netlink: netlink::NetlinkHandle,
     pub(super) engine: Engine,
@@ -67,26 +67,26 @@ pub struct EngineThread {
     /// The eBPF fast path, if there is one.
     pub(super) fast_path: Option<Box<dyn EbpfFastPath>>,
     /// The time at which to retry applying the interface configuration to the eBPF program.
-    pub(super) reattach_at: Option<BootTime>,
+    pub(super) reattach_fast_path_at: Option<BootTime>,
     /// Whether the last attempt to apply the interface configuration to the eBPF program failed.
     pub(super) fast_path_attach_failed: bool,
     pub(super) interface_names: InterfaceNames,
     /// The network interfaces that the data path is configured to use.
     pub(super) ports: &'static [Port],
     /// The TUN device for backends and clients on this machine.
-    pub(super) host_port: Option<HostPort>,
-    pub(super) host_frame: HostFrame,
-    pub(super) check_sender: TunnelledCheckSender,
+    pub(super) host_tun_device: Option<HostTunDevice>,
+    pub(super) host_frame_buffer: HostFrameBuffer,
+    pub(super) tunnelled_check_sender: TunnelledCheckSender,
     /// The number of loop iterations since the host's TUN device was last polled.
-    pub(super) iterations_since_host_poll: u32,
+    pub(super) iterations_since_tun_poll: u32,
     pub(super) next_hops: NextHopResolver,
-    pub(super) ring_slots: usize,
+    pub(super) rx_ring_slot_count: usize,
     pub(super) filter_spec: FilterSpec,
     /// The tc filter that hides forwarded frames from the host's network stack. It is `None` for
     /// `tc`, where these frames never reach the stack.
-    pub(super) stack_guard: Option<HostStackGuard>,
+    pub(super) duplicate_forwarding_filter: Option<DuplicateForwardingFilter>,
     pub(super) neighbour_queue: NeighbourQueue,
-    pub(super) batch: TxBatch,
+    pub(super) tx_batch: TxBatch,
     pub(super) multicast_memberships: MulticastMemberships,
     pub(super) announcements: Announcements,
     pub(super) stats: DataPathCounters,
@@ -106,9 +106,9 @@ pub struct DataPathCounters {
 }
 
 /// Clears the `alive` flag when the thread exits, even if it panics.
-struct AliveGuard(Arc<EngineThreadShared>);
+struct ClearAliveFlagOnExit(Arc<EngineThreadShared>);
 
-impl Drop for AliveGuard {
+impl Drop for ClearAliveFlagOnExit {
     fn drop(&mut self) {
         self.0.alive.store(false, Ordering::SeqCst);
     }
@@ -117,14 +117,14 @@ impl Drop for AliveGuard {
 impl EngineThread {
     /// Runs the engine thread's main loop until `stop_requested` is set.
     pub fn run(mut self) {
-        let _guard = AliveGuard(Arc::clone(&self.shared));
+        let _guard = ClearAliveFlagOnExit(Arc::clone(&self.shared_state));
         if let Err(e) = raise_thread_priority() {
             tracing::debug!(error = %e, "the data path thread runs at normal priority, because a higher \
                  priority requires CAP_SYS_NICE");
         }
-        while !self.shared.stop_requested.load(Ordering::SeqCst) {
+        while !self.shared_state.stop_requested.load(Ordering::SeqCst) {
             let now = BootTime::now();
-            self.shared.iteration_started_at.store(now.0, Ordering::Relaxed);
+            self.shared_state.iteration_started_at.store(now.0, Ordering::Relaxed);
             self.run_maintenance(now);
             let mut frames = 0;
             for port in self.ports {
@@ -144,10 +144,10 @@ impl EngineThread {
         while let Ok(command) = self.commands.try_recv() {
             self.execute_command(command, now);
         }
-        self.announcements.start_requested_groups(&self.shared, now);
-        if self.netlink.generation() != self.next_hops.snapshot().generation
+        self.announcements.start_requested_groups(&self.shared_state, now);
+        if self.netlink.snapshot_generation() != self.next_hops.network_snapshot().generation
             || self.reopen_sockets_at.is_some_and(|t| t <= now)
-            || self.reattach_at.is_some_and(|t| t <= now)
+            || self.reattach_fast_path_at.is_some_and(|t| t <= now)
         {
             self.apply_netlink_snapshot(now);
         }
@@ -176,7 +176,7 @@ impl EngineThread {
     /// Applies the eBPF program's pending flow events to the engine.
     fn apply_flow_events(&mut self, now: BootTime) {
         if let Some(fast_path) = &mut self.fast_path {
-            fast_path.apply_events(&mut self.engine, now);
+            fast_path.apply_flow_events(&mut self.engine, now);
         }
     }
 
@@ -184,16 +184,16 @@ impl EngineThread {
     fn queue_due_announcements(&mut self, now: BootTime) {
         while let Some(claim) = self.engine.poll_conflict() {
             self.announcements.defend_address(&claim, now);
-            self.shared.address_conflicts.record(ConflictRecord {
+            self.shared_state.address_conflicts.record(ConflictRecord {
                 address: claim.address,
                 mac: claim.mac,
                 last_seen_at: now,
             });
         }
-        let (engine, batch) = (&self.engine, &mut self.batch);
+        let (engine, batch) = (&self.engine, &mut self.tx_batch);
         self.announcements.send_due(
             now,
-            &self.shared.leases,
+            &self.shared_state.leases,
             |port| engine.port_config(port).map(|p| p.mac),
             |port, lease_condition, frame| batch.push_frame(&frame, port, lease_condition),
         );
@@ -212,7 +212,7 @@ impl EngineThread {
                 let _ = answer.send(self.engine.flows(&filter, limit, now));
             }
             EngineCommand::TraceFlow(flow, answer) => {
-                let _ = answer.send(self.engine.trace(&flow, now));
+                let _ = answer.send(self.engine.trace_backend_selection(&flow, now));
             }
             EngineCommand::FlowSync(share) => share.execute(&mut self.engine, now),
             EngineCommand::RepeatAnnouncement(group) => self.announcements.announce_again(group, now),
@@ -240,16 +240,16 @@ impl EngineThread {
             })?;
         }
         let revision = tables.revision();
-        let before = Arc::clone(self.engine.tables());
+        let before = Arc::clone(self.engine.forwarding_tables());
         // Apply the eBPF program's pending flow events first. They refer to services and backends
         // by numbers that a later forwarding plan may reassign.
         self.apply_flow_events(now);
-        self.engine.swap_tables(tables, now);
+        self.engine.swap_forwarding_tables(tables, now);
         if let Some(fast_path) = &mut self.fast_path {
-            let installed = fast_path.install(&self.engine, &self.next_hops);
-            fast_path.apply_events(&mut self.engine, now);
+            let installed = fast_path.install_forwarding_tables(&self.engine, &self.next_hops);
+            fast_path.apply_flow_events(&mut self.engine, now);
             if let Err(e) = installed {
-                self.engine.swap_tables(before, now);
+                self.engine.swap_forwarding_tables(before, now);
                 return Err(e);
             }
         }
@@ -261,19 +261,20 @@ impl EngineThread {
                 tracing::warn!(interface = socket.interface_name(), error = %e, "failed to remove old addresses from the packet socket filter: forwarding is not affected");
             }
         }
-        self.update_stack_guard();
+        self.update_duplicate_filter();
         self.join_multicast_groups();
         self.announcements.set_addresses(self.engine.owned_addresses(), gateway_addresses, now);
-        self.shared.plan_revision.store(revision, Ordering::SeqCst);
+        self.shared_state.plan_revision.store(revision, Ordering::SeqCst);
         Ok(())
     }
 
     /// Updates the filter that hides the active forwarding plan's traffic from the host's stack.
-    fn update_stack_guard(&mut self) {
-        let Some(guard) = &mut self.stack_guard else { return };
+    fn update_duplicate_filter(&mut self) {
+        let Some(guard) = &mut self.duplicate_forwarding_filter else { return };
         let interfaces = self.ports.iter().filter_map(|port| self.next_hops.ifindex(*port)).collect();
-        let unguarded = guard.update(&self.filter_spec, self.next_hops.snapshot(), interfaces).err();
-        self.shared.stack_guard_error.store(unguarded.map(Arc::new));
+        let unguarded =
+            guard.update_tc_filters(&self.filter_spec, self.next_hops.network_snapshot(), interfaces).err();
+        self.shared_state.duplicate_filter_error.store(unguarded.map(Arc::new));
     }
 
     fn join_multicast_groups(&mut self) {
@@ -282,7 +283,7 @@ impl EngineThread {
         let wanted = owned.iter().flat_map(|o| {
             Port::ALL
                 .into_iter()
-                .filter(move |p| o.port.is_none_or(|only| only == *p))
+                .filter(move |p| o.interface_port.is_none_or(|only| only == *p))
                 .filter_map(move |p| Some((ports.ifindex(p)?, o.address)))
         });
         self.multicast_memberships.set_addresses(wanted.collect::<Vec<_>>());
@@ -291,11 +292,11 @@ impl EngineThread {
     /// Applies a new netlink snapshot of the kernel's interfaces, routes and neighbours.
     fn apply_netlink_snapshot(&mut self, now: BootTime) {
         let snapshot = self.netlink.snapshot();
-        let mut indices = [None; Port::COUNT];
+        let mut indices = [None; Port::MAX_INTERFACES];
         let mut errors = Vec::new();
         let mut moved = false;
         self.reopen_sockets_at = None;
-        self.reattach_at = None;
+        self.reattach_fast_path_at = None;
         let mut changed = false;
         for &port in self.ports {
             let p = port as usize;
@@ -316,7 +317,7 @@ impl EngineThread {
             if self.sockets[p].is_none() {
                 let listen = self.fast_path.as_ref().and_then(|b| b.punt_device(port)).unwrap_or(link.index);
                 let attachment = SocketInterface { name, send_ifindex: link.index, receive_ifindex: listen };
-                match open_socket(&attachment, self.ring_slots, &self.filter_spec) {
+                match open_socket(&attachment, self.rx_ring_slot_count, &self.filter_spec) {
                     Ok(socket) => self.sockets[p] = Some(socket),
                     Err(e) => {
                         errors.push(e.to_string());
@@ -328,21 +329,21 @@ impl EngineThread {
             let config = port_config(link, &snapshot);
             if self.engine.port_config(port) != Some(&config) {
                 if port == Port::Service
-                    && let Some(host) = &self.host_port
+                    && let Some(host) = &self.host_tun_device
                     && let Err(error) = host.set_mtu(config.mtu)
                 {
                     tracing::warn!(%error, mtu = config.mtu, "failed to update the MTU of the TUN device for local traffic: local processes keep using \
                      the old MTU");
                 }
                 if self.engine.port_config(port).is_some_and(|before| before.mac != config.mac) {
-                    self.announcements.restart_port(port, now);
+                    self.announcements.restart_on_interface(port, now);
                 }
                 self.engine.set_port_config(port, config);
                 changed = true;
             }
         }
-        self.next_hops.set_snapshot(snapshot, indices);
-        self.update_stack_guard();
+        self.next_hops.set_network_snapshot(snapshot, indices);
+        self.update_duplicate_filter();
         if let Some(fast_path) = &mut self.fast_path {
             if changed || moved || self.fast_path_attach_failed {
                 let ports = Port::ALL.map(|p| indices[p as usize].and(self.engine.port_config(p)));
@@ -350,7 +351,7 @@ impl EngineThread {
                 self.fast_path_attach_failed = followed.is_err();
                 if let Err(reason) = followed {
                     errors.push(reason);
-                    self.reattach_at = Some(now.plus(REOPEN_INTERVAL));
+                    self.reattach_fast_path_at = Some(now.plus(REOPEN_INTERVAL));
                 }
             }
             fast_path.on_next_hops_changed(&self.engine, &self.next_hops, now);
@@ -362,12 +363,12 @@ impl EngineThread {
             self.join_multicast_groups();
         }
         let forwarding_error = (!errors.is_empty()).then(|| errors.join("; "));
-        if self.shared.forwarding_error.load().as_deref() != forwarding_error.as_ref() {
+        if self.shared_state.forwarding_error.load().as_deref() != forwarding_error.as_ref() {
             match &forwarding_error {
                 Some(t) => tracing::error!("the data path cannot forward: {t}"),
                 None => tracing::info!("the data path is forwarding again"),
             }
-            self.shared.forwarding_error.store(forwarding_error.map(Arc::new));
+            self.shared_state.forwarding_error.store(forwarding_error.map(Arc::new));
         }
     }
 
@@ -384,10 +385,10 @@ impl EngineThread {
             },
         );
         for (port, frame) in ready {
-            if self.batch.is_full() {
+            if self.tx_batch.is_full() {
                 self.flush_batch();
             }
-            self.batch.push_with_vnet_header(&frame.bytes, port, frame.lease_condition);
+            self.tx_batch.push_with_vnet_header(&frame.bytes, port, frame.lease_condition);
         }
         for _ in 0..self.neighbour_queue.drop_expired(now) {
             self.engine.count_drop(Reason::NeighbourUnresolved);
@@ -419,26 +420,26 @@ impl EngineThread {
             // The engine must see every flow event that the eBPF program produced before it passed
             // this frame to user space.
             if let Some(fast_path) = &mut self.fast_path {
-                fast_path.apply_events(&mut self.engine, now);
+                fast_path.apply_flow_events(&mut self.engine, now);
             }
             let (head, bytes) = socket.ring().header_and_frame_mut(&slot);
-            let Some(offload) = virtio_net::decode(head) else {
+            let Some(offload) = virtio_net::decode_vnet_header(head) else {
                 self.engine.count_drop(Reason::BadOffload);
                 continue;
             };
             let mut frame = FrameMut { bytes, offload };
             match self.engine.process_frame(&mut frame, port, now, &self.next_hops) {
                 Verdict::Forward { port: egress, lease_condition } => {
-                    virtio_net::encode(&frame.offload, head);
+                    virtio_net::encode_vnet_header(&frame.offload, head);
                     if is_addressed_to_host(frame.bytes, own_mac(&self.engine, egress)) {
                         let to = HostDelivery {
-                            host_port: &mut self.host_port,
+                            host_port: &mut self.host_tun_device,
                             engine: &mut self.engine,
                             next_hops: &self.next_hops,
                         };
                         to.deliver(frame.bytes, head, lease_condition);
                     } else {
-                        self.batch.push_ring_slot(port, slot, egress, lease_condition);
+                        self.tx_batch.push_ring_slot(port, slot, egress, lease_condition);
                     }
                 }
                 Verdict::Reply { port: egress, lease_condition } => self.send_reply(egress, lease_condition),
@@ -446,7 +447,7 @@ impl EngineThread {
                     self.send_encapsulated(egress, next_hop, lease_condition, now)
                 }
                 Verdict::AwaitNeighbour { port: egress, next_hop, lease_condition } => {
-                    virtio_net::encode(&frame.offload, head);
+                    virtio_net::encode_vnet_header(&frame.offload, head);
                     let queued =
                         QueuedFrame { bytes: prepend_vnet_header(head, frame.bytes), lease_condition };
                     if !self.neighbour_queue.enqueue(egress, next_hop, queued, now) {
@@ -471,13 +472,13 @@ impl EngineThread {
         if is_addressed_to_host(reply, own_mac(&self.engine, egress)) {
             let reply = reply.to_vec();
             let to = HostDelivery {
-                host_port: &mut self.host_port,
+                host_port: &mut self.host_tun_device,
                 engine: &mut self.engine,
                 next_hops: &self.next_hops,
             };
             to.deliver(&reply, &[0; VNET_HDR_LEN], lease_condition);
         } else {
-            self.batch.push_frame(reply, egress, lease_condition);
+            self.tx_batch.push_frame(reply, egress, lease_condition);
         }
     }
 
@@ -493,7 +494,7 @@ impl EngineThread {
         let mut queue_full_drops = 0;
         for frame in self.engine.encapsulated_frames() {
             let Some(next_hop) = next_hop else {
-                self.batch.push_frame(frame, egress, lease_condition);
+                self.tx_batch.push_frame(frame, egress, lease_condition);
                 continue;
             };
             let queued =
@@ -508,23 +509,26 @@ impl EngineThread {
     /// Processes at most one batch of frames that local processes sent to our addresses, and
     /// returns their number.
     fn receive_from_host(&mut self) -> usize {
-        self.iterations_since_host_poll += 1;
-        if self.host_port.is_none() || self.iterations_since_host_poll < ITERATIONS_PER_TUN_POLL {
+        self.iterations_since_tun_poll += 1;
+        if self.host_tun_device.is_none() || self.iterations_since_tun_poll < ITERATIONS_PER_TUN_POLL {
             return 0;
         }
-        self.iterations_since_host_poll = 0;
+        self.iterations_since_tun_poll = 0;
         let own = own_mac(&self.engine, Port::Service).unwrap_or_default();
         let mut taken = 0;
         let now = BootTime::now();
-        let reaches_proxy = self.host_port.as_ref().is_some_and(|host| host.local_addresses.reaches_proxy());
+        let reaches_proxy = self
+            .host_tun_device
+            .as_ref()
+            .is_some_and(|host| host.local_addresses.is_proxy_return_path_working());
         // Move the buffer out of `self` to satisfy the borrow checker. It is put back below.
-        let mut buffer = std::mem::take(&mut self.host_frame);
+        let mut buffer = std::mem::take(&mut self.host_frame_buffer);
         while taken < MAX_BATCH_FRAMES {
-            match self.host_port.as_mut().map(|host| host.read_frame(own, &mut buffer)) {
+            match self.host_tun_device.as_mut().map(|host| host.read_frame(own, &mut buffer)) {
                 Some(Ok(true)) => taken += 1,
                 // The device has been deleted. Polling it would end every sleep at once.
                 Some(Err(error)) if error.raw_os_error() == Some(libc::EBADFD) => {
-                    self.host_port = None;
+                    self.host_tun_device = None;
                     break;
                 }
                 Some(Err(error)) if self.last_warning_at.is_none_or(|t| now.since(t) >= WARNING_INTERVAL) => {
@@ -537,36 +541,36 @@ impl EngineThread {
             self.apply_flow_events(now);
             let (head, bytes) = buffer.header_and_frame_mut();
             if let Some((answer, lease_condition)) =
-                reject_local_transparent_client(self.engine.tables(), bytes, reaches_proxy)
+                reject_local_transparent_client(self.engine.forwarding_tables(), bytes, reaches_proxy)
             {
                 let to = HostDelivery {
-                    host_port: &mut self.host_port,
+                    host_port: &mut self.host_tun_device,
                     engine: &mut self.engine,
                     next_hops: &self.next_hops,
                 };
                 to.deliver(&answer, &[0; VNET_HDR_LEN], lease_condition);
                 continue;
             }
-            let Some(offload) = virtio_net::decode(head) else {
+            let Some(offload) = virtio_net::decode_vnet_header(head) else {
                 self.engine.count_drop(Reason::BadOffload);
                 continue;
             };
             let mut frame = FrameMut { bytes, offload };
-            if self.check_sender.send_if_health_check(&self.shared.tunnelled_checks, &frame) {
+            if self.tunnelled_check_sender.send_if_health_check(&self.shared_state.tunnelled_checks, &frame) {
                 continue;
             }
             match self.engine.process_frame(&mut frame, Port::Service, now, &self.next_hops) {
                 Verdict::Forward { port: egress, lease_condition } => {
-                    virtio_net::encode(&frame.offload, head);
+                    virtio_net::encode_vnet_header(&frame.offload, head);
                     if is_addressed_to_host(frame.bytes, own_mac(&self.engine, egress)) {
                         let to = HostDelivery {
-                            host_port: &mut self.host_port,
+                            host_port: &mut self.host_tun_device,
                             engine: &mut self.engine,
                             next_hops: &self.next_hops,
                         };
                         to.deliver(frame.bytes, head, lease_condition);
                     } else {
-                        self.batch.push_with_vnet_header(
+                        self.tx_batch.push_with_vnet_header(
                             &prepend_vnet_header(head, frame.bytes),
                             egress,
                             lease_condition,
@@ -578,7 +582,7 @@ impl EngineThread {
                     self.send_encapsulated(egress, next_hop, lease_condition, now)
                 }
                 Verdict::AwaitNeighbour { port: egress, next_hop, lease_condition } => {
-                    virtio_net::encode(&frame.offload, head);
+                    virtio_net::encode_vnet_header(&frame.offload, head);
                     let queued =
                         QueuedFrame { bytes: prepend_vnet_header(head, frame.bytes), lease_condition };
                     if !self.neighbour_queue.enqueue(egress, next_hop, queued, now) {
@@ -588,10 +592,10 @@ impl EngineThread {
                 Verdict::NotOurs | Verdict::Drop(_) => {}
             }
         }
-        self.host_frame = buffer;
+        self.host_frame_buffer = buffer;
         if taken > 0 {
             // More frames may be waiting, so poll again in the next iteration.
-            self.iterations_since_host_poll = ITERATIONS_PER_TUN_POLL;
+            self.iterations_since_tun_poll = ITERATIONS_PER_TUN_POLL;
             self.flush_batch();
         }
         taken
@@ -599,11 +603,11 @@ impl EngineThread {
 
     fn flush_batch(&mut self) {
         self.queue_generated_frames();
-        if self.batch.is_empty() {
+        if self.tx_batch.is_empty() {
             return;
         }
         let now = BootTime::now();
-        let flushed = self.batch.flush(&mut self.sockets, &self.shared.leases, now);
+        let flushed = self.tx_batch.flush(&mut self.sockets, &self.shared_state.leases, now);
         self.stats.sent_frames += flushed.sent_frames as u64;
         for _ in 0..flushed.lease_expired_drops {
             self.engine.count_drop(Reason::LeaseEnded);
@@ -628,17 +632,17 @@ impl EngineThread {
             self.neighbour_queue.next_deadline(),
             self.announcements.next_deadline(),
             self.reopen_sockets_at,
-            self.reattach_at,
+            self.reattach_fast_path_at,
             self.fast_path.as_ref().map(|b| b.next_deadline()),
         ]
         .into_iter()
         .flatten()
         .min()
         .map_or(MAX_SLEEP, |t| t.since(now).min(MAX_SLEEP));
-        let sleep_limit = self.fast_path.as_mut().and_then(|b| b.sleep_limit(now));
+        let sleep_limit = self.fast_path.as_mut().and_then(|b| b.max_sleep_duration(now));
         let deadline = sleep_limit.map_or(deadline, |most| most.min(deadline));
-        let mut fds = Vec::with_capacity(4 + Port::COUNT);
-        fds.push(PollFd::new(self.shared.wake_fd.as_fd(), PollFlags::POLLIN));
+        let mut fds = Vec::with_capacity(4 + Port::MAX_INTERFACES);
+        fds.push(PollFd::new(self.shared_state.wake_fd.as_fd(), PollFlags::POLLIN));
         fds.push(PollFd::new(self.netlink.new_snapshot_fd(), PollFlags::POLLIN));
         for socket in self.sockets.iter().flatten() {
             fds.push(PollFd::new(socket.as_fd(), PollFlags::POLLIN));
@@ -646,22 +650,22 @@ impl EngineThread {
         if let Some(updates) = self.fast_path.as_ref().and_then(|b| b.wake_fd()) {
             fds.push(PollFd::new(updates, PollFlags::POLLIN));
         }
-        if let Some(host) = &self.host_port {
+        if let Some(host) = &self.host_tun_device {
             fds.push(PollFd::new(host.as_fd(), PollFlags::POLLIN));
         }
         // If the sleep is interrupted, the loop simply runs early.
         let _ = ppoll(&mut fds, Some(TimeSpec::from_duration(deadline)), None);
         let has = |fd: &PollFd<'_>, flags| fd.revents().is_some_and(|r| r.intersects(flags));
         if has(&fds[0], PollFlags::POLLIN) {
-            let _ = self.shared.wake_fd.read();
+            let _ = self.shared_state.wake_fd.read();
         }
         // Clear the new-snapshot notification here, and not when the netlink snapshot is applied.
         // The snapshot can be applied before its notification arrives.
         if has(&fds[1], PollFlags::POLLIN) {
             self.netlink.clear_new_snapshot_signal();
         }
-        if self.host_port.is_some() && fds.last().is_some_and(|host| has(host, PollFlags::POLLIN)) {
-            self.iterations_since_host_poll = ITERATIONS_PER_TUN_POLL;
+        if self.host_tun_device.is_some() && fds.last().is_some_and(|host| has(host, PollFlags::POLLIN)) {
+            self.iterations_since_tun_poll = ITERATIONS_PER_TUN_POLL;
         }
         let any_error = fds.iter().any(|fd| has(fd, PollFlags::POLLERR));
         if any_error {
@@ -685,7 +689,7 @@ impl EngineThread {
         counters.add_drops("truncated", self.stats.truncated_frames);
         counters.events.push(("frames_sent", self.stats.sent_frames));
         counters.events.push(("announcements_sent", self.announcements.sent_count()));
-        let host = self.host_port.as_ref().map(|host| host.counters).unwrap_or_default();
+        let host = self.host_tun_device.as_ref().map(|host| host.counters).unwrap_or_default();
         counters.events.push(("frames_from_host", host.from_host));
         counters.events.push(("frames_to_host", host.to_host));
         counters
@@ -694,7 +698,7 @@ impl EngineThread {
 
 /// Delivers frames to the host, and counts the frames that cannot be delivered.
 pub(super) struct HostDelivery<'a> {
-    pub(super) host_port: &'a mut Option<HostPort>,
+    pub(super) host_port: &'a mut Option<HostTunDevice>,
     pub(super) engine: &'a mut Engine,
     pub(super) next_hops: &'a NextHopResolver,
 }

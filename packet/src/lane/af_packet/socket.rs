@@ -45,9 +45,9 @@ pub struct PacketSocket {
     ifindex: u32,
     /// Whether the socket receives from the TAP device through which the eBPF program passes frames
     /// to user space, instead of from the interface itself.
-    via_punt_device: bool,
+    receives_via_ebpf_tap: bool,
     ring: RxRing,
-    batch: SendBatch,
+    send_batch: SendBatch,
     fd: OwnedFd,
     ring_full_drops: u64,
 }
@@ -95,7 +95,7 @@ impl PacketSocket {
             mr_alen: 0,
             mr_address: [0; 8],
         };
-        sys::set_option(fd.as_fd(), libc::SOL_PACKET, libc::PACKET_ADD_MEMBERSHIP, &all_multicast)
+        sys::set_socket_option(fd.as_fd(), libc::SOL_PACKET, libc::PACKET_ADD_MEMBERSHIP, &all_multicast)
             .map_err(failed("failed to enable reception of all multicast frames"))?;
         sys::bind(fd.as_fd(), listen).map_err(failed("failed to bind the packet socket"))?;
         // Without an explicit address, frames would be sent on the device that the socket is bound
@@ -105,9 +105,9 @@ impl PacketSocket {
         Ok(PacketSocket {
             interface_name: name.to_owned(),
             ifindex: index,
-            via_punt_device,
+            receives_via_ebpf_tap: via_punt_device,
             ring,
-            batch,
+            send_batch: batch,
             fd,
             ring_full_drops: 0,
         })
@@ -138,7 +138,7 @@ impl PacketSocket {
     /// # Errors
     /// The kernel rejects the filter.
     pub fn set_filter(&self, filter_spec: &FilterSpec) -> io::Result<()> {
-        sys::attach_filter(self.fd.as_fd(), &mut filter_spec.to_bpf_program(self.via_punt_device))
+        sys::attach_filter(self.fd.as_fd(), &mut filter_spec.to_bpf_program(self.receives_via_ebpf_tap))
     }
 
     /// Returns the number of frames lost to a full ring since the socket was opened.
@@ -164,7 +164,7 @@ impl PacketSocket {
         let mut rest = pieces;
         while !rest.is_empty() {
             // SAFETY: `rest` is a suffix of `pieces`, for which the caller guarantees this.
-            match unsafe { self.batch.send(self.fd.as_fd(), rest) } {
+            match unsafe { self.send_batch.send(self.fd.as_fd(), rest) } {
                 Ok(n) => {
                     outcome.sent_frames += n;
                     rest = &rest[n.min(rest.len())..];

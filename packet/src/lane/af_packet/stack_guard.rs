@@ -13,14 +13,16 @@
 
 use std::net::IpAddr;
 
-use super::filter::{ClassicBpfBuilder, ETHERTYPE_IPV4, ETHERTYPE_IPV6, FilterSpec, LoadWidth, ReplyMatch};
+use super::filter::{
+    BackendReplyMatch, ClassicBpfBuilder, ETHERTYPE_IPV4, ETHERTYPE_IPV6, FilterSpec, LoadWidth,
+};
 use crate::netlink::NetworkSnapshot;
 use crate::netlink::traffic_control::{self, Direction};
 
 /// `TC_ACT_SHOT`.
-const DROP: u32 = 2;
+const TC_ACTION_DROP: u32 = 2;
 /// `TC_ACT_UNSPEC`: continue with the next filter, and then with the stack.
-const PASS: u32 = u32::MAX;
+const TC_ACTION_PASS: u32 = u32::MAX;
 
 /// The offsets of the compared header fields for one address family, from the start of the frame.
 struct HeaderOffsets {
@@ -36,17 +38,17 @@ const IPV6_HEADER_LEN: u32 = 40;
 /// The tc filters that hide forwarded frames from the host's network stack. Dropping this value
 /// removes them.
 #[derive(Debug, Default)]
-pub struct HostStackGuard {
+pub struct DuplicateForwardingFilter {
     attached_ifindexes: Vec<u32>,
-    filter_inputs: (FilterSpec, Vec<IpAddr>),
+    filter_spec_and_host_addresses: (FilterSpec, Vec<IpAddr>),
 }
 
-impl HostStackGuard {
+impl DuplicateForwardingFilter {
     /// Updates the filters for the current forwarding plan, host addresses and interface indexes.
     ///
     /// # Errors
     /// Returns a message that explains why no filter is attached. The next change tries again.
-    pub fn update(
+    pub fn update_tc_filters(
         &mut self,
         filter_spec: &FilterSpec,
         snapshot: &NetworkSnapshot,
@@ -59,12 +61,12 @@ impl HostStackGuard {
         own.sort_unstable();
         own.dedup();
         if self.attached_ifindexes == interfaces
-            && self.filter_inputs.0 == *filter_spec
-            && self.filter_inputs.1 == own
+            && self.filter_spec_and_host_addresses.0 == *filter_spec
+            && self.filter_spec_and_host_addresses.1 == own
         {
             return Ok(());
         }
-        let program = build_guard_program(filter_spec, &own);
+        let program = build_duplicate_drop_filter(filter_spec, &own);
         if program.len() > libc::BPF_MAXINSNS as usize {
             self.detach_filters();
             return Err(
@@ -73,7 +75,7 @@ impl HostStackGuard {
         }
         for index in &interfaces {
             let program = traffic_control::FilterProgram::ClassicBpf(&program);
-            if let Err(error) = traffic_control::attach(*index, program, Direction::Ingress) {
+            if let Err(error) = traffic_control::attach_tc_filter(*index, program, Direction::Ingress) {
                 self.attached_ifindexes.clone_from(&interfaces);
                 self.detach_filters();
                 return Err(format!(
@@ -83,19 +85,19 @@ impl HostStackGuard {
             }
         }
         self.attached_ifindexes = interfaces;
-        self.filter_inputs = (filter_spec.clone(), own);
+        self.filter_spec_and_host_addresses = (filter_spec.clone(), own);
         Ok(())
     }
 
     fn detach_filters(&mut self) {
         for index in self.attached_ifindexes.drain(..) {
             // This fails if the interface is gone, in which case the filter is gone too.
-            let _ = traffic_control::detach(index);
+            let _ = traffic_control::detach_ingress_filter(index);
         }
     }
 }
 
-impl Drop for HostStackGuard {
+impl Drop for DuplicateForwardingFilter {
     fn drop(&mut self) {
         self.detach_filters();
     }
@@ -103,9 +105,9 @@ impl Drop for HostStackGuard {
 
 /// Generates a filter that drops packets to the data path's addresses and backends' replies to
 /// clients. Packets to the host's addresses `own` always pass.
-fn build_guard_program(filter_spec: &FilterSpec, own: &[IpAddr]) -> Vec<libc::sock_filter> {
+fn build_duplicate_drop_filter(filter_spec: &FilterSpec, own: &[IpAddr]) -> Vec<libc::sock_filter> {
     let mut p = ClassicBpfBuilder::default();
-    p.ret_if_vlan_tagged(PASS);
+    p.ret_if_vlan_tagged(TC_ACTION_PASS);
     p.load(LoadWidth::HalfWord, 12);
     for (ethertype, layout, is) in [
         (ETHERTYPE_IPV4, IPV4_OFFSETS, IpAddr::is_ipv4 as fn(&IpAddr) -> bool),
@@ -113,17 +115,21 @@ fn build_guard_program(filter_spec: &FilterSpec, own: &[IpAddr]) -> Vec<libc::so
     ] {
         p.emit_conditional_block(libc::BPF_JEQ, ethertype.into(), true, |p| {
             let of_family = |all: &mut dyn Iterator<Item = IpAddr>| all.filter(is).collect::<Vec<_>>();
-            p.ret_if_address_in(layout.destination, &of_family(&mut own.iter().copied()), PASS);
-            p.ret_if_address_in(layout.destination, &of_family(&mut filter_spec.destinations()), DROP);
-            let replies: Vec<ReplyMatch> =
+            p.ret_if_address_in(layout.destination, &of_family(&mut own.iter().copied()), TC_ACTION_PASS);
+            p.ret_if_address_in(
+                layout.destination,
+                &of_family(&mut filter_spec.destinations()),
+                TC_ACTION_DROP,
+            );
+            let replies: Vec<BackendReplyMatch> =
                 filter_spec.backend_replies.iter().filter(|a| is(&a.source)).copied().collect();
             if !replies.is_empty() {
                 emit_drop_backend_replies(p, &layout, ethertype == ETHERTYPE_IPV4, &replies);
             }
-            p.ret(PASS);
+            p.ret(TC_ACTION_PASS);
         });
     }
-    p.ret(PASS);
+    p.ret(TC_ACTION_PASS);
     p.0
 }
 
@@ -133,17 +139,17 @@ fn emit_drop_backend_replies(
     p: &mut ClassicBpfBuilder,
     layout: &HeaderOffsets,
     v4: bool,
-    replies: &[ReplyMatch],
+    replies: &[BackendReplyMatch],
 ) {
     // Multicast is not forwarded, so it passes.
     p.load(LoadWidth::Byte, layout.destination);
     p.skip_if_less(if v4 { 224 } else { 255 }, 1);
-    p.ret(PASS);
+    p.ret(TC_ACTION_PASS);
     if v4 {
         // Only a packet's first fragment has ports.
         p.load(LoadWidth::HalfWord, 14 + 6);
         p.skip_unless_any_bit(0x1fff, 1);
-        p.ret(PASS);
+        p.ret(TC_ACTION_PASS);
         // Load the length of the IP header into the index register.
         p.push(libc::BPF_LDX | libc::BPF_B | libc::BPF_MSH, 0, 0, 14);
     }
@@ -161,7 +167,7 @@ fn emit_drop_backend_replies(
             }
             p.emit_conditional_block(libc::BPF_JGE, first.into(), true, |p| {
                 p.emit_conditional_block(libc::BPF_JGT, last.into(), false, |p| {
-                    p.ret_if_address_in(layout.source, &sources, DROP)
+                    p.ret_if_address_in(layout.source, &sources, TC_ACTION_DROP)
                 });
             });
         });
@@ -172,7 +178,7 @@ fn emit_drop_backend_replies(
 mod tests {
     use super::super::filter::tests::{ipv4_frame, ipv6_frame, run_classic_bpf};
     use super::*;
-    use crate::tables::tests::plan;
+    use crate::tables::tests::test_forwarding_plan;
 
     const VIP: [u8; 4] = [192, 0, 2, 100];
     const HOST_ADDRESS: [u8; 4] = [192, 0, 2, 1];
@@ -188,44 +194,56 @@ mod tests {
 
     #[test]
     fn host_stack_filter_drops_only_data_path_traffic() {
-        let mut plan = plan();
+        let mut plan = test_forwarding_plan();
         let mut six = plan.services[0].clone();
         six.backends.truncate(1);
         six.backends[0].address = "2001:db8:1::5".parse().unwrap();
         plan.services.push(six);
-        let p = build_guard_program(
+        let p = build_duplicate_drop_filter(
             &FilterSpec::for_plan(&plan),
             &[HOST_ADDRESS.into(), "2001:db8::1".parse().unwrap()],
         );
 
-        assert_eq!(run_filter(&p, ipv4_frame(CLIENT, VIP, TCP), 34, 5000), DROP);
-        assert_eq!(run_filter(&p, ipv4_frame(CLIENT, [192, 0, 2, 102], TCP), 34, 5000), PASS);
+        assert_eq!(run_filter(&p, ipv4_frame(CLIENT, VIP, TCP), 34, 5000), TC_ACTION_DROP);
+        assert_eq!(run_filter(&p, ipv4_frame(CLIENT, [192, 0, 2, 102], TCP), 34, 5000), TC_ACTION_PASS);
         // A backend sends a reply to a client, a reply to a health check, and traffic of its own.
-        assert_eq!(run_filter(&p, ipv4_frame(BACKEND, CLIENT, TCP), 34, 80), DROP);
-        assert_eq!(run_filter(&p, ipv4_frame(BACKEND, HOST_ADDRESS, TCP), 34, 80), PASS);
+        assert_eq!(run_filter(&p, ipv4_frame(BACKEND, CLIENT, TCP), 34, 80), TC_ACTION_DROP);
+        assert_eq!(run_filter(&p, ipv4_frame(BACKEND, HOST_ADDRESS, TCP), 34, 80), TC_ACTION_PASS);
         for (protocol, port) in [(TCP, 8079), (TCP, 8081), (TCP, 45_000), (17, 80), (1, 80)] {
             assert_eq!(
                 run_filter(&p, ipv4_frame(BACKEND, CLIENT, protocol), 34, port),
-                PASS,
+                TC_ACTION_PASS,
                 "{protocol} {port}"
             );
         }
-        assert_eq!(run_filter(&p, ipv4_frame([10, 0, 0, 13], CLIENT, TCP), 34, 80), PASS);
+        assert_eq!(run_filter(&p, ipv4_frame([10, 0, 0, 13], CLIENT, TCP), 34, 80), TC_ACTION_PASS);
         // IP options move the ports, and later fragments have no ports.
         let mut long = ipv4_frame(BACKEND, CLIENT, TCP);
         long[14] = 0x46;
-        assert_eq!(run_filter(&p, long.clone(), 38, 80), DROP);
+        assert_eq!(run_filter(&p, long.clone(), 38, 80), TC_ACTION_DROP);
         long[20] = 0x01;
-        assert_eq!(run_filter(&p, long, 38, 80), PASS);
+        assert_eq!(run_filter(&p, long, 38, 80), TC_ACTION_PASS);
 
-        assert_eq!(run_filter(&p, ipv6_frame("2001:db8::7", "2001:db8::100", TCP, 0), 54, 5000), DROP);
-        assert_eq!(run_filter(&p, ipv6_frame("2001:db8:1::5", "2001:db8::7", TCP, 0), 54, 80), DROP);
-        assert_eq!(run_filter(&p, ipv6_frame("2001:db8:1::5", "2001:db8::1", TCP, 0), 54, 80), PASS);
-        assert_eq!(run_filter(&p, ipv6_frame("2001:db8:1::5", "2001:db8::7", TCP, 0), 54, 45_000), PASS);
+        assert_eq!(
+            run_filter(&p, ipv6_frame("2001:db8::7", "2001:db8::100", TCP, 0), 54, 5000),
+            TC_ACTION_DROP
+        );
+        assert_eq!(
+            run_filter(&p, ipv6_frame("2001:db8:1::5", "2001:db8::7", TCP, 0), 54, 80),
+            TC_ACTION_DROP
+        );
+        assert_eq!(
+            run_filter(&p, ipv6_frame("2001:db8:1::5", "2001:db8::1", TCP, 0), 54, 80),
+            TC_ACTION_PASS
+        );
+        assert_eq!(
+            run_filter(&p, ipv6_frame("2001:db8:1::5", "2001:db8::7", TCP, 0), 54, 45_000),
+            TC_ACTION_PASS
+        );
         // ARP always passes.
         let mut arp = vec![0; 60];
         arp[12..14].copy_from_slice(&0x0806_u16.to_be_bytes());
-        assert_eq!(run_classic_bpf(&p, &arp, 0, None), PASS);
-        assert_eq!(run_classic_bpf(&p, &ipv4_frame(CLIENT, VIP, TCP), 0, Some(5)), PASS);
+        assert_eq!(run_classic_bpf(&p, &arp, 0, None), TC_ACTION_PASS);
+        assert_eq!(run_classic_bpf(&p, &ipv4_frame(CLIENT, VIP, TCP), 0, Some(5)), TC_ACTION_PASS);
     }
 }

@@ -55,7 +55,12 @@ pub fn bind(fd: BorrowedFd<'_>, ifindex: u32) -> io::Result<()> {
 ///
 /// # Errors
 /// setsockopt(2) failed.
-pub fn set_option<T: Copy>(fd: BorrowedFd<'_>, level: c_int, name: c_int, value: &T) -> io::Result<()> {
+pub fn set_socket_option<T: Copy>(
+    fd: BorrowedFd<'_>,
+    level: c_int,
+    name: c_int,
+    value: &T,
+) -> io::Result<()> {
     // SAFETY: the pointer and length describe `value`, a plain value that outlives the call.
     let r = unsafe {
         libc::setsockopt(
@@ -74,7 +79,7 @@ pub fn set_option<T: Copy>(fd: BorrowedFd<'_>, level: c_int, name: c_int, value:
 /// # Errors
 /// setsockopt(2) failed.
 pub fn set_packet_option(fd: BorrowedFd<'_>, name: c_int, value: c_int) -> io::Result<()> {
-    set_option(fd, libc::SOL_PACKET, name, &value)
+    set_socket_option(fd, libc::SOL_PACKET, name, &value)
 }
 
 /// Attaches a classic BPF filter to the socket, atomically replacing the previous one.
@@ -84,7 +89,7 @@ pub fn set_packet_option(fd: BorrowedFd<'_>, name: c_int, value: c_int) -> io::R
 pub fn attach_filter(fd: BorrowedFd<'_>, program: &mut [libc::sock_filter]) -> io::Result<()> {
     let len = u16::try_from(program.len()).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
     let head = libc::sock_fprog { len, filter: program.as_mut_ptr() };
-    set_option(fd, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &head)
+    set_socket_option(fd, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &head)
 }
 
 /// Returns the number of frames that the socket has seen and the number that it has dropped since
@@ -199,7 +204,7 @@ impl Drop for RingMapping {
 #[derive(Clone, Copy, Debug)]
 pub struct FrameBuffer {
     /// The address of the first byte.
-    pub base: *const u8,
+    pub start_ptr: *const u8,
     /// The length in bytes.
     pub len: usize,
 }
@@ -249,7 +254,7 @@ impl SendBatch {
         self.iovecs.clear();
         self.message_headers.clear();
         self.iovecs.extend(
-            pieces.iter().map(|p| libc::iovec { iov_base: p.base.cast_mut().cast(), iov_len: p.len }),
+            pieces.iter().map(|p| libc::iovec { iov_base: p.start_ptr.cast_mut().cast(), iov_len: p.len }),
         );
         for piece in &mut self.iovecs {
             // SAFETY: `msghdr` is plain data for which all zero bytes mean "no address, no control

@@ -13,7 +13,7 @@ const LOOPBACK_IFINDEX: u32 = 1;
 
 /// The interfaces that need the fence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Scope {
+pub(super) enum FencedInterfaces {
     Nowhere,
     Loopback,
     /// Every interface through which the host can exchange IP packets. Linux accepts packets, and
@@ -23,58 +23,61 @@ pub(super) enum Scope {
 
 /// The attached filters.
 #[derive(Debug, Default)]
-pub(super) struct Filters {
-    attached: BTreeSet<(u32, EntryPoint)>,
+pub(super) struct AttachedFenceFilters {
+    attached_hooks: BTreeSet<(u32, EntryPoint)>,
     /// The optional filters that the kernel has rejected, each of which is logged once.
-    rejected: BTreeSet<(u32, EntryPoint)>,
+    hooks_rejected_by_kernel: BTreeSet<(u32, EntryPoint)>,
     /// Whether the filters of an earlier process have been replaced or removed.
-    has_cleaned_up: bool,
+    has_removed_leftover_filters: bool,
 }
 
-impl Filters {
+impl AttachedFenceFilters {
     /// Attaches the filters that `scope` needs and detaches all others.
-    pub(super) fn update(
+    pub(super) fn reconcile_attachments(
         &mut self,
         program: Option<&FenceProgram>,
-        scope: Scope,
+        scope: FencedInterfaces,
         snapshot: &NetworkSnapshot,
         settings: &FenceSettings,
         reattach: bool,
     ) -> io::Result<()> {
-        let wanted = wanted_filters(scope, snapshot, settings);
-        let mut unwanted: Vec<(u32, Direction)> =
-            self.attached.difference(&wanted).map(|(index, entry)| (*index, direction(*entry))).collect();
-        if !std::mem::replace(&mut self.has_cleaned_up, true) {
+        let wanted = required_filter_attachments(scope, snapshot, settings);
+        let mut unwanted: Vec<(u32, Direction)> = self
+            .attached_hooks
+            .difference(&wanted)
+            .map(|(index, entry)| (*index, tc_direction_for(*entry)))
+            .collect();
+        if !std::mem::replace(&mut self.has_removed_leftover_filters, true) {
             let is_wanted =
-                |hook: &(u32, Direction)| wanted.iter().any(|(i, e)| (*i, direction(*e)) == *hook);
-            unwanted.extend(all_hooks(snapshot).filter(|hook| !is_wanted(hook)));
+                |hook: &(u32, Direction)| wanted.iter().any(|(i, e)| (*i, tc_direction_for(*e)) == *hook);
+            unwanted.extend(all_tc_hooks(snapshot).filter(|hook| !is_wanted(hook)));
         }
         for (index, direction) in unwanted {
             // This fails if the filter or its interface is already gone.
             let _ = traffic_control::detach_fence(index, direction);
         }
-        self.attached.retain(|filter| wanted.contains(filter));
-        self.rejected.retain(|filter| wanted.contains(filter));
+        self.attached_hooks.retain(|filter| wanted.contains(filter));
+        self.hooks_rejected_by_kernel.retain(|filter| wanted.contains(filter));
         let Some(program) = program else { return Ok(()) };
         let mut result = Ok(());
         for filter @ (index, entry_point) in wanted {
-            if self.attached.contains(&filter) && !reattach {
+            if self.attached_hooks.contains(&filter) && !reattach {
                 continue;
             }
             let Err(error) =
-                traffic_control::attach_fence(index, program.fd(entry_point)?, direction(entry_point))
+                traffic_control::attach_fence(index, program.fd(entry_point)?, tc_direction_for(entry_point))
             else {
-                self.attached.insert(filter);
+                self.attached_hooks.insert(filter);
                 continue;
             };
-            self.attached.remove(&filter);
+            self.attached_hooks.remove(&filter);
             let link = snapshot.links.iter().find(|link| link.index == index);
             let interface = link.map_or("", |link| &link.name);
             if index == LOOPBACK_IFINDEX || settings.interfaces.contains(&index) {
                 result = Err(io::Error::other(format!(
                     "failed to attach a tc filter to \"{interface}\": {error}"
                 )));
-            } else if self.rejected.insert(filter) {
+            } else if self.hooks_rejected_by_kernel.insert(filter) {
                 tracing::warn!(interface, %error, "failed to attach a tc filter: on this interface, VIP \
                      traffic can reach local programs even when this node does not own the VIP");
             }
@@ -83,12 +86,12 @@ impl Filters {
     }
 
     pub(super) fn is_on_loopback(&self) -> bool {
-        self.attached.contains(&(LOOPBACK_IFINDEX, EntryPoint::Loopback))
+        self.attached_hooks.contains(&(LOOPBACK_IFINDEX, EntryPoint::Loopback))
     }
 
     pub(super) fn detach_all(&mut self) {
-        for (index, entry_point) in std::mem::take(&mut self.attached) {
-            let _ = traffic_control::detach_fence(index, direction(entry_point));
+        for (index, entry_point) in std::mem::take(&mut self.attached_hooks) {
+            let _ = traffic_control::detach_fence(index, tc_direction_for(entry_point));
         }
     }
 }
@@ -98,25 +101,27 @@ impl Filters {
 ///
 /// # Errors
 /// The interfaces could not be listed.
-pub fn remove_all() -> io::Result<usize> {
+pub fn remove_leftover_fence_filters() -> io::Result<usize> {
     let snapshot = netlink::read_snapshot_once()?;
-    Ok(all_hooks(&snapshot).filter(|(index, to)| traffic_control::detach_fence(*index, *to).is_ok()).count())
+    Ok(all_tc_hooks(&snapshot)
+        .filter(|(index, to)| traffic_control::detach_fence(*index, *to).is_ok())
+        .count())
 }
 
-fn all_hooks(snapshot: &NetworkSnapshot) -> impl Iterator<Item = (u32, Direction)> {
+fn all_tc_hooks(snapshot: &NetworkSnapshot) -> impl Iterator<Item = (u32, Direction)> {
     snapshot.links.iter().flat_map(|link| [(link.index, Direction::Ingress), (link.index, Direction::Egress)])
 }
 
-fn wanted_filters(
-    scope: Scope,
+fn required_filter_attachments(
+    scope: FencedInterfaces,
     snapshot: &NetworkSnapshot,
     settings: &FenceSettings,
 ) -> BTreeSet<(u32, EntryPoint)> {
     let mut wanted = BTreeSet::new();
-    if scope != Scope::Nowhere {
+    if scope != FencedInterfaces::Nowhere {
         wanted.insert((LOOPBACK_IFINDEX, EntryPoint::Loopback));
     }
-    if scope == Scope::Everywhere {
+    if scope == FencedInterfaces::Everywhere {
         // Bridge ports and the host's ends of containers' links have only link-local addresses.
         // Their IP traffic passes through an interface that has an address of its own.
         let with_address =
@@ -129,7 +134,7 @@ fn wanted_filters(
     wanted
 }
 
-fn direction(entry_point: EntryPoint) -> Direction {
+fn tc_direction_for(entry_point: EntryPoint) -> Direction {
     match entry_point {
         EntryPoint::Ingress => Direction::Ingress,
         EntryPoint::Egress | EntryPoint::Loopback => Direction::Egress,

@@ -5,15 +5,15 @@ use std::os::fd::{AsFd, OwnedFd};
 
 use crate::lane::kernel::abi::{self, LeaseCell, Plain};
 use crate::lane::kernel::sys::{self, MappedArray};
-use crate::lease::{LeaseCellWords, SharedLeaseCells};
+use crate::lease::{AtomicLeaseWords, EbpfSharedLeaseMemory};
 
 /// Stands for `struct shared`, to give the map its value size. No value of this type is created.
 #[derive(Clone, Copy)]
 #[repr(transparent)]
-struct SharedBytes([u8; abi::SHARED_SIZE]);
+struct SharedMapValueBytes([u8; abi::SHARED_SIZE]);
 
 // SAFETY: an array of bytes has no padding and no invalid bit patterns.
-unsafe impl Plain for SharedBytes {}
+unsafe impl Plain for SharedMapValueBytes {}
 
 /// A map with the layout of the eBPF data paths' map `shared`, of which only the leases are used.
 /// The fence and the monitor process can therefore treat all data paths alike.
@@ -29,7 +29,8 @@ impl LeaseMap {
     /// # Errors
     /// The kernel does not let this process create BPF maps.
     pub(crate) fn new() -> io::Result<LeaseMap> {
-        let fd = sys::create_map::<u32, SharedBytes>("leases", sys::TYPE_ARRAY, 1, sys::FLAG_MMAPABLE)?;
+        let fd =
+            sys::create_map::<u32, SharedMapValueBytes>("leases", sys::TYPE_ARRAY, 1, sys::FLAG_MMAPABLE)?;
         let leases = MappedArray::at_offset(fd.as_fd(), abi::LEASES_OFFSET, abi::LEASE_ARRAY_LEN)?;
         Ok(LeaseMap { fd, leases })
     }
@@ -40,8 +41,8 @@ impl LeaseMap {
     }
 }
 
-impl SharedLeaseCells for LeaseMap {
-    fn cell(&self, index: usize) -> &LeaseCellWords {
+impl EbpfSharedLeaseMemory for LeaseMap {
+    fn cell(&self, index: usize) -> &AtomicLeaseWords {
         let words = self.leases.entry_words(index as u32).and_then(|words| words.as_array());
         words.expect("the lease map must have one `LeaseCell` of the right size for each group")
     }

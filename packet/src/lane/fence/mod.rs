@@ -20,15 +20,15 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 
-pub use self::filters::remove_all as remove_fence;
-use self::filters::{Filters, Scope};
+pub use self::filters::remove_leftover_fence_filters as remove_fence;
+use self::filters::{AttachedFenceFilters, FencedInterfaces};
 pub(crate) use self::lease_map::LeaseMap;
 use self::ports::AddressPolicy;
 use self::program::FenceProgram;
 use super::config::AfPacketConfig;
 use super::kernel::abi::{self, FenceSettings, Plain};
 use crate::netlink::{NetworkSnapshot, is_proxy_address};
-use crate::plan::{Plan, Protocol};
+use crate::plan::{ForwardingPlan, Protocol};
 
 /// The sysctls that let a program bind to a VIP on a node that does not have it.
 const NONLOCAL_BIND_SYSCTLS: [&str; 2] = ["net/ipv4/ip_nonlocal_bind", "net/ipv6/ip_nonlocal_bind"];
@@ -36,48 +36,52 @@ const NONLOCAL_BIND_SYSCTLS: [&str; 2] = ["net/ipv4/ip_nonlocal_bind", "net/ipv6
 /// The fence of one data path. The eBPF programs are loaded when a forwarding plan first needs
 /// them.
 #[derive(Debug)]
-pub(crate) struct Fence {
+pub(crate) struct LocalVipFence {
     /// The BPF map that contains the leases, or the reason why there is none.
     lease_map: Result<OwnedFd, String>,
     data_path_interfaces: Vec<String>,
-    own_ports: Vec<(Protocol, u16)>,
+    daemon_listen_ports: Vec<(Protocol, u16)>,
     program: Option<FenceProgram>,
-    filters: Filters,
-    scope: Scope,
+    filters: AttachedFenceFilters,
+    fenced_interfaces: FencedInterfaces,
     /// The addresses in the program's map.
-    policies: BTreeMap<IpAddr, AddressPolicy>,
-    settings: FenceSettings,
+    policies_by_address: BTreeMap<IpAddr, AddressPolicy>,
+    ebpf_settings: FenceSettings,
     /// Whether the last attempt to attach the required filters succeeded.
-    is_complete: bool,
+    has_all_filters_attached: bool,
 }
 
-impl Fence {
+impl LocalVipFence {
     /// Creates the fence without loading anything. `host_device` is the index of the TUN device.
     pub(crate) fn new(
         config: &AfPacketConfig,
         lease_map: Result<OwnedFd, String>,
         host_device: u32,
-    ) -> Fence {
-        Fence {
+    ) -> LocalVipFence {
+        LocalVipFence {
             lease_map,
             data_path_interfaces: config.interfaces().map(str::to_owned).collect(),
-            own_ports: config.own_ports.clone(),
+            daemon_listen_ports: config.daemon_listen_ports.clone(),
             program: None,
-            filters: Filters::default(),
-            scope: Scope::Nowhere,
-            policies: BTreeMap::new(),
-            settings: FenceSettings { host_device, ..FenceSettings::zeroed() },
-            is_complete: false,
+            filters: AttachedFenceFilters::default(),
+            fenced_interfaces: FencedInterfaces::Nowhere,
+            policies_by_address: BTreeMap::new(),
+            ebpf_settings: FenceSettings { host_device, ..FenceSettings::zeroed() },
+            has_all_filters_attached: false,
         }
     }
 
     /// Starts to guard the local addresses of `plan`. Addresses of earlier plans stay guarded until
-    /// [`Fence::release_unused`], because the host may still have them.
+    /// [`LocalVipFence::unfence_unused_addresses`], because the host may still have them.
     ///
     /// # Errors
     /// The programs could not be loaded or attached.
-    pub(crate) fn guard(&mut self, plan: &Plan, snapshot: &NetworkSnapshot) -> io::Result<()> {
-        let policies = ports::address_policies(plan, &self.own_ports);
+    pub(crate) fn fence_local_addresses(
+        &mut self,
+        plan: &ForwardingPlan,
+        snapshot: &NetworkSnapshot,
+    ) -> io::Result<()> {
+        let policies = ports::address_policies(plan, &self.daemon_listen_ports);
         let has_proxy = plan.services.iter().flat_map(|s| &s.backends).any(|b| is_proxy_address(b.address));
         if policies.len() > abi::FENCE_ADDRESSES as usize {
             return Err(io::Error::other(format!(
@@ -86,34 +90,35 @@ impl Fence {
                 abi::FENCE_ADDRESSES
             )));
         }
-        let was_everywhere = self.scope == Scope::Everywhere;
-        self.scope = match (policies.is_empty(), has_proxy) {
-            (false, _) => Scope::Everywhere,
-            (true, true) => Scope::Loopback,
-            (true, false) => Scope::Nowhere,
+        let was_everywhere = self.fenced_interfaces == FencedInterfaces::Everywhere;
+        self.fenced_interfaces = match (policies.is_empty(), has_proxy) {
+            (false, _) => FencedInterfaces::Everywhere,
+            (true, true) => FencedInterfaces::Loopback,
+            (true, false) => FencedInterfaces::Nowhere,
         };
-        if self.scope != Scope::Nowhere && self.program.is_none() {
+        if self.fenced_interfaces != FencedInterfaces::Nowhere && self.program.is_none() {
             let leases = self.lease_map.as_ref().map_err(|reason| io::Error::other(reason.clone()))?;
             self.program = Some(FenceProgram::load(leases)?);
         }
         for (address, policy) in policies {
             if let Some(program) = &self.program
-                && self.policies.get(&address) != Some(&policy)
+                && self.policies_by_address.get(&address) != Some(&policy)
             {
                 program.set_address(address, &policy.to_map_value())?;
-                self.policies.insert(address, policy);
+                self.policies_by_address.insert(address, policy);
             }
         }
-        if self.scope == Scope::Everywhere && !was_everywhere {
+        if self.fenced_interfaces == FencedInterfaces::Everywhere && !was_everywhere {
             allow_nonlocal_bind();
         }
-        self.follow_interfaces(snapshot, false)
+        self.reconcile_interface_filters(snapshot, false)
     }
 
     /// Stops guarding the addresses that are not in `in_use`.
-    pub(crate) fn release_unused(&mut self, in_use: impl Fn(IpAddr) -> bool) {
+    pub(crate) fn unfence_unused_addresses(&mut self, in_use: impl Fn(IpAddr) -> bool) {
         let Some(program) = &self.program else { return };
-        self.policies.retain(|address, _| in_use(*address) || program.remove_address(*address).is_err());
+        self.policies_by_address
+            .retain(|address, _| in_use(*address) || program.remove_address(*address).is_err());
     }
 
     /// Attaches the programs to the interfaces that need them, and detaches them from the others.
@@ -121,16 +126,30 @@ impl Fence {
     ///
     /// # Errors
     /// An interface of the data path or the loopback interface has no fence.
-    pub(crate) fn follow_interfaces(&mut self, snapshot: &NetworkSnapshot, reattach: bool) -> io::Result<()> {
+    pub(crate) fn reconcile_interface_filters(
+        &mut self,
+        snapshot: &NetworkSnapshot,
+        reattach: bool,
+    ) -> io::Result<()> {
         let mut interfaces = [0; abi::MAX_INTERFACES];
         for (index, name) in interfaces.iter_mut().zip(&self.data_path_interfaces) {
             *index = snapshot.link(name).map_or(0, |link| link.index);
         }
-        self.settings.interfaces = interfaces;
-        self.write_settings()?;
-        let scope = if self.policies.is_empty() { self.scope } else { Scope::Everywhere };
-        let result = self.filters.update(self.program.as_ref(), scope, snapshot, &self.settings, reattach);
-        self.is_complete = result.is_ok();
+        self.ebpf_settings.interfaces = interfaces;
+        self.write_ebpf_settings()?;
+        let scope = if self.policies_by_address.is_empty() {
+            self.fenced_interfaces
+        } else {
+            FencedInterfaces::Everywhere
+        };
+        let result = self.filters.reconcile_attachments(
+            self.program.as_ref(),
+            scope,
+            snapshot,
+            &self.ebpf_settings,
+            reattach,
+        );
+        self.has_all_filters_attached = result.is_ok();
         result
     }
 
@@ -139,37 +158,37 @@ impl Fence {
     ///
     /// # Errors
     /// The map could not be written.
-    pub(crate) fn set_assigned_groups(&mut self, groups: &BTreeSet<u32>) -> io::Result<()> {
+    pub(crate) fn set_locally_assigned_groups(&mut self, groups: &BTreeSet<u32>) -> io::Result<()> {
         let mut is_assigned = [0; abi::LEASE_ARRAY_LEN as usize];
         for group in groups {
             is_assigned[(group % abi::LEASE_ARRAY_LEN) as usize] = 1;
         }
-        if is_assigned == self.settings.is_assigned {
+        if is_assigned == self.ebpf_settings.is_assigned {
             return Ok(());
         }
-        let before = std::mem::replace(&mut self.settings.is_assigned, is_assigned);
-        self.write_settings().inspect_err(|_| self.settings.is_assigned = before)
+        let before = std::mem::replace(&mut self.ebpf_settings.is_assigned, is_assigned);
+        self.write_ebpf_settings().inspect_err(|_| self.ebpf_settings.is_assigned = before)
     }
 
     /// Returns whether the programs are attached to all interfaces that must have them.
-    pub(crate) fn is_complete(&self) -> bool {
-        self.is_complete
+    pub(crate) fn has_all_filters_attached(&self) -> bool {
+        self.has_all_filters_attached
     }
 
     /// Returns whether the programs are attached to the loopback interface.
-    pub(crate) fn is_on_loopback(&self) -> bool {
+    pub(crate) fn is_attached_to_loopback(&self) -> bool {
         self.filters.is_on_loopback()
     }
 
     /// Detaches the programs. Call this only after all addresses have been removed from the host.
     pub(crate) fn remove(&mut self) {
-        self.scope = Scope::Nowhere;
-        self.policies.clear();
+        self.fenced_interfaces = FencedInterfaces::Nowhere;
+        self.policies_by_address.clear();
         self.filters.detach_all();
     }
 
-    fn write_settings(&self) -> io::Result<()> {
-        self.program.as_ref().map_or(Ok(()), |program| program.set_settings(&self.settings))
+    fn write_ebpf_settings(&self) -> io::Result<()> {
+        self.program.as_ref().map_or(Ok(()), |program| program.set_settings(&self.ebpf_settings))
     }
 }
 
@@ -182,8 +201,10 @@ fn allow_nonlocal_bind() {
             let name = sysctl.replace('/', ".");
             match std::fs::write(&path, "1") {
                 Ok(()) => {
-                    tracing::info!("changed the sysctl {name} to 1, so that programs can bind to a VIP while \
-                         this node is the standby")
+                    tracing::info!(
+                        "changed the sysctl {name} to 1, so that programs can bind to a VIP while \
+                         this node is the standby"
+                    )
                 }
                 Err(error) => tracing::warn!(
                     %error,

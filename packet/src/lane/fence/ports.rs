@@ -4,22 +4,22 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crate::lane::kernel::abi::{FENCE_PORT_WORDS, FencedVip, Plain};
-use crate::plan::{LocalDelivery, Plan, PortRange, Protocol};
+use crate::plan::{ForwardingPlan, LocalDelivery, PortRange, Protocol};
 
 /// The inputs that determine the fence's rules for one address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct AddressPolicy {
     group: u32,
-    delivery: LocalDelivery,
+    local_delivery: LocalDelivery,
     /// The ports of the load-balanced services on the address.
-    balanced: Vec<PortRange>,
+    load_balanced_ports: Vec<PortRange>,
     /// The ports on which the daemon itself listens.
-    own_ports: Vec<(Protocol, u16)>,
+    daemon_listen_ports: Vec<(Protocol, u16)>,
 }
 
 /// Returns the policy of each address that has local delivery.
 pub(super) fn address_policies(
-    plan: &Plan,
+    plan: &ForwardingPlan,
     own_ports: &[(Protocol, u16)],
 ) -> BTreeMap<IpAddr, AddressPolicy> {
     let mut policies = BTreeMap::new();
@@ -28,9 +28,9 @@ pub(super) fn address_policies(
         for address in group.local_addresses() {
             let policy = AddressPolicy {
                 group: group.id,
-                delivery: delivery.clone(),
-                balanced: Vec::new(),
-                own_ports: own_ports.to_vec(),
+                local_delivery: delivery.clone(),
+                load_balanced_ports: Vec::new(),
+                daemon_listen_ports: own_ports.to_vec(),
             };
             policies.insert(address, policy);
         }
@@ -38,7 +38,11 @@ pub(super) fn address_policies(
     for service in &plan.services {
         if let Some(policy) = policies.get_mut(&service.vip) {
             let last = service.last_port.unwrap_or(service.port);
-            policy.balanced.push(PortRange { protocol: service.protocol, first: service.port, last });
+            policy.load_balanced_ports.push(PortRange {
+                protocol: service.protocol,
+                first: service.port,
+                last,
+            });
         }
     }
     policies
@@ -50,38 +54,38 @@ impl AddressPolicy {
     pub(super) fn to_map_value(&self) -> Box<FencedVip> {
         let mut rules = Box::new(FencedVip::zeroed());
         rules.group = self.group;
-        if self.delivery.everything {
+        if self.local_delivery.all_ports_and_protocols {
             rules.other_protocols = 1;
             rules.delivered.fill(u64::MAX);
         }
         let (single_ports, ranges): (Vec<PortRange>, Vec<PortRange>) =
-            self.delivery.ports.iter().partition(|range| range.first == range.last);
+            self.local_delivery.ports.iter().partition(|range| range.first == range.last);
         for range in ranges {
-            set_ports(&mut rules.delivered, range, true);
+            set_port_range_bits(&mut rules.delivered, range, true);
         }
-        for &(protocol, port) in &self.own_ports {
-            set_ports(&mut rules.delivered, PortRange { protocol, first: port, last: port }, false);
+        for &(protocol, port) in &self.daemon_listen_ports {
+            set_port_range_bits(&mut rules.delivered, PortRange { protocol, first: port, last: port }, false);
         }
         for port in single_ports {
-            set_ports(&mut rules.delivered, port, true);
+            set_port_range_bits(&mut rules.delivered, port, true);
         }
-        for &range in &self.balanced {
-            set_ports(&mut rules.delivered, range, false);
-            set_ports(&mut rules.balanced, range, true);
+        for &range in &self.load_balanced_ports {
+            set_port_range_bits(&mut rules.delivered, range, false);
+            set_port_range_bits(&mut rules.balanced, range, true);
         }
         rules
     }
 }
 
 /// Returns the word and the bit of a port in a bit set. Mirrors `has_port` in `fence.c`.
-fn bit_of(protocol: Protocol, port: u16) -> (usize, u64) {
+fn port_word_and_mask(protocol: Protocol, port: u16) -> (usize, u64) {
     let bit = usize::from(protocol == Protocol::Udp) << 16 | usize::from(port);
     (bit / 64, 1 << (bit % 64))
 }
 
-fn set_ports(set: &mut [u64; FENCE_PORT_WORDS], range: PortRange, value: bool) {
+fn set_port_range_bits(set: &mut [u64; FENCE_PORT_WORDS], range: PortRange, value: bool) {
     for port in range.first..=range.last {
-        let (word, mask) = bit_of(range.protocol, port);
+        let (word, mask) = port_word_and_mask(range.protocol, port);
         set[word] = if value { set[word] | mask } else { set[word] & !mask };
     }
 }
@@ -91,37 +95,46 @@ mod tests {
     use super::*;
     use Protocol::{Tcp, Udp};
 
-    fn rules(everything: bool, ports: &[(Protocol, u16, u16)]) -> Box<FencedVip> {
+    fn fence_rules_for_ports(everything: bool, ports: &[(Protocol, u16, u16)]) -> Box<FencedVip> {
         let range = |&(protocol, first, last): &(Protocol, u16, u16)| PortRange { protocol, first, last };
         AddressPolicy {
             group: 7,
-            delivery: LocalDelivery { everything, ports: ports.iter().map(range).collect() },
-            balanced: vec![range(&(Tcp, 80, 81))],
-            own_ports: vec![(Tcp, 7800), (Tcp, 8443)],
+            local_delivery: LocalDelivery {
+                all_ports_and_protocols: everything,
+                ports: ports.iter().map(range).collect(),
+            },
+            load_balanced_ports: vec![range(&(Tcp, 80, 81))],
+            daemon_listen_ports: vec![(Tcp, 7800), (Tcp, 8443)],
         }
         .to_map_value()
     }
 
-    fn has(set: &[u64], protocol: Protocol, port: u16) -> bool {
-        let (word, mask) = bit_of(protocol, port);
+    fn port_set_contains(set: &[u64], protocol: Protocol, port: u16) -> bool {
+        let (word, mask) = port_word_and_mask(protocol, port);
         set[word] & mask != 0
     }
 
     #[test]
     fn whole_vip_excludes_the_ports_of_services_and_of_the_daemon() {
-        let rules = rules(true, &[]);
-        let closed =
-            |protocol| (0..=65535).filter(|p| !has(&rules.delivered, protocol, *p)).collect::<Vec<_>>();
+        let rules = fence_rules_for_ports(true, &[]);
+        let closed = |protocol| {
+            (0..=65535).filter(|p| !port_set_contains(&rules.delivered, protocol, *p)).collect::<Vec<_>>()
+        };
         assert_eq!(closed(Tcp), [80, 81, 7800, 8443]);
         assert!(closed(Udp).is_empty());
-        assert!(has(&rules.balanced, Tcp, 81) && !has(&rules.balanced, Udp, 81));
+        assert!(port_set_contains(&rules.balanced, Tcp, 81) && !port_set_contains(&rules.balanced, Udp, 81));
         assert_eq!((rules.group, rules.other_protocols), (7, 1));
     }
 
     #[test]
     fn port_of_the_daemon_is_delivered_only_if_it_is_listed_alone() {
-        let rules = rules(false, &[(Tcp, 7799, 7801), (Tcp, 8443, 8443), (Tcp, 80, 80), (Udp, 65535, 65535)]);
-        let open = |protocol| (0..=65535).filter(|p| has(&rules.delivered, protocol, *p)).collect::<Vec<_>>();
+        let rules = fence_rules_for_ports(
+            false,
+            &[(Tcp, 7799, 7801), (Tcp, 8443, 8443), (Tcp, 80, 80), (Udp, 65535, 65535)],
+        );
+        let open = |protocol| {
+            (0..=65535).filter(|p| port_set_contains(&rules.delivered, protocol, *p)).collect::<Vec<_>>()
+        };
         assert_eq!(open(Tcp), [7799, 7801, 8443]);
         assert_eq!(open(Udp), [65535]);
         assert_eq!(rules.other_protocols, 0);

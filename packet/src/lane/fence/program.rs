@@ -12,7 +12,7 @@ use crate::lane::kernel::error::format_error_chain;
 use crate::lane::kernel::maps::duplicate_map_fd;
 use crate::lane::kernel::sys;
 
-static FENCE_OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/fence.o"));
+static FENCE_EBPF_OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/fence.o"));
 
 /// The entry points of `fence.c`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,44 +38,48 @@ impl EntryPoint {
 #[derive(Debug)]
 pub(super) struct FenceProgram {
     ebpf: Ebpf,
-    settings: OwnedFd,
-    addresses: OwnedFd,
+    settings_map_fd: OwnedFd,
+    address_map_fd: OwnedFd,
 }
 
 impl FenceProgram {
     /// Loads the programs, which read the leases from the map `leases`.
     pub(super) fn load(leases: &OwnedFd) -> io::Result<FenceProgram> {
-        let mut ebpf = Ebpf::load(FENCE_OBJECT).map_err(|e| io::Error::other(format_error_chain(&e)))?;
-        let open = |name: &str| duplicate_map_fd(ebpf.map(name).ok_or_else(|| missing(name))?);
+        let mut ebpf = Ebpf::load(FENCE_EBPF_OBJECT).map_err(|e| io::Error::other(format_error_chain(&e)))?;
+        let open =
+            |name: &str| duplicate_map_fd(ebpf.map(name).ok_or_else(|| missing_from_object_error(name))?);
         let (settings, addresses) = (open("settings")?, open("fenced_vips")?);
         sys::insert_inner_map(&open("lease_maps")?, 0, leases)?;
         for name in EntryPoint::ALL.map(EntryPoint::name) {
-            let program = ebpf.program_mut(name).ok_or_else(|| missing(name))?;
+            let program = ebpf.program_mut(name).ok_or_else(|| missing_from_object_error(name))?;
             let program: &mut SchedClassifier = program.try_into().map_err(io::Error::other)?;
             program.load().map_err(|e| io::Error::other(format_error_chain(&e)))?;
         }
-        Ok(FenceProgram { ebpf, settings, addresses })
+        Ok(FenceProgram { ebpf, settings_map_fd: settings, address_map_fd: addresses })
     }
 
     pub(super) fn fd(&self, entry_point: EntryPoint) -> io::Result<BorrowedFd<'_>> {
-        let program = self.ebpf.program(entry_point.name()).ok_or_else(|| missing(entry_point.name()))?;
+        let program = self
+            .ebpf
+            .program(entry_point.name())
+            .ok_or_else(|| missing_from_object_error(entry_point.name()))?;
         program.fd().map(AsFd::as_fd).map_err(io::Error::other)
     }
 
     pub(super) fn set_settings(&self, settings: &FenceSettings) -> io::Result<()> {
-        sys::update_map_entry(self.settings.as_fd(), &0_u32, settings, 0)
+        sys::update_map_entry(self.settings_map_fd.as_fd(), &0_u32, settings, 0)
     }
 
     /// Adds an address, or replaces its rules atomically.
     pub(super) fn set_address(&self, address: IpAddr, rules: &FencedVip) -> io::Result<()> {
-        sys::update_map_entry(self.addresses.as_fd(), &abi::wide(address), rules, 0)
+        sys::update_map_entry(self.address_map_fd.as_fd(), &abi::wide(address), rules, 0)
     }
 
     pub(super) fn remove_address(&self, address: IpAddr) -> io::Result<()> {
-        sys::delete_map_entry(self.addresses.as_fd(), &abi::wide(address)).map(drop)
+        sys::delete_map_entry(self.address_map_fd.as_fd(), &abi::wide(address)).map(drop)
     }
 }
 
-fn missing(name: &str) -> io::Error {
+fn missing_from_object_error(name: &str) -> io::Error {
     io::Error::other(format!("the eBPF object file does not contain \"{name}\""))
 }

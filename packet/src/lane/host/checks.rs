@@ -27,9 +27,9 @@ use crate::wire::{NetworkLayer, bytes, dissect};
 pub const HEALTH_CHECK_FWMARK: u32 = 0x6b6d_6368;
 /// The extra time for which a tunnelled health check stays registered, so that its connection can
 /// finish closing.
-const CLOSE_GRACE_PERIOD: Duration = Duration::from_secs(5);
+const CHECK_CONNECTION_CLOSE_GRACE: Duration = Duration::from_secs(5);
 /// Expired health checks are removed once at least this many checks are registered.
-const MIN_CHECKS_FOR_CLEANUP: usize = 1024;
+const EXPIRED_CHECK_CLEANUP_THRESHOLD: usize = 1024;
 
 /// The backend that a tunnelled health check is sent to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -41,7 +41,7 @@ pub struct TunnelTarget {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct RegisteredCheck {
+struct RegisteredHealthCheck {
     /// The VIP and port that the check connects to. They are compared too, because another
     /// connection may reuse the source port right after the check.
     destination: SocketAddr,
@@ -52,8 +52,8 @@ struct RegisteredCheck {
 /// The running tunnelled health checks, keyed by protocol and source port.
 #[derive(Debug, Default)]
 pub struct TunnelledChecks {
-    has_checks: AtomicBool,
-    by_source_port: Mutex<HashMap<(u8, u16), RegisteredCheck>>,
+    has_registered_checks: AtomicBool,
+    by_source_port: Mutex<HashMap<(u8, u16), RegisteredHealthCheck>>,
 }
 
 impl TunnelledChecks {
@@ -69,18 +69,18 @@ impl TunnelledChecks {
     ) {
         let now = Instant::now();
         let mut servers = self.lock();
-        if servers.len() >= MIN_CHECKS_FOR_CLEANUP && servers.len().is_power_of_two() {
+        if servers.len() >= EXPIRED_CHECK_CLEANUP_THRESHOLD && servers.len().is_power_of_two() {
             servers.retain(|_, check| check.expires_at > now);
         }
         servers.insert(
             (protocol.number(), port),
-            RegisteredCheck {
+            RegisteredHealthCheck {
                 destination: to,
                 backend: server,
-                expires_at: now + within + CLOSE_GRACE_PERIOD,
+                expires_at: now + within + CHECK_CONNECTION_CLOSE_GRACE,
             },
         );
-        self.has_checks.store(true, Ordering::Release);
+        self.has_registered_checks.store(true, Ordering::Release);
     }
 
     fn find_backend(&self, protocol: u8, port: u16, to: SocketAddr) -> Option<TunnelTarget> {
@@ -89,7 +89,7 @@ impl TunnelledChecks {
         check.filter(|check| check.expires_at > Instant::now()).map(|check| check.backend)
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<(u8, u16), RegisteredCheck>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<(u8, u16), RegisteredHealthCheck>> {
         self.by_source_port.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -97,7 +97,7 @@ impl TunnelledChecks {
 /// Encapsulates and sends the packets of tunnelled health checks.
 #[derive(Debug, Default)]
 pub struct TunnelledCheckSender {
-    encapsulated: EncapsulationBuffer,
+    encapsulation_buffer: EncapsulationBuffer,
     /// Raw sockets for IPv4 and IPv6, which are opened on first use.
     sockets: [Option<OwnedFd>; 2],
 }
@@ -106,7 +106,7 @@ impl TunnelledCheckSender {
     /// If a local frame belongs to a registered check, sends it through the tunnel to the check's
     /// backend and returns `true`.
     pub fn send_if_health_check(&mut self, checks: &TunnelledChecks, frame: &FrameMut<'_>) -> bool {
-        if !checks.has_checks.load(Ordering::Acquire) {
+        if !checks.has_registered_checks.load(Ordering::Acquire) {
             return false;
         }
         let Ok(dissected) = dissect(frame.bytes) else { return false };
@@ -120,7 +120,7 @@ impl TunnelledCheckSender {
             tunnel_endpoints: ends,
             macs: ([0; 6], [0; 6]),
         };
-        self.encapsulated.encapsulate(frame, ip, &outer);
+        self.encapsulation_buffer.encapsulate(frame, ip, &outer);
         if let Err(error) = self.send(server.address, ip.l3_offset) {
             // The check will time out, which reports the failure.
             tracing::debug!(server = %server.address, %error, "failed to send a health check through its tunnel");
@@ -144,7 +144,7 @@ impl TunnelledCheckSender {
             )?),
         };
         let to = SockaddrStorage::from(SocketAddr::new(to, 0));
-        for frame in self.encapsulated.frames() {
+        for frame in self.encapsulation_buffer.frames() {
             sendto(socket.as_raw_fd(), bytes::clamped_slice(frame, l3, usize::MAX), &to, MsgFlags::empty())?;
         }
         Ok(())

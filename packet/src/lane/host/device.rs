@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::local_addresses::LocalAddresses;
 use crate::engine::{Engine, LeaseCondition};
-use crate::lane::fence::Fence;
+use crate::lane::fence::LocalVipFence;
 use crate::lane::tun::TunTapDevice;
 use crate::lane::virtio_net::{self, VNET_HDR_LEN};
 use crate::neighbour::{NextHop, NextHopLookup};
@@ -45,7 +45,7 @@ pub struct HostFrameCounters {
 
 /// The data path's end of the TUN device.
 #[derive(Debug)]
-pub struct HostPort {
+pub struct HostTunDevice {
     device: TunTapDevice,
     /// The frame counters.
     pub counters: HostFrameCounters,
@@ -55,13 +55,13 @@ pub struct HostPort {
 
 /// A buffer for one frame from the host, large enough for the longest packet.
 #[derive(Debug, Default)]
-pub struct HostFrame {
+pub struct HostFrameBuffer {
     vnet_header: [u8; VNET_HDR_LEN],
     bytes: Vec<u8>,
     len: usize,
 }
 
-impl HostFrame {
+impl HostFrameBuffer {
     /// Returns the virtio-net header and the frame.
     pub fn header_and_frame_mut(&mut self) -> (&mut [u8; VNET_HDR_LEN], &mut [u8]) {
         (&mut self.vnet_header, &mut self.bytes[..self.len])
@@ -79,32 +79,32 @@ pub enum DeliveryError {
     Rejected(io::Error),
 }
 
-impl HostPort {
+impl HostTunDevice {
     /// Creates the device in the caller's network namespace, without any routes to it.
     /// `make_fence` gets the device's index.
     ///
     /// # Errors
     /// `/dev/net/tun` is missing, or the kernel rejects the request (`EPERM` without
     /// `CAP_NET_ADMIN`).
-    pub(crate) fn new(mtu: u32, make_fence: impl FnOnce(u32) -> Fence) -> io::Result<HostPort> {
+    pub(crate) fn new(mtu: u32, make_fence: impl FnOnce(u32) -> LocalVipFence) -> io::Result<HostTunDevice> {
         let device =
             TunTapDevice::new(DEVICE_NAME_TEMPLATE, libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR)?;
         device
             .set_offloads(TUN_OFFLOAD_FLAGS | TUN_UDP_OFFLOAD_FLAGS)
             .or_else(|_| device.set_offloads(TUN_OFFLOAD_FLAGS))?;
-        if let Err(error) = HostRoutes::new(device.index)?.prepare_device() {
+        if let Err(error) = HostRoutes::new(device.ifindex)?.prepare_device() {
             // This is expected if IPv6 is disabled.
             tracing::debug!(device = device.name, %error, "failed to apply a setting to the TUN device for local traffic");
         }
         device.set_mtu(mtu as i32)?;
         device.bring_up()?;
-        let local_addresses = Arc::new(LocalAddresses::new(make_fence(device.index)));
-        Ok(HostPort { device, counters: HostFrameCounters::default(), local_addresses })
+        let local_addresses = Arc::new(LocalAddresses::new(make_fence(device.ifindex)));
+        Ok(HostTunDevice { device, counters: HostFrameCounters::default(), local_addresses })
     }
 
     /// Returns the device's interface index and name.
     pub fn ifindex_and_name(&self) -> (u32, &str) {
-        (self.device.index, &self.device.name)
+        (self.device.ifindex, &self.device.name)
     }
 
     /// Sets the device's MTU, so that local processes send no larger packets than other hosts on
@@ -121,7 +121,7 @@ impl HostPort {
     ///
     /// # Errors
     /// Reading from the device failed.
-    pub fn read_frame(&mut self, own: Mac, frame: &mut HostFrame) -> io::Result<bool> {
+    pub fn read_frame(&mut self, own: Mac, frame: &mut HostFrameBuffer) -> io::Result<bool> {
         frame.bytes.resize(ETHERNET_HEADER_LEN + MAX_PACKET_LEN, 0);
         let (ethernet, packet) = frame.bytes.split_at_mut(ETHERNET_HEADER_LEN);
         let into = &mut [IoSliceMut::new(&mut frame.vnet_header), IoSliceMut::new(packet)];
@@ -157,8 +157,9 @@ impl HostPort {
         let (from, to) = ip_addresses(frame).ok_or(DeliveryError::NotHostAddress)?;
         // Deliver only packets for the host's own addresses. The kernel might forward any others.
         // A loopback address can only be a backend in mode `nat`.
-        let is_from_snat = || engine.tables().address_roles(from).is_some_and(|roles| roles.is_snat);
-        if hops.lookup(to) != NextHop::LocalHost || (to.is_loopback() && !is_from_snat()) {
+        let is_from_snat =
+            || engine.forwarding_tables().address_roles(from).is_some_and(|roles| roles.is_snat);
+        if hops.look_up_next_hop(to) != NextHop::LocalHost || (to.is_loopback() && !is_from_snat()) {
             return Err(DeliveryError::NotHostAddress);
         }
         if !lease_condition.is_satisfied(engine.leases(), BootTime::now()) {
@@ -179,7 +180,7 @@ impl HostPort {
     }
 }
 
-impl AsFd for HostPort {
+impl AsFd for HostTunDevice {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.device.file.as_fd()
     }
@@ -188,14 +189,14 @@ impl AsFd for HostPort {
 /// Applies `by` to the offsets in a virtio-net header: the checksum start and the header length of
 /// a GSO frame.
 fn shift_vnet_offsets(head: &mut [u8; VNET_HDR_LEN], by: impl Fn(u16) -> u16) {
-    if let Some(mut offload) = virtio_net::decode(head) {
+    if let Some(mut offload) = virtio_net::decode_vnet_header(head) {
         if offload.needs_csum {
             offload.csum_start = by(offload.csum_start);
         }
         if offload.hdr_len > 0 {
             offload.hdr_len = by(offload.hdr_len);
         }
-        virtio_net::encode(&offload, head);
+        virtio_net::encode_vnet_header(&offload, head);
     }
 }
 

@@ -33,7 +33,7 @@ pub fn probe_proxy_reachability() -> io::Result<Option<bool>> {
     if device.name != FIRST_DEVICE_NAME {
         return Ok(None);
     }
-    HostRoutes::new(device.index)?.add_point_to_point_address(PROXY_ADDRESS, CLIENT_ADDRESS)?;
+    HostRoutes::new(device.ifindex)?.add_point_to_point_address(PROXY_ADDRESS, CLIENT_ADDRESS)?;
     device.bring_up()?;
     let listener = TcpListener::bind((PROXY_ADDRESS, 0))?;
     let port = listener.local_addr()?.port();

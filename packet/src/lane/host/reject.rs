@@ -28,7 +28,8 @@ pub fn reject_local_transparent_client(
     if service.mode != Mode::NatTransparent || (is_proxied && reaches_proxy) {
         return None;
     }
-    let lease_condition = LeaseCondition { group: service.group_id, permission: LeasePermission::Forward };
+    let lease_condition =
+        LeaseCondition { vip_group_id: service.group_id, permission: LeasePermission::Forward };
     Some((build_icmp_prohibited(frame, &ip), lease_condition))
 }
 

@@ -34,7 +34,7 @@ const MIN_RECONCILE_INTERVAL: Duration = Duration::from_millis(2);
 #[derive(Debug)]
 pub struct LocalRoutes {
     tun_ifindex: u32,
-    shared: Arc<RouteThreadShared>,
+    route_thread_state: Arc<RouteThreadShared>,
     thread: Thread,
     join_handle: Mutex<Option<JoinHandle<()>>>,
 }
@@ -52,7 +52,7 @@ struct RouteThreadShared {
 
 /// The state of the thread that maintains the routes.
 struct RouteThread {
-    shared: Arc<RouteThreadShared>,
+    shared_state: Arc<RouteThreadShared>,
     leases: Arc<LeaseTable>,
     netlink: netlink::NetlinkHandle,
     /// Name of the service interface.
@@ -62,7 +62,7 @@ struct RouteThread {
     host_routes: HostRoutes,
     tun_ifindex: u32,
     /// Whether a netlink snapshot has shown the TUN device up.
-    has_seen_device: bool,
+    has_seen_tun_device_up: bool,
     /// The addresses that currently have a route.
     installed_routes: HashSet<IpAddr>,
     warning_logged: bool,
@@ -90,14 +90,14 @@ impl LocalRoutes {
             stop_requested: AtomicBool::new(false),
         });
         let worker = RouteThread {
-            shared: Arc::clone(&shared),
+            shared_state: Arc::clone(&shared),
             leases,
             netlink: net,
             service_interface: service.to_owned(),
             interfaces,
             host_routes: HostRoutes::new(device)?,
             tun_ifindex: device,
-            has_seen_device: false,
+            has_seen_tun_device_up: false,
             installed_routes: HashSet::new(),
             warning_logged: false,
         };
@@ -105,7 +105,7 @@ impl LocalRoutes {
             std::thread::Builder::new().name("komainu-host".to_owned()).spawn(move || worker.run())?;
         Ok(LocalRoutes {
             tun_ifindex: device,
-            shared,
+            route_thread_state: shared,
             thread: handle.thread().clone(),
             join_handle: Mutex::new(Some(handle)),
         })
@@ -118,21 +118,22 @@ impl LocalRoutes {
 
     /// Returns an error message if another program has deleted the TUN device.
     pub fn device_error(&self) -> Option<String> {
-        let is_deleted = self.shared.is_device_deleted.load(Ordering::Relaxed);
+        let is_deleted = self.route_thread_state.is_device_deleted.load(Ordering::Relaxed);
         is_deleted.then(|| "another program deleted the device kmhost0; restart the daemon".to_owned())
     }
 
     /// Returns the addresses with local delivery, which the thread assigns instead of routing them.
     pub(crate) fn local_addresses(&self) -> &LocalAddresses {
-        &self.shared.local_addresses
+        &self.route_thread_state.local_addresses
     }
 
     /// Updates the addresses of the VIP groups from newly installed forwarding tables.
-    pub fn set_tables(&self, tables: &ForwardingTables) {
-        let addresses = tables.addresses().map(|(address, owned)| (address, *owned)).collect();
-        *self.shared.group_addresses.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(addresses);
+    pub fn update_vip_group_addresses(&self, tables: &ForwardingTables) {
+        let addresses = tables.vip_group_addresses().map(|(address, owned)| (address, *owned)).collect();
+        *self.route_thread_state.group_addresses.lock().unwrap_or_else(PoisonError::into_inner) =
+            Arc::new(addresses);
         let tunnels = tables.services().iter().any(|service| service.mode.encapsulation().is_some());
-        self.shared.has_tunnelled_checks.store(tunnels, Ordering::SeqCst);
+        self.route_thread_state.has_tunnelled_checks.store(tunnels, Ordering::SeqCst);
         self.wake();
     }
 
@@ -144,7 +145,7 @@ impl LocalRoutes {
     /// Removes the routes and stops the thread. It is idempotent and returns after the thread has
     /// exited.
     pub fn stop(&self) {
-        self.shared.stop_requested.store(true, Ordering::SeqCst);
+        self.route_thread_state.stop_requested.store(true, Ordering::SeqCst);
         self.wake();
         let handle = self.join_handle.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(handle) = handle {
@@ -169,11 +170,11 @@ impl RouteThread {
         let mut links = Arc::default();
         let mut rewrite_at = BootTime(0);
         let mut warned_about_checks = false;
-        while !self.shared.stop_requested.load(Ordering::SeqCst) {
+        while !self.shared_state.stop_requested.load(Ordering::SeqCst) {
             let now = BootTime::now();
             let snapshot = self.netlink.snapshot();
             let known =
-                Arc::clone(&self.shared.group_addresses.lock().unwrap_or_else(PoisonError::into_inner));
+                Arc::clone(&self.shared_state.group_addresses.lock().unwrap_or_else(PoisonError::into_inner));
             // Also rewrite the routes after a change of addresses or interfaces, because the kernel
             // silently removes routes whose source address or device is gone or down.
             let rewrite_all = rewrite_at <= now
@@ -188,7 +189,7 @@ impl RouteThread {
                 rewrite_at = now.plus(ROUTE_REWRITE_INTERVAL);
             }
             if rewrite_all
-                && self.shared.has_tunnelled_checks.load(Ordering::SeqCst)
+                && self.shared_state.has_tunnelled_checks.load(Ordering::SeqCst)
                 && let Err(error) = self.route_tunnelled_checks(&snapshot)
                 && !std::mem::replace(&mut warned_about_checks, true)
             {
@@ -196,31 +197,36 @@ impl RouteThread {
                  reported as down");
             }
             let is_owned = |group: u32| self.leases.get(group).may_reply_to_arp(now);
-            self.shared.local_addresses.reconcile(&mut self.host_routes, &snapshot, is_owned, rewrite_all);
+            self.shared_state.local_addresses.reconcile(
+                &mut self.host_routes,
+                &snapshot,
+                is_owned,
+                rewrite_all,
+            );
             let next = self.reconcile(&known, &snapshot, rewrite_all, now);
             std::thread::park_timeout(next);
         }
         for address in std::mem::take(&mut self.installed_routes) {
             let _ = self.host_routes.remove(address);
         }
-        self.shared.local_addresses.remove_all(&mut self.host_routes);
+        self.shared_state.local_addresses.remove_all(&mut self.host_routes);
     }
 
     /// Brings the TUN device up again if another program has taken it down, and notices its
     /// deletion.
     fn repair_device(&mut self, snapshot: &NetworkSnapshot) {
         match snapshot.links.iter().find(|link| link.index == self.tun_ifindex) {
-            Some(link) if link.admin_up => self.has_seen_device = true,
+            Some(link) if link.admin_up => self.has_seen_tun_device_up = true,
             Some(link) => {
                 // The first snapshots can be older than the device's set-up.
-                if self.host_routes.set_device_up().is_ok() && self.has_seen_device {
+                if self.host_routes.set_device_up().is_ok() && self.has_seen_tun_device_up {
                     tracing::warn!(
                         device = link.name,
                         "another program took this network device down; komainu brought it up again"
                     );
                 }
             }
-            None => self.shared.is_device_deleted.store(self.has_seen_device, Ordering::Relaxed),
+            None => self.shared_state.is_device_deleted.store(self.has_seen_tun_device_up, Ordering::Relaxed),
         }
     }
 

@@ -77,7 +77,7 @@ macro_rules! plain {
 
 /// Maximum number of interfaces: the service interface plus the inside interfaces.
 pub const MAX_INTERFACES: usize = 8;
-const _: () = assert!(MAX_INTERFACES == Port::COUNT);
+const _: () = assert!(MAX_INTERFACES == Port::MAX_INTERFACES);
 /// The number of entries in the lease array, one for each VIP group.
 pub const LEASE_ARRAY_LEN: u32 = 256;
 const _: () = assert!(LEASE_ARRAY_LEN as usize == MAX_GROUPS);
@@ -341,7 +341,7 @@ plain! {
         backend: u32,
         /// The `FLOW_*` flags in the low bits, and the state's version in the remaining bits.
         flags: u8,
-        /// The connection state, encoded by [`crate::flow::Flow::state_bits`].
+        /// The connection state, encoded by [`crate::flow::Flow::encoded_state`].
         progress: u8,
         snat_port: [u8; 2],
         snat: [u8; 16],

@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 
 use super::abi::{self, LeaseCell};
 use super::sys::MappedArray;
-use crate::lease::ARP_REPLY_UNTIL_WORD;
+use crate::lease::ARP_REPLY_UNTIL_WORD_INDEX;
 
 /// Write access to the leases of one loaded eBPF program. It cannot affect a program that is loaded
 /// later, because that program has its own maps.
@@ -37,7 +37,7 @@ impl ArpNdpSuppressor {
     pub fn stop_replies(&self) {
         for index in 0..self.leases.len() {
             if let Some(limit) =
-                self.leases.entry_words(index).and_then(|cell| cell.get(ARP_REPLY_UNTIL_WORD))
+                self.leases.entry_words(index).and_then(|cell| cell.get(ARP_REPLY_UNTIL_WORD_INDEX))
             {
                 limit.store(0, Ordering::SeqCst);
             }

@@ -5,26 +5,26 @@ use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use super::flow_table::flow_cache::FlowMirror;
+use super::flow_table::flow_cache::EbpfFlowTableWriter;
 use super::maps::BpfMaps;
-use super::program::check::{self, TrialLoad};
+use super::program::check::{self, EbpfTestLoad};
 use super::program::hook::Hook;
 use super::program::loader::LoadedEbpfProgram;
 use super::program::pins;
 use super::program::sizes::MapCapacities;
-use super::program::tap::PuntDevice;
+use super::program::tap::SlowPathTapDevice;
 use super::sync::FastPathSync;
 use crate::announce::ConflictRecord;
 use crate::counters::Counters;
 use crate::flow::{FlowFilter, FlowInfo, FlowKey, FlowTrace};
 use crate::lane::af_packet::lane::{AfPacketDataPath, FastPathParts};
-use crate::lane::api::DoubleForwarding;
+use crate::lane::api::DuplicateKernelForwarding;
 use crate::lane::api::{DataPathError, DataPathKind, FlowSynchronisation, LinkInfo, PacketDataPath};
 use crate::lane::config::AfPacketConfig;
 use crate::lane::finding::{PreflightFinding, Severity};
 use crate::lane::host::checks::TunnelledChecks;
-use crate::lease::{Lease, LeaseTable, SharedLeaseCells};
-use crate::plan::Plan;
+use crate::lease::{EbpfSharedLeaseMemory, Lease, LeaseTable};
+use crate::plan::ForwardingPlan;
 use crate::port::Port;
 
 /// A data path that runs the eBPF program in front of the user-space engine. It stops when dropped.
@@ -41,7 +41,7 @@ impl EbpfDataPath {
     pub fn run_preflight_checks(
         hook: Hook,
         config: &AfPacketConfig,
-        trial: TrialLoad,
+        trial: EbpfTestLoad,
     ) -> Vec<PreflightFinding> {
         check::run_preflight_checks(hook, config, trial)
     }
@@ -52,7 +52,7 @@ impl EbpfDataPath {
     /// # Errors
     /// A preflight check failed, or the kernel rejected an operation or the program.
     pub fn start(hook: Hook, config: AfPacketConfig) -> Result<EbpfDataPath, DataPathError> {
-        for finding in check::run_ebpf_preflight_checks(hook, &config, TrialLoad::Skip) {
+        for finding in check::run_ebpf_preflight_checks(hook, &config, EbpfTestLoad::Skip) {
             match finding.severity {
                 Severity::Fatal => return Err(finding.into_error()),
                 Severity::Warn => tracing::warn!("{}", finding.message),
@@ -78,11 +78,11 @@ impl EbpfDataPath {
                         doing: format!("failed to load the eBPF program for {}", hook.as_str()),
                         source: std::io::Error::other(e),
                     })?;
-            let mut taps = [const { None }; Port::COUNT];
+            let mut taps = [const { None }; Port::MAX_INTERFACES];
             if hook == Hook::Tc {
                 for (tap, name) in taps.iter_mut().zip(&names) {
                     if name.is_some() {
-                        let made = PuntDevice::new().map_err(system(
+                        let made = SlowPathTapDevice::new().map_err(system(
                             "failed to create the TAP device that passes frames to user space",
                         ))?;
                         tracing::debug!(
@@ -94,8 +94,8 @@ impl EbpfDataPath {
                 }
             }
             let maps = loaded.insert(Arc::clone(kernel.maps()));
-            let leases = LeaseTable::with_shared_cells(Arc::clone(maps) as Arc<dyn SharedLeaseCells>);
-            let cache = FlowMirror::new(Arc::clone(kernel.maps()));
+            let leases = LeaseTable::with_shared_cells(Arc::clone(maps) as Arc<dyn EbpfSharedLeaseMemory>);
+            let cache = EbpfFlowTableWriter::new(Arc::clone(kernel.maps()));
             let events = kernel.take_flow_events().ok_or_else(|| DataPathError::SystemCall {
                 doing: "failed to receive flow events from the eBPF program".to_owned(),
                 source: std::io::Error::other("the flow event ring buffer already has a consumer"),
@@ -105,7 +105,7 @@ impl EbpfDataPath {
                 leases: Arc::new(leases),
                 lease_map: maps.leases_fd().try_clone().map_err(|error| error.to_string()),
                 fast_path: Some(Box::new(kernel)),
-                flow_mirror: Some(Box::new(cache)),
+                ebpf_flow_table_writer: Some(Box::new(cache)),
             })
         })?;
         let maps = loaded.ok_or_else(|| DataPathError::SystemCall {
@@ -128,20 +128,20 @@ impl PacketDataPath for EbpfDataPath {
         self.attach_mode.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn install(&self, plan: Plan) -> Result<(), DataPathError> {
-        self.slow_path.install(plan)
+    fn install_plan(&self, plan: ForwardingPlan) -> Result<(), DataPathError> {
+        self.slow_path.install_plan(plan)
     }
 
-    fn installed_revision(&self) -> u64 {
-        self.slow_path.installed_revision()
+    fn installed_plan_revision(&self) -> u64 {
+        self.slow_path.installed_plan_revision()
     }
 
     fn set_lease(&self, group: u32, lease: Lease) {
         self.slow_path.set_lease(group, lease);
     }
 
-    fn announce(&self, group: u32) {
-        self.slow_path.announce(group);
+    fn announce_vips(&self, group: u32) {
+        self.slow_path.announce_vips(group);
     }
 
     fn repeat_announcement(&self, group: u32) {
@@ -160,16 +160,16 @@ impl PacketDataPath for EbpfDataPath {
         self.slow_path.flows(filter, limit)
     }
 
-    fn trace(&self, flow: &FlowKey) -> Option<FlowTrace> {
-        self.slow_path.trace(flow)
+    fn trace_backend_selection(&self, flow: &FlowKey) -> Option<FlowTrace> {
+        self.slow_path.trace_backend_selection(flow)
     }
 
     fn links(&self) -> Vec<LinkInfo> {
         self.slow_path.links()
     }
 
-    fn check_forwarding(&self) -> Result<(), String> {
-        self.slow_path.check_forwarding()
+    fn check_forwarding_health(&self) -> Result<(), String> {
+        self.slow_path.check_forwarding_health()
     }
 
     fn local_traffic_error(&self) -> Option<String> {
@@ -180,7 +180,7 @@ impl PacketDataPath for EbpfDataPath {
         self.slow_path.local_delivery_failure()
     }
 
-    fn double_forwarding(&self) -> Option<DoubleForwarding> {
+    fn double_forwarding(&self) -> Option<DuplicateKernelForwarding> {
         self.slow_path.double_forwarding()
     }
 
@@ -188,8 +188,8 @@ impl PacketDataPath for EbpfDataPath {
         self.slow_path.tun_ifindex()
     }
 
-    fn tunnelled_checks(&self) -> Option<&TunnelledChecks> {
-        self.slow_path.tunnelled_checks()
+    fn tunnelled_health_checks(&self) -> Option<&TunnelledChecks> {
+        self.slow_path.tunnelled_health_checks()
     }
 
     fn flow_sync(&self) -> Option<&dyn FlowSynchronisation> {

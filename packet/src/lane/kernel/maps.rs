@@ -45,8 +45,8 @@ pub enum FlowLookup {
 }
 
 const ROUTE_SUMMARY_OFFSET: usize = std::mem::offset_of!(Config, paths);
-const NETWORKS_OFFSET: usize = std::mem::offset_of!(RouteSummary, networks);
-const HOST_FILTER_OFFSET: usize = std::mem::offset_of!(Config, host);
+const ROUTE_SUMMARY_NETWORKS_OFFSET: usize = std::mem::offset_of!(RouteSummary, networks);
+const HOST_BLOOM_FILTER_OFFSET: usize = std::mem::offset_of!(Config, host);
 
 /// The description of the failed operation in error messages from mmap(2).
 const MMAP_ERROR_CONTEXT: &str = "map a BPF array into memory";
@@ -57,7 +57,7 @@ const FLOW_CACHE_INSERT_DELAY: Duration = Duration::from_millis(134);
 
 /// The default for [`Config::refusals`]. It lets through more packets to closed ports than the
 /// engine responds to, but few compared with the other slow-path traffic.
-const CLOSED_PORT_PUNTS_PER_TICK: u64 = 4;
+const CLOSED_PORT_PACKETS_PER_TICK: u64 = 4;
 
 /// The maps of a loaded eBPF program. All methods are thread-safe, but each piece of data must have
 /// only one writer.
@@ -84,8 +84,8 @@ pub struct BpfMaps {
     cpu_counters: Arc<MappedArray<Tally>>,
 }
 
-impl crate::lease::SharedLeaseCells for BpfMaps {
-    fn cell(&self, index: usize) -> &crate::lease::LeaseCellWords {
+impl crate::lease::EbpfSharedLeaseMemory for BpfMaps {
+    fn cell(&self, index: usize) -> &crate::lease::AtomicLeaseWords {
         let words = self.leases.entry_words(index as u32).and_then(|words| words.as_array());
         words.expect("the lease map must have one `LeaseCell` of the right size for each group")
     }
@@ -106,7 +106,7 @@ impl BpfMaps {
             slack: clock::max_clock_age_ns(),
             plan: abi::NO_PLAN,
             shortcut_delay,
-            refusals: CLOSED_PORT_PUNTS_PER_TICK,
+            refusals: CLOSED_PORT_PACKETS_PER_TICK,
             ..Config::zeroed()
         };
         config.write(0, &initial_config);
@@ -188,7 +188,10 @@ impl BpfMaps {
     /// Sets whether the flow table contains all full-NAT flows. If so, the eBPF program drops
     /// replies that match no flow, with the reason `no_binding`.
     pub fn set_all_nat_flows_mirrored(&self, complete: bool) {
-        self.set_flags(abi::CONFIG_BOUND_COMPLETE, if complete { abi::CONFIG_BOUND_COMPLETE } else { 0 });
+        self.set_config_flags(
+            abi::CONFIG_BOUND_COMPLETE,
+            if complete { abi::CONFIG_BOUND_COMPLETE } else { 0 },
+        );
     }
 
     /// Sets whether the forwarding plan has `nat-transparent` services for IPv4 and for IPv6, and
@@ -201,10 +204,10 @@ impl BpfMaps {
             (ranges, abi::CONFIG_HAS_TRANSPARENT_RANGES),
         ];
         let mask = flags.iter().fold(0, |all, (_, flag)| all | flag);
-        self.set_flags(mask, flags.iter().filter(|(on, _)| *on).fold(0, |all, (_, flag)| all | flag));
+        self.set_config_flags(mask, flags.iter().filter(|(on, _)| *on).fold(0, |all, (_, flag)| all | flag));
     }
 
-    fn set_flags(&self, mask: u32, flags: u32) {
+    fn set_config_flags(&self, mask: u32, flags: u32) {
         const AT: usize = std::mem::offset_of!(Config, flags);
         const { assert!(AT.is_multiple_of(8), "Config::flags must be aligned to 8 bytes") };
         if let Some(word) = self.config.word_at(0, AT) {
@@ -216,13 +219,16 @@ impl BpfMaps {
 
     /// Sets whether the next flow event wakes the engine thread.
     pub(super) fn set_wake_on_flow_event(&self, wake: bool) {
-        self.set_flags(abi::CONFIG_WAKE_ON_FLOW_EVENT, if wake { abi::CONFIG_WAKE_ON_FLOW_EVENT } else { 0 });
+        self.set_config_flags(
+            abi::CONFIG_WAKE_ON_FLOW_EVENT,
+            if wake { abi::CONFIG_WAKE_ON_FLOW_EVENT } else { 0 },
+        );
     }
 
     /// Allows a CPU to create `more` flows beyond the `acknowledged` ones that the engine has
     /// received, if enough flow table cells are free.
-    pub(super) fn grant_cells_to_cpu(&self, cpu: u32, acknowledged: u64, more: u64) {
-        self.flows.grant_cells_to_cpu(cpu, acknowledged, more);
+    pub(super) fn reserve_flow_entries_for_cpu(&self, cpu: u32, acknowledged: u64, more: u64) {
+        self.flows.reserve_flow_entries_for_cpu(cpu, acknowledged, more);
     }
 
     /// Returns the number of possible CPUs.
@@ -231,7 +237,7 @@ impl BpfMaps {
     }
 
     /// Returns the allocators for VIP tables and for Maglev tables. Only one pair may be in use.
-    pub(super) fn table_arenas(&self) -> (Arena<VipCell>, Arena<SlotLine>) {
+    pub(super) fn vip_and_maglev_allocators(&self) -> (Arena<VipCell>, Arena<SlotLine>) {
         let places =
             Arena::new(Arc::clone(&self.vip_tables), "places", MAX_VIP_BLOCKS, abi::VIP_CELLS_PER_BLOCK);
         let slots = Arena::new(
@@ -245,7 +251,7 @@ impl BpfMaps {
 
     /// Switches to another forwarding plan. The switch is a single word, so no packet sees parts of
     /// two plans.
-    pub(super) fn switch_plan(&self, word: u64) {
+    pub(super) fn switch_forwarding_plan(&self, word: u64) {
         if let Some(at) = self.config.word_at(0, std::mem::offset_of!(Config, plan)) {
             at.store(word, Ordering::Release);
         }
@@ -254,14 +260,14 @@ impl BpfMaps {
     /// Sets the maximum age of a cached clock reading in nanoseconds. With 0 the eBPF program reads
     /// the clock for every packet. The loader has already set a value that is safe for this
     /// machine.
-    pub fn set_max_clock_age(&self, slack: u64) {
+    pub fn set_max_cached_clock_age(&self, slack: u64) {
         if let Some(word) = self.config.word_at(0, std::mem::offset_of!(Config, slack)) {
             word.store(slack, Ordering::Release);
         }
     }
 
     /// Sets [`Config::refusals`], for tests.
-    pub fn set_closed_port_punt_limit(&self, refusals: u64) {
+    pub fn set_closed_port_packet_limit(&self, refusals: u64) {
         if let Some(word) = self.config.word_at(0, std::mem::offset_of!(Config, refusals)) {
             word.store(refusals, Ordering::Release);
         }
@@ -432,7 +438,7 @@ impl BpfMaps {
 
     /// Counts client tuples and reply tuples.
     pub fn count_flows(&self) -> (usize, usize) {
-        self.flows.count_tuples()
+        self.flows.count_client_and_reply_tuples()
     }
 
     /// Removes all flows and disables every service's flow lookup. The eBPF program must not be
@@ -508,7 +514,8 @@ impl BpfMaps {
         for (at, paths) in
             (ROUTE_SUMMARY_OFFSET..).step_by(size_of::<RouteSummary>()).zip(summary::summarize_routes(routes))
         {
-            for (word, network) in (at + NETWORKS_OFFSET..).step_by(size_of::<Network>()).zip(paths.networks)
+            for (word, network) in
+                (at + ROUTE_SUMMARY_NETWORKS_OFFSET..).step_by(size_of::<Network>()).zip(paths.networks)
             {
                 self.write_config_word(word, network.mask);
                 self.write_config_word(word + 8, network.prefix);
@@ -556,7 +563,7 @@ impl BpfMaps {
     /// A bpf(2) call failed, with `E2BIG` if there are more than 4096 addresses.
     pub fn set_host_addresses(&self, addresses: impl IntoIterator<Item = IpAddr>) -> io::Result<()> {
         let publish = |bits: [u64; abi::HOST_BLOOM_FILTER_WORDS]| {
-            (HOST_FILTER_OFFSET..)
+            (HOST_BLOOM_FILTER_OFFSET..)
                 .step_by(8)
                 .zip(bits)
                 .for_each(|(at, bits)| self.write_config_word(at, bits));

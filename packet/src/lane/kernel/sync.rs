@@ -13,10 +13,10 @@ use super::flow_table::flow_events::FlowEventConsumer;
 use super::flow_table::growth_stage::GrowthStatus;
 use super::maps::BpfMaps;
 use super::plan::writer::{BackendDestination, PlanSnapshot, PlanWriter};
-use super::program::attach::{AttachedHostProgram, AttachedProgram};
+use super::program::attach::{AttachedProgram, AttachedProxyReplyProgram};
 use super::program::hook::Hook;
 use super::program::loader::LoadedEbpfProgram;
-use super::program::tap::PuntDevice;
+use super::program::tap::SlowPathTapDevice;
 use crate::counters::Counters;
 use crate::drops::Reason;
 use crate::engine::snat_sources::BackendLocation;
@@ -35,7 +35,7 @@ use crate::time::BootTime;
 /// in use. It probes a neighbour at most every 15 to 45 s (`base_reachable_time_ms`).
 const NEIGHBOUR_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of backends looked up in one batch. Each takes tens of nanoseconds.
-const BACKENDS_PER_BATCH: usize = 2000;
+const BACKEND_LOOKUPS_PER_BATCH: usize = 2000;
 /// Maximum number of other stale neighbours that the kernel is asked to confirm per
 /// [`NEIGHBOUR_REFRESH_INTERVAL`], in addition to backends and gateways. These are directly
 /// connected clients, and they are confirmed only while replies are being forwarded. This causes a
@@ -52,10 +52,10 @@ pub struct FastPathSync {
     flow_events: FlowEventConsumer,
     plan_writer: PlanWriter,
     interface_names: InterfaceNames,
-    punt_devices: [Option<PuntDevice>; Port::COUNT],
-    attached_programs: [Option<AttachedProgram>; Port::COUNT],
+    punt_devices: [Option<SlowPathTapDevice>; Port::MAX_INTERFACES],
+    attached_programs: [Option<AttachedProgram>; Port::MAX_INTERFACES],
     /// The eBPF program that is attached to the device of the local HTTP proxy.
-    host_program: Option<AttachedHostProgram>,
+    host_program: Option<AttachedProxyReplyProgram>,
     /// Whether tcx links are used if the kernel supports them.
     use_tcx_links: bool,
     /// The attachment mode, which is reported as `lane_mode`.
@@ -68,10 +68,10 @@ pub struct FastPathSync {
     /// The network of each backend, which determines its SNAT addresses.
     backend_locations: Vec<Option<BackendLocation>>,
     /// The engine's tables from which the active forwarding plan was written to the BPF maps.
-    snapshot: Option<PlanSnapshot>,
+    installed_plan_snapshot: Option<PlanSnapshot>,
     /// For each backend number, a generation that changes when the number is given to another
     /// backend. The number's counters must then be reset.
-    backend_generations: HashMap<u32, u32>,
+    backend_state_generations: HashMap<u32, u32>,
     /// Whether the forwarding plan must be written again, because interface addresses or backend
     /// networks that it depends on have changed.
     plan_outdated: bool,
@@ -84,7 +84,7 @@ pub struct FastPathSync {
     last_reply_frame_count: u64,
     next_maintenance_at: BootTime,
     /// Whether the flow table is growing, and what the growth is waiting for.
-    growth_status: GrowthStatus,
+    flow_table_growth_status: GrowthStatus,
     /// The time of the last growth step.
     last_growth_step_at: BootTime,
 }
@@ -96,7 +96,7 @@ impl FastPathSync {
         kernel: LoadedEbpfProgram,
         events: FlowEventConsumer,
         names: InterfaceNames,
-        taps: [Option<PuntDevice>; Port::COUNT],
+        taps: [Option<SlowPathTapDevice>; Port::MAX_INTERFACES],
         links: bool,
         mode: Arc<Mutex<String>>,
         net: netlink::NetlinkHandle,
@@ -109,15 +109,15 @@ impl FastPathSync {
             flow_events: events,
             interface_names: names,
             punt_devices: taps,
-            attached_programs: [const { None }; Port::COUNT],
+            attached_programs: [const { None }; Port::MAX_INTERFACES],
             host_program: None,
             use_tcx_links: links,
             attach_mode: mode,
             netlink: net,
             backends: Vec::new(),
             backend_locations: Vec::new(),
-            snapshot: None,
-            backend_generations: HashMap::new(),
+            installed_plan_snapshot: None,
+            backend_state_generations: HashMap::new(),
             plan_outdated: false,
             has_reduced_tunnel_mtus: false,
             local_addresses: Arc::default(),
@@ -125,7 +125,7 @@ impl FastPathSync {
             stale_neighbour_cursor: 0,
             last_reply_frame_count: 0,
             next_maintenance_at: BootTime(0),
-            growth_status: GrowthStatus::Idle,
+            flow_table_growth_status: GrowthStatus::Idle,
             last_growth_step_at: BootTime(0),
             maps,
         }
@@ -134,7 +134,7 @@ impl FastPathSync {
     /// Starts or continues the growth of the flow table, if necessary.
     fn grow_flow_table(&mut self, now: BootTime) {
         self.last_growth_step_at = now;
-        self.growth_status = self.maps.grow_flow_table();
+        self.flow_table_growth_status = self.maps.grow_flow_table();
     }
 
     fn attach(&mut self, port: Port, config: &PortConfig) -> Result<(), String> {
@@ -167,9 +167,9 @@ impl FastPathSync {
     }
 
     fn write_backend_next_hops(&mut self, hops: &NextHopResolver) {
-        let Some(snapshot) = &self.snapshot else { return };
+        let Some(snapshot) = &self.installed_plan_snapshot else { return };
         for ((number, to, written), location) in self.backends.iter_mut().zip(&self.backend_locations) {
-            let next_hop = hops.lookup(to.address);
+            let next_hop = hops.look_up_next_hop(to.address);
             let (hop, _) = snapshot.backend_hop(&self.maps, *to, next_hop);
             if hop != *written {
                 self.maps.set_backend_hop(*number, hop);
@@ -212,8 +212,8 @@ impl FastPathSync {
         // Reset the counters of numbers that now belong to different backends. The eBPF program
         // does not use these numbers before the forwarding plan is switched.
         for (number, _) in snapshot.backends() {
-            let generation = engine.backend_generation(number);
-            if self.backend_generations.insert(number, generation) != Some(generation) {
+            let generation = engine.backend_state_generation(number);
+            if self.backend_state_generations.insert(number, generation) != Some(generation) {
                 self.maps.reset_backend_counters(number);
             }
         }
@@ -226,11 +226,13 @@ impl FastPathSync {
             );
         }
         let maps = &self.maps;
-        let written = |to: BackendDestination| snapshot.backend_hop(maps, to, hops.lookup(to.address)).0;
+        let written =
+            |to: BackendDestination| snapshot.backend_hop(maps, to, hops.look_up_next_hop(to.address)).0;
         self.backends = snapshot.backends().map(|(number, to)| (number, to, written(to))).collect();
-        let backend_locations = |to: BackendDestination| snapshot.backend_location(&hops.lookup(to.address));
+        let backend_locations =
+            |to: BackendDestination| snapshot.backend_location(&hops.look_up_next_hop(to.address));
         self.backend_locations = snapshot.backends().map(|(_, to)| backend_locations(to)).collect();
-        self.snapshot = Some(snapshot);
+        self.installed_plan_snapshot = Some(snapshot);
         self.backend_refresh_cursor = 0;
         self.plan_outdated = false;
         self.write_tunnel_mtus(engine);
@@ -240,23 +242,23 @@ impl FastPathSync {
     /// Asks the kernel to confirm the neighbours that forwarded traffic uses, because the kernel
     /// does not see that traffic.
     fn refresh_neighbours(&mut self, hops: &NextHopResolver) {
-        let end = (self.backend_refresh_cursor + BACKENDS_PER_BATCH).min(self.backends.len());
+        let end = (self.backend_refresh_cursor + BACKEND_LOOKUPS_PER_BATCH).min(self.backends.len());
         for (_, to, _) in &self.backends[self.backend_refresh_cursor..end] {
             // The lookup queues a stale neighbour for confirmation.
-            let _ = hops.lookup(to.address);
+            let _ = hops.look_up_next_hop(to.address);
         }
         self.backend_refresh_cursor = if end >= self.backends.len() { 0 } else { end };
         if self.backend_refresh_cursor != 0 {
             return;
         }
         for gateway in self.fib.gateways() {
-            let _ = hops.lookup(*gateway);
+            let _ = hops.look_up_next_hop(*gateway);
         }
         let returned = self.maps.total_counters().event_count(Event::Returned);
         if std::mem::replace(&mut self.last_reply_frame_count, returned) == returned {
             return;
         }
-        let snapshot = hops.snapshot();
+        let snapshot = hops.network_snapshot();
         let indices = Port::ALL.map(|p| hops.ifindex(p));
         let stale =
             snapshot.neighbours.iter().filter(|((index, _), n)| n.stale && indices.contains(&Some(*index)));
@@ -274,7 +276,7 @@ impl FastPathSync {
 
 impl EbpfFastPath for FastPathSync {
     fn punt_device(&self, port: Port) -> Option<u32> {
-        self.punt_devices[port as usize].as_ref().map(|tap| tap.index)
+        self.punt_devices[port as usize].as_ref().map(|tap| tap.ifindex)
     }
 
     fn set_host_device(&mut self, device: u32) {
@@ -286,7 +288,7 @@ impl EbpfFastPath for FastPathSync {
         let attached = self
             .program
             .load_host_program()
-            .and_then(|fd| AttachedHostProgram::new(fd, device, self.use_tcx_links));
+            .and_then(|fd| AttachedProxyReplyProgram::new(fd, device, self.use_tcx_links));
         match attached {
             Ok(attached) => {
                 self.host_program = Some(attached);
@@ -299,7 +301,7 @@ impl EbpfFastPath for FastPathSync {
         }
     }
 
-    fn update_ports(&mut self, ports: [Option<&PortConfig>; Port::COUNT]) -> Result<(), String> {
+    fn update_ports(&mut self, ports: [Option<&PortConfig>; Port::MAX_INTERFACES]) -> Result<(), String> {
         let mut outcome = Ok(());
         let own = ports.iter().flatten().flat_map(|p| p.addresses.iter().map(|(a, _)| *a));
         if let Err(e) = self.maps.set_host_addresses(own) {
@@ -325,24 +327,28 @@ impl EbpfFastPath for FastPathSync {
         outcome
     }
 
-    fn install(&mut self, engine: &Engine, hops: &NextHopResolver) -> Result<(), DataPathError> {
+    fn install_forwarding_tables(
+        &mut self,
+        engine: &Engine,
+        hops: &NextHopResolver,
+    ) -> Result<(), DataPathError> {
         self.write_plan(engine, hops).map_err(|e| DataPathError::SystemCall {
             doing: format!(
                 "failed to install the forwarding tables for configuration revision {} in the kernel",
-                engine.tables().revision()
+                engine.forwarding_tables().revision()
             ),
             source: std::io::Error::other(e),
         })
     }
 
-    fn apply_events(&mut self, engine: &mut Engine, now: BootTime) {
-        self.flow_events.apply_to(engine, now);
-        if self.growth_status == GrowthStatus::Idle {
+    fn apply_flow_events(&mut self, engine: &mut Engine, now: BootTime) {
+        self.flow_events.apply_events_to_engine(engine, now);
+        if self.flow_table_growth_status == GrowthStatus::Idle {
             self.grow_flow_table(now);
         }
     }
 
-    fn sleep_limit(&mut self, now: BootTime) -> Option<Duration> {
+    fn max_sleep_duration(&mut self, now: BootTime) -> Option<Duration> {
         self.flow_events.max_sleep(now)
     }
 
@@ -351,9 +357,9 @@ impl EbpfFastPath for FastPathSync {
     }
 
     fn on_next_hops_changed(&mut self, engine: &Engine, hops: &NextHopResolver, _now: BootTime) {
-        self.write_local_addresses(hops.snapshot());
+        self.write_local_addresses(hops.network_snapshot());
         let port_of = |index: u32| Port::ALL.into_iter().find(|p| hops.ifindex(*p) == Some(index));
-        if let Err(error) = self.fib.update(hops.snapshot(), port_of) {
+        if let Err(error) = self.fib.write_snapshot_changes(hops.network_snapshot(), port_of) {
             tracing::warn!(%error, "failed to write the kernel's routes to the BPF maps");
         }
         if !self.plan_outdated {
@@ -367,13 +373,13 @@ impl EbpfFastPath for FastPathSync {
     }
 
     fn run_maintenance(&mut self, engine: &mut Engine, hops: &NextHopResolver, now: BootTime) {
-        if self.growth_status != GrowthStatus::Idle {
+        if self.flow_table_growth_status != GrowthStatus::Idle {
             self.grow_flow_table(now);
         }
         if self.next_maintenance_at > now {
             return;
         }
-        self.flow_events.renew_grants(engine, now);
+        self.flow_events.renew_cpu_flow_quotas(engine, now);
         self.maps.resize_flow_cache();
         if self.plan_outdated
             && let Err(error) = self.write_plan(engine, hops)
@@ -382,12 +388,12 @@ impl EbpfFastPath for FastPathSync {
         }
         self.write_tunnel_mtus(engine);
         self.refresh_neighbours(hops);
-        let parts = self.backends.len().div_ceil(BACKENDS_PER_BATCH).max(1) as u32;
+        let parts = self.backends.len().div_ceil(BACKEND_LOOKUPS_PER_BATCH).max(1) as u32;
         self.next_maintenance_at = now.plus(NEIGHBOUR_REFRESH_INTERVAL / parts);
     }
 
     fn next_deadline(&self) -> BootTime {
-        match self.growth_status {
+        match self.flow_table_growth_status {
             GrowthStatus::Idle => self.next_maintenance_at,
             GrowthStatus::WaitingForKernel => {
                 self.next_maintenance_at.min(self.last_growth_step_at.plus(GROWTH_POLL_INTERVAL))
@@ -408,8 +414,8 @@ impl EbpfFastPath for FastPathSync {
                 return_bytes: traffic.return_bytes,
                 new_flows: traffic.new_flows,
                 flow_estimator: Some(EstimatorWindows {
-                    window_number: seen.window,
-                    registers: seen.registers,
+                    newest_window_number: seen.window,
+                    hyperloglog_registers: seen.registers,
                 }),
             })
         });

@@ -22,16 +22,16 @@ const CLIENT_V4: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
 const VIP_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 100);
 const CLIENT_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 7);
 const VIP_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x100);
-const MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
+const TEST_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
 
 /// Returns a frame with an ICMP error from the VIP to the client.
-fn error_frame(kind: IcmpErrorKind, v6: bool, quoted: &[u8]) -> Vec<u8> {
+fn icmp_error_frame(kind: IcmpErrorKind, v6: bool, quoted: &[u8]) -> Vec<u8> {
     let (ethertype, src, dst) = match v6 {
         false => (ethernet::EtherType::IPV4, VIP_V4.into(), CLIENT_V4.into()),
         true => (ethernet::EtherType::IPV6, VIP_V6.into(), CLIENT_V6.into()),
     };
     let mut frame = vec![0; ethernet::HEADER_LEN];
-    ethernet::write_header(&mut frame, MAC, [2, 0, 0, 0, 0, 9], ethertype);
+    ethernet::write_header(&mut frame, TEST_MAC, [2, 0, 0, 0, 0, 9], ethertype);
     kind.append_packet(src, dst, quoted, &mut frame);
     frame
 }
@@ -49,13 +49,13 @@ fn icmp_errors_have_the_type_code_mtu_and_checksums_that_pnet_expects() {
         let expected =
             |header: [u8; 6], sum: u16| [&header[..2], &sum.to_be_bytes(), &header[2..], quoted].concat();
 
-        let frame = error_frame(kind, false, quoted);
+        let frame = icmp_error_frame(kind, false, quoted);
         let packet = Ipv4Packet::new(&frame[14..]).unwrap();
         assert_eq!(frame[14..24], [0x45, 0, 0, 49, 0, 0, 0x40, 0, 64, 1]);
         assert_eq!(packet.get_checksum(), ipv4::checksum(&packet));
         assert_eq!(packet.payload(), expected(v4, util::checksum(packet.payload(), 1)), "{kind:?}");
 
-        let frame = error_frame(kind, true, quoted);
+        let frame = icmp_error_frame(kind, true, quoted);
         let packet = Ipv6Packet::new(&frame[14..]).unwrap();
         assert_eq!(frame[14..22], [0x60, 0, 0, 0, 0, 29, 58, 64]);
         let sum = icmpv6::checksum(&Icmpv6Packet::new(packet.payload()).unwrap(), &VIP_V6, &CLIENT_V6);
@@ -65,7 +65,7 @@ fn icmp_errors_have_the_type_code_mtu_and_checksums_that_pnet_expects() {
 
 #[test]
 fn packet_quoted_in_icmpv4_error_is_parsed() {
-    let frame = error_frame(IcmpErrorKind::PacketTooBig { mtu: 1400 }, false, &syn_frame()[14..58]);
+    let frame = icmp_error_frame(IcmpErrorKind::PacketTooBig { mtu: 1400 }, false, &syn_frame()[14..58]);
     let info = dissect_ip(&frame);
     assert!(FrameSummary(&frame).to_string().ends_with("ICMP type 3, code 4, mtu 1400"));
 
@@ -79,7 +79,7 @@ fn packet_quoted_in_icmpv4_error_is_parsed() {
 #[test]
 fn quote_with_eight_l4_bytes_identifies_the_flow() {
     let syn = syn_frame();
-    let error = |quoted| error_frame(IcmpErrorKind::TtlExceeded, false, quoted);
+    let error = |quoted| icmp_error_frame(IcmpErrorKind::TtlExceeded, false, quoted);
     let frame = error(&syn[14..42]);
     let quoted = QuotedPacket::parse(&frame, &dissect_ip(&frame)).unwrap().unwrap();
     assert_eq!((quoted.ports, quoted.l4_checksum_offset), (Some((40_000, 80)), None));
@@ -89,7 +89,7 @@ fn quote_with_eight_l4_bytes_identifies_the_flow() {
 
 #[test]
 fn packet_quoted_in_icmpv6_error_is_parsed() {
-    let frame = error_frame(IcmpErrorKind::PacketTooBig { mtu: 1280 }, true, &UDP_V6_FRAME[14..]);
+    let frame = icmp_error_frame(IcmpErrorKind::PacketTooBig { mtu: 1280 }, true, &UDP_V6_FRAME[14..]);
     let info = dissect_ip(&frame);
     assert!(FrameSummary(&frame).to_string().ends_with("ICMP6 type 2, code 0, mtu 1280"));
     let quoted = QuotedPacket::parse(&frame, &info).unwrap().unwrap();
@@ -100,8 +100,8 @@ fn packet_quoted_in_icmpv6_error_is_parsed() {
 
 #[test]
 fn icmp_errors_are_truncated_to_the_maximum_length() {
-    assert_eq!(error_frame(IcmpErrorKind::Prohibited, false, &[0x45; 3000]).len(), 14 + 576);
-    assert_eq!(error_frame(IcmpErrorKind::Prohibited, true, &[0x45; 3000]).len(), 14 + 1280);
+    assert_eq!(icmp_error_frame(IcmpErrorKind::Prohibited, false, &[0x45; 3000]).len(), 14 + 576);
+    assert_eq!(icmp_error_frame(IcmpErrorKind::Prohibited, true, &[0x45; 3000]).len(), 14 + 1280);
 }
 
 /// Each reset must match the response of a host without the connection (RFC 9293 §3.10.7.1).
@@ -113,7 +113,7 @@ fn tcp_resets_follow_rfc_9293() {
             f[47] = flags.0;
             f.resize(58 + payload_len, 0);
         });
-        Reset::reset_for(&frame[34..])
+        Reset::rst_reply_to(&frame[34..])
     };
     let to_ack = answer(Flags::ACK | Flags::PSH, 100, 555, 10).unwrap();
     assert_eq!(to_ack, Reset { src_port: 80, dst_port: 40_000, seq: 555, ack: 0, flags: Flags::RST });
@@ -142,14 +142,14 @@ fn tcp_resets_follow_rfc_9293() {
 
 /// Returns the ICMPv6 message for `repr`, without the Ethernet and IPv6 headers.
 fn ndp_message_bytes(repr: ndp::NdpMessage, src: Ipv6Addr, dst: Ipv6Addr) -> Vec<u8> {
-    repr.to_frame(MAC, MAC, src, dst).split_off(54)
+    repr.to_frame(TEST_MAC, TEST_MAC, src, dst).split_off(54)
 }
 
-fn solicitation(src: Ipv6Addr, source_mac: Option<[u8; 6]>) -> Vec<u8> {
+fn neighbour_solicitation_frame(src: Ipv6Addr, source_mac: Option<[u8; 6]>) -> Vec<u8> {
     let dst = ndp::solicited_node_address(VIP_V6);
     ndp::NdpMessage::Solicitation { target: VIP_V6, source_mac }.to_frame(
         ndp::multicast_mac(dst),
-        MAC,
+        TEST_MAC,
         src,
         dst,
     )
@@ -157,14 +157,14 @@ fn solicitation(src: Ipv6Addr, source_mac: Option<[u8; 6]>) -> Vec<u8> {
 
 #[test]
 fn a_solicitation_is_answered() {
-    let frame = solicitation(CLIENT_V6, Some([2, 0, 0, 0, 0, 9]));
+    let frame = neighbour_solicitation_frame(CLIENT_V6, Some([2, 0, 0, 0, 0, 9]));
     let info = dissect_ip(&frame);
     assert_eq!(info.dst, IpAddr::V6("ff02::1:ff00:100".parse().unwrap()));
     assert!(FrameSummary(&frame).to_string().ends_with("NDP who-has 2001:db8::100"));
     let asked = ndp::NdpMessage::parse(&frame, &info).unwrap().unwrap();
-    let (answer, to) = asked.reply(CLIENT_V6, MAC, false).unwrap();
+    let (answer, to) = asked.reply(CLIENT_V6, TEST_MAC, false).unwrap();
     assert_eq!(to, CLIENT_V6);
-    let frame = answer.to_frame([2, 0, 0, 0, 0, 9], MAC, VIP_V6, to);
+    let frame = answer.to_frame([2, 0, 0, 0, 0, 9], TEST_MAC, VIP_V6, to);
     assert_eq!(ndp::NdpMessage::parse(&frame, &dissect_ip(&frame)), Ok(Some(answer)));
     assert!(
         FrameSummary(&frame)
@@ -181,21 +181,21 @@ fn a_solicitation_is_answered() {
 
 #[test]
 fn duplicate_address_probe_gets_an_unsolicited_advertisement_to_all_nodes() {
-    let frame = solicitation(Ipv6Addr::UNSPECIFIED, None);
+    let frame = neighbour_solicitation_frame(Ipv6Addr::UNSPECIFIED, None);
     let asked = ndp::NdpMessage::parse(&frame, &dissect_ip(&frame)).unwrap().unwrap();
-    let (answer, to) = asked.reply(Ipv6Addr::UNSPECIFIED, MAC, true).unwrap();
-    assert_eq!(to, ndp::ALL_NODES);
+    let (answer, to) = asked.reply(Ipv6Addr::UNSPECIFIED, TEST_MAC, true).unwrap();
+    assert_eq!(to, ndp::ALL_NODES_MULTICAST);
     assert!(matches!(
         answer,
         ndp::NdpMessage::Advertisement { solicited: false, override_flag: true, is_router: true, .. }
     ));
-    assert_eq!(answer.reply(CLIENT_V6, MAC, false), None);
+    assert_eq!(answer.reply(CLIENT_V6, TEST_MAC, false), None);
 }
 
 /// Checks each validation rule of RFC 4861 §7.1.1 and §7.1.2.
 #[test]
 fn invalid_neighbour_messages_are_ignored() {
-    let good = ndp::NdpMessage::Solicitation { target: VIP_V6, source_mac: Some(MAC) };
+    let good = ndp::NdpMessage::Solicitation { target: VIP_V6, source_mac: Some(TEST_MAC) };
     let group = ndp::solicited_node_address(VIP_V6);
     let parse =
         |change: &dyn Fn(&mut Vec<u8>), src: Ipv6Addr, dst: Ipv6Addr, hops: u8, repr: ndp::NdpMessage| {
@@ -239,9 +239,9 @@ fn invalid_neighbour_messages_are_ignored() {
         Err(Malformed::BadField),
         "probe to a unicast address"
     );
-    let (solicited, _) = good.reply(CLIENT_V6, MAC, false).unwrap();
+    let (solicited, _) = good.reply(CLIENT_V6, TEST_MAC, false).unwrap();
     assert_eq!(
-        parse(&keep, VIP_V6, ndp::ALL_NODES, 255, solicited),
+        parse(&keep, VIP_V6, ndp::ALL_NODES_MULTICAST, 255, solicited),
         Err(Malformed::BadField),
         "solicited advertisement to a multicast address"
     );

@@ -50,7 +50,7 @@ fn modified_syn_frame(change: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     fix_ipv4_checksum(frame)
 }
 
-fn modified_datagram(change: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+fn modified_udp_v6_frame(change: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut frame = UDP_V6_FRAME.to_vec();
     change(&mut frame);
     frame
@@ -59,7 +59,7 @@ fn modified_datagram(change: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
 /// Returns the datagram with `extensions` inserted between the IPv6 and UDP headers. `first` is the
 /// type of the first extension header.
 fn datagram_with_extensions(first: u8, extensions: &[u8]) -> Vec<u8> {
-    modified_datagram(|frame| {
+    modified_udp_v6_frame(|frame| {
         frame[20] = first;
         frame.splice(54..54, extensions.iter().copied());
         let len = (frame.len() - 54) as u16;
@@ -144,7 +144,7 @@ fn gso_frame_of_64_kib_is_accepted() {
         f[16..18].copy_from_slice(&[0xff, 0xff]);
     });
     assert_eq!(dissect_ip(&frame).end_offset, frame.len());
-    let frame = modified_datagram(|f| {
+    let frame = modified_udp_v6_frame(|f| {
         f.resize(54 + 65_535, 0x5a);
         f[18..20].copy_from_slice(&[0xff, 0xff]);
         f[58..60].copy_from_slice(&[0xff, 0xff]);
@@ -162,7 +162,7 @@ fn each_malformed_frame_gets_its_specific_reason() {
         ("half an IPv4 header", SYN_FRAME[..33].to_vec(), Truncated),
         ("half an IPv6 header", UDP_V6_FRAME[..53].to_vec(), Truncated),
         ("IPv6 as IPv4", modified_syn_frame(|f| f[14] = 0x65), BadVersion),
-        ("IPv4 as IPv6", modified_datagram(|f| f[14] = 0x4b), BadVersion),
+        ("IPv4 as IPv6", modified_udp_v6_frame(|f| f[14] = 0x4b), BadVersion),
         ("IPv4 header of 16 bytes", modified_syn_frame(|f| f[14] = 0x44), BadHeaderLength),
         (
             "IPv4 header beyond the frame",
@@ -174,7 +174,7 @@ fn each_malformed_frame_gets_its_specific_reason() {
         ),
         ("IPv4 packet shorter than its header", modified_syn_frame(|f| f[17] = 19), BadTotalLength),
         ("IPv4 packet longer than the frame", modified_syn_frame(|f| f[17] = 51), BadTotalLength),
-        ("IPv6 packet longer than the frame", modified_datagram(|f| f[19] = 13), BadTotalLength),
+        ("IPv6 packet longer than the frame", modified_udp_v6_frame(|f| f[19] = 13), BadTotalLength),
         (
             "wrong checksum",
             {
@@ -187,9 +187,9 @@ fn each_malformed_frame_gets_its_specific_reason() {
         ("TCP header cut off by the packet's end", modified_syn_frame(|f| f[17] = 39), Truncated),
         ("TCP header of 16 bytes", modified_syn_frame(|f| f[46] = 0x40), BadHeaderLength),
         ("TCP options beyond the packet", modified_syn_frame(|f| f[46] = 0x70), BadHeaderLength),
-        ("UDP length below its header", modified_datagram(|f| f[59] = 7), BadUdpLength),
-        ("UDP length beyond the packet", modified_datagram(|f| f[59] = 13), BadUdpLength),
-        ("UDP header cut off", modified_datagram(|f| f[19] = 7), Truncated),
+        ("UDP length below its header", modified_udp_v6_frame(|f| f[59] = 7), BadUdpLength),
+        ("UDP length beyond the packet", modified_udp_v6_frame(|f| f[59] = 13), BadUdpLength),
+        ("UDP header cut off", modified_udp_v6_frame(|f| f[19] = 7), Truncated),
         (
             "first fragment with half a TCP header",
             modified_syn_frame(|f| {
@@ -220,7 +220,7 @@ fn each_malformed_frame_gets_its_specific_reason() {
         ),
         (
             "jumbogram",
-            modified_datagram(|f| {
+            modified_udp_v6_frame(|f| {
                 f[18..20].fill(0);
                 f[20] = 0
             }),

@@ -19,7 +19,7 @@ struct FrameSpec {
     vlans: Vec<u16>,
     src: [u8; 16],
     dst: [u8; 16],
-    v6: bool,
+    is_ipv6: bool,
     ttl: u8,
     tos: u8,
     ports: (u16, u16),
@@ -32,7 +32,7 @@ struct FrameSpec {
     padding: usize,
 }
 
-fn any_l4() -> impl Strategy<Value = L4> {
+fn arbitrary_l4_header() -> impl Strategy<Value = L4> {
     let tcp = (any::<(bool, bool, bool)>(), any::<Option<u32>>(), 0usize..10).prop_map(
         |((syn, fin, rst), ack, words)| L4::Tcp { syn, fin, rst, ack, options: vec![1; words * 4] },
     );
@@ -43,17 +43,17 @@ prop_compose! {
     fn any_frame_spec()(
         vlans in proptest::collection::vec(0u16..4096, 0..=2),
         src in any::<[u8; 16]>(), dst in any::<[u8; 16]>(), v6 in any::<bool>(), ttl in any::<u8>(), tos in any::<u8>(),
-        ports in any::<(u16, u16)>(), l4 in any_l4(), options in 0u8..10, hop_by_hop in any::<bool>(),
+        ports in any::<(u16, u16)>(), l4 in arbitrary_l4_header(), options in 0u8..10, hop_by_hop in any::<bool>(),
         payload in proptest::collection::vec(any::<u8>(), 0..80), padding in 0usize..40,
     ) -> FrameSpec {
-        FrameSpec { vlans, src, dst, v6, ttl, tos, ports, l4, options_len_units: options, hop_by_hop, payload, padding }
+        FrameSpec { vlans, src, dst, is_ipv6: v6, ttl, tos, ports, l4, options_len_units: options, hop_by_hop, payload, padding }
     }
 }
 
 impl FrameSpec {
     fn ip_headers(&self) -> IpHeaders {
         // The builder sets protocol, lengths and checksum.
-        if self.v6 {
+        if self.is_ipv6 {
             let raw = |units: u8| {
                 Ipv6RawExtHeader::new_raw(IpNumber::UDP, &vec![0; 6 + usize::from(units) * 8]).unwrap()
             };
@@ -101,7 +101,9 @@ impl FrameSpec {
                 ip.tcp_header(header).write(&mut frame, &self.payload).unwrap();
             }
             L4::Udp => ip.udp(self.ports.0, self.ports.1).write(&mut frame, &self.payload).unwrap(),
-            L4::Echo if self.v6 => ip.icmpv6_echo_request(1, 2).write(&mut frame, &self.payload).unwrap(),
+            L4::Echo if self.is_ipv6 => {
+                ip.icmpv6_echo_request(1, 2).write(&mut frame, &self.payload).unwrap()
+            }
             L4::Echo => ip.icmpv4_echo_reply(1, 2).write(&mut frame, &self.payload).unwrap(),
         }
         frame.resize(frame.len() + self.padding, 0x5a);

@@ -3,17 +3,17 @@
 use std::net::SocketAddr;
 
 use anyhow::Result;
-use komainu_lab::cluster::Document;
+use komainu_lab::cluster::ClusterConfigBuilder;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, standard};
 use komainu_tests::http_service;
 
-use crate::speed::{Client, SERVER_PORT, compare_clients, measure_keep_alive, start_backend};
+use crate::speed::{Client, SERVER_PORT, compare_client_results, measure_keep_alive, start_backend};
 
 /// Three sites with the same backend: with basic authentication, without authentication, and with
 /// an external authentication service that responds immediately.
-const SITES: [&str; 3] = ["users.example", "open.example", "auth.example"];
+const SITE_HOST_NAMES: [&str; 3] = ["users.example", "open.example", "auth.example"];
 /// The hash of the password `komainu`, from `openssl passwd -6`.
 const PASSWORD_HASH: &str =
     "$6$komainubench$mfkFHl5cbpEc8lyNRLepM3g3FfLCd.ecafXIiRxCWImKuj359Wju1cy0BpobXJ64G8WsT1p7yQXdazgap13E81";
@@ -31,8 +31,8 @@ pub fn run_authentication_bench(rounds: usize, seconds: usize) -> Result<()> {
             String::new(),
             format!("auth_url = \"http://{at}/\""),
         ];
-        let document = Document::default().with_group(standard::web_group(lab));
-        SITES.iter().zip(keys).fold(document, |document, (site, key)| {
+        let document = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
+        SITE_HOST_NAMES.iter().zip(keys).fold(document, |document, (site, key)| {
             document.with_service(Service {
                 backends: vec![("be1".to_owned(), at)],
                 health_toml: "type = \"tcp\"".to_owned(),
@@ -45,11 +45,12 @@ pub fn run_authentication_bench(rounds: usize, seconds: usize) -> Result<()> {
             })
         })
     };
-    let (bed, _) = http_service::start_cluster(&SITES, prepare, document);
-    let clients = ["users", "no authentication", "auth_url"].into_iter().zip(SITES).map(|(name, site)| {
-        let mut client = Client::for_site(bed.client(), site);
-        client.request_headers.push(AUTHORIZATION_HEADER.to_owned());
-        (name, client)
-    });
-    compare_clients("keep-alive", measure_keep_alive, &clients.collect::<Vec<_>>(), rounds, seconds)
+    let (bed, _) = http_service::start_cluster(&SITE_HOST_NAMES, prepare, document);
+    let clients =
+        ["users", "no authentication", "auth_url"].into_iter().zip(SITE_HOST_NAMES).map(|(name, site)| {
+            let mut client = Client::for_site(bed.client(), site);
+            client.request_headers.push(AUTHORIZATION_HEADER.to_owned());
+            (name, client)
+        });
+    compare_client_results("keep-alive", measure_keep_alive, &clients.collect::<Vec<_>>(), rounds, seconds)
 }

@@ -3,29 +3,30 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use komainu_lab::cluster::Document;
+use komainu_lab::cluster::ClusterConfigBuilder;
 use komainu_lab::{Lab, standard};
 use komainu_tests::https::{HttpsConnection, check_connections_survive_switchovers, tls_config_with_ca};
 use komainu_tests::{RESPONSE_TIMEOUT, http_service};
 
-const HOST: &str = "shop.example";
+const SITE_HOST_NAME: &str = "shop.example";
 
 /// Opens `count` connections, prints the memory per connection, and performs switchovers. Fails if
 /// a connection breaks.
 pub fn run_open_connection_bench(count: usize) -> Result<()> {
-    let document =
-        |lab: &Lab| {
-            Document::default()
-                .with_group(standard::web_group(lab))
-                .with_service(http_service::https_service(lab, "shop", 0, "hosts = [\"shop.example\"]"))
-        };
-    let (bed, _) = http_service::start_cluster(&[HOST], |_| (), document);
+    let document = |lab: &Lab| {
+        ClusterConfigBuilder::default()
+            .with_group(standard::web_group(lab))
+            .with_service(http_service::https_service(lab, "shop", 0, "hosts = [\"shop.example\"]"))
+    };
+    let (bed, _) = http_service::start_cluster(&[SITE_HOST_NAME], |_| (), document);
     let proxy =
         *http_service::proxy_pids(&bed, &bed.wait_for_owner()).first().context("the owner has no proxy")?;
     let config = tls_config_with_ca(&bed.cluster.lab.dir().join(http_service::CA_FILE));
     let before = memory_kb(proxy)?;
     let idle = (0..count).map(|_| {
-        let mut connection = bed.client().run(|| HttpsConnection::open(HOST, &config, RESPONSE_TIMEOUT))?;
+        let mut connection = bed
+            .client()
+            .run_in_namespace(|| HttpsConnection::open(SITE_HOST_NAME, &config, RESPONSE_TIMEOUT))?;
         connection.get_and_verify(100, |_| true)?;
         Ok(connection)
     });
@@ -34,7 +35,7 @@ pub fn run_open_connection_bench(count: usize) -> Result<()> {
     drop(idle);
     println!("an idle HTTPS connection uses {each} KB of the proxy's memory");
 
-    let broken = check_connections_survive_switchovers(&bed, HOST, count);
+    let broken = check_connections_survive_switchovers(&bed, SITE_HOST_NAME, count);
     println!(
         "{count} open HTTPS connections and one download through two switchovers: {} broken",
         broken.len()

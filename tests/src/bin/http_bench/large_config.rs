@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::topology::StandardTopology;
 use komainu_lab::{Lab, standard};
 use komainu_tests::http_service::{self, CA_FILE, curl};
@@ -28,7 +28,7 @@ const APPLY_OVERHEAD_LIMIT: Duration = Duration::from_secs(1);
 pub fn run_large_config_bench() -> Result<()> {
     let mut bed = TestBed::new_stopped(MachineUsage::Exclusive, StandardTopology::default());
     bed.cluster.start_all()?;
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT)?;
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT)?;
     let authority = CertificateAuthority::new("web authority");
     let dir = bed.cluster.lab.dir().to_owned();
     fs::write(dir.join(CA_FILE), authority.certificate_pem())?;
@@ -43,17 +43,17 @@ pub fn run_large_config_bench() -> Result<()> {
         bed.cluster.cli_expect_success("lb1", &["certificate", "add", &format!("site{i}"), &file])?;
     }
     println!("added {CERTIFICATE_COUNT} certificates in {:.1} s", began.elapsed().as_secs_f64());
-    bed.form_cluster(|lab| document(lab, 1));
+    bed.form_cluster(|lab| config_with_many_hosts(lab, 1));
     for (what, hosts) in [
         ("initial configuration", HOSTS_PER_CERTIFICATE),
         ("one more host name per certificate", HOSTS_PER_CERTIFICATE + 1),
     ] {
-        let toml = document(&bed.cluster.lab, hosts).to_toml();
+        let toml = config_with_many_hosts(&bed.cluster.lab, hosts).to_toml();
         let began = Instant::now();
-        bed.cluster.try_apply("lb1", &toml)?.require_success("apply")?;
+        bed.cluster.try_apply_config("lb1", &toml)?.require_success("apply")?;
         let applied = began.elapsed();
         let url = format!("https://h{}.s{}.example/", hosts - 1, CERTIFICATE_COUNT - 1);
-        wait_for("the last host name to be served", CONDITION_TIMEOUT, || {
+        wait_for("the last host name to be served", CLUSTER_STATE_WAIT_TIMEOUT, || {
             match curl(&bed, vip(0), &url, &[]) {
                 Ok(answer) if answer.contains("\n200 ") => Ok(()),
                 other => Err(format!("{other:?}")),
@@ -81,16 +81,17 @@ pub fn run_large_config_bench() -> Result<()> {
 }
 
 /// Returns a configuration with `hosts` host names per certificate.
-fn document(lab: &Lab, hosts: usize) -> Document {
+fn config_with_many_hosts(lab: &Lab, hosts: usize) -> ClusterConfigBuilder {
     let service = |n: usize| {
         let certificates = (0..CERTIFICATE_COUNT).filter(|i| i % SERVICE_COUNT == n);
         let names = certificates.flat_map(|i| (0..hosts).map(move |h| format!("\"h{h}.s{i}.example\"")));
         let names = names.collect::<Vec<_>>().join(", ");
         http_service::https_service(lab, &format!("web{n}"), 0, &format!("hosts = [{names}]"))
     };
-    (0..SERVICE_COUNT).fold(Document::default().with_group(standard::web_group(lab)), |document, n| {
-        document.with_service(service(n))
-    })
+    (0..SERVICE_COUNT)
+        .fold(ClusterConfigBuilder::default().with_group(standard::web_group(lab)), |document, n| {
+            document.with_service(service(n))
+        })
 }
 
 /// Returns how long HAProxy takes to load a configuration and the files that it refers to.

@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use komainu_lab::cluster::Document;
+use komainu_lab::cluster::ClusterConfigBuilder;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Host, Lab, Process, StandardTopology, standard};
@@ -20,7 +20,7 @@ use komainu_tests::{http_service, vip};
 
 use crate::proxy_config::copy_proxy_config;
 
-const HOST: &str = "shop.example";
+const SITE_HOST_NAME: &str = "shop.example";
 pub const SERVER_PORT: u16 = 9000;
 /// Size of a response body in bytes.
 const BODY_LENGTH: usize = 1000;
@@ -73,9 +73,9 @@ pub fn run_http_bench(rounds: usize, seconds: usize) -> Result<()> {
             health_toml: "type = \"tcp\"".to_owned(),
             ..http_service::https_service(lab, "shop", 0, "hosts = [\"shop.example\"]")
         };
-        Document::default().with_group(standard::web_group(lab)).with_service(shop)
+        ClusterConfigBuilder::default().with_group(standard::web_group(lab)).with_service(shop)
     };
-    let (mut bed, _) = http_service::start_cluster(&[HOST], prepare, document);
+    let (mut bed, _) = http_service::start_cluster(&[SITE_HOST_NAME], prepare, document);
     let owner = bed.wait_for_owner();
     // Stop the VIP monitor, because it inspects every frame and the other labs have none.
     bed.stop_vip_monitor();
@@ -94,13 +94,13 @@ pub fn run_http_bench(rounds: usize, seconds: usize) -> Result<()> {
         ),
     )?;
     let clients = [
-        ("through the VIP", Client::for_site(bed.client(), HOST)),
-        ("HAProxy alone", Client::for_site(alone.lab.host("client"), HOST)),
+        ("through the VIP", Client::for_site(bed.client(), SITE_HOST_NAME)),
+        ("HAProxy alone", Client::for_site(alone.lab.host("client"), SITE_HOST_NAME)),
         (
             "HAProxy behind DNAT",
             Client {
                 target_address: DNAT_ADDRESS.into(),
-                ..Client::for_site(behind.lab.host("client"), HOST)
+                ..Client::for_site(behind.lab.host("client"), SITE_HOST_NAME)
             },
         ),
     ];
@@ -110,14 +110,14 @@ pub fn run_http_bench(rounds: usize, seconds: usize) -> Result<()> {
          alternating rounds of {seconds} s"
     );
     for (name, load) in LOAD_GENERATORS {
-        compare_clients(name, load, &clients, rounds, seconds)?;
+        compare_client_results(name, load, &clients, rounds, seconds)?;
     }
     Ok(())
 }
 
 /// Runs the load from each client in turn. Prints the median results and the median per-round
 /// ratios to the second client.
-pub fn compare_clients(
+pub fn compare_client_results(
     name: &str,
     load: LoadGenerator,
     clients: &[(&str, Client<'_>)],
@@ -201,7 +201,7 @@ fn measure_new_connections(client: &Client<'_>, seconds: usize) -> Result<RateAn
 
 fn run_load_generator(client: &Host, command: &mut Command) -> Result<String> {
     let output = client
-        .run(|| command.output())
+        .run_in_namespace(|| command.output())
         .context("failed to run the load generator: install it with \"deploy/setup.sh bench\"")?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())

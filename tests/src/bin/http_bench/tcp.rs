@@ -4,15 +4,17 @@
 use std::net::SocketAddr;
 
 use anyhow::{Context, Result};
-use komainu_lab::cluster::Document;
+use komainu_lab::cluster::ClusterConfigBuilder;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Host, Lab, StandardTopology, standard};
 use komainu_tests::{MachineUsage, TestBed, http_service, vip};
 
-use crate::speed::{Client, LOAD_GENERATORS, SERVER_PORT, StandaloneHaproxy, compare_clients, start_backend};
+use crate::speed::{
+    Client, LOAD_GENERATORS, SERVER_PORT, StandaloneHaproxy, compare_client_results, start_backend,
+};
 
-fn document(lab: &Lab, extra: &str) -> Document {
+fn tcp_mode_config(lab: &Lab, extra: &str) -> ClusterConfigBuilder {
     let at = SocketAddr::new(lab.host("be1").ipv4_address(SERVICE_SEGMENT), SERVER_PORT);
     let service = Service {
         backends: vec![("be1".to_owned(), at)],
@@ -20,10 +22,10 @@ fn document(lab: &Lab, extra: &str) -> Document {
         extra_toml: extra.to_owned(),
         ..standard::standard_service(lab, "plain", vip(0), 443, "tcp", "tcp", SERVER_PORT)
     };
-    Document::default().with_group(standard::web_group(lab)).with_service(service)
+    ClusterConfigBuilder::default().with_group(standard::web_group(lab)).with_service(service)
 }
 
-fn plain_client(host: &Host) -> Client<'_> {
+fn plain_http_client(host: &Host) -> Client<'_> {
     Client { scheme: "http", ..Client::for_site(host, "plain.example") }
 }
 
@@ -32,7 +34,7 @@ fn plain_client(host: &Host) -> Client<'_> {
 pub fn run_tcp_mode_bench(rounds: usize, seconds: usize) -> Result<()> {
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
     let _server = start_backend(&bed.cluster.lab)?;
-    let owner = bed.form_cluster(|lab| document(lab, ""));
+    let owner = bed.form_cluster(|lab| tcp_mode_config(lab, ""));
     for node in ["lb1", "lb2"] {
         http_service::wait_for_proxy_up(&bed, node, 1);
     }
@@ -43,17 +45,17 @@ pub fn run_tcp_mode_bench(rounds: usize, seconds: usize) -> Result<()> {
     let compare = |title: &str| -> Result<()> {
         println!("{title}; medians of {rounds} alternating rounds of {seconds} s");
         let clients = [
-            ("through the VIP", plain_client(bed.client())),
-            ("HAProxy alone", plain_client(alone.lab.host("client"))),
+            ("through the VIP", plain_http_client(bed.client())),
+            ("HAProxy alone", plain_http_client(alone.lab.host("client"))),
         ];
         LOAD_GENERATORS
             .into_iter()
-            .try_for_each(|(name, load)| compare_clients(name, load, &clients, rounds, seconds))
+            .try_for_each(|(name, load)| compare_client_results(name, load, &clients, rounds, seconds))
     };
     compare("Mode tcp")?;
 
     let old = http_service::all_proxy_pids(&bed);
-    bed.cluster.apply("lb1", &document(&bed.cluster.lab, "persistence_ms = 600000"))?;
+    bed.cluster.apply_config("lb1", &tcp_mode_config(&bed.cluster.lab, "persistence_ms = 600000"))?;
     http_service::wait_for_replaced_proxies(&bed, &old);
     compare("Mode tcp with persistence through the VIP, and without it in HAProxy alone")
 }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed};
@@ -32,7 +32,7 @@ fn start_ca(bed: &TestBed) -> ReceivedOrders {
     let tls = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let tls = tls.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let tls = Arc::new(tls.with_single_cert(chain, key).unwrap());
-    let listener = bed.client().run(|| TcpListener::bind((address, 14_000))).unwrap();
+    let listener = bed.client().run_in_namespace(|| TcpListener::bind((address, 14_000))).unwrap();
     let (url, orders) = (format!("https://{address}:14000"), ReceivedOrders::default());
     let (directory, received) = (format!("{url}/directory"), orders.clone());
     std::thread::spawn(move || {
@@ -107,8 +107,8 @@ fn assert_order_fails_with(bed: &TestBed, name: &str, options: &[&str], expected
     bed.cluster
         .cli_expect_success("lb1", &[&["certificate", "order", name, "--dns"][..], options].concat())
         .unwrap();
-    wait_for(&format!("the error {expected:?}"), CONDITION_TIMEOUT, || {
-        let all: Vec<Value> = bed.cluster.cli_json("lb1", &["certificate", "list"]).unwrap();
+    wait_for(&format!("the error {expected:?}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
+        let all: Vec<Value> = bed.cluster.run_cli_and_parse_json("lb1", &["certificate", "list"]).unwrap();
         let has_error =
             |c: &Value| c["name"] == name && c["order_error"].as_str().is_some_and(|e| e.contains(expected));
         if all.iter().any(has_error) { Ok(()) } else { Err(format!("{all:?}")) }
@@ -126,7 +126,7 @@ fn dns_command_runs_only_for_requested_hosts_and_the_order_names_the_acme_profil
     );
     bed.cluster.append_node_config("lb1", &format!("\n[acme]\ndns_command = {command:?}\n")).unwrap();
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let orders = start_ca(&bed);
     let last_profile = || orders.lock().unwrap().last().unwrap()["profile"].clone();
     let (host, rejected) = (["--host", "intern.example"], "not a host of this order");

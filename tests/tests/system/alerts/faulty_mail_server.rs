@@ -3,24 +3,24 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 
-use komainu_lab::cluster::CONDITION_TIMEOUT;
+use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_tests::{MachineUsage, TestBed};
 
 const MB: usize = 1 << 20;
 /// The number of bytes that the faulty mail server sends in one response, unless the daemon
 /// disconnects first.
-const RESPONSE_BYTES: usize = 200 * MB;
+const OVERSIZED_RESPONSE_BYTES: usize = 200 * MB;
 /// How much the daemon's peak memory may grow.
-const MAX_GROWTH_BYTES: usize = 32 * MB;
+const MAX_MEMORY_GROWTH_BYTES: usize = 32 * MB;
 
-fn send_repeatedly(mut stream: &TcpStream, text: &str) -> std::io::Result<()> {
+fn flood_with_text(mut stream: &TcpStream, text: &str) -> std::io::Result<()> {
     let block = text.repeat(MB / text.len());
-    (0..RESPONSE_BYTES / MB).try_for_each(|_| stream.write_all(block.as_bytes()))
+    (0..OVERSIZED_RESPONSE_BYTES / MB).try_for_each(|_| stream.write_all(block.as_bytes()))
 }
 
 fn send_huge_line(mut stream: &TcpStream) -> std::io::Result<()> {
     stream.write_all(b"220 ")?;
-    send_repeatedly(stream, "x")
+    flood_with_text(stream, "x")
 }
 
 /// Responds to EHLO with a blank line among the extensions, and rejects the next command.
@@ -33,7 +33,7 @@ fn send_blank_ehlo_line(mut stream: &TcpStream) -> std::io::Result<()> {
 
 fn peak_memory_bytes(bed: &TestBed) -> usize {
     let status =
-        std::fs::read_to_string(format!("/proc/{}/status", bed.cluster.process("lb1").pid())).unwrap();
+        std::fs::read_to_string(format!("/proc/{}/status", bed.cluster.node_process("lb1").pid())).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
     line.split_whitespace().next().unwrap().parse::<usize>().unwrap() << 10
 }
@@ -48,26 +48,30 @@ fn faulty_mail_server_causes_an_error_in_bounded_memory() {
     let bed = TestBed::start_web_cluster(MachineUsage::Shared);
     let mut failed_rows = Vec::new();
     for (name, server, expected) in rows {
-        let listener = bed.host("lb1").run(|| TcpListener::bind("127.0.0.1:0")).unwrap();
+        let listener = bed.host("lb1").run_in_namespace(|| TcpListener::bind("127.0.0.1:0")).unwrap();
         let url = format!("smtp://{}", listener.local_addr().unwrap());
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                stream.set_read_timeout(Some(CONDITION_TIMEOUT)).unwrap();
-                stream.set_write_timeout(Some(CONDITION_TIMEOUT)).unwrap();
+                stream.set_read_timeout(Some(CLUSTER_STATE_WAIT_TIMEOUT)).unwrap();
+                stream.set_write_timeout(Some(CLUSTER_STATE_WAIT_TIMEOUT)).unwrap();
                 let _ = server(&stream);
             }
         });
         let before = peak_memory_bytes(&bed);
         let add = ["alert", "add", name, &url, "--from", "lb@example.com", "--to", "ops@example.com"];
         bed.cluster.cli_expect_success("lb1", &add).unwrap();
-        let test = bed.cluster.cli("lb1", &["alert", "test", name]).unwrap();
+        let test = bed.cluster.run_cli_on_node("lb1", &["alert", "test", name]).unwrap();
         let output = test.stdout + &test.stderr;
         let growth = peak_memory_bytes(&bed).saturating_sub(before);
         let has_panicked = bed.cluster.node_log("lb1").contains("panicked");
         let result =
             format!("{name}: {} MB more memory, panic: {has_panicked}, output: {output}", growth / MB);
         println!("{result}");
-        if test.status.success() || !output.contains(expected) || growth > MAX_GROWTH_BYTES || has_panicked {
+        if test.status.success()
+            || !output.contains(expected)
+            || growth > MAX_MEMORY_GROWTH_BYTES
+            || has_panicked
+        {
             failed_rows.push(result);
         }
         bed.cluster.cli_expect_success("lb1", &["alert", "remove", name]).unwrap();

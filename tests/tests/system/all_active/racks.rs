@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::{RouteSpec, SERVICE_SEGMENT, StandardTopology, Topology, addr, dual_stack_link};
 use komainu_tests::bird::ROUTED_VIPS;
 use komainu_tests::{MachineUsage, TestBed};
@@ -25,10 +25,10 @@ fn apply_rejects_settings_that_need_a_common_subnet() {
     second.routes = gateway.map(RouteSpec::default_via).to_vec();
     let mut bed = TestBed::new_stopped(MachineUsage::MostlyIdle, topology);
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 
     let backend = bed.host("be1").ipv4_address(SERVICE_SEGMENT);
-    let snat = addr::service_addresses(addr::FIRST_SNAT_HOST_NUMBER)[0];
+    let snat = addr::service_segment_addresses(addr::FIRST_SNAT_HOST_NUMBER)[0];
     let dry_run = |node: &str, vip: IpAddr, announce: &str, mode: &str| {
         let file = bed.cluster.lab.dir().join("racks.toml");
         let text = format!(
@@ -37,9 +37,9 @@ fn apply_rejects_settings_that_need_a_common_subnet() {
              [[service.backend]]\nname = \"be1\"\naddress = \"{backend}\"\nport = 80\n"
         );
         std::fs::write(&file, text).unwrap();
-        bed.cluster.cli(node, &["apply", "--dry-run", "-f", file.to_str().unwrap()]).unwrap()
+        bed.cluster.run_cli_on_node(node, &["apply", "--dry-run", "-f", file.to_str().unwrap()]).unwrap()
     };
-    let on_link_vip = addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER)[0];
+    let on_link_vip = addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER)[0];
     for (node, vip, announce, mode, reason) in [
         ("wit", on_link_vip, "arp", "dsr", "only lb1 is in this VIP's subnet"),
         ("lb1", ROUTED_VIPS[0], "route", "dsr", "which is not the case for lb2"),
@@ -47,7 +47,7 @@ fn apply_rejects_settings_that_need_a_common_subnet() {
         ("lb2", ROUTED_VIPS[0], "route", "nat", "replies would not reach lb2"),
     ] {
         // A balancer that responds too late is left out of the check.
-        wait_for("the configuration to be rejected", CONDITION_TIMEOUT, || {
+        wait_for("the configuration to be rejected", CLUSTER_STATE_WAIT_TIMEOUT, || {
             let output = dry_run(node, vip, announce, mode);
             let is_rejected = !output.status.success() && output.stderr.contains(reason);
             is_rejected.then_some(()).ok_or_else(|| format!("{output:?}"))

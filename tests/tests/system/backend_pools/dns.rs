@@ -4,18 +4,19 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, Status, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, Status, wait_for};
 use komainu_lab::standard::{self, ECHO_PORT};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_tests::{TestBed, vip};
 
 use super::name_server::{NameServer, Records};
-use super::{Session, service_status, stopped_test_bed, wait_until_served_by};
+use super::{EchoConnection, service_status, stopped_test_bed, wait_until_served_by};
 
-const HOSTS: [&str; 10] = ["be1", "be2", "be3", "be4", "be5", "be6", "be7", "be8", "be9", "be10"];
+const BACKEND_HOST_NAMES: [&str; 10] =
+    ["be1", "be2", "be3", "be4", "be5", "be6", "be7", "be8", "be9", "be10"];
 
 /// A cheap TCP health check whose timeout outlasts a stall of the test machine.
-const HEALTH_CHECK: &str = "type = \"tcp\"\ninterval_ms = 2000\ntimeout_ms = 2000\nrise = 1\nfall = 3\n";
+const HEALTH_CHECK_TOML: &str = "type = \"tcp\"\ninterval_ms = 2000\ntimeout_ms = 2000\nrise = 1\nfall = 3\n";
 
 // The port of each service.
 const PARTIAL_DNS_POOL_SERVICE_PORT: u16 = 1;
@@ -43,7 +44,7 @@ impl DnsFixture {
             format!("backend = [{}]", (0..count).map(backend).collect::<Vec<_>>().join(", "))
         };
         let lab = &bed.cluster.lab;
-        let mut document = Document::default().with_group(standard::web_group(lab));
+        let mut document = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
         for (name, port, mode, backends) in [
             ("partial", PARTIAL_DNS_POOL_SERVICE_PORT, "nat", pool("partial.test:7")),
             ("partial-names", PARTIAL_DNS_NAMES_SERVICE_PORT, "nat", named("partial.test", 3)),
@@ -54,13 +55,13 @@ impl DnsFixture {
             ("shrinking", SHRINKING_DNS_SERVICE_PORT, "nat", named("shrinking.test", 2)),
         ] {
             let mut service = standard::standard_service(lab, name, vip(0), port, "tcp", mode, ECHO_PORT);
-            service.health_toml = HEALTH_CHECK.to_owned();
+            service.health_toml = HEALTH_CHECK_TOML.to_owned();
             service.backends.clear();
             service.extra_toml = format!("scheduler = \"round_robin\"\n{backends}");
             document = document.with_service(service);
         }
         bed.cluster.start_all().unwrap();
-        bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         DnsFixture { test_bed: bed, name_servers, document: document.to_toml() }
     }
 
@@ -77,7 +78,7 @@ impl DnsFixture {
     }
 
     fn wait_for_status(&self, what: &str, holds: impl Fn(&Status) -> bool) {
-        wait_for(what, CONDITION_TIMEOUT * 2, || {
+        wait_for(what, CLUSTER_STATE_WAIT_TIMEOUT * 2, || {
             let status = self.test_bed.cluster.status("lb2").map_err(|error| error.to_string())?;
             if holds(&status) { Ok(()) } else { Err(format!("{status:?}")) }
         })
@@ -90,15 +91,23 @@ impl DnsFixture {
 
     fn assert_apply_changes_nothing(&self, document: &str) {
         let before = self.config_revision();
-        let output =
-            self.test_bed.cluster.try_apply("lb2", document).unwrap().require_success("apply").unwrap();
+        let output = self
+            .test_bed
+            .cluster
+            .try_apply_config("lb2", document)
+            .unwrap()
+            .require_success("apply")
+            .unwrap();
         assert_eq!(self.config_revision(), before, "{output:?}");
     }
 
     /// Publishes all DNS records and applies the configuration. Returns connections that must never
     /// break.
-    fn fill_pools(&self) -> Vec<Session> {
-        self.publish_records("partial.test", &Records::ThreeRandomAddresses(self.host_addresses(&HOSTS)));
+    fn populate_backend_pools(&self) -> Vec<EchoConnection> {
+        self.publish_records(
+            "partial.test",
+            &Records::ThreeRandomAddresses(self.host_addresses(&BACKEND_HOST_NAMES)),
+        );
         for name in ["scaled.test", "failing.test", "shrinking.test"] {
             self.publish_hosts(name, &["be1", "be2"]);
         }
@@ -109,13 +118,20 @@ impl DnsFixture {
         let targets =
             vec![(10, 3, ECHO_PORT, "a.test"), (10, 1, ECHO_PORT, "b.test"), (20, 1, ECHO_PORT, "c.test")];
         self.publish_records("_echo._tcp.test", &Records::Srv(targets));
-        self.test_bed.cluster.try_apply("lb1", &self.document).unwrap().require_success("apply").unwrap();
+        self.test_bed
+            .cluster
+            .try_apply_config("lb1", &self.document)
+            .unwrap()
+            .require_success("apply")
+            .unwrap();
         self.test_bed.wait_for_owner();
 
-        let mut sessions = wait_until_served_by(&self.test_bed, PARTIAL_DNS_POOL_SERVICE_PORT, &HOSTS);
-        self.test_bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
-        sessions
-            .extend((0..30).map(|_| Session::open(&self.test_bed, PARTIAL_DNS_NAMES_SERVICE_PORT).unwrap()));
+        let mut sessions =
+            wait_until_served_by(&self.test_bed, PARTIAL_DNS_POOL_SERVICE_PORT, &BACKEND_HOST_NAMES);
+        self.test_bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        sessions.extend(
+            (0..30).map(|_| EchoConnection::open(&self.test_bed, PARTIAL_DNS_NAMES_SERVICE_PORT).unwrap()),
+        );
         for port in [FAILING_POOL_PORT, SHRINKING_DNS_SERVICE_PORT] {
             sessions.extend(wait_until_served_by(&self.test_bed, port, &["be1", "be2"]));
         }
@@ -130,7 +146,7 @@ impl DnsFixture {
 
     /// Changes all DNS records at once, so that the waiting times overlap. Returns connections that
     /// were opened to the pool `scaled` before one of its backends was removed from DNS.
-    fn change_dns_records(&self) -> Vec<Session> {
+    fn change_dns_records(&self) -> Vec<EchoConnection> {
         let before = wait_until_served_by(&self.test_bed, SCALED_POOL_PORT, &["be1", "be2"]);
         // The first balancer normally proposes all DNS changes to the cluster. Its lookups fail
         // here, so the second balancer must propose them.
@@ -158,15 +174,15 @@ impl DnsFixture {
 }
 
 #[track_caller]
-fn assert_sessions_alive(sessions: &mut [Session]) {
-    let broken = sessions.iter_mut().map(Session::is_working).filter(|works| !works).count();
+fn assert_sessions_alive(sessions: &mut [EchoConnection]) {
+    let broken = sessions.iter_mut().map(EchoConnection::is_working).filter(|works| !works).count();
     assert_eq!(broken, 0, "of {} connections", sessions.len());
 }
 
 #[test]
 fn pools_follow_dns_without_breaking_connections() {
     let mut site = DnsFixture::start();
-    let mut sessions = site.fill_pools();
+    let mut sessions = site.populate_backend_pools();
     sessions.extend(site.change_dns_records());
     site.wait_for_status("the move of the named backend", |status| status.cluster.revision >= 2);
     assert_eq!(
@@ -195,7 +211,7 @@ fn pools_follow_dns_without_breaking_connections() {
 #[ignore = "long: make recipes-test"]
 fn connections_survive_minutes_of_partial_dns_responses_and_a_failover() {
     let mut site = DnsFixture::start();
-    let mut sessions = site.fill_pools();
+    let mut sessions = site.populate_backend_pools();
     let started = Instant::now();
     while started.elapsed() < Duration::from_secs(120) {
         assert_sessions_alive(&mut sessions);
@@ -210,5 +226,5 @@ fn connections_survive_minutes_of_partial_dns_responses_and_a_failover() {
     site.test_bed.wait_for_owner_other_than("lb1");
     site.publish_hosts("scaled.test", &["be1", "be2", "be3"]);
     wait_until_served_by(&site.test_bed, SCALED_POOL_PORT, &["be1", "be2", "be3"]);
-    wait_until_served_by(&site.test_bed, PARTIAL_DNS_POOL_SERVICE_PORT, &HOSTS);
+    wait_until_served_by(&site.test_bed, PARTIAL_DNS_POOL_SERVICE_PORT, &BACKEND_HOST_NAMES);
 }

@@ -50,7 +50,7 @@ impl NameServer {
         fs::set_permissions(&program, Permissions::from_mode(0o755)).unwrap();
         bed.cluster.set_node_binary(node, Some(program));
 
-        let socket = bed.host(node).run(|| UdpSocket::bind("127.0.0.1:53")).unwrap();
+        let socket = bed.host(node).run_in_namespace(|| UdpSocket::bind("127.0.0.1:53")).unwrap();
         socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
         let zone = Arc::new(Zone::default());
         let weak = Arc::downgrade(&zone);
@@ -67,12 +67,12 @@ fn serve_queries(socket: &UdpSocket, zone: &Weak<Zone>) {
     let mut query = [0; 512];
     while let Some(zone) = zone.upgrade() {
         if let Ok((len, client)) = socket.recv_from(&mut query) {
-            let _ = socket.send_to(&respond(&query[..len], &zone), client);
+            let _ = socket.send_to(&build_dns_response(&query[..len], &zone), client);
         }
     }
 }
 
-fn respond(query: &[u8], zone: &Zone) -> Vec<u8> {
+fn build_dns_response(query: &[u8], zone: &Zone) -> Vec<u8> {
     let (mut labels, mut at) = (Vec::new(), HEADER_LEN);
     while query[at] != 0 {
         let end = at + 1 + usize::from(query[at]);

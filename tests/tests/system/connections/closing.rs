@@ -6,12 +6,14 @@ use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use komainu_lab::cluster::document::{Service, http_check_toml};
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, CHECK_INTERVAL_MS, ECHO_PORT, HTTP_PORT};
 use komainu_lab::topology::{INSIDE_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::{Host, Lab};
 use komainu_tests::tunnel_endpoint::TunnelEndpoint;
-use komainu_tests::{LONG_LEASE_TIMING, MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_checks};
+use komainu_tests::{
+    LONG_LEASE_TIMING, MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_health_checks,
+};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use socket2::{Domain, Socket, Type};
 
@@ -25,7 +27,7 @@ struct ServiceCase {
     extra_settings: &'static str,
 }
 
-const CASES: [ServiceCase; 4] = [
+const TEST_SERVICE_CASES: [ServiceCase; 4] = [
     ServiceCase { mode: "nat", port: 5001, extra_settings: "" },
     ServiceCase { mode: "nat-transparent", port: 5002, extra_settings: "track_connections = true" },
     ServiceCase { mode: "dsr", port: 5003, extra_settings: "track_connections = true" },
@@ -39,7 +41,7 @@ const CASES: [ServiceCase; 4] = [
 const KEEP_CONNECTIONS_CASE: ServiceCase =
     ServiceCase { mode: "nat", port: 5005, extra_settings: "dead_backend = \"keep\"" };
 /// The backend hosts that the test makes fail, each with its network segment.
-const FAILING_HOSTS: [(&str, &str); 2] = [("be1", SERVICE_SEGMENT), ("bi1", INSIDE_SEGMENT)];
+const FAILING_BACKEND_HOSTS: [(&str, &str); 2] = [("be1", SERVICE_SEGMENT), ("bi1", INSIDE_SEGMENT)];
 
 impl ServiceCase {
     fn backend(&self) -> &'static str {
@@ -69,13 +71,14 @@ impl ServiceCase {
     }
 }
 
-fn document(lab: &Lab) -> Document {
+fn build_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
     let mut dns = standard::standard_service(lab, "dns", vip(0), ECHO_PORT, "udp", "nat", ECHO_PORT);
     dns.backends.retain(|(name, _)| name == "be2");
     dns.extra_toml = "udp_flows = \"hash\"\nudp_idle_ms = 600000".to_owned();
-    let start =
-        Document::default().with_group(standard::web_group(lab)).with_service(with_tolerant_checks(dns));
-    let services = CASES
+    let start = ClusterConfigBuilder::default()
+        .with_group(standard::web_group(lab))
+        .with_service(with_tolerant_health_checks(dns));
+    let services = TEST_SERVICE_CASES
         .iter()
         .chain([&KEEP_CONNECTIONS_CASE])
         .flat_map(|case| [0, 1].map(|family| case.service(lab, family)));
@@ -85,7 +88,7 @@ fn document(lab: &Lab) -> Document {
         health_toml: service.health_toml.replace("fall = 3", "fall = 6"),
         ..service
     };
-    services.map(tolerant).fold(start, Document::with_service)
+    services.map(tolerant).fold(start, ClusterConfigBuilder::with_service)
 }
 
 /// Creates a test bed whose owner keeps its lease when the machine stalls. A node that loses the
@@ -100,8 +103,8 @@ fn stopped_test_bed(topology: StandardTopology) -> TestBed {
 }
 
 /// Listens on all addresses of a host.
-fn listen(host: &Host, port: u16, backlog: i32) -> TcpListener {
-    let listener = host.run(|| {
+fn listen_on_all_addresses(host: &Host, port: u16, backlog: i32) -> TcpListener {
+    let listener = host.run_in_namespace(|| {
         let socket = Socket::new(Domain::IPV6, Type::STREAM, None)?;
         socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)).into())?;
         socket.set_nonblocking(true)?;
@@ -112,7 +115,7 @@ fn listen(host: &Host, port: u16, backlog: i32) -> TcpListener {
 
 /// Both ends of an idle connection through the balancer.
 struct Connection {
-    service: String,
+    service_name: String,
     client: TcpStream,
     backend: TcpStream,
 }
@@ -122,26 +125,29 @@ impl Connection {
     fn open(bed: &TestBed, case: &ServiceCase, family: usize, listener: &TcpListener) -> Connection {
         let service = case.name(family);
         let at = SocketAddr::from((vip(family), case.port));
-        let mut client = wait_for(&format!("a connection to {service}"), CONDITION_TIMEOUT, || {
-            bed.client().run(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT)).map_err(|e| e.to_string())
+        let mut client = wait_for(&format!("a connection to {service}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
+            bed.client()
+                .run_in_namespace(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT))
+                .map_err(|e| e.to_string())
         })
         .unwrap();
         client.write_all(b"lock").unwrap();
         // The balancers' end-to-end probes also connect, but they send nothing.
-        let mut backend = wait_for(&format!("the backend of {service} to accept"), CONDITION_TIMEOUT, || {
-            loop {
-                let (mut stream, _) = listener.accept().map_err(|e| e.to_string())?;
-                stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
-                if stream.read_exact(&mut [0; 4]).is_ok() {
-                    return Ok(stream);
+        let mut backend =
+            wait_for(&format!("the backend of {service} to accept"), CLUSTER_STATE_WAIT_TIMEOUT, || {
+                loop {
+                    let (mut stream, _) = listener.accept().map_err(|e| e.to_string())?;
+                    stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
+                    if stream.read_exact(&mut [0; 4]).is_ok() {
+                        return Ok(stream);
+                    }
                 }
-            }
-        })
-        .unwrap();
+            })
+            .unwrap();
         backend.write_all(b"done").unwrap();
         client.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
         client.read_exact(&mut [0; 4]).unwrap();
-        Connection { service, client, backend }
+        Connection { service_name: service, client, backend }
     }
 }
 
@@ -154,8 +160,9 @@ fn is_closed(stream: &TcpStream) -> bool {
 /// backend).
 fn wait_until_reset(what: &str, connections: &[Connection], end: fn(&Connection) -> &TcpStream) {
     let start = Instant::now();
-    wait_for(what, CONDITION_TIMEOUT, || {
-        let open: Vec<_> = connections.iter().filter(|c| !is_closed(end(c))).map(|c| &c.service).collect();
+    wait_for(what, CLUSTER_STATE_WAIT_TIMEOUT, || {
+        let open: Vec<_> =
+            connections.iter().filter(|c| !is_closed(end(c))).map(|c| &c.service_name).collect();
         if open.is_empty() { Ok(()) } else { Err(format!("still open: {open:?}")) }
     })
     .unwrap();
@@ -167,21 +174,27 @@ fn tracked_dns_flows(bed: &TestBed, node: &str) -> u64 {
 }
 
 fn idle_connections_to_a_failed_backend_are_reset_at_both_ends() {
-    let topology =
-        StandardTopology { service_backends: 2, inside_backends: 1, ..StandardTopology::default() };
+    let topology = StandardTopology {
+        service_segment_backend_count: 2,
+        inside_segment_backend_count: 1,
+        ..StandardTopology::default()
+    };
     let mut bed = stopped_test_bed(topology);
     // The user-space tunnel endpoint does not accept packets with offloaded checksums.
     bed.client().disable_checksum_offload().unwrap();
     let _tunnel = TunnelEndpoint::open(bed.host("be1"), [vip(0), vip(1)]).unwrap();
-    let listeners = CASES.each_ref().map(|case| listen(bed.host(case.backend()), case.port, 1024));
-    let kept_listener = listen(bed.host(KEEP_CONNECTIONS_CASE.backend()), KEEP_CONNECTIONS_CASE.port, 1024);
-    let owner = bed.form_cluster(document);
+    let listeners = TEST_SERVICE_CASES
+        .each_ref()
+        .map(|case| listen_on_all_addresses(bed.host(case.backend()), case.port, 1024));
+    let kept_listener =
+        listen_on_all_addresses(bed.host(KEEP_CONNECTIONS_CASE.backend()), KEEP_CONNECTIONS_CASE.port, 1024);
+    let owner = bed.form_cluster(build_cluster_config);
     let open_all = |bed: &TestBed| -> Vec<Connection> {
-        let cases = CASES.iter().zip(&listeners);
+        let cases = TEST_SERVICE_CASES.iter().zip(&listeners);
         cases.flat_map(|(case, listener)| [0, 1].map(|f| Connection::open(bed, case, f, listener))).collect()
     };
     let set_healthy = |bed: &TestBed, healthy| {
-        FAILING_HOSTS.iter().for_each(|(name, _)| bed.backends[*name].set_healthy(healthy))
+        FAILING_BACKEND_HOSTS.iter().for_each(|(name, _)| bed.backends[*name].set_healthy(healthy))
     };
     let mut kept = Connection::open(&bed, &KEEP_CONNECTIONS_CASE, 0, &kept_listener);
 
@@ -191,8 +204,8 @@ fn idle_connections_to_a_failed_backend_are_reset_at_both_ends() {
         socket.send_to(b"a question", (vip(0), ECHO_PORT))?;
         socket.recv(&mut [0; 64])
     };
-    wait_for("an answered UDP flow to be tracked", CONDITION_TIMEOUT, || {
-        bed.client().run(query).map_err(|e| e.to_string())?;
+    wait_for("an answered UDP flow to be tracked", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        bed.client().run_in_namespace(query).map_err(|e| e.to_string())?;
         if tracked_dns_flows(&bed, &owner) > 0 { Ok(()) } else { Err("no flow is tracked".to_owned()) }
     })
     .unwrap();
@@ -200,16 +213,20 @@ fn idle_connections_to_a_failed_backend_are_reset_at_both_ends() {
     // Make the backends unreachable. Their health checks keep failing after they become reachable
     // again.
     let connections = open_all(&bed);
-    FAILING_HOSTS.iter().for_each(|(name, segment)| bed.cluster.lab.block_port(name, segment).unwrap());
+    FAILING_BACKEND_HOSTS
+        .iter()
+        .for_each(|(name, segment)| bed.cluster.lab.block_switch_port(name, segment).unwrap());
     set_healthy(&bed, false);
     wait_until_reset("the clients of an unreachable backend", &connections, |c| &c.client);
     assert!(connections.iter().all(|c| !is_closed(&c.backend)));
-    FAILING_HOSTS.iter().for_each(|(name, segment)| bed.cluster.lab.unblock_port(name, segment).unwrap());
+    FAILING_BACKEND_HOSTS
+        .iter()
+        .for_each(|(name, segment)| bed.cluster.lab.unblock_switch_port(name, segment).unwrap());
     wait_until_reset("a backend that is reachable again", &connections, |c| &c.backend);
 
     // Check the UDP flow before the switchover, because a flow that another balancer takes over
     // keeps the full idle timeout.
-    wait_for("the answered UDP flow to free its SNAT port", CONDITION_TIMEOUT, || {
+    wait_for("the answered UDP flow to free its SNAT port", CLUSTER_STATE_WAIT_TIMEOUT, || {
         match tracked_dns_flows(&bed, &owner) {
             0 => Ok(()),
             flows => Err(format!("{flows} flows are tracked")),
@@ -219,12 +236,12 @@ fn idle_connections_to_a_failed_backend_are_reset_at_both_ends() {
 
     // Connections that were opened before a switchover must be reset too.
     set_healthy(&bed, true);
-    bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let connections = open_all(&bed);
     wait_for_flow_sync(&bed, &owner);
     bed.cluster.cli_expect_success("lb1", &["switchover", komainu_tests::GROUP_NAME]).unwrap();
     bed.wait_for_owner_other_than(&owner);
-    for case in &CASES {
+    for case in &TEST_SERVICE_CASES {
         let backend = format!("{}/{}", case.name(0), case.backend());
         bed.cluster.cli_expect_success("lb1", &["backend", "disable", &backend, "--yes"]).unwrap();
         let backend = format!("{}/{}", case.name(1), case.backend());
@@ -242,7 +259,7 @@ komainu_tests::system_on_every_lane!(idle_connections_to_a_failed_backend_are_re
 /// Returns the number of established IPv6 sockets on a local port, which includes IPv4 connections
 /// to an IPv6 listener.
 fn count_established_sockets(host: &Host, port: u16) -> usize {
-    let table = host.run(|| fs::read_to_string("/proc/thread-self/net/tcp6")).unwrap();
+    let table = host.run_in_namespace(|| fs::read_to_string("/proc/thread-self/net/tcp6")).unwrap();
     let port = format!(":{port:04X}");
     let is_established = |line: &&str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
@@ -256,31 +273,34 @@ fn ten_thousand_idle_connections_are_reset_at_both_ends() {
     const CLIENT_COUNT: usize = 10_000;
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard).unwrap();
-    let case = &CASES[0];
-    let mut bed = stopped_test_bed(StandardTopology { service_backends: 1, ..StandardTopology::default() });
+    let case = &TEST_SERVICE_CASES[0];
+    let mut bed = stopped_test_bed(StandardTopology {
+        service_segment_backend_count: 1,
+        ..StandardTopology::default()
+    });
     // The connections stay in the accept queue, where they need no file descriptors.
     bed.host("be1").set_sysctl("core/somaxconn", "20000").unwrap();
-    let _listener = listen(bed.host("be1"), case.port, 20_000);
+    let _listener = listen_on_all_addresses(bed.host("be1"), case.port, 20_000);
     bed.form_cluster(|lab| {
-        Document::default()
+        ClusterConfigBuilder::default()
             .with_group(standard::web_group(lab))
-            .with_service(with_tolerant_checks(case.service(lab, 0)))
+            .with_service(with_tolerant_health_checks(case.service(lab, 0)))
     });
     let at = SocketAddr::from((vip(0), case.port));
     let connect = || {
-        wait_for("a connection", CONDITION_TIMEOUT, || {
+        wait_for("a connection", CLUSTER_STATE_WAIT_TIMEOUT, || {
             TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT).map_err(|e| e.to_string())
         })
     };
     let clients: Vec<TcpStream> =
-        bed.client().run(|| (0..CLIENT_COUNT).map(|_| connect().unwrap()).collect());
+        bed.client().run_in_namespace(|| (0..CLIENT_COUNT).map(|_| connect().unwrap()).collect());
     let count_open = || {
         (
             clients.iter().filter(|c| !is_closed(c)).count(),
             count_established_sockets(bed.host("be1"), case.port),
         )
     };
-    wait_for("all connections to be established", CONDITION_TIMEOUT, || match count_open() {
+    wait_for("all connections to be established", CLUSTER_STATE_WAIT_TIMEOUT, || match count_open() {
         (CLIENT_COUNT, at_backend) if at_backend >= CLIENT_COUNT => Ok(()),
         open => Err(format!("open at the clients and the backend: {open:?}")),
     })
@@ -289,7 +309,7 @@ fn ten_thousand_idle_connections_are_reset_at_both_ends() {
     bed.cluster
         .cli_expect_success("lb1", &["backend", "disable", &format!("{}/be1", case.name(0)), "--yes"])
         .unwrap();
-    wait_for("all connections to be reset", 2 * CONDITION_TIMEOUT, || match count_open() {
+    wait_for("all connections to be reset", 2 * CLUSTER_STATE_WAIT_TIMEOUT, || match count_open() {
         (0, 0) => Ok(()),
         open => Err(format!("open at the clients and the backend: {open:?}")),
     })

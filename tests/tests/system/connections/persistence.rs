@@ -8,25 +8,26 @@ use std::process::Command;
 
 use komainu_lab::Lab;
 use komainu_lab::cluster::document::{Group, Service};
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, ECHO_PORT};
 use komainu_lab::topology::{RouteSpec, StandardTopology, addr};
 use komainu_tests::{
-    GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, configured_data_path, vip, with_tolerant_checks,
+    GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, configured_data_path, vip,
+    with_tolerant_health_checks,
 };
 use socket2::{Domain, Socket, Type};
 
 use crate::flow_sync::wait_for_flow_sync;
 
 /// The mode, port and scheduler of the services, each of which exists for both address families.
-const SERVICES: [(&str, u16, &str); 3] =
+const TEST_SERVICE_SPECS: [(&str, u16, &str); 3] =
     [("nat", 71, "maglev"), ("nat-transparent", 72, "least_conn"), ("dsr", ECHO_PORT, "round_robin")];
 /// Prefix lengths of the IPv4 and IPv6 networks that contain all clients.
 const CLIENT_PREFIX_LENS: [u8; 2] = [16, 64];
 
 /// Returns the range of client numbers. All data paths use the same persistence table, so only
 /// `xdp` is tested with 1000 clients.
-fn client_numbers() -> Range<u16> {
+fn client_index_range() -> Range<u16> {
     0..if configured_data_path().as_deref() == Some("xdp") { 1000 } else { 120 }
 }
 
@@ -43,19 +44,21 @@ fn add_client_networks(bed: &TestBed) {
     for (family, prefix_len) in CLIENT_PREFIX_LENS.into_iter().enumerate() {
         let network = client_address(0, family);
         let args = ["route", "add", "local", &format!("{network}/{prefix_len}"), "dev", "lo"];
-        assert!(bed.host("far").run(|| Command::new("ip").args(args).status()).unwrap().success());
+        assert!(
+            bed.host("far").run_in_namespace(|| Command::new("ip").args(args).status()).unwrap().success()
+        );
         let route = RouteSpec {
             destination: (network, prefix_len),
-            via: addr::remote_addresses(addr::CLIENT_HOST_NUMBER)[family],
+            via: addr::remote_segment_addresses(addr::CLIENT_HOST_NUMBER)[family],
         };
         bed.host("router").add_route(route).unwrap();
     }
 }
 
 /// Returns the services with their first `backends` backends.
-fn document(lab: &Lab, backends: usize) -> Document {
-    let mut document = Document::default().with_group(standard::web_group(lab));
-    for (mode, port, scheduler) in SERVICES {
+fn config_with_backend_count(lab: &Lab, backends: usize) -> ClusterConfigBuilder {
+    let mut document = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
+    for (mode, port, scheduler) in TEST_SERVICE_SPECS {
         for family in [0, 1] {
             let mut service = standard::standard_service(
                 lab,
@@ -68,16 +71,17 @@ fn document(lab: &Lab, backends: usize) -> Document {
             );
             service.backends.truncate(backends);
             service.extra_toml = format!("scheduler = \"{scheduler}\"\npersistence_ms = 600000");
-            document = document.with_service(with_tolerant_checks(service));
+            document = document.with_service(with_tolerant_health_checks(service));
         }
     }
     document
 }
 
 /// Connects client `n` to its service, and returns the connection and the name of its backend.
-fn connect(n: u16) -> io::Result<(TcpStream, String)> {
+fn connect_client_to_service(n: u16) -> io::Result<(TcpStream, String)> {
     let family = usize::from(n % 2);
-    let at = SocketAddr::from((vip(family), SERVICES[usize::from(n / 2) % SERVICES.len()].1));
+    let at =
+        SocketAddr::from((vip(family), TEST_SERVICE_SPECS[usize::from(n / 2) % TEST_SERVICE_SPECS.len()].1));
     let socket = Socket::new(Domain::for_address(at), Type::STREAM, None)?;
     socket.bind(&SocketAddr::new(client_address(n + 1, family), 0).into())?;
     socket.connect_timeout(&at.into(), RESPONSE_TIMEOUT)?;
@@ -89,12 +93,12 @@ fn connect(n: u16) -> io::Result<(TcpStream, String)> {
 
 /// Returns the backend that each client reaches.
 fn backends_by_client(bed: &TestBed, clients: impl Iterator<Item = u16> + Send) -> BTreeMap<u16, String> {
-    bed.host("far").run(|| {
+    bed.host("far").run_in_namespace(|| {
         let mut backends = BTreeMap::new();
         let mut open = Vec::new();
         for n in clients {
-            let (stream, name) = wait_for("a connection", CONDITION_TIMEOUT, || {
-                connect(n).map_err(|e| format!("client {n}: {e}"))
+            let (stream, name) = wait_for("a connection", CLUSTER_STATE_WAIT_TIMEOUT, || {
+                connect_client_to_service(n).map_err(|e| format!("client {n}: {e}"))
             })
             .unwrap();
             backends.insert(n, name);
@@ -111,14 +115,14 @@ fn backends_by_client(bed: &TestBed, clients: impl Iterator<Item = u16> + Send) 
 /// Asserts that every client still reaches its backend in `before`. The clients connect in reverse
 /// order, so that round robin cannot repeat its choices by chance.
 fn assert_no_client_moves(bed: &TestBed, before: &BTreeMap<u16, String>, when: &str) {
-    let after = backends_by_client(bed, client_numbers().rev());
-    let moved: Vec<u16> = client_numbers().filter(|n| before[n] != after[n]).collect();
+    let after = backends_by_client(bed, client_index_range().rev());
+    let moved: Vec<u16> = client_index_range().filter(|n| before[n] != after[n]).collect();
     assert!(moved.is_empty(), "{} clients moved when {when}: {moved:?}", moved.len());
 }
 
 /// Waits until clients that have never connected reach all six backends.
 fn wait_for_new_clients_on_all_backends(bed: &TestBed, unused: &mut impl Iterator<Item = u16>) {
-    wait_for("new clients to reach all backends", CONDITION_TIMEOUT, || {
+    wait_for("new clients to reach all backends", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let clients: Vec<u16> = unused.by_ref().take(60).collect();
         let reached: BTreeSet<String> = backends_by_client(bed, clients.into_iter()).into_values().collect();
         if reached.len() == 6 { Ok(()) } else { Err(format!("{reached:?}")) }
@@ -128,20 +132,20 @@ fn wait_for_new_clients_on_all_backends(bed: &TestBed, unused: &mut impl Iterato
 
 fn no_client_moves_when_backends_change_or_the_owner_fails() {
     let topology = StandardTopology {
-        service_backends: 3,
-        inside_backends: 3,
+        service_segment_backend_count: 3,
+        inside_segment_backend_count: 3,
         has_remote_client: true,
         ..StandardTopology::default()
     };
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, topology);
     add_client_networks(&bed);
-    let owner = bed.form_cluster(|lab| document(lab, 2));
-    let mut unused = client_numbers().end..u16::MAX;
-    let first = backends_by_client(&bed, client_numbers());
+    let owner = bed.form_cluster(|lab| config_with_backend_count(lab, 2));
+    let mut unused = client_index_range().end..u16::MAX;
+    let first = backends_by_client(&bed, client_index_range());
     assert_eq!(first.values().collect::<BTreeSet<_>>().len(), 4);
 
-    bed.cluster.apply("lb1", &document(&bed.cluster.lab, 3)).unwrap();
-    bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.apply_config("lb1", &config_with_backend_count(&bed.cluster.lab, 3)).unwrap();
+    bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     wait_for_new_clients_on_all_backends(&bed, &mut unused);
     assert_no_client_moves(&bed, &first, "a backend was added");
 
@@ -154,8 +158,8 @@ fn no_client_moves_when_backends_change_or_the_owner_fails() {
         }
     };
     set_first_backend(&["disable", "--yes"]);
-    let second = wait_for("the clients to leave the disabled backend", CONDITION_TIMEOUT, || {
-        let now = backends_by_client(&bed, client_numbers());
+    let second = wait_for("the clients to leave the disabled backend", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        let now = backends_by_client(&bed, client_index_range());
         if now.values().any(|name| name == "be1") { Err("be1 still has clients".to_owned()) } else { Ok(now) }
     })
     .unwrap();
@@ -173,10 +177,10 @@ fn no_client_moves_when_backends_change_or_the_owner_fails() {
     // No client has an open connection, so the persistence entries themselves must be synchronised
     // to the restarted balancer.
     bed.cluster.start(&owner).unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     // A switchover waits only a few seconds for the full synchronisation.
     wait_for_flow_sync(&bed, &standby);
-    wait_for("a switchover", CONDITION_TIMEOUT, || {
+    wait_for("a switchover", CLUSTER_STATE_WAIT_TIMEOUT, || {
         bed.cluster
             .cli_expect_success(&standby, &["switchover", GROUP_NAME, "--to", &owner])
             .map_err(|e| e.to_string())
@@ -203,10 +207,10 @@ fn unsupported_persistence_settings_are_rejected_with_an_alternative() {
     ];
     for (protocol, keys, group_keys, advice) in cases {
         let service = standard::standard_service(lab, "extra", vip(0), ECHO_PORT, protocol, "dsr", ECHO_PORT);
-        let document = Document::default()
+        let document = ClusterConfigBuilder::default()
             .with_group(Group { extra_toml: group_keys.to_owned(), ..standard::web_group(lab) })
             .with_service(Service { extra_toml: keys.to_owned(), ..service });
-        let output = bed.cluster.try_apply("lb1", &document.to_toml()).unwrap();
+        let output = bed.cluster.try_apply_config("lb1", &document.to_toml()).unwrap();
         assert!(output.stderr.contains(advice), "{keys}: {output:?}");
     }
 }

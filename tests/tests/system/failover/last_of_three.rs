@@ -3,19 +3,19 @@
 use std::io::{self, Read};
 use std::net::{SocketAddr, TcpStream};
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::StandardTopology;
 use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, web_document};
 
 /// More than the number of unauthenticated connections that a node keeps open.
-const IDLE_CONNECTIONS: usize = 70;
+const IDLE_CONNECTION_COUNT: usize = 70;
 
 /// Opens too many idle connections to `node` and asserts that the oldest is closed.
 fn assert_idle_connections_are_limited(bed: &TestBed, from: &str, node: &str) {
     let at: SocketAddr = bed.cluster.cluster_address(node);
     let connect =
-        || (0..IDLE_CONNECTIONS).map(|_| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT)).collect();
-    let idle: io::Result<Vec<TcpStream>> = bed.host(from).run(connect);
+        || (0..IDLE_CONNECTION_COUNT).map(|_| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT)).collect();
+    let idle: io::Result<Vec<TcpStream>> = bed.host(from).run_in_namespace(connect);
     let mut first = idle.as_ref().unwrap().first().unwrap();
     first.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
     let ended = first.read_to_end(&mut Vec::new());
@@ -38,25 +38,25 @@ fn sole_survivor_of_three_nodes_serves_after_the_force_command() {
     let advised = |n: &String| n.contains("timing.lease_ms: 110") && n.contains("at most 101 ms");
     assert!(notices.iter().any(advised), "{notices:?}");
     assert_idle_connections_are_limited(&bed, &owner, &survivor);
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 
     bed.cluster.kill_without_death_notice(&owner);
     assert_eq!(bed.wait_for_owner_other_than(&owner), survivor);
-    let heard = bed.cluster.cli(&survivor, &["node", "force", "--yes"]).unwrap();
+    let heard = bed.cluster.run_cli_on_node(&survivor, &["node", "force", "--yes"]).unwrap();
     assert!(!heard.status.success() && heard.stderr.contains("is reachable"), "{heard:?}");
     bed.cluster.kill_without_death_notice("wit");
     bed.cluster
-        .wait_for_status(&survivor, "the warning that suggests node force", CONDITION_TIMEOUT, |s| {
+        .wait_for_status(&survivor, "the warning that suggests node force", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
             s.has_warning("all_voters_unreachable")
         })
         .unwrap();
-    let invited = bed.cluster.cli(&survivor, &["node", "invite", "3"]).unwrap();
+    let invited = bed.cluster.run_cli_on_node(&survivor, &["node", "invite", "3"]).unwrap();
     assert!(!invited.status.success() && invited.stderr.contains("node force"), "{invited:?}");
-    let asked = bed.cluster.cli(&survivor, &["node", "force"]).unwrap();
+    let asked = bed.cluster.run_cli_on_node(&survivor, &["node", "force"]).unwrap();
     assert!(!asked.status.success() && asked.stderr.contains("risk: "), "{asked:?}");
     bed.cluster.cli_expect_success(&survivor, &["node", "force", "--yes"]).unwrap();
     assert_eq!(bed.wait_for_owner(), survivor);
-    assert!(bed.start_udp_stream().wait_for_replies(100, CONDITION_TIMEOUT));
+    assert!(bed.start_udp_stream().wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT));
     bed.cluster.cli_expect_success(&survivor, &["backend", "weight", "web/be1", "7"]).unwrap();
     let invited = bed.cluster.cli_expect_success(&survivor, &["node", "invite", "3"]).unwrap();
     assert!(invited.stdout.contains("--replace wit"), "{invited:?}");
@@ -65,9 +65,9 @@ fn sole_survivor_of_three_nodes_serves_after_the_force_command() {
     for lost in [owner.as_str(), "wit"] {
         bed.cluster.start(lost).unwrap();
     }
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
-    assert_eq!(bed.cluster.wait_for_owner(GROUP_NAME, CONDITION_TIMEOUT).unwrap(), survivor);
-    wait_for("the survivor's configuration to be replicated", CONDITION_TIMEOUT, || {
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    assert_eq!(bed.cluster.wait_for_owner(GROUP_NAME, CLUSTER_STATE_WAIT_TIMEOUT).unwrap(), survivor);
+    wait_for("the survivor's configuration to be replicated", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let document = bed.cluster.cli_expect_success(&owner, &["export"]).map_err(|e| e.to_string())?.stdout;
         if document.contains("weight = 7") { Ok(()) } else { Err(document) }
     })

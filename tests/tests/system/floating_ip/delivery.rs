@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::thread::sleep;
 use std::time::Duration;
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Status, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Status, wait_for};
 use komainu_lab::standard::{ECHO_PORT, HTTP_PORT};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::traffic::http::{download, upload};
@@ -14,9 +14,9 @@ use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, udp_ech
 use nix::sys::signal::Signal;
 
 use super::fixture::{
-    ATTEMPT_TIMEOUT, BALANCERS, NO_RESPONSE_WAIT, apply_group, host_address_for_peer, new_stopped_test_bed,
-    start_programs, start_with_local_delivery, tracked_checks_toml, vips, wait_for_address_holder,
-    wait_for_http, wait_until_healthy, wait_until_served,
+    BALANCER_NAMES, CLIENT_ATTEMPT_TIMEOUT, NO_RESPONSE_WAIT, apply_vip_group_config, host_address_for_peer,
+    new_stopped_test_bed, start_nginx_and_dnsmasq, start_with_local_delivery, tracked_checks_toml, vips,
+    wait_for_address_holder, wait_for_http, wait_until_healthy, wait_until_served,
 };
 use super::programs::{DNS_PORT, LOOPBACK_ADDRESSES, WILDCARD_ADDRESSES, resolve_over_udp, start_nginx};
 use crate::traffic::assert_fragmented_datagrams_are_answered;
@@ -24,7 +24,7 @@ use crate::traffic::assert_fragmented_datagrams_are_answered;
 /// Check settings under which a short stall of the test machine moves nothing.
 const LENIENT_HEALTH_CHECK_TOML: &str = "interval_ms = 400, timeout_ms = 400, rise = 1, fall = 5";
 /// Twice the detection time of [`LENIENT_HEALTH_CHECK_TOML`].
-const OBSERVATION_TIME: Duration = Duration::from_secs(4);
+const HEALTH_OBSERVATION_TIME: Duration = Duration::from_secs(4);
 const TRANSFER_PORT: u16 = 8000;
 const METRICS_PORT: u16 = 7802;
 const CONSOLE_PORT: u16 = 7803;
@@ -35,10 +35,10 @@ pub fn vip_follows_programs_that_bind_to_it() {
     let standby = bed.other_balancer(&owner);
     // The tracked checks connect to the loopback address.
     let addresses = [vip(0), vip(1), LOOPBACK_ADDRESSES[0]];
-    let programs = start_programs(&bed, &addresses);
+    let programs = start_nginx_and_dnsmasq(&bed, &addresses);
     assert_all_hosts_are_served(&bed, &owner);
     assert_large_packets_arrive(&bed, &owner);
-    apply_group(&bed, &tracked_checks_toml(LENIENT_HEALTH_CHECK_TOML));
+    apply_vip_group_config(&bed, &tracked_checks_toml(LENIENT_HEALTH_CHECK_TOML));
     wait_until_healthy(&bed);
 
     // If the program fails everywhere, the VIP stays, and the other program remains reachable.
@@ -47,10 +47,10 @@ pub fn vip_follows_programs_that_bind_to_it() {
     programs[&standby].nginx.sigkill();
     let is_reported = |status: &Status| status.has_warning("node_not_ready");
     bed.cluster
-        .wait_for_status("wit", "a warning about the standby", CONDITION_TIMEOUT, is_reported)
+        .wait_for_status("wit", "a warning about the standby", CLUSTER_STATE_WAIT_TIMEOUT, is_reported)
         .unwrap();
     programs[&owner].nginx.sigkill();
-    sleep(OBSERVATION_TIME);
+    sleep(HEALTH_OBSERVATION_TIME);
     assert_eq!(
         epoch(),
         first_epoch,
@@ -67,15 +67,15 @@ pub fn vip_follows_programs_that_bind_to_it() {
 
 pub fn wildcard_programs_receive_only_the_configured_ports() {
     let mut bed = new_stopped_test_bed(MachineUsage::MostlyIdle);
-    for node in BALANCERS {
+    for node in BALANCER_NAMES {
         let metrics = format!("[metrics]\nlisten = \"[::]:{METRICS_PORT}\"\n");
         bed.cluster.append_node_config(node, &metrics).unwrap();
         let console = format!("[console]\nlisten = \"0.0.0.0:{CONSOLE_PORT}\"\n");
         bed.cluster.append_node_config(node, &console).unwrap();
     }
-    let programs = start_programs(&bed, &WILDCARD_ADDRESSES);
+    let programs = start_nginx_and_dnsmasq(&bed, &WILDCARD_ADDRESSES);
     let first_owner = start_with_local_delivery(&mut bed);
-    apply_group(&bed, &tracked_checks_toml(LENIENT_HEALTH_CHECK_TOML));
+    apply_vip_group_config(&bed, &tracked_checks_toml(LENIENT_HEALTH_CHECK_TOML));
     assert_all_hosts_are_served(&bed, &first_owner);
     wait_until_healthy(&bed);
 
@@ -90,7 +90,10 @@ pub fn wildcard_programs_receive_only_the_configured_ports() {
     }
 
     // Only a single port publishes one of Komainu's own ports. A range does not.
-    apply_group(&bed, "local_ports = [\"udp/53\", \"tcp/79-81\", \"tcp/7802\", \"tcp/7803-7810\"]");
+    apply_vip_group_config(
+        &bed,
+        "local_ports = [\"udp/53\", \"tcp/79-81\", \"tcp/7802\", \"tcp/7803-7810\"]",
+    );
     for ip in vips() {
         wait_for_port(&bed, SocketAddr::new(ip, METRICS_PORT), true);
         wait_for_port(&bed, SocketAddr::new(ip, DNS_PORT), false);
@@ -102,12 +105,12 @@ pub fn wildcard_programs_receive_only_the_configured_ports() {
     assert_closed_only_on_the_vip(&bed, &owner, vip(0), CONSOLE_PORT);
 
     // Without local delivery, the VIP answers ping and nothing else.
-    apply_group(&bed, "");
+    apply_vip_group_config(&bed, "");
     wait_for_address_holder(&bed, None, &vips());
     for ip in vips() {
         wait_for_ping(&bed, ip);
         assert_closed_only_on_the_vip(&bed, &owner, ip, HTTP_PORT);
-        let response = bed.client().run(|| resolve_over_udp(ip, "off", NO_RESPONSE_WAIT));
+        let response = bed.client().run_in_namespace(|| resolve_over_udp(ip, "off", NO_RESPONSE_WAIT));
         assert!(response.is_err(), "dnsmasq still answers at {ip}");
     }
 }
@@ -127,8 +130,8 @@ fn assert_large_packets_arrive(bed: &TestBed, owner: &str) {
         let listens = [ListenSpec::UdpEcho(SocketAddr::new(ip, ECHO_PORT)), ListenSpec::Http(transfers)];
         let _server = Server::start(bed.host(owner), owner, &listens).unwrap();
         assert_fragmented_datagrams_are_answered(bed.client(), udp_echo_address(family), 4);
-        bed.client().run(|| download(transfers, 4 << 20, RESPONSE_TIMEOUT)).unwrap();
-        bed.client().run(|| upload(transfers, 4 << 20, RESPONSE_TIMEOUT)).unwrap();
+        bed.client().run_in_namespace(|| download(transfers, 4 << 20, RESPONSE_TIMEOUT)).unwrap();
+        bed.client().run_in_namespace(|| upload(transfers, 4 << 20, RESPONSE_TIMEOUT)).unwrap();
     }
 }
 
@@ -140,17 +143,17 @@ fn assert_closed_only_on_the_vip(bed: &TestBed, owner: &str, ip: IpAddr, port: u
         true,
     );
     let target = SocketAddr::new(ip, port);
-    let connection = bed.client().run(|| TcpStream::connect_timeout(&target, NO_RESPONSE_WAIT));
+    let connection = bed.client().run_in_namespace(|| TcpStream::connect_timeout(&target, NO_RESPONSE_WAIT));
     assert!(connection.is_err(), "{target} accepts connections");
 }
 
 fn wait_for_port(bed: &TestBed, target: SocketAddr, is_open: bool) {
-    let timeout = if is_open { ATTEMPT_TIMEOUT } else { NO_RESPONSE_WAIT };
+    let timeout = if is_open { CLIENT_ATTEMPT_TIMEOUT } else { NO_RESPONSE_WAIT };
     wait_for(
         &format!("{target} to be {}", if is_open { "open" } else { "closed" }),
-        CONDITION_TIMEOUT,
+        CLUSTER_STATE_WAIT_TIMEOUT,
         || {
-            let connection = bed.client().run(|| TcpStream::connect_timeout(&target, timeout));
+            let connection = bed.client().run_in_namespace(|| TcpStream::connect_timeout(&target, timeout));
             if connection.is_ok() == is_open { Ok(()) } else { Err(format!("{connection:?}")) }
         },
     )
@@ -158,15 +161,17 @@ fn wait_for_port(bed: &TestBed, target: SocketAddr, is_open: bool) {
 }
 
 fn wait_for_dns_over_udp(bed: &TestBed, ip: IpAddr) {
-    wait_for(&format!("a DNS response from {ip}"), CONDITION_TIMEOUT, || {
-        bed.client().run(|| resolve_over_udp(ip, "any", ATTEMPT_TIMEOUT)).map_err(|e| e.to_string())
+    wait_for(&format!("a DNS response from {ip}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
+        bed.client()
+            .run_in_namespace(|| resolve_over_udp(ip, "any", CLIENT_ATTEMPT_TIMEOUT))
+            .map_err(|e| e.to_string())
     })
     .unwrap();
 }
 
 fn wait_for_ping(bed: &TestBed, ip: IpAddr) {
-    wait_for(&format!("an echo reply from {ip}"), CONDITION_TIMEOUT, || {
-        bed.client().run(|| ping(ip, 1, 56, ATTEMPT_TIMEOUT)).map_err(|e| e.to_string())
+    wait_for(&format!("an echo reply from {ip}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
+        bed.client().run_in_namespace(|| ping(ip, 1, 56, CLIENT_ATTEMPT_TIMEOUT)).map_err(|e| e.to_string())
     })
     .unwrap();
 }

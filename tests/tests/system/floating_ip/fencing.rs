@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use komainu_lab::Host;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::standard::HTTP_PORT;
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, addr};
 use komainu_lab::traffic::http::get;
@@ -15,7 +15,7 @@ use komainu_tests::{MachineUsage, TestBed};
 use nix::sys::signal::Signal;
 
 use super::fixture::{
-    BALANCERS, NO_RESPONSE_WAIT, host_address_for_peer, new_stopped_test_bed, start_programs,
+    BALANCER_NAMES, NO_RESPONSE_WAIT, host_address_for_peer, new_stopped_test_bed, start_nginx_and_dnsmasq,
     start_with_local_delivery, vips, wait_for_address_holder, wait_until_healthy, wait_until_served,
 };
 use super::programs::WILDCARD_ADDRESSES;
@@ -25,7 +25,7 @@ const STALE_ARP_CLIENT_HOST: &str = "watch";
 /// A host number that no host has. A datagram to it causes an ARP request or a solicitation.
 const UNUSED_HOST_NUMBER: u8 = 77;
 /// A socket counts as drained once it has received nothing for this long.
-const DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
+const SOCKET_DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
 /// The datagrams that do not involve the VIP. They show that the others had time to arrive.
 const NON_VIP_DATAGRAM_LABELS: [&str; 2] = ["from the own address", "to the own address"];
 /// The datagrams that only a node with a lease may send or receive.
@@ -51,29 +51,29 @@ impl Fault {
         match self {
             Fault::Killed => _ = bed.cluster.sigkill(node),
             Fault::KilledWithMonitor => _ = bed.cluster.kill_without_death_notice(node),
-            Fault::Paused => bed.cluster.signal(node, Signal::SIGSTOP),
-            Fault::Partitioned => bed.cluster.lab.block_port(node, CLUSTER_SEGMENT).unwrap(),
+            Fault::Paused => bed.cluster.send_signal_to_node(node, Signal::SIGSTOP),
+            Fault::Partitioned => bed.cluster.lab.block_switch_port(node, CLUSTER_SEGMENT).unwrap(),
         }
     }
 
     fn repair(self, bed: &mut TestBed, node: &str) {
         match self {
             Fault::Killed | Fault::KilledWithMonitor => bed.cluster.start(node).unwrap(),
-            Fault::Paused => bed.cluster.signal(node, Signal::SIGCONT),
-            Fault::Partitioned => bed.cluster.lab.unblock_port(node, CLUSTER_SEGMENT).unwrap(),
+            Fault::Paused => bed.cluster.send_signal_to_node(node, Signal::SIGCONT),
+            Fault::Partitioned => bed.cluster.lab.unblock_switch_port(node, CLUSTER_SEGMENT).unwrap(),
         }
-        bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+        bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     }
 }
 
 pub fn node_without_a_lease_is_fenced() {
     let mut bed = new_stopped_test_bed(MachineUsage::MostlyIdle);
-    let _programs = start_programs(&bed, &WILDCARD_ADDRESSES);
-    BALANCERS.into_iter().for_each(|node| translate_cluster_addresses(bed.host(node)));
+    let _programs = start_nginx_and_dnsmasq(&bed, &WILDCARD_ADDRESSES);
+    BALANCER_NAMES.into_iter().for_each(|node| translate_cluster_addresses(bed.host(node)));
     let first_owner = start_with_local_delivery(&mut bed);
     let standby = bed.other_balancer(&first_owner);
     for ip in vips() {
-        FenceProbe::open(&bed, &standby, ip).assert_fenced(&bed, "as the standby");
+        FencingTestSockets::open(&bed, &standby, ip).assert_fenced(&bed, "as the standby");
     }
 
     for fault in Fault::ALL {
@@ -81,18 +81,22 @@ pub fn node_without_a_lease_is_fenced() {
         let old = bed.wait_for_owner();
         let new = bed.other_balancer(&old);
         // The sockets and their connection tracking entries date from before the fault.
-        let probes = vips().map(|ip| FenceProbe::open(&bed, &old, ip));
-        probes.iter().for_each(FenceProbe::wait_until_all_paths_work);
+        let probes = vips().map(|ip| FencingTestSockets::open(&bed, &old, ip));
+        probes.iter().for_each(FencingTestSockets::wait_until_all_paths_work);
 
         let injected = Instant::now();
         fault.inject(&mut bed, &old);
-        let takeover = wait_for(&format!("{fault:?}: {new} to take over"), CONDITION_TIMEOUT, || {
-            bed.vip_claims().first_claim_since(&new, injected).map(|c| c.received_at).ok_or_else(String::new)
-        })
-        .unwrap();
+        let takeover =
+            wait_for(&format!("{fault:?}: {new} to take over"), CLUSTER_STATE_WAIT_TIMEOUT, || {
+                bed.vip_claims()
+                    .first_claim_since(&new, injected)
+                    .map(|c| c.received_at)
+                    .ok_or_else(String::new)
+            })
+            .unwrap();
         probes.iter().for_each(|probe| probe.assert_fenced(&bed, &format!("{fault:?}")));
         wait_until_served(&bed, "client", &new, &vips());
-        assert!(bed.count_claims_during(25) > 0, "{fault:?}: no node answers for the VIPs");
+        assert!(bed.count_vip_claims_over_probes(25) > 0, "{fault:?}: no node answers for the VIPs");
         let claims = bed.vip_claims();
         assert_eq!(
             claims.count_claims_since(&old, takeover),
@@ -111,7 +115,7 @@ pub fn node_without_a_lease_is_fenced() {
 /// Adds a source NAT to the VIPs for packets that leave the service interface with one of the
 /// node's addresses on the cluster network.
 fn translate_cluster_addresses(node: &Host) {
-    let interface = &node.interface_on(SERVICE_SEGMENT).name;
+    let interface = &node.interface_on_segment(SERVICE_SEGMENT).name;
     for (family, ip) in ["ip", "ip6"].into_iter().zip(vips()) {
         let source = host_address_for_peer(node, CLUSTER_SEGMENT, ip);
         let rules = format!(
@@ -123,7 +127,7 @@ fn translate_cluster_addresses(node: &Host) {
 }
 
 /// Sockets that send datagrams to and from one VIP on one node. Each datagram names its path.
-struct FenceProbe {
+struct FencingTestSockets {
     node: String,
     vip: IpAddr,
     /// For each datagram: the name of its path, its socket and its destination.
@@ -132,26 +136,26 @@ struct FenceProbe {
     node_receiver: UdpSocket,
 }
 
-impl FenceProbe {
-    fn open(bed: &TestBed, name: &str, vip: IpAddr) -> FenceProbe {
+impl FencingTestSockets {
+    fn open(bed: &TestBed, name: &str, vip: IpAddr) -> FencingTestSockets {
         let (node, client, stale) = (bed.host(name), bed.client(), bed.host(STALE_ARP_CLIENT_HOST));
         let family = usize::from(vip.is_ipv6());
         let address = |host: &Host| host_address_for_peer(host, SERVICE_SEGMENT, vip);
-        let mac = |host: &Host| host.interface_on(SERVICE_SEGMENT).mac;
+        let mac = |host: &Host| host.interface_on_segment(SERVICE_SEGMENT).mac;
         // With these entries, no path depends on ARP or neighbour discovery.
         stale.set_neighbour(SERVICE_SEGMENT, vip, mac(node)).unwrap();
         node.set_neighbour(SERVICE_SEGMENT, address(client), mac(client)).unwrap();
 
         let bind = |host: &Host, ip: IpAddr| {
-            let socket = host.run(|| UdpSocket::bind((ip, 0))).unwrap();
-            socket.set_read_timeout(Some(DRAIN_TIMEOUT)).unwrap();
+            let socket = host.run_in_namespace(|| UdpSocket::bind((ip, 0))).unwrap();
+            socket.set_read_timeout(Some(SOCKET_DRAIN_TIMEOUT)).unwrap();
             socket
         };
         let (client_receiver, node_receiver) =
             (bind(client, address(client)), bind(node, WILDCARD_ADDRESSES[family]));
         let to_client = client_receiver.local_addr().unwrap();
         let to_node = |ip: IpAddr| SocketAddr::new(ip, node_receiver.local_addr().unwrap().port());
-        let to_unused = SocketAddr::new(addr::service_addresses(UNUSED_HOST_NUMBER)[family], 9);
+        let to_unused = SocketAddr::new(addr::service_segment_addresses(UNUSED_HOST_NUMBER)[family], 9);
         let senders = vec![
             ("to an unresolved neighbour", bind(node, vip), to_unused),
             (VIP_DATAGRAM_LABELS[0], bind(node, vip), to_client),
@@ -165,7 +169,7 @@ impl FenceProbe {
             (NON_VIP_DATAGRAM_LABELS[0], bind(node, address(node)), to_client),
             (NON_VIP_DATAGRAM_LABELS[1], bind(stale, address(stale)), to_node(address(node))),
         ];
-        FenceProbe { node: name.to_owned(), vip, senders, client_receiver, node_receiver }
+        FencingTestSockets { node: name.to_owned(), vip, senders, client_receiver, node_receiver }
     }
 
     /// Sends datagrams on all paths until each of `awaited` has delivered one. Returns the paths
@@ -173,7 +177,7 @@ impl FenceProbe {
     fn send_until_received(&self, round: &str, awaited: &[&str]) -> BTreeSet<String> {
         let mut arrived = BTreeSet::new();
         let what = format!("datagrams {awaited:?} for {} on {}", self.vip, self.node);
-        wait_for(&what, CONDITION_TIMEOUT, || {
+        wait_for(&what, CLUSTER_STATE_WAIT_TIMEOUT, || {
             for (path, socket, destination) in &self.senders {
                 // The kernel may report a fenced datagram as an error.
                 let _ = socket.send_to(format!("{round}{path}").as_bytes(), destination);
@@ -207,7 +211,7 @@ impl FenceProbe {
 
         let target = SocketAddr::new(self.vip, HTTP_PORT);
         for client in [STALE_ARP_CLIENT_HOST, self.node.as_str()] {
-            let response = bed.host(client).run(|| get(target, "/", NO_RESPONSE_WAIT));
+            let response = bed.host(client).run_in_namespace(|| get(target, "/", NO_RESPONSE_WAIT));
             assert!(
                 !response.is_ok_and(|response| response.backend == self.node),
                 "{when}: nginx on {} answered {client} at {target}",

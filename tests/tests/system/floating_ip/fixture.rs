@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use komainu_lab::cluster::document::Group;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, Status, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, Status, wait_for};
 use komainu_lab::standard::HTTP_PORT;
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::get;
@@ -18,14 +18,14 @@ use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, vip};
 
 use super::programs::{log_path, resolve_over_tcp, resolve_over_udp, start_dnsmasq, start_nginx};
 
-pub const BALANCERS: [&str; 2] = ["lb1", "lb2"];
+pub const BALANCER_NAMES: [&str; 2] = ["lb1", "lb2"];
 /// How long a client waits in one attempt that is repeated until it succeeds.
-pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+pub const CLIENT_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a client waits for a response that must not arrive.
 pub const NO_RESPONSE_WAIT: Duration = Duration::from_millis(300);
 
 /// A function that resolves a label through the DNS server at an address.
-type Resolver = fn(IpAddr, &str, Duration) -> io::Result<IpAddr>;
+type DnsResolveFn = fn(IpAddr, &str, Duration) -> io::Result<IpAddr>;
 
 /// The programs of one balancer.
 pub struct LocalServers {
@@ -35,13 +35,16 @@ pub struct LocalServers {
 
 /// Creates a test bed without backends, and starts no node.
 pub fn new_stopped_test_bed(machine: MachineUsage) -> TestBed {
-    TestBed::new_stopped(machine, StandardTopology { service_backends: 0, ..StandardTopology::default() })
+    TestBed::new_stopped(
+        machine,
+        StandardTopology { service_segment_backend_count: 0, ..StandardTopology::default() },
+    )
 }
 
 /// Starts all nodes, and waits until they have formed a cluster.
 pub fn start_nodes(bed: &mut TestBed) {
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 }
 
 /// Returns the IPv4 and the IPv6 VIP.
@@ -50,14 +53,14 @@ pub fn vips() -> [IpAddr; 2] {
 }
 
 /// Applies a configuration that has only a group with both VIPs and the extra TOML lines `keys`.
-pub fn apply_group(bed: &TestBed, keys: &str) {
+pub fn apply_vip_group_config(bed: &TestBed, keys: &str) {
     let group = Group {
         name: GROUP_NAME.to_owned(),
         vips: vips().to_vec(),
         extra_toml: keys.to_owned(),
         ..Group::default()
     };
-    bed.cluster.apply("lb1", &Document::default().with_group(group)).unwrap();
+    bed.cluster.apply_config("lb1", &ClusterConfigBuilder::default().with_group(group)).unwrap();
 }
 
 /// Returns the keys of a group that delivers locally, and tracks nginx and dnsmasq with the extra
@@ -73,25 +76,28 @@ pub fn tracked_checks_toml(timing: &str) -> String {
 /// balancers. Returns the owner.
 pub fn start_with_local_delivery(bed: &mut TestBed) -> String {
     start_nodes(bed);
-    apply_group(bed, "local = true");
-    for node in BALANCERS {
+    apply_vip_group_config(bed, "local = true");
+    for node in BALANCER_NAMES {
         for ip in vips() {
-            let bind =
-                || bed.host(node).run(|| std::net::UdpSocket::bind((ip, 0))).map_err(|e| e.to_string());
-            wait_for(&format!("{node} to allow binding to {ip}"), CONDITION_TIMEOUT, bind).unwrap();
+            let bind = || {
+                bed.host(node)
+                    .run_in_namespace(|| std::net::UdpSocket::bind((ip, 0)))
+                    .map_err(|e| e.to_string())
+            };
+            wait_for(&format!("{node} to allow binding to {ip}"), CLUSTER_STATE_WAIT_TIMEOUT, bind).unwrap();
         }
     }
     bed.wait_for_owner()
 }
 
 /// Starts nginx and dnsmasq on `addresses` on both balancers.
-pub fn start_programs(bed: &TestBed, addresses: &[IpAddr]) -> BTreeMap<String, LocalServers> {
+pub fn start_nginx_and_dnsmasq(bed: &TestBed, addresses: &[IpAddr]) -> BTreeMap<String, LocalServers> {
     let lab = &bed.cluster.lab;
     let start = |node: &str| {
         let (nginx, dnsmasq) = (start_nginx(lab, node, addresses), start_dnsmasq(lab, node, addresses));
         (node.to_owned(), LocalServers { nginx, dnsmasq })
     };
-    BALANCERS.into_iter().map(start).collect()
+    BALANCER_NAMES.into_iter().map(start).collect()
 }
 
 /// Returns the address of `host` on `segment` that has the same family as `peer`.
@@ -102,13 +108,14 @@ pub fn host_address_for_peer(host: &Host, segment: &str, peer: IpAddr) -> IpAddr
 /// Waits until an HTTP request from `client` to `target` is answered by the server `expected`.
 /// Returns the body of the response.
 pub fn wait_for_http(bed: &TestBed, client: &str, target: SocketAddr, path: &str, expected: &str) -> String {
-    wait_for(&format!("{expected} to answer {client} at {target}"), CONDITION_TIMEOUT, || {
-        match bed.host(client).run(|| get(target, path, ATTEMPT_TIMEOUT)) {
-            Ok(response) if response.status == 200 && response.backend == expected => {
-                Ok(String::from_utf8_lossy(&response.body).into_owned())
-            }
-            other => Err(format!("{other:?}")),
+    wait_for(&format!("{expected} to answer {client} at {target}"), CLUSTER_STATE_WAIT_TIMEOUT, || match bed
+        .host(client)
+        .run_in_namespace(|| get(target, path, CLIENT_ATTEMPT_TIMEOUT))
+    {
+        Ok(response) if response.status == 200 && response.backend == expected => {
+            Ok(String::from_utf8_lossy(&response.body).into_owned())
         }
+        other => Err(format!("{other:?}")),
     })
     .unwrap()
 }
@@ -131,13 +138,15 @@ pub fn wait_until_served(bed: &TestBed, client: &str, owner: &str, addresses: &[
         wait_for_http(bed, client, SocketAddr::new(ip, HTTP_PORT), &format!("/{label}"), owner);
         wait_for_log_entry(bed, owner, "nginx", &format!("{source} {ip} /{label}"));
 
-        let resolvers: [(&str, Resolver); 2] = [("UDP", resolve_over_udp), ("TCP", resolve_over_tcp)];
+        let resolvers: [(&str, DnsResolveFn); 2] = [("UDP", resolve_over_udp), ("TCP", resolve_over_tcp)];
         for (protocol, resolve) in resolvers {
             let label = new_label();
             let what = format!("dnsmasq on {owner} to answer {client} at {ip} over {protocol}");
-            wait_for(&what, CONDITION_TIMEOUT, || match host.run(|| resolve(ip, &label, ATTEMPT_TIMEOUT)) {
-                Ok(address) if address == owner_address => Ok(()),
-                other => Err(format!("{other:?}")),
+            wait_for(&what, CLUSTER_STATE_WAIT_TIMEOUT, || {
+                match host.run_in_namespace(|| resolve(ip, &label, CLIENT_ATTEMPT_TIMEOUT)) {
+                    Ok(address) if address == owner_address => Ok(()),
+                    other => Err(format!("{other:?}")),
+                }
             })
             .unwrap();
             wait_for_log_entry(bed, owner, "dnsmasq", &format!("{label}.example.com from {source}"));
@@ -146,7 +155,7 @@ pub fn wait_until_served(bed: &TestBed, client: &str, owner: &str, addresses: &[
 }
 
 fn wait_for_log_entry(bed: &TestBed, node: &str, program: &str, text: &str) {
-    wait_for(&format!("{program} on {node} to log \"{text}\""), CONDITION_TIMEOUT, || {
+    wait_for(&format!("{program} on {node} to log \"{text}\""), CLUSTER_STATE_WAIT_TIMEOUT, || {
         let log = fs::read_to_string(log_path(&bed.cluster.lab, node, program)).unwrap();
         if log.contains(text) { Ok(()) } else { Err(log) }
     })
@@ -156,13 +165,14 @@ fn wait_for_log_entry(bed: &TestBed, node: &str, program: &str, text: &str) {
 /// Waits until `ip address` shows all of `addresses` on `holder`, and none of them on any other
 /// balancer.
 pub fn wait_for_address_holder(bed: &TestBed, holder: Option<&str>, addresses: &[IpAddr]) {
-    for node in BALANCERS {
+    for node in BALANCER_NAMES {
         let expected = holder == Some(node);
         wait_for(
             &format!("the presence of {addresses:?} on {node} to be {expected}"),
-            CONDITION_TIMEOUT,
+            CLUSTER_STATE_WAIT_TIMEOUT,
             || {
-                let output = bed.host(node).run(|| Command::new("ip").arg("address").output()).unwrap();
+                let output =
+                    bed.host(node).run_in_namespace(|| Command::new("ip").arg("address").output()).unwrap();
                 let text = String::from_utf8(output.stdout).unwrap();
                 let is_expected = |ip: &IpAddr| text.contains(&format!(" {ip}/")) == expected;
                 if addresses.iter().all(is_expected) { Ok(()) } else { Err(text) }
@@ -180,12 +190,12 @@ pub fn wait_until_healthy(bed: &TestBed) {
             && !status.has_warning("node_not_ready")
             && status.health.state == "healthy"
     };
-    bed.cluster.wait_for_status("wit", "a healthy cluster", CONDITION_TIMEOUT, is_healthy).unwrap();
+    bed.cluster.wait_for_status("wit", "a healthy cluster", CLUSTER_STATE_WAIT_TIMEOUT, is_healthy).unwrap();
 }
 
 /// Moves the group to `node`. The switchover is rejected until that node is ready.
 pub fn switch_over(bed: &TestBed, node: &str) {
-    wait_for(&format!("a switchover to {node}"), CONDITION_TIMEOUT, || {
+    wait_for(&format!("a switchover to {node}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
         bed.cluster
             .cli_expect_success("wit", &["switchover", GROUP_NAME, "--to", node])
             .map_err(|e| e.to_string())

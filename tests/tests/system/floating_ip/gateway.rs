@@ -4,36 +4,36 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use komainu_lab::Lab;
 use komainu_lab::cluster::document::{Group, Service};
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, HTTP_PORT};
 use komainu_lab::topology::{INSIDE_SEGMENT, REMOTE_SEGMENT, StandardTopology, Topology, addr};
 use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_tests::bench::paths::load_nftables_rules;
-use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, with_tolerant_checks};
+use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, with_tolerant_health_checks};
 use nix::sys::signal::Signal;
 
 use super::fixture::{
-    ATTEMPT_TIMEOUT, BALANCERS, host_address_for_peer, vips, wait_for_address_holder, wait_for_http,
-    wait_until_healthy,
+    BALANCER_NAMES, CLIENT_ATTEMPT_TIMEOUT, host_address_for_peer, vips, wait_for_address_holder,
+    wait_for_http, wait_until_healthy,
 };
 use super::programs::WILDCARD_ADDRESSES;
 
 /// The gateway addresses of the hosts on the inside network.
-const INSIDE_VIPS: [IpAddr; 2] = addr::inside_addresses(addr::FIRST_VIP_HOST_NUMBER);
+const INSIDE_VIPS: [IpAddr; 2] = addr::inside_segment_addresses(addr::FIRST_VIP_HOST_NUMBER);
 /// The VIPs of a balanced service for clients on the inside network. They are in a second group,
 /// which has no local delivery.
-const INTERNAL_SERVICE_VIPS: [IpAddr; 2] = addr::inside_addresses(addr::FIRST_VIP_HOST_NUMBER + 1);
+const INTERNAL_SERVICE_VIPS: [IpAddr; 2] = addr::inside_segment_addresses(addr::FIRST_VIP_HOST_NUMBER + 1);
 
 /// Returns a topology in which the balancers route between the inside network and the host `far`.
 pub fn gateway_topology() -> Topology {
     let mut topology = StandardTopology {
-        service_backends: 0,
-        inside_backends: 2,
+        service_segment_backend_count: 0,
+        inside_segment_backend_count: 2,
         has_remote_client: true,
         ..StandardTopology::default()
     }
     .topology();
-    for node in BALANCERS {
+    for node in BALANCER_NAMES {
         topology.host_mut(node).ip_forwarding = true;
     }
     topology
@@ -41,7 +41,7 @@ pub fn gateway_topology() -> Topology {
 
 pub fn nat_gateway_and_inside_vips_fail_over() {
     let mut bed = TestBed::new_stopped(MachineUsage::MostlyIdle, gateway_topology());
-    let _servers = BALANCERS.map(|node| {
+    let _servers = BALANCER_NAMES.map(|node| {
         for (family, network, ip) in [("ip", "10.20.0.0/24", vips()[0]), ("ip6", "fd00:20::/64", vips()[1])] {
             let rules = format!(
                 "table {family} gateway {{\nchain out {{\ntype nat hook postrouting priority srcnat;\n\
@@ -52,7 +52,7 @@ pub fn nat_gateway_and_inside_vips_fail_over() {
         let listen = ListenSpec::Http(SocketAddr::new(WILDCARD_ADDRESSES[1], HTTP_PORT));
         Server::start(bed.host(node), node, &[listen]).unwrap()
     });
-    let first_owner = bed.form_cluster(document);
+    let first_owner = bed.form_cluster(nat_gateway_config);
     wait_for_address_holder(&bed, Some(&first_owner), &[vips(), INSIDE_VIPS].concat());
     assert_site_is_served(&bed, &first_owner);
     wait_until_healthy(&bed);
@@ -68,12 +68,12 @@ pub fn nat_gateway_and_inside_vips_fail_over() {
     wait_until_healthy(&bed);
 
     // The kernel of a paused node keeps its addresses and could keep routing.
-    bed.cluster.signal(&second_owner, Signal::SIGSTOP);
+    bed.cluster.send_signal_to_node(&second_owner, Signal::SIGSTOP);
     assert_site_is_served(&bed, &first_owner);
-    bed.cluster.signal(&second_owner, Signal::SIGCONT);
+    bed.cluster.send_signal_to_node(&second_owner, Signal::SIGCONT);
 }
 
-fn document(lab: &Lab) -> Document {
+fn nat_gateway_config(lab: &Lab) -> ClusterConfigBuilder {
     let gateway = Group {
         name: GROUP_NAME.to_owned(),
         vips: vips().to_vec(),
@@ -84,14 +84,14 @@ fn document(lab: &Lab) -> Document {
     let internal = Group {
         name: "internal".to_owned(),
         vips: INTERNAL_SERVICE_VIPS.to_vec(),
-        snat: addr::inside_addresses(addr::FIRST_SNAT_HOST_NUMBER).to_vec(),
+        snat_addresses: addr::inside_segment_addresses(addr::FIRST_SNAT_HOST_NUMBER).to_vec(),
         ..Group::default()
     };
-    let mut document = Document::default().with_group(gateway).with_group(internal);
+    let mut document = ClusterConfigBuilder::default().with_group(gateway).with_group(internal);
     for (name, ip) in ["intranet", "intranet6"].into_iter().zip(INTERNAL_SERVICE_VIPS) {
         let backend =
             SocketAddr::new(host_address_for_peer(lab.host("bi2"), INSIDE_SEGMENT, ip), BACKEND_HTTP_PORT);
-        document = document.with_service(with_tolerant_checks(Service {
+        document = document.with_service(with_tolerant_health_checks(Service {
             group: "internal".to_owned(),
             backends: vec![("bi2".to_owned(), backend)],
             ..standard::standard_service(lab, name, ip, HTTP_PORT, "tcp", "nat", BACKEND_HTTP_PORT)
@@ -123,8 +123,8 @@ pub fn assert_outgoing_traffic_comes_from(bed: &TestBed, outside: IpAddr) {
 
     let [inner, outer] = ["bi1", "far"].map(|host| {
         let wildcard = WILDCARD_ADDRESSES[usize::from(outside.is_ipv6())];
-        let socket = bed.host(host).run(|| UdpSocket::bind((wildcard, 0))).unwrap();
-        socket.set_read_timeout(Some(ATTEMPT_TIMEOUT)).unwrap();
+        let socket = bed.host(host).run_in_namespace(|| UdpSocket::bind((wildcard, 0))).unwrap();
+        socket.set_read_timeout(Some(CLIENT_ATTEMPT_TIMEOUT)).unwrap();
         socket
     });
     let destination = SocketAddr::new(target.ip(), outer.local_addr().unwrap().port());
@@ -136,7 +136,7 @@ pub fn assert_outgoing_traffic_comes_from(bed: &TestBed, outside: IpAddr) {
         inner.recv(&mut buffer)?;
         Ok(source)
     };
-    let source = wait_for("a UDP reply through the gateway", CONDITION_TIMEOUT, || {
+    let source = wait_for("a UDP reply through the gateway", CLUSTER_STATE_WAIT_TIMEOUT, || {
         exchange().map_err(|e| e.to_string())
     });
     assert_eq!(source.unwrap().ip(), outside);

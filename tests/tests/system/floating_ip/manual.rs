@@ -6,12 +6,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::standard::HTTP_PORT;
 use komainu_tests::bench::paths::load_nftables_rules;
 use komainu_tests::{MachineUsage, TestBed, vip};
 
-use super::fixture::{BALANCERS, start_nodes, start_programs, wait_for_http, wait_until_served};
+use super::fixture::{
+    BALANCER_NAMES, start_nginx_and_dnsmasq, start_nodes, wait_for_http, wait_until_served,
+};
 use super::gateway::{assert_outgoing_traffic_comes_from, gateway_topology};
 use super::programs::{WILDCARD_ADDRESSES, start_nginx};
 
@@ -26,19 +28,19 @@ fn documented_floating_ip_and_keepalived_migration_examples_work() {
     // Check scripts run as `nobody`, who cannot enter the lab's directory.
     let scripts = tempfile::tempdir().unwrap();
     fs::set_permissions(scripts.path(), Permissions::from_mode(0o755)).unwrap();
-    for node in BALANCERS {
+    for node in BALANCER_NAMES {
         install_scripts(&bed, node, &scripts.path().join(node));
         load_nftables_rules(bed.host(node), code_block(FLOATING_IP_PAGE, "## NAT gateway", "nft", 0))
             .unwrap();
     }
-    let programs = start_programs(&bed, &WILDCARD_ADDRESSES);
+    let programs = start_nginx_and_dnsmasq(&bed, &WILDCARD_ADDRESSES);
     start_nodes(&mut bed);
     let apply = |example: &str, group: &str| {
-        bed.cluster.try_apply("lb1", example).unwrap().require_success("apply").unwrap();
-        bed.cluster.wait_for_owner(group, CONDITION_TIMEOUT).unwrap()
+        bed.cluster.try_apply_config("lb1", example).unwrap().require_success("apply").unwrap();
+        bed.cluster.wait_for_owner(group, CLUSTER_STATE_WAIT_TIMEOUT).unwrap()
     };
     let wait_for_hook = |node: &str, hook: &str| {
-        wait_for(&format!("{hook} to run on {node}"), CONDITION_TIMEOUT, || {
+        wait_for(&format!("{hook} to run on {node}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
             let log = fs::read_to_string(scripts.path().join(node).join("hooks.log")).unwrap();
             if log.lines().last() == Some(hook) { Ok(()) } else { Err(log) }
         })

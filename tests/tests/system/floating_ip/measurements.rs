@@ -4,18 +4,18 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use komainu_lab::Lab;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT};
 use komainu_lab::vip_monitor::VipMonitor;
 use komainu_tests::chaos::keepalived::{AdvertInterval, KeepalivedPair};
 use komainu_tests::chaos::product::ProductUnderTest;
-use komainu_tests::{MachineUsage, RunPermit, VIP_PROBE_INTERVAL, configured_data_path, vip};
+use komainu_tests::{MachineUsage, TestRunPermit, VIP_PROBE_INTERVAL, configured_data_path, vip};
 use nix::sys::signal::Signal;
 
 use super::fencing::Fault;
 use super::fixture::{
-    apply_group, new_stopped_test_bed, start_programs, start_with_local_delivery, tracked_checks_toml, vips,
-    wait_until_healthy, wait_until_served,
+    apply_vip_group_config, new_stopped_test_bed, start_nginx_and_dnsmasq, start_with_local_delivery,
+    tracked_checks_toml, vips, wait_until_healthy, wait_until_served,
 };
 use super::programs::WILDCARD_ADDRESSES;
 
@@ -25,19 +25,19 @@ const CHECK_FALL: u32 = 3;
 /// The time that a move may take after the check has detected the failure.
 const MAX_VIP_MOVE_TIME: Duration = Duration::from_millis(500);
 /// The time after which the signals of a new check are certain on both balancers.
-const SETTLING_TIME: Duration = Duration::from_secs(5);
+const TRACKED_CHECK_SETTLING_TIME: Duration = Duration::from_secs(5);
 /// How long each fault lasts in the comparison with keepalived.
 const FAULT_DURATION: Duration = Duration::from_secs(5);
 
 fn vip_moves_within_the_detection_time_plus_half_a_second() {
     for signal in [Signal::SIGKILL, Signal::SIGSTOP] {
         let mut bed = new_stopped_test_bed(MachineUsage::Exclusive);
-        let programs = start_programs(&bed, &WILDCARD_ADDRESSES);
+        let programs = start_nginx_and_dnsmasq(&bed, &WILDCARD_ADDRESSES);
         start_with_local_delivery(&mut bed);
         let (interval, timeout) = (CHECK_INTERVAL.as_millis(), CHECK_TIMEOUT.as_millis());
         let timing = format!("interval_ms = {interval}, timeout_ms = {timeout}, fall = {CHECK_FALL}");
-        apply_group(&bed, &tracked_checks_toml(&timing));
-        sleep(SETTLING_TIME);
+        apply_vip_group_config(&bed, &tracked_checks_toml(&timing));
+        sleep(TRACKED_CHECK_SETTLING_TIME);
         wait_until_healthy(&bed);
         let owner = bed.wait_for_owner();
         let standby = bed.other_balancer(&owner);
@@ -50,7 +50,7 @@ fn vip_moves_within_the_detection_time_plus_half_a_second() {
         let stopped = Instant::now();
         program.signal(signal);
         let moved = vips().map(|ip| {
-            wait_for(&format!("{standby} to claim {ip}"), CONDITION_TIMEOUT, || {
+            wait_for(&format!("{standby} to claim {ip}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
                 let mut claims = bed.vip_claims().claims.into_iter();
                 let claim = claims.find(|c| c.host == standby && c.vip == ip && c.received_at >= stopped);
                 claim.map(|c| c.received_at - stopped).ok_or_else(String::new)
@@ -85,7 +85,7 @@ fn komainu_split_brain_time(fault: Fault) -> Duration {
     start_with_local_delivery(&mut bed);
     wait_until_healthy(&bed);
     let owner = bed.wait_for_owner();
-    let monitor = start_monitor(&bed.cluster.lab);
+    let monitor = start_vip_monitor(&bed.cluster.lab);
     match fault {
         Fault::Partitioned => partition_from_peers(&bed.cluster.lab, &owner),
         _ => fault.inject(&mut bed, &owner),
@@ -94,10 +94,10 @@ fn komainu_split_brain_time(fault: Fault) -> Duration {
 }
 
 fn keepalived_split_brain_time(fault: Fault) -> Duration {
-    let _permit = RunPermit::acquire(MachineUsage::Exclusive);
+    let _permit = TestRunPermit::acquire(MachineUsage::Exclusive);
     let mut pair = KeepalivedPair::start(AdvertInterval(100)).unwrap();
     let master = pair.wait_until_healthy().unwrap();
-    let monitor = start_monitor(pair.lab());
+    let monitor = start_vip_monitor(pair.lab());
     match fault {
         // keepalived's parent process would restart a VRRP process that was killed alone.
         Fault::Killed | Fault::KilledWithMonitor => _ = pair.kill(&master),
@@ -109,14 +109,14 @@ fn keepalived_split_brain_time(fault: Fault) -> Duration {
 
 /// Cuts a balancer off from the other nodes on every network. Clients can still reach it.
 fn partition_from_peers(lab: &Lab, node: &str) {
-    lab.block_port(node, CLUSTER_SEGMENT).unwrap();
+    lab.block_switch_port(node, CLUSTER_SEGMENT).unwrap();
     lab.partition("lb1", "lb2", SERVICE_SEGMENT).unwrap();
 }
 
 /// Starts sending ARP requests for the IPv4 VIP from a host on the service network.
-fn start_monitor(lab: &Lab) -> VipMonitor {
+fn start_vip_monitor(lab: &Lab) -> VipMonitor {
     let monitor = VipMonitor::start(lab, &[vip(0)], VIP_PROBE_INTERVAL).unwrap();
-    assert!(monitor.wait_for_probes(25, CONDITION_TIMEOUT), "the VIP monitor sends no probes");
+    assert!(monitor.wait_for_probes(25, CLUSTER_STATE_WAIT_TIMEOUT), "the VIP monitor sends no probes");
     monitor
 }
 

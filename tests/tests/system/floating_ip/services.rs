@@ -5,18 +5,18 @@ use std::net::SocketAddr;
 
 use komainu_lab::Lab;
 use komainu_lab::cluster::document::{Group, Service};
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, HTTP_PORT};
 use komainu_lab::topology::StandardTopology;
 use komainu_lab::traffic::server::{ListenSpec, Server};
-use komainu_tests::{MachineUsage, TestBed, vip, with_tolerant_checks};
+use komainu_tests::{MachineUsage, TestBed, vip, with_tolerant_health_checks};
 
-use super::fixture::{BALANCERS, switch_over, vips, wait_for_address_holder, wait_for_http};
+use super::fixture::{BALANCER_NAMES, switch_over, vips, wait_for_address_holder, wait_for_http};
 use super::programs::{LOOPBACK_ADDRESSES, WILDCARD_ADDRESSES};
 
 /// For each service: its port, its mode, whether its backend is the loopback address, and the
 /// address families in which it exists.
-const SERVICES: [(u16, &str, bool, &[usize]); 5] = [
+const TEST_SERVICE_SPECS: [(u16, &str, bool, &[usize]); 5] = [
     (8081, "nat", false, &[0, 1]),
     (8082, "http", false, &[0, 1]),
     (8083, "nat", true, &[0]),
@@ -25,37 +25,37 @@ const SERVICES: [(u16, &str, bool, &[usize]); 5] = [
 ];
 
 pub fn services_share_a_vip_with_local_delivery() {
-    let topology = StandardTopology { service_backends: 1, ..StandardTopology::default() };
+    let topology = StandardTopology { service_segment_backend_count: 1, ..StandardTopology::default() };
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, topology);
-    let _servers = BALANCERS.map(|node| {
+    let _servers = BALANCER_NAMES.map(|node| {
         let loopback = LOOPBACK_ADDRESSES.map(|ip| ListenSpec::Http(SocketAddr::new(ip, BACKEND_HTTP_PORT)));
         // An IPv6 wildcard socket also accepts IPv4. The services must win over these sockets.
-        let wildcard = [HTTP_PORT, SERVICES[0].0, SERVICES[1].0]
+        let wildcard = [HTTP_PORT, TEST_SERVICE_SPECS[0].0, TEST_SERVICE_SPECS[1].0]
             .map(|port| ListenSpec::Http(SocketAddr::new(WILDCARD_ADDRESSES[1], port)));
         [
             Server::start(bed.host(node), &format!("{node}-loopback"), &loopback).unwrap(),
             Server::start(bed.host(node), node, &wildcard).unwrap(),
         ]
     });
-    let first_owner = bed.form_cluster(|lab| document(lab, ""));
+    let first_owner = bed.form_cluster(|lab| build_cluster_config(lab, ""));
     assert_services_are_reachable(&bed, &first_owner);
 
-    bed.cluster.apply("lb1", &document(&bed.cluster.lab, "local = true")).unwrap();
+    bed.cluster.apply_config("lb1", &build_cluster_config(&bed.cluster.lab, "local = true")).unwrap();
     assert_services_and_local_port_are_reachable(&bed, &first_owner);
 
     let owner = bed.other_balancer(&first_owner);
     switch_over(&bed, &owner);
     assert_services_and_local_port_are_reachable(&bed, &owner);
 
-    bed.cluster.apply("lb1", &document(&bed.cluster.lab, "")).unwrap();
+    bed.cluster.apply_config("lb1", &build_cluster_config(&bed.cluster.lab, "")).unwrap();
     wait_for_address_holder(&bed, None, &vips());
     assert_services_are_reachable(&bed, &owner);
 }
 
-fn document(lab: &Lab, group_keys: &str) -> Document {
+fn build_cluster_config(lab: &Lab, group_keys: &str) -> ClusterConfigBuilder {
     let group = Group { extra_toml: group_keys.to_owned(), ..standard::web_group(lab) };
-    let mut document = Document::default().with_group(group);
-    for (port, mode, is_loopback, families) in SERVICES {
+    let mut document = ClusterConfigBuilder::default().with_group(group);
+    for (port, mode, is_loopback, families) in TEST_SERVICE_SPECS {
         for &family in families {
             let name = format!("{mode}-{port}-{family}");
             let mut service =
@@ -65,7 +65,7 @@ fn document(lab: &Lab, group_keys: &str) -> Document {
                     ("here".to_owned(), SocketAddr::new(LOOPBACK_ADDRESSES[family], BACKEND_HTTP_PORT));
                 service = Service { backends: vec![backend], ..service };
             }
-            document = document.with_service(with_tolerant_checks(service));
+            document = document.with_service(with_tolerant_health_checks(service));
         }
     }
     document
@@ -74,9 +74,9 @@ fn document(lab: &Lab, group_keys: &str) -> Document {
 /// Asserts that a client and both balancers reach every service. A loopback backend must be the one
 /// on `owner`.
 fn assert_services_are_reachable(bed: &TestBed, owner: &str) {
-    bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     for client in ["client", "lb1", "lb2"] {
-        for (port, _, is_loopback, families) in SERVICES {
+        for (port, _, is_loopback, families) in TEST_SERVICE_SPECS {
             let expected = if is_loopback { format!("{owner}-loopback") } else { "be1".to_owned() };
             for &family in families {
                 wait_for_http(bed, client, SocketAddr::new(vip(family), port), "/", &expected);

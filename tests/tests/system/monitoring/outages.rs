@@ -2,14 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT};
 use komainu_tests::pki::CertificateAuthority;
 use komainu_tests::{GROUP_NAME, MachineUsage, TestBed};
 use serde_json::Value;
 
-use super::{DETECTION_TIMEOUT, wait_for_status_check, wait_until_healthy};
-use crate::alerts::{WEBHOOK_PORT, webhook};
+use super::{FAULT_DETECTION_TIMEOUT, wait_for_status_check, wait_until_healthy};
+use crate::alerts::{WEBHOOK_PORT, start_webhook_receiver};
 
 /// The duration of the planned maintenance. It exceeds the delay after which a warning raises an
 /// alert.
@@ -18,13 +18,13 @@ const MAINTENANCE_TIME: Duration = Duration::from_secs(10);
 /// polls for alerts, which are 2 s apart, even if a stall delays one of them.
 const SHORT_OUTAGE_TIME: Duration = Duration::from_secs(5);
 /// The duration of an outage that must be recorded. Nodes check for outages once per second.
-const OUTAGE_TIME: Duration = Duration::from_secs(4);
+const RECORDED_OUTAGE_DURATION: Duration = Duration::from_secs(4);
 
 #[test]
 fn maintenance_raises_no_alert_and_a_short_outage_does() {
     let mut bed = TestBed::start_web_cluster(MachineUsage::MostlyIdle);
     let authority = CertificateAuthority::new("receiver");
-    let messages = webhook(&bed, &authority);
+    let messages = start_webhook_receiver(&bed, &authority);
     let trust = bed.cluster.lab.dir().join("receiver.pem");
     std::fs::write(&trust, authority.certificate_pem()).unwrap();
     let url = format!("https://{}:{WEBHOOK_PORT}/hook", bed.client().ipv4_address(SERVICE_SEGMENT));
@@ -36,7 +36,7 @@ fn maintenance_raises_no_alert_and_a_short_outage_does() {
     let drained = bed.wait_for_owner();
     bed.cluster.cli_expect_success("wit", &["node", "drain", &drained]).unwrap();
     bed.wait_for_owner_other_than(&drained);
-    bed.cluster.terminate(&drained, CONDITION_TIMEOUT).unwrap();
+    bed.cluster.terminate(&drained, CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let stopped_at = Instant::now();
     for address in
         [bed.host("be1").ipv4_address(SERVICE_SEGMENT), bed.host("be1").ipv6_address(SERVICE_SEGMENT)]
@@ -44,14 +44,17 @@ fn maintenance_raises_no_alert_and_a_short_outage_does() {
         bed.cluster.cli_expect_success("wit", &["backend", "drain", &address.to_string()]).unwrap();
     }
     bed.backends.get_mut("be1").unwrap().kill();
-    bed.cluster.wait_for_backend_health("web", "be1", "down", CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_backend_health("web", "be1", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     wait_for_status_check(&bed, 0, "nodes_alive=2;;;0;3", || ());
-    let unknown = bed.cluster.cli(&drained, &["status", "--check"]).unwrap();
+    let unknown = bed.cluster.run_cli_on_node(&drained, &["status", "--check"]).unwrap();
     assert!(
         unknown.status.code() == Some(3) && unknown.stdout.starts_with("KOMAINU UNKNOWN - "),
         "{unknown:?}"
     );
-    assert_eq!(bed.cluster.cli("wit", &["status", "--check", "--watch"]).unwrap().status.code(), Some(3));
+    assert_eq!(
+        bed.cluster.run_cli_on_node("wit", &["status", "--check", "--watch"]).unwrap().status.code(),
+        Some(3)
+    );
     std::thread::sleep(MAINTENANCE_TIME.saturating_sub(stopped_at.elapsed()));
 
     bed.backends.values().for_each(|server| server.set_healthy(false));
@@ -60,7 +63,8 @@ fn maintenance_raises_no_alert_and_a_short_outage_does() {
     bed.backends.values().for_each(|server| server.set_healthy(true));
     let mut alerts: Vec<Value> = Vec::new();
     while !alerts.iter().any(|alert| alert["code"] == "all_backends_down" && alert["state"] == "begun") {
-        let message = messages.recv_timeout(DETECTION_TIMEOUT).unwrap_or_else(|_| panic!("{alerts:#?}"));
+        let message =
+            messages.recv_timeout(FAULT_DETECTION_TIMEOUT).unwrap_or_else(|_| panic!("{alerts:#?}"));
         alerts.extend(message["alerts"].as_array().unwrap().iter().cloned());
     }
     let is_planned = |alert: &&Value| {
@@ -73,36 +77,40 @@ fn maintenance_raises_no_alert_and_a_short_outage_does() {
 /// Returns how many finished periods `node` reports in which the VIP group had no owner because the
 /// quorum was lost.
 fn count_ownerless_periods(bed: &TestBed, node: &str) -> usize {
-    let report: Value = bed.cluster.cli_json(node, &["report"]).unwrap();
+    let report: Value = bed.cluster.run_cli_and_parse_json(node, &["report"]).unwrap();
     let is_over = |period: &&Value| period["until_unix_ms"].is_u64();
     let periods = report["owners"].as_array().unwrap().iter().filter(is_over);
     periods.filter(|period| period["why"] == "the lease expired without a quorum").count()
 }
 
-/// Waits until `observer` has seen the group without an owner for [`OUTAGE_TIME`].
+/// Waits until `observer` has seen the group without an owner for [`RECORDED_OUTAGE_DURATION`].
 fn wait_for_sustained_outage(bed: &TestBed, observer: &str) {
     bed.cluster
-        .wait_for_status(observer, "a group without an owner", CONDITION_TIMEOUT, |s| {
+        .wait_for_status(observer, "a group without an owner", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
             s.has_warning("group_without_owner")
         })
         .unwrap();
-    std::thread::sleep(OUTAGE_TIME);
+    std::thread::sleep(RECORDED_OUTAGE_DURATION);
 }
 
 /// Disconnects `nodes` from the cluster network until `observer` has had no leader for a while.
 fn isolate_nodes(bed: &TestBed, nodes: &[&str], observer: &str) {
-    nodes.iter().for_each(|node| bed.cluster.lab.block_port(node, CLUSTER_SEGMENT).unwrap());
+    nodes.iter().for_each(|node| bed.cluster.lab.block_switch_port(node, CLUSTER_SEGMENT).unwrap());
     wait_for_sustained_outage(bed, observer);
-    nodes.iter().for_each(|node| bed.cluster.lab.unblock_port(node, CLUSTER_SEGMENT).unwrap());
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    nodes.iter().for_each(|node| bed.cluster.lab.unblock_switch_port(node, CLUSTER_SEGMENT).unwrap());
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 }
 
 fn wait_for_ownerless_periods(bed: &TestBed, expected: usize) {
     for node in bed.cluster.running_nodes() {
-        wait_for(&format!("{expected} periods without an owner on {node}"), CONDITION_TIMEOUT, || {
-            let report = || bed.cluster.cli_expect_success(&node, &["report"]).unwrap().stdout;
-            if count_ownerless_periods(bed, &node) == expected { Ok(()) } else { Err(report()) }
-        })
+        wait_for(
+            &format!("{expected} periods without an owner on {node}"),
+            CLUSTER_STATE_WAIT_TIMEOUT,
+            || {
+                let report = || bed.cluster.cli_expect_success(&node, &["report"]).unwrap().stdout;
+                if count_ownerless_periods(bed, &node) == expected { Ok(()) } else { Err(report()) }
+            },
+        )
         .unwrap();
     }
 }
@@ -119,7 +127,7 @@ fn vip_outage_is_recorded_even_without_a_quorum() {
     isolate_nodes(&bed, &[&standby, "wit"], &owner);
     wait_for_ownerless_periods(&bed, 1);
     // No node probes a group without an owner, so the time must come from the recorded outage.
-    let report: Value = bed.cluster.cli_json(&owner, &["report", "--service", "web"]).unwrap();
+    let report: Value = bed.cluster.run_cli_and_parse_json(&owner, &["report", "--service", "web"]).unwrap();
     assert!(report["services"][0]["traffic"]["unanswered_ms"].as_u64() >= Some(1000), "{report}");
     let events = bed.cluster.cli_expect_success("wit", &["events"]).unwrap().stdout;
     assert_eq!(events.matches(&format!("{GROUP_NAME}: the lease expired")).count(), 1, "{events}");
@@ -135,6 +143,6 @@ fn vip_outage_is_recorded_even_without_a_quorum() {
     }
     wait_for_sustained_outage(&bed, &standby);
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     wait_for_ownerless_periods(&bed, 2);
 }

@@ -4,27 +4,27 @@ use std::process::Command;
 
 use komainu_lab::Lab;
 use komainu_lab::cluster::document::Group;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, Status, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, Status, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, HTTP_PORT};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology, addr};
 use komainu_tests::bird::ROUTED_VIPS;
-use komainu_tests::{LONG_LEASE_TIMING, MachineUsage, TestBed, with_tolerant_checks};
+use komainu_tests::{LONG_LEASE_TIMING, MachineUsage, TestBed, with_tolerant_health_checks};
 use serde_json::Value;
 
-use super::{DETECTION_TIMEOUT, wait_for_status_check};
+use super::{FAULT_DETECTION_TIMEOUT, wait_for_status_check};
 
-fn document(lab: &Lab) -> Document {
-    document_announced_by(lab, "route")
+fn routed_vip_config(lab: &Lab) -> ClusterConfigBuilder {
+    config_with_announce_method(lab, "route")
 }
 
-fn document_announced_by(lab: &Lab, announce: &str) -> Document {
+fn config_with_announce_method(lab: &Lab, announce: &str) -> ClusterConfigBuilder {
     let group = Group {
         vips: ROUTED_VIPS.to_vec(),
         extra_toml: format!("announce = \"{announce}\""),
         ..standard::web_group(lab)
     };
     let service = |name, vip| {
-        with_tolerant_checks(standard::standard_service(
+        with_tolerant_health_checks(standard::standard_service(
             lab,
             name,
             vip,
@@ -34,15 +34,15 @@ fn document_announced_by(lab: &Lab, announce: &str) -> Document {
             BACKEND_HTTP_PORT,
         ))
     };
-    Document::default()
+    ClusterConfigBuilder::default()
         .with_group(group)
         .with_service(service("web", ROUTED_VIPS[0]))
         .with_service(service("web6", ROUTED_VIPS[1]))
 }
 
 fn wait_until_all_probes_succeed(bed: &TestBed) {
-    wait_for("the probes to succeed", DETECTION_TIMEOUT, || {
-        let status: Value = bed.cluster.cli_json("wit", &["status"]).unwrap();
+    wait_for("the probes to succeed", FAULT_DETECTION_TIMEOUT, || {
+        let status: Value = bed.cluster.run_cli_and_parse_json("wit", &["status"]).unwrap();
         let results = status["services"].as_array().unwrap().iter().map(|s| (&s["answered"], &s["answer"]));
         let failed: Vec<_> = results.filter(|(answered, _)| **answered != true).collect();
         if failed.is_empty() { Ok(()) } else { Err(format!("{failed:?}")) }
@@ -51,12 +51,14 @@ fn wait_until_all_probes_succeed(bed: &TestBed) {
 }
 
 /// Adds or deletes the router's static routes to the VIPs through `owner`.
-fn change_routes(bed: &TestBed, action: &str, owner: &str) {
+fn change_static_vip_routes(bed: &TestBed, action: &str, owner: &str) {
     let next_hops =
         [bed.host(owner).ipv4_address(SERVICE_SEGMENT), bed.host(owner).ipv6_address(SERVICE_SEGMENT)];
     for (vip, next_hop) in ROUTED_VIPS.iter().zip(next_hops) {
         let args = ["route", action, &vip.to_string(), "via", &next_hop.to_string()];
-        assert!(bed.host("router").run(|| Command::new("ip").args(args).status()).unwrap().success());
+        assert!(
+            bed.host("router").run_in_namespace(|| Command::new("ip").args(args).status()).unwrap().success()
+        );
     }
 }
 
@@ -66,10 +68,12 @@ fn proxy_addresses_are_not_interface_addresses(bed: &TestBed) {
     let port = HTTP_PORT + 1;
     let proxied =
         standard::standard_service(lab, "proxied", ROUTED_VIPS[1], port, "tcp", "tcp", BACKEND_HTTP_PORT);
-    bed.cluster.apply("lb1", &document(lab).with_service(with_tolerant_checks(proxied))).unwrap();
+    bed.cluster
+        .apply_config("lb1", &routed_vip_config(lab).with_service(with_tolerant_health_checks(proxied)))
+        .unwrap();
     wait_until_all_probes_succeed(bed);
     for node in ["lb1", "lb2"] {
-        let status: Value = bed.cluster.cli_json(node, &["status"]).unwrap();
+        let status: Value = bed.cluster.run_cli_and_parse_json(node, &["status"]).unwrap();
         let addresses = status["node"]["interfaces"][0]["addresses"].to_string();
         let own = bed.host(node).ipv6_address(SERVICE_SEGMENT).to_string();
         assert!(addresses.contains(&own) && !addresses.contains("fd6b:6f6d:6169:"), "{addresses}");
@@ -78,17 +82,19 @@ fn proxy_addresses_are_not_interface_addresses(bed: &TestBed) {
 
 /// Connections from the time of the routes must not hide that the VIPs have become unreachable.
 fn change_to_arp_without_a_route_is_reported(bed: &TestBed, owner: &str) {
-    change_routes(bed, "del", owner);
+    change_static_vip_routes(bed, "del", owner);
     // The standby must not bypass the router because of an earlier ICMP redirect.
     for family in ["-4", "-6"] {
         let flush = || Command::new("ip").args([family, "route", "flush", "cache"]).status();
-        assert!(bed.host(&bed.other_balancer(owner)).run(flush).unwrap().success());
+        assert!(bed.host(&bed.other_balancer(owner)).run_in_namespace(flush).unwrap().success());
     }
-    bed.cluster.apply("lb1", &document_announced_by(&bed.cluster.lab, "arp")).unwrap();
+    bed.cluster.apply_config("lb1", &config_with_announce_method(&bed.cluster.lab, "arp")).unwrap();
     let is_named = |s: &Status| s.has_warning_about("vip_outside_network", &ROUTED_VIPS[0].to_string());
-    bed.cluster.wait_for_status("wit", "a warning about the VIP", CONDITION_TIMEOUT, is_named).unwrap();
+    bed.cluster
+        .wait_for_status("wit", "a warning about the VIP", CLUSTER_STATE_WAIT_TIMEOUT, is_named)
+        .unwrap();
     wait_for_status_check(bed, 2, "Check that the router has a route to the VIP", || ());
-    change_routes(bed, "add", owner);
+    change_static_vip_routes(bed, "add", owner);
     wait_until_all_probes_succeed(bed);
 }
 
@@ -96,33 +102,37 @@ fn change_to_arp_without_a_route_is_reported(bed: &TestBed, owner: &str) {
 fn routed_vip_without_a_route_on_the_router_is_reported_as_failing() {
     let mut bed = TestBed::new_stopped(
         MachineUsage::MostlyIdle,
-        StandardTopology { has_remote_client: true, inside_backends: 1, ..StandardTopology::default() },
+        StandardTopology {
+            has_remote_client: true,
+            inside_segment_backend_count: 1,
+            ..StandardTopology::default()
+        },
     );
     // The router gets static routes to the owner, so a stall must not move the group.
     bed.cluster
         .node_names()
         .iter()
         .for_each(|node| bed.cluster.append_node_config(node, LONG_LEASE_TIMING).unwrap());
-    bed.form_cluster(document);
+    bed.form_cluster(routed_vip_config);
     wait_for_status_check(&bed, 2, "Check that the router has a route to the VIP", || ());
 
     let owner = bed.wait_for_owner();
-    change_routes(&bed, "add", &owner);
+    change_static_vip_routes(&bed, "add", &owner);
     wait_until_all_probes_succeed(&bed);
     proxy_addresses_are_not_interface_addresses(&bed);
     change_to_arp_without_a_route_is_reported(&bed, &owner);
 
     // No client can reach a VIP on the cluster network.
-    let misplaced = addr::cluster_addresses(addr::FIRST_SNAT_HOST_NUMBER)[0];
+    let misplaced = addr::cluster_segment_addresses(addr::FIRST_SNAT_HOST_NUMBER)[0];
     let group = Group { name: "misplaced".to_owned(), vips: vec![misplaced], ..Group::default() };
-    bed.cluster.apply("lb1", &document(&bed.cluster.lab).with_group(group)).unwrap();
+    bed.cluster.apply_config("lb1", &routed_vip_config(&bed.cluster.lab).with_group(group)).unwrap();
     let is_named = |s: &Status| s.has_warning_about("vip_outside_network", &misplaced.to_string());
     bed.cluster
-        .wait_for_status("wit", "a warning about the misplaced VIP", CONDITION_TIMEOUT, is_named)
+        .wait_for_status("wit", "a warning about the misplaced VIP", CLUSTER_STATE_WAIT_TIMEOUT, is_named)
         .unwrap();
 
     // Without a standby, the owner probes its own data path.
     let standby = bed.other_balancer(&owner);
-    bed.cluster.terminate(&standby, CONDITION_TIMEOUT).unwrap();
+    bed.cluster.terminate(&standby, CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     wait_until_all_probes_succeed(&bed);
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use komainu_lab::Lab;
 use komainu_lab::cluster::document::{Service, http_check_toml};
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, CHECK_INTERVAL_MS};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_tests::pki::CertificateAuthority;
@@ -17,23 +17,23 @@ use serde_json::{Value, json};
 
 use super::{wait_for_status_check, wait_until_healthy};
 
-const HOST: &str = "shop.example";
-const PORT: u16 = 9320;
-const BACKENDS: [&str; 2] = ["be1", "be2"];
+const SITE_HOST_NAME: &str = "shop.example";
+const BACKEND_PORT: u16 = 9320;
+const BACKEND_NAMES: [&str; 2] = ["be1", "be2"];
 const UNAVAILABLE_RESPONSE: &str =
     "HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
 
-fn document(lab: &Lab) -> Document {
-    let backends =
-        BACKENDS.map(|name| (name.to_owned(), (lab.host(name).ipv4_address(SERVICE_SEGMENT), PORT).into()));
+fn build_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
+    let backends = BACKEND_NAMES
+        .map(|name| (name.to_owned(), (lab.host(name).ipv4_address(SERVICE_SEGMENT), BACKEND_PORT).into()));
     let shop = Service {
-        health_toml: http_check_toml(PORT, CHECK_INTERVAL_MS),
+        health_toml: http_check_toml(BACKEND_PORT, CHECK_INTERVAL_MS),
         backends: backends.to_vec(),
-        ..http_service::https_service(lab, "shop", 0, &format!("hosts = [\"{HOST}\"]"))
+        ..http_service::https_service(lab, "shop", 0, &format!("hosts = [\"{SITE_HOST_NAME}\"]"))
     };
-    Document::default()
+    ClusterConfigBuilder::default()
         .with_group(standard::web_group(lab))
-        .with_service(komainu_tests::with_tolerant_checks(shop))
+        .with_service(komainu_tests::with_tolerant_health_checks(shop))
 }
 
 #[test]
@@ -41,9 +41,9 @@ fn overall_health_reflects_http_errors_and_risky_changes_are_checked_first() {
     // The number of backends that fail every request except the health check.
     let broken = Arc::new(AtomicUsize::new(0));
     let start_backends = |bed: &mut TestBed| {
-        for (position, name) in BACKENDS.into_iter().enumerate() {
+        for (position, name) in BACKEND_NAMES.into_iter().enumerate() {
             let broken = broken.clone();
-            http_service::start_http_backend(bed.host(name), PORT, move |head| {
+            http_service::start_http_backend(bed.host(name), BACKEND_PORT, move |head| {
                 let is_broken = position < broken.load(Ordering::SeqCst) && !head.contains(" /healthz");
                 Some(
                     if is_broken || head.contains(" /broken") { UNAVAILABLE_RESPONSE } else { "ok" }
@@ -52,7 +52,8 @@ fn overall_health_reflects_http_errors_and_risky_changes_are_checked_first() {
             });
         }
     };
-    let (bed, authority) = http_service::start_cluster(&[HOST], start_backends, document);
+    let (bed, authority) =
+        http_service::start_cluster(&[SITE_HOST_NAME], start_backends, build_cluster_config);
     wait_until_healthy(&bed);
     server_errors_are_reported(&bed, &broken);
     // This step kills a proxy, so it must not overlap with the reload after a change.
@@ -63,9 +64,9 @@ fn overall_health_reflects_http_errors_and_risky_changes_are_checked_first() {
 }
 
 fn server_errors_are_reported(bed: &TestBed, broken: &AtomicUsize) {
-    let request = || _ = http_service::curl(bed, vip(0), &format!("https://{HOST}/"), &[]);
+    let request = || _ = http_service::curl(bed, vip(0), &format!("https://{SITE_HOST_NAME}/"), &[]);
     let find_outage = || {
-        let report: Value = bed.cluster.cli_json("wit", &["report"]).unwrap();
+        let report: Value = bed.cluster.run_cli_and_parse_json("wit", &["report"]).unwrap();
         let outages = report["client_outages"].as_array().unwrap();
         let is_listed =
             outages.iter().any(|o| o["code"] == "service_returns_errors" && o["subject"] == "shop");
@@ -74,7 +75,7 @@ fn server_errors_are_reported(bed: &TestBed, broken: &AtomicUsize) {
     broken.store(2, Ordering::SeqCst);
     wait_for_status_check(bed, 2, "critical service_returns_errors", request);
     // Nodes look for outages once a second, and ignore one that they have seen only once.
-    wait_for("the report to list the ongoing outage", CONDITION_TIMEOUT, find_outage).unwrap();
+    wait_for("the report to list the ongoing outage", CLUSTER_STATE_WAIT_TIMEOUT, find_outage).unwrap();
     broken.store(1, Ordering::SeqCst);
     wait_for_status_check(bed, 1, "Backend shop/be1 passes its health check", request);
     broken.store(0, Ordering::SeqCst);
@@ -88,9 +89,11 @@ fn certificate_in_use_is_replaced_only_after_a_prompt(bed: &TestBed, authority: 
         std::fs::write(&file, http_service::issue_pem_bundle(authority, host, host)).unwrap();
         file.display().to_string()
     };
-    let (own, foreign) = (write(HOST), write("other.example"));
-    let stored_host =
-        || bed.cluster.cli_json::<Value>("lb1", &["certificate", "list"]).unwrap()[0]["hosts"][0].clone();
+    let (own, foreign) = (write(SITE_HOST_NAME), write("other.example"));
+    let stored_host = || {
+        bed.cluster.run_cli_and_parse_json::<Value>("lb1", &["certificate", "list"]).unwrap()[0]["hosts"][0]
+            .clone()
+    };
     let at_terminal = |response: &str, options: &str| {
         let program = bed.cluster.binary().display();
         let socket = bed.cluster.node_file_path("lb1").with_file_name("run").join("admin.sock");
@@ -100,8 +103,10 @@ fn certificate_in_use_is_replaced_only_after_a_prompt(bed: &TestBed, authority: 
         String::from_utf8(Command::new("sh").args(["-c", &script]).output().unwrap().stdout).unwrap()
     };
 
-    let preview: Value =
-        bed.cluster.cli_json("wit", &["certificate", "add", "site0", &foreign, "--dry-run"]).unwrap();
+    let preview: Value = bed
+        .cluster
+        .run_cli_and_parse_json("wit", &["certificate", "add", "site0", &foreign, "--dry-run"])
+        .unwrap();
     assert_eq!(
         preview["warning_codes"],
         json!(["certificate_in_use", "certificate_hosts_lost"]),
@@ -109,16 +114,16 @@ fn certificate_in_use_is_replaced_only_after_a_prompt(bed: &TestBed, authority: 
     );
     let declined = at_terminal("n", "");
     assert!(
-        declined.contains("Continue?") && declined.contains(&format!("would cover {HOST}")),
+        declined.contains("Continue?") && declined.contains(&format!("would cover {SITE_HOST_NAME}")),
         "{declined}"
     );
-    assert_eq!(stored_host(), HOST);
+    assert_eq!(stored_host(), SITE_HOST_NAME);
     for (response, options) in [("y", ""), ("n", "--yes")] {
         let output = at_terminal(response, options);
         assert_eq!(stored_host(), "other.example", "{output}");
         // A script has no terminal and gets no prompt.
         bed.cluster.cli_expect_success("lb1", &["certificate", "add", "site0", &own]).unwrap();
-        assert_eq!(stored_host(), HOST);
+        assert_eq!(stored_host(), SITE_HOST_NAME);
     }
 }
 
@@ -128,9 +133,10 @@ fn warning_of_one_node_is_visible_from_every_node(bed: &TestBed) {
         let _ = kill(Pid::from_raw(proxy), Signal::SIGKILL);
     }
     wait_for_status_check(bed, 1, "warning proxy_restarted", || ());
-    let status = bed.cluster.wait_for_status("wit", "the standby's warning", CONDITION_TIMEOUT, |s| {
-        s.has_warning("proxy_restarted")
-    });
+    let status =
+        bed.cluster.wait_for_status("wit", "the standby's warning", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
+            s.has_warning("proxy_restarted")
+        });
     let text = status.unwrap().warning("proxy_restarted").unwrap().text.clone();
     assert!(text.starts_with(&format!("{standby}: ")), "{text}");
 }
@@ -138,7 +144,7 @@ fn warning_of_one_node_is_visible_from_every_node(bed: &TestBed) {
 fn changed_health_check_is_tested_before_apply(bed: &TestBed) {
     let apply = |path: &str, options: &[&str]| {
         let file = bed.cluster.lab.dir().join("changed.toml");
-        let toml = document(&bed.cluster.lab).to_toml().replace("/healthz", path);
+        let toml = build_cluster_config(&bed.cluster.lab).to_toml().replace("/healthz", path);
         // A backend on an overloaded machine must not time out when `apply` tries the new health
         // check.
         let toml = toml
@@ -146,7 +152,7 @@ fn changed_health_check_is_tested_before_apply(bed: &TestBed) {
             .replace("fall = 20", "fall = 1");
         std::fs::write(&file, toml).unwrap();
         let args = [&["apply", "-f", file.to_str().unwrap()], options].concat();
-        bed.cluster.cli_json::<Value>("wit", &args).unwrap()
+        bed.cluster.run_cli_and_parse_json::<Value>("wit", &args).unwrap()
     };
     let harmless = apply("/healthz?full", &["--dry-run"]);
     assert!(harmless["warning_codes"] == json!([]) && harmless["costs_clients"] == false, "{harmless}");
@@ -164,8 +170,8 @@ fn changed_health_check_is_tested_before_apply(bed: &TestBed) {
 }
 
 fn removing_a_group_ends_its_reported_outages(bed: &TestBed) {
-    bed.cluster.try_apply("lb1", "group = []").unwrap().require_success("apply").unwrap();
-    wait_for("all periods in the report to end", CONDITION_TIMEOUT, || {
+    bed.cluster.try_apply_config("lb1", "group = []").unwrap().require_success("apply").unwrap();
+    wait_for("all periods in the report to end", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let report = bed.cluster.cli_expect_success("lb1", &["report", "--all"]).unwrap().stdout;
         if report.contains("ongoing") { Err(report) } else { Ok(()) }
     })

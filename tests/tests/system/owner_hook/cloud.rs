@@ -18,9 +18,9 @@ use std::time::{Duration, Instant};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Host, Lab};
 
-const PORT: u16 = 14_001;
+const CLOUD_API_PORT: u16 = 14_001;
 /// The token that Azure's metadata service returns. It is also the Hetzner Cloud API token.
-pub const TOKEN: &str = "secret-token";
+pub const CLOUD_API_TOKEN: &str = "secret-token";
 
 /// An injected failure of an API call that moves an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,17 +43,17 @@ pub struct SimulatedCloud {
 #[derive(Default)]
 struct CloudState {
     /// The hosts whose packets the simulated network delivers.
-    sending_hosts: Vec<Host>,
+    hosts_allowed_to_send: Vec<Host>,
     /// The balancers, by name.
     balancers: BTreeMap<String, Balancer>,
     /// The addresses that the cloud API can move between balancers, each with its VIP group.
     movable_addresses: Vec<(IpAddr, String)>,
     address_holders: BTreeMap<IpAddr, String>,
     /// The accepted cloud API calls, each with the time at which it takes effect.
-    accepted_calls: Vec<ApiCall>,
+    accepted_api_calls: Vec<ApiCall>,
     call_delays: BTreeMap<String, Duration>,
     queued_failures: VecDeque<InjectedFailure>,
-    behaviour: CloudBehaviour,
+    api_behaviour: CloudBehaviour,
     request_log: Vec<LoggedRequest>,
     /// The time at which the Azure route table's latest update completes.
     route_table_busy_until: Option<Instant>,
@@ -65,13 +65,13 @@ pub struct CloudBehaviour {
     /// The `Retry-After` value of Azure's rejections, in seconds. At least 1 is sent.
     pub retry_after_s: u64,
     /// The client ID that selects a managed identity, if the Azure machine has several.
-    pub client_id: Option<&'static str>,
+    pub azure_identity_client_id: Option<&'static str>,
     /// The maximum number of secondary IPv4 addresses on an AWS network interface.
-    pub address_limit: Option<usize>,
+    pub aws_secondary_ip_limit: Option<usize>,
     /// The number of requests that remain in the Hetzner Cloud rate limit.
-    pub remaining_requests: Option<usize>,
+    pub rate_limit_remaining: Option<usize>,
     /// Text to replace in every response body, to simulate a malformed response.
-    pub body_replacement: Option<(&'static str, &'static str)>,
+    pub response_text_replacement: Option<(&'static str, &'static str)>,
 }
 
 /// An HTTP request that the mock cloud provider has received.
@@ -107,7 +107,7 @@ impl Request<'_> {
     }
 
     fn is_authorised(&self) -> bool {
-        self.has_header(&format!("authorization: Bearer {TOKEN}"))
+        self.has_header(&format!("authorization: Bearer {CLOUD_API_TOKEN}"))
     }
 
     fn query_parameter(&self, name: &str) -> Option<&str> {
@@ -142,8 +142,10 @@ impl SimulatedCloud {
         let hosts = |prefix: &'static str| lab.hosts().filter(move |(name, _)| name.starts_with(prefix));
         let senders = hosts("client").chain(hosts("be")).map(|(_, host)| host.clone()).collect();
         let balancer = |host: &Host| {
-            let (interface, mac) =
-                (host.interface_on(SERVICE_SEGMENT).name.clone(), host.interface_on(SERVICE_SEGMENT).mac);
+            let (interface, mac) = (
+                host.interface_on_segment(SERVICE_SEGMENT).name.clone(),
+                host.interface_on_segment(SERVICE_SEGMENT).mac,
+            );
             Balancer {
                 interface,
                 mac,
@@ -153,12 +155,14 @@ impl SimulatedCloud {
         };
         let balancers = hosts("lb").map(|(name, host)| (name.to_owned(), balancer(host))).collect();
         let host = lab.host("client");
-        let listener = host.run(|| TcpListener::bind((host.ipv4_address(SERVICE_SEGMENT), PORT))).unwrap();
+        let listener = host
+            .run_in_namespace(|| TcpListener::bind((host.ipv4_address(SERVICE_SEGMENT), CLOUD_API_PORT)))
+            .unwrap();
         SimulatedCloud::run(
             listener,
             lab.dir(),
             CloudState {
-                sending_hosts: senders,
+                hosts_allowed_to_send: senders,
                 balancers,
                 movable_addresses: addresses,
                 ..CloudState::default()
@@ -220,7 +224,7 @@ impl SimulatedCloud {
         let (number, dir) = (state.balancer_id(balancer), self.hook_state_dir.display());
         format!(
             "METADATA=http://{at}/{balancer}\nINTERFACE={interface}\nROUTE_TABLE=/{balancer}/table\nNEXT_HOP={v4}\nNEXT_HOP6={v6}\nSERVER={number}\n\
-             STATE_DIR={dir}/{balancer}-hooks\nTOKEN={TOKEN}\ncase $0 in */aws) API=http://{at}/{balancer}/ec2 ;; */azure) API=http://{at} ;; *) API=http://{at}/{balancer} ;; esac\n"
+             STATE_DIR={dir}/{balancer}-hooks\nTOKEN={CLOUD_API_TOKEN}\ncase $0 in */aws) API=http://{at}/{balancer}/ec2 ;; */azure) API=http://{at} ;; *) API=http://{at}/{balancer} ;; esac\n"
         )
     }
 
@@ -240,7 +244,7 @@ impl SimulatedCloud {
     pub fn assign_addresses(&self, group: &str, to: &str) {
         let mut state = self.lock();
         let addresses = state.movable_addresses.iter().filter(|(_, g)| g == group).map(|(a, _)| *a).collect();
-        state.accepted_calls.push(ApiCall {
+        state.accepted_api_calls.push(ApiCall {
             effective_at: Instant::now(),
             addresses,
             target_balancer: to.to_owned(),
@@ -266,7 +270,7 @@ impl SimulatedCloud {
 
     /// Returns whether a cloud API call from `balancer` was accepted but has not taken effect yet.
     pub fn has_pending_call_from(&self, balancer: &str) -> bool {
-        self.lock().accepted_calls.iter().any(|call| !call.is_applied && call.target_balancer == balancer)
+        self.lock().accepted_api_calls.iter().any(|call| !call.is_applied && call.target_balancer == balancer)
     }
 
     /// Makes the pending cloud API calls from `balancer` take effect now.
@@ -274,7 +278,7 @@ impl SimulatedCloud {
         let mut state = self.lock();
         let now = Instant::now();
         state
-            .accepted_calls
+            .accepted_api_calls
             .iter_mut()
             .filter(|call| !call.is_applied && call.target_balancer == balancer)
             .for_each(|call| call.effective_at = now);
@@ -283,7 +287,7 @@ impl SimulatedCloud {
 
     /// Changes how the mock cloud provider responds to API calls.
     pub fn set_behaviour(&self, behaviour: CloudBehaviour) {
-        self.lock().behaviour = behaviour;
+        self.lock().api_behaviour = behaviour;
     }
 
     /// Returns and clears the log of requests that the mock cloud provider has received.
@@ -309,7 +313,7 @@ impl SimulatedCloud {
         let status = response.as_ref().map(|response| response.status);
         state.request_log.push(LoggedRequest { received_at: Instant::now(), head, body, status });
         let Some(Response { status, headers, body: mut text }) = response else { return };
-        if let Some((from, to)) = state.behaviour.body_replacement {
+        if let Some((from, to)) = state.api_behaviour.response_text_replacement {
             text = text.replace(from, to);
         }
         drop(state);
@@ -330,12 +334,12 @@ impl CloudState {
     fn apply_due_calls(&mut self) {
         let now = Instant::now();
         let mut due: Vec<&mut ApiCall> =
-            self.accepted_calls.iter_mut().filter(|c| !c.is_applied && c.effective_at <= now).collect();
+            self.accepted_api_calls.iter_mut().filter(|c| !c.is_applied && c.effective_at <= now).collect();
         due.sort_by_key(|call| call.effective_at);
         for call in due {
             let mac = self.balancers[&call.target_balancer].mac;
             for address in &call.addresses {
-                for sender in &self.sending_hosts {
+                for sender in &self.hosts_allowed_to_send {
                     sender.set_neighbour(SERVICE_SEGMENT, *address, mac).unwrap();
                 }
                 self.address_holders.insert(*address, call.target_balancer.clone());
@@ -358,7 +362,7 @@ impl CloudState {
             return Some(reject(status));
         }
         let at = Instant::now() + self.call_delays.get(to).copied().unwrap_or_default();
-        self.accepted_calls.push(ApiCall {
+        self.accepted_api_calls.push(ApiCall {
             effective_at: at,
             addresses,
             target_balancer: to.to_owned(),
@@ -371,7 +375,7 @@ impl CloudState {
     /// assign it.
     fn future_holder(&self, address: IpAddr) -> Option<&String> {
         let pending = self
-            .accepted_calls
+            .accepted_api_calls
             .iter()
             .rev()
             .find(|call| !call.is_applied && call.addresses.contains(&address));

@@ -6,14 +6,14 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use komainu_lab::Lab;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_tests::MachineUsage;
 use komainu_tests::bench::paths::load_nftables_rules;
 use komainu_tests::chaos::keepalived::{AdvertInterval, KeepalivedPair};
 use komainu_tests::chaos::product::ProductUnderTest;
 
 use super::cloud::SimulatedCloud;
-use super::{Rng, group_addresses, round_count};
+use super::{Rng, fault_round_count, group_addresses};
 
 /// The notify script, as found in the tutorials of hosting providers.
 const NOTIFY_SCRIPT: &str = "for id in 0 1; do\n  curl -s -X POST -H \"Authorization: Bearer $TOKEN\" -H 'Content-Type: application/json' \\\n    \
@@ -35,7 +35,7 @@ fn notify_config_line(lab: &Lab, cloud: &SimulatedCloud, node: &str) -> String {
 #[test]
 #[ignore = "needs keepalived, and takes 10 s for each of KOMAINU_MOVES rounds"]
 fn keepalived_notify_script_leaves_addresses_on_the_wrong_machine() {
-    let _permit = komainu_tests::RunPermit::acquire(MachineUsage::Shared);
+    let _permit = komainu_tests::TestRunPermit::acquire(MachineUsage::Shared);
     komainu_lab::clean_up_on_signals();
     let cloud = OnceLock::new();
     let mut pair = KeepalivedPair::start_with_config_lines(AdvertInterval(100), |lab, node| {
@@ -49,15 +49,15 @@ fn keepalived_notify_script_leaves_addresses_on_the_wrong_machine() {
         if calls { Err("calls are pending".to_owned()) } else { Ok(()) }
     };
     let (mut random, mut wrong) = (Rng::new(), 0);
-    for round in 0..round_count() {
+    for round in 0..fault_round_count() {
         let master = pair.wait_until_healthy().unwrap();
-        wait_for("all API calls to complete", CONDITION_TIMEOUT, no_call).unwrap();
+        wait_for("all API calls to complete", CLUSTER_STATE_WAIT_TIMEOUT, no_call).unwrap();
         cloud.assign_addresses("web", &master);
         for node in ["lb1", "lb2"] {
-            cloud.delay_calls_from(node, Duration::from_millis(random.below(3000)));
+            cloud.delay_calls_from(node, Duration::from_millis(random.random_below(3000)));
         }
-        let fault = ["restart", "pause", "split", "death"][random.below(4) as usize];
-        let duration = Duration::from_millis(200 + random.below(2000));
+        let fault = ["restart", "pause", "split", "death"][random.random_below(4) as usize];
+        let duration = Duration::from_millis(200 + random.random_below(2000));
         match fault {
             "restart" => pair.stop_node(&master).unwrap(),
             "pause" => {
@@ -79,7 +79,7 @@ fn keepalived_notify_script_leaves_addresses_on_the_wrong_machine() {
         }
         // `settle` restarts any keepalived process that has exited.
         pair.wait_until_healthy().unwrap();
-        wait_for("all API calls to complete", CONDITION_TIMEOUT, no_call).unwrap();
+        wait_for("all API calls to complete", CLUSTER_STATE_WAIT_TIMEOUT, no_call).unwrap();
         let (master, holder) = (pair.wait_until_healthy().unwrap(), cloud.address_holder("web"));
         let is_wrong = holder.as_ref() != Some(&master);
         wrong += u64::from(is_wrong);
@@ -87,6 +87,6 @@ fn keepalived_notify_script_leaves_addresses_on_the_wrong_machine() {
             "{round}: {fault} for {duration:?}: the master is {master}, the addresses are at {holder:?}"
         );
     }
-    println!("{wrong} of {} rounds ended with the addresses on the wrong machine", round_count());
+    println!("{wrong} of {} rounds ended with the addresses on the wrong machine", fault_round_count());
     assert!(wrong > 0, "the addresses were always at the master");
 }

@@ -8,11 +8,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use komainu_tests::{MachineUsage, RunPermit};
+use komainu_tests::{MachineUsage, TestRunPermit};
 use nix::sched::{CloneFlags, unshare};
 
 use super::HOOKS_DIR;
-use super::cloud::{CloudBehaviour, InjectedFailure, SimulatedCloud, TOKEN};
+use super::cloud::{CLOUD_API_TOKEN, CloudBehaviour, InjectedFailure, SimulatedCloud};
 
 struct CloudAccount {
     cloud: SimulatedCloud,
@@ -21,9 +21,9 @@ struct CloudAccount {
 }
 
 /// Runs `test` with the groups `g0`, `g1` and so on, which have `size` addresses each.
-fn with_account(groups: u8, size: u8, test: impl FnOnce(&CloudAccount) + Send) {
+fn with_cloud_account(groups: u8, size: u8, test: impl FnOnce(&CloudAccount) + Send) {
     // The hooks start many processes, which would disturb the tests that measure time.
-    let _permit = RunPermit::acquire(MachineUsage::Shared);
+    let _permit = TestRunPermit::acquire(MachineUsage::Shared);
     let of_group = |g: u8| (1..=size).map(move |n| (IpAddr::from([10, 77, g, n]), format!("g{g}")));
     let addresses: Vec<_> = (0..groups).flat_map(of_group).collect();
     std::thread::scope(|scope| {
@@ -71,7 +71,7 @@ fn run_hook(hook: &mut Command) -> Result<(), String> {
 fn wait_for_hook(hook: Child) -> Result<(), String> {
     let output = hook.wait_with_output().unwrap();
     let text = String::from_utf8_lossy(&output.stderr);
-    assert!(!text.contains(TOKEN) && !text.contains("a/b+c"), "the hook printed a secret: {text}");
+    assert!(!text.contains(CLOUD_API_TOKEN) && !text.contains("a/b+c"), "the hook printed a secret: {text}");
     if output.status.success() { Ok(()) } else { Err(text.lines().last().unwrap_or_default().to_owned()) }
 }
 
@@ -85,7 +85,7 @@ fn assert_fails_with(result: Result<(), String>, expected: &str) {
 
 #[test]
 fn azure_hooks_of_all_groups_update_the_route_table_one_at_a_time() {
-    with_account(3, 1, |account| {
+    with_cloud_account(3, 1, |account| {
         account.cloud.delay_calls_from("lb1", Duration::from_millis(900));
         let hooks = ["g0", "g1", "g2"].map(|group| account.hook_command("azure", group).spawn().unwrap());
         assert_eq!(hooks.map(wait_for_hook), [Ok(()), Ok(()), Ok(())]);
@@ -97,7 +97,7 @@ fn azure_hooks_of_all_groups_update_the_route_table_one_at_a_time() {
 
 #[test]
 fn azure_hook_honours_retry_after_within_and_across_runs() {
-    with_account(2, 1, |account| {
+    with_cloud_account(2, 1, |account| {
         let reject_once = |retry_after_s| {
             account.cloud.set_behaviour(CloudBehaviour { retry_after_s, ..CloudBehaviour::default() });
             account.cloud.queue_failures(&[InjectedFailure::Rejected(429)]);
@@ -121,10 +121,11 @@ fn azure_hook_honours_retry_after_within_and_across_runs() {
 
 #[test]
 fn azure_hook_selects_the_identity_by_client_id() {
-    with_account(1, 1, |account| {
-        account
-            .cloud
-            .set_behaviour(CloudBehaviour { client_id: Some("0a1b-2c"), ..CloudBehaviour::default() });
+    with_cloud_account(1, 1, |account| {
+        account.cloud.set_behaviour(CloudBehaviour {
+            azure_identity_client_id: Some("0a1b-2c"),
+            ..CloudBehaviour::default()
+        });
         let without_id = run_hook(&mut account.hook_command("azure", "g0"));
         account.write_cloud_env("CLIENT_ID=0a1b-2c\n");
         assert_eq!(run_hook(&mut account.hook_command("azure", "g0")), Ok(()));
@@ -134,7 +135,7 @@ fn azure_hook_selects_the_identity_by_client_id() {
 
 #[test]
 fn hooks_report_the_error_text_of_the_provider() {
-    with_account(1, 2, |account| {
+    with_cloud_account(1, 2, |account| {
         for (provider, expected) in [
             ("aws", "HTTP 403: UnauthorizedOperation: The role may not"),
             ("azure", "HTTP 403: AuthorizationFailed: The client may not"),
@@ -143,7 +144,9 @@ fn hooks_report_the_error_text_of_the_provider() {
             account.cloud.queue_failures(&[InjectedFailure::Rejected(403)]);
             assert_fails_with(run_hook(&mut account.hook_command(provider, "g0")), expected);
         }
-        account.cloud.set_behaviour(CloudBehaviour { address_limit: Some(1), ..CloudBehaviour::default() });
+        account
+            .cloud
+            .set_behaviour(CloudBehaviour { aws_secondary_ip_limit: Some(1), ..CloudBehaviour::default() });
         assert_fails_with(run_hook(&mut account.hook_command("aws", "g0")), "PrivateIpAddressLimitExceeded");
         account.write_cloud_env("API=http://127.0.0.1:1\n");
         assert_fails_with(
@@ -155,7 +158,7 @@ fn hooks_report_the_error_text_of_the_provider() {
 
 #[test]
 fn hetzner_hook_reads_every_page_of_the_floating_ip_list() {
-    with_account(1, 51, |account| {
+    with_cloud_account(1, 51, |account| {
         account.cloud.assign_addresses("g0", "lb1");
         assert_eq!(run_hook(&mut account.hook_command("hetzner", "g0")), Ok(()));
     });
@@ -163,7 +166,7 @@ fn hetzner_hook_reads_every_page_of_the_floating_ip_list() {
 
 #[test]
 fn hetzner_hooks_cache_the_floating_ip_list_except_during_a_takeover() {
-    with_account(30, 1, |account| {
+    with_cloud_account(30, 1, |account| {
         let groups: Vec<String> = (0..30).map(|g| format!("g{g}")).collect();
         let run_all = || {
             for group in &groups {
@@ -176,7 +179,7 @@ fn hetzner_hooks_cache_the_floating_ip_list_except_during_a_takeover() {
         // busy that the cached list expires.
         account
             .cloud
-            .set_behaviour(CloudBehaviour { remaining_requests: Some(5), ..CloudBehaviour::default() });
+            .set_behaviour(CloudBehaviour { rate_limit_remaining: Some(5), ..CloudBehaviour::default() });
         run_all();
         account.cloud.set_behaviour(CloudBehaviour::default());
 
@@ -195,7 +198,7 @@ fn hetzner_hooks_cache_the_floating_ip_list_except_during_a_takeover() {
 
 #[test]
 fn aws_hook_derives_the_endpoint_from_the_metadata() {
-    with_account(1, 1, |account| {
+    with_cloud_account(1, 1, |account| {
         // This wrapper reports the URL of an HTTPS request instead of sending the request.
         let curl = account.dir.path().join("curl");
         let wrapper = "#!/bin/sh\nfor word; do case $word in https://*) echo \"curl: $word\"; exit 7 ;; esac; done\n\
@@ -212,7 +215,7 @@ fn aws_hook_derives_the_endpoint_from_the_metadata() {
 
 #[test]
 fn hooks_reject_malformed_values_before_using_them() {
-    with_account(1, 1, |account| {
+    with_cloud_account(1, 1, |account| {
         let mut failed_rows = Vec::new();
         let mut check = |row: &str, result: Result<(), String>| {
             let log = account.cloud.take_log();
@@ -227,13 +230,13 @@ fn hooks_reject_malformed_values_before_using_them() {
             ("aws", "eu-test-1", "eu-test-1/MALFORMED"),
             ("aws", "eni-lb1", "eni-lb1&MALFORMED=1"),
             ("aws", "x==", "x==\\r\\nX-Extra: MALFORMED"),
-            ("azure", TOKEN, "token\\nX-Extra: MALFORMED"),
+            ("azure", CLOUD_API_TOKEN, "token\\nX-Extra: MALFORMED"),
             ("hetzner", "\"id\":0", "\"id\":\"../MALFORMED\""),
             ("hetzner", "\"next_page\":null", "\"next_page\":\"2&MALFORMED\""),
         ] {
             account.cloud.assign_addresses("g0", "lb2");
             account.cloud.set_behaviour(CloudBehaviour {
-                body_replacement: Some((from, to)),
+                response_text_replacement: Some((from, to)),
                 ..CloudBehaviour::default()
             });
             check(&format!("{provider} with {to:?}"), run_hook(&mut account.hook_command(provider, "g0")));

@@ -5,10 +5,10 @@ use std::process::Command;
 
 use komainu_lab::cluster::wait_for;
 
-use super::fixture::{CheckLab, WAIT_TIMEOUT, failing_check, passing_check};
+use super::fixture::{HealthCheckFixture, WAIT_TIMEOUT, failing_check, passing_check};
 
 /// Asserts that the server's log contains none of `words` after the byte offset `from`.
-fn assert_clean_log(lab: &CheckLab, server: &str, from: usize, words: &[&str]) {
+fn assert_clean_log(lab: &HealthCheckFixture, server: &str, from: usize, words: &[&str]) {
     let log = lab.read_log(server);
     let errors: Vec<&str> =
         log[from..].lines().filter(|line| words.iter().any(|word| line.contains(word))).collect();
@@ -18,7 +18,7 @@ fn assert_clean_log(lab: &CheckLab, server: &str, from: usize, words: &[&str]) {
 #[test]
 #[ignore = "long: make recipes-test"]
 fn postgresql_check_logs_in_detects_the_role_and_leaves_no_errors() {
-    let mut lab = CheckLab::start();
+    let mut lab = HealthCheckFixture::start();
     lab.start_packaged_server(
         "postgresql",
         &["ready to accept connections", "ready to accept read-only connections"],
@@ -62,11 +62,13 @@ fn postgresql_check_logs_in_detects_the_role_and_leaves_no_errors() {
 }
 
 /// Runs an SQL statement as root through MariaDB's Unix socket.
-fn run_sql(lab: &CheckLab, statement: &str) -> String {
+fn run_sql(lab: &HealthCheckFixture, statement: &str) -> String {
     let enter = concat!(env!("CARGO_MANIFEST_DIR"), "/servers/enter.sh");
     let client = ["mariadb", "--no-defaults", "--socket=/run/data/mariadb/socket", "-BNe", statement];
-    let output =
-        lab.host().run(|| Command::new(enter).arg(lab.directory.path()).args(client).output()).unwrap();
+    let output = lab
+        .host()
+        .run_in_namespace(|| Command::new(enter).arg(lab.directory.path()).args(client).output())
+        .unwrap();
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
@@ -74,7 +76,7 @@ fn run_sql(lab: &CheckLab, statement: &str) -> String {
 #[test]
 #[ignore = "long: make recipes-test"]
 fn mysql_check_follows_read_only_and_aborts_no_connections() {
-    let mut lab = CheckLab::start();
+    let mut lab = HealthCheckFixture::start();
     lab.start_packaged_server("mariadb", &["ready for connections"]);
     let start = lab.read_log("mariadb").len();
     let login = |keys: &str| format!("type = 'mysql'; {keys}");
@@ -118,7 +120,7 @@ fn mysql_check_follows_read_only_and_aborts_no_connections() {
 #[test]
 #[ignore = "long: make recipes-test"]
 fn ldap_check_binds_and_unbinds() {
-    let mut lab = CheckLab::start();
+    let mut lab = HealthCheckFixture::start();
     lab.start_packaged_server("slapd", &["slapd starting"]);
     let bind = "type = 'ldap'; user = 'cn=komainu,dc=example'";
     let mut cases = vec![

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use komainu_lab::Host;
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{Document, wait_for};
+use komainu_lab::cluster::{ClusterConfigBuilder, wait_for};
 use komainu_lab::process::Process;
 use komainu_lab::standard;
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
@@ -20,7 +20,7 @@ use tempfile::TempDir;
 
 /// The password of all users on the servers. In the settings of a [`HealthCheckCase`], the word
 /// `PASSWORD` expands to the `password` key with this value.
-pub(super) const PASSWORD: &str = "sécret pass";
+pub(super) const SERVER_USER_PASSWORD: &str = "sécret pass";
 /// The longest wait for a server to start or for a check result.
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// The interval and timeout of most health checks. The first check runs at once, and a check that
@@ -43,7 +43,7 @@ pub(super) struct HealthCheckCase {
 
 /// Returns a health check of `port` that must pass. Semicolons separate the lines of `keys`.
 pub(super) fn passing_check(port: u16, keys: &str) -> HealthCheckCase {
-    let keys = keys.replace("; ", "\n").replace("PASSWORD", &format!("password = '{PASSWORD}'"));
+    let keys = keys.replace("; ", "\n").replace("PASSWORD", &format!("password = '{SERVER_USER_PASSWORD}'"));
     HealthCheckCase {
         port,
         check_settings: keys,
@@ -86,7 +86,7 @@ impl HealthCheckCase {
     }
 }
 
-pub(super) struct CheckLab {
+pub(super) struct HealthCheckFixture {
     servers: Vec<Process>,
     _tunnel: TunnelEndpoint,
     pub(super) test_bed: TestBed,
@@ -95,12 +95,12 @@ pub(super) struct CheckLab {
     pub(super) directory: TempDir,
 }
 
-impl CheckLab {
+impl HealthCheckFixture {
     /// Starts the cluster, and writes `server.pem` and `server.key` for the servers.
-    pub(super) fn start() -> CheckLab {
+    pub(super) fn start() -> HealthCheckFixture {
         let mut bed = TestBed::new_stopped(
             MachineUsage::Shared,
-            StandardTopology { service_backends: 1, ..StandardTopology::default() },
+            StandardTopology { service_segment_backend_count: 1, ..StandardTopology::default() },
         );
         let directory = TempDir::new().unwrap();
         let (certificate, key) = CertificateAuthority::new("checks")
@@ -117,7 +117,7 @@ impl CheckLab {
         let tunnel = TunnelEndpoint::open(bed.host("be1"), [vip(0), vip(1)]).unwrap();
         bed.cluster.start_all().unwrap();
         bed.cluster.wait_until_formed(WAIT_TIMEOUT).unwrap();
-        CheckLab { servers: Vec::new(), _tunnel: tunnel, test_bed: bed, directory }
+        HealthCheckFixture { servers: Vec::new(), _tunnel: tunnel, test_bed: bed, directory }
     }
 
     pub(super) fn host(&self) -> &Host {
@@ -125,8 +125,11 @@ impl CheckLab {
     }
 
     pub(super) fn connect(&self, port: u16) -> TcpStream {
-        let attempt =
-            || self.host().run(|| TcpStream::connect(("127.0.0.1", port))).map_err(|e| e.to_string());
+        let attempt = || {
+            self.host()
+                .run_in_namespace(|| TcpStream::connect(("127.0.0.1", port)))
+                .map_err(|e| e.to_string())
+        };
         wait_for(&format!("a server on port {port}"), WAIT_TIMEOUT, attempt).unwrap()
     }
 
@@ -139,7 +142,7 @@ impl CheckLab {
         }
     }
 
-    /// Starts the script `NAME.sh` in this directory, like [`CheckLab::start_server`].
+    /// Starts the script `NAME.sh` in this directory, like [`HealthCheckFixture::start_server`].
     pub(super) fn start_packaged_server(&mut self, name: &str, ready: &[&str]) {
         let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
         let mut command = Command::new(tests.join("servers/enter.sh"));
@@ -164,7 +167,8 @@ impl CheckLab {
     }
 
     pub(super) fn document(&self, cases: &[HealthCheckCase]) -> String {
-        let mut document = Document::default().with_group(standard::web_group(&self.test_bed.cluster.lab));
+        let mut document =
+            ClusterConfigBuilder::default().with_group(standard::web_group(&self.test_bed.cluster.lab));
         for (i, case) in (0..).zip(cases) {
             let keeps_port = ["dsr", "tunnel"].contains(&case.mode);
             // A stalled balancer completes the handshake of an end-to-end probe, which the servers
@@ -175,7 +179,7 @@ impl CheckLab {
                 name: format!("case{i}"),
                 group: GROUP_NAME.to_owned(),
                 address: (vip(0), if keeps_port { case.port } else { 20_000 + i }).into(),
-                last_port: None,
+                port_range_end: None,
                 protocol: case.protocol,
                 mode: case.mode,
                 extra_toml: format!("deny = ['{lb1}', '{lb2}']\n{}", case.service_settings),
@@ -196,7 +200,7 @@ impl CheckLab {
     pub(super) fn verify_cases(&self, cases: &[HealthCheckCase]) {
         self.test_bed
             .cluster
-            .try_apply("lb1", &self.document(cases))
+            .try_apply_config("lb1", &self.document(cases))
             .unwrap()
             .require_success("apply")
             .unwrap();

@@ -5,15 +5,16 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use komainu_lab::cluster::Document;
+use komainu_lab::cluster::ClusterConfigBuilder;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Host, Lab, standard};
 use komainu_tests::http_service::{self, assert_response_ends_with};
-use komainu_tests::{RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_checks};
+use komainu_tests::{RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_health_checks};
 
-const HOSTS: [&str; 5] = ["heads.example", "odd.example", "moved.example", "down.example", "pair.example"];
-const ODD_HEADERS_PORT: u16 = 9301;
+const SITE_HOST_NAMES: [&str; 5] =
+    ["heads.example", "odd.example", "moved.example", "down.example", "pair.example"];
+const MALFORMED_HEADERS_PORT: u16 = 9301;
 const STREAMING_PORT: u16 = 9302;
 const LARGE_RESPONSE_PORT: u16 = 9303;
 /// Ports of the services without TLS. The last one has a short client timeout.
@@ -35,7 +36,7 @@ const MESSAGE_INTERVAL: Duration = Duration::from_millis(250);
 const MIN_UNDELAYED_MESSAGES: usize = 3;
 
 /// Returns a service for `name`.example with one backend on `be1` and no health check.
-fn service(lab: &Lab, name: &str, port: u16, http: &str) -> Service {
+fn single_backend_service(lab: &Lab, name: &str, port: u16, http: &str) -> Service {
     Service {
         health_toml: "type = \"none\"".to_owned(),
         backends: vec![(
@@ -48,11 +49,11 @@ fn service(lab: &Lab, name: &str, port: u16, http: &str) -> Service {
 
 /// Returns a service without TLS that serves every host name on its own port.
 fn plain_http_service(lab: &Lab, at: u16, port: u16, http: &str) -> Service {
-    let service = service(lab, &format!("plain{at}"), port, "");
+    let service = single_backend_service(lab, &format!("plain{at}"), port, "");
     Service { address: (vip(0), at).into(), extra_toml: format!("[service.http]\n{http}\n"), ..service }
 }
 
-fn document(lab: &Lab) -> Document {
+fn build_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
     let own = "response_headers = [\"X-Frame-Options: DENY\", \"Cache-Control: max-age=60\"]";
     // Both services use the same cookie name but different backends.
     let pair = |name: &str, more: &str| {
@@ -63,22 +64,27 @@ fn document(lab: &Lab) -> Document {
             &format!("hosts = [\"pair.example\"]\ncookie = \"SRV\"\n{more}"),
         );
         let servers = service.backends.iter().map(|(server, at)| (format!("{name}-{server}"), *at));
-        with_tolerant_checks(Service { backends: servers.collect(), ..service })
+        with_tolerant_health_checks(Service { backends: servers.collect(), ..service })
     };
-    Document::default()
+    ClusterConfigBuilder::default()
         .with_group(standard::web_group(lab))
-        .with_service(service(
+        .with_service(single_backend_service(
             lab,
             "heads",
             http_service::HEADER_ECHO_PORT,
             &format!("max_body_bytes = 3\n{own}"),
         ))
-        .with_service(service(lab, "odd", ODD_HEADERS_PORT, own))
+        .with_service(single_backend_service(lab, "odd", MALFORMED_HEADERS_PORT, own))
         .with_service(Service {
             backends: Vec::new(),
-            ..service(lab, "moved", ODD_HEADERS_PORT, &format!("redirect_to = \"https://a.example\"\n{own}"))
+            ..single_backend_service(
+                lab,
+                "moved",
+                MALFORMED_HEADERS_PORT,
+                &format!("redirect_to = \"https://a.example\"\n{own}"),
+            )
         })
-        .with_service(service(lab, "down", 9399, &format!("sorry_page = \"soon\"\n{own}")))
+        .with_service(single_backend_service(lab, "down", 9399, &format!("sorry_page = \"soon\"\n{own}")))
         .with_service(pair("shop", ""))
         .with_service(pair("basket", "paths = [\"/after/\"]"))
         .with_service(plain_http_service(lab, PLAIN_HTTP_PORTS[0], STREAMING_PORT, ""))
@@ -94,7 +100,8 @@ fn document(lab: &Lab) -> Document {
 /// Starts a server for requests without a body. `answer` writes the whole response, and then the
 /// connection is closed.
 fn start_backend(host: &Host, port: u16, answer: fn(&str, &mut TcpStream)) {
-    let listener = host.run(|| TcpListener::bind((host.ipv4_address(SERVICE_SEGMENT), port))).unwrap();
+    let listener =
+        host.run_in_namespace(|| TcpListener::bind((host.ipv4_address(SERVICE_SEGMENT), port))).unwrap();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().map_while(Result::ok) {
             std::thread::spawn(move || {
@@ -109,7 +116,7 @@ fn start_backend(host: &Host, port: u16, answer: fn(&str, &mut TcpStream)) {
 
 /// Starts a server whose responses have invalid header names or very many headers.
 fn serve_odd_headers(host: &Host) {
-    start_backend(host, ODD_HEADERS_PORT, |head, stream| {
+    start_backend(host, MALFORMED_HEADERS_PORT, |head, stream| {
         let odd = match head.split(' ').nth(1) {
             Some("/many") => (0..120).map(|i| format!("X-{i}: a\r\n")).collect(),
             Some("/size") => "X-Größe: a\r\n".to_owned(),
@@ -148,7 +155,8 @@ fn now_us() -> u64 {
 
 fn send_plain_request(bed: &TestBed, port: u16) -> TcpStream {
     let at = SocketAddr::new(vip(0), port);
-    let mut stream = bed.client().run(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT)).unwrap();
+    let mut stream =
+        bed.client().run_in_namespace(|| TcpStream::connect_timeout(&at, RESPONSE_TIMEOUT)).unwrap();
     stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
     stream.write_all(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").unwrap();
     stream
@@ -291,7 +299,7 @@ fn client_timeout_limits_how_long_a_client_may_pause(bed: &TestBed, meanwhile: i
 
 #[test]
 fn proxy_handles_unusual_requests_and_responses() {
-    let (bed, _) = http_service::start_cluster(&HOSTS, start_backends, document);
+    let (bed, _) = http_service::start_cluster(&SITE_HOST_NAMES, start_backends, build_cluster_config);
     client_timeout_limits_how_long_a_client_may_pause(&bed, || {
         std::thread::scope(|scope| {
             for check in [

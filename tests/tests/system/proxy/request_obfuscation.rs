@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::{Lab, Process, standard};
 use komainu_tests::{MachineUsage, TestBed, vip};
@@ -27,7 +27,7 @@ const SHOP_HOST: &str = "shop.example";
 /// The user `anna` with the password `secret`.
 const BASIC_AUTH_USER: &str =
     "anna:$6$salt$egUxKNxDs8kPfh8iPMNcosMhb2eWah6d3R44JDm5Rj/j/XWR5E33QPd0YmHXoDHOIDR6kL5D3JcQcz0O8FHE00";
-const CREDENTIALS: &str = "Basic YW5uYTpzZWNyZXQ=";
+const BASIC_AUTH_HEADER_VALUE: &str = "Basic YW5uYTpzZWNyZXQ=";
 
 /// The content of every protected page.
 const PROTECTED_PAGE_BODY: &str = "SECRET-PAGE";
@@ -57,7 +57,7 @@ enum HttpVersion {
     Http11,
     Http2,
 }
-const VERSIONS: [HttpVersion; 3] = [HttpVersion::Http10, HttpVersion::Http11, HttpVersion::Http2];
+const HTTP_VERSIONS: [HttpVersion; 3] = [HttpVersion::Http10, HttpVersion::Http11, HttpVersion::Http2];
 
 #[derive(Clone, Debug, Default)]
 struct Request {
@@ -88,7 +88,7 @@ impl Request {
 struct Rng(u64);
 
 impl Rng {
-    fn below(&mut self, bound: usize) -> usize {
+    fn random_below(&mut self, bound: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -96,25 +96,25 @@ impl Rng {
     }
 
     fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
-        choices[self.below(choices.len())]
+        choices[self.random_below(choices.len())]
     }
 
     /// Returns `usual` half of the time, and otherwise one of `others`.
-    fn pick_usual_or_other<'a>(&mut self, usual: &'a str, others: &[&'a str]) -> &'a str {
-        if self.below(2) == 0 { usual } else { self.pick(others) }
+    fn pick_default_or_alternative<'a>(&mut self, usual: &'a str, others: &[&'a str]) -> &'a str {
+        if self.random_below(2) == 0 { usual } else { self.pick(others) }
     }
 
     fn mix_case(&mut self, text: &str) -> String {
-        text.chars().map(|c| if self.below(6) == 0 { c.to_ascii_uppercase() } else { c }).collect()
+        text.chars().map(|c| if self.random_below(6) == 0 { c.to_ascii_uppercase() } else { c }).collect()
     }
 
     fn random_host(&mut self) -> String {
         let name = |rng: &mut Rng| {
             let name = rng.pick(&[PROTECTED_HOST, SHOP_HOST, SHOP_HOST, "other.example"]);
-            rng.mix_case(name) + rng.pick_usual_or_other("", &[".", ":1", ":1", ".:80", ":", ".."])
+            rng.mix_case(name) + rng.pick_default_or_alternative("", &[".", ":1", ":1", ".:80", ":", ".."])
         };
         let first = name(self);
-        if self.below(3) > 0 {
+        if self.random_below(3) > 0 {
             return first;
         }
         let separator =
@@ -150,29 +150,29 @@ impl Rng {
                 &dots,
             ]);
         }
-        if self.below(3) > 0 {
-            path += self.pick_usual_or_other(
+        if self.random_below(3) > 0 {
+            path += self.pick_default_or_alternative(
                 "admin",
                 &["%61dmin", "adm%69n", "%61%64%6D%69%6e", "admin/.", "admin;x", "admin%20"],
             );
-            path += self.pick_usual_or_other("/", &["//", "%2f", "%2F/", "/./", "/%3f/../"]);
+            path += self.pick_default_or_alternative("/", &["//", "%2f", "%2F/", "/./", "/%3f/../"]);
         }
-        path + self.pick_usual_or_other("", &["index.html", "?a=%", "?/../", "index.html?%00"])
+        path + self.pick_default_or_alternative("", &["index.html", "?a=%", "?/../", "index.html?%00"])
     }
 
     fn random_request(&mut self, version: HttpVersion) -> Request {
         let mut request = Request { path: self.random_path(), ..Request::default() };
-        if self.below(4) < if version == HttpVersion::Http2 { 3 } else { 1 } {
-            let scheme = self.pick_usual_or_other("http", &["https", "HTTP", "ftp"]);
+        if self.random_below(4) < if version == HttpVersion::Http2 { 3 } else { 1 } {
+            let scheme = self.pick_default_or_alternative("http", &["https", "HTTP", "ftp"]);
             request.scheme_and_authority = Some((scheme.to_owned(), self.random_host()));
         }
         let usual_count = usize::from(request.scheme_and_authority.is_none());
         for _ in 0..self.pick(&[usual_count, usual_count, usual_count, usual_count, 0, 1, 2]) {
             let same = request.scheme_and_authority.as_ref().map(|(_, authority)| authority.clone());
-            let host = same.filter(|_| self.below(2) == 0).unwrap_or_else(|| self.random_host());
+            let host = same.filter(|_| self.random_below(2) == 0).unwrap_or_else(|| self.random_host());
             request = request.with_header("host", &host);
         }
-        for _ in 0..self.below(4) {
+        for _ in 0..self.random_below(4) {
             let (name, value) = self.pick(&IDENTITY_HEADERS);
             let name: String =
                 name.chars().map(|c| if c == '-' { self.pick(&['-', '_']) } else { c }).collect();
@@ -342,8 +342,8 @@ fn start_web_servers(bed: &TestBed) -> [Process; 2] {
     })
 }
 
-fn document(lab: &Lab) -> Document {
-    let mut document = Document::default().with_group(standard::web_group(lab));
+fn build_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
+    let mut document = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
     for (server, port) in WEB_SERVERS {
         for (name, http) in [
             ("intern", format!("hosts = [\"{PROTECTED_HOST}\"]\nusers = [\"{BASIC_AUTH_USER}\"]")),
@@ -388,12 +388,12 @@ fn example_requests() -> Vec<(Request, u16, &'static str)> {
     let shop_with = |name, value| Request::new(SHOP_HOST, "/").with_header(name, value);
     vec![
         (
-            Request::new(PROTECTED_HOST, "/").with_header("authorization", CREDENTIALS),
+            Request::new(PROTECTED_HOST, "/").with_header("authorization", BASIC_AUTH_HEADER_VALUE),
             200,
             PROTECTED_PAGE_BODY,
         ),
         (
-            Request::new(SHOP_HOST, "/admin/").with_header("authorization", CREDENTIALS),
+            Request::new(SHOP_HOST, "/admin/").with_header("authorization", BASIC_AUTH_HEADER_VALUE),
             200,
             PROTECTED_PAGE_BODY,
         ),
@@ -420,7 +420,7 @@ fn has_forged_header(response: &str) -> bool {
 }
 
 /// Sends the examples and random requests to one web server, and returns the failures.
-fn collect_failures(port: u16, version: HttpVersion, rng: &mut Rng) -> Vec<String> {
+fn send_requests_and_list_failures(port: u16, version: HttpVersion, rng: &mut Rng) -> Vec<String> {
     let mut failures = Vec::new();
     for (request, expected, text) in example_requests() {
         let (status, response) = send_request(port, version, &request).unwrap();
@@ -456,19 +456,19 @@ fn no_obfuscated_request_bypasses_authentication_or_forges_an_identity() {
     let seed = std::env::var("KOMAINU_SEED").map_or(1, |seed| seed.parse().unwrap());
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, StandardTopology::default());
     let _servers = start_web_servers(&bed);
-    bed.form_cluster(document);
+    bed.form_cluster(build_cluster_config);
     let (mut rng, mut report) = (Rng(seed), Vec::new());
-    bed.client().run(|| {
+    bed.client().run_in_namespace(|| {
         for (server, port) in WEB_SERVERS {
-            wait_for("the web server to respond", CONDITION_TIMEOUT, || {
+            wait_for("the web server to respond", CLUSTER_STATE_WAIT_TIMEOUT, || {
                 match send_request(port, HttpVersion::Http11, &Request::new(SHOP_HOST, "/")) {
                     Ok((200, _)) => Ok(()),
                     other => Err(format!("{other:?}")),
                 }
             })
             .unwrap();
-            for version in VERSIONS {
-                let failures = collect_failures(port, version, &mut rng).into_iter().take(12);
+            for version in HTTP_VERSIONS {
+                let failures = send_requests_and_list_failures(port, version, &mut rng).into_iter().take(12);
                 report.extend(failures.map(|failure| format!("{server}, {version:?}: {failure}")));
             }
         }

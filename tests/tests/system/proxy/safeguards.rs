@@ -9,7 +9,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc;
 
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, CliOutput, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, CliOutput, ClusterConfigBuilder, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, standard};
 use komainu_tests::http_service::{self, curl};
@@ -25,7 +25,7 @@ const BCRYPT_HASH: &str = "$2b$10$abcdefghijklmnopqrstuuqflPDzB6gcMhKa1rZqKiun2Y
 /// An environment variable of the daemons that HAProxy must not inherit.
 const SECRET_ENV_VAR: &str = "CLOUD_TOKEN";
 
-fn document(lab: &Lab) -> Document {
+fn build_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
     let service = |name: &str, backend_port: u16, extra: &str| Service {
         extra_toml: format!("{extra}\nhosts = [\"{name}.example\"]\n"),
         health_toml: "type = \"none\"".to_owned(),
@@ -41,7 +41,7 @@ fn document(lab: &Lab) -> Document {
     let with_header = |name: &str, tls: &str| {
         service(name, PROXY_PROTOCOL_PORT, &format!("[service.http]\nbackend_proxy_protocol = true\n{tls}"))
     };
-    Document::default()
+    ClusterConfigBuilder::default()
         .with_group(standard::web_group(lab))
         .with_service(service("shop", http_service::HEADER_ECHO_PORT, "[service.http]\ntls = true"))
         .with_service(Service {
@@ -56,31 +56,31 @@ fn document(lab: &Lab) -> Document {
 /// Returns the configuration with one more service for each name and `[service.http]` settings.
 fn config_with_services(bed: &TestBed, services: &[(&str, &str)]) -> String {
     let lab = &bed.cluster.lab;
-    let add = |document: Document, (name, http): &(&str, &str)| {
+    let add = |document: ClusterConfigBuilder, (name, http): &(&str, &str)| {
         let settings = format!("hosts = [\"{name}.example\"]\n{http}");
         document.with_service(Service {
             health_toml: "type = \"none\"".to_owned(),
             ..http_service::https_service(lab, name, 0, &settings)
         })
     };
-    services.iter().fold(document(lab), add).to_toml()
+    services.iter().fold(build_cluster_config(lab), add).to_toml()
 }
 
-fn dry_run(bed: &TestBed, config: &str) -> CliOutput {
+fn apply_config_dry_run(bed: &TestBed, config: &str) -> CliOutput {
     let file = bed.cluster.lab.dir().join("dry-run.toml");
     fs::write(&file, config).unwrap();
-    bed.cluster.cli("lb1", &["apply", "--dry-run", "-f", file.to_str().unwrap()]).unwrap()
+    bed.cluster.run_cli_on_node("lb1", &["apply", "--dry-run", "-f", file.to_str().unwrap()]).unwrap()
 }
 
 /// Returns the error of a dry run, which must fail.
 fn dry_run_error(bed: &TestBed, config: &str) -> String {
-    let output = dry_run(bed, config);
+    let output = apply_config_dry_run(bed, config);
     assert!(!output.status.success(), "the configuration was accepted: {}", output.stdout);
     output.stderr
 }
 
 fn apply_config(bed: &TestBed, config: &str) {
-    bed.cluster.try_apply("lb1", config).unwrap().require_success("apply").unwrap();
+    bed.cluster.try_apply_config("lb1", config).unwrap().require_success("apply").unwrap();
 }
 
 /// Makes the nodes run the shell commands `prelude` before each start of HAProxy.
@@ -93,7 +93,7 @@ fn install_haproxy_wrapper(bed: &TestBed, prelude: &str) {
 
 fn wait_for_status(bed: &TestBed, name: &str, options: &[&str], status: u16) {
     // A busy machine needs much longer than the estimate for password hashes.
-    wait_for(&format!("status {status} from {name}"), CONDITION_TIMEOUT * 2, || {
+    wait_for(&format!("status {status} from {name}"), CLUSTER_STATE_WAIT_TIMEOUT * 2, || {
         match curl(bed, vip(0), &format!("https://{name}.example/"), &[&["-k"], options].concat()) {
             Ok(response) if response.ends_with(&format!("\n{status} 2 ")) => Ok(()),
             other => Err(format!("{other:?}")),
@@ -126,8 +126,9 @@ fn forwarded_for_parsing_stops_at_an_invalid_entry(bed: &TestBed) {
 
 fn proxy_header_names_the_vip(bed: &TestBed) {
     let be1 = bed.host("be1");
-    let listener =
-        be1.run(|| TcpListener::bind((be1.ipv4_address(SERVICE_SEGMENT), PROXY_PROTOCOL_PORT))).unwrap();
+    let listener = be1
+        .run_in_namespace(|| TcpListener::bind((be1.ipv4_address(SERVICE_SEGMENT), PROXY_PROTOCOL_PORT)))
+        .unwrap();
     let (sender, destinations) = mpsc::channel();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().map_while(Result::ok) {
@@ -150,7 +151,7 @@ fn proxy_header_names_the_vip(bed: &TestBed) {
         // The backend closes the connection without a response. The proxy does not retry a POST.
         let _ = curl(bed, address, url, &["-k", "-d", "body"]);
         assert_eq!(
-            destinations.recv_timeout(CONDITION_TIMEOUT).unwrap(),
+            destinations.recv_timeout(CLUSTER_STATE_WAIT_TIMEOUT).unwrap(),
             SocketAddr::new(address, port),
             "{url}"
         );
@@ -187,7 +188,7 @@ fn crl_of_an_unrelated_ca_gets_a_warning(bed: &TestBed) {
             staff.certificate_pem(),
             issuer.revocation_list(&certificate)
         );
-        let output = dry_run(bed, &config_with_services(bed, &[("staff", &http)]));
+        let output = apply_config_dry_run(bed, &config_with_services(bed, &[("staff", &http)]));
         assert!(output.status.success(), "{output:?}");
         assert_eq!(output.stderr.contains("not in client_ca"), expects_warning, "{output:?}");
     }
@@ -205,7 +206,7 @@ fn haproxy_cannot_read_daemon_environment_or_host_files(bed: &TestBed) {
     install_haproxy_wrapper(bed, &prelude);
     let error = dry_run_error(bed, &config_with_services(bed, &[]));
     // Replacing the HAProxy executable makes the daemon reload the proxy.
-    bed.cluster.wait_for_log_line("lb1", &["probe -db"], CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_log_line("lb1", &["probe -db"], CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let log = bed.cluster.node_log("lb1");
     let file = if log.contains("Landlock is not available") { "readable" } else { "hidden" };
     assert!(error.contains(&format!("probe -c file={file} variable=.")), "{error}");
@@ -234,7 +235,9 @@ fn invalid_haproxy_line_disables_only_its_service(bed: &TestBed) {
     install_haproxy_wrapper(bed, "");
     wait_for_status(bed, "new", &[], 200);
     wait_for_status(bed, "broken", &[], 503);
-    bed.cluster.wait_for_log_line("lb1", &["service broken", "http.haproxy[0]"], CONDITION_TIMEOUT).unwrap();
+    bed.cluster
+        .wait_for_log_line("lb1", &["service broken", "http.haproxy[0]"], CLUSTER_STATE_WAIT_TIMEOUT)
+        .unwrap();
 }
 
 fn slow_password_hashes_do_not_keep_other_sites_down(bed: &TestBed) {
@@ -246,7 +249,9 @@ fn slow_password_hashes_do_not_keep_other_sites_down(bed: &TestBed) {
     // Wait until both nodes have reached this change. A node that is still busy with an earlier
     // reload would start a proxy process that escapes the kill below.
     for node in ["lb1", "lb2"] {
-        bed.cluster.wait_for_log_line(node, &["to compute the password hashes"], CONDITION_TIMEOUT).unwrap();
+        bed.cluster
+            .wait_for_log_line(node, &["to compute the password hashes"], CLUSTER_STATE_WAIT_TIMEOUT)
+            .unwrap();
     }
     // Kill all HAProxy processes, so that the proxies start as they do after a reboot.
     for pid in http_service::all_proxy_pids(bed) {
@@ -279,7 +284,7 @@ fn proxy_withstands_forged_addresses_and_harmful_configurations() {
         bed.cluster.set_env("PATH", &format!("{}:{}", bin.display(), std::env::var("PATH").unwrap()));
         bed.cluster.set_env(SECRET_ENV_VAR, "secret");
     };
-    let (bed, _) = http_service::start_cluster(&["shop.example"], prepare, document);
+    let (bed, _) = http_service::start_cluster(&["shop.example"], prepare, build_cluster_config);
     macro_rules! named {
         ($($check:ident),+) => { [$((stringify!($check), $check as fn(&TestBed))),+] };
     }

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::thread;
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::{Lab, standard};
 use komainu_tests::http_service::{self, assert_response_ends_with, curl};
@@ -18,7 +18,7 @@ use komainu_tests::{TestBed, grpc, vip};
 const SITES_PAGE: &str = include_str!("../../../../docs/sites.md");
 /// The manual page that contains the example of raw HAProxy directives.
 const HTTP_PAGE: &str = include_str!("../../../../docs/http.md");
-const HOSTS: [&str; 12] = [
+const SITE_HOST_NAMES: [&str; 12] = [
     "www.example.com",
     "app.example.com",
     "auth.example.com",
@@ -34,7 +34,7 @@ const HOSTS: [&str; 12] = [
 ];
 /// The backends in the examples, as the last octet of the address and the port. In the test they
 /// all run on `be1`, at the port returned by [`backend_port`].
-const BACKENDS: [(u16, u16); 11] = [
+const EXAMPLE_BACKEND_ADDRESSES: [(u16, u16); 11] = [
     (11, 8080),
     (12, 8080),
     (21, 8080),
@@ -114,11 +114,11 @@ fn site_configuration(lab: &Lab, hash: &str, staff: &str) -> String {
     let be1 = lab.host("be1").ipv4_address(SERVICE_SEGMENT);
     let examples = SITES_PAGE.split("```toml\n").skip(1).filter_map(|part| part.split("```").next());
     // Replace the first example, which defines the group.
-    let mut text = Document::default().with_group(standard::web_group(lab)).to_toml();
+    let mut text = ClusterConfigBuilder::default().with_group(standard::web_group(lab)).to_toml();
     text.extend(examples.skip(1));
     text = text.replace("192.0.2.100", &vip(0).to_string());
     text = text.replace("198.51.100.0/24", &lab.host("client").ipv4_address(SERVICE_SEGMENT).to_string());
-    for (server, at) in BACKENDS {
+    for (server, at) in EXAMPLE_BACKEND_ADDRESSES {
         let new = backend_port(server);
         text =
             text.replace(&format!("\"10.0.0.{server}\", port = {at} "), &format!("\"{be1}\", port = {new} "));
@@ -280,7 +280,7 @@ fn tls_settings_apply_per_host(bed: &TestBed, at: IpAddr, anna: &[String; 4], be
     let mut dotted = Command::new("openssl");
     dotted.args(["s_client", "-tls1_3", "-ign_eof", "-servername", "staff.example.com.", "-connect"]);
     dotted.arg(format!("{at}:443")).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
-    let mut dotted = bed.client().run(|| dotted.spawn()).unwrap();
+    let mut dotted = bed.client().run_in_namespace(|| dotted.spawn()).unwrap();
     dotted.stdin.take().unwrap().write_all(request.as_bytes()).unwrap();
     let output_text = String::from_utf8_lossy(&dotted.wait_with_output().unwrap().stdout).into_owned();
     assert!(output_text.contains("HTTP/1.1 421 "), "{output_text}");
@@ -324,7 +324,7 @@ fn raw_haproxy_directives_are_applied_and_validated(bed: &TestBed, at: IpAddr, t
         ("http-request set-timeout never 5s", "HAProxy: "),
         ("server evil 192.0.2.1:80", "a line must start with"),
     ] {
-        let refused = bed.cluster.try_apply("lb1", &text.replace(first, line)).unwrap();
+        let refused = bed.cluster.try_apply_config("lb1", &text.replace(first, line)).unwrap();
         let output_text = &refused.stderr;
         assert!(
             !refused.status.success()
@@ -348,7 +348,7 @@ fn invalid_users_are_rejected(bed: &TestBed, text: &str, hash: &str) {
         ("secret".to_owned(), "does not begin with a name"),
         ("anna:(hidden)\", \"bert:(hidden)".to_owned(), "users[1]"),
     ] {
-        let refused = bed.cluster.try_apply("lb1", &new(&to)).unwrap();
+        let refused = bed.cluster.try_apply_config("lb1", &new(&to)).unwrap();
         let output_text = &refused.stderr;
         assert!(
             !refused.status.success() && output_text.contains(words) && output_text.contains("http.users["),
@@ -357,7 +357,7 @@ fn invalid_users_are_rejected(bed: &TestBed, text: &str, hash: &str) {
         assert!(!output_text.contains("secret") && !output_text.contains("CRhrcb"), "{output_text}");
     }
     // The placeholder `(hidden)` keeps the user's current password hash.
-    let same = bed.cluster.try_apply("lb1", &new("anna:(hidden)")).unwrap();
+    let same = bed.cluster.try_apply_config("lb1", &new("anna:(hidden)")).unwrap();
     assert!(same.status.success() && !same.stdout.contains("users"), "{same:?}");
 }
 
@@ -401,7 +401,7 @@ fn run_all_checks(checks: &[FeatureCheck<'_>]) {
 fn example_sites_from_the_manual_work() {
     let servers = |bed: &mut TestBed| {
         let be1 = bed.host("be1");
-        for (server, _) in BACKENDS {
+        for (server, _) in EXAMPLE_BACKEND_ADDRESSES {
             match server {
                 41 => http_service::start_http_backend(be1, backend_port(41), |head| {
                     Some(authelia_response(head))
@@ -421,9 +421,9 @@ fn example_sites_from_the_manual_work() {
     };
     let first = |lab: &Lab| {
         let shop = http_service::https_service(lab, "shop", 0, "hosts = [\"www.example.com\"]");
-        Document::default().with_group(standard::web_group(lab)).with_service(shop)
+        ClusterConfigBuilder::default().with_group(standard::web_group(lab)).with_service(shop)
     };
-    let (bed, _) = http_service::start_cluster(&HOSTS, servers, first);
+    let (bed, _) = http_service::start_cluster(&SITE_HOST_NAMES, servers, first);
     let hash = Command::new("openssl").args(["passwd", "-6", "-salt", "salt", "secret"]).output().unwrap();
     let hash = String::from_utf8(hash.stdout).unwrap().trim().to_owned();
     let authority = CertificateAuthority::new("staff authority");
@@ -436,13 +436,13 @@ fn example_sites_from_the_manual_work() {
     let staff = format!("client_ca = '''{}'''\nclient_crl = '''{revoked}'''", authority.certificate_pem());
     let text = site_configuration(&bed.cluster.lab, &hash, &staff);
     let old = http_service::all_proxy_pids(&bed);
-    let applied = bed.cluster.try_apply("lb1", &text).unwrap();
+    let applied = bed.cluster.try_apply_config("lb1", &text).unwrap();
     assert!(applied.status.success() && !applied.stdout.contains(&hash), "{applied:?}");
-    bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
+    bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     http_service::wait_for_replaced_proxies(&bed, &old);
     http_service::wait_for_enabled_backends(&bed, &[]);
     let at = vip(0);
-    wait_for("the new sites to respond", CONDITION_TIMEOUT, || {
+    wait_for("the new sites to respond", CLUSTER_STATE_WAIT_TIMEOUT, || {
         match curl(&bed, at, "https://cloud.example.com/status.php", &[]) {
             Ok(answer) if answer.ends_with("\n200 2 ") => Ok(()),
             other => Err(format!("{other:?}")),

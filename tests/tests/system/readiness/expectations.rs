@@ -1,7 +1,7 @@
 //! Checks one fault scenario from the client's side, against these rules:
 //!
 //! - If any balancer could serve, the client is served again within the deadline.
-//! - While the client fails for longer than [`REPORT_DEADLINE`], no node reports healthy, and
+//! - While the client fails for longer than [`FAULT_REPORT_DEADLINE`], no node reports healthy, and
 //!   `report` shows the outage afterwards.
 //! - One fault causes at most [`MAX_OWNER_CHANGES`] owner changes. The test bed checks that a VIP
 //!   on the service network never has two owners.
@@ -9,31 +9,31 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_tests::GROUP_NAME;
 
-use super::fixture::{BALANCERS, ReadinessFixture};
-use super::matrix::{DeadlineMode, Fault, Location, Scenario};
+use super::fixture::{BALANCER_NAMES, ReadinessFixture};
+use super::matrix::{DeadlineStrictness, Fault, Location, Scenario};
 
-const SERVICE_DEADLINE: Duration = Duration::from_secs(5);
+const RECOVERY_DEADLINE: Duration = Duration::from_secs(5);
 /// The recovery deadline for faults of the routing daemon and of the owner hook.
-const SLOW_SERVICE_DEADLINE: Duration = Duration::from_secs(15);
-const REPORT_DEADLINE: Duration = Duration::from_secs(10);
+const SLOW_RECOVERY_DEADLINE: Duration = Duration::from_secs(15);
+const FAULT_REPORT_DEADLINE: Duration = Duration::from_secs(10);
 const MAX_OWNER_CHANGES: u64 = 2;
 /// The client counts as served once no request has failed for this long. It is longer than the
 /// router needs to notice a dead BGP neighbour.
 const MIN_ERROR_FREE_TIME: Duration = Duration::from_millis(2500);
-const ROUND_INTERVAL: Duration = Duration::from_millis(100);
+const REQUEST_ROUND_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs a fault scenario. Returns a summary, or the rule that was violated.
-pub fn run_and_check_scenario(scenario: Scenario, deadlines: DeadlineMode) -> Result<String, String> {
+pub fn run_and_check_scenario(scenario: Scenario, deadlines: DeadlineStrictness) -> Result<String, String> {
     let mut site = ReadinessFixture::start(scenario, deadlines);
     let owner = site.test_bed.wait_for_owner();
     let standby = site.test_bed.other_balancer(&owner);
     let affected = match scenario.fault_location {
         Location::Owner => vec![owner.as_str()],
         Location::Standby => vec![standby.as_str()],
-        Location::Both => BALANCERS.to_vec(),
+        Location::Both => BALANCER_NAMES.to_vec(),
     };
     let is_gone = matches!(scenario.fault, Fault::DaemonKilled | Fault::DaemonHung | Fault::Removed);
     let mut observers = site.test_bed.cluster.node_names();
@@ -41,8 +41,8 @@ pub fn run_and_check_scenario(scenario: Scenario, deadlines: DeadlineMode) -> Re
     let first_epoch = site.test_bed.cluster.status(&owner).unwrap().group(GROUP_NAME).unwrap().epoch;
 
     affected.iter().for_each(|node| site.inject_fault(scenario.fault, node));
-    let mut result = if scenario.can_be_served() {
-        expect_service(&site, scenario, deadlines, None)
+    let mut result = if scenario.is_survivable_fault() {
+        expect_requests_to_succeed(&site, scenario, deadlines, None)
     } else {
         expect_warnings(&site, &observers)
     };
@@ -52,11 +52,12 @@ pub fn run_and_check_scenario(scenario: Scenario, deadlines: DeadlineMode) -> Re
         && !is_gone
         && result.is_ok()
     {
-        site.test_bed.cluster.cli(&owner, &["switchover", GROUP_NAME, "--to", &standby]).unwrap();
+        site.test_bed.cluster.run_cli_on_node(&owner, &["switchover", GROUP_NAME, "--to", &standby]).unwrap();
         let final_owner = (!scenario.fault.heals_itself()).then_some(owner.as_str());
-        result = expect_service(&site, scenario, deadlines, final_owner);
+        result = expect_requests_to_succeed(&site, scenario, deadlines, final_owner);
     }
-    let events = observers.first().and_then(|node| site.test_bed.cluster.cli(node, &["events"]).ok());
+    let events =
+        observers.first().and_then(|node| site.test_bed.cluster.run_cli_on_node(node, &["events"]).ok());
     let with_events = |why: String| format!("{why}\n{}", events.as_ref().map_or("", |e| e.stdout.as_str()));
     let summary = result.map_err(with_events)?;
 
@@ -71,7 +72,7 @@ pub fn run_and_check_scenario(scenario: Scenario, deadlines: DeadlineMode) -> Re
     if moves > MAX_OWNER_CHANGES {
         return Err(with_events(format!("the group moved {moves} times")));
     }
-    if !scenario.can_be_served() {
+    if !scenario.is_survivable_fault() {
         affected.iter().for_each(|node| site.repair_fault(scenario.fault, node));
         expect_reported_outage(&site)?;
     }
@@ -80,17 +81,17 @@ pub fn run_and_check_scenario(scenario: Scenario, deadlines: DeadlineMode) -> Re
 
 /// Sends client requests until none has failed for [`MIN_ERROR_FREE_TIME`]. If `final_owner` is given, that
 /// node must also own the group.
-fn expect_service(
+fn expect_requests_to_succeed(
     site: &ReadinessFixture,
     scenario: Scenario,
-    deadlines: DeadlineMode,
+    deadlines: DeadlineStrictness,
     final_owner: Option<&str>,
 ) -> Result<String, String> {
     let is_slow = scenario.fault.is_in_routing_daemon() || scenario.fault == Fault::HookFails;
-    let deadline = if is_slow { SLOW_SERVICE_DEADLINE } else { SERVICE_DEADLINE };
+    let deadline = if is_slow { SLOW_RECOVERY_DEADLINE } else { RECOVERY_DEADLINE };
     let (watch_at_least, limit) = match deadlines {
-        DeadlineMode::Strict => (deadline, deadline),
-        DeadlineMode::Generous => (MIN_ERROR_FREE_TIME, deadline + CONDITION_TIMEOUT),
+        DeadlineStrictness::Strict => (deadline, deadline),
+        DeadlineStrictness::Generous => (MIN_ERROR_FREE_TIME, deadline + CLUSTER_STATE_WAIT_TIMEOUT),
     };
     let has_final_owner =
         |owner: &str| site.test_bed.cluster.status(owner).unwrap().owner(GROUP_NAME) == Some(owner);
@@ -110,16 +111,17 @@ fn expect_service(
                 return Err(format!("the faulty balancer still owns the group after {sent:.1?}"));
             }
         }
-        sleep(ROUND_INTERVAL);
+        sleep(REQUEST_ROUND_INTERVAL);
     }
 }
 
-/// Waits until the client has failed for [`REPORT_DEADLINE`], and checks that no node reports the
+/// Waits until the client has failed for [`FAULT_REPORT_DEADLINE`], and checks that no node reports the
 /// cluster as healthy.
 fn expect_warnings(site: &ReadinessFixture, observers: &[String]) -> Result<String, String> {
     let fails = || site.send_client_requests().err().ok_or_else(|| "the client is served".to_owned());
-    wait_for("the fault to reach the client", CONDITION_TIMEOUT, fails).map_err(|error| error.to_string())?;
-    sleep(REPORT_DEADLINE);
+    wait_for("the fault to reach the client", CLUSTER_STATE_WAIT_TIMEOUT, fails)
+        .map_err(|error| error.to_string())?;
+    sleep(FAULT_REPORT_DEADLINE);
     fails()?;
     for node in observers {
         let health = site.test_bed.cluster.status(node).unwrap().health;
@@ -131,13 +133,16 @@ fn expect_warnings(site: &ReadinessFixture, observers: &[String]) -> Result<Stri
 }
 
 fn expect_reported_outage(site: &ReadinessFixture) -> Result<(), String> {
-    wait_for("the client to be served after the repair", CONDITION_TIMEOUT, || site.send_client_requests())
-        .map_err(|e| e.to_string())?;
+    wait_for("the client to be served after the repair", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        site.send_client_requests()
+    })
+    .map_err(|e| e.to_string())?;
     let is_reported = || {
         let report: serde_json::Value =
-            site.test_bed.cluster.cli_json("lb1", &["report"]).map_err(|e| e.to_string())?;
+            site.test_bed.cluster.run_cli_and_parse_json("lb1", &["report"]).map_err(|e| e.to_string())?;
         let outages = report["client_outages"].as_array();
         outages.is_some_and(|outages| !outages.is_empty()).then_some(()).ok_or_else(|| report.to_string())
     };
-    wait_for("`report` to show the outage", CONDITION_TIMEOUT, is_reported).map_err(|error| error.to_string())
+    wait_for("`report` to show the outage", CLUSTER_STATE_WAIT_TIMEOUT, is_reported)
+        .map_err(|error| error.to_string())
 }

@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::INSIDE_SEGMENT;
 use komainu_tests::GROUP_NAME;
 
 use super::fixture::ReadinessFixture;
-use super::matrix::{DeadlineMode, Family, Fault, Layout, Location, Mode, Scenario};
+use super::matrix::{DeadlineStrictness, Family, Fault, Layout, Location, Mode, Scenario};
 
 const FAILED_TO_SERVE: &str = "node_failed_to_serve";
 
@@ -17,7 +17,7 @@ const FAILED_TO_SERVE: &str = "node_failed_to_serve";
 fn start_with_wrong_table(layout: Layout, mode: Mode) -> (ReadinessFixture, String) {
     let fault = Fault::WrongTable;
     let scenario = Scenario { layout, mode, family: Family::Ipv4, fault, fault_location: Location::Standby };
-    let mut site = ReadinessFixture::start(scenario, DeadlineMode::Generous);
+    let mut site = ReadinessFixture::start(scenario, DeadlineStrictness::Generous);
     let faulty = site.test_bed.other_balancer(&site.test_bed.wait_for_owner());
     site.inject_fault(fault, &faulty);
     (site, faulty)
@@ -26,7 +26,7 @@ fn start_with_wrong_table(layout: Layout, mode: Mode) -> (ReadinessFixture, Stri
 /// Waits until the witness shows a warning with this code and this part in its text.
 fn wait_for_warning(site: &ReadinessFixture, code: &str, part: &str) {
     let what = format!("the warning {code} with `{part}`");
-    let status = site.test_bed.cluster.wait_for_status("wit", &what, CONDITION_TIMEOUT, |s| {
+    let status = site.test_bed.cluster.wait_for_status("wit", &what, CLUSTER_STATE_WAIT_TIMEOUT, |s| {
         s.warning(code).is_some_and(|warning| warning.text.contains(part))
     });
     assert_ne!(status.unwrap().health.state, "healthy");
@@ -48,7 +48,7 @@ fn active_balancer_that_cannot_export_or_reach_a_backend_causes_a_warning() {
         &format!("web/bi1 fails the health checks of node {faulty}"),
     );
     cluster
-        .wait_for_status("wit", "the trial to succeed", CONDITION_TIMEOUT, |s| {
+        .wait_for_status("wit", "the trial to succeed", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
             !s.has_warning(FAILED_TO_SERVE)
         })
         .unwrap();
@@ -59,7 +59,7 @@ fn active_balancer_that_cannot_export_or_reach_a_backend_causes_a_warning() {
 pub fn check_takeover_after_repair() {
     let (mut site, faulty) = start_with_wrong_table(Layout::Routed, Mode::Nat);
     let other = site.test_bed.other_balancer(&faulty);
-    site.test_bed.cluster.cli(&other, &["switchover", GROUP_NAME, "--to", &faulty]).unwrap();
+    site.test_bed.cluster.run_cli_on_node(&other, &["switchover", GROUP_NAME, "--to", &faulty]).unwrap();
     wait_for_warning(&site, FAILED_TO_SERVE, "delays the next automatic trial");
 
     site.inject_fault(Fault::WrongTable, &other);

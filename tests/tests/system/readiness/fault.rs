@@ -9,7 +9,7 @@ use komainu_tests::http_service::proxy_pids;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::fixture::{ReadinessFixture, WORKING_HAPROXY, write_script};
+use super::fixture::{REAL_HAPROXY_WRAPPER_SCRIPT, ReadinessFixture, write_script};
 use super::matrix::Fault;
 
 impl ReadinessFixture {
@@ -17,10 +17,10 @@ impl ReadinessFixture {
         let cluster = &self.test_bed.cluster;
         match fault {
             Fault::BackendLinkDown => cluster.lab.unplug_cable(node, INSIDE_SEGMENT).unwrap(),
-            Fault::BackendPathDrops => cluster.lab.block_port(node, INSIDE_SEGMENT).unwrap(),
-            Fault::ServicePathDrops => cluster.lab.block_port(node, SERVICE_SEGMENT).unwrap(),
+            Fault::BackendPathDrops => cluster.lab.block_switch_port(node, INSIDE_SEGMENT).unwrap(),
+            Fault::ServicePathDrops => cluster.lab.block_switch_port(node, SERVICE_SEGMENT).unwrap(),
             Fault::DaemonKilled => _ = self.test_bed.cluster.sigkill(node),
-            Fault::DaemonHung => cluster.signal(node, Signal::SIGSTOP),
+            Fault::DaemonHung => cluster.send_signal_to_node(node, Signal::SIGSTOP),
             Fault::ProxyDead => {
                 write_script(&self.host_file_path(node, "sbin/haproxy"), "#!/bin/sh\nexit 1\n");
                 self.signal_proxies(node, Signal::SIGKILL);
@@ -58,11 +58,13 @@ impl ReadinessFixture {
         let cluster = &self.test_bed.cluster;
         match fault {
             Fault::BackendLinkDown => cluster.lab.plug_cable(node, INSIDE_SEGMENT).unwrap(),
-            Fault::BackendPathDrops => cluster.lab.unblock_port(node, INSIDE_SEGMENT).unwrap(),
-            Fault::ServicePathDrops => cluster.lab.unblock_port(node, SERVICE_SEGMENT).unwrap(),
+            Fault::BackendPathDrops => cluster.lab.unblock_switch_port(node, INSIDE_SEGMENT).unwrap(),
+            Fault::ServicePathDrops => cluster.lab.unblock_switch_port(node, SERVICE_SEGMENT).unwrap(),
             Fault::DaemonKilled => self.test_bed.cluster.start(node).unwrap(),
-            Fault::DaemonHung => cluster.signal(node, Signal::SIGCONT),
-            Fault::ProxyDead => write_script(&self.host_file_path(node, "sbin/haproxy"), WORKING_HAPROXY),
+            Fault::DaemonHung => cluster.send_signal_to_node(node, Signal::SIGCONT),
+            Fault::ProxyDead => {
+                write_script(&self.host_file_path(node, "sbin/haproxy"), REAL_HAPROXY_WRAPPER_SCRIPT)
+            }
             Fault::ProgramDead => self.start_tracked_program(node),
             Fault::ProgramHung => self.tracked_programs[node].signal(Signal::SIGCONT),
             Fault::RoutingDead | Fault::RoutingHung | Fault::SessionDown | Fault::WrongTable => {

@@ -14,7 +14,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use komainu_lab::cluster::document::{Group, Service};
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, Status, find_test_binary, wait_for};
+use komainu_lab::cluster::{
+    CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, Status, find_test_binary, wait_for,
+};
 use komainu_lab::process::Process;
 use komainu_lab::standard::{BACKEND_HTTP_PORT, HTTP_PORT};
 use komainu_lab::topology::{
@@ -25,22 +27,22 @@ use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_tests::http_service::proxy_pids;
 use komainu_tests::{GROUP_NAME, MachineUsage, TestBed, bird};
 
-use super::matrix::{DeadlineMode, Family, Fault, Layout, Mode, Scenario};
+use super::matrix::{DeadlineStrictness, Family, Fault, Layout, Mode, Scenario};
 use crate::floating_ip::programs::{WILDCARD_ADDRESSES, start_nginx};
 
-pub const BALANCERS: [&str; 2] = ["lb1", "lb2"];
-const BACKENDS: [&str; 2] = ["bi1", "bi2"];
+pub const BALANCER_NAMES: [&str; 2] = ["lb1", "lb2"];
+const BACKEND_NAMES: [&str; 2] = ["bi1", "bi2"];
 /// How long the client waits for one response. It is shorter than the retransmission of a SYN.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(700);
 /// How long the client waits for one response on a machine that may be overloaded.
 const GENEROUS_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Lease and election times that are long enough that a stall of the test machine causes no
 /// failover.
-const GENEROUS_TIMING: &str = "[timing]\nbeat_ms = 200\nlease_ms = 1000\nelection_ms = [1500, 2000]\n";
+const LONG_LEASE_TIMING_TOML: &str = "[timing]\nbeat_ms = 200\nlease_ms = 1000\nelection_ms = [1500, 2000]\n";
 /// The number of connections per round. With two active balancers, 99.6 % of the rounds use both.
 const REQUESTS_PER_ROUND: usize = 9;
 /// A script that runs the installed HAProxy.
-pub const WORKING_HAPROXY: &str = "#!/bin/sh\nexec /usr/sbin/haproxy.real \"$@\"\n";
+pub const REAL_HAPROXY_WRAPPER_SCRIPT: &str = "#!/bin/sh\nexec /usr/sbin/haproxy.real \"$@\"\n";
 
 /// A running cluster that serves one HTTP service to a client behind a router.
 pub struct ReadinessFixture {
@@ -49,9 +51,9 @@ pub struct ReadinessFixture {
     pub tracked_programs: BTreeMap<String, Process>,
     _vip_servers: Vec<Server>,
     pub test_bed: TestBed,
-    pub layout: Layout,
+    pub cluster_layout: Layout,
     pub vip: IpAddr,
-    deadline_mode: DeadlineMode,
+    deadline_strictness: DeadlineStrictness,
 }
 
 /// Returns the addresses of a host number in the second balancer's rack.
@@ -59,25 +61,25 @@ fn second_rack_addresses(host: u8) -> [IpAddr; 2] {
     [[10, 30, 0, host].into(), Ipv6Addr::new(0xfd00, 0x30, 0, 0, 0, 0, 0, host.into()).into()]
 }
 
-fn topology(layout: Layout, vip: IpAddr) -> Topology {
+fn topology_for_layout(layout: Layout, vip: IpAddr) -> Topology {
     let witness = layout != Layout::Pair;
     let mut topology: Topology = StandardTopology {
-        service_backends: 0,
-        inside_backends: 2,
+        service_segment_backend_count: 0,
+        inside_segment_backend_count: 2,
         has_remote_client: true,
-        balancers: 2,
+        balancer_count: 2,
         has_witness: witness,
     }
     .into();
     topology.host_mut("router").links.push(dual_stack_link(
         INSIDE_SEGMENT,
         2,
-        addr::inside_addresses(addr::ROUTER_HOST_NUMBER),
+        addr::inside_segment_addresses(addr::ROUTER_HOST_NUMBER),
     ));
-    for name in BACKENDS {
+    for name in BACKEND_NAMES {
         let backend = topology.host_mut(name);
         backend.routes =
-            addr::inside_addresses(addr::ROUTER_HOST_NUMBER).map(RouteSpec::default_via).to_vec();
+            addr::inside_segment_addresses(addr::ROUTER_HOST_NUMBER).map(RouteSpec::default_via).to_vec();
         backend.loopback_addresses = vec![vip];
     }
     if layout.has_racks() {
@@ -103,10 +105,10 @@ pub fn write_script(path: &Path, text: &str) {
 
 impl ReadinessFixture {
     /// Starts a site with the default health check settings.
-    pub fn start(scenario: Scenario, deadlines: DeadlineMode) -> ReadinessFixture {
+    pub fn start(scenario: Scenario, deadlines: DeadlineStrictness) -> ReadinessFixture {
         let mut site = ReadinessFixture::new_stopped(scenario.layout, scenario.family, deadlines);
         if scenario.fault == Fault::ProxyDead {
-            BALANCERS.into_iter().for_each(|node| site.use_private_sbin(node));
+            BALANCER_NAMES.into_iter().for_each(|node| site.use_private_sbin(node));
         }
         site.form_cluster(scenario.mode, "", "");
         site
@@ -115,7 +117,7 @@ impl ReadinessFixture {
     /// Starts an IPv4 site in mode `nat` with extra keys for the group, and with fast health checks
     /// that mark a backend down after `fall` failures.
     pub fn start_with_fast_checks(layout: Layout, group_keys: &str, fall: u32) -> ReadinessFixture {
-        let mut site = ReadinessFixture::new_stopped(layout, Family::Ipv4, DeadlineMode::Generous);
+        let mut site = ReadinessFixture::new_stopped(layout, Family::Ipv4, DeadlineStrictness::Generous);
         site.form_cluster(
             Mode::Nat,
             group_keys,
@@ -124,17 +126,19 @@ impl ReadinessFixture {
         site
     }
 
-    fn new_stopped(layout: Layout, family: Family, deadlines: DeadlineMode) -> ReadinessFixture {
+    fn new_stopped(layout: Layout, family: Family, deadlines: DeadlineStrictness) -> ReadinessFixture {
         let is_on_link = matches!(layout, Layout::Pair | Layout::Witness);
-        let vip =
-            if is_on_link { addr::service_addresses(addr::FIRST_VIP_HOST_NUMBER) } else { bird::ROUTED_VIPS }
-                [family as usize];
-        let bed = TestBed::new_stopped(MachineUsage::MostlyIdle, topology(layout, vip));
-        if deadlines == DeadlineMode::Generous {
+        let vip = if is_on_link {
+            addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER)
+        } else {
+            bird::ROUTED_VIPS
+        }[family as usize];
+        let bed = TestBed::new_stopped(MachineUsage::MostlyIdle, topology_for_layout(layout, vip));
+        if deadlines == DeadlineStrictness::Generous {
             bed.cluster
                 .node_names()
                 .iter()
-                .for_each(|node| bed.cluster.append_node_config(node, GENEROUS_TIMING).unwrap());
+                .for_each(|node| bed.cluster.append_node_config(node, LONG_LEASE_TIMING_TOML).unwrap());
         }
         for (key, value) in [
             ("ipv4/fib_multipath_hash_policy", "1"),
@@ -146,15 +150,15 @@ impl ReadinessFixture {
         }
         let serve_vip =
             |name| Server::start(bed.host(name), name, &[ListenSpec::Http((vip, HTTP_PORT).into())]).unwrap();
-        let _vip_servers = BACKENDS.into_iter().map(serve_vip).collect();
+        let _vip_servers = BACKEND_NAMES.into_iter().map(serve_vip).collect();
         let mut site = ReadinessFixture {
             bird_processes: BTreeMap::new(),
             tracked_programs: BTreeMap::new(),
             _vip_servers,
             test_bed: bed,
-            layout,
+            cluster_layout: layout,
             vip,
-            deadline_mode: deadlines,
+            deadline_strictness: deadlines,
         };
         if layout.has_racks() {
             site.test_bed.cluster.lab.partition("lb1", "lb2", SERVICE_SEGMENT).unwrap();
@@ -162,7 +166,7 @@ impl ReadinessFixture {
         if layout.uses_bgp() {
             ["router", "lb1", "lb2"].into_iter().for_each(|host| site.start_bird(host));
         }
-        for node in BALANCERS {
+        for node in BALANCER_NAMES {
             let cluster = &site.test_bed.cluster;
             if layout.uses_bgp() {
                 cluster.append_node_config(node, &bird::routing_config_section(&cluster.lab, node)).unwrap();
@@ -180,13 +184,13 @@ impl ReadinessFixture {
 
     fn form_cluster(&mut self, mode: Mode, group_keys: &str, check_keys: &str) {
         let family = usize::from(self.vip.is_ipv6());
-        let announce = if self.layout.uses_bgp() { "announce = \"route\"\n" } else { "" };
-        let all_active = if self.layout.is_all_active() { "all_active = true\n" } else { "" };
+        let announce = if self.cluster_layout.uses_bgp() { "announce = \"route\"\n" } else { "" };
+        let all_active = if self.cluster_layout.is_all_active() { "all_active = true\n" } else { "" };
         let group = Group {
             name: GROUP_NAME.to_owned(),
             vips: vec![self.vip],
-            snat: (mode == Mode::Nat)
-                .then_some(addr::inside_addresses(addr::FIRST_SNAT_HOST_NUMBER)[family])
+            snat_addresses: (mode == Mode::Nat)
+                .then_some(addr::inside_segment_addresses(addr::FIRST_SNAT_HOST_NUMBER)[family])
                 .into_iter()
                 .collect(),
             extra_toml: format!("{announce}{all_active}{group_keys}"),
@@ -201,18 +205,18 @@ impl ReadinessFixture {
         self.wait_until_served();
         let is_ready =
             |s: &Status| !s.has_warning("node_not_ready") && !s.has_warning("standby_cannot_announce");
-        for node in BALANCERS {
+        for node in BALANCER_NAMES {
             self.test_bed
                 .cluster
-                .wait_for_status(node, "both balancers to be ready", CONDITION_TIMEOUT, is_ready)
+                .wait_for_status(node, "both balancers to be ready", CLUSTER_STATE_WAIT_TIMEOUT, is_ready)
                 .unwrap();
             if mode == Mode::Http {
                 let runs =
                     || (!proxy_pids(&self.test_bed, node).is_empty()).then_some(()).ok_or_else(String::new);
-                wait_for("the proxy to start", CONDITION_TIMEOUT, runs).unwrap();
+                wait_for("the proxy to start", CLUSTER_STATE_WAIT_TIMEOUT, runs).unwrap();
             }
-            if self.layout.is_all_active() {
-                wait_for("the route", CONDITION_TIMEOUT, || {
+            if self.cluster_layout.is_all_active() {
+                wait_for("the route", CLUSTER_STATE_WAIT_TIMEOUT, || {
                     self.has_route(node).then_some(()).ok_or_else(String::new)
                 })
                 .unwrap();
@@ -223,12 +227,12 @@ impl ReadinessFixture {
     /// Starts the cluster with one service in `mode`, whose backends listen on `port`.
     fn start_with_service(&mut self, group: Group, mode: &'static str, port: u16, check_keys: &str) {
         let family = usize::from(self.vip.is_ipv6());
-        let backends = BACKENDS.into_iter().zip(addr::FIRST_BACKEND_HOST_NUMBER..);
+        let backends = BACKEND_NAMES.into_iter().zip(addr::FIRST_BACKEND_HOST_NUMBER..);
         let service = Service {
             name: "web".to_owned(),
             group: GROUP_NAME.to_owned(),
             address: (self.vip, HTTP_PORT).into(),
-            last_port: None,
+            port_range_end: None,
             protocol: "tcp",
             mode,
             extra_toml: String::new(),
@@ -236,21 +240,24 @@ impl ReadinessFixture {
                 "type = \"http\"\npath = \"/healthz\"\nport = {BACKEND_HTTP_PORT}\n{check_keys}"
             ),
             backends: backends
-                .map(|(name, host)| (name.to_owned(), (addr::inside_addresses(host)[family], port).into()))
+                .map(|(name, host)| {
+                    (name.to_owned(), (addr::inside_segment_addresses(host)[family], port).into())
+                })
                 .collect(),
         };
-        self.test_bed.form_cluster(|_| Document::default().with_group(group).with_service(service));
+        self.test_bed
+            .form_cluster(|_| ClusterConfigBuilder::default().with_group(group).with_service(service));
     }
 
     /// Starts the cluster with a group that delivers to nginx on its owner.
     fn start_with_local_delivery(&mut self, mut group: Group, check_keys: &str) {
-        BALANCERS.into_iter().for_each(|node| self.start_tracked_program(node));
+        BALANCER_NAMES.into_iter().for_each(|node| self.start_tracked_program(node));
         group.extra_toml +=
             &format!("local = true\n[[group.track]]\ntype = \"http\"\nport = {HTTP_PORT}\n{check_keys}");
         let cluster = &mut self.test_bed.cluster;
         cluster.start_all().unwrap();
-        cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
-        cluster.apply("lb1", &Document::default().with_group(group)).unwrap();
+        cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+        cluster.apply_config("lb1", &ClusterConfigBuilder::default().with_group(group)).unwrap();
         self.test_bed.wait_for_owner();
     }
 
@@ -271,7 +278,7 @@ impl ReadinessFixture {
         fs::create_dir_all(&sbin).unwrap();
         fs::copy("/usr/sbin/haproxy", sbin.join("haproxy.real")).unwrap();
         fs::copy("/usr/sbin/birdc", sbin.join("birdc")).unwrap();
-        write_script(&sbin.join("haproxy"), WORKING_HAPROXY);
+        write_script(&sbin.join("haproxy"), REAL_HAPROXY_WRAPPER_SCRIPT);
         let mount = format!("mount --bind {} /usr/sbin && exec \"$0\" \"$@\"", sbin.display());
         let komainu = find_test_binary().unwrap();
         let unshare = "unshare --mount --propagation private";
@@ -293,14 +300,14 @@ impl ReadinessFixture {
     /// Starts BIRD on a host, with the addresses of the second rack if there is one.
     pub fn start_bird(&mut self, host: &str) {
         let renumbered = match host {
-            "router" if self.layout.has_racks() => Some(addr::node_host_number(2)),
-            "lb2" if self.layout.has_racks() => Some(addr::ROUTER_HOST_NUMBER),
+            "router" if self.cluster_layout.has_racks() => Some(addr::node_host_number(2)),
+            "lb2" if self.cluster_layout.has_racks() => Some(addr::ROUTER_HOST_NUMBER),
             _ => None,
         };
         let edit = |text: String| {
             let pairs = renumbered
                 .into_iter()
-                .flat_map(|n| addr::service_addresses(n).into_iter().zip(second_rack_addresses(n)));
+                .flat_map(|n| addr::service_segment_addresses(n).into_iter().zip(second_rack_addresses(n)));
             pairs.fold(text, |text, (old, new)| {
                 text.replace(&format!("neighbor {old} "), &format!("neighbor {new} "))
             })
@@ -314,7 +321,7 @@ impl ReadinessFixture {
     pub fn run_ip_command(&self, host: &str, args: &str) -> String {
         let mut ip = Command::new("ip");
         ip.arg(if self.vip.is_ipv4() { "-4" } else { "-6" }).args(args.split(' '));
-        String::from_utf8(self.test_bed.host(host).run(|| ip.output()).unwrap().stdout).unwrap()
+        String::from_utf8(self.test_bed.host(host).run_in_namespace(|| ip.output()).unwrap().stdout).unwrap()
     }
 
     /// Returns whether a balancer offers the VIP to its routing daemon.
@@ -326,10 +333,10 @@ impl ReadinessFixture {
 
     /// Acts as the mock cloud provider: routes the VIP to the balancer whose owner hook has
     /// requested it.
-    fn execute_hook_request(&self) {
+    fn route_vip_as_hook_requested(&self) {
         let request = self.test_bed.cluster.lab.dir().join("vip-holder");
         let node = fs::read_to_string(request).unwrap_or_default();
-        if BALANCERS.contains(&node.trim()) {
+        if BALANCER_NAMES.contains(&node.trim()) {
             let host = self.test_bed.host(node.trim());
             let via = if self.vip.is_ipv4() {
                 host.ipv4_address(SERVICE_SEGMENT)
@@ -342,16 +349,16 @@ impl ReadinessFixture {
 
     /// Sends one round of requests from the client, and stops at the first failure.
     pub fn send_client_requests(&self) -> Result<(), String> {
-        if self.layout == Layout::Cloud {
-            self.execute_hook_request();
+        if self.cluster_layout == Layout::Cloud {
+            self.route_vip_as_hook_requested();
         }
         let target = (self.vip, HTTP_PORT).into();
-        let timeout = if self.deadline_mode == DeadlineMode::Strict {
+        let timeout = if self.deadline_strictness == DeadlineStrictness::Strict {
             REQUEST_TIMEOUT
         } else {
             GENEROUS_REQUEST_TIMEOUT
         };
-        self.test_bed.host("far").run(|| {
+        self.test_bed.host("far").run_in_namespace(|| {
             (0..REQUESTS_PER_ROUND).try_for_each(|_| match http::get(target, "/", timeout) {
                 Ok(response) if response.status == 200 => Ok(()),
                 Ok(response) => Err(format!("status {}", response.status)),
@@ -361,6 +368,7 @@ impl ReadinessFixture {
     }
 
     pub fn wait_until_served(&self) {
-        wait_for("the client to be served", CONDITION_TIMEOUT, || self.send_client_requests()).unwrap();
+        wait_for("the client to be served", CLUSTER_STATE_WAIT_TIMEOUT, || self.send_client_requests())
+            .unwrap();
     }
 }

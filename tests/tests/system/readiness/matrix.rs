@@ -105,7 +105,7 @@ impl Fault {
 
 /// How strictly a fault scenario enforces its recovery deadlines.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum DeadlineMode {
+pub enum DeadlineStrictness {
     /// The recovery deadlines are enforced, and the client keeps sending requests until they have
     /// passed.
     Strict,
@@ -164,7 +164,7 @@ impl Scenario {
     }
 
     /// Returns whether any balancer could serve clients despite the fault.
-    pub fn can_be_served(&self) -> bool {
+    pub fn is_survivable_fault(&self) -> bool {
         // An owner hook that fails leaves the VIP where it is.
         self.fault_location != Location::Both || self.fault.heals_itself() || self.fault == Fault::HookFails
     }

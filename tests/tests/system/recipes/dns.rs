@@ -6,15 +6,15 @@ use std::net::{IpAddr, UdpSocket};
 use std::process::Command;
 use std::time::Duration;
 
-use komainu_lab::cluster::CONDITION_TIMEOUT;
+use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::process::Process;
 use nix::sys::signal::Signal;
 
-use super::fixture::{RecipeLab, require_equal, retry, vip_with_port};
+use super::fixture::{RecipeLab, require_equal, retry_until_success, vip_with_port};
 
-const PORT: u16 = 53;
+const DNS_PORT: u16 = 53;
 /// A query for the A record of example.com.
-const QUERY: &[u8] = b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0\x07example\x03com\0\0\x01\0\x01";
+const A_RECORD_QUERY: &[u8] = b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0\x07example\x03com\0\0\x01\0\x01";
 /// Queries per round. A round must be long enough that it cannot miss a server by chance.
 const QUERIES_PER_ROUND: usize = 30;
 
@@ -43,15 +43,15 @@ fn queries_avoid_a_hung_server_and_survive_a_failover() {
 fn start_server(lab: &RecipeLab, host: &str) -> Process {
     let mut server = Command::new("dnsmasq");
     server.args(["--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--log-facility=-"]);
-    server.arg(format!("--host-record=example.com,{}", lab.address(host)));
+    server.arg(format!("--host-record=example.com,{}", lab.host_ipv4_address(host)));
     lab.start_process(host, server)
 }
 
 /// Waits until every query of a round gets a response, and exactly `hosts` respond.
 fn wait_for_responses_from(lab: &RecipeLab, hosts: &[&str]) {
-    let expected: BTreeSet<IpAddr> = hosts.iter().map(|host| lab.address(host)).collect();
+    let expected: BTreeSet<IpAddr> = hosts.iter().map(|host| lab.host_ipv4_address(host)).collect();
     for query in [query_over_udp, query_over_tcp] {
-        retry(&format!("responses from {hosts:?}"), CONDITION_TIMEOUT, || {
+        retry_until_success(&format!("responses from {hosts:?}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
             let addresses = (0..QUERIES_PER_ROUND).map(|_| address_in_response(&query(lab)?));
             require_equal(&addresses.collect::<io::Result<BTreeSet<_>>>()?, &expected)
         });
@@ -59,18 +59,18 @@ fn wait_for_responses_from(lab: &RecipeLab, hosts: &[&str]) {
 }
 
 fn query_over_udp(lab: &RecipeLab) -> io::Result<Vec<u8>> {
-    let socket = lab.test_bed.client().run(|| UdpSocket::bind("0.0.0.0:0"))?;
+    let socket = lab.test_bed.client().run_in_namespace(|| UdpSocket::bind("0.0.0.0:0"))?;
     socket.set_read_timeout(Some(Duration::from_secs(2)))?;
-    socket.connect(vip_with_port(PORT))?;
-    socket.send(QUERY)?;
+    socket.connect(vip_with_port(DNS_PORT))?;
+    socket.send(A_RECORD_QUERY)?;
     let mut response = [0; 512];
     let length = socket.recv(&mut response)?;
     Ok(response[..length].to_vec())
 }
 
 fn query_over_tcp(lab: &RecipeLab) -> io::Result<Vec<u8>> {
-    let mut stream = lab.connect(PORT)?;
-    stream.write_all(&[&(QUERY.len() as u16).to_be_bytes(), QUERY].concat())?;
+    let mut stream = lab.connect(DNS_PORT)?;
+    stream.write_all(&[&(A_RECORD_QUERY.len() as u16).to_be_bytes(), A_RECORD_QUERY].concat())?;
     let mut length = [0; 2];
     stream.read_exact(&mut length)?;
     let mut response = vec![0; u16::from_be_bytes(length).into()];

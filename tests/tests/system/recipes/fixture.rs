@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use komainu_lab::Host;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::process::Process;
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, vip};
@@ -19,10 +19,10 @@ use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, vip};
 use crate::flow_sync::{METRICS_ADDRESS, metric_value};
 
 /// The server machines, which have the backend addresses of the recipes.
-pub(super) const SERVERS: [&str; 3] = ["srv1", "srv2", "srv3"];
+pub(super) const BACKEND_HOST_NAMES: [&str; 3] = ["srv1", "srv2", "srv3"];
 /// How long a database may take to start, to copy its data or to elect a primary.
 pub(super) const SERVER_START_TIMEOUT: Duration = Duration::from_secs(180);
-const BALANCERS: [&str; 2] = ["lb1", "lb2"];
+const BALANCER_NAMES: [&str; 2] = ["lb1", "lb2"];
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn repository_path(path: &str) -> PathBuf {
@@ -39,7 +39,7 @@ pub(super) fn code_blocks(heading: &str) -> Vec<String> {
 }
 
 /// Repeats `attempt` until it succeeds, for at most `limit`.
-pub(super) fn retry<T, E: Display>(
+pub(super) fn retry_until_success<T, E: Display>(
     what: &str,
     limit: Duration,
     mut attempt: impl FnMut() -> Result<T, E>,
@@ -62,8 +62,8 @@ pub(super) fn vip_with_port(port: u16) -> SocketAddr {
     (vip(0), port).into()
 }
 
-pub(super) fn connect(from: &Host, to: SocketAddr) -> io::Result<TcpStream> {
-    let stream = from.run(|| TcpStream::connect_timeout(&to, CONNECT_TIMEOUT))?;
+pub(super) fn connect_from_host(from: &Host, to: SocketAddr) -> io::Result<TcpStream> {
+    let stream = from.run_in_namespace(|| TcpStream::connect_timeout(&to, CONNECT_TIMEOUT))?;
     stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     Ok(stream)
 }
@@ -71,7 +71,7 @@ pub(super) fn connect(from: &Host, to: SocketAddr) -> io::Result<TcpStream> {
 /// Waits on an idle connection, without sending anything, and returns the time at which it was
 /// closed.
 pub(super) fn wait_until_closed(stream: &TcpStream) -> Instant {
-    stream.set_read_timeout(Some(CONDITION_TIMEOUT)).unwrap();
+    stream.set_read_timeout(Some(CLUSTER_STATE_WAIT_TIMEOUT)).unwrap();
     let mut reader = stream;
     if let Err(error) = io::copy(&mut reader, &mut io::sink()) {
         assert_eq!(error.kind(), io::ErrorKind::ConnectionReset, "the idle connection was not closed");
@@ -85,7 +85,8 @@ pub(super) fn start_fake_server(
     port: u16,
     handle: impl Fn(TcpStream) -> io::Result<()> + Send + Sync + 'static,
 ) {
-    let listener = host.run(|| TcpListener::bind((host.ipv4_address(SERVICE_SEGMENT), port))).unwrap();
+    let listener =
+        host.run_in_namespace(|| TcpListener::bind((host.ipv4_address(SERVICE_SEGMENT), port))).unwrap();
     let handle = Arc::new(handle);
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
@@ -97,22 +98,22 @@ pub(super) fn start_fake_server(
 
 /// The earliest and the latest time at which a backend can have been marked down, found by polling
 /// `status`.
-pub(super) struct MarkedDownWindow {
+pub(super) struct BackendDownTimeBounds {
     pub(super) earliest: Instant,
     pub(super) latest: Instant,
 }
 
-impl MarkedDownWindow {
+impl BackendDownTimeBounds {
     /// Prints the delay from the backend being marked down until `event`, and asserts that it is
     /// within `limit`.
-    pub(super) fn assert_followed_by(&self, what: &str, event: Instant, limit: Duration) {
+    pub(super) fn assert_event_delay_within(&self, what: &str, event: Instant, limit: Duration) {
         let (least, most) = (event.duration_since(self.latest), event.duration_since(self.earliest));
         println!("{what}: {least:.0?} to {most:.0?} after the backend was marked down");
         assert!(least <= limit, "{what}: took {least:?}, expected at most {limit:?}");
     }
 }
 
-/// Two balancers, a witness, a client and the machines in [`SERVERS`].
+/// Two balancers, a witness, a client and the machines in [`BACKEND_HOST_NAMES`].
 pub(super) struct RecipeLab {
     pub(super) test_bed: TestBed,
 }
@@ -122,13 +123,13 @@ impl RecipeLab {
     pub(super) fn new() -> RecipeLab {
         let mut topology = StandardTopology::default().topology();
         // Rename the backend hosts, so that the lab does not start its own test servers on them.
-        for (number, name) in (1..).zip(SERVERS) {
+        for (number, name) in (1..).zip(BACKEND_HOST_NAMES) {
             let host = topology.host_mut(&format!("be{number}"));
             host.name = name.to_owned();
             host.loopback_addresses.clear();
         }
         let lab = RecipeLab { test_bed: TestBed::new_stopped(MachineUsage::Shared, topology) };
-        for node in BALANCERS {
+        for node in BALANCER_NAMES {
             lab.test_bed
                 .cluster
                 .append_node_config(node, &format!("[metrics]\nlisten = \"{METRICS_ADDRESS}\"\n"))
@@ -143,18 +144,18 @@ impl RecipeLab {
         self.test_bed.cluster.lab.dir().join("servers")
     }
 
-    pub(super) fn address(&self, host: &str) -> IpAddr {
+    pub(super) fn host_ipv4_address(&self, host: &str) -> IpAddr {
         self.test_bed.host(host).ipv4_address(SERVICE_SEGMENT)
     }
 
     /// Connects the client to a port of the VIP.
     pub(super) fn connect(&self, port: u16) -> io::Result<TcpStream> {
-        connect(self.test_bed.client(), vip_with_port(port))
+        connect_from_host(self.test_bed.client(), vip_with_port(port))
     }
 
     /// Connects the client directly to a server, bypassing the balancers.
     pub(super) fn connect_directly(&self, host: &str, port: u16) -> io::Result<TcpStream> {
-        connect(self.test_bed.client(), (self.address(host), port).into())
+        connect_from_host(self.test_bed.client(), (self.host_ipv4_address(host), port).into())
     }
 
     /// Starts the nodes, and applies the VIP group from the recipes page with the services of the
@@ -162,9 +163,10 @@ impl RecipeLab {
     pub(super) fn apply_recipe(&mut self, heading: &str) {
         let cluster = &mut self.test_bed.cluster;
         cluster.start_all().unwrap();
-        cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
+        cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         let configuration = format!("{}\n{}", code_blocks("Recipes")[0], code_blocks(heading)[0]);
-        let output = cluster.try_apply("lb1", &configuration).unwrap().require_success("apply").unwrap();
+        let output =
+            cluster.try_apply_config("lb1", &configuration).unwrap().require_success("apply").unwrap();
         print!("{}{}", output.stdout, output.stderr);
         self.owner();
     }
@@ -178,7 +180,7 @@ impl RecipeLab {
     pub(super) fn start_script(&self, host: &str, script: &str, arguments: &[&str]) -> Process {
         let mut command = Command::new(repository_path("tests/servers/enter.sh"));
         command.arg(self.data_dir()).arg(repository_path("tests/servers").join(script));
-        command.args([host, &self.address(host).to_string()]).args(arguments);
+        command.args([host, &self.host_ipv4_address(host).to_string()]).args(arguments);
         self.start_process(host, command)
     }
 
@@ -191,7 +193,7 @@ impl RecipeLab {
     }
 
     pub(super) fn owner(&self) -> String {
-        self.test_bed.cluster.wait_for_owner(GROUP_NAME, CONDITION_TIMEOUT).unwrap()
+        self.test_bed.cluster.wait_for_owner(GROUP_NAME, CLUSTER_STATE_WAIT_TIMEOUT).unwrap()
     }
 
     pub(super) fn wait_for_backend_health(&self, service: &str, backend: &str, health: &str) {
@@ -205,16 +207,18 @@ impl RecipeLab {
     /// owner's result, and the standby's result replaces it after a failover.
     pub(super) fn wait_up_on_both_balancers(&self, service: &str, backend: &str) {
         let series = format!("komainu_check_up{{service=\"{service}\",backend=\"{backend}\"}}");
-        for node in BALANCERS {
-            retry(&format!("{node} to find {service}/{backend} healthy"), CONDITION_TIMEOUT, || {
-                require_equal(metric_value(&self.test_bed, node, &series), 1_u64)
-            });
+        for node in BALANCER_NAMES {
+            retry_until_success(
+                &format!("{node} to find {service}/{backend} healthy"),
+                CLUSTER_STATE_WAIT_TIMEOUT,
+                || require_equal(metric_value(&self.test_bed, node, &series), 1_u64),
+            );
         }
     }
 
     /// Waits until `komainu status` reports no problem.
     pub(super) fn wait_until_healthy(&self) {
-        retry("a healthy cluster", CONDITION_TIMEOUT, || {
+        retry_until_success("a healthy cluster", CLUSTER_STATE_WAIT_TIMEOUT, || {
             let status = self.test_bed.cluster.status("lb1").map_err(|error| error.to_string())?;
             let healthy = status.health.state == "healthy" && status.warnings.is_empty();
             if healthy { Ok(()) } else { Err(format!("{:?} {:?}", status.health, status.warnings)) }
@@ -227,15 +231,15 @@ impl RecipeLab {
         service: &str,
         backend: &str,
         fault: impl FnOnce(),
-    ) -> MarkedDownWindow {
+    ) -> BackendDownTimeBounds {
         let owner = self.owner();
         let mut earliest = Instant::now();
         fault();
-        wait_for(&format!("{service}/{backend} to be down"), CONDITION_TIMEOUT, || {
+        wait_for(&format!("{service}/{backend} to be down"), CLUSTER_STATE_WAIT_TIMEOUT, || {
             let polled = Instant::now();
             let status = self.test_bed.cluster.status(&owner).map_err(|error| error.to_string())?;
             if status.backend(service, backend).unwrap().health == "down" {
-                return Ok(MarkedDownWindow { earliest, latest: Instant::now() });
+                return Ok(BackendDownTimeBounds { earliest, latest: Instant::now() });
             }
             earliest = polled;
             Err("the backend is still up".to_owned())
@@ -246,7 +250,7 @@ impl RecipeLab {
     /// Makes a server drop the balancers' health checks. Clients come from the SNAT address, so
     /// they still reach the server.
     pub(super) fn block_health_checks(&self, host: &str) {
-        let balancers = format!("{}, {}", self.address("lb1"), self.address("lb2"));
+        let balancers = format!("{}, {}", self.host_ipv4_address("lb1"), self.host_ipv4_address("lb2"));
         let chain =
             format!("type filter hook input priority 0; ip saddr {{ {balancers} }} ip protocol tcp drop;");
         self.run_nft(host, &format!("table ip checks {{ chain input {{ {chain} }}; }}"));
@@ -257,7 +261,8 @@ impl RecipeLab {
     }
 
     fn run_nft(&self, host: &str, rules: &str) {
-        let output = self.test_bed.host(host).run(|| Command::new("nft").arg(rules).output()).unwrap();
+        let output =
+            self.test_bed.host(host).run_in_namespace(|| Command::new("nft").arg(rules).output()).unwrap();
         assert!(output.status.success(), "nft {rules}: {}", String::from_utf8_lossy(&output.stderr));
     }
 
@@ -266,9 +271,12 @@ impl RecipeLab {
         let owner = self.owner();
         let cluster = &mut self.test_bed.cluster;
         cluster
-            .wait_for_status(&owner, "the standby to have all connections", CONDITION_TIMEOUT, |status| {
-                status.group(GROUP_NAME).is_some_and(|group| group.standby_lag_flows == 0)
-            })
+            .wait_for_status(
+                &owner,
+                "the standby to have all connections",
+                CLUSTER_STATE_WAIT_TIMEOUT,
+                |status| status.group(GROUP_NAME).is_some_and(|group| group.standby_lag_flows == 0),
+            )
             .unwrap();
         self.cut_owner_power();
     }
@@ -288,7 +296,7 @@ impl RecipeLab {
 impl Drop for RecipeLab {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            for host in SERVERS {
+            for host in BACKEND_HOST_NAMES {
                 let log = self.server_log(host);
                 let lines: Vec<&str> = log.lines().collect();
                 eprintln!("--- {host}\n{}", lines[lines.len().saturating_sub(15)..].join("\n"));

@@ -7,17 +7,18 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use komainu_lab::Host;
-use komainu_lab::cluster::CONDITION_TIMEOUT;
+use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::process::Process;
 use komainu_lab::topology::SERVICE_SEGMENT;
 
 use super::fixture::{
-    RecipeLab, SERVER_START_TIMEOUT, SERVERS, code_blocks, connect, require_equal, retry, vip_with_port,
+    BACKEND_HOST_NAMES, RecipeLab, SERVER_START_TIMEOUT, code_blocks, connect_from_host, require_equal,
+    retry_until_success, vip_with_port,
 };
 use super::sql_clients::MysqlSession;
 
 const MANUAL_SECTION: &str = "MariaDB";
-const PORT: u16 = 3306;
+const MYSQL_PORT: u16 = 3306;
 const WRITER_COUNT: usize = 4;
 /// Transactions that must commit in each phase of the test.
 const TRANSACTIONS_PER_PHASE: usize = 50;
@@ -39,7 +40,7 @@ fn one_galera_node_gets_all_connections_and_health_checks_cause_no_aborted_conne
     drop(admin);
     let _others = ["srv3", "srv2"].map(|host| start_node(&lab, host));
     lab.apply_recipe(MANUAL_SECTION);
-    lab.test_bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
+    lab.test_bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     lab.wait_until_healthy();
     let aborted = aborted_connections(&lab);
 
@@ -65,15 +66,15 @@ fn one_galera_node_gets_all_connections_and_health_checks_cause_no_aborted_conne
     load.wait_for_commits_on("srv1");
     assert_eq!(*load.nodes_used.lock().unwrap(), ["srv1", "srv2", "srv1"], "the nodes that took connections");
     println!("{} transactions committed", load.commits.load(Ordering::Relaxed));
-    load.stopped.store(true, Ordering::Relaxed);
+    load.stop_requested.store(true, Ordering::Relaxed);
 
     // A Galera node that has lost the quorum still accepts logins, but rejects queries.
     for other in ["srv2", "srv3"] {
         lab.test_bed.cluster.lab.partition("srv1", other, SERVICE_SEGMENT).unwrap();
     }
     lab.wait_for_backend_health("galera", "db1", "down");
-    retry("a write in the majority", SERVER_START_TIMEOUT, || {
-        run_update_transaction(&mut MysqlSession::open(lab.connect(PORT)?)?)
+    retry_until_success("a write in the majority", SERVER_START_TIMEOUT, || {
+        run_update_transaction(&mut MysqlSession::open(lab.connect(MYSQL_PORT)?)?)
     });
     println!("writes moved to the majority");
 
@@ -83,7 +84,7 @@ fn one_galera_node_gets_all_connections_and_health_checks_cause_no_aborted_conne
 /// Starts a Galera node and waits until it has the cluster's data.
 fn start_node(lab: &RecipeLab, host: &str) -> Process {
     let node = lab.start_script(host, "galera.sh", &[]);
-    retry(&format!("{host} to join the Galera cluster"), SERVER_START_TIMEOUT, || {
+    retry_until_success(&format!("{host} to join the Galera cluster"), SERVER_START_TIMEOUT, || {
         require_equal(query_status_variable(lab, host, "wsrep_local_state_comment")?, "Synced")
     });
     node
@@ -94,7 +95,7 @@ fn aborted_connections(lab: &RecipeLab) -> Vec<String> {
     let mut aborted = Vec::new();
     // Wait longer than the interval of the balancers' end-to-end probes.
     std::thread::sleep(Duration::from_secs(15));
-    for host in SERVERS {
+    for host in BACKEND_HOST_NAMES {
         let connections: u32 = query_status_variable(lab, host, "Connections").unwrap().parse().unwrap();
         assert!(connections >= 10, "{host} got only {connections} connections");
         for counter in ["Aborted_connects", "Aborted_clients"] {
@@ -108,7 +109,7 @@ fn aborted_connections(lab: &RecipeLab) -> Vec<String> {
 }
 
 fn direct_session(lab: &RecipeLab, host: &str) -> io::Result<MysqlSession> {
-    MysqlSession::open(lab.connect_directly(host, PORT)?)
+    MysqlSession::open(lab.connect_directly(host, MYSQL_PORT)?)
 }
 
 fn query_status_variable(lab: &RecipeLab, host: &str, name: &str) -> io::Result<String> {
@@ -128,7 +129,7 @@ struct WriteLoad {
     /// The Galera nodes that took new connections, in order and without repetitions.
     nodes_used: Mutex<Vec<String>>,
     commits: AtomicUsize,
-    stopped: AtomicBool,
+    stop_requested: AtomicBool,
 }
 
 impl WriteLoad {
@@ -137,7 +138,7 @@ impl WriteLoad {
         for _ in 0..WRITER_COUNT {
             let (load, client) = (load.clone(), client.clone());
             std::thread::spawn(move || {
-                while !load.stopped.load(Ordering::Relaxed) {
+                while !load.stop_requested.load(Ordering::Relaxed) {
                     // Ignore errors, because writes fail while the active Galera node changes.
                     let _ = load.write_once(&client);
                     std::thread::sleep(Duration::from_millis(40));
@@ -150,7 +151,7 @@ impl WriteLoad {
     fn write_once(&self, client: &Host) -> io::Result<()> {
         // Connections are opened one at a time, so that their order is certain.
         let mut nodes = self.nodes_used.lock().unwrap();
-        let mut session = MysqlSession::open(connect(client, vip_with_port(PORT))?)?;
+        let mut session = MysqlSession::open(connect_from_host(client, vip_with_port(MYSQL_PORT))?)?;
         nodes.push(session.query("SELECT @@wsrep_node_name")?);
         nodes.dedup();
         drop(nodes);
@@ -160,11 +161,11 @@ impl WriteLoad {
     }
 
     fn wait_for_commits_on(&self, node: &str) {
-        retry(&format!("connections to {node}"), SERVER_START_TIMEOUT, || {
+        retry_until_success(&format!("connections to {node}"), SERVER_START_TIMEOUT, || {
             require_equal(self.nodes_used.lock().unwrap().last().map(String::as_str), Some(node))
         });
         let goal = self.commits.load(Ordering::Relaxed) + TRANSACTIONS_PER_PHASE;
-        retry(&format!("commits on {node}"), SERVER_START_TIMEOUT, || {
+        retry_until_success(&format!("commits on {node}"), SERVER_START_TIMEOUT, || {
             require_equal(goal.saturating_sub(self.commits.load(Ordering::Relaxed)), 0)
         });
     }

@@ -7,7 +7,7 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use komainu_lab::cluster::CONDITION_TIMEOUT;
+use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_tests::http_service::tls_client;
 use komainu_tests::pki::CertificateAuthority;
 use rustls::pki_types::pem::PemObject;
@@ -15,11 +15,12 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConnection, ServerConfig, ServerConnection, StreamOwned};
 
 use super::fixture::{
-    RecipeLab, SERVERS, connect, require_equal, retry, start_fake_server, vip_with_port, wait_until_closed,
+    BACKEND_HOST_NAMES, RecipeLab, connect_from_host, require_equal, retry_until_success, start_fake_server,
+    vip_with_port, wait_until_closed,
 };
 
-const PORT: u16 = 6443;
-const ENDPOINT: &str = "192.0.2.100";
+const API_SERVER_PORT: u16 = 6443;
+const CONTROL_PLANE_ADDRESS: &str = "192.0.2.100";
 
 type WatchConnection = BufReader<StreamOwned<ClientConnection, TcpStream>>;
 
@@ -29,10 +30,10 @@ fn watches_survive_a_failover_and_leave_a_server_that_is_not_ready() {
     let authority = CertificateAuthority::new("kubernetes");
     // As with kubeadm, the service exists before any API server does.
     lab.apply_recipe("Kubernetes");
-    let ready = SERVERS.map(|host| start_server(&lab, &authority, host));
+    let ready = BACKEND_HOST_NAMES.map(|host| start_server(&lab, &authority, host));
 
     // A control plane node is a client too, and must reach every server, including itself.
-    let mut watches = wait_for_watches_on(&lab, &authority, &SERVERS);
+    let mut watches = wait_for_watches_on(&lab, &authority, &BACKEND_HOST_NAMES);
     lab.wait_until_healthy();
     for backend in ["cp1", "cp2", "cp3"] {
         lab.wait_up_on_both_balancers("kube-api", backend);
@@ -57,7 +58,7 @@ fn watches_survive_a_failover_and_leave_a_server_that_is_not_ready() {
 
 /// Starts a mock API server, which is ready while the returned flag is set.
 fn start_server(lab: &RecipeLab, authority: &CertificateAuthority, host: &'static str) -> Arc<AtomicBool> {
-    let issued = authority.issue("kube-apiserver", ENDPOINT);
+    let issued = authority.issue("kube-apiserver", CONTROL_PLANE_ADDRESS);
     let certificate = CertificateDer::from_pem_slice(issued.cert.as_bytes()).unwrap();
     let key = PrivateKeyDer::from_pem_slice(issued.key.as_bytes()).unwrap();
     let builder = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
@@ -65,7 +66,7 @@ fn start_server(lab: &RecipeLab, authority: &CertificateAuthority, host: &'stati
     let config = Arc::new(builder.with_single_cert(vec![certificate], key).unwrap());
     let flag = Arc::new(AtomicBool::new(true));
     let ready = flag.clone();
-    start_fake_server(lab.test_bed.host(host), PORT, move |stream| {
+    start_fake_server(lab.test_bed.host(host), API_SERVER_PORT, move |stream| {
         let mut tls =
             BufReader::new(StreamOwned::new(ServerConnection::new(config.clone()).unwrap(), stream));
         loop {
@@ -85,18 +86,23 @@ fn wait_for_watches_on(
     authority: &CertificateAuthority,
     servers: &[&str],
 ) -> Vec<(WatchConnection, String)> {
-    retry(&format!("watches on {servers:?}"), CONDITION_TIMEOUT, || -> io::Result<_> {
-        let mut watches = Vec::new();
-        for _ in 0..9 {
-            let stream = connect(lab.test_bed.host("srv1"), vip_with_port(PORT))?;
-            let mut watch = BufReader::new(StreamOwned::new(tls_client(authority, ENDPOINT), stream));
-            let server = read_server_name(&mut watch)?;
-            watches.push((watch, server));
-        }
-        let reached: BTreeSet<&str> = watches.iter().map(|(_, server)| server.as_str()).collect();
-        require_equal(Vec::from_iter(reached), servers)?;
-        Ok(watches)
-    })
+    retry_until_success(
+        &format!("watches on {servers:?}"),
+        CLUSTER_STATE_WAIT_TIMEOUT,
+        || -> io::Result<_> {
+            let mut watches = Vec::new();
+            for _ in 0..9 {
+                let stream = connect_from_host(lab.test_bed.host("srv1"), vip_with_port(API_SERVER_PORT))?;
+                let mut watch =
+                    BufReader::new(StreamOwned::new(tls_client(authority, CONTROL_PLANE_ADDRESS), stream));
+                let server = read_server_name(&mut watch)?;
+                watches.push((watch, server));
+            }
+            let reached: BTreeSet<&str> = watches.iter().map(|(_, server)| server.as_str()).collect();
+            require_equal(Vec::from_iter(reached), servers)?;
+            Ok(watches)
+        },
+    )
 }
 
 fn read_server_name(watch: &mut WatchConnection) -> io::Result<String> {

@@ -4,13 +4,15 @@ use std::fs;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 
-use komainu_lab::cluster::CONDITION_TIMEOUT;
+use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_tests::http_service::tls_client;
 use komainu_tests::pki::CertificateAuthority;
 use rustls::{ClientConnection, StreamOwned};
 
-use super::fixture::{RecipeLab, SERVER_START_TIMEOUT, code_blocks, require_equal, retry, wait_until_closed};
+use super::fixture::{
+    RecipeLab, SERVER_START_TIMEOUT, code_blocks, require_equal, retry_until_success, wait_until_closed,
+};
 
 const MANUAL_SECTION: &str = "Mail";
 const HOST_NAME: &str = "mail.example.com";
@@ -31,7 +33,7 @@ fn mail_is_delivered_with_the_client_address_and_is_not_relayed() {
     authority.issue(HOST_NAME, HOST_NAME).write(&lab.data_dir(), "mail");
     let servers = MAIL_SERVERS.map(|host| lab.start_script(host, "mail.sh", &[]));
     for host in MAIL_SERVERS {
-        retry("Dovecot to start", SERVER_START_TIMEOUT, || {
+        retry_until_success("Dovecot to start", SERVER_START_TIMEOUT, || {
             require_equal(lab.server_log(host).contains("starting up"), true)
         });
     }
@@ -40,7 +42,7 @@ fn mail_is_delivered_with_the_client_address_and_is_not_relayed() {
     lab.wait_until_healthy();
 
     for host in MAIL_SERVERS {
-        retry(&format!("a message through {host}"), CONDITION_TIMEOUT, || {
+        retry_until_success(&format!("a message through {host}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
             require_equal(send_mail(&lab, "user@example.com")?, host)
         });
     }
@@ -51,20 +53,21 @@ fn mail_is_delivered_with_the_client_address_and_is_not_relayed() {
 
     // Either server may be the active backend, because the first may have started too slowly to
     // pass its health checks.
-    let (mut imap, active) = retry("an IMAP session", CONDITION_TIMEOUT, || log_in(&lab, &authority));
+    let (mut imap, active) =
+        retry_until_success("an IMAP session", CLUSTER_STATE_WAIT_TIMEOUT, || log_in(&lab, &authority));
     let failing = usize::from(active != MAIL_SERVERS[0]);
     let survivor = MAIL_SERVERS[1 - failing];
     for _ in 0..4 {
         assert_eq!(log_in(&lab, &authority).unwrap().1, active);
     }
-    let client = lab.address("client");
-    retry("the message with the client's address", CONDITION_TIMEOUT, || {
+    let client = lab.host_ipv4_address("client");
+    retry_until_success("the message with the client's address", CLUSTER_STATE_WAIT_TIMEOUT, || {
         send_command(&mut imap, "a SELECT INBOX\r\n", "a OK")?;
         let message = send_command(&mut imap, "b FETCH 1 BODY[HEADER]\r\n", "b ")?;
         if message.contains(&format!("[{client}]")) { Ok(()) } else { Err(io::Error::other(message)) }
     });
     let addresses = format!("rip={client}, lip=192.0.2.100");
-    retry("Dovecot to log the addresses", CONDITION_TIMEOUT, || {
+    retry_until_success("Dovecot to log the addresses", CLUSTER_STATE_WAIT_TIMEOUT, || {
         require_equal(lab.server_log(&active).contains(&addresses), true)
     });
     for host in MAIL_SERVERS {
@@ -87,7 +90,10 @@ fn mail_is_delivered_with_the_client_address_and_is_not_relayed() {
 }
 
 fn assert_all_mail_reaches_host(lab: &RecipeLab, authority: &CertificateAuthority, host: &str) {
-    assert_eq!(retry("an IMAP session", CONDITION_TIMEOUT, || log_in(lab, authority)).1, host);
+    assert_eq!(
+        retry_until_success("an IMAP session", CLUSTER_STATE_WAIT_TIMEOUT, || log_in(lab, authority)).1,
+        host
+    );
     for _ in 0..4 {
         assert_eq!(send_mail(lab, "user@example.com").unwrap(), host);
     }

@@ -5,16 +5,19 @@ use std::io;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use komainu_lab::cluster::CONDITION_TIMEOUT;
+use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::topology::SERVICE_SEGMENT;
 
-use super::fixture::{RecipeLab, SERVER_START_TIMEOUT, SERVERS, require_equal, retry, wait_until_closed};
+use super::fixture::{
+    BACKEND_HOST_NAMES, RecipeLab, SERVER_START_TIMEOUT, require_equal, retry_until_success,
+    wait_until_closed,
+};
 use super::sql_clients::PostgresSession;
 
 const PRIMARY_PORT: u16 = 5432;
 const REPLICAS_PORT: u16 = 5433;
-const LOCK_RELEASE_LIMIT: Duration = Duration::from_secs(1);
-const IDLE_CLIENT_RESET_LIMIT: Duration = Duration::from_secs(2);
+const MAX_LOCK_RELEASE_TIME: Duration = Duration::from_secs(1);
+const MAX_IDLE_CLIENT_RESET_TIME: Duration = Duration::from_secs(2);
 const UPDATE_SQL: &str = "UPDATE counter SET value = value + 1";
 const SERVER_ADDRESS_SQL: &str = "SELECT host(inet_server_addr())";
 
@@ -23,9 +26,9 @@ const SERVER_ADDRESS_SQL: &str = "SELECT host(inet_server_addr())";
 fn database_locks_are_released_and_clients_follow_the_new_primary() {
     let mut lab = RecipeLab::new();
     let _etcd = lab.start_script("client", "etcd.sh", &[]);
-    let etcd = lab.address("client").to_string();
+    let etcd = lab.host_ipv4_address("client").to_string();
     let primary = lab.start_script("srv1", "patroni.sh", &[&etcd]);
-    retry("the first primary", SERVER_START_TIMEOUT, || {
+    retry_until_success("the first primary", SERVER_START_TIMEOUT, || {
         direct_session(&lab)?.query("CREATE TABLE counter AS SELECT 0 AS value")
     });
     let _replicas = ["srv2", "srv3"].map(|host| lab.start_script(host, "patroni.sh", &[&etcd]));
@@ -39,7 +42,7 @@ fn database_locks_are_released_and_clients_follow_the_new_primary() {
     // Only the health check fails, so the server stays reachable.
     let (_holder, waiter) = hold_lock(&lab);
     let down = lab.cause_backend_failure("postgres", "pg1", || lab.block_health_checks("srv1"));
-    down.assert_followed_by("lock released", waiter.join().unwrap(), LOCK_RELEASE_LIMIT);
+    down.assert_event_delay_within("lock released", waiter.join().unwrap(), MAX_LOCK_RELEASE_TIME);
     lab.unblock_health_checks("srv1");
 
     assert_lock_is_released_after_a_partition(&lab);
@@ -51,26 +54,26 @@ fn database_locks_are_released_and_clients_follow_the_new_primary() {
     transaction.query("COMMIT").expect("the transaction did not survive the balancer failover");
 
     // The primary loses power, so it cannot close any connection itself.
-    assert_eq!(idle.query(SERVER_ADDRESS_SQL).unwrap(), lab.address("srv1").to_string());
+    assert_eq!(idle.query(SERVER_ADDRESS_SQL).unwrap(), lab.host_ipv4_address("srv1").to_string());
     let closed = std::thread::spawn(move || wait_until_closed(&idle.stream));
     let down = lab.cause_backend_failure("postgres", "pg1", || {
         lab.test_bed.cluster.lab.unplug_cable("srv1", SERVICE_SEGMENT).unwrap();
         drop(primary);
     });
-    down.assert_followed_by("idle client reset", closed.join().unwrap(), IDLE_CLIENT_RESET_LIMIT);
-    retry("a write on the promoted replica", SERVER_START_TIMEOUT, || {
+    down.assert_event_delay_within("idle client reset", closed.join().unwrap(), MAX_IDLE_CLIENT_RESET_TIME);
+    retry_until_success("a write on the promoted replica", SERVER_START_TIMEOUT, || {
         open_session(&lab, PRIMARY_PORT)?.query(UPDATE_SQL)
     });
 
-    for host in SERVERS {
+    for host in BACKEND_HOST_NAMES {
         let log = lab.server_log(host);
         assert!(!log.contains("startup packet"), "{host} logged a broken connection attempt:\n{log}");
     }
 }
 
 fn assert_reads_use_both_replicas(lab: &RecipeLab) {
-    let replicas = BTreeSet::from(["srv2", "srv3"].map(|host| lab.address(host).to_string()));
-    retry("reads on both replicas", CONDITION_TIMEOUT, || {
+    let replicas = BTreeSet::from(["srv2", "srv3"].map(|host| lab.host_ipv4_address(host).to_string()));
+    retry_until_success("reads on both replicas", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let mut sessions =
             (0..4).map(|_| open_session(lab, REPLICAS_PORT)).collect::<io::Result<Vec<_>>>()?;
         let servers = sessions.iter_mut().map(|session| session.query(SERVER_ADDRESS_SQL));
@@ -95,7 +98,7 @@ fn assert_lock_is_released_after_a_partition(lab: &RecipeLab) {
     let healed = Instant::now();
     let delay = waiter.join().unwrap().duration_since(healed);
     println!("lock released: {delay:.0?} after the partition ended");
-    assert!(delay <= LOCK_RELEASE_LIMIT, "the lock was released {delay:?} after the partition ended");
+    assert!(delay <= MAX_LOCK_RELEASE_TIME, "the lock was released {delay:?} after the partition ended");
 }
 
 /// Locks a row in an idle transaction through the VIP. Also returns a thread that waits for the
@@ -104,12 +107,12 @@ fn hold_lock(lab: &RecipeLab) -> (PostgresSession, JoinHandle<Instant>) {
     let mut holder = primary_session(lab);
     holder.query(&format!("BEGIN; {UPDATE_SQL}")).unwrap();
     let mut waiting = direct_session(lab).unwrap();
-    waiting.stream.set_read_timeout(Some(2 * CONDITION_TIMEOUT)).unwrap();
+    waiting.stream.set_read_timeout(Some(2 * CLUSTER_STATE_WAIT_TIMEOUT)).unwrap();
     let waiter = std::thread::spawn(move || {
         waiting.query(UPDATE_SQL).expect("the lock was not released");
         Instant::now()
     });
-    retry("the second writer to wait for the lock", CONDITION_TIMEOUT, || {
+    retry_until_success("the second writer to wait for the lock", CLUSTER_STATE_WAIT_TIMEOUT, || {
         require_equal(direct_session(lab)?.query("SELECT count(*) FROM pg_locks WHERE NOT granted")?, "1")
     });
     (holder, waiter)
@@ -117,7 +120,9 @@ fn hold_lock(lab: &RecipeLab) -> (PostgresSession, JoinHandle<Instant>) {
 
 fn primary_session(lab: &RecipeLab) -> PostgresSession {
     lab.wait_for_backend_health("postgres", "pg1", "up");
-    retry("a session on the primary", CONDITION_TIMEOUT, || open_session(lab, PRIMARY_PORT))
+    retry_until_success("a session on the primary", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        open_session(lab, PRIMARY_PORT)
+    })
 }
 
 fn open_session(lab: &RecipeLab, port: u16) -> io::Result<PostgresSession> {

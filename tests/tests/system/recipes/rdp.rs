@@ -7,14 +7,16 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use komainu_lab::cluster::CONDITION_TIMEOUT;
+use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::topology::{SERVICE_SEGMENT, addr};
 use komainu_tests::RESPONSE_TIMEOUT;
 use socket2::{Domain, Socket, Type};
 
-use super::fixture::{RecipeLab, require_equal, retry, start_fake_server, vip_with_port, wait_until_closed};
+use super::fixture::{
+    RecipeLab, require_equal, retry_until_success, start_fake_server, vip_with_port, wait_until_closed,
+};
 
-const PORT: u16 = 3389;
+const RDP_PORT: u16 = 3389;
 /// An X.224 connection request that offers TLS and CredSSP (MS-RDPBCGR, 2.2.1.1).
 const X224_CONNECTION_REQUEST: [u8; 19] = [3, 0, 0, 19, 14, 0xe0, 0, 0, 0, 0, 0, 1, 0, 8, 0, 3, 0, 0, 0];
 /// An X.224 connection confirmation that selects TLS (MS-RDPBCGR, 2.2.1.2).
@@ -25,13 +27,13 @@ const X224_CONNECTION_CONFIRM: [u8; 19] =
 fn clients_return_to_their_server_after_a_failure_and_a_failover() {
     let mut lab = RecipeLab::new();
     let [first_hangs, _] = ["srv1", "srv2"].map(|host| start_server(&lab, host));
-    let clients: Vec<IpAddr> = (50..66).map(|number| addr::service_addresses(number)[0]).collect();
+    let clients: Vec<IpAddr> = (50..66).map(|number| addr::service_segment_addresses(number)[0]).collect();
     for client in &clients {
         lab.test_bed.client().add_address(SERVICE_SEGMENT, *client, addr::PREFIX_LENGTHS.0).unwrap();
     }
     let (early, late) = clients.split_at(8);
     lab.apply_recipe("Remote Desktop");
-    lab.test_bed.cluster.wait_for_all_backends_up(CONDITION_TIMEOUT).unwrap();
+    lab.test_bed.cluster.wait_for_all_backends_up(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     let mut unused = addr::FIRST_SNAT_HOST_NUMBER + 1..u8::MAX;
     // The second server gets a new client only while the first has a connection.
     drop(["srv1", "srv2"].map(|host| wait_for_new_client_on(&lab, host, &mut unused)));
@@ -50,7 +52,7 @@ fn clients_return_to_their_server_after_a_failure_and_a_failover() {
 
     // The recovered server has no connections, so only source IP persistence keeps these clients
     // from moving to it.
-    let _busy = log_in(&lab, lab.address("client")).unwrap();
+    let _busy = log_in(&lab, lab.host_ipv4_address("client")).unwrap();
     first_hangs.store(false, Ordering::Relaxed);
     lab.wait_for_backend_health("rdp", "rds1", "up");
     wait_for_new_client_on(&lab, "srv1", &mut unused);
@@ -69,7 +71,7 @@ fn clients_return_to_their_server_after_a_failure_and_a_failover() {
 fn start_server(lab: &RecipeLab, host: &'static str) -> Arc<AtomicBool> {
     let flag = Arc::new(AtomicBool::new(false));
     let hangs = flag.clone();
-    start_fake_server(lab.test_bed.host(host), PORT, move |mut stream| {
+    start_fake_server(lab.test_bed.host(host), RDP_PORT, move |mut stream| {
         let mut request = [0; X224_CONNECTION_REQUEST.len()];
         stream.read_exact(&mut request)?;
         require_equal(request, X224_CONNECTION_REQUEST)?;
@@ -83,9 +85,9 @@ fn start_server(lab: &RecipeLab, host: &'static str) -> Arc<AtomicBool> {
 
 /// Connects from the address `client`, and returns the connection with the name of its server.
 fn log_in(lab: &RecipeLab, client: IpAddr) -> io::Result<(TcpStream, String)> {
-    let socket = lab.test_bed.client().run(|| Socket::new(Domain::IPV4, Type::STREAM, None))?;
+    let socket = lab.test_bed.client().run_in_namespace(|| Socket::new(Domain::IPV4, Type::STREAM, None))?;
     socket.bind(&SocketAddr::new(client, 0).into())?;
-    socket.connect_timeout(&vip_with_port(PORT).into(), RESPONSE_TIMEOUT)?;
+    socket.connect_timeout(&vip_with_port(RDP_PORT).into(), RESPONSE_TIMEOUT)?;
     let mut stream = TcpStream::from(socket);
     stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     stream.write_all(&X224_CONNECTION_REQUEST)?;
@@ -98,14 +100,18 @@ fn log_in(lab: &RecipeLab, client: IpAddr) -> io::Result<(TcpStream, String)> {
 /// attempt takes a host number from `unused`, because persistence keeps a client on its first
 /// server.
 fn wait_for_new_client_on(lab: &RecipeLab, host: &str, unused: &mut Range<u8>) -> TcpStream {
-    retry(&format!("a new client to reach {host}"), CONDITION_TIMEOUT, || -> io::Result<TcpStream> {
-        let number = unused.next().unwrap_or_else(|| panic!("no new client reached {host}"));
-        let client = addr::service_addresses(number)[0];
-        lab.test_bed.client().add_address(SERVICE_SEGMENT, client, addr::PREFIX_LENGTHS.0).unwrap();
-        let (stream, server) = log_in(lab, client)?;
-        require_equal(server.as_str(), host)?;
-        Ok(stream)
-    })
+    retry_until_success(
+        &format!("a new client to reach {host}"),
+        CLUSTER_STATE_WAIT_TIMEOUT,
+        || -> io::Result<TcpStream> {
+            let number = unused.next().unwrap_or_else(|| panic!("no new client reached {host}"));
+            let client = addr::service_segment_addresses(number)[0];
+            lab.test_bed.client().add_address(SERVICE_SEGMENT, client, addr::PREFIX_LENGTHS.0).unwrap();
+            let (stream, server) = log_in(lab, client)?;
+            require_equal(server.as_str(), host)?;
+            Ok(stream)
+        },
+    )
 }
 
 /// Connects each client once, and returns the names of their servers.

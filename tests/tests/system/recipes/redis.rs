@@ -7,13 +7,15 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use komainu_lab::cluster::CONDITION_TIMEOUT;
+use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::process::Process;
 
-use super::fixture::{RecipeLab, SERVERS, code_blocks, require_equal, retry, wait_until_closed};
+use super::fixture::{
+    BACKEND_HOST_NAMES, RecipeLab, code_blocks, require_equal, retry_until_success, wait_until_closed,
+};
 
 const MANUAL_SECTION: &str = "Redis";
-const PORT: u16 = 6379;
+const REDIS_PORT: u16 = 6379;
 /// The failure detection time that the Redis recipe promises: three health check intervals and one
 /// timeout.
 const DETECTION_TIME: Duration = Duration::from_secs(4);
@@ -31,7 +33,7 @@ fn writes_follow_the_promoted_replica() {
     lab.wait_for_backend_health("redis", "redis1", "up");
     assert_all_writes_reach(&lab, "srv2");
 
-    let idle = lab.connect(PORT).unwrap();
+    let idle = lab.connect(REDIS_PORT).unwrap();
     assert_eq!(send_command(&idle, "PING").unwrap(), "+PONG");
     lab.fail_over();
     assert_eq!(send_command(&idle, "PING").unwrap(), "+PONG");
@@ -60,7 +62,7 @@ fn writes_move_within_the_detection_time() {
 
 fn start_replicated_redis() -> (RecipeLab, [Process; 3]) {
     let mut lab = RecipeLab::new();
-    let servers = SERVERS.map(|host| start_server(&lab, host));
+    let servers = BACKEND_HOST_NAMES.map(|host| start_server(&lab, host));
     for replica in ["srv2", "srv3"] {
         make_replica_of(&lab, replica, "srv1");
     }
@@ -91,18 +93,18 @@ fn send_command(mut stream: &TcpStream, line: &str) -> io::Result<String> {
 }
 
 fn run_config_command(lab: &RecipeLab, host: &str, line: &str) {
-    retry(&format!("{host} to accept {line}"), CONDITION_TIMEOUT, || {
-        require_equal(send_command(&lab.connect_directly(host, PORT)?, line)?, "+OK")
+    retry_until_success(&format!("{host} to accept {line}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
+        require_equal(send_command(&lab.connect_directly(host, REDIS_PORT)?, line)?, "+OK")
     });
 }
 
 fn make_replica_of(lab: &RecipeLab, replica: &str, primary: &str) {
-    run_config_command(lab, replica, &format!("REPLICAOF {} {PORT}", lab.address(primary)));
+    run_config_command(lab, replica, &format!("REPLICAOF {} {REDIS_PORT}", lab.host_ipv4_address(primary)));
 }
 
 /// Writes through the VIP on a new connection, and fails unless `host` accepted the write.
 fn write_expecting_host(lab: &RecipeLab, host: &str) -> io::Result<()> {
-    let stream = lab.connect(PORT)?;
+    let stream = lab.connect(REDIS_PORT)?;
     require_equal(send_command(&stream, "SET key value")?, "+OK")?;
     // INFO shows the name of the configuration file, which is the name of the host.
     let host_name =
@@ -111,7 +113,9 @@ fn write_expecting_host(lab: &RecipeLab, host: &str) -> io::Result<()> {
 }
 
 fn wait_for_write_on(lab: &RecipeLab, host: &str) {
-    retry(&format!("a write on {host}"), CONDITION_TIMEOUT, || write_expecting_host(lab, host));
+    retry_until_success(&format!("a write on {host}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
+        write_expecting_host(lab, host)
+    });
 }
 
 fn assert_all_writes_reach(lab: &RecipeLab, host: &str) {

@@ -4,7 +4,7 @@ use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::process::Command;
 
 use komainu_lab::Host;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Status, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Status, wait_for};
 use komainu_lab::standard::ECHO_PORT;
 use komainu_lab::topology::{CLUSTER_SEGMENT, SERVICE_SEGMENT, StandardTopology};
 use komainu_tests::bird::ROUTED_VIPS;
@@ -15,29 +15,32 @@ const BGP_PORT: u16 = 179;
 fn replace_route(host: &Host, route: &str) {
     let mut ip = Command::new("ip");
     ip.args(["route", "replace"]).args(route.split(' '));
-    assert!(host.run(|| ip.status()).unwrap().success(), "{route}");
+    assert!(host.run_in_namespace(|| ip.status()).unwrap().success(), "{route}");
 }
 
 /// Asserts that `check` and `status` name the node's cluster interface as an uplink, for `reason`.
 fn assert_uplink_is_reported(bed: &TestBed, node: &str, reason: &str) {
-    let interface = &bed.host(node).interface_on(CLUSTER_SEGMENT).name;
+    let interface = &bed.host(node).interface_on_segment(CLUSTER_SEGMENT).name;
     let names_it = |text: &str| text.contains(interface.as_str()) && text.contains(reason);
     let file = bed.cluster.node_file_path(node).display().to_string();
-    let checked = bed.cluster.cli_offline(node, &["check", "-c", &file]).unwrap();
+    let checked = bed.cluster.run_offline_cli_command(node, &["check", "-c", &file]).unwrap();
     assert!(checked.stdout.lines().any(|line| line.contains("warn") && names_it(line)), "{checked:?}");
     let is_reported = |s: &Status| s.warning("uplink_not_listed").is_some_and(|w| names_it(&w.text));
-    bed.cluster.wait_for_status("wit", reason, 2 * CONDITION_TIMEOUT, is_reported).unwrap();
+    bed.cluster.wait_for_status("wit", reason, 2 * CLUSTER_STATE_WAIT_TIMEOUT, is_reported).unwrap();
 }
 
 #[test]
 fn traffic_to_a_former_owner_and_an_unconfigured_uplink_raise_warnings() {
-    let topology =
-        StandardTopology { service_backends: 1, has_remote_client: true, ..StandardTopology::default() };
+    let topology = StandardTopology {
+        service_segment_backend_count: 1,
+        has_remote_client: true,
+        ..StandardTopology::default()
+    };
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, topology);
     for node in ["lb1", "lb2"] {
         bed.cluster.append_node_config(node, "[routing]\ndaemon = \"other\"\n").unwrap();
     }
-    let former = bed.form_cluster(super::document);
+    let former = bed.form_cluster(super::nat_services_config);
     let status = bed.cluster.status("wit").unwrap();
     assert!(!status.has_warning("uplink_not_listed") && !status.has_warning("traffic_misdirected"));
 
@@ -46,8 +49,8 @@ fn traffic_to_a_former_owner_and_an_unconfigured_uplink_raise_warnings() {
     replace_route(bed.client(), &format!("{} via {next_hop}", ROUTED_VIPS[0]));
     bed.cluster.cli_expect_success("lb1", &["switchover", GROUP_NAME]).unwrap();
     bed.wait_for_owner_other_than(&former);
-    let socket = bed.client().run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
-    let text = wait_for("a warning about misdirected traffic", 2 * CONDITION_TIMEOUT, || {
+    let socket = bed.client().run_in_namespace(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
+    let text = wait_for("a warning about misdirected traffic", 2 * CLUSTER_STATE_WAIT_TIMEOUT, || {
         socket.send_to(b"request", (ROUTED_VIPS[0], ECHO_PORT)).unwrap();
         let status = bed.cluster.status("wit").map_err(|e| e.to_string())?;
         let warning = status.warning("traffic_misdirected");
@@ -58,8 +61,8 @@ fn traffic_to_a_former_owner_and_an_unconfigured_uplink_raise_warnings() {
 
     // The witness stands in for a second router.
     let router = bed.host("wit").ipv4_address(CLUSTER_SEGMENT);
-    let listener = bed.host("wit").run(|| TcpListener::bind((router, BGP_PORT))).unwrap();
-    let session = bed.host("lb1").run(|| TcpStream::connect((router, BGP_PORT))).unwrap();
+    let listener = bed.host("wit").run_in_namespace(|| TcpListener::bind((router, BGP_PORT))).unwrap();
+    let session = bed.host("lb1").run_in_namespace(|| TcpStream::connect((router, BGP_PORT))).unwrap();
     assert_uplink_is_reported(&bed, "lb1", &format!("a BGP session with {router}"));
     drop((session, listener));
     let first_router = bed.host("router").ipv4_address(SERVICE_SEGMENT);

@@ -14,7 +14,7 @@ use nix::unistd::Pid;
 
 use super::clients::tls_greeting;
 use super::greeting_server::{self, Client, fetch_greeting};
-use super::{Fixture, service, service_with_backend_count, wait_until};
+use super::{Fixture, service_with_backend_count, tcp_mode_service, wait_until};
 
 const POOL_SERVICE_PORT: u16 = 25;
 const KEEP_CONNECTIONS_PORT: u16 = 26;
@@ -24,13 +24,16 @@ const HTTP_SERVICE_PORT: u16 = 80;
 /// timeout, and much shorter than the time after which a replaced process is killed.
 const HAPROXY_PAUSE_DURATION: Duration = Duration::from_secs(3);
 
-fn services(lab: &Lab) -> Vec<Service> {
+fn build_test_services(lab: &Lab) -> Vec<Service> {
     let active_backup = "scheduler = \"active_backup\"";
     let services = [
         service_with_backend_count(lab, "pool", POOL_SERVICE_PORT, 2, ""),
         service_with_backend_count(lab, "kept", KEEP_CONNECTIONS_PORT, 2, "dead_backend = \"keep\""),
         service_with_backend_count(lab, "writer", ACTIVE_BACKUP_PORT, 3, active_backup),
-        Service { mode: "http", ..service(lab, "web", HTTP_SERVICE_PORT, BACKEND_HTTP_PORT, active_backup) },
+        Service {
+            mode: "http",
+            ..tcp_mode_service(lab, "web", HTTP_SERVICE_PORT, BACKEND_HTTP_PORT, active_backup)
+        },
     ];
     // These backends must go down within seconds, but not because the machine is busy.
     services
@@ -40,7 +43,7 @@ fn services(lab: &Lab) -> Vec<Service> {
 
 #[test]
 fn proxied_connections_are_kept_or_closed_according_to_backend_state() {
-    Fixture::start(services).run_cases(&[
+    Fixture::start(build_test_services).run_cases(&[
         ("backend down", both_ends_are_closed_when_the_backend_goes_down),
         ("drain", drained_backend_keeps_its_connections_until_it_is_disabled),
         ("stalled old process", old_haproxy_gets_backend_updates_after_a_pause),
@@ -73,7 +76,7 @@ fn both_ends_are_closed_when_the_backend_goes_down(fixture: &mut Fixture) {
     assert!(doomed.iter_mut().all(|client| client.receives_echo("still open")));
     assert_eq!(web_backends(fixture), ["be1"]);
 
-    fixture.set_health("pool", "be1", "down");
+    fixture.set_backend_health("pool", "be1", "down");
     let marked_down = Instant::now();
     assert!(doomed.iter_mut().all(Client::is_closed_by_proxy));
     wait_until("the transactions to end", || fixture.greeting_servers.open_transaction_count("be1") == 1);
@@ -82,14 +85,14 @@ fn both_ends_are_closed_when_the_backend_goes_down(fixture: &mut Fixture) {
         doomed.len(),
         marked_down.elapsed()
     );
-    fixture.set_health("kept", "be1", "down");
+    fixture.set_backend_health("kept", "be1", "down");
     assert!(spared[0].receives_nothing_for(Duration::from_millis(300)));
     assert!(spared.iter_mut().all(|client| client.receives_echo("still open")));
     wait_until("the HTTP service to switch", || web_backends(fixture) == ["be2"]);
 
     // Without failback, the second backend stays active.
     let mut writer = Client::begin_transaction_on(&fixture.test_bed, ACTIVE_BACKUP_PORT, "be2");
-    fixture.set_health("writer", "be1", "up");
+    fixture.set_backend_health("writer", "be1", "up");
     drop(Client::begin_transaction_on(&fixture.test_bed, POOL_SERVICE_PORT, "be1"));
     assert!(
         (0..6).all(|_| fetch_greeting(&fixture.test_bed, ACTIVE_BACKUP_PORT).unwrap() == "be2")
@@ -127,7 +130,7 @@ fn old_haproxy_gets_backend_updates_after_a_pause(fixture: &mut Fixture) {
         Pid::from_raw(http_service::proxy_pids(&fixture.test_bed, &fixture.test_bed.wait_for_owner())[0]);
     let sockets = fixture.control_sockets();
     fixture.reload_proxies();
-    fixture.wait_until_stopping(&sockets);
+    fixture.wait_until_proxies_stopping(&sockets);
     let bed = &fixture.test_bed;
     let run = |command: &str, backend: &str| {
         bed.cluster.cli_expect_success("wit", &["backend", command, backend]).unwrap();
@@ -161,7 +164,7 @@ fn backends_change_without_a_reload(fixture: &mut Fixture) {
         ["be1", "be2"].map(|name| Client::begin_transaction_on(&fixture.test_bed, POOL_SERVICE_PORT, name));
     let third = fixture.test_bed.host("be3").ipv4_address(SERVICE_SEGMENT);
     fixture.change_service("pool", |service| {
-        service.backends = vec![("be2".to_owned(), (third, greeting_server::PORT).into())]
+        service.backends = vec![("be2".to_owned(), (third, greeting_server::GREETING_PORT).into())]
     });
     assert!(removed.is_closed_by_proxy() && moved.is_closed_by_proxy());
     drop(Client::begin_transaction_on(&fixture.test_bed, POOL_SERVICE_PORT, "be3"));

@@ -6,19 +6,19 @@ use std::time::{Duration, Instant};
 
 use komainu_lab::Lab;
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_tests::{TestBed, http_service, https, vip};
 use rustls::{ClientConnection, StreamOwned};
 use serde_json::Value;
 
 use super::greeting_server::{self, Client, fetch_greeting, read_line};
-use super::{Fixture, HOST, service, service_with_backend_count, wait_until};
+use super::{CERTIFICATE_HOST_NAME, Fixture, service_with_backend_count, tcp_mode_service, wait_until};
 
 /// A port on which no backend listens.
 const CLOSED_PORT: u16 = 2599;
 
-fn services(lab: &Lab) -> Vec<Service> {
+fn build_test_services(lab: &Lab) -> Vec<Service> {
     let client = lab.host("client").ipv4_address(SERVICE_SEGMENT);
     let send = "[service.tcp]\nbackend_proxy_protocol = true";
     let dual_stack = format!("vips = [\"{}\", \"{}\"]\n{send}", vip(0), vip(1));
@@ -31,8 +31,8 @@ fn services(lab: &Lab) -> Vec<Service> {
     let mut refused = service_with_backend_count(lab, "refused", 35, 1, "[service.tcp]\nretries = 0");
     refused.backends[0].1.set_port(CLOSED_PORT);
     vec![
-        service(lab, "smtp", 25, greeting_server::PROXY_PROTOCOL_PORT, &dual_stack),
-        service(lab, "chained", 26, greeting_server::PROXY_PROTOCOL_PORT, &chained),
+        tcp_mode_service(lab, "smtp", 25, greeting_server::PROXY_PROTOCOL_PORT, &dual_stack),
+        tcp_mode_service(lab, "chained", 26, greeting_server::PROXY_PROTOCOL_PORT, &chained),
         service_with_backend_count(
             lab,
             "limited",
@@ -59,7 +59,7 @@ fn services(lab: &Lab) -> Vec<Service> {
 
 #[test]
 fn tcp_proxy_applies_tls_proxy_protocol_limit_and_timeout_settings() {
-    Fixture::start(services).run_cases(&[
+    Fixture::start(build_test_services).run_cases(&[
         ("PROXY header", proxy_header_names_the_client_and_the_vip),
         ("incoming PROXY header", access_rules_use_the_proxy_protocol_address),
         ("queue", connection_over_the_limit_waits_in_the_queue),
@@ -74,8 +74,9 @@ fn tcp_proxy_applies_tls_proxy_protocol_limit_and_timeout_settings() {
 /// Returns the greeting of the service that terminates TLS.
 pub fn tls_greeting(bed: &TestBed) -> io::Result<String> {
     let config = https::tls_config_with_ca(&bed.cluster.lab.dir().join(http_service::CA_FILE));
-    let tls = ClientConnection::new(config, HOST.try_into().unwrap()).unwrap();
-    let client = bed.client().run(|| Client::connect_in_current_netns(None, (vip(0), 465).into()))?;
+    let tls = ClientConnection::new(config, CERTIFICATE_HOST_NAME.try_into().unwrap()).unwrap();
+    let client =
+        bed.client().run_in_namespace(|| Client::connect_in_current_netns(None, (vip(0), 465).into()))?;
     read_line(&mut StreamOwned::new(tls, client.0))
 }
 
@@ -85,7 +86,7 @@ fn proxy_header_names_the_client_and_the_vip(fixture: &mut Fixture) {
         [host.ipv4_address(SERVICE_SEGMENT), host.ipv6_address(SERVICE_SEGMENT)].into_iter().enumerate()
     {
         let at = SocketAddr::new(vip(family), 25);
-        let mut client = host.run(|| Client::connect_in_current_netns(None, at)).unwrap();
+        let mut client = host.run_in_namespace(|| Client::connect_in_current_netns(None, at)).unwrap();
         let line = client.read_line().unwrap();
         assert!(line.ends_with(&format!(" {own} {at}")), "{line}");
         assert!(client.receives_echo("HELO") && client.half_close_and_read_reply());
@@ -124,7 +125,7 @@ fn refused_connection_is_retried_on_another_backend(fixture: &mut Fixture) {
 fn connection_is_logged_and_counted(fixture: &mut Fixture) {
     let bed = &fixture.test_bed;
     let counters = || {
-        let status: Value = bed.cluster.cli_json("wit", &["status"]).unwrap();
+        let status: Value = bed.cluster.run_cli_and_parse_json("wit", &["status"]).unwrap();
         let service = status["services"].as_array().unwrap().iter().find(|s| s["name"] == "logged").unwrap();
         ["flows", "new_flows", "bytes", "return_bytes"].map(|key| service["backends"][0][key].as_u64())
     };
@@ -132,7 +133,7 @@ fn connection_is_logged_and_counted(fixture: &mut Fixture) {
         let check = || {
             Some(counters()).filter(|now| !is_expected(*now)).map_or(Ok(()), |now| Err(format!("{now:?}")))
         };
-        wait_for("the counters", CONDITION_TIMEOUT, check).unwrap();
+        wait_for("the counters", CLUSTER_STATE_WAIT_TIMEOUT, check).unwrap();
     };
     let client = Client::begin_transaction_on(bed, 31, "be1");
     let port = client.0.local_addr().unwrap().port();
@@ -163,7 +164,7 @@ fn denied_and_rate_limited_clients_are_disconnected(fixture: &mut Fixture) {
         fixture
             .test_bed
             .client()
-            .run(|| Client::connect_in_current_netns(None, (vip(0), port).into())?.read_line())
+            .run_in_namespace(|| Client::connect_in_current_netns(None, (vip(0), port).into())?.read_line())
     };
     assert!(try_greeting(32).is_err_and(|error| error.kind() != io::ErrorKind::WouldBlock));
     assert!(try_greeting(33).is_ok());
@@ -182,11 +183,12 @@ fn failing_connections_raise_warnings(fixture: &mut Fixture) {
     let bed = &fixture.test_bed;
     // Wait longer than usual, because one slow reading of the proxy's counters can delay the next
     // reading by 20 s.
-    wait_for("the warnings about failing connections", CONDITION_TIMEOUT * 2, || {
+    wait_for("the warnings about failing connections", CLUSTER_STATE_WAIT_TIMEOUT * 2, || {
         for port in [29, 35].repeat(4) {
             let _ = fetch_greeting(bed, port);
         }
-        let status: Value = bed.cluster.cli_json("wit", &["status"]).map_err(|e| e.to_string())?;
+        let status: Value =
+            bed.cluster.run_cli_and_parse_json("wit", &["status"]).map_err(|e| e.to_string())?;
         let warnings = status["warnings"].as_array().map_or(&[][..], Vec::as_slice);
         let has =
             |code: &str, subject: &str| warnings.iter().any(|w| w["code"] == code && w["subject"] == subject);

@@ -5,13 +5,13 @@ use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use komainu_lab::cluster::CONDITION_TIMEOUT;
+use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_tests::{TestBed, vip};
 use socket2::{Domain, Socket, Type};
 
 /// The port on which a greeting server sends its name, and then echoes each line.
-pub const PORT: u16 = 2525;
+pub const GREETING_PORT: u16 = 2525;
 /// The port on which a greeting server expects a PROXY header, and adds its contents to the
 /// greeting.
 pub const PROXY_PROTOCOL_PORT: u16 = 2526;
@@ -29,10 +29,13 @@ pub struct GreetingServers {
 impl GreetingServers {
     pub fn start(bed: &TestBed) -> GreetingServers {
         let transactions = Arc::new(Mutex::new(Vec::new()));
-        for (name, port) in bed.backends.keys().flat_map(|name| [(name, PORT), (name, PROXY_PROTOCOL_PORT)]) {
+        for (name, port) in
+            bed.backends.keys().flat_map(|name| [(name, GREETING_PORT), (name, PROXY_PROTOCOL_PORT)])
+        {
             let host = bed.host(name);
-            let listener =
-                host.run(|| TcpListener::bind((host.ipv4_address(SERVICE_SEGMENT), port))).unwrap();
+            let listener = host
+                .run_in_namespace(|| TcpListener::bind((host.ipv4_address(SERVICE_SEGMENT), port)))
+                .unwrap();
             let (name, transactions) = (name.clone(), transactions.clone());
             std::thread::spawn(move || {
                 for stream in listener.incoming().map_while(Result::ok) {
@@ -114,14 +117,16 @@ impl Client {
         if let Some(from) = from {
             socket.bind(&SocketAddr::new(from, 0).into())?;
         }
-        socket.connect_timeout(&to.into(), CONDITION_TIMEOUT)?;
-        socket.set_read_timeout(Some(CONDITION_TIMEOUT))?;
+        socket.connect_timeout(&to.into(), CLUSTER_STATE_WAIT_TIMEOUT)?;
+        socket.set_read_timeout(Some(CLUSTER_STATE_WAIT_TIMEOUT))?;
         Ok(Client(socket.into()))
     }
 
     /// Connects from the client host to `port` of the IPv4 VIP.
     pub fn connect(bed: &TestBed, port: u16) -> Client {
-        bed.client().run(|| Client::connect_in_current_netns(None, (vip(0), port).into())).unwrap()
+        bed.client()
+            .run_in_namespace(|| Client::connect_in_current_netns(None, (vip(0), port).into()))
+            .unwrap()
     }
 
     /// Connects until the backend `name` responds, and opens a transaction there.
@@ -159,7 +164,7 @@ impl Client {
     pub fn receives_nothing_for(&mut self, time: Duration) -> bool {
         self.0.set_read_timeout(Some(time)).unwrap();
         let result = self.0.peek(&mut [0]);
-        self.0.set_read_timeout(Some(CONDITION_TIMEOUT)).unwrap();
+        self.0.set_read_timeout(Some(CLUSTER_STATE_WAIT_TIMEOUT)).unwrap();
         result.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
     }
 

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use komainu_lab::cluster::CONDITION_TIMEOUT;
+use komainu_lab::cluster::CLUSTER_STATE_WAIT_TIMEOUT;
 use komainu_lab::cluster::document::Service;
 use komainu_lab::topology::{RouteSpec, SERVICE_SEGMENT};
 use komainu_lab::{Host, Lab};
@@ -17,7 +17,7 @@ use super::{Fixture, service_with_backend_count, wait_until};
 /// The number of clients that connect at the same time.
 const CLIENT_THREADS: usize = 10;
 /// The number of clients that also use the HTTP service.
-const HTTP_CLIENTS: u32 = 20;
+const HTTP_CLIENT_COUNT: u32 = 20;
 /// The network of the clients, which is routed to the client host.
 const CLIENT_NETWORK: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 0);
 const STICKY_SERVICE_PORT: u16 = 25;
@@ -28,7 +28,7 @@ const WEB_BACKEND_PORT: u16 = 9000;
 /// The persistence timeout of the service on the port [`SHORT_PERSISTENCE_PORT`].
 const SHORT_PERSISTENCE_TIMEOUT: Duration = Duration::from_secs(1);
 
-fn services(lab: &Lab) -> Vec<Service> {
+fn build_test_services(lab: &Lab) -> Vec<Service> {
     let long = "persistence_ms = 3600000";
     let mut web =
         Service { mode: "http", ..service_with_backend_count(lab, "web", HTTP_SERVICE_PORT, 2, long) };
@@ -49,7 +49,7 @@ fn services(lab: &Lab) -> Vec<Service> {
 
 #[test]
 fn persistent_clients_stay_on_their_backend() {
-    let fixture = Fixture::start(services);
+    let fixture = Fixture::start(build_test_services);
     let (bed, via) = (&fixture.test_bed, fixture.test_bed.client().ipv4_address(SERVICE_SEGMENT));
     (0..client_count().max(252))
         .for_each(|i| bed.client().add_address(SERVICE_SEGMENT, client_address(i), 32).unwrap());
@@ -80,11 +80,11 @@ fn client_address(i: u32) -> IpAddr {
 /// Returns the backend of a client. The calling thread must be in the client host's network
 /// namespace.
 fn backend_for_client(client: u32, port: u16) -> String {
-    let mut client = connect(client, port);
+    let mut client = connect_client_to_vip(client, port);
     if port == HTTP_SERVICE_PORT { request_backend_name(&mut client) } else { client.read_line().unwrap() }
 }
 
-fn connect(client: u32, port: u16) -> Client {
+fn connect_client_to_vip(client: u32, port: u16) -> Client {
     Client::connect_in_current_netns(Some(client_address(client)), (vip(0), port).into()).unwrap()
 }
 
@@ -101,13 +101,15 @@ fn request_backend_name(client: &mut Client) -> String {
 type BackendAssignments = Vec<(u32, u16, String)>;
 
 /// Connects each client to its port, and returns the backends in the same order.
-fn connect_all(host: &Host, clients: &[(u32, u16)]) -> BackendAssignments {
+fn connect_all_clients(host: &Host, clients: &[(u32, u16)]) -> BackendAssignments {
     std::thread::scope(|scope| {
         let assign = |&(client, port): &(u32, u16)| (client, port, backend_for_client(client, port));
         let threads: Vec<_> = clients
             .chunks(clients.len().div_ceil(CLIENT_THREADS))
             .map(|chunk| {
-                scope.spawn(move || host.run(|| chunk.iter().map(assign).collect::<BackendAssignments>()))
+                scope.spawn(move || {
+                    host.run_in_namespace(|| chunk.iter().map(assign).collect::<BackendAssignments>())
+                })
             })
             .collect();
         threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
@@ -116,14 +118,13 @@ fn connect_all(host: &Host, clients: &[(u32, u16)]) -> BackendAssignments {
 
 fn count_moved_clients(host: &Host, assignment: &[(u32, u16, String)]) -> usize {
     let clients: Vec<_> = assignment.iter().map(|(client, port, _)| (*client, *port)).collect();
-    connect_all(host, &clients).iter().zip(assignment).filter(|(now, before)| now != before).count()
+    connect_all_clients(host, &clients).iter().zip(assignment).filter(|(now, before)| now != before).count()
 }
 
 fn clients_of_one_prefix_share_a_backend(fixture: &mut Fixture) {
-    let names = fixture
-        .test_bed
-        .client()
-        .run(|| [0, 1, 2, 250, 251].map(|client| backend_for_client(client, PREFIX_PERSISTENCE_PORT)));
+    let names = fixture.test_bed.client().run_in_namespace(|| {
+        [0, 1, 2, 250, 251].map(|client| backend_for_client(client, PREFIX_PERSISTENCE_PORT))
+    });
     assert!(
         names[..3].iter().all(|name| *name == names[0]) && names[3] == names[4] && names[0] != names[3],
         "{names:?}"
@@ -152,8 +153,8 @@ fn persistence_survives_scale_out_reload_and_power_loss(fixture: &mut Fixture) {
     let host = fixture.test_bed.client().clone();
     let clients = (0..client_count())
         .map(|i| (i, STICKY_SERVICE_PORT))
-        .chain((0..HTTP_CLIENTS).map(|i| (i, HTTP_SERVICE_PORT)));
-    let assignment = connect_all(&host, &clients.collect::<Vec<_>>());
+        .chain((0..HTTP_CLIENT_COUNT).map(|i| (i, HTTP_SERVICE_PORT)));
+    let assignment = connect_all_clients(&host, &clients.collect::<Vec<_>>());
     // Each proxy has its own round robin, so after a failover the first backend may get one extra
     // client per service.
     let on_first = assignment.iter().filter(|(.., name)| name == "be1").count();
@@ -164,15 +165,20 @@ fn persistence_survives_scale_out_reload_and_power_loss(fixture: &mut Fixture) {
         fixture.change_service(name, |service| {
             service.backends.push(("be3".to_owned(), (third, service.backends[0].1.port()).into()))
         });
-        fixture.test_bed.cluster.wait_for_backend_health(name, "be3", "up", CONDITION_TIMEOUT).unwrap();
+        fixture
+            .test_bed
+            .cluster
+            .wait_for_backend_health(name, "be3", "up", CLUSTER_STATE_WAIT_TIMEOUT)
+            .unwrap();
     }
     assert_eq!(count_moved_clients(&host, &assignment), 0, "after a backend was added");
 
     // These keep-alive connections send their second request to the old HAProxy process after it
     // has been signalled to stop.
     let web_clients = &assignment[client_count() as usize..];
-    let mut idle: Vec<Client> =
-        host.run(|| web_clients.iter().map(|(client, ..)| connect(*client, HTTP_SERVICE_PORT)).collect());
+    let mut idle: Vec<Client> = host.run_in_namespace(|| {
+        web_clients.iter().map(|(client, ..)| connect_client_to_vip(*client, HTTP_SERVICE_PORT)).collect()
+    });
     idle.iter_mut().for_each(|client| drop(request_backend_name(client)));
     let is_reloaded = AtomicBool::new(false);
     let sockets = fixture.control_sockets();
@@ -181,12 +187,14 @@ fn persistence_survives_scale_out_reload_and_power_loss(fixture: &mut Fixture) {
             let rounds = assignment[..client_count() as usize].chunks(CLIENT_THREADS).cycle();
             let started = Instant::now();
             rounds
-                .take_while(|_| !is_reloaded.load(Ordering::SeqCst) && started.elapsed() < CONDITION_TIMEOUT)
+                .take_while(|_| {
+                    !is_reloaded.load(Ordering::SeqCst) && started.elapsed() < CLUSTER_STATE_WAIT_TIMEOUT
+                })
                 .map(|chunk| count_moved_clients(&host, chunk))
                 .sum::<usize>()
         });
         let old = fixture.reload_proxies();
-        fixture.wait_until_stopping(&sockets);
+        fixture.wait_until_proxies_stopping(&sockets);
         let late = idle.into_iter().map(|mut client| request_backend_name(&mut client));
         let moved_late = late.zip(web_clients).filter(|(now, (.., before))| now != before).count();
         http_service::wait_for_replaced_proxies(&fixture.test_bed, &old);

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder};
 use komainu_lab::topology::{SERVICE_SEGMENT, StandardTopology};
 use komainu_lab::traffic::http::{self, Response};
 use komainu_lab::{Lab, standard};
@@ -17,7 +17,7 @@ use komainu_tests::vm::machine::{Accelerator, Disk, VirtualMachine, VmFiles};
 use komainu_tests::vm::{disk, initramfs};
 use komainu_tests::{MachineUsage as Place, TestBed, vip};
 
-use super::{ENCAPSULATIONS, service};
+use super::{ENCAPSULATIONS, tunnel_service};
 
 const DSR_MANUAL_PAGE: &str = include_str!("../../../../docs/dsr.md");
 const BACKEND_HOST: &str = "be1";
@@ -85,17 +85,20 @@ fn start_backend_vm(bed: &TestBed) -> VirtualMachine {
     machine
 }
 
-fn document(lab: &Lab) -> Document {
+fn linux_tunnel_config(lab: &Lab) -> ClusterConfigBuilder {
     let all = [0, 1].into_iter().flat_map(|family| ENCAPSULATIONS.map(|kind| (family, kind)));
-    all.fold(Document::default().with_group(standard::web_group(lab)), |document, (family, kind)| {
-        document.with_service(service(
-            lab,
-            family,
-            kind,
-            &[(BACKEND_HOST, SERVICE_SEGMENT)],
-            CHECK_INTERVAL_MS,
-        ))
-    })
+    all.fold(
+        ClusterConfigBuilder::default().with_group(standard::web_group(lab)),
+        |document, (family, kind)| {
+            document.with_service(tunnel_service(
+                lab,
+                family,
+                kind,
+                &[(BACKEND_HOST, SERVICE_SEGMENT)],
+                CHECK_INTERVAL_MS,
+            ))
+        },
+    )
 }
 
 #[test]
@@ -103,23 +106,23 @@ fn document(lab: &Lab) -> Document {
 fn linux_backend_configured_as_in_the_manual_decapsulates_packets() {
     let mut bed = TestBed::new_stopped(
         Place::Exclusive,
-        StandardTopology { service_backends: 1, ..StandardTopology::default() },
+        StandardTopology { service_segment_backend_count: 1, ..StandardTopology::default() },
     );
     // Remove the VIP from the host, because the virtual machine holds it instead.
     bed.backends.remove(BACKEND_HOST);
     let mut flush = Command::new("ip");
     flush.args(["address", "flush", "dev", "lo"]);
-    assert!(bed.host(BACKEND_HOST).run(|| flush.status()).unwrap().success());
+    assert!(bed.host(BACKEND_HOST).run_in_namespace(|| flush.status()).unwrap().success());
     let machine = start_backend_vm(&bed);
     bed.cluster.start_all().unwrap();
-    bed.cluster.wait_until_formed(CONDITION_TIMEOUT).unwrap();
-    bed.cluster.apply("lb1", &document(&bed.cluster.lab)).unwrap();
-    if let Err(error) = bed.cluster.wait_for_all_backends_up(2 * CONDITION_TIMEOUT) {
+    bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
+    bed.cluster.apply_config("lb1", &linux_tunnel_config(&bed.cluster.lab)).unwrap();
+    if let Err(error) = bed.cluster.wait_for_all_backends_up(2 * CLUSTER_STATE_WAIT_TIMEOUT) {
         panic!("{error}\n{}", machine.console_tail());
     }
     for at in ENCAPSULATIONS.iter().flat_map(|(_, port)| [0, 1].map(|f| SocketAddr::new(vip(f), *port))) {
         for _ in 0..20 {
-            let answer = bed.client().run(|| http::get(at, "/healthz", REQUEST_TIMEOUT));
+            let answer = bed.client().run_in_namespace(|| http::get(at, "/healthz", REQUEST_TIMEOUT));
             let Response { status, body, .. } = answer.unwrap_or_else(|error| panic!("{at}: {error}"));
             assert_eq!((status, &body[..]), (200, &b"fine"[..]), "{at}");
         }

@@ -4,33 +4,33 @@ use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use komainu_lab::cluster::document::Service;
-use komainu_lab::cluster::{CONDITION_TIMEOUT, Document, wait_for};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::topology::{REMOTE_SEGMENT, StandardTopology, addr};
 use komainu_lab::traffic::http::{get, upload};
 use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_lab::{Lab, standard};
 use komainu_tests::tunnel_endpoint::TunnelEndpoint;
-use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_checks};
+use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, vip, with_tolerant_health_checks};
 
-use super::{ENCAPSULATIONS, service};
+use super::{ENCAPSULATIONS, tunnel_service};
 
 /// The MTU of the router's link to the backend. In IPv6 it leaves less than the minimum MTU of 1280
 /// bytes inside the tunnel.
 const NARROW_MTU: u32 = 1300;
 /// The UDP payload that fills an IPv4 packet of 1500 bytes.
-const FULL_DATAGRAM_LEN: usize = 1472;
+const MTU_SIZED_UDP_PAYLOAD_LEN: usize = 1472;
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// The backend has one address per encapsulation, so that each tunnel discovers its own MTU.
 const BACKEND_HOST_NUMBERS: [u8; 2] = [addr::CLIENT_HOST_NUMBER, addr::CLIENT_HOST_NUMBER + 1];
 
 /// Returns an HTTP service for each encapsulation and address family, and IPv4 UDP services.
-fn document(lab: &Lab) -> Document {
-    let mut document = Document::default().with_group(standard::web_group(lab));
+fn path_mtu_config(lab: &Lab) -> ClusterConfigBuilder {
+    let mut document = ClusterConfigBuilder::default().with_group(standard::web_group(lab));
     for (kind, host_number) in ENCAPSULATIONS.into_iter().zip(BACKEND_HOST_NUMBERS) {
-        for (family, address) in addr::remote_addresses(host_number).into_iter().enumerate() {
-            let http = with_tolerant_checks(Service {
+        for (family, address) in addr::remote_segment_addresses(host_number).into_iter().enumerate() {
+            let http = with_tolerant_health_checks(Service {
                 backends: vec![("far".to_owned(), (address, kind.1).into())],
-                ..service(lab, family, kind, &[], standard::CHECK_INTERVAL_MS)
+                ..tunnel_service(lab, family, kind, &[], standard::CHECK_INTERVAL_MS)
             });
             if family == 0 {
                 let name = format!("udp-{}", kind.0);
@@ -45,14 +45,14 @@ fn document(lab: &Lab) -> Document {
 /// Sends a full-size datagram without "don't fragment" to each UDP service, until the backend has
 /// received it intact.
 fn assert_full_datagrams_arrive(bed: &TestBed) {
-    let payload: Vec<u8> = (0..FULL_DATAGRAM_LEN).map(|n| (n % 251) as u8).collect();
-    let sender = bed.host("watch").run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
+    let payload: Vec<u8> = (0..MTU_SIZED_UDP_PAYLOAD_LEN).map(|n| (n % 251) as u8).collect();
+    let sender = bed.host("watch").run_in_namespace(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
     for (kind, port) in ENCAPSULATIONS {
         let at = SocketAddr::new(vip(0), port);
-        let receiver = bed.host("far").run(|| UdpSocket::bind(at)).unwrap();
+        let receiver = bed.host("far").run_in_namespace(|| UdpSocket::bind(at)).unwrap();
         receiver.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
         let mut buffer = [0; 2048];
-        let len = wait_for(&format!("a datagram through {kind}"), CONDITION_TIMEOUT, || {
+        let len = wait_for(&format!("a datagram through {kind}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
             sender.send_to(&payload, at).unwrap();
             receiver.recv(&mut buffer).map_err(|e| e.to_string())
         })
@@ -62,8 +62,11 @@ fn assert_full_datagrams_arrive(bed: &TestBed) {
 }
 
 fn oversized_packets_reach_a_tunnel_backend_behind_a_narrow_link() {
-    let topology =
-        StandardTopology { service_backends: 0, has_remote_client: true, ..StandardTopology::default() };
+    let topology = StandardTopology {
+        service_segment_backend_count: 0,
+        has_remote_client: true,
+        ..StandardTopology::default()
+    };
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, topology);
     // The user-space tunnel endpoint does not accept packets with offloaded checksums.
     bed.client().disable_checksum_offload().unwrap();
@@ -71,7 +74,7 @@ fn oversized_packets_reach_a_tunnel_backend_behind_a_narrow_link() {
     // This host never sets "don't fragment".
     bed.host("watch").set_sysctl("ipv4/ip_no_pmtu_disc", "1").unwrap();
     let far = bed.host("far");
-    let [v4, v6] = addr::remote_addresses(BACKEND_HOST_NUMBERS[1]);
+    let [v4, v6] = addr::remote_segment_addresses(BACKEND_HOST_NUMBERS[1]);
     far.add_address(REMOTE_SEGMENT, v4, addr::PREFIX_LENGTHS.0).unwrap();
     far.add_address(REMOTE_SEGMENT, v6, addr::PREFIX_LENGTHS.1).unwrap();
     let _endpoint = TunnelEndpoint::open(far, [vip(0), vip(1)]).unwrap();
@@ -79,18 +82,18 @@ fn oversized_packets_reach_a_tunnel_backend_behind_a_narrow_link() {
         ENCAPSULATIONS.iter().flat_map(|(_, port)| [0, 1].map(|f| (vip(f), *port).into())).collect();
     let listens: Vec<ListenSpec> = all.iter().copied().map(ListenSpec::Http).collect();
     let _server = Server::start(far, "far", &listens).unwrap();
-    bed.form_cluster(document);
+    bed.form_cluster(path_mtu_config);
     assert_full_datagrams_arrive(&bed);
 
     bed.host("router").set_mtu(REMOTE_SEGMENT, NARROW_MTU).unwrap();
     // The client caches the path MTU to the VIP. GUE comes second and needs a smaller one.
     for at in all {
-        wait_for("a response", CONDITION_TIMEOUT, || {
-            bed.client().run(|| get(at, "/", RESPONSE_TIMEOUT)).map_err(|e| format!("{at}: {e}"))
+        wait_for("a response", CLUSTER_STATE_WAIT_TIMEOUT, || {
+            bed.client().run_in_namespace(|| get(at, "/", RESPONSE_TIMEOUT)).map_err(|e| format!("{at}: {e}"))
         })
         .unwrap();
         bed.client()
-            .run(|| upload(at, 256 << 10, UPLOAD_TIMEOUT))
+            .run_in_namespace(|| upload(at, 256 << 10, UPLOAD_TIMEOUT))
             .unwrap_or_else(|e| panic!("to {at} over the narrow link: {e}"));
     }
     assert_full_datagrams_arrive(&bed);

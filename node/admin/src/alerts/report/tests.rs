@@ -8,27 +8,27 @@ use super::*;
 
 /// A test harness that runs a [`AlertBatcher`] on a simulated clock.
 struct Simulation {
-    start: Instant,
-    reporter: AlertBatcher,
+    started_at: Instant,
+    alert_batcher: AlertBatcher,
     events: Vec<Event>,
 }
 
 impl Simulation {
     fn new() -> Simulation {
         Simulation {
-            start: Instant::now(),
-            reporter: AlertBatcher::new(ReportedAlerts::default()),
+            started_at: Instant::now(),
+            alert_batcher: AlertBatcher::new(ReportedAlerts::default()),
             events: Vec::new(),
         }
     }
 
-    fn event(&mut self, subject: &str, data: EventData) {
+    fn add_event(&mut self, subject: &str, data: EventData) {
         let index = self.events.len() as u64 + 1;
         self.events.push(Event::new(index, 0, "cluster: a reason", EventKind::Health, subject, data));
     }
 
-    fn poll(&mut self, now: Instant, warnings: &[ActiveWarning]) -> Option<AlertBatch> {
-        self.reporter.poll(
+    fn poll_batcher(&mut self, now: Instant, warnings: &[ActiveWarning]) -> Option<AlertBatch> {
+        self.alert_batcher.poll(
             now,
             warnings,
             &self.events.iter().collect::<Vec<_>>(),
@@ -38,16 +38,16 @@ impl Simulation {
 
     /// Polls the reporter once per simulated second. For each message, returns the second at which
     /// it was sent and its alerts in the form `state code about`.
-    fn run(&mut self, seconds: Range<u64>, warnings: &[Condition]) -> Vec<(u64, Vec<String>)> {
+    fn poll_every_second(&mut self, seconds: Range<u64>, warnings: &[Condition]) -> Vec<(u64, Vec<String>)> {
         let active_warnings: Vec<ActiveWarning> = warnings
             .iter()
             .map(|w| ActiveWarning { warning: w.to_wire(), ..ActiveWarning::default() })
             .collect();
         let mut sent = Vec::new();
         for second in seconds {
-            let now = self.start + Duration::from_secs(second);
-            if let Some(report) = self.poll(now, &active_warnings) {
-                self.reporter.mark_sent(&report, now);
+            let now = self.started_at + Duration::from_secs(second);
+            if let Some(report) = self.poll_batcher(now, &active_warnings) {
+                self.alert_batcher.mark_sent(&report, now);
                 sent.push((
                     second,
                     report
@@ -74,20 +74,23 @@ fn expiry_warning(days: u64) -> [Condition; 1] {
 fn warning_is_reported_once_when_it_begins_and_once_when_it_is_resolved() {
     let mut sim = Simulation::new();
     let unreachable = [Condition::NodeUnreachable { node: "lb2".into() }];
-    assert_eq!(sim.run(0..7, &unreachable), [], "a restart raises no alert");
-    assert_eq!(sim.run(7..20, &[]), []);
-    assert_eq!(sim.run(20..90, &unreachable), expected_message(31, &["begun node_unreachable lb2"]));
+    assert_eq!(sim.poll_every_second(0..7, &unreachable), [], "a restart raises no alert");
+    assert_eq!(sim.poll_every_second(7..20, &[]), []);
+    assert_eq!(
+        sim.poll_every_second(20..90, &unreachable),
+        expected_message(31, &["begun node_unreachable lb2"])
+    );
     // The next leader continues from the replicated state.
-    sim.reporter = AlertBatcher::new(sim.reporter.reported_alerts.clone());
-    assert_eq!(sim.run(90..120, &unreachable), []);
-    assert_eq!(sim.run(120..150, &[]), expected_message(131, &["over node_unreachable lb2"]));
+    sim.alert_batcher = AlertBatcher::new(sim.alert_batcher.reported_alerts.clone());
+    assert_eq!(sim.poll_every_second(90..120, &unreachable), []);
+    assert_eq!(sim.poll_every_second(120..150, &[]), expected_message(131, &["over node_unreachable lb2"]));
 }
 
 #[test]
 fn changed_details_do_not_repeat_an_alert() {
     let mut sim = Simulation::new();
-    assert_eq!(sim.run(0..20, &expiry_warning(14)).len(), 1);
-    assert_eq!(sim.run(20..80, &expiry_warning(1)), []);
+    assert_eq!(sim.poll_every_second(0..20, &expiry_warning(14)).len(), 1);
+    assert_eq!(sim.poll_every_second(20..80, &expiry_warning(1)), []);
 }
 
 #[test]
@@ -95,14 +98,17 @@ fn alert_reported_by_version_0_4_0_stays_active_and_keeps_its_text() {
     let mut sim = Simulation::new();
     let sentence =
         "certificate web ends in 14 days; `komainu certificate add web …` puts its successor in its place";
-    sim.reporter = AlertBatcher::new(ReportedAlerts {
+    sim.alert_batcher = AlertBatcher::new(ReportedAlerts {
         index: 0,
         standing: vec![sentence.to_owned()],
         active: Vec::new(),
     });
-    sim.event("web/be1", EventData::BackendDown { previous: Health::Up, reason: "timeout".into() });
-    assert_eq!(sim.run(0..60, &expiry_warning(13)), expected_message(3, &["happened backend_down web/be1"]));
-    assert_eq!(sim.reporter.reported_alerts.standing, [sentence]);
+    sim.add_event("web/be1", EventData::BackendDown { previous: Health::Up, reason: "timeout".into() });
+    assert_eq!(
+        sim.poll_every_second(0..60, &expiry_warning(13)),
+        expected_message(3, &["happened backend_down web/be1"])
+    );
+    assert_eq!(sim.alert_batcher.reported_alerts.standing, [sentence]);
 }
 
 #[test]
@@ -110,42 +116,45 @@ fn burst_of_events_becomes_one_message_with_the_latest_states() {
     let mut sim = Simulation::new();
     let down = || EventData::BackendDown { previous: Health::Up, reason: "timeout".into() };
     let up = |previous| EventData::BackendUp { previous, reason: "200 OK".into() };
-    sim.event("web", EventData::GroupAssigned { node: "lb1".into(), epoch: 1 });
-    sim.event("web/be1", up(Health::Unknown));
-    assert_eq!(sim.run(0..20, &[]), [], "a first start raises no alert");
-    sim.event("web", EventData::GroupReleased { node: "lb1".into(), epoch: 1 });
-    sim.event("web", EventData::GroupAssigned { node: "lb2".into(), epoch: 2 });
+    sim.add_event("web", EventData::GroupAssigned { node: "lb1".into(), epoch: 1 });
+    sim.add_event("web/be1", up(Health::Unknown));
+    assert_eq!(sim.poll_every_second(0..20, &[]), [], "a first start raises no alert");
+    sim.add_event("web", EventData::GroupReleased { node: "lb1".into(), epoch: 1 });
+    sim.add_event("web", EventData::GroupAssigned { node: "lb2".into(), epoch: 2 });
     for _ in 0..10 {
-        sim.event("web/be1", down());
-        sim.event("web/be1", up(Health::Down));
+        sim.add_event("web/be1", down());
+        sim.add_event("web/be1", up(Health::Down));
     }
     assert_eq!(
-        sim.run(20..50, &[]),
+        sim.poll_every_second(20..50, &[]),
         expected_message(23, &["happened group_assigned web", "happened backend_up web/be1"])
     );
     // The next message waits until half a minute has passed.
-    sim.event("proxy on lb2", EventData::ProxyDown { reason: "HAProxy is not installed".into() });
-    assert_eq!(sim.run(50..90, &[]), expected_message(53, &["happened proxy_down proxy on lb2"]));
+    sim.add_event("proxy on lb2", EventData::ProxyDown { reason: "HAProxy is not installed".into() });
+    assert_eq!(
+        sim.poll_every_second(50..90, &[]),
+        expected_message(53, &["happened proxy_down proxy on lb2"])
+    );
     for i in 0..200 {
-        sim.event(&format!("web/b{i}"), down());
+        sim.add_event(&format!("web/b{i}"), down());
     }
-    let now = sim.start + Duration::from_secs(200);
-    assert!(sim.poll(now, &[]).is_none());
-    let report = sim.poll(now + BATCH_DELAY, &[]).unwrap();
-    assert_eq!((report.alerts.len(), report.omitted_count), (MAX_ALERTS, 150));
+    let now = sim.started_at + Duration::from_secs(200);
+    assert!(sim.poll_batcher(now, &[]).is_none());
+    let report = sim.poll_batcher(now + BATCH_DELAY, &[]).unwrap();
+    assert_eq!((report.alerts.len(), report.omitted_count), (MAX_ALERTS_PER_MESSAGE, 150));
 }
 
 #[test]
 fn outage_between_two_messages_is_reported_with_its_start_and_end() {
     let mut sim = Simulation::new();
     let all_down = [Condition::AllBackendsDown { service: "web".into(), vip: String::new() }];
-    assert_eq!(sim.run(0..1, &all_down), []);
-    assert_eq!(sim.run(1..10, &[]), [], "one poll is not an outage");
-    assert_eq!(sim.run(10..25, &expiry_warning(9)).len(), 1);
+    assert_eq!(sim.poll_every_second(0..1, &all_down), []);
+    assert_eq!(sim.poll_every_second(1..10, &[]), [], "one poll is not an outage");
+    assert_eq!(sim.poll_every_second(10..25, &expiry_warning(9)).len(), 1);
     let both = [all_down[0].clone(), expiry_warning(9)[0].clone()];
-    assert_eq!(sim.run(25..30, &both), []);
+    assert_eq!(sim.poll_every_second(25..30, &both), []);
     assert_eq!(
-        sim.run(30..120, &expiry_warning(9)),
+        sim.poll_every_second(30..120, &expiry_warning(9)),
         expected_message(51, &["begun all_backends_down web", "over all_backends_down web"])
     );
 }
@@ -156,22 +165,22 @@ fn planned_maintenance_raises_no_alert_unless_a_failure_outlasts_it() {
     let admin = |previous, state| EventData::BackendAdminChanged { previous, state, deadline_s: 0 };
     let down = || EventData::BackendDown { previous: Health::Up, reason: "timeout".into() };
     let up = || EventData::BackendUp { previous: Health::Down, reason: "200 OK".into() };
-    sim.event("web", EventData::GroupAssigned { node: "lb1".into(), epoch: 1 });
-    sim.event("lb1", EventData::NodeDrained {});
-    sim.event("web", EventData::GroupAssigned { node: "lb2".into(), epoch: 2 });
-    sim.event("proxy on lb1", EventData::ProxyDown { reason: "unreachable".into() });
+    sim.add_event("web", EventData::GroupAssigned { node: "lb1".into(), epoch: 1 });
+    sim.add_event("lb1", EventData::NodeDrained {});
+    sim.add_event("web", EventData::GroupAssigned { node: "lb2".into(), epoch: 2 });
+    sim.add_event("proxy on lb1", EventData::ProxyDown { reason: "unreachable".into() });
     for backend in ["web/be1", "web/be2"] {
-        sim.event(backend, admin(AdminState::Enabled, AdminState::Draining));
-        sim.event(backend, down());
+        sim.add_event(backend, admin(AdminState::Enabled, AdminState::Draining));
+        sim.add_event(backend, down());
     }
-    assert_eq!(sim.run(0..40, &[Condition::ClusterForming { running: 2, nodes: 3 }]), []);
-    sim.event("proxy on lb1", EventData::ProxyUp {});
-    sim.event("lb1", EventData::NodeEnabled {});
+    assert_eq!(sim.poll_every_second(0..40, &[Condition::ClusterForming { running: 2, nodes: 3 }]), []);
+    sim.add_event("proxy on lb1", EventData::ProxyUp {});
+    sim.add_event("lb1", EventData::NodeEnabled {});
     for backend in ["web/be1", "web/be2"] {
-        sim.event(backend, admin(AdminState::Draining, AdminState::Enabled));
+        sim.add_event(backend, admin(AdminState::Draining, AdminState::Enabled));
     }
-    sim.event("web/be1", up());
-    assert_eq!(sim.run(40..80, &[]), expected_message(43, &["happened backend_down web/be2"]));
-    sim.event("web/be2", up());
-    assert_eq!(sim.run(80..120, &[]), expected_message(83, &["happened backend_up web/be2"]));
+    sim.add_event("web/be1", up());
+    assert_eq!(sim.poll_every_second(40..80, &[]), expected_message(43, &["happened backend_down web/be2"]));
+    sim.add_event("web/be2", up());
+    assert_eq!(sim.poll_every_second(80..120, &[]), expected_message(83, &["happened backend_up web/be2"]));
 }

@@ -21,14 +21,14 @@ fn test_ca_and_server_config() -> (String, Arc<ServerConfig>) {
     let issuer = Issuer::new(params, own);
     let key = KeyPair::generate().unwrap();
     let server = CertificateParams::new(certificate_names()).unwrap().signed_by(&key, &issuer).unwrap();
-    (ca, server_config_with(&server, &key))
+    (ca, tls_server_config_for(&server, &key))
 }
 
 fn certificate_names() -> Vec<String> {
     vec!["127.0.0.1".to_owned()]
 }
 
-fn server_config_with(certificate: &rcgen::Certificate, key: &KeyPair) -> Arc<ServerConfig> {
+fn tls_server_config_for(certificate: &rcgen::Certificate, key: &KeyPair) -> Arc<ServerConfig> {
     let key = PrivateKeyDer::from_pem_slice(key.serialize_pem().as_bytes()).unwrap();
     let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
@@ -39,12 +39,12 @@ fn server_config_with(certificate: &rcgen::Certificate, key: &KeyPair) -> Arc<Se
     Arc::new(config)
 }
 
-fn message() -> Message {
+fn test_alert_message() -> Message {
     let subject = "komainu lb1: größer".to_owned();
     let lines = vec!["web <users/all> is back".to_owned(), "ü".to_owned()];
     Message {
-        json: "{\"text\":\"ü\"}".to_owned(),
-        lines,
+        webhook_json: "{\"text\":\"ü\"}".to_owned(),
+        alert_lines: lines,
         omitted_count: 0,
         subject,
         text: "first\n.\nlast ü\n".to_owned(),
@@ -109,18 +109,18 @@ fn webhook_is_called_only_if_its_certificate_is_trusted() {
         ..ReceiverSettings::default()
     };
     let (address, request) = hook(tls.clone(), "204 No Content");
-    send(&mut target(address), &message()).unwrap();
+    send(&mut target(address), &test_alert_message()).unwrap();
     let request = request.recv().unwrap();
     assert!(request.starts_with("POST /T0/secret?a=b HTTP/1.1\r\n"), "{request}");
     assert!(request.contains("Authorization: Basic a29tYWludTpob3JzZQ==\r\n"), "{request}");
     assert!(request.ends_with("\r\n\r\n{\"text\":\"ü\"}"), "{request}");
 
     let (address, request) = hook(other, "204 No Content");
-    let error = send(&mut target(address), &message()).unwrap_err();
+    let error = send(&mut target(address), &test_alert_message()).unwrap_err();
     assert!(error.starts_with("TLS error: invalid peer certificate"), "{error}");
     assert_eq!(request.recv().unwrap(), "", "no request may reach an untrusted server");
     let (address, _request) = hook(tls, "404 Not Found");
-    let error = send(&mut target(address), &message()).unwrap_err();
+    let error = send(&mut target(address), &test_alert_message()).unwrap_err();
     assert!(error.contains("404 Not Found") && !error.contains("secret"), "{error}");
 
     // `openssl req -x509` creates a CA certificate by default.
@@ -129,8 +129,8 @@ fn webhook_is_called_only_if_its_certificate_is_trusted() {
         params.is_ca = is_ca;
         let key = KeyPair::generate().unwrap();
         let own = params.self_signed(&key).unwrap();
-        let (address, _request) = hook(server_config_with(&own, &key), "204 No Content");
-        match send(&mut ReceiverSettings { trust: own.pem(), ..target(address) }, &message()) {
+        let (address, _request) = hook(tls_server_config_for(&own, &key), "204 No Content");
+        match send(&mut ReceiverSettings { trust: own.pem(), ..target(address) }, &test_alert_message()) {
             Ok(()) => assert!(arrives),
             Err(error) => assert!(!arrives && error.contains("CA:FALSE"), "{error}"),
         }
@@ -142,7 +142,7 @@ fn webhook_errors_name_the_cause_but_not_the_path() {
     let post = |address: SocketAddr| {
         send(
             &mut ReceiverSettings { url: format!("http://{address}/secret"), ..ReceiverSettings::default() },
-            &message(),
+            &test_alert_message(),
         )
     };
     let respond =
@@ -212,7 +212,7 @@ fn run_smtp_session<S: Read + Write>(stream: S, mail: &mut ReceivedMail, offers_
     }
 }
 
-fn mail_server(tls: Arc<ServerConfig>, starttls: bool) -> (SocketAddr, mpsc::Receiver<ReceivedMail>) {
+fn start_mail_server(tls: Arc<ServerConfig>, starttls: bool) -> (SocketAddr, mpsc::Receiver<ReceivedMail>) {
     serve_one_connection(move |mut stream| {
         let mut mail = ReceivedMail::default();
         if starttls {
@@ -243,11 +243,18 @@ fn mail_is_sent_and_authenticated_only_over_trusted_tls() {
         ..ReceiverSettings::default()
     };
     for encryption in [Encryption::StartTls, Encryption::Tls] {
-        let (address, received) = mail_server(tls.clone(), encryption == Encryption::StartTls);
+        let (address, received) = start_mail_server(tls.clone(), encryption == Encryption::StartTls);
         let at = ("127.0.0.1", address.port());
         let to = vec![mailbox("Ann <ann@example.com>")];
-        send_mail(&mut target(), &message(), at, encryption, mailbox("Balancer <lb@example.com>"), to)
-            .unwrap();
+        send_mail(
+            &mut target(),
+            &test_alert_message(),
+            at,
+            encryption,
+            mailbox("Balancer <lb@example.com>"),
+            to,
+        )
+        .unwrap();
         let mail = received.recv().unwrap();
         let received_command = |command: &str| mail.commands.iter().any(|c| c.starts_with(command));
         assert!(
@@ -263,11 +270,12 @@ fn mail_is_sent_and_authenticated_only_over_trusted_tls() {
     }
     // The client must not authenticate to a server with an untrusted certificate.
     let (_, other) = test_ca_and_server_config();
-    let (address, received) = mail_server(other, true);
+    let (address, received) = start_mail_server(other, true);
     let at = ("127.0.0.1", address.port());
     let from = mailbox("lb@example.com");
     let error =
-        send_mail(&mut target(), &message(), at, Encryption::StartTls, from.clone(), vec![from]).unwrap_err();
+        send_mail(&mut target(), &test_alert_message(), at, Encryption::StartTls, from.clone(), vec![from])
+            .unwrap_err();
     let mail = received.recv().unwrap();
     assert!(!mail.commands.iter().any(|c| c.starts_with("AUTH")), "{error}: {mail:?}");
 }

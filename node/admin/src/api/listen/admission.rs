@@ -3,7 +3,7 @@
 //! A request passes these steps before the service decodes it:
 //!
 //! 1. The caller's role is checked. The body of a denied request is discarded as it arrives.
-//! 2. The body is read, up to [`MAX_REQUEST_LEN`]. Each role may have one large request in
+//! 2. The body is read, up to [`MAX_API_REQUEST_BYTES`]. Each role may have one large request in
 //!    progress, so a viewer's slow upload does not delay an operator.
 //! 3. The objects and values in the body are counted. Large bodies are parsed one at a time.
 //!
@@ -18,7 +18,7 @@ use axum::extract::{Request, State};
 use axum::http::Extensions;
 use axum::middleware::Next;
 use axum::response::Response;
-use komainu_config::limits::MAX_REQUEST_LEN;
+use komainu_config::limits::MAX_API_REQUEST_BYTES;
 use komainu_proto::admin::admin_server::SERVICE_NAME;
 use komainu_proto::domain::UserRole;
 use komainu_view::json::PROTO_DESCRIPTORS;
@@ -40,13 +40,13 @@ pub const LARGE_BODY_LEN: usize = 16 << 10;
 /// link.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a large request waits for earlier large requests of the same role.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
+const LARGE_REQUEST_QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The reason why a request body was not read.
 #[derive(Debug, thiserror::Error)]
 pub enum BodyError {
-    /// The body exceeds [`MAX_REQUEST_LEN`].
-    #[error("the request body is too large: the limit is {} MiB", MAX_REQUEST_LEN >> 20)]
+    /// The body exceeds [`MAX_API_REQUEST_BYTES`].
+    #[error("the request body is too large: the limit is {} MiB", MAX_API_REQUEST_BYTES >> 20)]
     TooLarge,
     /// The client sent the body too slowly.
     #[error("the request body did not arrive within {} s", BODY_TIMEOUT.as_secs())]
@@ -72,15 +72,15 @@ impl From<BodyError> for Status {
 /// A request body that has been read completely.
 pub struct BufferedRequestBody {
     bytes: Vec<u8>,
-    slot: UploadSlot,
+    large_request_permit: LargeRequestPermit,
 }
 
 /// A permit that keeps other large requests of the same user role waiting. Hold it until the API
 /// call has finished.
 #[must_use]
-pub struct UploadSlot(Option<OwnedSemaphorePermit>);
+pub struct LargeRequestPermit(Option<OwnedSemaphorePermit>);
 
-impl Drop for UploadSlot {
+impl Drop for LargeRequestPermit {
     fn drop(&mut self) {
         if self.0.is_some() {
             heap::release_free_memory();
@@ -116,7 +116,7 @@ pub struct AdmissionControl {
     viewer_upload_semaphore: Arc<Semaphore>,
     operator_upload_semaphore: Arc<Semaphore>,
     admin_upload_semaphore: Arc<Semaphore>,
-    threads: LargeRequestThreads,
+    large_request_threads: LargeRequestThreads,
 }
 
 impl AdmissionControl {
@@ -128,7 +128,7 @@ impl AdmissionControl {
             viewer_upload_semaphore: slot(),
             operator_upload_semaphore: slot(),
             admin_upload_semaphore: slot(),
-            threads,
+            large_request_threads: threads,
         }
     }
 
@@ -148,20 +148,20 @@ impl AdmissionControl {
     /// Fails if the body is too large or too slow, or if the node stays busy.
     pub async fn read_body(&self, role: UserRole, body: Body) -> Result<BufferedRequestBody, BodyError> {
         let (mut stream, mut bytes) = (body.into_data_stream(), Vec::new());
-        if read_up_to(&mut stream, &mut bytes, LARGE_BODY_LEN).await? {
-            return Ok(BufferedRequestBody { bytes, slot: UploadSlot(None) });
+        if read_body_up_to_limit(&mut stream, &mut bytes, LARGE_BODY_LEN).await? {
+            return Ok(BufferedRequestBody { bytes, large_request_permit: LargeRequestPermit(None) });
         }
         let slot = match role {
             UserRole::Viewer => &self.viewer_upload_semaphore,
             UserRole::Operator => &self.operator_upload_semaphore,
             UserRole::Admin => &self.admin_upload_semaphore,
         };
-        let Ok(Ok(permit)) = timeout(QUEUE_TIMEOUT, slot.clone().acquire_owned()).await else {
+        let Ok(Ok(permit)) = timeout(LARGE_REQUEST_QUEUE_TIMEOUT, slot.clone().acquire_owned()).await else {
             discard_body(Body::from_stream(stream)).await;
             return Err(BodyError::Busy);
         };
-        if read_up_to(&mut stream, &mut bytes, MAX_REQUEST_LEN).await? {
-            return Ok(BufferedRequestBody { bytes, slot: UploadSlot(Some(permit)) });
+        if read_body_up_to_limit(&mut stream, &mut bytes, MAX_API_REQUEST_BYTES).await? {
+            return Ok(BufferedRequestBody { bytes, large_request_permit: LargeRequestPermit(Some(permit)) });
         }
         drop((bytes, permit));
         discard_body(Body::from_stream(stream)).await;
@@ -176,17 +176,17 @@ impl AdmissionControl {
         &self,
         upload: BufferedRequestBody,
         parse: impl FnOnce(Vec<u8>) -> Result<T, E> + Send + 'static,
-    ) -> Result<(T, UploadSlot), E>
+    ) -> Result<(T, LargeRequestPermit), E>
     where
         T: Send + 'static,
         E: From<Status> + Send + 'static,
     {
-        let BufferedRequestBody { bytes, slot } = upload;
+        let BufferedRequestBody { bytes, large_request_permit: slot } = upload;
         if slot.0.is_none() {
             return Ok((parse(bytes)?, slot));
         }
         // The thread holds the slot, because parsing continues if the client disconnects.
-        let parsed = self.threads.parser_thread.run(async move {
+        let parsed = self.large_request_threads.parser_thread.run(async move {
             let parsed = parse(bytes)?;
             heap::release_free_memory();
             Ok::<_, E>((parsed, slot))
@@ -199,17 +199,17 @@ impl AdmissionControl {
     ///
     /// # Errors
     /// Returns `INTERNAL` if the call panicked.
-    pub async fn run_call<F>(&self, slot: &UploadSlot, call: F) -> Result<F::Output, Status>
+    pub async fn run_call<F>(&self, slot: &LargeRequestPermit, call: F) -> Result<F::Output, Status>
     where
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        if slot.0.is_none() { Ok(call.await) } else { self.threads.call_thread.run(call).await }
+        if slot.0.is_none() { Ok(call.await) } else { self.large_request_threads.call_thread.run(call).await }
     }
 }
 
 /// Appends to `bytes` until the body ends or exceeds `limit`. Returns whether it ended within the limit.
-async fn read_up_to(
+async fn read_body_up_to_limit(
     stream: &mut BodyDataStream,
     bytes: &mut Vec<u8>,
     limit: usize,
@@ -251,7 +251,7 @@ pub async fn admit_grpc(
     };
     let checked = async {
         let upload = admission.read_body(role, body).await?;
-        let check = move |body: Vec<u8>| protobuf::check_frame(&call.input(), &body).map(|()| body);
+        let check = move |body: Vec<u8>| protobuf::check_grpc_frame(&call.input(), &body).map(|()| body);
         admission.parse_body(upload, check).await
     };
     match checked.await {

@@ -18,7 +18,7 @@ const MAX_DEPTH: usize = 16;
 ///
 /// # Errors
 /// Fails if the framing is invalid, or if [`check_message`] fails.
-pub fn check_frame(kind: &MessageDescriptor, body: &[u8]) -> Result<(), Status> {
+pub fn check_grpc_frame(kind: &MessageDescriptor, body: &[u8]) -> Result<(), Status> {
     match body.split_first_chunk::<5>() {
         Some((&[0, a, b, c, d], message)) if u32::from_be_bytes([a, b, c, d]) as usize == message.len() => {
             check_message(kind, message)
@@ -33,7 +33,7 @@ pub fn check_frame(kind: &MessageDescriptor, body: &[u8]) -> Result<(), Status> 
 /// # Errors
 /// Fails if the message is malformed or exceeds a limit.
 pub fn check_message(kind: &MessageDescriptor, message: &[u8]) -> Result<(), Status> {
-    EntryCount::default().add(kind, message, 0)?;
+    MessageAndValueCounts::default().add(kind, message, 0)?;
     let services = match kind.name() {
         "ApplyRequest" => ApplyRequest::decode(message).map(|r| r.document.unwrap_or_default().services),
         "ServiceAddRequest" => ServiceAddRequest::decode(message).map(|r| r.service.into_iter().collect()),
@@ -43,12 +43,12 @@ pub fn check_message(kind: &MessageDescriptor, message: &[u8]) -> Result<(), Sta
 }
 
 #[derive(Default)]
-struct EntryCount {
+struct MessageAndValueCounts {
     messages: usize,
     values: usize,
 }
 
-impl EntryCount {
+impl MessageAndValueCounts {
     /// Counts one message and its fields, and fails at the first exceeded limit.
     fn add(&mut self, kind: &MessageDescriptor, mut rest: &[u8], depth: usize) -> Result<(), Status> {
         self.messages += 1;

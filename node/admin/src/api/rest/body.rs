@@ -3,11 +3,11 @@
 use axum::http::{HeaderMap, header};
 
 /// The media type of JSON.
-pub const JSON: &str = "application/json";
+pub const JSON_MEDIA_TYPE: &str = "application/json";
 /// The media type of a stream with one JSON object per line.
-pub const NDJSON: &str = "application/x-ndjson";
+pub const NDJSON_MEDIA_TYPE: &str = "application/x-ndjson";
 /// The media type of a cluster configuration in TOML.
-pub const TOML: &str = "application/toml";
+pub const TOML_MEDIA_TYPE: &str = "application/toml";
 
 /// Returns the `Content-Type` header in lower case, or an empty string if there is none.
 pub fn content_type(headers: &HeaderMap) -> String {

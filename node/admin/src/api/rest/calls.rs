@@ -22,8 +22,11 @@ pub fn find_method(name: &str) -> Result<MethodDescriptor, Status> {
         let known: Vec<String> = SERVICE_DESCRIPTOR.methods().map(|call| call.name().to_owned()).collect();
         // The list of calls is short and fixed, so the error names all of them.
         let name = komainu_proto::error_details::truncate_text(name);
-        Status::not_found(format!("the API call \"{name}\" does not exist; expected one of: \
-            {}", known.join(", ")))
+        Status::not_found(format!(
+            "the API call \"{name}\" does not exist; expected one of: \
+            {}",
+            known.join(", ")
+        ))
     })
 }
 
@@ -34,7 +37,7 @@ pub fn is_read_only(call: &MethodDescriptor) -> bool {
 }
 
 /// Returns the field of the message type that holds a cluster configuration, if it has one.
-pub fn document_field(kind: &MessageDescriptor) -> Option<FieldDescriptor> {
+pub fn find_cluster_config_field(kind: &MessageDescriptor) -> Option<FieldDescriptor> {
     let is_document = |field: &FieldDescriptor| {
         let kind = field.kind();
         !field.is_list() && kind.as_message().is_some_and(|kind| kind.name() == "Document")

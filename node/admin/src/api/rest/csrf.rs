@@ -6,19 +6,19 @@ use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
-use super::body::{JSON, TOML, content_type};
+use super::body::{JSON_MEDIA_TYPE, TOML_MEDIA_TYPE, content_type};
 use super::error_response::ErrorResponse;
 use crate::api::listen::admission;
 
 /// The content types that a web page can send only after a CORS preflight, which this server never
 /// approves. They are matched as prefixes, because gRPC types have suffixes.
-const PREFLIGHTED_TYPES: [&str; 3] = [JSON, TOML, "application/grpc"];
+const CORS_PREFLIGHTED_CONTENT_TYPES: [&str; 3] = [JSON_MEDIA_TYPE, TOML_MEDIA_TYPE, "application/grpc"];
 
 /// Middleware that rejects requests from web pages, including requests to the gRPC paths.
 ///
 /// Current browsers identify the origin of a request (Fetch Metadata and `Origin`). Older ones may
 /// not, but without a preflight they can only send the content types of HTML forms.
-pub async fn reject_web_pages(request: Request, next: Next) -> Response {
+pub async fn reject_browser_requests(request: Request, next: Next) -> Response {
     match check_origin(request.method(), request.headers()) {
         None => next.run(request).await,
         Some(error) => {
@@ -37,9 +37,9 @@ fn check_origin(method: &Method, headers: &HeaderMap) -> Option<ErrorResponse> {
         return Some(ErrorResponse::new(StatusCode::FORBIDDEN, reason));
     }
     let kind = content_type(headers);
-    (method == Method::POST && !PREFLIGHTED_TYPES.iter().any(|known| kind.starts_with(known))).then(|| {
+    (method == Method::POST && !CORS_PREFLIGHTED_CONTENT_TYPES.iter().any(|known| kind.starts_with(known))).then(|| {
         let reason = format!(
-            "unsupported Content-Type \"{kind}\"; send {JSON} (curl: --json), or a configuration as {TOML}"
+            "unsupported Content-Type \"{kind}\"; send {JSON_MEDIA_TYPE} (curl: --json), or a configuration as {TOML_MEDIA_TYPE}"
         );
         ErrorResponse::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, reason)
     })

@@ -3,7 +3,7 @@
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use komainu_config::ConfigError;
-use komainu_config::document::FieldLines;
+use komainu_config::document::FieldLineNumbers;
 use komainu_proto::admin::Problem;
 use komainu_proto::error_details;
 use serde::Serialize;
@@ -61,7 +61,7 @@ impl ErrorResponse {
     }
 
     /// Adds to each validation error the line number of its field in the submitted TOML.
-    pub fn with_line_numbers(mut self, lines: &FieldLines) -> ErrorResponse {
+    pub fn with_line_numbers(mut self, lines: &FieldLineNumbers) -> ErrorResponse {
         for entry in &mut self.problems {
             entry.line = lines.line_of_field(&entry.problem.field);
         }

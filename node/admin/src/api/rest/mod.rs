@@ -46,7 +46,7 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::metadata::MetadataMap;
 use tonic::{Status, Streaming};
 
-use self::body::{JSON, NDJSON, TOML, accepts_only_media_type};
+use self::body::{JSON_MEDIA_TYPE, NDJSON_MEDIA_TYPE, TOML_MEDIA_TYPE, accepts_only_media_type};
 use self::error_response::ErrorResponse;
 use self::request::CallRequest;
 use super::errors;
@@ -62,7 +62,7 @@ pub(super) fn routes(
     grpc.route("/v1/{call}", any(serve_call).with_state((admin, admission)))
         .route("/openapi.json", get(serve_openapi))
         .fallback(serve_not_found)
-        .layer(middleware::from_fn(csrf::reject_web_pages))
+        .layer(middleware::from_fn(csrf::reject_browser_requests))
 }
 
 /// Reads a JSON request body exactly as the API does. This is the entry point for fuzzing.
@@ -73,11 +73,11 @@ pub fn read_json_request(call_index: usize, body: &[u8]) -> (String, Result<Vec<
     let calls: Vec<MethodDescriptor> = calls::SERVICE_DESCRIPTOR.methods().collect();
     let call = &calls[call_index % calls.len()];
     let request = CallRequest::from_body(&call.input(), &Uri::default(), &HeaderMap::new(), body.to_vec());
-    (call.name().to_owned(), request.map(|request| request.encoded).map_err(|error| error.detail()))
+    (call.name().to_owned(), request.map(|request| request.protobuf_bytes).map_err(|error| error.detail()))
 }
 
 async fn serve_openapi() -> Response {
-    ([(header::CONTENT_TYPE, JSON)], openapi::openapi_document().to_string()).into_response()
+    ([(header::CONTENT_TYPE, JSON_MEDIA_TYPE)], openapi::openapi_document().to_string()).into_response()
 }
 
 async fn serve_not_found(request: Request) -> Response {
@@ -118,15 +118,17 @@ async fn serve_call(
             return Err(status.into());
         }
     };
-    let (wants_toml, wants_json) =
-        (accepts_only_media_type(&parts.headers, TOML), accepts_only_media_type(&parts.headers, JSON));
+    let (wants_toml, wants_json) = (
+        accepts_only_media_type(&parts.headers, TOML_MEDIA_TYPE),
+        accepts_only_media_type(&parts.headers, JSON_MEDIA_TYPE),
+    );
     let upload = admission.read_body(role, body).await?;
     let (kind, method, uri, headers) = (call.input(), parts.method, parts.uri, parts.headers);
     let parse = move |body| match method {
         Method::GET => CallRequest::from_query(&kind, &uri),
         _ => CallRequest::from_body(&kind, &uri, &headers, body),
     };
-    let (CallRequest { encoded, is_endless_stream: follows, line_numbers: lines }, slot) =
+    let (CallRequest { protobuf_bytes: encoded, is_endless_stream: follows, toml_line_numbers: lines }, slot) =
         admission.parse_body(upload, parse).await?;
 
     // The request extensions hold the connection details that identify the caller.
@@ -151,16 +153,17 @@ async fn serve_call(
     }
     let response = messages.message().await.map_err(with_lines)?;
     let response = response.ok_or_else(|| Status::internal("the call returned no response"))?;
-    if let Some(document) = calls::document_field(&call.output()).filter(|_| wants_toml) {
-        return Ok(([(header::CONTENT_TYPE, TOML)], document_as_toml(&response, &document)?).into_response());
+    if let Some(document) = calls::find_cluster_config_field(&call.output()).filter(|_| wants_toml) {
+        return Ok(([(header::CONTENT_TYPE, TOML_MEDIA_TYPE)], document_as_toml(&response, &document)?)
+            .into_response());
     }
-    Ok(([(header::CONTENT_TYPE, JSON)], json_line("", &response)).into_response())
+    Ok(([(header::CONTENT_TYPE, JSON_MEDIA_TYPE)], json_line("", &response)).into_response())
 }
 
 /// Streams one JSON object per line. An error during the stream aborts the transfer.
 fn stream_as_lines(messages: Streaming<DynamicMessage>) -> Response {
     let lines = messages.map(|message| message.map(|message| json_line("", &message)));
-    ([(header::CONTENT_TYPE, NDJSON)], Body::from_stream(lines)).into_response()
+    ([(header::CONTENT_TYPE, NDJSON_MEDIA_TYPE)], Body::from_stream(lines)).into_response()
 }
 
 /// Streams a JSON array. An error during the stream aborts the transfer.
@@ -171,7 +174,7 @@ fn stream_as_array(messages: Streaming<DynamicMessage>) -> Response {
     });
     let text = |text| tokio_stream::once(Ok(Bytes::from_static(text)));
     let array = text(&b"["[..]).chain(elements).chain(text(&b"]\n"[..]));
-    ([(header::CONTENT_TYPE, JSON)], Body::from_stream(array)).into_response()
+    ([(header::CONTENT_TYPE, JSON_MEDIA_TYPE)], Body::from_stream(array)).into_response()
 }
 
 fn method_not_allowed(call: &MethodDescriptor) -> Response {

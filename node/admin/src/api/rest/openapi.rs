@@ -9,8 +9,8 @@ use prost_reflect::{
 };
 use serde_json::{Map, Value as Json, json};
 
-use super::body::{JSON, NDJSON, TOML};
-use super::calls::{SERVICE_DESCRIPTOR, document_field, is_read_only};
+use super::body::{JSON_MEDIA_TYPE, NDJSON_MEDIA_TYPE, TOML_MEDIA_TYPE};
+use super::calls::{SERVICE_DESCRIPTOR, find_cluster_config_field, is_read_only};
 use super::message;
 
 const API_DESCRIPTION: &str = "The calls of the gRPC service `komainu.admin.v1.Admin` as JSON. They are served on the \
@@ -61,12 +61,15 @@ fn path_item(call: &MethodDescriptor) -> Json {
     let (mut content, success) = if call.is_server_streaming() {
         // OpenAPI client generators use the first media type in the list.
         let array = json!({ "type": "array", "items": message });
-        (json!({ JSON: { "schema": array }, NDJSON: { "schema": message } }), STREAM_DESCRIPTION)
+        (
+            json!({ JSON_MEDIA_TYPE: { "schema": array }, NDJSON_MEDIA_TYPE: { "schema": message } }),
+            STREAM_DESCRIPTION,
+        )
     } else {
-        (json!({ JSON: { "schema": message } }), "The call succeeded.")
+        (json!({ JSON_MEDIA_TYPE: { "schema": message } }), "The call succeeded.")
     };
-    if document_field(&output).is_some() {
-        content[TOML] = json!({ "schema": { "type": "string" } });
+    if find_cluster_config_field(&output).is_some() {
+        content[TOML_MEDIA_TYPE] = json!({ "schema": { "type": "string" } });
     }
     let mut operation = json!({
         "operationId": call.name(),
@@ -81,11 +84,11 @@ fn path_item(call: &MethodDescriptor) -> Json {
     });
     let mut get = operation.clone();
     let mut content = json!({ "application/json": { "schema": schema_reference(input.name()) } });
-    if let Some(document) = document_field(&input) {
+    if let Some(document) = find_cluster_config_field(&input) {
         // With a TOML body, the other fields can only be passed as query parameters.
         let others = input.fields().filter(|field| field.number() != document.number());
         operation["parameters"] = others.map(|field| parameter_object(&field)).collect();
-        content[TOML] = json!({ "schema": { "type": "string" } });
+        content[TOML_MEDIA_TYPE] = json!({ "schema": { "type": "string" } });
     }
     operation["requestBody"] = json!({ "required": true, "content": content });
     if !is_read_only(call) {

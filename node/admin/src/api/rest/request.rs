@@ -2,7 +2,7 @@
 
 use axum::extract::Query;
 use axum::http::{HeaderMap, StatusCode, Uri};
-use komainu_config::document::{self, FieldLines};
+use komainu_config::document::{self, FieldLineNumbers};
 use komainu_config::limits::{MAX_TABLES_PER_ARRAY, MAX_TOML_KEYS_AND_VALUES};
 use komainu_proto::admin::Document;
 use komainu_proto::text;
@@ -11,7 +11,7 @@ use prost_reflect::{DynamicMessage, MessageDescriptor};
 use serde_json::{Map, Value as Json};
 use tonic::Status;
 
-use super::body::{TOML, content_type};
+use super::body::{TOML_MEDIA_TYPE, content_type};
 use super::calls;
 use super::error_response::ErrorResponse;
 use super::message;
@@ -21,11 +21,11 @@ use crate::api::listen::protobuf;
 /// A request that is ready for the gRPC service.
 pub struct CallRequest {
     /// The encoded protobuf message.
-    pub encoded: Vec<u8>,
+    pub protobuf_bytes: Vec<u8>,
     /// Whether the request has `follow` set, so that its response never ends.
     pub is_endless_stream: bool,
     /// The line number of each field, if the configuration was sent as TOML.
-    pub line_numbers: Option<FieldLines>,
+    pub toml_line_numbers: Option<FieldLineNumbers>,
 }
 
 impl CallRequest {
@@ -50,7 +50,7 @@ impl CallRequest {
         headers: &HeaderMap,
         body: Vec<u8>,
     ) -> Result<CallRequest, ErrorResponse> {
-        if content_type(headers).starts_with(TOML) {
+        if content_type(headers).starts_with(TOML_MEDIA_TYPE) {
             return CallRequest::from_toml(kind, uri, body);
         }
         let mut fields = parse_object(&decode_text("body", body)?)?;
@@ -59,12 +59,12 @@ impl CallRequest {
         // Free the parsed JSON before encoding, to limit the peak memory use of a large request.
         drop(fields);
         let request = CallRequest::encode(message);
-        protobuf::check_message(kind, &request.encoded)?;
+        protobuf::check_message(kind, &request.protobuf_bytes)?;
         Ok(request)
     }
 
     fn from_toml(kind: &MessageDescriptor, uri: &Uri, body: Vec<u8>) -> Result<CallRequest, ErrorResponse> {
-        let field = calls::document_field(kind).ok_or_else(|| {
+        let field = calls::find_cluster_config_field(kind).ok_or_else(|| {
             let reason = "this call does not accept TOML: send its fields as application/json";
             ErrorResponse::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, reason)
         })?;
@@ -74,19 +74,23 @@ impl CallRequest {
         prost::encoding::message::encode(
             field.number(),
             &Document::from(&parsed.document),
-            &mut request.encoded,
+            &mut request.protobuf_bytes,
         );
         // The TOML parser limits the length of each array of tables, but not the total number of
         // tables.
-        protobuf::check_message(kind, &request.encoded)?;
-        request.line_numbers = Some(parsed.field_lines);
+        protobuf::check_message(kind, &request.protobuf_bytes)?;
+        request.toml_line_numbers = Some(parsed.field_line_numbers);
         Ok(request)
     }
 
     fn encode(message: DynamicMessage) -> CallRequest {
         let follows =
             message.get_field_by_name("follow").is_some_and(|follow| follow.as_bool() == Some(true));
-        CallRequest { encoded: message.encode_to_vec(), is_endless_stream: follows, line_numbers: None }
+        CallRequest {
+            protobuf_bytes: message.encode_to_vec(),
+            is_endless_stream: follows,
+            toml_line_numbers: None,
+        }
     }
 }
 
@@ -101,7 +105,7 @@ fn parse_object(text: &str) -> Result<Map<String, Json>, Status> {
     if text.trim_ascii().is_empty() {
         return Ok(Map::new());
     }
-    check_entry_count(text)?;
+    check_json_value_count(text)?;
     let invalid = |detail: &str| {
         errors::invalid_argument("body", "", &format!("is not a JSON object{detail}"), "see /openapi.json")
     };
@@ -115,7 +119,7 @@ fn parse_object(text: &str) -> Result<Map<String, Json>, Status> {
 
 /// Counts the objects and values of a JSON text without storing them, and fails at the first
 /// exceeded limit. `serde_json` checks the syntax afterwards, and limits nesting to 128 levels.
-fn check_entry_count(text: &str) -> Result<(), Status> {
+fn check_json_value_count(text: &str) -> Result<(), Status> {
     let (mut objects, mut values, mut in_string) = (0, 0, false);
     let (bytes, mut at) = (text.as_bytes(), 0);
     while at < bytes.len() {

@@ -79,7 +79,7 @@ impl TlsFiles {
             WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
                 .build()
                 .map_err(|error| format!("invalid client_ca_file: {error}; expected a CA certificate"))?;
-        let verifier = Arc::new(AdminCertificateVerifier { chain_verifier: chains, view });
+        let verifier = Arc::new(AdminCertificateVerifier { chain_verifier: chains, cluster_view: view });
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .expect("ring supports the default protocol versions")
@@ -89,14 +89,14 @@ impl TlsFiles {
                 format!("invalid cert_file or key_file: {error}; check that they belong together")
             })?;
         config.alpn_protocols = ALPN.map(<[u8]>::to_vec).into();
-        Ok(TlsSettings { config: Arc::new(config), verifier })
+        Ok(TlsSettings { server_config: Arc::new(config), verifier })
     }
 }
 
 /// The TLS settings that were loaded from one version of the certificate, key and client CA files.
 #[derive(Clone)]
 pub struct TlsSettings {
-    pub config: Arc<ServerConfig>,
+    pub server_config: Arc<ServerConfig>,
     verifier: Arc<AdminCertificateVerifier>,
 }
 
@@ -143,7 +143,7 @@ pub async fn reload_on_change(
 /// Accepts a client certificate if it chains to a trusted CA and is not revoked.
 struct AdminCertificateVerifier {
     chain_verifier: Arc<dyn ClientCertVerifier>,
-    view: Option<watch::Receiver<Arc<ClusterView>>>,
+    cluster_view: Option<watch::Receiver<Arc<ClusterView>>>,
 }
 
 impl std::fmt::Debug for AdminCertificateVerifier {
@@ -162,7 +162,7 @@ impl ClientCertVerifier for AdminCertificateVerifier {
         let verified = self.chain_verifier.verify_client_cert(leaf, intermediates, now)?;
         let client = CertificateIdentity::parse(leaf).ok_or(CertificateError::BadEncoding)?;
         if self
-            .view
+            .cluster_view
             .as_ref()
             .is_some_and(|view| view.borrow().state.is_revoked(&client.serial, &client.issuer))
         {

@@ -8,7 +8,7 @@ mod password;
 
 use std::collections::HashMap;
 
-use super::role::require_role;
+use super::role::verify_replication_role;
 use super::session::{CheckSession, MAX_RECEIVED_BYTES, credentials, quote_response, split_at_nul};
 use password::AuthPlugin;
 
@@ -47,9 +47,9 @@ const GALERA_QUERY: &str = "SHOW GLOBAL STATUS WHERE Variable_name IN ('wsrep_cl
                             'wsrep_local_state_comment', 'wsrep_ready')";
 
 pub(super) async fn probe(session: &mut CheckSession<'_>) -> Result<String, String> {
-    let check = session.check;
+    let check = session.check_settings;
     session.expected_response = "the MySQL greeting".to_owned();
-    let mut client = MysqlClient { session, sequence: 0 };
+    let mut client = MysqlClient { session, next_sequence_number: 0 };
     client.log_in().await?;
     client.session.quit_message = QUIT_PACKET;
     client.session.expected_response = "the query result".to_owned();
@@ -84,7 +84,7 @@ pub(super) async fn probe(session: &mut CheckSession<'_>) -> Result<String, Stri
             let read_only = variables
                 .get("read_only")
                 .ok_or("the MySQL server does not report the variable read_only")?;
-            require_role(check, differs("read_only", "OFF"))
+            verify_replication_role(check, differs("read_only", "OFF"))
                 .map_err(|reason| format!("{reason} (read_only is {read_only})"))
         }
     }
@@ -94,7 +94,7 @@ pub(super) async fn probe(session: &mut CheckSession<'_>) -> Result<String, Stri
 struct Greeting {
     offers_tls: bool,
     nonce: Vec<u8>,
-    plugin: AuthPlugin,
+    auth_plugin: AuthPlugin,
 }
 
 impl Greeting {
@@ -111,7 +111,7 @@ impl Greeting {
             nonce: [&fixed[4..12], nonce_end].concat(),
             // The server switches to another authentication plugin if the user's account requires
             // it.
-            plugin: AuthPlugin::from_name(plugin).unwrap_or(AuthPlugin::Native),
+            auth_plugin: AuthPlugin::from_name(plugin).unwrap_or(AuthPlugin::Native),
         })
     }
 }
@@ -119,14 +119,14 @@ impl Greeting {
 struct MysqlClient<'s, 'a> {
     session: &'s mut CheckSession<'a>,
     /// The sequence number of the next packet.
-    sequence: u8,
+    next_sequence_number: u8,
 }
 
 impl MysqlClient<'_, '_> {
     async fn log_in(&mut self) -> Result<(), String> {
-        let check = self.session.check;
+        let check = self.session.check_settings;
         let (user, password) = credentials(check);
-        let Greeting { offers_tls, mut nonce, plugin } =
+        let Greeting { offers_tls, mut nonce, auth_plugin: plugin } =
             Greeting::parse(&self.read_packet().await?).ok_or("invalid MySQL greeting")?;
         self.session.expected_response = "the MySQL login".to_owned();
         let mut capabilities =
@@ -138,8 +138,11 @@ impl MysqlClient<'_, '_> {
         login.resize(32, 0);
         if check.tls {
             if !offers_tls {
-                return Err("the server does not offer TLS: configure a certificate in MySQL, or remove `tls` \
-                            from the health check".to_owned());
+                return Err(
+                    "the server does not offer TLS: configure a certificate in MySQL, or remove `tls` \
+                            from the health check"
+                        .to_owned(),
+                );
             }
             self.write_packet(&login).await?;
             self.session.start_tls().await?;
@@ -184,7 +187,7 @@ impl MysqlClient<'_, '_> {
 
     /// Runs a `SHOW` statement and returns its names and values, which are safe to display.
     async fn run_show_statement(&mut self, statement: &str) -> Result<HashMap<String, String>, String> {
-        self.sequence = 0;
+        self.next_sequence_number = 0;
         self.write_packet(&[&[COM_QUERY], statement.as_bytes()].concat()).await?;
         let mut values = HashMap::new();
         if self.read_packet().await?.first() == Some(&OK_PACKET) {
@@ -202,7 +205,7 @@ impl MysqlClient<'_, '_> {
                 next_column(&mut row).zip(next_column(&mut row)).ok_or("invalid query result")?;
             values.insert(
                 String::from_utf8_lossy(name).to_lowercase(),
-                quote_response(self.session.check, value),
+                quote_response(self.session.check_settings, value),
             );
         }
     }
@@ -215,13 +218,13 @@ impl MysqlClient<'_, '_> {
             return Err(self.session.wrong_protocol_reason("MySQL"));
         }
         let packet = self.session.read_bytes(4 + len).await?.split_off(4);
-        self.sequence = sequence.wrapping_add(1);
+        self.next_sequence_number = sequence.wrapping_add(1);
         match &packet[..] {
             // The SQL state after `#` is missing in errors that replace the greeting.
             [ERR_PACKET, low, high, b'#', _, _, _, _, _, message @ ..]
             | [ERR_PACKET, low, high, message @ ..] => {
                 let code = u16::from_le_bytes([*low, *high]);
-                Err(format!("MySQL error {code}: {}", quote_response(self.session.check, message)))
+                Err(format!("MySQL error {code}: {}", quote_response(self.session.check_settings, message)))
             }
             _ => Ok(packet),
         }
@@ -229,8 +232,8 @@ impl MysqlClient<'_, '_> {
 
     async fn write_packet(&mut self, payload: &[u8]) -> Result<(), String> {
         let mut header = (payload.len() as u32).to_le_bytes();
-        header[3] = self.sequence;
-        self.sequence = self.sequence.wrapping_add(1);
+        header[3] = self.next_sequence_number;
+        self.next_sequence_number = self.next_sequence_number.wrapping_add(1);
         self.session.send(&[&header, payload].concat()).await
     }
 }

@@ -43,13 +43,13 @@ impl AuthPlugin {
             AuthPlugin::Native => &SHA1,
             AuthPlugin::CachingSha2 => &SHA256,
         };
-        let hashed = hash(algorithm, &[password.as_bytes()]);
-        let stored = hash(algorithm, &[&hashed]);
+        let hashed = hash_concatenated(algorithm, &[password.as_bytes()]);
+        let stored = hash_concatenated(algorithm, &[&hashed]);
         let parts: [&[u8]; 2] = match self {
             AuthPlugin::Native => [nonce, &stored],
             AuthPlugin::CachingSha2 => [&stored, nonce],
         };
-        xor(&hashed, &hash(algorithm, &parts))
+        xor(&hashed, &hash_concatenated(algorithm, &parts))
     }
 }
 
@@ -65,7 +65,7 @@ pub(super) fn encrypt_password(password: &[u8], nonce: &[u8], public_key: &[u8])
     let padding_len = key_len
         .checked_sub(password.len() + 2 * SHA1_OUTPUT_LEN + 2)
         .ok_or("the password is too long for the server's RSA key: set tls = true")?;
-    let block = [hash(&SHA1, &[]), vec![0; padding_len], vec![1], xor(password, nonce)].concat();
+    let block = [hash_concatenated(&SHA1, &[]), vec![0; padding_len], vec![1], xor(password, nonce)].concat();
     let seed: [u8; SHA1_OUTPUT_LEN] = rand::random();
     let masked_block = apply_mgf1_mask(&block, &seed);
     let message = [apply_mgf1_mask(&seed, &masked_block), masked_block].concat();
@@ -85,11 +85,11 @@ fn parse_public_key(pem: &[u8]) -> Option<(BigUint, BigUint)> {
 
 /// Masks `data` with the output of MGF1 for `seed` (RFC 8017 §B.2.1).
 fn apply_mgf1_mask(data: &[u8], seed: &[u8]) -> Vec<u8> {
-    let mask = (0_u32..).flat_map(|counter| hash(&SHA1, &[seed, &counter.to_be_bytes()]));
+    let mask = (0_u32..).flat_map(|counter| hash_concatenated(&SHA1, &[seed, &counter.to_be_bytes()]));
     data.iter().zip(mask).map(|(byte, mask)| byte ^ mask).collect()
 }
 
-fn hash(algorithm: &'static Algorithm, parts: &[&[u8]]) -> Vec<u8> {
+fn hash_concatenated(algorithm: &'static Algorithm, parts: &[&[u8]]) -> Vec<u8> {
     digest::digest(algorithm, &parts.concat()).as_ref().to_vec()
 }
 

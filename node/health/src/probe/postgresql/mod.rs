@@ -6,7 +6,7 @@
 
 mod scram;
 
-use super::role::require_role;
+use super::role::verify_replication_role;
 use super::session::{CheckSession, MAX_RECEIVED_BYTES, credentials, quote_response, split_at_nul};
 use scram::ScramExchange;
 pub(super) use scram::ScramKeyCache;
@@ -34,7 +34,7 @@ const AUTH_SASL_CONTINUE: u32 = 11;
 const AUTH_SASL_FINAL: u32 = 12;
 
 pub(super) async fn probe(session: &mut CheckSession<'_>, keys: &ScramKeyCache) -> Result<String, String> {
-    let check = session.check;
+    let check = session.check_settings;
     session.expected_response = "the PostgreSQL login".to_owned();
     if check.tls {
         session.send(&SSL_REQUEST).await?;
@@ -70,7 +70,7 @@ pub(super) async fn probe(session: &mut CheckSession<'_>, keys: &ScramKeyCache) 
     }
     send_message(session, b'Q', b"SELECT pg_catalog.pg_is_in_recovery()\0").await?;
     match read_until_ready(session).await?.last() {
-        Some(value @ (b't' | b'f')) => require_role(check, *value == b't'),
+        Some(value @ (b't' | b'f')) => verify_replication_role(check, *value == b't'),
         _ => Err("pg_is_in_recovery() returned no value".to_owned()),
     }
 }
@@ -82,7 +82,7 @@ async fn authenticate(
     challenge: &[u8],
     keys: &ScramKeyCache,
 ) -> Result<(), String> {
-    let (user, password) = credentials(session.check);
+    let (user, password) = credentials(session.check_settings);
     match method {
         AUTH_CLEARTEXT => send_message(session, b'p', format!("{password}\0").as_bytes()).await?,
         AUTH_MD5 => {
@@ -90,13 +90,14 @@ async fn authenticate(
             let salted = md5::compute([stored.as_bytes(), challenge].concat());
             send_message(session, b'p', format!("md5{salted:x}\0").as_bytes()).await?;
         }
-        AUTH_SASL if challenge.split(|byte| *byte == 0).any(|name| name == scram::MECHANISM) => {
+        AUTH_SASL if challenge.split(|byte| *byte == 0).any(|name| name == scram::SASL_MECHANISM) => {
             let exchange = ScramExchange::new();
-            let first = exchange.first_message();
+            let first = exchange.client_first_message();
             let len = (first.len() as u32).to_be_bytes();
-            send_message(session, b'p', &[scram::MECHANISM, b"\0", &len, first.as_bytes()].concat()).await?;
+            send_message(session, b'p', &[scram::SASL_MECHANISM, b"\0", &len, first.as_bytes()].concat())
+                .await?;
             let server_first = expect_authentication(session, AUTH_SASL_CONTINUE).await?;
-            let (last, signature) = exchange.final_message(&server_first, password, keys).await?;
+            let (last, signature) = exchange.client_final_message(&server_first, password, keys).await?;
             send_message(session, b'p', last.as_bytes()).await?;
             if expect_authentication(session, AUTH_SASL_FINAL).await? != signature.as_bytes() {
                 return Err("the server sent an invalid SCRAM signature".to_owned());
@@ -158,7 +159,7 @@ async fn read_message(session: &mut CheckSession<'_>) -> Result<(u8, Vec<u8>), S
     while !fields.is_empty() {
         let (field, rest) = split_at_nul(fields);
         if let Some(message) = field.strip_prefix(b"M") {
-            return Err(format!("PostgreSQL error: {}", quote_response(session.check, message)));
+            return Err(format!("PostgreSQL error: {}", quote_response(session.check_settings, message)));
         }
         fields = rest;
     }

@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use ring::{digest, hmac, pbkdf2};
 use tokio::sync::Semaphore;
 
-pub(super) const MECHANISM: &[u8] = b"SCRAM-SHA-256";
+pub(super) const SASL_MECHANISM: &[u8] = b"SCRAM-SHA-256";
 /// The highest iteration count that a server may request. PostgreSQL's default is 4096.
 const MAX_ITERATIONS: u32 = 1_000_000;
 /// The maximum number of cached salted passwords. A primary and its replicas use the same salt, so
@@ -21,7 +21,7 @@ const MAX_SALT_LEN: usize = 128;
 type SaltedPassword = [u8; digest::SHA256_OUTPUT_LEN];
 
 #[derive(Clone, PartialEq, Eq, Hash)]
-struct KeyParameters {
+struct KeyDerivationParameters {
     password: String,
     salt: Vec<u8>,
     iterations: NonZeroU32,
@@ -31,7 +31,7 @@ struct KeyParameters {
 /// time, so that backends cannot occupy more than one CPU.
 #[derive(Clone)]
 pub(in crate::probe) struct ScramKeyCache {
-    keys: Arc<Mutex<HashMap<KeyParameters, SaltedPassword>>>,
+    keys: Arc<Mutex<HashMap<KeyDerivationParameters, SaltedPassword>>>,
     derivation_permit: Arc<Semaphore>,
 }
 
@@ -40,11 +40,11 @@ impl ScramKeyCache {
         ScramKeyCache { keys: Arc::default(), derivation_permit: Arc::new(Semaphore::new(1)) }
     }
 
-    fn get_cached(&self, parameters: &KeyParameters) -> Option<SaltedPassword> {
+    fn get_cached(&self, parameters: &KeyDerivationParameters) -> Option<SaltedPassword> {
         self.keys.lock().unwrap_or_else(PoisonError::into_inner).get(parameters).copied()
     }
 
-    async fn salted_password(&self, parameters: KeyParameters) -> Result<SaltedPassword, String> {
+    async fn salted_password(&self, parameters: KeyDerivationParameters) -> Result<SaltedPassword, String> {
         if let Some(key) = self.get_cached(&parameters) {
             return Ok(key);
         }
@@ -58,7 +58,7 @@ impl ScramKeyCache {
         let derive = move || {
             let _permit = permit;
             let mut key = SaltedPassword::default();
-            let KeyParameters { password, salt, iterations } = &parameters;
+            let KeyDerivationParameters { password, salt, iterations } = &parameters;
             pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, *iterations, salt, password.as_bytes(), &mut key);
             let mut keys = keys.lock().unwrap_or_else(PoisonError::into_inner);
             if keys.len() >= MAX_CACHED_KEYS {
@@ -82,12 +82,12 @@ impl ScramExchange {
     }
 
     /// Returns the client's first message. PostgreSQL takes the user from the startup message.
-    pub(super) fn first_message(&self) -> String {
+    pub(super) fn client_first_message(&self) -> String {
         format!("n,,n=,r={}", self.nonce)
     }
 
     /// Returns the client's final message, and the final message that the server must send.
-    pub(super) async fn final_message(
+    pub(super) async fn client_final_message(
         &self,
         server_first: &[u8],
         password: &str,
@@ -107,8 +107,9 @@ impl ScramExchange {
                 "the server requests {iterations} SCRAM iterations, more than {MAX_ITERATIONS}"
             ));
         }
-        let key =
-            keys.salted_password(KeyParameters { password: password.to_owned(), salt, iterations }).await?;
+        let key = keys
+            .salted_password(KeyDerivationParameters { password: password.to_owned(), salt, iterations })
+            .await?;
 
         let without_proof = format!("c=biws,r={nonce}");
         let transcript = format!("n=,r={},{server_first},{without_proof}", self.nonce);

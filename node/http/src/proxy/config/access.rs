@@ -14,21 +14,21 @@ const LOGIN_CACHE_TIME: &str = "10m";
 /// Maximum number of clients whose failed logins are counted.
 const MAX_TRACKED_CLIENTS: u32 = 65_536;
 /// Maximum number of failed logins per minute from one client.
-const CLIENT_FAILURES_PER_MINUTE: u32 = 10;
+const MAX_CLIENT_AUTH_FAILS_PER_MINUTE: u32 = 10;
 /// Maximum number of failed logins per second from all clients together. Verifying a password
 /// blocks a thread, and thereby other sites, for up to 65 ms
 /// (`cluster/src/state/validate/logins.rs`).
-const TOTAL_FAILURES_PER_SECOND: u32 = 5;
+const MAX_TOTAL_AUTH_FAILS_PER_SECOND: u32 = 5;
 
 /// Writes the user list and the stick tables of a service. They are separate sections, so they must
 /// precede its `backend` section.
 pub fn render_auth_sections(out: &mut String, pool: &Pool) {
     let name = &pool.name;
-    if pool.http.users.is_empty() {
+    if pool.proxy_settings.users.is_empty() {
         return;
     }
     let _ = writeln!(out, "userlist {}", quote(&format!("users:{name}")));
-    for login in &pool.http.users {
+    for login in &pool.proxy_settings.users {
         let _ = writeln!(out, "  user {} password {}", quote(login.name()), quote(login.hash()));
     }
     for (table, definition) in [
@@ -43,10 +43,10 @@ pub fn render_auth_sections(out: &mut String, pool: &Pool) {
 
 /// Writes the rules that reject unauthenticated requests.
 pub fn render_auth_rules(out: &mut String, pool: &Pool) {
-    if !pool.http.users.is_empty() {
+    if !pool.proxy_settings.users.is_empty() {
         render_basic_auth(out, &pool.name);
     }
-    if let Some(url) = &pool.http.auth_url {
+    if let Some(url) = &pool.proxy_settings.auth_url {
         // The second rule also rejects the request if the Lua script fails.
         let _ = write!(
             out,
@@ -81,8 +81,8 @@ fn render_basic_auth(out: &mut String, name: &str) {
          acl is-in var(txn.user) -m found\n  \
          acl tries var(txn.login) -m found\n  \
          http-request set-var(txn.user) http_auth_user if tries {{ {cached} eq 1 }}\n  \
-         http-request {too_many} 60 if tries !is-in {{ {failed} ge {CLIENT_FAILURES_PER_MINUTE} }}\n  \
-         http-request {too_many} 1 if tries !is-in {{ {all_failed} ge {TOTAL_FAILURES_PER_SECOND} }}\n  \
+         http-request {too_many} 60 if tries !is-in {{ {failed} ge {MAX_CLIENT_AUTH_FAILS_PER_MINUTE} }}\n  \
+         http-request {too_many} 1 if tries !is-in {{ {all_failed} ge {MAX_TOTAL_AUTH_FAILS_PER_SECOND} }}\n  \
          http-request set-var(txn.new) bool(1) if tries !is-in {{ {password_matches} }}\n  \
          acl is-new var(txn.new) -m found\n  \
          http-request set-var(txn.user) http_auth_user if is-new\n  \

@@ -43,7 +43,7 @@ pub fn translate_custom_lines(lines: &[String]) -> Vec<Result<String, String>> {
 }
 
 /// Returns the names of the request headers that `lines` replace or remove.
-pub(super) fn controlled_request_headers(lines: &[String]) -> impl Iterator<Item = String> {
+pub(super) fn replaced_or_removed_headers(lines: &[String]) -> impl Iterator<Item = String> {
     lines.iter().filter_map(|line| match words::split(line).ok()?.as_slice() {
         [keyword, action, name, ..]
             if keyword == "http-request" && matches!(action.as_str(), "set-header" | "del-header") =>
@@ -69,7 +69,7 @@ pub fn custom_line_errors(document: &Document) -> Vec<ConfigProblem> {
     };
     match invalid_lines(&lines) {
         Ok(invalid) => invalid.into_iter().map(problem).collect(),
-        Err(reason) => vec![process::incomplete_check_error(&reason)],
+        Err(reason) => vec![process::unfinished_config_check_error(&reason)],
     }
 }
 
@@ -104,7 +104,7 @@ pub fn invalid_lines(services: &[&[String]]) -> Result<Vec<InvalidLine>, String>
         return Ok(invalid);
     }
     let locate = |alert: &process::HaproxyAlert| {
-        let (service, line) = (*origins.get(alert.line?.checked_sub(1)?)?)?;
+        let (service, line) = (*origins.get(alert.config_line_number?.checked_sub(1)?)?)?;
         Some(InvalidLine {
             service_index: service,
             line_index: line,
@@ -118,7 +118,7 @@ pub fn invalid_lines(services: &[&[String]]) -> Result<Vec<InvalidLine>, String>
 mod tests {
     use super::*;
 
-    fn translate_line(line: &str) -> Result<String, String> {
+    fn translate_one_custom_line(line: &str) -> Result<String, String> {
         translate_custom_lines(&[line.to_owned()]).remove(0)
     }
 
@@ -182,7 +182,7 @@ mod tests {
             "# nothing",
             "",
         ] {
-            let translated_line = translate_line(line);
+            let translated_line = translate_one_custom_line(line);
             assert!(
                 translated_line.as_ref().is_err_and(|why| !why.is_empty()),
                 "{line}: {translated_line:?}"

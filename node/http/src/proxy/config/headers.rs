@@ -6,13 +6,13 @@ use std::fmt::Write as _;
 use komainu_proto::domain::Http;
 use komainu_proto::http::split_header;
 
-use crate::proxy::model::ProxyModel;
+use crate::proxy::model::HaproxyConfigModel;
 use crate::proxy::quote::quote;
 
 /// Common header names in their conventional case. HAProxy converts all names to lower case, which
 /// some HTTP/1.1 clients and servers do not understand, although names are case-insensitive (RFC
 /// 9110 §5.1).
-const CANONICAL_NAMES: &str = "Accept Accept-Charset Accept-Encoding Accept-Language Accept-Ranges Access-Control-Allow-Credentials \
+const CANONICAL_HEADER_NAMES: &str = "Accept Accept-Charset Accept-Encoding Accept-Language Accept-Ranges Access-Control-Allow-Credentials \
     Access-Control-Allow-Headers Access-Control-Allow-Methods Access-Control-Allow-Origin Access-Control-Expose-Headers \
     Access-Control-Max-Age Access-Control-Request-Headers Access-Control-Request-Method Age Allow Authorization Cache-Control Connection \
     Content-Disposition Content-Encoding Content-ID Content-Language Content-Length Content-Location Content-MD5 Content-Range \
@@ -30,12 +30,14 @@ const INVALID_NAME_CHARACTERS: [&str; 7] = [" ", "/", "(", ")", "[", "]", "@"];
 
 /// Writes the global settings that restore the conventional or configured case of header names in
 /// HTTP/1.1.
-pub fn render_case_adjustments(out: &mut String, model: &ProxyModel) {
-    let https = model.pools.iter().map(|pool| &pool.http);
+pub fn render_header_case_adjustments(out: &mut String, model: &HaproxyConfigModel) {
+    let https = model.pools.iter().map(|pool| &pool.proxy_settings);
     let added = https.flat_map(|http| http.request_headers.iter().chain(&http.response_headers));
     let added = added.filter_map(|text| Some(split_header(text)?.0)).filter(|name| !name.is_empty());
-    let all: BTreeMap<String, &str> =
-        added.chain(CANONICAL_NAMES.split(' ')).map(|name| (name.to_ascii_lowercase(), name)).collect();
+    let all: BTreeMap<String, &str> = added
+        .chain(CANONICAL_HEADER_NAMES.split(' '))
+        .map(|name| (name.to_ascii_lowercase(), name))
+        .collect();
     for (lower_case, name) in all {
         let _ = writeln!(out, "  h1-case-adjust {} {}", quote(&lower_case), quote(name));
     }

@@ -102,7 +102,7 @@ pub fn remove_login_headers(out: &mut String) {
 /// These rules come last, so that a custom line can still read an alias.
 pub fn remove_header_aliases(out: &mut String, http: &Http) {
     let names = http.request_headers.iter().filter_map(|text| Some(split_header(text)?.0.to_owned()));
-    let names = names.chain(custom_lines::controlled_request_headers(&http.haproxy));
+    let names = names.chain(custom_lines::replaced_or_removed_headers(&http.haproxy));
     let names: BTreeSet<String> = names.map(|name| name.to_ascii_lowercase()).collect();
     let all: BTreeSet<String> = names.iter().flat_map(|name| header_name_variants(name)).collect();
     for alias in all.difference(&names) {

@@ -17,7 +17,7 @@ const REMOVE_BACKEND_PORT_RULES: &str = "  http-response set-var(txn.sent_to) re
 
 /// Writes the rules that replace the path prefix in requests, and restore it in responses
 /// (`script.lua`).
-pub fn render_rules(out: &mut String, http: &Http) {
+pub fn render_path_rewrite_rules(out: &mut String, http: &Http) {
     let Some(backend_path) = &http.backend_path else {
         *out += REMOVE_BACKEND_PORT_RULES;
         return;

@@ -14,7 +14,7 @@ const MAX_TRUSTED_PROXIES: u32 = 4;
 /// Writes the first rules of a frontend. Afterwards `txn.host` holds the validated host name, `src`
 /// is the client's address, and the ACL `via-trusted-proxy` tells whether the connection comes from
 /// a `forwarded_from` network.
-pub fn render_rules(out: &mut String, listener: &Listener) {
+pub fn render_initial_request_rules(out: &mut String, listener: &Listener) {
     for rule in REQUEST_RULES.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let _ = writeln!(out, "  {rule}");
     }

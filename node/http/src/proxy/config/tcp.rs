@@ -11,9 +11,9 @@ use komainu_proto::http::{DEFAULT_QUEUE_TIMEOUT_MS, DEFAULT_RETRIES};
 use super::tls::ignored_verify_errors;
 use super::{
     CONNECT_TIMEOUT_MS, HaproxyConfigPaths, RATE_LIMIT_STICK_TABLE, denied_client_condition,
-    render_backend_header,
+    render_backend_section_start,
 };
-use crate::proxy::model::{Pool, ProxyModel, RouteTarget};
+use crate::proxy::model::{HaproxyConfigModel, Pool, RouteTarget};
 use crate::proxy::quote::quote;
 use crate::proxy::routes::target_name;
 use crate::proxy::servers::{self, HaproxyServers, PoolPaths};
@@ -30,14 +30,14 @@ const ACCESS_LOG_FIELDS: &str = r#""server":"%s","client":"%ci","client_port":%c
 /// replace the defaults.
 pub fn render_services(
     out: &mut String,
-    model: &ProxyModel,
+    model: &HaproxyConfigModel,
     locations: &HaproxyConfigPaths,
     servers: &HaproxyServers,
 ) {
     let no_files = PoolPaths::default();
     let pools = model.pools.iter().enumerate().filter(|(_, pool)| pool.is_tcp());
     let pools: BTreeMap<&str, (&Pool, &PoolPaths)> = pools
-        .map(|(i, pool)| (pool.name.as_str(), (pool, locations.pools.get(i).unwrap_or(&no_files))))
+        .map(|(i, pool)| (pool.name.as_str(), (pool, locations.pool_paths.get(i).unwrap_or(&no_files))))
         .collect();
     if pools.is_empty() {
         return;
@@ -48,7 +48,7 @@ pub fn render_services(
         "defaults\n  mode tcp\n  timeout connect {CONNECT_TIMEOUT_MS}ms\n  timeout client-fin 30s\n  \
          option redispatch 1\n  retries {DEFAULT_RETRIES}\n  option contstats\n"
     );
-    for (i, ((vip, listener), own)) in model.listeners.iter().zip(&locations.listeners).enumerate() {
+    for (i, ((vip, listener), own)) in model.listeners.iter().zip(&locations.listener_paths).enumerate() {
         let Some((pool, files)) = listener.tcp_service.as_deref().and_then(|name| pools.get(name)) else {
             continue;
         };
@@ -62,7 +62,11 @@ pub fn render_services(
         render_client_policy(out, pool, files);
         render_access_log(out, pool);
         let backend = quote(&target_name(&RouteTarget::Pool(pool.name.clone())));
-        let _ = writeln!(out, "  timeout client {}ms\n  default_backend {backend}", setup_timeout_ms(pool));
+        let _ = writeln!(
+            out,
+            "  timeout client {}ms\n  default_backend {backend}",
+            connection_setup_timeout_ms(pool)
+        );
     }
     for (pool, files) in pools.into_values() {
         render_backend(out, pool, files, servers);
@@ -71,17 +75,17 @@ pub fn render_services(
 
 /// Returns the client timeout, which applies until the backend has accepted the connection. The
 /// timeout must not expire while the client waits in the queue or for connection retries.
-fn setup_timeout_ms(pool: &Pool) -> u32 {
-    let attempts = pool.http.retries.unwrap_or(DEFAULT_RETRIES) + 1;
+fn connection_setup_timeout_ms(pool: &Pool) -> u32 {
+    let attempts = pool.proxy_settings.retries.unwrap_or(DEFAULT_RETRIES) + 1;
     HANDSHAKE_TIMEOUT_MS
-        + pool.http.queue_ms.unwrap_or(DEFAULT_QUEUE_TIMEOUT_MS)
+        + pool.proxy_settings.queue_ms.unwrap_or(DEFAULT_QUEUE_TIMEOUT_MS)
         + attempts * (CONNECT_TIMEOUT_MS + RETRY_PAUSE_MS)
 }
 
 /// Writes the frontend rules for `allow`, `deny` and `client_rate`.
 fn render_client_policy(out: &mut String, pool: &Pool, files: &PoolPaths) {
     // Connection rules run before the TLS handshake, but also before the PROXY header is read.
-    let rule = if pool.http.proxy_protocol_from.is_empty() {
+    let rule = if pool.proxy_settings.proxy_protocol_from.is_empty() {
         "tcp-request connection"
     } else {
         "tcp-request session"
@@ -107,7 +111,7 @@ fn rate_table_name(pool: &Pool) -> String {
 }
 
 fn render_access_log(out: &mut String, pool: &Pool) {
-    if pool.http.access_log {
+    if pool.proxy_settings.access_log {
         // Validation restricts names to characters that neither JSON nor a log format escapes.
         let format = format!(r#"{{"at_unix_ms":%Ts%ms,"service":"{}",{ACCESS_LOG_FIELDS}}}"#, pool.name);
         let _ = writeln!(out, "  log stderr format raw daemon\n  log-format {}", quote(&format));
@@ -119,12 +123,12 @@ fn render_backend(out: &mut String, pool: &Pool, files: &PoolPaths, servers: &Ha
         // The frontends of all VIPs of the service share this table.
         let _ = writeln!(out, "backend {}\n  {RATE_LIMIT_STICK_TABLE}", rate_table_name(pool));
     }
-    render_backend_header(out, pool);
+    render_backend_section_start(out, pool);
     if let Some(idle_ms) = pool.tcp_idle_ms {
         // The tunnel timeout replaces the client timeout once the backend has accepted the
         // connection.
         let _ = writeln!(out, "  timeout server {idle_ms}ms\n  timeout tunnel {idle_ms}ms");
     }
-    stick_table::render_rules(out, pool, "tcp-request content", files);
+    stick_table::render_stick_rules(out, pool, "tcp-request content", files);
     servers::render(out, pool, files, servers);
 }

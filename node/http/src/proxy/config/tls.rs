@@ -13,17 +13,17 @@ use std::os::fd::OwnedFd;
 use komainu_config::pem::{self, CERTIFICATE_LABEL, CRL_LABEL};
 use komainu_proto::domain::TlsProfile;
 
-use crate::proxy::model::{ClientTls, Listener, Pool, ProxyModel, RouteTarget};
+use crate::proxy::model::{ClientTls, HaproxyConfigModel, Listener, Pool, RouteTarget};
 use crate::proxy::process;
 use crate::proxy::quote::quote;
-use crate::proxy::sni::{self, OfferedCertificate};
+use crate::proxy::sni::{self, CandidateCertificate};
 
 /// TLS 1.2 ciphers with forward secrecy and authenticated encryption (RFC 9325 §4.2).
 pub const CIPHERS: &str = "ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-RSA-AES128-GCM-SHA256:ECDHE-ECDSA-AES256-GCM-SHA384:\
                        ECDHE-RSA-AES256-GCM-SHA384:ECDHE-ECDSA-CHACHA20-POLY1305:ECDHE-RSA-CHACHA20-POLY1305";
 /// The options of the profile `old`. It allows ciphers without forward secrecy, and SHA-1
 /// signatures, which OpenSSL accepts only at security level 0.
-const OLD_PROFILE_OPTIONS: &str = "ssl-min-ver TLSv1.0 ciphers ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-RSA-AES128-GCM-SHA256:ECDHE-ECDSA-AES256-GCM-SHA384:\
+const LEGACY_TLS_PROFILE_OPTIONS: &str = "ssl-min-ver TLSv1.0 ciphers ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-RSA-AES128-GCM-SHA256:ECDHE-ECDSA-AES256-GCM-SHA384:\
                    ECDHE-RSA-AES256-GCM-SHA384:ECDHE-ECDSA-CHACHA20-POLY1305:ECDHE-RSA-CHACHA20-POLY1305:ECDHE-ECDSA-AES128-SHA:\
                    ECDHE-RSA-AES128-SHA:ECDHE-ECDSA-AES256-SHA:ECDHE-RSA-AES256-SHA:AES128-GCM-SHA256:AES256-GCM-SHA384:AES128-SHA:AES256-SHA:\
                    @SECLEVEL=0";
@@ -47,7 +47,7 @@ impl TlsFiles {
     /// Fails if memory or file descriptors are exhausted.
     pub fn new(
         listener: &Listener,
-        offered: &[OfferedCertificate<'_>],
+        offered: &[CandidateCertificate<'_>],
         listed: &str,
         now_ms: u64,
     ) -> io::Result<TlsFiles> {
@@ -60,7 +60,10 @@ impl TlsFiles {
         for (host, tls) in &listener.tls_by_host {
             let options = match known.get(tls) {
                 Some(options) => String::clone(options),
-                None => files.build_tls_options(tls)? + &override_defaults(tls, &listener.default_tls),
+                None => {
+                    files.build_tls_options(tls)?
+                        + &options_overriding_default_tls(tls, &listener.default_tls)
+                }
             };
             known.insert(tls, options.clone());
             tls_by_host.insert(host.clone(), options);
@@ -77,7 +80,7 @@ impl TlsFiles {
     fn build_tls_options(&mut self, tls: &ClientTls) -> io::Result<String> {
         let mut options = match tls.profile {
             Some(TlsProfile::Modern) => " ssl-min-ver TLSv1.3".to_owned(),
-            Some(TlsProfile::Old) => format!(" {OLD_PROFILE_OPTIONS}"),
+            Some(TlsProfile::Old) => format!(" {LEGACY_TLS_PROFILE_OPTIONS}"),
             Some(TlsProfile::Intermediate) | None => String::new(),
         };
         for (before, text, kind, after) in [
@@ -96,7 +99,7 @@ impl TlsFiles {
 }
 
 /// Returns the options that keep a host from inheriting the listener's default settings.
-fn override_defaults(tls: &ClientTls, default_tls: &ClientTls) -> String {
+fn options_overriding_default_tls(tls: &ClientTls, default_tls: &ClientTls) -> String {
     let mut options = String::new();
     if tls.profile.is_none() && default_tls.profile.is_some() {
         let _ = write!(options, " ssl-min-ver TLSv1.2 ciphers {CIPHERS}");
@@ -135,7 +138,7 @@ pub fn require_matching_sni(out: &mut String) {
 /// service's CA. This happens if this service has `*.example.com`, and another service has some
 /// paths of `api.example.com` with its own `client_ca`: the remaining paths of that host are routed
 /// here.
-pub fn deny_client_ca_mismatch(out: &mut String, model: &ProxyModel, pool: &Pool) {
+pub fn deny_client_ca_mismatch(out: &mut String, model: &HaproxyConfigModel, pool: &Pool) {
     for host in hosts_with_other_cas(model, pool) {
         let (variable, name) = match host.strip_prefix("*.") {
             Some(domain) => ("txn.domain", domain),
@@ -149,14 +152,14 @@ pub fn deny_client_ca_mismatch(out: &mut String, model: &ProxyModel, pool: &Pool
     }
 }
 
-fn hosts_with_other_cas<'m>(model: &'m ProxyModel, pool: &Pool) -> BTreeSet<&'m str> {
+fn hosts_with_other_cas<'m>(model: &'m HaproxyConfigModel, pool: &Pool) -> BTreeSet<&'m str> {
     let is_here = |to: &RouteTarget| matches!(to, RouteTarget::Pool(name) if *name == pool.name);
-    let (ca, crl) = (&pool.http.client_ca, &pool.http.client_crl);
+    let (ca, crl) = (&pool.proxy_settings.client_ca, &pool.proxy_settings.client_crl);
     let mut found = BTreeSet::new();
     for listener in model.listeners.values().filter(|listener| !listener.tls_by_host.is_empty()) {
         let routes = listener.routes.iter().filter(|((host, _), _)| host.starts_with('*'));
         let routes = routes.filter(|(_, route)| {
-            route.header_targets.iter().map(|(_, to)| to).chain(&route.default_target).any(is_here)
+            route.targets_by_header_match.iter().map(|(_, to)| to).chain(&route.default_target).any(is_here)
         });
         let wildcards: BTreeSet<&str> = routes.map(|((host, _), _)| host.as_str()).collect();
         let reaches_pool = |host: &str| {
@@ -198,7 +201,7 @@ mod tests {
         let rejected = |path: &str, ca: &str| {
             let staff = service("staff", "*.example.com", "/", "staff");
             let services = vec![staff, service("partners", "api.example.com", path, ca)];
-            let model = ProxyModel::from_document(&Document { groups: Vec::new(), services });
+            let model = HaproxyConfigModel::from_document(&Document { groups: Vec::new(), services });
             let rules = model.pools.iter().map(|pool| {
                 let mut out = String::new();
                 deny_client_ca_mismatch(&mut out, &model, pool);

@@ -30,7 +30,7 @@ impl<'a> CookieNames<'a> {
         let hosts = if http.hosts.is_empty() { &any[..] } else { &http.hosts };
         let mut others = BTreeSet::new();
         for host in hosts {
-            let wildcards = covering_wildcards(host);
+            let wildcards = wildcards_matching_host(host);
             for name in wildcards.iter().chain([host]) {
                 others.extend(
                     self.services_by_host.get(&(cookie, name.clone())).into_iter().flatten().copied(),
@@ -42,7 +42,7 @@ impl<'a> CookieNames<'a> {
         }
         for host in hosts {
             self.services_by_host.entry((cookie, host.clone())).or_default().insert(self.backend_names.len());
-            for wildcard in covering_wildcards(host) {
+            for wildcard in wildcards_matching_host(host) {
                 self.services_by_wildcard
                     .entry((cookie, wildcard))
                     .or_default()
@@ -59,7 +59,7 @@ impl<'a> CookieNames<'a> {
 }
 
 /// Returns the patterns other than `host` itself that cover it: its wildcard and `*`.
-fn covering_wildcards(host: &str) -> Vec<String> {
+fn wildcards_matching_host(host: &str) -> Vec<String> {
     let parent =
         host.split_once('.').filter(|(first, _)| *first != "*").map(|(_, parent)| format!("*.{parent}"));
     parent.into_iter().chain((host != "*").then(|| "*".to_owned())).collect()

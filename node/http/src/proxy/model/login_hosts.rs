@@ -5,18 +5,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Listener, ProxyModel, RouteTarget};
+use super::{HaproxyConfigModel, Listener, RouteTarget};
 use crate::proxy::sni::covering_wildcard;
 
 /// Returns the names of the services that can receive a request for a host that has `users` or
 /// `auth_url` on any path or port.
-pub fn services_on_auth_hosts(model: &ProxyModel) -> BTreeSet<String> {
-    let pools = model.pools.iter().filter(|pool| !pool.http.users.is_empty() || pool.http.auth_url.is_some());
+pub fn services_on_auth_hosts(model: &HaproxyConfigModel) -> BTreeSet<String> {
+    let pools = model
+        .pools
+        .iter()
+        .filter(|pool| !pool.proxy_settings.users.is_empty() || pool.proxy_settings.auth_url.is_some());
     let with_login: BTreeSet<&str> = pools.map(|pool| pool.name.as_str()).collect();
     if with_login.is_empty() {
         return BTreeSet::new();
     }
-    let hosts: Vec<_> = model.listeners.values().flat_map(reachable_services).collect();
+    let hosts: Vec<_> = model.listeners.values().flat_map(reachable_services_by_host).collect();
     let has_login = |services: &BTreeSet<&str>| !services.is_disjoint(&with_login);
     // The default services of two listeners need not have any host in common.
     let login_hosts = hosts.iter().filter(|(host, services)| *host != "*" && has_login(services));
@@ -28,12 +31,14 @@ pub fn services_on_auth_hosts(model: &ProxyModel) -> BTreeSet<String> {
 
 /// Returns each host of a listener with the services that its requests can reach. Requests fall
 /// through to the wildcard and to the default service unless the host has a route for all of them.
-fn reachable_services(listener: &Listener) -> Vec<(&str, BTreeSet<&str>)> {
+fn reachable_services_by_host(listener: &Listener) -> Vec<(&str, BTreeSet<&str>)> {
     let mut own: BTreeMap<&str, (BTreeSet<&str>, bool)> = BTreeMap::new();
     for ((host, path), route) in &listener.routes {
         let (services, takes_all) = own.entry(host).or_default();
         *takes_all |= path == "/" && route.default_target.is_some();
-        for target in route.header_targets.iter().map(|(_, target)| target).chain(&route.default_target) {
+        for target in
+            route.targets_by_header_match.iter().map(|(_, target)| target).chain(&route.default_target)
+        {
             if let RouteTarget::Pool(name) = target {
                 services.insert(name);
             }
@@ -87,8 +92,9 @@ mod tests {
             };
             let url = Some("http://192.0.2.1/".to_owned());
             let services = vec![service("protected", protected, 80, url), service("open", open, port, None)];
-            let model = ProxyModel::from_document(&Document { groups: Vec::new(), services });
-            let flags: Vec<bool> = model.pools.iter().map(|pool| pool.shares_host_with_auth).collect();
+            let model = HaproxyConfigModel::from_document(&Document { groups: Vec::new(), services });
+            let flags: Vec<bool> =
+                model.pools.iter().map(|pool| pool.shares_host_with_auth_service).collect();
             assert_eq!(flags, [true, affected], "{protected} and {open}");
         }
     }

@@ -9,7 +9,7 @@ use crate::proxy::runtime_api::{self, CliSession};
 /// The server that `show sess` names for a session in the queue of its service.
 const NO_SERVER: &str = "<none>";
 /// The lowest state of a backend connection that has been established (HAProxy's `SC_ST_RDY`).
-const FIRST_CONNECTED_STATE: u8 = 7;
+const MIN_ESTABLISHED_STATE_CODE: u8 = 7;
 
 /// A line of `show sess` (HAProxy's management guide, section 9.3).
 #[derive(Debug, PartialEq, Eq)]
@@ -27,7 +27,7 @@ impl HaproxySession<'_> {
         let (id, words) = line.split_once(':')?;
         let word = |name: &str| words.split(' ').find_map(|word| word.strip_prefix(name));
         let state = word("scb=[").and_then(|rest| rest.split(',').next()?.parse::<u8>().ok());
-        let is_connecting = state.is_some_and(|state| state < FIRST_CONNECTED_STATE);
+        let is_connecting = state.is_some_and(|state| state < MIN_ESTABLISHED_STATE_CODE);
         Some(HaproxySession { id, service: word("be=service:")?, server: word("srv=")?, is_connecting })
     }
 
@@ -63,7 +63,7 @@ impl ReplacedProcess {
     /// Closes the sessions that the pending filters select. After an error, they stay pending.
     pub(super) fn close_pending_sessions(&mut self) -> io::Result<()> {
         if !self.sessions_to_close.is_empty() {
-            close_matching_sessions(&mut self.session, |session| {
+            close_matching_sessions(&mut self.runtime_api_session, |session| {
                 self.sessions_to_close.iter().any(|filter| filter.matches(session))
             })?;
             self.sessions_to_close.clear();
@@ -75,10 +75,13 @@ impl ReplacedProcess {
 impl ProxyStatistics {
     /// Closes the client sessions of `servers` in all HAProxy processes.
     pub(in crate::proxy) fn close_sessions(&self, servers: &[ServerKey]) {
-        let newest = lock(&self.registry).newest_socket.clone();
+        let newest = lock(&self.process_registry).newest_runtime_api_socket.clone();
         if let Some(socket) = newest {
             // A command fails harmlessly if the process started after the backend was removed.
-            let _ = runtime_api::execute_unchecked(&socket, servers.iter().map(shutdown_command).collect());
+            let _ = runtime_api::execute_ignoring_rejections(
+                &socket,
+                servers.iter().map(shutdown_command).collect(),
+            );
         }
         self.close_sessions_in_old_processes(&SessionFilter::All(servers.to_vec()));
     }
@@ -88,7 +91,7 @@ impl ProxyStatistics {
     pub(in crate::proxy) fn close_established_sessions(&self, servers: &[ServerKey]) {
         let filter = SessionFilter::Established(servers.to_vec());
         let is_due = |session: &HaproxySession<'_>| filter.matches(session);
-        let newest = lock(&self.registry).newest_socket.clone();
+        let newest = lock(&self.process_registry).newest_runtime_api_socket.clone();
         if let Some(socket) = newest {
             let list = runtime_api::query(&socket, "show sess").unwrap_or_default();
             let sessions: Vec<_> = list
@@ -105,7 +108,7 @@ impl ProxyStatistics {
                     .map(|s| format!("shutdown session {}", s.id))
                     .collect(),
             };
-            let _ = runtime_api::execute_unchecked(&socket, commands);
+            let _ = runtime_api::execute_ignoring_rejections(&socket, commands);
         }
         self.close_sessions_in_old_processes(&filter);
     }
@@ -121,12 +124,13 @@ impl ProxyStatistics {
     pub(in crate::proxy) fn close_unusable_sessions(&self, is_unusable: impl Fn(&ServerKey) -> bool) {
         for process in lock(&self.replaced_processes).iter_mut() {
             // Query the statistics first, because they are much shorter than the list of sessions.
-            let statistics = query_statistics(&mut process.session).unwrap_or_default().into_iter();
+            let statistics =
+                query_statistics(&mut process.runtime_api_session).unwrap_or_default().into_iter();
             let in_use =
                 statistics.filter(|(_, counts)| counts.active_requests > 0).map(|(server, _)| server);
             let servers: Vec<ServerKey> = in_use.filter(&is_unusable).collect();
             if !servers.is_empty() {
-                let _ = close_matching_sessions(&mut process.session, |s| {
+                let _ = close_matching_sessions(&mut process.runtime_api_session, |s| {
                     s.uses_any_server(&servers) && !s.is_connecting
                 });
             }

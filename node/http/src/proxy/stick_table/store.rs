@@ -17,7 +17,7 @@ use super::MAX_CLIENTS;
 pub(super) const MAX_ENTRIES_PER_RESPONSE: usize = 8192;
 /// A persistence entry is synchronised again when its expiry has advanced by the timeout divided by
 /// this number. A busy client therefore does not cause a message for each connection.
-const RESYNCS_PER_TIMEOUT: u32 = 16;
+const RESYNCS_PER_ENTRY_LIFETIME: u32 = 16;
 /// A persistence entry is always synchronised again if its expiry has advanced by more than this.
 const MAX_UNSYNCED_EXPIRY_DRIFT: Duration = Duration::from_secs(10);
 
@@ -34,7 +34,7 @@ pub(super) struct StickyClientEntry {
 
 /// The origin of a persistence entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum EntrySource {
+pub(super) enum StickEntryOrigin {
     /// The running HAProxy process, so the entry need not be written back to it.
     RunningProcess,
     /// An old HAProxy process or another balancer.
@@ -55,19 +55,19 @@ pub(super) struct PendingWrite {
 pub struct PersistenceStore {
     /// A random ID of this daemon process, which is never 0. Sequence numbers are comparable only
     /// under the same ID.
-    session_id: u64,
-    tables: Mutex<StoredTables>,
+    daemon_instance_id: u64,
+    tables: Mutex<StoredStickTables>,
 }
 
 #[derive(Debug, Default)]
-struct StoredTables {
+struct StoredStickTables {
     /// The sequence number of the latest change to any persistence entry.
-    sequence: u64,
-    by_service: BTreeMap<u32, StoredTable>,
+    last_change_sequence: u64,
+    by_service: BTreeMap<u32, StoredStickTable>,
 }
 
 #[derive(Debug, Default)]
-struct StoredTable {
+struct StoredStickTable {
     timeout: Duration,
     /// Each client's persistence entry, with the sequence number of its latest change.
     entries: HashMap<Ipv6Addr, (StickyClientEntry, u64)>,
@@ -78,7 +78,7 @@ struct StoredTable {
 
 impl Default for PersistenceStore {
     fn default() -> PersistenceStore {
-        PersistenceStore { session_id: rand::random::<u64>().max(1), tables: Mutex::default() }
+        PersistenceStore { daemon_instance_id: rand::random::<u64>().max(1), tables: Mutex::default() }
     }
 }
 
@@ -86,11 +86,14 @@ impl PersistenceStore {
     /// Returns the persistence entries that have changed since the sequence number in `query`, for
     /// another balancer. If they do not fit into one response, returns the oldest changes.
     pub fn changes_since(&self, query: &PersistenceQuery) -> PersistenceAnswer {
-        let after = if query.session == self.session_id { query.sequence } else { 0 };
+        let after = if query.session == self.daemon_instance_id { query.sequence } else { 0 };
         let (tables, now) = (self.lock(), Instant::now());
-        let mut answer =
-            PersistenceAnswer { session: self.session_id, sequence: tables.sequence, entries: Vec::new() };
-        if after >= tables.sequence {
+        let mut answer = PersistenceAnswer {
+            session: self.daemon_instance_id,
+            sequence: tables.last_change_sequence,
+            entries: Vec::new(),
+        };
+        if after >= tables.last_change_sequence {
             return answer;
         }
         let mut changes = Vec::new();
@@ -133,7 +136,7 @@ impl PersistenceStore {
                     },
                 ))
             });
-            self.merge(entries[0].service, parsed, EntrySource::OtherProcess);
+            self.merge(entries[0].service, parsed, StickEntryOrigin::OtherProcess);
         }
     }
 
@@ -155,12 +158,12 @@ impl PersistenceStore {
         &self,
         service: u32,
         entries: impl Iterator<Item = (Ipv6Addr, StickyClientEntry)>,
-        source: EntrySource,
+        source: StickEntryOrigin,
     ) {
         let (mut tables, now) = (self.lock(), Instant::now());
-        let StoredTables { sequence, by_service } = &mut *tables;
+        let StoredStickTables { last_change_sequence: sequence, by_service } = &mut *tables;
         let Some(table) = by_service.get_mut(&service) else { return };
-        let refresh_step = (table.timeout / RESYNCS_PER_TIMEOUT).min(MAX_UNSYNCED_EXPIRY_DRIFT);
+        let refresh_step = (table.timeout / RESYNCS_PER_ENTRY_LIFETIME).min(MAX_UNSYNCED_EXPIRY_DRIFT);
         for (client, new) in entries.filter(|(_, new)| new.expires_at > now) {
             let new = new.with_expiry_capped(now + table.timeout);
             let known =
@@ -172,7 +175,7 @@ impl PersistenceStore {
             }
             *sequence += 1;
             table.entries.insert(client, (merged, *sequence));
-            if source == EntrySource::OtherProcess {
+            if source == StickEntryOrigin::OtherProcess {
                 *table.pending_writes.entry(client).or_default() |= is_moved;
             }
         }
@@ -189,7 +192,7 @@ impl PersistenceStore {
     }
 
     /// Returns each client of `service` with its server ID.
-    pub(super) fn clients(&self, service: u32) -> Vec<(Ipv6Addr, u32)> {
+    pub(super) fn clients_with_server_ids(&self, service: u32) -> Vec<(Ipv6Addr, u32)> {
         let (tables, now) = (self.lock(), Instant::now());
         let entries = tables.by_service.get(&service).into_iter().flat_map(|table| &table.entries);
         let valid = entries.filter(|(_, (entry, _))| entry.expires_at > now);
@@ -198,7 +201,7 @@ impl PersistenceStore {
 
     /// Marks all persistence entries as pending writes, for a new HAProxy process with empty stick
     /// tables.
-    pub(super) fn mark_all_pending(&self) {
+    pub(super) fn mark_all_as_pending_writes(&self) {
         for table in self.lock().by_service.values_mut() {
             table.prune(Instant::now());
             table.pending_writes = table.entries.keys().map(|client| (*client, false)).collect();
@@ -207,9 +210,10 @@ impl PersistenceStore {
 
     /// Removes and returns up to `limit` persistence entries of `service` that must be written to
     /// HAProxy.
-    pub(super) fn take_pending(&self, service: u32, limit: usize) -> Vec<PendingWrite> {
+    pub(super) fn take_pending_writes(&self, service: u32, limit: usize) -> Vec<PendingWrite> {
         let mut tables = self.lock();
-        let Some(StoredTable { entries, pending_writes: pending, .. }) = tables.by_service.get_mut(&service)
+        let Some(StoredStickTable { entries, pending_writes: pending, .. }) =
+            tables.by_service.get_mut(&service)
         else {
             return Vec::new();
         };
@@ -223,7 +227,7 @@ impl PersistenceStore {
         std::iter::from_fn(|| pending.pop_first()).filter_map(write).take(limit).collect()
     }
 
-    fn lock(&self) -> MutexGuard<'_, StoredTables> {
+    fn lock(&self) -> MutexGuard<'_, StoredStickTables> {
         self.tables.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -240,7 +244,7 @@ impl StickyClientEntry {
     }
 }
 
-impl StoredTable {
+impl StoredStickTable {
     /// Drops the expired entries. Above [`MAX_CLIENTS`], also drops the entries that expire first.
     fn prune(&mut self, now: Instant) {
         self.entries.retain(|_, (entry, _)| entry.expires_at > now);
@@ -261,18 +265,18 @@ impl StoredTable {
 mod tests {
     use super::*;
 
-    const SERVICE: u32 = 7;
-    const TIMEOUT: Duration = Duration::from_secs(3600);
+    const TEST_SERVICE_ID: u32 = 7;
+    const TEST_PERSISTENCE_TIMEOUT: Duration = Duration::from_secs(3600);
 
     fn test_store() -> PersistenceStore {
         let store = PersistenceStore::default();
-        store.set_services(&BTreeMap::from([(SERVICE, TIMEOUT)]));
+        store.set_services(&BTreeMap::from([(TEST_SERVICE_ID, TEST_PERSISTENCE_TIMEOUT)]));
         store
     }
 
     /// Returns the entry of a client whose last connection was `age_s` seconds ago.
     fn client_entry(client: usize, server: u32, age_s: u64) -> (Ipv6Addr, StickyClientEntry) {
-        let expires_at = Instant::now() + (TIMEOUT - Duration::from_secs(age_s));
+        let expires_at = Instant::now() + (TEST_PERSISTENCE_TIMEOUT - Duration::from_secs(age_s));
         (
             Ipv6Addr::from(client as u128),
             StickyClientEntry { server_id: server, active_until: Some(expires_at), expires_at },
@@ -297,22 +301,26 @@ mod tests {
     fn stick_table_entries_reach_a_peer_once_and_do_not_loop_back() {
         let (owner, standby, count) = (test_store(), test_store(), MAX_ENTRIES_PER_RESPONSE + 10);
         owner.merge(
-            SERVICE,
+            TEST_SERVICE_ID,
             (0..count).map(|client| client_entry(client, 1, 0)),
-            EntrySource::RunningProcess,
+            StickEntryOrigin::RunningProcess,
         );
         let (mut forward, mut back) = (PersistenceQuery::default(), PersistenceQuery::default());
         let sizes = [(); 3].map(|()| pull_changes(&owner, &standby, &mut forward));
         assert_eq!(sizes, [MAX_ENTRIES_PER_RESPONSE, 10, 0]);
-        assert_eq!(standby.take_pending(SERVICE, usize::MAX).len(), count);
+        assert_eq!(standby.take_pending_writes(TEST_SERVICE_ID, usize::MAX).len(), count);
         while pull_changes(&standby, &owner, &mut back) > 0 {}
-        assert_eq!(owner.take_pending(SERVICE, usize::MAX), []);
+        assert_eq!(owner.take_pending_writes(TEST_SERVICE_ID, usize::MAX), []);
         assert_eq!(pull_changes(&owner, &standby, &mut forward), 0);
 
         // A restarted daemon has a new session ID, so the peer's old sequence number does not hide
         // its entries.
         let restarted = test_store();
-        restarted.merge(SERVICE, [client_entry(0, 2, 0)].into_iter(), EntrySource::RunningProcess);
+        restarted.merge(
+            TEST_SERVICE_ID,
+            [client_entry(0, 2, 0)].into_iter(),
+            StickEntryOrigin::RunningProcess,
+        );
         assert_eq!(pull_changes(&restarted, &standby, &mut forward), 1);
     }
 
@@ -325,9 +333,13 @@ mod tests {
             [client_entry(1, 2, 50), client_entry(1, 1, 100)],
         ] {
             let store = test_store();
-            store.merge(SERVICE, entries.into_iter().chain([open_connection]), EntrySource::OtherProcess);
+            store.merge(
+                TEST_SERVICE_ID,
+                entries.into_iter().chain([open_connection]),
+                StickEntryOrigin::OtherProcess,
+            );
             assert_eq!(
-                store.take_pending(SERVICE, 10),
+                store.take_pending_writes(TEST_SERVICE_ID, 10),
                 [PendingWrite { client, server_id: 2, has_server_changed: true }]
             );
         }
@@ -338,8 +350,8 @@ mod tests {
         let store = test_store();
         let entries =
             (0..MAX_CLIENTS + 5).map(|client| client_entry(client, 1, if client < 5 { 1000 } else { 0 }));
-        store.merge(SERVICE, entries, EntrySource::OtherProcess);
-        let clients = store.clients(SERVICE);
+        store.merge(TEST_SERVICE_ID, entries, StickEntryOrigin::OtherProcess);
+        let clients = store.clients_with_server_ids(TEST_SERVICE_ID);
         assert_eq!(clients.len(), MAX_CLIENTS);
         assert!(clients.iter().all(|(client, _)| client.to_bits() >= 5));
     }

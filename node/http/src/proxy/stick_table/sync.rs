@@ -18,9 +18,9 @@ use prost::Message;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-use super::store::{EntrySource, MAX_ENTRIES_PER_RESPONSE, PendingWrite, StickyClientEntry};
+use super::store::{MAX_ENTRIES_PER_RESPONSE, PendingWrite, StickEntryOrigin, StickyClientEntry};
 use super::{PersistenceStore, SourcePersistence, table_name};
-use crate::proxy::model::ProxyModel;
+use crate::proxy::model::HaproxyConfigModel;
 use crate::proxy::runtime_api;
 use crate::proxy::servers::{HaproxyServers, PoolPaths};
 use crate::proxy::statistics::ProxyStatistics;
@@ -29,9 +29,9 @@ use crate::proxy::statistics::ProxyStatistics;
 const SYNC_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after reading all stick tables is at least this multiple of the time that it took,
 /// which bounds the CPU time for large tables.
-const IDLE_TO_READ_TIME_RATIO: u32 = 10;
+const PAUSE_AFTER_TABLE_READ_FACTOR: u32 = 10;
 /// The time budget for reading stick tables in one tick of the supervisor.
-const READ_TIME_PER_TICK: Duration = Duration::from_millis(20);
+const TABLE_READ_BUDGET_PER_TICK: Duration = Duration::from_millis(20);
 /// Maximum number of persistence entries that one tick of the supervisor writes to HAProxy.
 const MAX_WRITES_PER_TICK: usize = 4096;
 
@@ -41,27 +41,27 @@ pub struct StickTableSync {
     /// The ID and the timeout of each service with persistence, by name.
     services: BTreeMap<String, (u32, Duration)>,
     /// The services whose stick tables have not yet been read in the current round.
-    unread_services: Vec<String>,
+    services_left_to_read: Vec<String>,
     /// The time that the current round has spent reading stick tables.
-    read_time: Duration,
-    next_round_at: Instant,
+    time_spent_reading_tables: Duration,
+    next_table_read_at: Instant,
     /// The stick tables of the running HAProxy process, by service name.
     tables: BTreeMap<String, ProcessStickTable>,
     peers: BTreeMap<NodeId, PeerSyncProgress>,
-    next_pull_at: Instant,
+    next_peer_pull_at: Instant,
 }
 
 /// The stick table of one service in the running process.
 struct ProcessStickTable {
     /// The path of the map that routes known clients while the table is incomplete.
-    client_map: Option<String>,
-    is_filled: bool,
+    fallback_client_map_path: Option<String>,
+    is_fully_populated: bool,
 }
 
 #[derive(Default)]
 struct PeerSyncProgress {
     /// The peer's session ID, and the sequence number up to which its changes have been merged.
-    position: Arc<Mutex<PersistenceQuery>>,
+    merge_cursor: Arc<Mutex<PersistenceQuery>>,
     task: Option<JoinHandle<()>>,
 }
 
@@ -71,12 +71,12 @@ impl StickTableSync {
         StickTableSync {
             statistics: processes,
             services: BTreeMap::new(),
-            unread_services: Vec::new(),
-            read_time: Duration::ZERO,
-            next_round_at: Instant::now(),
+            services_left_to_read: Vec::new(),
+            time_spent_reading_tables: Duration::ZERO,
+            next_table_read_at: Instant::now(),
             tables: BTreeMap::new(),
             peers: BTreeMap::new(),
-            next_pull_at: Instant::now(),
+            next_peer_pull_at: Instant::now(),
         }
     }
 
@@ -89,7 +89,7 @@ impl StickTableSync {
         });
         let services: BTreeMap<_, _> = with_persistence.collect();
         if services != self.services {
-            self.store().set_services(&services.values().copied().collect());
+            self.stick_table_store().set_services(&services.values().copied().collect());
             self.services = services;
             // A peer may have sent persistence entries of a new service before this node knew the
             // service, so request all entries again.
@@ -99,20 +99,20 @@ impl StickTableSync {
 
     /// Requests the changed persistence entries from each other balancer whose proxy is up.
     pub fn pull_from_peers(&mut self, state: &State, own: NodeId, cluster: &ClusterHandle, runtime: &Handle) {
-        if self.services.is_empty() || Instant::now() < self.next_pull_at {
+        if self.services.is_empty() || Instant::now() < self.next_peer_pull_at {
             return;
         }
-        self.next_pull_at = Instant::now() + SYNC_INTERVAL;
+        self.next_peer_pull_at = Instant::now() + SYNC_INTERVAL;
         self.peers.retain(|node, _| state.proxies.contains(node));
         for node in state.proxies.iter().filter(|node| **node != own) {
             let peer = self.peers.entry(*node).or_default();
             if peer.task.as_ref().is_none_or(JoinHandle::is_finished) {
-                let store = self.statistics.persistence().clone();
+                let store = self.statistics.stick_table_store().clone();
                 peer.task = Some(runtime.spawn(pull_peer_changes(
                     cluster.clone(),
                     *node,
                     store,
-                    peer.position.clone(),
+                    peer.merge_cursor.clone(),
                 )));
             }
         }
@@ -125,20 +125,21 @@ impl StickTableSync {
             return;
         }
         let started = Instant::now();
-        if self.unread_services.is_empty() && started >= self.next_round_at {
-            (self.unread_services, self.read_time) =
+        if self.services_left_to_read.is_empty() && started >= self.next_table_read_at {
+            (self.services_left_to_read, self.time_spent_reading_tables) =
                 (self.services.keys().cloned().collect(), Duration::ZERO);
         }
-        if !self.unread_services.is_empty() {
-            while started.elapsed() < READ_TIME_PER_TICK
-                && let Some(service) = self.unread_services.pop()
+        if !self.services_left_to_read.is_empty() {
+            while started.elapsed() < TABLE_READ_BUDGET_PER_TICK
+                && let Some(service) = self.services_left_to_read.pop()
             {
                 self.read_table(socket, &service);
             }
-            self.read_time += started.elapsed();
-            self.next_round_at = Instant::now() + SYNC_INTERVAL.max(self.read_time * IDLE_TO_READ_TIME_RATIO);
+            self.time_spent_reading_tables += started.elapsed();
+            self.next_table_read_at = Instant::now()
+                + SYNC_INTERVAL.max(self.time_spent_reading_tables * PAUSE_AFTER_TABLE_READ_FACTOR);
         }
-        self.write_pending(socket);
+        self.write_pending_entries(socket);
     }
 
     /// Reads all stick tables of the running HAProxy process at `socket` now.
@@ -148,14 +149,14 @@ impl StickTableSync {
 
     /// Returns the map from the persistent clients of `service` to server names, for a new HAProxy
     /// process with `servers`.
-    pub fn client_map(&self, service: &str, servers: &HaproxyServers) -> String {
+    pub fn render_client_to_server_map(&self, service: &str, servers: &HaproxyServers) -> String {
         let Some((id, _)) = self.services.get(service) else { return String::new() };
         let own =
             servers.range((service.to_owned(), String::new())..).take_while(|((of, _), _)| of == service);
         let names: BTreeMap<u32, &String> =
-            own.filter_map(|((_, name), server)| Some((server.ring_id?, name))).collect();
+            own.filter_map(|((_, name), server)| Some((server.hash_ring_id?, name))).collect();
         let mut map = String::new();
-        for (client, server) in self.store().clients(*id) {
+        for (client, server) in self.stick_table_store().clients_with_server_ids(*id) {
             if let Some(name) = names.get(&server) {
                 let _ = writeln!(map, "{} {name}", client.to_canonical());
             }
@@ -169,34 +170,34 @@ impl StickTableSync {
     pub fn prepare_for_stop(&self, socket: &Path, servers: &HaproxyServers) {
         let mut commands = Vec::new();
         for (service, table) in &self.tables {
-            let Some(map) = &table.client_map else { continue };
-            let clients = self.client_map(service, servers);
+            let Some(map) = &table.fallback_client_map_path else { continue };
+            let clients = self.render_client_to_server_map(service, servers);
             commands.extend(clients.lines().map(|client| format!("add map {map} {client}")));
         }
         // A process that does not respond routes no requests either.
-        let _ = runtime_api::execute_unchecked(socket, commands);
+        let _ = runtime_api::execute_ignoring_rejections(socket, commands);
     }
 
     /// Schedules all persistence entries to be written to a HAProxy process that has just started
     /// with `model`.
-    pub fn queue_entries_for_new_process(&mut self, model: &ProxyModel, locations: &[PoolPaths]) {
+    pub fn queue_entries_for_new_process(&mut self, model: &HaproxyConfigModel, locations: &[PoolPaths]) {
         let pools = model.pools.iter().zip(locations).filter(|(pool, _)| pool.persistence.is_some());
         let table = |files: &PoolPaths| ProcessStickTable {
-            client_map: files.persistence_map.clone(),
-            is_filled: false,
+            fallback_client_map_path: files.persistence_map.clone(),
+            is_fully_populated: false,
         };
         self.tables = pools.map(|(pool, files)| (pool.name.clone(), table(files))).collect();
-        self.store().mark_all_pending();
+        self.stick_table_store().mark_all_as_pending_writes();
     }
 
-    fn store(&self) -> &PersistenceStore {
-        self.statistics.persistence()
+    fn stick_table_store(&self) -> &PersistenceStore {
+        self.statistics.stick_table_store()
     }
 
     fn read_table(&self, socket: &Path, service: &str) {
         let Some(&(id, timeout)) = self.services.get(service) else { return };
         let (table, read_at) = (table_name(service), Instant::now());
-        let merge = |text: &str, source: EntrySource, is_own_choice: bool| {
+        let merge = |text: &str, source: StickEntryOrigin, is_own_choice: bool| {
             let entries = text.lines().filter_map(|line| parse_entry(line, read_at, timeout));
             let entries = entries.map(|(client, entry)| {
                 (
@@ -204,30 +205,32 @@ impl StickTableSync {
                     StickyClientEntry { active_until: entry.active_until.filter(|_| is_own_choice), ..entry },
                 )
             });
-            self.store().merge(id, entries, source);
+            self.stick_table_store().merge(id, entries, source);
         };
         let show = |filter: &str| {
             runtime_api::query(socket, &format!("show table {table} {filter}")).unwrap_or_default()
         };
-        merge(&show("data.conn_cnt gt 0"), EntrySource::RunningProcess, true);
+        merge(&show("data.conn_cnt gt 0"), StickEntryOrigin::RunningProcess, true);
         // Connections that were opened before the daemon wrote a persistence entry keep the entry
         // alive, but do not decide its server.
-        merge(&show("data.conn_cnt eq 0 data.conn_cur gt 0"), EntrySource::RunningProcess, false);
+        merge(&show("data.conn_cnt eq 0 data.conn_cur gt 0"), StickEntryOrigin::RunningProcess, false);
         for text in
             self.statistics.query_replaced_processes(&format!("show table {table} data.conn_cur gt 0"))
         {
-            merge(&text, EntrySource::OtherProcess, false);
+            merge(&text, StickEntryOrigin::OtherProcess, false);
         }
-        self.store().expire(id);
+        self.stick_table_store().expire(id);
     }
 
-    fn write_pending(&mut self, socket: &Path) {
+    fn write_pending_entries(&mut self, socket: &Path) {
         let mut commands = Vec::new();
         let mut remaining = MAX_WRITES_PER_TICK;
         for (service, process_table) in &mut self.tables {
             let Some((id, _)) = self.services.get(service) else { continue };
-            let (table, writes) =
-                (table_name(service), self.statistics.persistence().take_pending(*id, remaining));
+            let (table, writes) = (
+                table_name(service),
+                self.statistics.stick_table_store().take_pending_writes(*id, remaining),
+            );
             remaining -= writes.len();
             for PendingWrite { client, server_id: server, has_server_changed: is_moved } in writes {
                 if is_moved {
@@ -241,12 +244,14 @@ impl StickTableSync {
             if remaining == 0 {
                 break;
             }
-            if !std::mem::replace(&mut process_table.is_filled, true) {
-                commands.extend(process_table.client_map.iter().map(|map| format!("clear map {map}")));
+            if !std::mem::replace(&mut process_table.is_fully_populated, true) {
+                commands.extend(
+                    process_table.fallback_client_map_path.iter().map(|map| format!("clear map {map}")),
+                );
             }
         }
         // A process that does not respond is replaced, and its successor gets all entries.
-        let _ = runtime_api::execute_unchecked(socket, commands);
+        let _ = runtime_api::execute_ignoring_rejections(socket, commands);
     }
 }
 
@@ -261,7 +266,7 @@ async fn pull_peer_changes(
     loop {
         let query = *position.lock().unwrap_or_else(PoisonError::into_inner);
         let (request, requested_at) = (NodeQuery { query: Some(Query::Persistence(query)) }, Instant::now());
-        let Ok(response) = cluster.query(node, request.encode_to_vec().into()).await else { return };
+        let Ok(response) = cluster.query_node(node, request.encode_to_vec().into()).await else { return };
         let Ok(NodeAnswer { answer: Some(Answer::Persistence(answer)) }) = NodeAnswer::decode(response)
         else {
             return;

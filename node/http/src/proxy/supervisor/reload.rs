@@ -19,7 +19,7 @@ use super::{RunningProxy, SupervisorThread};
 use crate::proxy::config::custom_lines;
 use crate::proxy::files::ProxyFiles;
 use crate::proxy::launch::{self, ListenSockets, StartingProcess};
-use crate::proxy::model::{ProxyModel, SuspensionReason};
+use crate::proxy::model::{HaproxyConfigModel, SuspensionReason};
 use crate::proxy::process::HaproxyProcess;
 use crate::proxy::runtime_certificates::ChallengeResponses;
 use crate::proxy::servers::{HaproxyServers, RuntimeServers};
@@ -28,7 +28,7 @@ use crate::proxy::{check, hash_cost};
 
 /// The supervisor thread waits for a starting HAProxy process only if computing the password hashes
 /// is estimated to take at most this long.
-const MAX_BLOCKING_HASH_TIME: Duration = Duration::from_secs(2);
+const MAX_BLOCKING_PASSWORD_HASH_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum StartMode {
@@ -45,10 +45,10 @@ enum StartMode {
 /// started with.
 pub(super) struct StartingProxy {
     process: StartingProcess,
-    mode: StartMode,
+    start_mode: StartMode,
     runtime_api_socket: PathBuf,
     files: ProxyFiles,
-    model: Arc<ProxyModel>,
+    config_model: Arc<HaproxyConfigModel>,
     servers: Arc<HaproxyServers>,
     bind_addresses: Vec<SocketAddr>,
     challenge_responses: ChallengeResponses,
@@ -64,21 +64,23 @@ impl SupervisorThread {
         binds: &[SocketAddr],
         answers: &ChallengeResponses,
     ) -> Result<(), String> {
-        let Some(model) = self.desired.as_ref().map(|desired| desired.model.clone()) else { return Ok(()) };
-        if let (Some(running), Some(desired)) = (&mut self.running_proxy, &self.desired) {
+        let Some(model) = self.desired_state.as_ref().map(|desired| desired.config_model.clone()) else {
+            return Ok(());
+        };
+        if let (Some(running), Some(desired)) = (&mut self.running_proxy, &self.desired_state) {
             // If this fails, the sessions are still closed after the reload.
             let _ =
                 running.servers.disable_former_active_backends(&running.runtime_api_socket, &desired.servers);
         }
         let is_current =
-            |starting: &StartingProxy| starting.bind_addresses == binds && starting.model == model;
+            |starting: &StartingProxy| starting.bind_addresses == binds && starting.config_model == model;
         let mut starting =
             match self.starting_proxy.take().filter(is_current).filter(|_| self.running_proxy.is_some()) {
                 Some(starting) => starting,
-                None => self.spawn(&model, binds, answers, services_with_invalid_lines(&model))?,
+                None => self.spawn_haproxy(&model, binds, answers, services_with_invalid_lines(&model))?,
             };
         loop {
-            let result = match starting.mode {
+            let result = match starting.start_mode {
                 StartMode::Background => starting.process.poll(),
                 StartMode::Blocking | StartMode::AuthServicesSuspended => Some(starting.process.wait()),
             };
@@ -97,23 +99,23 @@ impl SupervisorThread {
                     {
                         return Err(error);
                     }
-                    starting = self.spawn(&model, binds, answers, invalid)?;
+                    starting = self.spawn_haproxy(&model, binds, answers, invalid)?;
                 }
             }
         }
     }
 
-    fn spawn(
+    fn spawn_haproxy(
         &mut self,
-        model: &Arc<ProxyModel>,
+        model: &Arc<HaproxyConfigModel>,
         binds: &[SocketAddr],
         answers: &ChallengeResponses,
         invalid_services: BTreeSet<String>,
     ) -> Result<StartingProxy, String> {
-        let desired = self.desired.as_ref().ok_or("the proxy has no configuration")?;
+        let desired = self.desired_state.as_ref().ok_or("the proxy has no configuration")?;
         let hash_time = hash_cost::total_hash_time(model);
         let mode = match &self.running_proxy {
-            _ if hash_time <= MAX_BLOCKING_HASH_TIME => StartMode::Blocking,
+            _ if hash_time <= MAX_BLOCKING_PASSWORD_HASH_TIME => StartMode::Blocking,
             None => StartMode::AuthServicesSuspended,
             Some(_) => {
                 let seconds = hash_time.as_secs();
@@ -123,18 +125,19 @@ impl SupervisorThread {
                 StartMode::Background
             }
         };
-        let mut effective = ProxyModel::clone(model);
+        let mut effective = HaproxyConfigModel::clone(model);
         if let Some(running) = &self.running_proxy {
             self.stick_tables.read_all_tables(&running.runtime_api_socket);
         }
         for pool in &mut effective.pools {
             if let Some(persistence) = &mut pool.persistence {
-                persistence.initial_client_map = self.stick_tables.client_map(&pool.name, &desired.servers);
+                persistence.initial_client_to_server_map =
+                    self.stick_tables.render_client_to_server_map(&pool.name, &desired.servers);
             }
             if invalid_services.contains(&pool.name) {
                 pool.suspend(SuspensionReason::InvalidCustomLine);
-            } else if mode == StartMode::AuthServicesSuspended && !pool.http.users.is_empty() {
-                pool.suspend(SuspensionReason::LoadingPasswords);
+            } else if mode == StartMode::AuthServicesSuspended && !pool.proxy_settings.users.is_empty() {
+                pool.suspend(SuspensionReason::LoadingPasswordHashes);
             }
         }
         let certificates = if model.terminates_tls() { desired.certificates.as_slice() } else { &[] };
@@ -146,16 +149,18 @@ impl SupervisorThread {
             answers,
             &self.rejected_certificates,
         )?;
-        let sockets =
-            ListenSockets { client_sockets: &self.client_sockets, internal_sockets: &self.internal_sockets };
-        let control = self.run_dir.join(format!("proxy-{}.sock", self.start_count % 100));
+        let sockets = ListenSockets {
+            client_sockets: &self.client_sockets,
+            sni_to_http_sockets: &self.sni_to_http_sockets,
+        };
+        let control = self.run_dir.join(format!("proxy-{}.sock", self.haproxy_start_count % 100));
         let launch = launch::start_haproxy(&effective, &desired.servers, binds, &files, &sockets, &control)?;
         Ok(StartingProxy {
             process: launch,
-            mode,
+            start_mode: mode,
             runtime_api_socket: control,
             files,
-            model: model.clone(),
+            config_model: model.clone(),
             servers: desired.servers.clone(),
             bind_addresses: binds.to_vec(),
             challenge_responses: answers.clone(),
@@ -165,10 +170,10 @@ impl SupervisorThread {
 
     fn activate_process(&mut self, starting: StartingProxy, process: HaproxyProcess) {
         let StartingProxy {
-            mode,
+            start_mode: mode,
             runtime_api_socket: control,
             files,
-            model,
+            config_model: model,
             servers,
             bind_addresses: binds,
             challenge_responses: answers,
@@ -176,7 +181,7 @@ impl SupervisorThread {
         } = starting;
         *self.unserved_certificates.lock().unwrap_or_else(PoisonError::into_inner) =
             files.unserved_certificates();
-        let pools = files.config_paths(None, std::iter::empty()).pools;
+        let pools = files.config_paths(None, std::iter::empty()).pool_paths;
         let is_interim = mode == StartMode::AuthServicesSuspended;
         if let Some(running) = &self.running_proxy {
             // Save the persistence entries now, because HAProxy empties its stick tables when it
@@ -191,13 +196,13 @@ impl SupervisorThread {
             bind_addresses: binds,
             certificates: files.runtime_certificates(&answers),
             servers: RuntimeServers::new(&model, &pools, &servers),
-            model: Some(model).filter(|_| !is_interim),
+            config_model: Some(model).filter(|_| !is_interim),
             has_suspended_auth_services: is_interim,
-            pinged_at: Instant::now(),
+            last_ping_at: Instant::now(),
             binary_snapshot: HaproxyBinarySnapshot::snapshot(),
         }));
-        self.retry_at = None;
-        self.down_since = None;
+        self.next_retry_at = None;
+        self.haproxy_down_since = None;
         self.clear_error();
     }
 
@@ -219,10 +224,12 @@ impl SupervisorThread {
 }
 
 /// Returns the services with a custom line that an earlier release accepted and this one rejects.
-fn services_with_invalid_lines(model: &ProxyModel) -> BTreeSet<String> {
+fn services_with_invalid_lines(model: &HaproxyConfigModel) -> BTreeSet<String> {
     let mut invalid = BTreeSet::new();
     for pool in &model.pools {
-        for (line, result) in custom_lines::translate_custom_lines(&pool.http.haproxy).iter().enumerate() {
+        for (line, result) in
+            custom_lines::translate_custom_lines(&pool.proxy_settings.haproxy).iter().enumerate()
+        {
             if let Err(reason) = result {
                 warn_of_invalid_line(&pool.name, line, reason);
                 invalid.insert(pool.name.clone());
@@ -234,9 +241,9 @@ fn services_with_invalid_lines(model: &ProxyModel) -> BTreeSet<String> {
 
 /// Adds the services whose custom lines HAProxy rejects to `invalid`, and returns whether there
 /// were any. Such lines can be stored if they were applied through a node without HAProxy.
-fn exclude_services(model: &ProxyModel, invalid: &mut BTreeSet<String>) -> bool {
+fn exclude_services(model: &HaproxyConfigModel, invalid: &mut BTreeSet<String>) -> bool {
     let pools: Vec<_> = model.pools.iter().filter(|pool| !invalid.contains(&pool.name)).collect();
-    let lines: Vec<&[String]> = pools.iter().map(|pool| pool.http.haproxy.as_slice()).collect();
+    let lines: Vec<&[String]> = pools.iter().map(|pool| pool.proxy_settings.haproxy.as_slice()).collect();
     let found = custom_lines::invalid_lines(&lines).unwrap_or_default();
     for line in &found {
         let name = &pools[line.service_index].name;

@@ -15,7 +15,7 @@ use crate::proxy::statistics::{ProxyStatistics, ServerKey};
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(CONNECT_TIMEOUT_MS as u64);
 /// Interval between searches for sessions that old HAProxy processes have opened to unusable
 /// backends.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+const STALE_SESSION_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The backends whose sessions must be closed.
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ pub(super) struct SessionCloser {
     close_established_now: Vec<ServerKey>,
     /// Services whose active backend has changed.
     failed_over_services: BTreeSet<String>,
-    swept_at: Option<Instant>,
+    last_stale_session_scan_at: Option<Instant>,
 }
 
 impl SessionCloser {
@@ -38,18 +38,19 @@ impl SessionCloser {
         before: impl Iterator<Item = &'a ServiceState>,
         state: &State,
     ) {
-        self.scheduled_closes
-            .retain(|server, _| !find_backend(state, server).is_some_and(|(s, b)| is_usable(s, b)));
+        self.scheduled_closes.retain(|server, _| {
+            !find_backend(state, server).is_some_and(|(s, b)| backend_may_keep_sessions(s, b))
+        });
         let now = Instant::now();
         for service in before.filter(|s| s.config.dead_backend != DeadBackend::Keep) {
             let current_service = state.service_named(&service.config.name);
             let is_active_backup = service.config.scheduler == Scheduler::ActiveBackup;
-            for backend in service.configured_backends().filter(|b| is_usable(service, b)) {
+            for backend in service.configured_backends().filter(|b| backend_may_keep_sessions(service, b)) {
                 let server = (service.config.name.clone(), backend.config.name.clone());
                 let current = current_service.and_then(|s| Some((s, s.backend_named(&server.1)?)));
                 let address = |b: &BackendState| (b.config.address, b.config.port);
                 let is_dead = match current {
-                    Some((s, b)) if !s.config.mode.is_proxied() || !is_usable(s, b) => {
+                    Some((s, b)) if !s.config.mode.is_proxied() || !backend_may_keep_sessions(s, b) => {
                         b.admin != AdminState::Disabled
                     }
                     Some((_, b))
@@ -88,9 +89,12 @@ impl SessionCloser {
         if !self.close_established_now.is_empty() {
             processes.close_established_sessions(&std::mem::take(&mut self.close_established_now));
         }
-        if self.swept_at.is_none_or(|at| now.duration_since(at) >= SWEEP_INTERVAL) {
-            self.swept_at = Some(now);
-            sweep_replaced_processes(processes, state);
+        if self
+            .last_stale_session_scan_at
+            .is_none_or(|at| now.duration_since(at) >= STALE_SESSION_SCAN_INTERVAL)
+        {
+            self.last_stale_session_scan_at = Some(now);
+            close_old_process_stale_sessions(processes, state);
         }
     }
 }
@@ -98,13 +102,14 @@ impl SessionCloser {
 /// Closes the sessions that old HAProxy processes have opened to unusable backends. Such a process
 /// cannot disable a server, so it still connects its queued clients, and those with a slow TLS
 /// handshake, to any backend that it knew.
-fn sweep_replaced_processes(processes: &ProxyStatistics, state: &State) {
+fn close_old_process_stale_sessions(processes: &ProxyStatistics, state: &State) {
     let is_swept =
         |s: &ServiceState| closes_sessions_immediately(s) && s.config.dead_backend != DeadBackend::Keep;
     if state.services.iter().any(|s| is_swept(s)) {
         processes.close_unusable_sessions(|server| {
             let service = state.service_named(&server.0).filter(|s| is_swept(s));
-            service.is_some_and(|s| !s.backend_named(&server.1).is_some_and(|b| is_usable(s, b)))
+            service
+                .is_some_and(|s| !s.backend_named(&server.1).is_some_and(|b| backend_may_keep_sessions(s, b)))
         });
     }
 }
@@ -120,7 +125,7 @@ fn closes_sessions_immediately(service: &ServiceState) -> bool {
 }
 
 /// Returns whether a backend may keep its sessions.
-fn is_usable(service: &ServiceState, backend: &BackendState) -> bool {
+fn backend_may_keep_sessions(service: &ServiceState, backend: &BackendState) -> bool {
     service.keeps_existing_flows(backend)
         && (closes_sessions_immediately(service) || service.health(backend) == Health::Up)
 }

@@ -7,14 +7,20 @@ use super::*;
 
 const HOOK_INTERVAL: Duration = Duration::from_secs(30);
 
-fn owned_group(epoch: u64) -> OwnedGroup {
+fn sample_owned_group(epoch: u64) -> OwnedGroup {
     let (vips, snat) = (vec![[192, 0, 2, 100].into()], vec![[192, 0, 2, 101].into()]);
-    OwnedGroup { group: GroupId(1), epoch, name: "web".to_owned(), vips, snat }
+    OwnedGroup {
+        group: GroupId(1),
+        ownership_epoch: epoch,
+        name: "web".to_owned(),
+        vips,
+        snat_addresses: snat,
+    }
 }
 
 /// Runs the hook `times` times, each time instantly and with `result`. Returns the start times in
 /// seconds after `start`.
-fn simulate_runs(
+fn simulate_hook_runs(
     schedule: &mut OwnerHookSchedule,
     start: Instant,
     times: usize,
@@ -35,33 +41,40 @@ fn hook_is_retried_with_backoff_and_rechecked_after_success() {
     let start = Instant::now();
     let mut schedule = OwnerHookSchedule::new(HOOK_INTERVAL);
     assert_eq!(schedule.next_run_at(), None);
-    schedule.set_owned_groups(vec![owned_group(1)], start);
+    schedule.set_owned_groups(vec![sample_owned_group(1)], start);
     let failed = Err("HTTP 429".to_owned());
-    assert_eq!(simulate_runs(&mut schedule, start, 8, &failed), [0, 1, 3, 7, 15, 31, 61, 91]);
-    let progress = schedule.progress().next().unwrap();
+    assert_eq!(simulate_hook_runs(&mut schedule, start, 8, &failed), [0, 1, 3, 7, 15, 31, 61, 91]);
+    let progress = schedule.address_move_progress().next().unwrap();
     assert_eq!(
-        (progress.is_confirmed, progress.failures, progress.last_error.as_str()),
+        (progress.is_confirmed, progress.consecutive_hook_failures, progress.last_error.as_str()),
         (false, 8, "HTTP 429")
     );
-    assert_eq!(simulate_runs(&mut schedule, start, 6, &Ok(())), [121, 126, 136, 156, 186, 216]);
+    assert_eq!(simulate_hook_runs(&mut schedule, start, 6, &Ok(())), [121, 126, 136, 156, 186, 216]);
     // A failure after a success keeps the confirmation, and is retried quickly.
-    assert_eq!(simulate_runs(&mut schedule, start, 3, &failed), [246, 247, 249]);
-    assert!(schedule.progress().all(|p| p.is_confirmed && p.failures == 3));
+    assert_eq!(simulate_hook_runs(&mut schedule, start, 3, &failed), [246, 247, 249]);
+    assert!(schedule.address_move_progress().all(|p| p.is_confirmed && p.consecutive_hook_failures == 3));
 }
 
 #[test]
 fn lost_lease_or_changed_group_resets_the_schedule() {
     let now = Instant::now();
     let mut schedule = OwnerHookSchedule::new(HOOK_INTERVAL);
-    schedule.set_owned_groups(vec![owned_group(1)], now);
+    schedule.set_owned_groups(vec![sample_owned_group(1)], now);
     let first = schedule.start_due_runs(now).remove(0);
-    for changed in [vec![], vec![owned_group(2)], vec![OwnedGroup { snat: vec![], ..owned_group(1) }]] {
-        schedule.set_owned_groups(vec![owned_group(1)], now);
-        assert!(schedule.is_run_current(&first));
+    for changed in [
+        vec![],
+        vec![sample_owned_group(2)],
+        vec![OwnedGroup { snat_addresses: vec![], ..sample_owned_group(1) }],
+    ] {
+        schedule.set_owned_groups(vec![sample_owned_group(1)], now);
+        assert!(schedule.is_hook_run_still_valid(&first));
         schedule.set_owned_groups(changed, now);
-        assert!(!schedule.is_run_current(&first));
+        assert!(!schedule.is_hook_run_still_valid(&first));
         schedule.record_result(&first, Ok(()), now);
-        assert!(schedule.progress().all(|p| !p.is_confirmed), "an obsolete run must not confirm the move");
+        assert!(
+            schedule.address_move_progress().all(|p| !p.is_confirmed),
+            "an obsolete run must not confirm the move"
+        );
     }
 }
 
@@ -70,7 +83,7 @@ const MAX_PROVIDER_DELAY: Duration = Duration::from_secs(10);
 
 /// An event that happens to the pair of balancers.
 #[derive(Clone, Copy, Debug)]
-enum PairEvent {
+enum BalancerPairEvent {
     /// The other node takes over. The former owner's hook is terminated, but its API call still
     /// takes effect.
     Failover,
@@ -81,7 +94,7 @@ enum PairEvent {
 }
 
 /// A call to the mock cloud provider's API: its delay in milliseconds, and whether it takes effect.
-type ProviderCall = (u64, bool);
+type CloudApiCall = (u64, bool);
 
 struct FakeCloudProvider {
     address_holder: usize,
@@ -113,12 +126,12 @@ proptest! {
     #[test]
     fn address_eventually_reaches_the_owner(
         events in proptest::collection::vec(
-            (prop_oneof![Just(PairEvent::Failover), Just(PairEvent::LeaseLapse), Just(PairEvent::Idle)], 1u64..20_000),
+            (prop_oneof![Just(BalancerPairEvent::Failover), Just(BalancerPairEvent::LeaseLapse), Just(BalancerPairEvent::Idle)], 1u64..20_000),
             1..12,
         ),
         calls in proptest::collection::vec((1u64..MAX_PROVIDER_DELAY.as_millis() as u64, proptest::bool::weighted(0.7)), 1..40),
     ) {
-        const STEP: Duration = Duration::from_millis(50);
+        const SIMULATION_TIME_STEP: Duration = Duration::from_millis(50);
         let start = Instant::now();
         let mut calls = calls.iter().copied().cycle();
         let mut provider = FakeCloudProvider { address_holder: 0, pending_calls: Vec::new() };
@@ -126,20 +139,20 @@ proptest! {
         let mut runs: Vec<HookRun> = Vec::new();
         let (mut owner, mut epoch, mut now) = (0, 1, start);
         let mut step = |schedules: &mut [OwnerHookSchedule; 2], now: Instant, owner: usize, epoch: u64, lapsed: bool,
-                        calls: &mut dyn Iterator<Item = ProviderCall>| {
+                        calls: &mut dyn Iterator<Item = CloudApiCall>| {
             provider.apply_due_calls(now);
             for (node, schedule) in schedules.iter_mut().enumerate() {
-                let held = if node == owner && !lapsed { vec![owned_group(epoch)] } else { vec![] };
+                let held = if node == owner && !lapsed { vec![sample_owned_group(epoch)] } else { vec![] };
                 schedule.set_owned_groups(held, now);
                 // Losing the lease terminates the run, but does not cancel its API call.
-                runs.retain(|run| run.node != node || schedule.is_run_current(&run.owned_group));
+                runs.retain(|run| run.node != node || schedule.is_hook_run_still_valid(&run.owned_group));
                 for run in runs.extract_if(.., |run| run.node == node && run.ends_at <= now) {
                     let here = provider.address_holder == node;
                     schedule.record_result(&run.owned_group, here.then_some(()).ok_or_else(|| "HTTP 423".to_owned()), now);
                 }
                 for owned in schedule.start_due_runs(now) {
                     // The hook calls the API only if the address is on the other node.
-                    let mut ends = now + STEP;
+                    let mut ends = now + SIMULATION_TIME_STEP;
                     if provider.address_holder != node {
                         let (after, takes_effect) = calls.next().expect("the calls repeat endlessly");
                         ends = now + Duration::from_millis(after);
@@ -147,19 +160,19 @@ proptest! {
                             provider.pending_calls.push((ends, node));
                         }
                     }
-                    runs.push(HookRun { node, owned_group: owned, ends_at: ends + STEP });
+                    runs.push(HookRun { node, owned_group: owned, ends_at: ends + SIMULATION_TIME_STEP });
                 }
             }
             provider.address_holder
         };
         for (event, lasts) in events {
-            let lapsed = matches!(event, PairEvent::LeaseLapse);
-            if matches!(event, PairEvent::Failover) {
+            let lapsed = matches!(event, BalancerPairEvent::LeaseLapse);
+            if matches!(event, BalancerPairEvent::Failover) {
                 (owner, epoch) = (1 - owner, epoch + 1);
             }
             let until = now + Duration::from_millis(lasts);
             while now < until {
-                now += STEP;
+                now += SIMULATION_TIME_STEP;
                 step(&mut schedules, now, owner, epoch, lapsed, &mut calls);
             }
         }
@@ -168,15 +181,15 @@ proptest! {
         let mut certain = calls.map(|(after, _)| (after, true));
         let settled = now + MAX_PROVIDER_DELAY + HOOK_INTERVAL + 2 * MAX_PROVIDER_DELAY;
         while now < settled {
-            now += STEP;
+            now += SIMULATION_TIME_STEP;
             step(&mut schedules, now, owner, epoch, false, &mut certain);
         }
         for _ in 0..2000 {
-            now += STEP;
+            now += SIMULATION_TIME_STEP;
             let holder = step(&mut schedules, now, owner, epoch, false, &mut certain);
             prop_assert_eq!(holder, owner, "{:?} after the last change", now - settled);
         }
-        prop_assert!(schedules[owner].progress().all(|p| p.is_confirmed && p.failures == 0));
-        prop_assert_eq!(schedules[1 - owner].progress().count(), 0);
+        prop_assert!(schedules[owner].address_move_progress().all(|p| p.is_confirmed && p.consecutive_hook_failures == 0));
+        prop_assert_eq!(schedules[1 - owner].address_move_progress().count(), 0);
     }
 }

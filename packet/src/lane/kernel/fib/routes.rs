@@ -49,7 +49,7 @@ impl FibWriter {
     ///
     /// # Errors
     /// A map could not be written. The next call tries again.
-    pub fn update(
+    pub fn write_snapshot_changes(
         &mut self,
         snapshot: &NetworkSnapshot,
         port_of: impl Fn(u32) -> Option<Port>,

@@ -9,7 +9,7 @@ use crate::lane::kernel::abi::{
 
 /// One address family's default next hop, and the networks that have their own routes.
 #[derive(Debug, Default)]
-struct FamilyRoutes {
+struct AddressFamilyRoutes {
     default_hop: Option<Hop>,
     networks: Vec<Network>,
 }
@@ -19,7 +19,7 @@ struct FamilyRoutes {
 pub(crate) fn summarize_routes<'a>(
     routes: impl Iterator<Item = (&'a (IpAddr, u8), &'a Hop)>,
 ) -> [RouteSummary; 2] {
-    let mut summaries = [FamilyRoutes::default(), FamilyRoutes::default()];
+    let mut summaries = [AddressFamilyRoutes::default(), AddressFamilyRoutes::default()];
     for (&(network, len), hop) in routes {
         let summary = &mut summaries[usize::from(network.is_ipv6())];
         if len == 0 {

@@ -18,12 +18,12 @@ impl FlowTable {
     /// Resizes the flow cache to suit its occupancy. Returns whether the size changed.
     pub(crate) fn resize_flow_cache(&self) -> bool {
         let mut inner = self.lock_state();
-        let (now, blocks) = (BootTime::now(), inner.blocks.len() as u32);
-        let sample = inner.flow_cache_size.sample_lines(now);
+        let (now, blocks) = (BootTime::now(), inner.flow_pool_blocks.len() as u32);
+        let sample = inner.flow_cache_size.cache_lines_to_sample(now);
         let (taken, lines) = inner.count_valid_cache_entries(sample, now);
         let resized = inner.flow_cache_size.resize_for_occupancy(taken, lines, blocks, now);
         if resized {
-            self.publish_layout(&inner);
+            self.publish_index_and_cache_size(&inner);
         }
         resized
     }
@@ -31,7 +31,7 @@ impl FlowTable {
     /// Returns the number of valid flow cache entries.
     pub(crate) fn count_flow_cache_entries(&self) -> usize {
         let inner = self.lock_state();
-        inner.count_valid_cache_entries(0..inner.flow_cache_size.line_count, BootTime::now()).0
+        inner.count_valid_cache_entries(0..inner.flow_cache_size.cache_line_count, BootTime::now()).0
     }
 }
 
@@ -41,7 +41,7 @@ impl FlowTableState {
     fn count_valid_cache_entries(&self, lines: impl Iterator<Item = u32>, now: BootTime) -> (usize, usize) {
         let age = abi::encode_flow_cache_size(0, self.flow_cache_size.generation) >> 32;
         let line = |at: u32| {
-            self.blocks
+            self.flow_pool_blocks
                 .get((at / CACHE_LINES_PER_BLOCK) as usize)?
                 .flow_cache_lines
                 .read(at % CACHE_LINES_PER_BLOCK)
@@ -60,8 +60,8 @@ impl FlowTableState {
             return;
         }
         let (hash, key) = flow_cache_key(&self.hash_secrets, flow);
-        let line = crate::hash::scale_to_range(hash, self.flow_cache_size.line_count);
-        let block = self.blocks.get((line / CACHE_LINES_PER_BLOCK) as usize);
+        let line = crate::hash::scale_to_range(hash, self.flow_cache_size.cache_line_count);
+        let block = self.flow_pool_blocks.get((line / CACHE_LINES_PER_BLOCK) as usize);
         let line = block.and_then(|block| block.flow_cache_lines.entry_words(line % CACHE_LINES_PER_BLOCK));
         let is_of_flow =
             |shortcut: &&AtomicU64| shortcut.load(Ordering::SeqCst) >> CACHE_ENTRY_KEY_SHIFT == key;
@@ -74,7 +74,7 @@ impl FlowTableState {
 
     /// Empties the flow cache. The eBPF program must not be running.
     pub(crate) fn clear_flow_cache(&self) {
-        for block in &self.blocks {
+        for block in &self.flow_pool_blocks {
             for line in 0..block.flow_cache_lines.len() {
                 block.flow_cache_lines.write(line, &ShortcutLine::zeroed());
             }

@@ -11,18 +11,18 @@ const IDLE_TIMEOUT_TO_LIFETIME_RATIO: u32 = 32;
 
 /// Base-2 logarithms of the shortest and longest lifetime of a flow cache entry in nanoseconds: 134
 /// ms and 17 s.
-const LIFETIME_LOG2_RANGE: std::ops::RangeInclusive<u32> = 27..=34;
+const ENTRY_LIFETIME_LOG2_NS_RANGE: std::ops::RangeInclusive<u32> = 27..=34;
 
 /// Returns the base-2 logarithm of a cache entry's lifetime in nanoseconds, for a service with this
 /// idle timeout.
 pub(crate) fn cache_lifetime_log2(idle: Duration) -> u32 {
     let most = (idle / IDLE_TIMEOUT_TO_LIFETIME_RATIO).as_nanos().max(1);
-    most.ilog2().clamp(*LIFETIME_LOG2_RANGE.start(), *LIFETIME_LOG2_RANGE.end())
+    most.ilog2().clamp(*ENTRY_LIFETIME_LOG2_NS_RANGE.start(), *ENTRY_LIFETIME_LOG2_NS_RANGE.end())
 }
 
 /// The minimum number of lines in the flow cache. The line number has to encode the key bits that
 /// an entry does not store.
-pub(crate) const MIN_CACHE_LINES: u32 = 1 << (48 + CACHE_ENTRY_KEY_SHIFT - 64);
+pub(crate) const MIN_FLOW_CACHE_LINES: u32 = 1 << (48 + CACHE_ENTRY_KEY_SHIFT - 64);
 
 /// The number of lines that are sampled to estimate how full the flow cache is. Sampling takes at
 /// most tens of microseconds.
@@ -30,12 +30,12 @@ pub(crate) const OCCUPANCY_SAMPLE_LINES: u32 = 256;
 
 /// The target for the average number of entries per flow cache line. With randomly distributed
 /// clients, one flow in a hundred then finds its line full.
-const TARGET_ENTRIES_PER_LINE: f64 = 3.2;
+const TARGET_ENTRIES_PER_CACHE_LINE: f64 = 3.2;
 
 /// The number of flow cache lines, and a generation number that counts the resizes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FlowCacheSize {
-    pub(crate) line_count: u32,
+    pub(crate) cache_line_count: u32,
     pub(crate) generation: u32,
     /// The time of the last resize.
     pub(crate) resized_at: BootTime,
@@ -43,15 +43,15 @@ pub(crate) struct FlowCacheSize {
 
 impl Default for FlowCacheSize {
     fn default() -> FlowCacheSize {
-        FlowCacheSize { line_count: MIN_CACHE_LINES, generation: 0, resized_at: BootTime(0) }
+        FlowCacheSize { cache_line_count: MIN_FLOW_CACHE_LINES, generation: 0, resized_at: BootTime(0) }
     }
 }
 
 impl FlowCacheSize {
     /// Returns the numbers of an evenly spread sample of flow cache lines.
-    pub(crate) fn sample_lines(&self, now: BootTime) -> impl Iterator<Item = u32> + use<> {
-        let step = (self.line_count / OCCUPANCY_SAMPLE_LINES).max(1);
-        (now.0 as u32 % step..self.line_count).step_by(step as usize)
+    pub(crate) fn cache_lines_to_sample(&self, now: BootTime) -> impl Iterator<Item = u32> + use<> {
+        let step = (self.cache_line_count / OCCUPANCY_SAMPLE_LINES).max(1);
+        (now.0 as u32 % step..self.cache_line_count).step_by(step as usize)
     }
 
     /// Adapts the number of flow cache lines to the occupancy, given `taken` entries in a sample of
@@ -73,12 +73,12 @@ impl FlowCacheSize {
         if mean < 4.0 && (mean > 1.0 || !settled) {
             return false;
         }
-        let count = (f64::from(self.line_count) * mean / TARGET_ENTRIES_PER_LINE) as u32;
-        let count = count.min(blocks.saturating_mul(CACHE_LINES_PER_BLOCK)).max(MIN_CACHE_LINES);
-        let changes = count != self.line_count;
+        let count = (f64::from(self.cache_line_count) * mean / TARGET_ENTRIES_PER_CACHE_LINE) as u32;
+        let count = count.min(blocks.saturating_mul(CACHE_LINES_PER_BLOCK)).max(MIN_FLOW_CACHE_LINES);
+        let changes = count != self.cache_line_count;
         if changes {
             *self = FlowCacheSize {
-                line_count: count,
+                cache_line_count: count,
                 generation: self.generation.wrapping_add(1),
                 resized_at: now,
             };
@@ -88,7 +88,8 @@ impl FlowCacheSize {
 }
 
 /// Time after which every old cache entry has certainly expired: twice the longest lifetime.
-pub(crate) const MAX_CACHE_ENTRY_AGE: Duration = Duration::from_nanos(2 << *LIFETIME_LOG2_RANGE.end());
+pub(crate) const MAX_CACHE_ENTRY_AGE: Duration =
+    Duration::from_nanos(2 << *ENTRY_LIFETIME_LOG2_NS_RANGE.end());
 
 #[cfg(test)]
 mod tests {
@@ -112,22 +113,22 @@ mod tests {
                 now = now.plus(Duration::from_secs(1));
                 // Flows whose cache line is full get no flow cache entry, so the occupancy
                 // saturates.
-                let taken =
-                    f64::from(flows).min(f64::from(lines.line_count) * 6.5) / f64::from(lines.line_count);
-                let sample = lines.sample_lines(now).count();
+                let taken = f64::from(flows).min(f64::from(lines.cache_line_count) * 6.5)
+                    / f64::from(lines.cache_line_count);
+                let sample = lines.cache_lines_to_sample(now).count();
                 assert!((1..=2 * OCCUPANCY_SAMPLE_LINES as usize).contains(&sample), "{sample} of {lines:?}");
                 lines.resize_for_occupancy((taken * sample as f64) as usize, sample, blocks, now);
-                assert!(lines.line_count <= blocks * CACHE_LINES_PER_BLOCK);
+                assert!(lines.cache_line_count <= blocks * CACHE_LINES_PER_BLOCK);
             }
             lines.generation - age
         };
         assert_eq!(settle(&mut lines, 5000), 0, "the initial cache size must suffice for 5000 flows");
         for flows in [10_000, 1_000_000, 2_000_000, 300_000, 1000] {
             let changes = settle(&mut lines, flows);
-            let suits = flows <= 4 * lines.line_count
-                && (flows >= lines.line_count || lines.line_count == MIN_CACHE_LINES);
+            let suits = flows <= 4 * lines.cache_line_count
+                && (flows >= lines.cache_line_count || lines.cache_line_count == MIN_FLOW_CACHE_LINES);
             assert!(suits && changes < 10, "{lines:?} for {flows} flows after {changes} changes");
         }
-        assert_eq!(lines.line_count, MIN_CACHE_LINES);
+        assert_eq!(lines.cache_line_count, MIN_FLOW_CACHE_LINES);
     }
 }

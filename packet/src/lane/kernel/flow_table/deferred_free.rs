@@ -11,13 +11,13 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use super::background::{join, spawn};
-use super::pool::OuterMaps;
+use super::background::{join_background_thread, spawn_background_thread};
+use super::pool::FlowTableMapsOfMaps;
 use crate::lane::kernel::sys::insert_inner_map;
 
 /// An RCU grace period is started only when at least this many flow table cells are waiting to be
 /// freed.
-const MIN_CELLS_PER_GRACE_PERIOD: usize = 1024;
+const MIN_FREES_PER_RCU_GRACE_PERIOD: usize = 1024;
 
 #[derive(Debug)]
 pub(crate) struct DeferredFreeList {
@@ -26,20 +26,20 @@ pub(crate) struct DeferredFreeList {
     /// The cells of removed flows that become free when `grace_period_thread` finishes.
     cells_in_grace_period: Vec<u32>,
     grace_period_thread: Option<JoinHandle<io::Result<()>>>,
-    outer_maps: Arc<OuterMaps>,
-    first_block: Arc<OwnedFd>,
+    bpf_maps_of_maps: Arc<FlowTableMapsOfMaps>,
+    first_pool_block_fd: Arc<OwnedFd>,
 }
 
 impl DeferredFreeList {
     /// Creates an empty list. `first_block` must be the map at entry 0 of `outer.pool_blocks`.
-    pub(crate) fn new(outer: Arc<OuterMaps>, first_block: OwnedFd) -> DeferredFreeList {
+    pub(crate) fn new(outer: Arc<FlowTableMapsOfMaps>, first_block: OwnedFd) -> DeferredFreeList {
         let (cells, in_grace_period) = (Vec::new(), Vec::new());
         DeferredFreeList {
             pending_cells: cells,
             cells_in_grace_period: in_grace_period,
             grace_period_thread: None,
-            outer_maps: outer,
-            first_block: Arc::new(first_block),
+            bpf_maps_of_maps: outer,
+            first_pool_block_fd: Arc::new(first_block),
         }
     }
 
@@ -55,7 +55,7 @@ impl DeferredFreeList {
     /// the free cells run out.
     pub(crate) fn reclaim(&mut self, free: &mut Vec<u32>) {
         if let Some(thread) = self.grace_period_thread.take_if(|thread| thread.is_finished()) {
-            let freed = match join(thread) {
+            let freed = match join_background_thread(thread) {
                 Ok(()) => &mut *free,
                 Err(error) => {
                     tracing::debug!(%error, "failed to wait for an RCU grace period: removed flow entries will be freed later");
@@ -65,12 +65,13 @@ impl DeferredFreeList {
             freed.append(&mut self.cells_in_grace_period);
         }
         if self.grace_period_thread.is_none()
-            && self.pending_cells.len() >= free.len().max(MIN_CELLS_PER_GRACE_PERIOD)
+            && self.pending_cells.len() >= free.len().max(MIN_FREES_PER_RCU_GRACE_PERIOD)
         {
-            let (outer, map) = (Arc::clone(&self.outer_maps), Arc::clone(&self.first_block));
+            let (outer, map) = (Arc::clone(&self.bpf_maps_of_maps), Arc::clone(&self.first_pool_block_fd));
             // Overwrite an entry of the map of maps with its current value. The update returns only
             // after an RCU grace period.
-            if let Ok(thread) = spawn(move || insert_inner_map(&outer.pool_blocks, 0, &map)) {
+            if let Ok(thread) = spawn_background_thread(move || insert_inner_map(&outer.pool_blocks, 0, &map))
+            {
                 self.grace_period_thread = Some(thread);
                 std::mem::swap(&mut self.pending_cells, &mut self.cells_in_grace_period);
             }

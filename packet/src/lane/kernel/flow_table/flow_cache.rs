@@ -41,22 +41,22 @@ struct TrackedService {
     all_flows_mirrored: bool,
     /// The filter of the service's flow hashes. It is `None` if the service uses full NAT, or if
     /// all filters are in use.
-    filter: Option<CountingFilter>,
+    flow_hash_filter: Option<CountingFilter>,
     flow_count: u32,
 }
 
 #[derive(Debug)]
-pub struct FlowMirror {
+pub struct EbpfFlowTableWriter {
     maps: Arc<BpfMaps>,
     services: HashMap<u32, TrackedService>,
     free_filters: Vec<u32>,
 }
 
-impl FlowMirror {
+impl EbpfFlowTableWriter {
     /// Creates the writer that copies tracked flows into the eBPF flow table. It must be the only
     /// user-space writer of flows in `maps`.
-    pub fn new(maps: Arc<BpfMaps>) -> FlowMirror {
-        FlowMirror {
+    pub fn new(maps: Arc<BpfMaps>) -> EbpfFlowTableWriter {
+        EbpfFlowTableWriter {
             maps,
             services: HashMap::new(),
             free_filters: (0..abi::MAX_FLOW_FILTERS).rev().collect(),
@@ -75,8 +75,8 @@ impl FlowMirror {
         {
             self.maps.clear_flow_filter(number);
             let counts = vec![0; 1 << FILTER_HASH_BITS].into_boxed_slice();
-            service.filter = Some(CountingFilter { filter_id: number, counts });
-            self.publish_flow_lookup(flow.service());
+            service.flow_hash_filter = Some(CountingFilter { filter_id: number, counts });
+            self.publish_flow_lookup_mode(flow.service());
         }
         self.update_filter_count(flow, hash, |count| count + 1);
     }
@@ -90,7 +90,7 @@ impl FlowMirror {
 
     fn update_filter_count(&mut self, flow: &Flow, hash: u32, change: impl Fn(u32) -> u32) {
         let service = self.services.get_mut(&flow.service());
-        let Some(filter) = service.and_then(|s| s.filter.as_mut()) else { return };
+        let Some(filter) = service.and_then(|s| s.flow_hash_filter.as_mut()) else { return };
         let Some(count) = filter.counts.get_mut((hash >> (32 - FILTER_HASH_BITS)) as usize) else { return };
         let before = std::mem::replace(count, change(*count));
         if (before == 0) != (*count == 0) {
@@ -115,9 +115,9 @@ impl FlowMirror {
         let cell = FlowCell {
             // Clear the lowest bit: an odd value would mean the expiry time of a flow cache entry.
             last_seen: flow.last_seen().0 & !1,
-            backend: flow.backend,
+            backend: flow.backend_state_index,
             flags: flags | flag(offloaded, flow.state_version() << abi::FLOW_VERSION_SHIFT),
-            progress: flow.state_bits(),
+            progress: flow.encoded_state(),
             snat_port: bound.map_or([0; 2], |b| b.snat_port.to_be_bytes()),
             snat: bound.map_or([0; 16], |b| abi::wide(b.snat_address)),
             client: key.client,
@@ -132,12 +132,12 @@ impl FlowMirror {
         self.maps.remove_flow(&abi::FlowKey::from(&flow.key()), flow.backend_key().as_ref());
     }
 
-    fn publish_flow_lookup(&self, service: u32) {
+    fn publish_flow_lookup_mode(&self, service: u32) {
         let lookup = match self.services.get(&service) {
             None => FlowLookup::Disabled,
             Some(of) => FlowLookup::Enabled {
                 all_flows_mirrored: of.all_flows_mirrored,
-                filter_id: of.filter.as_ref().map(|f| f.filter_id),
+                filter_id: of.flow_hash_filter.as_ref().map(|f| f.filter_id),
             },
         };
         self.maps.set_flow_lookup(service, lookup);
@@ -154,7 +154,7 @@ fn is_mirrored(flow: &Flow) -> bool {
     flow.is_in_steady_state() || flow.snat_protocol_and_port().is_none() || is_offloaded(flow)
 }
 
-impl FlowCache for FlowMirror {
+impl FlowCache for EbpfFlowTableWriter {
     fn insert_flow(&mut self, flow: &Flow, hash: u32) {
         self.add_to_filter(flow, hash);
         if is_mirrored(flow) {
@@ -170,7 +170,7 @@ impl FlowCache for FlowMirror {
             if let Some(service) = self.services.get_mut(&flow.service())
                 && std::mem::replace(&mut service.all_flows_mirrored, false)
             {
-                self.publish_flow_lookup(flow.service());
+                self.publish_flow_lookup_mode(flow.service());
             }
         }
     }
@@ -215,20 +215,22 @@ impl FlowCache for FlowMirror {
         self.maps.remove_flow(&abi::FlowKey::from(key), Some(backend));
     }
 
-    fn last_seen(&self, flow: &Flow) -> Option<BootTime> {
+    fn last_forwarded_at(&self, flow: &Flow) -> Option<BootTime> {
         self.maps.flow(&abi::FlowKey::from(&flow.key())).map(|there| BootTime(there.last_seen))
     }
 
     fn set_has_tracked_flows(&mut self, service: u32, consult: bool) {
         let before = if consult {
-            self.services
-                .insert(service, TrackedService { all_flows_mirrored: true, filter: None, flow_count: 0 })
+            self.services.insert(
+                service,
+                TrackedService { all_flows_mirrored: true, flow_hash_filter: None, flow_count: 0 },
+            )
         } else {
             self.services.remove(&service)
         };
         // Update the BPF map first, because the service must stop using its flow filter before
         // another service gets that filter.
-        self.publish_flow_lookup(service);
-        self.free_filters.extend(before.and_then(|s| s.filter).map(|f| f.filter_id));
+        self.publish_flow_lookup_mode(service);
+        self.free_filters.extend(before.and_then(|s| s.flow_hash_filter).map(|f| f.filter_id));
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! The program writes events into a ring buffer, usually without waking the engine thread. While
 //! events are arriving, the thread polls every [`FLOW_EVENT_POLL_INTERVAL`], so a connection does
-//! not cost a context switch for each state change. After [`IDLE_BEFORE_SLEEP`] without events, the
+//! not cost a context switch for each state change. After [`IDLE_TIME_BEFORE_THREAD_SLEEP`] without events, the
 //! thread requests a wake-up and sleeps.
 //!
 //! A grant limits the total number of flows that a CPU has created since the program was loaded.
@@ -28,15 +28,15 @@ use crate::time::BootTime;
 /// creates can reach other nodes this much later than one that the engine creates.
 const FLOW_EVENT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The time without flow events after which the engine thread stops polling and sleeps.
-const IDLE_BEFORE_SLEEP: Duration = Duration::from_millis(5);
+const IDLE_TIME_BEFORE_THREAD_SLEEP: Duration = Duration::from_millis(5);
 /// Length of the interval over which each CPU's recent flows are counted.
 const RECENT_FLOWS_WINDOW: Duration = Duration::from_millis(100);
 /// The maximum number of flow events that one call processes, about the capacity of the ring
 /// buffer. The limit keeps a flood from starving frame processing.
-const MAX_EVENTS_PER_CALL: usize = 1 << 16;
+const MAX_FLOW_EVENTS_PER_BATCH: usize = 1 << 16;
 /// The number of flow events after which the CPUs' quotas for new flows are renewed, so that CPUs
 /// need not wait until the whole backlog is processed.
-const EVENTS_PER_GRANT_RENEWAL: usize = 256;
+const EVENTS_PER_CPU_QUOTA_RENEWAL: usize = 256;
 
 /// Returns each CPU's share of the flow table's free capacity, based on the number of flows that it
 /// created recently.
@@ -54,8 +54,8 @@ pub struct FlowEventConsumer {
     acknowledged_flows: Vec<u64>,
     /// The value of `acknowledged_flows` at `window_started_at`. `recent_flows` is its increase
     /// during the preceding window.
-    acknowledged_at_window_start: Vec<u64>,
-    recent_flows: Vec<u64>,
+    flow_counts_at_window_start: Vec<u64>,
+    recent_flows_per_cpu: Vec<u64>,
     window_started_at: BootTime,
     last_event_at: BootTime,
     /// Whether the next flow event wakes the engine thread.
@@ -78,8 +78,8 @@ impl FlowEventConsumer {
             ring,
             maps,
             acknowledged_flows: vec![0; cpus],
-            acknowledged_at_window_start: vec![0; cpus],
-            recent_flows: vec![0; cpus],
+            flow_counts_at_window_start: vec![0; cpus],
+            recent_flows_per_cpu: vec![0; cpus],
             window_started_at: BootTime(0),
             last_event_at: BootTime(0),
             wakeup_armed: false,
@@ -88,18 +88,18 @@ impl FlowEventConsumer {
 
     /// Applies all flow events to the engine and renews the CPUs' quotas for new flows. Returns the
     /// number of events.
-    pub fn apply_to(&mut self, engine: &mut Engine, now: BootTime) -> usize {
+    pub fn apply_events_to_engine(&mut self, engine: &mut Engine, now: BootTime) -> usize {
         let mut event_count = 0;
-        while event_count < MAX_EVENTS_PER_CALL {
-            let taken = self.drain_events(EVENTS_PER_GRANT_RENEWAL, |event| {
+        while event_count < MAX_FLOW_EVENTS_PER_BATCH {
+            let taken = self.drain_events(EVENTS_PER_CPU_QUOTA_RENEWAL, |event| {
                 engine.apply_flow_event(&decode_flow_event(event), now)
             });
             if taken == 0 {
                 break;
             }
             event_count += taken;
-            self.renew_grants(engine, now);
-            if taken < EVENTS_PER_GRANT_RENEWAL {
+            self.renew_cpu_flow_quotas(engine, now);
+            if taken < EVENTS_PER_CPU_QUOTA_RENEWAL {
                 break;
             }
         }
@@ -133,14 +133,14 @@ impl FlowEventConsumer {
 
     /// Renews each CPU's quota for new flows. The engine thread calls this regularly, even if there
     /// are no events.
-    pub fn renew_grants(&mut self, engine: &mut Engine, now: BootTime) {
-        let room = engine.new_flow_allowance(now);
+    pub fn renew_cpu_flow_quotas(&mut self, engine: &mut Engine, now: BootTime) {
+        let room = engine.remaining_new_flow_quota(now);
         if now.since(self.window_started_at) >= RECENT_FLOWS_WINDOW {
             self.window_started_at = now;
             for (recent_flows, (acknowledged, before)) in self
-                .recent_flows
+                .recent_flows_per_cpu
                 .iter_mut()
-                .zip(self.acknowledged_flows.iter().zip(&mut self.acknowledged_at_window_start))
+                .zip(self.acknowledged_flows.iter().zip(&mut self.flow_counts_at_window_start))
             {
                 *recent_flows = acknowledged - std::mem::replace(before, *acknowledged);
             }
@@ -148,28 +148,32 @@ impl FlowEventConsumer {
         let made = self
             .acknowledged_flows
             .iter()
-            .zip(&self.acknowledged_at_window_start)
+            .zip(&self.flow_counts_at_window_start)
             .map(|(acknowledged, before)| acknowledged - before);
-        let recent_flows: Vec<u64> =
-            self.recent_flows.iter().zip(made).map(|(recent_flows, now)| now.max(*recent_flows)).collect();
+        let recent_flows: Vec<u64> = self
+            .recent_flows_per_cpu
+            .iter()
+            .zip(made)
+            .map(|(recent_flows, now)| now.max(*recent_flows))
+            .collect();
         for (cpu, (acknowledged, more)) in
             (0..).zip(self.acknowledged_flows.iter().zip(per_cpu_capacity_shares(room, &recent_flows)))
         {
-            self.maps.grant_cells_to_cpu(cpu, *acknowledged, more);
+            self.maps.reserve_flow_entries_for_cpu(cpu, *acknowledged, more);
         }
     }
 
     /// Allows each CPU to create `share` flows beyond those that
     /// [`FlowEventConsumer::drain_events`] has received.
-    pub fn grant_flows_to_each_cpu(&self, share: u64) {
+    pub fn set_flow_quota_of_each_cpu(&self, share: u64) {
         for (cpu, acknowledged) in (0..).zip(&self.acknowledged_flows) {
-            self.maps.grant_cells_to_cpu(cpu, *acknowledged, share);
+            self.maps.reserve_flow_entries_for_cpu(cpu, *acknowledged, share);
         }
     }
 
     /// Returns how long the engine thread may sleep, or `None` if the next event will wake it.
     pub(crate) fn max_sleep(&mut self, now: BootTime) -> Option<Duration> {
-        if now.since(self.last_event_at) < IDLE_BEFORE_SLEEP {
+        if now.since(self.last_event_at) < IDLE_TIME_BEFORE_THREAD_SLEEP {
             return Some(FLOW_EVENT_POLL_INTERVAL);
         }
         // Write the flag once, not before every sleep, because every packet reads that cache line.
@@ -190,9 +194,9 @@ fn decode_flow_event(event: &abi::FlowEvent) -> FlowEvent {
     FlowEvent {
         key: (&event.flow).into(),
         backend: event.backend,
-        snat: (abi::decode_address(event.snat), u16::from_be_bytes(event.snat_port)),
+        snat_endpoint: (abi::decode_address(event.snat), u16::from_be_bytes(event.snat_port)),
         is_new_flow: event.kind == abi::FLOW_EVENT_OPENED,
-        state_bits: event.progress,
+        encoded_flow_state: event.progress,
         state_version: event.flags >> abi::FLOW_VERSION_SHIFT,
         arrived_at: BootTime(event.now),
     }

@@ -8,37 +8,37 @@
 use std::mem::offset_of;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::table::{CpuCellGrantAccounting, FlowTable};
+use super::table::{CpuFlowReservationAccounting, FlowTable};
 use crate::lane::kernel::abi::{Grant, MAX_RESERVED_CELLS_PER_CPU, Tally};
 
 impl FlowTable {
     /// Returns the number of flow table cells that are reserved for CPUs but not used yet.
-    pub(crate) fn unused_granted_cells(&self) -> u32 {
-        let unused_granted_cells = (0..self.cell_grants.len()).map(|cpu| {
-            let given = self.granted_cell_counter(cpu).map_or(0, |given| given.load(Ordering::Relaxed));
-            given.saturating_sub(self.cells_used_by_cpu(cpu)) as u32
+    pub(crate) fn unused_cpu_reserved_entries(&self) -> u32 {
+        let unused_granted_cells = (0..self.cpu_entry_reservations.len()).map(|cpu| {
+            let given = self.cpu_reserved_entry_counter(cpu).map_or(0, |given| given.load(Ordering::Relaxed));
+            given.saturating_sub(self.flow_entries_used_by_cpu(cpu)) as u32
         });
         unused_granted_cells.sum()
     }
 
-    fn granted_cell_counter(&self, cpu: u32) -> Option<&AtomicU64> {
-        self.cell_grants.word_at(cpu, offset_of!(Grant, given))
+    fn cpu_reserved_entry_counter(&self, cpu: u32) -> Option<&AtomicU64> {
+        self.cpu_entry_reservations.word_at(cpu, offset_of!(Grant, given))
     }
 
     /// Reads the counter at byte offset `at` of a CPU's [`Tally`].
-    fn cpu_counter(&self, cpu: u32, at: usize) -> u64 {
+    fn read_cpu_counter_at_offset(&self, cpu: u32, at: usize) -> u64 {
         self.cpu_counters.word_at(cpu, at).map_or(0, |cpu_counter| cpu_counter.load(Ordering::Acquire))
     }
 
-    fn cells_used_by_cpu(&self, cpu: u32) -> u64 {
-        self.cpu_counter(cpu, offset_of!(Tally, taken))
+    fn flow_entries_used_by_cpu(&self, cpu: u32) -> u64 {
+        self.read_cpu_counter_at_offset(cpu, offset_of!(Tally, taken))
     }
 
     /// Returns the number of flows that the eBPF program has created and the engine has not
     /// received yet.
     pub(crate) fn unacknowledged_flow_count(&self) -> u32 {
-        let unacknowledged = (0..).zip(&self.grant_accounting).map(|(cpu, seen)| {
-            self.cpu_counter(cpu, offset_of!(Tally, made))
+        let unacknowledged = (0..).zip(&self.cpu_reservation_accounting).map(|(cpu, seen)| {
+            self.read_cpu_counter_at_offset(cpu, offset_of!(Tally, made))
                 .saturating_sub(seen.acknowledged_flows.load(Ordering::Relaxed))
         });
         unacknowledged.sum::<u64>() as u32
@@ -46,19 +46,19 @@ impl FlowTable {
 
     /// Queues the flow table cells that a CPU has abandoned for deferred freeing. Returns the
     /// number of cells that the CPU had used when the call started.
-    fn reclaim_abandoned_cells(&self, cpu: u32, seen: &CpuCellGrantAccounting) -> u64 {
+    fn reclaim_abandoned_flow_entries(&self, cpu: u32, seen: &CpuFlowReservationAccounting) -> u64 {
         // The order matters: the eBPF program increments `abandoned_cells` before `taken`, so every
         // abandoned cell below `taken` is already counted.
-        let taken = self.cells_used_by_cpu(cpu);
-        let abandoned_cells = self.cpu_counter(cpu, offset_of!(Tally, abandoned_cells));
-        let examined = seen.examined_cells.swap(taken, Ordering::Relaxed);
-        if abandoned_cells != seen.abandoned_cells.load(Ordering::Relaxed) {
+        let taken = self.flow_entries_used_by_cpu(cpu);
+        let abandoned_cells = self.read_cpu_counter_at_offset(cpu, offset_of!(Tally, abandoned_cells));
+        let examined = seen.examined_flow_entries.swap(taken, Ordering::Relaxed);
+        if abandoned_cells != seen.abandoned_flow_entries.load(Ordering::Relaxed) {
             let mut inner = self.lock_state();
             for n in examined..taken {
-                let (Some(word), shift) = self.granted_cell_word(cpu, n) else { continue };
+                let (Some(word), shift) = self.reserved_entry_word_and_shift(cpu, n) else { continue };
                 let cell = (word.load(Ordering::Relaxed) >> shift) as u32;
                 if inner.reclaim_if_abandoned(cell) {
-                    seen.abandoned_cells.fetch_add(1, Ordering::Relaxed);
+                    seen.abandoned_flow_entries.fetch_add(1, Ordering::Relaxed);
                 }
             }
         }
@@ -67,14 +67,14 @@ impl FlowTable {
 
     /// Allows a CPU to create `more` flows beyond the `acknowledged` ones that the engine has
     /// received, and reserves flow table cells for them if enough cells are free.
-    pub(crate) fn grant_cells_to_cpu(&self, cpu: u32, acknowledged: u64, more: u64) {
-        let Some(seen) = self.grant_accounting.get(cpu as usize) else { return };
-        let Some(given) = self.granted_cell_counter(cpu) else { return };
-        let Some(allowed) = self.cell_grants.word_at(cpu, offset_of!(Grant, most)) else { return };
+    pub(crate) fn reserve_flow_entries_for_cpu(&self, cpu: u32, acknowledged: u64, more: u64) {
+        let Some(seen) = self.cpu_reservation_accounting.get(cpu as usize) else { return };
+        let Some(given) = self.cpu_reserved_entry_counter(cpu) else { return };
+        let Some(allowed) = self.cpu_entry_reservations.word_at(cpu, offset_of!(Grant, most)) else { return };
         seen.acknowledged_flows.store(acknowledged, Ordering::Relaxed);
-        let taken = self.reclaim_abandoned_cells(cpu, seen);
+        let taken = self.reclaim_abandoned_flow_entries(cpu, seen);
         let most = acknowledged + more;
-        let made = self.cpu_counter(cpu, offset_of!(Tally, made));
+        let made = self.read_cpu_counter_at_offset(cpu, offset_of!(Tally, made));
         let to = taken + most.saturating_sub(made).min(MAX_RESERVED_CELLS_PER_CPU as u64);
         let mut at = given.load(Ordering::Relaxed);
         if at < to {
@@ -91,7 +91,7 @@ impl FlowTable {
                 && inner.allocated_cell_count() < limit
                 && let Some(cell) = inner.allocate_cell()
             {
-                if let (Some(word), shift) = self.granted_cell_word(cpu, at) {
+                if let (Some(word), shift) = self.reserved_entry_word_and_shift(cpu, at) {
                     let others = word.load(Ordering::Relaxed) & !(u64::from(u32::MAX) << shift);
                     word.store(others | u64::from(cell) << shift, Ordering::Relaxed);
                 }
@@ -105,22 +105,22 @@ impl FlowTable {
     /// Returns whether the eBPF program may be inserting a flow in this cell, because it is some
     /// CPU's next granted cell. If such a cell is found in the index, the program has inserted its
     /// reply tuple but has not yet committed or abandoned the flow.
-    pub(crate) fn is_cell_being_inserted(&self, number: u32) -> bool {
-        (0..self.cell_grants.len()).any(|cpu| {
+    pub(crate) fn is_ebpf_inserting_into_entry(&self, number: u32) -> bool {
+        (0..self.cpu_entry_reservations.len()).any(|cpu| {
             let (taken, given) = (
-                self.cells_used_by_cpu(cpu),
-                self.granted_cell_counter(cpu).map_or(0, |given| given.load(Ordering::Acquire)),
+                self.flow_entries_used_by_cpu(cpu),
+                self.cpu_reserved_entry_counter(cpu).map_or(0, |given| given.load(Ordering::Acquire)),
             );
-            let (word, shift) = self.granted_cell_word(cpu, taken);
+            let (word, shift) = self.reserved_entry_word_and_shift(cpu, taken);
             taken < given && word.is_some_and(|word| (word.load(Ordering::Relaxed) >> shift) as u32 == number)
         })
     }
 
     /// Returns the word that holds the n-th cell number of a CPU's grant, and the number's bit
     /// offset in that word.
-    pub(crate) fn granted_cell_word(&self, cpu: u32, n: u64) -> (Option<&AtomicU64>, usize) {
+    pub(crate) fn reserved_entry_word_and_shift(&self, cpu: u32, n: u64) -> (Option<&AtomicU64>, usize) {
         let place = offset_of!(Grant, cells) + 4 * (n % MAX_RESERVED_CELLS_PER_CPU as u64) as usize;
-        (self.cell_grants.word_at(cpu, place), place % 8 * 8)
+        (self.cpu_entry_reservations.word_at(cpu, place), place % 8 * 8)
     }
 }
 
@@ -140,26 +140,30 @@ mod tests {
         let kernel =
             LoadedEbpfProgram::load(Hook::Xdp, MapCapacities::default()).unwrap_or_else(|e| panic!("{e}"));
         let table = kernel.maps().flow_table();
-        table.grant_cells_to_cpu(0, 0, 10);
+        table.reserve_flow_entries_for_cpu(0, 0, 10);
         let (used, unused_granted_cells) =
-            (table.flow_count(&table.lock_state()), table.unused_granted_cells());
+            (table.flow_count(&table.lock_state()), table.unused_cpu_reserved_entries());
         let cell = |n| {
-            table.granted_cell_word(0, n).0.map_or(0, |word| word.load(Ordering::SeqCst) >> (32 * (n % 2)))
+            table
+                .reserved_entry_word_and_shift(0, n)
+                .0
+                .map_or(0, |word| word.load(Ordering::SeqCst) >> (32 * (n % 2)))
         };
         let abandoned_cells = cell(1) as u32;
         // Simulate the eBPF program creating one flow and abandoning a second one.
         let count = |at, n| table.cpu_counters.word_at(0, at).unwrap().store(n, Ordering::SeqCst);
-        table.lock_state().cell_words(abandoned_cells)[1].store(ABANDONED_CELL, Ordering::SeqCst);
+        table.lock_state().flow_entry_atomic_words(abandoned_cells)[1]
+            .store(ABANDONED_CELL, Ordering::SeqCst);
         count(offset_of!(Tally, abandoned_cells), 1);
         count(offset_of!(Tally, taken), 2);
         count(offset_of!(Tally, made), 1);
-        table.grant_cells_to_cpu(0, 1, 9);
-        assert!(table.lock_state().deferred_free.contains(abandoned_cells));
+        table.reserve_flow_entries_for_cpu(0, 1, 9);
+        assert!(table.lock_state().deferred_free_list.contains(abandoned_cells));
         assert_eq!(
-            (table.flow_count(&table.lock_state()), table.unused_granted_cells()),
+            (table.flow_count(&table.lock_state()), table.unused_cpu_reserved_entries()),
             (used + 1, unused_granted_cells - 1)
         );
-        table.grant_cells_to_cpu(0, 1, 9);
+        table.reserve_flow_entries_for_cpu(0, 1, 9);
         assert_eq!(
             table.flow_count(&table.lock_state()),
             used + 1,

@@ -21,7 +21,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::background::{join, spawn};
+use super::background::{join_background_thread, spawn_background_thread};
 use super::growth_stage::{GrowthAllocation, GrowthStage, GrowthStatus};
 use super::index::FlowIndex;
 use super::table::{FlowTable, FlowTableState, table_full_error};
@@ -62,7 +62,7 @@ impl FlowTable {
             return false;
         }
         let left = inner.capacity.saturating_sub(self.flow_count(inner));
-        let cells = inner.cell_count() - inner.first_unused_cell + inner.free_cells.len() as u32;
+        let cells = inner.cell_count() - inner.first_unused_flow_entry + inner.free_cells.len() as u32;
         left < (inner.capacity / 4).max(MIN_FREE_CAPACITY.min(inner.capacity / 2))
             || cells < MIN_FREE_CAPACITY.min(inner.capacity / 2)
     }
@@ -76,16 +76,17 @@ impl FlowTable {
             return self.install_larger_index(inner, spare);
         }
         let capacity = inner.capacity.saturating_mul(GROWTH_FACTOR).min(self.max_capacity);
-        let (present, entry) = (inner.blocks.len() as u32, inner.active_index_position ^ 1);
-        let outer = Arc::clone(&self.outer_maps);
-        inner.growth_stage =
-            GrowthStage::Allocating(spawn(move || GrowthAllocation::new(&outer, entry, present, capacity))?);
+        let (present, entry) = (inner.flow_pool_blocks.len() as u32, inner.active_index_map_key ^ 1);
+        let outer = Arc::clone(&self.bpf_maps_of_maps);
+        inner.growth_stage = GrowthStage::Allocating(spawn_background_thread(move || {
+            GrowthAllocation::new(&outer, entry, present, capacity)
+        })?);
         Ok(())
     }
 
     fn install_larger_index(&self, inner: &mut FlowTableState, larger: GrowthAllocation) -> io::Result<()> {
-        let GrowthAllocation { index, blocks, capacity } = larger;
-        inner.blocks.extend(blocks);
+        let GrowthAllocation { flow_index: index, flow_pool_blocks: blocks, capacity } = larger;
+        inner.flow_pool_blocks.extend(blocks);
         self.publish_larger_index(inner, index, capacity, false)
     }
 
@@ -119,7 +120,7 @@ impl FlowTable {
         match std::mem::replace(&mut inner.growth_stage, GrowthStage::Idle) {
             GrowthStage::Idle => {}
             GrowthStage::Allocating(thread) => {
-                let larger = join(thread)?;
+                let larger = join_background_thread(thread)?;
                 self.install_larger_index(inner, larger)?;
             }
             GrowthStage::PublishingNewIndex {
@@ -128,7 +129,7 @@ impl FlowTable {
                 inserts_into_new_index,
                 grace_period_thread: published,
             } => {
-                let waited = join(published);
+                let waited = join_background_thread(published);
                 if inserts_into_new_index {
                     if let Err(error) = waited {
                         tracing::warn!(%error, "failed to wait for an RCU grace period while growing the flow table");
@@ -140,7 +141,7 @@ impl FlowTable {
                         waited.and_then(|()| self.publish_larger_index(inner, next, capacity, true));
                     // Publish the index layout again, in case publishing the larger index failed.
                     // Dropping the larger index is safe, because it is still empty.
-                    self.publish_layout(inner);
+                    self.publish_index_and_cache_size(inner);
                     published?;
                 }
             }
@@ -165,7 +166,7 @@ impl FlowTable {
                 self.activate_index(inner, next, capacity);
             }
             GrowthStage::RetiringOldIndex { grace_period_thread: left, .. } => {
-                if let Err(e) = join(left) {
+                if let Err(e) = join_background_thread(left) {
                     tracing::debug!(error = %e, "failed to free the old index of the flow table; its memory \
                          stays allocated until the flow table grows again");
                 }
@@ -188,11 +189,11 @@ impl FlowTable {
         inserts_into_new_index: bool,
     ) -> io::Result<()> {
         let (outer, entry, map) =
-            (Arc::clone(&self.outer_maps), inner.active_index_position ^ 1, next.map_fd.try_clone()?);
+            (Arc::clone(&self.bpf_maps_of_maps), inner.active_index_map_key ^ 1, next.map_fd.try_clone()?);
         let (go, went) = std::sync::mpsc::channel();
         // Start the thread first, so that nothing is published if it cannot be started.
-        let published = spawn(move || match went.recv() {
-            Ok(()) => insert_inner_map(&outer.indexes, entry, &map),
+        let published = spawn_background_thread(move || match went.recv() {
+            Ok(()) => insert_inner_map(&outer.flow_indexes_map_fd, entry, &map),
             Err(_) => Ok(()),
         })?;
         inner.growth_stage = GrowthStage::PublishingNewIndex {
@@ -201,7 +202,7 @@ impl FlowTable {
             inserts_into_new_index,
             grace_period_thread: published,
         };
-        self.publish_layout(inner);
+        self.publish_index_and_cache_size(inner);
         // The send cannot fail, because the thread is waiting for it.
         let _ = go.send(());
         Ok(())
@@ -212,18 +213,18 @@ impl FlowTable {
     fn activate_index(&self, inner: &mut FlowTableState, next: FlowIndex, capacity: u32) {
         let map = next.map_fd.try_clone();
         inner.index = next;
-        let old_entry = inner.active_index_position;
-        inner.active_index_position ^= 1;
+        let old_entry = inner.active_index_map_key;
+        inner.active_index_map_key ^= 1;
         inner.capacity = capacity;
-        self.publish_layout(inner);
+        self.publish_index_and_cache_size(inner);
         tracing::debug!(capacity, "the flow table has grown");
-        let (outer, entry) = (Arc::clone(&self.outer_maps), inner.active_index_position);
+        let (outer, entry) = (Arc::clone(&self.bpf_maps_of_maps), inner.active_index_map_key);
         let left = map.and_then(|map| {
-            spawn(move || {
-                insert_inner_map(&outer.indexes, entry, &map)?;
+            spawn_background_thread(move || {
+                insert_inner_map(&outer.flow_indexes_map_fd, entry, &map)?;
                 // The update above waited for a grace period, so no eBPF program run still reads
                 // the old index.
-                insert_inner_map(&outer.indexes, old_entry, &FlowIndex::create_map(1)?)
+                insert_inner_map(&outer.flow_indexes_map_fd, old_entry, &FlowIndex::create_map(1)?)
             })
         });
         match left {
@@ -270,7 +271,7 @@ mod tests {
         LoadedEbpfProgram::load(Hook::Xdp, sizes).unwrap_or_else(|e| panic!("{e}"))
     }
 
-    fn grow_until(table: &FlowTable, is: impl Fn(&FlowTable) -> bool) {
+    fn grow_table_until(table: &FlowTable, is: impl Fn(&FlowTable) -> bool) {
         let end = Instant::now() + Duration::from_secs(60);
         while !is(table) {
             assert!(Instant::now() < end, "{:?}", table.lock_state().growth_stage);
@@ -290,6 +291,6 @@ mod tests {
             table.put_flow(&flow, None).unwrap_or_else(|e| panic!("{e}"));
         }
         assert_eq!(table.lock_state().capacity, GROWTH_FACTOR * INITIAL_CAPACITY);
-        grow_until(table, |table| table.lock_state().capacity > GROWTH_FACTOR * INITIAL_CAPACITY);
+        grow_table_until(table, |table| table.lock_state().capacity > GROWTH_FACTOR * INITIAL_CAPACITY);
     }
 }

@@ -4,7 +4,7 @@ use std::io;
 use std::thread::JoinHandle;
 
 use super::index::FlowIndex;
-use super::pool::{FlowPoolBlock, OuterMaps, blocks_needed};
+use super::pool::{FlowPoolBlock, FlowTableMapsOfMaps, pool_blocks_for_flow_count};
 use crate::lane::kernel::sys::insert_inner_map;
 
 /// The progress of the flow table's growth.
@@ -45,8 +45,8 @@ pub(crate) enum GrowthStage {
 /// A larger flow index, together with the additional memory blocks for its capacity.
 #[derive(Debug)]
 pub(crate) struct GrowthAllocation {
-    pub(crate) index: FlowIndex,
-    pub(crate) blocks: Vec<FlowPoolBlock>,
+    pub(crate) flow_index: FlowIndex,
+    pub(crate) flow_pool_blocks: Vec<FlowPoolBlock>,
     pub(crate) capacity: u32,
 }
 
@@ -54,15 +54,18 @@ impl GrowthAllocation {
     /// Creates an index for `capacity` flows at position `entry` of the BPF map `names`, and adds
     /// as many blocks to the `present` ones as that capacity needs.
     pub(crate) fn new(
-        outer: &OuterMaps,
+        outer: &FlowTableMapsOfMaps,
         entry: u32,
         present: u32,
         capacity: u32,
     ) -> io::Result<GrowthAllocation> {
         let index = FlowIndex::new(capacity)?;
-        let blocks =
-            FlowPoolBlock::add_to_pool(outer, present, blocks_needed(capacity).saturating_sub(present))?;
-        insert_inner_map(&outer.indexes, entry, &index.map_fd)?;
-        Ok(GrowthAllocation { index, blocks, capacity })
+        let blocks = FlowPoolBlock::add_to_pool(
+            outer,
+            present,
+            pool_blocks_for_flow_count(capacity).saturating_sub(present),
+        )?;
+        insert_inner_map(&outer.flow_indexes_map_fd, entry, &index.map_fd)?;
+        Ok(GrowthAllocation { flow_index: index, flow_pool_blocks: blocks, capacity })
     }
 }

@@ -51,16 +51,17 @@ impl FlowIndex {
     }
 
     /// Returns the words of an index line: the count of displaced tuples, followed by the slots.
-    fn bucket_words(&self, hash: u32, probe: u32) -> &[AtomicU64] {
+    fn bucket_atomic_words(&self, hash: u32, probe: u32) -> &[AtomicU64] {
         let at = (hash >> self.hash_shift).wrapping_add(probe) & (self.buckets.len() - 1);
         self.buckets.entry_words(at).unwrap_or(&[])
     }
 
     /// Returns the cell numbers of the flows that have a tuple with this hash.
-    pub(crate) fn cells_with_hash(&self, hash: u32) -> impl Iterator<Item = u32> {
-        let displaced = self.bucket_words(hash, 0).first().is_some_and(|n| n.load(Ordering::SeqCst) != 0);
+    pub(crate) fn flow_entries_with_hash(&self, hash: u32) -> impl Iterator<Item = u32> {
+        let displaced =
+            self.bucket_atomic_words(hash, 0).first().is_some_and(|n| n.load(Ordering::SeqCst) != 0);
         let lines = (0..if displaced { MAX_FLOW_INDEX_PROBES } else { 1 })
-            .map(move |probe| self.bucket_words(hash, probe));
+            .map(move |probe| self.bucket_atomic_words(hash, probe));
         let slots = lines.flat_map(|line| line.iter().skip(1)).map(|slot| slot.load(Ordering::SeqCst));
         slots.filter(move |slot| *slot as u32 != 0 && (slot >> 32) as u32 == hash).map(|slot| slot as u32 - 1)
     }
@@ -69,7 +70,7 @@ impl FlowIndex {
     /// lines of its probe sequence are full.
     pub(crate) fn insert_slot(&self, slot: u64) -> bool {
         let hash = (slot >> 32) as u32;
-        let home = &self.bucket_words(hash, 0)[0];
+        let home = &self.bucket_atomic_words(hash, 0)[0];
         for probe in 0..MAX_FLOW_INDEX_PROBES {
             // Increment the displaced count before the insertion, so that a concurrent search
             // cannot stop at the home line and miss the slot.
@@ -78,7 +79,7 @@ impl FlowIndex {
             }
             let exchange =
                 |at: &AtomicU64| at.compare_exchange(0, slot, Ordering::SeqCst, Ordering::SeqCst).is_ok();
-            if self.bucket_words(hash, probe).iter().skip(1).any(exchange) {
+            if self.bucket_atomic_words(hash, probe).iter().skip(1).any(exchange) {
                 return true;
             }
             if probe > 0 {
@@ -95,9 +96,9 @@ impl FlowIndex {
         for probe in 0..MAX_FLOW_INDEX_PROBES {
             let exchange =
                 |at: &AtomicU64| at.compare_exchange(slot, 0, Ordering::SeqCst, Ordering::SeqCst).is_ok();
-            if self.bucket_words(hash, probe).iter().skip(1).any(exchange) {
+            if self.bucket_atomic_words(hash, probe).iter().skip(1).any(exchange) {
                 if probe > 0 {
-                    self.bucket_words(hash, 0)[0].fetch_sub(1, Ordering::SeqCst);
+                    self.bucket_atomic_words(hash, 0)[0].fetch_sub(1, Ordering::SeqCst);
                 }
                 return true;
             }
@@ -111,6 +112,6 @@ impl FlowIndex {
 }
 
 /// Encodes an index slot from a tuple's hash and its flow's cell number.
-pub(crate) fn encode_slot(hash: u32, cell: u32) -> u64 {
+pub(crate) fn encode_hash_and_flow_entry(hash: u32, cell: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(cell + 1)
 }

@@ -14,6 +14,6 @@ mod index;
 pub(crate) mod pool;
 pub(crate) mod table;
 
-pub use self::flow_cache::FlowMirror;
+pub use self::flow_cache::EbpfFlowTableWriter;
 pub use self::flow_events::FlowEventConsumer;
 pub use self::growth_stage::GrowthStatus;

@@ -11,7 +11,7 @@ use crate::lane::kernel::sys::{self, MappedArray, insert_inner_map};
 
 /// Returns the number of blocks needed for `flows` flows. It includes spare cells, because some
 /// cells are waiting for an RCU grace period and some are reserved for a CPU but unused.
-pub(crate) fn blocks_needed(flows: u32) -> u32 {
+pub(crate) fn pool_blocks_for_flow_count(flows: u32) -> u32 {
     let cells = u64::from(flows) + u64::from(flows / 4) + 2 * MAX_RESERVED_CELLS_PER_CPU as u64;
     // A slot of the flow index has 32 bits for the cell's number + 1.
     cells.min(u64::from(u32::MAX - 1)).div_ceil(u64::from(FLOWS_PER_BLOCK)) as u32
@@ -20,9 +20,9 @@ pub(crate) fn blocks_needed(flows: u32) -> u32 {
 /// The maps of maps through which the eBPF program finds the flow table's memory blocks and
 /// indexes.
 #[derive(Debug)]
-pub(crate) struct OuterMaps {
+pub(crate) struct FlowTableMapsOfMaps {
     pub(crate) pool_blocks: OwnedFd,
-    pub(crate) indexes: OwnedFd,
+    pub(crate) flow_indexes_map_fd: OwnedFd,
 }
 
 /// One memory block of the eBPF flow table: flow cells, followed by flow cache lines.
@@ -47,7 +47,11 @@ impl FlowPoolBlock {
     }
 
     /// Creates `more` blocks and inserts them into the pool after the `present` ones.
-    pub(crate) fn add_to_pool(outer: &OuterMaps, present: u32, more: u32) -> io::Result<Vec<FlowPoolBlock>> {
+    pub(crate) fn add_to_pool(
+        outer: &FlowTableMapsOfMaps,
+        present: u32,
+        more: u32,
+    ) -> io::Result<Vec<FlowPoolBlock>> {
         let blocks = (0..more).map(|_| FlowPoolBlock::new()).collect::<io::Result<Vec<FlowPoolBlock>>>()?;
         for (at, block) in (present..).zip(&blocks) {
             insert_inner_map(&outer.pool_blocks, at, &block.map_fd)?;

@@ -9,7 +9,7 @@
 //! # Concurrency
 //!
 //! - A *cell* of the pool is either free, granted to one CPU for a new flow
-//!   ([`FlowTable::grant_cells_to_cpu`]), or in the index. Only user space allocates and frees
+//!   ([`FlowTable::reserve_flow_entries_for_cpu`]), or in the index. Only user space allocates and frees
 //!   cells, and only user space removes flows.
 //! - The cell of a removed flow is reused only after an RCU grace period (`deferred_free`). A
 //!   program run that has just found the flow can be delayed, for example on a preempted virtual
@@ -35,8 +35,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::cache_size::FlowCacheSize;
 use super::deferred_free::DeferredFreeList;
 use super::growth_stage::{GrowthAllocation, GrowthStage};
-use super::index::{FlowIndex, encode_slot};
-use super::pool::{FlowPoolBlock, OuterMaps, blocks_needed};
+use super::index::{FlowIndex, encode_hash_and_flow_entry};
+use super::pool::{FlowPoolBlock, FlowTableMapsOfMaps, pool_blocks_for_flow_count};
 use crate::flow::BackendKey;
 use crate::lane::kernel::abi::{
     self, ABANDONED_CELL, Config, FLOW_HASH_KEY_COUNT, FLOWS_PER_BLOCK, FlowCell, FlowKey, Grant, Line,
@@ -48,20 +48,20 @@ use crate::time::BootTime;
 
 /// Must match `INDEX_HASH_MULTIPLIER` in `packet/bpf/table.h`.
 pub(crate) const INDEX_HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
-const STATE_WORD_INDEX: usize = 1;
-const SERVICE_WORD_INDEX: usize = offset_of!(FlowCell, service) / 8;
+const FLOW_ENTRY_STATE_WORD_INDEX: usize = 1;
+const FLOW_ENTRY_SERVICE_WORD_INDEX: usize = offset_of!(FlowCell, service) / 8;
 const _: () = assert!(offset_of!(FlowCell, backend) == 8 && offset_of!(FlowCell, service).is_multiple_of(8));
 
 /// The flow table. A mutex serialises the user-space writers.
 #[derive(Debug)]
 pub(crate) struct FlowTable {
-    pub(crate) outer_maps: Arc<OuterMaps>,
+    pub(crate) bpf_maps_of_maps: Arc<FlowTableMapsOfMaps>,
     inner: Mutex<FlowTableState>,
     pub(crate) config: Arc<MappedArray<Config>>,
     pub(crate) cpu_counters: Arc<MappedArray<Tally>>,
-    pub(crate) cell_grants: MappedArray<Grant>,
+    pub(crate) cpu_entry_reservations: MappedArray<Grant>,
     /// For each CPU, how many of its reserved cells and new flows user space has processed.
-    pub(crate) grant_accounting: Vec<CpuCellGrantAccounting>,
+    pub(crate) cpu_reservation_accounting: Vec<CpuFlowReservationAccounting>,
     hash_secrets: [u64; FLOW_HASH_KEY_COUNT],
     /// The maximum capacity in flows.
     pub(crate) max_capacity: u32,
@@ -70,10 +70,10 @@ pub(crate) struct FlowTable {
 /// The user-space state of the flow table, protected by its mutex.
 #[derive(Debug)]
 pub(crate) struct FlowTableState {
-    pub(crate) blocks: Vec<FlowPoolBlock>,
+    pub(crate) flow_pool_blocks: Vec<FlowPoolBlock>,
     pub(crate) index: FlowIndex,
     /// The position of the active flow index in the BPF map `names`.
-    pub(crate) active_index_position: u32,
+    pub(crate) active_index_map_key: u32,
     /// The current capacity in flows.
     pub(crate) capacity: u32,
     pub(crate) growth_stage: GrowthStage,
@@ -82,25 +82,25 @@ pub(crate) struct FlowTableState {
     /// A larger flow index that was allocated in advance.
     pub(crate) preallocated_index: Option<GrowthAllocation>,
     /// The first flow table cell that has never been used.
-    pub(crate) first_unused_cell: u32,
+    pub(crate) first_unused_flow_entry: u32,
     pub(crate) free_cells: Vec<u32>,
-    pub(crate) deferred_free: DeferredFreeList,
+    pub(crate) deferred_free_list: DeferredFreeList,
     pub(crate) flow_cache_size: FlowCacheSize,
     pub(crate) hash_secrets: [u64; FLOW_HASH_KEY_COUNT],
 }
 
 impl FlowTableState {
     fn read_cell(&self, number: u32) -> Option<FlowCell> {
-        self.blocks.get((number / FLOWS_PER_BLOCK) as usize)?.cells.read(number % FLOWS_PER_BLOCK)
+        self.flow_pool_blocks.get((number / FLOWS_PER_BLOCK) as usize)?.cells.read(number % FLOWS_PER_BLOCK)
     }
 
-    pub(crate) fn cell_words(&self, number: u32) -> &[AtomicU64] {
-        let block = self.blocks.get((number / FLOWS_PER_BLOCK) as usize);
+    pub(crate) fn flow_entry_atomic_words(&self, number: u32) -> &[AtomicU64] {
+        let block = self.flow_pool_blocks.get((number / FLOWS_PER_BLOCK) as usize);
         block.and_then(|block| block.cells.entry_words(number % FLOWS_PER_BLOCK)).unwrap_or(&[])
     }
 
     /// Returns the index that receives new tuples and, while the table is growing, the other index.
-    fn indices(&self) -> (&FlowIndex, Option<&FlowIndex>) {
+    fn insert_and_secondary_index(&self) -> (&FlowIndex, Option<&FlowIndex>) {
         match &self.growth_stage {
             GrowthStage::PublishingNewIndex { new_index: next, inserts_into_new_index: false, .. } => {
                 (&self.index, Some(next))
@@ -114,10 +114,10 @@ impl FlowTableState {
     /// Returns the cell of a flow that has this hash and satisfies `is`, ignoring the cell
     /// `except`.
     fn find(&self, hash: u32, except: Option<u32>, is: impl Fn(&FlowCell) -> bool) -> Option<u32> {
-        let (index, other) = self.indices();
+        let (index, other) = self.insert_and_secondary_index();
         let mut cells = index
-            .cells_with_hash(hash)
-            .chain(other.into_iter().flat_map(|index| index.cells_with_hash(hash)));
+            .flow_entries_with_hash(hash)
+            .chain(other.into_iter().flat_map(|index| index.flow_entries_with_hash(hash)));
         cells.find(|cell| Some(*cell) != except && self.read_cell(*cell).is_some_and(|flow| is(&flow)))
     }
 
@@ -139,34 +139,35 @@ impl FlowTableState {
 
     /// Allocates a free cell of the flow table.
     pub(crate) fn allocate_cell(&mut self) -> Option<u32> {
-        self.deferred_free.reclaim(&mut self.free_cells);
+        self.deferred_free_list.reclaim(&mut self.free_cells);
         self.free_cells.pop().or_else(|| {
-            let fresh = (self.first_unused_cell < self.cell_count()).then_some(self.first_unused_cell)?;
-            self.first_unused_cell += 1;
+            let fresh =
+                (self.first_unused_flow_entry < self.cell_count()).then_some(self.first_unused_flow_entry)?;
+            self.first_unused_flow_entry += 1;
             Some(fresh)
         })
     }
 
     pub(crate) fn cell_count(&self) -> u32 {
-        (self.blocks.len() as u32).saturating_mul(FLOWS_PER_BLOCK)
+        (self.flow_pool_blocks.len() as u32).saturating_mul(FLOWS_PER_BLOCK)
     }
 
     /// Returns the number of cells that hold a flow or are reserved for a CPU.
     pub(crate) fn allocated_cell_count(&self) -> u32 {
-        self.first_unused_cell - self.free_cells.len() as u32 - self.deferred_free.len() as u32
+        self.first_unused_flow_entry - self.free_cells.len() as u32 - self.deferred_free_list.len() as u32
     }
 
     /// Removes a flow's tuples from the index and its entry from the flow cache, and queues its
     /// cell for freeing.
     fn remove(&mut self, number: u32) {
         let Some(flow) = self.read_cell(number) else { return };
-        let (index, other) = self.indices();
+        let (index, other) = self.insert_and_secondary_index();
         for index in std::iter::once(index).chain(other) {
             if flow.service != NOBODY {
-                index.remove_slot(encode_slot(flow.client_hash, number));
+                index.remove_slot(encode_hash_and_flow_entry(flow.client_hash, number));
             }
             if flow.flags & abi::FLOW_BOUND != 0 {
-                index.remove_slot(encode_slot(flow.reply_hash, number));
+                index.remove_slot(encode_hash_and_flow_entry(flow.reply_hash, number));
             }
         }
         self.remove_flow_cache_entry(&flow);
@@ -176,7 +177,10 @@ impl FlowTableState {
     /// Queues a cell for freeing if the eBPF program has abandoned it. Returns whether that was the
     /// case.
     pub(crate) fn reclaim_if_abandoned(&mut self, number: u32) -> bool {
-        let state = self.cell_words(number).get(STATE_WORD_INDEX).map(|word| word.load(Ordering::SeqCst));
+        let state = self
+            .flow_entry_atomic_words(number)
+            .get(FLOW_ENTRY_STATE_WORD_INDEX)
+            .map(|word| word.load(Ordering::SeqCst));
         let is_abandoned = state == Some(ABANDONED_CELL);
         if is_abandoned {
             self.defer_free(number);
@@ -187,27 +191,27 @@ impl FlowTableState {
     fn defer_free(&mut self, number: u32) {
         // Clear the flags. If the eBPF program has just found the flow, it then sees the flow as
         // neither steady nor offloaded, and passes the packet to user space.
-        if let Some(word) = self.cell_words(number).get(STATE_WORD_INDEX) {
+        if let Some(word) = self.flow_entry_atomic_words(number).get(FLOW_ENTRY_STATE_WORD_INDEX) {
             word.store(u64::from(NOBODY), Ordering::SeqCst);
         }
-        self.deferred_free.add(number);
+        self.deferred_free_list.add(number);
     }
 
     fn write_cell(&self, number: u32, flow: &FlowCell) {
         // Write the service last. A reserved cell is already in the index, and packets that match
         // it are passed to user space until it has a service.
-        let words = self.cell_words(number);
-        let from: [u64; 8] = cell_to_words(flow);
-        for (at, word) in words.iter().enumerate().filter(|(at, _)| *at != SERVICE_WORD_INDEX) {
+        let words = self.flow_entry_atomic_words(number);
+        let from: [u64; 8] = flow_entry_to_words(flow);
+        for (at, word) in words.iter().enumerate().filter(|(at, _)| *at != FLOW_ENTRY_SERVICE_WORD_INDEX) {
             word.store(from[at], Ordering::Release);
         }
-        if let Some(word) = words.get(SERVICE_WORD_INDEX) {
-            word.store(from[SERVICE_WORD_INDEX], Ordering::SeqCst);
+        if let Some(word) = words.get(FLOW_ENTRY_SERVICE_WORD_INDEX) {
+            word.store(from[FLOW_ENTRY_SERVICE_WORD_INDEX], Ordering::SeqCst);
         }
     }
 }
 
-fn cell_to_words(flow: &FlowCell) -> [u64; 8] {
+fn flow_entry_to_words(flow: &FlowCell) -> [u64; 8] {
     // SAFETY: both types are 64 bytes of plain data, and every bit pattern is a valid `[u64; 8]`.
     unsafe { std::mem::transmute_copy(flow) }
 }
@@ -224,10 +228,10 @@ impl FlowTable {
     ) -> io::Result<FlowTable> {
         let most = sizes.max_flows.max(1);
         let capacity = sizes.initial_flows.clamp(1, most);
-        let outer = OuterMaps { pool_blocks: pool, indexes: names };
-        let blocks = FlowPoolBlock::add_to_pool(&outer, 0, blocks_needed(capacity))?;
+        let outer = FlowTableMapsOfMaps { pool_blocks: pool, flow_indexes_map_fd: names };
+        let blocks = FlowPoolBlock::add_to_pool(&outer, 0, pool_blocks_for_flow_count(capacity))?;
         let index = FlowIndex::new(capacity)?;
-        insert_inner_map(&outer.indexes, 0, &index.map_fd)?;
+        insert_inner_map(&outer.flow_indexes_map_fd, 0, &index.map_fd)?;
         let spare = sizes.preallocated_flows.min(most);
         let spare = (spare > capacity)
             .then(|| GrowthAllocation::new(&outer, 1, blocks.len() as u32, spare))
@@ -239,27 +243,27 @@ impl FlowTable {
             .first()
             .ok_or_else(|| io::Error::other("no memory was allocated for the eBPF flow table"))?;
         let deferred = DeferredFreeList::new(Arc::clone(&outer), first.map_fd.try_clone()?);
-        let seen = (0..grants.len()).map(|_| CpuCellGrantAccounting::default()).collect();
+        let seen = (0..grants.len()).map(|_| CpuFlowReservationAccounting::default()).collect();
         let table = FlowTable {
-            outer_maps: outer,
+            bpf_maps_of_maps: outer,
             inner: Mutex::new(FlowTableState {
-                blocks,
+                flow_pool_blocks: blocks,
                 index,
-                active_index_position: 0,
+                active_index_map_key: 0,
                 capacity,
                 growth_stage: GrowthStage::Idle,
                 retry_growth_at: BootTime(0),
                 preallocated_index: spare,
-                first_unused_cell: 0,
+                first_unused_flow_entry: 0,
                 free_cells: Vec::new(),
-                deferred_free: deferred,
+                deferred_free_list: deferred,
                 flow_cache_size: FlowCacheSize::default(),
                 hash_secrets: secrets,
             }),
             config,
             cpu_counters: tally,
-            cell_grants: grants,
-            grant_accounting: seen,
+            cpu_entry_reservations: grants,
+            cpu_reservation_accounting: seen,
             hash_secrets: secrets,
             max_capacity: most,
         };
@@ -268,7 +272,7 @@ impl FlowTable {
                 word.store(*secret, Ordering::Relaxed);
             }
         }
-        table.publish_layout(&table.lock_state());
+        table.publish_index_and_cache_size(&table.lock_state());
         Ok(table)
     }
 
@@ -277,7 +281,7 @@ impl FlowTable {
     }
 
     /// Publishes the state of the index and the size of the flow cache to the eBPF program.
-    pub(crate) fn publish_layout(&self, inner: &FlowTableState) {
+    pub(crate) fn publish_index_and_cache_size(&self, inner: &FlowTableState) {
         let next = match &inner.growth_stage {
             GrowthStage::PublishingNewIndex { new_index: next, inserts_into_new_index, .. } => {
                 Some((next.hash_shift, *inserts_into_new_index))
@@ -287,14 +291,14 @@ impl FlowTable {
         };
         if let Some(word) = self.config.word_at(0, offset_of!(Config, index)) {
             word.store(
-                abi::encode_flow_index_state(inner.active_index_position, inner.index.hash_shift, next),
+                abi::encode_flow_index_state(inner.active_index_map_key, inner.index.hash_shift, next),
                 Ordering::SeqCst,
             );
         }
         if let Some(word) = self.config.word_at(0, offset_of!(Config, lines)) {
             word.store(
                 abi::encode_flow_cache_size(
-                    inner.flow_cache_size.line_count,
+                    inner.flow_cache_size.cache_line_count,
                     inner.flow_cache_size.generation,
                 ),
                 Ordering::SeqCst,
@@ -321,7 +325,7 @@ impl FlowTable {
 
     /// Returns the number of flows in the table, including reserved reply tuples.
     pub(crate) fn flow_count(&self, inner: &FlowTableState) -> u32 {
-        inner.allocated_cell_count().saturating_sub(self.unused_granted_cells())
+        inner.allocated_cell_count().saturating_sub(self.unused_cpu_reserved_entries())
     }
 
     /// Inserts or updates a flow, together with its reply tuple if it has one. The hashes in `flow`
@@ -344,8 +348,13 @@ impl FlowTable {
                 (f.backend, f.flags & abi::FLOW_BOUND, f.snat, f.snat_port, f.reply_hash, f.protocol)
             };
             if inner.read_cell(number).is_some_and(|there| is(&there) == is(&flow)) {
-                let from = cell_to_words(&flow);
-                for (word, new) in inner.cell_words(number).iter().zip(from).take(STATE_WORD_INDEX + 1) {
+                let from = flow_entry_to_words(&flow);
+                for (word, new) in inner
+                    .flow_entry_atomic_words(number)
+                    .iter()
+                    .zip(from)
+                    .take(FLOW_ENTRY_STATE_WORD_INDEX + 1)
+                {
                     word.store(new, Ordering::SeqCst);
                 }
                 inner.remove_flow_cache_entry(&flow);
@@ -365,7 +374,7 @@ impl FlowTable {
                 if let Some(number) = taken {
                     inner.remove(number);
                 }
-                self.allocate_or_grow(&mut inner)?
+                self.allocate_entry_or_grow(&mut inner)?
             }
         };
         inner.write_cell(number, &flow);
@@ -396,7 +405,7 @@ impl FlowTable {
         if inner.find_by_reply_tuple(hash, tuple, None).is_some() {
             return Ok(false);
         }
-        let number = self.allocate_or_grow(&mut inner)?;
+        let number = self.allocate_entry_or_grow(&mut inner)?;
         let flow = FlowCell {
             backend: NOBODY,
             flags: abi::FLOW_BOUND | abi::FLOW_OFFLOADED,
@@ -424,7 +433,7 @@ impl FlowTable {
             let number = find()?;
             // Search again, because the eBPF program may have abandoned the cell since the first
             // search.
-            if !self.is_cell_being_inserted(number) && find() == Some(number) {
+            if !self.is_ebpf_inserting_into_entry(number) && find() == Some(number) {
                 return Some(number);
             }
             std::thread::yield_now();
@@ -432,7 +441,7 @@ impl FlowTable {
     }
 
     /// Allocates a cell for a flow. Grows the table if it is full.
-    fn allocate_or_grow(&self, inner: &mut FlowTableState) -> io::Result<u32> {
+    fn allocate_entry_or_grow(&self, inner: &mut FlowTableState) -> io::Result<u32> {
         loop {
             let extra_cells =
                 if inner.capacity == self.max_capacity { self.unacknowledged_flow_count() } else { 0 };
@@ -451,7 +460,7 @@ impl FlowTable {
     /// Inserts a tuple into the index, growing the table if the tuple's lines are full. If that
     /// fails, the whole flow is removed.
     fn insert_tuple(&self, inner: &mut FlowTableState, hash: u32, number: u32) -> io::Result<()> {
-        while !inner.indices().0.insert_slot(encode_slot(hash, number)) {
+        while !inner.insert_and_secondary_index().0.insert_slot(encode_hash_and_flow_entry(hash, number)) {
             let grown = if inner.capacity < self.max_capacity {
                 self.grow_blocking(inner)
             } else {
@@ -503,7 +512,7 @@ impl FlowTable {
     }
 
     /// Returns the number of client tuples and the number of reply tuples.
-    pub(crate) fn count_tuples(&self) -> (usize, usize) {
+    pub(crate) fn count_client_and_reply_tuples(&self) -> (usize, usize) {
         let inner = self.lock_state();
         let (mut clients, mut replies) = (0, 0);
         for slot in inner.used_index_slots() {
@@ -526,7 +535,7 @@ impl FlowTable {
         }
         inner.clear_flow_cache();
         inner.free_cells.extend(cells);
-        let FlowTableState { free_cells: free, deferred_free: deferred, .. } = &mut *inner;
+        let FlowTableState { free_cells: free, deferred_free_list: deferred, .. } = &mut *inner;
         free.extend(deferred.take_all());
         Ok(())
     }
@@ -535,7 +544,7 @@ impl FlowTable {
 impl FlowTableState {
     /// Returns the used slots of both indexes, without duplicates.
     fn used_index_slots(&self) -> HashSet<u64> {
-        let (index, other) = self.indices();
+        let (index, other) = self.insert_and_secondary_index();
         let indices = std::iter::once(index).chain(other);
         let lines =
             indices.flat_map(|index| (0..index.buckets.len()).flat_map(|line| index.bucket_slots(line)));
@@ -568,13 +577,13 @@ pub(crate) fn table_full_error() -> io::Error {
 
 /// Records how many of one CPU's new flows and reserved cells user space has processed.
 #[derive(Debug, Default)]
-pub(crate) struct CpuCellGrantAccounting {
+pub(crate) struct CpuFlowReservationAccounting {
     /// The number of the CPU's new flows that the engine has received.
     pub(crate) acknowledged_flows: AtomicU64,
     /// The number of the CPU's used cells that user space has examined. `abandoned_cells` counts
     /// those that the eBPF program had abandoned.
-    pub(crate) examined_cells: AtomicU64,
-    pub(crate) abandoned_cells: AtomicU64,
+    pub(crate) examined_flow_entries: AtomicU64,
+    pub(crate) abandoned_flow_entries: AtomicU64,
 }
 
 #[cfg(test)]
@@ -632,15 +641,15 @@ mod tests {
                 table.put_flow(&flow, None).unwrap_or_else(|e| panic!("{e}"));
                 assert!(table.remove(Some(&flow_key_of(&flow)), None));
             }
-            while table.lock_state().deferred_free.len() > usize::from(FLOWS_PER_ROUND) {
+            while table.lock_state().deferred_free_list.len() > usize::from(FLOWS_PER_ROUND) {
                 assert!(Instant::now() < end, "removed cells were not freed in time");
-                let FlowTableState { free_cells: free, deferred_free: deferred, .. } =
+                let FlowTableState { free_cells: free, deferred_free_list: deferred, .. } =
                     &mut *table.lock_state();
                 deferred.reclaim(free);
                 std::thread::yield_now();
             }
         }
-        let fresh = table.lock_state().first_unused_cell;
+        let fresh = table.lock_state().first_unused_flow_entry;
         assert!(fresh <= 4 * u32::from(FLOWS_PER_ROUND), "{fresh} cells for one flow at a time");
     }
 
@@ -670,10 +679,10 @@ mod tests {
             snat_port: 1024,
         };
         let hash = table.reply_tuple_hash(&tuple);
-        table.grant_cells_to_cpu(0, 0, 1);
+        table.reserve_flow_entries_for_cpu(0, 0, 1);
         // Simulate the eBPF program after it has inserted the reply tuple and before it has
         // reported the flow.
-        let number = table.granted_cell_word(0, 0).0.unwrap().load(Ordering::SeqCst) as u32;
+        let number = table.reserved_entry_word_and_shift(0, 0).0.unwrap().load(Ordering::SeqCst) as u32;
         let half = || {
             let inner = table.lock_state();
             inner.write_cell(
@@ -687,10 +696,11 @@ mod tests {
                     ..FlowCell::zeroed()
                 },
             );
-            assert!(inner.index.insert_slot(encode_slot(hash, number)));
+            assert!(inner.index.insert_slot(encode_hash_and_flow_entry(hash, number)));
         };
         // The eBPF program then either withdraws the tuple or commits the flow.
-        let withdraw = |index: &FlowIndex| assert!(index.remove_slot(encode_slot(hash, number)));
+        let withdraw =
+            |index: &FlowIndex| assert!(index.remove_slot(encode_hash_and_flow_entry(hash, number)));
         let taken = table.cpu_counters.word_at(0, offset_of!(Tally, taken)).unwrap();
         let commit = || taken.store(1, Ordering::SeqCst);
         for removed in [false, true] {
@@ -722,7 +732,7 @@ mod tests {
                 }
                 assert_eq!(remover.join().unwrap(), removed);
             });
-            let deferred = table.lock_state().deferred_free.contains(number);
+            let deferred = table.lock_state().deferred_free_list.contains(number);
             assert_eq!(
                 deferred, removed,
                 "the cell must be queued for freeing exactly if its flow was removed"

@@ -20,7 +20,7 @@ const MAX_BLOCKS_PER_GROWTH: u32 = 128;
 
 /// An allocated range of consecutive cells.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct CellRange {
+pub(crate) struct ArenaRange {
     pub(crate) start: u32,
     len: u32,
 }
@@ -68,11 +68,11 @@ impl<T: Plain> Arena<T> {
     ///
     /// # Errors
     /// A block could not be added, because bpf(2) or mmap(2) failed.
-    pub(crate) fn allocate(&mut self, len: u32) -> io::Result<Option<CellRange>> {
+    pub(crate) fn allocate(&mut self, len: u32) -> io::Result<Option<ArenaRange>> {
         let len = len.max(1);
         loop {
             if let Some(at) = self.free_list.allocate(len, self.cells_per_block) {
-                return Ok(Some(CellRange { start: at, len }));
+                return Ok(Some(ArenaRange { start: at, len }));
             }
             if !self.grow(len)? {
                 return Ok(None);
@@ -112,7 +112,7 @@ impl<T: Plain> Arena<T> {
     }
 
     /// Writes the cell at offset `at` of the allocated range `run`.
-    pub(crate) fn write_cell(&self, run: CellRange, at: u32, cell: &T) {
+    pub(crate) fn write_cell(&self, run: ArenaRange, at: u32, cell: &T) {
         let number = run.start + at;
         debug_assert!(at < run.len, "cell {at} of {}", run.len);
         if let Some(cells) = self.blocks.get((number / self.cells_per_block) as usize) {
@@ -135,7 +135,7 @@ impl<T: Plain> Arena<T> {
     /// Frees the cell ranges that the eBPF program no longer reads. Trailing blocks are released
     /// only while the arena is more than three times as large as its contents, because the next
     /// forwarding plan needs space next to the active one.
-    pub(crate) fn free_ranges(&mut self, runs: impl IntoIterator<Item = CellRange>) {
+    pub(crate) fn free_ranges(&mut self, runs: impl IntoIterator<Item = ArenaRange>) {
         for run in runs {
             self.free_list.release(run.start, run.len);
         }

@@ -13,14 +13,14 @@ use crate::time::BootTime;
 /// address, so a service gets a new tag whenever a change would give its existing entries a
 /// different meaning.
 #[derive(Debug)]
-pub(crate) struct ServiceTags {
-    by_service: HashMap<u32, (TagSettings, u32)>,
+pub(crate) struct FlowCacheServiceTags {
+    by_service: HashMap<u32, (FlowCacheTagSettings, u32)>,
     /// The free tags, each with the time by which all cache entries that carry it have expired.
     free_tags: VecDeque<(BootTime, u32)>,
 }
 
 /// The settings that determine the meaning and the lifetime of a service's flow cache entries.
-type TagSettings = (Mode, SnatAssignment, u32);
+type FlowCacheTagSettings = (Mode, SnatAssignment, u32);
 
 /// A service's SNAT addresses in the order that the eBPF program uses. The backends are included
 /// only if they have different address lists.
@@ -45,9 +45,9 @@ impl SnatAssignment {
     }
 }
 
-impl ServiceTags {
-    pub(crate) fn new() -> ServiceTags {
-        ServiceTags {
+impl FlowCacheServiceTags {
+    pub(crate) fn new() -> FlowCacheServiceTags {
+        FlowCacheServiceTags {
             by_service: HashMap::new(),
             free_tags: (1..SERVICE_TAG_COUNT).map(|service_tag| (BootTime(0), service_tag)).collect(),
         }
@@ -74,7 +74,7 @@ impl ServiceTags {
         (self.tag_for_settings(number, settings, BootTime::now()), tick)
     }
 
-    fn tag_for_settings(&mut self, number: u32, settings: TagSettings, now: BootTime) -> u32 {
+    fn tag_for_settings(&mut self, number: u32, settings: FlowCacheTagSettings, now: BootTime) -> u32 {
         if let Some((before, service_tag)) = self.by_service.get(&number)
             && *before == settings
         {
@@ -116,7 +116,7 @@ mod tests {
             (Mode::Nat, SnatAssignment::new(&snat_pool, &[1]), 30)
         };
         let now = BootTime(0);
-        let mut service_tags = ServiceTags::new();
+        let mut service_tags = FlowCacheServiceTags::new();
         let first = service_tags.tag_for_settings(1, settings(1), now);
         assert_eq!(service_tags.tag_for_settings(1, settings(1), now), first);
         let second = service_tags.tag_for_settings(1, settings(2), now);
@@ -132,7 +132,7 @@ mod tests {
     fn tag_is_reused_only_after_its_cache_entries_expire() {
         let none = SnatPool { address_lists: vec![[].into()], list_index_by_backend: [].into() };
         let settings = || (Mode::Dsr, SnatAssignment::new(&none, &[]), 30);
-        let mut service_tags = ServiceTags::new();
+        let mut service_tags = FlowCacheServiceTags::new();
         let mut given: Vec<u32> = (1..SERVICE_TAG_COUNT)
             .map(|n| service_tags.tag_for_settings(n, settings(), BootTime(0)))
             .collect();

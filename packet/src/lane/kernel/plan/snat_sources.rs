@@ -22,7 +22,7 @@ impl SnatPool {
 
     /// Encodes all SNAT address lists for the BPF map `slots`. Each list starts on a new cache
     /// line.
-    pub(super) fn encode_as_slots(&self) -> Vec<u32> {
+    pub(super) fn encode_for_bpf_map(&self) -> Vec<u32> {
         let lists = self
             .address_lists
             .iter()
@@ -35,7 +35,7 @@ impl SnatPool {
     }
 
     /// Returns the offset of a backend's SNAT address list, in cache lines.
-    pub(super) fn list_line_offset(&self, backend: usize) -> u32 {
+    pub(super) fn address_list_cache_line_offset(&self, backend: usize) -> u32 {
         self.list_index_by_backend[backend]
             * (self.addresses_per_list() * WORDS_PER_SNAT_ADDRESS).div_ceil(MAGLEV_SLOTS_PER_LINE) as u32
     }

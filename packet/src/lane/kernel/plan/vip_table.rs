@@ -39,7 +39,7 @@ impl VipTableLayout {
         // Add extra cells at the end, so that probing never wraps around.
         let mut cells = vec![VipCell::zeroed(); (1 << bits) + MAX_VIP_TABLE_PROBES as usize];
         for &(key, entry) in entries {
-            let first = home_cell_index(seed, shift, &key);
+            let first = first_probe_index(seed, shift, &key);
             let cell = (first..first + MAX_VIP_TABLE_PROBES).find(|at| cells[*at as usize].used == 0)?;
             cells[cell as usize] = VipCell { key, entry, used: VIP_CELL_USED, ..VipCell::zeroed() };
             if cell != first {
@@ -52,7 +52,7 @@ impl VipTableLayout {
 
 /// Returns the cell where the search for a key starts. Must match `hash_vip` in
 /// `packet/bpf/hash.h`.
-pub(crate) fn home_cell_index(seed: u32, shift: u32, key: &VipKey) -> u32 {
+pub(crate) fn first_probe_index(seed: u32, shift: u32, key: &VipKey) -> u32 {
     let [a, b, c, d, e, f, g, h, i, j, k, l, m, n, o, p] = key.address;
     let first = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
     let second = u64::from_le_bytes([i, j, k, l, m, n, o, p]);
@@ -74,7 +74,7 @@ mod tests {
         KEY_KIND_BACKEND_ADDRESS, KEY_KIND_BACKEND_REPLY, KEY_KIND_SERVICE, Plain, wide,
     };
 
-    fn make_entries(n: u32) -> Vec<(VipKey, VipEntry)> {
+    fn generate_vip_entries(n: u32) -> Vec<(VipKey, VipEntry)> {
         let entries = (0..n).map(|i| {
             let address = match i % 3 {
                 0 => wide(Ipv4Addr::from_bits(0x0a00_0000 + i / 24).into()),
@@ -91,7 +91,7 @@ mod tests {
 
     /// Searches the table in the same way as the eBPF program.
     fn find_vip_entry(layout: &VipTableLayout, key: &VipKey) -> Option<(u32, u32)> {
-        let first = home_cell_index(layout.seed, layout.hash_shift, key);
+        let first = first_probe_index(layout.seed, layout.hash_shift, key);
         let probes = if layout.cells[first as usize].used & VIP_CELL_HAS_COLLISION == 0 {
             1
         } else {
@@ -112,7 +112,7 @@ mod tests {
     #[test]
     fn lookup_finds_every_inserted_key_and_no_other() {
         for n in [0, 1, 2, 7, 100, 1000, 50_000] {
-            let entries = make_entries(n);
+            let entries = generate_vip_entries(n);
             let layout = VipTableLayout::from_entries(&entries);
             let mut probes = 0;
             for (index, (key, _)) in entries.iter().enumerate() {

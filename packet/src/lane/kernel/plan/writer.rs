@@ -16,8 +16,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::arena::{Arena, CellRange};
-use super::service_tags::ServiceTags;
+use super::arena::{Arena, ArenaRange};
+use super::service_tags::FlowCacheServiceTags;
 use super::snat_sources::SnatPool;
 use super::vip_table::VipTableLayout;
 use crate::engine::snat_sources::{BackendLocation, InterfaceNetworks};
@@ -39,8 +39,8 @@ use crate::tables::{ForwardingTables, MaglevWithMembers, Service};
 /// assigned to their services and backends.
 #[derive(Clone, Debug)]
 pub struct PlanSnapshot {
-    tables: Arc<ForwardingTables>,
-    service_and_backend_numbers: Vec<(u32, Box<[u32]>)>,
+    forwarding_tables: Arc<ForwardingTables>,
+    service_and_backend_state_indexes: Vec<(u32, Box<[u32]>)>,
     owned_addresses: Vec<OwnedAddress>,
     networks: InterfaceNetworks,
 }
@@ -49,24 +49,24 @@ impl PlanSnapshot {
     /// Captures the engine's active forwarding plan. The result also depends on the interfaces'
     /// addresses.
     pub fn from_engine(engine: &Engine) -> PlanSnapshot {
-        let tables = Arc::clone(engine.tables());
+        let tables = Arc::clone(engine.forwarding_tables());
         let numbers = tables.services().iter().enumerate().map(|(index, service)| {
             let index = index as u16;
-            let backends = (0..service.backends.len() as u16).map(|b| engine.backend_state_number(index, b));
-            (engine.service_state_number(index), backends.collect())
+            let backends = (0..service.backends.len() as u16).map(|b| engine.backend_state_index(index, b));
+            (engine.service_state_index(index), backends.collect())
         });
         let services = numbers.collect();
         PlanSnapshot {
-            service_and_backend_numbers: services,
+            service_and_backend_state_indexes: services,
             owned_addresses: engine.owned_addresses(),
             networks: engine.networks(),
-            tables,
+            forwarding_tables: tables,
         }
     }
 
     /// Returns every backend together with its number.
     pub fn backends(&self) -> impl Iterator<Item = (u32, BackendDestination)> + '_ {
-        self.tables.services().iter().zip(&self.service_and_backend_numbers).flat_map(
+        self.forwarding_tables.services().iter().zip(&self.service_and_backend_state_indexes).flat_map(
             |(service, (_, numbers))| {
                 let encapsulation = service.mode.encapsulation();
                 let to = move |address| BackendDestination { address, encapsulation };
@@ -114,7 +114,7 @@ impl PlanSnapshot {
 
     /// Returns the SNAT addresses for the flows that the eBPF program creates for a service.
     fn snat_pool(&self, service: &Service, hops: &dyn NextHopLookup) -> SnatPool {
-        let snat = offloadable_snat_addresses(&self.tables, service);
+        let snat = offloadable_snat_addresses(&self.forwarding_tables, service);
         let one = || SnatPool {
             address_lists: vec![snat.into()],
             list_index_by_backend: vec![0; service.backends.len()].into(),
@@ -124,12 +124,12 @@ impl PlanSnapshot {
         }
         let mut lists: Vec<(Option<BackendLocation>, Box<[IpAddr]>)> = Vec::new();
         let of = service.backends.iter().map(|backend| {
-            let place = self.backend_location(&hops.lookup(backend.address));
+            let place = self.backend_location(&hops.look_up_next_hop(backend.address));
             if let Some(known) = lists.iter().position(|(other, _)| *other == place) {
                 return known as u32;
             }
             let list = place.map_or(snat.into(), |p| {
-                self.networks.snat_addresses(&self.tables, service, p).by_list_position
+                self.networks.snat_addresses(&self.forwarding_tables, service, p).by_snat_list_position
             });
             lists.push((place, list));
             lists.len() as u32 - 1
@@ -168,52 +168,54 @@ pub struct PlanWriter {
     installed_tables: HashMap<u32, InstalledTables>,
     maglev_arena: Arena<SlotLine>,
     /// The location of the active forwarding plan's VIP table, or `None` before the first plan.
-    active_vip_table: Option<CellRange>,
+    active_vip_table: Option<ArenaRange>,
     vip_table_arena: Arena<VipCell>,
-    service_tags: ServiceTags,
+    service_tags: FlowCacheServiceTags,
     /// The numbers of the services in the active forwarding plan. `backend_numbers` holds the same
     /// for the backends.
-    service_numbers: HashSet<u32>,
-    backend_numbers: HashSet<u32>,
+    service_state_indexes: HashSet<u32>,
+    backend_state_indexes: HashSet<u32>,
 }
 
 /// The location of a service's Maglev tables in the BPF maps, and the inputs that they were built
 /// from.
 #[derive(Clone, Debug)]
 struct InstalledTables {
-    current_table: Arc<MaglevWithMembers>,
-    base_table: Option<Arc<MaglevWithMembers>>,
+    current_maglev_table: Arc<MaglevWithMembers>,
+    base_maglev_table: Option<Arc<MaglevWithMembers>>,
     /// For each backend, its number and whether it accepts new flows.
     backends: Box<[(u32, bool)]>,
-    current_table_range: CellRange,
-    base_table_range: Option<CellRange>,
+    current_maglev_arena_range: ArenaRange,
+    base_maglev_arena_range: Option<ArenaRange>,
     /// The service's SNAT addresses. If there are several, `snat_pool_range` is their location in
     /// the BPF maps.
     snat_pool: SnatPool,
-    snat_pool_range: Option<CellRange>,
+    snat_pool_range: Option<ArenaRange>,
 }
 
 impl InstalledTables {
     fn is_built_from(&self, service: &Service, backends: &[(u32, bool)], sources: &SnatPool) -> bool {
-        let same_base = match (&self.base_table, service.base_table()) {
+        let same_base = match (&self.base_maglev_table, service.previous_maglev_table()) {
             (None, None) => true,
             (Some(a), Some(b)) => Arc::ptr_eq(a, b),
             _ => false,
         };
-        Arc::ptr_eq(&self.current_table, service.current_table())
+        Arc::ptr_eq(&self.current_maglev_table, service.current_maglev_table())
             && same_base
             && *self.backends == *backends
             && self.snat_pool == *sources
     }
 
-    fn cell_ranges(&self) -> impl Iterator<Item = CellRange> {
-        [Some(self.current_table_range), self.base_table_range, self.snat_pool_range].into_iter().flatten()
+    fn cell_ranges(&self) -> impl Iterator<Item = ArenaRange> {
+        [Some(self.current_maglev_arena_range), self.base_maglev_arena_range, self.snat_pool_range]
+            .into_iter()
+            .flatten()
     }
 }
 
 /// The eBPF program does not reopen a closing flow that the engine may expire within this time. The
 /// margin lets the engine receive the event before it would expire the flow.
-const FLOW_REOPEN_MARGIN: Duration = Duration::from_secs(1);
+const FLOW_REOPEN_EXPIRY_MARGIN: Duration = Duration::from_secs(1);
 
 /// Maximum number of SNAT addresses of a service whose flows the eBPF program creates. It keeps the
 /// total number of ports within 32 bits. A group cannot have more addresses anyway.
@@ -222,16 +224,16 @@ const MAX_SNAT_ADDRESSES: usize = 1024;
 impl PlanWriter {
     /// Creates the writer for `maps`.
     pub fn new(maps: Arc<BpfMaps>) -> PlanWriter {
-        let (places, slots) = maps.table_arenas();
+        let (places, slots) = maps.vip_and_maglev_allocators();
         PlanWriter {
             maps,
             installed_tables: HashMap::new(),
             maglev_arena: slots,
             active_vip_table: None,
             vip_table_arena: places,
-            service_tags: ServiceTags::new(),
-            service_numbers: HashSet::new(),
-            backend_numbers: HashSet::new(),
+            service_tags: FlowCacheServiceTags::new(),
+            service_state_indexes: HashSet::new(),
+            backend_state_indexes: HashSet::new(),
         }
     }
 
@@ -268,25 +270,26 @@ impl PlanWriter {
              cannot be reused");
             // Keep the old services and backends marked as in use. A later installation removes
             // them.
-            self.service_numbers.extend(new_plan.service_numbers);
-            self.backend_numbers.extend(new_plan.backend_numbers);
+            self.service_state_indexes.extend(new_plan.service_state_indexes);
+            self.backend_state_indexes.extend(new_plan.backend_state_indexes);
             return Ok(installed);
         }
 
         // The grace period has ended, so no eBPF program run reads the old forwarding plan any
         // more.
-        for &number in self.backend_numbers.difference(&new_plan.backend_numbers) {
+        for &number in self.backend_state_indexes.difference(&new_plan.backend_state_indexes) {
             if let Some(cell) = self.maps.backend(number) {
                 self.maps.set_backend(number, &BackendCell { flags: 0, ..cell });
             }
         }
-        for &number in self.service_numbers.difference(&new_plan.service_numbers) {
+        for &number in self.service_state_indexes.difference(&new_plan.service_state_indexes) {
             if let Some(cell) = self.maps.service(number) {
                 self.maps.set_service(number, &ServiceCell { flags: 0, ..cell });
             }
         }
-        (self.service_numbers, self.backend_numbers) = (new_plan.service_numbers, new_plan.backend_numbers);
-        self.service_tags.retain(|service| self.service_numbers.contains(&service));
+        (self.service_state_indexes, self.backend_state_indexes) =
+            (new_plan.service_state_indexes, new_plan.backend_state_indexes);
+        self.service_tags.retain(|service| self.service_state_indexes.contains(&service));
         self.vip_table_arena.free_ranges(old.0);
         let kept: HashSet<u32> = occupied_cell_ranges(&self.installed_tables).map(|run| run.start).collect();
         self.maglev_arena.free_ranges(occupied_cell_ranges(&old.1).filter(|run| !kept.contains(&run.start)));
@@ -305,7 +308,8 @@ impl PlanWriter {
         let (mut services, mut backends) = (HashSet::new(), HashSet::new());
         let mut entries: Vec<(VipKey, VipEntry)> = Vec::new();
 
-        let all = snapshot.tables.services().iter().zip(&snapshot.service_and_backend_numbers);
+        let all =
+            snapshot.forwarding_tables.services().iter().zip(&snapshot.service_and_backend_state_indexes);
         for (index, (service, (number, numbers))) in (0..).zip(all) {
             let number = *number;
             let fits = number < abi::SERVICE_ARRAY_LEN && numbers.iter().all(|&n| n < abi::BACKENDS);
@@ -328,7 +332,7 @@ impl PlanWriter {
             };
             if fits {
                 services.insert(number);
-                self.maps.set_service(number, &service_cell(service));
+                self.maps.set_service(number, &build_service_map_value(service));
                 for (at, (backend, &n)) in service.backends.iter().zip(numbers).enumerate() {
                     let alive = if backend.alive { abi::BACKEND_ALIVE } else { 0 };
                     let sources =
@@ -337,7 +341,8 @@ impl PlanWriter {
                         address: backend.address,
                         encapsulation: service.mode.encapsulation(),
                     };
-                    let (hop, source) = snapshot.backend_hop(&self.maps, to, hops.lookup(backend.address));
+                    let (hop, source) =
+                        snapshot.backend_hop(&self.maps, to, hops.look_up_next_hop(backend.address));
                     let cell = BackendCell {
                         hop: hop.word(),
                         address: abi::wide(backend.address),
@@ -345,7 +350,8 @@ impl PlanWriter {
                         flags: abi::BACKEND_IN_PLAN | alive,
                         service: number,
                         id: backend.id,
-                        sources: sources.map_or(0, |(from, lists)| from + lists.list_line_offset(at)),
+                        sources: sources
+                            .map_or(0, |(from, lists)| from + lists.address_list_cache_line_offset(at)),
                         snat_lists_owner: sources.map_or(0, |(from, _)| from),
                         tunnel_source: source.map_or([0; 16], abi::wide),
                         ..BackendCell::zeroed()
@@ -359,31 +365,41 @@ impl PlanWriter {
             if service.last_port.is_none() {
                 entries.push((service_key(service), record));
             } else {
-                let ranges = snapshot.tables.vip_port_ranges(service.vip, service.protocol);
+                let ranges = snapshot.forwarding_tables.vip_port_ranges(service.vip, service.protocol);
                 let key = VipKey { kind: abi::KEY_KIND_VIP_PORT_RANGE, ..service_key(service) };
                 entries.extend(port_range_entries(ranges, service, index, (key, record)));
             }
             if service.mode == Mode::NatTransparent {
-                add_reply_entries(&snapshot.tables, index, (number, &numbers[..]), fits, &mut entries);
+                add_reply_entries(
+                    &snapshot.forwarding_tables,
+                    index,
+                    (number, &numbers[..]),
+                    fits,
+                    &mut entries,
+                );
             }
             if let Some(tables) = tables {
                 filled.insert(number, tables);
             }
         }
         for owned in &snapshot.owned_addresses {
-            entries.push(owned_address_entry(&snapshot.tables, owned));
+            entries.push(owned_address_entry(&snapshot.forwarding_tables, owned));
         }
         let through = |v4| {
-            let services = snapshot.tables.services();
+            let services = snapshot.forwarding_tables.services();
             services.iter().any(|s| s.mode == Mode::NatTransparent && s.vip.is_ipv4() == v4)
         };
         let is_ranged = |s: &Service| s.mode == Mode::NatTransparent && s.last_port.is_some();
-        let ranges = snapshot.tables.services().iter().any(is_ranged);
+        let ranges = snapshot.forwarding_tables.services().iter().any(is_ranged);
         self.maps.set_transparent_services(through(true), through(false), ranges);
         let plan = self.swap_vip_table(entries)?;
         Ok((
             installed,
-            PlanContents { vip_table: plan, service_numbers: services, backend_numbers: backends },
+            PlanContents {
+                vip_table: plan,
+                service_state_indexes: services,
+                backend_state_indexes: backends,
+            },
         ))
     }
 
@@ -395,7 +411,7 @@ impl PlanWriter {
         sources: SnatPool,
         installed: &mut InstallReport,
     ) -> Result<Option<InstalledTables>, EbpfError> {
-        let (current, base) = (service.current_table(), service.base_table());
+        let (current, base) = (service.current_maglev_table(), service.previous_maglev_table());
         let slot = |maglev: &Maglev, i: u32| {
             maglev.backend_in_slot(i).and_then(|b| backends.get(usize::from(b))).map_or(
                 0,
@@ -407,17 +423,17 @@ impl PlanWriter {
         };
         let maglev = current.maglev();
         let current_slots = (0..maglev.size()).map(|i| {
-            let moved = base.is_some_and(|base| slot_backend_changed(maglev, base.maglev(), i));
+            let moved = base.is_some_and(|base| maglev_slot_changed_backend(maglev, base.maglev(), i));
             slot(maglev, i) | if moved { abi::SLOT_BACKEND_CHANGED } else { 0 }
         });
         let mut tables: Vec<Vec<u32>> = vec![current_slots.collect()];
         tables.extend(base.map(|base| (0..base.maglev().size()).map(|i| slot(base.maglev(), i)).collect()));
         if sources.addresses_per_list() > 1 {
-            tables.push(sources.encode_as_slots());
+            tables.push(sources.encode_for_bpf_map());
         }
         let mut at = Vec::with_capacity(tables.len());
         for table in &tables {
-            match self.write_table(table) {
+            match self.write_maglev_or_snat_table(table) {
                 Ok(Some(run)) => at.push(run),
                 failed => {
                     self.maglev_arena.free_ranges(at);
@@ -431,11 +447,11 @@ impl PlanWriter {
         let base_at = base.and_then(|_| at.next());
         let (current, base) = (Arc::clone(current), base.cloned());
         Ok(Some(InstalledTables {
-            current_table: current,
-            base_table: base,
+            current_maglev_table: current,
+            base_maglev_table: base,
             backends,
-            current_table_range: current_at,
-            base_table_range: base_at,
+            current_maglev_arena_range: current_at,
+            base_maglev_arena_range: base_at,
             snat_pool: sources,
             snat_pool_range: at.next(),
         }))
@@ -443,7 +459,7 @@ impl PlanWriter {
 
     /// Writes a Maglev table or SNAT address lists into unused memory. Returns `None` if it does
     /// not fit.
-    fn write_table(&mut self, slots: &[u32]) -> Result<Option<CellRange>, EbpfError> {
+    fn write_maglev_or_snat_table(&mut self, slots: &[u32]) -> Result<Option<ArenaRange>, EbpfError> {
         let lines = slots.chunks(MAGLEV_SLOTS_PER_LINE);
         let run = self.maglev_arena.allocate(lines.len() as u32);
         let Some(run) = run.map_err(EbpfError::map_access("allocate memory for a Maglev table"))? else {
@@ -458,7 +474,7 @@ impl PlanWriter {
     }
 
     /// Writes the VIP table and switches to it atomically.
-    fn swap_vip_table(&mut self, entries: Vec<(VipKey, VipEntry)>) -> Result<CellRange, EbpfError> {
+    fn swap_vip_table(&mut self, entries: Vec<(VipKey, VipEntry)>) -> Result<ArenaRange, EbpfError> {
         // Backends can share an address, which produces duplicate keys. The last one wins.
         let mut by_key: HashMap<VipKey, VipEntry> = HashMap::with_capacity(entries.len());
         by_key.extend(entries);
@@ -477,26 +493,30 @@ impl PlanWriter {
         }
         // The previous VIP table stays intact for packets that the eBPF program is already
         // processing.
-        self.maps.switch_plan(abi::encode_plan_location(layout.hash_shift, run.start, layout.seed));
+        self.maps.switch_forwarding_plan(abi::encode_plan_location(
+            layout.hash_shift,
+            run.start,
+            layout.seed,
+        ));
         Ok(run)
     }
 }
 
 /// The VIP table, services and backends that a forwarding plan refers to.
 struct PlanContents {
-    vip_table: CellRange,
-    service_numbers: HashSet<u32>,
-    backend_numbers: HashSet<u32>,
+    vip_table: ArenaRange,
+    service_state_indexes: HashSet<u32>,
+    backend_state_indexes: HashSet<u32>,
 }
 
 /// Returns the ranges of BPF map cells that these Maglev tables and SNAT lists occupy.
-fn occupied_cell_ranges(filled: &HashMap<u32, InstalledTables>) -> impl Iterator<Item = CellRange> {
+fn occupied_cell_ranges(filled: &HashMap<u32, InstalledTables>) -> impl Iterator<Item = ArenaRange> {
     filled.values().flat_map(InstalledTables::cell_ranges)
 }
 
 /// Returns whether any hash that selects slot `i` of the current table selects a different backend
 /// in the base table.
-fn slot_backend_changed(current: &Maglev, base: &Maglev, i: u32) -> bool {
+fn maglev_slot_changed_backend(current: &Maglev, base: &Maglev, i: u32) -> bool {
     if current.size() == base.size() {
         return current.backend_in_slot(i) != base.backend_in_slot(i);
     }
@@ -506,7 +526,7 @@ fn slot_backend_changed(current: &Maglev, base: &Maglev, i: u32) -> bool {
     (slot(from)..=slot(to)).any(|j| base.backend_in_slot(j) != current.backend_in_slot(i))
 }
 
-fn service_cell(service: &Service) -> ServiceCell {
+fn build_service_map_value(service: &Service) -> ServiceCell {
     ServiceCell {
         flags: abi::SERVICE_IN_PLAN,
         group: service.group_id,
@@ -556,7 +576,9 @@ fn service_entry(service: &Service, number: u32, tables: Option<&InstalledTables
     set(abi::ENTRY_USES_SLOW_PATH, tables.is_none() || service.scheduler == Scheduler::PerDatagram);
     let sources = tables.map_or(&[][..], |t| &t.snat_pool.address_lists[0]);
     set(abi::ENTRY_CREATES_FLOWS, !sources.is_empty());
-    let base = tables.and_then(|t| Some((t.base_table_range?.start, t.base_table.as_ref()?.maglev().size())));
+    let base = tables.and_then(|t| {
+        Some((t.base_maglev_arena_range?.start, t.base_maglev_table.as_ref()?.maglev().size()))
+    });
     VipEntry {
         group: service.group_id,
         service: number,
@@ -567,8 +589,8 @@ fn service_entry(service: &Service, number: u32, tables: Option<&InstalledTables
             Mode::Nat => abi::MODE_NAT,
             Mode::NatTransparent => abi::MODE_NAT_TRANSPARENT,
         },
-        current: tables.map_or(0, |t| t.current_table_range.start),
-        current_size: tables.map_or(0, |t| t.current_table.maglev().size()),
+        current: tables.map_or(0, |t| t.current_maglev_arena_range.start),
+        current_size: tables.map_or(0, |t| t.current_maglev_table.maglev().size()),
         base: base.map_or(0, |b| b.0),
         base_size: base.map_or(0, |b| b.1),
         vip: abi::wide(service.vip),
@@ -577,7 +599,8 @@ fn service_entry(service: &Service, number: u32, tables: Option<&InstalledTables
         snat: sources.first().map_or([0; 16], |first| abi::wide(*first)),
         snat_count: sources.len() as u32,
         snat_lists_line: tables.and_then(|t| t.snat_pool_range).map_or(0, |run| run.start),
-        reopen: CLOSED_TIMEOUT.min(service.idle_timeout).saturating_sub(FLOW_REOPEN_MARGIN).as_nanos() as u64,
+        reopen: CLOSED_TIMEOUT.min(service.idle_timeout).saturating_sub(FLOW_REOPEN_EXPIRY_MARGIN).as_nanos()
+            as u64,
         ..VipEntry::zeroed()
     }
 }
@@ -675,6 +698,6 @@ fn owned_address_entry(tables: &ForwardingTables, owned: &OwnedAddress) -> (VipK
         protocol: 0,
         kind: abi::KEY_KIND_OWNED_ADDRESS,
     };
-    let port = owned.port.map_or(abi::PORT_ANY, |port| port as u8);
-    (key, VipEntry { group: owned.group, flags, port, current_size, base_size, ..VipEntry::zeroed() })
+    let port = owned.interface_port.map_or(abi::PORT_ANY, |port| port as u8);
+    (key, VipEntry { group: owned.vip_group_id, flags, port, current_size, base_size, ..VipEntry::zeroed() })
 }

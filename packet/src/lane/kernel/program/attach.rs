@@ -67,13 +67,17 @@ impl AttachedProgram {
                         if hook == Hook::Tc {
                             // Remove any filter that an earlier process with a different data path
                             // left behind.
-                            let _ = traffic_control::detach(ifindex);
+                            let _ = traffic_control::detach_ingress_filter(ifindex);
                         }
                         AttachMethod::Link { _link: link, pin_path: pin, attach_point: point }
                     }
                     None => {
-                        traffic_control::attach(ifindex, FilterProgram::Ebpf(program), Direction::Ingress)
-                            .map_err(refused("failed to attach the eBPF program as a clsact filter"))?;
+                        traffic_control::attach_tc_filter(
+                            ifindex,
+                            FilterProgram::Ebpf(program),
+                            Direction::Ingress,
+                        )
+                        .map_err(refused("failed to attach the eBPF program as a clsact filter"))?;
                         AttachMethod::ClsactFilter
                     }
                 }
@@ -113,7 +117,7 @@ impl Drop for AttachedProgram {
             }
             AttachMethod::ClsactFilter => {
                 // This fails if the interface is gone, in which case the filter is gone too.
-                let _ = traffic_control::detach(self.ifindex);
+                let _ = traffic_control::detach_ingress_filter(self.ifindex);
             }
         }
     }
@@ -122,26 +126,26 @@ impl Drop for AttachedProgram {
 /// The eBPF program for replies of the local HTTP proxy, attached to the host's TUN device. It is
 /// removed together with that device, and therefore when the process exits.
 #[derive(Debug)]
-pub struct AttachedHostProgram(
+pub struct AttachedProxyReplyProgram(
     #[expect(dead_code, reason = "dropping the BPF link detaches the eBPF program")] Option<BpfLink>,
 );
 
-impl AttachedHostProgram {
+impl AttachedProxyReplyProgram {
     /// Attaches `program` to the egress of the interface with index `device`. `links` has the same
     /// meaning as in [`AttachedProgram::new`].
     ///
     /// # Errors
     /// The kernel rejects the attachment.
-    pub fn new(program: BorrowedFd<'_>, device: u32, links: bool) -> io::Result<AttachedHostProgram> {
+    pub fn new(program: BorrowedFd<'_>, device: u32, links: bool) -> io::Result<AttachedProxyReplyProgram> {
         if links {
             match BpfLink::create(program, device, AttachPoint::TcxEgress) {
                 // The kernel does not support tcx links.
                 Err(e) if e.raw_os_error() == Some(libc::EINVAL) => {}
-                created => return created.map(|link| AttachedHostProgram(Some(link))),
+                created => return created.map(|link| AttachedProxyReplyProgram(Some(link))),
             }
         }
-        traffic_control::attach(device, FilterProgram::Ebpf(program), Direction::Egress)
-            .map(|()| AttachedHostProgram(None))
+        traffic_control::attach_tc_filter(device, FilterProgram::Ebpf(program), Direction::Egress)
+            .map(|()| AttachedProxyReplyProgram(None))
     }
 }
 
@@ -186,7 +190,7 @@ fn take_over_pinned_link(
 
 fn xdp_state(ifindex: u32) -> XdpState {
     let snapshot = netlink::read_snapshot_once().unwrap_or_default();
-    snapshot.links.iter().find(|l| l.index == ifindex).map_or(XdpState::None, |l| l.xdp)
+    snapshot.links.iter().find(|l| l.index == ifindex).map_or(XdpState::None, |l| l.xdp_state)
 }
 
 /// Creates a link, preferring native over generic XDP. Returns `None` if the eBPF program has to be

@@ -59,7 +59,7 @@ const DRIVER_WITH_PER_CPU_QUEUES: &str = "i40e";
 const DRIVERS_THAT_LOSE_OFFLOADS: [&str; 3] = ["veth", "virtio_net", "tun"];
 
 /// Minimal map sizes for loading the eBPF program only as a test.
-const TRIAL_LOAD_SIZES: MapCapacities = MapCapacities {
+const TEST_LOAD_MAP_CAPACITIES: MapCapacities = MapCapacities {
     max_flows: 16,
     initial_flows: 16,
     preallocated_flows: 0,
@@ -161,7 +161,7 @@ impl InterfaceXdpSupport {
 
 /// Selects the data path for `lane = "auto"`, based on the capabilities of the machine and its
 /// interfaces.
-pub fn choose_data_path(config: &AfPacketConfig, trial: TrialLoad) -> DataPathChoice {
+pub fn choose_data_path(config: &AfPacketConfig, trial: EbpfTestLoad) -> DataPathChoice {
     let snapshot = netlink::read_snapshot_once().unwrap_or_default();
     let offers: Vec<InterfaceXdpSupport> = config
         .interfaces()
@@ -174,12 +174,12 @@ pub fn choose_data_path(config: &AfPacketConfig, trial: TrialLoad) -> DataPathCh
 /// run it.
 pub fn choose_configured_data_path(kind: DataPathKind, config: &AfPacketConfig) -> DataPathChoice {
     first_usable_data_path(DataPathChoice::explicit(kind), |hook| {
-        hook_unusable_reason(hook, config, TrialLoad::Skip)
+        hook_unusable_reason(hook, config, EbpfTestLoad::Skip)
     })
 }
 
 /// Returns the first problem that prevents the use of this hook, if there is one.
-fn hook_unusable_reason(hook: Hook, config: &AfPacketConfig, trial: TrialLoad) -> Option<String> {
+fn hook_unusable_reason(hook: Hook, config: &AfPacketConfig, trial: EbpfTestLoad) -> Option<String> {
     let findings = run_ebpf_preflight_checks(hook, config, trial);
     findings.into_iter().find(|f| f.severity == Severity::Fatal).map(|f| f.message)
 }
@@ -190,7 +190,7 @@ fn choose_for_interfaces(
     offers: &[InterfaceXdpSupport],
     obstacle_for: impl Fn(Hook) -> Option<String>,
 ) -> DataPathChoice {
-    let (hook, reason) = best_hook(offers);
+    let (hook, reason) = fastest_supported_hook(offers);
     let kind = if hook == Hook::Xdp { DataPathKind::Xdp } else { DataPathKind::Tc };
     first_usable_data_path(
         DataPathChoice { kind, reason, is_explicit: false, unavailable_preferred_kind: None },
@@ -216,7 +216,7 @@ fn first_usable_data_path(
 }
 
 /// Returns the fastest hook that suits all of the interfaces, and the reason.
-fn best_hook(offers: &[InterfaceXdpSupport]) -> (Hook, String) {
+fn fastest_supported_hook(offers: &[InterfaceXdpSupport]) -> (Hook, String) {
     for offer in offers {
         let InterfaceXdpSupport { name, driver, mtu, features, .. } = offer;
         if DRIVERS_THAT_LOSE_OFFLOADS.contains(&driver.as_str()) {
@@ -246,7 +246,7 @@ fn best_hook(offers: &[InterfaceXdpSupport]) -> (Hook, String) {
 /// Whether a check loads the eBPF program to see if the kernel accepts it. Loading keeps one CPU
 /// busy for about a second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TrialLoad {
+pub enum EbpfTestLoad {
     /// Load the eBPF program and discard it.
     Load,
     /// Do not load the eBPF program, because [`crate::lane::start_with_fallback`] is about to do so
@@ -258,7 +258,7 @@ pub enum TrialLoad {
 pub(crate) fn run_preflight_checks(
     hook: Hook,
     config: &AfPacketConfig,
-    trial: TrialLoad,
+    trial: EbpfTestLoad,
 ) -> Vec<PreflightFinding> {
     let mut findings = AfPacketDataPath::run_preflight_checks(config);
     findings.extend(run_ebpf_preflight_checks(hook, config, trial));
@@ -270,7 +270,7 @@ pub(crate) fn run_preflight_checks(
 pub(crate) fn run_ebpf_preflight_checks(
     hook: Hook,
     config: &AfPacketConfig,
-    trial: TrialLoad,
+    trial: EbpfTestLoad,
 ) -> Vec<PreflightFinding> {
     let mut findings = Vec::new();
     let missing: Vec<&str> = [(CAP_BPF, "CAP_BPF"), (CAP_PERFMON, "CAP_PERFMON")]
@@ -304,8 +304,8 @@ pub(crate) fn run_ebpf_preflight_checks(
     {
         findings.push(PreflightFinding::new(Severity::Fatal, None, tun_error_message(&error)));
     }
-    if let TrialLoad::Load = trial {
-        findings.push(match LoadedEbpfProgram::load(hook, TRIAL_LOAD_SIZES) {
+    if let EbpfTestLoad::Load = trial {
+        findings.push(match LoadedEbpfProgram::load(hook, TEST_LOAD_MAP_CAPACITIES) {
             Ok(program) => PreflightFinding::new(Severity::Note, None, describe_attachment(hook, &program)),
             Err(e) => PreflightFinding::new(Severity::Fatal, None, e.to_string()),
         });
@@ -315,7 +315,7 @@ pub(crate) fn run_ebpf_preflight_checks(
         for name in config.interfaces() {
             let link = snapshot.as_ref().and_then(|s| s.link(name));
             // Our own program is not an obstacle, because it is replaced atomically.
-            if link.is_some_and(|l| l.xdp != XdpState::None) && !pins::has_pinned_link(&[name]) {
+            if link.is_some_and(|l| l.xdp_state != XdpState::None) && !pins::has_pinned_link(&[name]) {
                 let message = format!(
                     "another XDP program is attached: stop the process that attached it, or run \
                      \"ip link set {name} xdp off\""
@@ -398,7 +398,7 @@ pub fn remove_stale_attachments(interfaces: &[&str]) -> Result<usize, String> {
     if let Ok(snapshot) = netlink::read_snapshot_once() {
         for link in interfaces.iter().filter_map(|name| snapshot.link(name)) {
             // There is usually no filter to remove.
-            let _ = netlink::traffic_control::detach(link.index);
+            let _ = netlink::traffic_control::detach_ingress_filter(link.index);
         }
     }
     Ok(removed)
@@ -424,7 +424,7 @@ pub fn remove_abandoned_programs() -> Result<usize, String> {
     let snapshot = netlink::read_snapshot_once().unwrap_or_default();
     for link in snapshot.links.iter().filter(|link| !claimed.contains(&link.name)) {
         // There is usually no filter to remove.
-        removed += usize::from(netlink::traffic_control::detach(link.index).is_ok());
+        removed += usize::from(netlink::traffic_control::detach_ingress_filter(link.index).is_ok());
     }
     Ok(removed)
 }

@@ -8,10 +8,10 @@ use nix::time::{ClockId, clock_getres};
 
 /// The first Linux version in which another CPU updates jiffies if the responsible CPU stalls. On
 /// older kernels a cached reading can be arbitrarily old.
-const FIRST_VERSION_WITH_JIFFIES_TAKEOVER: (u32, u32) = (5, 18);
+const MIN_KERNEL_WITH_JIFFIES_FAILOVER: (u32, u32) = (5, 18);
 /// If the CPU that updates jiffies stalls, another CPU takes over within this many timer ticks: one
 /// to start counting, five that see no update, and one as a margin for late ticks.
-const MAX_STALLED_TICKS: u32 = 7;
+const MAX_JIFFIES_STALL_TICKS: u32 = 7;
 
 /// Returns the maximum age in nanoseconds of a clock reading while jiffies have not advanced.
 /// Returns 0, which disables caching, if the kernel guarantees no such bound.
@@ -27,9 +27,9 @@ pub(crate) fn max_clock_age_ns() -> u64 {
 
 fn max_clock_age_for_kernel(release: &str, tickless: &str, tick: Duration) -> u64 {
     let counted =
-        parse_kernel_version(release).is_some_and(|version| version >= FIRST_VERSION_WITH_JIFFIES_TAKEOVER);
+        parse_kernel_version(release).is_some_and(|version| version >= MIN_KERNEL_WITH_JIFFIES_FAILOVER);
     let ticking = matches!(tickless, "" | "(null)");
-    if counted && ticking { (tick * MAX_STALLED_TICKS).as_nanos() as u64 } else { 0 }
+    if counted && ticking { (tick * MAX_JIFFIES_STALL_TICKS).as_nanos() as u64 } else { 0 }
 }
 
 /// Parses the major and minor version from a kernel release such as `6.12.9-amd64`.

@@ -18,11 +18,11 @@ static HARNESS_OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR
 
 /// The loaded helper programs for tests and benchmarks (`packet/bpf/harness.c`).
 #[derive(Debug)]
-pub struct Harness {
+pub struct EbpfTestHarness {
     ebpf: Ebpf,
     benchmark_config_map: MappedArray<Bench>,
     measured_program_map: OwnedFd,
-    _idle_attachment: Option<IdleAttachment>,
+    _idle_attachment: Option<IdleInterfaceAttachment>,
 }
 
 /// Keeps a program attached to an idle interface in a private network namespace, to speed up test
@@ -33,18 +33,18 @@ pub struct Harness {
 /// during which the CPU caches go cold. A program that is attached somewhere is already in the
 /// dispatcher.
 #[derive(Debug)]
-struct IdleAttachment {
+struct IdleInterfaceAttachment {
     _link: BpfLink,
     _namespace: File,
 }
 
-impl IdleAttachment {
-    fn new(program: BorrowedFd<'_>) -> io::Result<IdleAttachment> {
+impl IdleInterfaceAttachment {
+    fn new(program: BorrowedFd<'_>) -> io::Result<IdleInterfaceAttachment> {
         const LOOPBACK_IFINDEX: u32 = 1;
         let attach = || {
             unshare(CloneFlags::CLONE_NEWNET)?;
             let link = BpfLink::create(program, LOOPBACK_IFINDEX, AttachPoint::XdpGeneric)?;
-            Ok(IdleAttachment { _link: link, _namespace: File::open("/proc/thread-self/ns/net")? })
+            Ok(IdleInterfaceAttachment { _link: link, _namespace: File::open("/proc/thread-self/ns/net")? })
         };
         // Use a separate thread, because unshare(2) moves the calling thread into the new
         // namespace.
@@ -55,12 +55,12 @@ impl IdleAttachment {
     }
 }
 
-impl Harness {
+impl EbpfTestHarness {
     /// Loads all helper programs.
     ///
     /// # Errors
     /// The kernel rejects a program or a map.
-    pub fn load() -> Result<Harness, EbpfError> {
+    pub fn load() -> Result<EbpfTestHarness, EbpfError> {
         let refused = |reason: String| EbpfError::ProgramRejected { hook: "tests", reason };
         let mut ebpf = EbpfLoader::new().load(HARNESS_OBJECT).map_err(|e| refused(format_error_chain(&e)))?;
         for (_, program) in ebpf.programs_mut() {
@@ -74,13 +74,13 @@ impl Harness {
         };
         let bench = mmap_array(&open("bench")?, 1)?;
         let measured = open("measured")?;
-        let mut harness = Harness {
+        let mut harness = EbpfTestHarness {
             ebpf,
             benchmark_config_map: bench,
             measured_program_map: measured,
             _idle_attachment: None,
         };
-        harness._idle_attachment = match IdleAttachment::new(
+        harness._idle_attachment = match IdleInterfaceAttachment::new(
             harness.program("vary").map_err(EbpfError::map_access("open the helper program \"vary\""))?,
         ) {
             Ok(listed) => Some(listed),

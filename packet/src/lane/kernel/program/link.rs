@@ -83,7 +83,7 @@ struct PinAttributes {
 }
 
 #[repr(C)]
-struct InfoAttributes {
+struct BpfObjectInfoAttributes {
     bpf_fd: u32,
     info_len: u32,
     info: u64,
@@ -189,7 +189,7 @@ impl BpfLink {
 
     fn info(&self) -> io::Result<LinkInfo> {
         let mut info = LinkInfo::default();
-        let mut attributes = InfoAttributes {
+        let mut attributes = BpfObjectInfoAttributes {
             bpf_fd: raw_fd_u32(self.0.as_fd()),
             info_len: size_of::<LinkInfo>() as u32,
             info: std::ptr::from_mut(&mut info) as u64,

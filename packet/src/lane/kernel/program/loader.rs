@@ -13,7 +13,7 @@ use super::hook::Hook;
 use super::sizes::{MAX_HOST_ADDRESSES, MAX_MAGLEV_BLOCKS, MAX_VIP_BLOCKS, MapCapacities};
 use crate::lane::kernel::error::{EbpfError, format_error_chain, summarize_verifier_rejection};
 use crate::lane::kernel::flow_table::flow_events::FlowEventConsumer;
-use crate::lane::kernel::flow_table::pool::blocks_needed;
+use crate::lane::kernel::flow_table::pool::pool_blocks_for_flow_count;
 use crate::lane::kernel::maps::BpfMaps;
 use crate::lane::kernel::sys::{self, TestRunResult};
 
@@ -51,7 +51,7 @@ impl LoadedEbpfProgram {
         let mut ebpf = EbpfLoader::new()
             .map_max_entries("slots", MAX_MAGLEV_BLOCKS)
             .map_max_entries("places", MAX_VIP_BLOCKS)
-            .map_max_entries("pool", blocks_needed(sizes.max_flows))
+            .map_max_entries("pool", pool_blocks_for_flow_count(sizes.max_flows))
             .map_max_entries("cpus", cpus)
             .map_max_entries("grants", cpus)
             .map_max_entries("routes", sizes.max_routes)

@@ -21,21 +21,21 @@ const DEVICE_NAME_TEMPLATE: &str = "komainu%d";
 /// The TAP device through which the eBPF program passes frames to user space. Dropping it deletes
 /// the device.
 #[derive(Debug)]
-pub struct PuntDevice {
+pub struct SlowPathTapDevice {
     /// The interface index.
-    pub index: u32,
+    pub ifindex: u32,
     /// The interface name.
     pub name: String,
     _device: TunTapDevice,
 }
 
-impl PuntDevice {
+impl SlowPathTapDevice {
     /// Creates the device in the caller's network namespace.
     ///
     /// # Errors
     /// `/dev/net/tun` is missing, or the kernel rejects the request (`EPERM` without
     /// `CAP_NET_ADMIN`).
-    pub fn new() -> io::Result<PuntDevice> {
+    pub fn new() -> io::Result<SlowPathTapDevice> {
         let device = TunTapDevice::new(DEVICE_NAME_TEMPLATE, libc::IFF_TAP | libc::IFF_NO_PI)?;
         // Disable IPv6 before the device is up, so that the kernel assigns it no address and sends
         // nothing on it. This fails if /proc/sys is read-only, which is harmless because nothing
@@ -43,6 +43,6 @@ impl PuntDevice {
         let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{}/disable_ipv6", device.name), "1");
         device.set_mtu(PUNT_DEVICE_MTU)?;
         device.bring_up()?;
-        Ok(PuntDevice { index: device.index, name: device.name.clone(), _device: device })
+        Ok(SlowPathTapDevice { ifindex: device.ifindex, name: device.name.clone(), _device: device })
     }
 }

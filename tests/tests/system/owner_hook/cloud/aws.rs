@@ -6,7 +6,7 @@ use super::{CloudState, Request, Response};
 
 /// The name of the instance's IAM role.
 const IAM_ROLE: &str = "balancer";
-const CREDENTIALS: &str = r#"{
+const IAM_CREDENTIALS_JSON: &str = r#"{
   "Code" : "Success",
   "AccessKeyId" : "ASIATEST",
   "SecretAccessKey" : "a/b+c",
@@ -36,7 +36,7 @@ impl CloudState {
         };
         let value = match request.path.rsplit('/').next().unwrap_or_default() {
             "" => IAM_ROLE.to_owned(),
-            IAM_ROLE => CREDENTIALS.to_owned(),
+            IAM_ROLE => IAM_CREDENTIALS_JSON.to_owned(),
             "region" => "eu-test-1".to_owned(),
             "domain" => "partition.test".to_owned(),
             "interface-id" => format!("eni-{}", request.balancer),
@@ -72,7 +72,7 @@ impl CloudState {
                 let new = addresses("PrivateIpAddress.");
                 let held =
                     self.address_holders.iter().filter(|(a, to)| a.is_ipv4() && *to == balancer).count();
-                if self.behaviour.address_limit.is_some_and(|limit| held + new.len() > limit) {
+                if self.api_behaviour.aws_secondary_ip_limit.is_some_and(|limit| held + new.len() > limit) {
                     return Some(error_response(
                         400,
                         "PrivateIpAddressLimitExceeded",
@@ -89,7 +89,9 @@ impl CloudState {
             "UnassignIpv6Addresses" => {
                 for address in addresses("Ipv6Addresses.") {
                     self.address_holders.remove(&address);
-                    self.accepted_calls.iter_mut().for_each(|call| call.addresses.retain(|a| *a != address));
+                    self.accepted_api_calls
+                        .iter_mut()
+                        .for_each(|call| call.addresses.retain(|a| *a != address));
                 }
                 Some(accepted)
             }

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
-use super::{Balancer, CloudState, Request, Response, TOKEN};
+use super::{Balancer, CLOUD_API_TOKEN, CloudState, Request, Response};
 
 fn error_response(status: u16, code: &str, message: &str) -> Response {
     Response::new(status, json!({ "error": { "code": code, "message": message, "details": [] } }))
@@ -17,10 +17,10 @@ impl CloudState {
             |text: &str| Response::new(400, json!({ "error": "invalid_request", "error_description": text }));
         if !request.has_header("metadata: true") {
             reject("Required metadata header not specified")
-        } else if request.query_parameter("client_id") != self.behaviour.client_id {
+        } else if request.query_parameter("client_id") != self.api_behaviour.azure_identity_client_id {
             reject("Multiple user assigned identities exist")
         } else {
-            Response::new(200, json!({ "access_token": TOKEN, "token_type": "Bearer" }))
+            Response::new(200, json!({ "access_token": CLOUD_API_TOKEN, "token_type": "Bearer" }))
         }
     }
 
@@ -50,7 +50,7 @@ impl CloudState {
             hop_of(&self.balancers[request.balancer]),
             "a balancer may move addresses only to itself"
         );
-        let headers = format!("Retry-After: {}\r\n", self.behaviour.retry_after_s.max(1));
+        let headers = format!("Retry-After: {}\r\n", self.api_behaviour.retry_after_s.max(1));
         let reject = |status| match status {
             403 => error_response(status, "AuthorizationFailed", "The client may not write routes."),
             _ => Response {
@@ -61,10 +61,10 @@ impl CloudState {
         if self.route_table_busy_until.is_some_and(|until| Instant::now() < until) {
             return Some(reject(429));
         }
-        let calls_before = self.accepted_calls.len();
+        let calls_before = self.accepted_api_calls.len();
         let response =
             self.move_addresses(request.balancer, vec![address], Response::new(200, route), reject);
-        self.route_table_busy_until = self.accepted_calls.get(calls_before).map(|call| call.effective_at);
+        self.route_table_busy_until = self.accepted_api_calls.get(calls_before).map(|call| call.effective_at);
         response
     }
 }

@@ -23,7 +23,7 @@ impl CloudState {
         if !request.is_authorised() {
             return Some(error_response(401));
         }
-        match &mut self.behaviour.remaining_requests {
+        match &mut self.api_behaviour.rate_limit_remaining {
             Some(0) => return Some(error_response(429)),
             Some(remaining) => *remaining -= 1,
             None => {}
@@ -36,7 +36,7 @@ impl CloudState {
             ["floating_ips"] => Some(self.list_floating_ips(request)),
             ["actions", id] => {
                 let id: usize = id.parse().ok()?;
-                Some(action(200, id, self.accepted_calls[id].is_applied))
+                Some(action(200, id, self.accepted_api_calls[id].is_applied))
             }
             ["floating_ips", id, "actions", "assign"] => {
                 let body: Value = serde_json::from_str(request.body).unwrap();
@@ -46,7 +46,7 @@ impl CloudState {
                     "a balancer may move addresses only to itself"
                 );
                 let address = self.movable_addresses[id.parse::<usize>().ok()?].0;
-                let accepted = action(201, self.accepted_calls.len(), false);
+                let accepted = action(201, self.accepted_api_calls.len(), false);
                 self.move_addresses(request.balancer, vec![address], accepted, error_response)
             }
             _ => None,

@@ -2,7 +2,7 @@
 //! ACL tests.
 
 /// Allowed sample fetches. They read only the request, its connection and its response.
-const FETCHES: [&str; 46] = [
+const ALLOWED_SAMPLE_FETCHES: [&str; 46] = [
     "always_false",
     "always_true",
     "bool",
@@ -99,7 +99,7 @@ pub fn check_log_format(text: &str) -> Result<(), String> {
 
 /// Validates a fetch followed by converters, such as `req.hdr(host),lower`.
 pub fn check_expression(text: &str) -> Result<(), String> {
-    check_fetch_and_converters(text, |name| FETCHES.contains(&name))
+    check_fetch_and_converters(text, |name| ALLOWED_SAMPLE_FETCHES.contains(&name))
 }
 
 /// Validates an ACL test (an expression, flags and patterns), and returns its words for HAProxy.
@@ -108,8 +108,9 @@ pub fn translate_acl_test(words: &[String]) -> Result<Vec<String>, String> {
         return Err("expected a sample expression for the ACL to test".to_owned());
     };
     check_fetch_and_converters(expression, |name| {
-        let with_suffix = |(fetch, method)| FETCHES.contains(&fetch) && MATCH_METHODS.contains(&method);
-        FETCHES.contains(&name) || name.rsplit_once('_').is_some_and(with_suffix)
+        let with_suffix =
+            |(fetch, method)| ALLOWED_SAMPLE_FETCHES.contains(&fetch) && MATCH_METHODS.contains(&method);
+        ALLOWED_SAMPLE_FETCHES.contains(&name) || name.rsplit_once('_').is_some_and(with_suffix)
     })?;
     check_patterns(patterns)?;
     let mut output = words.to_vec();
@@ -127,8 +128,11 @@ fn check_fetch_and_converters(text: &str, is_fetch: impl Fn(&str) -> bool) -> Re
         let is_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
         let (name, after) = rest.split_at(rest.find(|c: char| !is_name(c)).unwrap_or(rest.len()));
         if is_first && !is_fetch(name) {
-            return Err(format!("the sample fetch {name:?} is not allowed: use one of \
-                                {}", FETCHES.join(", ")));
+            return Err(format!(
+                "the sample fetch {name:?} is not allowed: use one of \
+                                {}",
+                ALLOWED_SAMPLE_FETCHES.join(", ")
+            ));
         }
         if !is_first && !CONVERTERS.contains(&name) {
             return Err(format!(
@@ -138,9 +142,12 @@ fn check_fetch_and_converters(text: &str, is_fetch: impl Fn(&str) -> bool) -> Re
         }
         let after = match after.strip_prefix('(') {
             Some(inner) => {
-                let (arguments, after) =
-                    inner.split_once(')').ok_or_else(|| format!("the closing parenthesis of {name} is \
-                        missing"))?;
+                let (arguments, after) = inner.split_once(')').ok_or_else(|| {
+                    format!(
+                        "the closing parenthesis of {name} is \
+                        missing"
+                    )
+                })?;
                 if arguments.contains(['\'', '"', '\\', '(', '[', '$']) {
                     return Err(format!("{name}({arguments}) must not contain a quote, a bracket, \\ or $"));
                 }

@@ -10,9 +10,10 @@ use komainu_proto::http::FRAMING_HEADERS;
 use super::expression::{check_expression, check_log_format, translate_acl_test};
 
 /// The keywords that a line may start with, for error messages.
-const KEYWORDS: &str = "acl, compression, http-error, http-request, http-response or http-after-response";
+const ALLOWED_KEYWORDS_TEXT: &str =
+    "acl, compression, http-error, http-request, http-response or http-after-response";
 /// The allowed actions of each kind of rule.
-const ACTIONS: [(&str, &[&str]); 3] = [
+const ALLOWED_RULE_ACTIONS: [(&str, &[&str]); 3] = [
     (
         "http-request",
         &[
@@ -39,7 +40,7 @@ const ACTIONS: [(&str, &[&str]); 3] = [
     ("http-after-response", &["add-header", "del-header", "set-header", "set-status", "set-var"]),
 ];
 /// Options that load a response from a file.
-const FILE_OPTIONS: [&str; 5] = ["file", "lf-file", "errorfile", "errorfiles", "default-errorfiles"];
+const FILE_LOADING_OPTIONS: [&str; 5] = ["file", "lf-file", "errorfile", "errorfiles", "default-errorfiles"];
 
 /// The kind of an argument in a custom HAProxy line, which determines how it is validated.
 #[derive(Clone, Copy)]
@@ -88,7 +89,7 @@ pub fn translate_rule(words: &[String], acls: &BTreeSet<&str>) -> Result<Vec<Str
             if !name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.')) {
                 return Err(format!("invalid ACL name {name:?}: use letters, digits and -_."));
             }
-            Ok([vec![keyword.clone(), private_acl_name(name)], translate_acl_test(test)?].concat())
+            Ok([vec![keyword.clone(), namespaced_acl_name(name)], translate_acl_test(test)?].concat())
         }
         ("acl", []) => Err("expected a name and an expression after `acl`".to_owned()),
         // All remaining words are names of algorithms or media types.
@@ -118,8 +119,8 @@ pub fn translate_rule(words: &[String], acls: &BTreeSet<&str>) -> Result<Vec<Str
 
 /// Consumes an action with its arguments, and returns the remaining words.
 fn consume_action<'a>(keyword: &str, words: &'a [String]) -> Result<&'a [String], String> {
-    let Some((_, allowed)) = ACTIONS.iter().find(|(known, _)| *known == keyword) else {
-        return Err(format!("{keyword:?} is not allowed: a line must start with {KEYWORDS}"));
+    let Some((_, allowed)) = ALLOWED_RULE_ACTIONS.iter().find(|(known, _)| *known == keyword) else {
+        return Err(format!("{keyword:?} is not allowed: a line must start with {ALLOWED_KEYWORDS_TEXT}"));
     };
     let [action, rest @ ..] = words else { return Err(format!("expected an action after {keyword}")) };
     let name = if action.starts_with("set-var(") { "set-var" } else { action.as_str() };
@@ -156,7 +157,9 @@ fn consume_options(mut words: &[String], options: OptionSpecs) -> Result<&[Strin
     {
         // Release 0.4.0 rejects these words even as values, and would suspend the service during an
         // upgrade.
-        if let Some(value) = rest.iter().take(arguments.len()).find(|v| FILE_OPTIONS.contains(&v.as_str())) {
+        if let Some(value) =
+            rest.iter().take(arguments.len()).find(|v| FILE_LOADING_OPTIONS.contains(&v.as_str()))
+        {
             return Err(format!("{value:?} is a reserved word, and cannot be the value of {name}"));
         }
         words = consume_arguments(name, rest, arguments)?;
@@ -198,7 +201,7 @@ fn starts_condition(word: &str) -> bool {
 }
 
 fn unexpected_word_error(word: &str, expected: &str) -> String {
-    match FILE_OPTIONS.contains(&word) {
+    match FILE_LOADING_OPTIONS.contains(&word) {
         true => format!(
             "{word} would read a file on the balancer: give the content inline with the `string` option"
         ),
@@ -218,7 +221,7 @@ fn check_header_name(name: &str) -> Result<(), String> {
 
 /// Returns the name under which HAProxy knows a custom ACL. The prefix keeps custom lines from
 /// using or extending generated ACLs.
-fn private_acl_name(name: &str) -> String {
+fn namespaced_acl_name(name: &str) -> String {
     format!("own-{name}")
 }
 
@@ -239,7 +242,7 @@ fn translate_condition(words: &[String], acls: &BTreeSet<&str>) -> Result<Vec<St
                 rest = &rest[end + 1..];
             }
             "" | "or" | "||" => output.push(word.clone()),
-            name if acls.contains(name) => output.push(format!("{negation}{}", private_acl_name(name))),
+            name if acls.contains(name) => output.push(format!("{negation}{}", namespaced_acl_name(name))),
             // HAProxy predefines ACLs such as METH_GET and TRUE.
             name if name.bytes().all(is_predefined) => output.push(word.clone()),
             name => return Err(format!("unknown ACL {name:?}: define it with a line `acl {name} …`")),
