@@ -101,11 +101,11 @@ fn test_cluster_state() -> State {
     state
 }
 
-/// Returns a snapshot in which every metric has a value.
 fn port_guard() -> ListenerConnectionFilter {
     ListenerConnectionFilter::new(tokio::sync::watch::channel(Arc::new(full_snapshot().cluster_view)).1)
 }
 
+/// Returns a snapshot in which every metric has a value.
 fn full_snapshot() -> MetricsSnapshot {
     let state = test_cluster_state();
     let (group, service) = (state.groups[0].id, &state.services[0]);
