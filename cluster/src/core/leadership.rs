@@ -3,12 +3,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use raft::eraftpb::MessageType;
 use raft::{SnapshotStatus, StateRole};
 
-use super::raft_heartbeats::RaftHeartbeatSchedule;
 use super::replica::Replica;
-use crate::lease::PeerView;
 use crate::state::{Change, Command};
 use crate::time::Instant;
 
@@ -32,7 +29,6 @@ pub(super) struct Leadership {
     /// The leader's own proposals that are not applied yet, with their log indexes. Applying can
     /// take seconds on a slow disk.
     pending_proposals: VecDeque<(u64, Change)>,
-    raft_heartbeats: RaftHeartbeatSchedule,
 }
 
 impl Leadership {
@@ -44,7 +40,6 @@ impl Leadership {
             next_tick_at: now,
             snapshot_started_at: BTreeMap::new(),
             pending_proposals: VecDeque::new(),
-            raft_heartbeats: RaftHeartbeatSchedule::default(),
         }
     }
 
@@ -72,7 +67,6 @@ impl Leadership {
         self.next_tick_at = now.saturating_add(beat);
         self.term_start_index = first_index;
         self.pending_proposals.clear();
-        self.raft_heartbeats = RaftHeartbeatSchedule::default();
     }
 
     /// Resets the state after the log was replaced. The node is then a follower in `term`.
@@ -87,36 +81,16 @@ impl Leadership {
         };
     }
 
-    /// Advances the Raft clock by one tick, which queues the Raft heartbeats that are due.
-    pub(super) fn tick(&mut self, replica: &mut Replica) {
-        let peers: Vec<PeerView> = replica.lock_lease_core().peers().collect();
-        self.mark_active_peers(replica, &peers);
-        replica.raft.tick();
-        let raft = &mut replica.raft.raft;
-        let last_index = raft.raft_log.last_index();
-        // A gap in a peer's heartbeats resets `alive_for`. This reveals a stall of this machine,
-        // during which there were no ticks and the peer may have started to campaign.
-        let min_alive_for = replica.config.timing.max_election_timeout;
-        let up_to_date = peers.iter().filter(|peer| {
-            peer.alive_for >= min_alive_for
-                && peer.follows_leader
-                && peer.applied_index == last_index
-                && raft.prs().get(peer.raft_id.0).is_some_and(|p| p.matched == last_index && !p.is_paused())
-        });
-        self.raft_heartbeats.record_tick(up_to_date.map(|peer| (peer.raft_id.0, peer.instance_id)));
-        raft.msgs
-            .retain(|m| m.get_msg_type() != MessageType::MsgHeartbeat || self.raft_heartbeats.is_due(m.to));
-    }
-
     /// Marks peers that send heartbeats as active in `raft`, and resolves snapshot transfers that
     /// have finished or timed out.
     ///
     /// `raft` steps down when a quorum does not respond to its own heartbeats, but a follower whose
     /// Raft thread waits for a slow disk cannot respond. Marking such followers as active leaves
     /// that decision to the leader lease.
-    fn mark_active_peers(&mut self, replica: &mut Replica, peers: &[PeerView]) {
+    pub(super) fn mark_active_peers(&mut self, replica: &mut Replica) {
         let now = replica.now.monotonic;
         let within = replica.config.timing.min_election_timeout;
+        let peers: Vec<_> = replica.lock_lease_core().peers().collect();
         let active: Vec<u64> =
             peers.iter().filter(|p| p.since_last_heartbeat < within).map(|p| p.raft_id.0).collect();
         let applied: Vec<(u64, u64)> = peers.iter().map(|p| (p.raft_id.0, p.applied_index)).collect();

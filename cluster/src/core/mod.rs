@@ -42,7 +42,6 @@
 //! | `replica`, `disk` | the local log, the state that results from it, and pending writes |
 //! | `campaign`, `election`, `votes` | when to campaign, and which votes to grant |
 //! | `leadership` | the leader's own proposals and its followers' progress |
-//! | `raft_heartbeats` | which followers need a Raft heartbeat |
 //! | `transfer`, `disk_latency` | leadership transfer |
 //! | `membership` | admitting, promoting and removing nodes |
 //! | `requests` | client requests that wait for their result |
@@ -62,7 +61,6 @@ mod leadership;
 mod membership;
 mod pair_status;
 mod raft_core;
-mod raft_heartbeats;
 mod replica;
 mod requests;
 mod standalone;

@@ -750,9 +750,10 @@ impl RaftCore {
     fn run_leader_tick(&mut self) {
         let (now, timing) = (self.replica.now.monotonic, self.replica.config.timing);
         if now >= self.leadership.next_tick_at {
+            self.leadership.mark_active_peers(&mut self.replica);
             // Advance the Raft clock by only one tick, even if this call is late, so that a stall
             // does not look like lost heartbeats.
-            self.leadership.tick(&mut self.replica);
+            self.replica.raft.tick();
             self.leadership.next_tick_at = now.saturating_add(timing.heartbeat_interval);
             if let Some(message) = self.leadership_transfer.timeout_now_to_resend(&mut self.replica) {
                 self.send_messages(vec![message]);
