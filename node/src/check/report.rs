@@ -47,6 +47,7 @@ pub struct Finding {
     /// A description of the result.
     pub text: String,
     /// The remedy. It is empty if none is needed or `text` includes it.
+    #[serde(rename = "action")]
     pub suggested_fix: String,
 }
 
