@@ -157,7 +157,7 @@ fn certificates_are_never_overwritten_and_keys_are_private() {
         assert_eq!(found & !mode, 0, "{file}: {found:o}");
     }
     for (args, words) in [
-        (&["certificate", "client", "alice"][..], "alice.crt: already exists"),
+        (&["certificate", "client", "alice"][..], "alice.crt: the file already exists"),
         (&["certificate", "client", "../x"], "invalid certificate name"),
         (&["certificate", "client", "ca"], "invalid certificate name"),
         (&["certificate", "node", "lb2", "https://192.0.2.2"], "without https://"),

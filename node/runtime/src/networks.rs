@@ -278,8 +278,8 @@ mod tests {
             ("198.51.100.1", "192.0.3.101", vec!["vips[0]", "snat[0]"]),
             // The service interface has no address of that family.
             ("2001:db8::1", "2001:db8::2", vec![]),
-            // Clients are not on an inside network.
-            ("10.20.0.2", "192.0.2.101", vec!["vips[0]"]),
+            // A VIP may be on an inside network.
+            ("10.20.0.2", "192.0.2.101", vec![]),
         ] {
             let found = outside_subnet_warnings(&document_with_addresses(vip, snat), &test_subnets());
             let found: Vec<&str> = found.iter().filter_map(|p| p.path.rsplit('.').next()).collect();

@@ -386,7 +386,7 @@ mod tests {
     fn an_owner_without_a_leader_is_not_shown_as_owner() {
         assert_eq!(
             NodeStatus::status_line(&sample_cluster_view(Role::Balancer, None)),
-            "no leader: no lease for web"
+            "no leader: this node cannot renew its VIP lease for web"
         );
         assert!(
             NodeStatus::status_line(&sample_cluster_view(Role::Balancer, Some(1)))

@@ -24,9 +24,8 @@ pub fn load_root_certificates() -> Result<Vec<CertificateDer<'static>>, String> 
 /// `openssl req -x509` creates such certificates by default. Other errors are returned unchanged.
 pub fn explain_ca_certificate_error(reason: String) -> String {
     match reason.contains("CaUsedAsEndEntity") {
-        true => "the server presents a CA certificate instead of a server certificate. Use a certificate \
-                 that the CA has signed, or create one with `openssl req -addext \
-                 basicConstraints=critical,CA:FALSE`"
+        true => "the server presents a CA certificate: create it with -addext basicConstraints=critical,CA:FALSE, \
+                 or use one that the CA has signed"
             .to_owned(),
         false => reason,
     }

@@ -26,7 +26,7 @@ fn machine_is_drained_in_all_services_and_exports_omit_the_drain() {
     node.run_cli_ok(&["apply", "-f", "-"], &both);
     let message = node.run_cli(&["backend", "drain", "web/be1"], "");
     let text = String::from_utf8_lossy(&message.stderr);
-    assert!(text.contains("its machine 192.0.2.11 is also needed by api/app1"), "{message:?}");
+    assert!(text.contains("machine 192.0.2.11 is also needed by api/app1"), "{message:?}");
 
     let exported = node.run_cli_ok(&["export"], "");
     assert!(exported.contains("# web/be1 is draining") && !exported.contains("admin = "), "{exported}");

@@ -150,7 +150,10 @@ fn invalid_acme_orders_and_accounts_are_rejected_with_advice() {
         let output_text = site.run_cli(&[&["certificate"][..], args].concat()).unwrap_err();
         assert!(words.iter().all(|word| output_text.contains(word)), "{args:?}: {output_text}");
     };
-    refused(&["order", "shop", "--host", SITE_HOST_NAME], &["no account", "komainu certificate account"]);
+    refused(
+        &["order", "shop", "--host", SITE_HOST_NAME],
+        &["no ACME account", "komainu certificate account"],
+    );
     let output_text = site.create_account(&["--email", "ops@example.org"]).unwrap_err();
     assert!(
         output_text.contains("https://ca.example/terms") && output_text.contains("--agree-terms"),

@@ -216,7 +216,7 @@ fn certificate_rejected_by_haproxy_is_isolated_and_an_upgraded_haproxy_is_starte
     );
     let files = [dir.join("short.crt"), dir.join("short.key")];
     let refused = add_certificate(&bed, "lb1", "short", &files);
-    assert!(refused.stderr.contains("HAProxy on this node rejects it"), "{refused:?}");
+    assert!(refused.stderr.contains("HAProxy on this node rejects the certificate"), "{refused:?}");
     add_certificate(&bed, "wit", "short", &files).require_success("certificate add").unwrap();
 
     for node in ["lb1", "lb2"] {

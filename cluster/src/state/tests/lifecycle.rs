@@ -188,7 +188,7 @@ fn deadline_must_be_in_range_and_is_accepted_only_for_a_drain() {
         deadline_ms: Some(deadline_ms),
     };
     for (change, text) in [
-        (admin(AdminState::Draining, 10), "deadline: 10 ms: it must be between 1 s and 604800 s"),
+        (admin(AdminState::Draining, 10), "deadline: 10 ms: the duration must be between 1 s and 604800 s"),
         (admin(AdminState::Enabled, 5_000), "deadline: 5000 ms: only a drain has a deadline"),
     ] {
         let refusal = m.expect_rejection(change).to_string();
@@ -465,7 +465,7 @@ fn members_are_added_changed_and_removed() {
     assert!(
         m.expect_rejection(put(9, |m| m.node.name = "lb1".into()))
             .to_string()
-            .contains("node 1 has this name")
+            .contains("node 1 already has this name")
     );
     let refusal =
         m.expect_rejection(put(9, |m| m.node.address = "192.0.2.1:7800".parse().expect("an address")));

@@ -177,7 +177,7 @@ fn invalid_backends_are_rejected() {
     assert_single_problem(
         |d| d.services[0].backends[0].address = ip("2001:db8::7"),
         &format!("{BACKEND_PATH}.address"),
-        "it is IPv6 and the VIP",
+        "is IPv6 and the VIP",
     );
     assert_single_problem(
         |d| d.services[0].backends[0].address = ip("192.0.2.100"),
@@ -398,7 +398,7 @@ fn local_delivery_is_rejected_where_it_cannot_work() {
             d.groups[0].local_ports = ["udp/80", "tcp/70-90", "tcp/80"].map(|p| p.parse().unwrap()).to_vec();
         },
         &format!("{ports_path}[2]"),
-        "service \"web\" takes this port",
+        "service \"web\" receives all traffic on this port",
     );
     let repeated = |count| vec!["udp/53".parse().unwrap(); count];
     assert_single_problem(|d| d.groups[0].local_ports = repeated(2), &format!("{ports_path}[1]"), "twice");

@@ -46,7 +46,7 @@ fn find_protocol_errors(check: &HealthCheck) -> Vec<FieldError> {
         }
     }
     if check.password.as_ref().is_some_and(|password| password.is_redacted()) {
-        let reason = "the password is the placeholder for a redacted secret, but this health check has no \
+        let reason = "the password is the placeholder for a redacted password, but this health check has no \
              stored password";
         errors.add("password", reason, "enter the password");
     }

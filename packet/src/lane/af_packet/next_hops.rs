@@ -223,7 +223,8 @@ mod tests {
             ("192.0.2.2", true),
             ("172.16.0.1", true),
             ("192.0.2.3", false),
-            ("127.0.0.1", false),
+            ("127.0.0.1", true),
+            ("::1", false),
             ("fe80::2", false),
         ] {
             assert_eq!(hops.look_up_next_hop(parse_ip(to)) == NextHop::LocalHost, is_host, "{to}");
