@@ -6,7 +6,7 @@
 //! forbidden fetch or converter, set a framing header, or touch a generated ACL or variable.
 #![no_main]
 
-use komainu_http::proxy::config::raw::translate_custom_lines;
+use komainu_http::proxy::config::custom_lines::translate_custom_lines;
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     let lines: Vec<String> = expand(data).split('\n').take(4).map(str::to_owned).collect();

@@ -3,15 +3,15 @@
 
 use std::sync::OnceLock;
 
+use komainu_cluster::encryption::{ClusterKey, MessageCipher, MessageKind, ReplayGuard};
 use komainu_cluster::flowsync::{AckReport, DataDatagram, MAX_PLAINTEXT_LEN};
 use komainu_cluster::lease::Heartbeat;
-use komainu_cluster::seal::{ClusterKey, MessageCipher, MessageKind, ReplayGuard};
 
 /// Checks that every heartbeat that decodes can be encoded again with the same meaning.
 pub fn beat(data: &[u8]) {
     let Ok(heartbeat) = Heartbeat::decode(data) else { return };
-    let (encoded, encoded_observations) = heartbeat.encode();
-    assert!(encoded_observations <= heartbeat.observations.len());
+    let (encoded, encoded_results) = heartbeat.encode();
+    assert!(encoded_results <= heartbeat.health_check_results.len());
     let decoded = Heartbeat::decode(&encoded).expect("a re-encoded heartbeat must decode");
     assert_eq!(decoded.encode().0, encoded);
 }
@@ -46,8 +46,8 @@ pub fn sealed(data: &[u8]) {
         .expect("an unmodified datagram must decrypt");
     assert_eq!(decrypted.plaintext, data);
     let mut guard = ReplayGuard::default();
-    guard.accept(&decrypted).expect("a new datagram must be accepted");
-    guard.accept(&decrypted).expect_err("a replayed datagram must be rejected");
+    guard.accept_unless_replayed(&decrypted).expect("a new datagram must be accepted");
+    guard.accept_unless_replayed(&decrypted).expect_err("a replayed datagram must be rejected");
     assert!(
         cipher.decrypt(MessageKind::Heartbeat, b"other", &encrypted).is_err(),
         "another recipient must not be able to decrypt the datagram"

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use komainu_packet::checksum::{self, ChecksumDelta, L4ChecksumState, Sum};
+use komainu_packet::checksum::{self, ChecksumDelta, L4ChecksumState, OnesComplementSum};
 use komainu_packet::wire::dissect::{Fragment, IpInfo, NetworkLayer, dissect};
 use komainu_packet::wire::{
     FrameSummary, QuotedPacket, arp, bytes, ethernet, icmp, ipv4, ipv6, ndp, proto, tcp, udp,
@@ -135,7 +135,9 @@ pub fn ipv6(data: &[u8]) {
 /// Computes the checksum over `data` and its pseudo-header. The result is 0 if `data` already
 /// contains a correct checksum.
 fn l4_checksum(data: &[u8], src: impl Into<IpAddr>, dst: impl Into<IpAddr>, protocol: u8) -> u16 {
-    Sum::pseudo_header(src.into(), dst.into(), protocol, data.len() as u32).add_bytes(data).checksum()
+    OnesComplementSum::pseudo_header(src.into(), dst.into(), protocol, data.len() as u32)
+        .add_bytes(data)
+        .checksum()
 }
 
 /// Overwrites both ports of a TCP or UDP header and returns the resulting checksum delta.
@@ -148,7 +150,7 @@ fn rewrite_ports(data: &mut [u8]) -> ChecksumDelta {
 
 /// Checks that a TCP reset is well-formed and that an incremental checksum update is correct.
 pub fn tcp(data: &[u8]) {
-    let reset = tcp::SegmentFields::reset_for(data);
+    let reset = tcp::SegmentFields::rst_reply_to(data);
     let Ok(segment) = tcp::Segment::new_checked(data) else { return assert_eq!(reset, None) };
     let _ = (segment.flags().to_string(), segment.flags().is_initial_syn());
     assert_eq!(reset.is_none(), segment.flags().rst());
@@ -164,7 +166,7 @@ pub fn tcp(data: &[u8]) {
     let mut copy = data.to_vec();
     bytes::put_u16(&mut copy, tcp::CHECKSUM_OFFSET, 0);
     let before = l4_checksum(&copy, SRC_V4, DST_V4, proto::TCP);
-    let after = L4ChecksumState::Complete.update(
+    let after = L4ChecksumState::Complete.updated_checksum(
         before,
         ChecksumDelta::for_ipv4(SRC_V4, Ipv4Addr::LOCALHOST),
         rewrite_ports(&mut copy),
@@ -216,12 +218,13 @@ pub fn ndp(data: &[u8]) {
         Ok(NetworkLayer::Ip(ip)) => ndp::NdpMessage::parse(&frame, &ip),
         _ => panic!("failed to parse a generated neighbour discovery frame"),
     };
-    for dst in [DST_V6, ndp::solicited_node_address(DST_V6), ndp::ALL_NODES] {
+    for dst in [DST_V6, ndp::solicited_node_address(DST_V6), ndp::ALL_NODES_MULTICAST] {
         for src in [SRC_V6, Ipv6Addr::UNSPECIFIED] {
-            let _ = ndp::NdpMessage::parse_message(data, src, dst, ndp::HOP_LIMIT);
+            let _ = ndp::NdpMessage::parse_message(data, src, dst, ndp::REQUIRED_HOP_LIMIT);
             let mut corrected = data.to_vec();
             icmp::fill_checksum(&mut corrected, src.into(), dst.into());
-            let Ok(message) = ndp::NdpMessage::parse_message(&corrected, src, dst, ndp::HOP_LIMIT) else {
+            let Ok(message) = ndp::NdpMessage::parse_message(&corrected, src, dst, ndp::REQUIRED_HOP_LIMIT)
+            else {
                 continue;
             };
             let _ = message.to_string();
