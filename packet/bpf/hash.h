@@ -68,7 +68,7 @@ INLINE u32 hash_snat(u32 seed, int v6, const u32 *client, u16 client_port, u32 s
 }
 
 /* Returns the first position at which a key is looked up in the VIP hash table (its home cell),
- * like home_cell_index() in plan/vip_table.rs. A weak hash is sufficient: clients cannot choose the
+ * like first_probe_index() in plan/vip_table.rs. A weak hash is sufficient: clients cannot choose the
  * keys of this table, and user space picks a seed that avoids long probe sequences. `first`,
  * `second` and `last` are the 20 bytes of the key. */
 INLINE u32 hash_vip(u32 seed, u32 shift, u64 first, u64 second, u32 last)

@@ -1,6 +1,6 @@
 //! The packet engine and its data paths (`xdp`, `tc` and `af_packet`), which the code calls lanes.
 //!
-//! The inputs are frames, leases, and a [`plan::Plan`], which is the complete forwarding
+//! The inputs are frames, leases, and a [`plan::ForwardingPlan`], which is the complete forwarding
 //! configuration at one revision. Leases are written on every renewal and checked against the clock
 //! for every packet. The outputs are frames, counters and flow updates.
 //!

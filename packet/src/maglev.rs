@@ -53,8 +53,9 @@ pub struct Maglev {
 }
 
 impl Maglev {
-    /// Builds the table for `members`, with the size that [`size_for_backend_count`](Self::size_for) selects for
-    /// the members of non-zero weight.
+    /// Builds the table for `members`, with the size that
+    /// [`size_for_backend_count`](Self::size_for_backend_count) selects for the members of non-zero
+    /// weight.
     ///
     /// At most `u16::MAX` members are used. If two members have the same ID, the first one is used.
     pub fn new(seed: u32, members: &[WeightedBackend]) -> Maglev {

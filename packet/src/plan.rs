@@ -227,8 +227,8 @@ pub struct ServicePlan {
 /// A backend of a service.
 ///
 /// The *current* Maglev table is built from `weight`. The *base* table, which was active before the
-/// transition began, is built from `base_weight`. Flows in a slot on which both tables agree need
-/// no tracking.
+/// transition began, is built from `previous_maglev_weight`. Flows in a slot on which both tables
+/// agree need no tracking.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackendPlan {
     /// Cluster-wide ID that is never reused. It also seeds the backend's Maglev permutation, unless

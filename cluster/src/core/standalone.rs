@@ -396,7 +396,7 @@ fn nodes_to_exclude_when_forced(replica: &Replica) -> Result<Vec<RaftId>, String
 }
 
 /// Returns the node in `nodes` whose heartbeat arrived last, and how long it has been unreachable.
-/// See [`unreachable_for`].
+/// See [`voter_unreachable_duration`].
 fn node_with_latest_heartbeat(
     replica: &Replica,
     lease_core: &LeaseCore,

@@ -110,7 +110,7 @@ fn is_passed_over(
 
 impl ReadinessOwnerSelector {
     /// Returns the candidates without those for which a clearly better candidate exists. The owner
-    /// is removed only after its [comparison delay](GroupReadiness::comparison_delay). A `drained`
+    /// is removed only after its [comparison delay](GroupReadiness::failover_delay). A `drained`
     /// node is added if it is clearly better than all `candidates`.
     pub(super) fn best_candidates(
         &mut self,

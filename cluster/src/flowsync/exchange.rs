@@ -118,7 +118,7 @@ pub enum SyncStep {
     /// Apply these changes to the flow table.
     ApplyChanges(Vec<Change>),
     /// The full sync is complete: remove the flows of these groups that are not tagged with the
-    /// current `generation_mark`.
+    /// current `generation_tag`.
     RemoveStaleFlows(Vec<GroupId>),
 }
 

@@ -24,7 +24,7 @@ pub(super) const FULL_SYNC_QUEUE_THRESHOLD: usize = 4096;
 /// waiting for the reply sends none.
 pub const BATCH_DELAY: Duration = Duration::from_millis(20);
 /// The batching delay for changes that a node needs in order to take over
-/// ([`super::Urgency::Urgent`]). It is long enough that 1,000 new connections per second do not
+/// ([`super::SyncUrgency::Urgent`]). It is long enough that 1,000 new connections per second do not
 /// each take a datagram. A longer delay would be harmful, because a connection breaks if its owner
 /// fails before the change is sent.
 pub const URGENT_BATCH_DELAY: Duration = Duration::from_micros(200);

@@ -36,8 +36,8 @@ pub(super) struct FlowSender {
     queued_change_count: u64,
     sent_change_count: u64,
     peer_applied_change_count: u64,
-    /// The value of `sent_changes` at which the full sync is complete. `None` if that value is not
-    /// known yet, or if the last datagram of the full sync has been sent.
+    /// The value of `sent_change_count` at which the full sync is complete. `None` if that value is
+    /// not known yet, or if the last datagram of the full sync has been sent.
     change_count_at_full_sync_end: Option<u64>,
     in_flight_datagrams: VecDeque<InFlightDatagram>,
     next_seq: u64,

@@ -3,9 +3,9 @@
 //! Such a group still has one owner, and only the owner answers for its addresses on the local
 //! network. Routers send its VIP traffic to every balancer that has a route. The balancers do not
 //! exclude each other, so no grant is needed. A balancer forwards until
-//! [`Timing::all_active_lease_duration`] after its last [contact](super::beat::Contact) with a
-//! leader that had a quorum. That is long enough for the other balancers to keep forwarding when
-//! the leader dies.
+//! [`Timing::all_active_lease_duration`] after its last
+//! [contact](super::heartbeat::LeaderContactDeadline) with a leader that had a quorum. That is long
+//! enough for the other balancers to keep forwarding when the leader dies.
 //!
 //! ```text
 //!            contact, current tables,                shutting down, or ineligible

@@ -11,7 +11,7 @@
 //!   released.
 //! - Process `instance_id` makes and renews no more grants. If it was the leader, a voter may
 //!   cancel its promise, provided that the newest heartbeat it accepted was sent after
-//!   `granted_until`. Otherwise the promise expires as usual.
+//!   `granted_leases_expire_at`. Otherwise the promise expires as usual.
 //!
 //! A death notice does not shorten a voter's wait of `E_min` after startup, the voter's own leader
 //! lease, or a promise to another leader. It says nothing about the next process of the same node.
@@ -23,8 +23,9 @@
 //!
 //! - The dead leader's own leases ended before the notice was sent.
 //! - Its grants to other nodes have expired. The notice is updated before each grant is sent, so
-//!   `granted_until` covers all of them. A grant expires before the leader's clock reaches
-//!   `granted_until`, and the heartbeat's timestamp proves that the clock had passed that time.
+//!   `granted_leases_expire_at` covers all of them. A grant expires before the leader's clock
+//!   reaches `granted_leases_expire_at`, and the heartbeat's timestamp proves that the clock had
+//!   passed that time.
 //! - Grants from earlier leaders expired before the dead leader was elected. After a leadership
 //!   transfer they may have lasted longer, but then the dead leader held them itself.
 

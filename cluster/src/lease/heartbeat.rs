@@ -74,7 +74,7 @@ pub struct Heartbeat {
     /// The time until which the receiver counts as being in contact with the leader. All `grants`
     /// expire at this time too. Only a leader sets this field.
     pub leader_contact_deadline: Option<LeaderContactDeadline>,
-    /// The VIP groups for which the receiver may hold a lease until `contact_deadline`.
+    /// The VIP groups for which the receiver may hold a lease until `leader_contact_deadline`.
     pub lease_grants: Vec<GroupOwnership>,
     /// The VIP groups for which the receiver must stop answering ARP/ND.
     pub lease_release_requests: Vec<GroupOwnership>,
@@ -126,7 +126,7 @@ pub struct LeaderContactDeadline {
     pub instance_id: u64,
     /// Send time of a heartbeat from the receiver, on the receiver's clock.
     pub receiver_heartbeat_sent_at: Instant,
-    /// The time from `base_time` until the deadline.
+    /// The time from `receiver_heartbeat_sent_at` until the deadline.
     pub valid_for: Duration,
 }
 
@@ -536,8 +536,8 @@ mod tests {
         assert_eq!(Heartbeat::decode(&bytes).unwrap().lease_grants, b.lease_grants);
     }
 
-    /// A follower's heartbeat omits the leader's fields, but carries `synced_groups`, which a
-    /// leader omits.
+    /// A follower's heartbeat omits the leader's fields, but carries `groups_with_synced_flows`,
+    /// which a leader omits.
     #[test]
     fn follower_heartbeat_with_full_lists_fits_the_size_limit() {
         let full = test_heartbeat(MAX_GROUPS_PER_LIST, MAX_HEALTH_CHECK_RESULTS, &"long name ".repeat(20));

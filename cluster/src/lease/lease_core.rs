@@ -292,7 +292,7 @@ impl LeaseCore {
     }
 
     /// Sets the nodes that have a copy of this node's tracked connections. See
-    /// [`crate::api::DataPath::followers`].
+    /// [`crate::api::DataPath::synced_standbys`].
     pub fn set_synced_standbys(&mut self, followers: Option<Vec<NodeId>>) {
         if followers != self.local_node.synced_standbys {
             self.local_node.synced_standbys = followers;
@@ -301,7 +301,7 @@ impl LeaseCore {
     }
 
     /// Sets the groups whose flows this node has received. See
-    /// [`crate::api::DataPath::synced_groups`].
+    /// [`crate::api::DataPath::groups_with_synced_flows`].
     pub fn set_groups_with_synced_flows(&mut self, synced_groups: Vec<GroupOwnership>) {
         if synced_groups != self.local_node.groups_with_synced_flows {
             self.local_node.groups_with_synced_flows = synced_groups;
@@ -310,13 +310,13 @@ impl LeaseCore {
     }
 
     /// Sets the balancers whose flows this node has received. See
-    /// [`crate::api::DataPath::flow_sources`].
+    /// [`crate::api::DataPath::flow_sync_source_nodes`].
     pub fn set_flow_sync_source_nodes(&mut self, sources: Option<Vec<NodeId>>) {
         self.all_active_groups.flow_sync_source_nodes = sources;
     }
 
     /// Sets the groups whose addresses are still being moved to their owner. See
-    /// [`crate::api::DataPath::moving`].
+    /// [`crate::api::DataPath::groups_awaiting_vip_move`].
     pub fn set_groups_awaiting_vip_move(&mut self, groups: Vec<GroupId>) {
         self.local_group_leases.set_groups_awaiting_vip_move(groups);
     }

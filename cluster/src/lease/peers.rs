@@ -462,7 +462,7 @@ impl PeerTable {
                     known.instance_id == own.instance_id
                         && now.duration_since(known.last_sent_at) >= ONE_WAY_HEARTBEAT_WARNING_DELAY
                 }
-                // The first release never sends a `receiver_record`.
+                // The first release never sends a `last_known_receiver_identity`.
                 None => {
                     h.heartbeat.max_format_version > formats::FIRST_REPLICATION_FORMAT
                         && now.duration_since(started_at) >= ONE_WAY_HEARTBEAT_WARNING_DELAY

@@ -9,7 +9,8 @@ use crate::state::{DecodeError, State};
 /// [`crate::core::RaftCore::handle_writes_persisted`] is called with `seq` once this write and all earlier
 /// ones are done (with `sync`, after the fsync).
 ///
-/// Within one write, the order is `erase_store`, `reset_log`, `drop_through_index`, `entries`.
+/// Within one write, the order is `erase_store`, `reset_log`, `delete_log_through_index`,
+/// `entries`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct StoreWrite {
     /// The sequence number of the write within this process, starting at 1.

@@ -276,8 +276,8 @@ impl ClusterHandle {
         self.operations.set_readiness(readiness);
     }
 
-    /// Reports that [`crate::api::DataPath::installed_index`] has increased. Without this call, the
-    /// increase is noticed within one heartbeat interval.
+    /// Reports that [`crate::api::DataPath::installed_tables_log_index`] has increased. Without
+    /// this call, the increase is noticed within one heartbeat interval.
     pub fn notify_tables_installed(&self) {
         self.operations.notify_tables_installed();
     }

@@ -27,7 +27,7 @@ pub struct Machine {
     pub peers: Vec<Peer>,
     /// Heartbeat, lease and election timing.
     pub timing: Timing,
-    /// The simulated time at which the machine's clock showed `boot_offset`.
+    /// The simulated time at which the machine's clock showed `clock_value_at_boot`.
     pub booted_at: SimTime,
     /// The clock value at `booted_at`.
     pub clock_value_at_boot: u64,

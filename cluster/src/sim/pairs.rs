@@ -305,9 +305,9 @@ mod tests {
     }
 
     const TEST_GROUP_ID: GroupId = GroupId(1);
-    /// The `election_max` timeout for a peer that sent no death notice. The next constant adds the
-    /// time until the group has an owner again: a probe that started too early, disk writes and a
-    /// heartbeat.
+    /// The `max_election_timeout` timeout for a peer that sent no death notice. The next constant
+    /// adds the time until the group has an owner again: a probe that started too early, disk
+    /// writes and a heartbeat.
     const PEER_TIMEOUT: SimTime = 180 * MS;
     const MAX_FAILOVER_TIME: SimTime = PEER_TIMEOUT + 100 * MS;
 

@@ -472,7 +472,7 @@ impl Change {
         Command::first_unsupported_setting(&Command::from_leader(0, self.clone()).encode(), format)
     }
 
-    /// Returns a setting in this change that is only valid under a [relaxed](super::relaxed)
+    /// Returns a setting in this change that is only valid under a [relaxed](super::relaxed_rules)
     /// validation rule. If there are several, returns the one that needs the newest format.
     fn newly_allowed_setting(&self) -> Option<relaxed_rules::NewlyAllowedSetting> {
         match self {

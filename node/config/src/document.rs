@@ -77,7 +77,8 @@ fn strip_names_from_field_path(field: &str) -> String {
 /// Parses a cluster configuration. `file` is the name to use in error messages.
 ///
 /// # Errors
-/// Returns the errors in the file, up to [`MAX_REPORTED_ERRORS_PER_FILE`](crate::limits::MAX_ERRORS).
+/// Returns the errors in the file, up to
+/// [`MAX_REPORTED_ERRORS_PER_FILE`](crate::limits::MAX_REPORTED_ERRORS_PER_FILE).
 pub fn parse(file: &str, text: &str) -> Result<ParsedDocument, ConfigError> {
     let read = TomlSource::new(file, text).read(|root| {
         if ["role", "cluster", "data_dir"].iter().any(|key| root.contains_key(key)) {

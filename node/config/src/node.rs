@@ -46,8 +46,8 @@ const MAX_NODE_NAME_LEN: usize = 63;
 /// The maximum length of an interface name in bytes: IFNAMSIZ − 1 (if_nametoindex(3)).
 const MAX_INTERFACE_NAME_LEN: usize = 15;
 /// The range of `announce_ms`. The minimum leaves time to announce
-/// [`MAX_ANNOUNCED_ADDRESSES`](komainu_packet::announce::MAX_ADDRESSES) addresses, and the maximum is the
-/// shortest MAC ageing time of switches.
+/// [`MAX_ANNOUNCED_ADDRESSES`](komainu_packet::announce::MAX_ANNOUNCED_ADDRESSES) addresses, and
+/// the maximum is the shortest MAC ageing time of switches.
 const ANNOUNCE_INTERVAL_RANGE: RangeInclusive<Duration> = Duration::from_secs(6)..=Duration::from_secs(60);
 /// The crate names that Komainu's log targets start with.
 const LOG_TARGET_CRATE_NAMES: [&str; 5] =

@@ -9,17 +9,17 @@
 //! |---|---|
 //! | [`listen`], [`certificate`] | TLS, connection limits, and the console's own certificate |
 //! | [`api`], [`console_state`] | Calls to the admin API, and the state that all pages share |
-//! | [`session`], [`login_lockout`], [`login`] | Sessions, lockout after failed logins, login and logout |
+//! | [`session`], [`lockout`], [`login`] | Sessions, lockout after failed logins, login and logout |
 //! | [`page`], [`page_layout`], [`form`], [`auto_refresh`] | Error pages, page frame, form reading, auto-refresh |
 //! | [`overview`], [`service`], [`backend`] | Status of the cluster, a service and a backend |
 //! | [`machine`], [`node`] | Status of a backend machine and of a node |
 //! | [`settings`], [`find`] | Summaries of a service's settings; lookup by name |
-//! | [`graph`], [`graph_time_series`] | Time series of the last hour and day, and their graphs |
+//! | [`graph`], [`graphs`] | Time series of the last hour and day, and their graphs |
 //! | [`action_page`], [`action`], [`effect`] | Routine actions such as a drain, each with a preview |
 //! | [`edit`], [`document`] | The configuration as forms and as TOML |
 //! | [`pending`], [`confirm`] | A change that waits for confirmation, and its page |
 //! | [`check_test`] | Running a health check on demand |
-//! | [`certificates`], [`certificate_uploads`] | Certificates of HTTPS services, and uploads under review |
+//! | [`certificates`], [`uploads`] | Certificates of HTTPS services, and uploads under review |
 //! | [`alerts`], [`users`], [`backup`] | Alert receivers, users, and backup download |
 //! | [`history`], [`report`] | Revisions and events; past outages and errors |
 //!

@@ -3,7 +3,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | [`group_hooks`] | the process that runs scripts when this node gains or loses a group |
+//! | [`hooks`] | the process that runs scripts when this node gains or loses a group |
 //! | [`monitor`] | the process that reports the daemon's death to the other nodes |
 //! | `error` | fatal errors |
 //! | `node` | starts, connects and stops the components |

@@ -6,9 +6,9 @@
 //!  data path's links ──▶ self-health ─────────────▶ cluster layer
 //! ```
 //!
-//! The background tasks include `follow_cluster_state`, which passes each new state to the
-//! installer and the health checker, as well as self-health, the watchdog, metrics and the admin
-//! API. All tasks are cancel-safe, because they hold no lock across an await.
+//! The background tasks include `propagate_cluster_state_changes`, which passes each new state to
+//! the installer and the health checker, as well as self-health, the watchdog, metrics and the
+//! admin API. All tasks are cancel-safe, because they hold no lock across an await.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
@@ -284,8 +284,8 @@ impl Node {
         let recording = komainu_admin::api::recorder::run_recorder(context.clone());
         tasks.spawn(async move {
             recording.await;
-            // This task ends only when the cluster layer stops, which `follow_cluster_state`
-            // reports.
+            // This task ends only when the cluster layer stops, which
+            // `propagate_cluster_state_changes` reports.
             std::future::pending().await
         });
         let (console_context, until) = (context.clone(), stopped.clone());
@@ -377,8 +377,8 @@ impl Node {
                 acme::task::run_acme_loop(cluster.clone(), secret.clone(), config.acme.dns_command.clone());
             tasks.spawn(async move {
                 ordering.await;
-                // This task ends only when the cluster layer stops, which `follow_cluster_state`
-                // reports.
+                // This task ends only when the cluster layer stops, which
+                // `propagate_cluster_state_changes` reports.
                 std::future::pending().await
             });
         }
@@ -386,8 +386,8 @@ impl Node {
             let following = server_names.run(cluster.clone());
             tasks.spawn(async move {
                 following.await;
-                // This task ends only when the cluster layer stops, which `follow_cluster_state`
-                // reports.
+                // This task ends only when the cluster layer stops, which
+                // `propagate_cluster_state_changes` reports.
                 std::future::pending().await
             });
             let sources = ReadinessSources {
@@ -430,8 +430,8 @@ impl Node {
             );
             tasks.spawn(async move {
                 watched.await;
-                // This task ends only when the cluster layer stops, which `follow_cluster_state`
-                // reports.
+                // This task ends only when the cluster layer stops, which
+                // `propagate_cluster_state_changes` reports.
                 std::future::pending().await
             });
             if pair::is_two_node_cluster(config) {
@@ -439,7 +439,7 @@ impl Node {
                 tasks.spawn(async move {
                     reporting.await;
                     // This task ends only when the cluster layer stops, which
-                    // `follow_cluster_state` reports.
+                    // `propagate_cluster_state_changes` reports.
                     std::future::pending().await
                 });
             }

@@ -108,7 +108,7 @@ pub fn enqueue_raw_text(text: &str) {
     }
 }
 
-/// Like [`print()`], but marks the text as an error if the log goes to the journal.
+/// Like [`enqueue_raw_text()`], but marks the text as an error if the log goes to the journal.
 pub fn print_error(text: &str) {
     match *STDERR_IS_JOURNAL {
         true => enqueue_raw_text(&with_priority_prefix(Level::ERROR, text)),

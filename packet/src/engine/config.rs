@@ -7,7 +7,8 @@ use crate::port::PortConfig;
 pub struct EngineConfig {
     /// Interface on the network that the VIPs are on.
     pub service_interface: PortConfig,
-    /// Interfaces on inside networks, at most [`MAX_INSIDE`](crate::port::Port::MAX_INSIDE).
+    /// Interfaces on inside networks, at most
+    /// [`MAX_INSIDE_NETWORKS`](crate::port::Port::MAX_INSIDE_NETWORKS).
     pub inside_interfaces: Vec<PortConfig>,
     /// Capacity of the flow table, from 1 to [`MAX_FLOWS`]. Each flow takes about 130 bytes. Memory
     /// for a 16th of the flows is allocated at start, and the rest on demand.

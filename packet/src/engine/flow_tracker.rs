@@ -42,7 +42,7 @@ pub(crate) struct FlowTracker {
     /// Rate limit on synchronising flows before they are confirmed.
     unconfirmed_sync_limiter: TokenBucket,
     /// Number of flows that have a SNAT port in the lower range and no response from their backend
-    /// yet, including the flows counted in `evicted_half_open`.
+    /// yet, including the flows counted in `evicted_half_open_counts`.
     pub(crate) half_open_count: u32,
     evicted_half_open_counts: EvictedHalfOpenCounts,
 }

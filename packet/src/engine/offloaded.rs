@@ -2,9 +2,9 @@
 //! state ([`FlowCache::is_offloaded`](super::flow_cache::FlowCache)).
 //!
 //! The engine grants the program a number of new flows
-//! ([`new_flow_allowance`](super::Engine::new_flow_allowance)) and receives an event for each one
-//! ([`Engine::apply_flow_event`](super::Engine::apply_flow_event)). From then on it ages,
-//! synchronises and removes the flow like any other.
+//! ([`remaining_new_flow_quota`](super::Engine::remaining_new_flow_quota)) and receives an event
+//! for each one ([`Engine::apply_flow_event`](super::Engine::apply_flow_event)). From then on it
+//! ages, synchronises and removes the flow like any other.
 //!
 //! An event can be out of date: the forwarding plan may have changed, or the program may not have
 //! known about an engine flow with the same key or SNAT port. In a conflict between flows the

@@ -16,9 +16,10 @@
 //! sequence number (RFC 5961 §3), so a forged RST may shorten the idle timeout but must not
 //! terminate a live flow. After both FINs, only a SYN reopens the flow, as a new one.
 //!
-//! A flow is *confirmed* (`is_confirmed`) by a packet from the backend if both directions are
-//! visible (full NAT), and otherwise by a client segment without SYN. Unconfirmed flows are evicted
-//! when the table is full, so a SYN flood displaces only its own entries and no established flow.
+//! A flow is *confirmed* (`is_confirmed_by_traffic`) by a packet from the backend if both
+//! directions are visible (full NAT), and otherwise by a client segment without SYN. Unconfirmed
+//! flows are evicted when the table is full, so a SYN flood displaces only its own entries and no
+//! established flow.
 
 use std::time::Duration;
 

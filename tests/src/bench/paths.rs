@@ -72,7 +72,8 @@ pub const NFTABLES_DNAT_PATH: &str = "nftables_dnat";
 /// Name of the benchmark path through HAProxy in TCP mode.
 pub const HAPROXY_TCP_PATH: &str = "haproxy_tcp";
 
-/// A balancer that runs one data path under test. Its addresses are derived from `host_number`.
+/// A balancer that runs one data path under test. Its addresses are derived from
+/// `address_last_octet_offset`.
 #[derive(Clone, Copy, Debug)]
 struct BalancerHost {
     data_path_kind: DataPathKind,

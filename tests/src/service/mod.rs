@@ -7,7 +7,7 @@
 //! |---|---|
 //! | [`root_fs`] | the distributions' root file systems, cached in `target/service` |
 //! | [`package`] | the Debian package of the binary under test |
-//! | [`test_scheduler`] | a booted container |
+//! | [`container`] | a booted container |
 //! | [`environment`] | the lab with the container, and Komainu installed in it |
 //! | [`cases`] | the test cases |
 //!

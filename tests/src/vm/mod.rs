@@ -11,7 +11,7 @@
 //! | [`kernel`] | downloads and unpacks Debian's kernel |
 //! | [`cpio`], [`initramfs`] | build the initramfs with modules, busybox and the binary under test |
 //! | [`disk`] | creates a VM's disk for its configuration and data |
-//! | [`test_scheduler`], [`qmp`] | run and control one QEMU VM |
+//! | [`machine`], [`qmp`] | run and control one QEMU VM |
 //! | [`interfaces`] | connects a VM's network interfaces to a lab host |
 //! | [`appliance`] | boots VMs from `make image` and sets them up as a user would |
 //! | [`cluster`] | runs a cluster of two VMs, a witness and backends |

@@ -1,5 +1,5 @@
-//! Records the packets that VMs forward for a VIP. `komainu_lab::watch` records ARP and neighbour
-//! discovery claims.
+//! Records the packets that VMs forward for a VIP. `komainu_lab::vip_monitor` records ARP and
+//! neighbour discovery claims.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::atomic::{AtomicBool, Ordering};

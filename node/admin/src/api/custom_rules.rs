@@ -13,7 +13,7 @@ use crate::identity::Caller;
 type RulesByService<'a> = BTreeMap<&'a str, &'a [String]>;
 
 /// Checks that the caller's role allows the effect that `change` has on custom HAProxy rules, and
-/// on the programs that the balancers publish ([`exposure::authorize`]).
+/// on the programs that the balancers publish ([`exposure::authorize_local_program_exposure`]).
 ///
 /// # Errors
 /// Returns `PERMISSION_DENIED` if a caller other than an admin would add, change or remove a rule,

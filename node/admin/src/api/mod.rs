@@ -7,7 +7,7 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | [`listen`], [`tls_listener`] | Open the sockets, and authenticate remote clients. |
-//! | [`service`], [`retry_after`] | Serve the calls as gRPC and as JSON. |
+//! | [`service`], [`rest`] | Serve the calls as gRPC and as JSON. |
 //! | [`context`], [`errors`] | Provide the calls' dependencies, and convert errors to gRPC statuses. |
 //! | [`roles`], `custom_rules`, `exposure` | Decide what each role may do. |
 //! | [`password_masking`], [`token_masking`] | Hide password hashes and tokens from viewers. |

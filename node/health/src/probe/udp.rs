@@ -2,9 +2,9 @@
 //! down.
 //!
 //! A UDP server need not respond to a datagram that it does not understand, so a missing response
-//! is a pass. The check fails on an ICMP port unreachable error (RFC 792), or if [`host_liveness`] finds
-//! the host down. [`icmp_rate_limit`](super::refusals) accounts for hosts that rate limit ICMP errors. Use
-//! the `dns` check for name servers.
+//! is a pass. The check fails on an ICMP port unreachable error (RFC 792), or if [`host_liveness`]
+//! finds the host down. [`icmp_rate_limit`](super::icmp_rate_limit) accounts for hosts that rate
+//! limit ICMP errors. Use the `dns` check for name servers.
 
 use std::pin::pin;
 use std::time::Duration;

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | [`prompt`] | Prompts with defaults. |
 //! | [`machine`] | Detects the host name, interfaces and default route. |
-//! | [`node_file`] | The node file, and the removal of created files after a failure. |
+//! | [`file`] | The node file, and the removal of created files after a failure. |
 //! | [`join_request`] | Redeems a join code. The server side is [`komainu_admin::invitation`]. |
 //! | `listeners` | The addresses for remote administration and the console. |
 //! | [`service`] | The systemd service. |

@@ -22,7 +22,7 @@ pub struct ArpNdpSuppressor {
 
 impl ArpNdpSuppressor {
     /// Maps the leases into memory in advance, so that [`ArpNdpSuppressor::stop_replies`] cannot
-    /// fail. `leases` is the descriptor from [`crate::lane::PacketDataPath::leases`].
+    /// fail. `lease_map_fd` is the descriptor from [`crate::lane::PacketDataPath::lease_map_fd`].
     ///
     /// # Errors
     /// The descriptor cannot be mapped.

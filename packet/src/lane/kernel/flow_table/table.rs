@@ -580,8 +580,8 @@ pub(crate) fn table_full_error() -> io::Error {
 pub(crate) struct CpuFlowReservationAccounting {
     /// The number of the CPU's new flows that the engine has received.
     pub(crate) acknowledged_flows: AtomicU64,
-    /// The number of the CPU's used cells that user space has examined. `abandoned_cells` counts
-    /// those that the eBPF program had abandoned.
+    /// The number of the CPU's used cells that user space has examined. `abandoned_flow_entries`
+    /// counts those that the eBPF program had abandoned.
     pub(crate) examined_flow_entries: AtomicU64,
     pub(crate) abandoned_flow_entries: AtomicU64,
 }

@@ -171,8 +171,8 @@ pub struct PlanWriter {
     active_vip_table: Option<ArenaRange>,
     vip_table_arena: Arena<VipCell>,
     service_tags: FlowCacheServiceTags,
-    /// The numbers of the services in the active forwarding plan. `backend_numbers` holds the same
-    /// for the backends.
+    /// The numbers of the services in the active forwarding plan. `backend_state_indexes` holds the
+    /// same for the backends.
     service_state_indexes: HashSet<u32>,
     backend_state_indexes: HashSet<u32>,
 }
