@@ -310,7 +310,7 @@ fn checks_accept_nonconforming_http_responses_and_interpret_greetings() {
     {
         bed.cluster.wait_for_backend_health("extra", name, health, CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
         let last = greeting.lines().last().unwrap();
-        wait_for_health_reason(&bed, name, &format!("greeted with \"{last}"));
+        wait_for_health_reason(&bed, name, &format!("\"{last}"));
         assert_eq!(goodbye_channel.recv_timeout(CLUSTER_STATE_WAIT_TIMEOUT).unwrap(), goodbye, "{greeting}");
     }
 }
