@@ -247,37 +247,16 @@ enum insert_result {
     INSERT_FULL,
 };
 
-/* Returns the number of slots with this hash in one line of the flow index, without branching. */
-INLINE u64 count_slots_with_hash(const struct line *line, u32 hash)
-{
-    u64 count = 0;
-#pragma unroll
-    for (int i = 0; i < INDEX_SLOTS_PER_LINE; i++) {
-        u64 is_equal = ((READ_ONCE(line->slots[i]) >> 32 ^ hash) - 1) >> 63;
-        OPAQUE(is_equal);
-        count += is_equal;
-    }
-    return count;
-}
-
-/* Returns whether the home line alone proves that the flow index has exactly `count` slots with this
- * hash. That is the usual case, and is cheaper than a search. */
-__attribute__((noinline)) int home_line_has_exactly(u64 word, u32 hash, u32 count)
-{
-    struct line *line = word & INDEX_GROWING ? 0 : line_at(index_at(word, 0), hash, 0);
-    return line && !READ_ONCE(line->displaced) && count_slots_with_hash(line, hash) == count;
-}
-
 /* Adds a tuple to the flow index for the flow that is stored in cell `number`, unless another flow
  * has that tuple. The second search detects a concurrent insertion (see the top of this file). */
 __attribute__((noinline)) int insert_tuple(u64 word, const struct tuple *n, u32 number)
 {
-    if (!n || (!home_line_has_exactly(word, n->hash, 0) && find_in_all_indexes(word, n, NOBODY)))
+    if (!n || find_in_all_indexes(word, n, NOBODY))
         return INSERT_DUPLICATE;
     u64 slot = SLOT_OF(n->hash, number);
     if (!insert_index_slot(word, INDEX_FOR_INSERT(word), slot))
         return INSERT_FULL;
-    if (likely(home_line_has_exactly(word, n->hash, 1)) || !find_in_all_indexes(word, n, number))
+    if (likely(!find_in_all_indexes(word, n, number)))
         return INSERT_OK;
     remove_index_slot(word, INDEX_FOR_INSERT(word), slot);
     return INSERT_DUPLICATE;
