@@ -367,7 +367,7 @@ fn access_control_is_enforced_and_cannot_be_bypassed() {
     }
     assert_invalid_settings_are_rejected(&bed, &access_control_config(&bed.cluster.lab, &staff).to_toml());
 
-    assert!(haproxy_check_line(&bed, Some("2.6.12-1")).starts_with("ok    haproxy: HAProxy 2.6.12, for"));
+    assert!(haproxy_check_line(&bed, Some("2.6.12-1")).starts_with("ok    haproxy: HAProxy 2.6.12 is"));
     for (version, words) in
         [(None, "is not installed, so this node cannot serve"), (Some("2.2.9"), "2.2.9 is too old")]
     {
