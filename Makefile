@@ -166,7 +166,7 @@ lint: ## check formatting, run clippy, and run cargo-deny if it is installed
 deny: ## check licences, sources and known vulnerabilities (needs cargo-deny and its advisory database)
 	cargo deny check
 
-bench: ## compare throughput with kernel forwarding and write target/bench/results.json; QUICK=1 takes three minutes; ARGS='--only idle --baseline PATH'
+bench: ## compare throughput with kernel forwarding and write target/bench/results.json; QUICK=1 makes fewer runs; ARGS='--only idle --baseline PATH'
 	@deploy/setup.sh bench
 	cargo build --release --package komainu-node --package komainu-tests --bin komainu --bin bench
 	$(AS_ROOT) target/release/bench $(if $(QUICK),--quick) $(ARGS)
