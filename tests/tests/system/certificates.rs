@@ -167,7 +167,7 @@ fn certificate_files_from_other_tools_are_accepted_or_rejected_with_advice() {
         .cluster
         .try_apply_config("lb1", &(https_site_config(&bed.cluster.lab).to_toml() + &servers))
         .unwrap();
-    assert!(refused.stderr.contains("n0") && refused.stderr.contains("more; fix these first"), "{refused:?}");
+    assert!(refused.stderr.contains("n0") && refused.stderr.contains("more errors; fix these first"), "{refused:?}");
 }
 
 /// Returns the total size of the files under `dir`, in bytes.
