@@ -8,6 +8,9 @@
 //! ```text
 //! KOMAINU_MATRIX=Routed,Ipv6,Owner cargo test --test system -- --ignored --nocapture fault_matrix
 //! ```
+//!
+//! `KOMAINU_MATRIX_JOBS` sets how many scenarios run at a time. Each scenario also occupies half a
+//! concurrency slot, so raise `KOMAINU_TEST_PLACES` too for more than three scenarios per CPU.
 
 mod expectations;
 mod failed_trial;
@@ -16,7 +19,9 @@ mod fixture;
 mod matrix;
 
 use std::panic::catch_unwind;
-use std::thread::sleep;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread::{self, sleep};
 use std::time::Duration;
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
@@ -25,6 +30,9 @@ use komainu_tests::GROUP_NAME;
 
 use self::fixture::ReadinessFixture;
 use self::matrix::{DeadlineStrictness, Family, Fault, Layout, Location, Mode, Scenario};
+
+/// The default number of scenarios that run at a time, for each CPU.
+const DEFAULT_JOBS_PER_CPU: usize = 3;
 
 /// Generates one test for each fault scenario that runs by default.
 macro_rules! covering_subset {
@@ -55,6 +63,16 @@ covering_subset! {
     removed_active_balancer_stops_announcing: Active Dsr Ipv4 Removed Standby,
 }
 
+/// Returns how many scenarios of the fault matrix run at a time.
+fn matrix_job_count() -> usize {
+    let Ok(text) = std::env::var("KOMAINU_MATRIX_JOBS") else {
+        return DEFAULT_JOBS_PER_CPU * thread::available_parallelism().map_or(1, |cpus| cpus.get());
+    };
+    let jobs = text.parse::<usize>().unwrap_or(0);
+    assert!(jobs > 0, "invalid KOMAINU_MATRIX_JOBS={text}: expected a positive number");
+    jobs
+}
+
 #[test]
 #[ignore = "long: make chaos"]
 fn fault_matrix() {
@@ -62,14 +80,26 @@ fn fault_matrix() {
     let scenarios: Vec<Scenario> =
         Scenario::all().into_iter().filter(|scenario| scenario.matches(&filter)).collect();
     assert!(!scenarios.is_empty(), "KOMAINU_MATRIX={filter} selects no scenario");
-    let mut failed = Vec::new();
-    for (number, &scenario) in (1..).zip(&scenarios) {
-        let result =
-            catch_unwind(|| expectations::run_and_check_scenario(scenario, DeadlineStrictness::Strict));
-        let result = result.unwrap_or_else(|_| Err("panicked".to_owned()));
-        println!("{number}/{} {scenario}: {result:?}", scenarios.len());
-        failed.extend(result.err().map(|why| format!("{scenario}: {why}")));
-    }
+    let next_index = AtomicUsize::new(0);
+    let failed: Mutex<Vec<String>> = Mutex::new(Vec::new());
+    let run_remaining_scenarios = || {
+        loop {
+            let index = next_index.fetch_add(1, Ordering::Relaxed);
+            let Some(&scenario) = scenarios.get(index) else { break };
+            let result =
+                catch_unwind(|| expectations::run_and_check_scenario(scenario, DeadlineStrictness::Strict));
+            let result = result.unwrap_or_else(|_| Err("panicked".to_owned()));
+            println!("{}/{} {scenario}: {result:?}", index + 1, scenarios.len());
+            failed.lock().unwrap().extend(result.err().map(|why| format!("{scenario}: {why}")));
+        }
+    };
+    thread::scope(|scope| {
+        for _ in 0..matrix_job_count() {
+            scope.spawn(run_remaining_scenarios);
+        }
+    });
+    let mut failed = failed.into_inner().unwrap();
+    failed.sort();
     assert!(
         failed.is_empty(),
         "{} of {} scenarios failed:\n{}",
