@@ -139,7 +139,8 @@ impl Host {
             netlink.set_link_up(link.index, up).await?;
             if up {
                 for &(address, prefix) in link.addresses.iter().filter(|(a, _)| a.is_ipv6()) {
-                    // This fails harmlessly if the kernel kept the address while the link was down.
+                    // Adding the address fails harmlessly if the kernel kept it while the link was
+                    // down.
                     let _ = netlink.add_address(link.index, address, prefix).await;
                 }
             }

@@ -14,8 +14,9 @@ use crate::netns::Namespace;
 use crate::topology::{HostSpec, Topology};
 use crate::workdir::WorkDir;
 
-/// Maximum lengths of host and segment names. A switch port is named after both, and the kernel
-/// allows 15 characters, including the dot and one character that marks the peer end.
+/// Maximum lengths of host and segment names. A switch port's interface name combines both names
+/// with a dot and a one-character suffix for the peer end, and the kernel allows only 15
+/// characters.
 const MAX_HOST_NAME_LEN: usize = 6;
 const MAX_SEGMENT_NAME_LEN: usize = 7;
 
@@ -209,7 +210,8 @@ impl Lab {
         let port = format!("{host}.{segment}");
         with_netlink(&self.switch_namespace, async |netlink| {
             let bridge = netlink.interface_index(segment).await?;
-            // Reuse the switch port's index, so that open taps keep capturing it.
+            // Reuse the switch port's interface index, so that running packet captures still see
+            // the port.
             netlink.add_veth_to_bridge(&port, Some(old.switch_port_index), bridge, &old.name, &ns).await
         })?;
         let index = with_netlink(&ns, async |netlink| {
@@ -323,8 +325,8 @@ impl Lab {
 }
 
 impl Drop for Lab {
-    /// Removes pinned eBPF links. A killed node leaves its link pinned for the next daemon in the
-    /// same namespace, but the namespace is about to disappear.
+    /// Removes the eBPF links that killed nodes left pinned in bpffs. No later daemon can reuse
+    /// them, because their network namespaces are about to be destroyed.
     fn drop(&mut self) {
         use std::os::unix::fs::MetadataExt;
         for host in self.hosts.values() {
@@ -379,8 +381,8 @@ fn validate_topology_names(topology: &Topology) -> Result<()> {
     Ok(())
 }
 
-/// Disables netfilter for bridged frames. If `br_netfilter` is loaded, as container engines do,
-/// every bridged frame would otherwise pass through the firewall hooks (kernel
+/// Disables netfilter for bridged frames. Container engines load `br_netfilter`, which would
+/// otherwise send every bridged frame through the firewall hooks (kernel
 /// `Documentation/networking/bridge.rst`).
 fn disable_bridge_netfilter() -> Result<()> {
     for family in ["ip", "ip6", "arp"] {
@@ -411,9 +413,11 @@ fn set_initial_sysctls(ns: &Namespace, host: &HostSpec) -> Result<()> {
                 write_sysctl_in_current_ns(&format!("ipv4/conf/{which}/arp_announce"), "2")?;
             }
         }
-        // Always set this, because a new namespace inherits the initial namespace's value.
+        // Always set `ip_forward` explicitly, because a new namespace inherits the initial
+        // namespace's value.
         write_sysctl_in_current_ns("ipv4/ip_forward", forward)?;
-        // Failure tests cause more ICMP errors than the default rate limit allows.
+        // Disable ICMP rate limiting, because failure tests cause more ICMP errors than the default
+        // limit allows.
         write_sysctl_in_current_ns("ipv4/icmp_ratelimit", "0")?;
         write_sysctl_in_current_ns("ipv6/icmp/ratelimit", "0")
     })

@@ -24,7 +24,8 @@ pub struct Process {
     name: String,
     pid: Pid,
     log_path: PathBuf,
-    // The lock prevents signalling a PID that has been reaped and reused by another process.
+    // The child process. The lock ensures that no signal is sent to its PID after it has been
+    // reaped, when another process may have reused the PID.
     child: Mutex<Child>,
 }
 

@@ -16,13 +16,14 @@ pub const BACKEND_HTTP_PORT: u16 = 8080;
 pub const HTTP_PORT: u16 = 80;
 /// Echo port, TCP and UDP (RFC 862).
 pub const ECHO_PORT: u16 = 7;
-/// Health check interval. On a machine busy with other tests, a backend has taken 390 ms to
-/// respond.
+/// Health check interval. It exceeds the 390 ms that a backend has taken to respond on a machine
+/// busy with other tests.
 pub const CHECK_INTERVAL_MS: u32 = 400;
 
-/// Starts a server on every `be…` and `bi…` host and returns them by host name. Each serves HTTP on
-/// ports 8080 and 80 and echo on port 7 on its own addresses. `be…` hosts also serve ports 80 and 7
-/// on the VIPs that they have on `lo`.
+/// Starts a test server on every backend host (`be1`, `bi1` and so on) and returns the servers by
+/// host name. Each serves HTTP on ports 8080 and 80 and echo on port 7, on its own addresses. The
+/// backends on the service network (`be…`) also serve ports 80 and 7 on the VIPs on their loopback
+/// interface.
 ///
 /// # Errors
 /// Fails if an address cannot be bound.

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use crate::error::{LabError, Result};
 use crate::lab::Lab;
 
-/// Which frames a tap captures.
+/// Which frames a packet capture records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TapFilter {
     /// Only ARP and ICMPv6 frames.
@@ -37,9 +37,9 @@ pub struct CapturedFrame<'a> {
 pub struct Tap {
     socket: OwnedFd,
     hosts_by_port: BTreeMap<i32, String>,
-    // The kernel timestamps frames with wall-clock time, and this pair of simultaneous clock
-    // readings converts such a timestamp to an `Instant`. The wall clock is not expected to be
-    // stepped during a lab. If it is, the times are wrong, but frames are still read in order.
+    // Simultaneous readings of the monotonic clock and the wall clock, used to convert the kernel's
+    // wall-clock frame timestamps to `Instant`s. If the wall clock is stepped during a test, the
+    // converted times are wrong, but frames are still read in order.
     monotonic_and_wall_clock_pair: (Instant, SystemTime),
     buffer: Vec<u8>,
 }

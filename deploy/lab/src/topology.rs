@@ -26,8 +26,8 @@ pub struct HostSpec {
     pub links: Vec<LinkSpec>,
     /// Routes in addition to the connected routes.
     pub routes: Vec<RouteSpec>,
-    /// Addresses on `lo` that the host does not advertise by ARP or neighbour discovery, as a `dsr`
-    /// backend requires.
+    /// Addresses on `lo` that the host does not advertise by ARP or neighbour discovery. A backend
+    /// for direct server return holds the VIP in this way.
     pub loopback_addresses: Vec<IpAddr>,
 }
 

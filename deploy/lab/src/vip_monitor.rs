@@ -29,10 +29,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Maximum time by which VIP claims may be captured out of order, because all switch ports share
 /// one receive queue.
 const MAX_CAPTURE_REORDER_DELAY: Duration = Duration::from_millis(20);
-/// If the claims to a VIP go from host A to host B and back to A within this time, both hosts count
-/// as having held the VIP at once, unless A announced the VIP when it returned. An owner that keeps
-/// answering alongside B may also announce the VIP to defend it, but only once per second. B's next
-/// reply without an announcement then still reveals the overlap.
+/// Time window for detecting split brain. If host A answers for a VIP, then host B, and then A
+/// again within this window, both count as simultaneous owners. The exception is a real failback,
+/// in which A also announces the VIP. An owner in a split brain may announce the VIP too, to defend
+/// it, but only once per second, so B's next unannounced reply still reveals the overlap.
 const SPLIT_BRAIN_FLAP_WINDOW: Duration = Duration::from_millis(60);
 /// Maximum delay between a new owner's first reply and its announcement of the VIP. The data path
 /// may reply before the announcement has been sent.
@@ -343,7 +343,8 @@ fn overlaps_for_vip(claims: &[&VipClaim]) -> Vec<ClaimOverlap> {
         host: &'a str,
         first_claim_at: Instant,
         last_claim_at: Instant,
-        /// Whether the host announced the VIP at the start of this run of claims.
+        /// Whether the host sent a VIP announcement at the start of these consecutive ARP or NDP
+        /// messages.
         began_with_vip_announcement: bool,
     }
     let mut runs: Vec<ConsecutiveClaims<'_>> = Vec::new();
@@ -510,9 +511,9 @@ mod tests {
         assert_eq!(sample_claim_log(&[(0, "a"), (5, "b"), (205, "b"), (300, "a")]).total_overlap_ms(), 0);
     }
 
-    /// Regression test: an owner died tens of milliseconds after taking over the VIP and its
-    /// monitor process notified the other nodes. The VIP's quick return to the previous owner was
-    /// reported as a 50 ms overlap.
+    /// Regression test: an owner died tens of milliseconds after taking over the VIP, and the
+    /// previous owner took the VIP back at once on the death notice. This quick failback was
+    /// wrongly reported as 50 ms of split brain.
     #[test]
     fn announced_quick_failback_is_not_split_brain() {
         let claims: Vec<(u64, &str)> = [(0, "a"), (4, "a")]
@@ -529,12 +530,13 @@ mod tests {
             .unwrap();
         quick.claims[back].kind = ClaimKind::GarpRequest;
         assert_eq!(quick.total_overlap_ms(), 0);
-        // An announcement excuses the VIP's return to a host only if the host sends it right after
-        // the return.
+        // A VIP's return to a host counts as a failback only if that host announces the VIP
+        // promptly. With a late announcement, it counts as split brain.
         let mut late = sample_claim_log(&[(0, "a"), (4, "b"), (10, "a"), (36, "a")]);
         late.claims[3].kind = ClaimKind::GarpReply;
         assert_eq!(late.total_overlap_ms(), 6);
-        // A host that replies in between without announcing the VIP is still detected.
+        // Split brain is still detected if the other host keeps replying after the announcement,
+        // without announcing the VIP itself.
         let mut torn = sample_claim_log(&[(0, "a"), (4, "b"), (10, "a"), (14, "b"), (18, "a")]);
         torn.claims[2].kind = ClaimKind::GarpRequest;
         assert_eq!(torn.total_overlap_ms(), 4 + 4);
@@ -545,7 +547,8 @@ mod tests {
         let both =
             sample_claim_log(&[(0, "a"), (5, "a"), (6, "b"), (10, "a"), (11, "b"), (15, "a"), (16, "b")]);
         assert_eq!(both.split_brain_periods().len(), 4);
-        // The overlaps add up to the time from b's first claim to b's last claim.
+        // The periods of split brain add up to the time between the first and the last reply of
+        // host `b`.
         assert_eq!(both.total_overlap_ms(), 4 + 1 + 4 + 1);
     }
 

@@ -77,7 +77,7 @@ impl WorkDir {
         &self.path
     }
 
-    /// Makes dropping rename the directory to [`preserved_dir_path`] instead of removing it.
+    /// Keeps the directory when this value is dropped, by renaming it to [`preserved_dir_path`].
     pub(crate) fn keep_on_drop(&self) {
         self.keep_on_drop.store(true, Ordering::Relaxed);
     }

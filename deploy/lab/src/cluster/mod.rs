@@ -240,9 +240,8 @@ impl Cluster {
         }
         let mut command = Command::new(node.binary.as_ref().unwrap_or(&self.binary));
         command.arg("run").arg("-c").arg(&node.config_path);
-        // Only the directory's owner may enter the lab directory. Releases up to 0.2.0 need a
-        // working directory that other users can enter, so only the current build uses the lab
-        // directory.
+        // Only the current build runs in the lab directory. Other users cannot enter that
+        // directory, and releases up to 0.2.0 need a working directory that they can enter.
         if node.binary.is_none() && std::env::var_os(BINARY_ENV_VAR).is_none() {
             command.current_dir(self.lab.dir());
         }
@@ -290,8 +289,9 @@ impl Cluster {
     pub fn kill_without_death_notice(&mut self, name: &str) -> Instant {
         let Some(process) = self.node_mut(name).process.take() else { return Instant::now() };
         for monitor in monitor_pids(process.pid()) {
-            // SIGSTOP would not be enough, because the kernel resumes stopped processes when their
-            // parent exits. `kill` can only fail if the monitor has already exited.
+            // Kill the monitor process. Pausing it with SIGSTOP would not be enough, because the
+            // kernel resumes stopped processes when their parent exits. `kill` can only fail if the
+            // monitor has already exited.
             let _ = kill(Pid::from_raw(monitor), Signal::SIGKILL);
             let signalled = Instant::now();
             while is_monitor(monitor) {

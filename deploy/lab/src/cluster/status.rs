@@ -202,8 +202,8 @@ impl Status {
         self.group(group)?.owner.as_deref()
     }
 
-    /// Returns whether every service has finished the transition that follows a change of its
-    /// backend weights.
+    /// Returns whether every service has finished its Maglev table transition, which follows a
+    /// change of backend weights.
     pub fn has_no_transitions(&self) -> bool {
         self.services.iter().all(|s| !s.in_transition)
     }

@@ -6,8 +6,8 @@ use crate::error::{LabError, Result};
 
 /// The minimum pause between two polls.
 const MIN_POLL_PAUSE: Duration = Duration::from_millis(20);
-/// The maximum pause between two polls. Up to this limit, the pause is as long as the last poll
-/// took. Most polls start a process, and on a busy machine they would otherwise take CPU time from
+/// The maximum pause between two polls. Below this limit, the pause equals the duration of the
+/// previous poll. The pause keeps polls, most of which start a process, from taking CPU time from
 /// the nodes under test.
 const MAX_POLL_PAUSE: Duration = Duration::from_millis(200);
 

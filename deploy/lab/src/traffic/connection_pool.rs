@@ -21,7 +21,8 @@ const MAX_CONCURRENT_CONNECTS: usize = 32;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Polling interval while waiting for a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Fraction of the interval over which the probes of a liveness check are spread, to avoid a burst.
+/// Fraction of the ping interval over which a liveness check spreads its probes, so that the
+/// connections do not all send at once.
 const LIVENESS_PROBE_SPREAD_FRACTION: f64 = 0.15;
 /// Maximum number of distinct failure reasons that are recorded. Further failures are only counted.
 const MAX_FAILURE_REASONS: usize = 4;
@@ -254,8 +255,7 @@ async fn open_connection(target: SocketAddr) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// The position of one connection in the pool. Another connection may later take over this
-/// position.
+/// A handle to one slot of the connection pool. The slot may later hold a replacement connection.
 struct PooledConnectionHandle {
     connections: ConnectionStates,
     index_in_pool: usize,

@@ -9,9 +9,9 @@ pub mod pinger;
 pub mod server;
 pub mod stream;
 
-/// Raises the calling thread's priority, so that servers on a busy machine respond as quickly as on
-/// an idle one. The traffic in flight during a change of owner then depends only on the network.
-/// The priority is not real-time, because a download must not starve other threads.
+/// Raises the calling thread's priority, so that test servers respond as quickly on a busy machine
+/// as on an idle one. CPU load then does not affect how many packets are in flight during a
+/// failover. The priority is not real-time, because a download must not starve other threads.
 pub(crate) fn raise_priority() {
     const NICE_VALUE: i32 = -10;
     // SAFETY: the call takes no pointer, and 0 means the calling thread. Without permission, the

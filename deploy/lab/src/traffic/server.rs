@@ -206,8 +206,9 @@ async fn bind_listeners(listens: &[ListenSpec], shared: &Arc<ServerState>) -> Re
     Ok(())
 }
 
-/// Binds an address, retrying while it is still in use after a kill. A child that this process has
-/// just forked holds copies of all sockets until it calls exec, which keeps their addresses in use.
+/// Binds an address, and retries while the address is still in use after the server was killed. A
+/// newly forked child of this process holds copies of all sockets until it calls exec, which keeps
+/// their addresses in use.
 async fn bind_with_retry<S, F: Future<Output = io::Result<S>>>(bind: impl Fn() -> F) -> io::Result<S> {
     for _ in 0..200 {
         match bind().await {

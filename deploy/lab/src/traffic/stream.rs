@@ -51,7 +51,8 @@ pub struct UdpStream {
 #[derive(Debug, Default)]
 struct StreamState {
     send_times: Vec<Instant>,
-    // For each datagram, the index of the replying backend plus 1, or 0 if there was no reply.
+    // For each datagram, the backend that replied: its position in the list of backends, counted
+    // from 1. The value is 0 if there was no reply.
     replying_backends: Vec<u16>,
     backends: Vec<String>,
     duplicate_replies: u64,
