@@ -31,9 +31,9 @@
 // Minimum number of connections kept open to a proxy.
 #define OPEN 512
 
-// The 54 bytes of Ethernet, IPv4 and TCP headers of an ACK, without the fields that identify the
-// flow. Set before loading. It is copied in whole words, because any time spent in the generator is
-// added to every data path and understates the fastest ones.
+// A template of the 54 bytes of Ethernet, IPv4 and TCP headers of an ACK, without the fields that
+// identify the flow. It is set before the program is loaded. It is copied in whole words for speed,
+// because the traffic generator's own time is included in every measurement.
 const volatile struct {
     u64 words[6];
     u32 word;
@@ -102,7 +102,8 @@ INLINE u32 state_index(void)
 // Returns whether a frame is a client's ACK in the form in which a backend must receive it.
 INLINE int is_forwarded_ack(const unsigned char *data)
 {
-    // The VIP differs from the backends' addresses in its lower half.
+    // Compare only the lower 16 bits of the destination address, in which the VIP differs from the
+    // backends' addresses.
     u32 has_new_address = *(u16 *)(data + DESTINATION + 2) != (u16) template.words[4];
 
     return data[PROTOCOL] == 6 && data[FLAGS] == ACK && *(u16 *)(data + PORTS + 2) == swap16(service) && has_new_address == translated;
@@ -132,7 +133,8 @@ INLINE void set_tcp_byte(unsigned char *data, u32 at, unsigned char to)
 
 // Writes the headers of a client segment into a frame of at least HEADERS bytes. Flows differ in
 // the source port and, above 32768 flows, in the lower half of the source address. The IP
-// identification field compensates, so that the template's IP header checksum stays valid.
+// identification field is set to cancel out the address change, so that the template's IP header
+// checksum stays valid.
 INLINE void put_headers(unsigned char *data, u16 port, u16 address)
 {
 #pragma unroll
@@ -163,8 +165,8 @@ INLINE int send(unsigned char *data, u16 port, u16 address, u32 flags)
     return XDP_TX;
 }
 
-// Sends the SYN of the next connection. Connections that stay open (`resets` is 0) are numbered by
-// one counter, so that none is left out.
+// Sends the SYN of the next connection. If connections stay open (`resets` is 0), all CPUs take
+// connection numbers from one shared counter, so that no number is skipped.
 INLINE int send_next_syn(unsigned char *data, u32 resets)
 {
     u32 index = resets ? state_index() : 0;
@@ -266,8 +268,8 @@ INLINE void set_seq_ack_flags(unsigned char *data, u32 seq, u32 ack, u32 flags)
     *check = ~sum;
 }
 
-// Sends a client segment without payload to a proxy. The urgent pointer compensates, so that the
-// TCP checksum stays valid.
+// Sends a client segment without payload to a proxy. The urgent pointer is set to cancel out the
+// changes to other fields, so that the TCP checksum stays valid.
 INLINE int send_to_proxy(unsigned char *data, u64 connection, u32 flags)
 {
     u32 flow = connection % flows, sum;

@@ -137,7 +137,7 @@ fn read_condition(words: &[&str]) -> CheckResult {
                 rest = &rest[end + 1..];
             }
             "or" => {}
-            // Generated ACLs have lower-case names.
+            // The ACLs that Komainu generates have lower-case names.
             name => require(
                 name.starts_with("own-") || !name.contains(|c: char| c.is_ascii_lowercase()),
                 "the line uses a generated ACL",
@@ -150,7 +150,8 @@ fn read_condition(words: &[&str]) -> CheckResult {
 fn read_test(words: &[&str]) -> CheckResult {
     let [expression, rest @ ..] = words else { return Err("an ACL test is empty".to_owned()) };
     read_expression(expression)?;
-    // HAProxy appends the following words to the expression as long as they could be converters.
+    // Also check the following words that could be converters, because HAProxy appends them to the
+    // sample expression.
     let converters = rest.iter().take_while(|word| word.starts_with(|c: char| c.is_ascii_lowercase()));
     converters.copied().try_for_each(read_expression)?;
     let mut flags = rest;
@@ -189,8 +190,8 @@ fn read_terms(mut text: &str) -> Result<&str, String> {
     loop {
         let is_name = |c: char| c.is_ascii_alphanumeric() || "._+-".contains(c);
         let (name, mut rest) = text.split_at(text.find(|c| !is_name(c)).unwrap_or(text.len()));
-        // The parser accepts names such as `src_beg` as a fetch with a match method. HAProxy has no
-        // such fetches, so they are harmless.
+        // Allow names such as `src_beg`, which Komainu's parser reads as a fetch plus a match
+        // method. They are harmless, because HAProxy has no fetches with these names.
         let is_match_suffix =
             name.rsplit_once('_').is_some_and(|(fetch, method)| fetch == "src" && method.len() <= 5);
         let is_forbidden =

@@ -1,5 +1,5 @@
-//! Turns fuzzer input into plans and frames that reach deep into the engine. Addresses and ports
-//! come from small sets, so that packets often hit existing flows.
+//! Turns fuzzer input into forwarding plans and frames that exercise most of the forwarding engine.
+//! Addresses and ports come from small sets, so that packets often hit existing flows.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::num::NonZeroU8;
@@ -12,7 +12,7 @@ use komainu_packet::neighbour::Mac;
 use komainu_packet::plan::*;
 use komainu_packet::wire::{arp, ndp};
 
-/// Maximum number of services per plan.
+/// Maximum number of services per forwarding plan.
 const SERVICE_LIMIT: usize = 4;
 /// Maximum number of backends per service.
 const BACKEND_LIMIT: usize = 4;
@@ -100,7 +100,8 @@ pub struct ServiceSpec {
     pub second_vip: bool,
     pub v6: bool,
     pub second_port: bool,
-    /// Selects, modulo 4, a single port, two ports, a large range or all ports.
+    /// Selects the service's ports. The value modulo 4 means a single port, two ports, a large
+    /// range or all ports.
     pub port_range_selector: u8,
     pub udp: bool,
     pub mode: u8,
@@ -113,8 +114,8 @@ pub struct ServiceSpec {
     pub backends: Vec<BackendSpec>,
 }
 
-/// Number of SNAT addresses per family in the second group. It exceeds the number that the engine
-/// tries for one flow.
+/// Number of SNAT addresses per address family in the second VIP group. It is larger than the
+/// number of addresses that the engine tries for one flow.
 const SECOND_GROUP_SNAT_COUNT: u8 = 6;
 
 /// IDs of the first and the second VIP group.
@@ -201,8 +202,8 @@ fn build_service_plan(spec: &ServiceSpec) -> ServicePlan {
     }
 }
 
-/// Returns the initial plan, with `nat`, `dsr` and `nat-transparent` services in both address
-/// families.
+/// Returns the initial forwarding plan, with `nat`, `dsr` and `nat-transparent` services in both
+/// address families.
 pub fn initial_plan() -> ForwardingPlan {
     let mut services = Vec::new();
     for (n, (mode, udp)) in [(0, false), (1, false), (2, false), (0, true)].into_iter().enumerate() {
@@ -478,8 +479,9 @@ impl IpSpec {
                     ip.icmpv4_raw(icmp_type, *code % 16, [0, 0, a, b]).write(&mut packet, &quote).is_ok()
                 }
             }
-            // The real protocol number is written below, because the builder rejects the numbers of
-            // extension headers that it was not given.
+            // Build the packet with a placeholder protocol number and write the real one below. The
+            // packet builder rejects the number of an IPv6 extension header unless that header is
+            // present.
             TransportSpec::Other { payload: len, .. } => {
                 ip.write(&mut packet, 252.into(), &payload(*len)).is_ok()
             }

@@ -29,7 +29,7 @@ use crate::sums;
 /// One operation on an engine.
 #[derive(Arbitrary, Debug)]
 pub enum Op {
-    /// Installs a new plan. An invalid plan must change nothing.
+    /// Installs a new forwarding plan. An invalid plan must change nothing.
     Install(Vec<ServiceSpec>),
     /// Sets the lease of one of the two groups, with deadlines in milliseconds from now.
     Lease { second: bool, arp_reply_ms: u16, forward_ms: u16 },
@@ -156,7 +156,8 @@ impl Harness {
             }
             Op::Advance { ms } => {
                 self.now = self.now.plus(std::time::Duration::from_millis(ms.into()));
-                // Each tick does bounded work, and the engine must eventually have none left.
+                // Each timer tick does a limited amount of work, so repeat until the engine has no
+                // work left.
                 for _ in 0..100_000 {
                     match self.engine.next_deadline() {
                         Some(deadline) if deadline <= self.now => self.engine.tick(self.now),

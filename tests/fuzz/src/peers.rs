@@ -1,5 +1,5 @@
-//! Fuzz targets for messages between nodes. These messages are encrypted and authenticated with the
-//! cluster key, but a faulty node or one of another version also has that key.
+//! Fuzz targets for messages between nodes. Authentication with the cluster key does not make these
+//! messages safe to parse, because a faulty node or a node of another version also has the key.
 
 use std::sync::OnceLock;
 
@@ -22,8 +22,8 @@ pub fn flows(data: &[u8]) {
         assert_eq!(AckReport::decode(&report.encode()).as_ref(), Ok(&report));
     }
     if let Ok(datagram) = DataDatagram::decode(data) {
-        // Every change takes at least one byte, so a sender cannot cause an allocation out of
-        // proportion to its message.
+        // Every flow update takes at least one byte, so a small message cannot cause a large
+        // allocation.
         assert!(datagram.changes.len() <= data.len());
         assert!(
             data.len() > MAX_PLAINTEXT_LEN

@@ -25,8 +25,8 @@ pub fn l4_checksum_ok(frame: &[u8], offload: &OffloadMetadata) -> Option<bool> {
     }
     if matches!(ip.transport, Transport::Udp { .. }) {
         let len = usize::from(u16::from_be_bytes([frame[ip.l4_offset + 4], frame[ip.l4_offset + 5]]));
-        // A datagram shorter than its IP packet is valid and has its own length in the
-        // pseudo-header, but does not occur in practice.
+        // Skip a UDP datagram that is shorter than its IP payload. It is valid, with its own length
+        // in the pseudo-header, but does not occur in practice.
         if len != ip.l4_len() || (field == 0 && !ip.is_v6()) {
             return None;
         }

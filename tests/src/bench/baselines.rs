@@ -108,7 +108,8 @@ pub(super) fn configure_flowtable(host: &Host) -> Result<()> {
              add rule ip bench offload_flows ip protocol 6 flow add @fast\n"
         ),
     )?;
-    // By default an idle connection leaves the flowtable after 30 s, which can pass between rounds.
+    // Raise the flowtable timeout. By default an idle connection is evicted after 30 s, and the
+    // pause between two benchmark rounds can be longer.
     Ok(host.set_sysctl("netfilter/nf_flowtable_tcp_timeout", "3600")?)
 }
 

@@ -1,5 +1,6 @@
-//! Measures the work for `nat` connections that the engine thread does alone, however many CPUs
-//! forward packets. Each result is a rate per second of that thread's CPU time.
+//! Measures the single-threaded work that the user-space engine does for `nat` connections, which
+//! does not scale with the number of forwarding CPUs. Each result is a rate per second of that
+//! thread's CPU time.
 //!
 //! The eBPF program handles the handshakes through `BPF_PROG_TEST_RUN`. The engine then runs on the
 //! benchmark's own thread, with the real ring buffer and BPF maps, and only its calls are timed.
@@ -36,7 +37,8 @@ const CONNECTION_COUNT: u32 = 800 * BATCH_SIZE;
 /// A time after which every connection has exceeded its idle timeout.
 const TIME_UNTIL_FLOWS_EXPIRE: Duration = Duration::from_secs(3600);
 
-/// Takes the place of the queue to the flow synchronisation thread.
+/// A mock of the queue through which the engine sends flow updates to the flow synchronisation
+/// thread.
 struct FlowUpdateQueue(SyncSender<FlowUpdate>);
 
 impl FlowOutbox for FlowUpdateQueue {
@@ -87,7 +89,8 @@ fn measure_flow_events(owner: &mut TestDataPath) -> Result<f64> {
         for flow in first..first + BATCH_SIZE {
             owner.connect(flow);
         }
-        // The first batch is not deferred, so that the eBPF program gets its quota of new flows.
+        // Defer flow events only after the first batch. Applying that batch's events gives the eBPF
+        // program its quota of new flows.
         owner.defer_flow_events();
         events += add_cpu_time(&mut time, || owner.apply_flow_events())?;
     }

@@ -79,8 +79,8 @@ impl Metric {
         }
     }
 
-    /// Returns the number of rounds for `--runs runs`. Single-connection metrics vary more, so they
-    /// get more rounds.
+    /// Returns how many measurement rounds to run for the given value of `--runs`.
+    /// Single-connection metrics vary more, so they get more rounds.
     pub fn measurement_round_count(self, runs: usize) -> usize {
         match self {
             Metric::TcpBulk | Metric::TcpBulkOneCpu | Metric::TcpBulkToClient => 2 * runs + 1,

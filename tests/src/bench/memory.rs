@@ -194,7 +194,8 @@ fn ebpf_map_bytes() -> Result<f64> {
     // Deduplicate by ID, because several file descriptors may refer to one eBPF map.
     let mut maps = BTreeMap::new();
     for entry in fs::read_dir("/proc/self/fdinfo")? {
-        // The descriptor of the directory itself may already be closed.
+        // Skip descriptors that have been closed since the listing, such as the one used to read
+        // this directory.
         let Ok(text) = fs::read_to_string(entry?.path()) else { continue };
         let field = |name: &str| text.lines().find_map(|l| l.strip_prefix(name)).map(str::trim);
         if let (Some(id), Some(bytes)) = (field("map_id:"), field("memlock:")) {

@@ -36,7 +36,8 @@ const ROUTER_ADDRESSES: [IpAddr; 2] = [ipv4_address(192, 0, 2, 2), ipv4_address(
 const DNAT_HOST_ADDRESSES: [IpAddr; 2] = [ipv4_address(192, 0, 2, 3), ipv4_address(10, 20, 0, 3)];
 const HAPROXY_ADDRESSES: [IpAddr; 2] = [ipv4_address(192, 0, 2, 4), ipv4_address(10, 20, 0, 4)];
 
-/// Each forwarding mode has its own port, so that one forwarding plan can contain all three.
+/// The service port for mode `dsr`. Each forwarding mode has its own port, so that one forwarding
+/// plan can contain all three modes.
 const PORT_DSR: u16 = 5001;
 const PORT_NAT: u16 = 5002;
 const PORT_TRANSPARENT: u16 = 5003;
@@ -181,8 +182,8 @@ impl BenchNetwork {
                     Mode::Nat,
                     &[INSIDE_BACKEND_ADDRESS],
                 );
-                // On one balancer, a backend port can belong to only one service. Each balancer has
-                // its own service, so there is no conflict.
+                // All balancers can use the same backend port here. The rule that a backend port
+                // belongs to only one service applies to each balancer separately.
                 data_path::add_service(
                     &mut plan,
                     vip,

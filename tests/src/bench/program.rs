@@ -39,8 +39,8 @@ pub const METRIC_PREFIX: &str = "program_ns";
 /// Flow counts to measure.
 pub const FLOW_COUNTS: [u32; 4] = [1, 10_000, 500_000, 4_000_000];
 const BACKEND_COUNT: u32 = 100;
-/// Maximum number of flows that the eBPF program creates per round, and per batch before they are
-/// removed again.
+/// Maximum number of flows that the eBPF program creates per benchmark round, and per batch. The
+/// flows are removed after each batch.
 const NEW_FLOWS_PER_ROUND: u32 = 100_000;
 const NEW_FLOWS_PER_BATCH: u32 = 4096;
 /// Number of timed batches (slices) in a benchmark round. Each slice measures every packet kind in
@@ -197,7 +197,7 @@ impl LoadedProgram {
             if !all {
                 maps.set_flow_filter_bit(TRACKED_FLOW_FILTER_INDEX, hash, true);
             }
-            // Derive the SNAT port as every node does.
+            // Compute the SNAT port with the same hash as the real data path.
             let id = service.backends[usize::from(backend)].id;
             let from = hash::hash_for_snat(HASH_SEED, client, port, service.id, id);
             let snat_port = SNAT_PORT_MIN
@@ -363,9 +363,9 @@ impl LoadedProgram {
                 (_, false) => &[("established", ACK, XDP_TX), ("new", SYN, XDP_TX)],
                 (_, true) => &[("established", ACK, XDP_TX)],
             };
-            // Do not interleave the packet kinds in full NAT. There is no ratio to compute, and a
-            // SYN touches data that established flows do not need, which would pollute the CPU
-            // caches between their slices.
+            // In full NAT, measure each packet kind separately instead of interleaving them. No
+            // ratio between the kinds is needed, and the SYNs would evict the established flows'
+            // data from the CPU caches.
             let together = if self.forwarding_mode == Mode::Nat { 1 } else { kinds.len() };
             let mut values = Vec::new();
             for kinds in kinds.chunks(together) {

@@ -66,7 +66,8 @@ const DATAGRAMS_PER_SEND: u32 = 60;
 /// Number of frames in flight. It is below the veth ring size (`VETH_RING_SIZE`), so the ring drops
 /// none.
 const FRAMES_IN_FLIGHT: u32 = 240;
-/// The lease covers the whole benchmark, because no thread could renew it on a CPU this busy.
+/// A lease duration that covers the whole benchmark. The CPU is too busy for a thread to renew a
+/// shorter lease.
 const LEASE_DURATION: Duration = Duration::from_secs(24 * 3600);
 /// HAProxy options that propagate client resets and quickly time out connections abandoned at the
 /// end of a round.
@@ -75,13 +76,14 @@ const HAPROXY_OPTIONS: &str = "    option nolinger\n    retries 0\n    timeout c
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Timeout for establishing all connections.
 const CONNECT_ALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// A `new_flows_per_second` that no data path reaches.
+/// A value for the rate limit `new_flows_per_second` that is too high for any data path to reach.
 const UNLIMITED_NEW_FLOWS: u32 = 100_000_000;
 
 /// The CPUs that a benchmark uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CpuLayout {
-    /// CPU 0 forwards the frames. With new connections, Komainu's threads may use any CPU.
+    /// CPU 0 forwards the frames. When new connections are measured, Komainu's threads may use any
+    /// CPU.
     ForwardOnCpuZero,
     /// CPU 0 forwards the frames and runs Komainu's threads. New flows have no rate limit.
     OneCpu,
@@ -157,14 +159,16 @@ impl Forwarder {
             TrafficLoad::EstablishedConnections(_) => {
                 vec![Forwarder::XdpReflector, Forwarder::TcReflector, Forwarder::Nftables]
             }
-            // Reflectors cannot establish connections. HAProxy appears only here, because it
-            // generates its own segments and so has no comparable packet rate.
+            // The reflector programs only send frames back, so they cannot establish connections.
+            // HAProxy is measured only for new connections, because it generates its own segments
+            // and so has no comparable packet rate.
             TrafficLoad::NewConnections => {
                 vec![Forwarder::Nftables, Forwarder::Haproxy, Forwarder::PersistentNat]
             }
         };
-        // With many connections, a flowtable would slow nftables down by filling the conntrack hash
-        // table, which all namespaces share.
+        // Skip the flowtable benchmark if there are many connections. Its entries would fill the
+        // conntrack hash table, which all namespaces share, and slow down the plain nftables
+        // benchmark.
         if !matches!(load, TrafficLoad::EstablishedConnections(flows) if flows > MAX_SINGLE_BACKEND_FLOWS) {
             paths.push(Forwarder::Flowtable);
         }
@@ -183,8 +187,8 @@ impl Forwarder {
         paths
     }
 
-    /// Returns the implementations that are measured on one CPU and on two. The first shows how well
-    /// the machine itself scales.
+    /// Returns the forwarding implementations that are measured on one CPU and on two. The first is
+    /// a baseline that shows how well the machine itself scales.
     pub fn all_for_cpu_scaling(load: TrafficLoad) -> Vec<Forwarder> {
         let mut paths = match load {
             TrafficLoad::EstablishedConnections(_) => vec![Forwarder::XdpReflector],
@@ -211,9 +215,10 @@ impl Forwarder {
         Ok(check(lab.host("lb")).err().map(|error| format!("{error:#}")))
     }
 
-    /// Returns the implementations to compare with: the reflector at the same hook, nftables, HAProxy
-    /// and, for Komainu, the flowtable and the corresponding IPVS mode. Persistence is compared with
-    /// the same data path without persistence.
+    /// Returns the implementations that this one is compared with: the program that only sends
+    /// frames back at the same hook, nftables and HAProxy. Komainu is also compared with the
+    /// flowtable and the corresponding IPVS mode. A data path with persistence is compared with the
+    /// same data path without it.
     pub fn compared_forwarders(self) -> Vec<Forwarder> {
         let floor = match self {
             Forwarder::Komainu(DataPathKind::Xdp, _) => Some(Forwarder::XdpReflector),
@@ -334,8 +339,9 @@ impl WireBench {
                 attach_xdp(programs, "pass", balancer)?;
             }
             let data_path = balancer.run_in_namespace(|| -> Result<SharedPacketDataPath> {
-                // The data path's threads inherit the pinning. With new full NAT connections they
-                // are busy enough to need a second CPU.
+                // Pin this thread, so that the data path's threads inherit its CPU affinity. Leave
+                // them unpinned in the default layout when measuring new connections, because in
+                // full NAT they then need a second CPU.
                 if load != TrafficLoad::NewConnections || layout != CpuLayout::ForwardOnCpuZero {
                     pin_to_cpus(0..layout.forwarding_cpu_count())?;
                 }
@@ -468,8 +474,8 @@ impl WireBench {
         Ok(received as f64 / took.as_secs_f64())
     }
 
-    /// Returns the number of packets that were routed without the flowtable, or 0 unless established
-    /// connections in a flowtable are being measured.
+    /// Returns the number of packets that missed the flowtable and were routed normally. Returns 0
+    /// in every benchmark other than the flowtable benchmark with established connections.
     fn flowtable_misses(&self) -> Result<u64> {
         match (self.forwarder, self.traffic_load) {
             (Forwarder::Flowtable, TrafficLoad::EstablishedConnections(_)) => {
@@ -479,8 +485,8 @@ impl WireBench {
         }
     }
 
-    /// Circulates frames until `done` returns true. `done` receives the increase of the XDP
-    /// program's counter `which` and the elapsed time, and both are returned.
+    /// Circulates frames until `done` returns true. `done` receives the elapsed time and the
+    /// increase of the XDP program's counter `which`. Returns the final values of both.
     fn circulate_frames_until(
         &mut self,
         order: GeneratorMode,
@@ -501,8 +507,9 @@ impl WireBench {
             if done(received, took) {
                 break (received, took);
             }
-            // Inject new frames if circulation has stopped. A data path may drop some frames, and a
-            // proxy may drop all of them. A single queue can be processed on any CPU.
+            // Inject new frames if none are circulating any more, because the data path or proxy
+            // has dropped them. With a single queue, check the counters of all CPUs, because any
+            // CPU may process that queue.
             for (cpu, (count, previous)) in counts.iter().zip(&last).enumerate().take(cpus) {
                 let has_stopped = if cpus == 1 { counts == last } else { count == previous };
                 if has_stopped {

@@ -57,7 +57,8 @@ const XDP_GENERATOR_BENCHMARKS: [(&str, TrafficLoad, &str, f64); 4] = [
     ("wire_packets_1m", TrafficLoad::EstablishedConnections(1_000_000), "Mpps", 1e6),
     ("wire_connections", TrafficLoad::NewConnections, "connections/s", 1.0),
 ];
-/// The benchmarks that compare two CPUs with one, in the form of [`XDP_GENERATOR_BENCHMARKS`].
+/// The benchmarks that compare two CPUs with one. Each has the same fields as in
+/// [`XDP_GENERATOR_BENCHMARKS`].
 const SCALING_BENCHMARKS: [(&str, TrafficLoad, &str, f64); 2] = [
     ("scaling_packets", TrafficLoad::EstablishedConnections(10_000), "Mpps", 1e6),
     ("scaling_connections", TrafficLoad::NewConnections, "connections/s", 1.0),
@@ -359,7 +360,8 @@ fn measure_scaling(
     Ok(lines)
 }
 
-/// Measures the named set-ups alternately. Returns their rates in each round, divided by `one`.
+/// Measures the given benchmark setups in alternation. Returns each setup's rate in each round,
+/// divided by the unit size `one`.
 fn measure_setups_alternately(
     options: &Options,
     metric: &str,

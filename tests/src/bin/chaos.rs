@@ -58,7 +58,8 @@ struct Options {
 /// A running cluster under load, reused for consecutive cases with the same requirements.
 struct ClusterUnderLoad {
     requirements: LabRequirements,
-    // Declared before `product`, so that the connections are closed before their lab is dropped.
+    // The clients. This field is declared first, so that their connections are closed before the
+    // test network is dropped.
     clients: LongLivedClients,
     product_under_test: Box<dyn ProductUnderTest>,
 }

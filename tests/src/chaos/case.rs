@@ -259,8 +259,8 @@ impl ChaosCase {
         let live = PassCriteria { connections_must_survive: true, ..PassCriteria::default() };
         let bounds = match self {
             // After a kill, the monitor process notifies the peers, which should speed up the
-            // failover (see `outage_targets`). Without that notification, the failover takes as
-            // long as after a power failure.
+            // failover (see `outage_targets`). Both cases share one limit, because without that
+            // notification the failover takes as long as after a power failure.
             ChaosCase::KillOwner | ChaosCase::PowerOff => {
                 PassCriteria { median_outage_limit: ms(200), max_outage_limit: ms(350), ..live }
             }
@@ -268,8 +268,9 @@ impl ChaosCase {
                 PassCriteria { median_loss_limit: Some(0), ..live }
             }
             ChaosCase::KillOwnerAfterBackendChange => ChaosCase::KillOwner.pass_criteria(cluster_type),
-            // The limits allow for three unanswered probes of the service network, plus one second
-            // during which the other balancer must have better connectivity.
+            // The outage limits cover the time until the VIP moves: three unanswered probes of the
+            // service network, and then one second in which the other balancer must have better
+            // connectivity than the owner.
             ChaosCase::DeadSwitchPort => {
                 PassCriteria { median_outage_limit: ms(3500), max_outage_limit: ms(4500), ..live }
             }
@@ -289,15 +290,17 @@ impl ChaosCase {
                 PassCriteria { split_brain_limit: ms(1000), ..bounds }
             }
             ClusterType::Pair => bounds,
-            // Under `safety`, the surviving node resumes only when its peer returns.
+            // With the pair policy `safety`, the surviving node serves clients again only when its
+            // peer returns.
             ClusterType::PairWithSafetyPolicy => {
                 PassCriteria { median_outage_limit: None, max_outage_limit: None, ..bounds }
             }
         }
     }
 
-    /// Returns the target median and maximum outage for three voters on `lane`, with the `fast` or
-    /// the default timing. Targets are reported but not enforced.
+    /// Returns the target median and maximum outage of a three-node cluster on the data path
+    /// `lane`, with the `fast` or the default timing profile. Targets are reported but not
+    /// enforced.
     pub fn outage_targets(self, lane: &str, fast: bool) -> Option<(Duration, Option<Duration>)> {
         let ms = Duration::from_millis;
         match self {
@@ -311,8 +314,9 @@ impl ChaosCase {
     pub fn applies_to_cluster(self, cluster_type: ClusterType) -> bool {
         let needs_witness = matches!(
             self,
-            // A pair has no witness, and its leader is also its owner. A pair also writes every
-            // change to both disks, so no change is possible while one disk is faulty.
+            // These cases do not apply to a two-node cluster. It has no witness, and its Raft
+            // leader is also the VIP owner. It also writes every change to both disks, so no change
+            // is possible while one disk is faulty.
             ChaosCase::KillLeader
                 | ChaosCase::KillWitness
                 | ChaosCase::KillLeaderInApply

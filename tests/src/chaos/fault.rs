@@ -131,15 +131,16 @@ impl CaseRun<'_> {
         }
     }
 
-    /// Returns the node to send CLI commands to: the witness, or else the balancer that is not
-    /// initially affected.
+    /// Returns the node to send CLI commands to: the witness if there is one, otherwise the
+    /// balancer that was the standby before the fault.
     fn cli_node(&self) -> String {
         let witness = self.product_under_test.nodes().into_iter().find(|n| n == "wit");
         witness.unwrap_or_else(|| self.other_balancer.clone())
     }
 
-    /// Leaves the fault in place for `least`, or longer if the product needs more time to react.
-    /// Then waits until clients are served, unless the outage is expected to last until the repair.
+    /// Leaves the fault in place for at least the duration `least`, or longer if the product needs
+    /// more time to react. Then waits until clients are served, unless the outage is expected to
+    /// last until the repair.
     fn wait_with_fault_active(&self, least: Duration) -> Result<()> {
         let until = self.injected_at + least.max(self.product_under_test.fault_reaction_time());
         std::thread::sleep(until.saturating_duration_since(Instant::now()));

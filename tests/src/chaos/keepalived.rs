@@ -228,8 +228,8 @@ impl KeepalivedPair {
     }
 
     fn send_signal(&self, name: &str, signal: Signal) {
-        // Signal the child first. When its parent dies it receives SIGTERM and would shut down
-        // cleanly.
+        // Signal keepalived's VRRP child process first. If its parent died first, the child would
+        // receive SIGTERM and shut down cleanly.
         if let Some(vrrp_pid) = self.vrrp_pid(name) {
             let _ = kill(vrrp_pid, signal);
         }
@@ -373,7 +373,7 @@ impl ProductUnderTest for KeepalivedPair {
             process.sigkill();
         }
         for address in vip_and_snat_addresses() {
-            // This fails harmlessly if the node was not the master.
+            // Removing the VIP fails harmlessly if the node was not the master.
             let _ = self.lab.host(node).remove_address(SERVICE_SEGMENT, address, 24);
         }
         self.run_command(node, "conntrack", &["-F"])

@@ -27,8 +27,8 @@ pub(crate) const HEALTH_CHECK_TOML: &str = "type = \"http\"\npath = \"/healthz\"
 /// change lasts. It is short so that rounds do not wait long, but longer than any pause on the
 /// measured connections.
 const TCP_IDLE_SETTING: &str = "tcp_idle_ms = 8000";
-/// Timeout for the Maglev table transition to end after a backend change. Connections are measured
-/// afterwards, because the standby may not yet have the flows that are tracked during a transition.
+/// Timeout for the Maglev table transition to end after a backend change. The test waits for the
+/// end before it measures connections, because during a transition the standby may lack some flows.
 const MAGLEV_TRANSITION_TIMEOUT: Duration = Duration::from_secs(12);
 /// Number of backends per service. The lab has one more for cases that add a backend.
 const BACKENDS_PER_SERVICE: u8 = 3;

@@ -78,7 +78,7 @@ impl MemoryCgroup {
 impl Drop for MemoryCgroup {
     fn drop(&mut self) {
         for (pid, original_cgroup) in &self.member_processes {
-            // This fails only if the process has died.
+            // Moving the process back to its original cgroup fails only if the process has died.
             let _ = fs::write(original_cgroup, pid.to_string());
         }
         if let Err(e) = fs::remove_dir(&self.dir) {
@@ -113,7 +113,7 @@ impl CgroupHierarchy {
             let name = entry.file_name();
             let owner = name.to_str().and_then(|n| n.strip_prefix(CGROUP_PREFIX));
             if owner.is_some_and(|pid| !Path::new("/proc").join(pid).exists()) {
-                // This fails with EBUSY if a process of that run is still exiting.
+                // Removing the cgroup fails with EBUSY if one of its processes is still exiting.
                 let _ = fs::remove_dir(entry.path());
             }
         }

@@ -56,7 +56,8 @@ impl PreloadLibrary {
     }
 }
 
-/// Controls the wall clock of one of the processes that have loaded [`PreloadLibrary::WallClock`].
+/// Shifts the wall clock of one process. The process must have loaded
+/// [`PreloadLibrary::WallClock`].
 #[derive(Debug)]
 pub struct WallClockControl {
     file: fs::File,
@@ -92,7 +93,8 @@ impl WallClockControl {
         let mut words = [0; 24];
         words[8..16].copy_from_slice(&(-(by.as_secs() as i64)).to_ne_bytes());
         self.file.write_all_at(&words, 0)?;
-        // Write the PID last, because it activates the offset.
+        // Write the PID last, because the clock offset takes effect as soon as the PID is in the
+        // control file.
         Ok(self.file.write_all_at(&i64::from(pid).to_ne_bytes(), 0)?)
     }
 

@@ -10,7 +10,7 @@ use komainu_lab::cluster::{Cluster, ClusterConfigBuilder};
 /// A forwarding mode and the address at which clients reach a service in that mode.
 #[derive(Clone, Debug)]
 pub struct ServiceTarget {
-    /// `nat`, `dsr`, `nat-transparent`.
+    /// The forwarding mode: `nat`, `dsr` or `nat-transparent`.
     pub forwarding_mode: String,
     /// Address of the TCP and UDP echo service.
     pub address: SocketAddr,
@@ -28,7 +28,8 @@ pub trait ProductUnderTest {
     /// that clients use.
     fn exclusive_addresses(&self) -> Vec<IpAddr>;
 
-    /// Returns the services for clients. Datagrams and new connections are sent to the first.
+    /// Returns the services that clients connect to. The UDP stream and the new TCP connections use
+    /// the first service.
     fn service_targets(&self) -> Vec<ServiceTarget>;
 
     /// Starts any stopped nodes, waits until the cluster is healthy, and returns the owner's name.

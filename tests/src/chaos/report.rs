@@ -58,7 +58,7 @@ impl From<Distribution> for MedianAndMax {
 /// Long-lived connections in one forwarding mode, summed over all rounds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConnectionTotals {
-    /// `nat`, `dsr`, `nat-transparent`.
+    /// The forwarding mode: `nat`, `dsr` or `nat-transparent`.
     pub mode: String,
     /// Number of connections established before the faults.
     pub established: usize,
@@ -87,7 +87,7 @@ pub struct CaseResult {
     /// The timing profile, `default` or `fast`, or `None` for keepalived.
     #[serde(rename = "profile")]
     pub timing_profile: Option<String>,
-    /// `release` or `debug`, or `None` for keepalived.
+    /// The build profile, `release` or `debug`, or `None` for keepalived.
     #[serde(rename = "build")]
     pub build_profile: Option<String>,
     /// The commit that was measured, with `+changes` if there were uncommitted changes.
@@ -99,7 +99,7 @@ pub struct CaseResult {
     pub rounds: usize,
     /// Longest outage per round, for a client that sends one datagram per millisecond.
     pub gap_ms: Distribution,
-    /// First outage after the fault, per round.
+    /// The duration of the first outage after the fault, over all rounds.
     pub first_gap_ms: Option<Distribution>,
     /// Datagrams lost per round.
     pub lost_per_round: MedianAndMax,
@@ -142,7 +142,7 @@ pub struct TestSubject {
     pub timing_profile: String,
     /// The commit that is measured.
     pub commit: String,
-    /// `release` or `debug`.
+    /// The build profile: `release` or `debug`.
     pub build_profile: String,
     /// Extra TOML tables for the node configuration files.
     pub extra_node_config: String,
@@ -270,9 +270,11 @@ impl CaseResult {
         self.cluster.as_deref().and_then(ClusterType::from_name)
     }
 
-    /// Returns whether this is the result for `case` on `subject`.
+    /// Returns whether this result belongs to the chaos case `case` and the tested configuration
+    /// `subject`.
     pub fn matches(&self, case: ChaosCase, subject: &TestSubject) -> bool {
-        // A result for `auto` also counts for the data path that it selected.
+        // A result that was measured with the data path setting `auto` also matches the data path
+        // that was actually selected.
         let names = [
             self.active_data_path.as_deref().filter(|_| self.keepalived_label.is_none()),
             Some(self.subject_name()),
@@ -337,7 +339,8 @@ pub fn read_json(from: &Path) -> Result<Vec<CaseResult>> {
     }
 }
 
-/// Adds the result `entry`, replacing any older result for the same case and subject.
+/// Adds the result `entry`, replacing any older result for the same chaos case and tested
+/// configuration.
 pub fn merge_result(entries: &mut Vec<CaseResult>, entry: CaseResult) {
     entries.retain(|e| e.sort_key() != entry.sort_key());
     entries.push(entry);
@@ -447,7 +450,8 @@ mod tests {
         }
         let seen: Vec<_> = all.iter().map(|e| (e.case.as_str(), e.gap_ms.max)).collect();
         assert_eq!(seen, [("kill-owner", 2), ("power-off", 3)]);
-        // A different cluster type or timing profile gets its own entry.
+        // A result for a different cluster type or timing profile is added and does not replace the
+        // existing result.
         merge_result(
             &mut all,
             checked_result(ChaosCase::PowerOff, Some(ClusterType::Pair), &[sample_round(4, 0, 0)], true),

@@ -41,7 +41,7 @@ const MAX_OWNERSHIP_PERIODS: usize = 60;
 /// Results for the long-lived connections in one forwarding mode.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConnectionPoolResult {
-    /// `nat`, `dsr`, `nat-transparent`.
+    /// The forwarding mode: `nat`, `dsr` or `nat-transparent`.
     pub mode: String,
     /// Number of connections established before the fault.
     pub established: usize,
