@@ -52,8 +52,8 @@ pub async fn run_alert_sender(context: Context) {
             Message::new(&report, Some(&health), &view.node.name, &member_names(&view), unix_time_ms());
         deliver_to_all_receivers(&context.alert_context(), &alerts.receivers, &Arc::new(message)).await;
         reporter.mark_sent(&report, Instant::now());
-        // Without a leader this change is lost, and the next node that sends alerts repeats them. A
-        // duplicate is better than a missed alert.
+        // Without a Raft leader, the cluster cannot record these alerts as sent, and the next
+        // sending node repeats them. A duplicate is better than a missed alert.
         let _ = context
             .cluster
             .propose(Change::AlertReported { reported: report.reported_alerts }, AUTOMATIC_CHANGE_AUTHOR)

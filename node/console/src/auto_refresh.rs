@@ -46,8 +46,9 @@ impl AutoRefreshPart {
         text: String,
     ) -> AutoRefreshPart {
         let url = format!("{page}?{}", encode_query(fields)).replace('&', "&amp;");
-        // Exclude the countdown from the checksum, because the browser updates it itself. Replacing
-        // the fragment every second would lose clicks.
+        // Exclude the countdown from the checksum, because the browser updates the countdown
+        // itself. Otherwise the page fragment would be replaced every second, and the user's clicks
+        // could be lost.
         let countdown = text
             .split_once("<time class=\"countdown\"")
             .and_then(|(before, rest)| Some((before, rest.split_once("</time>")?.1)));

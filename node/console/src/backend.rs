@@ -32,7 +32,7 @@ struct BackendPage {
     hidden_fields: [(&'static str, String); 2],
     /// The backend's address if other backends share it, otherwise empty.
     machine: String,
-    /// The service's `backend_dns`, if the backend was discovered through it.
+    /// The DNS name (`backend_dns`) through which the backend was discovered, if any.
     pool_name: Option<String>,
     live_fragment: AutoRefreshPart,
     graphs: String,

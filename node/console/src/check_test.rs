@@ -182,7 +182,8 @@ async fn health_checker(site: &ConsoleState) -> Result<Arc<HealthChecker>, Statu
     if let Some(checker) = &site.api.context().health_checker {
         return Ok(checker.clone());
     }
-    // Creating a health check prober reads the system's CA certificates from disk.
+    // Create the health check prober on a blocking thread, because it reads the system's CA
+    // certificates from disk.
     let probe =
         tokio::task::spawn_blocking(NetworkProber::new).await.map_err(|e| Status::internal(e.to_string()))?;
     let probe = Arc::new(probe.with_script_dir(site.config.health_script_dir.clone()));

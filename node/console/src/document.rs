@@ -202,8 +202,8 @@ async fn render_review(
     Ok((status, page::render_html_response(&page)).into_response())
 }
 
-/// Returns whether a text contains comments that the user added. It does if it has more `#`
-/// characters than its values and the generated comments of `exported` together.
+/// Returns whether the user added comments to the TOML text. This is the case if the text has more
+/// `#` characters than its values and the generated comments in `exported` account for.
 fn has_new_comments(text: &str, parsed: &ParsedDocument, exported: &str) -> bool {
     let count = |text: &str| text.matches('#').count();
     let generated = exported.lines().take_while(|line| line.starts_with('#')).count();

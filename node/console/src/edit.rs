@@ -299,8 +299,9 @@ impl<'r> FormRequest<'r> {
         }
     }
 
-    /// Returns an error if the user has entered a witness as a group's preferred node. A stored
-    /// value is accepted, so that it does not block other changes.
+    /// Returns an error if the user has entered a witness as a VIP group's preferred node. If the
+    /// configuration already names that witness, it is accepted, so that it does not block other
+    /// changes.
     fn validate_preferred_node(&self, before: &toml::Table) -> Option<FieldError> {
         let prefer = self.field_values.get("prefer");
         let stored = before.get("prefer").and_then(toml::Value::as_str);
@@ -460,8 +461,8 @@ impl<'r> FormRequest<'r> {
         let warnings = warnings.map(|(problem, details)| {
             draft.item_location.warning_to_field_error(problem, &details.code, &draft.document)
         });
-        // The ACME order provides the certificate for this form's service, but not for other
-        // services.
+        // Omit the missing-certificate warning for this form's service, because the ACME order will
+        // provide its certificate. Keep the warning for other services.
         let warnings = warnings
             .filter(|warning| {
                 order.is_none() || warning.field.is_empty() || !is_about_missing_certificate(warning)

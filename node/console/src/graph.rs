@@ -193,7 +193,8 @@ impl TimeSeries {
                 .filter(|p| !p[0].is_nan())
                 .copied()
                 .collect();
-            // Without known samples the mean is 0/0, which is NaN as required.
+            // If no sample is known, the mean is 0/0, which gives NaN, the marker for an unknown
+            // value.
             let mean = |i: usize| newest.iter().map(|point| point[i]).sum::<f32>() / newest.len() as f32;
             push_bounded(&mut self.last_day_points, std::array::from_fn(mean), POINTS_PER_DAY);
         }

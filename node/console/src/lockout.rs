@@ -8,9 +8,9 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The number of failed logins for one user name from one address that starts a lockout.
+/// A user name is locked out for a client address after this many failed logins from that address.
 const MAX_FAILURES_PER_NAME: u32 = 10;
-/// The number of failed logins for all user names from one address that starts a lockout.
+/// A client address is locked out after this many failed logins, counted across all user names.
 const MAX_FAILURES_PER_ADDRESS: u32 = 50;
 /// The duration of a lockout, and how long failed logins are counted.
 const LOCKOUT_TIME: Duration = Duration::from_secs(300);

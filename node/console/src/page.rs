@@ -26,7 +26,7 @@ pub(super) struct LoggedInUser {
     pub(super) role: UserRole,
     /// The session token.
     pub(super) session_token: String,
-    /// See [`crate::session::Session::csrf`].
+    /// The session's CSRF token. See [`crate::session::Session::csrf`].
     pub(super) csrf: String,
 }
 

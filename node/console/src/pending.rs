@@ -86,9 +86,8 @@ fn changed_services(previous: &Document, current: &Document) -> Vec<String> {
     names
 }
 
-/// Returns how long it takes after a configuration change until every new or changed health check
-/// could have failed `fall` times. Until then, a backend may be up only because it passed its
-/// previous check.
+/// Returns the time that every new or changed health check needs, after a configuration change, to
+/// fail `fall` times. Until then, a backend may be up only because it passed the old health check.
 fn failure_detection_time_ms(previous: &Document, current: &Document) -> u64 {
     let previous: HashMap<&str, &Service> = previous.services.iter().map(|s| (s.name.as_str(), s)).collect();
     let checked = current.services.iter().filter(|service| service.health.kind != CheckType::None);

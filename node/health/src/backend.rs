@@ -102,9 +102,10 @@ impl CheckedBackend {
         }
     }
 
-    /// Handles the news that the group's owner has seen the backend recover. If this node still
-    /// counts towards `rise`, it withdraws its result until a check fails again. Otherwise that
-    /// outdated result would mark the backend down as soon as this node became the owner.
+    /// Handles a report that the VIP group's owner has seen the backend recover. If this node has
+    /// not yet counted `rise` passes, it withdraws its own "down" result until a check fails again.
+    /// Otherwise that outdated result would mark the backend down as soon as this node became the
+    /// owner.
     pub(super) fn handle_recovery_seen_by_owner(&mut self, report: &HealthCallback) {
         if self.status.health == Health::Down {
             self.has_reported_health = false;
@@ -156,8 +157,8 @@ impl CheckedBackend {
             }
             Outcome::Inconclusive => {}
         }
-        // The first result that agrees with the cluster's health state is reported as a
-        // confirmation.
+        // Report the first check result that agrees with the cluster's health state, so that this
+        // node confirms that state.
         let agrees = self.status.health == if passed { Health::Up } else { Health::Down };
         if changed.is_some() || (counts && !self.has_reported_health && agrees) {
             self.has_reported_health = true;

@@ -50,8 +50,9 @@ pub const MAX_CHECK_RATE_PER_CPU: u32 = 2500;
 /// The maximum number of active checks. With more, the results would reflect this machine's load
 /// instead of the backends' health.
 pub const MAX_ACTIVE_CHECKS: usize = 256;
-/// The number of checks that may run in addition to [`MAX_ACTIVE_CHECKS`], reserved for backends
-/// whose latest result contradicts their health state.
+/// The number of extra health checks that may run beyond [`MAX_ACTIVE_CHECKS`]. They are reserved
+/// for backends that may be changing state, because their latest result contradicts their health
+/// state.
 const EXTRA_CHECKS_FOR_STATE_CHANGES: usize = 64;
 /// The time after which a check without a response stops counting as active. It then uses only one
 /// or two file descriptors.
@@ -62,19 +63,19 @@ const CHECK_COUNTS_AS_IDLE_AFTER: Duration = Duration::from_millis(20);
 pub const MAX_CHECKS_IN_FLIGHT: usize = 8192;
 /// The delay between the first checks of backends that are added together.
 pub const DELAY_BETWEEN_INITIAL_CHECKS: Duration = Duration::from_millis(2);
-/// The time within which all first checks start, if the machine is fast enough. With more than 1500
-/// backends, the spacing shrinks.
+/// The time within which the first health checks of all new backends start, if the machine is fast
+/// enough. With more than 1500 backends, the delay between these checks shrinks to fit.
 pub const INITIAL_CHECK_SPREAD: Duration = Duration::from_secs(3);
-/// The time within which first checks start if another node decides the backends' health state. It
-/// is longer than [`INITIAL_CHECK_SPREAD`], so that the backends serve the deciding node's checks
-/// first.
+/// The time over which this node spreads the first health checks of backends whose health state
+/// another node decides. It is longer than [`INITIAL_CHECK_SPREAD`], so that the backends respond
+/// to that node's checks first.
 const NON_OWNER_INITIAL_CHECK_SPREAD: Duration = Duration::from_secs(10);
-/// The longest time for which a backend's second check waits until the first checks of all other
-/// new backends have started.
+/// The second health check of a new backend waits until the first checks of all other new backends
+/// have started, but no longer than this.
 const MAX_WAIT_FOR_INITIAL_CHECKS: Duration = Duration::from_secs(10);
-/// The time after a link comes back during which failures are not counted. A Linux neighbour may
-/// keep this node's old MAC address for a second (`net.ipv4.neigh.*.locktime`), and bridges must
-/// learn the port again.
+/// Failed health checks are not counted for this long after a network link comes back. A Linux
+/// neighbour may keep this node's old MAC address for a second (`net.ipv4.neigh.*.locktime`), and
+/// bridges must learn the port again.
 pub const LINK_SETTLE_TIME: Duration = Duration::from_secs(2);
 /// The fraction by which each interval is randomly shortened or lengthened.
 const INTERVAL_JITTER_FRACTION: f64 = 0.1;
@@ -116,9 +117,11 @@ impl CheckTarget {
         (self.address, self.tunnel) == (other.address, other.tunnel)
     }
 
-    /// Returns the check that this target needs, or `None` if it has no health check.
+    /// Returns the health check of this backend in a form that several backends can share, or
+    /// `None` if it has no health check.
     fn deduplicated_check(&self) -> Option<DeduplicatedCheck> {
-        // Each backend applies its own thresholds, so they must not prevent sharing.
+        // Reset `rise` and `fall`, so that backends with different thresholds can share one check.
+        // Each backend applies its own thresholds to the results.
         let check = HealthCheck { rise: 1, fall: 1, ..self.check_settings.clone() };
         (check.kind != CheckType::None).then_some(DeduplicatedCheck {
             address: self.address,
@@ -462,8 +465,8 @@ async fn run_check_task(
     let second = random_start_delay(interval, &mut rng);
     let (mut begins, mut first_round) = (Some(begins), None::<watch::Receiver<()>>);
     let mut is_suspect = false;
-    // The accumulated delay of results that contradict the health state. Later checks run early to
-    // make up for it.
+    // The total time by which check results arrived late while they contradicted the backend's
+    // health state. Later checks run early to make up for this delay.
     let mut late = Duration::ZERO;
     loop {
         let due = async {
@@ -516,7 +519,8 @@ async fn run_check_task(
             (false, false) => add_jitter(interval, &mut rng),
         };
         if is_suspect {
-            // A check that contradicts the health state does not wait for the other first checks.
+            // If the result contradicts the backend's health state, run the next check without
+            // waiting for the first checks of the other backends.
             first_round = None;
         }
         // Measure the interval from the start of the check, so that slow responses do not reduce

@@ -82,7 +82,8 @@ mod tests {
                 .services
                 .iter()
                 .map(|s| s.http.as_ref().is_some_and(|http| http.tls_profile.is_some()));
-            // The CA texts are invalid, so look only for the error about a shared listener.
+            // The test's CA certificates are not valid PEM, so look only for the error about a
+            // shared listener.
             let problems = validate(&document, &ValidationContext::default()).err().unwrap_or_default();
             let is_shared = problems.iter().any(|problem| problem.reason.contains("where both listen"));
             (own.collect::<Vec<_>>(), !is_shared)

@@ -113,8 +113,9 @@ fn maintenance_before_and_after(event: &Event) -> Option<(bool, bool)> {
 struct EventReplay<'e> {
     owner_by_group: BTreeMap<&'e str, &'e str>,
     names_in_maintenance: BTreeSet<&'e str>,
-    /// The unresolved failures that began during maintenance, by event subject. If the maintenance
-    /// has ended, the value includes the log index at which it ended.
+    /// The backend and proxy failures that began during maintenance and have not recovered, keyed
+    /// by event subject. If the maintenance has ended, the value includes the Raft log index at
+    /// which it ended.
     failures_in_maintenance: BTreeMap<&'e str, (&'e Event, Option<u64>)>,
 }
 
@@ -168,8 +169,8 @@ impl<'e> EventReplay<'e> {
                 }
                 is_planned
             }
-            // If the failure continued after the maintenance ended, it may have been reported, and
-            // then its recovery must be reported too.
+            // A failure that outlasted the maintenance may have raised an alert, so its recovery
+            // must raise one too.
             EventData::BackendUp { .. } | EventData::ProxyUp {} => self
                 .failures_in_maintenance
                 .remove(subject)
@@ -185,8 +186,8 @@ impl<'e> EventReplay<'e> {
         Some((AlertKind::HealthChange, describe_health_change(event)?))
     }
 
-    /// Returns the failures that continue although their maintenance has ended, if it ended after
-    /// log index `reported`.
+    /// Returns the backends and proxies that are still down after their maintenance. Only
+    /// maintenance that ended after the Raft log index `reported` counts.
     fn failures_after_maintenance(&self, reported: u64) -> impl Iterator<Item = &'e Event> {
         self.failures_in_maintenance
             .values()

@@ -20,7 +20,7 @@ pub struct Message {
     pub webhook_json: String,
     /// One line of text for each alert.
     pub alert_lines: Vec<String>,
-    /// The number of alerts that did not fit into `lines`.
+    /// The number of alerts that are left out because the message is full.
     pub omitted_count: usize,
     /// The subject of the e-mail.
     pub subject: String,

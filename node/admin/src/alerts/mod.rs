@@ -49,8 +49,8 @@ const DELIVERY_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// delivery attempts to an unresponsive receiver.
 const SEND_QUEUE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The ticket numbers of the threads that are sending or waiting. Each receiver has one queue for
-/// alerts and one for test messages.
+/// The queues of threads that send alert messages, with each thread represented by its ticket
+/// number. Each receiver has one queue for alerts and one for test messages.
 type SendQueues = BTreeMap<String, VecDeque<u64>>;
 static SEND_QUEUES: LazyLock<(Mutex<SendQueues>, Condvar)> = LazyLock::new(Default::default);
 
@@ -175,7 +175,8 @@ impl SendQueuePosition {
         let waits = |all: &mut SendQueues| all[&turn.0].front() != Some(&number);
         let (all, waited) =
             moved.wait_timeout_while(all, limit, waits).unwrap_or_else(PoisonError::into_inner);
-        // Release the lock first, because dropping the ticket after a timeout takes it again.
+        // Release the lock first. After a timeout, the queue position is dropped, and its
+        // destructor takes the same lock.
         drop(all);
         (!waited.timed_out()).then_some(turn)
     }

@@ -58,7 +58,7 @@ impl fmt::Debug for ReceiverSettings {
 /// The parsed and validated destination of a receiver.
 #[derive(Clone, Debug)]
 pub(super) enum Destination {
-    /// A webhook.
+    /// The alerts are sent to a webhook URL.
     Webhook { url: Uri, format: Format },
     /// A mail server.
     Mail { host: String, port: u16, encryption: Encryption, from: Mailbox, to: Vec<Mailbox> },

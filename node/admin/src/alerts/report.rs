@@ -19,8 +19,8 @@ use super::events::{AlertEventFilter, event_alerts};
 /// How long a warning must be present, or absent, before the change is reported. A restart takes
 /// less time and raises no alert.
 const DEBOUNCE_TIME: Duration = Duration::from_secs(8);
-/// How long a critical warning must be present before it counts as an outage. The warning must
-/// appear in two consecutive polls, and a normal failover is shorter than that.
+/// How long a critical warning must be present before it counts as an outage. This time spans two
+/// consecutive polls, so a normal failover, which is shorter, raises no outage alert.
 const OUTAGE_DEBOUNCE_TIME: Duration = Duration::from_millis(1500);
 /// How long the first new alert is delayed, so that further alerts can be sent in the same message.
 const BATCH_DELAY: Duration = Duration::from_secs(3);
@@ -67,9 +67,9 @@ pub(crate) struct Alert {
     /// The code of the warning or event.
     pub(crate) code: String,
     pub(crate) severity: String,
-    /// The subject of the warning or event, which identifies the alert together with `code`. For a
-    /// warning, `subject` cannot serve this purpose, because released versions list the reporting
-    /// nodes there.
+    /// The subject of the underlying warning or event. Together with `code`, it identifies the
+    /// alert. The field `subject` cannot identify a warning, because released versions fill that
+    /// field with the names of the reporting nodes.
     #[serde(rename = "about")]
     pub(crate) source_subject: String,
     /// The values that appear in the alert's text, as a JSON object keyed by name.

@@ -71,7 +71,7 @@ pub async fn propose(context: &Context, mut change: Change, who: &str) -> Result
     }
     context.wait_until_applied(outcome.index).await;
     let state = context.replicated_state();
-    // Skip these warnings if this node has not applied the change yet.
+    // Warn about services without backends only if this node has already applied the change.
     if let Some(affected) = affected.filter(|_| state.index >= outcome.index) {
         outcome
             .warnings
@@ -163,8 +163,8 @@ pub async fn restore(
         let if_revision = custom_rules::revision_precondition(&state, if_revision, caller)?;
         let change = match if_revision {
             None if disabled.is_empty() && !has_names => Change::Restore { revision },
-            // Only `Change::Apply` can carry an `if_revision` condition, newly resolved addresses
-            // and administrative states.
+            // Use `Change::Apply`, because `Change::Restore` cannot carry an `if_revision`
+            // condition, newly resolved addresses or the backends' administrative states.
             _ => {
                 let document = document.ok_or_else(known)?;
                 Change::Apply { document, if_revision, confirm_within_ms: None }

@@ -24,16 +24,17 @@ use super::context::Context;
 use super::no_backend;
 use super::query::query_node;
 
-/// The maximum number of services whose changed health checks get a trial run for one configuration
-/// change.
+/// The maximum number of services whose changed health checks are tested before a configuration
+/// change is applied.
 const MAX_TRIAL_CHECKED_SERVICES: usize = 32;
-/// The maximum number of backends per service in the trial run of a health check.
+/// The maximum number of backends per service on which a changed health check is tested before it
+/// is applied.
 const MAX_TRIAL_BACKENDS_PER_SERVICE: usize = 8;
-/// The time limit for the trial run of changed health checks. A query between nodes must finish
-/// within 3 s.
+/// The time limit for testing changed health checks before the configuration is applied. It is
+/// below 3 s, because a query between nodes must finish within that time.
 const HEALTH_CHECK_TRIAL_TIMEOUT: Duration = Duration::from_millis(2500);
-/// How long the remaining health checks may keep running after the result of the trial run is
-/// known.
+/// How long unfinished health checks may keep running once the test of a changed check has its
+/// result.
 const REMAINING_CHECKS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns whether the warnings from the trial run of health checks predict that all backends of a
@@ -42,7 +43,7 @@ pub(super) fn predicts_outage(warnings: &[FieldWarning]) -> bool {
     warnings.iter().any(|warning| matches!(warning.data, Some(ChangeWarning::HealthCheckFails { .. })))
 }
 
-/// Returns a warning that the changed health checks of several services got no trial run.
+/// Returns a warning that the changed health checks of several services were not tested.
 fn checks_not_tested_warning(reason: &str) -> FieldWarning {
     let data = ChangeWarning::HealthCheckNotTried { service: String::new(), reason: reason.to_owned() };
     FieldWarning::new("service.health", "", data)
@@ -168,7 +169,8 @@ pub(super) fn run_requested_health_checks(
     Ok(CheckTrialAnswer { failures })
 }
 
-/// The progress of the trial run of a service's health check at one of its VIPs.
+/// Tracks which results are still missing while a changed health check is tested on the backends of
+/// one service and VIP.
 #[derive(Debug, Default)]
 struct HealthCheckTrialProgress {
     /// The number of backends that have not failed the health check so far.
@@ -187,7 +189,8 @@ async fn run_checks(
     services: &[Service],
     checks: &mut JoinSet<FinishedCheck>,
 ) -> Vec<CheckTrialFailure> {
-    // A service and VIP are removed from this map as soon as one backend passes.
+    // This map holds each pair of service and VIP until one of its backends passes the health
+    // check.
     let mut without_pass: BTreeMap<(String, IpAddr), HealthCheckTrialProgress> = BTreeMap::new();
     for service in services.iter().take(MAX_TRIAL_CHECKED_SERVICES).flat_map(Service::split_by_vip) {
         for backend in service.backends.iter().take(MAX_TRIAL_BACKENDS_PER_SERVICE) {

@@ -61,7 +61,7 @@ pub struct Context {
     pub health_checker: Option<Arc<HealthChecker>>,
     /// The tracked checks that this node runs, or `None` on a witness.
     pub tracked_checks: Option<Arc<TrackedChecks>>,
-    /// The invitations, which provide the join codes for new nodes.
+    /// The join codes that this node has created for new nodes.
     pub join_invitations: Arc<Invitations>,
     /// The source of the daemon's warnings, which `Status` shows with those of the cluster layer.
     pub warning_source: WarningSource,

@@ -6,8 +6,8 @@ use komainu_proto::cluster::CountersAnswer;
 use komainu_proto::domain::{AdminState, NodeId};
 
 /// Returns whether a draining backend appears idle although a proxy may still send it requests.
-/// `is_idle` tells whether the counters show no connection to a backend, and `response_of` returns
-/// a balancer's counters.
+/// `is_idle` returns whether the traffic counters show no connection to a backend, and
+/// `response_of` returns a balancer's traffic counters.
 pub(super) fn has_unconfirmed_drain<'a>(
     service: &ServiceState,
     view: &ClusterView,

@@ -15,8 +15,8 @@ use crate::name_hint;
 pub fn from_propose_error(error: ProposeError) -> Status {
     match error {
         ProposeError::Rejected(refusal) => from_rejection(refusal),
-        // The change may have been applied. UNAVAILABLE would promise that it was not, and client
-        // libraries retry such calls.
+        // Do not return UNAVAILABLE, because the change may have been applied. That status promises
+        // that nothing was applied, and client libraries retry on it.
         ProposeError::StoreFailed { maybe_applied: true, .. } => Status::deadline_exceeded(error.to_string()),
         ProposeError::NoLeader | ProposeError::Stopping | ProposeError::StoreFailed { .. } => {
             Status::unavailable(error.to_string())

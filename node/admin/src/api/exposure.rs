@@ -1,4 +1,5 @@
-//! Restricts to admins the changes that publish programs on the balancers themselves.
+//! Allows only admins to make changes that expose programs running on the balancers themselves to
+//! clients.
 //!
 //! Local delivery publishes the programs that listen on the wildcard address, and a loopback backend
 //! publishes a program that listens only on a loopback address. A tracked check can send data
@@ -16,12 +17,13 @@ use tonic::Status;
 use super::roles;
 use crate::identity::Caller;
 
-/// A setting that publishes programs on the balancers, with the name of its group or service.
+/// A setting that exposes programs running on the balancers to clients, with the name of its group
+/// or service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum LocalProgramExposure<'d> {
     /// A group has `local = true`.
     AllPorts(&'d str),
-    /// A group has this entry in `local_ports`.
+    /// A VIP group exposes this port of the balancer through `local_ports`.
     LocalPort(&'d str, LocalPort),
     /// A group with local delivery has this VIP.
     LocalVip(&'d str, IpAddr),
@@ -55,7 +57,8 @@ impl LocalProgramExposure<'_> {
     }
 }
 
-/// Checks that only an admin publishes more of the balancers' programs than before.
+/// Checks that the caller is an admin if the change exposes more programs running on the balancers
+/// than before.
 ///
 /// A change that names an unknown revision passes here, because `custom_rules` rejects it.
 ///
@@ -98,12 +101,13 @@ pub fn authorize_local_program_exposure(
     })
 }
 
-/// Returns whether the active configuration publishes programs on the balancers.
+/// Returns whether the active configuration exposes programs running on the balancers to clients.
 pub fn exposes_local_programs(state: &State) -> bool {
     !local_program_exposures(&state.document()).is_empty()
 }
 
-/// Describes the first setting that publishes programs in `after` but not in `before`.
+/// Describes the first setting that exposes a program running on the balancers in `after` but not
+/// in `before`.
 fn first_new_exposure(before: &Document, after: &Document) -> Option<String> {
     let known = local_program_exposures(before);
     local_program_exposures(after)

@@ -62,7 +62,7 @@ pub(super) async fn list(context: &Context, request: FlowsRequest) -> Result<Vec
         Some([id]) => Some(id.0),
         _ => None,
     };
-    // The data path has a separate service for each VIP of a service.
+    // The data path stores a service with several VIPs as several services, one for each VIP.
     let at_vips = service.is_some() && services.len() > 1;
     let is_filtered = at_vips || backends.as_ref().is_some_and(|b| b.len() > 1);
     let query = FlowsQuery {

@@ -7,8 +7,8 @@ use komainu_proto::domain::Role;
 
 /// The codes of the warnings that a balancer raises when no other balancer is available.
 const NO_STANDBY_WARNING_CODES: [&str; 2] = ["no_standby", "standalone_mode"];
-/// The codes of warnings that a drain never explains. A loss hook runs because of the drain, and
-/// must succeed.
+/// The codes of warnings that keep their severity while a node is drained. A drain triggers the
+/// hook that runs when a node loses a VIP group, so a failure of that hook still matters.
 const DRAIN_UNRELATED_WARNING_CODES: [&str; 2] = ["hook_failed", "hooks_unavailable"];
 
 /// The balancers that are under maintenance, which means that they are drained and own no group.

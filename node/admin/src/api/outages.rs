@@ -27,8 +27,8 @@ const SAVE_INTERVAL_MS: u64 = 300_000;
 /// The maximum time between the return of the quorum and the ownership event that confirms that a
 /// VIP group had no owner.
 const OUTAGE_CONFIRMATION_WINDOW_MS: u64 = 10_000;
-/// How far the Raft leader's wall clock may be behind this node's. An ownership event that is older
-/// than the end of an outage by more than this shows that the other nodes had a quorum.
+/// How far the Raft leader's wall clock may be behind this node's. If a VIP group changed owner
+/// more than this long before an outage ended, the other nodes must have had a quorum.
 const MAX_CLOCK_SKEW_MS: u64 = 2_000;
 /// How long to wait for the outages of another node.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -60,9 +60,10 @@ struct OutageTracker {
 }
 
 impl OutageTracker {
-    /// Records the term of the Raft leader, if this node knows one. If the leader returns in the same
-    /// term and all balancers are alive, only this node was cut off. A change of owner that follows,
-    /// such as a failback to this node, must then not confirm an outage.
+    /// Records the term of the Raft leader, if this node knows one. If the leader reappears in the
+    /// same term and all balancers are alive, only this node was cut off. Its unconfirmed outages
+    /// are then discarded, so that a later change of owner, such as a failback, cannot confirm
+    /// them.
     fn observe_leader(&mut self, term: Option<u64>, are_balancers_alive: bool) {
         let had_lost_leader = std::mem::replace(&mut self.has_lost_leader, term.is_none());
         let Some(term) = term else { return };

@@ -114,7 +114,8 @@ async fn collect_history(
         true => (since_ms, until_ms),
         false => (since_ms.saturating_sub(DAY_MS), unix_time_ms() + 1),
     };
-    // An earlier five-minute time slot records who owned each VIP group at the start of the period.
+    // Also read the five-minute time slots just before the period, because they record who owned
+    // each VIP group when the period began.
     let slots = since_ms.saturating_sub(3 * TIME_SLOT_DURATION_MS)..until_ms;
     let lines =
         move |chunk: &HistoryChunk| line::parse_lines_filtered(&chunk.json_lines, &slots, !only_events);
@@ -146,8 +147,9 @@ async fn collect_history(
                 let query =
                     query_node(context, other, Query::Record(RecordQuery { since_ms: at, until_ms: end }));
                 let answer = tokio::time::timeout(QUERY_TIMEOUT, query).await;
-                // Nodes of earlier releases keep no history. A node whose disk stalls is not
-                // queried again, because other reports are waiting for this one.
+                // Stop querying a node that fails to respond. It may run an earlier release that
+                // keeps no history, or its disk may be stalled, and further queries would delay
+                // other reports.
                 let Ok(Ok(Answer::Record(RecordAnswer { lines: text, until_ms }))) = answer else {
                     break 'gaps;
                 };

@@ -126,7 +126,8 @@ fn partition_balancer_names(
     (inside, outside)
 }
 
-/// Returns whether two balancers have a common service subnet in the address family of `vip`.
+/// Returns whether two balancers share a subnet on their service interfaces in the address family
+/// of `vip`.
 fn any_share_a_service_subnet(balancers: &[Balancer], vip: IpAddr) -> bool {
     balancers.iter().enumerate().any(|(i, balancer)| {
         let mut of_family = balancer.service_subnets.iter().filter(|(own, _)| own.is_ipv4() == vip.is_ipv4());

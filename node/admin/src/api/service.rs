@@ -725,8 +725,8 @@ async fn send_events(
     let mut after = after;
     loop {
         let state = view.borrow_and_update().state.clone();
-        // All events of one command enter the state together, so the client never gets only some of
-        // the events of a Raft log entry.
+        // All events of one Raft log entry are added to the replicated state together, so the
+        // client always receives all of them.
         for event in state.events.iter().filter(|event| event.index > after) {
             if to.send(Ok(line::event_to_wire(event))).await.is_err() {
                 return;

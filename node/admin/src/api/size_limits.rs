@@ -67,9 +67,9 @@ pub fn size_limit_problems(state: &State, document: &Document) -> Vec<ConfigProb
         .collect()
 }
 
-/// Rejects service settings that grow beyond the size that one request may carry. Settings that are
-/// no larger than in the applied configuration or in a stored revision are accepted, so that every
-/// revision can be restored.
+/// Rejects a configuration whose service settings exceed the size limit of one request. Oversized
+/// settings are accepted if the applied configuration or a stored revision is at least as large, so
+/// that every revision can be restored.
 fn oversized_settings(state: &State, document: &Document) -> Option<ConfigProblem> {
     let len = service_and_check_bytes(document);
     let is_allowed = len <= MAX_EXPANDED_CONFIG_BYTES

@@ -130,8 +130,8 @@ fn latest_check_results(context: &Context) -> LatestCheckResults {
 async fn query_owner_counters(context: &Context, view: &ClusterView, local_only: bool) -> CountersByNode {
     let mut owners: Vec<NodeId> = view.state.groups.iter().filter_map(|g| g.owner).collect();
     if !view.state.services.is_empty() || view.state.groups.iter().any(|g| !g.config.track.is_empty()) {
-        // The standby runs the end-to-end probes, and a former owner's proxy may still have
-        // connections.
+        // Query all balancers, because the standby runs the end-to-end probes, and a former owner's
+        // proxy may still have connections.
         owners.extend(view.members.iter().filter(|m| m.node.role == Role::Balancer).map(|m| m.node.id));
     }
     owners.sort_unstable();
@@ -247,7 +247,8 @@ pub fn member_statuses(view: &ClusterView) -> Vec<Member> {
         view.members.iter().map(|m| member_status(m, m.node.id == view.node.id)).collect();
     let has_http = !view.state.listeners.is_empty();
     for (shown, known) in members.iter_mut().zip(&view.members) {
-        // Without a leader, this node may have missed membership changes.
+        // Report membership as unknown while there is no Raft leader, because this node may have
+        // missed membership changes.
         shown.is_member = view.leader.map(|_| known.raft_id.is_some());
         shown.drained = view.state.drained.contains(&known.node.id);
         shown.proxy_serves = (has_http && known.node.role == Role::Balancer)

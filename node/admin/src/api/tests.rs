@@ -743,8 +743,8 @@ async fn remote_administration_requires_a_trusted_certificate_and_enforces_its_r
         Code::PermissionDenied,
         &["site", "haproxy", "admin"],
     );
-    // An admin could change the rules between the check and the commit, so one of two concurrent
-    // changes must eventually be rejected.
+    // A change must be rejected if the configuration changed after the role check, because an admin
+    // may have edited the custom rules meanwhile. Race two changes until one of them is rejected.
     let mut other = operator.clone();
     let mut both = Vec::new();
     for n in 0..100 {

@@ -33,8 +33,8 @@ use crate::identity::CertificateIdentity;
 
 /// The time limit for a handshake. It allows for a distant client on a slow machine.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum number of concurrent handshakes, which bounds the memory that unauthenticated
-/// clients can use. At the limit, a new client aborts the oldest handshake.
+/// The maximum number of concurrent TLS handshakes, which bounds the memory that unauthenticated
+/// clients can use. At the limit, the listener aborts the oldest handshake to admit a new client.
 const MAX_HANDSHAKES: usize = 64;
 /// The maximum number of authenticated connections for each role. At the limit, a new connection
 /// closes the oldest connection of the same role, so dead connections cannot lock clients out.

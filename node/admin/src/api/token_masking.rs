@@ -41,7 +41,8 @@ const SENSITIVE_KEYS: [SensitiveKey; 9] = [
     SensitiveKey {
         path: "http.auth_url",
         values_in_service: |s| s.http.as_mut().map(|http| http.auth_url.as_mut_slice()).unwrap_or_default(),
-        // The scheme, host and port end at the third slash. Validation rejects a user name.
+        // Show the URL up to the third slash, which covers the scheme, host and port. This part
+        // holds no credentials, because validation rejects URLs with a user name.
         unmasked_prefix_len: |url| url.match_indices('/').nth(2).map_or(url.len(), |(at, _)| at + 1),
     },
     SensitiveKey {

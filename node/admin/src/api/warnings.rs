@@ -191,7 +191,8 @@ fn no_leader_warning(view: &ClusterView) -> Option<Warning> {
 
 fn warning_about_peer(view: &ClusterView, peer: &MemberView) -> Option<Warning> {
     let is_joining = view.state.joining.iter().any(|joining| joining.node.id == peer.node.id);
-    // Without a leader, this node may not know that the peer has joined.
+    // Treat the peer as a member while there is no Raft leader, because this node may have missed
+    // that the peer joined.
     let belongs = peer.raft_id.is_some() || view.leader.is_none() || is_joining;
     let has_same_name =
         |other: &MemberView| other.node.id != peer.node.id && other.node.name == peer.node.name;
@@ -227,8 +228,8 @@ fn no_standby_warnings(view: &ClusterView) -> impl Iterator<Item = Warning> {
     })
 }
 
-/// Returns a warning for each balancer that fails readiness checks for a VIP group which another
-/// balancer passes.
+/// Returns a warning for each balancer that fails the readiness checks of a VIP group while another
+/// balancer passes them.
 fn not_ready_warnings(view: &ClusterView) -> impl Iterator<Item = Warning> {
     let balancers = view.members.iter().filter(|m| m.raft_id.is_some() && m.node.role == Role::Balancer);
     balancers.flat_map(move |member| {

@@ -198,7 +198,8 @@ impl ChangeList {
     }
 
     fn compare_groups(&mut self, object: &ConfigObject, old: &Group, new: &Group) {
-        // Returns the group's table with only the names in `track`, and each check's table by name.
+        // Splits a VIP group into its own TOML table, in which `track` lists only check names, and
+        // a map from each name to that tracked check's table.
         let split = |group: &Group| {
             let mut table = group_table(group);
             let names: Vec<String> = group.track.iter().map(TrackedCheck::effective_name).collect();

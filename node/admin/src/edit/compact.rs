@@ -62,8 +62,8 @@ fn omit_defaults(document: &Document, full: String) -> String {
             health.filter(|_| service.health != HealthCheck::default_for_protocol(service.protocol))
         {
             remove_defaults(&mut health, &health_defaults, &[]);
-            // Always write the health check's type. Without it, the table would mean a TCP check
-            // even for UDP.
+            // Always write the health check's type, because a `health` table without a type means a
+            // TCP check, even in a UDP service.
             let mut with_type = Table::from_iter([("type".to_owned(), service.health.kind.as_str().into())]);
             with_type.extend(health);
             write_table(&mut text, "[service.health]", &with_type);

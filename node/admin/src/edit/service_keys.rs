@@ -206,7 +206,8 @@ fn apply_edit(table: &mut Table, service: &Service, edit: &KeyEdit) -> Result<()
     }
     let mut value = edit.value(find_key(key, &service_key_types())?)?;
     match (key, &value) {
-        // `vips` replaces `vip`. Without `vips`, the service keeps its first address.
+        // Setting `vips` removes the key `vip`. Unsetting `vips` keeps the service's first address
+        // as `vip`.
         ("vips", Some(_)) => drop(table.remove("vip")),
         ("vips", None) => drop(table.entry("vip").or_insert(service.vip.to_string().into())),
         // A `health` table without a type would mean a TCP check even for a UDP service.
@@ -301,7 +302,8 @@ fn describe_field_error(service: &Service, mistake: &FieldError) -> String {
     });
     let key = backend_key.as_deref().unwrap_or(field);
     let value = mistake.value.as_ref().map(|value| format!(" = {value}")).unwrap_or_default();
-    // Quotes are TOML syntax, which the user has not typed.
+    // Remove the advice about quotes from the message, because the user typed a plain value and
+    // wrote no TOML.
     let action = mistake.suggested_fix.replace(", without quotes", "");
     format!("{key}{value}: {}; {action}", mistake.reason)
 }

@@ -56,7 +56,7 @@ impl fmt::Debug for JoinCode {
 impl JoinCode {
     /// Returns the key that encrypts the join request and its response.
     pub fn encryption_key(&self) -> ClusterKey {
-        // ChaCha expands 128-bit keys in the same way.
+        // Repeat the 128-bit secret to fill a 256-bit key, as ChaCha itself does with 128-bit keys.
         let mut key = [0; 2 * KEY_LEN];
         key[..KEY_LEN].copy_from_slice(&self.secret);
         key[KEY_LEN..].copy_from_slice(&self.secret);

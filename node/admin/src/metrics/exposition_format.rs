@@ -3,7 +3,7 @@
 //! A client that prefers OpenMetrics in its `Accept` header gets OpenMetrics. Every other client
 //! gets the Prometheus text format, which all Prometheus tools can read.
 
-/// An exposition format for metrics.
+/// The text format in which the `/metrics` endpoint responds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExpositionFormat {
     /// The Prometheus text format, version 0.0.4.

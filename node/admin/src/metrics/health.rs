@@ -19,7 +19,8 @@ pub(super) fn add_metrics(snapshot: &MetricsSnapshot, into: &mut Vec<MetricFamil
         others are 0.";
     add_family(MetricDefinition::gauge("komainu_health", &["state"], help), states, into);
 
-    // Each peer exports its own warnings.
+    // Export only the warnings about the cluster and this node, because each peer exports its own
+    // warnings.
     let local =
         warnings.iter().filter(|w| w.nodes.is_empty() || w.nodes.contains(&snapshot.cluster_view.node.name));
     let warnings = local.map(|w| vec![w.code.clone(), w.severity.clone(), w.subject.clone()]);

@@ -138,8 +138,8 @@ impl HistoryStore {
             let (reply, response) = sync_channel(1);
             let sent =
                 self.request_sender.try_send(HistoryThreadRequest::Read { since_ms: 0, until_ms: 0, reply });
-            // The empty read is queued behind the time slot, so its reply means that the write is
-            // done.
+            // The empty read request is queued after the write of the current time slot, so the
+            // reply to it means that the write is done.
             _ = sent.is_ok() && response.recv_timeout(CLOSE_TIMEOUT).is_ok();
         }
     }

@@ -114,8 +114,9 @@ pub fn parse_lines(text: &str) -> impl Iterator<Item = HistoryLine> + '_ {
     text.lines().filter_map(|line| serde_json::from_str(line).ok())
 }
 
-/// Parses all events, and the time slots that start within `slots`. Unless `with_counts` is set,
-/// only a slot's start time is read, because slots can be large.
+/// Parses all events in a history file, and the traffic time slots whose start time is in `slots`.
+/// Unless `with_counts` is set, only the start time of each time slot is parsed, because its
+/// counters can be large.
 pub fn parse_lines_filtered(text: &str, slots: &Range<u64>, with_counts: bool) -> Vec<HistoryLine> {
     let mut lines = Vec::new();
     for line in text.lines() {

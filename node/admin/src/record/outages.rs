@@ -31,7 +31,7 @@ pub struct Outage {
     /// The summary of the warning.
     pub summary: String,
     /// The node's Raft log index at the start of the outage. It is set only if a VIP group lost its
-    /// owner while the node knew no leader.
+    /// owner while this node knew of no Raft leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader_lost_at: Option<u64>,
 }
@@ -55,8 +55,9 @@ impl Outage {
         }
     }
 
-    /// Sets the end of the outage to the time at which another node took over the VIP group. A node
-    /// that was cut off from the majority learns of the takeover only later.
+    /// Sets the end of the outage to the time at which another node took over the VIP group. This
+    /// correction is needed because a node that was cut off from the majority learns of the
+    /// takeover only later.
     fn set_end_to_takeover_time(&mut self, events: &[&Event]) {
         let Some(index) = self.leader_lost_at else { return };
         let assignments = events.iter().filter(|event| {

@@ -37,8 +37,8 @@ pub struct ReportBuilder {
     observed_outages: Vec<Outage>,
     /// The start times of the time slots that are already included in the totals.
     counted_time_slot_starts: BTreeSet<u64>,
-    /// Time slots during which a node collected samples for less than half of the time. They are
-    /// used only if no node has more complete data.
+    /// The five-minute time slots for which a node sampled the traffic counters less than half of
+    /// the time. They are used only if no other node has more complete data.
     undersampled_time_slots: BTreeMap<u64, TimeSlot>,
     /// The incomplete time slots of the node whose history is being read. A restart splits a slot
     /// into parts, which are merged here.
@@ -136,8 +136,8 @@ impl ReportBuilder {
         }
     }
 
-    /// Returns the start and end of each period that has no traffic totals. For the last time slot,
-    /// which may be in progress, a partial slot is enough.
+    /// Returns the start and end of each period that has no traffic totals. The last five-minute
+    /// time slot may still be in progress, so it counts as covered even if its data is incomplete.
     pub fn periods_without_traffic_data(&self) -> Vec<(u64, u64)> {
         let mut gaps: Vec<(u64, u64)> = Vec::new();
         let slots =
@@ -240,8 +240,9 @@ impl ReportBuilder {
         }
     }
 
-    /// Raises each service's unreachable time to the duration of its outages. The time slots alone
-    /// miss short outages, and all outages during which the service was not probed.
+    /// Increases each service's unreachable time to at least the total duration of its recorded
+    /// outages. The sampled probe results alone miss short outages, and all outages during which
+    /// the service was not probed.
     fn add_unreachable_time(&mut self, state: &State, client_outages: &[Outage]) {
         for service in &state.services {
             let name = &service.config.name;
@@ -296,8 +297,9 @@ impl ReportBuilder {
         for event in &self.events {
             let Some(health_change) = line::health_change(event) else { continue };
             let outages = known.entry(&event.subject).or_insert_with(|| BackendOutages {
-                // The outage began before the first recorded event. This does not apply to proxies,
-                // whose first start is not the end of an outage.
+                // If the first recorded event shows that a backend was already down, its outage
+                // began before the report period. Proxies are excluded, because their first start
+                // does not end an outage.
                 start_and_end_times: match health_change.was_down && event.subject.contains('/') {
                     true => vec![(self.period_start_ms, None)],
                     false => Vec::new(),
@@ -425,7 +427,8 @@ fn backend_removed_at(state: &State, server: &str, from_ms: u64) -> Option<u64> 
     first_absent_from_config_at(state, from_ms, has)
 }
 
-/// Returns the first time from `from_ms` on at which the configuration did not satisfy `has`.
+/// Returns the earliest time, at or after `from_ms`, at which the predicate `has` was false for the
+/// active configuration.
 fn first_absent_from_config_at(state: &State, from_ms: u64, has: impl Fn(&Document) -> bool) -> Option<u64> {
     let earlier = state.history.iter().filter(|revision| revision.wall_ms <= from_ms).count();
     let mut from_then_on = state.history.iter().skip(earlier.saturating_sub(1));

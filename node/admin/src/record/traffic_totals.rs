@@ -13,8 +13,8 @@ use super::line::{TIME_SLOT_DURATION_MS, TimeSlot, TrafficTotals};
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum size in bytes of a VIP probe's TCP handshake, in both directions together.
 const MAX_VIP_PROBE_BYTES: u64 = 400;
-/// The maximum number of VIP probes that can be carried over to the next sample because the VIP's
-/// owner has not counted their connections yet.
+/// The maximum number of VIP probe connections that can be subtracted from the next traffic sample
+/// because the VIP's owner has not counted them yet.
 const MAX_CARRIED_OVER_VIP_PROBES: u64 = 3;
 
 /// The counters of one backend: new connections, bytes and 5xx responses.
@@ -108,7 +108,8 @@ impl TrafficAccumulator {
                     services.remove(name);
                 }
             }
-            // Some probes never reach the VIP's owner, so limit the number that is carried over.
+            // Limit the number of probes left to subtract from the next sample, because some probes
+            // never reach the VIP's owner.
             *probes = (*probes).min(MAX_CARRIED_OVER_VIP_PROBES);
             *probes > 0
         });

@@ -237,7 +237,8 @@ impl EditedItem {
         for field in self.config_key_fields() {
             let (name, text) = (field.name.as_str(), submitted.get_untrimmed(&field.name));
             if !field.visible_when.is_met(submitted) {
-                // Remove the key of a hidden field only if the field was visible before this edit.
+                // If a form field is hidden, remove its configuration key only if the field was
+                // visible before this edit.
                 if field.visible_when.is_met(&shown) {
                     value::set_at_dotted_path(&mut table, name, None);
                 }
@@ -293,7 +294,8 @@ fn parse_item_table(
                 let problem = Problem { field: mistake.field, reason: mistake.reason, ..Problem::default() };
                 return position.to_field_error(&problem, &Document::default());
             };
-            // Quotes are TOML syntax, which the user has not typed.
+            // Remove the advice about quotes from the message, because the user typed into a form
+            // and wrote no TOML.
             let action = mistake.suggested_fix.replace(", without quotes", "");
             let problem = Problem { field: mistake.field, value, reason: mistake.reason, action };
             position.to_field_error(&problem, &Document::default())

@@ -10,8 +10,8 @@ pub(super) struct SectionView {
     pub(super) title: &'static str,
     pub(super) classes: &'static str,
     pub(super) collapsible: bool,
-    /// Whether a collapsible section starts open, because it has an error, or a field that the user
-    /// is expected to fill in.
+    /// Whether a collapsible form section is initially expanded. This is the case if it contains an
+    /// error or a field that the user is expected to fill in.
     pub(super) open: bool,
     /// The labels of the fields that differ from their defaults.
     pub(super) customised: String,

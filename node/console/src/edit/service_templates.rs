@@ -30,8 +30,8 @@ const HTTPS_PRESET: FieldValues = &[
     ("acme.order", "yes"),
     ("health.type", "tcp"),
 ];
-/// The form values for an additional path on an HTTPS host. The host's first service already has
-/// the certificate and the redirect.
+/// The preset form values for a service that adds a URL path to an existing HTTPS host. The
+/// existing service of that host already provides the certificate and the HTTPS redirect.
 const HTTPS_PATH_PRESET: FieldValues =
     &[("mode", "http"), ("port", "443"), ("http.tls", "yes"), ("health.type", "tcp")];
 const TCP_PRESET: FieldValues = &[("mode", "nat"), ("health.type", "tcp")];
@@ -377,8 +377,9 @@ impl ServiceTemplate {
         FormFields(defaults.chain(own).collect())
     }
 
-    /// Returns whether a field must always be filled in. Host names are needed only for an ACME
-    /// order, backends can come from DNS, and Redis may need no user or no login at all.
+    /// Returns whether a form field must always be filled in. Some fields are optional: host names
+    /// are needed only for an ACME order, backends can come from DNS, and Redis may need no user
+    /// name or no login at all.
     pub(super) fn requires_field(&self, field: &str) -> bool {
         let is_optional = matches!(
             (self.id, field),

@@ -11,7 +11,8 @@ use toml::{Table, Value};
 
 use crate::form::split_words;
 
-/// The maximum length in bytes of a list of tables. Parsing TOML needs many times as much memory.
+/// The maximum length in bytes of a form field that holds a list of TOML tables. Parsing TOML needs
+/// many times as much memory as the text.
 const MAX_TABLE_LIST_LEN: usize = 256 << 10;
 
 /// The input control of a field, and the syntax of its text.

@@ -31,8 +31,8 @@ const ICMP_BURST_REFILL_TIME: Duration = Duration::from_millis(1100 * (ICMP_ERRO
 /// Whether the host's ICMP rate limit allows a port to be checked now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RateLimitDecision {
-    /// The port may be checked without reserving an ICMP error in the host's rate limit. See
-    /// [`IcmpRateLimits::no_response_means_port_open`].
+    /// The UDP port may be checked, but no ICMP error is reserved for it in the host's ICMP rate
+    /// limit. See [`IcmpRateLimits::no_response_means_port_open`].
     WithoutIcmpToken,
     /// The port may be checked, and one ICMP error in the host's rate limit is reserved for it.
     WithIcmpToken,
@@ -138,8 +138,9 @@ impl IcmpRateLimits {
         }
     }
 
-    /// Returns whether `address`, which has not responded to the check sent at `sent_at`, is open.
-    /// This is the case if the host could have reported it as closed.
+    /// Returns whether the UDP port `address` is open, given that it did not respond to the check
+    /// sent at `sent_at`. The port counts as open if the host's ICMP rate limit would have allowed
+    /// a port unreachable error.
     pub(super) fn no_response_means_port_open(
         &self,
         address: SocketAddr,

@@ -178,7 +178,8 @@ async fn silent_servers_and_other_protocols_fail() {
                 .await;
         assert_result(&result, false, "the response is not ");
         let impatient = HealthCheck { timeout_ms: 100, ..health_check_of_type(kind) };
-        // The task's output keeps the connection open.
+        // The server task returns its socket, so holding the task's result keeps the connection
+        // open.
         let (result, _server) = run_against_server(&impatient, async |stream: TcpStream| stream).await;
         assert_result(&result, false, "timeout after 100 ms");
     }

@@ -44,7 +44,8 @@ pub(super) fn parse_head(response: &[u8], ended: bool) -> ParsedHead {
         let Some(junk) =
             (0..=MAX_BYTES_BEFORE_STATUS_LINE.min(rest.len())).find(|&n| starts_with_http(&rest[n..]))
         else {
-            // Wait for enough bytes to hold the stray bytes, "HTTP" and the character after it.
+            // Wait until enough bytes have arrived to decide whether the response is HTTP: any
+            // stray leading bytes, "HTTP", and one more character.
             let undecided = !ended && rest.len() < MAX_BYTES_BEFORE_STATUS_LINE + 5;
             return if undecided {
                 ParsedHead::Incomplete

@@ -41,7 +41,7 @@ const MAX_OUTPUT_BYTES: usize = 256 * 1024;
 /// The longest wait for output after a script has exited. A process that has left the script's
 /// process group may keep the pipe open.
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(20);
-/// The user that scripts run as if the daemon is root.
+/// The user account under which check scripts run if the daemon runs as root.
 const SCRIPT_USER: &str = "nobody";
 const SETPRIV_PATHS: [&str; 2] = ["/usr/bin/setpriv", "/bin/setpriv"];
 const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -198,7 +198,8 @@ fn metadata_if_securely_owned(what: &str, path: &Path) -> Result<Metadata, Strin
     Ok(metadata)
 }
 
-/// Returns a command that runs its further arguments without root privileges or capabilities.
+/// Returns a wrapper command that runs the program given in its arguments without root privileges
+/// or capabilities.
 fn unprivileged_command() -> Result<Command, String> {
     let setpriv = SETPRIV_PATHS.into_iter().find(|path| Path::new(path).exists());
     let mut command = Command::new(setpriv.ok_or("script checks need setpriv: install util-linux")?);

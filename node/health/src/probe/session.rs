@@ -20,8 +20,9 @@ use super::tls::TlsClientConfigs;
 pub(super) const MAX_RECEIVED_BYTES: usize = 64 * 1024;
 /// The longest wait for the backend to close the connection. It does not affect the result.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
-/// The longest wait for the backend to close the connection after a quit message. A busy server
-/// that sees the connection close before it has processed that message logs a lost connection.
+/// The longest wait for the backend to close the connection after a quit message. If the check
+/// closed the connection first, a busy server that had not yet processed the quit message would log
+/// a lost connection.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The buffer space for each read, in bytes.
 const READ_BUFFER_BYTES: usize = 4096;
@@ -60,7 +61,8 @@ impl<'a> CheckSession<'a> {
         let started = Instant::now();
         let connected = timeout_at(started + server.timeout, connect(server)).await;
         let stream = connected.map_err(|_| format!("timeout after {} ms", check.timeout_ms))??;
-        // Otherwise the second of two small writes would wait for a delayed acknowledgement.
+        // Disable Nagle's algorithm. Otherwise the second of two small writes would wait for a
+        // delayed acknowledgement.
         stream.set_nodelay(true).map_err(|error| describe_io_error(&error))?;
         Ok(CheckSession {
             check_settings: check,
@@ -182,8 +184,8 @@ impl<'a> CheckSession<'a> {
     }
 }
 
-/// Returns the failure reason for a check that was waiting for the response `awaited` when `event`,
-/// such as a timeout, occurred.
+/// Returns the failure reason for a health check that `event`, such as a timeout, interrupted.
+/// `awaited` describes the response that the check was waiting for.
 pub(super) fn describe_interrupted_wait(
     check: &HealthCheck,
     event: &str,

@@ -127,7 +127,8 @@ async fn non_http_response_fails_with_a_reason() {
     }
 }
 
-/// HTTP libraries reject these responses. The tests in `response` have the full list.
+/// These nonstandard responses pass the health check, although HTTP libraries reject them. The
+/// tests of the `response` module have the full list.
 #[tokio::test]
 async fn nonstandard_responses_pass() {
     const LONG_HEADER: &[u8] = b"x-long: 0123456789012345678901234567890123456789\r\n";

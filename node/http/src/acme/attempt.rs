@@ -110,7 +110,8 @@ pub async fn run_order_attempt(
     };
     let before = state.certificates.iter().find(|c| c.name == order.name && !c.stands_in);
     let outcome = match (order.dns, dns_command) {
-        // Nodes that run 0.4.0 search the replicated error for "has no dns_command".
+        // Keep the words "has no dns_command" in this message, because nodes that run 0.4.0 search
+        // the replicated error for them.
         (true, None) => Err(AttemptError::RetryOnOtherBalancer(format!(
             "the ACME order uses the dns-01 challenge, but node {} has no dns_command in the [acme] section \
              of its node file",
@@ -254,8 +255,8 @@ impl AcmeOrderAttempt<'_> {
                 continue;
             }
             let host = authorization.identifier().to_string().to_ascii_lowercase();
-            // The identifier comes from the CA, and `dns_command` runs with the daemon's
-            // privileges.
+            // Verify the host name that the CA sent before passing it to `dns_command`, which runs
+            // with the daemon's privileges.
             if !self
                 .order
                 .hosts

@@ -30,8 +30,8 @@ pub fn next_attempt_at_unix_ms(now_ms: u64, failures: u32, rest: Duration) -> u6
     now_ms + pause.min(MAX_RETRY_DELAY_MS).max(rest)
 }
 
-/// Returns the certificate order that this node should work on now. This includes orders whose
-/// attempt was started by one of the unreachable nodes in `gone`.
+/// Returns the certificate order that this node should work on now. This may be an order that
+/// another node started, if that node is unreachable and listed in `gone`.
 pub fn next_due_order(view: &ClusterView, now_ms: u64, gone: &[NodeId]) -> Option<Arc<CertificateOrder>> {
     let own = view.node.id;
     let due = view.state.orders.iter().filter(|order| order.next_ms <= now_ms);
@@ -66,7 +66,8 @@ pub fn missing_prerequisite(state: &State, order: &CertificateOrder) -> Option<S
     if order.dns {
         return None;
     }
-    // The data path rejects connections unless a proxy is up.
+    // A VIP can serve the ACME challenge only if a proxy is up, because the data path rejects
+    // connections otherwise.
     let is_served = |vip: &IpAddr| {
         let mut at_vip =
             state.listeners.iter().filter(|l| (l.config.vip, l.config.port) == (*vip, HTTP_CHALLENGE_PORT));

@@ -235,8 +235,8 @@ fn encryption_context_label(name: &str) -> String {
     format!("certificate {name}")
 }
 
-/// Returns whether a certificate is within its expiry warning period. The longest period applies if
-/// this node cannot decrypt the certificate.
+/// Returns whether a certificate expires soon enough to raise a warning. If this node cannot
+/// decrypt the certificate to read its lifetime, it uses the longest warning period.
 pub fn expires_soon(certificate: &Certificate, secret: Option<&ClusterKey>, now_ms: u64) -> bool {
     let left = certificate.not_after_ms.saturating_sub(now_ms);
     // Test the longest period first, so that only a few certificates need to be decrypted.

@@ -5,7 +5,8 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// The longest period in ms for which a certificate's expiry is warned about in advance: 30 days.
+/// The maximum time in ms between the first expiry warning and the expiry of a certificate: 30
+/// days.
 pub const MAX_WARNING_PERIOD_MS: u64 = 30 * 86_400_000;
 
 /// Returns how many ms before a certificate's expiry the warning starts: a quarter of its lifetime,

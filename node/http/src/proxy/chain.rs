@@ -42,8 +42,8 @@ impl CertificateChain {
             let public = derive_public_key(key)?;
             let all =
                 parsed.iter().enumerate().filter(|(_, certificate)| public.matches_certificate(certificate));
-            // A certificate that was renewed with the same key may follow its predecessor in the
-            // file.
+            // Choose the newest matching certificate, because the file may hold both an old
+            // certificate and its renewal with the same key.
             let newest = all.max_by_key(|(at, c)| (c.validity().not_after.timestamp(), Reverse(*at)));
             newest.map(|(at, _)| at)
         };

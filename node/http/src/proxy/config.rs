@@ -111,8 +111,8 @@ pub fn render(
          ssl-default-bind-ciphers {CIPHERS}\n  tune.ssl.default-dh-param 2048\n  ssl-default-server-options ssl-min-ver TLSv1.2\n"
     );
     if model.listeners.values().any(Listener::requires_client_certificates) {
-        // All listeners share one session cache, and a resumed session skips the client
-        // certificate. So session resumption is disabled everywhere.
+        // Disable TLS session resumption on all listeners. They share one session cache, and a
+        // resumed session would skip the client certificate check.
         out += "  tune.ssl.cachesize 0\n";
     }
     if model.listeners.values().any(Listener::routes_by_path) {
@@ -215,7 +215,8 @@ fn render_frontend(
         let _ = writeln!(out, "  timeout client {ms}ms");
     }
     if listener.access_log {
-        // Services with `access_log` raise the log level again.
+        // The frontend logs no requests by default. Services with `access_log` raise the log level
+        // for their own requests.
         let _ = writeln!(
             out,
             "  log stderr len 8192 format raw daemon\n  log-format {}\n  http-request set-log-level silent",
@@ -320,8 +321,8 @@ fn render_backend(
              http-request set-var(txn.log_agent) req.hdr(user-agent),bytes(0,{MAX_LOG_FIELD_BYTES}),json(utf8s)"
         );
     }
-    // Custom lines depend on each other and may be access rules, so they apply completely or not at
-    // all.
+    // Apply either all custom HAProxy lines of a service or none, because they depend on each other
+    // and may be access rules.
     let custom_lines: Result<Vec<String>, String> =
         custom_lines::translate_custom_lines(&http.haproxy).into_iter().collect();
     let suspension =
@@ -343,8 +344,8 @@ fn render_backend(
     if pool.requires_matching_sni {
         require_matching_sni(out);
         if http.client_ca.is_some() {
-            // A server name that matches no line of the certificate list gets the default settings,
-            // which may not require a client certificate.
+            // Deny requests without a client certificate. A TLS server name (SNI) that is not in
+            // HAProxy's certificate list gets the default TLS settings, which may not require one.
             *out += "  http-request deny deny_status 403 if !{ ssl_c_used }\n";
             deny_client_ca_mismatch(out, model, pool);
         }
@@ -429,7 +430,8 @@ mod tests {
     fn model_with_injected_text(text: &str) -> HaproxyConfigModel {
         let server: SocketAddr = ([192, 0, 2, 1], 80).into();
         let header = ((text.to_owned(), text.to_owned()), RouteTarget::Pool(text.to_owned()));
-        // Hyphens in the name would add rules for its aliases.
+        // Use a header name without hyphens, because hyphens would generate extra rules for the
+        // spellings with underscores.
         let header_line = format!("{}: {text}", text.replace('-', ""));
         let routes = BTreeMap::from([
             (

@@ -81,8 +81,8 @@ impl ProxyFiles {
         let mut listed = sni::render_certificate_list(&offered, now_ms);
         let mut placeholder = None;
         if listed.0.is_empty() && model.terminates_tls() {
-            // HAProxy does not start without any certificate, which would also take down the
-            // services without TLS.
+            // Generate a self-signed certificate, because HAProxy does not start without any
+            // certificate. A failed start would also take down the services without TLS.
             let made = certificate::generate_self_signed(&["no-certificate.invalid".to_owned()])?;
             let file = process::memory_file("komainu-certificate", &made.pem).map_err(failed)?;
             listed.0 = process::fd_path(&file) + "\n";

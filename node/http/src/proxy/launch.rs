@@ -20,8 +20,8 @@ use super::{config, hash_cost};
 
 /// Time limit for starting HAProxy. Loading thousands of certificates takes seconds.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
-/// [`START_TIMEOUT`] is extended by this multiple of the estimated time for password hashes, which
-/// allows for a slow or busy machine.
+/// The estimated time for HAProxy to compute all password hashes is multiplied by this factor and
+/// added to [`START_TIMEOUT`]. The factor allows for a slow or busy machine.
 const PASSWORD_HASH_TIME_SAFETY_FACTOR: u32 = 10;
 /// Length of the accept queue of each listening socket.
 const LISTEN_BACKLOG: i32 = 4096;
@@ -39,8 +39,8 @@ pub(super) struct ListenSockets<'a> {
 pub(super) struct StartingProcess {
     /// `None` once [`StartingProcess::poll`] has returned a result.
     process: Option<HaproxyProcess>,
-    /// A connection to the runtime API with a pending command. The response means that the process
-    /// is ready.
+    /// A connection on which a command was sent to HAProxy's runtime API. The process is ready when
+    /// it responds.
     readiness_probe: UnixStream,
     runtime_api_socket: PathBuf,
     deadline: Instant,

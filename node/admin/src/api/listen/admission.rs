@@ -88,8 +88,8 @@ impl Drop for LargeRequestPermit {
     }
 }
 
-/// The threads for large requests. Parsing has a separate thread, because it can take a second and
-/// would otherwise use up the timeouts of another role's call.
+/// The threads that parse and run large API requests. Parsing has its own thread, because it can
+/// take a second, during which the call of a user with another role could time out.
 pub struct LargeRequestThreads {
     parser_thread: RequestThread,
     call_thread: RequestThread,
@@ -185,7 +185,8 @@ impl AdmissionControl {
         if slot.0.is_none() {
             return Ok((parse(bytes)?, slot));
         }
-        // The thread holds the slot, because parsing continues if the client disconnects.
+        // Move the large-request permit to the parser thread, because parsing continues even if the
+        // client disconnects.
         let parsed = self.large_request_threads.parser_thread.run(async move {
             let parsed = parse(bytes)?;
             heap::release_free_memory();
@@ -194,8 +195,8 @@ impl AdmissionControl {
         parsed.await?
     }
 
-    /// Runs the API call of the request that holds `slot`. A large request runs on the thread for
-    /// calls.
+    /// Runs the API call of a request. If `slot` holds a large-request permit, the call runs on a
+    /// dedicated thread.
     ///
     /// # Errors
     /// Returns `INTERNAL` if the call panicked.

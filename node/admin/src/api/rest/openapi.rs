@@ -176,7 +176,7 @@ fn schema_reference(name: &str) -> Json {
     json!({ "$ref": format!("#/components/schemas/{name}") })
 }
 
-/// Returns the schema of the error responses that the `refusal` module writes.
+/// Returns the OpenAPI schema of the API's error responses (RFC 9457).
 fn error_schema() -> Json {
     let text = |description: &str| json!({ "type": "string", "description": description });
     json!({

@@ -109,7 +109,8 @@ fn parse_object(text: &str) -> Result<Map<String, Json>, Status> {
     let invalid = |detail: &str| {
         errors::invalid_argument("body", "", &format!("is not a JSON object{detail}"), "see /openapi.json")
     };
-    // Deserialising straight into a map would quote a top-level string, which may be a secret.
+    // Parse into a generic JSON value first. If the body were a plain string, which may be a
+    // secret, parsing it as a map would quote it in the error message.
     match serde_json::from_str(text) {
         Ok(Json::Object(fields)) => Ok(fields),
         Ok(_) => Err(invalid("")),

@@ -33,8 +33,8 @@ const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// ends streams and idle connections too, and no further request is read after it.
 pub struct AdminConnection {
     stream: TlsStream<TcpStream>,
-    /// Completes when the certificate is no longer trusted, or the connection has lost its slot. It
-    /// is `None` from then on.
+    /// A future that completes when the client certificate is no longer trusted, or when newer
+    /// connections displace this one. The field is `None` after that.
     trust_lost: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
@@ -84,7 +84,8 @@ async fn wait_until_distrusted(
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         ticks.reset();
         loop {
-            // The first check also covers a resumed TLS session, whose handshake verifies nothing.
+            // Verify the certificate once at the start too, because the handshake of a resumed TLS
+            // session verifies no certificate.
             let current = settings.borrow_and_update().clone();
             if let Err(error) = current.verify(chain) {
                 return error;

@@ -71,8 +71,8 @@ pub(super) async fn probe(session: &mut CheckSession<'_>) -> Result<String, Stri
             ("wsrep_ready", "ON"),
         ] {
             let value = status.get(name).map_or("missing", String::as_str);
-            // A Galera node that is donating its state to another node has all the data, and may be
-            // the last node that can serve clients.
+            // Also accept a Galera node that is donating its state to another node. It has all the
+            // data, and may be the last node that can serve clients.
             if !value.eq_ignore_ascii_case(healthy) && value != "Donor/Desynced" {
                 return Err(format!("Galera: {name} is {value}, expected {healthy}"));
             }

@@ -27,8 +27,9 @@ const LOGIN_HEADER_PREFIXES: [&str; 7] = [
     "x-forwarded-groups",
     "x-forwarded-preferred",
 ];
-/// Aliases are removed only for header names with at most this many `-` or `_` separators, because
-/// each separator doubles the number of rules.
+/// The proxy removes aliases of a header name, which are its spellings with `-` and `_` swapped,
+/// only if the name has at most this many separators. Each separator doubles the number of HAProxy
+/// rules.
 const MAX_HEADER_NAME_SEPARATORS: usize = 4;
 const HAS_UNDERSCORE_CONDITION: &str = " if { var(txn.has_underscore) -m found }";
 
@@ -88,7 +89,7 @@ fn render_forwarded_headers(out: &mut String, listener: &Listener, port: u16) {
 /// Writes the backend rules that remove the headers which name an authenticated user.
 pub fn remove_login_headers(out: &mut String) {
     for prefix in LOGIN_HEADER_PREFIXES {
-        // The frontend has already removed the aliases of `X-Forwarded-*`.
+        // The frontend has already removed the spellings of `X-Forwarded-*` that use underscores.
         let is_proxy_prefix = PROXY_HEADER_PREFIXES.iter().any(|own| prefix.starts_with(own));
         for spelling in
             header_name_variants(prefix).iter().filter(|spelling| !is_proxy_prefix || *spelling == prefix)
@@ -98,8 +99,9 @@ pub fn remove_login_headers(out: &mut String) {
     }
 }
 
-/// Writes the backend rules that remove the aliases of the headers which a service sets or removes.
-/// These rules come last, so that a custom line can still read an alias.
+/// Writes the backend rules that remove aliases (spellings with `-` and `_` swapped) of the headers
+/// that a service sets or removes. These rules come last, so that a custom HAProxy line can still
+/// read an alias.
 pub fn remove_header_aliases(out: &mut String, http: &Http) {
     let names = http.request_headers.iter().filter_map(|text| Some(split_header(text)?.0.to_owned()));
     let names = names.chain(custom_lines::replaced_or_removed_headers(&http.haproxy));

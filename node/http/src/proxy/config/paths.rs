@@ -47,8 +47,8 @@ pub fn render_path_rewrite_rules(out: &mut String, http: &Http) {
             quote(&(backend_path.replace('%', "%%") + "%[var(txn.asked)]"))
         );
     } else {
-        // `/%61pp` is routed like `/app`, but does not contain the literal prefix that must be
-        // replaced.
+        // Return 404 for a percent-encoded prefix. `/%61pp` is routed like `/app`, but does not
+        // contain the literal prefix that the rewrite must replace.
         *out += "  http-request return status 404 content-type text/plain string \"the path prefix must be spelled as configured\" if !{ var(txn.prefix) -m found }\n";
     }
     let is_exact = "{ var(txn.prefix),strcmp(txn.asked) eq 0 }";

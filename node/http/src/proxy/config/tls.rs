@@ -98,7 +98,8 @@ impl TlsFiles {
     }
 }
 
-/// Returns the options that keep a host from inheriting the listener's default settings.
+/// Returns the `crt-list` options that keep a host name from inheriting the listener's default TLS
+/// settings.
 fn options_overriding_default_tls(tls: &ClientTls, default_tls: &ClientTls) -> String {
     let mut options = String::new();
     if tls.profile.is_none() && default_tls.profile.is_some() {

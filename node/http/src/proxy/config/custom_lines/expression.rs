@@ -114,8 +114,8 @@ pub fn translate_acl_test(words: &[String]) -> Result<Vec<String>, String> {
     })?;
     check_patterns(patterns)?;
     let mut output = words.to_vec();
-    // HAProxy reads a word that directly follows the expression as a converter if there is one of
-    // that name. After `--` the word can only be a pattern.
+    // Insert `--` before the patterns. Otherwise HAProxy would read the first pattern as a
+    // converter if a converter of that name exists.
     if patterns.first().is_some_and(|first| first.starts_with(|c: char| c.is_ascii_lowercase())) {
         output.insert(1, "--".to_owned());
     }

@@ -155,8 +155,8 @@ fn consume_options(mut words: &[String], options: OptionSpecs) -> Result<&[Strin
     while let [word, rest @ ..] = words
         && let Some((name, arguments)) = options.iter().find(|(name, _)| name == word)
     {
-        // Release 0.4.0 rejects these words even as values, and would suspend the service during an
-        // upgrade.
+        // Reject these keywords even where they are only values. Release 0.4.0 rejects them, so its
+        // nodes would suspend the service during an upgrade.
         if let Some(value) =
             rest.iter().take(arguments.len()).find(|v| FILE_LOADING_OPTIONS.contains(&v.as_str()))
         {
