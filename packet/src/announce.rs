@@ -53,9 +53,9 @@ pub const FAST_ANNOUNCEMENTS_V6: u8 = 3;
 /// Default refresh interval. Four refreshes fit into the usual switch ageing time of 300 s, so
 /// three may be lost.
 pub const DEFAULT_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// Number of announcements that this node sends in an ongoing address conflict at intervals of
-/// [`MIN_ANNOUNCE_INTERVAL`]. After that the interval is [`DEFEND_INTERVAL`], so that two hosts
-/// defending the same address do not flood the network (RFC 5227 §2.4 (c)).
+/// Number of announcements that this node sends at the short interval [`MIN_ANNOUNCE_INTERVAL`]
+/// during an address conflict. Later ones use [`DEFEND_INTERVAL`], so that two hosts that defend
+/// the same address do not flood the network (RFC 5227 §2.4 (c)).
 pub const MAX_FAST_CONFLICT_RESPONSES: u8 = 5;
 /// Interval between announcements in a long-running address conflict. Conflicts that are this far
 /// apart count as separate incidents.
@@ -81,7 +81,8 @@ pub enum AnnouncementKind {
     NeighbourAdvertisement,
 }
 
-/// An announcement to be sent now, if the lease permits.
+/// An ARP or neighbour discovery announcement that is due. It is sent only if this node holds the
+/// lease of its VIP group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Announcement {
     /// VIP group whose lease is required.
@@ -93,9 +94,9 @@ pub struct Announcement {
 }
 
 impl Announcement {
-    /// Builds the untagged frame with the source address `mac`. Set `router` if other hosts use the
-    /// address as their next hop (an inside VIP). Without that flag they stop routing through it
-    /// (RFC 4861 §4.4). The flag is ignored for IPv4.
+    /// Builds the Ethernet frame, with the source address `mac` and no VLAN tag. `router` sets the
+    /// IPv6 router flag and is ignored for IPv4. Set it for an address that other hosts use as
+    /// their gateway (an inside VIP), or they stop routing through that address (RFC 4861 §4.4).
     pub fn build_frame(&self, mac: Mac, router: bool) -> Vec<u8> {
         match (self.address, self.kind) {
             (IpAddr::V4(address), AnnouncementKind::ArpReply) => arp_reply(address, mac).to_vec(),
@@ -217,9 +218,9 @@ impl Announcer {
         addresses.into_iter().filter(|&address| !self.add_address(group, address, now)).count()
     }
 
-    /// Updates the addresses of `group` when the forwarding plan changes while this node owns it.
-    /// New addresses are announced immediately, existing ones keep their schedule, and removed ones
-    /// are no longer announced.
+    /// Updates the addresses of a VIP group that this node owns, after a configuration change. New
+    /// addresses are announced immediately, existing ones keep their schedule, and removed ones are
+    /// no longer announced.
     ///
     /// Returns the number of addresses skipped because of [`MAX_ANNOUNCED_ADDRESSES`].
     pub fn update_group(

@@ -33,7 +33,7 @@ reasons! {
     NoBackend = "no_backend",
     /// The flow's backend is dead, and the dead-backend policy drops the packet.
     DeadBackend = "dead_backend",
-    /// A packet to a SNAT address matches no flow.
+    /// A packet to a SNAT address matches no tracked connection.
     NoBinding = "no_binding",
     /// No free SNAT port was found for a new flow.
     NoSnatPort = "no_snat_port",

@@ -54,9 +54,10 @@ pub fn hash_client(seed: u32, client: IpAddr) -> u32 {
     }
 }
 
-/// Returns the hash that selects a flow's first candidate SNAT address and port, so that a node
-/// that takes over mid-flow almost always derives the same binding. The backend is mixed in last,
-/// because the eBPF program may still have to look it up.
+/// Returns the hash that selects a flow's first candidate SNAT address and port. It is
+/// deterministic, so a node that takes over the flow almost always selects the same ones. The
+/// backend ID is mixed in last, so that the eBPF program can start hashing before it has looked up
+/// the backend.
 pub fn hash_for_snat(seed: u32, client: IpAddr, client_port: u16, service: u32, backend: u32) -> u32 {
     let port = u32::from(client_port);
     let hash = match client {

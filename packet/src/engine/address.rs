@@ -7,8 +7,8 @@ use crate::wire::ethernet::Mac;
 
 /// Maximum number of address conflicts queued for
 /// [`Engine::poll_conflict`](super::Engine::poll_conflict). Each address is queued at most once, so
-/// the limit only has to cover the number of VIPs on a busy pair of balancers. Conflicts beyond the
-/// limit are dropped, and are detected again when the other host repeats its claim.
+/// the queue needs only one place per VIP. A conflict that does not fit is dropped, and is detected
+/// again when the other host repeats its claim.
 pub const MAX_QUEUED_CONFLICTS: usize = 64;
 
 /// An address conflict: another host claims an address that this node holds the lease for.
@@ -29,7 +29,7 @@ pub struct OwnedAddress {
     /// VIP group that the address belongs to.
     pub vip_group_id: u32,
     pub address: IpAddr,
-    /// Port on which this node answers ARP or neighbour discovery for the address, and announces
-    /// it. `None` means every port.
+    /// Network interface on which this node announces the address and answers ARP or neighbour
+    /// discovery for it. `None` means every interface.
     pub interface_port: Option<Port>,
 }

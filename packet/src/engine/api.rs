@@ -137,7 +137,7 @@ impl Engine {
         self.pipeline.process(&cx, frame)
     }
 
-    /// Does a bounded part of the work of closing the connections to dead backends.
+    /// Closes a limited number of the TCP connections to dead backends. Later calls close the rest.
     pub fn close_dead_connections(&mut self, now: BootTime, hops: &dyn NextHopLookup) {
         let cx = FrameContext {
             forwarding_tables: &self.forwarding_tables,
@@ -260,21 +260,23 @@ impl Engine {
         self.pipeline.flows.ebpf_flow_cache = Some(cache);
     }
 
-    /// Returns the state number (the index of the runtime state) of the service at `index` in the
-    /// active forwarding tables. The number is stable while the service exists. It is reused only
-    /// after the service has left the forwarding plan and all its flows have been removed.
+    /// Returns the state number of the service at `index` in the active forwarding tables. A state
+    /// number is an index into the engine's array of per-service runtime state. It stays the same
+    /// while the service is configured, and is reused only after the service and all its flows have
+    /// been removed.
     pub fn service_state_index(&self, index: u16) -> u32 {
         self.pipeline.flows.service_and_backend_states.service_state_index(index)
     }
 
-    /// Returns the state number (the index of the runtime state) of a backend in the active
-    /// forwarding tables. The number is stable in the same way as [`Engine::service_state_index`].
+    /// Returns a backend's index in the engine's array of per-backend runtime state (its state
+    /// number). As with [`Engine::service_state_index`], the index is reused only after the backend
+    /// and all its flows have been removed.
     pub fn backend_state_index(&self, service: u16, backend: u16) -> u32 {
         self.pipeline.flows.service_and_backend_states.backend_state_index(service, backend)
     }
 
-    /// Returns the generation of a backend state number. The generation changes when the number is
-    /// reused for another backend, and is never 0 while the number is in use.
+    /// Returns the generation counter of the backend state at index `number`. The counter changes
+    /// when that index is reused for another backend, and is never 0 while the index is in use.
     pub fn backend_state_generation(&self, number: u32) -> u32 {
         self.pipeline.flows.service_and_backend_states.backend(number).reuse_generation
     }
@@ -301,18 +303,19 @@ impl Engine {
         link_mtu - self.pipeline.tunnel_paths.path_mtu(backend, link_mtu)
     }
 
-    /// Returns one more than the highest backend state number allocated so far.
+    /// Returns the length of the array of per-backend runtime state, including unused elements.
     pub fn backend_state_count(&self) -> u32 {
         self.pipeline.flows.service_and_backend_states.backend_state_count()
     }
 
-    /// Returns one more than the highest service state number allocated so far.
+    /// Returns the length of the array of per-service runtime state, including unused elements.
     pub fn service_state_count(&self) -> u32 {
         self.pipeline.flows.service_and_backend_states.service_state_count()
     }
 
-    /// Returns [`Engine::counters`] plus the traffic that the eBPF program forwarded. `passed`
-    /// looks up that traffic by backend state number.
+    /// Returns [`Engine::counters`] plus the traffic that the eBPF program forwarded. The callback
+    /// `passed` returns that traffic for one backend, given the index of the backend's runtime
+    /// state.
     pub fn counters_with_offloaded(
         &self,
         now: BootTime,
@@ -336,8 +339,8 @@ impl Engine {
         self.flow_event_applier(now).apply(event, now);
     }
 
-    /// Returns how many flows the eBPF program may still create. The number includes any flows that
-    /// the program has created and not yet reported through [`Engine::apply_flow_event`].
+    /// Returns how many more flows the eBPF program may create. Flows that it has already created,
+    /// but not yet reported through [`Engine::apply_flow_event`], have not been subtracted.
     pub fn remaining_new_flow_quota(&mut self, now: BootTime) -> u64 {
         self.flow_event_applier(now).new_flow_allowance(now)
     }
@@ -379,10 +382,10 @@ impl Engine {
         self.synced_flow_importer(now).adopt_flow_updates(updates, current_round, now)
     }
 
-    /// Removes the flows of `groups` that were not received in the synchronisation round
-    /// `current_round`, except in groups that this node holds a lease for. Scans a bounded part of
-    /// the flow table from slot `from`. Returns the slot to continue at, or `None` at the end of
-    /// the table.
+    /// Removes stale flows after a full synchronisation: the flows of `groups` that the peer did
+    /// not send in round `current_round`. Groups whose lease this node holds are skipped. Each call
+    /// scans part of the flow table, starting at position `from`, and returns the position to
+    /// continue at, or `None` at the end.
     pub fn sweep_stale_flows(
         &mut self,
         groups: &[u32],

@@ -95,8 +95,9 @@ impl NeighbourResponder {
                 let message = bytes::clamped_slice(frame, ip.l4_offset, ip.end_offset);
                 let owned =
                     cx.forwarding_tables.address_roles(IpAddr::from(bytes::read_array::<16>(message, 8)));
-                // Without the lease, another node answers for the address. The kernel must see that
-                // node's advertisement, because the host's own packets are sent there.
+                // This node does not hold the lease, so another node answers for the address. The
+                // kernel needs that node's neighbour advertisement to send the host's own packets
+                // to the address.
                 let is_advertisement = message.first() == Some(&icmpv6::TYPE_NEIGHBOR_ADVERTISEMENT);
                 let ours = owned
                     .is_some_and(|o| !is_advertisement || cx.require_arp_reply_lease(o.group_id).is_ok());
@@ -121,9 +122,9 @@ impl NeighbourResponder {
                 let owned =
                     find_owned_address_on_ingress(cx, ports, target.into()).ok_or(NotForwarded::NotOurs)?;
                 let required_lease = cx.require_arp_reply_lease(owned.group_id)?;
-                // Backends use an inside VIP as their router. The router flag must match the
-                // announcements, because a host deletes its routes through a neighbour that clears
-                // the flag (RFC 4861 §7.2.5).
+                // Backends use an inside VIP as their gateway. This reply must set the router flag
+                // just as the unsolicited advertisements do, because a host deletes its routes
+                // through a neighbour that clears the flag (RFC 4861 §7.2.5).
                 let (answer, dst) =
                     message.reply(src, own, owned.is_inside_vip).ok_or(NotForwarded::NotOurs)?;
                 let dst_mac = match source_mac {

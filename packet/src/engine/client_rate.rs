@@ -15,8 +15,8 @@ const CLIENT_HASH_BUCKET_COUNT: usize = 1 << 14;
 #[cfg(test)]
 const MAX_RATE_LIMITED_CLIENTS: usize = CLIENTS_PER_HASH_BUCKET * CLIENT_HASH_BUCKET_COUNT;
 
-/// Burst allowance: a client that was idle for this long may open at once as many connections as
-/// its rate limit allows in this period.
+/// Determines the burst size of the per-client rate limit. An idle client may open this period's
+/// worth of connections at once.
 const BURST_WINDOW: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -36,8 +36,8 @@ pub(super) struct ClientRates {
 }
 
 impl ClientRates {
-    /// Counts one new connection from `client` to the service with state number `service`. Returns
-    /// `false` if the client would exceed `per_second`.
+    /// Counts one new connection from `client` to a service, which `service` identifies by the
+    /// index of its runtime state. Returns `false` if the client would exceed `per_second`.
     pub(super) fn try_admit(&mut self, service: u32, client: IpAddr, per_second: u32, now: BootTime) -> bool {
         if self.buckets.is_empty() {
             self.buckets = vec![

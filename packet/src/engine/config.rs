@@ -21,13 +21,13 @@ pub struct EngineConfig {
     pub hash_seed: u64,
 }
 
-/// Largest supported flow table. Entries are addressed with 32 bits, and the index must stay at
-/// most half full.
+/// Largest supported number of tracked flows. Flows are numbered with 32 bits, and the hash table
+/// that finds them must stay at most half full.
 pub const MAX_FLOWS: usize = 1 << 26;
 
 /// Default capacity of the flow table: about one million flows, or 130 MB when full.
 pub const DEFAULT_MAX_FLOWS: usize = 1 << 20;
 
-/// Default limit on new flows per second. This is about the rate at which one CPU can apply the
-/// flow events of the fastest data path, so a flood cannot use more than that.
+/// Default limit on new flows per second. The engine needs about one CPU to record the eBPF
+/// program's new flows at this rate, so a flood cannot use more than one CPU for that work.
 pub const DEFAULT_NEW_FLOWS_PER_SECOND: u32 = 500_000;

@@ -44,24 +44,26 @@ events! {
     ResetSent = "reset_sent",
     /// Another host claimed an address that this node holds the lease for.
     ForeignClaim = "foreign_claim",
-    /// Additional event: an ICMP error was sent for a dropped frame.
+    /// An ICMP error was sent for a dropped frame. The frame is also counted as a drop.
     IcmpErrorSent = "icmp_error_sent",
-    /// Additional event: a frame was queued until the MAC address of its next hop is resolved.
+    /// A frame was queued until the MAC address of its next hop is resolved. The frame also
+    /// increments another counter.
     AwaitedNeighbour = "awaited_neighbour",
-    /// Additional event: an unconfirmed, closed or long-idle flow was evicted from the flow table
-    /// to free capacity.
+    /// An unconfirmed, closed or long-idle flow was evicted from the flow table to free capacity.
     FlowEvicted = "flow_evicted",
-    /// Additional event: a frame was forwarded although its flow could not be tracked.
+    /// A frame was forwarded although its flow could not be tracked. The frame is also counted as
+    /// forwarded.
     FlowNotRemembered = "flow_not_remembered",
-    /// Additional event: the engine began to reset both ends of a connection to a dead backend.
+    /// The engine began to reset both ends of a connection to a dead backend.
     ConnectionReset = "connection_reset",
-    /// Additional event: a client lost or did not get a persistence entry because the persistence
-    /// table is full.
+    /// The source IP persistence table was full, so a client's entry was evicted or could not be
+    /// created.
     PersistenceTableFull = "persistence_table_full",
 }
 
 impl Event {
-    /// The events that are counted in addition to a frame's drop or event.
+    /// Each frame increments exactly one drop or event counter. The events listed here are
+    /// exceptions, which are counted on top of that.
     pub const NON_EXCLUSIVE_EVENTS: &'static [Event] = &[
         Event::IcmpErrorSent,
         Event::AwaitedNeighbour,

@@ -10,19 +10,22 @@ pub trait FlowCache: Send {
     /// created the flow.
     fn insert_flow(&mut self, flow: &Flow, hash: u32);
 
-    /// Updates a flow that entered or left a steady state, in which ordinary packets do not change
-    /// it ([`Flow::is_in_steady_state`]). For an offloaded flow, every state change is reported.
-    /// This is called before the engine returns its verdict on the packet that caused the change.
+    /// Updates the eBPF program's copy of a flow that entered or left the steady state, in which
+    /// ordinary packets cause no state change ([`Flow::is_in_steady_state`]). If the eBPF program
+    /// tracks the flow's TCP state itself, this is called for every state change. The call comes
+    /// before the engine returns its verdict on the packet that caused the change.
     fn update_flow(&mut self, flow: &Flow);
 
-    /// Returns whether the eBPF program tracks this flow's state itself. The program holds every
-    /// offloaded flow, whether or not it is steady.
+    /// Returns whether the flow is offloaded, which means that the eBPF program tracks its TCP
+    /// state. An offloaded flow stays in the eBPF flow table even while the connection is opening
+    /// or closing.
     fn is_offloaded(&self, _flow: &Flow) -> bool {
         false
     }
 
-    /// Reserves a SNAT binding for a flow that is about to be tracked. This is called only for SNAT
-    /// ports in the range from which the eBPF program also allocates.
+    /// Reserves a SNAT address and port for a new flow, so that the eBPF program does not assign
+    /// them to another flow. This is called only for the port range that the engine shares with the
+    /// eBPF program.
     fn reserve_snat_binding(&mut self, _name: &BackendKey) -> SnatReservation {
         SnatReservation::Reserved
     }
@@ -35,8 +38,8 @@ pub trait FlowCache: Send {
         self.insert_flow(flow, hash);
     }
 
-    /// Reports that the engine removed a flow because the eBPF program created a new flow with the
-    /// same keys. The new flow must stay in the cache.
+    /// Reports that the engine removed a flow because the eBPF program replaced it with a new flow
+    /// that has the same addresses and ports. The implementation must keep the new flow.
     fn on_flow_replaced(&mut self, flow: &Flow, hash: u32) {
         self.remove_flow(flow, hash);
     }
@@ -50,9 +53,9 @@ pub trait FlowCache: Send {
     /// Returns when the eBPF program last forwarded a packet of this flow, if it has forwarded any.
     fn last_forwarded_at(&self, flow: &Flow) -> Option<BootTime>;
 
-    /// Sets whether the service with state number `service` has any tracked flows. `true` is
-    /// reported before the first [`FlowCache::insert_flow`] for the service, and `false` after the
-    /// last [`FlowCache::remove_flow`].
+    /// Tells the eBPF program whether a service has any tracked flows. `service` is the index of
+    /// the service's runtime state. The engine passes `true` before the service's first
+    /// [`FlowCache::insert_flow`], and `false` after its last [`FlowCache::remove_flow`].
     fn set_has_tracked_flows(&mut self, service: u32, consult: bool);
 }
 

@@ -42,8 +42,8 @@ impl FlowCountEstimator {
     pub(crate) fn add(&mut self, hash: u32, now: BootTime) {
         self.rotate_windows(now);
         let windows = self.windows.get_or_insert_with(|| Box::new([[0; HYPERLOGLOG_REGISTER_COUNT]; 2]));
-        // The upper bits of the flow hash also select the backend, so they are biased here.
-        // Multiplying mixes the lower bits into them.
+        // The upper bits of the flow hash select the backend, so they are not uniform among one
+        // backend's flows. Multiplying mixes the lower bits into them.
         let hash = hash.wrapping_mul(GOLDEN_RATIO_MULTIPLIER);
         let rank = ((hash << REGISTER_INDEX_BITS) | 1 << (REGISTER_INDEX_BITS - 1)).leading_zeros() as u8 + 1;
         let register =

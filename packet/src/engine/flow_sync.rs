@@ -39,9 +39,9 @@ use crate::time::BootTime;
 /// microseconds.
 pub const MAX_FLOW_SLOTS_PER_SCAN: usize = 1000;
 
-/// The first scan position that refers to the persistence table. Lower positions refer to the flow
-/// table. A full synchronisation sends the persistence entries last, so that they override the
-/// entries that the receiver derives from the flows.
+/// A full synchronisation scans the flow table and then the persistence table with one cursor.
+/// Cursor values from this one upwards refer to the persistence table. Persistence entries are sent
+/// last, so that they override those that the receiver has derived from the flows.
 const PERSISTENCE_TABLE_SCAN_START: usize = MAX_FLOWS;
 
 enum FlowImportResult {
@@ -207,16 +207,16 @@ impl SyncedFlowImporter<'_> {
                 return FlowImportResult::Applied;
             }
             if all_active && known.received_in_sync_round() == 0 && known.is_confirmed_by_traffic() {
-                // This node forwards, or has forwarded, the flow's packets, so its own entry takes
-                // precedence.
+                // This node has forwarded packets of the flow itself, so it keeps its own record
+                // and ignores the peer's.
                 return if known.has_same_route(&new) {
                     FlowImportResult::Applied
                 } else {
                     FlowImportResult::Rejected
                 };
             }
-            // While both nodes forward during a switchover, one may see a flow's first packet and
-            // the other the rest.
+            // Both nodes forward during a switchover, so this node may have seen only the flow's
+            // first packet. The peer's more complete record may then replace the local one.
             let is_unconfirmed_copy = !flows.flow_table.get(id).is_confirmed_by_traffic()
                 && flows.flow_table.get(id).has_same_route(&new);
             if is_sole_owner && !is_unconfirmed_copy {
@@ -266,8 +266,8 @@ impl SyncedFlowImporter<'_> {
         flows.register_flow(inserted.flow_id);
         flows.hold_persistence_entry(inserted.flow_id, !is_sole_owner);
         if is_sole_owner {
-            // Pass the flow on to this node's standbys, whose full synchronisation may already be
-            // complete.
+            // Send the flow to this node's standbys now, because they may already have finished
+            // their full synchronisation and would otherwise miss it.
             flows.flow_table.set_synced(inserted.flow_id, false);
             flows.sync_new_flow(inserted.flow_id, now);
         }
@@ -303,8 +303,8 @@ impl SyncedFlowImporter<'_> {
         let id = active
             .and_then(|b| flows.flow_table.find_by_backend_key(&bound(b.address, b.port)))
             .or_else(|| {
-                // This node's forwarding plan may be newer than the sender's, and the backend may
-                // have been removed or readdressed.
+                // This node's configuration may be newer than the sender's, so also try the
+                // addresses that the backend had before it was changed or removed.
                 let earlier = flows.service_and_backend_states.backend_endpoints(
                     flows.service_and_backend_states.service_state_index(index),
                     binding.backend,
@@ -319,13 +319,14 @@ impl SyncedFlowImporter<'_> {
         FlowImportResult::Applied
     }
 
-    /// Handles the end of another node's flow. A full-NAT TCP flow is kept as closed for as long as
-    /// the backend may hold it in TIME_WAIT, as on the other node. Both nodes then see the same
-    /// free SNAT ports and derive the same bindings.
+    /// Handles a peer's report that a flow has ended. Like the peer, this node keeps a full-NAT TCP
+    /// flow in the closed state while the backend may still be in TIME_WAIT. Both nodes then
+    /// consider the same SNAT ports free, and select the same port for a new connection.
     fn close_adopted_flow(&mut self, id: FlowId, index: u16, now: BootTime) {
         let flow = self.flows.flow_table.get(id);
-        // In an active-active group, the client's response to another node's TCP probe may arrive
-        // here, so every node resets the connections of a dead backend itself.
+        // In an active-active group, another node may probe the client of a dead backend, and the
+        // client's response may arrive at this node. Keep the flow, so that this node can reset the
+        // connection too.
         let awaits_reset = self.flows.service_and_backend_states.service(flow.service()).is_active_active
             && self
                 .flows

@@ -23,10 +23,10 @@ use crate::flow::{
 };
 use crate::time::BootTime;
 
-/// Maximum number of flows per second that are sent to other nodes before they are confirmed. This
-/// is more than a service normally needs after its backends have changed, and costs about 200 KB/s
-/// per standby. If a SYN flood uses up the allowance, other flows are synchronised once they are
-/// confirmed, as usual.
+/// Maximum number of flows per second that are sent to other nodes before they are confirmed, for
+/// example by a completed handshake. A service normally needs fewer, even after its backends have
+/// changed. The limit costs about 200 KB/s per standby. If a SYN flood reaches it, the remaining
+/// flows are sent once they are confirmed.
 pub(crate) const UNCONFIRMED_FLOW_SYNCS_PER_SECOND: u32 = 10_000;
 
 /// The flow table, together with everything that must be updated when it changes: the counters, the
@@ -41,8 +41,9 @@ pub(crate) struct FlowTracker {
     pub(crate) new_flow_limiter: TokenBucket,
     /// Rate limit on synchronising flows before they are confirmed.
     unconfirmed_sync_limiter: TokenBucket,
-    /// Number of flows that have a SNAT port in the lower range and no response from their backend
-    /// yet, including the flows counted in `evicted_half_open_counts`.
+    /// Number of half-open flows (the backend has not responded yet) whose SNAT port is in the
+    /// range shared with the eBPF program. It includes the evicted flows in
+    /// `evicted_half_open_counts`.
     pub(crate) half_open_count: u32,
     evicted_half_open_counts: EvictedHalfOpenCounts,
 }
@@ -78,8 +79,8 @@ impl FlowTracker {
         if flow.received_in_sync_round() != 0
             && self.service_and_backend_states.service(flow.service()).is_active_active
         {
-            // A router has moved the flow to this node, which now reports it as active to the other
-            // nodes.
+            // The flow came from a peer, but a router now sends its packets to this node. From now
+            // on, this node reports the flow as active to the other nodes.
             self.flow_table.mark_as_locally_owned(id);
         }
         self.update_cache(id, &state_change);
@@ -241,8 +242,8 @@ impl FlowTracker {
                 if flow.received_in_sync_round() != 0
                     && let Some(owned) = owns(states, flow.service())
                 {
-                    // In an active-active group no node reports the expiry of an idle flow, so the
-                    // flow must age here too.
+                    // In an active-active group, peers do not report that an idle flow has expired,
+                    // so this node must apply the idle timeout itself.
                     if owned || states.service(flow.service()).is_active_active {
                         flow.mark_as_locally_owned();
                     }
@@ -264,8 +265,8 @@ impl FlowTracker {
             let expired = self.flow_table.expire_next_flow(now, budget, seen, leaves, stays);
             match expired? {
                 ExpiryOutcome::Removed(flow) => return Some(flow),
-                // Other nodes are not notified that the flow is presumed closed, because they must
-                // keep it for as long as this node does.
+                // The flow is only presumed closed, so do not notify other nodes. They must keep
+                // the flow for as long as this node does.
                 ExpiryOutcome::PresumedClosed(id, state_change) => {
                     self.update_cache(id, &state_change);
                     self.update_persistence(id, &state_change);
@@ -321,8 +322,9 @@ impl FlowTracker {
         self.flow_table.set_synced(id, state_change.became_confirmed());
     }
 
-    /// Sends a new flow to other nodes if it is confirmed. An unconfirmed flow is sent only if they
-    /// could not derive its backend from the Maglev tables, and only within a rate limit.
+    /// Sends a new flow to other nodes once it is confirmed, for example by a completed handshake.
+    /// It is sent earlier, subject to a rate limit, if other nodes might select a different backend
+    /// from their Maglev tables.
     pub(super) fn sync_new_flow(&mut self, id: FlowId, now: BootTime) {
         let Some(outbox) = &mut self.outbox else { return };
         let flow = self.flow_table.get(id);
@@ -345,9 +347,9 @@ impl FlowTracker {
     }
 }
 
-/// Sends a tracked flow to other nodes, which then assign the flow's client to the flow's backend.
-/// If the client's persistence entry has a different backend, that entry is sent afterwards to
-/// correct the assignment.
+/// Sends a tracked flow to other nodes. They use the flow's backend for the client's source IP
+/// persistence too. If the client persists to a different backend on this node, its persistence
+/// entry is sent as well, to correct that.
 fn sync_tracked_flow(
     outbox: &mut dyn FlowOutbox,
     states: &StateRegistry,

@@ -22,7 +22,8 @@ pub struct FlowSnatBinding {
 /// can use it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct FlowRecord {
-    /// The flow's key, with the cluster-wide service ID in place of the node-local state number.
+    /// The flow's key. It identifies the service by its cluster-wide ID, because the index that the
+    /// flow table uses is valid only on one node.
     pub key: FlowKey,
     /// Backend id.
     pub backend: u32,
@@ -36,12 +37,11 @@ pub struct FlowRecord {
 /// A change to a tracked flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum FlowUpdate {
-    /// The flow is tracked. A node without this update would almost always select the same backend
-    /// for it.
+    /// A flow was added. The update is not urgent, because a node that missed it would almost
+    /// always select the same backend anyway.
     Tracked(FlowRecord),
-    /// The flow is tracked in a service where the Maglev tables alone do not always find the right
-    /// backend. The update is urgent, because a node that takes over without it may break the
-    /// connection.
+    /// A flow was added whose backend other nodes may be unable to derive from the Maglev tables.
+    /// The update is urgent, because a node that takes over without it may break the connection.
     TrackedUrgent(FlowRecord),
     /// The flow was closed or removed. The key contains the service ID.
     Removed(FlowKey),

@@ -20,8 +20,9 @@ use crate::plan::Encapsulation;
 use crate::time::BootTime;
 use crate::wire::{Fragment, IpInfo};
 
-/// Number of hash buckets. The table holds 1024 × 4 packets in 400 kB. At 3 s per entry, that
-/// covers a higher rate of fragmented packets than load-balanced services see.
+/// Number of hash buckets in the fragment cache, which holds 1024 × 4 packets in 400 kB. Each
+/// packet stays for 3 s, so the cache supports a higher rate of fragmented packets than
+/// load-balanced services normally see.
 pub(super) const FRAGMENT_CACHE_BUCKET_COUNT: usize = 1024;
 
 /// Number of entries per bucket. When a bucket is full, its oldest entry is replaced.
@@ -48,7 +49,8 @@ pub(crate) enum FragmentRoute {
     Forward {
         /// VIP group whose lease is required.
         group: u32,
-        /// The backend's state number, and the generation that detects reuse of that number.
+        /// The index of the backend's runtime state, and a generation counter that detects reuse of
+        /// that index.
         backend: (u32, u32),
         direction: Direction,
         /// Whether the packet is routed, in which case its TTL is decremented.

@@ -14,8 +14,8 @@ use crate::tables::Service;
 use crate::wire::ethernet::EtherType;
 use crate::wire::{self, NetworkLayer, ip, proto, tcp};
 
-/// Maximum number of generated frames that wait for the data path. One batch of received frames and
-/// one step of closing connections together generate fewer.
+/// Maximum length of the transmit queue for frames that the engine generates. It exceeds the number
+/// of frames that one receive batch and one round of connection resets can generate together.
 const MAX_GENERATED_FRAMES: usize = 256;
 
 /// A complete Ethernet frame without offload metadata.
@@ -37,7 +37,8 @@ pub(super) struct TcpSegmentPath {
     vip_group_id: u32,
     src: SocketAddr,
     dst: SocketAddr,
-    /// The host that receives the frame. In `dsr` and `tunnel` mode, `dst` is the VIP instead.
+    /// The address of the host that receives the frame. It differs from `dst` in `dsr` and `tunnel`
+    /// mode, where `dst` is the VIP.
     receiving_host: IpAddr,
     encapsulation: Option<Encapsulation>,
 }
@@ -55,8 +56,9 @@ impl TcpSegmentPath {
         }
     }
 
-    /// Returns the path to a backend, for which the connection comes from `src`. The client
-    /// connected to `port`, which the backend also uses if its own port is 0.
+    /// Returns the addresses and route for segments to a backend. `src` is the connection's source
+    /// as the backend sees it. `port` is the client's destination port, which is kept if the
+    /// backend's configured port is 0.
     pub(super) fn to_backend(
         service: &Service,
         src: SocketAddr,

@@ -11,7 +11,8 @@ use crate::flow::{Flow, SYN_SENT_TIMEOUT};
 use crate::time::BootTime;
 
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
-/// Number of one-second buckets. It must cover more than [`crate::flow::SYN_SENT_TIMEOUT`].
+/// Number of one-second buckets in the ring of evicted half-open flows. The ring must span more
+/// than [`crate::flow::SYN_SENT_TIMEOUT`].
 const EXPIRY_SECOND_BUCKET_COUNT: usize = 32;
 
 /// Counts evicted half-open flows by the second (of `CLOCK_BOOTTIME`) in which they would have
@@ -52,10 +53,10 @@ impl EvictedHalfOpenCounts {
     }
 }
 
-/// Maximum number of half-open flows with a SNAT port in the lower range, which the engine shares
-/// with the eBPF program. The program holds all of these flows, so this bounds the eBPF map entries
-/// that a flood can create. At 100,000 new flows per second, it is enough for backends that respond
-/// within 80 ms. Flows beyond the limit get a port in the upper range.
+/// Maximum number of half-open flows whose SNAT port is in the lower range, which the engine shares
+/// with the eBPF program. Each of these flows takes an eBPF map entry, so the limit bounds the
+/// entries that a SYN flood can create. At 100,000 new flows per second, it suffices if backends
+/// respond within 80 ms. Further flows get a port in the upper range.
 pub(crate) const MAX_HALF_OPEN: u32 = 8192;
 
 /// Shortest timeout of a half-open flow. A backend that has not responded by then has dropped the

@@ -131,8 +131,8 @@ pub(super) fn find_error_delivery(
     })
 }
 
-/// Finds the backend for an error that quotes a response from `port` of the service at `index` to
-/// `client`.
+/// Finds the backend that must receive an ICMP error. The error quotes a response that the service
+/// at `index` sent from `port` to `client`.
 fn delivery_for_quoted_response(
     cx: &FrameContext<'_>,
     flows: &FlowTracker,

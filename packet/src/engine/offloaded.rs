@@ -21,9 +21,9 @@ use crate::plan::Protocol;
 use crate::tables::ForwardingTables;
 use crate::time::BootTime;
 
-/// Number of flow table entries that the engine keeps free for the eBPF program. If the table is
-/// full of established flows, the engine evicts long-idle flows to free them. Without free entries,
-/// every SYN would be passed to the engine.
+/// Number of flow table entries that the engine keeps free for flows that the eBPF program creates.
+/// The engine evicts long-idle established flows if necessary. Without free entries, the eBPF
+/// program would have to pass every SYN to user space.
 const FLOW_ENTRIES_RESERVED_FOR_EBPF: usize = 256;
 
 /// The eBPF program's report that it created an offloaded flow or changed its state.
@@ -31,7 +31,7 @@ const FLOW_ENTRIES_RESERVED_FOR_EBPF: usize = 256;
 pub struct FlowEvent {
     /// The flow's client-side key.
     pub key: FlowKey,
-    /// State number of the flow's backend.
+    /// Index of the backend in the engine's array of per-backend runtime state.
     pub backend: u32,
     /// The flow's SNAT address and port.
     pub snat_endpoint: (IpAddr, u16),
@@ -97,7 +97,8 @@ impl FlowEventApplier<'_> {
             if self.flows.flow_table.get(id).backend_key() == Some(backend_side) {
                 self.remove_replaced_flow(id);
             } else {
-                // Removing the old flow from the cache may also remove the new flow's entry.
+                // The old and the new flow share a key, so removing the old flow may also delete
+                // the new one from the eBPF flow table.
                 self.flows.remove_flow(id);
                 still_in_cache = false;
             }
@@ -154,8 +155,9 @@ impl FlowEventApplier<'_> {
         }
     }
 
-    /// Returns the flow's backend-side key and its service's idle timeout. If the service or
-    /// backend is no longer in the active forwarding plan, rejects the flow and returns `None`.
+    /// Returns the key that matches the backend's responses for this flow, and the service's idle
+    /// timeout. If the service or backend is no longer configured, rejects the flow and returns
+    /// `None`.
     fn backend_key_or_reject(&mut self, event: &FlowEvent) -> Option<(BackendKey, Duration)> {
         let service = event.key.service;
         let (backend, backend_port, active) =

@@ -25,8 +25,9 @@ const FLOWS_PER_PERSISTENCE_ENTRY: [usize; 2] = [8, 4];
 /// The longest delay before an expired persistence entry is removed. It lets one timer event remove
 /// many entries.
 const MAX_EXPIRED_ENTRY_REMOVAL_DELAY: Duration = Duration::from_secs(1);
-/// The bit of [`FlowRecord::encoded_flow_state`] that marks a persistence entry. No flow state has it, so a
-/// node without persistence rejects such a record. The client's port holds the prefix length.
+/// The bit of [`FlowRecord::encoded_flow_state`] that marks a record as a persistence entry instead
+/// of a flow. No valid flow state sets this bit, so a node that does not support persistence
+/// rejects the record. In such a record, the client port field carries the prefix length.
 const SYNC_RECORD_IS_PERSISTENCE_BIT: u8 = 0x80;
 /// The bit of [`FlowRecord::encoded_flow_state`] that holds [`ClientPersistenceEntry::has_confirmed_flow`].
 const SYNC_RECORD_IS_CONFIRMED_BIT: u8 = 0x01;
@@ -68,9 +69,9 @@ struct ClientPersistenceEntry {
     /// The time at which this persistence entry expires. It applies only while the client has no
     /// open flows.
     expires_at: BootTime,
-    /// Whether one of the client's flows was confirmed (see `Flow::is_confirmed_by_traffic`). Unconfirmed
-    /// persistence entries have a separate limit, so a flood from forged addresses displaces only
-    /// its own entries.
+    /// Whether one of the client's flows was confirmed (see `Flow::is_confirmed_by_traffic`).
+    /// Unconfirmed persistence entries have a separate limit, so a flood from forged addresses
+    /// cannot evict the entries of confirmed clients.
     has_confirmed_flow: bool,
 }
 
@@ -112,8 +113,8 @@ pub(super) struct PersistenceTable {
     /// The numbers of unconfirmed and confirmed persistence entries. `capacities` has their limits.
     entry_counts_by_confirmation: [usize; 2],
     capacities_by_confirmation: [usize; 2],
-    /// How often a confirmed client lost or did not get a persistence entry because the table was
-    /// full.
+    /// How often a full persistence table caused a confirmed client's entry to be evicted or not to
+    /// be created.
     pub(super) table_full_count: u64,
     now: BootTime,
 }
@@ -134,8 +135,8 @@ impl PersistenceTable {
         }
     }
 
-    /// Sets the current time. Flows end in many places, so the engine passes the time once per
-    /// call instead of with every change.
+    /// Stores the current time for persistence timeouts. The engine sets it once on entry, so that
+    /// the many functions that end a flow need no time parameter.
     #[inline]
     pub(super) fn set_time(&mut self, now: BootTime) {
         self.now = now;
@@ -316,8 +317,9 @@ pub(super) fn persistent_backend(
     if backend.weight > 0 {
         return Some(place);
     }
-    // A continuous UDP flow must leave a draining backend (`StateRegistry::must_leave_draining_backend`), so
-    // persistence must not send it back.
+    // A UDP flow that never pauses is eventually moved off a draining backend
+    // (`StateRegistry::must_leave_draining_backend`). Source IP persistence must not select that
+    // backend for it again.
     let draining_since = flows
         .service_and_backend_states
         .backend(flows.service_and_backend_states.backend_state_index(index, place))

@@ -212,7 +212,8 @@ impl Pipeline {
         if let Some(service) = t.find_service(ip.dst, dst_port, protocol) {
             return self.forward_request(cx, frame, d, ip, service, (src_port, dst_port), segment);
         }
-        // A frame from the host has the same source and destination MAC address.
+        // Frames from this host's own network stack are recognised by their identical source and
+        // destination MAC addresses.
         let is_from_own_proxy = || d.src == d.dst && is_proxy_address(ip.src);
         if let Some(owned) = t.address_roles(ip.dst).filter(|owned| !(owned.is_local && is_from_own_proxy()))
         {
@@ -223,15 +224,15 @@ impl Pipeline {
             if owned.is_local {
                 return Err(NotForwarded::NotOurs);
             }
-            // On a VIP with port-range services, other ports are not reported as closed, because
-            // the range may be about to change.
+            // If the VIP has a port-range service, do not reject packets to its other ports as
+            // closed, because a configuration change may be about to extend the range.
             let has_ranges = [Protocol::Tcp, Protocol::Udp]
                 .iter()
                 .any(|protocol| !t.vip_port_ranges(ip.dst, *protocol).is_empty());
             return Err(match ip.transport {
                 _ if has_ranges => Reason::NoService.into(),
-                // A segment of an existing connection gets no reset, because its service may be
-                // configured again.
+                // Do not reset an existing connection, because the service may have been removed
+                // from the configuration only temporarily.
                 Transport::Tcp { flags, .. } if !flags.is_initial_syn() => Reason::NoService.into(),
                 _ => NotForwarded::Reject(required_lease, Reason::NoService),
             });
@@ -601,8 +602,8 @@ impl Pipeline {
         let number = self.flows.service_and_backend_states.backend_state_index(index, backend);
         let port = service.destination_port_of_response(ip.ports().map_or(0, |(port, _)| port));
         let ends = NewEndpoints { src: Some((service.vip, port)), dst: None };
-        // The return path needs no flow entry. If the flow is tracked, its state is still updated
-        // so that the engine sees the connection close.
+        // A response can be translated without a tracked flow. If the flow is tracked anyway,
+        // update its state, so that the engine notices when the connection closes.
         let state = self.flows.service_and_backend_states.service_state_index(index);
         let ports =
             ip.ports().filter(|_| self.flows.service_and_backend_states.service(state).tracked_flows > 0);
@@ -650,7 +651,8 @@ impl Pipeline {
         if ip.ttl <= 1 {
             return Err(NotForwarded::SendIcmpError(required_lease, router, IcmpError::TtlExceeded));
         }
-        // A forged source address must not open a way to programs that listen only on loopback.
+        // Never forward to a loopback address. A client that forged one as its source could
+        // otherwise reach processes that listen only on loopback.
         if client.is_loopback() {
             return Err(Reason::NoRoute.into());
         }
@@ -755,7 +757,8 @@ impl Pipeline {
     }
 
     /// Counts a forwarded packet in the engine's event counters and in its backend's counters. The
-    /// backend's counters are skipped if its state number now belongs to another backend.
+    /// backend's counters are skipped if `generation` shows that the index `number` has been reused
+    /// for another backend.
     #[inline]
     fn count_forwarded(&mut self, number: u32, generation: u32, size: WireSize, direction: Direction) {
         let state = self.flows.service_and_backend_states.backend_mut(number);
@@ -965,8 +968,8 @@ impl Pipeline {
     }
 }
 
-/// Does not count an ICMP message or a fragment as dropped if it is for an address with local
-/// delivery, because the host's network stack receives it too.
+/// Leaves an ICMP message or a fragment to the kernel, instead of counting it as dropped, if its
+/// destination is a VIP that is assigned to this host (local delivery).
 fn leave_local_delivery_to_host(cx: &FrameContext<'_>, ip: &IpInfo, stop: NotForwarded) -> NotForwarded {
     match stop {
         NotForwarded::Drop(_) if cx.forwarding_tables.is_local_address(ip.dst) => NotForwarded::NotOurs,

@@ -42,7 +42,8 @@ impl InterfacePorts {
         self.0[port as usize] = Some(config);
     }
 
-    /// Returns the port on which this node answers for `address`. `None` means every port.
+    /// Returns the interface on which this node answers ARP and neighbour discovery for the
+    /// address. `None` means every interface.
     pub(crate) fn port_for_owned_address(&self, owned: &AddressRoles, address: IpAddr) -> Option<Port> {
         owned.arp_reply_interface(address, |port| self.get(port).map(|p| p.addresses.as_slice()))
     }
@@ -75,7 +76,8 @@ impl InterfacePorts {
             NextHop::LocalHost => return self.egress_to_host(d, destination),
             NextHop::NoRoute => return Err(Reason::NoRoute),
         };
-        // A VLAN tag is only meaningful on the port that the frame arrived on.
+        // Do not forward a tagged frame to another interface, because its VLAN tag is only
+        // meaningful on the ingress interface.
         if port != cx.ingress_port && !d.vlan.is_empty() {
             return Err(Reason::Vlan);
         }
@@ -98,9 +100,9 @@ impl InterfacePorts {
         Some(Egress { port, next_hop, mac, mtu: self.get(port)?.mtu })
     }
 
-    /// Returns the egress for a packet to this host. The frame is addressed to the service
-    /// interface's own MAC address, which no outgoing frame otherwise has, so the data path
-    /// delivers it locally. This path has no MTU limit.
+    /// Returns the egress for a packet to this host's own network stack. Its destination MAC
+    /// address is that of the service interface, which tells the data path to deliver the frame
+    /// locally. Local delivery has no MTU limit.
     #[cold]
     fn egress_to_host(&self, d: &DissectedFrame, destination: IpAddr) -> Result<Egress, Reason> {
         if !d.vlan.is_empty() {

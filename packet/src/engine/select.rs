@@ -15,7 +15,7 @@ use crate::time::BootTime;
 pub(crate) struct BackendSelection {
     /// Index of the backend in the service's backend list.
     pub(crate) backend_index: u16,
-    /// The backend's state number, which is the index of its runtime state.
+    /// Index of the backend in the engine's array of per-backend runtime state.
     pub(crate) backend_state_index: u32,
     /// The flow's entry in the flow table, if the flow is already tracked.
     pub(crate) tracked_flow: Option<FlowId>,
@@ -124,8 +124,8 @@ impl BackendSelector {
             let persistent = persistent_backend(flows, (service, index), client, now);
             return select_for_new_flow(flows, service, index, slot, hash, persistent);
         }
-        // The packet belongs to an untracked connection, which is assumed to have started before
-        // the Maglev table changed.
+        // This is a mid-stream packet of an untracked connection. Assume that the connection
+        // started before the Maglev table changed, and prefer the backend from the previous table.
         let backend =
             slot.previous_table_backend.or(slot.current_backend).ok_or(no_backend_error(service))?;
         if service.backends[usize::from(backend)].alive {

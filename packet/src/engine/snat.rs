@@ -17,9 +17,9 @@ use crate::hash;
 use crate::plan::Protocol;
 use crate::tables::{ForwardingTables, HASH_SEED};
 
-/// Number of ports tried per SNAT address, which bounds the work per packet. If 95 % of an
-/// address's ports to one backend are in use at random positions, one new flow in 700 finds all 128
-/// taken.
+/// Number of ports tried per SNAT address, which bounds the work per packet. Even if 95 % of the
+/// ports for one backend are in use, only one new flow in 700 finds all 128 candidates taken,
+/// assuming that the used ports are spread randomly.
 const MAX_PORTS_TRIED: u32 = 128;
 /// Maximum number of SNAT addresses tried per flow.
 const MAX_ADDRESSES_TRIED: usize = 4;
@@ -104,8 +104,9 @@ impl SnatAllocator {
         // If a SNAT address is also a VIP, the ports of its services cannot be used.
         let serves =
             |c: &BackendKey| tables.find_service(c.snat_address, c.snat_port, service.protocol).is_some();
-        // Once the eBPF program's half-open limit is reached, TCP uses only the upper SNAT port
-        // range. UDP backends may never respond, so UDP still falls back to the lower range.
+        // The eBPF program shares the lower SNAT port range. Once that range has too many half-open
+        // flows, TCP uses only the upper range. UDP may still fall back to the lower range, because
+        // it is normal for a UDP backend never to respond.
         let parts: &[SnatPortRange] =
             match (flows.ebpf_flow_cache.is_some() && flows.half_open_count >= MAX_HALF_OPEN, tcp) {
                 (false, _) => &[LOWER_SNAT_PORT_RANGE, UPPER_SNAT_PORT_RANGE],

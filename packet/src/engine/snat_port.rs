@@ -6,9 +6,9 @@ pub const SNAT_PORT_MIN: u16 = 1024;
 /// Last SNAT port.
 pub const SNAT_PORT_MAX: u16 = 65_535;
 
-/// First of the upper SNAT ports (the dynamic ports of RFC 6335 §6), which only the engine
-/// allocates. The eBPF program also allocates the lower ports, so the engine must reserve one
-/// before using it.
+/// Start of the upper SNAT port range (the dynamic ports of RFC 6335 §6), from which only the
+/// engine allocates. The lower range is shared with the eBPF program, so the engine must reserve a
+/// lower port before using it.
 pub const FIRST_UPPER_SNAT_PORT: u16 = 49_152;
 
 /// Returns whether `snat_port` is in the lower range, which the eBPF program also allocates from.

@@ -29,7 +29,7 @@ pub(crate) struct InterfaceNetworks([Option<Vec<(IpAddr, u8)>>; Port::MAX_INTERF
 /// The properties of a backend's location that affect the choice of SNAT address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct BackendLocation {
-    /// The port that leads to the backend.
+    /// The interface through which the backend is reached.
     egress_port: Port,
     /// The interface address whose network contains the next hop, as a port and an index into its
     /// addresses. `None` if no interface is on that network.
@@ -39,7 +39,8 @@ pub(crate) struct BackendLocation {
 /// The usable SNAT addresses for the backends at one network location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SnatAddresses {
-    /// One usable address for each position in the group's SNAT list.
+    /// The group's list of SNAT addresses, with each address that is unusable for these backends
+    /// replaced by a usable one.
     pub(crate) by_snat_list_position: Box<[IpAddr]>,
     /// The usable addresses without duplicates.
     pub(crate) unique_addresses: Box<[IpAddr]>,

@@ -48,9 +48,9 @@ pub(crate) struct BackendState {
     /// Index of the backend in its service's list in the active forwarding tables, or `None` if it
     /// has been removed.
     pub(crate) index_in_service: Option<u16>,
-    /// A counter that changes when this state's number is reused for another backend. Code that
-    /// stores the number without keeping the state alive, such as the fragment cache, uses it to
-    /// detect that reuse.
+    /// A generation counter that changes when this array element is reused for another backend.
+    /// Code that keeps only the element's index, such as the fragment cache, compares the
+    /// generation to detect a stale index.
     pub(crate) reuse_generation: u32,
     /// Number of tracked flows.
     pub(crate) tracked_flows: u32,
@@ -110,20 +110,20 @@ pub(crate) struct StateRegistry {
     free_service_state_indexes: Vec<u32>,
     backends: Vec<BackendState>,
     free_backend_state_indexes: Vec<u32>,
-    /// For each service in the active forwarding tables, its state number and those of its
-    /// backends.
+    /// For each service in the active forwarding tables, the index of its runtime state and the
+    /// indexes of its backends' runtime states.
     active_state_indexes: Vec<(u32, Box<[u32]>)>,
     last_backend_generation: u32,
 }
 
 impl StateRegistry {
-    /// Returns the state number of the service at `index` in the active forwarding tables.
+    /// Maps a service's `index` in the active forwarding tables to the index of its runtime state.
     #[inline]
     pub(crate) fn service_state_index(&self, index: u16) -> u32 {
         self.active_state_indexes[usize::from(index)].0
     }
 
-    /// Returns the state number of a backend in the active forwarding tables.
+    /// Maps a backend's position in the active forwarding tables to the index of its runtime state.
     #[inline]
     pub(crate) fn backend_state_index(&self, service: u16, backend: u16) -> u32 {
         self.active_state_indexes[usize::from(service)].1[usize::from(backend)]
@@ -153,31 +153,31 @@ impl StateRegistry {
         hash::hash_flow(HASH_SEED, client.ip(), client.port(), vip, port, protocol.number())
     }
 
-    /// Returns the ID of the service with this state number.
+    /// Returns the ID of the service whose runtime state is at index `number`.
     pub(crate) fn service_id(&self, number: u32) -> u32 {
         self.services[number as usize].identity.0
     }
 
-    /// Returns the ID of the backend with this state number.
+    /// Returns the ID of the backend whose runtime state is at index `number`.
     pub(crate) fn backend_id(&self, number: u32) -> u32 {
         self.backends[number as usize].identity.1
     }
 
-    /// Returns the index in the active forwarding tables of the service with this state number, or
-    /// `None` if the number is unknown or the service has been removed.
+    /// Maps the index of a service's runtime state to the service's index in the active forwarding
+    /// tables. Returns `None` if `number` is unknown or the service has been removed.
     pub(crate) fn active_service_index(&self, number: u32) -> Option<u16> {
         self.services.get(number as usize)?.forwarding_table_index
     }
 
-    /// Returns the VIP group of the service with this state number, if the service is in the active
-    /// forwarding tables.
+    /// Returns the VIP group of the service whose runtime state has this index, unless the service
+    /// has been removed.
     pub(crate) fn service_vip_group(&self, tables: &ForwardingTables, service: u32) -> Option<u32> {
         let index = self.service(service).forwarding_table_index?;
         Some(tables.services()[usize::from(index)].group_id)
     }
 
-    /// Returns the address and port of the backend with state number `number`, and whether it is in
-    /// the active forwarding tables. Returns `None` if `service` has no such backend.
+    /// Returns the address and port of the backend whose runtime state is at index `number`, and
+    /// whether the backend is still configured. Returns `None` if `service` has no such backend.
     pub(crate) fn backend_endpoint(&self, service: u32, number: u32) -> Option<(IpAddr, u16, bool)> {
         let state = self.backends.get(number as usize)?;
         let (of, _, address, port) = state.identity;
@@ -185,7 +185,7 @@ impl StateRegistry {
     }
 
     /// Returns every current or former address and port of backend `id` that still has flows.
-    /// `service` is a state number. This scans all backends.
+    /// `service` is the index of the service's runtime state. This scans all backends.
     pub(crate) fn backend_endpoints(&self, service: u32, id: u32) -> impl Iterator<Item = (IpAddr, u16)> {
         let matching = self
             .backends
@@ -194,7 +194,7 @@ impl StateRegistry {
         matching.map(|b| (b.identity.2, b.identity.3))
     }
 
-    /// Returns whether the backend with this state number is in the active forwarding tables and
+    /// Returns whether the backend whose runtime state has this index is still configured and
     /// alive.
     pub(crate) fn is_backend_alive(&self, tables: &ForwardingTables, number: u32) -> bool {
         let state = self.backend(number);
@@ -297,8 +297,8 @@ impl StateRegistry {
             before.map(|(service, (number, backends))| (number, (service, backends))).collect();
         self.services.iter_mut().for_each(|s| s.forwarding_table_index = None);
         self.backends.iter_mut().for_each(|b| b.index_in_service = None);
-        // A freed service state keeps its identity until its number is reused, so it must be
-        // excluded from the lookup.
+        // Skip the freed service states. They still contain the identity of their former service,
+        // so the lookup would otherwise match them.
         let free: HashSet<u32> = self.free_service_state_indexes.iter().copied().collect();
         let numbered = self.services.iter().enumerate().map(|(number, s)| (s.identity, number as u32));
         let known: HashMap<_, u32> = numbered.filter(|(_, number)| !free.contains(number)).collect();
@@ -399,7 +399,8 @@ impl StateRegistry {
         self.backends.len() as u32 - 1
     }
 
-    /// Frees the state numbers that are no longer used by the forwarding tables or by any flow.
+    /// Frees the service and backend states that neither the forwarding tables nor any flow refers
+    /// to.
     fn free_unused_states(&mut self) {
         let services = self
             .services
@@ -418,12 +419,12 @@ impl StateRegistry {
         }
     }
 
-    /// Returns one more than the highest backend state number allocated so far.
+    /// Returns the length of the array of per-backend runtime state, including unused elements.
     pub(crate) fn backend_state_count(&self) -> u32 {
         self.backends.len() as u32
     }
 
-    /// Returns one more than the highest service state number allocated so far.
+    /// Returns the length of the array of per-service runtime state, including unused elements.
     pub(crate) fn service_state_count(&self) -> u32 {
         self.services.len() as u32
     }
@@ -542,7 +543,8 @@ mod tests {
             let mut states = StateRegistry::default();
             let mut old = ForwardingTables::default();
             let mut last: HashMap<_, u32> = HashMap::new();
-            // State numbers of the backends that flows refer to, with each backend's identity.
+            // The backends that flows refer to: the index of each one's runtime state, and its
+            // identity.
             let mut held: HashMap<u32, (u32, u32, IpAddr, u16)> = HashMap::new();
             for (shape, holds) in shapes {
                 let Some(new) = tables_from_shape(&shape) else { continue };

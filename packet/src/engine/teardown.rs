@@ -40,8 +40,9 @@ const MAX_TEARDOWNS_PER_STEP: usize = 25;
 /// Number of flow table slots that one call of [`Pipeline::close_dead_connections`] scans. Scanning
 /// a million flows takes 0.6 s.
 const FLOW_SLOTS_SCANNED_PER_STEP: usize = 8192;
-/// Interval at which the engine looks for open connections to dead backends. Such connections also
-/// appear without a new forwarding plan, when this node takes over a group.
+/// Interval at which the engine looks for open connections to dead backends. Checking only after
+/// configuration changes is not enough, because this node also inherits such connections when it
+/// takes over a group.
 const DEAD_BACKEND_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Number of attempts to close a connection in which both the client and the backend are probed.
 /// Later attempts address only the backend.
@@ -49,11 +50,11 @@ const CLIENT_AND_BACKEND_CLOSE_ATTEMPTS: u8 = 5;
 /// Interval between attempts to close a connection. Linux answers one invalid segment per
 /// connection every 500 ms (`tcp_invalid_ratelimit`).
 const TEARDOWN_RETRY_INTERVAL: Duration = Duration::from_millis(600);
-/// Total rate of attempts for all connections that are still not closed after
-/// [`CLIENT_AND_BACKEND_CLOSE_ATTEMPTS`] attempts.
+/// Combined rate limit, in attempts per second, for closing the connections that are still open
+/// after [`CLIENT_AND_BACKEND_CLOSE_ATTEMPTS`] attempts.
 const BACKEND_ONLY_CLOSES_PER_SECOND: u32 = 200;
-/// In `dsr` and `tunnel` mode, the engine cannot see whether a backend has closed a connection.
-/// After this time it stops sending resets until the backend is alive again.
+/// How long the engine repeats its resets to a dead backend in `dsr` and `tunnel` mode, where it
+/// cannot see whether they had any effect. It starts again when the backend recovers.
 const UNCONFIRMED_RESET_RETRY_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum number of connections that are being closed. Beyond it, the engine gives up on the
 /// connection whose next attempt is due first.
@@ -92,10 +93,11 @@ struct Teardown {
 #[derive(Debug)]
 pub(super) struct ConnectionCloser {
     pub(super) generated_frames: GeneratedFrames,
-    /// The VIP group of each backend whose connections must be closed, by state number.
+    /// Maps each backend whose connections must be closed to its VIP group. The key is the index of
+    /// the backend's runtime state.
     dead_backends: BTreeMap<u32, u32>,
-    /// The progress of each connection that is being closed. An entry is obsolete if its flow table
-    /// slot no longer holds a flow that is being reset.
+    /// The progress of each connection that is being closed. An element is stale if its `FlowId` no
+    /// longer refers to a flow that is being reset.
     teardowns: BTreeMap<FlowId, Teardown>,
     teardowns_by_due_time: BTreeSet<(BootTime, FlowId)>,
     /// The next flow table slot to scan, while a scan is running.
@@ -121,8 +123,8 @@ impl ConnectionCloser {
         }
     }
 
-    /// Finds the dead backends in new forwarding tables. If a backend is alive again, the attempts
-    /// to close its old connections start again, because the backend is now reachable.
+    /// Updates the set of dead backends from new forwarding tables. If a backend has recovered, the
+    /// engine retries closing its old connections, because the resets can now reach it.
     pub(super) fn on_plan_change(&mut self, flows: &FlowTracker, tables: &ForwardingTables, now: BootTime) {
         let states = &flows.service_and_backend_states;
         let dead = (0..states.backend_state_count())
@@ -169,7 +171,8 @@ impl ConnectionCloser {
         Some((id, self.teardowns.remove(&id)?))
     }
 
-    /// Returns whether this node must close the connections of the backend with this state number.
+    /// Returns whether this node must close the connections of a backend, given the index of the
+    /// backend's runtime state.
     fn must_close(&self, cx: &FrameContext<'_>, backend: u32) -> bool {
         self.dead_backends.get(&backend).is_some_and(|&group| cx.leases.get(group).may_forward(cx.now))
     }
@@ -314,8 +317,9 @@ impl Pipeline {
         let (attempt, sees_responses) = (teardown.attempts, paths.service.mode.rewrites_addresses());
         let is_even = attempt.is_multiple_of(2);
         let generated = &mut self.connection_closer.generated_frames;
-        // Stateful firewalls drop an ACK outside the window, but pass a SYN-ACK to the client and a
-        // SYN to the backend. Older kernels limit their responses to those, so both forms are used.
+        // Alternate between two kinds of probe. Stateful firewalls drop an out-of-window ACK, but
+        // let a SYN-ACK reach the client and a SYN reach the backend. Older kernels, however,
+        // rate-limit their responses to SYN and SYN-ACK.
         if is_two_sided && !teardown.client_closed {
             let flags = if is_even { Flags::SYN | Flags::ACK } else { Flags::ACK };
             generated.push(cx, &self.ports, &paths.client, build_probe_header(flags, attempt));
@@ -324,15 +328,17 @@ impl Pipeline {
             if let Some(seq) = teardown.client_seq.filter(|_| !sees_responses) {
                 generated.push(cx, &self.ports, &paths.backend, TcpSegmentHeader::reset(seq));
             }
-            // In `dsr` and `tunnel` mode the backend's ACK goes directly to the client, which
-            // answers with a reset through this node.
+            // In `dsr` and `tunnel` mode, the backend answers the probe with an ACK that goes
+            // directly to the client. The client then sends a reset, which passes through this
+            // node.
             if is_two_sided || sees_responses {
                 let flags = if is_even || !sees_responses { Flags::ACK } else { Flags::SYN };
                 generated.push(cx, &self.ports, &paths.backend, build_probe_header(flags, attempt));
             }
         }
-        // On overflow, the attempt counter must keep alternating between odd and even, and must not
-        // fall below `CLIENT_AND_BACKEND_CLOSE_ATTEMPTS`.
+        // Odd and even attempts send different probes. On overflow, continue with an even number
+        // that is not below `CLIENT_AND_BACKEND_CLOSE_ATTEMPTS`, so that the probes keep
+        // alternating and the client is not probed again.
         teardown.attempts = attempt.checked_add(1).unwrap_or(2 * CLIENT_AND_BACKEND_CLOSE_ATTEMPTS);
         teardown.next_attempt_at = if is_two_sided {
             cx.now.plus(TEARDOWN_RETRY_INTERVAL)

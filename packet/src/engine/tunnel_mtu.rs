@@ -35,7 +35,8 @@ use crate::wire::{IpInfo, QuotedPacket, bytes, ipv4, ipv6, proto};
 const IPV6_MIN_MTU: u32 = 1280;
 /// An IPv4 error with a smaller MTU than this is ignored.
 const IPV4_MIN_MTU: u32 = 576;
-/// The smallest path MTU that is recorded for a backend, because it applies to all clients.
+/// Lower limit for the path MTU that is recorded for a backend. The limit is needed because a
+/// recorded MTU affects all clients of that backend.
 const MIN_PATH_MTU: u32 = 1280;
 /// How long a path MTU is kept before larger packets are tried again (RFC 1191 §6.3).
 const PATH_MTU_LIFETIME: Duration = Duration::from_secs(600);
@@ -47,9 +48,10 @@ const RELAYED_ERRORS_PER_SECOND: u32 = 1000;
 pub(crate) struct TunnelPaths {
     /// The backend address and encapsulation of each tunnel in the forwarding plan.
     tunnels: HashSet<(IpAddr, Encapsulation)>,
-    /// The MTU and its expiry time, for each path that is narrower than its first link.
+    /// The path MTU and its expiry time, for each backend whose path MTU is below the MTU of the
+    /// egress interface.
     reduced_path_mtus: HashMap<IpAddr, (u32, BootTime)>,
-    /// No entry expires before this time.
+    /// No recorded path MTU expires before this time.
     next_path_mtu_expiry: Option<BootTime>,
     icmp_relay_limiter: TokenBucket,
 }
@@ -92,7 +94,7 @@ impl TunnelPaths {
         }
     }
 
-    /// Returns whether the path to any backend is narrower than its first link.
+    /// Returns whether the path MTU of any backend is below the MTU of the egress interface.
     pub(super) fn has_reduced_path_mtus(&self) -> bool {
         !self.reduced_path_mtus.is_empty()
     }
@@ -147,7 +149,8 @@ struct TunnelError {
     backend: IpAddr,
     encapsulation: Encapsulation,
     mtu: u32,
-    /// Offset of the client's packet in the frame. The quote may end before this offset.
+    /// Offset of the client's packet within the ICMP error's frame. It may lie beyond the end of
+    /// the frame if the router quoted only the outer headers.
     inner_offset: usize,
 }
 
@@ -201,8 +204,8 @@ fn quoted_destination(frame: &[u8], l3: usize, v6: bool) -> IpAddr {
 }
 
 impl Pipeline {
-    /// Acts on an ICMP error if it reports that a tunnel packet was too big. The frame is not
-    /// modified, and still belongs to the kernel.
+    /// Handles an ICMP error if it reports that an encapsulated packet was too big. The frame is
+    /// not modified, and the kernel processes it too.
     pub(super) fn observe_tunnel_error(
         &mut self,
         cx: &FrameContext<'_>,

@@ -18,7 +18,7 @@ pub struct NewFlow {
     pub key: FlowKey,
     /// The flow's backend-side key (full NAT only).
     pub backend_key: Option<BackendKey>,
-    /// The number under which the engine stores the backend's counters and state.
+    /// Index of the backend in the engine's array of per-backend counters and state.
     pub backend: u32,
     /// The kind of the first packet that this node has seen of the flow.
     pub first_segment_kind: SegmentKind,
@@ -45,7 +45,7 @@ pub struct Flow {
     pub(super) backend_address: [u8; 16],
     pub(super) last_seen: BootTime,
     pub(super) service: u32,
-    /// The number under which the engine stores the backend's counters and state.
+    /// Index of the backend in the engine's array of per-backend counters and state.
     pub backend_state_index: u32,
     pub(super) idle_timeout_ms: u32,
     /// The destination port if the service has a port range, otherwise 0 ([`FlowKey::port`]).
@@ -77,8 +77,8 @@ pub struct Flow {
 pub(super) const STATE_VERSION_MODULUS: u8 = 1 << 5;
 
 impl Flow {
-    /// Returns the number of state changes, modulo 32. Of two versions, the newer one is less than
-    /// 16 steps ahead.
+    /// Returns the version of the flow's state, which counts state changes modulo 32. A version is
+    /// newer than another if it is less than 16 steps ahead.
     pub fn state_version(&self) -> u8 {
         self.state_version
     }
@@ -149,7 +149,7 @@ impl Flow {
         })
     }
 
-    /// Returns the number under which the engine stores the state of the flow's service.
+    /// Returns the index of the flow's service in the engine's array of per-service state.
     pub fn service(&self) -> u32 {
         self.service
     }

@@ -7,9 +7,8 @@
 //! entries go into a larger array, and each insertion migrates a few cells from the old one.
 //! Rehashing therefore never stalls the packet path.
 
-/// The number of cells that each insertion migrates from the old array while the hash index grows.
-/// Three would be enough, because the old array is half full and the new one can take as many
-/// entries again.
+/// Number of buckets that each insertion moves from the old array during an incremental resize.
+/// Three would be enough to finish the move before the new array has to grow.
 const MIGRATION_STEPS_PER_INSERT: usize = 8;
 
 /// Size of a memory page.
@@ -26,7 +25,7 @@ pub(super) struct HashIndex {
 #[derive(Debug)]
 struct HashArrayMigration {
     cells: HashCellArray,
-    /// The position of the next cell to migrate. All cells before it are empty.
+    /// The position of the next bucket to move to the new array. All buckets before it are empty.
     next_cell_to_migrate: usize,
 }
 
@@ -55,7 +54,7 @@ impl HashIndex {
         })
     }
 
-    /// Adds `entry` under `hash`.
+    /// Adds the flow number `entry` to the hash table under `hash`.
     pub(super) fn insert(&mut self, hash: u32, entry: u32) {
         if self.old_array_in_migration.is_some() {
             self.migrate_step();
@@ -77,14 +76,14 @@ impl HashIndex {
         }
     }
 
-    /// Migrates a few entries from the old array to the new one.
+    /// Continues an incremental resize by moving a few buckets from the old array to the new one.
     fn migrate_step(&mut self) {
         let Some(old) = &mut self.old_array_in_migration else { return };
         for _ in 0..MIGRATION_STEPS_PER_INSERT {
             match old.cells.cells.get(old.next_cell_to_migrate) {
                 Some(0) => old.next_cell_to_migrate += 1,
-                // The cursor does not advance, because deletion may shift another entry into this
-                // cell.
+                // Do not advance the cursor, because backward-shift deletion may move another value
+                // into this bucket.
                 Some(&cell) => {
                     old.cells.remove_with_backward_shift(old.next_cell_to_migrate);
                     self.hash_cells.insert(cell);
@@ -98,12 +97,12 @@ impl HashIndex {
     }
 }
 
-/// Encodes a cell as `hash << 32 | entry + 1`. The value 0 marks an empty cell.
+/// Encodes a hash table bucket as `hash << 32 | entry + 1`. The value 0 marks an empty bucket.
 fn encode_hash_and_entry(hash: u32, entry: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(entry + 1)
 }
 
-/// An array of index cells whose length is a power of two.
+/// The bucket array of the hash table. Its length is a power of two.
 #[derive(Debug)]
 struct HashCellArray {
     cells: Vec<u64>,
@@ -112,7 +111,7 @@ struct HashCellArray {
 }
 
 impl HashCellArray {
-    /// Allocates zeroed cells. Pages that are never touched use no memory.
+    /// Allocates an array of zeroed buckets. Pages that are never touched use no memory.
     fn new(size: usize) -> HashCellArray {
         HashCellArray { cells: vec![0; size], index_mask: size - 1, len: 0 }
     }
@@ -140,7 +139,8 @@ impl HashCellArray {
     }
 
     fn insert(&mut self, cell: u64) {
-        // The index grows at half load, so the loop always finds an empty cell.
+        // The hash table grows when it is half full, so the probe loop always finds an empty
+        // bucket.
         assert!(self.len < self.index_mask, "the flow index must grow before it is full");
         let mut at = (cell >> 32) as usize & self.index_mask;
         while self.cells[at] != 0 {
@@ -150,7 +150,7 @@ impl HashCellArray {
         self.len += 1;
     }
 
-    /// Removes the cell value `wanted` and returns whether it was present.
+    /// Removes the value `wanted` from the hash table and returns whether it was present.
     fn remove(&mut self, wanted: u64) -> bool {
         let mut at = (wanted >> 32) as usize & self.index_mask;
         while self.cells[at] != wanted {
@@ -163,7 +163,8 @@ impl HashCellArray {
         true
     }
 
-    /// Empties the occupied cell `hole` and shifts later cells back to close the gap.
+    /// Empties the bucket `hole`, and shifts the following values back so that linear probing still
+    /// finds them.
     fn remove_with_backward_shift(&mut self, mut hole: usize) {
         let mut at = hole;
         loop {
@@ -172,8 +173,8 @@ impl HashCellArray {
             if cell == 0 {
                 break;
             }
-            // A cell may move into the hole only if the hole lies between its home position and its
-            // current one.
+            // Move a value into the empty bucket only if that bucket lies between the one that its
+            // hash selects and its current one. Otherwise lookups would no longer find the value.
             let home = (cell >> 32) as usize & self.index_mask;
             if (at.wrapping_sub(home) & self.index_mask) >= (at.wrapping_sub(hole) & self.index_mask) {
                 self.cells[hole] = cell;
@@ -193,7 +194,7 @@ mod tests {
 
     proptest! {
         /// The hashes come from a tiny range, so that probe sequences collide and wrap around. The
-        /// index starts with four cells and has to grow.
+        /// hash table starts with four buckets and has to grow.
         #[test]
         fn index_behaves_like_a_multimap(ops in prop::collection::vec((0u8..3, 0u32..24, 0u32..48), 0..300)) {
             let mut index = HashIndex::with_cell_count(4);
@@ -223,8 +224,8 @@ mod tests {
         }
     }
 
-    /// The index must grow with its contents. A fully preallocated index would have all its pages
-    /// touched by only ten thousand flows.
+    /// The hash table must grow with its contents. At full size, only ten thousand flows would
+    /// touch all of its pages and make them resident.
     #[test]
     fn index_grows_at_half_load_and_finishes_migrating() {
         const INITIAL_ENTRIES: usize = 1000;

@@ -19,8 +19,8 @@ pub(super) fn from_mapped_octets(octets: [u8; 16]) -> IpAddr {
 /// protocol, and also the port unless it has a port range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct FlowKey {
-    /// The number under which the engine stores the service's state. In messages to other nodes and
-    /// to operators, this is the service ID instead.
+    /// Index of the service in the engine's array of per-service state. In messages to other nodes
+    /// and to operators, this is the service ID instead.
     pub service: u32,
     /// The destination port if the service has a port range, otherwise 0.
     pub port: u16,

@@ -43,8 +43,9 @@ pub const CLOSED_TIMEOUT: Duration = Duration::from_secs(5);
 /// client's SYN from the same SNAT port. The extra 2 seconds cover transit time and late timers.
 pub const TIME_WAIT_TIMEOUT: Duration = Duration::from_secs(62);
 
-/// Idle timeout of an answered UDP flow that is tracked only to translate its responses. Common
-/// resolvers wait this long for a response, so a second query from the same port is not cut short.
+/// Idle timeout of a UDP flow after the backend has responded, if the flow is tracked only for NAT.
+/// It equals the timeout of common DNS resolvers, so the response to a second query from the same
+/// port still gets through.
 pub const UDP_TIMEOUT_AFTER_RESPONSE: Duration = Duration::from_secs(5);
 /// Maximum time for which the engine keeps a flow while it tries to reset both ends.
 pub const MAX_CONNECTION_RESET_DURATION: Duration = Duration::from_secs(15 * 60);
@@ -264,7 +265,7 @@ impl TrackingState {
         [Direction::ToBackend, Direction::ToClient].into_iter().all(|direction| {
             let mut after = *self;
             after.advance_for_segment(plain, direction);
-            // If only one direction is visible, a packet from the backend is not significant.
+            // Ignore whether the backend has responded if this node sees only the client's packets.
             after.has_backend_responded = if self.sees_both_directions {
                 after.has_backend_responded
             } else {

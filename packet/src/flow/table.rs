@@ -153,8 +153,8 @@ impl FlowTable {
         self.entries.get(id.0)
     }
 
-    /// Returns the flow that is now stored at the table position of `id`, if any. The flow that
-    /// `id` originally referred to may have been removed.
+    /// Returns the flow that is currently stored at the position `id`, if any. It may be a
+    /// different flow if the original one has been removed.
     pub fn flow_in_slot(&self, id: FlowId) -> Option<&Flow> {
         self.entries.slots.get(id.flow_table_index())?.as_ref()
     }
@@ -300,7 +300,8 @@ impl FlowTable {
         if before != after {
             self.eviction_queues.requeue(&mut self.entries, id.0, before);
         }
-        // The idle timeout can shrink while the state stays `Closed`, so all flags are compared.
+        // Compare the whole tracking state and not only the connection state, because a flow that
+        // stays `Closed` can still get a shorter idle timeout.
         if before != after && self.timer_wheel.is_scheduled_too_late(due, due_ns) {
             self.timer_wheel.unlink(&mut self.entries, id.0);
             self.timer_wheel.schedule(&mut self.entries, id.0, due_ns);

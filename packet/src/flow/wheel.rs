@@ -26,8 +26,8 @@ impl TimerLinks {
     pub(super) const UNLINKED: TimerLinks = TimerLinks { prev: END_OF_LIST, next: END_OF_LIST, due_tick: 0 };
 }
 
-/// A timer wheel of entry numbers. The entries are stored elsewhere and accessed through
-/// [`HasTimerLinks`].
+/// A timer wheel that stores flow numbers. The list links are stored in the flows themselves, and
+/// are accessed through [`HasTimerLinks`].
 #[derive(Debug)]
 pub(super) struct TimerWheel {
     slot_heads: Box<[u32]>,
@@ -53,7 +53,7 @@ impl TimerWheel {
         time_ns >> TICK_DURATION_LOG2_NS
     }
 
-    /// Returns the time at which the cursor's tick ends.
+    /// Returns the time at which the timer wheel's next unprocessed tick ends.
     pub(super) fn deadline_ns(&self) -> u64 {
         (self.next_tick_to_expire + 1) << TICK_DURATION_LOG2_NS
     }
@@ -63,8 +63,8 @@ impl TimerWheel {
         self.next_tick_to_expire = self.next_tick_to_expire.max(Self::tick_containing(time_ns));
     }
 
-    /// Schedules an unlinked entry for the tick of `deadline_ns`, or for the last slot of the
-    /// current revolution if the deadline is further away.
+    /// Starts the timer of a flow that has none, to fire at `deadline_ns`. A deadline beyond one
+    /// revolution of the timer wheel is placed in the last slot of that revolution.
     pub(super) fn schedule(&mut self, entries: &mut impl HasTimerLinks, entry: u32, deadline_ns: u64) {
         let tick = Self::tick_containing(deadline_ns)
             .clamp(self.next_tick_to_expire, self.next_tick_to_expire + TIMER_WHEEL_SLOT_COUNT as u64 - 1);
@@ -95,15 +95,15 @@ impl TimerWheel {
         *entries.links(entry) = TimerLinks::UNLINKED;
     }
 
-    /// Returns whether an entry scheduled for tick `due` would be examined only after
+    /// Returns whether a timer that is scheduled for tick `due` would fire later than
     /// `deadline_ns`.
     pub(super) fn is_scheduled_too_late(&self, due: u32, deadline_ns: u64) -> bool {
         let ahead = due.wrapping_sub(self.next_tick_to_expire as u32);
         Self::tick_containing(deadline_ns) < self.next_tick_to_expire + u64::from(ahead)
     }
 
-    /// Removes and returns an entry whose tick ended before `now_ns`. Each step costs one unit of
-    /// `budget`, whether or not it finds an entry.
+    /// Removes and returns a flow whose timer expired before `now_ns`. Each step through the timer
+    /// wheel costs one unit of `budget`, whether or not it finds a flow.
     pub(super) fn pop_expired(
         &mut self,
         entries: &mut impl HasTimerLinks,

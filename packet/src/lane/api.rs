@@ -142,8 +142,8 @@ pub trait PacketDataPath: Send + Sync {
         None
     }
 
-    /// Returns the registry of health checks that go through tunnels, or `None` if such checks are
-    /// not possible.
+    /// Returns the registry of the health checks that are sent through IPIP or GUE tunnels, or
+    /// `None` if such checks are not possible.
     fn tunnelled_health_checks(&self) -> Option<&TunnelledChecks> {
         None
     }
@@ -183,9 +183,9 @@ pub trait FlowSynchronisation: Send + Sync {
     /// lease, it keeps its own flows of that group.
     fn import_flow_updates(&self, updates: Vec<FlowUpdate>, sync_round: u32) -> Option<FlowImportCounts>;
 
-    /// Removes the flows of `groups` that were not received in the synchronisation round
-    /// `sync_round`, starting at table position `from`. Groups whose lease this node holds are
-    /// skipped. The inner value is the position to continue from, or `None` at the end.
+    /// Removes stale flows: the flows of `groups` that the peer did not send in the synchronisation
+    /// round `sync_round`. Groups whose lease this node holds are skipped. The scan starts at table
+    /// position `from`. The inner `Option` is the position to continue from, or `None` at the end.
     fn remove_stale_flows(&self, groups: Arc<[u32]>, sync_round: u32, from: usize) -> Option<Option<usize>>;
 }
 

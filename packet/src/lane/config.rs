@@ -28,15 +28,17 @@ pub struct AfPacketConfig {
     pub new_flows_per_second: u32,
     /// The number of 64 KiB slots in each receive ring. It is rounded up to a multiple of 127.
     pub ring_slots: usize,
-    /// Whether to start even if an interface is missing, and to use it once it appears. This is for
-    /// a node that has run before, because the cluster still needs its vote.
+    /// Whether to start even if an interface is missing, and to use the interface once it appears.
+    /// This is set for a node that has run before, because the cluster needs that node's vote for
+    /// its quorum.
     pub allow_missing_interfaces: bool,
     /// The maximum interval between two announcements of an address.
     pub announce_interval: Duration,
     /// Whether to attach at the tc hook with a `clsact` filter even if the kernel supports tcx
     /// links. Tests use this to cover older kernels.
     pub force_clsact_filter: bool,
-    /// The ports on which the daemon listens on every address. Local delivery leaves them out.
+    /// The ports on which the daemon listens with a wildcard address. Packets to these ports on a
+    /// VIP are not delivered to the host by default.
     pub daemon_listen_ports: Vec<(Protocol, u16)>,
 }
 

@@ -470,8 +470,8 @@ fn flow_uses_a_snat_address_on_the_backend_network() {
         moved += u32::from(derived != *snat);
     }
     assert!(moved < 20, "{moved} of 2000 have another port");
-    // Older releases selected a SNAT address regardless of its network. If the backend can reach
-    // the address that they selected, the SNAT binding must be the same as theirs.
+    // Older releases selected a SNAT address without regard to its network. Wherever their choice
+    // is reachable from the backend, this release must select the same address and port.
     let mut same = 0;
     for (port, (out, _, snat)) in &bound {
         let backend = service.backends.iter().find(|b| b.address == bound[port].1).unwrap();
@@ -644,9 +644,9 @@ fn arbitrary_ops() -> impl Strategy<Value = Vec<TestOperation>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
-    /// A flow stays on its backend through any forwarding plan change while that backend is alive.
-    /// The plan changes as it does in a cluster: base weights are those of the last settled state,
-    /// and a service settles only after every older flow has sent a packet.
+    /// A flow stays on its backend through any configuration change while that backend is alive. As
+    /// in a real cluster, the previous Maglev table is discarded only after every older flow has
+    /// sent a packet.
     #[test]
     fn a_flow_never_moves_while_its_backend_is_alive(
         ops in arbitrary_ops(),

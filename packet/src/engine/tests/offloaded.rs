@@ -14,8 +14,8 @@ use crate::lane::FlowFilter;
 use crate::plan::*;
 use crate::time::BootTime;
 
-/// The mock program's SNAT bindings, each with its flow's state and version, or `None` while it is
-/// only reserved.
+/// The SNAT addresses and ports that the mock eBPF program knows. Each maps to its flow's state and
+/// version, or to `None` if it is reserved and has no flow yet.
 #[derive(Debug, Default)]
 struct CacheContents {
     snat_bindings: HashMap<BackendKey, Option<(u8, u8)>>,
@@ -241,7 +241,8 @@ fn new_offloaded_flow_replaces_a_conflicting_flow() {
     });
     assert_eq!((fixture.flow_states().len(), fixture.flow_states()[&4000]), (1, "syn_sent"));
     assert_eq!(fixture.ebpf_program.0.lock().unwrap().snat_bindings.len(), 1);
-    // The new flow has another SNAT port, as if the program had not known the engine's flow.
+    // The new flow has a different SNAT port, as if the eBPF program had not known about the
+    // engine's flow.
     fixture.simulate_new_flow(4000, 2001);
     assert_eq!(fixture.flow_states().len(), 1);
     assert_eq!(

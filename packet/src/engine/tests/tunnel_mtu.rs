@@ -169,7 +169,8 @@ fn error_about_a_packet_that_was_never_sent_is_ignored() {
     for v6 in IS_V6_CASES {
         let mut world = node_with_one_backend(Encapsulation::Ipip, v6);
         let sent = send_through_tunnel(&mut world, &client_frame_with_ip_len(v6, 1440)).remove(0);
-        // The last bytes of the tunnel's source, the tunnel's destination, and the VIP.
+        // Offsets of the last byte of three addresses: the tunnel's source, the tunnel's
+        // destination, and the VIP.
         let offsets: [usize; 3] = if v6 { [37, 53, 93] } else { [29, 33, 53] };
         let mut errors = Vec::from(offsets.map(|at| {
             let mut forged = sent.clone();

@@ -148,9 +148,10 @@ impl Announcements {
         }
     }
 
-    /// Passes the frames that are due to `send`. Frames without a valid lease are skipped, but
-    /// their schedule continues, because the node does not request new announcements when a lease
-    /// returns within the same epoch.
+    /// Passes the announcements that are due to `send`. An announcement is skipped while its
+    /// group's lease is invalid, but it stays scheduled. Otherwise announcements would not resume
+    /// when the lease is regained in the same epoch, because the daemon does not request them
+    /// again.
     pub fn send_due(
         &mut self,
         now: BootTime,
@@ -302,7 +303,8 @@ mod tests {
         b.announcements.start_requested_groups(&b.engine_thread_state, time_at_ms(1));
         while let Some(next) = b.announcements.next_deadline().filter(|next| *next < time_at_ms(40_000)) {
             b.collect_due_frames(next);
-            // In the first seconds after a failover, the regular announcements are sufficient.
+            // In the first seconds after a failover, a request for an extra announcement has no
+            // effect, because the scheduled ones are frequent enough.
             if next < time_at_ms(5_000) {
                 b.announcements.announce_again(7, next);
                 assert_eq!(

@@ -178,8 +178,9 @@ fn check_interface(link: &Link, snapshot: &NetworkSnapshot, findings: &mut Vec<P
     add(Severity::Note, format!("MTU {}; {}", link.mtu, OffloadSettings::read(name).describe()));
 }
 
-/// Returns a warning if IP forwarding is enabled, so that the kernel forwards a second copy of the
-/// data path's packets. `why` explains why the filter that normally prevents this is missing.
+/// Returns a warning if IP forwarding is enabled, because the kernel then forwards a second copy of
+/// each load-balanced packet. `why` is the reason why the tc filter that normally prevents this is
+/// not attached.
 pub fn detect_double_forwarding(config: &AfPacketConfig, why: &str) -> Option<DuplicateKernelForwarding> {
     let settings = config.interfaces().flat_map(|name| FORWARDING_SYSCTLS.map(|setting| (name, setting)));
     let mut on = settings.filter_map(|(name, (family, scope, key))| {

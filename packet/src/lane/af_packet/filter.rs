@@ -51,7 +51,8 @@ impl FilterSpec {
         let mut filter_spec = FilterSpec { accepts_frames: !plan.groups.is_empty(), ..FilterSpec::default() };
         for group in &plan.groups {
             filter_spec.local_addresses.extend(group.local_addresses());
-            // The engine needs no IP packets for an address that only has local delivery.
+            // Leave out a VIP that is only delivered to the host's own network stack, because the
+            // engine needs none of its IP packets.
             let is_needed = |address: &&IpAddr| {
                 !filter_spec.local_addresses.contains(address)
                     || plan.services.iter().any(|s| s.vip == **address)
@@ -114,14 +115,15 @@ impl FilterSpec {
         let v6 = self.addresses_in_family(IpAddr::is_ipv6);
         p.emit_ethertype_section(u32::from(ETHERTYPE_IPV4), |p| {
             if self.has_transparent_backends(IpAddr::is_ipv4) {
-                // ICMP errors about a backend's replies can come from any router on the path to the
-                // client.
+                // Accept ICMP from any source, because any router on the path to the client may
+                // send an error about a backend's reply.
                 p.load(LoadWidth::Byte, 14 + 9);
                 p.ret_if_equal(u32::from(PROTOCOL_ICMP), ACCEPT);
             }
             p.accept_if_address_in(14 + 16, &v4.0);
             p.accept_if_address_in(14 + 12, &v4.1);
-            // "Fragmentation needed" (type 3, code 4) about a tunnel is addressed to the host.
+            // Accept ICMP "fragmentation needed" (type 3, code 4) for any destination, because
+            // errors about tunnelled packets are sent to the host's address and not to a VIP.
             p.load(LoadWidth::Byte, 14 + 9);
             p.skip_unless_equal(u32::from(PROTOCOL_ICMP), 3);
             p.load(LoadWidth::HalfWord, 14 + 20);
@@ -142,7 +144,8 @@ impl FilterSpec {
             }
             p.accept_if_address_in(14 + 24, &v6.0);
             p.accept_if_address_in(14 + 8, &v6.1);
-            // "Packet too big" (type 2) about a tunnel is addressed to the host.
+            // Accept ICMPv6 "packet too big" (type 2) for any destination, because errors about
+            // tunnelled packets are sent to the host's address and not to a VIP.
             p.load(LoadWidth::Byte, 14 + 6);
             p.skip_unless_equal(u32::from(PROTOCOL_ICMPV6), 3);
             p.load(LoadWidth::Byte, 14 + 40);

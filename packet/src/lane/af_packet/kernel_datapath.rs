@@ -14,8 +14,9 @@ use crate::time::BootTime;
 /// engine. All methods are called from the engine thread. Dropping the value detaches the eBPF
 /// program.
 pub trait EbpfFastPath: Send {
-    /// Returns the index of the device that delivers the frames that the eBPF program passes to
-    /// user space from `port`, or `None` if they arrive on that interface itself.
+    /// Returns the ifindex of the device on which user space receives the frames that the eBPF
+    /// program punts from the interface `port`. Returns `None` if they are received on that
+    /// interface itself.
     fn punt_device(&self, port: Port) -> Option<u32>;
 
     /// Sets the device through which local processes are reached ([`crate::lane::host`]). It is

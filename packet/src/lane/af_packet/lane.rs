@@ -293,8 +293,8 @@ fn build_engine_thread(
     shared.forwarding_error.store(missing.map(Arc::new));
     let hops = next_hops::NextHopResolver::new(snapshot, indices, host.is_some());
     if let Some(kernel) = &mut kernel {
-        // Write the routes and neighbours now. If an earlier process already resolved the
-        // neighbours, the kernel may not report a change for a long time.
+        // Write the routes and neighbours to the eBPF maps now, without waiting for a netlink
+        // notification. If the neighbours are already resolved, none may arrive for a long time.
         kernel.on_next_hops_changed(&engine, &hops, BootTime::now());
     }
     shared.iteration_started_at.store(BootTime::now().0, Ordering::Relaxed);

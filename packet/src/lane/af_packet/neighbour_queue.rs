@@ -8,9 +8,9 @@ use crate::engine::LeaseCondition;
 use crate::port::Port;
 use crate::time::BootTime;
 
-/// Maximum number of frames queued for one next hop. A new owner has to resolve the clients on its
-/// segment, which took 85 ms on a busy machine. With a limit of 32 and one datagram per
-/// millisecond, 53 datagrams were lost in that time.
+/// Maximum number of frames queued for one unresolved next hop. After a failover, the new owner
+/// must resolve the MAC addresses of on-link clients, which can take 85 ms on a busy machine. At
+/// one datagram per millisecond, a limit of 32 would lose 53 of them.
 pub const MAX_FRAMES_PER_HOP: usize = 256;
 /// Maximum number of unresolved next hops. More than this indicates a scan of unused addresses.
 pub const MAX_UNRESOLVED_HOPS: usize = 256;
@@ -52,8 +52,9 @@ impl NeighbourQueue {
         self.queues_by_next_hop.is_empty()
     }
 
-    /// Returns whether there is capacity for this next hop to queue a frame that the engine has
-    /// generated and can send again later. Half of each limit is reserved for forwarded frames.
+    /// Returns whether a frame that the engine generated, and can retransmit, may be queued for
+    /// this next hop. Such frames may use only half of each queue limit, so that forwarded frames
+    /// still fit.
     pub fn has_spare_capacity(&self, port: Port, next_hop: IpAddr) -> bool {
         match self.queues_by_next_hop.get(&(port, next_hop)) {
             Some(hop) => hop.frames.len() < MAX_FRAMES_PER_HOP / 2,

@@ -19,11 +19,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use super::sys::{self, FrameBuffer, RingMapping};
 use crate::lane::virtio_net::VNET_HDR_LEN;
 
-/// Size of a ring block in bytes, a power of two. It exceeds the page allocator's maximum, so the
-/// kernel allocates the block page by page with vmalloc. With smaller blocks, a kernel without
-/// preemption (`CONFIG_PREEMPT_NONE`) zeroes the whole ring without yielding the CPU. In a virtual
-/// machine whose host had reclaimed the memory that took 50 to 100 ms, during which not even a
-/// real-time thread could renew a lease.
+/// Size of a ring block in bytes, a power of two. It is deliberately too large for the page
+/// allocator, so that the kernel uses vmalloc and can reschedule between pages. With smaller
+/// blocks, a kernel without preemption (`CONFIG_PREEMPT_NONE`) zeroes the whole ring without
+/// yielding the CPU. In a virtual machine that can take 50 to 100 ms, and blocks even the real-time
+/// thread that renews leases.
 const RING_BLOCK_BYTES: usize = 8 << 20;
 /// The largest allocation of the page allocator, with `MAX_PAGE_ORDER` 10
 /// (`include/linux/mmzone.h`) and 4 KiB pages.

@@ -256,8 +256,8 @@ impl EngineThread {
         self.filter_spec = filter_spec;
         for socket in self.sockets.iter().flatten() {
             if let Err(e) = socket.set_filter(&self.filter_spec) {
-                // The socket filter for the old and the new configuration stays in place. It copies
-                // unnecessary frames but loses none.
+                // The previous socket filter, which covers both the old and the new configuration,
+                // stays attached. It accepts unnecessary frames but loses none.
                 tracing::warn!(interface = socket.interface_name(), error = %e, "failed to remove old addresses from the packet socket filter: forwarding is not affected");
             }
         }
@@ -526,7 +526,8 @@ impl EngineThread {
         while taken < MAX_BATCH_FRAMES {
             match self.host_tun_device.as_mut().map(|host| host.read_frame(own, &mut buffer)) {
                 Some(Ok(true)) => taken += 1,
-                // The device has been deleted. Polling it would end every sleep at once.
+                // The TUN device has been deleted. Stop polling it, because poll would always
+                // return immediately and the thread would spin.
                 Some(Err(error)) if error.raw_os_error() == Some(libc::EBADFD) => {
                     self.host_tun_device = None;
                     break;
@@ -659,8 +660,8 @@ impl EngineThread {
         if has(&fds[0], PollFlags::POLLIN) {
             let _ = self.shared_state.wake_fd.read();
         }
-        // Clear the new-snapshot notification here, and not when the netlink snapshot is applied.
-        // The snapshot can be applied before its notification arrives.
+        // Clear the notification of a new netlink snapshot here, where it is received. Clearing it
+        // when the snapshot is applied would miss a notification that arrives later.
         if has(&fds[1], PollFlags::POLLIN) {
             self.netlink.clear_new_snapshot_signal();
         }

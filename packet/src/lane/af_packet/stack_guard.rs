@@ -54,8 +54,8 @@ impl DuplicateForwardingFilter {
         snapshot: &NetworkSnapshot,
         interfaces: Vec<u32>,
     ) -> Result<(), String> {
-        // The fence, which runs after this filter, judges the packets for addresses with local
-        // delivery.
+        // Packets to VIPs that are assigned to the host pass this filter. A later tc filter (the
+        // fence) drops them unless this node holds the lease.
         let assigned = snapshot.addresses.iter().map(|(_, address, _)| *address);
         let mut own: Vec<IpAddr> = assigned.chain(filter_spec.local_addresses()).collect();
         own.sort_unstable();

@@ -1,4 +1,5 @@
-//! Attaches the fence's programs to the host's interfaces.
+//! Attaches the fence to the host's interfaces. The fence is a set of tc eBPF programs that let the
+//! host use a VIP only while this node holds its lease.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -11,7 +12,7 @@ use crate::netlink::{self, NetworkSnapshot};
 /// The index of the loopback interface in every network namespace.
 const LOOPBACK_IFINDEX: u32 = 1;
 
-/// The interfaces that need the fence.
+/// The interfaces that need the tc filters that block a VIP's traffic without a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FencedInterfaces {
     Nowhere,
@@ -21,7 +22,7 @@ pub(super) enum FencedInterfaces {
     Everywhere,
 }
 
-/// The attached filters.
+/// The tc filters that are currently attached to fence the VIPs.
 #[derive(Debug, Default)]
 pub(super) struct AttachedFenceFilters {
     attached_hooks: BTreeSet<(u32, EntryPoint)>,
@@ -96,8 +97,8 @@ impl AttachedFenceFilters {
     }
 }
 
-/// Removes the fence that a crashed daemon left on the interfaces. Returns the number of removed
-/// filters.
+/// Removes the VIP fencing filters that a crashed daemon left on the interfaces. Returns the number
+/// of removed filters.
 ///
 /// # Errors
 /// The interfaces could not be listed.
@@ -122,8 +123,9 @@ fn required_filter_attachments(
         wanted.insert((LOOPBACK_IFINDEX, EntryPoint::Loopback));
     }
     if scope == FencedInterfaces::Everywhere {
-        // Bridge ports and the host's ends of containers' links have only link-local addresses.
-        // Their IP traffic passes through an interface that has an address of its own.
+        // Skip interfaces that have only link-local addresses, such as bridge ports and the host
+        // side of veth pairs. Their IP traffic is filtered on another interface, which has a
+        // regular address.
         let with_address =
             snapshot.addresses.iter().filter(|(_, address, _)| snapshot.is_host_address(*address));
         let interfaces = with_address.map(|(index, ..)| *index).chain(settings.interfaces);

@@ -7,7 +7,8 @@ use crate::lane::kernel::abi::{self, LeaseCell, Plain};
 use crate::lane::kernel::sys::{self, MappedArray};
 use crate::lease::{AtomicLeaseWords, EbpfSharedLeaseMemory};
 
-/// Stands for `struct shared`, to give the map its value size. No value of this type is created.
+/// A placeholder with the size of the C type `struct shared`. It only sets the value size of the
+/// BPF map, and is never instantiated.
 #[derive(Clone, Copy)]
 #[repr(transparent)]
 struct SharedMapValueBytes([u8; abi::SHARED_SIZE]);
@@ -15,8 +16,9 @@ struct SharedMapValueBytes([u8; abi::SHARED_SIZE]);
 // SAFETY: an array of bytes has no padding and no invalid bit patterns.
 unsafe impl Plain for SharedMapValueBytes {}
 
-/// A map with the layout of the eBPF data paths' map `shared`, of which only the leases are used.
-/// The fence and the monitor process can therefore treat all data paths alike.
+/// A BPF map that holds only the leases, in the same layout as the map `shared` of the `xdp` and
+/// `tc` data paths. The VIP fencing programs and the monitor process can therefore read the leases
+/// in the same way for every data path.
 #[derive(Debug)]
 pub(crate) struct LeaseMap {
     fd: OwnedFd,

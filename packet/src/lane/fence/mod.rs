@@ -30,11 +30,11 @@ use super::kernel::abi::{self, FenceSettings, Plain};
 use crate::netlink::{NetworkSnapshot, is_proxy_address};
 use crate::plan::{ForwardingPlan, Protocol};
 
-/// The sysctls that let a program bind to a VIP on a node that does not have it.
+/// The sysctls that let a process bind to a VIP that is not assigned to this node.
 const NONLOCAL_BIND_SYSCTLS: [&str; 2] = ["net/ipv4/ip_nonlocal_bind", "net/ipv6/ip_nonlocal_bind"];
 
-/// The fence of one data path. The eBPF programs are loaded when a forwarding plan first needs
-/// them.
+/// The tc eBPF programs that let the host use a VIP only while this node holds its lease. They are
+/// loaded when the configuration first enables local delivery.
 #[derive(Debug)]
 pub(crate) struct LocalVipFence {
     /// The BPF map that contains the leases, or the reason why there is none.
@@ -44,7 +44,7 @@ pub(crate) struct LocalVipFence {
     program: Option<FenceProgram>,
     filters: AttachedFenceFilters,
     fenced_interfaces: FencedInterfaces,
-    /// The addresses in the program's map.
+    /// The VIPs that are in the fencing programs' BPF map, each with its port rules.
     policies_by_address: BTreeMap<IpAddr, AddressPolicy>,
     ebpf_settings: FenceSettings,
     /// Whether the last attempt to attach the required filters succeeded.
@@ -52,7 +52,8 @@ pub(crate) struct LocalVipFence {
 }
 
 impl LocalVipFence {
-    /// Creates the fence without loading anything. `host_device` is the index of the TUN device.
+    /// Creates the VIP fence without loading its eBPF programs yet. `host_device` is the index of
+    /// the TUN device.
     pub(crate) fn new(
         config: &AfPacketConfig,
         lease_map: Result<OwnedFd, String>,
@@ -71,8 +72,9 @@ impl LocalVipFence {
         }
     }
 
-    /// Starts to guard the local addresses of `plan`. Addresses of earlier plans stay guarded until
-    /// [`LocalVipFence::unfence_unused_addresses`], because the host may still have them.
+    /// Starts fencing the VIPs that `plan` assigns to the host. VIPs of earlier configurations stay
+    /// fenced until [`LocalVipFence::unfence_unused_addresses`], because they may still be assigned
+    /// to the host.
     ///
     /// # Errors
     /// The programs could not be loaded or attached.
@@ -114,15 +116,15 @@ impl LocalVipFence {
         self.reconcile_interface_filters(snapshot, false)
     }
 
-    /// Stops guarding the addresses that are not in `in_use`.
+    /// Stops fencing the VIPs that are not in `in_use`.
     pub(crate) fn unfence_unused_addresses(&mut self, in_use: impl Fn(IpAddr) -> bool) {
         let Some(program) = &self.program else { return };
         self.policies_by_address
             .retain(|address, _| in_use(*address) || program.remove_address(*address).is_err());
     }
 
-    /// Attaches the programs to the interfaces that need them, and detaches them from the others.
-    /// With `reattach`, it also restores filters that another program has removed.
+    /// Attaches the fencing eBPF programs to the interfaces that need them, and detaches them from
+    /// the others. With `reattach`, it also restores tc filters that another process has removed.
     ///
     /// # Errors
     /// An interface of the data path or the loopback interface has no fence.
@@ -153,8 +155,8 @@ impl LocalVipFence {
         result
     }
 
-    /// Tells the fence which groups have their addresses on this host. Call this before an address
-    /// is assigned, and after it has been removed.
+    /// Tells the fencing eBPF programs which groups have their VIPs assigned to this host. Call
+    /// this before a VIP is assigned, and after it has been removed.
     ///
     /// # Errors
     /// The map could not be written.
@@ -170,17 +172,18 @@ impl LocalVipFence {
         self.write_ebpf_settings().inspect_err(|_| self.ebpf_settings.is_assigned = before)
     }
 
-    /// Returns whether the programs are attached to all interfaces that must have them.
+    /// Returns whether the fencing eBPF programs are attached to all interfaces that need them.
     pub(crate) fn has_all_filters_attached(&self) -> bool {
         self.has_all_filters_attached
     }
 
-    /// Returns whether the programs are attached to the loopback interface.
+    /// Returns whether the fencing eBPF programs are attached to the loopback interface.
     pub(crate) fn is_attached_to_loopback(&self) -> bool {
         self.filters.is_on_loopback()
     }
 
-    /// Detaches the programs. Call this only after all addresses have been removed from the host.
+    /// Detaches the fencing eBPF programs. Call this only after all VIPs have been removed from the
+    /// host.
     pub(crate) fn remove(&mut self) {
         self.fenced_interfaces = FencedInterfaces::Nowhere;
         self.policies_by_address.clear();
@@ -192,7 +195,7 @@ impl LocalVipFence {
     }
 }
 
-/// Lets programs bind to addresses that the host does not have.
+/// Lets processes bind to addresses that are not assigned to the host.
 fn allow_nonlocal_bind() {
     for sysctl in NONLOCAL_BIND_SYSCTLS {
         let path = format!("/proc/sys/{sysctl}");

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use crate::lane::kernel::abi::{FENCE_PORT_WORDS, FencedVip, Plain};
 use crate::plan::{ForwardingPlan, LocalDelivery, PortRange, Protocol};
 
-/// The inputs that determine the fence's rules for one address.
+/// The settings that determine which ports of one VIP are delivered to the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct AddressPolicy {
     group: u32,
@@ -49,8 +49,9 @@ pub(super) fn address_policies(
 }
 
 impl AddressPolicy {
-    /// Builds the rules for the eBPF program. A service's port is never delivered. One of the
-    /// daemon's own ports is delivered only if it is listed as a single port.
+    /// Builds the BPF map value that lists the ports to deliver to the host. Ports of load-balanced
+    /// services are always excluded. The daemon's own ports are excluded unless the configuration
+    /// lists them individually instead of in a range.
     pub(super) fn to_map_value(&self) -> Box<FencedVip> {
         let mut rules = Box::new(FencedVip::zeroed());
         rules.group = self.group;

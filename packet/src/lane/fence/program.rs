@@ -34,7 +34,8 @@ impl EntryPoint {
     }
 }
 
-/// The loaded programs. Attached programs keep running when this value is dropped.
+/// The loaded eBPF programs that fence the VIPs. Attached programs keep running when this value is
+/// dropped.
 #[derive(Debug)]
 pub(super) struct FenceProgram {
     ebpf: Ebpf,
@@ -43,7 +44,7 @@ pub(super) struct FenceProgram {
 }
 
 impl FenceProgram {
-    /// Loads the programs, which read the leases from the map `leases`.
+    /// Loads the fencing eBPF programs, which read the leases from the BPF map `leases`.
     pub(super) fn load(leases: &OwnedFd) -> io::Result<FenceProgram> {
         let mut ebpf = Ebpf::load(FENCE_EBPF_OBJECT).map_err(|e| io::Error::other(format_error_chain(&e)))?;
         let open =

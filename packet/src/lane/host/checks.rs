@@ -42,8 +42,8 @@ pub struct TunnelTarget {
 
 #[derive(Clone, Copy, Debug)]
 struct RegisteredHealthCheck {
-    /// The VIP and port that the check connects to. They are compared too, because another
-    /// connection may reuse the source port right after the check.
+    /// The VIP and port that the health check connects to. A packet must match them as well as the
+    /// source port, because another connection may reuse that port right after the check.
     destination: SocketAddr,
     backend: TunnelTarget,
     expires_at: Instant,

@@ -10,8 +10,9 @@ use crate::lane::fence::LocalVipFence;
 use crate::netlink::{HostRoutes, NetworkSnapshot};
 use crate::plan::ForwardingPlan;
 
-/// The host's VIPs and the fence that guards them. The thread that installs forwarding plans and
-/// the thread that follows the leases both use it.
+/// The VIPs that are assigned to the host, and the tc filters that block them without a lease. This
+/// is shared between the thread that installs the configuration and the thread that reacts to lease
+/// changes.
 #[derive(Debug)]
 pub(crate) struct LocalAddresses {
     state: Mutex<LocalAddressState>,
@@ -24,15 +25,16 @@ pub(crate) struct LocalAddresses {
 #[derive(Debug)]
 struct LocalAddressState {
     fence: LocalVipFence,
-    /// The local addresses of the newest forwarding plan, each with the ID of its group. The fence
-    /// knows all of them.
+    /// The VIPs with local delivery in the newest configuration, each with the ID of its group. All
+    /// of them are already fenced.
     planned_addresses: BTreeMap<IpAddr, u32>,
-    /// The addresses that the host may have.
+    /// The VIPs that may currently be assigned to the host.
     assigned_addresses: BTreeMap<IpAddr, u32>,
-    /// Whether a forwarding plan has been installed. Until then, the fence of an earlier process
-    /// stays in place.
+    /// Whether a forwarding plan has been installed. Until then, the fencing filters that an
+    /// earlier process attached are left in place.
     has_forwarding_plan: bool,
-    /// The reason why the newest plan's local addresses were left out.
+    /// The error that prevented fencing the VIPs of the newest configuration, which are therefore
+    /// not assigned to the host.
     plan_fencing_error: Option<String>,
 }
 
@@ -52,8 +54,9 @@ impl LocalAddresses {
         }
     }
 
-    /// Puts the fence in place for `plan`, before the plan is installed. If that fails, local
-    /// delivery is removed from the plan, so that its services still work.
+    /// Attaches the tc filters that fence the local VIPs of `plan`. Call this before installing
+    /// `plan`. On failure, local delivery is removed from `plan`, so that its load-balanced
+    /// services still work.
     pub(crate) fn install_fence_for_plan(&self, plan: &mut ForwardingPlan, snapshot: &NetworkSnapshot) {
         let mut state = lock_ignoring_poison(&self.state);
         let is_needed = plan.groups.iter().any(|group| group.local_delivery.is_some());
@@ -70,9 +73,9 @@ impl LocalAddresses {
         lock_ignoring_poison(&self.local_delivery_error).clone_from(&state.plan_fencing_error);
     }
 
-    /// Assigns the addresses of the groups that `is_owned` selects, and removes all others. With
-    /// `repair`, it also follows changes of the interfaces and restores what another program has
-    /// removed.
+    /// Assigns the VIPs of the groups that `is_owned` selects to the host, and removes all other
+    /// VIPs. With `repair`, it also adapts to changed interfaces, and restores addresses and
+    /// filters that another process has removed.
     pub(crate) fn reconcile(
         &self,
         device: &mut HostRoutes,
@@ -98,7 +101,8 @@ impl LocalAddresses {
                 planned.contains_key(&address) || assigned.contains_key(&address)
             });
             if let Err(error) = fence.reconcile_interface_filters(snapshot, true) {
-                // Never keep an address without its fence.
+                // Remove all VIPs from the host, because without the fencing filters it could keep
+                // using them after its lease has expired.
                 result = state.assign_vips_to_host(device, &BTreeMap::new()).and(Err(error));
             }
         }
@@ -107,7 +111,7 @@ impl LocalAddresses {
         *lock_ignoring_poison(&self.local_delivery_error) = state.plan_fencing_error.clone().or(failure);
     }
 
-    /// Removes all addresses, and then the fence.
+    /// Removes all VIPs from the host, and then the tc filters that fence them.
     pub(crate) fn remove_all(&self, device: &mut HostRoutes) {
         let mut state = lock_ignoring_poison(&self.state);
         if state.assign_vips_to_host(device, &BTreeMap::new()).is_ok() {
@@ -127,8 +131,8 @@ impl LocalAddresses {
 }
 
 impl LocalAddressState {
-    /// Makes `wanted` the host's VIPs. The fence treats a group as assigned from before its first
-    /// address is added until after its last address is removed.
+    /// Assigns exactly the VIPs in `wanted` to the host. The fencing programs are told about a
+    /// group before its first VIP is added, and again after its last VIP has been removed.
     fn assign_vips_to_host(
         &mut self,
         device: &mut HostRoutes,

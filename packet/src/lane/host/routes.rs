@@ -162,8 +162,9 @@ impl Drop for LocalRoutes {
 
 impl RouteThread {
     fn run(mut self) {
-        // After a failover, clients of local programs wait for this thread. If the priority cannot
-        // be raised, the engine thread has already logged it.
+        // Raise the priority, because after a failover the processes on this host are unreachable
+        // until this thread has run. A failure is ignored, because the engine thread has already
+        // logged the same failure.
         let _ = crate::thread::raise_thread_priority();
         let mut addresses = Arc::default();
         let mut groups = Arc::default();
@@ -218,7 +219,8 @@ impl RouteThread {
         match snapshot.links.iter().find(|link| link.index == self.tun_ifindex) {
             Some(link) if link.admin_up => self.has_seen_tun_device_up = true,
             Some(link) => {
-                // The first snapshots can be older than the device's set-up.
+                // An early netlink snapshot may predate bringing the TUN device up, so a device
+                // that appears down is not always a fault.
                 if self.host_routes.set_device_up().is_ok() && self.has_seen_tun_device_up {
                     tracing::warn!(
                         device = link.name,
