@@ -153,8 +153,8 @@ async fn assign_backend_addresses(
             };
             let is_usable = |address: &IpAddr| can_forward_to(service, *address);
             let (address, why) = chosen(&is_usable);
-            // An unchanged configuration stays valid even if a backend's DNS name no longer has
-            // enough addresses.
+            // Fall back to the backend's current address, so that an unchanged configuration stays
+            // valid even if the DNS name no longer has enough addresses.
             let address = address.or_else(|| kept(&is_usable));
             // The second address is optional, because a name may have addresses of only one family.
             let second_family =

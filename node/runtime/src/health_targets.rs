@@ -61,7 +61,8 @@ pub fn check_target(service: &Service, backend: &Backend) -> CheckTarget {
         name: format!("{}/{}", service.name, backend.name),
         address: SocketAddr::new(check_address, port),
         tunnel,
-        // A separate health check port does not expect the PROXY protocol.
+        // Send the PROXY protocol header only to the backend's traffic port, because a separate
+        // health check port does not expect it.
         proxy_protocol: port == backend.port
             && service.http.as_ref().is_some_and(|http| http.backend_proxy_protocol),
         check_settings: service.health.clone(),

@@ -35,14 +35,15 @@ use crate::flow_sync::FlowSync;
 use crate::planner::{self, ForwardingPlanOutcome};
 use crate::routing;
 
-/// How long to wait before retrying a forwarding plan that the data path has rejected. The cause,
-/// such as a lack of memory or a full netlink queue, may be temporary.
+/// How long to wait before retrying the installation of forwarding tables that the data path has
+/// rejected. The cause, such as a lack of memory or a full netlink queue, may be temporary.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after installing forwarding tables is this multiple of the time that the installation
 /// took. A stream of changes therefore uses at most a quarter of a CPU.
 const PAUSE_AFTER_INSTALL_FACTOR: u32 = 3;
-/// With fewer services than this, table installations are never delayed. They take only a few
-/// milliseconds, and clients are rejected until new backends are in the tables.
+/// The installation of forwarding tables is throttled only if there are at least this many
+/// services. Smaller tables install in a few milliseconds, and any delay would reject clients until
+/// their new backends are in the tables.
 const MIN_SERVICES_TO_THROTTLE: usize = 200;
 /// The longest pause between two installations of forwarding tables.
 const MAX_PAUSE_BETWEEN_INSTALLS: Duration = Duration::from_millis(300);
@@ -58,7 +59,8 @@ pub struct DataPathAdapter {
     vip_routes: OnceLock<VipRoutes>,
     /// The groups whose addresses the network has not yet moved to the new owner.
     groups_changing_owner: ArcSwap<Vec<GroupId>>,
-    /// The other balancers' proxies that are left out of this node's forwarding plan.
+    /// The proxies of other balancers that this node cannot reach. They are left out of its
+    /// forwarding tables.
     unreachable_proxies: ArcSwap<UnreachableProxies>,
 }
 
@@ -90,8 +92,9 @@ impl DataPathAdapter {
         let _ = self.flow_sync.set(flow_sync);
     }
 
-    /// Attaches the proxy network, which the installer updates for each state before it advances
-    /// the installed index. Only the first call has an effect.
+    /// Attaches the proxy's network configuration. The table installer updates that network for
+    /// each new cluster state before it reports the state's Raft log index as installed. Only the
+    /// first call has an effect.
     pub fn set_proxy_network(&self, proxy: Arc<ProxyNetwork>) {
         let _ = self.proxy_network.set(proxy);
     }
@@ -166,8 +169,8 @@ impl DataPath for DataPathAdapter {
 /// The problems that keep the forwarding tables from matching the newest cluster state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InstallStatus {
-    /// The log index and reason of the last rejected forwarding plan, or `None` if the newest plan
-    /// is installed.
+    /// The Raft log index and the error of the last forwarding tables that the data path rejected,
+    /// or `None` if the newest tables are installed.
     pub rejected_forwarding_plan: Option<(u64, String)>,
     /// A warning for each service that this release cannot forward.
     pub omitted_services: Vec<Warning>,
@@ -208,8 +211,9 @@ struct InstallerInboxState {
 }
 
 impl ForwardingTableInstaller {
-    /// Starts the thread. The thread calls `installed` whenever the installed index advances, and
-    /// `report` whenever the status changes.
+    /// Starts the thread that installs forwarding tables. The thread calls `installed` whenever the
+    /// Raft log index of the installed tables advances, and `report` whenever the installation
+    /// status changes.
     ///
     /// # Errors
     /// Fails if the thread cannot be started.
@@ -325,7 +329,9 @@ struct TableInstallWorker {
     inbox: Arc<InstallerInbox>,
     on_installed: Box<dyn Fn() + Send>,
     on_status_change: Box<dyn Fn(&InstallStatus) + Send>,
-    /// The installed forwarding plan. Its revision may be older than the installed index.
+    /// The forwarding plan from which the data path's current tables were built. Its revision may
+    /// be older than the Raft log index that is reported as installed, because an unchanged plan is
+    /// not installed again.
     installed_forwarding_plan: Option<ForwardingPlan>,
     /// How long the data path took to install the newest forwarding plan.
     last_install_duration: Duration,
@@ -406,7 +412,8 @@ impl TableInstallWorker {
 
     fn publish_status(&self, status: InstallStatus) {
         let mut inbox_state = self.inbox.lock();
-        // The same rejection at a later log index does not count as a change.
+        // If the data path rejects the tables for the same reason at a later Raft log index, the
+        // installation status counts as unchanged.
         let changed = inbox_state.status.omitted_services != status.omitted_services
             || inbox_state.status.rejected_forwarding_plan.as_ref().map(|r| &r.1)
                 != status.rejected_forwarding_plan.as_ref().map(|r| &r.1);

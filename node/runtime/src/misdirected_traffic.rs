@@ -47,8 +47,8 @@ impl MisdirectedTraffic {
     }
 }
 
-/// The times of the first and the last misdirected packet, by group and epoch. The epoch keeps the
-/// stray packets of separate failovers apart.
+/// The times of the first and the last packet that reached this node for a VIP group whose lease it
+/// does not hold. The key is the group and its epoch, so that each failover is tracked separately.
 #[derive(Debug, Default)]
 struct MisdirectedPacketTimes(BTreeMap<(GroupId, u64), (Instant, Instant)>);
 

@@ -69,7 +69,8 @@ impl LocalSubnets {
     /// If `address` is outside all subnets of its family in `among`, returns these subnets as text.
     fn list_subnets_if_none_contains(among: &InterfaceAddresses, address: IpAddr) -> Option<String> {
         let mut family = among.iter().filter(|(own, _)| own.is_ipv4() == address.is_ipv4()).peekable();
-        // If the interface has no address of this family, its subnet is unknown.
+        // Return `None` if the interface has no address of this family, because its subnet is then
+        // unknown.
         family.peek()?;
         let known: Vec<String> = family.clone().map(|(own, len)| format_subnet(*own, *len)).collect();
         (!family.any(|(own, len)| same_prefix(*own, address, *len))).then(|| known.join(", "))
@@ -148,11 +149,12 @@ pub fn outside_subnet_warnings(document: &Document, own: &LocalSubnets) -> Vec<F
     group_addresses(document, &[Announce::Arp]).filter_map(warning).collect()
 }
 
-/// The traffic that addresses received while they were announced as routes. That traffic does not
-/// show that an address is reachable with `announce = "arp"`.
+/// Records how much traffic each address received while it was announced as a route. That traffic
+/// must not count as proof that the address is reachable with `announce = "arp"`.
 #[derive(Debug, Default)]
 pub struct RoutedTraffic {
-    /// The counter of each address when its route ended, or `None` while the address is routed.
+    /// The value of each address's traffic counter at the time its route was withdrawn, or `None`
+    /// while the address is still announced as a route.
     counters_at_route_withdrawal: Mutex<HashMap<IpAddr, Option<u64>>>,
 }
 
@@ -172,12 +174,13 @@ impl RoutedTraffic {
         }
     }
 
-    /// Returns whether `count`, the current counter of `address`, has no traffic from after the end
-    /// of the address's route.
+    /// Returns whether `address` has received no traffic since its route was withdrawn. `count` is
+    /// the current value of its traffic counter.
     fn is_idle_since_route_withdrawal(&self, address: IpAddr, count: u64) -> bool {
         let mut counts = self.counters_at_route_withdrawal.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(routed) = counts.get_mut(&address) else { return count == 0 };
-        // A counter decreases when a backend is removed.
+        // Lower the baseline if the traffic counter has decreased, which happens when a backend is
+        // removed.
         let baseline = routed.map_or(count, |routed| routed.min(count));
         *routed = Some(baseline);
         count == baseline
@@ -218,7 +221,8 @@ pub fn status_warnings(
         if group.config.announce == Announce::Route {
             continue;
         }
-        // The connections of local programs are not counted, so their warning would never end.
+        // Skip groups with local delivery. Connections to local programs are not counted, so the
+        // warning about an unreachable VIP would never clear.
         for vip in group.config.vips.iter().filter(|_| !group.config.delivers_to_host_stack()) {
             if let Some(known) = own
                 .subnets_if_vip_is_outside(*vip)

@@ -247,8 +247,8 @@ fn assess_health(
 /// backends on it, so the failed checks must count.
 #[derive(Debug, Default)]
 pub struct LinkDownCheckFailureFilter {
-    /// The time since which an inside link of this node has been down while no other node has had
-    /// all its links.
+    /// The time since which a backend-side link of this node has been down while no other node has
+    /// had all of its links up.
     link_down_since: Option<Instant>,
 }
 

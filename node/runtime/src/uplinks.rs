@@ -23,8 +23,8 @@ const TCP_ESTABLISHED: &str = "01";
 /// The shortest and the longest interval between two scans.
 const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(120);
-/// The interval is this many times as long as the last scan took, because a scan reads all TCP
-/// sockets and routes of the machine.
+/// The interval between two scans for uplinks is the duration of the last scan multiplied by this
+/// factor, because a scan reads all TCP sockets and routes of the machine.
 const INTERVAL_TO_SCAN_TIME_RATIO: u32 = 100;
 
 /// A sign that an interface leads to a router. The strongest sign sorts first.
@@ -99,7 +99,8 @@ fn unlisted_uplinks(
     };
     let mut uplinks = Vec::new();
     for link in snapshot.links.iter().filter(|link| link.is_ethernet && !listed.contains(&link.index)) {
-        // Several VLAN interfaces can have the same link-local address.
+        // Ignore BGP sessions that also match an interface of the data path, because several VLAN
+        // interfaces can have the same link-local address.
         let by_session = sessions
             .iter()
             .filter(|s| is_session_on(link.index, **s) && !listed.iter().any(|i| is_session_on(*i, **s)))
@@ -200,7 +201,8 @@ mod tests {
         text.parse().unwrap()
     }
 
-    /// Returns the evidence against `eth2` on a machine whose data path uses only `eth1`.
+    /// Returns the evidence that `eth2` is an uplink, on a machine whose data path uses only
+    /// `eth1`.
     fn uplink_evidence_for_eth2(
         defaults: &[(u32, u32)],
         sessions: &[(&str, &str)],

@@ -42,8 +42,8 @@ pub(super) fn check_directories(
             return Err(finding);
         }
         match test_directory_write(dir) {
-            // The directory's current owner does not matter, because systemd changes it to the
-            // service's user.
+            // Accept a permission error in a directory that systemd creates, because systemd
+            // assigns that directory to the service's user at start.
             Err((_, error))
                 if error.kind() == io::ErrorKind::PermissionDenied
                     && unit.is_some_and(|unit| unit.is_in_systemd_created_dir(dir)) =>
@@ -193,7 +193,8 @@ pub(super) fn check_listeners(
         check_listener("metrics.listen", metrics, "TCP", tcp, findings);
     }
     if store::creator_node_id(&config.data_dir).is_some() {
-        // A node that has run before can serve clients without these listeners, so only warn.
+        // Report unavailable optional listeners only as warnings if the node has run before,
+        // because it then starts without them.
         for finding in findings[needed..].iter_mut().filter(|finding| finding.level == FindingLevel::Fail) {
             finding.level = FindingLevel::Warn;
         }

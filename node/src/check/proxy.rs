@@ -19,8 +19,8 @@ const FIREWALL_ADVICE: &str = "allow incoming traffic to 240.0.0.0/8 and fd6b:6f
     add the rules `ip daddr 240.0.0.0/8 accept` and `ip6 daddr fd6b:6f6d:6169::/48 accept` to the input \
     chain";
 
-/// Checks HAProxy on a balancer. A problem is a warning only if `needed` is true, which means that
-/// the cluster has services in mode `http`.
+/// Checks HAProxy on a balancer. A problem is reported as a warning only if `needed` is true, which
+/// means that the cluster has services in mode `http`.
 pub(super) fn check_haproxy(unit: Option<&SystemdUnit>, needed: bool) -> Finding {
     match installed_version()
         .and_then(|version| check_privileges(unit).and_then(|()| check_firewall()).map(|()| version))

@@ -222,7 +222,8 @@ impl SystemdUnit {
         if !self.may_open_tun {
             remount_with_flag(TUN_DEVICE_PATH, MsFlags::MS_NODEV)?;
         }
-        // Only file access depends on the user. All other operations depend on capabilities.
+        // Switch only the file system user and group, because all other operations depend on
+        // capabilities and not on the user.
         if let Some(user) = self.user.as_deref().and_then(|name| User::from_name(name).ok().flatten()) {
             setfsgid(user.gid);
             setfsuid(user.uid);

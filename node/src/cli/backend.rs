@@ -23,8 +23,9 @@ use super::output::Output;
 use super::status::{self, POLL_INTERVAL};
 use super::version_compatibility;
 
-/// Number of consecutive polls that must find no flow before a drain is complete. One poll can miss
-/// a flow that moves between two counters.
+/// The number of consecutive polls that must find no connection before a drain is complete. A
+/// single poll can miss a connection that is moving from one of the backend's connection counters
+/// to another.
 const ZERO_FLOW_POLLS_UNTIL_DRAINED: u32 = 2;
 
 /// Runs a `komainu backend` subcommand.

@@ -299,8 +299,8 @@ async fn restore(
                 format_duration(invited.valid_ms),
                 invited.code
             )),
-            // No join code is issued if the peer is already running, or if it joined after this
-            // node file was written.
+            // Report the error and continue. The node issues no join code if the peer is already
+            // running, or if the peer joined after this node file was written.
             Err(CliError::Failed(lines)) => output.print_progress(&format!("{name}: {}", lines.join("; "))),
             Err(CliError::NotFound(line)) => output.print_progress(&format!("{name}: {line}")),
             Err(other) => return Err(other),

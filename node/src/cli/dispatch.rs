@@ -43,7 +43,8 @@ fn dispatch(cli: Cli) -> Result<ExitCode, CliError> {
         Command::Check { file: Some(document), .. } => local::check_cluster_config_file(&output, &document),
         Command::Check { config, file: None } => {
             let mut has_http = false;
-            // Without a running daemon, assume that the cluster has no HTTP services.
+            // Ignore the error if no daemon is running, and assume that the cluster has no HTTP
+            // services.
             let _ = block_on(async {
                 has_http = status::has_http_services(&config).await?;
                 Ok(())

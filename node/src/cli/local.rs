@@ -68,8 +68,8 @@ pub fn check_cluster_config_file(output: &Output, file: &Path) -> Result<ExitCod
 }
 
 /// Detaches the eBPF programs that terminated daemons left on any interface. It first waits for one
-/// lease duration, because these programs may keep forwarding while another node takes over.
-/// It then runs the loss hooks that the daemon left undone.
+/// lease duration, because these programs may keep forwarding while another node takes over. It
+/// then runs the `on_loss` hooks that the daemon did not run.
 ///
 /// # Errors
 /// The daemon is running, or a system call fails.
@@ -94,7 +94,8 @@ pub fn detach_leftover_ebpf_programs(output: &Output, file: &Path) -> Result<(),
     if let Some(service) = &config.service_network {
         // If the interface no longer exists, its routes are already gone.
         let _ = ProxyRoutes::new(&service.interface).and_then(|mut routes| routes.remove_all());
-        // systemd restarts a daemon that has failed, and its VIPs must stay fenced until then.
+        // Stop blocking traffic to the VIPs only if the daemon did not fail. systemd restarts a
+        // failed daemon, and its VIPs must stay blocked until then.
         if !std::env::var("SERVICE_RESULT").is_ok_and(|result| result != "success") {
             let failed = |error| CliError::new(format!("failed to list the network interfaces: {error}"));
             removed += komainu_packet::lane::remove_fence().map_err(failed)?;

@@ -141,7 +141,8 @@ fn upgrade_blockers(state: &StatusResponse) -> Vec<String> {
         found.push(format!("revision {} is waiting for `komainu confirm`", pending.revision));
     }
     for member in cluster.members.iter().filter(|m| is_cluster_member(m)) {
-        // A node that has never sent a heartbeat is named "node ID".
+        // Do not repeat the word "node". A node that has never sent a heartbeat already has a
+        // placeholder name such as "node 2".
         let number = format!("node {}", member.id);
         let node = if member.name == number { number } else { format!("node {}", member.name) };
         if !member.alive {
@@ -349,8 +350,8 @@ async fn wait_until_rejoined(
             continue;
         };
         let uptime = state.node.as_ref().map_or(0, |node| node.uptime_ms);
-        // Earlier releases report an uptime of 0, so that value means that the old daemon is still
-        // running.
+        // An uptime of 0 means that the old daemon is still running, because only earlier releases
+        // report that value.
         let is_new = uptime > 0 && Duration::from_millis(uptime) < since.elapsed();
         if is_new {
             match upgrade_blockers(&state).into_iter().next() {

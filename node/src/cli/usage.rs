@@ -47,7 +47,8 @@ pub fn print_usage_error(error: &clap::Error) -> ExitCode {
                 "  tip: restart the daemon with `systemctl restart komainu`; to change the cluster configuration, run `komainu apply`, which needs no restart"
             );
         }
-        // To a monitoring system, the usual exit status 2 would mean an outage.
+        // For `status --check`, exit with the Nagios state UNKNOWN. A monitoring system would read
+        // the usual exit status 2 as an outage.
         if ["status", "--check"].iter().all(|wanted| words.iter().any(|word| word == wanted)) {
             return ExitCode::from(PluginState::Unknown as u8);
         }

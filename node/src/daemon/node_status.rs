@@ -280,7 +280,8 @@ impl metrics::MetricsSource for NodeStatus {
                 .map(|d| d.tracked_checks.results(&view.state))
                 .unwrap_or_default(),
             warnings: warnings::local_warnings(&view, self.warnings()),
-            // A snapshot is taken on a blocking thread of the runtime.
+            // `block_on` is allowed here, because the metrics snapshot is taken on a blocking
+            // thread of the runtime.
             peer_warnings: Handle::current().block_on(warnings::query_peer_warnings(&self.cluster, &view)),
             cluster_view: view,
             expiring_certificates: ending,

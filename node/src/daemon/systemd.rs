@@ -17,7 +17,7 @@ pub(super) fn notify_stopping() {
     super::notify::send(&[NotifyState::Stopping, NotifyState::Status("handing over")]);
 }
 
-/// Requests at least `time` from now for the rest of the shutdown.
+/// Asks systemd to allow at least `time` from now for the rest of the shutdown.
 pub(super) fn extend_stop_timeout(time: Duration) {
     let microseconds = u32::try_from(time.as_micros()).unwrap_or(u32::MAX);
     super::notify::send(&[NotifyState::ExtendTimeoutUsec(microseconds)]);

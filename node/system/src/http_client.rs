@@ -93,7 +93,7 @@ impl HttpClient {
 }
 
 fn to_request_error(error: &(dyn Error + 'static)) -> RequestError {
-    // `io::Error::source` skips the error that it wraps.
+    // Unwrap `io::Error` explicitly, because its `source` method skips the error that it wraps.
     let causes = iter::successors(Some(error), |&error| match error.downcast_ref::<io::Error>() {
         Some(error) => error.get_ref().map(|inner| inner as &(dyn Error + 'static)),
         None => error.source(),

@@ -64,7 +64,7 @@ impl OutputQueue {
     pub fn push(&self, message: Vec<u8>) {
         let len = message.len();
         let waiting = self.message_counts.queued_bytes.fetch_add(len, Ordering::Relaxed);
-        // An empty queue accepts a message that exceeds the size limit.
+        // If the queue is empty, accept the message even if it exceeds the size limit.
         let fits = waiting == 0 || waiting + len <= self.max_bytes;
         let sent = if fits { self.queue.try_send(message) } else { Err(TrySendError::Full(message)) };
         match sent {

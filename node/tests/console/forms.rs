@@ -194,8 +194,8 @@ fn witness_is_rejected_as_a_new_preferred_node_but_stays_valid_in_a_configuratio
     submit_form(&alice, url, &alice.get(url), &[]).assert_contains(&["does not change the configuration"]);
 }
 
-/// A witness resolves no names. When a service switches to DNS discovery, its former static
-/// backends become the first members of the DNS pool.
+/// When a service switches to DNS discovery, its former static backends become the first members of
+/// the DNS pool. The test relies on this, because its node is a witness, which resolves no names.
 #[test]
 fn backends_from_dns_are_labelled_and_cannot_be_edited() {
     const BACKEND_QUERY: &str = "service=web&backend=dns-192.0.2.11-8080";

@@ -187,8 +187,9 @@ impl Serialize for ValueJson<'_> {
                 let zero = Value::U64(0);
                 let mut map = serializer.serialize_map(Some(all.len()))?;
                 for entry in all.iter().filter_map(Value::as_message) {
-                    // The name is field 1. Of the other fields at most one is set, and a counter of
-                    // 0 counts as not set.
+                    // In a name-value message, field 1 is the name and at most one other field
+                    // holds the value. If none is set, the value is 0, because protobuf omits a
+                    // zero counter.
                     let value = entry
                         .fields()
                         .find(|(field, _)| field.number() > 1)

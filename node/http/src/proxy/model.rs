@@ -116,15 +116,15 @@ pub struct Pool {
     pub tcp_idle_ms: Option<u32>,
     /// The settings of source IP persistence, if the service has it.
     pub persistence: Option<SourcePersistence>,
-    /// The proxy settings. `hosts` and `match_headers` are empty here because the listeners hold
-    /// them, and so is `paths` unless the service has a `backend_path`.
+    /// The proxy settings of the service. `hosts` and `match_headers` are empty here, because the
+    /// listeners hold them. `paths` is empty too, unless the service has a `backend_path`.
     pub proxy_settings: Http,
     /// The client ACL and rate limit.
     pub client_policy: ClientPolicy,
     /// Whether the host of a request must equal the server name of the TLS handshake.
     pub requires_matching_sni: bool,
-    /// Whether the service can receive requests for a host that has `users` or `auth_url` in any
-    /// service.
+    /// Whether this service shares a host name with any service that requires authentication
+    /// (`users` or `auth_url`).
     pub shares_host_with_auth_service: bool,
     /// The reason why the service responds to every request with status 503, or `None` if it works
     /// normally.
@@ -232,7 +232,8 @@ impl HaproxyConfigModel {
                         .extend(headers.iter().map(|header| (header.clone(), target.clone())));
                 }
             }
-            // A sticky session must not outlast a change of the active backend.
+            // Use no sticky cookie with the scheduler `active_backup`, because clients must move
+            // when the active backend changes.
             let cookie = cookies
                 .assign_name(service, &backends)
                 .filter(|_| service.scheduler != Scheduler::ActiveBackup);

@@ -138,7 +138,7 @@ impl InterFrontendSocket {
         listener.set_nonblocking(true)?;
         let connect = OpenOptions::new().read(true).custom_flags(libc::O_PATH).open(&name)?.into();
         fs::remove_file(&name)?;
-        // The proxy runs as another user.
+        // Let all users connect to the socket, because HAProxy runs as another user.
         fs::set_permissions(process::fd_path(&connect), Permissions::from_mode(0o666))?;
         Ok(InterFrontendSocket { listen_fd: listener.into(), connect_fd: connect })
     }

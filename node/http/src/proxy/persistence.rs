@@ -14,9 +14,9 @@ pub fn render_sticky_cookie_rules(out: &mut String, cookie: &str, is_tls: bool) 
     let set = format!("{}=%[var(txn.new_server)]; path=/; HttpOnly{secure}", cookie.replace('%', "%%"));
     let (name, sent, received) =
         (quote(cookie), quote(&format!("req.cook({cookie})")), quote(&format!("res.cook({cookie})")));
-    // The first two lines only remove the cookie from requests. If a backend sets a cookie of the
-    // same name, the proxy's cookie overrides it. Shared caches must not store a response that sets
-    // the cookie.
+    // The first two HAProxy directives only strip the sticky cookie from requests. If a backend
+    // sets a cookie of the same name, the proxy's cookie overrides it. A response that sets the
+    // cookie is marked private, so that shared caches do not store it.
     let _ = write!(
         out,
         "  cookie {name} insert indirect\n  ignore-persist if TRUE\n  \

@@ -185,7 +185,8 @@ impl HaproxyProcess {
     }
 
     fn signal(&self, signal: nix::sys::signal::Signal) {
-        // The process ID cannot be reused before the owner of `child` has waited for the process.
+        // The signal cannot reach an unrelated process, because the process ID is not reused until
+        // the child has been reaped.
         if let Ok(id) = i32::try_from(self.child.id())
             && let Err(error) = nix::sys::signal::kill(nix::unistd::Pid::from_raw(id), signal)
         {
@@ -222,7 +223,7 @@ pub fn find_haproxy_binary() -> Option<PathBuf> {
     let mut locations = std::env::split_paths(&path)
         .chain([HAPROXY_DIRECTORY.into()])
         .map(|place| place.join(HAPROXY_BINARY));
-    // A relative path would not work, because the process starts in `/`.
+    // Accept only an absolute path, because HAProxy starts with `/` as its working directory.
     locations.find(|program| program.is_absolute() && program.is_file())
 }
 
@@ -231,7 +232,7 @@ fn spawn(program: &Path, config: &OwnedFd, inherited: &[&OwnedFd], only_check: b
     let fds: Vec<RawFd> = inherited.iter().chain([&config]).map(|fd| fd.as_raw_fd()).collect();
     let ruleset = Ruleset::new(program)?;
     let mut command = Command::new(program);
-    // The daemon's environment may hold credentials for hooks.
+    // Clear the environment, because the daemon's variables may hold credentials for hooks.
     command.env_clear();
     command.args([if only_check { "-c" } else { "-db" }, "-f", &fd_path(config)]);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
@@ -257,7 +258,8 @@ fn spawn(program: &Path, config: &OwnedFd, inherited: &[&OwnedFd], only_check: b
             }
             // A daemon that is not root holds ambient capabilities, which exec would preserve.
             libc::prctl(libc::PR_CAP_AMBIENT, libc::PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0);
-            // This must follow the change of user, which resets the parent-death signal.
+            // Set the parent-death signal after switching the user, because the switch resets that
+            // signal.
             libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGUSR1);
             if libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1_usize, 0_usize, 0_usize, 0_usize) != 0 {
                 return Err(io::Error::last_os_error());

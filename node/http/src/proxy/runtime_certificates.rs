@@ -122,7 +122,8 @@ impl RuntimeCertificates {
                 Some(CandidateCertificate { certificate, is_rsa, file: known.file.as_deref()? })
             });
             let (text, until) = sni::render_certificate_list(&offered.collect::<Vec<_>>(), now);
-            // Ignore the order of the lines, which only determines the default certificate.
+            // Compare the certificate lists as sets of lines, because the order only determines the
+            // default certificate.
             let lines = |text: &str| -> BTreeSet<String> { text.lines().map(str::to_owned).collect() };
             if lines(&text) != lines(&self.certificate_list.0) && !text.is_empty() {
                 return Err(io::Error::other("the assignment of certificates to hosts has changed"));

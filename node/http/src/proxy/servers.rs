@@ -248,7 +248,7 @@ impl RuntimeServers {
             .map(clone_server_entry)
             .collect();
         runtime_api::execute(socket, self.add_server_commands(socket, &new)?)?;
-        // HAProxy adds servers in maintenance mode.
+        // Record the new servers as disabled, because HAProxy adds them in maintenance mode.
         self.all_servers
             .extend(new.into_iter().map(|(name, server)| (name, HaproxyServer { weight: None, ..server })));
         self.update_existing_servers(socket, wanted)?;
@@ -268,8 +268,8 @@ impl RuntimeServers {
                 .map(|options| options.join(" "))
                 .unwrap_or_default();
             if options.contains("proto h2") && runtime_api::query(socket, "show version")?.starts_with("2.") {
-                // With a server that is added at run time, HAProxy 2 would open a new connection
-                // for every request.
+                // Fail, so that HAProxy is reloaded instead. HAProxy 2 would open a new connection
+                // for every request to an HTTP/2 server that was added at run time.
                 return Err(io::Error::other(
                     "HAProxy 2 does not reuse HTTP/2 connections to backends that are added at run time",
                 ));
@@ -415,8 +415,8 @@ mod tests {
     fn weights_follow_health_backup_and_admin_state() {
         let servers = [("a", "weight = 3"), ("b", ""), ("c", "backup = true"), ("d", "weight = 0")];
         assert_eq!(haproxy_weights("", &servers, &[]), [Some(3), Some(1), Some(0), Some(0)]);
-        // The backup backend stays enabled with weight 0 above, so its sticky sessions survive the
-        // return of the other backends.
+        // While the primary backends are up, the backup backend stays enabled with weight 0, so
+        // that it keeps its sticky sessions. It gets a weight when they are down.
         assert_eq!(haproxy_weights("", &servers, &["a", "b"]), [None, None, Some(1), Some(0)]);
         let admin = [("a", "admin = \"draining\""), ("b", "admin = \"disabled\""), ("c", "")];
         assert_eq!(haproxy_weights("", &admin, &[]), [Some(0), None, Some(1)]);

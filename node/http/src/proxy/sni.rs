@@ -56,8 +56,9 @@ pub fn render_certificate_list(offered: &[CandidateCertificate<'_>], now_ms: u64
                 && best(!one.is_rsa).is_none_or(|(valid, ..)| *valid <= own.0)
         })
     };
-    // Returns the hosts under a wildcard that have a better certificate with the other key type.
-    // They must be excluded, because HAProxy prefers an ECDSA wildcard even to an exact RSA match.
+    // Returns the host names that a wildcard certificate covers but that have a better certificate
+    // of the other key type. They must be excluded from the wildcard's entry, because HAProxy
+    // prefers an ECDSA wildcard even to an exact RSA match.
     let better_below = |one: &CandidateCertificate<'_>, host: &str| -> Vec<&str> {
         let own = rank_certificate(one.certificate, now_ms).0;
         let Some(parent) = host.strip_prefix("*.").filter(|_| own != (true, true)) else { return Vec::new() };
@@ -77,12 +78,13 @@ pub fn render_certificate_list(offered: &[CandidateCertificate<'_>], now_ms: u64
             let better = better_below(one, host);
             match better.len() {
                 0 => shown.push(host),
-                // An exclusion applies only to the line that contains it.
+                // Write the wildcard and all its excluded hosts on one `crt-list` line, because an
+                // exclusion applies only to its own line.
                 1..=MAX_HOSTS_PER_LINE => {
                     lines.push((order, format!("{} {host} !{}", one.file, better.join(" !"))));
                 }
-                // The exclusions do not fit on a line. Omit the wildcard, which clients would
-                // reject anyway.
+                // There are too many excluded hosts for one `crt-list` line. Omit this wildcard
+                // certificate, which clients would reject anyway.
                 _ => {}
             }
         }
@@ -115,8 +117,8 @@ pub fn render_list_with_options(
     // Clients that match no line get the first certificate with the listener's default options.
     let first = listed.split_whitespace().next().unwrap_or_default();
     let mut text = format!("{first} !*\n");
-    // An exact match takes precedence over the wildcard's line, so it needs the wildcard's options
-    // too.
+    // Give a wildcard's TLS options also to each host below it that a certificate names exactly,
+    // because HAProxy prefers that exact match to the wildcard's `crt-list` line.
     let single = offered.iter().flat_map(|one| &one.certificate.hosts);
     let single =
         single.filter(|host| covering_wildcard(host).is_some_and(|parent| options.contains_key(&parent)));
@@ -143,8 +145,9 @@ pub fn covering_wildcard(host: &str) -> Option<String> {
     Some(format!("*.{parent}"))
 }
 
-/// Returns the certificates that are presented for `host`: the best one of each key type, unless
-/// the certificate of the other key type has a better [`CertificateValidityFlags`].
+/// Returns the certificates that the proxy presents for `host`: the best RSA and the best ECDSA
+/// certificate. One of them is left out if it is less valid than the other, for example because it
+/// has expired ([`CertificateValidityFlags`]).
 pub fn presented_certificates<'a>(
     offered: &[CandidateCertificate<'a>],
     host: &str,

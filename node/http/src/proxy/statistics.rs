@@ -74,7 +74,7 @@ pub struct ProxyStatistics {
     /// This lock is never held during I/O.
     process_registry: Mutex<ProcessRegistry>,
     /// Old HAProxy processes that still have connections. This lock is held while they are polled,
-    /// and must be taken before `registry`.
+    /// and must be taken before `process_registry`.
     replaced_processes: Mutex<Vec<ReplacedProcess>>,
     stick_table_store: Arc<PersistenceStore>,
 }
@@ -85,7 +85,7 @@ struct ProcessRegistry {
     newest_runtime_api_socket: Option<PathBuf>,
     /// The number of times that the newest HAProxy process has been replaced.
     process_replacement_count: u64,
-    /// The Raft log index of the state from which the newest HAProxy process has its backends.
+    /// The Raft log index of the cluster state whose backends the newest HAProxy process uses.
     applied_raft_index: u64,
     /// The totals of all processes that have exited, for backends that still exist.
     exited_process_totals: BTreeMap<ServerKey, BackendStatistics>,
@@ -97,8 +97,9 @@ struct ReplacedProcess {
     runtime_api_session: CliSession,
     /// The statistics from the last poll.
     last_statistics: Vec<(ServerKey, BackendStatistics)>,
-    /// The filters that select the client sessions which this process still has to close.
-    /// [`MAX_UNRESPONSIVE_TIME`] bounds how long the filters accumulate.
+    /// The filters that select which client sessions this old HAProxy process must still close. The
+    /// list stays short, because the process is killed once it has been unresponsive for
+    /// [`MAX_UNRESPONSIVE_TIME`].
     sessions_to_close: Vec<SessionFilter>,
 }
 
@@ -108,7 +109,8 @@ impl ReplacedProcess {
     fn poll(&mut self) -> io::Result<bool> {
         self.close_pending_sessions()?;
         let jobs = |line: &str| line.strip_prefix("Jobs: ")?.trim().parse::<u32>().ok();
-        // HAProxy counts this runtime API session as one job.
+        // The process has clients only if it has more than one job, because HAProxy counts this
+        // runtime API session as a job.
         let is_busy = self.runtime_api_session.query("show info")?.lines().find_map(jobs) > Some(1);
         if !is_busy {
             self.last_statistics = query_statistics(&mut self.runtime_api_session)?;
@@ -280,7 +282,8 @@ impl ProxyStatistics {
                 add_backend_totals(sum, &counts);
                 sum.active_requests += counts.active_requests;
                 sum.queued_requests += counts.queued_requests;
-                // The newest process comes last, so its value wins.
+                // The response time is not summed. The value of the newest HAProxy process is used,
+                // because that process comes last.
                 sum.mean_response_ms = counts.mean_response_ms;
             }
             return all;
@@ -349,8 +352,9 @@ fn parse_show_stat(text: &str) -> Vec<(ServerKey, BackendStatistics)> {
         let name =
             (values.get(service)?.strip_prefix("service:")?.to_owned(), (*values.get(server)?).to_owned());
         let answers = answers.map(number);
-        // `econ` counts only the last attempt for a client. Each earlier attempt counts as a retry
-        // or a redispatch on its server, and also in the server's `stot`.
+        // HAProxy's `econ` counter includes only a client's last failed connection attempt. Each
+        // earlier failed attempt is counted as a retry or a redispatch of its server, and also in
+        // that server's `stot`.
         let [final_failures, retries, redispatches] = failures.map(number);
         let failed_attempts = final_failures + if name.1 == "BACKEND" { 0 } else { retries + redispatches };
         Some((

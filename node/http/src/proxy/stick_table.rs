@@ -41,7 +41,8 @@ pub struct SourcePersistence {
 impl SourcePersistence {
     /// Returns the settings of `service`, or `None` if it has no persistence.
     pub fn from_service(service: &Service) -> Option<SourcePersistence> {
-        // A persistence entry must not outlast a change of the active backend.
+        // Use no source IP persistence with the scheduler `active_backup`, because clients must
+        // move when the active backend changes.
         let timeout_ms = service.persistence_ms.filter(|_| service.scheduler != Scheduler::ActiveBackup)?;
         let prefix_lengths =
             (service.persistence_prefix.unwrap_or(32), service.persistence_prefix6.unwrap_or(128));
@@ -60,8 +61,9 @@ fn table_name(service: &str) -> String {
 /// Writes the section that holds the stick table of a service with persistence.
 pub(super) fn render_table(out: &mut String, pool: &Pool) {
     let Some(SourcePersistence { timeout_ms, .. }) = &pool.persistence else { return };
-    // `conn_cnt` shows whether a client has used an entry, or whether only the daemon has written
-    // it. `conn_cur` makes the timeout start again when a connection closes.
+    // The stick table stores `conn_cnt` to distinguish entries that a client has used from entries
+    // that only the daemon has written. It stores `conn_cur` so that an entry's timeout restarts
+    // when a connection closes.
     let _ = writeln!(
         out,
         "backend {}\n  stick-table type ipv6 size {MAX_CLIENTS} expire {timeout_ms}ms store conn_cnt,conn_cur",

@@ -432,7 +432,8 @@ impl SupervisorThread {
             };
             let serves = running.config_model.as_ref().is_some_and(is_same);
             if serves {
-                // Keep the new pointer, so that the next tick needs no deep comparison.
+                // Store the new `Arc` of the unchanged model, so that the next iteration can
+                // compare pointers instead of contents.
                 running.config_model = Some(desired.config_model.clone());
             }
             serves
@@ -460,8 +461,8 @@ impl SupervisorThread {
         // While a reload is pending or failing, keep the known backends of the running process up
         // to date.
         let updated = match self.starting_proxy {
-            // Removed backends keep serving, because their replacements exist only in the new
-            // process.
+            // Keep removed backends serving in the old HAProxy process, because their replacements
+            // exist only in the process that is starting.
             Some(_) => {
                 running.servers.update_only_listed_servers(&running.runtime_api_socket, &desired.servers)
             }
@@ -514,8 +515,8 @@ impl SupervisorThread {
         let gap =
             self.haproxy_down_since.is_some_and(|since| now.duration_since(since) < RESTART_GRACE_PERIOD);
         let is_listed = state.proxies.contains(&self.node);
-        // A process whose services with `users` are suspended must not take clients away from
-        // another node's fully working proxy.
+        // Do not report this proxy as usable while its services with `users` are suspended, if that
+        // would take clients away from another node's fully working proxy.
         let is_usable = |running: &RunningProxy| {
             !running.has_suspended_auth_services || is_listed || state.proxies.is_empty()
         };

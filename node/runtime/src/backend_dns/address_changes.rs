@@ -41,8 +41,8 @@ pub(super) fn find_backends_with_stale_address(
     findings: &mut BackendDnsDiff,
 ) {
     let backends = backends_with_dns_names(state);
-    // An address change applies to all services, so an address counts as down only if it is down in
-    // all.
+    // A backend address counts as down only if it is down in all services, because an address
+    // change applies to all of them.
     let working = backends.iter().filter(|(service, backend, _)| service.health(backend) != Health::Down);
     let working: BTreeSet<IpAddr> = working.map(|(_, backend, _)| backend.config.address).collect();
     let mut moves: BTreeMap<(&String, IpAddr), IpAddr> = BTreeMap::new();

@@ -86,8 +86,8 @@ fn desired_pool_records(
         findings.warnings.insert(Warning::BackendPoolAddressUnusable { service, name, address, reason });
     }
     let limit = max_dns_backends(&service.config);
-    // Backends that are about to be removed also count towards the pool limit, but only briefly. So
-    // warn only if DNS itself returns too many records.
+    // Warn only if DNS itself returns more records than the service's backend limit. Backends that
+    // are being removed also count towards that limit, but only briefly.
     if selection.hit_backend_limit && found > limit {
         findings.warnings.insert(Warning::BackendPoolFull {
             service: service_name,

@@ -48,8 +48,9 @@ pub(super) type DnsNameStates = BTreeMap<DnsSource, DnsNameState>;
 #[derive(Debug)]
 pub(super) struct BackendUpdate {
     pub(super) change: Change,
-    /// The warning that a balancer shows if it cannot resolve the DNS name. Only its code and
-    /// subject are compared with the warnings of other balancers.
+    /// The warning that a balancer shows if it cannot resolve the DNS name. This node proposes the
+    /// change only if every live balancer with a lower ID shows a warning with the same code and
+    /// subject.
     pub(super) unresolved_warning: Warning,
 }
 

@@ -136,8 +136,8 @@ fn parse_response(message: &[u8]) -> io::Result<SrvResponse> {
     for answer in &packet.answers {
         let RData::SRV(srv) = &answer.rdata else { continue };
         let target = text(&srv.target);
-        // The target "." says that the service is not available. The target appears in warnings, so
-        // it must be plain text.
+        // Skip the SRV target ".", which means that the service is not available. Also skip targets
+        // with non-printable characters, because targets appear in warnings.
         if !target.is_empty() && target.bytes().all(|b| b.is_ascii_graphic()) && srv.port != 0 {
             response.records.push(SrvRecord {
                 target,

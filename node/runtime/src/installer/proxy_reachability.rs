@@ -27,8 +27,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a probe waits for replies. The request is sent four times during this period.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
-/// The number of consecutive probes that a proxy must miss if it has ever replied. Excluding a proxy
-/// breaks the connections to it, so a short interruption must not be enough.
+/// A proxy that has replied before counts as unreachable after this many consecutive missed probes.
+/// Excluding a proxy breaks the connections to it, so a short interruption must not be enough.
 const MAX_MISSED_PROBES: u32 = 3;
 
 /// The proxies that this node cannot reach.
@@ -156,7 +156,8 @@ pub async fn run_proxy_probe_loop(
         let before = history.unreachable_nodes();
         history.0.retain(|node, _| state.member(*node).is_some());
         for (node, address) in targets {
-            // A balancer whose proxy does not serve yet may not have added the proxy's address.
+            // Ignore a missed probe if the proxy is not serving yet, because its balancer may not
+            // have added the proxy's address.
             if replied.contains(&address) || state.proxies.contains(&node) {
                 history.record(node, replied.contains(&address));
             }

@@ -28,8 +28,8 @@ use crate::networks::LocalSubnets;
 
 /// The interval between measurements of this node's readiness.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
-/// The pause after a measurement lasts at least this many times as long as the measurement took. A
-/// very large configuration therefore uses at most a twentieth of a CPU.
+/// After measuring readiness, this node pauses for at least the measurement time multiplied by this
+/// factor. Even a very large configuration therefore uses at most a twentieth of a CPU.
 const IDLE_TO_MEASURE_TIME_RATIO: u32 = 19;
 /// The longest pause between readiness measurements.
 const MAX_MEASUREMENT_PAUSE: Duration = Duration::from_millis(400);
@@ -79,7 +79,8 @@ pub async fn run_readiness_reporter(sources: ReadinessSources, cluster: ClusterH
             cluster.set_readiness(Arc::clone(reported.insert(Arc::new(readiness))));
         }
         let pause = BootTime::now().since(began) * IDLE_TO_MEASURE_TIME_RATIO;
-        // A change of a tracked check ends the pause, so that the group moves without this delay.
+        // End the pause early when the health of a tracked check changes, so that the VIP group can
+        // move at once.
         let health_change = sources.tracked_checks.wait_for_health_change();
         let _ =
             tokio::time::timeout(pause.clamp(MEASURE_INTERVAL, MAX_MEASUREMENT_PAUSE), health_change).await;
@@ -107,8 +108,9 @@ impl GroupReadinessState {
             (true, false) => ServingRole::Serving,
             (true, true) => ServingRole::ServingAfterSwitchover,
         };
-        // A balancer that has withdrawn its routes does not serve the group even as its owner, so
-        // its role does not reset the backoff.
+        // Reset the readiness backoff explicitly when a switchover chooses this node. A balancer
+        // that has withdrawn its routes counts as a standby even as the owner, so the switchover
+        // would not reset the backoff otherwise.
         let switchover = group.wanted.filter(|_| is_chosen).map(|w| w.index);
         if switchover.is_some() && switchover != self.last_switchover {
             self.last_switchover = switchover;

@@ -56,7 +56,8 @@ impl ReadinessSources {
     ) -> Vec<ReadinessMeasurement> {
         let services: Vec<&ServiceState> =
             view.state.services.iter().filter(|s| s.group == group.id).map(Arc::as_ref).collect();
-        // Each tracked check stands for one program, and there is at least one.
+        // For a VIP group with local delivery, count one local program for each tracked check, and
+        // at least one.
         let local_programs = match group.config.delivers_to_host_stack() {
             true => group.config.track.len().max(1) as u32,
             false => 0,
@@ -101,7 +102,8 @@ impl ReadinessSources {
 
     fn measure_proxy(&self, view: &ClusterView, services: &[&ServiceState]) -> Option<ReadinessMeasurement> {
         let proxied = count_affected_services(services, |s| s.config.mode.is_proxied());
-        // Clients reach the proxy through the TUN device.
+        // All proxied services fail if the data path cannot deliver local traffic, because clients
+        // reach the proxy through the TUN device.
         if proxied > 0 && self.data_path.data_path().local_traffic_error().is_some() {
             return Some(ReadinessMeasurement::with_failing_services(ReadinessSignal::Proxy, proxied));
         }

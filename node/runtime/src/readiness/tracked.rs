@@ -146,9 +146,9 @@ impl TrackedChecks {
         measured
     }
 
-    /// Runs a group's checks now, because another balancer has seen a change that may also affect
-    /// this node. Uncertain checks keep their interval, so that `rise` and `fall` take their usual
-    /// time.
+    /// Runs a VIP group's tracked checks now, because another balancer has seen a change that may
+    /// also affect this node. A check whose health state is unknown or changing keeps its interval,
+    /// so that `rise` and `fall` take their usual time.
     pub(super) fn rerun_group_checks_now(&self, group: &GroupState) {
         for result in self.group_results(group).iter().filter(|result| !result.is_uncertain) {
             if let Some(id) = self.find_check_id(group.id, &result.name) {

@@ -1,4 +1,5 @@
-//! Warns about faults of this node that the comparison of the nodes' readiness does not show.
+//! Warns about faults of this node that comparing its readiness with that of the other nodes would
+//! not reveal.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -8,7 +9,7 @@ use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{AdminState, Health};
 use komainu_view::node_names::node_name;
 
-/// The number of failed checks beyond `fall` before this node warns about a backend. If the backend
+/// This node warns about a backend after `fall` plus this many failed health checks. If the backend
 /// fails for all balancers, the owner has marked it down by then.
 const EXTRA_FAILED_CHECKS: u32 = 2;
 
@@ -17,7 +18,8 @@ const EXTRA_FAILED_CHECKS: u32 = 2;
 pub struct FailedTrials(Mutex<Vec<Warning>>);
 
 impl FailedTrials {
-    /// Returns one warning for each such group.
+    /// Returns one warning for each VIP group that this node failed to serve when it was last
+    /// active.
     pub fn warnings(&self) -> Vec<Warning> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -27,9 +29,9 @@ impl FailedTrials {
     }
 }
 
-/// Adds a warning for each backend to which this node sends clients of an `all_active` group
-/// although the backend fails this node's health checks. Removes the warnings which say that such a
-/// backend passes its health check.
+/// Adds a warning for each backend of an `all_active` group that fails this node's health checks
+/// but still gets clients from this node. Removes any warning that claims that such a backend
+/// passes its health check.
 pub fn add_backend_warnings(warnings: &mut Vec<Warning>, view: &ClusterView, checker: &HealthChecker) {
     let me = view.node.id;
     for group in view.state.groups.iter().filter(|g| g.config.all_active && g.owner != Some(me)) {

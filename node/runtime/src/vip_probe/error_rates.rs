@@ -18,11 +18,13 @@ use super::{ProbeContext, VipProbes};
 
 /// The interval at which the proxy's counters are sampled.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
-/// With many backends, the interval grows to this multiple of the time that a sample takes.
+/// With many backends, the interval between two samples of the proxy's counters grows to the
+/// duration of one sample multiplied by this factor.
 const INTERVAL_TO_SAMPLE_TIME_RATIO: u32 = 30;
 /// The longest interval between two samples.
 const MAX_SAMPLE_INTERVAL: Duration = Duration::from_secs(20);
-/// The share of server errors from which a sample counts as failed.
+/// A sample of the proxy's counters counts as failed if at least this percentage of the responses
+/// are server errors.
 const ERROR_THRESHOLD_PERCENT: u64 = 90;
 /// A streak of failed samples ends when the share of failed connection attempts drops below this
 /// percentage. It is lower than [`ERROR_THRESHOLD_PERCENT`], because the attempts include those
@@ -42,8 +44,9 @@ const ERROR_STREAK_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 struct ResponseCounts {
     server_errors: u64,
     other_responses: u64,
-    /// All connection attempts in mode `tcp`. HAProxy counts an attempt when it starts, and its
-    /// failure up to seconds later, so the two are compared over a whole streak.
+    /// The number of all connection attempts in mode `tcp`. HAProxy counts an attempt when it
+    /// starts, but counts its failure up to seconds later, so attempts and failures are compared
+    /// over several consecutive samples.
     connection_attempts: u64,
 }
 
@@ -58,7 +61,8 @@ impl ResponseCounts {
             };
         }
         let [informational, successful, redirects, client_errors, errors] = counts.responses_by_class;
-        // A request that the proxy rejects does not show that the service works.
+        // Ignore the 4xx responses that the proxy generated itself, because they do not show that
+        // the service works.
         let client_errors = if server.backend_id == PROXY_PSEUDO_BACKEND_ID { 0 } else { client_errors };
         ResponseCounts {
             server_errors: errors,
@@ -76,7 +80,8 @@ struct ErrorStreak {
     error_count: u64,
     connection_attempts: u64,
     last_failed_at: Instant,
-    /// The epoch of the service's group. After a failover, another proxy has the clients.
+    /// The epoch of the service's VIP group when the errors were counted. After a failover, clients
+    /// use another node's proxy, so the errors no longer apply.
     ownership_epoch: u64,
 }
 
@@ -183,8 +188,8 @@ impl ErrorStreaks {
     }
 }
 
-/// Returns the epoch of a service's group, unless the service or the backend takes no requests. In
-/// that case the health state already explains the errors.
+/// Returns the epoch of a service's VIP group. Returns `None` if the service or the backend accepts
+/// no requests, because its health state then already explains the errors.
 fn ownership_epoch_if_serving(
     state: &State,
     (service, backend): (ServiceId, Option<BackendId>),

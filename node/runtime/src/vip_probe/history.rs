@@ -19,11 +19,11 @@ pub struct ServiceProbeResult {
 
 /// The number of consecutive failures after which a service or a backend counts as unresponsive.
 const FAILURES_UNTIL_UNRESPONSIVE: u32 = 3;
-/// The number of consecutive failures after which a service with several backends counts as
-/// unresponsive if all failed probes went to the same backend.
+/// If all failed VIP probes went to the same backend of a service that has several, the service
+/// counts as unresponsive only after this many consecutive failures.
 const ONE_BACKEND_FAILURE_THRESHOLD: u32 = 8;
-/// The number of consecutive successes after which earlier backend failures are forgotten, even if
-/// no probe is known to have reached these backends.
+/// After this many consecutive successful VIP probes, the earlier failures of individual backends
+/// are forgotten, even if no probe is known to have reached those backends.
 const SUCCESSES_TO_CLEAR_FAILURES: u32 = 32;
 
 /// The state of a service according to its probes.
@@ -102,7 +102,8 @@ impl ProbeHistory {
             .filter(|(_, failures)| **failures >= FAILURES_UNTIL_UNRESPONSIVE)
             .map(|(id, _)| *id)
             .collect();
-        // With two backends, three consecutive probes often go to the broken one by chance.
+        // Require more failures if they all involve one backend. With two backends, three
+        // consecutive probes often reach the broken one by chance.
         let only_one_backend_fails = self.failures_by_backend.len() == 1 && self.backend_count > 1;
         let fall =
             if only_one_backend_fails { ONE_BACKEND_FAILURE_THRESHOLD } else { FAILURES_UNTIL_UNRESPONSIVE };

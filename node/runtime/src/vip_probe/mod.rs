@@ -170,8 +170,9 @@ async fn send_probes(
     }
 }
 
-/// Returns the unresponsive VIPs that the network already delivers to their owners, each paired
-/// with `false` (not absent). The other VIPs are still moving, and their owner reports that.
+/// Returns the unresponsive VIPs that the network has already moved to their owners. Each is paired
+/// with `false`, which means that the VIP is not unclaimed. VIPs that are still moving are left
+/// out, because their owner reports the move.
 ///
 /// This replaces the ARP check on networks that reply for every address.
 async fn vips_moved_to_owner(context: ProbeContext, unresponsive: Vec<IpAddr>) -> Vec<(IpAddr, bool)> {

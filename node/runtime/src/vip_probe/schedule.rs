@@ -21,9 +21,9 @@ const FAILURE_RECHECK_INTERVAL: Duration = Duration::from_millis(1200);
 /// The minimum time between the starts of any two probes. Probing 4096 services takes 41 s.
 const MIN_PROBE_SPACING: Duration = Duration::from_millis(10);
 
-/// When a service gets new backends, it is probed this many times per backend, [`FAILURE_RECHECK_INTERVAL`]
-/// apart, up to [`MAX_INITIAL_PROBES`] times in total. That usually reaches every backend, so a
-/// configuration error shows quickly.
+/// When a service gets new backends, its VIP is probed this many times per backend, at intervals of
+/// [`FAILURE_RECHECK_INTERVAL`] and at most [`MAX_INITIAL_PROBES`] times in total. These probes
+/// usually reach every backend, so a configuration error shows quickly.
 const INITIAL_PROBES_PER_BACKEND: usize = 3;
 const MAX_INITIAL_PROBES: usize = 12;
 /// With more targets than this, each target gets only one initial probe.

@@ -49,7 +49,8 @@ pub struct ProbeSpec {
     /// If set, the probe is a DNS query for this name (or the default name) instead of a TCP
     /// connection.
     pub dns_query_name: Option<Option<String>>,
-    /// True if the probe crosses the network, and false if it uses the host port.
+    /// True if the probe crosses the network to another node. False if this node owns the VIP and
+    /// sends the probe into its own data path.
     pub is_sent_over_network: bool,
     /// True if the VIP is outside this node's subnets, so that clients reach it through a router.
     pub is_routed: bool,
@@ -92,7 +93,8 @@ pub fn select_probe_targets(view: &ClusterView, place: &LocalNetwork) -> Vec<Pro
     targets
 }
 
-/// The path that this node's probes take: across the network or through the host port.
+/// The path that this node's VIP probes take: across the network, or from this machine into its own
+/// data path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ProbePath {
     OverNetwork,
@@ -110,7 +112,8 @@ fn probe_path(view: &ClusterView, group: &GroupState) -> Option<ProbePath> {
         .filter(|m| m.health.as_ref().is_some_and(|h| h.is_eligible()))
         .map(|m| m.node.id)
         .min();
-    // In an active/active group, the router could send a probe back to the node that sent it.
+    // In an active/active group the owner probes locally, because the router could send a standby's
+    // probe back to that standby.
     match standby.filter(|_| !group.config.all_active) {
         Some(standby) => (standby == view.node.id).then_some(ProbePath::OverNetwork),
         None => (owner == view.node.id).then_some(ProbePath::ThroughLocalHostPort),

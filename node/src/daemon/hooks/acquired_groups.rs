@@ -10,7 +10,8 @@ use super::protocol::VipGroupForHook;
 const STORE_DIRECTORY_NAME: &str = "hooks";
 const GROUP_FILE_EXTENSION: &str = "json";
 
-/// The directory of the record.
+/// The directory that records which VIP groups this node has gained and not yet run the loss hook
+/// for.
 #[derive(Clone, Debug)]
 pub(super) struct AcquiredGroupStore(PathBuf);
 
@@ -54,7 +55,8 @@ impl AcquiredGroupStore {
         File::open(&self.0)?.sync_all()
     }
 
-    /// Removes a group. If a power failure undoes the removal, the loss hook only runs once more.
+    /// Removes a VIP group's file. If a power failure undoes the removal, the only effect is that
+    /// the loss hook runs once more.
     pub(super) fn remove(&self, group: &VipGroupForHook) -> io::Result<()> {
         match fs::remove_file(self.group_file_path(group)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -11,8 +11,8 @@ use komainu_config::NodeConfig;
 use komainu_config::node::GroupHooks;
 use serde::{Deserialize, Serialize};
 
-/// The part of the node file that the runner needs. The runner does not read the file itself,
-/// because the file may have changed since the daemon started.
+/// The settings from the node file that the hook runner process needs. The runner does not read the
+/// file itself, because the file may have changed since the daemon started.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct RunnerSettings {
     pub(super) on_gain: Option<PathBuf>,
@@ -38,8 +38,8 @@ impl RunnerSettings {
     }
 }
 
-/// A VIP group in one epoch, as a hook sees it. The record stores this type, so a new field needs a
-/// default value.
+/// A VIP group in one epoch, as it is passed to a hook script. This type is also stored on disk, so
+/// a new field needs a default value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct VipGroupForHook {
     pub(super) id: u32,
@@ -74,7 +74,7 @@ pub(super) enum DaemonPhase {
     Stopped,
 }
 
-/// The daemon's reply to the runner.
+/// The daemon's reply to the hook runner, which tells it which VIP groups this node owns.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct OwnershipReport {
     pub(super) phase: DaemonPhase,

@@ -64,8 +64,9 @@ fn block_on(work: impl Future<Output = io::Result<()>>) -> io::Result<()> {
 }
 
 async fn run_hooks_for_daemon() -> io::Result<()> {
-    // These signals are meant for the daemon. They are caught instead of ignored, because a hook
-    // would inherit an ignored signal. The handlers stay installed after the streams are dropped.
+    // The hook runner must survive these signals, which are meant for the daemon. It catches them
+    // instead of ignoring them, because hook scripts would inherit an ignored signal. The handlers
+    // stay installed after the streams are dropped.
     for kind in [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()] {
         drop(signal(kind)?);
     }
@@ -92,7 +93,7 @@ struct HookRunner {
 }
 
 impl HookRunner {
-    /// Waits for an earlier runner to exit, and schedules the loss hooks that it left undone.
+    /// Waits for an earlier hook runner to exit, and schedules the loss hooks that it did not run.
     async fn start(settings: RunnerSettings, deadline: Option<Instant>) -> io::Result<HookRunner> {
         let record = AcquiredGroupStore::new(&settings.data_dir);
         let lock = loop {
@@ -112,7 +113,8 @@ impl HookRunner {
         Ok(HookRunner { settings, schedule, running_hooks: JoinSet::new(), _record_lock: lock })
     }
 
-    /// Runs hooks while the daemon lives, and returns the reason for losing the remaining groups.
+    /// Runs hooks until the daemon exits, stops or hangs. Returns the reason that is passed to the
+    /// loss hooks of the VIP groups that this node still owns.
     async fn poll_daemon_ownership(
         &mut self,
         mut lines: DaemonLineReader,
@@ -121,8 +123,8 @@ impl HookRunner {
         let max_silence = self.settings.lease_duration + POLL_INTERVAL * MAX_POLLS_WITHOUT_LEASE;
         let mut ticks = tokio::time::interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // How long the current request has been waiting. It is counted in ticks, so that a pause of
-        // this process is not mistaken for a pause of the daemon.
+        // How long the hook runner has been waiting for the daemon's reply. The time is counted in
+        // timer ticks, so that a pause of the runner is not mistaken for a pause of the daemon.
         let mut waited: Option<Duration> = None;
         loop {
             self.start_due_runs();
@@ -135,7 +137,8 @@ impl HookRunner {
                     if report.phase == DaemonPhase::Stopped {
                         return HookReason::DaemonStopped;
                     }
-                    // A late reply may describe the time before the daemon was paused.
+                    // Ignore a late reply, because it may describe the VIP groups as they were
+                    // before the daemon was paused.
                     if waited.take().is_some_and(|time| time < max_silence) {
                         self.schedule.apply_ownership_report(report);
                     }
@@ -177,7 +180,8 @@ impl HookRunner {
     }
 }
 
-/// Runs a hook. The record lists the group from before its gain hook until after its loss hook.
+/// Runs a hook script. The VIP group is recorded on disk before its gain hook starts, and is
+/// removed after its loss hook has finished.
 async fn run_hook_and_record_ownership(settings: &RunnerSettings, run: &HookRun) -> Result<(), String> {
     let is_gain = run.reason == HookReason::LeaseAcquired;
     let update_record = || {

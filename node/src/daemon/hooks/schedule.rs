@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use super::protocol::{DaemonPhase, GroupOwnershipStatus, HookFailure, OwnershipReport, VipGroupForHook};
 
-/// The interval at which the runner requests a report.
+/// The interval at which the hook runner asks the daemon which VIP groups this node owns.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The number of consecutive polls without a lease (one second) after which a group counts as lost
-/// although no other owner is known. An owner that is only without a lease during an election
-/// therefore does not restart its services.
+/// A VIP group counts as lost after this many consecutive polls without a lease (one second), even
+/// if no other owner is known. An owner that lacks a lease only during an election therefore runs
+/// no hooks and does not restart its services.
 pub(super) const MAX_POLLS_WITHOUT_LEASE: u32 = 20;
 
 /// The reason for running a hook.
@@ -60,7 +60,7 @@ pub(super) struct HookRun {
 struct GroupHookState {
     /// The group as it was when this node gained it. `None` if this node does not own it.
     owned_group: Option<VipGroupForHook>,
-    /// Whether the gain hook for `owned` has yet to start.
+    /// Whether the gain hook for `owned_group` has yet to start.
     is_gain_hook_pending: bool,
     pending_loss_hook: Option<HookRun>,
     running_hook_reason: Option<HookReason>,
@@ -137,8 +137,8 @@ pub(super) struct HookSchedule {
 }
 
 impl HookSchedule {
-    /// Creates a schedule that starts with the loss hooks of the groups that an earlier process
-    /// never gave up. No gain hook starts before all of them have finished.
+    /// Creates a schedule that first runs the loss hooks that an earlier process failed to run for
+    /// its VIP groups. No gain hook starts before all of these have finished.
     pub(super) fn new(leftover: Vec<VipGroupForHook>) -> HookSchedule {
         let mut schedule = HookSchedule::default();
         for group in leftover {

@@ -24,7 +24,7 @@ use super::protocol::{
 
 /// The delay before restarting the hook runner.
 const RESTART_DELAY: Duration = Duration::from_secs(2);
-/// The time that the runner may need in addition to the timeouts of its hooks.
+/// The extra time that the hook runner gets to finish, in addition to the timeouts of its hooks.
 const HOOK_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 
 /// Returns the longest time that the runner needs to finish: a running gain hook and then the loss
@@ -79,12 +79,14 @@ impl HookSupervisor {
         self.lock().warnings.clone()
     }
 
-    /// Marks the losses from now on as caused by a shutdown.
+    /// Records that the daemon is shutting down, so that later loss hooks get the shutdown as their
+    /// reason.
     pub(in crate::daemon) fn begin_shutdown(&self) {
         self.lock().daemon_phase = DaemonPhase::Stopping;
     }
 
-    /// Has the runner run the loss hooks of all remaining groups, and waits for it to exit.
+    /// Tells the hook runner to run the loss hooks of all remaining VIP groups, and waits for it to
+    /// exit.
     pub(in crate::daemon) async fn run_loss_hooks_and_stop(&self) {
         self.lock().daemon_phase = DaemonPhase::Stopped;
         let mut is_finished = self.is_finished.subscribe();
@@ -118,7 +120,8 @@ impl HookSupervisor {
     /// Starts a runner, and serves it until it exits.
     fn run_hook_process_once(&self) -> io::Result<ExitStatus> {
         let (socket, runner_socket) = UnixStream::pair()?;
-        // The command is a temporary, so this process closes the runner's end of the socket at once.
+        // The `Command` is dropped at the end of this statement, which closes this process's copy
+        // of the hook runner's socket.
         let mut child = Command::new("/proc/self/exe")
             .arg0("komainu")
             .arg("hook-runner")
@@ -151,8 +154,9 @@ impl HookSupervisor {
     fn build_ownership_report(&self) -> OwnershipReport {
         let (view, now) = (self.cluster.current_cluster_view(), BootTime::now());
         let forwarding = self.data_path.leases();
-        // The view may briefly attribute a new owner's lease to the former owner, and the data path
-        // forwards for a while after a handover. A lease therefore counts only if both have it.
+        // A VIP group counts as leased only if both the cluster view and the data path have the
+        // lease. The view may briefly attribute a new owner's lease to the former owner, and the
+        // data path keeps forwarding for a while after a handover.
         let is_leased = |group: &GroupState| {
             view.leases.iter().any(|lease| lease.group == group.id)
                 && forwarding.iter().any(|lease| {

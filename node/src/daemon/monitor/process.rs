@@ -140,9 +140,9 @@ impl DaemonWatcher {
         self.withdraw_routes(Duration::MAX);
     }
 
-    /// Withdraws the dead daemon's routes if no eBPF program forwards their traffic, if other nodes
-    /// announce them too, or if the leases expire within `before`. Otherwise the routes stay while
-    /// the next owner adds its own, so that routers always have a route.
+    /// Withdraws the dead daemon's VIP routes in three cases: no eBPF program forwards their
+    /// traffic, other nodes announce them too, or the leases expire within `before`. Otherwise the
+    /// routes stay while the next owner adds its own, so that routers always have a route.
     fn withdraw_routes(&mut self, before: Duration) {
         let forwards = self.arp_ndp_suppressor.is_some();
         if let Some(mut routes) = self.route_watchdog.take_if(|routes| {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use komainu_proto::domain::{Backend, Service};
 
-/// The cookies of the services that have been processed so far.
+/// The sticky session cookie names that have been assigned to services so far.
 ///
 /// If two services of one host use the same cookie but have no backend in common, each would
 /// overwrite the other's cookie. The second service therefore gets its service name appended to the

@@ -21,7 +21,8 @@ pub fn services_on_auth_hosts(model: &HaproxyConfigModel) -> BTreeSet<String> {
     }
     let hosts: Vec<_> = model.listeners.values().flat_map(reachable_services_by_host).collect();
     let has_login = |services: &BTreeSet<&str>| !services.is_disjoint(&with_login);
-    // The default services of two listeners need not have any host in common.
+    // Skip the default host `*`, because the default services of two listeners may serve entirely
+    // different hosts.
     let login_hosts = hosts.iter().filter(|(host, services)| *host != "*" && has_login(services));
     let login_hosts: BTreeSet<&str> = login_hosts.map(|(host, _)| *host).collect();
     let affected = hosts.iter().filter(|(host, services)| has_login(services) || login_hosts.contains(host));

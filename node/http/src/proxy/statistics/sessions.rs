@@ -140,7 +140,8 @@ impl ProxyStatistics {
     fn close_sessions_in_old_processes(&self, filter: &SessionFilter) {
         for process in lock(&self.replaced_processes).iter_mut() {
             process.sessions_to_close.push(filter.clone());
-            // If the process does not respond, `release` tries again.
+            // If the old HAProxy process does not respond, the filter stays pending and the next
+            // poll tries again.
             let _ = process.close_pending_sessions();
         }
     }

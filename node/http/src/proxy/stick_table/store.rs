@@ -15,8 +15,9 @@ use super::MAX_CLIENTS;
 
 /// Maximum number of persistence entries in one response to a peer.
 pub(super) const MAX_ENTRIES_PER_RESPONSE: usize = 8192;
-/// A persistence entry is synchronised again when its expiry has advanced by the timeout divided by
-/// this number. A busy client therefore does not cause a message for each connection.
+/// A persistence entry is sent to the other balancers again only when its expiry has advanced by
+/// 1/N of the persistence timeout, where N is this number. A busy client therefore does not cause a
+/// message for each connection.
 const RESYNCS_PER_ENTRY_LIFETIME: u32 = 16;
 /// A persistence entry is always synchronised again if its expiry has advanced by more than this.
 const MAX_UNSYNCED_EXPIRY_DRIFT: Duration = Duration::from_secs(10);
@@ -119,8 +120,9 @@ impl PersistenceStore {
         answer
     }
 
-    /// Merges a peer's response. Its durations count from `requested_at`, which errs on the early
-    /// side, so sending an entry back and forth never extends its lifetime.
+    /// Merges the persistence entries from a peer's response. Their remaining lifetimes are counted
+    /// from `requested_at`, when the request was sent, so passing an entry back and forth never
+    /// extends its lifetime.
     pub(super) fn merge_response(&self, answer: &PersistenceAnswer, requested_at: Instant) {
         let at = |ms: u32| requested_at + Duration::from_millis(ms.into());
         for entries in answer.entries.chunk_by(|a, b| a.service == b.service) {

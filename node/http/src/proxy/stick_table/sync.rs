@@ -27,8 +27,8 @@ use crate::proxy::statistics::ProxyStatistics;
 
 /// The shortest interval between two reads of a stick table, and between two queries to a peer.
 const SYNC_INTERVAL: Duration = Duration::from_millis(250);
-/// The pause after reading all stick tables is at least this multiple of the time that it took,
-/// which bounds the CPU time for large tables.
+/// After reading all stick tables, the supervisor pauses for at least the read time multiplied by
+/// this factor. This bounds the CPU time for large tables.
 const PAUSE_AFTER_TABLE_READ_FACTOR: u32 = 10;
 /// The time budget for reading stick tables in one tick of the supervisor.
 const TABLE_READ_BUDGET_PER_TICK: Duration = Duration::from_millis(20);
@@ -164,9 +164,10 @@ impl StickTableSync {
         map
     }
 
-    /// Writes all clients to the maps of the running process at `socket`, which is about to be
-    /// stopped. HAProxy empties its tables when it stops, but still has to route the connections
-    /// that it has accepted, and the next request on each keep-alive connection.
+    /// Writes all sticky clients to the client-to-server maps of the HAProxy process at `socket`,
+    /// which is about to be stopped. HAProxy empties its stick tables when it stops, but must still
+    /// route the connections that it has accepted, and the next request on each keep-alive
+    /// connection.
     pub fn prepare_for_stop(&self, socket: &Path, servers: &HaproxyServers) {
         let mut commands = Vec::new();
         for (service, table) in &self.tables {
@@ -174,7 +175,8 @@ impl StickTableSync {
             let clients = self.render_client_to_server_map(service, servers);
             commands.extend(clients.lines().map(|client| format!("add map {map} {client}")));
         }
-        // A process that does not respond routes no requests either.
+        // Ignore errors, because a HAProxy process that does not respond here cannot route requests
+        // either.
         let _ = runtime_api::execute_ignoring_rejections(socket, commands);
     }
 
@@ -211,8 +213,8 @@ impl StickTableSync {
             runtime_api::query(socket, &format!("show table {table} {filter}")).unwrap_or_default()
         };
         merge(&show("data.conn_cnt gt 0"), StickEntryOrigin::RunningProcess, true);
-        // Connections that were opened before the daemon wrote a persistence entry keep the entry
-        // alive, but do not decide its server.
+        // If a client's connections were opened before the daemon wrote its persistence entry, they
+        // extend the entry's lifetime but do not change its server.
         merge(&show("data.conn_cnt eq 0 data.conn_cur gt 0"), StickEntryOrigin::RunningProcess, false);
         for text in
             self.statistics.query_replaced_processes(&format!("show table {table} data.conn_cur gt 0"))

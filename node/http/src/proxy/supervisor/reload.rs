@@ -26,8 +26,8 @@ use crate::proxy::servers::{HaproxyServers, RuntimeServers};
 use crate::proxy::upgrade_detection::HaproxyBinarySnapshot;
 use crate::proxy::{check, hash_cost};
 
-/// The supervisor thread waits for a starting HAProxy process only if computing the password hashes
-/// is estimated to take at most this long.
+/// The supervisor thread blocks until a new HAProxy process is ready only if the estimated time for
+/// computing the password hashes is at most this long.
 const MAX_BLOCKING_PASSWORD_HASH_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -50,7 +50,8 @@ fn hook_is_retried_with_backoff_and_rechecked_after_success() {
         (false, 8, "HTTP 429")
     );
     assert_eq!(simulate_hook_runs(&mut schedule, start, 6, &Ok(())), [121, 126, 136, 156, 186, 216]);
-    // A failure after a success keeps the confirmation, and is retried quickly.
+    // If the hook fails after an earlier success, the address move stays confirmed, and the hook is
+    // retried quickly.
     assert_eq!(simulate_hook_runs(&mut schedule, start, 3, &failed), [246, 247, 249]);
     assert!(schedule.address_move_progress().all(|p| p.is_confirmed && p.consecutive_hook_failures == 3));
 }
