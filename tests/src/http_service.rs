@@ -47,9 +47,10 @@ pub fn issue_pem_bundle(authority: &CertificateAuthority, name: &str, host: &str
     issued.cert + &authority.certificate_pem() + &issued.key
 }
 
-/// Starts a cluster, adds a certificate for each of `hosts`, applies `document`, and waits until
-/// the proxies on both balancers have their backends and the owner's proxy gets the connections.
-/// `prepare` runs before the nodes start. Also returns the CA that issued the certificates.
+/// Starts a cluster, adds a certificate for each of `hosts` and applies the configuration
+/// `document`. Then waits until both balancers' proxies have enabled their backends and new
+/// connections reach the owner's proxy. `prepare` runs before the nodes start. Also returns the CA
+/// that issued the certificates.
 pub fn start_cluster(
     hosts: &[&str],
     prepare: impl FnOnce(&mut TestBed),
@@ -141,8 +142,9 @@ pub fn control_socket(bed: &TestBed, node: &str) -> Result<PathBuf, String> {
     if sockets.len() == 1 { Ok(sockets.remove(0)) } else { Err(format!("the sockets are {sockets:?}")) }
 }
 
-/// Waits until the owner's data path sends new connections for `service` at the VIP `at` to the
-/// owner's proxy. Until then it rejects them, or sends them to the proxy that came up first.
+/// Waits until the owner's data path sends new connections for `service` at the VIP `at` to its
+/// local HAProxy. Until then, the data path rejects them or sends them to whichever balancer's
+/// HAProxy started first.
 pub fn wait_for_owner_proxy(bed: &TestBed, service: &str, at: IpAddr) {
     let client = if at.is_ipv4() {
         bed.client().ipv4_address(SERVICE_SEGMENT)
@@ -168,7 +170,7 @@ pub fn status_with_counters(bed: &TestBed) -> Value {
     .unwrap()
 }
 
-/// Waits until the proxy on `node` has come up `time` times in total.
+/// Waits until HAProxy on `node` has become ready a total of `time` times.
 pub fn wait_for_proxy_up(bed: &TestBed, node: &str, time: usize) {
     wait_for("the proxy to come up", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let events = bed.cluster.cli_expect_success("wit", &["events"]).unwrap().stdout;

@@ -57,7 +57,7 @@ pub const LONG_LEASE_TIMING: &str = "[timing]\nbeat_ms = 20\nlease_ms = 1500\nel
 pub const RELAXED_TIMING_TOML: &str = "[timing]\nbeat_ms = 60\nlease_ms = 240\nelection_ms = [360, 540]\n";
 /// `lease_ms` of [`RELAXED_TIMING_TOML`].
 pub const RELAXED_LEASE_DURATION: Duration = Duration::from_millis(240);
-/// A part of the line that a node logs when it receives a death notice.
+/// Text that a node logs when it is notified that a peer's daemon has died (a death notice).
 pub const DEATH_NOTICE_LOG: &str = "the komainu process of another node has exited";
 /// Name of the VIP group of [`web_document`].
 pub const GROUP_NAME: &str = "web";

@@ -268,11 +268,10 @@ impl TestDataPath {
         self.ebpf_program.as_ref().map_or((0, 0), |(kernel, ..)| kernel.maps().count_flows())
     }
 
-    /// Runs the eBPF program on two CPUs at once. Each CPU processes SYNs from `each` clients,
-    /// starting at client number `first`. The CPUs share an unlocked client counter, so they
-    /// usually process different clients but sometimes the same client simultaneously. `meanwhile`
-    /// is called repeatedly during the run. Returns the events for the flows that the program
-    /// created.
+    /// Runs the eBPF program on two CPUs at once, and returns the events for the flows that it
+    /// created. Each CPU processes `each` SYNs, starting at client number `first`. The CPUs take
+    /// client numbers from a shared counter without locking, so they sometimes process the same
+    /// client simultaneously. `meanwhile` is called repeatedly during the run.
     pub fn create_flows_on_two_cpus(
         &mut self,
         first: u32,

@@ -234,7 +234,8 @@ fn start_cpu_hogs(count: usize, bed: &TestBed) -> Result<Vec<Process>> {
     (0..count).map(hog).collect()
 }
 
-/// A listener on one host that accepts connections for every address in [`BACKEND_NETWORK`].
+/// A single listening socket that simulates all backends, by accepting connections for every
+/// address in [`BACKEND_NETWORK`].
 struct WildcardListener {
     stop_requested: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,

@@ -334,8 +334,8 @@ mod tests {
         ]);
         assert!(wrong.len() == 2 && wrong[0].contains("lb2 is the owner in epoch 4"), "{wrong:?}");
         assert!(wrong[1].contains("lb1: resident memory (KiB) grew from 40000 to 80000"), "{wrong:?}");
-        // A higher epoch with the same owner means that the VIP moved away and back, which also
-        // fails.
+        // The soak test also fails if the owner is unchanged but the epoch has increased, because
+        // the VIP has then moved away and back.
         assert_eq!(failed_soak_checks(vec![example_interval_result("lb1", 5, 40_000)]).len(), 1);
         let failed = IntervalResult { failed: 2, ..example_interval_result("lb1", 3, 40_000) };
         assert_eq!(failed_soak_checks(vec![failed]), ["2 new TCP connections failed"]);

@@ -83,8 +83,9 @@ impl TestScheduler {
     fn enqueue_test(&mut self, machine: MachineUsage, slot_count: usize) {
         if machine == MachineUsage::Exclusive {
             self.waiting_exclusive_tests += 1;
-            // If a concurrency slot is free and no other test wants it, all remaining threads are
-            // waiting for exclusive use, so start running those tests.
+            // Start running the exclusive tests if a concurrency slot is free and no ordinary test
+            // is waiting for it. All remaining test threads are then waiting for exclusive use of
+            // the machine.
             self.in_exclusive_test_phase |=
                 self.has_capacity(MachineUsage::Shared, slot_count) && self.waiting_shared_tests == 0;
         } else {

@@ -134,8 +134,8 @@ fn missing_or_non_ethernet_interface_is_rejected() {
     ));
 }
 
-/// A condition that a running data path tolerates must not prevent it from starting. After a reboot
-/// an interface may appear late or have a different name.
+/// A missing or down interface must not prevent the data path from starting, just as it does not
+/// stop a running one. After a reboot, an interface may appear late or have a different name.
 fn interface_that_is_down_or_missing_at_startup_is_used_once_it_appears(kind: DataPathKind) {
     let lab = build_lab();
     lab.host("lb1").set_link_up(SERVICE_SEGMENT, false).unwrap();
@@ -151,7 +151,8 @@ fn interface_that_is_down_or_missing_at_startup_is_used_once_it_appears(kind: Da
     run_ip_command(&lab, "lb1", "link set eth0 down");
     run_ip_command(&lab, "lb1", "link set eth0 name ens5");
     let awaited = AfPacketConfig { allow_missing_interfaces: true, ..default_config() };
-    // The first start has already prepared the lab for XDP.
+    // Start the data path directly, because the lab network was already prepared for XDP at the
+    // first start.
     let started =
         lab.host("lb1").run_in_namespace(|| komainu_packet::lane::start_data_path_of_kind(kind, awaited));
     let fixture = UdpFixture::with_data_path(&lab, started.unwrap());
@@ -336,8 +337,8 @@ fn tc_is_chosen_over_generic_xdp_without_driver_support() {
     assert!(choice.reason.contains("driver"), "{choice:?}");
 }
 
-/// Regression test: a wake-up from the netlink thread was never cleared if the data path already
-/// had the current state, so the data path never slept again.
+/// Regression test: the data path did not clear a wake-up event from the netlink thread if its
+/// state was already up to date. It then polled in a busy loop forever.
 fn idle_data_path_uses_little_cpu(kind: DataPathKind) {
     const CPU_MEASUREMENT_TIME: Duration = Duration::from_secs(1);
     let lab = build_lab();

@@ -229,8 +229,8 @@ fn tcp_transfer_of_100_mib_arrives_intact_in_every_mode_and_family(kind: DataPat
     }
 }
 
-/// Regression test: the tc program made the kernel copy every IPv4 super-frame (GSO packet),
-/// because it always pulled as many bytes as the longest headers that it can parse.
+/// Regression test: the tc program made the kernel copy every IPv4 GSO packet, because it always
+/// pulled enough bytes into the linear area for the longest possible headers.
 #[test]
 fn tc_program_does_not_copy_gso_packets() {
     let fixture = TrafficFixture::build(DataPathKind::Tc);
@@ -335,8 +335,8 @@ const ECHO_SERVER_STOP_BYTE: u8 = 0xff;
 fn full_nat_connections_are_opened_and_closed_in_the_kernel(kind: DataPathKind) {
     const CONNECTION_COUNT: usize = 300;
     let fixture = TrafficFixture::build(kind);
-    // Shorten the idle timeout. No flow is tracked for longer than that, not even for a backend's
-    // TIME_WAIT.
+    // Shorten the idle timeout, so that closed flows expire quickly. The idle timeout also caps how
+    // long a flow is kept to cover the backend's TIME_WAIT.
     let mut brief = forwarding_plan(2);
     brief.services.iter_mut().for_each(|service| service.tcp_idle_timeout = ANSWER_TIMEOUT);
     fixture.data_path.install_plan(brief).unwrap();

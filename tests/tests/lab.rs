@@ -94,7 +94,7 @@ fn partition_separates_only_the_two_given_hosts() {
 #[test]
 fn one_way_partition_blocks_only_one_direction() {
     let lab = Lab::build(&StandardTopology::default().topology()).unwrap();
-    // Resolve neighbours before the cut, because resolution needs both directions.
+    // Resolve neighbours before the one-way partition, because ARP needs both directions.
     assert!(
         eventually_reaches(&lab, "lb1", "lb2", CLUSTER_SEGMENT, host_ipv4)
             && eventually_reaches(&lab, "lb2", "lb1", CLUSTER_SEGMENT, host_ipv4)

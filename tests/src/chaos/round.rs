@@ -200,7 +200,8 @@ impl LongLivedClients {
         };
         let owner = product.wait_until_healthy().context("the cluster was not healthy before the fault")?;
         if case.changes_backends() {
-            // The backends that these connections used in the previous round may be removed.
+            // Close the connections of the previous round, because reverting its changes may remove
+            // their backends.
             self.connection_pools.iter().for_each(|(_, pool)| pool.close_all());
             product.revert_changes()?;
         }

@@ -60,8 +60,8 @@ fn start_serving(test_env: &ServiceTestEnv) -> Result<()> {
 /// Installs and sets up a node from the package as described in `docs/install.md`, and removes it
 /// again.
 fn check_package_install(test_env: &mut ServiceTestEnv) -> Result<()> {
-    // Purging the package keeps the node configuration file and the link that the previous case
-    // created, and prints a message about them.
+    // Purging the package must leave the node configuration file and the link from the previous
+    // test case in place, and must print a message that says so.
     let output_text = test_env.container.run_shell("apt-get purge --yes komainu 2>&1")?;
     ensure!(
         output_text.contains("left in place") && output_text.contains("rm -r /etc/komainu"),
@@ -416,7 +416,7 @@ fn check_custom_data_dir(test_env: &mut ServiceTestEnv) -> Result<()> {
 }
 
 fn check_older_unit_file(test_env: &mut ServiceTestEnv) -> Result<()> {
-    // The first release's unit file had this setting.
+    // Simulate the first release's unit file, which set `ProtectKernelTunables=yes`.
     test_env.container.write_file(SYSTEMD_DROP_IN_PATH, "[Service]\nProtectKernelTunables=yes\n")?;
     test_env.container.run_shell("systemctl daemon-reload")?;
     let (check_passed, found) = test_env.run_komainu_check()?;

@@ -35,7 +35,8 @@ const BENCHMARKED_FORWARDERS: [&str; 10] = [
 ];
 /// One CPU forwards the packets. The other runs the benchmark itself and background work.
 const CPU_COUNT: u32 = 2;
-/// All data paths of a metric exist at the same time.
+/// The VM's memory size. It must be enough for all data paths of one benchmark, because they exist
+/// at the same time.
 const MEMORY_MIB: u32 = 3072;
 /// The start script prints this text, followed by the exit status of `bench`.
 const EXIT_STATUS_LINE_PREFIX: &str = "bench exited with status ";

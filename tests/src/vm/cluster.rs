@@ -35,9 +35,9 @@ const WITNESS_NODE_NAME: &str = "wit";
 /// Timeout for the cluster to form or to recover from a fault. An emulated Debian VM takes minutes
 /// to boot.
 const CLUSTER_READY_TIMEOUT: Duration = Duration::from_secs(400);
-/// Timeout for Maglev table transitions to end. Flows that are tracked only during a transition
-/// then need no synchronisation to the standby. A timeout is ignored, because on a busy host a
-/// health check may fail at any time.
+/// Timeout for Maglev table transitions to end. Afterwards, fewer flows have to be synchronised to
+/// the standby, because some are tracked only during a transition. The test continues after a
+/// timeout, because on a busy host a failed health check can start a new transition at any time.
 const MAGLEV_TRANSITION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Directory for a node's admin socket, next to its configuration file. Its contents do not survive
 /// a reboot.
@@ -190,8 +190,8 @@ impl VmCluster {
         appliance.run_shell(&lb2, &format!("sudo komainu setup --yes --join {balancer}"))?;
         self.join_witness(witness)?;
 
-        // Emulated VMs need longer timing, which must be the same on every node, so stop all nodes
-        // to change it.
+        // Emulated VMs need longer leases and timeouts. These settings must be the same on every
+        // node, so stop all nodes to change them.
         for host in [&lb1, &lb2] {
             let lines = timing_config_section(setup.lease_ms) + &self.metrics_config_section(host.name());
             let append = format!("echo '{lines}' | sudo tee -a /etc/komainu/node.toml");

@@ -65,7 +65,7 @@ pub struct StaleTraffic {
 pub struct StaleFrame {
     /// Milliseconds since the resume command.
     pub at_ms: f64,
-    /// `answer`, `announcement` or `forwarded`.
+    /// The kind of frame: `answer`, `announcement` or `forwarded`.
     #[serde(rename = "what")]
     pub kind: &'static str,
     /// The group's address that the frame refers to.
@@ -106,9 +106,9 @@ pub struct RoundResult {
     /// The stale frames that the old owner sent after it resumed.
     #[serde(rename = "stale")]
     pub stale_traffic: StaleTraffic,
-    /// Milliseconds from the last stale reply until the new owner announced the address again.
-    /// During that time, a client that received the stale reply sends to the wrong node. `None` if
-    /// there was no stale reply or no announcement.
+    /// Milliseconds from the old owner's last stale ARP or NDP reply until the new owner announced
+    /// the address again. During that time, a client that received the stale reply sends to the
+    /// wrong node. `None` if there was no stale reply or no announcement.
     #[serde(rename = "corrected_ms")]
     pub reannounced_after_ms: Option<u64>,
     /// Whether the owner changed again afterwards. The old owner's frames may then be legitimate,
@@ -302,7 +302,8 @@ impl RoundRunner {
                 sleep(self.pause_duration.saturating_sub(fault.elapsed()));
                 cluster.machine(owner).resume()?
             }
-            // The VM never stopped running. After a reset it continues in its firmware.
+            // Use the time of the fault as the resume time, because a reset or an upgrade never
+            // stops the VM. After a reset it runs its firmware.
             VmCase::Reset | VmCase::Upgrade => fault,
             VmCase::PowerOff => {
                 cluster.machine(owner).start()?;
@@ -368,8 +369,8 @@ impl StaleTraffic {
 
 impl RoundResult {
     /// Checks the round's results. `unnoticed` is how long a resumed VM may keep acting as the
-    /// owner. Its clocks were paused too, so it detects the pause only from the first heartbeat
-    /// that it reads, and frames queued in its interface are processed before that.
+    /// owner. The VM's clocks were paused too, so it learns of the pause only from the next
+    /// heartbeat, after it has processed the frames queued in its interface.
     fn check_limits(&mut self, unnoticed: Duration) {
         let unnoticed_ms = unnoticed.as_secs_f64() * 1e3;
         if let (false, Some(last)) = (self.owner_changed_again, self.stale_traffic.last_frame_ms)

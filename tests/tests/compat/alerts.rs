@@ -73,8 +73,9 @@ fn flush_alerts(bed: &TestBed, alerts: &Receiver<Value>, marker: &str, seen: &mu
     }
 }
 
-/// In the first stage, a 0.4.0 node sends the alerts and reads the warnings of upgraded nodes. In
-/// the second, an upgraded node sends the alerts and reads those that 0.4.0 stored.
+/// Tests alerts in two stages of a rolling upgrade. First, a 0.4.0 node sends the alerts, based on
+/// the warnings of upgraded nodes. Then an upgraded node sends them, based on the alert state that
+/// 0.4.0 stored.
 ///
 /// CI does not build 0.4.0, so run this test with `make upgrade-test`.
 #[test]

@@ -54,7 +54,8 @@ fn http_settings_are_rejected_until_the_old_node_is_upgraded() {
     bed.cluster.start("lb2").unwrap();
     bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     for command in all {
-        // The node's first heartbeat reports its new release, so the command may need a retry.
+        // Retry the command, because the cluster learns that the node was upgraded only from its
+        // first heartbeat.
         wait_for(command[0], CLUSTER_STATE_WAIT_TIMEOUT, || {
             bed.cluster.cli_expect_success("lb1", command).map_err(|e| e.to_string())
         })

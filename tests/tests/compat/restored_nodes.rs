@@ -38,7 +38,8 @@ fn node_detects_a_restored_data_directory_and_rejoins() {
     bed.cluster.start(&owner).unwrap();
     bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     apply_config_changes(&bed, &standby, 5);
-    // The other two nodes suffice to commit the changes, so this node may not have them yet.
+    // Wait until this node has applied the changes. It may lag behind, because the other two nodes
+    // can commit them without it.
     let applied = bed.cluster.status(&standby).unwrap().cluster.revision;
     bed.cluster
         .wait_for_status(&owner, "the changes to arrive", CLUSTER_STATE_WAIT_TIMEOUT, |s| {

@@ -38,9 +38,9 @@ fn new_setting_is_rejected_until_every_node_is_upgraded() {
     bed.cluster.try_apply_config("lb1", &known).unwrap().require_success("apply").unwrap();
 }
 
-/// Regression test: these settings were replicated in the format of 0.3.0. Nodes of 0.3.0 stopped
-/// when a balancer was drained, ignored `announce`, and rejected `vips` while the other nodes
-/// applied it.
+/// Regression test: new settings were replicated as if release 0.3.0 could read them. Nodes of
+/// 0.3.0 then stopped when a balancer was drained, ignored `announce`, and rejected `vips` although
+/// the other nodes applied it.
 #[test]
 fn settings_newer_than_0_3_0_are_rejected_until_every_node_is_upgraded() {
     let Some(old) = binary_for_replication_format("4") else { return };
@@ -76,7 +76,8 @@ fn settings_newer_than_0_3_0_are_rejected_until_every_node_is_upgraded() {
     bed.cluster.start("lb1").unwrap();
     bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
     for (setting, command) in all {
-        // The node's first heartbeat reports its new release, so the command may need a retry.
+        // Retry the command, because the cluster learns that the node was upgraded only from its
+        // first heartbeat.
         wait_for(setting, CLUSTER_STATE_WAIT_TIMEOUT, || {
             bed.cluster.cli_expect_success("lb2", command).map_err(|e| e.to_string())
         })

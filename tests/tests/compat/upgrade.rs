@@ -137,8 +137,8 @@ fn upgrade_and_downgrade(old: PathBuf) {
 }
 
 /// The standby must accept flows and the crash notification (death notice) from an owner that runs
-/// a different release. The killed node then restarts with the other release, which takes over the
-/// state left in the kernel.
+/// a different release. The killed node then restarts with the other release, and must take over
+/// the state that its previous daemon left in the kernel.
 #[test]
 fn connections_survive_a_failover_between_different_releases() {
     released_binaries().into_iter().for_each(kill_each_owner_in_turn);

@@ -1,6 +1,6 @@
-//! A lease expires at the exact nanosecond, although the eBPF program does not read the clock for
-//! every packet. After a machine was paused, the program forwards at most as many frames as may
-//! share one cached clock reading.
+//! A lease expires at the exact nanosecond, although the eBPF program caches its clock reading
+//! across packets. After a machine was paused, the program may forward only the few frames that
+//! still use the cached reading.
 
 use std::sync::Arc;
 
@@ -169,16 +169,18 @@ fn resumed_machine_forwards_only_a_few_frames_on_an_expired_lease() {
             let left = (0..100).filter(|_| bed.forwards_test_frame()).count();
             worst = worst.max(left);
         }
-        // A round in which a timer tick occurred forwards fewer frames, so compare the maximum.
+        // Check the round that forwarded the most frames, because a timer tick during a round makes
+        // the program stop forwarding earlier.
         assert_eq!(worst, FRAMES_PER_CLOCK_READING, "{hook:?}");
-        // With a maximum clock age of 0, the eBPF program reads the clock for every packet, so a
-        // stale reading forwards no frame.
+        // With a maximum clock age of 0, the eBPF program reads the clock for every packet, so it
+        // forwards no frame after the lease has expired.
         maps.set_max_cached_clock_age(0);
         let clock = maps.total_counters().clock;
         bed.grant_lease_until(clock.now - 1);
         maps.set_cached_clocks(&Clock { now: clock.now - 1_000_000_000, uses: 0, ..clock });
         assert!(!bed.forwards_test_frame());
-        // A cached clock reading that was never initialised allows no forwarding.
+        // The eBPF program must not forward based on a cached clock reading that was never
+        // initialised.
         bed.grant_lease_until(1);
         maps.set_cached_clocks(&Clock::zeroed());
         assert!(!bed.forwards_test_frame());

@@ -197,7 +197,8 @@ fn ebpf_flow_state_transitions_match_the_engine() {
             }
         }
     }
-    // SynSent, Closing and Closed have three flag bits each, and Established has four. Udp also has
-    // four, but only one kind of segment.
+    // Check that every combination was tested. The states SynSent, Closing and Closed have three
+    // flag bits each, and Established has four. The state Udp also has four, but only one kind of
+    // packet.
     assert_eq!(steps, (3 * 8 + 16) * 16 + 16 * 2);
 }

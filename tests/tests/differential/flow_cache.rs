@@ -64,8 +64,8 @@ fn cached_packets_keep_the_addresses_and_ports_of_their_flow() {
     }
 }
 
-/// A client may ignore a reset (RFC 5961 §3) and keep sending. Its next segment shows that the
-/// connection is still open, so that segment must not bypass state tracking through the cache.
+/// A client may ignore a reset (RFC 5961 §3) and keep sending. Its next segment must bypass the
+/// flow cache and reach TCP state tracking, because it shows that the connection is still open.
 #[test]
 fn client_that_ignores_a_reset_keeps_its_connection() {
     for hook in EBPF_HOOKS {

@@ -90,8 +90,9 @@ fn reused_client_port_opens_a_new_connection_immediately() {
 #[test]
 fn snat_ports_are_unique_and_are_released() {
     for hook in EBPF_HOOKS {
-        // There are more flows than lower SNAT ports, so the user-space engine allocates upper
-        // ports. The eBPF program and the engine must see each other's allocations.
+        // This many flows exhaust the lower SNAT port range, so the user-space engine also
+        // allocates from the upper range. The eBPF program and the engine must see each other's
+        // allocations.
         const FLOW_COUNT: u32 = 51_000;
         let mut path = tcp_data_path(hook, 1, 1 << 17);
         for flow in 0..FLOW_COUNT {
@@ -199,8 +200,8 @@ fn no_flow_update_is_lost_while_the_table_grows() {
     }
 }
 
-/// Two CPUs and the user-space engine may each find the same NAT tuple free, and insert it into
-/// different slots of the flow table's hash index.
+/// Tests a race in NAT tuple allocation. Two CPUs and the user-space engine may each find the same
+/// tuple free and insert it into different slots of the flow hash table, but only one may keep it.
 #[test]
 fn concurrent_cpus_and_engine_never_allocate_the_same_nat_tuple() {
     const ROUND_COUNT: u32 = 60;
@@ -286,8 +287,8 @@ fn syn_flood_neither_fills_the_maps_nor_blocks_other_clients() {
 #[test]
 fn closed_connections_are_evicted_from_a_full_table() {
     for hook in EBPF_HOOKS {
-        // Stay well below a power of two. At that size the flow table's hash index is at its
-        // maximum load, and one tuple in 100,000 finds no slot.
+        // A flow table capacity well below a power of two. Near a power of two, the hash table
+        // reaches its maximum load factor, and one insertion in 100,000 fails.
         const FLOW_TABLE_CAPACITY: usize = 10_000;
         let mut path = tcp_data_path(hook, 3, FLOW_TABLE_CAPACITY);
         path.connect(0);
@@ -337,8 +338,8 @@ fn ordinary_udp_exchange_never_reaches_user_space() {
     }
 }
 
-/// Simulates one-way traffic such as syslog. There are more flows than the eBPF program's limit on
-/// half-open flows, and more than there are upper SNAT ports.
+/// Simulates one-way traffic such as syslog. The number of flows exceeds both the eBPF program's
+/// limit on half-open flows and the size of the upper SNAT port range.
 #[test]
 fn unanswered_udp_flows_can_use_all_snat_ports() {
     for hook in EBPF_HOOKS {
@@ -351,8 +352,8 @@ fn unanswered_udp_flows_can_use_all_snat_ports() {
         let different: BTreeSet<(u32, SocketAddr)> = path.snat_bindings().into_iter().collect();
         assert_eq!(different.len(), FLOW_COUNT as usize, "{hook:?}: a SNAT port was allocated twice");
         let up = path.punted_frames();
-        // The eBPF program also passes a few flows below its half-open limit to user space, because
-        // their first candidate SNAT ports are in use.
+        // Allow the eBPF program to create slightly fewer flows than its half-open limit. It passes
+        // a flow to user space if the first SNAT ports that it tries are in use.
         let made = u64::from(FLOW_COUNT) - up;
         assert!(made + 100 > MAX_HALF_OPEN as u64, "{hook:?}: the program created only {made} flows");
         path.run_timers_after(CLOSED_FLOW_EXPIRY_WAIT);

@@ -46,7 +46,7 @@ use rng::Rng;
 use simulation::Simulation;
 
 /// Default number of test frames per eBPF hook, as used by `make test`. With fewer frames, some
-/// outcomes fall below the minimum share that `Simulation::report_coverage` demands.
+/// outcomes would be too rare to pass the coverage check in `Simulation::report_coverage`.
 const DEFAULT_CASE_COUNT: u64 = 24_000;
 /// Number of frames per random scenario. It is large enough for flows to be created and tracked,
 /// and then to lose their backend.

@@ -41,7 +41,7 @@ impl NextHopLookup for SimulatedNextHops {
             IpAddr::V4(a) if a.octets()[..2] == [10, 0] => (a.octets()[2].into(), a.octets()[3].into()),
             IpAddr::V6(a) if a.segments()[..3] == [0xfd00, 0, 0] => {
                 let [.., net, b, c, d, host] = a.segments();
-                // No host has an address whose middle segments are not zero.
+                // An IPv6 address with non-zero middle segments belongs to no simulated host.
                 (net, if (b, c, d) == (0, 0, 0) { host } else { u16::MAX })
             }
             _ => (0, 0),

@@ -21,8 +21,8 @@ pub fn random_service(rng: &mut Rng, id: u8) -> ServiceSpec {
         persistent: false,
         backends,
     };
-    // The dead backend policy uses `dead_backend` only modulo the number of policies, so the same
-    // random byte also selects the rarer settings.
+    // Reuse the random byte `dead_backend` to enable the rarer settings. The dead backend policy
+    // depends only on that byte modulo the number of policies.
     ServiceSpec { track_tcp: spec.dead_backend < 30, persistent: spec.dead_backend >= 232, ..spec }
 }
 

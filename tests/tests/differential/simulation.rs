@@ -64,8 +64,9 @@ pub struct Simulation {
     initial_ebpf_counters: Tally,
     /// The maximum age of the eBPF program's cached clock readings, in nanoseconds.
     max_cached_clock_age_ns: u64,
-    /// Until this time (in nanoseconds) the estimates of active flows may differ, because the eBPF
-    /// program's clock reading fell into a different time window than the user-space engine's.
+    /// Until this time (in nanoseconds), the eBPF program and the user-space engine may estimate
+    /// different numbers of active flows, because their clock readings fell into different counting
+    /// intervals.
     flow_counts_may_differ_until_ns: u64,
     /// The number of flow cache entries at the end of each scenario, summed over all scenarios.
     flow_cache_entry_total: usize,
@@ -243,14 +244,14 @@ impl Simulation {
             frames::random_frame(rng, &self.plan, &self.forwarded_packets, self.ebpf_hook == Hook::Tc);
         self.frame_count += 1;
         for port in DATA_PATH_PORTS {
-            // In a test run every frame arrives on interface index 1.
+            // With `BPF_PROG_TEST_RUN`, every frame arrives on interface index 1.
             let ifindex = if port == frame.data_path_port { 1 } else { 1000 + port as u32 };
             let config = port_config(port, self.mtus[port as usize]);
             self.maps.set_port(port, config.mac, ifindex, config.mtu, 2000);
         }
         let facts_before = self.flow_context_for_frame(&frame.bytes);
-        // A test run cannot set the GSO type, and the kernel does not encapsulate a super-frame of
-        // unknown type.
+        // Do not send GSO packets to tunnel services. `BPF_PROG_TEST_RUN` cannot set the GSO type,
+        // and without it the kernel refuses to encapsulate the packet.
         if matches!(facts_before.mode_and_direction, Some((Mode::Tunnel(_), _))) {
             frame.gso_size = 0;
         }
@@ -319,7 +320,8 @@ impl Simulation {
                 if !matches!(verdict, Verdict::Encapsulated { .. }) {
                     assert_eq!(ran.frame, expected, "{}", what());
                 } else {
-                    // The eBPF program's frame may end with the padding of the inner packet.
+                    // Compare only up to the expected length, because the eBPF program may leave
+                    // the inner packet's padding at the end of the frame.
                     assert_eq!(ran.frame[..expected.len()], expected, "{}", what());
                 }
                 if let Some(back) = back {
@@ -438,7 +440,8 @@ impl Simulation {
             (Hook::Xdp, 2) | (Hook::Tc, u32::MAX) => EbpfAction::Pass,
             (Hook::Xdp, 3) => EbpfAction::Transmit(Some(true)),
             (Hook::Xdp, 4) => EbpfAction::Transmit(Some(false)),
-            // The return code does not identify the egress port; the source MAC address does.
+            // At the tc hook, the return code does not identify the egress port. Only the source
+            // MAC address identifies it.
             (Hook::Tc, 7) => EbpfAction::Transmit(None),
             (_, other) => panic!("the program returned {other}"),
         }
@@ -610,7 +613,8 @@ impl Simulation {
         self.check_flow_lookup_filters(now);
     }
 
-    /// Asserts that each service's lookup filter matches all tracked flows and few others.
+    /// Asserts that each service's flow lookup filter, which tells the eBPF program whether a flow
+    /// may be tracked, matches all tracked flows and has few false positives.
     fn check_flow_lookup_filters(&self, now: BootTime) {
         let tables = self.slow_path_engine.forwarding_tables();
         for (index, service) in (0..).zip(tables.services()) {
@@ -628,7 +632,8 @@ impl Simulation {
             let filter: BTreeSet<u16> = self.maps.flow_filter_hashes(cell.filter - 1).into_iter().collect();
             let what = || format!("history {} after frame {}", self.seed, self.frame_count);
             assert!(filter.is_superset(&expected), "{}: {filter:?} lacks some of {expected:?}", what());
-            // Flows whose backend was removed are tracked but not listed.
+            // Use the flow counter as the upper bound, because the flow list omits tracked flows
+            // whose backend was removed.
             let remembered = self.slow_path_engine.counters(now).flows;
             assert!(!filter.is_empty() && filter.len() as u64 <= remembered, "{}: {filter:?}", what());
         }
@@ -685,9 +690,9 @@ impl Simulation {
             "too few flow cache entries: {} in {total} cases",
             self.flow_cache_entry_total
         );
-        // The eBPF program passes a new flow to user space when it cannot record it: the maps have
-        // to grow, the table is nearly full of established flows, or a closing flow's SNAT port was
-        // not its first candidate.
+        // The eBPF program passes a new flow to user space when it cannot record the flow itself.
+        // This happens when the eBPF maps have to grow, when the flow table is nearly full of
+        // established flows, or when a closing flow did not get its preferred SNAT port.
         let (unwritten, written) = (count("up note"), count("leave request Nat, made"));
         assert!(
             unwritten * 4 <= written,
@@ -767,7 +772,8 @@ impl FlowContext {
             is_closing: self.is_closing,
             ebpf_creates_flows: self.ebpf_creates_flows,
             schedules_per_datagram: self.schedules_per_datagram,
-            // The eBPF program looks up the next hop before it checks the packet size.
+            // An oversized packet may also be passed to user space for an unresolved next hop,
+            // because the eBPF program looks up the next hop before it checks the size.
             next_hop_unresolved: waits
                 || dropped.contains(&Reason::TooBig)
                 || self.is_offloaded_to_ebpf && dropped.contains(&Reason::NoRoute),

@@ -77,9 +77,9 @@ pub fn may_pass_to_user_space(up: Punt, facts: &SlowPathFrameContext<'_>) -> boo
         Punt::Ttl => facts.drop_reasons.contains(&Reason::TtlExceeded),
         Punt::TooBig => facts.drop_reasons.contains(&Reason::TooBig),
         Punt::Neighbour => facts.next_hop_unresolved,
-        // If the eBPF program maintains the flow, it may pass only one kind of packet to user
-        // space: a SYN that reuses a closing flow's tuple, when it cannot recreate the flow in
-        // place.
+        // If the eBPF program maintains the flow's state, it may pass only one kind of packet to
+        // user space: a SYN that reuses the tuple of a closing flow which the program cannot
+        // recreate in place.
         Punt::Segment => {
             facts.is_tracked
                 && !lacks_tcp_control_flags(ip)
@@ -92,7 +92,8 @@ pub fn may_pass_to_user_space(up: Punt, facts: &SlowPathFrameContext<'_>) -> boo
         }
         Punt::Unsteady => facts.is_tracked && !facts.only_updates_last_seen && !facts.is_offloaded_to_ebpf,
         Punt::DeadBackend => facts.has_dead_backend,
-        // `Simulation::report_coverage` checks that this reason is rare.
+        // `Simulation::report_coverage` checks that the eBPF program rarely passes a frame to user
+        // space for this reason.
         Punt::Note => facts.is_offloaded_to_ebpf || facts.ebpf_creates_flows,
         Punt::Closed => facts.drop_reasons.contains(&Reason::NoService) && is_syn_or_datagram(ip),
         // In this test the eBPF maps always have capacity, and a forwarding plan is always
