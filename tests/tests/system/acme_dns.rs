@@ -51,8 +51,9 @@ fn write_executable(path: &Path, text: &str) {
     fs::set_permissions(path, Permissions::from_mode(0o700)).unwrap();
 }
 
-/// Checks that the only balancer with a `dns_command` orders a certificate and renews it while the
-/// other balancer is down. `records` returns the number of remaining TXT records.
+/// Checks certificate ordering and renewal when only one balancer has a `dns_command`. That
+/// balancer must order a certificate, and must renew it while the other balancer is down. `records`
+/// returns the number of remaining TXT records.
 fn check_order_and_renewal(mut bed: TestBed, command: &Path, records: impl Fn(&TestBed) -> usize) {
     bed.cluster
         .append_node_config("lb2", &format!("\n[acme]\ndns_command = \"{}\"\n", command.display()))

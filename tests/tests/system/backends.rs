@@ -11,8 +11,8 @@ use komainu_tests::{MachineUsage, RESPONSE_TIMEOUT, TestBed, http_address, tcp_e
 use crate::traffic::{start_forwarding_cluster, start_web_with_lenient_checks};
 
 const PING_INTERVAL: Duration = Duration::from_millis(10);
-/// Enough connections that each of three backends gets some. A given backend gets none in only one
-/// of 10⁸ runs.
+/// Enough connections that each of three backends gets some. The chance that a given backend gets
+/// none is 1 in 10⁸.
 const CONNECTION_COUNT: usize = 48;
 
 /// Starts the standard cluster with longer health check timeouts. On a busy machine a healthy
@@ -82,8 +82,8 @@ fn backend_that_returns_503_is_down_and_status_shows_the_reason() {
     let bed = TestBed::start_web_cluster(MachineUsage::Shared);
     bed.backends["be1"].set_healthy(false);
     bed.cluster.wait_for_backend_health("web", "be1", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
-    // Each node shows the result of its own latest health check, which may predate the failure or
-    // may have timed out.
+    // Wait for the expected failure reason. Each node shows the result of its own latest health
+    // check, which may have timed out or run before the failure.
     let shows_reason = |s: &Status| s.backend("web", "be1").is_some_and(|b| b.reason.contains("503"));
     bed.cluster
         .wait_for_status("lb2", "the reason to name status 503", CLUSTER_STATE_WAIT_TIMEOUT, shows_reason)

@@ -61,8 +61,9 @@ fn restart_proxies(bed: &TestBed, cookie: &str) {
     http_service::wait_for_replaced_proxies(bed, &old);
 }
 
-/// Regression test: certificate files as written by `cat`, editors, Windows and appliances were
-/// either accepted and then left HAProxy without any certificate, or rejected for the wrong reason.
+/// Regression test: certificate files written by `cat`, editors, Windows and appliances were
+/// mishandled. Some were accepted and then left HAProxy without any certificate, and others were
+/// rejected for the wrong reason.
 #[test]
 fn certificate_files_from_other_tools_are_accepted_or_rejected_with_advice() {
     let (bed, authority) = http_service::start_cluster(&[SITE_HOST_NAME], |_| (), https_site_config);
@@ -196,8 +197,8 @@ fn mount_private_sbin(bed: &mut TestBed, node: &str) -> PathBuf {
     dir
 }
 
-/// Regression test: HAProxy loads no certificate at all if it rejects one, and every later
-/// configuration was checked with that certificate too. Also, after a package upgrade the deleted
+/// Regression test: one certificate that HAProxy rejected kept it from loading any certificate, and
+/// made the check of every later configuration fail. Also, after a package upgrade the deleted
 /// HAProxy binary kept running.
 #[test]
 fn certificate_rejected_by_haproxy_is_isolated_and_an_upgraded_haproxy_is_started() {
@@ -271,8 +272,9 @@ fn certificate_rejected_by_haproxy_is_isolated_and_an_upgraded_haproxy_is_starte
     .unwrap();
 }
 
-/// Regression test: of several certificates for a host, the first by name was presented even if it
-/// had expired. Also, all clients were rejected if `client_ca` contained only the intermediate CA.
+/// Regression test: if a host had several certificates, the alphabetically first one was presented
+/// even if it had expired. Also, all clients were rejected if `client_ca` contained only the
+/// intermediate CA.
 #[test]
 fn latest_expiring_certificate_is_presented_and_an_intermediate_client_ca_works() {
     let prepare = |bed: &mut TestBed| {

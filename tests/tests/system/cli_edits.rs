@@ -144,8 +144,8 @@ fn concurrent_edits_are_never_lost(bed: &TestBed) {
         });
         assert!(outputs.iter().any(|output| output.status.success()), "{outputs:?}");
         for output in outputs.iter().filter(|output| !output.status.success()) {
-            // A follower that has not applied the other edit yet passes on the Raft leader's error
-            // message, which has a different text.
+            // Accept either conflict message. A follower that has not applied the concurrent edit
+            // yet returns the Raft leader's error, which is worded differently.
             let is_conflict =
                 ["changed concurrently", "if_revision"].iter().any(|m| output.stderr.contains(m));
             assert!(is_conflict, "{output:?}");

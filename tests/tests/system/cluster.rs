@@ -66,8 +66,8 @@ fn configuration_survives_a_restart_of_the_whole_cluster() {
                     s.cluster.revision >= revision
                 })
                 .unwrap();
-            // Draining a backend creates no configuration revision, so the node may not have
-            // applied the drain yet.
+            // Retry the export, because the node may not have applied the backend drain yet.
+            // Waiting for the revision is not enough, because a drain creates none.
             wait_for(&format!("{name} to export the same configuration"), CLUSTER_STATE_WAIT_TIMEOUT, || {
                 let exported = export_config(&bed, &name);
                 if exported == before { Ok(()) } else { Err(exported) }
@@ -91,8 +91,8 @@ fn killing_nodes_during_writes_loses_no_acknowledged_change() {
     let sockets = ["lb1", "lb2", "wit"].map(socket_of);
     let binary = find_test_binary().unwrap();
     std::thread::scope(|scope| {
-        // The weight only increases, so the final weight must be at least the last acknowledged
-        // one.
+        // The writer only increases the backend's weight, so a final weight below the last
+        // acknowledged one would mean that a change was lost.
         let writer = scope.spawn(|| {
             for weight in 1..=1000_u32 {
                 if stop.load(Ordering::Relaxed) {
@@ -424,7 +424,8 @@ fn cluster_without_quorum_stops_serving_when_the_lease_expires() {
         if claims == 0 { Ok(()) } else { Err(format!("{claims} claims")) }
     })
     .unwrap();
-    // The lease expires before the node stops reporting a leader.
+    // Wait separately for the node to report that there is no leader, which happens only after its
+    // lease has expired.
     bed.cluster
         .wait_for_status(&owner, "the leader to be lost", CLUSTER_STATE_WAIT_TIMEOUT, |s| {
             s.cluster.leader.is_none()

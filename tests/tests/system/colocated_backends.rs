@@ -304,8 +304,8 @@ fn large_transfers_to_and_from_a_balancer_arrive_intact() {
     // An interface with an XDP program receives no super-frames (GSO packets), so traffic from the
     // network arrives as individual segments.
     let whole = if configured_data_path().as_deref() == Some("xdp") { from } else { from + to };
-    // Without super-frames there would be 2900 segments for each of eight uploads and downloads per
-    // family, plus their acknowledgements.
+    // Check that GSO packets were not segmented. Segmentation would produce 2900 frames for each of
+    // the eight uploads and downloads per address family, plus their acknowledgements.
     assert!(
         from > 0 && to > 0 && whole < 100_000,
         "super-frames were segmented: {from} frames from the host, {to} to it"

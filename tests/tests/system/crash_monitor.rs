@@ -103,9 +103,9 @@ fn death_notice_from_the_leader_allows_an_immediate_election() {
     assert_eq!(bed.wait_for_owner(), other);
 }
 
-/// The kernel takes longer to tear down a process with more sockets; with a second network it took
-/// longer than a lease. The death notice must not wait for the teardown, only until no thread of
-/// the process can run again.
+/// The death notice must be sent as soon as no thread of the killed daemon can run again, without
+/// waiting for the kernel to free the process. With many sockets, as with a second network, freeing
+/// the process took longer than a lease.
 fn death_notice_is_sent_before_the_kernel_has_freed_the_process() {
     let sizes = StandardTopology { inside_segment_backend_count: 1, ..StandardTopology::default() };
     // Run without other tests, because the death notice must be logged and read while the kernel
@@ -233,8 +233,8 @@ fn killed_monitor_process_is_restarted() {
     wait_for_monitor_exit(second);
 }
 
-/// A machine that loses power cannot notify the other nodes. Only then do they wait until their
-/// promises not to vote for another node have expired.
+/// A machine that loses power cannot send a death notice. The other nodes must then delay the
+/// election until their promise to the old leader, not to vote for another node, has expired.
 #[test]
 fn failover_without_a_death_notice_waits_until_voters_may_vote_again() {
     let (mut bed, owner) = start_with_long_leases();
@@ -242,8 +242,8 @@ fn failover_without_a_death_notice_waits_until_voters_may_vote_again() {
     wait_for_crash_monitor(&bed, &owner);
     let killed = bed.cluster.kill_without_death_notice(&owner);
     let taken = wait_for_vip_claim(&bed, &other, killed);
-    // The promise not to vote started with the last heartbeat, which may have been sent one
-    // interval before the kill.
+    // Allow for one heartbeat interval. The nodes' promise not to vote for a new leader runs from
+    // the last heartbeat, which may have been sent that long before the kill.
     assert!(taken - killed > VOTE_PROMISE_DURATION - Duration::from_millis(100), "{:?}", taken - killed);
     assert_eq!((count_death_notices(&bed, &other), count_death_notices(&bed, "wit")), (0, 0));
 }

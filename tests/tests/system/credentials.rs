@@ -321,7 +321,8 @@ fn check_ca_reload(site: &mut AdminApiFixture) {
     site.wait_for_user_access(true, "carol", "lb2");
 }
 
-/// Returns a configuration with one HTTP service. `keys` follow the service's required keys.
+/// Returns a configuration with one HTTP service. The TOML lines in `keys` are appended to the
+/// service's required settings.
 fn http_service_config(keys: &str) -> String {
     let vip = vip(0);
     format!(

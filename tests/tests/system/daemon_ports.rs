@@ -1,4 +1,5 @@
-//! Tests that a service publishes the daemon's own TCP listeners only if it names their ports.
+//! Tests that the daemon's own TCP listeners are reachable through a service only if the service
+//! configures their ports explicitly.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -36,8 +37,8 @@ fn all_ports_document(lab: &Lab, node: &str) -> ClusterConfigBuilder {
     ClusterConfigBuilder::default().with_group(standard::web_group(lab)).with_service(service)
 }
 
-/// Sends a plain HTTP request. Returns whether the listener replies, if only with a TLS alert, or
-/// closes the connection without a reply.
+/// Sends a plain HTTP request. Returns `true` if the listener sends any reply, even a TLS alert,
+/// and `false` if it closes the connection without one.
 fn gets_reply(address: SocketAddr) -> std::io::Result<bool> {
     let mut stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
     stream.set_read_timeout(Some(TIMEOUT))?;

@@ -33,8 +33,8 @@ const DEFAULT_LEASE: Duration = Duration::from_millis(80);
 /// Tolerance added to measured times for a busy machine.
 const TIMING_TOLERANCE: Duration = Duration::from_millis(150);
 
-/// Packet loss in repeated rounds of an operation that must be lossless. A bug shows in more than
-/// one round, whereas a single lossy round may be caused by a stall of the test machine.
+/// The packet loss in each repetition of an operation that must be lossless. A bug causes loss in
+/// several repetitions, whereas a stall of the test machine may cause loss in one.
 #[derive(Default)]
 struct PacketLossByRound(Vec<(u64, String)>);
 

@@ -35,7 +35,7 @@ macro_rules! scenarios {
     };
 }
 
-// The first data path of each scenario runs by default.
+// Only the first data path listed for each scenario is tested by default.
 scenarios! {
     delivery::vip_follows_programs_that_bind_to_it: xdp = Xdp, tc = Tc, af_packet = AfPacket;
     delivery::wildcard_programs_receive_only_the_configured_ports: af_packet = AfPacket, tc = Tc, xdp = Xdp;

@@ -68,7 +68,8 @@ pub fn wait_for_flow_sync(bed: &TestBed, owner: &str) {
         let group = status["groups"].as_array().unwrap().iter().find(|g| g["name"] == GROUP_NAME).unwrap();
         let warnings = status["warnings"].as_array().map_or(&[][..], Vec::as_slice);
         let warns = warnings.iter().any(|w| w["code"] == "standby_not_synchronised");
-        // The standby's reported lag is also 0 if the query for the owner's counters timed out.
+        // Check `standby_caught_up` too, because the standby's lag is also reported as 0 if the
+        // query for the owner's counters timed out.
         let is_known = group["standby_caught_up"].as_bool() == Some(true);
         if is_known && group["standby_lag_flows"] == 0 && !warns {
             Ok(())
@@ -122,8 +123,8 @@ fn thousand_connections_per_mode_survive_a_failover() {
     assert_connections_alive(&pools, "after the second failover");
 }
 
-/// The failover happens while the services have both an old and a new Maglev table. Older flows are
-/// on the drained backend, and only the flow table records the backend of newer flows.
+/// The failover happens during a Maglev table transition. Connections from before the change are on
+/// the drained backend. For later connections, only the flow table records the backend.
 fn connections_survive_a_failover_right_after_a_backend_change() {
     let mut bed = TestBed::start(MachineUsage::Shared, LAB_TOPOLOGY, |lab| echo_services_config(lab, false));
     let pools = open_connections(&bed);
@@ -170,8 +171,8 @@ fn dead_standby_is_reported_as_lagging_and_catches_up_after_a_restart() {
         .unwrap();
     bed.cluster.start(&standby).unwrap();
     bed.cluster.wait_until_formed(CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
-    // Until the restarted standby has completed its handshake, the owner reports the flow
-    // synchronisation progress of the standby's previous process.
+    // Retry, because the owner reports stale flow synchronisation progress until the restarted
+    // standby has completed its handshake.
     wait_for(
         "the restarted standby to receive the flows",
         CLUSTER_STATE_WAIT_TIMEOUT,

@@ -110,8 +110,8 @@ fn each_backend_sees_the_snat_address_of_its_own_network() {
     }
 }
 
-/// Number of connections before the pause, and again after it. With randomly allocated ports, about
-/// 20 would reuse a port.
+/// Number of connections to open before the pause, and again after it. If SNAT ports were allocated
+/// at random, about 20 connections of the second batch would reuse a port of the first.
 const CONNECTION_COUNT: u16 = 1000;
 /// The pause between two batches of connections. It exceeds the five seconds after which SNAT ports
 /// used to be reused.
@@ -289,7 +289,8 @@ fn clients_are_refused_immediately_when_no_backend_is_up() {
                     refused,
                 )
                 .unwrap();
-                // Every attempt must be refused, not only one that matched an earlier flow.
+                // Connect several times, because every attempt must be refused, not only one that
+                // happens to match an earlier flow.
                 for _ in 0..5 {
                     refused().unwrap_or_else(|e| panic!("{mode}, {protocol} at {at}: {e}"));
                 }
@@ -378,8 +379,8 @@ fn connection_rate_limit_affects_only_the_offending_client() {
     }
 }
 
-/// Regression test: backends route through an inside VIP. Its unsolicited neighbour advertisements
-/// had the router flag, but its solicited ones cleared the flag again.
+/// Regression test: an inside VIP, which backends use as their gateway, set the router flag only in
+/// unsolicited neighbour advertisements. Its solicited advertisements cleared the flag again.
 fn inside_vip_has_the_router_flag_in_every_neighbour_advertisement() {
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, TOPOLOGY_WITH_INSIDE_AND_ROUTER);
     let file = bed.cluster.lab.dir().join("inside.pcap");

@@ -13,8 +13,8 @@ use nix::unistd::Pid;
 
 const BALANCER_NAMES: [&str; 2] = ["lb1", "lb2"];
 
-/// Logs its arguments and reason, or a line that starts with `wrong`. It hangs once, in a child
-/// process, if the file `hang` exists.
+/// A hook script that logs its arguments and the reason for the call, or else a line that starts
+/// with `wrong`. If the file `hang` exists, the script hangs once in a child process.
 const HOOK_SCRIPT: &str = r#"#!/bin/sh
 cd "$(dirname "$0")" || exit
 echo $PPID > runner
@@ -87,7 +87,8 @@ fn kill_with_hook_runner(bed: &mut TestBed, node: &str) {
     bed.cluster.sigkill(node);
 }
 
-/// Asserts that each gain is followed by exactly one loss with the same epoch.
+/// Asserts that each run of the hook for gaining a VIP group is followed by exactly one run of the
+/// hook for losing it, with the same epoch.
 fn assert_hooks_alternate(log: &str) {
     let lines: Vec<&str> = log.lines().filter(|line| !line.ends_with(" start")).collect();
     for pair in lines.chunks(2) {
@@ -121,7 +122,8 @@ fn gain_and_loss_hooks_run_on_switchover_pause_crash_and_shutdown() {
     wait_for("the hook's child to be killed", CLUSTER_STATE_WAIT_TIMEOUT, is_gone).unwrap();
     assert_eq!(wait_for_gain_hook(&bed, &second), epoch);
 
-    // The group returns while the loss hook hangs, so the gain hook has to wait.
+    // The node regains the VIP group while its hook for losing the group still hangs, so the hook
+    // for gaining it has to wait.
     fs::write(hook_file_path(&bed, &second, "hang"), "").unwrap();
     switch_over(&bed, &first);
     wait_for_hook(&bed, &second, &loss_hook_log_line(epoch, "moved"));
@@ -148,7 +150,7 @@ fn gain_and_loss_hooks_run_on_switchover_pause_crash_and_shutdown() {
     let epoch = wait_for_gain_hook(&bed, &second);
     start_node_and_wait(&mut bed, &first);
 
-    // After a power failure, the next start runs it.
+    // After a power failure, the hook for losing the VIP group runs when the daemon next starts.
     kill_with_hook_runner(&mut bed, &second);
     let lost_at_next_start = loss_hook_log_line(epoch, "crash");
     let epoch = wait_for_gain_hook(&bed, &first);

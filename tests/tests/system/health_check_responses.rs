@@ -298,8 +298,8 @@ fn checks_accept_nonconforming_http_responses_and_interpret_greetings() {
     });
     let greeting: Vec<(TcpServer, mpsc::Receiver<String>)> = greeting.collect();
     let document = toml_with_extra_service(&bed.cluster.lab, |service| {
-        // A health check that times out sends no QUIT or LOGOUT command, so the timeout must
-        // outlast a stall of the test machine.
+        // Use a timeout that outlasts a stall of the test machine, because a health check that
+        // times out does not send the expected QUIT or LOGOUT command.
         service.health_toml =
             "type = \"greeting\"\ninterval_ms = 2000\ntimeout_ms = 2000\nfall = 1\n".to_owned();
         service.backends = servers.clone();

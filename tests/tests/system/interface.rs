@@ -68,8 +68,9 @@ fn node_recovers_when_its_deleted_interface_returns() {
     bed.cluster.wait_for_backend_health("web", "be1", "down", CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
 }
 
-/// Regression test: a condition that a running daemon tolerates kept it from starting, so a reboot
-/// of both balancers caused an outage.
+/// Regression test: the daemon refused to start with a renamed interface or with IP forwarding
+/// enabled, although a running daemon tolerates both. A reboot of both balancers therefore caused
+/// an outage.
 #[test]
 fn daemon_starts_with_a_renamed_interface_and_ip_forwarding_enabled() {
     let mut bed = TestBed::start_web_cluster(MachineUsage::Shared);

@@ -179,8 +179,9 @@ fn tc_program_forwards_local_proxy_traffic_without_user_space() {
             let before = frames();
             (0..10).for_each(|_| transfer());
             let slow = frames() - before;
-            // Connection setup and teardown use user space shortly after the node has become the
-            // owner. The data alone would be hundreds of frames per transfer.
+            // Allow a few frames, because connection setup and teardown pass through user space
+            // shortly after the node has become the owner. If the payload did too, there would be
+            // hundreds of frames per transfer.
             assert!(slow < 20 * 10, "{slow} frames passed through user space");
         }
     });
@@ -271,9 +272,9 @@ fn ebpf_program_of_a_killed_owner_stops_at_lease_expiry_and_cleanup_removes_it()
     }
 }
 
-/// Regression test: `cleanup` looked only at the interfaces in the node file. It missed the
-/// leftovers of a crash after the interface was changed there, and with another node's file it
-/// removed a running daemon's pinned BPF link.
+/// Regression test: `cleanup` looked only at the interfaces in the node configuration file. If the
+/// configured interface had changed since a crash, it missed the leftover eBPF programs. Given
+/// another node's file, it removed a running daemon's pinned BPF link.
 #[test]
 fn cleanup_removes_only_orphaned_programs_regardless_of_the_configured_interface() {
     for lane in KERNEL_DATA_PATHS {

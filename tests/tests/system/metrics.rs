@@ -129,7 +129,8 @@ fn idle_clients_are_disconnected_and_metrics_stay_available() {
     }
 }
 
-/// Tests the metric on which the Prometheus alert for a group without an owner is based.
+/// Tests the lease metric, which the Prometheus alert rule uses to detect a VIP group without an
+/// owner.
 #[test]
 fn lease_metric_shows_one_holder_with_an_owner_and_none_without() {
     let mut bed = start_cluster();

@@ -36,7 +36,8 @@ fn count_icmp_too_big_sent(host: &Host, family: usize) -> u64 {
     count_icmp_too_big(host, family, "Out")
 }
 
-/// Returns the kernel's count of these errors in the `direction` `In` or `Out`.
+/// Returns the kernel's count of ICMP "fragmentation needed" or "packet too big" errors.
+/// `direction` is `In` or `Out`.
 fn count_icmp_too_big(host: &Host, family: usize, direction: &str) -> u64 {
     let read = |path: &str| host.run_in_namespace(|| std::fs::read_to_string(path)).unwrap();
     if family == 1 {
@@ -279,7 +280,8 @@ fn icmp_reaches_the_proxy_of_another_active_balancer() {
             has_error.then_some(()).ok_or_else(|| "lb2 has received no ICMP error".to_owned())
         })
         .unwrap();
-        // Like the proxy's address, this address is not on an interface of the data path.
+        // Ping another address of the balancer. Like the proxy's address, it is not assigned to any
+        // interface that the data path uses.
         router.run_in_namespace(|| ping(other_addresses[family], 1, 56, RESPONSE_TIMEOUT)).unwrap();
     }
 }

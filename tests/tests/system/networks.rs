@@ -287,7 +287,8 @@ fn open_synchronised_connections(bed: &TestBed) -> Vec<Pingers> {
     for (i, pingers) in held.iter().enumerate() {
         let servers: std::collections::BTreeSet<_> =
             pingers.report().into_iter().map(|c| c.backend).collect();
-        // With 24 connections and five backends, a backend occasionally gets none.
+        // Require only three of the five backends, because with 24 connections a backend
+        // occasionally gets none.
         assert!(servers.len() > 2, "{i}: {servers:?}");
     }
     wait_for_flow_sync(bed, &bed.wait_for_owner());
@@ -311,9 +312,9 @@ fn connections_to_all_networks_survive_a_failover() {
     assert_connections_alive(&held, "after the owner was killed");
 }
 
-/// A node that loses one of its networks hands over its groups. If all nodes lose the network, only
-/// its backends go down. Regression: in that state a dead owner was not replaced, because the other
-/// balancer counted as ineligible.
+/// A node that loses one of its networks hands over its VIP groups. If all nodes lose the same
+/// network, only the backends on that network go down. Regression test: a dead owner was then not
+/// replaced, because the other balancer counted as ineligible.
 fn network_failure_affects_only_the_backends_on_that_network() {
     let (mut bed, _servers) = start_cluster();
     let held = open_synchronised_connections(&bed);

@@ -19,8 +19,8 @@ fn history_survives_a_restart_of_every_daemon() {
         bed.cluster.run_cli_and_parse_json(node, &[&["report", "--since", "1h"], more].concat()).unwrap()
     };
     wait_until_all_backends_serve(&bed);
-    // The first `report` starts the counting of traffic. The count may be a few connections too
-    // low, because the report also subtracts VIP probes that no owner has counted.
+    // Run `report` once to start traffic counting. Later counts may be a few connections too low,
+    // because the report subtracts all VIP probes, including those that no owner counted.
     report(&bed, "lb1", &[]);
     assert_eq!(send_requests(bed.client(), http_address(0), 70, RESPONSE_TIMEOUT).failed, 0);
     bed.backends.get_mut("be2").unwrap().kill();
@@ -111,8 +111,8 @@ fn drained_balancer_hands_over_its_vips_unless_it_is_the_last_balancer() {
     let drained = bed.cluster.cli_expect_success("wit", &["node", "drain", &first]).unwrap();
     assert_eq!(drained.stderr, "");
     let second = bed.wait_for_owner_other_than(&first);
-    // Wait for VIP probes from the drained balancer, which sends them while no report reads the
-    // counters.
+    // Wait until the new owner has counted VIP probes from the drained balancer. No report runs in
+    // the meantime.
     wait_for("the VIP probes to be counted", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let status =
             bed.cluster.run_cli_and_parse_json::<Value>(&second, &["service", "show", "web"]).unwrap();

@@ -25,17 +25,17 @@ use nix::sys::signal::Signal;
 use self::cloud::{InjectedFailure, SimulatedCloud};
 
 const HOOKS_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/hooks");
-/// The VIP groups, each with the cloud provider whose owner hook it uses first. AWS is not used for
-/// IPv6 here, because it unassigns an address before it reassigns it, which clients would notice.
-/// The addresses that Azure and Hetzner Cloud move are outside the balancers' networks.
+/// The VIP groups, each with the cloud provider whose hook it uses first. The IPv6 group does not
+/// use AWS, because AWS unassigns an IPv6 address before reassigning it, which causes an outage.
+/// The addresses for Azure and Hetzner Cloud are outside the balancers' networks.
 const VIP_GROUP_CLOUD_PROVIDERS: [(&str, &str); 3] =
     [("web", "aws"), ("web6", "azure"), ("outside", "azure")];
 /// The environment variable that sets the duration of a slow API call, in milliseconds.
 const API_DELAY_ENV_VAR: &str = "KOMAINU_MOVE_MS";
 
-/// The longest outage that a busy test machine may cause. If the former owner stopped forwarding
-/// after its usual second, clients would get no responses for 1.5 s, until the addresses have
-/// moved.
+/// The longest outage that is attributed to a busy test machine. It is below the 1.5 s outage that
+/// would occur if the former owner stopped forwarding after its usual 1 s grace period, before the
+/// cloud API had moved the addresses.
 const MAX_OUTAGE: Duration = Duration::from_secs(1);
 
 /// Returns the VIP and the SNAT address of a group.
@@ -282,8 +282,9 @@ fn check_addresses_follow_the_owner() {
     wait_for_all_sites(&bed);
     phase("IPv6 by AWS");
 
-    // The cloud API rejects several calls, and one response is lost. The groups move one at a time,
-    // because a group moves back if the retries after several failures delay its hook for 10 s.
+    // The cloud API rejects several calls, and one response is lost. Move one VIP group at a time.
+    // Otherwise one hook could get several failures and retry for 10 s, after which its group would
+    // move back.
     VIP_GROUP_CLOUD_PROVIDERS
         .iter()
         .for_each(|(group, _)| select_cloud_provider_hook(&bed, group, "hetzner"));

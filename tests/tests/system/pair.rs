@@ -99,8 +99,9 @@ fn survivor_enters_standalone_mode_and_leaves_it_when_its_peer_returns() {
     assert!(bed.start_udp_stream().wait_for_replies(100, CLUSTER_STATE_WAIT_TIMEOUT));
 }
 
-/// Regression test: a survivor was restarted with a future witness in its node file. It then waited
-/// indefinitely for the result of the VIP probe, which only pairs ran.
+/// Regression test: the surviving node of a pair was restarted with a configuration file that
+/// listed a witness which had not joined yet. It then waited indefinitely for the result of a VIP
+/// probe that ran only in clusters configured as a pair.
 #[test]
 fn restarted_survivor_becomes_leader_although_its_config_lists_a_third_node() {
     let mut bed = start_pair("availability");
@@ -184,8 +185,8 @@ fn owner_does_not_wait_for_a_gracefully_stopped_standby() {
     assert!(bed.cluster.terminate(&other, CLUSTER_STATE_WAIT_TIMEOUT).unwrap().success());
     wait_for_standalone_mode(&bed, &owner, true);
     bed.cluster.wait_for_log_line(&owner, &[DEATH_NOTICE_LOG], CLUSTER_STATE_WAIT_TIMEOUT).unwrap();
-    // At one datagram per millisecond, 2000 replies outlast the lease that the owner had when its
-    // peer stopped.
+    // Wait for 2000 replies, which takes two seconds. The lease that the owner held when its peer
+    // stopped has expired by then.
     assert!(stream.wait_for_replies(2000, CLUSTER_STATE_WAIT_TIMEOUT), "{:?}", stream.report());
     let gap = stream.stop().longest_gap_after(ended);
     println!("longest gap {gap:?}");

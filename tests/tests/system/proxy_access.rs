@@ -330,7 +330,7 @@ fn assert_session_resumption_cannot_bypass_mtls(bed: &TestBed) {
         let _ = fs::remove_file(&file);
         let open = send_request(0, "shop.example", &[version, "-sess_out", &file]);
         assert!(open.contains("HTTP/1.1 200 OK"), "{open}");
-        // The file does not exist if the server offered no session to resume.
+        // The session file does not exist if the server offered no TLS session to resume.
         let with = if fs::exists(&file).unwrap() { vec![version, "-sess_in", &file] } else { vec![version] };
         let guarded = send_request(1, "staff.example", &with);
         assert!(!guarded.contains("HTTP/1.1 ") && !guarded.contains("Reused, "), "{guarded}");

@@ -102,9 +102,9 @@ fn proxy_limits_queues_and_retries_requests_and_serves_the_sorry_page() {
         .unwrap();
     };
 
-    // The requests are queued and served one at a time. The first request is sent before the
-    // others, because two threads of HAProxy 2.6 can both take a backend's last free connection
-    // slot for requests that arrive at the same instant.
+    // The requests are queued and served one at a time. Send the first request ahead of the others,
+    // because HAProxy 2.6 has a race in which two simultaneous requests both take a backend's last
+    // connection slot.
     let began = Instant::now();
     let answers = std::thread::scope(|scope| {
         let first = scope.spawn(|| fetch("slow", 1));

@@ -143,7 +143,8 @@ fn proxy_accepts_only_modern_tls_versions_and_ciphers() {
     assert!(newest.contains("TLSv1.3") && newest.contains("ALPN protocol: h2"), "{newest}");
     let older = handshake(&["-tls1_2"]);
     assert!(older.contains("TLSv1.2") && older.contains("Cipher is ECDHE-"), "{older}");
-    // At security level 0, OpenSSL itself would accept all of these TLS versions and ciphers.
+    // Use security level 0, so that the OpenSSL client allows these old TLS versions and ciphers
+    // and any rejection comes from the proxy.
     for refused in [
         &["-tls1_1", "-cipher", "ALL:@SECLEVEL=0"][..],
         &["-tls1", "-cipher", "ALL:@SECLEVEL=0"],

@@ -127,8 +127,8 @@ fn request_with_cookie(bed: &TestBed, cookie: &str) -> String {
     send_request(bed, SHOP_PORT, "", "/", &format!("Cookie: {cookie}\r\n")).unwrap()
 }
 
-/// Opens a WebSocket with a sticky cookie for `server`, in the cookie format of the releases that
-/// could not add backends at run time.
+/// Opens a WebSocket with a sticky cookie for `server`. The cookie has the format of older
+/// releases, which could not add backends at run time.
 fn open_websocket(bed: &TestBed, server: &str) -> TcpStream {
     let mut stream = connect_to_vip(bed, SHOP_PORT).unwrap();
     write!(
@@ -221,9 +221,9 @@ fn thirty_backends_are_replaced_without_restarting_the_proxy() {
     let newest = (0..27).filter(|_| request_with_cookie(&bed, "a=1").contains(&newest)).count();
     assert!((1..=5).contains(&newest), "the newest backend got {newest} of 27 requests");
 
-    // All requests from one client go to one backend, which handles one at a time. The second
-    // request follows the first, because two threads of HAProxy 2.6 can both take a backend's last
-    // free connection slot for requests that arrive at the same instant.
+    // All requests from one client go to one backend, which handles one at a time. Delay the second
+    // request, because HAProxy 2.6 has a race in which two simultaneous requests both take a
+    // backend's last connection slot.
     std::thread::scope(|scope| {
         scope.spawn(|| request_from_client(&bed, 1, "/slow"));
         wait_for("the first slow request to reach its backend", CLUSTER_STATE_WAIT_TIMEOUT, || {
@@ -237,8 +237,8 @@ fn thirty_backends_are_replaced_without_restarting_the_proxy() {
         1,
         "maximum number of concurrent requests"
     );
-    // Both balancers select the same backend for each client, although one proxy has seen thirty
-    // changes and the other starts with the current backends.
+    // Both balancers must select the same backend for each client, although one HAProxy has had
+    // thirty backend changes at run time and the other is started with the final backends.
     let selected_backends =
         || (1..=40).map(|client| request_from_client(&bed, client, "/")).collect::<Vec<_>>();
     let (before, owner) = (selected_backends(), bed.wait_for_owner());

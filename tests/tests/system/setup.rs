@@ -283,8 +283,8 @@ fn new_machine_replaces_a_dead_node_without_an_outage() {
     replace_lb2(&mut bed);
 }
 
-/// In a pair the survivor is in standalone mode, so its former peer is a member that is not in the
-/// Raft configuration.
+/// The survivor of a pair runs in standalone mode, so the dead node is still a cluster member but
+/// is no longer in the Raft configuration. It must be replaceable in that state too.
 #[test]
 fn new_machine_replaces_a_dead_node_in_a_pair() {
     let topology = StandardTopology { balancer_count: 2, has_witness: false, ..StandardTopology::default() };

@@ -18,8 +18,8 @@ use komainu_tests::{
 };
 
 const SYSLOG_PORT: u16 = 514;
-/// Enough UDP flows that each of three backends gets some. A given backend gets none in only one of
-/// 10⁸ runs.
+/// Enough UDP flows that each of three backends gets some. The chance that a given backend gets
+/// none is 1 in 10⁸.
 pub(crate) const UDP_FLOW_COUNT: usize = 48;
 pub(crate) const FORWARDING_MODES: [&str; 3] = ["nat", "nat-transparent", "dsr"];
 /// Returns the HTTP and echo ports of a mode's services. `dsr` cannot translate ports, so it uses
@@ -135,9 +135,9 @@ pub(crate) fn start_all_modes_cluster() -> TestBed {
     bed
 }
 
-/// Asserts that the echo service `at` answers at least nine of ten datagrams that are split into
-/// three fragments in each direction. Only one datagram is in flight, because a socket buffer holds
-/// only about 30 of them and would overflow while its reader stalls.
+/// Asserts that the echo service `at` answers at least nine of ten large datagrams, each of which
+/// needs three IP fragments. Only one datagram is in flight at a time, because a socket buffer
+/// holds only about 30 and would overflow if its reader stalled.
 pub(crate) fn assert_fragmented_datagrams_are_answered(client: &Host, at: SocketAddr, flows: u8) {
     const DATAGRAM_COUNT: u8 = 60;
     const DATAGRAM_LEN: usize = 4000;

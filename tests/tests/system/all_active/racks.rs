@@ -46,7 +46,7 @@ fn apply_rejects_settings_that_need_a_common_subnet() {
         ("lb1", ROUTED_VIPS[0], "arp", "tcp", "the balancers share no subnet"),
         ("lb2", ROUTED_VIPS[0], "route", "nat", "replies would not reach lb2"),
     ] {
-        // A balancer that responds too late is left out of the check.
+        // Retry, because configuration validation skips a balancer that responds too late.
         wait_for("the configuration to be rejected", CLUSTER_STATE_WAIT_TIMEOUT, || {
             let output = dry_run(node, vip, announce, mode);
             let is_rejected = !output.status.success() && output.stderr.contains(reason);

@@ -87,7 +87,8 @@ fn one_backend_takes_all_connections_through_failures_drains_and_a_failover() {
             sessions.iter_mut().all(EchoConnection::is_working),
             "the drain closed a connection of {name}"
         );
-        // Once enabled again, the drained backend is a backup, so its connections must be closed.
+        // When the drained backend is enabled again, it becomes a backup behind the active backend,
+        // so its connections must be closed.
         bed.cluster.cli_expect_success("lb1", &["backend", "enable", &format!("{name}/be2")]).unwrap();
         wait_until_closed(sessions, name);
         for command in ["disable", "enable"] {

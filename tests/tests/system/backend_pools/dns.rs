@@ -135,7 +135,8 @@ impl DnsFixture {
         for port in [FAILING_POOL_PORT, SHRINKING_DNS_SERVICE_PORT] {
             sessions.extend(wait_until_served_by(&self.test_bed, port, &["be1", "be2"]));
         }
-        // The proxy may get its second backend in the middle of a batch, so count the next batch.
+        // Discard the first batch of connections and measure the next one, because the proxy may
+        // add its second backend in the middle of the first batch.
         wait_until_served_by(&self.test_bed, SRV_POOL_PORT, &["be5", "be6"]);
         let weighted = wait_until_served_by(&self.test_bed, SRV_POOL_PORT, &["be5", "be6"]);
         let heavier = weighted.iter().filter(|session| session.backend == "be5").count();

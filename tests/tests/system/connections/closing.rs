@@ -82,8 +82,8 @@ fn build_cluster_config(lab: &Lab) -> ClusterConfigBuilder {
         .iter()
         .chain([&KEEP_CONNECTIONS_CASE])
         .flat_map(|case| [0, 1].map(|family| case.service(lab, family)));
-    // Raise `fall`, because health checks in mode `tunnel` pass through a user-space thread. One
-    // stall of that thread can fail three checks.
+    // Raise the failure threshold `fall`, because health checks in mode `tunnel` pass through a
+    // user-space thread. One stall of that thread can fail three checks.
     let tolerant = |service: Service| Service {
         health_toml: service.health_toml.replace("fall = 3", "fall = 6"),
         ..service
@@ -224,8 +224,8 @@ fn idle_connections_to_a_failed_backend_are_reset_at_both_ends() {
         .for_each(|(name, segment)| bed.cluster.lab.unblock_switch_port(name, segment).unwrap());
     wait_until_reset("a backend that is reachable again", &connections, |c| &c.backend);
 
-    // Check the UDP flow before the switchover, because a flow that another balancer takes over
-    // keeps the full idle timeout.
+    // Check the UDP flow's expiry before the switchover, because a flow that another balancer has
+    // taken over expires only after the full idle timeout.
     wait_for("the answered UDP flow to free its SNAT port", CLUSTER_STATE_WAIT_TIMEOUT, || {
         match tracked_dns_flows(&bed, &owner) {
             0 => Ok(()),

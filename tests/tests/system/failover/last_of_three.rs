@@ -7,7 +7,8 @@ use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, wait_for};
 use komainu_lab::topology::StandardTopology;
 use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, web_document};
 
-/// More than the number of unauthenticated connections that a node keeps open.
+/// The number of idle connections to open. It exceeds a node's limit on unauthenticated
+/// connections.
 const IDLE_CONNECTION_COUNT: usize = 70;
 
 /// Opens too many idle connections to `node` and asserts that the oldest is closed.

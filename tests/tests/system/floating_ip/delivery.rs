@@ -21,7 +21,8 @@ use super::fixture::{
 use super::programs::{DNS_PORT, LOOPBACK_ADDRESSES, WILDCARD_ADDRESSES, resolve_over_udp, start_nginx};
 use crate::traffic::assert_fragmented_datagrams_are_answered;
 
-/// Check settings under which a short stall of the test machine moves nothing.
+/// Health check settings that are tolerant enough that a short stall of the test machine does not
+/// move the VIP.
 const LENIENT_HEALTH_CHECK_TOML: &str = "interval_ms = 400, timeout_ms = 400, rise = 1, fall = 5";
 /// Twice the detection time of [`LENIENT_HEALTH_CHECK_TOML`].
 const HEALTH_OBSERVATION_TIME: Duration = Duration::from_secs(4);
@@ -33,7 +34,8 @@ pub fn vip_follows_programs_that_bind_to_it() {
     let mut bed = new_stopped_test_bed(MachineUsage::MostlyIdle);
     let owner = start_with_local_delivery(&mut bed);
     let standby = bed.other_balancer(&owner);
-    // The tracked checks connect to the loopback address.
+    // Also listen on the loopback address, because the health checks of tracked programs connect to
+    // it.
     let addresses = [vip(0), vip(1), LOOPBACK_ADDRESSES[0]];
     let programs = start_nginx_and_dnsmasq(&bed, &addresses);
     assert_all_hosts_are_served(&bed, &owner);
@@ -41,7 +43,8 @@ pub fn vip_follows_programs_that_bind_to_it() {
     apply_vip_group_config(&bed, &tracked_checks_toml(LENIENT_HEALTH_CHECK_TOML));
     wait_until_healthy(&bed);
 
-    // If the program fails everywhere, the VIP stays, and the other program remains reachable.
+    // If a tracked program fails on every balancer, the VIP must not move, and the other program
+    // must remain reachable.
     let epoch = || bed.cluster.status("wit").unwrap().group(GROUP_NAME).unwrap().epoch;
     let first_epoch = epoch();
     programs[&standby].nginx.sigkill();
@@ -79,7 +82,7 @@ pub fn wildcard_programs_receive_only_the_configured_ports() {
     assert_all_hosts_are_served(&bed, &first_owner);
     wait_until_healthy(&bed);
 
-    // The kernel of a hung program still accepts its connections and datagrams.
+    // Simulate a hung program. The kernel still accepts connections and datagrams for it.
     programs[&first_owner].dnsmasq.signal(Signal::SIGSTOP);
     let owner = bed.wait_for_owner_other_than(&first_owner);
     assert_all_hosts_are_served(&bed, &owner);
@@ -89,7 +92,8 @@ pub fn wildcard_programs_receive_only_the_configured_ports() {
         assert_closed_only_on_the_vip(&bed, &owner, ip, port);
     }
 
-    // Only a single port publishes one of Komainu's own ports. A range does not.
+    // One of Komainu's own ports is reachable on the VIP only if it is listed individually, not if
+    // it is part of a port range.
     apply_vip_group_config(
         &bed,
         "local_ports = [\"udp/53\", \"tcp/79-81\", \"tcp/7802\", \"tcp/7803-7810\"]",

@@ -22,11 +22,13 @@ use super::programs::WILDCARD_ADDRESSES;
 
 /// The host that has a static neighbour entry for the VIP, which points to the node under test.
 const STALE_ARP_CLIENT_HOST: &str = "watch";
-/// A host number that no host has. A datagram to it causes an ARP request or a solicitation.
+/// An unused host number. A datagram to its address triggers an ARP request or a neighbour
+/// solicitation.
 const UNUSED_HOST_NUMBER: u8 = 77;
 /// A socket counts as drained once it has received nothing for this long.
 const SOCKET_DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
-/// The datagrams that do not involve the VIP. They show that the others had time to arrive.
+/// Labels of the control datagrams, which do not use the VIP. Their arrival shows that the
+/// datagrams to and from the VIP had enough time to arrive too.
 const NON_VIP_DATAGRAM_LABELS: [&str; 2] = ["from the own address", "to the own address"];
 /// The datagrams that only a node with a lease may send or receive.
 const VIP_DATAGRAM_LABELS: [&str; 4] = [
@@ -80,7 +82,8 @@ pub fn node_without_a_lease_is_fenced() {
         wait_until_healthy(&bed);
         let old = bed.wait_for_owner();
         let new = bed.other_balancer(&old);
-        // The sockets and their connection tracking entries date from before the fault.
+        // Create the sockets now, so that they and their conntrack entries already exist when the
+        // fault occurs.
         let probes = vips().map(|ip| FencingTestSockets::open(&bed, &old, ip));
         probes.iter().for_each(FencingTestSockets::wait_until_all_paths_work);
 
@@ -126,7 +129,8 @@ fn translate_cluster_addresses(node: &Host) {
     }
 }
 
-/// Sockets that send datagrams to and from one VIP on one node. Each datagram names its path.
+/// Sockets that send datagrams to and from one VIP on one node. Each datagram's payload is a label
+/// for the network path that it tests.
 struct FencingTestSockets {
     node: String,
     vip: IpAddr,
@@ -142,7 +146,8 @@ impl FencingTestSockets {
         let family = usize::from(vip.is_ipv6());
         let address = |host: &Host| host_address_for_peer(host, SERVICE_SEGMENT, vip);
         let mac = |host: &Host| host.interface_on_segment(SERVICE_SEGMENT).mac;
-        // With these entries, no path depends on ARP or neighbour discovery.
+        // Add static neighbour entries, so that no test datagram depends on ARP or neighbour
+        // discovery.
         stale.set_neighbour(SERVICE_SEGMENT, vip, mac(node)).unwrap();
         node.set_neighbour(SERVICE_SEGMENT, address(client), mac(client)).unwrap();
 
@@ -172,14 +177,16 @@ impl FencingTestSockets {
         FencingTestSockets { node: name.to_owned(), vip, senders, client_receiver, node_receiver }
     }
 
-    /// Sends datagrams on all paths until each of `awaited` has delivered one. Returns the paths
-    /// that delivered any. `round` tells these datagrams from earlier ones.
+    /// Sends datagrams on all network paths until one has arrived on each path in `awaited`.
+    /// Returns the paths on which any datagram arrived. The prefix `round` distinguishes these
+    /// datagrams from earlier ones.
     fn send_until_received(&self, round: &str, awaited: &[&str]) -> BTreeSet<String> {
         let mut arrived = BTreeSet::new();
         let what = format!("datagrams {awaited:?} for {} on {}", self.vip, self.node);
         wait_for(&what, CLUSTER_STATE_WAIT_TIMEOUT, || {
             for (path, socket, destination) in &self.senders {
-                // The kernel may report a fenced datagram as an error.
+                // Ignore errors, because sending may fail when the kernel blocks a datagram from a
+                // node without a lease.
                 let _ = socket.send_to(format!("{round}{path}").as_bytes(), destination);
             }
             let mut buffer = [0; 128];

@@ -63,8 +63,8 @@ pub fn apply_vip_group_config(bed: &TestBed, keys: &str) {
     bed.cluster.apply_config("lb1", &ClusterConfigBuilder::default().with_group(group)).unwrap();
 }
 
-/// Returns the keys of a group that delivers locally, and tracks nginx and dnsmasq with the extra
-/// check keys `timing`.
+/// Returns the TOML settings of a VIP group that delivers traffic to local programs and tracks the
+/// health of nginx and dnsmasq. `timing` holds extra health check settings.
 pub fn tracked_checks_toml(timing: &str) -> String {
     format!(
         "local = true\ntrack = [\n{{ name = \"nginx\", type = \"http\", port = 80, {timing} }},\n\

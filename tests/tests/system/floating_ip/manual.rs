@@ -47,7 +47,8 @@ fn documented_floating_ip_and_keepalived_migration_examples_work() {
         .unwrap();
     };
 
-    // This example comes first, so that no other group has run the hooks.
+    // Apply this example first, so that the hook scripts have not yet been run for any other VIP
+    // group.
     let first_owner = apply(code_block(MIGRATION_PAGE, TRACKING_HEADING, "toml", 0), "web");
     wait_until_served(&bed, "client", &first_owner, &[vip(0)]);
     wait_for_hook(&first_owner, "master.sh");

@@ -1,4 +1,5 @@
-//! Measures how fast a VIP follows its program, and how long a fault leaves it with two owners.
+//! Measures how fast a VIP moves after its tracked program fails, and how long split brain lasts
+//! after a fault.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -22,9 +23,9 @@ use super::programs::WILDCARD_ADDRESSES;
 const CHECK_INTERVAL: Duration = Duration::from_millis(300);
 const CHECK_TIMEOUT: Duration = Duration::from_millis(200);
 const CHECK_FALL: u32 = 3;
-/// The time that a move may take after the check has detected the failure.
+/// The maximum time from a health check detecting the failure until the VIP has moved.
 const MAX_VIP_MOVE_TIME: Duration = Duration::from_millis(500);
-/// The time after which the signals of a new check are certain on both balancers.
+/// The time to wait until a newly configured health check has a stable result on both balancers.
 const TRACKED_CHECK_SETTLING_TIME: Duration = Duration::from_secs(5);
 /// How long each fault lasts in the comparison with keepalived.
 const FAULT_DURATION: Duration = Duration::from_secs(5);

@@ -29,7 +29,8 @@ pub fn services_share_a_vip_with_local_delivery() {
     let mut bed = TestBed::new_stopped(MachineUsage::Shared, topology);
     let _servers = BALANCER_NAMES.map(|node| {
         let loopback = LOOPBACK_ADDRESSES.map(|ip| ListenSpec::Http(SocketAddr::new(ip, BACKEND_HTTP_PORT)));
-        // An IPv6 wildcard socket also accepts IPv4. The services must win over these sockets.
+        // Listen on wildcard sockets, which must not take traffic away from the load-balanced
+        // services on the same ports. An IPv6 wildcard socket also accepts IPv4.
         let wildcard = [HTTP_PORT, TEST_SERVICE_SPECS[0].0, TEST_SERVICE_SPECS[1].0]
             .map(|port| ListenSpec::Http(SocketAddr::new(WILDCARD_ADDRESSES[1], port)));
         [

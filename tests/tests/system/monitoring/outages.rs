@@ -14,8 +14,9 @@ use crate::alerts::{WEBHOOK_PORT, start_webhook_receiver};
 /// The duration of the planned maintenance. It exceeds the delay after which a warning raises an
 /// alert.
 const MAINTENANCE_TIME: Duration = Duration::from_secs(10);
-/// The duration of a short outage, which ends before a warning would raise an alert. It covers two
-/// polls for alerts, which are 2 s apart, even if a stall delays one of them.
+/// The duration of a short outage, which ends before a warning would raise an alert. Alert
+/// conditions are polled every 2 s, and the outage spans two polls even if a stall delays one of
+/// them.
 const SHORT_OUTAGE_TIME: Duration = Duration::from_secs(5);
 /// The duration of an outage that must be recorded. Nodes check for outages once per second.
 const RECORDED_OUTAGE_DURATION: Duration = Duration::from_secs(4);
@@ -126,13 +127,15 @@ fn vip_outage_is_recorded_even_without_a_quorum() {
     let standby = bed.other_balancer(&owner);
     isolate_nodes(&bed, &[&standby, "wit"], &owner);
     wait_for_ownerless_periods(&bed, 1);
-    // No node probes a group without an owner, so the time must come from the recorded outage.
+    // The report must take its downtime from the recorded outage, because no node probes the VIPs
+    // of a group without an owner.
     let report: Value = bed.cluster.run_cli_and_parse_json(&owner, &["report", "--service", "web"]).unwrap();
     assert!(report["services"][0]["traffic"]["unanswered_ms"].as_u64() >= Some(1000), "{report}");
     let events = bed.cluster.cli_expect_success("wit", &["events"]).unwrap().stdout;
     assert_eq!(events.matches(&format!("{GROUP_NAME}: the lease expired")).count(), 1, "{events}");
 
-    // The report merges outages that are at most 2 s apart, and nodes look for them once a second.
+    // Wait so that the next outage is reported separately. The report merges outages that are at
+    // most 2 s apart, and nodes check for outages once per second.
     std::thread::sleep(std::time::Duration::from_secs(5));
 
     // A dead owner cannot record the outage, so the standby must record it.

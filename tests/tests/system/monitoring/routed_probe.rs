@@ -62,7 +62,8 @@ fn change_static_vip_routes(bed: &TestBed, action: &str, owner: &str) {
     }
 }
 
-/// A proxy's internal IPv6 address is on the service interface, but must not be a probe's source.
+/// The standby must not use the proxy's internal IPv6 address as the source of a VIP probe,
+/// although that address is on the service interface.
 fn proxy_addresses_are_not_interface_addresses(bed: &TestBed) {
     let lab = &bed.cluster.lab;
     let port = HTTP_PORT + 1;
@@ -80,10 +81,12 @@ fn proxy_addresses_are_not_interface_addresses(bed: &TestBed) {
     }
 }
 
-/// Connections from the time of the routes must not hide that the VIPs have become unreachable.
+/// When the router loses its routes to the VIPs, the VIPs must be reported as unreachable, even
+/// though earlier connections succeeded.
 fn change_to_arp_without_a_route_is_reported(bed: &TestBed, owner: &str) {
     change_static_vip_routes(bed, "del", owner);
-    // The standby must not bypass the router because of an earlier ICMP redirect.
+    // Flush the standby's route cache, so that an earlier ICMP redirect does not make its probes
+    // bypass the router.
     for family in ["-4", "-6"] {
         let flush = || Command::new("ip").args([family, "route", "flush", "cache"]).status();
         assert!(bed.host(&bed.other_balancer(owner)).run_in_namespace(flush).unwrap().success());
@@ -108,7 +111,8 @@ fn routed_vip_without_a_route_on_the_router_is_reported_as_failing() {
             ..StandardTopology::default()
         },
     );
-    // The router gets static routes to the owner, so a stall must not move the group.
+    // A stall of the test machine must not move the VIP group, because the router has static routes
+    // to the current owner.
     bed.cluster
         .node_names()
         .iter()

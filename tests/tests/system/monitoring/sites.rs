@@ -56,7 +56,8 @@ fn overall_health_reflects_http_errors_and_risky_changes_are_checked_first() {
         http_service::start_cluster(&[SITE_HOST_NAME], start_backends, build_cluster_config);
     wait_until_healthy(&bed);
     server_errors_are_reported(&bed, &broken);
-    // This step kills a proxy, so it must not overlap with the reload after a change.
+    // This step kills HAProxy, so run it before the steps whose configuration changes reload
+    // HAProxy.
     warning_of_one_node_is_visible_from_every_node(&bed);
     certificate_in_use_is_replaced_only_after_a_prompt(&bed, &authority);
     changed_health_check_is_tested_before_apply(&bed);
@@ -74,7 +75,8 @@ fn server_errors_are_reported(bed: &TestBed, broken: &AtomicUsize) {
     };
     broken.store(2, Ordering::SeqCst);
     wait_for_status_check(bed, 2, "critical service_returns_errors", request);
-    // Nodes look for outages once a second, and ignore one that they have seen only once.
+    // Wait for the outage to be listed. Nodes check for outages once per second, and record one
+    // only after seeing it twice.
     wait_for("the report to list the ongoing outage", CLUSTER_STATE_WAIT_TIMEOUT, find_outage).unwrap();
     broken.store(1, Ordering::SeqCst);
     wait_for_status_check(bed, 1, "Backend shop/be1 passes its health check", request);
@@ -145,8 +147,8 @@ fn changed_health_check_is_tested_before_apply(bed: &TestBed) {
     let apply = |path: &str, options: &[&str]| {
         let file = bed.cluster.lab.dir().join("changed.toml");
         let toml = build_cluster_config(&bed.cluster.lab).to_toml().replace("/healthz", path);
-        // A backend on an overloaded machine must not time out when `apply` tries the new health
-        // check.
+        // Lengthen the health check's timeout, so that a slow backend on an overloaded machine does
+        // not fail when `apply` tests the new check.
         let toml = toml
             .replace(&format!("_ms = {CHECK_INTERVAL_MS}"), "_ms = 2000")
             .replace("fall = 20", "fall = 1");

@@ -42,7 +42,8 @@ pub struct SimulatedCloud {
 
 #[derive(Default)]
 struct CloudState {
-    /// The hosts whose packets the simulated network delivers.
+    /// The hosts that can send to the movable addresses. The simulated network points their
+    /// neighbour entries at the balancer that holds each address.
     hosts_allowed_to_send: Vec<Host>,
     /// The balancers, by name.
     balancers: BTreeMap<String, Balancer>,

@@ -77,7 +77,7 @@ fn keepalived_notify_script_leaves_addresses_on_the_wrong_machine() {
             }
             _ => _ = pair.kill(&master),
         }
-        // `settle` restarts any keepalived process that has exited.
+        // `wait_until_healthy` restarts any keepalived process that has exited.
         pair.wait_until_healthy().unwrap();
         wait_for("all API calls to complete", CLUSTER_STATE_WAIT_TIMEOUT, no_call).unwrap();
         let (master, holder) = (pair.wait_until_healthy().unwrap(), cloud.address_holder("web"));

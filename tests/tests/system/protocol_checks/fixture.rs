@@ -23,8 +23,9 @@ use tempfile::TempDir;
 pub(super) const SERVER_USER_PASSWORD: &str = "sécret pass";
 /// The longest wait for a server to start or for a check result.
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
-/// The interval and timeout of most health checks. The first check runs at once, and a check that
-/// timed out on a busy machine would leave an error in the server's log.
+/// The interval and timeout of most health checks. The timeout is long, because a check that timed
+/// out on a busy machine would leave an error in the server's log. The long interval delays
+/// nothing, because the first check runs at once.
 const LONG_TIMEOUT_MS: u32 = 40_000;
 const SHORT_TIMEOUT_MS: u32 = 4000;
 
@@ -171,8 +172,9 @@ impl HealthCheckFixture {
             ClusterConfigBuilder::default().with_group(standard::web_group(&self.test_bed.cluster.lab));
         for (i, case) in (0..).zip(cases) {
             let keeps_port = ["dsr", "tunnel"].contains(&case.mode);
-            // A stalled balancer completes the handshake of an end-to-end probe, which the servers
-            // would log. A service that denies the balancers is not probed, except in a proxy mode.
+            // Deny the balancers' addresses, which disables end-to-end VIP probes except in the
+            // proxy modes. On a stalled balancer, a probe could complete its TCP handshake and
+            // appear in the server's log.
             let [lb1, lb2] =
                 ["lb1", "lb2"].map(|node| self.test_bed.host(node).ipv4_address(SERVICE_SEGMENT));
             document = document.with_service(Service {

@@ -30,9 +30,9 @@ const CLIENT_READ_PAUSE: Duration = Duration::from_millis(1500);
 const SMALL_WRITE_DELAY: Duration = Duration::from_millis(200);
 const MESSAGES_PER_RESPONSE: usize = 12;
 const MESSAGE_INTERVAL: Duration = Duration::from_millis(250);
-/// The number of messages that must arrive sooner than [`SMALL_WRITE_DELAY`]. Buffering would
-/// affect every message but the last, whereas a busy machine affects only those that are sent while
-/// it stalls.
+/// The number of messages that must arrive sooner than [`SMALL_WRITE_DELAY`]. Buffering in the
+/// proxy would delay every message but the last, whereas a stall of the test machine delays only a
+/// few.
 const MIN_UNDELAYED_MESSAGES: usize = 3;
 
 /// Returns a service for `name`.example with one backend on `be1` and no health check.
@@ -180,7 +180,8 @@ fn upgrades_to_h2c_and_tls_are_stripped(bed: &TestBed) {
     };
     for to in ["Upgrade: h2c", "Upgrade: foo, H2C", "Upgrade: TLS/1.0, HTTP/1.1"] {
         let head = upgrade(to);
-        // HAProxy 3.0 removes individual protocols from the list instead of the whole header.
+        // Look for the individual protocols, because HAProxy 3.0 removes only those from the
+        // `Upgrade` header and keeps the header itself.
         let offers = |line: &str| {
             line.starts_with("upgrade:") && ["h2", "http/", "tls/"].iter().any(|p| line.contains(p))
         };

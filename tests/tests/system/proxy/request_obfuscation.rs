@@ -33,9 +33,10 @@ const BASIC_AUTH_HEADER_VALUE: &str = "Basic YW5uYTpzZWNyZXQ=";
 const PROTECTED_PAGE_BODY: &str = "SECRET-PAGE";
 /// The content of the public page of [`SHOP_HOST`].
 const SHOP_PAGE_BODY: &str = "SHOP-PAGE";
-/// The value of headers that no application may receive from a client.
+/// A forged value for headers that the proxy must always strip from client requests.
 const FORGED_IDENTITY: &str = "forged-identity";
-/// The value of headers that applications on a host with a login must not receive from a client.
+/// A forged value for headers that the proxy must strip from client requests on hosts that require
+/// a login.
 const FORGED_LOGIN: &str = "forged-login";
 const IDENTITY_HEADERS: [(&str, &str); 10] = [
     ("x-forwarded-user", FORGED_IDENTITY),

@@ -92,7 +92,8 @@ fn install_haproxy_wrapper(bed: &TestBed, prelude: &str) {
 }
 
 fn wait_for_status(bed: &TestBed, name: &str, options: &[&str], status: u16) {
-    // A busy machine needs much longer than the estimate for password hashes.
+    // Double the timeout, because password hashing takes much longer than estimated on a busy
+    // machine.
     wait_for(&format!("status {status} from {name}"), CLUSTER_STATE_WAIT_TIMEOUT * 2, || {
         match curl(bed, vip(0), &format!("https://{name}.example/"), &[&["-k"], options].concat()) {
             Ok(response) if response.ends_with(&format!("\n{status} 2 ")) => Ok(()),
@@ -246,8 +247,8 @@ fn slow_password_hashes_do_not_keep_other_sites_down(bed: &TestBed) {
     };
     let thousand = users(1000);
     apply_config(bed, &config_with_services(bed, &[("staff", &thousand)]));
-    // Wait until both nodes have reached this change. A node that is still busy with an earlier
-    // reload would start a proxy process that escapes the kill below.
+    // Wait until both nodes have applied this change. A node that is still busy with an earlier
+    // reload could start a new HAProxy process after the test has killed the existing ones.
     for node in ["lb1", "lb2"] {
         bed.cluster
             .wait_for_log_line(node, &["to compute the password hashes"], CLUSTER_STATE_WAIT_TIMEOUT)
@@ -260,7 +261,8 @@ fn slow_password_hashes_do_not_keep_other_sites_down(bed: &TestBed) {
     wait_for_status(bed, "staff", &[], 503);
     wait_for_status(bed, "shop", &[], 200);
 
-    // 35 bcrypt hashes are still slow enough that the proxy is started in the background.
+    // Even 35 bcrypt hashes make HAProxy load slowly enough that the daemon starts it in the
+    // background.
     apply_config(bed, &config_with_services(bed, &[("staff", &users(35))]));
     wait_for_status(bed, "staff", &["-u", "u34:secret"], 200);
     wait_for_status(bed, "staff", &[], 401);

@@ -113,7 +113,7 @@ fn oauth2_proxy_response(head: &str) -> String {
 fn site_configuration(lab: &Lab, hash: &str, staff: &str) -> String {
     let be1 = lab.host("be1").ipv4_address(SERVICE_SEGMENT);
     let examples = SITES_PAGE.split("```toml\n").skip(1).filter_map(|part| part.split("```").next());
-    // Replace the first example, which defines the group.
+    // Use the lab's VIP group instead of the manual's first example, which defines the group.
     let mut text = ClusterConfigBuilder::default().with_group(standard::web_group(lab)).to_toml();
     text.extend(examples.skip(1));
     text = text.replace("192.0.2.100", &vip(0).to_string());

@@ -203,8 +203,8 @@ impl RecipeLab {
             .unwrap();
     }
 
-    /// Waits until each balancer's own checks find a backend healthy. The status shows only the
-    /// owner's result, and the standby's result replaces it after a failover.
+    /// Waits until the health checks of both balancers find a backend healthy. `status` shows only
+    /// the owner's result, but the standby's result takes effect after a failover.
     pub(super) fn wait_up_on_both_balancers(&self, service: &str, backend: &str) {
         let series = format!("komainu_check_up{{service=\"{service}\",backend=\"{backend}\"}}");
         for node in BALANCER_NAMES {

@@ -54,11 +54,13 @@ fn one_galera_node_gets_all_connections_and_health_checks_cause_no_aborted_conne
     lab.wait_for_backend_health("galera", "db1", "up");
     load.wait_for_commits_on("srv2");
 
-    // Under this load, the standby always lacks the newest connections.
+    // Cut the power without waiting for flow synchronisation, because under this load the standby
+    // never has the newest connections.
     lab.cut_owner_power();
     load.wait_for_commits_on("srv2");
 
-    // This Galera node keeps running after it is marked down, so it could still take connections.
+    // Block only the health checks. The Galera node keeps running, so it would accept any
+    // connection that was wrongly sent to it.
     lab.block_health_checks("srv2");
     load.wait_for_commits_on("srv1");
     lab.unblock_health_checks("srv2");

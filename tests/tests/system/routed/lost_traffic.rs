@@ -44,7 +44,7 @@ fn traffic_to_a_former_owner_and_an_unconfigured_uplink_raise_warnings() {
     let status = bed.cluster.status("wit").unwrap();
     assert!(!status.has_warning("uplink_not_listed") && !status.has_warning("traffic_misdirected"));
 
-    // This host route is what a client keeps after an ICMP redirect.
+    // Give the client a host route to the current owner, as it would have after an ICMP redirect.
     let next_hop = bed.host(&former).ipv4_address(SERVICE_SEGMENT);
     replace_route(bed.client(), &format!("{} via {next_hop}", ROUTED_VIPS[0]));
     bed.cluster.cli_expect_success("lb1", &["switchover", GROUP_NAME]).unwrap();

@@ -35,7 +35,8 @@ fn build_test_services(lab: &Lab) -> Vec<Service> {
             ..tcp_mode_service(lab, "web", HTTP_SERVICE_PORT, BACKEND_HTTP_PORT, active_backup)
         },
     ];
-    // These backends must go down within seconds, but not because the machine is busy.
+    // Use health checks that detect a failed backend within seconds, but are slow enough to
+    // tolerate a busy test machine.
     services
         .map(|service| Service { health_toml: http_check_toml(BACKEND_HTTP_PORT, 1000), ..service })
         .into()
@@ -142,8 +143,9 @@ fn old_haproxy_gets_backend_updates_after_a_pause(fixture: &mut Fixture) {
     wait_until("new connections to avoid be2", || {
         (0..4).all(|_| fetch_greeting(bed, POOL_SERVICE_PORT).is_ok_and(|name| name == "be1"))
     });
-    // Enable the backend before the paused HAProxy process resumes. The connection is then closed
-    // only if the daemon repeats the command that the process missed.
+    // Enable the backend before the paused HAProxy process resumes. This tests that the daemon
+    // repeats the command that HAProxy missed while paused, because nothing else would close the
+    // connection.
     run("enable", "pool/be2");
     std::thread::sleep(HAPROXY_PAUSE_DURATION.saturating_sub(stopped.elapsed()));
     kill(old, Signal::SIGCONT).unwrap();

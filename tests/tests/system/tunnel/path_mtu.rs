@@ -86,7 +86,8 @@ fn oversized_packets_reach_a_tunnel_backend_behind_a_narrow_link() {
     assert_full_datagrams_arrive(&bed);
 
     bed.host("router").set_mtu(REMOTE_SEGMENT, NARROW_MTU).unwrap();
-    // The client caches the path MTU to the VIP. GUE comes second and needs a smaller one.
+    // The client caches the path MTU to the VIP. GUE is tested second because it needs a smaller
+    // MTU than the first encapsulation, which forces a new discovery.
     for at in all {
         wait_for("a response", CLUSTER_STATE_WAIT_TIMEOUT, || {
             bed.client().run_in_namespace(|| get(at, "/", RESPONSE_TIMEOUT)).map_err(|e| format!("{at}: {e}"))
