@@ -48,6 +48,9 @@ pub struct HaproxyServer {
 /// The HAProxy servers, keyed by service name and backend name.
 pub type HaproxyServers = BTreeMap<(String, String), HaproxyServer>;
 
+/// A set of backends, each identified by its service name and backend name.
+pub type BackendNames = BTreeSet<(String, String)>;
+
 /// Returns the HAProxy servers of any configuration, even one that has not been applied.
 pub fn servers_from_document(document: &Document) -> HaproxyServers {
     let proxied = document.services.iter().filter(|s| s.mode.is_proxied());
@@ -71,6 +74,24 @@ pub fn servers_from_state(state: &State) -> HaproxyServers {
         servers_from_service(&service.config, weighted)
     });
     all.collect()
+}
+
+/// Disables the servers in `failing`, except in a service that would then have no server for new
+/// clients. The scheduler `active_backup` therefore always keeps its active backend.
+pub(super) fn disable_failing_servers(servers: &mut HaproxyServers, failing: &BackendNames) {
+    if failing.is_empty() {
+        return;
+    }
+    let services_with_alternative: BTreeSet<String> = servers
+        .iter()
+        .filter(|&(name, server)| server.weight > Some(0) && !failing.contains(name))
+        .map(|(name, _)| name.0.clone())
+        .collect();
+    for name in failing.iter().filter(|name| services_with_alternative.contains(&name.0)) {
+        if let Some(server) = servers.get_mut(name) {
+            server.weight = None;
+        }
+    }
 }
 
 fn servers_from_service<'a>(
@@ -420,6 +441,25 @@ mod tests {
         assert_eq!(haproxy_weights("", &servers, &["a", "b"]), [None, None, Some(1), Some(0)]);
         let admin = [("a", "admin = \"draining\""), ("b", "admin = \"disabled\""), ("c", "")];
         assert_eq!(haproxy_weights("", &admin, &[]), [Some(0), None, Some(1)]);
+    }
+
+    #[test]
+    fn failing_server_is_disabled_only_if_its_service_has_another_one() {
+        let name = |service: &str, backend: &str| (service.to_owned(), backend.to_owned());
+        let server = |weight: u32| HaproxyServer {
+            address: ([10, 0, 0, 1], 80).into(),
+            hash_ring_id: None,
+            weight: Some(weight),
+        };
+        let mut servers = HaproxyServers::from([
+            (name("db", "active"), server(1)),
+            (name("db", "standby"), server(0)),
+            (name("web", "a"), server(1)),
+            (name("web", "b"), server(1)),
+        ]);
+        disable_failing_servers(&mut servers, &BackendNames::from([name("db", "active"), name("web", "a")]));
+        let weights: Vec<Option<u32>> = servers.values().map(|server| server.weight).collect();
+        assert_eq!(weights, [Some(1), Some(0), None, Some(1)]);
     }
 
     #[test]

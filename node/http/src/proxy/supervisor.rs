@@ -38,7 +38,7 @@ use super::network::ProxyNetwork;
 use super::passthrough::InterFrontendSocket;
 use super::process::HaproxyProcess;
 use super::runtime_certificates::{self, RuntimeCertificates};
-use super::servers::{self, HaproxyServers, RuntimeServers};
+use super::servers::{self, BackendNames, HaproxyServers, RuntimeServers};
 use super::statistics::ProxyStatistics;
 use super::stick_table::StickTableSync;
 use super::upgrade_detection::HaproxyBinarySnapshot;
@@ -74,6 +74,7 @@ pub struct ProxySupervisor {
     last_error: Arc<Mutex<Option<String>>>,
     unserved_certificates: UnservedCertificates,
     crashes: CrashLog,
+    failing_backends: FailingBackends,
     stop_tx: Mutex<Option<SyncSender<()>>>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
@@ -83,6 +84,9 @@ type CrashLog = Arc<Mutex<Vec<(Instant, String)>>>;
 
 /// The name of each certificate that is not served, with the reason.
 type UnservedCertificates = Arc<Mutex<Vec<(String, String)>>>;
+
+/// The backends that are up, but fail this node's own health checks.
+type FailingBackends = Arc<Mutex<BackendNames>>;
 
 /// The state of the supervisor thread.
 struct SupervisorThread {
@@ -100,6 +104,7 @@ struct SupervisorThread {
     statistics: Arc<ProxyStatistics>,
     unserved_certificates: UnservedCertificates,
     rejected_certificates: RejectedCertificates,
+    failing_backends: FailingBackends,
 
     /// The listening sockets, keyed by the proxy's internal address.
     client_sockets: BTreeMap<SocketAddr, OwnedFd>,
@@ -127,6 +132,8 @@ struct SupervisorThread {
 struct DesiredState {
     services: Vec<Arc<ServiceState>>,
     certificates: Vec<Arc<Certificate>>,
+    /// The locally failing backends with which `servers` was computed.
+    failing_backends: BackendNames,
     config_model: Arc<HaproxyConfigModel>,
     servers: Arc<HaproxyServers>,
 }
@@ -161,6 +168,7 @@ impl ProxySupervisor {
     ) -> io::Result<ProxySupervisor> {
         let shared_error = Arc::new(Mutex::new(None));
         let (crash_log, unserved) = (CrashLog::default(), UnservedCertificates::default());
+        let failing_backends = FailingBackends::default();
         let (stop, stopped) = mpsc::sync_channel(1);
         let mut worker = SupervisorThread {
             node,
@@ -176,6 +184,7 @@ impl ProxySupervisor {
             statistics: counted,
             unserved_certificates: unserved.clone(),
             rejected_certificates: RejectedCertificates::new(),
+            failing_backends: failing_backends.clone(),
             client_sockets: BTreeMap::new(),
             sni_to_http_sockets: BTreeMap::new(),
             desired_state: None,
@@ -204,9 +213,16 @@ impl ProxySupervisor {
             last_error: shared_error,
             unserved_certificates: unserved,
             crashes: crash_log,
+            failing_backends,
             stop_tx: stop,
             thread,
         })
+    }
+
+    /// Sets the backends that are up but fail this node's own health checks. The proxy avoids them
+    /// while their service has another backend.
+    pub fn set_failing_backends(&self, backends: BackendNames) {
+        *self.failing_backends.lock().unwrap_or_else(PoisonError::into_inner) = backends;
     }
 
     /// Returns a warning while this node cannot serve the proxied services.
@@ -368,18 +384,23 @@ impl SupervisorThread {
     /// usable.
     fn update_desired_state(&mut self, state: &State) {
         let proxied = || state.services.iter().filter(|s| s.config.mode.is_proxied());
+        let failing_backends = self.failing_backends.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let same = self.desired_state.as_ref().is_some_and(|desired| {
             are_all_pointers_equal(desired.services.iter(), proxied())
                 && are_all_pointers_equal(desired.certificates.iter(), state.certificates.iter())
+                && desired.failing_backends == failing_backends
         });
         if same {
             return;
         }
+        let mut wanted_servers = servers::servers_from_state(state);
+        servers::disable_failing_servers(&mut wanted_servers, &failing_backends);
         let new = DesiredState {
             services: proxied().cloned().collect(),
             certificates: state.certificates.clone(),
             config_model: Arc::new(HaproxyConfigModel::from_state(state)),
-            servers: Arc::new(servers::servers_from_state(state)),
+            failing_backends,
+            servers: Arc::new(wanted_servers),
         };
         self.stick_tables.update_services(&new.services);
         if let Some(before) = self.desired_state.replace(new) {

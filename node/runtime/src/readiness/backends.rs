@@ -6,12 +6,17 @@
 //! every other node has seen the same event at least once by then, and none appears to be clearly
 //! better.
 
+use komainu_cluster::shell::ClusterView;
 use komainu_cluster::state::ServiceState;
-use komainu_health::schedule::CheckResultStreak;
-use komainu_proto::domain::{AdminState, BackendId};
+use komainu_health::schedule::{CheckResultStreak, HealthChecker};
+use komainu_http::proxy::servers::BackendNames;
+use komainu_proto::domain::{AdminState, BackendId, Health};
 
 /// The number of consecutive equal results that decide whether a backend is reachable.
 const MIN_CONSECUTIVE_CHECK_RESULTS: u32 = 3;
+/// The number of failed checks beyond `fall` before a backend counts as failing only on this node.
+/// If the backend fails for all balancers, the owner has marked it down by then.
+const EXTRA_FAILED_CHECKS: u32 = 2;
 
 /// Whether a node reaches at least one backend of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +41,25 @@ pub(super) fn service_reachability(
         used.map(|b| streak(b.id).unwrap_or_default()),
         service.config.health.fall,
     )
+}
+
+/// Returns the backends of `all_active` groups that the owner considers up, but that fail this
+/// node's health checks.
+pub(super) fn find_locally_failing_backends(view: &ClusterView, checker: &HealthChecker) -> BackendNames {
+    let mut names = BackendNames::new();
+    for group in view.state.groups.iter().filter(|g| g.config.all_active && g.owner != Some(view.node.id)) {
+        for service in view.state.services.iter().filter(|s| s.group == group.id && s.has_health_check()) {
+            let limit = service.config.health.fall.saturating_add(EXTRA_FAILED_CHECKS);
+            let failing = service.configured_backends().filter(|b| {
+                b.admin == AdminState::Enabled
+                    && b.config.weight > 0
+                    && b.health == Health::Up
+                    && checker.result_streak(b.id).is_some_and(|streak| streak.consecutive_failures >= limit)
+            });
+            names.extend(failing.map(|b| (service.config.name.clone(), b.config.name.clone())));
+        }
+    }
+    names
 }
 
 fn reachability_from_check_streaks(

@@ -71,6 +71,8 @@ pub async fn run_readiness_reporter(sources: ReadinessSources, cluster: ClusterH
             }
         }
         sources.failed_trials.set_warnings(warnings);
+        let failing_backends = backends::find_locally_failing_backends(&view, &sources.health_checker);
+        sources.proxy_supervisor.set_failing_backends(failing_backends);
         if reported.as_deref() != Some(&readiness) {
             if let Some(routes) = sources.data_path.vip_routes() {
                 let withdrawn = readiness.unready_groups.iter().filter(|(_, group)| group.routes_withdrawn);
