@@ -268,6 +268,7 @@ impl Node {
             address_move_tracker: delivery.clone(),
             health_checker: data_path.as_ref().map(|d| d.health_checker.clone()),
             tracked_checks: data_path.as_ref().map(|d| d.tracked_checks.clone()),
+            routing_monitor: speaker.clone(),
             join_invitations: invitations,
             warning_source: collect_warnings,
             node_details_fn: own_details,

@@ -151,6 +151,7 @@ impl NodeStatus {
                 },
             ));
             warnings.extend(d.routing_monitor.warnings());
+            warnings.extend(d.routing_monitor.outage_warnings(&view));
             warnings.extend(d.misdirected_traffic.warnings());
             warnings.extend(d.uplink_monitor.warnings());
             if !d.address_move_tracker.is_routed() {

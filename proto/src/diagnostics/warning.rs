@@ -539,6 +539,12 @@ catalogue! {
         RoutesNotAnnounced "routes_not_announced" Warning [node] { node: String, groups: String, reason: String }
             => format!("Node {node} does not announce the VIPs of {groups} to any router: {reason}.");
 
+        /// No active balancer announces a routed group's VIPs of one address family.
+        VipsNotAnnounced "vips_not_announced" Critical [group, family] { group: String, family: String }
+            => format!("No balancer announces the {family} VIPs of group {group}, so routers cannot deliver \
+                 client traffic to them."),
+            "Check BIRD or FRR and its BGP sessions on each balancer.";
+
         /// The standby's routing daemon is not running or has no BGP session.
         StandbyCannotAnnounce "standby_cannot_announce" Warning [node] { node: String, groups: String, reason: String }
             => format!("If node {node} took over, it could not announce the VIPs of {groups} to any router: \

@@ -14,6 +14,7 @@ use komainu_proto::admin::NodeShowResponse;
 use komainu_proto::diagnostics::Warning;
 use komainu_runtime::owner_hook::AddressMoveTracker;
 use komainu_runtime::readiness::TrackedChecks;
+use komainu_runtime::routing::monitor::RoutingMonitor;
 use komainu_runtime::vip_probe::VipProbes;
 use tonic::Status;
 
@@ -61,6 +62,8 @@ pub struct Context {
     pub health_checker: Option<Arc<HealthChecker>>,
     /// The tracked checks that this node runs, or `None` on a witness.
     pub tracked_checks: Option<Arc<TrackedChecks>>,
+    /// The status of this machine's routing daemon.
+    pub routing_monitor: Arc<RoutingMonitor>,
     /// The join codes that this node has created for new nodes.
     pub join_invitations: Arc<Invitations>,
     /// The source of the daemon's warnings, which `Status` shows with those of the cluster layer.

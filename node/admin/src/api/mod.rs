@@ -48,6 +48,7 @@ pub mod node;
 mod outages;
 pub mod ownership;
 pub mod password_masking;
+mod pause_outages;
 pub mod query;
 pub mod recorder;
 pub mod report;

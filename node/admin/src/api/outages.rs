@@ -12,13 +12,14 @@ use komainu_proto::domain::Role;
 use tokio::time::MissedTickBehavior;
 
 use super::context::Context;
+use super::pause_outages::{PauseDetector, Poll};
 use super::query::query_node;
 use super::{ownership, warnings};
 use crate::record::line::{self, HistoryLine};
 use crate::record::outages::{MIN_OUTAGE_MS, Outage};
 
 /// The interval at which this node looks for outages.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of simultaneous outages that are recorded. Outages of VIP groups take
 /// precedence over outages of services.
 const MAX_ONGOING_OUTAGES: usize = 100;
@@ -165,8 +166,11 @@ fn observe_outages(context: &Context, view: &ClusterView) -> Vec<(OutageEvidence
         let of_services =
             warnings::service_warnings(view).into_iter().chain(context.vip_probes.warnings(view));
         let of_tracked_checks = context.tracked_checks.iter().flat_map(|checks| checks.warnings(view));
-        let critical =
-            of_services.chain(of_tracked_checks).filter(|warning| warning.severity() == Severity::Critical);
+        let of_routes = context.routing_monitor.outage_warnings(view);
+        let critical = of_services
+            .chain(of_tracked_checks)
+            .chain(of_routes)
+            .filter(|warning| warning.severity() == Severity::Critical);
         observed.extend(critical.map(|warning| (OutageEvidence::ClusterStateOrProbe, warning)));
     }
     observed
@@ -177,13 +181,15 @@ pub(super) async fn record_outages(context: &Context) {
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut tracker = OutageTracker::default();
+    let mut pauses = PauseDetector::default();
     loop {
         ticks.tick().await;
         let view = context.cluster.current_cluster_view();
         let are_balancers_alive = view.members.iter().all(|m| m.alive || m.node.role != Role::Balancer);
         tracker.observe_leader(view.leader.is_some().then_some(view.term), are_balancers_alive);
-        let to_save =
-            tracker.update_from_warnings(observe_outages(context, &view), &view.state, unix_time_ms());
+        let now_ms = unix_time_ms();
+        let mut to_save = tracker.update_from_warnings(observe_outages(context, &view), &view.state, now_ms);
+        to_save.extend(pauses.record_poll(Poll::from_view(&view, now_ms)));
         if !to_save.is_empty() {
             context
                 .history_store

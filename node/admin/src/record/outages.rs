@@ -46,7 +46,9 @@ impl Outage {
     pub(super) fn affects_service(&self, service: &Service) -> bool {
         match self.code.as_str() {
             "group_without_owner" => self.subject == service.group,
-            "tracked_check_failed_on_owner" => self.subject.split(' ').next() == Some(service.group.as_str()),
+            "tracked_check_failed_on_owner" | "vips_not_announced" => {
+                self.subject.split(' ').next() == Some(service.group.as_str())
+            }
             "no_proxy_available" => service.mode.is_proxied(),
             "vip_not_found" => service.addresses().iter().any(|vip| vip.to_string() == self.subject),
             // The subject of any other warning is a list of service names, each optionally followed

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use komainu_cluster::readiness::ReadinessSignal;
 use komainu_cluster::shell::{ClusterHandle, ClusterView};
 use komainu_cluster::state::GroupState;
 use komainu_config::node::{Routing, RoutingDaemon};
@@ -95,6 +96,38 @@ impl RoutingMonitor {
     /// Returns the current warnings about the routing daemon.
     pub fn warnings(&self) -> Vec<Warning> {
         self.lock().warnings.clone()
+    }
+
+    /// Returns a critical warning for each routed group and address family that neither this node
+    /// nor any other active balancer announces. A standby returns none, because it cannot see
+    /// whether the owner's routes are exported.
+    pub fn outage_warnings(&self, view: &ClusterView) -> Vec<Warning> {
+        let me = view.node.id;
+        let mut warnings = Vec::new();
+        for group in routed_groups(view) {
+            let active = view.forwarding_nodes(group);
+            if !(active.contains(&me) || (active.is_empty() && group.owner == Some(me))) {
+                continue;
+            }
+            for (ipv4, family, signal) in
+                [(true, "IPv4", ReadinessSignal::RouteIpv4), (false, "IPv6", ReadinessSignal::RouteIpv6)]
+            {
+                let fails_here = group.config.vips.iter().any(|vip| vip.is_ipv4() == ipv4)
+                    && matches!(
+                        self.announcement_state(group, ipv4),
+                        AnnouncementState::NoSession | AnnouncementState::NotExported
+                    );
+                // A peer reports a failure as uncertain until its grace period has ended.
+                let fails_on_peers = active.iter().filter(|node| **node != me).all(|node| {
+                    view.readiness(*node, group.id).is_some_and(|r| r.unready_signals.contains(signal))
+                });
+                if fails_here && fails_on_peers {
+                    let (group, family) = (group.config.name.clone(), family.to_owned());
+                    warnings.push(Warning::VipsNotAnnounced { group, family });
+                }
+            }
+        }
+        warnings
     }
 
     /// Returns the reason if this node must report itself as ineligible because its routing daemon

@@ -1,0 +1,105 @@
+//! Detects outages that happened while this node's daemon or machine was paused.
+//!
+//! A paused owner cannot observe that its leases have expired. After it resumes, it finds a gap
+//! between two polls instead. The report shortens or drops the outage if another balancer took over
+//! in the meantime.
+
+use std::time::Duration;
+
+use komainu_cluster::shell::{ClusterView, StallStats};
+use komainu_proto::diagnostics::Warning;
+
+use super::outages::POLL_INTERVAL;
+use crate::record::outages::{MIN_OUTAGE_MS, Outage};
+
+/// The part of this node's state that one poll for outages saw.
+#[derive(Clone, Debug)]
+pub(super) struct Poll {
+    unix_ms: u64,
+    log_index: u64,
+    owned_groups: Vec<String>,
+    stalls: StallStats,
+}
+
+impl Poll {
+    pub(super) fn from_view(view: &ClusterView, unix_ms: u64) -> Poll {
+        let is_member = view.raft_id != 0;
+        let owned = view.state.groups.iter().filter(|group| is_member && group.owner == Some(view.node.id));
+        Poll {
+            unix_ms,
+            log_index: view.state.index,
+            owned_groups: owned.map(|group| group.config.name.clone()).collect(),
+            stalls: view.heartbeat_stall_stats,
+        }
+    }
+}
+
+/// Finds pauses in a series of polls.
+#[derive(Debug, Default)]
+pub(super) struct PauseDetector {
+    /// The two latest polls, the older one first.
+    recent_polls: [Option<Poll>; 2],
+}
+
+impl PauseDetector {
+    /// Records a poll. Returns an outage for each owned group if the node was paused between the
+    /// two previous polls.
+    ///
+    /// A gap counts only if the heartbeat thread stalled for as long, because an overloaded runtime
+    /// or a step of the wall clock also causes gaps. The check is one poll late, because the first
+    /// poll after a pause can run before the heartbeat thread has counted the stall.
+    pub(super) fn record_poll(&mut self, poll: Poll) -> Vec<Outage> {
+        let stalls = poll.stalls;
+        let latest = self.recent_polls[1].clone();
+        let [Some(before), Some(after)] = std::mem::replace(&mut self.recent_polls, [latest, Some(poll)])
+        else {
+            return Vec::new();
+        };
+        let at_ms = before.unix_ms + POLL_INTERVAL.as_millis() as u64;
+        let pause_ms = after.unix_ms.saturating_sub(at_ms);
+        let has_stalled = stalls.count > before.stalls.count
+            && stalls.longest_duration + POLL_INTERVAL / 2 >= Duration::from_millis(pause_ms);
+        if pause_ms < MIN_OUTAGE_MS || !has_stalled {
+            return Vec::new();
+        }
+        let to_outage = |group: String| {
+            let warning = Warning::GroupWithoutOwner { group };
+            Outage {
+                at_ms,
+                until_ms: after.unix_ms,
+                ongoing: false,
+                code: warning.code().to_owned(),
+                subject: warning.subject(),
+                summary: warning.summary(),
+                leader_lost_at: Some(before.log_index),
+            }
+        };
+        before.owned_groups.into_iter().map(to_outage).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Polls at 1 s and 2 s, and after a gap at 13 s and 14 s. Only the last poll sees the stall.
+    fn outages_after_gap(owned_groups: &[&str], stall_s: u64) -> Vec<(u64, u64)> {
+        let mut detector = PauseDetector::default();
+        let polls = [(1, 0), (2, 0), (13, 0), (14, stall_s)].map(|(second, stall_s)| Poll {
+            unix_ms: second * 1000,
+            log_index: 7,
+            owned_groups: owned_groups.iter().map(ToString::to_string).collect(),
+            stalls: StallStats { count: stall_s.min(1), longest_duration: Duration::from_secs(stall_s) },
+        });
+        let outages = polls.into_iter().flat_map(|poll| detector.record_poll(poll));
+        outages.map(|outage| (outage.at_ms, outage.until_ms)).collect()
+    }
+
+    #[test]
+    fn gap_between_polls_is_an_outage_only_if_the_owner_sent_no_heartbeats() {
+        assert_eq!(outages_after_gap(&["web"], 10), [(3000, 13_000)]);
+        assert_eq!(outages_after_gap(&["web"], 0), []);
+        assert_eq!(outages_after_gap(&["web"], 1), []);
+        assert_eq!(outages_after_gap(&[], 10), []);
+    }
+}
