@@ -9,14 +9,19 @@ use komainu_tests::http_service::proxy_pids;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::fixture::{REAL_HAPROXY_WRAPPER_SCRIPT, ReadinessFixture, write_script};
+use super::fixture::{REAL_HAPROXY_WRAPPER_SCRIPT, ReadinessFixture, SERVICE_BACKEND_NAMES, write_script};
 use super::matrix::Fault;
 
 impl ReadinessFixture {
     pub fn inject_fault(&mut self, fault: Fault, node: &str) {
         let cluster = &self.test_bed.cluster;
         match fault {
-            Fault::BackendLinkDown => cluster.lab.unplug_cable(node, INSIDE_SEGMENT).unwrap(),
+            Fault::BackendLinkDown => cluster.lab.unplug_cable(node, self.backend_segment()).unwrap(),
+            Fault::BackendPathDrops if self.is_one_armed => {
+                for backend in SERVICE_BACKEND_NAMES {
+                    cluster.lab.partition(node, backend, SERVICE_SEGMENT).unwrap();
+                }
+            }
             Fault::BackendPathDrops => cluster.lab.block_switch_port(node, INSIDE_SEGMENT).unwrap(),
             Fault::ServicePathDrops => cluster.lab.block_switch_port(node, SERVICE_SEGMENT).unwrap(),
             Fault::DaemonKilled => _ = self.test_bed.cluster.sigkill(node),
@@ -57,7 +62,12 @@ impl ReadinessFixture {
     pub fn repair_fault(&mut self, fault: Fault, node: &str) {
         let cluster = &self.test_bed.cluster;
         match fault {
-            Fault::BackendLinkDown => cluster.lab.plug_cable(node, INSIDE_SEGMENT).unwrap(),
+            Fault::BackendLinkDown => cluster.lab.plug_cable(node, self.backend_segment()).unwrap(),
+            Fault::BackendPathDrops if self.is_one_armed => {
+                for backend in SERVICE_BACKEND_NAMES {
+                    cluster.lab.heal_partition(node, backend, SERVICE_SEGMENT).unwrap();
+                }
+            }
             Fault::BackendPathDrops => cluster.lab.unblock_switch_port(node, INSIDE_SEGMENT).unwrap(),
             Fault::ServicePathDrops => cluster.lab.unblock_switch_port(node, SERVICE_SEGMENT).unwrap(),
             Fault::DaemonKilled => self.test_bed.cluster.start(node).unwrap(),
@@ -76,6 +86,10 @@ impl ReadinessFixture {
             | Fault::HookFails
             | Fault::Removed => {}
         }
+    }
+
+    fn backend_segment(&self) -> &'static str {
+        if self.is_one_armed { SERVICE_SEGMENT } else { INSIDE_SEGMENT }
     }
 
     /// Signals the HAProxy processes that are children of the node's daemon.

@@ -4,6 +4,9 @@
 //!  far ── router ──service── lb1, lb2 ──inside── bi1, bi2
 //!            └───────────────────────────┘ (replies in mode dsr)
 //! ```
+//!
+//! Mode `dsr` with a VIP in the service subnet uses the backends `be1` and `be2` on the service
+//! network instead.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -31,7 +34,8 @@ use super::matrix::{DeadlineStrictness, Family, Fault, Layout, Mode, Scenario};
 use crate::floating_ip::programs::{WILDCARD_ADDRESSES, start_nginx};
 
 pub const BALANCER_NAMES: [&str; 2] = ["lb1", "lb2"];
-const BACKEND_NAMES: [&str; 2] = ["bi1", "bi2"];
+const INSIDE_BACKEND_NAMES: [&str; 2] = ["bi1", "bi2"];
+pub const SERVICE_BACKEND_NAMES: [&str; 2] = ["be1", "be2"];
 /// How long the client waits for one response. It is shorter than the retransmission of a SYN.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(700);
 /// How long the client waits for one response on a machine that may be overloaded.
@@ -52,6 +56,8 @@ pub struct ReadinessFixture {
     _vip_servers: Vec<Server>,
     pub test_bed: TestBed,
     pub cluster_layout: Layout,
+    /// Whether the backends are on the service network.
+    pub is_one_armed: bool,
     pub vip: IpAddr,
     deadline_strictness: DeadlineStrictness,
 }
@@ -61,10 +67,14 @@ fn second_rack_addresses(host: u8) -> [IpAddr; 2] {
     [[10, 30, 0, host].into(), Ipv6Addr::new(0xfd00, 0x30, 0, 0, 0, 0, 0, host.into()).into()]
 }
 
-fn topology_for_layout(layout: Layout, vip: IpAddr) -> Topology {
+fn backend_names(is_one_armed: bool) -> [&'static str; 2] {
+    if is_one_armed { SERVICE_BACKEND_NAMES } else { INSIDE_BACKEND_NAMES }
+}
+
+fn topology_for_layout(layout: Layout, vip: IpAddr, is_one_armed: bool) -> Topology {
     let witness = layout != Layout::Pair;
     let mut topology: Topology = StandardTopology {
-        service_segment_backend_count: 0,
+        service_segment_backend_count: if is_one_armed { 2 } else { 0 },
         inside_segment_backend_count: 2,
         has_remote_client: true,
         balancer_count: 2,
@@ -76,10 +86,11 @@ fn topology_for_layout(layout: Layout, vip: IpAddr) -> Topology {
         2,
         addr::inside_segment_addresses(addr::ROUTER_HOST_NUMBER),
     ));
-    for name in BACKEND_NAMES {
+    let segment_addresses =
+        if is_one_armed { addr::service_segment_addresses } else { addr::inside_segment_addresses };
+    for name in backend_names(is_one_armed) {
         let backend = topology.host_mut(name);
-        backend.routes =
-            addr::inside_segment_addresses(addr::ROUTER_HOST_NUMBER).map(RouteSpec::default_via).to_vec();
+        backend.routes = segment_addresses(addr::ROUTER_HOST_NUMBER).map(RouteSpec::default_via).to_vec();
         backend.loopback_addresses = vec![vip];
     }
     if layout.has_racks() {
@@ -106,7 +117,8 @@ pub fn write_script(path: &Path, text: &str) {
 impl ReadinessFixture {
     /// Starts a site with the default health check settings.
     pub fn start(scenario: Scenario, deadlines: DeadlineStrictness) -> ReadinessFixture {
-        let mut site = ReadinessFixture::new_stopped(scenario.layout, scenario.family, deadlines);
+        let mut site =
+            ReadinessFixture::new_stopped(scenario.layout, scenario.mode, scenario.family, deadlines);
         if scenario.fault == Fault::ProxyDead {
             BALANCER_NAMES.into_iter().for_each(|node| site.use_private_sbin(node));
         }
@@ -117,7 +129,8 @@ impl ReadinessFixture {
     /// Starts an IPv4 site in mode `nat` with extra keys for the group, and with fast health checks
     /// that mark a backend down after `fall` failures.
     pub fn start_with_fast_checks(layout: Layout, group_keys: &str, fall: u32) -> ReadinessFixture {
-        let mut site = ReadinessFixture::new_stopped(layout, Family::Ipv4, DeadlineStrictness::Generous);
+        let mut site =
+            ReadinessFixture::new_stopped(layout, Mode::Nat, Family::Ipv4, DeadlineStrictness::Generous);
         site.form_cluster(
             Mode::Nat,
             group_keys,
@@ -126,14 +139,20 @@ impl ReadinessFixture {
         site
     }
 
-    fn new_stopped(layout: Layout, family: Family, deadlines: DeadlineStrictness) -> ReadinessFixture {
-        let is_on_link = matches!(layout, Layout::Pair | Layout::Witness);
-        let vip = if is_on_link {
+    fn new_stopped(
+        layout: Layout,
+        mode: Mode,
+        family: Family,
+        deadlines: DeadlineStrictness,
+    ) -> ReadinessFixture {
+        let is_one_armed = mode == Mode::Dsr && layout.has_on_link_vip();
+        let vip = if layout.has_on_link_vip() {
             addr::service_segment_addresses(addr::FIRST_VIP_HOST_NUMBER)
         } else {
             bird::ROUTED_VIPS
         }[family as usize];
-        let bed = TestBed::new_stopped(MachineUsage::MostlyIdle, topology_for_layout(layout, vip));
+        let bed =
+            TestBed::new_stopped(MachineUsage::MostlyIdle, topology_for_layout(layout, vip, is_one_armed));
         if deadlines == DeadlineStrictness::Generous {
             bed.cluster
                 .node_names()
@@ -150,13 +169,14 @@ impl ReadinessFixture {
         }
         let serve_vip =
             |name| Server::start(bed.host(name), name, &[ListenSpec::Http((vip, HTTP_PORT).into())]).unwrap();
-        let _vip_servers = BACKEND_NAMES.into_iter().map(serve_vip).collect();
+        let _vip_servers = backend_names(is_one_armed).into_iter().map(serve_vip).collect();
         let mut site = ReadinessFixture {
             bird_processes: BTreeMap::new(),
             tracked_programs: BTreeMap::new(),
             _vip_servers,
             test_bed: bed,
             cluster_layout: layout,
+            is_one_armed,
             vip,
             deadline_strictness: deadlines,
         };
@@ -227,7 +247,9 @@ impl ReadinessFixture {
     /// Starts the cluster with one service in `mode`, whose backends listen on `port`.
     fn start_with_service(&mut self, group: Group, mode: &'static str, port: u16, check_keys: &str) {
         let family = usize::from(self.vip.is_ipv6());
-        let backends = BACKEND_NAMES.into_iter().zip(addr::FIRST_BACKEND_HOST_NUMBER..);
+        let segment_addresses =
+            if self.is_one_armed { addr::service_segment_addresses } else { addr::inside_segment_addresses };
+        let backends = backend_names(self.is_one_armed).into_iter().zip(addr::FIRST_BACKEND_HOST_NUMBER..);
         let service = Service {
             name: "web".to_owned(),
             group: GROUP_NAME.to_owned(),
@@ -240,9 +262,7 @@ impl ReadinessFixture {
                 "type = \"http\"\npath = \"/healthz\"\nport = {BACKEND_HTTP_PORT}\n{check_keys}"
             ),
             backends: backends
-                .map(|(name, host)| {
-                    (name.to_owned(), (addr::inside_segment_addresses(host)[family], port).into())
-                })
+                .map(|(name, host)| (name.to_owned(), (segment_addresses(host)[family], port).into()))
                 .collect(),
         };
         self.test_bed

@@ -86,6 +86,11 @@ impl Layout {
         self.is_all_active() || matches!(self, Layout::Routed | Layout::RoutedRacks)
     }
 
+    /// Returns whether the VIP is in the subnet of the service network.
+    pub fn has_on_link_vip(self) -> bool {
+        matches!(self, Layout::Pair | Layout::Witness)
+    }
+
     pub fn has_racks(self) -> bool {
         matches!(self, Layout::RoutedRacks | Layout::ActiveRacks)
     }
@@ -159,8 +164,13 @@ impl Scenario {
             Fault::Removed => self.fault_location != Location::Both,
             fault => !fault.is_in_routing_daemon() || self.layout.uses_bgp(),
         };
-        // An `all_active` group can have neither services in mode `nat` nor local delivery.
-        fault_applies && !(self.layout.is_all_active() && matches!(self.mode, Mode::Nat | Mode::Local))
+        let mode_applies = match self.mode {
+            Mode::Nat | Mode::Local => !self.layout.is_all_active(),
+            // A cloud network is routed, and mode `dsr` needs a switched network.
+            Mode::Dsr => self.layout != Layout::Cloud,
+            Mode::Http => true,
+        };
+        fault_applies && mode_applies
     }
 
     /// Returns whether any balancer could serve clients despite the fault.
