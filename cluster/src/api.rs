@@ -37,8 +37,8 @@ pub trait DataPath: Send + Sync {
     /// owner, and again when a network partition heals.
     fn announce_vips(&self, group: GroupId);
     /// Returns the Raft log index of the cluster state from which the installed forwarding tables
-    /// were derived. A node serves a VIP group only after this index has reached the log entry that
-    /// assigned the group to the node.
+    /// were derived. A node serves a VIP group only after it has installed tables that include its
+    /// assignment as the group's owner.
     fn installed_tables_log_index(&self) -> u64;
     /// Returns the nodes that have all tracked connections of this node's groups, except for
     /// changes in flight. A graceful handover goes to one of them. `None` means that this data path
@@ -46,9 +46,9 @@ pub trait DataPath: Send + Sync {
     fn synced_standbys(&self) -> Option<Vec<NodeId>> {
         None
     }
-    /// Returns the VIP groups whose tracked connections this node has received in full, each with
-    /// the epoch of the owner that sent the connections. An owner that has restarted no longer has
-    /// its own connections.
+    /// Returns the VIP groups for which this node has received all tracked connections, each with
+    /// the epoch of the owner that sent them. A restart loses all tracked connections, including
+    /// those of the node's own groups.
     fn groups_with_synced_flows(&self) -> Vec<GroupOwnership> {
         Vec::new()
     }

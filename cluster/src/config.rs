@@ -24,7 +24,8 @@ pub struct Config {
     pub process_instance_id: u64,
     /// Seed for the random election timeouts.
     pub election_seed: u64,
-    /// Random number that becomes part of the Raft id if this node has to create a store.
+    /// A random number that becomes part of this node's Raft id if the node has to create a new
+    /// Raft store.
     pub raft_id_incarnation: u64,
     /// How a pair without a witness behaves when the two balancers lose contact.
     pub two_node_partition_policy: PairPolicy,

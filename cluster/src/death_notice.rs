@@ -44,8 +44,8 @@ const HEADER_LEN: usize = 8;
 const FIRST_BUFFER_OFFSET: usize = 64;
 const SHARED_MEMORY_LEN: usize = FIRST_BUFFER_OFFSET + 2 * NOTICE_BUFFER_LEN;
 
-/// The value of the buffer selector while neither buffer holds a death notice. Any other value is
-/// the index of the valid buffer plus 1.
+/// The value of the buffer selector while neither buffer holds the message that announces the
+/// daemon's exit. Any other value is the index of the valid buffer plus 1.
 const NO_DEATH_NOTICE: u64 = 0;
 
 /// An encrypted datagram that announces the exit of this process, and its destination.
@@ -147,8 +147,8 @@ impl DeathNoticeMemory {
         unsafe {
             std::ptr::copy_nonoverlapping(bytes.as_ptr(), self.buffer_ptr(free).as_ptr(), bytes.len());
         }
-        // Write the selector only after the whole buffer, so that a process that dies in between
-        // leaves the old notice.
+        // Select the new buffer only after it is completely written. If the process dies during the
+        // write, the previous message then remains valid.
         self.valid_buffer_selector().store(free as u64 + 1, Ordering::Release);
         true
     }

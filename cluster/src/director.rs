@@ -54,9 +54,9 @@ use self::selection::ReadinessOwnerSelector;
 /// Leadership moves to the owner of all groups after ownership has been stable, and the owner's
 /// heartbeats uninterrupted, for this long.
 pub const LEADER_TRANSFER_DELAY: Duration = Duration::from_secs(2);
-/// How long the owner's gateway must be unreachable, while another node reaches its own, before the
-/// owner loses its groups. Nodes probe their gateways at different times, so one may notice a
-/// router restart up to 0.5 s before another.
+/// A group fails over if its owner has not reached the gateway for this long while another node
+/// has. Nodes probe their gateways at different times, so one may notice a router restart up to 0.5
+/// s before another.
 pub const GATEWAY_LOSS_FAILOVER_DELAY: Duration = Duration::from_secs(1);
 /// A node whose forwarding tables lag behind the replicated state by more than this is not ready
 /// for a new group.
@@ -78,8 +78,9 @@ pub struct OwnershipDirector {
     leaving_nodes: BTreeSet<NodeId>,
     /// The newest proposal for each group, and when it was made.
     last_proposals: BTreeMap<GroupId, (OwnershipProposal, Instant)>,
-    /// For each node, the time at which the leader last proposed to free the addresses that are
-    /// still reserved for that node.
+    /// For each node, the time at which the leader last proposed to end that node's address
+    /// reservations. An address that leaves a group stays reserved while its former owner may still
+    /// answer for it.
     address_release_proposed_at: BTreeMap<NodeId, Instant>,
     /// The applied log index, sampled once per second over the last few seconds.
     applied_index_history: VecDeque<(Instant, u64)>,
@@ -119,8 +120,8 @@ pub struct OwnershipDecision {
     pub reason: String,
 }
 
-/// A balancer whose data path works and whose links are up, or no worse than those of the other
-/// balancers.
+/// A balancer whose data path works, and whose links are either all up or no worse than those of
+/// the other balancers.
 #[derive(Clone, Copy, Debug)]
 struct OperationalNode {
     node: NodeId,
@@ -255,8 +256,8 @@ impl OwnershipDirector {
             if owned_here && !self.operational_nodes(state, lease_core, now).0.is_empty() {
                 return None;
             }
-            // Wait until the new owners have their leases, because nothing is assigned during a
-            // leadership transfer.
+            // Wait until the groups' new owners have their leases, because the leader assigns no
+            // groups during a leadership transfer.
             let settled = self
                 .owners_stable_since
                 .is_some_and(|at| now.duration_since(at) >= lease_core.timing().handover_grace_period);
@@ -353,8 +354,8 @@ impl OwnershipDirector {
         let any = |drained: bool, fits: &dyn Fn(&SelfHealth) -> bool| {
             all.iter().any(|(node, health, _)| is_drained(node) == drained && fits(health))
         };
-        // Exclude drained nodes if there is an alternative. A node that cannot reach its gateway
-        // does not count as an alternative to a drained node that reaches its gateway.
+        // Exclude drained nodes if another node can own the group. A drained node that reaches its
+        // gateway is still preferred to nodes that cannot reach theirs.
         let mut drained = Vec::new();
         if any(false, &reaches_gateway) || any(false, &|_| true) && !any(true, &reaches_gateway) {
             for (node, health, installed) in &all {
@@ -550,8 +551,8 @@ impl OwnershipDirector {
             if c.node == lease_core.raft_id().node() {
                 return lease_core.groups_with_synced_flows().any(|g| g == group.id);
             }
-            // The peer's list of synchronised groups refers to the group's current epoch only if
-            // the peer has applied that assignment.
+            // The peer's claim to have the group's flows applies to the current owner only if the
+            // peer has applied the log entry that assigned the group to that owner.
             lease_core.peer(c.node).is_some_and(|p| {
                 p.applied_index >= group.assigned_index && p.groups_with_synced_flows.contains(&group.id)
             })
@@ -669,8 +670,8 @@ fn groups_per_node(state: &State) -> BTreeMap<NodeId, usize> {
     load
 }
 
-/// Selects a standby that still has the flows that the restarted owner lost. A standby that an
-/// operator's switchover excludes is skipped.
+/// Selects a standby that still has the flows that the owner lost when it restarted. Skips a
+/// standby from which an operator has moved the group away.
 fn choose_synced_standby(
     group: &GroupState,
     synced: &[NodeId],
@@ -705,7 +706,8 @@ fn choose_owner(
     if let Some(node) = wanted.and_then(|w| w.node).filter(|n| ready(*n).is_some()) {
         return Some(node);
     }
-    // A switchover without a target excludes one node, unless that node is the only candidate.
+    // A switchover without a target node excludes the group's previous owner, unless that node is
+    // the only candidate.
     let not = wanted.filter(|w| w.node.is_none()).and_then(|w| w.excluded_node);
     let owner = group.owner.filter(|o| find_eligible(*o).is_some());
     if let Some(c) = prefer.filter(|n| Some(*n) != not).and_then(ready)

@@ -177,7 +177,8 @@ mod tests {
             HandoverReason::Preference,
             at_ms(50)
         ));
-        // A different epoch, a different target or a cancellation makes it a new handover.
+        // A different epoch, a different target node or a cancellation starts a new handover, which
+        // must wait again.
         assert!(waits.must_wait(
             (GroupId(1), 5),
             NodeId(2),

@@ -39,12 +39,14 @@ impl ListenerConnectionFilter {
     }
 }
 
-/// Returns whether `peer` is a SNAT address, and no service of its group names `local` as a backend.
+/// Returns whether a connection was forwarded to the daemon by accident: `peer` is a group's SNAT
+/// address, but no service of that group has `local` as a backend.
 fn is_unintended_snat_connection(state: &State, peer: IpAddr, local: SocketAddr) -> bool {
     let Some(group) = state.groups.iter().find(|group| group.config.snat.contains(&peer)) else {
         return false;
     };
-    // A wrong `snat` must not cut off a member, because the cluster could then not correct it.
+    // Always accept a cluster member's address, even if `snat` lists it by mistake. Otherwise the
+    // cluster could not replicate the correction.
     if state.members.iter().any(|member| member.node.address.ip() == peer) {
         return false;
     }

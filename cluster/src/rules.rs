@@ -5,7 +5,7 @@
 /// two owners.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SafetyRule {
-    /// The leader lease is counted from the sending of the newest heartbeat that a quorum has
+    /// The leader's lease starts at the send time of the newest heartbeat that a quorum has
     /// acknowledged.
     QuorumLease,
     /// After a voter has accepted a leader's heartbeat, it does not vote until the minimum election
@@ -31,10 +31,11 @@ pub enum SafetyRule {
     /// A death notice is sent only after the process has exited and its eBPF program has stopped
     /// answering.
     SilenceFirst,
-    /// A death notice applies to one process, and never to the next process of the same node.
+    /// The notification that a process has exited applies only to that process, and never to a
+    /// restarted process of the same node.
     OneProcess,
-    /// After a leader's death notice, voters may vote early only if all leases that the leader
-    /// granted to other nodes have expired.
+    /// After a notification that the leader's process has exited, voters may vote early only if all
+    /// leases that the leader granted to other nodes have expired.
     NothingGranted,
     /// A machine that was paused together with its clock ends its leases when a peer's clock
     /// reveals the pause.

@@ -9,13 +9,14 @@ const LOG_INDEX_BITS_PER_TIMELINE: u32 = 32;
 /// short.
 const OWNERSHIP_EPOCH_BITS_PER_TIMELINE: u32 = 12;
 
-/// Returns the log index at which a timeline starts.
+/// Returns the first Raft log index of a timeline, the branch of the log history that a node starts
+/// in standalone mode.
 pub(crate) fn timeline_start_log_index(timeline: u64) -> u64 {
     timeline << LOG_INDEX_BITS_PER_TIMELINE
 }
 
-/// Returns the number from which a timeline counts its epochs. All epochs of the timeline are
-/// greater than this number.
+/// Returns the base value for the ownership epochs of a timeline, the branch of the log history
+/// that a node starts in standalone mode. All epochs of the timeline are greater than this value.
 pub(crate) fn timeline_start_ownership_epoch(timeline: u64) -> u64 {
     timeline << OWNERSHIP_EPOCH_BITS_PER_TIMELINE
 }

@@ -21,8 +21,8 @@ const MILLION: u64 = 1_000_000;
 /// (chrony.conf(5)), and slewing also affects `CLOCK_BOOTTIME` (adjtimex(2)). Slewing is most
 /// common after a virtual machine was paused.
 pub const CHRONY_SLEW_PPM: u32 = 83_334;
-/// Minimum heartbeat interval. Below it, the heartbeats of a pair would cost more than the traffic
-/// of a small site.
+/// The minimum heartbeat interval. With a shorter interval, the heartbeats of two nodes would cause
+/// more load than the traffic of a small site.
 const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(2);
 /// Maximum election timeout. A higher value is more likely to be a typo than intended.
 const MAX_ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -236,8 +236,8 @@ impl Timing {
         rate_bounds_for_drift(self.max_clock_drift_ppm.max(CHRONY_SLEW_PPM))
     }
 
-    /// Returns the fastest and slowest clock rates for which the lease is safe. The rates do not
-    /// allow for clock slewing if [`Timing::clock_slew_warning`] returns a warning.
+    /// Returns the fastest and slowest clock rates for which the lease duration is safe. The range
+    /// includes clock slewing unless [`Timing::clock_slew_warning`] returns a warning.
     fn safe_clock_rate_bounds(&self) -> (u64, u64) {
         let all = self.clock_rate_bounds();
         if self.lease_margin_at_clock_rates(all).is_zero() {
@@ -275,10 +275,10 @@ impl Timing {
         Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 
-    /// Returns the longest lease that expires before any voter that acknowledged the same heartbeat
-    /// may vote for another node, with worst-case clock drift. A leader grants a lease of this
-    /// length to its successor during a leadership transfer. The normal `lease_duration` is shorter
-    /// only so that it expires sooner.
+    /// Returns the longest lease that is still safe under worst-case clock drift: it expires before
+    /// any voter may vote for another leader. A leader grants a lease of this length to its
+    /// successor during a leadership transfer. The normal `lease_duration` is shorter only so that
+    /// a failed owner's lease expires sooner.
     pub fn longest_safe_lease(&self) -> Duration {
         let (plus, minus) = self.safe_clock_rate_bounds();
         let nanos = self.min_election_timeout.as_nanos() * u128::from(minus) / u128::from(plus);
@@ -322,8 +322,9 @@ mod tests {
         timing.validate().err().or(timing.clock_slew_warning()).expect("expected an error or a warning")
     }
 
-    /// Regression test: a node with these settings refused to start after an upgrade, and no other
-    /// settings were compatible with the nodes that were not upgraded yet.
+    /// Regression test: a node with these timing settings refused to start after an upgrade. Its
+    /// settings could not be changed either, because they had to match those of the nodes that were
+    /// not upgraded yet.
     #[test]
     fn timing_accepted_by_an_earlier_release_only_causes_a_warning() {
         let t = Timing::default();
@@ -425,8 +426,8 @@ mod tests {
             }
         }
 
-        /// A duration that was shortened for another node's clock ends before the original duration
-        /// does, in real time.
+        /// A duration that was shortened to allow for clock drift ends earlier on another node's
+        /// clock than the original duration ends on the local clock.
         #[test]
         fn duration_shortened_for_clock_drift_expires_before_the_original(left in 0u64..10_000_000_000, drift_ppm in 0u32..200_000) {
             let t = Timing { max_clock_drift_ppm: drift_ppm, ..Timing::default() };

@@ -115,7 +115,8 @@ fn commands_and_states_of_later_formats_round_trip_in_their_own_format() {
             let (name, rest) = line.split_once(' ').unwrap();
             let (bytes, json) = parse_encoded_line(rest);
             let command = Command::decode(&bytes).unwrap_or_else(|e| panic!("{name}: {e}"));
-            // A command that only gained an annotation keeps its earlier format.
+            // A command must not need a newer replication format only because it now carries an
+            // additional informational field.
             assert!(bytes[0] <= format, "{name}");
             assert_preserved_in_format(bytes[0], &json, &command.encode(), &[], name);
         }
@@ -127,8 +128,8 @@ fn commands_and_states_of_later_formats_round_trip_in_their_own_format() {
     }
 }
 
-/// The lists in `cluster/formats` define the replication formats, so they must equal the lists that
-/// the releases generated.
+/// The key lists in `cluster/formats` define the replication formats, so they must equal the key
+/// lists that each release generated for its test data.
 #[test]
 fn format_key_lists_match_the_golden_key_lists() {
     for format in formats::FIRST_REPLICATION_FORMAT..formats::NEWEST_REPLICATION_FORMAT {

@@ -41,8 +41,8 @@ struct RpcAny {
     value: Vec<u8>,
 }
 
-/// Creates a status with `problems` as its details. If they do not all fit, the last entry counts
-/// the omitted ones. The status message summarises the first problem.
+/// Creates a gRPC status with `problems` as its details. If the problems do not all fit, the last
+/// one states how many were omitted. The status message summarises the first problem.
 pub fn status_with_problems(code: Code, problems: Vec<Problem>) -> Status {
     let message = summarize_problems(&problems);
     let value = Refusal { problems: truncate_to_grpc_trailer(problems) }.encode_to_vec();

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::diff_display::DiffDisplay;
 
-/// The placeholder that replaces a hash for readers who may not see it.
+/// The placeholder that replaces a password hash for API users who may not see it.
 pub(crate) const REDACTED_PLACEHOLDER: &str = "(hidden)";
 
 /// A user name and a password hash (`crypt(5)`), written as `name:hash`. Only the name is ever
@@ -43,7 +43,8 @@ impl Login {
         Login(format!("{}:{REDACTED_PLACEHOLDER}", self.name()))
     }
 
-    /// Returns whether the hash is the placeholder, which stands for the stored hash of this user.
+    /// Returns whether the password hash is the redaction placeholder, which means that the user's
+    /// stored hash is kept.
     pub fn is_redacted(&self) -> bool {
         self.hash() == REDACTED_PLACEHOLDER
     }

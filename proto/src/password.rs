@@ -23,7 +23,8 @@ impl Password {
         Password(REDACTED_PLACEHOLDER.to_owned())
     }
 
-    /// Returns whether this is the placeholder, which stands for the stored password.
+    /// Returns whether this is the redaction placeholder, which means that the stored password is
+    /// kept.
     pub fn is_redacted(&self) -> bool {
         self.0 == REDACTED_PLACEHOLDER
     }

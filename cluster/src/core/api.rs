@@ -133,8 +133,8 @@ pub enum Output {
         /// `true` starts probing and `false` stops it.
         enabled: bool,
     },
-    /// Saves to disk the configuration changes that this node is about to discard. Call
-    /// [`super::RaftCore::handle_orphaned_changes_saved`] afterwards. This node holds no leases in the
-    /// meantime.
+    /// Saves to disk the configuration changes that this node is about to discard in order to
+    /// rejoin the cluster. Call [`super::RaftCore::handle_orphaned_changes_saved`] afterwards. This
+    /// node holds no leases in the meantime.
     OrphanedChanges(Box<OrphanedChanges>),
 }

@@ -36,16 +36,16 @@ pub(super) struct FounderElection {
 }
 
 impl FounderElection {
-    /// Updates this node's choice of founder, and returns whether this node should now create the
-    /// cluster.
+    /// Updates this node's choice of the node that creates the cluster, and returns whether this
+    /// node should now create the cluster itself.
     pub(super) fn should_create_cluster(&mut self, replica: &Replica) -> bool {
         let me = replica.raft_id.node();
         let configured = replica.config.peers.len() + 1;
         let majority = configured / 2 + 1;
         let mut lease_core = replica.lock_lease_core();
         let configured_peer = |p: &PeerView| replica.config.peers.iter().any(|c| c.id == p.identity.id);
-        // A founder that is briefly unreachable still counts. It may have stalled, and will admit
-        // this node when it resumes.
+        // Keep waiting for the node that creates the cluster even if it is briefly unreachable.
+        // That node may have stalled, and will admit this node when it resumes.
         let founded = lease_core
             .peers()
             .filter(configured_peer)
@@ -60,8 +60,8 @@ impl FounderElection {
         }
         let lowest = present.iter().map(|p| p.identity.id).chain([me]).min();
         let support = match self.chosen_founder_node {
-            // If the chosen node has itself chosen another founder, it will not create a cluster,
-            // so this node can safely adopt that choice.
+            // If the node that was chosen to create the cluster has itself chosen another node, it
+            // will not create a cluster. This node can therefore safely choose that other node too.
             Some(node) if node != me => {
                 match lease_core
                     .peer(node)

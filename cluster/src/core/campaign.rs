@@ -1,5 +1,6 @@
-//! Decides when this node starts a Raft election (campaigns), and which vote requests it considers.
-//! This module enforces the promise rule of the safety argument in [`crate::lease`].
+//! Decides when this node starts a Raft election, and which vote requests it considers. After
+//! acknowledging a leader's heartbeat, a node must not vote for a fixed time. This module enforces
+//! that promise rule of the safety argument in [`crate::lease`].
 
 use std::sync::Arc;
 
@@ -66,8 +67,8 @@ impl Campaign {
     pub(super) fn handle_vote_request(&mut self, replica: &mut Replica, message: Message) {
         let now = replica.now.monotonic;
         let mut lease_core = lock_or_panic(&replica.lease_core);
-        // Safety (transfer rule): a transfer may bypass the promise, because the old leader has
-        // ensured that only this candidate can hold a grant.
+        // Safety (transfer rule): during a leadership transfer, this node may vote despite its
+        // promise not to vote. The old leader has ensured that only the candidate can hold a lease.
         let transfer =
             message.context == TRANSFER_VOTE_CONTEXT && message.get_msg_type() == MessageType::MsgRequestVote;
         if !transfer && !lease_core.may_vote(now) {
@@ -76,13 +77,15 @@ impl Campaign {
         if message.get_msg_type() == MessageType::MsgRequestPreVote
             && replica.pending_writes.has_unpersisted_vote()
         {
-            // A new vote would have to wait for the vote that is being written, and that vote may
-            // be all that its candidate still needs.
+            // Ignore the pre-vote while an earlier vote is still being written to disk. A new vote
+            // would have to wait for that write, and the earlier vote may be enough to elect a
+            // leader.
             return;
         }
         let raft = &mut replica.raft;
-        // `raft` ignores vote requests for some ticks after a leader's heartbeat. Bypass that
-        // check, because this node's promise not to vote is the stricter condition.
+        // The `raft` crate ignores vote requests for some ticks after a leader's heartbeat. Bypass
+        // that check, because this node already refuses to vote for a longer time after each such
+        // heartbeat.
         raft.raft.election_elapsed = raft.raft.election_timeout();
         let term_before = raft.raft.term;
         // An error only means that the message does not fit the current state, so it can be
@@ -123,10 +126,9 @@ impl Campaign {
         }
     }
 
-    /// Returns whether this node's leases will last through the campaign that the leader of `term`
-    /// has requested. A candidate accepts no grants. The leader keeps granting, so a repeated
-    /// request may find longer leases. After four heartbeat intervals, the node campaigns
-    /// regardless.
+    /// Returns whether this node's leases will last through the election that the leader of `term`
+    /// has asked it to start. Leases are not renewed while the node is a candidate, so it may wait
+    /// for a renewal first. After four heartbeat intervals, it starts the election regardless.
     fn leases_outlast_campaign(&mut self, replica: &Replica, term: u64, lease_core: &LeaseCore) -> bool {
         let (now, timing) = (replica.now.monotonic, &replica.config.timing);
         let since = self.vote_tracker.record_takeover_request(term, now);
@@ -135,8 +137,8 @@ impl Campaign {
             || lease_core.shortest_lease_time_left(now).is_none_or(|left| left >= enough)
     }
 
-    /// Restarts the election timeout once a term or vote is on disk, so that the write does not use
-    /// up the time for responses.
+    /// Restarts the election timeout once a term or vote is on disk, so that a slow disk write does
+    /// not shorten the wait for the other nodes' responses.
     pub(super) fn handle_vote_persisted(&mut self, replica: &Replica) {
         let now = replica.now.monotonic;
         match replica.raft.raft.state {
@@ -203,9 +205,10 @@ impl Campaign {
 /// Returns whether this node must wait for a disk write before it starts an election.
 fn must_wait_for_disk(replica: &Replica, solo: &StandaloneTracker) -> bool {
     let (log, disk) = (&replica.raft.raft.raft_log, &replica.pending_writes);
-    // The first write creates the store, and no vote would survive a restart without it. A new vote
-    // would have to wait for any vote that is still being written. A sole voter becomes leader
-    // immediately, and `raft` requires its whole log to be on disk for that.
+    // Three disk writes delay an election. The first write creates the store, without which no vote
+    // would survive a restart. An earlier vote must be on disk before a new one can be written. A
+    // sole voter must have its whole log on disk, because it becomes leader immediately and `raft`
+    // requires this.
     disk.last_submitted_seq > 0 && disk.last_persisted_seq == 0
         || disk.has_unpersisted_vote()
         || replica.is_installing_snapshot()
@@ -213,8 +216,8 @@ fn must_wait_for_disk(replica: &Replica, solo: &StandaloneTracker) -> bool {
         || replica.conf_state.voters.len() == 1 && log.persisted < log.last_index()
 }
 
-/// Skips a Raft term if necessary, so that a standalone node uses only even terms or only odd
-/// terms, depending on its timeline number.
+/// Skips a Raft term if necessary, so that a node in standalone mode uses only even terms or only
+/// odd terms. The parity follows the term in which the node entered that mode.
 fn skip_term_of_wrong_parity(replica: &mut Replica) {
     if replica.applied_state.solo.is_none() {
         return;

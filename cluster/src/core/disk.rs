@@ -37,8 +37,9 @@ pub(super) struct WorkUnblockedByWrite {
 }
 
 impl PendingWrites {
-    /// Registers a write and returns its sequence number. `ready` is the `Ready` that it completes,
-    /// or 0 for none. `promise` is true if it changes the term or vote.
+    /// Registers a disk write and returns its sequence number. `ready` is the number of the
+    /// `raft::Ready` batch that the write completes, or 0 for none. `promise` is true if the write
+    /// changes the term or vote.
     pub(super) fn register_write(&mut self, ready: u64, promise: bool) -> u64 {
         self.last_submitted_seq += 1;
         if promise {
@@ -82,9 +83,10 @@ impl PendingWrites {
             return messages;
         }
         if self.store_failed {
-            // These messages would be held forever, so drop them. Heartbeat responses do not depend
-            // on the disk and are still sent. Without them the leader would consider this node
-            // dead, and in a pair it would step down although its lease is acknowledged.
+            // The store has failed, so drop the messages that would wait forever for a disk write.
+            // Heartbeat responses need no write and are still sent. Without them, the leader would
+            // consider this node dead, and the leader of a two-node cluster would step down
+            // needlessly.
             let is_answer = |m: &Message| m.get_msg_type() == MessageType::MsgHeartbeatResponse;
             return messages.into_iter().filter(is_answer).collect();
         }

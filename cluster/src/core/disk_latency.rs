@@ -64,8 +64,8 @@ impl DiskLatencyProbe {
         if self.latency.is_none() && is_written(entry) {
             self.latency = Some(now.duration_since(self.started_at));
         }
-        // A measurement is valid for one interval: a low latency permits a transfer only during
-        // that time, and a high latency is measured again only afterwards.
+        // A disk latency measurement is valid for one interval. A low latency permits a leadership
+        // transfer only during that interval, and a high latency is measured again only after it.
         let is_fresh = now.duration_since(self.started_at) < MEASUREMENT_INTERVAL;
         match self.latency {
             Some(took) if is_fresh && took <= lease / 4 => DiskProbeOutcome::FastEnough,

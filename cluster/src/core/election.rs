@@ -109,10 +109,9 @@ impl ElectionTimer {
         self.timeout = self.pick_random_timeout();
     }
 
-    /// Shortens the election timeout after the leader's process has exited, so that only this
-    /// node's promise not to vote can still delay the election. To avoid split votes, a balancer
-    /// that has the leader's flows (`synced`) campaigns first, then other balancers, then
-    /// witnesses.
+    /// Shortens the election timeout after the leader's process has exited. The election then waits
+    /// only until this node is allowed to vote again. To avoid split votes, a balancer that has the
+    /// leader's flows (`synced`) starts an election first, then other balancers, then witnesses.
     pub(super) fn shorten_after_leader_death(&mut self, synced: bool, now: Instant) {
         let beat = self.timing.heartbeat_interval;
         self.started_at = now;

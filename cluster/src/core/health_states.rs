@@ -88,8 +88,9 @@ impl HealthStateTracker {
             .is_some_and(|(index, at)| applied < index && now.duration_since(at) < MAX_BATCH_DELAY)
     }
 
-    /// Removes the failed checks of owners that may have lost their own path to the backends.
-    /// Marking those backends down would reset connections that survive if the group moves instead.
+    /// Discards failed health check results from owners that may have lost their own network path
+    /// to the backends. Marking those backends down would reset connections that a failover to
+    /// another balancer would preserve.
     pub(super) fn drop_suspect_check_failures(
         &self,
         seen: &mut [(NodeId, Vec<HealthObservation>)],

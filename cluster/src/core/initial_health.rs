@@ -188,8 +188,9 @@ mod tests {
         check(&state.services);
     }
 
-    /// Regression test: a service whose backends came up in two commands started with a Maglev
-    /// table transition, so a third of its flows were known only to the owner.
+    /// Regression test: the backends of a new service were marked up in two Raft commands. The
+    /// second command changed the Maglev table, so a third of the service's flows were known only
+    /// to the owner.
     #[test]
     fn initial_health_batch_starts_no_weight_transition_and_later_results_are_not_delayed() {
         let mut state = test_cluster_state();

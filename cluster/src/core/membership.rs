@@ -34,8 +34,8 @@ pub(super) struct Membership {
 impl Membership {
     /// Proposes the next membership change, if one is due. Only the leader calls this.
     pub(super) fn propose_next_change(&mut self, replica: &mut Replica, leadership: &mut Leadership) {
-        // Safety (membership rule): wait until the previous change is applied and any lease based
-        // on the previous voters has expired.
+        // Safety (membership rule): wait until the previous membership change is applied, and until
+        // every lease that depends on the previous set of voters has expired.
         if replica.raft.raft.has_pending_conf()
             || replica.applied_state.index < leadership.term_start_index
             || replica.voters_changed_recently()
@@ -87,8 +87,8 @@ fn next_member_to_remove(replica: &Replica, present: &[PeerView]) -> Option<Raft
                 && replica.lock_lease_core().last_grant_expiry_for(id.node()) <= replica.now.monotonic;
         }
         if id.node() == replica.raft_id.node() {
-            // This is this node's own Raft id from before it lost its store. It is the leader, so
-            // its new id is already a voter.
+            // This Raft id belonged to this node before it lost its store. The id can be removed,
+            // because this node is the leader and so already votes under its new id.
             return true;
         }
         // The node has returned with a new store. Keep the old voter until the new id is a voter,
@@ -96,7 +96,8 @@ fn next_member_to_remove(replica: &Replica, present: &[PeerView]) -> Option<Raft
         present.iter().any(|p| {
             p.identity.id == id.node()
                 && p.raft_id != *id
-                // A stray datagram from a process that has exited must not count as a new store.
+                // A late heartbeat from a process that has exited must not be taken as evidence
+                // that the node has a new Raft store.
                 && p.alive_for >= OLD_RAFT_ID_REMOVAL_DELAY
                 && (is_learner(replica, *id) || replica.conf_state.voters.contains(&p.raft_id.0))
         })
@@ -125,8 +126,8 @@ fn should_admit_peer(replica: &Replica, p: &PeerView) -> bool {
     let is_join_requested = state.joining.iter().any(|j| j.node == *p.identity);
     let member = state.members.iter().any(|m| m.node.id == id);
     let configured = replica.configured_peers().any(|c| c.id == id);
-    // A node that has a store of this cluster but is not a member was removed. It is readmitted
-    // only at an operator's request.
+    // A node that has this cluster's Raft store but is not a member must have been removed earlier.
+    // It is readmitted only at an operator's request.
     is_join_requested || member || (configured && p.cluster_id == 0)
 }
 
@@ -134,8 +135,9 @@ fn should_admit_peer(replica: &Replica, p: &PeerView) -> bool {
 /// the identities that the nodes report.
 fn next_member_list_update(replica: &Replica, present: &[PeerView]) -> Option<Change> {
     let members = &replica.applied_state.members;
-    // When a node enters standalone mode, the other members are no longer in the Raft
-    // configuration, so no configuration change removes them from the member list.
+    // Entering standalone mode drops the other nodes from the Raft configuration without a Raft
+    // configuration change. They must therefore be removed from the replicated member list
+    // separately.
     let is_back = |m: &Member| replica.members().any(|id| id.node() == m.node.id);
     let departed = |m: &&Member| {
         replica.members().all(|id| id.0 != m.raft_id) && (is_node_leaving(replica, m.node.id) || is_back(m))

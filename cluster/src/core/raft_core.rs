@@ -38,7 +38,8 @@ use crate::time::Instant;
 const SHUTDOWN_PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before a proposed change that has not been applied yet is proposed again.
 const PROPOSAL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// Bit shift that separates the two timeline numbers from which a new Raft id is derived.
+/// A rejoining node derives its new Raft id from the IDs of its old and its new log history
+/// (timeline). The old ID is shifted left by this many bits before the two are combined.
 const INCARNATION_SHIFT: u32 = 32;
 
 /// The state machine for Raft, ownership decisions and membership. See the [module
@@ -225,13 +226,14 @@ impl RaftCore {
             return;
         }
         if self.replica.lock_lease_core().is_barred_from_voting() {
-            // A response could contradict a vote that a duplicate process, or this node before it
-            // was restored, has already given.
+            // Do not respond. A duplicate process with this node's id, or this node before it was
+            // restored from a backup, may already have voted differently.
             return;
         }
         if self.replica.lock_lease_core().must_ignore_raft_messages(RaftId(message.from)) {
-            // The sender has different timing settings, or belongs to another cluster that admitted
-            // this node while its store was still empty. Two unrelated logs must never be mixed.
+            // Ignore the message. Its sender has different timing settings, or belongs to another
+            // cluster that admitted this node while its store was still empty. Two unrelated Raft
+            // logs must never be mixed.
             return;
         }
         match message.get_msg_type() {
@@ -457,9 +459,9 @@ impl RaftCore {
         self.ownership_director.observe_ownership(&self.replica.applied_state, self.replica.now.monotonic);
         loop {
             self.handle_role_change();
-            // A node that has discarded its store in favour of another node must join that node's
-            // cluster. It must not create a new cluster with a node that has also discarded its
-            // store.
+            // A node that has discarded its Raft store in order to join another node must wait for
+            // that node's cluster. It must not create a new cluster together with a third node
+            // whose store is empty too.
             if self.is_store_empty()
                 && !self.standalone_tracker.awaits_rejoin
                 && self.founder_election.should_create_cluster(&self.replica)
@@ -486,10 +488,10 @@ impl RaftCore {
         let immediate_messages = ready.take_messages();
         let log = &replica.raft.raft.raft_log;
         let is_on_disk = log.persisted == log.last_index() && ready.entries().is_empty();
-        // Vote requests may be sent while the candidate's own vote is being written, because
-        // responses are not counted until it is on disk. The log that the requests describe must
-        // already be on disk, though: after a crash, the responses could reach the next process in
-        // the same term.
+        // A candidate may send vote requests while its own vote is still being written, because it
+        // counts no responses until that write is done. Its log must already be on disk, though.
+        // Otherwise a process that restarts after a crash could receive votes for log entries that
+        // it has lost.
         let is_early = |m: &Message| is_on_disk && m.get_msg_type() == MessageType::MsgRequestVote;
         let (early, later) = ready.take_persisted_messages().into_iter().partition(is_early);
         let committed = ready.take_committed_entries();
@@ -554,8 +556,8 @@ impl RaftCore {
         if entries.is_empty() {
             return;
         }
-        // If a log entry already existed at startup, its timers started at the wall clock time in
-        // that entry. All other timers start now.
+        // If a log entry already existed at startup, the timers that it started (such as a drain
+        // deadline) count from the wall clock time in that entry. All other timers start now.
         let restored = entries.first().is_some_and(|e| e.index <= self.replica.last_restored_index);
         let restored_wall_ms = restored.then_some(self.replica.now.unix_time_ms);
         let mut state = State::clone(&self.replica.applied_state);
@@ -590,8 +592,8 @@ impl RaftCore {
         self.replica.applied_state = Arc::new(state);
         self.update_cluster_state_timers(restored_wall_ms);
         self.update_lease_core(needs_full_update || members_changed);
-        // Safety (epoch rule): once the first entry of this term is applied, no older entry can
-        // still change an owner, so the leader may start granting.
+        // Safety (epoch rule): once the first log entry of this term is applied, no older entry can
+        // still change a group's owner, so the leader may start granting leases.
         let may_grant =
             self.is_leader() && self.replica.applied_state.index >= self.leadership.term_start_index;
         if may_grant {
@@ -655,13 +657,14 @@ impl RaftCore {
         let members: Vec<_> = members.filter(|(id, _)| configured.iter().all(|(c, _)| c != id)).collect();
         lease_core.set_permanent_peers(members.into_iter(), configured.into_iter());
         let voters: Vec<RaftId> = replica.voters().collect();
-        // Safety (promise rule): the wait after startup may be skipped if this is the only node in
-        // the configuration. No other node can vote or hold a lease, because a node is removed only
-        // after its last lease has expired. A standalone node must still wait, because it does not
-        // know what its peer has done since.
+        // Safety (promise rule): a node normally waits after startup before it votes, but the only
+        // member of a cluster need not. No other node can vote or hold a lease, because a member is
+        // removed only after its last lease has expired. A node in standalone mode must still wait,
+        // because its peer may have been active in the meantime.
         let solo = state.solo.is_some();
-        // A restarted node with configured peers must wait too. Its store may be an old copy, and
-        // other nodes may have joined and taken over its groups since.
+        // A restarted node with configured peers must also wait before it votes. Its store may be
+        // an old copy, and other nodes may have joined and taken over its groups since that copy
+        // was made.
         let old = replica.last_restored_index > 0 && !replica.config.peers.is_empty();
         lease_core.set_is_only_node(
             voters == [replica.raft_id] && replica.conf_state.learners.is_empty() && !solo && !old,
@@ -725,9 +728,9 @@ impl RaftCore {
         let voters = self.voters().collect();
         self.standalone_tracker.campaign_immediately = false;
         self.replica.lock_lease_core().start_leading(term, voters, now);
-        // Send the first decisions together with the term's first entry, so that both need only one
-        // round trip and one fsync. `raft` has already queued that entry alone, and would wait for
-        // a response before sending more.
+        // Send the new leader's first decisions together with the term's first log entry, so that
+        // both need only one round trip and one fsync. Otherwise `raft` would send that entry alone
+        // and wait for a response before it sends more.
         self.run_leader_tasks();
         let raft = &mut self.replica.raft.raft;
         if raft.raft_log.last_index() > self.leadership.term_start_index {
@@ -772,8 +775,8 @@ impl RaftCore {
     /// Makes the leader's decisions after each event.
     fn run_leader_tasks(&mut self) {
         if self.replica.pending_writes.has_failed() {
-            // No decision could be applied any more, so a revoked group would be left without an
-            // owner.
+            // The store has failed, so no decision could be applied. Make none, because a group
+            // that is taken from its owner could not be reassigned.
             return;
         }
         if !self.leadership_transfer.is_in_progress() {
@@ -900,8 +903,8 @@ impl RaftCore {
         self.replica.outputs.push_back(Output::StateChanged);
     }
 
-    /// Discards the store and all state. The node whose log history continues then admits this node
-    /// as a new member.
+    /// Discards this node's Raft store and all state. The node whose Raft log is kept then admits
+    /// this node as a new member.
     fn discard_store_and_rejoin(&mut self) {
         let replica = &mut self.replica;
         let now = replica.now.monotonic;

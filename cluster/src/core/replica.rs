@@ -70,8 +70,8 @@ pub(super) struct Replica {
     /// The latest term, vote and commit index from `raft`. They are not necessarily on disk yet.
     pub(super) hard_state: HardState,
     pub(super) pending_writes: PendingWrites,
-    /// Index of the last log entry at startup. Timers in entries up to this index may have started
-    /// long ago.
+    /// The index of the last Raft log entry at startup. Timers that were started by entries up to
+    /// this index, such as drain deadlines, may have been running for a long time.
     pub(super) last_restored_index: u64,
     /// The time at which the set of Raft voters last changed.
     voters_changed_at: Instant,
@@ -184,9 +184,9 @@ impl Replica {
             && !SafetyRule::OneStepALease.is_disabled()
     }
 
-    /// Returns whether a received snapshot is still being written, so that the log starts after the
-    /// index that `raft` considers applied. The node must not campaign then: `raft` would search
-    /// the missing entries for configuration changes and panic.
+    /// Returns whether a received snapshot is still being written to disk. The node must not start
+    /// an election during that time. The log already starts after the snapshot, so `raft` would
+    /// search missing entries for configuration changes and panic.
     pub(super) fn is_installing_snapshot(&self) -> bool {
         let log = &self.raft.raft.raft_log;
         log.applied + 1 < log.first_index()
@@ -428,9 +428,9 @@ impl Replica {
         log.entries(low, high, None, GetEntriesContext::empty(false)).unwrap_or_default()
     }
 
-    /// Returns the state with all log entries applied, including those that are not known to be
-    /// committed. The client that proposed such an entry receives an error saying that its change
-    /// may have been applied.
+    /// Returns the cluster state that results from applying all log entries, including those that
+    /// may not be committed. A client that proposed an uncommitted entry gets an error that says
+    /// that its change may have been applied.
     pub(super) fn state_with_unapplied_entries(&self) -> State {
         let mut state = State::clone(&self.applied_state);
         for entry in self.unapplied_entries() {
@@ -447,8 +447,9 @@ impl Replica {
 }
 
 pub(super) fn new_raft(me: RaftId, log: Log, applied: u64) -> raft::Result<RawNode<Log>> {
-    // The election timer in `election` starts campaigns. `raft` uses ticks, one per heartbeat
-    // interval, only for the leader's Raft heartbeats and its quorum check.
+    // The election timeout of the `raft` crate, in ticks of one heartbeat interval. `raft` uses
+    // ticks only for the leader's Raft heartbeats and its quorum check. Elections are started by
+    // the timer in the `election` module.
     const ELECTION_TICKS: usize = 8;
     let config = raft::Config {
         id: me.0,

@@ -1,6 +1,7 @@
-//! Standalone mode (`solo`): decides when one node of a pair without a witness continues alone, and
-//! how its peer yields afterwards. The last survivor of a larger cluster does the same when an
-//! operator forces it. [`crate::pair`] and `docs/internals/solo.md` give the reasoning.
+//! Standalone mode (`solo`): decides when one node of a two-node cluster without a witness
+//! continues without its peer, and how the peer rejoins afterwards. An operator can also force the
+//! last survivor of a larger cluster into this mode. [`crate::pair`] and `docs/internals/solo.md`
+//! give the reasoning.
 //!
 //! ```text
 //!           peer exited, or peer unreachable                 a higher timeline
@@ -31,7 +32,8 @@ use crate::time::Instant;
 /// How long a peer must send heartbeats with an empty store before its old store is considered
 /// lost.
 const PEER_STORE_LOSS_TIMEOUT: Duration = Duration::from_millis(500);
-/// Delay before retrying to save the orphaned changes.
+/// The delay before another attempt to save the configuration changes that this node will discard
+/// when it rejoins its peer.
 const ORPHANED_CHANGES_SAVE_RETRY: Duration = Duration::from_secs(1);
 
 /// The state of entering, resuming or leaving standalone mode.
@@ -55,8 +57,8 @@ pub(super) struct StandaloneTracker {
     /// Whether this node has discarded its store and has not joined a cluster since. The next write
     /// must then include its new Raft id.
     pub(super) awaits_rejoin: bool,
-    /// `Ok` while the orphaned changes are being saved, or `Err` with the time when saving them
-    /// failed.
+    /// The state of saving the configuration changes that this node is about to discard: `Ok` while
+    /// they are being saved, or `Err` with the time of the failure.
     orphaned_changes_save_state: Option<Result<(), Instant>>,
 }
 
@@ -65,7 +67,7 @@ pub(super) struct StandaloneTracker {
 pub(super) enum StandaloneTransition {
     /// Enter standalone mode.
     Enter,
-    /// Discard the store and join the node whose log history continues.
+    /// Discard this node's Raft store and join the node whose Raft log is kept.
     Rejoin,
 }
 
@@ -80,9 +82,9 @@ impl StandaloneTracker {
         }
     }
 
-    /// Prepares to start `timeline`. No message or heartbeat of the timeline is sent until
-    /// `base_write` is on disk. Otherwise the next process could start the same timeline with
-    /// different contents after a crash.
+    /// Prepares to start the new log history `timeline`. The node sends no message or heartbeat for
+    /// it until the write `base_write` is on disk. Otherwise a crash and restart could produce two
+    /// different logs with the same timeline ID.
     pub(super) fn prepare_timeline(&mut self, timeline: u64, base_write: u64) {
         self.timeline_write_seq = base_write;
         self.no_other_host_claims_vips = true;
@@ -128,7 +130,7 @@ impl StandaloneTracker {
         self.last_network_probe = Some(probe);
     }
 
-    /// Records that saving the orphaned changes failed.
+    /// Records a failure to save the configuration changes that this node is about to discard.
     pub(super) fn record_orphan_save_failure(&mut self, now: Instant) {
         self.orphaned_changes_save_state = Some(Err(now));
     }
@@ -318,9 +320,9 @@ pub(super) fn start_timeline_in_state(replica: &mut Replica, who: &str) -> (u64,
     (timeline, me)
 }
 
-/// Returns whether the service network should be probed for an unreachable peer. Until this node's
-/// promise not to vote has expired, the peer may legitimately own a group and answer for it. No
-/// probe is needed if the peer's process is known to have exited.
+/// Returns whether this node should probe the service network to check on an unreachable peer. The
+/// probe must wait until this node may vote again, because until then the peer may legitimately
+/// answer for a VIP. No probe is needed if the peer's process is known to have exited.
 fn should_probe_service_network(replica: &Replica, peer: RaftId) -> bool {
     let lease_core = replica.lock_lease_core();
     let unreachable_time = voter_unreachable_duration(replica, &lease_core, peer);
@@ -329,9 +331,9 @@ fn should_probe_service_network(replica: &Replica, peer: RaftId) -> bool {
         && !peer_has_exited(replica, &lease_core, peer)
 }
 
-/// Returns the only peer, if the policy lets this node continue without it automatically. Under
-/// `safety`, the peer must have shut down cleanly: its process has exited, and its next process
-/// cannot own anything without this node.
+/// Returns the only peer if this node may continue without it automatically. Under the policy
+/// `safety`, this requires that the peer has shut down cleanly, because a restarted peer cannot own
+/// a group without this node.
 fn peer_to_exclude(replica: &Replica) -> Option<RaftId> {
     let peer = pair_peer(replica).filter(|_| !replica.pending_writes.has_failed())?;
     let may = match replica.config.two_node_partition_policy {
@@ -349,9 +351,9 @@ fn has_stopped_cleanly(replica: &Replica, lease_core: &LeaseCore, peer: RaftId) 
         && lease_core.peer(peer.node()).is_some_and(|p| p.stepping_down)
 }
 
-/// Returns whether the peer's process has certainly exited, and so recently that its next process
-/// cannot own anything yet. A new process needs this node's acknowledgements until it has waited
-/// for [`PEER_BOOT_TIMEOUT`].
+/// Returns whether the peer's process has certainly exited, and has done so too recently for a
+/// restarted process to own a group. A restarted process needs this node's acknowledgements until
+/// it has waited for [`PEER_BOOT_TIMEOUT`].
 fn peer_has_exited(replica: &Replica, lease_core: &LeaseCore, peer: RaftId) -> bool {
     let node = peer.node();
     lease_core.has_died(node)
@@ -419,8 +421,8 @@ fn pair_peer(replica: &Replica) -> Option<RaftId> {
         return None;
     }
     let peer = replica.voters().find(|v| *v != replica.raft_id)?;
-    // A node that has only been asked to join does not count. Both voters would have to agree to
-    // add it, so the change would be in this node's log.
+    // A third node with only a pending join request is ignored here. Adding it needs the agreement
+    // of both voters, so that change would be in this node's log.
     let members = replica.applied_state.members.iter().map(|m| m.node.id);
     let third = members.chain(replica.configured_peers().map(|p| p.id)).any(|n| n != me && n != peer.node());
     let is_balancer = replica.applied_state.member(peer.node()).is_none_or(|m| m.node.role == Role::Balancer);

@@ -51,8 +51,8 @@ impl LeadershipTransfer {
         (self.target, self.disk_latency_probe) = (None, None);
     }
 
-    /// Returns whether this `MsgTimeoutNow` may be sent, which requires that the leader has
-    /// committed to the message's receiver as its successor in the message's term.
+    /// Returns whether this `MsgTimeoutNow` may be sent. The leader must first have chosen the
+    /// receiver as its successor for the message's term, a choice that it cannot undo.
     pub(super) fn may_send_timeout_now(&self, message: &Message) -> bool {
         self.last_timeout_now_sent.is_some_and(|h| (h.term, h.target) == (message.term, message.to))
     }

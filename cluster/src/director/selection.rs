@@ -20,10 +20,11 @@ const MAX_HEALTH_STATE_DELAY: Duration = Duration::from_secs(4);
 #[derive(Debug, Default)]
 pub(super) struct ReadinessOwnerSelector {
     less_ready_owners: BTreeMap<GroupId, LessReadyOwner>,
-    /// For each group, the epoch and the time since which the owner has reached fewer backends than
-    /// another candidate.
+    /// For each group whose owner reaches fewer backends than another candidate: the ownership
+    /// epoch, and the time at which this began.
     suspect_health_checks: BTreeMap<GroupId, (u64, Instant)>,
-    /// For each group, the drained nodes that were candidates in the previous decision.
+    /// For each group, the drained nodes that were considered as its owner the last time that the
+    /// leader chose one.
     drained_candidates: BTreeMap<GroupId, Vec<NodeId>>,
 }
 
@@ -41,8 +42,8 @@ struct LessReadyOwner {
 #[derive(Clone, Copy, Debug)]
 struct CandidateWithReadiness {
     candidate: OwnerCandidate,
-    /// `None` if the node reports no readiness, or reports it for another revision. Such a node is
-    /// neither better nor worse than any other.
+    /// The node's readiness for the group, or `None` if the node reports none for the current
+    /// configuration revision. A node with `None` ranks neither above nor below any other node.
     readiness: Option<GroupReadiness>,
     /// Whether the node reports readiness at all. Releases up to 0.4.0 do not.
     reports_readiness: bool,
@@ -77,8 +78,9 @@ impl CandidateWithReadiness {
     }
 }
 
-/// Returns whether `standby` is not selected because its last trial failed, and another candidate
-/// without a failed trial can have the group. A switchover or preemption still tries the standby.
+/// Returns whether `standby` is skipped because it failed the last time that it served the group,
+/// while another candidate has no such failure. A switchover or preemption can still select this
+/// standby.
 fn is_passed_over(
     standby: &CandidateWithReadiness,
     candidates: &[CandidateWithReadiness],
@@ -109,9 +111,9 @@ fn is_passed_over(
 }
 
 impl ReadinessOwnerSelector {
-    /// Returns the candidates without those for which a clearly better candidate exists. The owner
-    /// is removed only after its [comparison delay](GroupReadiness::failover_delay). A `drained`
-    /// node is added if it is clearly better than all `candidates`.
+    /// Removes each candidate for which a clearly more ready candidate exists, and returns the
+    /// rest. The owner is removed only after its [failover delay](GroupReadiness::failover_delay).
+    /// A `drained` node is added if it is clearly more ready than all `candidates`.
     pub(super) fn best_candidates(
         &mut self,
         group: &GroupState,
@@ -162,7 +164,8 @@ impl ReadinessOwnerSelector {
         });
         let mut narrowed: Vec<OwnerCandidate> = narrowed.collect();
         if narrowed.is_empty() {
-            // The better node has gone, and an unready owner is better than none.
+            // The more ready node is no longer available, so keep the current owner. An unready
+            // owner is better than none.
             narrowed.extend(owner.map(|owner| owner.candidate));
         }
         narrowed
@@ -183,8 +186,8 @@ impl ReadinessOwnerSelector {
         let ownership = GroupOwnership { group: group.id, ownership_epoch: group.epoch };
         let better = rated.iter().find(|c| c.is_clearly_more_ready_than(&owner)).and_then(|c| c.readiness);
         let record = match (known, better.zip(owner.readiness)) {
-            // An owner that has released the group no longer measures some signals, and may look
-            // ready. The handover continues regardless.
+            // An owner that has released the group stops measuring some readiness conditions, so it
+            // may appear ready again. The handover continues regardless.
             (Some(known), _)
                 if known.must_be_replaced && lease_core.is_released_by(owner.candidate.node, ownership) =>
             {

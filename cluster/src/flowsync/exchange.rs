@@ -18,9 +18,9 @@ use crate::time::Instant;
 /// Maximum number of peers, equal to the maximum number of cluster members.
 const MAX_PEERS: usize = crate::state::MAX_MEMBERS;
 
-/// A peer's session is not replaced by another session if its last report arrived within this time,
-/// because datagrams from an earlier process may still be in flight. If an even later datagram does
-/// displace the live session, the live session replaces it again and receives a full sync.
+/// A peer's encryption session is not replaced until it has sent no report for this long, because
+/// datagrams from the peer's earlier process may still be in flight. If a very late datagram does
+/// replace the current session, that session is soon restored and receives a full sync.
 const PEER_SESSION_REPLACE_DELAY: Duration = Duration::from_millis(100);
 
 /// The flow synchronisation state machine of one node. See the [module documentation](super).
@@ -40,12 +40,13 @@ pub struct FlowExchange {
     /// interpreted with these tables.
     installed_tables_log_index: u64,
     next_full_sync_tag: u32,
-    /// The highest generation number of the sync stream to any peer that has been removed. A peer
-    /// that rejoins may still remember that generation, so new generations start above it.
+    /// The highest flow sync generation number that was used for any peer that has since been
+    /// removed. New generation numbers start above it, because a peer that rejoins may still
+    /// remember the old number.
     max_removed_peer_generation: u64,
     /// For each group, the newest ownership epoch and the node that sends flows under that epoch.
-    /// The map is bounded: it holds the groups of one generation per peer, plus the groups that
-    /// this node has owned.
+    /// The map is bounded, because it holds only the groups that each peer currently sends and the
+    /// groups that this node has owned.
     newest_ownership_epochs: BTreeMap<GroupId, (u64, NodeId)>,
     /// For each group, the newest epoch under which a full sync completed.
     groups_with_synced_flows: BTreeMap<GroupId, u64>,
@@ -117,8 +118,8 @@ pub struct ReceivedChanges {
 pub enum SyncStep {
     /// Apply these changes to the flow table.
     ApplyChanges(Vec<Change>),
-    /// The full sync is complete: remove the flows of these groups that are not tagged with the
-    /// current `generation_tag`.
+    /// The full sync is complete. Remove the flows of these groups that it did not include, which
+    /// are those without the current `full_sync_tag`.
     RemoveStaleFlows(Vec<GroupId>),
 }
 
@@ -202,8 +203,8 @@ impl FlowExchange {
         owned.sort_unstable();
         if owned != self.owned_groups {
             self.owned_groups = owned;
-            // Flows from an earlier owner may keep arriving until this node stops forwarding. They
-            // must not replace flows that this node has seen since.
+            // Flows from an earlier owner may keep arriving for as long as this node forwards. They
+            // must not overwrite the newer flows that this node has tracked itself.
             for o in self.owned_groups.iter().filter(|o| !self.all_active_groups.contains(&o.group)) {
                 let newest =
                     self.newest_ownership_epochs.entry(o.group).or_insert((o.ownership_epoch, self.node_id));
@@ -387,10 +388,9 @@ impl FlowExchange {
                 link.groups_finishing_full_sync =
                     scope.iter().filter(|o| !stale.contains(&o.group)).copied().collect();
             }
-            // After a graceful handover, the previous owner keeps forwarding during its grace
-            // period. Replies to the flows that it creates then, or just before, pass through this
-            // node, so its changes are accepted. A data path that holds a lease adds such flows and
-            // ignores removals.
+            // Accept the previous owner's flow changes, because it keeps forwarding for a grace
+            // period after a handover, and replies to its new flows pass through this node. While
+            // this node holds the lease, its data path adds those flows and ignores removals.
             stale.retain(|group| !self.owned_groups.iter().any(|o| o.group == *group));
             return Some(ReceivedChanges {
                 peer,
@@ -440,8 +440,8 @@ impl FlowExchange {
         for (&to, link) in &mut self.peers {
             if link.report_due_at().is_some_and(|at| at <= now) {
                 let (generation, applied, arrived) = link.receiver.take_ack();
-                // Acknowledgements for the peer's previous process are meaningless to its new
-                // process.
+                // If the peer has restarted, acknowledge nothing. Acknowledgements of datagrams
+                // from its previous process are meaningless to its new process.
                 let same = link.last_reported_session_id == link.confirmed_session_id;
                 let (generation, applied, arrived) =
                     if same { (generation, applied, arrived) } else { (0, 0, 0) };
@@ -535,8 +535,9 @@ impl PeerLink {
         self.next_report_at = self.next_report_at.min(earliest.max(now));
     }
 
-    /// Returns whether the peer's latest report came from a process that has not completed the
-    /// handshake. That process has none of the flows that its predecessor acknowledged.
+    /// Returns whether the peer has restarted: its latest report came from a process that has not
+    /// completed the handshake. The new process has none of the flows that the previous process
+    /// acknowledged.
     fn has_restarted(&self) -> bool {
         self.last_reported_session_id != self.confirmed_session_id
     }

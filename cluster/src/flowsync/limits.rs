@@ -5,9 +5,8 @@ use std::time::Duration;
 /// Maximum plaintext size of a datagram. With the encryption, UDP and IPv6 headers it stays below
 /// the minimum IPv6 MTU (RFC 8200 §5).
 pub const MAX_PLAINTEXT_LEN: usize = 1180;
-/// Maximum number of datagrams in flight to one peer. It matches the size of both the
-/// acknowledgement bitmap and the reordering window of the replay guard. A full window holds about
-/// 6,000 flows.
+/// The maximum number of flow sync datagrams in flight to one peer. It equals the size of the
+/// acknowledgement bitmap and of the anti-replay window. A full window holds about 6,000 flows.
 pub const SEND_WINDOW: u64 = 64;
 /// Maximum number of flow changes that wait for space in the send window. A peer that falls further
 /// behind gets a full sync, which is cheaper than sending every change.
@@ -23,10 +22,10 @@ pub(super) const FULL_SYNC_QUEUE_THRESHOLD: usize = 4096;
 /// cannot route a backend's reply until the client sends another packet, and a client that is
 /// waiting for the reply sends none.
 pub const BATCH_DELAY: Duration = Duration::from_millis(20);
-/// The batching delay for changes that a node needs in order to take over
-/// ([`super::SyncUrgency::Urgent`]). It is long enough that 1,000 new connections per second do not
-/// each take a datagram. A longer delay would be harmful, because a connection breaks if its owner
-/// fails before the change is sent.
+/// The batching delay for flow changes that a standby needs in order to take over
+/// ([`super::SyncUrgency::Urgent`]). At 1,000 new connections per second, several changes still
+/// share a datagram. A longer delay would break more connections when the owner fails before it has
+/// sent their changes.
 pub const URGENT_BATCH_DELAY: Duration = Duration::from_micros(200);
 /// An acknowledgement is delayed by at most this time, or until [`DATAGRAMS_PER_ACK`] datagrams
 /// have arrived.

@@ -47,9 +47,9 @@ impl FlowReceiver {
         }
     }
 
-    /// Returns the next datagram to apply, provided that the installed forwarding tables are as new
-    /// as the sender's and `blocked` is false for its groups. `mark` is called to allocate the tag
-    /// for the flows of a new generation.
+    /// Returns the next flow sync datagram to apply. A datagram waits while the installed
+    /// forwarding tables are older than the sender's, or while `blocked` is true for its groups.
+    /// When a full sync starts, `mark` allocates the tag for its flows.
     pub(super) fn next_datagram(
         &mut self,
         installed: u64,

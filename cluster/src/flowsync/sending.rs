@@ -31,8 +31,8 @@ pub(super) struct FlowSender {
     has_urgent_change: bool,
     /// The time at which the last datagram was sent, not counting retransmissions.
     last_sent_at: Instant,
-    /// The number of changes queued in this generation. The next two fields count the changes that
-    /// were sent and that the peer has applied.
+    /// The number of flow changes that were queued since the last full sync began. The next two
+    /// fields count how many of them were sent, and how many the peer has applied.
     queued_change_count: u64,
     sent_change_count: u64,
     peer_applied_change_count: u64,
@@ -54,7 +54,7 @@ pub(super) struct FlowSender {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum SenderPhase {
-    /// The peer sends no reports, or this node owns no groups.
+    /// No flows are sent, because the peer sends no acknowledgements or this node owns no groups.
     #[default]
     Off,
     /// A full sync is in progress and continues at this flow table slot.
@@ -69,7 +69,8 @@ enum SenderPhase {
 struct InFlightDatagram {
     seq: u64,
     bytes: Vec<u8>,
-    /// The number of changes in the generation, up to and including this datagram.
+    /// The number of flow changes sent since the last full sync began, including those in this
+    /// datagram.
     cumulative_change_count: u64,
     completes_full_sync: bool,
     received_by_peer: bool,
@@ -78,8 +79,8 @@ struct InFlightDatagram {
 }
 
 impl FlowSender {
-    /// Creates a sender whose generations start above `generation`, which the peer may still
-    /// remember.
+    /// Creates a flow sender whose generation numbers start above `generation`, because the peer
+    /// may still remember that number.
     pub(super) fn starting_after_generation(generation: u64) -> FlowSender {
         FlowSender { full_sync_generation: generation, ..FlowSender::default() }
     }
@@ -193,8 +194,8 @@ impl FlowSender {
             return self.restart_full_sync(&scope);
         }
         if !is_current || applied > self.next_seq {
-            // The report is about another generation or process, so earlier selective
-            // acknowledgements are no longer valid.
+            // The report refers to another full sync or another process, so the peer's earlier
+            // selective acknowledgements are no longer valid.
             self.in_flight_datagrams
                 .iter_mut()
                 .for_each(|s| (s.received_by_peer, s.retransmit_count) = (false, 0));

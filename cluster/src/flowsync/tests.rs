@@ -374,8 +374,9 @@ fn previous_owner_cannot_remove_flows_sent_by_new_owner() {
     assert_eq!(all_flows(&w.nodes[2].flow_table), right);
 }
 
-/// Regression test from the simulator: changes from a previous owner were deferred while its
-/// successor forwarded, and then removed flows that the successor had seen since.
+/// Regression test from the simulator: a node deferred flow changes from the previous owner while
+/// it forwarded. When it applied them later, they removed flows that it had tracked in the
+/// meantime.
 #[test]
 fn previous_owner_cannot_remove_flows_created_by_new_owner() {
     let mut w = FlowSyncSimulation::new(4, 2);
@@ -421,7 +422,8 @@ fn idle_sync_sends_almost_no_traffic() {
     let before: u64 = w.nodes.iter().map(|n| n.sent_bytes).sum();
     w.run_for_ms(10_000);
     let sent: u64 = w.nodes.iter().map(|n| n.sent_bytes).sum::<u64>() - before;
-    // At 1,000 untracked flows per second, this is less than one byte for each of the 10,000 flows.
+    // Over these 10 s, a service with 1,000 untracked flows per second would cost less than one
+    // byte of sync traffic per flow.
     assert!(sent < 3000, "{sent}");
 }
 
@@ -690,7 +692,8 @@ fn all_active_balancers_share_all_flows() {
     for node in &mut w.nodes {
         node.flow_exchange.set_peers((1..=4).map(NodeId), now);
     }
-    // The group still has one owner, and the nodes may know different epochs of it.
+    // An `all_active` group still has one owner, and the nodes may disagree on its current
+    // ownership epoch.
     for (node, epoch) in [(0, 3), (1, 0), (2, 2), (3, 0)] {
         w.join_all_active(node, epoch);
     }
@@ -751,8 +754,8 @@ fn arbitrary_simulation_steps() -> impl Strategy<Value = Vec<SimulationStep>> {
     prop::collection::vec(op, 1..120)
 }
 
-/// Regression test from the property test below: a late report from a previous process made the
-/// peer forget the live stream, and both sides then waited for each other.
+/// Regression test from the property test below: a late report from a node's previous process made
+/// its peer forget the current flow sync stream. Both nodes then waited for each other.
 #[test]
 fn sync_recovers_from_late_report_of_previous_process() {
     let mut w = FlowSyncSimulation::new(12, 2);
@@ -788,7 +791,8 @@ fn sync_recovers_from_late_report_of_previous_process() {
     }
 }
 
-/// A peer that loses the stream without restarting reveals this in its reports.
+/// A peer that loses its flow sync state without restarting reveals the loss in its
+/// acknowledgements.
 #[test]
 fn peer_that_lost_the_stream_gets_a_full_sync() {
     let mut w = FlowSyncSimulation::new(13, 2);

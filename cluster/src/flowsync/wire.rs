@@ -53,14 +53,14 @@ const MAX_GROUPS_PER_DATAGRAM: usize = crate::state::MAX_GROUPS;
 /// Maximum encoded size of a change: port prefix, flags, two varints of up to five bytes, two IPv6
 /// addresses, two ports and the flow state byte.
 const MAX_CHANGE_LEN: usize = 3 + 1 + 5 + 17 + 2 + 5 + 1 + 17 + 2;
-/// The byte that announces a destination port before a flow change. This flag combination is
-/// otherwise unused, because the removal of a SNAT flow has no client field.
+/// The marker byte that precedes a flow change's destination port. It is a combination of flags
+/// that no change uses, because the removal of a SNAT flow has no client field.
 const DESTINATION_PORT_MARKER: u8 = flag::FLOW_REMOVED | flag::HAS_SNAT | flag::SAME_CLIENT_AS_PREVIOUS;
 
 /// The flags of an encoded change.
 mod flag {
-    /// The flow was removed. The fields after the client port are omitted; with [`HAS_SNAT`], the
-    /// client and flow state fields are omitted instead.
+    /// The flow was removed. The encoded change omits the fields after the client port or, if
+    /// [`HAS_SNAT`] is set, the client and flow state fields.
     pub const FLOW_REMOVED: u8 = 1;
     pub const SAME_SERVICE_AS_PREVIOUS: u8 = 1 << 1;
     pub const SAME_CLIENT_AS_PREVIOUS: u8 = 1 << 2;
@@ -315,8 +315,9 @@ impl DatagramWriter {
     }
 }
 
-/// The previous field values that the next change may refer to. They start empty in each datagram,
-/// so that it can be decoded on its own.
+/// The field values of the previous flow change, which the next change can reuse instead of
+/// repeating them. They are reset for each datagram, so that every datagram can be decoded on its
+/// own.
 #[derive(Debug, Default)]
 struct DeltaEncodingState {
     service: Option<ServiceId>,

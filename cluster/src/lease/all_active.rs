@@ -35,10 +35,11 @@ pub(crate) const MAX_FLOW_SYNC_WAIT: Duration = Duration::from_secs(5);
 /// This node's forwarding state for all `all_active` groups.
 #[derive(Debug, Default)]
 pub(super) struct AllActiveGroups {
-    /// Each group with the log index at which this process first saw it. Older forwarding tables do
-    /// not contain the group.
+    /// Each `all_active` group, with the Raft log index at which this process first saw it.
+    /// Forwarding tables from before that index do not contain the group.
     groups: BTreeMap<GroupId, u64>,
-    /// The time at which the leader's most recent confirmation of contact with this node expires.
+    /// The time until which this node counts as being in contact with the leader, according to the
+    /// leader's latest heartbeat.
     leader_contact_until: Option<Instant>,
     forwarding_phase: ForwardingPhase,
     /// Balancers that an operator has drained.
@@ -54,9 +55,9 @@ pub(super) struct AllActiveGroups {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ForwardingPhase {
-    /// The node does not forward yet. If it is waiting only for its forwarding tables and the other
-    /// balancers' flows, the value is the start of that wait and the log index that the tables must
-    /// reach.
+    /// The node does not forward yet. Once it lacks only its forwarding tables and the other
+    /// balancers' flows, this holds the time at which it began to wait for them and the Raft log
+    /// index that the tables must reach.
     Waiting(Option<(Instant, u64)>),
     Forwarding,
     /// Routes are withdrawn, and forwarding continues until the given time.
@@ -262,8 +263,8 @@ mod tests {
         Instant((60_000 + ms) * 1_000_000)
     }
 
-    /// Refreshes at `now` and returns the forwarding and routing deadlines in ms, or `None` if no
-    /// lease was written.
+    /// Refreshes the leases at `now`. Returns the forwarding and routing deadlines in ms, or `None`
+    /// if no lease was written.
     fn refresh_lease_at_ms(
         a: &mut AllActiveGroups,
         inputs: ForwardingInputs,

@@ -51,8 +51,8 @@ pub struct DeathNotice {
     pub instance_id: u64,
     /// Id of the cluster that the node's store belonged to, or 0 if the store was empty.
     pub cluster_id: u64,
-    /// The time on the dead node's clock by which all leases that it granted to other nodes have
-    /// expired.
+    /// The time, on the clock of the node whose process exited, by which all leases that this
+    /// process granted to other nodes have expired.
     pub granted_leases_expire_at: Instant,
 }
 

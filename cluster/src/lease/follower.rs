@@ -7,7 +7,8 @@ use crate::raft::RaftId;
 use crate::rules::SafetyRule;
 use crate::time::Instant;
 
-/// The current leader, and the start times of this node's promises not to vote for another leader.
+/// The current leader, and the times at which this node last promised not to vote for another
+/// leader.
 #[derive(Debug)]
 pub(super) struct FollowerState {
     pub(super) started_at: Instant,
@@ -120,8 +121,9 @@ impl FollowerState {
         self.leader_heartbeat_at.filter(|_| !self.leader_death.is_some_and(|b| b.granted_leases_expired))
     }
 
-    /// Handles the death notice of process `instance`, whose grants to other nodes all expire by
-    /// `granted_until` on its own clock. Returns whether that process was the leader.
+    /// Handles the notification that process `instance` has exited. All leases that the process
+    /// granted to other nodes expire by `granted_until` on its own clock. Returns whether that
+    /// process was the leader.
     ///
     /// Safety (death notice): the promise is cancelled only if the newest accepted heartbeat was
     /// sent after `granted_until`, which proves that those grants have expired.

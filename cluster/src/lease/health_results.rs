@@ -18,8 +18,8 @@ pub(super) struct HealthCheckResults {
 }
 
 impl HealthCheckResults {
-    /// Records a health check result. Returns `true` if the backend has just started to differ from
-    /// its replicated health state.
+    /// Records a local health check result. Returns `true` if the result now differs from the
+    /// backend's replicated health state and did not differ before.
     pub(super) fn record_result(&mut self, observation: HealthObservation) -> bool {
         let id = observation.backend;
         if !self.observations.contains_key(&id) && self.observations.len() >= MAX_BACKENDS_TOTAL {
@@ -35,7 +35,8 @@ impl HealthCheckResults {
     }
 
     /// Applies changed replicated health states, where `None` means that the backend was removed.
-    /// Returns `true` if any backend has started to differ from its local result.
+    /// Returns `true` if any of these states now differs from the local health check result and did
+    /// not differ before.
     pub(super) fn apply_replicated_states(&mut self, changed: Vec<(BackendId, Option<Health>)>) -> bool {
         let mut differs = false;
         for (id, verdict) in changed {

@@ -28,8 +28,8 @@ pub const MAX_GROUPS_PER_LIST: usize = crate::state::MAX_GROUPS;
 const MAX_SYNCED_STANDBYS: usize = crate::state::MAX_MEMBERS;
 /// Names, versions and reasons are truncated to this many bytes.
 const MAX_TEXT_FIELD_BYTES: usize = 64;
-/// The number of bytes that a heartbeat reserves for one health check result. The readiness report
-/// is omitted if it would use this space.
+/// The number of bytes that a heartbeat reserves for one health check result. The node's readiness
+/// report is omitted from the heartbeat if it would need these bytes.
 const CHECK_RESULT_RESERVED_BYTES: usize = MAX_TEXT_FIELD_BYTES + 24;
 
 /// A heartbeat: the small periodic datagram that carries liveness, lease grants and node status.
@@ -51,8 +51,8 @@ pub struct Heartbeat {
     pub is_leader: bool,
     /// The leader that the sender follows, or the sender itself if it leads.
     pub leader: Option<RaftId>,
-    /// Acknowledges the newest leader heartbeat that the sender accepted from the receiver. With
-    /// term 0, it only confirms receipt.
+    /// Acknowledges the newest leader heartbeat that the sender has accepted from the receiver. If
+    /// its term is 0, it only confirms receipt and does not extend the leader's lease.
     pub ack: Option<HeartbeatAck>,
     /// The sender's name, role and address. Its node id is encoded in `from`.
     pub identity: Arc<NodeIdentity>,
@@ -71,14 +71,15 @@ pub struct Heartbeat {
     /// The node that the sender has chosen to create the cluster. It is set only while the sender's
     /// store is empty.
     pub chosen_founder_node: Option<NodeId>,
-    /// The time until which the receiver counts as being in contact with the leader. All `grants`
-    /// expire at this time too. Only a leader sets this field.
+    /// The time until which the receiver counts as being in contact with the leader. All leases in
+    /// `lease_grants` expire at this time too. Only a leader sets this field.
     pub leader_contact_deadline: Option<LeaderContactDeadline>,
     /// The VIP groups for which the receiver may hold a lease until `leader_contact_deadline`.
     pub lease_grants: Vec<GroupOwnership>,
     /// The VIP groups for which the receiver must stop answering ARP/ND.
     pub lease_release_requests: Vec<GroupOwnership>,
-    /// Groups that the sender has permanently stopped answering for under the given epoch.
+    /// The VIP groups that the sender has released, each with an epoch under which the sender will
+    /// never answer ARP/ND again.
     pub released_groups: Vec<GroupOwnership>,
     /// The sender's leases, each with its remaining time.
     pub held_leases: Vec<(GroupOwnership, Duration)>,
@@ -87,20 +88,22 @@ pub struct Heartbeat {
     /// Nodes that have the tracked connections of the sender's groups, or `None` if the sender does
     /// not send them.
     pub synced_standbys: Option<Vec<NodeId>>,
-    /// The groups for which the sender has all of the owner's tracked connections. The owner is the
-    /// one at log index `applied_index`. A leader leaves this empty.
+    /// The groups for which the sender has all of the owner's tracked connections. This refers to
+    /// each group's owner as of Raft log index `applied_index`. A leader leaves this list empty.
     pub groups_with_synced_flows: Vec<GroupId>,
     /// The ID of the sender's log history (timeline), which changes in standalone mode; see
     /// [`crate::pair`].
     pub log_timeline_id: u64,
-    /// Echoes the receiver's newest heartbeat if the two nodes are on different timelines. A node
-    /// abandons its timeline only when it knows that its own heartbeats reach the other node.
+    /// Echoes the receiver's newest heartbeat if the Raft logs of the two nodes have diverged in
+    /// standalone mode. A node discards its log only after an echo has proved that its heartbeats
+    /// reach the other node.
     pub other_timeline_ack: Option<HeartbeatAck>,
     /// The newest command and state format that the sender can decode.
     pub max_format_version: u8,
     /// Sequence number of the newest write on the sender's disk, or 0 if it is not reported.
     pub store_write_count: u64,
-    /// The sender's record of the receiver, which is used to detect identity conflicts.
+    /// The process and Raft store that the sender knows for the receiver. The receiver uses them to
+    /// detect a duplicate node id or a restored disk.
     pub last_known_receiver_identity: Option<KnownReceiverIdentity>,
     /// Whether the sender forwards for `all_active` groups.
     pub forwards_all_active: bool,
@@ -181,8 +184,8 @@ impl Heartbeat {
             len = w.encoded_len();
         }
         if len > HEARTBEAT_MAX_BYTES {
-            // Lease data takes priority over the record that only serves to detect identity
-            // conflicts.
+            // If the heartbeat is too large, keep the leases and drop the data that only serves to
+            // detect duplicate node ids and restored disks.
             w.known = None;
             len = w.encoded_len();
         }

@@ -25,8 +25,9 @@ use crate::ownership::GroupOwnership;
 use crate::rules::SafetyRule;
 use crate::time::Instant;
 
-/// Maximum number of released groups to remember. This exceeds the maximum number of groups, so
-/// only removed groups and groups whose assignment is not applied yet can exhaust it.
+/// The maximum number of released groups that a node remembers. It exceeds the number of groups
+/// that a cluster can have. Only removed groups, and groups whose assignment this node has not
+/// applied yet, can fill the rest.
 const MAX_RELEASED_GROUPS: usize = 4 * super::heartbeat::MAX_GROUPS_PER_LIST;
 
 /// The owner of a group according to the replicated state.
@@ -45,14 +46,15 @@ pub struct GroupOwnerAssignment {
 pub(super) struct LocalGroupLeases {
     node_id: NodeId,
     grace_period: Duration,
-    /// Assignments up to this log index were made to an earlier process of this node.
+    /// The last Raft log index at startup. Groups that were assigned up to this index were assigned
+    /// to an earlier process of this node.
     last_restored_index: u64,
     assignments: BTreeMap<GroupId, GroupOwnerAssignment>,
     /// For each group, the epoch and expiry time of the newest lease that the leader has granted. A
     /// grant is kept even if this node has not applied the group's assignment yet.
     lease_grants: BTreeMap<GroupId, (u64, Instant)>,
-    /// The highest released epoch of each group. This node never answers under that epoch or a
-    /// lower one again.
+    /// For each group, the highest epoch under which this node has released it. The node never
+    /// answers ARP/ND under that epoch or a lower one again.
     released_ownership_epochs: BTreeMap<GroupId, u64>,
     /// Groups that this node has handed over, each with its old epoch and the end of its grace
     /// period.
@@ -358,9 +360,9 @@ impl LocalGroupLeases {
         if let Some((epoch, limit)) = self.grace_periods.get_mut(&group)
             && (moves || (assigned.owner, assigned.ownership_epoch) == (Some(self.node_id), *epoch))
         {
-            // The new owner does not receive the traffic yet. Postpone the grace period, which is
-            // meant to cover the time after the new owner's announcement or after the network has
-            // moved the addresses.
+            // The new owner does not receive the traffic yet, so postpone the grace period in which
+            // this node keeps forwarding. That period should begin when the new owner announces the
+            // addresses or the network has moved them.
             *limit = now.saturating_add(self.grace_period);
         }
         match self.grace_periods.get(&group) {

@@ -42,8 +42,9 @@ const MIN_DUPLICATE_PROCESS_OVERLAP: Duration = Duration::from_secs(1);
 /// heartbeat may have been in transit when the node joined.
 const REMOVAL_HEARTBEAT_THRESHOLD: u32 = 3;
 
-/// The data with which identity conflicts are detected: what this node knows about its peers'
-/// stores and processes ([`KnownReceiverIdentity`]), and what the peers report about this node.
+/// The data for detecting duplicate node ids and restored disks: what this node knows about its
+/// peers' stores and processes ([`KnownReceiverIdentity`]), and what the peers report about this
+/// node.
 #[derive(Debug, Default)]
 pub(super) struct IdentityConflicts {
     /// Number of writes that the store contained when this process started.
@@ -53,14 +54,16 @@ pub(super) struct IdentityConflicts {
     /// For each other node, the Raft id of its store and the highest write count that it has
     /// reported.
     peer_raft_ids_and_write_counts: BTreeMap<NodeId, (RaftId, u64)>,
-    /// For each other node, a second process that uses its id alongside the accepted process.
+    /// For each other node, a duplicate process that sends heartbeats with that node's id while the
+    /// original process is still running.
     duplicate_peer_processes: BTreeMap<NodeId, DuplicatePeerProcess>,
     /// Other processes that use this node's id, keyed by the peer that accepts their heartbeats.
     processes_using_own_id: BTreeMap<NodeId, DuplicateProcess>,
-    /// Set if a peer knows of more writes than this store contains. Holds the store's Raft id and
-    /// the peer.
+    /// Set if this node's Raft store is an old copy, because a peer has seen it report more writes
+    /// than it now contains. Holds the store's Raft id and that peer.
     outdated_store: Option<(RaftId, NodeId)>,
-    /// The peer that has seen a timestamp of this process that is ahead of the local clock.
+    /// The peer that has received a timestamp from this process that lies in the future of the
+    /// local clock, which shows that the clock was set back.
     clock_rewind_seen_by: Option<NodeId>,
     /// Number of consecutive leader heartbeats that reported this node as removed.
     removal_report_count: u32,
@@ -76,8 +79,8 @@ struct DuplicatePeerProcess {
 }
 
 impl DuplicatePeerProcess {
-    /// Returns whether the second process is really running: its heartbeats are recent, and have
-    /// kept arriving for longer than delayed datagrams from an exited process could.
+    /// Returns whether the duplicate process is really running. Its heartbeats must be recent, and
+    /// must have kept arriving for too long to be late datagrams from a process that has exited.
     fn is_concurrent(&self, now: Instant) -> bool {
         now.duration_since(self.last_seen_at) < WARNING_LIFETIME
             && self.last_seen_at.duration_since(self.first_seen_at) >= MIN_DUPLICATE_PROCESS_OVERLAP
@@ -128,8 +131,8 @@ impl IdentityConflicts {
         })
     }
 
-    /// Returns whether a heartbeat comes from a second process with the sender's id while the
-    /// accepted process is still alive, and records that second process.
+    /// Returns whether a heartbeat comes from a duplicate process, one that uses a node's id while
+    /// that node's known process is still alive. Records any such duplicate.
     pub(super) fn is_from_second_process(
         &mut self,
         source: SocketAddr,
@@ -142,7 +145,8 @@ impl IdentityConflicts {
         if accepted
             .is_none_or(|h| h.heartbeat.instance_id == beat.instance_id || peers.is_unreachable(h, now))
         {
-            // If this process was recorded as a second process, it is now the accepted one.
+            // This process now counts as the node's real process, so forget any record of it as a
+            // duplicate.
             self.duplicate_peer_processes
                 .retain(|id, second| *id != node || second.instance_id != beat.instance_id);
             return false;
@@ -180,9 +184,10 @@ impl IdentityConflicts {
         };
     }
 
-    /// Processes the sender's record of this node. Returns `true` if the sender has seen a
-    /// timestamp of this process that is ahead of the local clock. `settled` is true once all
-    /// datagrams from this node's earlier processes have arrived.
+    /// Checks what a heartbeat's sender knows about this node's process and store. Returns `true`
+    /// if the sender has received a timestamp from this process that lies in the future of the
+    /// local clock. `settled` is true once all datagrams from this node's earlier processes have
+    /// arrived.
     pub(super) fn check_peer_record(
         &mut self,
         beat: &Heartbeat,
@@ -224,13 +229,14 @@ impl IdentityConflicts {
         false
     }
 
-    /// Returns whether this node's store contains fewer writes than the node once reported.
+    /// Returns whether this node's Raft store is an old copy: it contains fewer writes than the
+    /// node once reported to its peers.
     pub(super) fn is_store_outdated(&self, own: &LocalNode) -> bool {
         self.outdated_store.is_some_and(|(store, _)| store == own.raft_id)
     }
 
-    /// Returns whether `source` is a second process that uses the id of `node`. The votes of such a
-    /// process must not count.
+    /// Returns whether `source` is a duplicate process that uses the id of `node`. The votes of
+    /// such a process must not count.
     pub(super) fn is_second_process(&self, node: NodeId, source: SocketAddr, now: Instant) -> bool {
         let second =
             self.duplicate_peer_processes.get(&node).filter(|second| second.source_address == source);

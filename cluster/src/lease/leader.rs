@@ -1,5 +1,5 @@
-//! The leader lease and the grants made under it. This module implements the quorum and grant rules
-//! of the [safety argument](super).
+//! The leader's own lease, and the VIP group leases that the leader grants while it holds that
+//! lease. This module implements the quorum and grant rules of the [safety argument](super).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -107,8 +107,8 @@ impl LeaderState {
         self.lease_expires_at = Instant::default();
     }
 
-    /// Returns the latest time at which a quorum is known to have followed this leader, or the time
-    /// when it started counting acknowledgements if that is later.
+    /// Returns the latest time at which a quorum is known to have followed this leader. If the
+    /// leader started counting acknowledgements after that, returns that start time instead.
     pub(super) fn last_quorum_at(&self, lease: Duration) -> Instant {
         Instant(self.lease_expires_at.0.saturating_sub(lease.as_nanos() as u64)).max(self.counting_acks_since)
     }
@@ -130,9 +130,9 @@ impl LeaderState {
         }
     }
 
-    /// Returns whether `node` has acknowledged a heartbeat that was sent in the last `within`, or
-    /// this node became the leader less than `within` ago. A node that can send heartbeats but not
-    /// receive them cannot renew a lease.
+    /// Returns whether `node` has acknowledged a heartbeat that is less than `within` old. This is
+    /// assumed for every node during the first `within` of this leadership. A node that sends
+    /// heartbeats but receives none cannot renew its leases.
     pub(super) fn is_followed_by(&self, node: RaftId, now: Instant, within: Duration) -> bool {
         let newest = self
             .follower_acks
@@ -211,14 +211,15 @@ impl LeaderState {
             return OutgoingLeaseGrants { release_requests: releases, ..OutgoingLeaseGrants::default() };
         };
         peer.sent_contact_deadline = end;
-        // The grant was shortened only by `drift_ppm`. While chrony slews a clock, the grant can
-        // therefore slightly outlast the leader lease, which the margin of the voters' promises
-        // covers. Record the worst-case end, so that this leader does not reassign the group before
-        // it.
+        // The granted lease was shortened only to allow for `drift_ppm`. While chrony slews a
+        // clock, it can therefore slightly outlast the leader's lease. That is safe, because voters
+        // wait longer still before they elect a new leader. Record the latest possible expiry, so
+        // that this leader does not reassign the group earlier.
         let from = peer.last_heartbeat.as_ref().map_or(now, |h| h.received_at);
         let until = from.saturating_add(timing.lengthen_for_drift(contact.valid_for)).max(end);
-        // During a leadership transfer, it is safe to confirm contact without granting a lease:
-        // that lets a node forward frames that still reach it, but not answer for any address.
+        // During a leadership transfer, the leader may still confirm contact with a node to which
+        // it grants no lease. The node can then forward frames that still reach it, but cannot
+        // answer ARP/ND for any address.
         let max_grants = if self.may_grant_leases_to(peer.id) { MAX_GROUPS_PER_LIST } else { 0 };
         let grants: Vec<GroupOwnership> = owned.into_iter().take(max_grants).collect();
         for o in &grants {
@@ -243,8 +244,8 @@ impl LeaderState {
         self.last_lease_grants
             .entry(group)
             .and_modify(|old| {
-                // Safety (release rule): never move the recorded end backwards, because the
-                // previous grant may still be valid.
+                // Safety (release rule): never record an earlier expiry time, because the
+                // previously granted lease may still be valid.
                 *old = LeaseGrantRecord { expires_at: old.expires_at.max(grant.expires_at), ..grant };
             })
             .or_insert(grant);
@@ -318,8 +319,8 @@ mod tests {
 
     #[test]
     fn stale_future_and_non_voter_acknowledgements_are_ignored() {
-        // These acknowledgements are from before this leadership, from the future, and from a
-        // non-voter.
+        // None of these acknowledgements counts: the first predates this leadership, the second has
+        // a future timestamp, and the third comes from a non-voter.
         assert_eq!(lease_expiry_after_acks(3, &[(2, 99)]), at_ms(0));
         assert_eq!(lease_expiry_after_acks(3, &[(2, 201)]), at_ms(0));
         assert_eq!(lease_expiry_after_acks(3, &[(4, 150)]), at_ms(0));

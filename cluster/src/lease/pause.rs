@@ -65,9 +65,10 @@ use crate::rules::SafetyRule;
 use crate::time::Instant;
 use crate::timing::Timing;
 
-/// Size of the token bucket that limits how many pauses one peer's clock may indicate in a row. One
-/// token is added per [`TOKEN_REFILL_INTERVAL`]. Each detected pause interrupts the leases for a
-/// round trip, so a faulty clock can interrupt them for less than 0.1 % of the time.
+/// The size of the token bucket that limits how often one peer's clock may indicate that this
+/// machine was paused. One token is added per [`TOKEN_REFILL_INTERVAL`]. Each detected pause
+/// interrupts the leases for a round trip, so a faulty clock can interrupt them for less than 0.1 %
+/// of the time.
 const PAUSE_RATE_LIMIT_BURST: u32 = 60;
 /// Interval at which a token is added to the bucket of size [`PAUSE_RATE_LIMIT_BURST`].
 const TOKEN_REFILL_INTERVAL: Duration = Duration::from_secs(1);
@@ -75,9 +76,9 @@ const TOKEN_REFILL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of earlier processes per node whose clock offsets are remembered.
 const MAX_FORMER_PROCESSES: usize = 4;
 
-/// Returns how far the clock offset may exceed its bound before this counts as a pause. The value
-/// is well below the length of a dangerous pause, and above the step by which a guest's clock
-/// catches up after its host was busy.
+/// Returns how far a peer's clock may jump ahead of its expected value before this machine counts
+/// as having been paused. The threshold is well below the length of a dangerous pause. It is above
+/// the step by which a virtual machine's clock catches up after its host was busy.
 fn pause_detection_threshold(timing: &Timing) -> Duration {
     timing.lease_safety_margin() / 4
 }
@@ -91,8 +92,9 @@ struct PeerClock {
     instance_id: u64,
     /// An upper bound on the clock offset, and the local time at which that bound held.
     max_offset: Option<(ClockOffset, Instant)>,
-    /// The upper bounds on the clock offset for the node's earlier processes. A late heartbeat from
-    /// one of them must not erase the bound for the current process.
+    /// The upper bounds on the clock offset for the peer's earlier processes. They are kept
+    /// separately, so that a late heartbeat from an earlier process does not erase the bound for
+    /// the current process.
     former_process_offsets: Vec<(u64, Option<(ClockOffset, Instant)>)>,
     /// The upper bound on the clock offset from before the last detected pause. It is kept until
     /// the length of that pause is measured.
@@ -230,7 +232,8 @@ impl PauseDetector {
 
     /// Records that a pause of this machine was detected at `now`.
     pub(super) fn record_pause(&mut self, now: Instant) {
-        // Every peer's clock is now further ahead, so all bounds must be measured again.
+        // After a pause of this machine, every peer's clock is further ahead than before, so all
+        // clock offsets must be measured again.
         for clock in self.peer_clocks.values_mut() {
             (clock.max_offset, clock.offset_before_pause) = (None, None);
             clock.former_process_offsets.clear();

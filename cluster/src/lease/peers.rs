@@ -57,8 +57,8 @@ pub struct PeerView {
     pub instance_id: u64,
     /// Nodes that have a copy of the peer's flows, or `None` if the peer does not send its flows.
     pub synced_standbys: Option<Vec<NodeId>>,
-    /// The groups for which the peer has all of the owner's flows. The owner is the one at log
-    /// index `applied_index`.
+    /// The groups for which the peer has all of the owner's flows. This refers to each group's
+    /// owner as of Raft log index `applied_index`.
     pub groups_with_synced_flows: Vec<GroupId>,
     /// Whether the peer forwards for `all_active` groups.
     pub forwards_all_active: bool,
@@ -79,11 +79,12 @@ pub(super) struct Peer {
     pub(super) ack_to_send: Option<HeartbeatAck>,
     pub(super) heartbeat_due: bool,
     pub(super) reply_due: bool,
-    /// The local time at which the newest contact deadline that this node sent to the peer expires.
-    /// Only a leader uses this field.
+    /// The local time until which this leader has told the peer that the two count as being in
+    /// contact. Only a leader uses this field.
     pub(super) sent_contact_deadline: Instant,
-    /// Whether the peer's process has resumed sending heartbeats after a gap. It may have announced
-    /// addresses in the meantime, so this stays set until their owner has announced them again.
+    /// Whether the peer has resumed sending heartbeats after a gap. The peer may have announced
+    /// VIPs during the gap, so this flag stays set until the owner of those VIPs has announced them
+    /// again.
     pub(super) resumed_after_heartbeat_gap: bool,
     /// The last backend whose health check result was sent to this peer. The next heartbeat
     /// continues after that backend.
@@ -188,9 +189,9 @@ impl Peer {
                 received.heartbeat = beat;
                 return true;
             }
-            // Datagrams from a process that has exited may still arrive, and must not displace the
-            // live process. Accepting one while the live process is unreachable is harmless,
-            // because grants, releases and acknowledgements all name their process.
+            // Late heartbeats from a process that has exited must not replace those of the running
+            // process. Accepting one while the running process is unreachable is harmless, because
+            // every lease grant, release and acknowledgement names its process.
             if !dead && now.duration_since(received.received_at) <= unreachable_after {
                 return false;
             }
@@ -462,7 +463,7 @@ impl PeerTable {
                     known.instance_id == own.instance_id
                         && now.duration_since(known.last_sent_at) >= ONE_WAY_HEARTBEAT_WARNING_DELAY
                 }
-                // The first release never sends a `last_known_receiver_identity`.
+                // A peer that runs the first release never sends `last_known_receiver_identity`.
                 None => {
                     h.heartbeat.max_format_version > formats::FIRST_REPLICATION_FORMAT
                         && now.duration_since(started_at) >= ONE_WAY_HEARTBEAT_WARNING_DELAY

@@ -26,8 +26,8 @@ pub enum DecryptFailure {
     OwnId,
 }
 
-/// The state of this node's own cluster. When two clusters meet, the warning advises keeping the
-/// one that works.
+/// The state of this node's own cluster. If the node discovers a second cluster, its warning
+/// advises the operator to keep the cluster that works.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LocalClusterStatus {
     /// This node neither leads nor follows a leader.
@@ -196,8 +196,8 @@ mod tests {
         assert_eq!(count_warnings(&s, Instant(5)), 0);
     }
 
-    /// Regression test: a machine from before a restore was switched on, and its warning advised
-    /// emptying the nodes that were serving traffic.
+    /// Regression test: an old machine was switched on after the cluster had been restored without
+    /// it. Its warning advised erasing the state of the nodes that were serving traffic.
     #[test]
     fn node_without_a_working_cluster_is_advised_to_join_its_peers_cluster() {
         let mut s = RejectedPeers::default();

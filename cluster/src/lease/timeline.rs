@@ -1,5 +1,6 @@
-//! Handles heartbeats from other timelines. A node starts a new timeline when it enters standalone
-//! mode ([`crate::pair`]). When two timelines meet, the lower one yields.
+//! Handles heartbeats from nodes whose Raft log has diverged. A node starts a new branch of the log
+//! history, called a timeline, when it enters standalone mode ([`crate::pair`]). When two such
+//! nodes regain contact, the one with the lower timeline ID discards its log.
 //!
 //! - A heartbeat from a lower timeline gets an immediate reply, and this node announces its
 //!   addresses again.
@@ -28,7 +29,7 @@ pub(super) struct LogTimelineTracker {
     winning_node_and_timeline: Option<(NodeId, u64)>,
 }
 
-/// The newest heartbeat from a node on another timeline.
+/// The newest heartbeat from a node whose log history (timeline) has diverged from this node's.
 #[derive(Clone, Copy, Debug)]
 struct OtherTimelineHeartbeat {
     timeline: u64,
@@ -36,13 +37,15 @@ struct OtherTimelineHeartbeat {
     received_at: Instant,
 }
 
-/// How this node reacts to a heartbeat from another timeline.
+/// How this node reacts to a heartbeat from a node whose log history (timeline) has diverged from
+/// its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TimelineReaction {
     /// This node starts to abandon its log history in favour of the sender's.
     StartYielding,
-    /// The other timeline is higher, but this node is already yielding, or the sender has not
-    /// received a heartbeat from this process yet.
+    /// The sender's log history (timeline) takes precedence, but this node takes no new action.
+    /// Either it is already discarding its own log, or the sender has not received a heartbeat from
+    /// this process yet.
     HigherTimelineSeen,
     /// This node announces its addresses again, because clients may have cached the other node's
     /// MAC address.
@@ -52,12 +55,14 @@ pub(super) enum TimelineReaction {
 }
 
 impl LogTimelineTracker {
-    /// Returns the echo of the newest heartbeat from `node`, if that node is on another timeline.
+    /// Returns an acknowledgement of the newest heartbeat from `node`, if that node's Raft log has
+    /// diverged from this node's.
     pub(super) fn heartbeat_ack_for(&self, node: NodeId) -> Option<HeartbeatAck> {
         self.other_timeline_heartbeats.get(&node).map(|m| m.ack)
     }
 
-    /// Returns when the newest heartbeat of `node` arrived, if that node is on another timeline.
+    /// Returns when the newest heartbeat of `node` arrived, if that node's Raft log has diverged
+    /// from this node's.
     pub(super) fn last_heard_at(&self, node: NodeId) -> Option<Instant> {
         self.other_timeline_heartbeats.get(&node).map(|m| m.received_at)
     }
@@ -68,17 +73,17 @@ impl LogTimelineTracker {
         self.winning_node_and_timeline
     }
 
-    /// Records that this node will replace its store with the store of `node`. Returns `false` if
-    /// this node was already yielding.
+    /// Records that this node will replace its Raft store with a copy from `node`. Returns `false`
+    /// if this node had already begun to replace its store.
     pub(super) fn start_adopting_peer_timeline(&mut self, node: NodeId, timeline: u64) -> bool {
         let begins = self.winning_node_and_timeline.is_none();
         self.winning_node_and_timeline.get_or_insert((node, timeline));
         begins
     }
 
-    /// Records a heartbeat from another timeline of this cluster and returns the reaction to it, or
-    /// `None` if the heartbeat is outdated. `echoes_this_process` is true if the heartbeat echoes a
-    /// heartbeat of this process.
+    /// Records a heartbeat from a node of this cluster whose Raft log has diverged. Returns how to
+    /// react, or `None` if the heartbeat is outdated. `echoes_this_process` is true if the sender
+    /// has received a heartbeat from this process.
     pub(super) fn handle_other_timeline(
         &mut self,
         beat: &Heartbeat,
@@ -112,8 +117,8 @@ impl LogTimelineTracker {
         })
     }
 
-    /// Records that `node` is on this node's timeline. Returns whether it was on another timeline
-    /// before.
+    /// Records that `node` has the same log history (timeline) as this node. Returns whether the
+    /// two had diverged before.
     pub(super) fn mark_same_timeline(&mut self, node: NodeId) -> bool {
         self.other_timeline_heartbeats.remove(&node).is_some()
     }

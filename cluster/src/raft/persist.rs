@@ -55,7 +55,8 @@ pub struct RestoredStore {
 /// The payload of a snapshot: the cluster ID and the replicated state.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SnapshotData {
-    /// The cluster ID, which is the Raft ID of the founding node and unique to each cluster.
+    /// The cluster ID, which is the Raft ID of the node that created the cluster. It is unique to
+    /// each cluster.
     pub cluster_id: u64,
     /// Replicated state at the snapshot's index.
     pub cluster_state: State,

@@ -36,26 +36,27 @@ pub use signal::{ReadinessSignal, ReadinessSignals};
 pub use tracker::{GroupReadinessTracker, ReadinessMeasurement, ServingRole};
 pub use withdrawal::RouteWithdrawal;
 
-/// How long another node must be clearly better before a group moves or a node withdraws its
-/// routes. This covers the time that nodes need to measure and report the same event.
+/// How long another node must be clearly more ready than this one before a group moves or this node
+/// withdraws its routes. The delay gives all nodes time to measure and report the same event.
 pub const READINESS_FAILOVER_DELAY: Duration = Duration::from_millis(500);
-/// The comparison delay if a tracked check makes the difference. It can be shorter, because `fall`
-/// has already confirmed the failure, and the other balancers repeat their checks as soon as they
-/// hear of it.
+/// The failover delay if another node is more ready only because of a health check in the group's
+/// `track` list. It can be shorter than the normal delay, because `fall` has already confirmed the
+/// failure, and the other balancers repeat their checks as soon as they learn of it.
 const TRACKED_CHECK_FAILOVER_DELAY: Duration = Duration::from_millis(200);
 
 /// A node's readiness for all groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Readiness {
-    /// The configuration revision whose services were counted. Counts of different revisions are
-    /// not comparable.
+    /// The configuration revision for which the node counted the services that it cannot serve.
+    /// Counts from different revisions are not comparable.
     pub config_revision: u64,
     /// The groups for which the node is not fully ready.
     pub unready_groups: BTreeMap<GroupId, GroupReadiness>,
 }
 
 impl Readiness {
-    /// Returns the readiness for one group, or `None` if it was not counted at `revision`.
+    /// Returns the node's readiness for one group, or `None` if it was measured for a configuration
+    /// revision other than `revision`.
     pub fn for_group(&self, group: GroupId, revision: u64) -> Option<GroupReadiness> {
         (self.config_revision == revision)
             .then(|| self.unready_groups.get(&group).copied().unwrap_or_default())
@@ -65,10 +66,11 @@ impl Readiness {
 /// A node's readiness for one group. The default value means fully ready.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GroupReadiness {
-    /// The number of services that the node cannot serve, summed over all signals.
+    /// The number of services that the node cannot serve. A service is counted once for each
+    /// readiness condition that fails for it.
     pub failing_services: u32,
-    /// The number of services that the node cannot serve or whose readiness is uncertain, summed
-    /// over all signals.
+    /// The number of services that the node cannot serve or may be unable to serve. A service is
+    /// counted once for each readiness condition that fails or is uncertain.
     pub unready_services: u32,
     /// The readiness signals that contribute to `failing_services`.
     pub failing_signals: ReadinessSignals,
@@ -76,14 +78,14 @@ pub struct GroupReadiness {
     pub unready_signals: ReadinessSignals,
     /// Whether the node has withdrawn its routes for this `all_active` group.
     pub routes_withdrawn: bool,
-    /// Whether the node lost the group because of a fault that only an active node can see, and has
-    /// not served the group since. Such a node is selected after the nodes without this record.
+    /// Whether the node lost the group because of a fault that only an active node can detect, and
+    /// has not served the group since. The leader prefers other nodes as the owner.
     pub has_failed_trial: bool,
 }
 
 impl GroupReadiness {
     /// Returns whether this node can serve more services than `other`, even if every uncertain
-    /// signal turns out in favour of `other`. Only then does `other` lose a group.
+    /// measurement turns out in favour of `other`. Only then does a group move away from `other`.
     pub fn is_clearly_better_than(&self, other: &GroupReadiness) -> bool {
         self.unready_services < other.failing_services
     }
@@ -94,13 +96,14 @@ impl GroupReadiness {
         self.unready_services <= other.unready_services
     }
 
-    /// Returns the signals that explain why `better` is clearly better than this node.
+    /// Returns the readiness conditions that make this node clearly less ready than `better`.
     pub fn signals_worse_than(&self, better: &GroupReadiness) -> ReadinessSignals {
         let own = self.failing_signals.without(better.unready_signals);
         if own.is_empty() { self.failing_signals } else { own }
     }
 
-    /// Returns how long `better` must be clearly better before this node loses the group.
+    /// Returns how long the node `better` must be clearly more ready than this node before this
+    /// node loses the group.
     pub fn failover_delay(&self, better: &GroupReadiness) -> Duration {
         match self.signals_worse_than(better).contains(ReadinessSignal::Track) {
             true => TRACKED_CHECK_FAILOVER_DELAY,

@@ -1,4 +1,4 @@
-//! Applies hysteresis and backoff to one node's measurements for one group.
+//! Applies hysteresis and backoff to one node's readiness measurements for one VIP group.
 //!
 //! ```text
 //!            fails                  the grace period ends, or the node does not serve the group
@@ -26,17 +26,21 @@ use crate::time::Instant;
 /// How long a readiness signal counts as uncertain after it has stopped failing. After an outage on
 /// all nodes, this gives the owner time to recover too.
 const SIGNAL_RECOVERY_TIME: Duration = Duration::from_secs(3);
-/// The initial and the maximum backoff for a readiness signal that a standby can measure.
+/// The initial and the maximum time for which a node counts as unready after it has lost a group,
+/// if a standby can also detect the fault.
 const INITIAL_AND_MAX_BACKOFF: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
-/// The initial and the maximum backoff for a readiness signal that only an owner can measure. They
-/// are longer because each failed attempt may interrupt the service.
+/// The initial and the maximum time for which a node counts as unready after it has lost a group,
+/// if only an owner can detect the fault. These times are longer than for other faults, because
+/// each failed takeover may interrupt the service.
 const OWNER_ONLY_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
-/// How long a node must serve a group without a fault before its failed trial is forgotten. This
-/// covers at least two queries to the routing daemon.
+/// How long a node must serve a group without a fault before its earlier failure as the owner is
+/// forgotten. This covers at least two queries to the routing daemon.
 const TRIAL_TIME: Duration = Duration::from_secs(6);
-/// Each further loss of the group multiplies the backoff by this factor.
+/// Each time that a node loses a group again, the time for which it counts as unready (its backoff)
+/// is multiplied by this factor.
 const BACKOFF_FACTOR: u32 = 4;
-/// Earlier losses of the group are forgotten this long after the last backoff has ended.
+/// A node's earlier losses of a group stop lengthening its backoff once the last backoff has been
+/// over for this long.
 const OWNERSHIP_LOSS_HISTORY_TTL: Duration = Duration::from_secs(3600);
 
 /// The current result of one readiness signal for one VIP group.
@@ -46,7 +50,8 @@ pub struct ReadinessMeasurement {
     pub signal: ReadinessSignal,
     /// The number of services for which the signal fails.
     pub failing_services: u32,
-    /// The number of further services for which the result is not known yet.
+    /// The number of services, in addition to the failing ones, for which the result of this
+    /// readiness check is not known yet.
     pub uncertain_services: u32,
     /// How long the signal may fail before a node that serves the group reports it as failing.
     pub grace_period: Duration,
@@ -96,15 +101,17 @@ pub struct GroupReadinessTracker {
 
 #[derive(Debug, Default)]
 struct ReadinessSignalHistory {
-    /// The start of the current failure, and the value of its [`ReadinessMeasurement::visible_only_to_owner`].
+    /// The time at which this readiness signal began to fail, and whether only an owner can detect
+    /// the failure ([`ReadinessMeasurement::visible_only_to_owner`]).
     failing_since: Option<(Instant, bool)>,
     /// The latest measurement that was reported as failing, and its time.
     last_failure: Option<(Instant, ReadinessMeasurement)>,
     backoff: Option<Backoff>,
-    /// Whether the node lost the group because of a failure that only an owner can see, and no
-    /// trial has succeeded since.
+    /// Whether the node lost the group because of a failure that only an owner can detect, and has
+    /// not served the group successfully since.
     has_failed_trial: bool,
-    /// The time since which the node has served the group while this signal works.
+    /// The time since which the node has served the group without a failure of this readiness
+    /// signal.
     working_since: Option<Instant>,
 }
 
@@ -112,7 +119,7 @@ struct ReadinessSignalHistory {
 struct Backoff {
     duration: Duration,
     until: Instant,
-    /// The number of services that failed when the group was lost.
+    /// The number of services that the node could not serve when it lost the group.
     failed_services: u32,
 }
 
@@ -157,7 +164,8 @@ impl GroupReadinessTracker {
         readiness
     }
 
-    /// Returns the signals whose last trial failed, and the remaining backoff of these signals.
+    /// Returns the readiness signals that failed when this node last served the group, and how long
+    /// their backoff still lasts.
     pub fn failed_trial(&self, now: Instant) -> Option<(ReadinessSignals, Duration)> {
         let failed = || self.history_by_signal.iter().filter(|(_, history)| history.has_failed_trial);
         let signals: ReadinessSignals = failed().map(|(signal, _)| *signal).collect();
@@ -165,8 +173,9 @@ impl GroupReadinessTracker {
         (!signals.is_empty()).then(|| (signals, until.map_or(Duration::ZERO, |at| at.duration_since(now))))
     }
 
-    /// Ends the backoff of a signal whose last trial failed, because the fault may have been
-    /// repaired. If the next trial fails too, the backoff still grows.
+    /// Lets this node try to serve the group again after `signal` failed, because the fault may
+    /// have been repaired. This ends the signal's current backoff, but the next backoff is still
+    /// longer if the signal fails again.
     pub fn allow_trial(&mut self, signal: ReadinessSignal, now: Instant) {
         let history = self.history_by_signal.get_mut(&signal).filter(|history| history.has_failed_trial);
         if let Some(backoff) = history.and_then(|history| history.backoff.as_mut()) {
@@ -289,8 +298,8 @@ mod tests {
         assert_eq!(update_tracker(&mut standby, ServingRole::Standby, &[], 3), (0, 0));
     }
 
-    /// Loses the group at `*s` because of `failure`, and returns the seconds until the node is
-    /// ready.
+    /// Makes the node lose the group at time `*s` because of `failure`, and returns the number of
+    /// seconds until the node is ready again.
     fn measure_backoff_secs(
         tracker: &mut GroupReadinessTracker,
         role: ServingRole,

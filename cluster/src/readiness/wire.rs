@@ -6,7 +6,7 @@ use komainu_proto::domain::GroupId;
 use super::{GroupReadiness, Readiness, ReadinessSignals};
 use crate::state::MAX_GROUPS;
 
-// `failed_trials` has one bit for each group.
+// The bit mask `failed_trials` in a heartbeat needs one bit for each VIP group.
 const _: () = assert!(MAX_GROUPS <= u64::BITS as usize);
 
 impl Readiness {
@@ -31,8 +31,8 @@ impl Readiness {
             let failing = *w.failing.get(at)?;
             let group = GroupReadiness {
                 failing_services: failing,
-                // The comparison is a strict order only if `unready_services` includes
-                // `failing_services`.
+                // Count at least as many unready services as failing ones. Otherwise comparing the
+                // readiness of two nodes would not be a strict order.
                 unready_services: failing.max(*w.unready.get(at)?),
                 failing_signals: ReadinessSignals(*w.failing_signals.get(at)?),
                 unready_signals: ReadinessSignals(*w.unready_signals.get(at)?),

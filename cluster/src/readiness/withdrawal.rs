@@ -20,9 +20,9 @@ impl RouteWithdrawal {
         self.is_withdrawn
     }
 
-    /// Compares this balancer with the other active ones, and returns whether its routes are
-    /// withdrawn. `is_active` is false until this balancer forwards. An entry of `others` is `None`
-    /// while that balancer reports another configuration revision.
+    /// Compares this balancer's readiness with that of the other active balancers, and returns
+    /// whether its routes are withdrawn. `is_active` is false until this balancer forwards. An
+    /// element of `others` is `None` while that balancer reports another configuration revision.
     pub fn update_from_peer_readiness(
         &mut self,
         own: &GroupReadiness,

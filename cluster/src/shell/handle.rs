@@ -236,9 +236,9 @@ impl ClusterHandle {
         }
     }
 
-    /// Returns a channel that is true while this node of a pair needs to check on its peer. During
-    /// that time the caller must probe the service network repeatedly and report each result to
-    /// [`ClusterHandle::report_network_probe`].
+    /// Returns a channel whose value is true while this node of a two-node cluster needs to check
+    /// on its peer. During that time, the caller must probe the service network repeatedly and
+    /// report each result to [`ClusterHandle::report_network_probe`].
     pub fn watch_network_probe_needed(&self) -> watch::Receiver<bool> {
         self.operations.watch_network_probe_needed()
     }

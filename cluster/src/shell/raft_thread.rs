@@ -108,7 +108,8 @@ impl RaftThread {
             if was_active || has_output || has_suspended_grants {
                 self.heartbeat_thread_waker.wake();
             }
-            // A timer may resume the grants, which queues no output but needs a prompt renewal.
+            // While lease grants are suspended, a timer may resume them without queuing any output.
+            // Wake the heartbeat thread anyway, so that it renews the leases promptly.
             was_active = has_suspended_grants;
             self.publish_cluster_view();
             let must_end = lock_or_panic(&self.raft_core.lease_core()).exit_reason();

@@ -53,8 +53,9 @@ pub struct PairSettings {
 }
 
 impl PairSettings {
-    /// Returns the settings for a node that is not part of a pair. Such a node never enters
-    /// standalone mode on its own, so it has no orphaned changes to save.
+    /// Returns the settings for a node that is not part of a two-node cluster. Such a node never
+    /// enters standalone mode on its own, so it never has to save configuration changes before it
+    /// rejoins.
     pub fn for_unpaired_node() -> PairSettings {
         PairSettings {
             peer_loss_policy: PairPolicy::Safety,

@@ -139,8 +139,8 @@ fn start_with_store_and_sockets(
     let observed = Arc::new(HealthCheckResultQueue::default());
     let waker = Waker::new().map_err(system("failed to create an eventfd"))?;
     let (stop, raft_wakeup) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
-    // Datagrams and gRPC calls use separate ciphers, so that neither causes gaps in the counters
-    // that the other's replay guard sees.
+    // Datagrams and gRPC calls use separate ciphers, each with its own nonce counter. A shared
+    // counter would leave gaps in the sequence that each anti-replay window sees.
     let datagrams = Arc::new(MessageCipher::new(&settings.cluster_secret)?);
     let calls = Arc::new(MessageCipher::new(&settings.cluster_secret)?);
 

@@ -144,7 +144,8 @@ async fn replayed_requests_and_streams_are_rejected() {
     connection.client.ask(sealed.clone()).await.expect("the original is accepted");
     let again = connection.client.ask(sealed).await.expect_err("the request must be rejected");
     assert_eq!(again.message(), "the message is a replay or is too old");
-    // Encrypt for another session. After a restart, all recorded traffic looks like this.
+    // Encrypt the request for a session ID other than the server's. Traffic that is replayed after
+    // the server has restarted looks like this.
     let old = Sealed { data: cipher.encrypt(MessageKind::Request, &[9; 16], &question) };
     assert_eq!(
         connection.client.ask(old).await.expect_err("the request must be rejected").code(),

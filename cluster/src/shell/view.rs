@@ -56,9 +56,9 @@ pub struct MemberView {
     pub node: NodeIdentity,
     /// The node's Raft ID, or `None` if it is not a member.
     pub raft_id: Option<u64>,
-    /// Whether the node is a voter. This requires that it has exactly one membership entry and that
-    /// its running process, if any, uses that entry's Raft ID. A node that lost its disk is
-    /// therefore not a voter until its vote has moved to its new store.
+    /// Whether the node is a Raft voter. The member list must contain the node exactly once, under
+    /// the Raft ID that its running process uses, if it has one. A node that lost its disk is
+    /// therefore not a voter until its new Raft ID has replaced the old one.
     pub is_voter: bool,
     /// Whether a heartbeat from the node arrived recently. Always `true` for the local node.
     pub alive: bool,

@@ -69,7 +69,8 @@ impl ClusterViewBuilder {
         let members = self.member_views(view.raft_id, state, lease_core);
         let replaced = members.iter().filter(|m| m.raft_id.is_some() && !m.is_voter && m.alive).filter(|m| {
             let entries = state.members.iter().filter(|p| p.node.id == m.node.id);
-            // A node with one membership entry and no vote yet is new, not replaced.
+            // A node that is listed only as a non-voter has just joined. It has not replaced a lost
+            // store, so it needs no warning.
             entries.clone().any(|p| p.voter)
         });
         let replaced: Vec<Warning> =

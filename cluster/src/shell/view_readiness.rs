@@ -37,8 +37,8 @@ impl ClusterView {
         signals
     }
 
-    /// Returns the failing readiness signals of a node if another eligible balancer is clearly
-    /// better for the group.
+    /// Returns the readiness signals that fail on a node, but only if another eligible balancer is
+    /// clearly more ready to serve the group.
     pub fn readiness_failures_if_peer_better(
         &self,
         node: NodeId,
@@ -48,8 +48,8 @@ impl ClusterView {
         others.find_map(|other| self.readiness_failures_if_worse_than(node, other.node.id, group))
     }
 
-    /// Returns the failing readiness signals of node `to` if the group's owner is clearly better.
-    /// The leader does not execute a switchover to such a node.
+    /// Returns the readiness signals that fail on node `to`, but only if the group's owner is
+    /// clearly more ready. The leader does not execute a switchover to such a node.
     pub fn failures_blocking_switchover(&self, group: &GroupState, to: NodeId) -> Option<ReadinessSignals> {
         self.readiness_failures_if_worse_than(to, group.owner?, group.id)
     }

@@ -1,5 +1,6 @@
-//! The thread that writes to the store. It lets the Raft thread keep handling messages while the
-//! disk is slow: a vote that sat in a socket buffer for the duration of a write would be too late.
+//! The thread that writes to the Raft store. It lets the Raft thread keep handling messages while
+//! the disk is slow. Otherwise a vote could wait in the socket buffer for a whole disk write, and
+//! be counted too late.
 
 use std::io;
 use std::thread::{self, JoinHandle};

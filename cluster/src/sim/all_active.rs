@@ -26,7 +26,7 @@ impl Machine {
         self.record_leadership(t);
     }
 
-    /// Counts being the leader of a majority as contact with a majority.
+    /// Records contact with a majority if this node is the leader and a majority follows it.
     fn record_leadership(&mut self, t: SimTime) {
         let clock = self.clock_at_sim_time(t);
         let Some(p) = &self.process else { return };
@@ -75,7 +75,7 @@ impl World {
         else {
             return Ok(());
         };
-        // The machine's clock was stopped, and it has no evidence of that yet.
+        // The machine was paused together with its clock, and cannot have detected the pause yet.
         if machine.has_undetected_pause(t) {
             return Ok(());
         }
@@ -98,7 +98,7 @@ impl World {
         self.check_has_flows_of_peers(node, group)
     }
 
-    /// Checks that a node that starts forwarding has the flows that the other active balancers
+    /// Checks a node that starts forwarding. It must have all flows that the other active balancers
     /// created before its process started.
     fn check_has_flows_of_peers(&self, node: u64, group: GroupId) -> Result<(), String> {
         let Some(flows) = &self.client_flows else { return Ok(()) };

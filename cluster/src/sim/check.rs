@@ -127,7 +127,8 @@ impl InvariantChecker {
         self.acknowledged_changes.push((revision, who));
     }
 
-    /// Records that the changes of these authors were saved as orphaned.
+    /// Records that a node saved the configuration changes of these authors to a file before it
+    /// discarded its Raft log.
     pub fn record_orphaned_changes(&mut self, who: impl Iterator<Item = String>) {
         self.orphaned_change_authors.extend(who);
     }
@@ -137,8 +138,9 @@ impl InvariantChecker {
         self.acknowledged_changes.len()
     }
 
-    /// Checks that every acknowledged change within the state's history is either in the state or
-    /// was saved as orphaned.
+    /// Checks that no acknowledged configuration change was lost. Each change within the retained
+    /// history must be in the cluster state, or in a file that a node saved before it discarded its
+    /// Raft log.
     pub fn check_no_change_lost(&self, state: &State) -> Result<(), String> {
         let first = state.history.front().map_or(0, |r| r.revision);
         for (revision, who) in self.acknowledged_changes.iter().filter(|(revision, _)| *revision >= first) {

@@ -40,7 +40,8 @@ const USAGE: &str =
 const MAX_FAILURE_TRANSCRIPTS: usize = 5;
 /// Maximum number of runs spent on shrinking one failure.
 const MAX_SHRINK_RUNS: usize = 300;
-/// By default, the simulator adds one run of a two-node cluster for every this many other runs.
+/// By default, the simulator adds one run of a two-node cluster for each batch of this many runs of
+/// other clusters.
 const RUNS_PER_TWO_NODE_RUN: u64 = 4;
 /// The number of seeds within which disabling a safety rule must cause a violation.
 const MAX_SEEDS_PER_MUTATION: u64 = 20_000;
@@ -125,7 +126,7 @@ fn parse_options(mut args: impl Iterator<Item = String>) -> Result<Options, Stri
     }
     o.pair_run_count = pairs.unwrap_or(o.seed_count / RUNS_PER_TWO_NODE_RUN);
     let end = o.first_seed.checked_add(o.seed_count).ok_or("the sum of --first and --seeds is too large")?;
-    // Seeds in the range for pairs are run as given, without additional pairs.
+    // If the requested seeds already simulate two-node clusters, do not add further two-node runs.
     o.pair_run_count = if end > FIRST_PAIR_SEED { 0 } else { o.pair_run_count };
     Ok(o)
 }
@@ -337,8 +338,9 @@ mod tests {
 
     #[test]
     fn failing_plan_is_shrunk_to_few_steps() {
-        // Use a rule whose violation also shows on a perfect network. A failure that depends on a
-        // particular lost datagram needs all the steps before it.
+        // Disable a safety rule whose violation also shows on a lossless network. A failure that
+        // depends on one particular lost datagram cannot be shrunk, because it needs all the steps
+        // before it.
         let (plan, kind) = SafetyRule::Promise.run_while_disabled(|| {
             let plans = (1..1_000).map(FaultPlan::generate);
             plans

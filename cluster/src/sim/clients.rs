@@ -1,5 +1,5 @@
-//! Simulated client flows, their synchronisation between balancers, and its invariant: a node that
-//! starts forwarding has every flow that its predecessor considered acknowledged.
+//! Simulates client flows and their synchronisation between balancers. It checks that a new owner
+//! has every flow that the previous owner saw it acknowledge.
 //!
 //! This module has its own random number generator, so enabling flows does not otherwise change a
 //! run.
@@ -518,9 +518,10 @@ mod tests {
         (w, owner, 3 - owner)
     }
 
-    /// Regression test from `make chaos CLUSTERS=pair-safety CASES=kill-owner-in-transition`: an
-    /// owner that could not be replaced restarted and resumed its group with an empty flow table. A
-    /// quarter of the connections moved to other backends, although the standby had all the flows.
+    /// Regression test from `make chaos CLUSTERS=pair-safety CASES=kill-owner-in-transition`: the
+    /// owner restarted while no failover was possible, and resumed its group with an empty flow
+    /// table. A quarter of the connections moved to other backends, although the standby had all
+    /// the flows.
     #[test]
     fn restarted_owner_leaves_its_group_to_the_synced_standby() {
         for seed in 1..=40 {

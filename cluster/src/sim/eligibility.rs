@@ -212,8 +212,9 @@ fn group_returns_to_flapping_preferred_node_only_when_stable() {
         set_link_and_gateway_health(&w, 1, true, None);
         w.run_for(3 * SECOND).unwrap();
     }
-    // The group moves away, returns after two stable seconds and moves away again. After that,
-    // three stable seconds are no longer enough.
+    // The group leaves the preferred node, returns after that node has been up for two seconds, and
+    // leaves again. The preemption delay is then longer than the three seconds for which the node
+    // stays up.
     let moves = first_group_state(&w).epoch - epoch;
     assert!(moves <= 3, "{moves} times:\n{}", w.transcript.join("\n"));
     w.run_for(10 * SECOND).unwrap();

@@ -67,8 +67,8 @@ pub(super) enum Event {
         generation: u64,
         authors: Vec<String>,
     },
-    /// A monitor process handles the exit of its daemon. The first step stops the data path from
-    /// answering, and each step sends the death notice.
+    /// A monitor process handles the exit of its daemon in several steps. The first step stops the
+    /// data path from answering ARP/ND, and every step notifies the other nodes of the exit.
     MonitorHandlesDaemonExit {
         node: u64,
         dead_process: DeadProcess,

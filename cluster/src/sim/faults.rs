@@ -24,11 +24,11 @@ const MAX_PAIR_RECOVERY_TIME: SimTime = 12_000 * MS;
 /// How long the standbys may lack flows after recovery. Peers exchange reports every second and
 /// time out after 3.5 s.
 const MAX_FLOW_SYNC_TIME: SimTime = 6_000 * MS;
-/// One in this many simulation runs encodes its heartbeats to bytes; the others pass them as
-/// structs. A test verifies that encoding does not change a run.
+/// Only one simulation run in this many encodes its heartbeats to bytes. The other runs pass them
+/// as structs, and a test verifies that the result is the same.
 const RUNS_PER_HEARTBEAT_ENCODING_RUN: u64 = 8;
-/// One in this many runs ends with a fault that only the readiness comparison between balancers
-/// detects.
+/// One simulation run in this many ends with a fault that the cluster can detect only by comparing
+/// the balancers' readiness.
 const RUNS_PER_READINESS_FAULT: u64 = 256;
 /// Maximum number of machines in a run, including the ones that join.
 const MAX_MACHINES: u64 = 7;
@@ -405,7 +405,7 @@ fn check_recovery(w: &mut World, plan: &FaultPlan) -> Result<(), Violation> {
         else {
             return false;
         };
-        // A lease does not count if the node holds it only because its clock was halted.
+        // Ignore a lease that appears valid only because the node's clock was paused.
         groups.iter().all(|g| w.group_owner(*g).is_some_and(|n| !w.machines[&n].has_undetected_pause(w.now)))
             && (plan.pair_policy.is_none() || super::pairs::is_pair_healthy(w))
             && state.held.is_empty()
@@ -522,7 +522,8 @@ mod tests {
             let mut w = form_cluster(seed, &[Role::Balancer, Role::Balancer, Role::Witness], 1)?;
             cut_links(&mut w, &[1], &[2]);
             w.run_for((150 + seed * 7) * MS)?;
-            // Cut this link too, or the leader's next heartbeat would renew the witness's promise.
+            // Cut this link too. Otherwise the leader's next heartbeat would again keep the witness
+            // from voting.
             cut_links(&mut w, &[1], &[3]);
             w.kill_node(3);
             w.start_node(3)?;
@@ -563,7 +564,8 @@ mod tests {
         assert!(violation_is_detected(SafetyRule::GrantWithinLease, 1..=100, run));
     }
 
-    /// A leader steps down while its successor cannot reach the third owner.
+    /// Each of three nodes owns a group. The leader steps down while the other two nodes cannot
+    /// reach each other.
     #[test]
     fn disabling_retire_first_rule_is_detected() {
         let run = |seed| {
@@ -599,8 +601,8 @@ mod tests {
         assert!(violation_is_detected(SafetyRule::ReleaseFirst, 1..=100, run));
     }
 
-    /// A delayed monitor process sends its death notice when the node's next process owns the group
-    /// again.
+    /// A monitor process reports the exit of its daemon so late that the restarted daemon already
+    /// owns the group again.
     #[test]
     fn disabling_one_process_rule_is_detected() {
         let run = |seed| {
@@ -609,8 +611,8 @@ mod tests {
             w.kill_with_death_notice(owner, 1_000 * MS);
             w.run_for(20 * MS)?;
             w.start_node(owner)?;
-            // The new process receives nothing when the notice is sent, so it keeps answering until
-            // its lease expires.
+            // Drop the restarted daemon's incoming traffic at the time of the late exit
+            // notification, so that it keeps answering until its lease expires.
             w.run_for((940 + seed % 40) * MS)?;
             w.cut_links.extend((1..=3).filter(|n| *n != owner).map(|n| (n, owner)));
             w.run_for(300 * MS)

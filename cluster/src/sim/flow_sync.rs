@@ -56,12 +56,14 @@ pub struct GlobalFlowRecord {
     pub(super) flow_origins: BTreeMap<FlowSyncKey, (u64, u64, SimTime)>,
     /// The flows that clients have closed.
     pub(super) closed_flows: BTreeSet<FlowSyncKey>,
-    /// For each process, the open flows that it has acknowledged, according to an owner.
+    /// For each process, the open flows for which an owner has received that process's
+    /// acknowledgement.
     pub(super) acknowledged_flows: BTreeMap<(NodeId, SessionId), BTreeMap<FlowSyncKey, FlowSyncRecord>>,
     /// For each group, the highest epoch so far and the node that started forwarding under it. A
     /// node whose clock was halted resumes under its old epoch until it sees a newer one.
     pub(super) latest_owner_by_group: BTreeMap<GroupId, (u64, NodeId)>,
-    /// The number of takeovers with acknowledged flows, and the total number of those flows.
+    /// The number of takeovers in which the new owner had acknowledged at least one flow, and the
+    /// total number of those flows.
     pub takeover_and_flow_counts: (u64, u64),
 }
 

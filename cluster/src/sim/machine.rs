@@ -76,9 +76,9 @@ pub struct Machine {
     pub is_standalone_mode: bool,
     /// The simulated time at which the process was started.
     pub process_started_at: SimTime,
-    /// The time of this node's last contact with a majority. That is the last time at which a
-    /// leader with a majority sent it a heartbeat that confirmed contact, or at which this node was
-    /// such a leader itself.
+    /// The time of this node's last contact with a majority. Contact means that a leader with a
+    /// majority sent this node a heartbeat that confirmed it, or that this node was such a leader
+    /// itself.
     pub last_quorum_contact_at: SimTime,
     /// The probe of the service network that is in progress.
     pub service_network_probe: Option<RunningNetworkProbe>,

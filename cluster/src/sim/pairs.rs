@@ -1,6 +1,6 @@
-//! Simulation of a two-node cluster without a witness. It adds the service network as a second
-//! path, a gateway, and probes for the VIPs. It also allows the one exception that applies only to
-//! pairs: two owners while the pair is fully partitioned.
+//! Simulates a two-node cluster without a witness. It adds a gateway, probes for the VIPs, and the
+//! service network as a second heartbeat path. Unlike other clusters, this one may have two owners
+//! while it is fully partitioned.
 
 use std::collections::BTreeSet;
 
@@ -64,8 +64,8 @@ impl World {
         checker.check_leases(machines, t, split)
     }
 
-    /// Records the time since which the two nodes have been able to reach each other. Called after
-    /// every event.
+    /// Records since when the two nodes have been able to reach each other. Called after every
+    /// simulation event.
     pub(super) fn track_pair_connectivity(&mut self) {
         if !self.service_network.carries_backup_heartbeats {
             return;
@@ -235,9 +235,9 @@ pub fn is_pair_healthy(w: &World) -> bool {
     state.solo.is_none() && leader.raft_core.voters().count() == 2 && votes(1) && votes(2)
 }
 
-/// Returns whether the pair can survive the loss of one disk: both nodes run and know each other as
-/// voters. The disks must record this too, because a node that restarts before its new vote is
-/// persisted has no vote to continue with.
+/// Returns whether the pair can survive the loss of one disk: both nodes must run and know each
+/// other as voters. Both disks must also record this, because a node that restarts before its
+/// promotion to voter is on disk could not continue alone.
 pub fn pair_can_lose_a_disk(w: &World) -> bool {
     let running: Vec<_> = w.machines.values().filter_map(|m| m.process.as_ref()).collect();
     let own: BTreeSet<_> = running.iter().map(|p| p.raft_core.raft_id()).collect();
@@ -279,7 +279,7 @@ mod tests {
     #[test]
     fn random_pair_runs_violate_no_invariant() {
         let number = |name| std::env::var(name).ok().and_then(|s: String| s.parse::<u64>().ok());
-        // Run a quarter as many pairs as other clusters, like `make sim`.
+        // Run one two-node cluster for every four other clusters, as `make sim` does.
         let seeds = number("SEEDS").map_or(SEED_COUNT, |all| all.div_ceil(4));
         let first = number("SEED").unwrap_or(1);
         let timelines = number("LINES").unwrap_or(60) as usize;
@@ -305,9 +305,9 @@ mod tests {
     }
 
     const TEST_GROUP_ID: GroupId = GroupId(1);
-    /// The `max_election_timeout` timeout for a peer that sent no death notice. The next constant
-    /// adds the time until the group has an owner again: a probe that started too early, disk
-    /// writes and a heartbeat.
+    /// How long a node waits for a peer that vanished without announcing its exit, which equals
+    /// `max_election_timeout`. The next constant adds the time until the group has an owner again,
+    /// which allows for a repeated network probe, the disk writes and one heartbeat.
     const PEER_TIMEOUT: SimTime = 180 * MS;
     const MAX_FAILOVER_TIME: SimTime = PEER_TIMEOUT + 100 * MS;
 
@@ -386,7 +386,8 @@ mod tests {
                     transcript_text(&w)
                 );
                 let after = (w.now - cut) / MS;
-                // The three writes are the new timeline, the node's vote and the group assignment.
+                // The three disk writes are the switch to standalone mode, the node's vote and the
+                // group assignment.
                 assert!(
                     after * MS <= MAX_FAILOVER_TIME + 3 * fsync * MS,
                     "seed {seed}, {fsync} ms: {after} ms\n{}",
@@ -408,8 +409,8 @@ mod tests {
         w
     }
 
-    /// After a death notice, the survivor neither waits for a timeout nor probes the service
-    /// network.
+    /// After a notification that the peer's process has exited, the surviving node neither waits
+    /// for a timeout nor probes the service network.
     #[test]
     fn death_notice_skips_timeout_and_probe() {
         for seed in 0..20 {
@@ -437,8 +438,9 @@ mod tests {
         }
     }
 
-    /// Regression test: when its standby was stopped or killed, the owner first probed the service
-    /// network, until 60 ms after its lease had expired.
+    /// Regression test: when the standby was stopped or killed, the owner probed the service
+    /// network before it continued alone. The probe ended 60 ms after the owner's lease had
+    /// expired.
     #[test]
     fn owner_skips_probe_after_death_notice_of_standby() {
         for seed in 0..20 {
@@ -650,9 +652,9 @@ mod tests {
         }
     }
 
-    /// Regression test from a random seed: a standalone node restarted with an acknowledged change
-    /// that was in its log but not yet applied. It stepped down at that moment, and the change was
-    /// lost.
+    /// Regression test from a random seed: a node in standalone mode restarted with an acknowledged
+    /// change that was in its log but not yet applied. The node then rejoined its peer without
+    /// saving that change, and the change was lost.
     #[test]
     fn standalone_changes_are_saved_as_orphaned_after_restart() {
         for seed in 0..20 {

@@ -1,4 +1,5 @@
-//! A machine's evidence that it was paused together with its clock.
+//! The information from which a simulated machine can detect that it was paused together with its
+//! clock.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,7 @@ pub struct PauseDetectionState {
     /// For each peer process: the newest timestamp of this machine that the peer echoed, and the
     /// peer's clock value at that time.
     pub(super) echoed_timestamps_by_peer: BTreeMap<u64, (Instant, Instant)>,
-    /// Timestamps before this time are ignored.
+    /// Pause detection ignores echoes of this machine's timestamps from before this time.
     pub(super) ignore_timestamps_before: Instant,
     /// Whether the heartbeat that was just read proves the pause.
     pub(super) pause_detected: bool,

@@ -176,16 +176,19 @@ pub enum Action {
         /// The affected node.
         node: u64,
     },
-    /// Pairs only: cuts the service network in one or both directions.
+    /// Cuts the service network in one or both directions. This fault applies only to two-node
+    /// clusters.
     CutServiceNetwork {
         /// The node whose outgoing traffic is dropped.
         from: u64,
         /// Whether the reverse direction keeps working.
         one_way: bool,
     },
-    /// Pairs only: partitions the nodes on both networks, or restores all links.
+    /// Partitions a two-node cluster on both the cluster network and the service network, or
+    /// restores all links.
     SplitPair,
-    /// Pairs only: toggles whether a node can reach the gateway.
+    /// Cuts or restores a node's connection to the gateway. This fault applies only to two-node
+    /// clusters.
     ToggleGateway {
         /// The affected node.
         node: u64,
@@ -282,8 +285,8 @@ impl FaultPlan {
             all_active: seed_is_active_active(seed),
             steps: Vec::new(),
         };
-        // The monitor processes use a separate random number generator, so that the rest of the
-        // fault plan stays the same for existing seeds.
+        // Faults of the monitor processes use a separate random number generator, so that existing
+        // seeds still produce the same sequence of other faults.
         let mut monitors = Random(seed ^ 0x1234_5678);
         let mut t = 0;
         while t < duration {
@@ -319,8 +322,9 @@ impl FaultPlan {
         1 + r.below(self.roles.len() as u64)
     }
 
-    /// May add a step after a link cut: once the two nodes have timed each other out, a third node
-    /// that reaches both restarts quickly and forgets which one was its leader.
+    /// Randomly adds a step that restarts a node after a link cut, at about the time when the two
+    /// separated nodes time each other out. A third node that reaches both of them then forgets
+    /// which one was its leader.
     fn voter_restart_step(&self, r: &mut Random, action: &Action) -> Option<FaultPlanStep> {
         let Action::Cut { from, to, .. } = action else { return None };
         let timing = self.timing_profile.timing();
@@ -377,20 +381,22 @@ impl FaultPlan {
     }
 }
 
-/// Returns whether the run for this seed has client flows, which is true for half of the seeds. A
-/// separate random number generator keeps the rest of the fault plan unchanged.
+/// Returns whether the simulation run for this seed has client flows, which is true for half of the
+/// seeds. The choice uses a separate random number generator, so that it does not change the run's
+/// faults.
 pub(super) fn seed_has_client_flows(seed: u64) -> bool {
     Random(seed ^ 0xf10f_10f1).below(2) == 0
 }
 
-/// Returns whether the run for this seed has an `all_active` group, which is true for a third of
-/// the seeds. A separate random number generator keeps the rest of the fault plan unchanged.
+/// Returns whether the simulation run for this seed has an `all_active` group, which is true for a
+/// third of the seeds. The choice uses a separate random number generator, so that it does not
+/// change the run's faults.
 pub(super) fn seed_is_active_active(seed: u64) -> bool {
     Random(seed ^ 0xa11a_c71e).below(3) == 0
 }
 
-/// May add a step that kills the leader during a handover, or just after two nodes have timed each
-/// other out.
+/// Randomly adds a step that kills the leader during a handover, or just after two nodes have timed
+/// each other out.
 fn leader_death_step(r: &mut Random, action: &Action) -> Option<FaultPlanStep> {
     let after = match action {
         Action::Switchover { .. } | Action::ToggleEligibility { .. } => r.below(20 * MS),
@@ -403,8 +409,8 @@ fn leader_death_step(r: &mut Random, action: &Action) -> Option<FaultPlanStep> {
         .then_some(FaultPlanStep { delay: after, action: Action::KillLeader { notice_after, restart_after } })
 }
 
-/// May add a step that drops a node's incoming traffic just before a delayed monitor process
-/// reports the exit of the node's previous daemon.
+/// Randomly adds a step that drops a restarted node's incoming traffic. The step runs just before a
+/// slow monitor process reports the exit of the node's previous daemon.
 fn maybe_drop_incoming_step(r: &mut Random, action: &Action) -> Option<FaultPlanStep> {
     let Action::Kill { node, notice_after: Some(notice_delay), restart_after: Some(restart_after) } = *action
     else {
@@ -427,9 +433,9 @@ pub(super) fn random_exit_report_delay(r: &mut Random) -> Option<SimTime> {
     }
 }
 
-/// Returns how many datagrams a halted machine's network card can queue: none because other traffic
-/// fills it, a few, or all. A separate random number generator keeps the rest of the fault plan
-/// unchanged.
+/// Returns how many datagrams the network card of a halted machine can queue: none (other traffic
+/// has filled the queue), a few, or all. The choice uses a separate random number generator, so
+/// that it does not change the run's other faults.
 pub(super) fn random_nic_queue_len(r: &Random) -> usize {
     let mut own = Random(r.0 ^ 0x00ca_4d00);
     match own.below(4) {

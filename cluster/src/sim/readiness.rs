@@ -19,10 +19,10 @@ const TEST_GROUP_ID: GroupId = GroupId(1);
 const READINESS_MEASURE_INTERVAL: SimTime = 100 * MS;
 /// Each node notices a change after a fixed delay of up to this long.
 const MAX_DETECTION_DELAY: SimTime = 1_000 * MS;
-/// After a node has noticed a change, its readiness counts as uncertain for this long, as it is
-/// during the `fall` or `rise` health checks.
+/// After a node has noticed a change in its path to the backends, its readiness is uncertain for
+/// this long. This models the time that health checks need to reach `fall` or `rise`.
 const READINESS_UNCERTAIN_DURATION: SimTime = 2_000 * MS;
-/// How long after a fault a balancer that can serve must own the group.
+/// The time after a fault within which the group must move to a balancer that can serve it.
 const MAX_FAILOVER_TIME: SimTime = 5_000 * MS;
 /// The maximum number of owner changes after a single fault.
 const MAX_OWNER_CHANGES: u64 = 2;
@@ -120,8 +120,8 @@ impl BackendPaths {
         Ok(moves)
     }
 
-    /// Breaks the paths of a random set of balancers. Returns a description if the liveness
-    /// invariant is violated afterwards.
+    /// Cuts a random set of balancers off from the backends. Returns an error description if the
+    /// group does not end up on a balancer that can serve it.
     ///
     /// # Errors
     /// A safety invariant is violated.

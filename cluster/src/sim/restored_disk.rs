@@ -81,8 +81,8 @@ fn restored_disk_does_not_lose_committed_changes() {
     }
 }
 
-/// The founder's first store lists no other voter. Once restored, it must not act as a single-node
-/// cluster.
+/// The node that creates a cluster initially stores itself as the only voter. If its disk is
+/// restored to that state, the node must not act as a single-node cluster.
 #[test]
 fn founder_with_restored_first_disk_does_not_become_second_owner() {
     let mut w = World::new(5, &PAIR_AND_WITNESS, Timing::default());

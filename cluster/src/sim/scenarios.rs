@@ -143,7 +143,7 @@ fn failover_succeeds_if_one_voter_misses_the_death_notice() {
 }
 
 /// Each balancer owns a group. The dead leader had granted a lease to the other balancer, so the
-/// vote promise still applies.
+/// voters must still wait before they elect a new leader.
 #[test]
 fn leader_death_takes_no_group_from_a_live_owner() {
     for seed in 0..20 {
@@ -244,8 +244,9 @@ fn isolated_owner_stops_answering_within_its_lease() {
     }
 }
 
-/// Regression test from the system test of one-way cuts: the owner kept sending heartbeats, so the
-/// new leader considered it alive and left the group with it, although no grant could reach it.
+/// Regression test from the system test of one-way link failures: the owner could send heartbeats
+/// but not receive any. The new leader considered it alive and did not move the group, although the
+/// owner could not renew its lease.
 #[test]
 fn owner_that_can_send_but_not_receive_loses_its_group() {
     for seed in 0..10 {
@@ -407,8 +408,8 @@ fn failover_takes_three_disk_writes_at_any_disk_speed() {
                 "{fsync} ms, seed {seed}: {}",
                 w.transcript.join("\n")
             );
-            // The three writes are the candidate's vote, the other node's vote and the assignment.
-            // The vote promise must expire before them.
+            // The three disk writes are the candidate's vote, the other node's vote and the group
+            // assignment. They can start only after the nodes' promises not to vote have expired.
             assert!(
                 gap <= 200 + 3 * fsync,
                 "{fsync} ms a write, seed {seed}: {gap} ms\n{}",
@@ -418,8 +419,8 @@ fn failover_takes_three_disk_writes_at_any_disk_speed() {
     }
 }
 
-/// A node with a different lease duration would assume that the other nodes withhold their votes
-/// for a different time than they do.
+/// A node with a different lease duration would misjudge how long the other nodes wait before they
+/// elect a new leader.
 #[test]
 fn node_with_different_timing_is_rejected_with_a_warning() {
     use std::time::Duration;
@@ -571,8 +572,8 @@ fn switchover_waits_for_a_slow_disk_without_losing_traffic() {
     }
 }
 
-/// Regression test: a lease outlived two membership changes, after which a majority could exist
-/// that did not know of the lease.
+/// Regression test: a lease was still valid after two membership changes. The new voters could then
+/// form a majority in which no node knew of the lease.
 #[test]
 fn voters_change_at_most_once_per_lease() {
     let mut w = World::new(3, &[Role::Balancer; 5], Timing::default());
@@ -782,9 +783,9 @@ fn confirmation_timeout_continues_across_restart() {
     assert!(!pending(&w));
 }
 
-/// The founder dies before the nodes that it admitted have received its snapshot, so they
-/// eventually form their own cluster. When the founder returns, it must not replicate its log into
-/// that cluster.
+/// The node that created the cluster dies before the other nodes have received its snapshot, so
+/// they eventually form their own cluster. When the first node returns, it must not replicate its
+/// log into their cluster.
 #[test]
 fn two_clusters_with_one_secret_do_not_interfere() {
     let mut met = 0;
@@ -809,9 +810,9 @@ fn two_clusters_with_one_secret_do_not_interfere() {
     assert!(met > 0, "no seed made two clusters");
 }
 
-/// Regression test from a system test on a busy machine: the founder stalled right after creating
-/// the cluster, and the other nodes created a second one although they had heard from it. Two
-/// clusters never merge.
+/// Regression test from a system test on a busy machine: a node stalled right after it had created
+/// the cluster. The other nodes created a second cluster, although they had received its
+/// heartbeats. Two clusters never merge.
 #[test]
 fn nodes_wait_for_a_stalled_founder() {
     for seed in 0..30 {
@@ -819,8 +820,8 @@ fn nodes_wait_for_a_stalled_founder() {
         (1..=3).try_for_each(|id| w.start_node(id)).unwrap();
         assert!(w.run_until(10_000 * MS, |w| w.leader().is_some()).unwrap(), "seed {seed}");
         let founder = w.leader().unwrap();
-        // Pause the founder long enough to be considered dead, at varying points of the other
-        // nodes' admission.
+        // Pause the node that created the cluster for long enough to be considered dead. Each seed
+        // starts the pause at a different point while that node admits the others.
         w.run_for(seed * 2 * MS).unwrap();
         w.freeze_process(founder, (100 + 60 * seed) * MS);
         let whole = |w: &World| {

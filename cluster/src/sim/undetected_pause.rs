@@ -17,8 +17,8 @@ use super::world::World;
 use crate::lease::Heartbeat;
 use crate::time::Instant;
 
-/// The number of lease durations for which the timestamps of a heartbeat exchange can be used to
-/// compare two clocks. The clocks may drift further apart as the exchange ages.
+/// The number of lease durations for which the timestamps of a heartbeat and its reply can be used
+/// to compare two clocks. Older timestamps are unreliable because of clock drift.
 const CLOCK_SAMPLE_MAX_AGE_IN_LEASES: u32 = 2;
 
 impl Machine {
@@ -44,8 +44,8 @@ impl Machine {
         let (me, cluster, timeline) =
             (p.instance_id, p.raft_core.cluster_id(), p.raft_core.applied_state().timeline);
         if let Some(pause) = self.pause_detection.undetected_pause {
-            // The sender's clock may have stopped too, so compare how far the two clocks have
-            // diverged since the exchange.
+            // The sender's clock may have been paused too, so measure how much the offset between
+            // the two clocks has grown since their last exchange of timestamps.
             let ahead = |theirs: Instant, ours: Instant| i128::from(theirs.0) - i128::from(ours.0);
             let lease = self.timing.lease_duration;
             let clock_jumped =
@@ -82,8 +82,8 @@ impl Machine {
 }
 
 impl World {
-    /// Stops tolerating a stale owner on `node` if the last heartbeat revealed the node's pause.
-    /// Call this after the node has handled that heartbeat.
+    /// If the last heartbeat revealed that `node` was paused, the invariant checks no longer allow
+    /// it to act as a second owner. Call this after the node has handled that heartbeat.
     pub(super) fn end_detected_pause(&mut self, node: u64) -> Result<(), String> {
         let t = self.now;
         let machine = self.machine(node);

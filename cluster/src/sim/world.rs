@@ -60,8 +60,8 @@ pub struct World {
     pub first_group_is_active_active: bool,
     /// The number of heartbeats sent, and their total size if they are encoded.
     pub heartbeat_stats: (u64, u64),
-    /// Whether heartbeats are encoded and decoded. This takes a third of the run time and is the
-    /// same in every run, so large batches enable it only for some runs.
+    /// Whether heartbeats are encoded to bytes and decoded again. This takes a third of the run
+    /// time and does not affect the result, so large batches enable it only for some runs.
     pub encode_heartbeats: bool,
     /// Pending events as (time, sequence number, index into `events`).
     event_queue: BinaryHeap<Reverse<(SimTime, u64, usize)>>,
@@ -145,8 +145,8 @@ impl World {
             let event = self.scheduled_events[event_index].take().expect("the queued event exists");
             self.free_event_slots.push(event_index);
             self.now = at;
-            // Leases are checked only when a lease is set or a clock is changed. The passing of
-            // time can only expire a lease.
+            // The lease invariants are checked only when a lease is set or a clock is changed.
+            // Between those events a lease can only expire, which cannot violate them.
             self.handle_event(event)?;
             self.track_pair_connectivity();
             if done(self) {

@@ -262,9 +262,9 @@ impl State {
         }
     }
 
-    /// Rejects a new service if it and the active services are only valid together under a
-    /// [relaxed] validation rule. Earlier releases can decode such a command and would reject it,
-    /// so this release must reject it too.
+    /// Rejects a new service that earlier releases would consider to conflict with an existing
+    /// service, although a [relaxed] validation rule now allows the combination. Earlier releases
+    /// can decode the command and would reject it, so this release must reject it too.
     fn check_valid_for_older_releases(&self, service: &domain::Service) -> Result<(), Rejection> {
         let mut services = self.document().services;
         let before = relaxed_rules::has_client_ca_for_other_hosts(&services);
@@ -308,8 +308,8 @@ impl State {
         Ok(outcome)
     }
 
-    /// Returns the active configuration, including the administrative states that `document` would
-    /// change or remove.
+    /// Returns the active configuration for a later rollback. It includes the administrative states
+    /// of the backends that `document` would change or remove.
     fn document_for_rollback(&self, document: &Document) -> Document {
         let mut previous = self.document();
         let new_services: BTreeMap<&str, &domain::Service> =
@@ -578,7 +578,8 @@ impl State {
                         Health::Unknown => EventData::BackendHealthUnknown { previous, reason },
                     };
                     let event = (backend.health_event_subject(&service.config.name), data);
-                    // Another VIP of the same address family has already produced this event.
+                    // Skip a duplicate health event. Another VIP of this service in the same
+                    // address family has already produced it.
                     if !(service.is_further && events.contains(&event)) {
                         events.push(event);
                     }

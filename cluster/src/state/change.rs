@@ -40,8 +40,9 @@ pub struct ProposalId {
 /// the same result.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Command {
-    /// The ID by which a retried command is recognised. The leader's own commands have no ID,
-    /// because an epoch or log index in the change keeps them from being applied twice.
+    /// The ID by which a retried command is recognised. Commands that the leader issues on its own
+    /// have no ID, because they contain an epoch or log index that keeps them from being applied
+    /// twice.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<ProposalId>,
     /// The operator who requested the change, or `cluster` for the leader's own decisions.
@@ -60,7 +61,7 @@ impl Command {
     }
 
     /// Creates a command that the Raft leader issues on its own, with a short reason. The reason is
-    /// stored in `who`, so that the command needs no newer replication format.
+    /// stored in the existing field `who`, so that earlier releases can still decode the command.
     pub fn from_leader_with_reason(wall_ms: u64, change: Change, reason: &str) -> Self {
         let who = if reason.is_empty() {
             AUTOMATIC_CHANGE_AUTHOR.to_owned()
@@ -276,8 +277,8 @@ pub enum Change {
     },
     /// Records the progress or outcome of an attempt to obtain a certificate through ACME.
     OrderProgress {
-        /// The updated certificate order, with the log index of its previous change. The update is
-        /// rejected if the order has changed since that index.
+        /// The updated certificate order. It carries the Raft log index of the order's previous
+        /// change, and the update is rejected if the order has changed again since then.
         order: CertificateOrder,
         /// The new certificate, if the CA has issued it.
         issued: Option<Certificate>,
@@ -298,8 +299,8 @@ pub enum Change {
     DrainExpired {
         /// The draining backend.
         backend: BackendId,
-        /// The drain's [`super::Drain::started_index`]. The change is rejected if that drain has
-        /// already ended.
+        /// The log index at which the drain started ([`super::Drain::started_index`]). The change
+        /// is rejected if that drain has already ended.
         started_index: u64,
     },
     /// Removes backends that left DNS and have finished draining.
@@ -335,22 +336,26 @@ pub enum Change {
     SlowStart {
         /// The service that contains the backends in slow start.
         service: ServiceId,
-        /// The backends' [`super::SlowStart::started_index`].
+        /// The log index at which the backends recovered ([`super::SlowStart::started_index`]).
         started_index: u64,
-        /// The backends' new share of their full weight, from 2 to [`super::SLOW_START_WEIGHT_STEPS`]
-        /// shares. The change is rejected if no backend has fewer shares.
+        /// The backends' new weight, counted in slow start steps from 2 to
+        /// [`super::SLOW_START_WEIGHT_STEPS`] (the full weight). The change is rejected if all of
+        /// the backends have already reached this step.
         shares: u32,
     },
-    /// Ends a service's weight transition, which discards the previous Maglev table.
+    /// Discards a service's previous Maglev table once no flow from before the last weight change
+    /// can remain. This ends the service's weight transition.
     Settle {
         /// The ID of the service or proxy listener whose weight transition ends.
         service: ServiceId,
-        /// The [`super::WeightTransition::changed_index`] that the leader saw. The change is
-        /// rejected if the weights have changed again since then.
+        /// The log index of the latest weight change that the leader knew of
+        /// ([`super::WeightTransition::changed_index`]). The command is rejected if the weights
+        /// have changed again since then.
         changed_index: u64,
     },
-    /// Makes each [`super::ReservedAddress`] of a node available to other groups, after the node has
-    /// installed forwarding tables without the address or its last lease has expired.
+    /// Lets other groups use the addresses that were reserved for their former owner
+    /// ([`super::ReservedAddress`]). The leader proposes this once that node has installed
+    /// forwarding tables without the addresses, or its last lease has expired.
     Free {
         /// The node that held the addresses.
         node: NodeId,
@@ -358,12 +363,12 @@ pub enum Change {
         up_to_index: u64,
     },
 
-    /// Records an event that says that a node has saved its orphaned changes to a file. These are
-    /// changes that the node made in standalone mode and that the cluster has not adopted.
+    /// Records in the event log that a node has saved configuration changes to a file. The node
+    /// made these changes in standalone mode, and the cluster has not adopted them.
     SetAside {
         /// The node that made the changes in standalone mode.
         node: NodeId,
-        /// The file on that node that contains the orphaned changes.
+        /// The file on that node that contains the saved configuration changes.
         file: String,
     },
 
@@ -472,8 +477,9 @@ impl Change {
         Command::first_unsupported_setting(&Command::from_leader(0, self.clone()).encode(), format)
     }
 
-    /// Returns a setting in this change that is only valid under a [relaxed](super::relaxed_rules)
-    /// validation rule. If there are several, returns the one that needs the newest format.
+    /// Returns a setting in this change that earlier releases reject, because it needs a
+    /// [relaxed](super::relaxed_rules) validation rule. If there are several, returns the one that
+    /// needs the newest replication format.
     fn newly_allowed_setting(&self) -> Option<relaxed_rules::NewlyAllowedSetting> {
         match self {
             Change::Apply { document, .. } => relaxed_rules::latest_newly_allowed_setting(&document.services),

@@ -109,8 +109,8 @@ impl State {
             let left = group.addresses().filter(|a| !kept.contains(a));
             self.held.extend(left.map(|address| ReservedAddress { address, node, index }));
         }
-        // An address that left a group is no longer reserved for its previous owner once it is in a
-        // group that the same node owns.
+        // An address that left a group stays reserved for the group's owner. End the reservation if
+        // the address is now in another group that the same node owns.
         let groups = &self.groups;
         self.held.retain(|h| {
             !groups.iter().any(|g| g.owner == Some(h.node) && g.addresses().any(|a| a == h.address))
@@ -245,7 +245,8 @@ fn match_previous_services<'o>(
 }
 
 impl ServiceState {
-    /// Copies the backends' administrative states from the same service at its first VIP.
+    /// Copies the backends' administrative states from `first`, which is the state of the same
+    /// service for its first VIP.
     fn copy_admin_states(&mut self, first: &ServiceState) {
         for backend in self.backends.iter_mut().filter(|b| !b.gone) {
             if let Some(at_first_vip) = first.backend_named(&backend.config.name) {
@@ -266,8 +267,8 @@ pub(super) fn reconcile_backends(service: &mut ServiceState, config: &Service, i
     service.config = Service { backends: Vec::new(), ..config.clone() };
     let mut old = std::mem::take(&mut service.backends);
     if !was_checked {
-        // Backends without a health check count as up, so they start as up when a health check is
-        // added.
+        // Backends without a health check count as up. They stay up when a health check is added,
+        // until it reports a result.
         for backend in &mut old {
             backend.health = Health::Up;
         }

@@ -48,7 +48,8 @@ pub enum DecodeError {
 /// The JSON key paths of one replication format, each with its allowed keywords.
 struct ReplicationFormatKeys(BTreeMap<&'static str, &'static str>);
 
-/// The keys and keywords of each format from [`FIRST_REPLICATION_FORMAT`] up to, but excluding, [`NEWEST_REPLICATION_FORMAT`].
+/// The JSON keys and enum values that each earlier replication format allows, from
+/// [`FIRST_REPLICATION_FORMAT`] up to, but excluding, [`NEWEST_REPLICATION_FORMAT`].
 pub(super) struct EarlierFormatKeyLists(
     [ReplicationFormatKeys; (NEWEST_REPLICATION_FORMAT - FIRST_REPLICATION_FORMAT) as usize],
 );
@@ -177,8 +178,8 @@ impl<'de> Visitor<'de> for ValueVisitor<'_, '_> {
     fn visit_str<E>(self, value: &str) -> Result<bool, E> {
         let UnknownKeySearch { known_keys: known, current_json_path: path, .. } = &*self.0;
         let words = known.0.get(path.as_str()).copied().unwrap_or_default();
-        // A `Change` variant without fields is serialised as a string, and no earlier format has
-        // one.
+        // A `Change` variant without fields is serialised as a string. No earlier replication
+        // format has such a variant, so a string in the `change` field is always unknown.
         if (!words.is_empty() && !words.split(' ').any(|w| w == value)) || path == CHANGE_FIELD_PATH {
             let place = format!("{path} = \"{value}\"");
             self.0.record_unknown_path(place);
@@ -265,7 +266,8 @@ mod tests {
                 "{set_field}"
             );
         }
-        // A key counts as unknown at this path even if the format has it at another path.
+        // A JSON key is unknown if the replication format does not allow it at this path, even if
+        // the format allows it at another path.
         assert_eq!(find_unknown_key(&weight(r#","port":7"#)).as_deref(), Some(".change.backend_weight.port"));
     }
 

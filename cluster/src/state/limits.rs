@@ -20,8 +20,8 @@ pub const MAX_BACKENDS_PER_SERVICE: usize = 1000;
 pub const MAX_BACKENDS_TOTAL: usize = 100_000;
 /// The number of backends that DNS can add to a service without `backend_dns_max`.
 pub const DEFAULT_MAX_DNS_BACKENDS: usize = 64;
-/// The maximum sum of `backend_dns_max` over all services. Backends that have left DNS and are
-/// still draining can double this number, which still fits into the eBPF maps.
+/// The maximum sum of `backend_dns_max` over all services. Up to as many backends again may be
+/// draining after DNS has stopped listing them, and the total still fits into the eBPF maps.
 pub const MAX_POOL_BACKENDS_TOTAL: usize = 8192;
 /// The number of earlier configurations that are kept for `restore`.
 pub const MAX_HISTORY_REVISIONS: usize = 64;

@@ -180,8 +180,8 @@ impl State {
 /// Returns how long the data path keeps an idle connection to the proxy of `service`.
 fn idle_timeout_ms(service: &Service) -> u32 {
     match service.mode {
-        // Open connections keep the idle timeout that they started with, so never use less than the
-        // timeout of mode `http`.
+        // Open connections keep the idle timeout that they started with, so mode `tcp` never uses a
+        // shorter idle timeout than mode `http`.
         Mode::Tcp => service.tcp_idle_ms.saturating_add(IDLE_TIMEOUT_MARGIN_MS).max(HTTP_IDLE_TIMEOUT_MS),
         _ => HTTP_IDLE_TIMEOUT_MS,
     }

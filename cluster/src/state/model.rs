@@ -48,7 +48,8 @@ pub struct State {
     /// another balancer can take their traffic.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub drained: Vec<NodeId>,
-    /// The addresses that have left a VIP group and that the group's owner may still answer for.
+    /// The addresses that were removed from a VIP group, but for which the group's owner may still
+    /// answer ARP/ND.
     #[serde(default)]
     pub held: Vec<ReservedAddress>,
     /// The configuration revisions, oldest first. The last one is active. [`super::MAX_HISTORY_REVISIONS`]
@@ -145,8 +146,8 @@ pub struct GroupState {
     pub owner: Option<NodeId>,
     /// The ownership epoch, which increases with every change of the group's owner.
     pub epoch: u64,
-    /// The log index at which the group got its latest owner. The owner must have installed the
-    /// forwarding tables of at least this index before the leader grants it a lease.
+    /// The Raft log index at which the group got its latest owner. The leader grants the owner a
+    /// lease only after the owner's forwarding tables have reached this index.
     pub assigned_index: u64,
     /// The latest switchover request, which overrides the group's `prefer` setting.
     #[serde(default)]
@@ -177,8 +178,8 @@ pub struct ServiceState {
     /// The service's configuration. Its `backends` list is empty, because the backends are in the
     /// next field.
     pub config: domain::Service,
-    /// The backends in configuration order, followed by the backends discovered through DNS and
-    /// then the removed (`gone`) backends.
+    /// The backends in configuration order, followed by those discovered through DNS, and then by
+    /// the removed (`gone`) backends that older flows may still use.
     pub backends: Vec<BackendState>,
     /// The weight transition in progress. It lasts while flows that were assigned under older
     /// backend weights may still exist.
@@ -210,11 +211,11 @@ pub struct BackendState {
     /// The time of the last health change, in ms since the Unix epoch.
     #[serde(default)]
     pub health_since_ms: u64,
-    /// The backend's weight in the base Maglev table, which serves the flows from before the
-    /// current weight transition.
+    /// The backend's weight in the previous (base) Maglev table, which serves the flows that
+    /// started before the backend weights changed.
     pub base_weight: u32,
-    /// Whether the backend has been removed. A removed backend stays in the base Maglev table until
-    /// the service's weight transition ends.
+    /// Whether the backend has been removed. A removed backend stays in the previous (base) Maglev
+    /// table for as long as flows from before its removal may exist.
     #[serde(default)]
     pub gone: bool,
     /// The slow start in progress, if any.
@@ -228,15 +229,14 @@ pub struct BackendState {
     pub discovery: Option<DiscoveredBackend>,
 }
 
-/// Slow start raises a backend's weight in equal shares. This is the number of shares in the full
-/// weight.
+/// The number of equal steps (shares) in which slow start raises a backend to its full weight.
 pub const SLOW_START_WEIGHT_STEPS: u32 = 4;
 
 /// A slow start in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlowStart {
-    /// The number of weight shares that the backend currently has, which is at least 1 and less
-    /// than [`SLOW_START_WEIGHT_STEPS`].
+    /// The backend's current weight, counted in slow start steps. It is at least 1 and less than
+    /// [`SLOW_START_WEIGHT_STEPS`], which is the full weight.
     pub shares: u32,
     /// The log index at which the backend recovered. Backends that recovered together raise their
     /// weights in the same steps.
@@ -271,13 +271,14 @@ pub struct WeightTransition {
     pub changed_ms: u64,
     /// The number of weight changes during the transition.
     pub changes: u32,
-    /// Whether one of the base and current Maglev tables identifies backends by address and the
-    /// other by ID (see [`ServiceState::tables_keyed_by_address`]).
+    /// Whether the previous and the current Maglev table identify backends differently, one by
+    /// address and the other by ID (see [`ServiceState::tables_keyed_by_address`]).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub renumbered: bool,
 }
 
-/// An address that has left a VIP group and that the group's owner may still answer for.
+/// An address that was removed from a VIP group, but for which the group's owner may still answer
+/// ARP/ND.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReservedAddress {
     pub address: IpAddr,
@@ -392,8 +393,8 @@ impl State {
         self.members.iter().filter(|m| m.node.name == name).max_by_key(|m| m.voter)
     }
 
-    /// Returns whether a different node now has the cluster address `address` in place of `node`,
-    /// either as a member or as a joining node. A node file may still list the replaced node.
+    /// Returns whether `node` has been replaced: another member or joining node now uses its
+    /// cluster address `address`. A node file may still list the replaced node.
     pub fn is_node_replaced(&self, node: NodeId, address: SocketAddr) -> bool {
         let known = || self.members.iter().map(|m| &m.node).chain(self.joining.iter().map(|j| &j.node));
         known().all(|n| n.id != node) && known().any(|n| n.address == address)
@@ -407,8 +408,8 @@ impl State {
         }
     }
 
-    /// Returns the active configuration with the administrative states other than `enabled`, as
-    /// `export` shows it.
+    /// Returns the active configuration as `export` shows it, including the administrative state of
+    /// each backend that is not `enabled`.
     pub fn export_document(&self) -> Document {
         Document {
             groups: self.groups.iter().map(|g| g.config.clone()).collect(),
@@ -446,14 +447,16 @@ impl BackendState {
 }
 
 impl ServiceState {
-    /// Returns whether any Maglev slot may have flows from older weights. This is the case if the
-    /// weights have changed more than once during the transition.
+    /// Returns whether every slot of the Maglev table must be assumed to have flows that were
+    /// assigned under older backend weights. This is the case if the weights have changed more than
+    /// once during the transition.
     pub fn any_maglev_slot_may_have_old_flows(&self) -> bool {
         self.transition.is_some_and(|t| t.changes > 1)
     }
 
-    /// Returns whether the current and the base Maglev table, in that order, identify backends by
-    /// address instead of by ID. A backend then gets the same Maglev slots in every service.
+    /// Returns two flags, for the current and for the previous (base) Maglev table. Each is true if
+    /// that table identifies backends by address instead of by ID, which gives a backend the same
+    /// Maglev slots in every service.
     pub fn tables_keyed_by_address(&self) -> (bool, bool) {
         let current = self.config.scheduler == domain::Scheduler::SourceIpShared;
         (current, current != self.transition.is_some_and(|t| t.renumbered))
@@ -495,7 +498,8 @@ impl ServiceState {
         self.backends.iter().any(|b| !b.config.backup && self.is_backend_eligible(b))
     }
 
-    /// Returns a backend's weight in the base Maglev table, or 0 if it is not in that table.
+    /// Returns a backend's weight in the previous (base) Maglev table, or 0 if it is not in that
+    /// table.
     pub fn weight_before_transition(&self, backend: &BackendState) -> u32 {
         backend.base_weight
     }
@@ -525,8 +529,8 @@ impl ServiceState {
         self.configured_backends().find(|b| b.config.name == name)
     }
 
-    /// Returns how long a weight transition lasts, in ms. Within this time, every flow from before
-    /// the change has either sent another packet or timed out.
+    /// Returns how long the previous Maglev table is kept after a weight change, in ms. Within this
+    /// time, every flow from before the change has either sent another packet or timed out.
     pub fn weight_transition_duration_ms(&self) -> u64 {
         u64::from(match self.config.protocol {
             domain::Protocol::Tcp => self.config.tcp_idle_ms,

@@ -49,8 +49,8 @@ pub struct CertificateOrder {
     /// later, so a mixed cluster never retries in a tight loop.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub error_from_attempt: bool,
-    /// The log index of the order's latest change. An update must name this index, which detects
-    /// concurrent changes.
+    /// The Raft log index of the certificate order's latest change. An update must include this
+    /// index, so that concurrent updates are detected.
     pub index: u64,
     /// The unfinished attempt to obtain the certificate, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -53,12 +53,12 @@ pub struct PoolRecord {
 pub struct DiscoveredBackend {
     /// The backend's latest DNS record.
     pub record: PoolRecord,
-    /// The moment at which the backend left DNS, if it has.
+    /// The moment at which DNS stopped listing the backend, or `None` while DNS lists it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub withdrawn: Option<DnsWithdrawal>,
 }
 
-/// The moment at which a backend left DNS.
+/// The moment at which DNS stopped listing a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct DnsWithdrawal {
     /// The log index of the change that found the backend missing from DNS.
@@ -95,7 +95,7 @@ impl BackendState {
         self.discovery.is_some()
     }
 
-    /// Returns whether the backend has left DNS and only keeps its open connections.
+    /// Returns whether DNS no longer lists the backend, so that it only keeps its open connections.
     pub fn is_withdrawn_from_dns(&self) -> bool {
         self.discovery.is_some_and(|d| d.withdrawn.is_some())
     }
@@ -170,9 +170,9 @@ impl ServiceState {
         }
     }
 
-    /// Returns the time in ms after which a backend that has left DNS is removed. A backend that is
-    /// down is removed at once, because it has no connections to finish. A disabled backend waits
-    /// for the full time, so that it is still disabled if it returns to DNS.
+    /// Returns how long a backend is kept after DNS has stopped listing it, in ms. A backend that
+    /// is down is removed at once, because it has no connections to finish. A disabled backend is
+    /// kept for the full time, so that it is still disabled if DNS lists it again.
     pub(super) fn pool_drain_ms(&self, backend: &BackendState) -> u64 {
         match self.health(backend) == Health::Down && backend.admin == AdminState::Enabled {
             true => 0,

@@ -58,8 +58,8 @@ fn has_loopback_backend(service: &Service) -> bool {
     })
 }
 
-/// Returns whether `allow` or `deny` names clients that can only reach the service through a
-/// trusted proxy, because no VIP has their address family.
+/// Returns whether `allow` or `deny` lists clients of an address family in which the service has no
+/// VIP. Such clients can reach the service only through a trusted proxy.
 fn has_acl_for_family_without_vip(service: &Service) -> bool {
     let trusts_proxies =
         |http: &Http| !http.forwarded_from.is_empty() || !http.proxy_protocol_from.is_empty();

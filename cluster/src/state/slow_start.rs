@@ -43,8 +43,8 @@ impl ServiceState {
         self.config.slow_start_ms.map(|ms| u64::from(ms) / u64::from(SLOW_START_WEIGHT_STEPS - 1))
     }
 
-    /// Starts the slow start of backends that have become eligible since `before`, and cancels it
-    /// for backends that are no longer eligible.
+    /// Begins slow start for the backends that have become eligible for new flows since `before`,
+    /// and cancels it for the backends that are no longer eligible.
     pub(super) fn begin_slow_starts(&mut self, before: &BackendWeights, index: u64, wall_ms: u64) {
         if self.config.slow_start_ms.is_none() {
             self.backends.iter_mut().for_each(|b| b.slow_start = None);
@@ -61,8 +61,8 @@ impl ServiceState {
         }
     }
 
-    /// Raises the slow start weight of the backends that recovered at log index `started_index` to
-    /// `shares` shares. Returns `false` if none of them had fewer shares.
+    /// Advances the backends that recovered at log index `started_index` to slow start step
+    /// `shares`. Returns `false` if all of them had already reached that step.
     pub(super) fn step_slow_start(&mut self, started_index: u64, shares: u32, wall_ms: u64) -> bool {
         let mut stepped = false;
         for backend in &mut self.backends {

@@ -11,8 +11,8 @@ use super::model::{StandalonePeriod, State};
 use crate::timeline;
 
 impl State {
-    /// Enters standalone mode, which starts a new timeline with this node as the only Raft voter.
-    /// The other members lose their votes and their VIP groups.
+    /// Enters standalone mode, which starts a new log history (timeline) with this node as the only
+    /// Raft voter. The other members lose their votes and their VIP groups.
     ///
     /// # Panics
     /// Panics if `term` is not greater than the previous timeline.
@@ -43,8 +43,8 @@ impl State {
             let group = Arc::make_mut(group);
             group.epoch = group.epoch.max(timeline::timeline_start_ownership_epoch(term));
             if group.owner == Some(node) {
-                // This node keeps the group, but needs a lease and forwarding tables from the new
-                // timeline.
+                // This node keeps the group under a new epoch, because it needs a lease and
+                // forwarding tables that were issued in standalone mode.
                 group.epoch += 1;
                 group.assigned_index = self.index;
             } else {
@@ -64,8 +64,8 @@ impl State {
         if member.node.id == node {
             return;
         }
-        // The peer has rejoined with a store from this timeline, so remove the member with its
-        // previous Raft ID.
+        // The peer has rejoined with a new Raft store, so remove its previous Raft ID from the
+        // member list.
         self.members.retain(|m| m.node.id != member.node.id || m.raft_id == member.raft_id);
         if member.voter {
             self.solo = None;
@@ -80,8 +80,8 @@ impl State {
     }
 }
 
-/// Returns whether a change comes from an operator. If a node made such a change in standalone mode
-/// and then steps down, the change must not be dropped silently.
+/// Returns whether a change comes from an operator. A node that accepted such a change in
+/// standalone mode must not drop it silently when it discards its log to rejoin.
 fn is_operator_change(change: &Change) -> bool {
     matches!(
         change,

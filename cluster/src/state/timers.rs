@@ -25,8 +25,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum TimerKey {
     Drain(BackendId, u64),
-    /// The drain of backends that have left DNS. The last field is the drain's duration, which
-    /// changes when such a backend goes down.
+    /// The timer for draining backends that DNS no longer lists. The last field is the drain's
+    /// duration, which changes when such a backend goes down.
     PoolDrain(ServiceId, u64, u64),
     SlowStart(ServiceId, u64, u32),
     TransitionEnd(ServiceId, u64),
@@ -150,7 +150,8 @@ fn active_timers(state: &State) -> Vec<TimerSpec> {
                 continue;
             };
             deadline_open = true;
-            // The timer of the service's first VIP ends the drain at all VIPs.
+            // A service with several VIPs needs only one drain timer. The timer for its first VIP
+            // ends the drain at all VIPs.
             if service.is_further {
                 continue;
             }

@@ -1,4 +1,5 @@
-//! Opens, extends and ends a service's weight transition. The parent module documents the rules.
+//! Manages a service's weight transition, the period after a change of backend weights in which
+//! older flows still use the previous Maglev table. The parent module documents the rules.
 
 use std::collections::BTreeMap;
 
@@ -22,8 +23,9 @@ impl ServiceState {
         self.update_maglev_table_transition(before, false, index, wall_ms);
     }
 
-    /// Works like [`ServiceState::update_weight_transition`]. `renumbered` is true if
-    /// [`ServiceState::tables_keyed_by_address`] has changed for the current table.
+    /// Works like [`ServiceState::update_weight_transition`]. `renumbered` is true if the current
+    /// Maglev table has switched between identifying backends by address and by ID
+    /// ([`ServiceState::tables_keyed_by_address`]).
     pub(super) fn update_maglev_table_transition(
         &mut self,
         before: &BackendWeights,
@@ -41,7 +43,8 @@ impl ServiceState {
                     t.changed_ms = wall_ms;
                     t.renumbered ^= renumbered;
                 }
-                // If no backend was eligible, no flow can predate the change.
+                // If no backend was eligible, no flow can predate the change, so no transition is
+                // needed.
                 None if needs_none => {}
                 None => {
                     for backend in &mut self.backends {

@@ -100,16 +100,16 @@ impl ValidationContext {
         }
     }
 
-    /// Also requires each `dsr` backend to share one of these prefixes (address and length) with
-    /// the VIP. The prefixes are a node's local subnets, which the replicated state does not
-    /// contain.
+    /// Adds the rule that each `dsr` backend must be in the same subnet as the VIP. `prefixes`
+    /// lists a node's local subnets (address and prefix length), which the replicated state does
+    /// not contain.
     pub fn with_local_subnets(self, prefixes: Vec<(IpAddr, u8)>) -> Self {
         ValidationContext { local_subnets: Some(prefixes), ..self }
     }
 
-    /// Also rejects new group addresses that are assigned to a machine. Each address is paired with
-    /// the reason for the error message. Only the node that receives the change knows these
-    /// addresses.
+    /// Adds the rule that a new group address must not be the address of a machine. Each address in
+    /// `machines` comes with the reason for the error message. Only the node that receives the
+    /// change knows these addresses.
     pub fn with_machine_addresses(self, machines: Vec<(IpAddr, String)>) -> Self {
         ValidationContext { machine_addresses: machines, ..self }
     }
@@ -168,7 +168,8 @@ pub fn validate(
         }
     }
     let (problems, mut warnings) = (v.problems, v.warnings);
-    // A service with several VIPs is checked once per VIP, which produces duplicates.
+    // Remove duplicate messages, which arise because a service with several VIPs is checked once
+    // per VIP.
     let mut seen = BTreeSet::new();
     warnings.retain(|warning| seen.insert(warning.clone()));
     if problems.is_empty() { Ok(warnings) } else { Err(problems) }
@@ -308,7 +309,8 @@ impl Validator<'_> {
         if SENSITIVE_KEYS.contains(&key) && found.value.starts_with('"') {
             found.value.clear();
         }
-        // A service with several VIPs is checked once per VIP, which produces duplicates.
+        // Skip duplicate errors, which arise because a service with several VIPs is checked once
+        // per VIP.
         if !self.problems.contains(&found) {
             self.problems.push(found);
         }

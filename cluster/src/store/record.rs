@@ -14,9 +14,9 @@ pub(super) const SNAPSHOT_KEY: &[u8] = b"m/snapshot";
 pub(super) const WRITE_SEQUENCE_KEY: &[u8] = b"m/sequence";
 /// Key prefix of Raft log entries, each of which is stored in one or more pieces.
 pub(super) const ENTRY_KEY_PREFIX: &[u8] = b"e/";
-/// Maximum size of one piece of a Raft log entry. sled keeps up to 16 values in a leaf and moves
-/// leaves larger than 128 KiB into separate files, which need an extra sync and are rarely removed.
-/// Earlier releases wrote pieces of 16 KiB.
+/// The maximum size of one piece of a Raft log entry. The sled database keeps up to 16 values in a
+/// tree leaf, and moves leaves above 128 KiB into separate files. Those files need an extra fsync
+/// and are rarely removed. Earlier releases wrote pieces of 16 KiB.
 pub(super) const MAX_LOG_ENTRY_PIECE_LEN: usize = 7 << 10;
 
 /// Returns the key of one piece of a Raft log entry. Keys sort by log index and then by piece

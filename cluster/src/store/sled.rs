@@ -63,8 +63,8 @@ const FILE_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// Name of the file that records which node created the store.
 const CREATOR_NODE_FILE_NAME: &str = "node";
-/// Maximum number of corrupt stores in a data directory. If one more store is corrupt, the node
-/// does not start, because a disk that keeps corrupting stores needs an operator's attention.
+/// The maximum number of corrupt stores that are kept in a data directory. After that, another
+/// corrupt store keeps the node from starting, because the disk needs an operator's attention.
 const MAX_QUARANTINED_STORES: usize = 16;
 
 /// The on-disk store. See the [module documentation](self).
@@ -292,10 +292,9 @@ fn open_store_parts(data_dir: &Path, dir: &Path) -> Result<StoreParts, StoreErro
     Ok(parts)
 }
 
-/// Opens the database, waiting for sled's own file lock. A process that still holds sled's lock has
-/// already unlocked the data directory and will soon release this lock too: sled's background
-/// threads keep the file open briefly after the last handle is dropped, and so does a child process
-/// between fork and exec.
+/// Opens the database, and waits if sled's own file lock is still held. The wait is short, because
+/// the holder has already unlocked the data directory. The holder is either a sled background
+/// thread that has not closed the file yet, or a child process between fork and exec.
 fn open_db_with_retry(config: &sled::Config, log_dir: &Path) -> sled::Result<sled::Db> {
     let deadline = Instant::now() + FILE_LOCK_TIMEOUT;
     loop {
@@ -563,7 +562,8 @@ impl SledStore {
             if !self.synced_blobs.contains(&name) {
                 match File::open(dir.join(&name)) {
                     Ok(file) => file.sync_all()?,
-                    // sled removes blobs in the background.
+                    // A missing file is not an error, because sled removes blob files in the
+                    // background.
                     Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
                     Err(e) => return Err(e),
                 }

@@ -146,8 +146,8 @@ fn interrupted_startup_loses_no_data() {
     }
 }
 
-/// Regression test: sled moved leaves with large pieces into files that it never removed, so the
-/// store grew by 160 kB with each 300 kB configuration.
+/// Regression test: sled moved tree leaves that held large log entries into separate files, which
+/// it never removed. The store grew by 160 kB with each 300 kB configuration.
 #[test]
 fn large_entries_leave_no_blob_files() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -164,8 +164,8 @@ fn large_entries_leave_no_blob_files() {
     assert_eq!(fs::read_dir(dir.path().join("store/log/blobs")).expect("the path exists").count(), 0);
 }
 
-/// Another node's store must be recognisable without starting a daemon. A store from an earlier
-/// build gets the file `node`, which names its creator, at the next start.
+/// It must be possible to find out which node created a store without starting a daemon. The file
+/// `node` names that node, and is added to a store from an earlier build at the next start.
 #[test]
 fn creator_node_id_is_readable_while_the_store_is_open() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -370,8 +370,8 @@ fn truncated_or_modified_store_is_intact_or_set_aside() {
     assert!(files.iter().any(|(name, _)| name.ends_with("log/db")), "{files:?}");
     let (mut whole, mut aside) = (0, 0);
     for (i, (name, bytes)) in files.iter().enumerate() {
-        // sled preallocates its log with zeros. Damaging the first of these zeros is enough to test
-        // them all.
+        // sled pads its log file with zeros. Corrupting the start of the padding is enough to test
+        // all of it.
         let used = bytes.iter().rposition(|b| *b != 0).map_or(0, |last| last + 2).min(bytes.len());
         for at in 0..used {
             for cut in [true, false] {

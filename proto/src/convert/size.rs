@@ -20,8 +20,8 @@ const MAX_SERVICE_NAME_LEN: usize = 256;
 pub fn service_bytes_for_all_vips(service: &wire::Service) -> usize {
     let vips = service.vips.len().max(1);
     let routes = service.http.as_ref().map_or(0, |http| http.hosts.len().saturating_mul(http.paths.len()));
-    // Validation limits the number of routes before it builds them, but does not limit the copies
-    // for further VIPs, so count those here.
+    // Count the copies of the HTTP routes for the service's additional VIPs. Validation limits the
+    // number of routes, but not the number of these copies.
     let copied_routes = routes.saturating_mul(ESTIMATED_ROUTE_BYTES).saturating_mul(vips - 1);
     service.encoded_len().saturating_mul(vips).saturating_add(copied_routes)
 }

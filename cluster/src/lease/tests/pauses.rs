@@ -197,9 +197,9 @@ fn heartbeat_from_a_successor_ends_the_lease() {
     assert!(answers_for_any_group(&p, at_ms(303)), "a lease under the same epoch must not end this one");
 }
 
-/// Regression test from the simulation: after a pause, the successor is a newly started process.
-/// The local clock suggests that the previous process sent a heartbeat a moment ago, so the new
-/// process's heartbeats are not accepted yet. They must still end the lease.
+/// Regression test from the simulation: while this machine was paused, a peer restarted and took
+/// over. The paused clock makes the peer's previous process seem alive, so the new process's
+/// heartbeats are not accepted yet. They must still end this node's lease.
 #[test]
 fn ignored_heartbeat_from_a_successor_still_ends_the_lease() {
     let started_meanwhile = |b: Heartbeat| Heartbeat { instance_id: 999, ..b };
@@ -263,8 +263,8 @@ fn late_heartbeat_from_an_earlier_process_does_not_hide_a_pause() {
     assert_eq!(p.machine_pause_count(), 1, "the pause of 100 ms must be detected");
 }
 
-/// Regression test from the simulation: after a pause, the node kept the groups that the first
-/// heartbeat did not report as taken over.
+/// Regression test from the simulation: after a pause, the node gave up only the groups that the
+/// first heartbeat reported as taken over, and kept the others.
 #[test]
 fn unnoticed_loss_of_one_group_ends_all_leases() {
     const OTHER_GROUP: GroupId = GroupId(2);

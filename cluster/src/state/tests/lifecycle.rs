@@ -14,8 +14,8 @@ fn backend_takes_flows_only_after_its_first_health_result() {
         m.web_service().configured_backends().all(|b| m.web_service().keeps_existing_flows(b)),
         "nothing says that they are dead"
     );
-    // No backend was eligible, so no older flow exists and the first health results need no
-    // transition.
+    // No backend was eligible before, so no flows exist. The first health check results therefore
+    // need no transition between Maglev tables.
     m.mark_all_backends_up();
     assert_eq!(m.backend_weights(), [("be1", 1, 1), ("be2", 1, 1), ("be3", 1, 1)]);
     assert_eq!(m.web_service().transition, None);
@@ -528,7 +528,8 @@ fn timers_run_on_the_monotonic_clock_and_on_the_wall_clock_only_across_a_restart
         DueChanges { changes: vec![], next_due_at: Some(at(100)) }
     );
     assert_eq!(timers.drain_time_left(&m.state, backend, at(30)), Some(Duration::from_secs(70)));
-    // The weight transition's 60 s have passed, but it cannot end before the drain's deadline.
+    // The 60 s of the weight transition have passed, but the transition cannot end before the
+    // drain's deadline.
     assert_eq!(timers.update_from_state(&m.state, at(99), None).changes, []);
     assert_eq!(
         timers.update_from_state(&m.state, at(100), None),

@@ -118,8 +118,8 @@ struct SeenIds {
 }
 
 fn check_invariants(state: &State, seen: &mut SeenIds) -> Result<(), TestCaseError> {
-    // The active configuration is valid, apart from addresses that are still reserved for a
-    // previous owner.
+    // The active configuration passes validation, except for errors about addresses that are still
+    // reserved for a previous owner.
     prop_assert_eq!(
         validate(&state.document(), &ValidationContext::default()).map_err(|p| format!("{p:?}")),
         Ok(vec![])

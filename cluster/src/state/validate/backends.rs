@@ -22,7 +22,8 @@ impl Validator<'_> {
                 );
             }
             if backend.dns_name.as_ref().is_some_and(String::is_empty) {
-                // An earlier release would read the same log entry as if `dns_name` were absent.
+                // Reject an empty `dns_name`, because an earlier release would treat it as absent
+                // and so apply the same log entry differently.
                 self.reject(
                     &format!("{path}.dns_name"),
                     "\"\"",
@@ -73,13 +74,15 @@ impl Validator<'_> {
         }
     }
 
-    /// Checks the address of a backend. A loopback address means the balancer that forwards.
+    /// Checks the address of a backend. A loopback address refers to whichever balancer forwards
+    /// the connection.
     fn check_backend_address(&mut self, path: &str, service: &Service, backend: &Backend) {
         let (address, mode) = (backend.address, service.mode);
         if !address.is_loopback() {
             return self.check_unicast_address(path, address);
         }
-        // DNS must not be able to expose the programs that listen only on a loopback address.
+        // Reject a loopback address that comes from DNS. Otherwise a DNS record could expose
+        // programs that listen only on the balancer's loopback interface.
         if backend.dns_name.is_some() {
             let reason = "a backend's DNS name must not resolve to a loopback address";
             self.reject(path, address, reason, "write the address instead of the name");

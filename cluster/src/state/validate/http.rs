@@ -55,7 +55,7 @@ const MAX_CUSTOM_HAPROXY_LINE_LEN: usize = 1000;
 static DEFAULT_HTTP_SETTINGS: LazyLock<Http> = LazyLock::new(Http::default);
 
 /// The settings of the services that have been validated so far on one VIP and port. Each setting
-/// includes the name of a service for error messages.
+/// is stored with the name of a service that uses it, for error messages.
 #[derive(Default)]
 struct Listener<'a> {
     /// Whether clients use TLS on this VIP and port.
@@ -497,9 +497,10 @@ impl Validator<'_> {
             listener.tls = Some((tls, &service.name));
             let client_ca = http.client_ca.as_deref().filter(|_| own);
             let is_passthrough = own && http.tls_passthrough;
-            // Releases without `tls_profile` allow only one `client_ca` per port. They never
-            // receive a configuration with that key, so the admin API adds `tls_profile` where the
-            // CAs differ (`node/http/src/client_ca.rs`).
+            // Releases that lack the key `tls_profile` allow only one `client_ca` per port, and
+            // never receive a configuration that sets this key. Different CAs on one port therefore
+            // require `tls_profile`, which the admin API adds automatically
+            // (`node/http/src/client_ca.rs`).
             let is_by_host = http.tls_profile.is_some();
             let others =
                 listener.client_ca.iter().filter(|(other, _)| !is_passthrough && **other != client_ca);

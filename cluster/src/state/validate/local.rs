@@ -100,7 +100,8 @@ impl Validator<'_> {
     }
 }
 
-/// Returns a service that takes the single port `port`, if services take it on every VIP of `group`.
+/// Returns a service that hides the local port `port`, if services use that port on every VIP of
+/// `group`. Returns `None` if `port` is a range.
 fn service_shadowing_local_port<'s>(
     group: &Group,
     services: &[&'s Service],

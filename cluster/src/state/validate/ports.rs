@@ -31,7 +31,8 @@ fn find_overlapping_ranges<T: Copy>(
 }
 
 /// A backend of a `nat-transparent` service, with the data that distinguishes its replies from
-/// those of other services. The service and the backend are given by index.
+/// those of other services. The service and the backend are identified by their positions in the
+/// configuration.
 #[derive(Clone, Copy)]
 struct TransparentBackendRef {
     service_index: usize,
@@ -128,16 +129,16 @@ impl Validator<'_> {
                 backends.entry((backend.address, service.protocol)).or_default().push((ports, source));
             }
         }
-        // A smaller port range on the same VIP takes precedence for requests to its ports, and
-        // therefore also for the replies.
+        // Nested port ranges on the same VIP are allowed. The service with the smaller range
+        // receives the requests to its ports, so the replies from those ports belong to it too.
         let may_nest = |outer: TransparentBackendRef, inner: TransparentBackendRef| {
             outer.vip == inner.vip && inner.replies_from_vip_port
         };
         for (a, b) in backends.into_values().flat_map(|ranges| find_overlapping_ranges(ranges, may_nest)) {
             let (first, second) = (&document.services[a.service_index], &document.services[b.service_index]);
             if first.last_port.is_none() && second.last_port.is_none() {
-                // `check_shared_transparent_backends` reports two single-port services that share a
-                // backend.
+                // Skip two single-port services that share a backend, because
+                // `check_shared_transparent_backends` already reports them.
                 continue;
             }
             let backend = &second.backends[b.backend_index];

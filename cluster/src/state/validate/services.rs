@@ -121,9 +121,9 @@ impl Validator<'_> {
     /// additional VIP, whose VIP list has already been checked.
     fn check_forwarding_mode(&mut self, path: &str, service: &Service, is_copy: bool) {
         let document = self.document;
-        // `encapsulation` is required and has no default. Earlier releases can decode mode `tunnel`
-        // but reject it. Requiring this new key ensures that they never receive a tunnel service
-        // that this release accepts.
+        // Mode `tunnel` requires `encapsulation`, which deliberately has no default. Earlier
+        // releases can decode mode `tunnel` but reject it. They do not know the key
+        // `encapsulation`, so a service that sets it is never replicated to them.
         match (service.mode, service.encapsulation) {
             (Mode::Tunnel, None) => {
                 let reason = "mode tunnel requires an encapsulation";
