@@ -195,10 +195,11 @@ chaos: ## inject machine, network, memory and disk failures and compare with kee
 	    $(if $(PEERS),--peers $(PEERS)) $(ARGS)
 	$(if $(CASES)$(ARGS),,$(MAKE) fault-matrix)
 
-fault-matrix: ## inject each partial failure into each topology and mode; CELLS=Routed,Ipv6 selects cells (needs root or sudo)
+fault-matrix: ## inject each partial failure into each topology and mode; CELLS=Routed,Ipv6 selects cells, and JOBS=N (3 per CPU) run at a time (needs root or sudo)
 	@deploy/setup.sh test
 	cargo build --workspace --bins --tests
-	KOMAINU_MATRIX=$(or $(CELLS),all) cargo test --workspace --test system -- --ignored --nocapture readiness::fault_matrix
+	KOMAINU_MATRIX='$(or $(CELLS),all)' $(if $(JOBS),KOMAINU_MATRIX_JOBS=$(JOBS) KOMAINU_TEST_PLACES=$(JOBS)) \
+	    cargo test --workspace --test system -- --ignored --nocapture readiness::fault_matrix
 
 soak: ## run a cluster under traffic and CPU load for MINUTES (10) and check for failovers, errors and leaks; PROFILE=… LANE=… CLUSTER=…
 	@deploy/setup.sh test

@@ -371,7 +371,7 @@ catalogue! {
 
         /// A backend that is up fails the health checks of one balancer of an `all_active` group.
         BackendFailsOnNode "backend_fails_on_node" Warning [node, backend] { node: String, backend: String }
-            => format!("Backend {backend} fails the health checks of node {node}. That node still sends \
+            => format!("Backend {backend} fails the health checks of node {node}. That node may still send \
                  clients to it, because the backend passes the checks on the VIP group's active node."),
             format!("Repair the path from {node} to the backend. Until then, drain the node or the backend.");
 

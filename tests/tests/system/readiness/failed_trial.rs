@@ -53,6 +53,11 @@ fn active_balancer_that_cannot_export_or_reach_a_backend_causes_a_warning() {
         })
         .unwrap();
     assert!(site.has_route(&faulty));
+    // A proxy that still used the unreachable backend would delay a quarter of the requests.
+    wait_for("the proxy to avoid the unreachable backend", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        (0..5).try_for_each(|_| site.send_client_requests())
+    })
+    .unwrap();
 }
 
 /// Checks that a standby takes over during its backoff once its routing daemon is repaired.
