@@ -316,8 +316,8 @@ mod tests {
             prop_assume!(sum > 0);
             for (weight, share) in weights.iter().zip(table.slots_per_member(members.len())) {
                 let ideal = f64::from(table.size()) * f64::from(*weight) / f64::from(sum);
-                // The guaranteed first turn and the incomplete last round account for less than two
-                // slots.
+                // Rounding causes an error of less than two slots: each backend gets at least one
+                // slot, and the last round of filling the table is incomplete.
                 prop_assert!((f64::from(share) - ideal).abs() <= 2.0 + ideal * 0.02,
                     "weight {} of {}: {} slots, ideal {:.1}", weight, sum, share, ideal);
             }

@@ -64,8 +64,8 @@ impl GroupPlan {
     }
 }
 
-/// The traffic to a group's VIPs that the owner's own network stack receives, unless a service
-/// takes it.
+/// Selects the traffic to a group's VIPs that is delivered to the owner's own network stack.
+/// Traffic that matches a load-balanced service is never included.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalDelivery {
     /// Whether all ports and protocols are delivered.
@@ -168,8 +168,8 @@ pub struct Persistence {
     pub timeout: Duration,
     /// Clients whose addresses share a prefix of this length count as one client.
     pub prefix_len: NonZeroU8,
-    /// IDs of the backup backends. Unlike a draining backend, a backup backend loses its clients
-    /// when its weight becomes 0.
+    /// IDs of the backup backends. When a backup backend's weight drops to 0, source IP persistence
+    /// stops sending clients to it, whereas a draining backend keeps its clients.
     pub backup_backend_ids: Vec<u32>,
 }
 
@@ -214,9 +214,9 @@ pub struct ServicePlan {
     pub client_rate_limit: u32,
     /// The backends of both the current Maglev table and the base (previous) table.
     pub backends: Vec<BackendPlan>,
-    /// Whether every packet must be looked up in the flow table, regardless of its Maglev slot.
-    /// This is set when the service has changed again during a transition between two Maglev
-    /// tables, because flows in any slot may then be tracked.
+    /// Whether every packet needs a flow table lookup, and not only those whose Maglev slot has
+    /// changed its backend. This is set if the backends change a second time before the previous
+    /// Maglev table is retired, because tracked flows may then exist in any slot.
     pub always_look_up_flows: bool,
     /// For the current and the base (previous) Maglev table: whether the table is built from
     /// backend addresses instead of backend IDs. Services with the same backend addresses then have

@@ -67,7 +67,8 @@ pub struct AddressRoles {
     pub is_inside_vip: bool,
     /// Whether the address is a SNAT address.
     pub is_snat: bool,
-    /// Whether the host's network stack receives the packets that no service takes.
+    /// Whether packets that match no load-balanced service are delivered to the host's network
+    /// stack.
     pub is_local: bool,
 }
 
@@ -268,8 +269,9 @@ impl Service {
         self.current_maglev_table.maglev.slot_for_hash(hash)
     }
 
-    /// Returns whether the Maglev tables alone may select the wrong backend for some flows, because
-    /// the service is in transition, its scheduler is stateful or it has persistence.
+    /// Returns whether some of the service's flows may use a different backend than its Maglev
+    /// tables select. That is the case while its backends are changing, with a stateful scheduler,
+    /// and with source IP persistence.
     pub(crate) fn may_deviate_from_maglev(&self) -> bool {
         self.previous_maglev_table.is_some() || !self.scheduler.is_hash_based() || self.persistence.is_some()
     }
@@ -576,7 +578,8 @@ impl ForwardingTables {
                 Protocol::Tcp => plan.tcp_idle_timeout,
                 Protocol::Udp => plan.udp_idle_timeout,
             },
-            // The eBPF program passes the first packet of a tracked flow to the engine.
+            // Client rules, rate limits and persistence also require tracking, because that makes
+            // the eBPF program pass each flow's first packet to the engine, which applies them.
             tracks_all_flows: stateful
                 || tracking_requested
                 || plan.persistence.is_some()
@@ -736,8 +739,9 @@ impl ForwardingTables {
             let crossing = "the port range equals or partly overlaps the port range of another service";
             self.vip_port_ranges.insert(at, ranges.map_err(|(a, b)| conflict(a, b, crossing))?);
         }
-        // On one VIP, a smaller range takes the requests for its ports from a larger range, and
-        // therefore also the responses.
+        // Nested backend port ranges are unambiguous if their services share a VIP. The smaller
+        // range receives the requests for its ports, so the responses from these ports belong to it
+        // too.
         let ambiguous =
             "two services use the same ports on one backend, so their responses cannot be distinguished";
         let is_gone =

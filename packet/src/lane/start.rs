@@ -81,8 +81,8 @@ pub fn start_with_fallback(
     }
 }
 
-/// Removes an eBPF program that a killed process left attached. Without a lease, that program would
-/// drop the VIPs' traffic and keep it from the data path.
+/// Removes an eBPF program that a killed process left attached. That program has no valid lease, so
+/// it would drop the VIPs' traffic before the new data path could receive it.
 fn remove_leftover_programs(config: &AfPacketConfig) {
     let interfaces: Vec<&str> = config.interfaces().collect();
     match kernel::remove_stale_attachments(&interfaces) {

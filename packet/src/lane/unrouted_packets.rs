@@ -1,6 +1,6 @@
-//! Counts the packets that the kernel dropped because they were sent here to be routed while IP
-//! forwarding is disabled. They come from backends that use an inside VIP as their gateway and send
-//! to hosts other than clients.
+//! Counts the packets that the kernel dropped because IP forwarding is disabled. Such packets come
+//! from backends that use an inside VIP as their gateway for traffic other than responses to
+//! clients.
 //!
 //! The data path does not see these drops, so it reads the kernel's counters (`ipInAddrErrors` and
 //! `ipv6IfStatsInAddrErrors`, RFC 4293). Those counters are meaningless while the kernel also
@@ -28,8 +28,9 @@ impl UnroutedPacketCounter {
         }))
     }
 
-    /// Returns the total so far. The increase since the last call counts only if `guarded` is set,
-    /// which means that the kernel receives no copies of forwarded frames.
+    /// Returns the total number of packets that the kernel could not route. Set `guarded` if
+    /// load-balanced frames are hidden from the kernel. Otherwise the kernel's counter includes
+    /// them, so its increase since the last call is ignored.
     pub(super) fn read_total(&self, guarded: bool) -> u64 {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).record_reading(read_kernel_counters(), guarded)
     }

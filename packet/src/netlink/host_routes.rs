@@ -184,9 +184,9 @@ impl HostRoutes {
         let route = self.route_message(address, source, LOCAL_ROUTE_TABLE_ID);
         self.socket.request(RouteNetlinkMessage::NewRoute(route), replace)?;
         if address.is_ipv6() {
-            // A socket caches its IPv6 route until the table that it came from changes
-            // (`fib6_update_sernum`). Existing connections found their route in the main table, so
-            // add and remove a route there.
+            // Invalidate the IPv6 routes that existing sockets have cached, by adding and removing
+            // a route in the main table. A socket keeps its cached route until the table that it
+            // came from changes (`fib6_update_sernum`).
             let create = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
             let touch = self.route_message(address, source, RouteHeader::RT_TABLE_MAIN);
             if self.socket.request(RouteNetlinkMessage::NewRoute(touch.clone()), create).is_ok() {

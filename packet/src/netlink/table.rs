@@ -367,8 +367,8 @@ mod tests {
         let routes = Routes::preferring_interfaces(all, ours);
         assert_eq!(routes.lookup(parse_ip("203.0.113.1")), Some(service));
         assert_eq!(routes.lookup(parse_ip("198.51.100.7")), Some(near.via));
-        // Without an alternative the management route is kept, which shows that the data path has
-        // no usable route.
+        // If it is the only route, the route through the management interface is kept. A lookup
+        // then shows that the data path has no usable route.
         let routes = Routes::preferring_interfaces(vec![test_route("0.0.0.0", 0, 50, management)], ours);
         assert_eq!(routes.lookup(parse_ip("203.0.113.1")), Some(management));
     }

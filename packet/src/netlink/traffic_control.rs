@@ -1,7 +1,7 @@
-//! Attaches BPF programs at the tc hook without a link, as direct-action filters of the `clsact`
-//! qdisc (tc-bpf(8)). This is used for the eBPF program on kernels without tcx links (before Linux
-//! 6.6), and on all kernels for the classic BPF filter that hides forwarded frames from the host's
-//! network stack, and for the fence.
+//! Attaches BPF programs as direct-action filters of the `clsact` qdisc (tc-bpf(8)). The main eBPF
+//! program is attached this way on kernels without tcx links (before Linux 6.6). Two other filters
+//! always are: the classic BPF filter that hides forwarded frames from the host's network stack,
+//! and the programs that fence local VIPs.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -16,9 +16,11 @@ use super::wire::RequestSocket;
 
 /// The name that identifies our filter.
 const FILTER_NAME: &str = "komainu";
-/// Our filter runs first. A filter with this priority and handle is considered ours.
+/// The priority of the data path's tc filter, which runs before all others. Any filter with this
+/// priority and handle is assumed to be Komainu's.
 const FILTER_PRIORITY: u32 = 1;
-/// The fence runs directly after it.
+/// The priority of the tc filter that fences local VIPs. It runs directly after the data path's
+/// filter.
 const FENCE_PRIORITY: u32 = 2;
 const FILTER_HANDLE: u16 = 0x6b6d;
 
@@ -53,7 +55,8 @@ pub fn attach_tc_filter(ifindex: u32, program: FilterProgram<'_>, direction: Dir
     attach_with_priority(ifindex, program, direction, FILTER_PRIORITY)
 }
 
-/// Like [`attach_tc_filter`], but for a program of the fence, which has a filter of its own.
+/// Like [`attach_tc_filter`], but attaches a program that fences local VIPs. It is a separate tc
+/// filter with its own priority.
 ///
 /// # Errors
 /// The kernel rejects the qdisc or the filter.
@@ -75,8 +78,9 @@ fn attach_with_priority(
     let create = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
     match kernel.request(RouteNetlinkMessage::NewQueueDiscipline(qdisc.clone()), create) {
         Err(e) if e.raw_os_error() != Some(libc::EEXIST) => return Err(e),
-        // The older qdisc `ingress` has the same handle, and would run an egress filter on received
-        // frames. A request to change the qdisc fails if its kind differs.
+        // A qdisc already exists. Check that it is `clsact`, because the older `ingress` qdisc has
+        // the same handle and would run an egress filter on received frames. The kernel rejects
+        // this change request if the kind differs.
         Err(_) if direction == Direction::Egress => kernel
             .request(RouteNetlinkMessage::NewQueueDiscipline(qdisc), NLM_F_REQUEST | NLM_F_ACK)
             .map_err(|_| {
@@ -120,7 +124,7 @@ pub fn detach_ingress_filter(ifindex: u32) -> io::Result<()> {
     delete_filter(filter_message(ifindex, Direction::Ingress, FILTER_PRIORITY))
 }
 
-/// Removes a filter of the fence.
+/// Removes the tc filter that fences local VIPs in one direction.
 ///
 /// # Errors
 /// The filter does not exist, or the kernel rejects the request.

@@ -34,8 +34,9 @@ const RECEIVE_BUFFER_LEN: usize = 64 * 1024;
 /// Timeout for the kernel's response. The kernel responds from memory, so a timeout means that the
 /// socket is broken.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of attempts at a dump that concurrent changes keep interrupting. The last result
-/// is used anyway, because the change triggers another dump.
+/// Maximum number of attempts at a netlink dump that is interrupted by concurrent changes. The last
+/// result is used even if it was interrupted, because the notification of the change triggers
+/// another dump.
 const MAX_DUMP_ATTEMPTS: usize = 4;
 
 /// A change that the kernel has reported.

@@ -226,7 +226,8 @@ fn open_probe_socket(ifindex: i32, ethertype: i32) -> io::Result<OwnedFd> {
         let mut program = neighbour_advert_filter();
         let head = libc::sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() };
         set_socket_option(fd.as_fd(), libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &head)?;
-        // Responses to a probe go to the all-nodes group, which a host without IPv6 has not joined.
+        // Join the all-nodes multicast group, to which hosts send their responses to a probe. A
+        // host with IPv6 disabled has not joined it already.
         let mut group = [0; 8];
         group[..6].copy_from_slice(&ndp::multicast_mac(ndp::ALL_NODES_MULTICAST));
         let request = libc::packet_mreq {

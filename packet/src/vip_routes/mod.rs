@@ -209,9 +209,9 @@ struct RouteThread {
 
 impl RouteThread {
     fn run(mut self) {
-        // Routers keep using a former owner until its route is withdrawn, and cannot reach the new
-        // owner until its route exists, so this thread gets a high priority. If that is not
-        // permitted, the engine thread has already logged it.
+        // Raise this thread's priority, because routers keep sending traffic to the former owner
+        // until the routes are updated. A failure is ignored, because the engine thread has already
+        // logged the same failure.
         let _ = crate::thread::raise_thread_priority();
         if let Err(error) = self.route_table.clear() {
             tracing::warn!(table = self.route_table.table_id(), %error, "failed to remove the VIP routes that an earlier process left behind");

@@ -125,8 +125,8 @@ impl ArpMessage {
     }
 
     /// Returns a gratuitous ARP reply, for hosts that learn only from replies. Send it as a
-    /// broadcast. The target hardware address is the broadcast address, because Google Cloud's GARP
-    /// specification requires that to move an address, and hosts ignore the field.
+    /// broadcast. Its target hardware address is the broadcast address, which Google Cloud requires
+    /// to move an address. Other hosts ignore that field.
     pub fn unsolicited_reply(address: Ipv4Addr, mac: Mac) -> ArpMessage {
         ArpMessage {
             operation: Operation::Reply,

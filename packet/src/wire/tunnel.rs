@@ -64,8 +64,9 @@ impl Encapsulation {
     }
 }
 
-/// Hashes the inner flow for the outer UDP source port and IPv6 flow label, so that all packets of
-/// a flow take the same path. Later fragments have no ports, so a first fragment's are ignored.
+/// Hashes the inner flow to derive the outer UDP source port and the IPv6 flow label, so that all
+/// packets of a flow take the same path. Fragments are hashed without ports, because only the first
+/// fragment has them.
 fn flow_hash(ip: &IpInfo) -> u32 {
     let client = match ip.src {
         IpAddr::V4(a) => a.to_bits(),

@@ -78,10 +78,11 @@ macro_rules! plain {
 /// Maximum number of interfaces: the service interface plus the inside interfaces.
 pub const MAX_INTERFACES: usize = 8;
 const _: () = assert!(MAX_INTERFACES == Port::MAX_INTERFACES);
-/// The number of entries in the lease array, one for each VIP group.
+/// The length of the lease array, which has one element for each VIP group.
 pub const LEASE_ARRAY_LEN: u32 = 256;
 const _: () = assert!(LEASE_ARRAY_LEN as usize == MAX_GROUPS);
-/// Capacity of the backend array. Traffic of backends with higher numbers takes the slow path.
+/// Capacity of the eBPF program's backend array. Traffic of a backend whose index does not fit is
+/// forwarded in user space.
 pub const BACKENDS: u32 = 1 << 14;
 /// Capacity of the service array: the active services, plus the same number again for removed
 /// services that flows still refer to.
@@ -92,15 +93,17 @@ pub const MAGLEV_SLOTS_PER_LINE: usize = 16;
 /// The number of flow filters, which are bitmaps of the hashes of tracked flows. A service that
 /// tracks only some of its flows uses one filter.
 pub const MAX_FLOW_FILTERS: u32 = 256;
-/// Number of [`FilterLine`]s in one flow filter.
+/// The size of one flow filter (a bitmap of flow hashes), in cache lines of type [`FilterLine`].
 pub const LINES_PER_FLOW_FILTER: u32 = 128;
-/// The maximum number of hash table cells that a lookup of a [`VipKey`] examines.
+/// The maximum number of buckets that a lookup of a [`VipKey`] probes in the VIP hash table.
 pub const MAX_VIP_TABLE_PROBES: u32 = 16;
-/// Flag in [`VipCell::used`]: the cell contains an entry.
+/// Flag in [`VipCell::used`]: this hash table bucket is occupied.
 pub const VIP_CELL_USED: u32 = 1;
-/// Flag in [`VipCell::used`]: another key that hashes to this cell is stored in a later cell.
+/// Flag in [`VipCell::used`]: another key hashes to this bucket but is stored in a later one, so a
+/// lookup must continue probing.
 pub const VIP_CELL_HAS_COLLISION: u32 = 2;
-/// The maximum number of networks with more specific routes that a [`RouteSummary`] can list.
+/// The maximum number of networks that a [`RouteSummary`] can list as exceptions to the default
+/// route.
 pub const MAX_SUMMARY_NETWORKS: usize = 7;
 /// Number of words in the Bloom filter [`Config::host`].
 pub const HOST_BLOOM_FILTER_WORDS: usize = 8;
@@ -110,25 +113,25 @@ pub const FLOWS_PER_BLOCK_LOG2: u32 = 16;
 /// The number of flows that one memory block of the eBPF flow table can store.
 pub const FLOWS_PER_BLOCK: u32 = 1 << FLOWS_PER_BLOCK_LOG2;
 pub const CACHE_LINES_PER_BLOCK_LOG2: u32 = 14;
-/// Number of flow cache lines in one memory block of the eBPF flow table. They follow the flow
-/// cells.
+/// The number of 64-byte flow cache buckets in one memory block of the eBPF flow table. They are
+/// stored after the block's flow records.
 pub const CACHE_LINES_PER_BLOCK: u32 = 1 << CACHE_LINES_PER_BLOCK_LOG2;
 /// Number of flow cache entries in a [`ShortcutLine`].
 pub const CACHE_ENTRIES_PER_LINE: usize = 7;
-/// The bits of [`ShortcutLine::until`] that hold the cache generation (`age` in
-/// [`encode_flow_cache_size`]).
+/// The bits of [`ShortcutLine::until`] that hold the flow cache's generation number, which changes
+/// with every resize (`age` in [`encode_flow_cache_size`]).
 pub const CACHE_GENERATION_MASK: u64 = 0x1e;
 /// Position of the key's lowest bit in a flow cache entry.
 pub const CACHE_ENTRY_KEY_SHIFT: u32 = 27;
-/// Number of service tags in flow cache entries, including 0, which means "no tag".
+/// The number of distinct tags that identify a service in a flow cache entry, including 0, which
+/// means "no tag".
 pub const SERVICE_TAG_COUNT: u32 = 1 << 10;
-/// Number of slots in a [`Line`] of the flow index.
+/// The number of flow tuples that one bucket ([`Line`]) of the flow hash table holds.
 pub const INDEX_SLOTS_PER_LINE: usize = 7;
-/// The number of flow index lines that may hold a tuple: the line that its hash selects, and the
-/// following ones.
+/// The maximum number of consecutive buckets of the flow hash table that a lookup probes.
 pub const MAX_FLOW_INDEX_PROBES: u32 = 8;
-/// The maximum number of flow table cells that user space reserves for one CPU at a time. It equals
-/// the limit of half-open flows.
+/// The maximum number of free flow records that user space reserves for one CPU at a time. It
+/// equals the limit of half-open flows.
 pub const MAX_RESERVED_CELLS_PER_CPU: usize = 8192;
 /// Number of HyperLogLog registers in each window of [`Seen`].
 pub const HYPERLOGLOG_REGISTERS: usize = 256;
@@ -137,7 +140,7 @@ pub const MAX_DROP_COUNTERS: usize = 48;
 pub const MAX_PUNT_COUNTERS: usize = 32;
 const _: () = assert!(Event::ALL.len() <= MAX_EVENT_COUNTERS && Reason::ALL.len() <= MAX_DROP_COUNTERS);
 pub const VIP_CELLS_PER_BLOCK_LOG2: u32 = 10;
-/// The number of VIP table cells in one memory block of the BPF map `places`.
+/// The number of VIP hash table buckets in one memory block of the BPF map `places`.
 pub const VIP_CELLS_PER_BLOCK: u32 = 1 << VIP_CELLS_PER_BLOCK_LOG2;
 pub const MAGLEV_LINES_PER_BLOCK_LOG2: u32 = 12;
 /// The number of cache lines of Maglev slots in one memory block of the BPF map `slots`.
@@ -146,7 +149,7 @@ pub const MAGLEV_LINES_PER_BLOCK: u32 = 1 << MAGLEV_LINES_PER_BLOCK_LOG2;
 plain! {
     /// A network interface of the data path.
     PortCell as port: 32 {
-        /// The MAC address as a [`mac_word`], or 0 if the port is unused.
+        /// The MAC address as a [`mac_word`], or 0 if no interface is configured at this position.
         mac: u64,
         ifindex: u32,
         /// For `tc`: the index of the device that delivers slow-path frames to user space. If it is
@@ -186,9 +189,11 @@ plain! {
         /// Maximum age of a cached clock reading. If it is 0, the eBPF program reads the clock for
         /// every packet (see `clock.h`).
         slack: u64,
-        /// The active forwarding plan, encoded by [`encode_plan_location`].
+        /// The location and hash seed of the active VIP hash table, encoded by
+        /// [`encode_plan_location`].
         plan: u64,
-        /// The state of the flow index, encoded by [`encode_flow_index_state`].
+        /// The location, size and resize state of the flow hash table, encoded by
+        /// [`encode_flow_index_state`].
         index: u64,
         /// The size and generation of the flow cache, encoded by [`encode_flow_cache_size`].
         lines: u64,
@@ -205,17 +210,18 @@ plain! {
         /// A Bloom filter of the host's own addresses.
         host: [u64; HOST_BLOOM_FILTER_WORDS],
     }
-    /// A key in a forwarding plan's VIP table.
+    /// A key in the VIP hash table, in which the eBPF program looks up a packet's address, port and
+    /// protocol.
     VipKey as vip_key: 20 {
         address: [u8; 16],
-        /// The port. For a port range, this is instead the range's index among the sorted, disjoint
-        /// ranges of the same address and protocol.
+        /// The TCP or UDP port. For a port range, this is instead the range's position in the
+        /// sorted list of ranges for this address and protocol.
         port: [u8; 2],
         protocol: u8,
         /// One of the `KIND_*` constants.
         kind: u8,
     }
-    /// A value in a forwarding plan's VIP table. Which fields are used depends on the key's kind.
+    /// A value in the VIP hash table. Which fields are used depends on the key's kind.
     VipEntry as vip_entry: 96 {
         group: u32,
         service: u32,
@@ -243,14 +249,14 @@ plain! {
         last_port: [u8; 2],
         /// The service's cluster-wide ID.
         id: u32,
-        /// Idle time after which the eBPF program no longer reopens a closing flow, because user
-        /// space may be about to remove it.
+        /// A SYN reopens a closing flow in the eBPF program only if the flow has been idle for less
+        /// than this time. After that, user space may be about to remove the flow.
         reopen: u64,
         /// The first SNAT address of a service with [`ENTRY_CREATES_FLOWS`].
         snat: [u8; 16],
-        /// The number of SNAT addresses. If there are several, `snat_lists_line` is the first line
-        /// of the address lists in the BPF map `slots`. There is one list for each backend network
-        /// ([`BackendCell::sources`]), and each address occupies four slots.
+        /// The number of SNAT addresses. If there are several, they are stored in the BPF map
+        /// `slots`, starting at cache line `snat_lists_line`. That map has one list for each
+        /// backend network ([`BackendCell::sources`]), with four 32-bit words per address.
         snat_count: u32,
         snat_lists_line: u32,
         /// The service's tag in flow cache entries, below [`SERVICE_TAG_COUNT`]. If it is 0, the
@@ -259,10 +265,10 @@ plain! {
         /// Base-2 logarithm of the maximum lifetime of a flow cache entry in nanoseconds.
         tick: u32,
     }
-    /// A cell of the VIP table, which uses linear probing.
+    /// A bucket of the VIP hash table, which uses linear probing.
     VipCell as vip_cell: 128 {
         key: VipKey,
-        /// A combination of the `CELL_*` flags, or 0 if the cell is free.
+        /// A combination of the `VIP_CELL_*` flags, or 0 if the bucket is free.
         used: u32,
         reserved0: u64,
         entry: VipEntry,
@@ -284,9 +290,9 @@ plain! {
         service: u32,
         /// The backend's cluster-wide ID.
         id: u32,
-        /// The position of the backend's SNAT address list in the BPF map `slots`, in cache lines,
-        /// if its service has several SNAT addresses. It is valid only together with a [`VipEntry`]
-        /// whose `snat_lists_line` equals `snat_lists_owner`.
+        /// The offset of the backend's SNAT address list in the BPF map `slots`, in cache lines. It
+        /// is used only if the service has several SNAT addresses. The offset is stale unless
+        /// `snat_lists_owner` equals the `snat_lists_line` of the service's [`VipEntry`].
         sources: u32,
         snat_lists_owner: u32,
         /// The number of bytes by which the MTU of the tunnel's path to this backend is smaller
@@ -303,8 +309,8 @@ plain! {
         vip: [u8; 16],
         port: [u8; 2],
         reserved0: u16,
-        /// The number of the service's flow filter + 1. If it is 0, there is no filter and every
-        /// packet needs a flow lookup.
+        /// One plus the index of the bitmap that holds the hashes of the service's tracked flows. 0
+        /// means that there is no bitmap, so every packet needs a flow table lookup.
         filter: u32,
         reserved: [u32; 8],
     }
@@ -323,7 +329,7 @@ plain! {
         misdirected: u64,
         reserved: [u64; 3],
     }
-    /// The client tuple of a flow.
+    /// The key that identifies a flow in the client's packets.
     FlowKey as flow_key: 24 {
         client: [u8; 16],
         /// The service, encoded by [`encode_service_and_port`].
@@ -331,48 +337,54 @@ plain! {
         client_port: [u8; 2],
         reserved: u16,
     }
-    /// A tracked flow in a cell of the eBPF flow table. While the flow index refers to the cell,
-    /// only `last_seen` and the state word (`flags`, `progress` and `snat_port`) change. The cell
-    /// of a removed flow is reused only after an RCU grace period.
+    /// The record of one tracked flow in the eBPF flow table. Once the record is reachable through
+    /// the hash table, only `last_seen` and the word that holds `flags`, `progress` and `snat_port`
+    /// may change. A removed flow's record is reused only after an RCU grace period.
     FlowCell as flow: 64 {
-        /// The time of the last packet. While the flow has a flow cache entry, this is instead the
-        /// entry's expiry time, which is odd and in the future.
+        /// The time of the flow's last packet. While the flow is in the flow cache, this field
+        /// holds the expiry time of its cache entry instead, which is marked by setting the lowest
+        /// bit.
         last_seen: u64,
         backend: u32,
-        /// The `FLOW_*` flags in the low bits, and the state's version in the remaining bits.
+        /// The low bits hold the `FLOW_*` flags. The remaining bits hold a version counter that
+        /// every state change increments.
         flags: u8,
         /// The connection state, encoded by [`crate::flow::Flow::encoded_state`].
         progress: u8,
         snat_port: [u8; 2],
         snat: [u8; 16],
         client: [u8; 16],
-        /// The service, encoded by [`encode_service_and_port`]. [`NOBODY`] means that the cell only
-        /// reserves a reply tuple for a flow that is being inserted.
+        /// The flow's service, encoded by [`encode_service_and_port`]. The value [`NOBODY`] marks a
+        /// placeholder record, which reserves a SNAT address and port until the flow itself is
+        /// inserted.
         service: u32,
         client_port: [u8; 2],
         /// The IP protocol. It is set only for flows with a SNAT port.
         protocol: u8,
         reserved: u8,
-        /// Hash of the client's tuple.
+        /// Hash of the address tuple in the client's packets.
         client_hash: u32,
-        /// Hash of the reply tuple.
+        /// Hash of the address tuple in the backend's replies.
         reply_hash: u32,
     }
-    /// One cache line of the flow index.
+    /// One bucket of the flow hash table. It fills one cache line.
     Line as line: 64 {
-        /// The number of tuples that hash to this line but are stored in later lines.
+        /// The number of flow tuples that hash to this bucket but have overflowed into later
+        /// buckets.
         displaced: u64,
-        /// Each slot holds a tuple's hash in the upper half and the flow's cell number + 1 in the
-        /// lower half. A free slot is 0.
+        /// Each occupied element holds the hash of a flow tuple in its upper 32 bits, and one plus
+        /// the index of the flow's record in its lower 32 bits. A free element is 0.
         slots: [u64; INDEX_SLOTS_PER_LINE],
     }
-    /// One line of the flow cache (`shortcut.h`).
+    /// One bucket of the flow cache (`shortcut.h`). It fills one CPU cache line.
     ShortcutLine as shortcut_line: 64 {
-        /// The line's expiry time. The bits [`CACHE_GENERATION_MASK`] hold the cache generation
-        /// from [`encode_flow_cache_size`].
+        /// The time at which the flows cached in this bucket expire. The bits
+        /// [`CACHE_GENERATION_MASK`] hold the cache's generation number from
+        /// [`encode_flow_cache_size`].
         until: u64,
-        /// Each entry holds the rest of a flow's key, the service tag, the index of the SNAT port,
-        /// and the backend number. A free entry is 0.
+        /// The cached flows, with 0 for a free place. Each packs the key bits that the bucket
+        /// number does not imply, the service tag, the index of the SNAT port, and the backend's
+        /// index.
         shortcuts: [u64; CACHE_ENTRIES_PER_LINE],
     }
     /// A key in the longest-prefix-match map `routes`.
@@ -400,7 +412,8 @@ plain! {
     }
     /// A HyperLogLog estimate of how many untracked flows a backend has. See `engine/flow_estimator.rs`.
     Seen as seen: 528 {
-        /// The time at which the current counting window ends. `window` is that window's number.
+        /// The time at which the current HyperLogLog counting window ends. `window` is that
+        /// window's sequence number.
         until: u64,
         window: u64,
         /// The current window's registers are at index `window & 1`, and the previous window's at
@@ -412,7 +425,7 @@ plain! {
         now: u64,
         /// The value of jiffies just before the clock was read.
         ticks: u64,
-        /// The number of frames that have used this reading.
+        /// The number of frames that have used this cached clock reading.
         uses: u64,
         /// The value of jiffies when a packet to a closed port was last passed to user space.
         /// `refused` counts such packets within that tick.
@@ -431,20 +444,21 @@ plain! {
         punts: [u64; MAX_PUNT_COUNTERS],
         /// The number of flows that this CPU has created or reopened.
         made: u64,
-        /// The number of reserved flow table cells that this CPU has used. Reopening a flow uses no
-        /// cell.
+        /// The number of reserved flow records that this CPU has used. Reopening a flow needs no
+        /// new record.
         taken: u64,
-        /// The number of flow table cells that this CPU took and then abandoned, because it failed
-        /// to insert the flow.
+        /// The number of flow records that this CPU took but left unused, because it failed to
+        /// insert the flow.
         abandoned_cells: u64,
         reserved: [u64; 21],
     }
-    /// A CPU's quota for creating flows, and the cells to store them in. The counts are totals
-    /// since the eBPF program was loaded.
+    /// A CPU's quota for creating flows, and the free flow records that user space has reserved for
+    /// them. The counts are totals since the eBPF program was loaded.
     Grant as grant: 32832 {
         most: u64,
-        /// The number of flow table cells that have been granted to the CPU so far. Cell n is
-        /// stored at index n modulo [`MAX_RESERVED_CELLS_PER_CPU`].
+        /// The total number of flow records that user space has reserved for this CPU. They are
+        /// listed in a ring buffer, the n-th one at position n modulo
+        /// [`MAX_RESERVED_CELLS_PER_CPU`].
         given: u64,
         reserved: [u64; 6],
         cells: [u32; MAX_RESERVED_CELLS_PER_CPU],
@@ -551,29 +565,35 @@ pub const ENTRY_IS_SNAT_ADDRESS: u16 = 0x0400;
 /// The address has services with port ranges. `current_size` is the number of TCP ranges and
 /// `base_size` the number of UDP ranges.
 pub const ENTRY_HAS_PORT_RANGES: u16 = 0x0800;
-/// The host's network stack receives the packets for this address that no service takes.
+/// Packets to this address that match no load-balanced service are delivered to the host's network
+/// stack.
 pub const ENTRY_HAS_LOCAL_DELIVERY: u16 = 0x1000;
 
-/// The maximum number of addresses with local delivery.
+/// The maximum number of VIPs that can be assigned to the host's own network stack (local
+/// delivery).
 pub const FENCE_ADDRESSES: u32 = 1024;
-/// The number of words in a set with one bit for each TCP port and then for each UDP port.
+/// The number of 64-bit words in a port bitmap, which has one bit for each TCP port followed by one
+/// bit for each UDP port.
 pub const FENCE_PORT_WORDS: usize = 2048;
-/// The firewall mark of packets that the fence sends from the loopback interface to the engine.
+/// The firewall mark of packets that the tc program on the loopback interface redirects to the
+/// user-space engine.
 pub const LOOPBACK_MARK: u32 = 0x6b6d6c6f;
 
 plain! {
-    /// The settings of the fence (`packet/bpf/fence.c`).
+    /// The settings of the tc programs that let the host use a VIP only while this node holds its
+    /// lease (`packet/bpf/fence.c`).
     FenceSettings as fence_settings: 296 {
         /// The index of the TUN device to the engine.
         host_device: u32,
         reserved: u32,
         /// The indexes of the data path's interfaces, or 0.
         interfaces: [u32; 8],
-        /// For each lease cell, 1 if the host may have the group's addresses.
+        /// For each VIP group, in the order of the lease array: 1 if the group's VIPs may be
+        /// assigned to the host.
         is_assigned: [u8; 256],
     }
 
-    /// The fence's rules for one address with local delivery.
+    /// The rules that decide which packets to one VIP are delivered to the host's network stack.
     FencedVip as fenced_vip: 32776 {
         group: u32,
         /// 1 if protocols other than TCP, UDP and ICMP are delivered.
@@ -588,8 +608,8 @@ plain! {
 /// interface.
 pub const PORT_ANY: u8 = 0xff;
 
-/// Mask for the backend number + 1 in a Maglev slot. The value 0 means that the slot has no
-/// backend.
+/// Selects the bits of a Maglev slot that hold one plus the backend's index. The value 0 means that
+/// the slot has no backend.
 pub const SLOT_BACKEND_NUMBER_MASK: u32 = 0x00ffffff;
 /// Flag in a Maglev slot: the backend accepts new flows.
 pub const SLOT_BACKEND_ALIVE: u32 = 0x40000000;
@@ -626,16 +646,19 @@ pub const FLOW_VERSION_SHIFT: u32 = 3;
 pub const FLOW_EVENT_OPENED: u32 = 0;
 /// [`FlowEvent::kind`]: the state of a flow has changed.
 pub const FLOW_EVENT_CHANGED: u32 = 1;
-/// An invalid service, backend or cell number. A cell that only reserves a reply tuple has it as
-/// its service and its backend.
+/// The invalid value for the index of a service, backend or flow record. A placeholder record,
+/// which only reserves a SNAT address and port, has it as both its service and its backend.
 pub const NOBODY: u32 = 0xffffffff;
-/// Marks a flow table cell that the eBPF program has abandoned. The value covers the backend and
-/// the state word: backend [`NOBODY`], no flags, and a 1 in the SNAT port field.
+/// Marks a flow record that the eBPF program took but failed to insert. This value is written over
+/// the record's backend and state fields. It sets the backend to [`NOBODY`], clears the flags, and
+/// puts a 1 in the SNAT port field.
 pub const ABANDONED_CELL: u64 = 0x10000ffffffff;
 
-/// Flag in [`Config::index`]: a second, larger flow index exists and must be searched too.
+/// Flag in [`Config::index`]: the flow hash table is being resized, so lookups must search both the
+/// old and the new table.
 pub const INDEX_GROWING: u64 = 2;
-/// Flag in [`Config::index`]: new tuples are inserted into the larger flow index.
+/// Flag in [`Config::index`]: during a resize, new flows are inserted into the new, larger hash
+/// table.
 pub const INDEX_INSERT_INTO_LARGER: u64 = 4;
 
 /// Converts an address to the 16-byte form that the BPF maps use.
@@ -663,19 +686,20 @@ pub fn mac_word(mac: Mac) -> u64 {
     u64::from_le_bytes([a, b, c, d, e, f, 0, 0])
 }
 
-/// Encodes [`Config::plan`]. `shift` turns a hash into a cell offset in the forwarding plan's VIP
-/// table, `first` is the table's first cell, and `seed` is the hash seed.
+/// Encodes [`Config::plan`], which locates the active VIP hash table. `first` is the position of
+/// its first bucket, `seed` is the hash seed, and shifting a hash right by `shift` gives the bucket
+/// number.
 pub fn encode_plan_location(shift: u32, first: u32, seed: u32) -> u64 {
     u64::from(shift) | u64::from(first) << 6 | u64::from(seed) << 32
 }
 
-/// The value of [`Config::plan`] before the first forwarding plan is installed. It points beyond
-/// all blocks, so every lookup misses.
+/// The value of [`Config::plan`] before any configuration is installed. It points beyond the memory
+/// of the VIP hash table, so every lookup misses.
 pub const NO_PLAN: u64 = 63 | ((1 << 26) - 1) << 6;
 
-/// Encodes [`Config::index`]. `entry` is the active entry of the BPF map `names`, and `shift` turns
-/// a hash into a line number of that index. While the table grows, `next` holds the shift of the
-/// larger index and whether new tuples are inserted there.
+/// Encodes [`Config::index`], which locates the active flow hash table. `entry` is its key in the
+/// BPF map `names`, and shifting a hash right by `shift` gives the bucket number. During a resize,
+/// `next` holds the shift of the larger table and whether new flows are inserted there.
 pub fn encode_flow_index_state(entry: u32, shift: u32, next: Option<(u32, bool)>) -> u64 {
     let next = next.map_or(0, |(shift, moves)| {
         u64::from(shift) << 16 | INDEX_GROWING | if moves { INDEX_INSERT_INTO_LARGER } else { 0 }
@@ -730,7 +754,8 @@ impl Hop {
     const ON_LINK: u8 = 2;
     const NONE: u8 = 4;
     const HOST: u8 = 8;
-    /// Position of the encapsulation overhead within the byte that also holds the port.
+    /// Bit position of the encapsulation overhead within the byte that also holds the number of the
+    /// egress interface.
     const OVERHEAD_SHIFT: u8 = 4;
 
     /// Encodes the next hop as the word that the BPF maps store.
@@ -741,8 +766,8 @@ impl Hop {
             Hop::Known { port, mac, on_link } => {
                 (mac, port as u8, Self::KNOWN | if on_link { Self::ON_LINK } else { 0 })
             }
-            // The backend is marked as on-link, because the eBPF program treats the packet as in
-            // mode `dsr`.
+            // Set the on-link flag even though the backend is remote, because the eBPF program
+            // handles tunnelled packets as `dsr`, which requires that flag.
             Hop::Encapsulated { port, mac, overhead } => {
                 (mac, port as u8 | ((overhead / 4) << Self::OVERHEAD_SHIFT), Self::KNOWN | Self::ON_LINK)
             }
@@ -845,10 +870,11 @@ punts! {
     Neighbour = "neighbour",
     /// The segment is a SYN, FIN or RST that changes the state of a tracked flow.
     Segment = "segment",
-    /// The flow must be tracked, or the engine may already track it although it is not in the eBPF
-    /// flow table.
+    /// The flow is not in the eBPF flow table, and either it needs tracking or the engine may
+    /// already be tracking it.
     Flow = "flow",
-    /// The flow is tracked and is in a state that any packet can still change.
+    /// The flow is tracked, and even an ordinary packet may change its state, for example during
+    /// the handshake.
     Unsteady = "unsteady",
     /// The backend is down, and the engine applies the dead-backend policy.
     DeadBackend = "dead_backend",
@@ -857,9 +883,9 @@ punts! {
     Room = "room",
     /// The eBPF program is not ready, because no forwarding plan is installed yet.
     Unready = "unready",
-    /// The eBPF program could not create or update the flow. The CPU's quota of new flows is used
-    /// up, it found no free SNAT port, the index or the ring buffer is full, or the existing flow
-    /// differs from the one that it would create.
+    /// The eBPF program could not create or update the flow, for one of these reasons: the CPU has
+    /// used up its quota of new flows, no SNAT port is free, the flow hash table or the event ring
+    /// buffer is full, or a conflicting flow exists.
     Note = "note",
     /// The destination port has no service. The engine rejects the packet.
     Closed = "closed",

@@ -36,10 +36,11 @@ pub enum FlowLookup {
     Disabled,
     /// The eBPF program looks up the service's packets in the flow table.
     Enabled {
-        /// Whether the table contains all of the service's tracked flows, steady or not. If so, a
-        /// packet without a flow is forwarded by hash. Otherwise it is passed to user space.
+        /// Whether the eBPF flow table contains all of the service's tracked flows. If so, a packet
+        /// that matches no flow is forwarded by its hash. Otherwise it is passed to user space.
         all_flows_mirrored: bool,
-        /// The number of the filter that holds the hashes of these flows.
+        /// The index of the bitmap that holds the hashes of the service's tracked flows, if it has
+        /// one.
         filter_id: Option<u32>,
     },
 }
@@ -51,12 +52,14 @@ const HOST_BLOOM_FILTER_OFFSET: usize = std::mem::offset_of!(Config, host);
 /// The description of the failed operation in error messages from mmap(2).
 const MMAP_ERROR_CONTEXT: &str = "map a BPF array into memory";
 
-/// The default for [`Config::shortcut_delay`]. It equals the update interval of `last_seen`. Most
-/// connections are shorter than this, and never get a flow cache entry.
+/// The default minimum age of a flow before it enters the flow cache ([`Config::shortcut_delay`]).
+/// It equals the interval at which a flow's `last_seen` is updated. Most connections end sooner,
+/// and are never cached.
 const FLOW_CACHE_INSERT_DELAY: Duration = Duration::from_millis(134);
 
-/// The default for [`Config::refusals`]. It lets through more packets to closed ports than the
-/// engine responds to, but few compared with the other slow-path traffic.
+/// The default limit on packets to closed ports that one CPU passes to user space per timer tick
+/// ([`Config::refusals`]). It is above the engine's own rate limit on rejections, but adds little
+/// to the load on user space.
 const CLOSED_PORT_PACKETS_PER_TICK: u64 = 4;
 
 /// The maps of a loaded eBPF program. All methods are thread-safe, but each piece of data must have
@@ -225,8 +228,8 @@ impl BpfMaps {
         );
     }
 
-    /// Allows a CPU to create `more` flows beyond the `acknowledged` ones that the engine has
-    /// received, if enough flow table cells are free.
+    /// Allows a CPU to create `more` flows in addition to the `acknowledged` flows that it has
+    /// already reported to the engine, as far as free flow records are available.
     pub(super) fn reserve_flow_entries_for_cpu(&self, cpu: u32, acknowledged: u64, more: u64) {
         self.flows.reserve_flow_entries_for_cpu(cpu, acknowledged, more);
     }
@@ -249,8 +252,8 @@ impl BpfMaps {
         (places, slots)
     }
 
-    /// Switches to another forwarding plan. The switch is a single word, so no packet sees parts of
-    /// two plans.
+    /// Switches the eBPF program to a new forwarding configuration. The switch writes a single
+    /// word, so no packet sees a mixture of the old and the new configuration.
     pub(super) fn switch_forwarding_plan(&self, word: u64) {
         if let Some(at) = self.config.word_at(0, std::mem::offset_of!(Config, plan)) {
             at.store(word, Ordering::Release);
@@ -412,7 +415,8 @@ impl BpfMaps {
         self.flows.get(key)
     }
 
-    /// Returns the flow or the reservation that has this reply tuple.
+    /// Returns the flow that has this reply tuple, or the placeholder record that reserves the
+    /// tuple.
     pub fn flow_by_reply_tuple(&self, name: &BackendKey) -> Option<FlowCell> {
         self.flows.get_by_reply_tuple(name)
     }
@@ -507,8 +511,9 @@ impl BpfMaps {
         sys::delete_map_entry(self.routes.as_fd(), &route_key(network, prefix_len))
     }
 
-    /// Writes the route summary. `routes` must be all routes. Any route change clears the summary,
-    /// and until it is written again the eBPF program needs a slower map lookup for every reply.
+    /// Writes the route summary, which lets the eBPF program use the default route without a map
+    /// lookup. `routes` must be the complete routing table. Every route change clears the summary,
+    /// so call this again afterwards.
     pub fn write_route_summary<'a>(&self, routes: impl Iterator<Item = (&'a (IpAddr, u8), &'a Hop)>) {
         self.clear_route_summary();
         for (at, paths) in

@@ -69,8 +69,8 @@ pub struct FastPathSync {
     backend_locations: Vec<Option<BackendLocation>>,
     /// The engine's tables from which the active forwarding plan was written to the BPF maps.
     installed_plan_snapshot: Option<PlanSnapshot>,
-    /// For each backend number, a generation that changes when the number is given to another
-    /// backend. The number's counters must then be reset.
+    /// For each index in the backend array, a generation counter that changes when the index is
+    /// reused for another backend. The traffic counters at that index must then be reset.
     backend_state_generations: HashMap<u32, u32>,
     /// Whether the forwarding plan must be written again, because interface addresses or backend
     /// networks that it depends on have changed.
@@ -209,8 +209,9 @@ impl FastPathSync {
 
     fn write_plan(&mut self, engine: &Engine, hops: &NextHopResolver) -> Result<(), super::error::EbpfError> {
         let snapshot = PlanSnapshot::from_engine(engine);
-        // Reset the counters of numbers that now belong to different backends. The eBPF program
-        // does not use these numbers before the forwarding plan is switched.
+        // Reset the traffic counters of backend indexes that have been reused for different
+        // backends. This is safe, because the eBPF program uses these indexes only after it has
+        // switched to the new configuration.
         for (number, _) in snapshot.backends() {
             let generation = engine.backend_state_generation(number);
             if self.backend_state_generations.insert(number, generation) != Some(generation) {

@@ -105,7 +105,8 @@ impl FibWriter {
 
         let mut neighbours = HashMap::new();
         for (&(index, address), entry) in snapshot.neighbours.iter() {
-            // A former standby still has an entry for a VIP that is now its own address.
+            // Skip the host's own addresses. After a failover, the kernel may still have a
+            // neighbour entry for a VIP that this node now owns.
             if let Some(port) = port_of(index).filter(|_| !snapshot.is_host_address(address)) {
                 neighbours.insert((port, address), entry.mac);
             }

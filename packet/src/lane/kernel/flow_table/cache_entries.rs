@@ -1,6 +1,6 @@
-//! The user-space side of the flow cache (`packet/bpf/shortcut.h`). The eBPF program adds and uses
-//! the cache entries ("shortcuts"). User space sizes the cache, and removes the entries of flows
-//! that it changes.
+//! The user-space side of the flow cache, a compact cache in front of the eBPF flow table
+//! (`packet/bpf/shortcut.h`). The eBPF program adds and uses the cache entries. User space sizes
+//! the cache, and invalidates the entries of flows that it changes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

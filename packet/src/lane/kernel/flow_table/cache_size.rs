@@ -1,12 +1,12 @@
-//! Chooses the size of the flow cache and the lifetime of its lines.
+//! Chooses the size of the flow cache and the lifetime of its entries.
 
 use std::time::Duration;
 
 use crate::lane::kernel::abi::{CACHE_ENTRY_KEY_SHIFT, CACHE_LINES_PER_BLOCK};
 use crate::time::BootTime;
 
-/// The lifetime of a flow cache line is the service's idle timeout divided by this. A flow can
-/// expire late by up to that lifetime.
+/// A flow cache entry is valid for the service's idle timeout divided by this value. An idle flow
+/// can expire late by up to that time.
 const IDLE_TIMEOUT_TO_LIFETIME_RATIO: u32 = 32;
 
 /// Base-2 logarithms of the shortest and longest lifetime of a flow cache entry in nanoseconds: 134
@@ -20,16 +20,16 @@ pub(crate) fn cache_lifetime_log2(idle: Duration) -> u32 {
     most.ilog2().clamp(*ENTRY_LIFETIME_LOG2_NS_RANGE.start(), *ENTRY_LIFETIME_LOG2_NS_RANGE.end())
 }
 
-/// The minimum number of lines in the flow cache. The line number has to encode the key bits that
-/// an entry does not store.
+/// The minimum number of buckets in the flow cache. A cache entry stores only part of its key, and
+/// the bucket number must be wide enough to imply the rest.
 pub(crate) const MIN_FLOW_CACHE_LINES: u32 = 1 << (48 + CACHE_ENTRY_KEY_SHIFT - 64);
 
-/// The number of lines that are sampled to estimate how full the flow cache is. Sampling takes at
+/// The number of buckets that are sampled to estimate how full the flow cache is. Sampling takes at
 /// most tens of microseconds.
 pub(crate) const OCCUPANCY_SAMPLE_LINES: u32 = 256;
 
-/// The target for the average number of entries per flow cache line. With randomly distributed
-/// clients, one flow in a hundred then finds its line full.
+/// The target for the average number of entries per flow cache bucket. At this load, one flow in a
+/// hundred finds its bucket full, if clients are distributed randomly.
 const TARGET_ENTRIES_PER_CACHE_LINE: f64 = 3.2;
 
 /// The number of flow cache lines, and a generation number that counts the resizes.
@@ -54,8 +54,8 @@ impl FlowCacheSize {
         (now.0 as u32 % step..self.cache_line_count).step_by(step as usize)
     }
 
-    /// Adapts the number of flow cache lines to the occupancy, given `taken` entries in a sample of
-    /// `lines` lines. Returns whether the number changed.
+    /// Resizes the flow cache if it is too full or too empty. The occupancy is estimated from a
+    /// sample of `lines` buckets that contained `taken` entries. Returns whether the size changed.
     ///
     /// A line holds seven entries, and the average occupancy is kept between one and four. A
     /// smaller cache is more likely to stay in the CPU caches. Every flow misses once after a
@@ -111,8 +111,8 @@ mod tests {
             let age = lines.generation;
             for _ in 0..60 {
                 now = now.plus(Duration::from_secs(1));
-                // Flows whose cache line is full get no flow cache entry, so the occupancy
-                // saturates.
+                // A flow is not cached if its bucket is full, so the occupancy cannot exceed the
+                // cache's capacity.
                 let taken = f64::from(flows).min(f64::from(lines.cache_line_count) * 6.5)
                     / f64::from(lines.cache_line_count);
                 let sample = lines.cache_lines_to_sample(now).count();

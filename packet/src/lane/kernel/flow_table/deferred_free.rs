@@ -1,5 +1,5 @@
-//! Delays the reuse of removed flows' cells by an RCU grace period, because a running eBPF program
-//! may still be reading them.
+//! Delays the reuse of a removed flow's record by an RCU grace period, because a running eBPF
+//! program may still be reading it.
 //!
 //! A grace period takes about ten milliseconds, so a background thread waits once for a whole batch
 //! of cells. A fixed delay is not a good alternative. It would have to exceed the half second for
@@ -21,9 +21,9 @@ const MIN_FREES_PER_RCU_GRACE_PERIOD: usize = 1024;
 
 #[derive(Debug)]
 pub(crate) struct DeferredFreeList {
-    /// The cells of removed flows whose RCU grace period has not started yet.
+    /// The records of removed flows for which no RCU grace period has started yet.
     pending_cells: Vec<u32>,
-    /// The cells of removed flows that become free when `grace_period_thread` finishes.
+    /// The records of removed flows that can be reused once `grace_period_thread` has finished.
     cells_in_grace_period: Vec<u32>,
     grace_period_thread: Option<JoinHandle<io::Result<()>>>,
     bpf_maps_of_maps: Arc<FlowTableMapsOfMaps>,
@@ -31,7 +31,8 @@ pub(crate) struct DeferredFreeList {
 }
 
 impl DeferredFreeList {
-    /// Creates an empty list. `first_block` must be the map at entry 0 of `outer.pool_blocks`.
+    /// Creates an empty queue of flow records that are waiting to be freed. `first_block` must be
+    /// the inner map at key 0 of `outer.pool_blocks`.
     pub(crate) fn new(outer: Arc<FlowTableMapsOfMaps>, first_block: OwnedFd) -> DeferredFreeList {
         let (cells, in_grace_period) = (Vec::new(), Vec::new());
         DeferredFreeList {
@@ -51,8 +52,8 @@ impl DeferredFreeList {
         self.pending_cells.push(cell);
     }
 
-    /// Moves cells whose grace period has ended to `free`, and starts the next grace period before
-    /// the free cells run out.
+    /// Moves the flow records whose RCU grace period has ended to `free`. Starts the next grace
+    /// period early enough that the free records do not run out.
     pub(crate) fn reclaim(&mut self, free: &mut Vec<u32>) {
         if let Some(thread) = self.grace_period_thread.take_if(|thread| thread.is_finished()) {
             let freed = match join_background_thread(thread) {
@@ -78,8 +79,8 @@ impl DeferredFreeList {
         }
     }
 
-    /// Takes all queued cells without waiting for an RCU grace period. The eBPF program must not be
-    /// running.
+    /// Takes all flow records that are waiting to be freed, without waiting for an RCU grace
+    /// period. The eBPF program must not be running.
     pub(crate) fn take_all(&mut self) -> impl Iterator<Item = u32> {
         self.pending_cells.drain(..).chain(self.cells_in_grace_period.drain(..))
     }

@@ -63,12 +63,12 @@ impl EbpfFlowTableWriter {
         }
     }
 
-    /// Adds a flow to its service's filter. The filter is created with the service's first flow, so
-    /// it covers all of them.
+    /// Adds a flow's hash to its service's counting filter. The filter is created together with the
+    /// service's first flow, so it never misses a flow.
     fn add_to_filter(&mut self, flow: &Flow, hash: u32) {
         let Some(service) = self.services.get_mut(&flow.service()) else { return };
         service.flow_count += 1;
-        // Full NAT tracks every flow, so it needs no filter.
+        // A full-NAT service tracks every flow, so a hash filter could never save a lookup.
         if service.flow_count == 1
             && flow.backend_key().is_none()
             && let Some(number) = self.free_filters.pop()
@@ -102,8 +102,9 @@ impl EbpfFlowTableWriter {
         let bound = flow.backend_key();
         let key = abi::FlowKey::from(&flow.key());
         let flag = |on: bool, flag: u8| if on { flag } else { 0 };
-        // The engine must see every packet of a flow that it is resetting. The cell stays in the
-        // table, so that the eBPF program does not give the SNAT port to another flow.
+        // The engine must see every packet of a connection that it is resetting, so the flow is no
+        // longer offloaded. It stays in the eBPF flow table, so that its SNAT port is not given to
+        // another flow.
         let offloaded = is_offloaded(flow) && !flow.is_resetting();
         let flags = flag(flow.is_in_steady_state(), abi::FLOW_STEADY)
             | flag(bound.is_some(), abi::FLOW_BOUND)
@@ -113,7 +114,8 @@ impl EbpfFlowTableWriter {
             return Ok(());
         }
         let cell = FlowCell {
-            // Clear the lowest bit: an odd value would mean the expiry time of a flow cache entry.
+            // Clear the lowest bit, because the eBPF program interprets an odd `last_seen` as the
+            // expiry time of a flow cache entry.
             last_seen: flow.last_seen().0 & !1,
             backend: flow.backend_state_index,
             flags: flags | flag(offloaded, flow.state_version() << abi::FLOW_VERSION_SHIFT),
@@ -165,7 +167,8 @@ impl FlowCache for EbpfFlowTableWriter {
     fn update_flow(&mut self, flow: &Flow) {
         if let Err(error) = self.write_flow(flow) {
             tracing::debug!(%error, "failed to write a flow to the eBPF flow table");
-            // The table may still contain the flow's previous state.
+            // Remove the flow from the eBPF flow table, which may still hold an outdated copy of
+            // it.
             self.erase_flow(flow);
             if let Some(service) = self.services.get_mut(&flow.service())
                 && std::mem::replace(&mut service.all_flows_mirrored, false)

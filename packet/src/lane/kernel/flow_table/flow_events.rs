@@ -105,7 +105,8 @@ impl FlowEventConsumer {
         }
         if event_count > 0 {
             self.last_event_at = now;
-            // The thread polls from now on, so it needs no wake-ups.
+            // The engine thread now polls for flow events, so the eBPF program no longer needs to
+            // wake it.
             if std::mem::take(&mut self.wakeup_armed) {
                 self.maps.set_wake_on_flow_event(false);
             }
@@ -176,15 +177,17 @@ impl FlowEventConsumer {
         if now.since(self.last_event_at) < IDLE_TIME_BEFORE_THREAD_SLEEP {
             return Some(FLOW_EVENT_POLL_INTERVAL);
         }
-        // Write the flag once, not before every sleep, because every packet reads that cache line.
+        // Write the wake-up flag only when it changes. The eBPF program reads its cache line for
+        // every packet, and each write would cause cache misses.
         if !std::mem::replace(&mut self.wakeup_armed, true) {
             self.maps.set_wake_on_flow_event(true);
         }
         None
     }
 
-    /// Returns a descriptor that is readable when there are events. Returns `None` while the thread
-    /// polls, because pending events would end every pause immediately.
+    /// Returns a descriptor that is readable when there are flow events. Returns `None` while the
+    /// engine thread polls at a fixed interval, because a readable descriptor would end each sleep
+    /// immediately.
     pub(crate) fn wake_fd(&self) -> Option<BorrowedFd<'_>> {
         self.wakeup_armed.then(|| self.ring.as_fd())
     }

@@ -1,5 +1,5 @@
-//! Gives each CPU a *grant*: a quota of flows that the eBPF program may create on it, and the flow
-//! table cells to store them in.
+//! Gives each CPU a *grant*: a quota of flows that the eBPF program may create on that CPU, and
+//! free flow records to store them in.
 //!
 //! The eBPF program uses a CPU's granted cells in order. If it fails to insert a flow, it abandons
 //! the cell. Other CPUs may already have found that cell through its reply tuple, so it is freed
@@ -44,11 +44,11 @@ impl FlowTable {
         unacknowledged.sum::<u64>() as u32
     }
 
-    /// Queues the flow table cells that a CPU has abandoned for deferred freeing. Returns the
-    /// number of cells that the CPU had used when the call started.
+    /// Schedules the freeing of the flow records that a CPU took but failed to insert. Returns how
+    /// many reserved records the CPU had used when the call started.
     fn reclaim_abandoned_flow_entries(&self, cpu: u32, seen: &CpuFlowReservationAccounting) -> u64 {
-        // The order matters: the eBPF program increments `abandoned_cells` before `taken`, so every
-        // abandoned cell below `taken` is already counted.
+        // Read `taken` before `abandoned_cells`. The eBPF program increments them in the opposite
+        // order, so the second read includes every abandoned record that the first one covers.
         let taken = self.flow_entries_used_by_cpu(cpu);
         let abandoned_cells = self.read_cpu_counter_at_offset(cpu, offset_of!(Tally, abandoned_cells));
         let examined = seen.examined_flow_entries.swap(taken, Ordering::Relaxed);
@@ -65,8 +65,9 @@ impl FlowTable {
         taken
     }
 
-    /// Allows a CPU to create `more` flows beyond the `acknowledged` ones that the engine has
-    /// received, and reserves flow table cells for them if enough cells are free.
+    /// Allows a CPU to create `more` flows in addition to the `acknowledged` flows that it has
+    /// already reported to the engine. Reserves flow records for them, as far as free records are
+    /// available.
     pub(crate) fn reserve_flow_entries_for_cpu(&self, cpu: u32, acknowledged: u64, more: u64) {
         let Some(seen) = self.cpu_reservation_accounting.get(cpu as usize) else { return };
         let Some(given) = self.cpu_reserved_entry_counter(cpu) else { return };
@@ -79,8 +80,8 @@ impl FlowTable {
         let mut at = given.load(Ordering::Relaxed);
         if at < to {
             let mut inner = self.lock_state();
-            // At maximum capacity, use only half of the spare cells. The other half may be waiting
-            // for a grace period.
+            // The flow table cannot grow any more, so use its spare records too. Use only half of
+            // them, because the others may be waiting for an RCU grace period.
             let extra_cells = if inner.capacity == self.max_capacity {
                 inner.cell_count().saturating_sub(inner.capacity) / 2
             } else {
@@ -102,9 +103,9 @@ impl FlowTable {
         allowed.store(most, Ordering::Release);
     }
 
-    /// Returns whether the eBPF program may be inserting a flow in this cell, because it is some
-    /// CPU's next granted cell. If such a cell is found in the index, the program has inserted its
-    /// reply tuple but has not yet committed or abandoned the flow.
+    /// Returns whether the eBPF program may be creating a flow in this record right now, because it
+    /// is the next record reserved for some CPU. A lookup can find such a record before the eBPF
+    /// program has either completed or abandoned the flow.
     pub(crate) fn is_ebpf_inserting_into_entry(&self, number: u32) -> bool {
         (0..self.cpu_entry_reservations.len()).any(|cpu| {
             let (taken, given) = (
@@ -116,8 +117,8 @@ impl FlowTable {
         })
     }
 
-    /// Returns the word that holds the n-th cell number of a CPU's grant, and the number's bit
-    /// offset in that word.
+    /// Locates the n-th element in a CPU's ring of reserved flow records. Returns the 64-bit word
+    /// that contains the element, and its bit offset in that word.
     pub(crate) fn reserved_entry_word_and_shift(&self, cpu: u32, n: u64) -> (Option<&AtomicU64>, usize) {
         let place = offset_of!(Grant, cells) + 4 * (n % MAX_RESERVED_CELLS_PER_CPU as u64) as usize;
         (self.cpu_entry_reservations.word_at(cpu, place), place % 8 * 8)
@@ -150,7 +151,7 @@ mod tests {
                 .map_or(0, |word| word.load(Ordering::SeqCst) >> (32 * (n % 2)))
         };
         let abandoned_cells = cell(1) as u32;
-        // Simulate the eBPF program creating one flow and abandoning a second one.
+        // Simulate the eBPF program creating one flow and failing to insert a second one.
         let count = |at, n| table.cpu_counters.word_at(0, at).unwrap().store(n, Ordering::SeqCst);
         table.lock_state().flow_entry_atomic_words(abandoned_cells)[1]
             .store(ABANDONED_CELL, Ordering::SeqCst);

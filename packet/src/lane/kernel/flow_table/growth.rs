@@ -31,8 +31,8 @@ use crate::time::BootTime;
 
 /// The factor by which the flow table's capacity grows.
 const GROWTH_FACTOR: u32 = 2;
-/// The number of flow index lines that one growth step copies. A step takes tens of microseconds,
-/// during which slow-path frames wait.
+/// The number of hash table buckets that one step of a flow table resize copies. A step takes tens
+/// of microseconds, during which user space forwards no frames.
 const INDEX_LINES_COPIED_PER_STEP: u32 = 512;
 /// The free capacity that the flow table should keep. The eBPF program can create this many flows
 /// before user space renews its quota.
@@ -139,8 +139,9 @@ impl FlowTable {
                 } else {
                     let published =
                         waited.and_then(|()| self.publish_larger_index(inner, next, capacity, true));
-                    // Publish the index layout again, in case publishing the larger index failed.
-                    // Dropping the larger index is safe, because it is still empty.
+                    // Publishing the larger hash table may have failed, so tell the eBPF program
+                    // again which tables to use. The larger table is still empty, so dropping it
+                    // loses no flows.
                     self.publish_index_and_cache_size(inner);
                     published?;
                 }
@@ -179,8 +180,8 @@ impl FlowTable {
         })
     }
 
-    /// Makes the larger flow index visible to the eBPF program, and starts an RCU grace period so
-    /// that earlier runs of the program can finish.
+    /// Makes the larger flow hash table visible to the eBPF program. Then starts an RCU grace
+    /// period, after which every run of the program uses that table too.
     fn publish_larger_index(
         &self,
         inner: &mut FlowTableState,
@@ -191,7 +192,8 @@ impl FlowTable {
         let (outer, entry, map) =
             (Arc::clone(&self.bpf_maps_of_maps), inner.active_index_map_key ^ 1, next.map_fd.try_clone()?);
         let (go, went) = std::sync::mpsc::channel();
-        // Start the thread first, so that nothing is published if it cannot be started.
+        // Start the background thread first, so that the eBPF program never sees the new hash table
+        // if the thread cannot be started.
         let published = spawn_background_thread(move || match went.recv() {
             Ok(()) => insert_inner_map(&outer.flow_indexes_map_fd, entry, &map),
             Err(_) => Ok(()),
@@ -208,8 +210,9 @@ impl FlowTable {
         Ok(())
     }
 
-    /// Makes the larger flow index the active one. This must happen even if the cleanup fails,
-    /// because the larger index has tuples that the old one lacks.
+    /// Completes a resize by making the larger flow hash table the active one. The switch must
+    /// happen even if removing the old table fails, because only the larger table contains all
+    /// flows.
     fn activate_index(&self, inner: &mut FlowTableState, next: FlowIndex, capacity: u32) {
         let map = next.map_fd.try_clone();
         inner.index = next;
@@ -222,8 +225,8 @@ impl FlowTable {
         let left = map.and_then(|map| {
             spawn_background_thread(move || {
                 insert_inner_map(&outer.flow_indexes_map_fd, entry, &map)?;
-                // The update above waited for a grace period, so no eBPF program run still reads
-                // the old index.
+                // The map update above waited for an RCU grace period, so the eBPF program no
+                // longer reads the old hash table.
                 insert_inner_map(&outer.flow_indexes_map_fd, old_entry, &FlowIndex::create_map(1)?)
             })
         });

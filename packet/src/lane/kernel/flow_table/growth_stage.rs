@@ -22,27 +22,29 @@ pub enum GrowthStatus {
 pub(crate) enum GrowthStage {
     Idle,
     Allocating(JoinHandle<io::Result<GrowthAllocation>>),
-    /// Waiting until every running instance of the eBPF program searches the larger flow index and,
-    /// if `inserts_into_new_index` is set, inserts new tuples there.
+    /// Waiting until every running instance of the eBPF program searches the new, larger hash
+    /// table. If `inserts_into_new_index` is set, they must also insert new flows there.
     PublishingNewIndex {
         new_index: FlowIndex,
         capacity: u32,
         inserts_into_new_index: bool,
         grace_period_thread: JoinHandle<io::Result<()>>,
     },
-    /// Copying the old flow index into the larger one. The first `copied_buckets` lines are done.
+    /// Copying the old flow hash table into the larger one. The first `copied_buckets` buckets are
+    /// done.
     Copying {
         new_index: FlowIndex,
         capacity: u32,
         copied_buckets: u32,
     },
-    /// Waiting until no running instance of the eBPF program reads the old flow index any more.
+    /// Waiting until no running instance of the eBPF program reads the old flow hash table any
+    /// more.
     RetiringOldIndex {
         grace_period_thread: JoinHandle<io::Result<()>>,
     },
 }
 
-/// A larger flow index, together with the additional memory blocks for its capacity.
+/// The memory for a larger flow table: a new hash table, and additional blocks of flow records.
 #[derive(Debug)]
 pub(crate) struct GrowthAllocation {
     pub(crate) flow_index: FlowIndex,
@@ -51,8 +53,8 @@ pub(crate) struct GrowthAllocation {
 }
 
 impl GrowthAllocation {
-    /// Creates an index for `capacity` flows at position `entry` of the BPF map `names`, and adds
-    /// as many blocks to the `present` ones as that capacity needs.
+    /// Creates a hash table for `capacity` flows at key `entry` of the BPF map `names`. Also
+    /// allocates the blocks of flow records that this capacity needs beyond the `present` blocks.
     pub(crate) fn new(
         outer: &FlowTableMapsOfMaps,
         entry: u32,

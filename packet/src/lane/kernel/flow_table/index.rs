@@ -1,4 +1,4 @@
-//! User-space access to the index that finds flows by the hashes of their tuples
+//! User-space access to the hash table that maps flow tuples to flow records
 //! (`packet/bpf/table.h`).
 
 use std::io;
@@ -12,14 +12,13 @@ use crate::lane::kernel::sys::{self, MappedArray};
 pub(crate) struct FlowIndex {
     pub(crate) buckets: MappedArray<Line>,
     pub(crate) map_fd: OwnedFd,
-    /// Shifting a hash right by this many bits gives the number of the index line where its search
-    /// starts.
+    /// Shifting a hash right by this many bits gives the number of the first bucket to probe.
     pub(crate) hash_shift: u32,
 }
 
 impl FlowIndex {
-    /// Creates an index for `flows` flows. With two tuples each, they fill at most four of the
-    /// seven slots of an average line.
+    /// Creates a hash table for `flows` flows. Each flow has up to two keys (client and reply
+    /// tuple), so a bucket holds on average at most four of its seven possible keys.
     pub(crate) fn new(flows: u32) -> io::Result<FlowIndex> {
         let lines = (flows / 2).clamp(MAX_FLOW_INDEX_PROBES, 1 << 30).next_power_of_two();
         let map = FlowIndex::create_map(lines)?;
@@ -30,7 +29,7 @@ impl FlowIndex {
         })
     }
 
-    /// Returns a second handle to the same index.
+    /// Returns a second handle to the same flow hash table.
     #[cfg(test)]
     pub(crate) fn duplicate_handle(other: &FlowIndex) -> FlowIndex {
         let map = other.map_fd.try_clone().unwrap();
@@ -50,13 +49,14 @@ impl FlowIndex {
         )
     }
 
-    /// Returns the words of an index line: the count of displaced tuples, followed by the slots.
+    /// Returns the words of a hash table bucket: the number of keys that overflowed into later
+    /// buckets, followed by the bucket's elements.
     fn bucket_atomic_words(&self, hash: u32, probe: u32) -> &[AtomicU64] {
         let at = (hash >> self.hash_shift).wrapping_add(probe) & (self.buckets.len() - 1);
         self.buckets.entry_words(at).unwrap_or(&[])
     }
 
-    /// Returns the cell numbers of the flows that have a tuple with this hash.
+    /// Returns the indexes of the flow records whose client or reply tuple has this hash.
     pub(crate) fn flow_entries_with_hash(&self, hash: u32) -> impl Iterator<Item = u32> {
         let displaced =
             self.bucket_atomic_words(hash, 0).first().is_some_and(|n| n.load(Ordering::SeqCst) != 0);
@@ -66,14 +66,15 @@ impl FlowIndex {
         slots.filter(move |slot| *slot as u32 != 0 && (slot >> 32) as u32 == hash).map(|slot| slot as u32 - 1)
     }
 
-    /// Inserts a tuple's hash and cell number (a slot) into the flow index. Returns `false` if all
-    /// lines of its probe sequence are full.
+    /// Inserts `slot`, which packs a tuple's hash and the index of its flow record, into the flow
+    /// hash table. Returns `false` if all buckets of its probe sequence are full.
     pub(crate) fn insert_slot(&self, slot: u64) -> bool {
         let hash = (slot >> 32) as u32;
         let home = &self.bucket_atomic_words(hash, 0)[0];
         for probe in 0..MAX_FLOW_INDEX_PROBES {
-            // Increment the displaced count before the insertion, so that a concurrent search
-            // cannot stop at the home line and miss the slot.
+            // Increment the overflow count of the first bucket before inserting into a later one. A
+            // concurrent lookup stops at a first bucket whose count is 0, and would otherwise miss
+            // the new element.
             if probe > 0 {
                 home.fetch_add(1, Ordering::SeqCst);
             }
@@ -89,8 +90,8 @@ impl FlowIndex {
         false
     }
 
-    /// Removes a tuple's hash and cell number (a slot) from the flow index. Returns `false` if it
-    /// is not in the index.
+    /// Removes `slot`, which packs a tuple's hash and the index of its flow record, from the flow
+    /// hash table. Returns `false` if it was not there.
     pub(crate) fn remove_slot(&self, slot: u64) -> bool {
         let hash = (slot >> 32) as u32;
         for probe in 0..MAX_FLOW_INDEX_PROBES {
@@ -111,7 +112,7 @@ impl FlowIndex {
     }
 }
 
-/// Encodes an index slot from a tuple's hash and its flow's cell number.
+/// Packs a tuple's hash and the index of its flow record into one element of the flow hash table.
 pub(crate) fn encode_hash_and_flow_entry(hash: u32, cell: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(cell + 1)
 }

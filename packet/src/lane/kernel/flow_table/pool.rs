@@ -1,5 +1,5 @@
-//! The pool of memory for the eBPF flow table. It is allocated in blocks of cells, and each cell
-//! stores one flow.
+//! The memory pool of the eBPF flow table. It grows in blocks of fixed-size records ("cells"), each
+//! of which stores one flow.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -9,11 +9,12 @@ use crate::lane::kernel::abi::{
 };
 use crate::lane::kernel::sys::{self, MappedArray, insert_inner_map};
 
-/// Returns the number of blocks needed for `flows` flows. It includes spare cells, because some
-/// cells are waiting for an RCU grace period and some are reserved for a CPU but unused.
+/// Returns the number of memory blocks needed for `flows` flows. It allows for spare flow records,
+/// because some are waiting for an RCU grace period and some are reserved for a CPU but unused.
 pub(crate) fn pool_blocks_for_flow_count(flows: u32) -> u32 {
     let cells = u64::from(flows) + u64::from(flows / 4) + 2 * MAX_RESERVED_CELLS_PER_CPU as u64;
-    // A slot of the flow index has 32 bits for the cell's number + 1.
+    // Limit the number of flow records, because the hash table stores a record's index plus one in
+    // 32 bits.
     cells.min(u64::from(u32::MAX - 1)).div_ceil(u64::from(FLOWS_PER_BLOCK)) as u32
 }
 
@@ -25,7 +26,8 @@ pub(crate) struct FlowTableMapsOfMaps {
     pub(crate) flow_indexes_map_fd: OwnedFd,
 }
 
-/// One memory block of the eBPF flow table: flow cells, followed by flow cache lines.
+/// One memory block of the eBPF flow table. It holds flow records, followed by buckets of the flow
+/// cache.
 #[derive(Debug)]
 pub(crate) struct FlowPoolBlock {
     pub(crate) cells: MappedArray<FlowCell>,
@@ -46,7 +48,8 @@ impl FlowPoolBlock {
         })
     }
 
-    /// Creates `more` blocks and inserts them into the pool after the `present` ones.
+    /// Allocates `more` memory blocks for flow records, and appends them to the `present` blocks in
+    /// the map of maps.
     pub(crate) fn add_to_pool(
         outer: &FlowTableMapsOfMaps,
         present: u32,

@@ -60,7 +60,7 @@ pub(crate) struct FlowTable {
     pub(crate) config: Arc<MappedArray<Config>>,
     pub(crate) cpu_counters: Arc<MappedArray<Tally>>,
     pub(crate) cpu_entry_reservations: MappedArray<Grant>,
-    /// For each CPU, how many of its reserved cells and new flows user space has processed.
+    /// For each CPU, how many of its new flows and reserved flow records user space has processed.
     pub(crate) cpu_reservation_accounting: Vec<CpuFlowReservationAccounting>,
     hash_secrets: [u64; FLOW_HASH_KEY_COUNT],
     /// The maximum capacity in flows.
@@ -72,14 +72,14 @@ pub(crate) struct FlowTable {
 pub(crate) struct FlowTableState {
     pub(crate) flow_pool_blocks: Vec<FlowPoolBlock>,
     pub(crate) index: FlowIndex,
-    /// The position of the active flow index in the BPF map `names`.
+    /// The key of the active flow hash table in the BPF map `names`.
     pub(crate) active_index_map_key: u32,
     /// The current capacity in flows.
     pub(crate) capacity: u32,
     pub(crate) growth_stage: GrowthStage,
     /// The earliest time at which growth is retried after a failure.
     pub(crate) retry_growth_at: BootTime,
-    /// A larger flow index that was allocated in advance.
+    /// A larger flow hash table that was allocated in advance for the next resize.
     pub(crate) preallocated_index: Option<GrowthAllocation>,
     /// The first flow table cell that has never been used.
     pub(crate) first_unused_flow_entry: u32,
@@ -99,7 +99,8 @@ impl FlowTableState {
         block.and_then(|block| block.cells.entry_words(number % FLOWS_PER_BLOCK)).unwrap_or(&[])
     }
 
-    /// Returns the index that receives new tuples and, while the table is growing, the other index.
+    /// Returns the hash table into which new flows are inserted. During a resize, also returns the
+    /// other hash table, which lookups must search too.
     fn insert_and_secondary_index(&self) -> (&FlowIndex, Option<&FlowIndex>) {
         match &self.growth_stage {
             GrowthStage::PublishingNewIndex { new_index: next, inserts_into_new_index: false, .. } => {
@@ -111,8 +112,8 @@ impl FlowTableState {
         }
     }
 
-    /// Returns the cell of a flow that has this hash and satisfies `is`, ignoring the cell
-    /// `except`.
+    /// Returns the index of a flow record that has this hash and satisfies the predicate `is`. The
+    /// record `except` is skipped.
     fn find(&self, hash: u32, except: Option<u32>, is: impl Fn(&FlowCell) -> bool) -> Option<u32> {
         let (index, other) = self.insert_and_secondary_index();
         let mut cells = index
@@ -127,8 +128,8 @@ impl FlowTableState {
         })
     }
 
-    /// Finds a flow by its reply tuple. The backend is not compared, because its map entry may be
-    /// outdated. Tuples with different backends are distinguished by their hashes.
+    /// Finds a flow by the tuple of its backend's replies. The backend's address is compared only
+    /// through the hash, because the address in the BPF map of backends may be outdated.
     fn find_by_reply_tuple(&self, hash: u32, tuple: &BackendKey, except: Option<u32>) -> Option<u32> {
         let (snat, port) = (abi::wide(tuple.snat_address), tuple.snat_port.to_be_bytes());
         self.find(hash, except, |flow| {
@@ -152,13 +153,13 @@ impl FlowTableState {
         (self.flow_pool_blocks.len() as u32).saturating_mul(FLOWS_PER_BLOCK)
     }
 
-    /// Returns the number of cells that hold a flow or are reserved for a CPU.
+    /// Returns the number of flow records that are in use or reserved for a CPU.
     pub(crate) fn allocated_cell_count(&self) -> u32 {
         self.first_unused_flow_entry - self.free_cells.len() as u32 - self.deferred_free_list.len() as u32
     }
 
-    /// Removes a flow's tuples from the index and its entry from the flow cache, and queues its
-    /// cell for freeing.
+    /// Removes a flow from the hash table and from the flow cache, and queues its record for
+    /// freeing.
     fn remove(&mut self, number: u32) {
         let Some(flow) = self.read_cell(number) else { return };
         let (index, other) = self.insert_and_secondary_index();
@@ -174,8 +175,8 @@ impl FlowTableState {
         self.defer_free(number);
     }
 
-    /// Queues a cell for freeing if the eBPF program has abandoned it. Returns whether that was the
-    /// case.
+    /// Queues a flow record for freeing if the eBPF program took it but failed to insert the flow.
+    /// Returns whether the record was queued.
     pub(crate) fn reclaim_if_abandoned(&mut self, number: u32) -> bool {
         let state = self
             .flow_entry_atomic_words(number)
@@ -189,8 +190,8 @@ impl FlowTableState {
     }
 
     fn defer_free(&mut self, number: u32) {
-        // Clear the flags. If the eBPF program has just found the flow, it then sees the flow as
-        // neither steady nor offloaded, and passes the packet to user space.
+        // Clear the flow's flags, so that an eBPF program that has just looked up the flow passes
+        // the packet to user space instead of forwarding it.
         if let Some(word) = self.flow_entry_atomic_words(number).get(FLOW_ENTRY_STATE_WORD_INDEX) {
             word.store(u64::from(NOBODY), Ordering::SeqCst);
         }
@@ -198,8 +199,8 @@ impl FlowTableState {
     }
 
     fn write_cell(&self, number: u32, flow: &FlowCell) {
-        // Write the service last. A reserved cell is already in the index, and packets that match
-        // it are passed to user space until it has a service.
+        // Write the service field last. The eBPF program may already find this record, and passes
+        // its packets to user space until the service is set, so it never uses a half-written flow.
         let words = self.flow_entry_atomic_words(number);
         let from: [u64; 8] = flow_entry_to_words(flow);
         for (at, word) in words.iter().enumerate().filter(|(at, _)| *at != FLOW_ENTRY_SERVICE_WORD_INDEX) {
@@ -217,7 +218,7 @@ fn flow_entry_to_words(flow: &FlowCell) -> [u64; 8] {
 }
 
 impl FlowTable {
-    /// Creates the initial index and cells, and inserts them into the BPF maps.
+    /// Creates the initial hash table and flow records, and inserts them into the BPF maps.
     pub(crate) fn new(
         pool: OwnedFd,
         names: OwnedFd,
@@ -280,7 +281,8 @@ impl FlowTable {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Publishes the state of the index and the size of the flow cache to the eBPF program.
+    /// Writes the layout of the flow hash table and the size of the flow cache to the eBPF
+    /// program's configuration.
     pub(crate) fn publish_index_and_cache_size(&self, inner: &FlowTableState) {
         let next = match &inner.growth_stage {
             GrowthStage::PublishingNewIndex { new_index: next, inserts_into_new_index, .. } => {
@@ -323,7 +325,8 @@ impl FlowTable {
         )
     }
 
-    /// Returns the number of flows in the table, including reserved reply tuples.
+    /// Returns the number of flows in the table, including placeholders that only reserve a SNAT
+    /// address and port.
     pub(crate) fn flow_count(&self, inner: &FlowTableState) -> u32 {
         inner.allocated_cell_count().saturating_sub(self.unused_cpu_reserved_entries())
     }
@@ -426,13 +429,14 @@ impl FlowTable {
         Ok(true)
     }
 
-    /// Returns the result of `find` once the eBPF program is no longer inserting that cell. The
-    /// wait takes less than a microsecond unless the inserting CPU is preempted.
+    /// Calls `find` until it returns nothing, or a flow record that the eBPF program is not in the
+    /// middle of inserting. The wait takes less than a microsecond unless the inserting CPU is
+    /// preempted.
     fn find_after_concurrent_insert(&self, find: impl Fn() -> Option<u32>) -> Option<u32> {
         loop {
             let number = find()?;
-            // Search again, because the eBPF program may have abandoned the cell since the first
-            // search.
+            // Repeat the lookup, because the eBPF program may have given up inserting this flow
+            // since the first lookup.
             if !self.is_ebpf_inserting_into_entry(number) && find() == Some(number) {
                 return Some(number);
             }
@@ -440,7 +444,7 @@ impl FlowTable {
         }
     }
 
-    /// Allocates a cell for a flow. Grows the table if it is full.
+    /// Allocates a record for a new flow. Grows the flow table if it is full.
     fn allocate_entry_or_grow(&self, inner: &mut FlowTableState) -> io::Result<u32> {
         loop {
             let extra_cells =
@@ -457,8 +461,8 @@ impl FlowTable {
         }
     }
 
-    /// Inserts a tuple into the index, growing the table if the tuple's lines are full. If that
-    /// fails, the whole flow is removed.
+    /// Inserts one of a flow's tuples into the hash table, and grows the table if all candidate
+    /// buckets are full. If that fails, the whole flow is removed.
     fn insert_tuple(&self, inner: &mut FlowTableState, hash: u32, number: u32) -> io::Result<()> {
         while !inner.insert_and_secondary_index().0.insert_slot(encode_hash_and_flow_entry(hash, number)) {
             let grown = if inner.capacity < self.max_capacity {
@@ -481,7 +485,8 @@ impl FlowTable {
             .and_then(|number| inner.read_cell(number))
     }
 
-    /// Returns the flow or the reservation that has this reply tuple.
+    /// Returns the flow that has this reply tuple, or the placeholder record that reserves the
+    /// tuple.
     pub(crate) fn get_by_reply_tuple(&self, tuple: &BackendKey) -> Option<FlowCell> {
         let inner = self.lock_state();
         inner
@@ -542,7 +547,8 @@ impl FlowTable {
 }
 
 impl FlowTableState {
-    /// Returns the used slots of both indexes, without duplicates.
+    /// Returns the occupied elements of the flow hash table. During a resize, it merges those of
+    /// the old and the new table without duplicates.
     fn used_index_slots(&self) -> HashSet<u64> {
         let (index, other) = self.insert_and_secondary_index();
         let indices = std::iter::once(index).chain(other);
@@ -575,13 +581,13 @@ pub(crate) fn table_full_error() -> io::Error {
     io::Error::from_raw_os_error(libc::E2BIG)
 }
 
-/// Records how many of one CPU's new flows and reserved cells user space has processed.
+/// Records how many of one CPU's new flows and reserved flow records user space has processed.
 #[derive(Debug, Default)]
 pub(crate) struct CpuFlowReservationAccounting {
     /// The number of the CPU's new flows that the engine has received.
     pub(crate) acknowledged_flows: AtomicU64,
-    /// The number of the CPU's used cells that user space has examined. `abandoned_flow_entries`
-    /// counts those that the eBPF program had abandoned.
+    /// The number of flow records that the CPU has used and user space has checked.
+    /// `abandoned_flow_entries` counts those among them that the eBPF program failed to insert.
     pub(crate) examined_flow_entries: AtomicU64,
     pub(crate) abandoned_flow_entries: AtomicU64,
 }
@@ -597,8 +603,8 @@ mod tests {
     use crate::lane::kernel::program::hook::Hook;
     use crate::lane::kernel::program::loader::LoadedEbpfProgram;
 
-    /// Without the final mixing step, about one secret in eighty mapped all ports of an address to
-    /// so few index lines that flows could not be inserted.
+    /// The hash needs its final mixing step. Without it, about one hash key in eighty maps all
+    /// ports of an address to so few buckets that insertions fail.
     #[test]
     fn tuples_that_differ_only_in_port_spread_over_all_index_buckets() {
         const INDEX_BUCKETS: usize = 1 << 14;
@@ -619,15 +625,16 @@ mod tests {
                 let hash = multilinear_hash(&secrets, [0, 0, 0, 0, 0, 0, 0, 0, ports, 6]);
                 filled[hash as usize >> (32 - 14)] += 1;
             }
-            // An index line has 2.9 tuples on average, and a probe sequence has 56 slots.
+            // A hash table bucket holds 2.9 tuples on average, and the buckets of one probe
+            // sequence can hold 56.
             let fullest =
                 filled.windows(MAX_FLOW_INDEX_PROBES as usize).map(|lines| lines.iter().sum::<u32>()).max();
             assert!(fullest < Some(56), "{fullest:?}, {secrets:x?}");
         }
     }
 
-    /// If freed cells were held back for half a second, the table would grow by 22 MiB during a
-    /// flood on a fast machine.
+    /// Freed flow records must be reused promptly. A delay of half a second would make the table
+    /// grow by 22 MiB during a flood on a fast machine.
     #[test]
     fn freed_cells_are_reused_before_fresh_ones() {
         const FLOWS_PER_ROUND: u16 = 4000;
@@ -653,8 +660,8 @@ mod tests {
         assert!(fresh <= 4 * u32::from(FLOWS_PER_ROUND), "{fresh} cells for one flow at a time");
     }
 
-    /// The eBPF program can abandon a cell right after the engine has found it. The engine must not
-    /// act on that stale result.
+    /// The eBPF program can give up inserting a flow right after the engine has found its record.
+    /// The engine must not use that stale record.
     #[test]
     fn cell_abandoned_during_a_lookup_is_not_returned() {
         let kernel =
@@ -665,7 +672,7 @@ mod tests {
         assert_eq!(table.find_after_concurrent_insert(find), None);
     }
 
-    /// The engine must not take over a cell while the eBPF program is still creating a flow in it.
+    /// The engine must not remove a flow record while the eBPF program is still inserting it.
     #[test]
     fn removal_waits_for_a_concurrent_insertion() {
         let kernel =
@@ -698,14 +705,15 @@ mod tests {
             );
             assert!(inner.index.insert_slot(encode_hash_and_flow_entry(hash, number)));
         };
-        // The eBPF program then either withdraws the tuple or commits the flow.
+        // The eBPF program then either removes the reply tuple again or completes the flow.
         let withdraw =
             |index: &FlowIndex| assert!(index.remove_slot(encode_hash_and_flow_entry(hash, number)));
         let taken = table.cpu_counters.word_at(0, offset_of!(Tally, taken)).unwrap();
         let commit = || taken.store(1, Ordering::SeqCst);
         for removed in [false, true] {
             half();
-            // Use a second handle to the index, because the waiting thread holds the table's lock.
+            // Access the hash table through a second handle, because the waiting thread holds the
+            // flow table's mutex.
             let (index, done) =
                 (FlowIndex::duplicate_handle(&table.lock_state().index), AtomicBool::new(false));
             std::thread::scope(|scope| {
@@ -714,8 +722,8 @@ mod tests {
                     done.store(true, Ordering::SeqCst);
                     removed
                 });
-                // The other thread is waiting if the table stays locked for many consecutive
-                // attempts.
+                // Detect that the other thread has started to wait: it then holds the flow table's
+                // mutex during many consecutive attempts to lock it.
                 let mut locked = 0;
                 while locked < 1000 {
                     assert!(

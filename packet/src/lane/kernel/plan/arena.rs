@@ -1,5 +1,5 @@
-//! An allocator for variable-sized tables in the BPF maps. Each table gets a run of consecutive
-//! cells.
+//! An allocator for variable-sized tables in BPF array maps. Each table gets a range of consecutive
+//! array elements ("cells").
 //!
 //! The cells are stored in *blocks* of equal size. One map per table would be simpler, but the
 //! kernel inlines a lookup only if the map's size is known at load time. Any other lookup is a
@@ -43,13 +43,14 @@ pub(crate) struct Arena<T> {
     free_list: FreeList,
 }
 
-/// The free list: the lengths of disjoint free runs, keyed by their first cell.
+/// The free list of the allocator. It maps the start of each free range to its length.
 #[derive(Debug, Default)]
 struct FreeList(BTreeMap<u32, u32>);
 
 impl<T: Plain> Arena<T> {
-    /// Creates an empty arena. `outer` is the map of maps called `name`. It has `entries` entries
-    /// for blocks of `block` cells, as declared in the eBPF program.
+    /// Creates an empty arena. `outer` is the BPF map of maps called `name`, which can hold
+    /// `entries` memory blocks of `block` elements each. Both numbers must match the declaration in
+    /// the eBPF program.
     pub(crate) fn new(outer: Arc<OwnedFd>, name: &'static str, entries: u32, block: u32) -> Arena<T> {
         Arena {
             outer_map: outer,
@@ -62,9 +63,9 @@ impl<T: Plain> Arena<T> {
         }
     }
 
-    /// Allocates a run of `len` consecutive cells without clearing them. Returns `None` if the
-    /// arena is full. A run that fits into a block never crosses a block boundary, so the eBPF
-    /// program can load the block before it knows the cell.
+    /// Allocates `len` consecutive array elements without clearing them. Returns `None` if the
+    /// arena is full. A range that fits into one memory block never spans two, so the eBPF program
+    /// can look up the block before it has computed the element's index.
     ///
     /// # Errors
     /// A block could not be added, because bpf(2) or mmap(2) failed.
@@ -80,9 +81,9 @@ impl<T: Plain> Arena<T> {
         }
     }
 
-    /// Adds enough blocks for `len` cells, but at least a quarter of the current number, because
-    /// every write to the map of blocks waits for a grace period. Returns `false` if the arena has
-    /// reached its maximum size.
+    /// Adds enough memory blocks for `len` elements. The arena grows by at least a quarter, because
+    /// each update of the map of maps waits for an RCU grace period. Returns `false` if the arena
+    /// has reached its maximum size.
     fn grow(&mut self, len: u32) -> io::Result<bool> {
         let present = self.blocks.len() as u32;
         let more = len
@@ -132,9 +133,9 @@ impl<T: Plain> Arena<T> {
         }
     }
 
-    /// Frees the cell ranges that the eBPF program no longer reads. Trailing blocks are released
-    /// only while the arena is more than three times as large as its contents, because the next
-    /// forwarding plan needs space next to the active one.
+    /// Frees ranges that the eBPF program no longer reads. Memory blocks at the end are released
+    /// only while the arena is less than a third full, because the next configuration must fit
+    /// alongside the active one.
     pub(crate) fn free_ranges(&mut self, runs: impl IntoIterator<Item = ArenaRange>) {
         for run in runs {
             self.free_list.release(run.start, run.len);
@@ -144,7 +145,8 @@ impl<T: Plain> Arena<T> {
         while self.blocks.len() as u32 > enough
             && self.free_list.free_cells_before(self.cell_count()) >= self.cells_per_block
         {
-            // If the block cannot be removed, it merely keeps using memory.
+            // Failing to remove the memory block is harmless, except that its memory stays
+            // allocated.
             let last = self.blocks.len() as u32 - 1;
             if sys::delete_map_entry(self.outer_map.as_fd(), &last).is_err() {
                 break;
@@ -179,8 +181,8 @@ fn is_batch_unsupported(e: &io::Error) -> bool {
 }
 
 impl FreeList {
-    /// Allocates the first free run of `len` cells. If they fit into a block, the run does not
-    /// cross a block boundary.
+    /// Allocates the first free range of `len` elements. A range that fits into one memory block is
+    /// placed so that it does not span two.
     fn allocate(&mut self, len: u32, block: u32) -> Option<u32> {
         let start = |at: u32| {
             let straddles = len <= block && at / block != (at + len - 1) / block;

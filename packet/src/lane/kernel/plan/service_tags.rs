@@ -10,8 +10,8 @@ use crate::tables::Service;
 use crate::time::BootTime;
 
 /// The tags that identify services in flow cache entries. A cache entry does not store the SNAT
-/// address, so a service gets a new tag whenever a change would give its existing entries a
-/// different meaning.
+/// address, so a service gets a new tag when that address or a similar setting changes. Its old
+/// cache entries then no longer match.
 #[derive(Debug)]
 pub(crate) struct FlowCacheServiceTags {
     by_service: HashMap<u32, (FlowCacheTagSettings, u32)>,
@@ -22,8 +22,8 @@ pub(crate) struct FlowCacheServiceTags {
 /// The settings that determine the meaning and the lifetime of a service's flow cache entries.
 type FlowCacheTagSettings = (Mode, SnatAssignment, u32);
 
-/// A service's SNAT addresses in the order that the eBPF program uses. The backends are included
-/// only if they have different address lists.
+/// A service's SNAT addresses, in the order in which the eBPF program indexes them. It also lists
+/// the backends if they do not all use the same addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct SnatAssignment {
     snat_pool: SnatPool,
@@ -53,9 +53,10 @@ impl FlowCacheServiceTags {
         }
     }
 
-    /// Returns a service's tag and its [`cache_lifetime_log2`]. `backends` are the numbers of its
-    /// backends. Tag 0 disables the flow cache for the service. That happens if it tracks only some
-    /// flows, has a port range, or leaves SNAT to the engine, or if no tag is free.
+    /// Returns the tag that identifies a service in the flow cache, and its
+    /// [`cache_lifetime_log2`]. `backends` are the indexes of its backends. The tag is 0, which
+    /// disables caching, if the service tracks only some flows, has a port range or leaves SNAT to
+    /// the engine, or if no tag is free.
     pub(crate) fn tag_for_service(
         &mut self,
         number: u32,

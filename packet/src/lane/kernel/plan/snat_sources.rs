@@ -7,8 +7,8 @@ use crate::lane::kernel::abi::{self, MAGLEV_SLOTS_PER_LINE};
 /// The SNAT addresses for a service's flows that the eBPF program creates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SnatPool {
-    /// One address list for each backend network, all of the same length. The list is empty if the
-    /// engine creates the service's flows.
+    /// One list of SNAT addresses for each backend network, all of the same length. There are no
+    /// addresses if the engine, and not the eBPF program, creates the service's flows.
     pub(crate) address_lists: Vec<Box<[IpAddr]>>,
     /// For each backend, the index of its SNAT address list.
     pub(crate) list_index_by_backend: Box<[u32]>,

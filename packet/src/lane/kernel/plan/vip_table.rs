@@ -14,7 +14,7 @@ const MIN_VIP_TABLE_CELLS: u32 = 16;
 pub(crate) struct VipTableLayout {
     /// The hash's seed.
     pub(crate) seed: u32,
-    /// Shifting a hash right by this many bits gives the cell where its search starts.
+    /// Shifting a hash right by this many bits gives the first bucket to probe.
     pub(crate) hash_shift: u32,
     pub(crate) cells: Vec<VipCell>,
 }
@@ -36,7 +36,8 @@ impl VipTableLayout {
 
     fn try_with_seed(entries: &[(VipKey, VipEntry)], bits: u32, seed: u32) -> Option<VipTableLayout> {
         let shift = 64 - bits;
-        // Add extra cells at the end, so that probing never wraps around.
+        // Add extra buckets at the end of the hash table, so that linear probing never wraps
+        // around.
         let mut cells = vec![VipCell::zeroed(); (1 << bits) + MAX_VIP_TABLE_PROBES as usize];
         for &(key, entry) in entries {
             let first = first_probe_index(seed, shift, &key);
@@ -50,8 +51,7 @@ impl VipTableLayout {
     }
 }
 
-/// Returns the cell where the search for a key starts. Must match `hash_vip` in
-/// `packet/bpf/hash.h`.
+/// Returns the first bucket to probe for a key. Must match `hash_vip` in `packet/bpf/hash.h`.
 pub(crate) fn first_probe_index(seed: u32, shift: u32, key: &VipKey) -> u32 {
     let [a, b, c, d, e, f, g, h, i, j, k, l, m, n, o, p] = key.address;
     let first = u64::from_le_bytes([a, b, c, d, e, f, g, h]);

@@ -84,8 +84,9 @@ impl PlanSnapshot {
         lookup: NextHop,
     ) -> (Hop, Option<IpAddr>) {
         let hop = maps.to_bpf_hop(to.address, lookup);
-        // The tunnel's source address is written only when a forwarding plan is installed, so it is
-        // needed even if the neighbour is not resolved yet.
+        // Determine the tunnel's source address even if the next hop is still unresolved. It is
+        // written only when a configuration is installed, and not when the neighbour is resolved
+        // later.
         let (Some(encapsulation), NextHop::Resolved { port, .. } | NextHop::Unresolved { port, .. }) =
             (to.encapsulation, lookup)
         else {
@@ -213,8 +214,9 @@ impl InstalledTables {
     }
 }
 
-/// The eBPF program does not reopen a closing flow that the engine may expire within this time. The
-/// margin lets the engine receive the event before it would expire the flow.
+/// Safety margin before a closing flow expires in the engine. During this time the eBPF program
+/// does not reopen the flow, because the engine might remove it before learning that it was
+/// reopened.
 const FLOW_REOPEN_EXPIRY_MARGIN: Duration = Duration::from_secs(1);
 
 /// Maximum number of SNAT addresses of a service whose flows the eBPF program creates. It keeps the
@@ -253,7 +255,8 @@ impl PlanWriter {
         let (installed, new_plan) = match self.write_plan(snapshot, hops, &mut filled) {
             Ok(written) => written,
             Err(e) => {
-                // No packet has seen the new tables, so they can be freed immediately.
+                // The installation failed before the eBPF program could use the new tables, so free
+                // them without waiting for an RCU grace period.
                 let kept: HashSet<u32> =
                     occupied_cell_ranges(&self.installed_tables).map(|run| run.start).collect();
                 self.maglev_arena
@@ -268,8 +271,8 @@ impl PlanWriter {
         if let Err(error) = self.vip_table_arena.wait_for_grace_period() {
             tracing::warn!(%error, "failed to wait for an RCU grace period: the kernel memory of the previous configuration \
              cannot be reused");
-            // Keep the old services and backends marked as in use. A later installation removes
-            // them.
+            // The eBPF program may still use the old services and backends, so keep them marked as
+            // in use. A later installation removes them.
             self.service_state_indexes.extend(new_plan.service_state_indexes);
             self.backend_state_indexes.extend(new_plan.backend_state_indexes);
             return Ok(installed);
@@ -296,8 +299,8 @@ impl PlanWriter {
         Ok(installed)
     }
 
-    /// Writes the forwarding plan of `snapshot` next to the active one and switches to it. The
-    /// locations of its Maglev tables are recorded in `filled`.
+    /// Writes the configuration in `snapshot` into unused BPF map memory, and then switches the
+    /// eBPF program to it. The locations of its Maglev tables are recorded in `filled`.
     fn write_plan(
         &mut self,
         snapshot: &PlanSnapshot,
@@ -545,9 +548,9 @@ fn service_key(service: &Service) -> VipKey {
     }
 }
 
-/// Returns the VIP table entries for the port ranges in `ranges` that belong to `what`, a service
-/// or one of its backends. Each range is keyed by its index among the ranges of the same address.
-/// `key` and `entry` are templates without the index and the ports.
+/// Returns a VIP hash table entry for each port range in `ranges` that belongs to `what`, which is
+/// a service or one of its backends. Each result is a copy of `key` and `entry`, with the range's
+/// position in `ranges` and its ports filled in.
 fn port_range_entries<T: Copy + PartialEq>(
     ranges: &[(PortRange, T)],
     service: &Service,
@@ -584,7 +587,8 @@ fn service_entry(service: &Service, number: u32, tables: Option<&InstalledTables
         service: number,
         flags,
         mode: match service.mode {
-            // Tunnel mode is `dsr` with next hops that request encapsulation.
+            // The eBPF program handles tunnel mode as `dsr`. A field in the backend's next hop
+            // tells it to encapsulate.
             Mode::Dsr | Mode::Tunnel(_) => abi::MODE_DSR,
             Mode::Nat => abi::MODE_NAT,
             Mode::NatTransparent => abi::MODE_NAT_TRANSPARENT,
@@ -606,8 +610,8 @@ fn service_entry(service: &Service, number: u32, tables: Option<&InstalledTables
 }
 
 /// Returns a service's SNAT addresses if the eBPF program can create its flows, and otherwise an
-/// empty list. The service must use full NAT on a single port and select backends by hash, and no
-/// service may listen on the ports that the program assigns on those addresses.
+/// empty list. That requires full NAT, a single port and a hash-based scheduler. In addition, no
+/// service may listen on a SNAT address within the eBPF program's SNAT port range.
 fn offloadable_snat_addresses<'a>(tables: &ForwardingTables, service: &'a Service) -> &'a [IpAddr] {
     let hashed = service.scheduler.is_hash_based();
     // Only the engine applies client limits and persistence, so such services are excluded too.
@@ -655,8 +659,8 @@ fn add_reply_entries(
             ..VipEntry::zeroed()
         };
         if service.last_port.is_none() {
-            // Another service may use the same address and port after the backend was removed from
-            // this one.
+            // Add the entry only if this address and port still belong to this backend. After a
+            // backend is removed, another service may use them.
             let of = tables.transparent_backend(backend.address, backend.port, service.protocol);
             entries.extend((of == Some((index, place))).then_some((answer, record)));
         } else {

@@ -58,7 +58,8 @@ const DRIVER_WITH_PER_CPU_QUEUES: &str = "i40e";
 /// slower.
 const DRIVERS_THAT_LOSE_OFFLOADS: [&str; 3] = ["veth", "virtio_net", "tun"];
 
-/// Minimal map sizes for loading the eBPF program only as a test.
+/// Minimal BPF map sizes, used when the eBPF program is loaded only to check that the kernel
+/// accepts it.
 const TEST_LOAD_MAP_CAPACITIES: MapCapacities = MapCapacities {
     max_flows: 16,
     initial_flows: 16,
@@ -314,7 +315,8 @@ pub(crate) fn run_ebpf_preflight_checks(
         let snapshot = netlink::read_snapshot_once().ok();
         for name in config.interfaces() {
             let link = snapshot.as_ref().and_then(|s| s.link(name));
-            // Our own program is not an obstacle, because it is replaced atomically.
+            // An XDP program that an earlier Komainu process attached does not prevent the start,
+            // because it is replaced atomically.
             if link.is_some_and(|l| l.xdp_state != XdpState::None) && !pins::has_pinned_link(&[name]) {
                 let message = format!(
                     "another XDP program is attached: stop the process that attached it, or run \

@@ -95,8 +95,9 @@ pub fn abandoned_pins() -> io::Result<Vec<PathBuf>> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         pinned => pinned?.collect::<io::Result<Vec<_>>>()?,
     };
-    // Read the claims after the pins. A process claims an interface before it pins a link for it,
-    // so the pin of a starting daemon is never mistaken for an abandoned one.
+    // List the pinned links first and the interfaces in use second. A daemon claims an interface
+    // before it pins a link for it, so this order never mistakes the link of a starting daemon for
+    // an abandoned one.
     let claimed: Vec<String> =
         claimed_interfaces()?.iter().map(|interface| escape_for_bpffs(interface)).collect();
     let is_abandoned = |pin: &PathBuf| {

@@ -30,13 +30,15 @@ impl Default for MapCapacities {
     }
 }
 
-/// The maximum number of memory blocks for Maglev tables. Together they hold 128 million slots, of
-/// which the maximum number of services or backends needs a fifth. The need doubles with base
-/// (previous) tables, and doubles again while the next forwarding plan is being written.
+/// The maximum number of memory blocks for Maglev tables, which hold 128 million slots in total.
+/// The largest supported configuration needs a fifth of that. It needs twice as much while services
+/// keep their previous Maglev tables, and twice as much again while a new configuration is being
+/// written.
 pub(crate) const MAX_MAGLEV_BLOCKS: u32 = 2048;
 
-/// The maximum number of memory blocks for VIP hash tables. Together they hold a million cells. A
-/// forwarding plan needs two to four cells for each service, address and `nat-transparent` backend.
+/// The maximum number of memory blocks for VIP hash tables, which hold a million buckets in total.
+/// A configuration needs two to four buckets for each service, address and `nat-transparent`
+/// backend.
 pub(crate) const MAX_VIP_BLOCKS: u32 = 1024;
 
 /// Maximum number of the host's own addresses in each of the BPF maps `host` and `local`. Beyond

@@ -12,8 +12,8 @@ use std::io;
 
 use crate::lane::tun::TunTapDevice;
 
-/// The driver's maximum MTU: 65535 minus an Ethernet header. Redirection ignores the MTU, but a
-/// small value would look like a limit.
+/// The TAP driver's maximum MTU: 65535 minus an Ethernet header. BPF redirects ignore the MTU, but
+/// an operator could mistake a small value for a limit.
 const PUNT_DEVICE_MTU: c_int = 65_521;
 /// The device name. The kernel replaces `%d` with the lowest free number.
 const DEVICE_NAME_TEMPLATE: &str = "komainu%d";
