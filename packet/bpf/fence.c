@@ -67,13 +67,14 @@ struct {
 
 enum address_role { SOURCE, DESTINATION };
 
-/* What the fence knows about a packet's transport layer. */
+/* The result of parsing a packet's layer-4 header, which determines how the packet is filtered. */
 enum transport_kind {
-    /* The headers are truncated or too many. */
+    /* A header is truncated, or the packet has too many IPv6 extension headers. */
     UNREADABLE,
     /* TCP or UDP, with ports. */
     WITH_PORTS,
-    /* ICMP, or a fragment other than the first, which the kernel delivers only with the first. */
+    /* ICMP, or a non-first IP fragment. Such a fragment is safe to allow, because the kernel cannot
+     * reassemble the packet unless its first fragment is allowed too. */
     ALWAYS_ALLOWED,
     OTHER_PROTOCOL,
 };
@@ -240,9 +241,10 @@ INLINE int send_to_engine(struct __sk_buff *ctx, const struct fence_settings *s)
     return redirect(s->host_device, 0);
 }
 
-/* Runs on the egress of the loopback interface, which carries the packets of local clients to a VIP
- * that the host has, and the proxy's replies to local clients. Those that need address translation
- * go to the engine, and the others are fenced. */
+/* Runs on the egress of the loopback interface. Two kinds of packet need NAT and are redirected to
+ * the user-space engine: requests from local clients to a load-balanced port of a VIP, and the HTTP
+ * proxy's replies to local clients. Any other packet to or from a VIP is dropped unless this node
+ * holds the VIP's lease. */
 SEC("classifier")
 int fence_loopback(struct __sk_buff *ctx)
 {
