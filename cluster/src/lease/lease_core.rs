@@ -65,6 +65,8 @@ pub struct LeaseCore {
     /// The latest time that any caller has passed in.
     pub(super) now: Instant,
     next_heartbeat_at: Instant,
+    /// Whether a message has made the Raft thread run its timers in this heartbeat interval.
+    raft_thread_was_woken: bool,
     follower_state: FollowerState,
     leader_state: Option<LeaderState>,
     /// The voters in the Raft configuration that this node has applied.
@@ -101,6 +103,7 @@ impl LeaseCore {
             local_node: LocalNode::new(config, me, cluster),
             now,
             next_heartbeat_at: now,
+            raft_thread_was_woken: false,
             follower_state: FollowerState::new(term, now),
             leader_state: None,
             voters: Vec::new(),
@@ -152,11 +155,21 @@ impl LeaseCore {
                 self.now.saturating_add(self.timing.heartbeat_interval)
             };
             // No event signals that a node has become unreachable, so the leader must check its
-            // peers once per heartbeat interval.
-            self.outbox.wake_raft_thread();
+            // peers once per heartbeat interval. A follower needs no second wake-up if its promise
+            // outlasts the interval, because it can neither campaign nor enter standalone mode.
+            let was_woken = std::mem::take(&mut self.raft_thread_was_woken);
+            if !was_woken || self.is_leading() || self.no_vote_period_ends_at() <= self.next_heartbeat_at {
+                self.outbox.wake_raft_thread();
+            }
             self.check_liveness();
         }
         self.renew_leases();
+    }
+
+    /// Records that the caller makes the Raft thread call [`crate::core::RaftCore::handle_timeout`]
+    /// now. On a follower, this replaces the next periodic [`Output::WakeRaftThread`].
+    pub fn record_raft_thread_wakeup(&mut self) {
+        self.raft_thread_was_woken = true;
     }
 
     /// Processes another node's death notice. Returns `true` if the notice is new and concerns the

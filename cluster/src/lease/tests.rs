@@ -122,6 +122,34 @@ fn answers_for_any_group(p: &LeaseCore, now: Instant) -> bool {
     p.leases().any(|(_, l)| l.answer_arp_until > now)
 }
 
+/// Runs the timers at `ms`, and returns whether they wake the Raft thread.
+fn timers_wake_raft_thread(p: &mut LeaseCore, ms: u64) -> bool {
+    drain_outputs(p);
+    p.handle_timeout(at_ms(ms));
+    drain_outputs(p).contains(&Output::WakeRaftThread)
+}
+
+#[test]
+fn follower_skips_one_periodic_wakeup_per_raft_heartbeat_while_its_promise_lasts() {
+    let mut p = test_node(1);
+    // The promise lasts until 621 ms.
+    receive_heartbeat(&mut p, leader_heartbeat(2, 3, at_ms(500)), at_ms(501));
+    assert!(timers_wake_raft_thread(&mut p, 510));
+    p.record_raft_thread_wakeup();
+    assert!(!timers_wake_raft_thread(&mut p, 530));
+    assert!(timers_wake_raft_thread(&mut p, 550), "no Raft heartbeat has arrived in this interval");
+    p.record_raft_thread_wakeup();
+    assert!(timers_wake_raft_thread(&mut p, 610), "the promise expires within the next interval");
+}
+
+#[test]
+fn leader_never_skips_a_periodic_wakeup() {
+    let mut p = leader_node();
+    receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(201), 1, 4, at_ms(200)), at_ms(202));
+    p.record_raft_thread_wakeup();
+    assert!(timers_wake_raft_thread(&mut p, 220));
+}
+
 // Tests of the promise not to vote for another leader.
 
 #[test]

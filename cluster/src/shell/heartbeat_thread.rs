@@ -18,7 +18,7 @@ use nix::poll::{PollFd, PollFlags, ppoll};
 use nix::sys::eventfd::EventFd;
 use nix::sys::time::TimeSpec;
 use prost_raft::Message as _;
-use raft::eraftpb::Message;
+use raft::eraftpb::{Message, MessageType};
 
 use super::clock;
 use super::critical_threads::{AbortOnPanic, enable_realtime_scheduling};
@@ -228,9 +228,17 @@ impl HeartbeatThread {
                 Err(e) => tracing::debug!(%source, "failed to decode an authenticated heartbeat: {e}"),
             }
         } else if let Ok(message) = Message::decode(opened.plaintext.as_slice()) {
-            if lock_or_panic(&self.lease_core).is_duplicate_process(RaftId(message.from).node(), source) {
+            let mut lease_core = lock_or_panic(&self.lease_core);
+            if lease_core.is_duplicate_process(RaftId(message.from).node(), source) {
                 return true;
             }
+            if message.get_msg_type() == MessageType::MsgHeartbeat {
+                // The leader sends this message once per heartbeat interval, so the Raft thread can
+                // do its periodic work in the same wake-up.
+                lease_core.record_raft_thread_wakeup();
+                self.raft_wakeup_flag.store(true, Ordering::Release);
+            }
+            drop(lease_core);
             let _ = self.raft_event_sender.try_send(Event::RaftMessage(Box::new(message)));
         }
         true
