@@ -16,7 +16,8 @@
 //! release without readiness, a failed routing daemon is also reported like an unreachable arbiter.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Wake, Waker};
 use std::time::{Duration, Instant};
 
 use komainu_cluster::api::SelfHealth;
@@ -26,6 +27,7 @@ use komainu_health::rise_fall::RiseFallCounter;
 use komainu_packet::lane::{LinkInfo, SharedPacketDataPath};
 use komainu_packet::segment::SegmentProbe;
 use komainu_proto::domain::{CheckType, Health, HealthCheck};
+use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
 
 use crate::planner::same_prefix;
@@ -34,6 +36,9 @@ use crate::planner::same_prefix;
 /// handover and announcement, so detection should take no longer than a lease. The check is cheap
 /// because the data path keeps the link state in memory.
 const LINK_CHECK_INTERVAL: Duration = Duration::from_millis(25);
+/// The longest pause of the link checks while the node is healthy and nothing signals a change. It
+/// must stay below the two seconds for which the data path promises to signal every change.
+const MAX_LINK_CHECK_PAUSE: Duration = Duration::from_secs(1);
 /// The interval between gateway checks. With [`FAILURES_UNTIL_GATEWAY_DOWN`], a dead gateway is detected in 1.5 s.
 /// Faster detection would move groups because of one lost ping.
 const GATEWAY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -127,9 +132,22 @@ impl ConnectivityArbiter {
 
 /// This node's connectivity on the service network, as found by the gateway checks.
 #[derive(Debug, Default)]
-pub struct GatewayReachability(Mutex<ArbiterStatus>);
+pub struct GatewayReachability {
+    status: Mutex<ArbiterStatus>,
+    change_signal: Arc<HealthChangeSignal>,
+}
 
-#[derive(Clone, Debug, Default)]
+/// Ends a pause of the link checks. A signal that arrives between two pauses ends the next one.
+#[derive(Debug, Default)]
+struct HealthChangeSignal(Notify);
+
+impl Wake for HealthChangeSignal {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_one();
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
 struct ArbiterStatus {
     /// The gateway or the backends that were probed, if there are any.
     arbiter: Option<ConnectivityArbiter>,
@@ -146,15 +164,25 @@ impl GatewayReachability {
     }
 
     fn status(&self) -> ArbiterStatus {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.status.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     fn set_status(&self, known: ArbiterStatus) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = known;
+        let mut status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
+        if *status != known {
+            *status = known;
+            self.change_signal.0.notify_one();
+        }
     }
 }
 
 impl ArbiterStatus {
+    /// Returns whether there is an arbiter that is not known to respond. The node's health may then
+    /// depend on the other balancers.
+    fn is_in_doubt(&self) -> bool {
+        self.arbiter.is_some() && self.health != Some(Health::Up)
+    }
+
     /// Returns whether the arbiter responds, or `None` if there is no arbiter or the result is
     /// inconclusive. `others_reach` returns whether another balancer reaches its own arbiter.
     fn is_reachable(&self, others_reach: impl FnOnce() -> bool) -> Option<bool> {
@@ -170,7 +198,10 @@ impl ArbiterStatus {
 }
 
 /// Checks the links, the data path and the gateway, and calls `report` whenever the result changes.
-/// `announce_failure` returns the reason if this node cannot announce routes.
+/// `announce_failure` returns the reason if this node cannot announce routes, and
+/// `has_routing_warning` returns true for some seconds before that.
+///
+/// The checks pause while nothing is wrong, until the data path or a gateway check signals a change.
 ///
 /// Runs until the future is dropped, and is cancel-safe.
 pub async fn monitor_node_health(
@@ -178,6 +209,7 @@ pub async fn monitor_node_health(
     arbiter: impl Fn() -> Option<ConnectivityArbiter>,
     others_reach: impl Fn() -> bool,
     announce_failure: impl Fn() -> Option<String>,
+    has_routing_warning: impl Fn() -> bool,
     reachability: &GatewayReachability,
     report: impl Fn(SelfHealth),
 ) {
@@ -186,22 +218,39 @@ pub async fn monitor_node_health(
         let mut ticks = tokio::time::interval(LINK_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut before = None;
+        let waker = Waker::from(Arc::clone(&reachability.change_signal));
         loop {
-            ticks.tick().await;
+            let checked_at = ticks.tick().await;
+            let signals_changes = lane.wake_on_health_change(&waker);
+            let status = reachability.status();
             let now = assess_health(
                 &lane.links(),
                 lane.check_forwarding_health(),
-                &reachability.status(),
+                &status,
                 announce_failure(),
                 &others_reach,
             );
+            let may_pause =
+                signals_changes && now.is_eligible() && !status.is_in_doubt() && !has_routing_warning();
             if before.as_ref() != Some(&now) {
                 report(now.clone());
                 before = Some(now);
             }
+            if may_pause {
+                let _ =
+                    tokio::time::timeout(MAX_LINK_CHECK_PAUSE, reachability.change_signal.0.notified()).await;
+                ticks.reset_after(time_until_next_link_check(checked_at.elapsed()));
+            }
         }
     };
     tokio::join!(gateway_checks, link_checks);
+}
+
+/// Returns the time until the next check of the regular schedule. Keeping to that schedule after a
+/// pause limits the rate of checks while the kernel reports many changes.
+fn time_until_next_link_check(since_last_check: Duration) -> Duration {
+    let elapsed_us = since_last_check.as_micros() % LINK_CHECK_INTERVAL.as_micros();
+    LINK_CHECK_INTERVAL - Duration::from_micros(elapsed_us as u64)
 }
 
 /// Combines the states of the links, the data path, the gateway and the routing daemon into this
@@ -415,6 +464,30 @@ mod tests {
             health: Some(health),
             last_check_failed: health == Health::Down,
         }
+    }
+
+    #[test]
+    fn link_checks_keep_their_schedule_after_a_pause() {
+        for (since_ms, wait_ms) in [(0, 25), (10, 15), (999, 1), (1001, 24)] {
+            let wait = time_until_next_link_check(Duration::from_millis(since_ms));
+            assert_eq!(wait, Duration::from_millis(wait_ms));
+        }
+    }
+
+    #[test]
+    fn only_a_new_gateway_status_or_the_data_path_ends_a_pause() {
+        let reachability = GatewayReachability::default();
+        let take_signal = || std::pin::pin!(reachability.change_signal.0.notified()).enable();
+        let gateway = ConnectivityArbiter::DefaultGateway(TEST_GATEWAY_ADDRESS);
+        for (health, is_new) in [(Health::Up, true), (Health::Up, false), (Health::Down, true)] {
+            reachability.set_status(sample_arbiter_status(gateway.clone(), health));
+            assert_eq!(take_signal(), is_new, "{health}");
+            assert_eq!(reachability.status().is_in_doubt(), health == Health::Down);
+        }
+        let waker = Waker::from(Arc::clone(&reachability.change_signal));
+        assert!(!take_signal());
+        waker.wake_by_ref();
+        assert!(take_signal());
     }
 
     #[test]

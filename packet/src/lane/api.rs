@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::task::Waker;
 
 use super::flow_updates::FlowUpdateReceiver;
 use super::host::checks::TunnelledChecks;
@@ -105,6 +106,15 @@ pub trait PacketDataPath: Send + Sync {
     /// Returns the reason as a message for the node's own health status.
     fn check_forwarding_health(&self) -> Result<(), String> {
         Ok(())
+    }
+
+    /// Has `waker` woken whenever a link goes up or down, or the result of
+    /// [`PacketDataPath::check_forwarding_health`] changes. Only the first waker is kept.
+    ///
+    /// Returns `false` if such a change may happen without a wake-up in the next two seconds. The
+    /// caller must then poll.
+    fn wake_on_health_change(&self, _waker: &Waker) -> bool {
+        false
     }
 
     /// Returns the other hosts that claimed one of this node's addresses within the last minute,

@@ -24,7 +24,8 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::task::Waker;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -83,8 +84,18 @@ struct NetlinkThreadShared {
     wake_fd: EventFd,
     /// Signals to the reader that a new snapshot has been published.
     new_snapshot_fd: EventFd,
+    /// See [`NetlinkHandle::wake_on_link_change`].
+    link_change_waker: OnceLock<Waker>,
     stop_requested: AtomicBool,
     is_thread_alive: AtomicBool,
+}
+
+impl NetlinkThreadShared {
+    fn signal_link_change(&self) {
+        if let Some(waker) = self.link_change_waker.get() {
+            waker.wake_by_ref();
+        }
+    }
 }
 
 impl NetlinkWatcher {
@@ -101,6 +112,7 @@ impl NetlinkWatcher {
             neighbour_requests: requests,
             wake_fd: EventFd::from_flags(flags)?,
             new_snapshot_fd: EventFd::from_flags(flags)?,
+            link_change_waker: OnceLock::new(),
             stop_requested: AtomicBool::new(false),
             is_thread_alive: AtomicBool::new(true),
         });
@@ -168,6 +180,12 @@ impl NetlinkHandle {
         self.shared_state.is_thread_alive.load(Ordering::Relaxed)
     }
 
+    /// Has `waker` woken whenever the links may have changed, and when the thread exits. Only the
+    /// first waker is kept.
+    pub fn wake_on_link_change(&self, waker: &Waker) {
+        self.shared_state.link_change_waker.get_or_init(|| waker.clone());
+    }
+
     /// Asks the kernel to resolve or confirm a neighbour. Never blocks, and returns whether the
     /// request was queued.
     pub fn resolve_neighbour(&self, index: u32, address: IpAddr) -> bool {
@@ -233,6 +251,7 @@ impl Drop for ClearAliveFlagOnDrop {
     fn drop(&mut self) {
         self.0.is_thread_alive.store(false, Ordering::SeqCst);
         let _ = self.0.new_snapshot_fd.write(1);
+        self.0.signal_link_change();
     }
 }
 
@@ -374,8 +393,11 @@ impl NetlinkThread {
 
     fn publish_snapshot(&mut self) {
         self.next_snapshot.generation += 1;
-        self.shared_state.snapshot.store(Arc::new(self.next_snapshot.clone()));
+        let previous = self.shared_state.snapshot.swap(Arc::new(self.next_snapshot.clone()));
         let _ = self.shared_state.new_snapshot_fd.write(1);
+        if !Arc::ptr_eq(&previous.links, &self.next_snapshot.links) {
+            self.shared_state.signal_link_change();
+        }
     }
 
     fn send_neighbour_requests(&mut self) {

@@ -2,8 +2,9 @@
 
 use std::collections::HashSet;
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::task::Waker;
 
 use arc_swap::ArcSwapOption;
 use crossbeam_channel::Sender;
@@ -67,6 +68,8 @@ pub struct EngineThreadShared {
     pub plan_revision: AtomicU64,
     /// The reason why the engine thread cannot forward, if there is one.
     pub forwarding_error: ArcSwapOption<String>,
+    /// Woken after `alive` or `forwarding_error` has changed.
+    pub health_change_waker: OnceLock<Waker>,
     /// The reason why the host's network stack also receives the forwarded frames, if it does.
     pub duplicate_filter_error: ArcSwapOption<String>,
     /// Address conflicts: other hosts that have claimed our addresses.
@@ -89,10 +92,18 @@ impl EngineThreadShared {
             iteration_started_at: AtomicU64::new(0),
             plan_revision: AtomicU64::new(0),
             forwarding_error: ArcSwapOption::empty(),
+            health_change_waker: OnceLock::new(),
             duplicate_filter_error: ArcSwapOption::empty(),
             address_conflicts: ConflictLog::default(),
             tunnelled_checks: TunnelledChecks::default(),
             pending_announcements: Default::default(),
+        }
+    }
+
+    /// Wakes the task that monitors the data path's health, if there is one.
+    pub fn signal_health_change(&self) {
+        if let Some(waker) = self.health_change_waker.get() {
+            waker.wake_by_ref();
         }
     }
 

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Waker;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -474,6 +475,14 @@ impl PacketDataPath for AfPacketDataPath {
             Some(forwarding_error) => Err(forwarding_error.as_str().to_owned()),
             None => Ok(()),
         }
+    }
+
+    fn wake_on_health_change(&self, waker: &Waker) -> bool {
+        self.netlink.wake_on_link_change(waker);
+        self.engine_thread_state.health_change_waker.get_or_init(|| waker.clone());
+        // A stalled engine thread wakes nobody.
+        let last_ran_at = BootTime(self.engine_thread_state.iteration_started_at.load(Ordering::Relaxed));
+        BootTime::now().since(last_ran_at) < ENGINE_STALL_TIMEOUT / 2
     }
 
     fn local_traffic_error(&self) -> Option<String> {

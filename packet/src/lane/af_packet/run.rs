@@ -111,6 +111,7 @@ struct ClearAliveFlagOnExit(Arc<EngineThreadShared>);
 impl Drop for ClearAliveFlagOnExit {
     fn drop(&mut self) {
         self.0.alive.store(false, Ordering::SeqCst);
+        self.0.signal_health_change();
     }
 }
 
@@ -369,6 +370,7 @@ impl EngineThread {
                 None => tracing::info!("the data path is forwarding again"),
             }
             self.shared_state.forwarding_error.store(forwarding_error.map(Arc::new));
+            self.shared_state.signal_health_change();
         }
     }
 

@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::task::Waker;
 
 use super::flow_table::flow_cache::EbpfFlowTableWriter;
 use super::maps::BpfMaps;
@@ -170,6 +171,10 @@ impl PacketDataPath for EbpfDataPath {
 
     fn check_forwarding_health(&self) -> Result<(), String> {
         self.slow_path.check_forwarding_health()
+    }
+
+    fn wake_on_health_change(&self, waker: &Waker) -> bool {
+        self.slow_path.wake_on_health_change(waker)
     }
 
     fn local_traffic_error(&self) -> Option<String> {
