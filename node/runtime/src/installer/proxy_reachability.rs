@@ -3,19 +3,21 @@
 //! The data path sends a connection to another balancer's proxy directly over the service network.
 //! Balancers that announce their VIPs as routes may be in separate networks. Each balancer therefore
 //! probes the other proxies' addresses with ARP or neighbour discovery, and leaves the proxies that
-//! do not reply out of its own forwarding plan.
+//! do not reply out of its own forwarding plan. In an active/active group it also leaves out the
+//! proxies of the balancers that cannot reach the group's backends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use komainu_cluster::shell::ClusterHandle;
+use komainu_cluster::readiness::ReadinessSignal;
+use komainu_cluster::shell::{ClusterHandle, ClusterView};
 use komainu_cluster::state::{ServiceState, State};
 use komainu_packet::lane::LinkInfo;
 use komainu_packet::plan::{BackendPlan, ForwardingPlan};
 use komainu_packet::segment::SegmentProbe;
-use komainu_proto::domain::{Announce, NodeId, Role};
+use komainu_proto::domain::{Announce, GroupId, NodeId, Role};
 use komainu_proto::http::internal_proxy_address;
 use komainu_view::node_names::node_name;
 
@@ -31,12 +33,14 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 /// Excluding a proxy breaks the connections to it, so a short interruption must not be enough.
 const MAX_MISSED_PROBES: u32 = 3;
 
-/// The proxies that this node cannot reach.
-#[derive(Debug, Default)]
+/// The proxies that this node cannot reach, or that cannot reach the backends.
+#[derive(Clone, Debug, Default)]
 pub(super) struct UnreachableProxies {
     /// This node, or `None` while no proxy has been found unreachable.
     own_node: Option<NodeId>,
     nodes: BTreeSet<NodeId>,
+    /// The result of [`find_proxies_without_backends`].
+    without_backends: BTreeSet<(GroupId, NodeId)>,
 }
 
 impl UnreachableProxies {
@@ -48,7 +52,9 @@ impl UnreachableProxies {
         for service in &mut plan.services {
             let Some(listener) = listeners.get(&service.id) else { continue };
             let address_of = |node: NodeId| listener_proxy_address(listener, node);
-            let unreachable: Vec<IpAddr> = self.nodes.iter().map(|node| address_of(*node)).collect();
+            let of_group = self.without_backends.iter().filter(|(group, _)| *group == listener.group);
+            let nodes = self.nodes.iter().chain(of_group.map(|(_, node)| node));
+            let unreachable: Vec<IpAddr> = nodes.map(|node| address_of(*node)).collect();
             let own = address_of(own_node);
             exclude_from_table(&mut service.backends, own, &unreachable, |b| &mut b.weight);
             exclude_from_table(&mut service.backends, own, &unreachable, |b| &mut b.previous_maglev_weight);
@@ -89,6 +95,37 @@ fn listeners_of_routed_groups(state: &State) -> impl Iterator<Item = &ServiceSta
 
 fn listener_proxy_address(listener: &ServiceState, node: NodeId) -> IpAddr {
     internal_proxy_address(node, listener.group, listener.config.vip.is_ipv4())
+}
+
+/// Returns the other balancers that reach no backend of a service of an active/active group, while
+/// another balancer does. `known` is the previous result.
+///
+/// Each change moves open connections to another proxy, which breaks them. A known balancer
+/// therefore stays in the result until its backends are certainly reachable again.
+fn find_proxies_without_backends(
+    view: &ClusterView,
+    known: &BTreeSet<(GroupId, NodeId)>,
+) -> BTreeSet<(GroupId, NodeId)> {
+    let me = view.node.id;
+    let mut found = BTreeSet::new();
+    for group in view.state.groups.iter().filter(|group| group.config.all_active) {
+        if view.failing_readiness_signals(me, group.id).contains(ReadinessSignal::Backends) {
+            continue;
+        }
+        for &node in view.state.proxies.iter().filter(|node| **node != me) {
+            let lacks_backends = if known.contains(&(group.id, node)) {
+                let readiness = view.readiness(node, group.id);
+                readiness.is_none_or(|r| r.unready_signals.contains(ReadinessSignal::Backends))
+            } else {
+                let failures = view.readiness_failures_if_peer_better(node, group.id);
+                failures.is_some_and(|signals| signals.contains(ReadinessSignal::Backends))
+            };
+            if lacks_backends {
+                found.insert((group.id, node));
+            }
+        }
+    }
+    found
 }
 
 /// The number of consecutive probes that each proxy has missed.
