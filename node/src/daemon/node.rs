@@ -715,6 +715,7 @@ fn watch_own_health(
             arbiter,
             others_reach,
             || speaker.announce_failure(),
+            || !speaker.warnings().is_empty(),
             &reachability,
             |health| {
                 match health.is_eligible() {
