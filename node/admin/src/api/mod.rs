@@ -53,6 +53,7 @@ pub mod query;
 pub mod recorder;
 pub mod report;
 pub mod rest;
+mod restart_outages;
 mod revocations;
 pub mod roles;
 mod secrets;

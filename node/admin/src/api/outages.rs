@@ -14,6 +14,7 @@ use tokio::time::MissedTickBehavior;
 use super::context::Context;
 use super::pause_outages::{PauseDetector, Poll};
 use super::query::query_node;
+use super::restart_outages::RestartDetector;
 use super::{ownership, warnings};
 use crate::record::line::{self, HistoryLine};
 use crate::record::outages::{MIN_OUTAGE_MS, Outage};
@@ -182,6 +183,7 @@ pub(super) async fn record_outages(context: &Context) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut tracker = OutageTracker::default();
     let mut pauses = PauseDetector::default();
+    let mut restarts = RestartDetector::load(&context.data_dir).await;
     loop {
         ticks.tick().await;
         let view = context.cluster.current_cluster_view();
@@ -189,6 +191,7 @@ pub(super) async fn record_outages(context: &Context) {
         tracker.observe_leader(view.leader.is_some().then_some(view.term), are_balancers_alive);
         let now_ms = unix_time_ms();
         let mut to_save = tracker.update_from_warnings(observe_outages(context, &view), &view.state, now_ms);
+        to_save.extend(restarts.record_poll(&view));
         to_save.extend(pauses.record_poll(Poll::from_view(&view, now_ms)));
         if !to_save.is_empty() {
             context

@@ -1,0 +1,156 @@
+//! Detects outages that happened while this node's daemon was not running.
+//!
+//! If every node of a cluster is down, none can observe the outage. Each balancer therefore keeps a
+//! file that lists the groups that it owns, and refreshes the file's modification time. After a
+//! restart, the time between the last refresh and the next assignment of a group is an outage.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant, SystemTime};
+
+use komainu_cluster::shell::ClusterView;
+use komainu_cluster::state::{Event, State};
+use komainu_proto::diagnostics::{EventData, Warning};
+use tokio::task::{JoinHandle, spawn_blocking};
+
+use super::outages::POLL_INTERVAL;
+use crate::record::outages::{MIN_OUTAGE_MS, Outage};
+
+/// The name of the file in `data_dir`.
+const FILE_NAME: &str = "owned-groups.json";
+/// The interval at which an owner refreshes the file's modification time.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The name and epoch of each group that a node owns.
+type OwnedGroups = Vec<(String, u64)>;
+
+/// Maintains the file, and evaluates the file that the previous daemon process left.
+#[derive(Debug)]
+pub(super) struct RestartDetector {
+    path: PathBuf,
+    /// The groups that the previous process owned and that have not been assigned again.
+    orphaned_groups: OwnedGroups,
+    /// The latest time at which the previous process can have stopped, in Unix milliseconds.
+    stopped_by_ms: u64,
+    saved_groups: OwnedGroups,
+    /// The start and the task of the latest write.
+    last_write: Option<(Instant, JoinHandle<()>)>,
+}
+
+impl RestartDetector {
+    /// Reads the file of the previous process. A missing or damaged file means no outage.
+    pub(super) async fn load(data_dir: &Path) -> RestartDetector {
+        let path = data_dir.join(FILE_NAME);
+        let reading = path.clone();
+        let (groups, stopped_by_ms) =
+            spawn_blocking(move || read_file(&reading)).await.ok().flatten().unwrap_or_default();
+        RestartDetector {
+            path,
+            orphaned_groups: groups.clone(),
+            stopped_by_ms,
+            saved_groups: groups,
+            last_write: None,
+        }
+    }
+
+    /// Updates the file, and returns the outages that have become certain. Never waits for the disk.
+    pub(super) fn record_poll(&mut self, view: &ClusterView) -> Vec<Outage> {
+        // Without a leader no lease is renewed, so this node serves no group.
+        if view.leader.is_none() {
+            return Vec::new();
+        }
+        self.save_owned_groups(view);
+        let state = &view.state;
+        let ended =
+            self.orphaned_groups.extract_if(.., |(name, epoch)| !has_epoch_at_most(state, name, *epoch));
+        ended
+            .filter_map(|(name, epoch)| {
+                let events = state.events.iter().map(|event| &**event);
+                outage_until_next_assignment(events, name, epoch, self.stopped_by_ms)
+            })
+            .collect()
+    }
+
+    fn save_owned_groups(&mut self, view: &ClusterView) {
+        let owned = view.state.groups.iter().filter(|group| group.owner == Some(view.node.id));
+        let owned: OwnedGroups = owned.map(|group| (group.config.name.clone(), group.epoch)).collect();
+        let has_changed = owned != self.saved_groups;
+        let is_due = self.last_write.as_ref().is_none_or(|(at, _)| at.elapsed() >= REFRESH_INTERVAL);
+        let is_writing = self.last_write.as_ref().is_some_and(|(_, task)| !task.is_finished());
+        if is_writing || !(has_changed || (is_due && !owned.is_empty())) {
+            return;
+        }
+        self.saved_groups.clone_from(&owned);
+        let path = self.path.clone();
+        let task = spawn_blocking(move || {
+            if let Err(error) = write_file(&path, &owned, has_changed) {
+                tracing::debug!(%error, "failed to save the list of owned groups");
+                // A stale file would make the next restart look like a long outage.
+                _ = fs::remove_file(&path);
+            }
+        });
+        self.last_write = Some((Instant::now(), task));
+    }
+}
+
+fn has_epoch_at_most(state: &State, group: &str, epoch: u64) -> bool {
+    state.groups.iter().any(|g| g.config.name == group && g.epoch <= epoch)
+}
+
+/// Returns the groups in the file, and the latest time at which its writer can have stopped.
+fn read_file(path: &Path) -> Option<(OwnedGroups, u64)> {
+    let groups = serde_json::from_slice(&fs::read(path).ok()?).ok()?;
+    let refreshed = fs::metadata(path).ok()?.modified().ok()?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
+    Some((groups, u64::try_from((refreshed + REFRESH_INTERVAL + POLL_INTERVAL).as_millis()).ok()?))
+}
+
+fn write_file(path: &Path, groups: &[(String, u64)], has_changed: bool) -> io::Result<()> {
+    match File::open(path) {
+        Ok(file) if !has_changed => file.set_modified(SystemTime::now()),
+        _ => fs::write(path, serde_json::to_vec(groups)?),
+    }
+}
+
+/// Returns the outage from `at_ms` until the group was assigned under the epoch after `epoch`.
+fn outage_until_next_assignment<'e>(
+    mut events: impl Iterator<Item = &'e Event>,
+    group: String,
+    epoch: u64,
+    at_ms: u64,
+) -> Option<Outage> {
+    let assignment = events.find(|event| {
+        event.subject == group
+            && matches!(event.data, EventData::GroupAssigned { epoch: next, .. } if next == epoch + 1)
+    })?;
+    let warning = Warning::GroupWithoutOwner { group };
+    (assignment.wall_ms >= at_ms + MIN_OUTAGE_MS).then(|| Outage {
+        at_ms,
+        until_ms: assignment.wall_ms,
+        ongoing: false,
+        code: warning.code().to_owned(),
+        subject: warning.subject(),
+        summary: warning.summary(),
+        leader_lost_at: Some(assignment.index.saturating_sub(1)),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use komainu_cluster::state::{AUTOMATIC_CHANGE_AUTHOR, EventKind};
+
+    use super::*;
+
+    #[test]
+    fn restart_is_an_outage_only_if_no_balancer_took_over_in_time() {
+        let outage = |epoch: u64, assigned_ms: u64| {
+            let data = EventData::GroupAssigned { node: "lb2".to_owned(), epoch };
+            let event = Event::new(9, assigned_ms, AUTOMATIC_CHANGE_AUTHOR, EventKind::Owner, "web", data);
+            outage_until_next_assignment([&event].into_iter(), "web".to_owned(), 4, 10_000)
+                .map(|outage| (outage.at_ms, outage.until_ms))
+        };
+        assert_eq!(outage(5, 70_000), Some((10_000, 70_000)));
+        assert_eq!(outage(5, 6_000), None, "the standby took over at once");
+        assert_eq!(outage(6, 70_000), None, "the event of the takeover is no longer stored");
+    }
+}
