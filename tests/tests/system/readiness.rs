@@ -61,6 +61,7 @@ covering_subset! {
     active_balancer_withdraws_if_it_cannot_reach_the_backends: ActiveRacks Dsr Ipv6 BackendPathDrops Standby,
     active_balancers_in_racks_use_their_own_proxies: ActiveRacks Http Ipv4 TableFlushed Standby,
     outage_is_reported_if_no_balancer_announces_the_vip: Routed Nat Ipv4 RoutingDead Both,
+    active_balancer_avoids_a_proxy_that_cannot_reach_the_backends: Active Http Ipv4 BackendPathDrops Standby,
     removed_active_balancer_stops_announcing: Active Dsr Ipv4 Removed Standby,
 }
 

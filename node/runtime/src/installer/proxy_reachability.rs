@@ -169,6 +169,11 @@ pub async fn run_proxy_probe_loop(
     let mut history = ProbeHistory::default();
     let mut last_probe: Option<(Instant, Vec<NodeId>)> = None;
     let mut views = cluster.cluster_view_watch();
+    let install = |proxies: UnreachableProxies| {
+        data_path.unreachable_proxies.store(Arc::new(proxies));
+        let newest = cluster.cluster_view_watch().borrow().state.clone();
+        installer.submit(newest);
+    };
     loop {
         // The wait fails only after the cluster layer has stopped.
         let _ = views.wait_for(|view| listeners_of_routed_groups(&view.state).next().is_some()).await;
@@ -177,6 +182,13 @@ pub async fn run_proxy_probe_loop(
         let (state, me) = (&view.state, view.node.id);
         // One listener is enough, because all proxy addresses are on the same network.
         let Some(listener) = listeners_of_routed_groups(state).next() else { continue };
+        let mut excluded = UnreachableProxies::clone(&data_path.unreachable_proxies.load());
+        excluded.own_node = Some(me);
+        let without_backends = find_proxies_without_backends(&view, &excluded.without_backends);
+        if without_backends != excluded.without_backends {
+            excluded.without_backends = without_backends;
+            install(excluded.clone());
+        }
         let peers =
             view.members.iter().filter(|m| m.alive && m.node.role == Role::Balancer && m.node.id != me);
         let targets: Vec<(NodeId, IpAddr)> =
@@ -206,9 +218,7 @@ pub async fn run_proxy_probe_loop(
         if nodes != before {
             let names: Vec<String> = nodes.iter().map(|node| node_name(&view, *node)).collect();
             tracing::info!(unreachable = ?names, "the set of proxies that this node can reach has changed");
-            data_path.unreachable_proxies.store(Arc::new(UnreachableProxies { own_node: Some(me), nodes }));
-            let newest = cluster.cluster_view_watch().borrow().state.clone();
-            installer.submit(newest);
+            install(UnreachableProxies { nodes, ..excluded });
         }
     }
 }
