@@ -207,9 +207,9 @@ impl LeaseCore {
         received == Some(instance)
     }
 
-    /// Returns the node to diagnose after a heartbeat from `source` failed to decrypt. That is the
-    /// node configured at this address, unless it also sends valid heartbeats or was diagnosed
-    /// recently.
+    /// Returns the node to examine after a heartbeat from `source` failed to decrypt, which is the
+    /// node configured at this address. Returns `None` if that node also sends valid heartbeats or
+    /// was examined recently.
     pub fn peer_for_decrypt_diagnosis(&self, source: SocketAddr, now: Instant) -> Option<NodeId> {
         self.peers
             .find_unreachable_by_address(source, now)
@@ -246,8 +246,9 @@ impl LeaseCore {
         }
         let due = self.peers.iter().find(|p| p.heartbeat_due || p.reply_due)?.id;
         let send = self.compose_heartbeat(due);
-        // Safety (death notice): publish a notice that covers the new grant before sending the
-        // heartbeat that carries the grant.
+        // Safety (death notice): before sending a heartbeat that grants a lease, update the
+        // prepared message that announces this process's exit, so that it includes the lease's
+        // expiry time.
         match self.own_death_notice.notice_to_publish(&self.local_node, self.peers.recipients()) {
             Some(death_notice) => {
                 self.outbox.queue.push_front(send);
@@ -551,9 +552,9 @@ impl LeaseCore {
         }
     }
 
-    /// Records that another node was elected leader in `term`, and stops answering under older
-    /// grants. Those grants expired before the election, so a lease can only still look valid here
-    /// if this machine's clock was paused.
+    /// Records that another node was elected leader in `term`, and ends the leases that earlier
+    /// leaders granted. Those leases expired before the election, so they can appear valid only if
+    /// this machine's clock was paused.
     pub(crate) fn record_election(&mut self, term: u64) {
         if term > self.follower_state.last_election_term {
             self.follower_state.last_election_term = term;
@@ -629,8 +630,8 @@ impl LeaseCore {
             return false;
         }
         l.committed_successor = Some(target);
-        // The successor campaigns as soon as it receives `MsgTimeoutNow`, and accepts no grants
-        // until it has won. Renew its leases first.
+        // Renew the next leader's leases first. It starts an election as soon as it receives
+        // `MsgTimeoutNow`, and accepts no renewals until it has won.
         self.renew_leases();
         self.peers.schedule_heartbeats();
         true
@@ -737,8 +738,9 @@ impl LeaseCore {
         self.leader_state.as_ref().map_or(Instant::default(), |l| l.lease_expires_at)
     }
 
-    /// Returns the latest time at which a quorum is known to have followed this leader, or at which
-    /// it restarted counting acknowledgements. Returns `None` if this node is not the leader.
+    /// Returns the latest time at which a quorum is known to have followed this leader, or the time
+    /// at which the leader restarted counting acknowledgements. Returns `None` if this node is not
+    /// the leader.
     pub(crate) fn last_quorum_at(&self) -> Option<Instant> {
         self.leader_state.as_ref().map(|l| l.last_quorum_at(self.timing.lease_duration))
     }
@@ -776,15 +778,16 @@ impl LeaseCore {
         self.peers.get(id).and_then(|p| self.peer_view(p))
     }
 
-    /// Returns when the newest heartbeat of `node` arrived, regardless of its timeline.
+    /// Returns when the newest heartbeat of `node` arrived, even if that node's Raft log has
+    /// diverged in standalone mode.
     pub(crate) fn last_heartbeat_at(&self, node: NodeId) -> Option<Instant> {
         self.log_timeline_tracker
             .last_heard_at(node)
             .max(self.peers.last_heartbeat(node).map(|h| h.received_at))
     }
 
-    /// Returns whether the newest process of `node` is known to have exited, even if that node is
-    /// on another timeline.
+    /// Returns whether the newest process of `node` is known to have exited, even if that node's
+    /// Raft log has diverged in standalone mode.
     pub(crate) fn has_died(&self, node: NodeId) -> bool {
         let peer = self.peers.get(node).filter(|p| p.is_dead());
         peer.and_then(|p| p.last_heartbeat.as_ref())
@@ -904,8 +907,8 @@ impl LeaseCore {
         self.rejected_peers.must_ignore_raft_messages(id, self.local_node.cluster_id != 0)
     }
 
-    /// Returns whether `source` is a second process that uses the id of `node`. The votes of such a
-    /// process must not count.
+    /// Returns whether `source` is a duplicate process that uses the id of `node`. The votes of
+    /// such a process must not count.
     pub fn is_duplicate_process(&self, node: NodeId, source: SocketAddr) -> bool {
         self.identity_conflicts.is_second_process(node, source, self.now)
     }
@@ -916,7 +919,8 @@ impl LeaseCore {
         self.identity_conflicts.is_barred_from_voting(&self.local_node, &self.timing, self.now)
     }
 
-    /// Returns whether this node's store contains fewer writes than the node once reported.
+    /// Returns whether this node's Raft store is an old copy: it contains fewer writes than the
+    /// node once reported to its peers.
     pub(crate) fn is_store_outdated(&self) -> bool {
         self.identity_conflicts.is_store_outdated(&self.local_node)
     }
@@ -989,8 +993,8 @@ impl LeaseCore {
             return Err(HeartbeatIgnoreReason::OtherCluster);
         }
         self.rejected_peers.clear_other_cluster(node);
-        // First check whether this machine was paused. The sender's clock is valid evidence
-        // regardless of its timeline or term.
+        // First check whether this machine was paused. The sender's clock can reveal a pause even
+        // if the sender has a diverged Raft log or an old term.
         let process = (self.local_node.instance_id, self.follower_state.started_at);
         if self.pause_detector.observe_heartbeat(&beat, process, self.now, &self.timing) {
             self.end_all_leases();
@@ -999,8 +1003,8 @@ impl LeaseCore {
             self.handle_other_timeline(node, &beat);
             return Err(HeartbeatIgnoreReason::OtherTimeline);
         }
-        // Safety (timing rule): a promise protects a lease only if both nodes use the same
-        // durations.
+        // Safety (timing rule): a voter's promise not to vote outlasts the leader's lease only if
+        // both nodes use the same timing settings.
         if !self.timing.differing_settings(&beat.timing).is_empty() {
             self.rejected_peers.record_timing_mismatch(node, &beat.identity.name, beat.timing, self.now);
             return Err(HeartbeatIgnoreReason::OtherTiming);
@@ -1010,8 +1014,8 @@ impl LeaseCore {
             return Err(HeartbeatIgnoreReason::PeerTableFull);
         }
         if self.log_timeline_tracker.mark_same_timeline(node) {
-            // The sender may have announced this node's addresses while it was on its former
-            // timeline.
+            // Announce this node's addresses again, because the sender may have announced them
+            // while the two nodes' Raft logs were diverged.
             self.local_group_leases.reannounce_vips(self.now, &mut self.outbox.queue);
         }
         self.check_identity(source, &beat);
@@ -1041,8 +1045,8 @@ impl LeaseCore {
             peer.resumed_after_heartbeat_gap = false;
             self.local_group_leases.announce_groups_taken_from(node, self.now, &mut self.outbox.queue);
         }
-        // Safety (promise rule): a heartbeat is acknowledged only together with a renewed promise,
-        // and only if its term is not outdated.
+        // Safety (promise rule): acknowledge a leader's heartbeat only if its term is current, and
+        // always renew the promise not to vote at the same time.
         if leading
             && term >= self.follower_state.min_accepted_term
             && self.leader_state.as_ref().is_none_or(|l| term > l.term)
@@ -1119,8 +1123,9 @@ impl LeaseCore {
             .count();
         if lost > 0 {
             if !SafetyRule::PausedClock.is_disabled() {
-                // The other node could get the group only after this node's lease had expired. So
-                // the local clock was paused, and all other leases have expired too.
+                // The other node could get the group only after this node's lease had expired. The
+                // lease still appears valid, so the local clock was paused and all of this node's
+                // other leases have expired too.
                 self.pause_detector.record_pause(self.now);
                 self.end_all_leases();
             }
@@ -1156,8 +1161,8 @@ impl LeaseCore {
             self.drop_leases_and_assignments();
             self.outbox.wake_raft_thread();
         }
-        // Do not discard a copied store while the original is still running. An operator must
-        // decide which of the two machines to keep.
+        // Do not discard the Raft store of a cloned machine while the original machine is still
+        // running. An operator must decide which of the two to keep.
         let is_accepted_process = beat
             .last_known_receiver_identity
             .is_none_or(|known| known.instance_id == self.local_node.instance_id);
@@ -1234,9 +1239,9 @@ impl LeaseCore {
         beat.health_check_results = self
             .health_check_results
             .next_unreplicated_results(peer.last_sent_check_result_backend, MAX_HEALTH_CHECK_RESULTS);
-        // If the heartbeat would otherwise carry no timestamp of the receiver, echo the newest one
-        // with term 0. This acknowledges nothing, but lets the receiver compare the two clocks to
-        // detect pauses.
+        // Every heartbeat echoes a timestamp of the receiver, so that the receiver can compare the
+        // two clocks and detect pauses. If there is nothing to acknowledge, echo the newest
+        // timestamp with term 0, which does not count as an acknowledgement.
         let received = peer
             .last_heartbeat
             .as_ref()
@@ -1302,8 +1307,8 @@ impl LeaseCore {
             held_leases: self.local_group_leases.held_leases(self.now).collect(),
             health_check_results: Vec::new(),
             synced_standbys: self.local_node.synced_standbys.clone(),
-            // A leader omits this list. Only the leader uses it, and the heartbeat may need the
-            // space for grants.
+            // A leader omits the list of groups whose flows it has. No other node reads that list,
+            // and the heartbeat may need the space for lease grants.
             groups_with_synced_flows: self.groups_with_synced_flows().filter(|_| !leads).collect(),
             log_timeline_id: self.log_timeline_tracker.own_timeline,
             other_timeline_ack: None,
@@ -1343,8 +1348,8 @@ impl LeaseCore {
                     }
                 }
                 // Send a heartbeat immediately to nodes whose lease would expire before the next
-                // regular one arrives. After a stall, their heartbeats were answered before this
-                // leader had regained its lease, so those replies carried no grant.
+                // regular heartbeat. This happens after a stall, when the leader replied to them
+                // before it had regained its own lease and so could not renew theirs.
                 let soon = self.next_heartbeat_at.saturating_add(self.timing.heartbeat_interval / 2).min(end);
                 for p in self.peers.iter_mut().filter(|p| p.sent_contact_deadline < soon) {
                     p.reply_due |= l.has_two_way_contact_with(p, &self.timing, now);
@@ -1433,8 +1438,9 @@ impl LeaseCore {
     /// Ends all leases because this machine was paused. See [`super::pause`].
     fn end_all_leases(&mut self) {
         if let Some(l) = &mut self.leader_state {
-            // Safety (promise rule): grants to other nodes run on their clocks and may still be
-            // valid. Do not vote until the dropped leader lease would have expired.
+            // Safety (promise rule): leases granted to other nodes run on those nodes' clocks and
+            // may still be valid. This node must not vote until the leader lease that it has just
+            // dropped would have expired.
             self.follower_state.own_lease_expires_at =
                 self.follower_state.own_lease_expires_at.max(l.lease_expires_at);
             l.restart_lease(self.now);

@@ -246,7 +246,8 @@ fn acknowledgement_with_wrong_term_process_or_timestamp_is_ignored() {
 #[test]
 fn acknowledgement_from_a_new_raft_id_does_not_count_as_a_voter() {
     let mut p = leader_node();
-    // The node has restarted with a new store, so it does not know the promises of the old one.
+    // The node has restarted with a new Raft store, so it does not remember its earlier promises
+    // not to vote.
     let mut b = ack_heartbeat(2, at_ms(400), 1, 4, at_ms(390));
     b.from = RaftId::new(NodeId(2), 8);
     b.instance_id = 999;
@@ -282,8 +283,8 @@ fn sole_voter_renews_its_lease_without_acknowledgements() {
 fn a_grant_ends_before_the_leaders_lease_does() {
     let mut p = leader_node();
     assign_group(&mut p, 2, 1);
-    // Node 2's heartbeat is sent at 302 ms and arrives at 303 ms. The grant may last for the
-    // remaining 77 ms from its timestamp, minus drift.
+    // Node 2's heartbeat is sent at 302 ms and arrives at 303 ms, when the leader's lease has 77 ms
+    // left. Node 2's lease may last for those 77 ms from the send time, minus the clock drift.
     receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(302), 1, 4, at_ms(300)), at_ms(303));
     let out = drain_outputs(&mut p);
     let b = heartbeat_sent_to(&out, 2).expect("expected a heartbeat");
@@ -419,9 +420,9 @@ fn leader_that_steps_down_keeps_its_leases_until_they_expire() {
     assert!(answers_for_any_group(&p, at_ms(379)) && !answers_for_any_group(&p, at_ms(380)));
 }
 
-/// Returns when a grant has certainly expired, if the grantee's heartbeat arrived at `received`
-/// with `left` ms of the leader lease remaining. This assumes that chrony slows the grantee's clock
-/// and speeds up the leader's.
+/// Returns when a granted lease has certainly expired. The receiving node's heartbeat arrived at
+/// `received`, when the leader's lease had `left` ms to run. This assumes that chrony slows the
+/// receiving node's clock and speeds up the leader's.
 fn expected_grant_expiry(received: u64, left: u64) -> Instant {
     let timing = Timing::default();
     at_ms(received).saturating_add(timing.lengthen_for_drift(timing.shorten_for_drift(duration_ms(left))))
@@ -704,8 +705,8 @@ fn heartbeat_that_affects_ownership_wakes_the_raft_thread() {
     }
 }
 
-/// When two standalone nodes meet, the lower timeline ends immediately, but only after the other
-/// node has proved that it receives this node's heartbeats.
+/// When two nodes in standalone mode regain contact, the node with the lower timeline ID ends its
+/// leases. It does so as soon as the other node has echoed one of its heartbeats.
 #[test]
 fn reply_from_a_node_on_a_higher_timeline_ends_leases_before_the_next_heartbeat() {
     let mut p = test_node(1);
@@ -730,14 +731,15 @@ fn reply_from_a_node_on_a_higher_timeline_ends_leases_before_the_next_heartbeat(
         let out = drain_outputs(&mut p);
         (out, p.winning_node_and_timeline(), p.holds_any_lease(at_ms(ms + 2)))
     };
-    // A node on a lower timeline gets a reply, and this node announces its addresses again.
+    // If the sender has a lower timeline ID, this node replies and announces its addresses again.
     let (out, yields, holds) = meet(3, None, 10);
     assert!(out.contains(&Output::AnnounceVips { group: TEST_GROUP_ID }) && yields.is_none() && holds);
     assert_eq!(
         heartbeat_sent_to(&out, 2).unwrap().other_timeline_ack.map(|e| (e.instance_id, e.sent_at)),
         Some((102, at_ms(10)))
     );
-    // A heartbeat from a higher timeline may be an old datagram, or a reply to another process.
+    // A heartbeat with a higher timeline ID is not enough to end the leases, because it may be an
+    // old datagram or a reply to another process.
     let echo = |instance, ms| Some(HeartbeatAck { instance_id: instance, sent_at: at_ms(ms), term: 8 });
     for (n, met) in [(0, None), (1, echo(100, 11)), (2, echo(101, 999))] {
         let (_, yields, holds) = meet(9, met, 20 + 2 * n);
@@ -780,13 +782,14 @@ fn death_of_a_leader_without_lease_grants_allows_voting_immediately() {
     assert!(p.may_vote(at_ms(503)) && p.no_vote_period_ends_at() <= at_ms(503));
     assert_eq!((p.leader(), p.leader_died_at()), (None, Some(at_ms(503))));
     assert!(!p.peer(NodeId(2)).expect("the peer should be known").alive);
-    // Late heartbeats from the dead leader do not renew the promise.
+    // Late heartbeats from the dead leader do not extend the time in which this node refuses to
+    // vote.
     let late = leader_heartbeat(2, 3, at_ms(502));
     assert_eq!(p.handle_heartbeat(node_address(2), late, at_ms(504)), Err(HeartbeatIgnoreReason::Outdated));
     assert!(p.may_vote(at_ms(504)));
     // A repeated death notice is ignored.
     assert!(!p.handle_death_notice(death_notice_from(2, 102, Instant(0)), at_ms(505)));
-    // Heartbeats from the next leader create a promise as usual.
+    // Heartbeats from the next leader keep this node from voting, as usual.
     receive_heartbeat(&mut p, leader_heartbeat(3, 4, at_ms(510)), at_ms(511));
     assert!(!p.may_vote(at_ms(630)) && p.may_vote(at_ms(631)));
     assert_eq!(p.leader_died_at(), None);
@@ -799,7 +802,8 @@ fn voting_stays_blocked_while_a_dead_leaders_lease_grants_may_be_valid() {
         assert!(p.handle_death_notice(death_notice_from(2, 102, granted_until), at_ms(503)));
         assert!(!p.may_vote(at_ms(620)) && p.may_vote(at_ms(621)));
         assert_eq!(p.no_vote_period_ends_at(), at_ms(621));
-        // The death is still recorded, so the election starts as soon as the promise expires.
+        // The leader's exit is still recorded, so the election starts as soon as this node may vote
+        // again.
         assert!(p.leader_died_at().is_some());
     }
     // Here the last grant had expired before the newest heartbeat was sent.
@@ -839,7 +843,7 @@ fn death_notice_does_not_shorten_the_startup_wait_or_own_lease() {
     receive_heartbeat(&mut p, leader_heartbeat(2, 3, at_ms(50)), at_ms(51));
     p.handle_death_notice(death_notice_from(2, 102, Instant(0)), at_ms(52));
     assert!(!p.may_vote(at_ms(119)) && p.may_vote(at_ms(120)));
-    // The node's own leader lease still applies.
+    // The node still may not vote until its own lease as the leader has expired.
     let mut p = leader_node();
     receive_heartbeat(&mut p, ack_heartbeat(2, at_ms(250), 1, 4, at_ms(249)), at_ms(250));
     p.stop_leading();

@@ -85,8 +85,9 @@ pub(super) struct HeartbeatThread {
     pub(super) lease_duration: Duration,
     /// The second heartbeat path of a two-node cluster, which runs over the service network.
     pub(super) backup_heartbeat_path: Option<Arc<dyn BackupHeartbeatPath>>,
-    /// The shared memory for the death notice, and a separate cipher for it. Most death notices are
-    /// never sent, so their counters would be useless to a replay guard.
+    /// The shared memory for the message that announces this process's exit (death notice), and a
+    /// separate cipher for that message. Most of these messages are never sent, so their nonce
+    /// counters would be useless for replay protection.
     pub(super) death_notice: Option<(Arc<DeathNoticeMemory>, MessageCipher)>,
 }
 
@@ -201,7 +202,8 @@ impl HeartbeatThread {
             return false;
         };
         if kind == MessageKind::DeathNotice {
-            // A death notice stays true forever, so it needs no replay protection.
+            // The notification that a process has exited never becomes untrue, so it needs no
+            // replay protection.
             if let Some(notice) = DeathNotice::decode(&opened.plaintext)
                 && lock_or_panic(&self.lease_core).handle_death_notice(notice, clock::monotonic_now())
             {
@@ -260,7 +262,8 @@ impl HeartbeatThread {
         let rejection = match meant.map(|opened| Heartbeat::decode(&opened.plaintext)) {
             None => DecryptFailure::KeyMismatch,
             Some(Ok(beat)) if beat.from.node() == self.local_node_id => DecryptFailure::OwnId,
-            // The other node receives this node's heartbeats and reports the problem itself.
+            // The other node can decrypt this node's heartbeats, so it will report the problem
+            // itself.
             Some(_) => return,
         };
         lock_or_panic(&self.lease_core).record_decrypt_failure(
