@@ -25,8 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) const SESSION_DOWN_GRACE_PERIOD: Duration = Duration::from_secs(8);
 /// How long a routing daemon may take to announce a new VIP.
 const MAX_VIP_ANNOUNCE_DELAY: Duration = Duration::from_millis(500);
-/// BIRD computes the time of its last reconfiguration again for each query, so the time varies
-/// slightly. Only a difference above this one means another reconfiguration.
+/// Two reconfiguration times that BIRD reports count as separate reconfigurations only if they
+/// differ by more than this. BIRD recomputes the time for each query, so it varies slightly.
 const RECONFIGURATION_TIME_TOLERANCE: Duration = Duration::from_millis(1100);
 /// The maximum number of routing sessions that a warning lists.
 const MAX_LISTED_SESSIONS: usize = 3;
@@ -49,7 +49,8 @@ struct RoutingStatus {
     /// The VIPs that the routing daemon does not announce, each with its group and that group's
     /// epoch.
     unannounced_vips: BTreeSet<(GroupId, u64, IpAddr)>,
-    /// How often the routing daemon has loaded its configuration after it failed to export a VIP.
+    /// The number of times that the routing daemon has reloaded its configuration after failing to
+    /// export a VIP.
     reconfigurations: u64,
 }
 
@@ -62,7 +63,8 @@ struct ReconfigurationWatch {
 }
 
 impl ReconfigurationWatch {
-    /// Sends no query unless a VIP is missing, or was missing with the current configuration.
+    /// Checks whether the routing daemon has reloaded its configuration. The daemon is queried only
+    /// if it fails to announce a VIP, or has failed to do so with its current configuration.
     async fn update(&mut self, routing: &Routing, status: &RoutingStatus) {
         let is_vip_missing = !status.unannounced_vips.is_empty();
         if status.announce_failure.is_some() || (!is_vip_missing && self.faulty_config_time.is_none()) {
