@@ -258,9 +258,9 @@ impl Drop for ClearAliveFlagOnDrop {
 impl NetlinkThread {
     fn run(mut self) {
         let _guard = ClearAliveFlagOnDrop(Arc::clone(&self.shared_state));
-        // After a failover, the first replies to clients wait for neighbour resolution, which this
-        // thread requests. It therefore gets the same priority as the engine thread. If that is not
-        // permitted, the engine thread has already logged it.
+        // Give this thread the same priority as the engine thread, because the first replies to
+        // clients after a failover wait for its neighbour resolution. A failure is ignored, because
+        // the engine thread has already logged the same failure.
         let _ = crate::thread::raise_thread_priority();
         let start = Instant::now();
         let (mut reread, mut resync) = (false, false);
@@ -364,7 +364,8 @@ impl NetlinkThread {
         let routes = self.request_socket.routes(|index| ours.contains(&index))?;
         self.next_snapshot.routes =
             Arc::new(Routes::preferring_interfaces(routes, |index| ours.contains(&index)));
-        // If an interface has reappeared with a new index, its neighbours were ignored until now.
+        // An interface may have reappeared with a new ifindex. Read the neighbours again, because
+        // those with the new ifindex have been ignored until now.
         if before != ours {
             self.read_neighbours()?;
         }
