@@ -8,8 +8,9 @@ use crate::engine::{DEFAULT_MAX_FLOWS, DEFAULT_NEW_FLOWS_PER_SECOND};
 use crate::plan::Protocol;
 use crate::port::Port;
 
-/// Default number of receive ring slots per interface, which take 34 MB. At 200,000 frames per
-/// second, the ring covers a 2.5 ms pause of the engine thread.
+/// Default number of receive ring slots per interface, which take 8 MB on `tc` and 34 MB on the
+/// other data paths. At 200,000 frames per second, the ring covers a 2.5 ms pause of the engine
+/// thread.
 pub const DEFAULT_RING_SLOTS: usize = 4 * ring::SLOTS_PER_BLOCK;
 
 /// The names of the data path's interfaces, indexed by [`Port`].
@@ -26,7 +27,8 @@ pub struct AfPacketConfig {
     pub max_flows: usize,
     /// The maximum number of new tracked flows per second.
     pub new_flows_per_second: u32,
-    /// The number of 64 KiB slots in each receive ring. It is rounded up to a multiple of 127.
+    /// The number of slots in each receive ring. It is rounded up to a multiple of 127, or of 508
+    /// on `tc`.
     pub ring_slots: usize,
     /// Whether to start even if an interface is missing, and to use the interface once it appears.
     /// This is set for a node that has run before, because the cluster needs that node's vote for

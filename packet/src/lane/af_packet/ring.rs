@@ -3,7 +3,8 @@
 //!
 //! Version 3 is not used because it delivers whole blocks, and delivers a partly filled block only
 //! after a timeout of at least a millisecond. That exceeds the latency budget of a frame. The cost
-//! of version 2 is that every slot must be large enough for the largest GSO frame.
+//! of version 2 is that all slots have the same size. Either every slot is large enough for the
+//! largest GSO frame, or such frames need a system call each ([`SlotSize`]).
 //!
 //! A slot contains, in this order: `tpacket2_hdr`, `sockaddr_ll`, headroom for additional headers,
 //! the virtio-net header, and the frame. The last two are adjacent, so a frame that was rewritten
@@ -11,8 +12,9 @@
 //!
 //! Slots are taken in order, and are all released together after their batch has been sent.
 
+use std::ffi::c_int;
 use std::io;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -29,13 +31,15 @@ const RING_BLOCK_BYTES: usize = 8 << 20;
 /// (`include/linux/mmzone.h`) and 4 KiB pages.
 const MAX_PAGE_ALLOCATION_BYTES: usize = 4096 << 10;
 const _: () = assert!(RING_BLOCK_BYTES > MAX_PAGE_ALLOCATION_BYTES);
-/// The number of frame slots in one block of the receive ring. This is the largest number for which
+/// The number of slots of [`SlotSize::Large`] in one block. This is the largest number for which
 /// a slot still holds a 64 KiB packet, a link-layer header with a VLAN tag, and the slot's own
 /// headers.
 pub const SLOTS_PER_BLOCK: usize = 127;
-/// The size of a receive ring slot in bytes, a multiple of `TPACKET_ALIGNMENT`.
-pub const RING_SLOT_BYTES: usize =
-    RING_BLOCK_BYTES / SLOTS_PER_BLOCK / libc::TPACKET_ALIGNMENT * libc::TPACKET_ALIGNMENT;
+/// The number of slots of [`SlotSize::Small`] in one block. Each one holds a jumbo frame.
+const SMALL_SLOTS_PER_BLOCK: usize = 4 * SLOTS_PER_BLOCK;
+/// The socket's receive buffer for each small slot. The kernel doubles this value, so a large frame
+/// can wait for every slot, including the kernel's overhead. Only waiting frames use memory.
+const RECEIVE_BUFFER_BYTES_PER_SLOT: usize = 128 << 10;
 /// Bytes reserved before the virtio-net header, so that a VLAN tag or an outer header can be added
 /// in place.
 pub const HEADROOM: usize = 64;
@@ -43,17 +47,35 @@ pub const HEADROOM: usize = 64;
 /// header.
 pub const MAX_FRAME_LEN: usize = 65536 + 14;
 
-const _: () =
-    assert!(RING_SLOT_BYTES >= MAX_FRAME_LEN + libc::TPACKET2_HDRLEN + 16 + 16 + HEADROOM + VNET_HDR_LEN);
+const _: () = assert!(
+    slot_bytes(SLOTS_PER_BLOCK) >= MAX_FRAME_LEN + libc::TPACKET2_HDRLEN + 16 + 16 + HEADROOM + VNET_HDR_LEN
+);
+
+/// Returns the size of a slot in bytes, a multiple of `TPACKET_ALIGNMENT`.
+const fn slot_bytes(slots_per_block: usize) -> usize {
+    RING_BLOCK_BYTES / slots_per_block / libc::TPACKET_ALIGNMENT * libc::TPACKET_ALIGNMENT
+}
+
+/// The size of a ring's slots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SlotSize {
+    /// Slots of 64 KiB, which hold every frame.
+    Large,
+    /// Slots of 16 KiB. A larger frame still takes one slot, but the kernel also queues it on the
+    /// socket (`PACKET_COPY_THRESH`), from where it is read with recv(2).
+    Small,
+}
 
 /// A frame in the ring, valid until [`RxRing::release_slots`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RingSlot {
-    /// Offset of the frame's first byte in the mapping.
+    /// Offset of the frame's first byte in the mapping, or in [`LargeFrames::bytes`].
     frame_offset: usize,
-    /// The number of bytes of the frame that are in the slot.
+    /// Whether the frame is stored in [`LargeFrames::bytes`] instead of the mapping.
+    is_large: bool,
+    /// The number of bytes of the frame that are stored.
     len: usize,
-    /// Whether the frame was longer than the slot.
+    /// Whether the end of the frame is missing.
     pub truncated: bool,
     /// The VLAN tag (priority and VLAN ID) that the kernel removed from the frame.
     pub vlan: Option<u16>,
@@ -66,11 +88,42 @@ impl RingSlot {
     }
 }
 
+/// The taken frames that did not fit into their slots.
+#[derive(Debug)]
+struct LargeFrames {
+    socket: OwnedFd,
+    /// The frames, each preceded by its virtio-net header. The buffer grows to the size of the
+    /// largest batch.
+    bytes: Vec<u8>,
+    /// The number of bytes that hold frames of unreleased slots.
+    used: usize,
+}
+
+impl LargeFrames {
+    /// Reads the next queued frame, which has `len` bytes, and returns its offset. Returns `None` if
+    /// the frame cannot be read completely. It is removed from the queue in any case, so that the
+    /// queue stays in step with the ring.
+    fn receive(&mut self, len: usize) -> Option<usize> {
+        let end = self.used + VNET_HDR_LEN + len.min(MAX_FRAME_LEN);
+        if self.bytes.len() < end {
+            self.bytes.resize(end, 0);
+        }
+        let received = sys::receive(self.socket.as_fd(), &mut self.bytes[self.used..end]).ok()?;
+        if len > MAX_FRAME_LEN || received != VNET_HDR_LEN + len {
+            return None;
+        }
+        Some(std::mem::replace(&mut self.used, end) + VNET_HDR_LEN)
+    }
+}
+
 /// The receive ring of one packet socket.
 #[derive(Debug)]
 pub struct RxRing {
     mapping: RingMapping,
     slot_count: usize,
+    slots_per_block: usize,
+    slot_bytes: usize,
+    large_frames: LargeFrames,
     /// The index of the next slot to check for a frame.
     next_slot: usize,
     /// The number of slots before `next_slot` that have been taken and not released yet.
@@ -79,24 +132,33 @@ pub struct RxRing {
 
 impl RxRing {
     /// Creates the ring on a socket that is not bound yet. `slots` is rounded up to whole blocks.
+    /// The socket must have `PACKET_VNET_HDR` set.
+    ///
+    /// The ring gets large slots regardless of `size` if the process may not enlarge the socket's
+    /// receive buffer, because a burst of large frames would otherwise be lost.
     ///
     /// # Errors
     /// The kernel is out of memory or rejects a socket option.
-    pub fn new(fd: BorrowedFd<'_>, slots: usize) -> io::Result<RxRing> {
+    pub fn new(fd: BorrowedFd<'_>, slots: usize, size: SlotSize) -> io::Result<RxRing> {
         sys::set_packet_option(fd, libc::PACKET_VERSION, libc::tpacket_versions::TPACKET_V2 as _)?;
         sys::set_packet_option(fd, libc::PACKET_RESERVE, HEADROOM as _)?;
-        let blocks = slots.div_ceil(SLOTS_PER_BLOCK).max(1);
-        let slots = blocks * SLOTS_PER_BLOCK;
+        let is_small = size == SlotSize::Small && enable_large_frame_queue(fd, slots).is_ok();
+        let slots_per_block = if is_small { SMALL_SLOTS_PER_BLOCK } else { SLOTS_PER_BLOCK };
+        let blocks = slots.div_ceil(slots_per_block).max(1);
+        let slots = blocks * slots_per_block;
         let request = libc::tpacket_req {
             tp_block_size: RING_BLOCK_BYTES as u32,
             tp_block_nr: blocks as u32,
-            tp_frame_size: RING_SLOT_BYTES as u32,
+            tp_frame_size: slot_bytes(slots_per_block) as u32,
             tp_frame_nr: slots as u32,
         };
         sys::set_socket_option(fd, libc::SOL_PACKET, libc::PACKET_RX_RING, &request)?;
         Ok(RxRing {
             mapping: RingMapping::new(fd, blocks * RING_BLOCK_BYTES)?,
             slot_count: slots,
+            slots_per_block,
+            slot_bytes: slot_bytes(slots_per_block),
+            large_frames: LargeFrames { socket: fd.try_clone_to_owned()?, bytes: Vec::new(), used: 0 },
             next_slot: 0,
             unreleased_slots: 0,
         })
@@ -118,15 +180,22 @@ impl RxRing {
         self.next_slot = (self.next_slot + 1) % self.slot_count;
         self.unreleased_slots += 1;
 
+        let vlan = (head.tp_status & libc::TP_STATUS_VLAN_VALID != 0).then_some(head.tp_vlan_tci);
+        if head.tp_status & libc::TP_STATUS_COPY != 0 {
+            let len = head.tp_len as usize;
+            if let Some(frame_offset) = self.large_frames.receive(len) {
+                return Some(RingSlot { frame_offset, is_large: true, len, truncated: false, vlan });
+            }
+        }
         let mac = usize::from(head.tp_mac);
         // The kernel's header is trusted, but the offset and the length are still clamped so that a
         // wrong value cannot produce an out-of-bounds pointer.
-        let room = RING_SLOT_BYTES.saturating_sub(mac);
+        let room = self.slot_bytes.saturating_sub(mac);
         let len =
             if mac < VNET_HDR_LEN + libc::TPACKET2_HDRLEN { 0 } else { (head.tp_snaplen as usize).min(room) };
-        let vlan = (head.tp_status & libc::TP_STATUS_VLAN_VALID != 0).then_some(head.tp_vlan_tci);
         Some(RingSlot {
-            frame_offset: base + mac.min(RING_SLOT_BYTES),
+            frame_offset: base + mac.min(self.slot_bytes),
+            is_large: false,
             len,
             truncated: head.tp_len > head.tp_snaplen,
             vlan,
@@ -136,6 +205,12 @@ impl RxRing {
     /// Returns the virtio-net header and the frame of a slot that has been taken and not released
     /// yet.
     pub fn header_and_frame_mut(&mut self, slot: &RingSlot) -> (&mut [u8; VNET_HDR_LEN], &mut [u8]) {
+        if slot.is_large {
+            let stored = slot.frame_offset - VNET_HDR_LEN..slot.frame_offset + slot.len;
+            return self.large_frames.bytes[stored]
+                .split_first_chunk_mut()
+                .expect("a stored frame begins with its virtio-net header");
+        }
         assert!(
             slot.frame_offset >= VNET_HDR_LEN && slot.frame_offset + slot.len <= self.mapping.len(),
             "a received frame must lie within the memory of the receive ring"
@@ -154,8 +229,13 @@ impl RxRing {
     }
 
     /// Returns the memory to send for a slot: the virtio-net header and the first `len` bytes of
-    /// the frame. It is valid until [`RxRing::release_slots`].
+    /// the frame. It is valid until the next call of [`RxRing::take_frame`] or
+    /// [`RxRing::release_slots`].
     pub fn frame_buffer(&self, slot: &RingSlot, len: usize) -> FrameBuffer {
+        if slot.is_large {
+            let stored = &self.large_frames.bytes[slot.frame_offset - VNET_HDR_LEN..slot.frame_offset + len];
+            return FrameBuffer { start_ptr: stored.as_ptr(), len: stored.len() };
+        }
         assert!(
             slot.frame_offset >= VNET_HDR_LEN
                 && len <= slot.len
@@ -174,11 +254,12 @@ impl RxRing {
             self.slot_status(base).store(libc::TP_STATUS_KERNEL, Ordering::Release);
         }
         self.unreleased_slots = 0;
+        self.large_frames.used = 0;
     }
 
     /// Returns the offset of a slot in the mapping. Slots do not cross block boundaries.
     fn slot_offset(&self, index: usize) -> usize {
-        index / SLOTS_PER_BLOCK * RING_BLOCK_BYTES + index % SLOTS_PER_BLOCK * RING_SLOT_BYTES
+        index / self.slots_per_block * RING_BLOCK_BYTES + index % self.slots_per_block * self.slot_bytes
     }
 
     fn ptr_at(&self, offset: usize) -> NonNull<u8> {
@@ -191,5 +272,77 @@ impl RxRing {
         // SAFETY: the first field of a slot is the 32-bit status word, aligned to 16; the kernel
         // and we access it by atomic loads and stores only.
         unsafe { AtomicU32::from_ptr(self.ptr_at(slot_base).cast::<u32>().as_ptr()) }
+    }
+}
+
+/// Makes the kernel queue the frames that do not fit into their slots, for a ring of `slots` slots.
+fn enable_large_frame_queue(fd: BorrowedFd<'_>, slots: usize) -> io::Result<()> {
+    let bytes = slots.max(1).next_multiple_of(SMALL_SLOTS_PER_BLOCK) * RECEIVE_BUFFER_BYTES_PER_SLOT;
+    let bytes = c_int::try_from(bytes).unwrap_or(c_int::MAX);
+    sys::set_socket_option(fd, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, &bytes)?;
+    sys::set_packet_option(fd, libc::PACKET_COPY_THRESH, 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::UdpSocket;
+    use std::process::Command;
+    use std::time::{Duration, Instant};
+
+    use nix::sched::{CloneFlags, unshare};
+
+    use super::*;
+    use crate::lane::config::DEFAULT_RING_SLOTS;
+
+    const LOOPBACK_IFINDEX: u32 = 1;
+    /// The length of the Ethernet, IPv4 and UDP headers.
+    const HEADERS_LEN: usize = 42;
+
+    fn payload(number: usize) -> Vec<u8> {
+        let len = if number.is_multiple_of(5) { 100 } else { 60_000 };
+        vec![number as u8; len + number]
+    }
+
+    fn receive_a_full_ring_twice() {
+        unshare(CloneFlags::CLONE_NEWNET).unwrap();
+        assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
+        let fd = sys::open_packet_socket().unwrap();
+        sys::set_packet_option(fd.as_fd(), libc::PACKET_VNET_HDR, 1).unwrap();
+        sys::set_packet_option(fd.as_fd(), libc::PACKET_IGNORE_OUTGOING, 1).unwrap();
+        let mut ring = RxRing::new(fd.as_fd(), DEFAULT_RING_SLOTS, SlotSize::Small).unwrap();
+        assert_eq!(ring.mapping.len(), RING_BLOCK_BYTES);
+        sys::bind(fd.as_fd(), LOOPBACK_IFINDEX).unwrap();
+        let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let mut sent: Vec<Vec<u8>> = (0..DEFAULT_RING_SLOTS).map(payload).collect();
+        sent.sort_by_key(Vec::len);
+
+        for _ in 0..2 {
+            for number in 0..DEFAULT_RING_SLOTS {
+                udp.send_to(&payload(number), udp.local_addr().unwrap()).unwrap();
+            }
+            let deadline = Instant::now() + Duration::from_secs(20);
+            let mut slots: Vec<RingSlot> = Vec::new();
+            while slots.len() < sent.len() {
+                assert!(Instant::now() < deadline, "only {} frames arrived", slots.len());
+                slots.extend(ring.take_frame());
+            }
+            // The loopback device may reorder frames if the sender moves to another CPU.
+            slots.sort_by_key(RingSlot::len);
+            for (slot, expected) in slots.iter().zip(&sent) {
+                assert!(!slot.truncated);
+                let buffer = ring.frame_buffer(slot, slot.len());
+                let (head, frame) = ring.header_and_frame_mut(slot);
+                assert!(frame[HEADERS_LEN..] == expected[..], "the frame of {} bytes differs", frame.len());
+                assert_eq!((buffer.start_ptr, buffer.len), (head.as_ptr(), VNET_HDR_LEN + frame.len()));
+            }
+            ring.release_slots();
+            assert_eq!(ring.large_frames.used, 0);
+        }
+    }
+
+    #[test]
+    fn ring_with_small_slots_holds_a_burst_of_large_frames() {
+        // unshare(2) moves the calling thread into the new namespace.
+        std::thread::spawn(receive_a_full_ring_twice).join().unwrap();
     }
 }

@@ -19,7 +19,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use nix::sys::socket::{setsockopt, sockopt};
 
 use super::filter::FilterSpec;
-use super::ring::{RingSlot, RxRing};
+use super::ring::{RingSlot, RxRing, SlotSize};
 use super::sys::{self, FrameBuffer, SendBatch};
 use crate::lane::api::DataPathError;
 
@@ -84,7 +84,12 @@ impl PacketSocket {
             .map_err(failed("failed to enable PACKET_IGNORE_OUTGOING (needs Linux 4.20)"))?;
         let mut nothing = FilterSpec::default().to_bpf_program(false);
         sys::attach_filter(fd.as_fd(), &mut nothing).map_err(failed("failed to attach the socket filter"))?;
-        let ring = RxRing::new(fd.as_fd(), slots).map_err(failed("failed to set up the receive ring"))?;
+        let via_punt_device = listen != index;
+        // The tc program handles most bulk traffic itself, including that of the local proxy, so
+        // few large frames arrive through its TAP device.
+        let slot_size = if via_punt_device { SlotSize::Small } else { SlotSize::Large };
+        let ring =
+            RxRing::new(fd.as_fd(), slots, slot_size).map_err(failed("failed to set up the receive ring"))?;
         if setsockopt(&fd, sockopt::SndBufForce, &SEND_BUFFER_BYTES).is_err() {
             setsockopt(&fd, sockopt::SndBuf, &SEND_BUFFER_BYTES)
                 .map_err(|e| failed("failed to enlarge the send buffer")(e.into()))?;
@@ -100,7 +105,6 @@ impl PacketSocket {
         sys::bind(fd.as_fd(), listen).map_err(failed("failed to bind the packet socket"))?;
         // Without an explicit address, frames would be sent on the device that the socket is bound
         // to.
-        let via_punt_device = listen != index;
         let batch = SendBatch::new(via_punt_device.then_some(index));
         Ok(PacketSocket {
             interface_name: name.to_owned(),

@@ -10,6 +10,9 @@ use std::mem::{size_of, size_of_val};
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::ptr::NonNull;
 
+use nix::errno::Errno;
+use nix::sys::socket::{MsgFlags, recv};
+
 /// Opens a raw packet socket that receives nothing until [`bind`].
 ///
 /// # Errors
@@ -49,6 +52,21 @@ pub fn bind(fd: BorrowedFd<'_>, ifindex: u32) -> io::Result<()> {
         )
     };
     if r < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
+/// Reads the next queued frame into `buffer` without blocking, and returns its full length. The
+/// part that does not fit is discarded.
+///
+/// # Errors
+/// recv(2) failed.
+pub fn receive(fd: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<usize> {
+    loop {
+        match recv(fd.as_raw_fd(), buffer, MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_TRUNC) {
+            // The kernel reports once that the interface went down, and leaves the frame queued.
+            Err(Errno::ENETDOWN | Errno::EINTR) => {}
+            result => return result.map_err(io::Error::from),
+        }
+    }
 }
 
 /// Sets a socket option to a plain value.
