@@ -144,11 +144,28 @@ struct {
  * maximum size of an array entry. */
 struct {
     UINT(type, BPF_MAP_TYPE_ARRAY);
-    UINT(max_entries, BACKENDS);
+    UINT(max_entries, INITIAL_FLOW_ESTIMATES);
     UINT(map_flags, BPF_F_MMAPABLE);
     TYPE(key, u32);
     TYPE(value, struct seen);
 } seen SEC(".maps");
+
+struct seen_block {
+    UINT(type, BPF_MAP_TYPE_ARRAY);
+    UINT(max_entries, BACKENDS - INITIAL_FLOW_ESTIMATES);
+    UINT(map_flags, BPF_F_MMAPABLE);
+    UINT(key_size, sizeof(u32));
+    UINT(value_size, sizeof(struct seen));
+};
+
+/* The flow count estimates of the remaining backends. They take 8 MB, so user space adds them when
+ * a forwarding plan first needs one. */
+struct {
+    UINT(type, BPF_MAP_TYPE_ARRAY_OF_MAPS);
+    UINT(max_entries, 1);
+    UINT(key_size, sizeof(u32));
+    INNER(values, struct seen_block);
+} more_seen SEC(".maps");
 
 /* The quota of each CPU (its grant): how many flows it may create, and which flow table cells it
  * may use for them. */
@@ -201,6 +218,17 @@ INLINE struct vip_cell *vip_cell_at(u32 first, u32 at)
 INLINE struct slot_line *slots_at(u32 first, u32 at)
 {
     return CELL(slots, MAGLEV_LINES_PER_BLOCK_LOG2, first, at);
+}
+
+/* Returns a backend's flow count estimate, or null if it has none. */
+INLINE struct seen *flow_estimate_at(u32 number)
+{
+    struct seen *s = map_lookup(&seen, &number);
+    if (likely(s))
+        return s;
+    u32 zero = 0, at = number - INITIAL_FLOW_ESTIMATES;
+    void *block = map_lookup(&more_seen, &zero);
+    return block ? map_lookup(block, &at) : 0;
 }
 
 /* The next two functions return a backend or service by its number, or null if the number is out of

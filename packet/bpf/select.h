@@ -175,7 +175,7 @@ INLINE void update_last_seen(u64 *last_seen, u64 now)
  * a flow that was just counted may be lost from the estimate. */
 __attribute__((noinline)) int rotate_estimate_windows(u32 number, u64 now)
 {
-    struct seen *s = map_lookup(&seen, &number);
+    struct seen *s = flow_estimate_at(number);
     if (!s)
         return 0;
     u64 here = now / ESTIMATE_WINDOW_NS;
@@ -198,7 +198,7 @@ __attribute__((noinline)) int rotate_estimate_windows(u32 number, u64 now)
 /* Adds an untracked flow to the backend's flow count estimate (HyperLogLog). */
 INLINE void count_untracked_flow(u32 number, u32 hash, u64 now)
 {
-    struct seen *s = map_lookup(&seen, &number);
+    struct seen *s = flow_estimate_at(number);
     if (!s)
         return;
     if (unlikely(now >= READ_ONCE(s->until)))

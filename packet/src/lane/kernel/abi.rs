@@ -5,7 +5,7 @@
 //! | Writer | Data |
 //! |---|---|
 //! | user space | `shared` (except `misdirected` in the leases), `places`, `slots`, `filters`, `routes`, `neighbours`, `host`, `local`, `grants` |
-//! | the eBPF program | `cpus`, `seen`, `news`, and `last_seen` of flows |
+//! | the eBPF program | `cpus`, `seen`, `more_seen`, `news`, and `last_seen` of flows |
 //! | both | `pool` and `names` |
 //!
 //! User space may write any flow, and only user space removes flows. The eBPF program creates
@@ -84,6 +84,8 @@ const _: () = assert!(LEASE_ARRAY_LEN as usize == MAX_GROUPS);
 /// Capacity of the eBPF program's backend array. Traffic of a backend whose index does not fit is
 /// forwarded in user space.
 pub const BACKENDS: u32 = 1 << 14;
+/// The number of backends whose flow count estimate ([`Seen`]) is allocated at startup.
+pub const INITIAL_FLOW_ESTIMATES: u32 = 1 << 10;
 /// Capacity of the service array: the active services, plus the same number again for removed
 /// services that flows still refer to.
 pub const SERVICE_ARRAY_LEN: u32 = 8192;

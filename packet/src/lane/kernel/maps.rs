@@ -3,8 +3,8 @@
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use aya::Ebpf;
@@ -84,6 +84,9 @@ pub struct BpfMaps {
     /// The backends' traffic counters, indexed by CPU.
     backend_traffic: Vec<MappedArray<Traffic>>,
     untracked_flow_estimates: MappedArray<Seen>,
+    /// The estimates from [`abi::INITIAL_FLOW_ESTIMATES`] on, and the map of maps that holds them.
+    more_flow_estimates: OnceLock<MappedArray<Seen>>,
+    more_flow_estimates_fd: OwnedFd,
     cpu_counters: Arc<MappedArray<Tally>>,
 }
 
@@ -144,7 +147,9 @@ impl BpfMaps {
             leases: mmap_array_at(&shared, abi::LEASES_OFFSET, abi::LEASE_ARRAY_LEN)?,
             shared_map_fd: shared,
             backend_traffic: traffic.collect::<Result<_, _>>()?,
-            untracked_flow_estimates: mmap_array(&take("seen")?, abi::BACKENDS)?,
+            untracked_flow_estimates: mmap_array(&take("seen")?, abi::INITIAL_FLOW_ESTIMATES)?,
+            more_flow_estimates: OnceLock::new(),
+            more_flow_estimates_fd: take("more_seen")?,
             cpu_counters: tally,
         })
     }
@@ -622,9 +627,33 @@ impl BpfMaps {
         sum
     }
 
-    /// Returns the estimate of a backend's untracked flows.
+    /// Allocates the memory for a backend's flow estimate, unless it exists. An allocation waits for
+    /// an RCU grace period, and happens at most once.
+    pub(crate) fn allocate_flow_estimate(&self, number: u32) -> io::Result<()> {
+        if number < abi::INITIAL_FLOW_ESTIMATES || self.more_flow_estimates.get().is_some() {
+            return Ok(());
+        }
+        let entries = abi::BACKENDS - abi::INITIAL_FLOW_ESTIMATES;
+        let map = sys::create_map::<u32, Seen>("more_seen", sys::TYPE_ARRAY, entries, sys::FLAG_MMAPABLE)?;
+        let estimates = MappedArray::new(map.as_fd(), entries)?;
+        sys::insert_inner_map(&self.more_flow_estimates_fd, 0, &map)?;
+        self.more_flow_estimates.get_or_init(|| estimates);
+        Ok(())
+    }
+
+    /// Returns the array that holds a backend's flow estimate, and the index in that array.
+    fn flow_estimate_location(&self, number: u32) -> Option<(&MappedArray<Seen>, u32)> {
+        match number.checked_sub(abi::INITIAL_FLOW_ESTIMATES) {
+            None => Some((&self.untracked_flow_estimates, number)),
+            Some(at) => self.more_flow_estimates.get().map(|estimates| (estimates, at)),
+        }
+    }
+
+    /// Returns the estimate of a backend's untracked flows, or `None` if the eBPF program cannot
+    /// have forwarded to a backend with this number.
     pub fn untracked_flow_estimate(&self, number: u32) -> Option<Seen> {
-        self.untracked_flow_estimates.read(number)
+        let (estimates, at) = self.flow_estimate_location(number)?;
+        estimates.read(at)
     }
 
     /// Resets a backend's counters and flow estimate, before its number is given to another
@@ -633,7 +662,9 @@ impl BpfMaps {
         for backends in &self.backend_traffic {
             backends.write(number, &Traffic::zeroed());
         }
-        self.untracked_flow_estimates.write(number, &Seen::zeroed());
+        if let Some((estimates, at)) = self.flow_estimate_location(number) {
+            estimates.write(at, &Seen::zeroed());
+        }
     }
 
     /// Returns the frame and flow counters, summed over all CPUs.
@@ -700,4 +731,27 @@ pub(crate) fn duplicate_map_fd(map: &Map) -> io::Result<OwnedFd> {
         _ => return Err(io::Error::other("the BPF map has an unexpected type")),
     };
     data.fd().as_fd().try_clone_to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lane::kernel::program::hook::Hook;
+    use crate::lane::kernel::program::loader::LoadedEbpfProgram;
+
+    #[test]
+    fn flow_estimates_of_high_backend_numbers_are_allocated_on_demand() {
+        let sizes = MapCapacities { preallocated_flows: 0, ..MapCapacities::default() };
+        let program = LoadedEbpfProgram::load(Hook::Xdp, sizes).unwrap_or_else(|e| panic!("{e}"));
+        let maps = program.maps();
+        let first = abi::INITIAL_FLOW_ESTIMATES;
+        let exist = || {
+            [first - 1, first, abi::BACKENDS - 1, abi::BACKENDS]
+                .map(|number| maps.untracked_flow_estimate(number).is_some())
+        };
+        maps.allocate_flow_estimate(first - 1).unwrap();
+        assert_eq!(exist(), [true, false, false, false]);
+        maps.allocate_flow_estimate(first).unwrap();
+        assert_eq!(exist(), [true, true, true, false]);
+    }
 }

@@ -307,6 +307,11 @@ impl PlanWriter {
         hops: &dyn NextHopLookup,
         filled: &mut HashMap<u32, InstalledTables>,
     ) -> Result<(InstallReport, PlanContents), EbpfError> {
+        let numbers = snapshot.backends().map(|(number, _)| number);
+        self.maps
+            .allocate_flow_estimate(numbers.filter(|number| *number < abi::BACKENDS).max().unwrap_or(0))
+            .map_err(EbpfError::map_access("allocate the flow estimates of the backends"))?;
+
         let mut installed = InstallReport::default();
         let (mut services, mut backends) = (HashSet::new(), HashSet::new());
         let mut entries: Vec<(VipKey, VipEntry)> = Vec::new();
