@@ -39,7 +39,6 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use komainu_admin::alerts;
-use komainu_admin::api::listen::heap;
 use komainu_admin::record;
 use komainu_config::NodeConfig;
 use komainu_console as console;
@@ -76,7 +75,6 @@ const OPEN_FILE_LIMIT: u64 = 65_536;
 /// # Errors
 /// Fails if the node cannot start or a component stops unexpectedly.
 pub fn run_until_stop_signal(config: NodeConfig) -> Result<ExitCode, RunError> {
-    heap::map_startup_allocations_separately();
     logging::start_logging(&config.log);
     abort_on_panic();
     let choice = run_startup_checks(&config)?;

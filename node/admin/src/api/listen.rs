@@ -4,7 +4,7 @@
 //! immediately. The `admission` module checks each request before it is decoded.
 
 pub(super) mod admission;
-pub mod heap;
+mod heap;
 pub(super) mod protobuf;
 mod request_thread;
 

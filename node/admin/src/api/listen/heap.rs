@@ -3,7 +3,7 @@
 //! glibc keeps freed memory in one arena per thread, and returns it with `madvise(MADV_DONTNEED)`.
 //! That call fails for locked memory, and the daemon normally locks all of its memory. The daemon
 //! can then return only the allocations that glibc has mapped separately, so large requests run on
-//! fixed threads (`request_thread`).
+//! fixed threads ([`super::request_thread`]).
 
 #[cfg(target_env = "gnu")]
 #[allow(unsafe_code, reason = "glibc's allocator can only be tuned through its C interface")]
@@ -19,15 +19,6 @@ mod glibc {
         pub safe fn mallopt(parameter: c_int, value: c_int) -> c_int;
         pub safe fn malloc_trim(padding: usize) -> c_int;
     }
-}
-
-/// Makes glibc map allocations of 128 KiB or more separately, until the admin API starts. This is
-/// glibc's initial threshold, but freeing the eBPF loader's buffers would raise it. The large zeroed
-/// tables that the daemon allocates next would then come from the heap, where `calloc` writes to
-/// pages that are otherwise never used.
-pub fn map_startup_allocations_separately() {
-    #[cfg(target_env = "gnu")]
-    glibc::mallopt(glibc::M_MMAP_THRESHOLD, 128 << 10);
 }
 
 /// Makes the process unmap allocations of 1 MiB or more when they are freed. By default, glibc raises
