@@ -168,15 +168,12 @@ pub async fn run_proxy_probe_loop(
 ) {
     let mut history = ProbeHistory::default();
     let mut last_probe: Option<(Instant, Vec<NodeId>)> = None;
-    let mut views = cluster.cluster_view_watch();
     let install = |proxies: UnreachableProxies| {
         data_path.unreachable_proxies.store(Arc::new(proxies));
         let newest = cluster.cluster_view_watch().borrow().state.clone();
         installer.submit(newest);
     };
     loop {
-        // The wait fails only after the cluster layer has stopped.
-        let _ = views.wait_for(|view| listeners_of_routed_groups(&view.state).next().is_some()).await;
         tokio::time::sleep(POLL_INTERVAL).await;
         let view = cluster.cluster_view_watch().borrow().clone();
         let (state, me) = (&view.state, view.node.id);
