@@ -19,6 +19,7 @@
 //! | [`connect`] | opens half-open connections |
 //! | [`history`] | combines recent results into a verdict |
 //! | [`warnings`] | turns verdicts into warnings |
+//! | `local_delivery` | probes the VIPs that are delivered to programs on the owner |
 //! | `routed` | checks the path to a VIP behind a router |
 //! | `error_rates` | watches the HTTP responses and connection failures that real clients get |
 //! | `results` | shares the results with status and metrics |
@@ -26,6 +27,7 @@
 pub mod connect;
 mod error_rates;
 pub mod history;
+mod local_delivery;
 mod results;
 mod routed;
 pub mod schedule;
@@ -110,6 +112,12 @@ pub async fn run_vip_prober(
 ) {
     tokio::join!(
         error_rates::watch_server_errors(probes.clone(), context.clone()),
+        local_delivery::probe_local_delivery(
+            probes.clone(),
+            context.clone(),
+            lane.clone(),
+            interface.clone()
+        ),
         send_probes(probes, context, lane, interface)
     );
 }

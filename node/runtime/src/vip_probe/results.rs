@@ -17,6 +17,7 @@ use super::warnings;
 pub struct VipProbes {
     schedule: Mutex<ProbeSchedule>,
     error_streaks: Mutex<ErrorStreaks>,
+    local_delivery_warnings: Mutex<Vec<Warning>>,
 }
 
 impl VipProbes {
@@ -34,11 +35,16 @@ impl VipProbes {
     /// Returns a warning for each fault that the probes or the proxy's counters show.
     pub fn warnings(&self, view: &ClusterView) -> Vec<Warning> {
         let of_probes = warnings::build_probe_warnings(view, self.lock_schedule().target_statuses());
-        [of_probes, self.error_streaks().warnings(&view.state)].concat()
+        let of_local_delivery = self.local_delivery_warnings().clone();
+        [of_probes, of_local_delivery, self.error_streaks().warnings(&view.state)].concat()
     }
 
     pub(super) fn lock_schedule(&self) -> MutexGuard<'_, ProbeSchedule> {
         self.schedule.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn local_delivery_warnings(&self) -> MutexGuard<'_, Vec<Warning>> {
+        self.local_delivery_warnings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn error_streaks(&self) -> MutexGuard<'_, ErrorStreaks> {

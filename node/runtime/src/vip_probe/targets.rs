@@ -96,13 +96,13 @@ pub fn select_probe_targets(view: &ClusterView, place: &LocalNetwork) -> Vec<Pro
 /// The path that this node's VIP probes take: across the network, or from this machine into its own
 /// data path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ProbePath {
+pub(super) enum ProbePath {
     OverNetwork,
     ThroughLocalHostPort,
 }
 
 /// Returns how this node probes a group, or `None` if another node probes it or it has no owner.
-fn probe_path(view: &ClusterView, group: &GroupState) -> Option<ProbePath> {
+pub(super) fn probe_path(view: &ClusterView, group: &GroupState) -> Option<ProbePath> {
     let owner = group.owner.filter(|_| view.leader.is_some())?;
     let other_balancers = view
         .members
@@ -200,7 +200,7 @@ fn build_probe_spec(
 }
 
 /// Returns whether `source` can be the source address of a packet that a router forwards to `vip`.
-fn is_routable_to(source: IpAddr, vip: IpAddr) -> bool {
+pub(super) fn is_routable_to(source: IpAddr, vip: IpAddr) -> bool {
     match source {
         IpAddr::V4(source) => vip.is_ipv4() && !source.is_link_local(),
         IpAddr::V6(source) => vip.is_ipv6() && !source.is_unicast_link_local(),

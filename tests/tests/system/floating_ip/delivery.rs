@@ -10,13 +10,14 @@ use komainu_lab::topology::SERVICE_SEGMENT;
 use komainu_lab::traffic::http::{download, upload};
 use komainu_lab::traffic::ping::ping;
 use komainu_lab::traffic::server::{ListenSpec, Server};
+use komainu_tests::bench::paths::load_nftables_rules;
 use komainu_tests::{GROUP_NAME, MachineUsage, RESPONSE_TIMEOUT, TestBed, udp_echo_address, vip};
 use nix::sys::signal::Signal;
 
 use super::fixture::{
     BALANCER_NAMES, CLIENT_ATTEMPT_TIMEOUT, NO_RESPONSE_WAIT, apply_vip_group_config, host_address_for_peer,
     new_stopped_test_bed, start_nginx_and_dnsmasq, start_with_local_delivery, tracked_checks_toml, vips,
-    wait_for_address_holder, wait_for_http, wait_until_healthy, wait_until_served,
+    wait_for_address_holder, wait_for_http, wait_for_log_entry, wait_until_healthy, wait_until_served,
 };
 use super::programs::{DNS_PORT, LOOPBACK_ADDRESSES, WILDCARD_ADDRESSES, resolve_over_udp, start_nginx};
 use crate::traffic::assert_fragmented_datagrams_are_answered;
@@ -42,6 +43,7 @@ pub fn vip_follows_programs_that_bind_to_it() {
     assert_large_packets_arrive(&bed, &owner);
     apply_vip_group_config(&bed, &tracked_checks_toml(LENIENT_HEALTH_CHECK_TOML));
     wait_until_healthy(&bed);
+    assert_blocked_port_is_reported(&bed, &owner);
 
     // If a tracked program fails on every balancer, the VIP must not move, and the other program
     // must remain reachable.
@@ -117,6 +119,23 @@ pub fn wildcard_programs_receive_only_the_configured_ports() {
         let response = bed.client().run_in_namespace(|| resolve_over_udp(ip, "off", NO_RESPONSE_WAIT));
         assert!(response.is_err(), "dnsmasq still answers at {ip}");
     }
+}
+
+/// Asserts that the standby's probe notices a firewall rule that the tracked check does not.
+fn assert_blocked_port_is_reported(bed: &TestBed, owner: &str) {
+    let standby = bed.host(&bed.other_balancer(owner)).ipv4_address(SERVICE_SEGMENT);
+    wait_for_log_entry(bed, owner, "dnsmasq", &format!(" example.com from {standby}"));
+    let rules = format!(
+        "table ip blocked {{\nchain incoming {{\ntype filter hook input priority 0;\n\
+         ip daddr {} udp dport {DNS_PORT} drop\n}}\n}}\n",
+        vip(0)
+    );
+    load_nftables_rules(bed.host(owner), &rules).unwrap();
+    let is_reported =
+        |status: &Status| status.has_warning_about("local_delivery_probe_failed", &vip(0).to_string());
+    bed.cluster.wait_for_status("wit", "a failed probe", CLUSTER_STATE_WAIT_TIMEOUT, is_reported).unwrap();
+    load_nftables_rules(bed.host(owner), "delete table ip blocked\n").unwrap();
+    wait_until_healthy(bed);
 }
 
 /// Asserts that only `owner` has the VIPs, and that its programs serve a client and both balancers.

@@ -154,7 +154,8 @@ pub fn wait_until_served(bed: &TestBed, client: &str, owner: &str, addresses: &[
     }
 }
 
-fn wait_for_log_entry(bed: &TestBed, node: &str, program: &str, text: &str) {
+/// Waits until the log of `program` on `node` contains `text`.
+pub fn wait_for_log_entry(bed: &TestBed, node: &str, program: &str, text: &str) {
     wait_for(&format!("{program} on {node} to log \"{text}\""), CLUSTER_STATE_WAIT_TIMEOUT, || {
         let log = fs::read_to_string(log_path(&bed.cluster.lab, node, program)).unwrap();
         if log.contains(text) { Ok(()) } else { Err(log) }
