@@ -208,7 +208,7 @@ impl OverviewFragment {
             };
             GroupRow {
                 name: group.name.clone(),
-                vips: group.vips.clone(),
+                vips: group.vips.iter().chain(&group.inside_vips).cloned().collect(),
                 owner: group.owner.clone(),
                 standby,
                 can_switch_over: visitor.is_operator() && ready.is_some(),

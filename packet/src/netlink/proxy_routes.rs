@@ -53,6 +53,9 @@ pub enum ProxyReplyRoute {
     LocalEngine(u32),
     /// The replies go to the engine of the node that owns this VIP on the service network.
     VipOwner(IpAddr),
+    /// The replies go to the engine of the node that owns this VIP, through the inside interface
+    /// with this index.
+    InsideVipOwner(u32, IpAddr),
     /// The replies go to the local engine, or to the VIP's owner once the TUN device has
     /// disappeared with its process.
     LocalEngineOrVipOwner(u32, IpAddr),
@@ -172,6 +175,11 @@ impl ProxyRoutes {
                 route.header.flags = RouteFlags::Onlink;
                 route.attributes.push(RouteAttribute::Gateway(RouteAddress::from(vip)));
                 route.attributes.push(RouteAttribute::Oif(self.service_ifindex));
+            }
+            ProxyReplyRoute::InsideVipOwner(interface, vip) => {
+                route.header.flags = RouteFlags::Onlink;
+                route.attributes.push(RouteAttribute::Gateway(RouteAddress::from(vip)));
+                route.attributes.push(RouteAttribute::Oif(interface));
             }
         }
         route

@@ -310,6 +310,7 @@ fn group_status(group: &GroupState, view: &ClusterView, owners: &CountersByNode)
     GroupStatus {
         name: group.config.name.clone(),
         vips: group.config.vips.iter().map(ToString::to_string).collect(),
+        inside_vips: group.config.inside_vips.iter().map(ToString::to_string).collect(),
         owner: owner.map(|owner| node_name(view, owner)),
         epoch: group.epoch,
         failing_signals: failing_readiness_signals(group, view),

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use komainu_cluster::state::State;
+use komainu_packet::lane::LinkInfo;
 use komainu_packet::netlink::{ProxyReplyRoute, ProxyRoutes};
 use komainu_packet::time::BootTime;
 use komainu_proto::diagnostics::Warning;
@@ -104,12 +105,16 @@ impl ProxyNetwork {
     }
 
     fn desired_routes(&self, state: &State, now: &ReplyRoutes) -> ReplyRoutes {
-        let mut wanted = BTreeMap::new();
+        let mut wanted = ReplyRoutes::new();
         let Some(device) = self.data_path.data_path().tun_ifindex() else { return wanted };
         let leases = self.data_path.leases();
+        let links = self.data_path.data_path().links();
         for listener in &state.listeners {
             let vip = listener.config.vip;
             let key = (listener.group, internal_proxy_address(self.node, listener.group, vip.is_ipv4()));
+            if wanted.contains_key(&key) {
+                continue;
+            }
             let group = state.group(listener.group);
             let forwards =
                 || leases.iter().any(|l| l.group == listener.group && l.forward_until > BootTime::now());
@@ -118,13 +123,13 @@ impl ProxyNetwork {
                 Some(_) if group.is_some_and(|g| g.config.all_active) && forwards() => {
                     ProxyReplyRoute::LocalEngineOrVipOwner(device, vip)
                 }
-                Some(owner) if owner != self.node => ProxyReplyRoute::VipOwner(vip),
+                Some(owner) if owner != self.node => route_to_vip_owner(&links, vip),
                 Some(_) => ProxyReplyRoute::LocalEngine(device),
                 // During a change of owner the previous owner keeps forwarding briefly, so keep the
                 // route.
                 None => now.get(&key).copied().unwrap_or(ProxyReplyRoute::LocalEngine(device)),
             };
-            wanted.entry(key).or_insert(answers);
+            wanted.insert(key, answers);
         }
         wanted
     }
@@ -134,6 +139,34 @@ impl ProxyNetwork {
     fn take_or_open_netlink(&self, installed: &mut InstalledRoutes) -> io::Result<ProxyRoutes> {
         installed.netlink.take().map_or_else(|| ProxyRoutes::new(&self.service_interface), Ok)
     }
+}
+
+/// Returns the route to the node that owns `vip`. That node answers ARP and neighbour discovery only
+/// on the VIP's own network.
+fn route_to_vip_owner(links: &[LinkInfo], vip: IpAddr) -> ProxyReplyRoute {
+    let index =
+        inside_link_of(links, vip).and_then(|link| nix::net::if_::if_nametoindex(link.name.as_str()).ok());
+    index.map_or(ProxyReplyRoute::VipOwner(vip), |index| ProxyReplyRoute::InsideVipOwner(index, vip))
+}
+
+/// Returns the inside interface with the longest prefix that contains `vip`, unless the service
+/// interface, which is the first of `links`, has such a prefix too.
+fn inside_link_of(links: &[LinkInfo], vip: IpAddr) -> Option<&LinkInfo> {
+    let common_bits = |own: IpAddr| match (own, vip) {
+        (IpAddr::V4(a), IpAddr::V4(b)) => Some((a.to_bits() ^ b.to_bits()).leading_zeros()),
+        (IpAddr::V6(a), IpAddr::V6(b)) => Some((a.to_bits() ^ b.to_bits()).leading_zeros()),
+        _ => None,
+    };
+    let prefix_len = |link: &LinkInfo| {
+        let containing =
+            link.addresses.iter().filter(|(own, len)| common_bits(*own) >= Some(u32::from(*len)));
+        containing.map(|(_, len)| *len).max()
+    };
+    let (service, inside) = links.split_first()?;
+    if prefix_len(service).is_some() {
+        return None;
+    }
+    inside.iter().filter(|link| link.up && prefix_len(link).is_some()).max_by_key(|link| prefix_len(link))
 }
 
 fn apply_route_changes(
@@ -180,6 +213,27 @@ fn repair_routes(kernel: &mut ProxyRoutes, routes: &ReplyRoutes) -> io::Result<(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn replies_leave_through_the_interface_of_the_vip() {
+        let link = |name: &str, address: [u8; 4], len: u8| LinkInfo {
+            name: name.to_owned(),
+            up: true,
+            mac: None,
+            addresses: vec![(IpAddr::from(address), len)],
+        };
+        let links = [
+            link("eth0", [10, 0, 0, 1], 24),
+            link("eth1", [10, 1, 0, 1], 8),
+            link("eth2", [10, 2, 0, 1], 24),
+        ];
+        let inside = |vip: &str| inside_link_of(&links, vip.parse().unwrap()).map(|found| found.name.clone());
+        assert_eq!(inside("10.1.0.100").as_deref(), Some("eth1"));
+        assert_eq!(inside("10.2.0.100").as_deref(), Some("eth2"));
+        for vip in ["10.0.0.100", "192.0.2.100", "2001:db8::100"] {
+            assert_eq!(inside(vip), None, "{vip}");
+        }
+    }
 
     #[test]
     fn data_path_recognises_every_proxy_address() {

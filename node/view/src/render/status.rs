@@ -206,6 +206,10 @@ pub fn member_table(members: &[wire::Member]) -> Table {
 fn group_table(groups: &[&wire::GroupStatus]) -> Table {
     let mut table = Table::new(["GROUP", "OWNER", "EPOCH", "LEASE", "LAG", "VIPS"]);
     for group in groups {
+        let mut vips = group.vips.join(" ");
+        if !group.inside_vips.is_empty() {
+            let _ = write!(vips, ", inside {}", group.inside_vips.join(" "));
+        }
         table.row([
             group.name.clone(),
             format_forwarding_nodes(group),
@@ -213,8 +217,8 @@ fn group_table(groups: &[&wire::GroupStatus]) -> Table {
             format_duration(group.lease_left_ms),
             group.standby_lag_flows.to_string(),
             match describe_local_delivery(group) {
-                Some(local) => format!("{} ({local})", group.vips.join(" ")),
-                None => group.vips.join(" "),
+                Some(local) => format!("{vips} ({local})"),
+                None => vips,
             },
         ]);
     }
@@ -491,6 +495,7 @@ mod tests {
         let group = wire::GroupStatus {
             name: "dns".to_owned(),
             vips: vec!["192.0.2.53".to_owned()],
+            inside_vips: vec!["10.20.0.53".to_owned()],
             owner: Some("lb1".to_owned()),
             local_ports: vec!["udp/53".to_owned()],
             tracked_checks: vec![check],
@@ -499,7 +504,7 @@ mod tests {
         let status = wire::StatusResponse { groups: vec![group], ..Default::default() };
         assert_eq!(format_cluster_totals(&status), "1 of 1 VIP group owned, 1 with local delivery");
         let groups = [&status.groups[0]];
-        assert!(group_table(&groups).to_string().contains("192.0.2.53 (local: udp/53)"));
+        assert!(group_table(&groups).to_string().contains("192.0.2.53, inside 10.20.0.53 (local: udp/53)"));
         let checks = tracked_check_table(&groups).to_string();
         let row: Vec<&str> = checks.lines().nth(1).unwrap().split_whitespace().collect();
         assert_eq!(row, ["dns/53", "dns", "lb2", "down", "port", "unreachable"]);
