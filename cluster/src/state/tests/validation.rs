@@ -419,6 +419,24 @@ fn local_delivery_is_rejected_where_it_cannot_work() {
 }
 
 #[test]
+fn tracked_check_without_service_or_local_delivery_causes_a_warning() {
+    let warns = |document: &Document| {
+        let warnings = validate(document, &ValidationContext::default()).unwrap();
+        warnings
+            .iter()
+            .any(|w| w.data.as_ref().is_some_and(|data| data.code() == "track_without_local_delivery"))
+    };
+    let mut document = three_backend_document();
+    let check = HealthCheck { port: Some(80), ..HealthCheck::default() };
+    document.groups[0].track = vec![TrackedCheck { check, ..TrackedCheck::default() }];
+    assert!(!warns(&document), "the group has a service");
+    document.services.clear();
+    assert!(warns(&document));
+    document.groups[0].local = true;
+    assert!(!warns(&document), "the group has local delivery");
+}
+
+#[test]
 fn invalid_tracked_checks_are_rejected() {
     let valid = TrackedCheck {
         check: HealthCheck { port: Some(80), ..HealthCheck::default() },

@@ -1,12 +1,13 @@
 //! Local delivery to nginx and dnsmasq, tracking, and the choice of ports.
 
 use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
 
 use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, Status, wait_for};
 use komainu_lab::standard::{ECHO_PORT, HTTP_PORT};
-use komainu_lab::topology::SERVICE_SEGMENT;
+use komainu_lab::topology::{SERVICE_SEGMENT, addr};
 use komainu_lab::traffic::http::{download, upload};
 use komainu_lab::traffic::ping::ping;
 use komainu_lab::traffic::server::{ListenSpec, Server};
@@ -119,6 +120,44 @@ pub fn wildcard_programs_receive_only_the_configured_ports() {
         let response = bed.client().run_in_namespace(|| resolve_over_udp(ip, "off", NO_RESPONSE_WAIT));
         assert!(response.is_err(), "dnsmasq still answers at {ip}");
     }
+
+    apply_vip_group_config(&bed, "local = true");
+    assert_interface_faults_are_handled(&bed, &owner);
+}
+
+/// Asserts that the owner repairs a TUN device that is down and gives up the group if the device is
+/// deleted, and that a balancer without the VIP's subnet is not ready.
+fn assert_interface_faults_are_handled(bed: &TestBed, owner: &str) {
+    let run_ip = |args: &str| {
+        let output =
+            bed.host(owner).run_in_namespace(|| Command::new("ip").args(args.split(' ')).output()).unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    wait_for_address_holder(bed, Some(owner), &vips());
+    run_ip("link set kmhost0 down");
+    wait_for("kmhost0 to be up again", CLUSTER_STATE_WAIT_TIMEOUT, || {
+        let links = run_ip("link show up");
+        if links.contains("kmhost0") { Ok(()) } else { Err(links) }
+    })
+    .unwrap();
+    wait_until_served(bed, "client", owner, &vips());
+
+    let standby = bed.other_balancer(owner);
+    let (host, prefix_len) = (bed.host(&standby), addr::PREFIX_LENGTHS.1);
+    let address = host.ipv6_address(SERVICE_SEGMENT);
+    wait_until_healthy(bed);
+    host.remove_address(SERVICE_SEGMENT, address, prefix_len).unwrap();
+    let is_reported = |status: &Status| status.has_warning("node_not_ready");
+    bed.cluster
+        .wait_for_status("wit", "a warning about the lost subnet", CLUSTER_STATE_WAIT_TIMEOUT, is_reported)
+        .unwrap();
+    host.add_address(SERVICE_SEGMENT, address, prefix_len).unwrap();
+    wait_until_healthy(bed);
+
+    run_ip("link delete kmhost0");
+    assert_eq!(bed.wait_for_owner_other_than(owner), standby);
+    wait_until_served(bed, "client", &standby, &vips());
 }
 
 /// Asserts that the standby's probe notices a firewall rule that the tracked check does not.

@@ -5,13 +5,16 @@ use std::net::SocketAddr;
 
 use komainu_lab::Lab;
 use komainu_lab::cluster::document::{Group, Service};
-use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder};
+use komainu_lab::cluster::{CLUSTER_STATE_WAIT_TIMEOUT, ClusterConfigBuilder, wait_for};
 use komainu_lab::standard::{self, BACKEND_HTTP_PORT, HTTP_PORT};
-use komainu_lab::topology::StandardTopology;
+use komainu_lab::topology::{RouteSpec, SERVICE_SEGMENT, StandardTopology};
+use komainu_lab::traffic::ping::ping;
 use komainu_lab::traffic::server::{ListenSpec, Server};
 use komainu_tests::{MachineUsage, TestBed, vip, with_tolerant_health_checks};
 
-use super::fixture::{BALANCER_NAMES, switch_over, vips, wait_for_address_holder, wait_for_http};
+use super::fixture::{
+    BALANCER_NAMES, CLIENT_ATTEMPT_TIMEOUT, switch_over, vips, wait_for_address_holder, wait_for_http,
+};
 use super::programs::{LOOPBACK_ADDRESSES, WILDCARD_ADDRESSES};
 
 /// For each service: its port, its mode, whether its backend is the loopback address, and the
@@ -51,6 +54,21 @@ pub fn services_share_a_vip_with_local_delivery() {
     bed.cluster.apply_config("lb1", &build_cluster_config(&bed.cluster.lab, "")).unwrap();
     wait_for_address_holder(&bed, None, &vips());
     assert_services_are_reachable(&bed, &owner);
+    assert_icmp_is_routed_through(&bed, &owner);
+}
+
+/// Asserts that a balancer with proxied services routes ICMP between other hosts.
+fn assert_icmp_is_routed_through(bed: &TestBed, node: &str) {
+    let (router, target) = (bed.host(node), bed.host("be1").ipv4_address(SERVICE_SEGMENT));
+    router.set_sysctl("ipv4/ip_forward", "1").unwrap();
+    let route = RouteSpec { destination: (target, 32), via: router.ipv4_address(SERVICE_SEGMENT) };
+    bed.client().add_route(route).unwrap();
+    wait_for(&format!("an echo reply through {node}"), CLUSTER_STATE_WAIT_TIMEOUT, || {
+        bed.client()
+            .run_in_namespace(|| ping(target, 1, 56, CLIENT_ATTEMPT_TIMEOUT))
+            .map_err(|e| e.to_string())
+    })
+    .unwrap();
 }
 
 fn build_cluster_config(lab: &Lab, group_keys: &str) -> ClusterConfigBuilder {
