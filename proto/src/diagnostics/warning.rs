@@ -324,6 +324,13 @@ catalogue! {
             "Repair the program that the check monitors. The VIP group fails over only if another balancer \
              is clearly healthier.";
 
+        /// The standby's probes of a VIP with local delivery fail.
+        LocalDeliveryProbeFailed "local_delivery_probe_failed" Critical [vip] { vip: String, group: String, node: String, owner: String, reason: String }
+            => format!("Clients may get no response from the programs on {owner} at the VIP {vip} of group \
+                 {group}. The probes from node {node} fail: {reason}."),
+            "Check the switch ports or the route to the VIP, the owner's firewall, and the addresses on which \
+             the program listens.";
+
         /// A tracked check is down on a standby.
         TrackedCheckFailed "tracked_check_failed" Warning [group, check, node] { group: String, check: String, node: String, reason: String }
             => format!("Tracked check {check} of group {group} fails on the standby {node}: {reason}."),
