@@ -236,8 +236,9 @@ impl Timing {
         rate_bounds_for_drift(self.max_clock_drift_ppm.max(CHRONY_SLEW_PPM))
     }
 
-    /// Returns the fastest and slowest clock rates for which the lease duration is safe. The range
-    /// includes clock slewing unless [`Timing::clock_slew_warning`] returns a warning.
+    /// Returns the fastest and slowest clock rates at which a lease still expires before a new
+    /// leader can be elected. The range covers chrony's clock slewing unless
+    /// [`Timing::clock_slew_warning`] returns a warning.
     fn safe_clock_rate_bounds(&self) -> (u64, u64) {
         let all = self.clock_rate_bounds();
         if self.lease_margin_at_clock_rates(all).is_zero() {
@@ -247,9 +248,9 @@ impl Timing {
         }
     }
 
-    /// Returns the time from the expiry of a lease until the first voter may vote for another
-    /// leader, with worst-case clock drift. Zero means that the settings are unsafe. A clock pause
-    /// shorter than this cannot produce two owners.
+    /// Returns the minimum time between the expiry of a lease and the first possible vote for a new
+    /// leader, under worst-case clock drift. Zero means that the timing settings are unsafe. A VM
+    /// pause shorter than this margin cannot produce two owners.
     pub fn lease_safety_margin(&self) -> Duration {
         self.lease_margin_at_clock_rates(self.safe_clock_rate_bounds())
     }
@@ -261,24 +262,24 @@ impl Timing {
         Duration::from_nanos(u64::try_from(slack).unwrap_or(u64::MAX))
     }
 
-    /// Returns the most that another node's clock can run ahead of the local clock while the local
-    /// clock advances by `passed`.
+    /// Returns the maximum time that another node's clock can gain on the local clock, due to
+    /// drift, during the local duration `passed`.
     pub fn max_peer_clock_lead(&self, passed: Duration) -> Duration {
         self.lengthen_for_drift(passed).saturating_sub(passed)
     }
 
-    /// Returns how far the local clock must advance until another node's clock has certainly
-    /// advanced by `left`.
+    /// Lengthens the duration `left` by the worst-case clock drift. When the result has elapsed on
+    /// the local clock, at least `left` has elapsed on every other node's clock.
     pub fn lengthen_for_drift(&self, left: Duration) -> Duration {
         let (plus, minus) = self.clock_rate_bounds();
         let nanos = left.as_nanos() * u128::from(plus) / u128::from(minus) + 1;
         Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 
-    /// Returns the longest lease that is still safe under worst-case clock drift: it expires before
-    /// any voter may vote for another leader. A leader grants a lease of this length to its
-    /// successor during a leadership transfer. The normal `lease_duration` is shorter only so that
-    /// a failed owner's lease expires sooner.
+    /// Returns the longest lease duration that expires before any voter may vote for a new leader,
+    /// even under worst-case clock drift. A leader grants such a lease to its successor during a
+    /// leadership transfer. The normal `lease_duration` is shorter only so that a failed owner's
+    /// lease expires sooner.
     pub fn longest_safe_lease(&self) -> Duration {
         let (plus, minus) = self.safe_clock_rate_bounds();
         let nanos = self.min_election_timeout.as_nanos() * u128::from(minus) / u128::from(plus);
@@ -293,8 +294,8 @@ impl Timing {
         Duration::from_secs(2) + self.max_election_timeout * 4
     }
 
-    /// Shortens `left`, a duration on the local clock, to `left·(1−ρ)/(1+ρ)` with `drift_ppm` as
-    /// `ρ`.
+    /// Shortens the local duration `left` by the worst-case clock drift. The result is
+    /// `left·(1−ρ)/(1+ρ)`, where `ρ` is `drift_ppm`.
     ///
     /// Safety (grant rule): if another node measures the shortened duration from the same moment,
     /// that duration ends before `left` ends on this node, for any drift within `drift_ppm`.
@@ -426,8 +427,8 @@ mod tests {
             }
         }
 
-        /// A duration that was shortened to allow for clock drift ends earlier on another node's
-        /// clock than the original duration ends on the local clock.
+        /// The shortened duration must elapse on the slowest possible clock before the original
+        /// duration elapses on the fastest possible clock.
         #[test]
         fn duration_shortened_for_clock_drift_expires_before_the_original(left in 0u64..10_000_000_000, drift_ppm in 0u32..200_000) {
             let t = Timing { max_clock_drift_ppm: drift_ppm, ..Timing::default() };

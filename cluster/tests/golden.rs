@@ -46,8 +46,8 @@ fn parse_encoded_line(line: &str) -> (Vec<u8>, Value) {
     (bytes, serde_json::from_str(json).unwrap())
 }
 
-/// Appends to `into` each path at which `new` omits or changes a value of `old`. Empty values
-/// (`null`, `[]`, `""`, 0) may be omitted.
+/// Compares two JSON values, and appends to `into` the path of each field of `old` that is missing
+/// or different in `new`. Empty values (`null`, `[]`, `""`, 0) may be missing.
 fn find_missing_fields(
     old: &Value,
     new: Option<&Value>,
@@ -115,8 +115,8 @@ fn commands_and_states_of_later_formats_round_trip_in_their_own_format() {
             let (name, rest) = line.split_once(' ').unwrap();
             let (bytes, json) = parse_encoded_line(rest);
             let command = Command::decode(&bytes).unwrap_or_else(|e| panic!("{name}: {e}"));
-            // A command must not need a newer replication format only because it now carries an
-            // additional informational field.
+            // Re-encoding an old command must not raise its replication format version, even if
+            // this release adds an informational field to it.
             assert!(bytes[0] <= format, "{name}");
             assert_preserved_in_format(bytes[0], &json, &command.encode(), &[], name);
         }
@@ -128,8 +128,8 @@ fn commands_and_states_of_later_formats_round_trip_in_their_own_format() {
     }
 }
 
-/// The key lists in `cluster/formats` define the replication formats, so they must equal the key
-/// lists that each release generated for its test data.
+/// The lists of JSON keys in `cluster/formats` define each version of the replication format. Each
+/// list must equal the one that the corresponding release generated for its golden files.
 #[test]
 fn format_key_lists_match_the_golden_key_lists() {
     for format in formats::FIRST_REPLICATION_FORMAT..formats::NEWEST_REPLICATION_FORMAT {

@@ -37,8 +37,8 @@ impl ClusterView {
         signals
     }
 
-    /// Returns the readiness signals that fail on a node, but only if another eligible balancer is
-    /// clearly more ready to serve the group.
+    /// Returns the readiness checks that fail on a node. Returns `None` unless another eligible
+    /// balancer is clearly more ready to serve the VIP group.
     pub fn readiness_failures_if_peer_better(
         &self,
         node: NodeId,
@@ -48,8 +48,8 @@ impl ClusterView {
         others.find_map(|other| self.readiness_failures_if_worse_than(node, other.node.id, group))
     }
 
-    /// Returns the readiness signals that fail on node `to`, but only if the group's owner is
-    /// clearly more ready. The leader does not execute a switchover to such a node.
+    /// Returns the failed readiness checks that block a switchover to node `to`. The leader blocks
+    /// a switchover only if the group's current owner is clearly more ready than `to`.
     pub fn failures_blocking_switchover(&self, group: &GroupState, to: NodeId) -> Option<ReadinessSignals> {
         self.readiness_failures_if_worse_than(to, group.owner?, group.id)
     }

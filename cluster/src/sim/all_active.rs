@@ -1,5 +1,5 @@
-//! Checks for `all_active` groups: a balancer forwards only after recent contact with a majority,
-//! and has the flows of every other balancer.
+//! Invariant checks for active/active (`all_active`) groups. A balancer may forward only after
+//! recent contact with a majority, and it must have the flows of every other balancer.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,11 +14,13 @@ use crate::flowsync::FlowSyncKey;
 use crate::lease::Heartbeat;
 use crate::lease::all_active::MAX_FLOW_SYNC_WAIT;
 
-/// Tolerance for clock drift, changes of drift, and leases that are not renewed at every contact.
+/// The timing tolerance of the lease checks. It allows for clock drift, and for a node that
+/// contacts a majority without renewing its lease.
 const LEASE_TIMING_TOLERANCE: SimTime = 500 * MS;
 
 impl Machine {
-    /// Records that a heartbeat sent at `sent` was read at the simulated time `t`.
+    /// Updates this node's time of last contact with a majority after it reads a heartbeat. The
+    /// heartbeat was sent at the simulated time `sent` and read at `t`.
     pub(super) fn record_leader_contact(&mut self, beat: &Heartbeat, sent: SimTime, t: SimTime) {
         if beat.is_leader && beat.leader_contact_deadline.is_some() {
             self.last_quorum_contact_at = self.last_quorum_contact_at.max(sent);
@@ -53,8 +55,8 @@ impl World {
         groups.map(|g| g.id).collect()
     }
 
-    /// Checks a new lease for an `all_active` group. `before` is true if the node was already
-    /// forwarding.
+    /// Checks that a node may hold its new lease for an active/active (`all_active`) group.
+    /// `before` is true if the node was already forwarding for the group.
     ///
     /// # Errors
     /// The node must not hold this lease.
@@ -98,8 +100,8 @@ impl World {
         self.check_has_flows_of_peers(node, group)
     }
 
-    /// Checks a node that starts forwarding. It must have all flows that the other active balancers
-    /// created before its process started.
+    /// Checks the flow table of a node that starts forwarding. The table must have every flow that
+    /// the other active balancers created before this node's process started.
     fn check_has_flows_of_peers(&self, node: u64, group: GroupId) -> Result<(), String> {
         let Some(flows) = &self.client_flows else { return Ok(()) };
         let machine = &self.machines[&node];

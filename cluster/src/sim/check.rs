@@ -19,13 +19,14 @@ const MAX_RECENT_CLUSTER_STATES: usize = 512;
 /// The history against which the invariants are checked.
 #[derive(Default)]
 pub struct InvariantChecker {
-    /// For each group and timeline, the highest epoch so far and the node that answered ARP/ND in
-    /// that epoch.
+    /// The highest ownership epoch of each VIP group, and the node that answered ARP/ND in that
+    /// epoch. Each branch of the Raft log history (timeline) has its own entry.
     highest_ownership_epochs: BTreeMap<(GroupId, u64), (u64, NodeId)>,
     /// Recent states by cluster ID and log index. The states of different clusters are not
     /// compared.
     cluster_states_by_log_index: BTreeMap<(u64, u64), Arc<State>>,
-    /// For each leader: its term, its voters, and when it last changed them.
+    /// The current term and voter set of each Raft leader, and the time at which the leader last
+    /// changed its voter set.
     voter_sets_by_leader: BTreeMap<NodeId, (u64, Vec<RaftId>, Option<Instant>)>,
     /// The revision and author of every acknowledged change.
     acknowledged_changes: Vec<(u64, String)>,
@@ -34,9 +35,9 @@ pub struct InvariantChecker {
 }
 
 impl InvariantChecker {
-    /// Checks that at most one node answers for each group at time `t`, and that epochs never
-    /// decrease. If `split` is true, the pair is partitioned and both nodes may answer in
-    /// standalone mode.
+    /// Checks that at most one node answers ARP/ND for each VIP group at time `t`, and that epochs
+    /// never decrease. If `split` is true, a two-node cluster is partitioned, and both nodes may
+    /// answer in standalone mode.
     pub fn check_leases(
         &mut self,
         machines: &BTreeMap<u64, Machine>,
@@ -71,8 +72,8 @@ impl InvariantChecker {
         Ok(())
     }
 
-    /// Checks that a leader changes the voters at most once per `within`, measured on its own
-    /// clock.
+    /// Checks that a Raft leader waits at least the duration `within` between two changes of its
+    /// voter set. The duration is measured on the leader's own clock.
     pub fn check_voter_changes(
         &mut self,
         node: NodeId,

@@ -40,10 +40,10 @@ const USAGE: &str =
 const MAX_FAILURE_TRANSCRIPTS: usize = 5;
 /// Maximum number of runs spent on shrinking one failure.
 const MAX_SHRINK_RUNS: usize = 300;
-/// By default, the simulator adds one run of a two-node cluster for each batch of this many runs of
-/// other clusters.
+/// The default number of ordinary simulation runs for each additional run of a two-node cluster.
 const RUNS_PER_TWO_NODE_RUN: u64 = 4;
-/// The number of seeds within which disabling a safety rule must cause a violation.
+/// The maximum number of seeds in a mutation test. The test disables one safety rule, and one of
+/// these seeds must then violate an invariant.
 const MAX_SEEDS_PER_MUTATION: u64 = 20_000;
 
 thread_local! {

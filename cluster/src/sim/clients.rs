@@ -1,5 +1,5 @@
-//! Simulates client flows and their synchronisation between balancers. It checks that a new owner
-//! has every flow that the previous owner saw it acknowledge.
+//! Simulates client flows and their synchronisation between balancers. After a failover, the new
+//! owner must have every flow for which the previous owner received its acknowledgement.
 //!
 //! This module has its own random number generator, so enabling flows does not otherwise change a
 //! run.
@@ -301,7 +301,8 @@ impl World {
         }
     }
 
-    /// Checks that each peer that the owner considers in sync has all of the owner's flows.
+    /// Checks flow synchronisation: if the owner considers a peer to be in sync, that peer must
+    /// have all of the owner's flows.
     fn check_acknowledged_flows(&mut self, node: u64) -> Result<(), String> {
         let t = self.now;
         let active = self.active_active_groups(node);
@@ -329,8 +330,8 @@ impl World {
             let acknowledged = flows.acknowledged_flows.entry((peer.node, *session)).or_default();
             for owned in &flow_sync.owned_groups {
                 if active.contains(&owned.group) {
-                    // The peer must have every flow that started on this node, regardless of what
-                    // other nodes send it.
+                    // The peer must have every flow that this node created, even if other nodes
+                    // also send flow updates to the peer.
                     let began_here = |name: &FlowSyncKey| {
                         flows
                             .flow_origins
@@ -348,8 +349,8 @@ impl World {
                     }
                     continue;
                 }
-                // Skip the check if another node has taken over or the peer itself forwards,
-                // because their flows are newer.
+                // Skip the check if another node has taken over the group, or if the peer is
+                // forwarding for it. In both cases, this node's flow table is out of date.
                 let clock = other.clock_at_sim_time(t);
                 let newest = flows.latest_owner_by_group.get(&owned.group)
                     == Some(&(owned.ownership_epoch, machine.identity.id));

@@ -67,8 +67,8 @@ pub(super) enum Event {
         generation: u64,
         authors: Vec<String>,
     },
-    /// A monitor process handles the exit of its daemon in several steps. The first step stops the
-    /// data path from answering ARP/ND, and every step notifies the other nodes of the exit.
+    /// One step in a monitor process's handling of its daemon's exit. The first step stops the data
+    /// path from answering ARP/ND. Every step notifies the other nodes that the daemon has exited.
     MonitorHandlesDaemonExit {
         node: u64,
         dead_process: DeadProcess,

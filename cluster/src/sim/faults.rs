@@ -405,7 +405,8 @@ fn check_recovery(w: &mut World, plan: &FaultPlan) -> Result<(), Violation> {
         else {
             return false;
         };
-        // Ignore a lease that appears valid only because the node's clock was paused.
+        // A node whose clock was paused may still consider its expired lease valid. Do not count
+        // such a node as an owner.
         groups.iter().all(|g| w.group_owner(*g).is_some_and(|n| !w.machines[&n].has_undetected_pause(w.now)))
             && (plan.pair_policy.is_none() || super::pairs::is_pair_healthy(w))
             && state.held.is_empty()
@@ -547,8 +548,8 @@ mod tests {
         }
     }
 
-    /// The leader and an owner are partitioned from the majority together, so the owner still
-    /// receives the leader's heartbeats.
+    /// A partition separates the leader and a group's owner from the majority. The owner is on the
+    /// leader's side, so it still receives the leader's heartbeats.
     #[test]
     fn disabling_grant_within_lease_rule_is_detected() {
         let run = |seed| {
@@ -611,8 +612,9 @@ mod tests {
             w.kill_with_death_notice(owner, 1_000 * MS);
             w.run_for(20 * MS)?;
             w.start_node(owner)?;
-            // Drop the restarted daemon's incoming traffic at the time of the late exit
-            // notification, so that it keeps answering until its lease expires.
+            // Drop all traffic to the restarted daemon when the monitor process belatedly reports
+            // the old daemon's exit. The restarted daemon then keeps answering ARP/ND until its
+            // lease expires.
             w.run_for((940 + seed % 40) * MS)?;
             w.cut_links.extend((1..=3).filter(|n| *n != owner).map(|n| (n, owner)));
             w.run_for(300 * MS)

@@ -56,11 +56,11 @@ pub struct GlobalFlowRecord {
     pub(super) flow_origins: BTreeMap<FlowSyncKey, (u64, u64, SimTime)>,
     /// The flows that clients have closed.
     pub(super) closed_flows: BTreeSet<FlowSyncKey>,
-    /// For each process, the open flows for which an owner has received that process's
-    /// acknowledgement.
+    /// The open flows that each process has acknowledged. A flow is added only when the
+    /// acknowledgement reaches the group's owner.
     pub(super) acknowledged_flows: BTreeMap<(NodeId, SessionId), BTreeMap<FlowSyncKey, FlowSyncRecord>>,
-    /// For each group, the highest epoch so far and the node that started forwarding under it. A
-    /// node whose clock was halted resumes under its old epoch until it sees a newer one.
+    /// The highest epoch of each VIP group, and the node that started forwarding in that epoch. A
+    /// paused node resumes with its old epoch, and keeps it until it learns of a newer one.
     pub(super) latest_owner_by_group: BTreeMap<GroupId, (u64, NodeId)>,
     /// The number of takeovers in which the new owner had acknowledged at least one flow, and the
     /// total number of those flows.
@@ -98,7 +98,8 @@ impl FlowSyncState {
     pub(super) fn receive(&mut self, me: NodeId, sealed: FlowDatagram, now: Instant) {
         self.next_flow_table_check_at = now;
         if sealed.message_kind == MessageKind::Flows {
-            // Different associated data means that the datagram was for an earlier process.
+            // Ignore a datagram whose associated data (AEAD) does not match. It was addressed to an
+            // earlier process on this node.
             if sealed.associated_data == flow_datagram_associated_data(me, self.session_id) {
                 let data = DataDatagram::decode(&sealed.bytes).expect("the flow data decodes");
                 self.flow_exchange.handle_data_datagram(sealed.session_id, data, now);

@@ -76,9 +76,9 @@ pub struct Machine {
     pub is_standalone_mode: bool,
     /// The simulated time at which the process was started.
     pub process_started_at: SimTime,
-    /// The time of this node's last contact with a majority. Contact means that a leader with a
-    /// majority sent this node a heartbeat that confirmed it, or that this node was such a leader
-    /// itself.
+    /// The time of this node's last contact with a majority. A follower has contact when a leader
+    /// that has a majority confirms the follower in a heartbeat. A leader has contact while it has
+    /// a majority.
     pub last_quorum_contact_at: SimTime,
     /// The probe of the service network that is in progress.
     pub service_network_probe: Option<RunningNetworkProbe>,
@@ -91,7 +91,7 @@ pub struct RunningNetworkProbe {
     pub started_at: Instant,
     /// The number of requests still to send.
     pub requests_left: u32,
-    /// An address that another machine answered for.
+    /// A probed address for which another machine replied, if any.
     pub address_answered_by_other: Option<std::net::IpAddr>,
 }
 
@@ -198,7 +198,8 @@ impl Machine {
             self.clock_value_at_boot = self.clock_at_sim_time(t).0;
             self.booted_at = t;
             self.halted_since = None;
-            // Until the node detects the pause, its leases are extended by the length of the pause.
+            // The node's clock stopped during the pause, so its leases last that much longer until
+            // it detects the pause.
             self.last_quorum_contact_at = self.last_quorum_contact_at.max(t);
             self.record_pause(halted, t);
         }

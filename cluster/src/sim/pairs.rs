@@ -305,9 +305,9 @@ mod tests {
     }
 
     const TEST_GROUP_ID: GroupId = GroupId(1);
-    /// How long a node waits for a peer that vanished without announcing its exit, which equals
-    /// `max_election_timeout`. The next constant adds the time until the group has an owner again,
-    /// which allows for a repeated network probe, the disk writes and one heartbeat.
+    /// How long a node waits for a peer that vanished without announcing its exit. This equals
+    /// `max_election_timeout`. The next constant is the further time until the VIP group has an
+    /// owner again. It allows for a repeated network probe, the disk writes and one heartbeat.
     const PEER_TIMEOUT: SimTime = 180 * MS;
     const MAX_FAILOVER_TIME: SimTime = PEER_TIMEOUT + 100 * MS;
 

@@ -11,10 +11,10 @@ use crate::time::Instant;
 pub struct PauseDetectionState {
     /// A pause that the machine cannot have detected yet, because no heartbeat has revealed it.
     pub(super) undetected_pause: Option<MachinePause>,
-    /// For each peer process: the newest timestamp of this machine that the peer echoed, and the
-    /// peer's clock value at that time.
+    /// The latest heartbeat timestamp that each peer process has echoed back to this machine. Each
+    /// is stored with the peer's own clock value at that time.
     pub(super) echoed_timestamps_by_peer: BTreeMap<u64, (Instant, Instant)>,
-    /// Pause detection ignores echoes of this machine's timestamps from before this time.
+    /// Pause detection ignores an echoed heartbeat timestamp that is older than this time.
     pub(super) ignore_timestamps_before: Instant,
     /// Whether the heartbeat that was just read proves the pause.
     pub(super) pause_detected: bool,

@@ -322,9 +322,9 @@ impl FaultPlan {
         1 + r.below(self.roles.len() as u64)
     }
 
-    /// Randomly adds a step that restarts a node after a link cut, at about the time when the two
-    /// separated nodes time each other out. A third node that reaches both of them then forgets
-    /// which one was its leader.
+    /// Randomly adds a node restart after a link cut, at about the time when the election timeouts
+    /// of the two separated nodes expire. If the restarted node can reach both of them, the restart
+    /// makes it forget which one was its leader.
     fn voter_restart_step(&self, r: &mut Random, action: &Action) -> Option<FaultPlanStep> {
         let Action::Cut { from, to, .. } = action else { return None };
         let timing = self.timing_profile.timing();
@@ -395,8 +395,8 @@ pub(super) fn seed_is_active_active(seed: u64) -> bool {
     Random(seed ^ 0xa11a_c71e).below(3) == 0
 }
 
-/// Randomly adds a step that kills the leader during a handover, or just after two nodes have timed
-/// each other out.
+/// Randomly adds a step that kills the leader. The step runs during the handover of a VIP group, or
+/// just after a link cut has made two nodes consider each other dead.
 fn leader_death_step(r: &mut Random, action: &Action) -> Option<FaultPlanStep> {
     let after = match action {
         Action::Switchover { .. } | Action::ToggleEligibility { .. } => r.below(20 * MS),

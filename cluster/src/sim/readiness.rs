@@ -19,15 +19,17 @@ const TEST_GROUP_ID: GroupId = GroupId(1);
 const READINESS_MEASURE_INTERVAL: SimTime = 100 * MS;
 /// Each node notices a change after a fixed delay of up to this long.
 const MAX_DETECTION_DELAY: SimTime = 1_000 * MS;
-/// After a node has noticed a change in its path to the backends, its readiness is uncertain for
-/// this long. This models the time that health checks need to reach `fall` or `rise`.
+/// How long a node's readiness stays uncertain after it loses or regains connectivity to the
+/// backends. This models the time that health checks need to reach their `fall` or `rise`
+/// threshold.
 const READINESS_UNCERTAIN_DURATION: SimTime = 2_000 * MS;
 /// The time after a fault within which the group must move to a balancer that can serve it.
 const MAX_FAILOVER_TIME: SimTime = 5_000 * MS;
 /// The maximum number of owner changes after a single fault.
 const MAX_OWNER_CHANGES: u64 = 2;
 
-/// One balancer's path to the backends, and its measurements of that path.
+/// The simulated network path from one balancer to the backends, and the readiness that the
+/// balancer derives from it.
 struct BackendPath {
     readiness_tracker: GroupReadinessTracker,
     detection_delay: SimTime,

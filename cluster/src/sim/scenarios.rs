@@ -37,7 +37,8 @@ fn longest_outage(w: &mut World, duration: SimTime) -> SimTime {
 }
 
 fn compare_transcript(w: &mut World, name: &str) {
-    // Compare without timestamps: only the order of events matters.
+    // Strip the timestamps before comparing the transcripts, because only the order of events
+    // matters.
     let lines: Vec<&str> =
         w.transcript.iter().map(|line| line.split_once(" ms  ").map_or(&**line, |l| l.1)).collect();
     let text = lines.join("\n") + "\n";
@@ -142,8 +143,8 @@ fn failover_succeeds_if_one_voter_misses_the_death_notice() {
     assert!(gaps[59] <= 250 * MS, "{gaps:?}");
 }
 
-/// Each balancer owns a group. The dead leader had granted a lease to the other balancer, so the
-/// voters must still wait before they elect a new leader.
+/// The leader dies while each of the two balancers owns a VIP group. The surviving balancer holds a
+/// lease from the dead leader, so the voters must wait before they elect a new leader.
 #[test]
 fn leader_death_takes_no_group_from_a_live_owner() {
     for seed in 0..20 {
@@ -164,8 +165,8 @@ fn leader_death_takes_no_group_from_a_live_owner() {
     }
 }
 
-/// Kills a leader that had granted a group to a node that the next leader cannot reach. Fails if an
-/// invariant is violated.
+/// Kills the leader while the next leader cannot reach the owner of a VIP group. That owner holds a
+/// lease from the killed leader. Fails if an invariant is violated.
 fn kill_leader_with_owner_cut_off(seed: u64) -> Result<(), String> {
     let roles = [Role::Balancer, Role::Balancer, Role::Witness, Role::Balancer, Role::Witness];
     let mut w = form_test_cluster(seed, &roles, 3);
@@ -408,8 +409,9 @@ fn failover_takes_three_disk_writes_at_any_disk_speed() {
                 "{fsync} ms, seed {seed}: {}",
                 w.transcript.join("\n")
             );
-            // The three disk writes are the candidate's vote, the other node's vote and the group
-            // assignment. They can start only after the nodes' promises not to vote have expired.
+            // The outage includes three disk writes: the candidate's vote, the other node's vote
+            // and the group assignment. Each node has promised the old leader not to vote for a
+            // while, so the writes start only after those promises expire.
             assert!(
                 gap <= 200 + 3 * fsync,
                 "{fsync} ms a write, seed {seed}: {gap} ms\n{}",
@@ -502,8 +504,8 @@ fn a_node_whose_snapshot_is_being_written_does_not_campaign() {
         let behind = [3, 5].into_iter().find(|n| *n != first).unwrap();
         w.kill_node(behind);
         w.run_for(300 * MS).unwrap();
-        // A joining node's log starts with a snapshot, so it can only send a snapshot to a lagging
-        // node.
+        // A rejoined node's Raft log starts with a snapshot. If that node becomes the leader, it
+        // must send a snapshot to bring a lagging node up to date.
         w.power_off(joins);
         w.machine(joins).disk.simulate_disk_loss();
         w.start_node(joins).unwrap();
@@ -572,8 +574,8 @@ fn switchover_waits_for_a_slow_disk_without_losing_traffic() {
     }
 }
 
-/// Regression test: a lease was still valid after two membership changes. The new voters could then
-/// form a majority in which no node knew of the lease.
+/// Regression test: a lease was still valid after two Raft membership changes. The new voters could
+/// then form a majority without any node that knew about the lease.
 #[test]
 fn voters_change_at_most_once_per_lease() {
     let mut w = World::new(3, &[Role::Balancer; 5], Timing::default());
@@ -599,7 +601,8 @@ fn single_node_owns_its_group_without_peers() {
     w.submit_config_change(1, 1).unwrap();
     assert!(w.run_until(w.now + 100 * MS, |w| w.group_owner(TEST_GROUP_ID) == Some(1)).unwrap());
     assert_eq!(longest_outage(&mut w, 1_000 * MS), 0);
-    // The node resumes right after a restart, because there is no other lease to wait for.
+    // The restarted node takes its VIP group back at once, because no other node holds a lease that
+    // must expire first.
     w.kill_node(1);
     w.machine(1).data_path_leases.clear();
     w.start_node(1).unwrap();
@@ -882,7 +885,8 @@ fn paused_owner_stops_answering_right_after_resuming() {
     }
 }
 
-/// A pause shorter than an election causes no failover and costs only one round trip.
+/// A VM pause that is shorter than an election causes no failover. It interrupts the service for
+/// only one network round trip.
 #[test]
 fn short_pause_causes_no_election() {
     for seed in 0..40 {

@@ -82,8 +82,9 @@ impl Machine {
 }
 
 impl World {
-    /// If the last heartbeat revealed that `node` was paused, the invariant checks no longer allow
-    /// it to act as a second owner. Call this after the node has handled that heartbeat.
+    /// Marks the VM pause of `node` as detected if the last heartbeat revealed it. From then on,
+    /// the invariant checks no longer tolerate the node as a second owner. Call this after the node
+    /// has handled the heartbeat.
     pub(super) fn end_detected_pause(&mut self, node: u64) -> Result<(), String> {
         let t = self.now;
         let machine = self.machine(node);

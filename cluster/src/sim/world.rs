@@ -119,8 +119,8 @@ impl World {
         }
     }
 
-    /// Clears the transcript and removes all network and disk latency, so that the order of later
-    /// events depends only on the nodes' own timers.
+    /// Clears the transcript and removes all network and disk latency. The order of later events
+    /// then depends only on the nodes' timers.
     pub fn restart_transcript(&mut self) {
         self.transcript.clear();
         self.transcript_start = self.now;
@@ -145,8 +145,8 @@ impl World {
             let event = self.scheduled_events[event_index].take().expect("the queued event exists");
             self.free_event_slots.push(event_index);
             self.now = at;
-            // The lease invariants are checked only when a lease is set or a clock is changed.
-            // Between those events a lease can only expire, which cannot violate them.
+            // Time passing cannot violate the lease invariants, because it only makes leases
+            // expire. They are therefore checked only when a lease is set or a clock is changed.
             self.handle_event(event)?;
             self.track_pair_connectivity();
             if done(self) {
@@ -523,7 +523,8 @@ impl World {
     }
 }
 
-/// Returns a configuration with `groups` groups. One VIP of each group encodes the number `change`.
+/// Returns a test configuration with `groups` VIP groups. The number `change` is encoded in one VIP
+/// of each group, so that each test change is identifiable.
 pub fn test_document(groups: u32, change: u64) -> Document {
     let group = |i: u32| Group {
         name: format!("g{i}"),

@@ -74,8 +74,8 @@ impl ServiceState {
 
     /// Returns the name and role of each backend that should be active or draining.
     fn desired_backend_roles(&self, is_takeover: bool) -> Vec<(String, BackendRole)> {
-        // A backend that DNS no longer lists loses its connections without a drain. A drain would
-        // put two backends in use at once, which only an operator may decide.
+        // Do not drain a backend that has disappeared from DNS; it loses its connections at once.
+        // During a drain two backends would be in use, and only an operator may allow that.
         let keeps_connections = |b: &&BackendState| {
             b.admin == AdminState::Draining && !b.role.is_standby() && self.health(b) != Health::Down
         };

@@ -262,9 +262,9 @@ impl State {
         }
     }
 
-    /// Rejects a new service that earlier releases would consider to conflict with an existing
-    /// service, although a [relaxed] validation rule now allows the combination. Earlier releases
-    /// can decode the command and would reject it, so this release must reject it too.
+    /// Rejects a new service if earlier releases would see a `client_ca` conflict with an existing
+    /// service. A [relaxed] validation rule now allows the combination. However, earlier releases
+    /// would reject the command, and all nodes must reach the same result.
     fn check_valid_for_older_releases(&self, service: &domain::Service) -> Result<(), Rejection> {
         let mut services = self.document().services;
         let before = relaxed_rules::has_client_ca_for_other_hosts(&services);
@@ -308,8 +308,9 @@ impl State {
         Ok(outcome)
     }
 
-    /// Returns the active configuration for a later rollback. It includes the administrative states
-    /// of the backends that `document` would change or remove.
+    /// Returns the active configuration, to be restored if `document` is rolled back. If `document`
+    /// changes a backend's administrative state or removes the backend, the result includes that
+    /// backend's current administrative state.
     fn document_for_rollback(&self, document: &Document) -> Document {
         let mut previous = self.document();
         let new_services: BTreeMap<&str, &domain::Service> =
@@ -524,8 +525,8 @@ impl State {
                 // The group went to a different node than the switchover requested. Drop the
                 // request, so that it does not move the group again later.
                 Some(SwitchoverTarget { node: Some(wanted), .. }) if wanted != node => None,
-                // A switchover without a target node is now complete. Keep the request, so that the
-                // group stays on its new owner.
+                // The switchover request named no target node, and the group has now moved. Record
+                // the new owner as the target, so that the group stays there.
                 Some(w) if w.excluded_node != Some(node) => {
                     Some(SwitchoverTarget { node: Some(node), excluded_node: None, ..w })
                 }
@@ -556,8 +557,8 @@ impl State {
             let is_changed = |s: &ServiceState| {
                 let differs =
                     |b: &super::BackendState| by_id.get(&b.id).is_some_and(|v| v.health != b.health);
-                // Comparing ranges of backend IDs quickly skips the many services that have none of
-                // the updated backends.
+                // As a fast path, skip a service if no updated backend has an ID between the
+                // service's lowest and highest backend ID.
                 let ids = || s.configured_backends().map(|b| b.id);
                 let between = ids().min().zip(ids().max());
                 between.is_some_and(|(first, last)| by_id.range(first..=last).next().is_some())
@@ -578,8 +579,8 @@ impl State {
                         Health::Unknown => EventData::BackendHealthUnknown { previous, reason },
                     };
                     let event = (backend.health_event_subject(&service.config.name), data);
-                    // Skip a duplicate health event. Another VIP of this service in the same
-                    // address family has already produced it.
+                    // A service with several VIPs in one address family produces the same health
+                    // event for each VIP. Record the event only once.
                     if !(service.is_further && events.contains(&event)) {
                         events.push(event);
                     }

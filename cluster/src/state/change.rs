@@ -40,9 +40,9 @@ pub struct ProposalId {
 /// the same result.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Command {
-    /// The ID by which a retried command is recognised. Commands that the leader issues on its own
-    /// have no ID, because they contain an epoch or log index that keeps them from being applied
-    /// twice.
+    /// The ID that lets the state machine detect a retried command. Commands that the leader issues
+    /// automatically need no ID, because their epoch or log index already prevents a second
+    /// application.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<ProposalId>,
     /// The operator who requested the change, or `cluster` for the leader's own decisions.
@@ -299,8 +299,8 @@ pub enum Change {
     DrainExpired {
         /// The draining backend.
         backend: BackendId,
-        /// The log index at which the drain started ([`super::Drain::started_index`]). The change
-        /// is rejected if that drain has already ended.
+        /// The Raft log index at which the drain started ([`super::Drain::started_index`]). The
+        /// command is rejected if that drain has already ended.
         started_index: u64,
     },
     /// Removes backends that left DNS and have finished draining.
@@ -329,7 +329,8 @@ pub enum Change {
     Release {
         /// The group to release.
         group: GroupId,
-        /// The ownership epoch that this release ends. It must be the group's current epoch.
+        /// The ownership epoch of the owner that gives up the VIP group. It must be the group's
+        /// current epoch.
         epoch: u64,
     },
     /// Advances the slow start of the backends that recovered together.
@@ -338,9 +339,9 @@ pub enum Change {
         service: ServiceId,
         /// The log index at which the backends recovered ([`super::SlowStart::started_index`]).
         started_index: u64,
-        /// The backends' new weight, counted in slow start steps from 2 to
-        /// [`super::SLOW_START_WEIGHT_STEPS`] (the full weight). The change is rejected if all of
-        /// the backends have already reached this step.
+        /// The slow start step that the backends advance to, from 2 to
+        /// [`super::SLOW_START_WEIGHT_STEPS`] (full weight). The command is rejected if all of the
+        /// backends have already reached this step.
         shares: u32,
     },
     /// Discards a service's previous Maglev table once no flow from before the last weight change
@@ -348,23 +349,25 @@ pub enum Change {
     Settle {
         /// The ID of the service or proxy listener whose weight transition ends.
         service: ServiceId,
-        /// The log index of the latest weight change that the leader knew of
+        /// The Raft log index of the service's latest weight change, as the leader saw it
         /// ([`super::WeightTransition::changed_index`]). The command is rejected if the weights
         /// have changed again since then.
         changed_index: u64,
     },
-    /// Lets other groups use the addresses that were reserved for their former owner
-    /// ([`super::ReservedAddress`]). The leader proposes this once that node has installed
-    /// forwarding tables without the addresses, or its last lease has expired.
+    /// Makes addresses that were removed from a VIP group available to other groups
+    /// ([`super::ReservedAddress`]). The leader proposes this when the former owner can no longer
+    /// answer for them: it has installed forwarding tables without the addresses, or its last lease
+    /// has expired.
     Free {
         /// The node that held the addresses.
         node: NodeId,
-        /// Only addresses that left their group at or before this log index are freed.
+        /// The command frees only the addresses that were removed from their VIP group at or before
+        /// this Raft log index.
         up_to_index: u64,
     },
 
-    /// Records in the event log that a node has saved configuration changes to a file. The node
-    /// made these changes in standalone mode, and the cluster has not adopted them.
+    /// Records an event about configuration changes that a node made in standalone mode. The
+    /// cluster has not adopted these changes, so the node has saved them to a file.
     SetAside {
         /// The node that made the changes in standalone mode.
         node: NodeId,
@@ -471,8 +474,9 @@ pub enum Change {
 }
 
 impl Change {
-    /// Returns the path of the first setting that replication format `format` cannot express, or
-    /// `None` if that format can express the whole change. Format 0 is treated as the first format.
+    /// Returns the path of the first setting in this change that is too new for the replication
+    /// format version `format`, or `None` if there is no such setting. Version 0 is treated as the
+    /// first version.
     pub fn first_unsupported_setting(&self, format: u8) -> Option<String> {
         Command::first_unsupported_setting(&Command::from_leader(0, self.clone()).encode(), format)
     }
@@ -634,8 +638,8 @@ pub enum Rejection {
         /// The problem and its remedy.
         reason: String,
     },
-    /// The replicated state changed after the proposing node read it. That node will decide again
-    /// from the new state.
+    /// The command is outdated, because the replicated state changed after the proposing node read
+    /// it. That node will re-evaluate the new state.
     #[error("{what} has changed in the meantime ({detail})")]
     Superseded {
         /// A description of the group, service or other item that changed.

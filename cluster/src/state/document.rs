@@ -109,8 +109,8 @@ impl State {
             let left = group.addresses().filter(|a| !kept.contains(a));
             self.held.extend(left.map(|address| ReservedAddress { address, node, index }));
         }
-        // An address that left a group stays reserved for the group's owner. End the reservation if
-        // the address is now in another group that the same node owns.
+        // An address that was removed from a VIP group stays reserved for that group's owner. End
+        // the reservation if the address now belongs to another group with the same owner.
         let groups = &self.groups;
         self.held.retain(|h| {
             !groups.iter().any(|g| g.owner == Some(h.node) && g.addresses().any(|a| a == h.address))
@@ -207,7 +207,8 @@ impl State {
     }
 }
 
-/// A key for matching an old service with a new one: its name, a VIP, or its ports and protocol.
+/// The key that matches a service in the old configuration with one in the new configuration. It
+/// may include the service's name, a VIP, and its ports and protocol.
 type ServiceKey<'s> = (Option<&'s str>, Option<IpAddr>, Option<(Ports, Protocol)>);
 
 /// Finds the previous state of each service in the new configuration, so that the service's
@@ -245,8 +246,8 @@ fn match_previous_services<'o>(
 }
 
 impl ServiceState {
-    /// Copies the backends' administrative states from `first`, which is the state of the same
-    /// service for its first VIP.
+    /// Copies each backend's administrative state from `first`. A service has one `ServiceState`
+    /// per VIP, and `first` is the one for its first VIP.
     fn copy_admin_states(&mut self, first: &ServiceState) {
         for backend in self.backends.iter_mut().filter(|b| !b.gone) {
             if let Some(at_first_vip) = first.backend_named(&backend.config.name) {
@@ -416,8 +417,8 @@ impl DiffBuilder {
         }
     }
 
-    /// Adds a line if a key's value has changed. It compares the values and not their display
-    /// forms, which show only the length of a long text.
+    /// Adds a diff line if the value of a configuration key has changed. It compares the actual
+    /// values, because the diff displays only the length of a long text.
     fn add_line_if_value_changed<T: DiffDisplay + PartialEq>(
         &mut self,
         path: &str,

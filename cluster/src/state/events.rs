@@ -51,8 +51,8 @@ pub struct Event {
     pub kind: EventKind,
     /// The name of a group, `service/backend` or a node. It is empty for the cluster configuration.
     pub subject: String,
-    /// The event's description in the wording that releases up to 0.4.0 parse. It is stored only
-    /// for those releases, and is never shown.
+    /// The event's description for releases up to 0.4.0, which parse this text. The current release
+    /// never displays it.
     #[serde(rename = "text")]
     legacy_text: String,
     /// The event's code and fields.
@@ -105,8 +105,8 @@ impl Event {
         Event { index, wall_ms, who, kind, subject, legacy_text: legacy::format_event(&data), data }
     }
 
-    /// Splits `who` into the requester and, if the leader issued the command on its own, the reason
-    /// (see [`super::Command::from_leader_with_reason`]).
+    /// Splits the field `who` into the author of the change and a reason. Only the leader's
+    /// automatic commands have a reason (see [`super::Command::from_leader_with_reason`]).
     pub fn actor_and_reason(&self) -> (&str, &str) {
         let of_cluster =
             self.who.strip_prefix(AUTOMATIC_CHANGE_AUTHOR).and_then(|rest| rest.strip_prefix(": "));

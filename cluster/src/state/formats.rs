@@ -45,11 +45,12 @@ pub enum DecodeError {
     Damaged(String),
 }
 
-/// The JSON key paths of one replication format, each with its allowed keywords.
+/// The JSON key paths that one version of the replication format allows, each with its allowed enum
+/// values.
 struct ReplicationFormatKeys(BTreeMap<&'static str, &'static str>);
 
-/// The JSON keys and enum values that each earlier replication format allows, from
-/// [`FIRST_REPLICATION_FORMAT`] up to, but excluding, [`NEWEST_REPLICATION_FORMAT`].
+/// The allowed JSON keys and enum values for each older version of the replication format. The
+/// versions start at [`FIRST_REPLICATION_FORMAT`] and exclude [`NEWEST_REPLICATION_FORMAT`].
 pub(super) struct EarlierFormatKeyLists(
     [ReplicationFormatKeys; (NEWEST_REPLICATION_FORMAT - FIRST_REPLICATION_FORMAT) as usize],
 );
@@ -136,8 +137,8 @@ impl UnknownKeySearch<'_> {
     }
 }
 
-/// Visits one JSON value and returns whether it carries information. `null`, 0, `false` and empty
-/// values carry none, because they mean the same as an absent field.
+/// A serde visitor that returns whether a JSON value is non-empty. `null`, 0, `false` and empty
+/// values count as empty, because they mean the same as an absent field.
 struct ValueVisitor<'s, 'k>(&'s mut UnknownKeySearch<'k>);
 
 impl<'de> DeserializeSeed<'de> for ValueVisitor<'_, '_> {
@@ -178,8 +179,8 @@ impl<'de> Visitor<'de> for ValueVisitor<'_, '_> {
     fn visit_str<E>(self, value: &str) -> Result<bool, E> {
         let UnknownKeySearch { known_keys: known, current_json_path: path, .. } = &*self.0;
         let words = known.0.get(path.as_str()).copied().unwrap_or_default();
-        // A `Change` variant without fields is serialised as a string. No earlier replication
-        // format has such a variant, so a string in the `change` field is always unknown.
+        // A `Change` variant without fields is serialised as a plain string. Older replication
+        // formats have no such variant, so they never support a string in the `change` field.
         if (!words.is_empty() && !words.split(' ').any(|w| w == value)) || path == CHANGE_FIELD_PATH {
             let place = format!("{path} = \"{value}\"");
             self.0.record_unknown_path(place);
@@ -223,8 +224,8 @@ impl<'de> Visitor<'de> for ValueVisitor<'_, '_> {
     }
 }
 
-/// The new fields that need no newer replication format. Each field holds structured data that an
-/// older field also holds as text, so an earlier release loses nothing by dropping it.
+/// The JSON paths of new fields that an earlier release may safely drop. An older field holds the
+/// same information as text, so these fields do not require a newer replication format.
 const FIELDS_SAFE_TO_DROP: [&str; 6] = [
     ".orders[].error_from_attempt",
     ".change.order_progress.order.error_from_attempt",

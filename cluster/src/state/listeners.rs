@@ -108,7 +108,7 @@ impl State {
         let weight = |node: &NodeId, name: &str| match (owner, found) {
             _ if all_active => u32::from(all_drained || takes_new(node)),
             (Some(owner), _) if serves(&owner) => u32::from(*node == owner),
-            // While the group has no owner, keep the previous weights.
+            // The VIP group currently has no owner, so each proxy keeps its previous weight.
             (None, Some(found)) => found.backend_named(name).map_or(0, |b| b.config.weight),
             _ => 1,
         };
@@ -144,7 +144,8 @@ impl State {
         );
         let before = listener.eligible_weights();
         reconcile_backends(&mut listener, &config, &mut self.ids);
-        // The configured backends come first, in the same order as `up`.
+        // `listener.backends` starts with the configured backends, in the same order as the health
+        // flags in `up`.
         for (backend, up) in listener.backends.iter_mut().zip(up) {
             backend.health = if up { Health::Up } else { Health::Down };
         }
@@ -180,8 +181,8 @@ impl State {
 /// Returns how long the data path keeps an idle connection to the proxy of `service`.
 fn idle_timeout_ms(service: &Service) -> u32 {
     match service.mode {
-        // Open connections keep the idle timeout that they started with, so mode `tcp` never uses a
-        // shorter idle timeout than mode `http`.
+        // An open connection keeps its original idle timeout when the service's mode changes. The
+        // idle timeout of mode `http` is therefore also the minimum for mode `tcp`.
         Mode::Tcp => service.tcp_idle_ms.saturating_add(IDLE_TIMEOUT_MARGIN_MS).max(HTTP_IDLE_TIMEOUT_MS),
         _ => HTTP_IDLE_TIMEOUT_MS,
     }

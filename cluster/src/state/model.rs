@@ -48,8 +48,8 @@ pub struct State {
     /// another balancer can take their traffic.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub drained: Vec<NodeId>,
-    /// The addresses that were removed from a VIP group, but for which the group's owner may still
-    /// answer ARP/ND.
+    /// Addresses that were recently removed from a VIP group. They stay reserved while the group's
+    /// owner may still answer ARP/ND for them.
     #[serde(default)]
     pub held: Vec<ReservedAddress>,
     /// The configuration revisions, oldest first. The last one is active. [`super::MAX_HISTORY_REVISIONS`]
@@ -126,8 +126,8 @@ pub struct StandalonePeriod {
     pub since_ms: u64,
     /// The operator who forced standalone mode, or `cluster` if the node entered it automatically.
     pub who: String,
-    /// The configuration revision that was active when standalone mode began. The peer may also
-    /// have this revision.
+    /// The configuration revision that was active when the node entered standalone mode. The other
+    /// node may have this revision too.
     pub revision: u64,
     /// Whether an operator has made any change while the node was in standalone mode.
     #[serde(default, rename = "touched")]
@@ -146,8 +146,8 @@ pub struct GroupState {
     pub owner: Option<NodeId>,
     /// The ownership epoch, which increases with every change of the group's owner.
     pub epoch: u64,
-    /// The Raft log index at which the group got its latest owner. The leader grants the owner a
-    /// lease only after the owner's forwarding tables have reached this index.
+    /// The Raft log index at which the VIP group was last assigned to an owner. The owner gets a
+    /// lease only after it has installed the forwarding tables for this index.
     pub assigned_index: u64,
     /// The latest switchover request, which overrides the group's `prefer` setting.
     #[serde(default)]
@@ -160,8 +160,8 @@ pub struct SwitchoverTarget {
     /// The requested owner. `None` means any eligible balancer except
     /// [`SwitchoverTarget::excluded_node`].
     pub node: Option<NodeId>,
-    /// The node that the group must leave. If the request named no target, this is the owner at the
-    /// time of the request.
+    /// The node that the VIP group must move away from. If the switchover named no target node,
+    /// this is the node that owned the group when the switchover was requested.
     #[serde(rename = "not")]
     pub excluded_node: Option<NodeId>,
     /// The log index of the request.
@@ -178,15 +178,16 @@ pub struct ServiceState {
     /// The service's configuration. Its `backends` list is empty, because the backends are in the
     /// next field.
     pub config: domain::Service,
-    /// The backends in configuration order, followed by those discovered through DNS, and then by
-    /// the removed (`gone`) backends that older flows may still use.
+    /// The service's backends. Configured backends come first, then backends discovered through
+    /// DNS. Removed (`gone`) backends come last, and are kept while existing flows may still use
+    /// them.
     pub backends: Vec<BackendState>,
     /// The weight transition in progress. It lasts while flows that were assigned under older
     /// backend weights may still exist.
     #[serde(default)]
     pub transition: Option<WeightTransition>,
-    /// Whether this element of [`State::services`] stands for an additional VIP of the preceding
-    /// service.
+    /// A service has one element in [`State::services`] for each of its VIPs. This is true for all
+    /// of those elements except the first.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_further: bool,
 }
@@ -229,7 +230,7 @@ pub struct BackendState {
     pub discovery: Option<DiscoveredBackend>,
 }
 
-/// The number of equal steps (shares) in which slow start raises a backend to its full weight.
+/// The number of equal steps in which slow start raises a backend to its full weight.
 pub const SLOW_START_WEIGHT_STEPS: u32 = 4;
 
 /// A slow start in progress.
@@ -271,8 +272,9 @@ pub struct WeightTransition {
     pub changed_ms: u64,
     /// The number of weight changes during the transition.
     pub changes: u32,
-    /// Whether the previous and the current Maglev table identify backends differently, one by
-    /// address and the other by ID (see [`ServiceState::tables_keyed_by_address`]).
+    /// Whether the previous and the current Maglev table use different hash keys for backends. One
+    /// table then hashes a backend's address, and the other hashes its ID (see
+    /// [`ServiceState::tables_keyed_by_address`]).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub renumbered: bool,
 }
@@ -447,16 +449,16 @@ impl BackendState {
 }
 
 impl ServiceState {
-    /// Returns whether every slot of the Maglev table must be assumed to have flows that were
-    /// assigned under older backend weights. This is the case if the weights have changed more than
-    /// once during the transition.
+    /// Returns whether the backend weights have changed more than once during the current weight
+    /// transition. If so, any slot of the Maglev table may have flows that were assigned under
+    /// older weights.
     pub fn any_maglev_slot_may_have_old_flows(&self) -> bool {
         self.transition.is_some_and(|t| t.changes > 1)
     }
 
-    /// Returns two flags, for the current and for the previous (base) Maglev table. Each is true if
-    /// that table identifies backends by address instead of by ID, which gives a backend the same
-    /// Maglev slots in every service.
+    /// Returns whether the current and the previous Maglev table, in that order, hash backends by
+    /// address instead of by ID. Hashing by address gives a backend the same Maglev slots in every
+    /// service.
     pub fn tables_keyed_by_address(&self) -> (bool, bool) {
         let current = self.config.scheduler == domain::Scheduler::SourceIpShared;
         (current, current != self.transition.is_some_and(|t| t.renumbered))

@@ -42,8 +42,8 @@ pub struct CertificateOrder {
     /// [`super::MAX_ORDER_ERROR_LEN`] bytes.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub error: String,
-    /// Whether `error` comes from an actual attempt to order the certificate. It is `false` if a
-    /// balancer declined the order because it has no `dns_command`.
+    /// Whether `error` comes from a real attempt to obtain the certificate from the CA. It is
+    /// `false` if a balancer could not start the attempt because it has no `dns_command`.
     ///
     /// Release 0.4.0 drops this field. The default, `false`, can only make the next attempt start
     /// later, so a mixed cluster never retries in a tight loop.

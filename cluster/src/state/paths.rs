@@ -24,8 +24,8 @@ pub fn matched_prefixes(http: &Http) -> Vec<Cow<'_, str>> {
     if all.len() < 2 * http.paths.len().max(1) {
         all.push(any);
         if backend_path != "/" {
-            // The extra prefix makes the proxy route this host by path, so that no request path can
-            // escape from `backend_path`.
+            // The extra prefix `/?` forces the proxy to route this host's requests by path. A
+            // request then cannot reach a path outside `backend_path`.
             all.push(Cow::Borrowed("/?"));
         }
     }

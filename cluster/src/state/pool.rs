@@ -30,11 +30,11 @@ use super::model::{BackendState, IdCounters, ServiceState, State};
 
 /// The highest weight of a backend. Larger SRV weights are scaled down.
 const MAX_WEIGHT: u32 = 1000;
-/// The minimum and maximum time for which a backend that has left DNS keeps its connections.
-/// Between these bounds, the time equals the service's idle timeout.
+/// The minimum and maximum drain time for a backend that was removed from DNS. The drain time is
+/// the service's idle timeout, clamped to this range.
 const DRAIN_TIME_RANGE_MS: RangeInclusive<u64> = 60_000..=3_600_000;
-/// The maximum number of backend endpoints that an event about a DNS change names in each of its
-/// lists.
+/// The maximum number of backend addresses in each list of an event that reports a change of DNS
+/// records.
 const MAX_LISTED_ENDPOINTS: usize = 5;
 
 /// One backend as DNS describes it.
@@ -61,7 +61,7 @@ pub struct DiscoveredBackend {
 /// The moment at which DNS stopped listing a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct DnsWithdrawal {
-    /// The log index of the change that found the backend missing from DNS.
+    /// The Raft log index of the command that recorded the backend's removal from DNS.
     pub index: u64,
     /// The time of the change, in ms since the Unix epoch. It is only used to estimate the
     /// remaining time after a restart.
@@ -112,7 +112,7 @@ impl ServiceState {
         self.configured_backends().filter_map(|b| b.discovery).map(|d| (d.record.endpoint, d)).collect()
     }
 
-    /// Returns the discovered backends that the service keeps when its configuration changes to
+    /// Returns the DNS-discovered backends that the service keeps under its new configuration
     /// `config`.
     ///
     /// If `config` introduces `backend_dns`, the configured backends that it removes become
@@ -170,9 +170,9 @@ impl ServiceState {
         }
     }
 
-    /// Returns how long a backend is kept after DNS has stopped listing it, in ms. A backend that
-    /// is down is removed at once, because it has no connections to finish. A disabled backend is
-    /// kept for the full time, so that it is still disabled if DNS lists it again.
+    /// Returns the drain time in ms of a backend that was removed from DNS. A backend that is down
+    /// is removed at once, because it has no connections to finish. A disabled backend is kept for
+    /// the full time, so that it is still disabled if it returns to DNS.
     pub(super) fn pool_drain_ms(&self, backend: &BackendState) -> u64 {
         match self.health(backend) == Health::Down && backend.admin == AdminState::Enabled {
             true => 0,
@@ -260,8 +260,8 @@ impl State {
         })
     }
 
-    /// Sets the discovered backends for every VIP of the service at index `first`. Returns whether
-    /// they have changed.
+    /// Sets the DNS-discovered backends of a service, for all of its VIPs. `first` is the service's
+    /// first index in `services`. Returns whether the backends have changed.
     fn put_pool(&mut self, command: &Command, first: usize, mut pool: DnsBackendPool) -> bool {
         let service = self.services[first].clone();
         let capacity = MAX_BACKENDS_PER_SERVICE.saturating_sub(service.to_config(false).backends.len());

@@ -43,8 +43,8 @@ pub struct Alerts {
 pub struct ReportedAlerts {
     /// The log index of the latest event that has been processed for alerts.
     pub index: u64,
-    /// The descriptions of the active alerts, in the wording that releases up to 0.4.0 parse. There
-    /// are at most [`MAX_ACTIVE_ALERTS`].
+    /// The text of each active alert, for releases up to 0.4.0, which parse it. There are at most
+    /// [`MAX_ACTIVE_ALERTS`].
     #[serde(default)]
     pub standing: Vec<String>,
     /// The active alerts as structured data, in the same order as `standing`. Releases up to 0.4.0
@@ -60,7 +60,8 @@ pub struct ActiveAlert {
     pub code: String,
     pub subject: String,
     pub severity: String,
-    /// The description of the problem, for the message that resolves the alert.
+    /// A description of the problem. It is repeated in the notification that the alert has been
+    /// resolved.
     pub summary: String,
 }
 
@@ -85,8 +86,9 @@ impl ReportedAlerts {
             .collect()
     }
 
-    /// Returns the texts that releases up to 0.4.0 expect for `warnings`. An active alert keeps its
-    /// original text, because those releases identify an alert by its text.
+    /// Formats `warnings` as the alert texts that releases up to 0.4.0 expect. An alert that is
+    /// already active keeps its original text, because those releases identify an alert by its
+    /// text.
     pub fn legacy_alert_texts(&self, warnings: &[admin::Warning]) -> Vec<String> {
         let alerts = self.alerts();
         let sentence = |warning: &admin::Warning| {

@@ -49,8 +49,9 @@ pub(super) fn newly_allowed_backend_setting(backend: &Backend) -> Option<NewlyAl
     })
 }
 
-/// Returns whether the service forwards to a loopback address. Earlier releases do not validate a
-/// backend's second address unless the service has a VIP in that address family.
+/// Returns whether the service has a backend with a loopback address. A backend's second address
+/// counts only if the service has a VIP in that address family, because earlier releases do not
+/// validate it otherwise.
 fn has_loopback_backend(service: &Service) -> bool {
     service.backends.iter().any(|backend| {
         backend.address.is_loopback()
@@ -71,8 +72,8 @@ fn has_acl_for_family_without_vip(service: &Service) -> bool {
             .any(|network| !service.has_vip_in_family_of(network.address()))
 }
 
-/// Returns whether a service without `hosts` has a `client_ca` that differs from that of another
-/// service on the same VIP and port.
+/// Returns whether two services on the same VIP and port have different `client_ca` values, and one
+/// of them is a catch-all service without `hosts`.
 pub(super) fn has_client_ca_for_other_hosts(services: &[Service]) -> bool {
     let tls_services = || services.iter().filter_map(|s| Some((s, s.http.as_ref().filter(|http| http.tls)?)));
     let is_own =

@@ -19,7 +19,8 @@ use super::model::{BackendState, SLOW_START_WEIGHT_STEPS, ServiceState, SlowStar
 use super::transition::BackendWeights;
 
 impl ServiceState {
-    /// Returns the value of [`ServiceState::weight`] that corresponds to a configured weight of 1.
+    /// Returns the factor by which [`ServiceState::weight`] multiplies the configured weights. It
+    /// is the number of slow start steps, or 1 if the service has no slow start.
     pub fn weight_scale_factor(&self) -> u32 {
         if self.config.slow_start_ms.is_some() { SLOW_START_WEIGHT_STEPS } else { 1 }
     }
@@ -43,8 +44,8 @@ impl ServiceState {
         self.config.slow_start_ms.map(|ms| u64::from(ms) / u64::from(SLOW_START_WEIGHT_STEPS - 1))
     }
 
-    /// Begins slow start for the backends that have become eligible for new flows since `before`,
-    /// and cancels it for the backends that are no longer eligible.
+    /// Starts slow start for each backend that has just become eligible for new flows, and cancels
+    /// it for each backend that is no longer eligible. `before` has the previous backend weights.
     pub(super) fn begin_slow_starts(&mut self, before: &BackendWeights, index: u64, wall_ms: u64) {
         if self.config.slow_start_ms.is_none() {
             self.backends.iter_mut().for_each(|b| b.slow_start = None);
@@ -61,8 +62,8 @@ impl ServiceState {
         }
     }
 
-    /// Advances the backends that recovered at log index `started_index` to slow start step
-    /// `shares`. Returns `false` if all of them had already reached that step.
+    /// Advances slow start to step number `shares` for the backends that recovered at Raft log
+    /// index `started_index`. Returns `false` if all of them had already reached that step.
     pub(super) fn step_slow_start(&mut self, started_index: u64, shares: u32, wall_ms: u64) -> bool {
         let mut stepped = false;
         for backend in &mut self.backends {
@@ -81,8 +82,8 @@ impl ServiceState {
     }
 }
 
-/// Rescales backend weights from the weight unit `from` to the unit `to`. The weights stay
-/// unchanged if the results would not be integers.
+/// Multiplies each backend weight by `to / from`, where `from` and `to` are the old and new scale
+/// factors. Returns the weights unchanged if any result would not be an integer.
 pub(super) fn convert_weight_unit(weights: BackendWeights, from: u32, to: u32) -> BackendWeights {
     if from == to || weights.values().any(|w| !(w * to).is_multiple_of(from)) {
         return weights;

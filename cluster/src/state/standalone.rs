@@ -36,15 +36,15 @@ impl State {
         }
         self.members.push(me);
         self.members.sort_by_key(|m| m.raft_id);
-        // Drop the addresses that are reserved for other nodes. This node can no longer learn when
-        // those nodes stop answering for them.
+        // Drop the address reservations of other nodes. A reservation lasts until its node stops
+        // answering ARP/ND for the address, which a standalone node cannot observe.
         self.held.retain(|h| h.node == node);
         for group in &mut self.groups {
             let group = Arc::make_mut(group);
             group.epoch = group.epoch.max(timeline::timeline_start_ownership_epoch(term));
             if group.owner == Some(node) {
-                // This node keeps the group under a new epoch, because it needs a lease and
-                // forwarding tables that were issued in standalone mode.
+                // This node stays the owner of the VIP group, but the epoch is incremented. The
+                // node needs a new lease and new forwarding tables in standalone mode.
                 group.epoch += 1;
                 group.assigned_index = self.index;
             } else {

@@ -25,8 +25,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum TimerKey {
     Drain(BackendId, u64),
-    /// The timer for draining backends that DNS no longer lists. The last field is the drain's
-    /// duration, which changes when such a backend goes down.
+    /// The drain timer for backends that were removed from DNS. The last field is the drain time,
+    /// which changes if such a backend goes down.
     PoolDrain(ServiceId, u64, u64),
     SlowStart(ServiceId, u64, u32),
     TransitionEnd(ServiceId, u64),
@@ -126,7 +126,8 @@ struct TimerSpec {
     /// The start time, in ms since the Unix epoch.
     started_at_unix_ms: u64,
     duration_ms: u64,
-    /// Whether the timer must not fire yet, although it keeps running.
+    /// Whether firing is postponed. The timer keeps counting, but proposes no change while this is
+    /// true.
     must_not_fire_yet: bool,
     /// The change to propose when the timer fires.
     change_on_expiry: Change,

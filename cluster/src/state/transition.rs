@@ -23,9 +23,9 @@ impl ServiceState {
         self.update_maglev_table_transition(before, false, index, wall_ms);
     }
 
-    /// Works like [`ServiceState::update_weight_transition`]. `renumbered` is true if the current
-    /// Maglev table has switched between identifying backends by address and by ID
-    /// ([`ServiceState::tables_keyed_by_address`]).
+    /// Works like [`ServiceState::update_weight_transition`], but also handles a change of the
+    /// Maglev hash key. `renumbered` is true if the table has switched between hashing backend
+    /// addresses and backend IDs ([`ServiceState::tables_keyed_by_address`]).
     pub(super) fn update_maglev_table_transition(
         &mut self,
         before: &BackendWeights,
@@ -78,8 +78,8 @@ impl ServiceState {
         }
     }
 
-    /// Returns whether weight changes need no transition, because the service does not keep flows
-    /// on their backends.
+    /// Returns whether new backend weights can apply to all flows at once. This is true for a UDP
+    /// service that does not track its flows.
     fn needs_no_weight_transition(&self) -> bool {
         self.config.protocol == Protocol::Udp && self.config.udp_flows != UdpFlows::Table
     }

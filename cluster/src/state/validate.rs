@@ -54,8 +54,8 @@ pub const MAX_CLIENT_NETWORKS: usize = 1000;
 const MAX_NAME_LEN: usize = 63;
 /// The maximum length of a health check's request path and Host header.
 const MAX_CHECK_TEXT_LEN: usize = 1024;
-/// The highest backend weight. Above it, a Maglev table would have fewer than 100 slots per unit of
-/// the mean backend weight.
+/// The maximum backend weight. With higher weights, one unit of the mean backend weight would
+/// correspond to fewer than 100 Maglev table slots.
 const MAX_WEIGHT: u32 = 1000;
 /// The number of errors after which validation stops.
 const MAX_PROBLEMS: usize = 100;
@@ -107,9 +107,9 @@ impl ValidationContext {
         ValidationContext { local_subnets: Some(prefixes), ..self }
     }
 
-    /// Adds the rule that a new group address must not be the address of a machine. Each address in
-    /// `machines` comes with the reason for the error message. Only the node that receives the
-    /// change knows these addresses.
+    /// Makes validation reject a new VIP group address that already belongs to a machine.
+    /// `machines` lists those addresses, each with the reason to show in the error. Only the node
+    /// that receives the API request knows them.
     pub fn with_machine_addresses(self, machines: Vec<(IpAddr, String)>) -> Self {
         ValidationContext { machine_addresses: machines, ..self }
     }

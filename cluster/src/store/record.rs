@@ -12,15 +12,15 @@ pub(super) const HARD_STATE_KEY: &[u8] = b"m/hard_state";
 pub(super) const SNAPSHOT_KEY: &[u8] = b"m/snapshot";
 /// Key of the sequence number of the latest write.
 pub(super) const WRITE_SEQUENCE_KEY: &[u8] = b"m/sequence";
-/// Key prefix of Raft log entries, each of which is stored in one or more pieces.
+/// The database key prefix of Raft log entries. A large entry is split across several keys.
 pub(super) const ENTRY_KEY_PREFIX: &[u8] = b"e/";
 /// The maximum size of one piece of a Raft log entry. The sled database keeps up to 16 values in a
 /// tree leaf, and moves leaves above 128 KiB into separate files. Those files need an extra fsync
 /// and are rarely removed. Earlier releases wrote pieces of 16 KiB.
 pub(super) const MAX_LOG_ENTRY_PIECE_LEN: usize = 7 << 10;
 
-/// Returns the key of one piece of a Raft log entry. Keys sort by log index and then by piece
-/// number.
+/// Returns the database key for part number `piece` of the Raft log entry at `index`. Large entries
+/// are split across several keys, which sort by log index and then by part number.
 pub(super) fn entry_key(index: u64, piece: u32) -> [u8; 14] {
     let mut key = [0; 14];
     key[..2].copy_from_slice(ENTRY_KEY_PREFIX);

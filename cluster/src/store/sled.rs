@@ -75,8 +75,8 @@ pub struct SledStore {
     db: sled::Db,
     /// The log file of sled, which this store syncs itself because sled does not call fsync.
     db_file: File,
-    /// For each stored Raft log entry, its index and the number of pieces that it is split into.
-    /// The indexes have no gaps.
+    /// The index of each stored Raft log entry, and the number of database records that the entry
+    /// is split into. The indexes are consecutive.
     pieces_per_log_entry: std::collections::VecDeque<(u64, u32)>,
     /// Number of the current snapshot file, or 0 before the first snapshot.
     snapshot_file_number: u64,
@@ -273,8 +273,8 @@ fn open_store_parts(data_dir: &Path, dir: &Path) -> Result<StoreParts, StoreErro
             sync_dir(d).map_err(io("failed to create the store"))?;
         }
         if let Some(parent) = data_dir.parent().filter(|p| !p.as_os_str().is_empty()) {
-            // The parent directory may be unreadable for this process. In that case it already
-            // existed and needs no sync.
+            // Ignore errors, because this process may not be allowed to read the parent directory.
+            // In that case the directory already existed and needs no fsync.
             let _ = sync_dir(parent);
         }
     }
@@ -436,8 +436,8 @@ impl StoreParts {
     }
 }
 
-/// Returns the sequence number in the file `written`, or `None` if it is missing or was torn by a
-/// power failure.
+/// Reads the sequence number of the store's last write from the file named `written`. Returns
+/// `None` if the number is missing, or if a power failure left it partly written.
 fn read_last_write_seq(file: &File) -> Option<u64> {
     let mut bytes = [0; 12];
     file.read_exact_at(&mut bytes, 0).ok()?;
@@ -537,7 +537,7 @@ impl SledStore {
         }
         if write.snapshot.is_some() {
             self.snapshot_file_number += 1;
-            // Nothing on disk refers to the previous snapshot any more.
+            // Delete the previous snapshot file, because nothing on disk refers to it any more.
             let _ = fs::remove_file(snapshot_path(&self.store_dir, self.snapshot_file_number - 1));
         }
         Ok(())

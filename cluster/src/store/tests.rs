@@ -164,8 +164,8 @@ fn large_entries_leave_no_blob_files() {
     assert_eq!(fs::read_dir(dir.path().join("store/log/blobs")).expect("the path exists").count(), 0);
 }
 
-/// It must be possible to find out which node created a store without starting a daemon. The file
-/// `node` names that node, and is added to a store from an earlier build at the next start.
+/// The ID of the node that created a store must be readable without starting a daemon, so it is
+/// kept in the file `node`. A store from an earlier build gets that file at the next start.
 #[test]
 fn creator_node_id_is_readable_while_the_store_is_open() {
     let dir = tempfile::tempdir().expect("a directory");

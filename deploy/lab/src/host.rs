@@ -33,12 +33,14 @@ pub struct Interface {
     pub mac: [u8; 6],
     /// Addresses with prefix length.
     pub addresses: Vec<(IpAddr, u8)>,
-    /// Interface index of the switch port at the other end, or 0 for a direct cable.
+    /// The interface index of the switch port that this interface is connected to. It is 0 if the
+    /// interface is connected directly to another host.
     pub(crate) switch_port_index: u32,
 }
 
 impl Interface {
-    /// Returns the interface index of the switch port at the other end, in the switches' namespace.
+    /// Returns the interface index of the switch port that this interface is connected to. The
+    /// index is valid in the network namespace that contains the lab's switches.
     pub(crate) fn switch_port_index(&self) -> u32 {
         self.switch_port_index
     }

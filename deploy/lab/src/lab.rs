@@ -14,9 +14,9 @@ use crate::netns::Namespace;
 use crate::topology::{HostSpec, Topology};
 use crate::workdir::WorkDir;
 
-/// Maximum lengths of host and segment names. A switch port's interface name combines both names
-/// with a dot and a one-character suffix for the peer end, and the kernel allows only 15
-/// characters.
+/// The maximum lengths of host names and network segment names. Linux limits an interface name to
+/// 15 characters. A switch port's name must fit a host name, a segment name, a dot, and a
+/// one-character suffix for the veth peer.
 const MAX_HOST_NAME_LEN: usize = 6;
 const MAX_SEGMENT_NAME_LEN: usize = 7;
 
@@ -27,8 +27,8 @@ pub struct Lab {
     switch_namespace: Namespace,
     segments: Vec<String>,
     hosts: BTreeMap<String, Host>,
-    // Active drop rules, by the receiving host and segment. Each rule has a sender and a drop
-    // probability.
+    // The active packet loss rules, keyed by receiving host and network segment. Each rule names a
+    // sending host and a drop probability.
     loss_rules: Mutex<BTreeMap<(String, String), Vec<LossRule>>>,
     // Pass-through XDP programs attached to switch ports, by port index.
     xdp_pass_programs_by_port: Mutex<BTreeMap<u32, OwnedFd>>,
@@ -210,8 +210,8 @@ impl Lab {
         let port = format!("{host}.{segment}");
         with_netlink(&self.switch_namespace, async |netlink| {
             let bridge = netlink.interface_index(segment).await?;
-            // Reuse the switch port's interface index, so that running packet captures still see
-            // the port.
+            // Give the new switch port the interface index of the removed one, so that running
+            // packet captures still see it.
             netlink.add_veth_to_bridge(&port, Some(old.switch_port_index), bridge, &old.name, &ns).await
         })?;
         let index = with_netlink(&ns, async |netlink| {

@@ -82,8 +82,9 @@ impl Netlink {
             .map_err(LabError::from_netlink("remove a link".to_owned()))
     }
 
-    /// Creates a veth pair. The end named `port` joins `bridge` and gets the interface index
-    /// `index`, if given. The end named `end` moves to the namespace `to`.
+    /// Creates a veth pair that connects the namespace `to` with `bridge`. `port` names the
+    /// interface on the bridge, and `index` optionally sets its interface index. `end` names the
+    /// interface in the namespace.
     pub async fn add_veth_to_bridge(
         &self,
         port: &str,

@@ -11,8 +11,8 @@ use crate::traffic::server::{ListenSpec, Server};
 
 /// HTTP port on the backends' own addresses.
 pub const BACKEND_HTTP_PORT: u16 = 8080;
-/// HTTP port of the services. For `dsr`, the backends also listen on it, on the VIP and on their
-/// own addresses.
+/// The HTTP port of the virtual services. The backends listen on it too, on the VIP and on their
+/// own addresses, to support direct server return (`dsr`).
 pub const HTTP_PORT: u16 = 80;
 /// Echo port, TCP and UDP (RFC 862).
 pub const ECHO_PORT: u16 = 7;
@@ -20,10 +20,10 @@ pub const ECHO_PORT: u16 = 7;
 /// busy with other tests.
 pub const CHECK_INTERVAL_MS: u32 = 400;
 
-/// Starts a test server on every backend host (`be1`, `bi1` and so on) and returns the servers by
-/// host name. Each serves HTTP on ports 8080 and 80 and echo on port 7, on its own addresses. The
-/// backends on the service network (`be…`) also serve ports 80 and 7 on the VIPs on their loopback
-/// interface.
+/// Starts a test server on every backend host (`be1`, `bi1` and so on), and returns the servers by
+/// host name. Each server listens on its host's addresses, with HTTP on ports 8080 and 80 and echo
+/// on port 7. Backends on the service network (`be…`) also listen on the VIPs on their loopback
+/// interface, on ports 80 and 7.
 ///
 /// # Errors
 /// Fails if an address cannot be bound.
@@ -69,8 +69,8 @@ pub fn web_group(lab: &Lab) -> Group {
     }
 }
 
-/// Returns a service in the group `web` with an HTTP health check. Its backends are all lab hosts
-/// that suit `mode`, on `backend_port`.
+/// Returns a service in the VIP group `web` with an HTTP health check. Every lab backend that can
+/// serve the forwarding mode `mode` is included, with the port `backend_port`.
 pub fn standard_service(
     lab: &Lab,
     name: &str,

@@ -7,9 +7,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 pub struct Topology {
     /// Segment names, at most 7 characters each. Every segment has one switch.
     pub segments: Vec<String>,
-    /// Names of direct cables, each between exactly two hosts that use the name as their segment.
-    /// They are for benchmarks, where a switch would be the bottleneck, and they cannot be cut or
-    /// unplugged.
+    /// The names of point-to-point links that bypass the switches. Exactly two hosts must use each
+    /// name as their network segment. Benchmarks use these links because a switch would be the
+    /// bottleneck. Fault injection cannot cut or unplug them.
     pub direct_cables: Vec<String>,
     /// The hosts. Each gets its own network namespace.
     pub hosts: Vec<HostSpec>,
@@ -26,8 +26,8 @@ pub struct HostSpec {
     pub links: Vec<LinkSpec>,
     /// Routes in addition to the connected routes.
     pub routes: Vec<RouteSpec>,
-    /// Addresses on `lo` that the host does not advertise by ARP or neighbour discovery. A backend
-    /// for direct server return holds the VIP in this way.
+    /// Addresses on the loopback interface, for which the host does not answer ARP or neighbour
+    /// discovery. A direct server return backend has the VIP here.
     pub loopback_addresses: Vec<IpAddr>,
 }
 
@@ -91,8 +91,8 @@ pub mod addr {
     /// IPv4 and IPv6 prefix lengths of every segment.
     pub const PREFIX_LENGTHS: (u8, u8) = (24, 64);
 
-    /// Returns the addresses of a host number on the service segment: `192.0.2.host` and
-    /// `2001:db8::host`.
+    /// Returns `192.0.2.host` and `2001:db8::host`, the addresses of a host on the service network.
+    /// `host` is the last part of each address.
     pub const fn service_segment_addresses(host: u8) -> [IpAddr; 2] {
         [ipv4_from_octets(192, 0, 2, host), ipv6_from_prefix_and_host([0x2001, 0xdb8, 0, 0], host as u16)]
     }
@@ -118,7 +118,7 @@ pub mod addr {
         [ipv4_from_octets(203, 0, 113, host), ipv6_from_prefix_and_host([0x2001, 0xdb8, 0, 0xf], host as u16)]
     }
 
-    /// Host number of the router on each of its segments.
+    /// The host part of the router's IP addresses. It is the same on all of the router's networks.
     pub const ROUTER_HOST_NUMBER: u8 = 1;
     /// Host number of the VIP monitor.
     pub const VIP_MONITOR_HOST_NUMBER: u8 = 9;
@@ -131,7 +131,8 @@ pub mod addr {
     /// Host number of the first SNAT address.
     pub const FIRST_SNAT_HOST_NUMBER: u8 = 150;
 
-    /// Returns the host number of node `id` on the service, cluster and inside segments.
+    /// Returns the host part of the IP addresses of node `id`. It is the same on the service,
+    /// cluster and inside networks.
     pub const fn node_host_number(id: u8) -> u8 {
         // Skip the numbers used by the VIP monitor, the client and the backends.
         if id < 8 { 1 + id } else { 32 + id }
@@ -146,7 +147,7 @@ pub struct StandardTopology {
     /// Number of backends (`bi1`, …) on the inside segment (0..=20). Their default gateway is the
     /// inside VIP.
     pub inside_segment_backend_count: u8,
-    /// Whether the router and the client behind it exist.
+    /// Whether the topology includes a router and a remote client behind that router.
     pub has_remote_client: bool,
     /// Number of balancers (`lb1`, …), 1..=3.
     pub balancer_count: u8,
@@ -186,9 +187,10 @@ impl Topology {
 }
 
 impl StandardTopology {
-    /// Returns the topology. `client` and `watch` are on the service segment, the balancers are on
-    /// the service, cluster and inside segments, and the witness is on the cluster segment only.
-    /// Backends on the service segment have the first VIP on `lo`, so that they can serve `dsr`.
+    /// Builds the standard topology. The hosts `client` and `watch` (the VIP monitor) are on the
+    /// service network. The balancers are on the service, cluster and inside networks, and the
+    /// witness is only on the cluster network. Backends on the service network have the first VIP
+    /// on `lo` for direct server return.
     pub fn topology(&self) -> Topology {
         let mut t = Topology {
             segments: vec![SERVICE_SEGMENT.into(), CLUSTER_SEGMENT.into()],

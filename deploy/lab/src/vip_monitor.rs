@@ -29,10 +29,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Maximum time by which VIP claims may be captured out of order, because all switch ports share
 /// one receive queue.
 const MAX_CAPTURE_REORDER_DELAY: Duration = Duration::from_millis(20);
-/// Time window for detecting split brain. If host A answers for a VIP, then host B, and then A
-/// again within this window, both count as simultaneous owners. The exception is a real failback,
-/// in which A also announces the VIP. An owner in a split brain may announce the VIP too, to defend
-/// it, but only once per second, so B's next unannounced reply still reveals the overlap.
+/// The time window for detecting split brain. If hosts answer for a VIP in the order A, B, A within
+/// this window, A and B count as simultaneous owners. A real failback is exempt, and is recognised
+/// because A also announces the VIP. During a split brain, A may announce the VIP to defend it, but
+/// only once per second. B's next reply without an announcement therefore still reveals the split
+/// brain.
 const SPLIT_BRAIN_FLAP_WINDOW: Duration = Duration::from_millis(60);
 /// Maximum delay between a new owner's first reply and its announcement of the VIP. The data path
 /// may reply before the announcement has been sent.
@@ -264,7 +265,8 @@ impl VipClaimLog {
         );
     }
 
-    /// Formats the VIP claims that were made at most `reach` before or after `at`, one per line.
+    /// Formats the recorded ARP and NDP frames that claimed a VIP between `at - reach` and `at +
+    /// reach`, one per line.
     pub fn format_claims_near_time(&self, at: Instant, reach: Duration) -> String {
         let near = |c: &&VipClaim| c.received_at + reach >= at && c.received_at <= at + reach;
         self.claims
@@ -283,9 +285,9 @@ impl VipClaimLog {
             .join("\n")
     }
 
-    /// Returns the periods in which a host claimed `vip` without a gap longer than `pause`, as
-    /// (host, first claim, last claim), ordered by start time. Periods of different hosts may
-    /// overlap.
+    /// Returns the periods in which each host kept answering ARP or NDP for `vip`, as (host, start,
+    /// end) and ordered by start time. A gap longer than `pause` ends a period. Periods of
+    /// different hosts may overlap.
     pub fn claim_periods(&self, vip: IpAddr, pause: Duration) -> Vec<(String, Instant, Instant)> {
         let mut all: Vec<(String, Instant, Instant)> = Vec::new();
         for claim in self.claims.iter().filter(|c| c.vip == vip) {
@@ -299,8 +301,8 @@ impl VipClaimLog {
         all
     }
 
-    /// Returns the total time for which two hosts claimed the same VIP, for the VIP where this time
-    /// is longest. The time is rounded up to milliseconds.
+    /// Sums the duration of split brain for each VIP, and returns the largest sum, rounded up to
+    /// milliseconds.
     pub fn worst_vip_overlap_ms(&self) -> u64 {
         let mut by_vip: BTreeMap<IpAddr, Duration> = BTreeMap::new();
         for overlap in self.split_brain_periods() {
@@ -343,8 +345,8 @@ fn overlaps_for_vip(claims: &[&VipClaim]) -> Vec<ClaimOverlap> {
         host: &'a str,
         first_claim_at: Instant,
         last_claim_at: Instant,
-        /// Whether the host sent a VIP announcement at the start of these consecutive ARP or NDP
-        /// messages.
+        /// Whether this run of ARP or NDP frames from one host began with a gratuitous ARP or an
+        /// unsolicited neighbour advertisement.
         began_with_vip_announcement: bool,
     }
     let mut runs: Vec<ConsecutiveClaims<'_>> = Vec::new();
@@ -547,7 +549,7 @@ mod tests {
         let both =
             sample_claim_log(&[(0, "a"), (5, "a"), (6, "b"), (10, "a"), (11, "b"), (15, "a"), (16, "b")]);
         assert_eq!(both.split_brain_periods().len(), 4);
-        // The periods of split brain add up to the time between the first and the last reply of
+        // The split brain periods must add up to the time from the first to the last ARP reply of
         // host `b`.
         assert_eq!(both.total_overlap_ms(), 4 + 1 + 4 + 1);
     }

@@ -25,7 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The time limit for another node to return its warnings.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Sends alerts whenever this node is the one that sends alerts for the cluster. Never returns.
+/// Runs the alerting loop, which never returns. One node sends the alerts for the whole cluster,
+/// and the loop sends them only while this node has that role.
 pub async fn run_alert_sender(context: Context) {
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

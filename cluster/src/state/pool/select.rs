@@ -89,9 +89,9 @@ impl State {
         rejected
     }
 
-    /// Returns the backends of other `nat-transparent` services, because `service` must not share
-    /// them. The result maps each backend address to the backend's reply source ports and the name
-    /// of its service.
+    /// Returns the backends of other `nat-transparent` services, which `service` must not use too.
+    /// The map is keyed by backend address. Each value lists the ports that the backend replies
+    /// from, with the name of the service that uses them.
     fn other_transparent_backends(&self, service: &Service) -> BTreeMap<IpAddr, Vec<(Ports, &str)>> {
         let mut found: BTreeMap<IpAddr, Vec<(Ports, &str)>> = BTreeMap::new();
         if service.mode != Mode::NatTransparent {
@@ -137,8 +137,8 @@ fn backend_reply_ports(service: &Service, port: u16) -> Ports {
     if port == 0 { service.ports() } else { Ports::new(port, None) }
 }
 
-/// Makes `endpoints` the backends of every service in the scratch configuration `trial`, validates
-/// that configuration, and returns the errors.
+/// Tests whether `endpoints` are valid backends, and returns the validation errors. It overwrites
+/// the backends of every service in the scratch configuration `trial`.
 fn validate_with_endpoints(trial: &mut Document, endpoints: &[SocketAddr]) -> Vec<ConfigProblem> {
     let backend = |(at, endpoint): (usize, &SocketAddr)| Backend {
         name: at.to_string(),

@@ -528,8 +528,8 @@ fn timers_run_on_the_monotonic_clock_and_on_the_wall_clock_only_across_a_restart
         DueChanges { changes: vec![], next_due_at: Some(at(100)) }
     );
     assert_eq!(timers.drain_time_left(&m.state, backend, at(30)), Some(Duration::from_secs(70)));
-    // The 60 s of the weight transition have passed, but the transition cannot end before the
-    // drain's deadline.
+    // The 60 s timer of the backend weight transition has expired, but the transition must wait for
+    // the drain deadline.
     assert_eq!(timers.update_from_state(&m.state, at(99), None).changes, []);
     assert_eq!(
         timers.update_from_state(&m.state, at(100), None),

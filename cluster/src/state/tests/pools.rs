@@ -48,8 +48,8 @@ impl TestStateMachine {
         assert_eq!(State::decode(&self.state.encode()).unwrap(), self.state);
     }
 
-    /// Returns the last byte of the address and the weight of each backend that keeps its
-    /// connections.
+    /// Returns the last address byte and the weight of each backend of `web`. Backends whose
+    /// existing connections may not continue are left out.
     fn pool_weights(&self) -> Vec<(u8, u32)> {
         let web = self.web_service();
         let host =

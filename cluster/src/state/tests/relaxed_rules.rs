@@ -48,8 +48,8 @@ fn default_client_ca_needs_format_5_only_if_the_port_has_a_different_one() {
     let with = |other| Document { services: vec![closed.clone(), other], ..three_backend_document() };
     assert_eq!([8443, 443].map(|port| required_format(apply_document_change(&with(open(port))))), [4, 5]);
 
-    // A command that adds only one of the two services would reach earlier releases, which consider
-    // the two to conflict. The command is therefore rejected.
+    // Earlier releases consider the two services to conflict, but can decode a command that adds
+    // just one of them. This release must therefore reject that command too.
     let mut m = TestStateMachine::new();
     let certificate = Certificate {
         name: "shop".to_owned(),

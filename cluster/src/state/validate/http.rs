@@ -54,8 +54,8 @@ const MAX_CUSTOM_HAPROXY_LINE_LEN: usize = 1000;
 /// The settings of a service without an `http` table, which matches all hosts and paths.
 static DEFAULT_HTTP_SETTINGS: LazyLock<Http> = LazyLock::new(Http::default);
 
-/// The settings of the services that have been validated so far on one VIP and port. Each setting
-/// is stored with the name of a service that uses it, for error messages.
+/// The combined settings of the HTTP services on one VIP and port, collected during validation to
+/// find conflicts. Each setting includes the name of a service that uses it, for error messages.
 #[derive(Default)]
 struct Listener<'a> {
     /// Whether clients use TLS on this VIP and port.
@@ -497,10 +497,10 @@ impl Validator<'_> {
             listener.tls = Some((tls, &service.name));
             let client_ca = http.client_ca.as_deref().filter(|_| own);
             let is_passthrough = own && http.tls_passthrough;
-            // Releases that lack the key `tls_profile` allow only one `client_ca` per port, and
-            // never receive a configuration that sets this key. Different CAs on one port therefore
-            // require `tls_profile`, which the admin API adds automatically
-            // (`node/http/src/client_ca.rs`).
+            // Different client CAs on one port require the key `tls_profile`, which the admin API
+            // adds automatically (`node/http/src/client_ca.rs`). Earlier releases allow only one
+            // `client_ca` per port. They do not know `tls_profile`, so such a configuration is
+            // never replicated to them.
             let is_by_host = http.tls_profile.is_some();
             let others =
                 listener.client_ca.iter().filter(|(other, _)| !is_passthrough && **other != client_ca);

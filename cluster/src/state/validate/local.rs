@@ -100,8 +100,9 @@ impl Validator<'_> {
     }
 }
 
-/// Returns a service that hides the local port `port`, if services use that port on every VIP of
-/// `group`. Returns `None` if `port` is a range.
+/// Returns a service that takes all traffic for `port`, an entry in the group's `local_ports`. That
+/// happens only if services use the port on every VIP of `group`. Returns `None` if `port` is a
+/// range.
 fn service_shadowing_local_port<'s>(
     group: &Group,
     services: &[&'s Service],
@@ -116,7 +117,8 @@ fn service_shadowing_local_port<'s>(
             && (port.ports().is_within(service.ports()) || redirect_port == Some(port.first))
     };
     let on_port: Vec<&'s Service> = services.iter().copied().filter(takes_port).collect();
-    // Outside the proxy modes, each VIP of a service has its own copy of the service.
+    // A proxied service lists all of its VIPs. Any other service has already been expanded into one
+    // copy per VIP.
     let vips_of = |service: &'s Service| match service.mode.is_proxied() {
         true => service.addresses(),
         false => std::slice::from_ref(&service.vip),

@@ -9,8 +9,8 @@ use komainu_proto::domain::{Backend, Mode, Ports, Protocol, Service};
 
 use super::{Validator, backend_path};
 
-/// Returns the pairs of ranges that overlap, except for nested ranges that `may_nest` allows. The
-/// earlier or larger range comes first in each pair.
+/// Returns the pairs of port ranges that overlap. One range may lie inside another if `may_nest`
+/// returns true for them. The first range of each pair is the one that starts earlier or is larger.
 fn find_overlapping_ranges<T: Copy>(
     mut ranges: Vec<(Ports, T)>,
     may_nest: impl Fn(T, T) -> bool,
@@ -30,9 +30,9 @@ fn find_overlapping_ranges<T: Copy>(
     found
 }
 
-/// A backend of a `nat-transparent` service, with the data that distinguishes its replies from
-/// those of other services. The service and the backend are identified by their positions in the
-/// configuration.
+/// Identifies a backend of a `nat-transparent` service by its service index and backend index in
+/// the configuration. The other fields determine whether its replies could be confused with those
+/// of another service.
 #[derive(Clone, Copy)]
 struct TransparentBackendRef {
     service_index: usize,
@@ -129,8 +129,8 @@ impl Validator<'_> {
                 backends.entry((backend.address, service.protocol)).or_default().push((ports, source));
             }
         }
-        // Nested port ranges on the same VIP are allowed. The service with the smaller range
-        // receives the requests to its ports, so the replies from those ports belong to it too.
+        // One port range may lie inside another on the same VIP. The service with the inner range
+        // receives the requests to those ports, so it also gets the replies from them.
         let may_nest = |outer: TransparentBackendRef, inner: TransparentBackendRef| {
             outer.vip == inner.vip && inner.replies_from_vip_port
         };

@@ -117,13 +117,13 @@ impl Validator<'_> {
         }
     }
 
-    /// Checks a service's forwarding mode and group. `is_copy` marks a copy of the service for an
-    /// additional VIP, whose VIP list has already been checked.
+    /// Validates a service's forwarding mode and VIP group. A service is validated once per VIP.
+    /// `is_copy` is true after the first VIP, when the VIP list has already been checked.
     fn check_forwarding_mode(&mut self, path: &str, service: &Service, is_copy: bool) {
         let document = self.document;
         // Mode `tunnel` requires `encapsulation`, which deliberately has no default. Earlier
-        // releases can decode mode `tunnel` but reject it. They do not know the key
-        // `encapsulation`, so a service that sets it is never replicated to them.
+        // releases would reject mode `tunnel`. Requiring a key that they do not know ensures that
+        // such a service is never replicated to them.
         match (service.mode, service.encapsulation) {
             (Mode::Tunnel, None) => {
                 let reason = "mode tunnel requires an encapsulation";

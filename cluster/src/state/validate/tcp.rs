@@ -10,8 +10,8 @@ use komainu_proto::keys::TCP_KEYS;
 
 use super::{State, Validator};
 
-/// Expands to an array of pairs: the name of a configuration key, and whether that key's value
-/// differs between two structs.
+/// Compares two structs field by field. Expands to an array of `(key name, differs)` pairs, one for
+/// each configuration key.
 macro_rules! differing_keys {
     (
         { $a:expr, $b:expr }
@@ -113,8 +113,8 @@ mod tests {
         Service { name, group, vip: vip(100), port: 80, mode, http: settings, ..Service::default() }
     }
 
-    /// Returns the field paths of the validation errors in the service named `a`, relative to that
-    /// service.
+    /// Validates `services` and returns the paths of the invalid fields in the service named `a`.
+    /// The paths are relative to that service.
     fn error_paths(services: Vec<Service>) -> Vec<String> {
         let (vips, snat) = (vec![vip(100), vip(101)], vec![vip(110)]);
         let groups = vec![Group { name: "web".to_owned(), vips, snat, ..Group::default() }];

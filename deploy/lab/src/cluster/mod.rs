@@ -49,7 +49,8 @@ pub const CLUSTER_STATE_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// are printed and kept.
 #[derive(Debug)]
 pub struct Cluster {
-    // Declared before `lab`, so that the processes are killed before their network is removed.
+    // This field is declared before `lab`, so that it is dropped first. The node processes are then
+    // killed before their network is removed.
     nodes: BTreeMap<String, Node>,
     binary: PathBuf,
     key_path: PathBuf,
@@ -240,8 +241,9 @@ impl Cluster {
         }
         let mut command = Command::new(node.binary.as_ref().unwrap_or(&self.binary));
         command.arg("run").arg("-c").arg(&node.config_path);
-        // Only the current build runs in the lab directory. Other users cannot enter that
-        // directory, and releases up to 0.2.0 need a working directory that they can enter.
+        // Use the lab directory as the working directory only for the current build. Releases up to
+        // 0.2.0 need a working directory that other users can access, and the lab directory is
+        // private.
         if node.binary.is_none() && std::env::var_os(BINARY_ENV_VAR).is_none() {
             command.current_dir(self.lab.dir());
         }
@@ -358,7 +360,8 @@ impl Cluster {
         self.run_cli(Some(&self.node(name).host), &all)
     }
 
-    /// Runs a CLI command that contacts no node, such as `check`, inside a node's host.
+    /// Runs an offline CLI command, such as `komainu check`, in the network namespace of node
+    /// `name`. The command does not contact any daemon.
     ///
     /// # Errors
     /// Fails if the command cannot be started or times out.

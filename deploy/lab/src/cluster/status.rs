@@ -146,7 +146,8 @@ pub struct ServiceStatus {
     pub name: String,
     /// The service's backends.
     pub backends: Vec<BackendStatus>,
-    /// Whether flows from before the latest backend change may still exist.
+    /// Whether the service's backends changed so recently that flows from before the change may
+    /// still exist.
     #[serde(default)]
     pub in_transition: bool,
 }

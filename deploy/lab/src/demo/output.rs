@@ -31,8 +31,8 @@ impl Output {
         }
     }
 
-    /// Prints an event. Text output shows only `sentence`. JSON output also contains the event name
-    /// `word` and the measurements in `figures`.
+    /// Prints a demo event. Text output shows only the description `sentence`. JSON output also
+    /// includes `word` as the event name, and `figures` as the measured values.
     pub fn print_event(&self, word: &str, sentence: &str, figures: Value) {
         if self.is_json {
             self.print_json_event(word, sentence, figures);
@@ -49,8 +49,8 @@ impl Output {
         }
     }
 
-    /// Reports a failure if `holds` is false. The demo continues and exits with an error at the
-    /// end.
+    /// Reports the failure message `otherwise` if the condition `holds` is false. The demo
+    /// continues, and exits with an error at the end.
     pub fn report_failure_unless(&self, holds: bool, otherwise: &str) {
         if !holds {
             self.report_failure(otherwise);

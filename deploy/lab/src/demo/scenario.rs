@@ -218,7 +218,8 @@ fn kill_a_backend(output: &Output, cluster: &Cluster, servers: &mut BTreeMap<Str
         json!({ "backend": "be2", "ms": excluded_ms, "answered": meanwhile.success_count(), "failed": meanwhile.failed }),
     );
     drop(load);
-    // A committed change reaches the data path with a short delay.
+    // Retry until no request fails, because a committed change takes a moment to reach the data
+    // path.
     let counts = send_request_batches_until(client, |counts| counts.failed == 0)?;
     print_request_counts(output, "100 requests without be2", &counts);
     output.report_failure_unless(
@@ -233,7 +234,7 @@ fn kill_a_backend(output: &Output, cluster: &Cluster, servers: &mut BTreeMap<Str
     Ok(excluded_ms)
 }
 
-/// Sends rounds of 100 requests until a round satisfies `good`.
+/// Sends batches of 100 HTTP requests until the predicate `good` accepts the results of a batch.
 fn send_request_batches_until(client: &Host, good: impl Fn(&RequestCounts) -> bool) -> Result<RequestCounts> {
     wait_for("the change to reach the data path", CLUSTER_STATE_WAIT_TIMEOUT, || {
         let counts = send_requests(client, web_address(0), 100, REQUEST_TIMEOUT);

@@ -20,7 +20,7 @@ const MAX_FAILURES_KEPT: usize = 8;
 /// limits the number of file descriptors.
 const MAX_PENDING_CONNECTS: usize = 2000;
 
-/// A connection that takes longer than this has retransmitted its SYN.
+/// A connection that takes longer than this to establish is assumed to have retransmitted its SYN.
 const SYN_RETRANSMIT_THRESHOLD: Duration = Duration::from_millis(900);
 
 /// The results of a [`ChurnClient`].
@@ -36,8 +36,8 @@ pub struct ChurnReport {
     pub failures: Vec<String>,
     /// Longest period in which no connection was established.
     pub longest_connect_gap: Duration,
-    /// Start times, relative to the client's start, of the connections whose first SYN was not
-    /// answered.
+    /// The start time of each connection that had to retransmit its SYN. The times are measured
+    /// from the start of the client.
     pub syn_retransmit_times: Vec<Duration>,
 }
 
@@ -45,15 +45,15 @@ pub struct ChurnReport {
 struct ChurnState {
     report: ChurnReport,
     started_at: Instant,
-    /// When the latest connection was established. `None` once the client has stopped starting
-    /// connections.
+    /// The time at which the latest connection was established. It is `None` after the client has
+    /// stopped opening new connections.
     last_connected_at: Option<Instant>,
     pending_connects: usize,
 }
 
 impl ChurnState {
-    /// Updates the longest period without a new connection. Call this when a connection is
-    /// established or the client stops starting connections.
+    /// Updates the longest gap between two successful connections. Call this when a connection is
+    /// established, and when the client stops opening new connections.
     fn update_longest_gap(&mut self, last: Option<Instant>) {
         if let Some(before) = self.last_connected_at {
             self.report.longest_connect_gap = self.report.longest_connect_gap.max(before.elapsed());

@@ -21,7 +21,7 @@ const MAX_CONCURRENT_CONNECTS: usize = 32;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Polling interval while waiting for a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Fraction of the ping interval over which a liveness check spreads its probes, so that the
+/// A liveness check staggers its probes over this fraction of the ping interval, so that the
 /// connections do not all send at once.
 const LIVENESS_PROBE_SPREAD_FRACTION: f64 = 0.15;
 /// Maximum number of distinct failure reasons that are recorded. Further failures are only counted.
@@ -34,14 +34,14 @@ enum ConnectionState {
     Closed,
     /// A connection attempt is in progress.
     Opening,
-    /// The connection is established. `id` identifies it, and `last_passed_check` is the number of
-    /// the latest liveness check that it passed.
+    /// The connection is established. `id` identifies the connection. Liveness checks are numbered,
+    /// and `last_passed_check` is the latest one that the connection passed.
     Alive { id: u64, last_passed_check: u64 },
     /// The connection failed with this error before the client closed it.
     Broken(String),
 }
 
-/// The result of a liveness check of all connections.
+/// The result of probing every connection in the pool to see whether it still responds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LivenessReport {
     /// Number of connections that responded.
@@ -82,7 +82,8 @@ impl ConnectionPool {
         let shared = states.clone();
         let thread = host.spawn_thread("crowd", move || {
             runtime.block_on(run_connection_pool(target, interval, &shared, check_receiver, taken));
-            // Dropping the runtime drops every task with its socket.
+            // The tokio runtime is dropped here, which cancels all connection tasks and closes
+            // their sockets.
         });
         Ok(ConnectionPool {
             connections: states,
@@ -255,7 +256,8 @@ async fn open_connection(target: SocketAddr) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// A handle to one slot of the connection pool. The slot may later hold a replacement connection.
+/// A handle to one connection in the pool. It includes the connection's ID, because a replacement
+/// connection may later take the same index in the pool.
 struct PooledConnectionHandle {
     connections: ConnectionStates,
     index_in_pool: usize,

@@ -31,8 +31,8 @@ use crate::host::Host;
 const MAX_REQUEST_HEAD_LEN: usize = 8 * 1024;
 /// Maximum delay for `/after/N`.
 const MAX_RESPONSE_DELAY: Duration = Duration::from_secs(60);
-/// Number of leading bytes in a UDP echo reply that carry the client's data. The server's name
-/// comes after them.
+/// The number of bytes of the client's datagram that a UDP echo reply starts with. The server's
+/// name follows those bytes.
 pub(crate) const ECHOED_CLIENT_DATA_LEN: usize = 8;
 /// Longest datagram that is echoed.
 pub(crate) const MAX_DATAGRAM_LEN: usize = 8000;

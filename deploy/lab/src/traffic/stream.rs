@@ -17,8 +17,8 @@ const MAX_SENT_DATAGRAMS: usize = 4_000_000;
 /// A datagram counts as lost if its reply does not arrive within this time.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Round-trip time on a busy machine. A datagram sent up to this long before an event may be lost
-/// because of that event.
+/// The assumed round-trip time on a busy machine. A failure can also affect datagrams that were
+/// sent up to this long before it, because they may still be in flight.
 const MAX_ROUND_TRIP_TIME: Duration = Duration::from_millis(50);
 
 /// Parameters of a UDP stream.
@@ -51,8 +51,8 @@ pub struct UdpStream {
 #[derive(Debug, Default)]
 struct StreamState {
     send_times: Vec<Instant>,
-    // For each datagram, the backend that replied: its position in the list of backends, counted
-    // from 1. The value is 0 if there was no reply.
+    // The backend that replied to each datagram, as a 1-based index into `backends`. The value 0
+    // means that there was no reply.
     replying_backends: Vec<u16>,
     backends: Vec<String>,
     duplicate_replies: u64,
@@ -225,7 +225,8 @@ fn receive_replies(socket: &UdpSocket, state: &Mutex<StreamState>, stop: &Atomic
 pub struct LossGap {
     /// Send time of the last answered datagram before the gap.
     pub started_at: Instant,
-    /// Time from `started_at` until the next answered datagram was sent.
+    /// The length of the period of packet loss, from `started_at` until the client sent the next
+    /// datagram that got a reply.
     pub duration: Duration,
     /// Number of datagrams lost in the gap.
     pub lost: u64,
@@ -296,8 +297,9 @@ impl StreamReport {
         self.gaps.iter().map(|g| g.duration).max().unwrap_or_default()
     }
 
-    /// Returns the length of the longest period of packet loss that began at or after `at`,
-    /// allowing for datagrams that were in flight at that time.
+    /// Returns the length of the longest period of packet loss that began at or after `at`. A
+    /// period that began up to one round-trip time earlier also counts, because its datagrams may
+    /// have been in flight at `at`.
     pub fn longest_gap_after(&self, at: Instant) -> Duration {
         let at = at.checked_sub(MAX_ROUND_TRIP_TIME).unwrap_or(at);
         self.gaps.iter().filter(|g| g.started_at >= at).map(|g| g.duration).max().unwrap_or_default()

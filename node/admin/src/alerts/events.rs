@@ -12,14 +12,14 @@ use komainu_view::render::time::format_duration;
 use super::report::{Alert, AlertKind};
 use crate::record::line;
 
-/// The parts of the cluster state that decide which events raise an alert. Nodes are identified by
-/// name, and backends as `service/backend`.
+/// The nodes and backends whose events raise no alert, according to the cluster state. Nodes are
+/// identified by name, and backends as `service/backend`.
 #[derive(Debug, Default)]
 pub(crate) struct AlertEventFilter {
     /// The drained nodes, and the draining or disabled backends.
     pub(super) names_in_maintenance: BTreeSet<String>,
-    /// The backends and nodes whose health changes raise no alert. These are backends that are
-    /// expected to go down, and nodes whose proxy no service uses.
+    /// The backends and nodes whose health changes raise no alert. A backend is listed if it is
+    /// expected to go down. A node is listed if no service uses its HTTP proxy.
     pub(super) names_without_health_alerts: BTreeSet<String>,
 }
 
@@ -54,8 +54,9 @@ impl AlertEventFilter {
     }
 }
 
-/// Returns an alert for the latest change of each group, backend and proxy after log index
-/// `reported`. `events` must also hold the earlier events, which give the context.
+/// Returns one alert for each VIP group, backend and proxy that has changed since the Raft log
+/// index `reported`. The alert describes the latest change. `events` must also include the earlier
+/// events, from which the previous state is reconstructed.
 pub(super) fn event_alerts(events: &[&Event], reported: u64, scope: &AlertEventFilter) -> Vec<Alert> {
     let mut replay = EventReplay::before_first_event(events, scope);
     let mut changes: BTreeMap<(AlertKind, &str), Vec<(&Event, String)>> = BTreeMap::new();
@@ -94,8 +95,8 @@ fn node_or_backend_name(subject: &str) -> &str {
     subject.strip_prefix(PROXY_SUBJECT_PREFIX).or_else(|| subject.split(' ').next()).unwrap_or(subject)
 }
 
-/// For an event that drains, disables or enables a node or backend, returns whether that node or
-/// backend was in maintenance before the event and after it.
+/// Returns whether the event's node or backend was in maintenance before and after the event.
+/// Returns `None` unless the event drains, disables or enables a node or backend.
 fn maintenance_before_and_after(event: &Event) -> Option<(bool, bool)> {
     match event.data {
         EventData::NodeDrained {} => Some((false, true)),
@@ -113,9 +114,9 @@ fn maintenance_before_and_after(event: &Event) -> Option<(bool, bool)> {
 struct EventReplay<'e> {
     owner_by_group: BTreeMap<&'e str, &'e str>,
     names_in_maintenance: BTreeSet<&'e str>,
-    /// The backend and proxy failures that began during maintenance and have not recovered, keyed
-    /// by event subject. If the maintenance has ended, the value includes the Raft log index at
-    /// which it ended.
+    /// The backends and proxies that went down during maintenance and are still down, keyed by
+    /// event subject. Each value has the failure event and, if the maintenance has ended, the Raft
+    /// log index at which it ended.
     failures_in_maintenance: BTreeMap<&'e str, (&'e Event, Option<u64>)>,
 }
 
@@ -169,8 +170,8 @@ impl<'e> EventReplay<'e> {
                 }
                 is_planned
             }
-            // A failure that outlasted the maintenance may have raised an alert, so its recovery
-            // must raise one too.
+            // If a backend or proxy was still down when its maintenance ended, an alert may have
+            // been sent. Its recovery must then raise an alert too.
             EventData::BackendUp { .. } | EventData::ProxyUp {} => self
                 .failures_in_maintenance
                 .remove(subject)
@@ -186,8 +187,9 @@ impl<'e> EventReplay<'e> {
         Some((AlertKind::HealthChange, describe_health_change(event)?))
     }
 
-    /// Returns the backends and proxies that are still down after their maintenance. Only
-    /// maintenance that ended after the Raft log index `reported` counts.
+    /// Returns the failure events of backends and proxies that are still down although their
+    /// maintenance has ended. Maintenance that ended at or before the Raft log index `reported` is
+    /// ignored.
     fn failures_after_maintenance(&self, reported: u64) -> impl Iterator<Item = &'e Event> {
         self.failures_in_maintenance
             .values()

@@ -9,7 +9,8 @@ use super::message::Message;
 words! {
     /// The payload format of a webhook.
     Format, "format" {
-        /// All fields, for scripts: the whole `text`, and each alert in `alerts`.
+        /// Generic JSON for scripts. The field `text` has the whole message, and `alerts` lists the
+        /// individual alerts.
         Json = "json",
         /// Slack and compatible services, such as Mattermost and Rocket.Chat.
         Slack = "slack",

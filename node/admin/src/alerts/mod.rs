@@ -49,8 +49,8 @@ const DELIVERY_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// delivery attempts to an unresponsive receiver.
 const SEND_QUEUE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The queues of threads that send alert messages, with each thread represented by its ticket
-/// number. Each receiver has one queue for alerts and one for test messages.
+/// The FIFO queues in which sending threads wait for their turn. Each entry is a waiting thread's
+/// ticket number. Each alert receiver has one queue for alerts and one for test messages.
 type SendQueues = BTreeMap<String, VecDeque<u64>>;
 static SEND_QUEUES: LazyLock<(Mutex<SendQueues>, Condvar)> = LazyLock::new(Default::default);
 
@@ -148,8 +148,8 @@ fn deliver_with_retries(
             std::thread::sleep(*pause);
             outcome = send::send(&mut target, &message);
         }
-        // Leave the queue first, because the caller may send the next message as soon as it has the
-        // result.
+        // Leave the send queue before returning the result, because the caller may then send the
+        // next message at once.
         drop(turn);
         // The caller may have stopped waiting.
         let _ = done.send(outcome);
@@ -175,8 +175,8 @@ impl SendQueuePosition {
         let waits = |all: &mut SendQueues| all[&turn.0].front() != Some(&number);
         let (all, waited) =
             moved.wait_timeout_while(all, limit, waits).unwrap_or_else(PoisonError::into_inner);
-        // Release the lock first. After a timeout, the queue position is dropped, and its
-        // destructor takes the same lock.
+        // Unlock the send queues first to avoid a deadlock. After a timeout, `turn` is dropped, and
+        // its destructor locks the same mutex.
         drop(all);
         (!waited.timed_out()).then_some(turn)
     }

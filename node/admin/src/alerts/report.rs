@@ -19,8 +19,8 @@ use super::events::{AlertEventFilter, event_alerts};
 /// How long a warning must be present, or absent, before the change is reported. A restart takes
 /// less time and raises no alert.
 const DEBOUNCE_TIME: Duration = Duration::from_secs(8);
-/// How long a critical warning must be present before it counts as an outage. This time spans two
-/// consecutive polls, so a normal failover, which is shorter, raises no outage alert.
+/// How long a critical warning must last to count as an outage. The warning must appear in two
+/// consecutive polls, so a normal failover raises no outage alert.
 const OUTAGE_DEBOUNCE_TIME: Duration = Duration::from_millis(1500);
 /// How long the first new alert is delayed, so that further alerts can be sent in the same message.
 const BATCH_DELAY: Duration = Duration::from_secs(3);
@@ -60,16 +60,17 @@ pub(crate) struct Alert {
     pub(crate) kind: AlertKind,
     /// The alert's state: `begun` or `over` for a warning, and `happened` for an event.
     pub(crate) state: &'static str,
-    /// A group, a `service/backend`, or the nodes that report a warning.
+    /// The name of the affected VIP group or `service/backend`. For a warning, this holds the names
+    /// of the nodes that report it.
     pub(crate) subject: String,
     /// A human-readable description of the alert, with advice.
     pub(crate) text: String,
     /// The code of the warning or event.
     pub(crate) code: String,
     pub(crate) severity: String,
-    /// The subject of the underlying warning or event. Together with `code`, it identifies the
-    /// alert. The field `subject` cannot identify a warning, because released versions fill that
-    /// field with the names of the reporting nodes.
+    /// The item that the warning or event is about. Together with `code`, it identifies the alert.
+    /// The field `subject` cannot serve this purpose, because for a warning it holds the names of
+    /// the reporting nodes, as in earlier releases.
     #[serde(rename = "about")]
     pub(crate) source_subject: String,
     /// The values that appear in the alert's text, as a JSON object keyed by name.
@@ -157,7 +158,8 @@ fn details_json(details: Vec<Detail>) -> serde_json::Value {
 /// The identity of an alert: its code and its subject.
 type AlertKey = (String, String);
 
-/// The alerts of one message, and the state to replicate after sending it.
+/// The alerts for one notification message. It includes the updated record of sent alerts, which is
+/// replicated after the message is sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AlertBatch {
     pub(crate) alerts: Vec<Alert>,
@@ -166,7 +168,8 @@ pub(crate) struct AlertBatch {
     pub(crate) reported_alerts: ReportedAlerts,
 }
 
-/// A critical warning that is reported even if it ends before the next message.
+/// An outage (a critical warning) that has not been sent yet. It is still reported if it ends
+/// before the next alert message is due.
 #[derive(Debug)]
 struct UnreportedOutage {
     active_warning: ActiveWarning,

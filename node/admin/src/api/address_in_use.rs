@@ -22,7 +22,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The conflicts between the new addresses of a configuration and the local networks.
 #[derive(Debug, Default)]
 pub(super) struct AddressConflicts {
-    /// Addresses that no group may use, each with the reason. Usually another host has the address.
+    /// The addresses that must not be added to a VIP group, each with the reason. The usual reason
+    /// is that another host already uses the address.
     pub(super) in_use: Vec<(IpAddr, String)>,
     /// Warnings about addresses that may be in use or unreachable.
     pub(super) warnings: Vec<FieldWarning>,
@@ -30,8 +31,9 @@ pub(super) struct AddressConflicts {
     pub(super) subnet_problems: Vec<ConfigProblem>,
 }
 
-/// Probes the networks for the new addresses in `document`. A witness delegates the probes to a
-/// balancer. Only a balancer also compares the addresses with its own subnets.
+/// Probes the local networks to find out whether the new addresses in `document` are already in
+/// use. A witness delegates the probes to a balancer. A balancer also checks the addresses against
+/// its own subnets.
 pub(super) async fn find_conflicts(
     context: &Context,
     state: &State,
@@ -45,7 +47,8 @@ pub(super) async fn find_conflicts(
     if let Some(lane) = &context.data_path {
         let own = LocalSubnets::from_links(lane.links());
         conflicts.in_use.extend(networks::non_unicast_addresses(document, &own));
-        // A routed network can deliver any address, even one outside the local subnets.
+        // Skip the subnet warnings on a routed network, where a VIP may be outside the local
+        // subnets.
         if !context.address_move_tracker.is_routed() {
             conflicts.warnings.extend(networks::outside_subnet_warnings(document, &own));
         }

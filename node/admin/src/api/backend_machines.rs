@@ -63,8 +63,8 @@ fn is_using_machine(backend: &BackendStatus, counters_known: bool) -> bool {
     }
 }
 
-/// Returns the address that identifies the machine of `at`. Each entry in `canonical` points to a
-/// lower address of the same machine, or to itself.
+/// Returns the lowest address of the machine that has the address `at`. `canonical` is a union-find
+/// map, in which each address points to a lower address of the same machine or to itself.
 fn canonical_address(canonical: &BTreeMap<IpAddr, IpAddr>, mut at: IpAddr) -> IpAddr {
     while let Some(smaller) = canonical.get(&at).filter(|smaller| **smaller != at) {
         at = *smaller;

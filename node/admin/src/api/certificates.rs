@@ -79,7 +79,8 @@ pub(super) fn check_name_and_get_cluster_key<'a>(
     context.encryption_key("failed to encrypt the certificate's private key: this node has no cluster secret")
 }
 
-/// Returns all certificates, without the key types and services that [`list`] adds.
+/// Returns a summary of each certificate. Unlike [`list`], it omits the key type and the services
+/// that use the certificate.
 pub fn certificate_summaries(state: &State) -> Vec<Certificate> {
     let now = certificate::now_ms();
     let shown = state.certificates.iter().map(|c| {

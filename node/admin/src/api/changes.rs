@@ -71,7 +71,8 @@ pub async fn propose(context: &Context, mut change: Change, who: &str) -> Result
     }
     context.wait_until_applied(outcome.index).await;
     let state = context.replicated_state();
-    // Warn about services without backends only if this node has already applied the change.
+    // Check for services without a usable backend only if this node's copy of the state already
+    // includes the change.
     if let Some(affected) = affected.filter(|_| state.index >= outcome.index) {
         outcome
             .warnings
@@ -397,9 +398,9 @@ fn side_effect_warnings(state: &State, change: &Change) -> Vec<FieldWarning> {
     disruption::disruption_warnings(state, &document)
 }
 
-/// Keeps a removed backend drained or disabled if it was in that state before its removal, so that
-/// restoring an earlier revision does not send it traffic. The state is taken from the cluster's
-/// events. Returns a warning for each such backend.
+/// Adjusts `document`, an earlier revision that is being restored, so that it does not re-enable a
+/// removed backend. If the cluster's events show that the backend was draining or disabled when it
+/// was removed, it stays out of service. Returns a warning for each such backend.
 fn restore_admin_states(document: &mut Document, state: &State) -> Vec<FieldWarning> {
     let mut disabled = Vec::new();
     for (i, service) in document.services.iter_mut().enumerate() {
@@ -462,7 +463,8 @@ fn describe_change(change: &Change) -> String {
         Change::UserRemove { name } => format!("user remove {name}"),
         Change::AlertPut { receiver } => format!("alert add {} ({})", receiver.name, receiver.shown),
         Change::AlertRemove { receiver } => format!("alert remove {receiver}"),
-        // Operators cannot request the remaining changes.
+        // The other variants are internal changes that an operator cannot request, so their debug
+        // output is sufficient.
         other => format!("{other:?}"),
     }
 }
@@ -507,8 +509,8 @@ fn local_subnets(lane: &SharedPacketDataPath, document: &Document) -> Option<Vec
     all_known.then_some(segments)
 }
 
-/// Returns the configuration that a change would activate, if the change adds anything that needs
-/// validation.
+/// Returns the configuration that would result from `change`. Returns `None` if the change adds
+/// nothing that needs validation.
 fn resulting_document(state: &State, change: &Change) -> Option<Document> {
     match change {
         Change::Apply { document, .. } => Some(document.clone()),

@@ -33,8 +33,8 @@ const MAX_TRIAL_BACKENDS_PER_SERVICE: usize = 8;
 /// The time limit for testing changed health checks before the configuration is applied. It is
 /// below 3 s, because a query between nodes must finish within that time.
 const HEALTH_CHECK_TRIAL_TIMEOUT: Duration = Duration::from_millis(2500);
-/// How long unfinished health checks may keep running once the test of a changed check has its
-/// result.
+/// How long the remaining health checks of a trial run may continue after the overall result is
+/// known.
 const REMAINING_CHECKS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns whether the warnings from the trial run of health checks predict that all backends of a
@@ -114,8 +114,8 @@ fn failed_health_check_warning(document: &Document, owner: &str, failure: CheckT
     FieldWarning::new(path, "", data)
 }
 
-/// Plans a trial run if a working service gets a different health check. Returns the owner of the
-/// service's group, and a copy of the service with only the backends to check.
+/// Plans a trial run of a changed health check, if the service is currently working. Returns the
+/// owner of the service's VIP group, and a copy of the service that has only the backends to check.
 fn plan_health_check_trial(state: &State, service: &Service) -> Option<(NodeId, Service)> {
     let current = state.service_named(&service.name)?;
     let request = |check: &HealthCheck| HealthCheck { interval_ms: 0, rise: 0, fall: 0, ..check.clone() };
@@ -169,11 +169,10 @@ pub(super) fn run_requested_health_checks(
     Ok(CheckTrialAnswer { failures })
 }
 
-/// Tracks which results are still missing while a changed health check is tested on the backends of
-/// one service and VIP.
+/// The progress of a health check's trial run on the backends of one service and VIP.
 #[derive(Debug, Default)]
 struct HealthCheckTrialProgress {
-    /// The number of backends that have not failed the health check so far.
+    /// The number of backends that have not yet failed the trial run of the health check.
     undecided_backends: usize,
     last_failure: Option<String>,
 }
@@ -182,15 +181,14 @@ struct HealthCheckTrialProgress {
 type FinishedCheck = ((String, IpAddr), Option<CheckResult>, CheckTarget);
 
 /// Runs the health checks of `services` once, and returns the services in which no backend passed.
-/// It returns as soon as that result is known, and checks that are still running remain in
-/// `checks`.
+/// The function returns as soon as that result is known. Unfinished checks remain in `checks`.
 async fn run_checks(
     checker: Arc<HealthChecker>,
     services: &[Service],
     checks: &mut JoinSet<FinishedCheck>,
 ) -> Vec<CheckTrialFailure> {
-    // This map holds each pair of service and VIP until one of its backends passes the health
-    // check.
+    // Track the trial run for each service and VIP. An entry is removed as soon as one of its
+    // backends passes the health check.
     let mut without_pass: BTreeMap<(String, IpAddr), HealthCheckTrialProgress> = BTreeMap::new();
     for service in services.iter().take(MAX_TRIAL_CHECKED_SERVICES).flat_map(Service::split_by_vip) {
         for backend in service.backends.iter().take(MAX_TRIAL_BACKENDS_PER_SERVICE) {

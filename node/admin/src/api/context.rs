@@ -30,7 +30,7 @@ const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// separately.
 pub type WarningSource = Arc<dyn Fn() -> Vec<Warning> + Send + Sync>;
 
-/// Returns the details of the local node for `NodeShow`.
+/// A callback that builds the response to the `NodeShow` API call for the local node.
 pub type NodeDetailsFn = fn(&Context) -> NodeShowResponse;
 
 /// Returns the flow synchronisation progress of the other balancers.
@@ -56,7 +56,8 @@ pub struct Context {
     pub proxy_statistics: Arc<ProxyStatistics>,
     /// The end-to-end probes of the VIPs that this node runs.
     pub vip_probes: Arc<VipProbes>,
-    /// Tracks whether the network delivers each group's addresses to the group's owner.
+    /// Tracks whether traffic for each VIP group's addresses actually reaches the node that owns
+    /// the group.
     pub address_move_tracker: Arc<AddressMoveTracker>,
     /// This node's health checker, or `None` on a witness.
     pub health_checker: Option<Arc<HealthChecker>>,

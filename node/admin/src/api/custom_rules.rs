@@ -12,8 +12,9 @@ use crate::identity::Caller;
 /// The custom HAProxy rules of each service that has any, by service name.
 type RulesByService<'a> = BTreeMap<&'a str, &'a [String]>;
 
-/// Checks that the caller's role allows the effect that `change` has on custom HAProxy rules, and
-/// on the programs that the balancers publish ([`exposure::authorize_local_program_exposure`]).
+/// Checks that the caller's role permits `change`. Only admins may change custom HAProxy rules, or
+/// expose programs running on the balancers to clients
+/// ([`exposure::authorize_local_program_exposure`]).
 ///
 /// # Errors
 /// Returns `PERMISSION_DENIED` if a caller other than an admin would add, change or remove a rule,
@@ -68,7 +69,8 @@ pub fn authorize_custom_rule_change(state: &State, change: &Change, caller: &Cal
     })
 }
 
-/// Returns the `if_revision` for a replacement of the whole configuration.
+/// Returns the revision precondition (`if_revision`) for a request that replaces the whole
+/// configuration.
 ///
 /// While custom HAProxy rules, local delivery or loopback backends exist, an operator's change is
 /// conditional on the revision in `state`. Otherwise it could undo a change that an admin makes to

@@ -27,7 +27,8 @@ pub fn disruption_warnings(state: &State, document: &Document) -> Vec<FieldWarni
         let old = &vips[0];
         match new.get(old.config.name.as_str()) {
             Some(new) => found.extend(service_warnings(vips, new)),
-            // The service is only renamed, or merged with another service.
+            // No warning is needed, because another service has the same address, ports and
+            // protocol. The old service was only renamed or merged.
             None if endpoints.contains(&service_endpoint(&old.config)) => {}
             None => gone.push(old.as_ref()),
         }
@@ -70,7 +71,8 @@ fn removed_services_warning(state: &State, gone: &[&ServiceState]) -> Option<Fie
     Some(FieldWarning::new("service", "", data))
 }
 
-/// Returns the warnings for one changed service. `vips` has its current state at each VIP.
+/// Returns the warnings about connections that a change to one service would close. `vips` has the
+/// service's current state, with one element per VIP.
 fn service_warnings(vips: &[Arc<ServiceState>], new: &Service) -> Vec<FieldWarning> {
     let old = &vips[0];
     let path = format!("service \"{}\"", new.name);

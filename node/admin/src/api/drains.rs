@@ -5,9 +5,9 @@ use komainu_cluster::state::{BackendState, ServiceState};
 use komainu_proto::cluster::CountersAnswer;
 use komainu_proto::domain::{AdminState, NodeId};
 
-/// Returns whether a draining backend appears idle although a proxy may still send it requests.
-/// `is_idle` returns whether the traffic counters show no connection to a backend, and
-/// `response_of` returns a balancer's traffic counters.
+/// Returns whether a draining backend appears idle although a proxy may not have applied the drain
+/// yet. `is_idle` tells whether the traffic counters show no connection to a backend. `response_of`
+/// returns a balancer's traffic counters.
 pub(super) fn has_unconfirmed_drain<'a>(
     service: &ServiceState,
     view: &ClusterView,
@@ -21,8 +21,9 @@ pub(super) fn has_unconfirmed_drain<'a>(
     proxies.any(|m| !proxy_has_applied_index(response_of(m.node.id), index))
 }
 
-/// Returns whether a balancer's proxy has applied the change at log index `index`. Releases up to
-/// 0.5.0 do not report the progress of their proxy, so any response from them counts.
+/// Returns whether a balancer's proxy has applied the change at Raft log index `index`. Releases up
+/// to 0.5.0 do not report their proxy's index, so any response from them is treated as a
+/// confirmation.
 fn proxy_has_applied_index(response: Option<&CountersAnswer>, index: u64) -> bool {
     response.is_some_and(|response| response.proxy_applied_index.is_none_or(|applied| applied >= index))
 }

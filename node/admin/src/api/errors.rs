@@ -100,7 +100,8 @@ fn problem_to_wire(problem: state::ConfigProblem) -> Problem {
     Problem { field: problem.path, value: problem.value, reason: problem.reason, action: problem.action }
 }
 
-/// Returns the status for a request that has more than `limit` of `entries`, such as "values".
+/// Returns the gRPC error for a request that has more than `limit` items. `entries` names the kind
+/// of item in the message, for example "values".
 pub fn too_many_entries(limit: usize, entries: &str) -> Status {
     let reason = format!("the request is too large: the limit is {limit} {entries}");
     invalid_argument("request", "", &reason, "send a smaller configuration, or use several clusters")

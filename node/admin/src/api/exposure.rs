@@ -25,15 +25,16 @@ enum LocalProgramExposure<'d> {
     AllPorts(&'d str),
     /// A VIP group exposes this port of the balancer through `local_ports`.
     LocalPort(&'d str, LocalPort),
-    /// A group with local delivery has this VIP.
+    /// A VIP of a group that delivers traffic to programs on the balancer itself (local delivery).
     LocalVip(&'d str, IpAddr),
-    /// A group has a tracked check with this hash.
+    /// A tracked check of a VIP group, identified by a hash of the check.
     TrackedCheck(&'d str, u64),
     /// A service has a backend with this loopback address and port.
     LoopbackBackend(&'d str, IpAddr, u16),
-    /// A service with a loopback backend has this VIP.
+    /// A VIP of a service that forwards to a backend on the balancer's loopback interface.
     ServiceVip(&'d str, IpAddr),
-    /// A service with a loopback backend has this protocol, these ports and this health check port.
+    /// The protocol, ports and health check port of a service that forwards to a backend on the
+    /// balancer's loopback interface.
     ServicePorts(&'d str, Protocol, Ports, Option<u16>),
 }
 
@@ -106,8 +107,8 @@ pub fn exposes_local_programs(state: &State) -> bool {
     !local_program_exposures(&state.document()).is_empty()
 }
 
-/// Describes the first setting that exposes a program running on the balancers in `after` but not
-/// in `before`.
+/// Finds the first setting in `after` that newly exposes a program on the balancers to clients,
+/// compared with `before`. Returns a description of that setting.
 fn first_new_exposure(before: &Document, after: &Document) -> Option<String> {
     let known = local_program_exposures(before);
     local_program_exposures(after)

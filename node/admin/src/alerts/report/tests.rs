@@ -129,7 +129,7 @@ fn burst_of_events_becomes_one_message_with_the_latest_states() {
         sim.poll_every_second(20..50, &[]),
         expected_message(23, &["happened group_assigned web", "happened backend_up web/be1"])
     );
-    // The next message waits until half a minute has passed.
+    // Alert messages are rate-limited, so the next one is sent 30 s after the previous one.
     sim.add_event("proxy on lb2", EventData::ProxyDown { reason: "HAProxy is not installed".into() });
     assert_eq!(
         sim.poll_every_second(50..90, &[]),

@@ -51,7 +51,8 @@ fn test_alert_message() -> Message {
     }
 }
 
-/// Serves one connection with `work`. The channel yields its result.
+/// Listens on a loopback port and passes the first connection to `work`. Returns the listening
+/// address, and a channel that receives the result of `work`.
 fn serve_one_connection<T: Send + 'static>(
     work: impl FnOnce(TcpStream) -> T + Send + 'static,
 ) -> (SocketAddr, mpsc::Receiver<T>) {
