@@ -1,5 +1,6 @@
-//! The data path's view of leases. Each VIP group has one cell, which the heartbeat thread writes
-//! on every renewal and the data path compares with the clock for every packet.
+//! The leases as the data path sees them. Each VIP group has one entry in a shared array. The
+//! heartbeat thread updates the entry on every renewal, and the data path checks its expiry time
+//! for every packet.
 //!
 //! A lease has two deadlines, because they differ during a switchover. The new owner starts
 //! answering ARP and neighbour discovery as soon as the old owner stops. The old owner keeps
@@ -48,8 +49,8 @@ pub struct LeaseTable {
     lease_storage: LeaseStorage,
 }
 
-/// Number of 64-bit words per lease cell. Each cell fills a cache line, so renewing one group's
-/// lease does not slow down the packets of another.
+/// Number of 64-bit words in one VIP group's lease entry. Each entry fills a cache line, so
+/// renewing one group's lease does not slow down the packets of another group.
 pub const WORDS_PER_LEASE: usize = 8;
 
 /// The lease of one VIP group, stored as atomic words. The eBPF program reads the same layout.

@@ -154,8 +154,8 @@ impl std::fmt::Debug for Maglev {
 struct BackendFillState {
     member_index: u16,
     weight: u32,
-    /// The backend's credit increases by `weight` in each round. Claiming a Maglev slot costs the
-    /// highest weight of all backends.
+    /// The credit with which the backend claims Maglev slots. It increases by the backend's
+    /// `weight` in each round, and each claimed slot subtracts the highest weight of any backend.
     slot_claim_credit: u32,
     /// The next Maglev slot in the backend's permutation.
     next_slot: u32,
@@ -174,7 +174,8 @@ impl BackendFillState {
 
 /// Returns the initial fill state of the members with non-zero weight, sorted by ID.
 fn initial_fill_states(size: u32, seed: u32, members: &[WeightedBackend]) -> Vec<BackendFillState> {
-    // Credits stay below twice the highest weight, so this cap prevents overflow.
+    // Cap the weights to prevent overflow. Filling the table uses a counter per backend that stays
+    // below twice the highest weight.
     const MAX_WEIGHT: u32 = u32::MAX / 4;
     let mut chosen: Vec<(u32, BackendFillState)> = members
         .iter()
@@ -234,7 +235,8 @@ mod tests {
             assert!(size as usize >= 100 * most, "{size} for {most}");
         }
         assert!((0..=MAX_BACKENDS).all(|n| Maglev::size_for_backend_count(n) as usize >= 100 * n));
-        // Larger steps between the table sizes would only waste CPU cache.
+        // Each table size is at most about four times the previous one, because an oversized table
+        // wastes CPU cache.
         assert!(TABLE_SIZES.windows(2).all(|steps| steps[1].1 / steps[0].1 <= 4));
     }
 

@@ -52,12 +52,14 @@ pub struct GroupPlan {
     /// Whether the group is active-active. If so, several nodes forward for it at once and each
     /// needs the others' tracked flows.
     pub all_active: bool,
-    /// The traffic that goes to the owner's own network stack, if any.
+    /// Selects which traffic to the group's VIPs is delivered to the network stack of the owner
+    /// node. `None` disables local delivery.
     pub local_delivery: Option<LocalDelivery>,
 }
 
 impl GroupPlan {
-    /// Returns the addresses that have local delivery. A SNAT address never has it.
+    /// Returns the group's VIPs whose traffic may be delivered to the owner's own network stack.
+    /// SNAT addresses are always excluded.
     pub fn local_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let all = self.local_delivery.iter().flat_map(|_| self.vips.iter().chain(&self.inside_vips));
         all.filter(|address| !self.snat_addresses.contains(address)).copied()
@@ -214,13 +216,13 @@ pub struct ServicePlan {
     pub client_rate_limit: u32,
     /// The backends of both the current Maglev table and the base (previous) table.
     pub backends: Vec<BackendPlan>,
-    /// Whether every packet needs a flow table lookup, and not only those whose Maglev slot has
-    /// changed its backend. This is set if the backends change a second time before the previous
-    /// Maglev table is retired, because tracked flows may then exist in any slot.
+    /// Whether every packet needs a flow table lookup. Normally a packet needs one only if its
+    /// Maglev slot has changed its backend. The flag is set when the backends change again while
+    /// the previous Maglev table is still in use, because tracked flows may then exist in any slot.
     pub always_look_up_flows: bool,
-    /// For the current and the base (previous) Maglev table: whether the table is built from
-    /// backend addresses instead of backend IDs. Services with the same backend addresses then have
-    /// the same table.
+    /// Whether the Maglev table is built from backend addresses instead of backend IDs. If so,
+    /// services with the same backend addresses get identical tables. The first value applies to
+    /// the current table, and the second to the previous table.
     pub maglev_keyed_by_address: (bool, bool),
 }
 

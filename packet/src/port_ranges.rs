@@ -14,8 +14,8 @@ pub(crate) struct PortRange {
 #[derive(Clone, Debug)]
 pub(crate) struct PortRanges<T>(Box<[(PortRange, T)]>);
 
-/// A range that is being flattened. `first_uncovered_port` is its first port that has not been
-/// added to the flattened list yet.
+/// A port range that is being split into non-overlapping pieces. The ports below
+/// `first_uncovered_port` are already in the output.
 struct RangeBeingFlattened<T> {
     range: PortRange,
     value: T,
@@ -61,7 +61,8 @@ impl<T: Copy> PortRanges<T> {
     }
 }
 
-/// Closes the open ranges that end before `port`, and emits their remaining pieces.
+/// Pops the ranges that end before `port` from the stack `open`, and appends their remaining ports
+/// to `pieces`.
 fn finish_ranges_ending_before<T: Copy>(
     open: &mut Vec<RangeBeingFlattened<T>>,
     pieces: &mut Vec<(PortRange, T)>,
@@ -76,7 +77,8 @@ fn finish_ranges_ending_before<T: Copy>(
     }
 }
 
-/// Emits the uncovered part of a range up to, but not including, `end`.
+/// Appends the ports of the range `open` that are not in `pieces` yet, up to but not including
+/// `end`.
 fn emit_uncovered_range<T: Copy>(pieces: &mut Vec<(PortRange, T)>, open: &RangeBeingFlattened<T>, end: u32) {
     if open.first_uncovered_port < end {
         pieces.push((

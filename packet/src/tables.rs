@@ -101,7 +101,8 @@ pub struct Service {
     pub idle_timeout: Duration,
     /// Whether every flow of the service is tracked.
     pub tracks_all_flows: bool,
-    /// Whether the service tracks UDP flows only to translate their responses.
+    /// Whether the service tracks UDP flows only because NAT needs them to translate the backends'
+    /// responses.
     pub(crate) tracks_udp_only_for_nat: bool,
     /// Source IP persistence, if it is enabled.
     pub persistence: Option<Persistence>,
@@ -220,20 +221,22 @@ impl Service {
         self.client_filter.as_ref().is_none_or(|clients| clients.allows(client))
     }
 
-    /// Returns the value of the flow key's port field for the destination port `port`.
+    /// Returns the destination port to store in a flow key. It is `port` for a port-range service,
+    /// and 0 for a single-port service.
     #[inline]
     pub fn flow_key_port(&self, port: u16) -> u16 {
         if self.last_port.is_some() { port } else { 0 }
     }
 
-    /// Returns the client's destination port, given the port field of its flow key.
+    /// Returns the port that the client connected to. `port_in_key` comes from the flow key, where
+    /// 0 stands for the service's only port.
     #[inline]
     pub fn destination_port(&self, port_in_key: u16) -> u16 {
         if port_in_key == 0 { self.port } else { port_in_key }
     }
 
-    /// Returns the client's destination port, given the source `port` of a `nat-transparent`
-    /// backend's response.
+    /// Returns the port that the client connected to. `port` is the source port of a response from
+    /// a `nat-transparent` backend.
     #[inline]
     pub fn destination_port_of_response(&self, port: u16) -> u16 {
         self.destination_port(self.flow_key_port(port))
@@ -257,8 +260,8 @@ impl Service {
         let current = self.current_maglev_table.maglev.lookup(hash);
         let base = match &self.previous_maglev_table {
             None => current,
-            // Removed backends that are incompatible with the service are in the base table but not
-            // in `backends`.
+            // The previous Maglev table can refer to a removed backend that no longer suits the
+            // service's settings. Such a backend is not in `backends`, so ignore it.
             Some(base) => base.maglev.lookup(hash).filter(|&b| usize::from(b) < self.backends.len()),
         };
         MaglevSlotBackends { current_backend: current, previous_table_backend: base }
@@ -269,9 +272,9 @@ impl Service {
         self.current_maglev_table.maglev.slot_for_hash(hash)
     }
 
-    /// Returns whether some of the service's flows may use a different backend than its Maglev
-    /// tables select. That is the case while its backends are changing, with a stateful scheduler,
-    /// and with source IP persistence.
+    /// Returns whether a flow of this service may have a different backend than a Maglev lookup
+    /// would select. This happens after the backends have changed, with a scheduler that is not
+    /// hash-based, and with source IP persistence.
     pub(crate) fn may_deviate_from_maglev(&self) -> bool {
         self.previous_maglev_table.is_some() || !self.scheduler.is_hash_based() || self.persistence.is_some()
     }
@@ -416,7 +419,8 @@ impl ForwardingTables {
         self.owned_addresses.get(&address)
     }
 
-    /// Returns whether `address` has local delivery.
+    /// Returns whether `address` is a VIP whose traffic may be delivered to the host's own network
+    /// stack.
     pub fn is_local_address(&self, address: IpAddr) -> bool {
         self.address_roles(address).is_some_and(|roles| roles.is_local)
     }
@@ -739,9 +743,9 @@ impl ForwardingTables {
             let crossing = "the port range equals or partly overlaps the port range of another service";
             self.vip_port_ranges.insert(at, ranges.map_err(|(a, b)| conflict(a, b, crossing))?);
         }
-        // Nested backend port ranges are unambiguous if their services share a VIP. The smaller
-        // range receives the requests for its ports, so the responses from these ports belong to it
-        // too.
+        // Two services may use nested port ranges on one backend if they share a VIP. Requests to
+        // the inner range always go to the service with that range, so responses from these ports
+        // belong to that service too.
         let ambiguous =
             "two services use the same ports on one backend, so their responses cannot be distinguished";
         let is_gone =
@@ -807,7 +811,8 @@ impl AddressRoles {
             _ if self.is_vip => {
                 inside().filter(|port| prefix(port).is_some()).max_by_key(prefix).or(Some(Port::Service))
             }
-            // With a single inside interface, use it even while it has no address.
+            // If the node has only one inside interface, answer for an inside VIP there, even while
+            // that interface has no IP address.
             (Some(only), None) if self.is_inside_vip => Some(only),
             _ if self.is_inside_vip => inside().filter(|port| prefix(port).is_some()).max_by_key(prefix),
             _ => {
@@ -833,7 +838,7 @@ pub(crate) fn is_in_network(own: IpAddr, len: u8, address: IpAddr) -> bool {
     }
 }
 
-/// Returns the Maglev members for `backends`.
+/// Converts `backends` to the IDs and weights from which a Maglev table is built.
 ///
 /// With `by_address`, member IDs are derived from backend addresses, so they are the same in every
 /// service. Backends that share an address are numbered by port. Only backends with a non-zero

@@ -28,7 +28,8 @@ use crate::{backend_keys, group_keys, health_keys, service_keys};
 pub const DEFAULT_TCP_IDLE_MS: u32 = 7_440_000;
 /// The default idle timeout of a UDP flow, which is the minimum in RFC 4787 (REQ-5).
 pub const DEFAULT_UDP_IDLE_MS: u32 = 120_000;
-/// The default time for which a preferred node must be eligible before it takes its group back.
+/// The default preemption delay. A preferred node must be eligible for this long before it takes
+/// its VIP group back.
 pub const DEFAULT_PREEMPT_DELAY_MS: u32 = 2_000;
 /// The default weight of a backend.
 pub const DEFAULT_WEIGHT: u32 = 1;
@@ -96,7 +97,8 @@ service_keys!(declare {
         health: HealthCheck = HealthCheck::default();
         /// The backends. Their names are unique within the service.
         backends: Vec<Backend> = Vec::new();
-        /// The table `[service.http]` or `[service.tcp]`, or `None` outside these two modes.
+        /// The proxy settings from `[service.http]` or `[service.tcp]`. It is `None` unless the
+        /// service's mode is `http` or `tcp`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         http: Option<Http> = None;
     }
@@ -171,8 +173,8 @@ impl Service {
         if self.vips.is_empty() { std::slice::from_ref(&self.vip) } else { &self.vips }
     }
 
-    /// Returns one version of the service for each VIP, starting with `vip`. Each has only the
-    /// backends with an address in that VIP's family.
+    /// Splits the service into one copy per VIP, starting with the primary `vip`. Each copy keeps
+    /// only the backends that have an address in its VIP's address family.
     ///
     /// In a proxy mode there is only one version, because the proxy serves all VIPs and opens its
     /// own connections to the backends.

@@ -54,7 +54,8 @@ pub fn status_with_problems(code: Code, problems: Vec<Problem>) -> Status {
     Status::with_details(code, message, details.encode_to_vec().into())
 }
 
-/// Returns the leading problems that fit into a trailer, followed by a count of the omitted ones.
+/// Truncates the list of errors so that it fits into a gRPC trailer. If errors are dropped, a final
+/// entry states how many.
 fn truncate_to_grpc_trailer(problems: Vec<Problem>) -> Vec<Problem> {
     let count = problems.len();
     let (mut first, mut len) = (Vec::new(), 0);

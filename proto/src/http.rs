@@ -78,7 +78,8 @@ pub const PROXY_IPV6_PREFIX: [u16; 3] = [0xfd6b, 0x6f6d, 0x6169];
 /// Returns the internal address of the proxy on `node` for `group`. The address encodes both IDs,
 /// so all nodes compute the same tables, and the source address of a response identifies its group.
 pub fn internal_proxy_address(node: NodeId, group: GroupId, ipv4: bool) -> IpAddr {
-    // A node ID has 16 bits, and the IDs of existing groups differ in their low 8 bits.
+    // The casts keep the address unique. A node ID fits into 16 bits, and no two existing VIP
+    // groups have the same low 8 bits in their IDs.
     let (node, group) = (node.0 as u16, group.0 as u8);
     let [high, low] = node.to_be_bytes();
     match ipv4 {

@@ -247,8 +247,8 @@ impl AcmeServer {
                 (200, Vec::new(), directory.to_string())
             }
             ("GET", "renewal") => {
-                // Suggest renewing immediately, to test that the client applies its own sensible
-                // limits.
+                // Return an ACME Renewal Information (ARI) window that starts and ends now. This
+                // tests that the client limits how early it renews.
                 let moment = OffsetDateTime::now_utc().format(&Rfc3339).unwrap();
                 let window = json!({ "suggestedWindow": { "start": moment, "end": moment } });
                 (200, vec![("Retry-After", "21600".to_owned())], window.to_string())

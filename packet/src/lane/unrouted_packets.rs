@@ -28,9 +28,9 @@ impl UnroutedPacketCounter {
         }))
     }
 
-    /// Returns the total number of packets that the kernel could not route. Set `guarded` if
-    /// load-balanced frames are hidden from the kernel. Otherwise the kernel's counter includes
-    /// them, so its increase since the last call is ignored.
+    /// Returns the total number of packets that the kernel could not route. Set `guarded` if a
+    /// filter keeps load-balanced frames away from the kernel's IP stack. Without that filter the
+    /// kernel counts those frames too, so the increase since the last call is ignored.
     pub(super) fn read_total(&self, guarded: bool) -> u64 {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).record_reading(read_kernel_counters(), guarded)
     }

@@ -52,8 +52,9 @@ impl HostRoutes {
         Ok(HostRoutes { socket: RequestSocket::new()?, ifindex: index })
     }
 
-    /// Configures the device to accept packets from any source, including the host's own addresses,
-    /// and for backends at loopback addresses. Only the engine writes to the device. Call this before the device is up.
+    /// Configures the TUN device to accept packets from any source address, including the host's
+    /// own, and packets for backends on loopback addresses. Only the engine writes to the device.
+    /// Call this before the device is up.
     ///
     /// During a handover, this host still receives packets through the device after the route back
     /// to their senders has moved to the network. A loose reverse path filter accepts them, but
@@ -259,7 +260,8 @@ pub fn has_strict_rp_filter(interface: &str) -> bool {
         let value = std::fs::read_to_string(format!("/proc/sys/net/ipv4/conf/{scope}/rp_filter")).ok()?;
         value.trim().parse::<u8>().ok()
     };
-    // The kernel uses the larger of the two values (ip-sysctl.rst).
+    // The kernel uses the larger of the interface's `rp_filter` and the `all` setting
+    // (ip-sysctl.rst).
     setting("all").max(setting(interface)) == Some(1)
 }
 

@@ -118,8 +118,8 @@ impl NetlinkWatcher {
         });
         // Subscribe before the dump, so that no change between the two is missed.
         let notifications = wire::open_notification_socket()?;
-        // Try to exceed the buffer limit for unprivileged processes. If that fails, the default
-        // size works too, with more frequent resynchronisations.
+        // Try to enlarge the receive buffer beyond the limit for unprivileged processes. The
+        // default size works too, but overflows and forces a full dump more often.
         let _ = nix::sys::socket::setsockopt(
             &notifications,
             nix::sys::socket::sockopt::RcvBufForce,
@@ -180,8 +180,8 @@ impl NetlinkHandle {
         self.shared_state.is_thread_alive.load(Ordering::Relaxed)
     }
 
-    /// Has `waker` woken whenever the links may have changed, and when the thread exits. Only the
-    /// first waker is kept.
+    /// Registers `waker`, which is woken when a network interface may have changed and when the
+    /// netlink thread exits. Only the first call has an effect.
     pub fn wake_on_link_change(&self, waker: &Waker) {
         self.shared_state.link_change_waker.get_or_init(|| waker.clone());
     }
@@ -339,7 +339,8 @@ impl NetlinkThread {
                         continue;
                     }
                     seen.neighbours_changed = true;
-                    // The map is cloned only if an earlier snapshot still refers to it.
+                    // Copy on write: the neighbour table is cloned only if an earlier snapshot
+                    // still refers to it.
                     let neighbours = Arc::make_mut(&mut self.next_snapshot.neighbours);
                     match entry {
                         Some(entry) => neighbours.insert((index, address), entry),
@@ -402,7 +403,8 @@ impl NetlinkThread {
     }
 
     fn send_neighbour_requests(&mut self) {
-        // Process at most one queue's worth, so that new requests cannot keep this loop running.
+        // Limit the batch to the queue's capacity, so that a steady stream of new requests cannot
+        // keep this loop running.
         for (index, address) in self.neighbour_requests.try_iter().take(MAX_QUEUED_REQUESTS) {
             if let Err(e) = self.request_socket.resolve_neighbour(index, address) {
                 tracing::debug!(%address, error = %e, "failed to ask the kernel to resolve a neighbour");

@@ -28,9 +28,9 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use super::proxy_address::is_proxy_address;
 use super::wire::RequestSocket;
 
-/// The protocol number of these routes and rules, which `ip route` and `ip rule` show as
-/// `proto 108`. It differs from that of [`super::host_routes`], because the engine must use the
-/// routes to other balancers' proxies instead of ignoring them.
+/// The routing protocol number of the proxy routes and rules, which `ip route` and `ip rule` show
+/// as `proto 108`. The engine ignores routes with the protocol number of [`super::host_routes`]. It
+/// needs the routes to other balancers' proxies, so those have a different number.
 const PROXY_ROUTE_PROTOCOL: u8 = 108;
 /// The routing table of group 0. The tables of the other groups follow it.
 const FIRST_GROUP_ROUTE_TABLE_ID: u32 = 10_800;
@@ -51,13 +51,13 @@ const REMOVE_FLAGS: u16 = NLM_F_REQUEST | NLM_F_ACK;
 pub enum ProxyReplyRoute {
     /// The replies go to the local engine, through the TUN device with this index.
     LocalEngine(u32),
-    /// The replies go to the engine of the node that owns this VIP on the service network.
+    /// The HTTP proxy's replies are routed over the service network to the node that owns this VIP.
     VipOwner(IpAddr),
-    /// The replies go to the engine of the node that owns this VIP, through the inside interface
-    /// with this index.
+    /// The HTTP proxy's replies are routed over an inside network to the node that owns the VIP.
+    /// The fields are the interface index and the VIP.
     InsideVipOwner(u32, IpAddr),
-    /// The replies go to the local engine, or to the VIP's owner once the TUN device has
-    /// disappeared with its process.
+    /// The HTTP proxy's replies are routed to the local engine through its TUN device. If the
+    /// daemon exits and the device disappears, they are routed to the node that owns the VIP.
     LocalEngineOrVipOwner(u32, IpAddr),
 }
 
@@ -195,7 +195,7 @@ impl ProxyRoutes {
             REMOVE_FLAGS,
         );
         let mut route = default_route(address, group_route_table(group));
-        // This scope matches a route of any scope.
+        // In a delete request, the scope `nowhere` is a wildcard that matches a route of any scope.
         route.header.scope = RouteScope::NoWhere;
         // The table has a primary route and possibly a fallback route.
         for _ in 0..2 {
@@ -204,8 +204,8 @@ impl ProxyRoutes {
         let _ = self.socket.request(RouteNetlinkMessage::DelAddress(own), REMOVE_FLAGS);
     }
 
-    /// Adds the route to other balancers' proxies through the service interface. `like` selects the
-    /// address family.
+    /// Adds the route to the HTTP proxies of the other balancers, through the service interface.
+    /// The route has the same address family as `like`.
     ///
     /// # Errors
     /// The kernel rejects the request.
@@ -301,7 +301,8 @@ fn default_route(like: IpAddr, table: u32) -> RouteMessage {
     route.header.protocol = RouteProtocol::Other(PROXY_ROUTE_PROTOCOL);
     route.header.kind = RouteType::Unicast;
     route.header.scope = RouteScope::Universe;
-    // The header field has only 8 bits. The attribute takes precedence over it.
+    // The table ID in the route header has only 8 bits. The attribute `RTA_TABLE` carries the full
+    // ID and takes precedence.
     route.header.table = u8::try_from(table).unwrap_or(RouteHeader::RT_TABLE_UNSPEC);
     route.attributes.push(RouteAttribute::Table(table));
     route

@@ -135,10 +135,10 @@ impl Routes {
         table
     }
 
-    /// Builds the table for packets that can only be sent on the interfaces for which `ours` is
-    /// true. A route through one of them wins over a route to the same network through another
-    /// interface, regardless of the metric. Otherwise a default route on a management network could
-    /// prevent all replies to clients.
+    /// Builds a routing table that prefers the data path's interfaces, for which `ours` returns
+    /// true. Among routes to the same network, a route through such an interface wins regardless of
+    /// the metric. Otherwise a default route on a management network could prevent all replies to
+    /// clients.
     pub fn preferring_interfaces(routes: Vec<Route>, ours: impl Fn(u32) -> bool) -> Routes {
         let is_usable = |route: &Route| match route.via {
             RouteTarget::OnLink { ifindex: index } | RouteTarget::Gateway { ifindex: index, .. } => {
@@ -367,8 +367,8 @@ mod tests {
         let routes = Routes::preferring_interfaces(all, ours);
         assert_eq!(routes.lookup(parse_ip("203.0.113.1")), Some(service));
         assert_eq!(routes.lookup(parse_ip("198.51.100.7")), Some(near.via));
-        // If it is the only route, the route through the management interface is kept. A lookup
-        // then shows that the data path has no usable route.
+        // A route through the management interface is kept if there is no alternative. The caller
+        // can then see that the route does not use an interface of the data path.
         let routes = Routes::preferring_interfaces(vec![test_route("0.0.0.0", 0, 50, management)], ours);
         assert_eq!(routes.lookup(parse_ip("203.0.113.1")), Some(management));
     }
@@ -415,7 +415,8 @@ mod tests {
             to in any::<u32>(),
         ) {
             let routes: Vec<Route> = table.iter().enumerate().map(|(i, (net, len, metric))| Route {
-                // Few distinct networks, so that prefixes nest and collide.
+                // Mask the random addresses down to a few networks, so that the test gets nested
+                // and duplicate prefixes.
                 network: IpAddr::V4((net & 0xc0c0_c0c0).into()),
                 prefix_len: *len,
                 metric: *metric,

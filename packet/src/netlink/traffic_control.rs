@@ -1,7 +1,7 @@
 //! Attaches BPF programs as direct-action filters of the `clsact` qdisc (tc-bpf(8)). The main eBPF
-//! program is attached this way on kernels without tcx links (before Linux 6.6). Two other filters
-//! always are: the classic BPF filter that hides forwarded frames from the host's network stack,
-//! and the programs that fence local VIPs.
+//! program is attached this way only on kernels without tcx links (before Linux 6.6). The fencing
+//! programs for locally delivered VIPs always use `clsact`. So does the classic BPF filter that
+//! hides forwarded frames from the host's network stack.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};

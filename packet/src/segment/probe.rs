@@ -19,8 +19,8 @@ use crate::wire::{NetworkLayer, arp, dissect, ndp, proto};
 
 /// Maximum number of addresses per probe. Further addresses are ignored.
 pub const MAX_PROBED_ADDRESSES: usize = 1024;
-/// Number of requests per address, in case one is lost. Each round waits equally long for
-/// responses.
+/// Number of ARP requests or neighbour solicitations per address, in case one is lost. The wait for
+/// responses is equally long after each attempt.
 const REQUESTS_PER_ADDRESS: u32 = 4;
 /// Number of frames sent without a pause, small enough to fit into a send queue.
 const FRAMES_PER_BURST: usize = 64;
@@ -161,7 +161,7 @@ fn build_request(address: IpAddr, own: Mac) -> Vec<u8> {
 struct ResponseCollector<'a> {
     own_mac: Mac,
     probed_addresses: &'a BTreeSet<IpAddr>,
-    /// Number of resolved addresses at which collection stops.
+    /// The collector stops waiting as soon as this many addresses have responded.
     required_response_count: usize,
     /// For each address, the host that most recently answered for it or announced it.
     mac_by_address: BTreeMap<IpAddr, Mac>,

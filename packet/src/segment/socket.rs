@@ -21,7 +21,7 @@ pub const MAX_PAYLOAD_LEN: usize = 1500 - LENGTH_PREFIX_LEN;
 const LENGTH_PREFIX_LEN: usize = 2;
 /// Locally administered multicast address. Only hosts that have joined it receive the frames.
 const MULTICAST_MAC: Mac = [0x03, 0x4b, 0x6f, 0x6d, 0x61, 0x69];
-/// How long the peer's MAC address is used after its last frame.
+/// How long frames are sent to the peer by unicast after the last frame was received from it.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between attempts to bind to a missing interface.
 const REBIND_INTERVAL: Duration = Duration::from_secs(1);

@@ -301,7 +301,7 @@ fn address_belongs_to_the_inside_network_that_contains_it() {
         vec![(parse_ip("10.1.0.2"), 16)],
         // This interface has no address at the moment, as during renumbering.
         vec![],
-        // The /13 contains the first inside network.
+        // The service interface's /13 network also contains the first inside network.
         vec![(parse_ip("10.0.0.2"), 13), (parse_ip("10.2.0.2"), 16)],
     ];
     let addresses = |port: Port| networks.get(port as usize).map(Vec::as_slice);

@@ -1,5 +1,5 @@
-//! The time until which the VIP routes may exist, in memory that the daemon shares with its monitor
-//! process.
+//! The expiry time of the VIP routes. The daemon stores it in shared memory, where its monitor
+//! process reads it.
 //!
 //! The data path compares its lease with the clock for every packet, but a route exists until it is
 //! removed. If the daemon dies or stalls, the monitor removes the routes once this deadline has
@@ -75,12 +75,12 @@ impl RouteDeadline {
         BootTime(self.read_shared_u64(DEADLINE_OFFSET))
     }
 
-    /// Records whether this node is the only one that announces some of the VIPs.
+    /// Records whether this node announces at least one VIP that no other node announces.
     pub fn set_sole_announcer(&self, alone: bool) {
         self.write_shared_u64(SOLE_ANNOUNCER_OFFSET, alone.into());
     }
 
-    /// Returns whether this node is the only one that announces some of the VIPs.
+    /// Returns whether this node announces at least one VIP that no other node announces.
     pub fn is_sole_announcer(&self) -> bool {
         self.read_shared_u64(SOLE_ANNOUNCER_OFFSET) != 0
     }

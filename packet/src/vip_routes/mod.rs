@@ -34,10 +34,11 @@ const MAX_RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_RECONCILE_INTERVAL: Duration = Duration::from_secs(3600);
 /// Interval at which all routes are added again, in case another program has removed one.
 const ROUTE_REWRITE_INTERVAL: Duration = Duration::from_secs(1);
-/// The maximum number of routes that are added again per [`ROUTE_REWRITE_INTERVAL`]. If there are
-/// more routes, the interval is extended.
+/// The maximum number of routes that are refreshed per [`ROUTE_REWRITE_INTERVAL`]. With more
+/// routes, the interval is extended.
 const MAX_ROUTE_REWRITES_PER_INTERVAL: usize = 256;
-/// Minimum time that the thread sleeps when a lease is about to expire and may still be renewed.
+/// Minimum interval between two reconciliations of the routes. It applies when a lease is about to
+/// expire and may still be renewed.
 const MIN_RECONCILE_INTERVAL: Duration = Duration::from_millis(2);
 /// How long the monitor process waits after a lease has expired, so that a running daemon can
 /// withdraw its routes itself.
@@ -86,8 +87,8 @@ struct RouteThreadShared {
     groups_to_announce: Mutex<Arc<Vec<AnnouncedGroup>>>,
     /// The IDs of the VIP groups whose routes are withdrawn although this node holds their lease.
     withdrawn_groups: Mutex<BTreeSet<u32>>,
-    /// Whether any route exists, in which case the deadline for the monitor process must be kept up
-    /// to date.
+    /// Whether any VIP route is installed. If so, each lease renewal must also extend the deadline
+    /// at which the monitor process withdraws the routes.
     has_routes: AtomicBool,
     route_deadline: Arc<RouteDeadline>,
     route_failure: Mutex<Option<RouteFailure>>,
@@ -200,7 +201,7 @@ struct RouteThread {
     installed_routes: HashSet<IpAddr>,
     /// The groups that are currently announced.
     announced_groups: BTreeSet<u32>,
-    /// Whether any announced group is forwarded only by this node.
+    /// Whether this node is the only forwarder of at least one VIP group that it announces.
     is_sole_announcer: bool,
     /// How many times the monitor process had withdrawn the routes at the last check.
     last_withdrawal_count: u64,
@@ -361,12 +362,13 @@ impl RouteWatchdog {
         left
     }
 
-    /// Returns whether this node is the only one that announces some of the VIPs.
+    /// Returns whether this node announces at least one VIP that no other node announces.
     pub fn is_sole_announcer(&self) -> bool {
         self.route_deadline.is_sole_announcer()
     }
 
-    /// Returns the remaining lease time of a daemon that no longer renews its leases.
+    /// Returns the time until the daemon's leases expire, assuming that the daemon does not renew
+    /// them.
     pub fn remaining_lease_time(&self) -> Duration {
         self.route_deadline.get().since(BootTime::now())
     }

@@ -257,7 +257,8 @@ fn dissect_v4(frame: &[u8], l3: usize) -> Result<IpInfo, Malformed> {
         packet.fragment_offset(),
         packet.more_fragments(),
         total.saturating_sub(header_len),
-        // RFC 791 §2.3 also requires multiples of 8 in IPv4, but other lengths are harmless there.
+        // Do not check that the length of an IPv4 fragment is a multiple of 8. RFC 791 §2.3
+        // requires it, but other lengths are harmless in IPv4.
         false,
         usize::from(u16::MAX).saturating_sub(header_len),
     )?;

@@ -68,7 +68,8 @@ fn blank_uncopied_options(header: &mut [u8]) {
     let mut at = ipv4::MIN_HEADER_LEN;
     loop {
         match bytes::read_u8(header, at) {
-            // A read beyond the end of the header returns 0, which also ends the option list here.
+            // Reading past the end of the header returns 0, which is the "end of options" type, so
+            // the loop ends there too.
             IPV4_OPTION_END => return,
             IPV4_OPTION_NOOP => at += 1,
             kind => {

@@ -89,7 +89,7 @@ impl IcmpErrorKind {
             }
             (IpAddr::V6(src), IpAddr::V6(dst)) => {
                 let quoted = bytes::clamped_slice(quoted, 0, MAX_QUOTED_LEN_V6);
-                // This fails only for a payload of 4 GiB or more.
+                // Computing the ICMPv6 checksum fails only for a payload of 4 GiB or more.
                 if let Ok(header) =
                     Icmpv6Header::with_checksum(self.icmpv6_type(), src.octets(), dst.octets(), quoted)
                 {

@@ -108,7 +108,8 @@ impl<T: AsRef<[u8]>> Packet<T> {
 
     /// Returns the fragment offset in bytes.
     pub fn fragment_offset(&self) -> u16 {
-        // The field has 13 bits in units of 8 bytes. The shift scales it and discards the flags.
+        // The fragment offset is the low 13 bits, in units of 8 bytes. Shifting left by 3 converts
+        // it to bytes and discards the three flag bits.
         bytes::read_u16(self.data(), field::FLAGS_OFFSET) << 3
     }
 

@@ -141,7 +141,8 @@ pub fn walk_extension_headers(next_header: u8, payload: &[u8]) -> Result<Extensi
     for _ in 0..=MAX_EXTENSION_HEADERS {
         let known =
             matches!(walk.proto, proto::HOP_BY_HOP | proto::ROUTING | proto::FRAGMENT | proto::DEST_OPTIONS);
-        // A second fragment header is left to the host, which drops it.
+        // Stop parsing at a second fragment header. The packet is passed to the host's network
+        // stack, which drops it.
         if !known || (walk.proto == proto::FRAGMENT && walk.fragment.is_some()) {
             return Ok(walk);
         }

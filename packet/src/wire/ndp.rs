@@ -133,9 +133,9 @@ impl NdpMessage {
         }
     }
 
-    /// Returns the advertisement that answers this solicitation from `src` with `mac`, and its
-    /// destination: `src`, or all nodes for duplicate address detection (RFC 4861 §7.2.4). Returns
-    /// `None` if this message is not a solicitation.
+    /// Builds the neighbour advertisement that answers this solicitation with `mac`. Also returns
+    /// the destination address, which is the sender `src`, or the all-nodes address for duplicate
+    /// address detection (RFC 4861 §7.2.4). Returns `None` if this message is not a solicitation.
     pub fn reply(&self, src: Ipv6Addr, mac: Mac, router: bool) -> Option<(NdpMessage, Ipv6Addr)> {
         let NdpMessage::Solicitation { target, .. } = *self else { return None };
         let probe = src.is_unspecified();

@@ -15,8 +15,8 @@ use crate::network::Network;
 use crate::vocabulary::vocabulary;
 use crate::{admin as wire, backend_keys, domain, group_keys, health_keys, http_keys, service_keys};
 
-/// Implements both conversions for each keyword enum. The domain and protobuf variants have the
-/// same names.
+/// Implements the conversions to and from protobuf for each enum of configuration keywords. The
+/// domain and protobuf variants have the same names.
 macro_rules! impl_enum_conversions {
     ($(
         $(#[$meta:meta])* $name:ident, $field:literal $(, absent $absent:ident)? {
@@ -245,7 +245,8 @@ backend_keys!(convert {
 
 http_keys!(convert { Http, to_message(http) {} from_message(http) {} });
 
-/// Converts the field `tcp` of a service in mode `tcp`, and the field `http` in any other mode.
+/// Converts a service's proxy settings. They are read from the protobuf field `tcp` if the
+/// service's mode is `tcp`, and from the field `http` otherwise.
 fn convert_proxy_settings(service: &wire::Service) -> Result<Option<domain::Http>, ConvertError> {
     let mode = domain::Mode::from_wire(service.mode)?;
     let (settings, other, other_name) = match mode {

@@ -13,7 +13,8 @@ pub(super) trait WireValue<W>: Sized {
     /// Converts to the protobuf value.
     fn to_message(&self) -> W;
 
-    /// Converts from the protobuf value. `absent` is the default for a field that is not set.
+    /// Converts a configuration value from its protobuf form. `absent` is the default to use if the
+    /// field is not set.
     fn from_message(wire: &W, key: &'static str, absent: Self) -> Result<Self, ConvertError>;
 }
 
@@ -108,8 +109,8 @@ impl WireValue<Option<String>> for Option<Password> {
     }
 }
 
-/// Implements both conversions for a struct, from the explicitly listed fields and the keys that
-/// are declared in [`crate::keys`].
+/// Implements a struct's conversions to and from protobuf. They cover the fields listed in the
+/// macro call, and the configuration keys declared in [`crate::keys`].
 macro_rules! convert {
     (
         {

@@ -8,7 +8,8 @@ use prost::Message as _;
 use super::ConvertError;
 use crate::admin as wire;
 
-/// The maximum [`service_bytes_for_all_vips`] of all services together.
+/// The size limit for the expanded configuration, in bytes. It applies to the sum of
+/// [`service_bytes_for_all_vips`] over all services.
 pub const MAX_EXPANDED_CONFIG_BYTES: usize = 8 << 20;
 /// The approximate memory use of one HTTP route (a pair of host and path), in bytes.
 const ESTIMATED_ROUTE_BYTES: usize = 64;
@@ -20,8 +21,8 @@ const MAX_SERVICE_NAME_LEN: usize = 256;
 pub fn service_bytes_for_all_vips(service: &wire::Service) -> usize {
     let vips = service.vips.len().max(1);
     let routes = service.http.as_ref().map_or(0, |http| http.hosts.len().saturating_mul(http.paths.len()));
-    // Count the copies of the HTTP routes for the service's additional VIPs. Validation limits the
-    // number of routes, but not the number of these copies.
+    // Each additional VIP gets its own copy of the service's HTTP routes, so add the size of these
+    // copies. Validation limits the number of routes, but not the number of copies.
     let copied_routes = routes.saturating_mul(ESTIMATED_ROUTE_BYTES).saturating_mul(vips - 1);
     service.encoded_len().saturating_mul(vips).saturating_add(copied_routes)
 }

@@ -30,8 +30,8 @@ const DICTIONARY: &str = "http-request http-response http-after-response http-er
     errorfile location prefix code set-cookie drop-query reason time server if unless or || ! { !{ } -- -f -m -i \
     reg found '' 200 1s x is-in TRUE Content-Length path src hdr(x) str(a) env(A) var(proc.a) lower debug \
     map(/a) path,lower path,map(/a) %[path] %[env(A)] %{+Q}[env(A)]";
-/// Fetches and converters that read or change more than the request. `table_`, `map` and `lua.` are
-/// prefixes of whole families.
+/// Name prefixes of the forbidden HAProxy sample fetches and converters, which access data outside
+/// the current request. `table_`, `map` and `lua.` each cover a whole family.
 const FORBIDDEN_PREFIXES: &str = "env map debug set-var unset-var table_ lua. sc_ src_ srv_ be_ fe_ nbsrv pid hostname ssl_fc_session regsub";
 
 type CheckResult = Result<(), String>;
@@ -100,7 +100,8 @@ fn read_line(line: &str) -> CheckResult {
     }
 }
 
-/// Reads the options of a reply or a redirect. Like HAProxy, it takes any word as a value.
+/// Checks the options of an HAProxy rule that returns a response or a redirect. Like HAProxy, it
+/// accepts any word as an option's value.
 fn read_options(words: &[&str]) -> CheckResult {
     match words {
         ["file" | "lf-file" | "errorfile" | "errorfiles", ..] => Err("the line opens a file".to_owned()),
@@ -137,7 +138,8 @@ fn read_condition(words: &[&str]) -> CheckResult {
                 rest = &rest[end + 1..];
             }
             "or" => {}
-            // The ACLs that Komainu generates have lower-case names.
+            // A custom line must not refer to the ACLs that Komainu generates, which have
+            // lower-case names.
             name => require(
                 name.starts_with("own-") || !name.contains(|c: char| c.is_ascii_lowercase()),
                 "the line uses a generated ACL",
@@ -150,8 +152,8 @@ fn read_condition(words: &[&str]) -> CheckResult {
 fn read_test(words: &[&str]) -> CheckResult {
     let [expression, rest @ ..] = words else { return Err("an ACL test is empty".to_owned()) };
     read_expression(expression)?;
-    // Also check the following words that could be converters, because HAProxy appends them to the
-    // sample expression.
+    // The next words may be converters, which HAProxy appends to the sample expression, so check
+    // them too.
     let converters = rest.iter().take_while(|word| word.starts_with(|c: char| c.is_ascii_lowercase()));
     converters.copied().try_for_each(read_expression)?;
     let mut flags = rest;
@@ -190,8 +192,9 @@ fn read_terms(mut text: &str) -> Result<&str, String> {
     loop {
         let is_name = |c: char| c.is_ascii_alphanumeric() || "._+-".contains(c);
         let (name, mut rest) = text.split_at(text.find(|c| !is_name(c)).unwrap_or(text.len()));
-        // Allow names such as `src_beg`, which Komainu's parser reads as a fetch plus a match
-        // method. They are harmless, because HAProxy has no fetches with these names.
+        // Allow ACL keywords such as `src_beg`, although `src_` is a forbidden prefix. Komainu
+        // parses them as the fetch `src` with a match method. They are harmless, because HAProxy
+        // has no fetches with these names.
         let is_match_suffix =
             name.rsplit_once('_').is_some_and(|(fetch, method)| fetch == "src" && method.len() <= 5);
         let is_forbidden =

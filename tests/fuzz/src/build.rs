@@ -28,7 +28,8 @@ pub const OTHER_MAC: Mac = [2, 0, 0, 0, 0, 1];
 pub enum AddressRole {
     Client(u8),
     Vip(bool),
-    /// A SNAT address: whether it belongs to the second group, and its index.
+    /// A SNAT address. The flag selects the second VIP group instead of the first, and the number
+    /// selects the address.
     Snat(bool, u8),
     InsideVip,
     Backend(u8),
@@ -43,7 +44,8 @@ impl AddressRole {
         let (net, host) = match self {
             AddressRole::Client(n) => (9, u16::from(n % 8) + 1),
             AddressRole::Vip(second) => (1, 100 + u16::from(second)),
-            // The second group has SNAT addresses on both networks.
+            // The SNAT addresses of the second VIP group alternate between the service network and
+            // the inside network.
             AddressRole::Snat(second, n) => {
                 let n = u16::from(n % SECOND_GROUP_SNAT_COUNT);
                 (1 + u16::from(second) * (n & 1), 110 + u16::from(second) + n)
@@ -100,8 +102,8 @@ pub struct ServiceSpec {
     pub second_vip: bool,
     pub v6: bool,
     pub second_port: bool,
-    /// Selects the service's ports. The value modulo 4 means a single port, two ports, a large
-    /// range or all ports.
+    /// Selects the service's ports. Taken modulo 4, the value chooses between a single port, two
+    /// ports, a large range and all ports.
     pub port_range_selector: u8,
     pub udp: bool,
     pub mode: u8,

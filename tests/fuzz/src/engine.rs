@@ -249,7 +249,8 @@ impl Harness {
         }
     }
 
-    /// Returns the total number of frames counted as a drop or an event.
+    /// Returns the number of frames that the engine has accounted for: the sum of its drop counters
+    /// and its per-frame event counters.
     fn counted_frames(&self) -> u64 {
         let counters = self.engine.counters(self.now);
         let drops: u64 = counters.drops.iter().map(|(_, n)| n).sum();

@@ -59,7 +59,8 @@ impl RaisedConntrackLimit {
 impl Drop for RaisedConntrackLimit {
     fn drop(&mut self) {
         drop(self.limit_restoring_process.stdin.take());
-        // The wait is short, because the shell only has two values left to write.
+        // This returns quickly, because the helper shell only restores two conntrack settings and
+        // exits.
         let _ = self.limit_restoring_process.wait();
     }
 }

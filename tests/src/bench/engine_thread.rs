@@ -43,7 +43,8 @@ struct FlowUpdateQueue(SyncSender<FlowUpdate>);
 
 impl FlowOutbox for FlowUpdateQueue {
     fn send(&mut self, update: FlowUpdate) {
-        // The queue has capacity for all updates of a round.
+        // The send cannot fail, because the queue is large enough for all flow updates of one
+        // benchmark round.
         let _ = self.0.try_send(update);
     }
 }
@@ -89,8 +90,9 @@ fn measure_flow_events(owner: &mut TestDataPath) -> Result<f64> {
         for flow in first..first + BATCH_SIZE {
             owner.connect(flow);
         }
-        // Defer flow events only after the first batch. Applying that batch's events gives the eBPF
-        // program its quota of new flows.
+        // From the second batch on, queue the flow events so that applying them can be timed. The
+        // first batch's events must be applied at once, because that gives the eBPF program its
+        // quota of new flows.
         owner.defer_flow_events();
         events += add_cpu_time(&mut time, || owner.apply_flow_events())?;
     }

@@ -24,7 +24,7 @@ const SYN_FLOOD_FLOW_COUNT: u32 = FLOW_COUNTS[3];
 const MAX_HALF_OPEN_FLOWS: u32 = 8192;
 /// Capacity of the eBPF flow maps after they have grown once.
 const FLOW_MAP_CAPACITY_AFTER_RESIZE: u32 = 1 << 16;
-/// Number of packets between two batches of the flood.
+/// Number of packets of established connections that are sent between two batches of flood SYNs.
 const PACKETS_BETWEEN_FLOOD_BATCHES: u32 = 1000;
 /// Number of separate measurements in a benchmark round. The round's result is their median.
 const MEASUREMENTS_PER_ROUND: u32 = 9;
@@ -54,8 +54,8 @@ pub fn measure_syn_flood(runs: usize, packets: u32) -> Result<Vec<BenchResult>> 
 /// Returns the nanoseconds per packet without and with a flood. Each round loads new eBPF programs
 /// and maps, because their location in memory also affects the result.
 fn time_with_and_without_flood(harness: &EbpfTestHarness, mode: Mode, packets: u32) -> Result<(f64, f64)> {
-    // In full NAT, the eBPF flow maps are grown beforehand and filled with all the flows that a
-    // flood can create.
+    // In full NAT, the flooded program starts with a flow table that has already grown. The table
+    // is then filled with as many flows as a SYN flood can create.
     let (baseline, flooded) = (
         LoadedProgram::new(mode, false, false)?,
         LoadedProgram::with_capacity(mode, false, false, FLOW_MAP_CAPACITY_AFTER_RESIZE)?,

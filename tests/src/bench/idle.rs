@@ -27,10 +27,11 @@ pub const METRIC_PREFIX: &str = "idle";
 /// The roles of the measured nodes.
 const NODE_ROLES: [&str; 3] = ["owner", "standby", "witness"];
 const CHECK_INTERVAL_MS: u32 = 1000;
-/// Time for the work that follows a start and a configuration change, which is not measured.
+/// Warm-up time before measuring. It lets the daemons finish the work caused by their start and by
+/// the configuration change.
 const WARM_UP_DURATION: Duration = Duration::from_secs(5);
 
-/// The values of one node in each round.
+/// The CPU and memory usage of one node, with one sample per benchmark round.
 #[derive(Clone, Default)]
 struct NodeSamples {
     cpu_ms_per_second: Vec<f64>,
@@ -72,7 +73,8 @@ impl IdleCluster {
     }
 }
 
-/// Measures `binary`, and `baseline` if there is one, in `runs` rounds of `time`.
+/// Measures the idle CPU and memory usage of the daemon `binary`, and of the `baseline` binary if
+/// one is given. There are `runs` rounds, each of which lasts for `time`.
 ///
 /// # Errors
 /// Fails if a cluster does not start, or if its owner changes during the measurement.

@@ -152,8 +152,8 @@ fn measure_tcp_bulk(lab: &Lab, path: &NetworkPath, time: Duration, bulk: BulkTra
             if n == 0 {
                 break;
             }
-            // The first read only starts the clock, because it includes the wait for the
-            // connection.
+            // Start the clock at the first read and do not count its bytes, because that read
+            // includes the wait for the connection.
             match first {
                 None => first = Some(Instant::now()),
                 Some(_) => bytes += n as u64,

@@ -48,7 +48,8 @@ const PORT_HAPROXY: u16 = 5013;
 pub struct NetworkPath {
     /// The path's name in the benchmark results.
     pub name: String,
-    /// Names of the paths to compare with. Each comparison is one line in the results.
+    /// The names of the network paths that serve as baselines for this path. The results have one
+    /// line per baseline.
     pub baseline_path_names: Vec<&'static str>,
     /// Name of the server host.
     pub server_host: &'static str,
@@ -73,8 +74,8 @@ pub const NFTABLES_DNAT_PATH: &str = "nftables_dnat";
 /// Name of the benchmark path through HAProxy in TCP mode.
 pub const HAPROXY_TCP_PATH: &str = "haproxy_tcp";
 
-/// A balancer that runs one data path under test. Its addresses are derived from
-/// `address_last_octet_offset`.
+/// A load balancer host that runs one of the benchmarked data paths. The last octet of each of its
+/// IP addresses is derived from `address_last_octet_offset`.
 #[derive(Clone, Copy, Debug)]
 struct BalancerHost {
     data_path_kind: DataPathKind,
@@ -182,8 +183,9 @@ impl BenchNetwork {
                     Mode::Nat,
                     &[INSIDE_BACKEND_ADDRESS],
                 );
-                // All balancers can use the same backend port here. The rule that a backend port
-                // belongs to only one service applies to each balancer separately.
+                // All balancers can use the same backend port here. A `nat-transparent` backend
+                // port may belong to only one service, but each balancer checks that only for its
+                // own services.
                 data_path::add_service(
                     &mut plan,
                     vip,
@@ -281,8 +283,8 @@ fn network_paths() -> Vec<NetworkPath> {
     for balancer in BALANCER_HOSTS {
         let name = |mode: &str| format!("{}_{mode}", balancer.data_path_kind.as_str());
         let vip = balancer.vip();
-        // Compare `af_packet` with plain kernel forwarding, and the eBPF data paths with their
-        // usual alternatives.
+        // Choose the baselines. `af_packet` is compared with kernel forwarding. `xdp` and `tc` are
+        // compared with a direct connection, nftables DNAT and HAProxy.
         let peers = |kernel| match balancer.data_path_kind {
             DataPathKind::AfPacket => vec![kernel],
             _ => vec![DIRECT_PATH, NFTABLES_DNAT_PATH, HAPROXY_TCP_PATH],

@@ -39,21 +39,20 @@ pub const METRIC_PREFIX: &str = "program_ns";
 /// Flow counts to measure.
 pub const FLOW_COUNTS: [u32; 4] = [1, 10_000, 500_000, 4_000_000];
 const BACKEND_COUNT: u32 = 100;
-/// Maximum number of flows that the eBPF program creates per benchmark round, and per batch. The
-/// flows are removed after each batch.
+/// Maximum number of flows that the eBPF program creates in one benchmark round. They are created
+/// in batches of `NEW_FLOWS_PER_BATCH`, and removed after each batch.
 const NEW_FLOWS_PER_ROUND: u32 = 100_000;
 const NEW_FLOWS_PER_BATCH: u32 = 4096;
-/// Number of timed batches (slices) in a benchmark round. Each slice measures every packet kind in
-/// turn.
+/// Number of timed batches in a benchmark round. Each batch measures every kind of packet in turn.
 const TIMED_BATCHES_PER_ROUND: u32 = 16;
-/// Time since the last packet of each pre-populated flow.
+/// How long the flows that the benchmark inserts in advance appear to have been idle.
 const PRELOADED_FLOW_IDLE_TIME: Duration = Duration::from_secs(1);
 /// The `Flow::encoded_state` value of an established flow whose backend has replied.
 const ESTABLISHED_STATE_BITS: u8 = 0x61;
 const OWN_MAC: [u8; 6] = [2, 0, 0, 0, 0, 0xaa];
 const GROUP_ID: u32 = 1;
-/// Index of the filter that tells the eBPF program which flows of the benchmark's service may be
-/// tracked.
+/// Index of the flow filter that the benchmark's service uses. The filter is a bitmap of flow
+/// hashes that lets the eBPF program skip the lookup for untracked flows.
 const TRACKED_FLOW_FILTER_INDEX: u32 = 0;
 pub(super) const SYN: u8 = 0x02;
 pub(super) const ACK: u8 = 0x10;
@@ -129,7 +128,7 @@ impl LoadedProgram {
         LoadedProgram::with_capacity(mode, v6, in_transition, MapCapacities::default().initial_flows)
     }
 
-    /// Like `new`, but the flow maps have the initial capacity `first_flows`.
+    /// Like `new`, but `first_flows` sets the initial capacity of the eBPF flow table.
     pub(super) fn with_capacity(
         mode: Mode,
         v6: bool,
@@ -363,9 +362,9 @@ impl LoadedProgram {
                 (_, false) => &[("established", ACK, XDP_TX), ("new", SYN, XDP_TX)],
                 (_, true) => &[("established", ACK, XDP_TX)],
             };
-            // In full NAT, measure each packet kind separately instead of interleaving them. No
-            // ratio between the kinds is needed, and the SYNs would evict the established flows'
-            // data from the CPU caches.
+            // In full NAT, measure SYNs and packets of established flows separately instead of
+            // interleaving them. The SYNs would evict the established flows from the CPU caches,
+            // and the report needs no ratio between the two.
             let together = if self.forwarding_mode == Mode::Nat { 1 } else { kinds.len() };
             let mut values = Vec::new();
             for kinds in kinds.chunks(together) {
@@ -426,8 +425,8 @@ impl LoadedProgram {
             let mut costs = vec![Vec::new(); kinds.len()];
             for _ in 0..TIMED_BATCHES_PER_ROUND {
                 for ((bench, expected), costs) in kinds.iter().zip(&mut costs) {
-                    // Start where the previous batch stopped, so that even small batches eventually
-                    // cover all flows.
+                    // Continue the packet sequence of the previous batch, so that even small
+                    // batches eventually cover all flows.
                     let bench = Bench { runs: sent, ..*bench };
                     let floor = time_program_and_check_action(
                         harness,
@@ -501,7 +500,8 @@ fn snat_address(v6: bool) -> IpAddr {
     host_address(v6, 10, 101)
 }
 
-/// Returns the client address and port of a flow, numbered as in `vary` in `packet/bpf/harness.c`.
+/// Returns the client address and port of the flow with the index `flow`. It must match the packet
+/// generator `vary` in `packet/bpf/harness.c`.
 fn client_endpoint(v6: bool, flow: u32) -> (IpAddr, u16) {
     (host_address(v6, 9, 1 + flow / 50_000), (1024 + flow % 50_000) as u16)
 }
@@ -554,7 +554,7 @@ fn build_forwarding_plan(mode: Mode, v6: bool, in_transition: bool) -> Forwardin
 /// Returns a SYN from the first client that has no pre-populated flow.
 fn new_flow_syn(v6: bool) -> [u8; 96] {
     let mut frame = tcp_segment_of_first_flow(v6, SYN);
-    // Use an address above those of the pre-populated flows.
+    // Use a client address that none of the flows inserted in advance has.
     frame[if v6 { 35 } else { 27 }] = 0x80;
     frame
 }

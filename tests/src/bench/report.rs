@@ -24,7 +24,8 @@ pub struct BenchResult {
     pub runs: usize,
     /// Name of the result that this one is compared with.
     pub peer: Option<String>,
-    /// Median of the per-round ratios to the `peer` result.
+    /// This result relative to its baseline (`peer`). The ratio is computed for each benchmark
+    /// round, and this is the median.
     pub ratio: Option<f64>,
 }
 
@@ -211,7 +212,8 @@ mod tests {
 
     #[test]
     fn ratio_to_the_compared_result_is_computed_per_round() {
-        // The machine was twice as fast in the second round, which must not affect the ratio.
+        // Both the result and its baseline double in the second round, as if the machine had become
+        // faster. The ratio must stay the same.
         let line =
             BenchResult::new("x".into(), "u", &[5.0, 10.0, 5.0], Some(("y".into(), &[10.0, 20.0, 10.0])));
         assert_eq!((line.value, line.min, line.max, line.ratio), (5.0, 5.0, 10.0, Some(0.5)));

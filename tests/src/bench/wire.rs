@@ -82,8 +82,8 @@ const UNLIMITED_NEW_FLOWS: u32 = 100_000_000;
 /// The CPUs that a benchmark uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CpuLayout {
-    /// CPU 0 forwards the frames. When new connections are measured, Komainu's threads may use any
-    /// CPU.
+    /// CPU 0 forwards the frames. In the benchmark of new connections, Komainu's user-space threads
+    /// may run on any CPU.
     ForwardOnCpuZero,
     /// CPU 0 forwards the frames and runs Komainu's threads. New flows have no rate limit.
     OneCpu,
@@ -111,10 +111,10 @@ enum GeneratorMode {
 pub enum TrafficLoad {
     /// ACKs of this many established connections (1..=2^31), in random order.
     EstablishedConnections(u32),
-    /// New connections, each consisting of a handshake and a reset. For Komainu, all connections of
-    /// a run are distinct. For nftables, addresses and ports are reused to stay below the
-    /// machine-wide conntrack limit. Conntrack still creates a new entry each time, because the
-    /// previous connection was reset. The same applies to IPVS.
+    /// New connections, each consisting of a handshake and a reset. With Komainu, every connection
+    /// has a different address and port. With nftables and IPVS, addresses and ports are reused to
+    /// stay below the machine-wide conntrack limit. The kernel still creates a new entry each time,
+    /// because the previous connection was reset.
     NewConnections,
 }
 
@@ -215,10 +215,10 @@ impl Forwarder {
         Ok(check(lab.host("lb")).err().map(|error| format!("{error:#}")))
     }
 
-    /// Returns the implementations that this one is compared with: the program that only sends
-    /// frames back at the same hook, nftables and HAProxy. Komainu is also compared with the
-    /// flowtable and the corresponding IPVS mode. A data path with persistence is compared with the
-    /// same data path without it.
+    /// Returns the baselines for this forwarder. The usual baselines are nftables, HAProxy, and an
+    /// eBPF program at the same hook that only reflects frames. Komainu is also compared with the
+    /// nftables flowtable and the corresponding IPVS mode. A data path with persistence is compared
+    /// with the same data path without it.
     pub fn compared_forwarders(self) -> Vec<Forwarder> {
         let floor = match self {
             Forwarder::Komainu(DataPathKind::Xdp, _) => Some(Forwarder::XdpReflector),
@@ -339,9 +339,9 @@ impl WireBench {
                 attach_xdp(programs, "pass", balancer)?;
             }
             let data_path = balancer.run_in_namespace(|| -> Result<SharedPacketDataPath> {
-                // Pin this thread, so that the data path's threads inherit its CPU affinity. Leave
-                // them unpinned in the default layout when measuring new connections, because in
-                // full NAT they then need a second CPU.
+                // Pin this thread, so that the data path's threads inherit its CPU affinity. The
+                // exception is the new-connection benchmark with `CpuLayout::ForwardOnCpuZero`,
+                // where full NAT needs a second CPU for those threads.
                 if load != TrafficLoad::NewConnections || layout != CpuLayout::ForwardOnCpuZero {
                     pin_to_cpus(0..layout.forwarding_cpu_count())?;
                 }
@@ -365,8 +365,9 @@ impl WireBench {
                 attach_xdp(&mut programs, "pass", balancer)?;
                 balancer.add_address(SEGMENT_NAME, VIP.into(), 32)?;
                 balancer.disable_checksum_offload()?;
-                // Disable the TCP options that the simulated endpoints do not implement, because
-                // they echo any options that they receive.
+                // Disable TCP timestamps, SACK and window scaling. The simulated clients and
+                // servers do not implement these options, but would appear to accept them because
+                // they echo all options.
                 for option in ["timestamps", "sack", "window_scaling"] {
                     balancer.set_sysctl(&format!("ipv4/tcp_{option}"), "0")?;
                 }
@@ -485,8 +486,9 @@ impl WireBench {
         }
     }
 
-    /// Circulates frames until `done` returns true. `done` receives the elapsed time and the
-    /// increase of the XDP program's counter `which`. Returns the final values of both.
+    /// Keeps frames looping between the XDP traffic generator and the data path until `done`
+    /// returns true. `done` receives the increase of the generator's counter `which` and the
+    /// elapsed time. Returns the final values of both.
     fn circulate_frames_until(
         &mut self,
         order: GeneratorMode,
@@ -507,9 +509,9 @@ impl WireBench {
             if done(received, took) {
                 break (received, took);
             }
-            // Inject new frames if none are circulating any more, because the data path or proxy
-            // has dropped them. With a single queue, check the counters of all CPUs, because any
-            // CPU may process that queue.
+            // Inject new frames if the loop has run empty because the data path or proxy dropped
+            // them. With a single receive queue, check the counters of all CPUs, because any CPU
+            // may process that queue.
             for (cpu, (count, previous)) in counts.iter().zip(&last).enumerate().take(cpus) {
                 let has_stopped = if cpus == 1 { counts == last } else { count == previous };
                 if has_stopped {
@@ -572,7 +574,8 @@ impl Drop for WireBench {
 /// Gives the host's veth device two queues, and makes CPUs 0 and 1 send on one each. A frame then
 /// stays on its CPU, as with receive-side scaling on a NIC.
 fn add_queue_per_cpu(host: &Host) -> Result<()> {
-    // The files of a network namespace appear only in a sysfs that was mounted inside it.
+    // Mount a new sysfs, because sysfs shows only the interfaces of the network namespace in which
+    // it was mounted.
     let script = "ethtool --set-channels eth0 rx 2 tx 2
         unshare -m sh -ec 'mount -t sysfs sysfs /sys
             echo 1 >/sys/class/net/eth0/queues/tx-0/xps_cpus

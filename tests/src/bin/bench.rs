@@ -48,8 +48,8 @@ const LARGE_SERVICE_AND_BACKEND_COUNTS: (u16, u16) = (1000, 100);
 /// Result names of the measurements in [`measure_without_traffic`].
 const FORWARDING_PLAN_UPDATE_METRIC: &str = "plan_change";
 const IDLE_CPU_METRIC: &str = "cpu_at_rest";
-/// The benchmarks with the in-kernel generator: result name, load, unit, and the divisor for that
-/// unit.
+/// The benchmarks that use the XDP traffic generator. Each entry has the result name, the kind of
+/// traffic, the unit, and the divisor that converts a rate to that unit.
 const XDP_GENERATOR_BENCHMARKS: [(&str, TrafficLoad, &str, f64); 4] = [
     ("wire_packets", TrafficLoad::EstablishedConnections(10_000), "Mpps", 1e6),
     // 200 000 connections fit into the default conntrack limit of 262 144.
@@ -63,7 +63,8 @@ const SCALING_BENCHMARKS: [(&str, TrafficLoad, &str, f64); 2] = [
     ("scaling_packets", TrafficLoad::EstablishedConnections(10_000), "Mpps", 1e6),
     ("scaling_connections", TrafficLoad::NewConnections, "connections/s", 1.0),
 ];
-/// Number of rounds per run for each data path in the `wire_packets` benchmarks.
+/// In the `wire_packets` benchmarks, each data path is measured this many times for each run that
+/// `--runs` requests.
 const PACKET_ROUNDS_PER_RUN: usize = 10;
 /// Number of rounds per run for `wire_connections`. They are fewer and longer, because a proxy
 /// needs time to ramp up.
@@ -360,8 +361,8 @@ fn measure_scaling(
     Ok(lines)
 }
 
-/// Measures the given benchmark setups in alternation. Returns each setup's rate in each round,
-/// divided by the unit size `one`.
+/// Measures the benchmark setups in `wires` in turn, for several rounds. Returns the rates by setup
+/// and round. `one` is the divisor for the reported unit, such as 1e6 for Mpps.
 fn measure_setups_alternately(
     options: &Options,
     metric: &str,

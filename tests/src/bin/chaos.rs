@@ -83,8 +83,8 @@ fn main() -> ExitCode {
 }
 
 fn run_selected_chaos_cases(options: &Options) -> Result<bool> {
-    // Find the binary first. It is located through this executable's path, which is valid only in
-    // the original mount namespace.
+    // Locate the Komainu binary before entering a new mount namespace. The search starts from this
+    // executable's path, which is valid only in the original namespace.
     let binary = if options.data_paths.is_empty() { PathBuf::new() } else { find_test_binary()? };
     // Use a private mount namespace, so that all mounts disappear with the process, even after a
     // crash.
@@ -190,8 +190,9 @@ struct CaseRunner<'a> {
 }
 
 impl CaseRunner<'_> {
-    /// Runs all rounds, reusing `bench` if it meets the case's requirements. Returns the data path
-    /// that was in use and the results of the rounds.
+    /// Runs all rounds of the chaos case. The running cluster in `bench` is reused if it meets the
+    /// case's requirements. Returns the name of the data path that was used, and each round's
+    /// result.
     fn run(
         &self,
         bench: &mut Option<ClusterUnderLoad>,

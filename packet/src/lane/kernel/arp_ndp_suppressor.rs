@@ -13,8 +13,8 @@ use super::abi::{self, LeaseCell};
 use super::sys::MappedArray;
 use crate::lease::ARP_REPLY_UNTIL_WORD_INDEX;
 
-/// Write access to the leases of one loaded eBPF program. It cannot affect a program that is loaded
-/// later, because that program has its own maps.
+/// A handle that can clear the leases in the BPF map of one loaded eBPF program. It cannot affect a
+/// program that is loaded later, because that program has its own maps.
 #[derive(Debug)]
 pub struct ArpNdpSuppressor {
     leases: MappedArray<LeaseCell>,

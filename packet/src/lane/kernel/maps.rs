@@ -39,8 +39,8 @@ pub enum FlowLookup {
         /// Whether the eBPF flow table contains all of the service's tracked flows. If so, a packet
         /// that matches no flow is forwarded by its hash. Otherwise it is passed to user space.
         all_flows_mirrored: bool,
-        /// The index of the bitmap that holds the hashes of the service's tracked flows, if it has
-        /// one.
+        /// The index of the service's flow filter, if it has one. The filter is a bitmap of flow
+        /// hashes that lets the eBPF program skip the lookup for untracked flows.
         filter_id: Option<u32>,
     },
 }
@@ -84,7 +84,9 @@ pub struct BpfMaps {
     /// The backends' traffic counters, indexed by CPU.
     backend_traffic: Vec<MappedArray<Traffic>>,
     untracked_flow_estimates: MappedArray<Seen>,
-    /// The estimates from [`abi::INITIAL_FLOW_ESTIMATES`] on, and the map of maps that holds them.
+    /// The estimated flow counts of the backends with an index of [`abi::INITIAL_FLOW_ESTIMATES`]
+    /// or higher. The array is allocated on demand, and the next field is the map of maps that
+    /// holds it.
     more_flow_estimates: OnceLock<MappedArray<Seen>>,
     more_flow_estimates_fd: OwnedFd,
     cpu_counters: Arc<MappedArray<Tally>>,
@@ -244,7 +246,8 @@ impl BpfMaps {
         self.cpu_count
     }
 
-    /// Returns the allocators for VIP tables and for Maglev tables. Only one pair may be in use.
+    /// Returns the two allocators of BPF map memory: one for VIP tables and one for Maglev tables.
+    /// Only one allocator of each kind may be in use at a time.
     pub(super) fn vip_and_maglev_allocators(&self) -> (Arena<VipCell>, Arena<SlotLine>) {
         let places =
             Arena::new(Arc::clone(&self.vip_tables), "places", MAX_VIP_BLOCKS, abi::VIP_CELLS_PER_BLOCK);
@@ -641,7 +644,8 @@ impl BpfMaps {
         Ok(())
     }
 
-    /// Returns the array that holds a backend's flow estimate, and the index in that array.
+    /// Locates the estimated flow count of a backend. Returns the BPF array and the index in that
+    /// array.
     fn flow_estimate_location(&self, number: u32) -> Option<(&MappedArray<Seen>, u32)> {
         match number.checked_sub(abi::INITIAL_FLOW_ESTIMATES) {
             None => Some((&self.untracked_flow_estimates, number)),
@@ -649,8 +653,9 @@ impl BpfMaps {
         }
     }
 
-    /// Returns the estimate of a backend's untracked flows, or `None` if the eBPF program cannot
-    /// have forwarded to a backend with this number.
+    /// Returns the estimated number of flows that were forwarded to a backend without connection
+    /// tracking. Returns `None` if the eBPF program has never had a backend with the index
+    /// `number`.
     pub fn untracked_flow_estimate(&self, number: u32) -> Option<Seen> {
         let (estimates, at) = self.flow_estimate_location(number)?;
         estimates.read(at)

@@ -36,10 +36,10 @@ use crate::time::BootTime;
 const NEIGHBOUR_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of backends looked up in one batch. Each takes tens of nanoseconds.
 const BACKEND_LOOKUPS_PER_BATCH: usize = 2000;
-/// Maximum number of other stale neighbours that the kernel is asked to confirm per
-/// [`NEIGHBOUR_REFRESH_INTERVAL`], in addition to backends and gateways. These are directly
-/// connected clients, and they are confirmed only while replies are being forwarded. This causes a
-/// few ARP requests per second.
+/// Maximum number of directly connected clients whose stale neighbour entries are refreshed per
+/// [`NEIGHBOUR_REFRESH_INTERVAL`]. Backends and gateways do not count towards this limit. Clients
+/// are refreshed only while replies are being forwarded, which causes a few ARP requests per
+/// second.
 const MAX_CLIENT_NEIGHBOUR_PROBES: usize = 32;
 
 /// Polling interval while the flow table grows.
@@ -245,7 +245,8 @@ impl FastPathSync {
     fn refresh_neighbours(&mut self, hops: &NextHopResolver) {
         let end = (self.backend_refresh_cursor + BACKEND_LOOKUPS_PER_BATCH).min(self.backends.len());
         for (_, to, _) in &self.backends[self.backend_refresh_cursor..end] {
-            // The lookup queues a stale neighbour for confirmation.
+            // The lookup is done for its side effect: if the neighbour entry is stale, the kernel
+            // is asked to refresh it.
             let _ = hops.look_up_next_hop(to.address);
         }
         self.backend_refresh_cursor = if end >= self.backends.len() { 0 } else { end };
@@ -281,8 +282,8 @@ impl EbpfFastPath for FastPathSync {
     }
 
     fn set_host_device(&mut self, device: u32) {
-        // Only the tc program can exchange frames with the host's device. XDP runs too early for
-        // that.
+        // Only the tc data path can exchange frames with the TUN device of the local HTTP proxy.
+        // XDP runs too early in the receive path for that.
         if self.program.hook() != Hook::Tc {
             return;
         }

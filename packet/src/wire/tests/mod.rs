@@ -328,8 +328,8 @@ fn ipv4_options_other_than_source_routes_are_accepted() {
             f.truncate(66);
         })
     };
-    // The cases are a router alert followed by no-operation and end options, and two options with
-    // invalid lengths.
+    // None of these option lists counts as source routing. The first has a router alert,
+    // no-operation options and an end option. The other two start with an option of invalid length.
     for options in [[148, 4, 0, 0, 1, 1, 0, 131], [7, 0, 131, 7, 4, 0, 0, 0], [7, 200, 131, 7, 4, 0, 0, 0]] {
         assert_eq!(dissect_ip(&with_options(options)).l4_offset, 42);
     }

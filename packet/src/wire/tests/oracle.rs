@@ -24,8 +24,8 @@ struct FrameSpec {
     tos: u8,
     ports: (u16, u16),
     l4: L4,
-    /// Length of the IPv4 no-operation options in units of 4 bytes, or of the IPv6 destination
-    /// options in units of 8 bytes.
+    /// The length of the IP options. For IPv4 it counts no-operation options in units of 4 bytes.
+    /// For IPv6 it counts destination options in units of 8 bytes.
     options_len_units: u8,
     hop_by_hop: bool,
     payload: Vec<u8>,
@@ -52,7 +52,7 @@ prop_compose! {
 
 impl FrameSpec {
     fn ip_headers(&self) -> IpHeaders {
-        // The builder sets protocol, lengths and checksum.
+        // etherparse's packet builder fills in the protocol, the lengths and the checksum later.
         if self.is_ipv6 {
             let raw = |units: u8| {
                 Ipv6RawExtHeader::new_raw(IpNumber::UDP, &vec![0; 6 + usize::from(units) * 8]).unwrap()

@@ -77,7 +77,8 @@ pub fn run_http_bench(rounds: usize, seconds: usize) -> Result<()> {
     };
     let (mut bed, _) = http_service::start_cluster(&[SITE_HOST_NAME], prepare, document);
     let owner = bed.wait_for_owner();
-    // Stop the VIP monitor, because it inspects every frame and the other labs have none.
+    // Stop the test's VIP monitor, which inspects every frame. The standalone HAProxy setups have
+    // no such monitor, so it would distort the comparison.
     bed.stop_vip_monitor();
 
     let proxy = *http_service::proxy_pids(&bed, &owner).first().context("the owner has no proxy")?;
@@ -115,8 +116,8 @@ pub fn run_http_bench(rounds: usize, seconds: usize) -> Result<()> {
     Ok(())
 }
 
-/// Runs the load from each client in turn. Prints the median results and the median per-round
-/// ratios to the second client.
+/// Runs the load generator from each of `clients` in turn. Prints each client's median result, and
+/// its median ratio to the second client, which is the baseline.
 pub fn compare_client_results(
     name: &str,
     load: LoadGenerator,

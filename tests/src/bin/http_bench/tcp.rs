@@ -38,7 +38,8 @@ pub fn run_tcp_mode_bench(rounds: usize, seconds: usize) -> Result<()> {
     for node in ["lb1", "lb2"] {
         http_service::wait_for_proxy_up(&bed, node, 1);
     }
-    // Stop the VIP monitor, because it inspects every frame and the other lab has none.
+    // Stop the test's VIP monitor, which inspects every frame. The standalone HAProxy setup has no
+    // such monitor, so it would distort the comparison.
     bed.stop_vip_monitor();
     let proxy = *http_service::proxy_pids(&bed, &owner).first().context("the owner has no proxy")?;
     let alone = StandaloneHaproxy::start(proxy)?;

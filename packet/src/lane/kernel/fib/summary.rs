@@ -7,7 +7,8 @@ use crate::lane::kernel::abi::{
     HOST_BLOOM_FILTER_WORDS, Hop, MAX_SUMMARY_NETWORKS, Network, Plain, RouteSummary,
 };
 
-/// One address family's default next hop, and the networks that have their own routes.
+/// The routes of one address family: the default route's next hop, and the networks that have more
+/// specific routes.
 #[derive(Debug, Default)]
 struct AddressFamilyRoutes {
     default_hop: Option<Hop>,
@@ -27,12 +28,12 @@ pub(crate) fn summarize_routes<'a>(
             continue;
         }
         let (address, bits) = address_match_bits(network);
-        // Truncate the prefix to the bits that are compared.
+        // Clear the host bits, and limit the prefix to the length that the route summary supports.
         let len = u32::from(len).min(bits);
         let mask = ((1 << len) - 1) << (bits - len);
         let network = Network { mask, prefix: address & mask };
-        // A network inside another one needs no entry in the route summary, because the outer
-        // network already triggers the map lookup.
+        // Keep only the outermost of nested networks. An address in an inner network also matches
+        // the outer one, so the eBPF program looks it up in the full routing table anyway.
         let within = |a: &Network, b: &Network| a.mask & b.mask == b.mask && a.prefix & b.mask == b.prefix;
         if summary.networks.iter().all(|known| !within(&network, known)) {
             summary.networks.retain(|known| !within(known, &network));
@@ -53,7 +54,8 @@ pub(crate) fn summarize_routes<'a>(
     })
 }
 
-/// Returns the bits of an address that are compared, and their number.
+/// Returns the leading bits of an address that the route summary matches on, and their count: 32
+/// for IPv4 and 63 for IPv6.
 fn address_match_bits(address: IpAddr) -> (u64, u32) {
     match address {
         IpAddr::V4(v4) => (u64::from(v4.to_bits()), 32),
@@ -117,7 +119,8 @@ mod tests {
             ("198.51.100.6", resolved_hop(1).word()),
             ("2001:db8::1", resolved_hop(4).word()),
             ("2001:db8:1:ffff::1", 0),
-            // This address shares its first 63 bits with a host route, so it needs the map lookup.
+            // The route summary compares only 63 bits of an IPv6 address. This address has the same
+            // 63 bits as a host route, so it needs a lookup in the full routing table.
             ("2001:db8:2::8", 0),
             ("2001:db8:2:2::7", resolved_hop(4).word()),
         ] {

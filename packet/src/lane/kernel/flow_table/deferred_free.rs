@@ -15,8 +15,8 @@ use super::background::{join_background_thread, spawn_background_thread};
 use super::pool::FlowTableMapsOfMaps;
 use crate::lane::kernel::sys::insert_inner_map;
 
-/// An RCU grace period is started only when at least this many flow table cells are waiting to be
-/// freed.
+/// Removed flow records are freed in batches, with one RCU grace period per batch. This is the
+/// minimum batch size.
 const MIN_FREES_PER_RCU_GRACE_PERIOD: usize = 1024;
 
 #[derive(Debug)]

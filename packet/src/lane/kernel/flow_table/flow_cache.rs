@@ -31,7 +31,7 @@ const FILTER_HASH_BITS: u32 = 16;
 #[derive(Debug)]
 struct CountingFilter {
     filter_id: u32,
-    /// The number of flows for each hash prefix.
+    /// The counters of the filter. Each one counts the flows whose hashes start with the same bits.
     counts: Box<[u32]>,
 }
 
@@ -39,8 +39,8 @@ struct CountingFilter {
 struct TrackedService {
     /// Whether all of the service's tracked flows were written to the kernel's flow table.
     all_flows_mirrored: bool,
-    /// The filter of the service's flow hashes. It is `None` if the service uses full NAT, or if
-    /// all filters are in use.
+    /// A counting filter that lets the eBPF program skip the lookup for flows that are not tracked.
+    /// It is `None` if the service uses full NAT, or if all filters are in use.
     flow_hash_filter: Option<CountingFilter>,
     flow_count: u32,
 }
@@ -231,8 +231,8 @@ impl FlowCache for EbpfFlowTableWriter {
         } else {
             self.services.remove(&service)
         };
-        // Update the BPF map first, because the service must stop using its flow filter before
-        // another service gets that filter.
+        // Detach the flow filter from the service in the BPF map first. Only then may another
+        // service reuse the filter.
         self.publish_flow_lookup_mode(service);
         self.free_filters.extend(before.and_then(|s| s.flow_hash_filter).map(|f| f.filter_id));
     }

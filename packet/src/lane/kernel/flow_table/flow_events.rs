@@ -38,8 +38,8 @@ const MAX_FLOW_EVENTS_PER_BATCH: usize = 1 << 16;
 /// need not wait until the whole backlog is processed.
 const EVENTS_PER_CPU_QUOTA_RENEWAL: usize = 256;
 
-/// Returns each CPU's share of the flow table's free capacity, based on the number of flows that it
-/// created recently.
+/// Divides the flow table's free capacity among the CPUs. One half is split evenly. The other half
+/// goes to the CPUs that have created flows recently.
 fn per_cpu_capacity_shares(room: u64, recent_flows: &[u64]) -> impl Iterator<Item = u64> {
     let to_all = room / 2 / recent_flows.len().max(1) as u64;
     let among = recent_flows.iter().filter(|made| **made > 0).count().max(1) as u64;
@@ -52,8 +52,8 @@ pub struct FlowEventConsumer {
     maps: Arc<BpfMaps>,
     /// For each CPU, the number of new flows that the engine has received.
     acknowledged_flows: Vec<u64>,
-    /// The value of `acknowledged_flows` at `window_started_at`. `recent_flows` is its increase
-    /// during the preceding window.
+    /// Each CPU's flow count at the start of the current measurement window. `recent_flows_per_cpu`
+    /// holds the number of flows that each CPU created in the preceding window.
     flow_counts_at_window_start: Vec<u64>,
     recent_flows_per_cpu: Vec<u64>,
     window_started_at: BootTime,
@@ -164,8 +164,8 @@ impl FlowEventConsumer {
         }
     }
 
-    /// Allows each CPU to create `share` flows beyond those that
-    /// [`FlowEventConsumer::drain_events`] has received.
+    /// Sets the same quota for every CPU: the eBPF program may create `share` more flows there.
+    /// Flows that [`FlowEventConsumer::drain_events`] has not received yet count against the quota.
     pub fn set_flow_quota_of_each_cpu(&self, share: u64) {
         for (cpu, acknowledged) in (0..).zip(&self.acknowledged_flows) {
             self.maps.reserve_flow_entries_for_cpu(cpu, *acknowledged, share);
@@ -207,8 +207,8 @@ fn decode_flow_event(event: &abi::FlowEvent) -> FlowEvent {
 
 #[cfg(test)]
 mod tests {
-    /// A CPU that is briefly the only one to create flows must not get half of all flow table
-    /// cells, which would leave none for the others.
+    /// A CPU that creates only a few flows must get a small quota, even if all other CPUs are idle.
+    /// Reserving half of the flow table for it would starve the other CPUs.
     #[test]
     fn cpu_that_creates_few_flows_gets_a_small_share_of_the_flow_table() {
         let shares =

@@ -12,7 +12,8 @@ use super::table::{CpuFlowReservationAccounting, FlowTable};
 use crate::lane::kernel::abi::{Grant, MAX_RESERVED_CELLS_PER_CPU, Tally};
 
 impl FlowTable {
-    /// Returns the number of flow table cells that are reserved for CPUs but not used yet.
+    /// Returns the number of flow records that are reserved for the eBPF program but not used yet,
+    /// summed over all CPUs.
     pub(crate) fn unused_cpu_reserved_entries(&self) -> u32 {
         let unused_granted_cells = (0..self.cpu_entry_reservations.len()).map(|cpu| {
             let given = self.cpu_reserved_entry_counter(cpu).map_or(0, |given| given.load(Ordering::Relaxed));
@@ -44,11 +45,13 @@ impl FlowTable {
         unacknowledged.sum::<u64>() as u32
     }
 
-    /// Schedules the freeing of the flow records that a CPU took but failed to insert. Returns how
-    /// many reserved records the CPU had used when the call started.
+    /// Queues flow records for freeing if the eBPF program allocated them on `cpu` but failed to
+    /// insert the flow. Returns the number of records that this CPU had allocated when the call
+    /// started.
     fn reclaim_abandoned_flow_entries(&self, cpu: u32, seen: &CpuFlowReservationAccounting) -> u64 {
-        // Read `taken` before `abandoned_cells`. The eBPF program increments them in the opposite
-        // order, so the second read includes every abandoned record that the first one covers.
+        // Read the count of allocated records before the count of failed insertions. The eBPF
+        // program increments the two counters in the opposite order, so this misses no failed
+        // insertion among the allocated records.
         let taken = self.flow_entries_used_by_cpu(cpu);
         let abandoned_cells = self.read_cpu_counter_at_offset(cpu, offset_of!(Tally, abandoned_cells));
         let examined = seen.examined_flow_entries.swap(taken, Ordering::Relaxed);
@@ -65,9 +68,9 @@ impl FlowTable {
         taken
     }
 
-    /// Allows a CPU to create `more` flows in addition to the `acknowledged` flows that it has
-    /// already reported to the engine. Reserves flow records for them, as far as free records are
-    /// available.
+    /// Renews the quota of `cpu`, so that the eBPF program may create `more` new flows there.
+    /// `acknowledged` is the number of flows that the engine has already received from this CPU.
+    /// The call also reserves records for the new flows, if enough are free.
     pub(crate) fn reserve_flow_entries_for_cpu(&self, cpu: u32, acknowledged: u64, more: u64) {
         let Some(seen) = self.cpu_reservation_accounting.get(cpu as usize) else { return };
         let Some(given) = self.cpu_reserved_entry_counter(cpu) else { return };
@@ -80,8 +83,9 @@ impl FlowTable {
         let mut at = given.load(Ordering::Relaxed);
         if at < to {
             let mut inner = self.lock_state();
-            // The flow table cannot grow any more, so use its spare records too. Use only half of
-            // them, because the others may be waiting for an RCU grace period.
+            // The flow table has reached its maximum size, so also use the records that were
+            // allocated beyond its nominal capacity. Use only half of them, because the others may
+            // be waiting for an RCU grace period.
             let extra_cells = if inner.capacity == self.max_capacity {
                 inner.cell_count().saturating_sub(inner.capacity) / 2
             } else {
@@ -103,9 +107,9 @@ impl FlowTable {
         allowed.store(most, Ordering::Release);
     }
 
-    /// Returns whether the eBPF program may be creating a flow in this record right now, because it
-    /// is the next record reserved for some CPU. A lookup can find such a record before the eBPF
-    /// program has either completed or abandoned the flow.
+    /// Returns whether the eBPF program may be writing a new flow into this record right now. That
+    /// is possible if the record is the next one that some CPU will use. A lookup can find such a
+    /// record before the insertion has succeeded or failed.
     pub(crate) fn is_ebpf_inserting_into_entry(&self, number: u32) -> bool {
         (0..self.cpu_entry_reservations.len()).any(|cpu| {
             let (taken, given) = (
@@ -134,8 +138,8 @@ mod tests {
 
     use super::*;
 
-    /// A flow table cell that the eBPF program has abandoned must not be reused immediately,
-    /// because another CPU may still be writing to it.
+    /// If the eBPF program fails to insert a flow, the flow's record must not be reused
+    /// immediately. Another CPU may still be writing to it.
     #[test]
     fn abandoned_cell_waits_for_a_grace_period() {
         let kernel =

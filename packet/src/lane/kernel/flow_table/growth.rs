@@ -34,8 +34,8 @@ const GROWTH_FACTOR: u32 = 2;
 /// The number of hash table buckets that one step of a flow table resize copies. A step takes tens
 /// of microseconds, during which user space forwards no frames.
 const INDEX_LINES_COPIED_PER_STEP: u32 = 512;
-/// The free capacity that the flow table should keep. The eBPF program can create this many flows
-/// before user space renews its quota.
+/// The number of free flow records that the table should always have. The eBPF program can create
+/// this many flows on one CPU before user space reserves more records for it.
 const MIN_FREE_CAPACITY: u32 = MAX_RESERVED_CELLS_PER_CPU as u32;
 
 /// The delay after a failed attempt to grow the flow table.
@@ -241,7 +241,8 @@ impl FlowTable {
 }
 
 impl FlowTableState {
-    /// Returns `grown` unchanged. If it is an error, logs it and delays the next attempt to grow.
+    /// Logs a failed attempt to grow the flow table and delays the next attempt. The result `grown`
+    /// is returned unchanged.
     fn back_off_on_error(&mut self, grown: io::Result<GrowthStatus>) -> io::Result<GrowthStatus> {
         if let Err(error) = &grown {
             tracing::warn!(%error, "failed to grow the flow table; additional connections take the slow path \

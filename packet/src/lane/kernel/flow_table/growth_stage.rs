@@ -53,8 +53,9 @@ pub(crate) struct GrowthAllocation {
 }
 
 impl GrowthAllocation {
-    /// Creates a hash table for `capacity` flows at key `entry` of the BPF map `names`. Also
-    /// allocates the blocks of flow records that this capacity needs beyond the `present` blocks.
+    /// Allocates the memory to grow the flow table to `capacity` flows. The new hash table is
+    /// stored at key `entry` of the BPF map `names`. `present` is the number of blocks of flow
+    /// records that already exist.
     pub(crate) fn new(
         outer: &FlowTableMapsOfMaps,
         entry: u32,

@@ -81,7 +81,7 @@ pub(crate) struct FlowTableState {
     pub(crate) retry_growth_at: BootTime,
     /// A larger flow hash table that was allocated in advance for the next resize.
     pub(crate) preallocated_index: Option<GrowthAllocation>,
-    /// The first flow table cell that has never been used.
+    /// The index of the first flow record that has never been used.
     pub(crate) first_unused_flow_entry: u32,
     pub(crate) free_cells: Vec<u32>,
     pub(crate) deferred_free_list: DeferredFreeList,
@@ -138,7 +138,7 @@ impl FlowTableState {
         })
     }
 
-    /// Allocates a free cell of the flow table.
+    /// Allocates a free flow record and returns its index.
     pub(crate) fn allocate_cell(&mut self) -> Option<u32> {
         self.deferred_free_list.reclaim(&mut self.free_cells);
         self.free_cells.pop().or_else(|| {
@@ -429,9 +429,8 @@ impl FlowTable {
         Ok(true)
     }
 
-    /// Calls `find` until it returns nothing, or a flow record that the eBPF program is not in the
-    /// middle of inserting. The wait takes less than a microsecond unless the inserting CPU is
-    /// preempted.
+    /// Runs the lookup `find`, and repeats it while the eBPF program is still inserting the flow
+    /// that it found. The wait takes less than a microsecond unless the inserting CPU is preempted.
     fn find_after_concurrent_insert(&self, find: impl Fn() -> Option<u32>) -> Option<u32> {
         loop {
             let number = find()?;
@@ -586,8 +585,8 @@ pub(crate) fn table_full_error() -> io::Error {
 pub(crate) struct CpuFlowReservationAccounting {
     /// The number of the CPU's new flows that the engine has received.
     pub(crate) acknowledged_flows: AtomicU64,
-    /// The number of flow records that the CPU has used and user space has checked.
-    /// `abandoned_flow_entries` counts those among them that the eBPF program failed to insert.
+    /// The number of this CPU's flow records that user space has checked for failed insertions.
+    /// `abandoned_flow_entries` is the number of failed insertions that it found.
     pub(crate) examined_flow_entries: AtomicU64,
     pub(crate) abandoned_flow_entries: AtomicU64,
 }

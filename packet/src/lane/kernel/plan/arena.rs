@@ -18,14 +18,14 @@ use crate::lane::kernel::sys::{self, MappedArray, insert_inner_map};
 /// descriptor until it has been inserted.
 const MAX_BLOCKS_PER_GROWTH: u32 = 128;
 
-/// An allocated range of consecutive cells.
+/// An allocated range of consecutive elements in a BPF array map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ArenaRange {
     pub(crate) start: u32,
     len: u32,
 }
 
-/// An allocator for cells of type `T`.
+/// An allocator that hands out ranges of elements of type `T` in BPF array maps.
 #[derive(Debug)]
 pub(crate) struct Arena<T> {
     /// The BPF map of maps that holds the memory blocks. Its last entry is unused, and is written
@@ -112,7 +112,7 @@ impl<T: Plain> Arena<T> {
         Ok(more > 0)
     }
 
-    /// Writes the cell at offset `at` of the allocated range `run`.
+    /// Writes the array element at offset `at` within the allocated range `run`.
     pub(crate) fn write_cell(&self, run: ArenaRange, at: u32, cell: &T) {
         let number = run.start + at;
         debug_assert!(at < run.len, "cell {at} of {}", run.len);
@@ -217,12 +217,14 @@ impl FreeList {
         self.0.values().sum()
     }
 
-    /// Returns the number of free cells directly before `end`.
+    /// Returns the length of the last free range if that range ends at index `end`, and 0
+    /// otherwise.
     fn free_cells_before(&self, end: u32) -> u32 {
         self.0.last_key_value().filter(|(at, len)| *at + *len == end).map_or(0, |(_, len)| *len)
     }
 
-    /// Removes the cells from `end` onwards, which must all be free.
+    /// Shrinks the free list so that it ends at index `end`. All array elements from `end` onwards
+    /// must be free.
     fn truncate(&mut self, end: u32) {
         if let Some((at, _)) = self.0.pop_last()
             && at < end
@@ -239,8 +241,8 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// For any sequence of allocations and frees, no cell is allocated twice, and the freed
-        /// cells merge into a single run.
+        /// For any sequence of allocations and frees, no array element is allocated twice. After
+        /// everything is freed, the free list is a single range.
         #[test]
         fn cells_are_never_allocated_twice_and_all_merge_when_freed(steps in proptest::collection::vec((1u32..50, any::<u8>()), 1..200)) {
             const TOTAL_CELLS: u32 = 300;

@@ -22,8 +22,8 @@ pub(crate) struct FlowCacheServiceTags {
 /// The settings that determine the meaning and the lifetime of a service's flow cache entries.
 type FlowCacheTagSettings = (Mode, SnatAssignment, u32);
 
-/// A service's SNAT addresses, in the order in which the eBPF program indexes them. It also lists
-/// the backends if they do not all use the same addresses.
+/// The SNAT addresses of a service, in the order in which the eBPF program indexes them. If
+/// different backends use different SNAT addresses, the list of backends is stored too.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct SnatAssignment {
     snat_pool: SnatPool,
@@ -32,8 +32,8 @@ struct SnatAssignment {
 
 impl SnatAssignment {
     fn new(snat_pool: &SnatPool, backends: &[u32]) -> SnatAssignment {
-        // With a single address list, the cache entries stay valid when backends are added or
-        // removed.
+        // If all backends use the same SNAT addresses, leave out the backend list. Flow cache
+        // entries then stay valid when backends are added or removed.
         let one_list = SnatPool {
             address_lists: snat_pool.address_lists.clone(),
             list_index_by_backend: Box::default(),
@@ -54,9 +54,9 @@ impl FlowCacheServiceTags {
     }
 
     /// Returns the tag that identifies a service in the flow cache, and its
-    /// [`cache_lifetime_log2`]. `backends` are the indexes of its backends. The tag is 0, which
-    /// disables caching, if the service tracks only some flows, has a port range or leaves SNAT to
-    /// the engine, or if no tag is free.
+    /// [`cache_lifetime_log2`]. `backends` are the indexes of its backends. Tag 0 disables caching.
+    /// A service gets tag 0 if it does not track all flows, if it has a port range, if user space
+    /// does its SNAT, or if no tag is free.
     pub(crate) fn tag_for_service(
         &mut self,
         number: u32,
@@ -121,7 +121,8 @@ mod tests {
         let first = service_tags.tag_for_settings(1, settings(1), now);
         assert_eq!(service_tags.tag_for_settings(1, settings(1), now), first);
         let second = service_tags.tag_for_settings(1, settings(2), now);
-        // After a change back to the first address, older cache entries must not match either.
+        // When the service returns to its first SNAT address, it must get a new tag again, so that
+        // old flow cache entries do not match.
         let third = service_tags.tag_for_settings(1, settings(1), now);
         let other = service_tags.tag_for_settings(2, settings(1), now);
         let mut all = [0, first, second, third, other];

@@ -35,8 +35,8 @@ use crate::plan::{DeadBackendPolicy, Encapsulation, Mode, Protocol, Scheduler};
 use crate::port_ranges::PortRange;
 use crate::tables::{ForwardingTables, MaglevWithMembers, Service};
 
-/// The input for writing a forwarding plan: the engine's active tables, and the numbers that it has
-/// assigned to their services and backends.
+/// The data needed to write a forwarding plan into the BPF maps. It holds the engine's active
+/// lookup tables, and the array index of each service and backend.
 #[derive(Clone, Debug)]
 pub struct PlanSnapshot {
     forwarding_tables: Arc<ForwardingTables>,
@@ -101,14 +101,15 @@ impl PlanSnapshot {
         }
     }
 
-    /// Returns the network of a backend whose next hop is `hop`. The backend's SNAT addresses
-    /// depend on it.
+    /// Returns the network through which a backend is reached, given its next hop. That network
+    /// determines which SNAT addresses are used for the backend.
     pub(crate) fn backend_location(&self, hop: &NextHop) -> Option<BackendLocation> {
         match *hop {
             NextHop::Resolved { port, next_hop, .. } | NextHop::Unresolved { port, next_hop } => {
                 Some(self.networks.backend_location(port, next_hop))
             }
-            // Flows to the host itself are created by the engine.
+            // The user-space engine, not the eBPF program, creates the flows to a backend on this
+            // host.
             NextHop::LocalHost | NextHop::NoRoute => None,
         }
     }
@@ -172,8 +173,8 @@ pub struct PlanWriter {
     active_vip_table: Option<ArenaRange>,
     vip_table_arena: Arena<VipCell>,
     service_tags: FlowCacheServiceTags,
-    /// The numbers of the services in the active forwarding plan. `backend_state_indexes` holds the
-    /// same for the backends.
+    /// The BPF array indexes that the active services occupy. `backend_state_indexes` holds those
+    /// of the backends.
     service_state_indexes: HashSet<u32>,
     backend_state_indexes: HashSet<u32>,
 }
@@ -271,8 +272,8 @@ impl PlanWriter {
         if let Err(error) = self.vip_table_arena.wait_for_grace_period() {
             tracing::warn!(%error, "failed to wait for an RCU grace period: the kernel memory of the previous configuration \
              cannot be reused");
-            // The eBPF program may still use the old services and backends, so keep them marked as
-            // in use. A later installation removes them.
+            // The eBPF program may still use the old services and backends, so keep their array
+            // indexes reserved. They are released when a later forwarding plan is installed.
             self.service_state_indexes.extend(new_plan.service_state_indexes);
             self.backend_state_indexes.extend(new_plan.backend_state_indexes);
             return Ok(installed);
@@ -517,13 +518,14 @@ struct PlanContents {
     backend_state_indexes: HashSet<u32>,
 }
 
-/// Returns the ranges of BPF map cells that these Maglev tables and SNAT lists occupy.
+/// Returns the ranges of BPF array elements that hold the Maglev tables and SNAT address lists in
+/// `filled`.
 fn occupied_cell_ranges(filled: &HashMap<u32, InstalledTables>) -> impl Iterator<Item = ArenaRange> {
     filled.values().flat_map(InstalledTables::cell_ranges)
 }
 
-/// Returns whether any hash that selects slot `i` of the current table selects a different backend
-/// in the base table.
+/// Returns whether any flow in slot `i` of the current Maglev table had a different backend in the
+/// previous table (`base`). The two tables may differ in size.
 fn maglev_slot_changed_backend(current: &Maglev, base: &Maglev, i: u32) -> bool {
     if current.size() == base.size() {
         return current.backend_in_slot(i) != base.backend_in_slot(i);
@@ -553,9 +555,9 @@ fn service_key(service: &Service) -> VipKey {
     }
 }
 
-/// Returns a VIP hash table entry for each port range in `ranges` that belongs to `what`, which is
-/// a service or one of its backends. Each result is a copy of `key` and `entry`, with the range's
-/// position in `ranges` and its ports filled in.
+/// Builds the VIP hash table entries for the port ranges of one service or backend, which `what`
+/// identifies. `key` and `entry` are templates. Each result gets the ports of one range and that
+/// range's position in `ranges`.
 fn port_range_entries<T: Copy + PartialEq>(
     ranges: &[(PortRange, T)],
     service: &Service,
@@ -636,8 +638,9 @@ fn offloadable_snat_addresses<'a>(tables: &ForwardingTables, service: &'a Servic
     if service.snat_addresses.iter().any(has_services) { &[] } else { &service.snat_addresses }
 }
 
-/// Adds the VIP table entries that match replies from the backends of a `nat-transparent` service.
-/// `number` is the service's number, and `numbers` are those of its backends.
+/// Adds VIP table entries so that the eBPF program recognises replies from the backends of a
+/// `nat-transparent` service. `number` is the array index of the service, and `numbers` are the
+/// indexes of its backends.
 fn add_reply_entries(
     tables: &ForwardingTables,
     index: u16,
@@ -696,8 +699,8 @@ fn owned_address_entry(tables: &ForwardingTables, owned: &OwnedAddress) -> (VipK
     let ranges = |protocol| tables.vip_port_ranges(owned.address, protocol).len() as u32;
     let (current_size, base_size) = (ranges(Protocol::Tcp), ranges(Protocol::Udp));
     if current_size + base_size > 0 {
-        // If the address is also a SNAT address, a packet that matches no service may be a reply,
-        // which the engine handles.
+        // On a SNAT address, a packet that matches no service may be a backend's reply, so pass it
+        // to user space.
         let up = if flags & abi::ENTRY_IS_SNAT_ADDRESS == 0 { 0 } else { abi::ENTRY_USES_SLOW_PATH };
         flags = flags & !abi::ENTRY_IS_SNAT_ADDRESS | abi::ENTRY_HAS_PORT_RANGES | up;
     }

@@ -51,8 +51,8 @@ const NATIVE_XDP_DRIVERS: [&str; 17] = [
 /// Drivers in [`NATIVE_XDP_DRIVERS`] that do not support `XDP_REDIRECT`. Linux 6.3 and later report
 /// this themselves.
 const DRIVERS_WITHOUT_REDIRECT: [&str; 2] = ["ixgbevf", "nfp"];
-/// A driver that transmits redirected frames on the queue with the current CPU's number, and drops
-/// them if that queue does not exist (`i40e_xdp_xmit`).
+/// This driver needs one transmit queue per CPU for `XDP_REDIRECT`. It drops the frames that are
+/// redirected on a CPU without a queue (`i40e_xdp_xmit`).
 const DRIVER_WITH_PER_CPU_QUEUES: &str = "i40e";
 /// Drivers that support XDP only by disabling their offloads, which makes bulk TCP several times
 /// slower.
@@ -293,7 +293,8 @@ pub(crate) fn run_ebpf_preflight_checks(
              /sys/fs/bpf\" (systemd does this at boot)";
         findings.push(PreflightFinding::new(Severity::Fatal, None, message));
     }
-    // If no bpffs is mounted yet, the one that we mount will be writable.
+    // Only an existing bpffs mount can be read-only. If there is none, the daemon mounts a writable
+    // one.
     if pins::is_bpffs_mounted() && pins::is_bpffs_read_only() {
         let message = "/sys/fs/bpf is read-only for the daemon, so the eBPF program cannot be pinned there. \
              Use the systemd unit of this release (deploy/komainu.service), or copy its replacement for \

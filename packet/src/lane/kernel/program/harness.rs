@@ -112,8 +112,8 @@ impl EbpfTestHarness {
         sys::test_run(self.program(name)?, frame, None, repeat, 0)
     }
 
-    /// Configures the helper program `vary` to call `program` with the packets that `bench`
-    /// describes.
+    /// Sets up a benchmark. The helper eBPF program `vary` will generate the packets that `bench`
+    /// describes and pass them to `program`.
     ///
     /// # Errors
     /// The bpf(2) call failed.

@@ -45,8 +45,8 @@ impl LoadedEbpfProgram {
             hook: hook.as_str(),
             reason: summarize_verifier_rejection(hook, &reason),
         };
-        // The per-CPU arrays are indexed by CPU number, so they must reach the highest possible
-        // one.
+        // The per-CPU arrays are indexed by CPU number, so size them for the highest possible CPU
+        // number.
         let cpus = highest_cpu("possible").map(|n| n + 1).map_err(EbpfError::map_access("count the CPUs"))?;
         let mut ebpf = EbpfLoader::new()
             .map_max_entries("slots", MAX_MAGLEV_BLOCKS)

@@ -30,9 +30,9 @@ impl Default for MapCapacities {
     }
 }
 
-/// The maximum number of memory blocks for Maglev tables, which hold 128 million slots in total.
-/// The largest supported configuration needs a fifth of that. It needs twice as much while services
-/// keep their previous Maglev tables, and twice as much again while a new configuration is being
+/// The maximum number of memory blocks for Maglev tables. Together the blocks hold 128 million
+/// slots, and the largest supported configuration needs a fifth of them. That need doubles while
+/// services keep their previous Maglev tables, and doubles again while a new configuration is being
 /// written.
 pub(crate) const MAX_MAGLEV_BLOCKS: u32 = 2048;
 
