@@ -20,8 +20,8 @@ use komainu_proto::domain::{Backend, Document, Health, Service};
 use self::lookup::look_up_hosts;
 pub use self::refresh::BackendResolver;
 
-/// Chooses a backend's address from the results of a lookup: the first usable address in `wanted`
-/// that was found, or else any usable address.
+/// Chooses a backend's address from the DNS results in `found`. Prefers the first usable address in
+/// `wanted`, and falls back to any usable address.
 fn choose_address(
     found: &BTreeSet<IpAddr>,
     usable: impl Fn(&IpAddr) -> bool,
@@ -76,7 +76,8 @@ pub fn assign_placeholder_addresses(document: &mut Document) {
     }
 }
 
-/// Works like [`resolve_backend_names`] for a change that adds a service or a backend.
+/// Resolves the backend DNS names in a change that adds a service or a backend. See
+/// [`resolve_backend_names`].
 ///
 /// # Errors
 /// Returns a problem for each backend that gets no address.

@@ -57,7 +57,8 @@ pub struct DataPathAdapter {
     proxy_network: OnceLock<Arc<ProxyNetwork>>,
     /// Installs the routes that attract client traffic to this node.
     vip_routes: OnceLock<VipRoutes>,
-    /// The groups whose addresses the network has not yet moved to the new owner.
+    /// The VIP groups that have a new owner, but whose traffic the network still sends to the
+    /// former owner.
     groups_changing_owner: ArcSwap<Vec<GroupId>>,
     /// The proxies of other balancers that this node cannot reach. They are left out of its
     /// forwarding tables.
@@ -169,8 +170,8 @@ impl DataPath for DataPathAdapter {
 /// The problems that keep the forwarding tables from matching the newest cluster state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InstallStatus {
-    /// The Raft log index and the error of the last forwarding tables that the data path rejected,
-    /// or `None` if the newest tables are installed.
+    /// The Raft log index of the rejected forwarding tables, and the data path's error message. It
+    /// is `None` if the newest tables are installed.
     pub rejected_forwarding_plan: Option<(u64, String)>,
     /// A warning for each service that this release cannot forward.
     pub omitted_services: Vec<Warning>,
@@ -318,8 +319,8 @@ impl InstallerInbox {
     }
 }
 
-/// Returns whether the lease of any group's owner needs forwarding tables newer than Raft log index
-/// `installed`.
+/// Returns whether any VIP group was assigned to its owner after Raft log index `installed`. The
+/// owner's lease then needs newer forwarding tables.
 fn lease_needs_newer_tables(state: &State, installed: u64) -> bool {
     state.groups.iter().any(|group| group.owner.is_some() && group.assigned_index > installed)
 }

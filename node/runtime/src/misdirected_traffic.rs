@@ -26,7 +26,8 @@ use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{Announce, GroupId, NodeId};
 use prost::Message;
 
-/// The interval between checks for misdirected packets, and therefore between requests to an owner.
+/// The interval between checks for packets that reached a node which does not own their VIP. It
+/// also limits the rate of the resulting requests to the owner.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for the owner's response.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
@@ -79,8 +80,8 @@ pub async fn monitor_misdirected_packets(
         let now = Instant::now();
         arrivals.expire(now);
         let mut by_owner: BTreeMap<NodeId, Vec<u32>> = BTreeMap::new();
-        // Query every group, even one that needs no request, because the query clears the group's
-        // flag for misdirected packets.
+        // Read the misdirected traffic flag of every VIP group, even if no action follows, because
+        // reading the flag also clears it.
         for group in view.state.groups.iter().filter(|g| lane.take_misdirected_traffic_flag(g.id.0)) {
             let Some(owner) = group.owner.filter(|owner| *owner != view.node.id) else { continue };
             if group.config.announce == Announce::Arp {

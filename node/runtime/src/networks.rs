@@ -59,14 +59,16 @@ impl LocalSubnets {
         self.subnets_if_vip_is_outside(vip).is_some()
     }
 
-    /// If `vip` is outside all subnets, returns the subnets of its family as text. A VIP that is in
-    /// no inside network belongs to the service network, whose subnet may be unknown.
+    /// Formats the local subnets of the VIP's address family if none of them contains `vip`.
+    /// Returns `None` if the service interface has no known subnet of that family, because the VIP
+    /// may belong there.
     fn subnets_if_vip_is_outside(&self, vip: IpAddr) -> Option<String> {
         LocalSubnets::list_subnets_if_none_contains(&self.service_subnets, vip)
             .and_then(|_| LocalSubnets::list_subnets_if_none_contains(&self.all_subnets, vip))
     }
 
-    /// If `address` is outside all subnets of its family in `among`, returns these subnets as text.
+    /// Formats the subnets in `among` that have the same family as `address`. Returns `None` if one
+    /// of them contains `address`.
     fn list_subnets_if_none_contains(among: &InterfaceAddresses, address: IpAddr) -> Option<String> {
         let mut family = among.iter().filter(|(own, _)| own.is_ipv4() == address.is_ipv4()).peekable();
         // Return `None` if the interface has no address of this family, because its subnet is then
@@ -109,8 +111,8 @@ fn format_subnet(address: IpAddr, len: u8) -> String {
     format!("{address}/{len}")
 }
 
-/// Returns each VIP and SNAT address of the groups whose announcement method is in `how`. Each item
-/// holds the configuration path, whether the address is a VIP, and the address.
+/// Returns the VIPs and SNAT addresses of the groups whose `announce` setting is in `how`. Each
+/// item is a tuple of (configuration field path, is a VIP, address).
 fn group_addresses<'a>(
     document: &'a Document,
     how: &'static [Announce],
@@ -149,8 +151,8 @@ pub fn outside_subnet_warnings(document: &Document, own: &LocalSubnets) -> Vec<F
     group_addresses(document, &[Announce::Arp]).filter_map(warning).collect()
 }
 
-/// Records how much traffic each address received while it was announced as a route. That traffic
-/// must not count as proof that the address is reachable with `announce = "arp"`.
+/// Baseline traffic counters for addresses that were announced as routes. After a switch to
+/// `announce = "arp"`, only traffic above the baseline shows that an address is reachable.
 #[derive(Debug, Default)]
 pub struct RoutedTraffic {
     /// The value of each address's traffic counter at the time its route was withdrawn, or `None`
@@ -187,9 +189,9 @@ impl RoutedTraffic {
     }
 }
 
-/// Returns warnings about possibly unreachable addresses of the groups that node `me` owns. An
-/// address outside the local subnets is reported only until `counters` show traffic for it.
-/// `counters` is called only if there is such an address.
+/// Returns a warning for each address outside the local subnets, in the VIP groups that node `me`
+/// owns. The warning clears once `counters` reports traffic for the address. `counters` is called
+/// only if such an address exists.
 pub fn status_warnings(
     state: &State,
     me: NodeId,

@@ -29,7 +29,7 @@ use komainu_view::node_names::node_name;
 const ORPHANED_CHANGES_DIR: &str = "aside";
 /// The maximum number of files with discarded changes that `komainu status` lists.
 const MAX_LISTED_ORPHANED_FILES: usize = 8;
-/// The pause after a probe of the service network could not be sent.
+/// The delay before a service network probe is retried after a send error.
 const NETWORK_PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The pause before a cluster event about discarded changes is proposed again after a failure.
 const CLUSTER_EVENT_RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -46,8 +46,8 @@ pub fn is_two_node_cluster(config: &NodeConfig) -> bool {
 pub struct PeerSeenFlag(Arc<AtomicBool>);
 
 impl PeerSeenFlag {
-    /// Returns whether the two balancers may be on different networks, which is possible only if
-    /// VIPs are announced as routes.
+    /// Returns whether the two balancers may be on different networks. This is the case if a VIP
+    /// group is announced as routes and no peer heartbeat has arrived over the service network.
     fn may_be_on_different_networks(&self, state: &State) -> bool {
         let routed = state.groups.iter().any(|group| group.config.announce == Announce::Route);
         routed && !self.0.load(Ordering::Relaxed)
@@ -194,7 +194,8 @@ pub async fn serve_network_probe_requests(
                     claimed_address: found.conflicting_address.map(|(address, _)| address),
                 }
             }
-            // A node that cannot send probes must not enter standalone mode.
+            // Treat a send error as a failed probe, because a node that cannot probe the network
+            // must not enter standalone mode.
             Ok(Err(error)) => {
                 tracing::debug!(%error, "failed to probe the service network");
                 tokio::time::sleep(NETWORK_PROBE_RETRY_DELAY).await;
@@ -371,7 +372,7 @@ pub fn pair_warnings(
     warnings
 }
 
-/// Returns the names of the nodes that this node would leave behind in standalone mode.
+/// Formats the names of the other nodes, without which this node would continue in standalone mode.
 fn other_node_names(view: &ClusterView) -> Option<String> {
     let names: Vec<String> = view.pair_status.other_nodes.iter().map(|node| node_name(view, *node)).collect();
     let (last, others) = names.split_last()?;

@@ -48,7 +48,7 @@ const GATEWAY_TIMEOUT_MS: u32 = 400;
 const ARP_FALLBACK_DELAY: Duration = Duration::from_millis(100);
 /// The timeout for ARP or neighbour discovery of the gateway.
 const GATEWAY_MAC_RESOLVE_TIMEOUT: Duration = Duration::from_millis(280);
-/// How long a link must be down on all nodes before failed health checks count. When a switch
+/// If a link is down on all nodes, failed health checks are ignored for this long. When a switch
 /// restarts, the nodes lose and regain their links at slightly different times.
 const LINK_SETTLE_TIME: Duration = Duration::from_secs(1);
 /// The number of consecutive passed checks after which the gateway counts as reachable again.
@@ -137,7 +137,8 @@ pub struct GatewayReachability {
     change_signal: Arc<HealthChangeSignal>,
 }
 
-/// Ends a pause of the link checks. A signal that arrives between two pauses ends the next one.
+/// Wakes the paused link check loop. If the loop is not paused, the signal is stored and ends the
+/// next pause.
 #[derive(Debug, Default)]
 struct HealthChangeSignal(Notify);
 
@@ -177,8 +178,8 @@ impl GatewayReachability {
 }
 
 impl ArbiterStatus {
-    /// Returns whether there is an arbiter that is not known to respond. The node's health may then
-    /// depend on the other balancers.
+    /// Returns whether this node has a host to probe for connectivity, but that host is not known
+    /// to be up. The node's health may then depend on the results of the other balancers.
     fn is_in_doubt(&self) -> bool {
         self.arbiter.is_some() && self.health != Some(Health::Up)
     }
@@ -197,9 +198,9 @@ impl ArbiterStatus {
     }
 }
 
-/// Checks the links, the data path and the gateway, and calls `report` whenever the result changes.
-/// `announce_failure` returns the reason if this node cannot announce routes, and
-/// `has_routing_warning` returns true for some seconds before that.
+/// Monitors the links, the data path and the gateway, and calls `report` whenever the node's health
+/// changes. `announce_failure` returns the reason why this node cannot announce routes, if any.
+/// `has_routing_warning` becomes true a few seconds before such a failure is reported.
 ///
 /// The checks pause while nothing is wrong, until the data path or a gateway check signals a change.
 ///
@@ -246,8 +247,8 @@ pub async fn monitor_node_health(
     tokio::join!(gateway_checks, link_checks);
 }
 
-/// Returns the time until the next check of the regular schedule. Keeping to that schedule after a
-/// pause limits the rate of checks while the kernel reports many changes.
+/// Returns the time until the next link check is due. Checks stay aligned to a fixed interval even
+/// after a pause, which limits their rate when the kernel reports many link changes.
 fn time_until_next_link_check(since_last_check: Duration) -> Duration {
     let elapsed_us = since_last_check.as_micros() % LINK_CHECK_INTERVAL.as_micros();
     LINK_CHECK_INTERVAL - Duration::from_micros(elapsed_us as u64)
@@ -296,8 +297,8 @@ fn assess_health(
 /// backends on it, so the failed checks must count.
 #[derive(Debug, Default)]
 pub struct LinkDownCheckFailureFilter {
-    /// The time since which a backend-side link of this node has been down while no other node has
-    /// had all of its links up.
+    /// The time at which the link outage began. An outage means that a backend-side link of this
+    /// node is down and every other node also has a link down.
     link_down_since: Option<Instant>,
 }
 
@@ -597,7 +598,7 @@ mod tests {
         assert!(
             !counts(&in_part, false, 100) && !counts(&in_part, false, 1000) && counts(&in_part, false, 1100)
         );
-        // Another node has its links back, and loses them again.
+        // Another node's links come back up, and then go down again.
         assert!(
             !counts(&in_part, true, 1200) && !counts(&in_part, false, 1300) && !counts(&in_part, false, 2200)
         );

@@ -32,7 +32,8 @@ const INTERVAL_TO_SCAN_TIME_RATIO: u32 = 100;
 pub enum UplinkEvidence {
     /// A BGP session with this directly connected neighbour.
     BgpSession(IpAddr),
-    /// A default route with the same metric as a default route of the data path.
+    /// The interface has a default route with the same metric as the default route of a data path
+    /// interface.
     EqualCostDefaultRoute,
     /// Any other default route, as a management interface often has.
     DefaultRoute,
@@ -72,7 +73,8 @@ impl UnlistedUplink {
 pub fn find_unlisted_uplinks(listed: &[String]) -> io::Result<Vec<UnlistedUplink>> {
     let snapshot = netlink::read_snapshot_once()?;
     let listed: Vec<u32> = listed.iter().filter_map(|name| Some(snapshot.link(name)?.index)).collect();
-    // Each call returns one path of a multipath route.
+    // Query listed and unlisted interfaces separately, because each query returns only one next hop
+    // of a multipath route.
     let mut defaults = netlink::read_default_routes(|index| listed.contains(&index))?;
     defaults.extend(netlink::read_default_routes(|index| !listed.contains(&index))?);
     Ok(unlisted_uplinks(&snapshot, &listed, &defaults, &read_bgp_sessions()))

@@ -193,8 +193,8 @@ pub(super) fn check_listeners(
         check_listener("metrics.listen", metrics, "TCP", tcp, findings);
     }
     if store::creator_node_id(&config.data_dir).is_some() {
-        // Report unavailable optional listeners only as warnings if the node has run before,
-        // because it then starts without them.
+        // If the node has run before, the daemon starts even when an optional listener cannot be
+        // bound. Report such failures only as warnings.
         for finding in findings[needed..].iter_mut().filter(|finding| finding.level == FindingLevel::Fail) {
             finding.level = FindingLevel::Warn;
         }

@@ -36,7 +36,8 @@ impl ClaimedInterfaces {
 
 /// Returns a failure if a running daemon has claimed one of `interfaces`.
 pub fn check_interfaces_not_in_use(interfaces: &[&str]) -> Option<Finding> {
-    // If the claimed interfaces cannot be listed, the daemon detects the conflict when it starts.
+    // Ignore errors in listing the locked interfaces, because the daemon detects any conflict when
+    // it starts.
     let claimed = claimed_interfaces().unwrap_or_default();
     interfaces
         .iter()

@@ -46,7 +46,7 @@ pub use routing::ROUTING_DAEMON_CHECK_LABEL as ROUTING_DAEMON;
 use cloud::Cloud;
 use systemd_unit::SystemdUnit;
 
-/// Returns a warning if a faster data path than the chosen one would suit this machine.
+/// Returns a warning if the node uses a slower data path because the preferred one is unavailable.
 pub fn slow_data_path_warning(choice: &komainu_packet::lane::kernel::DataPathChoice) -> Option<Warning> {
     Some(Warning::SlowerDataPath {
         data_path: choice.kind.as_str().to_owned(),
@@ -108,8 +108,8 @@ fn run_checks(config: &NodeConfig, asker: CheckCaller, unit: Option<&SystemdUnit
     };
     let choice = choose_data_path(config, trial, asker);
     if let (Some(mut lane), Some(choice)) = (data_path_config(config), &choice) {
-        // Only the daemon waits for a missing interface. `komainu check` reports it, because the
-        // name may be mistyped.
+        // The daemon waits for a missing interface to appear. `komainu check` reports the interface
+        // instead, because its name may be mistyped.
         lane.allow_missing_interfaces &= asker == CheckCaller::Daemon;
         findings.push(match slow_data_path_warning(choice) {
             Some(warning) => Finding::warn("lane", warning.to_string(), ""),
@@ -152,8 +152,8 @@ pub fn data_path_config(config: &NodeConfig) -> Option<AfPacketConfig> {
     Some(lane)
 }
 
-/// Returns the ports on which the daemon would also listen on a VIP that the host has. The cluster
-/// ports are not among them, because their address is never a wildcard.
+/// Returns the ports of the daemon's listeners that bind a wildcard address, and so also accept
+/// connections to a local VIP. The cluster ports never bind a wildcard address.
 fn wildcard_listener_ports(config: &NodeConfig) -> Vec<(Protocol, u16)> {
     let admin = config.admin.as_ref().map(|admin| admin.listen);
     let console = config.console.as_ref().map(|console| console.listen);
@@ -258,7 +258,8 @@ fn check_two_node_setup(config: &NodeConfig, findings: &mut Vec<Finding>) {
 
 fn config_error_findings(error: &ConfigError) -> Vec<Finding> {
     let finding = |m: &komainu_config::FieldError| {
-        // Format the text without the action, because the finding has a separate field for it.
+        // Omit the suggested fix from the error text, because the finding stores it in a separate
+        // field.
         let text = komainu_config::FieldError { suggested_fix: String::new(), ..m.clone() }.to_string();
         Finding::fail("node file", text, m.suggested_fix.clone())
     };

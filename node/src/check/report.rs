@@ -5,8 +5,8 @@ use std::fmt;
 use komainu_packet::lane::kernel::DataPathChoice;
 use serde::Serialize;
 
-/// The caller of the checks. A running daemon is not an error for an operator, but it prevents a
-/// second daemon from starting.
+/// Whether the checks are run by `komainu check` or by the starting daemon. An already running
+/// daemon is an error only in the second case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CheckCaller {
     /// An operator who runs `komainu check`.

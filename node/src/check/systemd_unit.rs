@@ -36,8 +36,8 @@ const QUERIED_UNIT_PROPERTIES: &str = "LoadState,FragmentPath,NeedDaemonReload,S
                           InaccessiblePaths,StateDirectory,RuntimeDirectory,CacheDirectory,LogsDirectory,ConfigurationDirectory,DevicePolicy,\
                           DeviceAllow,PrivateDevices";
 
-/// A service's access to a path. If several settings name the same path, the most restrictive one
-/// applies, which is the last in this order.
+/// The access that a systemd service has to a path. The variants are ordered from least to most
+/// restrictive. If several settings name the same path, the most restrictive one applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PathAccess {
     Write,
@@ -340,7 +340,7 @@ fn parse_path_rules<'a>(get: impl Fn(&str) -> &'a str) -> (Vec<(PathBuf, PathAcc
         ("LogsDirectory", "/var/log"),
         ("ConfigurationDirectory", "/etc"),
     ] {
-        // The names of symbolic links to the directory may follow a colon.
+        // systemd allows the form `directory:symlink`. Keep only the directory name.
         let names = get(key).split_whitespace().filter_map(|word| word.split(':').next());
         created_dirs.extend(names.map(|name| Path::new(parent).join(name)));
     }

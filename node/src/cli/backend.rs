@@ -23,9 +23,8 @@ use super::output::Output;
 use super::status::{self, POLL_INTERVAL};
 use super::version_compatibility;
 
-/// The number of consecutive polls that must find no connection before a drain is complete. A
-/// single poll can miss a connection that is moving from one of the backend's connection counters
-/// to another.
+/// A drain is complete after this many consecutive polls find no connections. One poll is not
+/// enough, because it can miss a connection that is moving between the backend's counters.
 const ZERO_FLOW_POLLS_UNTIL_DRAINED: u32 = 2;
 
 /// Runs a `komainu backend` subcommand.
@@ -318,8 +317,8 @@ fn drain_progress(state: &StatusResponse, selector: &BackendSelector) -> Result<
     })
 }
 
-/// Returns the backends that still need the drained machine, and a line that says whether the
-/// machine can be stopped.
+/// Returns the backends that are still in use on the drained backend's machine, and a message that
+/// says whether it is safe to stop that machine.
 fn format_safe_to_stop_advice(state: &StatusResponse, selector: &BackendSelector) -> (Vec<String>, String) {
     let machines: BTreeSet<IpAddr> =
         find_selected_backends(state, selector).iter().filter_map(|(_, b)| b.address.parse().ok()).collect();

@@ -299,8 +299,8 @@ async fn restore(
                 format_duration(invited.valid_ms),
                 invited.code
             )),
-            // Report the error and continue. The node issues no join code if the peer is already
-            // running, or if the peer joined after this node file was written.
+            // Print the error and continue with the next peer. No join code is issued for a peer
+            // that is already running, or that joined after this node file was written.
             Err(CliError::Failed(lines)) => output.print_progress(&format!("{name}: {}", lines.join("; "))),
             Err(CliError::NotFound(line)) => output.print_progress(&format!("{name}: {line}")),
             Err(other) => return Err(other),
@@ -313,9 +313,10 @@ async fn restore(
     })
 }
 
-/// Returns the other nodes: the peers in the node file, with which the new cluster starts, followed
-/// by members that joined later. Peers keep their IDs from the node file. They are matched by
-/// address first, because a replacement machine has the same address but a new ID.
+/// Returns the other nodes of the restored cluster: first the peers in the node file, then the
+/// members that joined later. Peers keep their IDs from the node file. A peer is matched to a
+/// member in the backup by address first, because a replacement machine has the same address but a
+/// new ID.
 fn peers_and_saved_members(config: &NodeConfig, members: &[SavedMember]) -> Vec<(NodeId, Role, String)> {
     let peers = config.cluster.iter().flat_map(|cluster| &cluster.peers);
     let named = peers.map(|peer| {

@@ -51,7 +51,8 @@ pub struct ConfigSubmission<'a> {
     pub document: &'a domain::Document,
     /// The options for applying the configuration, such as `--dry-run`.
     pub options: ChangeOptions,
-    /// True if the configuration is an edited export of the revision in `options.if_revision`.
+    /// True if the user exported revision `options.if_revision` and edited it to produce this
+    /// configuration.
     pub is_edit_of_exported_revision: bool,
 }
 
@@ -98,7 +99,8 @@ pub async fn submit_configuration(
         Err(status.into())
     };
     let mut already_printed = Vec::new();
-    // A change that is rolled back automatically unless it is confirmed needs no prompt.
+    // Skip the prompt with `--confirm-within`, because an unconfirmed change is rolled back
+    // automatically.
     if confirm::should_prompt(options.yes) && !options.dry_run && options.confirm_within.is_none() {
         let effect = send(ApplyRequest { dry_run: true, ..request.clone() }).await?;
         if effect.costs_clients {

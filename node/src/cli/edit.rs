@@ -110,8 +110,9 @@ async fn edit_and_apply(
     document::submit_configuration(client, output, submission, format_validation_problem).await
 }
 
-/// Formats a validation problem without the array indexes in its field path, because the user has
-/// no file that they could refer to: `service[3] "web".port` becomes `service "web".port`.
+/// Formats a validation error and removes the array indexes from its field path. For example,
+/// `service[3] "web".port` becomes `service "web".port`. The indexes mean nothing to a user who did
+/// not supply a file.
 fn format_validation_problem(problem: &Problem) -> String {
     let mut field = String::new();
     let mut rest = problem.field.as_str();

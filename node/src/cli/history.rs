@@ -55,8 +55,8 @@ pub async fn run_history_command(
 
 async fn list_revisions(client: &Client, output: &Output, entries: &[HistoryEntry]) -> Result<(), CliError> {
     let mut summaries = Vec::new();
-    // The revisions are listed newest first, so the configuration that is fetched as one revision's
-    // predecessor is reused for the next row.
+    // Each row compares a revision with its predecessor. Cache the predecessor's configuration,
+    // because rows are listed newest first and the next row needs it too.
     let mut cached: Option<(u64, Option<Document>)> = None;
     for entry in entries {
         let new = match cached.take() {

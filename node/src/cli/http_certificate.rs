@@ -48,7 +48,8 @@ pub async fn run_certificate_command(
     let mut admin = client.admin_grpc_client.clone();
     match command {
         CertificateCommand::Add { name, chain, key_file, dry_run, yes } => {
-            // Filter the PEM blocks, so that the private key is only sent in the `key` field.
+            // One PEM file may hold both the certificate chain and the private key. Separate them,
+            // so that the key is sent only in the `key` field.
             let key = pem::filter_by_label(
                 &read_pem_file(key_file.as_ref().unwrap_or(&chain), PRIVATE_KEY_LABEL)?,
                 PRIVATE_KEY_LABEL,
@@ -130,7 +131,7 @@ async fn confirm_certificate_replacement(
     let mut admin = client.admin_grpc_client.clone();
     let preview = async {
         match admin.certificate_preview(request).await {
-            // Releases up to 0.4.0 have no preview.
+            // Releases up to 0.4.0 do not implement the certificate preview request.
             Err(status) if status.code() == Code::Unimplemented => {
                 Ok(Response::new(ChangeResponse::default()))
             }

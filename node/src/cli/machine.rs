@@ -68,8 +68,8 @@ fn format_machine_details(machine: &Machine) -> String {
     for of in &machine.backends {
         if let Some(backend) = &of.backend {
             let name = format!("{}/{}", of.service, backend.name);
-            // A draining backend stays in `needed_by` while its number of open connections is
-            // unknown.
+            // Treat the connection counters of a draining backend as unknown if the backend is
+            // still listed in `needed_by`.
             let counters_known = !machine.needed_by.contains(&name);
             text::add_backend_row(&mut table, name, backend, counters_known);
         }

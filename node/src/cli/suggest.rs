@@ -24,7 +24,8 @@ pub struct ObjectNameArgument {
     name: String,
 }
 
-/// Returns the names in `command` that must exist, in the order in which to check them.
+/// Returns the arguments of `command` that must name existing objects, such as services. They are
+/// returned in the order in which they should be checked.
 pub fn object_names_in_command(command: &Command) -> Vec<ObjectNameArgument> {
     let named = |noun, kind, name: &String| ObjectNameArgument {
         object_type_label: noun,

@@ -141,8 +141,8 @@ fn upgrade_blockers(state: &StatusResponse) -> Vec<String> {
         found.push(format!("revision {} is waiting for `komainu confirm`", pending.revision));
     }
     for member in cluster.members.iter().filter(|m| is_cluster_member(m)) {
-        // Do not repeat the word "node". A node that has never sent a heartbeat already has a
-        // placeholder name such as "node 2".
+        // Avoid printing "node node 2". A node that has never sent a heartbeat has a placeholder
+        // name such as "node 2".
         let number = format!("node {}", member.id);
         let node = if member.name == number { number } else { format!("node {}", member.name) };
         if !member.alive {
@@ -291,7 +291,8 @@ async fn wait_for_proxy_connections(
         let request = FlowsRequest { service: None, backend: Some(own.to_owned()), limit: None };
         let mut flows = match admin.flows(request).await {
             Ok(flows) => flows.into_inner(),
-            // The node is a witness, or a balancer whose proxy has never served.
+            // The node's proxy is unknown, so there are no connections to wait for. The node is a
+            // witness, or its proxy has never served clients.
             Err(status) if status.code() == tonic::Code::NotFound => return Ok(()),
             Err(status) => return Err(status.into()),
         };
@@ -350,8 +351,8 @@ async fn wait_until_rejoined(
             continue;
         };
         let uptime = state.node.as_ref().map_or(0, |node| node.uptime_ms);
-        // An uptime of 0 means that the old daemon is still running, because only earlier releases
-        // report that value.
+        // Only earlier releases report an uptime of 0, so that value means that the old daemon is
+        // still running.
         let is_new = uptime > 0 && Duration::from_millis(uptime) < since.elapsed();
         if is_new {
             match upgrade_blockers(&state).into_iter().next() {

@@ -56,7 +56,7 @@ pub fn print_usage_error(error: &clap::Error) -> ExitCode {
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(1))
 }
 
-/// Returns the valid command lines that are similar to `words`.
+/// Returns corrected command lines to suggest for the invalid command line `words`.
 fn suggest_command_lines(words: &[String]) -> Vec<String> {
     let mut candidates = vec![words.to_vec()];
     if let Some(at) = words.iter().position(|word| !word.starts_with('-')) {

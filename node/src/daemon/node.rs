@@ -160,8 +160,8 @@ impl Node {
         );
         let queries = Arc::new(queries);
         let (secret, listen) = (settings.cluster_secret.clone(), settings.node_identity.address);
-        // Without a secret file the cluster secret is random and changes at every start, so it
-        // cannot encrypt stored data.
+        // Encrypt stored data with the cluster secret only if it comes from a file. Otherwise the
+        // secret is random and changes at every start.
         let named = config.cluster.as_ref().is_some_and(|c| c.secret_file.is_some());
         let persistent_secret = named.then(|| secret.clone());
         let deadline = path.as_ref().map(|path| start_route_announcements(config, path)).transpose()?;
@@ -452,8 +452,8 @@ impl Node {
         let watched = cluster.clone();
         tasks.spawn(async move {
             systemd::run_watchdog_pings(watched).await;
-            // `run_watchdog_pings` returns if systemd has no watchdog for this service, which is
-            // not an error.
+            // Keep this task alive. `run_watchdog_pings` returns if the systemd watchdog is
+            // disabled, which is not an error.
             std::future::pending().await
         });
         let monitor = monitor.ok().flatten();
@@ -592,7 +592,7 @@ fn build_cluster_settings(
     config: &NodeConfig,
     contact: &pair::PeerSeenFlag,
 ) -> Result<ClusterNodeSettings, RunError> {
-    // No peer contacts a single node, so its sockets need no fixed address.
+    // A single-node cluster has no peers, so it can listen on an ephemeral loopback port.
     let alone = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let address = config.cluster.as_ref().map_or(alone, |c| c.listen);
     let secret = match config.cluster.as_ref().and_then(|c| c.secret_file.as_deref()) {

@@ -51,7 +51,7 @@ pub(super) struct NodeStatus {
     pub(super) self_health: Arc<Mutex<SelfHealth>>,
     /// A warning if the node runs a slower data path than its interfaces support.
     pub(super) data_path_warning: Option<Warning>,
-    /// The listeners that could not be opened.
+    /// The daemon's listening sockets that could not be bound.
     pub(super) unavailable_listeners: UnavailableListeners,
     pub(super) config: NodeConfig,
     /// The cluster secret, which is needed to decrypt the stored certificates and read their
@@ -242,8 +242,8 @@ fn unsynced_standby_warnings(view: &ClusterView, peers: Vec<PeerStatus>) -> Vec<
 /// Returns a warning if this node receives heartbeats from a cluster of which it is not a member.
 fn not_a_member_warning(view: &ClusterView) -> Option<Warning> {
     let me = &view.node;
-    // A node that has the same name as a member cannot be admitted. The cluster layer reports that
-    // case.
+    // Skip this warning if a member already has this node's name. The node cannot join then, and
+    // the cluster layer reports the name conflict.
     let waits = view.leader.is_some_and(|l| l != me.id)
         && view.state.members.iter().all(|m| m.node.id != me.id && m.node.name != me.name);
     waits.then(|| Warning::NotAdmitted { command: me.join_command() })
@@ -329,7 +329,8 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().expect("a panic aborts the process, so no lock is poisoned")
 }
 
-/// Returns the warnings for a node whose local delivery fails for this reason.
+/// Returns the warnings to show if the data path cannot deliver traffic to local programs.
+/// `failure` holds the reason.
 fn local_delivery_warnings(view: &ClusterView, failure: Option<String>) -> Vec<Warning> {
     let Some(reason) = failure else { return Vec::new() };
     let owned = view
@@ -443,8 +444,8 @@ mod tests {
         let warning =
             not_a_member_warning(&sample_cluster_view(Role::Balancer, Some(1))).unwrap().to_string();
         assert!(warning.contains("komainu node join 4 lb4 192.0.2.4:7800 --role balancer"), "{warning}");
-        // While no other node is the leader, this node may still create the cluster, so there is no
-        // warning.
+        // Expect no warning unless another node is the leader, because this node may still create
+        // the cluster itself.
         assert_eq!(not_a_member_warning(&sample_cluster_view(Role::Balancer, None)), None);
         assert_eq!(not_a_member_warning(&sample_cluster_view(Role::Balancer, Some(4))), None);
     }

@@ -40,7 +40,8 @@ pub(super) fn start_stall_detector(cluster: ClusterHandle) -> io::Result<()> {
     });
     std::thread::Builder::new().name("komainu-watch".to_owned()).spawn(move || {
         let mut watch = StallDetector::default();
-        // When the runtime shuts down, its task drops the other reference and this loop ends.
+        // Loop until the Tokio runtime shuts down. Its task holds the only other reference to
+        // `progress`.
         while Arc::strong_count(&progress) > 1 {
             std::thread::sleep(CHECK_INTERVAL);
             if watch.is_stalled(progress.load(Ordering::Relaxed)) && Arc::strong_count(&progress) > 1 {

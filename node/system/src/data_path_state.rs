@@ -9,8 +9,8 @@ use komainu_packet::plan::MAX_GROUPS;
 use komainu_packet::time::BootTime;
 use komainu_proto::domain::GroupId;
 
-/// The data path with the version of its forwarding tables and its leases. The state is lock-free,
-/// because the heartbeat thread writes the leases and must never block.
+/// Wraps the data path, and records its leases and the version of its forwarding tables. It is
+/// lock-free, because the heartbeat thread writes the leases and must never block.
 pub struct DataPathState {
     data_path: SharedPacketDataPath,
     /// The Raft log index that the data path's tables correspond to.
@@ -19,7 +19,8 @@ pub struct DataPathState {
     leases_by_group: Box<[AtomicGroupLease]>,
 }
 
-/// The lease of one group. `group` holds the group's ID plus 1, or 0 if the cell is unused.
+/// The lease of one VIP group, stored in atomics. `group` holds the group's ID plus 1, so that 0
+/// can mark an unused slot.
 #[derive(Debug, Default)]
 struct AtomicGroupLease {
     group: AtomicU64,
@@ -69,8 +70,8 @@ impl DataPathState {
         if cell.group.load(Ordering::Relaxed) != number
             || cell.ownership_epoch.load(Ordering::Relaxed) != lease.ownership_epoch
         {
-            // Clear the deadline first, so that a reader cannot combine it with the new group or
-            // epoch.
+            // Clear the forwarding deadline first, so that a concurrent reader never sees the old
+            // deadline together with the new group or epoch.
             cell.forward_until.store(0, Ordering::SeqCst);
             cell.group.store(number, Ordering::SeqCst);
             cell.ownership_epoch.store(lease.ownership_epoch, Ordering::SeqCst);

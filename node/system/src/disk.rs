@@ -6,8 +6,8 @@ use std::path::Path;
 use komainu_proto::diagnostics::Warning;
 use nix::sys::statvfs::statvfs;
 
-/// The free disk space above which there is never a warning. The Raft store needs only tens of
-/// megabytes.
+/// No low disk space warning is raised while more than this many bytes are free. The Raft store
+/// needs only tens of megabytes.
 const ENOUGH_FREE_BYTES: u64 = 1 << 30;
 /// A small disk counts as nearly full if its free space is below its size divided by this number.
 const MAX_DISK_SIZE_TO_FREE_RATIO: u64 = 20;

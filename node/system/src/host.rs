@@ -15,7 +15,8 @@ pub use komainu_packet::netlink::has_strict_rp_filter;
 use komainu_proto::diagnostics::Warning;
 use komainu_proto::domain::{Document, Mode, Service};
 
-/// The beginning of the name of the device through which the data path reaches this machine.
+/// The name prefix of the network device through which the data path delivers packets to this
+/// machine.
 const HOST_INTERFACE_NAME_PREFIX: &str = "kmhost";
 
 /// Returns all addresses of this machine, each with the name of its interface.
@@ -24,8 +25,8 @@ pub fn local_addresses() -> Vec<(String, IpAddr)> {
     interfaces.flat_map(|i| i.ips.into_iter().map(move |net| (i.name.clone(), net.ip()))).collect()
 }
 
-/// Returns a warning for each group address that is also configured on this machine. The data
-/// path's own device does not count, because local delivery puts the VIPs there.
+/// Returns a warning for each VIP group address that is also configured on a local interface. The
+/// data path's own device is ignored, because local delivery assigns the VIPs to it.
 pub fn address_conflicts(state: &State, own: &[(String, IpAddr)]) -> Vec<Warning> {
     let of_groups = state.groups.iter().flat_map(|g| g.addresses().map(move |address| (g, address)));
     let clash = of_groups.filter_map(|(group, address)| {
@@ -41,8 +42,8 @@ pub fn address_conflicts(state: &State, own: &[(String, IpAddr)]) -> Vec<Warning
     clash.collect()
 }
 
-/// Returns an error for each backend that runs on a balancer although its service's mode does not
-/// allow that. `balancers` lists the balancers' addresses with their node names.
+/// Returns an error for each backend that has a balancer's address, unless the service's mode
+/// supports local backends. `balancers` lists each balancer's address and node name.
 pub fn local_backend_errors(document: &Document, balancers: &[(IpAddr, String)]) -> Vec<ConfigProblem> {
     let mut problems = Vec::new();
     for (i, service) in document.services.iter().enumerate().filter(|(_, s)| !supports_local_backends(s)) {

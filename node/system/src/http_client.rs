@@ -18,7 +18,8 @@ use rustls::{ClientConfig, RootCertStore};
 
 use crate::trust_store;
 
-/// The time limit for connecting. It is divided among the host's addresses of one IP version.
+/// The connect timeout. If the host has several addresses of one IP version, each address gets a
+/// share of this time.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum size of the status line and headers of a response.
 const MAX_RESPONSE_HEADER_BYTES: usize = 64 << 10;

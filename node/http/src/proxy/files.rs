@@ -26,7 +26,7 @@ pub struct ProxyFiles {
     /// A self-signed certificate, presented only if there is no other.
     placeholder_certificate: Option<OwnedFd>,
     certificate_list_file: OwnedFd,
-    /// The text of the certificate list, and the time until which it is valid.
+    /// The text of HAProxy's `crt-list`, and the time at which it must be regenerated.
     certificate_list: (String, u64),
     /// The map of ACME challenge responses.
     acme_challenge_map: OwnedFd,
@@ -149,8 +149,8 @@ impl ProxyFiles {
         self.certificates.iter().filter_map(why).collect()
     }
 
-    /// Returns the certificates and ACME challenge responses that a HAProxy process has after
-    /// starting with these files.
+    /// Returns the certificates and ACME challenge responses that a new HAProxy process loads from
+    /// these files.
     pub(super) fn runtime_certificates(&self, answers: &ChallengeResponses) -> RuntimeCertificates {
         let certificates = self.certificates.iter().map(|given| LoadedCertificate {
             certificate: given.certificate.clone(),
@@ -165,7 +165,7 @@ impl ProxyFiles {
         }
     }
 
-    /// Returns the paths of the files for the configuration. `listens` supplies
+    /// Returns the file paths that HAProxy's configuration refers to. `listens` supplies
     /// [`ListenerPaths::bind_address`] and [`ListenerPaths::sni_to_http_socket`] for each listener.
     pub fn config_paths(
         &self,

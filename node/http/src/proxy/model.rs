@@ -88,8 +88,8 @@ pub type HeaderMatch = (String, String);
 pub struct Route {
     /// The targets that require a header, in configuration order. The first match wins.
     pub targets_by_header_match: Vec<(HeaderMatch, RouteTarget)>,
-    /// The target of all other requests. With `None`, they fall through to a shorter prefix or a
-    /// wildcard host.
+    /// The target for requests that match no header condition. If it is `None`, routing continues
+    /// with a shorter path prefix or a wildcard host.
     pub default_target: Option<RouteTarget>,
 }
 

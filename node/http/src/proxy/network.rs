@@ -36,7 +36,8 @@ type ReplyRoutes = BTreeMap<(GroupId, IpAddr), ProxyReplyRoute>;
 #[derive(Default)]
 struct InstalledRoutes {
     netlink: Option<ProxyRoutes>,
-    /// The proxy's address for each group and address family, and where its responses are routed.
+    /// The route for the proxy's responses, keyed by VIP group and proxy address. Each group has
+    /// one proxy address per address family.
     routes: ReplyRoutes,
     last_repair_at: Option<Instant>,
     warning: Option<Warning>,
@@ -119,7 +120,8 @@ impl ProxyNetwork {
             let forwards =
                 || leases.iter().any(|l| l.group == listener.group && l.forward_until > BootTime::now());
             let answers = match group.and_then(|g| g.owner) {
-                // In an active/active group, each forwarding node sends its own proxy's responses.
+                // In an active/active group, every forwarding node sends the responses of its local
+                // proxy to the clients itself.
                 Some(_) if group.is_some_and(|g| g.config.all_active) && forwards() => {
                     ProxyReplyRoute::LocalEngineOrVipOwner(device, vip)
                 }
@@ -149,8 +151,8 @@ fn route_to_vip_owner(links: &[LinkInfo], vip: IpAddr) -> ProxyReplyRoute {
     index.map_or(ProxyReplyRoute::VipOwner(vip), |index| ProxyReplyRoute::InsideVipOwner(index, vip))
 }
 
-/// Returns the inside interface with the longest prefix that contains `vip`, unless the service
-/// interface, which is the first of `links`, has such a prefix too.
+/// Returns the inside interface whose subnet is the longest prefix match for `vip`. Returns `None`
+/// if the service interface (the first of `links`) matches at least as well.
 fn inside_link_of(links: &[LinkInfo], vip: IpAddr) -> Option<&LinkInfo> {
     let common_bits = |own: IpAddr| match (own, vip) {
         (IpAddr::V4(a), IpAddr::V4(b)) => Some((a.to_bits() ^ b.to_bits()).leading_zeros()),

@@ -78,7 +78,7 @@ pub fn render_sni_frontend(out: &mut String, listener: &Listener, settings: &Sni
     );
 }
 
-/// Writes the rules that determine the addresses of a client connection.
+/// Writes the HAProxy rules that set the source and destination addresses of a client connection.
 ///
 /// The socket is bound to an internal address, so the destination is reset to `vip` for the PROXY
 /// header that backends receive. A PROXY header from a `proxy_protocol_from` network overrides both
@@ -97,8 +97,8 @@ pub fn render_connection_rules(out: &mut String, listener: &Listener, vip: Socke
 /// Returns the map from server name to HAProxy backend, or `None` if the listener has no
 /// passthrough host.
 pub fn render_passthrough_map(listener: &Listener) -> Option<String> {
-    // Hosts whose TLS the proxy terminates are listed too, so that they take precedence over a
-    // passthrough wildcard.
+    // The map also lists the hosts for which HAProxy terminates TLS. Otherwise a passthrough
+    // wildcard could match them.
     let hosts: BTreeMap<&str, Option<&RouteTarget>> = listener
         .routes
         .iter()

@@ -142,7 +142,8 @@ impl HaproxyProcess {
         match log_reader.transpose() {
             Ok(log_reader) => Ok(HaproxyProcess { child, alerts, log_reader }),
             Err(error) => {
-                // An unsupervised process would accept connections for ever.
+                // Kill HAProxy, because it would otherwise keep accepting connections without a
+                // supervisor.
                 let _ = child.kill().and_then(|()| child.wait());
                 Err(error)
             }

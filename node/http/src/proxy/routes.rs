@@ -77,8 +77,8 @@ fn render_path_rules(out: &mut String, listener: &Listener, file: &str) {
         *out += "  http-request set-var(txn.path) str(%2F)\n";
         return;
     }
-    // Some backends decode the valid escapes of a path that also has invalid ones. Reject such a
-    // path if its escapes could spell a configured path.
+    // Reject a path with malformed percent-encoding if partial decoding could turn it into a
+    // configured path. Some backends decode the valid escapes and ignore the invalid ones.
     let has_special = |(_, path): &(String, String)| canonical_path(path).replace("%2F", "").contains('%');
     let escapes = match listener.routes.keys().any(has_special) {
         true => "%0 %1 %2 %3 %4 %5 %6 %7 %8 %9 %a %b %c %d %e %f",
@@ -109,7 +109,8 @@ fn render_path_rules(out: &mut String, listener: &Listener, file: &str) {
         *out += "  acl hides var(txn.path) -m sub %2F%2F %2F.%2F\n  acl hides var(txn.path) -m end %2F.\n";
     }
     *out += "  http-request set-var(txn.odd) str(refused) if is-odd hides\n";
-    // Find out whether this host routes by path, with the same three lookups as for its service.
+    // Check whether this host has path-based routes. Look up the exact host, then its wildcard,
+    // then the default host.
     for host in ["str(?),concat(,txn.host)", "str(?*.),concat(,txn.domain)", "str(?*)"] {
         let _ = writeln!(
             out,
@@ -198,8 +199,8 @@ impl<'a> HeaderRoutes<'a> {
         choices
     }
 
-    /// Returns all headers that any header-dependent route tests. The position of each is the
-    /// number of its ACL.
+    /// Returns all header conditions that the listener's routes use. A condition's index in this
+    /// set is the number of its HAProxy ACL.
     fn header_match_conditions(&self) -> BTreeSet<&'a HeaderMatch> {
         self.route_numbers
             .keys()
@@ -207,7 +208,8 @@ impl<'a> HeaderRoutes<'a> {
             .collect()
     }
 
-    /// Writes the rules of the header-dependent routes that the lookup `host_match` can return.
+    /// Writes the header-based routing rules for one kind of host match: exact, wildcard or
+    /// default.
     fn render_rules(&self, out: &mut String, host_match: HostMatch) {
         let headers: BTreeMap<&HeaderMatch, usize> =
             self.header_match_conditions().into_iter().zip(0..).collect();
@@ -238,7 +240,8 @@ pub fn render_routing_map(listener: &Listener) -> String {
     let choices = HeaderRoutes::from_listener(listener);
     for (at, route) in &listener.routes {
         let (host, path) = at;
-        // A validated host contains no slash, so a request cannot fake the separator.
+        // A slash separates the host from the path in the map key. This is safe because a validated
+        // host name contains no slash.
         let key = format!("{host}/{}", canonical_path(path));
         let to = match (choices.route_number_by_host_path.get(at), &route.default_target) {
             (Some(number), _) => format!("choice:{number}"),

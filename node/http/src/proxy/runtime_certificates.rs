@@ -58,7 +58,7 @@ pub struct LoadedCertificate {
 pub struct RuntimeCertificates {
     /// The certificates, in the order of the replicated state.
     pub certificates: Vec<LoadedCertificate>,
-    /// The certificate list, and the time until which it is correct
+    /// The text of HAProxy's `crt-list`, and the time at which it must be regenerated
     /// ([`sni::render_certificate_list`]).
     pub certificate_list: (String, u64),
     /// The path under which HAProxy opened the ACME challenge map.

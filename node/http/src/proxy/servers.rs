@@ -27,8 +27,8 @@ const HASH_RING_TOTAL_WEIGHT: u32 = 4096;
 /// Number of usable server IDs. HAProxy multiplies an ID by 4096 in 32 bits to place the server on
 /// the hash ring.
 const HASH_RING_POSITIONS: u32 = 1 << 20;
-/// Maximum number of removed servers in a process before it is reloaded. Each takes about 4 KB, or
-/// 100 KB with a hash scheduler.
+/// The maximum number of servers of removed backends that HAProxy may hold before it is reloaded.
+/// Each such server uses about 4 KB of memory, or 100 KB with a hash scheduler.
 const MAX_REMOVED_SERVERS_UNTIL_RELOAD: usize = 500;
 
 /// The settings of one HAProxy server.
@@ -76,8 +76,9 @@ pub fn servers_from_state(state: &State) -> HaproxyServers {
     all.collect()
 }
 
-/// Disables the servers in `failing`, except in a service that would then have no server for new
-/// clients. The scheduler `active_backup` therefore always keeps its active backend.
+/// Disables the HAProxy servers in `failing`, unless that would leave their service without a
+/// server for new clients. The active backend of an `active_backup` service is therefore never
+/// disabled.
 pub(super) fn disable_failing_servers(servers: &mut HaproxyServers, failing: &BackendNames) {
     if failing.is_empty() {
         return;
@@ -123,9 +124,9 @@ fn uses_hash_scheduler(service: &Service) -> bool {
     matches!(service.scheduler, Scheduler::Maglev | Scheduler::SourceIp | Scheduler::SourceIpShared)
 }
 
-/// Returns the numerator and denominator that convert the weights of a service to HAProxy's range.
-/// The factor does not depend on health, and changes only when the number of backends passes a
-/// power of two, because a change would move clients on the hash ring.
+/// Returns the fraction (numerator, denominator) that scales a service's weights to HAProxy's
+/// range. Changing it moves clients on the hash ring, so it ignores backend health. It changes only
+/// when the backend count crosses a power of two.
 fn weight_scaling_fraction(service: &ServiceState) -> (u32, u32) {
     let largest = service.configured_backends().map(|b| b.config.weight).max().unwrap_or(1).max(1)
         * service.weight_scale_factor();
@@ -213,7 +214,7 @@ fn server_options(pool: &Pool, locations: &PoolPaths) -> Vec<String> {
 pub(super) struct RuntimeServers {
     /// All servers in the process, including those of removed backends.
     all_servers: HaproxyServers,
-    /// The desired servers of the latest update that succeeded completely.
+    /// The list of servers that was last applied to HAProxy without any error.
     last_applied_servers: Arc<HaproxyServers>,
     /// The server options of each service.
     server_options_by_service: BTreeMap<String, Vec<String>>,
@@ -332,8 +333,8 @@ impl RuntimeServers {
         self.update_existing_servers(socket, &merged)
     }
 
-    /// Disables the backends that are no longer the active one of their service. A process that is
-    /// about to be replaced accepts connections together with its successor for a moment.
+    /// Disables the formerly active backends of `active_backup` services. This is needed because
+    /// the old HAProxy process briefly keeps accepting connections during a reload.
     ///
     /// # Errors
     /// Fails if the process does not respond or rejects a command.

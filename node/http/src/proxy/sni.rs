@@ -26,7 +26,7 @@ pub struct CandidateCertificate<'a> {
     pub file: &'a str,
 }
 
-/// Whether a certificate is a real one rather than a placeholder, and whether it is unexpired.
+/// Two flags for ranking a certificate: it is not a placeholder, and it has not expired.
 type CertificateValidityFlags = (bool, bool);
 /// The preference of a certificate; higher is better. Validity counts first, then the later expiry,
 /// then the alphabetically first name.
@@ -106,8 +106,9 @@ pub fn render_certificate_list(offered: &[CandidateCertificate<'_>], now_ms: u64
     (text, ends.min().unwrap_or(u64::MAX))
 }
 
-/// Returns the certificate list for a listener with per-host TLS `options`, which are keyed by host
-/// name or wildcard. The lines for these hosts precede the common list `listed`.
+/// Returns the `crt-list` for a listener whose hosts have different TLS settings. `options` maps
+/// each host name or wildcard to its settings. The per-host lines come first, followed by the
+/// shared `crt-list` text in `listed`.
 pub fn render_list_with_options(
     offered: &[CandidateCertificate<'_>],
     listed: &str,
@@ -117,8 +118,8 @@ pub fn render_list_with_options(
     // Clients that match no line get the first certificate with the listener's default options.
     let first = listed.split_whitespace().next().unwrap_or_default();
     let mut text = format!("{first} !*\n");
-    // Give a wildcard's TLS options also to each host below it that a certificate names exactly,
-    // because HAProxy prefers that exact match to the wildcard's `crt-list` line.
+    // If a certificate names a host that a wildcard covers, apply the wildcard's TLS options to
+    // that host too. HAProxy prefers the exact match and would skip the wildcard's `crt-list` line.
     let single = offered.iter().flat_map(|one| &one.certificate.hosts);
     let single =
         single.filter(|host| covering_wildcard(host).is_some_and(|parent| options.contains_key(&parent)));
@@ -145,9 +146,9 @@ pub fn covering_wildcard(host: &str) -> Option<String> {
     Some(format!("*.{parent}"))
 }
 
-/// Returns the certificates that the proxy presents for `host`: the best RSA and the best ECDSA
-/// certificate. One of them is left out if it is less valid than the other, for example because it
-/// has expired ([`CertificateValidityFlags`]).
+/// Returns the best RSA certificate and the best ECDSA certificate for `host`. If their
+/// [`CertificateValidityFlags`] differ, for example because one has expired, only the better
+/// certificate is returned.
 pub fn presented_certificates<'a>(
     offered: &[CandidateCertificate<'a>],
     host: &str,

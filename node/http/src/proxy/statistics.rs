@@ -49,8 +49,9 @@ pub struct BackendStatistics {
     pub responses_by_class: [u64; 5],
     /// Mean response time of the last 1024 requests, in ms.
     pub mean_response_ms: u64,
-    /// Attempts to connect to the backend, including retries. For [`PROXY_PSEUDO_BACKEND_ID`], each client
-    /// connection of the service counts once. This number is meaningful only in mode `tcp`.
+    /// The number of attempts to connect to the backend, including retries. It is meaningful only
+    /// in mode `tcp`. The entry for [`PROXY_PSEUDO_BACKEND_ID`] counts the service's client
+    /// connections instead.
     pub connect_attempts: u64,
     /// The connection attempts that have failed. For [`PROXY_PSEUDO_BACKEND_ID`], these are the client
     /// connections that reached no backend, even after all retries.
@@ -83,7 +84,7 @@ pub struct ProxyStatistics {
 struct ProcessRegistry {
     /// The runtime API socket of the newest HAProxy process.
     newest_runtime_api_socket: Option<PathBuf>,
-    /// The number of times that the newest HAProxy process has been replaced.
+    /// The number of times that a new HAProxy process has replaced the previous one.
     process_replacement_count: u64,
     /// The Raft log index of the cluster state whose backends the newest HAProxy process uses.
     applied_raft_index: u64,
@@ -104,8 +105,9 @@ struct ReplacedProcess {
 }
 
 impl ReplacedProcess {
-    /// Closes the client sessions that `pending` selects, and returns whether the process still has
-    /// client connections. If it has none, its final statistics are read.
+    /// Closes the client sessions that are due to be closed in this old HAProxy process. Returns
+    /// whether the process still has client connections. If it has none, its final statistics are
+    /// read.
     fn poll(&mut self) -> io::Result<bool> {
         self.close_pending_sessions()?;
         let jobs = |line: &str| line.strip_prefix("Jobs: ")?.trim().parse::<u32>().ok();
@@ -212,7 +214,7 @@ impl ProxyStatistics {
             .collect()
     }
 
-    /// Returns the entries of source IP persistence, which outlive the processes.
+    /// Returns the daemon's copy of the stick tables, which survives HAProxy reloads and restarts.
     pub fn stick_table_store(&self) -> &Arc<PersistenceStore> {
         &self.stick_table_store
     }
@@ -282,8 +284,8 @@ impl ProxyStatistics {
                 add_backend_totals(sum, &counts);
                 sum.active_requests += counts.active_requests;
                 sum.queued_requests += counts.queued_requests;
-                // The response time is not summed. The value of the newest HAProxy process is used,
-                // because that process comes last.
+                // Use the mean response time of the newest HAProxy process instead of a sum. That
+                // process is visited last, so its value overwrites the others.
                 sum.mean_response_ms = counts.mean_response_ms;
             }
             return all;

@@ -54,7 +54,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 const OLD_PROCESS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Delay before HAProxy is started again after a failed start.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
-/// How long this node still counts as serving while its proxy restarts.
+/// How long this node keeps reporting its proxy as usable while HAProxy restarts.
 const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Maximum number of old HAProxy processes that may keep their connections after reloads. Beyond
 /// it, the oldest is killed.
@@ -108,7 +108,8 @@ struct SupervisorThread {
 
     /// The listening sockets, keyed by the proxy's internal address.
     client_sockets: BTreeMap<SocketAddr, OwnedFd>,
-    /// The internal sockets of listeners with TLS passthrough, with the same keys.
+    /// The sockets between the SNI frontend and the HTTP frontend of each TLS passthrough listener,
+    /// keyed by the proxy's internal address.
     sni_to_http_sockets: BTreeMap<SocketAddr, InterFrontendSocket>,
     desired_state: Option<DesiredState>,
     running_proxy: Option<RunningProxy>,
@@ -132,7 +133,7 @@ struct SupervisorThread {
 struct DesiredState {
     services: Vec<Arc<ServiceState>>,
     certificates: Vec<Arc<Certificate>>,
-    /// The locally failing backends with which `servers` was computed.
+    /// The backends that were failing this node's own health checks when `servers` was computed.
     failing_backends: BackendNames,
     config_model: Arc<HaproxyConfigModel>,
     servers: Arc<HaproxyServers>,
@@ -414,7 +415,8 @@ impl SupervisorThread {
         if self.running_proxy.is_none() {
             self.haproxy_down_since.get_or_insert_with(Instant::now);
         }
-        // The data path forwards to this proxy only after its addresses exist.
+        // Install the proxy's internal addresses, because the data path cannot forward to the proxy
+        // without them.
         self.network.sync_with_state(state);
         let Some(desired) = &self.desired_state else { return Ok(()) };
         let listeners: BTreeMap<(IpAddr, u16), &Arc<ServiceState>> =
@@ -453,8 +455,8 @@ impl SupervisorThread {
             };
             let serves = running.config_model.as_ref().is_some_and(is_same);
             if serves {
-                // Store the new `Arc` of the unchanged model, so that the next iteration can
-                // compare pointers instead of contents.
+                // The configuration model is unchanged, but has a new `Arc`. Store it, so that the
+                // next iteration can compare pointers instead of contents.
                 running.config_model = Some(desired.config_model.clone());
             }
             serves
@@ -536,8 +538,9 @@ impl SupervisorThread {
         let gap =
             self.haproxy_down_since.is_some_and(|since| now.duration_since(since) < RESTART_GRACE_PERIOD);
         let is_listed = state.proxies.contains(&self.node);
-        // Do not report this proxy as usable while its services with `users` are suspended, if that
-        // would take clients away from another node's fully working proxy.
+        // Services with basic authentication (`users`) may be suspended while HAProxy starts. Do
+        // not report this proxy as usable then, if that would take clients away from a fully
+        // working proxy on another node.
         let is_usable = |running: &RunningProxy| {
             !running.has_suspended_auth_services || is_listed || state.proxies.is_empty()
         };
@@ -573,7 +576,8 @@ impl SupervisorThread {
 }
 
 impl RunningProxy {
-    /// Applies `servers` to the process. Returns `false` if that requires a reload.
+    /// Updates the servers through HAProxy's runtime API. Returns `false` if the change needs a
+    /// reload.
     fn update_servers(&mut self, servers: &Arc<HaproxyServers>) -> bool {
         let result = self.servers.update(&self.runtime_api_socket, servers);
         if let Err(error) = &result {

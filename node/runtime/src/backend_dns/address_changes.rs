@@ -23,8 +23,8 @@ fn backends_with_dns_names(state: &State) -> Vec<(&ServiceState, &BackendState, 
     named
 }
 
-/// Adds the addresses of the backends with a DNS name to `in_use`. Their port is irrelevant, and is
-/// given as 0.
+/// Adds the address of each backend that has a `dns_name` to `in_use`. The port does not matter
+/// here, so it is set to 0.
 pub(super) fn add_endpoints_in_use(state: &State, in_use: &mut EndpointsInUse) {
     for (_, backend, name) in backends_with_dns_names(state) {
         let endpoint = SocketAddr::new(backend.config.address, 0);
@@ -71,8 +71,8 @@ pub(super) fn find_backends_with_stale_address(
         }
         let key = (name, from);
         let others: BTreeSet<IpAddr> = service.configured_backends().map(|b| b.config.address).collect();
-        // Each backend gets a different address. A backend that several services share moves only
-        // once.
+        // Do not give two backends the same new address. A backend that several services share gets
+        // the same new address in all of them.
         let taken = |at: &IpAddr| moves.iter().any(|(other, to)| *other != key && to == at);
         let usable = |at: &IpAddr| can_forward_to(&service.config, *at) && !others.contains(at) && !taken(at);
         let chosen: Vec<IpAddr> = moves.get(&key).copied().into_iter().collect();

@@ -16,12 +16,12 @@ const MISSED_LOOKUPS_BEFORE_REMOVAL: u32 = 3;
 /// The minimum time for which an address must be absent from DNS before it counts as removed. It
 /// gives new backends time to pass their first health checks before the old ones are drained.
 const MIN_ABSENCE_BEFORE_REMOVAL: Duration = Duration::from_secs(9);
-/// The number of different DNS responses that must lack an address if the name returns a rotating
-/// subset of its addresses. With 3 of 10 addresses in each response, that happens by chance about
-/// once in a million times.
+/// Some name servers return a rotating subset of a name's addresses. An address then counts as
+/// removed once it is missing from this many different responses. If each response has 3 of 10
+/// addresses, the chance of a false removal is about one in a million.
 const ROUND_ROBIN_MISSES_UNTIL_REMOVAL: u32 = 40;
-/// If a DNS name returns a rotating subset of its addresses, an address counts as removed after
-/// being absent for this long, however few responses there were.
+/// Some name servers return a rotating subset of a name's addresses. An address that stays missing
+/// for this long counts as removed, regardless of the number of responses.
 const ROUND_ROBIN_REMOVAL_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long to remember that an address disappeared from the DNS responses, or that the responses
 /// rotated.
@@ -36,8 +36,8 @@ pub(super) struct DnsResponseHistory {
     latest_endpoints: BTreeSet<SocketAddr>,
     /// The time at which each endpoint last disappeared from the responses.
     endpoint_disappeared_at: BTreeMap<SocketAddr, Instant>,
-    /// The times of the last two rotations, the older one first. In a rotation, one endpoint
-    /// returns while another disappears.
+    /// The times of the last two DNS record rotations, oldest first. A rotation means that one
+    /// address reappears in the response while another disappears.
     last_record_rotation_times: [Option<Instant>; 2],
     /// The endpoints that backends use but that were missing from the latest round of DNS lookups.
     missing_endpoints: BTreeMap<SocketAddr, MissingAddress>,
@@ -89,9 +89,9 @@ impl DnsResponseHistory {
         self.missing_endpoints = absences.collect();
     }
 
-    /// Returns whether `endpoint` was missing from the latest round of DNS lookups but does not
-    /// count as removed yet. A backend that `is_down` has no connections to lose, so it gets no
-    /// extra time.
+    /// Returns whether `endpoint` is missing from DNS but is still within its grace period before
+    /// removal. If `is_down` is true, the backend has no connections to lose and gets no extra
+    /// time.
     pub(super) fn is_in_grace_period(&self, endpoint: SocketAddr, is_down: bool, now: Instant) -> bool {
         let Some(absence) = self.missing_endpoints.get(&endpoint) else { return false };
         let absent_for = now.duration_since(absence.missing_since);

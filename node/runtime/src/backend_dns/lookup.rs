@@ -20,7 +20,7 @@ const MAX_CONCURRENT_LOOKUPS: usize = 16;
 const MAX_LOOKUPS_PER_ROUND: usize = 16;
 /// The time budget for repeating the lookup of one DNS name in one refresh round.
 const REPEATED_LOOKUP_TIME_BUDGET: Duration = Duration::from_secs(2);
-/// The number of equal responses in a row after which further lookups are pointless.
+/// A DNS lookup is no longer repeated after this many identical responses in a row.
 const MAX_IDENTICAL_RESPONSES: usize = 4;
 /// The maximum number of records that are taken from one DNS response.
 const MAX_RECORDS: usize = 2000;
@@ -93,9 +93,9 @@ fn describe_timeout(timeout: Duration) -> String {
     format!("the DNS lookup timed out after {} s", timeout.as_secs())
 }
 
-/// Looks up a name until its responses have shown all endpoints that are `in_use` and nothing new.
-/// One lookup suffices for a name that has not changed, but some name servers return only a random
-/// subset of their records each time.
+/// Repeats a DNS lookup until all endpoints in `in_use` have appeared and no new ones appear. One
+/// lookup is usually enough, but some name servers return only a random subset of their records
+/// each time.
 ///
 /// # Errors
 /// Fails if any lookup fails, because the responses then do not show that an endpoint is gone.

@@ -98,9 +98,9 @@ fn desired_pool_records(
     Ok(selection.records)
 }
 
-/// Returns the records in the address family of the service's VIP. A proxy can also use the other
-/// family, but does so only if there are no such records: a machine with an address of each family
-/// would otherwise count twice.
+/// Returns the DNS records that have the same address family as the service's VIP. If there are
+/// none, a proxied service uses the other family. The families are never mixed, because a
+/// dual-stack machine would count as two backends.
 fn records_in_usable_family(
     service: &Service,
     records: &RecordsByEndpoint,

@@ -48,9 +48,9 @@ pub(super) type DnsNameStates = BTreeMap<DnsSource, DnsNameState>;
 #[derive(Debug)]
 pub(super) struct BackendUpdate {
     pub(super) change: Change,
-    /// The warning that a balancer shows if it cannot resolve the DNS name. This node proposes the
-    /// change only if every live balancer with a lower ID shows a warning with the same code and
-    /// subject.
+    /// The warning that a balancer shows if it cannot resolve the DNS name. It decides which node
+    /// proposes the backend change: this node does so only if all live balancers with lower IDs
+    /// show this warning (same code and subject).
     pub(super) unresolved_warning: Warning,
 }
 

@@ -30,12 +30,12 @@ use tokio::sync::watch;
 use self::shared::{FlowSyncShared, TableInstallerRequest};
 pub use self::shared::{FlowSyncTotals, flow_sync_address};
 
-/// How long the table installer waits for the standbys to acknowledge tracked flows that the new
-/// forwarding tables would hash to another backend. This allows for a few round trips, and bounds
-/// the delay that a dead or slow standby can cause.
+/// The timeout for the standbys to acknowledge flow updates before new forwarding tables are
+/// installed. The new tables could hash these flows to other backends. The timeout allows a few
+/// round trips, and limits the delay that a dead or slow standby causes.
 const FLUSH_ACK_TIMEOUT: Duration = Duration::from_millis(50);
-/// How long a lease may be delayed while this node imports the flows that were waiting for the
-/// newly installed forwarding tables.
+/// The timeout for importing deferred flows after new forwarding tables are installed. The import
+/// can delay a lease by at most this long.
 const FLOW_IMPORT_TIMEOUT: Duration = Duration::from_millis(20);
 /// The capacity of the request queue. It is small because only the table installer sends requests.
 const REQUEST_QUEUE_LEN: usize = 8;
@@ -106,8 +106,8 @@ impl FlowSync {
         load_node_ids(&self.shared_state.synced_standbys)
     }
 
-    /// Returns the nodes that have sent this node all flows of the groups that they forward, apart
-    /// from updates in flight. Never blocks.
+    /// Returns the peers that have sent this node a full copy of their tracked connections, except
+    /// for updates in flight. This covers the VIP groups that each peer forwards. Never blocks.
     pub fn nodes_fully_synced_from(&self) -> Vec<NodeId> {
         load_node_ids(&self.shared_state.synced_source_nodes)
     }
@@ -156,7 +156,7 @@ impl FlowSync {
     }
 }
 
-/// Reads a list of node IDs, in which 0 marks an unused element.
+/// Reads node IDs from an array of atomics. Unused slots hold 0 and are skipped.
 fn load_node_ids(ids: &[AtomicU64]) -> Vec<NodeId> {
     ids.iter().map(|id| id.load(Ordering::Relaxed)).filter(|id| *id != 0).map(NodeId).collect()
 }

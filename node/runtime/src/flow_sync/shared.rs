@@ -43,10 +43,10 @@ pub(super) struct FlowSyncShared {
     pub(super) wake_fd: EventFd,
     pub(super) stop_requested: AtomicBool,
     pub(super) peer_statuses: Mutex<Vec<PeerStatus>>,
-    /// The IDs of the peers that have caught up, with 0 in unused elements. These are atomics
-    /// because the heartbeat thread reads them and must never wait for a lock.
+    /// The IDs of the standbys that have received this node's flows. Unused slots hold 0. The slots
+    /// are atomics, because the heartbeat thread reads them and must never wait for a lock.
     pub(super) synced_standbys: [AtomicU64; MAX_MEMBERS],
-    /// The IDs of the peers that have sent all their flows, stored like `synced_standbys`.
+    /// The IDs of the peers that have sent all their flows to this node. Unused slots hold 0.
     pub(super) synced_source_nodes: [AtomicU64; MAX_MEMBERS],
     /// The groups whose flows this node has received in full. The heartbeat thread reads this too.
     pub(super) synced_groups: ArcSwap<Vec<GroupOwnership>>,

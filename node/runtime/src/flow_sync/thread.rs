@@ -30,8 +30,8 @@ use super::shared::{FlowSyncShared, TableInstallerRequest, flow_sync_address};
 
 /// The size of the receive buffer, and therefore of the largest datagram.
 const MAX_DATAGRAM_LEN: usize = 2048;
-/// The maximum number of datagrams, flow table chunks or import steps that one iteration of the
-/// thread's loop handles. The limit keeps one kind of work from starving the others.
+/// The batch size for each kind of work in one loop iteration: handling datagrams, reading the flow
+/// table and importing flows. The limit keeps one kind of work from starving the others.
 const MAX_BATCH_SIZE: usize = 64;
 /// The maximum number of flow updates that one iteration of the thread's loop takes from the data
 /// path.
@@ -241,8 +241,8 @@ impl SyncWorker {
         let lost = lane.updates().take_overflow_flag();
         self.flow_updates.clear();
         lane.updates().take_updates(MAX_UPDATES_PER_ROUND, &mut self.flow_updates);
-        // Read the forwarding tables' revision after taking the updates, so that no update comes
-        // from newer tables than this revision.
+        // Take the flow updates first, and read the revision of the forwarding tables afterwards.
+        // The revision is then at least as new as the tables that produced the updates.
         self.flow_exchange
             .set_outgoing_tables_log_index(self.data_path_state.data_path().installed_plan_revision());
         if !self.flow_updates.is_empty() {
@@ -312,8 +312,8 @@ impl SyncWorker {
     fn apply_peer_updates(&mut self, lane: &dyn FlowSynchronisation, now: Instant) -> bool {
         for _ in 0..MAX_BATCH_SIZE {
             let owned = &self.owned_groups;
-            // During a graceful handover this node keeps forwarding for a while. The new owner must
-            // not overwrite its flows until then.
+            // During a graceful handover this node keeps forwarding for a while. Hold back the new
+            // owner's flow updates until then, so that they do not overwrite local flows.
             let blocked = |theirs: &[GroupOwnership]| {
                 theirs.iter().any(|t| {
                     owned.iter().any(|o| o.group == t.group && o.ownership_epoch < t.ownership_epoch)

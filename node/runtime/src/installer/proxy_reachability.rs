@@ -36,10 +36,11 @@ const MAX_MISSED_PROBES: u32 = 3;
 /// The proxies that this node cannot reach, or that cannot reach the backends.
 #[derive(Clone, Debug, Default)]
 pub(super) struct UnreachableProxies {
-    /// This node, or `None` while no proxy has been found unreachable.
+    /// The ID of this node. It is `None` until an unreachable proxy has been found.
     own_node: Option<NodeId>,
     nodes: BTreeSet<NodeId>,
-    /// The result of [`find_proxies_without_backends`].
+    /// The balancers whose proxies cannot reach any backend of a service, each with the VIP group
+    /// ([`find_proxies_without_backends`]).
     without_backends: BTreeSet<(GroupId, NodeId)>,
 }
 
@@ -97,8 +98,8 @@ fn listener_proxy_address(listener: &ServiceState, node: NodeId) -> IpAddr {
     internal_proxy_address(node, listener.group, listener.config.vip.is_ipv4())
 }
 
-/// Returns the other balancers that reach no backend of a service of an active/active group, while
-/// another balancer does. `known` is the previous result.
+/// Returns the peers that cannot reach any backend of a service, although another balancer can.
+/// Only active/active groups are considered. `known` is the result of the previous call.
 ///
 /// Each change moves open connections to another proxy, which breaks them. A known balancer
 /// therefore stays in the result until its backends are certainly reachable again.
@@ -177,7 +178,8 @@ pub async fn run_proxy_probe_loop(
         tokio::time::sleep(POLL_INTERVAL).await;
         let view = cluster.cluster_view_watch().borrow().clone();
         let (state, me) = (&view.state, view.node.id);
-        // One listener is enough, because all proxy addresses are on the same network.
+        // Probing the proxies of one listener is enough, because all proxy addresses are on the
+        // same network.
         let Some(listener) = listeners_of_routed_groups(state).next() else { continue };
         let mut excluded = UnreachableProxies::clone(&data_path.unreachable_proxies.load());
         excluded.own_node = Some(me);

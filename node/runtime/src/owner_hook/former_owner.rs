@@ -11,8 +11,8 @@ use prost::Message;
 
 use crate::installer::DataPathAdapter;
 
-/// The interval between queries to the new owner. Together with [`QUERY_TIMEOUT`], it is shorter
-/// than the default grace period, during which a former owner forwards anyway.
+/// The interval at which a former owner polls the new owner. This interval plus [`QUERY_TIMEOUT`]
+/// is shorter than the default grace period, during which the former owner keeps forwarding anyway.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The time limit for the new owner's response.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -20,8 +20,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Keeps the data path informed of the groups whose addresses are moving to another owner. Never
 /// returns.
 pub async fn track_outgoing_address_moves(path: Arc<DataPathAdapter>, cluster: ClusterHandle) {
-    // For each group, the latest epoch in which the owner confirmed that the addresses had moved to
-    // it.
+    // Maps each VIP group to the latest epoch whose owner has confirmed that it received the
+    // group's addresses.
     let mut arrived: BTreeMap<GroupId, u64> = BTreeMap::new();
     loop {
         let view = cluster.cluster_view_watch().borrow().clone();
@@ -67,8 +67,9 @@ pub async fn query_address_moves(cluster: &ClusterHandle, owner: NodeId) -> Opti
     NodeAnswer::decode(answer.ok()?.ok()?).ok()?.answer
 }
 
-/// Returns whether the group's addresses have reached the owner in `epoch` or later. An owner that
-/// has no hook or runs an older release rejects the query, and then there is no move to wait for.
+/// Returns whether the owner's response confirms that the VIP group's addresses moved to it in
+/// `epoch` or later. A rejected query also counts as complete, because that owner has no hook or
+/// runs an older release.
 pub fn has_move_completed(answer: Option<&Answer>, group: GroupId, epoch: u64) -> bool {
     match answer {
         Some(Answer::Moves(answer)) => {

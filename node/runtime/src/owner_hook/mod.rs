@@ -29,8 +29,8 @@ use schedule::AddressMoveProgress;
 /// The duration after which `status` reports an address move by the owner hook as slow.
 const SLOW_MOVE_THRESHOLD: Duration = Duration::from_secs(15);
 
-/// How the network delivers addresses to this node, and the progress of moving the owned groups'
-/// addresses.
+/// Tracks the owner hook's progress in moving VIP group addresses to this node. It also records
+/// whether the network is routed.
 #[derive(Debug, Default)]
 pub struct AddressMoveTracker {
     is_routed_network: bool,
@@ -49,8 +49,8 @@ impl AddressMoveTracker {
         }
     }
 
-    /// Returns whether the network itself responds to ARP. If it does, a response does not show
-    /// that another machine has the address.
+    /// Returns whether the network is routed and answers ARP requests itself. An ARP reply then
+    /// does not indicate a duplicate address.
     pub fn is_routed(&self) -> bool {
         self.is_routed_network
     }

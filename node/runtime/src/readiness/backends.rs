@@ -14,8 +14,8 @@ use komainu_proto::domain::{AdminState, BackendId, Health};
 
 /// The number of consecutive equal results that decide whether a backend is reachable.
 const MIN_CONSECUTIVE_CHECK_RESULTS: u32 = 3;
-/// The number of failed checks beyond `fall` before a backend counts as failing only on this node.
-/// If the backend fails for all balancers, the owner has marked it down by then.
+/// A backend counts as failing only on this node after `fall` plus this many failed health checks.
+/// The margin gives the owner time to mark the backend down if it fails for all balancers.
 const EXTRA_FAILED_CHECKS: u32 = 2;
 
 /// Whether a node reaches at least one backend of a service.

@@ -39,7 +39,8 @@ const MAX_MEASUREMENT_PAUSE: Duration = Duration::from_millis(400);
 struct GroupReadinessState {
     readiness_tracker: GroupReadinessTracker,
     route_withdrawal: RouteWithdrawal,
-    /// The latest result of [`find_peers_failing_checks`].
+    /// The readiness reports of the peers whose tracked checks are failing
+    /// ([`find_peers_failing_checks`]).
     peers_failing_tracked_checks: Vec<GroupReadiness>,
     /// The log index of the latest switchover that made this node the owner.
     last_switchover: Option<u64>,
@@ -110,9 +111,9 @@ impl GroupReadinessState {
             (true, false) => ServingRole::Serving,
             (true, true) => ServingRole::ServingAfterSwitchover,
         };
-        // Reset the readiness backoff explicitly when a switchover chooses this node. A balancer
-        // that has withdrawn its routes counts as a standby even as the owner, so the switchover
-        // would not reset the backoff otherwise.
+        // A switchover to this node resets its readiness backoff. The reset must be explicit,
+        // because a balancer that has withdrawn its routes counts as a standby even when it becomes
+        // the owner.
         let switchover = group.wanted.filter(|_| is_chosen).map(|w| w.index);
         if switchover.is_some() && switchover != self.last_switchover {
             self.last_switchover = switchover;
@@ -163,8 +164,8 @@ fn peer_balancer_readiness(view: &ClusterView, group: GroupId) -> Vec<Option<Gro
     reports.map(|readiness| readiness.for_group(group, view.state.revision)).collect()
 }
 
-/// Returns the readiness of the other balancers on which a tracked check of the group fails or is
-/// uncertain.
+/// Returns the readiness reports of the peers that have a failing or uncertain tracked check for
+/// this VIP group.
 fn find_peers_failing_checks(view: &ClusterView, group: GroupId) -> Vec<GroupReadiness> {
     let others = view.members.iter().filter(|m| m.node.id != view.node.id);
     let reports = others.filter_map(|m| view.readiness(m.node.id, group));

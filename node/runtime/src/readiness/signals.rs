@@ -19,8 +19,8 @@ use crate::networks::LocalSubnets;
 use crate::owner_hook::AddressMoveTracker;
 use crate::routing::monitor::{self, AnnouncementState, RoutingMonitor, SESSION_DOWN_GRACE_PERIOD};
 
-/// How long an owner's proxy may be down before the owner counts as not ready. The supervisor has
-/// already tried to restart it for a second when this time starts.
+/// How long HAProxy may be down before the owner reports itself as not ready. This period starts
+/// after the supervisor has already spent one second trying to restart HAProxy.
 const PROXY_DOWN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// How long the routing daemon may fail to announce a VIP before the owner counts as not ready.
 /// This covers at least two queries.
@@ -56,8 +56,8 @@ impl ReadinessSources {
     ) -> Vec<ReadinessMeasurement> {
         let services: Vec<&ServiceState> =
             view.state.services.iter().filter(|s| s.group == group.id).map(Arc::as_ref).collect();
-        // For a VIP group with local delivery, count one local program for each tracked check, and
-        // at least one.
+        // A VIP group with local delivery serves programs on this machine. Assume one program per
+        // tracked check, and at least one.
         let local_programs = match group.config.delivers_to_host_stack() {
             true => group.config.track.len().max(1) as u32,
             false => 0,

@@ -26,9 +26,9 @@ impl FailedTrials {
     }
 }
 
-/// Adds a warning for each backend of an `all_active` group that is up although it fails the health
-/// checks of this active balancer. Removes the warnings which say that such a backend passes its
-/// health check.
+/// Adds a warning for each backend of an `all_active` group that is marked up but fails this
+/// balancer's own health checks. Removes any warning that claims that the backend passes its health
+/// check.
 pub fn add_backend_warnings(warnings: &mut Vec<Warning>, view: &ClusterView, checker: &HealthChecker) {
     let me = view.node.id;
     for (service_name, backend_name) in find_locally_failing_backends(view, checker) {

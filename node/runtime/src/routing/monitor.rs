@@ -49,15 +49,16 @@ struct RoutingStatus {
     /// The VIPs that the routing daemon does not announce, each with its group and that group's
     /// epoch.
     unannounced_vips: BTreeSet<(GroupId, u64, IpAddr)>,
-    /// The number of times that the routing daemon has reloaded its configuration after failing to
-    /// export a VIP.
+    /// Counts the configuration reloads of the routing daemon that followed a failure to export a
+    /// VIP.
     reconfigurations: u64,
 }
 
 /// Detects that the routing daemon has loaded its configuration after it failed to export a VIP.
 #[derive(Default)]
 struct ReconfigurationWatch {
-    /// The time of day at which the daemon loaded the configuration that failed to export a VIP.
+    /// The time of day at which the routing daemon loaded its faulty configuration, under which a
+    /// VIP was not exported.
     faulty_config_time: Option<Duration>,
     count: u64,
 }
@@ -119,7 +120,8 @@ impl RoutingMonitor {
                         self.announcement_state(group, ipv4),
                         AnnouncementState::NoSession | AnnouncementState::NotExported
                     );
-                // A peer reports a failure as uncertain until its grace period has ended.
+                // Count a peer's uncertain readiness as a failure, because a peer reports a routing
+                // failure as uncertain during its grace period.
                 let fails_on_peers = active.iter().filter(|node| **node != me).all(|node| {
                     view.readiness(*node, group.id).is_some_and(|r| r.unready_signals.contains(signal))
                 });
@@ -157,8 +159,8 @@ impl RoutingMonitor {
         }
     }
 
-    /// Returns a number that grows when the routing daemon loads its configuration after it has
-    /// failed to export a VIP.
+    /// Returns how often the routing daemon has reloaded its configuration after failing to export
+    /// a VIP.
     pub(crate) fn reconfigurations(&self) -> u64 {
         self.lock().reconfigurations
     }

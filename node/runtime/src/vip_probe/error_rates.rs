@@ -26,9 +26,9 @@ const MAX_SAMPLE_INTERVAL: Duration = Duration::from_secs(20);
 /// A sample of the proxy's counters counts as failed if at least this percentage of the responses
 /// are server errors.
 const ERROR_THRESHOLD_PERCENT: u64 = 90;
-/// A streak of failed samples ends when the share of failed connection attempts drops below this
-/// percentage. It is lower than [`ERROR_THRESHOLD_PERCENT`], because the attempts include those
-/// that are still in progress.
+/// A run of errors ends when less than this percentage of the connection attempts fail. The value
+/// is lower than [`ERROR_THRESHOLD_PERCENT`], because attempts that are still in progress are
+/// counted too.
 const MIN_FAILED_ATTEMPTS_PERCENT: u64 = 50;
 /// The number of consecutive failed samples that a warning requires, so that a single burst of
 /// errors raises none.

@@ -22,8 +22,8 @@ const FAILURES_UNTIL_UNRESPONSIVE: u32 = 3;
 /// If all failed VIP probes went to the same backend of a service that has several, the service
 /// counts as unresponsive only after this many consecutive failures.
 const ONE_BACKEND_FAILURE_THRESHOLD: u32 = 8;
-/// After this many consecutive successful VIP probes, the earlier failures of individual backends
-/// are forgotten, even if no probe is known to have reached those backends.
+/// The failure counts of individual backends are reset after this many consecutive successful VIP
+/// probes. It does not matter which backends these probes reached.
 const SUCCESSES_TO_CLEAR_FAILURES: u32 = 32;
 
 /// The state of a service according to its probes.

@@ -31,7 +31,7 @@ use crate::planner::same_prefix;
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of consecutive failed rounds that confirm a fault.
 const ROUNDS_UNTIL_FAULT: u32 = 3;
-/// The number of rounds between two ARP checks for a VIP that does not reply.
+/// While a VIP does not reply to probes, it is checked with ARP once per this many probe rounds.
 const ROUNDS_PER_ARP_CHECK: u32 = 5;
 /// The maximum number of VIPs that are probed at once.
 const MAX_CONCURRENT_VIPS: usize = 32;
@@ -43,11 +43,11 @@ type ProbeResult = Result<(), ProbeFailure>;
 struct LocalVip {
     group: String,
     owner: String,
-    /// The path to the VIP, which the ping takes. Its port is 0.
+    /// The probe parameters for pinging the VIP. The port is 0.
     path: ProbeSpec,
     ports: Vec<ProbeSpec>,
-    /// True if it is a fault that the VIP has never replied. This applies to a TCP port behind a
-    /// router, where ARP cannot show whether the VIP is reachable.
+    /// Whether to report a fault even if the VIP has never replied. This is true for a TCP port
+    /// behind a router, where ARP cannot show whether the VIP is reachable.
     must_reply: bool,
 }
 
@@ -97,8 +97,8 @@ impl VipHistory {
         rounds.is_some_and(|rounds| rounds.is_multiple_of(ROUNDS_PER_ARP_CHECK))
     }
 
-    /// Describes the fault, if there is one. A VIP or a port that has never replied is not faulty,
-    /// unless the next hop is missing or the VIP [must reply](LocalVip::must_reply).
+    /// Describes why the VIP fails its probes, or returns `None`. A VIP or port that has never
+    /// replied is reported only if its next hop is unreachable or [`LocalVip::must_reply`] is set.
     fn failure(&self, vip: &LocalVip) -> Option<String> {
         if self.is_next_hop_missing {
             let next_hop = if vip.path.is_routed { "the gateway" } else { "the VIP" };
@@ -185,7 +185,8 @@ fn select_vips(view: &ClusterView, place: &LocalNetwork, subnets: &[(IpAddr, u8)
             let checks = group.config.track.iter();
             let ports: Vec<ProbeSpec> =
                 checks.filter_map(|tracked| port_probe(&view.state, group, tracked, &path)).collect();
-            // A cloud's network need not let a machine reach the VIP of another one.
+            // Do not require a reply on a cloud network, which may block traffic from one machine
+            // to another machine's VIP.
             let must_reply = path.is_routed
                 && !place.has_routed_fabric
                 && ports.iter().any(|port| port.dns_query_name.is_none());

@@ -68,7 +68,8 @@ const TARGET_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for querying the owner about a connection's backend. The handshake stays half open
 /// for only 200 ms.
 const BACKEND_LOOKUP_TIMEOUT: Duration = Duration::from_millis(120);
-/// The minimum interval between checks whether any host claims an unresponsive VIP.
+/// The minimum interval between ARP or neighbour discovery requests for a VIP that fails its
+/// probes.
 const VIP_ARP_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long to wait after a VIP has moved to its owner, so that a new probe can succeed before the
 /// VIP is reported as unresponsive.
@@ -178,9 +179,9 @@ async fn send_probes(
     }
 }
 
-/// Returns the unresponsive VIPs that the network has already moved to their owners. Each is paired
-/// with `false`, which means that the VIP is not unclaimed. VIPs that are still moving are left
-/// out, because their owner reports the move.
+/// Returns the unresponsive VIPs that the network has already moved to their owners. Each VIP is
+/// paired with `false`, as if a host had replied to ARP for it. VIPs that are still moving are
+/// omitted, because their owner reports the move.
 ///
 /// This replaces the ARP check on networks that reply for every address.
 async fn vips_moved_to_owner(context: ProbeContext, unresponsive: Vec<IpAddr>) -> Vec<(IpAddr, bool)> {
@@ -255,8 +256,8 @@ async fn query_connection_backend(
 }
 
 async fn probe_dns(at: SocketAddr, host: Option<String>) -> Result<(), ProbeFailure> {
-    // The check's own timeout is longer than the outer one, so that a timeout can be distinguished
-    // from an error response.
+    // Give the DNS check a longer timeout than the enclosing `tokio::time::timeout`, so that a
+    // timeout can be distinguished from an error response.
     let check = HealthCheck { kind: CheckType::Dns, host, timeout_ms: 10_000, ..HealthCheck::default() };
     let probe = NetworkProber::without_root_certificates();
     match tokio::time::timeout(connect::CONNECT_TIMEOUT, probe.check(at, &check, false)).await {

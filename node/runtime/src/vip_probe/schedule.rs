@@ -21,12 +21,13 @@ const FAILURE_RECHECK_INTERVAL: Duration = Duration::from_millis(1200);
 /// The minimum time between the starts of any two probes. Probing 4096 services takes 41 s.
 const MIN_PROBE_SPACING: Duration = Duration::from_millis(10);
 
-/// When a service gets new backends, its VIP is probed this many times per backend, at intervals of
-/// [`FAILURE_RECHECK_INTERVAL`] and at most [`MAX_INITIAL_PROBES`] times in total. These probes
-/// usually reach every backend, so a configuration error shows quickly.
+/// The number of initial VIP probes per backend when a service gets new backends. They are sent
+/// every [`FAILURE_RECHECK_INTERVAL`], up to [`MAX_INITIAL_PROBES`] in total. They usually reach
+/// every backend, so a configuration error shows quickly.
 const INITIAL_PROBES_PER_BACKEND: usize = 3;
 const MAX_INITIAL_PROBES: usize = 12;
-/// With more targets than this, each target gets only one initial probe.
+/// If this node probes more targets than this, each target gets one initial VIP probe instead of a
+/// burst.
 const MAX_TARGETS_FOR_INITIAL_PROBES: usize = 64;
 
 /// A probe that is due.
@@ -52,7 +53,7 @@ struct ScheduledProbe {
     /// The number of remaining probes that use the short interval regardless of their results.
     initial_probes_left: usize,
     history: ProbeHistory,
-    /// Why the latest probe was not sent.
+    /// The reason why the latest VIP probe was skipped, if it was.
     skip_reason: Option<&'static str>,
 }
 
@@ -66,12 +67,13 @@ pub struct ProbeSchedule {
     last_target_selection_inputs: Option<TargetSelectionInputs>,
     targets: Vec<ProbeTarget>,
     scheduled_probes: BTreeMap<ProbeSpec, ScheduledProbe>,
-    /// The number of probes per service that the data path has counted. These counts outlive the
-    /// entries in `scheduled_probes`, which are removed when another node takes over the probing.
+    /// The number of VIP probes per service that the data path has counted as connections. The
+    /// counts are stored separately from `scheduled_probes`, because they must remain when another
+    /// node takes over the probing.
     probe_counts: BTreeMap<ServiceId, u64>,
     next_probe_allowed_at: Option<Instant>,
-    /// The unresponsive VIPs that were checked on the network, each with `true` if no host claims
-    /// it.
+    /// The ARP or neighbour discovery result for each unresponsive VIP. The value is `true` if no
+    /// host replied.
     is_unclaimed_by_vip: BTreeMap<IpAddr, bool>,
 }
 
@@ -298,8 +300,8 @@ impl ProbeSchedule {
 pub enum ProbeStatus {
     /// The service is probed, with this verdict.
     Probed(ServiceResponsiveness),
-    /// No host claims the VIP on the probing node's network, so either that node or the owner is
-    /// cut off.
+    /// No host answers ARP or neighbour discovery for the VIP. Either the probing node or the owner
+    /// is disconnected from the network.
     VipUnclaimed,
     /// The service is not probed, for this reason.
     NotProbed(&'static str),

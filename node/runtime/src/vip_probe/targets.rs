@@ -57,7 +57,8 @@ pub struct ProbeSpec {
 }
 
 impl ProbeSpec {
-    /// Returns whether the probe finds the VIP by ARP or neighbour discovery.
+    /// Returns whether the probe goes to a VIP on the local link, which is resolved by ARP or
+    /// neighbour discovery.
     pub fn is_on_link(&self) -> bool {
         self.is_sent_over_network && !self.is_routed
     }

@@ -185,8 +185,8 @@ impl NodeFile {
 /// The name of setup's journal file, which is stored beside the node file. While setup runs, the
 /// journal lists the files created so far, one per line.
 const CREATED_FILES_JOURNAL: &str = "setup.unfinished";
-/// If a file is newer than setup's journal by more than this, the user has edited it, so the
-/// clean-up keeps it.
+/// A file counts as edited by the user if it was modified more than this long after setup's
+/// journal. The clean-up of an interrupted setup keeps such a file.
 const MANUAL_EDIT_MTIME_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// The files that setup has created so far. Unless [`CreatedFiles::keep_on_disk`] is called, dropping this
@@ -247,8 +247,9 @@ impl Drop for CreatedFiles {
     }
 }
 
-/// Removes the files that an interrupted `komainu setup` left behind. If `keep` is set because the
-/// node is running, only setup's journal is removed. Returns whether a journal existed.
+/// Removes the files that an interrupted `komainu setup` created and listed in its journal. Pass
+/// `keep` if the node is running, so that only the journal is removed. Returns whether a journal
+/// existed.
 ///
 /// # Errors
 /// A file cannot be removed.

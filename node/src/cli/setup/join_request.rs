@@ -34,8 +34,9 @@ pub enum JoinAction {
     Replace,
 }
 
-/// Requests the settings for this machine, as node `name`, from the node that issued `code`.
-/// The machine gets the cluster address `address` unless the cluster already knows the node.
+/// Requests this machine's settings from the node that issued the join code. `name` is this
+/// machine's node name. `address` becomes its cluster address, unless the cluster already knows the
+/// node.
 ///
 /// # Errors
 /// The issuing node is unreachable, no longer knows the code, or rejects the request.

@@ -49,8 +49,8 @@ impl FromStr for ConsoleAddress {
     }
 }
 
-/// Adds `[admin]` and `[console]` to `file`, which will be written to `config`. `has_authority` is
-/// true if a CA is available to issue the certificate for both listeners.
+/// Adds the `[admin]` and `[console]` tables to the new node file, whose path is `config`.
+/// `has_authority` is true if a CA can issue the TLS certificate for these two listeners.
 ///
 /// # Errors
 /// `--console` is not an address of this machine.
@@ -95,8 +95,8 @@ fn first_free_port(port: u16, taken: &[u16]) -> u16 {
     (port..=u16::MAX).find(|port| !taken.contains(port)).unwrap_or(port)
 }
 
-/// Checks that the addresses and directories of the new node are available. `joins` is true if the
-/// other nodes already know its cluster address, which therefore cannot change.
+/// Checks that the new node's listen addresses and directories are available. `joins` is true if
+/// the other nodes already know this node's cluster address, so the address cannot be changed.
 ///
 /// # Errors
 /// Lists each conflict with a remedy. Nothing has been written at this point.

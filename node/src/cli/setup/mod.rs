@@ -128,7 +128,8 @@ pub async fn run_setup_command(output: &Output, args: SetupArgs) -> Result<(), C
     listeners::check_ports_available(&args.config, &plan.node_file, args.join.is_some())?;
     check_no_conflicting_files(&args.config, &plan)?;
     if let (Some(code), Some(dead)) = (&args.join, &args.replace) {
-        // All local checks have passed, so it is now safe to remove the failed node.
+        // With `--replace`, remove the failed node from the cluster only now that all local checks
+        // have passed.
         output
             .print_progress(&format!("removing {dead} from the cluster and replacing it with this machine"));
         let answer = request_join_settings(&parse_join_code(code)?, dead, None, JoinAction::Replace).await?;

@@ -21,8 +21,8 @@ const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
 /// but HAProxy may be installed later than the package.
 const DISABLE_UNUSED_HAPROXY_SCRIPT: &str = include_str!("../../../../deploy/deb/unused-haproxy.sh");
 
-/// Enables and starts the service for the node file at `config`. `instead` is a command that writes
-/// the files without starting the service. Error messages suggest it.
+/// Enables and starts the systemd service for the node file at `config`. Error messages suggest the
+/// command `instead`, which writes the files without starting the service.
 ///
 /// # Errors
 /// The machine does not run systemd, the service cannot access the binary, or the service fails to

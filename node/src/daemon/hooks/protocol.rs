@@ -50,7 +50,7 @@ pub(super) struct VipGroupForHook {
     pub(super) snat: Vec<IpAddr>,
 }
 
-/// This node's relation to a group.
+/// Whether this node owns a VIP group and holds its lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum GroupOwnershipStatus {
     /// This node is the owner and has a valid lease.
@@ -74,7 +74,8 @@ pub(super) enum DaemonPhase {
     Stopped,
 }
 
-/// The daemon's reply to the hook runner, which tells it which VIP groups this node owns.
+/// The daemon's reply to a poll from the hook runner process. It lists the VIP groups and whether
+/// this node owns them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct OwnershipReport {
     pub(super) phase: DaemonPhase,

@@ -113,8 +113,8 @@ impl HookRunner {
         Ok(HookRunner { settings, schedule, running_hooks: JoinSet::new(), _record_lock: lock })
     }
 
-    /// Runs hooks until the daemon exits, stops or hangs. Returns the reason that is passed to the
-    /// loss hooks of the VIP groups that this node still owns.
+    /// Polls the daemon and runs the due hooks until the daemon exits, stops or hangs. Returns the
+    /// reason, which the caller passes to the loss hooks of the remaining VIP groups.
     async fn poll_daemon_ownership(
         &mut self,
         mut lines: DaemonLineReader,
@@ -160,7 +160,7 @@ impl HookRunner {
         }
     }
 
-    /// Runs the remaining hooks.
+    /// Runs all pending hook scripts and waits for them to finish.
     async fn run_remaining_hooks(mut self) {
         self.start_due_runs();
         while let Some(Ok((run, result))) = self.running_hooks.join_next().await {

@@ -58,7 +58,8 @@ pub(super) struct HookRun {
 
 #[derive(Default)]
 struct GroupHookState {
-    /// The group as it was when this node gained it. `None` if this node does not own it.
+    /// A snapshot of the VIP group from the time when this node became its owner. It is `None` if
+    /// this node is not the owner.
     owned_group: Option<VipGroupForHook>,
     /// Whether the gain hook for `owned_group` has yet to start.
     is_gain_hook_pending: bool,
@@ -137,8 +138,8 @@ pub(super) struct HookSchedule {
 }
 
 impl HookSchedule {
-    /// Creates a schedule that first runs the loss hooks that an earlier process failed to run for
-    /// its VIP groups. No gain hook starts before all of these have finished.
+    /// Creates the hook schedule. `leftover` lists the VIP groups whose loss hooks an earlier
+    /// process failed to run. These loss hooks all finish before any gain hook starts.
     pub(super) fn new(leftover: Vec<VipGroupForHook>) -> HookSchedule {
         let mut schedule = HookSchedule::default();
         for group in leftover {
@@ -208,7 +209,8 @@ mod tests {
         schedule.apply_ownership_report(OwnershipReport { phase: DaemonPhase::Running, groups });
     }
 
-    /// Lets all due hooks succeed, and lists the reason and epoch of each in the order of starting.
+    /// Completes every due hook successfully. Returns the reason and epoch of each hook, in the
+    /// order in which the hooks started.
     fn complete_all_due_hooks(schedule: &mut HookSchedule) -> String {
         let mut started = Vec::new();
         loop {

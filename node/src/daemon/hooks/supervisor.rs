@@ -79,8 +79,8 @@ impl HookSupervisor {
         self.lock().warnings.clone()
     }
 
-    /// Records that the daemon is shutting down, so that later loss hooks get the shutdown as their
-    /// reason.
+    /// Records that the daemon is shutting down. Loss hooks that run later receive the shutdown as
+    /// their `KOMAINU_REASON`.
     pub(in crate::daemon) fn begin_shutdown(&self) {
         self.lock().daemon_phase = DaemonPhase::Stopping;
     }
@@ -132,7 +132,7 @@ impl HookSupervisor {
             // Signals to the daemon's process group must not reach the runner.
             .process_group(0)
             .spawn()?;
-        // After an error, closing the socket makes the runner exit.
+        // Ignore socket errors. The socket is closed next, which makes the hook runner exit.
         let _ = self.serve_runner_requests(&socket);
         drop(socket);
         child.wait()
@@ -154,9 +154,9 @@ impl HookSupervisor {
     fn build_ownership_report(&self) -> OwnershipReport {
         let (view, now) = (self.cluster.current_cluster_view(), BootTime::now());
         let forwarding = self.data_path.leases();
-        // A VIP group counts as leased only if both the cluster view and the data path have the
-        // lease. The view may briefly attribute a new owner's lease to the former owner, and the
-        // data path keeps forwarding for a while after a handover.
+        // Require the lease in both the cluster view and the data path, because either alone can be
+        // wrong after a handover. The view may briefly attribute the new owner's lease to the
+        // former owner, and the data path keeps forwarding for a while.
         let is_leased = |group: &GroupState| {
             view.leases.iter().any(|lease| lease.group == group.id)
                 && forwarding.iter().any(|lease| {

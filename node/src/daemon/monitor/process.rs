@@ -52,8 +52,8 @@ const POLL_INTERVAL: Duration = Duration::from_micros(200);
 /// The maximum number of times that the monitor polls the daemon's threads. After that, the monitor
 /// waits for the whole process to exit.
 const MAX_THREAD_STATE_POLLS: usize = 2_000;
-/// A dead daemon's eBPF program forwards until its leases expire. Its routes are withdrawn this
-/// much earlier, because routers need a few milliseconds to react.
+/// How long before lease expiry the VIP routes of a dead daemon are withdrawn. Its eBPF program
+/// forwards until the leases expire, and routers need a few milliseconds to react.
 const ROUTE_WITHDRAWAL_MARGIN: Duration = Duration::from_millis(15);
 
 struct DaemonWatcher {
@@ -140,9 +140,9 @@ impl DaemonWatcher {
         self.withdraw_routes(Duration::MAX);
     }
 
-    /// Withdraws the dead daemon's VIP routes in three cases: no eBPF program forwards their
-    /// traffic, other nodes announce them too, or the leases expire within `before`. Otherwise the
-    /// routes stay while the next owner adds its own, so that routers always have a route.
+    /// Withdraws the dead daemon's VIP routes, unless traffic still depends on them. They stay only
+    /// if an eBPF program still forwards, no other node announces them, and the leases last longer
+    /// than `before`. Routers then keep a route while the next owner adds its own.
     fn withdraw_routes(&mut self, before: Duration) {
         let forwards = self.arp_ndp_suppressor.is_some();
         if let Some(mut routes) = self.route_watchdog.take_if(|routes| {
@@ -221,8 +221,8 @@ fn watch_liveness_lock(fd: RawFd) -> io::Result<PipeReader> {
     let lock = LivenessLock::open(unsafe { OwnedFd::from_raw_fd(fd) })?;
     let (reader, writer) = io::pipe()?;
     std::thread::Builder::new().name("komainu-lock".to_owned()).spawn(move || {
-        // After an error, keep the pipe open so that only the exit of the whole daemon wakes the
-        // monitor.
+        // If waiting for the lock fails, leak the write end so that the pipe never becomes
+        // readable. The monitor then wakes only when the daemon process exits.
         if lock.wait_for_holder_exit().is_err() {
             std::mem::forget(writer);
         }

@@ -194,7 +194,8 @@ impl SharedSupervisorState {
             }
         }
         let Some(mut child) = self.lock().monitor_process.take() else { return Ok(last) };
-        // The monitor has either exited or written more output than expected.
+        // Reading has stopped because the monitor exited or wrote too much to standard error. Kill
+        // it in case it is still running.
         let _ = child.kill();
         let status = child.wait()?.to_string();
         Ok(if last.is_empty() { status } else { format!("{status}: {last}") })

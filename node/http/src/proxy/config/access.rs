@@ -11,7 +11,7 @@ use crate::proxy::quote::quote;
 const MAX_CACHED_LOGINS: u32 = 65_536;
 /// How long a login stays in the cache.
 const LOGIN_CACHE_TIME: &str = "10m";
-/// Maximum number of clients whose failed logins are counted.
+/// Maximum number of clients in the stick table that counts failed logins.
 const MAX_TRACKED_CLIENTS: u32 = 65_536;
 /// Maximum number of failed logins per minute from one client.
 const MAX_CLIENT_AUTH_FAILS_PER_MINUTE: u32 = 10;
@@ -57,8 +57,8 @@ pub fn render_auth_rules(out: &mut String, pool: &Pool) {
     }
 }
 
-/// Writes the rule that passes the authentication service's cookies on to the client. It must
-/// follow all rules that rewrite cookies.
+/// Writes the HAProxy rule that copies the authentication service's cookies into the response to
+/// the client. It must come after all rules that rewrite cookies.
 pub fn render_auth_cookie_rule(out: &mut String, http: &Http) {
     if http.auth_url.is_some() {
         *out += "  http-response lua.renewed\n";

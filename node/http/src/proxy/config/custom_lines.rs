@@ -84,7 +84,7 @@ pub fn invalid_lines(services: &[&[String]]) -> Result<Vec<InvalidLine>, String>
         "defaults\n  mode http\n  timeout client 1s\n  timeout connect 1s\n  timeout server 1s\n\
                       frontend unused\n  bind 127.0.0.1:1\n"
             .to_owned();
-    // The service and line that each line of `config` comes from.
+    // Maps each line of the generated HAProxy configuration to its service and custom line.
     let mut origins = vec![None; config.lines().count()];
     let mut invalid = Vec::new();
     for (service, lines) in services.iter().enumerate().filter(|(_, lines)| !lines.is_empty()) {

@@ -86,8 +86,8 @@ pub fn render_service_rules(out: &mut String, http: &Http) {
             let value = quote(&value.replace('%', "%%"));
             let _ = writeln!(out, "  http-{direction} {action}-header {name} {value}");
             if direction == "response" {
-                // The proxy's own responses get the header too, unless they already have it. This
-                // keeps the `Cache-Control` header of a sorry page.
+                // Also add the header to responses that HAProxy generates itself, unless they
+                // already have it. A sorry page therefore keeps its own `Cache-Control` header.
                 let found = quote(&format!("res.hdr({plain})"));
                 let unless_present =
                     if is_first { format!(" !{{ {found} -m found }}") } else { String::new() };

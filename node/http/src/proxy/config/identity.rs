@@ -27,9 +27,8 @@ const LOGIN_HEADER_PREFIXES: [&str; 7] = [
     "x-forwarded-groups",
     "x-forwarded-preferred",
 ];
-/// The proxy removes aliases of a header name, which are its spellings with `-` and `_` swapped,
-/// only if the name has at most this many separators. Each separator doubles the number of HAProxy
-/// rules.
+/// The maximum number of `-` and `_` separators in a header name whose alternative spellings (such
+/// as `X_User` for `X-User`) are removed. Each separator doubles the number of HAProxy rules.
 const MAX_HEADER_NAME_SEPARATORS: usize = 4;
 const HAS_UNDERSCORE_CONDITION: &str = " if { var(txn.has_underscore) -m found }";
 
@@ -57,7 +56,8 @@ pub fn render_frontend_rules(out: &mut String, listener: &Listener, port: u16) {
     }
 }
 
-/// Sets `X-Forwarded-*` and `Forwarded`. Only a trusted proxy can supply the scheme and the port.
+/// Writes the rules that set the `X-Forwarded-*` and `Forwarded` headers. An incoming scheme or
+/// port is accepted only from a trusted proxy.
 fn render_forwarded_headers(out: &mut String, listener: &Listener, port: u16) {
     let scheme = if listener.terminates_tls { "https" } else { "http" };
     let (mut unless_supplied, mut forwarded_scheme) = ("", scheme);
@@ -99,9 +99,9 @@ pub fn remove_login_headers(out: &mut String) {
     }
 }
 
-/// Writes the backend rules that remove aliases (spellings with `-` and `_` swapped) of the headers
-/// that a service sets or removes. These rules come last, so that a custom HAProxy line can still
-/// read an alias.
+/// Writes the backend rules that remove alternative spellings (such as `X_User` for `X-User`) of
+/// every header that a service sets or removes. These rules come last, so that custom HAProxy lines
+/// can still read such a header.
 pub fn remove_header_aliases(out: &mut String, http: &Http) {
     let names = http.request_headers.iter().filter_map(|text| Some(split_header(text)?.0.to_owned()));
     let names = names.chain(custom_lines::replaced_or_removed_headers(&http.haproxy));

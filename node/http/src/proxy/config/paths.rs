@@ -31,7 +31,8 @@ pub fn render_path_rewrite_rules(out: &mut String, http: &Http) {
     paths.sort_by_key(|path| path.len());
     for path in &paths {
         let (exact, below) = (quote(path), quote(&format!("{path}/")));
-        // The prefixes are sorted by length, so the longest match is assigned last.
+        // The longest matching path prefix wins, because the prefixes are sorted by length and each
+        // match overwrites `txn.prefix`.
         let _ = writeln!(
             out,
             "  http-request set-var-fmt(txn.prefix) {} if {{ var(txn.asked) -m str {exact} }} || {{ var(txn.asked) -m beg {below} }}",

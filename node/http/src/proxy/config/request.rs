@@ -11,9 +11,9 @@ const REQUEST_RULES: &str = include_str!("request.cfg");
 /// address.
 const MAX_TRUSTED_PROXIES: u32 = 4;
 
-/// Writes the first rules of a frontend. Afterwards `txn.host` holds the validated host name, `src`
-/// is the client's address, and the ACL `via-trusted-proxy` tells whether the connection comes from
-/// a `forwarded_from` network.
+/// Writes the first rules of a frontend. They store the validated host name in `txn.host` and set
+/// `src` to the client's address. They also define the ACL `via-trusted-proxy`, which matches
+/// connections from a `forwarded_from` network.
 pub fn render_initial_request_rules(out: &mut String, listener: &Listener) {
     for rule in REQUEST_RULES.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let _ = writeln!(out, "  {rule}");

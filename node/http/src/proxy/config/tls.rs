@@ -40,8 +40,8 @@ pub struct TlsFiles {
 }
 
 impl TlsFiles {
-    /// Creates the files for `listener` with the certificates `offered`. `listed` is the common
-    /// certificate list.
+    /// Creates the TLS files of `listener`. `offered` holds the available certificates, and
+    /// `listed` is the text of the `crt-list` that all listeners share.
     ///
     /// # Errors
     /// Fails if memory or file descriptors are exhausted.
@@ -135,10 +135,10 @@ pub fn require_matching_sni(out: &mut String) {
              http-request return status 421 content-type text/plain string \"this host requires a separate connection\" if !{ var(txn.named),strcmp(txn.host) eq 0 }\n";
 }
 
-/// Writes the rules that reject requests whose client certificate was verified against another
-/// service's CA. This happens if this service has `*.example.com`, and another service has some
-/// paths of `api.example.com` with its own `client_ca`: the remaining paths of that host are routed
-/// here.
+/// Writes the rules that reject a request if its client certificate was verified against another
+/// service's CA. For example, this service serves `*.example.com`, and another service with its own
+/// `client_ca` serves some paths of `api.example.com`. Requests for the other paths of that host
+/// reach this service.
 pub fn deny_client_ca_mismatch(out: &mut String, model: &HaproxyConfigModel, pool: &Pool) {
     for host in hosts_with_other_cas(model, pool) {
         let (variable, name) = match host.strip_prefix("*.") {

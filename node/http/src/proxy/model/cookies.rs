@@ -13,8 +13,8 @@ use komainu_proto::domain::{Backend, Service};
 pub struct CookieNames<'a> {
     /// The indexes of the services, keyed by cookie name and configured host.
     services_by_host: BTreeMap<(&'a str, String), BTreeSet<usize>>,
-    /// The indexes of the services, keyed by cookie name and each wildcard that covers one of their
-    /// hosts.
+    /// Maps a cookie name and a wildcard host to the indexes of the services that use this cookie
+    /// on a matching host.
     services_by_wildcard: BTreeMap<(&'a str, String), BTreeSet<usize>>,
     /// The backend names of each service.
     backend_names: Vec<BTreeSet<&'a str>>,
@@ -70,7 +70,8 @@ mod tests {
     use super::*;
     use komainu_config::document;
 
-    /// Returns the cookie names of services that are given as hosts and backend names.
+    /// Builds a test configuration and returns each service's sticky cookie name. A service is
+    /// given as its hosts and its backend names.
     fn cookie_names(services: &[(&str, &[&str])]) -> Vec<String> {
         let mut text = "[[group]]\nname = \"web\"\nvips = [\"192.0.2.100\"]\n".to_owned();
         for (i, (hosts, servers)) in services.iter().enumerate() {

@@ -30,8 +30,8 @@ pub fn services_on_auth_hosts(model: &HaproxyConfigModel) -> BTreeSet<String> {
     names.into_iter().map(str::to_owned).collect()
 }
 
-/// Returns each host of a listener with the services that its requests can reach. Requests fall
-/// through to the wildcard and to the default service unless the host has a route for all of them.
+/// Returns the services that a request can reach, for each host of a listener. This includes the
+/// services of the wildcard host and the default service, unless the host has a catch-all route.
 fn reachable_services_by_host(listener: &Listener) -> Vec<(&str, BTreeSet<&str>)> {
     let mut own: BTreeMap<&str, (BTreeSet<&str>, bool)> = BTreeMap::new();
     for ((host, path), route) in &listener.routes {

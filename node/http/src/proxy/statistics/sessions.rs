@@ -6,7 +6,7 @@ use std::io;
 use super::{ProxyStatistics, ReplacedProcess, ServerKey, lock, query_statistics};
 use crate::proxy::runtime_api::{self, CliSession};
 
-/// The server that `show sess` names for a session in the queue of its service.
+/// The placeholder server name that `show sess` prints for a session that is still queued.
 const NO_SERVER: &str = "<none>";
 /// The lowest state of a backend connection that has been established (HAProxy's `SC_ST_RDY`).
 const MIN_ESTABLISHED_STATE_CODE: u8 = 7;
@@ -140,8 +140,8 @@ impl ProxyStatistics {
     fn close_sessions_in_old_processes(&self, filter: &SessionFilter) {
         for process in lock(&self.replaced_processes).iter_mut() {
             process.sessions_to_close.push(filter.clone());
-            // If the old HAProxy process does not respond, the filter stays pending and the next
-            // poll tries again.
+            // If the old HAProxy process does not respond, the next poll tries again to close these
+            // sessions.
             let _ = process.close_pending_sessions();
         }
     }

@@ -15,9 +15,9 @@ use super::MAX_CLIENTS;
 
 /// Maximum number of persistence entries in one response to a peer.
 pub(super) const MAX_ENTRIES_PER_RESPONSE: usize = 8192;
-/// A persistence entry is sent to the other balancers again only when its expiry has advanced by
-/// 1/N of the persistence timeout, where N is this number. A busy client therefore does not cause a
-/// message for each connection.
+/// Limits how often a stick table entry is resent to the other balancers, so that a busy client
+/// does not cause one message per connection. An entry is resent when its expiry has advanced by
+/// the persistence timeout divided by this number.
 const RESYNCS_PER_ENTRY_LIFETIME: u32 = 16;
 /// A persistence entry is always synchronised again if its expiry has advanced by more than this.
 const MAX_UNSYNCED_EXPIRY_DRIFT: Duration = Duration::from_secs(10);
@@ -27,8 +27,8 @@ const MAX_UNSYNCED_EXPIRY_DRIFT: Duration = Duration::from_secs(10);
 pub(super) struct StickyClientEntry {
     /// The ID of the HAProxy server.
     pub(super) server_id: u32,
-    /// The time at which the client's last connection started or ended, plus the persistence
-    /// timeout. It is `None` if that time has passed or is unknown.
+    /// The time until which the client counts as active: its latest connect or disconnect plus the
+    /// persistence timeout. It is `None` if that time has passed or is unknown.
     pub(super) active_until: Option<Instant>,
     pub(super) expires_at: Instant,
 }
@@ -36,9 +36,10 @@ pub(super) struct StickyClientEntry {
 /// The origin of a persistence entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StickEntryOrigin {
-    /// The running HAProxy process, so the entry need not be written back to it.
+    /// The stick table entry was read from the running HAProxy process, so it need not be written
+    /// back.
     RunningProcess,
-    /// An old HAProxy process or another balancer.
+    /// The stick table entry came from an old HAProxy process or from another balancer.
     OtherProcess,
 }
 
@@ -72,8 +73,8 @@ struct StoredStickTable {
     timeout: Duration,
     /// Each client's persistence entry, with the sequence number of its latest change.
     entries: HashMap<Ipv6Addr, (StickyClientEntry, u64)>,
-    /// The clients that must be written to the running HAProxy process, each with the value for
-    /// [`PendingWrite::has_server_changed`].
+    /// The clients whose stick table entries must still be written to the running HAProxy process.
+    /// The value is [`PendingWrite::has_server_changed`].
     pending_writes: BTreeMap<Ipv6Addr, bool>,
 }
 

@@ -53,7 +53,8 @@ pub struct StickTableSync {
 
 /// The stick table of one service in the running process.
 struct ProcessStickTable {
-    /// The path of the map that routes known clients while the table is incomplete.
+    /// The path of the HAProxy map from client address to server. HAProxy uses this map until the
+    /// stick table has been filled.
     fallback_client_map_path: Option<String>,
     is_fully_populated: bool,
 }
@@ -147,8 +148,8 @@ impl StickTableSync {
         self.services.keys().for_each(|service| self.read_table(socket, service));
     }
 
-    /// Returns the map from the persistent clients of `service` to server names, for a new HAProxy
-    /// process with `servers`.
+    /// Renders the stick table of `service` as a HAProxy map from client address to server name. A
+    /// new HAProxy process loads this map at startup. `servers` lists the servers of that process.
     pub fn render_client_to_server_map(&self, service: &str, servers: &HaproxyServers) -> String {
         let Some((id, _)) = self.services.get(service) else { return String::new() };
         let own =
@@ -213,8 +214,8 @@ impl StickTableSync {
             runtime_api::query(socket, &format!("show table {table} {filter}")).unwrap_or_default()
         };
         merge(&show("data.conn_cnt gt 0"), StickEntryOrigin::RunningProcess, true);
-        // If a client's connections were opened before the daemon wrote its persistence entry, they
-        // extend the entry's lifetime but do not change its server.
+        // These connections were opened before the daemon wrote the client's stick table entry.
+        // They extend the entry's lifetime, but must not change its server.
         merge(&show("data.conn_cnt eq 0 data.conn_cur gt 0"), StickEntryOrigin::RunningProcess, false);
         for text in
             self.statistics.query_replaced_processes(&format!("show table {table} data.conn_cur gt 0"))

@@ -34,7 +34,8 @@ const MAX_BLOCKING_PASSWORD_HASH_TIME: Duration = Duration::from_secs(2);
 enum StartMode {
     /// The supervisor thread waits until the new process is ready.
     Blocking,
-    /// Like `Blocking`, but services with `users` are suspended.
+    /// The supervisor waits for the new HAProxy process, which starts with its basic authentication
+    /// (`users`) services suspended.
     AuthServicesSuspended,
     /// The new process starts in the background, while the supervisor thread keeps supervising the
     /// running process.
@@ -68,7 +69,8 @@ impl SupervisorThread {
             return Ok(());
         };
         if let (Some(running), Some(desired)) = (&mut self.running_proxy, &self.desired_state) {
-            // If this fails, the sessions are still closed after the reload.
+            // Ignore errors, because the sessions of formerly active backends are closed after the
+            // reload anyway.
             let _ =
                 running.servers.disable_former_active_backends(&running.runtime_api_socket, &desired.servers);
         }

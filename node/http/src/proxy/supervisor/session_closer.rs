@@ -10,8 +10,8 @@ use komainu_proto::domain::{AdminState, DeadBackend, Health, Mode, Scheduler};
 use crate::proxy::config::CONNECT_TIMEOUT_MS;
 use crate::proxy::statistics::{ProxyStatistics, ServerKey};
 
-/// After this time, sessions that were still connecting to a dead backend have moved to another
-/// one, so closing all of its sessions does not affect them.
+/// HAProxy's connect timeout. After this time, pending connections to a dead backend have been
+/// retried on another backend, so closing the dead backend's sessions does not affect them.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(CONNECT_TIMEOUT_MS as u64);
 /// Interval between searches for sessions that old HAProxy processes have opened to unusable
 /// backends.

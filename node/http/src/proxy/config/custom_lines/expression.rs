@@ -85,8 +85,8 @@ const CONVERTERS: [&str; 28] = [
 const MATCH_METHODS: [&str; 12] =
     ["beg", "bin", "bool", "dir", "dom", "end", "found", "int", "ip", "len", "str", "sub"];
 
-/// Validates each `%[…]` in a log-format string. Flags may come between the percent sign and the
-/// bracket, so every bracket after the first percent sign counts as an expression.
+/// Validates each `%[…]` sample expression in a log-format string. HAProxy allows flags between `%`
+/// and `[`, so all bracketed text after the first `%` is validated.
 pub fn check_log_format(text: &str) -> Result<(), String> {
     let Some((_, mut rest)) = text.split_once('%') else { return Ok(()) };
     while let Some((_, inner)) = rest.split_once('[') {

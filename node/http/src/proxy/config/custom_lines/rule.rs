@@ -46,8 +46,8 @@ const FILE_LOADING_OPTIONS: [&str; 5] = ["file", "lf-file", "errorfile", "errorf
 #[derive(Clone, Copy)]
 enum ArgumentKind {
     HeaderName,
-    /// A literal or a log-format string. Both are validated as a log-format string, which is the
-    /// stricter check.
+    /// An argument that is either literal text or a log-format string. It is always validated as a
+    /// log-format string, which is the stricter check.
     Text,
     /// A sample expression.
     Expression,
@@ -117,7 +117,7 @@ pub fn translate_rule(words: &[String], acls: &BTreeSet<&str>) -> Result<Vec<Str
     }
 }
 
-/// Consumes an action with its arguments, and returns the remaining words.
+/// Parses the action of a HAProxy rule and its arguments. Returns the rest of the line.
 fn consume_action<'a>(keyword: &str, words: &'a [String]) -> Result<&'a [String], String> {
     let Some((_, allowed)) = ALLOWED_RULE_ACTIONS.iter().find(|(known, _)| *known == keyword) else {
         return Err(format!("{keyword:?} is not allowed: a line must start with {ALLOWED_KEYWORDS_TEXT}"));
@@ -150,13 +150,15 @@ fn consume_action<'a>(keyword: &str, words: &'a [String]) -> Result<&'a [String]
     }
 }
 
-/// Consumes words for as long as they are `options`, and returns the remaining words.
+/// Parses the leading words that are listed in `options`, with their arguments. Returns the rest of
+/// the line.
 fn consume_options(mut words: &[String], options: OptionSpecs) -> Result<&[String], String> {
     while let [word, rest @ ..] = words
         && let Some((name, arguments)) = options.iter().find(|(name, _)| name == word)
     {
-        // Reject these keywords even where they are only values. Release 0.4.0 rejects them, so its
-        // nodes would suspend the service during an upgrade.
+        // Reject file-loading keywords even when they appear as the value of another option.
+        // Release 0.4.0 rejects such lines, so its nodes would suspend the service during an
+        // upgrade.
         if let Some(value) =
             rest.iter().take(arguments.len()).find(|v| FILE_LOADING_OPTIONS.contains(&v.as_str()))
         {
